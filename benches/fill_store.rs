@@ -85,7 +85,7 @@ fn bucket_at(store: &DiskEngine, token: u64) -> BoxResult<BucketId> {
     let first = page
         .items
         .first()
-        .and_then(|(key, _)| RecordKey::parse(key));
+        .and_then(|(key, _)| RecordKey::parse_store_key(key));
     Ok(first
         .filter(|key| key.token == token)
         .ok_or("the bucket has no key 0")?

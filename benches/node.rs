@@ -23,9 +23,9 @@ use quorate_core::{
     node::{Node, Options, StoredClusterState},
     storage::{
         BucketId, RecordKey,
-        data_dir_identity::{Identity, Incarnations},
+        data_dir_identity::{Identity, IncarnationHistory},
         format::{self, Record},
-        merkle_trie::{Depth, MerkleTrie},
+        merkle_trie::{MerkleDepth, MerkleTrie},
     },
 };
 use quorate_gossip::Instant;
@@ -99,13 +99,13 @@ fn bench_merges(c: &mut Criterion) {
 fn bench_merkle(c: &mut Criterion) {
     measure(c, "merkle/update", || {
         let mut trie = MerkleTrie::default();
-        for leaf in 0..Depth::MIN.leaf_count() {
+        for leaf in 0..MerkleDepth::MIN.leaf_count() {
             trie.set_leaf_hash(leaf, 1);
         }
         let mut token = 0_u64;
         move || {
             token = token.wrapping_add(0x9e37_79b9_7f4a_7c15);
-            black_box(&mut trie).add_to_leaf_hash(Depth::MIN.leaf_of_token(token), token);
+            black_box(&mut trie).add_to_leaf_hash(MerkleDepth::MIN.leaf_of_token(token), token);
         }
     });
 }
@@ -175,7 +175,7 @@ fn options(ring: &Arc<Ring>, me: NodeId, number: u64) -> Options {
             lease_start: 1,
             lease_end: 1 << 20,
             rebuilding: false,
-            incarnations: Incarnations::default().with_next_incarnation(1),
+            incarnations: IncarnationHistory::default().with_next_incarnation(1),
         },
         durable_writes: true,
         limits: Limits::default(),
@@ -255,7 +255,7 @@ impl Cluster {
                     peer.handle_message(self.now, from, message);
                 }
                 NodeOutput::Store(command) => {
-                    for completion in store.execute([command]) {
+                    for completion in store.execute_command_group([command]) {
                         node.handle_store_completion(self.now, completion);
                     }
                 }

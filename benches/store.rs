@@ -10,7 +10,7 @@ use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_mai
 use quorate_core::storage::{Command, IoId, Table, Write};
 use quorate_store::{
     CommitWorker, DiskEngine, DiskOptions, Durability, Engine, MemoryEngine, ScanBounds, SyncMode,
-    fdatasync_probe,
+    median_fdatasync_latency,
 };
 
 const VALUE_BYTES: usize = 100;
@@ -49,7 +49,7 @@ fn commits<E: Engine>(c: &mut Criterion, name: &str, engine: E, durability: Dura
         benches.bench_function(format!("{commands} puts"), |bencher| {
             bencher.iter_batched(
                 || group(&mut next, commands),
-                |group| black_box(worker.execute(group)),
+                |group| black_box(worker.execute_command_group(group)),
                 BatchSize::PerIteration,
             );
         });
@@ -64,7 +64,7 @@ fn open(dir: &tempfile::TempDir) -> DiskEngine {
 
 fn group_commit(c: &mut Criterion) {
     let dir = tempfile::tempdir().expect("there is a directory for temporary files");
-    let p50 = fdatasync_probe(dir.path()).expect("the disk takes writes");
+    let p50 = median_fdatasync_latency(dir.path()).expect("the disk takes writes");
     eprintln!("fdatasync of 4 KiB, p50: {p50:?}");
     commits(c, "commit/synced", open(&dir), Durability::Sync);
     let dir = tempfile::tempdir().expect("there is a directory for temporary files");

@@ -12,7 +12,7 @@ use quorate_client::{Bucket, Client, Profile, Result};
 /// A cart is a document that maps each item to its quantity, so concurrent changes merge automatically.
 type Cart = BTreeMap<String, u32>;
 
-async fn add(carts: Bucket, user: String, item: String) -> Result<()> {
+async fn add_item_to_cart(carts: Bucket, user: String, item: String) -> Result<()> {
     carts
         .patch_json(user, &Cart::from([(item, 1)]))?
         .send()
@@ -28,7 +28,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let carts = client.bucket("carts");
 
     // Add each item in its own task, to simulate concurrent writes from several devices.
-    let adding = arguments.map(|item| tokio::spawn(add(carts.clone(), user.clone(), item)));
+    let adding =
+        arguments.map(|item| tokio::spawn(add_item_to_cart(carts.clone(), user.clone(), item)));
     for task in adding.collect::<Vec<_>>() {
         task.await??;
     }

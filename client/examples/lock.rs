@@ -11,7 +11,7 @@ use quorate_client::{
     admin::{BucketSettings, Mode},
 };
 
-async fn work(locks: Bucket, worker: u32) -> Result<()> {
+async fn work_while_holding_lock(locks: Bucket, worker: u32) -> Result<()> {
     let lock = locks
         .lock("report")
         .holder(format!("worker {worker}"))
@@ -35,7 +35,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         Err(error) if error.code() != ErrorCode::Conflict => return Err(error.into()),
         _ => {}
     }
-    let workers = [1, 2, 3].map(|worker| tokio::spawn(work(client.bucket("locks"), worker)));
+    let workers = [1, 2, 3]
+        .map(|worker| tokio::spawn(work_while_holding_lock(client.bucket("locks"), worker)));
     for worker in workers {
         worker.await??;
     }

@@ -39,7 +39,7 @@ use quorate_wire::{
 use crate::{
     api::{client::Client, ops::millis_ceil},
     error::{Error, Result},
-    routing::retry_loop::{Idempotency, unexpected_response},
+    routing::retry_loop::{Idempotency, unexpected_response_error},
 };
 
 /// How often `wait_for_index` checks whether the index is built.
@@ -81,7 +81,7 @@ macro_rules! send_request {
             .await
             .map_err(to_error)?;
         let $pattern = response else {
-            return Err(to_error(unexpected_response(&response)));
+            return Err(to_error(unexpected_response_error(&response)));
         };
         Ok($result)
     }};
@@ -276,7 +276,7 @@ impl Admin {
 
     /// Stages a change of the ring, such as a join. No data moves before [`commit`](Self::commit).
     pub async fn stage(&self, change: StagedChange) -> Result<RingStatus> {
-        self.change_ring(RingRequest::Stage(change)).await
+        self.send_ring_request(RingRequest::Stage(change)).await
     }
 
     /// Returns the placements of the ring by name, each with its replicas in each site.
@@ -309,7 +309,7 @@ impl Admin {
 
     /// Discards all staged changes of the ring.
     pub async fn unstage(&self) -> Result<RingStatus> {
-        self.change_ring(RingRequest::Unstage).await
+        self.send_ring_request(RingRequest::Unstage).await
     }
 
     /// Returns the plan for the staged ring changes: which replicas would move between which nodes.
@@ -331,21 +331,21 @@ impl Admin {
     pub async fn commit(&self, digest: &str) -> Result<RingStatus> {
         let digest = digest.to_owned();
         let force = None;
-        self.change_ring(RingRequest::Commit { digest, force })
+        self.send_ring_request(RingRequest::Commit { digest, force })
             .await
     }
 
     /// Aborts the running ring change. This is possible only while reads still use the old ring.
     pub async fn abort(&self) -> Result<RingStatus> {
-        self.change_ring(RingRequest::Abort).await
+        self.send_ring_request(RingRequest::Abort).await
     }
 
     /// Returns the phase of the current ring change, and the progress of each member.
     pub async fn transfers(&self) -> Result<RingStatus> {
-        self.change_ring(RingRequest::Transfers).await
+        self.send_ring_request(RingRequest::Transfers).await
     }
 
-    pub(crate) async fn change_ring(&self, request: RingRequest) -> Result<RingStatus> {
+    pub(crate) async fn send_ring_request(&self, request: RingRequest) -> Result<RingStatus> {
         let idempotency = if request.is_read_only() {
             Idempotency::Read
         } else {

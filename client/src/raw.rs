@@ -24,7 +24,7 @@ use crate::{
     },
     contexts_and_ids::OpId,
     error::{Error, Result},
-    routing::retry_loop::{Idempotency, unexpected_response},
+    routing::retry_loop::{Idempotency, unexpected_response_error},
 };
 
 /// Sends a get, and returns the node's raw reply with all conflicts. Fails if they do not fit into a frame.
@@ -106,7 +106,7 @@ pub async fn write_batch(
     {
         return Ok(std::mem::take(&mut reply.outcomes));
     }
-    Err(unexpected_response(&response).into())
+    Err(unexpected_response_error(&response).into())
 }
 
 /// Converts the error of the read that precedes a delete, so that its advice fits the delete.
@@ -159,14 +159,14 @@ pub async fn maintenance(client: &Client, request: MaintenanceRequest) -> Result
         .send_request(request.with_timeout(0), Idempotency::Read, None)
         .await?;
     let Response::Maintenance(reply) = response else {
-        return Err(unexpected_response(&response).into());
+        return Err(unexpected_response_error(&response).into());
     };
     Ok(reply)
 }
 
 /// Sends a request about ring changes. It must not be `Plan`, which has another type of response.
 pub async fn change_ring(client: &Client, request: RingRequest) -> Result<RingStatus> {
-    client.admin().change_ring(request).await
+    client.admin().send_ring_request(request).await
 }
 
 /// Returns a channel with the time until which the lock is safely held. It closes when the lock is lost.
@@ -243,7 +243,7 @@ pub async fn ring(client: &Client) -> Result<RingInfo> {
         .send_request(Request::Ring, Idempotency::Read, None)
         .await?;
     let Response::Ring(reply) = response else {
-        return Err(unexpected_response(&response).into());
+        return Err(unexpected_response_error(&response).into());
     };
     let ring = Ring::from_bytes(&reply.ring)
         .map_err(|error| ErrorBody::new(ErrorCode::Internal, error.to_string()))?;

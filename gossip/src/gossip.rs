@@ -72,15 +72,15 @@ pub struct Gossip {
 }
 
 /// The number of probe intervals until the next membership table sync, if the last one got no response.
-const SYNC_RETRY_PROBE_INTERVALS: u32 = 2;
+const PROBE_INTERVALS_PER_SYNC_RETRY: u32 = 2;
 
 impl Gossip {
     /// Runs the timers that are due: probes, suspicions and the exchange of membership tables.
     /// Calling it too early does nothing.
     pub fn handle_timeout(&mut self, now: Instant) {
-        self.compensate_for_pause(now);
+        self.extend_deadlines_after_pause(now);
         self.expire_relayed_pings(now);
-        self.expire_suspects(now);
+        self.mark_expired_suspects_down(now);
         self.probe_indirectly(now);
         if self.next_probe <= now {
             self.next_probe = now + self.health.scale_timeout(self.config.probe_interval);
@@ -184,7 +184,7 @@ impl Gossip {
             outputs: VecDeque::new(),
             rng,
         };
-        gossip.broadcasts.insert(me, 0);
+        gossip.broadcasts.set_send_count(me, 0);
         gossip.choose_neighbours();
         gossip
     }
@@ -215,7 +215,7 @@ impl Gossip {
     pub fn set_process_identity(&mut self, uuid: NodeUuid, boot: u64) {
         (self.me.uuid, self.me.boot) = (uuid, boot);
         self.me.incarnation += 1;
-        self.broadcasts.insert(self.me.node, 0);
+        self.broadcasts.set_send_count(self.me.node, 0);
     }
 
     /// Removes a node from the members that this failure detector probes.
@@ -257,7 +257,7 @@ impl Gossip {
     /// Returns the round-trip time to a member, or zero if unknown. For an unmeasured member of another site
     /// that is not a neighbour, returns the longest known round-trip time as an estimate.
     #[must_use]
-    pub fn round_trip(&self, node: NodeId) -> Duration {
+    pub fn round_trip_time(&self, node: NodeId) -> Duration {
         let row = self.members.get(&node);
         let measured = row.map_or(Duration::ZERO, |row| row.rtt.min_recent_rtt());
         if measured.is_zero()
@@ -307,11 +307,11 @@ impl Gossip {
             next = next.min(self.indirect_probe_start_time(probe));
         }
         let relays = self.relays.values().map(RelayedPing::next_deadline);
-        let suspects = self.suspect_entries().map(|row| row.suspicion_deadline);
+        let suspects = self.suspected_members().map(|row| row.suspicion_deadline);
         relays.chain(suspects).fold(next, Instant::min)
     }
 
-    fn suspect_entries(&self) -> impl Iterator<Item = &MemberEntry> {
+    fn suspected_members(&self) -> impl Iterator<Item = &MemberEntry> {
         self.suspects
             .iter()
             .filter_map(|node| self.members.get(node))
@@ -324,7 +324,7 @@ impl Gossip {
 
     /// The longest time for which a dead member can appear to be up, in a cluster of this size.
     #[must_use]
-    pub fn max_detection_time(&self) -> Duration {
+    pub fn max_failure_detection_time(&self) -> Duration {
         let pass = u32::try_from(self.members.len())
             .unwrap_or(u32::MAX)
             .saturating_mul(4);

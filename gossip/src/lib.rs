@@ -38,5 +38,5 @@ pub mod time;
 pub use config::Config;
 pub use gossip::{Event, Gossip, Output};
 pub use member::{MemberState, MemberUpdate};
-pub use message::{Message, MessageKind, SYNC_UPDATES_MAX, UPDATES_MAX};
+pub use message::{Message, MessageKind, PIGGYBACKED_UPDATES_MAX, SYNC_UPDATES_MAX};
 pub use time::Instant;

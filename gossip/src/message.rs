@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::member::MemberUpdate;
 
 /// The maximum number of membership updates piggybacked on a probe or its response.
-pub const UPDATES_MAX: usize = 16;
+pub const PIGGYBACKED_UPDATES_MAX: usize = 16;
 /// The maximum number of rows (one per member) in a membership table sync.
 pub const SYNC_UPDATES_MAX: usize = 64;
 
@@ -58,7 +58,9 @@ impl MessageKind {
     #[must_use]
     pub const fn updates_max(&self) -> usize {
         match self {
-            Self::Ping(_) | Self::Ack(_) | Self::PingRequest { .. } | Self::Nack(_) => UPDATES_MAX,
+            Self::Ping(_) | Self::Ack(_) | Self::PingRequest { .. } | Self::Nack(_) => {
+                PIGGYBACKED_UPDATES_MAX
+            }
             Self::Push { .. } | Self::Pull => SYNC_UPDATES_MAX,
         }
     }

@@ -141,7 +141,7 @@ fn all_nodes_measure_round_trip_to_small_remote_site() {
     }
     cluster.run(Config::for_localhost().probe_interval * 12);
     for node in cluster.nodes[3..].iter().flatten() {
-        assert!((0..3).all(|at| node.round_trip(id(at)) >= 2 * SITE_DELAY));
+        assert!((0..3).all(|at| node.round_trip_time(id(at)) >= 2 * SITE_DELAY));
     }
     // Once the round trip is measured, most nodes stop probing the small site.
     cluster.run(Config::for_localhost().probe_interval * 40);
@@ -162,7 +162,10 @@ fn all_members_detect_crash_and_restart() {
         let mut cluster = Cluster::new(8, 0.05, seed);
         cluster.run(Duration::from_secs(5));
         cluster.nodes[3] = None;
-        let bound = cluster.nodes[0].as_ref().unwrap().max_detection_time();
+        let bound = cluster.nodes[0]
+            .as_ref()
+            .unwrap()
+            .max_failure_detection_time();
         cluster.run(bound * 2);
         assert!(
             cluster.all_report_state(3, MemberState::Down),

@@ -48,8 +48,8 @@ use self::{
     dispatch::ClusterConnections,
     failure::Failure,
     help::manual,
-    node_setup::NodeCommand,
-    terminal::output::{self, Out, OutputFormat, print_failure},
+    node_setup::NodeSetupCommand,
+    terminal::output::{self, CommandOutput, OutputFormat, print_failure},
 };
 
 /// Runs the command line of this process; returns the exit code.
@@ -112,28 +112,28 @@ fn run(cli: Cli) -> Result<u8, Failure> {
     let format = cli.output;
     let cli = match cli {
         Cli {
-            command: Command::Node(NodeCommand::Serve(serve)),
+            command: Command::Node(NodeSetupCommand::Serve(serve)),
             verbose,
             ..
         } => return serve.run(verbose),
         Cli {
-            command: Command::Node(NodeCommand::Tls(tls)),
+            command: Command::Node(NodeSetupCommand::Tls(tls)),
             ..
         } => return tls.run(format).map(|()| 0),
         Cli {
-            command: Command::Node(NodeCommand::Init(init)),
+            command: Command::Node(NodeSetupCommand::Init(init)),
             ..
         } => return init.run(format).map(|()| 0),
         Cli {
             command: Command::Tool(ShellOrManualCommand::Manual(manual)),
             ..
-        } => return manual.run(&mut Out::stdout(format)).map(|()| 0),
+        } => return manual.run(&mut CommandOutput::stdout(format)).map(|()| 0),
         Cli {
             command: Command::Bulk(BulkCommand::Backup(backup)),
             timeout,
             ..
         } if backup.needs_no_cluster() => {
-            return backup.run_subcommand(timeout, &mut Out::stdout(format));
+            return backup.run_subcommand(timeout, &mut CommandOutput::stdout(format));
         }
         cli => cli,
     };
@@ -145,13 +145,13 @@ fn run(cli: Cli) -> Result<u8, Failure> {
         .build()?;
     runtime.block_on(async {
         let mut connections = ClusterConnections::new(&cli);
-        if let Command::Node(NodeCommand::Dev(dev)) = &cli.command {
+        if let Command::Node(NodeSetupCommand::Dev(dev)) = &cli.command {
             return dev.run(connections, format).await.map(|()| 0);
         }
         if matches!(cli.command, Command::Tool(ShellOrManualCommand::Shell)) {
             return shell::run(connections, format).await.map(|()| 0);
         }
-        let mut out = Out::stdout(format);
+        let mut out = CommandOutput::stdout(format);
         let exit = connections.execute(&cli.command, &mut out).await;
         connections.close().await;
         exit

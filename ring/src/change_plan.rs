@@ -71,7 +71,7 @@ impl ChangePlan {
 
     /// Returns the configuration that starts this ring change. `stable` is the one it was planned from.
     #[must_use]
-    pub fn into_moving_config(
+    pub fn into_config_starting_change(
         self,
         stable: &ClusterConfig,
         note: String,

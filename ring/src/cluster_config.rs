@@ -23,7 +23,7 @@ const ENCODING_VERSION: u16 = 4;
 /// The encoding used at cluster version 1, which has no cluster version field.
 const ENCODING_AT_CLUSTER_V1: u16 = 3;
 /// Maximum length of a configuration's `note` in bytes.
-pub const NOTE_BYTES_MAX: usize = 1_000;
+pub const CONFIG_NOTE_BYTES_MAX: usize = 1_000;
 /// Maximum length of a configuration's encoded bucket catalogue in bytes.
 pub const BUCKET_CATALOGUE_BYTES_MAX: usize = 1 << 20;
 /// Maximum length of a configuration's encoded access rules in bytes.
@@ -192,7 +192,7 @@ impl ClusterConfig {
         joining_or_leaving
             .retain(|voter| old.member(voter.node).is_none() || ring.member(voter.node).is_none());
         joining_or_leaving.sort_unstable();
-        self.record_departures(Self {
+        self.update_removal_history(Self {
             base_epoch: self.epoch,
             voters: voters_of(&old),
             joining_or_leaving,
@@ -210,7 +210,7 @@ impl ClusterConfig {
         let voters = voters_for_ring(&next.ring, &next.dead, |node| {
             self.data_dir_id_in_next_config(node, &uuid)
         });
-        self.record_departures(Self { voters, ..next })
+        self.update_removal_history(Self { voters, ..next })
     }
 
     /// Returns the configuration that completes a ring change, after which only the new ring is used.
@@ -220,7 +220,7 @@ impl ClusterConfig {
         let voters = voters_for_ring(&next.ring, &[], |node| {
             self.data_dir_id_in_next_config(node, &uuid)
         });
-        self.record_departures(Self { voters, ..next })
+        self.update_removal_history(Self { voters, ..next })
     }
 
     /// Returns the configuration that aborts a ring change and reverts to the old ring. Returns `None` unless
@@ -232,7 +232,7 @@ impl ClusterConfig {
             .clone()
             .filter(|_| self.phase == Phase::Moving)?;
         let next = self.next_epoch_config(Phase::Stable, format!("{}; aborted", self.note));
-        Some(self.record_departures(Self {
+        Some(self.update_removal_history(Self {
             voters: voters_for_ring(&old, &[], |node| {
                 self.data_dir_id_in_next_config(node, &uuid)
             }),
@@ -267,7 +267,7 @@ impl ClusterConfig {
                 voter.uuid = NodeUuid::NONE;
             }
         }
-        self.record_departures(next)
+        self.update_removal_history(next)
     }
 
     /// Returns the next configuration, which records the id of each given member's data directory.
@@ -282,7 +282,7 @@ impl ClusterConfig {
                 voter.uuid = registered.uuid;
             }
         }
-        self.record_departures(next)
+        self.update_removal_history(next)
     }
 
     /// Returns the next configuration, which has this encoded bucket catalogue.
@@ -322,7 +322,7 @@ impl ClusterConfig {
     /// Returns the id of the data directory with which a member takes part in Paxos on keys of strong
     /// buckets. Covers joining and leaving members too.
     #[must_use]
-    pub fn acceptor_data_dir_id(&self, node: NodeId) -> Option<NodeUuid> {
+    pub fn paxos_acceptor_data_dir_id(&self, node: NodeId) -> Option<NodeUuid> {
         let mut all = self.voters.iter().chain(&self.joining_or_leaving);
         all.find(|voter| voter.node == node).map(|voter| voter.uuid)
     }
@@ -341,13 +341,13 @@ impl ClusterConfig {
         node: NodeId,
         uuid: &impl Fn(NodeId) -> NodeUuid,
     ) -> NodeUuid {
-        self.acceptor_data_dir_id(node)
+        self.paxos_acceptor_data_dir_id(node)
             .unwrap_or_else(|| uuid(node))
     }
 
     /// Updates `removed` and `history` in `next` with the differences from this configuration: newly dead
     /// nodes, data directories that no longer vote, and sites that were removed from a placement.
-    fn record_departures(&self, mut next: Self) -> Self {
+    fn update_removal_history(&self, mut next: Self) -> Self {
         let newly_dead = next.dead.iter().filter(|node| !self.removed.contains(node));
         next.removed.extend(newly_dead);
         next.removed
@@ -391,7 +391,7 @@ impl ClusterConfig {
     }
 
     fn next_epoch_config(&self, phase: Phase, mut note: String) -> Self {
-        while note.len() > NOTE_BYTES_MAX {
+        while note.len() > CONFIG_NOTE_BYTES_MAX {
             note.pop();
         }
         let mut next = Self {
@@ -612,7 +612,7 @@ impl ClusterConfig {
         let has_other_seed = old_ring
             .as_ref()
             .is_some_and(|old_ring| old_ring.seed() != ring.seed());
-        let is_too_long = text.len() > NOTE_BYTES_MAX
+        let is_too_long = text.len() > CONFIG_NOTE_BYTES_MAX
             || buckets.len() > BUCKET_CATALOGUE_BYTES_MAX
             || access.len() > ACCESS_RULES_BYTES_MAX;
         if !rest.is_empty()

@@ -62,15 +62,15 @@ mod token;
 pub use apply_changes::{BucketPlacements, PlanError};
 pub use change_plan::{ChangePlan, ReplicaMove};
 pub use cluster_config::{
-    BUCKET_CATALOGUE_BYTES_MAX, ClusterConfig, ConfigVoter, NOTE_BYTES_MAX, Phase,
+    BUCKET_CATALOGUE_BYTES_MAX, CONFIG_NOTE_BYTES_MAX, ClusterConfig, ConfigVoter, Phase,
     SiteRemovalHistory,
 };
 pub use cluster_version::{ClusterVersion, UpgradeNotFinalized};
 pub use codec::RingDecodeError;
 pub use ids::{NodeId, NodeUuid, RingEpoch};
-pub use member::{MAIN_SITE, Member, MemberError, NAME_BYTES_MAX, WEIGHT_MAX};
+pub use member::{DEFAULT_SITE_NAME, Member, MemberError, NAME_BYTES_MAX, WEIGHT_MAX};
 pub use partition::{PARTITIONS_MAX, PARTITIONS_MIN, Partition, PartitionCount};
-pub use placement::{BadCounts, DEFAULT_PLACEMENT, Placement, PlacementRule, SiteCounts};
+pub use placement::{BadCounts, DEFAULT_PLACEMENT_NAME, Placement, PlacementRule, SiteCounts};
 pub use ring::{KeyOwnersInSite, MEMBERS_MAX, Owners, Ring, RingError};
 pub use staged_changes::{Change, StagedChanges, Target};
 pub use token::Token;

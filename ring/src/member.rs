@@ -3,7 +3,7 @@
 use crate::ids::NodeId;
 
 /// The default site name.
-pub const MAIN_SITE: &str = "main";
+pub const DEFAULT_SITE_NAME: &str = "main";
 /// Longest name of a node, zone, site or placement in bytes.
 pub const NAME_BYTES_MAX: usize = 64;
 /// Maximum length of a member's address in bytes.
@@ -66,7 +66,7 @@ impl Member {
             id: NodeId::from_name(name),
             name: name.to_owned(),
             address: address.to_owned(),
-            site: MAIN_SITE.to_owned(),
+            site: DEFAULT_SITE_NAME.to_owned(),
             zone: zone.to_owned(),
             weight,
         })

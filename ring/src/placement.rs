@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::member::check_name;
 
 /// The name of the placement that is created when a cluster is bootstrapped with several sites.
-pub const DEFAULT_PLACEMENT: &str = "default";
+pub const DEFAULT_PLACEMENT_NAME: &str = "default";
 /// The maximum number of sites in one placement.
 const SITES_MAX: usize = 16;
 /// The lowest placement id that refers to a [`PlacementRule`] instead of being a replication factor.

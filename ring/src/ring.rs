@@ -17,7 +17,7 @@ use crate::{
     ids::{NodeId, RingEpoch},
     member::Member,
     partition::{Partition, PartitionCount},
-    placement::{DEFAULT_PLACEMENT, Placement, PlacementRule, SiteCounts},
+    placement::{DEFAULT_PLACEMENT_NAME, Placement, PlacementRule, SiteCounts},
     site_preference_lists::{SitePreferenceLists, members_by_site},
     token::Token,
 };
@@ -140,7 +140,7 @@ impl Ring {
                 .min(DEFAULT_REPLICAS)
         };
         let default_rule = (tables.len() > 1).then(|| PlacementRule {
-            name: DEFAULT_PLACEMENT.to_owned(),
+            name: DEFAULT_PLACEMENT_NAME.to_owned(),
             counts: SiteCounts::from_sites(
                 tables
                     .iter()

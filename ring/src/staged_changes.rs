@@ -15,7 +15,7 @@ use crate::{
         encode_replica_counts, encode_string, take_array,
     },
     ids::{NodeId, RingEpoch},
-    member::{MAIN_SITE, Member},
+    member::{DEFAULT_SITE_NAME, Member},
     placement::SiteCounts,
     ring::MEMBERS_MAX,
 };
@@ -80,7 +80,7 @@ impl Change {
     #[must_use]
     pub fn to_cli_arguments(&self) -> String {
         match self {
-            Self::Join(m) if m.site == MAIN_SITE => {
+            Self::Join(m) if m.site == DEFAULT_SITE_NAME => {
                 format!("join {} zone {} weight {}", m.name, m.zone, m.weight)
             }
             Self::Join(m) => format!(

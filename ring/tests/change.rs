@@ -267,7 +267,7 @@ fn joining_and_leaving_members_stay_acceptors_during_ring_change() {
     assert_eq!(switched.voter_data_dir_id(joins), Some(uuid(joins)));
     assert_eq!(switched.voter_data_dir_id(leaves), None);
     for config in [&moving, &switched] {
-        let named = [dead, leaves, joins].map(|node| config.acceptor_data_dir_id(node));
+        let named = [dead, leaves, joins].map(|node| config.paxos_acceptor_data_dir_id(node));
         assert_eq!(named, [None, Some(uuid(leaves)), Some(uuid(joins))]);
         assert_eq!(
             &ClusterConfig::from_bytes(&config.to_bytes()).unwrap(),

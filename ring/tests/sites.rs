@@ -87,7 +87,7 @@ fn bucket_with_changed_n_gets_own_placement_id_in_both_rings() {
         (counts(&first.old, own), counts(&first.ring, own)),
         (vec![("eu", 3)], vec![("eu", 5)])
     );
-    let moving = first.into_moving_config(&config, String::new(), |_| NodeUuid::ANY);
+    let moving = first.into_config_starting_change(&config, String::new(), |_| NodeUuid::ANY);
     assert!(moving.may_change_token_owners(Token::new(0)));
     assert_eq!(
         counts(
@@ -121,7 +121,7 @@ fn bucket_move_to_populated_site_moves_all_replicas() {
     let world = spread.buckets.0["b"];
     let any = |_| NodeUuid::ANY;
     let config = spread
-        .into_moving_config(&config, String::new(), any)
+        .into_config_starting_change(&config, String::new(), any)
         .switch_reads_to_new_ring(any)
         .complete_ring_change(any);
     let changes = [
@@ -158,7 +158,7 @@ fn site_can_be_added_and_removed_with_placement_change() {
     .unwrap();
     let world = added.buckets.0["a"];
     assert_eq!((added.buckets.0["b"], added.moves.len()), (world, 3 * 32));
-    let stable = added.into_moving_config(&config, String::new(), |_| NodeUuid::ANY);
+    let stable = added.into_config_starting_change(&config, String::new(), |_| NodeUuid::ANY);
     let stable = stable
         .switch_reads_to_new_ring(|_| NodeUuid::ANY)
         .complete_ring_change(|_| NodeUuid::ANY);
@@ -180,7 +180,7 @@ fn site_can_be_added_and_removed_with_placement_change() {
     changes.push(placement("world", "eu=3"));
     let removed = plan(&stable, &buckets, &changes)
         .unwrap()
-        .into_moving_config(&stable, String::new(), |_| NodeUuid::ANY);
+        .into_config_starting_change(&stable, String::new(), |_| NodeUuid::ANY);
     let switched = removed.switch_reads_to_new_ring(|_| NodeUuid::ANY);
     assert_eq!(switched.history["us"].vacated_epoch, switched.epoch);
     assert_eq!(

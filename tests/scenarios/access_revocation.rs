@@ -51,7 +51,7 @@ fn revoked_users(cluster: &TestCluster, node: usize) -> Vec<String> {
         .as_ref()
         .expect("the node runs");
     machine
-        .view()
+        .state_view()
         .access_rules()
         .rules()
         .revoked_users

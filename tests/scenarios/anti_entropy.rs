@@ -52,7 +52,7 @@ fn transferred_keys(cluster: &TestCluster) -> u64 {
     let nodes = cluster.world.processes.iter();
     let pairs = nodes.flat_map(|process| {
         let node = process.machine.as_ref();
-        node.map(|node| node.view().peer_sync_reports())
+        node.map(|node| node.state_view().peer_sync_reports())
             .unwrap_or_default()
     });
     pairs.map(|pair| pair.moved_keys).sum()
@@ -170,7 +170,7 @@ fn converged_replicas_exchange_no_keys() {
             process
                 .machine
                 .iter()
-                .flat_map(|node| node.view().peer_sync_reports())
+                .flat_map(|node| node.state_view().peer_sync_reports())
         });
         pairs.map(|pair| pair.moved_bytes).sum()
     };

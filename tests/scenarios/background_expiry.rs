@@ -116,7 +116,8 @@ fn values_expire_after_restart_with_one_owner_down() {
         cluster.wait(28_000);
         for process in &cluster.world.processes[1..] {
             for (key, bytes) in process.disk.objects().unwrap() {
-                let record = format::decode(&RecordKey::parse(&key).unwrap(), &bytes).unwrap();
+                let record =
+                    format::decode(&RecordKey::parse_store_key(&key).unwrap(), &bytes).unwrap();
                 assert!(
                     record.version_set.is_all_tombstones(),
                     "{mode:?} on {}",

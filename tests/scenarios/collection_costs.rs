@@ -242,7 +242,7 @@ fn postponed_repair_of_large_collection_is_reported_as_difference() {
                 .processes
                 .iter()
                 .filter_map(|process| process.machine.as_ref());
-            let mut pairs = nodes.flat_map(|node| node.view().peer_sync_reports());
+            let mut pairs = nodes.flat_map(|node| node.state_view().peer_sync_reports());
             has_reported |=
                 pairs.any(|pair| pair.last_error.contains("a large collection differs"));
         });

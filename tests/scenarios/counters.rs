@@ -137,7 +137,7 @@ impl CounterFixture {
             .objects()
             .unwrap_or_default();
         objects.iter().find_map(|(key, bytes)| {
-            let record = format::decode(&RecordKey::parse(key)?, bytes).ok()?;
+            let record = format::decode(&RecordKey::parse_store_key(key)?, bytes).ok()?;
             record.version_set.counter().cloned()
         })
     }

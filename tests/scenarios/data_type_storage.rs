@@ -1,7 +1,7 @@
 //! The stored state that results from set, counter, renewal and index updates.
 
 use quorate_core::{
-    model::versions::{VersionSet, listing_digest},
+    model::versions::{VersionSet, key_listing_digest},
     storage::{RecordKey, Table, format},
 };
 use quorate_sim::{test_cluster::TestCluster, world::clock::unix_ms};
@@ -85,7 +85,7 @@ fn apply(cluster: &mut TestCluster, update: UpdateKind, op: u8, resent: bool) ->
         .unwrap_or_default();
     let mut records = objects
         .iter()
-        .filter_map(|(key, bytes)| format::decode(&RecordKey::parse(key)?, bytes).ok());
+        .filter_map(|(key, bytes)| format::decode(&RecordKey::parse_store_key(key)?, bytes).ok());
     let Some(record) = records.next() else {
         panic!("the record is stored")
     };
@@ -168,7 +168,10 @@ fn ttl_renewal_changes_digest_but_loses_to_concurrent_delete() {
     cluster.request(1, Request::Put(renewal), 5_000);
     let renewed = read(&mut cluster, 5).siblings;
     assert_eq!(renewed[0].dot, seen.siblings[0].dot);
-    assert_ne!(listing_digest(&renewed), listing_digest(&seen.siblings));
+    assert_ne!(
+        key_listing_digest(&renewed),
+        key_listing_digest(&seen.siblings)
+    );
     remove(&mut cluster, seen);
     assert_eq!(read(&mut cluster, 5).siblings, []);
 }

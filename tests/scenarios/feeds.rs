@@ -167,7 +167,7 @@ fn log_trim_invalidates_only_older_cursors_across_restart() {
                     .machine
                     .as_ref()
                     .unwrap()
-                    .view()
+                    .state_view()
                     .feed_log_stats(),
                 (0, None)
             );

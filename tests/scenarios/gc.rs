@@ -103,7 +103,7 @@ fn gc_waits_for_down_non_owner() {
     assert_eq!(copy_count(&cluster), 3);
     let blocker = |cluster: &TestCluster| {
         let first = cluster.world.processes[owners[0]].machine.as_ref();
-        first.unwrap().view().status().gc_blocker
+        first.unwrap().state_view().status().gc_blocker
     };
     let reported = blocker(&cluster).unwrap();
     assert_eq!(reported.node, cluster.world.processes[other].name);

@@ -18,7 +18,7 @@ fn unreachable_count(cluster: &TestCluster, by: usize) -> usize {
         .machine
         .as_ref()
         .expect("it runs");
-    node.view().unreachable_members().len()
+    node.state_view().unreachable_members().len()
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn requests_detect_cut_link_between_non_neighbours() {
             .machine
             .as_ref()
             .unwrap()
-            .view();
+            .state_view();
         let knows = |owner: &usize| view.is_gossip_neighbour(cluster.world.processes[*owner].id);
         !owners.contains(node) && !owners.iter().any(knows)
     };
@@ -114,7 +114,7 @@ fn cluster_time_follows_correction_of_all_clocks() {
             .machine
             .as_ref()
             .unwrap()
-            .view()
+            .state_view()
             .cluster_time_ms(now);
         assert!(time_ms.unwrap().abs_diff(now.wall_ms) < 1_000);
     }
@@ -169,7 +169,7 @@ fn ring_change_completes_without_uninvolved_node() {
         .machine
         .as_ref()
         .unwrap()
-        .view();
+        .state_view();
     assert_eq!(view.config().epoch, before);
     let moved = (0..200).find(|key| (0..3).any(|at| cluster.owner(*key, at) == NODES));
     let moved = moved.unwrap();

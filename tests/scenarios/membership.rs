@@ -17,7 +17,7 @@ const KEY: u32 = 0;
 /// Returns the members that a node knows.
 fn members(cluster: &TestCluster, observer: usize) -> Vec<Member> {
     let machine = cluster.world.processes[observer].machine.as_ref();
-    machine.expect("the node is running").view().members()
+    machine.expect("the node is running").state_view().members()
 }
 
 fn member_state(cluster: &TestCluster, observer: usize, about: usize) -> Option<MemberState> {
@@ -25,7 +25,7 @@ fn member_state(cluster: &TestCluster, observer: usize, about: usize) -> Option<
     let machine = cluster.world.processes[observer].machine.as_ref();
     machine
         .expect("the node is running")
-        .view()
+        .state_view()
         .member_state(node)
 }
 

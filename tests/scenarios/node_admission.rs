@@ -190,5 +190,5 @@ fn isolated_member_catches_up_through_join_request() {
         .machine
         .as_ref()
         .expect("it runs");
-    assert_eq!(*machine.view().config(), cluster.config());
+    assert_eq!(*machine.state_view().config(), cluster.config());
 }

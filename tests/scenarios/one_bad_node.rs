@@ -150,7 +150,7 @@ impl Load {
         machines.any(|machine| {
             processes
                 .iter()
-                .any(|peer| machine.view().is_lagging(peer.id))
+                .any(|peer| machine.state_view().is_peer_slow(peer.id))
         })
     }
 

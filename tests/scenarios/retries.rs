@@ -176,7 +176,7 @@ impl RetryFixture {
             .objects()
             .unwrap_or_default();
         let record = objects.iter().find_map(|(key, bytes)| {
-            let record = format::decode(&RecordKey::parse(key)?, bytes).ok()?;
+            let record = format::decode(&RecordKey::parse_store_key(key)?, bytes).ok()?;
             Some((record.version_set, bytes.len()))
         });
         record.expect("the node has the key")

@@ -370,7 +370,7 @@ fn ring_change_vote_survives_voter_restart() {
         cluster.wait(300);
         let epoch = |cluster: &TestCluster, node: usize| {
             let machine = cluster.world.processes[node].machine.as_ref();
-            machine.expect("it is up").view().config().epoch.get()
+            machine.expect("it is up").state_view().config().epoch.get()
         };
         let knows = |node: &usize| epoch(&cluster, *node) != before;
         if (0..5).filter(knows).collect::<Vec<_>>() != [0] {

@@ -64,7 +64,7 @@ fn scrub_finds_corruption_hidden_by_cache() {
     let repaired = cluster.world.processes[b]
         .machine
         .as_ref()
-        .map(|node| node.view().repaired_corrupt_count());
+        .map(|node| node.state_view().repaired_corrupt_count());
     assert_eq!(repaired, Some(1));
     cluster.finish();
 }

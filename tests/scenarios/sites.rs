@@ -197,8 +197,10 @@ fn partitioned_site_serves_after_full_restart() {
             .processes
             .iter()
             .filter_map(|process| process.machine.as_ref());
-        assert!(machines.all(|node| node.view().is_accepted_by_site_only()
-            && !node.view().is_data_directory_trusted()));
+        assert!(
+            machines.all(|node| node.state_view().is_registered_in_site_only()
+                && !node.state_view().is_data_directory_trusted())
+        );
         // Owners registered only within their site serve a strong key only if it has no remote replicas.
         assert_eq!(
             put(&mut cluster, EU, STRONG_BUCKET, None).0.is_none(),
@@ -566,7 +568,7 @@ fn node_reports_quorum_availability_per_bucket() {
             let machine = cluster.world.processes[node].machine.as_ref();
             machine
                 .unwrap()
-                .view()
+                .state_view()
                 .can_reach_bucket_quorum(bucket)
                 .unwrap()
         })
@@ -632,7 +634,7 @@ fn node_whose_data_dir_only_own_site_has_accepted_does_not_vote_on_ring() {
     commit_staged(&mut cluster);
     cluster.wait(1_000);
     let machine = cluster.world.processes[restarted].machine.as_ref();
-    assert!(machine.is_some_and(|node| node.view().is_accepted_by_site_only()));
+    assert!(machine.is_some_and(|node| node.state_view().is_registered_in_site_only()));
 }
 
 #[test]

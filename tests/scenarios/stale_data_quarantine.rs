@@ -9,7 +9,7 @@ const KEY: u32 = 0;
 
 fn quarantined_count(cluster: &TestCluster, node: usize) -> u64 {
     let machine = cluster.world.processes[node].machine.as_ref();
-    machine.map_or(0, |node| node.view().quarantine_totals().0)
+    machine.map_or(0, |node| node.state_view().quarantine_totals().0)
 }
 
 /// Puts a value, copies the data directory of the owner at `position`, deletes the value, and waits

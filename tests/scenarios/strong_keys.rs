@@ -217,7 +217,7 @@ fn joining_and_leaving_members_vote_in_both_ring_change_phases() {
             logs.wait_for_read_switch();
             let is_behind = |node: &Process| {
                 let machine = node.machine.as_ref();
-                machine.is_some_and(|node| node.view().config().phase == Phase::Moving)
+                machine.is_some_and(|node| node.state_view().config().phase == Phase::Moving)
             };
             let late = (1..=2).find(|node| is_behind(&logs.cluster.world.processes[*node]));
             let late = late.expect("only one node has switched");
@@ -342,8 +342,8 @@ fn joining_member_wiped_after_voting_registers_new_data_dir() {
         let id = logs.cluster.world.processes[3].id;
         assert_eq!(after.epoch.get(), before.epoch.get() + 1);
         assert_ne!(
-            after.acceptor_data_dir_id(id),
-            before.acceptor_data_dir_id(id)
+            after.paxos_acceptor_data_dir_id(id),
+            before.paxos_acceptor_data_dir_id(id)
         );
         logs.check_all_keys(Phase::Moving);
         logs.cluster.world.start(1);
@@ -571,7 +571,7 @@ fn strong_read_is_hedged_when_preferred_replica_pauses() {
         .machine
         .as_ref()
         .unwrap()
-        .view();
+        .state_view();
     assert!(view.hedged_read_stats().hedged_count() > 0);
     cluster.finish();
 }

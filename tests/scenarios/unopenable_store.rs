@@ -7,7 +7,7 @@ use quorate_core::{
         pending_members::JoinResponse,
         unopenable_store::{RebuildBlocker, check_rebuild_is_safe},
     },
-    storage::{BucketId, Table, lost_range::Gap},
+    storage::{BucketId, Table, lost_range::LostTokenRange},
 };
 use quorate_ring::NodeId;
 use quorate_sim::{
@@ -155,9 +155,9 @@ fn unopenable_store_is_kept_only_if_peer_lost_shared_range() {
 fn empty_lost_range_does_not_delay_rebuild_of_unopenable_store() {
     let mut cluster = filled_cluster(4, 3);
     let process = &mut cluster.world.processes[1];
-    process.disk.lose_block(Gap {
+    process.disk.lose_block(LostTokenRange {
         bucket: Some(BucketId(u64::MAX)),
-        ..Gap::new(0, 0)
+        ..LostTokenRange::new(0, 0)
     });
     process
         .machine

@@ -5,7 +5,8 @@ use bytes::Bytes;
 use quorate_core::{
     effect::observability_event::Event,
     storage::{
-        BucketId, Command, IoId, RecordKey, Table, format, lost_range::Gap, stale_record_quarantine,
+        BucketId, Command, IoId, RecordKey, Table, format, lost_range::LostTokenRange,
+        stale_record_quarantine,
     },
 };
 use quorate_ring::Target;
@@ -68,7 +69,7 @@ impl GapFixture {
         fixture.cluster.wait(1_000);
         for node in 0..5 {
             if let Some((key, _)) = fixture.records(node).pop() {
-                fixture.key = RecordKey::parse(&key).unwrap();
+                fixture.key = RecordKey::parse_store_key(&key).unwrap();
                 fixture.replicas.push(node);
             } else {
                 fixture.gateway = node;
@@ -137,15 +138,15 @@ impl GapFixture {
     }
 
     /// Returns a gap from `below` tokens before the token of "k" to `above` tokens after it.
-    fn gap_around(&self, below: u64, above: u64) -> Gap {
-        Gap {
+    fn gap_around(&self, below: u64, above: u64) -> LostTokenRange {
+        LostTokenRange {
             first: self.key.token.saturating_sub(below),
             last: self.key.token.saturating_add(above),
             bucket: Some(self.key.bucket),
         }
     }
 
-    fn lose_block(&mut self, node: usize, gap: Gap) {
+    fn lose_block(&mut self, node: usize, gap: LostTokenRange) {
         let process = &mut self.cluster.world.processes[node];
         process.disk.lose_block(gap);
         process
@@ -162,7 +163,7 @@ impl GapFixture {
         }
     }
 
-    fn gaps(&self) -> Vec<Gap> {
+    fn gaps(&self) -> Vec<LostTokenRange> {
         let running = self
             .cluster
             .world
@@ -242,7 +243,7 @@ fn lost_range_without_replica_fails_reads_until_accept_loss() {
     let gap = fixture.gap_around(5, 5);
     fixture.lose_block(
         node,
-        Gap {
+        LostTokenRange {
             bucket: None,
             ..gap
         },
@@ -403,7 +404,7 @@ fn refetch_of_large_lost_range_restores_all_records_and_discards_superseded_copi
         }
         fixture.cluster.wait(1_000);
         let count = fixture.records(node).len();
-        let writes = stale_record_quarantine::move_record(
+        let writes = stale_record_quarantine::move_to_quarantine_writes(
             QuarantineReason::LostWrites,
             1,
             Table::Objects,
@@ -420,7 +421,7 @@ fn refetch_of_large_lost_range_restores_all_records_and_discards_superseded_copi
         fixture.lose_block(node, fixture.gap_around(u64::MAX, u64::MAX));
         fixture.cluster.wait(15_000);
         let is_intact = |(key, bytes): &(Bytes, Bytes)| {
-            !format::decode(&RecordKey::parse(key).unwrap(), bytes)
+            !format::decode(&RecordKey::parse_store_key(key).unwrap(), bytes)
                 .unwrap()
                 .suspect
         };

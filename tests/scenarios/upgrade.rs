@@ -1,6 +1,6 @@
 //! Finalizing a rolling upgrade.
 
-use quorate_core::storage::{Table, cluster_state::META_VERSION_KEY};
+use quorate_core::storage::{Table, cluster_state::META_DATA_DIR_VERSION_KEY};
 use quorate_ring::ClusterVersion;
 use quorate_sim::{
     Options,
@@ -53,7 +53,7 @@ fn upgrade_state(cluster: &mut TestCluster) -> UpgradeState {
 fn finalized_disk_count(cluster: &TestCluster) -> usize {
     let disks = cluster.world.processes.iter().map(|process| &process.disk);
     disks
-        .filter_map(|disk| disk.synced(Table::Meta, META_VERSION_KEY))
+        .filter_map(|disk| disk.synced(Table::Meta, META_DATA_DIR_VERSION_KEY))
         .count()
 }
 

@@ -331,9 +331,9 @@ impl World {
             let machine = process.machine.as_ref();
             process.is_ready()
                 && machine.is_some_and(|node| {
-                    node.view().is_data_movement_done()
-                        && node.view().config().epoch == newest
-                        && node.view().is_data_directory_trusted()
+                    node.state_view().is_data_movement_done()
+                        && node.state_view().config().epoch == newest
+                        && node.state_view().is_data_directory_trusted()
                 })
         };
         self.workload.waiting() == 0
@@ -503,7 +503,7 @@ impl World {
                 let owner = self.layout.owners[index_of(key)][0];
                 let latest = self.read_oracle.lww.as_ref();
                 self.record(owner, key)
-                    .and_then(|record| record.version_set.timestamp())
+                    .and_then(|record| record.version_set.ordering_timestamp())
                     .max(latest.and_then(|latest| latest.purged_timestamp(key)))
             };
             last_write_wins::check_final_state(&self.history, stored, self.now)?;

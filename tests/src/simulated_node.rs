@@ -241,7 +241,7 @@ impl Process {
         let gauges = self
             .machine
             .as_ref()
-            .map_or_else(Vec::new, |node| node.view().queue_size_gauges());
+            .map_or_else(Vec::new, |node| node.state_view().queue_size_gauges());
         let level = |(name, value, max)| QueueGauge { name, value, max };
         gauges.into_iter().map(level).collect()
     }
@@ -253,7 +253,7 @@ impl Process {
             && self
                 .machine
                 .as_ref()
-                .is_some_and(|node| node.view().is_ready())
+                .is_some_and(|node| node.state_view().is_ready())
     }
 }
 

@@ -524,7 +524,7 @@ impl World {
         let Some(mut machine) = self.processes[node].machine.take() else {
             return;
         };
-        self.processes[node].is_site_only = machine.view().is_accepted_by_site_only();
+        self.processes[node].is_site_only = machine.state_view().is_registered_in_site_only();
         let mut stops = false;
         let mut outputs = 0_u32;
         while let Some(output) = machine.poll_output() {
@@ -553,7 +553,7 @@ impl World {
                 }
                 NodeOutput::Event(event) => {
                     if matches!(event, NodeEvent::RingChanged { .. }) {
-                        self.on_config_adopted(node, machine.view().config());
+                        self.on_config_adopted(node, machine.state_view().config());
                     }
                     if matches!(event, NodeEvent::FallbackUsed { .. }) {
                         self.maybe_corrupt(Corruption::AnyHint);

@@ -12,7 +12,7 @@ use crate::{
     api::{bucket::Bucket, client::Client, ops::millis_ceil},
     error::{Error, Result},
     raw,
-    routing::retry_loop::{Idempotency, unexpected_response},
+    routing::retry_loop::{Idempotency, unexpected_response_error},
 };
 
 impl Client {

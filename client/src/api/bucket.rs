@@ -469,7 +469,7 @@ impl Bucket {
         };
         Update::new(self.0.clone(), key.as_ref(), merge)
             .default_content_type(json_content_type())
-            .into_document_edit()
+            .with_document_edit_mode()
     }
 
     /// Lists the keys of the bucket, in the order of their hashes. A listing reads the whole bucket, also

@@ -22,7 +22,7 @@ use crate::{
 };
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
-const IN_FLIGHT_MAX: usize = 256;
+const DEFAULT_IN_FLIGHT_MAX: usize = 256;
 /// The upper limit of all timeouts, so that a timeout such as `Duration::MAX` cannot overflow a deadline.
 const TIMEOUT_MAX: Duration = Duration::from_hours(30 * 24);
 
@@ -167,7 +167,7 @@ impl Client {
                 profile: profile.clone(),
                 timeout: OperationTimeout::Default(DEFAULT_TIMEOUT),
                 pinned_node: None,
-                in_flight_max: IN_FLIGHT_MAX,
+                in_flight_max: DEFAULT_IN_FLIGHT_MAX,
                 discovers_nodes: true,
             },
             runtime: None,
@@ -190,7 +190,7 @@ impl Client {
     /// write; see [`Write::op_id`](crate::Write::op_id).
     #[must_use]
     pub fn op_id(&self) -> OpId {
-        self.pool.new_standalone_op_id()
+        self.pool.new_op_id_for_caller()
     }
 
     /// Closes all connections, including those of clones, and notifies the nodes. Later operations fail

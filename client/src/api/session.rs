@@ -216,7 +216,7 @@ impl PendingWriteGuard {
             Some(id) => self
                 .session
                 .lock_context_cache()
-                .first_attempt_context(id, self.context.clone()),
+                .get_or_store_op_id_context(id, self.context.clone()),
             None => self.context.clone(),
         }
     }
@@ -229,7 +229,7 @@ impl PendingWriteGuard {
     }
 
     /// Stops later writes from using the key's cached contexts, which do not cover the patch just written.
-    pub(crate) fn mark_contexts_read_only(&self) {
+    pub(crate) fn exclude_contexts_from_writes(&self) {
         for observed in self.session.observed_contexts(&self.key) {
             self.session
                 .mark_context_unseen_by_app(&self.key, Some(observed.context.as_bytes()));

@@ -4,7 +4,7 @@ use std::error::Error;
 
 use bytes::BytesMut;
 use quinn::{Connection, ConnectionError, Endpoint, RecvStream, SendStream};
-use quorate_ring::MAIN_SITE;
+use quorate_ring::DEFAULT_SITE_NAME;
 
 use crate::{
     connection::node_state::{DialError, DialErrorKind, NodeLink},
@@ -30,7 +30,7 @@ pub(crate) struct EstablishedConnection {
 impl EstablishedConnection {
     pub(crate) fn site(&self) -> &str {
         match self.reply.site.as_str() {
-            "" => MAIN_SITE,
+            "" => DEFAULT_SITE_NAME,
             site => site,
         }
     }

@@ -44,7 +44,7 @@ const OUTSTANDING_REQUESTS_MAX: usize = 16_384;
 const LONG_POLLS_PER_BATCH: u16 = 64;
 
 /// The maximum number of chunks that one read takes from the QUIC stream.
-const CHUNKS_PER_READ_MAX: usize = 32;
+const QUIC_CHUNKS_PER_READ_MAX: usize = 32;
 /// How many responses to gets the reading task delivers before it yields, so that callers can send new
 /// requests. Otherwise client and nodes would take turns instead of working at the same time.
 const GET_RESPONSES_PER_YIELD: usize = 32;
@@ -347,7 +347,7 @@ impl NodeConnection {
         mut reader: FrameReader,
         on_ring_update: impl Fn(&str, &[u8]) + Send + Sync,
     ) {
-        let mut chunks = [const { Bytes::new() }; CHUNKS_PER_READ_MAX];
+        let mut chunks = [const { Bytes::new() }; QUIC_CHUNKS_PER_READ_MAX];
         let mut frames = Vec::new();
         let code = loop {
             loop {

@@ -117,7 +117,7 @@ struct NodeStats {
 }
 
 /// Returns the extra response time that a value of this size explains, or `None` for a small value.
-fn transfer_time(bytes: usize) -> Option<Duration> {
+fn extra_latency_for_size(bytes: usize) -> Option<Duration> {
     let units = u32::try_from(bytes >> 18).ok()?;
     (units > 0).then(|| TRANSFER_TIME_PER_256_KIB * units)
 }
@@ -303,7 +303,7 @@ impl NodeLink {
 
     /// Judges a stalled node by its first response after it was avoided. If that is `unavailable`, the node
     /// is probably isolated from its peers, and its quick rejections would attract requests.
-    pub(crate) fn end_or_extend_avoidance(&self, is_unavailable: bool, now: Instant) {
+    pub(crate) fn avoid_again_if_unavailable(&self, is_unavailable: bool, now: Instant) {
         let mut stats = self.lock_stats();
         if let Some(at) = stats.stalled_at.filter(|at| *at + AVOID_STALLED_FOR <= now) {
             stats.stalled_at = (is_unavailable && now < at + 2 * AVOID_STALLED_FOR).then_some(now);
@@ -311,8 +311,8 @@ impl NodeLink {
     }
 
     /// Gives the node time to receive and replicate a large value.
-    pub(crate) fn allow_for_upload(&self, bytes: usize, now: Instant) {
-        if let Some(time) = transfer_time(bytes) {
+    pub(crate) fn delay_stall_check_for_upload(&self, bytes: usize, now: Instant) {
+        if let Some(time) = extra_latency_for_size(bytes) {
             let mut stats = self.lock_stats();
             // Count from the start of the silence, or further uploads would hide a stall for ever.
             let since = stats.waiting_since.filter(|_| stats.in_flight > 0);
@@ -321,8 +321,8 @@ impl NodeLink {
     }
 
     /// Forgets a stall that the size of a response explains.
-    pub(crate) fn allow_for_download(&self, bytes: usize, took: Duration, now: Instant) {
-        if transfer_time(bytes).is_some_and(|time| took <= time) {
+    pub(crate) fn clear_stall_if_large_response(&self, bytes: usize, took: Duration, now: Instant) {
+        if extra_latency_for_size(bytes).is_some_and(|time| took <= time) {
             self.lock_stats().stalled_at.take_if(|at| now < *at + took);
         }
     }
@@ -357,8 +357,8 @@ impl NodeLink {
     }
 
     /// How long a response may take before the node counts as slow.
-    pub(crate) fn slow_threshold(&self) -> Duration {
-        self.lock_stats().latency.slow_threshold()
+    pub(crate) fn slow_response_threshold(&self) -> Duration {
+        self.lock_stats().latency.slow_response_threshold()
     }
 
     fn lock_stats(&self) -> MutexGuard<'_, NodeStats> {
@@ -411,18 +411,18 @@ mod tests {
         let (start, ms) = (Instant::now(), Duration::from_millis);
         let is_avoided = |at| link.routing_candidate(true, start + ms(at)).unresponsive;
         link.record_response_latency(ms(1), start);
-        let threshold = link.slow_threshold();
+        let threshold = link.slow_response_threshold();
         let request = link.track_in_flight_request(start);
         assert!(is_avoided(70) && is_avoided(200));
         link.record_response_latency(ms(300), start + ms(300));
         drop(request);
         assert!(is_avoided(3_000) && !is_avoided(3_300));
-        assert_eq!(link.slow_threshold(), threshold);
-        link.end_or_extend_avoidance(true, start + ms(3_300));
-        link.end_or_extend_avoidance(true, start + ms(5_000));
+        assert_eq!(link.slow_response_threshold(), threshold);
+        link.avoid_again_if_unavailable(true, start + ms(3_300));
+        link.avoid_again_if_unavailable(true, start + ms(5_000));
         assert!(is_avoided(6_000) && !is_avoided(6_400));
-        link.end_or_extend_avoidance(false, start + ms(6_400));
-        link.end_or_extend_avoidance(true, start + ms(6_500));
+        link.avoid_again_if_unavailable(false, start + ms(6_400));
+        link.avoid_again_if_unavailable(true, start + ms(6_500));
         assert!(!is_avoided(6_600));
     }
 
@@ -432,13 +432,13 @@ mod tests {
         let (start, ms) = (Instant::now(), Duration::from_millis);
         let is_avoided = |at| link.routing_candidate(true, start + ms(at)).unresponsive;
         link.record_response_latency(ms(1), start);
-        link.allow_for_upload(4 << 20, start);
+        link.delay_stall_check_for_upload(4 << 20, start);
         let put = link.track_in_flight_request(start);
         assert!(!is_avoided(400) && is_avoided(500));
         drop(put);
         let get = link.track_in_flight_request(start + ms(1_000));
         assert!(is_avoided(1_100) && is_avoided(1_250));
-        link.allow_for_download(4 << 20, ms(300), start + ms(1_300));
+        link.clear_stall_if_large_response(4 << 20, ms(300), start + ms(1_300));
         drop(get);
         assert!(!is_avoided(1_300));
     }

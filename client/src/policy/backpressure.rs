@@ -27,7 +27,7 @@ const BYTES_PER_PERMIT: usize = 32 << 10;
 const RESERVED_SEND_TIME_MAX: Duration = Duration::from_secs(2);
 /// The queue counts as stalled after this many consecutive checks without progress. Elapsed time would be
 /// misleading if the caller blocked its runtime, and has yet to process the responses that arrived.
-const CHECKS_UNTIL_STALLED: u32 = 4;
+const NO_PROGRESS_CHECKS_MAX: u32 = 4;
 
 /// How long an operation may take.
 #[derive(Clone, Copy, Debug)]
@@ -132,9 +132,9 @@ impl AdmissionQueue {
     async fn acquire_unless_stalled(&self, count: u32, limit: Duration) -> Option<AdmissionPermit> {
         let mut acquire = pin!(self.permits.clone().acquire_many_owned(count));
         let mut stalls = 0;
-        while stalls < CHECKS_UNTIL_STALLED {
+        while stalls < NO_PROGRESS_CHECKS_MAX {
             let before = self.completed.load(Ordering::Relaxed);
-            if let Ok(permits) = timeout(limit / CHECKS_UNTIL_STALLED, &mut acquire).await {
+            if let Ok(permits) = timeout(limit / NO_PROGRESS_CHECKS_MAX, &mut acquire).await {
                 return Some(AdmissionPermit {
                     time_left: limit,
                     _permits: permits.ok()?,

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-const SLOW_THRESHOLD_MIN: Duration = Duration::from_millis(30);
-const SLOW_THRESHOLD_MAX: Duration = Duration::from_secs(1);
+const SLOW_RESPONSE_THRESHOLD_MIN: Duration = Duration::from_millis(30);
+const SLOW_RESPONSE_THRESHOLD_MAX: Duration = Duration::from_secs(1);
 /// Time without a sample after which the expected latency is halved.
 const IDLE_DECAY_HALF_LIFE: Duration = Duration::from_secs(2);
 
@@ -45,22 +45,22 @@ impl LatencyEstimator {
     }
 
     /// How long a response may take before the node counts as slow.
-    pub(crate) fn slow_threshold(self) -> Duration {
+    pub(crate) fn slow_response_threshold(self) -> Duration {
         if self.mean_us == 0 {
-            return SLOW_THRESHOLD_MAX;
+            return SLOW_RESPONSE_THRESHOLD_MAX;
         }
         let limit = self.mean_us.saturating_add(8 * self.deviation_us);
-        Duration::from_micros(limit).clamp(SLOW_THRESHOLD_MIN, SLOW_THRESHOLD_MAX)
+        Duration::from_micros(limit).clamp(SLOW_RESPONSE_THRESHOLD_MIN, SLOW_RESPONSE_THRESHOLD_MAX)
     }
 
     /// How long a node may complete no request before it counts as unresponsive. The mean limits this time,
     /// because one late response raises the deviation enough to hide the next stall.
     pub(crate) fn unresponsive_threshold(self) -> Duration {
-        let mut limit = self.slow_threshold();
+        let mut limit = self.slow_response_threshold();
         if self.mean_us > 0 {
             limit = limit.min(Duration::from_micros(self.mean_us) * 4);
         }
-        2 * limit.max(SLOW_THRESHOLD_MIN)
+        2 * limit.max(SLOW_RESPONSE_THRESHOLD_MIN)
     }
 }
 
@@ -72,28 +72,40 @@ mod tests {
     fn slow_threshold_tracks_measured_latency() {
         let now = Instant::now();
         let mut latency = LatencyEstimator::default();
-        assert_eq!(latency.slow_threshold(), SLOW_THRESHOLD_MAX);
+        assert_eq!(
+            latency.slow_response_threshold(),
+            SLOW_RESPONSE_THRESHOLD_MAX
+        );
         for _ in 0..100 {
             latency.record(Duration::from_micros(500), now);
         }
-        assert_eq!(latency.slow_threshold(), SLOW_THRESHOLD_MIN);
+        assert_eq!(
+            latency.slow_response_threshold(),
+            SLOW_RESPONSE_THRESHOLD_MIN
+        );
         for _ in 0..100 {
             latency.record(Duration::from_millis(100), now);
         }
-        assert!(latency.slow_threshold() >= Duration::from_millis(100));
+        assert!(latency.slow_response_threshold() >= Duration::from_millis(100));
         latency.record(Duration::MAX, now);
-        assert_eq!(latency.slow_threshold(), SLOW_THRESHOLD_MAX);
+        assert_eq!(
+            latency.slow_response_threshold(),
+            SLOW_RESPONSE_THRESHOLD_MAX
+        );
     }
 
     #[test]
     fn one_late_response_does_not_hide_next_stall() {
         let (now, ms) = (Instant::now(), Duration::from_millis);
         let mut latency = LatencyEstimator::default();
-        assert_eq!(latency.unresponsive_threshold(), 2 * SLOW_THRESHOLD_MAX);
+        assert_eq!(
+            latency.unresponsive_threshold(),
+            2 * SLOW_RESPONSE_THRESHOLD_MAX
+        );
         latency.record(ms(2), now);
         assert_eq!(latency.unresponsive_threshold(), ms(60));
         latency.record(ms(82), now);
-        assert!(latency.slow_threshold() > ms(150));
+        assert!(latency.slow_response_threshold() > ms(150));
         assert_eq!(latency.unresponsive_threshold(), ms(96));
     }
 

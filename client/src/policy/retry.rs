@@ -68,15 +68,15 @@ impl RetryDecision {
 /// The size of the retry budget, in retries. It suffices if a node dies with a thousand requests in flight.
 const RETRY_BUDGET_CAPACITY: u64 = 1024;
 /// The cost of a retry, in units of the retry budget. A success earns one unit.
-const RETRY_COST: u64 = 5;
+const SUCCESSES_PER_RETRY: u64 = 5;
 
 /// The size of the hedge budget. It suffices if a node stalls with the default number of requests in flight.
 const HEDGE_BUDGET_CAPACITY: u64 = 256;
 /// Hedges add at most one request in this many.
-const HEDGE_COST: u64 = 20;
+const SUCCESSES_PER_HEDGE: u64 = 20;
 
-pub(crate) type RetryBudget = TokenBucket<RETRY_BUDGET_CAPACITY, RETRY_COST>;
-pub(crate) type HedgeBudget = TokenBucket<HEDGE_BUDGET_CAPACITY, HEDGE_COST>;
+pub(crate) type RetryBudget = TokenBucket<RETRY_BUDGET_CAPACITY, SUCCESSES_PER_RETRY>;
+pub(crate) type HedgeBudget = TokenBucket<HEDGE_BUDGET_CAPACITY, SUCCESSES_PER_HEDGE>;
 
 /// Allows `CAPACITY` extra attempts at once, and then one for every `COST` successful requests.
 #[derive(Debug)]
@@ -143,7 +143,7 @@ mod tests {
             assert!(budget.try_spend());
         }
         assert!(!budget.try_spend());
-        for _ in 0..RETRY_COST {
+        for _ in 0..SUCCESSES_PER_RETRY {
             budget.refill_after_success();
         }
         assert!(budget.try_spend());

@@ -13,7 +13,7 @@ use std::{
 
 use arc_swap::ArcSwapOption;
 use quinn::Endpoint;
-use quorate_ring::{MAIN_SITE, Ring};
+use quorate_ring::{DEFAULT_SITE_NAME, Ring};
 use tokio::{
     task::JoinSet,
     time::{Instant, MissedTickBehavior, interval, sleep, timeout, timeout_at},
@@ -440,7 +440,7 @@ impl Pool {
     }
 
     pub(crate) fn site(&self) -> &str {
-        self.site.get().map_or(MAIN_SITE, String::as_str)
+        self.site.get().map_or(DEFAULT_SITE_NAME, String::as_str)
     }
 
     pub(crate) fn cluster_id(&self) -> u128 {
@@ -547,7 +547,7 @@ impl Pool {
     }
 
     /// Returns a new operation id outside the [`OpIdAllocator`], so that the caller may use it at any time.
-    pub(crate) fn new_standalone_op_id(&self) -> OpId {
+    pub(crate) fn new_op_id_for_caller(&self) -> OpId {
         OpId::from_parts(self.clock.time_ms(Instant::now()), random_bytes())
     }
 

@@ -34,7 +34,7 @@ use quorate_wire::{
 const NODE_SPECIFIC_ERRORS_MAX: u32 = 3;
 /// The timeout sent to a node is shorter than the client's by at most this margin, so that the node's
 /// response arrives before the client times out.
-const TIMEOUT_MARGIN_MAX: Duration = Duration::from_millis(100);
+const NODE_TIMEOUT_MARGIN_MAX: Duration = Duration::from_millis(100);
 /// How much longer than a get a query waits before it is hedged to a second node.
 const QUERY_HEDGE_DELAY: Duration = Duration::from_millis(250);
 /// The extra delay before retrying an `overloaded` error when the retry budget is empty. Failing the request
@@ -55,7 +55,7 @@ pub(crate) enum Idempotency {
 
 /// Returns the error for a response whose type does not match the request. For a write, this error
 /// means that the outcome is unknown.
-pub(crate) fn unexpected_response(response: &Response) -> ErrorBody {
+pub(crate) fn unexpected_response_error(response: &Response) -> ErrorBody {
     let message = format!(
         "the node responded with unexpected message kind {}",
         response.kind()
@@ -414,7 +414,7 @@ impl RetryState<'_> {
             return AttemptResult::NotSent("timed out before the request was sent".to_owned());
         }
         // Give the node a shorter timeout, so that its error arrives before the client times out.
-        let budget = left.saturating_sub((left / 20).min(TIMEOUT_MARGIN_MAX));
+        let budget = left.saturating_sub((left / 20).min(NODE_TIMEOUT_MARGIN_MAX));
         set_timeout_and_retry_flags(self.request, budget, self.maybe_applied);
         let pending = match connection.send(self.request) {
             Ok(pending) => pending,
@@ -437,7 +437,7 @@ impl RetryState<'_> {
         if let Request::Put(write) = &*self.request
             && let Some(value) = &write.value
         {
-            link.allow_for_upload(value.len(), started);
+            link.delay_stall_check_for_upload(value.len(), started);
         }
         let attempt = PendingAttempt {
             pending,
@@ -500,8 +500,9 @@ impl RetryState<'_> {
         if skips_hedge {
             return self.wait_for_response_until(attempt, self.deadline).await;
         }
-        let stalled_at =
-            attempt.started + attempt.link.slow_threshold() + extra_hedge_delay(self.request);
+        let stalled_at = attempt.started
+            + attempt.link.slow_response_threshold()
+            + extra_hedge_delay(self.request);
         let outcome = self
             .wait_for_response_until(attempt, stalled_at.min(self.deadline))
             .await;
@@ -548,7 +549,9 @@ impl RetryState<'_> {
         let now = Instant::now();
         if attempt.in_flight.is_some() {
             let took = now - attempt.started;
-            attempt.link.allow_for_download(frame.body.len(), took, now);
+            attempt
+                .link
+                .clear_stall_if_large_response(frame.body.len(), took, now);
             attempt.link.record_response_latency(took, now);
         }
         match Response::decode(frame.kind, &frame.body) {
@@ -563,7 +566,7 @@ impl RetryState<'_> {
                 if attempt.in_flight.is_some() {
                     let is_unavailable = matches!(&response, Response::Error(error)
                         if error.code == ErrorCode::Unavailable);
-                    attempt.link.end_or_extend_avoidance(is_unavailable, now);
+                    attempt.link.avoid_again_if_unavailable(is_unavailable, now);
                 }
                 if let Response::Got(got) = &response
                     && let Some(count) = got.replicas

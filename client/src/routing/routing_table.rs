@@ -207,7 +207,7 @@ impl<'a> CandidateNodes<'a> {
 mod tests {
     use std::collections::BTreeSet;
 
-    use quorate_ring::{MAIN_SITE, PartitionCount, Placement};
+    use quorate_ring::{DEFAULT_SITE_NAME, PartitionCount, Placement};
 
     use super::*;
     use crate::policy::node_selection::splitmix64;
@@ -241,7 +241,7 @@ mod tests {
 
     #[test]
     fn failover_tries_replicas_then_other_members_then_seeds() {
-        let table = RoutingTable::new(ring(5), MAIN_SITE, None);
+        let table = RoutingTable::new(ring(5), DEFAULT_SITE_NAME, None);
         let seeds = [Arc::new(NodeLink::new(None, "seed:1".to_owned()))];
         let order = failover_order(&table, &seeds, RoutingTarget::Key("b", b"k"));
         let token = Token::for_key(7, "b", b"k");
@@ -276,7 +276,7 @@ mod tests {
 
     #[test]
     fn reads_balance_in_flight_requests_across_replicas() {
-        let table = RoutingTable::new(ring(3), MAIN_SITE, None);
+        let table = RoutingTable::new(ring(3), DEFAULT_SITE_NAME, None);
         let route = RoutingTarget::Key("b", b"k");
         let choose = |random| {
             let link = table.choose_node(
@@ -304,12 +304,12 @@ mod tests {
 
     #[test]
     fn member_with_new_address_gets_new_connection() {
-        let old = RoutingTable::new(ring(3), MAIN_SITE, None);
+        let old = RoutingTable::new(ring(3), DEFAULT_SITE_NAME, None);
         assert!(!old.is_outdated_by_ring(&ring(3)));
         let n2 = NodeId::from_name("n2");
         let moved = ring(3).with_addresses(|node| (node == n2).then_some("127.0.0.1:99"));
         assert!(old.is_outdated_by_ring(&moved));
-        let new = RoutingTable::new(moved, MAIN_SITE, Some(&old));
+        let new = RoutingTable::new(moved, DEFAULT_SITE_NAME, Some(&old));
         let link = |table: &RoutingTable, name| table.node_link_by_name(name).unwrap().clone();
         assert!(Arc::ptr_eq(&link(&old, "n1"), &link(&new, "n1")));
         assert_eq!(link(&new, "n2").display_name(), "n2 (127.0.0.1:99)");
@@ -317,8 +317,8 @@ mod tests {
 
     #[test]
     fn ring_update_keeps_connections_to_remaining_members() {
-        let old = RoutingTable::new(ring(3), MAIN_SITE, None);
-        let new = RoutingTable::new(ring(4), MAIN_SITE, Some(&old));
+        let old = RoutingTable::new(ring(3), DEFAULT_SITE_NAME, None);
+        let new = RoutingTable::new(ring(4), DEFAULT_SITE_NAME, Some(&old));
         for name in ["n1", "n2", "n3"] {
             assert!(Arc::ptr_eq(
                 old.node_link_by_name(name).unwrap(),

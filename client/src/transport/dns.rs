@@ -26,9 +26,9 @@ use tokio::{
 /// The capacity of the LRU cache of host names.
 const CACHED_NAMES_MAX: NonZeroUsize = NonZeroUsize::new(4_096).expect("not zero");
 /// How many of a name's cached addresses are kept when a fallback address is added.
-const CACHED_ADDRESSES_MAX: usize = 7;
+const ADDRESSES_PER_NAME_MAX: usize = 7;
 /// How long a lookup may take before cached addresses are used.
-const CACHE_FALLBACK_AFTER: Duration = Duration::from_millis(50);
+const LOOKUP_WAIT_IF_CACHED: Duration = Duration::from_millis(50);
 /// How long the result of a lookup is reused.
 const LOOKUP_TTL: Duration = Duration::from_secs(1);
 
@@ -118,7 +118,7 @@ impl Resolver {
             if is_confirmed || cached.addresses.contains(&address) {
                 return false;
             }
-            cached.addresses.truncate(CACHED_ADDRESSES_MAX);
+            cached.addresses.truncate(ADDRESSES_PER_NAME_MAX);
             cached.addresses.push(address);
             true
         });
@@ -145,14 +145,14 @@ impl Resolver {
         self.resolve(name).await.addresses
     }
 
-    /// Looks `name` up. Waits at most [`CACHE_FALLBACK_AFTER`] if an address is cached.
+    /// Looks `name` up. Waits at most [`LOOKUP_WAIT_IF_CACHED`] if an address is cached.
     pub(super) async fn resolve(&self, name: &str) -> DnsCacheEntry {
         if let Some(entry) = self.get_or_create_entry(name) {
             self.start_lookup_if_due(name, &entry);
             let mut updates = entry.subscribe();
             drop(
                 timeout(
-                    CACHE_FALLBACK_AFTER,
+                    LOOKUP_WAIT_IF_CACHED,
                     updates.wait_for(|cached| !cached.is_lookup_pending()),
                 )
                 .await,

@@ -66,12 +66,12 @@ struct EmptyBody {}
 
 /// Wraps a list in a map, so that later releases can add fields to the body.
 #[derive(Serialize)]
-struct BucketsBody<'a> {
+struct BucketListBody<'a> {
     buckets: &'a [BucketInfo],
 }
 
 #[derive(Deserialize)]
-struct OwnedBucketsBody {
+struct OwnedBucketListBody {
     buckets: Vec<BucketInfo>,
 }
 
@@ -215,7 +215,7 @@ impl Response {
             Self::Explained(body) => frame::append(out, kind, id, body),
             Self::Bucket(body) => frame::append(out, kind, id, body),
             Self::Plan(body) => frame::append(out, kind, id, body),
-            Self::Buckets(buckets) => frame::append(out, kind, id, &BucketsBody { buckets }),
+            Self::Buckets(buckets) => frame::append(out, kind, id, &BucketListBody { buckets }),
             Self::Ring(body) => frame::append(out, kind, id, body),
             Self::Status(body) => frame::append(out, kind, id, body),
             Self::Maintenance(body) => frame::append(out, kind, id, body),
@@ -239,7 +239,7 @@ impl Response {
             kind::BUCKET_REPLY => Self::Bucket(decode_body(body)?),
             kind::PLAN_REPLY => Self::Plan(decode_body(body)?),
             kind::BUCKETS_REPLY => {
-                Self::Buckets(decode_body(body).map(|body: OwnedBucketsBody| body.buckets)?)
+                Self::Buckets(decode_body(body).map(|body: OwnedBucketListBody| body.buckets)?)
             }
             kind::RING_REPLY => Self::Ring(decode_body(body)?),
             kind::STATUS_REPLY => Self::Status(decode_body(body)?),

@@ -13,7 +13,7 @@ pub(super) struct BroadcastQueue {
 
 impl BroadcastQueue {
     /// Sets how many times a member's update has been sent. Pass zero to start gossiping a new update.
-    pub(super) fn insert(&mut self, node: NodeId, sent: u32) {
+    pub(super) fn set_send_count(&mut self, node: NodeId, sent: u32) {
         self.remove(node);
         self.send_counts.insert(node, sent);
         self.by_send_count.insert((sent, node));

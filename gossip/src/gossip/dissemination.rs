@@ -11,10 +11,10 @@ use std::collections::BTreeMap;
 use quorate_ring::NodeId;
 use rand::RngExt as _;
 
-use super::{Event, Gossip, MemberEntry, Output, SYNC_RETRY_PROBE_INTERVALS};
+use super::{Event, Gossip, MemberEntry, Output, PROBE_INTERVALS_PER_SYNC_RETRY};
 use crate::{
     member::{MemberState, MemberUpdate},
-    message::{Message, MessageKind, SYNC_UPDATES_MAX, UPDATES_MAX},
+    message::{Message, MessageKind, PIGGYBACKED_UPDATES_MAX, SYNC_UPDATES_MAX},
     time::Instant,
 };
 
@@ -71,7 +71,7 @@ impl Gossip {
         }
         self.are_neighbours_stale |=
             (before.state == MemberState::Down) != (update.state == MemberState::Down);
-        self.broadcasts.insert(update.node, 0);
+        self.broadcasts.set_send_count(update.node, 0);
         if (before.state, before.uuid, before.boot) != (update.state, update.uuid, update.boot) {
             row.state_since = now;
             self.outputs
@@ -97,11 +97,11 @@ impl Gossip {
             .incarnation
             .max(update.incarnation)
             .saturating_add(1);
-        self.broadcasts.insert(self.me.node, 0);
+        self.broadcasts.set_send_count(self.me.node, 0);
     }
 
     pub(super) fn send(&mut self, to: NodeId, kind: MessageKind) {
-        let mut updates = Vec::with_capacity(UPDATES_MAX);
+        let mut updates = Vec::with_capacity(PIGGYBACKED_UPDATES_MAX);
         // Include the receiver's own row first if it says suspect or down, or describes a previous process.
         // Only the receiver can refute that row.
         if let Some(row) = self.members.get(&to)
@@ -112,8 +112,11 @@ impl Gossip {
         }
         let transmit_limit = 3 * (usize::BITS - self.members.len().leading_zeros()) + 3;
         // Fetch two extra updates, because the loop skips those about this node and the receiver.
-        for (sent, node) in self.broadcasts.least_sent_updates(UPDATES_MAX + 2) {
-            if updates.len() >= UPDATES_MAX {
+        for (sent, node) in self
+            .broadcasts
+            .least_sent_updates(PIGGYBACKED_UPDATES_MAX + 2)
+        {
+            if updates.len() >= PIGGYBACKED_UPDATES_MAX {
                 break;
             }
             if let Some(row) = self.members.get(&node)
@@ -124,7 +127,7 @@ impl Gossip {
             if transmit_limit <= sent + 1 {
                 self.broadcasts.remove(node);
             } else {
-                self.broadcasts.insert(node, sent + 1);
+                self.broadcasts.set_send_count(node, sent + 1);
             }
         }
         self.send_with_updates(to, kind, updates);
@@ -141,7 +144,7 @@ impl Gossip {
         let pause = if self.is_sync_acked {
             self.config.sync_interval
         } else {
-            self.config.probe_interval * SYNC_RETRY_PROBE_INTERVALS
+            self.config.probe_interval * PROBE_INTERVALS_PER_SYNC_RETRY
         };
         self.next_sync = now + self.health.scale_timeout(pause);
         let live = self.neighbours_in_state(|state| state != MemberState::Down);

@@ -18,7 +18,7 @@ use super::Gossip;
 use crate::member::MemberState;
 
 /// The rotating neighbour advances to the next member after this many probes.
-const PROBES_PER_ROTATION: u32 = 40;
+const PROBES_PER_NEIGHBOUR_ROTATION: u32 = 40;
 
 impl Gossip {
     /// True if this node probes the member regularly, even when there are no requests.
@@ -54,7 +54,7 @@ impl Gossip {
             let adjacent = [distances.clone().min(), distances.max()];
             neighbours.extend(adjacent.into_iter().flatten().map(|(_, node)| node));
         }
-        if self.is_rotation_due() {
+        if self.is_neighbour_rotation_due() {
             let next = live.iter().find(|node| self.rotating_neighbour < **node);
             self.rotating_neighbour = *next
                 .or_else(|| live.first())
@@ -85,8 +85,8 @@ impl Gossip {
         next.copied().filter(|_| is_unknown)
     }
 
-    pub(super) const fn is_rotation_due(&self) -> bool {
-        self.probe_round % PROBES_PER_ROTATION == PROBES_PER_ROTATION - 1
+    pub(super) const fn is_neighbour_rotation_due(&self) -> bool {
+        self.probe_round % PROBES_PER_NEIGHBOUR_ROTATION == PROBES_PER_NEIGHBOUR_ROTATION - 1
     }
 
     /// Returns the neighbours whose state satisfies `predicate`.

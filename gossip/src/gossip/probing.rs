@@ -188,9 +188,9 @@ impl Gossip {
             .mul_f64(f64::from(members).log10().max(1.0))
     }
 
-    pub(super) fn expire_suspects(&mut self, now: Instant) {
+    pub(super) fn mark_expired_suspects_down(&mut self, now: Instant) {
         let expired = self
-            .suspect_entries()
+            .suspected_members()
             .filter(|row| row.suspicion_deadline <= now);
         let down: Vec<MemberUpdate> = expired.map(|row| row.update).collect();
         for update in down {
@@ -201,7 +201,7 @@ impl Gossip {
 
     /// Postpones all deadlines if this process was paused, because acks and refutations may have arrived
     /// during the pause and still be unread.
-    pub(super) fn compensate_for_pause(&mut self, now: Instant) {
+    pub(super) fn extend_deadlines_after_pause(&mut self, now: Instant) {
         let late = now.since(self.poll_timeout());
         if self.config.health_score_max == 0 || late < self.config.probe_timeout {
             return;
@@ -225,7 +225,7 @@ impl Gossip {
     /// order (SWIM, section 4.3). In some rounds a member that is down is probed instead.
     pub(super) fn next_probe_target(&mut self) -> Option<NodeId> {
         self.probe_round = self.probe_round.wrapping_add(1);
-        if self.are_neighbours_stale || self.is_rotation_due() {
+        if self.are_neighbours_stale || self.is_neighbour_rotation_due() {
             self.choose_neighbours();
         }
         let down = self.down.len();

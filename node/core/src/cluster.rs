@@ -29,9 +29,9 @@ use crate::{
     model::{gc_epoch::GcEpoch, limits::Limits, versions::ContextMacKey},
     storage::{
         BucketId, RecordKey,
-        data_dir_identity::{Identity, process_state::Lifecycle},
-        lost_range::Gap,
-        merkle_trie::Depth,
+        data_dir_identity::{Identity, process_state::ProcessLifecycleState},
+        lost_range::LostTokenRange,
+        merkle_trie::MerkleDepth,
     },
 };
 
@@ -58,7 +58,7 @@ pub mod unopenable_store;
 /// could outvote a node with a wrong clock or an outdated data directory.
 const AUTONOMOUS_SITE_MEMBERS_MIN: usize = 3;
 /// An unusable address, given to clients for a removed member that is still listed in the old ring.
-const NO_ADDRESS: &str = "0.0.0.0:0";
+const REMOVED_MEMBER_DUMMY_ADDRESS: &str = "0.0.0.0:0";
 
 /// The observations from which the `health` module derives each node's health conditions.
 #[derive(Debug, Default)]
@@ -118,7 +118,7 @@ pub(crate) struct Cluster {
     pub(crate) host_status: HostStatus,
     pub(crate) health: HealthObservations,
     /// The key ranges in which the store may lack records because it dropped corrupt blocks. Sorted.
-    pub(crate) gaps: Vec<Gap>,
+    pub(crate) gaps: Vec<LostTokenRange>,
 }
 
 impl Cluster {
@@ -135,9 +135,9 @@ impl Cluster {
         let initial_ring = Arc::clone(&options.initial_ring);
         // Until a bucket is changed, the default bucket's settings come from the cluster's initial
         // ring. They must not change with the number of members.
-        let config = options.stored_ring.current_config(&initial_ring);
+        let config = options.stored_ring.stored_or_initial_config(&initial_ring);
         let catalogue = Catalogue::from_config(&config, initial_ring.configured_replicas_max())?;
-        let (ring, other) = read_and_extra_write_rings(&config);
+        let (ring, other) = read_ring_and_extra_write_ring(&config);
         let process_id = (options.identity.uuid, options.identity.boot_count);
         let gossip = options.gossip.clone();
         let mut cluster = Self {
@@ -201,7 +201,7 @@ impl Cluster {
         let member = member
             .or_else(pending)
             .or_else(|| self.config.member(node))
-            .or_else(|| self.addresses.own_member());
+            .or_else(|| self.addresses.own_announced_member());
         member.map_or_else(|| self.ring.default_bucket_site(), |member| &member.site)
     }
 
@@ -225,9 +225,9 @@ impl Cluster {
     }
 
     /// Returns the longest round-trip time to any of `nodes` in a remote site; zero if all are local.
-    pub(crate) fn round_trip_to_remote(&self, nodes: impl Iterator<Item = NodeId>) -> Duration {
+    pub(crate) fn longest_cross_site_rtt(&self, nodes: impl Iterator<Item = NodeId>) -> Duration {
         let remote = nodes.filter(|node| self.is_in_remote_site(*node));
-        let round_trips = remote.map(|node| self.gossip.round_trip(node));
+        let round_trips = remote.map(|node| self.gossip.round_trip_time(node));
         round_trips.max().unwrap_or_default()
     }
 
@@ -263,7 +263,7 @@ impl Cluster {
             self.config.epoch < config.epoch,
             "the epoch in force only rises"
         );
-        (self.ring, self.second_ring) = read_and_extra_write_rings(config);
+        (self.ring, self.second_ring) = read_ring_and_extra_write_ring(config);
         let checked = "only a readable configuration is stored";
         if config.buckets != self.config.buckets || !self.ring.placement_rules().is_empty() {
             let agreed =
@@ -282,11 +282,11 @@ impl Cluster {
 
     /// Returns the depth of the Merkle trees, in O(members) time. The depth is derived from the
     /// configuration, so nodes with the same epoch agree on it.
-    pub(crate) fn merkle_tree_depth(&self) -> Depth {
+    pub(crate) fn merkle_tree_depth(&self) -> MerkleDepth {
         let of = |ring: &Ring| {
-            Depth::for_cluster_size(ring.members(), self.limits.tree_depth_thresholds)
+            MerkleDepth::for_cluster_size(ring.members(), self.limits.tree_depth_thresholds)
         };
-        of(&self.ring).min(self.second_ring.as_deref().map_or(Depth::MAX, of))
+        of(&self.ring).min(self.second_ring.as_deref().map_or(MerkleDepth::MAX, of))
     }
 
     pub(crate) fn handle_gossip(&mut self, from: NodeId, message: GossipMessage) {
@@ -329,11 +329,13 @@ impl Cluster {
     /// The copies do not count until the other members have verified that the data directory is up to date.
     /// In a rebuild, they count only once the members have declared the old directory lost. Records merged
     /// before that declaration are quarantined.
-    pub(crate) fn may_count_for_quorum(&self, lifecycle: Lifecycle) -> bool {
+    pub(crate) fn may_count_for_quorum(&self, lifecycle: ProcessLifecycleState) -> bool {
         match lifecycle {
-            Lifecycle::Serving | Lifecycle::ServingSite | Lifecycle::Isolated => true,
-            Lifecycle::Unregistered | Lifecycle::Quarantining => false,
-            Lifecycle::Rebuilding => {
+            ProcessLifecycleState::Serving
+            | ProcessLifecycleState::ServingSite
+            | ProcessLifecycleState::Isolated => true,
+            ProcessLifecycleState::Unregistered | ProcessLifecycleState::Quarantining => false,
+            ProcessLifecycleState::Rebuilding => {
                 let directory = self.config.voter_data_dir_id(self.me);
                 directory.is_none_or(|directory| directory == NodeUuid::NONE)
             }
@@ -345,7 +347,7 @@ impl Cluster {
         match self.config.voter_data_dir_id(self.me) {
             // A node that is joining the ring fetches all its records anyway, so earlier losses do
             // not matter.
-            None if self.config.acceptor_data_dir_id(self.me) == Some(identity.uuid) => false,
+            None if self.config.paxos_acceptor_data_dir_id(self.me) == Some(identity.uuid) => false,
             // This is the only member, so no other node has records that it lacks.
             Some(_) if self.config.voters.len() == 1 => false,
             Some(directory) if directory != NodeUuid::ANY => directory != identity.uuid,
@@ -376,17 +378,17 @@ impl Cluster {
     /// True unless `node` has stopped responding to this node's heartbeats. Requests are routed to reachable
     /// nodes.
     pub(crate) fn can_reach(&self, node: NodeId) -> bool {
-        self.heartbeats.reaches(node)
+        self.heartbeats.is_peer_reachable(node)
     }
 
     /// True if the cluster has too many members for all-to-all messages.
-    pub(crate) fn is_too_large_for_broadcast(&self) -> bool {
+    pub(crate) fn is_too_large_for_all_to_all(&self) -> bool {
         self.config.voters.len() > self.limits.small_cluster_peers + 1
     }
 
     /// True if this node pushes state changes to `node`. A large cluster pushes only to gossip neighbours.
-    pub(crate) fn pushes_updates_to(&self, node: NodeId) -> bool {
-        !self.is_too_large_for_broadcast() || self.gossip.is_neighbour(node)
+    pub(crate) fn should_push_state_changes_to(&self, node: NodeId) -> bool {
+        !self.is_too_large_for_all_to_all() || self.gossip.is_neighbour(node)
     }
 
     /// Returns the unreachable members of the ring. If this node is isolated from all its gossip neighbours,
@@ -399,7 +401,7 @@ impl Cluster {
 
     /// True if this node reaches a majority of the ring, or of its own site if that can operate alone. The
     /// node counts itself.
-    pub(crate) fn reaches_majority(&self) -> bool {
+    pub(crate) fn can_reach_majority(&self) -> bool {
         let unreachable: Vec<NodeId> = self.unreachable_members().collect();
         2 * unreachable.len() < self.ring.members().len()
             || self.has_local_site_majority(|node| !unreachable.contains(&node))
@@ -449,7 +451,7 @@ impl Cluster {
     }
 
     /// Returns a member of the ring with its current address.
-    pub(crate) fn with_current_address(&self, member: &Member) -> Member {
+    pub(crate) fn member_with_current_address(&self, member: &Member) -> Member {
         let mut member = member.clone();
         if let Some(address) = self.addresses.announced_address(member.id) {
             address.clone_into(&mut member.address);
@@ -459,10 +461,10 @@ impl Cluster {
 
     /// Returns the ring that serves reads, with the current addresses of its members. Clients route
     /// their requests by this ring.
-    pub(crate) fn routing_ring(&self) -> Ring {
+    pub(crate) fn ring_for_client_routing(&self) -> Ring {
         self.ring.with_addresses(|node| {
             if self.is_unadmitted(node) {
-                return Some(NO_ADDRESS);
+                return Some(REMOVED_MEMBER_DUMMY_ADDRESS);
             }
             self.addresses.announced_address(node)
         })
@@ -582,7 +584,9 @@ pub(crate) fn is_ring_member(config: &ClusterConfig, node: NodeId) -> bool {
 
 /// Returns the ring that serves reads and, during a ring change, the second ring in which writes
 /// need a quorum.
-pub(crate) fn read_and_extra_write_rings(config: &ClusterConfig) -> (Arc<Ring>, Option<Arc<Ring>>) {
+pub(crate) fn read_ring_and_extra_write_ring(
+    config: &ClusterConfig,
+) -> (Arc<Ring>, Option<Arc<Ring>>) {
     (
         Arc::new(config.ring_for_reads()),
         config.write_only_ring().map(Arc::new),

@@ -81,5 +81,5 @@ pub mod storage;
 pub use serve::put::timestamp_and_expiry::send_time_in_op_id;
 pub use serve::range_read::{
     cursor::{CursorScope, unverified_cursor_position},
-    key_listing::listing_cursor,
+    key_listing::encode_listing_cursor,
 };

@@ -56,7 +56,7 @@ use crate::{
     storage::{
         RecordKey,
         data_dir_identity::member_incarnations::{
-            DataDirAnnouncement, DataDirVerdict, KnownIncarnation,
+            DataDirAnnouncement, DataDirCheckResult, KnownIncarnation,
         },
     },
 };
@@ -423,7 +423,7 @@ pub struct DataDirAnnounceResponse {
     pub nonce: u64,
     /// Whether the process may continue under the data directory's UUID.
     #[serde(rename = "opinion")]
-    pub verdict: DataDirVerdict,
+    pub verdict: DataDirCheckResult,
     /// The epoch of the responding node's cluster configuration.
     pub epoch: RingEpoch,
     /// True if the data of the responding node counts towards read quorums.

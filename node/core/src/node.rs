@@ -41,7 +41,7 @@ use crate::{
     message::{ClientProtocol, Message, Principal, TraceParent, maintenance::ScrubProgress},
     node::components::Components,
     runtime::context::SharedState,
-    storage::{Command, Completion, lost_range::Gap},
+    storage::{Command, Completion, lost_range::LostTokenRange},
 };
 
 pub use crate::{
@@ -80,7 +80,7 @@ impl Node {
         let mut components = Components::new(options, &shared.cluster);
         shared
             .replica
-            .set_tree_depth(shared.cluster.merkle_tree_depth());
+            .set_merkle_tree_depth(shared.cluster.merkle_tree_depth());
         components.derived_tables().configure(&shared.cx());
         if let Some(why) = unfinished {
             components
@@ -89,7 +89,7 @@ impl Node {
         }
         shared
             .cluster
-            .record_staged_joins(&mut shared.out, components.staging.staged());
+            .admit_nodes_with_staged_join(&mut shared.out, components.staging.staged_changes());
         shared.cluster.connect_to_members(&mut shared.out);
         components
             .directory
@@ -108,7 +108,10 @@ impl Node {
         request: Request,
     ) {
         self.shared.cluster.now = now;
-        self.shared.out.activity.begin(now, id, principal, &request);
+        self.shared
+            .out
+            .activity
+            .begin_client_request(now, id, principal, &request);
         self.components
             .handle_request(&mut self.shared, id, principal, request);
         self.shared.out.activity.clear_current_request();
@@ -136,7 +139,7 @@ impl Node {
         response: &Response,
     ) {
         let activity = &mut self.shared.out.activity;
-        activity.begin(now, id, principal, request);
+        activity.begin_client_request(now, id, principal, request);
         activity.on_client_reply(id, response);
         activity.clear_current_request();
     }
@@ -162,7 +165,10 @@ impl Node {
         {
             return;
         }
-        self.shared.cluster.addresses.mark_peer_notified(from);
+        self.shared
+            .cluster
+            .addresses
+            .mark_peer_aware_of_address(from);
         let SharedState { cluster, out, .. } = &mut self.shared;
         cluster.heartbeats.on_message(out, now.mono, from, &message);
         // Heartbeats do not prove health: a node that receives nothing still sends them, yet is down.
@@ -172,7 +178,7 @@ impl Node {
         self.shared
             .latencies
             .health
-            .on_received(from, &message, now.mono);
+            .on_message_received(from, &message, now.mono);
         self.components.receive(&mut self.shared, from, message);
         self.components.drain_queues(&mut self.shared);
     }
@@ -215,20 +221,20 @@ impl Node {
             // After a failure of the store, only events leave the node.
             let is_muted = self.components.store_failed && !matches!(output, NodeOutput::Event(_));
             if !is_muted && !self.shared.cluster.targets_unadmitted_node(&output) {
-                self.time_request(&output);
+                self.start_latency_timer_for_output(&output);
                 return Some(output);
             }
         }
     }
 
-    fn time_request(&mut self, output: &NodeOutput) {
+    fn start_latency_timer_for_output(&mut self, output: &NodeOutput) {
         let (cluster, health) = (&self.shared.cluster, &mut self.shared.latencies.health);
         // A distant site always lags behind this one, and so may a forwarded write that waits for it.
         if let NodeOutput::Send { to, message, .. } = output
             && !cluster.is_in_remote_site(*to)
             && !(matches!(message, Message::Forward(_)) && cluster.has_several_sites())
         {
-            health.on_sent(*to, message, cluster.now.mono);
+            health.on_message_sent(*to, message, cluster.now.mono);
         } else if let NodeOutput::Store(Command::Write { .. }) = output {
             health.on_local_write_started(cluster.me, cluster.now.mono);
         }
@@ -255,14 +261,14 @@ impl Node {
     /// Reports the store's gaps: token ranges in which corrupt blocks were dropped. Call it before
     /// the completion of any scan that may have met a new gap. The node refills the gaps from other
     /// replicas, and then deletes their markers.
-    pub fn handle_lost_token_ranges(&mut self, gaps: Vec<Gap>) {
+    pub fn handle_lost_token_ranges(&mut self, gaps: Vec<LostTokenRange>) {
         self.components.record_lost_ranges(&mut self.shared, gaps);
     }
 
     /// Returns the number of the latest compaction request, once the scrub that precedes the compaction
     /// has ended and the store may begin to compact.
     #[must_use]
-    pub fn runnable_compaction_number(&self) -> Option<u64> {
+    pub fn ready_compaction_request_seq(&self) -> Option<u64> {
         let requested = self.components.compaction_requested;
         (self
             .components
@@ -331,7 +337,11 @@ impl Node {
         member: &Member,
     ) -> Result<JoinResponse, ErrorBody> {
         self.shared.cluster.now = now;
-        if !self.view().is_ready() || self.view().awaits_join_approval(self.shared.cluster.me) {
+        if !self.state_view().is_ready()
+            || self
+                .state_view()
+                .awaits_join_approval(self.shared.cluster.me)
+        {
             let message = "this node is not ready yet; try again, or try another node";
             return Err(ErrorBody::new(ErrorCode::Unavailable, message));
         }
@@ -360,7 +370,7 @@ impl Node {
             .cluster
             .record_unopenable_store(member.id, message);
         Ok(JoinResponse {
-            report: Some(self.view().rebuild_source_report()),
+            report: Some(self.state_view().fitness_as_rebuild_source()),
             ..response?
         })
     }
@@ -376,8 +386,8 @@ impl Node {
 
     /// Begins or ends draining, and returns true if that is a change. After a grace period, a
     /// draining node rejects clients' data requests as `draining`. It still serves other nodes.
-    pub fn set_drained(&mut self, on: bool) -> bool {
-        self.components.set_drained(&mut self.shared, on)
+    pub fn set_draining(&mut self, on: bool) -> bool {
+        self.components.set_draining(&mut self.shared, on)
     }
 
     /// Advertises this node's `HOST:PORT` for a client protocol to its peers. `None` withdraws the address.
@@ -401,7 +411,7 @@ impl Node {
 
     /// Returns a read-only view of the node's state, for the server and the simulator's oracles.
     #[must_use]
-    pub const fn view(&self) -> StateView<'_> {
+    pub const fn state_view(&self) -> StateView<'_> {
         StateView {
             shared: &self.shared,
             components: &self.components,

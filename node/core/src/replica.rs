@@ -59,19 +59,19 @@ use self::{
     counter::CounterWriteState,
     expiry::expire,
     hint_index::HintIndex,
-    io_batch_state::{BatchedRead, JobGroupIo},
+    io_batch_state::{BatchedRead, JobGroupIoBatches},
     key_job::{ActiveKey, AwaitedStoreWrite, NextStoreWriteFlags, StoreWritePurpose},
-    local_record::encode_record,
+    local_record::encode_as_local_record,
 };
 use crate::{
     model::{gc_epoch::GcEpoch, limits::Limits, versions::DotAllocator},
     storage::{
         Command, IoId, RecordKey, UnreadableError,
-        data_dir_identity::{Identity, process_state::Lifecycle},
+        data_dir_identity::{Identity, process_state::ProcessLifecycleState},
         format::Record,
         gc_epochs::{GcEpochs, slot_of_token},
-        lost_range::Gap,
-        merkle_trie::Depth,
+        lost_range::LostTokenRange,
+        merkle_trie::MerkleDepth,
         scan::StoreRange,
     },
 };
@@ -99,7 +99,7 @@ pub(crate) struct Replica {
     /// The GC epoch of each slot. Incoming records with a lower value are rejected, because they could bring
     /// back deleted data.
     pub(crate) gc_epochs: GcEpochs,
-    lifecycle: Lifecycle,
+    lifecycle: ProcessLifecycleState,
     /// How many records this process has quarantined: set aside, because they may hold deleted data.
     quarantined_count: u64,
     /// True if this node's data counts towards read quorums.
@@ -115,14 +115,14 @@ pub(crate) struct Replica {
     hints: HintIndex,
     pub(crate) counters: CounterWriteState,
     /// The depth of the Merkle trees.
-    depth: Depth,
+    depth: MerkleDepth,
     /// For each Merkle leaf, how many writes of its records are in progress.
     writes_per_leaf: BTreeMap<u32, usize>,
     /// The store's writes in progress.
     pending_writes: ByIoId<StoreWritePurpose>,
     /// The store's reads in progress.
     pending_reads: ByIoId<BatchedRead>,
-    slice: JobGroupIo,
+    slice: JobGroupIoBatches,
     pub(crate) range_trackers: RangeWriteTrackers,
     /// The id of the last write that the store has completed or rejected.
     last_completed_write: IoId,
@@ -138,7 +138,7 @@ pub(crate) struct Replica {
     corruptions: CorruptionTracker,
     /// The token ranges lost to corruption whose recovery is unconfirmed. A strong key's record there may be
     /// an outdated copy from a transfer, so this node must not vote on it.
-    pub(crate) non_voting_gaps: Vec<Gap>,
+    pub(crate) non_voting_gaps: Vec<LostTokenRange>,
     changes: VecDeque<CompletedRecordWrite>,
 }
 
@@ -157,7 +157,7 @@ impl Replica {
             ),
             identity,
             gc_epochs,
-            lifecycle: Lifecycle::Unregistered,
+            lifecycle: ProcessLifecycleState::Unregistered,
             quarantined_count: 0,
             counts_for_reads: false,
             write_count: 0,
@@ -167,11 +167,11 @@ impl Replica {
             cache: RecordCache::new(limits.cache_bytes_max),
             hints: HintIndex::new(limits),
             counters: CounterWriteState::new(limits),
-            depth: Depth::MIN,
+            depth: MerkleDepth::MIN,
             writes_per_leaf: BTreeMap::new(),
             pending_writes: <_>::default(),
             pending_reads: <_>::default(),
-            slice: JobGroupIo::default(),
+            slice: JobGroupIoBatches::default(),
             range_trackers: RangeWriteTrackers::default(),
             last_completed_write: IoId(0),
             last_io_before_gap: IoId(0),
@@ -186,7 +186,7 @@ impl Replica {
         }
     }
 
-    pub(crate) fn identity(&self) -> &Identity {
+    pub(crate) fn data_dir_identity(&self) -> &Identity {
         &self.identity
     }
 
@@ -196,14 +196,14 @@ impl Replica {
         self.gc_epochs.epoch_of_slot(slot_of_token(token))
     }
 
-    pub(crate) const fn lifecycle(&self) -> Lifecycle {
+    pub(crate) const fn lifecycle(&self) -> ProcessLifecycleState {
         self.lifecycle
     }
 
     /// True while the node sets all its records aside (quarantines them), because they may hold deleted
     /// data. It reads and merges no records meanwhile.
     pub(crate) const fn is_quarantining_records(&self) -> bool {
-        matches!(self.lifecycle, Lifecycle::Quarantining)
+        matches!(self.lifecycle, ProcessLifecycleState::Quarantining)
     }
 
     /// How many records this process has quarantined: set aside, because they may hold deleted data.
@@ -231,12 +231,12 @@ impl Replica {
     }
 
     /// Stops tracking the keys that were unreadable only because they lay in this lost token range.
-    pub(crate) fn on_lost_range_recovered(&mut self, gap: Gap) {
+    pub(crate) fn on_lost_range_recovered(&mut self, gap: LostTokenRange) {
         self.corruptions.on_lost_range_recovered(gap);
     }
 
     /// Sets the lost token ranges in which writes no longer wait for recovery. They must have no strong keys.
-    pub(crate) fn set_unrecoverable_ranges(&mut self, gaps: Vec<Gap>) {
+    pub(crate) fn set_unrecoverable_ranges(&mut self, gaps: Vec<LostTokenRange>) {
         self.corruptions.unrecoverable = gaps;
     }
 
@@ -267,7 +267,7 @@ impl Replica {
 
     /// Returns the durable state of each key in the token range that has jobs or writes in progress.
     /// Skips hints, and keys that are still being read.
-    pub(crate) fn active_keys_durable_states(
+    pub(crate) fn durable_states_of_active_keys(
         &self,
         tokens: RangeInclusive<u64>,
     ) -> impl Iterator<Item = (&RecordKey, &LocalRecord)> {
@@ -281,13 +281,13 @@ impl Replica {
 
     /// Starts tracking writes to a range of this node's records. Call this before scanning the range.
     pub(crate) fn track_writes_in_range(&mut self, keys: StoreRange) -> RangeWriteTracker {
-        let active = self.active_keys_durable_states(keys.token_range());
+        let active = self.durable_states_of_active_keys(keys.token_range());
         let in_progress: Vec<Bytes> = active.map(|(key, _)| key.store_key()).collect();
         self.range_trackers.start_tracking(keys, &in_progress)
     }
 
     /// True if the key has no job in progress, no cached record and no known corruption.
-    pub(crate) fn has_no_in_memory_state(&self, key: &RecordKey) -> bool {
+    pub(crate) fn is_key_absent_from_memory(&self, key: &RecordKey) -> bool {
         let location = key.into();
         !self.active_keys.contains_key(&location)
             && self.cache.peek(&location).is_none()
@@ -306,7 +306,7 @@ impl Replica {
     }
 
     /// Changes the depth of the Merkle trees, and recounts the writes in progress per leaf.
-    pub(crate) fn set_tree_depth(&mut self, depth: Depth) {
+    pub(crate) fn set_merkle_tree_depth(&mut self, depth: MerkleDepth) {
         if self.depth != depth {
             let mut writing = BTreeMap::new();
             for token in self.tokens_being_written() {
@@ -343,7 +343,7 @@ impl Replica {
     }
 
     /// Returns the number of keys with work in progress, and the bytes of uncompleted store writes.
-    pub(crate) fn active_keys_and_write_bytes(&self) -> (usize, usize) {
+    pub(crate) fn active_key_and_write_byte_counts(&self) -> (usize, usize) {
         (self.active_keys.len(), self.pending_write_bytes)
     }
 
@@ -366,7 +366,7 @@ impl Replica {
         }
         let from_cache = self
             .cache
-            .find(&location)
+            .get_and_mark_used(&location)
             .map(LocalRecord::Present)
             .or_else(|| {
                 if let Job::DeleteIfUnchanged(_, unchanged) = &job {
@@ -730,7 +730,7 @@ impl Replica {
         match &entry.latest {
             LocalRecord::Present(stored) if stored.record.suspect => {
                 entry.latest =
-                    encode_record(&location.key, stored.record.version_set.clone(), false);
+                    encode_as_local_record(&location.key, stored.record.version_set.clone(), false);
                 return AwaitedStoreWrite::ForNextWrite;
             }
             LocalRecord::Unreadable if deletes_unreadable => {
@@ -757,7 +757,7 @@ impl Replica {
         if merge.incoming.ballot().is_some()
             || local.is_some_and(|record_state| record_state.ballot().is_some())
         {
-            return self.store_repair_copy(entry, location, merge);
+            return self.store_strong_repair_copy(entry, location, merge);
         }
         let received = match self.merge_received_state(location, local, merge.incoming) {
             Ok(received) => received,
@@ -785,7 +785,7 @@ impl Replica {
                 };
                 LocalRecord::Present(Arc::new(StoredRecord::new(record, bytes)))
             }
-            Some(_) | None => encode_record(&location.key, received.version_set, suspect),
+            Some(_) | None => encode_as_local_record(&location.key, received.version_set, suspect),
         };
         AwaitedStoreWrite::ForNextWrite
     }

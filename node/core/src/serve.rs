@@ -31,7 +31,7 @@ use quorate_wire::{
 use crate::model::versions::{Dot, Sibling, VersionSet};
 
 /// Maximum number of keys in one page.
-pub const KEYS_PAGE_MAX: u32 = 1_000;
+pub const KEYS_PER_PAGE_MAX: u32 = 1_000;
 
 /// Converts a sibling of `state` to the version that clients see, with the conflicts of its value.
 pub(crate) fn to_version_with_conflicts(
@@ -57,13 +57,13 @@ pub fn fill_salvage_versions(row: &mut QuarantineRow, state: &VersionSet, now_ms
             .push(to_version_with_conflicts(state, dot, sibling, live));
         row.ttls_ms.push(ttl);
     }
-    add_omitted_conflicts(state, &mut row.versions);
+    add_conflicts_that_fit_frame(state, &mut row.versions);
     row.corrupt = false;
 }
 
 /// Adds the document conflicts that [`to_version_with_conflicts`] has omitted, as far as they fit in a
 /// response frame.
-pub(crate) fn add_omitted_conflicts(state: &VersionSet, versions: &mut [Version]) {
+pub(crate) fn add_conflicts_that_fit_frame(state: &VersionSet, versions: &mut [Version]) {
     for version in versions
         .iter_mut()
         .filter(|version| version.omitted_conflicts > 0)
@@ -73,7 +73,7 @@ pub(crate) fn add_omitted_conflicts(state: &VersionSet, versions: &mut [Version]
 }
 
 fn add_document_conflicts(state: &VersionSet, version: &mut Version, pointer_bytes_max: usize) {
-    let conflicts = state.rules().conflicts(pointer_bytes_max);
+    let conflicts = state.mode_behavior().conflicts(pointer_bytes_max);
     version.conflicts = conflicts.by_pointer;
     version.omitted_conflicts = conflicts.omitted_fields;
 }

@@ -27,6 +27,6 @@ pub use self::{
     table::{COMMANDS, DEL, SMEMBERS, TYPE, lookup, lookup_and_check_arity},
 };
 pub(crate) use self::{
-    key_command::{CausalPut, EffectOnValue},
+    key_command::{EffectOnValue, PutWithCausalContext},
     spec::CpuCostModel,
 };

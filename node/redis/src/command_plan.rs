@@ -22,9 +22,9 @@ use crate::{
 };
 
 /// The first byte of the sort keys of a hash's fields.
-pub const FIELD_PREFIX: &[u8] = b"h";
+pub const HASH_FIELD_SORT_KEY_PREFIX: &[u8] = b"h";
 /// The first byte of the sort keys of a set's members.
-pub const MEMBER_PREFIX: &[u8] = b"s";
+pub const SET_MEMBER_SORT_KEY_PREFIX: &[u8] = b"s";
 
 /// The bucket settings that determine which Redis commands are supported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,7 +113,7 @@ impl BucketKind {
         if is_document && let Some(first) = parts.clone().next() {
             document_as_hash::check_command_supported(
                 command.name,
-                &command.command_for_one_key(apply, first[1..].to_vec()),
+                &command.to_partial_key_command(apply, first[1..].to_vec()),
             )?;
         }
         // A document is a single record even in a sorted bucket, so its hash commands are not split.
@@ -128,7 +128,7 @@ impl BucketKind {
             }
         }
         let steps = parts.map(move |part| {
-            let step = command.command_for_one_key(apply, part[1..].to_vec());
+            let step = command.to_partial_key_command(apply, part[1..].to_vec());
             (Name::from_key(part[0].clone()), step)
         });
         Ok(CommandPlan::Steps(Box::new(steps), split.reply_combiner()))
@@ -158,7 +158,7 @@ impl BucketKind {
         if let ArgumentGrouping::Each(count, _) = split
             && !members.len().is_multiple_of(count.into())
         {
-            return Err(Reply::wrong_arity(name));
+            return Err(Reply::wrong_arity_error(name));
         }
         let max = SORT_KEY_BYTES_MAX - 1;
         if split
@@ -170,9 +170,9 @@ impl BucketKind {
             )));
         }
         let prefix = if command.has_flag(CommandFlag::Hash) {
-            FIELD_PREFIX
+            HASH_FIELD_SORT_KEY_PREFIX
         } else {
-            MEMBER_PREFIX
+            SET_MEMBER_SORT_KEY_PREFIX
         };
         let steps = split.split_arguments(members).map(move |part| {
             let record = Name::new(argv[1].clone(), [prefix, &part[0]].concat());
@@ -208,7 +208,9 @@ fn field_or_member_command(
         SortedBucketItemCommand::Del => step(keys::del, EffectOnValue::Deletes),
         SortedBucketItemCommand::Exists => step(keys::exists, EffectOnValue::NeedsPresence),
         SortedBucketItemCommand::Get => step(strings::get, EffectOnValue::NeedsValue),
-        SortedBucketItemCommand::IncrBy => step(strings::incrby, EffectOnValue::of_incrby(args)),
+        SortedBucketItemCommand::IncrBy => {
+            step(strings::incrby, EffectOnValue::effect_of_incrby(args))
+        }
         SortedBucketItemCommand::IncrByFloat => {
             step(strings::incrbyfloat, EffectOnValue::NeedsValue)
         }

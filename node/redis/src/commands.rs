@@ -121,7 +121,7 @@ pub(crate) fn integer_arg_at(args: &[Bytes], at: usize) -> Result<i64, Reply> {
     integer_arg(&args[at])
 }
 
-pub(crate) fn is_keyword(argument: &[u8], word: &str) -> bool {
+pub(crate) fn matches_keyword(argument: &[u8], word: &str) -> bool {
     argument.eq_ignore_ascii_case(word.as_bytes())
 }
 
@@ -250,14 +250,14 @@ impl ScanOptions {
         let mut pattern = None;
         let mut options = args[1..].iter();
         while let Some(option) = options.next() {
-            if is_keyword(option, "match") {
+            if matches_keyword(option, "match") {
                 pattern = Some(options.next().ok_or_else(syntax_error)?);
-            } else if is_keyword(option, "count") {
+            } else if matches_keyword(option, "count") {
                 parsed.count = integer_arg(options.next().ok_or_else(syntax_error)?)?;
                 if parsed.count < 1 {
                     return Err(syntax_error());
                 }
-            } else if is_keyword(option, "novalues") {
+            } else if matches_keyword(option, "novalues") {
                 parsed.names_only = true;
             } else {
                 return Err(syntax_error());

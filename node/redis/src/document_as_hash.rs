@@ -48,7 +48,7 @@ pub(crate) fn check_command_supported(name: &str, step: &KeyCommand) -> Result<(
     let words = step.arguments();
     match step.effect {
         EffectOnValue::SetsFields if !words.len().is_multiple_of(2) => {
-            Err(Reply::wrong_arity(name))
+            Err(Reply::wrong_arity_error(name))
         }
         EffectOnValue::SetsFields if words.iter().any(|word| str::from_utf8(word).is_err()) => {
             Err(Reply::error(

@@ -24,9 +24,9 @@ use quorate_wire::{
     WriteRequest,
 };
 
-pub use self::error_replies::{error_reply, key_siblings_error, siblings_error};
+pub use self::error_replies::{error_if_siblings_conflict, error_reply, key_siblings_error};
 use crate::{
-    command::{CausalPut, EffectOnValue, KeyCommand},
+    command::{EffectOnValue, KeyCommand, PutWithCausalContext},
     commands::CommandEnv,
     document_as_hash,
     resp::{ARGUMENT_BYTES_MAX, Reply},
@@ -34,14 +34,14 @@ use crate::{
 };
 
 /// The maximum number of submissions (commands or transactions) that share one write of the key.
-const BATCH_JOBS_MAX: usize = 256;
+const COMMAND_GROUPS_PER_BATCH_MAX: usize = 256;
 /// The maximum number of retries of a conditional write that fails because another node wrote the key first.
 const CONFLICT_RETRIES_MAX: u32 = 200;
 /// The longest time for such retries, in milliseconds.
 const CONFLICT_RETRY_MS_MAX: u64 = 5_000;
 /// The most work (commands times bytes of value) that `advance` may do on a thread that serves
 /// requests. That takes a few milliseconds at most; heavier calls need a separate thread.
-const INLINE_WORK_MAX: usize = 256 << 10;
+const REQUEST_THREAD_WORK_MAX: usize = 256 << 10;
 /// The maximum total size of a transaction's replies, in bytes. A batch of commands is also cut off at this
 /// size, and the remaining commands go into the next batch.
 pub const REPLIES_BYTES_MAX: usize = 16 << 20;
@@ -161,7 +161,7 @@ impl<W> KeyQueue<W> {
     /// Returns the recipient and the reason, if the last [`advance`](Self::advance) deferred a submission.
     /// The pending request is then a read for that submission alone, so an error response fails only that
     /// submission.
-    pub fn take_deferred_job(&mut self) -> Option<(&mut W, DeferralReason)> {
+    pub fn take_deferred_command_group(&mut self) -> Option<(&mut W, DeferralReason)> {
         let (Some(reason), QueuePhase::Reading(jobs)) = (self.defer_reason.take(), &mut self.phase)
         else {
             return None;
@@ -193,7 +193,7 @@ impl<W> KeyQueue<W> {
     /// Returns true if [`advance`](Self::advance) with this response is cheap enough to run on a
     /// thread that serves requests.
     #[must_use]
-    pub fn can_advance_inline(&self, response: Option<&Response>) -> bool {
+    pub fn can_advance_on_request_thread(&self, response: Option<&Response>) -> bool {
         let mut bytes = self.value_bytes;
         let mut active = &[][..];
         match (&self.phase, response) {
@@ -211,7 +211,7 @@ impl<W> KeyQueue<W> {
             .flat_map(|job| &job.steps);
         steps.zip(1..).all(|(step, count)| {
             bytes += 1 + step.cost_bytes;
-            bytes * count <= INLINE_WORK_MAX
+            bytes * count <= REQUEST_THREAD_WORK_MAX
         })
     }
 
@@ -226,12 +226,12 @@ impl<W> KeyQueue<W> {
             response.and_then(|response| self.on_node_response(response, env, &mut done));
         while request.is_none() && !self.waiting.is_empty() {
             let max = if self.unbatched_left == 0 {
-                BATCH_JOBS_MAX
+                COMMAND_GROUPS_PER_BATCH_MAX
             } else {
                 1
             };
             self.unbatched_left = self.unbatched_left.saturating_sub(1);
-            let count = self.batchable_job_count().min(max);
+            let count = self.batchable_group_count().min(max);
             let jobs = self.waiting.drain(..count).collect();
             self.conflicts = 0;
             self.first_conflict_ms = None;
@@ -278,12 +278,12 @@ impl<W> KeyQueue<W> {
 
     /// Returns how many waiting submissions can form the next batch. Counter increments are batched only with
     /// each other, because a counter cannot be overwritten. A causal put is never batched.
-    fn batchable_job_count(&mut self) -> usize {
+    fn batchable_group_count(&mut self) -> usize {
         let jobs = &*self.waiting.make_contiguous();
         let batchable = jobs
             .iter()
-            .take(BATCH_JOBS_MAX)
-            .take_while(|job| causal_put_of_job(job).is_none());
+            .take(COMMAND_GROUPS_PER_BATCH_MAX)
+            .take_while(|job| causal_context_put_of_group(job).is_none());
         let jobs = &jobs[..batchable.count().max(1)];
         if self.mode == Mode::Document {
             // Batch only `HSET`s and reads: a patch cannot delete or renew, and `HDEL` needs more replicas.
@@ -317,7 +317,7 @@ impl<W> KeyQueue<W> {
         env: &mut CommandEnv,
         done: &mut Vec<(W, CommandReplies)>,
     ) -> Option<Request> {
-        if let Some(put) = jobs.first().and_then(causal_put_of_job).cloned() {
+        if let Some(put) = jobs.first().and_then(causal_context_put_of_group).cloned() {
             self.cached = None;
             self.phase = QueuePhase::CausalPutting(jobs);
             return Some(Request::Put(WriteRequest {
@@ -417,7 +417,7 @@ impl<W> KeyQueue<W> {
             }
             if let Some(error) = &base.value_error
                 && !entry.changed
-                && needs_unambiguous_value(job, self.mode)
+                && rejects_siblings_or_corruption(job, self.mode)
             {
                 results.push(Err(error.clone()));
                 continue;
@@ -609,7 +609,7 @@ impl<W> KeyQueue<W> {
 
     /// Converts a read into the key's state.
     fn key_state_from_read(&mut self, reply: GetReply) -> StateBeforeBatch {
-        let mut value_error = siblings_error(&self.name.sort, &reply.siblings);
+        let mut value_error = error_if_siblings_conflict(&self.name.sort, &reply.siblings);
         let mut entry = KeyState::default();
         if let Some(first) = reply.siblings.into_iter().next() {
             self.value_bytes = first.value.as_ref().map_or(0, Bytes::len);
@@ -699,7 +699,7 @@ fn only_changes_expiry<W>(job: &AtomicCommandGroup<W>) -> bool {
 }
 
 /// Returns true if the submission's first command must be rejected if the key has siblings or is corrupt.
-fn needs_unambiguous_value<W>(job: &AtomicCommandGroup<W>, mode: Mode) -> bool {
+fn rejects_siblings_or_corruption<W>(job: &AtomicCommandGroup<W>, mode: Mode) -> bool {
     job.steps.first().is_none_or(|step| match step.effect {
         EffectOnValue::Deletes | EffectOnValue::NeedsPresence => false,
         // In a strong bucket an unbatched overwrite skips the read, so it must succeed in a batch too.
@@ -744,8 +744,8 @@ fn amounts_if_all_increments<W>(jobs: &[AtomicCommandGroup<W>]) -> Option<Vec<i6
     sum.filter(|_| same_sign).map(|_| amounts)
 }
 
-fn causal_put_of_job<W>(job: &AtomicCommandGroup<W>) -> Option<&CausalPut> {
-    job.steps.first()?.as_causal_put()
+fn causal_context_put_of_group<W>(job: &AtomicCommandGroup<W>) -> Option<&PutWithCausalContext> {
+    job.steps.first()?.as_put_with_causal_context()
 }
 
 fn reply_to_all<W>(

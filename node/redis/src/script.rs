@@ -47,7 +47,7 @@ const IGNORED_SHEBANG_FLAGS: [&str; 4] = [
 
 /// Returns the name of a script: the SHA-1 of its source, in lower-case hexadecimal.
 #[must_use]
-pub fn sha_of(source: &[u8]) -> String {
+pub fn script_sha1_hex(source: &[u8]) -> String {
     sandbox::sha1_hex(source)
 }
 
@@ -91,7 +91,7 @@ impl Script {
         let (writes, body) = parse_shebang(&source)?;
         let bytecode = sandbox::compile(body).map_err(|why| invalid(&why))?;
         Ok(Self {
-            sha: sha_of(&source),
+            sha: script_sha1_hex(&source),
             bytecode: bytecode.into(),
             writes,
         })

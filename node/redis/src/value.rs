@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use serde::{Serialize, de::DeserializeOwned};
 
-const TYPE_PREFIX: [u8; 2] = [0xc1, b'R'];
+const TYPED_VALUE_MAGIC: [u8; 2] = [0xc1, b'R'];
 
 /// The value of a key.
 #[derive(Clone, Debug, PartialEq)]
@@ -34,7 +34,7 @@ impl Value {
         let [first, second, kind, rest @ ..] = &bytes[..] else {
             return Some(Self::String(bytes.clone()));
         };
-        if [*first, *second] != TYPE_PREFIX {
+        if [*first, *second] != TYPED_VALUE_MAGIC {
             return Some(Self::String(bytes.clone()));
         }
         match kind {
@@ -51,9 +51,9 @@ impl Value {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         match self {
-            Self::String(bytes) if bytes.starts_with(&TYPE_PREFIX) => {
+            Self::String(bytes) if bytes.starts_with(&TYPED_VALUE_MAGIC) => {
                 let mut out = BytesMut::with_capacity(bytes.len() + 3);
-                out.put_slice(&TYPE_PREFIX);
+                out.put_slice(&TYPED_VALUE_MAGIC);
                 out.put_u8(b'=');
                 out.put_slice(bytes);
                 out.freeze()
@@ -134,7 +134,7 @@ fn decode_collection<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 }
 
 fn encode_collection(kind: u8, value: &impl Serialize) -> Bytes {
-    let mut out = vec![TYPE_PREFIX[0], TYPE_PREFIX[1], kind];
+    let mut out = vec![TYPED_VALUE_MAGIC[0], TYPED_VALUE_MAGIC[1], kind];
     rmp_serde::encode::write(&mut out, value).expect("writing to memory succeeds");
     out.into()
 }

@@ -9,6 +9,6 @@ pub mod user;
 
 pub(crate) use self::{
     connection_admission::PortFull,
-    connection_limits::{ConnectionLimits, Port},
+    connection_limits::{ConnectionLimits, PortKind},
     connection_registry::{BusyConnectionGuard, ConnectionHandle, ConnectionRegistry},
 };

@@ -21,9 +21,9 @@ use std::{
     time::Duration,
 };
 
-use quorate_core::{cluster::buckets, model::versions::RECENT_WINDOW_MS};
+use quorate_core::{cluster::buckets, model::versions::OP_ID_RETENTION_MS};
 use quorate_ring::{
-    MAIN_SITE, Member, MemberError, NodeId, PARTITIONS_MAX, PARTITIONS_MIN, PartitionCount,
+    DEFAULT_SITE_NAME, Member, MemberError, NodeId, PARTITIONS_MAX, PARTITIONS_MIN, PartitionCount,
     Placement,
 };
 use quorate_store::Durability;
@@ -78,10 +78,10 @@ pub struct NodeConfig {
     pub redis_scripts: bool,
     /// The certificate shown to Redis clients, instead of the node's own. Reloaded at SIGHUP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub redis_tls: Option<CertificateFiles>,
+    pub redis_tls: Option<FrontendTlsFiles>,
     /// The certificate shown to HTTPS clients, instead of the node's own. Reloaded at SIGHUP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub http_tls: Option<CertificateFiles>,
+    pub http_tls: Option<FrontendTlsFiles>,
     /// Whether the HTTP and Redis ports take tokens without TLS from other hosts, such as a proxy.
     #[serde(default)]
     pub plaintext: bool,
@@ -150,7 +150,7 @@ pub struct NodeConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub threads: Option<usize>,
     /// Certificates and keys.
-    pub tls: TlsFiles,
+    pub tls: NodeTlsFiles,
     /// The settings with which the cluster was bootstrapped. A joining node gets them from a member.
     #[serde(default)]
     pub cluster: ClusterSection,
@@ -236,7 +236,7 @@ pub enum DurabilityMode {
 /// The files that `quorate tls node` creates.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct TlsFiles {
+pub struct NodeTlsFiles {
     /// The certificate of the cluster's CA.
     pub ca: PathBuf,
     /// This node's certificate.
@@ -250,7 +250,7 @@ pub struct TlsFiles {
 /// The files of a TLS certificate and its key. Any certificate authority may have issued it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct CertificateFiles {
+pub struct FrontendTlsFiles {
     /// The certificate, followed by its intermediates.
     pub cert: PathBuf,
     /// The certificate's private key.
@@ -337,7 +337,7 @@ const fn default_replicas_max() -> u8 {
 }
 
 fn default_site() -> String {
-    MAIN_SITE.to_owned()
+    DEFAULT_SITE_NAME.to_owned()
 }
 
 fn default_zone() -> String {
@@ -381,7 +381,7 @@ impl NodeConfig {
         ] {
             *path = dir.join(&*path);
         }
-        for CertificateFiles { cert, key } in
+        for FrontendTlsFiles { cert, key } in
             config.redis_tls.iter_mut().chain(&mut config.http_tls)
         {
             *cert = dir.join(&*cert);
@@ -402,7 +402,7 @@ impl NodeConfig {
             .unwrap_or_else(|| (cores - 1).clamp(1, DEFAULT_THREADS_MAX))
     }
 
-    fn check_table_size(&self, problems: &mut Vec<String>) {
+    fn check_sstable_size(&self, problems: &mut Vec<String>) {
         let size = self.table_size.0;
         if !(default_table_size().0..=1 << 30).contains(&size) {
             problems.push("table_size is 32MiB to 1GiB".to_owned());
@@ -444,7 +444,7 @@ impl NodeConfig {
             ));
         }
         for (at, name) in names.iter().enumerate() {
-            if let Err(error) = buckets::check_name(name) {
+            if let Err(error) = buckets::check_bucket_name(name) {
                 problems.push(format!("redis_buckets: {name:?}: {}", error.message));
             } else if names[..at].contains(name) {
                 problems.push(format!(
@@ -456,7 +456,7 @@ impl NodeConfig {
 
     /// Reports a problem if a setting that simulates a network is set on a node that other machines can
     /// reach.
-    fn check_dev_network(&self, problems: &mut Vec<String>) {
+    fn check_simulated_network_is_local(&self, problems: &mut Vec<String>) {
         let listen = self.listen.parse::<SocketAddr>();
         let is_public = listen.is_ok_and(|at| !at.ip().is_loopback());
         for (key, is_set) in [
@@ -502,7 +502,7 @@ impl NodeConfig {
             ));
         }
         let age = self.tombstone_age;
-        let least = Duration::from_millis(RECENT_WINDOW_MS);
+        let least = Duration::from_millis(OP_ID_RETENTION_MS);
         if age.0 < least {
             problems.push(format!(
                 "tombstone_age = \"{age}\" is less than {}, the window in which retries are \
@@ -535,9 +535,9 @@ impl NodeConfig {
             }
         }
         self.check_redis(&mut problems);
-        self.check_dev_network(&mut problems);
+        self.check_simulated_network_is_local(&mut problems);
         self.check_threads(&mut problems);
-        self.check_table_size(&mut problems);
+        self.check_sstable_size(&mut problems);
         self.check_members(&mut problems);
         if problems.is_empty() {
             Ok(())
@@ -557,7 +557,7 @@ impl NodeConfig {
         let default = default_zone();
         let zone = self.zone.as_ref().unwrap_or(&default);
         Member::new(&self.name, address, zone, self.weight.unwrap_or(1))?
-            .with_site(self.site.as_deref().unwrap_or(MAIN_SITE))
+            .with_site(self.site.as_deref().unwrap_or(DEFAULT_SITE_NAME))
     }
 
     /// Returns the address that others use for this node, given its entry in `members`: `advertise` if

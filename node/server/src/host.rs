@@ -60,13 +60,13 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use self::pending_requests::{OpenRequest, OpenRequests, ResponseRecipient};
+use self::pending_requests::{PendingRequest, PendingRequests, ResponseRecipient};
 use crate::{
     access::{ConnectionRegistry, bearer_token::TokenVerifier},
     config::error::ServeError,
     disk::{
         corruption_leftovers::{CorruptionEvidence, add_to_corrupt_record_count},
-        reader_threads::{ReadResult, Readers},
+        reader_threads::{ReadResult, StoreReaderPools},
         store_thread::StoreHandle,
         watchdog::Watchdog,
     },
@@ -84,9 +84,9 @@ use crate::{
 };
 
 /// The maximum number of group commits whose results are passed to the node's state machine in one call.
-const COMMITS_PER_BATCH_MAX: usize = 16;
+const COMMIT_RESULTS_PER_CALL_MAX: usize = 16;
 /// The maximum number of groups of disk reads that are passed to the node's state machine in one call.
-const READ_GROUPS_PER_BATCH_MAX: usize = 64;
+const READ_RESULT_BATCHES_PER_CALL_MAX: usize = 64;
 
 /// The node's state machine, with the store, peer links and clock that carry out its outputs.
 pub(super) struct Host {
@@ -108,7 +108,7 @@ pub(super) struct Host {
     timer_changed: Notify,
     /// Wakes the task that submits the node's pending reads and writes to the store.
     commands_ready: Notify,
-    readers: Readers,
+    readers: StoreReaderPools,
     pub(super) clock: Clock,
     pub(super) metrics: Metrics,
     pub(super) buffers: BufferPools,
@@ -145,7 +145,7 @@ struct HostState {
     disk: DiskCheckResult,
     /// The total time that the node's state machine has spent processing inputs.
     busy_time: Duration,
-    open_requests: OpenRequests,
+    open_requests: PendingRequests,
     /// Whether the node was ready after the last batch.
     was_ready: bool,
     quotas: user_quotas::RequestQuotas,
@@ -159,7 +159,7 @@ struct HostState {
 /// released.
 enum OutgoingMessage {
     Message(Arc<Link>, TrafficClass, Message),
-    Response(OpenRequest, Response),
+    Response(PendingRequest, Response),
     /// The timeline of a finished request, and the name of the target node of each of its calls.
     Trace(Box<Timeline>, Vec<String>),
 }
@@ -170,7 +170,7 @@ pub(super) struct HostDependencies {
     pub(super) process: split_brain::ProcessIdentity,
     pub(super) tokens: TokenVerifier,
     pub(super) store: StoreHandle,
-    pub(super) readers: Readers,
+    pub(super) readers: StoreReaderPools,
     pub(super) dialler: PeerLinkFactory,
     pub(super) clock: Clock,
     pub(super) metrics: Metrics,
@@ -243,7 +243,7 @@ pub(super) struct DiskCheckResult {
 impl Host {
     pub(super) fn new(parts: HostDependencies) -> Self {
         let host = Self {
-            access: ArcSwap::new(parts.node.view().access_rules().clone()),
+            access: ArcSwap::new(parts.node.state_view().access_rules().clone()),
             epoch: AtomicU64::default(),
             inbox: request_inbox::Inbox::default(),
             next_request_id: AtomicU64::new(1),
@@ -262,9 +262,11 @@ impl Host {
                 ring_changed: false,
                 disk: DiskCheckResult::default(),
                 busy_time: Duration::ZERO,
-                open_requests: OpenRequests::default(),
+                open_requests: PendingRequests::default(),
                 was_ready: false,
-                quotas: user_quotas::RequestQuotas::new(&parts.buffers.budget.core_limits()),
+                quotas: user_quotas::RequestQuotas::new(
+                    &parts.buffers.budget.state_machine_memory_limits(),
+                ),
                 bucket_labels: SeriesByBucket::new(parts.metrics.buckets.clone()),
                 timer_deadline: None,
                 failure: None,
@@ -288,7 +290,7 @@ impl Host {
             broadcast_handler: redis_broadcast::BroadcastHandler::new(),
             failed: CancellationToken::new(),
         };
-        host.drive_node(|_, _| ());
+        host.apply_inputs_and_send_outputs(|_, _| ());
         host
     }
 
@@ -297,16 +299,19 @@ impl Host {
     }
 
     /// Locks the node's state machine, lets `apply` pass inputs to it, and then sends the resulting outputs.
-    fn drive_node<T>(&self, apply: impl FnOnce(&mut HostState, ClockReading) -> T) -> T {
+    fn apply_inputs_and_send_outputs<T>(
+        &self,
+        apply: impl FnOnce(&mut HostState, ClockReading) -> T,
+    ) -> T {
         let mut inner = self.lock_state();
         // The clock is read under the lock, so that the node's time never goes back.
         let now = self.clock.now();
         let result = apply(&mut inner, now);
         self.refresh_access_table(&mut inner, now);
-        let epoch = inner.node.view().config().epoch.get();
+        let epoch = inner.node.state_view().config().epoch.get();
         self.epoch.store(epoch, Ordering::Release);
         self.process_node_outputs(&mut inner);
-        let is_ready = inner.node.view().is_ready();
+        let is_ready = inner.node.state_view().is_ready();
         if mem::replace(&mut inner.was_ready, is_ready) != is_ready {
             self.service_changed.notify_one();
         }
@@ -320,7 +325,7 @@ impl Host {
         let outgoing = mem::take(&mut inner.outgoing);
         let ring_changed = mem::take(&mut inner.ring_changed);
         if ring_changed {
-            let version = inner.node.view().config().version;
+            let version = inner.node.state_view().config().version;
             inner
                 .links
                 .values()
@@ -331,8 +336,12 @@ impl Host {
         drop(inner);
 
         if ring_changed {
-            self.clients
-                .send_ring(|| self.lock_state().node.view().routing_ring_reply());
+            self.clients.send_ring(|| {
+                self.lock_state()
+                    .node
+                    .state_view()
+                    .ring_for_client_routing()
+            });
         }
         self.send_outgoing(outgoing, end);
         if has_commands {
@@ -344,7 +353,7 @@ impl Host {
         result
     }
 
-    fn finish_client_request(&self, request: OpenRequest, mut response: Response, now: Instant) {
+    fn finish_client_request(&self, request: PendingRequest, mut response: Response, now: Instant) {
         let op = request.op;
         let took = now.since(request.started);
         if let Some(scope) = &request.scope {
@@ -433,7 +442,7 @@ impl Host {
         while let Some(timeline) = inner.node.poll_trace() {
             let nodes = timeline.calls.iter().map(|call| call.node);
             let names = nodes
-                .map(|node| inner.node.view().node_name(node))
+                .map(|node| inner.node.state_view().node_name(node))
                 .collect();
             inner
                 .outgoing
@@ -451,7 +460,7 @@ impl Host {
                 NodeOutput::Connect(member) => self.ensure_peer_link(inner, &member),
                 NodeOutput::Disconnect(node) => {
                     if let Some(link) = inner.links.remove(&node) {
-                        link.mark_replaced();
+                        link.close_as_replaced();
                     }
                 }
                 NodeOutput::Reply { id, response } => {
@@ -470,7 +479,7 @@ impl Host {
                 NodeOutput::Event(Event::PeerUnreachable { .. } | Event::Membership(_))
                     if inner
                         .node
-                        .view()
+                        .state_view()
                         .awaits_join_approval(NodeId::from_name(&self.name)) => {}
                 NodeOutput::Event(event) => {
                     inner.ring_changed |=
@@ -481,7 +490,7 @@ impl Host {
                     ) {
                         self.service_changed.notify_one();
                     }
-                    let name = |node| inner.node.view().node_name(node);
+                    let name = |node| inner.node.state_view().node_name(node);
                     report_event(&event, &name, &self.metrics);
                     // Check for buckets with more replicas than the ring has nodes. Creating a bucket
                     // also emits `RingChanged`, so new buckets are checked too.
@@ -492,13 +501,13 @@ impl Host {
                                 phase: Phase::Stable,
                                 ..
                             }
-                    ) && let Some(short) = inner.node.view().under_replicated_buckets()
+                    ) && let Some(short) = inner.node.state_view().under_replicated_buckets()
                     {
                         tracing::warn!("{short}");
                     }
                     let names = IdToNameLookup {
                         node: &name,
-                        bucket: &|bucket| inner.node.view().bucket_name(bucket),
+                        bucket: &|bucket| inner.node.state_view().bucket_name(bucket),
                     };
                     let wall_ms = || self.clock.now().wall_ms;
                     self.recent_events
@@ -523,10 +532,10 @@ impl Host {
         }
         match self.dialler.create_peer_link(member, &self.buffers) {
             Ok(link) => {
-                link.require_cluster_version(inner.node.view().config().version);
+                link.require_cluster_version(inner.node.state_view().config().version);
                 let link = Arc::new(link);
                 if let Some(old) = inner.links.insert(member.id, link.clone()) {
-                    old.mark_replaced();
+                    old.close_as_replaced();
                 }
                 // Ignore a send error: the task that connects to peers has ended only if the node is
                 // stopping.
@@ -573,7 +582,7 @@ impl Host {
                 biased;
                 () = stop.cancelled() => return,
                 () = self.timer_changed.notified() => {}
-                () = sleep.as_mut() => self.drive_node(|inner, now| inner.node.handle_timeout(now)),
+                () = sleep.as_mut() => self.apply_inputs_and_send_outputs(|inner, now| inner.node.handle_timeout(now)),
             }
             let next = {
                 let mut inner = self.lock_state();
@@ -589,7 +598,7 @@ impl Host {
 
     /// Reschedules the timer task if its timeout is obsolete, for example after a probe's response, to avoid
     /// a useless wake-up. Calling this after every request would cost more than it saves.
-    pub(super) fn rearm_timer_if_early(&self) {
+    pub(super) fn rearm_timer_if_obsolete(&self) {
         let inner = self.lock_state();
         if inner.timer_deadline < inner.node.poll_timeout() {
             self.timer_changed.notify_one();
@@ -613,9 +622,9 @@ impl Host {
 
     /// Passes the results of reads and scans to the node.
     pub(super) async fn forward_read_results(&self, mut results: mpsc::Receiver<Vec<ReadResult>>) {
-        let mut batch = Vec::with_capacity(READ_GROUPS_PER_BATCH_MAX);
+        let mut batch = Vec::with_capacity(READ_RESULT_BATCHES_PER_CALL_MAX);
         while results
-            .recv_many(&mut batch, READ_GROUPS_PER_BATCH_MAX)
+            .recv_many(&mut batch, READ_RESULT_BATCHES_PER_CALL_MAX)
             .await
             != 0
         {
@@ -636,9 +645,9 @@ impl Host {
         &self,
         mut completions: mpsc::Receiver<Vec<Completion>>,
     ) {
-        let mut groups = Vec::with_capacity(COMMITS_PER_BATCH_MAX);
+        let mut groups = Vec::with_capacity(COMMIT_RESULTS_PER_CALL_MAX);
         while completions
-            .recv_many(&mut groups, COMMITS_PER_BATCH_MAX)
+            .recv_many(&mut groups, COMMIT_RESULTS_PER_CALL_MAX)
             .await
             != 0
         {
@@ -649,7 +658,7 @@ impl Host {
     /// The addresses of the other members. `None` if the list is empty, but possibly out of date.
     pub(super) fn peer_addresses(&self) -> Option<Vec<String>> {
         let inner = self.lock_state();
-        let view = inner.node.view();
+        let view = inner.node.state_view();
         let others = view
             .members()
             .into_iter()
@@ -659,10 +668,10 @@ impl Host {
     }
 
     /// Starts a compaction if one is due, and returns the state of the disk. Blocks while the disk hangs.
-    pub(super) fn run_disk_maintenance(&self) -> DiskCheckResult {
+    pub(super) fn check_disk_and_compact_if_due(&self) -> DiskCheckResult {
         let inner = self.lock_state();
         let store = inner.store.reader().clone();
-        let compaction = inner.node.runnable_compaction_number();
+        let compaction = inner.node.ready_compaction_request_seq();
         drop(inner);
         // A read or a compaction can fail the store while the node has nothing to commit.
         if let Some(reason) = store.fatal_error() {
@@ -700,13 +709,13 @@ impl Host {
 
     /// Informs the node of what it cannot observe itself: bytes on disk, free space, failed
     /// connections, and the expiry of certificates.
-    pub(super) fn set_host_status(&self, disk: DiskCheckResult) {
+    pub(super) fn report_host_status_to_node(&self, disk: DiskCheckResult) {
         let in_use = self.credentials_in_use();
         let free = disk.free_bytes;
         let low = free.is_some_and(|free| free < self.disk.free_min);
         let credentials = self.credentials();
         let expiry = credentials.expiry();
-        self.drive_node(|inner, _| {
+        self.apply_inputs_and_send_outputs(|inner, _| {
             let failures = inner
                 .links
                 .values()
@@ -736,11 +745,11 @@ impl Host {
     /// The cluster's time in Unix milliseconds. `None` until a majority of the members has confirmed it.
     pub(super) fn cluster_time_ms(&self) -> Option<u64> {
         let inner = self.lock_state();
-        inner.node.view().cluster_time_ms(self.clock.now())
+        inner.node.state_view().cluster_time_ms(self.clock.now())
     }
 
     pub(super) fn is_ready(&self) -> bool {
-        self.lock_state().node.view().is_ready()
+        self.lock_state().node.state_view().is_ready()
     }
 
     /// A bucket's value size limit in bytes. `None` if the bucket does not exist.
@@ -749,12 +758,12 @@ impl Host {
     }
 
     pub(super) fn is_rebuilding(&self) -> bool {
-        self.lock_state().node.view().is_rebuilding()
+        self.lock_state().node.state_view().is_rebuilding()
     }
 
     /// The cluster configuration that this node knows.
     pub(super) fn cluster_config(&self) -> Arc<ClusterConfig> {
-        self.lock_state().node.view().config().clone()
+        self.lock_state().node.state_view().config().clone()
     }
 
     /// The epoch of the ring that this node has adopted.
@@ -763,19 +772,19 @@ impl Host {
     }
 
     pub(super) fn is_draining(&self) -> bool {
-        self.lock_state().node.view().is_draining()
+        self.lock_state().node.state_view().is_draining()
     }
 
     /// Begins a graceful stop: health checks report "not ready" from now on. Returns the instant from
     /// which the node rejects new requests.
     pub(super) fn begin_graceful_stop(&self) -> tokio::time::Instant {
         self.close_and_drain_inbox();
-        let rejects_at = self.drive_node(|inner, now| inner.node.shut_down(now));
+        let rejects_at = self.apply_inputs_and_send_outputs(|inner, now| inner.node.shut_down(now));
         self.clock.to_tokio_instant(rejects_at)
     }
 
     pub(super) fn requests_in_flight(&self) -> usize {
-        self.lock_state().node.view().requests_in_flight()
+        self.lock_state().node.state_view().requests_in_flight()
     }
 
     /// Takes the reason why the node has stopped itself, if it did.

@@ -53,7 +53,7 @@ use tokio::{net::TcpListener, sync::watch};
 
 pub(super) use self::shared_state::{HttpFrontend, HttpSettings};
 use self::{
-    error::{CountAsErrorMarker, HttpError, NeedsAuditLogMarker},
+    error::{HttpError, NeedsAuditLogMarker, NeedsErrorMetricMarker},
     shared_state::HttpState,
     url_params::KeyPath,
 };
@@ -75,7 +75,7 @@ const DASHBOARD_CSP: &str = "default-src 'none'; script-src 'self'; style-src 's
                       trusted-types 'none'";
 /// The content security policy for stored values, whose content type the writer chooses. A stored HTML page
 /// gets an isolated origin, and can neither run scripts nor fetch resources.
-const VALUE_CSP: &str = "sandbox; default-src 'none'; frame-ancestors 'none'";
+const STORED_VALUE_CSP: &str = "sandbox; default-src 'none'; frame-ancestors 'none'";
 
 /// Accepts connections until the node stops.
 pub(super) async fn serve(
@@ -148,7 +148,7 @@ fn router(web: Arc<HttpFrontend>) -> Router {
             check_request_middleware,
         ))
         .merge(open)
-        .method_not_allowed_fallback(wrong_method)
+        .method_not_allowed_fallback(only_get_or_head_allowed)
         .layer(middleware::from_fn_with_state(
             web.clone(),
             add_common_headers,
@@ -245,7 +245,7 @@ async fn not_found() -> HttpError {
     HttpError::new(StatusCode::NOT_FOUND, "not_found", "there is no such page")
 }
 
-async fn wrong_method() -> HttpError {
+async fn only_get_or_head_allowed() -> HttpError {
     method_not_allowed("GET, HEAD")
 }
 
@@ -292,7 +292,11 @@ async fn check_request_middleware(
 /// closes the connection.
 async fn add_common_headers(State(web): HttpState, request: Request, next: Next) -> Response {
     let is_value = request.uri().path().starts_with("/kv/");
-    let policy = if is_value { VALUE_CSP } else { DASHBOARD_CSP };
+    let policy = if is_value {
+        STORED_VALUE_CSP
+    } else {
+        DASHBOARD_CSP
+    };
     let is_feed_stream = change_feed::wants_event_stream(&request);
     let origin = cors::Origin::from_request(&request, &web.settings.origins);
     let authorization = request.headers().get(header::AUTHORIZATION).cloned();
@@ -315,7 +319,11 @@ async fn add_common_headers(State(web): HttpState, request: Request, next: Next)
     web.host
         .metrics
         .count_http_response(response.status().as_u16());
-    if response.extensions().get::<CountAsErrorMarker>().is_some() {
+    if response
+        .extensions()
+        .get::<NeedsErrorMetricMarker>()
+        .is_some()
+    {
         web.host
             .metrics
             .load

@@ -79,7 +79,7 @@ use tokio::{
 use self::connection::serve_connection;
 pub(super) use self::shared_state::{RedisFrontend, RedisSettings};
 use crate::{
-    access::{ConnectionHandle, Port, plaintext_policy::TransportSecurity},
+    access::{ConnectionHandle, PortKind, plaintext_policy::TransportSecurity},
     net::listener::{HANDSHAKE_TIMEOUT, TLS_HANDSHAKE_BYTE},
     observe::audit,
 };
@@ -100,7 +100,7 @@ pub(super) async fn serve(frontend: Arc<RedisFrontend>, listener: TcpListener) {
         let handle = frontend
             .host
             .connections
-            .register_connection(Port::Redis, address);
+            .register_connection(PortKind::Redis, address);
         frontend.stats.count_connection();
         let shared = frontend.clone();
         frontend

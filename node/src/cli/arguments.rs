@@ -9,7 +9,7 @@ use quorate_server::view::text_formats::parse_timeout;
 
 use crate::cli::{
     bulk::BulkCommand, cluster::ClusterCommand, data::DataCommand, help_examples::examples,
-    maintenance::MaintenanceCommand, node_setup::NodeCommand, terminal::output::OutputFormat,
+    maintenance::MaintenanceCommand, node_setup::NodeSetupCommand, terminal::output::OutputFormat,
 };
 
 /// Headings in help texts.
@@ -97,7 +97,7 @@ pub(crate) enum Command {
     #[command(flatten)]
     Maintenance(MaintenanceCommand),
     #[command(flatten)]
-    Node(NodeCommand),
+    Node(NodeSetupCommand),
     #[command(flatten)]
     Tool(ShellOrManualCommand),
     /// Any unknown command.

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use quorate_client::Client;
 
-use crate::cli::{failure::Failure, help_examples::examples, terminal::output::Out};
+use crate::cli::{failure::Failure, help_examples::examples, terminal::output::CommandOutput};
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum BulkCommand {
@@ -72,7 +72,7 @@ impl BulkCommand {
         &self,
         client: &Client,
         timeout: Option<Duration>,
-        out: &mut Out,
+        out: &mut CommandOutput,
     ) -> Result<u8, Failure> {
         match self {
             Self::Import(import) => import.run(client, timeout, out).await,

@@ -15,7 +15,7 @@ use std::time::Duration;
 use quorate_client::Client;
 
 use crate::cli::{
-    failure::Failure, help_examples::examples, maintenance::repair, terminal::output::Out,
+    failure::Failure, help_examples::examples, maintenance::repair, terminal::output::CommandOutput,
 };
 
 #[derive(Debug, clap::Subcommand)]
@@ -116,7 +116,7 @@ impl ClusterCommand {
         &self,
         client: &Client,
         timeout: Option<Duration>,
-        out: &mut Out,
+        out: &mut CommandOutput,
     ) -> Result<u8, Failure> {
         let ended = match self {
             Self::Access(access) => access.run(client, out).await,
@@ -143,7 +143,7 @@ impl RingCommand {
         &self,
         client: &Client,
         timeout: Option<Duration>,
-        out: &mut Out,
+        out: &mut CommandOutput,
     ) -> Result<(), Failure> {
         match self {
             Self::Show(show) => show.run(client, out).await,
@@ -154,7 +154,7 @@ impl RingCommand {
             Self::Abort => ring_change::abort(client, out).await,
             Self::Transfers(transfers) => transfers.run(client, out).await,
             Self::TransferShare { percent } => {
-                ring_change::run_transfer_share(client, *percent, out).await
+                ring_change::show_or_set_transfer_share(client, *percent, out).await
             }
             Self::Wait => ring_change::wait_until_stable(client, timeout, out).await,
             Self::Other(_) => Ok(()),

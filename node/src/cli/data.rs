@@ -21,7 +21,7 @@ use self::{
         AppendArgs, DeleteArgs, IncrementArgs, PatchArgs, PutArgs, RenewTtlArgs, SetMemberArgs,
     },
 };
-use crate::cli::{failure::Failure, help_examples::examples, terminal::output::Out};
+use crate::cli::{failure::Failure, help_examples::examples, terminal::output::CommandOutput};
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum DataCommand {
@@ -96,7 +96,11 @@ pub(crate) enum DataCommand {
 
 impl DataCommand {
     /// Runs the command, and returns its exit code.
-    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<u8, Failure> {
+    pub(crate) async fn run(
+        &self,
+        client: &Client,
+        out: &mut CommandOutput,
+    ) -> Result<u8, Failure> {
         match self {
             Self::Put(put) => put.run(client, out).await.map(|()| 0),
             Self::Patch(patch) => patch.run(client, out).await.map(|()| 0),

@@ -19,7 +19,7 @@ use serde_json::json;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use self::{
-    directory::{DevDirectory, DevLock},
+    directory::{DevDirectory, DevDirectoryLock},
     network_partition::DevNetwork,
     node::{DevNode, group_by_site},
 };
@@ -34,8 +34,8 @@ use crate::cli::{
         tab_completion::LineCompleter,
     },
     terminal::{
-        output::{OutputFormat, exit_if_pipe_closed, print_line, print_note},
-        quoting::{program_path, quote},
+        output::{OutputFormat, exit_if_pipe_closed, print_line, print_to_stderr},
+        quoting::{program_path, quote_shell_argument},
     },
 };
 
@@ -99,7 +99,7 @@ impl DevArgs {
             Some(DevCommand::Add { site }) => self.add_node(site.as_deref(), format).await,
             Some(DevCommand::Node { action, number }) => {
                 let node = DevNode::by_number(&self.dir, *number)?;
-                node.control_process(action).await?;
+                node.apply_process_action(action).await?;
                 let json = json!({ "node": node.name, "done": action });
                 print_result(format, &json, &format!("{action} {}", node.name))
             }
@@ -129,7 +129,7 @@ impl DevArgs {
         format: OutputFormat,
     ) -> Result<(), Failure> {
         network.save_and_await_reload().await?;
-        let json = json!({ "sides": network.names_by_side() });
+        let json = json!({ "sides": network.node_names_by_partition_side() });
         print_result(format, &json, &self.describe_network_partition(network))
     }
 
@@ -142,7 +142,7 @@ impl DevArgs {
     }
 
     async fn add_node(&self, site: Option<&str>, format: OutputFormat) -> Result<(), Failure> {
-        let _lock = DevLock::acquire(&self.dir)?;
+        let _lock = DevDirectoryLock::acquire(&self.dir)?;
         let directory = DevDirectory::open(&self.dir)?;
         let node = directory.add_node(site)?;
         let started = async {
@@ -199,7 +199,7 @@ impl DevArgs {
             }
         };
         if let Some(warning) = quorate_server::config::build_info::UNOPTIMISED_WARNING {
-            print_note(&format!("warning: {warning}"));
+            print_to_stderr(&format!("warning: {warning}"));
         }
         let text = self.startup_banner(format, &cluster)?;
         let written = io::stdout().write_all(text.as_bytes());
@@ -219,7 +219,7 @@ impl DevArgs {
         if cluster.was_running {
             let program = program_path();
             let at = self.dir_flag_text();
-            print_note(&format!(
+            print_to_stderr(&format!(
                 "the nodes were already running and are left running; stop them with {program} \
                  dev stop{at}"
             ));
@@ -230,7 +230,7 @@ impl DevArgs {
 
     async fn start_nodes(&self, rollback: &mut StartupRollback) -> Result<ReadyCluster, Failure> {
         let began = Instant::now();
-        let _lock = DevLock::acquire(&self.dir)?;
+        let _lock = DevDirectoryLock::acquire(&self.dir)?;
         if !DevDirectory::exists(&self.dir) {
             rollback.created_dir = Some(DevDirectory::create(&self.dir, &self.topology)?);
         } else if self.fresh {
@@ -246,7 +246,7 @@ impl DevArgs {
         }
         let network = DevNetwork::read_network_state(&self.dir)?;
         if network.is_partitioned() {
-            print_note(&self.describe_network_partition(&network));
+            print_to_stderr(&self.describe_network_partition(&network));
         }
         let nodes = DevNode::read_all_nodes(&self.dir)?;
         let idle = || nodes.iter().filter(|node| node.pid().is_none());
@@ -273,7 +273,10 @@ impl DevArgs {
     fn dir_flag_text(&self) -> String {
         match self.dir.as_path() {
             dir if dir == Path::new("quorate-dev") => String::new(),
-            dir => format!(" --dir {}", quote(dir.as_os_str().as_encoded_bytes())),
+            dir => format!(
+                " --dir {}",
+                quote_shell_argument(dir.as_os_str().as_encoded_bytes())
+            ),
         }
     }
 
@@ -309,7 +312,7 @@ impl DevArgs {
         }
         let program = program_path();
         let at = self.dir_flag_text();
-        let shown = quote(dir.as_os_str().as_encoded_bytes());
+        let shown = quote_shell_argument(dir.as_os_str().as_encoded_bytes());
         let profile = match at.as_str() {
             "" => String::new(),
             _ => format!(" --profile {shown}/client.toml"),
@@ -371,7 +374,7 @@ impl DevArgs {
         format: OutputFormat,
         signals: &mut StopSignals,
     ) -> Result<(), Failure> {
-        print_note(
+        print_to_stderr(
             "  :kill n2  :start n2  :pause n2  :resume n2  :cut n3  :heal  :quit   put, get, ... too",
         );
         connections.target.profile = Some(self.dir.join("client.toml"));
@@ -387,8 +390,8 @@ impl DevArgs {
                     Some(b"quit") => return,
                     Some(verb) => {
                         match run_prompt_command(&self.dir, &String::from_utf8_lossy(verb)).await {
-                            Ok(output) => print_note(&output),
-                            Err(failure) => print_note(&format!("error: {failure}")),
+                            Ok(output) => print_to_stderr(&output),
+                            Err(failure) => print_to_stderr(&format!("error: {failure}")),
                         }
                     }
                     None if matches!(text, b"exit" | b"quit") => return,
@@ -463,7 +466,7 @@ async fn run_prompt_command(dir: &Path, text: &str) -> Result<String, Failure> {
         ("cut", numbers @ [_, ..]) => DevNetwork::isolate_nodes(dir, numbers)?,
         (_, [number]) => {
             DevNode::by_number(dir, *number)?
-                .control_process(action)
+                .apply_process_action(action)
                 .await?;
             return Ok("ok".to_owned());
         }

@@ -14,7 +14,7 @@ use crate::cli::{
     cluster::{ClusterCommand, ClusterSubcommand},
     failure::Failure,
     help::manual,
-    terminal::{output::Out, quoting},
+    terminal::{output::CommandOutput, quoting},
 };
 
 /// The nodes to connect to, and the timeout.
@@ -144,7 +144,7 @@ impl ClusterConnections {
     pub(crate) async fn execute(
         &mut self,
         command: &Command,
-        out: &mut Out,
+        out: &mut CommandOutput,
     ) -> Result<u8, Failure> {
         let target = self.target.clone();
         self.execute_on_target(&target, command, out).await
@@ -155,7 +155,7 @@ impl ClusterConnections {
         &mut self,
         target: &ConnectionSettings,
         command: &Command,
-        out: &mut Out,
+        out: &mut CommandOutput,
     ) -> Result<u8, Failure> {
         if let Some(failure) = manual::unknown_command_error(command) {
             return Err(failure);

@@ -46,7 +46,7 @@ impl Failure {
     }
 
     pub(crate) fn to_json(&self) -> Value {
-        view::error::json(self.code, &self.message, &self.details)
+        view::error::error_json_from_parts(self.code, &self.message, &self.details)
     }
 }
 

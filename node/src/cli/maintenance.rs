@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use quorate_client::Client;
 
-use crate::cli::{failure::Failure, help_examples::examples, terminal::output::Out};
+use crate::cli::{failure::Failure, help_examples::examples, terminal::output::CommandOutput};
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum MaintenanceCommand {
@@ -62,7 +62,7 @@ impl MaintenanceCommand {
         &self,
         client: &Client,
         timeout: Option<Duration>,
-        out: &mut Out,
+        out: &mut CommandOutput,
     ) -> Result<u8, Failure> {
         match self {
             Self::Repair(repair) => repair.run(client, timeout, out).await.map(|()| 0),

@@ -15,7 +15,7 @@ use self::dev_options::DevArgs;
 use crate::cli::help_examples::examples;
 
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum NodeCommand {
+pub(crate) enum NodeSetupCommand {
     /// Generate certificates, node configurations and a client profile for a new cluster.
     #[command(after_help = examples(&[
         "init 10.0.0.1 10.0.0.2 10.0.0.3",

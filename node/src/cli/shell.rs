@@ -25,7 +25,7 @@ use crate::cli::{
     failure::Failure,
     help::manual,
     terminal::{
-        output::{Out, OutputFormat, print_failure, print_line, print_note},
+        output::{CommandOutput, OutputFormat, print_failure, print_line, print_to_stderr},
         quoting,
     },
 };
@@ -43,7 +43,7 @@ pub(crate) async fn run(
     let mut prompt =
         PromptLineReader::spawn_stdin_reader("quorate> ", CtrlCAction::ClearLine, completer);
     if prompt.is_terminal() {
-        print_note(
+        print_to_stderr(
             "type any command without the leading `quorate`; use Tab to complete, `help` to list \
              commands and `exit` to quit",
         );
@@ -59,7 +59,7 @@ pub(crate) async fn run(
             // Biased: Ctrl-C interrupts the running command, not the shell.
             tokio::select! {
                 biased;
-                _ = tokio::signal::ctrl_c() => print_note("interrupted"),
+                _ = tokio::signal::ctrl_c() => print_to_stderr("interrupted"),
                 () = shell.run_line_and_print(&text) => {}
             }
         }
@@ -106,7 +106,7 @@ impl Shell {
 
     /// Runs a command for a program that drives the shell, and returns its JSON. `None` for an empty line.
     async fn run_line_as_json(&mut self, text: &[u8]) -> Option<Box<RawValue>> {
-        let mut out = Out::capturing();
+        let mut out = CommandOutput::capturing();
         let result = match self.parse(text) {
             Ok(ShellLine::Empty) => return None,
             Ok(ShellLine::Help(help)) => Ok((json_text(json!({ "help": help })), 0)),
@@ -133,7 +133,7 @@ impl Shell {
             Ok(ShellLine::Empty) => return,
             Ok(ShellLine::Help(help)) => (print_line(&help), self.format),
             Ok(ShellLine::Run(parsed)) => {
-                let mut out = Out::stdout(parsed.format);
+                let mut out = CommandOutput::stdout(parsed.format);
                 let target = &parsed.target;
                 let run = self
                     .connections

@@ -25,7 +25,7 @@ use std::{
 };
 
 use quorate_core::{
-    model::key::next_store_key,
+    model::key::store_key_successor,
     storage::{BucketId, RecordKey, Table, Write},
 };
 use quorate_store::{DiskEngine, DiskOptions, DiskReader, Engine as _, ScanBounds, SyncMode};
@@ -40,11 +40,11 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const MIB: u64 = 1 << 20;
 /// A tiny SSTable holds about this many values of 2 KiB.
-const TINY_TABLE_RECORDS: u64 = 4;
-const TINY_TABLE_BYTES: u64 = 8 << 10;
-/// The trial of a size ends when compactions have changed the last level this often, or after `TRIAL_MAX`.
-const DEEP_COMPACTIONS: usize = 3;
-const TRIAL_MAX: Duration = Duration::from_mins(1);
+const TINY_SSTABLE_RECORDS: u64 = 4;
+const TINY_SSTABLE_BYTES: u64 = 8 << 10;
+/// The trial of a size ends when compactions have changed the last level this often, or after `TRIAL_DURATION_MAX`.
+const LAST_LEVEL_COMPACTIONS_TARGET: usize = 3;
+const TRIAL_DURATION_MAX: Duration = Duration::from_mins(1);
 
 fn main() -> TrialResult {
     let mut arguments = env::args().skip(1).peekable();
@@ -55,7 +55,7 @@ fn main() -> TrialResult {
         ..DiskOptions::default()
     };
     let trial = match arguments.next().as_deref() {
-        Some("tables") => many_tables_trial,
+        Some("tables") => many_sstables_trial,
         Some("buckets") => many_buckets_trial,
         Some("load") => write_trial,
         _ => {
@@ -65,11 +65,11 @@ fn main() -> TrialResult {
     arguments.try_for_each(|number| trial(options, number.parse::<u64>()?.max(1)))
 }
 
-fn many_tables_trial(options: DiskOptions, count: u64) -> TrialResult {
+fn many_sstables_trial(options: DiskOptions, count: u64) -> TrialResult {
     let dir = tempfile::tempdir()?;
     let options = DiskOptions {
-        table_bytes: TINY_TABLE_BYTES,
-        memtable_bytes_max: TINY_TABLE_BYTES,
+        table_bytes: TINY_SSTABLE_BYTES,
+        memtable_bytes_max: TINY_SSTABLE_BYTES,
         whole_compaction_bytes_max: u64::MAX,
         ..options
     };
@@ -77,7 +77,7 @@ fn many_tables_trial(options: DiskOptions, count: u64) -> TrialResult {
     let reader = engine.reader();
     let mut random = Pcg64Mcg::new(1);
     engine.commit(
-        &random_puts(&mut random, count * TINY_TABLE_RECORDS, 1, 2_048),
+        &random_puts(&mut random, count * TINY_SSTABLE_RECORDS, 1, 2_048),
         SyncMode::Now,
     )?;
     reader.request_compaction(1);
@@ -92,12 +92,13 @@ fn many_tables_trial(options: DiskOptions, count: u64) -> TrialResult {
         thread::sleep(Duration::from_millis(8));
         let now = reader.statistics().tables_by_level.pop();
         deep += usize::from(std::mem::replace(&mut last_level, now) != now);
-        let continues = deep < DEEP_COMPACTIONS && began.elapsed() < TRIAL_MAX;
+        let continues =
+            deep < LAST_LEVEL_COMPACTIONS_TARGET && began.elapsed() < TRIAL_DURATION_MAX;
         continues.then(|| random_puts(&mut random, 1, 1, 2_048))
     });
-    write_and_read(&mut engine, batches)?;
+    time_commits_and_reads(&mut engine, batches)?;
     drop((engine, reader));
-    let (opened, took) = timed(|| DiskEngine::open(dir.path(), options));
+    let (opened, took) = measure_wall_and_cpu_time(|| DiskEngine::open(dir.path(), options));
     opened?;
     println!("  {deep} compactions into the last level; opening takes {took}");
     Ok(())
@@ -112,7 +113,8 @@ fn write_trial(options: DiskOptions, mib: u64) -> TrialResult {
     let (mut engine, _) = DiskEngine::open(dir.path(), options)?;
     let mut random = Pcg64Mcg::new(1);
     let batches = (0..mib * 4).map(|_| random_puts(&mut random, 256, 1, 1_024));
-    let (written, took) = timed(|| write_and_read(&mut engine, batches));
+    let (written, took) =
+        measure_wall_and_cpu_time(|| time_commits_and_reads(&mut engine, batches));
     written?;
     println!("  writing takes {took}");
     let status = fs::read_to_string("/proc/self/status")?;
@@ -144,7 +146,7 @@ fn many_buckets_trial(options: DiskOptions, count: u64) -> TrialResult {
             only_bucket: only,
             ..ScanBounds::whole_table()
         };
-        let (found, took) = timed(|| scan(&engine.reader(), bounds));
+        let (found, took) = measure_wall_and_cpu_time(|| scan(&engine.reader(), bounds));
         let which = only.map_or("all", |_| "one");
         println!(
             "{which} of {count} buckets, pages of {items_max}: {} records in {took}",
@@ -160,14 +162,14 @@ fn scan(reader: &DiskReader, mut bounds: ScanBounds) -> TrialResult<usize> {
         let page = reader.scan(Table::Objects, &bounds)?;
         found += page.items.len();
         match page.items.last() {
-            Some((last, _)) if page.more => bounds.start = next_store_key(last),
+            Some((last, _)) if page.more => bounds.start = store_key_successor(last),
             Some(_) | None => return Ok(found),
         }
     }
 }
 
 /// Commits the batches while another thread reads, and prints the longest commit and read.
-fn write_and_read(
+fn time_commits_and_reads(
     engine: &mut DiskEngine,
     mut batches: impl Iterator<Item = Vec<Write>> + Send,
 ) -> TrialResult {
@@ -177,10 +179,10 @@ fn write_and_read(
             let mut worst = WallAndCpuTime::default();
             // Making a batch is timed too, because it may wait for the same locks.
             while let (Some(done), took) =
-                timed(|| Some(engine.commit(&batches.next()?, SyncMode::Later)))
+                measure_wall_and_cpu_time(|| Some(engine.commit(&batches.next()?, SyncMode::Later)))
             {
                 done?;
-                worst = worst.longest(took);
+                worst = worst.fieldwise_max(took);
             }
             Ok(worst)
         });
@@ -188,9 +190,9 @@ fn write_and_read(
         let mut random = Pcg64Mcg::new(7);
         while !writer.is_finished() {
             let key = RecordKey::token_lower_bound(random.next_u64()).store_key();
-            let (found, took) = timed(|| reader.get(Table::Objects, &key));
+            let (found, took) = measure_wall_and_cpu_time(|| reader.get(Table::Objects, &key));
             found?;
-            read = read.longest(took);
+            read = read.fieldwise_max(took);
             thread::sleep(Duration::from_millis(2));
         }
         let write = writer.join().map_err(|_| "the writer has panicked")??;
@@ -224,7 +226,7 @@ struct WallAndCpuTime {
 }
 
 impl WallAndCpuTime {
-    fn longest(self, other: Self) -> Self {
+    fn fieldwise_max(self, other: Self) -> Self {
         Self {
             wall: self.wall.max(other.wall),
             cpu_ms: self.cpu_ms.max(other.cpu_ms),
@@ -243,7 +245,7 @@ impl fmt::Display for WallAndCpuTime {
     }
 }
 
-fn timed<T>(work: impl FnOnce() -> T) -> (T, WallAndCpuTime) {
+fn measure_wall_and_cpu_time<T>(work: impl FnOnce() -> T) -> (T, WallAndCpuTime) {
     let cpu_before = cpu_ms();
     let began = Instant::now();
     let result = work();

@@ -56,7 +56,7 @@ pub fn run<E: Engine>(
                     flushed_at = Instant::now();
                     dirty = true;
                 }
-                sink(worker.execute(waiting.drain(..count)));
+                sink(worker.execute_command_group(waiting.drain(..count)));
             }
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return worker.flush(),

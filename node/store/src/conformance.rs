@@ -278,7 +278,7 @@ fn worker_commits_group_once_and_propagates_failure(subject: &mut dyn EngineUnde
         io_id: IoId(io_id),
         writes: vec![put_op(Table::Objects, "key", value)],
     };
-    let done = worker.execute([write(1, "a"), read(2), write(3, "b")]);
+    let done = worker.execute_command_group([write(1, "a"), read(2), write(3, "b")]);
     let expected = [
         Completion::Written {
             io_id: IoId(1),
@@ -295,7 +295,7 @@ fn worker_commits_group_once_and_propagates_failure(subject: &mut dyn EngineUnde
     ];
     assert_eq!(done, expected);
     for _ in 0..2 {
-        let done = worker.execute([write(4, "c"), read(5)]);
+        let done = worker.execute_command_group([write(4, "c"), read(5)]);
         assert!(
             done.iter()
                 .all(|done| matches!(done, Completion::Failed { .. })),

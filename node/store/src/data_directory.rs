@@ -45,9 +45,9 @@ const FORMAT_AT_CLUSTER_V1: u32 = 3;
 const OLDEST_FORMAT: u32 = 4;
 
 const FORMAT_FILE_TEXT_PREFIX: &str = "quorate store ";
-const REPAIRED_DIR: &str = "engine.repaired";
+const REPAIR_STAGING_DIR: &str = "engine.repaired";
 /// The name prefixes of the files that belong in a data directory.
-const OWN_FILE_PREFIXES: &[&str] = &[
+const DATA_DIR_FILE_PREFIXES: &[&str] = &[
     ".gitignore",
     ".tmp",
     "FORMAT",
@@ -204,14 +204,14 @@ impl DataDirectory {
             _lock: lock,
         };
         if found.is_none() {
-            directory.write_format(OLDEST_FORMAT).map_err(io)?;
+            directory.write_format_file(OLDEST_FORMAT).map_err(io)?;
         }
         directory.finish_replacing_engine().map_err(io)?;
         directory.remove_repair_staging().map_err(io)?;
         Ok(directory)
     }
 
-    pub(super) const fn kind(&self) -> EngineKind {
+    pub(super) const fn engine_kind(&self) -> EngineKind {
         self.kind
     }
 
@@ -232,12 +232,15 @@ impl DataDirectory {
     #[cfg(feature = "rocksdb")]
     pub(super) fn install_repaired_engine(&self) -> io::Result<()> {
         File::open(self.repair_staging_path())?.sync_all()?;
-        fs::rename(self.repair_staging_path(), self.path.join(REPAIRED_DIR))?;
+        fs::rename(
+            self.repair_staging_path(),
+            self.path.join(REPAIR_STAGING_DIR),
+        )?;
         self.finish_replacing_engine()
     }
 
     fn finish_replacing_engine(&self) -> io::Result<()> {
-        let repaired = self.path.join(REPAIRED_DIR);
+        let repaired = self.path.join(REPAIR_STAGING_DIR);
         if repaired.try_exists()? {
             self.sync()?;
             remove_folder(&self.engine_path())?;
@@ -269,7 +272,7 @@ impl DataDirectory {
 
     /// Moves the engine's files aside, to `engine.refused-N`, and returns their new path.
     pub(super) fn quarantine_engine(&self) -> io::Result<PathBuf> {
-        let quarantined = self.unused_numbered_path(QUARANTINED_PREFIX);
+        let quarantined = self.unused_numbered_path(QUARANTINED_ENGINE_PREFIX);
         fs::rename(self.engine_path(), &quarantined)?;
         self.sync()?;
         Ok(quarantined)
@@ -298,7 +301,7 @@ impl DataDirectory {
             return Ok(());
         };
         let format = FORMAT_AT_CLUSTER_V1 + u32::from(version.get()) - 1;
-        self.write_format(format).map_err(|error| {
+        self.write_format_file(format).map_err(|error| {
             if error.kind() == io::ErrorKind::StorageFull {
                 CommitError::Full
             } else {
@@ -308,7 +311,7 @@ impl DataDirectory {
     }
 
     /// Writes the FORMAT file atomically: a torn one would make the directory unusable.
-    fn write_format(&self, format: u32) -> io::Result<()> {
+    fn write_format_file(&self, format: u32) -> io::Result<()> {
         // The directory holds keys and user data. In a git checkout they could be committed by
         // accident.
         if let Ok(mut rules) = File::create_new(self.path.join(".gitignore")) {
@@ -338,12 +341,12 @@ impl EngineKind {
 }
 
 /// The name of a quarantined engine, without its number.
-const QUARANTINED_PREFIX: &str = "engine.refused-";
+const QUARANTINED_ENGINE_PREFIX: &str = "engine.refused-";
 
 /// True if `path` is an `engine.refused-N`.
 pub(super) fn is_quarantined_engine_path(path: &Path) -> bool {
     path.file_name()
-        .and_then(|name| name.to_str()?.strip_prefix(QUARANTINED_PREFIX))
+        .and_then(|name| name.to_str()?.strip_prefix(QUARANTINED_ENGINE_PREFIX))
         .is_some_and(|number| number.parse::<u32>().is_ok())
 }
 
@@ -443,7 +446,10 @@ fn restrict_permissions(path: &Path) -> io::Result<()> {
     for entry in fs::read_dir(path)? {
         let name = entry?.file_name();
         let name = name.to_string_lossy();
-        if !OWN_FILE_PREFIXES.iter().any(|own| name.starts_with(own)) {
+        if !DATA_DIR_FILE_PREFIXES
+            .iter()
+            .any(|own| name.starts_with(own))
+        {
             return Err(io::Error::other(format!(
                 "it has other files, such as {name:?}"
             )));
@@ -529,7 +535,7 @@ mod tests {
                 .filter(|_| kind.is_compiled_in())
             {
                 let directory = DataDirectory::open(&path, by_default(other)).unwrap();
-                directory.write_format(NEWEST_FORMAT).unwrap();
+                directory.write_format_file(NEWEST_FORMAT).unwrap();
                 assert_eq!(EngineKind::from_data_directory(&path).unwrap(), Some(kind));
             }
         }

@@ -132,7 +132,7 @@ impl DiskEngine {
         } else {
             marker.meta_hash = None;
         }
-        let reader = DiskReader::new(started.adapter, directory.kind());
+        let reader = DiskReader::new(started.adapter, directory.engine_kind());
         let writer = Writer::new(reader, marker, last, options, directory);
         let (engine, lost_writes) =
             Self::finish_open(writer, started.maintain, reason.or(started.missing_commits))?;
@@ -148,7 +148,7 @@ impl DiskEngine {
     /// A read-only handle for other threads. A read that meets a corrupt block waits for the repair. A read
     /// that the operating system fails is repeated until it succeeds or the store has failed.
     pub fn reader(&self) -> DiskReader {
-        self.reader.clone().waiting_for_repairs()
+        self.reader.clone().with_wait_for_repairs()
     }
 
     /// Starts the maintenance thread, and reads the `Meta` table. Stores `loss`, the reason for
@@ -216,7 +216,7 @@ impl DiskEngine {
     }
 
     /// Calls `write`, and repeats it after the repair if a failed compaction blocks the database.
-    fn write_with_repair(
+    fn write_retrying_after_repair(
         &self,
         write: impl Fn(&mut Writer) -> Result<(), WriteError>,
     ) -> Result<(), CommitError> {
@@ -247,7 +247,7 @@ impl Engine for DiskEngine {
     }
 
     fn commit(&mut self, writes: &[Write], persist: SyncMode) -> Result<(), CommitError> {
-        self.write_with_repair(|writer| {
+        self.write_retrying_after_repair(|writer| {
             writer.check_space(writes)?;
             writer
                 .directory
@@ -262,7 +262,7 @@ impl Engine for DiskEngine {
     }
 
     fn flush(&mut self) -> Result<(), CommitError> {
-        self.write_with_repair(Writer::flush)
+        self.write_retrying_after_repair(Writer::flush)
     }
 
     fn disk_bytes(&self) -> u64 {
@@ -281,7 +281,7 @@ fn open_engine(
         Some(MarkerReadResult::Sequence(sequence)) => sequence,
         Some(MarkerReadResult::Corrupt) | None => 0,
     };
-    let open = || match directory.kind() {
+    let open = || match directory.engine_kind() {
         EngineKind::Fjall => crate::fjall::open(directory, options, marker_sequence),
         #[cfg(feature = "rocksdb")]
         EngineKind::RocksDb => crate::rocks::open(directory, options, marker_sequence),

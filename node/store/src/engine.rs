@@ -87,7 +87,7 @@ pub(crate) fn fill_key_value_page<V, E>(
 }
 
 /// Returns ascending entries in the order of a scan.
-pub(crate) fn in_scan_order<I: DoubleEndedIterator>(
+pub(crate) fn reverse_if_descending_scan<I: DoubleEndedIterator>(
     mut entries: I,
     reverse: bool,
 ) -> impl Iterator<Item = I::Item> {

@@ -62,7 +62,7 @@ pub(crate) fn open(
     if existed && !path.join("version").exists() {
         return Err(corrupt("its version file is missing"));
     }
-    let handles = match rebuild_sstable_index::open_rebuilding_indexes(
+    let handles = match rebuild_sstable_index::open_and_rebuild_bad_indexes(
         directory,
         options,
         BACKGROUND_THREADS,
@@ -131,7 +131,7 @@ fn audit_and_trim_journals(
 
 /// Returns the adapter of a store on fjall.
 #[cfg(test)]
-fn adapter(engine: &crate::DiskEngine) -> Arc<FjallAdapter> {
+fn downcast_to_fjall_adapter(engine: &crate::DiskEngine) -> Arc<FjallAdapter> {
     let adapter: Arc<dyn std::any::Any + Send + Sync> = engine.reader.adapter.clone();
     adapter.downcast().unwrap()
 }

@@ -14,18 +14,18 @@ use std::{
     time::{Duration, Instant},
 };
 
-const ROUNDS: usize = 200;
+const FDATASYNC_SAMPLES: usize = 200;
 
 /// The median time of 200 `fdatasync` calls, each after appending 4 KiB to a file in `dir`.
-pub fn fdatasync_probe(dir: &Path) -> io::Result<Duration> {
-    let mut times = measure(&tempfile::tempfile_in(dir)?)?;
+pub fn median_fdatasync_latency(dir: &Path) -> io::Result<Duration> {
+    let mut times = time_fdatasync_calls(&tempfile::tempfile_in(dir)?)?;
     times.sort_unstable();
     Ok(times[times.len() / 2])
 }
 
-fn measure(mut file: &File) -> io::Result<Vec<Duration>> {
+fn time_fdatasync_calls(mut file: &File) -> io::Result<Vec<Duration>> {
     let block = [0x5a; 4096];
-    (0..ROUNDS)
+    (0..FDATASYNC_SAMPLES)
         .map(|_| {
             file.write_all(&block)?;
             let start = Instant::now();
@@ -42,7 +42,7 @@ mod tests {
     #[test]
     fn fdatasync_probe_leaves_no_files() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(Duration::ZERO < fdatasync_probe(dir.path()).unwrap());
+        assert!(Duration::ZERO < median_fdatasync_latency(dir.path()).unwrap());
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 }

@@ -97,7 +97,10 @@ impl<E: Engine> CommitWorker<E> {
     ///
     /// If the group has more than [`GROUP_COMMANDS_MAX`] commands, or puts a key that is longer than
     /// [`KEY_BYTES_MAX`]: scans would miss it.
-    pub fn execute(&mut self, group: impl IntoIterator<Item = Command>) -> Vec<Completion> {
+    pub fn execute_command_group(
+        &mut self,
+        group: impl IntoIterator<Item = Command>,
+    ) -> Vec<Completion> {
         let group = group.into_iter();
         let mut pending = Vec::with_capacity(group.size_hint().0);
         for command in group {
@@ -268,7 +271,7 @@ mod tests {
     #[test]
     fn completions_preserve_command_order() {
         let mut worker = CommitWorker::new(MemoryEngine::new(), Durability::Sync);
-        let completions = worker.execute([
+        let completions = worker.execute_command_group([
             read(1),
             put(2, Table::Objects, b"a"),
             read(3),
@@ -283,7 +286,7 @@ mod tests {
     fn interval_durability_syncs_metadata_but_not_records() {
         let durability = Durability::Interval { ms: 100 };
         let mut worker = CommitWorker::new(MemoryEngine::new(), durability);
-        let object = worker.execute([put(1, Table::Objects, b"a")]);
+        let object = worker.execute_command_group([put(1, Table::Objects, b"a")]);
         assert_eq!(
             object,
             [Completion::Written {
@@ -292,7 +295,7 @@ mod tests {
             }]
         );
         assert_eq!(worker.engine().unsynced_commit_count(), 1);
-        let metadata = worker.execute([put(2, Table::Meta, b"a")]);
+        let metadata = worker.execute_command_group([put(2, Table::Meta, b"a")]);
         assert_eq!(
             metadata,
             [Completion::Written {
@@ -307,13 +310,13 @@ mod tests {
     fn failed_sync_fails_all_later_commands() {
         let mut worker = CommitWorker::new(MemoryEngine::new(), Durability::Sync);
         worker.engine_mut().fail_next_sync();
-        let first = worker.execute([put(1, Table::Objects, b"a"), read(2)]);
+        let first = worker.execute_command_group([put(1, Table::Objects, b"a"), read(2)]);
         assert!(
             first
                 .iter()
                 .all(|done| matches!(done, Completion::Failed { .. }))
         );
-        let later = worker.execute([put(3, Table::Objects, b"b"), read(4)]);
+        let later = worker.execute_command_group([put(3, Table::Objects, b"b"), read(4)]);
         assert!(
             later
                 .iter()
@@ -326,9 +329,9 @@ mod tests {
     #[test]
     fn full_disk_rejects_writes_and_serves_reads() {
         let mut worker = CommitWorker::new(MemoryEngine::new(), Durability::Sync);
-        worker.execute([put(1, Table::Objects, b"a")]);
+        worker.execute_command_group([put(1, Table::Objects, b"a")]);
         worker.engine_mut().set_disk_full(true);
-        let done = worker.execute([put(2, Table::Objects, b"b"), read(3)]);
+        let done = worker.execute_command_group([put(2, Table::Objects, b"b"), read(3)]);
         let value = Ok(Some(Bytes::from_static(b"a")));
         assert_eq!(
             done,
@@ -341,7 +344,7 @@ mod tests {
             ]
         );
         worker.engine_mut().set_disk_full(false);
-        let done = worker.execute([put(4, Table::Objects, b"b")]);
+        let done = worker.execute_command_group([put(4, Table::Objects, b"b")]);
         assert_eq!(
             done,
             [Completion::Written {

@@ -56,7 +56,7 @@ pub use self::{
         CommitError, Engine, EngineQuarantineReport, JournalTrimReport, LostWritesReport,
         OpenReport, ScanBounds, StoreScanPage, SyncMode,
     },
-    fsync_probe::fdatasync_probe,
+    fsync_probe::median_fdatasync_latency,
     group_commit::{CommitWorker, Durability},
     memory::MemoryEngine,
     options::{DiskOptions, EngineKind},

@@ -16,7 +16,7 @@ use std::{
 use bytes::Bytes;
 use quorate_core::storage::{
     DATA_LOSS_MARKER_KEY, Table, UnreadableError, Write,
-    lost_range::{Gap, MARKER_KEY_PREFIX},
+    lost_range::{LostTokenRange, MARKER_KEY_PREFIX},
     record_chunks,
     scan::{bucket_of_store_key, token_of_store_key},
 };
@@ -28,7 +28,7 @@ use crate::engine::{
 };
 
 /// The engine can undo at least this many synced commits, to simulate a crash that corrupts the journal.
-const UNDO_HISTORY_MAX: usize = 64;
+const UNDOABLE_SYNCED_COMMITS: usize = 64;
 
 type TableMap = BTreeMap<Bytes, Bytes>;
 
@@ -44,7 +44,7 @@ pub struct MemoryEngine {
     failure: Option<String>,
     faults: PendingInjectedFaults,
     /// Every lost token range since the engine was opened, including ranges that have been refilled.
-    earlier_gaps: BTreeSet<Gap>,
+    earlier_gaps: BTreeSet<LostTokenRange>,
 }
 
 /// The content of a data directory. A clone of it is a copy of the directory.
@@ -135,7 +135,7 @@ impl MemoryEngine {
 
     /// Simulates a power cut that also corrupts the journal: some of the last synced commits are
     /// lost too. Returns false if there was no synced commit to lose.
-    pub fn crash_with_corruption(&mut self, rng: &mut impl Rng) -> bool {
+    pub fn crash_losing_synced_commits(&mut self, rng: &mut impl Rng) -> bool {
         let any = self.synced != 0;
         let kept = random_below(rng, self.synced.max(1));
         self.failed_commit = None;
@@ -220,7 +220,7 @@ impl MemoryEngine {
     }
 
     /// Makes the next [`reopen`](Self::reopen) quarantine the engine and start an empty one.
-    pub fn fail_next_open(&mut self) {
+    pub fn quarantine_on_next_open(&mut self) {
         self.faults.open_fails = true;
     }
 
@@ -282,7 +282,7 @@ impl MemoryEngine {
 
     /// Deletes the records in a range of tokens, and records the range as lost in the `Meta` table, as the
     /// real engine does with a corrupt block.
-    pub fn simulate_lost_token_range(&mut self, gap: Gap) {
+    pub fn simulate_lost_token_range(&mut self, gap: LostTokenRange) {
         let is_lost = |key: &&Bytes| {
             gap.overlaps(token_of_store_key(key), token_of_store_key(key))
                 && gap.affects_bucket(bucket_of_store_key(key))
@@ -295,9 +295,9 @@ impl MemoryEngine {
             .cloned();
         let table = Table::Objects;
         let mut writes: Vec<Write> = lost.map(|key| Write::Delete { table, key }).collect();
-        let gaps = gap.widen_until_unique(&self.earlier_gaps);
+        let gaps = gap.cover_with_unrecorded_ranges(&self.earlier_gaps);
         self.earlier_gaps.extend(&gaps);
-        writes.extend(gaps.into_iter().map(Gap::put_marker));
+        writes.extend(gaps.into_iter().map(LostTokenRange::put_marker));
         self.apply(&writes);
         self.sync();
     }
@@ -308,12 +308,12 @@ impl MemoryEngine {
     }
 
     /// Returns the token ranges that the `Meta` table records as lost.
-    pub fn lost_token_ranges(&self) -> impl Iterator<Item = Gap> {
+    pub fn lost_token_ranges(&self) -> impl Iterator<Item = LostTokenRange> {
         let from = self
             .image
             .table(Table::Meta)
             .range(Bytes::from_static(MARKER_KEY_PREFIX)..);
-        from.map_while(|(key, _)| Gap::parse_marker_key(key))
+        from.map_while(|(key, _)| LostTokenRange::parse_marker_key(key))
     }
 
     /// Returns all keys of a table in order. Unlike a scan, this does not stop at an unreadable value.
@@ -360,7 +360,8 @@ impl MemoryEngine {
                 continue;
             };
             if table == Table::Meta {
-                self.earlier_gaps.extend(Gap::parse_marker_key(&key));
+                self.earlier_gaps
+                    .extend(LostTokenRange::parse_marker_key(&key));
             }
             let before = match value {
                 Some(value) => self.image.put(table, key.clone(), value),
@@ -393,8 +394,8 @@ impl MemoryEngine {
     }
 
     fn sync(&mut self) {
-        let excess = self.undo.len().saturating_sub(UNDO_HISTORY_MAX);
-        if excess >= UNDO_HISTORY_MAX {
+        let excess = self.undo.len().saturating_sub(UNDOABLE_SYNCED_COMMITS);
+        if excess >= UNDOABLE_SYNCED_COMMITS {
             self.undo.drain(..excess);
         }
         self.synced = self.undo.len();
@@ -440,7 +441,10 @@ impl Engine for MemoryEngine {
             Bound::Included(bounds.start.clone()),
             end.map_or(Bound::Unbounded, Bound::Excluded),
         );
-        let entries = engine::in_scan_order(self.image.table(table).range(range), bounds.reverse);
+        let entries = engine::reverse_if_descending_scan(
+            self.image.table(table).range(range),
+            bounds.reverse,
+        );
         let matching = entries
             .filter(|(key, _)| table != Table::Objects || bounds.includes_bucket_of_key(key));
         engine::fill_key_value_page(bounds, matching.map(Ok), |(key, value)| {
@@ -593,7 +597,7 @@ mod tests {
     #[test]
     fn corrupt_journal_is_reported_until_cleared() {
         let mut engine = with_synced_writes(&[put("a", "1"), put("a", "2"), put("b", "1")]);
-        assert!(engine.crash_with_corruption(&mut Pcg64Mcg::new(1)));
+        assert!(engine.crash_losing_synced_commits(&mut Pcg64Mcg::new(1)));
         assert!(engine.reopen().lost_writes.is_some());
         assert_eq!(get(&engine, "b"), None);
         engine.simulate_process_kill();
@@ -615,7 +619,7 @@ mod tests {
     #[test]
     fn unopenable_engine_restarts_empty_and_reports_loss() {
         let mut engine = with_synced_writes(&[put("a", "1")]);
-        engine.fail_next_open();
+        engine.quarantine_on_next_open();
         engine.simulate_process_kill();
         let opened = engine.reopen();
         assert!(opened.quarantined.is_some() && opened.lost_writes.is_some());

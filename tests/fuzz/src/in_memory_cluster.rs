@@ -102,7 +102,8 @@ impl MemoryCluster {
             request: RequestId(0),
             response: None,
         };
-        let is_ready = |node: &Node| node.view().is_ready() && node.view().is_merkle_tree_ready();
+        let is_ready =
+            |node: &Node| node.state_view().is_ready() && node.state_view().is_merkle_tree_ready();
         while !cluster.nodes.iter().all(|(node, _)| is_ready(node)) {
             cluster.advance_time(200);
         }
@@ -209,7 +210,7 @@ impl MemoryCluster {
                     self.response = Some(response);
                 }
                 NodeOutput::Store(command) => {
-                    for completion in store.execute([command]) {
+                    for completion in store.execute_command_group([command]) {
                         node.handle_store_completion(moment(self.elapsed_ms), completion);
                     }
                 }

@@ -42,7 +42,7 @@ fn write_needs_old_quorum_while_n_shrinks() {
     }
     let is_behind = |cluster: &TestCluster, node: usize| {
         let machine = cluster.world.processes[node].machine.as_ref();
-        machine.unwrap().view().config().phase == Phase::Moving
+        machine.unwrap().state_view().config().phase == Phase::Moving
     };
     let behind = (0..3).find(|node| is_behind(&cluster, *node)).unwrap();
     isolate(&mut cluster, behind);

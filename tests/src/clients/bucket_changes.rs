@@ -161,7 +161,7 @@ impl World {
         for process in &self.processes {
             if let Some(node) = &process.machine {
                 let name = &process.name;
-                let listed = node.view().buckets();
+                let listed = node.state_view().buckets();
                 let oracle = &self.bucket_changes.oracle;
                 oracle.check_final_state(name, &listed, self.now)?;
             }

@@ -227,7 +227,7 @@ impl World {
             return;
         };
         let call = Call::BulkLoad(
-            node.view().config().epoch.get(),
+            node.state_view().config().epoch.get(),
             self.rings.newest().epoch.get(),
         );
         let client = self.options.workload.clients;

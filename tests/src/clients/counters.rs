@@ -170,7 +170,7 @@ impl CounterClients {
 
     /// Records the node's time estimate if it does not know cluster time. It dates increments with that.
     pub(crate) fn record_guessed_time(&mut self, machine: &Node, now: ClockReading) {
-        let view = machine.view();
+        let view = machine.state_view();
         if view.cluster_time_ms(now).is_none() {
             self.guessed_time_ms = self.guessed_time_ms.max(view.estimated_time_ms(now));
         }

@@ -91,7 +91,7 @@ impl World {
     fn send_token_request(&mut self, bucket: &'static str, key: &'static str, action: TokenAction) {
         let running: Vec<_> = (self.processes.iter().enumerate())
             .filter_map(|(node, process)| {
-                Some((node, process.machine.as_ref()?.view().config().epoch))
+                Some((node, process.machine.as_ref()?.state_view().config().epoch))
             })
             .collect();
         if running.is_empty() {

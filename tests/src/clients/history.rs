@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::model::versions::{Dot, HlcTimestamp, RETAINED_OP_IDS_MIN, SEEN_OPS_MAX};
+use quorate_core::model::versions::{CONTEXT_OP_IDS_MAX, Dot, HlcTimestamp, RETAINED_OP_IDS_MIN};
 use quorate_wire::{Condition, TermKind};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -271,7 +271,7 @@ impl History {
     #[must_use]
     pub fn replaces(&self, seen: &ReadContext, other: OpIndex) -> bool {
         let op = self.op(other);
-        let named = seen.ops.len() < SEEN_OPS_MAX && !op.may_vanish();
+        let named = seen.ops.len() < CONTEXT_OP_IDS_MAX && !op.may_vanish();
         seen.ops.contains(&other)
             && (named || op.dots.len() < 2)
             && !self.purged_ops.contains(&other)

@@ -67,7 +67,7 @@ impl World {
             .processes
             .iter()
             .filter_map(|process| process.machine.as_ref());
-        let mut buckets = nodes.flat_map(|node| node.view().buckets());
+        let mut buckets = nodes.flat_map(|node| node.state_view().buckets());
         let violation =
             buckets.find(|bucket| bucket.name == OVERLAP_BUCKET && bucket.r + bucket.w <= bucket.n);
         violation.map_or(Ok(()), |bucket| {

@@ -169,7 +169,7 @@ impl World {
             return;
         };
         self.redis_queues.env.time_ms = machine
-            .view()
+            .state_view()
             .cluster_time_ms(process.clock.moment(self.now));
         let RedisQueues {
             queues,

@@ -314,7 +314,7 @@ impl World {
             .processes
             .iter()
             .filter_map(|process| process.machine.as_ref());
-        let known = nodes.find_map(|node| node.view().find_bucket(&bucket));
+        let known = nodes.find_map(|node| node.state_view().find_bucket(&bucket));
         let Some(known) = known.filter(|_| key.is_verified) else {
             return self.read_restored_key(number);
         };

@@ -61,7 +61,7 @@ impl World {
                 continue;
             };
             let is_revoked = |user: &String| {
-                node.view()
+                node.state_view()
                     .access_rules()
                     .rules()
                     .revoked_users

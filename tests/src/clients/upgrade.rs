@@ -10,7 +10,7 @@ use quorate_core::{
     effect::{node_io::NodeOutput, observability_event::Event as NodeEvent},
     message::{Message, RpcId, ring_change::RingMessage},
     node::Node,
-    storage::{Command, Table, cluster_state::META_VERSION_KEY},
+    storage::{Command, Table, cluster_state::META_DATA_DIR_VERSION_KEY},
 };
 use quorate_ring::{ClusterConfig, ClusterVersion, NodeId};
 use quorate_wire::{MaintenanceReply, MaintenanceRequest, Response};
@@ -164,11 +164,11 @@ impl World {
                 self.check_version_raise(node, *to, *id)
             }
             NodeOutput::Send { message, .. } => {
-                self.check_upgrade_message(node, machine.view().config(), message)
+                self.check_upgrade_message(node, machine.state_view().config(), message)
             }
             NodeOutput::Store(Command::Write { writes, .. }) => {
                 // A sole member sends its proposal only to itself.
-                let is_sole = machine.view().config().voters.len() == 1;
+                let is_sole = machine.state_view().config().voters.len() == 1;
                 let has_begun = is_sole || !self.upgrade.raise_requests.is_empty();
                 writes
                     .iter()
@@ -180,7 +180,7 @@ impl World {
             NodeOutput::Reply {
                 response: Response::Maintenance(MaintenanceReply::Finalize(_)),
                 ..
-            } if machine.view().config().version < ClusterVersion::NEWEST => {
+            } if machine.state_view().config().version < ClusterVersion::NEWEST => {
                 Err("reports an upgrade as finalized that is not".to_owned())
             }
             NodeOutput::Store(_)
@@ -237,7 +237,7 @@ impl World {
         {
             let stored = self.processes[node]
                 .disk
-                .synced(Table::Meta, META_VERSION_KEY);
+                .synced(Table::Meta, META_DATA_DIR_VERSION_KEY);
             stored
                 .filter(|stored| stored[..] == ClusterVersion::NEWEST.get().to_le_bytes())
                 .ok_or("confirms a directory version that is not durable")?;

@@ -7,7 +7,7 @@
 
 use quorate_core::{
     model::versions::VersionSet,
-    storage::{BucketId, RecordKey, Table, format, lost_range::Gap},
+    storage::{BucketId, RecordKey, Table, format, lost_range::LostTokenRange},
 };
 use quorate_ring::{ClusterConfig, NodeId, Phase};
 use quorate_store::memory::ValueCorruptionKind;
@@ -256,7 +256,7 @@ impl World {
 
     /// Returns the range of a block that begins with `key`. As in a real store, the range extends to the
     /// neighbouring records, and so includes keys that do not exist.
-    fn block_around(&mut self, key: &RecordKey, stored: &[RecordKey]) -> Gap {
+    fn block_around(&mut self, key: &RecordKey, stored: &[RecordKey]) -> LostTokenRange {
         let rng = &mut self.nemesis.disk_rng;
         // A block may span all buckets only if the run creates none whose writes have a single copy.
         let has_fixed_buckets = !self.tokens.is_on && !self.options.sites.is_on();
@@ -267,15 +267,15 @@ impl World {
         tokens.dedup();
         let (before, rest) = tokens.split_at(tokens.partition_point(|token| *token < key.token));
         let after = rest.get(*rng.pick(&[1, 2, 4, 8, 32]));
-        Gap {
+        LostTokenRange {
             first: before.last().map_or(0, |token| token + 1),
             last: after.map_or(u64::MAX, |token| token - 1),
             bucket,
         }
     }
 
-    fn may_lose_block(&self, replicas: &ReplicaLocator, node: usize, gap: Gap) -> bool {
-        let overlaps = |other: &Gap| overlap(gap, *other);
+    fn may_lose_block(&self, replicas: &ReplicaLocator, node: usize, gap: LostTokenRange) -> bool {
+        let overlaps = |other: &LostTokenRange| overlap(gap, *other);
         // Look at the keys of all nodes, because a gap also makes absent keys unreadable.
         (0..self.processes.len()).all(|other| {
             let keys = self.record_keys_on(other);
@@ -320,7 +320,8 @@ impl World {
         let replicas = ReplicaLocator::new(self.rings.newest());
         let disk = &self.processes[node].disk;
         let records = disk.readable(Table::Objects).into_iter();
-        let records = records.filter_map(|(key, bytes)| Some((RecordKey::parse(&key)?, bytes)));
+        let records =
+            records.filter_map(|(key, bytes)| Some((RecordKey::parse_store_key(&key)?, bytes)));
         let hints = disk.readable(Table::Hints).into_iter();
         let hints = hints
             .filter_map(|(key, bytes)| Some((RecordKey::parse_hint_store_key(&key)?.1, bytes)));

@@ -12,7 +12,7 @@ use quorate_core::storage::{
             DATA_DIRS_PER_MEMBER_MAX, META_INCARNATIONS_KEY, knows_later_incarnation,
         },
     },
-    lost_range::Gap,
+    lost_range::LostTokenRange,
     scan::{bucket_of_store_key, token_of_store_key},
 };
 use quorate_ring::{ConfigVoter, Member, NodeUuid, Phase};
@@ -634,7 +634,7 @@ impl World {
     pub fn lose_block(&mut self, node: usize, key: u32) {
         let stored = &self.layout.store_keys[index_of(key)];
         let token = token_of_store_key(stored);
-        let gap = Gap {
+        let gap = LostTokenRange {
             first: token,
             last: token,
             // A lost block of chunks affects all buckets, so half of the gaps name no bucket.
@@ -644,7 +644,7 @@ impl World {
     }
 
     /// Destroys a node's records in a range, and opens a gap for it.
-    pub fn lose_range(&mut self, node: usize, gap: Gap) {
+    pub fn lose_range(&mut self, node: usize, gap: LostTokenRange) {
         self.trace
             .log(self.now, format_args!("fault: n{} loses {gap:?}", node + 1));
         let stored = self.record_keys_on(node);

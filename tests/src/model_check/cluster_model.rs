@@ -4,7 +4,7 @@ use bytes::Bytes;
 use quorate_core::model::versions::{
     ClientPutOrDelete, ClientWriteOutcome, Context, DotAllocator, HlcTimestamp, MergeOutcome,
     NewActorReason, OpId, RetryStatus, VersionSet, VersionVector, apply_client_write,
-    apply_write_with_actor_choice, merge_remote_state, merge_with_actor_choice, new_actor_rules,
+    apply_write_given_actor_reason, merge_given_actor_reason, merge_remote_state, new_actor_rules,
 };
 use quorate_ring::NodeUuid;
 
@@ -293,7 +293,7 @@ impl ModelState {
             } else {
                 let vector = local.map(VersionSet::version_vector);
                 let rule = new_epoch_rule(params, at, node, vector, &request.context.vector);
-                apply_write_with_actor_choice(rule, local, &mut dot_allocator(at, node), request)
+                apply_write_given_actor_reason(rule, local, &mut dot_allocator(at, node), request)
             };
             let ClientWriteOutcome::NewVersion {
                 version_set, rule, ..
@@ -342,7 +342,7 @@ impl ModelState {
                 .expect("only states are sent")
                 .clone();
             let outcome = if params.rules_off.contains(&NewActorReason::ReceivedOwnDot) {
-                merge_with_actor_choice(None, local, incoming, &mut dot_allocator(at, node))
+                merge_given_actor_reason(None, local, incoming, &mut dot_allocator(at, node))
             } else {
                 merge_remote_state(local, incoming, &mut dot_allocator(at, node))
             };
@@ -480,7 +480,7 @@ fn new_epoch_rule(
     {
         Some(NewActorReason::Restart)
     } else if on(NewActorReason::LostWrites)
-        && new_actor_rules::lost_own_writes(ours, context.newest_entry_of_node(uuid(at)))
+        && new_actor_rules::may_have_lost_own_writes(ours, context.newest_entry_of_node(uuid(at)))
     {
         Some(NewActorReason::LostWrites)
     } else {

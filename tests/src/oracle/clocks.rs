@@ -51,7 +51,7 @@ impl World {
         if moment.wall_ms != correct_ms {
             self.wrong_clocks.insert(node);
         }
-        let Some(time_ms) = machine.view().cluster_time_ms(moment) else {
+        let Some(time_ms) = machine.state_view().cluster_time_ms(moment) else {
             if let Input::Message(from, message) = input
                 && matches!(**message, Message::HeartbeatResponse { .. })
             {
@@ -60,7 +60,7 @@ impl World {
             return Ok(());
         };
         let was_confirmed = std::mem::replace(&mut self.observers[node].clocks.is_confirmed, true);
-        let config = machine.view().config();
+        let config = machine.state_view().config();
         let mut rings = config.old_ring.iter().chain([&config.ring]);
         // Monotonic clocks gain less than a millisecond per second.
         let plausible =
@@ -107,7 +107,7 @@ impl World {
         };
         let process = &self.processes[node];
         let time_ms = machine
-            .view()
+            .state_view()
             .cluster_time_ms(process.clock.moment(self.now));
         // A sole member resets its cluster time when the ring grows.
         if time_ms.map_or(self.observers[node].clocks.is_confirmed, |ms| {

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use quorate_core::{
     model::versions::VersionVector,
     storage::{
-        BucketId, RecordKey, Table, format, lost_range::Gap,
+        BucketId, RecordKey, Table, format, lost_range::LostTokenRange,
         stale_record_quarantine::META_IN_PROGRESS_KEY,
     },
 };
@@ -44,7 +44,7 @@ struct CorruptRecord {
 pub(crate) struct CorruptionLog {
     records: BTreeMap<RecordKey, CorruptRecord>,
     /// The ranges of lost blocks, each with the time of its repair.
-    gaps: Vec<(Gap, u64)>,
+    gaps: Vec<(LostTokenRange, u64)>,
     pub(super) lost_records: Vec<LostRecord>,
     /// The key and the version vector of each destroyed hint.
     pub(crate) hints: Vec<(RecordKey, VersionVector)>,
@@ -92,7 +92,7 @@ impl World {
     }
 
     /// Tells the oracles that a node has just lost a block. `stored` lists the records that it had before.
-    pub(crate) fn record_gap(&mut self, node: usize, gap: Gap, stored: Vec<RecordKey>) {
+    pub(crate) fn record_gap(&mut self, node: usize, gap: LostTokenRange, stored: Vec<RecordKey>) {
         self.corruptions[node].gaps.push((gap, NOT_REPAIRED));
         // Absent keys become unreadable too.
         let keys = stored.into_iter().chain(self.layout.record_keys.clone());
@@ -185,8 +185,8 @@ impl World {
             if corruption.rebuilt_at == Some(NOT_REPAIRED)
                 && self.rings.is_stable()
                 && !self.options.dir_faults.lying_disk
-                && machine.view().config().epoch == self.rings.newest().epoch
-                && machine.view().is_data_directory_trusted()
+                && machine.state_view().config().epoch == self.rings.newest().epoch
+                && machine.state_view().is_data_directory_trusted()
                 && disk.synced(Table::Meta, META_IN_PROGRESS_KEY).is_none()
             {
                 corruption.rebuilt_at = Some(now);
@@ -203,7 +203,8 @@ impl World {
                 *repaired_at = now;
                 // A record that was created within the gap stays suspect until it is recovered.
                 for (key, bytes) in disk.readable(Table::Objects) {
-                    if let Some(key) = RecordKey::parse(&key).filter(|key| contains(*gap, key))
+                    if let Some(key) =
+                        RecordKey::parse_store_key(&key).filter(|key| contains(*gap, key))
                         && format::decode(&key, &bytes).is_ok_and(|record| record.suspect)
                     {
                         let record = CorruptRecord {
@@ -233,7 +234,7 @@ impl World {
             if corruption.has_stale_tree
                 && open.is_empty()
                 && !corruption.affects_record(now, |_| true)
-                && machine.view().is_merkle_tree_ready()
+                && machine.state_view().is_merkle_tree_ready()
                 && merkle::check_against_store(process, now).is_ok()
                 && merkle::check_stored_tree(process, now).is_ok()
             {

@@ -135,7 +135,8 @@ impl Health {
 
     /// Records whether a node is registered. Call this before it handles an input.
     pub(crate) fn record_registration(&mut self, node: usize, machine: &Node, now: u64) {
-        if !machine.view().is_data_directory_trusted() && !machine.view().is_accepted_by_site_only()
+        if !machine.state_view().is_data_directory_trusted()
+            && !machine.state_view().is_registered_in_site_only()
         {
             self.nodes[node].unregistered_at = Some(now);
         }
@@ -232,9 +233,9 @@ impl World {
             && machine.is_none_or(|machine| {
                 // Require the newest ring, because a node that missed a ring change does not know the
                 // replicas of keys.
-                (machine.view().is_data_directory_trusted()
-                    || machine.view().is_accepted_by_site_only())
-                    && machine.view().config().epoch == self.rings.newest().epoch
+                (machine.state_view().is_data_directory_trusted()
+                    || machine.state_view().is_registered_in_site_only())
+                    && machine.state_view().config().epoch == self.rings.newest().epoch
             })
     }
 

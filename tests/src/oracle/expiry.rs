@@ -5,7 +5,7 @@
 //! Other oracles check that an expired write does not bring back what it replaced: its version remains
 //! and covers the replaced versions.
 
-use quorate_core::model::versions::{SEEN_OPS_MAX, VersionSet};
+use quorate_core::model::versions::{CONTEXT_OP_IDS_MAX, VersionSet};
 
 use super::{CheckResult, SiblingList, Violation, exempt_if};
 use crate::clients::history::{History, IdReuse, Op, OpIndex};
@@ -53,7 +53,7 @@ pub fn check_read(
             return violation(index, "is shown after its time");
         }
     }
-    // No value may be hidden before it expires. A full context (`SEEN_OPS_MAX` operations) is exempt, because
+    // No value may be hidden before it expires. A full context (`CONTEXT_OP_IDS_MAX` operations) is exempt, because
     // `shown` may then include versions that were merely replaced.
     let hidden = shown.iter().filter(|index| !listing.ops.contains(index));
     for index in hidden {
@@ -61,7 +61,7 @@ pub fn check_read(
         if op.expires.is_some()
             && !may_be_expired(op, listing.at)
             && !exempt_if(
-                shown.len() >= SEEN_OPS_MAX,
+                shown.len() >= CONTEXT_OP_IDS_MAX,
                 GUARANTEE,
                 "a context cannot name all versions",
             )

@@ -28,7 +28,7 @@ impl World {
         disk.readable(Table::Objects)
             .iter()
             .find_map(|(store_key, bytes)| {
-                let key = RecordKey::parse(store_key)?;
+                let key = RecordKey::parse_store_key(store_key)?;
                 let state = format::decode(&key, bytes).ok()?.version_set;
                 let expiry = state
                     .expires_at_ms()

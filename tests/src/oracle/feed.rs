@@ -149,7 +149,7 @@ impl World {
             .filter(|process| self.rings.newest().voter_data_dir_id(process.id).is_some());
         let mut stored = BTreeMap::new();
         for (key, value) in members.flat_map(|process| process.disk.readable(Table::Objects)) {
-            let key = RecordKey::parse(&key).filter(|key| key.bucket == bucket);
+            let key = RecordKey::parse_store_key(&key).filter(|key| key.bucket == bucket);
             if let Some((key, record)) = key
                 .and_then(|key| Some((key.key_and_sort_key(), format::decode(&key, &value).ok()?)))
             {

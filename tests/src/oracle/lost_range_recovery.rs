@@ -13,7 +13,7 @@ use quorate_core::{
     storage::{
         BucketId, RecordKey, Table,
         format::{self, Record},
-        lost_range::Gap,
+        lost_range::LostTokenRange,
     },
 };
 use quorate_ring::{ClusterConfig, Placement, Ring, Token};
@@ -113,12 +113,12 @@ impl ReplicaLocator {
 }
 
 /// Returns whether a key lies within a gap.
-pub(crate) fn contains(gap: Gap, key: &RecordKey) -> bool {
+pub(crate) fn contains(gap: LostTokenRange, key: &RecordKey) -> bool {
     gap.overlaps(key.token, key.token) && gap.affects_bucket(key.bucket)
 }
 
 /// Returns whether a key can lie within both gaps.
-pub(crate) fn overlap(one: Gap, other: Gap) -> bool {
+pub(crate) fn overlap(one: LostTokenRange, other: LostTokenRange) -> bool {
     one.overlaps(other.first, other.last) && other.bucket.is_none_or(|id| one.affects_bucket(id))
 }
 
@@ -126,7 +126,7 @@ impl World {
     /// Returns the keys of all records on a node's disk, including corrupt records.
     pub(crate) fn record_keys_on(&self, node: usize) -> Vec<RecordKey> {
         let keys = self.processes[node].disk.keys(Table::Objects);
-        keys.iter().filter_map(RecordKey::parse).collect()
+        keys.iter().filter_map(RecordKey::parse_store_key).collect()
     }
 
     /// Returns a record of any bucket from a node's disk, if it exists and is readable.
@@ -180,7 +180,7 @@ impl World {
         let Some(machine) = &self.processes[node].machine else {
             return Ok(());
         };
-        let replicas = ReplicaLocator::new(machine.view().config());
+        let replicas = ReplicaLocator::new(machine.state_view().config());
         if !replicas.stays_owner(self, node, key) {
             return Ok(());
         }
@@ -223,7 +223,7 @@ impl World {
         let replicas = ReplicaLocator::new(self.rings.newest());
         for target in 0..self.processes.len() {
             let mut ranges = Vec::new();
-            for Gap {
+            for LostTokenRange {
                 first,
                 last,
                 bucket,

@@ -17,15 +17,15 @@ pub fn disagreement<'a>(processes: impl IntoIterator<Item = &'a Process>) -> Opt
         let Some(node) = process
             .machine
             .as_ref()
-            .filter(|node| node.view().is_merkle_tree_ready())
+            .filter(|node| node.state_view().is_merkle_tree_ready())
         else {
             return Some(format!("{}: its tree is not ready", process.name));
         };
-        for pair in node.view().peer_sync_reports() {
+        for pair in node.state_view().peer_sync_reports() {
             let peer = processes.iter().find(|other| other.id == pair.peer);
             let peer = peer.and_then(|other| other.machine.as_ref());
             let theirs = peer
-                .map(|peer| peer.view().peer_sync_reports())
+                .map(|peer| peer.state_view().peer_sync_reports())
                 .unwrap_or_default();
             let theirs = theirs
                 .iter()
@@ -57,7 +57,7 @@ pub fn check_against_store(process: &Process, at: u64) -> CheckResult {
         let detail = format!("{}: a record is still unreadable", process.name);
         return Err(Violation::new(GUARANTEE, at, detail));
     };
-    match node.view().audit_merkle_tree(&objects) {
+    match node.state_view().audit_merkle_tree(&objects) {
         None => Ok(()),
         Some(detail) => {
             let detail = format!("{}: {detail}", process.name);
@@ -72,7 +72,7 @@ pub fn check_stored_tree(process: &Process, at: u64) -> CheckResult {
         return Ok(());
     };
     let differs = node
-        .view()
+        .state_view()
         .audit_stored_merkle_tree(&objects, process.disk.trees());
     differs.map_or(Ok(()), |detail| {
         let detail = format!("{}, at its start: {detail}", process.name);
@@ -104,7 +104,7 @@ fn is_tree_gauge(level: &QueueGauge) -> bool {
 #[must_use]
 pub fn comparisons(process: &Process) -> Vec<u64> {
     let node = process.machine.as_ref();
-    node.map(|node| node.view().anti_entropy_sessions())
+    node.map(|node| node.state_view().anti_entropy_session_ids())
         .unwrap_or_default()
 }
 

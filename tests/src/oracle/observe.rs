@@ -16,7 +16,7 @@ use std::{rc::Rc, sync::Arc};
 use bytes::Bytes;
 use quorate_core::{
     effect::observability_event::{CoveragePoint, Event as NodeEvent},
-    model::versions::{ContextMacKey, Dot, OpId, SEEN_OPS_MAX},
+    model::versions::{CONTEXT_OP_IDS_MAX, ContextMacKey, Dot, OpId},
     storage::{
         Table,
         format::{self, Record},
@@ -710,7 +710,7 @@ impl World {
                     ops.push(index);
                 }
             }
-            if named >= SEEN_OPS_MAX {
+            if named >= CONTEXT_OP_IDS_MAX {
                 for (&dot, &index) in &self.history.dots[index_of(listing.key)] {
                     if opened.vector.covers(dot)
                         && self.history.op(index).may_vanish()
@@ -770,9 +770,9 @@ impl World {
                 self.now,
             ));
             if let Some(node) = &process.machine
-                && !node.view().hedged_read_stats().is_within_budget()
+                && !node.state_view().hedged_read_stats().is_within_budget()
             {
-                let hedging = node.view().hedged_read_stats();
+                let hedging = node.state_view().hedged_read_stats();
                 results.push(Err(resource_limits::excess_hedging(
                     &process.name,
                     &hedging,

@@ -166,7 +166,7 @@ impl World {
         } else if let Message::ReadRange { id, epoch, request } = message
             && let RangeReadPurpose::Digest { .. } = request.kind
             // A digest request identifies only its first record.
-            && let Some(first) = RecordKey::parse(&request.keys.start)
+            && let Some(first) = RecordKey::parse_store_key(&request.keys.start)
         {
             self.record_received_write(node, (from, *id, 0), *epoch, first.token, None);
         }
@@ -185,7 +185,7 @@ impl World {
         let Some(config) = process
             .machine
             .as_ref()
-            .map(|machine| machine.view().config())
+            .map(|machine| machine.state_view().config())
         else {
             return;
         };
@@ -252,13 +252,17 @@ impl World {
             Message::Replicated {
                 id,
                 verdict: WriteAck::Durable | WriteAck::Stored,
-            } => self.check_replica_ack(node, machine.view().config(), (to, *id, 0)),
+            } => self.check_replica_ack(node, machine.state_view().config(), (to, *id, 0)),
             Message::Receipt { id, reply } => {
                 let verdicts = reply.verdicts.iter().enumerate();
                 verdicts
                     .filter(|(_, (verdict, _))| *verdict == WriteAck::Durable)
                     .try_for_each(|(position, _)| {
-                        self.check_replica_ack(node, machine.view().config(), (to, *id, position))
+                        self.check_replica_ack(
+                            node,
+                            machine.state_view().config(),
+                            (to, *id, position),
+                        )
                     })
             }
             Message::RangePage { id, page }
@@ -266,7 +270,7 @@ impl World {
                     .iter()
                     .any(|page| matches!(page.extra, Some(PageExtra::Digest { .. }))) =>
             {
-                self.check_replica_ack(node, machine.view().config(), (to, *id, 0))
+                self.check_replica_ack(node, machine.state_view().config(), (to, *id, 0))
             }
             Message::Forwarded { response, .. } => {
                 self.counters.record_response(response);
@@ -275,14 +279,14 @@ impl World {
             Message::Tree {
                 body: TreeMessage::Push { .. } | TreeMessage::Pulled { .. },
                 ..
-            } => self.check_registered(node, machine.view().config(), "spreads records"),
+            } => self.check_registered(node, machine.state_view().config(), "spreads records"),
             Message::Replicate { .. } => {
-                self.check_resent_record(node, machine.view().config(), message)
+                self.check_resent_record(node, machine.state_view().config(), message)
             }
             Message::Relay(relay) if relay.coordinator == self.processes[node].id => self
                 .check_resent_record(
                     node,
-                    machine.view().config(),
+                    machine.state_view().config(),
                     &relay.clone().into_replicate(),
                 ),
             Message::Fetched {
@@ -292,7 +296,7 @@ impl World {
                         ..
                     },
                 ..
-            } => self.check_quarantine_done(node, machine.view().config(), "shows a record"),
+            } => self.check_quarantine_done(node, machine.state_view().config(), "shows a record"),
             Message::Gc {
                 body:
                     GcMessage::Voted {
@@ -300,7 +304,7 @@ impl World {
                         ..
                     },
                 ..
-            } => self.check_registered(node, machine.view().config(), "votes for a purge"),
+            } => self.check_registered(node, machine.state_view().config(), "votes for a purge"),
             Message::Ring {
                 message:
                     RingMessage::Voted {
@@ -323,7 +327,7 @@ impl World {
             Message::Ring {
                 message: RingMessage::ProgressReport(progress),
                 ..
-            } => self.check_progress_report(node, machine.view().config(), progress),
+            } => self.check_progress_report(node, machine.state_view().config(), progress),
             _ => Ok(()),
         };
         self.record_check(result);
@@ -547,7 +551,7 @@ impl World {
                     .record(other, number)
                     .is_some_and(|record| record.version_set.version_vector().dominates(vector))
         };
-        let known = machine.view().config();
+        let known = machine.state_view().config();
         let newest = self.rings.newest();
         let rings = [known, newest].into_iter();
         let rings = rings.flat_map(|config| [Some(&config.ring), config.old_ring.as_ref()]);

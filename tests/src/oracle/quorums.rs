@@ -89,10 +89,10 @@ pub(super) struct Coordinator {
 
 impl RequestedQuorum {
     fn new(machine: &Node, bucket: &str, key: &Bytes, now: u64) -> Option<Self> {
-        let bucket = machine.view().find_bucket(bucket)?;
+        let bucket = machine.state_view().find_bucket(bucket)?;
         (bucket.info.mode != Mode::Strong).then(|| Self {
             arrived: now,
-            epoch: machine.view().config().epoch,
+            epoch: machine.state_view().config().epoch,
             token: Token::for_key(TOKEN_SEED, &bucket.info.name, key),
             total: None,
             primaries: None,
@@ -204,7 +204,7 @@ impl ReplicaGroup<'_> {
 
 impl Coordinator {
     pub(super) fn record_input(&mut self, machine: &Node, input: &Input, now: u64) {
-        self.epoch = Some(machine.view().config().epoch);
+        self.epoch = Some(machine.state_view().config().epoch);
         if let Input::Message(from, message) = input {
             self.record_received(machine, *from, message, now);
         } else if let Input::Request(attempt) = input
@@ -274,9 +274,9 @@ impl Coordinator {
     /// Removes a request. Returns it if this node coordinated it, and its epoch and settings are known.
     fn close(&mut self, machine: &Node, origin: RequestOrigin) -> Option<RequestedQuorum> {
         let quorum = self.in_flight.remove(&origin)?;
-        let bucket = machine.view().find_bucket(&quorum.bucket.info.name)?;
+        let bucket = machine.state_view().find_bucket(&quorum.bucket.info.name)?;
         let is_same = bucket.id == quorum.bucket.id && bucket.info == quorum.bucket.info;
-        (is_same && self.epoch == Some(machine.view().config().epoch)).then_some(quorum)
+        (is_same && self.epoch == Some(machine.state_view().config().epoch)).then_some(quorum)
     }
 }
 
@@ -298,7 +298,8 @@ impl World {
             // For a forwarder in another site, a fallback may use its own site's quorum instead.
             && self.node_index(to).is_some_and(|to| self.is_same_site(node, to))
         {
-            let result = self.check_write_quorum(node, machine.view().config(), &quorum, reply);
+            let result =
+                self.check_write_quorum(node, machine.state_view().config(), &quorum, reply);
             return result.map_err(|problem| self.quorum_violation(node, &quorum, &problem));
         }
         Ok(())
@@ -316,7 +317,7 @@ impl World {
         let Some(quorum) = coordinator.close(machine, RequestOrigin::Client(attempt.serial)) else {
             return Ok(());
         };
-        let config = machine.view().config();
+        let config = machine.state_view().config();
         let violation = |problem: String| self.quorum_violation(node, &quorum, &problem);
         if let Response::Written(reply) = response {
             return self

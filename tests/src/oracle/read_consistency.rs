@@ -8,7 +8,7 @@
 //! For every key, the oracle keeps a *frontier*: the writes that were acknowledged or read by a quorum, and
 //! are not known to be replaced. Each read takes a copy of the frontier when it starts.
 
-use quorate_core::model::versions::{HlcTimestamp, SEEN_OPS_MAX};
+use quorate_core::model::versions::{CONTEXT_OP_IDS_MAX, HlcTimestamp};
 
 use super::{
     CheckResult, SiblingList, Violation, exempt_if, idempotence::OP_ID_FORGOTTEN,
@@ -208,9 +208,9 @@ impl ReadOracle {
         let Some(seen) = history.op(index).seen.clone() else {
             return;
         };
-        // A context holds at most `SEEN_OPS_MAX` operation ids. If it is full, a write that the client had
+        // A context holds at most `CONTEXT_OP_IDS_MAX` operation ids. If it is full, a write that the client had
         // seen may be missing from it, and a late retry of that write may legitimately stay live.
-        let named = seen.ops.len() < SEEN_OPS_MAX;
+        let named = seen.ops.len() < CONTEXT_OP_IDS_MAX;
         for parent in seen.ops.iter().filter(|_| named) {
             let parent = &mut history.ops[parent.index()];
             parent.replaced.get_or_insert((now, w, self.current_sites));

@@ -86,7 +86,7 @@ impl World {
             && self.may_most_clocks_be_wrong()
             && let Some(index) = self.history.find_by_id(op.id)
             && let Some(ms) = machine
-                .view()
+                .state_view()
                 .cluster_time_ms(self.processes[node].clock.moment(self.now))
         {
             self.history.ops[index.index()].cluster_ms.get_or_insert(ms);

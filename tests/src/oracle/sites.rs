@@ -64,7 +64,7 @@ pub struct SiteOracle {
 /// Returns the bucket of the record to which an entry of the store belongs.
 pub(super) fn bucket_of(table: Table, key: &Bytes) -> Option<BucketId> {
     match table {
-        Table::Objects => RecordKey::parse(key).map(|key| key.bucket),
+        Table::Objects => RecordKey::parse_store_key(key).map(|key| key.bucket),
         Table::Hints => RecordKey::parse_hint_store_key(key).map(|(_, key)| key.bucket),
         Table::Index => secondary_index::record_key_of_entry(key).map(|key| key.bucket),
         Table::DueWork => {
@@ -393,7 +393,7 @@ impl World {
                         ..
                     },
                 ..
-            } if machine.view().is_accepted_by_site_only() => {
+            } if machine.state_view().is_registered_in_site_only() => {
                 return violation(LOCAL_QUORUMS, "votes, though only its site has accepted it");
             }
             _ => Vec::new(),

@@ -214,7 +214,7 @@ impl World {
         };
         let process = &self.processes[node];
         let time_ms = machine
-            .view()
+            .state_view()
             .cluster_time_ms(process.clock.moment(self.now));
         // If the node's time is off, its correction can make a waiting write late.
         let coordinates = is_direct
@@ -222,7 +222,7 @@ impl World {
                 .is_some_and(|ms| ms.abs_diff(self.correct_ms(self.now)) < DELAY_THRESHOLD_MS / 10)
             && !process.is_disk_low
             && self.options.has_default_limits()
-            && machine.view().config().epoch == self.rings.newest().epoch;
+            && machine.state_view().config().epoch == self.rings.newest().epoch;
         for write in writes {
             let Some(index) = self.history.find(&write.op_id) else {
                 continue;
@@ -287,7 +287,7 @@ impl World {
                     .and_then(|latest| latest.purged_timestamp(op.key));
                 let stored = self
                     .record(node, op.key)
-                    .and_then(|record| record.version_set.timestamp());
+                    .and_then(|record| record.version_set.ordering_timestamp());
                 stored.filter(|stored| timestamp <= *stored && purged < Some(*stored))
             }
             Some(WriteArrival::Repeated) => {

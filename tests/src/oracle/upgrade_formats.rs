@@ -7,7 +7,7 @@ mod new_field_detection;
 
 use quorate_core::{
     node::{META_CONFIG_KEY, Node},
-    storage::{Table, Write, cluster_state::META_VERSION_KEY},
+    storage::{Table, Write, cluster_state::META_DATA_DIR_VERSION_KEY},
 };
 
 pub(crate) use self::new_field_detection::check_value;
@@ -47,7 +47,11 @@ pub(crate) fn check_write(write: &Write, has_begun: bool) -> Result<(), String> 
     };
     let is_known = match table {
         Table::Objects | Table::Hints => !new_field_detection::is_new_record(value),
-        Table::Meta if has_begun && [META_VERSION_KEY, META_CONFIG_KEY].contains(&&key[..]) => true,
+        Table::Meta
+            if has_begun && [META_DATA_DIR_VERSION_KEY, META_CONFIG_KEY].contains(&&key[..]) =>
+        {
+            true
+        }
         Table::Meta => META_FORMATS.iter().any(|(known, format)| {
             (key == known || (known.ends_with(b"/") && key.starts_with(known)))
                 && value.starts_with(format)
@@ -65,5 +69,8 @@ pub(crate) fn check_write(write: &Write, has_begun: bool) -> Result<(), String> 
 
 /// Checks the buckets and access rules that a node has adopted.
 pub(crate) fn check_definitions(node: &Node) -> Result<(), String> {
-    check_value(&(node.view().buckets(), node.view().access_rules().rules()))
+    check_value(&(
+        node.state_view().buckets(),
+        node.state_view().access_rules().rules(),
+    ))
 }

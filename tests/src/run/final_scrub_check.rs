@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_core::storage::{Table, merkle_trie::Depth};
+use quorate_core::storage::{Table, merkle_trie::MerkleDepth};
 use quorate_wire::{Defect, MaintenanceRequest, Request, VerifyPage};
 
 use crate::{
@@ -78,7 +78,7 @@ impl World {
     pub(crate) fn undrain_all(&mut self) {
         for node in 0..self.processes.len() {
             let machine = self.processes[node].machine.as_mut();
-            if machine.is_some_and(|machine| machine.set_drained(false)) {
+            if machine.is_some_and(|machine| machine.set_draining(false)) {
                 self.handle_outputs(node);
             }
         }
@@ -177,7 +177,7 @@ impl World {
             // Corrupt at most one key per Merkle leaf. Once a leaf's records cannot be listed, the scrub
             // cannot find further corruption in it.
             let token = self.layout.record_keys[index_of(key)].token;
-            if !repairable || !struck.insert(Depth::MIN.leaf_of_token(token)) {
+            if !repairable || !struck.insert(MerkleDepth::MIN.leaf_of_token(token)) {
                 continue;
             }
             for node in nodes {

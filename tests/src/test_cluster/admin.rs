@@ -201,8 +201,8 @@ impl TestCluster {
             && machines
                 .filter_map(|process| process.machine.as_ref())
                 .all(|node| {
-                    node.view().is_data_movement_done()
-                        && node.view().config().hash() == newest.hash()
+                    node.state_view().is_data_movement_done()
+                        && node.state_view().config().hash() == newest.hash()
                 })
     }
 

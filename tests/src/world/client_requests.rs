@@ -215,7 +215,7 @@ impl World {
         self.trace.hash_event(self.now, node as u64, request);
         match waiting {
             Some(waiting) => {
-                let config = machine.view().config();
+                let config = machine.state_view().config();
                 if self.check_batch_reply(node, config, waiting.attempt.serial, &response) {
                     return;
                 }
@@ -226,9 +226,9 @@ impl World {
                 // Check availability only if the node has the newest ring: otherwise it does not know the
                 // replicas of keys.
                 let newest = self.rings.newest().epoch;
-                let serves = machine.view().is_data_directory_trusted()
-                    || machine.view().is_accepted_by_site_only();
-                if serves && machine.view().config().epoch == newest {
+                let serves = machine.state_view().is_data_directory_trusted()
+                    || machine.state_view().is_registered_in_site_only();
+                if serves && machine.state_view().config().epoch == newest {
                     self.check_availability(node, &waiting, &response);
                     self.check_feed_rejection(node, &waiting, &response);
                     self.record_check(self.check_zones(node, &waiting, &response));

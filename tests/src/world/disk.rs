@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use quorate_core::storage::{
     Command, Completion, Table, Write,
-    lost_range::Gap,
+    lost_range::LostTokenRange,
     record_chunks,
     stale_record_quarantine::{META_IN_PROGRESS_KEY, QUARANTINE_PREFIX},
 };
@@ -90,7 +90,7 @@ impl Disk {
         } else {
             usize::from(matches!(command, Command::Read { .. }))
         };
-        let completions = self.worker.execute([command]);
+        let completions = self.worker.execute_command_group([command]);
         if let [
             Completion::Scanned {
                 items: Ok(items), ..
@@ -196,7 +196,7 @@ impl Disk {
         self.record_hints(&group);
         let gone = self.deleted_entries(&group, Table::Objects);
         self.deleted_records.extend(gone);
-        let completions = self.worker.execute(group);
+        let completions = self.worker.execute_command_group(group);
         (completions, self.begin_commit(now))
     }
 
@@ -275,12 +275,12 @@ impl Disk {
 
     /// Makes the next start replace the store with an empty one.
     pub fn set_store_aside(&mut self) {
-        self.worker.engine_mut().fail_next_open();
+        self.worker.engine_mut().quarantine_on_next_open();
     }
 
     /// Commits a store command without simulated latency. Used for a process's startup writes.
     pub fn commit_now(&mut self, command: Command) -> Vec<Completion> {
-        self.worker.execute([command])
+        self.worker.execute_command_group([command])
     }
 
     /// Returns the synced value of a key.
@@ -383,7 +383,7 @@ impl Disk {
         self.commit_group.clear();
         self.waiting.clear();
         let engine = self.worker.engine_mut();
-        engine.crash_with_corruption(&mut self.engine_rng);
+        engine.crash_losing_synced_commits(&mut self.engine_rng);
     }
 
     /// Corrupts one stored record, or one of its chunks. Returns false if it does not exist.
@@ -436,13 +436,13 @@ impl Disk {
     }
 
     /// Simulates a destroyed disk block: the records in the range `gap` are lost.
-    pub fn lose_block(&mut self, gap: Gap) {
+    pub fn lose_block(&mut self, gap: LostTokenRange) {
         self.worker.engine_mut().simulate_lost_token_range(gap);
     }
 
     /// Returns the ranges in which records may be missing, because disk blocks were lost.
     #[must_use]
-    pub fn gaps(&self) -> Vec<Gap> {
+    pub fn gaps(&self) -> Vec<LostTokenRange> {
         self.worker.engine().lost_token_ranges().collect()
     }
 

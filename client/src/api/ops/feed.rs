@@ -16,7 +16,7 @@ use crate::{
     contexts_and_ids::{Context, Cursor},
     error::{Error, Result, Retry},
     policy::retry::Backoff,
-    routing::retry_loop::{Idempotency, unexpected_response},
+    routing::retry_loop::{Idempotency, unexpected_response_error},
 };
 
 /// The present state of a key or item that has changed.
@@ -236,7 +236,9 @@ impl Feed {
         }
         let response = result.map_err(Error::from_failed_read)?;
         let Response::Feed(reply) = response else {
-            return Err(Error::from_failed_read(unexpected_response(&response)));
+            return Err(Error::from_failed_read(unexpected_response_error(
+                &response,
+            )));
         };
         self.request.cursor = reply.cursor.clone();
         // Every replica logs each write. The digests of the last two pages let the node skip the duplicates.

@@ -13,7 +13,7 @@ use crate::{
     api::sibling::{Conflict, Sibling, document_field_conflicts},
     contexts_and_ids::Context,
     error::{Error, Result},
-    routing::retry_loop::{Idempotency, unexpected_response},
+    routing::retry_loop::{Idempotency, unexpected_response_error},
 };
 
 /// The result of a get.
@@ -242,7 +242,7 @@ impl WaitingGet {
         };
         match poll_until_changed(&self.get.scope, watched, self.wait).await? {
             Some(Response::Got(reply)) => Ok(Some(reply)),
-            Some(other) => Err(Error::from_failed_read(unexpected_response(&other))),
+            Some(other) => Err(Error::from_failed_read(unexpected_response_error(&other))),
             None => Ok(None),
         }
     }
@@ -256,7 +256,9 @@ async fn send_get(scope: &CommonOpFields, request: GetRequest) -> Result<GetRepl
         .await;
     let response = response.map_err(Error::from_failed_read)?;
     let Response::Got(reply) = response else {
-        return Err(Error::from_failed_read(unexpected_response(&response)));
+        return Err(Error::from_failed_read(unexpected_response_error(
+            &response,
+        )));
     };
     Ok(reply)
 }

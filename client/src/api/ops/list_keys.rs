@@ -10,7 +10,7 @@ use super::CommonOpFields;
 use crate::{
     contexts_and_ids::Cursor,
     error::{Error, Result},
-    routing::retry_loop::{Idempotency, unexpected_response},
+    routing::retry_loop::{Idempotency, unexpected_response_error},
 };
 
 /// The maximum number of keys that a node puts into a page.
@@ -142,7 +142,9 @@ impl Keys {
             .send_request(request, Idempotency::Read, scope.timeout);
         let response = call.await.map_err(Error::from_failed_read)?;
         let Response::Keys(reply) = response else {
-            return Err(Error::from_failed_read(unexpected_response(&response)));
+            return Err(Error::from_failed_read(unexpected_response_error(
+                &response,
+            )));
         };
         Ok(reply)
     }

@@ -223,7 +223,7 @@ impl Lock {
     fn spawn_lease_renewer(&self, token: u64, sent: Instant) -> LockGuard {
         let (deadline_sender, held_until) = watch::channel(self.lease_deadline(sent));
         let released = CancellationToken::new();
-        let renewer = self.spawn_on_io_runtime(self.clone().keep_renewing(
+        let renewer = self.spawn_on_io_runtime(self.clone().renew_lease_until_released(
             token,
             sent,
             deadline_sender,
@@ -238,7 +238,7 @@ impl Lock {
     }
 
     /// Renews the lock until it is released. Dropping `deadline_sender` signals that it is no longer held.
-    async fn keep_renewing(
+    async fn renew_lease_until_released(
         self,
         mut version: u64,
         mut sent: Instant,

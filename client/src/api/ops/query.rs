@@ -18,7 +18,7 @@ use crate::{
     api::sibling::{Conflict, Sibling, document_field_conflicts},
     contexts_and_ids::{Context, Cursor},
     error::{Error, Result},
-    routing::retry_loop::{Idempotency, unexpected_response},
+    routing::retry_loop::{Idempotency, unexpected_response_error},
 };
 
 /// One result of a collection or index query, with its values and causal context.
@@ -223,7 +223,7 @@ impl Query {
         };
         match poll_until_changed(&self.scope, watched, wait).await? {
             Some(Response::Query(reply)) => Ok(Some(self.page_from_reply(reply))),
-            Some(other) => Err(Error::from_failed_read(unexpected_response(&other))),
+            Some(other) => Err(Error::from_failed_read(unexpected_response_error(&other))),
             None => Ok(None),
         }
     }
@@ -371,7 +371,9 @@ impl Query {
             .send_request(request, Idempotency::Read, scope.timeout);
         let response = call.await.map_err(Error::from_failed_read)?;
         let Response::Query(reply) = response else {
-            return Err(Error::from_failed_read(unexpected_response(&response)));
+            return Err(Error::from_failed_read(unexpected_response_error(
+                &response,
+            )));
         };
         Ok(reply)
     }

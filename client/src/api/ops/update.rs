@@ -54,7 +54,7 @@ impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
         self
     }
 
-    pub(crate) const fn into_document_edit(mut self) -> Self {
+    pub(crate) const fn with_document_edit_mode(mut self) -> Self {
         self.is_edit = true;
         self
     }

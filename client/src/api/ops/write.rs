@@ -21,7 +21,7 @@ use crate::{
     contexts_and_ids::{Context, OpId},
     error::{Error, Result},
     policy::backpressure::OperationTimeout,
-    routing::retry_loop::{Idempotency, unexpected_response},
+    routing::retry_loop::{Idempotency, unexpected_response_error},
 };
 
 /// The kinds of [`Write`].
@@ -449,7 +449,7 @@ impl<Kind> Write<Kind> {
         let (reply, op_id) = result?;
         if let Some(session_write) = session_write.filter(|_| reply.version.is_none()) {
             if is_patch {
-                session_write.mark_contexts_read_only();
+                session_write.exclude_contexts_from_writes();
             }
             session_write.record_write_ack(
                 sent.as_ref(),
@@ -522,7 +522,7 @@ impl<Kind> Write<Kind> {
         let failed = |body| Error::from_failed_write(body, is_repeatable.then_some(op_id));
         let response = result.map_err(failed)?;
         let Response::Written(reply) = response else {
-            return Err(failed(unexpected_response(&response)));
+            return Err(failed(unexpected_response_error(&response)));
         };
         Ok((reply, op_id))
     }

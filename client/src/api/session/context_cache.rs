@@ -65,7 +65,7 @@ impl ContextCache {
 
     /// Returns the causal context of the first attempt with this operation id. If this is the first
     /// attempt, stores `context` and returns it.
-    pub(crate) fn first_attempt_context(
+    pub(crate) fn get_or_store_op_id_context(
         &mut self,
         id: OpId,
         context: Option<Context>,

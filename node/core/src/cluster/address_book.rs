@@ -136,7 +136,7 @@ impl AddressBook {
 
     /// True if an operator has removed the node, and `version` (of the node's description) is from before the
     /// removal. A later version means that the node has joined again, and cancels the removal.
-    pub(crate) fn is_forgotten(&mut self, node: NodeId, version: u64) -> bool {
+    pub(crate) fn is_removed_at_version(&mut self, node: NodeId, version: u64) -> bool {
         let forgotten = self.forgotten.get(&node).map(|forgotten| forgotten.version);
         let has_rejoined = forgotten.is_some_and(|forgotten| forgotten < version);
         if has_rejoined {
@@ -167,17 +167,20 @@ impl AddressBook {
         self.own_member = Some(own);
     }
 
-    pub(crate) const fn own_member(&self) -> Option<&Member> {
+    pub(crate) const fn own_announced_member(&self) -> Option<&Member> {
         self.own_member.as_ref()
     }
 
     /// Marks peers that may not know this node's current address.
-    pub(crate) fn mark_peers_to_notify(&mut self, peers: impl IntoIterator<Item = NodeId>) {
+    pub(crate) fn mark_peers_unaware_of_address(
+        &mut self,
+        peers: impl IntoIterator<Item = NodeId>,
+    ) {
         self.peers_to_notify.extend(peers);
     }
 
     /// Records that a peer has reached this node, and so knows its address.
-    pub(crate) fn mark_peer_notified(&mut self, by: NodeId) {
+    pub(crate) fn mark_peer_aware_of_address(&mut self, by: NodeId) {
         self.peers_to_notify.remove(&by);
     }
 
@@ -222,12 +225,15 @@ mod tests {
         assert!(addresses.record_node_removal(forgotten_node(3)));
         assert!(!addresses.record_node_removal(forgotten_node(3)));
         assert!(
-            addresses.is_forgotten(NODE, 3),
+            addresses.is_removed_at_version(NODE, 3),
             "gossip from a node that missed the removal"
         );
         assert_eq!(addresses.address_version(NODE), 3);
-        assert!(!addresses.is_forgotten(NODE, 4), "it has joined again");
-        assert!(!addresses.is_forgotten(NODE, 3));
+        assert!(
+            !addresses.is_removed_at_version(NODE, 4),
+            "it has joined again"
+        );
+        assert!(!addresses.is_removed_at_version(NODE, 3));
         let day = Duration::from_hours(24);
         addresses.record_node_removal(forgotten_node(5));
         addresses.expire_removal_records(Instant::START + day, day);
@@ -237,8 +243,8 @@ mod tests {
     #[test]
     fn address_is_announced_until_peer_makes_contact() {
         let mut addresses = AddressBook::default();
-        addresses.mark_peers_to_notify([NODE, NodeId::new(5)]);
-        addresses.mark_peer_notified(NODE);
+        addresses.mark_peers_unaware_of_address([NODE, NodeId::new(5)]);
+        addresses.mark_peer_aware_of_address(NODE);
         assert_eq!(
             addresses.peers_unaware_of_address().collect::<Vec<_>>(),
             [NodeId::new(5)]

@@ -47,7 +47,7 @@ pub struct AccessRight<'a> {
 
 impl<'a> AccessRight<'a> {
     /// The right that every valid credential has.
-    pub const PUBLIC: Self = Self::new(Role::Read, Resource::Public);
+    pub const ANY_AUTHENTICATED_USER: Self = Self::new(Role::Read, Resource::Public);
     /// The right to read information about all buckets and users.
     pub const READ_ALL: Self = Self::new(Role::Read, Resource::Cluster);
     /// The right to change the cluster.
@@ -72,7 +72,7 @@ impl<'a> AccessRight<'a> {
     }
 
     /// Resolves a right on `BUCKET@ID`: reading needs read access to the bucket, and writing needs admin.
-    fn resolve_generation_suffix(self) -> Self {
+    fn map_generation_to_bucket_right(self) -> Self {
         let Resource::Bucket(name) = self.resource else {
             return self;
         };
@@ -96,14 +96,14 @@ impl<'a> AccessRight<'a> {
             Request::Wait(wait) => Self::read(wait.watched.bucket()),
             Request::Feed(feed) => Self::read(&feed.bucket),
             Request::Explain(explain) => Self::read(&explain.bucket),
-            Request::Ring | Request::Status => Self::PUBLIC,
+            Request::Ring | Request::Status => Self::ANY_AUTHENTICATED_USER,
             Request::Bucket(request) => match &request.action {
-                BucketRequest::List => Self::PUBLIC,
+                BucketRequest::List => Self::ANY_AUTHENTICATED_USER,
                 BucketRequest::Show { name } => Self::read(name),
                 BucketRequest::Change { .. } => Self::ADMIN,
             },
             Request::RingChange(request) if request.action == RingRequest::Transfers => {
-                Self::PUBLIC
+                Self::ANY_AUTHENTICATED_USER
             }
             // The warnings in a ring plan reveal bucket names.
             Request::RingChange(request) if request.action.is_read_only() => Self::READ_ALL,
@@ -118,11 +118,13 @@ impl<'a> AccessRight<'a> {
             MaintenanceRequest::Repair {
                 start: false,
                 bucket,
-            } => bucket.as_deref().map_or(Self::PUBLIC, Self::read),
+            } => bucket
+                .as_deref()
+                .map_or(Self::ANY_AUTHENTICATED_USER, Self::read),
             MaintenanceRequest::Scrub { start: false }
             | MaintenanceRequest::Compact { start: false }
             | MaintenanceRequest::TransferShare { percent: None }
-            | MaintenanceRequest::Hints => Self::PUBLIC,
+            | MaintenanceRequest::Hints => Self::ANY_AUTHENTICATED_USER,
             MaintenanceRequest::Repair { start: true, .. }
             | MaintenanceRequest::Scrub { start: true }
             | MaintenanceRequest::Compact { start: true }
@@ -175,7 +177,7 @@ impl AccessTable {
     /// True if the principal has the right.
     #[must_use]
     pub fn allows(&self, principal: &Principal, right: AccessRight<'_>) -> bool {
-        let right = right.resolve_generation_suffix();
+        let right = right.map_generation_to_bucket_right();
         right.role <= principal.role
             && !self.is_revoked(principal)
             && (!principal.scoped || self.is_granted(&principal.name, right))
@@ -207,7 +209,7 @@ impl AccessTable {
         if self.allows(principal, right) {
             return Ok(());
         }
-        let right = right.resolve_generation_suffix();
+        let right = right.map_generation_to_bucket_right();
         let user = &principal.name;
         let needed = right.role.as_str();
         let message = if self.is_revoked(principal) {

@@ -21,7 +21,8 @@ use std::{
 
 use bytes::Bytes;
 use quorate_ring::{
-    BucketPlacements, ClusterConfig, DEFAULT_PLACEMENT, NodeId, Phase, Placement, Ring, RingEpoch,
+    BucketPlacements, ClusterConfig, DEFAULT_PLACEMENT_NAME, NodeId, Phase, Placement, Ring,
+    RingEpoch,
 };
 use quorate_wire::{
     BucketInfo, BucketOptions, BucketPlacement, ErrorBody, ErrorCode, IndexInfo, Limit, Mode,
@@ -30,14 +31,14 @@ use quorate_wire::{
 use serde::{Deserialize, Deserializer, Serialize};
 
 pub use self::validation::{
-    BUCKET_NAME_BYTES_MAX, INDEXES_MAX, SIBLINGS_MAX, VALUE_BYTES_MAX, check_name,
+    BUCKET_NAME_BYTES_MAX, INDEXES_MAX, SIBLINGS_MAX, VALUE_BYTES_MAX, check_bucket_name,
     check_quorum_in_range,
 };
 use self::validation::{
-    JSON_POINTER_BYTES_MAX, apply_options, check_index, check_options, check_settings,
-    invalid_argument_error, truncate_name,
+    JSON_POINTER_BYTES_MAX, apply_options, check_index, check_requested_options,
+    check_resulting_settings, invalid_argument_error, truncate_name,
 };
-use super::strong_version_floors::VersionHistory;
+use super::strong_version_floors::IssuedVersionBounds;
 use crate::{
     message::BucketId,
     model::{
@@ -57,15 +58,15 @@ pub const DEFAULT_BUCKET: &str = "default";
 /// The default replication factor (N) of a bucket.
 pub const DEFAULT_REPLICAS: u8 = 3;
 
-const FORMAT_VERSION: u16 = 1;
+const CATALOGUE_FORMAT_VERSION: u16 = 1;
 /// The id of the default bucket. It is above the ids of all created buckets.
-const DEFAULT_BUCKET_ID: u64 = BUCKET_ID_PREFIXES_MAX << ID_COUNTER_BITS | 1;
+const DEFAULT_BUCKET_ID: u64 = BUCKET_CREATOR_IDS_MAX << ID_COUNTER_BITS | 1;
 /// Number of low bits of a bucket id that hold a counter. The bits above hold a number that stands
 /// for the node that created the bucket.
 const ID_COUNTER_BITS: u32 = 40;
 /// The number of distinct creator (node) numbers in bucket ids, limited to keep the catalogue small. Nodes
 /// may share a number, because buckets are created one at a time.
-const BUCKET_ID_PREFIXES_MAX: u64 = 256;
+const BUCKET_CREATOR_IDS_MAX: u64 = 256;
 
 /// The definition of a bucket.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -153,7 +154,7 @@ impl CatalogueEntry {
     }
 
     /// Raises the version floor to at least `minimum`.
-    fn raise_version_floor(&mut self, history: &mut VersionHistory, minimum: Option<u64>) {
+    fn raise_version_floor(&mut self, history: &mut IssuedVersionBounds, minimum: Option<u64>) {
         if let Some(minimum) =
             minimum.filter(|minimum| self.strong_version_floor().version < *minimum)
         {
@@ -174,7 +175,7 @@ fn deserialize_into_arc<'de, D: Deserializer<'de>>(
 struct EncodedCatalogue {
     format: u16,
     incarnation: Option<u64>,
-    history: VersionHistory,
+    history: IssuedVersionBounds,
     #[serde(rename = "made")]
     id_counters: BTreeMap<u64, u64>,
     entries: Vec<CatalogueEntry>,
@@ -188,7 +189,7 @@ pub struct Catalogue {
     id_counters: BTreeMap<u64, u64>,
     /// A random number that identifies this cluster, chosen at the first bucket change.
     incarnation: Option<u64>,
-    history: VersionHistory,
+    history: IssuedVersionBounds,
     /// The buckets and their hidden generations by id. Derived from `entries`.
     by_id: BTreeMap<BucketId, Arc<BucketInfo>>,
     /// This field and the next are derived from `entries`, so that timers need not iterate over all buckets.
@@ -286,7 +287,7 @@ impl Catalogue {
         // Committing the first placement rule stores a catalogue, so any rule here is the initial ring's.
         let mut catalogue = Self::with_default_bucket(replicas_limit);
         let everywhere = ring
-            .placement_by_name(DEFAULT_PLACEMENT)
+            .placement_by_name(DEFAULT_PLACEMENT_NAME)
             .map(|id| (DEFAULT_BUCKET.to_owned(), id));
         catalogue.set_placements(&ring, &BucketPlacements(everywhere.into_iter().collect()));
         Ok(catalogue)
@@ -313,7 +314,7 @@ impl Catalogue {
                 apply_placement_rule(Arc::make_mut(&mut entry.info), ring, *placement);
             }
         }
-        self.rebuild_lookups();
+        self.rebuild_lookup_maps();
     }
 
     /// Returns a bucket's settings. None if it is unknown or was dropped.
@@ -335,17 +336,17 @@ impl Catalogue {
             entries: entries.collect(),
             id_counters,
             incarnation: None,
-            history: VersionHistory::default(),
+            history: IssuedVersionBounds::default(),
             by_id: BTreeMap::new(),
             placements: BTreeSet::new(),
             needs_timestamps: false,
             in_old_ring: BTreeMap::new(),
         };
-        catalogue.rebuild_lookups();
+        catalogue.rebuild_lookup_maps();
         catalogue
     }
 
-    fn rebuild_lookups(&mut self) {
+    fn rebuild_lookup_maps(&mut self) {
         self.by_id.clear();
         for entry in self.entries.values() {
             self.by_id.insert(BucketId(entry.id), entry.info.clone());
@@ -460,7 +461,7 @@ impl Catalogue {
 
     /// Returns the buckets that have more replicas in a site than it has nodes, if there are any.
     #[must_use]
-    pub fn under_replicated(&self, ring: &Ring) -> Option<UnderReplicated> {
+    pub fn under_replicated_buckets(&self, ring: &Ring) -> Option<UnderReplicated> {
         let nodes_in = |info: &BucketInfo| {
             let sites = ring.partition_owners_by_site(quorate_ring::Partition(0), info.placement());
             let short = sites.filter(|site| site.nodes.len() < site.replicas.into());
@@ -500,7 +501,7 @@ impl Catalogue {
         ring: &Ring,
     ) -> Result<BucketInfo, ErrorBody> {
         let replicas_limit = ring.configured_replicas_max();
-        check_name(name)?;
+        check_bucket_name(name)?;
         if self.entries.contains_key(name) {
             return Err(ErrorBody::new(
                 ErrorCode::Conflict,
@@ -519,10 +520,10 @@ impl Catalogue {
             apply_placement_rule(&mut info, ring, placement);
         }
         info.sorted = options.sorted.unwrap_or(false);
-        check_options(&info, options)?;
+        check_requested_options(&info, options)?;
         info.sloppy = mode::bucket_rules(&info).has_tunable_quorums();
         apply_options(&mut info, options);
-        check_settings(&info, replicas_limit)?;
+        check_resulting_settings(&info, replicas_limit)?;
         let sorted = if info.sorted {
             BucketId::SORTED_BUCKET_FLAG
         } else {
@@ -535,7 +536,7 @@ impl Catalogue {
         entry.raise_version_floor(&mut self.history, options.version_floor.max(ceiling));
         let info = BucketInfo::clone(&entry.info);
         self.entries.insert(name.to_owned(), entry);
-        self.rebuild_lookups();
+        self.rebuild_lookup_maps();
         Ok(info)
     }
 
@@ -583,7 +584,7 @@ impl Catalogue {
 
     /// Allocates a unique id for a bucket or an index.
     fn new_bucket_or_index_id(&mut self, author: NodeId) -> u64 {
-        let creator = author.get() % BUCKET_ID_PREFIXES_MAX;
+        let creator = author.get() % BUCKET_CREATOR_IDS_MAX;
         let first = self.cluster_incarnation();
         let counter = self.id_counters.entry(creator).or_insert(first);
         *counter += 1;
@@ -613,7 +614,7 @@ impl Catalogue {
             id,
             ..index.clone()
         });
-        self.reconcile_hidden_generations(author, &info);
+        self.sync_hidden_generation_settings(author, &info);
         Ok(self.replace_bucket_settings(info))
     }
 
@@ -652,7 +653,7 @@ impl Catalogue {
         if let Some(entry) = self.entries.get_mut(&info.name) {
             entry.info = Arc::new(info.clone());
         }
-        self.rebuild_lookups();
+        self.rebuild_lookup_maps();
         info
     }
 
@@ -692,10 +693,10 @@ impl Catalogue {
                 "whether a bucket is sorted is fixed at creation",
             ));
         }
-        check_options(&info, options)?;
+        check_requested_options(&info, options)?;
         info.feed_starts += u32::from(info.feed_ms == 0 && options.feed_ms > Some(0));
         apply_options(&mut info, options);
-        check_settings(&info, replicas_limit)?;
+        check_resulting_settings(&info, replicas_limit)?;
         if let Some(entry) = self.entries.get_mut(name) {
             entry.raise_version_floor(&mut self.history, options.version_floor);
             info.version_floor = entry.info.version_floor;
@@ -719,7 +720,7 @@ impl Catalogue {
             self.history.record_bucket_drop(name);
         }
         self.entries.remove(name);
-        self.rebuild_lookups();
+        self.rebuild_lookup_maps();
         Ok(info)
     }
 
@@ -737,7 +738,7 @@ impl Catalogue {
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
         let encoded = EncodedCatalogue {
-            format: FORMAT_VERSION,
+            format: CATALOGUE_FORMAT_VERSION,
             incarnation: self.incarnation,
             history: self.history.clone(),
             id_counters: self.id_counters.clone(),
@@ -756,13 +757,13 @@ impl Catalogue {
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, CatalogueDecodeError> {
         let encoded = decode_body::<EncodedCatalogue>(bytes).map_err(|_| CatalogueDecodeError)?;
         let many = encoded.entries.len() > BUCKETS_MAX
-            || BUCKET_ID_PREFIXES_MAX < encoded.id_counters.len() as u64;
-        if encoded.format != FORMAT_VERSION || many {
+            || BUCKET_CREATOR_IDS_MAX < encoded.id_counters.len() as u64;
+        if encoded.format != CATALOGUE_FORMAT_VERSION || many {
             return Err(CatalogueDecodeError);
         }
         for entry in &encoded.entries {
-            check_name(&entry.info.name).map_err(|_| CatalogueDecodeError)?;
-            check_settings(&entry.info, u8::MAX).map_err(|_| CatalogueDecodeError)?;
+            check_bucket_name(&entry.info.name).map_err(|_| CatalogueDecodeError)?;
+            check_resulting_settings(&entry.info, u8::MAX).map_err(|_| CatalogueDecodeError)?;
             let mut indexes = entry.info.indexes.iter();
             if indexes.any(|index| index.pointer.len() > JSON_POINTER_BYTES_MAX) {
                 return Err(CatalogueDecodeError);

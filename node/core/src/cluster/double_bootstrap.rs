@@ -11,7 +11,7 @@ use quorate_ring::{ClusterConfig, ConfigVoter, NodeId, NodeUuid};
 
 /// The kind of node that reports an earlier cluster, which determines how far the report is trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DoubleBootstrapReporter {
+pub enum EarlierClusterReporterKind {
     /// Another initial member, which has never participated in this cluster.
     InitialMember,
     /// A node outside the ring.
@@ -26,7 +26,7 @@ pub fn detect_double_bootstrap(
     me: ConfigVoter,
     caller: NodeId,
     expected: NodeUuid,
-) -> Option<DoubleBootstrapReporter> {
+) -> Option<EarlierClusterReporterKind> {
     // A sole member takes part in every change, so it cannot have missed that the caller has joined.
     let is_alone = config.voters.iter().all(|voter| voter.node == me.node);
     let is_another = config.voters.contains(&me) && ![me.uuid, NodeUuid::ANY].contains(&expected);
@@ -34,14 +34,14 @@ pub fn detect_double_bootstrap(
         return None;
     }
     if config.member(caller).is_none() {
-        return Some(DoubleBootstrapReporter::Outsider);
+        return Some(EarlierClusterReporterKind::Outsider);
     }
     (config.voter_data_dir_id(caller) == Some(NodeUuid::ANY))
-        .then_some(DoubleBootstrapReporter::InitialMember)
+        .then_some(EarlierClusterReporterKind::InitialMember)
 }
 
 /// True if `newer` cannot descend from `ours`, because it never registered this node's data directory.
-pub(crate) fn is_second_cluster_config(
+pub(crate) fn is_config_from_other_bootstrap(
     ours: &ClusterConfig,
     newer: &ClusterConfig,
     me: NodeId,
@@ -57,7 +57,7 @@ pub(crate) fn is_second_cluster_config(
 #[cfg(test)]
 mod tests {
     use super::{
-        DoubleBootstrapReporter::{InitialMember, Outsider},
+        EarlierClusterReporterKind::{InitialMember, Outsider},
         *,
     };
     use crate::node::fixture::{Fixture, node_id, shared_state};

@@ -11,8 +11,8 @@ use quorate_wire::{ConditionKind, NodeCondition};
 use super::{Cluster, is_ring_member, node_admission::JOINING_NODE_DOWN_AFTER};
 
 /// How long the status shows a member's report that its store cannot be opened, unless it is repeated.
-const UNOPENABLE_REPORT_TTL: Duration = Duration::from_secs(15);
-const MESSAGE_CHARS_MAX: usize = 2_000;
+const STORE_OPEN_FAILURE_TTL: Duration = Duration::from_secs(15);
+const STORE_OPEN_ERROR_CHARS_MAX: usize = 2_000;
 
 impl Cluster {
     /// Records that a member's store cannot be opened. Such a member cannot respond to status requests.
@@ -21,7 +21,10 @@ impl Cluster {
         let reports = &mut self.health.unopenable_stores;
         reports.insert(
             node,
-            (self.now.mono, printable.take(MESSAGE_CHARS_MAX).collect()),
+            (
+                self.now.mono,
+                printable.take(STORE_OPEN_ERROR_CHARS_MAX).collect(),
+            ),
         );
         reports.retain(|node, _| self.config.member(*node).is_some());
     }
@@ -29,7 +32,7 @@ impl Cluster {
     /// Returns the condition of a member that has recently reported that its store cannot be opened.
     pub(crate) fn unopenable_store_condition(&self, node: NodeId) -> Option<NodeCondition> {
         let (at, message) = self.health.unopenable_stores.get(&node)?;
-        (self.now.mono.since(*at) < UNOPENABLE_REPORT_TTL)
+        (self.now.mono.since(*at) < STORE_OPEN_FAILURE_TTL)
             .then(|| NodeCondition::critical(ConditionKind::StoreUnopenable, message.clone()))
     }
 
@@ -43,10 +46,13 @@ impl Cluster {
     /// Returns the health condition of a running node that has left the ring, was removed, or is unadmitted.
     pub(crate) fn non_member_health_condition(&self, node: NodeId) -> Option<NodeCondition> {
         let is_unadmitted = self.is_unadmitted(node);
-        if !is_unadmitted && !self.has_departed(node) {
+        if !is_unadmitted && !self.is_former_member(node) {
             return None;
         }
-        let own = self.addresses.own_member().filter(|own| own.id == node);
+        let own = self
+            .addresses
+            .own_announced_member()
+            .filter(|own| own.id == node);
         let name = own.map_or_else(|| self.node_name(node), |own| own.name.clone());
         Some(if !is_unadmitted {
             let message = format!(
@@ -70,7 +76,7 @@ impl Cluster {
     }
 
     /// True if `node` is a former member, and its return is neither requested nor staged.
-    pub(crate) fn has_departed(&self, node: NodeId) -> bool {
+    pub(crate) fn is_former_member(&self, node: NodeId) -> bool {
         let was_member = || self.config.member(node).is_some();
         let pending = self.pending_members.get(&node);
         !is_ring_member(&self.config, node)
@@ -118,14 +124,14 @@ impl Cluster {
 
     /// Records a join request from `node`, if the last ring change removed it as dead. After the next ring
     /// change, such a node is tracked as a pending member instead.
-    pub(super) fn record_removed_node_seen(&mut self, node: NodeId) {
+    pub(super) fn record_removed_node_join_request(&mut self, node: NodeId) {
         let last_seen = &mut self.health.removed_last_seen;
         last_seen.insert(node, self.now.mono);
         last_seen.retain(|node, _| self.config.dead.contains(node));
     }
 
     /// Returns the names of the members removed as dead that sent a join request within the last minute.
-    pub(crate) fn removed_but_running(&self) -> Vec<String> {
+    pub(crate) fn running_removed_node_names(&self) -> Vec<String> {
         let last_seen = self.health.removed_last_seen.iter();
         let recent =
             last_seen.filter(|(_, at)| self.now.mono.since(**at) < JOINING_NODE_DOWN_AFTER);

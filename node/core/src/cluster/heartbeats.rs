@@ -32,24 +32,24 @@ use crate::{
 };
 
 /// Time between regular heartbeats to a peer.
-const INTERVAL: Duration = Duration::from_secs(1);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after which a heartbeat without a response is resent.
 const RESEND_INTERVAL: Duration = Duration::from_millis(125);
 /// A peer is unreachable after this many consecutive missed heartbeats. At 30 % packet loss, the false
 /// positive rate is one in a thousand.
-const MISSED_MAX: u32 = 10;
+const MISSED_HEARTBEATS_MAX: u32 = 10;
 /// A heartbeat response that took more milliseconds than this is not used to estimate the peer's clock.
-const CLOCK_SAMPLE_AGE_MAX_MS: u64 = 1_000;
+const CLOCK_SAMPLE_RTT_MAX_MS: u64 = 1_000;
 /// A peer's clock has jumped if its offset changes by more than this, which network delay cannot explain.
-const CLOCK_JUMP_MS: u64 = 2 * CLOCK_SAMPLE_AGE_MAX_MS;
+const CLOCK_JUMP_THRESHOLD_MS: u64 = 2 * CLOCK_SAMPLE_RTT_MAX_MS;
 /// A peer gets heartbeats for this many intervals after the last request that has used it.
-const ROUNDS_AFTER_LAST_REQUEST: u8 = 5;
+const HEARTBEATS_AFTER_LAST_REQUEST: u8 = 5;
 /// In a large cluster, a peer gets heartbeats for this many intervals after it becomes unreachable.
-const ROUNDS_WHILE_UNREACHABLE: u8 = 60;
+const HEARTBEATS_TO_UNREACHABLE_PEER: u8 = 60;
 /// One extra peer gets a heartbeat every this many intervals, to keep all clock samples fresh.
-const ROUNDS_PER_CLOCK_SAMPLE: u64 = 5;
+const INTERVALS_PER_CLOCK_SAMPLE: u64 = 5;
 /// The number of unreachable gossip neighbours that suggests a network partition rather than a dead node.
-const LOST_NEIGHBOURS_FOR_PARTITION: usize = 2;
+const LOST_NEIGHBOURS_FOR_NETSPLIT: usize = 2;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct PeerHeartbeatState {
@@ -73,7 +73,7 @@ struct PeerHeartbeatState {
 
 impl PeerHeartbeatState {
     const fn is_unreachable(self) -> bool {
-        self.missed > MISSED_MAX || self.is_presumed_down
+        self.missed > MISSED_HEARTBEATS_MAX || self.is_presumed_down
     }
 
     const fn is_response_pending(self) -> bool {
@@ -89,7 +89,7 @@ impl PeerHeartbeatState {
         is_large: bool,
     ) -> bool {
         let is_down = gossip.member_state(node) == Some(MemberState::Down);
-        let is_up_but_unreachable = !is_down && self.missed > MISSED_MAX;
+        let is_up_but_unreachable = !is_down && self.missed > MISSED_HEARTBEATS_MAX;
         let is_watched = self.rounds_left > 0
             || gossip.is_neighbour(node)
             || (!is_large && (is_up_but_unreachable || self.is_due));
@@ -119,8 +119,8 @@ impl PeerHeartbeatState {
     fn count_sent_heartbeat(&mut self, out: &mut Outbox, node: NodeId) {
         if std::mem::take(&mut self.is_presumed_down) {
             // From now on, only a response makes the peer reachable again; gossip does not.
-            self.missed = MISSED_MAX;
-        } else if self.missed == MISSED_MAX {
+            self.missed = MISSED_HEARTBEATS_MAX;
+        } else if self.missed == MISSED_HEARTBEATS_MAX {
             out.emit_event(Event::PeerUnreachable { node });
         }
         self.missed = self.missed.saturating_add(1);
@@ -130,7 +130,7 @@ impl PeerHeartbeatState {
     fn record_peer_wall_clock(&mut self, id: RpcId, wall_ms: u64) -> bool {
         let offset = wall_ms.wrapping_sub(id.0);
         let before = self.clock_offset.replace(offset).unwrap_or(offset);
-        CLOCK_JUMP_MS < offset.wrapping_sub(before).cast_signed().unsigned_abs()
+        CLOCK_JUMP_THRESHOLD_MS < offset.wrapping_sub(before).cast_signed().unsigned_abs()
     }
 }
 
@@ -168,7 +168,7 @@ impl Heartbeats {
     }
 
     /// False if the peer has stopped responding to this node.
-    pub(crate) fn reaches(&self, node: NodeId) -> bool {
+    pub(crate) fn is_peer_reachable(&self, node: NodeId) -> bool {
         self.peers
             .get(&node)
             .is_none_or(|peer| !peer.is_unreachable())
@@ -188,13 +188,13 @@ impl Heartbeats {
             Some(address) => self.own_addresses.insert(protocol, address),
             None => self.own_addresses.remove(&protocol),
         };
-        self.schedule_all_peers();
+        self.schedule_heartbeat_to_all_peers();
         self.next_round = now;
         self.next_timeout = now;
     }
 
     /// Schedules another heartbeat to every peer in the next interval.
-    fn schedule_all_peers(&mut self) {
+    fn schedule_heartbeat_to_all_peers(&mut self) {
         for (_, peer) in &mut self.peers {
             peer.is_due |= peer.knows_our_addresses;
         }
@@ -204,8 +204,8 @@ impl Heartbeats {
     /// the local monotonic clock, so old ones would all share its drift and outvote the fresh ones.
     fn schedule_clock_sample(&mut self, gossip: &Gossip) {
         self.rounds = self.rounds.wrapping_add(1);
-        let turn = (self.rounds / ROUNDS_PER_CLOCK_SAMPLE).checked_rem(self.peers.len() as u64);
-        if self.rounds.is_multiple_of(ROUNDS_PER_CLOCK_SAMPLE)
+        let turn = (self.rounds / INTERVALS_PER_CLOCK_SAMPLE).checked_rem(self.peers.len() as u64);
+        if self.rounds.is_multiple_of(INTERVALS_PER_CLOCK_SAMPLE)
             && let Some(turn) = turn.and_then(|turn| usize::try_from(turn).ok())
             && let Some((node, peer)) = self.peers.iter_mut().nth(turn)
         {
@@ -216,7 +216,7 @@ impl Heartbeats {
     /// Returns a peer's Redis address. `None` if the peer has none or is unreachable.
     pub(crate) fn redis_address_of(&self, node: NodeId) -> Option<&str> {
         let address = self.addresses.get(&node)?.get(&ClientProtocol::Redis)?;
-        self.reaches(node).then_some(address.as_str())
+        self.is_peer_reachable(node).then_some(address.as_str())
     }
 
     /// Returns a peer's HTTP address, even if the peer is unreachable: a client may still reach it.
@@ -251,7 +251,7 @@ impl Heartbeats {
     ) {
         let is_round = self.next_round <= now;
         if is_round {
-            self.next_round = now + INTERVAL;
+            self.next_round = now + HEARTBEAT_INTERVAL;
             self.update_peers(out, peers, is_large);
             self.schedule_clock_sample(gossip);
         }
@@ -267,7 +267,7 @@ impl Heartbeats {
                 has_lost_peer |= is_lost;
                 has_lost_neighbour |= is_lost && gossip.is_neighbour(node);
                 if is_lost && is_large {
-                    peer.rounds_left = ROUNDS_WHILE_UNREACHABLE;
+                    peer.rounds_left = HEARTBEATS_TO_UNREACHABLE_PEER;
                 }
             } else if !is_due {
                 continue;
@@ -307,8 +307,8 @@ impl Heartbeats {
             .count();
         if is_large {
             self.is_isolated |= lost == neighbours.count();
-        } else if lost >= LOST_NEIGHBOURS_FOR_PARTITION {
-            self.schedule_all_peers();
+        } else if lost >= LOST_NEIGHBOURS_FOR_NETSPLIT {
+            self.schedule_heartbeat_to_all_peers();
         }
     }
 
@@ -330,7 +330,7 @@ impl Heartbeats {
             .retain(|node, _| self.peers.contains_key(node));
         for node in out.take_recently_used_peers() {
             if let Some(peer) = self.peers.get_mut(&node) {
-                peer.rounds_left = peer.rounds_left.max(ROUNDS_AFTER_LAST_REQUEST);
+                peer.rounds_left = peer.rounds_left.max(HEARTBEATS_AFTER_LAST_REQUEST);
             }
         }
     }
@@ -359,13 +359,13 @@ impl Heartbeats {
             && let Some(peer) = self.peers.get_mut(&from)
             && peer.record_peer_wall_clock(*id, *wall_ms)
         {
-            self.schedule_all_peers();
+            self.schedule_heartbeat_to_all_peers();
         }
         // After isolation, contact all peers: gossip has marked many down, and each must refute that.
         if matches!(message, Message::HeartbeatResponse { .. })
             && std::mem::take(&mut self.is_isolated)
         {
-            self.schedule_all_peers();
+            self.schedule_heartbeat_to_all_peers();
             self.next_round = now;
             self.next_timeout = now;
         }
@@ -413,9 +413,9 @@ impl Heartbeats {
         }
     }
 
-    /// True if this process has sent the heartbeat with this id within the last `CLOCK_SAMPLE_AGE_MAX_MS`.
+    /// True if this process has sent the heartbeat with this id within the last `CLOCK_SAMPLE_RTT_MAX_MS`.
     pub(crate) const fn is_recent_heartbeat_id(&self, id: RpcId, now: Instant) -> bool {
-        self.heartbeat_id_at(now).0.wrapping_sub(id.0) <= CLOCK_SAMPLE_AGE_MAX_MS
+        self.heartbeat_id_at(now).0.wrapping_sub(id.0) <= CLOCK_SAMPLE_RTT_MAX_MS
     }
 
     const fn heartbeat_id_at(&self, now: Instant) -> RpcId {
@@ -424,7 +424,7 @@ impl Heartbeats {
 
     #[cfg(test)]
     pub(crate) fn mark_unreachable(&mut self, node: NodeId) {
-        self.peers.entry(node).or_default().missed = MISSED_MAX + 1;
+        self.peers.entry(node).or_default().missed = MISSED_HEARTBEATS_MAX + 1;
     }
 }
 
@@ -483,7 +483,7 @@ mod tests {
         }
 
         fn reaches(&self) -> bool {
-            self.heartbeats.reaches(node_id(2))
+            self.heartbeats.is_peer_reachable(node_id(2))
         }
     }
 
@@ -572,7 +572,8 @@ mod tests {
             test.now,
         );
         let mut sent_counts = LiteMap::<NodeId, usize>::new();
-        let end = test.now + Duration::from_secs(2 * ROUNDS_PER_CLOCK_SAMPLE * peers.len() as u64);
+        let end =
+            test.now + Duration::from_secs(2 * INTERVALS_PER_CLOCK_SAMPLE * peers.len() as u64);
         while test.heartbeats.next_timeout() < end {
             let now = test.heartbeats.next_timeout();
             test.heartbeats

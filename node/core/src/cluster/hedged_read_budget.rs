@@ -6,10 +6,10 @@
 //! twentieth of a hedge, and up to 50 hedges accumulate for when a replica suddenly slows down.
 
 /// The budget that each read adds, in hundredths of a hedge.
-const DEPOSIT_PER_READ: u32 = 5;
-const HEDGE_COST: u32 = 100;
-const INITIAL_CREDIT: u32 = 10 * HEDGE_COST;
-const CREDIT_MAX: u32 = 50 * HEDGE_COST;
+const CREDIT_PER_READ: u32 = 5;
+const CREDIT_PER_HEDGE: u32 = 100;
+const INITIAL_CREDIT: u32 = 10 * CREDIT_PER_HEDGE;
+const CREDIT_MAX: u32 = 50 * CREDIT_PER_HEDGE;
 
 /// The budget for hedged reads, and counts of the hedges that it allowed and denied.
 #[derive(Clone, Copy, Debug)]
@@ -35,16 +35,16 @@ impl HedgeBudget {
     /// Records the start of a read, which adds to the budget.
     pub(crate) fn add_credit_for_read(&mut self) {
         self.reads += 1;
-        self.credit = CREDIT_MAX.min(self.credit + DEPOSIT_PER_READ);
+        self.credit = CREDIT_MAX.min(self.credit + CREDIT_PER_READ);
     }
 
     /// Takes a hedge from the budget. False if the budget is exhausted.
     pub(crate) const fn try_hedge(&mut self) -> bool {
-        if self.credit < HEDGE_COST {
+        if self.credit < CREDIT_PER_HEDGE {
             self.denied += 1;
             return false;
         }
-        self.credit -= HEDGE_COST;
+        self.credit -= CREDIT_PER_HEDGE;
         self.hedged += 1;
         true
     }
@@ -64,8 +64,8 @@ impl HedgeBudget {
     /// True if the number of hedges has not exceeded the total budget earned by reads.
     #[must_use]
     pub fn is_within_budget(&self) -> bool {
-        let paid = u64::from(INITIAL_CREDIT) + self.reads * u64::from(DEPOSIT_PER_READ);
-        self.hedged * u64::from(HEDGE_COST) <= paid
+        let paid = u64::from(INITIAL_CREDIT) + self.reads * u64::from(CREDIT_PER_READ);
+        self.hedged * u64::from(CREDIT_PER_HEDGE) <= paid
     }
 }
 

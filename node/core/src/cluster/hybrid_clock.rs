@@ -37,7 +37,7 @@ use crate::{
 pub(crate) const META_TIMESTAMP_BOUND_KEY: &[u8] = b"stamps";
 
 /// The cluster's time counts as known once a majority of the clocks agrees to within this many milliseconds.
-const UNCERTAINTY_MAX_MS: u64 = 1_000;
+const CLOCK_AGREEMENT_TOLERANCE_MS: u64 = 1_000;
 /// The assumed maximum difference between two nodes' estimates of the cluster's time, in milliseconds.
 const SKEW_MAX_MS: u64 = 10_000;
 /// If a peer's clock seems to have gone back by less than this, assume that the network has delayed
@@ -57,29 +57,29 @@ const BOUND_RENEWAL_MARGIN_MS: u64 = 3_000;
 const TIMESTAMP_BOUND_LEAD_MIN_MS: u64 = 200;
 
 #[derive(Debug)]
-enum TimestampLeaseState {
+enum TimestampBoundState {
     /// The stored upper bound on the timestamps that earlier processes issued has not been read yet.
     Unread(Option<IoId>),
     /// The upper bound on timestamps is on disk: this node may issue timestamps below `ms`.
     Known {
         ms: u64,
-        writing: Option<PendingLeaseRenewal>,
+        writing: Option<PendingTimestampBoundWrite>,
     },
 }
 
 #[derive(Debug)]
-struct PendingLeaseRenewal {
+struct PendingTimestampBoundWrite {
     io_id: IoId,
     ms: u64,
 }
 
-const UNKNOWN_TIME_REASON: &str = "this request needs cluster time, but this node has not synchronized \
+const CLUSTER_TIME_UNKNOWN_MESSAGE: &str = "this request needs cluster time, but this node has not synchronized \
      its clock with a majority of the nodes since it started: they are unreachable, or their \
      clocks differ by more than a second";
 
 /// Returns the error for a request that needs the cluster's time while that is unknown.
-pub(crate) fn unknown_time_error() -> ErrorBody {
-    ErrorBody::overloaded(Limit::ClocksCompared, UNKNOWN_TIME_REASON)
+pub(crate) fn cluster_time_unknown_error() -> ErrorBody {
+    ErrorBody::overloaded(Limit::ClocksCompared, CLUSTER_TIME_UNKNOWN_MESSAGE)
         .not_applied()
         .with_advice("Try another node, or correct the clocks")
 }
@@ -92,7 +92,7 @@ pub(crate) fn unknown_time_error() -> ErrorBody {
 )]
 pub(crate) const fn explain_clock_rejection(limit: Limit) -> Option<&'static str> {
     match limit {
-        Limit::ClocksCompared => Some(UNKNOWN_TIME_REASON),
+        Limit::ClocksCompared => Some(CLUSTER_TIME_UNKNOWN_MESSAGE),
         Limit::ClockSkew => Some(
             "this last-write-wins bucket needs synchronized clocks, but no majority of the nodes \
              agrees on the time",
@@ -124,7 +124,7 @@ pub(crate) struct HybridClock {
     /// The last time that a majority of clocks agreed on, minus this node's monotonic clock, in milliseconds.
     confirmed_offset: Option<i64>,
     last_timestamp: HlcTimestamp,
-    bound: TimestampLeaseState,
+    bound: TimestampBoundState,
 }
 
 /// The node's monotonic time in milliseconds.
@@ -167,7 +167,7 @@ fn median_offset_if_agreed(offsets: &[i64], unreported: usize, now: ClockReading
     let majority = usize::midpoint(known, unreported) + 1;
     let earliest = nth_clock_offset(offsets, known.checked_sub(majority)?, now);
     let latest = nth_clock_offset(offsets, majority - 1, now);
-    (latest.abs_diff(earliest) <= UNCERTAINTY_MAX_MS)
+    (latest.abs_diff(earliest) <= CLOCK_AGREEMENT_TOLERANCE_MS)
         .then(|| nth_clock_offset(offsets, offsets.len() / 2, now))
 }
 
@@ -183,7 +183,7 @@ impl HybridClock {
             unreported: 0,
             confirmed_offset: None,
             last_timestamp: HlcTimestamp::from_unix_ms(0),
-            bound: TimestampLeaseState::Unread(None),
+            bound: TimestampBoundState::Unread(None),
         }
     }
 
@@ -207,7 +207,9 @@ impl HybridClock {
             replace_in_sorted_offsets(&mut self.site_offsets, old, new);
         }
         self.unreported -= usize::from(old.is_none() && self.members.contains(&peer));
-        self.confirmed_offset = self.majority_offset(now).or(self.confirmed_offset);
+        self.confirmed_offset = self
+            .majority_confirmed_clock_offset(now)
+            .or(self.confirmed_offset);
     }
 
     fn rebuild_sorted_peer_offsets(&mut self) {
@@ -261,7 +263,7 @@ impl HybridClock {
 
     /// Returns the median wall clock as an offset from the monotonic clock, if a majority of all clocks, or
     /// else of this site's, confirms it now.
-    fn majority_offset(&self, now: ClockReading) -> Option<i64> {
+    fn majority_confirmed_clock_offset(&self, now: ClockReading) -> Option<i64> {
         let in_site = || {
             let unreported = self.site_members.len() - self.site_offsets.len();
             median_offset_if_agreed(&self.site_offsets, unreported, now)
@@ -273,19 +275,21 @@ impl HybridClock {
     /// Returns the cluster's time in unix milliseconds. None if no majority has confirmed it since
     /// the start.
     pub(crate) fn majority_confirmed_time_ms(&self, now: ClockReading) -> Option<u64> {
-        let offset = self.majority_offset(now).or(self.confirmed_offset)?;
+        let offset = self
+            .majority_confirmed_clock_offset(now)
+            .or(self.confirmed_offset)?;
         Some(wall_ms_from_offset(offset, now))
     }
 
     /// True if a majority of the clocks currently agrees. Otherwise each node extrapolates its last confirmed
     /// time, and the nodes' times may be far apart.
     pub(crate) fn majority_agrees_on_time(&self, now: ClockReading) -> bool {
-        self.majority_offset(now).is_some()
+        self.majority_confirmed_clock_offset(now).is_some()
     }
 
     /// True if the known clocks also agree across sites. If only a majority of the local site agrees, other
     /// sites may use a different time.
-    pub(crate) fn is_agreed_by_all_sites(&self, now: ClockReading) -> bool {
+    pub(crate) fn all_sites_agree_on_time(&self, now: ClockReading) -> bool {
         self.majority_agrees_on_time(now)
             && median_offset_if_agreed(&self.offsets, 0, now).is_some()
     }
@@ -299,7 +303,7 @@ impl HybridClock {
 
     /// Returns a unix time in milliseconds that has passed on every node. None until a majority of
     /// the clocks has agreed on the time.
-    pub(crate) fn min_cluster_time_ms(&self, now: ClockReading) -> Option<u64> {
+    pub(crate) fn cluster_time_lower_bound_ms(&self, now: ClockReading) -> Option<u64> {
         Some(
             self.majority_confirmed_time_ms(now)?
                 .saturating_sub(SKEW_MAX_MS),
@@ -332,8 +336,8 @@ impl HybridClock {
     /// ahead. None if there is nothing to correct, or if the clocks do not agree yet.
     pub(crate) fn rewind_if_ahead(&mut self, now: ClockReading) -> Option<u64> {
         let bound_ms = match self.bound {
-            TimestampLeaseState::Unread(_) => 0,
-            TimestampLeaseState::Known { ms, .. } => ms,
+            TimestampBoundState::Unread(_) => 0,
+            TimestampBoundState::Known { ms, .. } => ms,
         };
         let latest_ms = self
             .last_timestamp
@@ -347,7 +351,7 @@ impl HybridClock {
         let time_ms = self.estimated_time_ms(now);
         // Stay above all timestamps that correct clocks may have issued.
         self.last_timestamp = HlcTimestamp::from_unix_ms(time_ms.saturating_add(SKEW_MAX_MS));
-        if let TimestampLeaseState::Known { ms, .. } = &mut self.bound {
+        if let TimestampBoundState::Known { ms, .. } = &mut self.bound {
             let least = self
                 .last_timestamp
                 .unix_ms()
@@ -366,7 +370,7 @@ impl HybridClock {
         if self.is_too_far_ahead(timestamp, now) {
             return Err(Limit::ClockSkew);
         }
-        let TimestampLeaseState::Known { ms, .. } = self.bound else {
+        let TimestampBoundState::Known { ms, .. } = self.bound else {
             return Err(Limit::StampLease);
         };
         if ms <= timestamp.unix_ms() {
@@ -379,20 +383,20 @@ impl HybridClock {
     /// True if this node has not yet asked the store for the saved upper bound on its timestamps.
     /// [`begin_timestamp_bound_read`](Self::begin_timestamp_bound_read) records that request.
     pub(crate) const fn must_read_timestamp_bound(&self) -> bool {
-        matches!(self.bound, TimestampLeaseState::Unread(None))
+        matches!(self.bound, TimestampBoundState::Unread(None))
     }
 
     /// True while the store reads or raises the upper bound on timestamps.
     pub(crate) const fn is_renewing_timestamp_bound(&self) -> bool {
         match &self.bound {
-            TimestampLeaseState::Unread(reading) => reading.is_some(),
-            TimestampLeaseState::Known { writing, .. } => writing.is_some(),
+            TimestampBoundState::Unread(reading) => reading.is_some(),
+            TimestampBoundState::Known { writing, .. } => writing.is_some(),
         }
     }
 
     /// Records the id of the store command that reads the saved upper bound on timestamps.
     pub(crate) fn begin_timestamp_bound_read(&mut self, io_id: IoId) {
-        self.bound = TimestampLeaseState::Unread(Some(io_id));
+        self.bound = TimestampBoundState::Unread(Some(io_id));
     }
 
     /// Takes the bound on timestamps that the store has read. False if `io_id` belongs to another
@@ -403,7 +407,7 @@ impl HybridClock {
         value: &Result<Option<Bytes>, UnreadableError>,
         now: ClockReading,
     ) -> bool {
-        if !matches!(self.bound, TimestampLeaseState::Unread(Some(reading)) if reading == io_id) {
+        if !matches!(self.bound, TimestampBoundState::Unread(Some(reading)) if reading == io_id) {
             return false;
         }
         let ms = match value {
@@ -413,7 +417,7 @@ impl HybridClock {
             Err(_) => self.estimated_time_ms(now) + TIMESTAMP_BOUND_LEAD_MS,
         };
         self.last_timestamp = self.last_timestamp.max(HlcTimestamp::from_unix_ms(ms));
-        self.bound = TimestampLeaseState::Known { ms, writing: None };
+        self.bound = TimestampBoundState::Known { ms, writing: None };
         true
     }
 
@@ -425,7 +429,7 @@ impl HybridClock {
     ) -> Option<Write> {
         let time = self.estimated_time_ms(now);
         let issued_ms = self.last_timestamp.unix_ms();
-        let TimestampLeaseState::Known { ms, writing } = &mut self.bound else {
+        let TimestampBoundState::Known { ms, writing } = &mut self.bound else {
             return None;
         };
         let least = issued_ms.saturating_add(TIMESTAMP_BOUND_LEAD_MIN_MS / 2);
@@ -434,7 +438,7 @@ impl HybridClock {
         }
         let least = issued_ms.saturating_add(TIMESTAMP_BOUND_LEAD_MIN_MS);
         let ms = time.saturating_add(TIMESTAMP_BOUND_LEAD_MS).max(least);
-        *writing = Some(PendingLeaseRenewal { io_id, ms });
+        *writing = Some(PendingTimestampBoundWrite { io_id, ms });
         Some(Write::Put {
             table: Table::Meta,
             key: Bytes::from_static(META_TIMESTAMP_BOUND_KEY),
@@ -445,7 +449,7 @@ impl HybridClock {
     /// Handles the store's result of writing a new bound on timestamps; `stored` is false if the
     /// disk was full. Returns false if `io_id` belongs to another store command.
     pub(crate) fn on_timestamp_bound_written(&mut self, io_id: IoId, stored: bool) -> bool {
-        let TimestampLeaseState::Known { ms, writing } = &mut self.bound else {
+        let TimestampBoundState::Known { ms, writing } = &mut self.bound else {
             return false;
         };
         let Some(done) = writing.take_if(|writing| writing.io_id == io_id) else {
@@ -498,7 +502,7 @@ mod tests {
         clock.set_site_members(vec![peer(2), peer(3)]);
         clock.record_peer_clock(peer(2), START_MS, now);
         assert!(
-            clock.is_agreed_by_all_sites(now),
+            clock.all_sites_agree_on_time(now),
             "the other site has not reported"
         );
         clock.record_peer_clock(peer(3), START_MS, now);
@@ -506,7 +510,7 @@ mod tests {
             clock.record_peer_clock(peer(far), START_MS + HOUR_MS, now);
         }
         assert_eq!(clock.majority_confirmed_time_ms(now), Some(START_MS));
-        assert!(!clock.is_agreed_by_all_sites(now));
+        assert!(!clock.all_sites_agree_on_time(now));
     }
 
     /// Returns a clock that may issue timestamps, with two peers whose clocks show `START_MS`.
@@ -636,7 +640,7 @@ mod tests {
             for other in 1..clocks.len() {
                 clock.record_peer_clock(peer(other as u64), wall(other), now);
                 let error = clock.majority_confirmed_time_ms(now).map_or(0, |ms| ms.abs_diff(START_MS));
-                assert!(error <= UNCERTAINTY_MAX_MS);
+                assert!(error <= CLOCK_AGREEMENT_TOLERANCE_MS);
             }
             assert_eq!(clock.majority_confirmed_time_ms(now), Some(START_MS));
         }

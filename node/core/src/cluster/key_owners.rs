@@ -81,7 +81,7 @@ impl Cluster {
     /// Returns the owners that serve this node's clients: all owners for a strong key, and otherwise the
     /// owners in one site.
     pub(crate) fn owners_serving_this_site(&self, record_key: &RecordKey) -> Vec<NodeId> {
-        self.local_client_quorum(record_key, Threshold::All)
+        self.quorum_for_local_clients(record_key, Threshold::All)
             .owners()
             .to_vec()
     }
@@ -106,7 +106,7 @@ impl Cluster {
     }
 
     /// Returns the quorum for this node's clients, in the ring that serves reads.
-    pub(crate) fn local_client_quorum(
+    pub(crate) fn quorum_for_local_clients(
         &self,
         record_key: &RecordKey,
         threshold: Threshold,
@@ -140,7 +140,7 @@ impl Cluster {
 
     /// Returns the quorum that a write needs. While a ring change moves the key, this is a quorum in both
     /// rings, so later reads see the write even if a different site serves the client in each ring.
-    pub(crate) fn joint_quorum(
+    pub(crate) fn write_quorum_in_both_rings(
         &self,
         record_key: &RecordKey,
         threshold: Threshold,
@@ -153,7 +153,7 @@ impl Cluster {
         // A node that has not switched yet reads the old ring with the old R, which overlaps only the old W.
         let old = self.catalogue.old_ring_quorums(record_key.bucket);
         let threshold = old.map_or(threshold, |old| threshold.with_bucket_defaults(old));
-        first.joint_with(self.quorum_in_ring(ring, record_key, threshold, scope))
+        first.joint_quorum_with(self.quorum_in_ring(ring, record_key, threshold, scope))
     }
 
     /// Returns the site that has a majority of these owners. `None` if none has, or the ring has one site.
@@ -187,17 +187,15 @@ impl Cluster {
                             .is_met_with_fallbacks(&usable, SloppyFallbacks::Spare(&fallbacks()))
             };
             let writes = Threshold::default_for_writes(&bucket.info);
-            is_met(self.joint_quorum(
+            is_met(self.write_quorum_in_both_rings(
                 &record_key,
                 writes,
                 QuorumSiteScope::client_site_only(self.me),
             )) || bucket.mode_rules().has_tunable_quorums()
-                && is_met(
-                    self.local_client_quorum(
-                        &record_key,
-                        Threshold::default_for_reads(&bucket.info),
-                    ),
-                )
+                && is_met(self.quorum_for_local_clients(
+                    &record_key,
+                    Threshold::default_for_reads(&bucket.info),
+                ))
         };
         let half = partitions.count() as usize / 2;
         (0..partitions.count())
@@ -233,7 +231,7 @@ impl Cluster {
             let distance = owners
                 .nodes
                 .iter()
-                .map(|node| self.gossip.round_trip(*node))
+                .map(|node| self.gossip.round_trip_time(*node))
                 .max();
             (
                 Some(*owners) != first,
@@ -353,7 +351,7 @@ impl Cluster {
     }
 
     /// Returns a bucket's number of replicas in this site, if it is more than clients assume.
-    pub(crate) fn site_replicas_above_default(&self, bucket: BucketId) -> Option<u8> {
+    pub(crate) fn site_replicas_if_above_default(&self, bucket: BucketId) -> Option<u8> {
         let placement = self.catalogue.placement(bucket)?;
         let mut counts = self.ring.replicas_per_site(placement);
         counts

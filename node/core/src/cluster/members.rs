@@ -46,7 +46,7 @@ impl Cluster {
     /// after `add_known_members`, which restores the previously announced address from disk.
     pub(crate) fn set_own_address(&mut self, out: &mut Outbox, own: Member) {
         self.addresses.set_own_address(own);
-        self.correct_own_address(out);
+        self.announce_own_address_if_stale(out);
     }
 
     /// Adds as pending members the nodes outside the ring that the configuration file lists, or
@@ -109,7 +109,7 @@ impl Cluster {
             Some(known) => self.handle_member_rejoin(out, &known.clone(), member)?,
             None => self.register_joining_node(out, member)?,
         }
-        self.record_removed_node_seen(member.id);
+        self.record_removed_node_join_request(member.id);
         Ok(JoinResponse {
             cluster_name: self.name.clone(),
             ring: self.initial_ring.to_bytes().into(),
@@ -148,7 +148,7 @@ impl Cluster {
             applicant,
         };
         if self.upsert_pending_member(out, pending) {
-            self.broadcast_members(out);
+            self.persist_and_broadcast_members(out);
         }
         Ok(())
     }
@@ -169,11 +169,11 @@ impl Cluster {
             );
             return Err(ErrorBody::new(ErrorCode::Conflict, message));
         }
-        let at = self.with_current_address(known).address;
+        let at = self.member_with_current_address(known).address;
         if at == requester.address {
             return Ok(());
         }
-        if known.id == self.me || self.is_seen_alive(known.id) {
+        if known.id == self.me || self.is_confirmed_alive_by_gossip(known.id) {
             let name = &known.name;
             let new_address = &requester.address;
             let message = format!(
@@ -184,7 +184,7 @@ impl Cluster {
         }
         let version = self.addresses.address_version(known.id).saturating_add(1);
         if self.update_member_address(out, known.id, &requester.address, version) {
-            self.broadcast_members(out);
+            self.persist_and_broadcast_members(out);
         }
         Ok(())
     }
@@ -202,19 +202,19 @@ impl Cluster {
             && self.addresses.announced_address(node) != Some(address)
             && self.update_member_address(out, node, address, version.saturating_add(1))
         {
-            self.broadcast_members(out);
+            self.persist_and_broadcast_members(out);
         }
     }
 
     /// If the cluster knows a wrong address for this node, announces the right address with a
     /// higher version.
-    pub(crate) fn correct_own_address(&mut self, out: &mut Outbox) {
-        let Some(own) = self.addresses.own_member().cloned() else {
+    pub(crate) fn announce_own_address_if_stale(&mut self, out: &mut Outbox) {
+        let Some(own) = self.addresses.own_announced_member().cloned() else {
             return;
         };
         let version = self.addresses.address_version(own.id);
         if let Some(member) = self.config.member(own.id) {
-            if self.with_current_address(member).address == own.address {
+            if self.member_with_current_address(member).address == own.address {
                 return;
             }
             self.addresses
@@ -235,8 +235,8 @@ impl Cluster {
             return;
         }
         let peers = self.all_peers();
-        self.addresses.mark_peers_to_notify(peers);
-        self.broadcast_members(out);
+        self.addresses.mark_peers_unaware_of_address(peers);
+        self.persist_and_broadcast_members(out);
     }
 
     /// Records another address of a ring member. True if the address book has changed.
@@ -250,14 +250,14 @@ impl Cluster {
         let Some(member) = self.config.member(node).cloned() else {
             return false;
         };
-        let before = self.with_current_address(&member);
+        let before = self.member_with_current_address(&member);
         if !self
             .addresses
             .update_address_if_newer(node, address, version)
         {
             return false;
         }
-        let after = self.with_current_address(&member);
+        let after = self.member_with_current_address(&member);
         if node != self.me && after != before {
             out.emit_event(Event::MemberMoved {
                 name: after.name.clone(),
@@ -285,7 +285,7 @@ impl Cluster {
     }
 
     /// True if gossip has evidence that the node has run, and does not consider it down.
-    pub(crate) fn is_seen_alive(&self, node: NodeId) -> bool {
+    pub(crate) fn is_confirmed_alive_by_gossip(&self, node: NodeId) -> bool {
         let row = self.gossip.latest_member_update(node);
         row.is_some_and(|(row, _)| row.state != MemberState::Down && row.incarnation != 0)
     }
@@ -298,7 +298,7 @@ impl Cluster {
         let all: Vec<NodeId> = self.pending_members.keys().copied().collect();
         let mut expired = Vec::new();
         for node in all {
-            let is_alive = self.is_seen_alive(node) || node == self.me;
+            let is_alive = self.is_confirmed_alive_by_gossip(node) || node == self.me;
             if let Some(pending) = self.pending_members.get_mut(&node) {
                 if is_alive {
                     pending.last_seen = LastSeen::now(now);
@@ -311,14 +311,14 @@ impl Cluster {
             self.disconnect_and_forget(out, *node);
         }
         if !expired.is_empty() {
-            self.store_members(out);
+            self.persist_member_list(out);
         }
     }
 
     /// Disconnects from a node and forgets it. If it restarts, the lack of contact makes it request to join.
     fn disconnect_and_forget(&mut self, out: &mut Outbox, node: NodeId) {
         self.gossip.remove_member(node);
-        self.addresses.mark_peer_notified(node);
+        self.addresses.mark_peer_aware_of_address(node);
         out.push(NodeOutput::Disconnect(node));
         if let Some(pending) = self.pending_members.remove(&node) {
             let name = pending.member.name;
@@ -358,7 +358,7 @@ impl Cluster {
     /// up.
     pub(crate) fn forget_node(&mut self, out: &mut Outbox, name: &str) -> Result<(), ErrorBody> {
         let id = NodeId::from_name(name);
-        if self.is_seen_alive(id) || id == self.me {
+        if self.is_confirmed_alive_by_gossip(id) || id == self.me {
             let message = format!(
                 "{name} is not in the ring, but is still up: stop it, and repeat this command \
                  once cluster status shows it down"
@@ -372,7 +372,7 @@ impl Cluster {
                 let message = "too many pending nodes were removed recently; try again later";
                 return Err(ErrorBody::overloaded(Limit::Members, message));
             }
-            self.broadcast_members(out);
+            self.persist_and_broadcast_members(out);
         }
         Ok(())
     }
@@ -384,9 +384,9 @@ impl Cluster {
             changed |= self.merge_member_record(out, &record);
         }
         if changed {
-            self.store_members(out);
+            self.persist_member_list(out);
         }
-        self.correct_own_address(out);
+        self.announce_own_address_if_stale(out);
     }
 
     fn merge_member_record(&mut self, out: &mut Outbox, record: &MemberRecord) -> bool {
@@ -419,7 +419,9 @@ impl Cluster {
     fn upsert_pending_member(&mut self, out: &mut Outbox, pending: PendingMember) -> bool {
         let id = pending.member.id;
         let now = self.now.mono;
-        if self.config.member(id).is_some() || self.addresses.is_forgotten(id, pending.version) {
+        if self.config.member(id).is_some()
+            || self.addresses.is_removed_at_version(id, pending.version)
+        {
             return false;
         }
         let full = self.pending_members.len() >= MEMBERS_MAX;
@@ -446,13 +448,17 @@ impl Cluster {
 
     /// Updates the pending members (known nodes outside the ring) after a ring change. Adds the nodes that
     /// have left the ring, unless they were declared dead, and removes those that have entered it.
-    pub(crate) fn reconcile_pending_members(&mut self, out: &mut Outbox, before: &ClusterConfig) {
+    pub(crate) fn sync_pending_members_with_ring(
+        &mut self,
+        out: &mut Outbox,
+        before: &ClusterConfig,
+    ) {
         let last_seen = LastSeen::now(self.now.mono);
         self.remove_dead_members(out, before);
         for member in members_not_declared_dead(before, &self.config.dead.clone()) {
             if self.config.member(member.id).is_none() {
                 let (member, version) = (
-                    self.with_current_address(member),
+                    self.member_with_current_address(member),
                     self.addresses.address_version(member.id),
                 );
                 self.addresses.remove_address(member.id);
@@ -497,7 +503,7 @@ impl Cluster {
             changed |= self.apply_node_removal(out, member.clone(), version, since);
         }
         if changed {
-            self.store_members(out);
+            self.persist_member_list(out);
         }
     }
 
@@ -507,7 +513,7 @@ impl Cluster {
         let all = self.config.ring.members().iter().chain(old);
         let others = all.filter(|member| member.id != self.me);
         let others: Vec<_> = others
-            .map(|member| self.with_current_address(member))
+            .map(|member| self.member_with_current_address(member))
             .collect();
         for member in others {
             out.push(NodeOutput::Connect(member));
@@ -523,7 +529,7 @@ impl Cluster {
     }
 
     /// Sends the list of known nodes to some peers.
-    pub(crate) fn send_members(&self, out: &mut Outbox, peers: &[NodeId]) {
+    pub(crate) fn send_member_list(&self, out: &mut Outbox, peers: &[NodeId]) {
         let known = self.member_records(&self.config);
         if known.is_empty() {
             return;
@@ -537,22 +543,22 @@ impl Cluster {
     }
 
     /// Stores the list of known nodes, and sends it to all others.
-    pub(crate) fn broadcast_members(&self, out: &mut Outbox) {
-        self.store_members(out);
-        self.send_members(out, &self.all_peers());
+    pub(crate) fn persist_and_broadcast_members(&self, out: &mut Outbox) {
+        self.persist_member_list(out);
+        self.send_member_list(out, &self.all_peers());
     }
 
     /// Stores the list of known nodes.
-    fn store_members(&self, out: &mut Outbox) {
+    fn persist_member_list(&self, out: &mut Outbox) {
         let members =
-            self.known_members_store_write(out.config_being_stored().unwrap_or(&self.config));
+            self.build_member_list_write(out.config_being_stored().unwrap_or(&self.config));
         out.persist_node_state(vec![members], AfterPersistAction::Nothing);
     }
 
     /// Returns the store write that saves the known nodes that the configuration `after` does not
     /// list. The caller must store this write and `after` in one batch. Otherwise a crash between
     /// the two would lose track of nodes that have left.
-    pub(crate) fn known_members_store_write(&self, after: &ClusterConfig) -> Write {
+    pub(crate) fn build_member_list_write(&self, after: &ClusterConfig) -> Write {
         Write::put_meta(
             META_MEMBERS_KEY,
             records_to_bytes(&self.member_records(after)),
@@ -581,7 +587,7 @@ impl Cluster {
         for member in survivors.filter(|member| !is_listed(&member.id)) {
             let record = MemberRecord {
                 has_left: true,
-                ..MemberRecord::from(&self.with_current_address(member))
+                ..MemberRecord::from(&self.member_with_current_address(member))
             };
             all.insert(member.id, record);
         }

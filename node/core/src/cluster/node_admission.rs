@@ -50,7 +50,11 @@ impl Cluster {
     }
 
     /// Admits the nodes whose join is staged, and revokes admission if a staged join was withdrawn.
-    pub(crate) fn record_staged_joins(&mut self, out: &mut Outbox, staged: &StagedChanges) {
+    pub(crate) fn admit_nodes_with_staged_join(
+        &mut self,
+        out: &mut Outbox,
+        staged: &StagedChanges,
+    ) {
         self.staged_joins = staged.joining_members().collect();
         self.recompute_unadmitted_nodes(out);
     }
@@ -84,7 +88,7 @@ impl Cluster {
             let in_ring = self
                 .config
                 .member(node)
-                .map(|member| self.with_current_address(member));
+                .map(|member| self.member_with_current_address(member));
             if let Some(member) = in_ring.or_else(pending).filter(|_| node != self.me) {
                 out.push(NodeOutput::Connect(member));
             }

@@ -6,7 +6,7 @@
 //! separate because a node with a slow disk still responds to reads and heartbeats.
 //!
 //! An avoided node still receives replicated writes and latency probes. It is used again once it has kept up
-//! with these for [`AVOID_FOR`].
+//! with these for [`AVOID_LAGGING_NODE_FOR`].
 
 use std::time::Duration;
 
@@ -24,20 +24,20 @@ use crate::{
     replica::OpHandle,
 };
 
-/// A node may fall behind the others by this many usual response times, and at least by `LAG_MIN`.
-const LAG_RESPONSE_TIMES: u32 = 4;
-const LAG_MIN: Duration = Duration::from_millis(30);
+/// A node may fall behind the others by this many usual response times, and at least by `LAG_THRESHOLD_MIN`.
+const LAG_THRESHOLD_LATENCY_FACTOR: u32 = 4;
+const LAG_THRESHOLD_MIN: Duration = Duration::from_millis(30);
 /// Long enough to span the gaps between repeated stalls, and for heartbeats to detect a dead node.
-const AVOID_FOR: Duration = Duration::from_secs(3);
+const AVOID_LAGGING_NODE_FOR: Duration = Duration::from_secs(3);
 /// The extra lag allowed for each whole 256 KiB of a record, which also delays the requests behind it.
-const LAG_PER_256_KIB: Duration = Duration::from_millis(25);
+const LAG_ALLOWANCE_PER_256_KIB: Duration = Duration::from_millis(25);
 /// A Paxos proposer counts as active on a key for this long after its last proposal.
-const PROPOSER_ACTIVE_FOR: Duration = Duration::from_millis(50);
+const PAXOS_PROPOSER_ACTIVE_FOR: Duration = Duration::from_millis(50);
 /// How many keys' proposers are remembered. A hot key regains its slot with its next proposal.
-const PROPOSER_SLOTS: u64 = 64;
+const PAXOS_PROPOSER_CACHE_SLOTS: u64 = 64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Work {
+enum TimedRequestKind {
     Read,
     Write,
     Forward,
@@ -47,7 +47,7 @@ enum Work {
 #[derive(Debug, Default)]
 pub(crate) struct PeerHealth {
     /// The operation and send time of each request that is being timed.
-    timed: LiteMap<(Work, NodeId), (OpHandle, Instant)>,
+    timed: LiteMap<(TimedRequestKind, NodeId), (OpHandle, Instant)>,
     /// The smoothed response time of all peers, for each kind of work.
     usual: [Duration; 3],
     /// When each node was last found to lag.
@@ -63,36 +63,39 @@ impl PeerHealth {
     pub(crate) fn is_lagging(&self, node: NodeId, now: Instant) -> bool {
         self.lagged_at
             .get(&node)
-            .is_some_and(|at| now < *at + AVOID_FOR)
+            .is_some_and(|at| now < *at + AVOID_LAGGING_NODE_FOR)
     }
 
     /// Returns how long the peers usually take to read or store a record, whichever is longer.
     pub(crate) fn usual_response_time(&self) -> Duration {
-        self.usual[Work::Write as usize].max(self.usual[Work::Read as usize])
+        self.usual[TimedRequestKind::Write as usize]
+            .max(self.usual[TimedRequestKind::Read as usize])
     }
 
     /// Records that `proposer`, which may be this node, has proposed a state for the key with this token.
-    pub(crate) fn on_proposal(&mut self, proposer: NodeId, token: u64, now: Instant) {
+    pub(crate) fn record_paxos_proposer(&mut self, proposer: NodeId, token: u64, now: Instant) {
         self.proposals
-            .insert(token % PROPOSER_SLOTS, (token, proposer, now));
+            .insert(token % PAXOS_PROPOSER_CACHE_SLOTS, (token, proposer, now));
     }
 
     /// Returns the node that has just proposed a state for the strong key with this token.
-    pub(crate) fn active_proposer(&self, token: u64, now: Instant) -> Option<NodeId> {
-        let &(proposed, node, at) = self.proposals.get(&(token % PROPOSER_SLOTS))?;
-        (proposed == token && now < at + PROPOSER_ACTIVE_FOR).then_some(node)
+    pub(crate) fn recent_paxos_proposer(&self, token: u64, now: Instant) -> Option<NodeId> {
+        let &(proposed, node, at) = self.proposals.get(&(token % PAXOS_PROPOSER_CACHE_SLOTS))?;
+        (proposed == token && now < at + PAXOS_PROPOSER_ACTIVE_FOR).then_some(node)
     }
 
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "other requests may take arbitrarily long"
     )]
-    pub(crate) fn on_sent(&mut self, to: NodeId, message: &Message, now: Instant) {
-        self.allow_for_size(message, now);
+    pub(crate) fn on_message_sent(&mut self, to: NodeId, message: &Message, now: Instant) {
+        self.allow_lag_if_large_record(message, now);
         let (work, id) = match message {
-            Message::Fetch { id, .. } => (Work::Read, *id),
-            Message::Replicate { id, .. } | Message::Strong { id, .. } => (Work::Write, *id),
-            Message::Forward(request) => (Work::Forward, request.id),
+            Message::Fetch { id, .. } => (TimedRequestKind::Read, *id),
+            Message::Replicate { id, .. } | Message::Strong { id, .. } => {
+                (TimedRequestKind::Write, *id)
+            }
+            Message::Forward(request) => (TimedRequestKind::Forward, request.id),
             _ => return,
         };
         self.timed
@@ -104,28 +107,30 @@ impl PeerHealth {
         clippy::wildcard_enum_match_arm,
         reason = "other messages complete no timed request"
     )]
-    pub(crate) fn on_received(&mut self, from: NodeId, message: &Message, now: Instant) {
+    pub(crate) fn on_message_received(&mut self, from: NodeId, message: &Message, now: Instant) {
         // The size of a response is known only now, and may explain why it was late.
-        if let Some(extra) = self.allow_for_size(message, now) {
+        if let Some(extra) = self.allow_lag_if_large_record(message, now) {
             self.lagged_at
                 .retain(|node, at| *node != from || *at + extra < now);
         }
         let (work, id, is_success) = match message {
-            Message::Fetched { id, .. } => (Work::Read, id, true),
+            Message::Fetched { id, .. } => (TimedRequestKind::Read, id, true),
             Message::Replicated { id, verdict } => (
-                Work::Write,
+                TimedRequestKind::Write,
                 id,
                 matches!(verdict, WriteAck::Durable | WriteAck::Stored),
             ),
             Message::StrongVoted { id, vote } => (
-                Work::Write,
+                TimedRequestKind::Write,
                 id,
                 !matches!(vote, StrongVote::Rejected { .. }),
             ),
-            Message::BaseMissing { id, .. } => (Work::Write, id, false),
-            Message::Forwarded { id, response } => {
-                (Work::Forward, id, !matches!(response, Response::Error(_)))
-            }
+            Message::BaseMissing { id, .. } => (TimedRequestKind::Write, id, false),
+            Message::Forwarded { id, response } => (
+                TimedRequestKind::Forward,
+                id,
+                !matches!(response, Response::Error(_)),
+            ),
             Message::Ring {
                 message: RingMessage::StaleEpoch(_),
                 ..
@@ -139,7 +144,7 @@ impl PeerHealth {
             self.timed.remove(&(work, from));
             // A rejection does not show how long the work takes.
             if is_success {
-                self.find_lagging_nodes(work, sent, now);
+                self.mark_lagging_nodes(work, sent, now);
             }
         }
     }
@@ -147,22 +152,23 @@ impl PeerHealth {
     /// Times a write to the disk of this node, `me`, for comparison with the writes of its peers.
     pub(crate) fn on_local_write_started(&mut self, me: NodeId, now: Instant) {
         self.timed
-            .entry((Work::Write, me))
+            .entry((TimedRequestKind::Write, me))
             .or_insert((OpHandle(0), now));
     }
 
     pub(crate) fn on_local_write_finished(&mut self, me: NodeId) {
-        self.timed.remove(&(Work::Write, me));
+        self.timed.remove(&(TimedRequestKind::Write, me));
     }
 
     /// Marks the nodes that still owe a much older response than the one just received, requested at `sent`.
-    fn find_lagging_nodes(&mut self, work: Work, sent: Instant, now: Instant) {
+    fn mark_lagging_nodes(&mut self, work: TimedRequestKind, sent: Instant, now: Instant) {
         let took = now.since(sent);
         let usual = &mut self.usual[work as usize];
         // Cap the sample, because it may span a stall, or an idle period after a lost message.
-        let sample = took.min((*usual).max(LAG_MIN) * LAG_RESPONSE_TIMES);
+        let sample = took.min((*usual).max(LAG_THRESHOLD_MIN) * LAG_THRESHOLD_LATENCY_FACTOR);
         *usual = (*usual * 7 + sample) / 8;
-        let lag_max = (took.max(*usual) * LAG_RESPONSE_TIMES).max(LAG_MIN) + self.lag_for_size(now);
+        let lag_max = (took.max(*usual) * LAG_THRESHOLD_LATENCY_FACTOR).max(LAG_THRESHOLD_MIN)
+            + self.large_record_lag_allowance(now);
         self.timed.retain(|&(kind, node), &(_, since)| {
             let is_lagging = kind == work && since + lag_max < sent;
             if is_lagging {
@@ -172,7 +178,7 @@ impl PeerHealth {
         });
     }
 
-    fn lag_for_size(&self, now: Instant) -> Duration {
+    fn large_record_lag_allowance(&self, now: Instant) -> Duration {
         let recent = self
             .large_transfer
             .filter(|(at, extra)| now < *at + *extra * 2);
@@ -184,7 +190,7 @@ impl PeerHealth {
         clippy::wildcard_enum_match_arm,
         reason = "only the records of client requests count"
     )]
-    fn allow_for_size(&mut self, message: &Message, now: Instant) -> Option<Duration> {
+    fn allow_lag_if_large_record(&mut self, message: &Message, now: Instant) -> Option<Duration> {
         let bytes = match message {
             Message::Replicate { record, .. }
             | Message::Strong {
@@ -205,8 +211,8 @@ impl PeerHealth {
         let units = u32::try_from(bytes.len() >> 18)
             .ok()
             .filter(|units| *units > 0)?;
-        let extra = LAG_PER_256_KIB * units;
-        if self.lag_for_size(now) <= extra {
+        let extra = LAG_ALLOWANCE_PER_256_KIB * units;
+        if self.large_record_lag_allowance(now) <= extra {
             self.large_transfer = Some((now, extra));
         }
         Some(extra)
@@ -222,9 +228,9 @@ mod tests {
     fn one_late_response_does_not_hide_lagging_node() {
         let at = |ms| Instant::START + Duration::from_millis(ms);
         let mut health = PeerHealth::default();
-        health.find_lagging_nodes(Work::Write, at(0), at(60_000));
+        health.mark_lagging_nodes(TimedRequestKind::Write, at(0), at(60_000));
         health.on_local_write_started(node_id(1), at(60_000));
-        health.find_lagging_nodes(Work::Write, at(60_070), at(60_072));
+        health.mark_lagging_nodes(TimedRequestKind::Write, at(60_070), at(60_072));
         assert!(health.is_lagging(node_id(1), at(60_072)));
     }
 }

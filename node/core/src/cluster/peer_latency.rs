@@ -24,9 +24,9 @@ use crate::{
 /// Assumed latency of a peer that has not responded yet.
 const INITIAL_LATENCY: Duration = Duration::from_millis(50);
 /// One read in this many exceeds a peer's tail latency, which is therefore the 98th percentile.
-const TAIL_EXCEEDED_ONE_IN: u64 = 50;
-/// Each fast read lowers a peer's estimated tail latency by the fraction `1 / TAIL_DECAY_DIVISOR`.
-const TAIL_DECAY_DIVISOR: u64 = 512;
+const READS_PER_TAIL_LATENCY_OUTLIER: u64 = 50;
+/// Each fast read lowers a peer's estimated tail latency by the fraction `1 / TAIL_LATENCY_DECAY_DIVISOR`.
+const TAIL_LATENCY_DECAY_DIVISOR: u64 = 512;
 /// A peer that got no request for this long is sent one, only to measure its latency.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -147,13 +147,14 @@ impl PeerLatencies {
     ) {
         let first = || nanos(elapsed).saturating_mul(4);
         let tail = self.tail_ns.entry(peer).or_insert_with(first);
-        *tail = clamp_tail_latency(*tail - *tail / TAIL_DECAY_DIVISOR, limits);
+        *tail = clamp_tail_latency(*tail - *tail / TAIL_LATENCY_DECAY_DIVISOR, limits);
     }
 
     /// Raises a peer's estimated tail latency, after a read that was slower than the estimate.
     pub(crate) fn raise_tail_after_slow_read(&mut self, peer: NodeId, limits: &Limits) {
         let tail = nanos(self.tail_latency(peer, limits));
-        let longer = tail + tail / TAIL_DECAY_DIVISOR * (TAIL_EXCEEDED_ONE_IN - 1);
+        let longer =
+            tail + tail / TAIL_LATENCY_DECAY_DIVISOR * (READS_PER_TAIL_LATENCY_OUTLIER - 1);
         self.tail_ns
             .insert(peer, clamp_tail_latency(longer, limits));
     }

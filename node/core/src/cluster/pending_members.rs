@@ -7,7 +7,7 @@
 //! The server checks the node's certificate and transports the messages.
 
 use bytes::Bytes;
-use quorate_ring::{MAIN_SITE, Member, MemberError};
+use quorate_ring::{DEFAULT_SITE_NAME, Member, MemberError};
 use quorate_wire::decode_body;
 use serde::{Deserialize, Serialize};
 
@@ -104,7 +104,7 @@ impl MemberRecord {
     /// If the name, address, zone or weight is invalid.
     pub fn to_ring_member(&self) -> Result<Member, MemberError> {
         let site = if self.site.is_empty() {
-            MAIN_SITE
+            DEFAULT_SITE_NAME
         } else {
             &self.site
         };
@@ -118,7 +118,7 @@ impl From<&Member> for MemberRecord {
             name: member.name.clone(),
             address: member.address.clone(),
             site: Some(&member.site)
-                .filter(|site| *site != MAIN_SITE)
+                .filter(|site| *site != DEFAULT_SITE_NAME)
                 .cloned()
                 .unwrap_or_default(),
             zone: member.zone.clone(),
@@ -145,16 +145,16 @@ pub struct JoinResponse {
     pub members: Bytes,
     /// The status of the member's data. It is sent only on request, so release 0.4.0 never receives it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub report: Option<RebuildSourceReport>,
+    pub report: Option<PeerDataHealthReport>,
 }
 
 /// What a member reports about its own data to a node whose store cannot be opened.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RebuildSourceReport {
+pub struct PeerDataHealthReport {
     /// True if the member is registered, and is neither rebuilding nor quarantining.
     pub is_serving: bool,
     /// The ranges in which the member may have lost records.
-    pub gaps: Vec<crate::storage::lost_range::Gap>,
+    pub gaps: Vec<crate::storage::lost_range::LostTokenRange>,
 }
 
 /// Encodes member records for disk and network.

@@ -22,13 +22,13 @@ use crate::model::versions::strong::apply::BucketVersionFloor;
 
 /// The highest version floor that a client or a clock can cause. It leaves a million epochs before 2^53,
 /// above which JavaScript numbers are inexact.
-pub(super) const FLOOR_MAX: u64 = 1 << 52;
+pub(super) const VERSION_FLOOR_MAX: u64 = 1 << 52;
 /// How many names of dropped strong buckets the cluster remembers.
 pub(super) const DROPPED_BUCKET_NAMES_MAX: usize = 256;
 
 /// The state that bounds all strong key versions issued so far. Stored in the bucket catalogue.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct VersionHistory {
+pub(super) struct IssuedVersionBounds {
     /// The time of the latest bucket change, in Unix microseconds. Never decreases.
     time_us: u64,
     /// The first GC epoch within the ring epoch of the latest bucket change.
@@ -46,10 +46,10 @@ pub(super) struct VersionHistory {
     pub(super) last_forced_epoch: RingEpoch,
 }
 
-impl VersionHistory {
+impl IssuedVersionBounds {
     /// Advances to the epoch and the time (Unix milliseconds) of a proposed change.
     pub(super) fn advance_epoch_and_time(&mut self, epoch: RingEpoch, now_ms: u64) {
-        let micros = now_ms.saturating_mul(1_000).min(FLOOR_MAX);
+        let micros = now_ms.saturating_mul(1_000).min(VERSION_FLOOR_MAX);
         self.time_us = self.time_us.max(micros);
         self.gc_epoch = epoch.get() << 32;
     }

@@ -13,7 +13,7 @@ use quorate_ring::{ClusterConfig, NodeId, Partition, Phase};
 
 use super::{
     buckets::Catalogue,
-    pending_members::{JoinResponse, RebuildSourceReport},
+    pending_members::{JoinResponse, PeerDataHealthReport},
 };
 
 /// Why an unopenable store cannot safely be replaced by a rebuild. Nodes are identified by name.
@@ -150,7 +150,7 @@ fn has_lost_shared_range(
     config: &ClusterConfig,
     catalogue: &Catalogue,
     nodes: [NodeId; 2],
-    report: &RebuildSourceReport,
+    report: &PeerDataHealthReport,
 ) -> bool {
     let partitions = config.ring.partitions();
     report.gaps.iter().any(|gap| {

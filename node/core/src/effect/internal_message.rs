@@ -25,7 +25,7 @@ pub(crate) enum ReadOutcome {
 
 /// A result of local work, addressed to one operation.
 #[derive(Debug)]
-pub(crate) enum LocalResultNotice {
+pub(crate) enum LocalWorkResult {
     /// The local replica has finished a job.
     JobDone(JobResult),
     /// The local replica has finished one of the operation's many jobs, identified by its index.

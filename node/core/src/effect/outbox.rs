@@ -13,7 +13,7 @@ use quorate_wire::Limit;
 
 use crate::{
     effect::{
-        internal_message::{InternalEvent, LocalResultNotice},
+        internal_message::{InternalEvent, LocalWorkResult},
         node_io::NodeOutput,
         observability_event::Event,
         request_tracking::RequestTracker,
@@ -53,10 +53,10 @@ pub(crate) enum AfterPersistAction {
     /// Send this message, which relies on the stored state, as a Paxos vote does.
     Send(NodeId, Box<Message>),
     /// Send this digest of a key range, if it is still valid.
-    SendDigest(Box<DigestAwaitingSync>),
+    SendDigest(Box<DigestReplyAwaitingFsync>),
     /// Put this cluster configuration into force.
     AdoptConfig(Arc<ClusterConfig>),
-    ChangesStaged(StagedRingChangesWaiter),
+    ChangesStaged(StagedChangesAckTarget),
     Identity(Identity),
     /// Record that this version of the table of known data directories is on disk, and respond to the peer
     /// that announced its directory.
@@ -80,7 +80,7 @@ pub(crate) enum AfterPersistAction {
 
 /// A digest that waits until the records that it confirms are durable.
 #[derive(Debug)]
-pub(crate) struct DigestAwaitingSync {
+pub(crate) struct DigestReplyAwaitingFsync {
     pub(crate) to: NodeId,
     pub(crate) id: RpcId,
     /// The ring epoch of the request.
@@ -91,7 +91,7 @@ pub(crate) struct DigestAwaitingSync {
 
 /// The peer, if any, to acknowledge once the staged ring changes are durable on this node.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum StagedRingChangesWaiter {
+pub(crate) enum StagedChangesAckTarget {
     Peer(NodeId, RpcId),
     Nobody,
 }
@@ -114,7 +114,7 @@ pub(crate) struct Outbox {
     loopback: VecDeque<Message>,
     /// The peers that were sent data traffic since the last round of heartbeats.
     peers_in_use: BTreeSet<NodeId>,
-    notices: VecDeque<(OpHandle, LocalResultNotice)>,
+    notices: VecDeque<(OpHandle, LocalWorkResult)>,
     internal_events: VecDeque<InternalEvent>,
     /// Urgent events, which the node handles before all other queued work.
     urgent_events: VecDeque<InternalEvent>,
@@ -191,7 +191,7 @@ impl Outbox {
     }
 
     /// Queues a notice, the result of local work, for an operation.
-    pub(crate) fn notify_operation(&mut self, op: OpHandle, notice: LocalResultNotice) {
+    pub(crate) fn notify_operation(&mut self, op: OpHandle, notice: LocalWorkResult) {
         self.notices.push_back((op, notice));
     }
 
@@ -202,7 +202,7 @@ impl Outbox {
 
     /// Queues an internal event like [`emit_internal_event`](Self::emit_internal_event), but ahead of all
     /// other queued work.
-    pub(crate) fn emit_urgent_event(&mut self, event: InternalEvent) {
+    pub(crate) fn emit_urgent_internal_event(&mut self, event: InternalEvent) {
         self.urgent_events.push_back(event);
     }
 
@@ -214,7 +214,7 @@ impl Outbox {
     /// Passes the results of the delayed local writes to their operations.
     pub(crate) fn release_delayed_acks(&mut self) {
         for (op, result) in std::mem::take(&mut self.delayed_acks) {
-            self.notify_operation(op, LocalResultNotice::JobDone(result));
+            self.notify_operation(op, LocalWorkResult::JobDone(result));
         }
     }
 
@@ -222,7 +222,7 @@ impl Outbox {
     pub(crate) fn fail_delayed_acks(&mut self, limit: Limit) {
         for (op, _) in std::mem::take(&mut self.delayed_acks) {
             let rejected = JobResult::Rejected(Rejection::Limit(limit));
-            self.notify_operation(op, LocalResultNotice::JobDone(rejected));
+            self.notify_operation(op, LocalWorkResult::JobDone(rejected));
         }
     }
 
@@ -318,7 +318,7 @@ impl Outbox {
         output
     }
 
-    pub(crate) fn poll_local_result_notice(&mut self) -> Option<(OpHandle, LocalResultNotice)> {
+    pub(crate) fn poll_local_work_result(&mut self) -> Option<(OpHandle, LocalWorkResult)> {
         self.notices.pop_front()
     }
 
@@ -326,7 +326,7 @@ impl Outbox {
         self.loopback.pop_front()
     }
 
-    pub(crate) fn poll_urgent_event(&mut self) -> Option<InternalEvent> {
+    pub(crate) fn poll_urgent_internal_event(&mut self) -> Option<InternalEvent> {
         self.urgent_events.pop_front()
     }
 

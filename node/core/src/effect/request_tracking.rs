@@ -33,7 +33,7 @@ use crate::{
 };
 
 /// Maximum number of open timelines. Further requests are only counted.
-const TIMELINES_MAX: usize = 16_384;
+const TRACKED_REQUESTS_MAX: usize = 16_384;
 /// Maximum number of operations of one request whose calls are recorded. A query starts one for each record.
 const OPS_PER_REQUEST_MAX: usize = 256;
 /// Maximum requests that one operation is attributed to. All writes of a strong key share one proposer.
@@ -42,17 +42,17 @@ const REQUESTS_PER_OP_MAX: usize = 64;
 const FINISHED_TRACES_MAX: usize = 4_096;
 /// The age at which a leaked timeline is dropped: a forwarded request may end without a response.
 const TIMELINE_AGE_MAX: Duration = Duration::from_mins(11);
-const LEAK_SWEEP_INTERVAL: Duration = Duration::from_mins(1);
+const LEAKED_TIMELINE_SWEEP_INTERVAL: Duration = Duration::from_mins(1);
 
 /// Identifies a request among the open ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum OpenRequestId {
+enum InFlightRequestId {
     Client(RequestId),
     Peer(NodeId, RpcId),
 }
 
 #[derive(Debug)]
-struct OpenRequest {
+struct InFlightRequest {
     timeline: Timeline,
     operations: SmallVec<[OpHandle; 2]>,
 }
@@ -63,9 +63,9 @@ pub(crate) struct RequestTracker {
     me: NodeId,
     now: ClockReading,
     /// The request that the node is processing right now. New operations are attributed to it.
-    current_request: Option<OpenRequestId>,
-    open: FxHashMap<OpenRequestId, Box<OpenRequest>>,
-    by_operation: FxHashMap<OpHandle, SmallVec<[OpenRequestId; 1]>>,
+    current_request: Option<InFlightRequestId>,
+    open: FxHashMap<InFlightRequestId, Box<InFlightRequest>>,
+    by_operation: FxHashMap<OpHandle, SmallVec<[InFlightRequestId; 1]>>,
     next_sweep: Instant,
     /// The parent span for the client request that is submitted next.
     pub(crate) next_trace_parent: Option<TraceParent>,
@@ -98,7 +98,7 @@ impl RequestTracker {
 
     /// Counts a client's request, and makes it current until
     /// [`clear_current_request`](Self::clear_current_request).
-    pub(crate) fn begin(
+    pub(crate) fn begin_client_request(
         &mut self,
         now: ClockReading,
         id: RequestId,
@@ -116,12 +116,12 @@ impl RequestTracker {
             let mut timeline = Timeline::new(summary, now);
             timeline.is_sampled = is_sampled;
             timeline.trace = parent.map(|parent| self.new_span(parent));
-            self.insert(OpenRequestId::Client(id), timeline);
+            self.insert(InFlightRequestId::Client(id), timeline);
         }
     }
 
-    /// Like [`begin`](Self::begin) for a write that `from` has forwarded, and has counted already.
-    pub(crate) fn begin_forwarded(
+    /// Like [`begin_client_request`](Self::begin) for a write that `from` has forwarded, and has counted already.
+    pub(crate) fn begin_forwarded_write(
         &mut self,
         now: ClockReading,
         from: NodeId,
@@ -138,7 +138,7 @@ impl RequestTracker {
             Timeline::new(RequestSummary::from_forwarded_write(write, principal), now);
         timeline.forwarded_by = Some(from);
         timeline.trace = parent.map(|parent| self.new_span(parent));
-        self.insert(OpenRequestId::Peer(from, id), timeline);
+        self.insert(InFlightRequestId::Peer(from, id), timeline);
     }
 
     fn new_span(&mut self, parent: TraceParent) -> TraceSpanContext {
@@ -157,19 +157,19 @@ impl RequestTracker {
         })
     }
 
-    fn insert(&mut self, requester: OpenRequestId, timeline: Timeline) {
+    fn insert(&mut self, requester: InFlightRequestId, timeline: Timeline) {
         let now = self.now.mono;
         if self.next_sweep <= now {
-            self.next_sweep = now + LEAK_SWEEP_INTERVAL;
+            self.next_sweep = now + LEAKED_TIMELINE_SWEEP_INTERVAL;
             let is_old =
-                |open: &OpenRequest| now.since(open.timeline.began.mono) > TIMELINE_AGE_MAX;
+                |open: &InFlightRequest| now.since(open.timeline.began.mono) > TIMELINE_AGE_MAX;
             let old = self.open.iter().filter(|(_, open)| is_old(open));
             for requester in old.map(|(requester, _)| *requester).collect::<Vec<_>>() {
                 self.remove(requester);
             }
         }
-        if self.open.len() < TIMELINES_MAX {
-            let open = Box::new(OpenRequest {
+        if self.open.len() < TRACKED_REQUESTS_MAX {
+            let open = Box::new(InFlightRequest {
                 timeline,
                 operations: SmallVec::new(),
             });
@@ -180,13 +180,13 @@ impl RequestTracker {
         }
     }
 
-    fn remove(&mut self, requester: OpenRequestId) -> Option<Box<OpenRequest>> {
+    fn remove(&mut self, requester: InFlightRequestId) -> Option<Box<InFlightRequest>> {
         let open = self.open.remove(&requester)?;
         self.detach_operations(requester, &open);
         Some(open)
     }
 
-    fn detach_operations(&mut self, requester: OpenRequestId, open: &OpenRequest) {
+    fn detach_operations(&mut self, requester: InFlightRequestId, open: &InFlightRequest) {
         for operation in &open.operations {
             if let Some(mut requesters) = self.by_operation.remove(operation) {
                 requesters.retain(|other| *other != requester);
@@ -258,29 +258,29 @@ impl RequestTracker {
                 self.on_call_started(OpHandle::from_rpc_id(id), to, kind);
             }
         } else if let Message::Forwarded { id, response } = message {
-            self.finish_request(OpenRequestId::Peer(to, *id), response);
+            self.finish_request(InFlightRequestId::Peer(to, *id), response);
         } else if let Message::Ring {
             id,
             message: RingMessage::StaleEpoch(_),
         } = message
         {
-            self.remove(OpenRequestId::Peer(to, *id));
+            self.remove(InFlightRequestId::Peer(to, *id));
         }
     }
 
     /// Marks a request as cancelled by its client, so that its error does not count as a failure.
     pub(crate) fn mark_cancelled_by_client(&mut self, id: RequestId) {
-        if let Some(open) = self.open.get_mut(&OpenRequestId::Client(id)) {
+        if let Some(open) = self.open.get_mut(&InFlightRequestId::Client(id)) {
             open.timeline.is_cancelled = true;
         }
     }
 
     /// Ends the timeline of a client's request.
     pub(crate) fn on_client_reply(&mut self, id: RequestId, response: &Response) {
-        self.finish_request(OpenRequestId::Client(id), response);
+        self.finish_request(InFlightRequestId::Client(id), response);
     }
 
-    fn finish_request(&mut self, requester: OpenRequestId, response: &Response) {
+    fn finish_request(&mut self, requester: InFlightRequestId, response: &Response) {
         let Some(mut open) = self.remove(requester) else {
             return;
         };

@@ -37,7 +37,7 @@ use quorate_wire::{ErrorBody, ErrorCode, Response, RingStatus};
 
 use self::paxos_driver::PaxosDriver;
 use crate::{
-    cluster::{Cluster, double_bootstrap::is_second_cluster_config},
+    cluster::{Cluster, double_bootstrap::is_config_from_other_bootstrap},
     effect::{
         internal_message::InternalEvent, observability_event::Event, outbox::AfterPersistAction,
     },
@@ -138,7 +138,7 @@ impl ConfigAgreement {
     }
 
     /// Handles phase 1 of a peer's ballot or, given a `value`, phase 2.
-    pub(crate) fn on_ballot(
+    pub(crate) fn on_prepare_or_accept(
         &mut self,
         cx: &mut Cx<'_>,
         directory: &DirectoryTrustState,
@@ -153,7 +153,7 @@ impl ConfigAgreement {
             self.voting.yield_to_rival_proposer(cx, from);
             if value
                 .as_ref()
-                .is_none_or(|next| is_valid_successor(cx, epoch, next))
+                .is_none_or(|next| is_valid_next_config(cx, epoch, next))
             {
                 self.voting.vote(cx, from, epoch, ballot, value);
             }
@@ -173,7 +173,7 @@ impl ConfigAgreement {
         if let Some(value) = self.voting.on_vote(cx, from, epoch, ballot, vote)
             && let Some(config) = decode_chosen_config(cx, &value)
         {
-            broadcast_decision(cx, &config);
+            broadcast_chosen_config(cx, &config);
             self.persist_chosen_config(cx, directory, config);
         }
     }
@@ -212,7 +212,7 @@ impl ConfigAgreement {
         }
         let next = config.epoch.get() == latest.epoch.get() + 1;
         if (next && config.previous_hash != latest.hash())
-            || is_second_cluster_config(latest, &config, cx.cluster.me)
+            || is_config_from_other_bootstrap(latest, &config, cx.cluster.me)
         {
             let epoch = config.epoch;
             cx.out.emit_event(Event::RingFork { epoch });
@@ -226,7 +226,7 @@ impl ConfigAgreement {
         }
         // One batch: a crash must not separate the configuration from the state changes that it causes.
         let mut writes = vec![
-            cx.cluster.known_members_store_write(&config),
+            cx.cluster.build_member_list_write(&config),
             Write::put_meta(META_CONFIG_KEY, config.to_bytes().into()),
         ];
         if config.version > ours.version {
@@ -236,7 +236,7 @@ impl ConfigAgreement {
             ));
         }
         writes.extend(mark_left_ring_if_leaving(cx, &config));
-        writes.extend(directory.writes_for_declared_loss(cx, &config));
+        writes.extend(directory.writes_for_member_suspension(cx, &config));
         let adopt = AfterPersistAction::AdoptConfig(Arc::new(config));
         cx.out.persist_node_state(writes, adopt);
     }
@@ -274,7 +274,7 @@ impl ConfigAgreement {
         if let Some(origin) = self.forced_by.take() {
             cx.reply(origin, Response::RingChange(Box::new(status(cx))));
         }
-        let Some((proposed, deadline)) = self.voting.on_decided(config.epoch) else {
+        let Some((proposed, deadline)) = self.voting.on_epoch_decided(config.epoch) else {
             return;
         };
         let Some(mut operator) = self.operator.take() else {
@@ -321,12 +321,12 @@ impl ConfigAgreement {
         false
     }
 
-    pub(crate) const fn directory_version(&self) -> ClusterVersion {
+    pub(crate) const fn data_dir_format_version(&self) -> ClusterVersion {
         self.directory_version
     }
 
     /// Raises the version of this node's data directory, and confirms once that is durable.
-    pub(crate) fn raise_directory_version(
+    pub(crate) fn raise_data_dir_format_version(
         &mut self,
         cx: &mut Cx<'_>,
         from: NodeId,
@@ -346,17 +346,17 @@ impl ConfigAgreement {
 }
 
 fn may_vote(cx: &Cx<'_>, directory: &DirectoryTrustState, epoch: RingEpoch) -> bool {
-    let identity = cx.replica.identity();
+    let identity = cx.replica.data_dir_identity();
     let config = &cx.cluster.config;
     let alone = config.voters.len() == 1;
     epoch.get() == config.epoch.get() + 1
-        && directory.is_accepted()
+        && directory.is_accepted_by_members()
         && !cx.must_rebuild_local_data()
         && (alone || config.may_vote_on_next_config(cx.cluster.me, identity.uuid))
 }
 
 /// True if `value` may follow the current configuration. An unreadable one would stop every node.
-fn is_valid_successor(cx: &Cx<'_>, epoch: RingEpoch, value: &[u8]) -> bool {
+fn is_valid_next_config(cx: &Cx<'_>, epoch: RingEpoch, value: &[u8]) -> bool {
     ClusterConfig::from_bytes(value).is_ok_and(|config| {
         cx.cluster.check_config_decodable(&config).is_ok()
             && config.epoch == epoch
@@ -365,7 +365,7 @@ fn is_valid_successor(cx: &Cx<'_>, epoch: RingEpoch, value: &[u8]) -> bool {
 }
 
 /// Sends the chosen configuration to every member.
-fn broadcast_decision(cx: &mut Cx<'_>, config: &ClusterConfig) {
+fn broadcast_chosen_config(cx: &mut Cx<'_>, config: &ClusterConfig) {
     let bytes: Bytes = config.to_bytes().into();
     for node in config.members_of_either_ring() {
         if node != cx.cluster.me {
@@ -385,5 +385,5 @@ fn decode_chosen_config(cx: &mut Cx<'_>, bytes: &[u8]) -> Option<ClusterConfig> 
 /// Stops a node that cannot read the configuration. With its previous one, it would miss revocations.
 fn halt_on_unreadable_config(cx: &mut Cx<'_>, error: &dyn std::error::Error) {
     cx.out
-        .emit_urgent_event(InternalEvent::UnreadableConfig(error.to_string()));
+        .emit_urgent_internal_event(InternalEvent::UnreadableConfig(error.to_string()));
 }

@@ -72,8 +72,8 @@ const SESSIONS_MAX: usize = 2;
 /// Maximum number of peers' requests that may be waiting for the local store.
 const PENDING_RESPONSES_MAX: usize = 32;
 /// With more partners than this, the interval between comparisons grows, so that their rate stays the same.
-const PARTNERS_PER_INTERVAL: u32 = 8;
-const DUE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const SYNC_PEERS_PER_INTERVAL_MAX: u32 = 8;
+const TICK_INTERVAL: Duration = Duration::from_millis(250);
 const SESSION_RETRY_DELAY_MIN: Duration = Duration::from_millis(500);
 const SESSION_RETRY_DELAY_MAX: Duration = Duration::from_secs(512);
 /// Comparing a large leaf by subranges reads all of it on both nodes, and a busy leaf nearly always differs.
@@ -206,7 +206,7 @@ impl AntiEntropy {
 
     fn tick(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
-        self.next_tick = now + DUE_CHECK_INTERVAL;
+        self.next_tick = now + TICK_INTERVAL;
         self.refresh_sync_peers(cx);
         self.scrub.save_checkpoint_if_due(cx);
         let started = cx.cluster.started_at;
@@ -226,12 +226,12 @@ impl AntiEntropy {
             return self.sessions.clear();
         }
         self.sessions
-            .retain(|_, session| self.forest.is_comparable(session.placement));
+            .retain(|_, session| self.forest.is_trie_comparable(session.placement));
         let due = self.pairs.iter().filter(|((peer, placement), pair)| {
             let running = |s: &Session| s.peer == *peer && s.placement == *placement;
             cx.cluster.me < *peer
                 && pair.next_session_at <= now
-                && self.forest.is_comparable(*placement)
+                && self.forest.is_trie_comparable(*placement)
                 && cx.cluster.can_reach(*peer)
                 && !self.sessions.values().any(running)
         });
@@ -304,8 +304,8 @@ impl AntiEntropy {
     fn comparison_interval(&self, cx: &Cx<'_>) -> Duration {
         let partners: BTreeSet<NodeId> = self.pairs.keys().map(|(peer, _)| *peer).collect();
         let partners = u32::try_from(partners.len()).unwrap_or(u32::MAX);
-        cx.limits.anti_entropy_interval * partners.max(PARTNERS_PER_INTERVAL)
-            / PARTNERS_PER_INTERVAL
+        cx.limits.anti_entropy_interval * partners.max(SYNC_PEERS_PER_INTERVAL_MAX)
+            / SYNC_PEERS_PER_INTERVAL_MAX
     }
 
     fn on_session_ended(&mut self, cx: &mut Cx<'_>, session: &Session, outcome: SessionStatus) {
@@ -416,7 +416,7 @@ impl AntiEntropy {
     }
 
     /// Handles the result of a replica job that anti-entropy has submitted.
-    pub(crate) fn on_job_done(
+    pub(crate) fn on_replica_job_done(
         &mut self,
         cx: &mut Cx<'_>,
         task: u64,
@@ -424,10 +424,10 @@ impl AntiEntropy {
         done: JobResult,
     ) {
         if task == DELETE_TASK_ID {
-            return self.bucket_deleter.on_job_done(cx, &done);
+            return self.bucket_deleter.on_record_delete_done(cx, &done);
         }
         if task == REREAD_TASK_ID {
-            return self.scrub.handle_reread(cx, record_key, &done);
+            return self.scrub.on_corrupt_record_reread(cx, record_key, &done);
         }
         if matches!(done, JobResult::Rejected(Rejection::EqualDotsDiffer)) {
             let session = self.sessions.get(&task).map(|session| session.peer);
@@ -464,7 +464,7 @@ impl AntiEntropy {
                 .bucket_deleter
                 .on_page_scanned(cx, &mut self.forest, items, more);
         }
-        if self.forest.is_waiting_for_scan(io_id) {
+        if self.forest.is_current_scan_io(io_id) {
             return self.on_tree_scan_page(cx, expiry, recovering, io_id, items, more);
         }
         let mut trees = TreesAndSharedRanges {
@@ -516,7 +516,7 @@ impl AntiEntropy {
         if self.next_tick <= now {
             self.tick(cx);
         }
-        self.scrub.reread_corrupt(cx, recovering);
+        self.scrub.reread_corrupt_records(cx, recovering);
         self.scan_next_page(cx);
         self.bucket_deleter.on_timeout(cx, &self.forest);
         let due = |session: &&Session| session.next_timeout().is_some_and(|wake| wake <= now);
@@ -579,7 +579,7 @@ impl AntiEntropy {
 
     /// Checks the Merkle trees against all records of a store, and describes a difference. None if they
     /// agree, or if the trees are not ready.
-    pub(crate) fn audit_trees(
+    pub(crate) fn find_merkle_tree_mismatch(
         &self,
         cluster: &Cluster,
         objects: &[(Bytes, Bytes)],
@@ -598,13 +598,13 @@ impl AntiEntropy {
 
     /// Checks the leaf hashes on disk against these records, and describes a difference. Returns
     /// `None` if they agree, or if a restart would not use the hashes.
-    pub(crate) fn audit_stored_hashes(
+    pub(crate) fn find_stored_leaf_hash_mismatch(
         &self,
         cluster: &Cluster,
         objects: &[(Bytes, Bytes)],
         stored: Vec<(Bytes, Bytes)>,
     ) -> Option<String> {
-        let process_id = self.forest.boot_id_for_hash_restore();
+        let process_id = self.forest.first_process_trusting_seal();
         let mut next = MerkleForest::new(
             &cluster.context_key,
             cluster.me,

@@ -53,7 +53,7 @@ pub(crate) fn recover(
         let job = Job::EndRecovery {
             deletes_unreadable: false,
         };
-        return cx.submit_replica_job_for(JobRequester::Nobody, record_key, job);
+        return cx.submit_job_for_requester(JobRequester::Nobody, record_key, job);
     }
     // If too many recoveries are running, skip this one. The next access to the key tries again.
     if is_hint

@@ -30,7 +30,8 @@ use quorate_wire::Limit;
 
 use self::{
     cleanup_rules::{
-        cleanup_tasks_for_record, due_cutoff_second, is_responsible_for_cleanup, is_strong_key,
+        cleanup_tasks_for_record, first_second_not_yet_due, is_responsible_for_cleanup,
+        is_strong_key,
     },
     due_work_backfill::{Backfill, PAGE_BYTES},
     due_work_cursor::DueCursor,
@@ -38,7 +39,7 @@ use self::{
 use super::gc::{self, queue::GcQueue};
 use crate::{
     effect::internal_message::InternalEvent,
-    model::key::next_store_key,
+    model::key::store_key_successor,
     replica::{
         CompletedRecordWrite, Job, JobRequester, JobResult, LocalRecord, PendingRecordWrite,
         Rejection,
@@ -58,7 +59,7 @@ use crate::{
 };
 
 /// A scan stops after skipping about this many of the storage engine's deletion markers.
-const SKIPPED_ENGINE_DELETES_MAX: usize = 16_384;
+const SKIPPED_DELETE_MARKERS_MAX: usize = 16_384;
 /// How often an idle task checks whether work is due. The check does not read the store.
 const DUE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause before an expiry is tried again.
@@ -66,12 +67,12 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// How long a step waits for the Paxos rounds that expire its strong keys.
 const STRONG_EXPIRY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Work is *overdue* this many seconds after it has become due.
-const OVERDUE_SECONDS: u64 = 20;
+const OVERDUE_AFTER_SECONDS: u64 = 20;
 /// Maximum number of pages in flight while expiry is overdue. A bulk load writes as much concurrently, and
 /// would outrun a worker that waits for the disk after each page.
-const OVERDUE_PAGES_MAX: usize = 16;
+const OVERDUE_PAGES_IN_FLIGHT_MAX: usize = 16;
 /// Maximum number of due-work rows that the scrub may queue for an existence check.
-const ROWS_TO_VERIFY_MAX: usize = 4_096;
+const SCHEDULE_CHECKS_QUEUED_MAX: usize = 4_096;
 
 /// The kinds of background work. They take turns, one page at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -86,7 +87,7 @@ enum ExpiryTaskKind {
 
 /// A scan that deletes stale rows, and counts the tombstones.
 #[derive(Debug, Default)]
-struct StaleRowSweep {
+struct StaleScheduleRowSweep {
     from: Bytes,
     /// The number of tombstone rows before `from`.
     tombstones: u64,
@@ -117,7 +118,7 @@ pub(crate) struct ExpiryScheduler {
     schedule: LiteMap<ExpiryTaskKind, Instant>,
     step: Option<ExpiryStepState>,
     backfill: Backfill,
-    sweep: Option<StaleRowSweep>,
+    sweep: Option<StaleScheduleRowSweep>,
     /// True if another sweep must follow the one in progress.
     must_sweep: bool,
     /// The row key and record size of each overdue record that the scrub has found, in checking order.
@@ -129,7 +130,7 @@ pub(crate) struct ExpiryScheduler {
 
 impl DerivedTable for ExpiryScheduler {
     fn configure(&mut self, cx: &Cx<'_>) {
-        self.backfill.configure(cx.cluster);
+        self.backfill.update_counter_ownership(cx.cluster);
         // This node may now be responsible for rows that it skipped because they had another first owner.
         self.rewind_cursors();
     }
@@ -212,14 +213,14 @@ impl DerivedTable for ExpiryScheduler {
                 }
                 ExpiryTaskKind::Sweep => self.check_page_for_stale_rows(cx, &mut step, page, more),
                 ExpiryTaskKind::Backfill => self.backfill.on_page(cx, page, more),
-                ExpiryTaskKind::VerifyRow => self.add_due_row_if_missing(&mut step, page),
+                ExpiryTaskKind::VerifyRow => self.add_schedule_row_if_missing(&mut step, page),
             },
             (MaintenanceTrigger::Due, ExpiryTaskKind::ProcessDue(_) | ExpiryTaskKind::Sweep) => {
-                step.wait_or_delete_stale_rows(cx.now.mono)
+                step.delete_stale_rows_after_jobs(cx.now.mono)
             }
             // A later page has failed. The next step reads it again.
             (MaintenanceTrigger::Scanned { .. }, _) if step.pages > 0 => {
-                step.wait_or_delete_stale_rows(cx.now.mono)
+                step.delete_stale_rows_after_jobs(cx.now.mono)
             }
             (MaintenanceTrigger::Written, _) => {
                 self.end_step(cx, &step);
@@ -264,7 +265,7 @@ impl ExpiryScheduler {
             schedule: tasks.map(|task| (task, now + DUE_CHECK_INTERVAL)).collect(),
             step: None,
             backfill: Backfill::new(built),
-            sweep: Some(StaleRowSweep {
+            sweep: Some(StaleScheduleRowSweep {
                 from,
                 tombstones: 0,
             }),
@@ -288,7 +289,7 @@ impl ExpiryScheduler {
     }
 
     /// Checks a record that the scrub has read. If its cleanup is overdue, its due-work row may be missing.
-    pub(crate) fn verify_due_row_if_overdue(
+    pub(crate) fn queue_schedule_check_if_overdue(
         &mut self,
         cx: &Cx<'_>,
         key: &RecordKey,
@@ -296,7 +297,7 @@ impl ExpiryScheduler {
     ) {
         for work in cleanup_tasks_for_record(cx.cluster, key, local_state) {
             if (work.kind == ScheduledTaskKind::Compaction || is_overdue(cx, work))
-                && self.rows_to_verify.len() < ROWS_TO_VERIFY_MAX
+                && self.rows_to_verify.len() < SCHEDULE_CHECKS_QUEUED_MAX
             {
                 self.rows_to_verify.push_back((
                     work.row_key(key),
@@ -453,14 +454,14 @@ impl ExpiryScheduler {
             ExpiryTaskKind::ProcessDue(kind) => {
                 let range = self.due_work_cursor_mut(kind).next_range(
                     kind,
-                    due_cutoff_second(cx, kind),
+                    first_second_not_yet_due(cx, kind),
                     cx.now.mono,
                 )?;
                 (range.start, range.end)
             }
             ExpiryTaskKind::Sweep => {
                 if self.sweep.is_none() && std::mem::take(&mut self.must_sweep) {
-                    self.sweep = Some(StaleRowSweep::default());
+                    self.sweep = Some(StaleScheduleRowSweep::default());
                 }
                 (self.sweep.as_ref()?.from.clone(), Bytes::new())
             }
@@ -468,12 +469,17 @@ impl ExpiryScheduler {
             ExpiryTaskKind::VerifyRow => self
                 .rows_to_verify
                 .front()
-                .map(|(row, _)| (row.clone(), next_store_key(row)))?,
+                .map(|(row, _)| (row.clone(), store_key_successor(row)))?,
         };
         let bounds = ScanBounds {
             delete_markers_max: (task != ExpiryTaskKind::VerifyRow)
-                .then_some(SKIPPED_ENGINE_DELETES_MAX),
-            ..ScanBounds::new(start, end, cx.limits.keys_per_job_group(), PAGE_BYTES)
+                .then_some(SKIPPED_DELETE_MARKERS_MAX),
+            ..ScanBounds::new(
+                start,
+                end,
+                cx.limits.keys_per_replica_job_group(),
+                PAGE_BYTES,
+            )
         };
         Some(NextMaintenanceStep::Scan(Table::DueWork, bounds))
     }
@@ -487,7 +493,7 @@ impl ExpiryScheduler {
         page: &[(Bytes, Bytes)],
         more: bool,
     ) -> NextMaintenanceStep {
-        let horizon = due_cutoff_second(cx, kind);
+        let horizon = first_second_not_yet_due(cx, kind);
         let before_ms = cx.time_lower_bound_ms().unwrap_or(0);
         let (rows, mut next) = parse_due_work_page(page, more);
         let is_late = |(work, key): &(ScheduledTask, RecordKey)| {
@@ -522,13 +528,13 @@ impl ExpiryScheduler {
         step.pages += 1;
         if is_behind
             && self.is_expiry_pass_running()
-            && step.pages < OVERDUE_PAGES_MAX
+            && step.pages < OVERDUE_PAGES_IN_FLIGHT_MAX
             && step.pending_jobs < cx.limits.replica_keys_max / 8
             && let Some(scan) = self.next_command_for_task(cx, step.task)
         {
             return scan;
         }
-        step.wait_or_delete_stale_rows(cx.now.mono)
+        step.delete_stale_rows_after_jobs(cx.now.mono)
     }
 
     /// Reads the records of a page's past-due or unowned rows, to find out whether the rows are stale.
@@ -544,7 +550,7 @@ impl ExpiryScheduler {
         cx.batch_replica_jobs(|cx| {
             for (work, key) in rows {
                 tombstones += u64::from(work.kind == ScheduledTaskKind::Tombstone);
-                if work.unix_second < due_cutoff_second(cx, work.kind)
+                if work.unix_second < first_second_not_yet_due(cx, work.kind)
                     || !cx.cluster.is_owned_here(&key)
                 {
                     step.submit_row_job(cx, work, &key, Job::Read);
@@ -552,13 +558,13 @@ impl ExpiryScheduler {
             }
         });
         match next {
-            Some(from) => self.sweep = Some(StaleRowSweep { from, tombstones }),
+            Some(from) => self.sweep = Some(StaleScheduleRowSweep { from, tombstones }),
             None => self.tombstones = tombstones,
         }
-        step.wait_or_delete_stale_rows(cx.now.mono)
+        step.delete_stale_rows_after_jobs(cx.now.mono)
     }
 
-    fn add_due_row_if_missing(
+    fn add_schedule_row_if_missing(
         &mut self,
         step: &mut ExpiryStepState,
         page: &[(Bytes, Bytes)],
@@ -618,13 +624,13 @@ impl ExpiryScheduler {
 
 impl ExpiryStepState {
     fn submit_row_job(&mut self, cx: &mut Cx<'_>, work: ScheduledTask, key: &RecordKey, job: Job) {
-        cx.submit_replica_job_for(JobRequester::Expiry(self.rows.len()), key, job);
+        cx.submit_job_for_requester(JobRequester::Expiry(self.rows.len()), key, job);
         self.rows.push(work);
         self.pending_jobs += 1;
     }
 
     /// Waits for the jobs and Paxos rounds, and then deletes the stale rows.
-    fn wait_or_delete_stale_rows(&self, now: Instant) -> NextMaintenanceStep {
+    fn delete_stale_rows_after_jobs(&self, now: Instant) -> NextMaintenanceStep {
         let took = now.since(self.started_at);
         if self.pending_jobs > 0
             || (!self.awaiting_paxos.is_empty() && took < STRONG_EXPIRY_TIMEOUT)
@@ -644,7 +650,7 @@ impl ExpiryStepState {
 }
 
 fn is_overdue(cx: &Cx<'_>, work: ScheduledTask) -> bool {
-    work.unix_second.saturating_add(OVERDUE_SECONDS) < due_cutoff_second(cx, work.kind)
+    work.unix_second.saturating_add(OVERDUE_AFTER_SECONDS) < first_second_not_yet_due(cx, work.kind)
 }
 
 /// Returns the first rows of a page whose records fit into a step, and the key at which the scan resumes.
@@ -666,7 +672,7 @@ fn parse_due_work_page(
         rows,
         page.last()
             .filter(|_| more)
-            .map(|(last, _)| next_store_key(last)),
+            .map(|(last, _)| store_key_successor(last)),
     )
 }
 

@@ -28,7 +28,7 @@ use quorate_wire::Limit;
 use self::compare_digests::DigestComparison;
 use crate::{
     cluster::Cluster,
-    effect::internal_message::{HandoffOutcome, HandoffResult, InternalEvent, LocalResultNotice},
+    effect::internal_message::{HandoffOutcome, HandoffResult, InternalEvent, LocalWorkResult},
     message::{
         WriteAck,
         handoff::{Handoff, HandoffRecord},
@@ -43,11 +43,11 @@ use crate::{
         absent_key_tracking::RangeWriteTracker, merkle_hash::RecordHasher,
     },
     runtime::{
-        background_throttle::{TIME_SHARE_FULL, TransferBatchStats},
+        background_throttle::{TIME_SHARE_FULL_PERMILLE, TransferBatchStats},
         context::Cx,
-        operation_table::{Flow, Input, Operation, Reply},
+        operation_table::{Input, Operation, Reply, StepOutcome},
         resend_timer::ResendTimer,
-        scatter_gather::Gather,
+        scatter_gather::ScatterGather,
     },
     storage::{RecordKey, gc_epochs::slot_of_token},
 };
@@ -101,7 +101,7 @@ pub(crate) struct HandoffOp {
     /// Tracks writes to the records since they were scanned. `None` for hints.
     range_tracker: Option<RangeWriteTracker>,
     comparison: DigestComparison,
-    receipts: Gather<Handoff, ()>,
+    receipts: ScatterGather<Handoff, ()>,
     /// The lowest share of its time, in thousandths, that any recipient grants to handoffs.
     peer_share: u32,
     started_at: Instant,
@@ -158,7 +158,7 @@ impl HandoffOp {
     }
 
     /// Starts to hand off records that this node no longer owns. `tracker` tracks writes since their scan.
-    pub(crate) fn start_for_unowned(
+    pub(crate) fn start_for_unowned_records(
         cx: &mut Cx<'_>,
         records: &[HandoffRecord],
         tracker: Option<RangeWriteTracker>,
@@ -171,7 +171,7 @@ impl HandoffOp {
                 LocalRecord::Absent | LocalRecord::Unreadable => {
                     copy.disposition = Some(LocalCopyAction::Delete(HandoffOutcome::Unreadable));
                 }
-                LocalRecord::Present(_) if copy.has_missed_gc(cx) => {
+                LocalRecord::Present(_) if copy.may_have_missed_tombstone_gc(cx) => {
                     copy.disposition = Some(LocalCopyAction::Quarantine);
                 }
                 decoded @ LocalRecord::Present(_) => copy.decoded = decoded,
@@ -201,8 +201,8 @@ impl HandoffOp {
             pending_jobs: 0,
             range_tracker: None,
             comparison: DigestComparison::new(handle),
-            receipts: Gather::new(handle),
-            peer_share: TIME_SHARE_FULL,
+            receipts: ScatterGather::new(handle),
+            peer_share: TIME_SHARE_FULL_PERMILLE,
             started_at: cx.now.mono,
             deadline: cx.now.mono + HINT_STEP_TIMEOUT,
         }
@@ -210,14 +210,14 @@ impl HandoffOp {
 
     fn spawn(mut self, cx: &mut Cx<'_>) -> OpHandle {
         let handle = self.handle;
-        if self.advance(cx) != Flow::Finished {
+        if self.advance(cx) != StepOutcome::Finished {
             cx.spawn(handle, self);
         }
         handle
     }
 
     /// Advances through the steps until one has to wait.
-    fn advance(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn advance(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         if self.step == HandoffPhase::Reading && self.pending_jobs == 0 {
             self.begin_digest_comparison(cx);
         }
@@ -253,7 +253,7 @@ impl HandoffOp {
         cx.batch_replica_jobs(|cx| {
             for (number, copy) in (0..).zip(&self.copies) {
                 if let Some(job) = job(cx, copy) {
-                    cx.submit_replica_job_for(
+                    cx.submit_job_for_requester(
                         JobRequester::BulkItem(self.handle, number),
                         copy.storage_location(self.hint_for),
                         job,
@@ -432,7 +432,7 @@ impl HandoffOp {
         self.deadline = cx.now.mono + CLEANUP_STEP_TIMEOUT;
     }
 
-    fn end(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn end(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         let work = TransferBatchStats {
             records: self.copies.len(),
             bytes: self
@@ -454,18 +454,18 @@ impl HandoffOp {
         };
         cx.out
             .emit_internal_event(InternalEvent::HandoffEnded(self.handle, end));
-        Flow::Finished
+        StepOutcome::Finished
     }
 }
 
 impl Operation for HandoffOp {
-    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> StepOutcome {
         let is_sending = self.step == HandoffPhase::Sending;
         let is_comparing = self.step == HandoffPhase::Comparing;
         match input {
             Input::Reply(reply) if is_comparing => self.on_digest_reply(cx, reply),
             Input::Reply(reply) => self.on_recipient_ack(cx, reply),
-            Input::Notice(LocalResultNotice::BulkItemDone(number, done)) => {
+            Input::Notice(LocalWorkResult::BulkItemDone(number, done)) => {
                 self.on_job_done(cx, number, done);
             }
             Input::Timeout if is_comparing && cx.now.mono < self.deadline => {
@@ -487,7 +487,7 @@ impl Operation for HandoffOp {
         self.advance(cx)
     }
 
-    fn wait_for_next_timeout(&self) -> Flow {
+    fn wait_for_next_timeout(&self) -> StepOutcome {
         if self.step == HandoffPhase::Comparing {
             return self.comparison.calls.wait_for_next_timeout(self.deadline);
         }
@@ -542,7 +542,7 @@ impl HandoffEntry {
                 "it has not stored all the versions that were sent".to_owned(),
             ),
             WriteAck::Failed(reason) => HandoffOutcome::Failed(from, reason),
-            WriteAck::Overloaded(Limit::GcEpoch) if self.has_missed_gc(cx) => {
+            WriteAck::Overloaded(Limit::GcEpoch) if self.may_have_missed_tombstone_gc(cx) => {
                 return Some(LocalCopyAction::Quarantine);
             }
             // Tombstone GC has run since the copy was read. The next handoff reads it again.
@@ -553,7 +553,7 @@ impl HandoffEntry {
 
     /// True if tombstones near the key may have been purged while this node was out of the ring. Its copy
     /// could then bring a deleted value back.
-    fn has_missed_gc(&self, cx: &Cx<'_>) -> bool {
+    fn may_have_missed_tombstone_gc(&self, cx: &Cx<'_>) -> bool {
         cx.replica
             .gc_epochs
             .is_slot_data_stale(slot_of_token(self.snapshot.key.token))

@@ -36,7 +36,7 @@ use crate::{
     },
     maintain::handoff::{self, HandoffOp, congestion::CongestionWindow, required_recipients},
     message::hint::HintTotals,
-    model::key::next_store_key,
+    model::key::store_key_successor,
     replica::{OpHandle, OwnerHintTotals, Replica},
     runtime::{context::Cx, resend_timer::ResendTimer},
     storage::{Command, RecordKey, ScanBounds, ScanResult, Table},
@@ -47,8 +47,8 @@ const BATCHES_IN_FLIGHT_MAX: usize = 8;
 /// Minimum time between two batches, which lets other work acquire the node's lock.
 const BATCH_INTERVAL: Duration = Duration::from_millis(1);
 /// How many undeliverable hints may be skipped to fill a batch: in total, and at least per replica.
-const SKIPPED_HINTS_MAX: usize = 1_024;
-const SKIPPED_PER_REPLICA_MIN: usize = 64;
+const UNDELIVERABLE_SKIPS_MAX: usize = 1_024;
+const SKIP_BUDGET_PER_REPLICA_MIN: usize = 64;
 const DELIVERY_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Pause between checks for due hints while this node keeps none.
 const IDLE_INTERVAL: Duration = Duration::from_hours(1);
@@ -102,7 +102,8 @@ impl HintedHandoff {
     /// Starts a batch for the next of these replicas, in round-robin order, that is ready for one.
     fn start_next_batch(&mut self, cx: &mut Cx<'_>, mut owners: Vec<NodeId>) {
         let now = cx.now.mono;
-        let skips_max = (SKIPPED_HINTS_MAX / owners.len().max(1)).max(SKIPPED_PER_REPLICA_MIN);
+        let skips_max =
+            (UNDELIVERABLE_SKIPS_MAX / owners.len().max(1)).max(SKIP_BUDGET_PER_REPLICA_MIN);
         let served = owners.partition_point(|owner| Some(*owner) <= self.last_owner);
         owners.rotate_left(served);
         for owner in owners {
@@ -226,7 +227,7 @@ impl HintedHandoff {
             destination
                 .backoff
                 .set_due(cx.now.mono + cx.jitter(BACK_OFF_MIN));
-            self.next_tick = self.next_tick.min(destination.backoff.due());
+            self.next_tick = self.next_tick.min(destination.backoff.due_at());
         }
     }
 
@@ -258,7 +259,7 @@ impl HintedHandoff {
         };
         match items.last() {
             Some((last, _)) if more => {
-                self.next_scan_key = next_store_key(last);
+                self.next_scan_key = store_key_successor(last);
                 self.scan_next_hint_page(cx);
             }
             Some(_) | None => self.next_tick = cx.now.mono,

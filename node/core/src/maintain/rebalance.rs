@@ -240,7 +240,7 @@ impl Rebalancer {
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
         RingChangeProgress {
             epoch: cluster.config.epoch.get(),
-            uuid: replica.identity().uuid.get(),
+            uuid: replica.data_dir_identity().uuid.get(),
             staged_hash,
             done: count(pulled.done),
             total: count(pulled.total),

@@ -122,7 +122,7 @@ impl ProgressReports {
         for node in &peers {
             cx.send_ring_message(*node, RpcId(0), RingMessage::ProgressReport(*progress));
         }
-        cx.cluster.send_members(cx.out, &peers);
+        cx.cluster.send_member_list(cx.out, &peers);
     }
 
     /// Returns the recipients of this node's next report. `busy` is true while its progress is changing.
@@ -132,7 +132,7 @@ impl ProgressReports {
         // A node outside the ring reports to all peers: tombstone GC waits until all know that it is empty.
         let outside = !is_ring_member(&cluster.config, cluster.me);
         peers.retain(|node| outside || cluster.gossip.is_neighbour(*node));
-        if peers.is_empty() || ((busy || outside) && !cluster.is_too_large_for_broadcast()) {
+        if peers.is_empty() || ((busy || outside) && !cluster.is_too_large_for_all_to_all()) {
             return peers;
         }
         // Report to one peer at a time, in rotation; in a large cluster, nodes that need more reports poll.
@@ -196,7 +196,7 @@ impl ProgressReports {
     }
 
     /// True if `node` has reported from outside the ring that it holds no records or hints.
-    pub(crate) fn is_empty_nonmember(&self, node: NodeId) -> bool {
+    pub(crate) fn is_nonmember_without_data(&self, node: NodeId) -> bool {
         self.empty_nonmembers.contains(&node)
     }
 
@@ -225,7 +225,7 @@ impl ProgressReports {
         node: NodeId,
     ) -> NodeUuid {
         if node == cx.cluster.me {
-            return cx.replica.identity().uuid;
+            return cx.replica.data_dir_identity().uuid;
         }
         let reported = self
             .latest_report_from(node)

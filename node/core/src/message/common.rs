@@ -18,7 +18,7 @@ impl RpcId {
     }
 
     /// Returns the same operation's id 32,768 rounds away, which is least likely to collide with this one.
-    pub(crate) const fn disjoint_sequence_id(self) -> Self {
+    pub(crate) const fn id_of_most_distant_round(self) -> Self {
         Self(self.0 ^ 1 << 63)
     }
 }

@@ -18,7 +18,7 @@ use crate::{
     storage::{
         BucketId, RecordKey,
         gc_epochs::slot_of_token,
-        lost_range::Gap,
+        lost_range::LostTokenRange,
         scan::{ScanOrder, StoreRange},
     },
 };
@@ -183,7 +183,7 @@ impl RangePage {
             return Vec::new();
         };
         let record_of = |row: &Row| {
-            let key = RecordKey::parse(&row.key)?;
+            let key = RecordKey::parse_store_key(&row.key)?;
             let raised = gc_epochs
                 .iter()
                 .find(|(slot, _)| *slot == slot_of_token(key.token));
@@ -264,7 +264,7 @@ pub enum PageExtra {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MissingRanges {
     /// The token ranges lost to corruption that overlap the requested range, in any bucket.
-    pub gaps: Vec<Gap>,
+    pub gaps: Vec<LostTokenRange>,
     /// True if any record may be missing: the source is rebuilding, or its directory is not yet accepted.
     pub is_incomplete: bool,
 }

@@ -29,7 +29,7 @@ use crate::message::{
 use crate::model::transfer_time_share::TransferShare;
 
 /// A request to another node. It may arrive more than once.
-pub(crate) trait Call: Debug + Send + 'static {
+pub(crate) trait RpcRequest: Debug + Send + 'static {
     /// The type of the response.
     type Reply: Debug + Send;
 
@@ -68,7 +68,7 @@ pub(crate) struct StoreStagedRingChanges(pub(crate) Bytes);
 #[derive(Clone, Debug)]
 pub(crate) struct RaiseDataDirVersion(pub(crate) ClusterVersion);
 
-impl Call for ReadRange {
+impl RpcRequest for ReadRange {
     type Reply = Result<RangePage, PageRejection>;
 
     fn class(&self) -> TrafficClass {
@@ -88,7 +88,7 @@ impl Call for ReadRange {
     }
 }
 
-/// Implements [`Call`]. A row has three lines: the types and the traffic class, the message of the request,
+/// Implements [`RpcRequest`]. A row has three lines: the types and the traffic class, the message of the request,
 /// and the pattern of the reply.
 macro_rules! calls {
     ($(

@@ -14,7 +14,7 @@ pub struct FormatGate {
 }
 
 impl FormatGate {
-    const fn since_v3(feature: &'static str) -> Self {
+    const fn since_cluster_version_3(feature: &'static str) -> Self {
         Self {
             min_version: ClusterVersion::V3,
             feature,
@@ -51,18 +51,20 @@ impl FormatGate {
 
 /// Gates the field of a progress report that explains why transfers are stalled.
 pub const TRANSFER_STALLS_GATE: FormatGate =
-    FormatGate::since_v3("reporting why a transfer is stalled");
+    FormatGate::since_cluster_version_3("reporting why a transfer is stalled");
 
 /// Gates the reporting of lost token ranges in transfers, and the `AcceptLoss` message.
 pub const LOST_RANGE_REPORTS_GATE: FormatGate =
-    FormatGate::since_v3("accepting a loss through another node");
+    FormatGate::since_cluster_version_3("accepting a loss through another node");
 
 /// Gates the cause, problem and advice fields in the error response to a forwarded write.
 pub const ERROR_CAUSES_GATE: FormatGate =
-    FormatGate::since_v3("reporting the cause of an error to another node");
+    FormatGate::since_cluster_version_3("reporting the cause of an error to another node");
 
 /// Gates record format 3, which lists the writes that were applied as retries.
-pub const RETRIED_OPS_GATE: FormatGate = FormatGate::since_v3("remembering retried writes");
+pub const RETRIED_OPS_GATE: FormatGate =
+    FormatGate::since_cluster_version_3("remembering retried writes");
 
 /// Gates the deltas of counters, which omit the entries of retried increments.
-pub const COUNTER_DELTAS_GATE: FormatGate = FormatGate::since_v3("sending the delta of a counter");
+pub const COUNTER_DELTAS_GATE: FormatGate =
+    FormatGate::since_cluster_version_3("sending the delta of a counter");

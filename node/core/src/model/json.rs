@@ -16,10 +16,10 @@ pub use self::{
     },
     restore_conflicts::conflicts_to_documents,
     tree::{
-        Json, Object, content_type, count_fields, json_pointer, merge_patch, render,
+        Json, Object, count_fields, json_content_type, json_pointer, merge_patch, render,
         write_quoted_field_name,
     },
 };
 
 /// A put may exceed the field limit by this factor, to write back a document that has grown through merges.
-pub const FIELD_LIMIT_SLACK_FACTOR: u8 = 4;
+pub const MERGED_FIELD_LIMIT_FACTOR: u8 = 4;

@@ -103,7 +103,7 @@ impl RecordKey {
 
     /// Reverses [`store_key`](Self::store_key). Returns `None` if `store_key` is too short or too long.
     #[must_use]
-    pub fn parse(store_key: &Bytes) -> Option<Self> {
+    pub fn parse_store_key(store_key: &Bytes) -> Option<Self> {
         let (token, rest) = store_key.split_first_chunk()?;
         let (bucket, key) = rest.split_first_chunk()?;
         if key.len() > RECORD_KEY_BYTES_MAX {
@@ -121,7 +121,7 @@ impl RecordKey {
     #[must_use]
     pub fn parse_hint_store_key(store_key: &Bytes) -> Option<(NodeId, Self)> {
         let (owner, rest) = store_key.split_first_chunk()?;
-        let key = Self::parse(&store_key.slice_ref(rest))?;
+        let key = Self::parse_store_key(&store_key.slice_ref(rest))?;
         Some((NodeId::new(u64::from_be_bytes(*owner)), key))
     }
 
@@ -160,7 +160,7 @@ impl fmt::Display for RecordKey {
 
 /// Returns the lowest store key above `key`.
 #[must_use]
-pub fn next_store_key(key: &[u8]) -> Bytes {
+pub fn store_key_successor(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
 }
 
@@ -183,9 +183,15 @@ mod tests {
         let low = RecordKey::new(1, BucketId(u64::MAX), "z".into());
         let high = RecordKey::token_lower_bound(2);
         assert!(low < high && low.store_key() < high.store_key());
-        assert_eq!(RecordKey::parse(&low.store_key().slice(..15)), None);
+        assert_eq!(
+            RecordKey::parse_store_key(&low.store_key().slice(..15)),
+            None
+        );
         for key in [low, high] {
-            assert_eq!(RecordKey::parse(&key.store_key()), Some(key.clone()));
+            assert_eq!(
+                RecordKey::parse_store_key(&key.store_key()),
+                Some(key.clone())
+            );
             let owner = NodeId::new(7);
             assert_eq!(
                 RecordKey::parse_hint_store_key(&key.hint_store_key(owner)),
@@ -204,7 +210,10 @@ mod tests {
             let key = RecordKey::new(1, BucketId(1), key);
             let sent = rmp_serde::to_vec_named(&key).unwrap();
             assert_eq!(rmp_serde::from_slice::<RecordKey>(&sent).is_ok(), is_valid);
-            assert_eq!(RecordKey::parse(&key.store_key()).is_some(), is_valid);
+            assert_eq!(
+                RecordKey::parse_store_key(&key.store_key()).is_some(),
+                is_valid
+            );
         }
     }
 

@@ -130,7 +130,7 @@ impl Limits {
     /// Returns the size of a *slice*: the jobs that a caller submits to the local replica together. Larger
     /// slices would hold the node's lock for too long, or starve other callers.
     #[must_use]
-    pub fn keys_per_job_group(&self) -> usize {
+    pub fn keys_per_replica_job_group(&self) -> usize {
         (self.replica_keys_max / 8).clamp(1, 256)
     }
 

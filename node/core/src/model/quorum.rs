@@ -16,7 +16,7 @@ use quorate_ring::{KeyOwnersInSite, NodeId, Partition, Placement, Ring};
 use quorate_wire::BucketInfo;
 use smallvec::SmallVec;
 
-pub use self::threshold::{BucketDefaultsUsed, QuorumSettings, Threshold};
+pub use self::threshold::{InheritedFromBucketFlags, QuorumSettings, Threshold};
 use crate::model::versions::mode;
 
 /// A short list of nodes, such as the owners of a key.
@@ -108,7 +108,7 @@ impl Quorum {
     }
 
     /// True if a hint on `fallback` can count in place of `owner`.
-    pub(crate) fn accepts_fallback(&self, fallback: NodeId, owner: NodeId) -> bool {
+    pub(crate) fn fallback_counts_for_owner(&self, fallback: NodeId, owner: NodeId) -> bool {
         self.has_voter(owner) && !self.has_voter(fallback)
     }
 
@@ -196,7 +196,7 @@ impl Quorum {
     /// Returns a joint quorum for a ring change: it must be met among this quorum's owners, and
     /// also among the owners of `second`.
     #[must_use]
-    pub fn joint_with(mut self, second: Self) -> Self {
+    pub fn joint_quorum_with(mut self, second: Self) -> Self {
         debug_assert!(
             !self.is_joint() && !second.is_joint(),
             "a quorum spans at most two rings"
@@ -218,7 +218,7 @@ impl Quorum {
 
     /// Returns this quorum for the ring that serves reads only, without the other ring of a ring change.
     #[must_use]
-    pub fn without_joint_owners(&self) -> Self {
+    pub fn for_read_ring_only(&self) -> Self {
         let mut first = self.clone();
         first.joint_owners.clear();
         first.groups.retain(|group| !group.in_other_ring);
@@ -237,10 +237,10 @@ impl Quorum {
 
     /// Returns this quorum without PR or PW.
     #[must_use]
-    pub fn without_primary_minimum(&self) -> Self {
+    pub fn without_required_primaries(&self) -> Self {
         Self {
-            threshold: self.threshold.without_primary_minimum(),
-            joint_threshold: self.joint_threshold.without_primary_minimum(),
+            threshold: self.threshold.without_required_primaries(),
+            joint_threshold: self.joint_threshold.without_required_primaries(),
             ..self.clone()
         }
     }
@@ -292,7 +292,7 @@ impl Quorum {
     pub fn any_two_quorums_overlap(&self) -> bool {
         let replicas = self.groups[0].replicas;
         self.threshold
-            .without_primary_minimum()
+            .without_required_primaries()
             .for_replica_count(replicas)
             .is_majority_of(replicas.into())
     }

@@ -36,16 +36,16 @@ mod version_vector;
 mod write_checks;
 
 pub(crate) use digest::digest;
-pub use digest::listing_digest;
+pub use digest::key_listing_digest;
 pub(crate) use version_set::{RecentOps, RetriedOps};
 pub(crate) use write_checks::{Precondition, Rejection, WriteConstraints};
 
-pub use causal_context::{Context, ContextMacKey, InvalidContextError, SEEN_OPS_MAX};
+pub use causal_context::{CONTEXT_OP_IDS_MAX, Context, ContextMacKey, InvalidContextError};
 pub use dot::{Actor, Dot, OpHash, OpId};
 pub use dot_allocation::{
-    ACTOR_EPOCHS_PER_LEASE, ClientPutOrDelete, ClientWriteOutcome, DotAllocator,
-    EpochLeaseExhausted, MergeOutcome, RemoteMergeError, apply_client_write,
-    apply_write_with_actor_choice, merge_remote_state, merge_with_actor_choice,
+    ACTOR_EPOCHS_PER_RESERVATION, ActorEpochsExhausted, ClientPutOrDelete, ClientWriteOutcome,
+    DotAllocator, MergeOutcome, RemoteMergeError, apply_client_write,
+    apply_write_given_actor_reason, merge_given_actor_reason, merge_remote_state,
 };
 pub use hlc_timestamp::HlcTimestamp;
 pub use last_op_per_writer::{WRITER_RETENTION_MS, WRITERS_MAX};
@@ -53,7 +53,7 @@ pub use mode::{counter, strong};
 pub use new_actor_rules::NewActorReason;
 pub use retry_status::RetryStatus;
 pub use version_set::{
-    Delta, DotCollision, EXTRA_IDS_RETENTION_MS, ModeState, RECENT_WINDOW_MS, RETAINED_OP_IDS_MAX,
-    RETAINED_OP_IDS_MIN, RETRIED_OPS_MAX, RecentOp, Sibling, VersionSet,
+    Delta, DotCollision, IDS_ABOVE_MIN_RETENTION_MS, ModeState, OP_ID_RETENTION_MS,
+    RETAINED_OP_IDS_MAX, RETAINED_OP_IDS_MIN, RETRIED_OPS_MAX, RecentOp, Sibling, VersionSet,
 };
 pub use version_vector::VersionVector;

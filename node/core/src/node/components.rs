@@ -31,7 +31,7 @@ use crate::{
         change_feed::{log::FeedLogs, watchers::Watchers},
         indexes::IndexBuildState,
         put::forward::ForwardDedup,
-        range_read::page_server::RangeServer,
+        range_read::page_server::RangeReadServer,
     },
 };
 
@@ -44,7 +44,7 @@ pub(crate) struct Components {
     /// The requests that this node coordinates, and its background operations that wait for peers.
     pub(crate) operations: Operations,
     /// Serves ranges of this node's store, page by page.
-    pub(crate) range_server: RangeServer,
+    pub(crate) range_server: RangeReadServer,
     pub(crate) indexes: IndexBuildState,
     /// When each derived table next runs its background work.
     pub(crate) derived_schedule: MaintenanceSchedule,
@@ -93,7 +93,7 @@ impl Components {
         let rebalance = Rebalancer::new(&stored, cluster, &identity);
         Self {
             operations: Operations::default(),
-            range_server: RangeServer::default(),
+            range_server: RangeReadServer::default(),
             indexes: IndexBuildState::new(stored.built_indexes.as_ref()),
             derived_schedule: MaintenanceSchedule::default(),
             #[cfg(test)]

@@ -8,7 +8,7 @@ use quorate_ring::ClusterConfig;
 
 use crate::{
     effect::observability_event::Event,
-    maintain::agreement::{bucket_changes::notify_changes_of_adoption, ring_status::ring_status},
+    maintain::agreement::{bucket_changes::notify_ops_of_adopted_config, ring_status::ring_status},
     node::components::Components,
     runtime::context::SharedState,
     serve::peer_requests::resend_after_stale_epoch,
@@ -26,7 +26,7 @@ impl Components {
         let before = shared.cluster.adopt_config(config);
         shared
             .replica
-            .set_tree_depth(shared.cluster.merkle_tree_depth());
+            .set_merkle_tree_depth(shared.cluster.merkle_tree_depth());
         self.derived_tables().configure(&shared.cx());
         shared.cx().update_clock_members();
         shared.cx().renew_timestamp_lease();
@@ -43,7 +43,7 @@ impl Components {
         // operations resend records under the new ones.
         let raised = self
             .directory
-            .apply_declared_loss(&mut shared.cx(), &before, config);
+            .apply_member_suspension(&mut shared.cx(), &before, config);
         self.on_gc_epoch_raised(shared, raised);
         let operations = &mut self.operations;
         // The configuration may list another data directory for this node. Decide whether the node
@@ -62,17 +62,22 @@ impl Components {
         // Register the members that have left the ring as known nodes, before any message is sent to them.
         shared
             .cluster
-            .reconcile_pending_members(&mut shared.out, &before);
+            .sync_pending_members_with_ring(&mut shared.out, &before);
         shared
             .cluster
-            .record_staged_joins(&mut shared.out, self.staging.staged());
+            .admit_nodes_with_staged_join(&mut shared.out, self.staging.staged_changes());
         // End this node's own proposal first: the next bucket change is proposed only while no
         // other proposal is open.
         let own = self.own_ring_change_progress(&shared.cx());
         self.agreement.on_config_adopted(&mut shared.cx(), |cx| {
-            ring_status(cx.cluster, self.staging.staged(), &self.reports, &own)
+            ring_status(
+                cx.cluster,
+                self.staging.staged_changes(),
+                &self.reports,
+                &own,
+            )
         });
-        notify_changes_of_adoption(&mut shared.cx(), &mut self.operations, config);
+        notify_ops_of_adopted_config(&mut shared.cx(), &mut self.operations, config);
         self.propose_next_config_change(&mut shared.cx());
         // Replan before resending the requests rejected for a stale epoch, so they go to the new owners.
         self.gc.on_ring_changed(&mut shared.cx());

@@ -52,8 +52,8 @@ use crate::{
     storage::{
         BucketId, Command, Completion, RecordKey, Table, UnreadableError, Write,
         data_dir_identity::{
-            self, Identity, Incarnations, META_IDENTITY_KEY,
-            member_incarnations::{DataDirVerdict, META_INCARNATIONS_KEY},
+            self, Identity, IncarnationHistory, META_IDENTITY_KEY,
+            member_incarnations::{DataDirCheckResult, META_INCARNATIONS_KEY},
         },
         format::{self, Record},
         record_chunks,
@@ -98,7 +98,7 @@ pub(crate) struct Fixture {
     replies: BTreeMap<u64, Response>,
     request_count: u64,
     /// The simulated peers' verdict on the node's data directory; `None` if they do not respond.
-    pub(crate) directory_verdict: Option<DataDirVerdict>,
+    pub(crate) directory_verdict: Option<DataDirCheckResult>,
     /// The epoch that the peers report when they respond to an announcement.
     pub(crate) peers_epoch: RingEpoch,
 }
@@ -133,7 +133,7 @@ fn node_options(members: usize) -> Options {
             lease_start: 1,
             lease_end: 1 << 20,
             rebuilding: false,
-            incarnations: Incarnations::default().with_next_incarnation(1),
+            incarnations: IncarnationHistory::default().with_next_incarnation(1),
         },
         durable_writes: true,
         limits: Limits::default(),
@@ -190,12 +190,12 @@ pub(crate) fn ring_change_config(config: &ClusterConfig, members: &[usize]) -> C
 impl Fixture {
     /// Starts node `n1` in a ring of `members` nodes, and lets its peers accept its data directory.
     pub(crate) fn new(members: usize) -> Self {
-        Self::with_directory_verdict(members, Some(DataDirVerdict::Accepted))
+        Self::with_data_dir_announce_verdict(members, Some(DataDirCheckResult::Accepted))
     }
 
-    pub(crate) fn with_directory_verdict(
+    pub(crate) fn with_data_dir_announce_verdict(
         members: usize,
-        directory_verdict: Option<DataDirVerdict>,
+        directory_verdict: Option<DataDirCheckResult>,
     ) -> Self {
         let options = node_options(members);
         let identity = options.identity.to_store_write();
@@ -222,7 +222,7 @@ impl Fixture {
         fixture.write_to_disk(vec![identity]);
         fixture.drain_outputs();
         fixture.advance_ms(500);
-        if directory_verdict == Some(DataDirVerdict::Accepted) && members > 1 {
+        if directory_verdict == Some(DataDirCheckResult::Accepted) && members > 1 {
             fixture.register_data_directories();
         }
         fixture.sent.clear();
@@ -357,7 +357,7 @@ impl Fixture {
 
     /// Returns the node's current cluster configuration.
     pub(crate) fn config(&self) -> ClusterConfig {
-        ClusterConfig::clone(self.node.view().config())
+        ClusterConfig::clone(self.node.state_view().config())
     }
 
     /// Tells the node that the members have agreed on this configuration.
@@ -459,7 +459,7 @@ impl Fixture {
                 // A rejected data directory gets a new UUID, so the peers see it as another data directory.
                 let directory_verdict = match announcement.uuid {
                     OWN_UUID => directory_verdict,
-                    _ => DataDirVerdict::AcceptedReplacement,
+                    _ => DataDirCheckResult::AcceptedReplacement,
                 };
                 let (number, nonce) = announcement.incarnations.newest();
                 Message::Announced(DataDirAnnounceResponse {
@@ -721,7 +721,7 @@ impl Fixture {
     }
 
     /// Returns a key of which the node is a replica if `owned`, and otherwise a key of which it is not.
-    pub(crate) fn key_by_ownership(&self, owned: bool) -> String {
+    pub(crate) fn find_owned_or_unowned_key(&self, owned: bool) -> String {
         self.find_key(|_, owners| owners.contains(&node_id(1)) == owned)
     }
 

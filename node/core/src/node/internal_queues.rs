@@ -7,7 +7,7 @@ use quorate_wire::Limit;
 
 use crate::{
     effect::{
-        internal_message::{InternalEvent, LocalResultNotice},
+        internal_message::{InternalEvent, LocalWorkResult},
         node_io::NodeOutput,
         observability_event::Event,
         outbox::AfterPersistAction,
@@ -17,7 +17,7 @@ use crate::{
     node::components::Components,
     replica::{CompletedRecordWrite, JobRequester, JobResult, Location},
     runtime::context::SharedState,
-    serve::{peer_requests, put, range_read::page_server::RangeServer, strong, write_batch},
+    serve::{peer_requests, put, range_read::page_server::RangeReadServer, strong, write_batch},
     storage::{
         Command,
         lost_range::{LostRangeChanges, RecordLossEvent},
@@ -55,11 +55,11 @@ impl Components {
                 }
                 shared.out.push(NodeOutput::Store(command));
             }
-            if let Some(event) = shared.out.poll_urgent_event() {
+            if let Some(event) = shared.out.poll_urgent_internal_event() {
                 self.route_internal_event(shared, event);
             } else if let Some((caller, location, done)) = shared.replica.poll_job_result() {
                 self.route_replica_job_result(shared, caller, &location, done);
-            } else if let Some((handle, notice)) = shared.out.poll_local_result_notice() {
+            } else if let Some((handle, notice)) = shared.out.poll_local_work_result() {
                 self.operations
                     .deliver_local_result(&mut shared.cx(), handle, notice);
             } else if let Some(message) = shared.out.poll_message_to_self() {
@@ -83,7 +83,7 @@ impl Components {
             ) {
                 shared
                     .out
-                    .notify_operation(handle, LocalResultNotice::ReadPermit);
+                    .notify_operation(handle, LocalWorkResult::ReadPermit);
             } else {
                 break;
             }
@@ -91,7 +91,8 @@ impl Components {
         self.operations.register_spawned(&mut shared.cx());
         // Moving records into quarantine must wait for the replica's jobs, so check only once all
         // queues are empty.
-        self.directory.continue_quarantine(&mut shared.cx());
+        self.directory
+            .start_quarantine_scan_if_idle(&mut shared.cx());
         if !shared.cluster.ready && self.directory.may_report_ready(&shared.cx()) {
             shared.cluster.ready = true;
             shared.out.emit_event(Event::Ready);
@@ -129,12 +130,13 @@ impl Components {
             && self.fencing.is_write_fenced(cx, node, id, record_key)
             && is_stored
         {
-            return cx.reject_stale_epoch(node, id);
+            return cx.reject_stale_config_epoch(node, id);
         }
         match caller {
             JobRequester::Nobody => {}
             JobRequester::AntiEntropy(task) => {
-                self.anti_entropy.on_job_done(cx, task, record_key, done);
+                self.anti_entropy
+                    .on_replica_job_done(cx, task, record_key, done);
             }
             JobRequester::HintLookup(number) => self.hints.on_hint_read(cx, number, location, done),
             JobRequester::Expiry(position) => {
@@ -144,17 +146,17 @@ impl Components {
             JobRequester::Gc(task) => self.gc.voter.on_job_done(cx, task, record_key, done),
             JobRequester::Op(handle)
                 if is_stored
-                    && !cx.counts_toward_quorums()
-                    && self.operations.counts_local_acks(handle) =>
+                    && !cx.local_copies_count_for_quorum()
+                    && self.operations.op_counts_local_acks(handle) =>
             {
                 cx.out.delay_local_write_ack(handle, done);
             }
             JobRequester::Op(handle) => cx
                 .out
-                .notify_operation(handle, LocalResultNotice::JobDone(done)),
+                .notify_operation(handle, LocalWorkResult::JobDone(done)),
             JobRequester::BulkItem(handle, number) => {
                 cx.out
-                    .notify_operation(handle, LocalResultNotice::BulkItemDone(number, done));
+                    .notify_operation(handle, LocalWorkResult::BulkItemDone(number, done));
             }
             JobRequester::Peer(node, id) => {
                 peer_requests::send_write_ack(cx, node, id, record_key, done);
@@ -205,7 +207,7 @@ impl Components {
                 let cx = &mut shared.cx();
                 self.hints.on_handoff_ended(cx, handle, &end);
                 self.rebalance.on_handoff_ended(cx, handle, &end);
-                self.drive_moved_range_cleanup(cx);
+                self.drive_unowned_record_cleanup(cx);
             }
             InternalEvent::NeedsPaxosRound(key) => {
                 strong::start_request::repropose_state(&mut shared.cx(), operations, &key);
@@ -216,9 +218,9 @@ impl Components {
             }
             InternalEvent::PeersLost => {
                 let cx = &mut shared.cx();
-                operations.visit_all(cx, put::WriteOp::fail_if_quorum_lost);
-                operations.visit_all(cx, strong::propose::ProposeOp::fail_if_quorum_lost);
-                operations.visit_all(cx, put::forward::ForwardOp::fail_if_coordinators_lost);
+                operations.for_each_of_type(cx, put::WriteOp::fail_if_quorum_lost);
+                operations.for_each_of_type(cx, strong::propose::ProposeOp::fail_if_quorum_lost);
+                operations.for_each_of_type(cx, put::forward::ForwardOp::fail_if_coordinators_lost);
                 write_batch::on_peers_lost(cx, operations);
             }
             InternalEvent::UnreadableConfig(reason) => {
@@ -232,15 +234,16 @@ impl Components {
             InternalEvent::QuarantineBegan => {
                 // The node's records are being set aside as outdated, so stop all work that reads or counts
                 // them. Stop transfers too, because the records that they have merged are also set aside.
-                self.range_server = RangeServer::default();
+                self.range_server = RangeReadServer::default();
                 self.rebalance
                     .restart_transfers_and_cleanup(&shared.cx(), operations);
                 shared.out.fail_delayed_acks(Limit::Quarantining);
-                put::forget_local_acks(operations, shared.cluster.me);
-                write_batch::abandon_all(&mut shared.cx(), operations);
+                put::stop_counting_local_acks(operations, shared.cluster.me);
+                write_batch::abort_all_batches(&mut shared.cx(), operations);
             }
             InternalEvent::ClearLossMarker(loss, mut batch) => {
-                self.derived_tables().invalidate_on_disk(loss, &mut batch);
+                self.derived_tables()
+                    .add_invalidation_writes(loss, &mut batch);
                 let continuation = match loss {
                     RecordLossEvent::Gap(_) => {
                         AfterPersistAction::Gaps(LostRangeChanges::from_write_batch(&batch))
@@ -258,7 +261,7 @@ impl Components {
                     .invalidate(&shared.cx(), RecordLossEvent::Quarantine);
                 self.hints.reset_deliveries(now);
                 self.on_gc_epoch_raised(shared, 0..=u8::MAX);
-                self.directory.update_lifecycle(&mut shared.cx());
+                self.directory.update_node_lifecycle_state(&mut shared.cx());
                 self.directory.announce_soon(&shared.cx());
                 self.reports.report_soon(now);
             }
@@ -278,7 +281,8 @@ impl Components {
                     self.hints.on_peer_up(&mut shared.cx(), update.node);
                 }
                 // Not every node may contact a slow peer that recovers: the handshakes would overload it.
-                if update.state == MemberState::Up && shared.cluster.pushes_updates_to(update.node)
+                if update.state == MemberState::Up
+                    && shared.cluster.should_push_state_changes_to(update.node)
                 {
                     self.anti_entropy.on_peer_up(&mut shared.cx(), update.node);
                     self.directory

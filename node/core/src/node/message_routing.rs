@@ -29,7 +29,7 @@ use crate::{
         peer_requests,
         range_read::{
             page_server::PageRequester, query::delete_stale_index_entries,
-            scan_rules::DerivedTableSources,
+            scan_rules::DerivedTableStates,
         },
         strong,
         write_batch::absence_check,
@@ -56,7 +56,7 @@ impl Components {
         if reads
             && self
                 .fencing
-                .admit_by_epoch(&mut shared.cx(), from, &message)
+                .admit_message_by_epoch(&mut shared.cx(), from, &message)
         {
             self.route(shared, from, message);
         }
@@ -106,7 +106,7 @@ impl Components {
                 operations.deliver_reply(cx, from, id, message);
             }
             Message::ReadRange { id, epoch, request } => {
-                let sources = DerivedTableSources {
+                let sources = DerivedTableStates {
                     indexes: &self.indexes,
                     logs: &self.feed_logs,
                 };
@@ -195,7 +195,7 @@ impl Components {
         if matches!(body, TreeMessage::Roots(_)) {
             self.operations
                 .deliver_reply(cx, from, id, Message::Tree { id, body });
-        } else if cx.counts_toward_quorums() || matches!(body, TreeMessage::AskRoots(_)) {
+        } else if cx.local_copies_count_for_quorum() || matches!(body, TreeMessage::AskRoots(_)) {
             // A data directory that is not accepted may hold deleted values, and must not spread them.
             self.anti_entropy.on_message(cx, from, id, body);
         }
@@ -230,7 +230,7 @@ impl Components {
                 MaintenanceMessage::Compacting(Box::new(self.start_or_poll_compaction(cx, begin)))
             }
             MaintenanceMessage::Drain(Drain { on }) => {
-                self.set_drained(shared, on);
+                self.set_draining(shared, on);
                 MaintenanceMessage::Drained { on }
             }
             MaintenanceMessage::Discard(DiscardQuarantined { keys }) => {
@@ -308,7 +308,7 @@ impl Components {
     }
 
     /// Begins or ends draining, and tells the members. True if this changed anything.
-    pub(super) fn set_drained(&mut self, shared: &mut SharedState, on: bool) -> bool {
+    pub(super) fn set_draining(&mut self, shared: &mut SharedState, on: bool) -> bool {
         let changed = shared.cluster.set_operator_drain(on);
         if changed {
             self.broadcast_progress(&mut shared.cx());

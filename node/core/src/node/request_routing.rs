@@ -117,7 +117,12 @@ impl Components {
         let SharedState { cluster, out, .. } = shared;
         cluster.forget_node(out, name)?;
         let own = self.own_ring_change_progress(&shared.cx());
-        let mut status = ring_status(&shared.cluster, self.staging.staged(), &self.reports, &own);
+        let mut status = ring_status(
+            &shared.cluster,
+            self.staging.staged_changes(),
+            &self.reports,
+            &own,
+        );
         status.forgotten = true;
         status.note =
             format!("{name} was not in the ring and has been removed from the member list");

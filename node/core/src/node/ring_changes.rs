@@ -37,7 +37,7 @@ impl Components {
         if cx.replica.is_quarantining_records() {
             return;
         }
-        self.drive_moved_range_cleanup(cx);
+        self.drive_unowned_record_cleanup(cx);
         self.rebalance.clear_left_ring_flag_if_empty(cx);
         phases::propose_next_phase(
             cx,
@@ -49,7 +49,7 @@ impl Components {
         self.drive_transfers(cx);
     }
 
-    pub(super) fn drive_moved_range_cleanup(&mut self, cx: &mut Cx<'_>) {
+    pub(super) fn drive_unowned_record_cleanup(&mut self, cx: &mut Cx<'_>) {
         if self
             .rebalance
             .drive_unowned_cleanup(cx, &mut self.operations)
@@ -63,7 +63,7 @@ impl Components {
         self.rebalance.start_transfers(cx, &mut self.operations);
         self.drive_rebuild(cx);
         if !self.agreement.is_proposing()
-            && let Some(fence) = self.rebalance.refill.strong_loss_fence_config(cx)
+            && let Some(fence) = self.rebalance.refill.config_accepting_strong_loss(cx)
         {
             self.agreement.propose(cx, &fence, None);
         }
@@ -89,7 +89,7 @@ impl Components {
         }
     }
 
-    pub(super) fn next_coordination_timeout(&self) -> Instant {
+    pub(super) fn next_ring_coordination_timeout(&self) -> Instant {
         let timeouts = [
             self.rebalance.next_timeout(),
             self.agreement.next_timeout(),
@@ -100,14 +100,14 @@ impl Components {
     }
 
     /// Runs the timers of voting, registration, quarantine and progress reports that are due.
-    pub(super) fn on_coordination_timeout(&mut self, cx: &mut Cx<'_>) {
+    pub(super) fn on_ring_coordination_timeout(&mut self, cx: &mut Cx<'_>) {
         if self.agreement.on_timeout(cx) {
             self.propose_next_config_change(cx);
         }
         self.directory.on_quarantine_timeout(cx);
         if self.directory.announce_if_due(cx) {
             self.drive_rebuild(cx);
-            self.directory.announce_soon_if_unlisted(cx);
+            self.directory.announce_soon_if_not_in_config(cx);
         }
         if self.reports.next_report_at() <= cx.now.mono {
             let transfers = &mut self.rebalance.transfers;
@@ -119,7 +119,7 @@ impl Components {
             let config = &cx.cluster.config;
             let voters = |cx: &Cx<'_>| self.reports.voters_up(cx, &self.directory, config);
             self.leases
-                .cancel_abandoned(cx, &mut self.agreement, voters);
+                .cancel_expired_bulk_load(cx, &mut self.agreement, voters);
         }
         self.start_due_ring_change_work(cx);
     }
@@ -167,13 +167,13 @@ impl Components {
         let operations = &mut self.operations;
         match message {
             RingMessage::Prepare { epoch, ballot } => {
-                agreement.on_ballot(cx, directory, from, epoch, ballot, None);
+                agreement.on_prepare_or_accept(cx, directory, from, epoch, ballot, None);
             }
             RingMessage::Propose {
                 epoch,
                 ballot,
                 value,
-            } => agreement.on_ballot(cx, directory, from, epoch, ballot, Some(value)),
+            } => agreement.on_prepare_or_accept(cx, directory, from, epoch, ballot, Some(value)),
             RingMessage::Voted {
                 epoch,
                 ballot,
@@ -193,7 +193,7 @@ impl Components {
             // No check is needed: `fencing` holds this request back until this node has adopted its epoch.
             RingMessage::Confirm(_) => cx.send_ring_message(from, id, RingMessage::Confirmed),
             RingMessage::RaiseDirectoryVersion(version) => {
-                agreement.raise_directory_version(cx, from, id, version);
+                agreement.raise_data_dir_format_version(cx, from, id, version);
             }
             RingMessage::FetchConfig => cx.send_config(from),
             RingMessage::ProgressReport(progress) => {

@@ -16,7 +16,7 @@ use quorate_wire::{
 use crate::{
     cluster::{
         authorization::AccessTable, hedged_read_budget::HedgeBudget,
-        pending_members::RebuildSourceReport,
+        pending_members::PeerDataHealthReport,
     },
     effect::node_io::{ClockReading, Gauges},
     maintain::{
@@ -28,8 +28,8 @@ use crate::{
     },
     node::components::Components,
     runtime::context::SharedState,
-    serve::{admin::status, range_read::scan_rules::ConcurrencyPool},
-    storage::data_dir_identity::process_state::Lifecycle,
+    serve::{admin::status, range_read::scan_rules::RangeReadConcurrencyPool},
+    storage::data_dir_identity::process_state::ProcessLifecycleState,
 };
 
 /// A read-only view of a node's state.
@@ -82,7 +82,7 @@ impl<'a> StateView<'a> {
 
     /// True once the grace period of a drain or a shutdown is over, so that data requests are rejected.
     #[must_use]
-    pub fn is_drained(self, now: ClockReading) -> bool {
+    pub fn is_drain_grace_period_over(self, now: ClockReading) -> bool {
         let cluster = &self.shared.cluster;
         let since = cluster.stopping_since.or(cluster.drained_since);
         since.is_some_and(|since| since + cluster.limits.drain_grace <= now.mono)
@@ -119,7 +119,7 @@ impl<'a> StateView<'a> {
     pub fn is_rebuilding(self) -> bool {
         matches!(
             self.shared.replica.lifecycle(),
-            Lifecycle::Rebuilding | Lifecycle::Quarantining
+            ProcessLifecycleState::Rebuilding | ProcessLifecycleState::Quarantining
         )
     }
 
@@ -152,14 +152,14 @@ impl<'a> StateView<'a> {
             .cluster
             .config
             .voter_data_dir_id(self.shared.cluster.me);
-        let uuid = self.shared.replica.identity().uuid;
-        self.components.directory.is_accepted()
+        let uuid = self.shared.replica.data_dir_identity().uuid;
+        self.components.directory.is_accepted_by_members()
             && directory.is_none_or(|directory| directory == uuid)
     }
 
-    pub(super) fn rebuild_source_report(self) -> RebuildSourceReport {
-        RebuildSourceReport {
-            is_serving: self.shared.replica.lifecycle() == Lifecycle::Serving
+    pub(super) fn fitness_as_rebuild_source(self) -> PeerDataHealthReport {
+        PeerDataHealthReport {
+            is_serving: self.shared.replica.lifecycle() == ProcessLifecycleState::Serving
                 && self.is_data_directory_trusted(),
             gaps: self.shared.cluster.gaps.clone(),
         }
@@ -167,8 +167,8 @@ impl<'a> StateView<'a> {
 
     /// True while only a site-local majority has accepted this node's registration. Its responses do count.
     #[must_use]
-    pub fn is_accepted_by_site_only(self) -> bool {
-        self.shared.replica.lifecycle() == Lifecycle::ServingSite
+    pub fn is_registered_in_site_only(self) -> bool {
+        self.shared.replica.lifecycle() == ProcessLifecycleState::ServingSite
     }
 
     /// The number of outstanding client requests, including those that other nodes forwarded.
@@ -239,7 +239,7 @@ impl<'a> StateView<'a> {
     #[must_use]
     pub fn under_replicated_buckets(self) -> Option<UnderReplicated> {
         let cluster = &self.shared.cluster;
-        cluster.catalogue.under_replicated(&cluster.ring)
+        cluster.catalogue.under_replicated_buckets(&cluster.ring)
     }
 
     /// A node's name, or its id in hex if the node is unknown.
@@ -297,7 +297,9 @@ impl<'a> StateView<'a> {
     pub fn peer_gossip_process_id(self, node: NodeId) -> Option<(quorate_ring::NodeUuid, u64)> {
         let cluster = &self.shared.cluster;
         let (row, _) = cluster.gossip.latest_member_update(node)?;
-        cluster.is_seen_alive(node).then_some((row.uuid, row.boot))
+        cluster
+            .is_confirmed_alive_by_gossip(node)
+            .then_some((row.uuid, row.boot))
     }
 
     /// True if `node` is a gossip neighbour: a peer that this node stays in contact with even when idle.
@@ -309,7 +311,7 @@ impl<'a> StateView<'a> {
     /// Returns the members of which this node must reach a majority to serve clients: its site's members if
     /// the site can operate alone, and otherwise all members.
     #[must_use]
-    pub fn members_counted_in_majority(self) -> Vec<NodeId> {
+    pub fn members_for_serving_majority(self) -> Vec<NodeId> {
         let cluster = &self.shared.cluster;
         let works_alone = cluster.has_local_site_majority(|_| true);
         let members = cluster.ring.members().iter();
@@ -332,7 +334,7 @@ impl<'a> StateView<'a> {
         let abstains = |node| {
             cluster.config.is_suspended_for_rebuild(node)
                 || node == cluster.me
-                    && self.is_accepted_by_site_only()
+                    && self.is_registered_in_site_only()
                     && bucket.info.site_count() > 1
         };
         let usable = |node| {
@@ -345,7 +347,7 @@ impl<'a> StateView<'a> {
     #[must_use]
     pub fn replication_lag_by_site(self) -> Vec<quorate_wire::SiteLag> {
         let lags = self.components.anti_entropy.site_lags(&self.shared.cluster);
-        self.components.site_lags.fill_in_stored_lags(
+        self.components.site_lags.measured_or_stored_lags(
             lags,
             self.shared
                 .clock
@@ -375,7 +377,7 @@ impl<'a> StateView<'a> {
 
     /// Returns the ids of the running anti-entropy sessions that this node initiated.
     #[must_use]
-    pub fn anti_entropy_sessions(self) -> Vec<u64> {
+    pub fn anti_entropy_session_ids(self) -> Vec<u64> {
         self.components.anti_entropy.session_ids().collect()
     }
 
@@ -405,7 +407,7 @@ impl<'a> StateView<'a> {
 
     /// Returns the approximate number of tombstones, and the number of keys queued for tombstone GC.
     #[must_use]
-    pub fn tombstone_counts(self) -> (u64, usize) {
+    pub fn tombstone_and_gc_queue_counts(self) -> (u64, usize) {
         (
             self.components.expiry.tombstone_count(),
             self.components.gc.candidates.waiting_count(),
@@ -415,7 +417,9 @@ impl<'a> StateView<'a> {
     /// Returns what currently prevents this node from purging tombstones that are due, if anything.
     #[must_use]
     pub fn gc_blocker(self) -> Option<GcBlocker> {
-        self.components.gc.blocker(&self.shared.cluster)
+        self.components
+            .gc
+            .blocking_node_and_reason(&self.shared.cluster)
     }
 
     /// True if this node's Merkle tree covers all its stored records.
@@ -430,7 +434,7 @@ impl<'a> StateView<'a> {
     pub fn audit_merkle_tree(self, objects: &[(Bytes, Bytes)]) -> Option<String> {
         self.components
             .anti_entropy
-            .audit_trees(&self.shared.cluster, objects)
+            .find_merkle_tree_mismatch(&self.shared.cluster, objects)
     }
 
     /// Checks the Merkle tree that a restart would read against all stored records, and describes a
@@ -447,7 +451,7 @@ impl<'a> StateView<'a> {
         let cluster = &self.shared.cluster;
         self.components
             .anti_entropy
-            .audit_stored_hashes(cluster, objects, trees)
+            .find_stored_leaf_hash_mismatch(cluster, objects, trees)
     }
 
     /// The number of hints kept for other nodes, and the bytes that count towards the limit on
@@ -488,7 +492,7 @@ impl<'a> StateView<'a> {
 
     /// True if new requests avoid `node` because it has recently been unresponsive or slow.
     #[must_use]
-    pub fn is_lagging(self, node: NodeId) -> bool {
+    pub fn is_peer_slow(self, node: NodeId) -> bool {
         self.shared
             .latencies
             .health
@@ -502,9 +506,14 @@ impl<'a> StateView<'a> {
     }
 
     /// The ring that requests are routed by.
-    pub fn routing_ring_reply(self) -> RingReply {
+    pub fn ring_for_client_routing(self) -> RingReply {
         RingReply {
-            ring: self.shared.cluster.routing_ring().to_bytes().into(),
+            ring: self
+                .shared
+                .cluster
+                .ring_for_client_routing()
+                .to_bytes()
+                .into(),
             state: self.shared.cluster.config.phase,
             time_ms: self.cluster_time_ms(self.shared.cluster.now).unwrap_or(0),
         }
@@ -526,7 +535,7 @@ impl<'a> StateView<'a> {
     /// Returns the current size and the maximum of every bounded queue and table.
     #[must_use]
     pub fn queue_size_gauges(self) -> Gauges {
-        let (keys, store_bytes) = self.shared.replica.active_keys_and_write_bytes();
+        let (keys, store_bytes) = self.shared.replica.active_key_and_write_byte_counts();
         let postponed = self.components.fencing.postponed_count_and_limit();
         let hints = self.shared.replica.hint_index().bytes_used_and_limit();
         let lookups = self.components.hints.lookup_count_and_limit();
@@ -587,11 +596,11 @@ impl<'a> StateView<'a> {
                 self.shared.cluster.limits.corrupt_records_max,
             ),
         ];
-        let (tasks, tasks_max) = self.components.gc.voter.task_count_and_limit();
+        let (tasks, tasks_max) = self.components.gc.voter.request_count_and_limit();
         gauges.push(("gc_tasks", tasks, tasks_max));
         let waiting = self.components.gc.candidates.waiting_count();
         gauges.push(("gc_waiting", waiting, crate::maintain::gc::CANDIDATES_MAX));
-        for (pool, name) in ConcurrencyPool::ALL_POOLS {
+        for (pool, name) in RangeReadConcurrencyPool::ALL_POOLS {
             gauges.push((
                 name,
                 self.components.range_server.reads_in_progress(pool),
@@ -604,8 +613,8 @@ impl<'a> StateView<'a> {
 
     /// How close the stored hints are to their limit, in percent.
     #[must_use]
-    pub fn hint_percent_of_limit(self) -> usize {
-        self.shared.replica.hint_index().percent_of_limit()
+    pub fn hint_capacity_used_percent(self) -> usize {
+        self.shared.replica.hint_index().capacity_used_percent()
     }
 
     /// The status of the cluster as far as this node knows it without asking the others.
@@ -623,13 +632,13 @@ impl<'a> StateView<'a> {
         } = self.components;
         let mut status = ring_status(
             cluster,
-            staging.staged(),
+            staging.staged_changes(),
             reports,
             &self.ring_change_progress(),
         );
         status.transfers.retain(|row| {
             let node = NodeId::from_name(&row.node);
-            !row.up || node == cluster.me || cluster.pushes_updates_to(node)
+            !row.up || node == cluster.me || cluster.should_push_state_changes_to(node)
         });
         status
     }
@@ -651,11 +660,11 @@ impl<'a> StateView<'a> {
         let rebuilding = self
             .shared
             .cluster
-            .must_rebuild_local_data(self.shared.replica.identity())
+            .must_rebuild_local_data(self.shared.replica.data_dir_identity())
             || self.is_rebuilding();
         NodeStatus {
             name: self.shared.cluster.node_name(self.shared.cluster.me),
-            id: Some(self.shared.replica.identity().uuid.to_string()),
+            id: Some(self.shared.replica.data_dir_identity().uuid.to_string()),
             epoch: self.shared.cluster.ring.epoch().get(),
             hints_held: self.shared.replica.hint_index().count() as u64,
             hints_for: self.hint_counts_by_owner(),
@@ -678,7 +687,7 @@ impl<'a> StateView<'a> {
             version: Some(self.shared.cluster.host_status.release_version().to_owned()),
             engine: self.shared.cluster.host_status.engine.map(str::to_owned),
             supported_version: Some(ClusterVersion::NEWEST),
-            directory_version: Some(self.components.agreement.directory_version()),
+            directory_version: Some(self.components.agreement.data_dir_format_version()),
             draining: self.shared.cluster.drained_since.is_some(),
             uptime_seconds: self
                 .shared
@@ -702,7 +711,7 @@ impl<'a> StateView<'a> {
             ),
             gc_blocker: self.gc_blocker(),
             conditions: self.health_conditions(),
-            removed_but_running: self.shared.cluster.removed_but_running(),
+            removed_but_running: self.shared.cluster.running_removed_node_names(),
             oldest_pair: oldest.map(|(peer, agreed)| {
                 let ago = self.shared.cluster.now.mono.since(agreed);
                 (self.shared.cluster.node_name(peer), ago.as_secs())

@@ -8,18 +8,18 @@ use quorate_wire::Limit;
 
 use crate::{
     effect::{
-        internal_message::LocalResultNotice,
+        internal_message::LocalWorkResult,
         observability_event::Event,
         outbox::{AfterPersistAction, ScanPurpose},
     },
-    maintain::data_directory::gc_epochs::{apply_stored_gc_epoch, restore_left_ring_flag},
+    maintain::data_directory::gc_epochs::{apply_stored_gc_epoch, undo_clear_left_ring_flag},
     message::TrafficClass,
     node::components::Components,
     runtime::context::SharedState,
-    serve::range_read::{page_server::send_digest, scan_rules::DerivedTableSources},
+    serve::range_read::{page_server::send_digest, scan_rules::DerivedTableStates},
     storage::{
         Completion, IoId, UnreadableError,
-        lost_range::{Gap, LostRangeChanges, RecordLossEvent},
+        lost_range::{LostRangeChanges, LostTokenRange, RecordLossEvent},
     },
 };
 
@@ -44,7 +44,7 @@ impl Components {
                 {
                     return shared
                         .out
-                        .notify_operation(handle, LocalResultNotice::Records(values));
+                        .notify_operation(handle, LocalWorkResult::Records(values));
                 }
                 shared
                     .replica
@@ -89,7 +89,7 @@ impl Components {
                 self.staging.ack_staged_changes(cx, waiter);
                 shared
                     .cluster
-                    .record_staged_joins(&mut shared.out, self.staging.staged());
+                    .admit_nodes_with_staged_join(&mut shared.out, self.staging.staged_changes());
             }
             AfterPersistAction::Identity(identity) => {
                 if identity.uuid != self.directory.uuid() {
@@ -105,7 +105,7 @@ impl Components {
             }
             AfterPersistAction::GcEpochRaised(raise) => {
                 let first = apply_stored_gc_epoch(cx, raise);
-                self.gc.on_fence_stored(
+                self.gc.on_raised_gc_epoch_stored(
                     cx,
                     self.rebalance.holds_only_owned_records(),
                     raise,
@@ -138,13 +138,13 @@ impl Components {
         let cx = &mut shared.cx();
         match continuation {
             Some(AfterPersistAction::Identity(identity)) => {
-                self.directory.on_identity_disk_full(cx, identity);
+                self.directory.on_identity_write_disk_full(cx, identity);
             }
             Some(AfterPersistAction::Quarantine) => {
                 self.directory.on_quarantine_disk_full(cx);
             }
             Some(AfterPersistAction::LeftRingCleared(left)) => {
-                restore_left_ring_flag(cx, left);
+                undo_clear_left_ring_flag(cx, left);
             }
             Some(AfterPersistAction::TimestampLease) => {
                 shared.clock.on_timestamp_bound_written(io_id, false);
@@ -191,7 +191,7 @@ impl Components {
                 );
             }
             Some(ScanPurpose::RangeRead) => {
-                let sources = DerivedTableSources {
+                let sources = DerivedTableStates {
                     indexes: &self.indexes,
                     logs: &self.feed_logs,
                 };
@@ -205,7 +205,7 @@ impl Components {
                 self.operations.deliver_local_result(
                     cx,
                     handle,
-                    LocalResultNotice::ScanPage {
+                    LocalWorkResult::ScanPage {
                         io_id,
                         records: page,
                         more,
@@ -214,12 +214,15 @@ impl Components {
             }
             Some(ScanPurpose::Cleanup) => {
                 self.rebalance.on_cleanup_page(cx, io_id, page, more);
-                self.drive_moved_range_cleanup(cx);
+                self.drive_unowned_record_cleanup(cx);
             }
             Some(ScanPurpose::Quarantine) => {
-                self.directory.on_quarantine_page(cx, io_id, page, more);
+                self.directory
+                    .quarantine_scanned_page(cx, io_id, page, more);
             }
-            Some(ScanPurpose::Salvage) => self.directory.on_count_page(cx, io_id, page, more),
+            Some(ScanPurpose::Salvage) => self
+                .directory
+                .on_quarantine_read_completed(cx, io_id, page, more),
             None => {}
         }
     }
@@ -239,7 +242,11 @@ impl Components {
     }
 
     /// Records the gaps of the store: token ranges in which corrupt blocks were dropped.
-    pub(super) fn record_lost_ranges(&mut self, shared: &mut SharedState, gaps: Vec<Gap>) {
+    pub(super) fn record_lost_ranges(
+        &mut self,
+        shared: &mut SharedState,
+        gaps: Vec<LostTokenRange>,
+    ) {
         let known = shared.cluster.gaps.len();
         for gap in gaps {
             if let Err(at) = shared.cluster.gaps.binary_search(&gap) {
@@ -251,7 +258,8 @@ impl Components {
                 }
                 self.derived_tables()
                     .invalidate(&shared.cx(), RecordLossEvent::Gap(gap));
-                self.corruption_totals.found += u64::from(!self.rebalance.refill.is_known_gap(gap));
+                self.corruption_totals.found +=
+                    u64::from(!self.rebalance.refill.is_known_lost_range(gap));
                 // The store has moved the readable rows that may be outdated into the quarantine.
                 self.directory.schedule_quarantine_count();
                 self.reports.report_soon(shared.cluster.now.mono);

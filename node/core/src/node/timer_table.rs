@@ -44,13 +44,13 @@ const TIMERS: &[Timer] = &[
     },
     Timer {
         deadline: |components, shared| {
-            suspend_while_quarantining(shared, components.anti_entropy.poll_timeout())
+            deadline_unless_quarantining(shared, components.anti_entropy.poll_timeout())
         },
         fire: run_anti_entropy,
     },
     Timer {
         deadline: |components, shared| {
-            suspend_while_quarantining(shared, components.hints.poll_timeout())
+            deadline_unless_quarantining(shared, components.hints.poll_timeout())
         },
         fire: |components, shared| components.hints.deliver(&mut shared.cx()),
     },
@@ -63,7 +63,7 @@ const TIMERS: &[Timer] = &[
     },
     Timer {
         deadline: |components, shared| {
-            suspend_while_quarantining(shared, components.gc.next_timeout())
+            deadline_unless_quarantining(shared, components.gc.next_timeout())
         },
         fire: |components, shared| {
             let unclean = components.reports.departed_node_with_data(&shared.cx());
@@ -74,7 +74,7 @@ const TIMERS: &[Timer] = &[
         deadline: |components, shared| {
             let now = shared.cluster.now.mono;
             let directory = components.directory.next_timeout(&shared.replica, now);
-            Some(components.next_coordination_timeout().min(directory))
+            Some(components.next_ring_coordination_timeout().min(directory))
         },
         fire: run_ring_coordination,
     },
@@ -103,7 +103,7 @@ pub(super) fn fire_due(components: &mut Components, shared: &mut SharedState) {
 }
 
 /// Suspends a timer whose work reads records, while the node is quarantining its records.
-fn suspend_while_quarantining(shared: &SharedState, deadline: Instant) -> Option<Instant> {
+fn deadline_unless_quarantining(shared: &SharedState, deadline: Instant) -> Option<Instant> {
     (!shared.replica.is_quarantining_records()).then_some(deadline)
 }
 
@@ -133,7 +133,7 @@ fn run_ring_coordination(components: &mut Components, shared: &mut SharedState) 
     if components.reports.next_report_at() <= shared.cluster.now.mono {
         shared.cluster.expire_pending_members(&mut shared.out);
     }
-    components.on_coordination_timeout(&mut shared.cx());
+    components.on_ring_coordination_timeout(&mut shared.cx());
 }
 
 /// Drops expired entries from the node's tables, and renews its lease of last-write-wins timestamps.

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::record_location::Location;
-use crate::storage::{RecordKey, lost_range::Gap, scan::StoreRange};
+use crate::storage::{RecordKey, lost_range::LostTokenRange, scan::StoreRange};
 
 /// A range tracker is abandoned when more than this many keys are written in its range.
 pub(crate) const TRACKED_KEYS_MAX: usize = 4_096;
@@ -107,7 +107,7 @@ impl RangeWriteTrackers {
     pub(crate) fn is_certainly_absent(
         &mut self,
         tracker: &RangeWriteTracker,
-        gaps: &[Gap],
+        gaps: &[LostTokenRange],
         key: &RecordKey,
         store_key: &Bytes,
     ) -> bool {

@@ -24,7 +24,7 @@ use crate::storage::RecordKey;
 /// Approximate memory of a cached record, in addition to its key and its encoded bytes.
 const RECORD_OVERHEAD_BYTES: usize = 1_200;
 /// A record is not cached if it is larger than the cache's capacity divided by this number.
-const MAX_RECORD_SHARE_DIVISOR: usize = 16;
+const RECORD_SIZE_LIMIT_DIVISOR: usize = 16;
 
 /// The key of the cache's hash map: a hash of the record's key and, for a hint, the replica it is meant for.
 /// Unlike a `Location`, it needs no allocation. On a collision, the later record replaces the earlier.
@@ -97,7 +97,7 @@ impl RecordCache {
     }
 
     /// Returns the cached record, and marks it as used.
-    pub(super) fn find(&mut self, location: &Location) -> Option<Arc<StoredRecord>> {
+    pub(super) fn get_and_mark_used(&mut self, location: &Location) -> Option<Arc<StoredRecord>> {
         let entry = self.entry_mut(location)?;
         entry.recently_used = true;
         entry.stored.clone()
@@ -147,7 +147,7 @@ impl RecordCache {
     fn replace(&mut self, location: &Location, stored: Option<&Arc<StoredRecord>>) {
         let stored_bytes = stored.map_or(0, |stored| stored.memory_bytes());
         let size = entry_memory_bytes(&location.key, stored_bytes);
-        if size * MAX_RECORD_SHARE_DIVISOR > self.bytes_max {
+        if size * RECORD_SIZE_LIMIT_DIVISOR > self.bytes_max {
             return self.remove(location);
         }
         let cache_key = cache_key(location);
@@ -224,7 +224,7 @@ mod tests {
 
     #[test]
     fn cached_absence_is_per_key_and_cleared_by_write() {
-        let mut cache = RecordCache::new(RECORD_OVERHEAD_BYTES * MAX_RECORD_SHARE_DIVISOR + 100);
+        let mut cache = RecordCache::new(RECORD_OVERHEAD_BYTES * RECORD_SIZE_LIMIT_DIVISOR + 100);
         let mut other = location(1);
         other.key.key = Bytes::from_static(b"other");
         for written in [stored(b"small"), stored(&[0; 100])] {
@@ -240,15 +240,18 @@ mod tests {
         let mut cache = RecordCache::new(1 << 20);
         cache.insert(&location(1), &stored(b"old"));
         cache.insert(&location(1), &stored(b"new"));
-        assert_eq!(cache.find(&location(1)).unwrap().bytes, "new");
+        assert_eq!(cache.get_and_mark_used(&location(1)).unwrap().bytes, "new");
         cache.remove(&location(1));
-        assert!(cache.find(&location(1)).is_none());
+        assert!(cache.get_and_mark_used(&location(1)).is_none());
         assert_eq!(
             (cache.bytes, cache.eviction_queue.len()),
             (RECORD_OVERHEAD_BYTES + 1, 1)
         );
         cache.insert(&location(1), &stored(b"again"));
-        assert_eq!(cache.find(&location(1)).unwrap().bytes, "again");
+        assert_eq!(
+            cache.get_and_mark_used(&location(1)).unwrap().bytes,
+            "again"
+        );
         assert_eq!(cache.eviction_queue.len(), 1);
     }
 
@@ -271,22 +274,25 @@ mod tests {
         other.key.key = Bytes::from_static(b"other");
         cache.insert(&location(1), &stored(b"value"));
         cache.remove(&other);
-        assert!(cache.find(&other).is_none());
-        assert_eq!(cache.find(&location(1)).unwrap().bytes, "value");
+        assert!(cache.get_and_mark_used(&other).is_none());
+        assert_eq!(
+            cache.get_and_mark_used(&location(1)).unwrap().bytes,
+            "value"
+        );
         cache.insert(&other, &stored(b"another"));
-        assert!(cache.find(&location(1)).is_none());
-        assert_eq!(cache.find(&other).unwrap().bytes, "another");
+        assert!(cache.get_and_mark_used(&location(1)).is_none());
+        assert_eq!(cache.get_and_mark_used(&other).unwrap().bytes, "another");
         assert_eq!(cache.bytes, RECORD_OVERHEAD_BYTES + 5 + 7);
         assert_eq!(cache.eviction_queue.len(), 1);
     }
 
     #[test]
     fn oversized_record_invalidates_cached_version() {
-        let mut cache = RecordCache::new(RECORD_OVERHEAD_BYTES * MAX_RECORD_SHARE_DIVISOR + 100);
+        let mut cache = RecordCache::new(RECORD_OVERHEAD_BYTES * RECORD_SIZE_LIMIT_DIVISOR + 100);
         cache.insert(&location(1), &stored(b"small"));
-        assert!(cache.find(&location(1)).is_some());
+        assert!(cache.get_and_mark_used(&location(1)).is_some());
         cache.insert(&location(1), &stored(&[0; 100]));
-        assert!(cache.find(&location(1)).is_none());
+        assert!(cache.get_and_mark_used(&location(1)).is_none());
     }
 
     #[test]
@@ -294,11 +300,11 @@ mod tests {
         let mut cache = RecordCache::new(RECORD_OVERHEAD_BYTES * 20);
         for key in 0..200 {
             cache.insert(&location(key), &stored(b"value"));
-            assert!(cache.find(&location(0)).is_some(), "{key}");
+            assert!(cache.get_and_mark_used(&location(0)).is_some(), "{key}");
             assert!(cache.bytes <= cache.bytes_max);
             assert_eq!(cache.records.len(), cache.eviction_queue.len());
         }
-        assert!(cache.find(&location(199)).is_some());
-        assert!(cache.find(&location(100)).is_none());
+        assert!(cache.get_and_mark_used(&location(199)).is_some());
+        assert!(cache.get_and_mark_used(&location(100)).is_none());
     }
 }

@@ -11,7 +11,7 @@ use smallvec::SmallVec;
 use super::{
     Replica,
     key_job::{ActiveKey, AwaitedStoreWrite, ClientWriteJob, JobRequester, JobResult, Rejection},
-    local_record::{LocalRecord, encode_record},
+    local_record::{LocalRecord, encode_as_local_record},
     record_location::Location,
     size_limit::check_record_size,
 };
@@ -20,7 +20,7 @@ use crate::{
         ClientPutOrDelete, ClientWriteOutcome, MergeOutcome, OpId, RemoteMergeError, VersionSet,
         WriteConstraints,
         counter::{IncrementAckState, IncrementArgs},
-        merge_remote_state, merge_with_actor_choice,
+        merge_given_actor_reason, merge_remote_state,
         mode::{
             WriteEffect,
             backup_restore::{self, RestoreMethod, RestorePayload},
@@ -82,7 +82,7 @@ impl Replica {
         let local = merged.map(|(version_set, _)| version_set);
         let seen = local.as_deref();
         let write = &intent.write;
-        let replaces = intent.effect.rules().replaces_context;
+        let replaces = intent.effect.coordination_rules().replaces_context;
         let is_known = seen.is_some_and(|local| local.find_applied_op(write.op).is_some());
         let retry = (is_known && replaces).then(|| write.clone());
         let mut op_ids = SmallVec::<[OpId; 2]>::new();
@@ -90,8 +90,12 @@ impl Replica {
             op_ids.extend_from_slice(&write.context.seen_ops);
         }
         op_ids.push(write.op);
-        let counted_at_ms = intent.effect.rules().counts_changes.then_some(write.now_ms);
-        let allows_delta = seen.is_some_and(|before| intent.allows_delta_since(before));
+        let counted_at_ms = intent
+            .effect
+            .coordination_rules()
+            .counts_changes
+            .then_some(write.now_ms);
+        let allows_delta = seen.is_some_and(|before| intent.may_replicate_as_delta_of(before));
         let (bytes_max, now_ms) = (intent.record_bytes_max(), write.now_ms);
         match self.apply_write_by_mode(location, seen, intent)? {
             ClientWriteOutcome::NewVersion {
@@ -107,9 +111,12 @@ impl Replica {
                     delta.partial.omit_unchanged_fields(before);
                     delta
                 });
-                let count = counted_at_ms
-                    .and_then(|now_ms| version_set.rules().count_changed_fields(seen, now_ms));
-                let new = encode_record(&location.key, version_set, suspect);
+                let count = counted_at_ms.and_then(|now_ms| {
+                    version_set
+                        .mode_behavior()
+                        .count_changed_fields(seen, now_ms)
+                });
+                let new = encode_as_local_record(&location.key, version_set, suspect);
                 let LocalRecord::Present(stored) = &new else {
                     unreachable!("just encoded")
                 };
@@ -137,7 +144,7 @@ impl Replica {
                         known.record_replaced_ops(retry.op, &retry.context, issued_ms, now_ms);
                 }
                 if changed {
-                    entry.latest = encode_record(&location.key, known, suspect);
+                    entry.latest = encode_as_local_record(&location.key, known, suspect);
                 }
                 let LocalRecord::Present(stored) = &entry.latest else {
                     unreachable!("the operation was found in it")
@@ -198,7 +205,7 @@ impl Replica {
         if intent.remembers_retry
             && let ClientWriteOutcome::NewVersion { version_set, .. } = &mut outcome
         {
-            version_set.remember_retry(op, request_hash, at_ms);
+            version_set.record_write_as_retry(op, request_hash, at_ms);
         }
         Ok(outcome)
     }
@@ -232,7 +239,7 @@ impl Replica {
         incoming: VersionSet,
     ) -> Result<MergeOutcome, RemoteMergeError> {
         if location.is_hint() && incoming.counter().is_some() {
-            return merge_with_actor_choice(None, local, incoming, &mut self.dot_allocator);
+            return merge_given_actor_reason(None, local, incoming, &mut self.dot_allocator);
         }
         merge_remote_state(local, incoming, &mut self.dot_allocator)
     }

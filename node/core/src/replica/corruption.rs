@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use super::record_location::Location;
 use crate::storage::{
     RecordKey,
-    lost_range::{Gap, is_in_lost_range},
+    lost_range::{LostTokenRange, is_in_lost_range},
 };
 
 /// Identifies one occurrence of corruption in a record, so that a recovery cannot clear a later one.
@@ -56,7 +56,7 @@ pub(super) struct CorruptionTracker {
     by_location: BTreeMap<Location, TrackedCorruption>,
     by_id: BTreeMap<CorruptionId, Location>,
     /// The lost token ranges that no other replica can restore. New writes there replace the lost records.
-    pub(super) unrecoverable: Vec<Gap>,
+    pub(super) unrecoverable: Vec<LostTokenRange>,
 }
 
 impl CorruptionTracker {
@@ -127,7 +127,7 @@ impl CorruptionTracker {
 
     /// Stops tracking the unreadable keys in a lost token range that is now recovered. Most never existed, so
     /// no write would ever clear them. If one is really corrupt, the next access detects that again.
-    pub(super) fn on_lost_range_recovered(&mut self, gap: Gap) {
+    pub(super) fn on_lost_range_recovered(&mut self, gap: LostTokenRange) {
         self.retain(|key, overwritten| {
             overwritten || !(gap.overlaps(key.token, key.token) && gap.affects_bucket(key.bucket))
         });

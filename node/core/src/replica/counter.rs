@@ -87,7 +87,7 @@ impl CounterWriteState {
         }
         counter.expire(write.now_ms);
         let new_end = args.map_or(TtlWindowEnd::NEVER_EXPIRES, |args| {
-            counter.new_window_end(write.now_ms, args.lifetime)
+            counter.new_ttl_window_end(write.now_ms, args.lifetime)
         });
         let (actor, rule) =
             self.choose_actor(allocator, location, gc_epoch, local, &counter, new_end)?;
@@ -99,7 +99,7 @@ impl CounterWriteState {
             if !counter.within_shard_limit(actor, self.shards_max) {
                 return Err(Rejection::CounterFull);
             }
-            counter.assign_shard_to_window(actor, new_end);
+            counter.assign_shard_to_ttl_window(actor, new_end);
             let dot = counter.apply_increment(
                 actor,
                 increment,
@@ -145,7 +145,7 @@ impl CounterWriteState {
         let vector = if location.is_hint() {
             proof = local.and_then(|hint| {
                 self.fallback_shards
-                    .reusable_shard_vector(&location.key, gc_epoch, hint)
+                    .last_own_dot_if_shard_reusable(&location.key, gc_epoch, hint)
             });
             proof.as_ref()
         } else {
@@ -157,7 +157,7 @@ impl CounterWriteState {
             let actor = Actor { uuid, epoch };
             // Near the limit on duplicates, start a new shard, so that the old one keeps its increments' ids.
             let nears_limit =
-                counter.nears_duplicate_limit(actor, |dot| self.increment_ack_state(dot));
+                counter.unacked_exceed_duplicate_limit(actor, |dot| self.increment_ack_state(dot));
             !nears_limit && !counter.shard_expires_after(actor, new_end)
         });
         let actor = allocator.actor_for_write(vector);

@@ -3,7 +3,7 @@
 use super::{
     Replica,
     key_job::{ActiveKey, AwaitedStoreWrite, CompactionVoteRequest, JobRequester, Rejection},
-    local_record::encode_record,
+    local_record::encode_as_local_record,
     record_location::Location,
 };
 use crate::model::versions::{
@@ -14,7 +14,7 @@ use crate::model::versions::{
 impl Replica {
     /// Returns a compaction round number above all that this data directory has used. `None` if the node runs
     /// under a temporary UUID, or has exhausted its reserved numbers.
-    pub(crate) fn next_compaction_number(&mut self) -> Option<u64> {
+    pub(crate) fn next_compaction_round_number(&mut self) -> Option<u64> {
         let is_own = self.dot_allocator.uuid() == self.identity.uuid;
         is_own.then(|| self.dot_allocator.allocate_actor_epoch().ok())?
     }
@@ -29,9 +29,9 @@ impl Replica {
     ) -> AwaitedStoreWrite {
         let base = &vote.base;
         let uuid = self.dot_allocator.uuid();
-        self.update_intact_counter(entry, location, caller, |counter| {
+        self.update_counter_unless_suspect(entry, location, caller, |counter| {
             let is_counting = counter
-                .newest_actor_of(uuid)
+                .newest_actor_of_data_dir(uuid)
                 .is_some_and(|own| base.actors.contains(&own));
             let is_in_turn = counter.voted_round == base.round
                 || counter.voted_round < base.round && vote.is_first_vote;
@@ -51,13 +51,13 @@ impl Replica {
         caller: JobRequester,
         base: CompactedBase,
     ) -> AwaitedStoreWrite {
-        self.update_intact_counter(entry, location, caller, |counter| {
+        self.update_counter_unless_suspect(entry, location, caller, |counter| {
             counter.commit_compaction(base)
         })
     }
 
     /// Applies `change` to a counter. Rejects the job if it is absent or suspect, or `change` returns false.
-    fn update_intact_counter(
+    fn update_counter_unless_suspect(
         &mut self,
         entry: &mut ActiveKey,
         location: &Location,
@@ -76,7 +76,8 @@ impl Replica {
         if intact.and_then(VersionSet::counter) == Some(&counter) {
             return AwaitedStoreWrite::ForPendingWrites;
         }
-        entry.latest = encode_record(&location.key, VersionSet::from_counter(counter), false);
+        entry.latest =
+            encode_as_local_record(&location.key, VersionSet::from_counter(counter), false);
         AwaitedStoreWrite::ForNextWrite
     }
 }

@@ -16,11 +16,11 @@ use super::{
 use crate::{
     model::{
         limits::Limits,
-        versions::{ACTOR_EPOCHS_PER_LEASE, DotAllocator},
+        versions::{ACTOR_EPOCHS_PER_RESERVATION, DotAllocator},
     },
     storage::{
         Command,
-        data_dir_identity::{Identity, process_state::Lifecycle},
+        data_dir_identity::{Identity, process_state::ProcessLifecycleState},
     },
 };
 
@@ -29,7 +29,7 @@ use crate::{
 const TEMPORARY_UUID_EPOCH_LIMIT: u64 = u64::MAX / 2;
 
 impl Replica {
-    pub(crate) const fn set_lifecycle(&mut self, lifecycle: Lifecycle) {
+    pub(crate) const fn set_lifecycle(&mut self, lifecycle: ProcessLifecycleState) {
         self.lifecycle = lifecycle;
     }
 
@@ -97,7 +97,7 @@ impl Replica {
     /// cannot undo it.
     fn identity_to_store(&self) -> Identity {
         let ahead = if self.is_extending_lease {
-            ACTOR_EPOCHS_PER_LEASE
+            ACTOR_EPOCHS_PER_RESERVATION
         } else {
             0
         };

@@ -2,7 +2,7 @@
 
 use super::{
     key_job::{ActiveKey, AwaitedStoreWrite},
-    local_record::encode_record,
+    local_record::encode_as_local_record,
     record_location::Location,
 };
 
@@ -18,6 +18,7 @@ pub(super) fn expire(
     if !version_set.expire(before_ms) {
         return AwaitedStoreWrite::ForPendingWrites;
     }
-    entry.latest = encode_record(&location.key, version_set, entry.latest.may_lack_writes());
+    entry.latest =
+        encode_as_local_record(&location.key, version_set, entry.latest.may_lack_writes());
     AwaitedStoreWrite::ForNextWrite
 }

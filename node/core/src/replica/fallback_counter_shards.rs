@@ -107,7 +107,7 @@ impl FallbackShards {
     }
 
     /// Returns a vector with only this node's last dot, if `state` includes it and the shard can be reused.
-    pub(super) fn reusable_shard_vector(
+    pub(super) fn last_own_dot_if_shard_reusable(
         &self,
         key: &RecordKey,
         gc_epoch: GcEpoch,
@@ -158,7 +158,7 @@ mod tests {
             },
         );
         assert_eq!(
-            shards.reusable_shard_vector(&key, GcEpoch::new(5), &older),
+            shards.last_own_dot_if_shard_reusable(&key, GcEpoch::new(5), &older),
             None
         );
         shards.cache_delivered_hint(&key, &older, 0);
@@ -173,11 +173,11 @@ mod tests {
         );
         assert!(
             shards
-                .reusable_shard_vector(&key, GcEpoch::new(5), &hint)
+                .last_own_dot_if_shard_reusable(&key, GcEpoch::new(5), &hint)
                 .is_some()
         );
         assert_eq!(
-            shards.reusable_shard_vector(&key, GcEpoch::new(6), &hint),
+            shards.last_own_dot_if_shard_reusable(&key, GcEpoch::new(6), &hint),
             None
         );
         assert_eq!(shards.delivered_hint(&key, GcEpoch::new(6), 0), None);

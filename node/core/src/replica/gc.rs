@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::{
     Replica,
     key_job::{ActiveKey, GcRequest, JobRequester, JobResult, Rejection},
-    local_record::{LocalRecord, encode_record},
+    local_record::{LocalRecord, encode_as_local_record},
     record_location::Location,
 };
 use crate::model::versions::digest;
@@ -45,7 +45,7 @@ impl Replica {
                 return self.reject_gc(location, caller);
             }
             true => LocalRecord::Absent,
-            false => encode_record(&location.key, version_set.with_pruned_vector(), false),
+            false => encode_as_local_record(&location.key, version_set.with_pruned_vector(), false),
         };
         let result = JobResult::GcStarted(stored);
         self.job_results

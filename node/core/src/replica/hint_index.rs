@@ -103,7 +103,7 @@ impl HintIndex {
     }
 
     /// Returns how close the hints are to the limit on their bytes or on their number, in percent.
-    pub(crate) fn percent_of_limit(&self) -> usize {
+    pub(crate) fn capacity_used_percent(&self) -> usize {
         let percent = |used: usize, max: usize| used.saturating_mul(100) / max.max(1);
         percent(self.bytes, self.bytes_max).max(percent(self.count(), self.count_max))
     }
@@ -147,7 +147,7 @@ impl HintIndex {
     }
 
     /// Returns the replicas for which this node keeps a hint of the key.
-    pub(crate) fn owners_hinted_for(&self, key: &RecordKey) -> Vec<NodeId> {
+    pub(crate) fn hint_targets_for_key(&self, key: &RecordKey) -> Vec<NodeId> {
         let has_key = |(_, backlog): &(&NodeId, &HintsForOwner)| backlog.keys.contains_key(key);
         let owners = self.by_owner.iter().filter(has_key);
         owners.map(|(owner, _)| *owner).collect()

@@ -6,7 +6,7 @@ use crate::{replica::record_location::Location, storage::IoId};
 
 /// The batched read and write that the current group of jobs (slice) is accumulating.
 #[derive(Debug, Default)]
-pub(super) struct JobGroupIo {
+pub(super) struct JobGroupIoBatches {
     /// The number of open slices. Nested slices share the commands of the outermost one.
     pub(super) nesting_depth: usize,
     pub(super) read: BatchedRead,
@@ -40,7 +40,7 @@ pub(super) enum WriteKind {
     Move,
 }
 
-impl JobGroupIo {
+impl JobGroupIoBatches {
     /// Makes the next record start a new batch, so that it is not reordered before another write.
     pub(super) const fn close_batch(&mut self) {
         self.batch = None;

@@ -17,7 +17,7 @@ use super::{
 use crate::model::limits::Limits;
 
 /// Queued values from other nodes take at most `store_bytes_max` divided by this number.
-const QUEUE_BUDGET_DIVISOR: usize = 4;
+const QUEUED_BYTES_LIMIT_DIVISOR: usize = 4;
 
 impl Replica {
     /// Starts, queues or rejects a job for a key that has work in progress.
@@ -60,7 +60,7 @@ impl Replica {
         if entry.queue.len() >= limits.key_queue_max {
             return Some(Limit::KeyQueue);
         }
-        let bytes_max = limits.store_bytes_max / QUEUE_BUDGET_DIVISOR;
+        let bytes_max = limits.store_bytes_max / QUEUED_BYTES_LIMIT_DIVISOR;
         // Limit each key to half of the budget, so that one stalled read cannot block all other keys.
         let is_full = self.queued_bytes > bytes_max || entry.queued_bytes > bytes_max / 2;
         (is_full && job.peer_value_bytes() > 0).then_some(Limit::StoreQueueBytes)

@@ -182,7 +182,7 @@ pub(crate) struct ClientWriteJob {
 
 impl ClientWriteJob {
     /// True if the write may be replicated as a delta of the state `before` it.
-    pub(super) fn allows_delta_since(&self, before: &VersionSet) -> bool {
+    pub(super) fn may_replicate_as_delta_of(&self, before: &VersionSet) -> bool {
         // A delta would lack the operation ids of all but the first value of a restore.
         !matches!(self.effect, WriteEffect::Restore(_))
             && before
@@ -422,7 +422,7 @@ impl ActiveKey {
 
     /// Returns every record that the disk may hold when the next write of this key is applied. A full disk
     /// may reject any of the writes in progress. Empty bytes stand for no record.
-    pub(crate) fn possible_disk_records(&self) -> impl Iterator<Item = &[u8]> {
+    pub(crate) fn records_possibly_on_disk(&self) -> impl Iterator<Item = &[u8]> {
         let states = self
             .writes
             .iter()

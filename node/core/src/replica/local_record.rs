@@ -58,7 +58,11 @@ impl StoredRecord {
             .flat_map(|all| &all.by_value)
             .flatten();
         self.bytes.len()
-            + self.record.version_set.rules().decoded_memory_bytes()
+            + self
+                .record
+                .version_set
+                .mode_behavior()
+                .decoded_memory_bytes()
             + entries
                 .map(|entry| ENTRY_OVERHEAD_BYTES + entry.len())
                 .sum::<usize>()
@@ -121,7 +125,7 @@ impl LocalRecord {
 
 /// Encodes a key's versions and version vector (`version_set`) as its record, and returns that as its new
 /// state.
-pub(crate) fn encode_record(
+pub(crate) fn encode_as_local_record(
     key: &RecordKey,
     version_set: VersionSet,
     suspect: bool,
@@ -129,7 +133,7 @@ pub(crate) fn encode_record(
     encode_with_paxos_vote(key, version_set, suspect, None)
 }
 
-/// Encodes a key's versions and version vector as its record, like [`encode_record`], but with this
+/// Encodes a key's versions and version vector as its record, like [`encode_as_local_record`], but with this
 /// replica's Paxos vote.
 pub(crate) fn encode_with_paxos_vote(
     key: &RecordKey,
@@ -156,7 +160,7 @@ mod tests {
         let key = RecordKey::new(1, BucketId(2), "key".into());
         let version_set =
             fixtures::put(None, &mut fixtures::dot_allocator(1), 1, &[], Some("value"));
-        let LocalRecord::Present(stored) = encode_record(&key, version_set, false) else {
+        let LocalRecord::Present(stored) = encode_as_local_record(&key, version_set, false) else {
             panic!("expected a present record");
         };
         let (_, sibling) = stored.record.version_set.siblings().next().unwrap();

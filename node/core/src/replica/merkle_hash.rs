@@ -16,16 +16,16 @@ use xxhash_rust::xxh3::xxh3_64_with_secret;
 use crate::{
     model::versions::{ContextMacKey, HlcTimestamp, VersionSet, codec},
     replica::LocalRecord,
-    storage::{RecordKey, format, merkle_trie::Depth},
+    storage::{RecordKey, format, merkle_trie::MerkleDepth},
 };
 
-const SECRET_BYTES: usize = 192;
+const HASH_SECRET_BYTES: usize = 192;
 /// Values longer than this many bytes are hashed separately, not copied into the record's hash input.
 const INLINE_VALUE_BYTES_MAX: usize = 512;
 
 /// Hashes records with a secret of the cluster.
 pub(crate) struct RecordHasher {
-    secret: [u8; SECRET_BYTES],
+    secret: [u8; HASH_SECRET_BYTES],
     me: NodeId,
     scratch: BytesMut,
 }
@@ -38,7 +38,7 @@ impl fmt::Debug for RecordHasher {
 
 impl RecordHasher {
     pub(crate) fn new(cluster: &ContextMacKey, me: NodeId) -> Self {
-        let mut secret = [0; SECRET_BYTES];
+        let mut secret = [0; HASH_SECRET_BYTES];
         cluster.derive_secret("leaf hashes", &mut secret);
         Self {
             secret,
@@ -82,7 +82,11 @@ impl RecordHasher {
             out.put_u64_le(sibling.request_hash);
             out.put_u64_le(sibling.written_at_ms);
             out.put_u64_le(sibling.expires_at_ms.map_or(0, |at| at.saturating_add(1)));
-            out.put_u64_le(version_set.timestamp().map_or(0, HlcTimestamp::get));
+            out.put_u64_le(
+                version_set
+                    .ordering_timestamp()
+                    .map_or(0, HlcTimestamp::get),
+            );
             if let Some(content_type) = &sibling.content_type {
                 out.put_slice(content_type.as_str().as_bytes());
             }
@@ -126,10 +130,10 @@ impl RecordHasher {
 
     /// Returns a check value for stored leaf hashes. It depends on the hash key, the data directory,
     /// its boot counter, and the depth of the trees.
-    pub(crate) fn stored_tree_fingerprint(
+    pub(crate) fn stored_tree_check_value(
         &mut self,
         (uuid, boot): (NodeUuid, u64),
-        depth: Depth,
+        depth: MerkleDepth,
     ) -> u64 {
         self.begin_tagged_hash(boot, &uuid.get().to_le_bytes());
         self.scratch.put_u8(depth.bits());

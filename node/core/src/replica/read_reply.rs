@@ -24,7 +24,7 @@ const CONDITIONAL_READ_OP_IDS_MIN: usize = 8;
 impl Replica {
     /// Returns a cached record whose hash a read should send, so that replicas with identical bytes can omit
     /// them. The record may be outdated, but it is used only if a replica confirms the hash.
-    pub(crate) fn cached_record_to_validate(&self, key: &RecordKey) -> Option<Arc<StoredRecord>> {
+    pub(crate) fn record_for_conditional_read(&self, key: &RecordKey) -> Option<Arc<StoredRecord>> {
         let stored = self.cache.peek(&key.into())?;
         (stored.record.version_set.recent_op_count() >= CONDITIONAL_READ_OP_IDS_MIN)
             .then(|| Arc::clone(stored))
@@ -64,7 +64,7 @@ impl Replica {
                 digest = !suspect
                     && digest_threshold.is_some_and(|max| values_exceed_bytes(stored, max));
                 let bytes = if digest {
-                    without_values(key, &stored.record)
+                    encode_without_values(key, &stored.record)
                 } else {
                     stored.bytes.clone()
                 };
@@ -95,7 +95,7 @@ fn values_exceed_bytes(stored: &StoredRecord, max: u32) -> bool {
     stored.bytes.len() > max && values() > max
 }
 
-fn without_values(key: &RecordKey, record: &Record) -> Bytes {
+fn encode_without_values(key: &RecordKey, record: &Record) -> Bytes {
     let record = Record {
         version_set: record.version_set.without_values(),
         suspect: record.suspect,

@@ -30,11 +30,11 @@ struct RecordSize {
 
 impl RecordSize {
     fn measure(state: &VersionSet, encoded: usize, now_ms: u64) -> Self {
-        let visible = state.rules().conflicts(0).total_bytes;
+        let visible = state.mode_behavior().conflicts(0).total_bytes;
         let mut size = Self { encoded, visible };
         for (_, sibling) in state.siblings() {
             let bytes = sibling.value.as_ref().map_or(0, Bytes::len);
-            if sibling.is_live_value(now_ms) || state.rules().has_computed_value() {
+            if sibling.is_live_value(now_ms) || state.mode_behavior().has_computed_value() {
                 size.visible += bytes;
             } else {
                 size.encoded -= bytes;

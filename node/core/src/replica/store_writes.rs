@@ -49,7 +49,7 @@ impl Replica {
             }
             None if location.is_hint() => vec![Write::Delete { table, key }],
             Some(_) | None => {
-                record_chunks::store_writes_for_record(key, new, entry.possible_disk_records())
+                record_chunks::store_writes_for_record(key, new, entry.records_possibly_on_disk())
             }
         };
         entry.corrupt_bytes = None;
@@ -156,7 +156,7 @@ impl Replica {
         io_id: IoId,
         durable: bool,
     ) {
-        let records = match self.release_write_accounting(io_id) {
+        let records = match self.untrack_finished_write(io_id) {
             StoreWritePurpose::EpochLease { uuid, end } => {
                 return self.on_actor_epochs_reserved(uuid, end);
             }
@@ -164,7 +164,7 @@ impl Replica {
         };
         self.begin_job_group();
         for (location, _) in records {
-            let (mut entry, write) = self.take_oldest_write(&location, io_id);
+            let (mut entry, write) = self.take_key_and_oldest_write(&location, io_id);
             let new = write.state;
             self.hints.update_after_store_write(&location, &new);
             let old = std::mem::replace(&mut entry.durable, new.clone());
@@ -190,13 +190,12 @@ impl Replica {
     /// replicas. So every key must continue under a new actor id, or that dot could be allocated twice.
     pub(crate) fn on_disk_full(&mut self, io_ids: &mut u64, io_id: IoId) {
         self.dot_allocator.retire_actors();
-        let StoreWritePurpose::Records { records, .. } = self.release_write_accounting(io_id)
-        else {
+        let StoreWritePurpose::Records { records, .. } = self.untrack_finished_write(io_id) else {
             self.is_extending_lease = false;
             return;
         };
         for (location, _) in records {
-            let (mut entry, rejected) = self.take_oldest_write(&location, io_id);
+            let (mut entry, rejected) = self.take_key_and_oldest_write(&location, io_id);
             if entry.writes.is_empty() {
                 entry.latest = entry.durable.clone();
             }
@@ -208,7 +207,7 @@ impl Replica {
     }
 
     /// Releases the accounting of a write that the store has completed or rejected, and returns its purpose.
-    fn release_write_accounting(&mut self, io_id: IoId) -> StoreWritePurpose {
+    fn untrack_finished_write(&mut self, io_id: IoId) -> StoreWritePurpose {
         // Change feeds and index builds rely on writes completing in order, even across keys.
         assert!(
             self.last_completed_write < io_id,
@@ -245,7 +244,7 @@ impl Replica {
     }
 
     /// Removes a key from `active_keys`, and returns it together with its oldest in-flight write.
-    fn take_oldest_write(
+    fn take_key_and_oldest_write(
         &mut self,
         location: &Location,
         io_id: IoId,

@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     model::versions::{
-        Actor, EpochLeaseExhausted, HlcTimestamp, VersionSet, VersionVector,
+        Actor, ActorEpochsExhausted, HlcTimestamp, VersionSet, VersionVector,
         strong::{Ballot, Round, apply},
     },
     storage::{
@@ -51,11 +51,11 @@ struct AcceptorRecord {
 impl Replica {
     /// Returns a new Paxos round for this node's proposals. It is higher than `above`, and belongs to
     /// ring epoch `epoch` or a later one.
-    pub(crate) fn next_round(
+    pub(crate) fn allocate_paxos_round(
         &mut self,
         above: Round,
         epoch: RingEpoch,
-    ) -> Result<Round, EpochLeaseExhausted> {
+    ) -> Result<Round, ActorEpochsExhausted> {
         let sequence = above.sequence.next().get().max(epoch.get() << 32);
         Ok(Round {
             sequence: HlcTimestamp::new(sequence),
@@ -294,7 +294,7 @@ impl Replica {
         };
         let round = ballot.round;
         let own = round.actor.uuid == self.dot_allocator.uuid()
-            && self.dot_allocator.first_epoch_of_process() <= round.actor.epoch;
+            && self.dot_allocator.first_actor_epoch_of_process() <= round.actor.epoch;
         let accepted = AcceptorState {
             promised: round,
             accepted: true,
@@ -306,7 +306,7 @@ impl Replica {
 
     /// Stores a strong key's state from a repair or range transfer, if its ballot is above the local
     /// one. It counts as accepted in Paxos only if this replica has promised no higher round.
-    pub(super) fn store_repair_copy(
+    pub(super) fn store_strong_repair_copy(
         &self,
         entry: &mut ActiveKey,
         location: &Location,

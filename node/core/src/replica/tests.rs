@@ -21,7 +21,7 @@ fn merge(shared: &mut SharedState, key: &RecordKey, state: VersionSet) {
     let merge = IncomingMerge::from_peer_record(record, bytes, shared.replica.gc_epoch(key.token));
     shared
         .cx()
-        .submit_replica_job_for(JobRequester::Nobody, key, Job::Merge(merge));
+        .submit_job_for_requester(JobRequester::Nobody, key, Job::Merge(merge));
 }
 
 /// Returns the name of the test bucket that has this mode.
@@ -63,7 +63,7 @@ fn node_with_all_modes() -> (Fixture, Vec<VersionSet>) {
         .table_contents(Table::Objects)
         .into_iter()
         .map(|(key, bytes)| {
-            format::decode(&RecordKey::parse(&key).unwrap(), &bytes)
+            format::decode(&RecordKey::parse_store_key(&key).unwrap(), &bytes)
                 .unwrap()
                 .version_set
         });

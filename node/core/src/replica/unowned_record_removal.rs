@@ -53,7 +53,7 @@ impl Replica {
 
     /// Returns a write that forces an fsync, unless the records just scanned in `tokens` are already durable.
     pub(crate) fn fsync_barrier_if_needed(&self, tokens: RangeInclusive<u64>) -> Option<Write> {
-        let mut active = self.active_keys_durable_states(tokens);
+        let mut active = self.durable_states_of_active_keys(tokens);
         let is_synced =
             self.durable_writes && !active.any(|(key, _)| self.has_write_in_flight(key));
         (!is_synced).then(fsync_barrier_write)

@@ -31,28 +31,28 @@ use self::latency_baseline::RequestLatencyTracker;
 use crate::model::transfer_time_share::TransferShare;
 
 /// A time share of 100 %. Shares are given in thousandths.
-pub(crate) const TIME_SHARE_FULL: u32 = 1_000;
-const TIME_SHARE_MIN: u32 = 20;
+pub(crate) const TIME_SHARE_FULL_PERMILLE: u32 = 1_000;
+const TIME_SHARE_MIN_PERMILLE: u32 = 20;
 /// How much background work's share of the time grows in each measurement window without overload,
 /// in thousandths. It rises from its minimum to half of the time in 30 s.
-const TIME_SHARE_INCREMENT: u32 = 3;
+const TIME_SHARE_INCREMENT_PERMILLE: u32 = 3;
 const MEASUREMENT_WINDOW: Duration = Duration::from_millis(200);
 /// The length of a cycle, in measurement windows. All background jobs pause in the first
 /// `BASELINE_PAUSE_WINDOWS` windows of each cycle, so that request latency can be measured without them.
 const BASELINE_CYCLE_WINDOWS: u32 = 16;
 const BASELINE_PAUSE_WINDOWS: u32 = 2;
 /// A background job's step can still slow down requests for this many measurement windows afterwards.
-const COOLDOWN_WINDOWS: u32 = 1;
+const STEP_AFTEREFFECT_WINDOWS: u32 = 1;
 /// The node counts as idle after this many measurement windows without a completed request.
 const IDLE_AFTER_WINDOWS: u32 = 25;
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// The most network round trips that a request needs without contention: forwarding, Paxos phase 1,
 /// and the write.
-const REQUEST_ROUND_TRIPS: u32 = 3;
+const ROUND_TRIPS_PER_REQUEST_MAX: u32 = 3;
 
 /// The time charged to a transfer per record and per KiB: roughly the cost in the storage engine.
-const COST_PER_RECORD: Duration = Duration::from_micros(6);
-const COST_PER_KIB: Duration = Duration::from_micros(6);
+const TRANSFER_TIME_PER_RECORD: Duration = Duration::from_micros(6);
+const TRANSFER_TIME_PER_KIB: Duration = Duration::from_micros(6);
 
 /// One batch of records moved by a rebuild, a ring change or hinted handoff.
 #[derive(Clone, Copy, Debug)]
@@ -142,7 +142,7 @@ pub(crate) struct BackgroundThrottle {
 impl Default for BackgroundThrottle {
     fn default() -> Self {
         Self {
-            share: TIME_SHARE_FULL,
+            share: TIME_SHARE_FULL_PERMILLE,
             transfer_share: TransferShare::default(),
             next_transfer_at: Instant::START,
             round_trip_max: Duration::ZERO,
@@ -196,8 +196,8 @@ impl BackgroundThrottle {
         let mut any = false;
         for latency in &mut self.latencies {
             any |= latency.end_measurement_window(
-                self.windows_since_job > COOLDOWN_WINDOWS,
-                self.round_trip_max * REQUEST_ROUND_TRIPS,
+                self.windows_since_job > STEP_AFTEREFFECT_WINDOWS,
+                self.round_trip_max * ROUND_TRIPS_PER_REQUEST_MAX,
             );
         }
         self.idle_windows = if any {
@@ -207,20 +207,21 @@ impl BackgroundThrottle {
         };
         let is_busy = max < 4 * in_flight;
         if !is_busy && self.idle_windows >= IDLE_AFTER_WINDOWS {
-            self.share = TIME_SHARE_FULL;
+            self.share = TIME_SHARE_FULL_PERMILLE;
         } else if is_busy
             || self
                 .latencies
                 .iter()
-                .any(RequestLatencyTracker::is_still_slow)
+                .any(RequestLatencyTracker::is_slow_recently_and_now)
         {
-            self.share = (self.share / 2).max(TIME_SHARE_MIN);
+            self.share = (self.share / 2).max(TIME_SHARE_MIN_PERMILLE);
         } else if !self
             .latencies
             .iter()
             .any(RequestLatencyTracker::has_too_many_slow_requests)
         {
-            self.share = (self.share + TIME_SHARE_INCREMENT).min(TIME_SHARE_FULL / 2);
+            self.share =
+                (self.share + TIME_SHARE_INCREMENT_PERMILLE).min(TIME_SHARE_FULL_PERMILLE / 2);
         }
         self.windows = self.windows.wrapping_add(1);
     }
@@ -230,7 +231,7 @@ impl BackgroundThrottle {
     fn baseline_measurement_pause(&self) -> Duration {
         let window = self.windows % BASELINE_CYCLE_WINDOWS;
         let left = match window {
-            _ if self.share == TIME_SHARE_FULL => 0,
+            _ if self.share == TIME_SHARE_FULL_PERMILLE => 0,
             0..BASELINE_PAUSE_WINDOWS => BASELINE_PAUSE_WINDOWS - window,
             _ if window + 1 == BASELINE_CYCLE_WINDOWS => BASELINE_PAUSE_WINDOWS + 1,
             _ => 0,
@@ -245,12 +246,12 @@ impl BackgroundThrottle {
 
     /// Returns the share of time, in thousandths, that another node's background job may use on
     /// this node. Call it after each step of that job.
-    pub(crate) fn grant_background_share(&mut self) -> u32 {
+    pub(crate) fn grant_time_share_to_peer_job(&mut self) -> u32 {
         self.job_ran_in_window = true;
         if self.baseline_measurement_pause().is_zero() {
             self.share
         } else {
-            TIME_SHARE_MIN
+            TIME_SHARE_MIN_PERMILLE
         }
     }
 
@@ -268,19 +269,20 @@ impl BackgroundThrottle {
         step: TransferBatchStats,
     ) -> Duration {
         let times = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
-        let cost = COST_PER_RECORD * times(step.records) + COST_PER_KIB * times(step.bytes >> 10);
+        let cost = TRANSFER_TIME_PER_RECORD * times(step.records)
+            + TRANSFER_TIME_PER_KIB * times(step.bytes >> 10);
         self.add_job_time(BackgroundJob::Transfer, cost);
         self.job_ran_in_window = true;
         let share = self
             .share
             .min(step.peer_share)
             .max(self.transfer_share.thousandths());
-        if share >= TIME_SHARE_FULL || cost.is_zero() {
+        if share >= TIME_SHARE_FULL_PERMILLE || cost.is_zero() {
             return Duration::ZERO;
         }
         // Compensate for the measurement pauses, so that they do not reduce the share. They begin a window
         // early, and may end a window late.
-        let period = cost * TIME_SHARE_FULL / share
+        let period = cost * TIME_SHARE_FULL_PERMILLE / share
             * (BASELINE_CYCLE_WINDOWS - BASELINE_PAUSE_WINDOWS - 2)
             / BASELINE_CYCLE_WINDOWS;
         self.next_transfer_at = self.next_transfer_at.max(step.started_at) + period;
@@ -314,7 +316,7 @@ impl BackgroundThrottle {
 }
 
 fn pause_for_time_share(share: u32, step: Duration) -> Duration {
-    let pause = step * (TIME_SHARE_FULL - share) / share;
+    let pause = step * (TIME_SHARE_FULL_PERMILLE - share) / share;
     pause.min(PAUSE_MAX)
 }
 
@@ -332,7 +334,7 @@ mod tests {
     /// Returns the percentage of time that transfers get on an overloaded node, if each step takes `step_ms`.
     fn transfer_time_percent(percent: u8, step_ms: u64) -> u128 {
         let mut governor = BackgroundThrottle {
-            share: TIME_SHARE_MIN,
+            share: TIME_SHARE_MIN_PERMILLE,
             ..BackgroundThrottle::default()
         };
         governor.transfer_share = TransferShare {
@@ -347,7 +349,7 @@ mod tests {
                     records: 1_000,
                     bytes: 0,
                     started_at,
-                    peer_share: TIME_SHARE_MIN,
+                    peer_share: TIME_SHARE_MIN_PERMILLE,
                 };
                 started_at = now + governor.pause_after_transfer(now, step);
             }
@@ -373,7 +375,7 @@ mod tests {
             records: 100_000,
             bytes: 1 << 30,
             started_at: after(0),
-            peer_share: TIME_SHARE_FULL,
+            peer_share: TIME_SHARE_FULL_PERMILLE,
         };
         assert_eq!(
             BackgroundThrottle::default().pause_after_transfer(after(0), step),
@@ -395,7 +397,7 @@ mod tests {
             }
             governor.adjust_share_if_window_ended(after(window * 200), 1, 100);
         }
-        assert_eq!(governor.background_share(), TIME_SHARE_FULL / 2);
+        assert_eq!(governor.background_share(), TIME_SHARE_FULL_PERMILLE / 2);
         for window in 11..=13 {
             for _ in 0..100 {
                 governor.record_client_latency(RequestKind::Put, Duration::from_millis(300));
@@ -403,15 +405,15 @@ mod tests {
             governor.adjust_share_if_window_ended(after(window * 200), 1, 100);
         }
         let busy = governor.background_share();
-        assert!(busy < TIME_SHARE_FULL / 4, "{busy}");
+        assert!(busy < TIME_SHARE_FULL_PERMILLE / 4, "{busy}");
         assert!(
             Duration::from_millis(30) < governor.pause_for_step_duration(Duration::from_millis(10))
         );
         for window in 14..14 + u64::from(IDLE_AFTER_WINDOWS) {
-            assert!(governor.background_share() < TIME_SHARE_FULL);
+            assert!(governor.background_share() < TIME_SHARE_FULL_PERMILLE);
             governor.adjust_share_if_window_ended(after(window * 200), 0, 100);
         }
-        assert_eq!(governor.background_share(), TIME_SHARE_FULL);
+        assert_eq!(governor.background_share(), TIME_SHARE_FULL_PERMILLE);
     }
 
     #[test]
@@ -430,7 +432,7 @@ mod tests {
         for window in 0..50 {
             governor.adjust_share_if_window_ended(after(window * 200), 90, 100);
         }
-        assert_eq!(governor.background_share(), TIME_SHARE_MIN);
+        assert_eq!(governor.background_share(), TIME_SHARE_MIN_PERMILLE);
         assert!(governor.pause_for_step_duration(Duration::from_mins(1)) <= PAUSE_MAX);
     }
 
@@ -501,16 +503,19 @@ mod tests {
                     governor.record_client_latency(RequestKind::Put, Duration::from_millis(ms));
                 }
                 // At the minimum share of time, the job pauses for longer than a measurement window.
-                if window % 10 == 0 || governor.background_share() > TIME_SHARE_MIN {
+                if window % 10 == 0 || governor.background_share() > TIME_SHARE_MIN_PERMILLE {
                     governor.pause_for_step_duration(Duration::from_millis(30));
                 }
                 governor.adjust_share_if_window_ended(after(at), 1, 100);
             }
             governor.background_share()
         };
-        assert_eq!(windows(&mut governor, 64, 5), TIME_SHARE_FULL / 2);
-        assert_eq!(windows(&mut governor, 5, 40), TIME_SHARE_MIN);
-        assert_eq!(windows(&mut governor, 400, 40), TIME_SHARE_FULL / 2);
+        assert_eq!(windows(&mut governor, 64, 5), TIME_SHARE_FULL_PERMILLE / 2);
+        assert_eq!(windows(&mut governor, 5, 40), TIME_SHARE_MIN_PERMILLE);
+        assert_eq!(
+            windows(&mut governor, 400, 40),
+            TIME_SHARE_FULL_PERMILLE / 2
+        );
     }
 
     #[test]
@@ -530,8 +535,8 @@ mod tests {
             }
             governor.background_share()
         };
-        assert_eq!(share_after(0..50, 5), TIME_SHARE_FULL / 2);
-        assert_eq!(share_after(50..70, 100), TIME_SHARE_MIN);
+        assert_eq!(share_after(0..50, 5), TIME_SHARE_FULL_PERMILLE / 2);
+        assert_eq!(share_after(50..70, 100), TIME_SHARE_MIN_PERMILLE);
     }
 
     #[test]
@@ -547,8 +552,8 @@ mod tests {
             };
             governor.pause_after_transfer(after(ms), step).as_millis()
         };
-        assert_eq!(pause(0, TIME_SHARE_FULL), 0);
-        assert_eq!(pause(100, TIME_SHARE_FULL / 2), 9);
+        assert_eq!(pause(0, TIME_SHARE_FULL_PERMILLE), 0);
+        assert_eq!(pause(100, TIME_SHARE_FULL_PERMILLE / 2), 9);
         assert_eq!(pause(200, 0), 18, "the transfer share is the minimum");
     }
 }

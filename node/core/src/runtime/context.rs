@@ -21,7 +21,7 @@ use crate::{
         peer_latency::PeerLatencies,
     },
     effect::{
-        internal_message::LocalResultNotice,
+        internal_message::LocalWorkResult,
         node_io::{ClockReading, NodeOutput},
         observability_event::Event,
         outbox::Outbox,
@@ -41,12 +41,12 @@ use crate::{
     runtime::{
         background_throttle::{BackgroundThrottle, RequestKind},
         long_poll_permits::LongPollReadPermits,
-        operation_inputs::{Flow, Input, OperationFlags},
+        operation_inputs::{Input, OperationFlags, StepOutcome},
         read_repair::ReadRepairs,
     },
     storage::{
-        RecordKey, data_dir_identity::process_state::Lifecycle, gc_epochs::slot_of_token,
-        lost_range::is_in_lost_range,
+        RecordKey, data_dir_identity::process_state::ProcessLifecycleState,
+        gc_epochs::slot_of_token, lost_range::is_in_lost_range,
     },
 };
 
@@ -55,10 +55,10 @@ use crate::{
 /// The trait is declared beside [`Cx`], through which one operation starts another.
 pub(crate) trait Operation: Any + Debug + Send {
     /// Handles one input.
-    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow;
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> StepOutcome;
 
     /// Returns when the operation's next [`Input::Timeout`] is due.
-    fn wait_for_next_timeout(&self) -> Flow;
+    fn wait_for_next_timeout(&self) -> StepOutcome;
 
     /// Returns the properties by which the operation is indexed. Called once, when the operation starts.
     fn operation_flags(&self) -> OperationFlags {
@@ -169,13 +169,13 @@ impl Cx<'_> {
         *self.load
     }
 
-    /// Calls [`reserve_memory`](Self::reserve_memory) for a record that a get has read.
+    /// Calls [`reserve_read_result_memory`](Self::reserve_memory) for a record that a get has read.
     pub(crate) fn reserve_record_memory(
         &mut self,
         origin: &mut Origin,
         record: &StoredRecord,
     ) -> Result<(), ErrorBody> {
-        self.reserve_memory(origin, record.bytes.len())
+        self.reserve_read_result_memory(origin, record.bytes.len())
     }
 
     /// Charges a large result of a get or query to the request memory limit, until the reply is sent.
@@ -183,7 +183,7 @@ impl Cx<'_> {
     /// # Errors
     ///
     /// `overloaded` if the requests in progress already use too much memory. The read must then fail.
-    pub(crate) fn reserve_memory(
+    pub(crate) fn reserve_read_result_memory(
         &mut self,
         origin: &mut Origin,
         size: usize,
@@ -199,8 +199,8 @@ impl Cx<'_> {
     }
 
     /// Reserves memory for a large record read before a write, and adds its size to `reserved`, which the
-    /// caller must [release](Self::release_memory). Fails like [`reserve_memory`](Self::reserve_memory).
-    pub(crate) fn reserve_memory_for_write(
+    /// caller must [release](Self::release_memory). Fails like [`reserve_read_result_memory`](Self::reserve_memory).
+    pub(crate) fn reserve_pre_read_memory(
         &mut self,
         reserved: &mut usize,
         record: &StoredRecord,
@@ -251,9 +251,9 @@ impl Cx<'_> {
                 } else if let (RequestUrgency::Background, Response::Got(got)) =
                     (urgency, &mut response)
                 {
-                    got.background_share = Some(self.governor.grant_background_share());
+                    got.background_share = Some(self.governor.grant_time_share_to_peer_job());
                 }
-                *self.load.open_count_mut(urgency) -= 1;
+                *self.load.count_for_urgency_mut(urgency) -= 1;
                 self.load.bytes -= bytes;
                 self.out.push(NodeOutput::Reply { id, response });
             }
@@ -278,21 +278,25 @@ impl Cx<'_> {
                 self.load.bytes -= bytes;
                 self.out.notify_operation(
                     query,
-                    LocalResultNotice::ReadResponse(number, Box::new(response)),
+                    LocalWorkResult::ReadResponse(number, Box::new(response)),
                 );
             }
         }
     }
 
     /// Ends an operation with this response.
-    pub(crate) fn finish_with(&mut self, origin: Origin, response: Response) -> Flow {
+    pub(crate) fn finish_with_response(
+        &mut self,
+        origin: Origin,
+        response: Response,
+    ) -> StepOutcome {
         self.reply(origin, response);
-        Flow::Finished
+        StepOutcome::Finished
     }
 
     /// Ends an operation with this error.
-    pub(crate) fn fail_with(&mut self, origin: Origin, error: ErrorBody) -> Flow {
-        self.finish_with(origin, Response::Error(error))
+    pub(crate) fn finish_with_error(&mut self, origin: Origin, error: ErrorBody) -> StepOutcome {
+        self.finish_with_response(origin, Response::Error(error))
     }
 
     /// Starts an operation. It enters the node's table before any operation gets another input.
@@ -301,7 +305,7 @@ impl Cx<'_> {
     }
 
     /// Runs `submit`, batching the jobs it submits into one store read and one write. Each job is still
-    /// checked and completed individually. Submit at most [`Limits::keys_per_job_group`] jobs.
+    /// checked and completed individually. Submit at most [`Limits::keys_per_replica_job_group`] jobs.
     pub(crate) fn batch_replica_jobs<T>(&mut self, submit: impl FnOnce(&mut Self) -> T) -> T {
         self.replica.begin_job_group();
         let result = submit(self);
@@ -315,10 +319,10 @@ impl Cx<'_> {
         location: impl Into<Location>,
         job: Job,
     ) {
-        self.submit_replica_job_for(JobRequester::Op(op), location, job);
+        self.submit_job_for_requester(JobRequester::Op(op), location, job);
     }
 
-    pub(crate) fn submit_replica_job_for(
+    pub(crate) fn submit_job_for_requester(
         &mut self,
         caller: JobRequester,
         location: impl Into<Location>,
@@ -361,7 +365,7 @@ impl Cx<'_> {
             merge.may_vote = self.may_vote_in_paxos(record_key)
                 && self.is_paxos_round_valid(record_key, ballot.round);
         } else if let Job::Merge(merge) | Job::MergeSynced(merge) = &job
-            && let Some(timestamp) = merge.incoming.timestamp()
+            && let Some(timestamp) = merge.incoming.ordering_timestamp()
             && !self.clock.advance_past_timestamp(timestamp, self.now)
         {
             // The record's timestamp is in the future. Report that, but merge the record: otherwise
@@ -380,7 +384,7 @@ impl Cx<'_> {
     pub(crate) fn delete_stale_index_entry(&mut self, key: &RecordKey, entry: Bytes) {
         let bucket = self.cluster.catalogue.info(key.bucket);
         let indexes = bucket.map_or(&[][..], |bucket| &bucket.indexes);
-        self.submit_replica_job_for(
+        self.submit_job_for_requester(
             JobRequester::Nobody,
             key,
             Job::DeleteIndexEntry(entry, indexes.into()),
@@ -388,14 +392,17 @@ impl Cx<'_> {
     }
 
     /// Whether copies on this node may count towards a quorum.
-    pub(crate) fn counts_toward_quorums(&self) -> bool {
+    pub(crate) fn local_copies_count_for_quorum(&self) -> bool {
         self.cluster.may_count_for_quorum(self.replica.lifecycle())
     }
 
     /// Whether this node may act as a Paxos acceptor for a strongly consistent key: the cluster
     /// configuration lists its current data directory, and that directory has lost no data.
     pub(crate) fn may_vote_in_paxos(&self, record_key: &RecordKey) -> bool {
-        let directory = self.cluster.config.acceptor_data_dir_id(self.cluster.me);
+        let directory = self
+            .cluster
+            .config
+            .paxos_acceptor_data_dir_id(self.cluster.me);
         let is_local = || {
             !self
                 .cluster
@@ -404,8 +411,9 @@ impl Cx<'_> {
                 .any(|node| self.cluster.is_in_remote_site(node))
         };
         let lifecycle = self.replica.lifecycle();
-        (lifecycle == Lifecycle::Serving || (lifecycle == Lifecycle::ServingSite && is_local()))
-            && directory == Some(self.replica.identity().uuid)
+        (lifecycle == ProcessLifecycleState::Serving
+            || (lifecycle == ProcessLifecycleState::ServingSite && is_local()))
+            && directory == Some(self.replica.data_dir_identity().uuid)
             && self.cluster.is_owned_here(record_key)
             && !is_in_lost_range(
                 &self.replica.non_voting_gaps,
@@ -423,7 +431,7 @@ impl Cx<'_> {
     }
 
     /// True if this node's copy of a strongly consistent key may count in a read quorum as Paxos-accepted.
-    pub(crate) fn counts_as_paxos_accepted(
+    pub(crate) fn is_local_copy_paxos_accepted(
         &self,
         record_key: &RecordKey,
         state: &LocalRecord,
@@ -447,7 +455,7 @@ impl Cx<'_> {
     /// True if this data directory may lack records that its node has acknowledged.
     pub(crate) fn must_rebuild_local_data(&self) -> bool {
         self.cluster
-            .must_rebuild_local_data(self.replica.identity())
+            .must_rebuild_local_data(self.replica.data_dir_identity())
     }
 
     /// The job that moves a record into the quarantine, where only operators see it.
@@ -456,7 +464,7 @@ impl Cx<'_> {
     }
 
     /// Tells a peer that its record was read under an outdated GC epoch, and sends it the current one.
-    pub(crate) fn send_gc_epoch(&mut self, to: NodeId, token: u64) {
+    pub(crate) fn reject_stale_gc_epoch(&mut self, to: NodeId, token: u64) {
         let slot = slot_of_token(token);
         let gc_epoch = self.replica.gc_epochs.epoch_of_slot(slot);
         if to != self.cluster.me {
@@ -471,13 +479,13 @@ impl Cx<'_> {
     pub(crate) fn check_gc_epoch(&mut self, from: NodeId, token: u64, gc_epoch: GcEpoch) -> bool {
         let is_current = self.replica.gc_epoch(token) <= gc_epoch;
         if !is_current {
-            self.send_gc_epoch(from, token);
+            self.reject_stale_gc_epoch(from, token);
         }
         is_current
     }
 
     /// True if new requests should prefer other nodes, because this one is draining, unresponsive or slow.
-    pub(crate) fn should_avoid(&self, node: NodeId) -> bool {
+    pub(crate) fn should_avoid_node(&self, node: NodeId) -> bool {
         self.is_draining_or_suspect(node) || self.latencies.health.is_lagging(node, self.now.mono)
     }
 
@@ -497,7 +505,7 @@ impl Cx<'_> {
         let proposer = self
             .latencies
             .health
-            .active_proposer(key.token, self.now.mono);
+            .recent_paxos_proposer(key.token, self.now.mono);
         proposer.filter(|node| !self.is_node_draining(*node))
     }
 
@@ -514,7 +522,7 @@ impl Cx<'_> {
                 own,
                 self.is_draining_or_suspect(*node),
                 self.cluster.is_in_remote_site(*node),
-                self.should_avoid(*node),
+                self.should_avoid_node(*node),
                 self.latencies.expected_latency(*node),
             )
         });
@@ -529,7 +537,7 @@ impl Cx<'_> {
         }
         // Remote sites have few latency samples, so also use gossip's round-trip time. Cap it, because a past
         // stall can inflate it to seconds.
-        let round_trip = self.cluster.gossip.round_trip(node);
+        let round_trip = self.cluster.gossip.round_trip_time(node);
         let round_trip = round_trip.min(self.limits.replica_timeout_max);
         limit.max(round_trip + round_trip / 4 + self.limits.replica_timeout_min)
     }
@@ -561,7 +569,7 @@ impl Cx<'_> {
     /// A unix time in milliseconds that every correct clock in the cluster has passed. None if the
     /// cluster's time is unknown.
     pub(crate) fn time_lower_bound_ms(&self) -> Option<u64> {
-        self.clock.min_cluster_time_ms(self.now)
+        self.clock.cluster_time_lower_bound_ms(self.now)
     }
 
     /// Returns the next timestamp for a last-write-wins write. `Err` says why none can be issued now.
@@ -581,7 +589,7 @@ impl Cx<'_> {
     }
 
     /// Rejects a request that was sent under another configuration epoch, and returns ours to the sender.
-    pub(crate) fn reject_stale_epoch(&mut self, to: NodeId, id: RpcId) {
+    pub(crate) fn reject_stale_config_epoch(&mut self, to: NodeId, id: RpcId) {
         let message = RingMessage::StaleEpoch(self.cluster.config.to_bytes().into());
         self.out
             .send(to, TrafficClass::Data, Message::Ring { id, message });

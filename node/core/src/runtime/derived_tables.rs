@@ -189,7 +189,7 @@ impl DerivedTables<'_> {
     }
 
     /// Adds each table's invalidation to the batch that deletes the store's loss marker.
-    pub(crate) fn invalidate_on_disk(self, loss: RecordLossEvent, batch: &mut Vec<Write>) {
+    pub(crate) fn add_invalidation_writes(self, loss: RecordLossEvent, batch: &mut Vec<Write>) {
         batch.extend(
             self.tables
                 .iter()

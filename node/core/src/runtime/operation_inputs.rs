@@ -7,10 +7,9 @@ use quorate_wire::{Cause, ErrorBody, ErrorCode};
 use super::request_origin::Origin;
 use crate::{
     effect::{
-        internal_message::LocalResultNotice, node_io::RequestId,
-        request_tracking::timeline::CallKind,
+        internal_message::LocalWorkResult, node_io::RequestId, request_tracking::timeline::CallKind,
     },
-    message::{Message, RpcId, rpc::Call},
+    message::{Message, RpcId, rpc::RpcRequest},
     replica::{JobResult, PaxosResult},
     storage::{RecordKey, gc_epochs::slot_of_token},
 };
@@ -25,8 +24,8 @@ pub(crate) enum Input {
     /// A node has replied to one of the operation's requests.
     Reply(Reply),
     /// Another component of this node has finished work for the operation.
-    Notice(LocalResultNotice),
-    /// The timeout that the operation returned in its last [`Flow`] has expired.
+    Notice(LocalWorkResult),
+    /// The timeout that the operation returned in its last [`StepOutcome`] has expired.
     Timeout,
     /// The client has cancelled the request. It must still get exactly one response, now or later.
     Cancel,
@@ -39,7 +38,7 @@ pub(crate) enum Input {
 
 impl Input {
     /// Returns the peer or disk call that this input completes, for the request's timeline.
-    pub(super) fn completed_timeline_call(&self, me: NodeId) -> Option<(NodeId, CallKind)> {
+    pub(super) fn completed_call_for_timeline(&self, me: NodeId) -> Option<(NodeId, CallKind)> {
         match self {
             Self::Reply(reply) => match &reply.body {
                 ReplyBody::Message(message) => {
@@ -48,14 +47,14 @@ impl Input {
                 // Only a forward ends here. Other calls are resent to the same node, and stay open.
                 ReplyBody::StaleEpoch => Some((reply.from, CallKind::Forward)),
             },
-            Self::Notice(LocalResultNotice::JobDone(done)) => {
+            Self::Notice(LocalWorkResult::JobDone(done)) => {
                 let is_syncing = matches!(
                     done,
                     JobResult::Coordinated { .. } | JobResult::Strong(PaxosResult::Proposed { .. })
                 );
                 (!is_syncing).then_some((me, CallKind::Disk))
             }
-            Self::Notice(LocalResultNotice::Repaired(repaired)) => {
+            Self::Notice(LocalWorkResult::Repaired(repaired)) => {
                 Some((repaired.replica, CallKind::Write))
             }
             Self::Notice(_)
@@ -67,7 +66,7 @@ impl Input {
     }
 }
 
-/// A node's reply. It may be late, or a duplicate: a `Gather` drops those.
+/// A node's reply. It may be late, or a duplicate: a `ScatterGather` drops those.
 #[derive(Debug)]
 pub(crate) struct Reply {
     pub(crate) from: NodeId,
@@ -91,7 +90,7 @@ pub(crate) enum ReplyBody {
 
 impl Reply {
     /// Returns the content, if this is the reply to a call of type `C`.
-    pub(crate) fn into_typed_reply<C: Call>(self) -> Option<C::Reply> {
+    pub(crate) fn into_typed_reply<C: RpcRequest>(self) -> Option<C::Reply> {
         match self.body {
             ReplyBody::Message(message) => C::reply(message),
             ReplyBody::StaleEpoch => None,
@@ -101,7 +100,7 @@ impl Reply {
 
 /// Whether an operation continues after a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Flow {
+pub(crate) enum StepOutcome {
     /// The operation continues, with a timeout at this instant.
     WaitUntil(Instant),
     Finished,
@@ -114,7 +113,7 @@ pub(crate) struct OperationFlags {
     pub(crate) request: Option<RequestId>,
     /// The slots whose GC epochs cause an [`Input::GcEpochRaised`].
     pub(crate) gc_slots: WatchedGcSlots,
-    pub(crate) role: Option<ExclusiveKeyOperation>,
+    pub(crate) role: Option<ExclusiveKeyRole>,
     /// True if the operation serves another node's client. A node that shuts down waits for it.
     pub(crate) is_forwarded: bool,
     /// True if local writes count towards a quorum. Their results are then held back while the node may not
@@ -127,7 +126,7 @@ pub(crate) struct OperationFlags {
 
 impl OperationFlags {
     /// Returns the tags of an operation that `origin` can cancel, if that is a client.
-    pub(crate) fn cancellable_by(origin: Origin) -> Self {
+    pub(crate) fn cancellable_by_origin(origin: Origin) -> Self {
         let request = if let Origin::Client { id, .. } = origin {
             Some(id)
         } else {
@@ -158,7 +157,7 @@ impl WatchedGcSlots {
 
 /// A role that at most one operation per node and key may have.
 #[derive(Debug)]
-pub(crate) enum ExclusiveKeyOperation {
+pub(crate) enum ExclusiveKeyRole {
     /// The Paxos proposer of a strong key.
     Proposer(RecordKey),
     /// The recovery of a corrupt record.

@@ -5,7 +5,7 @@
 //! delivered to all operations; every other input is routed through an index. Long polls (*waiters*) can be
 //! very numerous, so configuration changes and timeouts are delivered to them in batches.
 //!
-//! To add an operation, implement the trait, ask peers through a `Gather`, and start it with [`Cx::spawn`].
+//! To add an operation, implement the trait, ask peers through a `ScatterGather`, and start it with [`Cx::spawn`].
 
 use std::{
     any::{Any, TypeId},
@@ -20,12 +20,12 @@ use quorate_ring::NodeId;
 pub(crate) use super::{
     context::Operation,
     operation_inputs::{
-        ExclusiveKeyOperation, Flow, Input, OperationFlags, Reply, ReplyBody, WatchedGcSlots,
+        ExclusiveKeyRole, Input, OperationFlags, Reply, ReplyBody, StepOutcome, WatchedGcSlots,
         cancelled_error,
     },
 };
 use crate::{
-    effect::{internal_message::LocalResultNotice, node_io::RequestId},
+    effect::{internal_message::LocalWorkResult, node_io::RequestId},
     message::{Message, RpcId},
     replica::OpHandle,
     runtime::context::Cx,
@@ -91,7 +91,7 @@ impl Operations {
     }
 
     fn insert(&mut self, handle: OpHandle, operation: Box<dyn Operation>) {
-        let Flow::WaitUntil(timeout) = operation.wait_for_next_timeout() else {
+        let StepOutcome::WaitUntil(timeout) = operation.wait_for_next_timeout() else {
             return;
         };
         let tags = operation.operation_flags();
@@ -103,12 +103,8 @@ impl Operations {
             .or_default();
         of_kind.insert((tags.gc_slots, handle));
         match &tags.role {
-            Some(ExclusiveKeyOperation::Proposer(key)) => {
-                self.proposers.insert(key.clone(), handle)
-            }
-            Some(ExclusiveKeyOperation::Recovery(key)) => {
-                self.recoveries.insert(key.clone(), handle)
-            }
+            Some(ExclusiveKeyRole::Proposer(key)) => self.proposers.insert(key.clone(), handle),
+            Some(ExclusiveKeyRole::Recovery(key)) => self.recoveries.insert(key.clone(), handle),
             None => None,
         };
         self.forwarded_count += usize::from(tags.is_forwarded);
@@ -137,16 +133,16 @@ impl Operations {
             of_kind.remove(&(tags.gc_slots, handle));
         }
         match &tags.role {
-            Some(ExclusiveKeyOperation::Proposer(key)) => self.proposers.remove(key),
-            Some(ExclusiveKeyOperation::Recovery(key)) => self.recoveries.remove(key),
+            Some(ExclusiveKeyRole::Proposer(key)) => self.proposers.remove(key),
+            Some(ExclusiveKeyRole::Recovery(key)) => self.recoveries.remove(key),
             None => None,
         };
         self.forwarded_count -= usize::from(tags.is_forwarded);
     }
 
     /// Removes an operation, or sets its next timeout.
-    pub(crate) fn reschedule_or_remove(&mut self, handle: OpHandle, flow: Flow) {
-        let Flow::WaitUntil(timeout) = flow else {
+    pub(crate) fn reschedule_or_remove(&mut self, handle: OpHandle, flow: StepOutcome) {
+        let StepOutcome::WaitUntil(timeout) = flow else {
             return self.remove(handle);
         };
         if let Some(running) = self.running.get_mut(&handle)
@@ -162,7 +158,7 @@ impl Operations {
     fn step(&mut self, cx: &mut Cx<'_>, handle: OpHandle, input: Input) {
         self.register_spawned(cx);
         // Record the reply even if the operation has ended, or its request's timeline would blame the peer.
-        if let Some((node, kind)) = input.completed_timeline_call(cx.cluster.me) {
+        if let Some((node, kind)) = input.completed_call_for_timeline(cx.cluster.me) {
             cx.out
                 .activity
                 .on_call_response(cx.now.mono, handle, node, kind);
@@ -182,7 +178,7 @@ impl Operations {
         cx.out.activity.set_current_request(cx.now, handle);
         let mut flow = running.operation.step(cx, input);
         cx.out.activity.clear_current_request();
-        if is_timeout && let Flow::WaitUntil(next) = &mut flow {
+        if is_timeout && let StepOutcome::WaitUntil(next) = &mut flow {
             *next = (*next).max(cx.now.mono + TIMEOUT_INTERVAL_MIN);
         }
         self.reschedule_or_remove(handle, flow);
@@ -219,7 +215,7 @@ impl Operations {
         &mut self,
         cx: &mut Cx<'_>,
         handle: OpHandle,
-        notice: LocalResultNotice,
+        notice: LocalWorkResult,
     ) {
         self.step(cx, handle, Input::Notice(notice));
     }
@@ -232,7 +228,7 @@ impl Operations {
 
     /// Wakes up to `WAKE_BATCH_MAX` operations whose timeout has expired.
     pub(crate) fn wake_timed_out_operations(&mut self, cx: &mut Cx<'_>) {
-        self.notify_batch_of_config_change(cx);
+        self.deliver_config_change_batch(cx);
         for _ in 0..WAKE_BATCH_MAX {
             match self.by_timeout.first() {
                 Some(&(timeout, handle)) if timeout <= cx.now.mono => {
@@ -272,10 +268,10 @@ impl Operations {
             self.notify_of_config_change(cx, handle);
         }
         self.replan_from = Some(OpHandle(0));
-        self.notify_batch_of_config_change(cx);
+        self.deliver_config_change_batch(cx);
     }
 
-    fn notify_batch_of_config_change(&mut self, cx: &mut Cx<'_>) {
+    fn deliver_config_change_batch(&mut self, cx: &mut Cx<'_>) {
         if let Some(from) = self.replan_from {
             let mut rest = self.running.range(from..).map(|(handle, _)| *handle);
             let batch: Vec<_> = rest.by_ref().take(WAKE_BATCH_MAX).collect();
@@ -325,10 +321,10 @@ impl Operations {
     }
 
     /// Calls `visit` on every running operation of type `O`.
-    pub(crate) fn visit_all<O: Operation>(
+    pub(crate) fn for_each_of_type<O: Operation>(
         &mut self,
         cx: &mut Cx<'_>,
-        visit: fn(&mut O, &mut Cx<'_>) -> Flow,
+        visit: fn(&mut O, &mut Cx<'_>) -> StepOutcome,
     ) {
         self.register_spawned(cx);
         for handle in self.handles_of_type::<O>() {
@@ -354,7 +350,7 @@ impl Operations {
     }
 
     /// See [`OperationFlags::counts_local_acks`].
-    pub(crate) fn counts_local_acks(&self, handle: OpHandle) -> bool {
+    pub(crate) fn op_counts_local_acks(&self, handle: OpHandle) -> bool {
         let running = self.running.get(&handle);
         running.is_some_and(|running| running.tags.counts_local_acks)
     }

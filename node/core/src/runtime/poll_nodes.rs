@@ -10,25 +10,25 @@ use quorate_ring::NodeId;
 use quorate_wire::Response;
 
 use crate::{
-    message::rpc::Call,
+    message::rpc::RpcRequest,
     runtime::{
         context::{Cx, Origin},
-        operation_table::{Flow, Input, Operation},
-        scatter_gather::Gather,
+        operation_table::{Input, Operation, StepOutcome},
+        scatter_gather::ScatterGather,
     },
 };
 
 /// Starts a poll. At its end, `report` builds the response; unresponsive nodes are then still pending.
-pub(crate) fn poll_nodes<C: Call + Clone>(
+pub(crate) fn poll_nodes<C: RpcRequest + Clone>(
     cx: &mut Cx<'_>,
     origin: Origin,
     nodes: impl IntoIterator<Item = NodeId>,
     call: &C,
     deadline: Instant,
-    report: impl Fn(&Cx<'_>, &Gather<C>) -> Response + Send + 'static,
+    report: impl Fn(&Cx<'_>, &ScatterGather<C>) -> Response + Send + 'static,
 ) {
     let handle = cx.out.new_op_handle();
-    let mut responses = Gather::new(handle);
+    let mut responses = ScatterGather::new(handle);
     responses.call_all(cx, nodes, call);
     let op = PollNodesOp {
         origin,
@@ -39,19 +39,19 @@ pub(crate) fn poll_nodes<C: Call + Clone>(
     cx.spawn(handle, op);
 }
 
-type ReportFn<C> = dyn Fn(&Cx<'_>, &Gather<C>) -> Response + Send;
+type ReportFn<C> = dyn Fn(&Cx<'_>, &ScatterGather<C>) -> Response + Send;
 
-struct PollNodesOp<C: Call> {
+struct PollNodesOp<C: RpcRequest> {
     origin: Origin,
-    responses: Gather<C>,
+    responses: ScatterGather<C>,
     report: Box<ReportFn<C>>,
     deadline: Instant,
 }
 
-impl<C: Call> Operation for PollNodesOp<C> {
-    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+impl<C: RpcRequest> Operation for PollNodesOp<C> {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> StepOutcome {
         match input {
-            Input::Reply(reply) => self.responses.record_reply(cx, reply),
+            Input::Reply(reply) => self.responses.unpack_and_record_reply(cx, reply),
             Input::Timeout => {}
             Input::Notice(_) | Input::Cancel | Input::ConfigChanged | Input::GcEpochRaised => {
                 return self.wait_for_next_timeout();
@@ -65,15 +65,15 @@ impl<C: Call> Operation for PollNodesOp<C> {
         {
             return self.wait_for_next_timeout();
         }
-        cx.finish_with(self.origin, (self.report)(cx, &self.responses))
+        cx.finish_with_response(self.origin, (self.report)(cx, &self.responses))
     }
 
-    fn wait_for_next_timeout(&self) -> Flow {
-        Flow::WaitUntil(self.deadline)
+    fn wait_for_next_timeout(&self) -> StepOutcome {
+        StepOutcome::WaitUntil(self.deadline)
     }
 }
 
-impl<C: Call> fmt::Debug for PollNodesOp<C> {
+impl<C: RpcRequest> fmt::Debug for PollNodesOp<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("PollNodesOp").field(&self.responses).finish()
     }

@@ -17,14 +17,14 @@ const MILLION: u32 = 1_000_000;
 /// The progress of one job.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ProgressMeter {
-    latest: Sample,
+    latest: ProgressSample,
     /// The rate is measured from this sample on.
-    rate_start: Sample,
-    next_rate_start: Sample,
+    rate_start: ProgressSample,
+    next_rate_start: ProgressSample,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Sample {
+struct ProgressSample {
     at: Instant,
     bytes: u64,
     millionths: u32,
@@ -33,7 +33,7 @@ struct Sample {
 impl ProgressMeter {
     /// Starts measuring from the given progress, which is zero unless the job is being resumed.
     pub(crate) const fn new(now: Instant, bytes: u64, millionths: u32) -> Self {
-        let sample = Sample {
+        let sample = ProgressSample {
             at: now,
             bytes,
             millionths,
@@ -47,7 +47,7 @@ impl ProgressMeter {
 
     /// Counts a step of `bytes`, after which `millionths` of the job are done.
     pub(crate) fn record_progress(&mut self, now: Instant, bytes: u64, millionths: u32) {
-        self.latest = Sample {
+        self.latest = ProgressSample {
             at: now,
             bytes: self.latest.bytes.saturating_add(bytes),
             millionths,

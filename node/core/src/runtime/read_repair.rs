@@ -15,7 +15,7 @@ use quorate_ring::NodeId;
 use crate::{
     cluster::Cluster,
     effect::{
-        internal_message::{LocalResultNotice, RepairFailure, RepairOutcome},
+        internal_message::{LocalWorkResult, RepairFailure, RepairOutcome},
         observability_event::Event,
         outbox::Outbox,
     },
@@ -261,7 +261,7 @@ fn notify_waiters(
     for op in waiting {
         let rejection = rejection.cloned();
         let repaired = RepairOutcome { replica, rejection };
-        out.notify_operation(op, LocalResultNotice::Repaired(repaired));
+        out.notify_operation(op, LocalWorkResult::Repaired(repaired));
     }
 }
 

@@ -52,12 +52,12 @@ impl OpenRequestCounts {
         bytes: usize,
         urgency: RequestUrgency,
     ) -> Origin {
-        *self.open_count_mut(urgency) += 1;
+        *self.count_for_urgency_mut(urgency) += 1;
         self.bytes += bytes;
         Origin::Client { id, bytes, urgency }
     }
 
-    pub(super) const fn open_count_mut(&mut self, urgency: RequestUrgency) -> &mut usize {
+    pub(super) const fn count_for_urgency_mut(&mut self, urgency: RequestUrgency) -> &mut usize {
         match urgency {
             RequestUrgency::Urgent(_) | RequestUrgency::Background => &mut self.requests,
             RequestUrgency::LongPoll => &mut self.waiters,

@@ -78,7 +78,7 @@ impl ResendTimer {
     }
 
     /// Returns the instant of the next attempt.
-    pub(crate) const fn due(&self) -> Instant {
+    pub(crate) const fn due_at(&self) -> Instant {
         self.due
     }
 
@@ -100,9 +100,9 @@ mod tests {
         let mut now = Instant::START;
         resend.start(now);
         [(); 5].map(|()| {
-            assert!(!resend.is_due(now) && resend.is_due(resend.due()));
-            let pause = resend.due().since(now);
-            now = resend.due();
+            assert!(!resend.is_due(now) && resend.is_due(resend.due_at()));
+            let pause = resend.due_at().since(now);
+            now = resend.due_at();
             resend.back_off(now);
             pause.as_millis()
         })
@@ -122,9 +122,9 @@ mod tests {
     fn backoff_reset_restores_first_pause_and_keeps_due_time() {
         let mut resend = ResendTimer::new(ms(3));
         let first = pauses(&mut resend);
-        let due = resend.due();
+        let due = resend.due_at();
         resend.reset();
-        assert_eq!(resend.due(), due);
+        assert_eq!(resend.due_at(), due);
         assert_eq!(pauses(&mut resend), first);
     }
 
@@ -134,6 +134,6 @@ mod tests {
         for _ in 0..200 {
             resend.back_off(Instant::START + ms(1));
         }
-        assert_eq!(resend.due(), Instant::from_nanos(u64::MAX));
+        assert_eq!(resend.due_at(), Instant::from_nanos(u64::MAX));
     }
 }

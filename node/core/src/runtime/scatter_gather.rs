@@ -1,12 +1,12 @@
 //! Scatter and gather: sends requests to several nodes, and collects their replies.
 //!
-//! A [`Gather`] does the bookkeeping, so that a protocol only decides which nodes to call, which replies
+//! A [`ScatterGather`] does the bookkeeping, so that a protocol only decides which nodes to call, which replies
 //! count, and how many are enough. It works in *rounds*, each with its own request id. A called node is
 //! *pending* until its response is recorded. Only a pending node's reply in the current round reaches the
 //! protocol, so late, duplicate and unrequested replies never count.
 //!
 //! A request is resent when the timer is due, or immediately if it was rejected for a stale ring epoch.
-//! Restarting or dropping a `Gather` cancels its requests locally; the recipients may still execute them.
+//! Restarting or dropping a `ScatterGather` cancels its requests locally; the recipients may still execute them.
 
 use std::time::Duration;
 
@@ -16,11 +16,11 @@ use quorate_ring::NodeId;
 
 use super::{
     context::Cx,
-    operation_inputs::{Flow, Reply, ReplyBody},
+    operation_inputs::{Reply, ReplyBody, StepOutcome},
     resend_timer::ResendTimer,
 };
 use crate::{
-    message::{RpcId, rpc::Call},
+    message::{RpcId, rpc::RpcRequest},
     model::quorum::Quorum,
     replica::OpHandle,
 };
@@ -42,14 +42,14 @@ enum CallState<C, A> {
 /// The calls of type `C` that an operation has made in its current round. `A` is the *response*: the part of
 /// each reply that the operation stores.
 #[derive(Debug)]
-pub(crate) struct Gather<C: Call, A = <C as Call>::Reply> {
+pub(crate) struct ScatterGather<C: RpcRequest, A = <C as RpcRequest>::Reply> {
     id: RpcId,
     nodes: LiteMap<NodeId, CallState<C, A>>,
     timer: Option<ResendTimer>,
 }
 
-impl<C: Call, A> Gather<C, A> {
-    /// Creates a `Gather` with no calls. Replies will be routed to `operation`.
+impl<C: RpcRequest, A> ScatterGather<C, A> {
+    /// Creates a `ScatterGather` with no calls. Replies will be routed to `operation`.
     pub(crate) const fn new(operation: OpHandle) -> Self {
         Self {
             id: operation.first_rpc_id(),
@@ -58,11 +58,11 @@ impl<C: Call, A> Gather<C, A> {
         }
     }
 
-    /// Creates a second `Gather` for an operation that makes two kinds of calls concurrently. Its ids differ
+    /// Creates a second `ScatterGather` for an operation that makes two kinds of calls concurrently. Its ids differ
     /// from the first one's, so [`is_current_rpc`](Self::is_current_rpc) distinguishes their replies.
-    pub(crate) fn new_with_separate_ids(operation: OpHandle) -> Self {
+    pub(crate) fn new_with_separate_rpc_ids(operation: OpHandle) -> Self {
         Self {
-            id: operation.first_rpc_id().disjoint_sequence_id(),
+            id: operation.first_rpc_id().id_of_most_distant_round(),
             ..Self::new(operation)
         }
     }
@@ -143,12 +143,12 @@ impl<C: Call, A> Gather<C, A> {
     /// Returns when the timer is due, or `deadline` if that is earlier.
     pub(crate) fn next_timeout(&self, deadline: Instant) -> Instant {
         self.timer
-            .map_or(deadline, |timer| timer.due().min(deadline))
+            .map_or(deadline, |timer| timer.due_at().min(deadline))
     }
 
     /// Lets the operation sleep until the [next timeout](Self::next_timeout).
-    pub(crate) fn wait_for_next_timeout(&self, deadline: Instant) -> Flow {
-        Flow::WaitUntil(self.next_timeout(deadline))
+    pub(crate) fn wait_for_next_timeout(&self, deadline: Instant) -> StepOutcome {
+        StepOutcome::WaitUntil(self.next_timeout(deadline))
     }
 
     /// Returns true if the timer is due, and then sets it again with backoff.
@@ -263,9 +263,9 @@ impl<C: Call, A> Gather<C, A> {
     }
 }
 
-impl<C: Call> Gather<C> {
+impl<C: RpcRequest> ScatterGather<C> {
     /// [Accepts](Self::unpack_awaited_reply) a reply, and records it as it is.
-    pub(crate) fn record_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) {
+    pub(crate) fn unpack_and_record_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) {
         if let Some((from, response)) = self.unpack_awaited_reply(cx, reply) {
             self.record_response(from, response);
         }

@@ -20,7 +20,7 @@ use crate::{
     },
     serve::{
         admin::{explain_key::ExplainOp, maintenance, status},
-        change_feed::{long_poll::LongPollOp, page_coordinator::FeedOp},
+        change_feed::{long_poll::LongPollOp, page_coordinator::FeedPageOp},
         get,
         put::{
             self, Coordinator, CoordinatorRole,
@@ -42,7 +42,7 @@ pub(crate) fn check_admission_limits(
     request: &Request,
     failed: bool,
 ) -> Result<usize, Limit> {
-    let (bytes, _) = size_and_error_suffix(request);
+    let (bytes, _) = request_bytes_and_rejection_note(request);
     let rejects = |drains: Option<Instant>| {
         drains.is_some_and(|since| since + cx.limits.drain_grace <= cx.now.mono)
     };
@@ -78,14 +78,14 @@ pub(crate) const fn classify_urgency(cx: &Cx<'_>, request: &Request) -> RequestU
 
 /// Returns the error for a request that is rejected by one of this node's limits.
 pub(crate) fn overload_error(limit: Limit, request: &Request) -> ErrorBody {
-    let (_, outcome) = size_and_error_suffix(request);
+    let (_, outcome) = request_bytes_and_rejection_note(request);
     let message = format!("limit {limit} is reached on this node");
     ErrorBody::overloaded(limit, message).with_outcome_text(outcome)
 }
 
 /// Returns the bytes that a request counts against the memory limit, and the suffix of its error message in
 /// case it is rejected.
-fn size_and_error_suffix(request: &Request) -> (usize, &'static str) {
+fn request_bytes_and_rejection_note(request: &Request) -> (usize, &'static str) {
     match request {
         Request::Put(write) | Request::Delete(write) => (
             write.key.len() + write.sort.len() + write.value.as_ref().map_or(0, Bytes::len),
@@ -163,13 +163,16 @@ pub(crate) fn dispatch_request(
         Request::Delete(write) => client_write(write, WriteSource::Delete),
         Request::Restore(write) => client_write(write, WriteSource::Restore),
         Request::WriteBatch(request) => {
-            write_batch::begin(cx, operations, origin, principal, request);
+            write_batch::start_write_batch(cx, operations, origin, principal, request);
             Ok(())
         }
         Request::Keys(request) => {
             let handle = cx.out.new_op_handle();
-            let op =
-                start_in_bucket_of_cursor(cx, &request.bucket, &request.cursor, |cx, bucket| {
+            let op = start_in_generation_of_cursor(
+                cx,
+                &request.bucket,
+                &request.cursor,
+                |cx, bucket| {
                     ListingOp::start(
                         cx,
                         handle,
@@ -179,15 +182,19 @@ pub(crate) fn dispatch_request(
                             ..request.clone()
                         },
                     )
-                })?;
+                },
+            )?;
             operations.register(handle, op);
             Ok(())
         }
         Request::Query(request) => {
             let handle = cx.out.new_op_handle();
             let deadline = cx.cluster.request_deadline(request.timeout_ms);
-            let op =
-                start_in_bucket_of_cursor(cx, &request.bucket, &request.cursor, |cx, bucket| {
+            let op = start_in_generation_of_cursor(
+                cx,
+                &request.bucket,
+                &request.cursor,
+                |cx, bucket| {
                     QueryOp::start(
                         cx,
                         handle,
@@ -198,7 +205,8 @@ pub(crate) fn dispatch_request(
                         },
                         deadline,
                     )
-                })?;
+                },
+            )?;
             operations.register(handle, op);
             Ok(())
         }
@@ -209,10 +217,12 @@ pub(crate) fn dispatch_request(
         }
         Request::Feed(request) => {
             let handle = cx.out.new_op_handle();
-            operations.register(handle, FeedOp::start(cx, handle, origin, request)?);
+            operations.register(handle, FeedPageOp::start(cx, handle, origin, request)?);
             Ok(())
         }
-        Request::Maintenance(request) => maintenance::begin(cx, origin, request),
+        Request::Maintenance(request) => {
+            maintenance::start_maintenance_request(cx, origin, request)
+        }
         Request::Explain(explain) => {
             let (_, record_key) =
                 resolve_bucket_and_key(cx, &explain.bucket, &explain.key, &explain.sort)?;
@@ -223,7 +233,7 @@ pub(crate) fn dispatch_request(
             Ok(())
         }
         Request::Status => {
-            status::begin(cx, origin);
+            status::start_status_poll(cx, origin);
             Ok(())
         }
         Request::Ring => {
@@ -239,7 +249,7 @@ pub(crate) fn dispatch_request(
 
 /// Calls `start` on the bucket `name`, and then on its hidden generations until one accepts the cursor. So a
 /// listing or query continues in the generation in which it began, even after a bulk load's swap.
-fn start_in_bucket_of_cursor<T>(
+fn start_in_generation_of_cursor<T>(
     cx: &mut Cx<'_>,
     name: &str,
     cursor: &Bytes,
@@ -264,7 +274,7 @@ fn start_in_bucket_of_cursor<T>(
 /// Returns the ring by which clients route their requests.
 pub(crate) fn routing_ring_reply(cx: &Cx<'_>) -> RingReply {
     RingReply {
-        ring: cx.cluster.routing_ring().to_bytes().into(),
+        ring: cx.cluster.ring_for_client_routing().to_bytes().into(),
         state: cx.cluster.config.phase,
         time_ms: cx.cluster_time_ms().unwrap_or(0),
     }
@@ -301,11 +311,11 @@ pub(crate) fn begin_forwarded_write(
         // The sender's GC epoch is outdated: it has missed a round of tombstone GC. Reject the write, which
         // might resurrect a deleted value.
         if gc_epoch < cx.replica.gc_epoch(token) {
-            cx.send_gc_epoch(from, token);
-            return cx.reject_stale_epoch(from, rpc);
+            cx.reject_stale_gc_epoch(from, token);
+            return cx.reject_stale_config_epoch(from, rpc);
         }
     }
-    cx.out.activity.begin_forwarded(
+    cx.out.activity.begin_forwarded_write(
         cx.now,
         from,
         rpc,
@@ -331,7 +341,7 @@ fn reject_bucket_mismatch(cx: &mut Cx<'_>, from: NodeId, rpc: RpcId, bucket_id: 
         // One of the two nodes has not yet adopted a swap of bucket generations.
         cx.send_config(from);
     } else if !cx.cluster.catalogue.is_dropped(bucket_id) {
-        return cx.reject_stale_epoch(from, rpc);
+        return cx.reject_stale_config_epoch(from, rpc);
     }
     let message = "the bucket was dropped and recreated, or swapped";
     let error = ErrorBody::new(ErrorCode::Unavailable, message)
@@ -370,7 +380,7 @@ fn begin_write(
         (None, Origin::Peer { node, rpc }) => {
             // The two nodes have different rings. The rejection makes the node with the older ring
             // learn the newer ring.
-            cx.reject_stale_epoch(node, rpc);
+            cx.reject_stale_config_epoch(node, rpc);
             return Ok(());
         }
         (None, Origin::Client { .. } | Origin::Query { .. }) => {

@@ -24,7 +24,7 @@ use quorate_wire::{IndexBuild, IndexInfo, JobProgress};
 use crate::{
     cluster::Cluster,
     effect::observability_event::Event,
-    model::key::{next_store_key, prefix_upper_bound},
+    model::key::{prefix_upper_bound, store_key_successor},
     replica::{Job, JobRequester, LocalRecord, PendingRecordWrite},
     runtime::{
         background_throttle::BackgroundJob,
@@ -42,7 +42,7 @@ use crate::{
     },
 };
 
-const PAGE_BYTES: usize = 256 << 10;
+const SCAN_PAGE_BYTES_MAX: usize = 256 << 10;
 
 /// The indexes of one bucket that one scan builds.
 #[derive(Clone, Debug)]
@@ -346,7 +346,7 @@ impl IndexBuildState {
             Some(IndexTask::Sweep(_)) => {
                 let mut live = self.built.clone();
                 live.extend(self.cursor.iter().flat_map(|cursor| &cursor.indexes));
-                sweep_dropped_entries(&live, page)
+                delete_dropped_index_entries(&live, page)
             }
             // An index of the build was dropped meanwhile.
             Some(IndexTask::Finish(_)) | None => return self.next_build_or_sweep_step(cx),
@@ -367,10 +367,11 @@ impl IndexBuildState {
         let mut bytes = 0;
         for (store_key, value) in page {
             // Each entry repeats its record's key, so entries may be far larger than their records.
-            if bytes >= PAGE_BYTES {
+            if bytes >= SCAN_PAGE_BYTES_MAX {
                 return (writes, IndexTask::Scan(build, store_key.clone()));
             }
-            let Some(key) = RecordKey::parse(store_key).filter(|key| key.bucket == build.bucket)
+            let Some(key) =
+                RecordKey::parse_store_key(store_key).filter(|key| key.bucket == build.bucket)
             else {
                 continue;
             };
@@ -378,7 +379,7 @@ impl IndexBuildState {
             let is_shared = cx.cluster.is_owned_here(&key) && cx.cluster.owners(&key).len() > 1;
             if state.may_lack_writes() && is_shared {
                 // The index would lack the entries of versions lost to corruption. Wait for their recovery.
-                cx.submit_replica_job_for(JobRequester::Nobody, &key, Job::ReadDurable);
+                cx.submit_job_for_requester(JobRequester::Nobody, &key, Job::ReadDurable);
                 return (writes, IndexTask::Scan(build, store_key.clone()));
             }
             build.meter.record_progress(
@@ -391,7 +392,7 @@ impl IndexBuildState {
             writes.extend(entries.into_iter().map(secondary_index::put_entry));
         }
         if let Some((last, _)) = page.last().filter(|_| more) {
-            return (writes, IndexTask::Scan(build, next_store_key(last)));
+            return (writes, IndexTask::Scan(build, store_key_successor(last)));
         }
         let new = build.indexes.iter().map(|index| index.id);
         writes.push(secondary_index::store_built_indexes(
@@ -410,13 +411,13 @@ fn page_bounds(cx: &Cx<'_>, from: Bytes) -> ScanBounds {
     ScanBounds::new(
         from,
         Bytes::new(),
-        2 * cx.limits.keys_per_job_group(),
-        PAGE_BYTES,
+        2 * cx.limits.keys_per_replica_job_group(),
+        SCAN_PAGE_BYTES_MAX,
     )
 }
 
 /// Returns deletes for the scanned entries of indexes that are not in `live`, and the next step.
-fn sweep_dropped_entries(
+fn delete_dropped_index_entries(
     live: &BTreeSet<u64>,
     page: &[(Bytes, Bytes)],
 ) -> (Vec<Write>, Option<IndexTask>) {
@@ -428,7 +429,7 @@ fn sweep_dropped_entries(
         .collect();
     let next = page.last().map(|(last, _)| match live_id(last) {
         Some(id) => prefix_upper_bound(&id.to_be_bytes()),
-        None => next_store_key(last),
+        None => store_key_successor(last),
     });
     (writes, next.map(IndexTask::Sweep))
 }

@@ -3,7 +3,7 @@
 use quorate_ring::NodeId;
 
 use crate::{
-    message::{TrafficClass, fetch_record::Fetch, rpc::Call as _},
+    message::{TrafficClass, fetch_record::Fetch, rpc::RpcRequest as _},
     model::quorum::{Nodes, Quorum},
     runtime::context::Cx,
     storage::RecordKey,

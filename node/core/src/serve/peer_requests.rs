@@ -9,7 +9,7 @@ use quorate_wire::Limit;
 
 use crate::{
     effect::{
-        internal_message::{LocalResultNotice, MissingDeltaBase},
+        internal_message::{LocalWorkResult, MissingDeltaBase},
         observability_event::Event,
     },
     message::{Message, RpcId, TrafficClass, WriteAck, fetch_record::Fetch},
@@ -28,7 +28,7 @@ pub(crate) fn on_fetch(cx: &mut Cx<'_>, from: NodeId, id: RpcId, request: &Fetch
         digest_threshold: request.digest_threshold,
         cached_hash: request.cached_hash,
     };
-    cx.submit_replica_job_for(
+    cx.submit_job_for_requester(
         JobRequester::PeerRead(from, id, options),
         &request.key,
         Job::Read,
@@ -49,7 +49,7 @@ pub(crate) fn merge_from_peer(
             let job = Job::Merge(
                 IncomingMerge::from_peer_record(decoded, record, gc_epoch).with_delta_base(base),
             );
-            cx.submit_replica_job_for(JobRequester::Peer(from, id), key, job);
+            cx.submit_job_for_requester(JobRequester::Peer(from, id), key, job);
         }
         Err(_) => {
             cx.out.emit_event(Event::CorruptMessage { from });
@@ -74,7 +74,7 @@ pub(crate) fn send_write_ack(
     let message = match done {
         // The cluster has not accepted this node's data directory yet, so its copies must not count
         // towards a quorum. A rejection makes the coordinator retry.
-        JobResult::Stored { .. } if !cx.counts_toward_quorums() => {
+        JobResult::Stored { .. } if !cx.local_copies_count_for_quorum() => {
             write_ack_message(id, WriteAck::Overloaded(Limit::Unregistered))
         }
         JobResult::Stored { durable: true } => write_ack_message(id, WriteAck::Durable),
@@ -85,7 +85,7 @@ pub(crate) fn send_write_ack(
         }
         // The record was read before the latest tombstone GC. The sender must read it again.
         JobResult::Rejected(Rejection::StaleGcEpoch) => {
-            cx.send_gc_epoch(node, record_key.token);
+            cx.reject_stale_gc_epoch(node, record_key.token);
             write_ack_message(id, WriteAck::Overloaded(Limit::GcEpoch))
         }
         JobResult::Rejected(Rejection::BaseMissing) => Message::BaseMissing {
@@ -112,7 +112,7 @@ pub(crate) fn send_write_ack(
 /// Starts to read this node's latest record, for a replica that lacks the base of a delta. It must be the
 /// latest, because on a busy key the following deltas build on it.
 pub(crate) fn on_missing_delta_base(cx: &mut Cx<'_>, from: NodeId, id: RpcId, key: &RecordKey) {
-    cx.submit_replica_job_for(JobRequester::LaggingPeer(from, id), key, Job::ReadLatest);
+    cx.submit_job_for_requester(JobRequester::LaggingPeer(from, id), key, Job::ReadLatest);
 }
 
 /// Sends the whole record to a replica that lacks the base of a delta. `done` is the read of that record.
@@ -125,7 +125,7 @@ pub(crate) fn send_whole_record(
     done: &JobResult,
 ) {
     // A record in a directory that is not accepted, or on a former owner, may hold a deleted value.
-    let is_current = cx.counts_toward_quorums() && cx.cluster.is_owned_here(record_key);
+    let is_current = cx.local_copies_count_for_quorum() && cx.cluster.is_owned_here(record_key);
     let latest = if let JobResult::Read(LocalRecord::Present(stored)) = done
         && is_current
     {
@@ -140,7 +140,7 @@ pub(crate) fn send_whole_record(
     };
     let sender = OpHandle::from_rpc_id(id);
     if operations.contains(sender) {
-        operations.deliver_local_result(cx, sender, LocalResultNotice::MissingBase(missing));
+        operations.deliver_local_result(cx, sender, LocalWorkResult::MissingBase(missing));
     } else {
         repair_lagging_replica(cx, record_key, &missing);
     }
@@ -180,7 +180,7 @@ pub(crate) fn respond_to_fetch(
 ) {
     let message = match done {
         JobResult::Read(state) => {
-            let accepted = cx.counts_as_paxos_accepted(record_key, &state);
+            let accepted = cx.is_local_copy_paxos_accepted(record_key, &state);
             cx.replica
                 .build_read_reply(id, record_key, &state, options, accepted)
         }

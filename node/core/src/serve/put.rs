@@ -30,7 +30,7 @@ use quorate_wire::{ErrorBody, Response};
 
 use self::{
     apply_locally::LocalApplyPhase,
-    coordinator_state::{NextStep, PreReadResult, check_quorum_possible},
+    coordinator_state::{NextWriteStep, PreReadResult, check_quorum_given_reachability},
     forward::ForwardOp,
     pre_read_phase::WritePreparation,
     replicate::{RecordSender, ReplicationPhase},
@@ -38,14 +38,16 @@ use self::{
 };
 pub(crate) use self::{
     coordinator_state::{Coordinator, CoordinatorRole},
-    pre_read::READ_AGE_MAX,
+    pre_read::PRE_READ_AGE_MAX,
 };
 use crate::{
-    effect::{internal_message::LocalResultNotice, observability_event::Event},
+    effect::{internal_message::LocalWorkResult, observability_event::Event},
     replica::{Job, JobResult, LocalRecord, Rejection},
     runtime::{
         context::{Cx, Origin},
-        operation_table::{Flow, Input, Operation, OperationFlags, Operations, WatchedGcSlots},
+        operation_table::{
+            Input, Operation, OperationFlags, Operations, StepOutcome, WatchedGcSlots,
+        },
     },
 };
 
@@ -117,30 +119,30 @@ fn replicate(
 
 impl WriteOp {
     /// Ends the write successfully, once W nodes have acknowledged it.
-    fn reply_if_quorum_met(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn reply_if_quorum_met(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         if let WritePhase::Replicating(replication, applied) = &mut self.phase
             && replication.check_ready_to_acknowledge(cx)
         {
             let reply =
                 applied.record_ack_and_build_reply(cx, &self.coordinator, replication.acks());
             cx.reply(self.coordinator.origin, Response::Written(reply));
-            return Flow::Finished;
+            return StepOutcome::Finished;
         }
         self.wait_for_next_timeout()
     }
 
     /// Passes the result of a read or of a local job to the current phase.
-    fn on_local_result(&mut self, cx: &mut Cx<'_>, notice: LocalResultNotice) -> Flow {
+    fn on_local_result(&mut self, cx: &mut Cx<'_>, notice: LocalWorkResult) -> StepOutcome {
         let coordinator = &mut self.coordinator;
         match (&mut self.phase, notice) {
-            (WritePhase::Preparing(preparation), LocalResultNotice::Read(outcome)) => {
+            (WritePhase::Preparing(preparation), LocalWorkResult::Read(outcome)) => {
                 let next = preparation.on_pre_read_result(cx, coordinator, outcome);
                 return self.run_next_step(cx, next);
             }
-            (WritePhase::Applying(_), LocalResultNotice::JobDone(done)) => {
+            (WritePhase::Applying(_), LocalWorkResult::JobDone(done)) => {
                 return self.on_applied_locally(cx, done);
             }
-            (WritePhase::Replicating(replication, applied), LocalResultNotice::JobDone(done)) => {
+            (WritePhase::Replicating(replication, applied), LocalWorkResult::JobDone(done)) => {
                 match done {
                     JobResult::Stored { .. } if coordinator.has_obsolete_hint() => {}
                     JobResult::Stored { durable } => {
@@ -167,7 +169,7 @@ impl WriteOp {
             }
             (
                 WritePhase::Replicating(replication, applied),
-                LocalResultNotice::MissingBase(missing),
+                LocalWorkResult::MissingBase(missing),
             ) => {
                 let newer = missing
                     .latest
@@ -181,7 +183,7 @@ impl WriteOp {
     }
 
     /// Starts replication if the local replica has created the version.
-    fn on_applied_locally(&mut self, cx: &mut Cx<'_>, done: JobResult) -> Flow {
+    fn on_applied_locally(&mut self, cx: &mut Cx<'_>, done: JobResult) -> StepOutcome {
         if let JobResult::Coordinated {
             dot,
             rule,
@@ -201,30 +203,34 @@ impl WriteOp {
     }
 
     /// Executes the next step that the `Preparing` or `Applying` phase has returned.
-    fn run_next_step(&mut self, cx: &mut Cx<'_>, next: NextStep) -> Flow {
+    fn run_next_step(&mut self, cx: &mut Cx<'_>, next: NextWriteStep) -> StepOutcome {
         let has_version = matches!(self.phase, WritePhase::Replicating(..));
         assert!(!has_version, "a replicated write never starts again");
         let coordinator = &mut self.coordinator;
         match next {
-            NextStep::Wait => {}
-            NextStep::Read => {
+            NextWriteStep::Wait => {}
+            NextWriteStep::Read => {
                 coordinator.needs_read = true;
                 match pre_read_if_needed(cx, coordinator) {
                     Ok(phase) => self.phase = phase,
-                    Err(error) => return cx.fail_with(coordinator.origin, error),
+                    Err(error) => return cx.finish_with_error(coordinator.origin, error),
                 }
             }
-            NextStep::Apply(read) => self.phase = apply_on_local_replica(cx, coordinator, read),
-            NextStep::Forward(request, to) => {
-                let (origin, deadline) = (coordinator.origin, coordinator.deadline);
-                return ForwardOp::finish_and_forward(cx, origin, *request, to, deadline);
+            NextWriteStep::Apply(read) => {
+                self.phase = apply_on_local_replica(cx, coordinator, read)
             }
-            NextStep::Fail(error) => return cx.fail_with(coordinator.origin, error),
+            NextWriteStep::Forward(request, to) => {
+                let (origin, deadline) = (coordinator.origin, coordinator.deadline);
+                return ForwardOp::replace_caller_with_forward_op(
+                    cx, origin, *request, to, deadline,
+                );
+            }
+            NextWriteStep::Fail(error) => return cx.finish_with_error(coordinator.origin, error),
         }
         self.wait_for_next_timeout()
     }
 
-    fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn on_timeout(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         let now = cx.now.mono;
         let next = match &mut self.phase {
             // A write that has its quorum succeeds, even if this timer fires after the deadline.
@@ -244,7 +250,7 @@ impl WriteOp {
     }
 
     /// Ends the write if too few nodes remain reachable, so that its client can try another node.
-    pub(crate) fn fail_if_quorum_lost(&mut self, cx: &mut Cx<'_>) -> Flow {
+    pub(crate) fn fail_if_quorum_lost(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         let Coordinator {
             origin,
             write,
@@ -260,11 +266,11 @@ impl WriteOp {
                     WritePhase::Preparing(_) | WritePhase::Applying(_) => false,
                 }
         };
-        let Err(error) = check_quorum_possible(cx, write, quorum, may_count) else {
+        let Err(error) = check_quorum_given_reachability(cx, write, quorum, may_count) else {
             return self.wait_for_next_timeout();
         };
         if self.try_cancel(cx) {
-            return cx.fail_with(*origin, error);
+            return cx.finish_with_error(*origin, error);
         }
         // A forwarding node tries other coordinators by itself, and an unknown outcome would stop it.
         if matches!(origin, Origin::Peer { node, .. } if *node != cx.cluster.me) {
@@ -273,7 +279,7 @@ impl WriteOp {
         self.fail_at_deadline(cx)
     }
 
-    fn fail_at_deadline(&self, cx: &mut Cx<'_>) -> Flow {
+    fn fail_at_deadline(&self, cx: &mut Cx<'_>) -> StepOutcome {
         let coordinator = &self.coordinator;
         let error = match &self.phase {
             WritePhase::Preparing(WritePreparation::Reading { .. }) => {
@@ -290,7 +296,7 @@ impl WriteOp {
                 errors::local_disk_timeout_error(coordinator)
             }
         };
-        cx.fail_with(coordinator.origin, error)
+        cx.finish_with_error(coordinator.origin, error)
     }
 
     /// Tries to cancel the write. Returns true if no version was created, and none will be.
@@ -303,11 +309,11 @@ impl WriteOp {
     }
 
     /// Continues the write with the key's replicas in a new cluster configuration.
-    fn on_config_changed(&mut self, cx: &mut Cx<'_>) -> Flow {
-        if let Err(error) = self.coordinator.check_bucket_write_guard(cx)
+    fn on_config_changed(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
+        if let Err(error) = self.coordinator.check_bucket_id_and_load_ticket(cx)
             && self.try_cancel(cx)
         {
-            return cx.fail_with(self.coordinator.origin, error);
+            return cx.finish_with_error(self.coordinator.origin, error);
         }
         self.coordinator.on_config_changed(cx);
         if let WritePhase::Replicating(replication, _) = &mut self.phase {
@@ -318,7 +324,7 @@ impl WriteOp {
 }
 
 impl Operation for WriteOp {
-    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> StepOutcome {
         let coordinator = &self.coordinator;
         match input {
             Input::Reply(reply) => {
@@ -333,7 +339,7 @@ impl Operation for WriteOp {
             Input::Timeout => self.on_timeout(cx),
             Input::ConfigChanged => self.on_config_changed(cx),
             Input::Cancel if self.try_cancel(cx) => {
-                cx.fail_with(coordinator.origin, errors::write_cancelled_error())
+                cx.finish_with_error(coordinator.origin, errors::write_cancelled_error())
             }
             // Replicas reject a record that was read before tombstone GC, so read it again.
             Input::GcEpochRaised if matches!(self.phase, WritePhase::Replicating(..)) => {
@@ -348,14 +354,14 @@ impl Operation for WriteOp {
         }
     }
 
-    fn wait_for_next_timeout(&self) -> Flow {
+    fn wait_for_next_timeout(&self) -> StepOutcome {
         let next = match &self.phase {
             WritePhase::Preparing(preparation) => preparation.next_timeout(),
             WritePhase::Applying(local) => local.next_timeout(),
             WritePhase::Replicating(replication, _) => replication.next_timeout(),
         };
         let deadline = self.coordinator.deadline;
-        Flow::WaitUntil(next.map_or(deadline, |next| next.min(deadline)))
+        StepOutcome::WaitUntil(next.map_or(deadline, |next| next.min(deadline)))
     }
 
     fn operation_flags(&self) -> OperationFlags {
@@ -363,13 +369,13 @@ impl Operation for WriteOp {
             gc_slots: WatchedGcSlots::gc_slot_of_token(self.coordinator.write.record_key.token),
             is_forwarded: matches!(self.coordinator.origin, Origin::Peer { .. }),
             counts_local_acks: true,
-            ..OperationFlags::cancellable_by(self.coordinator.origin)
+            ..OperationFlags::cancellable_by_origin(self.coordinator.origin)
         }
     }
 }
 
 /// Makes all writes stop counting the copy of this node, `me`, because its records are quarantined.
-pub(crate) fn forget_local_acks(operations: &mut Operations, me: NodeId) {
+pub(crate) fn stop_counting_local_acks(operations: &mut Operations, me: NodeId) {
     for handle in operations.handles_of_type::<WriteOp>() {
         if let Some(write) = operations.get::<WriteOp>(handle)
             && let WritePhase::Replicating(replication, _) = &mut write.phase

@@ -50,7 +50,7 @@ use crate::{
 
 /// Returns the Paxos quorum of a key: a majority of its owners, during a ring change in both rings.
 pub(crate) fn paxos_quorum(cx: &Cx<'_>, record_key: &RecordKey) -> Quorum {
-    cx.cluster.joint_quorum(
+    cx.cluster.write_quorum_in_both_rings(
         record_key,
         Threshold::Majority,
         QuorumSiteScope::client_site_only(cx.cluster.me),
@@ -147,7 +147,7 @@ pub(crate) fn to_get_reply(
         contacted: count(contacted),
         responded: count(responded),
         fallbacks: 0,
-        replicas: cx.cluster.site_replicas_above_default(key.bucket),
+        replicas: cx.cluster.site_replicas_if_above_default(key.bucket),
         version: Some(number),
         background_share: None,
         digest: None,

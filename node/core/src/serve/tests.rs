@@ -154,7 +154,7 @@ fn fetch_reply(id: RpcId, state: ReplicaKeyState) -> Message {
 #[test]
 fn put_succeeds_after_w_durable_acks() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     fixture.hold_disk_completions();
     let put = fixture.put(&key, |write| write.w = Some(2));
     let copies = fixture.take_replicate_messages();
@@ -173,7 +173,7 @@ fn put_succeeds_after_w_durable_acks() {
 #[test]
 fn replica_rejection_does_not_count_towards_w() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     let put = fixture.put(&key, |write| write.w = Some(2));
     let copies = fixture.take_replicate_messages();
     let (from, id) = copies[0];
@@ -187,7 +187,7 @@ fn replica_rejection_does_not_count_towards_w() {
 #[test]
 fn write_quorum_error_gives_reason_per_replica() {
     let mut fixture = Fixture::new(3);
-    let put = fixture.put(&fixture.key_by_ownership(true), |write| {
+    let put = fixture.put(&fixture.find_owned_or_unowned_key(true), |write| {
         write.timeout_ms = 1_000;
     });
     let (from, id) = fixture.take_replicate_messages()[0];
@@ -208,7 +208,7 @@ fn write_quorum_error_gives_reason_per_replica() {
 #[test]
 fn fallback_stores_hint_for_unresponsive_replica() {
     let mut fixture = Fixture::new(5);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     let put = fixture.put(&key, |write| write.w = Some(3));
     let copies = fixture.take_replicate_messages();
     fixture.ack_durable(copies[0].0, copies[0].1);
@@ -223,7 +223,7 @@ fn fallback_stores_hint_for_unresponsive_replica() {
 #[test]
 fn fallback_is_reused_after_slow_replica_acks() {
     let mut fixture = Fixture::new(4);
-    let put = fixture.put(&fixture.key_by_ownership(true), |write| {
+    let put = fixture.put(&fixture.find_owned_or_unowned_key(true), |write| {
         write.w = Some(3);
         write.timeout_ms = 20_000;
     });
@@ -243,7 +243,7 @@ fn fallback_is_reused_after_slow_replica_acks() {
 #[test]
 fn departed_fallback_gets_no_second_hint() {
     let mut fixture = Fixture::new(4);
-    fixture.put(&fixture.key_by_ownership(true), |write| {
+    fixture.put(&fixture.find_owned_or_unowned_key(true), |write| {
         write.w = Some(3);
         write.timeout_ms = 20_000;
     });
@@ -262,7 +262,9 @@ fn departed_fallback_gets_no_second_hint() {
 #[test]
 fn put_resends_unacked_hint_across_config_change() {
     let mut fixture = Fixture::new(4);
-    let put = fixture.put(&fixture.key_by_ownership(true), |write| write.w = Some(2));
+    let put = fixture.put(&fixture.find_owned_or_unowned_key(true), |write| {
+        write.w = Some(2)
+    });
     fixture.advance_ms(1_500);
     assert!(!take_hints(&mut fixture).is_empty());
     fixture.adopt_config(&fixture.config().with_data_dir_ids(&[], String::new()));
@@ -275,7 +277,7 @@ fn put_resends_unacked_hint_across_config_change() {
 #[test]
 fn strict_write_uses_no_fallbacks() {
     let mut fixture = Fixture::new(5);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     let put = fixture.put(&key, |write| {
         write.w = Some(3);
         write.sloppy = Some(false);
@@ -295,7 +297,7 @@ fn strict_write_uses_no_fallbacks() {
 #[test]
 fn forwarded_write_tries_next_replica_after_timeout() {
     let mut fixture = Fixture::new(5);
-    let key = fixture.key_by_ownership(false);
+    let key = fixture.find_owned_or_unowned_key(false);
     let put = fixture.put(&key, |_| {});
     let first = take_forwards(&mut fixture);
     assert_eq!(first.len(), 1);
@@ -315,7 +317,7 @@ fn forwarded_write_tries_next_replica_after_timeout() {
 #[test]
 fn write_to_corrupt_record_is_forwarded() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     fixture.store_raw_record(&key, Bytes::from_static(b"rotten"));
     let put = fixture.put(&key, |write| write.w = Some(1));
     assert!(
@@ -359,7 +361,7 @@ fn get_response_includes_n_only_if_it_exceeds_default() {
 #[test]
 fn get_contacts_only_r_replicas() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     let alone = fixture.get(&key, 1);
     assert!(
         fixture.expect_get_reply(alone).siblings.is_empty(),
@@ -375,7 +377,7 @@ fn get_contacts_only_r_replicas() {
 #[test]
 fn majority_read_repairs_before_responding() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     let get = fixture.get(&key, 2);
     let (from, id) = take_fetches(&mut fixture)[0];
     let state = ReplicaKeyState::Present(fixture.record_written_by_peer(&key, "newer"));
@@ -395,7 +397,7 @@ fn majority_read_repairs_before_responding() {
 #[test]
 fn restarted_read_ignores_outdated_local_repair() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     let get = fixture.get(&key, 2);
     let (from, id) = take_fetches(&mut fixture)[0];
     fixture.hold_disk_completions();
@@ -417,7 +419,7 @@ fn restarted_read_ignores_outdated_local_repair() {
 #[test]
 fn unreadable_record_does_not_count_as_absent() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     let get = fixture.get(&key, 2);
     let (from, id) = take_fetches(&mut fixture)[0];
     let corrupt = fetch_reply(id, ReplicaKeyState::Unreadable);

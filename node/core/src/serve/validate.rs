@@ -26,7 +26,7 @@ use crate::{
         quorum::Threshold,
         versions::{
             Context, OpId, Precondition, VersionVector,
-            mode::{self, ReplicationProtocol, TtlStart, WriteEffect},
+            mode::{self, ReplicationProtocol, TtlStartPoint, WriteEffect},
             strong::{self, apply},
         },
     },
@@ -301,7 +301,7 @@ fn validate_eventual(
     check_quorum_in_range("pw", pw, 0, info.n)?;
     let timing = parts.timing;
     // All nodes to which the write is forwarded must give it the same expiry.
-    if rules.ttl_start == TtlStart::FirstAttempt {
+    if rules.ttl_start == TtlStartPoint::FirstAttempt {
         request.expires_at_ms = timing.expires_at_ms;
     }
     Ok(EventualWrite {
@@ -311,7 +311,9 @@ fn validate_eventual(
         value: request.value.clone(),
         content_type: request.content_type.clone(),
         precondition: match request.condition {
-            Condition::None if !effect.rules().replaces_context && request.context.is_some() => {
+            Condition::None
+                if !effect.coordination_rules().replaces_context && request.context.is_some() =>
+            {
                 Precondition::Match
             }
             Condition::None => Precondition::None,
@@ -350,13 +352,13 @@ fn validate_strong(
             "this update type is internal; use a get to read a key",
         ));
     }
-    let update = strong::update_of_request(&parts.bucket.info, request)?;
-    let condition = strong::condition_of_request(request, &parts.context)?;
+    let update = strong::update_from_request(&parts.bucket.info, request)?;
+    let condition = strong::condition_from_request(request, &parts.context)?;
     let timing = parts.timing;
     let command = apply::StrongCommand {
         op: parts.op,
         request_hash: retry_detection_hash(request, request.condition),
-        keeps_expiry: strong::keeps_expiry(request),
+        keeps_expiry: strong::inherits_old_expiry(request),
         update,
         content_type: request.content_type.clone(),
         condition,
@@ -365,9 +367,9 @@ fn validate_strong(
         value_bytes_max: parts.bucket.info.value_bytes_max as usize,
         may_run_elsewhere: timing.retry.may_be_retry(),
         dedup_proof: if timing.retry.may_be_retry() {
-            apply::RetryDedupEvidence::SendTimeOnly
+            apply::NotARetryEvidence::SendTimeOnly
         } else {
-            apply::RetryDedupEvidence::StateUnchanged
+            apply::NotARetryEvidence::StateUnchanged
         },
         sent_ms: timing.sent_ms.unwrap_or(0),
     };

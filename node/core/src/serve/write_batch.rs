@@ -24,7 +24,7 @@ use quorate_wire::{
 use self::absence_check::LocalAbsenceScan;
 use crate::{
     cluster::key_owners::QuorumSiteScope,
-    effect::{internal_message::LocalResultNotice, observability_event::Event},
+    effect::{internal_message::LocalWorkResult, observability_event::Event},
     message::{
         Principal, WriteAck,
         fetch_record::FindAbsentKeys,
@@ -38,12 +38,12 @@ use crate::{
     replica::{Job, JobRequester, JobResult, OpHandle},
     runtime::{
         context::{Cx, Origin},
-        operation_table::{Flow, Input, Operation, OperationFlags, Operations, Reply},
+        operation_table::{Input, Operation, OperationFlags, Operations, Reply, StepOutcome},
         resend_timer::ResendTimer,
-        scatter_gather::Gather,
+        scatter_gather::ScatterGather,
     },
     serve::{
-        put::READ_AGE_MAX,
+        put::PRE_READ_AGE_MAX,
         validate::{EventualWrite, ValidWrite, WriteSource, validate},
     },
 };
@@ -90,7 +90,7 @@ impl BatchEntry {
             return None;
         };
         let (cluster, key) = (cx.cluster, &write.record_key);
-        let quorum = cluster.joint_quorum(
+        let quorum = cluster.write_quorum_in_both_rings(
             key,
             write.threshold,
             QuorumSiteScope::client_site_only(cluster.me),
@@ -160,8 +160,8 @@ struct WriteBatchOp {
     /// For each replica, the indexes of the entries that the current phase concerns.
     entries_by_node: LiteMap<NodeId, Vec<usize>>,
     phase: BatchPhase,
-    lookups: Gather<FindAbsentKeys, ()>,
-    copies: Gather<Handoff, ()>,
+    lookups: ScatterGather<FindAbsentKeys, ()>,
+    copies: ScatterGather<Handoff, ()>,
     /// The jobs of the local replica that have not ended.
     open_jobs: usize,
     /// When the current phase stops waiting for the replicas that its quorums do not need.
@@ -170,7 +170,7 @@ struct WriteBatchOp {
 }
 
 /// Starts a batch of writes.
-pub(super) fn begin(
+pub(super) fn start_write_batch(
     cx: &mut Cx<'_>,
     operations: &mut Operations,
     origin: Origin,
@@ -210,9 +210,9 @@ pub(super) fn begin(
         count,
         entries_by_node: entries_by_node(&entries),
         entries,
-        phase: BatchPhase::CheckingAbsence(lookup, cx.now.mono + READ_AGE_MAX),
-        lookups: Gather::new(handle),
-        copies: Gather::new_with_separate_ids(handle),
+        phase: BatchPhase::CheckingAbsence(lookup, cx.now.mono + PRE_READ_AGE_MAX),
+        lookups: ScatterGather::new(handle),
+        copies: ScatterGather::new_with_separate_rpc_ids(handle),
         open_jobs: 0,
         stragglers_until: None,
         deadline: cx.cluster.request_deadline(request.timeout_ms),
@@ -232,7 +232,7 @@ pub(super) fn begin(
 }
 
 /// Ends all batches, because this node's records are quarantined.
-pub(crate) fn abandon_all(cx: &mut Cx<'_>, operations: &mut Operations) {
+pub(crate) fn abort_all_batches(cx: &mut Cx<'_>, operations: &mut Operations) {
     for handle in operations.handles_of_type::<WriteBatchOp>() {
         if let Some(batch) = operations.get::<WriteBatchOp>(handle) {
             let flow = batch.finish_without_acks(cx);
@@ -243,7 +243,7 @@ pub(crate) fn abandon_all(cx: &mut Cx<'_>, operations: &mut Operations) {
 
 /// Stops all batches from waiting for replicas that have become unreachable.
 pub(crate) fn on_peers_lost(cx: &mut Cx<'_>, operations: &mut Operations) {
-    operations.visit_all(cx, WriteBatchOp::advance_if_phase_complete);
+    operations.for_each_of_type(cx, WriteBatchOp::advance_if_phase_complete);
 }
 
 fn entries_by_node(entries: &[BatchEntry]) -> LiteMap<NodeId, Vec<usize>> {
@@ -288,7 +288,7 @@ impl WriteBatchOp {
     }
 
     /// Begins the next phase, or responds, if the current phase is complete.
-    fn advance_if_phase_complete(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn advance_if_phase_complete(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         let reaches = |node| cx.cluster.can_reach(node);
         match self.phase {
             BatchPhase::CheckingAbsence(_, stale_at) if stale_at <= cx.now.mono => {
@@ -345,7 +345,7 @@ impl WriteBatchOp {
             {
                 intent.is_known_absent = true;
                 let job = Job::Coordinate(Box::new(intent));
-                cx.submit_replica_job_for(
+                cx.submit_job_for_requester(
                     JobRequester::BulkItem(self.handle, number),
                     &entry.write.record_key,
                     job,
@@ -379,8 +379,8 @@ impl WriteBatchOp {
                     key: entry.write.record_key.clone(),
                     dot,
                     op: entry.write.op,
-                    timestamp: state.timestamp(),
-                    window_end: state.rules().expiry_of_increment(dot),
+                    timestamp: state.ordering_timestamp(),
+                    window_end: state.mode_behavior().expiry_of_increment(dot),
                     rule: *rule,
                 });
             }
@@ -389,7 +389,7 @@ impl WriteBatchOp {
         self.open_jobs -= 1;
         // If the disk rejects a version that exists already, other replicas may still store it.
         entry.is_skipped = entry.record.is_empty();
-        if matches!(done, JobResult::Stored { .. }) && cx.counts_toward_quorums() {
+        if matches!(done, JobResult::Stored { .. }) && cx.local_copies_count_for_quorum() {
             entry.acks.push(cx.cluster.me);
         }
     }
@@ -424,14 +424,14 @@ impl WriteBatchOp {
     }
 
     /// Responds without counting any acknowledgement, because the replicas may lose their copies.
-    fn finish_without_acks(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn finish_without_acks(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         for entry in &mut self.entries {
             entry.acks.clear();
         }
         self.finish(cx)
     }
 
-    fn finish(&self, cx: &mut Cx<'_>) -> Flow {
+    fn finish(&self, cx: &mut Cx<'_>) -> StepOutcome {
         let mut outcomes = vec![BatchWriteOutcome::Skipped; self.count];
         let has_versions = !matches!(self.phase, BatchPhase::CheckingAbsence(..));
         for entry in self
@@ -464,7 +464,7 @@ impl WriteBatchOp {
             .keys()
             .map(|node| cx.cluster.node_name(*node))
             .collect();
-        cx.finish_with(
+        cx.finish_with_response(
             self.origin,
             Response::WriteBatch(WriteBatchReply { outcomes, replicas }),
         )
@@ -472,10 +472,10 @@ impl WriteBatchOp {
 }
 
 impl Operation for WriteBatchOp {
-    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> StepOutcome {
         match input {
             Input::Reply(reply) => self.on_reply(cx, reply),
-            Input::Notice(LocalResultNotice::BulkItemDone(number, done)) => {
+            Input::Notice(LocalWorkResult::BulkItemDone(number, done)) => {
                 self.on_local_write_done(cx, number as usize, &done);
                 // Checking all quorums after every job would take quadratic time.
                 if matches!(self.phase, BatchPhase::Replicating) && self.open_jobs > 0 {
@@ -504,12 +504,12 @@ impl Operation for WriteBatchOp {
         self.advance_if_phase_complete(cx)
     }
 
-    fn wait_for_next_timeout(&self) -> Flow {
+    fn wait_for_next_timeout(&self) -> StepOutcome {
         let until = self
             .stragglers_until
             .map_or(self.deadline, |until| until.min(self.deadline));
         match self.phase {
-            BatchPhase::CheckingAbsence(_, stale_at) => Flow::WaitUntil(until.min(stale_at)),
+            BatchPhase::CheckingAbsence(_, stale_at) => StepOutcome::WaitUntil(until.min(stale_at)),
             BatchPhase::CreatingVersions(_) | BatchPhase::Replicating => {
                 self.copies.wait_for_next_timeout(until)
             }
@@ -517,7 +517,7 @@ impl Operation for WriteBatchOp {
     }
 
     fn operation_flags(&self) -> OperationFlags {
-        OperationFlags::cancellable_by(self.origin)
+        OperationFlags::cancellable_by_origin(self.origin)
     }
 }
 

@@ -26,16 +26,16 @@ pub(crate) const META_STAGED_CHANGES_KEY: &[u8] = b"decree-staged";
 
 pub(crate) const META_TRANSFER_CHECKPOINT_KEY: &[u8] = b"decree-pulled-by";
 
-pub(crate) const META_CLEANUP_KEY: &[u8] = b"decree-clean";
+pub(crate) const META_UNOWNED_CLEANUP_KEY: &[u8] = b"decree-clean";
 
 /// The key of the times at which anti-entropy last found this node in sync with each other site.
-pub(crate) const META_SITE_SYNC_KEY: &[u8] = b"sites-agreed";
+pub(crate) const META_SITE_SYNC_TIMES_KEY: &[u8] = b"sites-agreed";
 
 /// The key of the scrub's progress.
 pub(crate) const META_SCRUB_KEY: &[u8] = b"scrub";
 
 /// The key of the data directory's version, a little-endian `u16`. It is absent at version 1.
-pub const META_VERSION_KEY: &[u8] = b"directory-version";
+pub const META_DATA_DIR_VERSION_KEY: &[u8] = b"directory-version";
 
 /// The checksummed metadata whose corruption a node can recover from, each with its name for the log.
 const RECOVERABLE_META_KEYS: [(&[u8], &str); 8] = [
@@ -45,7 +45,7 @@ const RECOVERABLE_META_KEYS: [(&[u8], &str); 8] = [
     ),
     (META_TRANSFER_CHECKPOINT_KEY, "the progress of transfers"),
     (META_TRANSFER_SHARE_KEY, "the transfer share"),
-    (META_SITE_SYNC_KEY, "the lag of other sites"),
+    (META_SITE_SYNC_TIMES_KEY, "the lag of other sites"),
     (META_SCRUB_KEY, "the progress of the scrub"),
     (
         META_INCARNATIONS_KEY,
@@ -122,7 +122,7 @@ impl StoredClusterState {
         }
         Ok(Self {
             unreadable,
-            directory_version: match get(META_VERSION_KEY)? {
+            directory_version: match get(META_DATA_DIR_VERSION_KEY)? {
                 Some(bytes) => parse_data_dir_version(&bytes).ok_or(RingDecodeError::Corrupt)?,
                 None => ClusterVersion::V1,
             },
@@ -135,11 +135,11 @@ impl StoredClusterState {
                 .transpose()?,
             acceptor: get(META_PAXOS_ACCEPTOR_KEY)?,
             transfer_checkpoint: get(META_TRANSFER_CHECKPOINT_KEY)?,
-            cleanup_state: get(META_CLEANUP_KEY)?,
+            cleanup_state: get(META_UNOWNED_CLEANUP_KEY)?,
             transfer_share: get(META_TRANSFER_SHARE_KEY)?
                 .and_then(|bytes| parse_transfer_share(&bytes))
                 .unwrap_or_default(),
-            site_sync_times: get(META_SITE_SYNC_KEY)?,
+            site_sync_times: get(META_SITE_SYNC_TIMES_KEY)?,
             due_work_state: get(super::expiry_gc_schedule::META_BUILD_STATE_KEY)?,
             scrub_progress: get(META_SCRUB_KEY)?,
             feed_trim_positions: get(super::change_log::META_TRIM_POSITIONS_KEY)?,
@@ -159,7 +159,7 @@ impl StoredClusterState {
     }
 
     /// Returns the stored cluster configuration, or else the one that follows from the `initial` ring.
-    pub(crate) fn current_config(&self, initial: &Ring) -> Arc<ClusterConfig> {
+    pub(crate) fn stored_or_initial_config(&self, initial: &Ring) -> Arc<ClusterConfig> {
         let stored = self.config.clone();
         Arc::new(stored.unwrap_or_else(|| ClusterConfig::initial(initial.clone())))
     }
@@ -177,7 +177,7 @@ impl StoredClusterState {
 #[must_use]
 pub fn store_data_dir_version(version: ClusterVersion) -> Option<Write> {
     let value = Bytes::copy_from_slice(&version.get().to_le_bytes());
-    (version > ClusterVersion::V1).then(|| Write::put_meta(META_VERSION_KEY, value))
+    (version > ClusterVersion::V1).then(|| Write::put_meta(META_DATA_DIR_VERSION_KEY, value))
 }
 
 /// Returns the version in a write from [`store_data_dir_version`]; `None` for any other write.
@@ -188,7 +188,7 @@ pub fn data_dir_version_in_write(write: &Write) -> Option<ClusterVersion> {
             table: Table::Meta,
             key,
             value,
-        } if key == META_VERSION_KEY => parse_data_dir_version(value),
+        } if key == META_DATA_DIR_VERSION_KEY => parse_data_dir_version(value),
         Write::Put { .. } | Write::Delete { .. } => None,
     }
 }

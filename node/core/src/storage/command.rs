@@ -19,7 +19,7 @@ pub const DATA_LOSS_MARKER_KEY: &[u8] = b"\0amnesia";
 pub const KEY_BYTES_MAX: usize = 32 * 1024;
 
 /// A multi-key read stops once its values add up to this many bytes.
-const READ_MANY_BYTES: usize = 1 << 20;
+const MULTI_KEY_READ_BYTES_MAX: usize = 1 << 20;
 
 /// The id of a store command. The store returns it in the command's completion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -274,7 +274,7 @@ impl Completion {
                 bytes += value.len();
             }
             values.push(value);
-            if bytes >= READ_MANY_BYTES {
+            if bytes >= MULTI_KEY_READ_BYTES_MAX {
                 break;
             }
         }

@@ -22,15 +22,15 @@ use quorate_ring::{NodeId, NodeUuid};
 use quorate_wire::QuarantineReason;
 
 use crate::{
-    model::versions::ACTOR_EPOCHS_PER_LEASE,
+    model::versions::ACTOR_EPOCHS_PER_RESERVATION,
     storage::{
         DATA_LOSS_MARKER_KEY, Table, Write, merkle_format,
-        metadata_framing::{BadMetadata, MetadataFormat},
+        metadata_framing::{MetadataDecodeError, MetadataFormat},
         stale_record_quarantine,
     },
 };
 
-pub use self::incarnation_history::{INCARNATIONS_MAX, Incarnations};
+pub use self::incarnation_history::{INCARNATIONS_MAX, IncarnationHistory};
 
 /// The key in [`Table::Meta`] that stores the data directory's identity.
 pub const META_IDENTITY_KEY: &[u8] = b"identity";
@@ -65,7 +65,7 @@ pub struct Identity {
     /// count towards read quorums, until the cluster configuration lists the directory's UUID.
     pub rebuilding: bool,
     /// The latest checkpoints of the data directory's history, by which peers detect a rollback or a copy.
-    pub incarnations: Incarnations,
+    pub incarnations: IncarnationHistory,
 }
 
 /// Why a node cannot start on a data directory.
@@ -122,7 +122,7 @@ pub fn identity_for_startup(
             boot_count: before.boot_count + 1,
             total_starts,
             lease_start: before.lease_end,
-            lease_end: before.lease_end + ACTOR_EPOCHS_PER_LEASE,
+            lease_end: before.lease_end + ACTOR_EPOCHS_PER_RESERVATION,
             incarnations: before.incarnations.with_next_incarnation(nonce),
             ..before
         },
@@ -167,9 +167,10 @@ impl Identity {
             boot_count: 1,
             total_starts: 1,
             lease_start: 1,
-            lease_end: 1 + ACTOR_EPOCHS_PER_LEASE,
+            lease_end: 1 + ACTOR_EPOCHS_PER_RESERVATION,
             rebuilding: false,
-            incarnations: Incarnations::default().with_next_incarnation(incarnation_nonce(uuid)),
+            incarnations: IncarnationHistory::default()
+                .with_next_incarnation(incarnation_nonce(uuid)),
         }
     }
 
@@ -202,7 +203,7 @@ impl Identity {
         // Newer snapshots and the contexts of clients contain epochs that were leased after this snapshot.
         // A node uses less than one epoch per microsecond, so this skips them, even in a repeated restore.
         self.lease_start = self.lease_start.max(now_ms * 1_000);
-        self.lease_end = self.lease_start + ACTOR_EPOCHS_PER_LEASE;
+        self.lease_end = self.lease_start + ACTOR_EPOCHS_PER_RESERVATION;
         let forget = Write::Delete {
             table: Table::Meta,
             key: Bytes::from_static(member_incarnations::META_INCARNATIONS_KEY),
@@ -236,8 +237,8 @@ fn encode(identity: &Identity) -> Bytes {
 
 fn decode(bytes: &[u8]) -> Result<Identity, IdentityError> {
     let mut rest = FORMAT.decode(bytes).map_err(|bad| match bad {
-        BadMetadata::Corrupt => IdentityError::Corrupt,
-        BadMetadata::NewerVersion(version) => IdentityError::NewerFormat(version),
+        MetadataDecodeError::Corrupt => IdentityError::Corrupt,
+        MetadataDecodeError::NewerVersion(version) => IdentityError::NewerFormat(version),
     })?;
     let cluster = u128::from_le_bytes(take_bytes(&mut rest)?);
     let uuid = NodeUuid::new(u128::from_le_bytes(take_bytes(&mut rest)?));
@@ -254,7 +255,7 @@ fn decode(bytes: &[u8]) -> Result<Identity, IdentityError> {
         lease_start: lease_end,
         lease_end,
         rebuilding: rebuilding != 0,
-        incarnations: Incarnations::decode_from(&mut rest).ok_or(IdentityError::Corrupt)?,
+        incarnations: IncarnationHistory::decode_from(&mut rest).ok_or(IdentityError::Corrupt)?,
     };
     if rest.is_empty() && (1..=u64::MAX / 2).contains(&lease_end) {
         Ok(identity)

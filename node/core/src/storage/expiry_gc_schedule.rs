@@ -65,7 +65,7 @@ impl ScheduledTask {
             kind: *ScheduledTaskKind::ALL.get(usize::from(*kind))?,
             unix_second: u64::from_be_bytes(*second),
         };
-        Some((work, RecordKey::parse(&row.slice_ref(key))?))
+        Some((work, RecordKey::parse_store_key(&row.slice_ref(key))?))
     }
 }
 

@@ -29,7 +29,7 @@ use quorate_wire::ContentType;
 use smallvec::SmallVec;
 
 pub use self::strong::AcceptorState;
-use super::record_chunks::{self, FLAG_CHUNKS, HEADER_BYTES, MAGIC, RecordLayout};
+use super::record_chunks::{self, FLAG_HAS_CHUNKS, HEADER_BYTES, MAGIC, RecordLayout};
 use crate::model::{
     key::RecordKey,
     versions::{
@@ -42,12 +42,12 @@ use crate::model::{
 
 /// The format version of a record that lists no retried writes.
 pub const RECORD_VERSION: u8 = 2;
-const VERSION_WITH_RETRIES: u8 = 3;
+const RECORD_VERSION_WITH_RETRIES: u8 = 3;
 
 const FLAG_MAY_LACK_WRITES: u8 = 1;
 /// Flag bit: the record has dropped old ids from its list of recent operations. The body then includes
 /// the time up to which ids were dropped.
-const FLAG_DEDUP_HORIZON: u8 = 2;
+const FLAG_HAS_EVICTED_OP_IDS: u8 = 2;
 /// Flag bit: the record's body ends with the replica's Paxos [`AcceptorState`].
 const FLAG_PAXOS_VOTE: u8 = 4;
 /// The bytes are a delta, and the body ends with its base.
@@ -69,14 +69,14 @@ const HAS_CONTENT_TYPE: u8 = 8;
 const HAS_TTL_RENEWAL: u8 = 16;
 
 /// From this size, a value with siblings is stored as a chunk, because it will probably survive a write.
-const SIBLING_CHUNK_BYTES_MIN: usize = 512;
+const CHUNK_BYTES_MIN_WITH_SIBLINGS: usize = 512;
 /// From this size, a value is always stored as a chunk. The extra disk read matters little at this size.
 const CHUNK_BYTES_MIN: usize = 32 << 10;
 
 /// Minimum encoded size of a version without its value, in bytes.
-const SIBLING_BYTES_MIN: usize = 36;
+const SIBLING_METADATA_BYTES_MIN: usize = 36;
 /// Typical encoded size of a version without its value, in bytes.
-const SIBLING_BYTES_TYPICAL: usize = 33 + 2 + 2 + 6 + 6 + 3;
+const SIBLING_METADATA_BYTES_TYPICAL: usize = 33 + 2 + 2 + 6 + 6 + 3;
 /// Minimum and typical encoded size, in bytes, of an entry in a record's list of recent operations.
 const RECENT_OP_BYTES_MIN: usize = OpHash::BYTES + 4 + 1;
 const RECENT_OP_BYTES_TYPICAL: usize = OpHash::BYTES + 4 + 2;
@@ -125,7 +125,7 @@ pub enum CorruptRecord {
     NotARecord,
     /// The record's format version is unknown: the record is corrupt, or a newer release wrote it.
     #[error(
-        "the record has format {0}; this release supports {RECORD_VERSION} and {VERSION_WITH_RETRIES}"
+        "the record has format {0}; this release supports {RECORD_VERSION} and {RECORD_VERSION_WITH_RETRIES}"
     )]
     UnknownVersion(u8),
     /// The checksum or the hash of a chunk does not match: the record is corrupt, or belongs to another key.
@@ -168,7 +168,7 @@ pub fn is_delta(bytes: &[u8]) -> bool {
 /// Encodes a record again without its Paxos vote. Returns `None` if it has no vote, or is corrupt.
 pub(crate) fn strip_paxos_vote(store_key: &Bytes, bytes: &Bytes) -> Option<Bytes> {
     bytes.get(2).filter(|flags| *flags & FLAG_PAXOS_VOTE != 0)?;
-    let key = RecordKey::parse(store_key)?;
+    let key = RecordKey::parse_store_key(store_key)?;
     let mut record = decode(&key, bytes).ok()?;
     record.vote = None;
     Some(encode(&key, &record))
@@ -214,19 +214,19 @@ struct EncodedRecord {
 const fn is_stored_as_chunk(value: &Bytes, siblings: usize) -> bool {
     value.len()
         >= if siblings > 1 {
-            SIBLING_CHUNK_BYTES_MIN
+            CHUNK_BYTES_MIN_WITH_SIBLINGS
         } else {
             CHUNK_BYTES_MIN
         }
 }
 
-fn chunks_of(version_set: &VersionSet) -> SmallVec<[Bytes; 2]> {
+fn collect_record_chunks(version_set: &VersionSet) -> SmallVec<[Bytes; 2]> {
     let siblings = version_set.siblings();
     let count = siblings.len();
-    let stored = siblings.filter(|_| !version_set.rules().has_computed_value());
+    let stored = siblings.filter(|_| !version_set.mode_behavior().has_computed_value());
     let values = stored.filter_map(|(_, sibling)| sibling.value.as_ref());
     let segment = match strong_state_of(version_set.mode()) {
-        Some(state) => strong::encode_op_segment(state),
+        Some(state) => strong::encode_older_ops_segment(state),
         None => version_set.recent_ops().segment_and_tail().0.clone(),
     };
     let large = values
@@ -240,7 +240,7 @@ fn chunks_of(version_set: &VersionSet) -> SmallVec<[Bytes; 2]> {
 /// Encodes a record. `base` is empty unless the record is a delta.
 fn encode_record_or_delta(key: &RecordKey, record: &Record, base: &VersionVector) -> EncodedRecord {
     let version_set = &record.version_set;
-    let chunks = chunks_of(version_set);
+    let chunks = collect_record_chunks(version_set);
     let mut out =
         BytesMut::with_capacity(estimated_size(version_set) + codec::estimated_vector_size(base));
     out.put_u8(MAGIC);
@@ -253,7 +253,7 @@ fn encode_record_or_delta(key: &RecordKey, record: &Record, base: &VersionVector
     let horizon = if version_set.dedup_horizon_ms() == 0 {
         0
     } else {
-        FLAG_DEDUP_HORIZON
+        FLAG_HAS_EVICTED_OP_IDS
     };
 
     let vote = if record.vote.is_some() {
@@ -268,12 +268,12 @@ fn encode_record_or_delta(key: &RecordKey, record: &Record, base: &VersionVector
         record_chunks::put_chunk_list(&mut out, &chunks);
     }
     let nothing = VersionSet::new();
-    let versions = if version_set.rules().has_computed_value() {
+    let versions = if version_set.mode_behavior().has_computed_value() {
         &nothing
     } else {
         version_set
     };
-    let vector = if version_set.rules().has_derived_version_vector() {
+    let vector = if version_set.mode_behavior().has_derived_version_vector() {
         nothing.version_vector()
     } else {
         version_set.version_vector()
@@ -299,12 +299,12 @@ fn encode_record_or_delta(key: &RecordKey, record: &Record, base: &VersionVector
         codec::put_version_vector(&mut out, base);
     }
     if let Some(retried) = version_set.recent_ops().retried.bytes() {
-        out[1] = VERSION_WITH_RETRIES;
+        out[1] = RECORD_VERSION_WITH_RETRIES;
         out.put_slice(retried);
     }
     let head_bytes = out.len();
     if !chunks.is_empty() {
-        out[2] |= FLAG_CHUNKS;
+        out[2] |= FLAG_HAS_CHUNKS;
         record_chunks::append_chunks(&mut out, &chunks);
     }
     let crc = checksum(key, &out[..head_bytes]);
@@ -322,7 +322,7 @@ fn encode_record_or_delta(key: &RecordKey, record: &Record, base: &VersionVector
 fn estimated_size(version_set: &VersionSet) -> usize {
     let listed = |length| {
         length
-            + if length < SIBLING_CHUNK_BYTES_MIN {
+            + if length < CHUNK_BYTES_MIN_WITH_SIBLINGS {
                 0
             } else {
                 16
@@ -331,7 +331,7 @@ fn estimated_size(version_set: &VersionSet) -> usize {
     let values: usize = version_set
         .siblings()
         .map(|(_, sibling)| {
-            SIBLING_BYTES_TYPICAL + listed(sibling.value.as_ref().map_or(0, Bytes::len))
+            SIBLING_METADATA_BYTES_TYPICAL + listed(sibling.value.as_ref().map_or(0, Bytes::len))
         })
         .sum();
     let types = version_set
@@ -529,7 +529,7 @@ fn verify_checksums(key: &RecordKey, bytes: &[u8]) -> Result<(u8, RecordLayout),
     if magic != MAGIC {
         return Err(CorruptRecord::NotARecord);
     }
-    if version != RECORD_VERSION && version != VERSION_WITH_RETRIES {
+    if version != RECORD_VERSION && version != RECORD_VERSION_WITH_RETRIES {
         return Err(CorruptRecord::UnknownVersion(version));
     }
     let layout = RecordLayout::parse(bytes).map_err(|Malformed| CorruptRecord::Checksum)?;
@@ -559,9 +559,9 @@ pub fn decode_record_or_delta(
     let siblings = read_siblings(&mut reader, &vector, bytes, &mut chunks)?;
     let mut segment = chunks.next().unwrap_or_default();
     let tail = read_recent_ops(&mut reader)?;
-    let horizon_ms = match flags & FLAG_DEDUP_HORIZON {
+    let horizon_ms = match flags & FLAG_HAS_EVICTED_OP_IDS {
         0 => 0,
-        _ => Some(reader.varint()?)
+        _ => Some(reader.read_varint()?)
             .filter(|at| *at != 0)
             .ok_or(Malformed)?,
     };
@@ -580,7 +580,7 @@ pub fn decode_record_or_delta(
     let mut recent = RecentOps::from_parts(segment, tail, horizon_ms)
         .filter(|_| chunks.next().is_none())
         .ok_or(Malformed)?;
-    if bytes[1] == VERSION_WITH_RETRIES {
+    if bytes[1] == RECORD_VERSION_WITH_RETRIES {
         recent.retried =
             RetriedOps::decode(reader.read_slice(reader.remaining())?).ok_or(Malformed)?;
     }
@@ -600,24 +600,24 @@ fn read_siblings(
     bytes: &Bytes,
     chunks: &mut impl Iterator<Item = Bytes>,
 ) -> Result<Vec<(Dot, Sibling)>, Malformed> {
-    let count = reader.read_count(SIBLING_BYTES_MIN)?;
+    let count = reader.read_count(SIBLING_METADATA_BYTES_MIN)?;
     let mut siblings = Vec::with_capacity(count);
     for _ in 0..count {
-        let index = usize::try_from(reader.varint()?).map_err(|_| Malformed)?;
+        let index = usize::try_from(reader.read_varint()?).map_err(|_| Malformed)?;
         let (actor, _): (Actor, u64) = *vector.entries().get(index).ok_or(Malformed)?;
-        let n = reader.varint()?;
+        let n = reader.read_varint()?;
         let flags = reader.read_byte()?;
         let op = OpId {
             principal: u64::from_le_bytes(reader.read_array()?),
             id: u128::from_le_bytes(reader.read_array()?),
         };
         let request_hash = u64::from_le_bytes(reader.read_array()?);
-        let written_at_ms = reader.varint()?;
+        let written_at_ms = reader.read_varint()?;
         let has_expiry = flags & HAS_EXPIRY != 0;
-        let expires_at_ms = has_expiry.then(|| reader.varint()).transpose()?;
+        let expires_at_ms = has_expiry.then(|| reader.read_varint()).transpose()?;
         let renewed_at_ms = match flags & HAS_TTL_RENEWAL {
             0 => 0,
-            _ => Some(reader.varint()?)
+            _ => Some(reader.read_varint()?)
                 .filter(|at| *at != 0)
                 .ok_or(Malformed)?,
         };
@@ -666,12 +666,12 @@ fn read_recent_ops(reader: &mut Reader<'_>) -> Result<Vec<RecentOp>, Malformed> 
         return Ok(Vec::new());
     }
     let mut recent = Vec::with_capacity(count);
-    let newest = reader.varint()?;
+    let newest = reader.read_varint()?;
     let mut found_newest = false;
     for _ in 0..count {
         let op = OpHash::from_bytes(reader.read_array()?);
         let request_hash = u32::from_le_bytes(reader.read_array()?);
-        let age = reader.varint()?;
+        let age = reader.read_varint()?;
         found_newest |= age == 0;
         recent.push(RecentOp {
             op,

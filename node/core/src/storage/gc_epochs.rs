@@ -9,7 +9,7 @@ use quorate_ring::{RingDecodeError, RingEpoch};
 
 use crate::{
     model::gc_epoch::GcEpoch,
-    storage::metadata_framing::{BadMetadata, MetadataFormat},
+    storage::metadata_framing::{MetadataDecodeError, MetadataFormat},
 };
 
 /// The key in [`Table::Meta`](crate::storage::Table::Meta) that stores the GC epochs.
@@ -165,8 +165,10 @@ impl GcEpochs {
     /// would not know which incoming records predate a GC round.
     pub(crate) fn from_bytes(bytes: &[u8]) -> Result<Self, RingDecodeError> {
         let body = FORMAT.decode(bytes).map_err(|bad| match bad {
-            BadMetadata::Corrupt => RingDecodeError::Corrupt,
-            BadMetadata::NewerVersion(version) => RingDecodeError::UnsupportedFormat(version),
+            MetadataDecodeError::Corrupt => RingDecodeError::Corrupt,
+            MetadataDecodeError::NewerVersion(version) => {
+                RingDecodeError::UnsupportedFormat(version)
+            }
         })?;
         if body.len() != 8 * (1 + TOKEN_SLOT_COUNT) {
             return Err(RingDecodeError::Corrupt);

@@ -29,7 +29,7 @@ pub(crate) const CORRUPTION_ADVICE: &str = "A replica has corrupt data. Try agai
 
 /// A range of tokens in which the store may have lost records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Gap {
+pub struct LostTokenRange {
     /// The first token.
     pub first: u64,
     /// The last token, included.
@@ -42,7 +42,7 @@ pub struct Gap {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RecordLossEvent {
     /// The store has dropped a corrupt block, which may have held records of this range and any derived rows.
-    Gap(Gap),
+    Gap(LostTokenRange),
     /// A quarantine has set aside all records that have another owner.
     Quarantine,
 }
@@ -50,8 +50,8 @@ pub(crate) enum RecordLossEvent {
 /// The lost token ranges (gaps) whose markers one write batch adds and removes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LostRangeChanges {
-    pub(crate) opened: Vec<Gap>,
-    pub(crate) closed: Vec<Gap>,
+    pub(crate) opened: Vec<LostTokenRange>,
+    pub(crate) closed: Vec<LostTokenRange>,
 }
 
 impl LostRangeChanges {
@@ -59,8 +59,12 @@ impl LostRangeChanges {
         let mut change = Self::default();
         for write in batch.iter().filter(|write| write.table() == Table::Meta) {
             match write {
-                Write::Put { key, .. } => change.opened.extend(Gap::parse_marker_key(key)),
-                Write::Delete { key, .. } => change.closed.extend(Gap::parse_marker_key(key)),
+                Write::Put { key, .. } => {
+                    change.opened.extend(LostTokenRange::parse_marker_key(key))
+                }
+                Write::Delete { key, .. } => {
+                    change.closed.extend(LostTokenRange::parse_marker_key(key))
+                }
             }
         }
         change
@@ -68,12 +72,12 @@ impl LostRangeChanges {
 }
 
 /// True if one of the gaps contains this token of this bucket.
-pub(crate) fn is_in_lost_range(gaps: &[Gap], bucket: BucketId, token: u64) -> bool {
+pub(crate) fn is_in_lost_range(gaps: &[LostTokenRange], bucket: BucketId, token: u64) -> bool {
     gaps.iter()
         .any(|gap| gap.overlaps(token, token) && gap.affects_bucket(bucket))
 }
 
-impl Gap {
+impl LostTokenRange {
     /// Returns the gap of all buckets in the token range `first..=last`.
     #[must_use]
     pub const fn new(first: u64, last: u64) -> Self {
@@ -121,7 +125,7 @@ impl Gap {
     /// A gap that equals an earlier one would be closed by the refill of the earlier loss, which may already
     /// have passed the newly lost records. So the gap is widened, or split if it has all tokens.
     #[must_use]
-    pub fn widen_until_unique(mut self, earlier: &BTreeSet<Self>) -> Vec<Self> {
+    pub fn cover_with_unrecorded_ranges(mut self, earlier: &BTreeSet<Self>) -> Vec<Self> {
         while earlier.contains(&self) {
             if self.last < u64::MAX {
                 self.last += 1;
@@ -132,8 +136,8 @@ impl Gap {
                 lower.last = u64::MAX / 2;
                 upper.first = lower.last + 1;
                 return [
-                    lower.widen_until_unique(earlier),
-                    upper.widen_until_unique(earlier),
+                    lower.cover_with_unrecorded_ranges(earlier),
+                    upper.cover_with_unrecorded_ranges(earlier),
                 ]
                 .concat();
             }
@@ -185,24 +189,27 @@ mod tests {
     use super::*;
     use crate::storage::RecordKey;
 
-    const GAP: Gap = Gap::new(2, 4);
+    const GAP: LostTokenRange = LostTokenRange::new(2, 4);
 
     #[test]
     fn lost_range_marker_matches_golden_bytes() {
         let golden = b"gap/\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x04";
         assert_eq!(&GAP.put_marker().key()[..], golden);
-        assert_eq!(Gap::parse_marker_key(golden), Some(GAP));
-        assert_eq!(Gap::parse_marker_key(&golden[..19]), None);
+        assert_eq!(LostTokenRange::parse_marker_key(golden), Some(GAP));
+        assert_eq!(LostTokenRange::parse_marker_key(&golden[..19]), None);
     }
 
     #[test]
     fn lost_range_in_one_bucket_does_not_affect_others() {
-        let gap = Gap {
+        let gap = LostTokenRange {
             bucket: Some(BucketId(7)),
             ..GAP
         };
         assert_eq!(gap.marker_key()[20..], [0, 0, 0, 0, 0, 0, 0, 7]);
-        assert_eq!(Gap::parse_marker_key(&gap.marker_key()), Some(gap));
+        assert_eq!(
+            LostTokenRange::parse_marker_key(&gap.marker_key()),
+            Some(gap)
+        );
         let key = |id| RecordKey::new(3, BucketId(id), "k".into()).store_key();
         assert_eq!(
             [7, 8].map(|id| gap.check_key_not_lost(&key(id)).is_ok()),
@@ -212,10 +219,14 @@ mod tests {
 
     #[test]
     fn each_repeated_loss_of_range_gets_distinct_markers_that_cover_it() {
-        for lost in [GAP, Gap::new(1, u64::MAX), Gap::new(0, u64::MAX)] {
+        for lost in [
+            GAP,
+            LostTokenRange::new(1, u64::MAX),
+            LostTokenRange::new(0, u64::MAX),
+        ] {
             let mut earlier = BTreeSet::new();
             for _ in 0..5 {
-                let gaps = lost.widen_until_unique(&earlier);
+                let gaps = lost.cover_with_unrecorded_ranges(&earlier);
                 assert!(gaps[0].first <= lost.first && lost.last <= gaps[gaps.len() - 1].last);
                 assert!(gaps.windows(2).all(|two| two[1].first - 1 <= two[0].last));
                 assert!(gaps.into_iter().all(|gap| earlier.insert(gap)));

@@ -133,7 +133,8 @@ pub(crate) fn parse_collection_section(
     key: &Bytes,
     value: &Bytes,
 ) -> Option<(RecordKey, Option<(Bytes, u64)>)> {
-    let end = RecordKey::parse(&key.slice_ref(key.strip_prefix(COLLECTION_SECTION_PREFIX)?))?;
+    let end =
+        RecordKey::parse_store_key(&key.slice_ref(key.strip_prefix(COLLECTION_SECTION_PREFIX)?))?;
     let known = value.split_first_chunk();
     Some((
         end,

@@ -1,6 +1,6 @@
 //! A Merkle tree over the token space, with one hash for each token prefix.
 //!
-//! A leaf covers all tokens that share the first [`Depth`] bits. Its hash is the wrapping sum of its records'
+//! A leaf covers all tokens that share the first [`MerkleDepth`] bits. Its hash is the wrapping sum of its records'
 //! hashes, and a prefix's hash is the sum over its leaves. Equal hashes mean equal *sets* of records, in
 //! whatever order they were written and however the ring is partitioned. Record hashes are keyed, so that
 //! nobody can construct two sets with the same hash, as would be easy with a plain XOR.
@@ -17,19 +17,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::key::RecordKey;
 
-const BLOCK_BITS: u32 = 8;
-const BLOCK_LEAVES: u32 = 1 << BLOCK_BITS;
+const LEAVES_PER_BLOCK_LOG2: u32 = 8;
+const LEAVES_PER_BLOCK: u32 = 1 << LEAVES_PER_BLOCK_LOG2;
 /// The bits that one level of the tree adds to a prefix.
-const LEVEL_BITS: u8 = 4;
+const PREFIX_BITS_PER_LEVEL: u8 = 4;
 
 /// How many leading bits of a token select its Merkle leaf: 20, 24 or 28.
 ///
 /// A repair reads whole leaves. The more nodes share the token space, the deeper the tree must be, so that
 /// a leaf stays a small part of one node's records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Depth(u8);
+pub struct MerkleDepth(u8);
 
-impl Depth {
+impl MerkleDepth {
     /// The depth in a small cluster.
     pub const MIN: Self = Self(20);
     /// The depth in the largest clusters.
@@ -49,7 +49,7 @@ impl Depth {
         let nodes = sites.values().map(|(total, heaviest)| total / heaviest);
         let nodes = nodes.min().unwrap_or(0);
         let reached = deepens_at.into_iter().filter(|size| *size <= nodes);
-        reached.fold(Self::MIN, |depth, _| Self(depth.0 + LEVEL_BITS))
+        reached.fold(Self::MIN, |depth, _| Self(depth.0 + PREFIX_BITS_PER_LEVEL))
     }
 
     /// Returns the number of bits.
@@ -124,9 +124,9 @@ impl Depth {
         prefix: TokenPrefix,
     ) -> impl ExactSizeIterator<Item = TokenPrefix> + Clone {
         let step = if prefix == TokenPrefix::ROOT {
-            2 * LEVEL_BITS
+            2 * PREFIX_BITS_PER_LEVEL
         } else {
-            LEVEL_BITS
+            PREFIX_BITS_PER_LEVEL
         };
         let depth = prefix.depth + step;
         let count = if depth <= self.0 { 1_u32 << step } else { 0 };
@@ -150,7 +150,7 @@ pub struct LeafRange {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(into = "(u8, u32)", try_from = "(u8, u32)")]
 pub struct TokenPrefix {
-    /// Number of fixed bits, at most those of [`Depth::MAX`].
+    /// Number of fixed bits, at most those of [`MerkleDepth::MAX`].
     pub depth: u8,
     /// Value of the fixed bits.
     pub bits: u32,
@@ -174,10 +174,10 @@ impl TokenPrefix {
     /// The whole token space.
     pub const ROOT: Self = Self { depth: 0, bits: 0 };
 
-    /// A prefix of `depth` bits. None if `depth` is above [`Depth::MAX`] or `bits` does not fit.
+    /// A prefix of `depth` bits. None if `depth` is above [`MerkleDepth::MAX`] or `bits` does not fit.
     #[must_use]
     pub const fn new(depth: u8, bits: u32) -> Option<Self> {
-        if depth <= Depth::MAX.0 && (bits as u64) < 1 << depth {
+        if depth <= MerkleDepth::MAX.0 && (bits as u64) < 1 << depth {
             Some(Self { depth, bits })
         } else {
             None
@@ -189,15 +189,15 @@ impl TokenPrefix {
 struct LeafBlock {
     hash: u64,
     /// One bit for each leaf in this block: set if the leaf's hash is not zero.
-    nonzero_bitmap: [u64; BLOCK_LEAVES as usize / 64],
-    leaves: [u64; BLOCK_LEAVES as usize],
+    nonzero_bitmap: [u64; LEAVES_PER_BLOCK as usize / 64],
+    leaves: [u64; LEAVES_PER_BLOCK as usize],
 }
 
 impl LeafBlock {
     const EMPTY: Self = Self {
         hash: 0,
-        nonzero_bitmap: [0; BLOCK_LEAVES as usize / 64],
-        leaves: [0; BLOCK_LEAVES as usize],
+        nonzero_bitmap: [0; LEAVES_PER_BLOCK as usize / 64],
+        leaves: [0; LEAVES_PER_BLOCK as usize],
     };
 
     fn set_leaf_hash(&mut self, offset: usize, hash: u64) {
@@ -238,7 +238,7 @@ pub struct MerkleTrie {
 
 /// Returns the first leaf of a leaf's block, and the leaf's index in the block.
 const fn block_and_offset_of_leaf(leaf: u32) -> (u32, usize) {
-    let offset = leaf % BLOCK_LEAVES;
+    let offset = leaf % LEAVES_PER_BLOCK;
     (leaf - offset, offset as usize)
 }
 
@@ -273,7 +273,7 @@ impl MerkleTrie {
     pub fn range_hash(&self, span: LeafRange) -> u64 {
         let parts = self.blocks_in_leaf_range(span).map(|(at, block)| {
             let first = span.first.saturating_sub(*at) as usize;
-            let end = (span.end - at).min(BLOCK_LEAVES) as usize;
+            let end = (span.end - at).min(LEAVES_PER_BLOCK) as usize;
             if end - first == block.leaves.len() {
                 return block.hash;
             }
@@ -330,7 +330,7 @@ mod tests {
     use super::*;
     use crate::model::limits::Limits;
 
-    const DEPTH: Depth = Depth::MIN;
+    const DEPTH: MerkleDepth = MerkleDepth::MIN;
     const ALL: LeafRange = DEPTH.all_leaves();
 
     /// Generates a (token, record hash) pair. Tokens often fall into the same leaf or block of leaves.
@@ -425,8 +425,8 @@ mod tests {
         vec![member.with_site(site).unwrap(); count as usize]
     }
 
-    fn depth_of(members: &[Member]) -> Depth {
-        Depth::for_cluster_size(members, Limits::default().tree_depth_thresholds)
+    fn depth_of(members: &[Member]) -> MerkleDepth {
+        MerkleDepth::for_cluster_size(members, Limits::default().tree_depth_thresholds)
     }
 
     #[test]
@@ -440,7 +440,10 @@ mod tests {
     #[test]
     fn tree_depth_follows_node_with_largest_share() {
         for few in [members("b", 3, 1), members("a", 1, 100)] {
-            assert_eq!(depth_of(&[members("a", 800, 1), few].concat()), Depth::MIN);
+            assert_eq!(
+                depth_of(&[members("a", 800, 1), few].concat()),
+                MerkleDepth::MIN
+            );
         }
     }
 

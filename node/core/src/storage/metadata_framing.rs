@@ -12,7 +12,7 @@ pub(crate) struct MetadataFormat {
 
 /// Why a stored metadata record cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum BadMetadata {
+pub(crate) enum MetadataDecodeError {
     Corrupt,
     /// A later release wrote the record, in this format version.
     NewerVersion(u16),
@@ -28,17 +28,19 @@ impl MetadataFormat {
     }
 
     /// Checks the magic, version and checksum of a metadata record, and returns its body.
-    pub(crate) fn decode<'a>(&self, bytes: &'a [u8]) -> Result<&'a [u8], BadMetadata> {
+    pub(crate) fn decode<'a>(&self, bytes: &'a [u8]) -> Result<&'a [u8], MetadataDecodeError> {
         let split = |bytes: &'a [u8]| {
             let (version, body) = bytes.strip_prefix(&self.magic)?.split_first_chunk()?;
             Some((u16::from_le_bytes(*version), body))
         };
         // Check the version before the checksum: a later release may use another checksum.
         match split(bytes) {
-            Some((version, _)) if version > self.version => Err(BadMetadata::NewerVersion(version)),
+            Some((version, _)) if version > self.version => {
+                Err(MetadataDecodeError::NewerVersion(version))
+            }
             _ => match verify_checksum(bytes).and_then(split) {
                 Some((version, body)) if version == self.version => Ok(body),
-                Some(_) | None => Err(BadMetadata::Corrupt),
+                Some(_) | None => Err(MetadataDecodeError::Corrupt),
             },
         }
     }
@@ -68,13 +70,19 @@ mod tests {
         };
         let bytes = format(2).encode(|out| out.put_slice(b"body"));
         assert_eq!(format(2).decode(&bytes), Ok(&b"body"[..]));
-        assert_eq!(format(3).decode(&bytes), Err(BadMetadata::Corrupt));
-        assert_eq!(format(1).decode(&bytes), Err(BadMetadata::NewerVersion(2)));
+        assert_eq!(format(3).decode(&bytes), Err(MetadataDecodeError::Corrupt));
+        assert_eq!(
+            format(1).decode(&bytes),
+            Err(MetadataDecodeError::NewerVersion(2))
+        );
         for at in 0..bytes.len() {
             let mut flipped = bytes.to_vec();
             flipped[at] ^= 1;
             assert!(format(2).decode(&flipped).is_err());
-            assert_eq!(format(2).decode(&bytes[..at]), Err(BadMetadata::Corrupt));
+            assert_eq!(
+                format(2).decode(&bytes[..at]),
+                Err(MetadataDecodeError::Corrupt)
+            );
         }
     }
 }

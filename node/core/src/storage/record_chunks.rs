@@ -25,7 +25,7 @@ pub(super) const HEADER_BYTES: usize = 7;
 /// The first byte of a record.
 pub(super) const MAGIC: u8 = b'Q';
 /// The flag of a record that has chunks.
-pub(super) const FLAG_CHUNKS: u8 = 0x80;
+pub(super) const FLAG_HAS_CHUNKS: u8 = 0x80;
 
 /// The byte range of a chunk in its record.
 #[derive(Clone, Debug)]
@@ -36,7 +36,7 @@ pub(super) struct ChunkByteRange {
 
 impl ChunkByteRange {
     /// Returns the chunk's key in [`Table::Chunks`]. `record` is the key of its record.
-    fn key(&self, record: &[u8]) -> Bytes {
+    fn chunk_store_key(&self, record: &[u8]) -> Bytes {
         [record, &self.hash.to_be_bytes()].concat().into()
     }
 }
@@ -55,14 +55,14 @@ impl RecordLayout {
         let mut reader = Reader::new(bytes);
         let [magic, _, flags, ..] = reader.read_array::<HEADER_BYTES>()?;
         let mut chunks = SmallVec::new();
-        if magic != MAGIC || flags & FLAG_CHUNKS == 0 {
+        if magic != MAGIC || flags & FLAG_HAS_CHUNKS == 0 {
             let body = HEADER_BYTES..bytes.len();
             return Ok(Self { body, chunks });
         }
         let head = u32::from_le_bytes(reader.read_array()?) as usize;
         let mut start = head;
         for _ in 0..reader.read_count(1 + 8)? {
-            let length = usize::try_from(reader.varint()?).map_err(|_| Malformed)?;
+            let length = usize::try_from(reader.read_varint()?).map_err(|_| Malformed)?;
             let end = start.checked_add(length).ok_or(Malformed)?;
             let hash = u64::from_le_bytes(reader.read_array()?);
             let range = start..end;
@@ -120,7 +120,7 @@ pub(crate) fn is_chunked(record: &[u8]) -> bool {
 pub fn chunk_keys(key: &[u8], record: &[u8]) -> impl Iterator<Item = Bytes> {
     listed_chunks(record)
         .into_iter()
-        .map(|chunk| chunk.key(key))
+        .map(|chunk| chunk.chunk_store_key(key))
 }
 
 fn listed_chunks(record: &[u8]) -> SmallVec<[ChunkByteRange; 2]> {
@@ -150,7 +150,7 @@ pub fn store_writes_for_record<'a>(
         .flatten()
         .filter(|chunk| !lists(chunks, chunk))
     {
-        let key = chunk.key(&key);
+        let key = chunk.chunk_store_key(&key);
         let write = Write::Delete { table, key };
         if !writes.contains(&write) {
             writes.push(write);
@@ -163,7 +163,7 @@ pub fn store_writes_for_record<'a>(
     };
     for chunk in chunks {
         if !earlier.iter().all(|stored| lists(stored, chunk)) {
-            let key = chunk.key(&key);
+            let key = chunk.chunk_store_key(&key);
             let value = new.slice(chunk.range.clone());
             writes.push(Write::Put { table, key, value });
         }
@@ -194,7 +194,7 @@ pub fn reassemble<E>(
         let found = layout
             .chunks
             .iter()
-            .map(|chunk| get(Table::Chunks, &chunk.key(key)));
+            .map(|chunk| get(Table::Chunks, &chunk.chunk_store_key(key)));
         if let Some(mut parts) = found.collect::<Result<Option<Vec<Bytes>>, E>>()? {
             parts.insert(0, head);
             return Ok(Some(parts.concat().into()));

@@ -5,7 +5,7 @@ use std::{cmp::Ordering, ops::RangeInclusive};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::model::key::{BucketId, RecordKey, next_store_key};
+use crate::model::key::{BucketId, RecordKey, store_key_successor};
 
 /// The direction in which a range is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,8 +39,8 @@ impl StoreRange {
     /// Returns a range without any key.
     pub(crate) fn empty() -> Self {
         Self {
-            start: next_store_key(&[]),
-            end: next_store_key(&[]),
+            start: store_key_successor(&[]),
+            end: store_key_successor(&[]),
         }
     }
 
@@ -78,7 +78,7 @@ impl StoreRange {
     /// Shrinks the range to the keys that a scan in this order visits after `key`.
     pub(crate) fn advance_past(&mut self, key: &Bytes, order: ScanOrder) {
         match order {
-            ScanOrder::Ascending => self.start = next_store_key(key).max(self.start.clone()),
+            ScanOrder::Ascending => self.start = store_key_successor(key).max(self.start.clone()),
             ScanOrder::Descending => self.truncate_before_key(key.clone()),
         }
     }

@@ -31,7 +31,7 @@ pub const TERMS_PER_VALUE_MAX: usize = 64;
 /// Terms are truncated to this many bytes in index entries. Queries recheck the full term in the record.
 pub const TERM_BYTES_MAX: usize = 256;
 /// Values larger than this many bytes are not indexed, and get [`UNINDEXABLE_MARKER_TERM`].
-pub const VALUE_BYTES_MAX: usize = 256 << 10;
+pub const INDEXABLE_VALUE_BYTES_MAX: usize = 256 << 10;
 /// Marks values that cannot be fully indexed. Sorts last: no text or number term begins with this byte.
 pub const UNINDEXABLE_MARKER_TERM: &[u8] = &[0xff];
 
@@ -109,7 +109,7 @@ fn terms_by_index(indexes: &[IndexInfo], value: &[u8]) -> Vec<Vec<Vec<u8>>> {
     if value.is_empty() {
         return vec![Vec::new(); indexes.len()];
     }
-    if value.len() > VALUE_BYTES_MAX {
+    if value.len() > INDEXABLE_VALUE_BYTES_MAX {
         return vec![vec![UNINDEXABLE_MARKER_TERM.into()]; indexes.len()];
     }
     let pointers: Vec<&str> = indexes.iter().map(|index| index.pointer.as_str()).collect();
@@ -220,7 +220,7 @@ pub fn record_key_of_entry(entry: &Bytes) -> Option<RecordKey> {
     // Escaping at most doubles a term's length, which bounds the search for its terminator.
     let mut pairs = entry.get(8..)?.windows(2).take(2 * TERM_BYTES_MAX + 1);
     let term = pairs.position(|pair| pair == [0, 0])?;
-    RecordKey::parse(&entry.slice(8 + term + 2..))
+    RecordKey::parse_store_key(&entry.slice(8 + term + 2..))
 }
 
 /// Returns the entries of one value of a record.
@@ -300,7 +300,7 @@ mod tests {
             r#"{"a":{"b":"x","\ud83d":1}}"#,
             "{",
             &"[".repeat(9_999),
-            &(" ".repeat(VALUE_BYTES_MAX) + "{}"),
+            &(" ".repeat(INDEXABLE_VALUE_BYTES_MAX) + "{}"),
         ] {
             assert_eq!(of(unfit), [UNINDEXABLE_MARKER_TERM], "{unfit}");
         }

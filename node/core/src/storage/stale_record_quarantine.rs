@@ -24,7 +24,7 @@ pub const QUARANTINE_KEY_RANGE_END: &[u8] = b"aside0";
 /// value is the reason.
 pub const META_IN_PROGRESS_KEY: &[u8] = b"aside-run";
 
-const FORMAT: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 /// Length in bytes of the suffix of a quarantined record's store key: the replica that a hint was meant
 /// for, and the time of the quarantine.
 const KEY_SUFFIX_BYTES: usize = 16;
@@ -62,7 +62,7 @@ impl QuarantineKey {
         let (object, hint_for) = object.split_last_chunk::<8>()?;
 
         Some(Self {
-            key: RecordKey::parse(&store_key.slice_ref(object))?,
+            key: RecordKey::parse_store_key(&store_key.slice_ref(object))?,
             hint_for: (*hint_for != [0; 8]).then(|| NodeId::new(u64::from_be_bytes(*hint_for))),
             since_ms: u64::from_be_bytes(*since_ms),
         })
@@ -92,7 +92,7 @@ pub const fn delete_in_progress_marker() -> Write {
 /// Returns the writes that move a record or hint from `table` into quarantine at Unix time `since_ms`. Empty
 /// if `store_key` is not the key of a record.
 #[must_use]
-pub fn move_record(
+pub fn move_to_quarantine_writes(
     why: QuarantineReason,
     since_ms: u64,
     table: Table,
@@ -102,7 +102,7 @@ pub fn move_record(
     let parsed = if table == Table::Hints {
         RecordKey::parse_hint_store_key(store_key).map(|(owner, key)| (Some(owner), key))
     } else {
-        RecordKey::parse(store_key).map(|key| (None, key))
+        RecordKey::parse_store_key(store_key).map(|key| (None, key))
     };
     let Some((hint_for, key)) = parsed else {
         return Vec::new();
@@ -136,7 +136,7 @@ pub fn move_record(
 #[must_use]
 pub fn encode_reason_and_record(why: QuarantineReason, record: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(2 + record.len());
-    out.put_u8(FORMAT);
+    out.put_u8(FORMAT_VERSION);
     out.put_u8(why as u8);
     out.put_slice(record);
     out.freeze()
@@ -147,7 +147,7 @@ pub fn encode_reason_and_record(why: QuarantineReason, record: &[u8]) -> Bytes {
 #[must_use]
 pub fn decode_reason_and_record(value: &Bytes) -> Option<(QuarantineReason, Bytes)> {
     match value[..] {
-        [FORMAT, why, ..] => Some((QuarantineReason::from_code(why)?, value.slice(2..))),
+        [FORMAT_VERSION, why, ..] => Some((QuarantineReason::from_code(why)?, value.slice(2..))),
         _ => None,
     }
 }

@@ -5,7 +5,7 @@ use std::{fmt, sync::Arc};
 use bytes::Bytes;
 
 use crate::{
-    commands::{CommandEnv, CommandFn, integer_arg, is_keyword},
+    commands::{CommandEnv, CommandFn, integer_arg, matches_keyword},
     resp::{Argv, Reply, argv_memory_bytes},
     value::{KeyState, Value},
 };
@@ -33,12 +33,12 @@ enum KeyCommandKind {
     /// A command of the table, with the arguments after the key.
     Builtin(CommandFn, Argv),
     Custom(Arc<KeyStateClosure>),
-    CausalPut(Box<CausalPut>),
+    CausalPut(Box<PutWithCausalContext>),
 }
 
 /// A put that the queue forwards unchanged, as only the replicas know which siblings its context replaces.
 #[derive(Clone, Debug)]
-pub(crate) struct CausalPut {
+pub(crate) struct PutWithCausalContext {
     pub(crate) value: Bytes,
     pub(crate) context: Option<Bytes>,
 }
@@ -80,7 +80,7 @@ impl EffectOnValue {
     pub(super) fn effect_of_set(args: &[Bytes]) -> Self {
         match args {
             [_] => Self::Replaces,
-            [_, unit, _] if is_keyword(unit, "ex") || is_keyword(unit, "px") => {
+            [_, unit, _] if matches_keyword(unit, "ex") || matches_keyword(unit, "px") => {
                 Self::effect_of_setex(&args[2..])
             }
             _ => Self::NeedsValue,
@@ -96,11 +96,11 @@ impl EffectOnValue {
         }
     }
 
-    pub(crate) fn of_incrby(args: &[Bytes]) -> Self {
+    pub(crate) fn effect_of_incrby(args: &[Bytes]) -> Self {
         integer_arg(&args[0]).map_or(Self::NeedsValue, Self::Adds)
     }
 
-    pub(super) fn of_decrby(args: &[Bytes]) -> Self {
+    pub(super) fn effect_of_decrby(args: &[Bytes]) -> Self {
         let amount = integer_arg(&args[0]).ok().and_then(i64::checked_neg);
         amount.map_or(Self::NeedsValue, Self::Adds)
     }
@@ -122,10 +122,10 @@ impl KeyCommand {
     /// Returns a put with a client-supplied causal context. It replies 1, or 0 if the context acts as a
     /// precondition and does not match. It must not be combined with other commands in a transaction.
     #[must_use]
-    pub fn causal_put(value: Bytes, context: Option<Bytes>) -> Self {
+    pub fn put_with_causal_context(value: Bytes, context: Option<Bytes>) -> Self {
         Self {
             cost_bytes: 0,
-            action: KeyCommandKind::CausalPut(Box::new(CausalPut { value, context })),
+            action: KeyCommandKind::CausalPut(Box::new(PutWithCausalContext { value, context })),
             writes: true,
             effect: EffectOnValue::NeedsValue,
             wraps_reply: false,
@@ -141,7 +141,7 @@ impl KeyCommand {
         }
     }
 
-    pub(crate) fn as_causal_put(&self) -> Option<&CausalPut> {
+    pub(crate) fn as_put_with_causal_context(&self) -> Option<&PutWithCausalContext> {
         match &self.action {
             KeyCommandKind::CausalPut(put) => Some(put),
             KeyCommandKind::Builtin(..) | KeyCommandKind::Custom(_) => None,

@@ -35,8 +35,8 @@ use crate::{
 #[rustfmt::skip]
 pub static COMMANDS: &[CommandSpec] = &[
     string_spec("append", 3, &[Write], strings::append),
-    server_spec("asking", 1, &[Unordered], Server::Routing).with_access(Public),
-    server_spec("auth", -2, &[NoAuth, NoMulti], Server::Auth).with_access(Public),
+    server_spec("asking", 1, &[Unordered], Server::Routing).with_permission_scope(Public),
+    server_spec("auth", -2, &[NoAuth, NoMulti], Server::Auth).with_permission_scope(Public),
     string_spec("bitcount", -2, &[], strings::bitcount).with_cost(CpuCostModel::Bits),
     cross_key_spec("blmove", TWO_KEYS),
     blocking_pop_spec("blpop", BlockingPop::Left),
@@ -44,117 +44,117 @@ pub static COMMANDS: &[CommandSpec] = &[
     cross_key_spec("brpoplpush", TWO_KEYS),
     blocking_pop_spec("bzpopmax", BlockingPop::Max),
     blocking_pop_spec("bzpopmin", BlockingPop::Min),
-    server_spec("client", -2, &[NoData, Unordered], Server::Client).with_access(Public),
-    server_spec("cluster", -2, &[NoData], Server::Cluster).with_access(Public),
-    server_spec("command", -1, &[NoData], Server::Command).with_access(Public),
-    server_spec("config", -2, &[NoData], Server::Config).with_access(Public),
+    server_spec("client", -2, &[NoData, Unordered], Server::Client).with_permission_scope(Public),
+    server_spec("cluster", -2, &[NoData], Server::Cluster).with_permission_scope(Public),
+    server_spec("command", -1, &[NoData], Server::Command).with_permission_scope(Public),
+    server_spec("config", -2, &[NoData], Server::Config).with_permission_scope(Public),
     keyspace_spec("copy", -3, &[Write], Keyspace::Copy)
-        .with_access(PermissionScope::SourceDatabase).with_keys(TWO_KEYS),
+        .with_permission_scope(PermissionScope::SourceDatabase).with_keys(TWO_KEYS),
     keyspace_spec("dbsize", 1, &[], Keyspace::DbSize),
     string_spec("decr", 2, &[Write, Counter], strings::decr).with_effect(|_| Adds(-1)),
-    string_spec("decrby", 3, &[Write, Counter], strings::decrby).with_effect(EffectOnValue::of_decrby),
+    string_spec("decrby", 3, &[Write, Counter], strings::decrby).with_effect(EffectOnValue::effect_of_decrby),
     DEL,
     string_spec("delifeq", 3, &[Write], strings::delifeq),
-    server_spec("discard", 1, &[Immediate, Unordered], Server::Discard).with_access(Public),
-    server_spec("echo", 2, &[NoData, Unordered], Server::Echo).with_access(Public),
+    server_spec("discard", 1, &[Immediate, Unordered], Server::Discard).with_permission_scope(Public),
+    server_spec("echo", 2, &[NoData, Unordered], Server::Echo).with_permission_scope(Public),
     script_spec("eval", &[Write, NoData], ScriptSource::Text),
     script_spec("eval_ro", &[NoData], ScriptSource::Text),
     script_spec("evalsha", &[Write, NoData], ScriptSource::Sha),
     script_spec("evalsha_ro", &[NoData], ScriptSource::Sha),
-    default_spec("exec", 1, &[Immediate], CommandHandler::Exec).with_access(Public),
-    key_spec("exists", -2, &[], keys::exists).multi_key(1, Sum).sorted_range(Range::Exists),
-    key_spec("expire", -3, &[Write], keys::expire).with_effect(|_| ChangesExpiry),
-    key_spec("expireat", -3, &[Write], keys::expireat).with_effect(|_| ChangesExpiry),
-    key_spec("expiretime", 2, &[], keys::expiretime),
-    keyspace_spec("flushall", -1, &[Write], Keyspace::FlushAll).with_access(PermissionScope::AllDatabases),
+    default_spec("exec", 1, &[Immediate], CommandHandler::Exec).with_permission_scope(Public),
+    single_key_spec("exists", -2, &[], keys::exists).with_multiple_keys(1, Sum).with_sorted_bucket_range_command(Range::Exists),
+    single_key_spec("expire", -3, &[Write], keys::expire).with_effect(|_| ChangesExpiry),
+    single_key_spec("expireat", -3, &[Write], keys::expireat).with_effect(|_| ChangesExpiry),
+    single_key_spec("expiretime", 2, &[], keys::expiretime),
+    keyspace_spec("flushall", -1, &[Write], Keyspace::FlushAll).with_permission_scope(PermissionScope::AllDatabases),
     keyspace_spec("flushdb", -1, &[Write], Keyspace::FlushDb),
-    server_spec("function", -2, &[], Server::Function).with_access(Public),
+    server_spec("function", -2, &[], Server::Function).with_permission_scope(Public),
     string_spec("get", 2, &[], strings::get),
     string_spec("getbit", 3, &[], strings::getbit),
     string_spec("getdel", 2, &[Write], strings::getdel),
-    key_spec("getex", -2, &[Write], strings::getex).with_effect(|_| ChangesExpiry),
+    single_key_spec("getex", -2, &[Write], strings::getex).with_effect(|_| ChangesExpiry),
     string_spec("getrange", 4, &[], strings::getrange),
     string_spec("getset", 3, &[Write], strings::getset),
-    key_spec("hdel", -3, &[Write, Hash, Counter], hashes::hdel).sorted_items(Item::Del, Each(1, Sum))
+    single_key_spec("hdel", -3, &[Write, Hash, Counter], hashes::hdel).with_sorted_bucket_item_command(Item::Del, Each(1, Sum))
         .with_effect(|_| EffectOnValue::RemovesFields),
-    server_spec("hello", -1, &[NoAuth, NoMulti], Server::Hello).with_access(Public),
-    key_spec("hexists", 3, &[Hash], hashes::hexists).sorted_items(Item::Exists, One),
-    key_spec("hget", 3, &[Hash], hashes::hget).sorted_items(Item::Get, One),
-    key_spec("hgetall", 2, &[Hash], hashes::hgetall).sorted_range(Range::HGetAll),
-    key_spec("hincrby", 4, &[Write, Hash, Counter], hashes::hincrby).sorted_items(Item::IncrBy, One),
-    key_spec("hincrbyfloat", 4, &[Write, Hash], hashes::hincrbyfloat).sorted_items(Item::IncrByFloat, One),
-    key_spec("hkeys", 2, &[Hash], hashes::hkeys).sorted_range(Range::HKeys),
-    key_spec("hlen", 2, &[Hash], hashes::hlen).sorted_range(Range::HLen),
-    key_spec("hmget", -3, &[Hash], hashes::hmget).sorted_items(Item::Get, Each(1, Array)),
-    key_spec("hmset", -4, &[Write, Hash], hashes::hmset).sorted_items(Item::Set, Each(2, ReplyCombiner::Ok))
+    server_spec("hello", -1, &[NoAuth, NoMulti], Server::Hello).with_permission_scope(Public),
+    single_key_spec("hexists", 3, &[Hash], hashes::hexists).with_sorted_bucket_item_command(Item::Exists, One),
+    single_key_spec("hget", 3, &[Hash], hashes::hget).with_sorted_bucket_item_command(Item::Get, One),
+    single_key_spec("hgetall", 2, &[Hash], hashes::hgetall).with_sorted_bucket_range_command(Range::HGetAll),
+    single_key_spec("hincrby", 4, &[Write, Hash, Counter], hashes::hincrby).with_sorted_bucket_item_command(Item::IncrBy, One),
+    single_key_spec("hincrbyfloat", 4, &[Write, Hash], hashes::hincrbyfloat).with_sorted_bucket_item_command(Item::IncrByFloat, One),
+    single_key_spec("hkeys", 2, &[Hash], hashes::hkeys).with_sorted_bucket_range_command(Range::HKeys),
+    single_key_spec("hlen", 2, &[Hash], hashes::hlen).with_sorted_bucket_range_command(Range::HLen),
+    single_key_spec("hmget", -3, &[Hash], hashes::hmget).with_sorted_bucket_item_command(Item::Get, Each(1, Array)),
+    single_key_spec("hmset", -4, &[Write, Hash], hashes::hmset).with_sorted_bucket_item_command(Item::Set, Each(2, ReplyCombiner::Ok))
         .with_effect(|_| EffectOnValue::SetsFields),
-    key_spec("hrandfield", -2, &[Hash], hashes::hrandfield).with_cost(CpuCostModel::Count),
-    key_spec("hscan", -3, &[Hash], hashes::hscan).with_cost(CpuCostModel::Pattern).sorted_range(Range::HScan),
-    key_spec("hset", -4, &[Write, Hash], hashes::hset).sorted_items(Item::Set, Each(2, Sum))
+    single_key_spec("hrandfield", -2, &[Hash], hashes::hrandfield).with_cost(CpuCostModel::Count),
+    single_key_spec("hscan", -3, &[Hash], hashes::hscan).with_cost(CpuCostModel::Pattern).with_sorted_bucket_range_command(Range::HScan),
+    single_key_spec("hset", -4, &[Write, Hash], hashes::hset).with_sorted_bucket_item_command(Item::Set, Each(2, Sum))
         .with_effect(|_| EffectOnValue::SetsFields),
-    key_spec("hsetnx", 4, &[Write, Hash], hashes::hsetnx).sorted_items(Item::SetNx, One),
-    key_spec("hstrlen", 3, &[Hash], hashes::hstrlen).sorted_items(Item::StrLen, One),
-    key_spec("hvals", 2, &[Hash], hashes::hvals).sorted_range(Range::HVals),
+    single_key_spec("hsetnx", 4, &[Write, Hash], hashes::hsetnx).with_sorted_bucket_item_command(Item::SetNx, One),
+    single_key_spec("hstrlen", 3, &[Hash], hashes::hstrlen).with_sorted_bucket_item_command(Item::StrLen, One),
+    single_key_spec("hvals", 2, &[Hash], hashes::hvals).with_sorted_bucket_range_command(Range::HVals),
     string_spec("incr", 2, &[Write, Counter], strings::incr).with_effect(|_| Adds(1)),
-    string_spec("incrby", 3, &[Write, Counter], strings::incrby).with_effect(EffectOnValue::of_incrby),
+    string_spec("incrby", 3, &[Write, Counter], strings::incrby).with_effect(EffectOnValue::effect_of_incrby),
     string_spec("incrbyfloat", 3, &[Write], strings::incrbyfloat),
-    server_spec("info", -1, &[NoData], Server::Info).with_access(Public),
+    server_spec("info", -1, &[NoData], Server::Info).with_permission_scope(Public),
     keyspace_spec("keys", 2, &[], Keyspace::Keys),
-    key_spec("lindex", 3, &[], lists::lindex),
-    key_spec("linsert", 5, &[Write], lists::linsert),
-    key_spec("llen", 2, &[], lists::llen),
+    single_key_spec("lindex", 3, &[], lists::lindex),
+    single_key_spec("linsert", 5, &[Write], lists::linsert),
+    single_key_spec("llen", 2, &[], lists::llen),
     cross_key_spec("lmove", TWO_KEYS)
-        .when_same_key(&key_spec("lmove", 5, &[Write], lists::lmove).with_keys(TWO_KEYS)),
-    key_spec("lpop", -2, &[Write], lists::lpop),
-    key_spec("lpos", -3, &[], lists::lpos),
-    key_spec("lpush", -3, &[Write], lists::lpush),
-    key_spec("lpushx", -3, &[Write], lists::lpushx),
-    key_spec("lrange", 4, &[], lists::lrange),
-    key_spec("lrem", 4, &[Write], lists::lrem),
-    key_spec("lset", 4, &[Write], lists::lset),
-    key_spec("ltrim", 4, &[Write], lists::ltrim),
+        .with_same_key_variant(&single_key_spec("lmove", 5, &[Write], lists::lmove).with_keys(TWO_KEYS)),
+    single_key_spec("lpop", -2, &[Write], lists::lpop),
+    single_key_spec("lpos", -3, &[], lists::lpos),
+    single_key_spec("lpush", -3, &[Write], lists::lpush),
+    single_key_spec("lpushx", -3, &[Write], lists::lpushx),
+    single_key_spec("lrange", 4, &[], lists::lrange),
+    single_key_spec("lrem", 4, &[Write], lists::lrem),
+    single_key_spec("lset", 4, &[Write], lists::lset),
+    single_key_spec("ltrim", 4, &[Write], lists::ltrim),
     server_spec("memory", -2, &[], Server::Memory),
-    string_spec("mget", -2, &[], strings::get_or_nil).multi_key(1, Array),
-    string_spec("mset", -3, &[Write], strings::set_plain)
-        .multi_key(2, ReplyCombiner::Ok).with_effect(|_| Replaces),
+    string_spec("mget", -2, &[], strings::get_or_nil_if_wrong_type).with_multiple_keys(1, Array),
+    string_spec("mset", -3, &[Write], strings::set_without_options)
+        .with_multiple_keys(2, ReplyCombiner::Ok).with_effect(|_| Replaces),
     cross_key_spec("msetnx", KEY_VALUE_PAIRS),
-    server_spec("multi", 1, &[Immediate, Unordered], Server::Multi).with_access(Public),
+    server_spec("multi", 1, &[Immediate, Unordered], Server::Multi).with_permission_scope(Public),
     server_spec("object", -2, &[], Server::Object),
-    key_spec("persist", 2, &[Write, RemovesTtl], keys::persist).with_effect(|_| ChangesExpiry),
-    key_spec("pexpire", -3, &[Write], keys::pexpire).with_effect(|_| ChangesExpiry),
-    key_spec("pexpireat", -3, &[Write], keys::pexpireat).with_effect(|_| ChangesExpiry),
-    key_spec("pexpiretime", 2, &[], keys::pexpiretime),
-    server_spec("ping", -1, &[WhileSubscribed, NoData, Unordered], Server::Ping).with_access(Public),
+    single_key_spec("persist", 2, &[Write, RemovesTtl], keys::persist).with_effect(|_| ChangesExpiry),
+    single_key_spec("pexpire", -3, &[Write], keys::pexpire).with_effect(|_| ChangesExpiry),
+    single_key_spec("pexpireat", -3, &[Write], keys::pexpireat).with_effect(|_| ChangesExpiry),
+    single_key_spec("pexpiretime", 2, &[], keys::pexpiretime),
+    server_spec("ping", -1, &[WhileSubscribed, NoData, Unordered], Server::Ping).with_permission_scope(Public),
     string_spec("psetex", 4, &[Write], strings::psetex).with_effect(EffectOnValue::effect_of_setex),
     subscribe_spec("psubscribe", SubscriptionKind::Pattern),
-    key_spec("pttl", 2, &[], keys::pttl),
+    single_key_spec("pttl", 2, &[], keys::pttl),
     server_spec("publish", 3, &[Write, NoData], Server::Publish(SubscriptionKind::Channel))
-        .with_access(PermissionScope::FirstChannel),
-    server_spec("pubsub", -2, &[NoData], Server::PubSub).with_access(PermissionScope::NumSub),
+        .with_permission_scope(PermissionScope::FirstChannel),
+    server_spec("pubsub", -2, &[NoData], Server::PubSub).with_permission_scope(PermissionScope::NumSub),
     unsubscribe_spec("punsubscribe", SubscriptionKind::Pattern),
-    server_spec("quit", -1, &[NoAuth, WhileSubscribed, Immediate], Server::Quit).with_access(Public),
+    server_spec("quit", -1, &[NoAuth, WhileSubscribed, Immediate], Server::Quit).with_permission_scope(Public),
     server_spec("quorate.get", 2, &[], Server::QuorateGet).with_keys(ONE_KEY),
     server_spec("quorate.put", -3, &[Write], Server::QuoratePut).with_keys(ONE_KEY),
     keyspace_spec("randomkey", 1, &[], Keyspace::RandomKey),
-    server_spec("readonly", 1, &[], Server::Routing).with_access(Public),
-    server_spec("readwrite", 1, &[], Server::Routing).with_access(Public),
+    server_spec("readonly", 1, &[], Server::Routing).with_permission_scope(Public),
+    server_spec("readwrite", 1, &[], Server::Routing).with_permission_scope(Public),
     cross_key_spec("rename", TWO_KEYS),
     cross_key_spec("renamenx", TWO_KEYS),
-    server_spec("reset", 1, &[NoAuth, WhileSubscribed, Immediate], Server::Reset).with_access(Public),
-    server_spec("role", 1, &[NoData], Server::Role).with_access(Public),
-    key_spec("rpop", -2, &[Write], lists::rpop),
+    server_spec("reset", 1, &[NoAuth, WhileSubscribed, Immediate], Server::Reset).with_permission_scope(Public),
+    server_spec("role", 1, &[NoData], Server::Role).with_permission_scope(Public),
+    single_key_spec("rpop", -2, &[Write], lists::rpop),
     cross_key_spec("rpoplpush", TWO_KEYS)
-        .when_same_key(&key_spec("rpoplpush", 3, &[Write], lists::rpoplpush).with_keys(TWO_KEYS)),
-    key_spec("rpush", -3, &[Write], lists::rpush),
-    key_spec("rpushx", -3, &[Write], lists::rpushx),
-    key_spec("sadd", -3, &[Write], sets::sadd).sorted_items(Item::Set, Each(1, Sum)),
+        .with_same_key_variant(&single_key_spec("rpoplpush", 3, &[Write], lists::rpoplpush).with_keys(TWO_KEYS)),
+    single_key_spec("rpush", -3, &[Write], lists::rpush),
+    single_key_spec("rpushx", -3, &[Write], lists::rpushx),
+    single_key_spec("sadd", -3, &[Write], sets::sadd).with_sorted_bucket_item_command(Item::Set, Each(1, Sum)),
     keyspace_spec("scan", -2, &[], Keyspace::Scan),
-    key_spec("scard", 2, &[], sets::scard).sorted_range(Range::SCard),
-    server_spec("script", -2, &[NoData], Server::Script).with_access(Public),
+    single_key_spec("scard", 2, &[], sets::scard).with_sorted_bucket_range_command(Range::SCard),
+    server_spec("script", -2, &[NoData], Server::Script).with_permission_scope(Public),
     keyspace_spec("sdiff", -2, &[], Keyspace::Combine(Difference)).with_keys(ALL_KEYS),
     cross_key_spec("sdiffstore", ALL_KEYS),
-    server_spec("select", 2, &[NoMulti, Unordered], Server::Select).with_access(Public),
-    server_spec("sentinel", -2, &[], Server::Sentinel).with_access(Public),
+    server_spec("select", 2, &[NoMulti, Unordered], Server::Select).with_permission_scope(Public),
+    server_spec("sentinel", -2, &[], Server::Sentinel).with_permission_scope(Public),
     string_spec("set", -3, &[Write], strings::set).with_effect(EffectOnValue::effect_of_set),
     string_spec("setbit", 4, &[Write], strings::setbit).with_cost(CpuCostModel::Offset),
     string_spec("setex", 4, &[Write], strings::setex).with_effect(EffectOnValue::effect_of_setex),
@@ -163,17 +163,17 @@ pub static COMMANDS: &[CommandSpec] = &[
     keyspace_spec("sinter", -2, &[], Keyspace::Combine(Intersection)).with_keys(ALL_KEYS),
     keyspace_spec("sintercard", -3, &[], Keyspace::SInterCard).with_keys(Counted(1)),
     cross_key_spec("sinterstore", ALL_KEYS),
-    key_spec("sismember", 3, &[], sets::sismember).sorted_items(Item::Exists, One),
-    server_spec("slowlog", -2, &[NoData], Server::SlowLog).with_access(PermissionScope::Admin),
+    single_key_spec("sismember", 3, &[], sets::sismember).with_sorted_bucket_item_command(Item::Exists, One),
+    server_spec("slowlog", -2, &[NoData], Server::SlowLog).with_permission_scope(PermissionScope::Admin),
     SMEMBERS,
-    key_spec("smismember", -3, &[], sets::smismember).sorted_items(Item::Exists, Each(1, Array)),
+    single_key_spec("smismember", -3, &[], sets::smismember).with_sorted_bucket_item_command(Item::Exists, Each(1, Array)),
     cross_key_spec("smove", TWO_KEYS),
-    key_spec("spop", -2, &[Write], sets::spop),
+    single_key_spec("spop", -2, &[Write], sets::spop),
     server_spec("spublish", 3, &[Write, NoData], Server::Publish(SubscriptionKind::Shard))
-        .with_access(PermissionScope::FirstChannel),
-    key_spec("srandmember", -2, &[], sets::srandmember).with_cost(CpuCostModel::Count),
-    key_spec("srem", -3, &[Write], sets::srem).sorted_items(Item::Del, Each(1, Sum)),
-    key_spec("sscan", -3, &[], sets::sscan).with_cost(CpuCostModel::Pattern).sorted_range(Range::SScan),
+        .with_permission_scope(PermissionScope::FirstChannel),
+    single_key_spec("srandmember", -2, &[], sets::srandmember).with_cost(CpuCostModel::Count),
+    single_key_spec("srem", -3, &[Write], sets::srem).with_sorted_bucket_item_command(Item::Del, Each(1, Sum)),
+    single_key_spec("sscan", -3, &[], sets::sscan).with_cost(CpuCostModel::Pattern).with_sorted_bucket_range_command(Range::SScan),
     subscribe_spec("ssubscribe", SubscriptionKind::Shard),
     string_spec("strlen", 2, &[], strings::strlen),
     subscribe_spec("subscribe", SubscriptionKind::Channel),
@@ -181,51 +181,52 @@ pub static COMMANDS: &[CommandSpec] = &[
     keyspace_spec("sunion", -2, &[], Keyspace::Combine(Union)).with_keys(ALL_KEYS),
     cross_key_spec("sunionstore", ALL_KEYS),
     unsubscribe_spec("sunsubscribe", SubscriptionKind::Shard),
-    server_spec("time", 1, &[NoData], Server::Time).with_access(Public),
-    key_spec("touch", -2, &[], keys::exists).multi_key(1, Sum).sorted_range(Range::Exists),
-    key_spec("ttl", 2, &[], keys::ttl),
+    server_spec("time", 1, &[NoData], Server::Time).with_permission_scope(Public),
+    single_key_spec("touch", -2, &[], keys::exists).with_multiple_keys(1, Sum).with_sorted_bucket_range_command(Range::Exists),
+    single_key_spec("ttl", 2, &[], keys::ttl),
     TYPE,
-    key_spec("unlink", -2, &[Write, Counter], keys::del)
-        .multi_key(1, Sum).with_effect(|_| Deletes).sorted_range(Range::Del),
+    single_key_spec("unlink", -2, &[Write, Counter], keys::del)
+        .with_multiple_keys(1, Sum).with_effect(|_| Deletes).with_sorted_bucket_range_command(Range::Del),
     unsubscribe_spec("unsubscribe", SubscriptionKind::Channel),
-    server_spec("unwatch", 1, &[NoData, Unordered], Server::Unwatch).with_access(Public),
+    server_spec("unwatch", 1, &[NoData, Unordered], Server::Unwatch).with_permission_scope(Public),
     server_spec("wait", 3, &[NoData], Server::Wait),
     server_spec("watch", -2, &[Immediate], Server::Watch).with_keys(ALL_KEYS),
-    key_spec("zadd", -4, &[Write], zsets::zadd),
-    key_spec("zcard", 2, &[], zsets::zcard),
-    key_spec("zcount", 4, &[], zsets::zcount),
-    key_spec("zincrby", 4, &[Write], zsets::zincrby),
-    key_spec("zlexcount", 4, &[], zsets::zlexcount),
-    key_spec("zmscore", -3, &[], zsets::zmscore),
-    key_spec("zpopmax", -2, &[Write], zsets::zpopmax),
-    key_spec("zpopmin", -2, &[Write], zsets::zpopmin),
-    key_spec("zrandmember", -2, &[], zsets::zrandmember).with_cost(CpuCostModel::Count),
-    key_spec("zrange", -4, &[], zsets::zrange),
-    key_spec("zrangebylex", -4, &[], zsets::zrangebylex),
-    key_spec("zrangebyscore", -4, &[], zsets::zrangebyscore),
-    key_spec("zrank", -3, &[], zsets::zrank),
-    key_spec("zrem", -3, &[Write], zsets::zrem),
-    key_spec("zremrangebylex", 4, &[Write], zsets::zremrangebylex),
-    key_spec("zremrangebyrank", 4, &[Write], zsets::zremrangebyrank),
-    key_spec("zremrangebyscore", 4, &[Write], zsets::zremrangebyscore),
-    key_spec("zrevrange", -4, &[], zsets::zrevrange),
-    key_spec("zrevrangebylex", -4, &[], zsets::zrevrangebylex),
-    key_spec("zrevrangebyscore", -4, &[], zsets::zrevrangebyscore),
-    key_spec("zrevrank", -3, &[], zsets::zrevrank),
-    key_spec("zscan", -3, &[], zsets::zscan).with_cost(CpuCostModel::Pattern),
-    key_spec("zscore", 3, &[], zsets::zscore),
+    single_key_spec("zadd", -4, &[Write], zsets::zadd),
+    single_key_spec("zcard", 2, &[], zsets::zcard),
+    single_key_spec("zcount", 4, &[], zsets::zcount),
+    single_key_spec("zincrby", 4, &[Write], zsets::zincrby),
+    single_key_spec("zlexcount", 4, &[], zsets::zlexcount),
+    single_key_spec("zmscore", -3, &[], zsets::zmscore),
+    single_key_spec("zpopmax", -2, &[Write], zsets::zpopmax),
+    single_key_spec("zpopmin", -2, &[Write], zsets::zpopmin),
+    single_key_spec("zrandmember", -2, &[], zsets::zrandmember).with_cost(CpuCostModel::Count),
+    single_key_spec("zrange", -4, &[], zsets::zrange),
+    single_key_spec("zrangebylex", -4, &[], zsets::zrangebylex),
+    single_key_spec("zrangebyscore", -4, &[], zsets::zrangebyscore),
+    single_key_spec("zrank", -3, &[], zsets::zrank),
+    single_key_spec("zrem", -3, &[Write], zsets::zrem),
+    single_key_spec("zremrangebylex", 4, &[Write], zsets::zremrangebylex),
+    single_key_spec("zremrangebyrank", 4, &[Write], zsets::zremrangebyrank),
+    single_key_spec("zremrangebyscore", 4, &[Write], zsets::zremrangebyscore),
+    single_key_spec("zrevrange", -4, &[], zsets::zrevrange),
+    single_key_spec("zrevrangebylex", -4, &[], zsets::zrevrangebylex),
+    single_key_spec("zrevrangebyscore", -4, &[], zsets::zrevrangebyscore),
+    single_key_spec("zrevrank", -3, &[], zsets::zrevrank),
+    single_key_spec("zscan", -3, &[], zsets::zscan).with_cost(CpuCostModel::Pattern),
+    single_key_spec("zscore", 3, &[], zsets::zscore),
 ];
 
 /// `DEL`, which the server also runs as a part of other commands.
-pub const DEL: CommandSpec = key_spec("del", -2, &[Write, Counter], keys::del)
-    .multi_key(1, Sum)
+pub const DEL: CommandSpec = single_key_spec("del", -2, &[Write, Counter], keys::del)
+    .with_multiple_keys(1, Sum)
     .with_effect(|_| Deletes)
-    .sorted_range(Range::Del);
+    .with_sorted_bucket_range_command(Range::Del);
 /// `SMEMBERS`, which the server also runs as a part of other commands.
-pub const SMEMBERS: CommandSpec =
-    key_spec("smembers", 2, &[], sets::smembers).sorted_range(Range::SMembers);
+pub const SMEMBERS: CommandSpec = single_key_spec("smembers", 2, &[], sets::smembers)
+    .with_sorted_bucket_range_command(Range::SMembers);
 /// `TYPE`, which the server also runs as a part of other commands.
-pub const TYPE: CommandSpec = key_spec("type", 2, &[], keys::key_type).sorted_range(Range::Type);
+pub const TYPE: CommandSpec =
+    single_key_spec("type", 2, &[], keys::key_type).with_sorted_bucket_range_command(Range::Type);
 
 /// Looks up a command by its case-insensitive name.
 #[must_use]
@@ -242,17 +243,17 @@ pub fn lookup(name: &[u8]) -> Option<&'static CommandSpec> {
 /// If the command is unknown, or the number of arguments is wrong.
 pub fn lookup_and_check_arity(argv: &[Bytes]) -> Result<&'static CommandSpec, Reply> {
     let named = argv.first().and_then(|name| lookup(name));
-    let named = named.ok_or_else(|| unknown_command(argv))?;
+    let named = named.ok_or_else(|| unknown_command_error(argv))?;
     let same_key = named.if_same_key.filter(|_| argv.get(1) == argv.get(2));
     let command = same_key.unwrap_or(named);
     if command.accepts_arity(argv.len()) {
         Ok(command)
     } else {
-        Err(Reply::wrong_arity(command.name))
+        Err(Reply::wrong_arity_error(command.name))
     }
 }
 
-fn unknown_command(argv: &[Bytes]) -> Reply {
+fn unknown_command_error(argv: &[Bytes]) -> Reply {
     let excerpt =
         |word: &Bytes| -> String { String::from_utf8_lossy(word).chars().take(128).collect() };
     let quoted = |word| format!("'{}' ", excerpt(word));
@@ -290,7 +291,7 @@ const fn default_spec(
     }
 }
 
-const fn key_spec(
+const fn single_key_spec(
     name: &'static str,
     arity: i32,
     flags: &'static [CommandFlag],
@@ -299,7 +300,7 @@ const fn key_spec(
     default_spec(name, arity, flags, CommandHandler::Key(apply, One)).with_keys(ONE_KEY)
 }
 
-/// Like `key_spec`, for a string command, which behaves the same in a sorted bucket.
+/// Like `single_key_spec`, for a string command, which behaves the same in a sorted bucket.
 const fn string_spec(
     name: &'static str,
     arity: i32,
@@ -308,7 +309,7 @@ const fn string_spec(
 ) -> CommandSpec {
     CommandSpec {
         sorted_support: SortedBucketSupport::Unchanged,
-        ..key_spec(name, arity, flags, apply)
+        ..single_key_spec(name, arity, flags, apply)
     }
 }
 
@@ -345,12 +346,12 @@ const fn script_spec(
 const fn subscribe_spec(name: &'static str, topic: SubscriptionKind) -> CommandSpec {
     let handler = CommandHandler::Subscription(SubscriptionChange::Subscribe(topic));
     default_spec(name, -2, &[WhileSubscribed, NoMulti], handler)
-        .with_access(PermissionScope::Channels)
+        .with_permission_scope(PermissionScope::Channels)
 }
 
 const fn unsubscribe_spec(name: &'static str, topic: SubscriptionKind) -> CommandSpec {
     let handler = CommandHandler::Subscription(SubscriptionChange::Unsubscribe(topic));
-    default_spec(name, -1, &[WhileSubscribed, NoMulti], handler).with_access(Public)
+    default_spec(name, -1, &[WhileSubscribed, NoMulti], handler).with_permission_scope(Public)
 }
 
 const fn cross_key_spec(name: &'static str, keys: KeyPositions) -> CommandSpec {
@@ -359,7 +360,7 @@ const fn cross_key_spec(name: &'static str, keys: KeyPositions) -> CommandSpec {
 
 impl CommandSpec {
     /// Makes the command take any number of keys, with `step` arguments each.
-    const fn multi_key(mut self, step: u8, joined: ReplyCombiner) -> Self {
+    const fn with_multiple_keys(mut self, step: u8, joined: ReplyCombiner) -> Self {
         let CommandHandler::Key(_, split) = &mut self.handler else {
             panic!("only a command on a key's value can be split");
         };
@@ -371,7 +372,7 @@ impl CommandSpec {
         Self { keys, ..self }
     }
 
-    const fn with_access(self, scope: PermissionScope) -> Self {
+    const fn with_permission_scope(self, scope: PermissionScope) -> Self {
         Self { scope, ..self }
     }
 
@@ -383,17 +384,21 @@ impl CommandSpec {
         Self { effect, ..self }
     }
 
-    const fn sorted_items(mut self, command: Item, split: ArgumentGrouping) -> Self {
+    const fn with_sorted_bucket_item_command(
+        mut self,
+        command: Item,
+        split: ArgumentGrouping,
+    ) -> Self {
         self.sorted_support = SortedBucketSupport::Items(command, split);
         self
     }
 
-    const fn sorted_range(mut self, command: Range) -> Self {
+    const fn with_sorted_bucket_range_command(mut self, command: Range) -> Self {
         self.sorted_support = SortedBucketSupport::Range(command);
         self
     }
 
-    const fn when_same_key(mut self, command: &'static Self) -> Self {
+    const fn with_same_key_variant(mut self, command: &'static Self) -> Self {
         self.if_same_key = Some(command);
         self
     }

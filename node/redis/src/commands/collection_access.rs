@@ -53,7 +53,7 @@ collection!(List, VecDeque<Bytes>);
 
 /// Returns the key's collection, or an empty one if the key does not exist. Fails with `WRONGTYPE` if the
 /// key has another type.
-pub(super) fn borrow_as<T: Collection>(entry: &KeyState) -> Result<Cow<'_, T>, Reply> {
+pub(super) fn borrow_collection<T: Collection>(entry: &KeyState) -> Result<Cow<'_, T>, Reply> {
     match &entry.value {
         None => Ok(Cow::default()),
         Some(value) => T::of(value).map(Cow::Borrowed).ok_or_else(wrong_type_error),
@@ -67,8 +67,10 @@ pub(super) struct EditGuard<'a, T: Collection> {
     contents: T,
 }
 
-/// Like [`borrow_as`], for a command that may change the collection.
-pub(super) fn edit_as<T: Collection>(entry: &mut KeyState) -> Result<EditGuard<'_, T>, Reply> {
+/// Like [`borrow_collection`], for a command that may change the collection.
+pub(super) fn edit_collection<T: Collection>(
+    entry: &mut KeyState,
+) -> Result<EditGuard<'_, T>, Reply> {
     let contents = match &mut entry.value {
         None => T::default(),
         Some(value) => take(T::of_mut(value).ok_or_else(wrong_type_error)?),

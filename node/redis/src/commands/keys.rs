@@ -4,7 +4,9 @@ use std::slice::Iter;
 
 use bytes::Bytes;
 
-use super::{Args, CmdResult, CommandEnv, integer_arg, integer_arg_at, is_keyword, syntax_error};
+use super::{
+    Args, CmdResult, CommandEnv, integer_arg, integer_arg_at, matches_keyword, syntax_error,
+};
 use crate::{
     resp::Reply,
     value::{KeyState, Value},
@@ -40,7 +42,7 @@ impl ExpiryOption {
         ];
         let unit = units
             .into_iter()
-            .find(|(name, ..)| is_keyword(option, name));
+            .find(|(name, ..)| matches_keyword(option, name));
         let Some((_, factor, is_relative)) = unit.filter(|_| !self.has_expiry()) else {
             return Ok(false);
         };

@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use super::{
     Args, CmdResult, CommandEnv,
-    collection_access::{borrow_as, edit_as},
-    integer_arg, integer_arg_at, is_keyword, parse_optional_count, resolve_index_range,
+    collection_access::{borrow_collection, edit_collection},
+    integer_arg, integer_arg_at, matches_keyword, parse_optional_count, resolve_index_range,
     syntax_error,
 };
 use crate::{
@@ -26,7 +26,9 @@ enum ListEnd {
 impl ListEnd {
     fn parse(word: &Bytes) -> Result<Self, Reply> {
         let sides = [("left", Self::Left), ("right", Self::Right)];
-        let named = sides.into_iter().find(|(name, _)| is_keyword(word, name));
+        let named = sides
+            .into_iter()
+            .find(|(name, _)| matches_keyword(word, name));
         named.map(|(_, side)| side).ok_or_else(syntax_error)
     }
 
@@ -55,7 +57,7 @@ fn resolve_index(index: i64, len: usize) -> Option<usize> {
 }
 
 fn push(entry: &mut KeyState, items: Args<'_>, side: ListEnd) -> CmdResult {
-    let mut elements = edit_as::<Elements>(entry)?;
+    let mut elements = edit_collection::<Elements>(entry)?;
     for item in items {
         side.push(&mut elements, item.clone());
     }
@@ -94,10 +96,10 @@ fn pop(entry: &mut KeyState, args: Args<'_>, side: ListEnd) -> CmdResult {
         } else {
             "rpop"
         };
-        return Err(Reply::wrong_arity(name));
+        return Err(Reply::wrong_arity_error(name));
     }
     let count = parse_optional_count(args)?;
-    let mut elements = edit_as::<Elements>(entry)?;
+    let mut elements = edit_collection::<Elements>(entry)?;
     if elements.is_empty() {
         return Ok(count.map_or(Reply::Nil, |_| Reply::NilArray));
     }
@@ -122,7 +124,7 @@ pub(crate) fn rpop(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> 
 
 /// Pops an element from one end of a list, and pushes it onto an end of the same list.
 fn move_within_list(entry: &mut KeyState, from: ListEnd, to: ListEnd) -> CmdResult {
-    let mut elements = edit_as::<Elements>(entry)?;
+    let mut elements = edit_collection::<Elements>(entry)?;
     let Some(element) = from.pop(&mut elements) else {
         return Ok(Reply::Nil);
     };
@@ -141,12 +143,14 @@ pub(crate) fn rpoplpush(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -
 }
 
 pub(crate) fn llen(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
-    Ok(Reply::from_count(borrow_as::<Elements>(entry)?.len()))
+    Ok(Reply::from_count(
+        borrow_collection::<Elements>(entry)?.len(),
+    ))
 }
 
 pub(crate) fn lindex(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let index = integer_arg_at(args, 0)?;
-    let elements = borrow_as::<Elements>(entry)?;
+    let elements = borrow_collection::<Elements>(entry)?;
     let position = resolve_index(index, elements.len());
     Ok(Reply::bulk_or_nil(
         position.and_then(|position| elements.get(position)),
@@ -156,7 +160,7 @@ pub(crate) fn lindex(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -
 pub(crate) fn lrange(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let start = integer_arg_at(args, 0)?;
     let end = integer_arg_at(args, 1)?;
-    let elements = borrow_as::<Elements>(entry)?;
+    let elements = borrow_collection::<Elements>(entry)?;
     Ok(Reply::bulk_array(elements.range(resolve_index_range(
         start,
         end,
@@ -167,7 +171,7 @@ pub(crate) fn lrange(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -
 pub(crate) fn ltrim(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let start = integer_arg_at(args, 0)?;
     let end = integer_arg_at(args, 1)?;
-    let elements = borrow_as::<Elements>(entry)?;
+    let elements = borrow_collection::<Elements>(entry)?;
     let kept = resolve_index_range(start, end, elements.len());
     if kept.len() < elements.len() {
         entry.replace_value_keep_expiry(Value::List(elements.range(kept).cloned().collect()));
@@ -176,7 +180,7 @@ pub(crate) fn ltrim(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) ->
 }
 
 pub(crate) fn lset(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
-    let mut elements = edit_as::<Elements>(entry)?;
+    let mut elements = edit_collection::<Elements>(entry)?;
     if elements.is_empty() {
         return Err(Reply::error("no such key"));
     }
@@ -188,11 +192,11 @@ pub(crate) fn lset(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> 
 }
 
 pub(crate) fn linsert(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
-    let after = is_keyword(&args[0], "after");
-    if !after && !is_keyword(&args[0], "before") {
+    let after = matches_keyword(&args[0], "after");
+    if !after && !matches_keyword(&args[0], "before") {
         return Err(syntax_error());
     }
-    let mut elements = edit_as::<Elements>(entry)?;
+    let mut elements = edit_collection::<Elements>(entry)?;
     if elements.is_empty() {
         return Ok(Reply::from_count(0));
     }
@@ -207,7 +211,7 @@ pub(crate) fn linsert(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) 
 
 pub(crate) fn lrem(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let count = integer_arg_at(args, 0)?;
-    let mut elements = edit_as::<Elements>(entry)?;
+    let mut elements = edit_collection::<Elements>(entry)?;
     let max = match usize::try_from(count.unsigned_abs()) {
         Ok(0) | Err(_) => usize::MAX,
         Ok(max) => max,
@@ -242,16 +246,16 @@ pub(crate) fn lpos(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> 
             let message = format!("{name} can't be negative");
             usize::try_from(number).map_err(|_| Reply::error(&message))
         };
-        if is_keyword(option, "rank") {
+        if matches_keyword(option, "rank") {
             rank = number;
             if rank == 0 || rank == i64::MIN {
                 let message = "RANK can't be zero: use 1 to start from the first match, 2 from the \
                                second ... or use negative to start from the end of the list";
                 return Err(Reply::error(message));
             }
-        } else if is_keyword(option, "count") {
+        } else if matches_keyword(option, "count") {
             count = Some(positive("COUNT")?);
-        } else if is_keyword(option, "maxlen") {
+        } else if matches_keyword(option, "maxlen") {
             max = match positive("MAXLEN")? {
                 0 => usize::MAX,
                 max => max,
@@ -260,7 +264,7 @@ pub(crate) fn lpos(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> 
             return Err(syntax_error());
         }
     }
-    let elements = borrow_as::<Elements>(entry)?;
+    let elements = borrow_collection::<Elements>(entry)?;
     let skip = usize::try_from(rank.unsigned_abs() - 1).unwrap_or(usize::MAX);
     let limit = match count {
         None => 1,

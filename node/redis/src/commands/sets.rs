@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{
     Args, CmdResult, CommandEnv,
-    collection_access::{borrow_as, edit_as},
+    collection_access::{borrow_collection, edit_collection},
     integer_arg_at, parse_optional_count, pick_random_elements, scan_reply,
 };
 use crate::{resp::Reply, value::KeyState};
@@ -18,7 +18,7 @@ fn bulk_replies(members: Members) -> Vec<Reply> {
 }
 
 pub(crate) fn sadd(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
-    let mut members = edit_as::<Members>(entry)?;
+    let mut members = edit_collection::<Members>(entry)?;
     let before = members.len();
     members.extend(args.iter().cloned());
     let new = members.len() - before;
@@ -29,7 +29,7 @@ pub(crate) fn sadd(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> 
 }
 
 pub(crate) fn srem(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
-    let mut members = edit_as::<Members>(entry)?;
+    let mut members = edit_collection::<Members>(entry)?;
     let removed = args.iter().filter(|member| members.remove(*member)).count();
     if removed > 0 {
         members.commit_edit();
@@ -39,22 +39,24 @@ pub(crate) fn srem(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> 
 
 pub(crate) fn smembers(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     Ok(Reply::Set(bulk_replies(
-        borrow_as::<Members>(entry)?.into_owned(),
+        borrow_collection::<Members>(entry)?.into_owned(),
     )))
 }
 
 pub(crate) fn scard(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
-    Ok(Reply::from_count(borrow_as::<Members>(entry)?.len()))
+    Ok(Reply::from_count(
+        borrow_collection::<Members>(entry)?.len(),
+    ))
 }
 
 pub(crate) fn sismember(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     Ok(Reply::from_bool(
-        borrow_as::<Members>(entry)?.contains(&args[0]),
+        borrow_collection::<Members>(entry)?.contains(&args[0]),
     ))
 }
 
 pub(crate) fn smismember(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
-    let members = borrow_as::<Members>(entry)?;
+    let members = borrow_collection::<Members>(entry)?;
     let flags = args
         .iter()
         .map(|member| Reply::from_bool(members.contains(member)));
@@ -63,7 +65,7 @@ pub(crate) fn smismember(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEn
 
 pub(crate) fn spop(entry: &mut KeyState, args: Args<'_>, env: &mut CommandEnv) -> CmdResult {
     let count = parse_optional_count(args)?;
-    let mut members = edit_as::<Members>(entry)?;
+    let mut members = edit_collection::<Members>(entry)?;
     let size = i64::try_from(count.unwrap_or(1)).unwrap_or(i64::MAX);
     let drawn = pick_random_elements(members.iter().cloned().collect(), size, env)?;
     if !drawn.is_empty() {
@@ -79,7 +81,7 @@ pub(crate) fn spop(entry: &mut KeyState, args: Args<'_>, env: &mut CommandEnv) -
 }
 
 pub(crate) fn srandmember(entry: &mut KeyState, args: Args<'_>, env: &mut CommandEnv) -> CmdResult {
-    let all: Vec<Bytes> = borrow_as::<Members>(entry)?
+    let all: Vec<Bytes> = borrow_collection::<Members>(entry)?
         .into_owned()
         .into_iter()
         .collect();
@@ -96,6 +98,8 @@ pub(crate) fn srandmember(entry: &mut KeyState, args: Args<'_>, env: &mut Comman
 }
 
 pub(crate) fn sscan(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
-    let members = borrow_as::<Members>(entry)?.into_owned().into_iter();
+    let members = borrow_collection::<Members>(entry)?
+        .into_owned()
+        .into_iter();
     scan_reply(args, members.map(|member| (member, None)))
 }

@@ -3,8 +3,8 @@
 use bytes::{Bytes, BytesMut};
 
 use super::{
-    Args, CmdResult, CommandEnv, add_decimals, integer_arg, integer_arg_at, is_keyword,
-    keys::ExpiryOption, parse_integer, resolve_index_range, syntax_error, wrong_type_error,
+    Args, CmdResult, CommandEnv, add_decimals, integer_arg, integer_arg_at, keys::ExpiryOption,
+    matches_keyword, parse_integer, resolve_index_range, syntax_error, wrong_type_error,
 };
 use crate::{
     resp::{ARGUMENT_BYTES_MAX, Reply},
@@ -40,11 +40,19 @@ pub(crate) fn get(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdR
 }
 
 /// Reads a string for `MGET`: unlike in `GET`, a key that holds a collection counts as missing.
-pub(crate) fn get_or_nil(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
+pub(crate) fn get_or_nil_if_wrong_type(
+    entry: &mut KeyState,
+    _: Args<'_>,
+    _: &mut CommandEnv,
+) -> CmdResult {
     Ok(string_value(entry).map_or(Reply::Nil, Reply::bulk_or_nil))
 }
 
-pub(crate) fn set_plain(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
+pub(crate) fn set_without_options(
+    entry: &mut KeyState,
+    args: Args<'_>,
+    _: &mut CommandEnv,
+) -> CmdResult {
     overwrite_and_clear_ttl(entry, &args[0]);
     Ok(Reply::OK)
 }
@@ -58,15 +66,16 @@ pub(crate) fn set(entry: &mut KeyState, args: Args<'_>, env: &mut CommandEnv) ->
     let mut if_equal = None;
     let mut options = args[1..].iter();
     while let Some(option) = options.next() {
-        if is_keyword(option, "nx") && !if_present && if_equal.is_none() {
+        if matches_keyword(option, "nx") && !if_present && if_equal.is_none() {
             if_absent = true;
-        } else if is_keyword(option, "xx") && !if_absent && if_equal.is_none() {
+        } else if matches_keyword(option, "xx") && !if_absent && if_equal.is_none() {
             if_present = true;
-        } else if is_keyword(option, "ifeq") && !if_absent && !if_present && if_equal.is_none() {
+        } else if matches_keyword(option, "ifeq") && !if_absent && !if_present && if_equal.is_none()
+        {
             if_equal = Some(options.next().ok_or_else(syntax_error)?);
-        } else if is_keyword(option, "get") {
+        } else if matches_keyword(option, "get") {
             gets = true;
-        } else if is_keyword(option, "keepttl") && !expiry.has_expiry() {
+        } else if matches_keyword(option, "keepttl") && !expiry.has_expiry() {
             keeps_ttl = true;
         } else if keeps_ttl || !expiry.parse_expiry_option(option, &mut options, "set", env)? {
             return Err(syntax_error());
@@ -143,7 +152,7 @@ pub(crate) fn getex(entry: &mut KeyState, args: Args<'_>, env: &mut CommandEnv) 
     let mut persists = false;
     let mut options = args.iter();
     while let Some(option) = options.next() {
-        if is_keyword(option, "persist") && !expiry.has_expiry() {
+        if matches_keyword(option, "persist") && !expiry.has_expiry() {
             persists = true;
         } else if persists || !expiry.parse_expiry_option(option, &mut options, "getex", env)? {
             return Err(syntax_error());
@@ -292,8 +301,8 @@ pub(crate) fn bitcount(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv)
     let (by_bit, range) = match args {
         [] => return Ok(Reply::from_count(ones(&current))),
         [start, end] => (false, (start, end)),
-        [start, end, unit] if is_keyword(unit, "bit") => (true, (start, end)),
-        [start, end, unit] if is_keyword(unit, "byte") => (false, (start, end)),
+        [start, end, unit] if matches_keyword(unit, "bit") => (true, (start, end)),
+        [start, end, unit] if matches_keyword(unit, "byte") => (false, (start, end)),
         _ => return Err(syntax_error()),
     };
     let start = integer_arg(range.0)?;

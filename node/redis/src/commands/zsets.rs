@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use super::{
     Args, CmdResult, CommandEnv,
-    collection_access::{borrow_as, edit_as},
-    integer_arg, integer_arg_at, is_keyword, parse_float, parse_optional_count,
+    collection_access::{borrow_collection, edit_collection},
+    integer_arg, integer_arg_at, matches_keyword, parse_float, parse_optional_count,
     pick_random_elements, resolve_index_range, scan_reply, syntax_error,
 };
 use crate::{
@@ -101,7 +101,7 @@ pub(crate) fn zadd(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> 
     }
     let scores = pairs.chunks_exact(2).map(|pair| parse_score(&pair[0]));
     let scores: Vec<f64> = scores.collect::<Result<_, _>>()?;
-    let mut members = edit_as::<ScoresByMember>(entry)?;
+    let mut members = edit_collection::<ScoresByMember>(entry)?;
     let mut new = 0;
     let mut changed = 0;
     let mut last = None;
@@ -146,7 +146,7 @@ pub(crate) fn zincrby(entry: &mut KeyState, args: Args<'_>, env: &mut CommandEnv
 }
 
 pub(crate) fn zrem(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
-    let mut members = edit_as::<ScoresByMember>(entry)?;
+    let mut members = edit_collection::<ScoresByMember>(entry)?;
     let removed = args
         .iter()
         .filter(|member| members.remove(*member).is_some());
@@ -158,16 +158,20 @@ pub(crate) fn zrem(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> 
 }
 
 pub(crate) fn zcard(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
-    Ok(Reply::from_count(borrow_as::<ScoresByMember>(entry)?.len()))
+    Ok(Reply::from_count(
+        borrow_collection::<ScoresByMember>(entry)?.len(),
+    ))
 }
 
 pub(crate) fn zscore(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
-    let score = borrow_as::<ScoresByMember>(entry)?.get(&args[0]).copied();
+    let score = borrow_collection::<ScoresByMember>(entry)?
+        .get(&args[0])
+        .copied();
     Ok(score.map_or(Reply::Nil, Reply::Double))
 }
 
 pub(crate) fn zmscore(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
-    let members = borrow_as::<ScoresByMember>(entry)?;
+    let members = borrow_collection::<ScoresByMember>(entry)?;
     let score = |member| {
         members
             .get(member)
@@ -180,10 +184,10 @@ pub(crate) fn zmscore(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) 
 fn rank(entry: &KeyState, args: Args<'_>, reverse: bool) -> CmdResult {
     let with_score = match args {
         [_] => false,
-        [_, option] if is_keyword(option, "withscore") => true,
+        [_, option] if matches_keyword(option, "withscore") => true,
         _ => return Err(syntax_error()),
     };
-    let all = sorted_by_score(borrow_as::<ScoresByMember>(entry)?.into_owned());
+    let all = sorted_by_score(borrow_collection::<ScoresByMember>(entry)?.into_owned());
     let Some(at) = all.iter().position(|(member, _)| *member == args[0]) else {
         return Ok(if with_score {
             Reply::NilArray
@@ -279,16 +283,16 @@ fn range_reply(
     let mut limit = None;
     let mut options = args[2..].iter();
     while let Some(option) = options.next() {
-        if is_keyword(option, "withscores") {
+        if matches_keyword(option, "withscores") {
             with_scores = true;
-        } else if is_keyword(option, "limit") {
+        } else if matches_keyword(option, "limit") {
             let mut number = || integer_arg(options.next().ok_or_else(syntax_error)?);
             limit = Some((number()?, number()?));
-        } else if is_zrange && is_keyword(option, "rev") {
+        } else if is_zrange && matches_keyword(option, "rev") {
             reverse = true;
-        } else if is_zrange && is_keyword(option, "byscore") {
+        } else if is_zrange && matches_keyword(option, "byscore") {
             by = RangeBy::Score;
-        } else if is_zrange && is_keyword(option, "bylex") {
+        } else if is_zrange && matches_keyword(option, "bylex") {
             by = RangeBy::Lex;
         } else {
             return Err(syntax_error());
@@ -303,7 +307,7 @@ fn range_reply(
         let message = "syntax error, WITHSCORES not supported in combination with BYLEX";
         return Err(Reply::error(message));
     }
-    let mut all = sorted_by_score(borrow_as::<ScoresByMember>(entry)?.into_owned());
+    let mut all = sorted_by_score(borrow_collection::<ScoresByMember>(entry)?.into_owned());
     let mut chosen = if by == RangeBy::Rank {
         if reverse {
             all.reverse();
@@ -367,7 +371,7 @@ pub(crate) fn zrevrangebylex(
 }
 
 fn count_range(entry: &KeyState, args: Args<'_>, by: RangeBy) -> CmdResult {
-    let all = sorted_by_score(borrow_as::<ScoresByMember>(entry)?.into_owned());
+    let all = sorted_by_score(borrow_collection::<ScoresByMember>(entry)?.into_owned());
     Ok(Reply::from_count(
         bounds_to_index_range(&all, by, &args[0], &args[1])?.len(),
     ))
@@ -382,7 +386,7 @@ pub(crate) fn zlexcount(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv
 }
 
 fn remove_range(entry: &mut KeyState, args: Args<'_>, by: RangeBy) -> CmdResult {
-    let mut all = sorted_by_score(borrow_as::<ScoresByMember>(entry)?.into_owned());
+    let mut all = sorted_by_score(borrow_collection::<ScoresByMember>(entry)?.into_owned());
     let indices = bounds_to_index_range(&all, by, &args[0], &args[1])?;
     let removed = all.drain(indices).count();
     if removed > 0 {
@@ -418,7 +422,7 @@ pub(crate) fn zremrangebylex(
 fn pop(entry: &mut KeyState, args: Args<'_>, greatest: bool) -> CmdResult {
     let count = parse_optional_count(args)?;
     let limit = count.unwrap_or(1);
-    let mut all = sorted_by_score(borrow_as::<ScoresByMember>(entry)?.into_owned());
+    let mut all = sorted_by_score(borrow_collection::<ScoresByMember>(entry)?.into_owned());
     if greatest {
         all.reverse();
     }
@@ -444,14 +448,14 @@ pub(crate) fn zpopmax(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) 
 }
 
 pub(crate) fn zrandmember(entry: &mut KeyState, args: Args<'_>, env: &mut CommandEnv) -> CmdResult {
-    let all = sorted_by_score(borrow_as::<ScoresByMember>(entry)?.into_owned());
+    let all = sorted_by_score(borrow_collection::<ScoresByMember>(entry)?.into_owned());
     let with_scores = match args {
         [] => {
             let one = pick_random_elements(all, 1, env)?.pop();
             return Ok(Reply::bulk_or_nil(one.map(|(member, _)| member).as_ref()));
         }
         [_] => false,
-        [_, option] if is_keyword(option, "withscores") => true,
+        [_, option] if matches_keyword(option, "withscores") => true,
         _ => return Err(syntax_error()),
     };
     Ok(members_reply(
@@ -461,7 +465,9 @@ pub(crate) fn zrandmember(entry: &mut KeyState, args: Args<'_>, env: &mut Comman
 }
 
 pub(crate) fn zscan(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
-    let members = borrow_as::<ScoresByMember>(entry)?.into_owned().into_iter();
+    let members = borrow_collection::<ScoresByMember>(entry)?
+        .into_owned()
+        .into_iter();
     let score_reply = |score: f64| Reply::bulk_text(crate::resp::format_double(score));
     scan_reply(
         args,

@@ -7,7 +7,7 @@ use crate::resp::Reply;
 /// Returns a `SIBLINGS` error if the record has conflicting values. For a hash field or set member (a
 /// non-empty `sort`), siblings with equal values do not conflict.
 #[must_use]
-pub fn siblings_error(sort: &[u8], siblings: &[Version]) -> Option<Reply> {
+pub fn error_if_siblings_conflict(sort: &[u8], siblings: &[Version]) -> Option<Reply> {
     let count = siblings.len();
     let Some((_, field)) = sort.split_first() else {
         return (count > 1).then(|| key_siblings_error(count));

@@ -133,7 +133,10 @@ fn put_with_context_is_sent_unbatched_in_queue_order() {
     queue.push(job(0, "set k a"));
     queue.push(AtomicCommandGroup {
         waiter: 1,
-        steps: vec![KeyCommand::causal_put("b".into(), Some("seen".into()))],
+        steps: vec![KeyCommand::put_with_causal_context(
+            "b".into(),
+            Some("seen".into()),
+        )],
         watched_version: None,
     });
     queue.push(job(2, "append k c"));
@@ -253,7 +256,7 @@ fn large_batches_large_values_and_glob_patterns_are_not_run_inline() {
             value: Some(vec![0; bytes].into()),
             ..FakeStrongKey::default()
         };
-        queue.can_advance_inline(Some(&register.respond(&read)))
+        queue.can_advance_on_request_thread(Some(&register.respond(&read)))
     };
     assert!(is_cheap("bitcount k", 1, 10_000));
     assert!(!is_cheap("bitcount k", 100, 10_000));
@@ -584,7 +587,7 @@ fn until_deferred(
         });
         let progress = queue.advance(response, &mut env);
         done.extend(progress.done);
-        match (progress.request, queue.take_deferred_job()) {
+        match (progress.request, queue.take_deferred_command_group()) {
             (None, _) => return (done, None),
             (Some(read), Some((_, reason))) => return (done, Some((reason, read))),
             (Some(request), None) => response = Some(register.respond(&request)),

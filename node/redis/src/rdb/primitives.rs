@@ -141,10 +141,10 @@ impl<R: BufRead> ChecksummingReader<R> {
     /// Reads a length or another number, which takes 1 to 9 bytes.
     pub(super) fn read_number(&mut self) -> Result<u64, RdbError> {
         let first = self.read_byte()?;
-        self.read_rest_of_number(first)
+        self.read_number_after_first_byte(first)
     }
 
-    fn read_rest_of_number(&mut self, first: u8) -> Result<u64, RdbError> {
+    fn read_number_after_first_byte(&mut self, first: u8) -> Result<u64, RdbError> {
         Ok(match first {
             0..0x40 => first.into(),
             0x40..0x80 => u16::from_be_bytes([first & 0x3f, self.read_byte()?]).into(),
@@ -167,7 +167,7 @@ impl<R: BufRead> ChecksummingReader<R> {
             0xc2 => i32::from_le_bytes(self.read_byte_array()?),
             0xc3 => return self.read_lzf_string(),
             first => {
-                let length = self.read_rest_of_number(first)?;
+                let length = self.read_number_after_first_byte(first)?;
                 return Ok(self.read_bytes(length)?.map(Bytes::from));
             }
         };

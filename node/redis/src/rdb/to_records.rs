@@ -14,7 +14,7 @@ use super::{
     values::ValueElement,
 };
 use crate::{
-    command_plan::{FIELD_PREFIX, MEMBER_PREFIX},
+    command_plan::{HASH_FIELD_SORT_KEY_PREFIX, SET_MEMBER_SORT_KEY_PREFIX},
     document_as_hash,
     value::Value,
 };
@@ -100,10 +100,20 @@ impl RdbImportSettings {
                     Err(SkipReason::NotDocument)
                 }
                 ValueElement::Field(name, value, expires_at_ms) if self.is_sorted => self
-                    .field_or_member_record(key, [FIELD_PREFIX, &name], value, expires_at_ms)
+                    .field_or_member_record(
+                        key,
+                        [HASH_FIELD_SORT_KEY_PREFIX, &name],
+                        value,
+                        expires_at_ms,
+                    )
                     .map(&mut write),
                 ValueElement::Member(name) if self.is_sorted => self
-                    .field_or_member_record(key, [MEMBER_PREFIX, &name], Bytes::new(), None)
+                    .field_or_member_record(
+                        key,
+                        [SET_MEMBER_SORT_KEY_PREFIX, &name],
+                        Bytes::new(),
+                        None,
+                    )
                     .map(&mut write),
                 ValueElement::ZsetMember(..) | ValueElement::ListItem(_) if self.is_sorted => {
                     Err(SkipReason::ListOrZset)

@@ -72,23 +72,25 @@ impl<R: BufRead> ValueReader<'_, R> {
         let scored = |[member, score]: [Bytes; 2]| zset_member(member, parse_number(&score)?);
         match (kind, dialect) {
             (0, _) => self.read_string_element(ValueElement::String),
-            (2, _) => self.read_repeated(|this| this.read_string_element(ValueElement::Member)),
+            (2, _) => {
+                self.read_counted_sequence(|this| this.read_string_element(ValueElement::Member))
+            }
             (11, _) => self.read_packed(Intset, member),
             (20, _) => self.read_packed(Listpack, member),
-            (4, _) => self.read_repeated(|this| this.read_hash_field(|_| Ok(None))),
+            (4, _) => self.read_counted_sequence(|this| this.read_hash_field(|_| Ok(None))),
             (13, _) => self.read_packed(Ziplist, field),
             (16, _) => self.read_packed(Listpack, field),
-            (22, RdbDialect::Valkey) => {
-                self.read_repeated(|this| this.read_hash_field(ChecksummingReader::read_time_ms))
-            }
+            (22, RdbDialect::Valkey) => self.read_counted_sequence(|this| {
+                this.read_hash_field(ChecksummingReader::read_time_ms)
+            }),
             (24, RdbDialect::Redis) => self.read_expiring_fields(),
             (25, RdbDialect::Redis) => self.read_packed_expiring_fields(),
-            (5, _) => self.read_repeated(Self::read_scored_member),
+            (5, _) => self.read_counted_sequence(Self::read_scored_member),
             (12, _) => self.read_packed(Ziplist, scored),
             (17, _) => self.read_packed(Listpack, scored),
-            (14, _) => self.read_repeated(|this| this.read_packed(Ziplist, list_item)),
+            (14, _) => self.read_counted_sequence(|this| this.read_packed(Ziplist, list_item)),
             // Each quicklist node is either one large element or a listpack.
-            (18, _) => self.read_repeated(|this| match this.input.read_number()? {
+            (18, _) => self.read_counted_sequence(|this| match this.input.read_number()? {
                 1 => this.read_string_element(ValueElement::ListItem),
                 2 => this.read_packed(Listpack, list_item),
                 _ => Err(RdbError::Invalid("a part of a list")),
@@ -106,7 +108,7 @@ impl<R: BufRead> ValueReader<'_, R> {
 
     /// Reads a count, and calls `part` that many times. Each call consumes at least one byte, so a corrupt
     /// count fails at the end of the input.
-    fn read_repeated(
+    fn read_counted_sequence(
         &mut self,
         part: impl Fn(&mut Self) -> Result<(), RdbError>,
     ) -> Result<(), RdbError> {
@@ -161,7 +163,7 @@ impl<R: BufRead> ValueReader<'_, R> {
 
     fn read_expiring_fields(&mut self) -> Result<(), RdbError> {
         let earliest = self.input.read_time_ms()?.unwrap_or(0);
-        self.read_repeated(|this| {
+        self.read_counted_sequence(|this| {
             // The expiry is stored as its offset from `earliest` plus one. Zero means no expiry.
             let later = this.input.read_number()?.checked_sub(1);
             this.read_hash_field(|_| Ok(later.map(|later| earliest.saturating_add(later))))
@@ -179,20 +181,20 @@ impl<R: BufRead> ValueReader<'_, R> {
     /// Skips a stream. Each `revision` of the encoding adds fields to the previous one.
     fn skip_stream(&mut self, revision: u8) -> Result<(), RdbError> {
         // The blocks of entries, each with its first id; then the length, ids and counters.
-        self.read_repeated(|this| {
+        self.read_counted_sequence(|this| {
             this.input
                 .read_string()
                 .and_then(|_| this.input.read_string())
                 .map(drop)
         })?;
         self.input.skip_numbers(if revision >= 2 { 8 } else { 3 })?;
-        self.read_repeated(|this| this.skip_consumer_group(revision))?;
+        self.read_counted_sequence(|this| this.skip_consumer_group(revision))?;
         if revision >= 4 {
             // The state of idempotent `XADD`: two limits, each producer's entries, and two counters.
             self.input.skip_numbers(2)?;
-            self.read_repeated(|this| {
+            self.read_counted_sequence(|this| {
                 this.input.read_string()?;
-                this.read_repeated(|this| {
+                this.read_counted_sequence(|this| {
                     this.input
                         .read_string()
                         .and_then(|_| this.input.skip_numbers(2))
@@ -205,17 +207,18 @@ impl<R: BufRead> ValueReader<'_, R> {
     }
 
     fn skip_consumer_group(&mut self, revision: u8) -> Result<(), RdbError> {
-        let ids = |this: &mut Self| this.read_repeated(|this| this.input.skip(STREAM_ID_BYTES));
+        let ids =
+            |this: &mut Self| this.read_counted_sequence(|this| this.input.skip(STREAM_ID_BYTES));
         // The group's name and read position.
         self.input.read_string()?;
         self.input.skip_numbers(if revision >= 2 { 3 } else { 2 })?;
         // The pending entries: id, time and count of deliveries.
-        self.read_repeated(|this| {
+        self.read_counted_sequence(|this| {
             this.input.skip(STREAM_ID_BYTES + 8)?;
             this.input.skip_numbers(1)
         })?;
         // The consumers: name, one or two times, and pending entries.
-        self.read_repeated(|this| {
+        self.read_counted_sequence(|this| {
             this.input.read_string()?;
             this.input.skip(if revision >= 3 { 16 } else { 8 })?;
             ids(this)

@@ -49,7 +49,7 @@ impl Reply {
 
     /// The error for a command that lacks arguments, or has too many.
     #[must_use]
-    pub fn wrong_arity(name: &str) -> Self {
+    pub fn wrong_arity_error(name: &str) -> Self {
         Self::error(&format!("wrong number of arguments for '{name}' command"))
     }
 

@@ -69,7 +69,7 @@ impl OpcodeProperties {
 }
 
 /// Inserts interrupt checks into the bytecode. `None` if a jump offset overflows, or the format is unknown.
-pub(super) fn insert_into_bytecode(bytecode: &[u8]) -> Option<Vec<u8>> {
+pub(super) fn insert_checks_in_bytecode(bytecode: &[u8]) -> Option<Vec<u8>> {
     let mut input = BytecodeReader(bytecode.strip_prefix(&BYTECODE_VERSIONS)?);
     for _string in 0..input.read_varint()? {
         input.read_length_prefixed()?;
@@ -95,7 +95,7 @@ fn insert_checks_in_function(function: &[u8]) -> Option<Vec<u8>> {
 
     let count = input.read_varint()?;
     let (code, _) = input.read_bytes(4 * count)?.as_chunks();
-    let code = insert_checks_in_code(code)?;
+    let code = insert_checks_in_instructions(code)?;
     put_varint(&mut out, code.len());
     out.extend(code.iter().flat_map(|(word, _)| *word));
 
@@ -127,7 +127,9 @@ fn insert_checks_in_function(function: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Inserts interrupt checks into a function. Returns each new code word with its original position.
-fn insert_checks_in_code(code: &[InstructionWord]) -> Option<Vec<(InstructionWord, usize)>> {
+fn insert_checks_in_instructions(
+    code: &[InstructionWord],
+) -> Option<Vec<(InstructionWord, usize)>> {
     let mut out = Vec::new();
     let mut new_positions = vec![0; code.len()];
     let mut jumps = Vec::new();

@@ -8,12 +8,12 @@ use mlua::{Error, Lua, Result};
 /// The maximum memory of the Lua VM that runs a script, in bytes.
 pub const MEMORY_BYTES_MAX: usize = 32 << 20;
 /// The maximum number of steps of a script.
-const STEPS_MAX: usize = 5_000_000;
+const CPU_STEPS_MAX: usize = 5_000_000;
 /// Allocating, copying or searching this many bytes counts as a step.
 pub(super) const BYTES_PER_CPU_STEP: usize = 128;
 /// Each interrupt costs one extra step per this many bytes of the script's bytecode. This covers long
 /// stretches of code without calls, loops or operators, which trigger no interrupt.
-const CODE_BYTES_PER_STEP: usize = 4_096;
+const BYTECODE_BYTES_PER_EXTRA_STEP: usize = 4_096;
 /// The size of the heap below which garbage is not collected.
 const GC_HEAP_BYTES_MIN: usize = 2 << 20;
 /// The maximum bytes of a script's reply, of a JSON text, and of all its commands with their replies.
@@ -40,7 +40,7 @@ impl ScriptResourceMeter {
     /// Returns a meter for a script with this much bytecode.
     pub(super) fn new(code_bytes: usize, is_late: Box<dyn Fn() -> bool>) -> Self {
         Self {
-            extra_steps: code_bytes / CODE_BYTES_PER_STEP,
+            extra_steps: code_bytes / BYTECODE_BYTES_PER_EXTRA_STEP,
             is_late: Some(is_late),
             ..Self::default()
         }
@@ -67,8 +67,8 @@ impl ScriptResourceMeter {
         self.steps = self.steps.saturating_add(steps);
         if let Some(error) = &self.abort_error {
             Err(Error::runtime(error))
-        } else if self.steps > STEPS_MAX {
-            Err(self.abort_for_exceeded_limit(&format!("{STEPS_MAX} steps")))
+        } else if self.steps > CPU_STEPS_MAX {
+            Err(self.abort_for_exceeded_limit(&format!("{CPU_STEPS_MAX} steps")))
         } else if self.is_late.as_ref().is_some_and(|is_late| is_late()) {
             Err(self.abort_for_exceeded_limit("time"))
         } else {
@@ -77,8 +77,8 @@ impl ScriptResourceMeter {
     }
 
     /// Charges at least `extra_steps` additional steps for every later interrupt.
-    pub(super) fn raise_steps_per_interrupt(&mut self, extra_steps: usize) {
-        self.extra_steps = self.extra_steps.max(extra_steps.min(STEPS_MAX));
+    pub(super) fn increase_interrupt_step_cost(&mut self, extra_steps: usize) {
+        self.extra_steps = self.extra_steps.max(extra_steps.min(CPU_STEPS_MAX));
     }
 
     /// Notes the size of the heap before the script starts.

@@ -11,7 +11,7 @@ use crate::resp::{Reply, format_double};
 /// The maximum depth of the tables in a script's reply.
 const DEPTH_MAX: usize = 100;
 /// The text of an error or a status is cut after this many bytes.
-const LINE_BYTES_MAX: usize = 16 << 10;
+const STATUS_OR_ERROR_BYTES_MAX: usize = 16 << 10;
 
 /// Returns a Lua number as a float, even if `mlua` represents it as an integer.
 #[expect(clippy::cast_precision_loss, reason = "the integer was a float")]
@@ -44,7 +44,8 @@ pub(super) fn format_printf_g(number: f64, digits: u8) -> String {
 /// Truncates a string and replaces its line breaks, for use in an error or status reply.
 pub(super) fn truncate_to_single_line(text: &LuaString) -> String {
     let bytes = text.as_bytes();
-    String::from_utf8_lossy(&bytes[..bytes.len().min(LINE_BYTES_MAX)]).replace(['\r', '\n'], " ")
+    String::from_utf8_lossy(&bytes[..bytes.len().min(STATUS_OR_ERROR_BYTES_MAX)])
+        .replace(['\r', '\n'], " ")
 }
 
 /// Converts between Redis replies and Lua values, and charges the work to the script's limits.

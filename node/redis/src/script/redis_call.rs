@@ -113,7 +113,7 @@ impl RedisCallContext {
             {
                 return Ok(Reply::error("Unknown Redis command called from script"));
             }
-            Err(_) => return Ok(wrong_arity()),
+            Err(_) => return Ok(wrong_arity_error()),
         };
         let arguments = &argv[1..];
         let is_forbidden = command.may_write() && !self.writes;
@@ -128,7 +128,7 @@ impl RedisCallContext {
                 }
                 let mut replies = Vec::new();
                 for part in split.split_arguments(arguments) {
-                    let step = command.command_for_one_key(apply, part[1..].to_vec());
+                    let step = command.to_partial_key_command(apply, part[1..].to_vec());
                     replies.push(self.run_key_command(
                         &step,
                         self.estimate_cpu_steps(command, &part[1..]),
@@ -158,10 +158,9 @@ impl RedisCallContext {
                     meter,
                 )
             }
-            CommandHandler::Keyspace(_) | CommandHandler::CrossKey => Err(reject_other_key(
-                &format!("'{}' uses several keys", command.name),
-                meter,
-            )),
+            CommandHandler::Keyspace(_) | CommandHandler::CrossKey => Err(
+                abort_for_other_key_access(&format!("'{}' uses several keys", command.name), meter),
+            ),
             CommandHandler::Server(command) => Ok(self.run_keyless_command(command, arguments)),
             CommandHandler::Script(_) | CommandHandler::Exec | CommandHandler::Subscription(_) => {
                 Ok(not_allowed_error())
@@ -213,7 +212,7 @@ impl RedisCallContext {
             return Ok(());
         };
         let other = other[..other.len().min(128)].escape_ascii();
-        Err(reject_other_key(
+        Err(abort_for_other_key_access(
             &format!("this one touched '{other}'"),
             meter,
         ))
@@ -223,7 +222,7 @@ impl RedisCallContext {
         match (command, args) {
             (ServerCommand::Ping, []) => Reply::Simple("PONG"),
             (ServerCommand::Ping | ServerCommand::Echo, [text]) => Reply::Bulk(text.clone()),
-            (ServerCommand::Ping, _) => wrong_arity(),
+            (ServerCommand::Ping, _) => wrong_arity_error(),
             (ServerCommand::Time, _) => {
                 self.env
                     .time_ms
@@ -245,12 +244,12 @@ fn read_only_error() -> Reply {
     Reply::error("Write commands are not allowed from read-only scripts.")
 }
 
-fn wrong_arity() -> Reply {
+fn wrong_arity_error() -> Reply {
     Reply::error("Wrong number of args calling Redis command from script")
 }
 
 /// Aborts a script that accesses any key other than `KEYS[1]`.
-fn reject_other_key(why: &str, meter: &mut ScriptResourceMeter) -> Error {
+fn abort_for_other_key_access(why: &str, meter: &mut ScriptResourceMeter) -> Error {
     meter.abort(format!(
         "ERR only one key changes at a time: a script may use only KEYS[1], but {why}; nothing \
          was applied."

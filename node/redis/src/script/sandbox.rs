@@ -22,7 +22,7 @@ use super::{
 use crate::{resp::Reply, value::KeyState};
 
 /// A VM is not reused if its heap exceeds this size after a script, so that idle threads use little memory.
-const IDLE_HEAP_BYTES_MAX: usize = 4 << 20;
+const REUSABLE_VM_HEAP_BYTES_MAX: usize = 4 << 20;
 /// The error that Luau raises when an allocation would exceed the memory limit.
 const OUT_OF_MEMORY_MESSAGE: &str = "not enough memory";
 /// The steps charged for a caught error. Luau implements errors as C++ exceptions, which are slow.
@@ -45,7 +45,7 @@ pub(super) fn compile(source: &[u8]) -> std::result::Result<Vec<u8>, String> {
         let probe: Vec<u8> = source.iter().map(masked).collect();
         compile_unoptimized(&probe).map_err(|why| why.replace('\x01', "@"))?;
     }
-    interrupt_checks::insert_into_bytecode(&compile_unoptimized(source)?).ok_or_else(|| {
+    interrupt_checks::insert_checks_in_bytecode(&compile_unoptimized(source)?).ok_or_else(|| {
         "user_script: a branch or loop is too long; move a part into a function".to_owned()
     })
 }
@@ -103,7 +103,10 @@ pub(super) fn run(
     // Luau itself fails only when out of memory. Any other limit has already set `abort_error`.
     let result = result.unwrap_or_else(|_| Err(run.meter.abort_for_memory_limit().to_string()));
     let is_clean = vm.set_keys_and_argv(Value::Nil, Value::Nil).is_ok();
-    if is_clean && run.meter.abort_error.is_none() && vm.lua.used_memory() <= IDLE_HEAP_BYTES_MAX {
+    if is_clean
+        && run.meter.abort_error.is_none()
+        && vm.lua.used_memory() <= REUSABLE_VM_HEAP_BYTES_MAX
+    {
         IDLE_VM.set(Some(vm));
     }
     ScriptOutcome {
@@ -323,7 +326,7 @@ impl NativeFunctions<'_> {
         })?;
         self.register_function("weigh", |_, run, steps| {
             run.meter
-                .raise_steps_per_interrupt(float_to_step_count(steps));
+                .increase_interrupt_step_cost(float_to_step_count(steps));
             Ok(true)
         })?;
         self.register_function("caught", |_, run, error: Value| {

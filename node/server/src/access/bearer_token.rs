@@ -32,7 +32,7 @@ use crate::{
 };
 
 /// The prefix of every token, so that people and secret scanners recognise it.
-pub const PREFIX: &str = "quorate1.";
+pub const TOKEN_PREFIX: &str = "quorate1.";
 const SIGNATURE_BYTES: usize = 64;
 const TOKEN_CHARS_MAX: usize = 256;
 /// The capacity of the cache of verified tokens.
@@ -113,7 +113,9 @@ impl SigningKey {
 
 /// Returns the id of a token without verifying its signature. `None` if the token is malformed.
 pub fn unverified_token_id(token: &str) -> Option<CredentialId> {
-    let bytes = URL_SAFE_NO_PAD.decode(token.strip_prefix(PREFIX)?).ok()?;
+    let bytes = URL_SAFE_NO_PAD
+        .decode(token.strip_prefix(TOKEN_PREFIX)?)
+        .ok()?;
     let (claims, _) = bytes.split_last_chunk::<{ SIGNATURE_BYTES + 8 }>()?;
     let id = claims.get(2..)?.first_chunk()?;
     Some(CredentialId::Token(u64::from_le_bytes(*id)))
@@ -121,7 +123,7 @@ pub fn unverified_token_id(token: &str) -> Option<CredentialId> {
 
 fn encode_token_text(key: &[u8; 32], signed: &[u8]) -> String {
     let tagged = [signed, &keyed_hash_of_token(key, signed).to_le_bytes()].concat();
-    format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(tagged))
+    format!("{TOKEN_PREFIX}{}", URL_SAFE_NO_PAD.encode(tagged))
 }
 
 /// Computes a token's tag. It is a single integer, so that comparing it takes constant time.
@@ -156,7 +158,7 @@ impl TokenVerifier {
         if token.len() > TOKEN_CHARS_MAX {
             return None;
         }
-        let text = token.strip_prefix(PREFIX)?;
+        let text = token.strip_prefix(TOKEN_PREFIX)?;
         let hash = *blake3::hash(text.as_bytes()).as_bytes();
         if let Some(user) = self.cache.lock().ok()?.get(&hash) {
             return Some(user.clone());
@@ -243,7 +245,9 @@ mod tests {
     fn token_cannot_be_forged_with_public_key() {
         let (key, verifier) = keys(7);
         let token = key.issue_token(&SHOP_CLAIMS).unwrap().text;
-        let mut signed = URL_SAFE_NO_PAD.decode(&token[PREFIX.len()..]).unwrap();
+        let mut signed = URL_SAFE_NO_PAD
+            .decode(&token[TOKEN_PREFIX.len()..])
+            .unwrap();
         signed.truncate(signed.len() - size_of::<u64>());
         assert!(
             verifier

@@ -21,22 +21,22 @@ use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::connection_limits::{ConnectionLimits, Port};
+use super::connection_limits::{ConnectionLimits, PortKind};
 
 /// An unauthenticated connection is asked to close after this time.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection that is still open this long after `LOGIN_TIMEOUT` is aborted.
-const ABORT_AFTER_CLOSE_REQUEST: Duration = Duration::from_secs(2);
+const LOGIN_TIMEOUT_ABORT_DELAY: Duration = Duration::from_secs(2);
 /// How many times a busy node may pause a login timer: once for the handshake, once for the first request.
 const LOGIN_TIMER_PAUSES_MAX: u8 = 2;
 /// An address with up to this many unauthenticated connections is not suspected of a flood.
-const UNAUTHENTICATED_PER_ADDRESS: usize = 8;
+const PER_ADDRESS_FLOOD_THRESHOLD: usize = 8;
 /// The minimum time that a connection gets to authenticate, even on a full port. Without this grace period,
 /// the connections of a burst would only evict each other.
-const EVICTION_GRACE: Duration = Duration::from_secs(1);
-/// The grace period of TCP connections beyond `UNAUTHENTICATED_PER_ADDRESS`. Short, because others wait in
+const UNAUTHENTICATED_EVICTION_GRACE: Duration = Duration::from_secs(1);
+/// The grace period of TCP connections beyond `PER_ADDRESS_FLOOD_THRESHOLD`. Short, because others wait in
 /// the backlog.
-const SHORT_EVICTION_GRACE: Duration = Duration::from_millis(100);
+const FLOOD_EVICTION_GRACE: Duration = Duration::from_millis(100);
 /// A user's new HTTP connection does not replace one that was used within this time, because its client
 /// would only reconnect.
 const EVICTABLE_IDLE_TIME: Duration = Duration::from_secs(1);
@@ -63,7 +63,7 @@ pub(super) struct CloseSignals {
 
 /// The address or user against whose quota a connection counts.
 #[derive(Debug)]
-enum QuotaAccount {
+enum ConnectionQuotaOwner {
     Address,
     User(Arc<str>),
     /// The connection belongs to a cluster member, or has been aborted.
@@ -72,9 +72,9 @@ enum QuotaAccount {
 
 #[derive(Debug)]
 struct AdmittedConnection {
-    port: Port,
+    port: PortKind,
     network: IpAddr,
-    account: QuotaAccount,
+    account: ConnectionQuotaOwner,
     /// The number of requests and responses in progress.
     busy_count: usize,
     /// When the login timer started or, after login, when the connection was last used.
@@ -95,7 +95,7 @@ struct EvictionRank {
 
 /// Connections grouped by source address or by user, each group in eviction order.
 #[derive(Debug)]
-struct ConnectionsByAccount<K> {
+struct ConnectionsByQuotaOwner<K> {
     ranks: BTreeMap<K, BTreeSet<EvictionRank>>,
     total: usize,
     idle: usize,
@@ -104,8 +104,8 @@ struct ConnectionsByAccount<K> {
 #[derive(Debug, Default)]
 struct PortConnections {
     open_count: usize,
-    addresses: ConnectionsByAccount<IpAddr>,
-    users: ConnectionsByAccount<Arc<str>>,
+    addresses: ConnectionsByQuotaOwner<IpAddr>,
+    users: ConnectionsByQuotaOwner<Arc<str>>,
 }
 
 /// Admission control for the connections of all ports.
@@ -130,15 +130,15 @@ impl AdmissionControl {
         }
     }
 
-    const fn port_connections(&self, port: Port) -> &PortConnections {
+    const fn port_connections(&self, port: PortKind) -> &PortConnections {
         &self.ports[port as usize]
     }
 
-    pub(super) const fn authenticated_count(&self, port: Port) -> usize {
+    pub(super) const fn authenticated_count(&self, port: PortKind) -> usize {
         self.port_connections(port).users.total
     }
 
-    pub(super) const fn unauthenticated_count(&self, port: Port) -> usize {
+    pub(super) const fn unauthenticated_count(&self, port: PortKind) -> usize {
         self.port_connections(port).addresses.total
     }
 
@@ -149,8 +149,8 @@ impl AdmissionControl {
     /// Returns the user against whose quota the connection counts.
     pub(super) fn user_of_connection(&self, id: ConnectionId) -> Option<&Arc<str>> {
         match &self.admitted[&id].account {
-            QuotaAccount::User(name) => Some(name),
-            QuotaAccount::Address | QuotaAccount::Exempt => None,
+            ConnectionQuotaOwner::User(name) => Some(name),
+            ConnectionQuotaOwner::Address | ConnectionQuotaOwner::Exempt => None,
         }
     }
 
@@ -159,15 +159,15 @@ impl AdmissionControl {
     }
 
     /// True if a TCP port may accept a connection now. Otherwise tries to free a socket.
-    pub(super) fn make_room_for_socket(&mut self, port: Port, now: Instant) -> bool {
-        let full_ports = self.ports_at_socket_limit(port);
+    pub(super) fn make_room_for_socket(&mut self, port: PortKind, now: Instant) -> bool {
+        let full_ports = self.ports_out_of_sockets(port);
         if let Some((count, oldest)) =
             self.top_eviction_candidate(full_ports, |port| &port.addresses)
         {
-            let grace = if count > UNAUTHENTICATED_PER_ADDRESS {
-                SHORT_EVICTION_GRACE
+            let grace = if count > PER_ADDRESS_FLOOD_THRESHOLD {
+                FLOOD_EVICTION_GRACE
             } else {
-                EVICTION_GRACE
+                UNAUTHENTICATED_EVICTION_GRACE
             };
             if oldest.since + grace <= now {
                 self.abort_connection(oldest.id);
@@ -178,19 +178,19 @@ impl AdmissionControl {
 
     /// Returns whether a QUIC handshake may begin. May abort an unauthenticated connection to allow it.
     pub(super) fn make_room_for_handshake(&mut self, address: IpAddr, now: Instant) -> bool {
-        let full_ports = self.ports_at_socket_limit(Port::Quic);
+        let full_ports = self.ports_out_of_sockets(PortKind::Quic);
         let Some((count, oldest)) = self.top_eviction_candidate(full_ports, |port| &port.addresses)
         else {
             return true;
         };
         let own = self
-            .port_connections(Port::Quic)
+            .port_connections(PortKind::Quic)
             .addresses
             .ranks
             .get(&ipv4_or_ipv6_prefix(address))
             .map_or(0, BTreeSet::len);
-        let replaces =
-            own < count.min(UNAUTHENTICATED_PER_ADDRESS) || oldest.since + EVICTION_GRACE <= now;
+        let replaces = own < count.min(PER_ADDRESS_FLOOD_THRESHOLD)
+            || oldest.since + UNAUTHENTICATED_EVICTION_GRACE <= now;
         if replaces {
             self.abort_connection(oldest.id);
         }
@@ -198,31 +198,32 @@ impl AdmissionControl {
     }
 
     /// Returns the ports that compete with `port` for sockets, or an empty slice if a socket is free.
-    fn ports_at_socket_limit(&self, port: Port) -> &'static [Port] {
+    fn ports_out_of_sockets(&self, port: PortKind) -> &'static [PortKind] {
         let spare = self.limits.extra_unauthenticated_slots(port);
-        let sockets = self.port_connections(Port::Http).open_count
-            + self.port_connections(Port::Redis).open_count;
+        let sockets = self.port_connections(PortKind::Http).open_count
+            + self.port_connections(PortKind::Redis).open_count;
         if self.port_connections(port).open_count >= self.limits.max_for_port(port) + spare
             || self.is_at_low_memory_limit(self.unauthenticated_count(port))
         {
             port.as_slice()
-        } else if port != Port::Quic && sockets >= self.limits.sockets + 2 * spare {
-            Port::TCP_PORTS
+        } else if port != PortKind::Quic && sockets >= self.limits.sockets + 2 * spare {
+            PortKind::TCP_PORTS
         } else {
             &[]
         }
     }
 
     /// Returns the ports that compete with `port` for user slots, or an empty slice if a slot is free.
-    fn ports_at_user_limit(&self, port: Port) -> &'static [Port] {
+    fn ports_out_of_user_slots(&self, port: PortKind) -> &'static [PortKind] {
         let users = &self.port_connections(port).users;
-        let sockets = self.authenticated_count(Port::Http) + self.authenticated_count(Port::Redis);
+        let sockets =
+            self.authenticated_count(PortKind::Http) + self.authenticated_count(PortKind::Redis);
         if users.total >= self.limits.max_for_port(port)
-            || (port == Port::Http && self.is_at_low_memory_limit(users.idle))
+            || (port == PortKind::Http && self.is_at_low_memory_limit(users.idle))
         {
             port.as_slice()
-        } else if port != Port::Quic && sockets >= self.limits.sockets {
-            Port::TCP_PORTS
+        } else if port != PortKind::Quic && sockets >= self.limits.sockets {
+            PortKind::TCP_PORTS
         } else {
             &[]
         }
@@ -232,8 +233,8 @@ impl AdmissionControl {
     /// victim.
     fn top_eviction_candidate<K: Ord>(
         &self,
-        ports: &[Port],
-        accounts: impl Fn(&PortConnections) -> &ConnectionsByAccount<K>,
+        ports: &[PortKind],
+        accounts: impl Fn(&PortConnections) -> &ConnectionsByQuotaOwner<K>,
     ) -> Option<(usize, EvictionRank)> {
         let all = ports
             .iter()
@@ -244,7 +245,7 @@ impl AdmissionControl {
     /// Adds an unauthenticated connection.
     pub(super) fn add_connection(
         &mut self,
-        port: Port,
+        port: PortKind,
         address: IpAddr,
         now: Instant,
     ) -> (ConnectionId, CloseSignals) {
@@ -258,7 +259,7 @@ impl AdmissionControl {
         let admitted = AdmittedConnection {
             port,
             network: ipv4_or_ipv6_prefix(address),
-            account: QuotaAccount::Address,
+            account: ConnectionQuotaOwner::Address,
             busy_count: 0,
             since: now,
             timer_pauses: 0,
@@ -286,20 +287,25 @@ impl AdmissionControl {
     ) -> Result<(), PortFull> {
         let admitted = &self.admitted[&id];
         match &admitted.account {
-            QuotaAccount::User(name) if **name == *user => return Ok(()),
-            QuotaAccount::User(_) => {}
-            QuotaAccount::Address => self.make_room_for_user(admitted.port, user, now)?,
-            QuotaAccount::Exempt => return Err(PortFull),
+            ConnectionQuotaOwner::User(name) if **name == *user => return Ok(()),
+            ConnectionQuotaOwner::User(_) => {}
+            ConnectionQuotaOwner::Address => self.make_room_for_user(admitted.port, user, now)?,
+            ConnectionQuotaOwner::Exempt => return Err(PortFull),
         }
         self.update_connection(id, |admitted| {
-            admitted.account = QuotaAccount::User(user.into());
+            admitted.account = ConnectionQuotaOwner::User(user.into());
             admitted.since = now;
         });
         Ok(())
     }
 
-    fn make_room_for_user(&mut self, port: Port, user: &str, now: Instant) -> Result<(), PortFull> {
-        let full = self.ports_at_user_limit(port);
+    fn make_room_for_user(
+        &mut self,
+        port: PortKind,
+        user: &str,
+        now: Instant,
+    ) -> Result<(), PortFull> {
+        let full = self.ports_out_of_user_slots(port);
         let Some((most, first)) = self.top_eviction_candidate(full, |port| &port.users) else {
             return Ok(());
         };
@@ -324,7 +330,9 @@ impl AdmissionControl {
                 .min();
             longest
                 .filter(|first| {
-                    port == Port::Http && !first.is_busy && first.since + EVICTABLE_IDLE_TIME <= now
+                    port == PortKind::Http
+                        && !first.is_busy
+                        && first.since + EVICTABLE_IDLE_TIME <= now
                 })
                 .ok_or(PortFull)?
         };
@@ -340,22 +348,24 @@ impl AdmissionControl {
     /// Makes a connection unauthenticated again, so that the login timeout aborts it if it is slow to close.
     pub(super) fn mark_unauthenticated(&mut self, id: ConnectionId, now: Instant) {
         self.update_connection(id, |admitted| {
-            admitted.account = QuotaAccount::Address;
+            admitted.account = ConnectionQuotaOwner::Address;
             admitted.since = now;
         });
     }
 
     /// Exempts the connection of a cluster member from all limits.
     pub(super) fn exempt_from_limits(&mut self, id: ConnectionId) {
-        self.update_connection(id, |admitted| admitted.account = QuotaAccount::Exempt);
+        self.update_connection(id, |admitted| {
+            admitted.account = ConnectionQuotaOwner::Exempt
+        });
     }
 
     /// Adds `change` to the requests and responses in progress on a connection.
-    pub(super) fn adjust_busy_count(&mut self, id: ConnectionId, change: isize, now: Instant) {
+    pub(super) fn adjust_in_flight_count(&mut self, id: ConnectionId, change: isize, now: Instant) {
         self.update_connection(id, |admitted| {
             admitted.busy_count = admitted.busy_count.saturating_add_signed(change);
             // Requests without a token must not extend the time to authenticate.
-            if let QuotaAccount::User(_) = admitted.account {
+            if let ConnectionQuotaOwner::User(_) = admitted.account {
                 admitted.since = now;
             }
         });
@@ -396,7 +406,7 @@ impl AdmissionControl {
             };
             // Never abort in the first pass: after a process stall, a login may still be waiting to be read.
             if signals.closing.is_cancelled()
-                && rank.since + LOGIN_TIMEOUT + ABORT_AFTER_CLOSE_REQUEST <= now
+                && rank.since + LOGIN_TIMEOUT + LOGIN_TIMEOUT_ABORT_DELAY <= now
             {
                 signals.aborted.cancel();
             }
@@ -413,7 +423,7 @@ impl AdmissionControl {
                 ..
             } = &*admitted;
             tracing::debug!(?port, %network, ?account, "connection aborted");
-            admitted.account = QuotaAccount::Exempt;
+            admitted.account = ConnectionQuotaOwner::Exempt;
             admitted.signals.aborted.cancel();
         });
     }
@@ -437,7 +447,7 @@ impl AdmissionControl {
 impl AdmittedConnection {
     const fn eviction_rank(&self, id: ConnectionId) -> EvictionRank {
         EvictionRank {
-            is_busy: self.busy_count > 0 && matches!(self.account, QuotaAccount::User(_)),
+            is_busy: self.busy_count > 0 && matches!(self.account, ConnectionQuotaOwner::User(_)),
             since: self.since,
             id,
         }
@@ -448,27 +458,29 @@ impl PortConnections {
     fn insert(&mut self, id: ConnectionId, admitted: &AdmittedConnection) {
         self.open_count += 1;
         match &admitted.account {
-            QuotaAccount::Address => self
+            ConnectionQuotaOwner::Address => self
                 .addresses
                 .insert(admitted.network, admitted.eviction_rank(id)),
-            QuotaAccount::User(name) => self.users.insert(name.clone(), admitted.eviction_rank(id)),
-            QuotaAccount::Exempt => {}
+            ConnectionQuotaOwner::User(name) => {
+                self.users.insert(name.clone(), admitted.eviction_rank(id))
+            }
+            ConnectionQuotaOwner::Exempt => {}
         }
     }
 
     fn remove(&mut self, id: ConnectionId, admitted: &AdmittedConnection) {
         self.open_count -= 1;
         match &admitted.account {
-            QuotaAccount::Address => self
+            ConnectionQuotaOwner::Address => self
                 .addresses
                 .remove(&admitted.network, admitted.eviction_rank(id)),
-            QuotaAccount::User(name) => self.users.remove(name, admitted.eviction_rank(id)),
-            QuotaAccount::Exempt => {}
+            ConnectionQuotaOwner::User(name) => self.users.remove(name, admitted.eviction_rank(id)),
+            ConnectionQuotaOwner::Exempt => {}
         }
     }
 }
 
-impl<K> Default for ConnectionsByAccount<K> {
+impl<K> Default for ConnectionsByQuotaOwner<K> {
     fn default() -> Self {
         Self {
             ranks: BTreeMap::new(),
@@ -478,7 +490,7 @@ impl<K> Default for ConnectionsByAccount<K> {
     }
 }
 
-impl<K: Ord> ConnectionsByAccount<K> {
+impl<K: Ord> ConnectionsByQuotaOwner<K> {
     fn insert(&mut self, key: K, rank: EvictionRank) {
         self.ranks.entry(key).or_default().insert(rank);
         self.total += 1;
@@ -536,7 +548,7 @@ mod tests {
     /// Opens connections of a user until one is rejected.
     fn fill_port(
         all: &mut AdmissionControl,
-        port: Port,
+        port: PortKind,
         user: &str,
         now: Instant,
     ) -> Vec<(ConnectionId, CloseSignals)> {
@@ -552,7 +564,7 @@ mod tests {
 
     #[test]
     fn port_at_connection_limit_gives_half_of_its_connections_to_second_user() {
-        for port in [Port::Http, Port::Redis, Port::Quic] {
+        for port in [PortKind::Http, PortKind::Redis, PortKind::Quic] {
             let (mut all, now) = with_file_limit(1_024);
             let limit = all.limits.max_for_port(port);
             let first = fill_port(&mut all, port, "first", now);
@@ -572,10 +584,10 @@ mod tests {
     #[test]
     fn user_evicts_only_own_idle_http_connections() {
         let (mut all, now) = with_file_limit(1_024);
-        let open = fill_port(&mut all, Port::Http, "user", now);
-        all.adjust_busy_count(open[0].0, 1, now);
+        let open = fill_port(&mut all, PortKind::Http, "user", now);
+        all.adjust_in_flight_count(open[0].0, 1, now);
         assert_eq!(
-            fill_port(&mut all, Port::Http, "user", now + EVICTABLE_IDLE_TIME).len(),
+            fill_port(&mut all, PortKind::Http, "user", now + EVICTABLE_IDLE_TIME).len(),
             open.len() - 1
         );
         assert!(!open[0].1.closing.is_cancelled());
@@ -585,38 +597,38 @@ mod tests {
     #[test]
     fn socket_shortage_evicts_address_with_most_connections() {
         let (mut all, now) = with_file_limit(1_024);
-        let (_, other_client) = all.add_connection(Port::Http, IPV6_CLIENT, now);
-        let (id, oldest) = all.add_connection(Port::Redis, IPV4_CLIENT, now);
-        for port in [Port::Redis, Port::Http] {
+        let (_, other_client) = all.add_connection(PortKind::Http, IPV6_CLIENT, now);
+        let (id, oldest) = all.add_connection(PortKind::Redis, IPV4_CLIENT, now);
+        for port in [PortKind::Redis, PortKind::Http] {
             while all.make_room_for_socket(port, now) {
                 all.add_connection(port, IPV4_CLIENT, now);
             }
         }
         assert_eq!(
             all.admitted.len(),
-            all.limits.sockets + 2 * all.limits.extra_unauthenticated_slots(Port::Http)
+            all.limits.sockets + 2 * all.limits.extra_unauthenticated_slots(PortKind::Http)
         );
         assert!(!oldest.closing.is_cancelled());
-        assert!(!all.make_room_for_socket(Port::Http, now + EVICTION_GRACE));
+        assert!(!all.make_room_for_socket(PortKind::Http, now + UNAUTHENTICATED_EVICTION_GRACE));
         assert!(oldest.aborted.is_cancelled() && !other_client.closing.is_cancelled());
         all.remove_connection(id);
-        assert!(all.make_room_for_socket(Port::Http, now + EVICTION_GRACE));
+        assert!(all.make_room_for_socket(PortKind::Http, now + UNAUTHENTICATED_EVICTION_GRACE));
     }
 
     #[test]
     fn handshake_flood_blocks_only_own_address_briefly() {
         let (mut all, now) = with_file_limit(1_024);
-        fill_port(&mut all, Port::Quic, "user", now);
+        fill_port(&mut all, PortKind::Quic, "user", now);
         while all.make_room_for_handshake(IPV4_CLIENT, now) {
-            all.add_connection(Port::Quic, IPV4_CLIENT, now);
+            all.add_connection(PortKind::Quic, IPV4_CLIENT, now);
         }
         assert_eq!(
-            all.unauthenticated_count(Port::Quic),
-            all.limits.extra_unauthenticated_slots(Port::Quic)
+            all.unauthenticated_count(PortKind::Quic),
+            all.limits.extra_unauthenticated_slots(PortKind::Quic)
         );
         assert!(
             all.make_room_for_handshake(IPV6_CLIENT, now)
-                && all.make_room_for_handshake(IPV4_CLIENT, now + EVICTION_GRACE)
+                && all.make_room_for_handshake(IPV4_CLIENT, now + UNAUTHENTICATED_EVICTION_GRACE)
         );
     }
 
@@ -624,16 +636,16 @@ mod tests {
     fn requests_do_not_extend_login_timeout() {
         let (mut all, now) = with_file_limit(1_024);
         let [unauthenticated_client, user, member] =
-            [(); 3].map(|()| all.add_connection(Port::Quic, IPV4_CLIENT, now));
+            [(); 3].map(|()| all.add_connection(PortKind::Quic, IPV4_CLIENT, now));
         all.admit_as_user(user.0, "user", now).unwrap();
         all.exempt_from_limits(member.0);
-        all.adjust_busy_count(unauthenticated_client.0, 1, now + LOGIN_TIMEOUT);
+        all.adjust_in_flight_count(unauthenticated_client.0, 1, now + LOGIN_TIMEOUT);
         all.expire_unauthenticated(now + LOGIN_TIMEOUT);
         assert!(
             unauthenticated_client.1.closing.is_cancelled()
                 && !unauthenticated_client.1.aborted.is_cancelled()
         );
-        all.expire_unauthenticated(now + LOGIN_TIMEOUT + ABORT_AFTER_CLOSE_REQUEST);
+        all.expire_unauthenticated(now + LOGIN_TIMEOUT + LOGIN_TIMEOUT_ABORT_DELAY);
         assert!(unauthenticated_client.1.aborted.is_cancelled());
         assert!(!user.1.closing.is_cancelled() && !member.1.closing.is_cancelled());
     }
@@ -641,7 +653,7 @@ mod tests {
     #[test]
     fn login_timeout_can_be_paused_at_most_twice_per_connection() {
         let (mut all, mut now) = with_file_limit(1_024);
-        let (id, signals) = all.add_connection(Port::Http, IPV4_CLIENT, now);
+        let (id, signals) = all.add_connection(PortKind::Http, IPV4_CLIENT, now);
         for is_closed in [false, false, true] {
             all.pause_login_timer(id, now);
             now += LOGIN_TIMEOUT;
@@ -657,10 +669,10 @@ mod tests {
         let (mut all, now) = with_file_limit(1 << 20);
         all.is_short_of_memory = true;
         for _ in 0..2 {
-            let idle = fill_port(&mut all, Port::Http, "user", now);
+            let idle = fill_port(&mut all, PortKind::Http, "user", now);
             assert_eq!(idle.len(), LOW_MEMORY_CONNECTIONS_MAX);
             for (id, _) in idle {
-                all.adjust_busy_count(id, 1, now);
+                all.adjust_in_flight_count(id, 1, now);
             }
         }
     }

@@ -11,14 +11,14 @@ const EXTRA_UNAUTHENTICATED_MAX: usize = 512;
 
 /// A kind of port on which a node accepts connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Port {
+pub(crate) enum PortKind {
     Http,
     Redis,
     /// Native clients and peers. They share one UDP socket, so they need no file descriptors.
     Quic,
 }
 
-impl Port {
+impl PortKind {
     /// The ports that compete for file descriptors.
     pub(super) const TCP_PORTS: &[Self] = &[Self::Http, Self::Redis];
 
@@ -58,26 +58,26 @@ impl ConnectionLimits {
     }
 
     /// The connection limit of a port. HTTP and Redis each leave an eighth of the sockets to the other.
-    pub(crate) fn max_for_port(self, port: Port) -> usize {
+    pub(crate) fn max_for_port(self, port: PortKind) -> usize {
         let sockets = self.sockets - self.sockets / 8;
         match port {
-            Port::Http => self.budget.http_connections_max().min(sockets),
-            Port::Redis => self.budget.redis_connections_max().min(sockets),
-            Port::Quic => self.budget.quic_connections_max(),
+            PortKind::Http => self.budget.http_connections_max().min(sockets),
+            PortKind::Redis => self.budget.redis_connections_max().min(sockets),
+            PortKind::Quic => self.budget.quic_connections_max(),
         }
     }
 
     /// How many unauthenticated connections a port takes beyond its limit.
-    pub(super) const fn extra_unauthenticated_slots(self, port: Port) -> usize {
+    pub(super) const fn extra_unauthenticated_slots(self, port: PortKind) -> usize {
         match port {
-            Port::Http | Port::Redis => self.spare_sockets,
-            Port::Quic => EXTRA_UNAUTHENTICATED_MAX,
+            PortKind::Http | PortKind::Redis => self.spare_sockets,
+            PortKind::Quic => EXTRA_UNAUTHENTICATED_MAX,
         }
     }
 
     /// The limit on HTTP long polls and streams. It leaves some connections for the writes that wake them.
     pub(crate) fn http_polls_and_streams_max(self) -> usize {
-        self.max_for_port(Port::Http) - self.max_for_port(Port::Http) / 16
+        self.max_for_port(PortKind::Http) - self.max_for_port(PortKind::Http) / 16
     }
 }
 
@@ -93,7 +93,10 @@ mod tests {
             let limits = ConnectionLimits::new(budget, files);
             assert!(limits.store_files >= 512);
             assert!(limits.sockets + 2 * limits.spare_sockets + limits.store_files < files);
-            assert!(limits.http_polls_and_streams_max() < budget.core_limits().waiters_max / 3 * 2);
+            assert!(
+                limits.http_polls_and_streams_max()
+                    < budget.state_machine_memory_limits().waiters_max / 3 * 2
+            );
         }
     }
 }

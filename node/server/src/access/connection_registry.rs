@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     connection_admission::{AdmissionControl, ConnectionId, PortFull},
-    connection_limits::{ConnectionLimits, Port},
+    connection_limits::{ConnectionLimits, PortKind},
     user::{AuthMethod, BadCredential, User},
 };
 
@@ -44,7 +44,7 @@ struct ConnectionTable {
 
 #[derive(Debug)]
 struct ConnectionEntry {
-    port: Port,
+    port: PortKind,
     address: SocketAddr,
     /// On the HTTP port: the user of the latest request.
     user: Option<Arc<User>>,
@@ -85,12 +85,12 @@ impl ConnectionRegistry {
     }
 
     /// The number of authenticated connections on a port. Only these count against the port's limit.
-    pub(crate) fn authenticated_count(&self, port: Port) -> usize {
+    pub(crate) fn authenticated_count(&self, port: PortKind) -> usize {
         self.lock_table().admission.authenticated_count(port)
     }
 
     /// The number of connections on a port that have no user yet.
-    pub(crate) fn unauthenticated_count(&self, port: Port) -> usize {
+    pub(crate) fn unauthenticated_count(&self, port: PortKind) -> usize {
         self.lock_table().admission.unauthenticated_count(port)
     }
 
@@ -118,7 +118,7 @@ impl ConnectionRegistry {
     /// Logs out the users that `check` rejects, and returns them. Their connections close, except on the HTTP
     /// port, where a proxy may send the requests of many users over one connection. Also closes the
     /// connections that have not authenticated in time.
-    pub(crate) fn evict_invalid_users(
+    pub(crate) fn log_out_invalid_users(
         &self,
         check: impl Fn(&User) -> Result<(), BadCredential>,
     ) -> Vec<(Arc<User>, SocketAddr, BadCredential)> {
@@ -141,7 +141,7 @@ impl ConnectionRegistry {
             ended.extend(entry.user.take().map(|user| (user, entry.address, why)));
             admission.mark_unauthenticated(*id, now);
             std::mem::take(&mut entry.access_ended).cancel();
-            if entry.port != Port::Http {
+            if entry.port != PortKind::Http {
                 entry.closing.cancel();
             }
         }
@@ -161,7 +161,7 @@ impl ConnectionRegistry {
 
     /// Waits until `port` has a free socket for one more connection. Meanwhile, new clients wait in the
     /// listener's backlog. Cancel-safe. Only one task per port may call this.
-    pub(crate) async fn wait_for_free_socket(&self, port: Port) {
+    pub(crate) async fn wait_for_free_socket(&self, port: PortKind) {
         loop {
             let ended = self.connection_ended.notified();
             if self
@@ -185,7 +185,7 @@ impl ConnectionRegistry {
     /// Registers a new connection. Call `wait_for_free_socket` or `make_room_for_handshake` first.
     pub(crate) fn register_connection(
         self: &Arc<Self>,
-        port: Port,
+        port: PortKind,
         address: SocketAddr,
     ) -> Arc<ConnectionHandle> {
         let mut table = self.lock_table();
@@ -270,7 +270,7 @@ impl ConnectionHandle {
     pub(crate) fn mark_busy(self: &Arc<Self>) -> BusyConnectionGuard {
         self.lock_table()
             .admission
-            .adjust_busy_count(self.id, 1, Instant::now());
+            .adjust_in_flight_count(self.id, 1, Instant::now());
         BusyConnectionGuard(self.clone())
     }
 
@@ -284,7 +284,7 @@ impl Drop for BusyConnectionGuard {
         self.0
             .lock_table()
             .admission
-            .adjust_busy_count(self.0.id, -1, Instant::now());
+            .adjust_in_flight_count(self.0.id, -1, Instant::now());
     }
 }
 
@@ -301,12 +301,12 @@ impl Drop for ConnectionHandle {
 #[cfg(test)]
 impl ConnectionRegistry {
     /// Returns a registry for the minimum memory budget and a limit of `files` open files.
-    pub(crate) fn with_file_limit(files: usize) -> Arc<Self> {
+    pub(crate) fn with_open_file_limit(files: usize) -> Arc<Self> {
         let budget = crate::memory::budget::MemoryBudget::new(None, None).unwrap();
         Self::new(ConnectionLimits::new(budget, files))
     }
 
-    pub(crate) fn admit_from_loopback(self: &Arc<Self>, port: Port) -> Arc<ConnectionHandle> {
+    pub(crate) fn admit_from_loopback(self: &Arc<Self>, port: PortKind) -> Arc<ConnectionHandle> {
         self.register_connection(port, ([127, 0, 0, 1], 1).into())
     }
 }

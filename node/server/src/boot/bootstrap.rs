@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// The key in [`Table::Meta`] under which the cluster's first ring is stored.
-const META_RING_KEY: &[u8] = b"ring";
+const META_INITIAL_RING_KEY: &[u8] = b"ring";
 /// The key in the store's metadata under which the cluster's name is kept. The configuration may omit
 /// the name.
 const META_CLUSTER_NAME_KEY: &[u8] = b"cluster-name";
@@ -45,7 +45,7 @@ impl InitialClusterInfo {
             return Vec::new();
         }
         vec![
-            meta_table_write(META_RING_KEY, self.initial_ring.to_bytes().into()),
+            meta_table_write(META_INITIAL_RING_KEY, self.initial_ring.to_bytes().into()),
             meta_table_write(META_CLUSTER_NAME_KEY, self.cluster_name.clone().into()),
         ]
     }
@@ -113,7 +113,7 @@ pub(super) fn discover_cluster(
     }
     // An initial member that has `join` addresses never bootstraps a cluster.
     if !config.members.is_empty() && (stored.is_some() || config.join.is_empty()) {
-        return from_configured_members(config, engine, cluster);
+        return cluster_info_from_config(config, engine, cluster);
     }
     if let Some(ring) = stored {
         if ring.seed() != ring_seed_from_cluster_id(cluster) {
@@ -279,13 +279,13 @@ pub(super) fn read_meta(
 }
 
 fn stored_ring(config: &NodeConfig, engine: &DiskEngine) -> Result<Option<Ring>, ServeError> {
-    let bytes = read_meta(config, engine, META_RING_KEY)?;
+    let bytes = read_meta(config, engine, META_INITIAL_RING_KEY)?;
     let ring = bytes.map(|bytes| Ring::from_bytes(&bytes)).transpose();
     ring.map_err(|error| ServeError::store_failure(&config.data_dir, &error))
 }
 
 /// Builds the initial ring from the `members` setting. Fails if a stored ring has different initial members.
-fn from_configured_members(
+fn cluster_info_from_config(
     config: &NodeConfig,
     engine: &DiskEngine,
     cluster: u128,

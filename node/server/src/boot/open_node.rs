@@ -139,7 +139,8 @@ pub(super) fn boot(
         split_brain_recovery::read_or_store_bootstrap_info(&config.data_dir, bootstrap_ms)?;
     let unsaved = discovered.first_boot_meta_writes();
     let writes = unsaved.into_iter().chain(site).collect();
-    let identity = establish_identity(config, &mut engine, cluster, me.id, &opened, writes, clock)?;
+    let identity =
+        establish_data_dir_identity(config, &mut engine, cluster, me.id, &opened, writes, clock)?;
     if !membership.exists() {
         membership.save(&joiner.seed_addresses);
     }
@@ -209,7 +210,7 @@ fn limits_from_config(config: &NodeConfig, budget: MemoryBudget) -> Limits {
         hint_bytes_max: usize::try_from(config.hint_space.0).unwrap_or(usize::MAX),
         feed_bytes_max: usize::try_from(config.feed_space.0).unwrap_or(usize::MAX),
         drain_grace: config.drain_grace.0,
-        ..budget.core_limits()
+        ..budget.state_machine_memory_limits()
     }
 }
 
@@ -234,7 +235,7 @@ fn seed_addresses(config: &NodeConfig) -> Vec<String> {
 
 /// Determines the id under which this node runs on its data directory. Stores it durably, together
 /// with the writes in `extra_writes`.
-fn establish_identity(
+fn establish_data_dir_identity(
     config: &NodeConfig,
     engine: &mut DiskEngine,
     cluster: u128,

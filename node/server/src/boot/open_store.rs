@@ -26,8 +26,8 @@ use crate::{
 
 /// An operator creates this file to abandon a corrupt store. It is moved aside with that store, so unlike a
 /// flag or a setting, it cannot accidentally apply to the next store.
-const ABANDON_STORE_MARKER: &str = "engine/ABANDON";
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const ABANDON_STORE_MARKER_FILE: &str = "engine/ABANDON";
+const REBUILD_PERMISSION_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Opens the store. If it had to be replaced, also returns a member's response, if there was any.
 ///
@@ -56,7 +56,7 @@ pub(super) fn open_or_replace_corrupt(
         membership_file.delete()?;
     }
     // The store may have opened after all. A leftover file must not apply to a later corruption.
-    let _ = fs::remove_file(dir.join(ABANDON_STORE_MARKER));
+    let _ = fs::remove_file(dir.join(ABANDON_STORE_MARKER_FILE));
     Ok((engine, opened, join_response))
 }
 
@@ -95,8 +95,8 @@ fn await_rebuild_permission(
             tracing::warn!("the other replicas have confirmed that they can rebuild this node");
             return Ok(join_response);
         };
-        if dir.join(ABANDON_STORE_MARKER).exists() {
-            tracing::warn!(%blocker, "abandoning the store, as {ABANDON_STORE_MARKER} requests");
+        if dir.join(ABANDON_STORE_MARKER_FILE).exists() {
+            tracing::warn!(%blocker, "abandoning the store, as {ABANDON_STORE_MARKER_FILE} requests");
             return Ok(join_response);
         }
         // Add the members named in the response, because the membership file may be missing or outdated.
@@ -122,7 +122,7 @@ fn await_rebuild_permission(
             tracing::error!("{advice}");
             message = advice;
         }
-        thread::sleep(POLL_INTERVAL);
+        thread::sleep(REBUILD_PERMISSION_POLL_INTERVAL);
     }
     let (dir, reason) = (dir.to_owned(), reason.to_owned());
     Err(OpenError::Corrupt { dir, reason }.into())
@@ -136,7 +136,7 @@ fn unopenable_store_message(
     blocker: &RebuildBlocker,
 ) -> String {
     let name = &joiner.me.name;
-    let file = dir.join(ABANDON_STORE_MARKER);
+    let file = dir.join(ABANDON_STORE_MARKER_FILE);
     let file = path::absolute(&file).unwrap_or(file);
     let options = if joiner.seed_addresses.is_empty() {
         "it knows no other member. If there is one, restart it with --join HOST:PORT. To start a new cluster \

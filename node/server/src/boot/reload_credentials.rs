@@ -74,7 +74,7 @@ impl Reloader {
     fn reload(&self) -> Result<(), ReloadError> {
         // Apply new revocations even if the file is invalid. Only a valid file can lift a revocation.
         let text = fs::read(&self.file).unwrap_or_default();
-        let mut revoked = parse_revoked_leniently(&String::from_utf8_lossy(&text));
+        let mut revoked = parse_revoked_tokens_leniently(&String::from_utf8_lossy(&text));
         revoked.extend(self.host.revoked_tokens.load().iter());
         self.host.set_revoked_tokens(revoked);
 
@@ -109,7 +109,7 @@ pub(super) fn parse_credential_ids(
 }
 
 /// Extracts `revoked_tokens` from a configuration file, tolerating any errors in the file.
-fn parse_revoked_leniently(text: &str) -> BTreeSet<CredentialId> {
+fn parse_revoked_tokens_leniently(text: &str) -> BTreeSet<CredentialId> {
     // Parsing begins at the setting, so that an open bracket above it cannot swallow it.
     let lines = text.split_inclusive('\n');
     let rest: String = lines

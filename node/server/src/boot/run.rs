@@ -36,10 +36,10 @@ use super::{
     split_brain_recovery,
 };
 use crate::{
-    access::{ConnectionRegistry, Port},
+    access::{ConnectionRegistry, PortKind},
     config::{NodeConfig, build_info::UNOPTIMISED_WARNING, error::ServeError, files},
     disk::{
-        reader_threads::{ReadResult, Readers},
+        reader_threads::{ReadResult, StoreReaderPools},
         store_thread::{self, StoreJoinHandle, StoreThread},
         watchdog::Watchdog,
     },
@@ -116,18 +116,22 @@ pub fn serve_standalone(config: &NodeConfig, verbose: bool) -> Result<ExitReason
     if let Some(warning) = UNOPTIMISED_WARNING {
         tracing::warn!("{warning}");
     }
-    run(config, &StopHandle::default(), ProcessOwnership::Standalone)
+    run(
+        config,
+        &StopHandle::default(),
+        StandaloneOrEmbedded::Standalone,
+    )
 }
 
 /// Runs a node inside the caller's process, and blocks until `stop` is triggered. The caller handles panics,
 /// and must not let the node continue after one.
 pub fn serve_embedded(config: &NodeConfig, stop: &StopHandle) -> Result<ExitReason, ServeError> {
-    run(config, stop, ProcessOwnership::Embedded)
+    run(config, stop, StandaloneOrEmbedded::Embedded)
 }
 
 /// Whether the node has the process to itself. Only then may it handle signals and panics.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ProcessOwnership {
+enum StandaloneOrEmbedded {
     Standalone,
     Embedded,
 }
@@ -135,21 +139,21 @@ enum ProcessOwnership {
 fn run(
     config: &NodeConfig,
     stop: &StopHandle,
-    process: ProcessOwnership,
+    process: StandaloneOrEmbedded,
 ) -> Result<ExitReason, ServeError> {
     let clock = Clock::start();
     dns_cache::restore_saved_addresses(&config.data_dir);
     let mut early_signals = None;
     let before_wait = || {
-        if process == ProcessOwnership::Standalone {
-            early_signals = handle_signals_early(stop)
+        if process == StandaloneOrEmbedded::Standalone {
+            early_signals = handle_signals_during_boot(stop)
                 .inspect_err(|error| tracing::warn!(%error, "cannot install signal handlers"))
                 .ok();
         }
         stop.gracefully.clone()
     };
     let booted = open_node::boot(config, clock, before_wait, || {
-        if process == ProcessOwnership::Standalone {
+        if process == StandaloneOrEmbedded::Standalone {
             logging::abort_on_panic();
         }
     });
@@ -272,7 +276,7 @@ async fn run_node(
     sockets: Sockets,
     clock: Clock,
     stop: &StopHandle,
-    process: ProcessOwnership,
+    process: StandaloneOrEmbedded,
     hangup: Option<Signal>,
 ) -> Result<ExitReason, ServeError> {
     let server = build_server(config, booted, sockets, clock)?;
@@ -280,7 +284,7 @@ async fn run_node(
     let endpoint = server.endpoint.clone();
     let tasks = TaskTracker::new();
     let ended = CancellationToken::new();
-    if process == ProcessOwnership::Standalone {
+    if process == StandaloneOrEmbedded::Standalone {
         let buffers = &host.buffers;
         let pools = [&buffers.requests, &buffers.responses, &buffers.reads].map(Arc::clone);
         memory_monitor::spawn_memory_monitor(
@@ -310,14 +314,14 @@ async fn run_node(
         memory = text_formats::format_size(host.buffers.budget.total() as u64),
         listen = config.listen,
         http = config.http,
-        http_connections = host.connections.limits.max_for_port(Port::Http),
+        http_connections = host.connections.limits.max_for_port(PortKind::Http),
         threads = config.thread_count(),
         "serving"
     );
     let reason = await_stop_and_drain(&host, stop).await;
     let eviction = host.process.eviction_reason();
-    let evicted =
-        eviction.map(|why| split_brain_recovery::persist_eviction_reason(&config.data_dir, why));
+    let evicted = eviction
+        .map(|why| split_brain_recovery::persist_self_eviction_reason(&config.data_dir, why));
     http_tasks.drain_http_connections(&stop.now).await;
     endpoint.close(quic_close_code(close::SHUTDOWN), b"the node is stopping");
     let _ = timeout(CONNECTION_CLOSE_TIMEOUT, endpoint.wait_idle()).await;
@@ -328,7 +332,7 @@ async fn run_node(
     let forced = async {
         stop.now.cancelled().await;
         // An embedded node waits longer: its process continues, and needs the data directory unlocked.
-        sleep(if process == ProcessOwnership::Standalone {
+        sleep(if process == StandaloneOrEmbedded::Standalone {
             CONNECTION_CLOSE_TIMEOUT
         } else {
             STOP_TIMEOUT
@@ -454,8 +458,10 @@ fn build_server(
     let reader = commands.reader().clone();
     let buffers = BufferPools::new(booted.budget);
     let watching = watchdog.clone();
-    let read = move |command| watching.run_monitored(|| store_thread::read(&reader, command));
-    let (readers, reads) = Readers::new(&buffers.reads, read);
+    let read = move |command| {
+        watching.run_monitored(|| store_thread::execute_read_or_scan(&reader, command))
+    };
+    let (readers, reads) = StoreReaderPools::new(&buffers.reads, read);
     let host = Arc::new(Host::new(HostDependencies {
         node: booted.node,
         process: booted.process,
@@ -620,7 +626,7 @@ async fn run_peer_links(
                 biased;
                 () = ended.cancelled() => {}
                 () = link.wait_until_replaced() => {}
-                () = host.stop_if_duplicate(&link) => {}
+                () = host.stop_if_rejected_as_clone(&link) => {}
                 () = link.maintain_connection(endpoint, &redials, make_hello, |peer| {
                     host.check_expiry_and_revocation(peer)
                 }) => {}
@@ -680,7 +686,7 @@ async fn run_periodic_disk_check(
         let host = host.clone();
         // Check the disk on a blocking thread, so that a hanging disk cannot stall requests.
         let check = spawn_blocking(move || {
-            host.set_host_status(host.run_disk_maintenance());
+            host.report_host_status_to_node(host.check_disk_and_compact_if_due());
             if let Some(others) = host.peer_addresses() {
                 membership_file.save(&others);
             }
@@ -698,7 +704,7 @@ async fn run_periodic_disk_check(
 
 /// Handles stop signals before the node's runtime exists, and defers SIGHUP to the returned stream. Handlers
 /// cannot be uninstalled, so the returned runtime must live on, or signals would be lost.
-fn handle_signals_early(stop: &StopHandle) -> std::io::Result<(Runtime, Signal)> {
+fn handle_signals_during_boot(stop: &StopHandle) -> std::io::Result<(Runtime, Signal)> {
     let runtime = Builder::new_multi_thread()
         .worker_threads(1)
         .enable_io()

@@ -15,7 +15,7 @@ use std::{
 use bytes::Bytes;
 use quorate_core::{
     cluster::pending_members::JoinResponse,
-    model::key::next_store_key,
+    model::key::store_key_successor,
     storage::{
         ScanBounds, Table, Write,
         stale_record_quarantine::{self, QUARANTINE_PREFIX},
@@ -35,9 +35,9 @@ use crate::{
 };
 
 /// Holds an [`EarlierClusterClaim`].
-const SPLIT_BRAIN_FILE: &str = "second-cluster.toml";
+const EARLIER_CLUSTER_CLAIM_FILE: &str = "second-cluster.toml";
 /// Holds the [`BootstrapInfo`].
-const BOOTSTRAP_FILE: &str = "founding.toml";
+const BOOTSTRAP_INFO_FILE: &str = "founding.toml";
 /// Holds the reason why this directory was rejected as a clone. Without this file, a supervisor would keep
 /// restarting the clone until the original happens to be down.
 const CLONE_MARKER_FILE: &str = "refused-clone";
@@ -45,7 +45,7 @@ const QUARANTINE_BATCH_ITEMS: usize = 1_024;
 const QUARANTINE_BATCH_BYTES: usize = 4 << 20;
 
 /// Persists the reason for an eviction for the next start, and returns the error to exit with.
-pub(super) fn persist_eviction_reason(dir: &Path, eviction: SelfEvictionReason) -> ServeError {
+pub(super) fn persist_self_eviction_reason(dir: &Path, eviction: SelfEvictionReason) -> ServeError {
     match eviction {
         SelfEvictionReason::DuplicateNode(reason) => {
             let file = dir.join(CLONE_MARKER_FILE);
@@ -55,7 +55,7 @@ pub(super) fn persist_eviction_reason(dir: &Path, eviction: SelfEvictionReason) 
             }
         }
         SelfEvictionReason::SecondCluster(claim) => {
-            match write_toml(&dir.join(SPLIT_BRAIN_FILE), &claim) {
+            match write_toml(&dir.join(EARLIER_CLUSTER_CLAIM_FILE), &claim) {
                 Ok(()) if claim.rejoin_via.is_empty() => ServeError::SecondCluster(claim.witness),
                 Ok(()) => ServeError::MustRejoin,
                 Err(error) => error,
@@ -77,7 +77,7 @@ pub(super) fn read_or_store_bootstrap_info(
     dir: &Path,
     at_ms: Option<u64>,
 ) -> Result<BootstrapInfo, ServeError> {
-    let file = dir.join(BOOTSTRAP_FILE);
+    let file = dir.join(BOOTSTRAP_INFO_FILE);
     if at_ms.is_some() {
         write_toml(
             &file,
@@ -99,7 +99,7 @@ pub(super) fn recover_from_split_brain(
     now_ms: u64,
 ) -> Result<(), ServeError> {
     let dir = &config.data_dir;
-    let file = dir.join(SPLIT_BRAIN_FILE);
+    let file = dir.join(EARLIER_CLUSTER_CLAIM_FILE);
     let Some(mut claim) = read_toml::<EarlierClusterClaim>(&file)? else {
         return Ok(());
     };
@@ -131,12 +131,12 @@ pub(super) fn recover_from_split_brain(
         write_toml(&file, &claim)?;
         // `Objects` is processed before `Chunks`, because moving a record needs its chunks.
         for table in Table::ALL {
-            quarantine_table(dir, engine, table, now_ms)?;
+            move_records_to_quarantine(dir, engine, table, now_ms)?;
         }
         adopt_join_response(config, engine, join_response)?;
     }
     write_toml(
-        &dir.join(BOOTSTRAP_FILE),
+        &dir.join(BOOTSTRAP_INFO_FILE),
         &BootstrapInfo {
             at_ms: None,
             keeps_cluster,
@@ -199,14 +199,14 @@ fn write_toml(file: &Path, value: &impl Serialize) -> Result<(), ServeError> {
 }
 
 /// Moves the records of a table into the quarantine, and deletes its other rows.
-fn quarantine_table(
+fn move_records_to_quarantine(
     dir: &Path,
     engine: &mut DiskEngine,
     table: Table,
     now_ms: u64,
 ) -> Result<(), ServeError> {
     let mut bounds = ScanBounds::new(
-        next_store_key(&[]),
+        store_key_successor(&[]),
         Bytes::new(),
         QUARANTINE_BATCH_ITEMS,
         QUARANTINE_BATCH_BYTES,
@@ -216,10 +216,10 @@ fn quarantine_table(
         let page = page.map_err(|error| ServeError::store_failure(dir, &error))?;
         let mut writes = Vec::new();
         for (key, value) in page.items {
-            bounds.start = next_store_key(&key);
+            bounds.start = store_key_successor(&key);
             if table.holds_records() {
                 let why = QuarantineReason::BeforeRebuild;
-                writes.extend(stale_record_quarantine::move_record(
+                writes.extend(stale_record_quarantine::move_to_quarantine_writes(
                     why, now_ms, table, &key, &value,
                 ));
             } else if table != Table::Meta || !key.starts_with(QUARANTINE_PREFIX) {

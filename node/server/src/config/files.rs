@@ -16,7 +16,7 @@ use quorate_client::{
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use tokio_rustls::TlsAcceptor;
 
-use super::{CertificateFiles, NodeConfig, ParseError, error::ServeError};
+use super::{FrontendTlsFiles, NodeConfig, ParseError, error::ServeError};
 
 const KEY_BYTES: usize = 32;
 
@@ -105,7 +105,7 @@ impl FrontendTls {
 fn read_tls_acceptor(
     config: &NodeConfig,
     setting: &'static str,
-    other: Option<&CertificateFiles>,
+    other: Option<&FrontendTlsFiles>,
 ) -> Result<(TlsAcceptor, FrontendCertificate), ServeError> {
     let (cert, key) = other.map_or((&config.tls.cert, &config.tls.key), |other| {
         (&other.cert, &other.key)

@@ -11,7 +11,7 @@ use quorate_wire::{ConditionKind, NodeCondition};
 use crate::{config::files::write_durably, view::text_formats::format_size};
 
 /// Holds the number of records that have failed their checksum. Their repair leaves no other trace.
-const RECORD_COUNT_FILE: &str = "engine.corrupt-records";
+const CORRUPT_RECORD_COUNT_FILE: &str = "engine.corrupt-records";
 const CORRUPT_FILE_PREFIX: &str = "engine.damaged-";
 const SET_ASIDE_STORE_PREFIX: &str = "engine.refused-";
 const LISTED_NAMES_MAX: usize = 4;
@@ -34,8 +34,8 @@ impl CorruptionEvidence {
         };
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
-            if name == RECORD_COUNT_FILE {
-                evidence.findings += u64::from(read_record_count(dir).max(1));
+            if name == CORRUPT_RECORD_COUNT_FILE {
+                evidence.findings += u64::from(read_corrupt_record_count(dir).max(1));
             } else if name.starts_with(CORRUPT_FILE_PREFIX)
                 || name.starts_with(SET_ASIDE_STORE_PREFIX)
             {
@@ -87,12 +87,12 @@ impl CorruptionEvidence {
 
 /// Adds to the stored number of corrupt records.
 pub(crate) fn add_to_corrupt_record_count(dir: &Path, count: u64) -> io::Result<()> {
-    let text = format!("{}\n", u64::from(read_record_count(dir)) + count);
-    write_durably(&dir.join(RECORD_COUNT_FILE), text.as_bytes(), 0o600)
+    let text = format!("{}\n", u64::from(read_corrupt_record_count(dir)) + count);
+    write_durably(&dir.join(CORRUPT_RECORD_COUNT_FILE), text.as_bytes(), 0o600)
 }
 
-fn read_record_count(dir: &Path) -> u32 {
-    let text = fs::read_to_string(dir.join(RECORD_COUNT_FILE)).unwrap_or_default();
+fn read_corrupt_record_count(dir: &Path) -> u32 {
+    let text = fs::read_to_string(dir.join(CORRUPT_RECORD_COUNT_FILE)).unwrap_or_default();
     text.trim().parse().unwrap_or(0)
 }
 

@@ -31,12 +31,12 @@ const CLIENT_READ_THREADS_MAX: usize = 64;
 const BACKGROUND_THREADS: usize = 8;
 /// If the average read takes longer than this, reads are going to the disk instead of the page cache,
 /// and each gets its own thread.
-const SLOW_READ_TIME: Duration = Duration::from_micros(50);
+const SLOW_AVERAGE_READ_THRESHOLD: Duration = Duration::from_micros(50);
 /// A read that takes this long counts as blocked, and the reads queued behind it get another thread. Samples
 /// for the average are capped at this time, so that one preempted thread does not make the disk seem slow.
-const BLOCKED_READ_TIME: Duration = Duration::from_micros(500);
+const BLOCKED_READ_THRESHOLD: Duration = Duration::from_micros(500);
 /// The moving average of read durations covers about this many reads.
-const LATENCY_SAMPLES: u32 = 32;
+const LATENCY_AVERAGE_WINDOW: u32 = 32;
 /// The maximum number of groups of results that may wait for the node.
 const QUEUED_RESULT_BATCHES_MAX: usize = 64;
 /// The maximum number of results in a group.
@@ -45,8 +45,8 @@ const RESULTS_PER_BATCH_MAX: usize = 128;
 const READ_MEMORY_MULTIPLIER: usize = 2;
 /// A scan holds one record of each file that it merges.
 const SCAN_MEMORY_MULTIPLIER: usize = 16;
-/// The estimated record size decays by `1 / SIZE_ESTIMATE_DECAY` with each smaller record.
-const SIZE_ESTIMATE_DECAY: usize = 32;
+/// The estimated record size decays by `1 / RECORD_SIZE_DECAY_DIVISOR` with each smaller record.
+const RECORD_SIZE_DECAY_DIVISOR: usize = 32;
 
 /// A finished read or scan, with the lease that accounts for its memory until the node consumes it.
 pub(crate) type ReadResult = (Completion, ByteLease);
@@ -55,12 +55,12 @@ pub(crate) type ReadResult = (Completion, ByteLease);
 type ReadFn = dyn Fn(Command) -> Completion + Send + Sync;
 
 /// The threads that carry out the node's reads and scans. They complete in any order.
-pub(crate) struct Readers {
+pub(crate) struct StoreReaderPools {
     clients: Arc<ReaderPool>,
     background: Arc<ReaderPool>,
 }
 
-impl Readers {
+impl StoreReaderPools {
     /// Returns the readers, and the receiver of their results. Threads start when they are needed.
     pub(crate) fn new(
         memory: &Arc<BytePool>,
@@ -155,13 +155,13 @@ impl PoolState {
 
     /// Returns how many more threads the waiting reads need.
     fn extra_threads_needed(&self) -> usize {
-        let needed = if self.mean_latency > SLOW_READ_TIME {
+        let needed = if self.mean_latency > SLOW_AVERAGE_READ_THRESHOLD {
             self.queue.len()
         } else if self.queue.is_empty() {
             0
         } else {
             usize::from(
-                self.awake_threads == 0 || self.last_read_start.elapsed() > BLOCKED_READ_TIME,
+                self.awake_threads == 0 || self.last_read_start.elapsed() > BLOCKED_READ_THRESHOLD,
             )
         };
         needed.saturating_sub(self.waking_threads)
@@ -186,7 +186,7 @@ impl ReaderPool {
         state.queue.extend(commands);
         // Deliver the buffered results if the current read is blocked.
         if !state.finished.is_empty()
-            && state.last_read_start.elapsed() > BLOCKED_READ_TIME
+            && state.last_read_start.elapsed() > BLOCKED_READ_THRESHOLD
             && let Ok(permit) = self.results.try_reserve()
         {
             permit.send(mem::take(&mut state.finished));
@@ -243,19 +243,19 @@ impl ReaderPool {
                 drop(state);
                 let completion = (self.read)(command);
                 let took =
-                    (begun.elapsed() / keys_in_completion(&completion)).min(BLOCKED_READ_TIME);
+                    (begun.elapsed() / count_keys_read(&completion)).min(BLOCKED_READ_THRESHOLD);
                 let (bytes, largest) = total_and_largest_size(&completion);
                 let result = (completion, self.memory.reserve_without_waiting(bytes));
                 state = self.lock_state();
-                state.mean_latency =
-                    (state.mean_latency * (LATENCY_SAMPLES - 1) + took) / LATENCY_SAMPLES;
-                state.largest_record =
-                    largest.max(state.largest_record - state.largest_record / SIZE_ESTIMATE_DECAY);
+                state.mean_latency = (state.mean_latency * (LATENCY_AVERAGE_WINDOW - 1) + took)
+                    / LATENCY_AVERAGE_WINDOW;
+                state.largest_record = largest
+                    .max(state.largest_record - state.largest_record / RECORD_SIZE_DECAY_DIVISOR);
                 state.finished.push(result);
                 let continues = !state.queue.is_empty()
                     && state.awake_threads <= self.threads_within_memory_budget(&state);
                 if continues
-                    && took.max(state.mean_latency) <= SLOW_READ_TIME
+                    && took.max(state.mean_latency) <= SLOW_AVERAGE_READ_THRESHOLD
                     && state.finished.len() < RESULTS_PER_BATCH_MAX
                 {
                     continue;
@@ -274,7 +274,7 @@ impl ReaderPool {
 }
 
 /// Returns the number of keys read (at least one), so that a multi-key read does not make the disk seem slow.
-fn keys_in_completion(completion: &Completion) -> u32 {
+fn count_keys_read(completion: &Completion) -> u32 {
     if let Completion::ReadMany { values, .. } = completion {
         u32::try_from(values.len()).unwrap_or(u32::MAX).max(1)
     } else {
@@ -328,9 +328,9 @@ mod tests {
         record: Option<Bytes>,
     }
 
-    fn readers(disk: &Arc<FakeDisk>) -> (Readers, mpsc::Receiver<Vec<ReadResult>>) {
+    fn readers(disk: &Arc<FakeDisk>) -> (StoreReaderPools, mpsc::Receiver<Vec<ReadResult>>) {
         let disk = disk.clone();
-        Readers::new(&BytePool::new(POOL_BYTES), move |command| {
+        StoreReaderPools::new(&BytePool::new(POOL_BYTES), move |command| {
             let io_id = command.io_id();
             if io_id.0 >= HANGING_ID {
                 disk.hanging.fetch_add(1, Ordering::SeqCst);
@@ -352,15 +352,15 @@ mod tests {
     }
 
     /// Calls `submit` repeatedly, as the server does after each input, until `is_done` returns true.
-    fn submit_until(readers: &Readers, mut is_done: impl FnMut() -> bool) {
+    fn submit_until(readers: &StoreReaderPools, mut is_done: impl FnMut() -> bool) {
         while !is_done() {
             readers.submit(Vec::new());
-            thread::sleep(BLOCKED_READ_TIME);
+            thread::sleep(BLOCKED_READ_THRESHOLD);
         }
     }
 
     fn completed_ids(
-        readers: &Readers,
+        readers: &StoreReaderPools,
         results: &mut mpsc::Receiver<Vec<ReadResult>>,
         count: usize,
     ) -> Vec<u64> {
@@ -425,7 +425,7 @@ mod tests {
         let gate = disk.gate.write();
         readers.submit(reads(HANGING_ID..HANGING_ID + 100, false));
         submit_until(&readers, || 3 <= disk.hanging.load(Ordering::SeqCst));
-        thread::sleep(2 * BLOCKED_READ_TIME);
+        thread::sleep(2 * BLOCKED_READ_THRESHOLD);
         readers.submit(Vec::new());
         assert_eq!(readers.clients.lock_state().awake_threads, 3);
         drop(gate);

@@ -80,7 +80,7 @@ pub(crate) fn start(
 }
 
 /// Carries out a read or a scan.
-pub(crate) fn read(reader: &DiskReader, command: Command) -> Completion {
+pub(crate) fn execute_read_or_scan(reader: &DiskReader, command: Command) -> Completion {
     match command {
         Command::Read {
             io_id, table, key, ..

@@ -20,7 +20,7 @@ impl Host {
     /// Publishes the access table if it has changed, and fails the waiting requests that it no longer
     /// permits.
     pub(super) fn refresh_access_table(&self, inner: &mut HostState, now: ClockReading) {
-        let access = inner.node.view().access_rules();
+        let access = inner.node.state_view().access_rules();
         if Arc::ptr_eq(&self.access_table(), access) {
             return;
         }

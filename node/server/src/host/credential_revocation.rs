@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// The time between sweeps. Short enough that even a busy node applies a revocation within two seconds.
-const SWEEP_EVERY: Duration = Duration::from_millis(500);
+const CREDENTIAL_SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 /// The maximum number of credentials that a node reports as in use.
 const REPORTED_CREDENTIALS_MAX: usize = 1_024;
 
@@ -88,20 +88,22 @@ impl Host {
     /// Periodically logs out the users whose credentials are no longer valid. Never returns.
     pub(crate) async fn run_credential_sweep(self: Arc<Self>) {
         loop {
-            self.clock.sleep_until_next_tick(SWEEP_EVERY).await;
+            self.clock
+                .sleep_until_next_tick(CREDENTIAL_SWEEP_INTERVAL)
+                .await;
             audit::log_suppressed_rejections();
             // Aggregate by credential and IP address: one line per connection could overflow the log's queue.
             let mut entries = BTreeMap::new();
             for (user, address, why) in self
                 .connections
-                .evict_invalid_users(|user| self.check_expiry_and_revocation(user))
+                .log_out_invalid_users(|user| self.check_expiry_and_revocation(user))
             {
                 let key = (user.principal.credential, address.ip());
                 let (.., count) = entries.entry(key).or_insert((user, address, why, 0));
                 *count += 1;
             }
             for (user, address, why, count) in entries.into_values() {
-                audit::log_access_ended(&user.principal, address, count, &why.to_string());
+                audit::log_forced_logout(&user.principal, address, count, &why.to_string());
             }
             let links: Vec<_> = self.lock_state().links.values().cloned().collect();
             for link in links {
@@ -124,7 +126,7 @@ impl Host {
 
     /// Cancels the requests on all streams of the QUIC connection that `send_queue` belongs to.
     pub(crate) fn cancel_connection_requests(&self, send_queue: &SendQueue) {
-        self.drive_node(|inner, now| {
+        self.apply_inputs_and_send_outputs(|inner, now| {
             let ids = inner.open_requests.cancel_by_connection(send_queue);
             inner.node.handle_cancel(now, &ids);
         });

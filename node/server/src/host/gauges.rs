@@ -16,18 +16,18 @@ impl Host {
     fn update_cluster_gauges(&self) {
         let inner = self.lock_state();
         let node = &inner.node;
-        let config = node.view().config().clone();
-        let pairs = node.view().peer_sync_reports();
-        let placements = node.view().bucket_placements();
-        let progress = node.view().ring_change_progress();
+        let config = node.state_view().config().clone();
+        let pairs = node.state_view().peer_sync_reports();
+        let placements = node.state_view().bucket_placements();
+        let progress = node.state_view().ring_change_progress();
         let rebuilding = (
-            node.view().is_rebuilding(),
-            node.view().rebuild_transfers_left(),
+            node.state_view().is_rebuilding(),
+            node.state_view().rebuild_transfers_left(),
         );
-        let quarantine = node.view().quarantine_totals();
-        let received_bytes = node.view().transfer_bytes_received();
-        let site_lags = node.view().replication_lag_by_site();
-        let gc_blocker = node.view().gc_blocker();
+        let quarantine = node.state_view().quarantine_totals();
+        let received_bytes = node.state_view().transfer_bytes_received();
+        let site_lags = node.state_view().replication_lag_by_site();
+        let gc_blocker = node.state_view().gc_blocker();
         let mut peers = config
             .ring
             .members()
@@ -37,8 +37,8 @@ impl Host {
         let links = inner.links.values();
         let rtt = links.filter_map(|link| link.round_trip_time());
         let rtt = rtt.map(|(name, rtt)| (name, rtt.as_secs_f64())).collect();
-        let (hints, hint_bytes_max) = node.view().hints_by_owner();
-        let name = |id| node.view().node_name(id);
+        let (hints, hint_bytes_max) = node.state_view().hints_by_owner();
+        let name = |id| node.state_view().node_name(id);
         self.metrics
             .hints
             .update_gauges(&hints, hint_bytes_max, &name);
@@ -69,7 +69,7 @@ impl Host {
     /// Applies the health model to what this node knows.
     fn health_metrics(&self, is_outsider: bool) -> String {
         let inner = self.lock_state();
-        let view = inner.node.view();
+        let view = inner.node.state_view();
         let mut status = view.locally_known_cluster_status();
         let change = view.locally_known_ring_status();
         let config = view.config().clone();
@@ -92,41 +92,41 @@ impl Host {
 
     pub(crate) fn metrics_text(&self) -> String {
         // The members ignore such a node, so it cannot tell how they are.
-        let is_outsider = self.is_unadmitted();
+        let is_outsider = self.is_unstaged_or_removed();
         let snapshot = {
             let inner = &mut *self.lock_state();
-            let exists = |bucket: &str| inner.node.view().bucket(bucket).is_some();
+            let exists = |bucket: &str| inner.node.state_view().bucket(bucket).is_some();
             inner.bucket_labels.prune_dropped_buckets(exists);
             let mut members = [0; 3];
-            for member in inner.node.view().members() {
-                if inner.node.view().awaits_join_approval(member.id) {
+            for member in inner.node.state_view().members() {
+                if inner.node.state_view().awaits_join_approval(member.id) {
                     continue;
                 }
                 let state = inner
                     .node
-                    .view()
+                    .state_view()
                     .member_state(member.id)
                     .unwrap_or(MemberState::Up);
                 members[state as usize - MemberState::Up as usize] += 1;
             }
             GaugeSnapshot {
-                in_flight: inner.node.view().requests_in_flight(),
-                epoch: inner.node.view().config().epoch.get(),
+                in_flight: inner.node.state_view().requests_in_flight(),
+                epoch: inner.node.state_view().config().epoch.get(),
                 members: (!is_outsider).then_some(members),
-                unreachable: inner.node.view().unreachable_members().len(),
+                unreachable: inner.node.state_view().unreachable_members().len(),
                 uptime: self.clock.monotonic_now().since(Instant::START),
                 busy_time: inner.busy_time,
                 reads_in_flight: inner.reads_in_flight,
                 disk_bytes: inner.disk.used_bytes,
                 disk_free: inner.disk.free_bytes,
                 disk_free_min: self.disk.free_min,
-                background_share: inner.node.view().background_time_share(),
-                repaired_records: inner.node.view().repaired_corrupt_count(),
-                job_times: inner.node.view().background_time_by_job(),
-                feed_logs: inner.node.view().feed_log_stats(),
-                waiters: inner.node.view().long_poll_count(),
-                tombstones: inner.node.view().tombstone_counts(),
-                hedging: inner.node.view().hedged_read_stats(),
+                background_share: inner.node.state_view().background_time_share(),
+                repaired_records: inner.node.state_view().repaired_corrupt_count(),
+                job_times: inner.node.state_view().background_time_by_job(),
+                feed_logs: inner.node.state_view().feed_log_stats(),
+                waiters: inner.node.state_view().long_poll_count(),
+                tombstones: inner.node.state_view().tombstone_and_gc_queue_counts(),
+                hedging: inner.node.state_view().hedged_read_stats(),
             }
         };
         self.update_cluster_gauges();

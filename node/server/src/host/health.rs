@@ -27,7 +27,8 @@ use crate::{
     net::advertised_address::ClientFacingAddress,
     view::{
         health::{
-            DISK_SPACE_ADVICE, RENEW_ADVICE, certificate_expiry_warning, disk_full_condition,
+            CERTIFICATE_RENEWAL_ADVICE, DISK_SPACE_ADVICE, certificate_expiry_warning,
+            disk_full_condition,
         },
         text_formats::format_size,
     },
@@ -36,9 +37,9 @@ use crate::{
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a lasting condition is logged again.
 const LOG_REPEAT_INTERVAL: Duration = Duration::from_hours(24);
-const HINTS_WARNING_PERCENT: usize = 80;
+const HINT_SPACE_WARNING_PERCENT: usize = 80;
 /// The recommended size limit of a fjall store. Its pauses grow quadratically with the number of files.
-const FJALL_BYTES_MAX: u64 = 30_000_000_000;
+const FJALL_RECOMMENDED_BYTES_MAX: u64 = 30_000_000_000;
 
 /// The task that keeps the node's conditions up to date.
 pub(crate) struct HealthMonitor {
@@ -56,10 +57,10 @@ impl HealthMonitor {
             let mut observed = self.disk_health_conditions();
             observed.extend(self.node_certificate_warnings());
             observed.extend(self.frontend_certificate_warnings());
-            observed.extend(self.host.second_cluster_condition());
-            log.log_condition_changes(&self.host.drive_node(|inner, now| {
+            observed.extend(self.host.split_brain_health_warning());
+            log.log_condition_changes(&self.host.apply_inputs_and_send_outputs(|inner, now| {
                 inner.node.update_host_health(now, observed);
-                inner.node.view().health_conditions()
+                inner.node.state_view().health_conditions()
             }));
             self.host.service_changed.notify_one();
             tokio::select! {
@@ -94,10 +95,10 @@ impl HealthMonitor {
             inner.disk.used_bytes,
         ));
         let needed = disk.free_min.saturating_add(inner.disk.compaction_bytes);
-        let lacks_space = inner.node.view().is_rebuilding()
+        let lacks_space = inner.node.state_view().is_rebuilding()
             && inner.disk.free_bytes.is_some_and(|free| free < needed);
         all.extend(inner.disk.evidence.health_condition(name, lacks_space));
-        let free = inner.node.view().free_bytes_if_low();
+        let free = inner.node.state_view().free_bytes_if_low();
         all.extend(free.map(|free| disk_full_condition(name, free)));
         let spare = inner
             .disk
@@ -110,8 +111,12 @@ impl HealthMonitor {
             );
             all.push(NodeCondition::warning(ConditionKind::DiskLow, message));
         }
-        let percent = inner.node.view().hint_percent_of_limit().min(100);
-        if percent >= HINTS_WARNING_PERCENT {
+        let percent = inner
+            .node
+            .state_view()
+            .hint_capacity_used_percent()
+            .min(100);
+        if percent >= HINT_SPACE_WARNING_PERCENT {
             let message = format!(
                 "the hints on {name} use {percent} % of hint_space; at the limit, it cannot stand in for \
                  unavailable replicas. To see which nodes the hints wait for: quorate hints"
@@ -129,8 +134,11 @@ impl HealthMonitor {
         let name = &self.host.name;
         let credentials = self.host.credentials();
         let end = credentials.expiry();
-        let own =
-            certificate_expiry_warning(&format!("a certificate of {name}"), end.own, RENEW_ADVICE);
+        let own = certificate_expiry_warning(
+            &format!("a certificate of {name}"),
+            end.own,
+            CERTIFICATE_RENEWAL_ADVICE,
+        );
         let has_peers = self
             .host
             .cluster_config()
@@ -156,14 +164,14 @@ impl HealthMonitor {
         all.extend(certificate_expiry_warning(
             &format!("the CA certificate of {name}"),
             end.ca,
-            RENEW_ADVICE,
+            CERTIFICATE_RENEWAL_ADVICE,
         ));
         if let Some(issuer) = credentials.issuer()
             && !credentials.trusted_issuers().contains(&issuer)
         {
             let message = format!(
                 "the certificate of {name} was issued by a CA that is missing from its CA file: \
-                 {RENEW_ADVICE}, copy both files, then send the node SIGHUP"
+                 {CERTIFICATE_RENEWAL_ADVICE}, copy both files, then send the node SIGHUP"
             );
             all.push(NodeCondition::warning(
                 ConditionKind::CertificateMismatch,
@@ -177,13 +185,13 @@ impl HealthMonitor {
     fn frontend_certificate_warnings(&self) -> Vec<NodeCondition> {
         let name = &self.host.name;
         let tls = self.tls.borrow();
-        let mut all = Vec::from_iter(check_public_certificate(
+        let mut all = Vec::from_iter(check_frontend_certificate(
             name,
             &tls.http_certificate,
             &self.http,
         ));
         if let Some(address) = &self.redis {
-            all.extend(check_public_certificate(
+            all.extend(check_frontend_certificate(
                 name,
                 &tls.redis_certificate,
                 address,
@@ -196,19 +204,19 @@ impl HealthMonitor {
 
 /// Warns when the store of node `name` has reached four fifths of what its engine handles well.
 fn engine_size_warning(name: &str, engine: EngineKind, bytes: u64) -> Option<NodeCondition> {
-    (engine == EngineKind::Fjall && bytes >= FJALL_BYTES_MAX / 5 * 4).then(|| {
+    (engine == EngineKind::Fjall && bytes >= FJALL_RECOMMENDED_BYTES_MAX / 5 * 4).then(|| {
         let message = format!(
             "{name} stores {} with the fjall engine, which delays requests beyond {}: add nodes, or \
              rebuild {name} with engine = \"rocksdb\"",
             format_size(bytes),
-            format_size(FJALL_BYTES_MAX)
+            format_size(FJALL_RECOMMENDED_BYTES_MAX)
         );
         NodeCondition::warning(ConditionKind::EngineLimit, message)
     })
 }
 
 /// Checks the certificate that node `name` shows to the clients at `address`.
-fn check_public_certificate(
+fn check_frontend_certificate(
     name: &str,
     certificate: &FrontendCertificate,
     address: &ClientFacingAddress,
@@ -283,7 +291,7 @@ impl Host {
     /// Returns a condition under which this node cannot serve clients, if it has one. Conditions of the
     /// host take precedence over the node's membership.
     pub(crate) fn critical_condition(&self) -> Option<NodeCondition> {
-        let all = self.lock_state().node.view().health_conditions();
+        let all = self.lock_state().node.state_view().health_conditions();
         all.into_iter().find(|condition| condition.critical)
     }
 }

@@ -39,7 +39,7 @@ impl Host {
     ) {
         let mut inputs = inputs.into_iter().peekable();
         while inputs.peek().is_some() {
-            self.drive_node(|inner, now| {
+            self.apply_inputs_and_send_outputs(|inner, now| {
                 for input in inputs.by_ref().take(INPUTS_MAX) {
                     apply(inner, now, input);
                     self.process_node_outputs(inner);
@@ -108,7 +108,7 @@ impl Host {
             );
         });
         if !cancelled.is_empty() {
-            self.drive_node(|inner, now| {
+            self.apply_inputs_and_send_outputs(|inner, now| {
                 let cancel = |frame: &u64| {
                     inner
                         .open_requests
@@ -131,7 +131,7 @@ impl Host {
                 if let Message::Gossip(gossip) = &message {
                     self.metrics.gossip.count_received(&gossip.kind);
                 }
-                messages.extend(self.intercept_non_core_message(from, message));
+                messages.extend(self.consume_broadcast_or_load_report(from, message));
             }
         }
         self.apply_inputs_in_batches(messages, |inner, now, message| {

@@ -33,7 +33,7 @@ impl Host {
             let watchers = if is_empty {
                 Vec::new()
             } else {
-                load.store_and_list_subscribers(&report)
+                load.save_report_and_list_subscribers(&report)
             };
             let is_watching = load.has_open_dashboard(ended);
             report.is_dashboard_open = is_watching;
@@ -52,7 +52,7 @@ impl Host {
     fn reachable_links(&self) -> Vec<(NodeId, Arc<Link>, bool)> {
         let links = self.peer_links().into_iter();
         let inner = self.lock_state();
-        let view = inner.node.view();
+        let view = inner.node.state_view();
         let reached = links.filter(|(peer, _)| view.can_reach(*peer));
         reached
             .map(|(peer, link)| (peer, link, view.is_gossip_neighbour(peer)))
@@ -86,7 +86,7 @@ impl Host {
 
     /// The names of all members, with their ids.
     pub(crate) fn member_names(&self) -> Vec<(NodeId, String)> {
-        let members = self.lock_state().node.view().members().into_iter();
+        let members = self.lock_state().node.state_view().members().into_iter();
         members.map(|member| (member.id, member.name)).collect()
     }
 }

@@ -25,7 +25,7 @@ impl Host {
         member: &Member,
         unopenable: Option<&str>,
     ) -> Result<JoinResponse, ErrorBody> {
-        self.drive_node(|inner, now| match unopenable {
+        self.apply_inputs_and_send_outputs(|inner, now| match unopenable {
             Some(message) => {
                 // The periodic disk check may not have passed on the newest gaps yet.
                 inner
@@ -41,7 +41,9 @@ impl Host {
 
     /// Handles the response of member `from` to a repeated join request.
     pub(crate) fn on_join_response(&self, from: NodeId, response: &JoinResponse) {
-        self.drive_node(|inner, now| inner.node.handle_join_response(now, from, response));
+        self.apply_inputs_and_send_outputs(|inner, now| {
+            inner.node.handle_join_response(now, from, response)
+        });
     }
 
     /// Whether this node has a connection to any other node.
@@ -63,24 +65,24 @@ impl Host {
         let inner = self.lock_state();
         let member = inner
             .node
-            .view()
+            .state_view()
             .config()
             .member(NodeId::from_name(&self.name));
-        member.is_none() && !inner.node.view().has_left_ring()
+        member.is_none() && !inner.node.state_view().has_left_ring()
     }
 
     /// True while this node is not yet staged or has been removed, and so may only send join requests.
-    pub(crate) fn is_unadmitted(&self) -> bool {
+    pub(crate) fn is_unstaged_or_removed(&self) -> bool {
         self.lock_state()
             .node
-            .view()
+            .state_view()
             .awaits_join_approval(NodeId::from_name(&self.name))
     }
 
     /// True if `node` waits to be staged, and was never removed.
     pub(crate) fn is_peer_join_pending(&self, node: NodeId) -> bool {
         let inner = self.lock_state();
-        let view = inner.node.view();
+        let view = inner.node.state_view();
         view.awaits_join_approval(node) && !view.config().removed.contains(&node)
     }
 
@@ -88,7 +90,7 @@ impl Host {
     pub(crate) fn is_removed(&self, node: NodeId) -> bool {
         self.lock_state()
             .node
-            .view()
+            .state_view()
             .config()
             .removed
             .contains(&node)

@@ -33,7 +33,7 @@ const ALLOCATOR_EAGER_PURGE_TIME: Duration = Duration::from_secs(5);
 const LOW_MEMORY_POOL_BYTES: usize = 1 << 20;
 /// Transparent huge pages are disabled when less of the budget is free, because partly used huge pages waste
 /// tens of MiB.
-const HUGE_PAGES_FREE_MIN: usize = 256 << 20;
+const FREE_BYTES_MIN_FOR_HUGE_PAGES: usize = 256 << 20;
 
 /// Starts a thread that runs until the process ends.
 ///
@@ -64,7 +64,7 @@ pub(crate) fn spawn_memory_monitor(
         loop {
             // Reading fails while the process has no file descriptor left, and without `/proc`.
             let bytes = resident_memory().unwrap_or(0);
-            if budget.saturating_sub(bytes) < HUGE_PAGES_FREE_MIN {
+            if budget.saturating_sub(bytes) < FREE_BYTES_MIN_FOR_HUGE_PAGES {
                 // Ignore an error: the system then has no transparent huge pages.
                 #[cfg(target_os = "linux")]
                 let _ = nix::sys::prctl::set_thp_disable(true);
@@ -102,7 +102,7 @@ pub(crate) fn spawn_memory_monitor(
             let pause = pause.clamp(least, CHECK_INTERVAL_MAX);
             let began = Instant::now();
             if was_large.is_none() && !is_short && pause >= CPU_TIME_SLEEP_MIN {
-                sleep_for_cpu_time(pause / CPU_TIME_SLEEP_DIVISOR);
+                sleep_until_cpu_time_consumed(pause / CPU_TIME_SLEEP_DIVISOR);
             }
             thread::sleep(pause.saturating_sub(began.elapsed()));
         }
@@ -113,7 +113,7 @@ pub(crate) fn spawn_memory_monitor(
 
 /// Sleeps until the process has used `time` of CPU time. An early return only causes an extra check.
 #[cfg(target_os = "linux")]
-fn sleep_for_cpu_time(time: Duration) {
+fn sleep_until_cpu_time_consumed(time: Duration) {
     use nix::time::{ClockId, ClockNanosleepFlags, clock_nanosleep};
 
     let clock = ClockId::CLOCK_PROCESS_CPUTIME_ID;
@@ -121,4 +121,4 @@ fn sleep_for_cpu_time(time: Duration) {
 }
 
 #[cfg(not(target_os = "linux"))]
-const fn sleep_for_cpu_time(_: Duration) {}
+const fn sleep_until_cpu_time_consumed(_: Duration) {}

@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// A request that has no response yet.
-pub(super) struct OpenRequest {
+pub(super) struct PendingRequest {
     /// The permit from the user's quota, or the limit that caused the request's rejection.
     pub(super) permit: Result<Permit, Limit>,
     pub(super) recipient: ResponseRecipient,
@@ -35,7 +35,7 @@ pub(super) struct OpenRequest {
     pub(super) scope: Option<Box<PermissionRecheck>>,
 }
 
-impl OpenRequest {
+impl PendingRequest {
     fn client_frame_id(&self) -> Option<ClientFrameId> {
         match &self.recipient {
             ResponseRecipient::SendQueue { batch, frame } => {
@@ -83,16 +83,16 @@ impl ClientFrameId {
 
 /// The pending requests of all ports, by request id.
 #[derive(Default)]
-pub(super) struct OpenRequests {
-    by_id: FxHashMap<u64, OpenRequest>,
+pub(super) struct PendingRequests {
+    by_id: FxHashMap<u64, PendingRequest>,
     /// The requests of QUIC clients, until they are cancelled. A client may use a frame's id twice.
     by_frame: BTreeSet<(ClientFrameId, u64)>,
     /// Revocation requests that may revoke the sender's own credential, by sender address.
     own_revocations: BTreeSet<(SocketAddr, u64)>,
 }
 
-impl OpenRequests {
-    pub(super) fn insert(&mut self, id: u64, request: OpenRequest) {
+impl PendingRequests {
+    pub(super) fn insert(&mut self, id: u64, request: PendingRequest) {
         self.by_frame
             .extend(request.client_frame_id().map(|frame| (frame, id)));
         self.own_revocations.extend(
@@ -103,7 +103,7 @@ impl OpenRequests {
         self.by_id.insert(id, request);
     }
 
-    pub(super) fn remove(&mut self, id: u64) -> Option<OpenRequest> {
+    pub(super) fn remove(&mut self, id: u64) -> Option<PendingRequest> {
         let request = self.by_id.remove(&id)?;
         if let Some(frame) = request.client_frame_id() {
             self.by_frame.remove(&(frame, id));
@@ -115,7 +115,7 @@ impl OpenRequests {
     }
 
     /// Iterates over all requests. This is expensive, so use it only when the cluster configuration changes.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (&u64, &OpenRequest)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&u64, &PendingRequest)> {
         self.by_id.iter()
     }
 
@@ -174,12 +174,12 @@ mod tests {
     use super::*;
     use crate::memory::pool::BytePool;
 
-    fn request(send_queue: &Arc<SendQueue>, frame: u64) -> OpenRequest {
+    fn request(send_queue: &Arc<SendQueue>, frame: u64) -> PendingRequest {
         let batch = Arc::new(ClientRequestBatch {
             send_queue: send_queue.clone(),
             leases: None,
         });
-        OpenRequest {
+        PendingRequest {
             permit: Err(Limit::Waiters),
             recipient: ResponseRecipient::SendQueue { batch, frame },
             op: Op::Admin,
@@ -196,7 +196,7 @@ mod tests {
         let pool = BytePool::new(1);
         let [stream, neighbour, foreign] =
             [pool.clone(), pool, BytePool::new(1)].map(|pool| Arc::new(SendQueue::new(pool)));
-        let mut open = OpenRequests::default();
+        let mut open = PendingRequests::default();
         open.insert(1, request(&stream, 7));
         open.insert(2, request(&stream, 7));
         open.insert(3, request(&stream, 8));

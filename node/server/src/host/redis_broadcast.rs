@@ -30,7 +30,7 @@ impl Host {
     }
 
     /// Consumes Redis broadcasts and load reports. Returns any other message, for the state machine.
-    pub(super) fn intercept_non_core_message(
+    pub(super) fn consume_broadcast_or_load_report(
         &self,
         from: NodeId,
         message: Message,
@@ -58,14 +58,14 @@ impl Host {
 
     /// Sends a pub/sub message to all peers, in order. A slow peer applies backpressure to the publisher. A
     /// peer that is unreachable, or whose queue stays full, misses messages until it has caught up.
-    pub(crate) async fn publish(&self, payload: Bytes) {
+    pub(crate) async fn publish_to_peers(&self, payload: Bytes) {
         let message = Message::Redis { note: payload };
         for (peer, link) in self.peer_links() {
             let max_wait = || {
                 if self
                     .lock_state()
                     .node
-                    .view()
+                    .state_view()
                     .unreachable_members()
                     .contains(&peer)
                 {
@@ -81,7 +81,7 @@ impl Host {
     pub(super) fn peer_links(&self) -> Vec<(NodeId, Arc<Link>)> {
         let inner = self.lock_state();
         let links = inner.links.iter();
-        let others = links.filter(|(_, link)| !link.has_peer_name(&self.name));
+        let others = links.filter(|(_, link)| !link.leads_to_peer_named(&self.name));
         others.map(|(peer, link)| (*peer, link.clone())).collect()
     }
 }

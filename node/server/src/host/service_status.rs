@@ -32,10 +32,10 @@ pub(crate) struct ServiceStatus {
 impl Host {
     pub(crate) fn service_status(&self) -> ServiceStatus {
         let inner = self.lock_state();
-        let view = inner.node.view();
+        let view = inner.node.state_view();
         let stage = if view.is_ready() {
             LifecycleStage::Ready
-        } else if view.is_drained(self.clock.now()) {
+        } else if view.is_drain_grace_period_over(self.clock.now()) {
             LifecycleStage::Drained
         } else if view.is_draining() {
             LifecycleStage::Draining
@@ -53,8 +53,8 @@ impl Host {
     /// ones. Only the local site counts if it can operate alone; otherwise all members do.
     pub(crate) fn member_reachability(&self) -> (usize, Vec<String>) {
         let inner = self.lock_state();
-        let view = inner.node.view();
-        let needed = view.members_counted_in_majority();
+        let view = inner.node.state_view();
+        let needed = view.members_for_serving_majority();
         let unreachable = view
             .unreachable_members()
             .into_iter()
@@ -67,7 +67,7 @@ impl Host {
     /// Returns whether this node can read or write most keys in one of these buckets. `None` if none exists.
     pub(crate) fn has_quorum_in_any_bucket(&self, buckets: &[String]) -> Option<bool> {
         let inner = self.lock_state();
-        let view = inner.node.view();
+        let view = inner.node.state_view();
         let mut known = buckets
             .iter()
             .filter_map(|name| view.can_reach_bucket_quorum(name));
@@ -76,19 +76,19 @@ impl Host {
 
     /// Returns the id and the settings of a bucket, if this node knows it.
     pub(crate) fn find_bucket(&self, name: &str) -> Option<Bucket> {
-        self.lock_state().node.view().find_bucket(name)
+        self.lock_state().node.state_view().find_bucket(name)
     }
 
     /// Returns the settings of a bucket, if this node knows it.
     pub(crate) fn bucket_info(&self, name: &str) -> Option<Arc<BucketInfo>> {
-        self.lock_state().node.view().bucket(name)
+        self.lock_state().node.state_view().bucket(name)
     }
 
     /// True if clients may send their tokens to this member: it is admitted, and the certificate that it last
     /// presented is still valid.
-    fn is_authenticated_member(&self, name: &str) -> bool {
+    fn is_member_with_valid_cert(&self, name: &str) -> bool {
         if name == self.name {
-            return !self.is_unadmitted();
+            return !self.is_unstaged_or_removed();
         }
         // An unadmitted node has no link.
         let peer = self
@@ -99,20 +99,22 @@ impl Host {
 
     /// The name and the address of each other trusted member of this site that serves Redis clients now.
     pub(crate) fn peers_serving_redis(&self) -> Vec<(String, String)> {
-        let mut peers = self.lock_state().node.view().redis_peers();
-        peers.retain(|(name, _)| self.is_authenticated_member(name));
+        let mut peers = self.lock_state().node.state_view().redis_peers();
+        peers.retain(|(name, _)| self.is_member_with_valid_cert(name));
         peers
     }
 
     /// The trusted members of the ring, each with the HTTP address that it has last sent to this node.
     pub(crate) fn http_addresses(&self) -> Vec<(Member, Option<String>)> {
-        let mut members = self.lock_state().node.view().http_addresses();
-        members.retain(|(member, _)| self.is_authenticated_member(&member.name));
+        let mut members = self.lock_state().node.state_view().http_addresses();
+        members.retain(|(member, _)| self.is_member_with_valid_cert(&member.name));
         members
     }
 
     /// Advertises this node's address for `protocol` to its peers. `None` withdraws the address.
     pub(crate) fn advertise_address(&self, protocol: ClientProtocol, address: Option<String>) {
-        self.drive_node(|inner, now| inner.node.advertise_client_address(now, protocol, address));
+        self.apply_inputs_and_send_outputs(|inner, now| {
+            inner.node.advertise_client_address(now, protocol, address)
+        });
     }
 }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use quorate_core::{
-    cluster::double_bootstrap::{DoubleBootstrapReporter, detect_double_bootstrap},
+    cluster::double_bootstrap::{EarlierClusterReporterKind, detect_double_bootstrap},
     message::Principal,
 };
 use quorate_ring::NodeId;
@@ -106,7 +106,7 @@ impl Host {
             process: self.process.id,
             address: self.process.address.clone(),
             expected_directory: directory(&self.name).and_then(|_| directory(name)),
-            process_identity: self.lock_state().node.view().gossip_process_id(),
+            process_identity: self.lock_state().node.state_view().gossip_process_id(),
         }
     }
 
@@ -119,7 +119,7 @@ impl Host {
         from: SocketAddr,
         hello: &PeerHello,
     ) -> bool {
-        let me = self.lock_state().node.view().own_data_directory_id();
+        let me = self.lock_state().node.state_view().own_data_directory_id();
         let config = self.cluster_config();
         let Principal {
             name, credential, ..
@@ -131,14 +131,14 @@ impl Host {
             return false;
         };
         // Different names can have the same id.
-        let is_initial_member = kind == DoubleBootstrapReporter::InitialMember
+        let is_initial_member = kind == EarlierClusterReporterKind::InitialMember
             && config.member(id).is_some_and(|member| member.name == *name);
         let is_young = self.process.is_newly_bootstrapped(self.clock.now().wall_ms);
         let is_alone = config.voters.len() == 1;
         let witness = format!("node {name:?} (certificate {credential}) at {from}");
         if !self.process.bootstrap_info.keeps_cluster && (is_initial_member || is_young || is_alone)
         {
-            self.evict_this_node(SelfEvictionReason::SecondCluster(EarlierClusterClaim {
+            self.stop_with_self_eviction(SelfEvictionReason::SecondCluster(EarlierClusterClaim {
                 witness,
                 directory: (!is_alone).then(|| me.uuid.to_string()),
                 // A node certificate alone must not be enough to choose this node's cluster.
@@ -153,7 +153,7 @@ impl Host {
     }
 
     /// Returns a warning while this node keeps serving despite a [`EarlierClusterClaim`].
-    pub(super) fn second_cluster_condition(&self) -> Option<NodeCondition> {
+    pub(super) fn split_brain_health_warning(&self) -> Option<NodeCondition> {
         let (at, witness) = self.process.lock_split_brain_report().clone()?;
         let message = format!(
             "{witness} claims that {} belongs to an earlier cluster, so two clusters may be \
@@ -166,38 +166,46 @@ impl Host {
     }
 
     /// Stops the node when the peer of `link` rejects it as a clone. Never returns.
-    pub(crate) async fn stop_if_duplicate(&self, link: &Link) {
+    pub(crate) async fn stop_if_rejected_as_clone(&self, link: &Link) {
         loop {
             let reason = link.wait_for_rejection_as_clone().await;
             // During a partition, some members may have accepted a clone. They must not stop the original.
-            let is_registered = self.lock_state().node.view().is_data_directory_trusted();
+            let is_registered = self
+                .lock_state()
+                .node
+                .state_view()
+                .is_data_directory_trusted();
             if is_registered && self.has_inbound_connection() {
                 tracing::error!("{reason}: stop that process, which is a clone of this node");
             } else {
-                self.evict_this_node(SelfEvictionReason::DuplicateNode(reason));
+                self.stop_with_self_eviction(SelfEvictionReason::DuplicateNode(reason));
             }
         }
     }
 
-    fn evict_this_node(&self, eviction: SelfEvictionReason) {
+    fn stop_with_self_eviction(&self, eviction: SelfEvictionReason) {
         self.process.eviction.get_or_init(|| eviction);
         self.failed.cancel();
     }
 
     /// False once `peer` has not responded to heartbeats for a few seconds.
     pub(crate) fn is_peer_reachable(&self, peer: NodeId) -> bool {
-        self.lock_state().node.view().can_reach(peer)
+        self.lock_state().node.state_view().can_reach(peer)
     }
 
     /// True if gossip sees `peer` running, as a process other than the one that has sent `hello`.
     pub(crate) fn gossip_reports_other_process(&self, peer: NodeId, hello: &PeerHello) -> bool {
-        let running = self.lock_state().node.view().peer_gossip_process_id(peer);
+        let running = self
+            .lock_state()
+            .node
+            .state_view()
+            .peer_gossip_process_id(peer);
         running.is_some_and(|running| running != hello.process_identity)
     }
 
     /// Notifies the node that a new process of `peer` was admitted.
     pub(crate) fn on_new_peer_process(&self, peer: NodeId, hello: &PeerHello) {
-        self.drive_node(|inner, now| {
+        self.apply_inputs_and_send_outputs(|inner, now| {
             inner.node.confirm_peer_address(now, peer, &hello.address);
         });
     }

@@ -10,7 +10,7 @@ impl Host {
     /// Allows or forbids store pauses, depending on whose turn it is. Called by the periodic disk check.
     pub(super) fn schedule_store_pauses(&self, store: &DiskReader) {
         let me = NodeId::from_name(&self.name);
-        let config = self.lock_state().node.view().config().clone();
+        let config = self.lock_state().node.state_view().config().clone();
         let is_turn = is_turn_to_pause_store(&config.ring, me, self.cluster_or_wall_ms());
         store.allow_reopen_for_reclaim(is_turn);
         // During a rebuild, a quorum may need all other replicas, so none of them should pause.

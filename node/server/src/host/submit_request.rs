@@ -155,7 +155,7 @@ impl Host {
 
     /// Cancels a request because no task waits for its response.
     fn cancel(&self, id: u64) {
-        self.drive_node(|inner, now| {
+        self.apply_inputs_and_send_outputs(|inner, now| {
             if let Some(id) = inner.open_requests.cancel(id) {
                 self.metrics.cancels.inc();
                 inner.node.handle_cancel(now, &BTreeSet::from([id]));

@@ -10,7 +10,7 @@ use quorate_core::{
 use quorate_wire::{Limit, Request, Response};
 
 use super::{
-    HostState, OpenRequest, OutgoingMessage, ResponseRecipient,
+    HostState, OutgoingMessage, PendingRequest, ResponseRecipient,
     permission_recheck::PermissionRecheck,
 };
 use crate::{
@@ -58,8 +58,8 @@ impl HostState {
         from: &Principal,
         request: Request,
     ) {
-        let exists = |bucket: &str| self.node.view().bucket(bucket).is_some();
-        let open = OpenRequest {
+        let exists = |bucket: &str| self.node.state_view().bucket(bucket).is_some();
+        let open = PendingRequest {
             recipient,
             permit: self.quotas.try_acquire_quota(&from.name, &request),
             op,
@@ -67,7 +67,7 @@ impl HostState {
             bucket_metrics: self.bucket_labels.series_for(&request, exists),
             started: now.mono,
             audit: PendingAuditEntry::begin_for_request(
-                self.node.view().access_rules(),
+                self.node.state_view().access_rules(),
                 from,
                 &request,
             ),

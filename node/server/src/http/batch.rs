@@ -34,7 +34,7 @@ use super::{
 };
 use crate::{
     memory::{pool::ByteLease, response_size_estimates::response_bytes},
-    net::{buffer_pools::omit_values_or_reject, codec::CLIENT_POOL_DIVISOR},
+    net::{buffer_pools::omit_values_or_reject, codec::CLIENT_RESPONSE_POOL_DIVISOR},
     view::{
         data::{ReadView, WriteView},
         error::error_json,
@@ -279,7 +279,7 @@ pub(super) async fn handle_batch(
             .reserve_without_waiting(0),
     };
     // As for a QUIC connection, the estimated responses in flight may use only a part of the response pool.
-    let bytes_max = web.host.buffers.responses.max() / CLIENT_POOL_DIVISOR;
+    let bytes_max = web.host.buffers.responses.max() / CLIENT_RESPONSE_POOL_DIVISOR;
     let mut expected_bytes = 0;
     let mut operations = batch.operations.into_iter();
     loop {
@@ -481,7 +481,8 @@ fn start_operation(
         });
         // Account for the response's memory while it waits for the earlier operations.
         let buffers = &web.host.buffers;
-        let response = buffers.charge_response_memory(&principal.name, response, &web.host.metrics);
+        let response =
+            buffers.charge_or_shorten_response(&principal.name, response, &web.host.metrics);
         Ok((response, op_id))
     };
     (pending_op, response)

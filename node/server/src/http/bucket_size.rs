@@ -28,9 +28,9 @@ const PAGE_ITEMS: u32 = 1_000;
 /// Listing stops after this many items, or after `LISTING_TIME_MAX`.
 const LISTED_ITEMS_MAX: usize = 5_000;
 const LISTING_TIME_MAX: Duration = Duration::from_secs(2);
-/// Sampling stops after this many reads, or after `READ_BYTES_MAX` bytes.
+/// Sampling stops after this many reads, or after `SAMPLED_BYTES_MAX` bytes.
 const SAMPLED_READS_MAX: usize = 100;
-const READ_BYTES_MAX: usize = 16 << 20;
+const SAMPLED_BYTES_MAX: usize = 16 << 20;
 const CONCURRENT_READS: usize = 4;
 
 /// `/v1/buckets/NAME/size`: the keys, items and bytes of a bucket, each marked as exact or approximate.
@@ -98,7 +98,7 @@ impl BucketSampler<'_> {
         let reads = (0..count).map(|at| self.read_item_size(&listed[at * listed.len() / count]));
         let mut reads = stream::iter(reads).buffered(CONCURRENT_READS);
         let mut sizes = Vec::new();
-        while sizes.iter().sum::<usize>() < READ_BYTES_MAX
+        while sizes.iter().sum::<usize>() < SAMPLED_BYTES_MAX
             && let Some(size) = reads.next().await
         {
             sizes.push(size?);

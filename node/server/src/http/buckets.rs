@@ -71,7 +71,7 @@ pub(super) async fn create_or_update_bucket(
     let show = BucketRequest::Show { name: name.clone() };
     let bucket = match send_bucket_request(&web, &principal, show).await {
         // A no-op needs no majority, so an application can also start on the minority side of a partition.
-        Ok(bucket) if settings_match(&bucket, &options) => bucket,
+        Ok(bucket) if bucket_has_requested_settings(&bucket, &options) => bucket,
         Ok(_) if error.is_conflict() => {
             send_bucket_request(
                 &web,
@@ -151,7 +151,7 @@ pub(super) async fn remove_index(
     Ok(StatusCode::NO_CONTENT)
 }
 
-fn settings_match(bucket: &BucketInfo, options: &BucketOptions) -> bool {
+fn bucket_has_requested_settings(bucket: &BucketInfo, options: &BucketOptions) -> bool {
     let mut current = view::to_json_value(BucketView::new(bucket));
     let requested = view::to_json_value(options);
     // The view omits these settings when they are disabled.

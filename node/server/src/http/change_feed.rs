@@ -21,7 +21,7 @@ use super::{
     access::revoked_or_expired_error,
     error::HttpError,
     event_stream::send_with_timeout,
-    headers::{EVENT_STREAM, set},
+    headers::{EVENT_STREAM_CONTENT_TYPE, set},
     range_query::parse_optional,
     read::{DEFAULT_PAGE_LIMIT, parse_cursor},
     reject_unused_input,
@@ -176,7 +176,7 @@ pub(super) async fn handle_feed_request(
     });
     // Close the connection after the stream, so that a load balancer can choose another node.
     let headers = [
-        (header::CONTENT_TYPE, EVENT_STREAM),
+        (header::CONTENT_TYPE, EVENT_STREAM_CONTENT_TYPE),
         (header::CONNECTION, "close"),
     ];
     Ok((headers, Body::new(body)).into_response())
@@ -187,7 +187,7 @@ pub(super) fn wants_event_stream(request: &Request) -> bool {
     let wants_events = |accept: &HeaderValue| {
         accept
             .to_str()
-            .is_ok_and(|text| text.contains(EVENT_STREAM))
+            .is_ok_and(|text| text.contains(EVENT_STREAM_CONTENT_TYPE))
     };
     request.uri().path().starts_with("/feed/")
         && request
@@ -204,7 +204,11 @@ pub(super) async fn error_as_event_stream(rejection: Response) -> Response {
     let error = String::from_utf8_lossy(&error);
     head.status = StatusCode::OK;
     head.headers.remove(header::CONTENT_LENGTH);
-    set(&mut head.headers, header::CONTENT_TYPE, EVENT_STREAM);
+    set(
+        &mut head.headers,
+        header::CONTENT_TYPE,
+        EVENT_STREAM_CONTENT_TYPE,
+    );
     set(&mut head.headers, header::CONNECTION, "close");
     Response::from_parts(
         head,
@@ -279,7 +283,9 @@ async fn send_events(
                 write!(text, "event: error\ndata: {}\n\n", error.json()).ok()?;
                 return send_with_timeout(
                     sender,
-                    web.host.buffers.charge_to_response_pool(user, text.into()),
+                    web.host
+                        .buffers
+                        .charge_bytes_to_response_pool(user, text.into()),
                 )
                 .await;
             }
@@ -288,7 +294,7 @@ async fn send_events(
             sender,
             web.host
                 .buffers
-                .charge_to_response_pool(user, std::mem::take(&mut text).into()),
+                .charge_bytes_to_response_pool(user, std::mem::take(&mut text).into()),
         )
         .await?;
         next = read_page(web, headers, &request).await;

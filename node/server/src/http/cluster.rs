@@ -62,7 +62,7 @@ pub(super) async fn get_cluster_status(State(web): HttpState, headers: HeaderMap
         return Err(HttpError::unexpected_response());
     };
     let ring = web.host.cluster_config().ring_for_reads();
-    let buckets = list_buckets(&web, &headers).await.ok();
+    let buckets = fetch_bucket_infos(&web, &headers).await.ok();
     let mut change = None;
     let request = RingRequest::Transfers.with_timeout(TIMEOUT_MS);
     if reply.ring_state != Phase::Stable
@@ -205,7 +205,7 @@ pub(super) async fn get_ring(State(web): HttpState, headers: HeaderMap) -> JsonR
     let ring = Ring::from_bytes(&reply.ring);
     let ring = ring.map_err(|error| HttpError::bad_request(error.to_string()))?;
     // Report the largest n of any bucket, because the ring's preference lists may be longer than that.
-    let buckets = list_buckets(&web, &headers).await?;
+    let buckets = fetch_bucket_infos(&web, &headers).await?;
     let mut placements: Vec<_> = buckets.iter().map(BucketInfo::placement).collect();
     placements.sort_unstable();
     placements.dedup();
@@ -221,7 +221,7 @@ pub(super) async fn get_ring(State(web): HttpState, headers: HeaderMap) -> JsonR
     })))
 }
 
-async fn list_buckets(
+async fn fetch_bucket_infos(
     web: &HttpFrontend,
     headers: &HeaderMap,
 ) -> Result<Vec<BucketInfo>, HttpError> {
@@ -236,7 +236,7 @@ async fn list_buckets(
 
 /// `/v1/buckets`: the output of `bucket list`.
 pub(super) async fn get_bucket_list(State(web): HttpState, headers: HeaderMap) -> JsonResult {
-    let buckets = &list_buckets(&web, &headers).await?;
+    let buckets = &fetch_bucket_infos(&web, &headers).await?;
     Ok(Json(view::to_json_value(BucketsView { buckets })))
 }
 

@@ -12,14 +12,14 @@ use axum::{
 
 const HTML_CONTENT_TYPE: &str = "text/html; charset=utf-8";
 const CSS_CONTENT_TYPE: &str = "text/css; charset=utf-8";
-const SCRIPT: &str = "text/javascript; charset=utf-8";
+const JAVASCRIPT_CONTENT_TYPE: &str = "text/javascript; charset=utf-8";
 
 /// Expands to the URL path, content type and source text of one dashboard script.
 macro_rules! script {
     ($name:literal) => {
         (
             concat!("/dashboard/", $name),
-            SCRIPT,
+            JAVASCRIPT_CONTENT_TYPE,
             include_str!(concat!("dashboard/", $name)),
         )
     };

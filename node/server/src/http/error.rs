@@ -17,7 +17,7 @@ use crate::{net::buffer_pools::overloaded_error, view::error::error_json};
 
 /// Marks the response to a request that failed before reaching the node, so the load metrics still lack it.
 #[derive(Clone, Copy)]
-pub(super) struct CountAsErrorMarker;
+pub(super) struct NeedsErrorMetricMarker;
 
 /// Marks a rejection that has not reached the node, and so is not in the audit log yet. Holds its message.
 #[derive(Clone)]
@@ -195,7 +195,7 @@ impl IntoResponse for HttpError {
             && self.status.is_client_error()
             && self.status != StatusCode::NOT_FOUND
         {
-            response.extensions_mut().insert(CountAsErrorMarker);
+            response.extensions_mut().insert(NeedsErrorMetricMarker);
         }
         response
     }

@@ -51,7 +51,7 @@ fn may_see_event(host: &Host, principal: &Principal, event: &Value) -> bool {
     let right = match event["bucket"].as_str() {
         Some(bucket) => AccessRight::read(bucket),
         None if event["note"].is_string() => AccessRight::READ_ALL,
-        None => AccessRight::PUBLIC,
+        None => AccessRight::ANY_AUTHENTICATED_USER,
     };
     host.access_table().allows(principal, right)
 }

@@ -17,7 +17,7 @@ use super::{error::HttpError, headers::SITE, shared_state::HttpFrontend};
 use crate::access::ConnectionHandle;
 
 /// How long a closing connection waits for a request that may be on its way.
-pub(super) const IN_FLIGHT_GRACE: Duration = Duration::from_millis(100);
+pub(super) const LATE_REQUEST_GRACE: Duration = Duration::from_millis(100);
 /// How long a closing connection reads and discards input. Closing a socket with unread bytes resets the
 /// connection, and the client may lose its response.
 const DISCARD_INPUT_TIME: Duration = Duration::from_secs(2);
@@ -36,7 +36,7 @@ pub(super) async fn close<S: AsyncRead + AsyncWrite + Unpin>(
                 .await?;
             stream.shutdown().await?;
         }
-        timeout(IN_FLIGHT_GRACE, stream.read_u8()).await??;
+        timeout(LATE_REQUEST_GRACE, stream.read_u8()).await??;
         if let Some(limit) = rejection {
             web.host.metrics.count_rejected(limit);
         }

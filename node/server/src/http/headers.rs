@@ -7,9 +7,9 @@ use quorate_wire::Version;
 use super::error::HttpError;
 
 /// The content type of server-sent events.
-pub(super) const EVENT_STREAM: &str = "text/event-stream";
+pub(super) const EVENT_STREAM_CONTENT_TYPE: &str = "text/event-stream";
 /// The content type of a JSON merge patch (RFC 7396).
-pub(super) const MERGE_PATCH: &str = "application/merge-patch+json";
+pub(super) const MERGE_PATCH_CONTENT_TYPE: &str = "application/merge-patch+json";
 
 pub(super) const CAUSAL_CONTEXT: HeaderName = HeaderName::from_static("x-quorate-context");
 pub(super) const OP_ID: HeaderName = HeaderName::from_static("x-quorate-op-id");
@@ -63,7 +63,7 @@ pub(super) fn set_context(headers: &mut HeaderMap, context: &Context) {
 }
 
 /// Sets the headers that count the live values and the document fields with conflicts.
-pub(super) fn set_sibling_count(headers: &mut HeaderMap, versions: &[Version]) {
+pub(super) fn set_sibling_and_conflict_counts(headers: &mut HeaderMap, versions: &[Version]) {
     let values = versions.iter().filter(|version| !version.tombstone);
     set(headers, SIBLING_COUNT, &values.count().to_string());
     if let Some(document) = versions

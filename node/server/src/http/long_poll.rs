@@ -11,7 +11,7 @@ use super::{error::HttpError, shared_state::HttpFrontend};
 /// The backoff of a long poll after a transient rejection.
 const BACKOFF: Duration = Duration::from_millis(100);
 /// The memory that a long poll reserves for its retry, after its response was rejected for lack of memory.
-const LARGE_RESPONSE_BYTES: usize = 1 << 20;
+const RETRY_RESERVED_RESPONSE_BYTES: usize = 1 << 20;
 
 impl HttpFrontend {
     /// Returns the result of a read as soon as it changes, or `Unchanged` after `wait`. The token is checked
@@ -70,7 +70,7 @@ impl HttpFrontend {
                 {
                     sleep(BACKOFF).await;
                     let pool = self.large_responses.sub_pool_for_user(&from.name);
-                    let reserve = timeout(left(), pool.reserve(LARGE_RESPONSE_BYTES));
+                    let reserve = timeout(left(), pool.reserve(RETRY_RESERVED_RESPONSE_BYTES));
                     memory = self
                         .stop
                         .run_until_cancelled(Box::pin(reserve))

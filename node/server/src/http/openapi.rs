@@ -17,7 +17,7 @@ use super::{
     change_feed::{FeedParameters, FeedView},
     cluster::{ExplainQuery, NodesBody, RingBody, SlowQuery, StatusBody, TransfersBody},
     cluster_load::view::LoadView,
-    headers::MERGE_PATCH,
+    headers::MERGE_PATCH_CONTENT_TYPE,
     range_query::{PageView, Parameters},
     read::{GetQuery, KeysPage, KeysQuery},
     write::WriteQuery,
@@ -32,7 +32,7 @@ use crate::view::{
 
 const JSON_CONTENT_TYPE: &str = "application/json";
 const TEXT_CONTENT_TYPE: &str = "text/plain";
-const EVENT_STREAM: &str = "text/event-stream";
+const EVENT_STREAM_CONTENT_TYPE: &str = "text/event-stream";
 const KEY_PATH: &str = "/kv/{bucket}/{key}";
 
 pub(super) async fn serve_document() -> impl IntoResponse {
@@ -55,7 +55,7 @@ fn build_document() -> Value {
     add_paged_operations(&mut api);
     add_bucket_operations(&mut api);
     add_cluster_operations(&mut api);
-    add_activity_operations(&mut api);
+    add_top_and_slow_operations(&mut api);
     let mut schemas = api.response_schemas.take_definitions(true);
     let text = json!({ "type": "string" });
     let error = json!({
@@ -66,7 +66,10 @@ fn build_document() -> Value {
             "definite": { "type": "boolean" }, "cause": text, "problem": text, "advice": text,
         },
     });
-    schemas.insert("Error".to_owned(), object_schema("error", &error));
+    schemas.insert(
+        "Error".to_owned(),
+        single_field_object_schema("error", &error),
+    );
     json!({
         "openapi": "3.1.0",
         "info": {
@@ -149,7 +152,7 @@ fn add_key_operations(api: &mut ApiBuilder) {
         if method == "patch" {
             let object = json!({ "schema": { "type": "object" } });
             write.json["requestBody"] =
-                json!({ "required": true, "content": { MERGE_PATCH: object } });
+                json!({ "required": true, "content": { MERGE_PATCH_CONTENT_TYPE: object } });
             write.error_responses(&[415]);
         } else if method != "delete" {
             let bytes = json!({ "schema": { "type": "string", "format": "binary" } });
@@ -165,7 +168,8 @@ fn add_key_operations(api: &mut ApiBuilder) {
         "description": "The JSON response and status of one operation",
         "type": "object", "required": ["status"], "properties": { "status": { "type": "integer" } },
     });
-    let results = object_schema("results", &json!({ "type": "array", "items": result }));
+    let results =
+        single_field_object_schema("results", &json!({ "type": "array", "items": result }));
     api.add_operation(
         "post",
         "/kv/_batch",
@@ -216,7 +220,7 @@ fn add_paged_operations(api: &mut ApiBuilder) {
     .with_response(
         200,
         "A page, or a stream if `Accept` asks for one",
-        EVENT_STREAM,
+        EVENT_STREAM_CONTENT_TYPE,
         json!({}),
     )
     .error_responses(&[410]);
@@ -274,7 +278,7 @@ fn add_bucket_operations(api: &mut ApiBuilder) {
     .error_responses(&[409]);
 }
 
-fn add_activity_operations(api: &mut ApiBuilder) {
+fn add_top_and_slow_operations(api: &mut ApiBuilder) {
     let summary = "Shows the busiest keys, buckets and users (role `admin`)";
     api.add_operation("get", "/v1/top", "top", summary)
         .json_response::<TopView<'_>>(200, "As `quorate top --once`");
@@ -323,14 +327,19 @@ fn add_cluster_operations(api: &mut ApiBuilder) {
     )
     .query_params::<ExplainQuery>()
     .json_response::<ExplainView<'_>>(200, "As `quorate explain`");
-    let events = object_schema(
+    let events = single_field_object_schema(
         "events",
         &json!({ "type": "array", "items": { "type": "object" } }),
     );
     api.add_operation("get", "/v1/events", "events", "Lists the latest events")
         .with_response(200, "The events, oldest first", JSON_CONTENT_TYPE, events);
     api.add_operation("get", "/events", "event_stream", "Streams the events")
-        .with_response(200, "Server-sent events", EVENT_STREAM, json!({}));
+        .with_response(
+            200,
+            "Server-sent events",
+            EVENT_STREAM_CONTENT_TYPE,
+            json!({}),
+        );
     for (path, id, summary, kind) in [
         (
             "/health/live",
@@ -530,7 +539,7 @@ fn inline_schema<T: JsonSchema>() -> Value {
     settings.into_generator().into_root_schema_for::<T>().into()
 }
 
-fn object_schema(field: &str, schema: &Value) -> Value {
+fn single_field_object_schema(field: &str, schema: &Value) -> Value {
     json!({ "type": "object", "required": [field], "properties": { field: schema } })
 }
 

@@ -23,8 +23,8 @@ use super::{
     content_negotiation::ResponseFormat,
     error::HttpError,
     headers::{
-        CAUSAL_CONTEXT, OP_ID, if_none_match_etag, set, set_context, set_sibling_count,
-        set_strong_key_version,
+        CAUSAL_CONTEXT, OP_ID, if_none_match_etag, set, set_context,
+        set_sibling_and_conflict_counts, set_strong_key_version,
     },
     reverse_proxy,
     shared_state::HttpFrontend,
@@ -38,7 +38,7 @@ use crate::view::{
     text_formats::{hex, rfc3339},
 };
 
-const EXPECT_HEADER: HeaderName = HeaderName::from_static("x-quorate-expect");
+const EXPECT_SINGLE_VALUE_HEADER: HeaderName = HeaderName::from_static("x-quorate-expect");
 const REPLICAS_HEADER: HeaderName = HeaderName::from_static("x-quorate-replicas");
 const WRITTEN_AT_HEADER: HeaderName = HeaderName::from_static("x-quorate-written-at");
 const EXPIRES_AT_HEADER: HeaderName = HeaderName::from_static("x-quorate-expires-at");
@@ -115,7 +115,7 @@ pub(super) async fn get(
         [one] if format != ResponseFormat::Json => single_value_response(one),
         [_] => as_json(StatusCode::OK),
         _ if headers
-            .get(EXPECT_HEADER)
+            .get(EXPECT_SINGLE_VALUE_HEADER)
             .is_some_and(|expect| expect == "one") =>
         {
             as_json(StatusCode::PRECONDITION_FAILED)
@@ -126,7 +126,7 @@ pub(super) async fn get(
     let headers = response.headers_mut();
     let replicas = format!("{}/{}", got.responded, got.contacted);
     set(headers, REPLICAS_HEADER, &replicas);
-    set_sibling_count(headers, &got.siblings);
+    set_sibling_and_conflict_counts(headers, &got.siblings);
     set_strong_key_version(headers, got.version);
     if let Some(context) = &got.context.map(Context::from_bytes) {
         set_context(headers, context);
@@ -213,7 +213,7 @@ fn multipart_response(web: &HttpFrontend, to: &Principal, versions: &[Version]) 
         [(header::CONTENT_TYPE, kind)],
         web.host
             .buffers
-            .charge_to_response_pool(&to.name, body.into()),
+            .charge_bytes_to_response_pool(&to.name, body.into()),
     )
         .into_response()
 }

@@ -14,8 +14,8 @@ use tokio::{task::yield_now, time::timeout};
 
 use super::{error::HttpError, shared_state::HttpFrontend};
 use crate::{
-    memory::pool::{ByteLease, SMALL_LEASE_BYTES},
-    net::buffer_pools::{MEMORY_WAIT_TIMEOUT, counted_overload_error},
+    memory::pool::{ALWAYS_GRANTED_LEASE_BYTES, ByteLease},
+    net::buffer_pools::{MEMORY_WAIT_TIMEOUT, count_and_build_overload_error},
 };
 
 /// The maximum size of a request body, which equals the maximum size of a value.
@@ -66,7 +66,7 @@ async fn read_within_limits(
     length: usize,
 ) -> Result<(Bytes, ByteLease), HttpError> {
     let reject = |_| {
-        HttpError::from(counted_overload_error(
+        HttpError::from(count_and_build_overload_error(
             Limit::RequestBytesInFlight,
             &web.host.metrics,
         ))
@@ -82,7 +82,7 @@ async fn read_within_limits(
             return Err(too_long_error());
         }
         let arrived = buffer.len() + data.len();
-        if SMALL_LEASE_BYTES < arrived {
+        if ALWAYS_GRANTED_LEASE_BYTES < arrived {
             timeout(MEMORY_WAIT_TIMEOUT, lease.grow_to_at_least(arrived, length))
                 .await
                 .map_err(reject)?;

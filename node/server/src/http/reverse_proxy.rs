@@ -7,7 +7,7 @@ use axum::{
     http::{HeaderMap, HeaderName, Version, header},
 };
 
-use super::headers::{EVENT_STREAM, set};
+use super::headers::{EVENT_STREAM_CONTENT_TYPE, set};
 
 /// Below the default response timeouts of nginx (60 s) and Debian's `HAProxy` (50 s).
 const PROXIED_LONG_POLL_MAX: Duration = Duration::from_secs(45);
@@ -28,7 +28,7 @@ pub(super) fn long_poll_time_limit(request: &Request) -> Duration {
 pub(super) fn disable_buffering(headers: &mut HeaderMap) {
     if headers
         .get(header::CONTENT_TYPE)
-        .is_some_and(|kind| kind == EVENT_STREAM)
+        .is_some_and(|kind| kind == EVENT_STREAM_CONTENT_TYPE)
     {
         set(headers, HeaderName::from_static("x-accel-buffering"), "no");
         set(headers, header::CACHE_CONTROL, "no-store, no-transform");

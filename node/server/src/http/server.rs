@@ -30,12 +30,12 @@ use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tokio_util::either::Either;
 
 use super::{
-    graceful_close::{IN_FLIGHT_GRACE, close},
+    graceful_close::{LATE_REQUEST_GRACE, close},
     shared_state::HttpFrontend,
     write_timeout::WriteTimeoutStream,
 };
 use crate::{
-    access::{ConnectionHandle, Port, plaintext_policy::TransportSecurity},
+    access::{ConnectionHandle, PortKind, plaintext_policy::TransportSecurity},
     config::files::FrontendTls,
     memory::pool::FairSemaphore,
     net::listener::{HANDSHAKE_TIMEOUT, TLS_HANDSHAKE_BYTE, accept},
@@ -53,12 +53,12 @@ const HEADER_BYTES_MAX: usize = 32 << 10;
 /// A client that accepts no data for this time is disconnected.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a closing connection may take to finish its TLS handshake.
-const CLOSING_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
+const TLS_HANDSHAKE_GRACE_ON_CLOSE: Duration = Duration::from_secs(2);
 /// The maximum number of requests that start per scheduler round. Without a limit, a burst on thousands of
 /// connections would delay heartbeats and responses from peers until they time out.
-const REQUEST_BURST_MAX: usize = 128;
+const REQUEST_STARTS_PER_YIELD_MAX: usize = 128;
 /// How long a stopping node may keep accepting connections from the listener's backlog.
-const BACKLOG_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+const ACCEPT_BACKLOG_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state shared by all connection tasks.
 struct HttpServer {
@@ -79,9 +79,9 @@ pub(super) async fn serve(
         web: web.clone(),
         router: TowerToHyperService::new(router),
         tls,
-        start_permits: FairSemaphore::new(REQUEST_BURST_MAX),
+        start_permits: FairSemaphore::new(REQUEST_STARTS_PER_YIELD_MAX),
     });
-    let next = || accept(&listener, &web.host.connections, Port::Http);
+    let next = || accept(&listener, &web.host.connections, PortKind::Http);
     while let Some((stream, address)) = web.stop.run_until_cancelled(next()).await {
         server.clone().spawn_connection(stream, address);
     }
@@ -91,7 +91,7 @@ pub(super) async fn serve(
             server.clone().spawn_connection(stream, address);
         }
     };
-    let _ = timeout(BACKLOG_DRAIN_TIMEOUT, backlog).await;
+    let _ = timeout(ACCEPT_BACKLOG_DRAIN_TIMEOUT, backlog).await;
 }
 
 /// Copies a request's head out of the connection's read buffer. Otherwise the connection would need a second
@@ -115,7 +115,7 @@ impl HttpServer {
             .web
             .host
             .connections
-            .register_connection(Port::Http, address);
+            .register_connection(PortKind::Http, address);
         self.web
             .tasks
             .clone()
@@ -169,7 +169,7 @@ impl HttpServer {
         let has_input = tokio::select! {
             biased;
             peeked = timeout(HEADERS_TIMEOUT, stream.peek(&mut first)) => peeked.is_ok(),
-            () = closed_after(IN_FLIGHT_GRACE) => false,
+            () = closed_after(LATE_REQUEST_GRACE) => false,
         };
         if !has_input {
             handle.closing.cancel();
@@ -183,11 +183,11 @@ impl HttpServer {
         tokio::select! {
             biased;
             result = timeout(HANDSHAKE_TIMEOUT, handshake) => Ok(Either::Right(Box::new(result??))),
-            () = closed_after(CLOSING_HANDSHAKE_TIMEOUT) => Err(io::ErrorKind::TimedOut.into()),
+            () = closed_after(TLS_HANDSHAKE_GRACE_ON_CLOSE) => Err(io::ErrorKind::TimedOut.into()),
         }
     }
 
-    /// Limits request starts to [`REQUEST_BURST_MAX`] per scheduler round, queueing each user separately.
+    /// Limits request starts to [`REQUEST_STARTS_PER_YIELD_MAX`] per scheduler round, queueing each user separately.
     async fn throttle_request(&self, handle: &ConnectionHandle) {
         let user = handle.user_name();
         let permit = if user.is_empty() {

@@ -27,10 +27,10 @@ use crate::{
 
 /// The maximum number of readers of `/events`.
 const EVENT_STREAMS_MAX: usize = 32;
-/// HTTP may use `1 / REQUEST_SHARE_DIVISOR` of the node's concurrent requests. Further requests queue.
-const REQUEST_SHARE_DIVISOR: usize = 4;
-/// Long polls that retry for lack of memory may reserve `1 / LARGE_RESPONSE_DIVISOR` of the response pool.
-const LARGE_RESPONSE_DIVISOR: usize = 2;
+/// HTTP may use `1 / IN_FLIGHT_REQUEST_SHARE_DIVISOR` of the node's concurrent requests. Further requests queue.
+const IN_FLIGHT_REQUEST_SHARE_DIVISOR: usize = 4;
+/// Long polls that retry for lack of memory may reserve `1 / LONG_POLL_RETRY_POOL_DIVISOR` of the response pool.
+const LONG_POLL_RETRY_POOL_DIVISOR: usize = 2;
 
 /// The HTTP settings from the node's configuration.
 pub(crate) struct HttpSettings {
@@ -68,9 +68,16 @@ impl HttpFrontend {
                 host.connections.limits.http_polls_and_streams_max(),
             ),
             in_flight: FairSemaphore::new(
-                host.buffers.budget.core_limits().requests_max / REQUEST_SHARE_DIVISOR,
+                host.buffers
+                    .budget
+                    .state_machine_memory_limits()
+                    .requests_max
+                    / IN_FLIGHT_REQUEST_SHARE_DIVISOR,
             ),
-            large_responses: host.buffers.responses.sub_pool(LARGE_RESPONSE_DIVISOR),
+            large_responses: host
+                .buffers
+                .responses
+                .sub_pool(LONG_POLL_RETRY_POOL_DIVISOR),
             host,
             settings,
             tasks,
@@ -86,7 +93,7 @@ impl HttpFrontend {
         let body = self
             .host
             .buffers
-            .charge_to_response_pool(&to.name, body.into_boxed_slice().into());
+            .charge_bytes_to_response_pool(&to.name, body.into_boxed_slice().into());
         ([(header::CONTENT_TYPE, "application/json")], body).into_response()
     }
 

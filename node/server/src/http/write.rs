@@ -17,8 +17,8 @@ use serde::{Deserialize, de::IgnoredAny};
 use super::{
     error::HttpError,
     headers::{
-        ACCEPT_PATCH, CAUSAL_CONTEXT, KEEP_TTL, MERGE_PATCH, OP_ID, WRITE_RESENT, parse_etag, set,
-        set_context, set_sibling_count, set_strong_key_version,
+        ACCEPT_PATCH, CAUSAL_CONTEXT, KEEP_TTL, MERGE_PATCH_CONTENT_TYPE, OP_ID, WRITE_RESENT,
+        parse_etag, set, set_context, set_sibling_and_conflict_counts, set_strong_key_version,
     },
     reject_unused_input,
     request_body::{receive, yield_to_detect_disconnect},
@@ -27,7 +27,8 @@ use super::{
     write_validation::{Precondition, UnvalidatedWrite, WriteKind, WritePayloadKind},
 };
 use crate::{
-    memory::pool::SMALL_LEASE_BYTES, net::buffer_pools::reserve_with_timeout, view::data::WriteView,
+    memory::pool::ALWAYS_GRANTED_LEASE_BYTES, net::buffer_pools::reserve_with_default_timeout,
+    view::data::WriteView,
 };
 
 #[derive(Deserialize, JsonSchema)]
@@ -147,10 +148,10 @@ fn resolve_write_kind(method: &Method, op: Option<WriteKind>) -> Result<WriteKin
 fn require_merge_patch(headers: &HeaderMap) -> Result<(), HttpError> {
     let given =
         header_text(headers, &header::CONTENT_TYPE)?.and_then(|text| text.split(';').next());
-    if given.is_some_and(|given| given.trim().eq_ignore_ascii_case(MERGE_PATCH)) {
+    if given.is_some_and(|given| given.trim().eq_ignore_ascii_case(MERGE_PATCH_CONTENT_TYPE)) {
         return Ok(());
     }
-    let message = format!("a PATCH needs the header Content-Type: {MERGE_PATCH}");
+    let message = format!("a PATCH needs the header Content-Type: {MERGE_PATCH_CONTENT_TYPE}");
     let rejection = HttpError::new(
         StatusCode::UNSUPPORTED_MEDIA_TYPE,
         "invalid_argument",
@@ -158,7 +159,7 @@ fn require_merge_patch(headers: &HeaderMap) -> Result<(), HttpError> {
     );
     Err(rejection
         .with_not_applied_note(None)
-        .with_header(ACCEPT_PATCH, MERGE_PATCH))
+        .with_header(ACCEPT_PATCH, MERGE_PATCH_CONTENT_TYPE))
 }
 
 fn header_text<'a>(
@@ -211,16 +212,20 @@ async fn execute_write(
     let (buffers, metrics) = (&web.host.buffers, &web.host.metrics);
     // This only paces writes with large responses. If the wait fails, the response is shortened instead.
     let _expected = match buffers.response_sizes.estimate(&request) {
-        0..=SMALL_LEASE_BYTES => None,
+        0..=ALWAYS_GRANTED_LEASE_BYTES => None,
         bytes => {
-            reserve_with_timeout(&buffers.responses.sub_pool_for_user(&principal.name), bytes).await
+            reserve_with_default_timeout(
+                &buffers.responses.sub_pool_for_user(&principal.name),
+                bytes,
+            )
+            .await
         }
     };
     yield_to_detect_disconnect(web).await;
     let pending = web.host.submit_request(request, principal);
     let op_id = pending.op_id().unwrap_or_default();
     let result = response_to_result(web.await_response(pending).await)
-        .map(|result| buffers.charge_response_memory(&principal.name, result, metrics));
+        .map(|result| buffers.charge_or_shorten_response(&principal.name, result, metrics));
     let to_http_error = |rejection: HttpError| {
         let rejection = rejection
             .with_413_if_too_large(is_too_large)
@@ -239,7 +244,7 @@ async fn execute_write(
     let headers = response.headers_mut();
     set_strong_key_version(headers, reply.version);
     if reply.unread_context.is_none() {
-        set_sibling_count(headers, &reply.siblings);
+        set_sibling_and_conflict_counts(headers, &reply.siblings);
         set_context(headers, &Context::from_bytes(reply.context));
     }
     set(headers, OP_ID, &op_id);

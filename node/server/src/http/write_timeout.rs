@@ -110,7 +110,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeoutStream<S> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::access::{ConnectionRegistry, Port};
+    use crate::access::{ConnectionRegistry, PortKind};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     #[tokio::test]
@@ -119,7 +119,7 @@ mod tests {
         let mut near = WriteTimeoutStream::new(
             near,
             Duration::from_millis(1),
-            ConnectionRegistry::with_file_limit(1_024).admit_from_loopback(Port::Http),
+            ConnectionRegistry::with_open_file_limit(1_024).admit_from_loopback(PortKind::Http),
         );
         let error = near.write_all(b"too much for it").await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);

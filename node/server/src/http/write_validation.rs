@@ -122,7 +122,7 @@ impl Precondition<'_> {
         }
     }
 
-    const fn is_unconditional(&self) -> bool {
+    const fn has_no_context_or_condition(&self) -> bool {
         self.context.is_none() && !self.has_condition()
     }
 
@@ -226,7 +226,7 @@ impl UnvalidatedWrite<'_> {
         let deletes = shape.operand == WritePayloadKind::Tombstone;
         Ok(ValidatedRequest {
             is_conditional: condition != Condition::None || precondition.if_version.is_some(),
-            needs_read: deletes && !self.blind && precondition.is_unconditional(),
+            needs_read: deletes && !self.blind && precondition.has_no_context_or_condition(),
             request: if deletes {
                 Request::Delete(write)
             } else {
@@ -269,7 +269,7 @@ impl UnvalidatedWrite<'_> {
             ),
         ];
         reject_unused_input::reject_inapplicable_inputs(error_prefix, &inputs)?;
-        if !self.precondition.is_unconditional() {
+        if !self.precondition.has_no_context_or_condition() {
             reject_unused_input::reject_inapplicable_inputs(
                 "a delete with a context or condition",
                 &[("blind", self.blind)],

@@ -66,64 +66,64 @@ impl MemoryBudget {
     }
 
     /// Returns the total budget divided by `parts`, capped at `max`.
-    fn capped_fraction(self, parts: usize, max: usize) -> usize {
+    fn capped_share_of_total(self, parts: usize, max: usize) -> usize {
         (self.total / parts).min(max)
     }
 
     /// The memory limit for clients' writes, from their arrival to their response.
     pub(crate) fn request_pool_bytes(self) -> usize {
-        self.capped_fraction(32, 128 * MIB)
+        self.capped_share_of_total(32, 128 * MIB)
     }
 
     /// The memory limit for responses, from the start of their request until the client has them.
     pub(crate) fn response_pool_bytes(self) -> usize {
-        self.capped_fraction(16, 256 * MIB)
+        self.capped_share_of_total(16, 256 * MIB)
     }
 
     /// The memory limit for messages that wait to be sent, for all peers together.
     pub(crate) fn peer_queue_bytes(self) -> usize {
-        self.capped_fraction(8, 256 * MIB)
+        self.capped_share_of_total(8, 256 * MIB)
     }
 
     /// The limit on record bytes held by the reader threads. Comes out of the reserve.
     pub(crate) fn disk_read_pool_bytes(self) -> usize {
-        self.capped_fraction(32, 512 * MIB)
+        self.capped_share_of_total(32, 512 * MIB)
     }
 
     pub(crate) fn quic_connections_max(self) -> usize {
-        self.capped_fraction(256 * KIB, 8_192)
+        self.capped_share_of_total(256 * KIB, 8_192)
     }
 
     /// The HTTP connection limit. This many could exceed the reserve, so `memory_monitor.rs` stops admitting
     /// them earlier if the rest of the budget is in use.
     pub(crate) fn http_connections_max(self) -> usize {
-        self.capped_fraction(48 * KIB, 65_536)
+        self.capped_share_of_total(48 * KIB, 65_536)
     }
 
     pub(crate) fn redis_connections_max(self) -> usize {
-        self.capped_fraction(128 * KIB, 10_000)
+        self.capped_share_of_total(128 * KIB, 10_000)
     }
 
     /// The memory limit for Redis subscriptions. Like both pub/sub limits below, it comes out of the reserve.
     pub(crate) fn redis_subscription_bytes(self) -> usize {
-        self.capped_fraction(64, 64 * MIB)
+        self.capped_share_of_total(64, 64 * MIB)
     }
 
     /// The memory limit for published messages that Redis subscribers have not read.
     pub(crate) fn pubsub_backlog_bytes(self) -> usize {
-        self.capped_fraction(32, 128 * MIB)
+        self.capped_share_of_total(32, 128 * MIB)
     }
 
     /// The memory limit for pub/sub messages queued for peers. The same limit applies separately to messages
     /// received from peers.
-    pub(crate) fn pubsub_relay_bytes(self) -> usize {
-        self.capped_fraction(64, 64 * MIB)
+    pub(crate) fn pubsub_peer_queue_bytes(self) -> usize {
+        self.capped_share_of_total(64, 64 * MIB)
     }
 
     /// The memory limit for Redis pipelines whose clients do not read their replies yet. They are part of the
     /// reserve.
     pub(crate) fn redis_pipeline_bytes(self) -> usize {
-        self.capped_fraction(8, 1_024 * MIB)
+        self.capped_share_of_total(8, 1_024 * MIB)
     }
 
     /// The QUIC receive window of a client in bytes, given the number of open `connections`.
@@ -139,11 +139,11 @@ impl MemoryBudget {
     }
 
     fn store_queue_bytes(self) -> usize {
-        self.capped_fraction(8, 256 * MIB)
+        self.capped_share_of_total(8, 256 * MIB)
     }
 
     fn memtable_bytes(self) -> usize {
-        self.capped_fraction(32, 64 * MIB)
+        self.capped_share_of_total(32, 64 * MIB)
     }
 
     /// The combined size of the block cache and the record cache.
@@ -168,20 +168,20 @@ impl MemoryBudget {
     }
 
     /// The limits of the core that concern memory; the others have their defaults.
-    pub(crate) fn core_limits(self) -> Limits {
+    pub(crate) fn state_machine_memory_limits(self) -> Limits {
         let defaults = Limits::default();
         Limits {
-            requests_max: self.capped_fraction(64 * KIB, defaults.requests_max),
+            requests_max: self.capped_share_of_total(64 * KIB, defaults.requests_max),
             // A backstop in case the server's size estimates are wrong. Its last quarter is reserved for
             // writes, whose bytes the request pool already counts.
             request_bytes_max: (2 * self.request_pool_bytes() + self.response_pool_bytes()) / 3 * 4,
-            replica_keys_max: self.capped_fraction(32 * KIB, defaults.replica_keys_max),
+            replica_keys_max: self.capped_share_of_total(32 * KIB, defaults.replica_keys_max),
             store_bytes_max: self.store_queue_bytes(),
-            transfer_page_bytes: self.capped_fraction(KIB, defaults.transfer_page_bytes),
+            transfer_page_bytes: self.capped_share_of_total(KIB, defaults.transfer_page_bytes),
             cache_bytes_max: self.cache_bytes() - self.block_cache_bytes(),
-            waiters_max: self.capped_fraction(32 * KIB, 131_072),
+            waiters_max: self.capped_share_of_total(32 * KIB, 131_072),
             // A replica has watchers for the long polls of all nodes.
-            watchers_max: self.capped_fraction(4 * KIB, 1 << 20),
+            watchers_max: self.capped_share_of_total(4 * KIB, 1 << 20),
             hints_max: self.total / (4 * KIB),
             ..defaults
         }
@@ -196,7 +196,7 @@ impl MemoryBudget {
             open_files_max: match self.engine {
                 EngineKind::Fjall => defaults.open_files_max,
                 // Each open file takes a few KiB of the reserve.
-                EngineKind::RocksDb => self.capped_fraction(256 * KIB, 65_536),
+                EngineKind::RocksDb => self.capped_share_of_total(256 * KIB, 65_536),
             },
             memtable_bytes_max: self.memtable_bytes() as u64,
             ..defaults

@@ -20,11 +20,11 @@ use tokio::sync::{Notify, Semaphore};
 
 /// A connection may hold this many bytes even if the node's pool is full. So clients with large values
 /// do not hold up those with small ones.
-pub(crate) const SMALL_LEASE_BYTES: usize = 16 << 10;
+pub(crate) const ALWAYS_GRANTED_LEASE_BYTES: usize = 16 << 10;
 
 /// A sub-pool does not count as full below this many bytes, even if the node's pool is. So one slow peer
 /// does not make the send queues to the others drop their messages.
-const SUB_POOL_FLOOR_BYTES: usize = 512 << 10;
+const SUB_POOL_GUARANTEED_BYTES: usize = 512 << 10;
 
 /// How many tasks of one user may acquire a permit per scheduler round, in a pool with many permits.
 /// Otherwise a long queue would advance by one task per round, however many permits are free.
@@ -165,7 +165,7 @@ impl BytePool {
     }
 
     /// The bytes that count against `max`: the total, less other users' usage beyond half of the pool.
-    fn effective_used_bytes(&self) -> usize {
+    fn bytes_counted_against_max(&self) -> usize {
         let (pool, own) = match &self.parent {
             ParentPool::UserShareOf(whole) => (&**whole, self.bytes_over_fair_share(self.used())),
             ParentPool::None | ParentPool::SubPoolOf(_) => (self, 0),
@@ -195,8 +195,8 @@ impl BytePool {
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.max <= self.effective_used_bytes()
-            || (SUB_POOL_FLOOR_BYTES < self.used()
+        self.max <= self.bytes_counted_against_max()
+            || (SUB_POOL_GUARANTEED_BYTES < self.used()
                 && self.parent_of_sub_pool().is_some_and(Self::is_full))
     }
 
@@ -204,7 +204,7 @@ impl BytePool {
     /// twice its size, or to three times its size including other users' usage beyond their fair share.
     pub(crate) fn is_over_hard_limit(&self) -> bool {
         let pool = self.parent_of_sub_pool().unwrap_or(self);
-        2 * pool.max <= pool.effective_used_bytes()
+        2 * pool.max <= pool.bytes_counted_against_max()
             || 3 * pool.max <= pool.pool_of_all_users().used()
     }
 
@@ -217,7 +217,7 @@ impl BytePool {
     pub(crate) async fn reserve(self: &Arc<Self>, bytes: usize) -> ByteLease {
         let _own = self.wait_for_capacity().await;
         let _whole = match self.parent_of_sub_pool() {
-            Some(whole) if SMALL_LEASE_BYTES < self.used() + bytes => {
+            Some(whole) if ALWAYS_GRANTED_LEASE_BYTES < self.used() + bytes => {
                 Some(whole.wait_for_capacity().await)
             }
             Some(_) | None => None,
@@ -230,7 +230,7 @@ impl BytePool {
         loop {
             // Register before the check, so that no release is missed.
             let freed = self.pool_of_all_users().freed.notified();
-            if self.effective_used_bytes() < self.max {
+            if self.bytes_counted_against_max() < self.max {
                 return turn;
             }
             freed.await;
@@ -303,7 +303,8 @@ impl ByteLease {
     /// remainder.
     pub(crate) fn try_grow_to_at_least(&mut self, arrived: usize) -> bool {
         let more = arrived.saturating_sub(self.bytes);
-        let has_capacity = more == 0 || self.pool.effective_used_bytes() + more < self.pool.max / 2;
+        let has_capacity =
+            more == 0 || self.pool.bytes_counted_against_max() + more < self.pool.max / 2;
         if has_capacity {
             self.grow_without_waiting(more);
         }
@@ -312,8 +313,10 @@ impl ByteLease {
 
     /// Takes further bytes, unless other leases fill the pool. As in `reserve`, a small lease always passes.
     pub(crate) fn try_grow(&mut self, bytes: usize) -> bool {
-        let is_small = self.bytes + bytes <= SMALL_LEASE_BYTES && !self.pool.is_over_hard_limit();
-        let has_capacity = |pool: &BytePool| pool.effective_used_bytes() < pool.max + self.bytes;
+        let is_small =
+            self.bytes + bytes <= ALWAYS_GRANTED_LEASE_BYTES && !self.pool.is_over_hard_limit();
+        let has_capacity =
+            |pool: &BytePool| pool.bytes_counted_against_max() < pool.max + self.bytes;
         let may_grow = is_small || self.pool.self_and_parent().all(has_capacity);
         if may_grow {
             self.grow_without_waiting(bytes);
@@ -410,23 +413,25 @@ mod tests {
 
     #[test]
     fn sub_pool_lets_only_one_reservation_exceed_its_limit() {
-        let part = BytePool::new(16 * SMALL_LEASE_BYTES).sub_pool(4);
+        let part = BytePool::new(16 * ALWAYS_GRANTED_LEASE_BYTES).sub_pool(4);
         let [mut large, mut small] = [0; 2].map(|bytes| part.reserve_without_waiting(bytes));
-        assert!((0..8).all(|_| large.try_grow(SMALL_LEASE_BYTES)));
-        assert!(small.try_grow(SMALL_LEASE_BYTES) && !small.try_grow(1) && !part.has_waiters());
+        assert!((0..8).all(|_| large.try_grow(ALWAYS_GRANTED_LEASE_BYTES)));
+        assert!(
+            small.try_grow(ALWAYS_GRANTED_LEASE_BYTES) && !small.try_grow(1) && !part.has_waiters()
+        );
         let mut waiting = pin!(part.reserve(1));
         assert!(poll_lease(waiting.as_mut()).is_none() && part.has_waiters());
     }
 
     #[test]
     fn sub_pool_is_capped_but_grants_small_reservations_if_parent_is_full() {
-        let whole = BytePool::new(8 * SMALL_LEASE_BYTES);
+        let whole = BytePool::new(8 * ALWAYS_GRANTED_LEASE_BYTES);
         let [one, two, three] = [(); 3].map(|()| whole.sub_pool(2));
-        let _one = one.reserve_without_waiting(4 * SMALL_LEASE_BYTES);
+        let _one = one.reserve_without_waiting(4 * ALWAYS_GRANTED_LEASE_BYTES);
         assert!(one.is_full() && poll_lease(pin!(one.reserve(1))).is_none());
-        let _two = poll_lease(pin!(two.reserve(4 * SMALL_LEASE_BYTES))).unwrap();
+        let _two = poll_lease(pin!(two.reserve(4 * ALWAYS_GRANTED_LEASE_BYTES))).unwrap();
         assert!(whole.is_full() && !three.is_full() && !three.is_over_hard_limit());
-        assert!(poll_lease(pin!(three.reserve(SMALL_LEASE_BYTES))).is_some());
-        assert!(poll_lease(pin!(three.reserve(SMALL_LEASE_BYTES + 1))).is_none());
+        assert!(poll_lease(pin!(three.reserve(ALWAYS_GRANTED_LEASE_BYTES))).is_some());
+        assert!(poll_lease(pin!(three.reserve(ALWAYS_GRANTED_LEASE_BYTES + 1))).is_none());
     }
 }

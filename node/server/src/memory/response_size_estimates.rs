@@ -14,11 +14,11 @@ use quorate_wire::{KeyItem, KeysRequest, QueryItem, Request, Response, UpdateKin
 use rustc_hash::FxBuildHasher;
 
 /// The size of each hash table of estimates. Buckets that collide share one estimate.
-const BUCKET_SLOTS: usize = 1_024;
+const ESTIMATE_TABLE_SLOTS: usize = 1_024;
 /// The initial estimate for reads. It is high, so that concurrency starts low while sizes are unknown.
 const INITIAL_ESTIMATE: usize = 1 << 20;
 /// The estimate for a get of all conflicts. It fills the smallest pool for responses without exhausting it.
-const ALL_CONFLICTS_ESTIMATE: usize = 32 << 20;
+const GET_ALL_CONFLICTS_ESTIMATE_BYTES: usize = 32 << 20;
 /// The moving average's window when it falls and when it rises. It rises faster because an underestimate
 /// costs memory, while an overestimate only reduces concurrency.
 const AVERAGE_WINDOW_FALLING: usize = 16;
@@ -50,7 +50,9 @@ impl BucketEstimateIndex {
             | Request::RingChange(_) => return None,
         };
         let hash = FxBuildHasher.hash_one(bucket);
-        Some(Self(usize::try_from(hash % BUCKET_SLOTS as u64).ok()?))
+        Some(Self(
+            usize::try_from(hash % ESTIMATE_TABLE_SLOTS as u64).ok()?,
+        ))
     }
 }
 
@@ -64,7 +66,11 @@ pub(crate) struct ResponseSizeEstimates {
 
 impl ResponseSizeEstimates {
     pub(crate) fn new() -> Self {
-        let all = |first| (0..BUCKET_SLOTS).map(|_| AtomicUsize::new(first)).collect();
+        let all = |first| {
+            (0..ESTIMATE_TABLE_SLOTS)
+                .map(|_| AtomicUsize::new(first))
+                .collect()
+        };
         Self {
             reads: all(INITIAL_ESTIMATE),
             pages: all(INITIAL_ESTIMATE),
@@ -78,7 +84,7 @@ impl ResponseSizeEstimates {
             return 0;
         };
         if matches!(request, Request::Get(get) if get.all_conflicts) {
-            return ALL_CONFLICTS_ESTIMATE;
+            return GET_ALL_CONFLICTS_ESTIMATE_BYTES;
         }
         if let Request::Put(write) = request
             && write.update != UpdateKind::Patch
@@ -101,7 +107,7 @@ impl ResponseSizeEstimates {
 
     /// Lowers the estimates of a bucket whose request was rejected. Rejections provide no samples, so the
     /// estimates would otherwise stay too high, and small reads would keep waiting for memory.
-    pub(crate) fn lower_estimates(&self, bucket: Option<BucketEstimateIndex>) {
+    pub(crate) fn lower_estimates_on_rejection(&self, bucket: Option<BucketEstimateIndex>) {
         if let Some(BucketEstimateIndex(slot)) = bucket {
             add_sample(&self.reads[slot], 0);
             add_sample(&self.pages[slot], 0);

@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout};
 use crate::{
     memory::{
         budget::MemoryBudget,
-        pool::{ByteLease, BytePool, FairSemaphore, SMALL_LEASE_BYTES},
+        pool::{ALWAYS_GRANTED_LEASE_BYTES, ByteLease, BytePool, FairSemaphore},
         response_size_estimates::{ResponseSizeEstimates, response_bytes},
     },
     observe::metrics::Metrics,
@@ -25,7 +25,7 @@ use crate::{
 /// How long a request waits for memory before it is rejected. An HTTP read with a long timeout waits longer.
 pub(crate) const MEMORY_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A response up to this size is never rejected: the rejection would save nothing.
-pub(crate) const TINY_RESPONSE_BYTES: usize = 1 << 10;
+pub(crate) const BUDGET_EXEMPT_RESPONSE_BYTES: usize = 1 << 10;
 
 /// The node's pools of memory for its connections.
 #[derive(Debug)]
@@ -48,7 +48,7 @@ impl BufferPools {
             requests: BytePool::new(budget.request_pool_bytes()),
             responses: BytePool::new(budget.response_pool_bytes()),
             peers: BytePool::new(budget.peer_queue_bytes()),
-            pubsub_relay: BytePool::new(budget.pubsub_relay_bytes()),
+            pubsub_relay: BytePool::new(budget.pubsub_peer_queue_bytes()),
             reads: BytePool::new(budget.disk_read_pool_bytes()),
             stream_permits: FairSemaphore::new(budget.quic_connections_max()),
             response_sizes: ResponseSizeEstimates::new(),
@@ -70,8 +70,8 @@ impl BufferPools {
     }
 
     /// Charges `data`, unless it is tiny, to the user's response pool until its last slice is dropped.
-    pub(crate) fn charge_to_response_pool(&self, user: &str, data: Bytes) -> Bytes {
-        if data.len() <= TINY_RESPONSE_BYTES {
+    pub(crate) fn charge_bytes_to_response_pool(&self, user: &str, data: Bytes) -> Bytes {
+        if data.len() <= BUDGET_EXEMPT_RESPONSE_BYTES {
             return data;
         }
         self.responses
@@ -95,8 +95,8 @@ impl BufferPools {
         let share_ms = timeout_ms.as_deref().map_or(0, |ms| ms / 3);
         let wait = MEMORY_WAIT_TIMEOUT.max(Duration::from_millis(share_ms.into()));
         let began = Instant::now();
-        let Some(_expected) = reserve_within(&pool, expected, wait).await else {
-            return Ok(Response::Error(counted_overload_error(
+        let Some(_expected) = reserve_within_timeout(&pool, expected, wait).await else {
+            return Ok(Response::Error(count_and_build_overload_error(
                 Limit::AnswerBytes,
                 metrics,
             )));
@@ -106,11 +106,11 @@ impl BufferPools {
                 u32::try_from(began.elapsed().as_millis()).map_or(share_ms, |ms| ms.min(share_ms));
         }
         let response = submit(request).await?;
-        Ok(self.charge_response_memory(user, response, metrics))
+        Ok(self.charge_or_shorten_response(user, response, metrics))
     }
 
     /// Charges a response's values to the user's pool. Shortens the response if the pool is exhausted.
-    pub(crate) fn charge_response_memory(
+    pub(crate) fn charge_or_shorten_response(
         &self,
         user: &str,
         mut response: Response,
@@ -126,7 +126,10 @@ impl BufferPools {
             for sibling in siblings {
                 // The value's lease also covers the conflicts, which have the same lifetime.
                 let bytes = sibling.value_bytes();
-                if let Some(value) = sibling.value.take_if(|_| TINY_RESPONSE_BYTES < bytes) {
+                if let Some(value) = sibling
+                    .value
+                    .take_if(|_| BUDGET_EXEMPT_RESPONSE_BYTES < bytes)
+                {
                     sibling.value =
                         Some(pool.reserve_without_waiting(bytes).attach_to_bytes(value));
                 }
@@ -143,7 +146,7 @@ pub(crate) fn omit_values_or_reject(
     limit: Limit,
     count: impl FnOnce(Limit),
 ) {
-    if response_bytes(response) < TINY_RESPONSE_BYTES {
+    if response_bytes(response) < BUDGET_EXEMPT_RESPONSE_BYTES {
         return;
     }
     if let Response::Written(written) = response {
@@ -161,12 +164,19 @@ pub(crate) fn omit_values_or_reject(
 }
 
 /// Reserves memory for one request. A small request never waits. `None` after `MEMORY_WAIT_TIMEOUT`.
-pub(crate) async fn reserve_with_timeout(pool: &Arc<BytePool>, bytes: usize) -> Option<ByteLease> {
-    reserve_within(pool, bytes, MEMORY_WAIT_TIMEOUT).await
+pub(crate) async fn reserve_with_default_timeout(
+    pool: &Arc<BytePool>,
+    bytes: usize,
+) -> Option<ByteLease> {
+    reserve_within_timeout(pool, bytes, MEMORY_WAIT_TIMEOUT).await
 }
 
-async fn reserve_within(pool: &Arc<BytePool>, bytes: usize, wait: Duration) -> Option<ByteLease> {
-    if bytes <= SMALL_LEASE_BYTES && !pool.is_over_hard_limit() {
+async fn reserve_within_timeout(
+    pool: &Arc<BytePool>,
+    bytes: usize,
+    wait: Duration,
+) -> Option<ByteLease> {
+    if bytes <= ALWAYS_GRANTED_LEASE_BYTES && !pool.is_over_hard_limit() {
         return Some(pool.reserve_without_waiting(bytes));
     }
     timeout(wait, pool.reserve(bytes)).await.ok()
@@ -198,7 +208,7 @@ pub(crate) fn data_request_timeout_mut(request: &mut Request) -> Option<&mut u32
 }
 
 /// Counts a request that is rejected for lack of memory, and returns its error.
-pub(crate) fn counted_overload_error(limit: Limit, metrics: &Metrics) -> ErrorBody {
+pub(crate) fn count_and_build_overload_error(limit: Limit, metrics: &Metrics) -> ErrorBody {
     metrics.count_rejected(limit);
     overloaded_error(limit)
 }

@@ -11,11 +11,11 @@ use super::{
 };
 use crate::{memory::pool::ByteLease, observe::metrics::Metrics};
 
-/// A client's requests wait once it holds `1 / CLIENT_POOL_DIVISOR` of the response pool.
-pub(crate) const CLIENT_POOL_DIVISOR: usize = 4;
+/// A client's requests wait once it holds `1 / CLIENT_RESPONSE_POOL_DIVISOR` of the response pool.
+pub(crate) const CLIENT_RESPONSE_POOL_DIVISOR: usize = 4;
 /// How many of those parts one client may fill if its responses are larger than estimated. A client that
 /// stops reading thus cannot starve the others.
-const CLIENT_POOL_OVERDRAFT_FACTOR: usize = CLIENT_POOL_DIVISOR - 1;
+const CLIENT_POOL_OVERDRAFT_FACTOR: usize = CLIENT_RESPONSE_POOL_DIVISOR - 1;
 
 /// Requests of one client that start together. Each holds a reference until its response is queued.
 pub(crate) struct ClientRequestBatch {

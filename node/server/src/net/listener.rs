@@ -12,7 +12,7 @@ use tokio::{
     time::sleep,
 };
 
-use crate::access::{ConnectionRegistry, Port};
+use crate::access::{ConnectionRegistry, PortKind};
 
 /// The first byte of a TLS handshake. No Redis command and no HTTP request begins with this byte.
 pub(crate) const TLS_HANDSHAKE_BYTE: u8 = 0x16;
@@ -24,7 +24,7 @@ pub(crate) const BACKLOG: u16 = u16::MAX;
 /// The limit on a socket's unsent bytes in the kernel. With the default of megabytes, writes block for so
 /// long that a slow reader is indistinguishable from a stalled one.
 #[cfg(target_os = "linux")]
-const UNSENT_BYTES: u32 = 128 << 10;
+const SOCKET_UNSENT_BYTES_MAX: u32 = 128 << 10;
 
 /// Replaces `[::]`, which stands for all IPv6 and IPv4 addresses, by `0.0.0.0` if the kernel lacks IPv6.
 pub(crate) fn with_ipv4_fallback(address: SocketAddr) -> SocketAddr {
@@ -54,7 +54,7 @@ pub(crate) fn bind(address: SocketAddr) -> io::Result<std::net::TcpListener> {
 pub(crate) async fn accept(
     listener: &TcpListener,
     connections: &ConnectionRegistry,
-    port: Port,
+    port: PortKind,
 ) -> (TcpStream, SocketAddr) {
     loop {
         connections.wait_for_free_socket(port).await;
@@ -63,7 +63,8 @@ pub(crate) async fn accept(
                 // Responses are written whole, so Nagle's algorithm would only add latency.
                 let _ = stream.set_nodelay(true);
                 #[cfg(target_os = "linux")]
-                let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES);
+                let _ =
+                    socket2::SockRef::from(&stream).set_tcp_notsent_lowat(SOCKET_UNSENT_BYTES_MAX);
                 return (stream, address);
             }
             Err(error) if is_connection_error(&error) => {}

@@ -49,21 +49,21 @@ use crate::{
 
 /// The size of the send queue for control messages, which are small and few.
 const CONTROL_QUEUE_BYTES_MAX: usize = 4 << 20;
-/// Each data, bulk or pub/sub queue may use `1 / SEND_QUEUE_DIVISOR` of its pool, so that one slow peer
+/// Each data, bulk or pub/sub queue may use `1 / SEND_QUEUE_POOL_SHARE_DIVISOR` of its pool, so that one slow peer
 /// cannot starve the others. If a peer's queue is full, requests use other replicas.
-const SEND_QUEUE_DIVISOR: usize = 3;
+const SEND_QUEUE_POOL_SHARE_DIVISOR: usize = 3;
 /// A larger data message uses the bulk stream, so that small messages need not wait behind it.
-const LARGE_MESSAGE_BYTES: usize = 128 << 10;
+const BULK_STREAM_THRESHOLD_BYTES: usize = 128 << 10;
 const BACKOFF_FIRST: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// How many links of a node may redial concurrently after a handshake timeout.
 pub(crate) const CONCURRENT_REDIALS_MAX: usize = 4;
 /// A connection is closed after one to two of these intervals without a message.
-const IDLE_INTERVAL: Duration = Duration::from_secs(3);
+const IDLE_DISCONNECT_INTERVAL: Duration = Duration::from_secs(3);
 /// How long a connection error is reported. It must expire, because an unused link never reconnects.
 const CONNECT_ERROR_TTL: Duration = Duration::from_secs(30);
 /// How long queued data waits for a connection, so that a dead peer cannot fill the shared pool.
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
+const DISCONNECTED_QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The outgoing connection to one peer, with its send queues.
 #[derive(Debug)]
@@ -145,9 +145,9 @@ impl Link {
             peer_version: Mutex::default(),
             cluster,
             control: SendQueue::new(BytePool::new(CONTROL_QUEUE_BYTES_MAX)),
-            data: SendQueue::new(buffers.peers.sub_pool(SEND_QUEUE_DIVISOR)),
-            bulk: SendQueue::new(buffers.peers.sub_pool(SEND_QUEUE_DIVISOR)),
-            pubsub: SendQueue::new(buffers.pubsub_relay.sub_pool(SEND_QUEUE_DIVISOR)),
+            data: SendQueue::new(buffers.peers.sub_pool(SEND_QUEUE_POOL_SHARE_DIVISOR)),
+            bulk: SendQueue::new(buffers.peers.sub_pool(SEND_QUEUE_POOL_SHARE_DIVISOR)),
+            pubsub: SendQueue::new(buffers.pubsub_relay.sub_pool(SEND_QUEUE_POOL_SHARE_DIVISOR)),
             connection: Mutex::new(None),
             peer: Mutex::new(None),
             last_peer_address: Mutex::new(None),
@@ -191,7 +191,7 @@ impl Link {
     /// Waits until nothing was sent for a while, and the peer has acknowledged everything.
     async fn wait_until_idle(&self) {
         loop {
-            sleep_rounded_to_tick(IDLE_INTERVAL).await;
+            sleep_rounded_to_tick(IDLE_DISCONNECT_INTERVAL).await;
             let is_empty = |send_queue: &&SendQueue| send_queue.pool.used() == 0;
             if !self.is_used.swap(false, Ordering::Relaxed)
                 && self.send_queues().iter().all(is_empty)
@@ -222,17 +222,17 @@ impl Link {
     }
 
     /// Ends this outgoing connection permanently, because a newer one replaces it.
-    pub(crate) fn mark_replaced(&self) {
+    pub(crate) fn close_as_replaced(&self) {
         self.replaced.cancel();
     }
 
-    /// Waits until [`mark_replaced`](Self::mark_replaced) is called.
+    /// Waits until [`close_as_replaced`](Self::mark_replaced) is called.
     pub(crate) async fn wait_until_replaced(&self) {
         self.replaced.cancelled().await;
     }
 
     /// Whether this link leads to the node called `name`.
-    pub(crate) fn has_peer_name(&self, name: &str) -> bool {
+    pub(crate) fn leads_to_peer_named(&self, name: &str) -> bool {
         self.name == name
     }
 
@@ -259,7 +259,8 @@ impl Link {
         let pushed = send_queue.try_push(|buffer| {
             let start = buffer.len();
             batch::append_frame(messages, buffer)?;
-            if class != TrafficClass::Control && LARGE_MESSAGE_BYTES < buffer.len() - start {
+            if class != TrafficClass::Control && BULK_STREAM_THRESHOLD_BYTES < buffer.len() - start
+            {
                 // The earlier frames are copied, so that they do not keep the large buffer alive.
                 let mut frame = std::mem::take(buffer);
                 buffer.extend_from_slice(&frame[..start]);
@@ -269,7 +270,7 @@ impl Link {
             Ok(())
         });
         let pushed = match large {
-            Some(frame) => self.bulk.try_push_large(frame.freeze()),
+            Some(frame) => self.bulk.try_push_large_unless_duplicate(frame.freeze()),
             None => pushed,
         };
         match pushed {
@@ -420,7 +421,7 @@ impl Link {
                 },
             );
             drop(permit);
-            has_timed_out = dialled.is_err() && QUEUE_TIMEOUT <= began.elapsed();
+            has_timed_out = dialled.is_err() && DISCONNECTED_QUEUE_TIMEOUT <= began.elapsed();
             match dialled {
                 Ok((connection, control, peer)) => {
                     self.set_connect_error(None);
@@ -517,12 +518,12 @@ impl Link {
             Ok((connection, (send, frames)))
         };
         let timed_out = async {
-            sleep(QUEUE_TIMEOUT).await;
+            sleep(DISCONNECTED_QUEUE_TIMEOUT).await;
             // Keep the control queue, which has its own pool, so that a slow handshake still delivers it.
             for send_queue in [&self.data, &self.bulk, &self.pubsub] {
                 send_queue.close();
             }
-            sleep(HANDSHAKE_TIMEOUT.saturating_sub(QUEUE_TIMEOUT)).await;
+            sleep(HANDSHAKE_TIMEOUT.saturating_sub(DISCONNECTED_QUEUE_TIMEOUT)).await;
         };
         let result = tokio::select! {
             biased;

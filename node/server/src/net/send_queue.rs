@@ -126,7 +126,7 @@ impl SendQueue {
 
     /// Like [`try_push`](Self::try_push), for one large frame. Skips it if an identical frame is in flight:
     /// protocols retransmit before a large message arrives, and the copies would fill the queue.
-    pub(crate) fn try_push_large(&self, frame: Bytes) -> Result<(), PushError> {
+    pub(crate) fn try_push_large_unless_duplicate(&self, frame: Bytes) -> Result<(), PushError> {
         let mut state = self.lock_state();
         if !state.is_open {
             return Err(PushError::Closed);
@@ -272,7 +272,7 @@ mod tests {
         send_queue.start_accepting_frames();
         let offer = |frame| {
             send_queue
-                .try_push_large(Bytes::from_static(frame))
+                .try_push_large_unless_duplicate(Bytes::from_static(frame))
                 .unwrap();
         };
         offer(b"one");

@@ -23,11 +23,11 @@ pub(crate) const LOG_TARGET: &str = "audit";
 const TEXT_BYTES_MAX: usize = 1_024;
 /// How many rejections of one user are logged in a period.
 const LOGGED_REJECTIONS_MAX: u32 = 100;
-const REJECTIONS_PERIOD: Duration = Duration::from_mins(1);
+const REJECTION_LOG_QUOTA_PERIOD: Duration = Duration::from_mins(1);
 /// The maximum number of per-user quotas. Further users share the quota of unauthenticated clients.
 const TRACKED_USERS_MAX: usize = 1_024;
 /// The time between two reports of one user's suppressed rejections.
-const SUPPRESSED_REPORT_INTERVAL: Duration = Duration::from_secs(5);
+const SUPPRESSED_COUNT_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The log quotas by user name; `None` stands for all unauthenticated clients.
 static LOG_QUOTAS: Mutex<BTreeMap<Option<String>, RejectionLogQuota>> = Mutex::new(BTreeMap::new());
@@ -232,8 +232,8 @@ pub(crate) fn log_suppressed_rejections() {
     let now = Instant::now();
     let mut all = LOG_QUOTAS.lock().unwrap_or_else(PoisonError::into_inner);
     all.retain(|user, own| {
-        let is_over = own.began + REJECTIONS_PERIOD <= now;
-        if own.suppressed != 0 && (is_over || own.last_report + SUPPRESSED_REPORT_INTERVAL <= now) {
+        let is_over = own.began + REJECTION_LOG_QUOTA_PERIOD <= now;
+        if own.suppressed != 0 && (is_over || own.last_report + SUPPRESSED_COUNT_LOG_INTERVAL <= now) {
             own.last_report = now;
             let count = mem::take(&mut own.suppressed);
             tracing::warn!(target: LOG_TARGET, user = user.as_deref(), count, "refusals suppressed");
@@ -258,7 +258,7 @@ pub(crate) fn log_rejection(principal: Option<&Principal>, action: &str, why: &s
 }
 
 /// Logs that a credential's `connections` from one host were logged out. `address` belongs to one of them.
-pub(crate) fn log_access_ended(
+pub(crate) fn log_forced_logout(
     principal: &Principal,
     address: SocketAddr,
     connections: usize,

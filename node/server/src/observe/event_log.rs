@@ -281,7 +281,7 @@ fn report_gc_event(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Met
             );
         }
         Event::DroppedBucketsPurged { records } => {
-            metrics.background.count_dropped_records(*records);
+            metrics.background.count_dropped_bucket_records(*records);
             tracing::info!(records, "removed records of dropped buckets");
         }
         Event::GcBlocked { node, why } => {

@@ -31,7 +31,7 @@ use tracing_subscriber::{Layer, filter::Targets, fmt, layer::Context, prelude::*
 use super::audit;
 
 /// The target of the last lines before an abort.
-const PANIC_TARGET: &str = "quorate_panic";
+const PANIC_LOG_TARGET: &str = "quorate_panic";
 const FILTER_ENV_VAR: &str = "QUORATE_LOG";
 const FORMAT_ENV_VAR: &str = "QUORATE_LOG_FORMAT";
 /// The maximum number of lines that wait to be written. Further lines are dropped and counted.
@@ -136,7 +136,7 @@ pub fn init(default_filter: &str) {
     }
     let registry = tracing_subscriber::registry()
         .with(RateLimiter::default())
-        .with(filter.with_target(PANIC_TARGET, Level::ERROR));
+        .with(filter.with_target(PANIC_LOG_TARGET, Level::ERROR));
     let lines = fmt::layer()
         // Do not report logging errors: the subscriber would use a macro that panics if standard
         // error is closed.
@@ -191,7 +191,7 @@ pub(crate) fn abort_on_panic() {
         let thread = thread::current();
         let thread = thread.name().unwrap_or("unnamed");
         tracing::error!(
-            target: PANIC_TARGET,
+            target: PANIC_LOG_TARGET,
             thread,
             at = info.location().map(tracing::field::display),
             check = info.payload_as_str(),
@@ -200,7 +200,7 @@ pub(crate) fn abort_on_panic() {
         );
         let backtrace = Backtrace::capture();
         if backtrace.status() == BacktraceStatus::Captured {
-            tracing::error!(target: PANIC_TARGET, "{backtrace}");
+            tracing::error!(target: PANIC_LOG_TARGET, "{backtrace}");
         }
         flush();
         process::abort();

@@ -49,13 +49,13 @@ use self::{
     gossip::GossipMetrics,
     hints::HintMetrics,
     load_history::LoadHistory,
-    op_label::OPS,
+    op_label::OP_LABELS,
     reads::ReadMetrics,
     register::{Label, register_family, register_unlabelled},
     responses::ResponseMetrics,
 };
 pub(crate) use self::{cluster::ClusterGaugeSnapshot, op_label::Op};
-use crate::access::{ConnectionRegistry, Port};
+use crate::access::{ConnectionRegistry, PortKind};
 
 /// Every outcome of a request: success, nothing found, the code of an error, or cancelled by its
 /// client.
@@ -130,7 +130,7 @@ struct RequestSeries {
 #[derive(Debug)]
 pub(crate) struct Metrics {
     registry: Registry,
-    requests: [[RequestSeries; OUTCOMES.len()]; OPS.len()],
+    requests: [[RequestSeries; OUTCOMES.len()]; OP_LABELS.len()],
     request_durations: Family<RequestLabels, Histogram>,
     pub(crate) load: LoadHistory,
     pub(crate) sync_latency: Histogram,
@@ -385,7 +385,7 @@ impl Metrics {
         series.total.inc();
         let duration = series.duration.get_or_init(|| {
             let labels = RequestLabels {
-                op: OPS[op as usize].1,
+                op: OP_LABELS[op as usize].1,
                 outcome: OUTCOMES[outcome],
             };
             self.request_durations.get_or_create(&labels).clone()
@@ -434,9 +434,9 @@ impl Metrics {
     pub(crate) fn set_connection_gauges(&self, connections: &ConnectionRegistry) {
         let gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         for (port, name) in [
-            (Port::Http, "http"),
-            (Port::Redis, "redis"),
-            (Port::Quic, "quic"),
+            (PortKind::Http, "http"),
+            (PortKind::Redis, "redis"),
+            (PortKind::Quic, "quic"),
         ] {
             let label = [("port", name)];
             self.connections
@@ -462,9 +462,9 @@ impl Metrics {
                 .set(gauge(count));
         }
         self.unreachable.set(gauge(now.unreachable));
+        self.background.set_time_share_gauge(now.background_share);
         self.background
-            .set_background_share_gauge(now.background_share);
-        self.background.set_repaired_gauge(now.repaired_records);
+            .set_repaired_records_gauge(now.repaired_records);
         self.background.update_job_times(&now.job_times);
         self.background
             .set_tombstone_gauges(now.tombstones.0, now.tombstones.1);
@@ -490,7 +490,7 @@ impl Metrics {
         if now.disk_free.is_none() {
             unknown.push("quorate_storage_free_bytes");
         }
-        if !self.cluster.knows_last_sync_time() {
+        if !self.cluster.knows_last_replica_sync_time() {
             unknown.push("quorate_antientropy_last_success_timestamp_seconds");
         }
         text_format::encode_registry(&self.registry, &unknown)
@@ -500,12 +500,12 @@ impl Metrics {
 /// Registers a counter for each pair of operation and outcome, so that `rate` sees the first request too.
 fn register_request_series(
     registry: &mut Registry,
-) -> [[RequestSeries; OUTCOMES.len()]; OPS.len()] {
+) -> [[RequestSeries; OUTCOMES.len()]; OP_LABELS.len()] {
     let totals = Family::<RequestLabels, Counter>::default();
     let series = array::from_fn(|op| {
         array::from_fn(|outcome| {
             let labels = RequestLabels {
-                op: OPS[op].1,
+                op: OP_LABELS[op].1,
                 outcome: OUTCOMES[outcome],
             };
             RequestSeries {

@@ -6,12 +6,12 @@ use quorate_core::effect::node_io::ClockReading;
 use quorate_gossip::Instant;
 
 /// Ticks are delayed by this much, so that a slow wall clock does not trigger twice for one period.
-const TICK_DELAY_MS: u64 = 20;
+const TICK_BOUNDARY_OFFSET_MS: u64 = 20;
 
 /// Returns the time from `now_ms` until just after the next multiple of `period`, which is at least 1 ms.
 pub(crate) fn time_until_next_tick(now_ms: u64, period: Duration) -> Duration {
     let period_ms = u64::try_from(period.as_millis()).expect("the period is short");
-    Duration::from_millis(period_ms - now_ms % period_ms + TICK_DELAY_MS)
+    Duration::from_millis(period_ms - now_ms % period_ms + TICK_BOUNDARY_OFFSET_MS)
 }
 
 /// Sleeps for `time`, give or take 0.3 s, in order to share a wake-up with the periodic tasks.
@@ -82,7 +82,7 @@ mod tests {
             let time = round_to_tick(now_ms, Duration::from_secs(3));
             let time_ms = u64::try_from(time.as_millis()).unwrap();
             assert!(time_ms.abs_diff(3_000) < 300);
-            assert_eq!((now_ms + time_ms) % 500, TICK_DELAY_MS);
+            assert_eq!((now_ms + time_ms) % 500, TICK_BOUNDARY_OFFSET_MS);
         }
     }
 }

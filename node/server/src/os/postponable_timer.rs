@@ -16,11 +16,11 @@ use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime};
 use tokio::time::{Sleep, sleep_until};
 
 /// Postponements up to this long stay lazy, because a busy connection makes one with every packet.
-const LAZY_POSTPONEMENT_MAX: Duration = Duration::from_millis(50);
+const POSTPONE_WITHOUT_REARM_MAX: Duration = Duration::from_millis(50);
 
 /// Gives a timer another deadline. The caller must poll it again afterwards.
 pub(crate) fn reschedule(mut sleep: Pin<&mut Sleep>, deadline: tokio::time::Instant) {
-    if deadline.saturating_duration_since(sleep.deadline()) > LAZY_POSTPONEMENT_MAX {
+    if deadline.saturating_duration_since(sleep.deadline()) > POSTPONE_WITHOUT_REARM_MAX {
         sleep.set(sleep_until(deadline));
     } else {
         Sleep::reset(sleep, deadline);
@@ -69,7 +69,10 @@ mod tests {
     async fn reset_timer_fires_only_at_latest_deadline() {
         let start = Instant::now();
         let mut timer = QuicRuntime.new_timer(start);
-        for delay in [LAZY_POSTPONEMENT_MAX / 2, LAZY_POSTPONEMENT_MAX * 2] {
+        for delay in [
+            POSTPONE_WITHOUT_REARM_MAX / 2,
+            POSTPONE_WITHOUT_REARM_MAX * 2,
+        ] {
             timer.as_mut().reset(start + delay);
             poll_fn(|context| timer.as_mut().poll(context)).await;
         }

@@ -14,7 +14,7 @@ use quorate_client::{
     transport::{self, close},
 };
 use quorate_core::message::Principal;
-use quorate_ring::{ClusterVersion, MAIN_SITE, NodeId};
+use quorate_ring::{ClusterVersion, DEFAULT_SITE_NAME, NodeId};
 use quorate_wire::{FrameReader, Hello, HelloReply, Limit};
 use tokio::time::timeout;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -26,13 +26,13 @@ use super::{
 };
 use crate::{
     access::{
-        ConnectionHandle, Port, PortFull,
+        ConnectionHandle, PortFull, PortKind,
         user::{BadCredential, User},
     },
     host::Host,
     memory::{budget::MemoryBudget, pool::BytePool},
     net::{
-        codec::CLIENT_POOL_DIVISOR,
+        codec::CLIENT_RESPONSE_POOL_DIVISOR,
         frames::{FrameStream, HANDSHAKE_TIMEOUT, HandshakeError, ReceiveError, quic_close_code},
         send_queue::{QueueWriterError, SendQueue},
     },
@@ -43,9 +43,9 @@ use crate::{
 const STATELESS_RETRY_THRESHOLD: usize = 64;
 /// The maximum number of connections, and the most bytes of their packets, that wait to be accepted.
 const PENDING_CONNECTIONS_MAX: usize = 4_096;
-const INCOMING_BYTES_MAX: u64 = 4 << 20;
-/// One client's partly received frames may use `1 / PARTIAL_FRAMES_DIVISOR` of the request pool.
-const PARTIAL_FRAMES_DIVISOR: usize = 4;
+const PENDING_CONNECTION_BYTES_MAX: u64 = 4 << 20;
+/// One client's partly received frames may use `1 / PARTIAL_FRAMES_POOL_DIVISOR` of the request pool.
+const PARTIAL_FRAMES_POOL_DIVISOR: usize = 4;
 /// The maximum number of concurrent streams of a client.
 const CLIENT_STREAMS_MAX: u32 = 64;
 const PEER_STREAMS_MAX: u32 = 8;
@@ -66,7 +66,7 @@ pub(crate) fn server_config(
     config
         .transport_config(Arc::new(settings))
         .max_incoming(PENDING_CONNECTIONS_MAX)
-        .incoming_buffer_size_total(INCOMING_BYTES_MAX);
+        .incoming_buffer_size_total(PENDING_CONNECTION_BYTES_MAX);
     Ok(config)
 }
 
@@ -118,7 +118,8 @@ impl QuicAcceptor {
             };
             let connections = &self.host.connections;
             // Validate the address first, so that spoofed packets neither fill the port nor evict others.
-            let many = STATELESS_RETRY_THRESHOLD < connections.unauthenticated_count(Port::Quic);
+            let many =
+                STATELESS_RETRY_THRESHOLD < connections.unauthenticated_count(PortKind::Quic);
             if many && incoming.may_retry() {
                 // Ignore the result: `retry` cannot fail after `may_retry` returned true.
                 let _ = incoming.retry();
@@ -130,7 +131,7 @@ impl QuicAcceptor {
                 incoming.ignore();
                 continue;
             }
-            let handle = connections.register_connection(Port::Quic, incoming.remote_address());
+            let handle = connections.register_connection(PortKind::Quic, incoming.remote_address());
             let acceptor = self.clone();
             self.tasks.spawn(audit::with_remote_address(
                 incoming.remote_address(),
@@ -252,7 +253,7 @@ impl QuicAcceptor {
             let mut reply =
                 HelloReply::new(oldest.get(), host.cluster, &host.name, host.ring_epoch());
             reply.process = Some(host.process.id);
-            if host.site != MAIN_SITE {
+            if host.site != DEFAULT_SITE_NAME {
                 reply.site.clone_from(&host.site);
             }
             let hello = frames
@@ -296,7 +297,7 @@ impl QuicAcceptor {
         }
         let link = self.host.find_peer_link(id);
         let Some(link) =
-            link.filter(|link| link.has_peer_name(&user.principal.name) && id != self.me)
+            link.filter(|link| link.leads_to_peer_named(&user.principal.name) && id != self.me)
         else {
             self.reject_peer(connection, id);
             // Do not audit this: a joining node dials every second, and its join requests are audited.
@@ -371,7 +372,7 @@ impl QuicAcceptor {
 
     fn reject_peer(&self, connection: &Connection, peer: NodeId) {
         // `REMOVED` makes the peer request the configuration, which an unadmitted node cannot serve.
-        let code = if self.host.is_removed(peer) && !self.host.is_unadmitted() {
+        let code = if self.host.is_removed(peer) && !self.host.is_unstaged_or_removed() {
             close::REMOVED
         } else {
             close::ROLE
@@ -384,7 +385,7 @@ impl QuicAcceptor {
         reader.push_bytes(datagram);
         if let Ok(Some(frame)) = reader.next_frame() {
             self.host.on_peer_messages([frame], from);
-            self.host.rearm_timer_if_early();
+            self.host.rearm_timer_if_obsolete();
         }
     }
 
@@ -427,9 +428,9 @@ impl QuicAcceptor {
             .buffers
             .responses
             .sub_pool_for_user(&principal.name)
-            .sub_pool(CLIENT_POOL_DIVISOR);
+            .sub_pool(CLIENT_RESPONSE_POOL_DIVISOR);
         let partial_frames =
-            BytePool::new(self.host.buffers.requests.max() / PARTIAL_FRAMES_DIVISOR);
+            BytePool::new(self.host.buffers.requests.max() / PARTIAL_FRAMES_POOL_DIVISOR);
         let spawn = |send, frames| {
             let mut queue = SendQueue::new(pool.clone());
             queue.protocol = queue.protocol.min(hello.proto_max);
@@ -501,8 +502,9 @@ impl QuicAcceptor {
         let budget = self.host.buffers.budget;
         self.tasks.spawn(async move {
             let window = || {
-                budget
-                    .client_receive_window(reader.host.connections.authenticated_count(Port::Quic))
+                budget.client_receive_window(
+                    reader.host.connections.authenticated_count(PortKind::Quic),
+                )
             };
             let address = reader.connection.remote_address();
             let ended = audit::with_remote_address(address, reader.run(requests, window)).await;

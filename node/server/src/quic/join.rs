@@ -41,11 +41,11 @@ use crate::{
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a node whose store cannot be opened waits for the responses of the members.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+const UNOPENABLE_STORE_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a node that has joined but owns no partitions yet checks that the cluster still knows it.
-const REANNOUNCE_INTERVAL: Duration = Duration::from_secs(10);
+const JOIN_RESEND_INTERVAL: Duration = Duration::from_secs(10);
 /// How often a node that a member reports as removed requests the configuration that confirms it.
-const REMOVAL_RETRY_EVERY: Duration = Duration::from_secs(2);
+const REMOVAL_CONFIRM_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Asks the members of a cluster to admit this node.
 pub(crate) struct Joiner {
@@ -62,12 +62,12 @@ struct JoinRequest {
     #[serde(flatten)]
     member: MemberRecord,
     #[serde(flatten)]
-    status: JoinStatus,
+    status: JoinerStatusReport,
 }
 
 /// The optional status report in a request to join. Release 0.4.0 ignores it.
 #[derive(Serialize, Deserialize)]
-struct JoinStatus {
+struct JoinerStatusReport {
     /// The error message, if the node's store cannot be opened. Also requests [`JoinResponse::report`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     unopenable: Option<String>,
@@ -135,7 +135,7 @@ pub(super) fn is_certificate_error(error: &quinn::ConnectionError) -> bool {
 
 impl Joiner {
     /// Asks all members once, and passes each response to `responded`. Blocks for
-    /// at most [`PROBE_TIMEOUT`]. For `unopenable`, see [`JoinStatus`]. `rejected` receives a description of
+    /// at most [`UNOPENABLE_STORE_REPLY_TIMEOUT`]. For `unopenable`, see [`JoinerStatusReport`]. `rejected` receives a description of
     /// each rejection.
     pub(crate) fn announce_unopenable_store(
         &self,
@@ -153,7 +153,7 @@ impl Joiner {
         let runtime = Builder::new_current_thread().enable_all().build();
         runtime.map_err(ServeError::Start)?.block_on(async {
             let mut pending: FuturesUnordered<_> = members.map(request).collect();
-            let deadline = Instant::now() + PROBE_TIMEOUT;
+            let deadline = Instant::now() + UNOPENABLE_STORE_REPLY_TIMEOUT;
             while let Ok(Some(response)) = timeout_at(deadline, pending.next()).await {
                 match response {
                     Ok((from, join_response)) => {
@@ -264,7 +264,7 @@ impl Joiner {
         exchange?;
         let request = JoinRequest {
             member: MemberRecord::from(&self.me),
-            status: JoinStatus {
+            status: JoinerStatusReport {
                 unopenable: unopenable.map(str::to_owned),
             },
         };
@@ -293,7 +293,7 @@ impl Joiner {
     ) {
         let turns = self.seed_addresses.iter().cycle();
         for address in turns {
-            let pause = sleep(REANNOUNCE_INTERVAL);
+            let pause = sleep(JOIN_RESEND_INTERVAL);
             if ended.run_until_cancelled(pause).await.is_none() {
                 return;
             }
@@ -313,11 +313,11 @@ impl Joiner {
     pub(crate) async fn fetch_config_on_removal(&self, host: &Host, link: &Link) {
         loop {
             let address = link.wait_for_removal_notice().await;
-            if !host.is_unadmitted() {
-                self.resend_join(host, address, |name| link.has_peer_name(name))
+            if !host.is_unstaged_or_removed() {
+                self.resend_join(host, address, |name| link.leads_to_peer_named(name))
                     .await;
             }
-            sleep(REMOVAL_RETRY_EVERY).await;
+            sleep(REMOVAL_CONFIRM_RETRY_INTERVAL).await;
         }
     }
 
@@ -359,7 +359,7 @@ pub(crate) async fn on_join_request(
         return Err(HandshakeError::NoHello);
     }
     let record: MemberRecord = decode_body(&request.body)?;
-    let JoinStatus { unopenable } = decode_body(&request.body)?;
+    let JoinerStatusReport { unopenable } = decode_body(&request.body)?;
     let member = record
         .to_ring_member()
         .map_err(|error| ErrorBody::new(ErrorCode::InvalidArgument, error.to_string()));

@@ -12,11 +12,11 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::{
     host::Host,
     memory::{
-        pool::{ByteLease, BytePool, SMALL_LEASE_BYTES},
+        pool::{ALWAYS_GRANTED_LEASE_BYTES, ByteLease, BytePool},
         response_size_estimates::BucketEstimateIndex,
     },
     net::{
-        buffer_pools::{MEMORY_WAIT_TIMEOUT, counted_overload_error},
+        buffer_pools::{MEMORY_WAIT_TIMEOUT, count_and_build_overload_error},
         codec::{
             ClientRequestBatch, decode_request, positions_of_cancel_frames,
             remove_cancelled_requests, send_response,
@@ -60,7 +60,7 @@ impl RequestReader {
                 set_receive_window(&self.connection, window);
             }
             let arrived = stream
-                .receive_frames_up_to_size(SMALL_LEASE_BYTES, &mut frames)
+                .receive_frames_up_to_size(ALWAYS_GRANTED_LEASE_BYTES, &mut frames)
                 .await?;
             let mut large = None;
             let _turn = match arrived {
@@ -137,7 +137,7 @@ impl RequestReader {
             let requests = match large {
                 Some(lease) => lease,
                 None if written == 0
-                    || (written <= SMALL_LEASE_BYTES
+                    || (written <= ALWAYS_GRANTED_LEASE_BYTES
                         && !self.request_pool.is_over_hard_limit()) =>
                 {
                     self.request_pool.reserve_without_waiting(written)
@@ -154,7 +154,7 @@ impl RequestReader {
             for (id, request) in requests.extract_if(.., is_data) {
                 buffers
                     .response_sizes
-                    .lower_estimates(BucketEstimateIndex::for_request(&request));
+                    .lower_estimates_on_rejection(BucketEstimateIndex::for_request(&request));
                 self.reject_over_memory_limit(id, limit);
             }
         }
@@ -178,7 +178,7 @@ impl RequestReader {
         };
         let mut lease = self.request_pool.reserve_without_waiting(0);
         // An estimate of the bytes that arrived together with the header.
-        let mut arrived = SMALL_LEASE_BYTES;
+        let mut arrived = ALWAYS_GRANTED_LEASE_BYTES;
         while frames.is_empty() {
             if timeout(
                 MEMORY_WAIT_TIMEOUT,
@@ -196,7 +196,7 @@ impl RequestReader {
     }
 
     fn reject_over_memory_limit(&self, id: u64, limit: Limit) {
-        let error = counted_overload_error(limit, &self.host.metrics);
+        let error = count_and_build_overload_error(limit, &self.host.metrics);
         send_response(&self.send_queue, id, &Response::Error(error));
     }
 }

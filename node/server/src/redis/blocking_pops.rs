@@ -22,9 +22,9 @@ use tokio::{task::yield_now, time::sleep};
 use super::{
     key_queues::Database,
     reply_queue::await_single_reply,
-    session::{POP_ARGS_BYTES_MAX, RedisSession},
+    session::{BLOCKING_POP_ARGS_BYTES_MAX, RedisSession},
 };
-use crate::net::buffer_pools::counted_overload_error;
+use crate::net::buffer_pools::count_and_build_overload_error;
 
 /// The maximum number of keys of one blocking pop.
 const KEYS_MAX: usize = 256;
@@ -55,8 +55,8 @@ impl RedisSession {
         may_wait: bool,
     ) -> Result<Reply, Reply> {
         let (keys, wait) = BlockingPop::parse_args(args)?;
-        if keys.len() > KEYS_MAX || argv_memory_bytes(args) > POP_ARGS_BYTES_MAX {
-            let most = POP_ARGS_BYTES_MAX >> 10;
+        if keys.len() > KEYS_MAX || argv_memory_bytes(args) > BLOCKING_POP_ARGS_BYTES_MAX {
+            let most = BLOCKING_POP_ARGS_BYTES_MAX >> 10;
             let message = format!(
                 "'{name}' takes at most {KEYS_MAX} keys and {most} KiB; nothing was applied"
             );
@@ -67,7 +67,7 @@ impl RedisSession {
         database.kind.check_plain_value_bucket(name)?;
         // Watch for a disconnect from now on, because even the first attempt may be slow. Yielding lets the
         // connection notice a disconnect that has already happened.
-        let _stall = may_wait.then(|| self.stalls.mark_connection_stalled());
+        let _stall = may_wait.then(|| self.stalls.begin_blocked_operation());
         yield_now().await;
         for key in keys {
             self.check_command_may_continue()?;
@@ -123,7 +123,7 @@ impl RedisSession {
         let mut waiters = FuturesUnordered::new();
         for key in keys {
             let too_many = || {
-                error_reply(&counted_overload_error(
+                error_reply(&count_and_build_overload_error(
                     Limit::Waiters,
                     &frontend.host.metrics,
                 ))

@@ -16,7 +16,7 @@ const MESSAGE_OVERHEAD_BYTES: usize = 128;
 /// Receives broadcasts until the node stops.
 pub(super) fn start_receiving(frontend: &Arc<RedisFrontend>) {
     let (arrived, mut waiting) = mpsc::unbounded_channel();
-    let pool = BytePool::new(frontend.host.buffers.budget.pubsub_relay_bytes());
+    let pool = BytePool::new(frontend.host.buffers.budget.pubsub_peer_queue_bytes());
     // A weak reference avoids a cycle between the host and the front end.
     let weak = Arc::downgrade(frontend);
     frontend.host.set_broadcast_handler(move |from, bytes| {

@@ -85,7 +85,7 @@ fn hash_slot(key: &[u8]) -> usize {
     usize::from(CRC.checksum(tag.filter(|tag| !tag.is_empty()).unwrap_or(key))) % HASH_SLOTS
 }
 
-fn map_reply(fields: impl IntoIterator<Item = (&'static str, Reply)>) -> Reply {
+fn fields_to_map_reply(fields: impl IntoIterator<Item = (&'static str, Reply)>) -> Reply {
     let pair = |(name, value)| (Reply::bulk_text(name), value);
     Reply::Map(fields.into_iter().map(pair).collect())
 }
@@ -135,7 +135,7 @@ fn slots_reply(nodes: &[ServingNode]) -> Reply {
 
 fn shards_reply(nodes: &[ServingNode]) -> Reply {
     let shard = |(node, first, last): (&ServingNode, _, _)| {
-        let master = map_reply([
+        let master = fields_to_map_reply([
             ("id", Reply::bulk_text(&node.id)),
             ("port", Reply::Integer(node.port.into())),
             ("ip", Reply::bulk_text(&node.host)),
@@ -145,7 +145,7 @@ fn shards_reply(nodes: &[ServingNode]) -> Reply {
             ("health", Reply::bulk_text("online")),
         ]);
         let range = Reply::Array([first, last].map(Reply::from_count).into());
-        map_reply([("slots", range), ("nodes", Reply::Array(vec![master]))])
+        fields_to_map_reply([("slots", range), ("nodes", Reply::Array(vec![master]))])
     };
     Reply::Array(slot_ranges(nodes).map(shard).collect())
 }
@@ -197,7 +197,7 @@ pub(super) fn on_sentinel(frontend: &RedisFrontend, args: &[Bytes]) -> Result<Re
         ]
     };
     let described = |name| {
-        map_reply(fields(master, name, b"master").into_iter().chain([
+        fields_to_map_reply(fields(master, name, b"master").into_iter().chain([
             ("role-reported", Reply::bulk_text("master")),
             ("num-slaves", Reply::bulk_text("0")),
             (
@@ -222,7 +222,7 @@ pub(super) fn on_sentinel(frontend: &RedisFrontend, args: &[Bytes]) -> Result<Re
         (b"replicas" | b"slaves", [_]) => Ok(Reply::Array(Vec::new())),
         (b"sentinels", [_]) => {
             let other = |node: &ServingNode| {
-                map_reply(fields(node, Reply::bulk_text(&node.id), b"sentinel"))
+                fields_to_map_reply(fields(node, Reply::bulk_text(&node.id), b"sentinel"))
             };
             Ok(Reply::Array(others().map(other).collect()))
         }

@@ -9,7 +9,7 @@ use quorate_redis::{
     resp::Reply,
 };
 
-fn map_reply<const N: usize>(fields: [(&str, Reply); N]) -> Reply {
+fn fields_to_map_reply<const N: usize>(fields: [(&str, Reply); N]) -> Reply {
     Reply::Map(
         fields
             .map(|(name, value)| (Reply::bulk_text(name), value))
@@ -42,13 +42,14 @@ fn key_spec(command: &CommandSpec) -> Option<Reply> {
             )
         }
     };
-    let typed = |kind, spec| map_reply([("type", Reply::bulk_text(kind)), ("spec", spec)]);
-    let index = map_reply([("index", Reply::Integer(index.into()))]);
+    let typed =
+        |kind, spec| fields_to_map_reply([("type", Reply::bulk_text(kind)), ("spec", spec)]);
+    let index = fields_to_map_reply([("index", Reply::Integer(index.into()))]);
     let access = if command.may_write() { "RW" } else { "RO" };
-    Some(map_reply([
+    Some(fields_to_map_reply([
         ("flags", Reply::Set(vec![Reply::Simple(access)])),
         ("begin_search", typed("index", index)),
-        ("find_keys", typed(kind, map_reply(spec))),
+        ("find_keys", typed(kind, fields_to_map_reply(spec))),
     ]))
 }
 

@@ -26,16 +26,16 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     read_ahead::{InputEndReason, ReadAheadInput},
-    reply_queue::{ConnectionStallCounter, Disconnect, ReplyQueueReceiver, ReplyQueueSender},
+    reply_queue::{BlockedOperationCounter, Disconnect, ReplyQueueReceiver, ReplyQueueSender},
     session::{COMMAND_OVERHEAD_BYTES, RedisSession},
     shared_state::RedisFrontend,
     transaction::QueuedBytes,
 };
 use crate::{
     access::{ConnectionHandle, plaintext_policy::TransportSecurity},
-    memory::pool::{ByteLease, BytePool, SMALL_LEASE_BYTES},
+    memory::pool::{ALWAYS_GRANTED_LEASE_BYTES, ByteLease, BytePool},
     net::{
-        buffer_pools::{MEMORY_WAIT_TIMEOUT, reserve_with_timeout},
+        buffer_pools::{MEMORY_WAIT_TIMEOUT, reserve_with_default_timeout},
         frames::{LARGE_FRAME_TIMEOUT, STALL_TIMEOUT},
     },
 };
@@ -61,7 +61,7 @@ pub(super) async fn serve_connection<S>(
 {
     let (reader, writer) = split(stream);
     let (outbox, outgoing) = ReplyQueueSender::new();
-    let stalls = ConnectionStallCounter::default();
+    let stalls = BlockedOperationCounter::default();
     let session = RedisSession::new(
         frontend.clone(),
         handle.clone(),
@@ -81,7 +81,7 @@ pub(super) async fn serve_connection<S>(
     let mut input = ReadAheadInput::new(
         reader,
         frontend.read_ahead_pool.clone(),
-        stalls.watch_stall_count(),
+        stalls.watch_blocked_count(),
         session.caller.disconnected.clone(),
     );
     let mut commands = CommandReader {
@@ -199,7 +199,7 @@ impl CommandReader {
                     Ok(message) => self.session.queue_reply(message).await.ok()?,
                     Err(rejection) => return Some(rejection),
                 },
-                last_error = detect_stalled_upload(&frontend, &caller.user, self.receiving_since) => {
+                last_error = detect_stalled_large_command(&frontend, &caller.user, self.receiving_since) => {
                     return last_error;
                 }
             }
@@ -239,7 +239,7 @@ fn pipeline_overflow_error(frontend: &RedisFrontend) -> Reply {
 /// Charges a large command to the request pool until it has run. Returns its size in bytes.
 fn charge_command_memory(frontend: &RedisFrontend, user: &str, argv: &mut Argv) -> usize {
     let bytes = argv_memory_bytes(argv);
-    if SMALL_LEASE_BYTES < bytes
+    if ALWAYS_GRANTED_LEASE_BYTES < bytes
         && let Some(largest) = argv.iter_mut().max_by_key(|word| word.len())
     {
         let lease = frontend
@@ -263,7 +263,7 @@ async fn reserve_command_memory(
     lease: &mut Option<ByteLease>,
 ) -> Result<bool, Reply> {
     // Only received bytes trigger a reservation; a declared length does not.
-    if parser.buffered_bytes() + queued.total <= SMALL_LEASE_BYTES {
+    if parser.buffered_bytes() + queued.total <= ALWAYS_GRANTED_LEASE_BYTES {
         return Ok(false);
     }
     if !parser.authenticated {
@@ -291,7 +291,8 @@ async fn reserve_command_memory(
     // Release the lease first: connections that hold memory while waiting for more could deadlock.
     *lease = None;
     // Reserve extra, so that a command with many arguments rarely has to reserve again.
-    *lease = reserve_with_timeout(pool, bytes_max.min(needed + (needed - missing) / 2)).await;
+    *lease =
+        reserve_with_default_timeout(pool, bytes_max.min(needed + (needed - missing) / 2)).await;
     if lease.is_none() {
         frontend
             .host
@@ -306,7 +307,7 @@ async fn reserve_command_memory(
 
 /// Completes when a client that has held a large lease from the time `since` stalls or sends too slowly. If
 /// others need the memory, returns an error early, before they are rejected. Never completes without `since`.
-async fn detect_stalled_upload(
+async fn detect_stalled_large_command(
     frontend: &RedisFrontend,
     user: &str,
     since: Option<Instant>,
@@ -399,7 +400,7 @@ struct ReplyWriter<S> {
     large_replies: Arc<BytePool>,
     /// The estimated size of a reply.
     reply_estimate: Arc<AtomicUsize>,
-    stalls: ConnectionStallCounter,
+    stalls: BlockedOperationCounter,
     /// Cancelled when a write fails.
     disconnected: CancellationToken,
 }
@@ -416,7 +417,7 @@ impl<S: AsyncWrite> ReplyWriter<S> {
         // replies to its writes, so do it only if the shortage persists.
         let timed_out = async {
             let since = Instant::now();
-            let _stall = self.stalls.mark_connection_stalled();
+            let _stall = self.stalls.begin_blocked_operation();
             let mut uncontended_at = since;
             while since.elapsed() < WRITE_TIMEOUT {
                 sleep(MEMORY_WAIT_TIMEOUT / 8).await;
@@ -424,7 +425,8 @@ impl<S: AsyncWrite> ReplyWriter<S> {
                 if !self.large_replies.sub_pool_for_user(&user).has_waiters() {
                     uncontended_at = Instant::now();
                 }
-                let is_large = SMALL_LEASE_BYTES < self.reply_estimate.load(Ordering::Relaxed);
+                let is_large =
+                    ALWAYS_GRANTED_LEASE_BYTES < self.reply_estimate.load(Ordering::Relaxed);
                 if is_large
                     && (uncontended_at.elapsed() > MEMORY_WAIT_TIMEOUT / 2
                         || timeout(

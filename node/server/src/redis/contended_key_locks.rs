@@ -26,7 +26,7 @@ use super::peer_broadcast::{Broadcast, LockQueuePosition};
 
 /// A queue claims a turn after this many write conflicts in a row. One conflict may just be an outdated
 /// cache.
-const CONFLICTS_BEFORE_CLAIM: u32 = 2;
+const CONFLICTS_BEFORE_LOCK_CLAIM: u32 = 2;
 /// How long a claim is valid, which is also the longest wait for a turn.
 const CLAIM_TTL: Duration = Duration::from_millis(500);
 /// The maximum number of keys whose claims a node remembers. It ignores claims of further keys.
@@ -169,10 +169,10 @@ pub(super) struct KeyLockHandle<'a> {
 impl KeyLockHandle<'_> {
     /// Waits for the queue's turn, if it needs one. Returns true if a conditional write had to yield to
     /// another writer: it would now conflict, so the queue should read again.
-    pub(super) async fn wait_for_turn(&mut self, attempt: KeyAccessKind) -> bool {
+    pub(super) async fn wait_for_lock_if_contended(&mut self, attempt: KeyAccessKind) -> bool {
         match attempt {
-            KeyAccessKind::Read { conflicts } if conflicts >= CONFLICTS_BEFORE_CLAIM => {
-                self.claim_turn().await;
+            KeyAccessKind::Read { conflicts } if conflicts >= CONFLICTS_BEFORE_LOCK_CLAIM => {
+                self.claim_and_await_lock().await;
             }
             KeyAccessKind::Read { .. } => {}
             _ if self.turn.is_some()
@@ -181,7 +181,7 @@ impl KeyLockHandle<'_> {
                     .earlier_claims_expiry(self.key, None)
                     .is_none() => {}
             KeyAccessKind::ConditionalWrite => {
-                self.claim_turn().await;
+                self.claim_and_await_lock().await;
                 return true;
             }
             // Wait without claiming, or blind writers would keep queueing behind each other's claims.
@@ -193,7 +193,7 @@ impl KeyLockHandle<'_> {
     }
 
     /// Ends the queue's turn, if it has claimed one.
-    pub(super) fn release_turn(&mut self) {
+    pub(super) fn release_lock(&mut self) {
         if self.turn.take().is_some() {
             (self.contention.send)(Broadcast::ReleaseTurn { key: self.key });
         }
@@ -209,7 +209,7 @@ impl KeyLockHandle<'_> {
     }
 
     /// Claims a turn, and waits for it. A queue that conflicts again keeps its turn.
-    async fn claim_turn(&mut self) {
+    async fn claim_and_await_lock(&mut self) {
         let key = self.key;
         let turn = self.turn.unwrap_or_else(|| self.next_queue_position());
         self.turn = Some(turn);
@@ -245,7 +245,7 @@ mod tests {
     use super::*;
 
     const CONFLICTED_READ: KeyAccessKind = KeyAccessKind::Read {
-        conflicts: CONFLICTS_BEFORE_CLAIM,
+        conflicts: CONFLICTS_BEFORE_LOCK_CLAIM,
     };
 
     /// The turns of one node, and the broadcasts that it has sent.
@@ -291,31 +291,46 @@ mod tests {
             KeyAccessKind::BlindWrite,
         ] {
             assert_eq!(
-                poll(pin!(winner.wait_for_turn(attempt))),
+                poll(pin!(winner.wait_for_lock_if_contended(attempt))),
                 Poll::Ready(false)
             );
-            winner.release_turn();
+            winner.release_lock();
         }
         assert_eq!(a.deliver_to(&b), 0, "a single writer sends nothing");
 
         assert_eq!(
-            poll(pin!(loser.wait_for_turn(CONFLICTED_READ))),
+            poll(pin!(loser.wait_for_lock_if_contended(CONFLICTED_READ))),
             Poll::Ready(false)
         );
         b.deliver_to(&a);
         assert!(
+            poll(pin!(winner.wait_for_lock_if_contended(
+                KeyAccessKind::Read { conflicts: 0 }
+            )))
+            .is_ready()
+        );
+        assert!(
             poll(pin!(
-                winner.wait_for_turn(KeyAccessKind::Read { conflicts: 0 })
+                winner.wait_for_lock_if_contended(KeyAccessKind::BlindWrite)
+            ))
+            .is_pending()
+        );
+        let mut waiting = pin!(winner.wait_for_lock_if_contended(KeyAccessKind::ConditionalWrite));
+        assert!(poll(waiting.as_mut()).is_pending());
+        assert_eq!(a.deliver_to(&b), 1);
+        assert!(
+            poll(pin!(
+                loser.wait_for_lock_if_contended(KeyAccessKind::ConditionalWrite)
             ))
             .is_ready()
         );
-        assert!(poll(pin!(winner.wait_for_turn(KeyAccessKind::BlindWrite))).is_pending());
-        let mut waiting = pin!(winner.wait_for_turn(KeyAccessKind::ConditionalWrite));
-        assert!(poll(waiting.as_mut()).is_pending());
-        assert_eq!(a.deliver_to(&b), 1);
-        assert!(poll(pin!(loser.wait_for_turn(KeyAccessKind::ConditionalWrite))).is_ready());
-        loser.release_turn();
-        assert!(poll(pin!(loser.wait_for_turn(KeyAccessKind::ConditionalWrite))).is_pending());
+        loser.release_lock();
+        assert!(
+            poll(pin!(
+                loser.wait_for_lock_if_contended(KeyAccessKind::ConditionalWrite)
+            ))
+            .is_pending()
+        );
         b.deliver_to(&a);
         assert_eq!(poll(waiting), Poll::Ready(true));
     }
@@ -326,12 +341,12 @@ mod tests {
         let b = TestNode::new("b");
         let mut contenders = [a.contender(1), b.contender(2)];
         for contender in &mut contenders {
-            contender.wait_for_turn(CONFLICTED_READ).await;
+            contender.wait_for_lock_if_contended(CONFLICTED_READ).await;
         }
         assert_eq!((a.deliver_to(&b), b.deliver_to(&a)), (1, 1));
-        let goes = contenders
-            .each_mut()
-            .map(|contender| poll(pin!(contender.wait_for_turn(CONFLICTED_READ))).is_ready());
+        let goes = contenders.each_mut().map(|contender| {
+            poll(pin!(contender.wait_for_lock_if_contended(CONFLICTED_READ))).is_ready()
+        });
         assert_ne!(goes[0], goes[1]);
     }
 
@@ -340,10 +355,12 @@ mod tests {
         let a = TestNode::new("a");
         let mut b = TestNode::new("b");
         b.1.claim_ttl = Duration::from_millis(20);
-        a.contender(1).wait_for_turn(CONFLICTED_READ).await;
+        a.contender(1)
+            .wait_for_lock_if_contended(CONFLICTED_READ)
+            .await;
         a.deliver_to(&b);
         let mut contender = b.contender(2);
-        contender.wait_for_turn(CONFLICTED_READ).await;
+        contender.wait_for_lock_if_contended(CONFLICTED_READ).await;
         assert!(b.1.earlier_claims_expiry(contender.key, None).is_none());
     }
 }

@@ -22,7 +22,7 @@ use super::{
     server_commands,
     session::RedisSession,
     slowlog,
-    transaction::{WatchState, cross_key_error, not_in_multi_error},
+    transaction::{WatchState, cross_key_command_error, forbidden_in_multi_error},
 };
 
 /// Where a command runs.
@@ -71,10 +71,10 @@ impl RedisSession {
             CommandHandler::Server(command) => {
                 Box::pin(self.on_server_command(command, arguments)).await
             }
-            CommandHandler::CrossKey => Err(cross_key_error(command)),
+            CommandHandler::CrossKey => Err(cross_key_command_error(command)),
             // Reached only inside a transaction; at the top level, the callers handle these commands.
             CommandHandler::Exec | CommandHandler::Subscription(_) => {
-                Err(not_in_multi_error(command))
+                Err(forbidden_in_multi_error(command))
             }
         };
         reply.map(PendingReply::Ready)
@@ -111,7 +111,7 @@ impl RedisSession {
                 self.drain_pipeline()
                     .await
                     .map_err(|Disconnect| Reply::error("the connection is closing"))?;
-                Box::pin(self.run_multi_key_range_command(&database, command, &argv[1..])).await?
+                Box::pin(self.run_multi_collection_command(&database, command, &argv[1..])).await?
             }
         };
         Ok(PendingReply::Ready(reply))

@@ -7,8 +7,8 @@ use quorate_redis::{
         ArgumentGrouping, CommandHandler, CommandSpec, DEL, ReplyCombiner,
         SortedBucketRangeCommand, SortedBucketSupport, combine_replies,
     },
-    command_plan::{FIELD_PREFIX, MEMBER_PREFIX},
-    key_queue::{NODE_REQUEST_TIMEOUT_MS, error_reply, siblings_error},
+    command_plan::{HASH_FIELD_SORT_KEY_PREFIX, SET_MEMBER_SORT_KEY_PREFIX},
+    key_queue::{NODE_REQUEST_TIMEOUT_MS, error_if_siblings_conflict, error_reply},
     resp::Reply,
     value::Value,
 };
@@ -61,7 +61,7 @@ fn member_name(item: &QueryItem) -> Bytes {
 }
 
 fn hash_value_reply(item: &QueryItem) -> Result<Reply, Reply> {
-    siblings_error(&item.sort, &item.siblings).map_or(Ok(()), Err)?;
+    error_if_siblings_conflict(&item.sort, &item.siblings).map_or(Ok(()), Err)?;
     let stored = item
         .siblings
         .first()
@@ -78,7 +78,7 @@ fn hash_value_reply(item: &QueryItem) -> Result<Reply, Reply> {
 
 impl RedisSession {
     /// Runs a command on the keys among its arguments. The connection's earlier commands must have finished.
-    pub(super) async fn run_multi_key_range_command(
+    pub(super) async fn run_multi_collection_command(
         &self,
         database: &Database,
         command: &CommandSpec,
@@ -86,7 +86,7 @@ impl RedisSession {
     ) -> Result<Reply, Reply> {
         let CommandHandler::Key(_, ArgumentGrouping::Each(_, joined)) = command.handler else {
             return self
-                .run_range_command(database, command, &operands[0], &operands[1..])
+                .run_collection_command(database, command, &operands[0], &operands[1..])
                 .await;
         };
         let replies = self.run_on_each_key(database, command, operands).await;
@@ -94,7 +94,7 @@ impl RedisSession {
     }
 
     /// Runs a command on one collection.
-    pub(super) async fn run_range_command(
+    pub(super) async fn run_collection_command(
         &self,
         database: &Database,
         command: &CommandSpec,
@@ -114,39 +114,47 @@ impl RedisSession {
                 match self.first_sort_key(database, key).await? {
                     None => "none",
                     Some(_) if database.kind.mode == Mode::Document => "hash",
-                    Some(sort) if sort.starts_with(FIELD_PREFIX) => "hash",
-                    Some(sort) if sort.starts_with(MEMBER_PREFIX) => "set",
+                    Some(sort) if sort.starts_with(HASH_FIELD_SORT_KEY_PREFIX) => "hash",
+                    Some(sort) if sort.starts_with(SET_MEMBER_SORT_KEY_PREFIX) => "set",
                     Some(_) => "string",
                 },
             )),
-            SortedBucketRangeCommand::HLen => count_items(pages(FIELD_PREFIX)).await,
-            SortedBucketRangeCommand::SCard => count_items(pages(MEMBER_PREFIX)).await,
+            SortedBucketRangeCommand::HLen => count_items(pages(HASH_FIELD_SORT_KEY_PREFIX)).await,
+            SortedBucketRangeCommand::SCard => count_items(pages(SET_MEMBER_SORT_KEY_PREFIX)).await,
             SortedBucketRangeCommand::HScan => {
-                self.on_hscan_or_sscan(pages(FIELD_PREFIX), args, true)
+                self.on_hscan_or_sscan(pages(HASH_FIELD_SORT_KEY_PREFIX), args, true)
                     .await
             }
             SortedBucketRangeCommand::SScan => {
-                self.on_hscan_or_sscan(pages(MEMBER_PREFIX), args, false)
+                self.on_hscan_or_sscan(pages(SET_MEMBER_SORT_KEY_PREFIX), args, false)
                     .await
             }
-            SortedBucketRangeCommand::SMembers => collect_items(pages(MEMBER_PREFIX), |item| {
-                Ok(Reply::Bulk(member_name(item)))
-            })
-            .await
-            .map(Reply::Set),
-            SortedBucketRangeCommand::HKeys => collect_items(pages(FIELD_PREFIX), |item| {
-                Ok(Reply::Bulk(member_name(item)))
-            })
-            .await
-            .map(Reply::Array),
-            SortedBucketRangeCommand::HVals => collect_items(pages(FIELD_PREFIX), hash_value_reply)
+            SortedBucketRangeCommand::SMembers => {
+                collect_items(pages(SET_MEMBER_SORT_KEY_PREFIX), |item| {
+                    Ok(Reply::Bulk(member_name(item)))
+                })
                 .await
-                .map(Reply::Array),
-            SortedBucketRangeCommand::HGetAll => collect_items(pages(FIELD_PREFIX), |item| {
-                Ok((Reply::Bulk(member_name(item)), hash_value_reply(item)?))
-            })
-            .await
-            .map(Reply::Map),
+                .map(Reply::Set)
+            }
+            SortedBucketRangeCommand::HKeys => {
+                collect_items(pages(HASH_FIELD_SORT_KEY_PREFIX), |item| {
+                    Ok(Reply::Bulk(member_name(item)))
+                })
+                .await
+                .map(Reply::Array)
+            }
+            SortedBucketRangeCommand::HVals => {
+                collect_items(pages(HASH_FIELD_SORT_KEY_PREFIX), hash_value_reply)
+                    .await
+                    .map(Reply::Array)
+            }
+            SortedBucketRangeCommand::HGetAll => {
+                collect_items(pages(HASH_FIELD_SORT_KEY_PREFIX), |item| {
+                    Ok((Reply::Bulk(member_name(item)), hash_value_reply(item)?))
+                })
+                .await
+                .map(Reply::Map)
+            }
         }
     }
 

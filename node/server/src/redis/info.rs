@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_gossip::Instant;
 
 use super::shared_state::RedisFrontend;
-use crate::{access::Port, host::service_status::LifecycleStage, os::process_stats};
+use crate::{access::PortKind, host::service_status::LifecycleStage, os::process_stats};
 
 /// The Redis release that this interface reports. Client libraries choose their commands by this version.
 pub(super) const REDIS_VERSION: &str = "7.2.0";
@@ -77,10 +77,17 @@ fn server_section(frontend: &RedisFrontend, text: &mut InfoText) {
 }
 
 fn clients_section(frontend: &RedisFrontend, text: &mut InfoText) {
-    let most = frontend.host.connections.limits.max_for_port(Port::Redis);
+    let most = frontend
+        .host
+        .connections
+        .limits
+        .max_for_port(PortKind::Redis);
     text.write_field(
         "connected_clients",
-        frontend.host.connections.authenticated_count(Port::Redis),
+        frontend
+            .host
+            .connections
+            .authenticated_count(PortKind::Redis),
     );
     text.write_field("maxclients", most);
     text.write_field("blocked_clients", frontend.stats.blocked.load(Relaxed));

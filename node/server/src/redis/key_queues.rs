@@ -45,7 +45,7 @@ use super::{
 use crate::{
     host::Host,
     memory::pool::{ByteLease, FairSemaphore, Permit},
-    net::buffer_pools::counted_overload_error,
+    net::buffer_pools::count_and_build_overload_error,
 };
 
 /// The maximum number of queues that share a task, and so a thread.
@@ -155,7 +155,13 @@ impl KeyQueues {
     ) -> Self {
         let relay = host.clone();
         Self {
-            request_permits: FairSemaphore::new(host.buffers.budget.core_limits().requests_max / 3),
+            request_permits: FairSemaphore::new(
+                host.buffers
+                    .budget
+                    .state_machine_memory_limits()
+                    .requests_max
+                    / 3,
+            ),
             contention: AdvisoryLocks::new(move |broadcast| relay.broadcast(broadcast.encode())),
             quotas: CommandResourceLimiter::new(host.clone()),
             host,
@@ -189,12 +195,13 @@ impl KeyQueues {
             Duration::from_millis(NODE_REQUEST_TIMEOUT_MS.into()),
             self.request_permits.acquire(&caller.user),
         );
-        let rejected = |_| counted_overload_error(Limit::RequestsInFlight, &self.host.metrics);
+        let rejected =
+            |_| count_and_build_overload_error(Limit::RequestsInFlight, &self.host.metrics);
         permit.await.map_err(rejected)
     }
 
     /// Sends the request of a queue whose oldest submission is `first`.
-    async fn send_queue_request(
+    async fn send_request_for_key_queue(
         &self,
         queue_key: &BucketAndKey,
         caller: &RedisCaller,
@@ -247,7 +254,7 @@ impl KeyQueues {
     }
 
     /// True if the database is known to keep each key in one record.
-    pub(super) fn is_known_unsorted_database(&self, number: u32) -> bool {
+    pub(super) fn is_known_one_record_per_key(&self, number: u32) -> bool {
         let inner = self.lock_queue_table();
         inner
             .databases
@@ -421,7 +428,7 @@ impl KeyQueues {
             }
             let keys = self.clone();
             // An expensive batch runs on a thread from the quota of the oldest submission's user.
-            let is_heavy = !queue.can_advance_inline(response.as_ref());
+            let is_heavy = !queue.can_advance_on_request_thread(response.as_ref());
             let payer = queue
                 .oldest_waiter()
                 .filter(|_| is_heavy)
@@ -437,7 +444,7 @@ impl KeyQueues {
                 None => advance(),
             };
             if !progress.done.is_empty() {
-                contender.release_turn();
+                contender.release_lock();
                 // The submission that had the permit is done.
                 slow = None;
             }
@@ -447,7 +454,7 @@ impl KeyQueues {
             }
             // The permit for a slow run is valid for one run only.
             let last_permit = slow.take();
-            if let Some((waiter, shortage)) = queue.take_deferred_job() {
+            if let Some((waiter, shortage)) = queue.take_deferred_command_group() {
                 match self
                     .quotas
                     .wait_for_thread_or_memory(
@@ -468,7 +475,10 @@ impl KeyQueues {
             response = match progress.request {
                 Some(mut request) => {
                     if contender
-                        .wait_for_turn(KeyAccessKind::for_request(&request, queue.conflict_count()))
+                        .wait_for_lock_if_contended(KeyAccessKind::for_request(
+                            &request,
+                            queue.conflict_count(),
+                        ))
                         .await
                     {
                         request = queue.discard_write_and_reread().unwrap_or(request);
@@ -476,7 +486,7 @@ impl KeyQueues {
                     let first = queue.oldest_waiter();
                     let caller = first.map_or(&opener, |first| &first.caller);
                     Some(
-                        self.send_queue_request(&queue_key, caller, first, request)
+                        self.send_request_for_key_queue(&queue_key, caller, first, request)
                             .await
                             .unwrap_or_else(Response::Error),
                     )

@@ -29,7 +29,7 @@ use super::{
 use crate::{
     config::REDIS_DATABASES,
     memory::pool::ByteLease,
-    net::buffer_pools::{MEMORY_WAIT_TIMEOUT, reserve_with_timeout},
+    net::buffer_pools::{MEMORY_WAIT_TIMEOUT, reserve_with_default_timeout},
 };
 
 /// The maximum number of keys in one page of a listing.
@@ -39,7 +39,7 @@ const PAGE_KEYS_MIN: u32 = 100;
 
 /// The number of low bits of a ring token that a `SCAN` cursor omits. Many clients store the cursor in a
 /// float, which has 53 exact bits, and 16 of those identify the bucket.
-const CURSOR_OMITTED_TOKEN_BITS: u32 = 27;
+const CURSOR_OMITTED_RING_TOKEN_BITS: u32 = 27;
 /// A `SCAN` cursor is congruent to its bucket generation's id modulo this prime.
 const CURSOR_GENERATION_MODULUS: u64 = 65_521;
 
@@ -120,7 +120,7 @@ impl RedisSession {
 
     /// Returns the bucket generation in which the scan with this cursor began, and its id modulo
     /// `CURSOR_GENERATION_MODULUS`. Cursor 0 selects the current generation.
-    async fn generation_of_cursor(
+    async fn bucket_generation_of_cursor(
         &self,
         database: &Database,
         cursor: u64,
@@ -153,7 +153,7 @@ impl RedisSession {
     ) -> Result<ScanPage, Reply> {
         self.check_command_may_continue()?;
         let limit = limit.clamp(PAGE_KEYS_MIN, PAGE_KEYS_MAX);
-        let expected = reserve_with_timeout(
+        let expected = reserve_with_default_timeout(
             &self.frontend.page_pool.sub_pool_for_user(&self.caller.user),
             limit as usize * KEY_BYTES_MAX,
         )
@@ -240,7 +240,7 @@ impl RedisSession {
         pattern: &[u8],
     ) -> Result<Vec<Bytes>, Reply> {
         let pattern = compile_glob(pattern)?;
-        let (database, _) = &self.generation_of_cursor(database, 0).await?;
+        let (database, _) = &self.bucket_generation_of_cursor(database, 0).await?;
         let mut found = Vec::new();
         let mut from = 0;
         // Wait for memory only before holding any, or concurrent listings could deadlock. If the wait times
@@ -269,7 +269,7 @@ impl RedisSession {
     }
 
     async fn count_keys(&self, database: &Database) -> Result<Reply, Reply> {
-        let (database, _) = &self.generation_of_cursor(database, 0).await?;
+        let (database, _) = &self.bucket_generation_of_cursor(database, 0).await?;
         let mut count = 0;
         let mut from = 0;
         loop {
@@ -293,15 +293,15 @@ impl RedisSession {
         limit: u32,
     ) -> Result<(Vec<Bytes>, u64), Reply> {
         let mut keys = Vec::new();
-        let mut from = cursor << CURSOR_OMITTED_TOKEN_BITS;
+        let mut from = cursor << CURSOR_OMITTED_RING_TOKEN_BITS;
         loop {
             let page = self.list_key_page(database, from, limit).await?;
             keys.extend(page.keys);
             if page.next_token == 0 {
                 return Ok((keys, 0));
             }
-            let next =
-                (page.next_token - u64::from(page.last_key.is_some())) >> CURSOR_OMITTED_TOKEN_BITS;
+            let next = (page.next_token - u64::from(page.last_key.is_some()))
+                >> CURSOR_OMITTED_RING_TOKEN_BITS;
             if cursor < next {
                 keys.retain(|key| Some(key) != page.last_key.as_ref());
                 return Ok((keys, next));
@@ -312,10 +312,10 @@ impl RedisSession {
 
     async fn on_scan(&self, database: &Arc<Database>, args: &[Bytes]) -> Result<Reply, Reply> {
         let given = parse_u64(&args[0]).filter(|given| {
-            (given / CURSOR_GENERATION_MODULUS).leading_zeros() >= CURSOR_OMITTED_TOKEN_BITS
+            (given / CURSOR_GENERATION_MODULUS).leading_zeros() >= CURSOR_OMITTED_RING_TOKEN_BITS
         });
         let given = given.ok_or_else(|| Reply::error("invalid cursor"))?;
-        let (database, remainder) = &self.generation_of_cursor(database, given).await?;
+        let (database, remainder) = &self.bucket_generation_of_cursor(database, given).await?;
         let from = given / CURSOR_GENERATION_MODULUS;
         let mut limit = 10;
         let mut pattern = None;
@@ -352,7 +352,7 @@ impl RedisSession {
         let buffers = &self.frontend.host.buffers;
         let keys: Vec<_> = keys
             .into_iter()
-            .map(|key| buffers.charge_to_response_pool(&self.caller.user, key))
+            .map(|key| buffers.charge_bytes_to_response_pool(&self.caller.user, key))
             .collect();
         let next = if next == 0 {
             0
@@ -381,7 +381,10 @@ impl RedisSession {
         }
         let mut replies = Vec::with_capacity(keys.len());
         for key in keys {
-            match self.run_range_command(database, command, key, &[]).await {
+            match self
+                .run_collection_command(database, command, key, &[])
+                .await
+            {
                 Ok(reply) => replies.push(reply),
                 Err(error) => {
                     replies.push(error);
@@ -530,7 +533,7 @@ impl RedisSession {
     pub(super) async fn on_object(&self, args: &[Bytes]) -> Result<Reply, Reply> {
         let database = &self.selected_database().await?;
         let [subcommand, key] = args else {
-            return Err(Reply::wrong_arity("object"));
+            return Err(Reply::wrong_arity_error("object"));
         };
         if !matches_keyword(subcommand, "encoding") && !matches_keyword(subcommand, "refcount") {
             let message = "only OBJECT ENCODING and OBJECT REFCOUNT are supported";
@@ -650,7 +653,7 @@ impl RedisSession {
         };
         check_key_length(key)?;
         let name = Name::from_key(key.clone());
-        let steps = vec![KeyCommand::causal_put(value.clone(), context)];
+        let steps = vec![KeyCommand::put_with_causal_context(value.clone(), context)];
         let receiver =
             self.frontend
                 .key_queues

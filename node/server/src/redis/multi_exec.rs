@@ -16,7 +16,9 @@ use super::{
     key_queues::Database,
     reply_queue::{PendingReply, await_replies},
     session::RedisSession,
-    transaction::{QueuedCommand, Transaction, WatchState, multi_key_error, not_in_multi_error},
+    transaction::{
+        QueuedCommand, Transaction, WatchState, cross_key_atomicity_error, forbidden_in_multi_error,
+    },
 };
 use crate::memory::pool::ByteLease;
 
@@ -57,7 +59,7 @@ impl RedisSession {
         let is_other =
             matches!(&before, WatchState::Key { database, key, .. } if (database, key) != this);
         if is_other || keys.iter().any(|other| *other != key) {
-            return Err(multi_key_error("so WATCH accepts only one key"));
+            return Err(cross_key_atomicity_error("so WATCH accepts only one key"));
         }
         self.watch = match before {
             WatchState::Key { .. } | WatchState::Failed => before,
@@ -92,7 +94,9 @@ impl RedisSession {
             _ if transaction.is_aborted => return Err(aborted("of previous errors")),
             WatchState::Failed => return Err(aborted("its WATCH failed")),
             WatchState::Key { database, .. } if database != self.client.database => {
-                return Err(multi_key_error("and WATCH was in another database"));
+                return Err(cross_key_atomicity_error(
+                    "and WATCH was in another database",
+                ));
             }
             WatchState::Key {
                 key,
@@ -308,7 +312,7 @@ impl RedisSession {
         } else {
             command
                 .to_key_command(&args[1..])
-                .ok_or_else(|| not_in_multi_error(command))
+                .ok_or_else(|| forbidden_in_multi_error(command))
         }
     }
 }

@@ -69,7 +69,7 @@ impl Subscriber {
     /// Handles `PING` on a subscribed RESP2 connection.
     pub(super) fn subscribed_ping_reply(args: &[Bytes]) -> Result<Reply, Reply> {
         if args.len() > 1 {
-            return Err(Reply::wrong_arity("ping"));
+            return Err(Reply::wrong_arity_error("ping"));
         }
         let text = args.first().cloned().unwrap_or_default();
         Ok(Reply::bulk_array(&["pong".into(), text]))

@@ -39,14 +39,14 @@ const SUBSCRIPTION_OVERHEAD_BYTES: usize = 512;
 const PATTERN_COST_MULTIPLIER: usize = 256;
 /// The minimum length charged for a pattern, to cover its compiled form.
 const PATTERN_COST_BYTES_MIN: usize = 10;
-/// One user may use `1 / USER_SHARE_DIVISOR` of the node's memory for subscriptions.
-const USER_SHARE_DIVISOR: usize = 2;
+/// One user may use `1 / USER_MEMORY_SHARE_DIVISOR` of the node's memory for subscriptions.
+const USER_MEMORY_SHARE_DIVISOR: usize = 2;
 /// The memory of an unread message, in addition to its channel and payload.
 const MESSAGE_OVERHEAD_BYTES: usize = 256;
 /// Matching that costs more than this (pattern bytes times channel bytes) moves to a blocking thread.
-const INLINE_MATCH_STEPS_MAX: usize = 64 << 10;
+const INLINE_PATTERN_MATCH_COST_MAX: usize = 64 << 10;
 /// Two is the minimum at which fair shares leave a thread for a second user.
-const MATCHING_THREADS: usize = 2;
+const PATTERN_MATCHING_THREADS: usize = 2;
 /// A publisher yields to the subscribers' tasks after this many bytes of messages.
 const YIELD_AFTER_BYTES: u64 = 64 << 10;
 
@@ -170,7 +170,7 @@ struct ChannelTable {
 impl ChannelTable {
     /// True if matching this channel against all patterns is cheap enough for a request thread.
     fn is_cheap_to_match(&self, channel: &[u8]) -> bool {
-        self.pattern_bytes * channel.len().max(1) <= INLINE_MATCH_STEPS_MAX
+        self.pattern_bytes * channel.len().max(1) <= INLINE_PATTERN_MATCH_COST_MAX
     }
 }
 
@@ -195,7 +195,7 @@ impl SubscriptionRegistry {
             table: Mutex::default(),
             subscription_pool: BytePool::new(budget.redis_subscription_bytes()),
             backlog_pool: BytePool::new(budget.pubsub_backlog_bytes()),
-            matcher_permits: FairSemaphore::new(MATCHING_THREADS),
+            matcher_permits: FairSemaphore::new(PATTERN_MATCHING_THREADS),
             on_limit: Box::new(on_limit),
         }
     }
@@ -262,7 +262,7 @@ impl SubscriptionRegistry {
         let table = &mut *self.lock_table();
         let of_user = self.subscription_pool.sub_pool_for_user(user);
         let exceeds_share =
-            of_user.used() + weight > self.subscription_pool.max() / USER_SHARE_DIVISOR;
+            of_user.used() + weight > self.subscription_pool.max() / USER_MEMORY_SHARE_DIVISOR;
         if exceeds_share || self.subscription_pool.used() + weight > self.subscription_pool.max() {
             let limit = Limit::RedisSubscriptions;
             (self.on_limit)(limit);
@@ -355,7 +355,7 @@ impl SubscriptionRegistry {
             channel: channel.clone(),
             payload: payload.clone(),
         };
-        host.publish(Broadcast::Published(message.clone()).encode())
+        host.publish_to_peers(Broadcast::Published(message.clone()).encode())
             .await;
         Ok(Reply::from_count(self.deliver_locally(user, message).await))
     }
@@ -384,12 +384,12 @@ impl SubscriptionRegistry {
         }
         let channel = channel.clone();
         let copy = |table: &ChannelTable| table.globs.clone();
-        self.filter_off_thread(user, copy, move |globs| matching_patterns(&globs, &channel))
+        self.filter_on_blocking_thread(user, copy, move |globs| matching_patterns(&globs, &channel))
             .await
     }
 
     /// Takes a snapshot of the table with `copy`, and filters it with `choose` on a blocking thread.
-    async fn filter_off_thread<T: Send + 'static>(
+    async fn filter_on_blocking_thread<T: Send + 'static>(
         &self,
         user: &str,
         copy: impl FnOnce(&ChannelTable) -> T + Send,
@@ -517,7 +517,7 @@ impl SubscriptionRegistry {
     pub(super) async fn on_pubsub(&self, user: &str, args: &[Bytes]) -> Result<Reply, Reply> {
         let (verb, names) = args
             .split_first()
-            .ok_or_else(|| Reply::wrong_arity("pubsub"))?;
+            .ok_or_else(|| Reply::wrong_arity_error("pubsub"))?;
         let verb = String::from_utf8_lossy(&verb[..verb.len().min(128)]).to_ascii_lowercase();
         let topic = if verb.starts_with("shard") {
             SubscriptionKind::Shard
@@ -537,7 +537,7 @@ impl SubscriptionRegistry {
                     names
                 };
                 Ok(Reply::bulk_array(
-                    &self.filter_off_thread(user, copy, choose).await,
+                    &self.filter_on_blocking_thread(user, copy, choose).await,
                 ))
             }
             ("numsub" | "shardnumsub", _) => {
@@ -553,7 +553,7 @@ impl SubscriptionRegistry {
                 self.subscribed_name_count(SubscriptionKind::Pattern),
             )),
             ("channels" | "shardchannels" | "numpat", _) => {
-                Err(Reply::wrong_arity(&format!("pubsub|{verb}")))
+                Err(Reply::wrong_arity_error(&format!("pubsub|{verb}")))
             }
             _ => Err(Reply::error(&format!(
                 "unknown subcommand '{verb}'. PUBSUB has CHANNELS, NUMSUB, NUMPAT, SHARDCHANNELS and \

@@ -14,7 +14,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::memory::pool::{ByteLease, BytePool, SMALL_LEASE_BYTES};
+use crate::memory::pool::{ALWAYS_GRANTED_LEASE_BYTES, ByteLease, BytePool};
 
 /// The maximum size of one read-ahead chunk.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -93,7 +93,7 @@ impl<R: AsyncRead + Unpin> ReadAheadInput<R> {
 
     /// Waits until the connection stalls or a disconnect check is due. False if the session has ended.
     async fn until_read_ahead_needed(&mut self, check_at: Instant) -> bool {
-        let is_little = self.buffered_bytes <= SMALL_LEASE_BYTES;
+        let is_little = self.buffered_bytes <= ALWAYS_GRANTED_LEASE_BYTES;
         tokio::select! {
             biased;
             stalled = self.stalls.wait_for(|count| *count > 0) => stalled.is_ok(),
@@ -110,7 +110,7 @@ impl<R: AsyncRead + Unpin> ReadAheadInput<R> {
                 let _ = copy(&mut self.stream, &mut sink()).await;
                 break;
             }
-            if SMALL_LEASE_BYTES < self.buffered_bytes && self.pool.is_full() {
+            if ALWAYS_GRANTED_LEASE_BYTES < self.buffered_bytes && self.pool.is_full() {
                 // Also wait for the stall to end: a client that merely reads slowly needs no more memory.
                 let unblocked = async {
                     tokio::select! {
@@ -147,21 +147,21 @@ const fn memory_cost(chunk: &Bytes) -> usize {
 mod tests {
     use tokio::io::{AsyncWriteExt as _, DuplexStream, duplex};
 
-    use super::{super::reply_queue::ConnectionStallCounter, *};
+    use super::{super::reply_queue::BlockedOperationCounter, *};
 
     fn input(
         pool_bytes: usize,
     ) -> (
         DuplexStream,
         ReadAheadInput<DuplexStream>,
-        ConnectionStallCounter,
+        BlockedOperationCounter,
     ) {
         let (client, server) = duplex(1 << 10);
-        let stalls = ConnectionStallCounter::default();
+        let stalls = BlockedOperationCounter::default();
         let input = ReadAheadInput::new(
             server,
             BytePool::new(pool_bytes),
-            stalls.watch_stall_count(),
+            stalls.watch_blocked_count(),
             CancellationToken::new(),
         );
         (client, input, stalls)
@@ -180,7 +180,7 @@ mod tests {
     async fn stalled_connection_buffers_input_and_detects_disconnect() {
         let (mut client, mut input, stalls) = input(1 << 20);
         let sent: Vec<u8> = (0..=250).cycle().take(100_000).collect();
-        let _stall = stalls.mark_connection_stalled();
+        let _stall = stalls.begin_blocked_operation();
         let disconnected = input.disconnected.clone();
         let leave = async {
             client.write_all(&sent).await.unwrap();
@@ -199,7 +199,7 @@ mod tests {
     async fn pipeline_overflow_discards_input_without_blocking_client() {
         let (mut client, mut input, stalls) = input(50_000);
         let sent: Vec<u8> = (0..=250).cycle().take(200_000).collect();
-        let _stall = stalls.mark_connection_stalled();
+        let _stall = stalls.begin_blocked_operation();
         input
             .read_ahead_during(client.write_all(&sent))
             .await

@@ -29,7 +29,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    access::Port,
+    access::PortKind,
     host::{
         Host,
         service_status::{LifecycleStage, ServiceStatus},
@@ -74,13 +74,13 @@ impl Readiness {
         }
     }
 
-    fn lock_close_signal(&self) -> MutexGuard<'_, CancellationToken> {
+    fn lock_close_signal_mutex(&self) -> MutexGuard<'_, CancellationToken> {
         self.closing.lock().expect("a panic ends the process")
     }
 
     /// Returns the token that is cancelled when the connections that are open now have to close.
     pub(super) fn close_connections_signal(&self) -> CancellationToken {
-        self.lock_close_signal().clone()
+        self.lock_close_signal_mutex().clone()
     }
 
     /// Returns the bucket of a database, if it exists.
@@ -155,11 +155,11 @@ impl Readiness {
             let is_drained = service.stage == LifecycleStage::Drained;
             let has_lost_quorum = was_ready && !is_ready && service.stage == LifecycleStage::Ready;
             if is_drained || has_lost_quorum {
-                self.lock_close_signal().cancel();
+                self.lock_close_signal_mutex().cancel();
             }
             // Replace the token before reopening the listener, or the first connections would be closed.
-            if !is_drained && self.lock_close_signal().is_cancelled() {
-                *self.lock_close_signal() = self.stop.child_token();
+            if !is_drained && self.lock_close_signal_mutex().is_cancelled() {
+                *self.lock_close_signal_mutex() = self.stop.child_token();
             }
             self.is_drained
                 .send_if_modified(|was| std::mem::replace(was, is_drained) != is_drained);
@@ -188,7 +188,7 @@ impl Readiness {
                     biased;
                     _ = drained.wait_for(|is_drained| *is_drained) => {}
                     () = self.stop.cancelled() => return None,
-                    accepted = accept(open, &self.host.connections, Port::Redis) => return Some(accepted),
+                    accepted = accept(open, &self.host.connections, PortKind::Redis) => return Some(accepted),
                 }
             }
             *listener = None;

@@ -156,23 +156,23 @@ impl ReplyQueueSender {
 /// Counts the blocked writes and blocking pops on a connection. While there are any, the connection reads
 /// ahead.
 #[derive(Clone, Default)]
-pub(super) struct ConnectionStallCounter(Arc<watch::Sender<usize>>);
+pub(super) struct BlockedOperationCounter(Arc<watch::Sender<usize>>);
 
 /// Marks a connection as stalled until it is dropped.
-pub(super) struct StalledConnectionGuard(ConnectionStallCounter);
+pub(super) struct BlockedOperationGuard(BlockedOperationCounter);
 
-impl ConnectionStallCounter {
-    pub(super) fn mark_connection_stalled(&self) -> StalledConnectionGuard {
+impl BlockedOperationCounter {
+    pub(super) fn begin_blocked_operation(&self) -> BlockedOperationGuard {
         self.0.send_modify(|count| *count += 1);
-        StalledConnectionGuard(self.clone())
+        BlockedOperationGuard(self.clone())
     }
 
-    pub(super) fn watch_stall_count(&self) -> watch::Receiver<usize> {
+    pub(super) fn watch_blocked_count(&self) -> watch::Receiver<usize> {
         self.0.subscribe()
     }
 }
 
-impl Drop for StalledConnectionGuard {
+impl Drop for BlockedOperationGuard {
     fn drop(&mut self) {
         self.0.0.send_modify(|count| *count -= 1);
     }

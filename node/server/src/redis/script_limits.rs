@@ -21,18 +21,20 @@ use super::caller_identity::{RedisCaller, client_gone_error};
 use crate::{
     host::Host,
     memory::pool::{ByteLease, BytePool, FairSemaphore, Permit},
-    net::buffer_pools::{TINY_RESPONSE_BYTES, counted_overload_error, reserve_with_timeout},
+    net::buffer_pools::{
+        BUDGET_EXEMPT_RESPONSE_BYTES, count_and_build_overload_error, reserve_with_default_timeout,
+    },
 };
 
 /// The maximum number of threads that apply expensive Redis commands of one user at a time.
-const THREADS_MAX: usize = 4;
-/// How many threads may run a script or transaction for longer than [`FIRST_TIME_SLICE`]. A user gets one of
+const THREADS_PER_USER_MAX: usize = 4;
+/// How many threads may run a script or transaction for longer than [`FIRST_ATTEMPT_CPU_TIME_MAX`]. A user gets one of
 /// them, so it leaves a core to the others even on a small machine.
-const SLOW_THREADS_MAX: usize = 2;
+const SLOW_SCRIPT_THREADS_MAX: usize = 2;
 /// The CPU time limit of a slow run. It exceeds a script's own limit, which has a more specific error.
-const SLOW_TIME_SLICE: Duration = Duration::from_secs(5);
+const SLOW_SCRIPT_CPU_TIME_MAX: Duration = Duration::from_secs(5);
 /// The CPU time that the scripts and transactions of a key get at first.
-pub(super) const FIRST_TIME_SLICE: Duration = Duration::from_millis(20);
+pub(super) const FIRST_ATTEMPT_CPU_TIME_MAX: Duration = Duration::from_millis(20);
 /// Large replies may use `1 / REPLY_POOL_DIVISOR` of the response pool. Even if a maximum-size reply
 /// overdraws that, memory remains for other requests.
 const REPLY_POOL_DIVISOR: usize = 4;
@@ -48,7 +50,7 @@ pub(super) struct CommandResourceLimiter {
     pub(super) reply_pool: Arc<BytePool>,
 }
 
-/// The right to run for longer than [`FIRST_TIME_SLICE`].
+/// The right to run for longer than [`FIRST_ATTEMPT_CPU_TIME_MAX`].
 pub(super) struct SlowScriptPermit {
     disconnected: CancellationToken,
     _permits: [Permit; 2],
@@ -57,8 +59,8 @@ pub(super) struct SlowScriptPermit {
 impl CommandResourceLimiter {
     pub(super) fn new(host: Arc<Host>) -> Self {
         Self {
-            threads: FairSemaphore::new(THREADS_MAX),
-            slow_threads: FairSemaphore::new(SLOW_THREADS_MAX),
+            threads: FairSemaphore::new(THREADS_PER_USER_MAX),
+            slow_threads: FairSemaphore::new(SLOW_SCRIPT_THREADS_MAX),
             slow_per_user: FairSemaphore::new(1),
             reply_pool: host.buffers.responses.sub_pool(REPLY_POOL_DIVISOR),
             host,
@@ -93,7 +95,7 @@ impl CommandResourceLimiter {
     ) -> Result<Option<SlowScriptPermit>, ErrorBody> {
         if slow.is_some() && shortage == DeferralReason::Time && !caller.disconnected.is_cancelled()
         {
-            let seconds = SLOW_TIME_SLICE.as_secs();
+            let seconds = SLOW_SCRIPT_CPU_TIME_MAX.as_secs();
             let message = format!(
                 "the commands ran for over {seconds} s; nothing was applied. Send fewer at a time"
             );
@@ -104,9 +106,10 @@ impl CommandResourceLimiter {
         if let DeferralReason::Memory(bytes) = shortage {
             // Release the lease first: runs that hold memory while waiting for more could deadlock.
             *lease = caller.reply_pool.reserve_without_waiting(0);
-            let reserved = reserve_with_timeout(&caller.reply_pool, bytes).await;
-            *lease = reserved
-                .ok_or_else(|| counted_overload_error(Limit::AnswerBytes, &self.host.metrics))?;
+            let reserved = reserve_with_default_timeout(&caller.reply_pool, bytes).await;
+            *lease = reserved.ok_or_else(|| {
+                count_and_build_overload_error(Limit::AnswerBytes, &self.host.metrics)
+            })?;
         }
         if !is_slow {
             return Ok(None);
@@ -129,16 +132,17 @@ impl CommandResourceLimiter {
 
 /// Grows the lease to cover `bytes` of replies. Returns false if the pool is full.
 pub(super) fn try_reserve_reply_memory(lease: &mut ByteLease, bytes: usize) -> bool {
-    bytes <= lease.bytes().max(TINY_RESPONSE_BYTES) || lease.try_grow(bytes - lease.bytes())
+    bytes <= lease.bytes().max(BUDGET_EXEMPT_RESPONSE_BYTES)
+        || lease.try_grow(bytes - lease.bytes())
 }
 
 /// Returns the deadline of a run on this thread, which gets only the first time slice unless it has the
 /// permit.
 pub(super) fn cpu_deadline(slow: Option<&SlowScriptPermit>) -> Arc<dyn ExecutionDeadline> {
     let time = if slow.is_some() {
-        SLOW_TIME_SLICE
+        SLOW_SCRIPT_CPU_TIME_MAX
     } else {
-        FIRST_TIME_SLICE
+        FIRST_ATTEMPT_CPU_TIME_MAX
     };
     Arc::new(CpuTimeDeadline {
         disconnected: slow.map(|permit| permit.disconnected.clone()),
@@ -193,7 +197,7 @@ mod tests {
     #[test]
     fn initial_script_time_limit_counts_only_cpu_time() {
         let deadline = cpu_deadline(None);
-        std::thread::sleep(2 * FIRST_TIME_SLICE);
+        std::thread::sleep(2 * FIRST_ATTEMPT_CPU_TIME_MAX);
         assert!(!deadline.has_passed());
         while !deadline.has_passed() {}
         assert!(deadline.has_passed());

@@ -16,14 +16,14 @@ use quorate_redis::{
     command::{CommandSpec, KeyCommand, ScriptSource},
     key_queue::error_reply,
     resp::{ARGUMENT_BYTES_MAX, Reply},
-    script::{Script, ScriptCall, sha_of},
+    script::{Script, ScriptCall, script_sha1_hex},
 };
 
 use super::{
     caller_identity::{RedisCaller, client_gone_error},
     key_queues::KeyQueues,
     per_user_lru::FairCache,
-    script_limits::FIRST_TIME_SLICE,
+    script_limits::FIRST_ATTEMPT_CPU_TIME_MAX,
 };
 
 /// The maximum bytes of compiled scripts.
@@ -32,11 +32,11 @@ const CACHE_BYTES: usize = 8 << 20;
 const CACHE_ENTRY_OVERHEAD_BYTES: usize = 192;
 /// The longest time for a script, and for all slow scripts of one pipeline together. The engine's own limits
 /// stop nearly every script earlier; this one is for work that they cannot count.
-const TIME_MAX: Duration = Duration::from_secs(2);
+const SCRIPT_RUN_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// The time that the slow scripts of one connection have taken since it last had none in progress.
 #[derive(Clone, Default)]
-pub(super) struct TimeSpentInSlowScripts(Arc<AtomicU64>);
+pub(super) struct SlowScriptTimeTracker(Arc<AtomicU64>);
 
 /// A deadline that has already passed, which rolls a script back and defers it to a slow thread.
 #[derive(Debug)]
@@ -48,7 +48,7 @@ impl ExecutionDeadline for ExpiredDeadline {
     }
 }
 
-impl TimeSpentInSlowScripts {
+impl SlowScriptTimeTracker {
     pub(super) fn is_zero(&self) -> bool {
         self.0.load(Ordering::Relaxed) == 0
     }
@@ -74,15 +74,15 @@ impl TimeSpentInSlowScripts {
                 .deadline
                 .clone()
                 .filter(|deadline| !deadline.is_hard_deadline());
-            let left =
-                TIME_MAX.saturating_sub(Duration::from_millis(spent_ms.load(Ordering::Relaxed)));
+            let left = SCRIPT_RUN_TIME_MAX
+                .saturating_sub(Duration::from_millis(spent_ms.load(Ordering::Relaxed)));
             if left.is_zero() {
                 let message =
                     "TRYAGAIN earlier scripts of this client took too long; nothing was applied";
                 return Reply::Error(message.to_owned());
             }
             // After one slow script, the later scripts of the pipeline skip the first time slice.
-            if left < TIME_MAX && first_slice.is_some() {
+            if left < SCRIPT_RUN_TIME_MAX && first_slice.is_some() {
                 env.deadline = Some(Arc::new(ExpiredDeadline));
                 return Reply::Nil;
             }
@@ -91,12 +91,12 @@ impl TimeSpentInSlowScripts {
             // Measure a first time slice by its CPU deadline, because a busy machine inflates wall time.
             let took = match first_slice {
                 Some(first_slice) if first_slice.has_passed() => {
-                    began.elapsed().min(FIRST_TIME_SLICE)
+                    began.elapsed().min(FIRST_ATTEMPT_CPU_TIME_MAX)
                 }
                 Some(_) => Duration::ZERO,
                 None => began.elapsed(),
             };
-            if took >= FIRST_TIME_SLICE {
+            if took >= FIRST_ATTEMPT_CPU_TIME_MAX {
                 spent_ms.fetch_add(
                     u64::try_from(took.as_millis()).unwrap_or(0),
                     Ordering::Relaxed,
@@ -148,7 +148,8 @@ impl CompiledScripts {
         source: &Bytes,
     ) -> Result<Arc<Script>, Reply> {
         let is_short = source.len() <= quorate_redis::script::SOURCE_BYTES_MAX;
-        if is_short && let Some(script) = self.find_by_sha(user, sha_of(source).as_bytes()) {
+        if is_short && let Some(script) = self.find_by_sha(user, script_sha1_hex(source).as_bytes())
+        {
             return Ok(script);
         }
         let source = source.clone();
@@ -159,7 +160,7 @@ impl CompiledScripts {
         Ok(script)
     }
 
-    /// Reads `EVAL SCRIPT COUNT KEY... ARGUMENT...`, or one of its other forms.
+    /// Reads `EVAL JAVASCRIPT_CONTENT_TYPE COUNT KEY... ARGUMENT...`, or one of its other forms.
     pub(super) async fn parse_eval(
         &self,
         keys: &KeyQueues,
@@ -191,7 +192,7 @@ impl CompiledScripts {
         })
     }
 
-    /// Handles `SCRIPT`.
+    /// Handles `JAVASCRIPT_CONTENT_TYPE`.
     pub(super) async fn on_script(
         &self,
         keys: &KeyQueues,

@@ -76,7 +76,7 @@ pub(super) fn on_ping(
     let reply = match args {
         [] => Reply::Simple("PONG"),
         [text] => Reply::Bulk(text.clone()),
-        _ => return Err(Reply::wrong_arity("ping")),
+        _ => return Err(Reply::wrong_arity_error("ping")),
     };
     frontend
         .readiness

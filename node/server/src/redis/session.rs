@@ -31,10 +31,10 @@ use super::{
     pipeline_order::PipelinedKeyAccess,
     pubsub::Subscriber,
     reply_queue::{
-        ConnectionStallCounter, Disconnect, PendingReply, RepliesWithMemoryLease, ReplyQueueSender,
-        await_single_reply,
+        BlockedOperationCounter, Disconnect, PendingReply, RepliesWithMemoryLease,
+        ReplyQueueSender, await_single_reply,
     },
-    scripts::TimeSpentInSlowScripts,
+    scripts::SlowScriptTimeTracker,
     server_commands::{self, ClientState},
     shared_state::RedisFrontend,
     transaction::{QueuedBytes, Transaction, WatchState},
@@ -45,19 +45,19 @@ use crate::{
         plaintext_policy::{TLS_ADVICE, TLS_REQUIRED_MESSAGE, TransportSecurity},
     },
     config::{PipelineOrdering, REDIS_DATABASES},
-    memory::pool::SMALL_LEASE_BYTES,
-    net::buffer_pools::TINY_RESPONSE_BYTES,
+    memory::pool::ALWAYS_GRANTED_LEASE_BYTES,
+    net::buffer_pools::BUDGET_EXEMPT_RESPONSE_BYTES,
     observe::audit::{self, PendingAuditEntry},
 };
 
 /// The maximum number of steps of one command that are in progress at a time.
 const KEY_COMMANDS_IN_FLIGHT_MAX: usize = 256;
 /// This many concurrent steps of a command need no permit, so every command can make progress.
-const KEY_COMMANDS_WITHOUT_PERMIT: usize = 4;
+const KEY_COMMANDS_IN_FLIGHT_MIN: usize = 4;
 /// The memory of a command or step in progress, in addition to its arguments.
 pub(super) const COMMAND_OVERHEAD_BYTES: usize = 1 << 10;
 /// The size limit of a blocking pop's arguments, which may stay in memory indefinitely.
-pub(super) const POP_ARGS_BYTES_MAX: usize = 32 << 10;
+pub(super) const BLOCKING_POP_ARGS_BYTES_MAX: usize = 32 << 10;
 /// A command that needs many requests starts no new ones after this time.
 const COMMAND_TIMEOUT: Duration = Duration::from_mins(1);
 
@@ -66,7 +66,7 @@ pub(super) struct RedisSession {
     pub(super) frontend: Arc<RedisFrontend>,
     transport: TransportSecurity,
     pub(super) outbox: ReplyQueueSender,
-    pub(super) stalls: ConnectionStallCounter,
+    pub(super) stalls: BlockedOperationCounter,
     /// Cancelled when the node closes all its connections.
     pub(super) closing: CancellationToken,
     pub(super) caller: Arc<RedisCaller>,
@@ -86,7 +86,7 @@ pub(super) struct RedisSession {
     is_read_only: bool,
     /// The footprint of the commands in progress, and the reply count at which they have all completed.
     in_flight: Option<(PipelinedKeyAccess, u64)>,
-    slow_script_time: TimeSpentInSlowScripts,
+    slow_script_time: SlowScriptTimeTracker,
 }
 
 fn verbatim_error_reply(message: &str) -> Reply {
@@ -103,7 +103,7 @@ impl RedisSession {
         handle: Arc<ConnectionHandle>,
         transport: TransportSecurity,
         outbox: ReplyQueueSender,
-        stalls: ConnectionStallCounter,
+        stalls: BlockedOperationCounter,
     ) -> Self {
         Self {
             client: ClientState::new(frontend.next_session_id()),
@@ -126,7 +126,7 @@ impl RedisSession {
             transaction: None,
             watch: WatchState::Unwatched,
             in_flight: None,
-            slow_script_time: TimeSpentInSlowScripts::default(),
+            slow_script_time: SlowScriptTimeTracker::default(),
         }
     }
 
@@ -190,7 +190,7 @@ impl RedisSession {
             return Ok(());
         }
         if matches!(command.handler, CommandHandler::Pop(_))
-            && argv_memory_bytes(&argv[1..]) <= POP_ARGS_BYTES_MAX
+            && argv_memory_bytes(&argv[1..]) <= BLOCKING_POP_ARGS_BYTES_MAX
         {
             argv = deep_copy_argv(&argv);
         }
@@ -351,7 +351,7 @@ impl RedisSession {
                 && self
                     .frontend
                     .key_queues
-                    .is_known_unsorted_database(database)
+                    .is_known_one_record_per_key(database)
         });
         let mut footprint = PipelinedKeyAccess {
             // Copy the key, so that an idle connection does not keep the command's buffer alive.
@@ -376,7 +376,7 @@ impl RedisSession {
         self.outbox.drain_pipeline().await?;
         self.in_flight = None;
         if !self.slow_script_time.is_zero() {
-            self.slow_script_time = TimeSpentInSlowScripts::default();
+            self.slow_script_time = SlowScriptTimeTracker::default();
         }
         Ok(())
     }
@@ -455,12 +455,12 @@ impl RedisSession {
                 .min(KEY_COMMANDS_IN_FLIGHT_MAX);
             if !has_failed && receivers.len() <= refill_at && steps.len() > 0 {
                 let target = width.min(receivers.len() + steps.len());
-                let lacking = target.saturating_sub(KEY_COMMANDS_WITHOUT_PERMIT + permits.len());
+                let lacking = target.saturating_sub(KEY_COMMANDS_IN_FLIGHT_MIN + permits.len());
                 permits.extend(
                     (0..lacking).map_while(|_| self.frontend.step_permits.try_acquire().ok()),
                 );
                 let count = target
-                    .min(KEY_COMMANDS_WITHOUT_PERMIT + permits.len())
+                    .min(KEY_COMMANDS_IN_FLIGHT_MIN + permits.len())
                     .saturating_sub(receivers.len());
                 let group = steps
                     .by_ref()
@@ -473,7 +473,7 @@ impl RedisSession {
                 ));
                 refill_at = receivers.len() / 2;
             }
-            permits.truncate(receivers.len().saturating_sub(KEY_COMMANDS_WITHOUT_PERMIT));
+            permits.truncate(receivers.len().saturating_sub(KEY_COMMANDS_IN_FLIGHT_MIN));
             let Some(oldest) = receivers.pop_front() else {
                 if let Some(Reply::Bulk(last)) = replies
                     .iter_mut()
@@ -483,8 +483,10 @@ impl RedisSession {
                 }
                 return replies;
             };
-            let holds =
-                || SMALL_LEASE_BYTES < bytes || receivers.iter().any(|later| !later.is_empty());
+            let holds = || {
+                ALWAYS_GRANTED_LEASE_BYTES < bytes
+                    || receivers.iter().any(|later| !later.is_empty())
+            };
             let reply = tokio::select! {
                 biased;
                 reply = await_single_reply(oldest) => reply,
@@ -498,7 +500,7 @@ impl RedisSession {
             let mut status = self.frontend.check_reply_size(bytes);
             if !has_failed
                 && let Reply::Bulk(value) = &reply
-                && value.len() <= TINY_RESPONSE_BYTES
+                && value.len() <= BUDGET_EXEMPT_RESPONSE_BYTES
             {
                 lease.grow_without_waiting(value.len());
                 status = status.and(self.frontend.await_reply_memory(&self.caller, &lease).await);
@@ -657,7 +659,9 @@ impl RedisSession {
         while let Some(option) = args.next() {
             match (&option.to_ascii_lowercase()[..], args.next()) {
                 (b"auth", Some(_)) => {
-                    let token = args.next().ok_or_else(|| Reply::wrong_arity("hello"))?;
+                    let token = args
+                        .next()
+                        .ok_or_else(|| Reply::wrong_arity_error("hello"))?;
                     self.authenticate(std::slice::from_ref(token))?;
                 }
                 (b"setname", Some(name)) => self.client.set_name(name)?,

@@ -22,13 +22,15 @@ use super::{
     scripts::CompiledScripts, stats::Stats,
 };
 use crate::{
-    access::{Port, plaintext_policy::PlaintextPolicy},
+    access::{PortKind, plaintext_policy::PlaintextPolicy},
     config::{MultiKeyTransactionPolicy, PipelineOrdering, files::FrontendTls},
     host::Host,
-    memory::pool::{ByteLease, BytePool, SMALL_LEASE_BYTES},
+    memory::pool::{ALWAYS_GRANTED_LEASE_BYTES, ByteLease, BytePool},
     net::{
         advertised_address::ClientFacingAddress,
-        buffer_pools::{MEMORY_WAIT_TIMEOUT, counted_overload_error, reserve_with_timeout},
+        buffer_pools::{
+            MEMORY_WAIT_TIMEOUT, count_and_build_overload_error, reserve_with_default_timeout,
+        },
     },
 };
 
@@ -37,7 +39,7 @@ const KEY_LISTING_POOL_DIVISOR: usize = 8;
 
 /// The limit on concurrent single-key steps of all multi-key commands, beyond a few free ones per command.
 /// More would be no faster, and other clients' requests would time out behind them.
-const CONCURRENT_KEY_COMMANDS_MAX: usize = 512;
+const NODE_KEY_COMMANDS_IN_FLIGHT_MAX: usize = 512;
 
 /// The settings of the Redis interface.
 pub(crate) struct RedisSettings {
@@ -69,7 +71,7 @@ pub(crate) struct RedisFrontend {
     pub(super) wait_queues: WaitQueues,
     /// The memory for the input of stalled connections.
     pub(super) read_ahead_pool: Arc<BytePool>,
-    /// Permits for the concurrent steps of multi-key commands; see [`CONCURRENT_KEY_COMMANDS_MAX`].
+    /// Permits for the concurrent steps of multi-key commands; see [`NODE_KEY_COMMANDS_IN_FLIGHT_MAX`].
     pub(super) step_permits: Semaphore,
     /// The memory for the pages of keys that listings are fetching.
     pub(super) page_pool: Arc<BytePool>,
@@ -107,7 +109,7 @@ impl RedisFrontend {
             scripts: scripts.then(CompiledScripts::new),
             wait_queues: WaitQueues::new(),
             read_ahead_pool: BytePool::new(host.buffers.budget.redis_pipeline_bytes()),
-            step_permits: Semaphore::new(CONCURRENT_KEY_COMMANDS_MAX),
+            step_permits: Semaphore::new(NODE_KEY_COMMANDS_IN_FLIGHT_MAX),
             page_pool: host.buffers.responses.sub_pool(KEY_LISTING_POOL_DIVISOR),
             plaintext,
             multi,
@@ -133,7 +135,7 @@ impl RedisFrontend {
     /// The maximum bytes of pending commands, or of their estimated replies, on one connection.
     pub(super) fn pipeline_bytes_max(&self) -> usize {
         let budget = self.host.buffers.budget;
-        budget.client_receive_window(self.host.connections.authenticated_count(Port::Redis))
+        budget.client_receive_window(self.host.connections.authenticated_count(PortKind::Redis))
     }
 
     /// The maximum bytes of the reply to a command on many keys.
@@ -149,8 +151,8 @@ impl RedisFrontend {
         lease: &ByteLease,
     ) -> Result<(), Reply> {
         let responses = &self.host.buffers.responses.sub_pool_for_user(&caller.user);
-        if SMALL_LEASE_BYTES < lease.bytes() && responses.is_full() {
-            let reserved = reserve_with_timeout(responses, lease.bytes()).await;
+        if ALWAYS_GRANTED_LEASE_BYTES < lease.bytes() && responses.is_full() {
+            let reserved = reserve_with_default_timeout(responses, lease.bytes()).await;
             reserved.ok_or_else(|| self.no_memory_error())?;
         }
         Ok(())
@@ -181,7 +183,7 @@ impl RedisFrontend {
 
     /// Counts and returns the error for a reply that does not fit into memory.
     pub(super) fn no_memory_error(&self) -> Reply {
-        error_reply(&counted_overload_error(
+        error_reply(&count_and_build_overload_error(
             Limit::AnswerBytes,
             &self.host.metrics,
         ))

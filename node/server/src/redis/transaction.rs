@@ -9,7 +9,7 @@ use quorate_redis::{
     resp::{Argv, Reply, argv_memory_bytes, deep_copy_argv},
 };
 
-use crate::{config::MultiKeyTransactionPolicy, memory::pool::SMALL_LEASE_BYTES};
+use crate::{config::MultiKeyTransactionPolicy, memory::pool::ALWAYS_GRANTED_LEASE_BYTES};
 
 /// The memory of a queued command and its step, in addition to its arguments.
 const QUEUED_OVERHEAD_BYTES: usize = 256;
@@ -61,18 +61,18 @@ pub(super) struct Transaction {
 
 /// Returns the error for an operation that needs atomicity across keys. It avoids `CROSSSLOT`, which would
 /// wrongly suggest hash tags as a fix.
-pub(super) fn multi_key_error(why: &str) -> Reply {
+pub(super) fn cross_key_atomicity_error(why: &str) -> Reply {
     Reply::error(&format!(
         "only one key changes at a time, {why}; nothing was applied"
     ))
 }
 
 /// Returns the error for a command that changes several keys atomically in Redis.
-pub(super) fn cross_key_error(command: &CommandSpec) -> Reply {
-    multi_key_error(&format!("and '{}' changes several", command.name))
+pub(super) fn cross_key_command_error(command: &CommandSpec) -> Reply {
+    cross_key_atomicity_error(&format!("and '{}' changes several", command.name))
 }
 
-pub(super) fn not_in_multi_error(command: &CommandSpec) -> Reply {
+pub(super) fn forbidden_in_multi_error(command: &CommandSpec) -> Reply {
     Reply::error(&format!(
         "'{}' is not possible in a transaction",
         command.name
@@ -89,13 +89,13 @@ impl Transaction {
         setting: MultiKeyTransactionPolicy,
     ) -> Result<(), Reply> {
         if command.has_flag(CommandFlag::NoMulti) {
-            return Err(not_in_multi_error(command));
+            return Err(forbidden_in_multi_error(command));
         }
         if let CommandHandler::CrossKey = command.handler {
-            return Err(cross_key_error(command));
+            return Err(cross_key_command_error(command));
         }
         let bytes = argv_memory_bytes(&argv);
-        let argv = if bytes <= SMALL_LEASE_BYTES {
+        let argv = if bytes <= ALWAYS_GRANTED_LEASE_BYTES {
             deep_copy_argv(&argv)
         } else {
             argv
@@ -111,20 +111,24 @@ impl Transaction {
         match (self.is_multi_key, watch, setting) {
             (false, ..) | (true, WatchState::Unwatched, MultiKeyTransactionPolicy::InOrder) => {}
             (true, WatchState::Unwatched, MultiKeyTransactionPolicy::Reject) => {
-                return Err(multi_key_error(
+                return Err(cross_key_atomicity_error(
                     "and this transaction has several. If it need not be atomic, set \
                      redis_multi = \"in-order\" in node.toml to run it as an ordered batch",
                 ));
             }
             (true, ..) => {
-                return Err(multi_key_error(
+                return Err(cross_key_atomicity_error(
                     "so a transaction after WATCH may use only the watched key",
                 ));
             }
         }
         self.bytes.total += bytes + QUEUED_OVERHEAD_BYTES;
-        self.bytes.small_commands +=
-            QUEUED_OVERHEAD_BYTES + if bytes <= SMALL_LEASE_BYTES { bytes } else { 0 };
+        self.bytes.small_commands += QUEUED_OVERHEAD_BYTES
+            + if bytes <= ALWAYS_GRANTED_LEASE_BYTES {
+                bytes
+            } else {
+                0
+            };
         self.queued.push(QueuedCommand { command, argv, key });
         Ok(())
     }

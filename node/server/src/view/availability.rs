@@ -37,7 +37,7 @@ impl<'a> UsableNodes<'a> {
             is_down_or_unresponsive(node)
                 || node_health_conditions(node)
                     .iter()
-                    .any(excludes_from_quorum)
+                    .any(condition_excludes_from_quorum)
         });
         unavailable.extend(down.iter().cloned());
         Self {
@@ -56,22 +56,24 @@ impl<'a> UsableNodes<'a> {
         self.ring.member(id).map_or("", |member| &member.name)
     }
 
-    fn stays_up(&self, id: NodeId) -> bool {
+    fn node_is_available(&self, id: NodeId) -> bool {
         !self.unavailable.contains(self.node_name(id))
     }
 
     fn node_can_serve_reads(&self, id: NodeId) -> bool {
-        self.stays_up(id) && !self.rebuilding.contains(self.node_name(id))
+        self.node_is_available(id) && !self.rebuilding.contains(self.node_name(id))
     }
 
     fn node_can_accept_writes(&self, id: NodeId) -> bool {
-        self.stays_up(id) && !self.disk_full.contains(self.node_name(id))
+        self.node_is_available(id) && !self.disk_full.contains(self.node_name(id))
     }
 
     /// Returns how many members would still be running, and how many there are in total.
     pub fn running_and_total_members(&self) -> (usize, usize) {
         let members = self.ring.members();
-        let left = members.iter().filter(|member| self.stays_up(member.id));
+        let left = members
+            .iter()
+            .filter(|member| self.node_is_available(member.id));
         (left.count(), members.len())
     }
 
@@ -80,7 +82,7 @@ impl<'a> UsableNodes<'a> {
         let is_left = |site: &&str| {
             self.ring
                 .members_in_site(site)
-                .any(|member| self.stays_up(member.id))
+                .any(|member| self.node_is_available(member.id))
         };
         let left: Vec<&str> = self.ring.sites().filter(is_left).collect();
         if left.is_empty() {
@@ -104,13 +106,13 @@ pub const fn is_down_or_unresponsive(node: &NodeStatus) -> bool {
 }
 
 /// True if this condition excludes a node from all quorums. On 0.4.0, a corrupt store may fail any read.
-pub fn excludes_from_quorum(condition: &NodeCondition) -> bool {
+pub fn condition_excludes_from_quorum(condition: &NodeCondition) -> bool {
     condition.critical || condition.kind == ConditionKind::CorruptStore
 }
 
 /// For each kind of quorum, the number of partitions in which a bucket cannot reach it.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct MissingQuorums {
+pub struct PartitionsWithoutQuorum {
     /// The read quorum, without fallbacks.
     pub strict_reads: u32,
     /// The write quorum, without fallbacks.
@@ -124,7 +126,7 @@ pub struct MissingQuorums {
     listings: u32,
 }
 
-impl MissingQuorums {
+impl PartitionsWithoutQuorum {
     /// Counts the partitions for the clients in `site`.
     pub fn count(bucket: &BucketInfo, site: &str, nodes: &UsableNodes<'_>) -> Self {
         let ring = nodes.ring;
@@ -155,10 +157,12 @@ impl MissingQuorums {
             let threshold = Threshold::default_for_writes(bucket);
             let write = Quorum::for_local_site(threshold, ring, partition, bucket, site);
             let read = write.with_threshold(Threshold::default_for_reads(bucket));
-            let running = write.count_primary_votes(|id| nodes.stays_up(id));
+            let running = write.count_primary_votes(|id| nodes.node_is_available(id));
             let has_data = read.voters().any(reads);
             // A fallback does not coordinate a write that every replica has rejected.
-            let is_rejected = write.voters().all(|id| nodes.stays_up(id) && !writes(id));
+            let is_rejected = write
+                .voters()
+                .all(|id| nodes.node_is_available(id) && !writes(id));
             missing.min_replicas = missing.min_replicas.min(running);
             missing.strict_reads += u32::from(!read.is_met(reads));
             missing.strict_writes += u32::from(!write.is_met(writes));
@@ -210,7 +214,7 @@ pub(super) fn unavailable_operations(
             );
             let missing = *counted
                 .entry(settings)
-                .or_insert_with(|| MissingQuorums::count(bucket, site, nodes));
+                .or_insert_with(|| PartitionsWithoutQuorum::count(bucket, site, nodes));
             let entirely = |partitions: u32| partitions.min(1) * all;
             for (operation, is_offered, partitions) in [
                 ("reads", true, missing.reads),

@@ -9,7 +9,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 /// The minimum number of listed keys from which the total is extrapolated.
-const ESTIMATE_KEYS_MIN: usize = 100;
+const EXTRAPOLATION_KEYS_MIN: usize = 100;
 
 /// What a bucket holds, without replicas, deleted keys and expired values.
 #[derive(Debug, PartialEq, Eq, Serialize, JsonSchema)]
@@ -62,7 +62,7 @@ impl SizeView {
         // The last collection may be cut off, so an estimate uses only what lies before it.
         let whole_items = listed.len() - collections.last().map_or(0, |last| last.len());
         let is_representative =
-            collections.len() >= ESTIMATE_KEYS_MIN && whole_items > listed.len() / 2;
+            collections.len() >= EXTRAPOLATION_KEYS_MIN && whole_items > listed.len() / 2;
         let ([keys, items], accuracy) = match last_token {
             // An item without a digest has too many corrupt copies, and may not exist.
             None if listed.iter().any(|item| item.digest.is_none()) => (seen, Accuracy::Estimate),

@@ -80,12 +80,12 @@ impl Condition {
         }
     }
 
-    fn about(mut self, node: &str) -> Self {
+    fn with_node(mut self, node: &str) -> Self {
         self.node = Some(node.to_owned());
         self
     }
 
-    fn with_command(mut self, command: String) -> Self {
+    fn with_suggested_command(mut self, command: String) -> Self {
         self.command = Some(command);
         self
     }
@@ -152,7 +152,7 @@ impl ClusterHealth {
             let message =
                 format!("site {site} is down or unreachable from here. To see the impact");
             Condition::new("site_down", Critical, message)
-                .with_command(format!("quorate cluster check --down-site {site}"))
+                .with_suggested_command(format!("quorate cluster check --down-site {site}"))
         }));
         for node in nodes.iter().chain(&status.departed) {
             // Both sides of a network partition would otherwise be told to remove each other.
@@ -161,7 +161,7 @@ impl ClusterHealth {
             let found = liveness
                 .into_iter()
                 .chain(self_reported_conditions(node, has_majority));
-            all.extend(found.map(|condition| condition.about(&node.name)));
+            all.extend(found.map(|condition| condition.with_node(&node.name)));
         }
         if let Some(ring) = ring_change.filter(|ring| ring.state != Phase::Stable) {
             let mut stalls = ring_change_stall_reasons(ring);
@@ -185,7 +185,7 @@ impl ClusterHealth {
         {
             let time = format_duration(*seconds);
             let message = format!("{node} has blocked tombstone GC for {time}: it {reason}");
-            all.push(Condition::new("gc_blocked", Info, message).about(node));
+            all.push(Condition::new("gc_blocked", Info, message).with_node(node));
         }
         let under_replicated = status.under_replicated.as_ref().map(ToString::to_string);
         for (kind, severity, message) in [
@@ -212,7 +212,7 @@ impl ClusterHealth {
     }
 }
 
-fn abridged(names: &[&str]) -> String {
+fn format_truncated_name_list(names: &[&str]) -> String {
     match names.split_at_checked(LISTED_NAMES_MAX) {
         Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
         Some(_) | None => names.join(", "),
@@ -229,12 +229,12 @@ fn no_majority_condition(members: &[&NodeStatus]) -> Option<Condition> {
              in the ring until you know that they are stopped. To ask one of them",
             reachable.len(),
             members.len(),
-            abridged(&reachable)
+            format_truncated_name_list(&reachable)
         );
         let other = members.iter().find(|node| is_down_or_unresponsive(node));
         let address = other.map_or("", |node| &node.address);
         Condition::new("no_majority", Critical, message)
-            .with_command(format!("quorate cluster status --pin --node {address}"))
+            .with_suggested_command(format!("quorate cluster status --pin --node {address}"))
     })
 }
 
@@ -290,7 +290,7 @@ fn availability_conditions(
             .as_ref()
             .map_or_else(String::new, |site| format!(" for clients in {site}"));
         let plural = if buckets.len() == 1 { "" } else { "s" };
-        let buckets = abridged(&buckets);
+        let buckets = format_truncated_name_list(&buckets);
         let message =
             format!("these operations {verb} in bucket{plural} {buckets}{clients}: {operations}");
         Condition::new("operations_unavailable", Critical, message)
@@ -312,14 +312,14 @@ fn liveness_condition(node: &NodeStatus, is_member: bool, may_remove: bool) -> O
         NodeState::Down if !is_member => {
             let message =
                 format!("{name} is down, and serves no partitions. If it will not come back");
-            Condition::new("non_member_down", Info, message).with_command(remove)
+            Condition::new("non_member_down", Info, message).with_suggested_command(remove)
         }
         NodeState::Down if may_remove => {
             let message = format!(
                 "{name} is down or unreachable. Start it, or repair the network. If it is stopped and will \
                  not come back"
             );
-            Condition::new("node_down", Warning, message).with_command(remove)
+            Condition::new("node_down", Warning, message).with_suggested_command(remove)
         }
         NodeState::Down => Condition::new(
             "node_down",
@@ -333,7 +333,7 @@ fn liveness_condition(node: &NodeStatus, is_member: bool, may_remove: bool) -> O
                  recognise the node"
             );
             Condition::new("join_requested", Info, message)
-                .with_command(format!("quorate ring stage join {name}"))
+                .with_suggested_command(format!("quorate ring stage join {name}"))
         }
         NodeState::Up | NodeState::Joining | NodeState::Leaving => {
             if node.has_answered() || !node.conditions.is_empty() {
@@ -400,14 +400,14 @@ fn self_reported_conditions(node: &NodeStatus, has_majority: bool) -> Vec<Condit
         );
         all.push(
             Condition::new("quarantine", Info, message)
-                .with_command(format!("quorate salvage {name}")),
+                .with_suggested_command(format!("quorate salvage {name}")),
         );
     }
     if node.draining && node.state.is_alive() {
         let message = format!("{name} is draining: clients use other nodes. To undo this");
         all.push(
             Condition::new("draining", Info, message)
-                .with_command(format!("quorate drain {name} --undo")),
+                .with_suggested_command(format!("quorate drain {name} --undo")),
         );
     }
     let kind = ConditionKind::CorruptionFound.as_str();
@@ -419,7 +419,7 @@ fn self_reported_conditions(node: &NodeStatus, has_majority: bool) -> Vec<Condit
         );
         all.push(
             Condition::new("corrupt_records", Warning, message)
-                .with_command("quorate verify".to_owned()),
+                .with_suggested_command("quorate verify".to_owned()),
         );
     }
     all
@@ -439,7 +439,9 @@ fn connection_conditions(nodes: &[NodeStatus]) -> Vec<Condition> {
         for (peer, cause, why) in node.connect_failures() {
             if is_up(peer) || (cause != ConnectCause::Other && explained.insert((cause, peer))) {
                 let message = format!("{} cannot connect to {peer} at {why}", node.name);
-                all.push(Condition::new("connection_failed", Warning, message).about(&node.name));
+                all.push(
+                    Condition::new("connection_failed", Warning, message).with_node(&node.name),
+                );
             }
         }
     }
@@ -494,7 +496,7 @@ fn unfinished_upgrade_warning(status: &ClusterStatus) -> Option<String> {
         UpgradeState::Finalized | UpgradeState::Unknown => return None,
         UpgradeState::Blocked => format!(
             "the upgrade cannot be finalized until these nodes are up and run the new release: {}",
-            abridged(&blockers)
+            format_truncated_name_list(&blockers)
         ),
         UpgradeState::Ready => "the upgrade can be finalized: quorate cluster finalize".to_owned(),
         UpgradeState::Interrupted => {

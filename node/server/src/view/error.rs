@@ -4,7 +4,7 @@ use quorate_wire::{ErrorBody, ErrorCode};
 use serde_json::{Value, json};
 
 /// Returns the JSON of an error. The fields of `details` appear beside `code` and `message`.
-pub fn json(code: ErrorCode, message: &str, details: &Value) -> Value {
+pub fn error_json_from_parts(code: ErrorCode, message: &str, details: &Value) -> Value {
     let mut error = json!({ "code": code.as_str(), "message": message });
     if let (Some(error), Some(details)) = (error.as_object_mut(), details.as_object()) {
         error.extend(details.clone());
@@ -38,5 +38,5 @@ pub fn error_details_json(body: &ErrorBody) -> Value {
 
 /// Returns the JSON of a node's error.
 pub(crate) fn error_json(body: &ErrorBody) -> Value {
-    json(body.code, &body.message, &error_details_json(body))
+    error_json_from_parts(body.code, &body.message, &error_details_json(body))
 }

@@ -10,7 +10,7 @@ use super::text_formats::format_size;
 /// How many days before its expiry a certificate causes a condition.
 const EXPIRY_WARNING_DAYS: u64 = 30;
 /// The remedy for an expiring certificate of the cluster's own CA.
-pub(crate) const RENEW_ADVICE: &str = "renew it (quorate tls renew)";
+pub(crate) const CERTIFICATE_RENEWAL_ADVICE: &str = "renew it (quorate tls renew)";
 /// The remedies for a lack of disk space. A node in another zone may not take any of the data.
 pub(crate) const DISK_SPACE_ADVICE: &str =
     "free space, enlarge the disk, delete data, or add a node to its zone";
@@ -27,7 +27,7 @@ pub fn node_health_conditions(node: &NodeStatus) -> Vec<NodeCondition> {
         all.extend(certificate_expiry_warning(
             &subject,
             node.certificate_expires,
-            RENEW_ADVICE,
+            CERTIFICATE_RENEWAL_ADVICE,
         ));
     }
     all

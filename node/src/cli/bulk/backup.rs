@@ -49,8 +49,8 @@ use self::{
     folder::BackupFolder,
     manifest::{BaseBackupRef, BucketBackup, Manifest, ResumePoint},
     prune::{PruneArgs, parse_period},
-    read::{BackupChain, BackupCorruption, BackupReadArgs, IdentityArgs, RecordReadResult},
-    series::{Series, now_ms, select_backup, time_in_name},
+    read::{BackupChain, BackupCorruption, BackupReadArgs, DecryptionKeyArgs, RecordReadResult},
+    series::{BackupSeries, now_ms, parse_time_from_backup_name, select_backup},
     totals::BackupTotals,
     write::BucketWriter,
 };
@@ -63,11 +63,11 @@ use crate::cli::{
     failure::Failure,
     help_examples::examples,
     terminal::{
-        output::{Out, print_note},
-        quoting::{program_path, show_key},
+        output::{CommandOutput, print_to_stderr},
+        quoting::{format_key, program_path},
         table::{
             Column::{Left, Right},
-            table,
+            format_table,
         },
     },
 };
@@ -133,7 +133,7 @@ enum BackupCommand {
         /// The directory or object store URL of the series.
         root: PathBuf,
         #[command(flatten)]
-        keys: IdentityArgs,
+        keys: DecryptionKeyArgs,
     },
     /// Delete the old chains of a series, but keep the two newest complete ones.
     #[command(after_help = examples(&["backup prune backups --keep 30d --dry-run"]))]
@@ -150,7 +150,7 @@ impl BackupArgs {
     pub(crate) fn run_subcommand(
         &self,
         timeout: Option<Duration>,
-        out: &mut Out,
+        out: &mut CommandOutput,
     ) -> Result<u8, Failure> {
         match &self.subcommand {
             Some(BackupCommand::Verify { target, chain }) => {
@@ -161,7 +161,7 @@ impl BackupArgs {
                 show_manifest(&select_backup(folder, None)?, out).map(|()| 0)
             }
             Some(BackupCommand::List { root, keys }) => {
-                Series::read(&keys.locate_folder(root, timeout)?)?.print(out)
+                BackupSeries::read(&keys.locate_folder(root, timeout)?)?.print_backup_list(out)
             }
             Some(BackupCommand::Prune(prune)) => prune.run(timeout, out),
             None => Ok(0),
@@ -173,7 +173,7 @@ impl BackupArgs {
         &self,
         client: &Client,
         retry_for: Option<Duration>,
-        out: &mut Out,
+        out: &mut CommandOutput,
     ) -> Result<u8, Failure> {
         let Some(target) = &self.target else {
             return self.run_subcommand(retry_for, out);
@@ -183,14 +183,15 @@ impl BackupArgs {
             &self.recipients,
             &self.chain.keys.identity,
         )?);
-        if keys.decrypts() && !keys.encrypts() {
+        if keys.has_decryption_keys() && !keys.has_encryption_keys() {
             return Err(Failure::usage(
                 "--identity only decrypts; add --recipient, so that this backup is encrypted too",
             ));
         }
-        let locate = |target: &Path| BackupFolder::locate(target, keys.clone(), retry_for);
+        let locate =
+            |target: &Path| BackupFolder::from_path_or_url(target, keys.clone(), retry_for);
         let (target, since) = if self.auto {
-            auto::next_backup(
+            auto::next_backup_target_and_base(
                 client,
                 &locate(target)?,
                 target,
@@ -223,8 +224,8 @@ impl BackupArgs {
                     manifest,
                     "make a full backup, without --since",
                 )?;
-                if keys.encrypts() && !folder.is_encrypted() {
-                    print_note(&format!(
+                if keys.has_encryption_keys() && !folder.is_encrypted() {
+                    print_to_stderr(&format!(
                         "warning: the base backup {} is not encrypted, so all unchanged keys remain \
                          readable there. To encrypt everything, make a full backup, without --since",
                         folder.name()
@@ -239,7 +240,7 @@ impl BackupArgs {
         )?;
         manifest.save_unfinished(&folder)?;
         warn_of_undelivered_hints(client).await?;
-        let advice = if keys.encrypts() && !keys.decrypts() {
+        let advice = if keys.has_encryption_keys() && !keys.has_decryption_keys() {
             "run the same command with --identity FILE to resume the backup"
         } else {
             "run the same command again to resume the backup"
@@ -269,7 +270,7 @@ impl BackupArgs {
         folder: &BackupFolder,
         since: Option<&Path>,
     ) -> Result<Manifest, Failure> {
-        check_not_a_series(folder)?;
+        check_not_backup_series_root(folder)?;
         let existing = client.admin().buckets().await?;
         let mut chosen: Vec<String> = existing.into_iter().map(|bucket| bucket.name).collect();
         if let Some(name) = self.bucket.iter().find(|name| !chosen.contains(name)) {
@@ -289,7 +290,7 @@ impl BackupArgs {
         manifest.selected_buckets = chosen;
         manifest.recipients = folder.keys.recipients();
         if let Some(since) = since {
-            let base = folder.open_other(since)?;
+            let base = folder.open_with_same_settings(since)?;
             if Manifest::open(&base)?.cluster != manifest.cluster {
                 let message = format!("{} is a backup of another cluster", base.name());
                 return Err(Failure::usage(message));
@@ -318,7 +319,8 @@ impl BackupArgs {
         buckets.sort_unstable();
         buckets.dedup();
         let since = self.since.as_ref();
-        let since = since.map(|since| BaseBackupRef::new(folder, &folder.open_other(since)?));
+        let since =
+            since.map(|since| BaseBackupRef::new(folder, &folder.open_with_same_settings(since)?));
         let other = if manifest.cluster != Manifest::cluster_id_text(client) {
             "belongs to another cluster".to_owned()
         } else if !buckets.is_empty() && buckets != manifest.selected_buckets {
@@ -332,7 +334,7 @@ impl BackupArgs {
         {
             "was started with a different --since, or without that option".to_owned()
         } else {
-            print_note(&format!(
+            print_to_stderr(&format!(
                 "resuming the backup that started at {}",
                 manifest.began
             ));
@@ -445,13 +447,13 @@ impl BucketBackupTask {
                 .iter()
                 .any(|bucket| bucket.name == *name)
             {
-                print_note(&format!(
+                print_to_stderr(&format!(
                     "bucket {name} was dropped during the backup and is left out"
                 ));
                 manifest.selected_buckets.retain(|chosen| chosen != name);
                 return Ok(manifest);
             }
-            print_note(&format!(
+            print_to_stderr(&format!(
                 "bucket {name} was swapped or recreated during the backup; copying it again"
             ));
         }
@@ -499,7 +501,7 @@ impl BucketBackupTask {
             .iter()
             .find_map(|chain| chain.backups_of_bucket(&name).next());
         if base.is_some_and(|(_, base, _)| {
-            base.ring_seed_and_sorted(&name) != manifest.ring_seed_and_sorted(&name)
+            base.key_order_settings(&name) != manifest.key_order_settings(&name)
         }) {
             self.base_chain = Arc::new(None);
         }
@@ -517,7 +519,7 @@ impl BucketBackupTask {
         if let Some(chain) = &*base_chain {
             source = source.skip_unchanged(Box::new(chain.value_summary_lookup(&name)));
             if let Some((changed, _)) = changed {
-                let listing = changed_keys::merge_with_base_keys(
+                let listing = changed_keys::merge_with_base_backup_keys(
                     chain,
                     &settings,
                     bucket_id(&settings)?,
@@ -590,7 +592,7 @@ fn exit_on_interrupt(advice: &'static str) -> Result<oneshot::Sender<()>, Failur
     let wait = async move {
         tokio::select! {
             Ok(()) = ctrl_c() => {
-                print_note(&format!("\ninterrupted; {advice}"));
+                print_to_stderr(&format!("\ninterrupted; {advice}"));
                 exit(130);
             }
             _ = dropped => {}
@@ -601,13 +603,14 @@ fn exit_on_interrupt(advice: &'static str) -> Result<oneshot::Sender<()>, Failur
 }
 
 /// Rejects a single backup in the root of a series, where it would hide the series from `restore`.
-fn check_not_a_series(folder: &BackupFolder) -> Result<(), Failure> {
+fn check_not_backup_series_root(folder: &BackupFolder) -> Result<(), Failure> {
     // A single backup does not otherwise need a listing, so ignore its failure.
     let names = folder.list().unwrap_or_default();
-    if names
-        .iter()
-        .any(|name| name.strip_suffix('/').and_then(time_in_name).is_some())
-    {
+    if names.iter().any(|name| {
+        name.strip_suffix('/')
+            .and_then(parse_time_from_backup_name)
+            .is_some()
+    }) {
         let message = format!(
             "{} contains a series of backups; add --auto to continue it",
             folder.name()
@@ -623,7 +626,7 @@ async fn warn_of_undelivered_hints(client: &Client) -> Result<(), Failure> {
     let status = client.admin().status().await?;
     let hints: u64 = status.nodes.iter().map(|node| node.hints_held).sum();
     if hints != 0 {
-        print_note(&format!(
+        print_to_stderr(&format!(
             "{hints} hints have not been delivered yet, so the backup may miss keys that were \
              written while all their replicas were down. Run `{} cluster wait-converged` to wait \
              for hinted handoff",
@@ -637,7 +640,7 @@ fn print_summary(
     manifest: &Manifest,
     began: Instant,
     target: impl Display,
-    out: &mut Out,
+    out: &mut CommandOutput,
 ) -> Result<u8, Failure> {
     let mut totals = BackupTotals::default();
     for part in &manifest.buckets {
@@ -677,7 +680,7 @@ fn print_summary(
     Ok(exit)
 }
 
-fn verify(chain: &BackupChain, out: &mut Out) -> Result<u8, Failure> {
+fn verify(chain: &BackupChain, out: &mut CommandOutput) -> Result<u8, Failure> {
     let began = Instant::now();
     let mut totals = BackupTotals::default();
     for part in &chain.newest_manifest().buckets {
@@ -709,13 +712,17 @@ fn verify(chain: &BackupChain, out: &mut Out) -> Result<u8, Failure> {
     Ok(exit)
 }
 
-fn show_manifest(folder: &BackupFolder, out: &mut Out) -> Result<(), Failure> {
+fn show_manifest(folder: &BackupFolder, out: &mut CommandOutput) -> Result<(), Failure> {
     let manifest = Manifest::open(folder)?;
     let json = serde_json::to_value(&manifest).unwrap_or_default();
     out.print(json, || {
         let since = manifest.since.as_ref();
-        let since =
-            since.map(|since| format!(", incremental since {}", show_key(since.target.as_bytes())));
+        let since = since.map(|since| {
+            format!(
+                ", incremental since {}",
+                format_key(since.target.as_bytes())
+            )
+        });
         let mut lines = vec![format!(
             "{} to {}, cluster {}{}",
             manifest.began,
@@ -758,7 +765,7 @@ fn show_manifest(folder: &BackupFolder, out: &mut Out) -> Result<(), Failure> {
                 changed.to_string(),
             ]
         });
-        lines.extend(table(columns, rows));
+        lines.extend(format_table(columns, rows));
         lines
     })
 }

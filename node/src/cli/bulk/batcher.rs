@@ -16,7 +16,7 @@ use crate::cli::failure::Failure;
 
 /// The number of keys processed concurrently: enough to have a full batch ready when another one finishes.
 pub(super) const CONCURRENT_KEYS_MAX: u16 = 2_048;
-const WRITE_BATCHES_MAX: usize = 3;
+const CONCURRENT_WRITE_BATCHES_MAX: usize = 3;
 const BATCH_KEYS_MIN: usize = 16;
 const BATCH_KEYS_MAX: usize = 512;
 /// Batches shrink if they take longer than this, so that a slow cluster responds within the timeout.
@@ -38,8 +38,16 @@ impl BucketBatchers {
         let gets_max = GET_BATCH_BYTES_MAX / bucket.value_bytes_max.max(1) as usize;
         Self {
             gets: Batcher::spawn_batching(raw::get_many, 1, gets_max.min(BATCH_KEYS_MAX)),
-            puts: Batcher::spawn_batching(raw::write_many, WRITE_BATCHES_MAX, BATCH_KEYS_MAX),
-            deletes: Batcher::spawn_batching(raw::write_many, WRITE_BATCHES_MAX, BATCH_KEYS_MAX),
+            puts: Batcher::spawn_batching(
+                raw::write_many,
+                CONCURRENT_WRITE_BATCHES_MAX,
+                BATCH_KEYS_MAX,
+            ),
+            deletes: Batcher::spawn_batching(
+                raw::write_many,
+                CONCURRENT_WRITE_BATCHES_MAX,
+                BATCH_KEYS_MAX,
+            ),
         }
     }
 }

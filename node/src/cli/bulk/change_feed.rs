@@ -15,7 +15,7 @@ use super::record::BulkRecord;
 use crate::cli::{
     failure::Failure,
     terminal::{
-        output::{Out, print_note},
+        output::{CommandOutput, print_to_stderr},
         watch::WaitReasonPrinter,
     },
 };
@@ -55,7 +55,7 @@ impl FeedArgs {
         &self,
         client: &Client,
         timeout: Option<Duration>,
-        out: &mut Out,
+        out: &mut CommandOutput,
     ) -> Result<u8, Failure> {
         if out.is_captured() && !self.until_current {
             return Err(Failure::usage("in the shell, a feed needs --until-current"));
@@ -130,7 +130,11 @@ impl FeedArgs {
     }
 
     /// Prints a page and then saves its cursor, so that a crash cannot skip changes.
-    fn print_page_and_save_cursor(&self, page: FeedReply, out: &mut Out) -> Result<(), Failure> {
+    fn print_page_and_save_cursor(
+        &self,
+        page: FeedReply,
+        out: &mut CommandOutput,
+    ) -> Result<(), Failure> {
         for change in page.changes {
             let line =
                 BulkRecord::new(Name::new(change.key, change.sort), change.siblings).to_line();
@@ -138,7 +142,7 @@ impl FeedArgs {
         }
         out.flush()?;
         if page.snapshot_ends && !self.until_current {
-            print_note("the snapshot has ended; changes follow");
+            print_to_stderr("the snapshot has ended; changes follow");
         }
         let cursor = Cursor::from_bytes(page.cursor).to_text();
         let saved = self.cursor_file.as_ref().map(|path| {

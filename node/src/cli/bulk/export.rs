@@ -20,8 +20,8 @@ use super::{
 use crate::cli::{
     failure::Failure,
     terminal::{
-        output::{Out, print_note},
-        quoting::show_key,
+        output::{CommandOutput, print_to_stderr},
+        quoting::format_key,
     },
 };
 
@@ -58,7 +58,7 @@ struct TsvDataLossCounts {
 
 /// The JSON for one line of tsv. `quorate shell` prints it instead of the raw line.
 #[derive(Serialize)]
-struct TsvLineView<'a> {
+struct TsvLineJsonView<'a> {
     #[serde(flatten)]
     key: BucketKeyView<'a>,
     #[serde(flatten)]
@@ -71,7 +71,7 @@ impl ExportArgs {
         &self,
         client: &Client,
         retry_for: Option<Duration>,
-        out: &mut Out,
+        out: &mut CommandOutput,
     ) -> Result<u8, Failure> {
         let tally = ProgressCounters::default();
         let mut losses = TsvDataLossCounts::default();
@@ -115,7 +115,7 @@ impl ExportArgs {
     fn print_record(
         &self,
         record: &BulkRecord,
-        out: &mut Out,
+        out: &mut CommandOutput,
         losses: &mut TsvDataLossCounts,
     ) -> Result<(), Failure> {
         let key = &record.key.key;
@@ -135,7 +135,7 @@ impl ExportArgs {
             } else if value.ends_with(b"\r") {
                 losses.count_skipped_key(key, "a CR at the end of its value");
             } else {
-                let entry = TsvLineView {
+                let entry = TsvLineJsonView {
                     key: BucketKeyView::new(&self.bucket, &record.key),
                     value: ValueView::new(value),
                 };
@@ -149,9 +149,9 @@ impl ExportArgs {
 impl TsvDataLossCounts {
     fn count_skipped_key(&mut self, key: &[u8], why: &str) {
         if self.skipped == 0 {
-            print_note(&format!(
+            print_to_stderr(&format!(
                 "key {} was left out: it has {why}, which tsv cannot represent",
-                show_key(key)
+                format_key(key)
             ));
         }
         self.skipped += 1;
@@ -160,27 +160,27 @@ impl TsvDataLossCounts {
     /// Reports the counts, and returns the exit code.
     fn print_summary(&self) -> u8 {
         if self.siblings != 0 {
-            print_note(&format!(
+            print_to_stderr(&format!(
                 "keys with siblings: {}; all siblings were exported, but importing this file \
                  keeps only the last one of each key",
                 self.siblings
             ));
         }
         if self.conflicts != 0 {
-            print_note(&format!(
+            print_to_stderr(&format!(
                 "documents with conflicts: {}; use --format jsonl to export the conflicting \
                  values too",
                 self.conflicts
             ));
         }
         if self.expiring != 0 {
-            print_note(&format!(
+            print_to_stderr(&format!(
                 "keys that expire: {}; use --format jsonl to export their expiry times too",
                 self.expiring
             ));
         }
         if self.skipped != 0 {
-            print_note(&format!(
+            print_to_stderr(&format!(
                 "{} values left out; use --format jsonl to export them",
                 self.skipped
             ));

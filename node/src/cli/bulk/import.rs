@@ -55,12 +55,12 @@ use super::{
 };
 use crate::cli::{
     failure::Failure,
-    terminal::output::{Out, print_note},
+    terminal::output::{CommandOutput, print_to_stderr},
 };
 
 /// The maximum number of key hashes (18 MiB) tracked to detect duplicate keys in the input. A duplicate of an
 /// untracked key costs one more request, and is not counted as a replacement.
-const SEEN_KEYS_MAX: usize = 1_800_000;
+const DUPLICATE_CHECK_KEYS_MAX: usize = 1_800_000;
 /// The maximum length of a line in bytes. A line with the largest key and value is shorter.
 const LINE_BYTES_MAX: usize = 8 << 20;
 /// The advice that tells the user how to finish an import that has stopped.
@@ -139,7 +139,7 @@ struct ImportReport {
 }
 
 impl ImportReport {
-    fn print(self, out: &mut Out) -> Result<u8, Failure> {
+    fn print(self, out: &mut CommandOutput) -> Result<u8, Failure> {
         out.print(self.json, || self.text)?;
         Ok(self.exit_code)
     }
@@ -166,7 +166,7 @@ impl ImportArgs {
         &self,
         client: &Client,
         retry_for: Option<Duration>,
-        out: &mut Out,
+        out: &mut CommandOutput,
     ) -> Result<u8, Failure> {
         if self.swap {
             return Box::pin(self.run_with_swap(client, retry_for, out)).await;
@@ -347,7 +347,7 @@ impl ImportRun<'_> {
         let position = move || Some((file.as_ref()?.stream_position().ok()?, size?));
         self.write_with_progress(lines, source, position).await?;
         if lacks_sort_keys && self.tally.replaced_count() != 0 {
-            print_note(
+            print_to_stderr(
                 "warning: the bucket is sorted, but without --sort only the last line of each key was kept. \
                  To keep every line, import into an empty bucket with --key FIELD --sort FIELD",
             );
@@ -513,7 +513,7 @@ impl ImportRun<'_> {
             took.as_secs_f64()
         )];
         if replaced != 0 {
-            let at_least = if imported > SEEN_KEYS_MAX as u64 {
+            let at_least = if imported > DUPLICATE_CHECK_KEYS_MAX as u64 {
                 "at least "
             } else {
                 ""

@@ -15,7 +15,7 @@ use tokio::{
 };
 
 use super::progress_counters::ProgressCounters;
-use crate::cli::{failure::Failure, terminal::output::print_note};
+use crate::cli::{failure::Failure, terminal::output::print_to_stderr};
 
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 /// After this time without progress, the progress display also shows the last error.
@@ -84,8 +84,8 @@ async fn run_display_loop(
             let percent =
                 completion().and_then(|(position, length)| (position * 100).checked_div(length));
             match percent {
-                Some(percent) => print_note(&format!("{:>3} %  {text}", percent.min(100))),
-                None => print_note(&text),
+                Some(percent) => print_to_stderr(&format!("{:>3} %  {text}", percent.min(100))),
+                None => print_to_stderr(&text),
             }
         }
     }

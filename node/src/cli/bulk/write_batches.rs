@@ -12,12 +12,12 @@ use quorate_wire::{BATCH_WRITES_MAX, BatchWriteOutcome, BucketInfo, ErrorCode, M
 use super::progress_counters::ProgressCounters;
 
 /// The memory size at which a chunk of input is complete. One chunk is written while the next is read.
-pub(super) const CHUNK_BYTES: usize = 16 << 20;
+pub(super) const INPUT_CHUNK_BYTES: usize = 16 << 20;
 /// The maximum size of a write batch. Larger items are written individually, as batching would not help.
 const BATCH_BYTES: usize = 256 << 10;
 /// Batching stops for the current chunk after this many consecutive batches wrote nothing, as happens in a
 /// repeated import.
-const SKIPPED_BATCHES_MAX: usize = 16;
+const CONSECUTIVE_NOOP_BATCHES_MAX: usize = 16;
 
 /// The outcome of the write batches for one item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,7 +72,7 @@ impl BatchWriter<'_> {
         let mut noop_batches = 0;
         loop {
             while running.len() < self.keys_max / BATCH_WRITES_MAX
-                && noop_batches < SKIPPED_BATCHES_MAX
+                && noop_batches < CONSECUTIVE_NOOP_BATCHES_MAX
                 && let Some(batch) = batches.next()
             {
                 let (puts, sent): (Vec<_>, Vec<_>) = batch
@@ -91,7 +91,7 @@ impl BatchWriter<'_> {
             };
             noop_batches += 1;
             let outcomes = reply.unwrap_or_else(|error| {
-                noop_batches = SKIPPED_BATCHES_MAX;
+                noop_batches = CONSECUTIVE_NOOP_BATCHES_MAX;
                 let outcome = if error.code() == ErrorCode::UnknownOutcome {
                     BatchWriteOutcome::Unknown
                 } else {

@@ -23,15 +23,15 @@ use crate::cli::{
     failure::Failure,
     help_examples::examples,
     terminal::{
-        output::Out,
-        table::{Column::Left, table},
+        output::CommandOutput,
+        table::{Column::Left, format_table},
     },
 };
 
 /// A lower bound on the length of an access token: the size of its signature.
 const TOKEN_BYTES_MIN: usize = 64;
 /// The timeout of the lookups that check for a mistyped name, so that they cannot block a revocation.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+const TYPO_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum AccessCommand {
@@ -87,7 +87,7 @@ pub(crate) struct RevocationTargetArgs {
 impl RevocationTargetArgs {
     fn revocation_target(&self) -> Result<Subject, Failure> {
         let name = self.name.as_deref().unwrap_or_default().trim();
-        if name.starts_with(bearer_token::PREFIX) && name.len() > TOKEN_BYTES_MIN {
+        if name.starts_with(bearer_token::TOKEN_PREFIX) && name.len() > TOKEN_BYTES_MIN {
             let id = bearer_token::unverified_token_id(name);
             return id.map(Subject::Credential).ok_or_else(|| {
                 Failure::usage(
@@ -149,8 +149,8 @@ async fn unknown_user_warning(
     }
     let admin = client.admin();
     let (status, access) = tokio::join!(
-        timeout(LOOKUP_TIMEOUT, admin.status()),
-        timeout(LOOKUP_TIMEOUT, admin.access())
+        timeout(TYPO_CHECK_TIMEOUT, admin.status()),
+        timeout(TYPO_CHECK_TIMEOUT, admin.access())
     );
     let (Ok(Ok(status)), Ok(Ok(access))) = (status, access) else {
         return Ok(Some(format!(
@@ -176,7 +176,7 @@ async fn unknown_user_warning(
 /// Returns a warning if the id is neither in use nor revoked. The cluster has no list of issued credentials.
 async fn unknown_credential_warning(client: &Client, id: CredentialId) -> Option<String> {
     let is_known = matches!(
-        timeout(LOOKUP_TIMEOUT, client.admin().access()).await,
+        timeout(TYPO_CHECK_TIMEOUT, client.admin().access()).await,
         Ok(Ok(access)) if access.rules.revoked_credentials.contains(&id)
             || access.in_use.iter().any(|used| used.id == id)
     );
@@ -190,7 +190,7 @@ async fn unknown_credential_warning(client: &Client, id: CredentialId) -> Option
 
 /// Returns a warning if the cluster has no revocation of `subject` to undo.
 async fn not_revoked_warning(client: &Client, subject: &Subject) -> Option<String> {
-    let access = timeout(LOOKUP_TIMEOUT, client.admin().access()).await;
+    let access = timeout(TYPO_CHECK_TIMEOUT, client.admin().access()).await;
     let rules = access.ok()?.ok()?.rules;
     let is_revoked = match subject {
         Subject::User(name) => rules.revoked_users.contains(name),
@@ -226,7 +226,11 @@ fn with_revocation_advice(mut failure: Failure, change: &AccessChange) -> Failur
 }
 
 impl AccessCommand {
-    pub(super) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+    pub(super) async fn run(
+        &self,
+        client: &Client,
+        out: &mut CommandOutput,
+    ) -> Result<(), Failure> {
         let change = match self {
             Self::List => return print_access_rules(&client.admin().access().await?, out),
             Self::Grant { name, read, write } => AccessChange::Grant {
@@ -317,7 +321,7 @@ fn comma_list(words: &[String]) -> String {
     words.join(", ")
 }
 
-fn print_access_rules(reply: &AccessReply, out: &mut Out) -> Result<(), Failure> {
+fn print_access_rules(reply: &AccessReply, out: &mut CommandOutput) -> Result<(), Failure> {
     let rules = &reply.rules;
     let mut json = json!(rules);
     json["in_use"] = json!(reply.in_use);
@@ -330,7 +334,7 @@ fn print_access_rules(reply: &AccessReply, out: &mut Out) -> Result<(), Failure>
                 comma_list(&grant.read),
             ]
         });
-        let mut lines = table(["GRANTED TO", "WRITE", "READ"].map(Left), grants);
+        let mut lines = format_table(["GRANTED TO", "WRITE", "READ"].map(Left), grants);
         let users: Vec<_> = rules.revoked_users.iter().cloned().collect();
         let ids: Vec<_> = rules
             .revoked_credentials
@@ -366,7 +370,7 @@ fn print_access_rules(reply: &AccessReply, out: &mut Out) -> Result<(), Failure>
             "NODE",
             "CONNECTIONS",
         ];
-        lines.extend(table(columns.map(Left), in_use));
+        lines.extend(format_table(columns.map(Left), in_use));
         if !reply.unconfirmed.is_empty() {
             lines.push(format!(
                 "no response from {}",

@@ -19,7 +19,7 @@ use super::ring_change::staged_change_lines;
 use crate::cli::{
     failure::Failure,
     help_examples::examples,
-    terminal::output::{Out, print_note},
+    terminal::output::{CommandOutput, print_to_stderr},
 };
 
 /// Create, change and show buckets.
@@ -278,7 +278,7 @@ async fn update_settings(
     client: &Client,
     name: &str,
     mut options: BucketOptions,
-    out: &mut Out,
+    out: &mut CommandOutput,
 ) -> Result<(), Failure> {
     let target = options.placement.take().map(Target::Placement);
     let target = target.or_else(|| options.n.take().map(Target::Replicas));
@@ -324,7 +324,11 @@ async fn update_settings(
 }
 
 impl BucketCommand {
-    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+    pub(crate) async fn run(
+        &self,
+        client: &Client,
+        out: &mut CommandOutput,
+    ) -> Result<(), Failure> {
         let info = match self {
             Self::Create { name, settings } => {
                 let info = client
@@ -339,7 +343,7 @@ impl BucketCommand {
                 if let Some(nodes) = nodes.filter(|nodes| *nodes < info.n && info.placed.is_none())
                 {
                     let buckets = vec![info.name.clone()];
-                    print_note(&UnderReplicated { nodes, buckets }.to_string());
+                    print_to_stderr(&UnderReplicated { nodes, buckets }.to_string());
                 }
                 info
             }
@@ -365,7 +369,7 @@ impl BucketCommand {
                     .first()
                     .is_some_and(|retained| retained.may_have_late_writes)
                 {
-                    print_note(
+                    print_to_stderr(
                         "an unreachable node keeps serving the version from before the rollback \
                          until it reconnects",
                     );

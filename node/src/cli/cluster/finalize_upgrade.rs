@@ -7,10 +7,14 @@ use quorate_wire::{
 };
 use serde_json::json;
 
-use crate::cli::{failure::Failure, terminal::output::Out};
+use crate::cli::{failure::Failure, terminal::output::CommandOutput};
 
 /// Finalizes the upgrade. `is_confirmed` is needed only while a rollback is still possible.
-pub(super) async fn run(client: &Client, is_confirmed: bool, out: &mut Out) -> Result<(), Failure> {
+pub(super) async fn run(
+    client: &Client,
+    is_confirmed: bool,
+    out: &mut CommandOutput,
+) -> Result<(), Failure> {
     let status = client.admin().status().await?;
     // The cluster checks this too, but a node of the older release would not understand the request.
     check_no_older_release(status.upgrade_blockers()).map_err(quorate_client::Error::from)?;

@@ -21,10 +21,10 @@ use crate::cli::{
     failure::Failure,
     help_examples::examples,
     terminal::{
-        output::{Out, OutputFormat, print_note},
+        output::{CommandOutput, OutputFormat, print_to_stderr},
         table::{
             Column::{Left, LeftIfUsed, Right},
-            table,
+            format_table,
         },
         watch::{RedrawingScreen, WaitReasonPrinter},
     },
@@ -133,7 +133,11 @@ impl StageCommand {
         }
     }
 
-    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+    pub(crate) async fn run(
+        &self,
+        client: &Client,
+        out: &mut CommandOutput,
+    ) -> Result<(), Failure> {
         let status = client.admin().stage(self.to_staged_change()).await?;
         if let Self::Remove { node, .. } = self
             && status.forgotten
@@ -164,7 +168,7 @@ fn ring_state_line(status: &RingStatus) -> String {
 }
 
 /// Runs `ring plan`.
-pub(crate) async fn show_plan(client: &Client, out: &mut Out) -> Result<(), Failure> {
+pub(crate) async fn show_plan(client: &Client, out: &mut CommandOutput) -> Result<(), Failure> {
     let plan = client.admin().plan().await?;
     out.print(PlanView::new(&plan), || plan_lines(&plan))
 }
@@ -196,7 +200,7 @@ fn plan_lines(plan: &RingPlan) -> Vec<String> {
             node.moves_out.to_string(),
         ]
     });
-    lines.extend(table(columns, rows));
+    lines.extend(format_table(columns, rows));
     let size = bytes_to_move(plan).map_or_else(
         || "of unknown size".to_owned(),
         |bytes| format!("about {}", format_size(bytes)),
@@ -223,7 +227,7 @@ fn plan_lines(plan: &RingPlan) -> Vec<String> {
 }
 
 /// How long `ring commit` retries while a node that has just started has not reported its state yet.
-const COMMIT_RETRY_FOR: Duration = Duration::from_secs(15);
+const COMMIT_RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Apply the plan with this digest.
 #[derive(Debug, clap::Args)]
@@ -239,7 +243,11 @@ pub(crate) struct CommitArgs {
 }
 
 impl CommitArgs {
-    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+    pub(crate) async fn run(
+        &self,
+        client: &Client,
+        out: &mut CommandOutput,
+    ) -> Result<(), Failure> {
         let (force, digest) = match (self.force, &self.words[..]) {
             (true, [cluster, digest]) => (Some(cluster.clone()), digest.clone()),
             (false, [digest]) => (None, digest.clone()),
@@ -255,9 +263,9 @@ impl CommitArgs {
             match raw::change_ring(client, request.clone()).await {
                 Err(error)
                     if error.limit() == Some(Limit::NotEmpty)
-                        && began.elapsed() < COMMIT_RETRY_FOR =>
+                        && began.elapsed() < COMMIT_RETRY_TIMEOUT =>
                 {
-                    tokio::time::sleep(COMMIT_RETRY_FOR / 150).await;
+                    tokio::time::sleep(COMMIT_RETRY_TIMEOUT / 150).await;
                 }
                 status => break status?,
             }
@@ -275,7 +283,7 @@ impl CommitArgs {
 }
 
 /// Runs `ring unstage`.
-pub(crate) async fn unstage(client: &Client, out: &mut Out) -> Result<(), Failure> {
+pub(crate) async fn unstage(client: &Client, out: &mut CommandOutput) -> Result<(), Failure> {
     let discarded = client.admin().transfers().await?.staged;
     let status = raw::change_ring(client, RingRequest::Unstage).await?;
     let mut json = ring_state_json(&status);
@@ -291,7 +299,7 @@ pub(crate) async fn unstage(client: &Client, out: &mut Out) -> Result<(), Failur
 }
 
 /// Runs `ring abort`.
-pub(crate) async fn abort(client: &Client, out: &mut Out) -> Result<(), Failure> {
+pub(crate) async fn abort(client: &Client, out: &mut CommandOutput) -> Result<(), Failure> {
     let status = raw::change_ring(client, RingRequest::Abort).await?;
     out.print(ring_state_json(&status), || vec![ring_state_line(&status)])
 }
@@ -324,7 +332,7 @@ fn transfer_progress_lines(status: &RingStatus) -> Vec<String> {
         ]
     });
     let mut lines = vec![ring_state_line(status)];
-    lines.extend(table(columns, rows));
+    lines.extend(format_table(columns, rows));
     lines.extend(
         ring_change_stall_reasons(status)
             .iter()
@@ -342,7 +350,11 @@ pub(crate) struct TransfersArgs {
 }
 
 impl TransfersArgs {
-    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+    pub(crate) async fn run(
+        &self,
+        client: &Client,
+        out: &mut CommandOutput,
+    ) -> Result<(), Failure> {
         let is_text = out.format() == OutputFormat::Table && !out.is_captured();
         let mut screen = (is_text && io::stdout().is_terminal()).then(RedrawingScreen::default);
         let mut printed = Vec::new();
@@ -361,7 +373,9 @@ impl TransfersArgs {
             match &mut screen {
                 Some(screen) if self.watch => screen.redraw(&lines)?,
                 _ if is_done => return out.print(view, || lines),
-                _ if is_text && lines != printed => lines.iter().for_each(|line| print_note(line)),
+                _ if is_text && lines != printed => {
+                    lines.iter().for_each(|line| print_to_stderr(line))
+                }
                 _ => {}
             }
             if is_done {
@@ -378,7 +392,7 @@ impl TransfersArgs {
 pub(crate) async fn wait_until_stable(
     client: &Client,
     limit: Option<Duration>,
-    out: &mut Out,
+    out: &mut CommandOutput,
 ) -> Result<(), Failure> {
     let until = tokio::time::Instant::now() + limit.unwrap_or(DEFAULT_TIMEOUT);
     let mut notes = WaitReasonPrinter::default();
@@ -407,10 +421,10 @@ pub(crate) async fn wait_until_stable(
 }
 
 /// Runs `ring transfer-share`.
-pub(crate) async fn run_transfer_share(
+pub(crate) async fn show_or_set_transfer_share(
     client: &Client,
     percent: Option<u8>,
-    out: &mut Out,
+    out: &mut CommandOutput,
 ) -> Result<(), Failure> {
     let percent = match percent {
         Some(percent) => client.admin().set_transfer_share(percent).await?,

@@ -6,7 +6,7 @@ use quorate_client::{Client, raw};
 use quorate_ring::{Partition, Ring, Token};
 use quorate_server::view::ring::{PartitionView, RingView};
 
-use crate::cli::{failure::Failure, terminal::output::Out};
+use crate::cli::{failure::Failure, terminal::output::CommandOutput};
 
 /// Show the ring, one partition, or the nodes of one key.
 #[derive(Debug, clap::Args)]
@@ -20,7 +20,11 @@ pub(crate) struct RingShowArgs {
 }
 
 impl RingShowArgs {
-    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+    pub(crate) async fn run(
+        &self,
+        client: &Client,
+        out: &mut CommandOutput,
+    ) -> Result<(), Failure> {
         let info = raw::ring(client).await?;
         let ring = &info.ring;
         let partition = if let Some([bucket, key]) = self.key.as_deref() {

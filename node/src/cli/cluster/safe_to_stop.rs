@@ -10,7 +10,10 @@ use std::collections::BTreeSet;
 use quorate_client::{Client, raw};
 use quorate_ring::{Partition, Phase, Ring};
 use quorate_server::view::{
-    availability::{MissingQuorums, UsableNodes, excludes_from_quorum, is_down_or_unresponsive},
+    availability::{
+        PartitionsWithoutQuorum, UsableNodes, condition_excludes_from_quorum,
+        is_down_or_unresponsive,
+    },
     cluster::SiteView,
     health::node_health_conditions,
     text_formats::format_duration,
@@ -19,7 +22,7 @@ use quorate_wire::{BucketInfo, ClusterStatus, ConditionKind, ErrorCode, Mode, No
 use serde_json::{Value, json};
 
 use super::ca_rotation_check::restart_lockout_warning;
-use crate::cli::{failure::Failure, terminal::output::Out};
+use crate::cli::{failure::Failure, terminal::output::CommandOutput};
 
 /// Ask whether nodes may stop now; exit code 6 if not.
 #[derive(Debug, clap::Args)]
@@ -49,7 +52,9 @@ fn unhealthy_node_notes(status: &ClusterStatus, down: &[String]) -> Vec<String> 
             all.push(format!("{} is down or not responding", node.name));
         }
         let mut found = node_health_conditions(node);
-        found.retain(|found| excludes_from_quorum(found) || found.kind == ConditionKind::DiskFull);
+        found.retain(|found| {
+            condition_excludes_from_quorum(found) || found.kind == ConditionKind::DiskFull
+        });
         all.extend(found.into_iter().map(|found| found.message));
     }
     all
@@ -78,7 +83,7 @@ impl BucketAvailability {
             .ring
             .owners_serving_site(Partition(0), bucket.placement(), site);
         let serving = serving.filter(|_| bucket.mode != Mode::Strong);
-        let missing = MissingQuorums::count(&bucket, site, after);
+        let missing = PartitionsWithoutQuorum::count(&bucket, site, after);
         Self {
             site: after.ring.has_several_sites().then(|| site.to_owned()),
             replicas: serving.map_or(bucket.n, |owners| owners.replicas),
@@ -141,7 +146,7 @@ impl BucketAvailability {
 }
 
 /// Returns the reasons why the nodes should not stop.
-fn stop_blockers(
+fn reasons_not_to_stop(
     status: &ClusterStatus,
     left: &[BucketAvailability],
     after: &UsableNodes<'_>,
@@ -304,7 +309,11 @@ impl SafeToStopArgs {
         Ok(down)
     }
 
-    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+    pub(crate) async fn run(
+        &self,
+        client: &Client,
+        out: &mut CommandOutput,
+    ) -> Result<(), Failure> {
         let status = client.admin().status().await?;
         let ring = raw::ring(client).await?.ring;
         let buckets = client.admin().buckets().await?;
@@ -319,7 +328,7 @@ impl SafeToStopArgs {
                     .map(|site| BucketAvailability::assess_bucket(bucket.clone(), site, &after)),
             );
         }
-        let reasons = stop_blockers(&status, &left, &after, &down);
+        let reasons = reasons_not_to_stop(&status, &left, &after, &down);
         let losses = site_loss_warnings(&status, &ring, &buckets, &self.down_site);
         let warnings = [
             non_blocking_warnings(&status, &after, &buckets, &down),
@@ -506,7 +515,7 @@ mod tests {
         };
         let down = ["n1".to_owned()];
         let count = |status: &ClusterStatus| {
-            stop_blockers(status, &[], &after_stop(&ring, &["n1"], &[]), &down).len()
+            reasons_not_to_stop(status, &[], &after_stop(&ring, &["n1"], &[]), &down).len()
         };
         assert_eq!(count(&status), 0);
         status.nodes[0].hints_held = 1;

@@ -15,16 +15,16 @@ use crate::cli::{
     failure::Failure,
     help_examples::examples,
     terminal::{
-        output::Out,
+        output::CommandOutput,
         quoting::program_path,
-        table::{Column::Left, table},
+        table::{Column::Left, format_table},
         watch::WaitReasonPrinter,
     },
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The time limit for counting the keys that an index has skipped, checked between pages.
-const SKIPPED_COUNT_TIMEOUT: Duration = Duration::from_secs(3);
+const UNINDEXED_KEY_COUNT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Create, list and drop the secondary indexes of a bucket.
 #[derive(Debug, clap::Subcommand)]
@@ -106,19 +106,19 @@ fn format_build_progress(builds: &[NodeBuildProgress<'_>]) -> String {
 
 /// How many keys have a value that an index has skipped.
 #[derive(Clone, Copy, Default, Serialize)]
-struct SkippedKeys {
+struct UnindexedKeyCount {
     count: usize,
     /// False if counting timed out or failed, so that `count` is only a lower bound.
     exact: bool,
 }
 
-impl SkippedKeys {
-    async fn count_skipped_keys(client: &Client, bucket: &str, index: &str) -> Self {
+impl UnindexedKeyCount {
+    async fn count_unindexed_keys(client: &Client, bucket: &str, index: &str) -> Self {
         let began = Instant::now();
         let mut query = client.find(bucket, index).skipped();
         let mut skipped = Self::default();
         while !skipped.exact
-            && began.elapsed() < SKIPPED_COUNT_TIMEOUT
+            && began.elapsed() < UNINDEXED_KEY_COUNT_TIMEOUT
             && let Ok(page) = query.page().await
         {
             skipped.count += page.items.len();
@@ -130,7 +130,7 @@ impl SkippedKeys {
         skipped
     }
 
-    fn skipped_keys_advice(self, bucket: &str, index: &str) -> Option<String> {
+    fn unindexed_keys_advice(self, bucket: &str, index: &str) -> Option<String> {
         let command = format!("{} find {bucket} {index} --skipped", program_path());
         (self.count > 0).then(|| {
             format!("{index} has skipped values of {self} keys; run `{command}` to list them")
@@ -138,7 +138,7 @@ impl SkippedKeys {
     }
 }
 
-impl fmt::Display for SkippedKeys {
+impl fmt::Display for UnindexedKeyCount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.count {
             count if self.exact => write!(f, "{count}"),
@@ -153,7 +153,7 @@ impl IndexCommand {
         &self,
         client: &Client,
         timeout: Option<Duration>,
-        out: &mut Out,
+        out: &mut CommandOutput,
     ) -> Result<(), Failure> {
         match self {
             Self::Create {
@@ -183,12 +183,12 @@ impl IndexCommand {
             Self::List { bucket } => list(client, bucket, out).await,
             Self::Wait { bucket, name } => {
                 wait_for_build(client, bucket, name, timeout).await?;
-                let skipped = SkippedKeys::count_skipped_keys(client, bucket, name).await;
+                let skipped = UnindexedKeyCount::count_unindexed_keys(client, bucket, name).await;
                 out.print(
                     json!({ "bucket": bucket, "name": name, "built": true, "skipped": skipped }),
                     || {
                         let mut lines = vec![format!("{name} is built")];
-                        lines.extend(skipped.skipped_keys_advice(bucket, name));
+                        lines.extend(skipped.unindexed_keys_advice(bucket, name));
                         lines
                     },
                 )
@@ -204,12 +204,12 @@ impl IndexCommand {
     }
 }
 
-async fn list(client: &Client, bucket: &str, out: &mut Out) -> Result<(), Failure> {
+async fn list(client: &Client, bucket: &str, out: &mut CommandOutput) -> Result<(), Failure> {
     let indexes = client.admin().bucket(bucket).await?.indexes;
     let status = client.admin().status().await?;
     let counts = indexes
         .iter()
-        .map(|index| SkippedKeys::count_skipped_keys(client, bucket, &index.name));
+        .map(|index| UnindexedKeyCount::count_unindexed_keys(client, bucket, &index.name));
     let counted: Vec<_> = indexes.iter().zip(join_all(counts).await).collect();
     let shown = counted.iter().map(|(index, skipped)| {
         let building = running_index_builds(&status, bucket, &index.name);
@@ -229,14 +229,14 @@ async fn list(client: &Client, bucket: &str, out: &mut Out) -> Result<(), Failur
                 format_build_progress(&running_index_builds(&status, bucket, &index.name)),
             ]
         });
-        let mut lines = table(
+        let mut lines = format_table(
             ["INDEX", "FIELD", "KIND", "SKIPPED", "STATE"].map(Left),
             rows,
         );
         lines.extend(
             counted
                 .iter()
-                .filter_map(|(index, skipped)| skipped.skipped_keys_advice(bucket, &index.name)),
+                .filter_map(|(index, skipped)| skipped.unindexed_keys_advice(bucket, &index.name)),
         );
         lines
     })

@@ -16,10 +16,10 @@ use quorate_wire::{ClusterStatus, NodeStatus, SiteLag};
 use crate::cli::{
     failure::Failure,
     terminal::{
-        output::Out,
+        output::CommandOutput,
         table::{
             Column::{Left, LeftIfUsed, Right},
-            table,
+            format_table,
         },
         watch::{self, RenderedOutput},
     },
@@ -37,7 +37,11 @@ pub(crate) struct StatusArgs {
 }
 
 impl StatusArgs {
-    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+    pub(crate) async fn run(
+        &self,
+        client: &Client,
+        out: &mut CommandOutput,
+    ) -> Result<(), Failure> {
         let fetch = async || {
             let admin = client.admin();
             let status = admin.status().await?;
@@ -112,7 +116,7 @@ fn node_table(nodes: &[NodeStatus]) -> Vec<String> {
             own(node.version.clone().unwrap_or_default()),
         ]
     });
-    table(columns, rows)
+    format_table(columns, rows)
 }
 
 /// Returns a table of the replication lag between sites. Empty for a single-site cluster.
@@ -142,7 +146,7 @@ fn site_lag_table(sites: &[SiteView<'_>]) -> Vec<String> {
             lags.unwrap_or_else(|| "-".to_owned()),
         ]
     });
-    table([Left("SITE"), Left("UP"), Left("BEHIND")], rows)
+    format_table([Left("SITE"), Left("UP"), Left("BEHIND")], rows)
 }
 
 /// Returns a row for each zone, and for each node that needs attention.
@@ -159,7 +163,7 @@ fn summary_tables(nodes: &[NodeStatus]) -> Vec<String> {
 
 fn status_lines(status: &ClusterStatus, health: &ClusterHealth, lists_all: bool) -> Vec<String> {
     let nodes = &status.nodes;
-    let is_summary = !lists_all && nodes.len() > summary::ROWS_MAX;
+    let is_summary = !lists_all && nodes.len() > summary::NODE_ROWS_MAX;
     let shorten = |lines: Vec<(&str, String)>| {
         if is_summary {
             summary::merge_similar_lines(lines)

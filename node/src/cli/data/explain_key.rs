@@ -9,8 +9,8 @@ use crate::cli::{
     failure::Failure,
     terminal::{
         input::ArgumentEncoding,
-        output::Out,
-        quoting::{format_field_conflicts, show_key_and_sort},
+        output::CommandOutput,
+        quoting::{format_field_conflicts, format_key_and_sort},
     },
 };
 
@@ -24,7 +24,11 @@ pub(crate) struct ExplainArgs {
 }
 
 impl ExplainArgs {
-    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+    pub(crate) async fn run(
+        &self,
+        client: &Client,
+        out: &mut CommandOutput,
+    ) -> Result<(), Failure> {
         let key = self.target.decode_key_and_sort(&self.encoding)?;
         let reply = client
             .admin()
@@ -37,7 +41,7 @@ impl ExplainArgs {
 }
 
 fn format_explanation(key: &Name, reply: &Explanation) -> Vec<String> {
-    let key = show_key_and_sort(key);
+    let key = format_key_and_sort(key);
     let token = reply.token;
     let partition = reply.partition;
     let mut lines = vec![format!(

@@ -13,17 +13,17 @@ use tokio::{
     time::sleep,
 };
 
-use self::watchdog::{CommandUnderLock, ExitReport, Watchdog};
+use self::watchdog::{CommandExitReport, CommandUnderLock, Watchdog};
 use crate::cli::{
     failure::Failure,
     terminal::{
-        output::print_note,
-        signals::{self, Signals},
+        output::print_to_stderr,
+        signals::{self, SignalListener},
     },
 };
 
 /// The delay before "waiting for the lock" is printed.
-const WAIT_NOTICE_AFTER: Duration = Duration::from_secs(1);
+const WAITING_MESSAGE_DELAY: Duration = Duration::from_secs(1);
 /// The longest time between SIGTERM and SIGKILL, when a command must be stopped.
 const KILL_GRACE_MAX: Duration = Duration::from_secs(10);
 
@@ -49,7 +49,7 @@ pub(crate) struct LockArgs {
 
 impl LockArgs {
     pub(super) async fn run(&self, client: &Client) -> Result<u8, Failure> {
-        let mut signals = Signals::install_handlers()?;
+        let mut signals = SignalListener::install_handlers()?;
         let lock = tokio::select! {
             lock = self.acquire(client) => lock?,
             signal = signals.wait_for_signal() => return Ok(signals::exit_code_for_signal(signal)),
@@ -77,13 +77,13 @@ impl LockArgs {
             .holder(holder)
             .lease(self.lease);
         let time_out = async {
-            sleep(WAIT_NOTICE_AFTER).await;
-            print_note("waiting for the lock");
+            sleep(WAITING_MESSAGE_DELAY).await;
+            print_to_stderr("waiting for the lock");
             // Acquiring even a free lock takes time, so a shorter `--wait` is rounded up to the delay above.
             sleep(
                 self.wait
                     .unwrap_or(Duration::MAX)
-                    .saturating_sub(WAIT_NOTICE_AFTER),
+                    .saturating_sub(WAITING_MESSAGE_DELAY),
             )
             .await;
         };
@@ -98,7 +98,7 @@ impl LockArgs {
     async fn supervise_command(
         &self,
         lock: &LockGuard,
-        signals: &mut Signals,
+        signals: &mut SignalListener,
     ) -> Result<u8, Failure> {
         let mut child_ended = signal(SignalKind::child())?;
         let mut held_until = raw::lock_deadline(lock);
@@ -121,12 +121,12 @@ impl LockArgs {
             }
         }
         match watchdog.stop_and_wait() {
-            ExitReport::Ended(code) => Ok(code),
-            ExitReport::NotStarted(why) => Err(Failure::usage(format!(
+            CommandExitReport::Ended(code) => Ok(code),
+            CommandExitReport::NotStarted(why) => Err(Failure::usage(format!(
                 "{}: {why}",
                 self.command[0].display()
             ))),
-            ExitReport::Stopped => Err(Failure::new(
+            CommandExitReport::Stopped => Err(Failure::new(
                 ErrorCode::Conflict,
                 "the lock may be lost, so the command was stopped",
             )),

@@ -15,8 +15,8 @@ use crate::cli::{
     failure::Failure,
     terminal::{
         input::{ArgumentEncoding, non_option_value_parser},
-        output::{Out, OutputFormat, print_note},
-        quoting::{format_field_conflicts, show_key, show_key_and_sort},
+        output::{CommandOutput, OutputFormat, print_to_stderr},
+        quoting::{format_field_conflicts, format_key, format_key_and_sort},
     },
 };
 
@@ -91,7 +91,11 @@ pub(crate) struct FindByIndexArgs {
 }
 
 impl CollectionItemsArgs {
-    pub(super) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+    pub(super) async fn run(
+        &self,
+        client: &Client,
+        out: &mut CommandOutput,
+    ) -> Result<(), Failure> {
         let key = self.query.encoding.decode_argument(&self.key)?;
         let query = self.query.apply_options(client.items(&self.bucket, &key))?;
         if !self.delete {
@@ -130,7 +134,11 @@ impl CollectionItemsArgs {
 }
 
 impl FindByIndexArgs {
-    pub(super) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+    pub(super) async fn run(
+        &self,
+        client: &Client,
+        out: &mut CommandOutput,
+    ) -> Result<(), Failure> {
         self.query.reject_empty_bounds()?;
         let mut query = self
             .query
@@ -146,9 +154,9 @@ impl FindByIndexArgs {
             .await?;
         if !self.skipped
             && out.format() == OutputFormat::Table
-            && self.index_has_skipped_keys(client).await
+            && self.has_unindexed_keys(client).await
         {
-            print_note(
+            print_to_stderr(
                 "the index has skipped some values, so keys may be missing from the result; use \
                  --skipped to list them",
             );
@@ -156,7 +164,7 @@ impl FindByIndexArgs {
         Ok(())
     }
 
-    async fn index_has_skipped_keys(&self, client: &Client) -> bool {
+    async fn has_unindexed_keys(&self, client: &Client) -> bool {
         let mut query = client.find(&self.bucket, &self.index).skipped().limit(1);
         if let Some(r) = self.query.r {
             query = query.r(r);
@@ -213,7 +221,7 @@ impl QueryArgs {
         &self,
         mut query: Query,
         source: &QuerySource,
-        out: &mut Out,
+        out: &mut CommandOutput,
     ) -> Result<(), Failure> {
         let limit = self.limit.unwrap_or(u64::MAX);
         let mut progress = QueryProgressPrinter::new("counted");
@@ -243,14 +251,14 @@ impl QueryArgs {
             })?;
         }
         if let Some(cursor) = resume.filter(|_| out.format() == OutputFormat::Table) {
-            print_note(&format!("more may follow: --cursor {cursor}"));
+            print_to_stderr(&format!("more may follow: --cursor {cursor}"));
         }
         Ok(())
     }
 }
 
 #[derive(Serialize)]
-struct ItemLine<'a> {
+struct QueryItemJsonView<'a> {
     #[serde(flatten)]
     item: ItemView<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -262,10 +270,10 @@ fn print_page(
     source: &QuerySource,
     items: &[QueryItem],
     resume: Option<&str>,
-    out: &mut Out,
+    out: &mut CommandOutput,
 ) -> Result<(), Failure> {
     for (number, item) in (1..).zip(items) {
-        let json = || ItemLine {
+        let json = || QueryItemJsonView {
             item: ItemView::new(source, item),
             cursor: resume.filter(|_| number == items.len()),
         };
@@ -277,8 +285,10 @@ fn print_page(
 /// Returns the name of an item, its values and conflicts, separated by tabs. A set's member has no value.
 fn format_item(source: &QuerySource, item: &QueryItem) -> String {
     let name = match source {
-        QuerySource::Items(_) => show_key(&item.sort),
-        QuerySource::Index(_) => show_key_and_sort(&Name::new(item.key.clone(), item.sort.clone())),
+        QuerySource::Items(_) => format_key(&item.sort),
+        QuerySource::Index(_) => {
+            format_key_and_sort(&Name::new(item.key.clone(), item.sort.clone()))
+        }
     };
     let values = item
         .siblings
@@ -313,7 +323,7 @@ impl QueryProgressPrinter {
         self.count = count;
         if self.printed_at.elapsed() >= PROGRESS_INTERVAL {
             self.printed_at = Instant::now();
-            print_note(&format!("{count} {} so far", self.verb));
+            print_to_stderr(&format!("{count} {} so far", self.verb));
         }
     }
 }

@@ -19,8 +19,8 @@ use crate::cli::{
     failure::Failure,
     terminal::{
         input::ArgumentEncoding,
-        output::{Out, OutputFormat, print_note},
-        quoting::show_key_and_sort,
+        output::{CommandOutput, OutputFormat, print_to_stderr},
+        quoting::format_key_and_sort,
     },
 };
 
@@ -83,7 +83,7 @@ impl GetArgs {
                         ErrorCode::UnknownOutcome,
                         format!(
                             "key {} has not changed within the --wait time",
-                            show_key_and_sort(key)
+                            format_key_and_sort(key)
                         ),
                     )
                 };
@@ -102,12 +102,16 @@ impl GetArgs {
     }
 
     /// Runs `get`. A missing key is not an error, but the exit code is 3.
-    pub(super) async fn run(&self, client: &Client, out: &mut Out) -> Result<u8, Failure> {
+    pub(super) async fn run(
+        &self,
+        client: &Client,
+        out: &mut CommandOutput,
+    ) -> Result<u8, Failure> {
         let bucket = &self.target.bucket;
         let key = self.target.decode_key_and_sort(&self.encoding)?;
         let got = self.read(client, &key).await?;
         if self.value {
-            let key = show_key_and_sort(&key);
+            let key = format_key_and_sort(&key);
             return match got.siblings.as_slice() {
                 [] => {
                     let message = format!("there is no key {key} in bucket {bucket:?}");
@@ -115,7 +119,7 @@ impl GetArgs {
                 }
                 [one] => {
                     if !one.conflicts.is_empty() {
-                        print_note(
+                        print_to_stderr(
                             "the document has conflicts; read it without --value to see them",
                         );
                     }
@@ -161,7 +165,11 @@ pub(crate) struct KeysArgs {
 }
 
 impl KeysArgs {
-    pub(super) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+    pub(super) async fn run(
+        &self,
+        client: &Client,
+        out: &mut CommandOutput,
+    ) -> Result<(), Failure> {
         let bucket = client.admin().bucket(&self.bucket).await?;
         let mut keys = client.bucket(&self.bucket).keys();
         keys = keys.prefix(self.prefix.as_bytes());
@@ -172,13 +180,13 @@ impl KeysArgs {
             left -= page.keys.len() as u64;
             for (key, sort) in page.keys.into_iter().zip(page.sorts) {
                 let name = Name { key, sort };
-                out.print_item(|| NameView::new(&name), || show_key_and_sort(&name))?;
+                out.print_item(|| NameView::new(&name), || format_key_and_sort(&name))?;
             }
             let Some(next) = page.next else { break };
             keys = keys.after(&next);
             if left == 0 && out.format() == OutputFormat::Table {
                 out.flush()?;
-                print_note("more keys may follow; raise --limit to see them");
+                print_to_stderr("more keys may follow; raise --limit to see them");
             }
         }
         out.flush()?;

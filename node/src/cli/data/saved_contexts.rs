@@ -20,11 +20,11 @@ use quorate_wire::{ErrorCode, Name};
 use crate::cli::{
     failure::Failure,
     files::{replace_file, state_dir},
-    terminal::quoting::{program_path, quote, show_key_and_sort},
+    terminal::quoting::{format_key_and_sort, program_path, quote_shell_argument},
 };
 
 /// When the file of remembered causal contexts reaches this many bytes, it is rewritten and cut to half.
-const CONTEXTS_BYTES_MAX: usize = 64 << 10;
+const CONTEXT_FILE_BYTES_MAX: usize = 64 << 10;
 
 /// The saved result of the user's last read or write of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,7 +60,7 @@ pub(crate) fn read_saved_context(
         client.cluster(),
         &key_hash(bucket, key),
     );
-    let shown = show_key_and_sort(key);
+    let shown = format_key_and_sort(key);
     let why = match found {
         Ok(SavedContext::Complete(context)) => return Ok(Some(context)),
         Ok(SavedContext::KeyAbsent) => return Ok(None),
@@ -72,9 +72,10 @@ pub(crate) fn read_saved_context(
             format!("the saved context for key {shown} belongs to another cluster")
         }
     };
-    let sort = (!key.sort.is_empty()).then(|| format!(" --sort {}", quote(&key.sort)));
-    let bucket = quote(bucket.as_bytes());
-    let key = quote(&key.key) + &sort.unwrap_or_default();
+    let sort =
+        (!key.sort.is_empty()).then(|| format!(" --sort {}", quote_shell_argument(&key.sort)));
+    let bucket = quote_shell_argument(bucket.as_bytes());
+    let key = quote_shell_argument(&key.key) + &sort.unwrap_or_default();
     let message = format!(
         "{why}: read it first, with {} get {bucket} {key}",
         program_path()
@@ -156,10 +157,10 @@ fn append_context_line(
     let file = file.create(true).append(true).mode(0o600).open(path);
     let mut file = file?;
     file.write_all(line.as_bytes())?;
-    if file.metadata()?.len() <= CONTEXTS_BYTES_MAX as u64 {
+    if file.metadata()?.len() <= CONTEXT_FILE_BYTES_MAX as u64 {
         return Ok(());
     }
-    let kept = keep_newest_line_per_key(&fs::read_to_string(path)?, CONTEXTS_BYTES_MAX / 2);
+    let kept = keep_newest_line_per_key(&fs::read_to_string(path)?, CONTEXT_FILE_BYTES_MAX / 2);
     replace_file(path, kept.as_bytes(), 0o600)
 }
 
@@ -266,7 +267,7 @@ mod tests {
         let last = key_hash("b", &"last".into());
         append_context_line(&path, 1, &last, &context).unwrap();
         let text = fs::read_to_string(&path).unwrap();
-        assert!(text.len() <= CONTEXTS_BYTES_MAX, "{}", text.len());
+        assert!(text.len() <= CONTEXT_FILE_BYTES_MAX, "{}", text.len());
         assert!(text.lines().all(|line| line.split(' ').count() == 3));
         assert_eq!(find_saved_context(&text, 1, &last), Ok(context));
         let mode = fs::metadata(&path).unwrap().permissions().mode();

@@ -5,16 +5,22 @@ use quorate_client::Context;
 use quorate_server::view::text_formats::{format_value, hex, rfc3339};
 use quorate_wire::{GetReply, Name, Version, WriteReply};
 
-use crate::cli::terminal::quoting::{format_field_conflicts, program_path, quote};
+use crate::cli::terminal::quoting::{format_field_conflicts, program_path, quote_shell_argument};
 
 /// Returns the two commands that read the siblings of a key and replace them with one value.
 fn sibling_resolution_commands(bucket: &str, name: &Name) -> [String; 2] {
     let program = program_path();
-    let bucket = quote(bucket.as_bytes());
+    let bucket = quote_shell_argument(bucket.as_bytes());
     // Make the name usable as command-line arguments: use hex if it contains a NUL byte, and put `--`
     // before a key that begins with a dash.
     let is_hex = name.key.contains(&0) || name.sort.contains(&0);
-    let shown = |bytes: &[u8]| if is_hex { hex(bytes) } else { quote(bytes) };
+    let shown = |bytes: &[u8]| {
+        if is_hex {
+            hex(bytes)
+        } else {
+            quote_shell_argument(bytes)
+        }
+    };
     let (before, merged) = match name.key.first() {
         _ if is_hex => ("--hex ", "'<merged value in hex>'"),
         Some(b'-') => ("-- ", "'<merged value>'"),

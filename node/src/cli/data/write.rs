@@ -10,13 +10,13 @@ use super::{
     key_args::KeyArgs,
     saved_contexts::{self, SavedContext, parse_context},
     text_output::{context_line, format_sibling_values, format_write_reply},
-    write_options::{WriteOptions, send},
+    write_options::{WriteOptions, send_with_op_id},
 };
 use crate::cli::{
     failure::Failure,
     terminal::{
         input::{ArgumentEncoding, ValueSourceArgs},
-        output::{Out, OutputFormat, print_note},
+        output::{CommandOutput, OutputFormat, print_to_stderr},
     },
 };
 
@@ -62,7 +62,11 @@ impl PutArgs {
         self.source.reads_stdin(self.value.as_deref())
     }
 
-    pub(super) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+    pub(super) async fn run(
+        &self,
+        client: &Client,
+        out: &mut CommandOutput,
+    ) -> Result<(), Failure> {
         let bucket = self.target.bucket.as_str();
         let key = &self.target.decode_key_and_sort(&self.source.encoding)?;
         let put = client.put(
@@ -76,7 +80,9 @@ impl PutArgs {
         let (put, seen) = self
             .options
             .apply_to_write(put, |text| parse_context(text, client, bucket, key))?;
-        self.options.send(client, bucket, key, put, seen, out).await
+        self.options
+            .send_and_print(client, bucket, key, put, seen, out)
+            .await
     }
 }
 
@@ -102,7 +108,11 @@ impl PatchArgs {
         self.source.reads_stdin(self.value.as_deref())
     }
 
-    pub(super) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+    pub(super) async fn run(
+        &self,
+        client: &Client,
+        out: &mut CommandOutput,
+    ) -> Result<(), Failure> {
         let bucket = self.target.bucket.as_str();
         let key = &self.target.decode_key_and_sort(&self.source.encoding)?;
         let patch = client.patch(
@@ -115,7 +125,7 @@ impl PatchArgs {
             .options
             .apply_to_write(self.expiry.apply_ttl(patch), parse)?;
         self.options
-            .send(client, bucket, key, patch, seen, out)
+            .send_and_print(client, bucket, key, patch, seen, out)
             .await
     }
 }
@@ -134,13 +144,17 @@ pub(crate) struct RenewTtlArgs {
 }
 
 impl RenewTtlArgs {
-    pub(super) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+    pub(super) async fn run(
+        &self,
+        client: &Client,
+        out: &mut CommandOutput,
+    ) -> Result<(), Failure> {
         let bucket = self.target.bucket.as_str();
         let key = &self.target.decode_key_and_sort(&self.encoding)?;
         let renew = self.expiry.apply_ttl(client.bucket(bucket).renew(&key.key));
         let (renew, _) = (self.options)
             .apply_to_write(renew, |text| parse_context(text, client, bucket, key))?;
-        let written = send(renew.sort(&key.sort), self.options.op_id, "").await?;
+        let written = send_with_op_id(renew.sort(&key.sort), self.options.op_id, "").await?;
         // In a siblings bucket the response includes the value. We print it, so its context is safe to save.
         let seen = if written.unread_context.is_some() {
             SavedContext::UnseenSiblings
@@ -182,7 +196,11 @@ pub(crate) struct DeleteArgs {
 }
 
 impl DeleteArgs {
-    pub(super) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+    pub(super) async fn run(
+        &self,
+        client: &Client,
+        out: &mut CommandOutput,
+    ) -> Result<(), Failure> {
         let key = self.target.decode_key_and_sort(&self.encoding)?;
         self.options
             .delete(client, &self.target.bucket, &key, self.blind, out)
@@ -193,7 +211,7 @@ impl DeleteArgs {
             && out.format() == OutputFormat::Table
             && items.next().await.is_some_and(|item| item.is_ok())
         {
-            print_note(
+            print_to_stderr(
                 "the key still has items with sort keys; use `items --delete` to delete them",
             );
         }
@@ -229,7 +247,11 @@ pub(crate) struct IncrementArgs {
 }
 
 impl IncrementArgs {
-    pub(super) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+    pub(super) async fn run(
+        &self,
+        client: &Client,
+        out: &mut CommandOutput,
+    ) -> Result<(), Failure> {
         let bucket = &self.target.bucket;
         let key = &self.target.decode_key_and_sort(&self.encoding)?;
         let mut write = client
@@ -245,7 +267,7 @@ impl IncrementArgs {
         if let Some(id) = self.op_id.filter(|_| self.retry) {
             write = write.again(id);
         }
-        let written = send(write, self.op_id, " --retry").await?;
+        let written = send_with_op_id(write, self.op_id, " --retry").await?;
         out.print(WriteView::new(bucket, key, &written), || {
             let sum = written.number.iter().map(i64::to_string);
             sum.chain(format_write_reply(bucket, key, &written))
@@ -276,7 +298,11 @@ impl AppendArgs {
         self.source.reads_stdin(self.value.as_deref())
     }
 
-    pub(super) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+    pub(super) async fn run(
+        &self,
+        client: &Client,
+        out: &mut CommandOutput,
+    ) -> Result<(), Failure> {
         let bucket = &self.target.bucket;
         let key = &self.target.decode_key_and_sort(&self.source.encoding)?;
         let value = self.source.read_value(self.value.as_deref())?;
@@ -284,7 +310,7 @@ impl AppendArgs {
             .bucket(bucket)
             .append(&key.key, value)
             .sort(&key.sort);
-        let written = send(write, self.op_id, "").await?;
+        let written = send_with_op_id(write, self.op_id, "").await?;
         out.print(WriteView::new(bucket, key, &written), || {
             format_write_reply(bucket, key, &written)
         })
@@ -319,7 +345,7 @@ impl SetMemberArgs {
     pub(super) async fn add_set_member(
         &self,
         client: &Client,
-        out: &mut Out,
+        out: &mut CommandOutput,
     ) -> Result<(), Failure> {
         let bucket = self.bucket.as_str();
         let key = &self.decode_key_and_member()?;
@@ -327,13 +353,15 @@ impl SetMemberArgs {
         let (add, seen) = self
             .options
             .apply_to_write(add, |text| parse_context(text, client, bucket, key))?;
-        self.options.send(client, bucket, key, add, seen, out).await
+        self.options
+            .send_and_print(client, bucket, key, add, seen, out)
+            .await
     }
 
     pub(super) async fn remove_set_member(
         &self,
         client: &Client,
-        out: &mut Out,
+        out: &mut CommandOutput,
     ) -> Result<(), Failure> {
         self.options
             .delete(

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::cli::{
     failure::Failure,
-    terminal::{output::Out, quoting::show_key_and_sort},
+    terminal::{output::CommandOutput, quoting::format_key_and_sort},
 };
 
 /// The options of all writes.
@@ -95,14 +95,14 @@ impl WriteOptions {
     }
 
     /// Sends a put or a delete, saves its context, and prints the response.
-    pub(super) async fn send<Kind>(
+    pub(super) async fn send_and_print<Kind>(
         &self,
         client: &Client,
         bucket: &str,
         key: &Name,
         mut write: Write<Kind>,
         seen: Option<Context>,
-        out: &mut Out,
+        out: &mut CommandOutput,
     ) -> Result<(), Failure> {
         // An id in the library's format comes from the error message of an earlier attempt.
         if let Some(id) = self.op_id
@@ -112,7 +112,7 @@ impl WriteOptions {
             write = write.again(id);
         }
         let context = seen.map(|seen| format!(" --context {}", seen.to_text()));
-        let written = send(
+        let written = send_with_op_id(
             write.sort(&key.sort),
             self.op_id,
             &context.unwrap_or_default(),
@@ -136,7 +136,7 @@ impl WriteOptions {
         bucket: &str,
         key: &Name,
         blind: bool,
-        out: &mut Out,
+        out: &mut CommandOutput,
     ) -> Result<(), Failure> {
         let info = if blind {
             Some(client.admin().bucket(bucket).await?)
@@ -154,7 +154,7 @@ impl WriteOptions {
             // Fail if `--context last` finds no context. The delete would otherwise read the key
             // itself, and remove versions that the user has never seen.
             context.map(Some).ok_or_else(|| {
-                let key = show_key_and_sort(key);
+                let key = format_key_and_sort(key);
                 let message = format!(
                     "your last request for key {key} found no value, so there is nothing to \
                      delete; read the key again first"
@@ -186,13 +186,14 @@ impl WriteOptions {
                 seen = Some(context);
             }
         }
-        self.send(client, bucket, key, delete, seen, out).await
+        self.send_and_print(client, bucket, key, delete, seen, out)
+            .await
     }
 }
 
 /// Sends a write, with the user's `--op-id` if given. `retry_flags` are the other options that the error
 /// message suggests for a retry.
-pub(super) async fn send<Kind>(
+pub(super) async fn send_with_op_id<Kind>(
     mut write: Write<Kind>,
     op_id: Option<OpId>,
     retry_flags: &str,

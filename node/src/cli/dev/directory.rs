@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_ring::{MAIN_SITE, Member, SiteCounts};
+use quorate_ring::{DEFAULT_SITE_NAME, Member, SiteCounts};
 use quorate_server::{
     config::{EngineSetting, MemberConfig},
     simulated_network::partition::PartitionSides,
@@ -34,7 +34,7 @@ use crate::cli::{
 };
 
 const PROFILE_FILE: &str = "client.toml";
-const INCOMPLETE_MARKER: &str = ".incomplete";
+const INCOMPLETE_MARKER_FILE: &str = ".incomplete";
 const LOCK_FILE: &str = ".lock";
 const TOKEN_FILE: &str = "http.token";
 /// The maximum number of nodes in a new dev cluster.
@@ -55,7 +55,7 @@ fn node_counts_by_site(nodes: &[DevNode]) -> Option<SiteCounts> {
         .into_iter()
         .map(|(site, own)| format!("{site}={}", own.len()));
     let counts = counts.collect::<Vec<_>>().join(",").parse().ok();
-    counts.filter(|_| nodes.iter().any(|node| node.site != MAIN_SITE))
+    counts.filter(|_| nodes.iter().any(|node| node.site != DEFAULT_SITE_NAME))
 }
 
 /// Returns the `node.toml` line that simulates latency between sites.
@@ -181,7 +181,9 @@ impl DevTopology {
         let sites = self.sites.iter().flat_map(SiteCounts::iter);
         let mut node_sites =
             sites.flat_map(|(site, count)| std::iter::repeat_n(site, count.into()));
-        node_sites.nth(usize::from(number) - 1).unwrap_or(MAIN_SITE)
+        node_sites
+            .nth(usize::from(number) - 1)
+            .unwrap_or(DEFAULT_SITE_NAME)
     }
 
     fn zone_of_node(&self, number: u16) -> String {
@@ -214,11 +216,11 @@ impl DevTopology {
 }
 
 /// Ensures that only one process at a time creates or starts a cluster in a directory.
-pub(super) struct DevLock {
+pub(super) struct DevDirectoryLock {
     _file: File,
 }
 
-impl DevLock {
+impl DevDirectoryLock {
     /// Locks the directory, and creates it if necessary.
     pub(super) fn acquire(dir: &Path) -> Result<Self, Failure> {
         let problem = |error: io::Error| Failure::usage(format!("{}: {error}", dir.display()));
@@ -275,7 +277,7 @@ impl DevDirectory {
 
     /// Creates the files of a new cluster.
     pub(super) fn create(dir: &Path, topology: &DevTopology) -> Result<Self, Failure> {
-        let marker = dir.join(INCOMPLETE_MARKER);
+        let marker = dir.join(INCOMPLETE_MARKER_FILE);
         if marker.exists() {
             remove_cluster_files(dir)?;
         }
@@ -367,7 +369,7 @@ impl DevDirectory {
         let ca = self.dir.join("ca");
         pki::issue_node_certificate(&ca, &hosts, &home.join("tls"), &format!("n{number}"), None)?;
         let NodePorts { quic, http, redis } = ports;
-        let cut = network_partition::CUT_FILE;
+        let cut = network_partition::NETWORK_PARTITION_FILE;
         let tls = toml_snippets::TLS_SECTION;
         let text = format!(
             "name = \"n{number}\"\nlisten = \"127.0.0.1:{quic}\"\n\
@@ -472,7 +474,7 @@ impl DevDirectory {
 fn remove_cluster_files(dir: &Path) -> Result<(), Failure> {
     let profile = dir.join(PROFILE_FILE);
     if profile.exists() {
-        File::create(dir.join(INCOMPLETE_MARKER))?;
+        File::create(dir.join(INCOMPLETE_MARKER_FILE))?;
         fs::remove_file(profile)?;
     }
     let mut marked = None;
@@ -481,7 +483,7 @@ fn remove_cluster_files(dir: &Path) -> Result<(), Failure> {
         if entry.file_name() == LOCK_FILE {
             continue;
         }
-        if entry.file_name() == INCOMPLETE_MARKER {
+        if entry.file_name() == INCOMPLETE_MARKER_FILE {
             marked = Some(entry.path());
         } else if entry.file_type()?.is_dir() {
             fs::remove_dir_all(entry.path())?;

@@ -14,7 +14,7 @@ use super::node::{DevNode, group_by_site};
 use crate::cli::{failure::Failure, files::replace_file};
 
 /// The name of the file, in the dev cluster's directory, that describes the simulated network partitions.
-pub(super) const CUT_FILE: &str = "cut";
+pub(super) const NETWORK_PARTITION_FILE: &str = "cut";
 /// The name of the file that lists the addresses of each site or zone, between which packets are delayed.
 pub(super) const SITES_FILE: &str = "sites";
 
@@ -66,7 +66,7 @@ impl DevNetwork {
     pub(super) fn fully_connected(dir: &Path) -> Result<Self, Failure> {
         let nodes = DevNode::read_all_nodes(dir)?;
         Ok(Self {
-            file: dir.join(CUT_FILE),
+            file: dir.join(NETWORK_PARTITION_FILE),
             sides: vec![nodes.iter().map(|node| node.quic).collect()],
             nodes,
         })
@@ -78,7 +78,7 @@ impl DevNetwork {
         if let Some(node) = network.nodes.iter().find(|node| !node.can_be_cut) {
             return Err(Failure::usage(format!(
                 "nothing was cut, because {} is not configured for simulated network partitions: \
-                 add dev_cut_file = \"../{CUT_FILE}\" at the top of its node.toml, and restart it",
+                 add dev_cut_file = \"../{NETWORK_PARTITION_FILE}\" at the top of its node.toml, and restart it",
                 node.name
             )));
         }
@@ -134,7 +134,7 @@ impl DevNetwork {
     }
 
     /// Returns the names of the nodes on each side of the simulated network partition.
-    pub(super) fn names_by_side(&self) -> Vec<Vec<&str>> {
+    pub(super) fn node_names_by_partition_side(&self) -> Vec<Vec<&str>> {
         let names = self.sides.iter().map(|side| {
             let nodes = self.nodes.iter().filter(|node| side.contains(&node.quic));
             nodes.map(|node| node.name.as_str()).collect()
@@ -149,7 +149,7 @@ impl DevNetwork {
             return "the network is whole".to_owned();
         }
         let sides: Vec<String> = self
-            .names_by_side()
+            .node_names_by_partition_side()
             .iter()
             .map(|side| side.join(" "))
             .collect();

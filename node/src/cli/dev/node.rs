@@ -15,7 +15,7 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
-use quorate_ring::MAIN_SITE;
+use quorate_ring::DEFAULT_SITE_NAME;
 use quorate_server::{config::EngineSetting, view::text_formats::parse_duration};
 use quorate_wire::{ConditionKind, ErrorCode};
 
@@ -121,7 +121,7 @@ impl DevNode {
             quic: address("listen")?,
             http: address("http")?,
             redis: address("redis")?,
-            site: field("site").unwrap_or(MAIN_SITE).to_owned(),
+            site: field("site").unwrap_or(DEFAULT_SITE_NAME).to_owned(),
             delay: delay
                 .map(parse_duration)
                 .transpose()
@@ -314,7 +314,7 @@ impl DevNode {
         probe().unwrap_or(false)
     }
 
-    pub(super) async fn control_process(&self, action: &str) -> Result<(), Failure> {
+    pub(super) async fn apply_process_action(&self, action: &str) -> Result<(), Failure> {
         let running = || {
             let gone = || Failure::usage(format!("{} is not running", self.name));
             self.pid().ok_or_else(gone)

@@ -9,7 +9,7 @@ use clap::{Command as Grammar, Subcommand as _};
 
 use crate::cli::{
     arguments::ShellOrManualCommand, bulk::BulkCommand, cluster::ClusterCommand, data::DataCommand,
-    maintenance::MaintenanceCommand, node_setup::NodeCommand,
+    maintenance::MaintenanceCommand, node_setup::NodeSetupCommand,
 };
 
 /// Returns whether a group declares the command with this name.
@@ -21,7 +21,7 @@ const GROUPS: [(&str, HasSubcommandFn); 6] = [
     ("Import, export and backup", BulkCommand::has_subcommand),
     ("Buckets, cluster and ring", ClusterCommand::has_subcommand),
     ("Maintenance", MaintenanceCommand::has_subcommand),
-    ("Running nodes", NodeCommand::has_subcommand),
+    ("Running nodes", NodeSetupCommand::has_subcommand),
     ("Shell and manual", ShellOrManualCommand::has_subcommand),
 ];
 

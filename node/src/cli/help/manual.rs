@@ -14,7 +14,7 @@ use crate::cli::{
     cluster::{ClusterCommand, RingCommand},
     failure::Failure,
     help_examples::extract_examples,
-    terminal::output::{Out, print_note},
+    terminal::output::{CommandOutput, print_to_stderr},
 };
 
 /// Returns the grammar of the command line, with its help texts.
@@ -73,7 +73,7 @@ fn visible_subcommands<'a>(outer: &'a Grammar, path: &str) -> Vec<(String, &'a G
 }
 
 impl ManualCommand {
-    pub(crate) fn run(&self, out: &mut Out) -> Result<(), Failure> {
+    pub(crate) fn run(&self, out: &mut CommandOutput) -> Result<(), Failure> {
         match self {
             Self::Cheat => print_cheat_sheet(out),
             Self::Completions { shell } => {
@@ -85,7 +85,7 @@ impl ManualCommand {
                 fs::create_dir_all(dir).map_err(|error| cannot_write_error(dir, &error))?;
                 let written = clap_mangen::generate_to(build_clap_command(), dir);
                 written.map_err(|error| cannot_write_error(dir, &error))?;
-                print_note(&format!(
+                print_to_stderr(&format!(
                     "wrote the manual to {0}; man {0}/quorate.1 shows the first page",
                     dir.display()
                 ));
@@ -100,7 +100,7 @@ fn cannot_write_error(dir: &std::path::Path, error: &io::Error) -> Failure {
 }
 
 /// Prints the description of each command, followed by its examples.
-fn print_cheat_sheet(out: &mut Out) -> Result<(), Failure> {
+fn print_cheat_sheet(out: &mut CommandOutput) -> Result<(), Failure> {
     let grammar = build_clap_command();
     out.begin_item_stream();
     for (name, command) in visible_subcommands(&grammar, "") {

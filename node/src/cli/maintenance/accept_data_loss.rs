@@ -10,7 +10,7 @@ use quorate_core::model::format_gate::LOST_RANGE_REPORTS_GATE;
 use quorate_wire::{ErrorCode, LossReport, LostRange, MaintenanceReply, MaintenanceRequest};
 use serde_json::json;
 
-use crate::cli::{failure::Failure, terminal::output::Out};
+use crate::cli::{failure::Failure, terminal::output::CommandOutput};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(100);
@@ -31,7 +31,7 @@ impl AcceptLossArgs {
         &self,
         client: &Client,
         timeout: Option<Duration>,
-        out: &mut Out,
+        out: &mut CommandOutput,
     ) -> Result<(), Failure> {
         let node = &self.node;
         let lost = send_accept_loss(client, node, &[]).await?.lost;

@@ -13,10 +13,10 @@ use serde_json::{Value, json};
 use crate::cli::{
     failure::Failure,
     terminal::{
-        output::{Out, print_note},
+        output::{CommandOutput, print_to_stderr},
         table::{
             Column::{Left, Right},
-            table,
+            format_table,
         },
     },
 };
@@ -104,7 +104,7 @@ impl NodeCompactionProgress {
 
 fn progress_table(nodes: &BTreeMap<String, NodeCompactionProgress>) -> Vec<String> {
     let columns = [Left("NODE"), Left("STEP"), Right("BEFORE"), Right("NOW")];
-    let mut lines = table(
+    let mut lines = format_table(
         columns,
         nodes.values().map(NodeCompactionProgress::table_row),
     );
@@ -122,7 +122,7 @@ impl CompactArgs {
         &self,
         client: &Client,
         timeout: Option<Duration>,
-        out: &mut Out,
+        out: &mut CommandOutput,
     ) -> Result<u8, Failure> {
         let until = Instant::now() + timeout.unwrap_or(DEFAULT_TIMEOUT);
         let mut nodes = BTreeMap::new();
@@ -171,7 +171,7 @@ impl CompactArgs {
             }
             let lines = progress_table(&nodes);
             if lines != printed {
-                print_note(&lines.join("\n"));
+                print_to_stderr(&lines.join("\n"));
                 printed = lines;
             }
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -3,7 +3,7 @@
 use quorate_client::Client;
 use serde_json::json;
 
-use crate::cli::{failure::Failure, terminal::output::Out};
+use crate::cli::{failure::Failure, terminal::output::CommandOutput};
 
 /// Stop a node from serving clients before a restart, or let it serve them again.
 #[derive(Debug, clap::Args)]
@@ -16,7 +16,11 @@ pub(crate) struct DrainArgs {
 }
 
 impl DrainArgs {
-    pub(super) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+    pub(super) async fn run(
+        &self,
+        client: &Client,
+        out: &mut CommandOutput,
+    ) -> Result<(), Failure> {
         if self.undo {
             client.admin().undrain(&self.node).await?;
         } else {

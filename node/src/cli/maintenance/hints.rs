@@ -8,10 +8,10 @@ use serde_json::{Value, json};
 use crate::cli::{
     failure::Failure,
     terminal::{
-        output::Out,
+        output::CommandOutput,
         table::{
             Column::{Left, Right},
-            table,
+            format_table,
         },
         watch::{self, RenderedOutput},
     },
@@ -26,7 +26,11 @@ pub(crate) struct HintsArgs {
 }
 
 impl HintsArgs {
-    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+    pub(crate) async fn run(
+        &self,
+        client: &Client,
+        out: &mut CommandOutput,
+    ) -> Result<(), Failure> {
         let fetch = async || {
             let reply = client.admin().hints().await?;
             Ok(RenderedOutput {
@@ -90,7 +94,7 @@ fn hints_table(reply: &HintsReport) -> Vec<String> {
                 hints.trouble.clone().unwrap_or_default(),
             ]
         });
-        lines.extend(table(columns, rows));
+        lines.extend(format_table(columns, rows));
     }
     lines.extend(reply.reasons.iter().map(|reason| format!("! {reason}")));
     lines

@@ -9,10 +9,10 @@ use quorate_wire::{ConvergenceTracker, ErrorCode, PairStatus, RepairReport};
 use crate::cli::{
     failure::Failure,
     terminal::{
-        output::Out,
+        output::CommandOutput,
         table::{
             Column::{Left, Right},
-            table,
+            format_table,
         },
         watch::WaitReasonPrinter,
     },
@@ -74,7 +74,7 @@ fn replica_sync_table(reply: &RepairReport) -> Vec<String> {
             pair.trouble.clone().unwrap_or_default(),
         ]
     });
-    table(columns, rows)
+    format_table(columns, rows)
 }
 
 fn unresponsive_node_lines(reply: &RepairReport) -> impl Iterator<Item = String> {
@@ -101,7 +101,7 @@ fn unfinished_repair_reasons(reply: &RepairReport) -> Vec<String> {
 
 /// Clears `done` on the replica pairs that last agreed more than `age` ago, and returns whether any changed.
 /// This is needed because a node that missed the repair request, or has restarted, also reports `done`.
-fn reset_outdated_comparisons(reply: &mut RepairReport, age: Duration) -> bool {
+fn mark_stale_comparisons_pending(reply: &mut RepairReport, age: Duration) -> bool {
     let mut found = false;
     for pair in &mut reply.pairs {
         if pair
@@ -126,7 +126,7 @@ impl RepairArgs {
         &self,
         client: &Client,
         timeout: Option<Duration>,
-        out: &mut Out,
+        out: &mut CommandOutput,
     ) -> Result<(), Failure> {
         let began = Instant::now();
         let until = began + timeout.unwrap_or(REPAIR_TIMEOUT);
@@ -141,7 +141,7 @@ impl RepairArgs {
             });
         }
         loop {
-            let must_ask_again = reset_outdated_comparisons(&mut reply, began.elapsed());
+            let must_ask_again = mark_stale_comparisons_pending(&mut reply, began.elapsed());
             let pending = unfinished_repair_reasons(&reply);
             if pending.is_empty() {
                 return out.print(SyncView::new(&reply), || replica_sync_table(&reply));
@@ -171,7 +171,7 @@ async fn find_rebuilding_node(client: &Client) -> Result<Option<String>, Failure
 pub(crate) async fn wait_converged(
     client: &Client,
     timeout: Option<Duration>,
-    out: &mut Out,
+    out: &mut CommandOutput,
 ) -> Result<(), Failure> {
     let began = Instant::now();
     let until = began + timeout.unwrap_or(CONVERGENCE_TIMEOUT);
@@ -228,7 +228,7 @@ mod tests {
                 pairs: vec![pair],
                 ..RepairReport::default()
             };
-            let asks_again = reset_outdated_comparisons(&mut reply, Duration::from_secs(1));
+            let asks_again = mark_stale_comparisons_pending(&mut reply, Duration::from_secs(1));
             assert_eq!(
                 (unfinished_repair_reasons(&reply).is_empty(), asks_again),
                 (counts, !counts)

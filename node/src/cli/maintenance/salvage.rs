@@ -33,8 +33,8 @@ use crate::cli::{
     failure::Failure,
     terminal::{
         input::ArgumentEncoding,
-        output::Out,
-        quoting::{format_field_conflicts, show_key_and_sort},
+        output::CommandOutput,
+        quoting::{format_field_conflicts, format_key_and_sort},
     },
 };
 
@@ -167,7 +167,7 @@ impl SalvageRecordSource {
 }
 
 #[derive(Serialize)]
-struct QuarantineView<'a> {
+struct QuarantineListingJsonView<'a> {
     #[serde(flatten)]
     totals: Value,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -177,7 +177,7 @@ struct QuarantineView<'a> {
 }
 
 #[derive(Serialize)]
-struct QuarantineRowView<'a> {
+struct QuarantinedRecordJsonView<'a> {
     #[serde(flatten)]
     row: Value,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -197,7 +197,11 @@ struct RestoreAndDiscardCounts {
 }
 
 impl SalvageArgs {
-    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<u8, Failure> {
+    pub(crate) async fn run(
+        &self,
+        client: &Client,
+        out: &mut CommandOutput,
+    ) -> Result<u8, Failure> {
         let key = match &self.key {
             Some(key) => Some(Bytes::from(self.encoding.decode_argument(key)?)),
             None => None,
@@ -298,7 +302,7 @@ impl SalvageArgs {
         client: &Client,
         mut pages: SalvageRecordSource,
         key: Option<&Bytes>,
-        out: &mut Out,
+        out: &mut CommandOutput,
     ) -> Result<(), Failure> {
         let mut totals = QuarantineTotals::default();
         let mut listed = Vec::new();
@@ -327,7 +331,7 @@ impl SalvageArgs {
         });
         let more = totals.records - listed.len() as u64;
         out.print(
-            QuarantineView {
+            QuarantineListingJsonView {
                 totals: json,
                 listed: Some(listed),
                 report: report.as_ref(),
@@ -356,7 +360,7 @@ impl SalvageArgs {
         client: &Client,
         mut pages: SalvageRecordSource,
         key: Option<&Bytes>,
-        out: &mut Out,
+        out: &mut CommandOutput,
     ) -> Result<u8, Failure> {
         let mut counts = RestoreAndDiscardCounts::default();
         let mut has_match = false;
@@ -397,7 +401,7 @@ impl SalvageArgs {
             );
             return Err(Failure::new(ErrorCode::NotFound, message));
         }
-        let view = QuarantineView {
+        let view = QuarantineListingJsonView {
             totals: counts.to_json(&self.node),
             listed: None,
             report: report.as_ref(),
@@ -556,7 +560,7 @@ fn bucket_name(row: &QuarantineRow) -> &str {
     row.bucket.as_deref().unwrap_or_default()
 }
 
-fn record_key_name(row: &QuarantineRow) -> Name {
+fn record_key_and_sort(row: &QuarantineRow) -> Name {
     Name::new(row.key.clone(), row.sort.clone())
 }
 
@@ -569,7 +573,10 @@ fn quarantined_record_json(
     row: &QuarantineRow,
     states: &[QuarantinedVersionStatus],
 ) -> Box<RawValue> {
-    let mut json = view::to_json_value(BucketKeyView::new(bucket_name(row), &record_key_name(row)));
+    let mut json = view::to_json_value(BucketKeyView::new(
+        bucket_name(row),
+        &record_key_and_sort(row),
+    ));
     json["since"] = json!(rfc3339(row.since_ms));
     json["why"] = json!(quarantine_reason(row));
     json["bytes"] = json!(row.bytes);
@@ -583,7 +590,7 @@ fn quarantined_record_json(
         json
     });
     json["versions"] = versions.collect();
-    view::json_text(QuarantineRowView {
+    view::json_text(QuarantinedRecordJsonView {
         row: json,
         conflicts: ConflictsView::from_siblings(&row.versions),
     })
@@ -596,7 +603,7 @@ fn quarantined_record_lines(
     let bucket = row.bucket.as_deref().unwrap_or("(dropped)");
     let mut head = format!(
         "{bucket} {}   {}",
-        show_key_and_sort(&record_key_name(row)),
+        format_key_and_sort(&record_key_and_sort(row)),
         quarantine_reason(row)
     );
     if let Some(owner) = &row.hint_for {
@@ -621,8 +628,10 @@ fn quarantined_record_lines(
 
 impl RestoreAndDiscardCounts {
     fn add_failure(&mut self, row: &QuarantineRow, error: &ErrorBody) {
-        let mut json =
-            view::to_json_value(BucketKeyView::new(bucket_name(row), &record_key_name(row)));
+        let mut json = view::to_json_value(BucketKeyView::new(
+            bucket_name(row),
+            &record_key_and_sort(row),
+        ));
         json["code"] = json!(error.code.as_str());
         json["message"] = json!(error.message);
         if error.code == ErrorCode::UnknownBucket && bucket_name(row).contains('@') {

@@ -13,17 +13,17 @@ use serde_json::{Value, json};
 use crate::cli::{
     failure::Failure,
     terminal::{
-        output::Out,
+        output::CommandOutput,
         table::{
             Column::{Left, Right},
-            table,
+            format_table,
         },
         watch::WaitReasonPrinter,
     },
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-const CHECK_STORES_EVERY: Duration = Duration::from_secs(2);
+const CORRUPT_STORE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const DEFAULT_TIMEOUT: Duration = Duration::from_hours(24);
 
 /// Make every node check all its stored records, and repair corrupt ones.
@@ -71,7 +71,7 @@ fn scrub_status_table(rows: &[ScrubStatus]) -> Vec<String> {
             row.damaged.to_string(),
         ]
     });
-    let mut lines = table(columns, responded);
+    let mut lines = format_table(columns, responded);
     lines.extend(unresponsive_nodes(rows).map(|node| format!("{node} is not responding")));
     lines
 }
@@ -81,7 +81,7 @@ impl ScrubArgs {
         &self,
         client: &Client,
         timeout: Option<Duration>,
-        out: &mut Out,
+        out: &mut CommandOutput,
     ) -> Result<u8, Failure> {
         let until = Instant::now() + timeout.unwrap_or(DEFAULT_TIMEOUT);
         let mut rows = fetch_scrub_statuses(client, true).await?;
@@ -117,7 +117,7 @@ impl ScrubArgs {
                 };
                 format!("{name} has not refilled its gaps yet; see `quorate cluster status`")
             } else {
-                if checked.elapsed() >= CHECK_STORES_EVERY {
+                if checked.elapsed() >= CORRUPT_STORE_CHECK_INTERVAL {
                     fail_on_legacy_corrupt_store(client).await?;
                     checked = Instant::now();
                 }

@@ -17,11 +17,11 @@ use quorate_wire::{BusyName, SlowReport, SlowRequest, TopReport};
 use crate::cli::{
     failure::Failure,
     terminal::{
-        output::Out,
-        quoting::show_key,
+        output::CommandOutput,
+        quoting::format_key,
         table::{
             Column::{Left, LeftIfUsed, Right},
-            abridged_name_list, table,
+            abridged_name_list, format_table,
         },
         watch::{self, RenderedOutput},
     },
@@ -33,7 +33,7 @@ const TOP_TABLE_ROWS_MAX: usize = 5;
 /// The maximum number of characters of a key or a name in a table.
 const CELL_CHARS_MAX: usize = 60;
 /// Printed after the error messages, because their "nothing was applied" refers to only one attempt.
-const ATTEMPTS_NOTE: &str = "each row and message describes one attempt; another attempt of the same \
+const ERRORS_ARE_PER_ATTEMPT_NOTE: &str = "each row and message describes one attempt; another attempt of the same \
     write may have been applied";
 
 /// Show the busiest keys, buckets and users of the whole cluster, and the largest keys, until Ctrl-C.
@@ -45,7 +45,11 @@ pub(crate) struct TopArgs {
 }
 
 impl TopArgs {
-    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+    pub(crate) async fn run(
+        &self,
+        client: &Client,
+        out: &mut CommandOutput,
+    ) -> Result<(), Failure> {
         let fetch = async || {
             let report = client.admin().top().await?;
             Ok(RenderedOutput {
@@ -70,7 +74,11 @@ pub(crate) struct SlowArgs {
 }
 
 impl SlowArgs {
-    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+    pub(crate) async fn run(
+        &self,
+        client: &Client,
+        out: &mut CommandOutput,
+    ) -> Result<(), Failure> {
         let report = client.admin().slow(self.limit).await?;
         out.print(SlowView::new(&report), || format_slow_requests(&report))
     }
@@ -78,7 +86,7 @@ impl SlowArgs {
 
 /// Escapes a client-supplied name, and shortens it in the middle, as long keys often differ only at the ends.
 fn escape_and_shorten_name(bytes: impl AsRef<[u8]>) -> String {
-    let text = show_key(bytes.as_ref());
+    let text = format_key(bytes.as_ref());
     let mut chars: Vec<char> = text.chars().collect();
     if chars.len() > CELL_CHARS_MAX {
         let kept = CELL_CHARS_MAX / 2;
@@ -96,7 +104,7 @@ fn format_top_report(report: &TopReport) -> Vec<String> {
     let names = |heading, entries: &[BusyName]| {
         let rows = entries.iter().take(TOP_TABLE_ROWS_MAX);
         let rows = rows.map(|entry| [rate(entry.per_minute), escape_and_shorten_name(&entry.name)]);
-        table([Right("PER SECOND"), Left(heading)], rows)
+        format_table([Right("PER SECOND"), Left(heading)], rows)
     };
     let mut parts = Vec::new();
     if report.buckets.is_empty() {
@@ -110,7 +118,7 @@ fn format_top_report(report: &TopReport) -> Vec<String> {
                 escape_and_shorten_name(&entry.key),
             ]
         });
-        parts.push(table(
+        parts.push(format_table(
             [Right("PER SECOND"), Left("BUCKET"), Left("KEY")],
             rows,
         ));
@@ -126,7 +134,7 @@ fn format_top_report(report: &TopReport) -> Vec<String> {
                 escape_and_shorten_name(&entry.key),
             ]
         });
-        parts.push(table(
+        parts.push(format_table(
             [Right("   LARGEST"), Left("BUCKET"), Left("KEY")],
             rows,
         ));
@@ -168,9 +176,9 @@ fn format_slow_requests(report: &SlowReport) -> Vec<String> {
     let mut lines = if report.requests.is_empty() {
         vec!["no slow or failed requests in the last 15 minutes".to_owned()]
     } else {
-        table(columns, report.requests.iter().map(row))
+        format_table(columns, report.requests.iter().map(row))
     };
-    lines.extend(longest_waits_line(&report.requests));
+    lines.extend(wait_time_by_cause_line(&report.requests));
     lines.extend(latest_error_message_lines(&report.requests));
     lines.extend(unresponsive_nodes_line(&report.silent));
     lines
@@ -190,13 +198,13 @@ fn latest_error_message_lines(requests: &[SlowRequest]) -> Vec<String> {
             );
         }
     }
-    let note = (!latest.is_empty()).then(|| ATTEMPTS_NOTE.to_owned());
+    let note = (!latest.is_empty()).then(|| ERRORS_ARE_PER_ATTEMPT_NOTE.to_owned());
     latest.into_values().chain(note).collect()
 }
 
 /// Summarises the total request time by the replica or disk that was waited for. Counts a forwarded write
 /// only once, and omits causes with less than a tenth of the largest total.
-fn longest_waits_line(requests: &[SlowRequest]) -> Option<String> {
+fn wait_time_by_cause_line(requests: &[SlowRequest]) -> Option<String> {
     let mut totals = BTreeMap::<&str, Duration>::new();
     for request in requests {
         let is_counted_by_coordinator = |cause: &String| {
@@ -254,7 +262,7 @@ mod tests {
             slow_request("n4", "n1", 12),
         ];
         assert_eq!(
-            longest_waits_line(&requests).unwrap(),
+            wait_time_by_cause_line(&requests).unwrap(),
             "waited longest for n3 (2.00 s)"
         );
     }
@@ -271,7 +279,10 @@ mod tests {
         let lines = latest_error_message_lines(&[rejected(2, "n3\nis down"), rejected(1, "older")]);
         assert_eq!(
             lines,
-            [r"latest unavailable, on n1: n3\nis down", ATTEMPTS_NOTE]
+            [
+                r"latest unavailable, on n1: n3\nis down",
+                ERRORS_ARE_PER_ATTEMPT_NOTE
+            ]
         );
         assert_eq!(
             latest_error_message_lines(&[slow_request("n1", "n3", 20)]).len(),

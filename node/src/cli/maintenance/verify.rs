@@ -19,8 +19,8 @@ use serde_json::{Value, json};
 use crate::cli::{
     failure::Failure,
     terminal::{
-        output::{Out, OutputFormat, print_note},
-        quoting::show_key_and_sort,
+        output::{CommandOutput, OutputFormat, print_to_stderr},
+        quoting::format_key_and_sort,
     },
 };
 
@@ -123,7 +123,7 @@ fn difference_line(difference: &ReplicaDifference) -> String {
         difference.defect,
         difference.node,
         difference.bucket,
-        show_key_and_sort(&differing_key(difference))
+        format_key_and_sort(&differing_key(difference))
     )
 }
 
@@ -136,7 +136,11 @@ fn progress_percent(after: &[u8]) -> u64 {
 }
 
 impl VerifyArgs {
-    pub(super) async fn run(&self, client: &Client, out: &mut Out) -> Result<u8, Failure> {
+    pub(super) async fn run(
+        &self,
+        client: &Client,
+        out: &mut CommandOutput,
+    ) -> Result<u8, Failure> {
         let begun = Instant::now();
         let mut totals = VerifyTotals::default();
         let mut listed = Vec::new();
@@ -162,7 +166,7 @@ impl VerifyArgs {
                 let records = totals.records;
                 let size = format_size(totals.bytes);
                 let found = totals.differences;
-                print_note(&format!(
+                print_to_stderr(&format!(
                     "{percent:>3}%  {records} records, {size}, {found} differ"
                 ));
             }

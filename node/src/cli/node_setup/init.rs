@@ -10,7 +10,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use quorate_ring::MAIN_SITE;
+use quorate_ring::DEFAULT_SITE_NAME;
 use quorate_server::config::{MemberConfig, NodeConfig};
 use rustls::pki_types::ServerName;
 use serde_json::json;
@@ -80,7 +80,7 @@ impl InitialMember {
         let mut member = MemberConfig {
             name,
             address,
-            site: MAIN_SITE.to_owned(),
+            site: DEFAULT_SITE_NAME.to_owned(),
             zone: "default".to_owned(),
             weight: 1,
         };

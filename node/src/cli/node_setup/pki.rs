@@ -32,14 +32,14 @@ use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate, X509Name}
 use crate::cli::{
     failure::Failure,
     files::replace_file,
-    terminal::output::{OutputFormat, print_line, print_note},
+    terminal::output::{OutputFormat, print_line, print_to_stderr},
 };
 
 const CA_VALIDITY: Duration = Duration::from_hours(24 * 365 * 10);
 const CERT_VALIDITY: Duration = Duration::from_hours(24 * 365 * 5);
 
 /// The key that signs tokens. It never leaves the CA's directory.
-pub(super) const TOKEN_KEY_FILE: &str = "token.key";
+pub(super) const TOKEN_SIGNING_KEY_FILE: &str = "token.key";
 
 /// The user to whom a certificate or a token is issued.
 #[derive(Debug, clap::Args)]
@@ -112,16 +112,16 @@ pub(super) struct CertificateAuthority {
     pub(super) name: String,
     issuer: Issuer<'static, KeyPair>,
     /// The CA certificate that matches the current signing key.
-    pub(super) signer: TrustAnchor,
+    pub(super) signer: TrustedCaCertificate,
     /// The other certificate in `ca.pem`, while the CA is being replaced.
-    pub(super) other_anchor: Option<TrustAnchor>,
+    pub(super) other_anchor: Option<TrustedCaCertificate>,
     /// The expiry of the CA's certificate, in Unix seconds.
     expires: u64,
     pub(super) secret: String,
 }
 
 /// The certificate of a CA.
-pub(super) struct TrustAnchor {
+pub(super) struct TrustedCaCertificate {
     pub(super) pem: String,
     der: CertificateDer<'static>,
     /// The common name, by which other certificates name their issuer.
@@ -129,7 +129,7 @@ pub(super) struct TrustAnchor {
     public_key: Vec<u8>,
 }
 
-impl TrustAnchor {
+impl TrustedCaCertificate {
     /// Reads all certificates of a `ca.pem`.
     pub(super) fn read_ca_bundle(file: &Path) -> Result<Vec<Self>, Failure> {
         let bad = |why: &dyn Display| Failure::usage(format!("{}: {why}", file.display()));
@@ -218,7 +218,7 @@ pub(crate) fn create_ca(
         "cluster.toml",
         "ca.pem",
         "ca.key",
-        TOKEN_KEY_FILE,
+        TOKEN_SIGNING_KEY_FILE,
         "cluster.key",
     ];
     create_key_dir(out, &files)?;
@@ -228,7 +228,7 @@ pub(crate) fn create_ca(
     write_new_file(&out.join("ca.key"), &key.serialize_pem(), 0o600)?;
     let signing = SigningKey::generate()?;
     write_new_file(
-        &out.join(TOKEN_KEY_FILE),
+        &out.join(TOKEN_SIGNING_KEY_FILE),
         &signing.to_key_file_text(),
         0o600,
     )?;
@@ -286,7 +286,7 @@ impl CertificateAuthority {
         let cluster = text("id").and_then(|id| u128::from_str_radix(id, 16).ok());
         let cluster = cluster.ok_or_else(|| bad("cluster.toml has no cluster id"))?;
         let key = KeyPair::from_pem(&read("ca.key")?).map_err(|error| bad(&error.to_string()))?;
-        let mut anchors = TrustAnchor::read_ca_bundle(&dir.join("ca.pem"))?;
+        let mut anchors = TrustedCaCertificate::read_ca_bundle(&dir.join("ca.pem"))?;
         let own = anchors.iter().position(|anchor| anchor.matches_key(&key));
         let own = anchors.remove(own.ok_or_else(|| bad("ca.pem has no certificate for ca.key"))?);
         let issuer = Issuer::from_ca_cert_pem(&own.pem, key);
@@ -340,7 +340,7 @@ impl CertificateAuthority {
         }
         let requested = expiry_after(expires.unwrap_or(CERT_VALIDITY))?;
         if requested > self.expires {
-            print_note(&format!(
+            print_to_stderr(&format!(
                 "the certificate expires earlier than requested, because the CA's certificate \
                  expires at {ends}. For a longer validity, renew the CA first: {renew}"
             ));
@@ -434,7 +434,7 @@ pub(super) fn renew_certificates(
             authority.trusted_ca_pem().as_bytes(),
             0o644,
         )?;
-        print_note(
+        print_to_stderr(
             "nodes and clients keep using the old CA certificate until you run `quorate tls \
              renew` on their directories",
         );
@@ -493,7 +493,7 @@ pub(crate) fn issue_token(
         scoped: user.scoped,
         expires,
     };
-    let key = SigningKey::read(&ca.join(TOKEN_KEY_FILE)).map_err(|error| {
+    let key = SigningKey::read(&ca.join(TOKEN_SIGNING_KEY_FILE)).map_err(|error| {
         Failure::usage(format!(
             "{error}; to create tokens, --ca must be the directory that `quorate tls ca` wrote"
         ))

@@ -24,16 +24,16 @@ use quorate_server::{
 };
 use rcgen::KeyPair;
 
-use super::pki::{self, CertificateAuthority, TrustAnchor};
+use super::pki::{self, CertificateAuthority, TrustedCaCertificate};
 use crate::cli::{
     failure::Failure,
     files::replace_file,
     help_examples::examples,
-    terminal::output::{OutputFormat, print_note},
+    terminal::output::{OutputFormat, print_to_stderr},
 };
 
 const NEXT_CA_KEY_FILE: &str = "next.key";
-const DISTRIBUTE_ADVICE: &str = "copy the files to all nodes and clients, send SIGHUP to the nodes, restart \
+const COPY_FILES_AND_RELOAD_ADVICE: &str = "copy the files to all nodes and clients, send SIGHUP to the nodes, restart \
     the clients, check that `quorate cluster status` shows all nodes up and reports no missed \
     node";
 
@@ -82,8 +82,8 @@ impl RotateCommand {
             Self::Trust { tokens, .. } => {
                 holders.create_and_trust_new_ca(&authority)?;
                 if tokens {
-                    rotate_token_key(&holders.ca, &authority)?;
-                    print_note(
+                    rotate_token_signing_key(&holders.ca, &authority)?;
+                    print_to_stderr(
                         "the old tokens stop working at step 3; give every application a new \
                          token before then",
                     );
@@ -101,7 +101,7 @@ impl RotateCommand {
             }
         };
         pki::renew_certificates(&holders.ca, &holders.dirs, holders.expires, format)?;
-        print_note(&format!("now {DISTRIBUTE_ADVICE}{then}"));
+        print_to_stderr(&format!("now {COPY_FILES_AND_RELOAD_ADVICE}{then}"));
         Ok(())
     }
 }
@@ -148,7 +148,7 @@ impl RotationArgs {
         }
         let key = pki::read_private_key(&next)?;
         for dir in &self.dirs {
-            if !TrustAnchor::read_ca_bundle(&dir.join("ca.pem"))?
+            if !TrustedCaCertificate::read_ca_bundle(&dir.join("ca.pem"))?
                 .iter()
                 .any(|anchor| anchor.matches_key(&key))
             {
@@ -220,7 +220,7 @@ fn write_cluster_key_file(ca: &Path, lines: &[&str]) -> Result<(), Failure> {
 }
 
 /// Replaces the token signing key, but keeps accepting the old one. Does nothing if both are already listed.
-fn rotate_token_key(ca: &Path, authority: &CertificateAuthority) -> Result<(), Failure> {
+fn rotate_token_signing_key(ca: &Path, authority: &CertificateAuthority) -> Result<(), Failure> {
     let mut lines = cluster_key_lines(authority);
     if lines.len() > 2 {
         return Ok(());
@@ -228,7 +228,7 @@ fn rotate_token_key(ca: &Path, authority: &CertificateAuthority) -> Result<(), F
     let signing = SigningKey::generate()?;
     // Write the private key first, because a second public key marks this step as done.
     replace_file(
-        &ca.join(pki::TOKEN_KEY_FILE),
+        &ca.join(pki::TOKEN_SIGNING_KEY_FILE),
         signing.to_key_file_text().as_bytes(),
         0o600,
     )?;

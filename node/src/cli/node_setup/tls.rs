@@ -19,7 +19,7 @@ use super::{
 use crate::cli::{
     failure::Failure,
     help_examples::examples,
-    terminal::output::{OutputFormat, print_line, print_note},
+    terminal::output::{OutputFormat, print_line, print_to_stderr},
 };
 
 /// Make certificates.
@@ -167,7 +167,7 @@ impl TlsCommand {
                         print_line(&json.to_string())
                     }
                     OutputFormat::Table => {
-                        print_note(&format!(
+                        print_to_stderr(&format!(
                             "id {}, for `quorate access revoke --id`",
                             token.id
                         ));

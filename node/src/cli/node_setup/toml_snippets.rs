@@ -4,7 +4,7 @@
 
 use std::fmt::Display;
 
-use quorate_ring::MAIN_SITE;
+use quorate_ring::DEFAULT_SITE_NAME;
 use quorate_server::config::MemberConfig;
 
 /// The `[tls]` section of a `node.toml` whose certificates are in the adjacent directory `tls`.
@@ -13,7 +13,7 @@ pub(crate) const TLS_SECTION: &str = "\n[tls]\nca = \"tls/ca.pem\"\ncert = \"tls
 
 /// Returns the `site` setting, or an empty string for the default site.
 pub(crate) fn site_setting(site: &str) -> String {
-    if site == MAIN_SITE {
+    if site == DEFAULT_SITE_NAME {
         String::new()
     } else {
         format!("site = \"{site}\"\n")

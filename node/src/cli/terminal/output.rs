@@ -33,7 +33,7 @@ pub(crate) fn usage_failure_from_clap(error: &clap::Error) -> Failure {
 /// The destination of a command's result: stdout, or the single line of JSON that `quorate shell` prints for
 /// each command.
 #[derive(Debug)]
-pub(crate) struct Out {
+pub(crate) struct CommandOutput {
     format: OutputFormat,
     sink: OutputSink,
 }
@@ -45,7 +45,7 @@ enum OutputSink {
     CapturedItems(Vec<Box<RawValue>>),
 }
 
-impl Out {
+impl CommandOutput {
     /// Prints results to stdout.
     pub(crate) fn stdout(format: OutputFormat) -> Self {
         let sink = OutputSink::Stdout(BufWriter::new(ExitOnBrokenPipeStdout));
@@ -186,9 +186,9 @@ pub(crate) fn print_failure(failure: &Failure, format: OutputFormat) -> u8 {
             let _ = print_line(&failure.to_json().to_string());
         }
         OutputFormat::Table => {
-            print_note(&format!("error: {failure}"));
+            print_to_stderr(&format!("error: {failure}"));
             if let Some(advice) = &failure.advice {
-                print_note(&format!("hint: {advice}"));
+                print_to_stderr(&format!("hint: {advice}"));
             }
         }
     }
@@ -203,7 +203,7 @@ pub(crate) fn print_line(text: &str) -> Result<(), Failure> {
 }
 
 /// Writes a warning or a progress message to stderr.
-pub(crate) fn print_note(text: &str) {
+pub(crate) fn print_to_stderr(text: &str) {
     // Ignore errors: a note is not essential.
     let _ = writeln!(io::stderr().lock(), "{text}");
 }

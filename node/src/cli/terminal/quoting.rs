@@ -34,7 +34,7 @@ pub(crate) fn split_words(line: &[u8]) -> Option<Vec<OsString>> {
             b'\'' => read_quoted(&mut bytes, b'\'', |_, _| false, word)?,
             b'"' => read_quoted(&mut bytes, b'"', unescape_double_quoted, word)?,
             b'$' if bytes.next_if_eq(&b'\'').is_some() => {
-                read_quoted(&mut bytes, b'\'', unescape_dollar_quoted, word)?;
+                read_quoted(&mut bytes, b'\'', unescape_ansi_c_quoted, word)?;
             }
             b'\\' => word.push(bytes.next()?),
             other => word.push(other),
@@ -72,7 +72,7 @@ fn unescape_double_quoted(after: &mut dyn Iterator<Item = u8>, word: &mut Vec<u8
     escaped.is_some()
 }
 
-fn unescape_dollar_quoted(after: &mut dyn Iterator<Item = u8>, word: &mut Vec<u8>) -> bool {
+fn unescape_ansi_c_quoted(after: &mut dyn Iterator<Item = u8>, word: &mut Vec<u8>) -> bool {
     let escaped = match after.next() {
         Some(b'n') => Some(b'\n'),
         Some(b'r') => Some(b'\r'),
@@ -90,7 +90,7 @@ fn unescape_dollar_quoted(after: &mut dyn Iterator<Item = u8>, word: &mut Vec<u8
 }
 
 /// Quotes bytes as `$'…'`.
-fn dollar_quoted(bytes: &[u8]) -> String {
+fn ansi_c_quote(bytes: &[u8]) -> String {
     let mut text = "$'".to_owned();
     for chunk in bytes.utf8_chunks() {
         for char in chunk.valid().chars() {
@@ -126,27 +126,27 @@ fn as_printable_text(bytes: &[u8]) -> Option<&str> {
 
 /// Formats a key for display. It is quoted only if it is not printable, or could be mistaken for a
 /// quoted key.
-pub(crate) fn show_key(key: &[u8]) -> String {
+pub(crate) fn format_key(key: &[u8]) -> String {
     match as_printable_text(key) {
         Some(text) if !text.starts_with("$'") && !text.starts_with("--hex ") => text.to_owned(),
         _ if key.contains(&0) => format!("--hex {}", hex(key)),
-        _ => dollar_quoted(key),
+        _ => ansi_c_quote(key),
     }
 }
 
 /// Formats a key for display, and after a tab its sort key, if it has one.
-pub(crate) fn show_key_and_sort(name: &Name) -> String {
+pub(crate) fn format_key_and_sort(name: &Name) -> String {
     match &name.sort[..] {
-        [] => show_key(&name.key),
-        sort => format!("{}\t{}", show_key(&name.key), show_key(sort)),
+        [] => format_key(&name.key),
+        sort => format!("{}\t{}", format_key(&name.key), format_key(sort)),
     }
 }
 
 /// Quotes a key or a bucket as an argument of a command.
-pub(crate) fn quote(bytes: &[u8]) -> String {
+pub(crate) fn quote_shell_argument(bytes: &[u8]) -> String {
     match as_printable_text(bytes).map(shlex::try_quote) {
         Some(Ok(text)) => text.into_owned(),
-        _ => dollar_quoted(bytes),
+        _ => ansi_c_quote(bytes),
     }
 }
 
@@ -155,7 +155,7 @@ pub(crate) fn program_path() -> String {
     let typed = env::args_os().next().map(PathBuf::from);
     let typed = typed.unwrap_or_else(|| PathBuf::from("quorate"));
     let here = env::current_dir().unwrap_or_default();
-    quote(
+    quote_shell_argument(
         relative_program_path(&typed, &here)
             .as_os_str()
             .as_encoded_bytes(),
@@ -233,8 +233,11 @@ mod tests {
             b"a\0b",
         ];
         for key in keys {
-            assert_eq!(words(quote(key).as_bytes()), Some(vec![key.to_vec()]));
-            let shown = show_key(key);
+            assert_eq!(
+                words(quote_shell_argument(key).as_bytes()),
+                Some(vec![key.to_vec()])
+            );
+            let shown = format_key(key);
             let typed = match shown.strip_prefix("--hex ") {
                 Some(hex) => quorate_server::view::text_formats::unhex(hex).unwrap(),
                 None if shown.starts_with("$'") => words(shown.as_bytes()).unwrap().remove(0),
@@ -242,8 +245,8 @@ mod tests {
             };
             assert_eq!(typed, key);
         }
-        assert_eq!(show_key(b"caf\xe9"), "$'caf\\xe9'");
-        assert_eq!(show_key(b"two words"), "two words");
+        assert_eq!(format_key(b"caf\xe9"), "$'caf\\xe9'");
+        assert_eq!(format_key(b"two words"), "two words");
     }
 
     #[test]

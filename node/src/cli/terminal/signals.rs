@@ -25,9 +25,9 @@ const TERMINATING_SIGNALS: [Signal; 14] = [
 ];
 
 /// The signals that are caught, each with its number.
-pub(crate) struct Signals(Vec<(i32, unix::Signal)>);
+pub(crate) struct SignalListener(Vec<(i32, unix::Signal)>);
 
-impl Signals {
+impl SignalListener {
     /// Installs the handlers. Ignored signals, as under `nohup`, stay ignored here and in child processes.
     pub(crate) fn install_handlers() -> io::Result<Self> {
         let status = fs::read_to_string("/proc/self/status")?;

@@ -14,7 +14,7 @@ pub(crate) enum Column {
 }
 
 /// Returns the lines of a table. Each column is as wide as its widest cell.
-pub(crate) fn table<const N: usize>(
+pub(crate) fn format_table<const N: usize>(
     columns: [Column; N],
     rows: impl IntoIterator<Item = [String; N]>,
 ) -> Vec<String> {
@@ -67,7 +67,7 @@ mod tests {
             ["a-long-name", "", "7", ""],
             ["n2", "", "123456", "is down"],
         ];
-        let lines = table(columns, rows.map(|row| row.map(str::to_owned)));
+        let lines = format_table(columns, rows.map(|row| row.map(str::to_owned)));
         let expected = [
             "NODE           KEYS",
             "a-long-name       7",

@@ -13,14 +13,14 @@ use quorate_server::view::text_formats::format_progress;
 use quorate_wire::{ErrorCode, JobProgress};
 use serde_json::Value;
 
-use super::output::{ExitOnBrokenPipeStdout, Out, OutputFormat, print_note};
+use super::output::{CommandOutput, ExitOnBrokenPipeStdout, OutputFormat, print_to_stderr};
 use crate::cli::failure::Failure;
 
 /// The interval between queries.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The interval between progress updates while the reason for waiting stays the same.
-const PROGRESS_EVERY: Duration = Duration::from_secs(2);
+const PROGRESS_PRINT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A command's result, both as JSON and as human-readable lines.
 pub(crate) struct RenderedOutput {
@@ -30,7 +30,7 @@ pub(crate) struct RenderedOutput {
 
 /// Repeats the query `poll` until the program is ended.
 pub(crate) async fn poll_and_redraw(
-    out: &mut Out,
+    out: &mut CommandOutput,
     mut poll: impl AsyncFnMut() -> Result<RenderedOutput, Failure>,
 ) -> Result<(), Failure> {
     if out.is_captured() {
@@ -82,11 +82,11 @@ impl WaitReasonPrinter {
         let mut jobs = jobs.into_iter().peekable();
         let is_due = self
             .printed_at
-            .is_none_or(|at| at.elapsed() >= PROGRESS_EVERY);
+            .is_none_or(|at| at.elapsed() >= PROGRESS_PRINT_INTERVAL);
         if reason != self.last_reason || (is_due && jobs.peek().is_some()) {
-            print_note(&format!("waiting: {reason}"));
+            print_to_stderr(&format!("waiting: {reason}"));
             for (node, job) in jobs {
-                print_note(&format!("  {node}: {}", format_progress(job)));
+                print_to_stderr(&format!("  {node}: {}", format_progress(job)));
             }
             reason.clone_into(&mut self.last_reason);
             self.printed_at = Some(Instant::now());

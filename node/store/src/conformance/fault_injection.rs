@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 use quorate_core::storage::{
     Table, UnreadableError,
-    lost_range::Gap,
+    lost_range::LostTokenRange,
     scan::{bucket_of_store_key, token_of_store_key},
 };
 use rand_pcg::Pcg64Mcg;
@@ -74,14 +74,14 @@ impl FaultyStore {
 
     /// Simulates the repair of a corrupt block: once the disk accepts writes, the unreadable key becomes a
     /// lost range.
-    fn repair_if_simulated(&mut self) {
+    fn simulate_block_repair(&mut self) {
         if let Self::Simulated(engine, corrupt) = self
             && engine.commit(&[], crate::SyncMode::Now).is_ok()
             && let Some(key) = corrupt.take()
         {
-            engine.simulate_lost_token_range(Gap {
+            engine.simulate_lost_token_range(LostTokenRange {
                 bucket: Some(bucket_of_store_key(&key)),
-                ..Gap::new(token_of_store_key(&key), token_of_store_key(&key))
+                ..LostTokenRange::new(token_of_store_key(&key), token_of_store_key(&key))
             });
         }
     }
@@ -91,7 +91,7 @@ impl FaultyStore {
         table: Table,
         key: &[u8],
     ) -> Result<Option<Bytes>, UnreadableError> {
-        self.repair_if_simulated();
+        self.simulate_block_repair();
         match self.disk_engine() {
             Some(engine) => engine.reader().get(table, key),
             None => self.engine().get(table, key),
@@ -103,14 +103,14 @@ impl FaultyStore {
         table: Table,
         bounds: &ScanBounds,
     ) -> Result<StoreScanPage, UnreadableError> {
-        self.repair_if_simulated();
+        self.simulate_block_repair();
         match self.disk_engine() {
             Some(engine) => engine.reader().scan(table, bounds),
             None => self.engine().scan(table, bounds),
         }
     }
 
-    pub(super) fn lost_token_ranges(&self) -> Vec<Gap> {
+    pub(super) fn lost_token_ranges(&self) -> Vec<LostTokenRange> {
         match self {
             Self::Simulated(engine, _) => engine.lost_token_ranges().collect(),
             Self::Real(engine, _) => engine.as_ref().unwrap().reader.lost_token_ranges(),
@@ -240,7 +240,7 @@ impl FaultyStore {
         }
     }
 
-    pub(super) fn free_disk(&mut self) {
+    pub(super) fn free_disk_space(&mut self) {
         match self {
             Self::Simulated(engine, _) => engine.set_disk_full(false),
             Self::Real(..) => fs::remove_dir_all(env::temp_dir().join("ballast")).unwrap(),

@@ -15,7 +15,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::{
-    model::key::next_store_key,
+    model::key::store_key_successor,
     storage::{
         BucketId, MERKLE_VALID_MARKER_KEY, RecordKey, Table, UnreadableError, Write,
         stale_record_quarantine::{self, QuarantineKey},
@@ -39,7 +39,7 @@ const KEYS_PER_BLOCK_MAX: usize = 30;
 const NO_KEYS: [u64; 0] = [];
 const META_KEY: Bytes = Bytes::from_static(b"state");
 
-fn key(number: u64) -> Bytes {
+fn numbered_key(number: u64) -> Bytes {
     RecordKey::new(number << 50, BucketId(1 + number / 300), "key".into()).store_key()
 }
 
@@ -89,7 +89,7 @@ impl FaultFixture {
     ) -> Self {
         let mut case = Self::new(kind, level);
         case.store.corrupt_sstable_block(
-            &key(CORRUPT_KEY),
+            &numbered_key(CORRUPT_KEY),
             &incompressible_value(CORRUPT_KEY, 2),
             block,
         );
@@ -99,7 +99,7 @@ impl FaultFixture {
 
     fn commit_changes(&mut self, changes: Vec<(u64, Option<Bytes>)>) -> Result<(), CommitError> {
         let write = |(number, value): (u64, Option<Bytes>)| {
-            let (table, key) = (Table::Objects, key(number));
+            let (table, key) = (Table::Objects, numbered_key(number));
             match value {
                 Some(value) => Write::Put { table, key, value },
                 None => Write::Delete { table, key },
@@ -115,7 +115,7 @@ impl FaultFixture {
     fn verify_and_list_unreadable(&mut self) -> Vec<u64> {
         let mut unreadable = Vec::new();
         for (number, expected) in &self.model {
-            match self.store.get(Table::Objects, &key(*number)) {
+            match self.store.get(Table::Objects, &numbered_key(*number)) {
                 Ok(found) => assert!(found == *expected, "key {number} is outdated or absent"),
                 Err(_) => unreadable.push(*number),
             }
@@ -128,7 +128,7 @@ impl FaultFixture {
         loop {
             let start = items
                 .last()
-                .map(|(key, _)| next_store_key(key))
+                .map(|(key, _)| store_key_successor(key))
                 .unwrap_or_default();
             let page = self.store.scan(
                 table,
@@ -146,16 +146,16 @@ impl FaultFixture {
 
     /// Checks that the store has lost values only within gaps, also after a restart, and that a refill
     /// restores it. Returns the keys whose values were lost.
-    fn check_gaps_and_refill(&mut self) -> Vec<u64> {
+    fn check_lost_ranges_and_refill(&mut self) -> Vec<u64> {
         let scanned = self.scan(Table::Objects).unwrap();
         let mut lost = self.verify_and_list_unreadable();
         let gaps = self.store.lost_token_ranges();
         for number in 0..KEY_COUNT {
             let is_in_gap = gaps
                 .iter()
-                .any(|gap| gap.check_key_not_lost(&key(number)).is_err());
+                .any(|gap| gap.check_key_not_lost(&numbered_key(number)).is_err());
             let is_absent = scanned
-                .binary_search_by_key(&&key(number), |(key, _)| key)
+                .binary_search_by_key(&&numbered_key(number), |(key, _)| key)
                 .is_err();
             assert_eq!(
                 lost.contains(&number),
@@ -169,7 +169,7 @@ impl FaultFixture {
             .filter(|(number, _)| !lost.contains(number));
         assert!(
             surviving
-                .filter_map(|(number, value)| Some((key(*number), value.clone()?)))
+                .filter_map(|(number, value)| Some((numbered_key(*number), value.clone()?)))
                 .eq(scanned)
         );
         assert!(gaps.iter().all(|gap| gap.bucket.is_some()), "{gaps:?}");
@@ -201,7 +201,7 @@ impl FaultFixture {
     }
 
     fn check_loss_of_one_block(&mut self) {
-        let lost = self.check_gaps_and_refill();
+        let lost = self.check_lost_ranges_and_refill();
         assert!(
             lost.contains(&CORRUPT_KEY) && lost.len() <= KEYS_PER_BLOCK_MAX,
             "{lost:?}"
@@ -216,10 +216,10 @@ impl FaultFixture {
     }
 }
 
-const LEVELS: [LsmLevel; 3] = [LsmLevel::First, LsmLevel::Middle, LsmLevel::Last];
+const TESTED_LSM_LEVELS: [LsmLevel; 3] = [LsmLevel::First, LsmLevel::Middle, LsmLevel::Last];
 
 fn corrupt_data_block_becomes_lost_range_and_keeps_newer_writes(kind: Option<EngineKind>) {
-    for level in LEVELS {
+    for level in TESTED_LSM_LEVELS {
         let mut case = FaultFixture::with_corrupt_block(kind, level, SstableBlockKind::Data);
         let neighbours = [CORRUPT_KEY - 1, CORRUPT_KEY + 2];
         case.commit_changes(
@@ -238,9 +238,9 @@ fn corrupt_data_block_becomes_lost_range_and_keeps_newer_writes(kind: Option<Eng
 }
 
 fn corrupt_index_block_loses_values_only_within_reported_ranges(kind: Option<EngineKind>) {
-    for level in LEVELS {
+    for level in TESTED_LSM_LEVELS {
         let lost = FaultFixture::with_corrupt_block(kind, level, SstableBlockKind::Index)
-            .check_gaps_and_refill();
+            .check_lost_ranges_and_refill();
         assert!(
             lost.len() < if level == LsmLevel::First { 330 } else { 100 },
             "{level:?}: {lost:?}"
@@ -249,7 +249,7 @@ fn corrupt_index_block_loses_values_only_within_reported_ranges(kind: Option<Eng
 }
 
 fn corrupt_filter_block_loses_nothing(kind: Option<EngineKind>) {
-    for level in LEVELS {
+    for level in TESTED_LSM_LEVELS {
         let mut case = FaultFixture::with_corrupt_block(kind, level, SstableBlockKind::Filter);
         assert_eq!(
             (
@@ -259,7 +259,7 @@ fn corrupt_filter_block_loses_nothing(kind: Option<EngineKind>) {
             (vec![], vec![]),
             "{level:?}"
         );
-        assert_eq!(case.check_gaps_and_refill(), NO_KEYS);
+        assert_eq!(case.check_lost_ranges_and_refill(), NO_KEYS);
     }
 }
 
@@ -286,9 +286,9 @@ fn full_disk_rejects_commits_serves_reads_and_recovers(kind: Option<EngineKind>)
         };
         wait_until("a commit is rejected", || !overwrite(&mut case));
         assert_eq!(case.verify_and_list_unreadable(), NO_KEYS);
-        case.store.free_disk();
+        case.store.free_disk_space();
         wait_until("commits resume", || overwrite(&mut case));
-        assert_eq!(case.check_gaps_and_refill(), NO_KEYS);
+        assert_eq!(case.check_lost_ranges_and_refill(), NO_KEYS);
     }
 }
 
@@ -321,11 +321,11 @@ fn full_disk_during_repair_causes_no_further_loss(kind: Option<EngineKind>) {
                 None
             );
             if is_repaired {
-                case.store.free_disk();
+                case.store.free_disk_space();
                 break;
             }
             case.store.stop();
-            case.store.free_disk();
+            case.store.free_disk_space();
             case.store.restart();
         }
         wait_until("commits resume", || case.commit_changes(Vec::new()).is_ok());
@@ -341,7 +341,7 @@ fn repair_resumes_after_full_disk_is_freed(kind: Option<EngineKind>) {
     case.store.fill_disk(ExhaustedDiskResource::Bytes, 0);
     assert!(case.scan(Table::Objects).is_err());
     assert_eq!(case.store.lost_token_ranges(), []);
-    case.store.free_disk();
+    case.store.free_disk_space();
     wait_until("the block is repaired", || {
         case.scan(Table::Objects).is_ok()
     });
@@ -351,7 +351,7 @@ fn repair_resumes_after_full_disk_is_freed(kind: Option<EngineKind>) {
 
 fn repair_sets_aside_possibly_superseded_records(kind: Option<EngineKind>) {
     let mut case = FaultFixture::with_corrupt_block(kind, LsmLevel::First, SstableBlockKind::Data);
-    let lost = case.check_gaps_and_refill();
+    let lost = case.check_lost_ranges_and_refill();
     let parse = |(key, value)| {
         Some((
             QuarantineKey::parse(&key)?.key.store_key(),
@@ -367,7 +367,7 @@ fn repair_sets_aside_possibly_superseded_records(kind: Option<EngineKind>) {
     assert!(!lost.is_empty() && quarantined.len() <= KEYS_PER_BLOCK_MAX);
     assert!(
         lost.iter()
-            .all(|number| quarantined[&key(*number)] == incompressible_value(*number, 1))
+            .all(|number| quarantined[&numbered_key(*number)] == incompressible_value(*number, 1))
     );
     assert!(case.dir().join("engine.damaged-1").exists());
 }
@@ -378,13 +378,13 @@ fn multiple_corrupt_blocks_lose_only_their_ranges(kind: Option<EngineKind>) {
     let victims = [(0, 2), (150, 2), (CORRUPT_KEY, 2), (CORRUPT_KEY + 2, 1)];
     for (number, version) in victims {
         case.store.corrupt_sstable_block(
-            &key(number),
+            &numbered_key(number),
             &incompressible_value(number, version),
             SstableBlockKind::Data,
         );
     }
     case.store.restart();
-    let lost = case.check_gaps_and_refill();
+    let lost = case.check_lost_ranges_and_refill();
     let is_near_victim = |number: &u64| {
         victims
             .iter()
@@ -399,17 +399,17 @@ fn multiple_corrupt_blocks_lose_only_their_ranges(kind: Option<EngineKind>) {
 fn corrupt_index_below_corrupt_block_resurrects_no_value(kind: Option<EngineKind>) {
     let mut case = FaultFixture::new(kind, LsmLevel::First);
     case.store.corrupt_sstable_block(
-        &key(CORRUPT_KEY),
+        &numbered_key(CORRUPT_KEY),
         &incompressible_value(CORRUPT_KEY, 2),
         SstableBlockKind::Data,
     );
     case.store.corrupt_sstable_block(
-        &key(CORRUPT_KEY),
+        &numbered_key(CORRUPT_KEY),
         &incompressible_value(CORRUPT_KEY, 1),
         SstableBlockKind::Index,
     );
     case.store.restart();
-    assert!(case.check_gaps_and_refill().contains(&CORRUPT_KEY));
+    assert!(case.check_lost_ranges_and_refill().contains(&CORRUPT_KEY));
 }
 
 fn compaction_repairs_unread_corrupt_block(kind: Option<EngineKind>) {
@@ -442,7 +442,7 @@ fn node_metadata_is_restored_only_from_current_copy(kind: Option<EngineKind>) {
     assert!(matches!(error, OpenError::Corrupt { .. }), "{error}");
     fs::write(&copy, current).unwrap();
     case.store.restart();
-    assert!(case.check_gaps_and_refill().len() <= KEYS_PER_BLOCK_MAX);
+    assert!(case.check_lost_ranges_and_refill().len() <= KEYS_PER_BLOCK_MAX);
 }
 
 fn node_metadata_survives_corruption_in_multiple_files(kind: Option<EngineKind>) {
@@ -453,14 +453,17 @@ fn node_metadata_survives_corruption_in_multiple_files(kind: Option<EngineKind>)
         SstableBlockKind::Data,
     );
     case.store.corrupt_sstable_block(
-        &key(KEY_COUNT - 18),
+        &numbered_key(KEY_COUNT - 18),
         &incompressible_value(KEY_COUNT - 18, 2),
         SstableBlockKind::Data,
     );
-    case.store
-        .corrupt_sstable_block(&key(0), &incompressible_value(0, 2), SstableBlockKind::Data);
+    case.store.corrupt_sstable_block(
+        &numbered_key(0),
+        &incompressible_value(0, 2),
+        SstableBlockKind::Data,
+    );
     case.store.restart();
-    assert!(case.check_gaps_and_refill().len() <= 3 * KEYS_PER_BLOCK_MAX);
+    assert!(case.check_lost_ranges_and_refill().len() <= 3 * KEYS_PER_BLOCK_MAX);
 }
 
 fn lost_merkle_hashes_cannot_be_marked_valid(kind: Option<EngineKind>) {
@@ -471,7 +474,7 @@ fn lost_merkle_hashes_cannot_be_marked_valid(kind: Option<EngineKind>) {
         value,
     };
     let seal = [put(MERKLE_VALID_MARKER_KEY.into(), Bytes::new())];
-    let hashes = (1..100).map(|number| put(key(number), incompressible_value(number, 3)));
+    let hashes = (1..100).map(|number| put(numbered_key(number), incompressible_value(number, 3)));
     case.store
         .engine()
         .commit(
@@ -481,7 +484,7 @@ fn lost_merkle_hashes_cannot_be_marked_valid(kind: Option<EngineKind>) {
         .unwrap();
     case.store.flush_to_level(LsmLevel::First);
     case.store.corrupt_sstable_block(
-        &key(50),
+        &numbered_key(50),
         &incompressible_value(50, 3),
         SstableBlockKind::Data,
     );
@@ -535,7 +538,7 @@ fn kill_during_repair_causes_no_further_loss(kind: Option<EngineKind>) {
         let (engine, _) = DiskEngine::open(dir.as_ref(), options(kind)).unwrap();
         engine
             .reader()
-            .get(Table::Objects, &key(CORRUPT_KEY))
+            .get(Table::Objects, &numbered_key(CORRUPT_KEY))
             .unwrap_err();
         return;
     }

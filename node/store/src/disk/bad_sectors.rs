@@ -40,7 +40,7 @@ impl BadSectors {
     ///
     /// If the disk fails in other ways too, so that bad sectors cannot be distinguished from an outage.
     pub(crate) fn find(dir: &Path, file: &Path) -> io::Result<Option<Self>> {
-        let offsets = failing_offsets(file)?;
+        let offsets = unreadable_sector_offsets(file)?;
         if offsets.is_empty() {
             return Ok(None);
         }
@@ -74,7 +74,7 @@ impl BadSectors {
 
     /// Fails unless exactly these sectors are still unreadable. Call it before discarding their data.
     pub(crate) fn check_still_unreadable(&self) -> io::Result<()> {
-        let is_unchanged = failing_offsets(&self.file)? == self.offsets;
+        let is_unchanged = unreadable_sector_offsets(&self.file)? == self.offsets;
         is_unchanged
             .then_some(())
             .ok_or_else(|| io::Error::other("the disk fails intermittently"))
@@ -88,7 +88,7 @@ fn read_fails_at(file: &File, offset: u64) -> io::Result<bool> {
     }
 }
 
-fn failing_offsets(path: &Path) -> io::Result<Vec<u64>> {
+fn unreadable_sector_offsets(path: &Path) -> io::Result<Vec<u64>> {
     let file = File::open(path)?;
     let mut offsets = Vec::new();
     for offset in (0..file.metadata()?.len()).step_by(SECTOR_BYTES) {

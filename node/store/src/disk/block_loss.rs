@@ -21,7 +21,7 @@ use std::{collections::BTreeSet, path::Path, time::SystemTime};
 use bytes::Bytes;
 use quorate_core::storage::{
     BucketId, MERKLE_VALID_MARKER_KEY, Table, Write,
-    lost_range::Gap,
+    lost_range::LostTokenRange,
     record_chunks,
     scan::token_of_store_key,
     stale_record_quarantine::{self, QUARANTINE_KEY_RANGE_END, QUARANTINE_PREFIX},
@@ -36,9 +36,9 @@ use super::{
 };
 
 /// A placeholder gap that makes the node rebuild its derived tables. No bucket has this id.
-const PLACEHOLDER_LOST_RANGE: Gap = Gap {
+const REBUILD_TRIGGER_LOST_RANGE: LostTokenRange = LostTokenRange {
     bucket: Some(BucketId(u64::MAX)),
-    ..Gap::new(0, 0)
+    ..LostTokenRange::new(0, 0)
 };
 
 /// Returns the writes that invalidate an older row, which a corrupt block may have overwritten or deleted.
@@ -53,7 +53,7 @@ pub(crate) fn stale_row_cleanup_writes(
     };
     let key = Bytes::copy_from_slice(engine_key_to_store_key(full_key));
     match table {
-        Table::Objects => quarantine_record(view, &key, value)
+        Table::Objects => record_quarantine_writes(view, &key, value)
             .unwrap_or_else(|| vec![Write::Delete { table, key }]),
         Table::Hints => vec![Write::Put {
             table,
@@ -70,7 +70,11 @@ pub(crate) fn stale_row_cleanup_writes(
 }
 
 /// Returns the writes that move a record to the quarantine, or `None` if some of its chunks are gone.
-fn quarantine_record(view: &dyn EngineReadView, key: &Bytes, head: &Bytes) -> Option<Vec<Write>> {
+fn record_quarantine_writes(
+    view: &dyn EngineReadView,
+    key: &Bytes,
+    head: &Bytes,
+) -> Option<Vec<Write>> {
     let mut record = head.to_vec();
     for chunk in record_chunks::chunk_keys(key, head) {
         record.extend(view.get(&engine_key(Table::Chunks, &chunk)).ok()??);
@@ -78,8 +82,13 @@ fn quarantine_record(view: &dyn EngineReadView, key: &Bytes, head: &Bytes) -> Op
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     let now_ms = u64::try_from(now.unwrap_or_default().as_millis()).unwrap_or(0);
     let reason = QuarantineReason::LostWrites;
-    let mut writes =
-        stale_record_quarantine::move_record(reason, now_ms, Table::Objects, key, &record.into());
+    let mut writes = stale_record_quarantine::move_to_quarantine_writes(
+        reason,
+        now_ms,
+        Table::Objects,
+        key,
+        &record.into(),
+    );
     // A commit that waits for this repair may rely on the chunks.
     writes.retain(|write| write.table() != Table::Chunks);
     (!writes.is_empty()).then_some(writes)
@@ -123,15 +132,15 @@ pub(crate) fn data_loss_marker_writes(
                     key: MERKLE_VALID_MARKER_KEY.into(),
                 }),
                 Table::Index | Table::Feed | Table::DueWork => {
-                    gaps.extend([PLACEHOLDER_LOST_RANGE]);
+                    gaps.extend([REBUILD_TRIGGER_LOST_RANGE]);
                 }
             }
         }
     }
     let gaps = gaps
         .into_iter()
-        .flat_map(|gap| gap.widen_until_unique(&writer.earlier_gaps));
-    batch.extend(gaps.map(Gap::put_marker));
+        .flat_map(|gap| gap.cover_with_unrecorded_ranges(&writer.earlier_gaps));
+    batch.extend(gaps.map(LostTokenRange::put_marker));
     Ok(batch)
 }
 
@@ -140,7 +149,7 @@ fn lost_ranges_for_chunks(
     surviving: &dyn EngineReadView,
     lost: &KeyRange,
     buckets: Option<&[BucketId]>,
-) -> Vec<Gap> {
+) -> Vec<LostTokenRange> {
     let tokens = key_layout::u64_range_after_prefix(lost, &[Table::Chunks as u8]);
     let Some(buckets) = buckets else {
         return vec![tokens];
@@ -150,7 +159,7 @@ fn lost_ranges_for_chunks(
         lost.contains(&key) && !matches!(surviving.get(&key), Ok(Some(_)))
     };
     let gap_in = |bucket: BucketId| {
-        let widest = Gap {
+        let widest = LostTokenRange {
             bucket: Some(bucket),
             ..tokens
         };
@@ -162,7 +171,7 @@ fn lost_ranges_for_chunks(
             let key = engine_key_to_store_key(&key);
             if record_chunks::chunk_keys(key, &head).any(is_lost) {
                 let first = token_of_store_key(key);
-                gap.get_or_insert(Gap { first, ..widest }).last = first;
+                gap.get_or_insert(LostTokenRange { first, ..widest }).last = first;
             }
         }
         gap

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_core::{
-    model::key::next_store_key,
+    model::key::store_key_successor,
     storage::{
         BucketId, RecordKey, ScanBounds, Table, Write,
         scan::{bucket_of_store_key, token_of_store_key},
@@ -167,7 +167,7 @@ impl MergedScanPage {
         if reverse {
             self.bounds.start = Bytes::copy_from_slice(key);
         } else {
-            self.bounds.end = next_store_key(key);
+            self.bounds.end = store_key_successor(key);
         }
     }
 

@@ -14,7 +14,7 @@ use quorate_core::{
     model::key::prefix_upper_bound,
     storage::{
         BucketId, KEY_BYTES_MAX, ScanBounds, Table,
-        lost_range::Gap,
+        lost_range::LostTokenRange,
         scan::{bucket_of_store_key, token_of_store_key},
     },
 };
@@ -71,7 +71,7 @@ pub(crate) fn engine_range_for_scan(table: Table, bounds: &ScanBounds) -> KeyRan
 }
 
 /// Returns the engine's keys for the records of a bucket that have the tokens of `gap`.
-pub(crate) fn engine_range_for_tokens(bucket: BucketId, gap: Gap) -> KeyRange {
+pub(crate) fn engine_range_for_tokens(bucket: BucketId, gap: LostTokenRange) -> KeyRange {
     let key = |token: u64| engine_key_in_bucket(Table::Objects, bucket, &token.to_be_bytes());
     key(gap.first)..prefix_upper_bound(&key(gap.last)).into()
 }
@@ -84,20 +84,23 @@ pub(crate) fn clamp_range_to_prefix(range: &KeyRange, prefix: &[u8]) -> Option<K
 }
 
 /// Returns the range of the 64-bit numbers that follow `prefix` in `range`. Its bounds may be partial keys.
-pub(crate) fn u64_range_after_prefix(range: &KeyRange, prefix: &[u8]) -> Gap {
+pub(crate) fn u64_range_after_prefix(range: &KeyRange, prefix: &[u8]) -> LostTokenRange {
     let token = |key: &[u8]| key.strip_prefix(prefix).map(token_of_store_key);
-    Gap::new(
+    LostTokenRange::new(
         token(&range.start).unwrap_or(0),
         token(&range.end).unwrap_or(u64::MAX),
     )
 }
 
 /// Returns the token ranges of the records in `lost`. `buckets` lists all non-empty buckets, if known.
-pub(crate) fn lost_record_token_ranges(lost: &KeyRange, buckets: Option<&[BucketId]>) -> Vec<Gap> {
+pub(crate) fn lost_record_token_ranges(
+    lost: &KeyRange,
+    buckets: Option<&[BucketId]>,
+) -> Vec<LostTokenRange> {
     let gap_in = |bucket: BucketId| {
         let prefix = engine_key_in_bucket(Table::Objects, bucket, &[]);
         let tokens = u64_range_after_prefix(&clamp_range_to_prefix(lost, &prefix)?, &prefix);
-        Some(Gap {
+        Some(LostTokenRange {
             bucket: Some(bucket),
             ..tokens
         })
@@ -107,7 +110,7 @@ pub(crate) fn lost_record_token_ranges(lost: &KeyRange, buckets: Option<&[Bucket
         _ if ids.first == ids.last => Vec::from_iter(gap_in(BucketId(ids.first))),
         Some(buckets) => buckets.iter().copied().filter_map(gap_in).collect(),
         // A whole bucket may have been in the range.
-        None => vec![Gap::new(0, u64::MAX)],
+        None => vec![LostTokenRange::new(0, u64::MAX)],
     }
 }
 

@@ -22,7 +22,7 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const REPAIR_RETRY_PAUSE: Duration = Duration::from_secs(2);
 
 /// If two repairs within this time find no corruption, the second counts as failed, which causes a backoff.
-const NOOP_REPAIR_WINDOW: Duration = Duration::from_mins(10);
+const REPEATED_NOOP_REPAIR_WINDOW: Duration = Duration::from_mins(10);
 
 /// A request to check and repair the SSTables, with the error that prompted it.
 #[derive(Clone, Debug)]
@@ -225,7 +225,7 @@ impl SharedMaintenanceState {
         let was_failing = state.failed_repair.is_some();
         let was_noop = state
             .noop_repair_at
-            .is_some_and(|since| began < since + NOOP_REPAIR_WINDOW);
+            .is_some_and(|since| began < since + REPEATED_NOOP_REPAIR_WINDOW);
         drop(state);
         let error = match self.check_store_running().and_then(|()| repair(&request)) {
             Ok(false) if was_noop && !was_failing => RepairError::NothingFound,
@@ -250,7 +250,7 @@ impl SharedMaintenanceState {
     }
 
     /// Like [`sleep`](Self::sleep), but also ends when a compaction is requested.
-    pub(crate) fn sleep_until_needed(&self, time: Duration) {
+    pub(crate) fn sleep_until_work_requested(&self, time: Duration) {
         let is_idle = |state: &mut MaintenanceState| {
             !state.must_interrupt_compaction()
                 && state.requested_compaction <= state.compaction.completed_request

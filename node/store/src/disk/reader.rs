@@ -10,9 +10,10 @@ use std::{
 use bytes::{Buf as _, Bytes};
 use quorate_core::{
     effect::node_io::CompactionProgress,
-    model::key::next_store_key,
+    model::key::store_key_successor,
     storage::{
-        BucketId, Table, UnreadableError, lost_range::Gap, record_chunks, scan::bucket_of_store_key,
+        BucketId, Table, UnreadableError, lost_range::LostTokenRange, record_chunks,
+        scan::bucket_of_store_key,
     },
 };
 
@@ -45,7 +46,7 @@ pub struct DiskReader {
     buckets: Arc<Mutex<BucketsWithRecords>>,
     /// True if this handle waits for repairs, and repeats the reads that the operating system has failed.
     waits_for_repair: bool,
-    pub(super) gaps: Arc<RwLock<Vec<Gap>>>,
+    pub(super) gaps: Arc<RwLock<Vec<LostTokenRange>>>,
 }
 
 impl fmt::Debug for DiskReader {
@@ -65,7 +66,7 @@ impl DiskReader {
         }
     }
 
-    pub(super) const fn waiting_for_repairs(mut self) -> Self {
+    pub(super) const fn with_wait_for_repairs(mut self) -> Self {
         self.waits_for_repair = true;
         self
     }
@@ -83,7 +84,7 @@ impl DiskReader {
     fn get_entry(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, UnreadableError> {
         let full_key = &engine_key(table, key)[..];
 
-        let value = self.read_with_repair(full_key, |view| view.get(full_key))?;
+        let value = self.read_or_request_repair(full_key, |view| view.get(full_key))?;
         if value.is_none() && table == Table::Objects {
             let gaps = self.gaps.read().unwrap_or_else(PoisonError::into_inner);
             gaps.iter()
@@ -127,7 +128,7 @@ impl DiskReader {
             if bounds.reverse {
                 near.start = last.clone();
             } else {
-                near.end = next_store_key(&last);
+                near.end = store_key_successor(&last);
             }
             let StoreScanPage { mut items, more } =
                 self.scan_without_tombstone_limit(table, &near)?;
@@ -173,7 +174,7 @@ impl DiskReader {
         loop {
             let merge = self.merge_bucket_scans(bounds)?;
             let mut page =
-                self.read_with_repair(&engine_key(Table::Chunks, &bounds.start), |view| {
+                self.read_or_request_repair(&engine_key(Table::Chunks, &bounds.start), |view| {
                     engine::fill_key_value_page(
                         bounds,
                         merge.entries.iter().cloned().map(Ok),
@@ -236,7 +237,7 @@ impl DiskReader {
         let mut next = Some(0);
         while let Some(id) = next {
             let start = engine_key_in_bucket(Table::Objects, BucketId(id), &[]);
-            let first = self.read_with_repair(&start, |view| {
+            let first = self.read_or_request_repair(&start, |view| {
                 let mut rest = view.range(start.clone()..vec![Table::Objects as u8 + 1], false);
                 rest.next().transpose()
             })?;
@@ -266,7 +267,7 @@ impl DiskReader {
         } else {
             &range.start
         };
-        self.read_with_repair(first, |view| {
+        self.read_or_request_repair(first, |view| {
             read(view, view.range(range.clone(), bounds.reverse))
         })
     }
@@ -294,7 +295,7 @@ impl DiskReader {
 
     /// Returns the ranges of tokens in which records may be missing, because corrupt blocks were
     /// dropped.
-    pub fn lost_token_ranges(&self) -> Vec<Gap> {
+    pub fn lost_token_ranges(&self) -> Vec<LostTokenRange> {
         let gaps = self.gaps.read().unwrap_or_else(PoisonError::into_inner);
         gaps.clone()
     }
@@ -342,7 +343,7 @@ impl DiskReader {
     ///
     /// The node overwrites an unreadable record with other replicas' copies, which may be older. So if an
     /// error may be transient, or repairable without loss, the read waits and retries instead of failing.
-    fn read_with_repair<T>(
+    fn read_or_request_repair<T>(
         &self,
         key: &[u8],
         read: impl Fn(&dyn EngineReadView) -> Result<T, ReadError>,

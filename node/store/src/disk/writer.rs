@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use quorate_core::storage::{
     BucketId, MERKLE_VALID_MARKER_KEY, Table, UnreadableError, Write,
-    lost_range::Gap,
+    lost_range::LostTokenRange,
     stale_record_quarantine::{QUARANTINE_KEY_RANGE_END, QUARANTINE_PREFIX},
 };
 
@@ -31,10 +31,10 @@ use crate::{
 
 /// On a full disk, a record may still grow by this many bytes, so that deletes work. A tombstone has a
 /// larger version vector, and may replace a tiny value. Deleting a strong key first adds a Paxos vote.
-const FULL_DISK_GROWTH_BYTES_MAX: usize = 256;
+const FULL_DISK_RECORD_GROWTH_MAX: usize = 256;
 
 /// If the free space is this multiple of the reserve, any compaction fits, so the headroom check is skipped.
-const AMPLE_SPACE_FACTOR: u64 = 32;
+const HEADROOM_CHECK_SKIP_FACTOR: u64 = 32;
 
 /// The only writer of an engine. The commit thread and the maintenance thread share it under a mutex.
 pub(crate) struct Writer {
@@ -52,7 +52,7 @@ pub(crate) struct Writer {
     /// and does not notice, so the writer must stop it from marking the stored ones as valid again.
     has_lost_hashes: bool,
     /// Every lost range since the engine was opened, including refilled ones, which the node may still list.
-    pub(crate) earlier_gaps: BTreeSet<Gap>,
+    pub(crate) earlier_gaps: BTreeSet<LostTokenRange>,
     /// The bytes of keys and values committed since the engine was opened, not counting Merkle tree hashes.
     pub(crate) written_bytes: u64,
     pub(crate) options: DiskOptions,
@@ -190,7 +190,7 @@ impl Writer {
             let mut added = 0;
             let mut freed = 0;
             for (table, key, value) in puts {
-                freed += size_of(table, key)? + FULL_DISK_GROWTH_BYTES_MAX;
+                freed += size_of(table, key)? + FULL_DISK_RECORD_GROWTH_MAX;
                 added += value.len();
             }
             for write in writes.iter().filter(|write| write.table() == Table::Chunks) {
@@ -199,7 +199,7 @@ impl Writer {
             }
             Some(added <= freed)
         };
-        let may_grow = left / AMPLE_SPACE_FACTOR >= reserve
+        let may_grow = left / HEADROOM_CHECK_SKIP_FACTOR >= reserve
             || left >= reserve.max(reserve / 2 + self.reader.adapter.compaction_headroom());
         if may_grow || (left >= reserve / 2 && replaces() == Some(true)) {
             Ok(())
@@ -279,7 +279,7 @@ impl Writer {
                 && !write.key().starts_with(QUARANTINE_PREFIX)
                 && let Some(meta) = &mut self.meta
             {
-                has_gap |= Gap::parse_marker_key(write.key()).is_some();
+                has_gap |= LostTokenRange::parse_marker_key(write.key()).is_some();
                 let before = match write {
                     Write::Put { key, value, .. } => {
                         meta.insert(key.clone(), Bytes::copy_from_slice(value))
@@ -298,7 +298,9 @@ impl Writer {
 
     fn publish_lost_ranges(&mut self) {
         let keys = self.meta.iter().flat_map(BTreeMap::keys);
-        let gaps: Vec<Gap> = keys.filter_map(|key| Gap::parse_marker_key(key)).collect();
+        let gaps: Vec<LostTokenRange> = keys
+            .filter_map(|key| LostTokenRange::parse_marker_key(key))
+            .collect();
         self.earlier_gaps.extend(&gaps);
         *self
             .reader

@@ -37,11 +37,11 @@ use crate::{
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Commits slow down when level 0 has more runs than this.
-const L0_SLOWDOWN_RUNS: usize = 16;
+const L0_WRITE_SLOWDOWN_TRIGGER: usize = 16;
 /// Commits wait while level 0 has this many runs. At 30, fjall would wait by itself, and possibly for ever:
 /// only a flush starts its compactions.
-const L0_STOP_RUNS: usize = 27;
-/// The delay for each byte, times the square of the runs above `L0_SLOWDOWN_RUNS`.
+const L0_WRITE_STOP_TRIGGER: usize = 27;
+/// The delay for each byte, times the square of the runs above `L0_WRITE_SLOWDOWN_TRIGGER`.
 const THROTTLE_NANOS_PER_BYTE: usize = 2;
 const THROTTLE_DELAY_MAX: Duration = Duration::from_millis(250);
 
@@ -137,14 +137,14 @@ impl FjallAdapter {
     }
 
     /// True if a compaction or a flush has failed.
-    pub(super) fn is_poisoned(&self) -> bool {
+    pub(super) fn has_background_error(&self) -> bool {
         self.database_and_keyspace()
             .is_ok_and(|(db, _)| db.persist(PersistMode::Buffer).is_err())
     }
 
     /// Fails, and requests a repair, if a compaction or a flush has failed.
     pub(super) fn check_background_error(&self) -> Result<(), WriteError> {
-        if self.is_poisoned() {
+        if self.has_background_error() {
             Err(self.queue.request_repair(&[], &WriteError::NeedsRepair))
         } else {
             Ok(())
@@ -205,7 +205,7 @@ impl FjallAdapter {
             .unwrap_or_else(PoisonError::into_inner);
         *read_handle = None;
         change()?;
-        let opened = rebuild_sstable_index::open_rebuilding_indexes(
+        let opened = rebuild_sstable_index::open_and_rebuild_bad_indexes(
             &writer.directory,
             self.options,
             workers,
@@ -225,9 +225,13 @@ impl FjallAdapter {
         Ok(())
     }
 
-    /// Compacts until level 0 has fewer than `L0_STOP_RUNS` runs.
-    fn drain_level_0(&self, db: &Database, keyspace: &Keyspace) -> Result<(), WriteError> {
-        while keyspace.tree.l0_run_count() >= L0_STOP_RUNS {
+    /// Compacts until level 0 has fewer than `L0_WRITE_STOP_TRIGGER` runs.
+    fn compact_l0_below_stop_trigger(
+        &self,
+        db: &Database,
+        keyspace: &Keyspace,
+    ) -> Result<(), WriteError> {
+        while keyspace.tree.l0_run_count() >= L0_WRITE_STOP_TRIGGER {
             self.check_background_error()?;
             match database::compact_once(db, keyspace).map_err(fjall::Error::Storage) {
                 Ok(()) => thread::sleep(FLUSH_POLL_INTERVAL),
@@ -270,12 +274,12 @@ impl EngineAdapter for FjallAdapter {
         let excess = keyspace
             .tree
             .l0_run_count()
-            .saturating_sub(L0_SLOWDOWN_RUNS);
+            .saturating_sub(L0_WRITE_SLOWDOWN_TRIGGER);
         if excess > 0 {
             let nanos = bytes.saturating_mul(excess * excess * THROTTLE_NANOS_PER_BYTE);
             self.stalls.time_write_stall(|| {
                 thread::sleep(Duration::from_nanos(nanos as u64).min(THROTTLE_DELAY_MAX));
-                self.drain_level_0(&db, &keyspace)
+                self.compact_l0_below_stop_trigger(&db, &keyspace)
             })?;
         }
         if keyspace.tree.active_memtable().size() < self.options.memtable_bytes_max {
@@ -380,9 +384,9 @@ impl EngineReadView for ReadGuard<'_> {
             Ok((Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value)))
         };
         match self.keyspace() {
-            Ok(keyspace) => {
-                Box::new(engine::in_scan_order(keyspace.range(range), reverse).map(copy))
-            }
+            Ok(keyspace) => Box::new(
+                engine::reverse_if_descending_scan(keyspace.range(range), reverse).map(copy),
+            ),
             Err(error) => Box::new(iter::once(Err(error))),
         }
     }

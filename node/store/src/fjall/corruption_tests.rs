@@ -78,7 +78,7 @@ fn populated_engine(tables: bool) -> (TempDir, DiskEngine, AckedVersions) {
     for version in 1..=60 {
         commit_batch(&mut engine, &mut acknowledged, version);
         if tables && version % 20 == 0 {
-            adapter(&engine)
+            downcast_to_fjall_adapter(&engine)
                 .read_with_keyspace(Keyspace::rotate_memtable_and_wait)
                 .unwrap()
                 .unwrap();

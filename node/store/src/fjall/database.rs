@@ -33,7 +33,7 @@ const MEMTABLES_PER_COMPACTION: u8 = 8;
 /// How much larger each level is than the one before: 8, 64, 320 and 12,800 SSTables. The time to choose a
 /// compaction is cubic in the SSTables of its upper level, and reads may wait for it. So all levels but the
 /// last stay small. fjall merges no SSTable with more than 50 others.
-const LEVEL_RATIOS: [f32; 4] = [8.0, 5.0, 40.0, 10.0];
+const LEVEL_SIZE_MULTIPLIERS: [f32; 4] = [8.0, 5.0, 40.0, 10.0];
 
 /// Opens or creates the database. If `workers` is zero, it neither flushes nor compacts. Returns `None`
 /// if fjall panicked.
@@ -52,7 +52,7 @@ pub(super) fn open(
         let keyspace = db.keyspace("quorate", || {
             let compaction = Leveled::default()
                 .with_l0_threshold(MEMTABLES_PER_COMPACTION)
-                .with_level_ratio_policy(LEVEL_RATIOS.to_vec())
+                .with_level_ratio_policy(LEVEL_SIZE_MULTIPLIERS.to_vec())
                 .with_table_target_size(options.table_bytes);
             // fjall would store this limit permanently, so disable it. The writer rotates the memtables.
             KeyspaceCreateOptions::default()

@@ -29,9 +29,9 @@ use xxhash_rust::xxh3::Xxh3;
 use crate::disk::deleted_wal_detector::numbered_files;
 
 const BATCH_TRAILER_MAGIC: [u8; 4] = *b"FJL\x03";
-const TAG_START: u8 = 1;
-const TAG_ITEM: u8 = 2;
-const TAG_END: u8 = 3;
+const TAG_BATCH_START: u8 = 1;
+const TAG_BATCH_ITEM: u8 = 2;
+const TAG_BATCH_END: u8 = 3;
 /// Size of a journal item's header: tag, kind, compression, keyspace, and the lengths of key, value and
 /// stored value.
 const ITEM_HEADER_BYTES: usize = 1 + 1 + 1 + 8 + 2 + 4 + 4;
@@ -194,7 +194,7 @@ impl<'a> JournalReader<'a> {
     }
 
     fn read_batch(&mut self) -> io::Result<Result<JournalBatch, &'static str>> {
-        let Some([TAG_START, count @ ..]) = self.read_array::<13>()? else {
+        let Some([TAG_BATCH_START, count @ ..]) = self.read_array::<13>()? else {
             return Ok(Err("expected the start of a batch"));
         };
         let count = u32::from_le_bytes([count[0], count[1], count[2], count[3]]);
@@ -202,8 +202,8 @@ impl<'a> JournalReader<'a> {
         let mut hasher = Xxh3::new();
         for _ in 0..count {
             match self.read_tag()? {
-                Some(TAG_ITEM) => {}
-                Some(TAG_END) => return Ok(Err("a batch is missing items")),
+                Some(TAG_BATCH_ITEM) => {}
+                Some(TAG_BATCH_END) => return Ok(Err("a batch is missing items")),
                 Some(_) | None => return Ok(Err("a batch is truncated")),
             }
             if !self.read_item(&mut batch)? {
@@ -211,7 +211,7 @@ impl<'a> JournalReader<'a> {
             }
             hasher.update(&self.item);
         }
-        let Some([TAG_END, rest @ ..]) = self.read_array::<13>()? else {
+        let Some([TAG_BATCH_END, rest @ ..]) = self.read_array::<13>()? else {
             return Ok(Err("a batch has no end marker"));
         };
         if rest[8..] != BATCH_TRAILER_MAGIC {
@@ -226,7 +226,7 @@ impl<'a> JournalReader<'a> {
     /// Reads the item whose tag has just been read. Returns false if the journal ends within it.
     fn read_item(&mut self, batch: &mut JournalBatch) -> io::Result<bool> {
         self.item.clear();
-        self.item.push(TAG_ITEM);
+        self.item.push(TAG_BATCH_ITEM);
         if !self.read_item_bytes(ITEM_HEADER_BYTES - 1)? {
             return Ok(false);
         }

@@ -46,7 +46,7 @@ const SSTABLES_PER_GARBAGE_SAMPLE: usize = 16;
 /// At least this many measurements of reclaimable space follow a write, and enough to sample every SSTable.
 const GARBAGE_SAMPLES_MIN: usize = 4;
 /// A compaction that an operator requests rewrites an SSTable if more than 1/200 of it is reclaimable.
-const MANUAL_RECLAIM_DIVISOR: u64 = 200;
+const MANUAL_GARBAGE_RATIO_DIVISOR: u64 = 200;
 
 /// Maintains the engine until it closes.
 pub(super) fn run(fjall: &FjallAdapter, writer: &SharedWriter) {
@@ -88,7 +88,7 @@ impl MaintenanceWorker<'_> {
                 let pause = self
                     .low_disk_sample_at
                     .saturating_duration_since(Instant::now());
-                self.queue.sleep_until_needed(
+                self.queue.sleep_until_work_requested(
                     pause
                         .min(LOW_DISK_GARBAGE_SAMPLE_PAUSE)
                         .saturating_sub(POLL_INTERVAL),
@@ -152,7 +152,7 @@ impl MaintenanceWorker<'_> {
         if repair(self.fjall, self.writer, &request.key)? {
             return Ok(true);
         }
-        if !self.fjall.is_poisoned() {
+        if !self.fjall.has_background_error() {
             tracing::warn!(
                 error = request.error,
                 "a read of the store has failed, but no file is corrupt"
@@ -175,7 +175,10 @@ impl MaintenanceWorker<'_> {
     fn run_requested_compaction(&self, request_seq: u64) {
         let usages = self.reclaimer().estimate_reclaimable_space(usize::MAX, 0);
         let failure = usages
-            .and_then(|usages| self.reclaimer().reclaim(usages, MANUAL_RECLAIM_DIVISOR))
+            .and_then(|usages| {
+                self.reclaimer()
+                    .reclaim(usages, MANUAL_GARBAGE_RATIO_DIVISOR)
+            })
             .err();
         if let Some(error) = &failure {
             self.on_reclaim_error(error.as_ref());

@@ -18,7 +18,7 @@ use super::{
 use crate::{data_directory::DataDirectory, disk::block_loss, options::DiskOptions};
 
 /// Like [`database::open`], but rebuilds any corrupt indexes and filters that prevent opening.
-pub(super) fn open_rebuilding_indexes(
+pub(super) fn open_and_rebuild_bad_indexes(
     directory: &DataDirectory,
     options: DiskOptions,
     workers: usize,
@@ -39,7 +39,7 @@ pub(super) fn open_rebuilding_indexes(
         entries(engine.join("keyspaces")).flat_map(|keyspace| entries(keyspace.join("tables")));
     let mut has_repaired = false;
     for table in tables.filter(|table| !can_open(table)) {
-        match reindex(directory, &table).map_err(fjall::Error::Storage) {
+        match rebuild_from_data_blocks(directory, &table).map_err(fjall::Error::Storage) {
             Ok(()) => has_repaired = true,
             // A crash leaves unfinished SSTables, which the database does not need.
             Err(error) if is_corruption(&error) => {}
@@ -69,7 +69,7 @@ fn can_open(table: &Path) -> bool {
 }
 
 /// Replaces an SSTable by one that is built from its data blocks. Fails unless all of those are readable.
-fn reindex(directory: &DataDirectory, table: &Path) -> lsm_tree::Result<()> {
+fn rebuild_from_data_blocks(directory: &DataDirectory, table: &Path) -> lsm_tree::Result<()> {
     let id = table
         .file_name()
         .and_then(|name| name.to_str()?.parse().ok());

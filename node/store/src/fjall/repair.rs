@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use fjall::{AbstractTree as _, Keyspace};
 use lsm_tree::{InternalValue, SeqNo, Table as File, table::filter::standard_bloom::Builder};
-use quorate_core::{model::key::next_store_key, storage::Write};
+use quorate_core::{model::key::store_key_successor, storage::Write};
 
 use super::{
     adapter::FjallAdapter,
@@ -169,13 +169,13 @@ fn readable_entries(
                 if mem::take(&mut is_in_loss)
                     && let Some(range) = lost.last_mut()
                 {
-                    range.end = next_store_key(&previous).into();
+                    range.end = store_key_successor(&previous).into();
                 }
                 true
             }
             Err(error) => {
                 if !mem::replace(&mut is_in_loss, true) {
-                    lost.push(previous.to_vec()..next_store_key(keys.max()).into());
+                    lost.push(previous.to_vec()..store_key_successor(keys.max()).into());
                 }
                 !is_data_loss_error(error, has_bad_sectors)
             }

@@ -69,7 +69,9 @@ fn versioned_puts(numbers: Range<u64>, version: u64) -> Vec<Write> {
 /// Commits the writes, and flushes them into a new SSTable. Returns the path of its file.
 fn write_sstable(engine: &mut DiskEngine, writes: &[Write]) -> PathBuf {
     engine.commit(writes, SyncMode::Now).unwrap();
-    let keyspace = adapter(engine).read_with_keyspace(Keyspace::clone).unwrap();
+    let keyspace = downcast_to_fjall_adapter(engine)
+        .read_with_keyspace(Keyspace::clone)
+        .unwrap();
     keyspace.rotate_memtable_and_wait().unwrap();
     let version = keyspace.tree.current_version();
     let newest = version.iter_tables().max_by_key(|table| table.id());
@@ -101,7 +103,9 @@ fn corrupt(file: &Path, at: &[u8]) {
 
 /// Moves the memtable into SSTables at `level`.
 pub(crate) fn flush_to(engine: &DiskEngine, level: LsmLevel) {
-    let keyspace = adapter(engine).read_with_keyspace(Keyspace::clone).unwrap();
+    let keyspace = downcast_to_fjall_adapter(engine)
+        .read_with_keyspace(Keyspace::clone)
+        .unwrap();
     keyspace.rotate_memtable_and_wait().unwrap();
     match level {
         LsmLevel::First => {}
@@ -150,7 +154,9 @@ fn memtable_size_can_change_between_restarts() {
             engine.commit(&writes, SyncMode::Later).unwrap();
         }
         let size = |keyspace: &Keyspace| keyspace.tree.active_memtable().size();
-        let size = adapter(&engine).read_with_keyspace(size).unwrap();
+        let size = downcast_to_fjall_adapter(&engine)
+            .read_with_keyspace(size)
+            .unwrap();
         assert_eq!(size > 10 * VALUE_BYTES as u64, holds_all, "{size}");
     }
 }
@@ -198,7 +204,7 @@ fn sampling_reclaims_space_across_many_sstables() {
     };
     let (dir, mut engine, table) = populated_engine(options);
     write_sstable(&mut engine, &versioned_puts(KEYS..MANY, 1));
-    let tables = adapter(&engine).read_with_keyspace(|keyspace| {
+    let tables = downcast_to_fjall_adapter(&engine).read_with_keyspace(|keyspace| {
         keyspace.tree.major_compact(400_000, 0).unwrap();
         keyspace.tree.table_count()
     });
@@ -272,7 +278,7 @@ fn full_disk_accepts_deletes_grouped_with_rejected_puts() {
         writes: vec![write],
     });
     let mut worker = CommitWorker::new(engine, Durability::Sync);
-    let done = worker.execute(group);
+    let done = worker.execute_command_group(group);
     let is_written = done
         .iter()
         .map(|done| matches!(done, Completion::Written { .. }));
@@ -312,7 +318,7 @@ fn manual_compaction_repairs_last_block_of_large_filter() {
         assert_eq!(engine.reader.compaction_progress().failure, None);
     };
     compact(&engine, 1);
-    let version = adapter(&engine)
+    let version = downcast_to_fjall_adapter(&engine)
         .read_with_keyspace(|keyspace| keyspace.tree.current_version())
         .unwrap();
     let table = version.iter_tables().next().unwrap();
@@ -343,7 +349,10 @@ fn commits_continue_after_compaction_hits_corrupt_block() {
         engine
             .commit(&versioned_puts(0..1, version), SyncMode::Now)
             .unwrap();
-        drop(adapter(&engine).read_with_keyspace(Keyspace::rotate_memtable_and_wait));
+        drop(
+            downcast_to_fjall_adapter(&engine)
+                .read_with_keyspace(Keyspace::rotate_memtable_and_wait),
+        );
     }
     wait_until("a commit has waited for the repair", || {
         engine
@@ -366,7 +375,7 @@ fn waiting_for_hung_read_blocks_no_commits_or_reads() {
     let dir = TempDir::new().unwrap();
     let (mut engine, _) = DiskEngine::open(dir.path(), options()).unwrap();
     let reader = engine.reader();
-    let fjall = adapter(&engine);
+    let fjall = downcast_to_fjall_adapter(&engine);
     let waits = fjall.read_with_keyspace(|_| {
         let waits = [fjall.active_reads_barrier(), fjall.active_reads_barrier()];
         engine
@@ -429,10 +438,10 @@ fn commits_continue_when_engine_starts_no_compaction() {
         .reader
         .maintenance_state()
         .update_and_notify(|state| state.stop = true);
-    adapter(&engine)
+    downcast_to_fjall_adapter(&engine)
         .reopen(&engine.writer.lock(), 0, || Ok(()))
         .unwrap();
-    let keyspace = adapter(&engine)
+    let keyspace = downcast_to_fjall_adapter(&engine)
         .read_with_keyspace(Keyspace::clone)
         .unwrap();
     for version in 0..40 {
@@ -486,7 +495,7 @@ fn multi_bucket_scan_matches_sorted_map() {
                 match page.items.last() {
                     Some((last, _)) if reverse => bounds.end = last.clone(),
                     Some((last, _)) => {
-                        bounds.start = quorate_core::model::key::next_store_key(last);
+                        bounds.start = quorate_core::model::key::store_key_successor(last);
                     }
                     None => break,
                 }

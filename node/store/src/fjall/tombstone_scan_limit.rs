@@ -72,7 +72,7 @@ pub(super) fn scan_stop_key(
 mod tests {
     use bytes::Bytes;
     use quorate_core::{
-        model::key::next_store_key,
+        model::key::store_key_successor,
         storage::{ScanBounds, Table},
     };
 
@@ -116,7 +116,7 @@ mod tests {
             if reverse {
                 bounds.end = last.clone();
             } else {
-                bounds.start = next_store_key(last);
+                bounds.start = store_key_successor(last);
             }
         }
     }

@@ -103,7 +103,10 @@ impl RocksAdapter {
     pub(super) fn close_database(&self) {
         self.replace_deleted_wal();
         let old = self.replace_database(Database::Closed);
-        while old.db().is_ok_and(|db| Arc::strong_count(db) > 1) {
+        while old
+            .rocksdb_handle()
+            .is_ok_and(|db| Arc::strong_count(db) > 1)
+        {
             thread::sleep(WRITE_STALL_POLL_INTERVAL);
         }
     }
@@ -229,7 +232,7 @@ impl RocksAdapter {
 
     fn property(&self, name: &str) -> Option<String> {
         self.database()
-            .db()
+            .rocksdb_handle()
             .ok()?
             .property_value(&format!("rocksdb.{name}"))
             .ok()?

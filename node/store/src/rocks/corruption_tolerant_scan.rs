@@ -5,7 +5,7 @@
 
 use std::{array, iter};
 
-use quorate_core::model::key::next_store_key;
+use quorate_core::model::key::store_key_successor;
 
 use super::error_class::block_named_in_error;
 use crate::disk::{
@@ -34,7 +34,7 @@ pub(super) fn scan_skipping_corrupt_blocks(
                 .next()?
             {
                 Ok(entry) => {
-                    remaining.start = next_store_key(&entry.0).into();
+                    remaining.start = store_key_successor(&entry.0).into();
                     return Some(RowOrUnreadableRange::Row(entry));
                 }
                 // The block may have only older versions of the last row, so try a seek first.

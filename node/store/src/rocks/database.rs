@@ -44,7 +44,7 @@ impl Database {
         ))
     }
 
-    pub(super) fn db(&self) -> Result<&Arc<DB>, ReadError> {
+    pub(super) fn rocksdb_handle(&self) -> Result<&Arc<DB>, ReadError> {
         match self {
             Self::Writable(db) | Self::ReadOnly(db) => Ok(db),
             Self::Closed => Err(ReadError::Io("the store is reopening".to_owned())),
@@ -53,7 +53,7 @@ impl Database {
 
     /// Returns the SSTables that the MANIFEST lists.
     pub(super) fn live_sstables(&self) -> Result<Vec<LiveFile>, ReadError> {
-        let mut files = self.db()?.live_files()?;
+        let mut files = self.rocksdb_handle()?.live_files()?;
         for file in &mut files {
             file.name.retain(|letter| letter != '/');
         }
@@ -62,7 +62,7 @@ impl Database {
 
     /// Returns the SSTables that are missing or have the wrong size. RocksDB would notice only at a read.
     pub(super) fn missing_or_truncated_sstables(&self) -> Result<Vec<LiveFile>, ReadError> {
-        let engine = self.db()?.path();
+        let engine = self.rocksdb_handle()?.path();
         let mut files = self.live_sstables()?;
         files.retain(|file| match engine.join(&file.name).metadata() {
             Ok(found) => found.len() != file.size as u64,
@@ -80,7 +80,7 @@ pub(super) fn file_number(file: &LiveFile) -> u64 {
 impl EngineReadView for Database {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
         Ok(self
-            .db()?
+            .rocksdb_handle()?
             .get_pinned(key)?
             .as_deref()
             .map(Bytes::copy_from_slice))
@@ -92,7 +92,7 @@ impl EngineReadView for Database {
         }
         let mut options = ReadOptions::default();
         options.set_iterate_range(range);
-        let mut cursor = match self.db() {
+        let mut cursor = match self.rocksdb_handle() {
             Ok(db) => db.raw_iterator_opt(options),
             Err(error) => return Box::new(iter::once(Err(error))),
         };

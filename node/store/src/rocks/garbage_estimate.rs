@@ -15,8 +15,8 @@ use crate::disk::{engine_adapter::CommitBatch, key_layout::engine_key_to_store_k
 /// Values above this size are not sampled: they are not tombstones, and trigger compactions by themselves.
 const TOMBSTONE_BYTES_MAX: usize = 512;
 /// This many changes after each garbage check are all measured, because a few deletes may free large values.
-const FULLY_MEASURED_WRITES: u64 = 512;
-/// Beyond `FULLY_MEASURED_WRITES`, one change in this many is measured.
+const CHANGES_BEFORE_SAMPLING: u64 = 512;
+/// Beyond `CHANGES_BEFORE_SAMPLING`, one change in this many is measured.
 const CHANGES_PER_SAMPLE: u64 = 64;
 
 /// The file in the engine's folder that holds the estimate. If it is lost, space comes back with ordinary
@@ -79,7 +79,7 @@ impl GarbageEstimate {
         let bytes = fs::read(engine.join(ESTIMATE_FILE)).unwrap_or_default();
         let spans: Vec<(Vec<u8>, Vec<u8>, u64)> = rmp_serde::from_slice(&bytes).unwrap_or_default();
         for (first, last, dead_bytes) in spans {
-            garbage.add_span(&KeyRangeGarbage {
+            garbage.add_garbage_range(&KeyRangeGarbage {
                 first,
                 last,
                 dead_bytes,
@@ -88,11 +88,11 @@ impl GarbageEstimate {
         garbage
     }
 
-    pub(super) fn spans(&self) -> Vec<KeyRangeGarbage> {
+    pub(super) fn garbage_ranges(&self) -> Vec<KeyRangeGarbage> {
         self.by_prefix.values().cloned().collect()
     }
 
-    pub(super) fn add_span(&mut self, span: &KeyRangeGarbage) {
+    pub(super) fn add_garbage_range(&mut self, span: &KeyRangeGarbage) {
         self.add_dead_bytes(&span.first, span.dead_bytes);
         self.add_dead_bytes(&span.last, 0);
     }
@@ -109,7 +109,7 @@ impl GarbageEstimate {
                 continue;
             }
             self.changes += 1;
-            let step = if self.changes <= FULLY_MEASURED_WRITES {
+            let step = if self.changes <= CHANGES_BEFORE_SAMPLING {
                 1
             } else {
                 CHANGES_PER_SAMPLE

@@ -30,18 +30,18 @@ const SSTABLES_PER_COMPACTION_STEP: usize = 64;
 /// Maintains the engine until it closes.
 pub(super) fn run(rocks: &RocksAdapter, writer: &SharedWriter) {
     let mut stuck_ticks = 0;
-    let mut saved_spans = rocks.lock_garbage_estimate().spans();
+    let mut saved_spans = rocks.lock_garbage_estimate().garbage_ranges();
     // A full disk may have kept the last process from saving its estimate of garbage.
     let mut has_unknown_garbage = rocks.int_property("live-sst-files-size") > 0;
     for tick in 1..u64::MAX {
-        rocks.queue.sleep_until_needed(POLL_INTERVAL);
+        rocks.queue.sleep_until_work_requested(POLL_INTERVAL);
         rocks.replace_deleted_wal();
         rocks
             .queue
             .run_repair(&rocks.dir, |request| repair(rocks, writer, &request.error));
         // No commit follows a request to stop, so the estimate is then final.
         let must_stop = rocks.queue.lock_state().stop;
-        let spans = rocks.lock_garbage_estimate().spans();
+        let spans = rocks.lock_garbage_estimate().garbage_ranges();
         if spans != saved_spans && garbage_estimate::save(&rocks.engine_dir, &spans) {
             saved_spans = spans;
         }
@@ -112,7 +112,7 @@ fn choose_range_to_compact(rocks: &RocksAdapter) -> Option<KeyRangeGarbage> {
     let mut garbage = rocks.lock_garbage_estimate();
     garbage.changes = 0;
     let is_busy = mem::take(&mut garbage.written_bytes) >= rocks.options.memtable_bytes_max;
-    let mut candidates = garbage.spans();
+    let mut candidates = garbage.garbage_ranges();
     drop(garbage);
     candidates.sort_by_key(|span| std::cmp::Reverse(span.dead_bytes));
     // Also consider the whole store: many small buckets may be worth compacting only together.
@@ -152,7 +152,7 @@ fn compact_and_clear_estimate(
     compact_key_range(rocks, span).inspect_err(|_| {
         let mut garbage = rocks.lock_garbage_estimate();
         for (_, span) in taken {
-            garbage.add_span(&span);
+            garbage.add_garbage_range(&span);
         }
     })
 }

@@ -12,7 +12,7 @@
 
 use std::{fs, mem, path::Path};
 
-use quorate_core::{model::key::next_store_key, storage::Write};
+use quorate_core::{model::key::store_key_successor, storage::Write};
 use rocksdb::{DB, LiveFile, WriteBatch};
 
 use super::{
@@ -39,7 +39,7 @@ use crate::{
 const BATCH_BYTES: usize = 1 << 20;
 /// A repair invalidates at most this many SSTables' worth of older rows. An entirely unreadable file in level
 /// 0 may have superseded nearly any row, and it is then better to rebuild the node.
-const INVALIDATED_TABLES_MAX: u64 = 32;
+const INVALIDATION_LIMIT_IN_SSTABLES: u64 = 32;
 /// A long repair logs its progress after every so many rows.
 const ROWS_PER_PROGRESS_LOG: u64 = 5_000_000;
 
@@ -103,7 +103,7 @@ struct SstableRepairJob<'a> {
 /// Why an attempt at a repair has ended early.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
-enum AttemptError {
+enum RepairAttemptError {
     /// The error may reveal a further corrupt file.
     Read(#[from] ReadError),
     Repair(#[from] RepairError),
@@ -129,11 +129,12 @@ impl SstableRepairJob<'_> {
         loop {
             match self.attempt_repair_once(writer, mem::take(&mut must_search)) {
                 Ok(()) => return Ok(()),
-                Err(AttemptError::Read(error)) if self.add_corrupt_file(&error.to_string())? => {}
-                Err(AttemptError::Read(ReadError::Corrupt(error)))
+                Err(RepairAttemptError::Read(error))
+                    if self.add_corrupt_file(&error.to_string())? => {}
+                Err(RepairAttemptError::Read(ReadError::Corrupt(error)))
                     if self.add_unopenable_sstables(&error, writer)? => {}
-                Err(AttemptError::Read(error)) => return Err(error.into()),
-                Err(AttemptError::Repair(error)) => return Err(error),
+                Err(RepairAttemptError::Read(error)) => return Err(error.into()),
+                Err(RepairAttemptError::Repair(error)) => return Err(error),
             }
         }
     }
@@ -142,7 +143,7 @@ impl SstableRepairJob<'_> {
         &mut self,
         writer: &mut Writer,
         must_search: bool,
-    ) -> Result<(), AttemptError> {
+    ) -> Result<(), RepairAttemptError> {
         if must_search {
             let all = Vec::new()..vec![u8::MAX];
             self.rocks
@@ -197,7 +198,7 @@ impl SstableRepairJob<'_> {
         for file in self.rocks.database().live_sstables()? {
             // Ingestion is the only API that opens a single file. Intact files fail with a different error.
             let opened = scratch
-                .db()?
+                .rocksdb_handle()?
                 .ingest_external_file(vec![self.rocks.engine_dir.join(&file.name)]);
             if let Err(found) = opened.map_err(rocksdb::Error::into_string)
                 && error.contains(&found)
@@ -240,7 +241,7 @@ impl SstableRepairJob<'_> {
     fn corrupt_key_ranges(&self) -> Vec<KeyRange> {
         let range_of = |file: &LiveFile| {
             let last = file.end_key.as_deref().unwrap_or(&[u8::MAX]);
-            file.start_key.clone().unwrap_or_default()..next_store_key(last).into()
+            file.start_key.clone().unwrap_or_default()..store_key_successor(last).into()
         };
         let ranges: Vec<KeyRange> = self.corrupt_files.iter().map(range_of).collect();
         let mut bounds: Vec<_> = ranges
@@ -258,7 +259,10 @@ impl SstableRepairJob<'_> {
 
     /// Writes a complete and durable draft. Returns the writes that record the loss, and the number of lost
     /// key ranges.
-    fn write_repaired_copy(&self, writer: &Writer) -> Result<(Vec<Write>, usize), AttemptError> {
+    fn write_repaired_copy(
+        &self,
+        writer: &Writer,
+    ) -> Result<(Vec<Write>, usize), RepairAttemptError> {
         let path = writer.directory.repair_staging_path();
         let linked = writer
             .directory
@@ -336,7 +340,7 @@ impl SstableRepairJob<'_> {
         remaining: Entries<'_>,
         draft: &mut RepairedCopyWriter<'_>,
         lost: &mut Vec<KeyRange>,
-    ) -> Result<(), AttemptError> {
+    ) -> Result<(), RepairAttemptError> {
         let mut remaining = remaining.peekable();
         let mut next_before = |end: &[u8]| {
             remaining
@@ -355,7 +359,9 @@ impl SstableRepairJob<'_> {
                     while let Some((deleted, _)) = next_before(&key)? {
                         draft.put_or_delete(&deleted, None)?;
                     }
-                    if next_before(&next_store_key(&key))?.is_none_or(|(_, other)| other != value) {
+                    if next_before(&store_key_successor(&key))?
+                        .is_none_or(|(_, other)| other != value)
+                    {
                         draft.put_or_delete(&key, Some(&value))?;
                     }
                 }
@@ -381,7 +387,7 @@ impl SstableRepairJob<'_> {
         corrupt: &Database,
         (key, value): &Entry,
         draft: &mut RepairedCopyWriter<'_>,
-    ) -> Result<(), AttemptError> {
+    ) -> Result<(), RepairAttemptError> {
         match corrupt.get(key) {
             Ok(current) if current.as_ref() == Some(value) => {}
             Ok(current) => draft.put_or_delete(key, current.as_deref())?,
@@ -390,7 +396,8 @@ impl SstableRepairJob<'_> {
                 let changes = block_loss::stale_row_cleanup_writes(draft.database, key, value);
                 draft.invalidated_bytes +=
                     changes.iter().map(Write::size_bytes).sum::<usize>() as u64;
-                if draft.invalidated_bytes > INVALIDATED_TABLES_MAX * self.rocks.options.table_bytes
+                if draft.invalidated_bytes
+                    > INVALIDATION_LIMIT_IN_SSTABLES * self.rocks.options.table_bytes
                 {
                     self.check_still_unreadable(corrupt, Vec::new())?;
                     let reason =
@@ -408,7 +415,7 @@ impl SstableRepairJob<'_> {
         &self,
         corrupt: &Database,
         blocks: Vec<KeyRange>,
-    ) -> Result<(), AttemptError> {
+    ) -> Result<(), RepairAttemptError> {
         let transient = || RepairError::Io("the disk fails intermittently".to_owned());
         for block in blocks {
             self.ignore_known_corruption(
@@ -472,7 +479,7 @@ impl RepairedCopyWriter<'_> {
     fn write_batch(&mut self) -> Result<(), ReadError> {
         Ok(self
             .database
-            .db()?
+            .rocksdb_handle()?
             .write_without_wal(mem::take(&mut self.batch))?)
     }
 
@@ -487,7 +494,7 @@ impl RepairedCopyWriter<'_> {
 
     fn finish(mut self) -> Result<(), ReadError> {
         self.write_batch()?;
-        Ok(self.database.db()?.flush()?)
+        Ok(self.database.rocksdb_handle()?.flush()?)
     }
 }
 

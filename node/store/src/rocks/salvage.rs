@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::model::key::next_store_key;
+use quorate_core::model::key::store_key_successor;
 use rocksdb::{DB, InfoLogger, LogLevel, Options};
 use tempfile::TempDir;
 
@@ -157,7 +157,7 @@ impl SalvageSource for SymlinkedDb {
         // A point read relies on the filters, and on an order of the files that `RepairDB` has only guessed.
         let mut entries = self
             .db
-            .range(key.to_vec()..next_store_key(key).into(), false);
+            .range(key.to_vec()..store_key_successor(key).into(), false);
         Some((0, entries.next()?.ok()?.1))
     }
 }

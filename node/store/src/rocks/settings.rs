@@ -20,12 +20,12 @@ const FILTER_BITS_PER_KEY: f64 = 10.0;
 const DELETES_TRIGGERING_COMPACTION: usize = 8_192;
 
 pub(super) fn db_options(store: DiskOptions) -> Result<Options, rocksdb::Error> {
-    db_options_with_extra(store, "")
+    db_options_with_overrides(store, "")
 }
 
 /// `extra` has further options in RocksDB's text form. They cannot be added afterwards, because
 /// `get_options_from_string` returns a copy that does not keep the logger's callback alive.
-fn db_options_with_extra(store: DiskOptions, extra: &str) -> Result<Options, rocksdb::Error> {
+fn db_options_with_overrides(store: DiskOptions, extra: &str) -> Result<Options, rocksdb::Error> {
     // These options have no setter. Preallocated files would use up the disk reserve. With a verified
     // chain of WALs, a power cut leaves a prefix of the commits. Every commit is in the WAL, so closing
     // needs no flush.
@@ -64,7 +64,7 @@ fn db_options_with_extra(store: DiskOptions, extra: &str) -> Result<Options, roc
 pub(super) fn corruption_tolerant_options(store: DiskOptions) -> Result<Options, rocksdb::Error> {
     // An SSTable that does not open then fails only the reads that need it. Turning `paranoid_checks` off
     // would do that too, but would also skip corrupt records in the WAL.
-    let mut options = db_options_with_extra(store, "open_files_async=true")?;
+    let mut options = db_options_with_overrides(store, "open_files_async=true")?;
     options.create_if_missing(false);
     // With a cache, opening an SSTable reads its whole index and filter, and fails if any part is corrupt.
     let mut tables = BlockBasedOptions::default();

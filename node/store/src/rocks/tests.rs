@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::{
-    model::key::next_store_key,
+    model::key::store_key_successor,
     storage::{BucketId, DATA_LOSS_MARKER_KEY, RecordKey, Table, Write},
 };
 use rand::Rng as _;
@@ -381,7 +381,7 @@ fn scan_stops_at_corrupt_block() {
             only_bucket: only,
             ..ScanBounds::whole_table()
         };
-        let mut expected = crate::engine::in_scan_order(0..KEYS, reverse);
+        let mut expected = crate::engine::reverse_if_descending_scan(0..KEYS, reverse);
         while let Ok(page) = engine.scan(Table::Objects, &bounds) {
             assert!(page.more && !page.items.is_empty());
             for (item, number) in page.items.iter().zip(&mut expected) {
@@ -389,7 +389,7 @@ fn scan_stops_at_corrupt_block() {
                 if reverse {
                     bounds.end = key(number);
                 } else {
-                    bounds.start = next_store_key(&key(number));
+                    bounds.start = store_key_successor(&key(number));
                 }
             }
         }

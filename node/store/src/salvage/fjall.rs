@@ -178,15 +178,15 @@ fn read_journal(mut journal: &[u8], buffered: &mut InMemorySalvagedEntries) -> u
 
 /// Returns the entries of the first batch and the bytes after it, unless that batch is corrupt.
 fn read_batch(journal: &[u8]) -> Option<(Vec<SalvagedEntry>, &[u8])> {
-    const TAG_START: &[u8] = &[1];
-    const TAG_ITEM: &[u8] = &[2];
-    const TAG_END: &[u8] = &[3];
-    let mut rest = journal.strip_prefix(TAG_START)?;
+    const TAG_BATCH_START: &[u8] = &[1];
+    const TAG_BATCH_ITEM: &[u8] = &[2];
+    const TAG_BATCH_END: &[u8] = &[3];
+    let mut rest = journal.strip_prefix(TAG_BATCH_START)?;
     let (count, sequence) = (rest.try_get_u32_le().ok()?, rest.try_get_u64_le().ok()?);
     let body = rest;
     let mut items = Vec::new();
     for _ in 0..count {
-        rest = rest.strip_prefix(TAG_ITEM)?;
+        rest = rest.strip_prefix(TAG_BATCH_ITEM)?;
         let mut header = rest.split_off(..20)?;
         let (is_deleted, is_compressed) = (header.get_u8() != 0, header.get_u8() != 0);
         let _keyspace = header.get_u64_le();
@@ -197,7 +197,7 @@ fn read_batch(journal: &[u8]) -> Option<(Vec<SalvagedEntry>, &[u8])> {
     }
     let checksum = xxh3_64(&body[..body.len() - rest.len()]).to_le_bytes();
     let rest = rest
-        .strip_prefix(TAG_END)?
+        .strip_prefix(TAG_BATCH_END)?
         .strip_prefix(&checksum)?
         .strip_prefix(JOURNAL_BATCH_TRAILER)?;
     let entries = items

@@ -58,7 +58,7 @@ impl World {
         let has_learnt = self.counters.adopted_at.get(&node) >= Some(&began);
         let earlier = self.rings.since(0).filter(|_| has_learnt);
         let ttls_ms = earlier
-            .chain([machine.view().config()])
+            .chain([machine.state_view().config()])
             .filter_map(|config| {
                 let catalogue = Catalogue::from_bytes(&config.buckets).ok()?;
                 Some(catalogue.find(COUNTER_BUCKET).ok()?.info.ttl_ms)

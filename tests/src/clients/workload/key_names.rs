@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_core::storage::merkle_trie::Depth;
+use quorate_core::storage::merkle_trie::MerkleDepth;
 use quorate_ring::Token;
 use quorate_wire::record_name;
 
@@ -12,7 +12,7 @@ use crate::world::key_owners::TOKEN_SEED;
 /// Moves the keys that share a leaf of the Merkle tree with another key to the front of `keys`.
 pub(super) fn shared_leaves_first(keys: &mut [Bytes], bucket: &str) {
     let leaf =
-        |key: &Bytes| Depth::MIN.leaf_of_token(Token::for_key(TOKEN_SEED, bucket, key).get());
+        |key: &Bytes| MerkleDepth::MIN.leaf_of_token(Token::for_key(TOKEN_SEED, bucket, key).get());
     let mut count: BTreeMap<u32, u32> = BTreeMap::new();
     for key in &*keys {
         *count.entry(leaf(key)).or_default() += 1;

@@ -89,7 +89,7 @@ impl World {
             if let Some(index) = self.history.find_by_id(version.op.id) {
                 let history = &mut self.history;
                 self.read_oracle
-                    .record_purge(history, index, state.timestamp());
+                    .record_purge(history, index, state.ordering_timestamp());
                 self.history.purged_ops.insert(index);
             }
         }

@@ -221,7 +221,7 @@ impl World {
         self.survivors().find_map(|process| {
             let count = process.disk.hints().len();
             let machine = process.machine.as_ref();
-            let reported = machine.and_then(|node| node.view().stored_hint_totals());
+            let reported = machine.and_then(|node| node.state_view().stored_hint_totals());
             let none = count == 0 && reported == Some((0, 0));
             (!none).then(|| hints::undelivered(&process.name, count, self.now))
         })

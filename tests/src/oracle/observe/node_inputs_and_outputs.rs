@@ -49,9 +49,12 @@ impl World {
         message: &Message,
     ) -> CheckResult {
         let me = self.processes[node].id;
-        self.observers[node]
-            .fences
-            .check_sent(me, machine.view().config(), message, self.now)?;
+        self.observers[node].fences.check_sent(
+            me,
+            machine.state_view().config(),
+            message,
+            self.now,
+        )?;
         self.check_forwarded_quorum(node, machine, to, message)
     }
 

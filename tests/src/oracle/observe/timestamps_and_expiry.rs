@@ -62,7 +62,7 @@ impl World {
                 value,
             } = write
                 && let Some(old) = self.processes[node].disk.synced(Table::Objects, key)
-                && let Some(key) = RecordKey::parse(key)
+                && let Some(key) = RecordKey::parse_store_key(key)
                 && let (Ok(old), Ok(new)) =
                     (format::decode(&key, &old), format::decode(&key, value))
             {

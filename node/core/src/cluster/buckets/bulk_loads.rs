@@ -27,7 +27,7 @@ use crate::{message::BucketId, model::versions::mode};
 
 /// A bulk load is rejected if the bucket retains this many old generations that may contain late writes.
 const RETAINED_GENERATIONS_MAX: usize = 4;
-const SOURCE_LABEL_BYTES_MAX: usize = 64;
+const LOAD_SOURCE_NAME_BYTES_MAX: usize = 64;
 const LEASE_MS_MAX: u32 = 86_400_000;
 
 impl BulkLoadState {
@@ -269,7 +269,7 @@ impl Catalogue {
     }
 
     /// Preserves `writes_stopped_in` when a bulk load is taken over, so that it can still be confirmed.
-    pub(crate) fn keep_writes_stopped_epoch(&mut self, name: &str, before: &Self) {
+    pub(crate) fn carry_over_writes_stopped_epoch(&mut self, name: &str, before: &Self) {
         if let (Some(entry), Some(old)) = (self.entries.get_mut(name), before.entries.get(name)) {
             entry.bulk_state.writes_stopped_in = entry
                 .bulk_state
@@ -319,7 +319,7 @@ impl Catalogue {
         let mut info = BucketInfo::clone(&entry.info);
         info.loads = (*bulk_loads != BulkLoads::default()).then_some(bulk_loads);
         self.entries.insert(name.to_owned(), entry);
-        self.reconcile_hidden_generations(author, &info);
+        self.sync_hidden_generation_settings(author, &info);
         Ok(self.replace_bucket_settings(info))
     }
 
@@ -338,9 +338,9 @@ impl Catalogue {
                  lock could have two holders. Nothing was changed"
             )));
         }
-        if source.len() > SOURCE_LABEL_BYTES_MAX || !(1..=LEASE_MS_MAX).contains(&lease_ms) {
+        if source.len() > LOAD_SOURCE_NAME_BYTES_MAX || !(1..=LEASE_MS_MAX).contains(&lease_ms) {
             return Err(invalid_argument_error(format!(
-                "source must be at most {SOURCE_LABEL_BYTES_MAX} bytes, and lease_ms must be 1 to \
+                "source must be at most {LOAD_SOURCE_NAME_BYTES_MAX} bytes, and lease_ms must be 1 to \
                  {LEASE_MS_MAX}"
             )));
         }
@@ -378,7 +378,7 @@ impl Catalogue {
     }
 
     /// Updates a bucket's hidden generations to match `info`, allocating separate index ids for each.
-    pub(super) fn reconcile_hidden_generations(&mut self, author: NodeId, info: &BucketInfo) {
+    pub(super) fn sync_hidden_generation_settings(&mut self, author: NodeId, info: &BucketInfo) {
         let Some(mut entry) = self.entries.remove(&info.name) else {
             return;
         };
@@ -409,7 +409,7 @@ impl Catalogue {
     }
 
     /// True if the bucket's last bulk load change was made in `epoch` and disabled client writes.
-    pub(crate) fn stopped_writes_in_epoch(&self, name: &str, epoch: RingEpoch) -> bool {
+    pub(crate) fn were_writes_stopped_in_epoch(&self, name: &str, epoch: RingEpoch) -> bool {
         let entry = self.entries.get(name);
         entry.is_some_and(|entry| entry.bulk_state.writes_stopped_in == Some(epoch))
     }
@@ -420,7 +420,7 @@ impl Catalogue {
         name: &str,
         epoch: RingEpoch,
     ) -> Result<BucketInfo, ErrorBody> {
-        if !self.stopped_writes_in_epoch(name, epoch) {
+        if !self.were_writes_stopped_in_epoch(name, epoch) {
             return Err(conflict_error("the bucket was changed concurrently"));
         }
         let mut info = BucketInfo::clone(&self.entry(name)?.info);

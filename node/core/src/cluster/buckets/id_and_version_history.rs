@@ -3,11 +3,11 @@
 use quorate_ring::RingEpoch;
 use quorate_wire::VersionBound;
 
-use super::{BUCKET_ID_PREFIXES_MAX, Catalogue, ID_COUNTER_BITS};
+use super::{BUCKET_CREATOR_IDS_MAX, Catalogue, ID_COUNTER_BITS};
 use crate::model::versions::mode;
 
 /// A forced ring change skips this many bucket ids per node, because the lost majority may have used them.
-const FORCED_CHANGE_ID_SKIP: u64 = 1 << 20;
+const IDS_SKIPPED_ON_FORCED_CHANGE: u64 = 1 << 20;
 
 impl Catalogue {
     /// Sets the random number that identifies this cluster, unless it is already set.
@@ -23,7 +23,7 @@ impl Catalogue {
     }
 
     /// Sets the epoch and the time (Unix milliseconds) of the change that is being proposed.
-    pub(crate) fn set_change_epoch_and_time(&mut self, epoch: RingEpoch, now_ms: u64) {
+    pub(crate) fn set_proposal_epoch_and_time(&mut self, epoch: RingEpoch, now_ms: u64) {
         self.history.advance_epoch_and_time(epoch, now_ms);
     }
 
@@ -37,7 +37,7 @@ impl Catalogue {
                 is_raised = true;
             }
         }
-        self.rebuild_lookups();
+        self.rebuild_lookup_maps();
         is_raised
     }
 
@@ -46,13 +46,13 @@ impl Catalogue {
         self.history.record_forced_ring_change(epoch);
         // Skip ids that the lost nodes may have used, or their records could later end up in a new bucket.
         let first = self.cluster_incarnation();
-        for creator in 0..BUCKET_ID_PREFIXES_MAX {
-            *self.id_counters.entry(creator).or_insert(first) += FORCED_CHANGE_ID_SKIP;
+        for creator in 0..BUCKET_CREATOR_IDS_MAX {
+            *self.id_counters.entry(creator).or_insert(first) += IDS_SKIPPED_ON_FORCED_CHANGE;
         }
     }
 
     /// Returns the first epoch that the last forced change has skipped; zero if there was none.
-    pub(crate) const fn last_forced_epoch(&self) -> RingEpoch {
+    pub(crate) const fn last_forced_ring_change_epoch(&self) -> RingEpoch {
         self.history.last_forced_epoch
     }
 

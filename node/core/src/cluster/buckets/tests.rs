@@ -154,14 +154,14 @@ fn create_strong(catalogue: &mut Catalogue, name: &str, version_floor: Option<u6
 #[test]
 fn recreated_strong_bucket_starts_above_old_versions_despite_clock_rewind() {
     let mut catalogue = Catalogue::with_default_bucket(3);
-    catalogue.set_change_epoch_and_time(RingEpoch::new(3), 5_000);
+    catalogue.set_proposal_epoch_and_time(RingEpoch::new(3), 5_000);
     assert_eq!(
         create_strong(&mut catalogue, "locks", Some(1 << 51)),
         Some(1 << 51)
     );
     catalogue.drop_bucket("locks").unwrap();
     let mut catalogue = Catalogue::from_bytes(&catalogue.to_bytes()).unwrap();
-    catalogue.set_change_epoch_and_time(RingEpoch::new(1_003), 0);
+    catalogue.set_proposal_epoch_and_time(RingEpoch::new(1_003), 0);
     assert_eq!(
         create_strong(&mut catalogue, "locks", None),
         Some((1 << 51) + (1_000 << 32))
@@ -182,7 +182,7 @@ fn forced_ring_change_skips_bucket_ids_that_lost_nodes_may_have_used() {
 #[test]
 fn new_strong_bucket_starts_at_high_version_after_many_drops_or_forced_ring_change() {
     let mut catalogue = Catalogue::with_default_bucket(3);
-    catalogue.set_change_epoch_and_time(RingEpoch::new(3), 5);
+    catalogue.set_proposal_epoch_and_time(RingEpoch::new(3), 5);
     let mut forced = catalogue.clone();
     forced.record_forced_ring_change(RingEpoch::new(3));
     assert_eq!(
@@ -206,7 +206,7 @@ fn new_strong_bucket_starts_at_high_version_after_many_drops_or_forced_ring_chan
 fn requested_minimum_version_is_raised_above_versions_of_purged_keys() {
     let mut catalogue = Catalogue::with_default_bucket(3);
     create_strong(&mut catalogue, "locks", None);
-    catalogue.set_change_epoch_and_time(RingEpoch::new(9), 0);
+    catalogue.set_proposal_epoch_and_time(RingEpoch::new(9), 0);
     let options = BucketOptions {
         version_floor: Some(5),
         ..BucketOptions::default()
@@ -224,7 +224,7 @@ fn requested_minimum_version_is_raised_above_versions_of_purged_keys() {
 fn version_floor_stays_within_javascript_safe_integers() {
     let mut catalogue = Catalogue::with_default_bucket(3);
     create_strong(&mut catalogue, "locks", None);
-    catalogue.set_change_epoch_and_time(RingEpoch::new(1_000_000), u64::MAX);
+    catalogue.set_proposal_epoch_and_time(RingEpoch::new(1_000_000), u64::MAX);
     assert!(catalogue.raise_strong_version_floors());
     assert!(catalogue.find("locks").unwrap().info.version_floor < Some(1 << 53));
     let options = BucketOptions {

@@ -2,7 +2,7 @@
 
 use quorate_wire::{BucketInfo, BucketOptions, ErrorBody, ErrorCode, IndexInfo};
 
-use crate::{cluster::strong_version_floors::FLOOR_MAX, model::versions::mode};
+use crate::{cluster::strong_version_floors::VERSION_FLOOR_MAX, model::versions::mode};
 
 /// Maximum length of a bucket name in bytes.
 pub const BUCKET_NAME_BYTES_MAX: usize = 64;
@@ -24,7 +24,7 @@ pub(super) fn truncate_name(name: &str) -> String {
 }
 
 /// Checks the name of a bucket. The error says which names are valid.
-pub fn check_name(name: &str) -> Result<(), ErrorBody> {
+pub fn check_bucket_name(name: &str) -> Result<(), ErrorBody> {
     check_name_syntax("a bucket", name)
 }
 
@@ -69,10 +69,13 @@ pub(super) fn check_index(bucket: &BucketInfo, index: &IndexInfo) -> Result<(), 
 }
 
 /// Rejects an excessive version floor, and quorum or sibling options on a strong bucket.
-pub(super) fn check_options(info: &BucketInfo, options: &BucketOptions) -> Result<(), ErrorBody> {
-    if options.version_floor > Some(FLOOR_MAX) {
+pub(super) fn check_requested_options(
+    info: &BucketInfo,
+    options: &BucketOptions,
+) -> Result<(), ErrorBody> {
+    if options.version_floor > Some(VERSION_FLOOR_MAX) {
         return Err(invalid_argument_error(format!(
-            "version_floor must be at most {FLOOR_MAX}"
+            "version_floor must be at most {VERSION_FLOOR_MAX}"
         )));
     }
     let quorums = [options.r, options.w, options.pr, options.pw];
@@ -100,7 +103,10 @@ pub(super) fn apply_options(info: &mut BucketInfo, options: &BucketOptions) {
     info.siblings_max = options.siblings_max.unwrap_or(info.siblings_max);
 }
 
-pub(super) fn check_settings(info: &BucketInfo, replicas_limit: u8) -> Result<(), ErrorBody> {
+pub(super) fn check_resulting_settings(
+    info: &BucketInfo,
+    replicas_limit: u8,
+) -> Result<(), ErrorBody> {
     let n = info.n;
     if n == 0 || (replicas_limit < n && info.placed.is_none()) {
         return Err(invalid_argument_error(format!(

@@ -70,7 +70,7 @@ fn member_is_dialled_at_newest_address() {
     cluster.merge_members(out, &record(&member(2), 1));
     assert_eq!(take_outputs(out).0, [], "the older address is ignored");
     assert_eq!(
-        cluster.routing_ring().member(node_id(2)),
+        cluster.ring_for_client_routing().member(node_id(2)),
         Some(&moved_member(2))
     );
 }
@@ -95,7 +95,7 @@ fn join_with_name_of_live_member_is_rejected() {
     let rejected = cluster.on_join_request(out, &moved_member(2)).unwrap_err();
     assert_eq!(rejected.code, ErrorCode::Conflict);
     cluster.on_join_request(out, &moved_member(3)).unwrap();
-    let known = cluster.routing_ring();
+    let known = cluster.ring_for_client_routing();
     assert_eq!(known.member(node_id(2)), Some(&member(2)));
     assert_eq!(
         known.member(node_id(3)),
@@ -167,7 +167,7 @@ fn node_that_left_ring_stays_known_peer_unless_removed_as_dead() {
         cluster.adopt_config(&Arc::new(left));
         let next = ring_change_config(&cluster.config, &[1, 2]);
         let before = cluster.adopt_config(&Arc::new(next));
-        cluster.reconcile_pending_members(out, &before);
+        cluster.sync_pending_members_with_ring(out, &before);
         assert_eq!(cluster.is_known_node(node_id(3)), !dead);
     }
 }
@@ -180,7 +180,7 @@ fn once_forgotten_node_stays_known_peer_after_it_rejoins_and_leaves() {
     cluster.forget_node(out, "n4").unwrap();
     for members in [&[1, 2, 3, 4][..], &[1, 2, 3], &[1, 2, 3]] {
         let before = cluster.adopt_config(&Arc::new(stable_config(&cluster.config, members)));
-        cluster.reconcile_pending_members(out, &before);
+        cluster.sync_pending_members_with_ring(out, &before);
     }
     assert!(cluster.is_known_node(node_id(4)), "it may still hold hints");
 }
@@ -193,10 +193,10 @@ fn pending_member_keeps_address_when_entering_ring() {
     // The new ring still lists `n4` at its old address.
     let next = ring_change_config(&cluster.config, &[1, 2, 3, 4]);
     let before = cluster.adopt_config(&Arc::new(next));
-    cluster.reconcile_pending_members(out, &before);
+    cluster.sync_pending_members_with_ring(out, &before);
     assert!(cluster.pending_members.is_empty());
     let placed = cluster.config.member(node_id(4)).expect("it joins");
-    assert_eq!(cluster.with_current_address(placed), moved_member(4));
+    assert_eq!(cluster.member_with_current_address(placed), moved_member(4));
 }
 
 #[test]
@@ -205,7 +205,7 @@ fn stale_member_list_does_not_restore_dead_member() {
     let SharedState { cluster, out, .. } = &mut shared;
     let mut before = stable_config(&cluster.config, &[1, 2, 3, 4]);
     before.dead = vec![node_id(4)];
-    cluster.reconcile_pending_members(out, &before);
+    cluster.sync_pending_members_with_ring(out, &before);
     cluster.merge_members(out, &record(&member(4), 0));
     assert!(!cluster.is_known_node(node_id(4)));
 }

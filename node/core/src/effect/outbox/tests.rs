@@ -109,14 +109,14 @@ fn withheld_write_ack_is_delivered_only_when_released() {
     let mut out = outbox();
     let durable = true;
     out.delay_local_write_ack(OpHandle(1), JobResult::Stored { durable });
-    assert!(out.poll_local_result_notice().is_none());
+    assert!(out.poll_local_work_result().is_none());
     out.release_delayed_acks();
-    let notice = out.poll_local_result_notice();
+    let notice = out.poll_local_work_result();
     assert!(matches!(
         notice,
         Some((
             OpHandle(1),
-            LocalResultNotice::JobDone(JobResult::Stored { .. })
+            LocalWorkResult::JobDone(JobResult::Stored { .. })
         ))
     ));
 }
@@ -127,17 +127,17 @@ fn withheld_write_ack_becomes_rejection_when_node_sets_records_aside() {
     let durable = true;
     out.delay_local_write_ack(OpHandle(1), JobResult::Stored { durable });
     out.fail_delayed_acks(Limit::Quarantining);
-    let notice = out.poll_local_result_notice();
+    let notice = out.poll_local_work_result();
     assert!(matches!(
         notice,
         Some((
             OpHandle(1),
-            LocalResultNotice::JobDone(JobResult::Rejected(_))
+            LocalWorkResult::JobDone(JobResult::Rejected(_))
         ))
     ));
     out.release_delayed_acks();
     assert!(
-        out.poll_local_result_notice().is_none(),
+        out.poll_local_work_result().is_none(),
         "it is reported once"
     );
 }

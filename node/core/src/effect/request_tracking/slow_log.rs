@@ -26,7 +26,7 @@ const LATENCY_CLASSES: usize = LATENCY_CLASS_BOUNDS.len() + 1;
 /// Maximum number of logged requests per latency class.
 pub(super) const ENTRIES_PER_LATENCY_CLASS: usize = 32;
 /// Older requests are not shown.
-pub(super) const AGE_MAX: Duration = Duration::from_mins(15);
+pub(super) const REPORTED_ENTRY_AGE_MAX: Duration = Duration::from_mins(15);
 
 fn latency_class(duration: Duration) -> usize {
     LATENCY_CLASS_BOUNDS.partition_point(|least| *least <= duration)
@@ -85,7 +85,7 @@ impl SlowLog {
             }
         };
         let entries = self.0.iter().flatten();
-        let recent = entries.filter(|timeline| now - timeline.ended <= AGE_MAX);
+        let recent = entries.filter(|timeline| now - timeline.ended <= REPORTED_ENTRY_AGE_MAX);
         let recent: Vec<_> = recent.map(describe).collect();
         select_across_latency_classes(&recent, limit)
     }

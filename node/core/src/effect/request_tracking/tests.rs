@@ -5,7 +5,7 @@ use quorate_wire::{ErrorBody, ErrorCode, GetReply, GetRequest, SlowRequest, Writ
 use super::{
     slow_log::{self, ENTRIES_PER_LATENCY_CLASS},
     timeline::truncate_for_report,
-    top_keys::{self, LARGEST_KEYS_PERIOD, RATE_PERIOD},
+    top_keys::{self, LARGEST_KEYS_PERIOD, REQUEST_RATE_PERIOD},
     *,
 };
 use crate::{message::Role, node::fixture::node_id};
@@ -33,7 +33,7 @@ fn get(key: &str) -> Request {
 
 /// Runs a get from `began` for `ms` milliseconds.
 fn serve(activity: &mut RequestTracker, began: Duration, ms: u64, key: &str, response: &Response) {
-    activity.begin(at(began), ID, &user(), &get(key));
+    activity.begin_client_request(at(began), ID, &user(), &get(key));
     activity.attach_op_to_request(OpHandle(1));
     activity.set_current_request(at(began + Duration::from_millis(ms)), OpHandle(1));
     activity.on_client_reply(ID, response);
@@ -66,7 +66,7 @@ fn top_ranks_hot_key_first_within_one_period() {
         assert!(report.users[0].per_minute.abs_diff(per_minute) < per_minute / 50);
         let both = top_keys::merge_node_reports(&[&report, &report], Vec::new());
         assert_eq!(both.keys[0].per_minute, 2 * report.keys[0].per_minute);
-        assert_eq!(activity.top.report(now + 2 * RATE_PERIOD).keys, []);
+        assert_eq!(activity.top.report(now + 2 * REQUEST_RATE_PERIOD).keys, []);
         assert!(activity.open.is_empty() && activity.by_operation.is_empty());
     }
 }
@@ -81,7 +81,7 @@ fn top_reports_largest_value() {
             value: Some(vec![0; bytes].into()),
             ..WriteRequest::default()
         });
-        activity.begin(at(Duration::ZERO), ID, &user(), &put);
+        activity.begin_client_request(at(Duration::ZERO), ID, &user(), &put);
         activity.on_client_reply(ID, &Response::Written(WriteReply::default()));
     }
     let largest = activity.top.report(at(LARGEST_KEYS_PERIOD).mono).largest;
@@ -118,14 +118,17 @@ fn slow_log_keeps_slowest_request_despite_flood() {
     assert_eq!(keys, ["very", "slightly", "failed"]);
     let all = slow_requests(&activity, now, u32::MAX);
     assert_eq!(all.len(), 1 + 2 * ENTRIES_PER_LATENCY_CLASS);
-    assert_eq!(slow_requests(&activity, now + slow_log::AGE_MAX, 9), []);
+    assert_eq!(
+        slow_requests(&activity, now + slow_log::REPORTED_ENTRY_AGE_MAX, 9),
+        []
+    );
 }
 
 #[test]
 fn tracking_data_of_request_that_never_finishes_is_freed() {
     let mut activity = RequestTracker::new(node_id(1));
     let write = WriteRequest::default();
-    activity.begin_forwarded(
+    activity.begin_forwarded_write(
         at(Duration::ZERO),
         node_id(2),
         RpcId(7),
@@ -137,7 +140,7 @@ fn tracking_data_of_request_that_never_finishes_is_freed() {
     let got = Response::Got(GetReply::default());
     serve(
         &mut activity,
-        TIMELINE_AGE_MAX + LEAK_SWEEP_INTERVAL,
+        TIMELINE_AGE_MAX + LEAKED_TIMELINE_SWEEP_INTERVAL,
         0,
         "k",
         &got,

@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// Maximum number of calls in a timeline. Beyond that, a new call replaces the fastest one.
-const CALLS_MAX: usize = 128;
+const CALLS_PER_TIMELINE_MAX: usize = 128;
 
 /// A key or name, truncated for reports. Copied, because a slice would pin the request's whole buffer.
 pub(crate) type TruncatedName = SmallVec<[u8; 36]>;
@@ -248,7 +248,7 @@ impl Timeline {
             call.responded_at
                 .map_or(Duration::MAX, |at| at - call.sent_at)
         };
-        if self.calls.len() < CALLS_MAX {
+        if self.calls.len() < CALLS_PER_TIMELINE_MAX {
             self.calls.push(call);
         } else if let Some(quickest) = self.calls.iter_mut().min_by_key(wait) {
             *quickest = call;

@@ -15,17 +15,17 @@ use rand_pcg::Pcg64Mcg;
 use super::timeline::{RequestSummary, Timeline, TruncatedName, truncated_name_text};
 
 /// Request rates are averaged over the current period of this length and the previous one.
-pub(super) const RATE_PERIOD: Duration = Duration::from_secs(5);
+pub(super) const REQUEST_RATE_PERIOD: Duration = Duration::from_secs(5);
 /// A size is remembered for one to two of these periods.
 pub(super) const LARGEST_KEYS_PERIOD: Duration = Duration::from_mins(5);
 /// Capacity of each table of request counts.
-const RATE_ENTRIES_MAX: usize = 512;
+const REQUEST_COUNT_ENTRIES_MAX: usize = 512;
 const LARGEST_KEYS_MAX: usize = 64;
 /// Within a period, the mean sampling interval grows by one each time this many requests have arrived.
-const SAMPLING_STEP_REQUESTS: u64 = 512;
+const REQUESTS_PER_SAMPLING_SLOWDOWN: u64 = 512;
 const SAMPLE_INTERVAL_MAX: u64 = 64;
 /// Values of at least this size are always measured; smaller ones only in sampled requests.
-const BYPASS_SAMPLING_BYTES_MIN: u64 = 1 << 10;
+const ALWAYS_MEASURED_VALUE_BYTES_MIN: u64 = 1 << 10;
 /// Rows per list in a node's report. Exceeds the rows shown, so that cluster-wide totals are more accurate.
 const NODE_REPORT_ROWS: usize = 32;
 const CLUSTER_REPORT_ROWS: usize = 20;
@@ -141,25 +141,26 @@ impl Default for TopKeysTracker {
 impl TopKeysTracker {
     /// Counts a request. Returns true if it was sampled.
     pub(super) fn sample_request(&mut self, now: Instant, request: &RequestSummary) -> bool {
-        self.counts.rotate_if_period_ended(now, RATE_PERIOD);
+        self.counts.rotate_if_period_ended(now, REQUEST_RATE_PERIOD);
         let counts = &mut self.counts.current;
         counts.requests += 1;
         if counts.requests < counts.next_sample {
             return false;
         }
         let weight = counts.requests - counts.last_sample;
-        let distance = (1 + counts.requests / SAMPLING_STEP_REQUESTS).min(SAMPLE_INTERVAL_MAX);
+        let distance =
+            (1 + counts.requests / REQUESTS_PER_SAMPLING_SLOWDOWN).min(SAMPLE_INTERVAL_MAX);
         counts.last_sample = counts.requests;
         counts.next_sample = counts.requests + self.rng.random_range(1..2 * distance);
         *counts
             .buckets
-            .score_mut(request.bucket.clone(), RATE_ENTRIES_MAX) += weight;
+            .score_mut(request.bucket.clone(), REQUEST_COUNT_ENTRIES_MAX) += weight;
         *counts
             .users
-            .score_mut(request.user.clone(), RATE_ENTRIES_MAX) += weight;
+            .score_mut(request.user.clone(), REQUEST_COUNT_ENTRIES_MAX) += weight;
         if !request.key.is_empty() {
             let name = (request.bucket.clone(), request.key.clone());
-            *counts.keys.score_mut(name, RATE_ENTRIES_MAX) += weight;
+            *counts.keys.score_mut(name, REQUEST_COUNT_ENTRIES_MAX) += weight;
         }
         true
     }
@@ -177,7 +178,9 @@ impl TopKeysTracker {
         self.sizes
             .rotate_if_period_ended(timeline.ended, LARGEST_KEYS_PERIOD);
         let sizes = &mut self.sizes.current;
-        if bytes > sizes.score_min && (timeline.is_sampled || bytes >= BYPASS_SAMPLING_BYTES_MIN) {
+        if bytes > sizes.score_min
+            && (timeline.is_sampled || bytes >= ALWAYS_MEASURED_VALUE_BYTES_MIN)
+        {
             let stored = sizes.score_mut(
                 (request.bucket.clone(), request.key.clone()),
                 LARGEST_KEYS_MAX,
@@ -188,9 +191,9 @@ impl TopKeysTracker {
 
     /// Returns this node's part of `top`.
     pub(crate) fn report(&mut self, now: Instant) -> TopReport {
-        self.counts.rotate_if_period_ended(now, RATE_PERIOD);
+        self.counts.rotate_if_period_ended(now, REQUEST_RATE_PERIOD);
         self.sizes.rotate_if_period_ended(now, LARGEST_KEYS_PERIOD);
-        let span_ms = (RATE_PERIOD + (now - self.counts.began)).as_millis();
+        let span_ms = (REQUEST_RATE_PERIOD + (now - self.counts.began)).as_millis();
         let per_minute = |count| u64::try_from(u128::from(count) * 60_000 / span_ms).unwrap_or(0);
         let names = |table: fn(&RequestCounts) -> &HighestScoresMap<TruncatedName>| {
             let entries = self.counts.top_entries(table, u64::saturating_add);

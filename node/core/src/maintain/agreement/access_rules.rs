@@ -13,7 +13,7 @@ use crate::{
     runtime::{
         context::{Cx, Origin},
         poll_nodes::poll_nodes,
-        scatter_gather::Gather,
+        scatter_gather::ScatterGather,
     },
 };
 
@@ -46,7 +46,7 @@ pub(crate) fn on_request(
     }
 }
 
-fn access_list_response(cx: &Cx<'_>, credentials: &Gather<ListCredentials>) -> Response {
+fn access_list_response(cx: &Cx<'_>, credentials: &ScatterGather<ListCredentials>) -> Response {
     let in_use = credentials.responses().flat_map(|(_, in_use)| in_use);
     let mut reply = AccessReply {
         rules: cx.cluster.access.rules().clone(),

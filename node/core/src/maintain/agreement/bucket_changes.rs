@@ -104,7 +104,7 @@ pub(crate) fn propose_next_config_change(
 }
 
 /// Notifies the pending changes that `config` was adopted.
-pub(crate) fn notify_changes_of_adoption(
+pub(crate) fn notify_ops_of_adopted_config(
     cx: &mut Cx<'_>,
     operations: &mut Operations,
     config: &ClusterConfig,
@@ -152,7 +152,7 @@ fn plan_bucket_change(
         }
     };
     if matches!(change, BucketChange::Load(BulkLoadChange::Begin { .. })) {
-        next.keep_writes_stopped_epoch(name, &cx.cluster.catalogue);
+        next.carry_over_writes_stopped_epoch(name, &cx.cluster.catalogue);
     }
     majority?;
     // Another node may propose the same change. Put the request's id into the configuration's

@@ -26,7 +26,7 @@ pub(crate) struct BulkLoadLeases {
 
 impl BulkLoadLeases {
     /// Proposes to cancel a bulk load whose lease has expired. Only the first live voter does so.
-    pub(crate) fn cancel_abandoned(
+    pub(crate) fn cancel_expired_bulk_load(
         &mut self,
         cx: &mut Cx<'_>,
         agreement: &mut ConfigAgreement,

@@ -27,14 +27,14 @@ use crate::{
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        operation_table::{Flow, Input, Operation},
+        operation_table::{Input, Operation, StepOutcome},
         resend_timer::ResendTimer,
-        scatter_gather::Gather,
+        scatter_gather::ScatterGather,
     },
 };
 
 /// How long a committed access change waits for confirmations from live nodes.
-const ACCESS_CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
+const ACCESS_CHANGE_ACK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A change of the cluster configuration that leaves the ring as it is.
 #[derive(Clone, Debug)]
@@ -157,7 +157,7 @@ pub(crate) struct ConfigChangeOp {
     change: ConfigChange,
     deadline: Instant,
     state: ChangeState,
-    confirmations: Gather<ConfirmEpoch>,
+    confirmations: ScatterGather<ConfirmEpoch>,
 }
 
 impl ConfigChangeOp {
@@ -173,7 +173,7 @@ impl ConfigChangeOp {
             change,
             deadline,
             state,
-            confirmations: Gather::new(handle),
+            confirmations: ScatterGather::new(handle),
         }
     }
 
@@ -192,11 +192,11 @@ impl ConfigChangeOp {
     }
 
     /// Responds with an error, or with success if only the follow-up change `WritesStopped` has failed.
-    pub(crate) fn reject(&self, cx: &mut Cx<'_>, error: ErrorBody) -> Flow {
+    pub(crate) fn reject(&self, cx: &mut Cx<'_>, error: ErrorBody) -> StepOutcome {
         if let ConfigChange::WritesStopped { bucket, .. } = &self.change {
-            return cx.finish_with(self.origin, Response::Bucket((**bucket).clone()));
+            return cx.finish_with_response(self.origin, Response::Bucket((**bucket).clone()));
         }
-        cx.fail_with(self.origin, error)
+        cx.finish_with_error(self.origin, error)
     }
 
     /// Returns true if the adopted configuration shows that this operation's proposal was chosen.
@@ -218,7 +218,7 @@ impl ConfigChangeOp {
             if matches!(outcome, ConfigChangeReply::Access) {
                 // Reserve half of the remaining time, so that the response arrives before the timeout.
                 let left = self.deadline.since(cx.now.mono);
-                self.deadline = cx.now.mono + ACCESS_CONFIRM_TIMEOUT.min(left / 2);
+                self.deadline = cx.now.mono + ACCESS_CHANGE_ACK_TIMEOUT.min(left / 2);
             }
             let epoch = config.epoch;
             let outcome = outcome.clone();
@@ -244,12 +244,12 @@ impl ConfigChangeOp {
     }
 
     /// Counts this node as having confirmed the chosen configuration.
-    pub(crate) fn count_own_confirmation(&mut self, cx: &mut Cx<'_>) -> Flow {
+    pub(crate) fn count_own_confirmation(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         self.confirmations.record_response(cx.cluster.me, ());
         self.reply_if_confirmed(cx)
     }
 
-    fn reply_if_confirmed(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn reply_if_confirmed(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         let ChangeState::Propagating { outcome, epoch } = &self.state else {
             return self.wait_for_next_timeout();
         };
@@ -257,7 +257,7 @@ impl ConfigChangeOp {
             && cx
                 .cluster
                 .catalogue
-                .stopped_writes_in_epoch(&bucket.name, *epoch)
+                .were_writes_stopped_in_epoch(&bucket.name, *epoch)
             && self.unconfirmed_nodes(cx).is_empty()
         {
             self.change = ConfigChange::WritesStopped {
@@ -293,7 +293,7 @@ impl ConfigChangeOp {
                 return self.wait_for_next_timeout();
             }
         };
-        cx.finish_with(self.origin, response)
+        cx.finish_with_response(self.origin, response)
     }
 
     fn timeout_error(&self, cx: &Cx<'_>) -> ErrorBody {
@@ -355,7 +355,7 @@ impl ConfigChangeOp {
         }
     }
 
-    fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn on_timeout(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         if self.deadline <= cx.now.mono {
             if let ChangeState::Propagating {
                 outcome: ConfigChangeReply::Access,
@@ -395,10 +395,10 @@ pub(super) fn serving_nodes(cx: &Cx<'_>) -> BTreeSet<NodeId> {
 }
 
 impl Operation for ConfigChangeOp {
-    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> StepOutcome {
         match input {
             Input::Reply(reply) => {
-                self.confirmations.record_reply(cx, reply);
+                self.confirmations.unpack_and_record_reply(cx, reply);
                 self.reply_if_confirmed(cx)
             }
             Input::Timeout => self.on_timeout(cx),
@@ -408,7 +408,7 @@ impl Operation for ConfigChangeOp {
         }
     }
 
-    fn wait_for_next_timeout(&self) -> Flow {
+    fn wait_for_next_timeout(&self) -> StepOutcome {
         self.confirmations.wait_for_next_timeout(self.deadline)
     }
 }

@@ -43,14 +43,14 @@ pub(crate) struct EpochFencing {
 impl EpochFencing {
     /// True if this node may handle a peer's message under its current configuration. Otherwise
     /// postpones the message if its epoch is newer, and rejects it if it is older.
-    pub(crate) fn admit_by_epoch(
+    pub(crate) fn admit_message_by_epoch(
         &mut self,
         cx: &mut Cx<'_>,
         from: NodeId,
         message: &Message,
     ) -> bool {
-        if let Some(id) = stale_read_of_dropped_bucket(cx, message) {
-            cx.reject_stale_epoch(from, id);
+        if let Some(id) = stale_dropped_bucket_read_id(cx, message) {
+            cx.reject_stale_config_epoch(from, id);
             return false;
         }
         let (id, epoch, fence) = match message {
@@ -144,7 +144,7 @@ impl EpochFencing {
         let is_admitted = fence.allows_request_epoch(config, epoch)
             && (!is_fallback || is_ring_member(config, cx.cluster.me));
         if !is_admitted {
-            cx.reject_stale_epoch(from, id);
+            cx.reject_stale_config_epoch(from, id);
         }
         is_admitted
     }
@@ -242,7 +242,7 @@ impl EpochFencing {
 
 /// Returns the request id if `message` reads a dropped bucket under an older epoch. A sender that has missed
 /// a bulk load's swap would otherwise show its clients a half-deleted bucket generation.
-fn stale_read_of_dropped_bucket(cx: &Cx<'_>, message: &Message) -> Option<RpcId> {
+fn stale_dropped_bucket_read_id(cx: &Cx<'_>, message: &Message) -> Option<RpcId> {
     let (id, epoch, bucket) = if let Message::Fetch { id, epoch, request } = message {
         (id, epoch, request.key.bucket)
     } else if let Message::ReadRange { id, epoch, request } = message

@@ -20,9 +20,9 @@ use crate::{
     message::rpc::{AskStatus, RaiseDataDirVersion},
     runtime::{
         context::{Cx, Origin},
-        operation_table::{Flow, Input, Operation},
+        operation_table::{Input, Operation, StepOutcome},
         resend_timer::ResendTimer,
-        scatter_gather::Gather,
+        scatter_gather::ScatterGather,
     },
     serve::admin::status::{has_left_ring, recently_departed},
 };
@@ -35,8 +35,8 @@ const RETRY_ADVICE: &str =
 struct FinalizeOp {
     origin: Origin,
     deadline: Instant,
-    releases: Gather<AskStatus>,
-    raise_calls: Gather<RaiseDataDirVersion>,
+    releases: ScatterGather<AskStatus>,
+    raise_calls: ScatterGather<RaiseDataDirVersion>,
 }
 
 /// Starts to finalize the upgrade, or responds immediately if it is already finalized.
@@ -49,8 +49,8 @@ pub(crate) fn begin(cx: &mut Cx<'_>, origin: Origin, timeout_ms: u32) {
     let mut op = FinalizeOp {
         origin,
         deadline: cx.cluster.request_deadline(timeout_ms),
-        releases: Gather::new(handle),
-        raise_calls: Gather::new_with_separate_ids(handle),
+        releases: ScatterGather::new(handle),
+        raise_calls: ScatterGather::new_with_separate_rpc_ids(handle),
     };
     op.releases.call_all(cx, required_nodes(cx), &AskStatus);
     op.releases.start_resend_timer(
@@ -92,7 +92,7 @@ pub(super) fn plan_finalized_config(
 }
 
 impl FinalizeOp {
-    fn check_node_releases(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn check_node_releases(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         if cx.now.mono < self.deadline
             && self
                 .releases
@@ -104,7 +104,7 @@ impl FinalizeOp {
         if let Err(error) =
             check_no_older_release(self.releases.responses().map(|(_, status)| status))
         {
-            return cx.fail_with(self.origin, error);
+            return cx.finish_with_error(self.origin, error);
         }
         if !self.releases.is_complete() {
             let message = format!(
@@ -114,7 +114,8 @@ impl FinalizeOp {
                     .node_names(self.releases.pending_nodes())
                     .join(", ")
             );
-            return cx.fail_with(self.origin, ErrorBody::new(ErrorCode::Unavailable, message));
+            return cx
+                .finish_with_error(self.origin, ErrorBody::new(ErrorCode::Unavailable, message));
         }
         self.raise_calls.call_all(
             cx,
@@ -124,7 +125,7 @@ impl FinalizeOp {
         self.wait_for_next_timeout()
     }
 
-    fn check_directories_upgraded(&self, cx: &mut Cx<'_>) -> Flow {
+    fn check_data_dirs_upgraded(&self, cx: &mut Cx<'_>) -> StepOutcome {
         if self.raise_calls.is_complete() {
             let handle = cx.out.new_op_handle();
             let raised = self.raise_calls.called_nodes().collect();
@@ -135,7 +136,7 @@ impl FinalizeOp {
                 self.deadline,
             );
             cx.spawn(handle, op);
-            return Flow::Finished;
+            return StepOutcome::Finished;
         }
         if cx.now.mono < self.deadline {
             return self.wait_for_next_timeout();
@@ -146,7 +147,7 @@ impl FinalizeOp {
             .join(", ");
         let message =
             format!("finalizing has begun, but was not confirmed by {unconfirmed}. {RETRY_ADVICE}");
-        cx.fail_with(
+        cx.finish_with_error(
             self.origin,
             ErrorBody::new(ErrorCode::UnknownOutcome, message),
         )
@@ -154,11 +155,13 @@ impl FinalizeOp {
 }
 
 impl Operation for FinalizeOp {
-    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> StepOutcome {
         let is_raising = self.releases.is_complete();
         match input {
-            Input::Reply(reply) if is_raising => self.raise_calls.record_reply(cx, reply),
-            Input::Reply(reply) => self.releases.record_reply(cx, reply),
+            Input::Reply(reply) if is_raising => {
+                self.raise_calls.unpack_and_record_reply(cx, reply)
+            }
+            Input::Reply(reply) => self.releases.unpack_and_record_reply(cx, reply),
             Input::Timeout => {
                 if self.releases.back_off_if_due(cx) {
                     self.releases.resend(cx);
@@ -170,13 +173,13 @@ impl Operation for FinalizeOp {
             }
         }
         if is_raising {
-            self.check_directories_upgraded(cx)
+            self.check_data_dirs_upgraded(cx)
         } else {
             self.check_node_releases(cx)
         }
     }
 
-    fn wait_for_next_timeout(&self) -> Flow {
+    fn wait_for_next_timeout(&self) -> StepOutcome {
         self.releases.wait_for_next_timeout(self.deadline)
     }
 }

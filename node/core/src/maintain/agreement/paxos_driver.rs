@@ -35,7 +35,7 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// Paxos timeouts are multiplied by the number of voters divided by this, up to `TIMEOUT_FACTOR_MAX`.
-const VOTERS_PER_TIMEOUT_FACTOR: usize = 16;
+const VOTERS_PER_BASE_TIMEOUT: usize = 16;
 const TIMEOUT_FACTOR_MAX: u32 = 8;
 
 /// This node's acceptor and proposer.
@@ -92,7 +92,7 @@ impl PaxosDriver {
     ) {
         assert!(!self.is_proposing(), "a node makes one proposal at a time");
         self.round += 1;
-        let identity = cx.replica.identity();
+        let identity = cx.replica.data_dir_identity();
         let own = Ballot {
             round: self.round,
             uuid: identity.uuid.get(),
@@ -109,7 +109,7 @@ impl PaxosDriver {
             proposer: Proposer::new(epoch.get(), voters, quorum, value, own),
             retry_at: cx.now.mono,
             needs_ballot: true,
-            yields_to_rivals: deadline.is_none() && cx.cluster.is_too_large_for_broadcast(),
+            yields_to_rivals: deadline.is_none() && cx.cluster.is_too_large_for_all_to_all(),
             deadline: until.max(cx.now.mono + RESEND_INTERVAL),
         });
         self.send_ballot_if_due(cx);
@@ -145,7 +145,7 @@ impl PaxosDriver {
             epoch.get() <= acceptor.epoch(),
             "votes do not carry over to a later epoch"
         );
-        let promised = acceptor.promised();
+        let promised = acceptor.promised_ballot();
         let vote = if let Some(value) = value {
             self.accepted_since.get_or_insert(cx.now.mono);
             acceptor.accept(ballot, value)
@@ -154,7 +154,7 @@ impl PaxosDriver {
             acceptor.prepare(ballot)
         };
         assert_eq!(
-            acceptor.promised(),
+            acceptor.promised_ballot(),
             promised.max(ballot),
             "a promise never decreases"
         );
@@ -193,7 +193,7 @@ impl PaxosDriver {
             ProposerStep::Propose(..) => send_ballot(cx, &proposal.proposer),
             ProposerStep::Preempted => {
                 proposal.needs_ballot = true;
-                let backoff = preempted_backoff_max(cx);
+                let backoff = max_backoff_after_preemption(cx);
                 let mut pause = cx.jitter(backoff);
                 if proposal.yields_to_rivals {
                     pause += proposal_stagger_delay(cx);
@@ -206,13 +206,16 @@ impl PaxosDriver {
     }
 
     /// Advances to the epoch after `decided`. Returns the value and deadline of the ended proposal, if any.
-    pub(super) fn on_decided(&mut self, decided: RingEpoch) -> Option<(Bytes, Instant)> {
+    pub(super) fn on_epoch_decided(&mut self, decided: RingEpoch) -> Option<(Bytes, Instant)> {
         self.acceptor = Some(Acceptor::new(decided.get() + 1));
         self.accepted_since = None;
         self.waiting_since = None;
         let is_over = |proposal: &mut Proposal| proposal.proposer.epoch() <= decided.get();
         let ended = self.proposal.take_if(is_over)?;
-        Some((ended.proposer.own_value().clone(), ended.deadline))
+        Some((
+            ended.proposer.initial_proposed_value().clone(),
+            ended.deadline,
+        ))
     }
 
     pub(super) const fn is_proposing(&self) -> bool {
@@ -238,14 +241,17 @@ impl PaxosDriver {
 
     /// Returns the value that this node has accepted for the next epoch.
     pub(super) fn accepted_value(&self) -> Option<&Bytes> {
-        self.acceptor.as_ref()?.accepted().map(|(_, value)| value)
+        self.acceptor
+            .as_ref()?
+            .accepted_proposal()
+            .map(|(_, value)| value)
     }
 
     /// Returns the accepted value, if it was not chosen in time and this node should propose it.
     pub(super) fn overdue_accepted_value(&self, cx: &Cx<'_>) -> Option<&Bytes> {
         let value = self.accepted_value().filter(|_| !self.is_proposing())?;
         // All voters time out at about the same time, so stagger their proposals in a large cluster.
-        let turn = if cx.cluster.is_too_large_for_broadcast() {
+        let turn = if cx.cluster.is_too_large_for_all_to_all() {
             proposal_stagger_delay(cx)
         } else {
             Duration::ZERO
@@ -270,7 +276,7 @@ impl PaxosDriver {
 
     /// In a large cluster, restarts this node's timers for proposing, so as not to compete with `rival`.
     pub(super) fn yield_to_rival_proposer(&mut self, cx: &Cx<'_>, rival: NodeId) {
-        if rival == cx.cluster.me || !cx.cluster.is_too_large_for_broadcast() {
+        if rival == cx.cluster.me || !cx.cluster.is_too_large_for_all_to_all() {
             return;
         }
         let waits = [&mut self.waiting_since, &mut self.accepted_since];
@@ -321,7 +327,7 @@ fn timeout_for_cluster_size(cx: &Cx<'_>, time: Duration) -> Duration {
         .config
         .voters
         .len()
-        .div_ceil(VOTERS_PER_TIMEOUT_FACTOR);
+        .div_ceil(VOTERS_PER_BASE_TIMEOUT);
     time * u32::try_from(slowdown).map_or(TIMEOUT_FACTOR_MAX, |times| {
         times.clamp(1, TIMEOUT_FACTOR_MAX)
     })
@@ -338,9 +344,11 @@ fn proposal_stagger_delay(cx: &Cx<'_>) -> Duration {
 
 /// Returns the maximum random backoff of a preempted proposer. A ballot needs two undisturbed round trips,
 /// and any voter may compete. Across sites, `RESEND_INTERVAL` alone would cause a livelock.
-fn preempted_backoff_max(cx: &Cx<'_>) -> Duration {
+fn max_backoff_after_preemption(cx: &Cx<'_>) -> Duration {
     let voters = cx.cluster.config.voters.iter().map(|voter| voter.node);
     let remote = voters.filter(|node| cx.cluster.is_in_remote_site(*node));
-    let round_trips: Duration = remote.map(|node| cx.cluster.gossip.round_trip(node)).sum();
+    let round_trips: Duration = remote
+        .map(|node| cx.cluster.gossip.round_trip_time(node))
+        .sum();
     timeout_for_cluster_size(cx, (RESEND_INTERVAL + round_trips * 3).min(BACKOFF_MAX))
 }

@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::{
     effect::{
         observability_event::Event,
-        outbox::{AfterPersistAction, StagedRingChangesWaiter},
+        outbox::{AfterPersistAction, StagedChangesAckTarget},
     },
     message::{RpcId, ring_change::RingMessage},
     runtime::context::Cx,
@@ -34,7 +34,7 @@ impl RingChangeStaging {
         Self { staged }
     }
 
-    pub(crate) const fn staged(&self) -> &StagedChanges {
+    pub(crate) const fn staged_changes(&self) -> &StagedChanges {
         &self.staged
     }
 
@@ -46,7 +46,7 @@ impl RingChangeStaging {
     /// Adds an operator's change to the staged ring changes. On an error, stages no part of it.
     pub(super) fn stage(&mut self, cx: &Cx<'_>, change: &StagedChange) -> Result<(), ErrorBody> {
         let changes = expand_into_ring_changes(cx, change)?;
-        if cx.cluster.config.phase != Phase::Stable && !removes_lost_nodes(cx, change) {
+        if cx.cluster.config.phase != Phase::Stable && !is_part_of_dead_node_removal(cx, change) {
             return Err(change_in_progress_error(cx));
         }
         let mut next = self.staged.clone();
@@ -110,21 +110,21 @@ impl RingChangeStaging {
         };
         let changed = self.staged.merge(&theirs);
         if id != RpcId(0) {
-            self.persist_staged_changes(cx, StagedRingChangesWaiter::Peer(from, id));
+            self.persist_staged_changes(cx, StagedChangesAckTarget::Peer(from, id));
         } else if changed {
-            self.persist_staged_changes(cx, StagedRingChangesWaiter::Nobody);
+            self.persist_staged_changes(cx, StagedChangesAckTarget::Nobody);
         }
     }
 
-    pub(super) fn persist_staged_changes(&self, cx: &mut Cx<'_>, waiter: StagedRingChangesWaiter) {
+    pub(super) fn persist_staged_changes(&self, cx: &mut Cx<'_>, waiter: StagedChangesAckTarget) {
         let write = Write::put_meta(META_STAGED_CHANGES_KEY, self.staged.to_bytes().into());
         cx.out
             .persist_node_state(vec![write], AfterPersistAction::ChangesStaged(waiter));
     }
 
     /// Confirms to the waiting node, if any, that the staged changes are on disk.
-    pub(crate) fn ack_staged_changes(&self, cx: &mut Cx<'_>, waiter: StagedRingChangesWaiter) {
-        if let StagedRingChangesWaiter::Peer(node, id) = waiter {
+    pub(crate) fn ack_staged_changes(&self, cx: &mut Cx<'_>, waiter: StagedChangesAckTarget) {
+        if let StagedChangesAckTarget::Peer(node, id) = waiter {
             cx.send_ring_message(node, id, RingMessage::StagedAck(self.staged_changes_hash()));
         }
     }
@@ -176,7 +176,7 @@ fn plan_staged_changes(cx: &Cx<'_>, staged: &StagedChanges) -> Result<ChangePlan
 
 /// True if a change may be part of removing lost nodes, which is allowed during another ring change. The
 /// last member of a site can be removed only after the buckets have left that site.
-fn removes_lost_nodes(cx: &Cx<'_>, change: &StagedChange) -> bool {
+fn is_part_of_dead_node_removal(cx: &Cx<'_>, change: &StagedChange) -> bool {
     let ring = &cx.cluster.ring;
     let is_down = |site| {
         ring.members_in_site(site)
@@ -204,7 +204,7 @@ fn expand_into_ring_changes(cx: &Cx<'_>, change: &StagedChange) -> Result<Vec<Ch
                     "no node {name:?} has joined the cluster; start it with --join first"
                 ))
             })?;
-        let known = cx.cluster.with_current_address(known);
+        let known = cx.cluster.member_with_current_address(known);
         let zone = zone.unwrap_or(&known.zone);
         let weight = weight.unwrap_or(known.weight);
         Member::new(&known.name, &known.address, zone, weight)

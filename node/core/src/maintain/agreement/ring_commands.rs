@@ -14,12 +14,12 @@ use quorate_wire::{Cause, ErrorBody, ErrorCode, Limit, Response, RingRequest, Ri
 use super::{
     ConfigAgreement, PendingOperatorProposal,
     ring_change_staging::{RingChangeStaging, conflict_error, invalid_argument_error},
-    ring_status::{plan_reply, ring_status},
-    staged_changes_broadcast::StageBroadcastOp,
+    ring_status::{build_ring_plan_reply, ring_status},
+    staged_changes_broadcast::StagedChangesBroadcastOp,
     strong_version_floors::catalogue_for_epoch,
 };
 use crate::{
-    effect::outbox::StagedRingChangesWaiter,
+    effect::outbox::StagedChangesAckTarget,
     maintain::{
         data_directory::directory_state::DirectoryTrustState,
         ring_change_reports::{LiveVoterCount, ProgressReports},
@@ -33,7 +33,7 @@ use crate::{
 
 /// A forced change skips this many epochs, because the lost majority may have used them. The forced
 /// configuration thus wins if those nodes return, and issues higher fencing tokens than they did.
-const FORCED_EPOCH_SKIP: u64 = 1_000;
+const EPOCHS_SKIPPED_ON_FORCED_CHANGE: u64 = 1_000;
 
 /// One request of an operator, and the parts of the node that it borrows.
 pub(crate) struct RingCommandHandler<'a> {
@@ -58,18 +58,19 @@ impl RingCommandHandler<'_> {
         match request {
             RingRequest::Stage(change) => {
                 self.staging.stage(cx, change)?;
-                self.broadcast_staged(cx, operations);
+                self.broadcast_staged_changes(cx, operations);
             }
             RingRequest::Unstage => {
                 self.staging.clear(cx);
-                self.broadcast_staged(cx, operations);
+                self.broadcast_staged_changes(cx, operations);
             }
             RingRequest::Plan => {
                 let plan = self.staging.plan_ring(cx)?;
                 let reports = self
                     .reports
                     .reports_including_own(cx.cluster.me, self.own_progress);
-                let reply = plan_reply(cx, self.staging.staged(), &reports, &plan);
+                let reply =
+                    build_ring_plan_reply(cx, self.staging.staged_changes(), &reports, &plan);
                 cx.reply(self.origin, Response::Plan(Box::new(reply)));
             }
             RingRequest::Commit { digest, force } => {
@@ -86,22 +87,29 @@ impl RingCommandHandler<'_> {
     fn status(&self, cx: &Cx<'_>) -> RingStatus {
         ring_status(
             cx.cluster,
-            self.staging.staged(),
+            self.staging.staged_changes(),
             self.reports,
             self.own_progress,
         )
     }
 
-    fn broadcast_staged(&self, cx: &mut Cx<'_>, operations: &mut Operations) {
+    fn broadcast_staged_changes(&self, cx: &mut Cx<'_>, operations: &mut Operations) {
         let handle = cx.out.new_op_handle();
-        let staged = self.staging.staged().to_bytes().into();
+        let staged = self.staging.staged_changes().to_bytes().into();
         let response = self.status(cx);
-        let op = StageBroadcastOp::start(cx, handle, self.origin, staged, response, self.deadline);
+        let op = StagedChangesBroadcastOp::start(
+            cx,
+            handle,
+            self.origin,
+            staged,
+            response,
+            self.deadline,
+        );
         operations.register(handle, op);
         // A member stores the changes when it receives its own broadcast. A non-member receives none.
         if cx.cluster.ring.member(cx.cluster.me).is_none() {
             self.staging
-                .persist_staged_changes(cx, StagedRingChangesWaiter::Nobody);
+                .persist_staged_changes(cx, StagedChangesAckTarget::Nobody);
         }
     }
 
@@ -124,7 +132,7 @@ impl RingCommandHandler<'_> {
         self.check_all_on_new_ring(cx, &plan)?;
         let changes = self
             .staging
-            .staged()
+            .staged_changes()
             .changes()
             .map(Change::to_cli_arguments);
         let mut note = changes.collect::<Vec<_>>().join(", ");
@@ -134,7 +142,8 @@ impl RingCommandHandler<'_> {
         let uuid = |node| self.reports.directory_uuid_of(cx, self.directory, node);
         let stable = cx.cluster.config.abort_or_complete_change(uuid);
         let next = RingEpoch::new(stable.epoch.get() + 1);
-        let epoch = RingEpoch::new(next.get() + force.map_or(0, |_| FORCED_EPOCH_SKIP));
+        let epoch =
+            RingEpoch::new(next.get() + force.map_or(0, |_| EPOCHS_SKIPPED_ON_FORCED_CHANGE));
         let mut catalogue = catalogue_for_epoch(cx, epoch);
         catalogue.set_placements(&plan.old, &plan.buckets);
         if force.is_some() {
@@ -144,14 +153,14 @@ impl RingCommandHandler<'_> {
         if is_loss {
             catalogue.raise_strong_version_floors();
         }
-        let mut config = plan.into_moving_config(&stable, note, uuid);
+        let mut config = plan.into_config_starting_change(&stable, note, uuid);
         config.epoch = epoch;
         if is_loss || !config.ring.placement_rules().is_empty() {
             config.buckets = catalogue.to_bytes().into();
         }
         let voters = self.reports.voters_up(cx, self.directory, &stable);
         if let Some(cluster) = force {
-            check_may_force(cx, cluster, voters)?;
+            check_may_force_commit(cx, cluster, voters)?;
             self.agreement
                 .force_config_without_vote(cx, self.directory, self.origin, config);
             return Ok(());
@@ -228,7 +237,7 @@ impl RingCommandHandler<'_> {
             .reports_including_own(cx.cluster.me, self.own_progress);
         let is_empty = |node| match reports.get(&node) {
             Some(report) => report.is_cleaned_up,
-            None => self.reports.is_empty_nonmember(node),
+            None => self.reports.is_nonmember_without_data(node),
         };
         let mut members = plan.ring.members().iter();
         match members.find(|member| old.member(member.id).is_none() && !is_empty(member.id)) {
@@ -270,7 +279,11 @@ impl RingCommandHandler<'_> {
     }
 }
 
-fn check_may_force(cx: &Cx<'_>, cluster: &str, voters: LiveVoterCount) -> Result<(), ErrorBody> {
+fn check_may_force_commit(
+    cx: &Cx<'_>,
+    cluster: &str,
+    voters: LiveVoterCount,
+) -> Result<(), ErrorBody> {
     if cluster != cx.cluster.name {
         let message = "to force a change, pass the name of the cluster to --force";
         return Err(invalid_argument_error(message));

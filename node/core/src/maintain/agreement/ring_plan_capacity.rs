@@ -33,17 +33,17 @@ pub(super) fn missing_zone_warnings(plan: &ChangePlan) -> Vec<String> {
 }
 
 /// Warns if a plan adds nodes or changes weights, but takes no data from the fullest nodes of a site.
-pub(super) fn unrelieved_node_warnings(
+pub(super) fn nodes_stay_full_warnings(
     plan: &ChangePlan,
     is_disk_full: &dyn Fn(NodeId) -> bool,
 ) -> Vec<String> {
     let sites = plan.old.sites();
     sites
-        .filter_map(|site| unrelieved_in_site(plan, site, is_disk_full))
+        .filter_map(|site| site_nodes_stay_full_warning(plan, site, is_disk_full))
         .collect()
 }
 
-fn unrelieved_in_site(
+fn site_nodes_stay_full_warning(
     plan: &ChangePlan,
     site: &str,
     is_disk_full: &dyn Fn(NodeId) -> bool,
@@ -139,7 +139,7 @@ mod tests {
     #[test]
     fn plan_warns_only_if_fullest_nodes_keep_their_data() {
         let warning =
-            |zones, zone| unrelieved_node_warnings(&plan_join(zones, zone), &|_| false).concat();
+            |zones, zone| nodes_stay_full_warnings(&plan_join(zones, zone), &|_| false).concat();
         assert!(warning("a a b b c", "a").contains("fullest node: n5."));
         assert!(warning("a b c", "a").contains("add a node to zone b and to zone c"));
         for (zones, zone) in [
@@ -156,7 +156,7 @@ mod tests {
     fn node_with_full_disk_counts_as_fullest() {
         let is_full = |node| node == NodeId::from_name("n1");
         let warning =
-            |zone| unrelieved_node_warnings(&plan_join("a a b b c", zone), &is_full).concat();
+            |zone| nodes_stay_full_warnings(&plan_join("a a b b c", zone), &is_full).concat();
         assert!(warning("c").contains("fullest node: n1."));
         assert_eq!(warning("a"), "");
     }

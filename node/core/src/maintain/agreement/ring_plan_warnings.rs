@@ -52,7 +52,7 @@ pub(super) fn estimate_partition_bytes(
 }
 
 /// Names the kinds of request that fail in this bucket without a write quorum.
-fn affected_request_kinds(bucket: &BucketInfo) -> &'static str {
+fn requests_needing_write_quorum(bucket: &BucketInfo) -> &'static str {
     if mode::bucket_rules(bucket).uses_consensus() {
         "reads and writes"
     } else {
@@ -290,7 +290,7 @@ impl PlanWarningInputs<'_> {
             });
             let short = short.count();
             if short != 0 {
-                let affected = affected_request_kinds(bucket);
+                let affected = requests_needing_write_quorum(bucket);
                 let name = &bucket.name;
                 warnings.push(format!(
                     "{affected} of bucket {name} fail in {short} partitions while data moves: they \

@@ -7,7 +7,7 @@ use quorate_wire::{
 };
 
 use super::{
-    ring_plan_capacity::{missing_zone_warnings, unrelieved_node_warnings},
+    ring_plan_capacity::{missing_zone_warnings, nodes_stay_full_warnings},
     ring_plan_warnings::{
         PlanWarningInputs, describe_quorum_changes, describe_site_loss_impact,
         estimate_partition_bytes,
@@ -35,7 +35,7 @@ pub(crate) fn ring_status(
     let mut nodes = config.members_of_either_ring();
     // Leave out a node that has left the ring and reported that it holds no data: it may be
     // switched off, and nothing waits for it.
-    let is_gone = |node| !is_ring_member(config, node) && peers.is_empty_nonmember(node);
+    let is_gone = |node| !is_ring_member(config, node) && peers.is_nonmember_without_data(node);
     nodes.retain(|node| reports.contains_key(node) || !is_gone(*node));
     // Also omit nodes that are down and take no part in the change.
     nodes.retain(|node| cluster.is_up(*node) || peers.participants().contains(node));
@@ -69,7 +69,7 @@ pub(crate) fn ring_status(
     }
 }
 
-pub(super) fn plan_reply(
+pub(super) fn build_ring_plan_reply(
     cx: &Cx<'_>,
     staged: &StagedChanges,
     reports: &LiteMap<NodeId, RingChangeProgress>,
@@ -181,7 +181,7 @@ fn plan_warnings(
     }));
     warnings.extend(plan_warnings.warnings());
     let is_full = |node| cx.cluster.ring_change_blocker(node) == Some(ConditionKind::DiskFull);
-    warnings.extend(unrelieved_node_warnings(plan, &is_full));
+    warnings.extend(nodes_stay_full_warnings(plan, &is_full));
     warnings.extend(missing_zone_warnings(plan));
     warnings
 }

@@ -13,22 +13,22 @@ use crate::{
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        operation_table::{Flow, Input, Operation},
+        operation_table::{Input, Operation, StepOutcome},
         resend_timer::ResendTimer,
-        scatter_gather::Gather,
+        scatter_gather::ScatterGather,
     },
 };
 
 /// Sends the staged ring changes to all members.
 #[derive(Debug)]
-pub(crate) struct StageBroadcastOp {
+pub(crate) struct StagedChangesBroadcastOp {
     origin: Origin,
     response: RingStatus,
-    store_calls: Gather<StoreStagedRingChanges>,
+    store_calls: ScatterGather<StoreStagedRingChanges>,
     deadline: Instant,
 }
 
-impl StageBroadcastOp {
+impl StagedChangesBroadcastOp {
     pub(crate) fn start(
         cx: &mut Cx<'_>,
         handle: OpHandle,
@@ -38,7 +38,7 @@ impl StageBroadcastOp {
         deadline: Instant,
     ) -> Self {
         let members = cx.cluster.ring.members().iter().map(|member| member.id);
-        let mut store_calls = Gather::new(handle);
+        let mut store_calls = ScatterGather::new(handle);
         store_calls.call_all(cx, members, &StoreStagedRingChanges(staged));
         store_calls.start_resend_timer(
             cx,
@@ -67,24 +67,24 @@ impl StageBroadcastOp {
                 .any(|node| cx.cluster.is_up(node))
     }
 
-    fn fail_with_timeout(&self, cx: &mut Cx<'_>) -> Flow {
+    fn fail_with_timeout(&self, cx: &mut Cx<'_>) -> StepOutcome {
         let message = format!(
             "the staged changes were not confirmed by {}, but may still propagate. Run the same \
              command again",
             cx.cluster
                 .format_nodes_with_health(self.store_calls.pending_nodes()),
         );
-        cx.fail_with(
+        cx.finish_with_error(
             self.origin,
             ErrorBody::new(ErrorCode::UnknownOutcome, message),
         )
     }
 }
 
-impl Operation for StageBroadcastOp {
-    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+impl Operation for StagedChangesBroadcastOp {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> StepOutcome {
         match input {
-            Input::Reply(reply) => self.store_calls.record_reply(cx, reply),
+            Input::Reply(reply) => self.store_calls.unpack_and_record_reply(cx, reply),
             Input::Timeout if self.deadline <= cx.now.mono => return self.fail_with_timeout(cx),
             Input::Timeout => self.store_calls.resend_if_due(cx),
             Input::Notice(_) | Input::Cancel | Input::ConfigChanged | Input::GcEpochRaised => {}
@@ -92,13 +92,13 @@ impl Operation for StageBroadcastOp {
         if !self.is_complete(cx) {
             return self.wait_for_next_timeout();
         }
-        cx.finish_with(
+        cx.finish_with_response(
             self.origin,
             Response::RingChange(Box::new(self.response.clone())),
         )
     }
 
-    fn wait_for_next_timeout(&self) -> Flow {
+    fn wait_for_next_timeout(&self) -> StepOutcome {
         self.store_calls.wait_for_next_timeout(self.deadline)
     }
 }

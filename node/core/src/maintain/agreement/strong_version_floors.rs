@@ -15,9 +15,11 @@ use crate::{cluster::buckets::Catalogue, runtime::context::Cx};
 pub(crate) fn catalogue_for_epoch(cx: &Cx<'_>, epoch: RingEpoch) -> Catalogue {
     let mut catalogue = cx.cluster.catalogue.clone();
     // Derive the incarnation from the data directory's id, because that id is random.
-    catalogue.ensure_cluster_incarnation(xxh3_64(&cx.replica.identity().uuid.get().to_le_bytes()));
+    catalogue.ensure_cluster_incarnation(xxh3_64(
+        &cx.replica.data_dir_identity().uuid.get().to_le_bytes(),
+    ));
     // Use the estimated time: a forced change cannot wait for a majority to confirm the time.
-    catalogue.set_change_epoch_and_time(epoch, cx.estimated_time_ms());
+    catalogue.set_proposal_epoch_and_time(epoch, cx.estimated_time_ms());
     catalogue
 }
 

@@ -50,8 +50,8 @@ impl AntiEntropy {
             .forest
             .on_page_scanned(io_id, items, more, replica, catalogue);
         for (store_key, _) in items.iter().flatten() {
-            if let Some(key) =
-                RecordKey::parse(store_key).filter(|key| !catalogue.is_dropped(key.bucket))
+            if let Some(key) = RecordKey::parse_store_key(store_key)
+                .filter(|key| !catalogue.is_dropped(key.bucket))
             {
                 self.scrub.count_collection_item(cx, &key);
             }
@@ -64,9 +64,9 @@ impl AntiEntropy {
         let records = items.as_ref().map_or(0, Vec::len);
         self.scrub
             .tally_scanned_page(records, bytes, findings.corrupt_keys);
-        self.scrub.reread_corrupt(cx, recovering);
+        self.scrub.reread_corrupt_records(cx, recovering);
         for (key, local_state) in &findings.records {
-            expiry.verify_due_row_if_overdue(cx, key, local_state);
+            expiry.queue_schedule_check_if_overdue(cx, key, local_state);
         }
         if let Some(span) = findings.suspect_span {
             self.sections
@@ -116,13 +116,14 @@ impl AntiEntropy {
 
     /// Returns the scrub's rate and time left, if a pass is in progress.
     pub(crate) fn scrub_progress(&self, now: Instant) -> Option<JobProgress> {
-        self.scrub.job_progress(now)
+        self.scrub.rate_and_time_left(now)
     }
 
     /// True once the scrub (a scan of all records) that was requested under the number `request_seq` has
     /// finished.
     pub(crate) fn is_requested_scrub_done(&self, request_seq: u64) -> bool {
-        self.scrub.is_request_fulfilled(request_seq) && self.forest.next_dropped_bucket().is_none()
+        self.scrub.is_requested_pass_complete(request_seq)
+            && self.forest.next_dropped_bucket().is_none()
     }
 
     /// How many milliseconds ago the last scrub ended.

@@ -11,7 +11,7 @@ use quorate_gossip::Instant;
 use super::merkle::forest::MerkleForest;
 use crate::{
     effect::{observability_event::Event, outbox::ScanPurpose},
-    model::key::next_store_key,
+    model::key::store_key_successor,
     replica::{Job, JobRequester, JobResult},
     runtime::{
         background_throttle::BackgroundJob, context::Cx,
@@ -22,7 +22,7 @@ use crate::{
 
 /// The task id of the replica jobs that delete records. Merkle tree comparisons use other ids.
 pub(crate) const DELETE_TASK_ID: u64 = u64::MAX;
-const PAGE_BYTES: usize = 1 << 20;
+const SCAN_PAGE_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Clone, Copy, Debug)]
 enum DeletionPhase {
@@ -89,8 +89,8 @@ impl BucketDeleter {
             ..ScanBounds::new(
                 deletion.next_key.clone(),
                 Bytes::new(),
-                cx.limits.keys_per_job_group(),
-                PAGE_BYTES,
+                cx.limits.keys_per_replica_job_group(),
+                SCAN_PAGE_BYTES_MAX,
             )
         };
         let table = Table::Objects;
@@ -126,10 +126,12 @@ impl BucketDeleter {
         // Retry after the backoff: the store repairs a corrupt file automatically.
         let Ok(page) = page else { return };
         let last = page.last().filter(|_| more);
-        deletion.next_key = last.map(|(key, _)| next_store_key(key)).unwrap_or_default();
+        deletion.next_key = last
+            .map(|(key, _)| store_key_successor(key))
+            .unwrap_or_default();
         let keys: Vec<_> = page
             .iter()
-            .filter_map(|(key, _)| RecordKey::parse(key))
+            .filter_map(|(key, _)| RecordKey::parse_store_key(key))
             .collect();
         if !keys.is_empty() {
             deletion.phase = DeletionPhase::Deleting {
@@ -138,7 +140,7 @@ impl BucketDeleter {
             };
             cx.batch_replica_jobs(|cx| {
                 for key in &keys {
-                    cx.submit_replica_job_for(
+                    cx.submit_job_for_requester(
                         JobRequester::AntiEntropy(DELETE_TASK_ID),
                         key,
                         Job::Remove,
@@ -150,7 +152,7 @@ impl BucketDeleter {
             // A scan may see a delete before the Merkle trees have been updated for it.
             && !cx.replica.has_jobs_in_bucket(deletion.bucket)
         {
-            forest.forget_bucket(deletion.bucket);
+            forest.forget_dropped_bucket(deletion.bucket);
             cx.replica
                 .forget_unowned_corruption(|key| key.bucket != deletion.bucket);
             if deletion.deleted > 0 {
@@ -164,7 +166,7 @@ impl BucketDeleter {
     }
 
     /// Handles the end of one delete. The next pass finds a record whose delete was rejected.
-    pub(crate) fn on_job_done(&mut self, cx: &mut Cx<'_>, done: &JobResult) {
+    pub(crate) fn on_record_delete_done(&mut self, cx: &mut Cx<'_>, done: &JobResult) {
         let Some(deletion) = &mut self.0 else { return };
         let DeletionPhase::Deleting {
             pending,

@@ -8,7 +8,7 @@ use quorate_gossip::Instant;
 use crate::runtime::context::Cx;
 
 /// Comparisons resume if a rebuild stores no page for this long, because it may be waiting for a dead node.
-const STALLED_AFTER: Duration = Duration::from_secs(5);
+const REBUILD_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// When a transfer last stored a page.
 #[derive(Debug, Default)]
@@ -23,6 +23,6 @@ impl RebuildMonitor {
         !cx.replica.counts_for_read_quorum()
             && self
                 .0
-                .is_some_and(|last| cx.now.mono < last + STALLED_AFTER)
+                .is_some_and(|last| cx.now.mono < last + REBUILD_STALL_TIMEOUT)
     }
 }

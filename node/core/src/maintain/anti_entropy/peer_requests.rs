@@ -152,7 +152,8 @@ impl AntiEntropy {
         }
         let readiness = if *epoch != cx.cluster.ring.epoch() {
             TreeReadiness::EpochMismatch
-        } else if self.forest.is_comparable(*placement) && !self.rebuild.is_rebuild_progressing(cx)
+        } else if self.forest.is_trie_comparable(*placement)
+            && !self.rebuild.is_rebuild_progressing(cx)
         {
             TreeReadiness::Ready
         } else {

@@ -28,7 +28,7 @@ use crate::{
 /// Maximum number of batches in flight.
 const BATCHES_IN_FLIGHT_MAX: usize = 4;
 /// Number of keys in the first pull, when the record sizes are not known yet.
-const FIRST_PULL_KEYS: usize = 64;
+const KEYS_IN_FIRST_PULL: usize = 64;
 
 /// Tracks the mean size of transferred records, to avoid reading more than fit into a batch.
 #[derive(Debug, Default)]
@@ -176,7 +176,7 @@ impl RecordExchange {
                 let fitting = self
                     .sizes
                     .records_that_fit(batch_bytes)
-                    .unwrap_or(FIRST_PULL_KEYS);
+                    .unwrap_or(KEYS_IN_FIRST_PULL);
                 let count = fitting.min(batch_keys).min(self.pulls.len());
                 let record_keys = self.pulls.drain(..count).collect();
                 TreeMessage::Pull { record_keys }
@@ -193,12 +193,16 @@ impl RecordExchange {
                 .unwrap_or(1);
             let limit = fitting.min(batch_keys - self.push_batch.len());
             let count = limit
-                .min(cx.limits.keys_per_job_group())
+                .min(cx.limits.keys_per_replica_job_group())
                 .min(self.pushes.len());
             self.reading.extend(self.pushes.drain(..count));
             cx.batch_replica_jobs(|cx| {
                 for key in &self.reading {
-                    cx.submit_replica_job_for(JobRequester::AntiEntropy(self.task), key, Job::Read);
+                    cx.submit_job_for_requester(
+                        JobRequester::AntiEntropy(self.task),
+                        key,
+                        Job::Read,
+                    );
                 }
             });
         }
@@ -226,7 +230,7 @@ impl RecordExchange {
         };
         match (request.message, response) {
             (TreeMessage::Pull { record_keys }, TreeMessage::Pulled { records }) => {
-                self.on_pulled(record_keys, records, stats)
+                self.on_pull_response(record_keys, records, stats)
             }
             (TreeMessage::Push { records }, TreeMessage::Pushed { failed }) => {
                 let stored = (records.len() as u64).saturating_sub(failed.into());
@@ -239,7 +243,7 @@ impl RecordExchange {
         }
     }
 
-    fn on_pulled(
+    fn on_pull_response(
         &mut self,
         requested: Vec<RecordKey>,
         records: Vec<(RecordKey, ReplicaKeyState, GcEpoch)>,

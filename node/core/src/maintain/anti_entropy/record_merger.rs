@@ -37,11 +37,11 @@ impl RecordMerger {
             return;
         }
         cx.batch_replica_jobs(|cx| {
-            while self.in_flight < cx.limits.keys_per_job_group()
+            while self.in_flight < cx.limits.keys_per_replica_job_group()
                 && let Some((key, bytes, gc_epoch)) = self.waiting.pop_front()
             {
                 if gc_epoch < cx.replica.gc_epoch(key.token) {
-                    cx.send_gc_epoch(from, key.token);
+                    cx.reject_stale_gc_epoch(from, key.token);
                 }
                 if !cx.cluster.is_owned_here(&key) {
                     // The ring has changed. Do not store a record that this node no longer owns.
@@ -49,7 +49,7 @@ impl RecordMerger {
                 } else if let Ok(record) = format::decode(&key, &bytes) {
                     self.in_flight += 1;
                     let job = Job::Merge(IncomingMerge::from_peer_record(record, bytes, gc_epoch));
-                    cx.submit_replica_job_for(JobRequester::AntiEntropy(task), &key, job);
+                    cx.submit_job_for_requester(JobRequester::AntiEntropy(task), &key, job);
                 } else {
                     self.failed += 1;
                     cx.out.emit_event(Event::CorruptMessage { from });

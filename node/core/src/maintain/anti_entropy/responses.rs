@@ -224,7 +224,7 @@ impl PendingResponse {
             &cx.cluster.catalogue,
         ) else {
             for record_key in std::mem::take(&mut scan.corrupt_keys) {
-                cx.submit_replica_job_for(JobRequester::Nobody, &record_key, Job::Read);
+                cx.submit_job_for_requester(JobRequester::Nobody, &record_key, Job::Read);
             }
             return Some(true);
         };
@@ -244,9 +244,11 @@ impl PendingResponse {
             } => {
                 if *pending_reads == 0 && *bytes_left > 0 {
                     cx.batch_replica_jobs(|cx| {
-                        for record_key in unread.by_ref().take(cx.limits.keys_per_job_group()) {
+                        for record_key in
+                            unread.by_ref().take(cx.limits.keys_per_replica_job_group())
+                        {
                             *pending_reads += 1;
-                            cx.submit_replica_job_for(
+                            cx.submit_job_for_requester(
                                 JobRequester::AntiEntropy(task),
                                 &record_key,
                                 Job::Read,

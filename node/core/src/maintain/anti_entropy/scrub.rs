@@ -42,7 +42,7 @@ const CHECKPOINT_FORMAT: MetadataFormat = MetadataFormat {
     version: 1,
 };
 /// Maximum number of corrupt records that the scrub rereads at a time.
-const REREADS_MAX: usize = 16;
+const CONCURRENT_REREADS_MAX: usize = 16;
 /// Pause before the next corrupt records are read, while recoveries run.
 const REREAD_INTERVAL: Duration = Duration::from_millis(100);
 /// Each pass warns about collections with this many items, because a collection cannot be split across nodes.
@@ -137,7 +137,7 @@ impl Scrub {
 
     /// True if a complete scan of all records has fulfilled the operator's scrub request with the
     /// number `request_seq`.
-    pub(crate) const fn is_request_fulfilled(&self, request_seq: u64) -> bool {
+    pub(crate) const fn is_requested_pass_complete(&self, request_seq: u64) -> bool {
         self.completed_seq >= request_seq
     }
 
@@ -272,17 +272,17 @@ impl Scrub {
 
     /// Rereads a few corrupt records, if that is due. `recovering` is the number of recoveries in
     /// progress.
-    pub(crate) fn reread_corrupt(&mut self, cx: &mut Cx<'_>, recovering: usize) {
+    pub(crate) fn reread_corrupt_records(&mut self, cx: &mut Cx<'_>, recovering: usize) {
         if self.reread_queue.is_empty() || cx.now.mono < self.paused_until {
             return;
         }
         self.paused_until = cx.now.mono + REREAD_INTERVAL;
-        while self.rereads_in_flight < REREADS_MAX
+        while self.rereads_in_flight < CONCURRENT_REREADS_MAX
             && recovering + self.rereads_in_flight < cx.limits.recoveries_max
             && let Some(record_key) = self.reread_queue.pop_front()
         {
             self.rereads_in_flight += 1;
-            cx.submit_replica_job_for(
+            cx.submit_job_for_requester(
                 JobRequester::AntiEntropy(REREAD_TASK_ID),
                 &record_key,
                 Job::ReadDurable,
@@ -291,7 +291,7 @@ impl Scrub {
     }
 
     /// Handles the result of rereading a corrupt record.
-    pub(crate) fn handle_reread(
+    pub(crate) fn on_corrupt_record_reread(
         &mut self,
         cx: &mut Cx<'_>,
         record_key: &RecordKey,
@@ -325,7 +325,7 @@ impl Scrub {
     }
 
     /// The rate and the time left, if a pass is in progress.
-    pub(crate) fn job_progress(&self, now: Instant) -> Option<JobProgress> {
+    pub(crate) fn rate_and_time_left(&self, now: Instant) -> Option<JobProgress> {
         let mut progress = self.pass.map(|_| self.meter.progress(now))?;
         // A background pass pauses between pages, so its recent rate does not predict its end.
         if self.requested_seq <= self.completed_seq {
@@ -339,7 +339,7 @@ impl Scrub {
         let last = self.last_pass.as_ref();
         let reported = self.pass.as_ref().or_else(|| last.map(|(pass, _)| pass));
         ScrubProgress {
-            job: self.job_progress(now.mono),
+            job: self.rate_and_time_left(now.mono),
             requested: self.requested_seq,
             fulfilled: self.completed_seq,
             passes: self.passes,

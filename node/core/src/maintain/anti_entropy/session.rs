@@ -47,12 +47,12 @@ use crate::{
     model::gc_epoch::GcEpoch,
     replica::{Job, JobRequester, JobResult},
     runtime::{
-        background_throttle::{BackgroundJob, TIME_SHARE_FULL, TransferBatchStats},
+        background_throttle::{BackgroundJob, TIME_SHARE_FULL_PERMILLE, TransferBatchStats},
         context::Cx,
     },
     storage::{
         IoId, RecordKey, ScanResult,
-        merkle_trie::{Depth, MerkleTrie, TokenPrefix},
+        merkle_trie::{MerkleDepth, MerkleTrie, TokenPrefix},
     },
 };
 
@@ -64,12 +64,12 @@ const READ_TIME_CAP_FOR_BACKOFF: Duration = Duration::from_millis(100);
 /// Once this many keys differ, a replica is catching up, and the session is throttled like a transfer.
 const CATCH_UP_THRESHOLD_KEYS: u64 = 1_024;
 /// For throttling a catch-up session, this many bytes of messages count as one transferred record.
-const THROTTLE_BYTES_PER_RECORD: usize = 256;
+const BYTES_COUNTED_AS_ONE_RECORD: usize = 256;
 /// The most leaves in a session's first batch. A slow disk could not list the largest batch in time, and
-/// every session would fail. So batches grow by `BATCH_GROWTH` only while the peer lists them fast.
-const BATCH_LEAVES_FIRST: usize = 128;
+/// every session would fail. So batches grow by `BATCH_GROWTH_FACTOR` only while the peer lists them fast.
+const LEAVES_IN_FIRST_BATCH: usize = 128;
 const BATCH_LEAVES_MIN: usize = 32;
-const BATCH_GROWTH: u8 = 4;
+const BATCH_GROWTH_FACTOR: u8 = 4;
 
 /// One comparison of this node's Merkle tree with a peer's.
 #[derive(Debug)]
@@ -77,7 +77,7 @@ pub(super) struct Session {
     pub(super) peer: NodeId,
     pub(super) placement: Placement,
     /// The tree depth when the session began, which determines the leaf numbers.
-    pub(super) depth: Depth,
+    pub(super) depth: MerkleDepth,
     pub(super) repair_seq: u64,
     pub(super) started_at: Instant,
     pub(super) stats: SessionStats,
@@ -313,7 +313,7 @@ impl Session {
             stats: SessionStats::default(),
             id,
             batch_limits,
-            batch_leaves: BATCH_LEAVES_FIRST.min(batch_limits.leaves / 8),
+            batch_leaves: LEAVES_IN_FIRST_BATCH.min(batch_limits.leaves / 8),
             exchange: RecordExchange::new(pair.0, id, batch_limits),
             pending_subtrees: vec![TokenPrefix::ROOT],
             pending_leaves: Vec::new(),
@@ -592,7 +592,7 @@ impl Session {
         response: &TreeMessage,
     ) -> Duration {
         let now = cx.now.mono;
-        let round_trip = cx.cluster.gossip.round_trip(self.peer);
+        let round_trip = cx.cluster.gossip.round_trip_time(self.peer);
         let took = now.since(request.sent_at).saturating_sub(round_trip);
         let received = response.estimated_size();
         self.stats.moved_bytes += received as u64;
@@ -605,12 +605,12 @@ impl Session {
                 .pause_after_step(BackgroundJob::AntiEntropy, took)
         } else {
             let bytes = request.message.estimated_size() + received;
-            let records = (bytes / THROTTLE_BYTES_PER_RECORD).min(self.batch_limits.batch_keys);
+            let records = (bytes / BYTES_COUNTED_AS_ONE_RECORD).min(self.batch_limits.batch_keys);
             let page = TransferBatchStats {
                 records,
                 bytes,
                 started_at: request.sent_at,
-                peer_share: TIME_SHARE_FULL,
+                peer_share: TIME_SHARE_FULL_PERMILLE,
             };
             cx.governor.pause_after_transfer(now, page)
         };
@@ -637,7 +637,7 @@ impl Session {
         };
         let took = self.throttle_after_response(cx, &request, &response);
         if matches!(response, TreeMessage::Leaves { .. }) {
-            self.resize_batches(took, first_attempt_timeout(cx, self.peer));
+            self.adapt_leaf_batch_size(took, first_attempt_timeout(cx, self.peer));
         }
         match response {
             TreeMessage::Hashes {
@@ -682,12 +682,12 @@ impl Session {
     }
 
     /// Chooses the size of the next batch, from the time that the peer took to list this one.
-    fn resize_batches(&mut self, took: Duration, rpc_timeout: Duration) {
+    fn adapt_leaf_batch_size(&mut self, took: Duration, rpc_timeout: Duration) {
         let listed = self.batch.as_ref().map_or(0, |batch| batch.leaves.len());
         if took >= rpc_timeout {
             self.batch_leaves = (listed / 2).max(BATCH_LEAVES_MIN);
-        } else if took * BATCH_GROWTH.into() < rpc_timeout {
-            let grown = listed * usize::from(BATCH_GROWTH);
+        } else if took * BATCH_GROWTH_FACTOR.into() < rpc_timeout {
+            let grown = listed * usize::from(BATCH_GROWTH_FACTOR);
             self.batch_leaves = grown.clamp(self.batch_leaves, self.batch_limits.leaves);
         }
     }
@@ -742,7 +742,7 @@ impl Session {
             return true;
         }
         for record_key in std::mem::take(&mut scan.corrupt_keys) {
-            cx.submit_replica_job_for(JobRequester::Nobody, &record_key, Job::Read);
+            cx.submit_job_for_requester(JobRequester::Nobody, &record_key, Job::Read);
         }
         self.on_local_leaves_scanned(scan);
         true

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use litemap::LiteMap;
 use quorate_ring::{NodeId, Partition, Placement, Ring, RingEpoch};
 
-use crate::storage::merkle_trie::{Depth, LeafRange};
+use crate::storage::merkle_trie::{LeafRange, MerkleDepth};
 use crate::{cluster::Cluster, message::anti_entropy::BatchLimits};
 
 /// Identifies one anti-entropy relationship: a peer, and the replica count (placement) of the compared
@@ -19,7 +19,7 @@ pub(super) type PeerPlacement = (NodeId, Placement);
 /// For each peer and each replica count (placement), the token ranges that this node and the peer both own.
 #[derive(Debug, Default)]
 pub(super) struct SharedRanges {
-    inputs: Option<(RingEpoch, Depth, Vec<Placement>)>,
+    inputs: Option<(RingEpoch, MerkleDepth, Vec<Placement>)>,
     spans_by_pair: BTreeMap<PeerPlacement, Vec<LeafRange>>,
 }
 
@@ -28,7 +28,7 @@ impl SharedRanges {
     pub(super) fn refresh(
         &mut self,
         ring: &Ring,
-        depth: Depth,
+        depth: MerkleDepth,
         me: NodeId,
         placements: Vec<Placement>,
     ) -> bool {
@@ -87,7 +87,7 @@ fn are_sync_partners(
 /// Returns the spans of Merkle leaves that `me` compares with each other node, with adjacent spans joined.
 fn leaf_ranges_by_sync_peer(
     ring: &Ring,
-    depth: Depth,
+    depth: MerkleDepth,
     placement: Placement,
     me: NodeId,
 ) -> LiteMap<NodeId, Vec<LeafRange>> {
@@ -132,8 +132,12 @@ mod tests {
             for (at, a) in ids.iter().enumerate() {
                 for b in &ids[at + 1..] {
                     let shared = |me, peer| {
-                        let mut all =
-                            leaf_ranges_by_sync_peer(&ring, Depth::MAX, Placement::new(n), me);
+                        let mut all = leaf_ranges_by_sync_peer(
+                            &ring,
+                            MerkleDepth::MAX,
+                            Placement::new(n),
+                            me,
+                        );
                         all.remove(peer).unwrap_or_default()
                     };
                     let spans = shared(*a, b);
@@ -144,7 +148,7 @@ mod tests {
                 }
             }
             let pairs = u64::from(n) * u64::from(n - 1) / 2;
-            assert_eq!(leaves, pairs << Depth::MAX.bits());
+            assert_eq!(leaves, pairs << MerkleDepth::MAX.bits());
         }
     }
 }

@@ -14,7 +14,7 @@ use super::AntiEntropy;
 use crate::{
     effect::outbox::AfterPersistAction,
     runtime::context::Cx,
-    storage::{Write, cluster_state::META_SITE_SYNC_KEY, metadata_framing::MetadataFormat},
+    storage::{Write, cluster_state::META_SITE_SYNC_TIMES_KEY, metadata_framing::MetadataFormat},
 };
 
 const STORAGE_FORMAT: MetadataFormat = MetadataFormat {
@@ -43,7 +43,7 @@ impl SiteLags {
 
     /// Returns each site's lag from this process's comparisons, or else the stored one. `now_ms` is the
     /// cluster's time.
-    pub(crate) fn fill_in_stored_lags(
+    pub(crate) fn measured_or_stored_lags(
         &self,
         mut lags: Vec<SiteLag>,
         now_ms: Option<u64>,
@@ -81,7 +81,7 @@ impl SiteLags {
             rmp_serde::to_vec(&self.in_sync_at_ms).expect("names and numbers can be encoded");
         let value = STORAGE_FORMAT.encode(|out| out.extend(bytes));
         cx.out.persist_node_state(
-            vec![Write::put_meta(META_SITE_SYNC_KEY, value)],
+            vec![Write::put_meta(META_SITE_SYNC_TIMES_KEY, value)],
             AfterPersistAction::Nothing,
         );
     }

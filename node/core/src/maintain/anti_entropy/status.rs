@@ -71,7 +71,7 @@ impl AntiEntropy {
     /// Records that a peer in another site has compared its Merkle tree with ours, and found them equal.
     /// Both sites track this, so that each can report its lag during a network partition.
     pub(super) fn record_peer_in_sync(&mut self, cx: &Cx<'_>, pair: PeerPlacement, ms_ago: u64) {
-        let age = Duration::from_millis(ms_ago) + cx.cluster.gossip.round_trip(pair.0);
+        let age = Duration::from_millis(ms_ago) + cx.cluster.gossip.round_trip_time(pair.0);
         let uptime = cx.now.mono.since(cx.cluster.started_at);
         if let (Some(pair), Some(after_start)) =
             (self.pairs.get_mut(&pair), uptime.checked_sub(age))

@@ -26,7 +26,7 @@ use crate::{
     node::fixture::{Fixture, node_id},
     storage::{
         RecordKey,
-        merkle_trie::{Depth, TokenPrefix},
+        merkle_trie::{MerkleDepth, TokenPrefix},
     },
 };
 
@@ -43,9 +43,9 @@ fn peer_response(
     peer_key: Option<&LeafKey>,
     is_incomplete: bool,
 ) -> Result<TreeMessage, Box<TreeMessage>> {
-    let leaf = peer_key.map(|entry| Depth::MIN.leaf_of_token(entry.record_key.token));
+    let leaf = peer_key.map(|entry| MerkleDepth::MIN.leaf_of_token(entry.record_key.token));
     let hash = |prefix: TokenPrefix| {
-        let span = Depth::MIN.leaves_under_prefix(prefix);
+        let span = MerkleDepth::MIN.leaves_under_prefix(prefix);
         u64::from(leaf.is_some_and(|leaf| (span.first..span.end).contains(&leaf)))
     };
     Ok(match request {
@@ -56,7 +56,10 @@ fn peer_response(
                 .filter(|branch| hash(branch.prefix) != branch.hash)
                 .map(|branch| DifferingSubtree {
                     prefix: branch.prefix,
-                    hashes: Depth::MIN.child_prefixes(branch.prefix).map(hash).collect(),
+                    hashes: MerkleDepth::MIN
+                        .child_prefixes(branch.prefix)
+                        .map(hash)
+                        .collect(),
                 })
                 .collect(),
         },
@@ -126,7 +129,7 @@ fn session_fails_when_peer_cannot_list_keys() {
             _ => TreeMessage::Pushed { failed: 0 },
         };
         fixture.receive_from(node_id(2), Message::Tree { id, body });
-        let pairs = fixture.node.view().peer_sync_reports();
+        let pairs = fixture.node.state_view().peer_sync_reports();
         assert!(pairs.iter().all(|pair| pair.agreed_ms_ago.is_none()));
         if pairs
             .iter()

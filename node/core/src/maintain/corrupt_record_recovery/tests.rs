@@ -16,7 +16,7 @@ use crate::{
     },
     model::gc_epoch::GcEpoch,
     node::fixture::{Fixture, node_id, ring_change_config},
-    storage::{Table, Write, lost_range::Gap},
+    storage::{Table, Write, lost_range::LostTokenRange},
 };
 
 const CORRUPT_BYTES: Bytes = Bytes::from_static(b"rotten");
@@ -40,7 +40,7 @@ fn take_fetches(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
 /// Returns a node whose corrupt record another node has tried to read, and the record's key.
 fn with_corrupt_record() -> (Fixture, String) {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     fixture.store_raw_record(&key, CORRUPT_BYTES);
     read(&mut fixture, &key);
     (fixture, key)
@@ -134,7 +134,7 @@ fn repeated_reads_start_only_one_recovery() {
 #[test]
 fn recovery_waits_until_all_replicas_are_up() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     fixture.store_raw_record(&key, CORRUPT_BYTES);
     fixture.stop_peer(node_id(3));
     read(&mut fixture, &key);
@@ -172,7 +172,7 @@ fn record_written_over_corrupt_one_is_flagged_as_possibly_incomplete() {
 #[test]
 fn recovery_stores_nothing_on_former_owner_after_cleanup() {
     let mut fixture = Fixture::new(4);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     let switched = ring_change_config(&fixture.config(), &[2, 3, 4])
         .switch_reads_to_new_ring(|_| NodeUuid::ANY);
     fixture.adopt_config(&switched);
@@ -197,7 +197,7 @@ fn recovery_stores_nothing_on_former_owner_after_cleanup() {
 /// Loses a record while its read or write is in flight, and resends it. Returns true if it is stored again.
 fn is_refetched_record_stored(is_being_read: bool) -> bool {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     let record = fixture.record_written_by_peer(&key, "kept");
     let copy = |fixture: &Fixture| Message::Replicate {
         id: RpcId(2),
@@ -221,7 +221,7 @@ fn is_refetched_record_stored(is_being_read: bool) -> bool {
     }]);
     fixture
         .node
-        .handle_lost_token_ranges(vec![Gap::new(0, u64::MAX)]);
+        .handle_lost_token_ranges(vec![LostTokenRange::new(0, u64::MAX)]);
     fixture.receive(3, copy(&fixture));
     fixture.release_disk_completions();
     fixture.read_raw_record(&key).is_some()

@@ -19,7 +19,7 @@ use crate::{
         IoId, Table, Write,
         data_dir_identity::{Identity, member_incarnations::IncarnationTable},
         format,
-        lost_range::{Gap, is_in_lost_range},
+        lost_range::{LostTokenRange, is_in_lost_range},
         stale_record_quarantine::{self, QuarantineKey},
     },
 };
@@ -46,8 +46,8 @@ impl DirectoryTrustState {
     }
 
     /// True once enough members have confirmed that this node's data directory is no copy or rollback.
-    pub(crate) const fn is_accepted(&self) -> bool {
-        self.registration.is_accepted()
+    pub(crate) const fn is_accepted_by_members(&self) -> bool {
+        self.registration.is_accepted_by_members()
     }
 
     /// The uuid of the data directory that a member last announced.
@@ -167,7 +167,7 @@ impl PeerRegistration {
         self.next_announce_at
     }
 
-    pub(crate) const fn is_accepted(&self) -> bool {
+    pub(crate) const fn is_accepted_by_members(&self) -> bool {
         matches!(
             self.state,
             RegistrationState::Accepted | RegistrationState::Complete
@@ -180,7 +180,7 @@ impl PeerRegistration {
 
     /// True if a majority of the ring or of this site has confirmed the data directory, so it may serve.
     pub(crate) const fn may_serve(&self) -> bool {
-        self.is_accepted() || matches!(self.state, RegistrationState::AcceptedInSite)
+        self.is_accepted_by_members() || matches!(self.state, RegistrationState::AcceptedInSite)
     }
 
     /// Returns the size of a majority of the `others` other members. Any two such majorities overlap, so one
@@ -191,7 +191,7 @@ impl PeerRegistration {
 }
 
 /// A delay that stands for "no timeout".
-pub(crate) const FAR_FUTURE_DELAY: Duration = Duration::from_hours(24 * 365);
+pub(crate) const NO_TIMEOUT_DELAY: Duration = Duration::from_hours(24 * 365);
 
 #[derive(Debug)]
 pub(crate) enum QuarantineStep {
@@ -236,7 +236,7 @@ impl QuarantineProgress {
         Self {
             active: None,
             records: 0,
-            retry_at: now + FAR_FUTURE_DELAY,
+            retry_at: now + NO_TIMEOUT_DELAY,
         }
     }
 
@@ -320,10 +320,10 @@ impl QuarantineCounter {
 
 impl QuarantineRedundancyCheck {
     /// Compares the next quarantined record with `replica`, this node's live record of the key, if any.
-    pub(crate) fn compare_next_quarantined(
+    pub(crate) fn check_next_record_redundancy(
         &mut self,
         replica: Option<(Bytes, Bytes)>,
-        gaps: &[Gap],
+        gaps: &[LostTokenRange],
     ) {
         let Some((key, value)) = self.records.pop() else {
             return;
@@ -349,7 +349,7 @@ pub(crate) fn is_covered_by_live_record(
     key: &Bytes,
     value: &Bytes,
     replica: &Bytes,
-    gaps: &[Gap],
+    gaps: &[LostTokenRange],
 ) -> bool {
     let decoded = QuarantineKey::parse(key).and_then(|QuarantineKey { key, .. }| {
         let (reason, record) = stale_record_quarantine::decode_reason_and_record(value)?;

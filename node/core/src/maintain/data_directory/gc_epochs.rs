@@ -28,7 +28,7 @@ impl DirectoryTrustState {
     pub(crate) fn adopt_peer_gc_epoch(&self, cx: &mut Cx<'_>, slot: u8, gc_epoch: GcEpoch) {
         let knows_epoch = gc_epoch.ring_epoch() <= cx.cluster.config.epoch;
         // Keep the old GC epoch while our records may still be outdated.
-        if !self.is_accepted() || cx.replica.is_quarantining_records() {
+        if !self.is_accepted_by_members() || cx.replica.is_quarantining_records() {
             return;
         }
         let may_adopt = cx.replica.gc_epochs.may_adopt_peer_epoch(gc_epoch);
@@ -61,15 +61,15 @@ impl DirectoryTrustState {
     /// this epoch, and rejects records read under earlier configurations. A member whose own records may be
     /// outdated does not raise them. The suspended member quarantines the records that it has merged since
     /// its data loss.
-    pub(crate) fn writes_for_declared_loss(
+    pub(crate) fn writes_for_member_suspension(
         &mut self,
         cx: &mut Cx<'_>,
         after: &ClusterConfig,
     ) -> Vec<Write> {
         let mut writes = Vec::new();
-        let own = newly_declares_data_lost(&cx.cluster.config, after, Some(cx.cluster.me));
-        let is_current = self.is_accepted() && !cx.replica.gc_epochs.has_left_ring();
-        if own || (is_current && newly_declares_data_lost(&cx.cluster.config, after, None)) {
+        let own = newly_suspends_member(&cx.cluster.config, after, Some(cx.cluster.me));
+        let is_current = self.is_accepted_by_members() && !cx.replica.gc_epochs.has_left_ring();
+        if own || (is_current && newly_suspends_member(&cx.cluster.config, after, None)) {
             let record = cx.replica.gc_epochs.prepare_raise_all_epochs(after.epoch);
             writes.push(Write::put_meta(META_GC_EPOCHS_KEY, record));
             self.pending_gc_raise = Some(after.epoch);
@@ -81,18 +81,18 @@ impl DirectoryTrustState {
     }
 
     /// Applies a stored configuration that declares a member's data lost; see
-    /// [`writes_for_declared_loss`](Self::writes_for_declared_loss). Raises the GC epochs, and lets that
+    /// [`writes_for_member_suspension`](Self::writes_for_declared_loss). Raises the GC epochs, and lets that
     /// member quarantine its records. Returns the key-space slots whose GC epoch rose.
-    pub(crate) fn apply_declared_loss(
+    pub(crate) fn apply_member_suspension(
         &mut self,
         cx: &mut Cx<'_>,
         before: &ClusterConfig,
         after: &ClusterConfig,
     ) -> Vec<u8> {
-        if newly_declares_data_lost(before, after, Some(cx.cluster.me)) {
+        if newly_suspends_member(before, after, Some(cx.cluster.me)) {
             self.quarantine.on_quarantine_start_stored();
         }
-        if newly_declares_data_lost(before, after, None)
+        if newly_suspends_member(before, after, None)
             && let Some(epoch) = self.pending_gc_raise.take()
         {
             return cx.replica.gc_epochs.commit_raise_all_epochs(epoch);
@@ -152,7 +152,7 @@ pub(crate) fn clear_left_ring_flag(cx: &mut Cx<'_>) {
 /// Marks this node again as holding records from its previous ring membership, because the disk was
 /// too full for [`clear_left_ring_flag`] to clear that mark. The next progress report retries. If the mark
 /// stayed on disk, a node that rejoins the ring would quarantine its new records after a restart.
-pub(crate) fn restore_left_ring_flag(cx: &mut Cx<'_>, left: RingEpoch) {
+pub(crate) fn undo_clear_left_ring_flag(cx: &mut Cx<'_>, left: RingEpoch) {
     if !is_ring_member(&cx.cluster.config, cx.cluster.me) {
         cx.replica.gc_epochs.mark_left_ring(left);
     }
@@ -161,7 +161,7 @@ pub(crate) fn restore_left_ring_flag(cx: &mut Cx<'_>, left: RingEpoch) {
 /// True if the configuration `after` newly suspends `node` (any member, if `None`), that is,
 /// declares its data lost. If this node has missed configurations, every suspension counts as new,
 /// because the member may have been rebuilt and suspended again meanwhile.
-fn newly_declares_data_lost(
+fn newly_suspends_member(
     before: &ClusterConfig,
     after: &ClusterConfig,
     node: Option<NodeId>,

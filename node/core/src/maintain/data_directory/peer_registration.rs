@@ -36,10 +36,10 @@ use crate::{
         data_dir_identity::{
             Identity,
             member_incarnations::{
-                DataDirAnnouncement, DataDirVerdict, IncarnationTable, KnownIncarnation,
+                DataDirAnnouncement, DataDirCheckResult, IncarnationTable, KnownIncarnation,
                 META_INCARNATIONS_KEY,
             },
-            process_state::Lifecycle,
+            process_state::ProcessLifecycleState,
         },
     },
 };
@@ -48,15 +48,15 @@ use crate::{
 const RESEND_INTERVAL: Duration = Duration::from_millis(150);
 /// Maximum number of entries about other nodes' data directories that one `Announce` message passes on.
 const GOSSIPED_ENTRIES_MAX: usize = 64;
-/// A large cluster allows one outstanding announcement per `MEMBERS_PER_ANNOUNCEMENT`, but at least this
+/// A large cluster allows one outstanding announcement per `MEMBERS_PER_PENDING_ANNOUNCE`, but at least this
 /// many.
-const ANNOUNCEMENT_WINDOW_MIN: usize = 4;
-const MEMBERS_PER_ANNOUNCEMENT: usize = 25;
+const ANNOUNCEMENTS_IN_FLIGHT_FLOOR: usize = 4;
+const MEMBERS_PER_PENDING_ANNOUNCE: usize = 25;
 
 impl PeerRegistration {
     /// Reduces `missing` to the members to contact now. Each announcement costs two handshakes and a disk
     /// write, so when a large cluster starts, announcements are sent only as fast as responses arrive.
-    fn limit_announcements(&mut self, cx: &mut Cx<'_>, missing: &mut Vec<NodeId>) {
+    fn limit_announcements_in_flight(&mut self, cx: &mut Cx<'_>, missing: &mut Vec<NodeId>) {
         let now = cx.now.mono;
         self.announced_at
             .retain(|_, at| now < *at + ANNOUNCE_INTERVAL);
@@ -77,8 +77,8 @@ impl PeerRegistration {
                 !cluster.gossip.is_neighbour(*node),
             )
         });
-        let awaited_max =
-            ANNOUNCEMENT_WINDOW_MIN.max(cluster.config.voters.len() / MEMBERS_PER_ANNOUNCEMENT);
+        let awaited_max = ANNOUNCEMENTS_IN_FLIGHT_FLOOR
+            .max(cluster.config.voters.len() / MEMBERS_PER_PENDING_ANNOUNCE);
         missing.truncate(awaited_max.saturating_sub(awaited));
         self.announced_at
             .extend(missing.iter().map(|node| (*node, now)));
@@ -110,11 +110,12 @@ impl DirectoryTrustState {
         self.update_registration_state(cx);
         let mut others = Self::other_members(cx);
         let missing = others.iter().filter(|node| {
-            !self.registration.confirmed_by.contains(node) || self.should_poll_readiness(cx, **node)
+            !self.registration.confirmed_by.contains(node)
+                || self.should_poll_peer_readiness(cx, **node)
         });
         let mut missing: Vec<NodeId> = missing.copied().collect();
-        let settled =
-            self.registration.is_accepted() && missing.iter().all(|node| !cx.cluster.is_up(*node));
+        let settled = self.registration.is_accepted_by_members()
+            && missing.iter().all(|node| !cx.cluster.is_up(*node));
         if settled {
             self.registration.next_announce_at = now + ANNOUNCE_INTERVAL;
             others.retain(|node| cx.cluster.gossip.is_neighbour(*node));
@@ -123,20 +124,21 @@ impl DirectoryTrustState {
                 self.announce_directory(cx, others[one]);
             }
         } else {
-            if cx.cluster.is_too_large_for_broadcast() {
-                self.registration.limit_announcements(cx, &mut missing);
+            if cx.cluster.is_too_large_for_all_to_all() {
+                self.registration
+                    .limit_announcements_in_flight(cx, &mut missing);
             }
             for node in missing {
                 self.announce_directory(cx, node);
             }
         }
-        self.advance_incarnation(cx);
+        self.add_incarnation_if_written(cx);
         true
     }
 
     /// Schedules the next registration timeout soon, as long as the cluster configuration does not
     /// list the UUID of this node's data directory.
-    pub(crate) fn announce_soon_if_unlisted(&mut self, cx: &Cx<'_>) {
+    pub(crate) fn announce_soon_if_not_in_config(&mut self, cx: &Cx<'_>) {
         let named = cx.cluster.config.voter_data_dir_id(cx.cluster.me);
         if cx.must_rebuild_local_data() || named == Some(NodeUuid::ANY) {
             self.announce_soon(cx);
@@ -151,7 +153,7 @@ impl DirectoryTrustState {
 
     /// Adds a checkpoint (incarnation) to the data directory's history if the directory has been
     /// written to. Members then recognise even a copy that is only a few seconds old as outdated.
-    fn advance_incarnation(&mut self, cx: &mut Cx<'_>) {
+    fn add_incarnation_if_written(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         let written = cx.replica.store_write_count();
         let registration = &mut self.registration;
@@ -319,15 +321,17 @@ impl DirectoryTrustState {
         match verdict {
             // The rejection refers to an outdated announcement of ours: the member already knew a newer
             // state of our data directory. Ignore it.
-            DataDirVerdict::Rejected if (number, nonce) != durable.incarnations.newest() => return,
-            DataDirVerdict::Rejected => {
+            DataDirCheckResult::Rejected if (number, nonce) != durable.incarnations.newest() => {
+                return;
+            }
+            DataDirCheckResult::Rejected => {
                 return self.on_directory_rejected(
                     cx,
                     "another member has seen a newer state of this data directory",
                 );
             }
-            DataDirVerdict::AcceptedReplacement => self.on_directory_mismatch(cx),
-            DataDirVerdict::Accepted => {}
+            DataDirCheckResult::AcceptedReplacement => self.on_directory_mismatch(cx),
+            DataDirCheckResult::Accepted => {}
         }
         self.registration.confirmed_by.insert(from);
         if counts {
@@ -336,7 +340,7 @@ impl DirectoryTrustState {
             self.registration.serving_reads.remove(&from);
         }
         // The check iterates over all members, so a large cluster defers it to the next announcement round.
-        if !cx.cluster.is_too_large_for_broadcast() {
+        if !cx.cluster.is_too_large_for_all_to_all() {
             self.update_registration_state(cx);
         }
     }
@@ -346,7 +350,7 @@ impl DirectoryTrustState {
     /// empty replacement, so the node is rebuilt.
     fn on_directory_mismatch(&mut self, cx: &mut Cx<'_>) {
         let named = cx.cluster.config.voter_data_dir_id(cx.cluster.me);
-        if named == Some(NodeUuid::ANY) && !cx.replica.identity().rebuilding {
+        if named == Some(NodeUuid::ANY) && !cx.replica.data_dir_identity().rebuilding {
             self.set_rebuilding(cx, true);
         }
     }
@@ -369,10 +373,11 @@ impl DirectoryTrustState {
             .clone()
             .all(|node| registration.confirmed_by.contains(node));
         let current = registration.newest_epoch <= cx.cluster.config.epoch;
-        let accepts = registration.is_accepted() || (majority && current && (all || waited));
+        let accepts =
+            registration.is_accepted_by_members() || (majority && current && (all || waited));
         // A directory that the configuration does not name may be an empty replacement.
-        let is_named =
-            cx.cluster.config.voter_data_dir_id(cx.cluster.me) == Some(cx.replica.identity().uuid);
+        let is_named = cx.cluster.config.voter_data_dir_id(cx.cluster.me)
+            == Some(cx.replica.data_dir_identity().uuid);
         let in_site = cx
             .cluster
             .has_local_site_majority(|node| node == cx.cluster.me || has_confirmed(&&node));
@@ -390,42 +395,42 @@ impl DirectoryTrustState {
             State::Pending if accepts_in_site => *state = State::AcceptedInSite,
             State::Pending | State::AcceptedInSite | State::Accepted => {}
         }
-        self.update_lifecycle(cx);
+        self.update_node_lifecycle_state(cx);
     }
 
-    /// Recomputes the node's `Lifecycle` state, and tells the replica whether its copies count for quorums.
-    pub(crate) fn update_lifecycle(&mut self, cx: &mut Cx<'_>) {
+    /// Recomputes the node's `ProcessLifecycleState` state, and tells the replica whether its copies count for quorums.
+    pub(crate) fn update_node_lifecycle_state(&mut self, cx: &mut Cx<'_>) {
         let quarantined = cx.replica.is_quarantining_records();
         let rebuilding =
             cx.must_rebuild_local_data() || self.registration.is_changing_uuid() || quarantined;
-        let accepted = self.registration.is_accepted();
+        let accepted = self.registration.is_accepted_by_members();
         // If the configuration does not list this data directory's UUID, the directory may be an empty
         // replacement for a lost one. The node must then not serve while it is cut off from the members.
-        let uuid = cx.replica.identity().uuid;
+        let uuid = cx.replica.data_dir_identity().uuid;
         let is_named = cx.cluster.config.voter_data_dir_id(cx.cluster.me) == Some(uuid);
         let waited = self.registration.started_at + cx.limits.registration_wait <= cx.now.mono;
         let lifecycle = if quarantined {
-            Lifecycle::Quarantining
+            ProcessLifecycleState::Quarantining
         } else if rebuilding && !accepted && !waited {
             // Do not start a rebuild before the members respond: a newer configuration may show it
             // as complete.
-            Lifecycle::Unregistered
+            ProcessLifecycleState::Unregistered
         } else if rebuilding {
-            Lifecycle::Rebuilding
+            ProcessLifecycleState::Rebuilding
         } else if accepted {
-            Lifecycle::Serving
+            ProcessLifecycleState::Serving
         } else if self.registration.may_serve() {
-            Lifecycle::ServingSite
+            ProcessLifecycleState::ServingSite
         } else if waited && is_named {
-            Lifecycle::Isolated
+            ProcessLifecycleState::Isolated
         } else {
-            Lifecycle::Unregistered
+            ProcessLifecycleState::Unregistered
         };
         cx.replica.set_lifecycle(lifecycle);
         let counts = self.registration.may_serve() && !rebuilding;
         let begins = counts && !cx.replica.counts_for_read_quorum();
         cx.replica.set_counts_for_read_quorum(counts);
-        if cx.counts_toward_quorums() {
+        if cx.local_copies_count_for_quorum() {
             cx.out.release_delayed_acks();
         }
         if begins {
@@ -438,7 +443,7 @@ impl DirectoryTrustState {
         if self.registration.is_changing_uuid() {
             return;
         }
-        let before = *cx.replica.identity();
+        let before = *cx.replica.data_dir_identity();
         cx.out.emit_event(Event::DirectoryFenced {
             uuid: before.uuid,
             reason,
@@ -452,10 +457,11 @@ impl DirectoryTrustState {
         registration.confirmed_by.clear();
         registration.previous_uuid = Some(before.uuid);
         let identity = before.with_new_uuid(NodeUuid::new(uuid));
-        cx.out.emit_urgent_event(InternalEvent::DirectoryRejected);
+        cx.out
+            .emit_urgent_internal_event(InternalEvent::DirectoryRejected);
         self.begin_quarantine(cx, QuarantineReason::RolledBack);
         self.store_new_identity(cx, identity);
-        self.update_lifecycle(cx);
+        self.update_node_lifecycle_state(cx);
     }
 
     fn store_new_identity(&self, cx: &mut Cx<'_>, identity: Identity) {
@@ -479,16 +485,16 @@ impl DirectoryTrustState {
         // A busy node stores a checkpoint every few seconds, and each announcement costs a write to a disk.
         // So in a large cluster, announce only to the neighbours, which gossip the checkpoint further.
         let mut others = Self::other_members(cx);
-        others.retain(|node| has_new_uuid || cx.cluster.pushes_updates_to(*node));
+        others.retain(|node| has_new_uuid || cx.cluster.should_push_state_changes_to(*node));
         for node in others {
             self.announce_directory(cx, node);
         }
-        self.update_lifecycle(cx);
+        self.update_node_lifecycle_state(cx);
     }
 
     /// Handles a failed write of the data directory's identity (disk full). Retries after a pause if
     /// the uuid has changed; other changes can wait.
-    pub(crate) fn on_identity_disk_full(&mut self, cx: &Cx<'_>, identity: Identity) {
+    pub(crate) fn on_identity_write_disk_full(&mut self, cx: &Cx<'_>, identity: Identity) {
         if identity.uuid != self.registration.stored_identity.uuid
             && let State::ChangingUuid { unstored } = &mut self.registration.state
         {
@@ -508,7 +514,7 @@ impl DirectoryTrustState {
             vec![identity.to_store_write()],
             AfterPersistAction::Identity(identity),
         );
-        self.update_lifecycle(cx);
+        self.update_node_lifecycle_state(cx);
     }
 
     /// Checks the registration again, because a new cluster configuration may have other members.

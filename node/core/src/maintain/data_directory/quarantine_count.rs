@@ -17,7 +17,7 @@ use crate::{
         Message, RpcId, TrafficClass,
         maintenance::{MaintenanceMessage, QUARANTINE_BYTES_MAX, QUARANTINE_ITEMS_MAX},
     },
-    model::key::next_store_key,
+    model::key::store_key_successor,
     replica::Replica,
     runtime::context::Cx,
     storage::{
@@ -70,7 +70,7 @@ impl DirectoryTrustState {
     /// Schedules a pass that deletes the quarantined records whose versions are all in this node's
     /// live records. Call it once the live records are complete.
     pub(crate) const fn schedule_redundant_record_purge(&mut self) {
-        let any = self.quarantine_count.totals.0 != 0 || self.is_counting();
+        let any = self.quarantine_count.totals.0 != 0 || self.is_scanning_quarantine();
         self.quarantine_count.needs_recount |= any;
     }
 
@@ -79,7 +79,7 @@ impl DirectoryTrustState {
         self.quarantine_count.schedule_quarantine_recount();
     }
 
-    const fn is_counting(&self) -> bool {
+    const fn is_scanning_quarantine(&self) -> bool {
         self.quarantine_count.scan.is_some()
     }
 
@@ -87,7 +87,7 @@ impl DirectoryTrustState {
     pub(crate) fn is_recount_due(&self, replica: &Replica) -> bool {
         let changed = self.quarantine_count.needs_recount
             || self.quarantine_count.replica_counter != replica.quarantined_count();
-        changed && !self.is_counting()
+        changed && !self.is_scanning_quarantine()
     }
 
     /// Counts the quarantined records, if they have changed.
@@ -109,10 +109,17 @@ impl DirectoryTrustState {
     ) {
         let start = first.max(Bytes::from_static(QUARANTINE_PREFIX));
         let end = Bytes::from_static(QUARANTINE_KEY_RANGE_END);
-        self.start_count_scan(cx, purpose, Table::Meta, start, end, QUARANTINE_ITEMS_MAX);
+        self.start_quarantine_table_scan(
+            cx,
+            purpose,
+            Table::Meta,
+            start,
+            end,
+            QUARANTINE_ITEMS_MAX,
+        );
     }
 
-    fn start_count_scan(
+    fn start_quarantine_table_scan(
         &mut self,
         cx: &mut Cx<'_>,
         purpose: QuarantineScanPurpose,
@@ -134,7 +141,7 @@ impl DirectoryTrustState {
     }
 
     /// Handles the store's result for a page of quarantined records, or for a live record to compare.
-    pub(crate) fn on_count_page(
+    pub(crate) fn on_quarantine_read_completed(
         &mut self,
         cx: &mut Cx<'_>,
         io_id: IoId,
@@ -149,21 +156,21 @@ impl DirectoryTrustState {
             return;
         };
         if let QuarantineScanPurpose::Compare(mut comparison) = purpose {
-            comparison.compare_next_quarantined(
+            comparison.check_next_record_redundancy(
                 page.ok().and_then(|mut page| page.pop()),
                 &cx.cluster.gaps,
             );
-            self.compare_with_live(cx, comparison);
+            self.continue_redundancy_check(cx, comparison);
             return;
         }
         // A page that the store cannot read ends the list.
         let mut records = page.unwrap_or_default();
         let next = records.last().filter(|_| more);
-        let next = next.map_or_else(Bytes::new, |(key, _)| next_store_key(key));
+        let next = next.map_or_else(Bytes::new, |(key, _)| store_key_successor(key));
         match purpose {
             QuarantineScanPurpose::Count(count, bytes) if cx.replica.counts_for_read_quorum() => {
                 records.reverse();
-                self.compare_with_live(
+                self.continue_redundancy_check(
                     cx,
                     Box::new(QuarantineRedundancyCheck {
                         records,
@@ -177,13 +184,13 @@ impl DirectoryTrustState {
             QuarantineScanPurpose::Count(count, bytes) => {
                 let count = count + records.len() as u64;
                 let size = records.iter().map(|(_, value)| value.len() as u64);
-                self.continue_count(cx, count, bytes + size.sum::<u64>(), next);
+                self.count_next_page_or_finish(cx, count, bytes + size.sum::<u64>(), next);
             }
             QuarantineScanPurpose::Compare(_) => {}
         }
     }
 
-    fn continue_count(&mut self, cx: &mut Cx<'_>, count: u64, bytes: u64, next: Bytes) {
+    fn count_next_page_or_finish(&mut self, cx: &mut Cx<'_>, count: u64, bytes: u64, next: Bytes) {
         if next.is_empty() {
             self.quarantine_count.totals = (count, bytes);
         } else {
@@ -193,7 +200,7 @@ impl DirectoryTrustState {
 
     /// Reads the live record for the next quarantined record of the page. After the last one,
     /// deletes the quarantined records that are redundant.
-    fn compare_with_live(
+    fn continue_redundancy_check(
         &mut self,
         cx: &mut Cx<'_>,
         mut comparison: Box<QuarantineRedundancyCheck>,
@@ -201,8 +208,8 @@ impl DirectoryTrustState {
         while let Some((key, value)) = comparison.records.last() {
             if let Some(quarantined) = QuarantineKey::parse(key) {
                 let start = quarantined.key.store_key();
-                let end = next_store_key(&start);
-                return self.start_count_scan(
+                let end = store_key_successor(&start);
+                return self.start_quarantine_table_scan(
                     cx,
                     QuarantineScanPurpose::Compare(comparison),
                     Table::Objects,
@@ -226,6 +233,6 @@ impl DirectoryTrustState {
             cx.out
                 .persist_node_state(writes, AfterPersistAction::Nothing);
         }
-        self.continue_count(cx, comparison.count, comparison.bytes, comparison.next_key);
+        self.count_next_page_or_finish(cx, comparison.count, comparison.bytes, comparison.next_key);
     }
 }

@@ -28,9 +28,10 @@ impl DirectoryTrustState {
         let counts = |node: &NodeId| registration.serving_reads.contains(node);
         let has_quorum = is_registered
             && cx.has_sampled_clock_majority()
-            && Self::is_majority(cx, counts, cx.replica.counts_for_read_quorum());
+            && Self::is_ring_or_site_majority(cx, counts, cx.replica.counts_for_read_quorum());
         let has_confirmed = |node: &NodeId| registration.confirmed_by.contains(node);
-        let lacks_majority = waited(wait) && !Self::is_majority(cx, has_confirmed, true);
+        let lacks_majority =
+            waited(wait) && !Self::is_ring_or_site_majority(cx, has_confirmed, true);
         // The buckets are part of the cluster configuration, so ours must be as new as any member's.
         let knows_buckets = cx.cluster.config.epoch >= registration.newest_epoch;
         (knows_buckets && (has_quorum || lacks_majority)) || waited(wait * READY_TIMEOUT_FACTOR)
@@ -38,7 +39,11 @@ impl DirectoryTrustState {
 
     /// True if the members that satisfy `counts_peer` are a majority of the ring, or of a site that can work
     /// alone. `counts_self` says whether to count this node.
-    fn is_majority(cx: &Cx<'_>, counts_peer: impl Fn(&NodeId) -> bool, counts_self: bool) -> bool {
+    fn is_ring_or_site_majority(
+        cx: &Cx<'_>,
+        counts_peer: impl Fn(&NodeId) -> bool,
+        counts_self: bool,
+    ) -> bool {
         let members = cx.cluster.config.ring.members();
         let counts = |node| {
             if node == cx.cluster.me {
@@ -53,7 +58,7 @@ impl DirectoryTrustState {
 
     /// Returns true if this node should ask `node` again: this node is not ready, and `node` last
     /// reported that its copies do not count towards quorums.
-    pub(crate) fn should_poll_readiness(&self, cx: &Cx<'_>, node: NodeId) -> bool {
+    pub(crate) fn should_poll_peer_readiness(&self, cx: &Cx<'_>, node: NodeId) -> bool {
         !cx.cluster.ready && !self.registration.serving_reads.contains(&node)
     }
 }

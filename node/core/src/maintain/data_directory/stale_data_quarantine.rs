@@ -27,14 +27,14 @@ use crate::{
         outbox::{AfterPersistAction, ScanPurpose},
     },
     maintain::data_directory::directory_state::{
-        DirectoryTrustState, FAR_FUTURE_DELAY, QuarantineScanPosition, QuarantineStep,
+        DirectoryTrustState, NO_TIMEOUT_DELAY, QuarantineScanPosition, QuarantineStep,
     },
     message::{Message, hint::HintMessage, range_read::RangeReadPurpose},
-    model::key::next_store_key,
+    model::key::store_key_successor,
     runtime::context::Cx,
     storage::{
         Command, IoId, RecordKey, ScanBounds, Table, UnreadableError, Write,
-        data_dir_identity::process_state::Lifecycle, gc_epochs::META_GC_EPOCHS_KEY,
+        data_dir_identity::process_state::ProcessLifecycleState, gc_epochs::META_GC_EPOCHS_KEY,
         lost_range::RecordLossEvent, stale_record_quarantine, transfer_checkpoint,
     },
 };
@@ -43,7 +43,7 @@ use crate::{
 const BATCH_ITEMS: usize = 256;
 const BATCH_BYTES: usize = 512 << 10;
 /// How long to wait before retrying a scan that has failed, or a write that a full disk has rejected.
-const BACKOFF: Duration = Duration::from_secs(1);
+const STORE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl DirectoryTrustState {
     /// Starts a quarantine, which sets all stored records aside as outdated; none is served from
@@ -62,8 +62,10 @@ impl DirectoryTrustState {
             self.quarantine.active = Some((reason, QuarantineStep::StoringMarker));
             self.quarantine.records = 0;
         }
-        cx.replica.set_lifecycle(Lifecycle::Quarantining);
-        cx.out.emit_urgent_event(InternalEvent::QuarantineBegan);
+        cx.replica
+            .set_lifecycle(ProcessLifecycleState::Quarantining);
+        cx.out
+            .emit_urgent_internal_event(InternalEvent::QuarantineBegan);
         self.quarantine.quarantine_marker_write()
     }
 
@@ -96,14 +98,14 @@ impl DirectoryTrustState {
             let writes = self.begin_quarantine(cx, QuarantineReason::OutOfRing);
             cx.out
                 .persist_node_state(writes.into_iter().collect(), AfterPersistAction::Quarantine);
-            self.update_lifecycle(cx);
+            self.update_node_lifecycle_state(cx);
         }
     }
 
     pub(crate) fn on_quarantine_timeout(&mut self, cx: &mut Cx<'_>) {
         self.count_quarantined(cx);
         if self.quarantine.retry_at <= cx.now.mono {
-            self.quarantine.retry_at = cx.now.mono + FAR_FUTURE_DELAY;
+            self.quarantine.retry_at = cx.now.mono + NO_TIMEOUT_DELAY;
             if let Some((reason, QuarantineStep::StoringMarker)) = &self.quarantine.active {
                 let begin = stale_record_quarantine::put_in_progress_marker(*reason);
                 cx.out
@@ -114,9 +116,9 @@ impl DirectoryTrustState {
     }
 
     /// Reads the first page of records to quarantine, once the replica has no jobs in progress.
-    pub(crate) fn continue_quarantine(&mut self, cx: &mut Cx<'_>) {
+    pub(crate) fn start_quarantine_scan_if_idle(&mut self, cx: &mut Cx<'_>) {
         if let Some((_, step @ QuarantineStep::AwaitingJobs)) = &mut self.quarantine.active
-            && cx.replica.active_keys_and_write_bytes() == (0, 0)
+            && cx.replica.active_key_and_write_byte_counts() == (0, 0)
         {
             *step = QuarantineStep::ReadDue(QuarantineScanPosition::whole_table(Table::Objects));
             self.scan_records_to_quarantine(cx);
@@ -150,7 +152,7 @@ impl DirectoryTrustState {
     }
 
     /// Moves a page of records that the store has read into the quarantine.
-    pub(crate) fn on_quarantine_page(
+    pub(crate) fn quarantine_scanned_page(
         &mut self,
         cx: &mut Cx<'_>,
         io_id: IoId,
@@ -165,7 +167,7 @@ impl DirectoryTrustState {
         };
         let Ok(page) = page else {
             self.quarantine.active = Some((reason, QuarantineStep::ReadDue(position.clone())));
-            self.quarantine.retry_at = cx.now.mono + BACKOFF;
+            self.quarantine.retry_at = cx.now.mono + STORE_RETRY_DELAY;
             return;
         };
         let table = position.table;
@@ -173,7 +175,7 @@ impl DirectoryTrustState {
             (table == Table::Objects).then(|| QuarantineScanPosition::whole_table(Table::Hints));
         let last = page.last().filter(|_| more);
         let next = last
-            .map(|(key, _)| QuarantineScanPosition::starting_at(table, next_store_key(key)))
+            .map(|(key, _)| QuarantineScanPosition::starting_at(table, store_key_successor(key)))
             .or(hints);
         let mut writes = Vec::new();
         for (store_key, record) in page {
@@ -206,10 +208,11 @@ impl DirectoryTrustState {
             *step = QuarantineStep::Writing(next);
         }
         if is_last {
-            cx.out.emit_urgent_event(InternalEvent::ClearLossMarker(
-                RecordLossEvent::Quarantine,
-                writes,
-            ));
+            cx.out
+                .emit_urgent_internal_event(InternalEvent::ClearLossMarker(
+                    RecordLossEvent::Quarantine,
+                    writes,
+                ));
         } else if writes.is_empty() {
             self.on_quarantine_written(cx);
         } else {
@@ -244,7 +247,7 @@ impl DirectoryTrustState {
                 *step =
                     QuarantineStep::ReadDue(QuarantineScanPosition::whole_table(Table::Objects));
             }
-            self.quarantine.retry_at = cx.now.mono + BACKOFF;
+            self.quarantine.retry_at = cx.now.mono + STORE_RETRY_DELAY;
         }
     }
 
@@ -259,10 +262,12 @@ impl DirectoryTrustState {
         });
         // Fail the writes that were in progress when the quarantine began: their records were moved too.
         cx.out.fail_delayed_acks(Limit::Quarantining);
-        cx.replica.set_lifecycle(Lifecycle::Unregistered);
+        cx.replica
+            .set_lifecycle(ProcessLifecycleState::Unregistered);
         cx.replica.clear_caches_and_indexes(cx.limits);
         self.quarantine_count.schedule_quarantine_recount();
-        cx.out.emit_urgent_event(InternalEvent::QuarantineEnded);
+        cx.out
+            .emit_urgent_internal_event(InternalEvent::QuarantineEnded);
     }
 }
 
@@ -275,10 +280,16 @@ fn writes_to_quarantine_record(
     record: &Bytes,
 ) -> Vec<Write> {
     let is_only_copy = |key: RecordKey| cx.cluster.owners(&key) == [cx.cluster.me];
-    if table == Table::Objects && RecordKey::parse(store_key).is_some_and(is_only_copy) {
+    if table == Table::Objects && RecordKey::parse_store_key(store_key).is_some_and(is_only_copy) {
         return Vec::new();
     }
-    stale_record_quarantine::move_record(reason, cx.now.wall_ms, table, store_key, record)
+    stale_record_quarantine::move_to_quarantine_writes(
+        reason,
+        cx.now.wall_ms,
+        table,
+        store_key,
+        record,
+    )
 }
 
 /// True for messages that require reading the local store.

@@ -15,13 +15,15 @@ use crate::{
         ring_change::RingMessage,
     },
     node::fixture::{Fixture, OWN_UUID, node_id, range_reads::row},
-    storage::data_dir_identity::{member_incarnations::DataDirVerdict, process_state::Lifecycle},
+    storage::data_dir_identity::{
+        member_incarnations::DataDirCheckResult, process_state::ProcessLifecycleState,
+    },
 };
 
 /// A registered node that has stored a key.
 fn with_record() -> (Fixture, String) {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     let put = fixture.put(&key, |write| write.w = Some(1));
     fixture.expect_written(put);
     fixture.take_replicate_messages();
@@ -29,7 +31,7 @@ fn with_record() -> (Fixture, String) {
 }
 
 fn uuid(fixture: &Fixture) -> NodeUuid {
-    fixture.node.shared.replica.identity().uuid
+    fixture.node.shared.replica.data_dir_identity().uuid
 }
 
 /// Delivers a member's response that accepts the node's data directory. `counts` says whether that
@@ -40,7 +42,7 @@ fn register(fixture: &mut Fixture, from: usize, counts: bool) {
         uuid: uuid(fixture),
         number,
         nonce,
-        verdict: DataDirVerdict::Accepted,
+        verdict: DataDirCheckResult::Accepted,
         epoch: RingEpoch::FIRST,
         counts_for_reads: counts,
     });
@@ -49,7 +51,7 @@ fn register(fixture: &mut Fixture, from: usize, counts: bool) {
 
 /// The number and random id of the newest checkpoint (incarnation) in the data directory's history.
 fn newest_incarnation(fixture: &Fixture) -> (u64, u64) {
-    let identity = fixture.node.shared.replica.identity();
+    let identity = fixture.node.shared.replica.data_dir_identity();
     identity.incarnations.newest()
 }
 
@@ -65,15 +67,18 @@ fn config_with_uuid(config: &ClusterConfig, uuid: NodeUuid) -> ClusterConfig {
 #[test]
 fn node_serves_once_majority_accepts_its_data_dir() {
     let fixture = Fixture::new(3);
-    assert_eq!(fixture.node.shared.replica.lifecycle(), Lifecycle::Serving);
+    assert_eq!(
+        fixture.node.shared.replica.lifecycle(),
+        ProcessLifecycleState::Serving
+    );
     assert!(fixture.counts_toward_quorums());
 }
 
 #[test]
 fn node_acknowledges_no_writes_until_peers_accept_its_data_dir() {
-    let mut fixture = Fixture::with_directory_verdict(3, None);
+    let mut fixture = Fixture::with_data_dir_announce_verdict(3, None);
     assert!(!fixture.counts_toward_quorums());
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     let put = fixture.put(&key, |write| write.w = Some(1));
     assert!(
         fixture.reply_for(put).is_none(),
@@ -83,8 +88,8 @@ fn node_acknowledges_no_writes_until_peers_accept_its_data_dir() {
 
 #[test]
 fn node_does_not_vote_on_config_until_peers_accept_its_data_dir() {
-    let mut fixture = Fixture::with_directory_verdict(3, None);
-    let epoch = RingEpoch::new(fixture.node.view().config().epoch.get() + 1);
+    let mut fixture = Fixture::with_data_dir_announce_verdict(3, None);
+    let epoch = RingEpoch::new(fixture.node.state_view().config().epoch.get() + 1);
     let ballot = crate::message::config_paxos::Ballot {
         round: 9,
         uuid: 2,
@@ -109,18 +114,18 @@ fn node_does_not_vote_on_config_until_peers_accept_its_data_dir() {
 
 #[test]
 fn data_dir_rejected_by_peers_gets_new_uuid() {
-    let fixture = Fixture::with_directory_verdict(3, Some(DataDirVerdict::Rejected));
-    let identity = fixture.node.shared.replica.identity();
+    let fixture = Fixture::with_data_dir_announce_verdict(3, Some(DataDirCheckResult::Rejected));
+    let identity = fixture.node.shared.replica.data_dir_identity();
     assert_ne!(identity.uuid, OWN_UUID);
     assert!(!fixture.counts_toward_quorums(), "its records are old");
 }
 
 #[test]
 fn node_blocks_gc_until_peers_accept_its_data_dir() {
-    let mut fixture = Fixture::with_directory_verdict(3, None);
+    let mut fixture = Fixture::with_data_dir_announce_verdict(3, None);
     let body = GcMessage::Vote {
         is_second_vote: false,
-        epoch: fixture.node.view().config().epoch,
+        epoch: fixture.node.state_view().config().epoch,
         slot: 0,
         candidates: Vec::new(),
     };
@@ -143,7 +148,7 @@ fn node_blocks_gc_until_peers_accept_its_data_dir() {
 #[test]
 fn node_sets_its_records_aside_when_peers_reject_its_data_dir() {
     let (mut fixture, key) = with_record();
-    fixture.directory_verdict = Some(DataDirVerdict::Rejected);
+    fixture.directory_verdict = Some(DataDirCheckResult::Rejected);
     fixture.advance_ms(2_500);
     assert_ne!(uuid(&fixture), OWN_UUID);
     assert!(
@@ -165,7 +170,7 @@ fn cloned_directory_is_detected_and_gets_new_uuid() {
         uuid: OWN_UUID,
         number,
         nonce: nonce + 1,
-        verdict: DataDirVerdict::Accepted,
+        verdict: DataDirCheckResult::Accepted,
         epoch: RingEpoch::FIRST,
         counts_for_reads: true,
     });
@@ -180,7 +185,7 @@ fn cloned_directory_is_detected_and_gets_new_uuid() {
 #[test]
 fn setting_stale_records_aside_resumes_after_restart() {
     let (mut fixture, key) = with_record();
-    fixture.directory_verdict = Some(DataDirVerdict::Rejected);
+    fixture.directory_verdict = Some(DataDirCheckResult::Rejected);
     fixture.hold_disk_completions();
     fixture.advance_ms(2_500);
     assert!(
@@ -195,7 +200,7 @@ fn setting_stale_records_aside_resumes_after_restart() {
 #[test]
 fn in_flight_write_is_not_acknowledged_after_peers_reject_data_dir() {
     let (mut fixture, key) = with_record();
-    fixture.directory_verdict = Some(DataDirVerdict::Rejected);
+    fixture.directory_verdict = Some(DataDirCheckResult::Rejected);
     fixture.hold_disk_completions();
     let put = fixture.put(&key, |write| {
         write.w = Some(1);
@@ -213,7 +218,7 @@ fn in_flight_write_is_not_acknowledged_after_peers_reject_data_dir() {
 #[test]
 fn peer_read_is_rejected_while_node_sets_stale_records_aside() {
     let (mut fixture, key) = with_record();
-    fixture.directory_verdict = Some(DataDirVerdict::Rejected);
+    fixture.directory_verdict = Some(DataDirCheckResult::Rejected);
     fixture.hold_disk_completions();
     fixture.advance_ms(2_500);
     let record_key = fixture.record_key(&key);
@@ -240,7 +245,7 @@ fn rollback_detection_counter_advances_only_after_writes() {
     let before = newest_incarnation(&fixture);
     fixture.advance_ms(5_000);
     assert_eq!(newest_incarnation(&fixture), before);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     fixture.put(&key, |_| {});
     fixture.advance_ms(5_000);
     assert_eq!(newest_incarnation(&fixture).0, before.0 + 1);
@@ -248,25 +253,25 @@ fn rollback_detection_counter_advances_only_after_writes() {
 
 #[test]
 fn node_is_ready_once_majority_serves_reads() {
-    let mut fixture = Fixture::with_directory_verdict(3, None);
+    let mut fixture = Fixture::with_data_dir_announce_verdict(3, None);
     fixture.register_data_directories();
     register(&mut fixture, 2, false);
     register(&mut fixture, 3, false);
     assert!(fixture.counts_toward_quorums());
     fixture.advance_ms(1_000);
     assert!(
-        !fixture.node.view().is_ready(),
+        !fixture.node.state_view().is_ready(),
         "its own copy is one of three"
     );
     register(&mut fixture, 2, true);
-    assert!(fixture.node.view().is_ready());
+    assert!(fixture.node.state_view().is_ready());
 }
 
 #[test]
 fn isolated_node_serves_only_r1_reads() {
-    let mut fixture = Fixture::with_directory_verdict(3, None);
+    let mut fixture = Fixture::with_data_dir_announce_verdict(3, None);
     fixture.register_data_directories();
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     let early = fixture.get(&key, 1);
     assert!(
         fixture.reply_for(early).is_none(),
@@ -282,7 +287,7 @@ fn isolated_node_serves_only_r1_reads() {
 #[test]
 fn lost_directory_is_rebuilt_before_serving() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     let record_key = fixture.record_key(&key);
     let item = row(&record_key, fixture.record_written_by_peer(&key, "kept"));
     fixture.adopt_config(&config_with_uuid(&fixture.config(), NodeUuid::new(99)));
@@ -296,7 +301,7 @@ fn lost_directory_is_rebuilt_before_serving() {
         fixture.advance_ms(300);
         from.extend(fixture.reply_to_transfer_requests(std::slice::from_ref(&item)));
     }
-    assert_eq!(fixture.node.view().rebuild_transfers_left(), 0);
+    assert_eq!(fixture.node.state_view().rebuild_transfers_left(), 0);
     for member in [2, 3] {
         let of_it = from.iter().filter(|(from, _)| *from == node_id(member));
         let tokens = of_it.map(|(_, range)| u128::from(range.end() - range.start()) + 1);
@@ -304,19 +309,25 @@ fn lost_directory_is_rebuilt_before_serving() {
     }
     assert!(fixture.stored_record(&key).is_some());
     let lifecycle = |fixture: &Fixture| fixture.node.shared.replica.lifecycle();
-    assert_eq!(lifecycle(&fixture), Lifecycle::Rebuilding);
+    assert_eq!(lifecycle(&fixture), ProcessLifecycleState::Rebuilding);
     fixture.adopt_config(&config_with_uuid(&suspending, OWN_UUID));
-    assert_eq!(lifecycle(&fixture), Lifecycle::Serving);
+    assert_eq!(lifecycle(&fixture), ProcessLifecycleState::Serving);
 }
 
 #[test]
 fn data_dir_rejected_by_one_peer_keeps_new_uuid_if_another_accepts_old_one() {
-    let mut fixture = Fixture::with_directory_verdict(3, None);
-    let (number, nonce) = fixture.node.shared.replica.identity().incarnations.newest();
+    let mut fixture = Fixture::with_data_dir_announce_verdict(3, None);
+    let (number, nonce) = fixture
+        .node
+        .shared
+        .replica
+        .data_dir_identity()
+        .incarnations
+        .newest();
     fixture.hold_disk_completions();
     for (from, verdict) in [
-        (2, DataDirVerdict::Rejected),
-        (3, DataDirVerdict::AcceptedReplacement),
+        (2, DataDirCheckResult::Rejected),
+        (3, DataDirCheckResult::AcceptedReplacement),
     ] {
         fixture.receive(
             from,
@@ -331,19 +342,28 @@ fn data_dir_rejected_by_one_peer_keeps_new_uuid_if_another_accepts_old_one() {
         );
     }
     fixture.release_disk_completions();
-    assert_ne!(fixture.node.shared.replica.identity().uuid, OWN_UUID);
+    assert_ne!(
+        fixture.node.shared.replica.data_dir_identity().uuid,
+        OWN_UUID
+    );
 }
 
 #[test]
 fn uuid_change_is_retried_after_full_disk() {
-    let mut fixture = Fixture::with_directory_verdict(3, None);
+    let mut fixture = Fixture::with_data_dir_announce_verdict(3, None);
     fixture.is_disk_full = true;
-    fixture.directory_verdict = Some(DataDirVerdict::Rejected);
+    fixture.directory_verdict = Some(DataDirCheckResult::Rejected);
     fixture.advance_ms(2_500);
-    assert_eq!(fixture.node.shared.replica.identity().uuid, OWN_UUID);
+    assert_eq!(
+        fixture.node.shared.replica.data_dir_identity().uuid,
+        OWN_UUID
+    );
     fixture.is_disk_full = false;
     fixture.advance_ms(2_500);
-    assert_ne!(fixture.node.shared.replica.identity().uuid, OWN_UUID);
+    assert_ne!(
+        fixture.node.shared.replica.data_dir_identity().uuid,
+        OWN_UUID
+    );
 }
 
 #[test]
@@ -353,8 +373,8 @@ fn restarted_node_is_not_ready_without_latest_config() {
     fixture.peers_epoch = missed.epoch;
     fixture.restart();
     fixture.advance_ms(3_000);
-    assert!(!fixture.node.view().is_ready());
+    assert!(!fixture.node.state_view().is_ready());
     fixture.adopt_config(&missed);
     fixture.advance_ms(500);
-    assert!(fixture.node.view().is_ready());
+    assert!(fixture.node.state_view().is_ready());
 }

@@ -36,7 +36,7 @@ pub(super) fn cleanup_tasks_for_record(
     if state.is_all_tombstones() {
         add(ScheduledTaskKind::Tombstone, state.modified_at_ms() / 1_000);
     }
-    let can_shrink = match state.rules().compaction_kind() {
+    let can_shrink = match state.mode_behavior().compaction_kind() {
         RecordCompactionKind::PruneVector => {
             gc::has_prunable_version_vector(&cluster.limits, state)
         }
@@ -55,7 +55,7 @@ pub(super) fn cleanup_tasks_for_record(
 ///
 /// The removal of a value cannot be undone, so it must not depend on this node's clock. It needs the clocks
 /// of a majority, and waits until the value has expired by every trusted clock.
-pub(super) fn due_cutoff_second(cx: &Cx<'_>, kind: ScheduledTaskKind) -> u64 {
+pub(super) fn first_second_not_yet_due(cx: &Cx<'_>, kind: ScheduledTaskKind) -> u64 {
     let past_ms = match kind {
         ScheduledTaskKind::Expiry => cx.time_lower_bound_ms(),
         ScheduledTaskKind::Compaction => Some(0),

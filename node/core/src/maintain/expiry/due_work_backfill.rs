@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::Xxh3;
 use super::cleanup_rules::cleanup_tasks_for_record;
 use crate::{
     cluster::Cluster,
-    model::key::next_store_key,
+    model::key::store_key_successor,
     replica::LocalRecord,
     runtime::{context::Cx, derived_tables::NextMaintenanceStep},
     storage::{
@@ -26,7 +26,7 @@ use crate::{
 /// A step takes no more records once they have this many bytes.
 pub(super) const PAGE_BYTES: usize = 1 << 20;
 
-/// How complete the table is: a constant below, or the [`hash_counter_owners`] that it was built for.
+/// How complete the table is: a constant below, or the [`counter_ownership_fingerprint`] that it was built for.
 type BackfillState = u64;
 /// All records have their rows, and there is no bucket of counters. A new store begins with this.
 const STATE_DONE_NO_COUNTER_BUCKETS: BackfillState = 0;
@@ -66,8 +66,8 @@ impl Backfill {
         }
     }
 
-    pub(super) fn configure(&mut self, cluster: &Cluster) {
-        let target = hash_counter_owners(cluster);
+    pub(super) fn update_counter_ownership(&mut self, cluster: &Cluster) {
+        let target = counter_ownership_fingerprint(cluster);
         let has_changed = std::mem::replace(&mut self.target, target) != target;
         if has_changed && self.current != target {
             self.restart(if self.current == STATE_BACKFILL_NEEDED {
@@ -117,7 +117,7 @@ impl Backfill {
         let page = ScanBounds::new(
             remaining.from.clone(),
             Bytes::new(),
-            cx.limits.keys_per_job_group(),
+            cx.limits.keys_per_replica_job_group(),
             PAGE_BYTES,
         );
         let only = *remaining.buckets.last()?;
@@ -142,7 +142,7 @@ impl Backfill {
             return NextMaintenanceStep::Write(batch);
         };
         for (store_key, value) in page {
-            if let Some(key) = RecordKey::parse(store_key) {
+            if let Some(key) = RecordKey::parse_store_key(store_key) {
                 let pending =
                     cleanup_tasks_for_record(cx.cluster, &key, &LocalRecord::decode(&key, value));
                 batch.extend(
@@ -153,7 +153,7 @@ impl Backfill {
             }
         }
         if let Some((last, _)) = page.last().filter(|_| more) {
-            remaining.from = next_store_key(last);
+            remaining.from = store_key_successor(last);
         } else {
             remaining.buckets.pop();
             remaining.from = Bytes::new();
@@ -195,7 +195,7 @@ fn backfill_state_meta_write(current: BackfillState) -> Write {
 }
 
 /// Returns a number that changes whenever some counter gets other owners, or an owner another data directory.
-fn hash_counter_owners(cluster: &Cluster) -> BackfillState {
+fn counter_ownership_fingerprint(cluster: &Cluster) -> BackfillState {
     let mut hash = Xxh3::new();
     let mut placements = BTreeSet::new();
     let partitions = u64::from(cluster.ring.partitions().count());

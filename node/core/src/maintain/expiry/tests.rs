@@ -3,7 +3,7 @@
 use super::*;
 use crate::{
     node::fixture::Fixture,
-    storage::{Command, lost_range::Gap},
+    storage::{Command, lost_range::LostTokenRange},
 };
 
 /// Returns a node whose cursors have passed the present, with a value that expires in a second.
@@ -66,7 +66,7 @@ fn overdue_expiry_skips_pauses_between_pages() {
     fixture.is_disk_full = false;
     let first = (0..10_000).find_map(|_| {
         fixture.advance_ms(1);
-        Some(fixture.node.view().tombstone_counts().0).filter(|count| *count > 0)
+        Some(fixture.node.state_view().tombstone_and_gc_queue_counts().0).filter(|count| *count > 0)
     });
     assert_eq!(first, Some(2_000));
 }
@@ -99,7 +99,7 @@ fn stale_expiry_schedule_row_is_deleted_without_expiring_value() {
 fn expiry_schedule_is_rebuilt_after_disk_block_loss() {
     let mut fixture = with_expiring_key();
     delete_due_rows(&mut fixture);
-    fixture.node.handle_lost_token_ranges(vec![Gap {
+    fixture.node.handle_lost_token_ranges(vec![LostTokenRange {
         bucket: None,
         first: 0,
         last: 0,
@@ -126,10 +126,16 @@ fn tombstone_count_tracks_deletes_and_survives_restart() {
     for key in 0..600 {
         fixture.delete(&key.to_string(), None);
     }
-    assert_eq!(fixture.node.view().tombstone_counts().0, 600);
+    assert_eq!(
+        fixture.node.state_view().tombstone_and_gc_queue_counts().0,
+        600
+    );
     fixture.restart();
     fixture.advance_ms(3_000);
-    assert_eq!(fixture.node.view().tombstone_counts().0, 600);
+    assert_eq!(
+        fixture.node.state_view().tombstone_and_gc_queue_counts().0,
+        600
+    );
 }
 
 #[test]
@@ -146,7 +152,7 @@ fn mass_expiry_is_purged_in_batches_with_bounded_queue() {
     fixture.store_log = Some(Vec::new());
     for _ in 0..3_400 {
         fixture.advance_ms(100);
-        assert!(fixture.node.view().tombstone_counts().1 <= gc::CANDIDATES_MAX);
+        assert!(fixture.node.state_view().tombstone_and_gc_queue_counts().1 <= gc::CANDIDATES_MAX);
     }
     assert!(
         fixture.table_contents(Table::Objects).is_empty()

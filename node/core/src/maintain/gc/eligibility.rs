@@ -27,7 +27,7 @@ pub(crate) fn tombstone_cutoff_ms(cx: &Cx<'_>) -> Option<u64> {
 }
 
 /// Returns true if the key was last written at least `tombstone_age` ago, by the cluster's time.
-pub(crate) fn is_past_tombstone_age(cx: &Cx<'_>, touched_at_ms: u64) -> bool {
+pub(crate) fn is_past_gc_grace_period(cx: &Cx<'_>, touched_at_ms: u64) -> bool {
     Some(touched_at_ms) <= tombstone_cutoff_ms(cx)
 }
 
@@ -50,10 +50,10 @@ pub(crate) fn gc_action_to_propose(
     key: &RecordKey,
     state: &VersionSet,
 ) -> Option<(u128, GcAction)> {
-    if state.is_all_tombstones() && is_past_tombstone_age(cx, state.modified_at_ms()) {
+    if state.is_all_tombstones() && is_past_gc_grace_period(cx, state.modified_at_ms()) {
         return Some((digest(state), GcAction::Purge));
     }
-    match state.rules().compaction_kind() {
+    match state.mode_behavior().compaction_kind() {
         RecordCompactionKind::CompactCounter(counter) => {
             let directories = owner_data_directories(cx.cluster, key);
             // A counter's cutoff time can never be lowered again, so it must not come from a wrong clock.

@@ -75,7 +75,7 @@ impl TombstoneGcInitiator {
 
     /// Responds to a request to raise the GC epoch, once the new value is on disk. `first` is true if this
     /// disk write is the one that raised it.
-    pub(crate) fn on_fence_stored(
+    pub(crate) fn on_raised_gc_epoch_stored(
         &mut self,
         cx: &mut Cx<'_>,
         clean: bool,

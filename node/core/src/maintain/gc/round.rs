@@ -20,7 +20,8 @@ use crate::{
     message::gc::{Candidate, GcAction, GcMessage, GcReadiness},
     model::{gc_epoch::GcEpoch, versions::counter::CompactionRound},
     runtime::{
-        context::Cx, operation_table::Reply, resend_timer::ResendTimer, scatter_gather::Gather,
+        context::Cx, operation_table::Reply, resend_timer::ResendTimer,
+        scatter_gather::ScatterGather,
     },
 };
 
@@ -62,7 +63,7 @@ struct GcRound {
     gc_epoch: GcEpoch,
     step: GcRoundPhase,
     /// The requests of the current step.
-    calls: Gather<GcMessage, ()>,
+    calls: ScatterGather<GcMessage, ()>,
     /// The indexes of the keys on which an owner has voted no.
     rejected_keys: BTreeSet<usize>,
     started_at: Instant,
@@ -176,7 +177,7 @@ impl TombstoneGcInitiator {
             }
             if let GcAction::CompactCounter(base) = &mut candidate.action {
                 let Some(number) =
-                    *number.get_or_insert_with(|| cx.replica.next_compaction_number())
+                    *number.get_or_insert_with(|| cx.replica.next_compaction_round_number())
                 else {
                     continue;
                 };
@@ -190,7 +191,7 @@ impl TombstoneGcInitiator {
             keys,
             gc_epoch: GcEpoch::ZERO,
             step: GcRoundPhase::Vote,
-            calls: Gather::new(cx.out.new_op_handle()),
+            calls: ScatterGather::new(cx.out.new_op_handle()),
             rejected_keys: BTreeSet::new(),
             started_at: cx.now.mono,
             deadline: cx.now.mono,
@@ -221,7 +222,7 @@ impl TombstoneGcInitiator {
                     round.gc_epoch = round.gc_epoch.max(gc_epoch);
                 }
                 let agreed = agreed.into_iter().chain(std::iter::repeat(false));
-                let votes = round.keys_for_member(from).into_iter().zip(agreed);
+                let votes = round.key_indexes_for_member(from).into_iter().zip(agreed);
                 let rejected = votes.filter_map(|(key, agreed)| (!agreed).then_some(key));
                 for key in rejected {
                     let record_key = round.keys[key].candidate.record_key.clone();
@@ -333,7 +334,7 @@ impl TombstoneGcInitiator {
     }
 
     /// Returns the node that is blocking garbage collection, if any, and why.
-    pub(crate) fn blocker(&self, cluster: &Cluster) -> Option<GcBlocker> {
+    pub(crate) fn blocking_node_and_reason(&self, cluster: &Cluster) -> Option<GcBlocker> {
         let BlockingNode {
             node,
             reason,
@@ -371,7 +372,7 @@ impl GcRound {
     }
 
     /// Returns the indexes of the keys about which the current step asks a member.
-    fn keys_for_member(&self, member: NodeId) -> Vec<usize> {
+    fn key_indexes_for_member(&self, member: NodeId) -> Vec<usize> {
         let only_counters = matches!(self.step, GcRoundPhase::VoteAgain);
         let is_included = |key: &CandidateWithOwners| {
             key.owners.contains(&member) && (is_counter_compaction(key) || !only_counters)
@@ -394,7 +395,7 @@ impl GcRound {
             self.calls.call(
                 cx,
                 member,
-                self.request_for_current_step(&self.keys_for_member(member)),
+                self.request_for_current_step(&self.key_indexes_for_member(member)),
             );
         }
         let slowest = self

@@ -183,7 +183,7 @@ fn with_fenced_compaction() -> (Fixture, String) {
         op: OpHash::new(1),
         amount: 5,
     };
-    counter.assign_shard_to_window(actor, TtlWindowEnd::NEVER_EXPIRES);
+    counter.assign_shard_to_ttl_window(actor, TtlWindowEnd::NEVER_EXPIRES);
     counter
         .apply_increment(actor, increment, 1, true, 1, |_| {
             IncrementAckState::Acknowledged
@@ -347,7 +347,7 @@ fn voter_rejects_tombstone_below_minimum_age() {
 #[test]
 fn node_with_hints_in_key_range_does_not_raise_its_gc_epoch() {
     let mut fixture = Fixture::new(5);
-    let key = fixture.key_by_ownership(false);
+    let key = fixture.find_owned_or_unowned_key(false);
     let record_key = fixture.record_key(&key);
     let body = HintMessage::Store {
         epoch: fixture.config().epoch,
@@ -447,7 +447,7 @@ fn gc_voter_limits_concurrent_requests() {
     let (mut fixture, key) = with_tombstone();
     let request = fence(&fixture, &key);
     send_request(&mut fixture, 2, request);
-    let (_, most) = fixture.node.components.gc.voter.task_count_and_limit();
+    let (_, most) = fixture.node.components.gc.voter.request_count_and_limit();
     let keys: Vec<String> = (0..=most).map(|number| number.to_string()).collect();
     for key in &keys {
         fixture.delete(key, None);
@@ -464,7 +464,7 @@ fn gc_voter_limits_concurrent_requests() {
         send_request(&mut fixture, 2, commit_request);
     }
     assert_eq!(
-        fixture.node.components.gc.voter.task_count_and_limit(),
+        fixture.node.components.gc.voter.request_count_and_limit(),
         (most, most)
     );
 }
@@ -485,7 +485,7 @@ fn write_after_gc_vote_survives_commit() {
 #[test]
 fn write_rejected_as_older_than_last_gc_is_reread_and_resent() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     let put = fixture.put(&key, |write| write.w = Some(2));
     let (to, id) = fixture.take_replicate_messages()[0];
     let slot = slot_of_token(fixture.record_key(&key).token);

@@ -9,7 +9,7 @@ use quorate_ring::{NodeId, NodeUuid, Phase, RingEpoch};
 use quorate_wire::Limit;
 
 use super::{
-    eligibility::{holds_hint_in_slot, is_past_tombstone_age},
+    eligibility::{holds_hint_in_slot, is_past_gc_grace_period},
     queue::ROUND_KEYS_MAX,
 };
 use crate::{
@@ -26,11 +26,11 @@ use crate::{
         CompactionVoteRequest, CorruptionId, GcRequest, Job, JobRequester, JobResult, LocalRecord,
     },
     runtime::context::Cx,
-    storage::{RecordKey, data_dir_identity::process_state::Lifecycle},
+    storage::{RecordKey, data_dir_identity::process_state::ProcessLifecycleState},
 };
 
 /// Maximum number of GC vote and commit requests that wait for the local replica at a time.
-const TASKS_MAX: usize = 64;
+const PENDING_REQUESTS_MAX: usize = 64;
 
 #[derive(Debug)]
 enum VoteOrCommitProgress {
@@ -72,11 +72,11 @@ pub(crate) struct GcVoter {
 
 impl GcVoter {
     /// Returns the number of GC requests in progress, and the limit on that number.
-    pub(crate) fn task_count_and_limit(&self) -> (usize, usize) {
-        (self.tasks.len(), TASKS_MAX)
+    pub(crate) fn request_count_and_limit(&self) -> (usize, usize) {
+        (self.tasks.len(), PENDING_REQUESTS_MAX)
     }
 
-    /// Starts to serve a vote or a commit. If `TASKS_MAX` are in progress, drops the request; the
+    /// Starts to serve a vote or a commit. If `PENDING_REQUESTS_MAX` are in progress, drops the request; the
     /// initiator retries.
     pub(crate) fn on_vote_or_commit(
         &mut self,
@@ -86,7 +86,7 @@ impl GcVoter {
         body: GcMessage,
         readiness: GcReadiness,
     ) {
-        if self.tasks.len() >= TASKS_MAX {
+        if self.tasks.len() >= PENDING_REQUESTS_MAX {
             let limit = Limit::GcTasks;
             return cx.out.emit_event(Event::Rejected { limit });
         }
@@ -194,8 +194,9 @@ impl GcVoter {
         let mut jobs = jobs.peekable();
         while jobs.peek().is_some() {
             cx.batch_replica_jobs(|cx| {
-                for (record_key, job) in jobs.by_ref().take(cx.limits.keys_per_job_group()) {
-                    cx.submit_replica_job_for(JobRequester::Gc(task), &record_key, job);
+                for (record_key, job) in jobs.by_ref().take(cx.limits.keys_per_replica_job_group())
+                {
+                    cx.submit_job_for_requester(JobRequester::Gc(task), &record_key, job);
                 }
             });
         }
@@ -327,7 +328,7 @@ fn agrees_to_gc(cx: &Cx<'_>, local_state: &LocalRecord, candidate: &Candidate) -
     let is_eligible = match candidate.action {
         GcAction::Purge => {
             version_set.is_all_tombstones()
-                && is_past_tombstone_age(cx, version_set.modified_at_ms())
+                && is_past_gc_grace_period(cx, version_set.modified_at_ms())
         }
         GcAction::PruneVector => true,
         GcAction::CompactCounter(_) => false,
@@ -356,7 +357,7 @@ fn min_gc_epoch_to_purge(cx: &Cx<'_>, record_key: &RecordKey, version_set: &Vers
 /// Whether this node can take part in garbage collection for an initiator with this ring epoch.
 pub(crate) fn local_gc_readiness(cx: &Cx<'_>, epoch: RingEpoch, clean: bool) -> GcReadiness {
     let config = &cx.cluster.config;
-    let identity = cx.replica.identity();
+    let identity = cx.replica.data_dir_identity();
     let named = config
         .voters
         .iter()
@@ -365,7 +366,7 @@ pub(crate) fn local_gc_readiness(cx: &Cx<'_>, epoch: RingEpoch, clean: bool) -> 
         named.is_none_or(|voter| voter.uuid == NodeUuid::new(0) || voter.uuid == identity.uuid);
     if cx.cluster.ring.epoch() != epoch || config.phase != Phase::Stable || !clean {
         GcReadiness::MovingData
-    } else if cx.replica.lifecycle() != Lifecycle::Serving || !named {
+    } else if cx.replica.lifecycle() != ProcessLifecycleState::Serving || !named {
         GcReadiness::Rebuilding
     } else if cx.replica.gc_epochs.has_left_ring() {
         GcReadiness::LeftRing

@@ -13,10 +13,11 @@ use crate::{
         handoff::{HANDOFF_RECORDS_MAX, HandoffRecord},
         range_read::{PageExtra, RangePage, RangeReadPurpose, ReadRange, page_digest},
     },
-    model::key::next_store_key,
+    model::key::store_key_successor,
     replica::{OpHandle, merkle_hash::RecordHasher},
     runtime::{
-        context::Cx, operation_table::Reply, resend_timer::ResendTimer, scatter_gather::Gather,
+        context::Cx, operation_table::Reply, resend_timer::ResendTimer,
+        scatter_gather::ScatterGather,
     },
     storage::scan::{StoreRange, bucket_of_store_key, token_of_store_key},
 };
@@ -46,7 +47,7 @@ pub(super) struct ConfirmedRecords {
 /// The comparison of one batch with all its owners.
 #[derive(Debug)]
 pub(super) struct DigestComparison {
-    pub(super) calls: Gather<ReadRange, ()>,
+    pub(super) calls: ScatterGather<ReadRange, ()>,
     /// The records that each owner is comparing, in key order.
     records: LiteMap<NodeId, Vec<HashedRecord>>,
 }
@@ -54,7 +55,7 @@ pub(super) struct DigestComparison {
 impl DigestComparison {
     pub(super) fn new(handle: OpHandle) -> Self {
         Self {
-            calls: Gather::new_with_separate_ids(handle),
+            calls: ScatterGather::new_with_separate_rpc_ids(handle),
             records: LiteMap::new(),
         }
     }
@@ -101,7 +102,7 @@ impl DigestComparison {
         };
         let keys = StoreRange {
             start: first.store_key.clone(),
-            end: next_store_key(&last.store_key),
+            end: store_key_successor(&last.store_key),
         };
         self.calls
             .call(cx, owner, ReadRange::new(kind, keys, SCANNED_RECORDS_MAX));

@@ -43,7 +43,7 @@ impl CongestionWindow {
 
     /// How many records the next batch may have; at least 1.
     pub(crate) fn records_per_batch_max(&self, limits: &Limits) -> usize {
-        self.records.min(limits.keys_per_job_group())
+        self.records.min(limits.keys_per_replica_job_group())
     }
 
     /// How many batches may be in flight. Only full-size batches are pipelined.

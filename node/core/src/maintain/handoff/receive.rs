@@ -13,7 +13,7 @@ use quorate_wire::Limit;
 
 use super::{CLEANUP_STEP_TIMEOUT, record_hash};
 use crate::{
-    effect::{internal_message::LocalResultNotice, observability_event::Event},
+    effect::{internal_message::LocalWorkResult, observability_event::Event},
     message::{
         Message, RpcId, TrafficClass, WriteAck,
         handoff::{HANDOFF_RECORDS_MAX, Handoff, HandoffReceipt, HandoffRecord},
@@ -22,7 +22,7 @@ use crate::{
     replica::{IncomingMerge, Job, JobRequester, JobResult, LocalRecord, OpHandle, Rejection},
     runtime::{
         context::Cx,
-        operation_table::{Flow, Input, Operation, Operations},
+        operation_table::{Input, Operation, Operations, StepOutcome},
     },
     storage::{format, gc_epochs::slot_of_token},
 };
@@ -65,9 +65,9 @@ pub(crate) fn begin(
     if running.len() >= CONCURRENT_BATCHES_MAX {
         op.reject_all(Limit::StoreQueueBytes);
     } else {
-        cx.batch_replica_jobs(|cx| op.read_hash_only_records(cx));
+        cx.batch_replica_jobs(|cx| op.read_local_to_compare_hashes(cx));
     }
-    if op.advance(cx) != Flow::Finished {
+    if op.advance(cx) != StepOutcome::Finished {
         operations.register(op.handle, op);
     }
 }
@@ -89,10 +89,10 @@ struct ReceiveHandoffOp {
 }
 
 impl ReceiveHandoffOp {
-    fn read_hash_only_records(&mut self, cx: &mut Cx<'_>) {
+    fn read_local_to_compare_hashes(&mut self, cx: &mut Cx<'_>) {
         for (number, sent) in (0..).zip(&self.records) {
             if sent.hash.is_some() {
-                cx.submit_replica_job_for(
+                cx.submit_job_for_requester(
                     JobRequester::BulkItem(self.handle, number),
                     &sent.key,
                     Job::Read,
@@ -102,7 +102,7 @@ impl ReceiveHandoffOp {
         }
     }
 
-    fn advance(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn advance(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         if self.pending_jobs == 0 && !self.is_merging {
             self.is_merging = true;
             cx.batch_replica_jobs(|cx| self.merge_received_records(cx));
@@ -110,19 +110,19 @@ impl ReceiveHandoffOp {
         if self.pending_jobs > 0 {
             return self.wait_for_next_timeout();
         }
-        if !cx.counts_toward_quorums() {
+        if !cx.local_copies_count_for_quorum() {
             self.reject_all(Limit::Unregistered);
         }
         let reply = HandoffReceipt {
             verdicts: std::mem::take(&mut self.verdicts),
-            time_share: cx.governor.grant_background_share(),
+            time_share: cx.governor.grant_time_share_to_peer_job(),
         };
         cx.out.send(
             self.sender,
             TrafficClass::Data,
             Message::Receipt { id: self.id, reply },
         );
-        Flow::Finished
+        StepOutcome::Finished
     }
 
     fn reject_all(&mut self, limit: Limit) {
@@ -152,10 +152,10 @@ impl ReceiveHandoffOp {
                         record,
                         sent.gc_epoch,
                     ));
-                    cx.submit_replica_job_for(caller, &sent.key, job);
+                    cx.submit_job_for_requester(caller, &sent.key, job);
                     // The receipt must carry the version vector that the merge stores, not the one that
                     // was sent.
-                    cx.submit_replica_job_for(caller, &sent.key, Job::ReadLatest);
+                    cx.submit_job_for_requester(caller, &sent.key, Job::ReadLatest);
                     self.pending_jobs += 2;
                 }
             }
@@ -183,7 +183,7 @@ impl ReceiveHandoffOp {
             | JobResult::Strong(_) => WriteAck::Stored,
             JobResult::Rejected(Rejection::StaleGcEpoch) => {
                 if self.stale_slots.insert(slot_of_token(sent.key.token)) {
-                    cx.send_gc_epoch(self.sender, sent.key.token);
+                    cx.reject_stale_gc_epoch(self.sender, sent.key.token);
                 }
                 WriteAck::Overloaded(Limit::GcEpoch)
             }
@@ -208,19 +208,19 @@ impl ReceiveHandoffOp {
 }
 
 impl Operation for ReceiveHandoffOp {
-    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> StepOutcome {
         match input {
-            Input::Notice(LocalResultNotice::BulkItemDone(number, done)) => {
+            Input::Notice(LocalWorkResult::BulkItemDone(number, done)) => {
                 self.on_job_done(cx, number as usize, done);
                 self.advance(cx)
             }
             // This node may no longer own the keys, or its copies may no longer count towards quorums.
             Input::ConfigChanged => {
-                cx.reject_stale_epoch(self.sender, self.id);
-                Flow::Finished
+                cx.reject_stale_config_epoch(self.sender, self.id);
+                StepOutcome::Finished
             }
             // The sender has timed out too, so no receipt is needed.
-            Input::Timeout if self.deadline <= cx.now.mono => Flow::Finished,
+            Input::Timeout if self.deadline <= cx.now.mono => StepOutcome::Finished,
             Input::Timeout
             | Input::Reply(_)
             | Input::Notice(_)
@@ -229,8 +229,8 @@ impl Operation for ReceiveHandoffOp {
         }
     }
 
-    fn wait_for_next_timeout(&self) -> Flow {
-        Flow::WaitUntil(self.deadline)
+    fn wait_for_next_timeout(&self) -> StepOutcome {
+        StepOutcome::WaitUntil(self.deadline)
     }
 }
 

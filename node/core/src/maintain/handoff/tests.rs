@@ -225,8 +225,8 @@ fn transfer_throttle_setting_spreads_and_persists_without_config_change() {
     assert_eq!(fixture.error_code(bad), "invalid_argument");
     assert_eq!(fixture.config(), config);
     let mut peer = Fixture::new(3);
-    let older = peer.node.view().ring_change_progress();
-    for report in [fixture.node.view().ring_change_progress(), older] {
+    let older = peer.node.state_view().ring_change_progress();
+    for report in [fixture.node.state_view().ring_change_progress(), older] {
         peer.receive(
             2,
             Message::Ring {

@@ -66,7 +66,7 @@ impl HintedHandoff {
 
     fn on_fetch_hints(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, record_key: &RecordKey) {
         let index = cx.replica.hint_index();
-        let owners = index.owners_hinted_for(record_key);
+        let owners = index.hint_targets_for_key(record_key);
         let is_overloaded = self.lookups.pending.len() >= LOOKUPS_MAX;
         let lookup = HintLookup {
             requester: from,
@@ -85,7 +85,7 @@ impl HintedHandoff {
         self.lookups.pending.insert(number, lookup);
         for owner in owners {
             let caller = JobRequester::HintLookup(number);
-            cx.submit_replica_job_for(
+            cx.submit_job_for_requester(
                 caller,
                 Location::hint_for_owner(record_key.clone(), owner),
                 Job::Read,
@@ -141,7 +141,9 @@ fn store_hint(
         Ok(_) if hint.hint_for == Some(cx.cluster.me) => {
             WriteAck::Failed("a node cannot store hints for itself".to_owned())
         }
-        Ok(decoded) if cx.cluster.host_status.disk_low && !is_deleted(&decoded.version_set) => {
+        Ok(decoded)
+            if cx.cluster.host_status.disk_low && !has_only_tombstones(&decoded.version_set) =>
+        {
             let limit = Limit::DiskFull;
             cx.out.emit_event(Event::Rejected { limit });
             WriteAck::Overloaded(limit)
@@ -152,7 +154,7 @@ fn store_hint(
                 record.clone(),
                 gc_epoch,
             ));
-            cx.submit_replica_job_for(JobRequester::Peer(from, id), hint, job);
+            cx.submit_job_for_requester(JobRequester::Peer(from, id), hint, job);
             return;
         }
     };
@@ -178,7 +180,7 @@ fn send_lookup_response(cx: &mut Cx<'_>, lookup: HintLookup) {
 }
 
 /// True if no version has a value.
-fn is_deleted(version_set: &VersionSet) -> bool {
+fn has_only_tombstones(version_set: &VersionSet) -> bool {
     version_set
         .siblings()
         .all(|(_, version)| version.value.is_none())

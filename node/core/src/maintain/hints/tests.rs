@@ -33,7 +33,7 @@ fn hint_holder(key: &str) -> (Fixture, NodeId) {
     let record_key = fixture.record_key(key);
     let owner = fixture.node.shared.cluster.owners(&record_key)[0];
     let body = HintMessage::Store {
-        epoch: fixture.node.view().config().epoch,
+        epoch: fixture.node.state_view().config().epoch,
         record: fixture.record_written_by_peer(key, "kept"),
         key: record_key,
         owner,
@@ -72,7 +72,7 @@ fn hint_vector() -> VersionVector {
 fn hint_count(fixture: &Fixture) -> usize {
     fixture
         .node
-        .view()
+        .state_view()
         .stored_hint_totals()
         .expect("the index is complete")
         .0
@@ -80,7 +80,7 @@ fn hint_count(fixture: &Fixture) -> usize {
 
 #[test]
 fn hint_is_deleted_after_durable_receipt() {
-    let key = Fixture::new(5).key_by_ownership(false);
+    let key = Fixture::new(5).find_owned_or_unowned_key(false);
     let (mut fixture, owner) = hint_holder(&key);
     assert_eq!(hint_count(&fixture), 1);
     let to = deliver(&mut fixture, &hint_vector());
@@ -90,20 +90,32 @@ fn hint_is_deleted_after_durable_receipt() {
 
 #[test]
 fn departed_node_finishes_cleanup_only_after_delivering_hints() {
-    let key = Fixture::new(5).key_by_ownership(false);
+    let key = Fixture::new(5).find_owned_or_unowned_key(false);
     let (mut fixture, _) = hint_holder(&key);
     fixture.adopt_config(&stable_config(&fixture.config(), &[2, 3, 4, 5]));
     fixture.advance_ms(5_000);
-    assert!(!fixture.node.view().ring_change_progress().is_cleaned_up);
+    assert!(
+        !fixture
+            .node
+            .state_view()
+            .ring_change_progress()
+            .is_cleaned_up
+    );
     fixture.take_handoffs();
     deliver(&mut fixture, &hint_vector());
     fixture.advance_ms(5_000);
-    assert!(fixture.node.view().ring_change_progress().is_cleaned_up);
+    assert!(
+        fixture
+            .node
+            .state_view()
+            .ring_change_progress()
+            .is_cleaned_up
+    );
 }
 
 #[test]
 fn hint_is_kept_when_receipt_lacks_its_versions() {
-    let key = Fixture::new(5).key_by_ownership(false);
+    let key = Fixture::new(5).find_owned_or_unowned_key(false);
     let (mut fixture, _) = hint_holder(&key);
     deliver(&mut fixture, &VersionVector::new());
     assert_eq!(hint_count(&fixture), 1, "it is delivered again");
@@ -112,10 +124,10 @@ fn hint_is_kept_when_receipt_lacks_its_versions() {
 #[test]
 fn node_rejects_hint_for_itself() {
     let mut fixture = Fixture::new(5);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     let record_key = fixture.record_key(&key);
     let body = HintMessage::Store {
-        epoch: fixture.node.view().config().epoch,
+        epoch: fixture.node.state_view().config().epoch,
         record: fixture.record_written_by_peer(&key, "kept"),
         key: record_key,
         owner: node_id(1),
@@ -127,7 +139,7 @@ fn node_rejects_hint_for_itself() {
 
 #[test]
 fn hint_updated_during_delivery_is_kept() {
-    let key = Fixture::new(5).key_by_ownership(false);
+    let key = Fixture::new(5).find_owned_or_unowned_key(false);
     let (mut fixture, owner) = hint_holder(&key);
     fixture.advance_ms(500);
     let (to, id) = fixture.take_handoffs()[0];
@@ -147,7 +159,7 @@ fn hint_updated_during_delivery_is_kept() {
 
 #[test]
 fn hint_delivery_backs_off_for_unresponsive_owner() {
-    let key = Fixture::new(5).key_by_ownership(false);
+    let key = Fixture::new(5).find_owned_or_unowned_key(false);
     let (mut fixture, _) = hint_holder(&key);
     let attempts = |fixture: &mut Fixture| {
         fixture.advance_ms(60_000);
@@ -161,7 +173,7 @@ fn hint_delivery_backs_off_for_unresponsive_owner() {
 
 #[test]
 fn hint_delivery_waits_until_owner_is_up() {
-    let key = Fixture::new(5).key_by_ownership(false);
+    let key = Fixture::new(5).find_owned_or_unowned_key(false);
     let (mut fixture, owner) = hint_holder(&key);
     fixture.stop_peer(owner);
     fixture.take_handoffs();
@@ -174,7 +186,7 @@ fn hint_delivery_waits_until_owner_is_up() {
 
 #[test]
 fn hints_are_delivered_after_restart_without_traffic() {
-    let key = Fixture::new(5).key_by_ownership(false);
+    let key = Fixture::new(5).find_owned_or_unowned_key(false);
     let (mut fixture, owner) = hint_holder(&key);
     fixture.restart();
     assert_eq!(deliver(&mut fixture, &hint_vector()), [owner]);
@@ -214,7 +226,7 @@ fn hint_for_departed_node_goes_to_all_owners() {
 #[test]
 fn handoff_receipt_is_sent_once_durable() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     let record_key = fixture.record_key(&key);
     let epoch = fixture.config().epoch;
     let request = Handoff {
@@ -250,7 +262,7 @@ fn handoff_receipt_is_sent_once_durable() {
 
 #[test]
 fn hint_lookup_returns_all_hints_of_key() {
-    let key = Fixture::new(5).key_by_ownership(false);
+    let key = Fixture::new(5).find_owned_or_unowned_key(false);
     let (mut fixture, owner) = hint_holder(&key);
     let record_key = fixture.record_key(&key);
     let body = HintMessage::Fetch(FetchHints { key: record_key });
@@ -272,7 +284,7 @@ fn hint_lookup_returns_all_hints_of_key() {
 #[test]
 fn low_disk_accepts_only_delete_hints() {
     let mut fixture = Fixture::new(5);
-    let key = fixture.key_by_ownership(false);
+    let key = fixture.find_owned_or_unowned_key(false);
     fixture.node.update_host_status(HostStatus {
         disk_low: true,
         ..HostStatus::default()
@@ -309,6 +321,6 @@ fn departed_node_with_hint_does_not_tell_peers_that_cleanup_is_done() {
     };
     assert!(reports_clean(Fixture::new(5)));
     assert!(!reports_clean(
-        hint_holder(&Fixture::new(5).key_by_ownership(false)).0
+        hint_holder(&Fixture::new(5).find_owned_or_unowned_key(false)).0
     ));
 }

@@ -26,8 +26,8 @@ use quorate_wire::{ConditionKind, LossReport, LostRange, NodeCondition};
 
 use self::{
     recoverable_ranges::{
-        LostRangesByReplica, difference, filter_gaps, gaps_without_other_replica, intersection,
-        is_strong_bucket, replicas_serving_reads, union,
+        LostRangesByReplica, difference, filter_lost_ranges, intersection, is_strong_bucket,
+        lost_ranges_with_no_peer_copy, replicas_serving_reads, union,
     },
     suspect_records::{RECOVERY_POLL_INTERVAL, RECOVERY_POLLS_MAX, SuspectRecordSweepOp},
 };
@@ -47,21 +47,21 @@ use crate::{
     replica::OpHandle,
     runtime::{
         context::Cx,
-        operation_table::{Flow, Operations},
+        operation_table::{Operations, StepOutcome},
     },
     storage::{
         BucketId, IoId,
-        lost_range::{Gap, LostRangeChanges, RecordLossEvent},
+        lost_range::{LostRangeChanges, LostTokenRange, RecordLossEvent},
     },
 };
 
 /// How often a node with a lost range asks whether another replica has become complete.
-const PROBE_INTERVAL: Duration = Duration::from_secs(3);
+const SOURCE_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 /// How many times a node repeats pulls from sources that are starting, before it inherits a gap. It cannot
 /// wait indefinitely: a source that has lost its disk stays incomplete until the ring change has ended.
-const REPEATED_PULLS_MAX: u32 = 10;
+const STARTING_SOURCE_RETRIES_MAX: u32 = 10;
 /// A nonexistent bucket. Transferring it fetches no records, only the source's list of lost ranges.
-const EMPTY_PROBE_BUCKET: BucketId = BucketId(u64::MAX);
+const NONEXISTENT_PROBE_BUCKET: BucketId = BucketId(u64::MAX);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum RefillPhase {
@@ -81,22 +81,22 @@ enum RefillPhase {
 pub(crate) struct LostRangeRefill {
     step: RefillPhase,
     /// The ring epoch and the gaps that `step` refers to. The refill restarts if either changes.
-    planned_for: Option<(RingEpoch, Vec<Gap>)>,
+    planned_for: Option<(RingEpoch, Vec<LostTokenRange>)>,
     /// Whether the refill of these gaps has begun again after a slow sweep.
     has_repeated: bool,
     /// How many times pulls were repeated to avoid inheriting a gap, and when they may next be repeated.
     repeated_pulls: u32,
     next_pull_at: Option<Instant>,
     /// Gaps that were seen before or opened by the refill itself, and so indicate no new data loss.
-    known_gaps: BTreeSet<Gap>,
+    known_gaps: BTreeSet<LostTokenRange>,
     /// The ranges that no source had completely in the last transfers; `None` until that is certain.
-    uncovered: Option<Vec<Gap>>,
+    uncovered: Option<Vec<LostTokenRange>>,
     /// The ranges that are known to be lost. Unlike `uncovered`, they outlast a new plan.
-    lost: Vec<Gap>,
+    lost: Vec<LostTokenRange>,
     /// The ranges that a ring change has refilled. Its sources may no longer be replicas.
-    refilled: Vec<Gap>,
+    refilled: Vec<LostTokenRange>,
     /// The ranges whose loss an operator has accepted, and the epoch in which that happened.
-    accepted_loss: Vec<Gap>,
+    accepted_loss: Vec<LostTokenRange>,
     accepted_epoch: RingEpoch,
     /// The unreachable owner that the last `GapRefillBlocked` event named.
     blocking_node: Option<NodeId>,
@@ -114,15 +114,15 @@ impl LostRangeRefill {
             return;
         }
         let cluster = cx.cluster;
-        self.restart_if_changed(cx, operations, queue);
-        self.inherit_sources_lost_ranges(cx, queue, TransferReason::RingChange);
-        self.inherit_sources_lost_ranges(cx, queue, TransferReason::Rebuild);
+        self.restart_if_plan_outdated(cx, operations, queue);
+        self.adopt_ranges_lost_at_sources(cx, queue, TransferReason::RingChange);
+        self.adopt_ranges_lost_at_sources(cx, queue, TransferReason::Rebuild);
         // A node that is not ready may not know all buckets yet, and would plan too few transfers.
         if cluster.gaps.is_empty()
             || cluster.config.phase != Phase::Stable
             || !cluster.ready
             || is_lost_range_write_pending(cx)
-            || self.needs_strong_loss_fence(cluster)
+            || self.strong_loss_needs_new_config(cluster)
         {
             return;
         }
@@ -171,18 +171,18 @@ impl LostRangeRefill {
 
     fn restart(&mut self, operations: &mut Operations) {
         if let RefillPhase::Sweeping(sweep, _) = std::mem::take(&mut self.step) {
-            operations.reschedule_or_remove(sweep, Flow::Finished);
+            operations.reschedule_or_remove(sweep, StepOutcome::Finished);
         }
         self.uncovered = None;
         self.blocking_node = None;
     }
 
     /// True unless the gap is a range that the store has newly lost.
-    pub(crate) fn is_known_gap(&self, gap: Gap) -> bool {
+    pub(crate) fn is_known_lost_range(&self, gap: LostTokenRange) -> bool {
         self.known_gaps.contains(&gap)
     }
 
-    fn restart_if_changed(
+    fn restart_if_plan_outdated(
         &mut self,
         cx: &mut Cx<'_>,
         operations: &mut Operations,
@@ -198,10 +198,10 @@ impl LostRangeRefill {
         self.repeated_pulls = 0;
         self.restart(operations);
         queue.cancel_plan(operations, TransferReason::Refill);
-        let (old, new): (Vec<Gap>, Vec<Gap>) = cluster
+        let (old, new): (Vec<LostTokenRange>, Vec<LostTokenRange>) = cluster
             .gaps
             .iter()
-            .partition(|gap| self.is_known_gap(**gap));
+            .partition(|gap| self.is_known_lost_range(**gap));
         self.known_gaps = cluster.gaps.iter().copied().collect();
         queue.repeat_ring_change_transfers(operations, &union(cluster, &new, &[]));
         // Findings about an earlier loss, and an operator's acceptance of it, do not apply to a new loss.
@@ -210,13 +210,13 @@ impl LostRangeRefill {
             *ranges = intersection(cluster, ranges, &unchanged);
         }
         // A range without another replica counts as lost immediately, even during a ring change.
-        let lost = union(cluster, &self.lost, &gaps_without_other_replica(cluster));
+        let lost = union(cluster, &self.lost, &lost_ranges_with_no_peer_copy(cluster));
         self.lost = difference(cluster, &lost, &self.refilled);
-        self.set_replica_lost_ranges(cx, &lost);
+        self.push_lost_ranges_to_replica(cx, &lost);
     }
 
     /// Lets the replica accept writes in `unrecoverable`, and vote in the gaps that are known to be covered.
-    fn set_replica_lost_ranges(&self, cx: &mut Cx<'_>, unrecoverable: &[Gap]) {
+    fn push_lost_ranges_to_replica(&self, cx: &mut Cx<'_>, unrecoverable: &[LostTokenRange]) {
         cx.replica
             .set_unrecoverable_ranges(without_strong_buckets(cx.cluster, unrecoverable));
         let uncertain = self.uncovered.as_ref().unwrap_or(&cx.cluster.gaps);
@@ -224,7 +224,7 @@ impl LostRangeRefill {
     }
 
     /// Records as local gaps the ranges that no source had completely, and then lets the transfers complete.
-    fn inherit_sources_lost_ranges(
+    fn adopt_ranges_lost_at_sources(
         &mut self,
         cx: &mut Cx<'_>,
         queue: &mut TransferQueue,
@@ -255,21 +255,24 @@ impl LostRangeRefill {
                 })
         };
         let coverage = LostRangesByReplica::new(cx, reports);
-        let uncovered = coverage.unrecoverable_gaps(is_pulled);
+        let uncovered = coverage.unrecoverable_ranges(is_pulled);
         let inherited = difference(cluster, &uncovered, &cluster.gaps);
         // Avoid inheriting a gap needlessly: in a strong bucket, gaps on two replicas count as data loss.
         let may_be_needless = !inherited.is_empty() && coverage.is_any_source_starting_up();
-        if may_be_needless && self.repeated_pulls < REPEATED_PULLS_MAX {
+        if may_be_needless && self.repeated_pulls < STARTING_SOURCE_RETRIES_MAX {
             if self.next_pull_at <= Some(cx.now.mono) {
-                self.next_pull_at = Some(cx.now.mono + PROBE_INTERVAL);
+                self.next_pull_at = Some(cx.now.mono + SOURCE_PROBE_INTERVAL);
                 self.repeated_pulls += 1;
-                queue.repeat_incomplete_transfers(reason, &inherited);
+                queue.repull_from_incomplete_sources(reason, &inherited);
             }
             return;
         }
         if !inherited.is_empty() {
             self.known_gaps.extend(&inherited);
-            let batch: Vec<_> = inherited.into_iter().map(Gap::put_marker).collect();
+            let batch: Vec<_> = inherited
+                .into_iter()
+                .map(LostTokenRange::put_marker)
+                .collect();
             let change = LostRangeChanges::from_write_batch(&batch);
             return cx
                 .out
@@ -278,11 +281,11 @@ impl LostRangeRefill {
         if is_moving {
             // An aborted change may have refilled a range that has been lost since.
             let earlier = difference(cluster, &self.refilled, &uncovered);
-            self.refilled = union(cluster, &earlier, &coverage.recoverable_gaps(is_pulled));
+            self.refilled = union(cluster, &earlier, &coverage.recoverable_ranges(is_pulled));
         }
         if !uncovered.is_empty() && !coverage.is_any_source_starting_up() {
             self.lost = union(cluster, &self.lost, &uncovered);
-            self.set_replica_lost_ranges(cx, &self.lost);
+            self.push_lost_ranges_to_replica(cx, &self.lost);
         }
         queue.on_source_losses_recorded(reason);
     }
@@ -310,14 +313,14 @@ impl LostRangeRefill {
         let is_owned =
             |bucket, token| replicas_serving_reads(cluster, bucket, token).contains(&cluster.me);
         let open = difference(cluster, &cluster.gaps, &self.refilled);
-        let uncovered = intersection(cluster, &coverage.unrecoverable_gaps(is_owned), &open);
+        let uncovered = intersection(cluster, &coverage.unrecoverable_ranges(is_owned), &open);
         let is_provisional = !uncovered.is_empty() && coverage.is_any_source_starting_up();
         if is_provisional || self.uncovered.as_ref() == Some(&uncovered) {
-            self.step = RefillPhase::WaitingUntil(cx.now.mono + PROBE_INTERVAL);
+            self.step = RefillPhase::WaitingUntil(cx.now.mono + SOURCE_PROBE_INTERVAL);
         } else if self.step == RefillPhase::Probing {
             self.restart(operations);
         } else {
-            let formerly_lost = filter_gaps(cluster, &self.lost, &[], is_owned);
+            let formerly_lost = filter_lost_ranges(cluster, &self.lost, &[], is_owned);
             self.lost.clone_from(&uncovered);
             self.uncovered = Some(uncovered);
             self.start_suspect_record_sweep(cx, operations, &formerly_lost);
@@ -329,21 +332,21 @@ impl LostRangeRefill {
         &mut self,
         cx: &mut Cx<'_>,
         operations: &mut Operations,
-        formerly_lost: &[Gap],
+        formerly_lost: &[LostTokenRange],
     ) {
         let cluster = cx.cluster;
         // A strong key may vote again only after an accepted loss or ring change has ended old Paxos rounds.
         let alone = intersection(
             cluster,
             &self.refilled,
-            &gaps_without_other_replica(cluster),
+            &lost_ranges_with_no_peer_copy(cluster),
         );
         let fenced = union(cluster, &self.accepted_loss, &alone);
         let lost = without_strong_buckets(cluster, &[&self.lost, formerly_lost].concat());
         let ranges = union(cluster, &lost, &fenced);
-        self.set_replica_lost_ranges(cx, &ranges);
+        self.push_lost_ranges_to_replica(cx, &ranges);
         let covered = difference(cluster, &cluster.gaps, &[&self.lost[..], &ranges].concat());
-        let to_recover = filter_gaps(cluster, &covered, &[], |bucket, token| {
+        let to_recover = filter_lost_ranges(cluster, &covered, &[], |bucket, token| {
             is_strong_bucket(cluster, Some(bucket))
                 && replicas_serving_reads(cluster, bucket, token).contains(&cluster.me)
         });
@@ -363,21 +366,23 @@ impl LostRangeRefill {
     /// Replaces the stored gaps by the lost ranges that are not accepted. If the disk is full, the next call
     /// of `drive` tries again.
     fn clear_resolved_lost_ranges(&mut self, cx: &mut Cx<'_>) {
-        let before: BTreeSet<Gap> = cx.cluster.gaps.iter().copied().collect();
-        let after: BTreeSet<Gap> = difference(cx.cluster, &self.lost, &self.accepted_loss)
-            .into_iter()
-            .collect();
+        let before: BTreeSet<LostTokenRange> = cx.cluster.gaps.iter().copied().collect();
+        let after: BTreeSet<LostTokenRange> =
+            difference(cx.cluster, &self.lost, &self.accepted_loss)
+                .into_iter()
+                .collect();
         let Some(&closed) = before.difference(&after).next() else {
-            self.step = RefillPhase::WaitingUntil(cx.now.mono + PROBE_INTERVAL);
+            self.step = RefillPhase::WaitingUntil(cx.now.mono + SOURCE_PROBE_INTERVAL);
             return;
         };
         let removals = before.difference(&after).map(|gap| gap.delete_marker());
         let opens = after.difference(&before).map(|gap| gap.put_marker());
         let batch = removals.chain(opens).collect();
-        cx.out.emit_urgent_event(InternalEvent::ClearLossMarker(
-            RecordLossEvent::Gap(closed),
-            batch,
-        ));
+        cx.out
+            .emit_urgent_internal_event(InternalEvent::ClearLossMarker(
+                RecordLossEvent::Gap(closed),
+                batch,
+            ));
         self.known_gaps.extend(after);
     }
 
@@ -391,12 +396,12 @@ impl LostRangeRefill {
         let catalogue = &cluster.catalogue;
         let to_gap = |range: &LostRange| {
             let bucket = Some(BucketId(range.bucket_id));
-            Gap {
+            LostTokenRange {
                 bucket,
-                ..Gap::new(range.first, range.last)
+                ..LostTokenRange::new(range.first, range.last)
             }
         };
-        let named: Vec<Gap> = ranges.iter().take(LOST_RANGES_MAX).map(to_gap).collect();
+        let named: Vec<LostTokenRange> = ranges.iter().take(LOST_RANGES_MAX).map(to_gap).collect();
         let accepted = union(
             cluster,
             &self.accepted_loss,
@@ -424,7 +429,7 @@ impl LostRangeRefill {
 
     /// True if a loss of strong keys was accepted, and no later configuration has both ended all Paxos rounds
     /// and raised the version floors. Both are needed because the keys' promises and versions are lost.
-    fn needs_strong_loss_fence(&self, cluster: &Cluster) -> bool {
+    fn strong_loss_needs_new_config(&self, cluster: &Cluster) -> bool {
         let base = cluster.config.base_epoch;
         let is_fenced = |bucket| {
             self.accepted_epoch < base
@@ -436,9 +441,9 @@ impl LostRangeRefill {
     }
 
     /// Returns the configuration that must be chosen before an accepted loss of strong keys takes effect.
-    pub(crate) fn strong_loss_fence_config(&self, cx: &Cx<'_>) -> Option<ClusterConfig> {
+    pub(crate) fn config_accepting_strong_loss(&self, cx: &Cx<'_>) -> Option<ClusterConfig> {
         let cluster = cx.cluster;
-        (cluster.config.phase == Phase::Stable && self.needs_strong_loss_fence(cluster)).then(
+        (cluster.config.phase == Phase::Stable && self.strong_loss_needs_new_config(cluster)).then(
             || {
                 let note = format!("a loss on {} is accepted", cluster.node_name(cluster.me));
                 raise_version_floors(cx, cluster.config.with_suspended_members(&[], note))
@@ -465,7 +470,7 @@ fn is_lost_range_write_pending(cx: &Cx<'_>) -> bool {
         .has_pending_store_write(|then| matches!(then, AfterPersistAction::Gaps(_)))
 }
 
-fn without_strong_buckets(cluster: &Cluster, ranges: &[Gap]) -> Vec<Gap> {
+fn without_strong_buckets(cluster: &Cluster, ranges: &[LostTokenRange]) -> Vec<LostTokenRange> {
     ranges
         .iter()
         .copied()
@@ -494,7 +499,7 @@ fn plan_transfers(cluster: &Cluster, is_probe: bool) -> Vec<TokenRangePull> {
     }
     if is_probe {
         for transfer in &mut transfers {
-            transfer.bucket = Some(EMPTY_PROBE_BUCKET);
+            transfer.bucket = Some(NONEXISTENT_PROBE_BUCKET);
         }
         transfers.sort_by_key(|transfer| (transfer.first, transfer.last, transfer.source));
         transfers.dedup();

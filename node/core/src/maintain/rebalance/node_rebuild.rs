@@ -41,7 +41,7 @@ pub(crate) fn drive_rebuild(
 ) {
     let config = &cx.cluster.config;
     if config.phase != Phase::Stable
-        || !directory.is_accepted()
+        || !directory.is_accepted_by_members()
         || cx.replica.is_quarantining_records()
     {
         return;
@@ -50,7 +50,7 @@ pub(crate) fn drive_rebuild(
     let Some(configured) = config.voter_data_dir_id(me) else {
         return;
     };
-    let identity = *cx.replica.identity();
+    let identity = *cx.replica.data_dir_identity();
     let own = [ConfigVoter {
         node: me,
         uuid: identity.uuid,
@@ -100,7 +100,7 @@ fn config_with_data_dir_uuids(
     let mut delay = Duration::ZERO;
     let is_unnamed = |voter: &&ConfigVoter| voter.uuid == NodeUuid::ANY;
     for &ConfigVoter { node, .. } in config.voters.iter().filter(is_unnamed) {
-        let own = (node == cx.cluster.me).then(|| cx.replica.identity().uuid);
+        let own = (node == cx.cluster.me).then(|| cx.replica.data_dir_identity().uuid);
         match own.or_else(|| directory.member_uuid_if_never_changed(node)) {
             Some(uuid) => voters.push(ConfigVoter { node, uuid }),
             None => delay = INITIAL_MEMBERS_WAIT,

@@ -29,7 +29,7 @@ pub(crate) fn propose_next_phase(
     if config.phase == Phase::Stable || agreement.is_proposing() {
         return;
     }
-    let replaced = joiners_with_new_directory(cx, reports);
+    let replaced = joiners_with_replaced_data_dir(cx, reports);
     if replaced.is_empty() && !is_phase_done(cx, reports, transfers) {
         return agreement.reset_proposal_delay();
     }
@@ -73,7 +73,7 @@ fn is_phase_done(cx: &Cx<'_>, reports: &ProgressReports, transfers: &TransferQue
 /// The lost directory may have cast a Paxos vote for a write that reached the old owners only after the
 /// new directory had copied their records. So the new directory is recorded in a configuration of its
 /// own, which invalidates all open Paxos rounds and restarts the transfers.
-fn joiners_with_new_directory(cx: &Cx<'_>, reports: &ProgressReports) -> Vec<ConfigVoter> {
+fn joiners_with_replaced_data_dir(cx: &Cx<'_>, reports: &ProgressReports) -> Vec<ConfigVoter> {
     let config = &cx.cluster.config;
     let all = config.joining_or_leaving.iter();
     let joining = all.filter(|named| {
@@ -81,7 +81,7 @@ fn joiners_with_new_directory(cx: &Cx<'_>, reports: &ProgressReports) -> Vec<Con
     });
     let replaced = |named: &ConfigVoter| {
         let uuid = if named.node == cx.cluster.me {
-            cx.replica.identity().uuid
+            cx.replica.data_dir_identity().uuid
         } else {
             NodeUuid::new(reports.latest_report_from(named.node)?.uuid)
         };

@@ -139,10 +139,10 @@ fn proposed_config(fixture: &mut Fixture) -> ClusterConfig {
 fn ring_plan_does_not_change_config() {
     let mut fixture = Fixture::new(3);
     stage(&mut fixture);
-    let before = fixture.node.view().config().epoch;
+    let before = fixture.node.state_view().config().epoch;
     plan(&mut fixture);
     fixture.advance_ms(1_000);
-    assert_eq!(fixture.node.view().config().epoch, before);
+    assert_eq!(fixture.node.state_view().config().epoch, before);
 }
 
 #[test]
@@ -175,7 +175,7 @@ fn ring_change_commits_after_majority_accepts() {
     );
     deliver(&mut fixture, 2, voted(Vote::Accepted));
     assert_eq!(fixture.expect_ring_status(request).state, Phase::Moving);
-    assert_eq!(fixture.node.view().config().epoch, epoch);
+    assert_eq!(fixture.node.state_view().config().epoch, epoch);
 }
 
 #[test]

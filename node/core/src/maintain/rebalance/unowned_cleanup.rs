@@ -23,10 +23,10 @@ use crate::{
     },
     maintain::handoff::{BATCH_BYTES, HandoffOp, congestion::CongestionWindow},
     message::handoff::{HANDOFF_RECORDS_MAX, HandoffRecord},
-    model::key::next_store_key,
+    model::key::store_key_successor,
     replica::{Location, OpHandle, absent_key_tracking::RangeWriteTracker},
     runtime::{
-        background_throttle::{TIME_SHARE_FULL, TransferBatchStats},
+        background_throttle::{TIME_SHARE_FULL_PERMILLE, TransferBatchStats},
         context::Cx,
         operation_table::Operations,
         progress_meter::{ProgressMeter, token_to_millionths},
@@ -34,7 +34,7 @@ use crate::{
     serve::put,
     storage::{
         Command, IoId, RecordKey, ScanBounds, Table, UnreadableError, Write,
-        cluster_state::META_CLEANUP_KEY,
+        cluster_state::META_UNOWNED_CLEANUP_KEY,
         gc_epochs::{GcEpochs, slot_of_token},
         scan::{StoreRange, token_of_store_key},
         secondary_index,
@@ -44,7 +44,7 @@ use crate::{
 /// Maximum number of index entries that are deleted at a time.
 const INDEX_DELETES_MAX: usize = 64;
 /// Reading this many records costs as much as moving one.
-const MOVE_COST_IN_READS: usize = 4;
+const RECORD_MOVE_COST_IN_READS: usize = 4;
 /// The pause between two passes.
 const PASS_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after an owner has rejected even a single record.
@@ -191,7 +191,7 @@ impl UnownedCleanupPass {
             batch.push(next);
         }
         self.batches.insert(
-            HandoffOp::start_for_unowned(cx, &batch, self.range_tracker.clone()),
+            HandoffOp::start_for_unowned_records(cx, &batch, self.range_tracker.clone()),
             batch,
         );
     }
@@ -218,14 +218,14 @@ impl UnownedCleanupPass {
         self.cursor = page
             .last()
             .filter(|_| more)
-            .map(|(key, _)| next_store_key(key));
+            .map(|(key, _)| store_key_successor(key));
         let now = cx.now.mono;
         let bytes: usize = page.iter().map(|(_, value)| value.len()).sum();
         let work = TransferBatchStats {
-            records: page.len() / MOVE_COST_IN_READS,
-            bytes: bytes / MOVE_COST_IN_READS,
+            records: page.len() / RECORD_MOVE_COST_IN_READS,
+            bytes: bytes / RECORD_MOVE_COST_IN_READS,
             started_at: scan.started_at,
-            peer_share: TIME_SHARE_FULL,
+            peer_share: TIME_SHARE_FULL_PERMILLE,
         };
         self.pause_until(now + cx.governor.pause_after_transfer(now, work));
         if self.table == Table::Index {
@@ -242,7 +242,7 @@ impl UnownedCleanupPass {
         }
         let has_left = cx.cluster.ring.member(cx.cluster.me).is_none();
         for (store_key, record) in page {
-            let Some(key) = RecordKey::parse(&store_key) else {
+            let Some(key) = RecordKey::parse_store_key(&store_key) else {
                 continue;
             };
             // A node that has left the ring is switched off after its cleanup, so also wait until
@@ -308,7 +308,7 @@ impl UnownedCleanupPass {
 pub(super) fn persist_cleanup_done(cx: &mut Cx<'_>) {
     let epoch = Bytes::copy_from_slice(&cx.cluster.config.epoch.get().to_le_bytes());
     cx.out.persist_node_state(
-        vec![Write::put_meta(META_CLEANUP_KEY, epoch)],
+        vec![Write::put_meta(META_UNOWNED_CLEANUP_KEY, epoch)],
         AfterPersistAction::Nothing,
     );
 }

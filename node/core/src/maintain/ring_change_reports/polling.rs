@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a node keeps polling after an operator's request, because such requests are usually repeated.
 const POLL_DURATION_AFTER_REQUEST: Duration = Duration::from_secs(3);
 /// During a ring change, this many voters poll. With two, the change continues if one is unreachable.
-const VOTERS_THAT_POLL: usize = 2;
+const POLLING_VOTER_COUNT: usize = 2;
 
 /// Schedules polls for progress reports, and holds the operator requests that wait for them.
 #[derive(Debug, Default)]
@@ -58,7 +58,7 @@ impl ProgressPoller {
         let voters = cluster.config.voters.iter().map(|voter| voter.node);
         let mut first = voters
             .filter(|node| cluster.is_up(*node))
-            .take(VOTERS_THAT_POLL);
+            .take(POLLING_VOTER_COUNT);
         let proposes =
             cluster.config.phase != Phase::Stable && first.any(|node| node == cluster.me);
         let is_for_operator = self.is_polling_for_operator(now);
@@ -90,7 +90,7 @@ impl ProgressPoller {
             request.action,
             RingRequest::Plan | RingRequest::Commit { .. } | RingRequest::Transfers
         );
-        if !needs_reports || !self.poll_for_operator(cx, reports) {
+        if !needs_reports || !self.poll_for_operator_request(cx, reports) {
             return false;
         }
         // Spend at most a quarter of the request's timeout on waiting for reports.
@@ -108,7 +108,7 @@ impl ProgressPoller {
     }
 
     /// Polls for an operator. Returns true if reports are still missing.
-    fn poll_for_operator(&mut self, cx: &Cx<'_>, reports: &mut ProgressReports) -> bool {
+    fn poll_for_operator_request(&mut self, cx: &Cx<'_>, reports: &mut ProgressReports) -> bool {
         let now = cx.now.mono;
         let members = polled_members(cx);
         if !self.is_polling_for_operator(now) && !members.is_empty() {

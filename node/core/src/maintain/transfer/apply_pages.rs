@@ -74,7 +74,7 @@ impl PageApplier {
             in_flight: 0,
             submitted: 0,
             accepted: 0,
-            slice_keys: cx.limits.keys_per_job_group(),
+            slice_keys: cx.limits.keys_per_replica_job_group(),
             is_rejected: false,
             failure: None,
         }
@@ -96,7 +96,7 @@ impl PageApplier {
     }
 
     /// Submits the next slice of the page, unless one is in progress.
-    pub(super) fn submit_next_slice(
+    pub(super) fn submit_next_merge_batch(
         &mut self,
         cx: &mut Cx<'_>,
         page: &mut TransferPage,
@@ -111,7 +111,7 @@ impl PageApplier {
                 return PageApplyStatus::Rejected;
             }
             if page.rows.as_slice().is_empty() {
-                self.slice_keys = (self.slice_keys * 2).min(cx.limits.keys_per_job_group());
+                self.slice_keys = (self.slice_keys * 2).min(cx.limits.keys_per_replica_job_group());
                 self.failure = None;
                 return PageApplyStatus::Complete;
             }
@@ -135,7 +135,7 @@ impl PageApplier {
 
     fn submit_record_merge(&mut self, cx: &mut Cx<'_>, page: &TransferPage, row: Row) {
         let is_live = |key: &RecordKey| !cx.cluster.catalogue.is_dropped(key.bucket);
-        let Some(key) = RecordKey::parse(&row.key).filter(is_live) else {
+        let Some(key) = RecordKey::parse_store_key(&row.key).filter(is_live) else {
             return;
         };
         let Ok(decoded) = format::decode(&key, &row.record) else {
@@ -151,7 +151,7 @@ impl PageApplier {
             .copied()
             .unwrap_or_default();
         if gc_epoch < cx.replica.gc_epoch(key.token) {
-            cx.send_gc_epoch(self.source, key.token);
+            cx.reject_stale_gc_epoch(self.source, key.token);
         }
         let mut merge = IncomingMerge::from_peer_record(decoded, row.record, gc_epoch);
         merge.is_known_absent = cx.replica.range_trackers.is_certainly_absent(
@@ -161,7 +161,7 @@ impl PageApplier {
             &row.key,
         );
         self.in_flight += 1;
-        cx.submit_replica_job_for(
+        cx.submit_job_for_requester(
             JobRequester::BulkItem(self.handle, 0),
             Location::own_record(key),
             Job::Merge(merge),

@@ -22,13 +22,13 @@ use crate::{
         },
         ring_change::StallCause,
     },
-    model::key::next_store_key,
+    model::key::store_key_successor,
     replica::{OpHandle, absent_key_tracking::RangeWriteTracker, merkle_hash::RecordHasher},
     runtime::{
-        background_throttle::{TIME_SHARE_FULL, TransferBatchStats},
+        background_throttle::{TIME_SHARE_FULL_PERMILLE, TransferBatchStats},
         context::Cx,
         operation_table::Reply,
-        scatter_gather::Gather,
+        scatter_gather::ScatterGather,
     },
     storage::{
         BucketId, Command, IoId, ScanBounds, ScanResult, Table,
@@ -41,7 +41,7 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The smallest page size is the largest divided by this number.
 const PAGE_SIZE_DIVISOR_MAX: usize = 32;
 /// Divides the largest page size while either node has clients, whose requests wait while a page is hashed.
-const PAGE_DIVISOR_UNDER_LOAD: usize = 4;
+const PAGE_SIZE_DIVISOR_UNDER_LOAD: usize = 4;
 /// Comparing this many records costs about as much as storing one.
 const MERGE_COST_IN_COMPARISONS: usize = 4;
 
@@ -71,7 +71,7 @@ pub(super) struct PageFetcher {
     source: NodeId,
     bucket: Option<BucketId>,
     excluded: Vec<Placement>,
-    call: Gather<ReadRange, ()>,
+    call: ScatterGather<ReadRange, ()>,
     /// The part of the range for which no page has arrived.
     unfetched: StoreRange,
     window: Option<LocallyScannedRange>,
@@ -99,7 +99,7 @@ impl PageFetcher {
             source: range.source,
             bucket: range.bucket,
             excluded,
-            call: Gather::new(handle),
+            call: ScatterGather::new(handle),
             unfetched: keys,
             window: None,
             page_bytes,
@@ -200,7 +200,7 @@ impl PageFetcher {
         let records = scanned.as_deref().ok();
         if let Some(records) = records.filter(|records| !(more && records.is_empty())) {
             if let Some((last, _)) = records.last().filter(|_| more) {
-                window.keys.truncate_before_key(next_store_key(last));
+                window.keys.truncate_before_key(store_key_successor(last));
             }
             cx.replica
                 .range_trackers
@@ -273,7 +273,7 @@ impl PageFetcher {
         self.call.record_response(self.source, ());
         let mut covered = window.keys.clone();
         if let Some(stop) = &page.last_key {
-            covered.truncate_before_key(next_store_key(stop).max(covered.start.clone()));
+            covered.truncate_before_key(store_key_successor(stop).max(covered.start.clone()));
         }
         let compared = window
             .local_records
@@ -315,7 +315,7 @@ impl PageFetcher {
     }
 
     fn adapt_page_size(&mut self, cx: &Cx<'_>, source_share: u32) {
-        let round_trip = cx.cluster.gossip.round_trip(self.source);
+        let round_trip = cx.cluster.gossip.round_trip_time(self.source);
         let took = cx
             .now
             .mono
@@ -323,9 +323,10 @@ impl PageFetcher {
             .saturating_sub(round_trip);
         let largest = cx.limits.transfer_page_bytes;
         self.page_bytes = if took < cx.limits.replica_timeout_max / 4 {
-            let has_clients = source_share.min(cx.governor.background_share()) < TIME_SHARE_FULL;
+            let has_clients =
+                source_share.min(cx.governor.background_share()) < TIME_SHARE_FULL_PERMILLE;
             let shrink = if has_clients {
-                PAGE_DIVISOR_UNDER_LOAD
+                PAGE_SIZE_DIVISOR_UNDER_LOAD
             } else {
                 1
             };

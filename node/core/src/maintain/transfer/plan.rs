@@ -8,10 +8,10 @@ use std::collections::BTreeSet;
 use quorate_ring::{ClusterConfig, NodeId, Owners, Partition, Phase, Placement, Ring, Token};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::storage::{BucketId, lost_range::Gap};
+use crate::storage::{BucketId, lost_range::LostTokenRange};
 
 /// A rebuild divides the token space into at least this many parts. A transfer covers at most one.
-const REBUILD_PARTS_MIN: u32 = 16;
+const REBUILD_TOKEN_RANGES_MIN: u32 = 16;
 
 /// Why a node pulls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,7 +34,7 @@ impl TransferReason {
         placement: Placement,
     ) -> bool {
         match self {
-            Self::RingChange => must_pull(config, me, token, placement),
+            Self::RingChange => ring_change_requires_pull(config, me, token, placement),
             Self::Rebuild | Self::Refill => config.ring.owners(token, placement).contains(&me),
         }
     }
@@ -56,9 +56,9 @@ impl TokenRangePull {
     }
 }
 
-/// Plans a ring change: each partition that `me` [`must_pull`], from each old owner that was not declared
+/// Plans a ring change: each partition that `me` [`ring_change_requires_pull`], from each old owner that was not declared
 /// dead. Empty unless data is moving. `placements` are those of the buckets.
-pub(crate) fn ring_change_transfers(
+pub(crate) fn plan_ring_change_transfers(
     config: &ClusterConfig,
     me: NodeId,
     placements: &[Placement],
@@ -73,7 +73,7 @@ pub(crate) fn ring_change_transfers(
         let token = Token::new(first);
         let mut sources = Vec::new();
         for &placement in placements {
-            if !must_pull(config, me, token, placement) {
+            if !ring_change_requires_pull(config, me, token, placement) {
                 continue;
             }
             for source in possible_sources(old, token, placement) {
@@ -148,7 +148,12 @@ pub(crate) fn ring_change_participants(
 /// True if a ring change requires `me` to pull this token's records for this placement. A new owner must
 /// pull. So must a remaining owner if the number of owners falls or the per-site counts change, because the
 /// remaining owners may be exactly the ones that missed a write.
-fn must_pull(config: &ClusterConfig, me: NodeId, token: Token, placement: Placement) -> bool {
+fn ring_change_requires_pull(
+    config: &ClusterConfig,
+    me: NodeId,
+    token: Token,
+    placement: Placement,
+) -> bool {
     let ring = &config.ring;
     let is_unaffected = config.old_ring.as_ref().is_some_and(|old| {
         let sizes = |ring: &'_ Ring| -> Vec<usize> {
@@ -175,7 +180,7 @@ pub(crate) fn plan_rebuild_transfers(
     placements: &[Placement],
 ) -> Vec<TokenRangePull> {
     let count = ring.partitions().count();
-    let joined_max = count.div_ceil(REBUILD_PARTS_MIN);
+    let joined_max = count.div_ceil(REBUILD_TOKEN_RANGES_MIN);
     let mut transfers: Vec<TokenRangePull> = Vec::new();
     let owned = |partition| {
         placements
@@ -226,7 +231,7 @@ pub(crate) fn plan_lost_range_transfers(
     ring: &Ring,
     me: NodeId,
     placements: &[Placement],
-    gaps: &[Gap],
+    gaps: &[LostTokenRange],
 ) -> Vec<TokenRangePull> {
     // Join overlapping gaps, so that no token is pulled twice from one source.
     let mut gaps = gaps.to_vec();
@@ -264,11 +269,15 @@ mod tests {
         let member = |name| Member::new(name, "127.0.0.1:1", "z", 1).unwrap();
         let members = ["n1", "n2", "n3"].map(member).to_vec();
         let ring = Ring::initial(members, PartitionCount::new(16).unwrap(), 1, 3).unwrap();
-        let plan = |gaps: &[Gap]| {
+        let plan = |gaps: &[LostTokenRange]| {
             plan_lost_range_transfers(&ring, NodeId::from_name("n1"), &[Placement::new(3)], gaps)
         };
-        let overlapping = [Gap::new(5, 20), Gap::new(1, 9), Gap::new(6, 7)];
-        assert_eq!(plan(&overlapping), plan(&[Gap::new(1, 20)]));
+        let overlapping = [
+            LostTokenRange::new(5, 20),
+            LostTokenRange::new(1, 9),
+            LostTokenRange::new(6, 7),
+        ];
+        assert_eq!(plan(&overlapping), plan(&[LostTokenRange::new(1, 20)]));
         assert_eq!(plan(&overlapping).len(), 2);
     }
 
@@ -287,7 +296,8 @@ mod tests {
             .ring;
         let moving = config.begin_ring_change(ring, Vec::new(), String::new(), |_| NodeUuid::ANY);
         assert_eq!(
-            ring_change_transfers(&moving, NodeId::from_name("n1"), &[Placement::new(3)]).len(),
+            plan_ring_change_transfers(&moving, NodeId::from_name("n1"), &[Placement::new(3)])
+                .len(),
             2 * 16
         );
     }

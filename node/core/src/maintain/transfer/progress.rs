@@ -63,7 +63,7 @@ impl TransferPlan {
         let directory = |node| {
             cluster
                 .config
-                .acceptor_data_dir_id(node)
+                .paxos_acceptor_data_dir_id(node)
                 .unwrap_or(NodeUuid::NONE)
         };
         let placements = cluster.catalogue.distinct_placements();
@@ -127,7 +127,7 @@ impl TransferPlan {
     }
 
     /// Returns the number of incomplete transfers; at least 1 until the sources' lost ranges are recorded.
-    pub(super) fn remaining_transfers(&self) -> usize {
+    pub(super) fn remaining_transfer_count(&self) -> usize {
         let may_inherit = !self.has_inherited_gaps
             && self
                 .missing
@@ -164,7 +164,7 @@ impl TransferPlan {
 
     /// Takes over the progress of `old`, if this plan differs from it only by dropped placements. Transfers
     /// are matched by source and token, because their numbers and ranges may differ.
-    pub(super) fn inherit_progress(&mut self, cluster: &Cluster, old: &Self) {
+    pub(super) fn carry_over_progress_from(&mut self, cluster: &Cluster, old: &Self) {
         let is_narrower = self.placements.len() < old.placements.len()
             && self
                 .placements

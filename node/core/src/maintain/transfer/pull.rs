@@ -23,14 +23,14 @@ use super::{
 };
 use crate::{
     effect::{
-        internal_message::{InternalEvent, LocalResultNotice},
+        internal_message::{InternalEvent, LocalWorkResult},
         observability_event::{CoveragePoint, Event},
     },
     message::{Message, RpcId, TrafficClass, gc::GcMessage, ring_change::StallCause},
     replica::OpHandle,
     runtime::{
         context::Cx,
-        operation_table::{Flow, Input, Operation, OperationFlags, WatchedGcSlots},
+        operation_table::{Input, Operation, OperationFlags, StepOutcome, WatchedGcSlots},
     },
     storage::{RecordKey, scan::StoreRange},
 };
@@ -44,7 +44,7 @@ const CONCURRENT_PULLS_MIN: usize = 4;
 /// trip, the more range transfers run concurrently.
 const TYPICAL_PAGE_TIME: Duration = Duration::from_millis(5);
 /// The largest factor by which network latency raises the number of concurrent transfers.
-const LATENCY_FACTOR_MAX: u8 = 8;
+const LATENCY_CONCURRENCY_FACTOR_MAX: u8 = 8;
 
 /// How many transfers may run at the same time.
 pub(crate) fn concurrent_pulls_max(cx: &Cx<'_>) -> usize {
@@ -54,8 +54,8 @@ pub(crate) fn concurrent_pulls_max(cx: &Cx<'_>) -> usize {
 /// Returns the factor by which network latency raises the number of concurrent transfers.
 fn latency_concurrency_factor(cx: &Cx<'_>) -> u8 {
     let pages = cx.cluster.gossip.longest_member_rtt().as_micros() / TYPICAL_PAGE_TIME.as_micros();
-    u8::try_from(pages).map_or(LATENCY_FACTOR_MAX, |pages| {
-        pages.clamp(1, LATENCY_FACTOR_MAX)
+    u8::try_from(pages).map_or(LATENCY_CONCURRENCY_FACTOR_MAX, |pages| {
+        pages.clamp(1, LATENCY_CONCURRENCY_FACTOR_MAX)
     })
 }
 
@@ -124,7 +124,7 @@ impl PullOp {
     }
 
     /// Merges and fetches pages until both stages have to wait.
-    fn advance(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn advance(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         let now = cx.now.mono;
         self.apply_fetched_pages(cx);
         self.next_timeout = self
@@ -139,7 +139,7 @@ impl PullOp {
             if is_fetched {
                 cx.out
                     .emit_internal_event(InternalEvent::TransferDone(self.handle));
-                return Flow::Finished;
+                return StepOutcome::Finished;
             }
             self.fetcher.fetch(cx);
         }
@@ -149,7 +149,7 @@ impl PullOp {
 
     fn apply_fetched_pages(&mut self, cx: &mut Cx<'_>) {
         while let Some(page) = self.pages.front_mut() {
-            match self.merger.submit_next_slice(cx, page) {
+            match self.merger.submit_next_merge_batch(cx, page) {
                 PageApplyStatus::Pending => return,
                 PageApplyStatus::Rejected => {
                     self.pages.clear();
@@ -197,17 +197,17 @@ fn adopt_gc_epochs(cx: &mut Cx<'_>, page: &TransferPage) {
 }
 
 impl Operation for PullOp {
-    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> StepOutcome {
         match input {
             Input::Reply(reply) => self.pages.extend(self.fetcher.on_reply(cx, reply)),
-            Input::Notice(LocalResultNotice::ScanPage {
+            Input::Notice(LocalWorkResult::ScanPage {
                 io_id,
                 records,
                 more,
             }) => self
                 .fetcher
                 .on_local_page_scanned(cx, io_id, &records, more),
-            Input::Notice(LocalResultNotice::BulkItemDone(_, done)) => {
+            Input::Notice(LocalWorkResult::BulkItemDone(_, done)) => {
                 if !self.merger.on_job_done(&done) {
                     return self.wait_for_next_timeout();
                 }
@@ -222,8 +222,8 @@ impl Operation for PullOp {
         self.advance(cx)
     }
 
-    fn wait_for_next_timeout(&self) -> Flow {
-        Flow::WaitUntil(self.next_timeout)
+    fn wait_for_next_timeout(&self) -> StepOutcome {
+        StepOutcome::WaitUntil(self.next_timeout)
     }
 
     fn operation_flags(&self) -> OperationFlags {

@@ -35,9 +35,9 @@ use crate::{
     replica::OpHandle,
     runtime::{
         context::Cx,
-        operation_table::{Flow, Operations},
+        operation_table::{Operations, StepOutcome},
     },
-    storage::{lost_range::Gap, transfer_checkpoint::Checkpoint},
+    storage::{lost_range::LostTokenRange, transfer_checkpoint::Checkpoint},
 };
 
 /// A checkpoint is due after this many pages, or with the first page after this time.
@@ -84,7 +84,7 @@ impl TransferQueue {
         checkpoint: Option<&[u8]>,
     ) -> Self {
         let stored_checkpoint = checkpoint.and_then(Checkpoint::decode);
-        let transfers = plan::ring_change_transfers(
+        let transfers = plan::plan_ring_change_transfers(
             &cluster.config,
             cluster.me,
             &cluster.catalogue.distinct_placements(),
@@ -106,7 +106,7 @@ impl TransferQueue {
     /// Plans the ring change of the current configuration, if there is one.
     pub(crate) fn plan_ring_change(&mut self, cx: &Cx<'_>, operations: &mut Operations) {
         let cluster = cx.cluster;
-        let transfers = plan::ring_change_transfers(
+        let transfers = plan::plan_ring_change_transfers(
             &cluster.config,
             cluster.me,
             &cluster.catalogue.distinct_placements(),
@@ -122,7 +122,7 @@ impl TransferQueue {
         reason: TransferReason,
         transfers: Vec<TokenRangePull>,
     ) {
-        let directory = cx.replica.identity().uuid;
+        let directory = cx.replica.data_dir_identity().uuid;
         let mut plan = TransferPlan::new(cx.cluster, reason, transfers);
         let latest = self
             .plans
@@ -133,7 +133,7 @@ impl TransferQueue {
         {
             plan.restore_checkpoint(cx.cluster, directory, checkpoint);
             if let Some(old) = self.plans.get(&reason) {
-                plan.inherit_progress(cx.cluster, old);
+                plan.carry_over_progress_from(cx.cluster, old);
             }
         }
         self.cancel_plan(operations, reason);
@@ -155,7 +155,7 @@ impl TransferQueue {
             .running
             .extract_if(.., |_, running| running.reason == reason)
         {
-            operations.reschedule_or_remove(handle, Flow::Finished);
+            operations.reschedule_or_remove(handle, StepOutcome::Finished);
         }
     }
 
@@ -163,7 +163,7 @@ impl TransferQueue {
     /// their plans.
     pub(crate) fn cancel_running_transfers(&mut self, operations: &mut Operations) {
         while let Some((handle, _)) = self.running.pop_first() {
-            operations.reschedule_or_remove(handle, Flow::Finished);
+            operations.reschedule_or_remove(handle, StepOutcome::Finished);
         }
     }
 
@@ -263,7 +263,7 @@ impl TransferQueue {
     pub(crate) fn is_complete(&self, reason: TransferReason) -> bool {
         self.plans
             .get(&reason)
-            .is_some_and(|plan| plan.remaining_transfers() == 0)
+            .is_some_and(|plan| plan.remaining_transfer_count() == 0)
     }
 
     /// Returns the ranges that a plan's sources reported missing. Available from when all pages are stored
@@ -288,7 +288,11 @@ impl TransferQueue {
     }
 
     /// Repeats those transfers of a finished plan that overlap these gaps, and whose source was incomplete.
-    pub(crate) fn repeat_incomplete_transfers(&mut self, reason: TransferReason, gaps: &[Gap]) {
+    pub(crate) fn repull_from_incomplete_sources(
+        &mut self,
+        reason: TransferReason,
+        gaps: &[LostTokenRange],
+    ) {
         let Some(plan) = self.plans.get_mut(&reason) else {
             return;
         };
@@ -308,7 +312,7 @@ impl TransferQueue {
     pub(crate) fn repeat_ring_change_transfers(
         &mut self,
         operations: &mut Operations,
-        gaps: &[Gap],
+        gaps: &[LostTokenRange],
     ) {
         let Some(plan) = self.plans.get_mut(&TransferReason::RingChange) else {
             return;
@@ -325,7 +329,7 @@ impl TransferQueue {
         for (handle, _) in self.running.extract_if(.., |_, running| {
             running.reason == TransferReason::RingChange && is_affected(running.transfer)
         }) {
-            operations.reschedule_or_remove(handle, Flow::Finished);
+            operations.reschedule_or_remove(handle, StepOutcome::Finished);
         }
     }
 
@@ -334,7 +338,7 @@ impl TransferQueue {
         self.plans
             .get(&reason)
             .map_or_else(PlanProgress::default, |plan| PlanProgress {
-                done: plan.transfers.len() - plan.remaining_transfers(),
+                done: plan.transfers.len() - plan.remaining_transfer_count(),
                 total: plan.transfers.len(),
                 bytes: plan.meter.bytes_done(),
             })
@@ -409,7 +413,7 @@ impl TransferQueue {
 /// regardless of the node's durability setting.
 fn store_checkpoint(cx: &mut Cx<'_>, plan: &mut TransferPlan) {
     plan.lacks_checkpoint = false;
-    let checkpoint = plan.checkpoint(cx.cluster.me, cx.replica.identity().uuid);
+    let checkpoint = plan.checkpoint(cx.cluster.me, cx.replica.data_dir_identity().uuid);
     cx.out.persist_node_state(
         vec![checkpoint.to_store_write()],
         AfterPersistAction::Nothing,

@@ -12,7 +12,7 @@ use super::plan::{self, TransferReason};
 use crate::{
     message::range_read::{PageExtra, PageRejection, RangeReadPurpose, ReadRange, Row},
     model::{
-        key::next_store_key,
+        key::store_key_successor,
         versions::tests::fixtures::{dot_allocator, put},
     },
     node::fixture::{
@@ -25,7 +25,7 @@ use crate::{
         Command, RecordKey, Table, Write,
         cluster_state::META_TRANSFER_CHECKPOINT_KEY,
         format,
-        lost_range::Gap,
+        lost_range::LostTokenRange,
         merkle_format::{self, TreeRow},
         scan::StoreRange,
     },
@@ -127,7 +127,7 @@ fn write(fixture: &mut Fixture, tokens: Range<u64>, value: &str) {
             bytes,
             cx.replica.gc_epoch(token),
         );
-        cx.submit_replica_job_for(JobRequester::Nobody, &key, Job::Merge(merge));
+        cx.submit_job_for_requester(JobRequester::Nobody, &key, Job::Merge(merge));
     }
     fixture.advance_ms(300);
     fixture.node.shared.replica.clear_cache();
@@ -137,7 +137,7 @@ fn write(fixture: &mut Fixture, tokens: Range<u64>, value: &str) {
 fn sibling_counts(fixture: &Fixture) -> Vec<usize> {
     let count = |(key, _): (Bytes, Bytes)| {
         let bytes = fixture.read_from_disk(Table::Objects, &key).unwrap();
-        let record = format::decode(&RecordKey::parse(&key).unwrap(), &bytes).unwrap();
+        let record = format::decode(&RecordKey::parse_store_key(&key).unwrap(), &bytes).unwrap();
         record.version_set.siblings().count()
     };
     fixture
@@ -190,7 +190,7 @@ fn transfer_batch_stores_merkle_leaf_hash() {
     assert_eq!(
         fixture
             .node
-            .view()
+            .state_view()
             .audit_stored_merkle_tree(&records, stored),
         None
     );
@@ -259,7 +259,10 @@ fn transfer_source_under_client_load_asks_receiver_to_slow_down() {
     }
     let (_, mut pull) = start_rebuild();
     pull.request.keys = StoreRange::default();
-    let extra = fixture.read_own_page(&pull.request).unwrap().extra;
+    let extra = fixture
+        .serve_range_read_locally(&pull.request)
+        .unwrap()
+        .extra;
     assert!(matches!(
         extra,
         Some(PageExtra::Transfer {
@@ -331,7 +334,7 @@ fn transfer_keeps_concurrent_writes_when_there_are_too_many_to_track() {
 #[test]
 fn keys_in_lost_range_are_not_assumed_absent() {
     let (mut fixture, pull) = start_rebuild();
-    fixture.node.handle_lost_token_ranges(vec![Gap {
+    fixture.node.handle_lost_token_ranges(vec![LostTokenRange {
         first: 2,
         last: 2,
         bucket: None,
@@ -350,7 +353,8 @@ fn transfer_source_omits_buckets_whose_replica_placement_receiver_excludes() {
             only_bucket: None,
             bytes_max: usize::MAX,
         };
-        let page = fixture.read_own_page(&ReadRange::new(kind, StoreRange::default(), 10));
+        let page =
+            fixture.serve_range_read_locally(&ReadRange::new(kind, StoreRange::default(), 10));
         assert_eq!(page.unwrap().rows.len(), rows);
     }
 }
@@ -359,7 +363,7 @@ fn transfer_source_omits_buckets_whose_replica_placement_receiver_excludes() {
 fn transfer_plan_skips_placements_without_buckets() {
     let config = ring_change_config(&Fixture::new(3).config(), &[1, 2, 3, 4]);
     let planned = |replicas| {
-        plan::ring_change_transfers(&config, node_id(4), &[Placement::new(replicas)]).len()
+        plan::plan_ring_change_transfers(&config, node_id(4), &[Placement::new(replicas)]).len()
     };
     assert!(2 * planned(1) < planned(3));
 }
@@ -382,13 +386,17 @@ fn stall_report(fixture: &mut Fixture, respond: impl Fn(&mut Fixture, &SentRange
             respond(fixture, &pull);
         }
     }
-    fixture.node.view().status().stalls.concat()
+    fixture.node.state_view().status().stalls.concat()
 }
 
 #[test]
 fn stalled_rebuild_reports_cause_and_no_eta() {
     let (mut fixture, _) = start_partial_rebuild();
-    let time_left = |fixture: &Fixture| fixture.node.view().status().jobs[0].progress.seconds_left;
+    let time_left = |fixture: &Fixture| {
+        fixture.node.state_view().status().jobs[0]
+            .progress
+            .seconds_left
+    };
     assert!(time_left(&fixture).is_some());
     for (rejection, expected) in [
         (Some(PageRejection::Busy), "too many concurrent"),
@@ -408,7 +416,7 @@ fn stalled_rebuild_reports_cause_and_no_eta() {
     }
     let pull = next_pull(&mut fixture);
     respond(&mut fixture, &pull, MID_TOKEN + 1..MID_TOKEN + 2);
-    assert!(fixture.node.view().status().stalls.is_empty() && time_left(&fixture).is_some());
+    assert!(fixture.node.state_view().status().stalls.is_empty() && time_left(&fixture).is_some());
 
     fixture.stop_peer(node_id(3));
     let report = stall_report(&mut fixture, |_, _| {});
@@ -429,7 +437,7 @@ fn start_partial_rebuild() -> (Fixture, SentRangeRead) {
     let pull = next_pull(&mut fixture);
     assert_eq!(
         pull.request.keys.start,
-        next_store_key(&key(&fixture, MID_TOKEN).store_key())
+        store_key_successor(&key(&fixture, MID_TOKEN).store_key())
     );
     (fixture, pull)
 }
@@ -560,7 +568,8 @@ fn ring_change_resumes_exactly_after_bucket_drop_and_restart() {
     let mut fixture = Fixture::new(5);
     toggle_bucket(&mut fixture);
     fixture.adopt_config(&ring_change_config(&fixture.config(), &[1, 2]));
-    let planned = plan::ring_change_transfers(&fixture.config(), node_id(1), &[Placement::new(3)]);
+    let planned =
+        plan::plan_ring_change_transfers(&fixture.config(), node_id(1), &[Placement::new(3)]);
     let mut missing: Vec<_> = planned
         .iter()
         .map(|one| (one.source, one.first..=one.last))

@@ -39,10 +39,10 @@ use crate::{
         RecordKey,
         change_log::{LogPosition, LoggedChange},
         data_dir_identity::{
-            Incarnations,
-            member_incarnations::{DataDirAnnouncement, DataDirVerdict, KnownIncarnation},
+            IncarnationHistory,
+            member_incarnations::{DataDirAnnouncement, DataDirCheckResult, KnownIncarnation},
         },
-        lost_range::Gap,
+        lost_range::LostTokenRange,
         merkle_trie::TokenPrefix,
         scan::{ScanOrder, StoreRange},
     },
@@ -329,7 +329,7 @@ fn gossip() -> Vec<Message> {
 }
 
 fn announcements() -> Vec<Message> {
-    let incarnations = Incarnations::default()
+    let incarnations = IncarnationHistory::default()
         .with_next_incarnation(0x11)
         .with_next_incarnation(0x22);
     let uuid = NodeUuid::new(0xabcd);
@@ -358,7 +358,7 @@ fn announcements() -> Vec<Message> {
             uuid,
             number: 2,
             nonce: 0x22,
-            verdict: DataDirVerdict::Rejected,
+            verdict: DataDirCheckResult::Rejected,
             epoch: RingEpoch::new(4),
             counts_for_reads: false,
         }),
@@ -366,7 +366,7 @@ fn announcements() -> Vec<Message> {
             uuid,
             number: 3,
             nonce: 0x33,
-            verdict: DataDirVerdict::Accepted,
+            verdict: DataDirCheckResult::Accepted,
             epoch: RingEpoch::new(5),
             counts_for_reads: true,
         }),

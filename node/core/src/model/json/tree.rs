@@ -106,6 +106,6 @@ static CONTENT_TYPE: LazyLock<ContentType> =
 
 /// Returns the media type `application/json`.
 #[must_use]
-pub fn content_type() -> ContentType {
+pub fn json_content_type() -> ContentType {
     CONTENT_TYPE.clone()
 }

@@ -16,7 +16,7 @@ fn nodes(set: u8) -> Nodes {
 
 fn quorum(threshold: Threshold, owners: u8, second: u8) -> Quorum {
     let [first, second] = [owners, second].map(|set| Quorum::requiring_all(nodes(set)));
-    first.joint_with(second).with_threshold(threshold)
+    first.joint_quorum_with(second).with_threshold(threshold)
 }
 
 fn any_quorum() -> impl Strategy<Value = Quorum> {
@@ -47,7 +47,7 @@ fn change_of_n_scales_w_of_bucket_but_not_w_of_request() {
     for (request_w, needed) in [(None, 3), (Some(2), 2)] {
         let threshold = Threshold::for_write(&bucket, request_w, None);
         let old = Quorum::from_voter_groups(threshold, [(&nodes[..3], 3)]);
-        let joint = old.joint_with(Quorum::from_voter_groups(threshold, [(&nodes[3..], 5)]));
+        let joint = old.joint_quorum_with(Quorum::from_voter_groups(threshold, [(&nodes[3..], 5)]));
         assert_eq!(joint.votes_missing(|node| node.get() < 3), needed);
     }
 }
@@ -97,7 +97,7 @@ proptest! {
 
     #[test]
     fn quorum_overlaps_itself_iff_majority(quorum in any_quorum()) {
-        let quorum = quorum.without_joint_owners();
+        let quorum = quorum.for_read_ring_only();
         prop_assert_eq!(quorum.is_majority(), overlap(&quorum, &quorum));
     }
 

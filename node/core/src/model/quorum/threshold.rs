@@ -24,7 +24,7 @@ pub enum Threshold {
         /// PR or PW. Only the owners themselves count.
         primaries: u8,
         /// Set if a number comes from the bucket's settings, and so is scaled to each site's replica count.
-        inherited: Option<BucketDefaultsUsed>,
+        inherited: Option<InheritedFromBucketFlags>,
     },
     /// The smallest read quorum that overlaps every majority and every write quorum of size W.
     Overlapping {
@@ -43,7 +43,7 @@ pub enum Threshold {
 
 /// Records which numbers of a threshold were omitted by the request, and come from the bucket's settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct BucketDefaultsUsed {
+pub struct InheritedFromBucketFlags {
     settings: QuorumSettings,
     is_read: bool,
     inherits_total: bool,
@@ -162,7 +162,7 @@ impl Threshold {
         let own = Self::Count {
             total: total.unwrap_or(0),
             primaries: primaries.unwrap_or(0),
-            inherited: Some(BucketDefaultsUsed {
+            inherited: Some(InheritedFromBucketFlags {
                 settings,
                 is_read,
                 inherits_total: total.is_none(),
@@ -221,14 +221,14 @@ impl Threshold {
     }
 
     /// Returns this threshold without PR or PW.
-    pub(super) fn without_primary_minimum(self) -> Self {
+    pub(super) fn without_required_primaries(self) -> Self {
         match self {
             Self::Count {
                 total, inherited, ..
             } => Self::Count {
                 total,
                 primaries: 0,
-                inherited: inherited.map(|inherited| BucketDefaultsUsed {
+                inherited: inherited.map(|inherited| InheritedFromBucketFlags {
                     inherits_primaries: false,
                     ..inherited
                 }),

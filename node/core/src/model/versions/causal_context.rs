@@ -27,7 +27,7 @@ use crate::model::key::RecordKey;
 /// Maximum number of operation ids in a causal context. The ids let a write also replace duplicates of
 /// the versions that its writer has read. If an id is left out, such a duplicate can survive until
 /// replicas merge.
-pub const SEEN_OPS_MAX: usize = 128;
+pub const CONTEXT_OP_IDS_MAX: usize = 128;
 
 const FORMAT_VERSION: u8 = 1;
 
@@ -68,12 +68,12 @@ pub enum InvalidContextError {
 }
 
 impl Context {
-    /// Makes a context. Sorts the operation ids in `seen_ops`, and keeps at most [`SEEN_OPS_MAX`] of them.
+    /// Makes a context. Sorts the operation ids in `seen_ops`, and keeps at most [`CONTEXT_OP_IDS_MAX`] of them.
     #[must_use]
     pub fn new(vector: VersionVector, mut seen_ops: Vec<OpId>) -> Self {
         seen_ops.sort_unstable();
         seen_ops.dedup();
-        seen_ops.truncate(SEEN_OPS_MAX);
+        seen_ops.truncate(CONTEXT_OP_IDS_MAX);
         Self {
             vector,
             seen_ops,
@@ -128,7 +128,7 @@ impl ContextMacKey {
             1 + 8 + vector_bytes + 10 + 8 + context.seen_ops.len() * OP_ID_BYTES + MAC_BYTES;
         let mut out = BytesMut::with_capacity(bytes);
         out.put_u8(FORMAT_VERSION);
-        out.put_u32_le(short_hash(&key.key, 0));
+        out.put_u32_le(nonzero_hash32(&key.key, 0));
         out.put_u32_le(context.values_hash);
         codec::put_version_vector(&mut out, &context.vector);
         codec::put_count(&mut out, context.seen_ops.len());
@@ -181,7 +181,9 @@ impl ContextMacKey {
             // key only selects the more helpful error.
             let hash = reader.read_array().map(u32::from_le_bytes);
             return match hash {
-                Ok(hash) if hash != short_hash(&key.key, 0) => Err(InvalidContextError::OtherKey),
+                Ok(hash) if hash != nonzero_hash32(&key.key, 0) => {
+                    Err(InvalidContextError::OtherKey)
+                }
                 Ok(_) | Err(Malformed) => Err(InvalidContextError::NotAuthentic),
             };
         }
@@ -204,7 +206,7 @@ impl ContextMacKey {
 }
 
 /// Returns a hash of 32 bits that is never zero.
-pub(super) fn short_hash(bytes: &[u8], seed: u64) -> u32 {
+pub(super) fn nonzero_hash32(bytes: &[u8], seed: u64) -> u32 {
     u32::try_from(xxh3_64_with_seed(bytes, seed) >> 32)
         .unwrap_or_default()
         .max(1)

@@ -114,7 +114,7 @@ impl<'a> Reader<'a> {
     }
 
     #[inline]
-    pub(crate) fn varint(&mut self) -> Result<u64, Malformed> {
+    pub(crate) fn read_varint(&mut self) -> Result<u64, Malformed> {
         // Fast paths for one and two bytes. Nearly all varints have one byte; the ages of recent
         // operations on a frequently written key have two.
         let (value, rest) = match *self.unread {
@@ -129,7 +129,7 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn read_signed_varint(&mut self) -> Result<i64, Malformed> {
-        let bits = self.varint()?;
+        let bits = self.read_varint()?;
         Ok((bits >> 1).cast_signed() ^ -(bits & 1).cast_signed())
     }
 
@@ -153,14 +153,14 @@ impl<'a> Reader<'a> {
     /// Reads the length of a list whose items take at least `item_bytes_min` bytes. Fails if the remaining
     /// input is too short for that many items.
     pub(crate) fn read_count(&mut self, item_bytes_min: usize) -> Result<usize, Malformed> {
-        let count = usize::try_from(self.varint()?).map_err(|_| Malformed)?;
+        let count = usize::try_from(self.read_varint()?).map_err(|_| Malformed)?;
         let fits = count <= self.unread.len() / item_bytes_min;
         fits.then_some(count).ok_or(Malformed)
     }
 
     pub(crate) fn read_actor(&mut self) -> Result<Actor, Malformed> {
         let uuid = NodeUuid::new(u128::from_be_bytes(self.read_array()?));
-        let epoch = self.varint()?;
+        let epoch = self.read_varint()?;
         Ok(Actor { uuid, epoch })
     }
 
@@ -175,12 +175,12 @@ impl<'a> Reader<'a> {
                 return Err(Malformed);
             }
             for index in 0..epochs {
-                let step = self.varint()?;
+                let step = self.read_varint()?;
                 if step == 0 && index > 0 {
                     return Err(Malformed);
                 }
                 epoch = epoch.checked_add(step).ok_or(Malformed)?;
-                entries.push((Actor { uuid, epoch }, self.varint()?));
+                entries.push((Actor { uuid, epoch }, self.read_varint()?));
             }
         }
         // Reject a version vector that lists one node UUID in two groups: then either its actors are out of
@@ -219,7 +219,7 @@ mod tests {
         for bytes in (0..=u16::MAX).map(u16::to_le_bytes) {
             let mut short = Reader::new(&bytes);
             let mut long = Reader::new(&bytes);
-            assert_eq!(short.varint(), long.read_long_varint());
+            assert_eq!(short.read_varint(), long.read_long_varint());
             assert_eq!(short.unread, long.unread);
         }
     }

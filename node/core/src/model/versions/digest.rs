@@ -27,7 +27,7 @@ pub(crate) fn digest(version_set: &VersionSet) -> u128 {
 
 /// Returns a key's digest for a key listing: a hash of the dots and expiries of its values, in any order.
 /// A client can compute the same digest from the response to a read.
-pub fn listing_digest(values: impl IntoIterator<Item: Borrow<Version>>) -> u64 {
+pub fn key_listing_digest(values: impl IntoIterator<Item: Borrow<Version>>) -> u64 {
     values.into_iter().fold(0, |hash, value| {
         let Version {
             dot, expires_at_ms, ..

@@ -96,7 +96,7 @@ impl OpHash {
     }
 
     /// True if both operations have the same writer, and this one has the higher sequence number.
-    pub(super) const fn is_later_of_same_writer(self, earlier: Self) -> bool {
+    pub(super) const fn is_later_op_of_same_writer(self, earlier: Self) -> bool {
         self.writer_and_seq >> u16::BITS == earlier.writer_and_seq >> u16::BITS
             && earlier.writer_and_seq < self.writer_and_seq
     }

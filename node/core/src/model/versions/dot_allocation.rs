@@ -21,10 +21,10 @@ use super::{
 };
 
 /// How many actor epochs a node reserves with one durable write. Each new key uses one.
-pub const ACTOR_EPOCHS_PER_LEASE: u64 = 10_000;
+pub const ACTOR_EPOCHS_PER_RESERVATION: u64 = 10_000;
 
 /// The node reserves more actor epochs when fewer than this are left.
-const EPOCHS_LOW_WATERMARK: u64 = ACTOR_EPOCHS_PER_LEASE / 5;
+const ACTOR_EPOCHS_LOW_WATERMARK: u64 = ACTOR_EPOCHS_PER_RESERVATION / 5;
 
 /// Hands out actor epochs: the numbers that, with the node's UUID, form an [`Actor`]. Each is used once,
 /// and comes from a range reserved on disk (the *lease*).
@@ -40,7 +40,7 @@ pub struct DotAllocator {
 /// next reservation is not durable yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("all leased key epochs are used and the next lease is not durable yet")]
-pub struct EpochLeaseExhausted;
+pub struct ActorEpochsExhausted;
 
 impl DotAllocator {
     /// Creates an allocator for the epochs from `lease_start` up to, but not including, `lease_end`. No
@@ -68,7 +68,7 @@ impl DotAllocator {
 
     /// The first actor epoch of this process. Lower epochs belong to earlier processes.
     #[must_use]
-    pub const fn first_epoch_of_process(&self) -> u64 {
+    pub const fn first_actor_epoch_of_process(&self) -> u64 {
         self.boot_epoch
     }
 
@@ -91,9 +91,9 @@ impl DotAllocator {
     /// # Errors
     ///
     /// If the durable lease is used up.
-    pub const fn allocate_actor_epoch(&mut self) -> Result<u64, EpochLeaseExhausted> {
+    pub const fn allocate_actor_epoch(&mut self) -> Result<u64, ActorEpochsExhausted> {
         if self.lease_end <= self.next_epoch {
-            return Err(EpochLeaseExhausted);
+            return Err(ActorEpochsExhausted);
         }
         let epoch = self.next_epoch;
         self.next_epoch += 1;
@@ -105,8 +105,8 @@ impl DotAllocator {
     /// [`extend_reserved_epochs`](Self::extend_reserved_epochs).
     #[must_use]
     pub const fn next_reserved_epochs_end(&self) -> Option<u64> {
-        if self.lease_end - self.next_epoch <= EPOCHS_LOW_WATERMARK {
-            Some(self.lease_end + ACTOR_EPOCHS_PER_LEASE)
+        if self.lease_end - self.next_epoch <= ACTOR_EPOCHS_LOW_WATERMARK {
+            Some(self.lease_end + ACTOR_EPOCHS_PER_RESERVATION)
         } else {
             None
         }
@@ -131,7 +131,7 @@ impl DotAllocator {
     pub fn actor_for_write(
         &mut self,
         vector: Option<&VersionVector>,
-    ) -> Result<(Actor, Option<NewActorReason>), EpochLeaseExhausted> {
+    ) -> Result<(Actor, Option<NewActorReason>), ActorEpochsExhausted> {
         let rule = new_actor_rules::new_actor_reason_for_write(
             self.uuid,
             self.boot_epoch,
@@ -140,12 +140,12 @@ impl DotAllocator {
         );
         let dot = match vector.filter(|_| rule.is_none()) {
             Some(vector) => next_dot(vector, self.uuid),
-            None => self.dot_of_new_actor()?,
+            None => self.allocate_dot_with_new_actor()?,
         };
         Ok((dot.actor, rule))
     }
 
-    fn dot_of_new_actor(&mut self) -> Result<Dot, EpochLeaseExhausted> {
+    fn allocate_dot_with_new_actor(&mut self) -> Result<Dot, ActorEpochsExhausted> {
         let epoch = self.allocate_actor_epoch()?;
         let actor = Actor {
             uuid: self.uuid,
@@ -230,13 +230,13 @@ pub fn apply_client_write(
         vector,
         &write.context.vector,
     );
-    apply_write_with_actor_choice(rule, local, allocator, write)
+    apply_write_given_actor_reason(rule, local, allocator, write)
 }
 
 /// Applies a write to this node's state of the key, like [`apply_client_write`]. But here the caller decides
 /// whether the node takes a new actor: it does if `rule` is `Some`.
 #[must_use]
-pub fn apply_write_with_actor_choice(
+pub fn apply_write_given_actor_reason(
     rule: Option<NewActorReason>,
     local: Option<&VersionSet>,
     allocator: &mut DotAllocator,
@@ -256,13 +256,16 @@ pub fn apply_write_with_actor_choice(
     if !write.is_safe_to_reapply() && local.is_some_and(|local| write.op_id_may_be_evicted(local)) {
         return ClientWriteOutcome::TooOld;
     }
-    let fresh = match rule.map(|_| allocator.dot_of_new_actor()).transpose() {
+    let fresh = match rule
+        .map(|_| allocator.allocate_dot_with_new_actor())
+        .transpose()
+    {
         Ok(fresh) => fresh,
-        Err(EpochLeaseExhausted) => return ClientWriteOutcome::LeaseExhausted,
+        Err(ActorEpochsExhausted) => return ClientWriteOutcome::LeaseExhausted,
     };
     let mut version_set = local.cloned().unwrap_or_default();
     let timestamp = write.effective_timestamp(&version_set);
-    version_set.discard_seen_versions(&write.context, write.written_at_ms, write.now_ms);
+    version_set.discard_versions_in_context(&write.context, write.written_at_ms, write.now_ms);
     let dot = fresh.unwrap_or_else(|| next_dot(version_set.version_vector(), allocator.uuid));
     let sibling = Sibling {
         value: write.value,
@@ -315,7 +318,7 @@ pub enum RemoteMergeError {
     EqualDotsDiffer(#[from] DotCollision),
     /// The merge needs a new actor, but all reserved epochs are used. Retry after more are reserved.
     #[error(transparent)]
-    LeaseExhausted(#[from] EpochLeaseExhausted),
+    LeaseExhausted(#[from] ActorEpochsExhausted),
 }
 
 /// Merges a received state (a replicated write, a repair, a hint, a transfer) into this node's
@@ -336,7 +339,7 @@ pub fn merge_remote_state(
         vector,
         incoming.version_vector(),
     );
-    merge_with_actor_choice(rule, local, incoming, allocator)
+    merge_given_actor_reason(rule, local, incoming, allocator)
 }
 
 /// Merges a received state into this node's state, like [`merge_remote_state`], but the caller decides
@@ -350,7 +353,7 @@ pub fn merge_remote_state(
 ///
 /// If the merge has lowered the version vector, so that replaced versions could come back. No input
 /// causes that.
-pub fn merge_with_actor_choice(
+pub fn merge_given_actor_reason(
     rule: Option<NewActorReason>,
     local: Option<&VersionSet>,
     incoming: VersionSet,
@@ -365,7 +368,7 @@ pub fn merge_with_actor_choice(
     // The vector can legitimately shrink for strong keys (on a higher ballot) and counters (on compaction).
     if let Some(local) = local
         && version_set.ballot().is_none()
-        && !version_set.rules().has_derived_version_vector()
+        && !version_set.mode_behavior().has_derived_version_vector()
     {
         assert!(
             version_set
@@ -381,7 +384,7 @@ pub fn merge_with_actor_choice(
     if rule.is_some() {
         // Take the new actor now: add its first dot to the version vector, without a version. This node's
         // next write to the key continues under that actor.
-        version_set.add_actor_to_vector(allocator.dot_of_new_actor()?);
+        version_set.add_actor_to_vector(allocator.allocate_dot_with_new_actor()?);
         changed = true;
     }
     Ok(MergeOutcome {

@@ -26,7 +26,7 @@ pub(crate) struct TimestampedOp {
 impl TimestampedOp {
     /// True if this is a later operation of the same writer, so that it may have displaced `earlier`.
     pub(super) const fn displaces_earlier_op(self, earlier: Self) -> bool {
-        self.op.is_later_of_same_writer(earlier.op) && earlier.at_ms <= self.at_ms
+        self.op.is_later_op_of_same_writer(earlier.op) && earlier.at_ms <= self.at_ms
     }
 }
 
@@ -78,7 +78,7 @@ pub(super) fn decide_retention(
 }
 
 /// Returns the `unlisted` entries to keep, in order, and raises `horizon_ms` to cover the evicted ones.
-pub(super) fn build_writer_table<T>(
+pub(super) fn retain_last_op_per_writer<T>(
     unlisted: Vec<T>,
     dated: impl Fn(&T) -> TimestampedOp,
     listed_since_ms: u64,
@@ -128,7 +128,7 @@ mod tests {
             let mut horizon_ms = 0;
             for (writer, number, at_ms, listed_since_ms) in steps.iter().copied() {
                 table.push(dated(writer, number, at_ms));
-                table = build_writer_table(table, |entry| *entry, listed_since_ms, &mut horizon_ms);
+                table = retain_last_op_per_writer(table, |entry| *entry, listed_since_ms, &mut horizon_ms);
             }
             for (writer, number, at_ms, _) in steps {
                 let retry = dated(writer, number, at_ms);

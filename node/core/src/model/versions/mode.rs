@@ -31,8 +31,8 @@ pub mod strong;
 use quorate_wire::{BucketInfo, Mode};
 
 pub(crate) use self::interface::{
-    BucketRules, PreReadRule, RecordCompactionKind, ReplicationProtocol, RetryHandling, TtlStart,
-    WriteEffect, invalid_for_bucket_error,
+    BucketRules, ReadBeforeWriteRule, RecordCompactionKind, ReplicationProtocol, RetryHandling,
+    TtlStartPoint, WriteEffect, invalid_for_bucket_error,
 };
 use self::interface::{RecordModeBehavior, WriteCoordinationRules};
 use super::{
@@ -57,7 +57,7 @@ impl WriteEffect {
     /// True if only the operation id keeps a late copy of this write from undoing later writes.
     /// Last-write-wins buckets and renewals compare times instead, and counters have their own entries. A
     /// restore writes under several ids, which are not tracked.
-    pub(crate) const fn needs_id_to_discard_copies(&self) -> bool {
+    pub(crate) const fn needs_op_id_for_dedup(&self) -> bool {
         match self {
             Self::AddSibling
             | Self::UpdateSiblings
@@ -72,7 +72,7 @@ impl WriteEffect {
     }
 
     /// Returns the rules that a coordinator must follow for this kind of write.
-    pub(crate) const fn rules(&self) -> WriteCoordinationRules {
+    pub(crate) const fn coordination_rules(&self) -> WriteCoordinationRules {
         match *self {
             Self::AddSibling | Self::UpdateSiblings | Self::AddSetMember | Self::DeleteCounter => {
                 WriteCoordinationRules::PUT
@@ -88,7 +88,7 @@ impl WriteEffect {
 
 impl VersionSet {
     /// Returns the rules of this record's mode.
-    pub(crate) fn rules(&self) -> &dyn RecordModeBehavior {
+    pub(crate) fn mode_behavior(&self) -> &dyn RecordModeBehavior {
         match &self.mode {
             ModeState::Siblings => &siblings::Siblings,
             ModeState::Lww { .. } => &lww::Lww,
@@ -99,7 +99,7 @@ impl VersionSet {
     }
 
     /// Returns the state to dispatch on: `self`, unless it has the default mode, as every empty state does.
-    pub(super) fn state_with_known_mode<'a>(&'a self, other: &'a Self) -> &'a Self {
+    pub(super) fn self_or_other_with_known_mode<'a>(&'a self, other: &'a Self) -> &'a Self {
         if self.mode == ModeState::default() {
             other
         } else {
@@ -121,7 +121,7 @@ impl VersionSet {
     /// Returns the `HlcTimestamp` that orders this state among the key's other states: the last-write-wins
     /// timestamp, or a strong key's Paxos round. Returns `None` if the key keeps siblings.
     #[must_use]
-    pub const fn timestamp(&self) -> Option<HlcTimestamp> {
+    pub const fn ordering_timestamp(&self) -> Option<HlcTimestamp> {
         match self.mode {
             ModeState::Siblings | ModeState::Counter(_) | ModeState::Document(_) => None,
             ModeState::Lww { timestamp }
@@ -137,7 +137,7 @@ impl VersionSet {
     ///
     /// If one dot names two different versions. Then nothing has changed.
     pub fn merge(&mut self, other: &Self) -> Result<bool, DotCollision> {
-        match self.state_with_known_mode(other).mode {
+        match self.self_or_other_with_known_mode(other).mode {
             ModeState::Siblings => self.merge_siblings(other),
             ModeState::Lww { .. } => self.merge_lww(other),
             ModeState::Counter(_) => Ok(self.merge_counter(other)),
@@ -159,7 +159,7 @@ impl VersionSet {
         };
         match &mut self.mode {
             ModeState::Siblings | ModeState::Lww { .. } => self.fill_omitted_values(base, local),
-            ModeState::Counter(_) => self.fill_omitted_duplicates(base, local),
+            ModeState::Counter(_) => self.fill_delta_duplicate_increments(base, local),
             ModeState::Document(_) => self.fill_omitted_fields(base, local),
             ModeState::Strong { state, .. } => state.rebuild_from_delta(base, local),
         }
@@ -194,10 +194,10 @@ impl VersionSet {
     #[must_use]
     pub fn prunable_actors(&self) -> Vec<Actor> {
         let is_live = |actor: &Actor| {
-            self.rules()
+            self.mode_behavior()
                 .any_live_dot_matches(self, &|dot| dot.actor == *actor)
         };
-        match self.rules().compaction_kind() {
+        match self.mode_behavior().compaction_kind() {
             RecordCompactionKind::PruneVector => self
                 .vector
                 .retired_actors()

@@ -44,14 +44,14 @@ pub fn has_no_local_state(local: Option<&VersionVector>) -> bool {
 /// node, or the writer's context has a later one. Each argument is this node's highest (epoch, counter)
 /// there.
 #[must_use]
-pub fn lost_own_writes(local: (u64, u64), context: (u64, u64)) -> bool {
+pub fn may_have_lost_own_writes(local: (u64, u64), context: (u64, u64)) -> bool {
     local.0 == 0 || local < context
 }
 
 /// True if the incoming state has a later dot of this node than the local state. Each argument is this
 /// node's highest (epoch, counter) there; `local` is none if the key is absent.
 #[must_use]
-pub fn has_newer_own_dot(local: Option<(u64, u64)>, incoming: (u64, u64)) -> bool {
+pub fn incoming_has_newer_own_dot(local: Option<(u64, u64)>, incoming: (u64, u64)) -> bool {
     local.unwrap_or((0, 0)) < incoming
 }
 
@@ -70,7 +70,7 @@ pub fn new_actor_reason_for_write(
     let ours = vector.newest_entry_of_node(uuid);
     if actor_predates_restart(ours, boot_epoch) {
         Some(NewActorReason::Restart)
-    } else if lost_own_writes(ours, context.newest_entry_of_node(uuid)) {
+    } else if may_have_lost_own_writes(ours, context.newest_entry_of_node(uuid)) {
         Some(NewActorReason::LostWrites)
     } else {
         None
@@ -85,7 +85,7 @@ pub fn new_actor_reason_for_merge(
     incoming: &VersionVector,
 ) -> Option<NewActorReason> {
     let ours = local.map(|vector| vector.newest_entry_of_node(uuid));
-    has_newer_own_dot(ours, incoming.newest_entry_of_node(uuid))
+    incoming_has_newer_own_dot(ours, incoming.newest_entry_of_node(uuid))
         .then_some(NewActorReason::ReceivedOwnDot)
 }
 
@@ -105,18 +105,18 @@ mod tests {
 
     #[test]
     fn node_detects_lost_own_writes_from_newer_version_in_client_context() {
-        assert!(!lost_own_writes((7, 3), (7, 3)));
-        assert!(lost_own_writes((7, 3), (7, 4)));
-        assert!(lost_own_writes((7, 3), (8, 1)));
-        assert!(!lost_own_writes((7, 3), (6, 9)));
-        assert!(lost_own_writes((0, 0), (0, 0)));
+        assert!(!may_have_lost_own_writes((7, 3), (7, 3)));
+        assert!(may_have_lost_own_writes((7, 3), (7, 4)));
+        assert!(may_have_lost_own_writes((7, 3), (8, 1)));
+        assert!(!may_have_lost_own_writes((7, 3), (6, 9)));
+        assert!(may_have_lost_own_writes((0, 0), (0, 0)));
     }
 
     #[test]
     fn node_detects_lost_own_writes_from_newer_version_on_other_replica() {
-        assert!(has_newer_own_dot(None, (7, 1)));
-        assert!(!has_newer_own_dot(None, (0, 0)));
-        assert!(!has_newer_own_dot(Some((7, 1)), (7, 1)));
-        assert!(has_newer_own_dot(Some((7, 1)), (7, 2)));
+        assert!(incoming_has_newer_own_dot(None, (7, 1)));
+        assert!(!incoming_has_newer_own_dot(None, (0, 0)));
+        assert!(!incoming_has_newer_own_dot(Some((7, 1)), (7, 1)));
+        assert!(incoming_has_newer_own_dot(Some((7, 1)), (7, 2)));
     }
 }

@@ -22,7 +22,7 @@ use quorate_wire::{Conflicts, ContentType};
 use smallvec::SmallVec;
 
 pub use self::recent_op_ids::{
-    EXTRA_IDS_RETENTION_MS, RECENT_WINDOW_MS, RETAINED_OP_IDS_MAX, RETAINED_OP_IDS_MIN,
+    IDS_ABOVE_MIN_RETENTION_MS, OP_ID_RETENTION_MS, RETAINED_OP_IDS_MAX, RETAINED_OP_IDS_MIN,
     RETRIED_OPS_MAX, RecentOp,
 };
 
@@ -204,7 +204,7 @@ impl VersionSet {
     /// Returns the losing concurrent values of a document's fields, by JSON pointer. Empty in other modes.
     #[must_use]
     pub fn conflicts(&self) -> Conflicts {
-        self.rules().conflicts(usize::MAX).by_pointer
+        self.mode_behavior().conflicts(usize::MAX).by_pointer
     }
 
     /// True if some value has a time to live.
@@ -252,7 +252,7 @@ impl VersionSet {
     #[must_use]
     pub fn may_have_evicted_op(&self, op: OpId, sent_ms: u64) -> bool {
         let op = op.hash();
-        self.rules()
+        self.mode_behavior()
             .may_have_evicted_op(self, TimestampedOp { at_ms: sent_ms, op })
     }
 
@@ -261,11 +261,13 @@ impl VersionSet {
     #[must_use]
     pub fn find_applied_op(&self, op: OpId) -> Option<u32> {
         let retried = || Some(self.recent_ops.retried.find(op.hash())?.request_hash);
-        self.rules().find_applied_op(self, op).or_else(retried)
+        self.mode_behavior()
+            .find_applied_op(self, op)
+            .or_else(retried)
     }
 
     /// Records that the write which has just made this state was a retry. See [`RetriedOps`].
-    pub(crate) fn remember_retry(&mut self, op: OpId, request_hash: u64, at_ms: u64) {
+    pub(crate) fn record_write_as_retry(&mut self, op: OpId, request_hash: u64, at_ms: u64) {
         let entry = RecentOp {
             op: op.hash(),
             request_hash: short_request_hash(request_hash),
@@ -293,7 +295,7 @@ impl VersionSet {
     /// counts as read, because the client has observed its absence.
     #[must_use]
     pub fn context(&self) -> Context {
-        self.rules().context(self)
+        self.mode_behavior().context(self)
     }
 
     /// Returns the context for a response that contains the values live at `now_ms` (Unix ms).
@@ -311,7 +313,7 @@ impl VersionSet {
     /// Hashes the values that are visible at `now_ms`. `None` if there are none.
     fn visible_values_hash(&self, now_ms: u64) -> Option<u32> {
         self.visible_values(now_ms)
-            .map(|(dot, sibling)| self.rules().value_hash(dot, sibling))
+            .map(|(dot, sibling)| self.mode_behavior().value_hash(dot, sibling))
             .reduce(|a, b| a.wrapping_add(b).max(1))
     }
 
@@ -329,7 +331,7 @@ impl VersionSet {
         } else {
             (hash == 0) == (context.values_hash == 0)
         };
-        is_same && self.rules().is_unchanged_since(self, context)
+        is_same && self.mode_behavior().is_unchanged_since(self, context)
     }
 
     /// Returns a copy with each value replaced by one zero byte, for scans and digest reads. Empty values are
@@ -337,7 +339,7 @@ impl VersionSet {
     #[must_use]
     pub fn without_values(&self) -> Self {
         let mut stripped = self.clone();
-        if self.rules().has_computed_value() {
+        if self.mode_behavior().has_computed_value() {
             return stripped;
         }
         for (_, sibling) in &mut stripped.siblings {
@@ -354,9 +356,9 @@ impl VersionSet {
     /// # Errors
     ///
     /// If one dot names two different versions.
-    pub fn merged_with_digest(&self, digest: &Self) -> Result<Option<Self>, DotCollision> {
+    pub fn merged_with_valueless_state(&self, digest: &Self) -> Result<Option<Self>, DotCollision> {
         let mut other = digest.clone();
-        if other.rules().has_computed_value() {
+        if other.mode_behavior().has_computed_value() {
             other.merge(self)?;
             return Ok(Some(other));
         }
@@ -388,20 +390,21 @@ impl VersionSet {
     /// True if merging the other state would add nothing to this one, apart from operation ids.
     #[must_use]
     pub fn subsumes_state(&self, other: &Self) -> bool {
-        self.state_with_known_mode(other)
-            .rules()
+        self.self_or_other_with_known_mode(other)
+            .mode_behavior()
             .subsumes_state(self, other)
     }
 
     /// True if this state [includes](Self::subsumes_state) `other`, and has replaced none of its versions.
     pub(crate) fn has_all_versions_of(&self, other: &Self) -> bool {
-        self.rules().has_all_versions_of(self, other)
+        self.mode_behavior().has_all_versions_of(self, other)
     }
 
     /// True if a replica that reports the version vector `merged` after merging this state has kept all
     /// of it.
     pub(crate) fn is_confirmed_by_replica_ack(&self, merged: &VersionVector) -> bool {
-        self.rules().is_confirmed_by_replica_ack(self, merged)
+        self.mode_behavior()
+            .is_confirmed_by_replica_ack(self, merged)
     }
 
     /// Returns the state to show a client at `now_ms`, with the expired parts of a counter or document
@@ -409,7 +412,8 @@ impl VersionSet {
     #[must_use]
     pub fn state_visible_at(&self, now_ms: u64) -> Cow<'_, Self> {
         let mut state = Cow::Borrowed(self);
-        if self.rules().has_computed_value() && self.expires_at_ms().is_some_and(|at| at <= now_ms)
+        if self.mode_behavior().has_computed_value()
+            && self.expires_at_ms().is_some_and(|at| at <= now_ms)
         {
             state.to_mut().expire(now_ms);
         }
@@ -429,7 +433,7 @@ impl VersionSet {
         other: &Self,
         merge_versions: impl FnOnce(&mut Self, &Self, &mut SupersededOps) -> bool,
     ) -> Result<bool, DotCollision> {
-        if let Some(dot) = self.find_conflicting_dot(other) {
+        if let Some(dot) = self.find_dot_collision(other) {
             return Err(DotCollision { dot });
         }
         // Merge versions before version vectors and ids: whether a version stays depends on each side's
@@ -456,14 +460,14 @@ impl VersionSet {
         // Write times may come from a wrong clock, so age out only the ids that a coordinator already has.
         let proven_ms = horizon_ms.saturating_add(WRITER_RETENTION_MS + 1);
         self.recent_ops
-            .evict_oldest(self.last_write_ms().min(proven_ms));
+            .flush_tail_and_evict_if_due(self.last_write_ms().min(proven_ms));
         changed
     }
 
     /// When the first of the values, or the first window of a counter, expires, in Unix milliseconds.
     #[must_use]
     pub fn expires_at_ms(&self) -> Option<u64> {
-        self.rules().expires_at_ms(self)
+        self.mode_behavior().expires_at_ms(self)
     }
 
     /// Returns a copy whose version vector lacks the entries of retired actors, as listed by
@@ -487,7 +491,7 @@ impl VersionSet {
         let recent = self.superseded_ops().map(|entry| entry.at_ms);
         written
             .chain(recent)
-            .chain(self.rules().modified_at_ms())
+            .chain(self.mode_behavior().modified_at_ms())
             .max()
             .unwrap_or(0)
     }
@@ -518,12 +522,13 @@ impl VersionSet {
     }
 
     /// Returns the first dot that names different versions in the two version sets.
-    fn find_conflicting_dot(&self, other: &Self) -> Option<Dot> {
+    fn find_dot_collision(&self, other: &Self) -> Option<Dot> {
         let mut theirs = other.siblings.iter().peekable();
         for (dot, ours) in &self.siblings {
             while theirs.next_if(|(their, _)| their < dot).is_some() {}
             if let Some((_, their)) = theirs.next_if(|(their, _)| their == dot)
-                && (!their.is_same_version(ours) || self.timestamp() != other.timestamp())
+                && (!their.is_same_version(ours)
+                    || self.ordering_timestamp() != other.ordering_timestamp())
             {
                 return Some(*dot);
             }
@@ -534,9 +539,16 @@ impl VersionSet {
     /// Discards every version that the writer has seen, and remembers the ids of their operations to
     /// recognise retries. A reused id that still has another live version is not remembered that way.
     /// `issued_ms` is the time of the write.
-    pub(super) fn discard_seen_versions(&mut self, context: &Context, issued_ms: u64, now_ms: u64) {
+    pub(super) fn discard_versions_in_context(
+        &mut self,
+        context: &Context,
+        issued_ms: u64,
+        now_ms: u64,
+    ) {
         self.recent_ops.evict_expired(now_ms);
-        let at_ms = self.recent_ops.superseded_at_ms(issued_ms, now_ms);
+        let at_ms = self
+            .recent_ops
+            .timestamp_for_superseded_ops(issued_ms, now_ms);
         let seen = |(dot, sibling): &mut (Dot, Sibling)| {
             context.vector.covers(*dot) || context.seen_ops.contains(&sibling.op)
         };
@@ -554,7 +566,7 @@ impl VersionSet {
             });
         }
         self.vector.join(&context.vector);
-        self.recent_ops.evict_oldest(now_ms);
+        self.recent_ops.flush_tail_and_evict_if_due(now_ms);
     }
 
     /// Returns when the newest version was written or renewed, in Unix milliseconds.

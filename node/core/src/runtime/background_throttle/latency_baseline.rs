@@ -11,7 +11,7 @@ use std::{collections::VecDeque, time::Duration};
 
 /// Latencies are counted in this many buckets: eight for each power of two, from 64 us.
 const HISTOGRAM_BUCKETS: usize = 160;
-const BUCKET_FIRST_US: u64 = 64;
+const FIRST_BUCKET_START_US: u64 = 64;
 const BUCKETS_PER_OCTAVE: usize = 8;
 /// A request that takes fewer microseconds than this never counts as slow.
 const SLOW_THRESHOLD_MIN_US: u64 = 500;
@@ -20,13 +20,13 @@ const SLOW_THRESHOLD_INITIAL_US: u64 = 25_000;
 /// Minimum number of requests for one measurement of the 99th percentile latency. Requests of
 /// several time windows are pooled until there are this many.
 const BASELINE_REQUESTS_MIN: u32 = 12;
-/// Number of latency measurements kept. The `BASELINE_SAMPLE_RANK`th lowest of them is the baseline latency.
+/// Number of latency measurements kept. The `BASELINE_NTH_LOWEST_SAMPLE`th lowest of them is the baseline latency.
 const BASELINE_SAMPLES: usize = 8;
-const BASELINE_SAMPLE_RANK: usize = 6;
+const BASELINE_NTH_LOWEST_SAMPLE: usize = 6;
 /// The baseline latency rises by at most one part in `BASELINE_RISE_DIVISOR` with each measurement.
 const BASELINE_RISE_DIVISOR: u64 = 20;
 /// Counts of recent requests decay over about this many measurement windows.
-const DECAY_WINDOWS: u64 = 64;
+const REQUEST_COUNT_DECAY_WINDOWS: u64 = 64;
 /// One request in this many may be slow without counting as a sign of overload.
 const TOLERATE_SLOW_ONE_IN: u64 = 100;
 /// Number of slow requests tolerated beyond `TOLERATE_SLOW_ONE_IN`, so that one or two outliers do not count
@@ -89,7 +89,7 @@ pub(super) struct RequestLatencyTracker {
     percentiles: VecDeque<u64>,
     baseline_us: Option<u64>,
     /// Exponentially decaying counts of all recent requests (`recent_total`) and of the slow ones
-    /// (`recent_slow`), both multiplied by [`DECAY_WINDOWS`].
+    /// (`recent_slow`), both multiplied by [`REQUEST_COUNT_DECAY_WINDOWS`].
     recent_total: u64,
     recent_slow: u64,
     /// True if too many requests of the last window were slow.
@@ -124,10 +124,12 @@ impl RequestLatencyTracker {
                 .count_at_or_above_latency(self.slow_threshold_us(network_us)),
         );
         let count = u64::from(self.window.total);
-        self.recent_total =
-            self.recent_total * (DECAY_WINDOWS - 1) / DECAY_WINDOWS + count * DECAY_WINDOWS;
-        self.recent_slow =
-            self.recent_slow * (DECAY_WINDOWS - 1) / DECAY_WINDOWS + slow * DECAY_WINDOWS;
+        self.recent_total = self.recent_total * (REQUEST_COUNT_DECAY_WINDOWS - 1)
+            / REQUEST_COUNT_DECAY_WINDOWS
+            + count * REQUEST_COUNT_DECAY_WINDOWS;
+        self.recent_slow = self.recent_slow * (REQUEST_COUNT_DECAY_WINDOWS - 1)
+            / REQUEST_COUNT_DECAY_WINDOWS
+            + slow * REQUEST_COUNT_DECAY_WINDOWS;
         self.last_window_slow = count < slow * TOLERATE_SLOW_ONE_IN;
         if paused && count > 0 {
             self.while_paused.merge_histogram(&self.window);
@@ -147,7 +149,7 @@ impl RequestLatencyTracker {
         }
         let mut sorted: Vec<u64> = self.percentiles.iter().copied().collect();
         sorted.sort_unstable();
-        let Some(&now) = sorted.get(BASELINE_SAMPLE_RANK - 1) else {
+        let Some(&now) = sorted.get(BASELINE_NTH_LOWEST_SAMPLE - 1) else {
             return;
         };
         let before = self.baseline_us.unwrap_or(now);
@@ -157,11 +159,12 @@ impl RequestLatencyTracker {
     /// True if too many recent requests were slow.
     pub(super) const fn has_too_many_slow_requests(&self) -> bool {
         self.recent_slow
-            > self.recent_total / TOLERATE_SLOW_ONE_IN + OUTLIERS_TOLERATED * DECAY_WINDOWS
+            > self.recent_total / TOLERATE_SLOW_ONE_IN
+                + OUTLIERS_TOLERATED * REQUEST_COUNT_DECAY_WINDOWS
     }
 
     /// True if too many requests were slow, both recently and in the last measurement window.
-    pub(super) const fn is_still_slow(&self) -> bool {
+    pub(super) const fn is_slow_recently_and_now(&self) -> bool {
         self.has_too_many_slow_requests() && self.last_window_slow
     }
 
@@ -178,11 +181,11 @@ impl RequestLatencyTracker {
 
 /// Returns the histogram bucket of a latency.
 fn histogram_bucket(us: u64) -> usize {
-    let Some(octave) = (us / BUCKET_FIRST_US).checked_ilog2() else {
+    let Some(octave) = (us / FIRST_BUCKET_START_US).checked_ilog2() else {
         return 0;
     };
-    let part =
-        (us >> octave) / (BUCKET_FIRST_US / BUCKETS_PER_OCTAVE as u64) - BUCKETS_PER_OCTAVE as u64;
+    let part = (us >> octave) / (FIRST_BUCKET_START_US / BUCKETS_PER_OCTAVE as u64)
+        - BUCKETS_PER_OCTAVE as u64;
     let bucket = BUCKETS_PER_OCTAVE as u64 * u64::from(octave) + part + 1;
     usize::try_from(bucket).map_or(HISTOGRAM_BUCKETS - 1, |bucket| {
         bucket.min(HISTOGRAM_BUCKETS - 1)
@@ -196,7 +199,8 @@ fn bucket_start_us(bucket: usize) -> u64 {
     };
     let octave = before / BUCKETS_PER_OCTAVE;
     let part = before % BUCKETS_PER_OCTAVE;
-    (BUCKET_FIRST_US / BUCKETS_PER_OCTAVE as u64 * (BUCKETS_PER_OCTAVE + part) as u64) << octave
+    (FIRST_BUCKET_START_US / BUCKETS_PER_OCTAVE as u64 * (BUCKETS_PER_OCTAVE + part) as u64)
+        << octave
 }
 
 #[cfg(test)]

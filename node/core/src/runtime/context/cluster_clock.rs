@@ -63,7 +63,7 @@ impl Cx<'_> {
 
     /// True if a majority of the clocks agrees now, and not only in this site.
     pub(crate) fn do_clocks_agree(&self) -> bool {
-        self.clock.is_agreed_by_all_sites(self.now)
+        self.clock.all_sites_agree_on_time(self.now)
     }
 
     /// True while the stored upper bound on this node's timestamps is being read or written.

@@ -6,9 +6,12 @@ use bytes::Bytes;
 
 use super::*;
 use crate::{
-    model::key::{next_store_key, prefix_upper_bound},
+    model::key::{prefix_upper_bound, store_key_successor},
     node::fixture::Fixture,
-    storage::{BucketId, data_dir_identity::member_incarnations::DataDirVerdict, lost_range::Gap},
+    storage::{
+        BucketId, data_dir_identity::member_incarnations::DataDirCheckResult,
+        lost_range::LostTokenRange,
+    },
 };
 
 const ROW_PREFIX: &[u8] = b"names/";
@@ -95,7 +98,7 @@ impl DerivedTable for ToyTable {
                     (Rebuild::Clearing, None) => (Rebuild::Filling { from: Bytes::new() }, vec![]),
                     (_, Some((key, _))) => (
                         Rebuild::Filling {
-                            from: next_store_key(key),
+                            from: store_key_successor(key),
                         },
                         vec![put_row(key)],
                     ),
@@ -148,9 +151,9 @@ fn checked_row_count(fixture: &Fixture) -> Option<usize> {
 }
 
 /// A gap (lost range) that affects only derived tables, so a node can close it without other replicas.
-const DERIVED_GAP: Gap = Gap {
+const DERIVED_GAP: LostTokenRange = LostTokenRange {
     bucket: Some(BucketId(u64::MAX)),
-    ..Gap::new(0, 0)
+    ..LostTokenRange::new(0, 0)
 };
 
 #[test]
@@ -196,7 +199,7 @@ fn derived_table_is_rebuilt_after_lost_range_is_refetched() {
         fixture
             .table_contents(Table::Meta)
             .iter()
-            .all(|(key, _)| Gap::parse_marker_key(key).is_none())
+            .all(|(key, _)| LostTokenRange::parse_marker_key(key).is_none())
     );
     assert_eq!(checked_row_count(&fixture), None);
     fixture.release_disk_completions();
@@ -209,7 +212,7 @@ fn derived_table_is_rebuilt_after_stale_records_are_set_aside() {
     let (mut fixture, _outcomes) = node_with_table(3);
     fixture.advance_ms(2_000);
     assert_eq!(checked_row_count(&fixture), Some(2));
-    fixture.directory_verdict = Some(DataDirVerdict::Rejected);
+    fixture.directory_verdict = Some(DataDirCheckResult::Rejected);
     put(&mut fixture, "c");
     fixture.hold_disk_completions();
     fixture.advance_ms(2_500);

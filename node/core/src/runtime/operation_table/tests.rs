@@ -18,13 +18,13 @@ struct CountingOp {
 }
 
 impl Operation for CountingOp {
-    fn step(&mut self, _: &mut Cx<'_>, _: Input) -> Flow {
+    fn step(&mut self, _: &mut Cx<'_>, _: Input) -> StepOutcome {
         self.inputs += 1;
         self.wait_for_next_timeout()
     }
 
-    fn wait_for_next_timeout(&self) -> Flow {
-        Flow::WaitUntil(self.wake)
+    fn wait_for_next_timeout(&self) -> StepOutcome {
+        StepOutcome::WaitUntil(self.wake)
     }
 
     fn operation_flags(&self) -> OperationFlags {
@@ -143,7 +143,7 @@ fn finished_operation_is_removed_from_all_lookup_tables() {
     let (_, mut operations) = one_operation();
     assert_eq!(operations.handles_of_type::<CountingOp>(), [HANDLE].into());
     assert_eq!(operations.forwarded_request_count(), 1);
-    operations.reschedule_or_remove(HANDLE, Flow::Finished);
+    operations.reschedule_or_remove(HANDLE, StepOutcome::Finished);
     assert!(!operations.contains(HANDLE));
     assert_eq!(operations.next_timeout(), None);
     assert!(operations.handles_of_type::<CountingOp>().is_empty());
@@ -154,7 +154,7 @@ fn finished_operation_is_removed_from_all_lookup_tables() {
 #[test]
 fn write_cancelled_after_apply_is_still_replicated() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     let put = fixture.put(&key, |write| write.w = Some(3));
     fixture.cancel(put);
     assert!(
@@ -170,7 +170,7 @@ fn write_cancelled_after_apply_is_still_replicated() {
 #[test]
 fn write_cancelled_before_apply_stores_nothing() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     let put = fixture.put(&key, |write| write.retry = true);
     fixture.cancel(put);
     assert_eq!(fixture.error_code(put), "unavailable");
@@ -182,7 +182,7 @@ fn write_cancelled_before_apply_stores_nothing() {
 #[test]
 fn read_without_responses_fails_at_deadline() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     let get = fixture.get(&key, 3);
     fixture.advance_ms(4_900);
     assert!(fixture.reply_for(get).is_none());

@@ -11,7 +11,7 @@ use quorate_wire::Limit;
 
 use super::MergedRecordForRepair;
 use crate::{
-    effect::internal_message::{LocalResultNotice, RepairOutcome},
+    effect::internal_message::{LocalWorkResult, RepairOutcome},
     message::{Message, RpcId, WriteAck},
     model::{
         gc_epoch::GcEpoch,
@@ -80,9 +80,9 @@ fn sent_repairs(shared: &mut SharedState) -> Vec<(RpcId, usize)> {
 
 /// Returns the reads that were notified, each with whether its repair has succeeded.
 fn notified_readers(shared: &mut SharedState) -> Vec<(u64, bool)> {
-    let notices = std::iter::from_fn(|| shared.out.poll_local_result_notice());
+    let notices = std::iter::from_fn(|| shared.out.poll_local_work_result());
     let notified = notices.map(|(op, notice)| match notice {
-        LocalResultNotice::Repaired(RepairOutcome { rejection, .. }) => (op.0, rejection.is_none()),
+        LocalWorkResult::Repaired(RepairOutcome { rejection, .. }) => (op.0, rejection.is_none()),
         other => panic!("no repair: {other:?}"),
     });
     notified.collect()
@@ -240,7 +240,7 @@ fn unmergeable_read_repairs_notify_every_reader() {
         }
     }
     assert_eq!(
-        std::iter::from_fn(|| shared.out.poll_local_result_notice()).count(),
+        std::iter::from_fn(|| shared.out.poll_local_work_result()).count(),
         2
     );
 }

@@ -1,4 +1,4 @@
-//! Tests which replies a `Gather` counts, and when it resends requests.
+//! Tests which replies a `ScatterGather` counts, and when it resends requests.
 
 use super::*;
 use crate::{
@@ -15,9 +15,9 @@ const CALL: DiscardQuarantined = DiscardQuarantined { keys: Vec::new() };
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// Returns a round in which nodes 2 and 3 are pending.
-fn pending_round() -> (SharedState, Gather<DiscardQuarantined>) {
+fn pending_round() -> (SharedState, ScatterGather<DiscardQuarantined>) {
     let mut shared = shared_state(4);
-    let mut gather = Gather::new(OPERATION);
+    let mut gather = ScatterGather::new(OPERATION);
     gather.call_all(&mut shared.cx(), [node_id(2), node_id(3)], &CALL);
     gather.start_resend_timer(&shared.cx(), ResendTimer::new(PAUSE));
     assert_eq!(recipients(&mut shared), [node_id(2), node_id(3)]);
@@ -44,7 +44,7 @@ fn reply(from: usize, id: RpcId, count: u64) -> Reply {
 fn gather_ignores_duplicate_and_unrequested_replies() {
     let (mut shared, mut gather) = pending_round();
     for (from, count) in [(2, 7), (2, 8), (4, 9)] {
-        gather.record_reply(&mut shared.cx(), reply(from, gather.id, count));
+        gather.unpack_and_record_reply(&mut shared.cx(), reply(from, gather.id, count));
     }
     assert!(gather.pending_nodes().eq([node_id(3)]));
     assert_eq!(
@@ -66,14 +66,14 @@ fn gather_ignores_replies_from_earlier_rounds() {
     let (mut shared, mut gather) = pending_round();
     let cx = &mut shared.cx();
     let first = gather.id;
-    let secondary = Gather::<DiscardQuarantined>::new_with_separate_ids(OPERATION).id;
+    let secondary = ScatterGather::<DiscardQuarantined>::new_with_separate_rpc_ids(OPERATION).id;
     assert_eq!(OpHandle::from_rpc_id(secondary), OPERATION);
     for _ in 0..1_000 {
         gather.begin_next_round();
         gather.call(cx, node_id(2), CALL);
-        gather.record_reply(cx, reply(2, first, 1));
-        gather.record_reply(cx, reply(2, secondary, 2));
-        gather.record_reply(cx, reply(2, gather.id, 3));
+        gather.unpack_and_record_reply(cx, reply(2, first, 1));
+        gather.unpack_and_record_reply(cx, reply(2, secondary, 2));
+        gather.unpack_and_record_reply(cx, reply(2, gather.id, 3));
         assert_eq!(gather.response(node_id(2)), Some(&3));
         assert_eq!(OpHandle::from_rpc_id(gather.id), OPERATION);
     }
@@ -82,7 +82,7 @@ fn gather_ignores_replies_from_earlier_rounds() {
 #[test]
 fn gather_resends_with_backoff_until_response_is_recorded() {
     let (mut shared, mut gather) = pending_round();
-    gather.record_reply(&mut shared.cx(), reply(2, gather.id, 0));
+    gather.unpack_and_record_reply(&mut shared.cx(), reply(2, gather.id, 0));
     assert!(
         gather
             .unpack_awaited_reply(&mut shared.cx(), reply(3, gather.id, 0))
@@ -104,7 +104,7 @@ fn gather_resends_pending_call_after_stale_epoch() {
     for from in 2..=4 {
         let mut rejection = reply(from, gather.id, 0);
         rejection.body = ReplyBody::StaleEpoch;
-        gather.record_reply(&mut shared.cx(), rejection);
+        gather.unpack_and_record_reply(&mut shared.cx(), rejection);
     }
     assert_eq!(recipients(&mut shared), [node_id(3)]);
     assert!(!gather.is_complete());
@@ -117,13 +117,13 @@ fn gather_restart_cancels_calls_and_timer() {
     let deadline = now + 5 * PAUSE;
     assert_eq!(
         gather.wait_for_next_timeout(deadline),
-        Flow::WaitUntil(now + PAUSE)
+        StepOutcome::WaitUntil(now + PAUSE)
     );
     gather.begin_next_round();
     gather.resend(&mut shared.cx());
     assert_eq!(recipients(&mut shared), []);
     assert_eq!(
         gather.wait_for_next_timeout(deadline),
-        Flow::WaitUntil(deadline)
+        StepOutcome::WaitUntil(deadline)
     );
 }

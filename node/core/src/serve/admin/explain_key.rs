@@ -14,8 +14,8 @@ use crate::{
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        operation_table::{Flow, Input, Operation},
-        scatter_gather::Gather,
+        operation_table::{Input, Operation, StepOutcome},
+        scatter_gather::ScatterGather,
     },
     serve::to_version_with_conflicts,
     storage::{
@@ -31,8 +31,8 @@ pub(crate) struct ExplainOp {
     record_key: RecordKey,
     /// The owners in order of preference.
     owners: Vec<NodeId>,
-    records: Gather<Fetch>,
-    hints: Gather<FetchHints>,
+    records: ScatterGather<Fetch>,
+    hints: ScatterGather<FetchHints>,
     deadline: Instant,
 }
 
@@ -48,8 +48,8 @@ impl ExplainOp {
             origin,
             record_key: key.clone(),
             owners: cx.cluster.owners(&key),
-            records: Gather::new(handle),
-            hints: Gather::new_with_separate_ids(handle),
+            records: ScatterGather::new(handle),
+            hints: ScatterGather::new_with_separate_rpc_ids(handle),
             deadline: deadline.min(cx.now.mono + cx.limits.status_wait),
         };
         // Ask for no values: the report shows only the versions.
@@ -126,12 +126,12 @@ impl ExplainOp {
 }
 
 impl Operation for ExplainOp {
-    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> StepOutcome {
         match input {
             Input::Reply(reply) if self.hints.is_current_rpc(reply.id) => {
-                self.hints.record_reply(cx, reply);
+                self.hints.unpack_and_record_reply(cx, reply);
             }
-            Input::Reply(reply) => self.records.record_reply(cx, reply),
+            Input::Reply(reply) => self.records.unpack_and_record_reply(cx, reply),
             Input::Notice(_)
             | Input::Timeout
             | Input::Cancel
@@ -146,11 +146,11 @@ impl Operation for ExplainOp {
         if expects_more && cx.now.mono < self.deadline {
             return self.wait_for_next_timeout();
         }
-        cx.finish_with(self.origin, Response::Explained(self.build_explanation(cx)))
+        cx.finish_with_response(self.origin, Response::Explained(self.build_explanation(cx)))
     }
 
-    fn wait_for_next_timeout(&self) -> Flow {
-        Flow::WaitUntil(self.deadline)
+    fn wait_for_next_timeout(&self) -> StepOutcome {
+        StepOutcome::WaitUntil(self.deadline)
     }
 }
 
@@ -200,7 +200,7 @@ fn client_versions(version_set: Option<&VersionSet>) -> Vec<Version> {
         return Vec::new();
     };
     // Show the value of a computed version, such as a counter's, because its dot identifies no write.
-    let with_value = set.rules().has_computed_value();
+    let with_value = set.mode_behavior().has_computed_value();
     set.siblings()
         .map(|(dot, sibling)| to_version_with_conflicts(set, dot, sibling, with_value))
         .collect()

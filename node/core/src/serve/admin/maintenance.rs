@@ -18,26 +18,26 @@ use quorate_wire::{
 
 use self::verify::VerifyOp;
 use crate::{
-    cluster::hybrid_clock::unknown_time_error,
+    cluster::hybrid_clock::cluster_time_unknown_error,
     message::{
         anti_entropy::AskRoots,
         maintenance::{
             AcceptDataLoss, AskCompaction, AskScrub, AskSlowLog, DiscardQuarantined, Drain,
             LOST_RANGES_MAX, QUARANTINE_ITEMS_MAX,
         },
-        rpc::{AskTopKeys, Call, CountHints},
+        rpc::{AskTopKeys, CountHints, RpcRequest},
     },
     model::format_gate::LOST_RANGE_REPORTS_GATE,
     runtime::{
         context::{Cx, Origin},
         poll_nodes::poll_nodes,
-        scatter_gather::Gather,
+        scatter_gather::ScatterGather,
     },
     serve::{admin::status, validate::invalid_argument_error},
 };
 
 /// Starts the operation that serves a maintenance request.
-pub(crate) fn begin(
+pub(crate) fn start_maintenance_request(
     cx: &mut Cx<'_>,
     origin: Origin,
     request: WithTimeout<MaintenanceRequest>,
@@ -82,7 +82,8 @@ pub(crate) fn begin(
         MaintenanceRequest::Quarantine { node, after } => {
             let node = find_node_by_name(cx, &node)?;
             // The listing shows each value's remaining time to live, which needs the cluster's time.
-            cx.cluster_time_ms().ok_or_else(unknown_time_error)?;
+            cx.cluster_time_ms()
+                .ok_or_else(cluster_time_unknown_error)?;
             let call = quarantine_listing::page_request(after.unwrap_or_default());
             let report = quarantine_listing::build_listing_response;
             call_node(cx, origin, node, &call, deadline, report);
@@ -192,7 +193,7 @@ fn find_node_by_name(cx: &Cx<'_>, name: &str) -> Result<NodeId, ErrorBody> {
 }
 
 /// Makes a call to one node. The request fails if that node does not respond, or `report` returns `None`.
-fn call_node<C: Call + Clone>(
+fn call_node<C: RpcRequest + Clone>(
     cx: &mut Cx<'_>,
     origin: Origin,
     node: NodeId,
@@ -215,7 +216,7 @@ fn call_node<C: Call + Clone>(
     });
 }
 
-fn report_compactions(cx: &Cx<'_>, responses: &Gather<AskCompaction>) -> Response {
+fn report_compactions(cx: &Cx<'_>, responses: &ScatterGather<AskCompaction>) -> Response {
     let row = |node| CompactionStatus {
         node: cx.cluster.node_name(node),
         silent: !responses.has_responded(node),
@@ -226,7 +227,7 @@ fn report_compactions(cx: &Cx<'_>, responses: &Gather<AskCompaction>) -> Respons
     Response::Maintenance(MaintenanceReply::Compact(rows))
 }
 
-fn report_scrubs(cx: &Cx<'_>, responses: &Gather<AskScrub>) -> Response {
+fn report_scrubs(cx: &Cx<'_>, responses: &ScatterGather<AskScrub>) -> Response {
     let row = |node| {
         let progress = responses.response(node).copied().unwrap_or_default();
         ScrubStatus {

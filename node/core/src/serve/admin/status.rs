@@ -11,12 +11,12 @@ use crate::{
     runtime::{
         context::{Cx, Origin},
         poll_nodes::poll_nodes,
-        scatter_gather::Gather,
+        scatter_gather::ScatterGather,
     },
 };
 
 /// Starts polling the members for their status.
-pub(crate) fn begin(cx: &mut Cx<'_>, origin: Origin) {
+pub(crate) fn start_status_poll(cx: &mut Cx<'_>, origin: Origin) {
     let mut members = admitted_members(cx.cluster);
     let former = recently_departed(cx.cluster).map(|member| member.id);
     members.extend(
@@ -33,7 +33,7 @@ pub(crate) fn begin(cx: &mut Cx<'_>, origin: Origin) {
     );
 }
 
-fn respond_with_status(cx: &Cx<'_>, responses: &Gather<AskStatus>) -> Response {
+fn respond_with_status(cx: &Cx<'_>, responses: &ScatterGather<AskStatus>) -> Response {
     let mut status = build_cluster_status(cx.cluster, &|node| responses.response(node).cloned());
     for node in &mut status.nodes {
         node.owned_millionths = ownership_ppm(cx.cluster, NodeId::from_name(&node.name));
@@ -53,11 +53,11 @@ pub(crate) fn locally_known_status(cluster: &Cluster, own: &NodeStatus) -> Clust
         let is_reachable = cluster.is_up(node)
             && cluster.can_reach(node)
             && !unreachable.contains(&node)
-            && !cluster.has_departed(node);
+            && !cluster.is_former_member(node);
         // In a large cluster, only the reports of gossip neighbours are current.
         let blocker = cluster
             .ring_change_blocker(node)
-            .filter(|_| cluster.pushes_updates_to(node));
+            .filter(|_| cluster.should_push_state_changes_to(node));
         is_reachable.then(|| NodeStatus {
             version: Some(String::new()),
             conditions: Vec::from_iter(blocker.map(|kind| NodeCondition {
@@ -136,9 +136,9 @@ fn build_cluster_status(
         cluster_id: format!("{:032x}", cluster.id),
         epoch: cluster.ring.epoch().get(),
         ring_state: cluster.config.phase,
-        departed: departed_but_running(cluster, report_of, &nodes),
+        departed: running_former_members(cluster, report_of, &nodes),
         nodes,
-        under_replicated: cluster.catalogue.under_replicated(&cluster.ring),
+        under_replicated: cluster.catalogue.under_replicated_buckets(&cluster.ring),
     }
 }
 
@@ -149,7 +149,7 @@ pub(crate) fn recently_departed(cluster: &Cluster) -> impl Iterator<Item = &Memb
 }
 
 /// Returns the former members that are known to be running, except those in `listed`.
-fn departed_but_running(
+fn running_former_members(
     cluster: &Cluster,
     report_of: &dyn Fn(NodeId) -> Option<NodeStatus>,
     listed: &[NodeStatus],
@@ -166,7 +166,7 @@ fn departed_but_running(
         if is_running && listed.iter().all(|row| row.name != member.name) {
             rows.push(NodeStatus {
                 name: member.name.clone(),
-                address: cluster.with_current_address(member).address,
+                address: cluster.member_with_current_address(member).address,
                 zone: member.zone.clone(),
                 state: NodeState::Leaving,
                 conditions: Vec::from_iter(cluster.non_member_health_condition(member.id)),
@@ -190,7 +190,7 @@ pub(crate) fn members(cluster: &Cluster) -> Vec<Member> {
     let all: LiteMap<NodeId, &Member> = all.map(|member| (member.id, member)).collect();
     all.values()
         .copied()
-        .map(|member| cluster.with_current_address(member))
+        .map(|member| cluster.member_with_current_address(member))
         .collect()
 }
 

@@ -10,8 +10,8 @@ use crate::{
         change_feed::LogPage,
         range_read::{PageExtra, RangePage, ReadRange, Row},
     },
-    model::{key::next_store_key, quorum::Nodes},
-    runtime::scatter_gather::Gather,
+    model::{key::store_key_successor, quorum::Nodes},
+    runtime::scatter_gather::ScatterGather,
     serve::range_read::merge_pages::MergedPages,
     storage::{RecordKey, change_log::LoggedChange, scan::ScanOrder},
 };
@@ -35,7 +35,10 @@ impl ChangesFromMember {
 
 /// Converts a row of the initial snapshot to a log entry, so that both are handled alike.
 fn row_as_log_entry(row: &Row) -> Option<LoggedChange> {
-    Some(LoggedChange(RecordKey::parse(&row.key)?, row.digest?))
+    Some(LoggedChange(
+        RecordKey::parse_store_key(&row.key)?,
+        row.digest?,
+    ))
 }
 
 /// A changed record that must be read for the feed.
@@ -60,7 +63,7 @@ impl ChangedKeys {
     /// Interleaves the entries of all logs and the snapshot rows, so that even a short page advances each
     /// source. Snapshot rows are used only up to the lowest key at which any member's scan stopped.
     pub(super) fn from_responses(
-        members: &Gather<ReadRange, ChangesFromMember>,
+        members: &ScatterGather<ReadRange, ChangesFromMember>,
         delivered: &BTreeSet<u64>,
     ) -> Self {
         let mut queues: Vec<Vec<(NodeId, LoggedChange)>> = Vec::new();
@@ -131,7 +134,11 @@ impl ChangedKeys {
         let mut listed = response.listing.rows.iter().filter_map(row_as_log_entry);
         log.snapshot_key = match listed.find(|change| !is_passed(change)) {
             Some(LoggedChange(key, _)) => Some(key.store_key()),
-            None => response.listing.last_key.as_deref().map(next_store_key),
+            None => response
+                .listing
+                .last_key
+                .as_deref()
+                .map(store_key_successor),
         };
         log.directory = Some(response.log.directory);
         let is_at_head = is_all_passed && response.log.is_head && log.snapshot_key.is_none();

@@ -81,7 +81,7 @@ pub(crate) fn data_directory_hash(uuid: NodeUuid) -> u64 {
 }
 
 /// Returns the error that makes a consumer discard its cursor and restart the feed.
-pub(super) fn resync_error(why: &str) -> ErrorBody {
+pub(super) fn resync_required_error(why: &str) -> ErrorBody {
     let message =
         format!("changes may be missing, because {why}. Discard the cursor and restart the feed");
     ErrorBody::new(ErrorCode::Resync, message)
@@ -162,7 +162,7 @@ impl FeedCursor {
         let mut cursor = Self {
             interest,
             incarnation: cluster.catalogue.cluster_incarnation(),
-            last_forced_epoch: cluster.catalogue.last_forced_epoch(),
+            last_forced_epoch: cluster.catalogue.last_forced_ring_change_epoch(),
             feed_starts: bucket.info.feed_starts,
             has_unlogged_copies: bucket.info.feed_starts > 0
                 && cluster.config.phase == Phase::Moving,
@@ -170,7 +170,7 @@ impl FeedCursor {
                 .site_serving_local_clients(&bucket.info)
                 .map(str::to_owned),
             epoch: cluster.config.epoch,
-            retired_dirs_max: retired_directories_max(cluster, bucket),
+            retired_dirs_max: retired_dirs_resync_threshold(cluster, bucket),
             stage: if from_now {
                 FeedStage::Behind
             } else {
@@ -199,7 +199,7 @@ impl FeedCursor {
     }
 
     /// Updates the cursor to this node's configuration epoch. Fails if the consumer must resync or retry.
-    pub(super) fn update_to_epoch(
+    pub(super) fn update_to_config_epoch(
         &mut self,
         cluster: &Cluster,
         bucket: &Bucket,
@@ -207,11 +207,13 @@ impl FeedCursor {
         let config = &cluster.config;
         // Do these two checks first: this node may never reach such a cursor's epoch, so retries are futile.
         if self.incarnation != cluster.catalogue.cluster_incarnation() {
-            return Err(resync_error("the cursor belongs to another cluster"));
+            return Err(resync_required_error(
+                "the cursor belongs to another cluster",
+            ));
         }
-        let last_forced_epoch = cluster.catalogue.last_forced_epoch();
+        let last_forced_epoch = cluster.catalogue.last_forced_ring_change_epoch();
         if self.last_forced_epoch < last_forced_epoch && last_forced_epoch <= self.epoch {
-            return Err(resync_error(
+            return Err(resync_required_error(
                 "a forced ring change removed the nodes that issued the cursor",
             ));
         }
@@ -221,12 +223,12 @@ impl FeedCursor {
             return Err(ErrorBody::new(ErrorCode::Unavailable, message));
         }
         if bucket.id != self.interest.bucket {
-            return Err(resync_error(
+            return Err(resync_required_error(
                 "the bucket was dropped and recreated, or swapped",
             ));
         }
         if bucket.info.feed_starts != self.feed_starts {
-            return Err(resync_error(
+            return Err(resync_required_error(
                 "the feed was turned off and on again, or the bucket was rolled back",
             ));
         }
@@ -234,7 +236,7 @@ impl FeedCursor {
         if let Some(site) =
             site.filter(|_| site != cluster.site_serving_local_clients(&bucket.info))
         {
-            return Err(resync_error(&format!(
+            return Err(resync_required_error(&format!(
                 "the cursor belongs to site {site}, but this node does not read the bucket from \
                  that site"
             )));
@@ -242,7 +244,7 @@ impl FeedCursor {
         let mut followed = (config.history.iter())
             .filter(|(name, _)| site.is_none_or(|site| site == name.as_str()));
         if followed.any(|(_, history)| self.epoch < history.vacated_epoch) {
-            return Err(resync_error(
+            return Err(resync_required_error(
                 "a placement change removed replicas from the site after the cursor was issued",
             ));
         }
@@ -250,9 +252,9 @@ impl FeedCursor {
         // The bucket may have fewer replicas now.
         self.retired_dirs_max = self
             .retired_dirs_max
-            .min(retired_directories_max(cluster, bucket));
+            .min(retired_dirs_resync_threshold(cluster, bucket));
         if config.retired_data_dir_count(site) >= self.retired_dirs_max {
-            return Err(resync_error(
+            return Err(resync_required_error(
                 "too many nodes have left or lost their disks since the cursor was last up to date",
             ));
         }
@@ -315,7 +317,7 @@ impl FeedCursor {
         let is_stable = config.phase == Phase::Stable
             && self.logs.len() == self.members_with_followed_logs(cluster).count();
         if is_stable && self.logs.iter().all(|log| log.is_caught_up) {
-            self.retired_dirs_max = retired_directories_max(cluster, bucket);
+            self.retired_dirs_max = retired_dirs_resync_threshold(cluster, bucket);
         }
     }
 
@@ -331,7 +333,7 @@ impl FeedCursor {
 
 /// Returns the retired directory count that forces a resync. A majority read's result is on at least half of
 /// the owners, so losing that many unread logs could hide it.
-fn retired_directories_max(cluster: &Cluster, bucket: &Bucket) -> u64 {
+fn retired_dirs_resync_threshold(cluster: &Cluster, bucket: &Bucket) -> u64 {
     let half = cluster.partition_quorum(&bucket.info, Partition(0), Threshold::Half);
     cluster
         .config

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use crate::{
     cluster::Cluster,
-    model::key::{next_store_key, prefix_upper_bound},
+    model::key::{prefix_upper_bound, store_key_successor},
     replica::{CompletedRecordWrite, PendingRecordWrite},
     runtime::{
         context::Cx,
@@ -25,8 +25,8 @@ use crate::{
     },
 };
 
-const PAGE_ITEMS: usize = 4_096;
-const PAGE_BYTES: usize = 256 << 10;
+const MAINTENANCE_SCAN_ENTRIES_MAX: usize = 4_096;
+const MAINTENANCE_SCAN_BYTES_MAX: usize = 256 << 10;
 /// The pause between two checks of the age and size of the logs.
 const TRIM_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -189,7 +189,7 @@ impl DerivedTable for FeedLogs {
                 self.trimmed_up_to.insert(bucket, last);
                 // Pause after a small trim, so that a steady trickle of old entries does not cost a sync
                 // each.
-                if bytes < PAGE_BYTES / 2 {
+                if bytes < MAINTENANCE_SCAN_BYTES_MAX / 2 {
                     pause
                 } else {
                     self.next_count_or_trim_step(cx)
@@ -283,7 +283,7 @@ impl FeedLogs {
         let largest = all_stats
             .clone()
             .max_by_key(|(_, stats)| stats.bytes)
-            .filter(|_| self.excess_bytes(cx) > 0);
+            .filter(|_| self.bytes_over_size_limit(cx) > 0);
         // Trim the most overdue log first. A busy log always has an expired entry, and could starve others.
         let old = all_stats
             .filter(|(bucket, stats)| {
@@ -311,7 +311,7 @@ impl FeedLogs {
     }
 
     /// Returns by how many bytes the logs are too large.
-    fn excess_bytes(&self, cx: &Cx<'_>) -> usize {
+    fn bytes_over_size_limit(&self, cx: &Cx<'_>) -> usize {
         self.size_and_oldest_time()
             .0
             .saturating_sub(cx.limits.feed_bytes_max)
@@ -332,7 +332,12 @@ impl FeedLogs {
         self.work = Some(work);
         NextMaintenanceStep::Scan(
             Table::Feed,
-            ScanBounds::new(from, end, PAGE_ITEMS, PAGE_BYTES),
+            ScanBounds::new(
+                from,
+                end,
+                MAINTENANCE_SCAN_ENTRIES_MAX,
+                MAINTENANCE_SCAN_BYTES_MAX,
+            ),
         )
     }
 
@@ -360,7 +365,7 @@ impl FeedLogs {
         self.count_from = page
             .last()
             .filter(|_| more)
-            .map(|(last, _)| next_store_key(last));
+            .map(|(last, _)| store_key_successor(last));
         NextMaintenanceStep::Wait(TRIM_INTERVAL / 100)
     }
 
@@ -377,7 +382,7 @@ impl FeedLogs {
         let mut bytes = 0;
         let mut last = None;
         let mut first_kept_ms = None;
-        let excess = self.excess_bytes(cx);
+        let excess = self.bytes_over_size_limit(cx);
         for (key, value) in page {
             let at_ms = LogEntry::parse(key, value).map_or(0, |entry| entry.at_ms);
             let position = LogPosition::parse(key).map(|(_, position)| position);

@@ -8,7 +8,7 @@ use crate::{
         change_feed::{LogPage, LogRequest},
         range_read::{PAGE_BYTES, PageRejection},
     },
-    model::key::next_store_key,
+    model::key::store_key_successor,
     runtime::context::Cx,
     storage::{ScanBounds, change_log::LogEntry},
 };
@@ -20,7 +20,7 @@ pub(crate) fn empty_page_at_head(
     request: &LogRequest,
 ) -> Result<LogPage, PageRejection> {
     Ok(LogPage {
-        directory: data_directory_hash(cx.replica.identity().uuid),
+        directory: data_directory_hash(cx.replica.data_dir_identity().uuid),
         entries: Vec::new(),
         read_up_to: logs
             .readable_head_position(request.interest.bucket)
@@ -44,8 +44,8 @@ pub(crate) fn scan_bounds(
         .after
         .filter(|after| *after < head && logs.may_have_entries_after(bucket, *after));
     Ok(after.map(|after| {
-        let start = next_store_key(&after.store_key(bucket));
-        let end = next_store_key(&head.store_key(bucket));
+        let start = store_key_successor(&after.store_key(bucket));
+        let end = store_key_successor(&head.store_key(bucket));
         ScanBounds {
             is_urgent: true,
             ..ScanBounds::new(start, end, limit, PAGE_BYTES)

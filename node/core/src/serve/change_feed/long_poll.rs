@@ -28,7 +28,7 @@ use super::{
 };
 use crate::{
     cluster::buckets::Bucket,
-    effect::internal_message::LocalResultNotice,
+    effect::internal_message::LocalWorkResult,
     message::change_feed::{KeyPrefixHash, WatchRequest, WatchScope},
     model::{
         quorum::Threshold,
@@ -37,8 +37,8 @@ use crate::{
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        operation_table::{Flow, Input, Operation, OperationFlags, Reply, cancelled_error},
-        scatter_gather::Gather,
+        operation_table::{Input, Operation, OperationFlags, Reply, StepOutcome, cancelled_error},
+        scatter_gather::ScatterGather,
     },
     serve::{
         get,
@@ -52,9 +52,9 @@ use crate::{
 /// busy collection may cause constant notifications.
 const REREAD_BACKOFF_MAX: Duration = Duration::from_millis(100);
 /// The maximum wait of one request. The next request reads again, which catches any missed notification.
-const LONG_WAIT_MS_MAX: u32 = 60_000;
+const POLL_WAIT_MS_MAX: u32 = 60_000;
 /// Renewals fall on multiples of this time, so that those of many waiters share packets.
-const RENEWAL_ALIGNMENT: Duration = Duration::from_millis(500);
+const WATCH_RENEWAL_GRANULARITY: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, Debug)]
 enum LongPollPhase {
@@ -99,7 +99,7 @@ pub(crate) struct LongPollOp {
     /// The causal context that the caller last saw. `None` if it is from another bucket or cluster.
     seen_context: Option<Context>,
     /// The watch requests sent to the key's owners, and their confirmations.
-    watches: Gather<WatchRequest>,
+    watches: ScatterGather<WatchRequest>,
     /// The number of watch-and-read rounds so far.
     rounds: u8,
     is_notified: bool,
@@ -159,7 +159,7 @@ impl LongPollOp {
             None => Some(Context::default()),
         };
         let deadline = cx.cluster.request_deadline(request.timeout_ms);
-        let until = long_poll_deadline(cx, request.wait_ms.min(LONG_WAIT_MS_MAX), deadline);
+        let until = long_poll_deadline(cx, request.wait_ms.min(POLL_WAIT_MS_MAX), deadline);
         // Exclude the waiting time, so that a long poll's reads do not wait long for unresponsive replicas.
         let waiting = Duration::from_millis(request.wait_ms.into());
         let read_timeout = deadline
@@ -176,7 +176,7 @@ impl LongPollOp {
             watched: request.watched,
             record_key,
             seen_context: known,
-            watches: Gather::new(handle),
+            watches: ScatterGather::new(handle),
             rounds: 0,
             is_notified: false,
             next_round_at: cx.now.mono,
@@ -218,7 +218,7 @@ impl LongPollOp {
     }
 
     /// Renews the watches without a read, unless a change could go unnotified; then reads again or ends.
-    fn renew_watches(&mut self, cx: &mut Cx<'_>, wake: Instant) -> Flow {
+    fn renew_watches(&mut self, cx: &mut Cx<'_>, wake: Instant) -> StepOutcome {
         let now = cx.now.mono;
         if cx
             .cluster
@@ -228,17 +228,17 @@ impl LongPollOp {
             || self.is_in_minority_partition(cx)
         {
             self.wait_until = now;
-            return self.sleep_until(cx, now);
+            return self.sleep_or_reply_at_deadline(cx, now);
         }
         let majority = cx
             .cluster
-            .local_client_quorum(&self.record_key, Threshold::Majority);
+            .quorum_for_local_clients(&self.record_key, Threshold::Majority);
         let is_watched = self.watches.meets_quorum(&majority);
         // Poll instead if a remote site is read or a value may expire: neither causes a notification.
         let is_remote =
             matches!(&self.watched, WatchedRead::Key { get, .. } if get.sites.is_some());
         if !is_watched || is_remote || wake < self.wait_until {
-            return self.sleep_until(cx, now);
+            return self.sleep_or_reply_at_deadline(cx, now);
         }
         let owners =
             cx.reachable_by_latency(&cx.cluster.owners_serving_this_site(&self.record_key));
@@ -257,8 +257,9 @@ impl LongPollOp {
         self.watches.take_responses();
         let latest = cx.now.mono + RENEWAL_INTERVAL;
         self.renew_at = if latest < self.wait_until {
-            let steps = latest.since(Instant::START).as_millis() / RENEWAL_ALIGNMENT.as_millis();
-            Instant::START + RENEWAL_ALIGNMENT * u32::try_from(steps).unwrap_or(u32::MAX)
+            let steps =
+                latest.since(Instant::START).as_millis() / WATCH_RENEWAL_GRANULARITY.as_millis();
+            Instant::START + WATCH_RENEWAL_GRANULARITY * u32::try_from(steps).unwrap_or(u32::MAX)
         } else {
             self.wait_until
         };
@@ -287,17 +288,17 @@ impl LongPollOp {
         Some(KeyPrefixHash::hash_prefix(&prefix, length))
     }
 
-    fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
+    fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> StepOutcome {
         if self.watches.is_current_rpc(reply.id) && is_notification(&reply) {
             return self.on_change_notified(cx);
         }
-        self.watches.record_reply(cx, reply);
+        self.watches.unpack_and_record_reply(cx, reply);
         if !matches!(self.phase, LongPollPhase::Watching(_)) {
             return self.wait_for_next_timeout();
         }
         let majority = cx
             .cluster
-            .local_client_quorum(&self.record_key, Threshold::Majority);
+            .quorum_for_local_clients(&self.record_key, Threshold::Majority);
         let has_confirmed = |node| self.watches.has_responded(node);
         let is_enough = majority.is_met(has_confirmed)
             || majority
@@ -310,7 +311,7 @@ impl LongPollOp {
         }
     }
 
-    fn begin_read(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn begin_read(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         self.phase = LongPollPhase::Reading;
         self.examined = 0;
         self.soft_deadline = cx.now.mono + self.deadline.since(cx.now.mono) / 4 * 3;
@@ -318,7 +319,7 @@ impl LongPollOp {
     }
 
     /// Starts the read, or continues it after the incomplete page `short`.
-    fn spawn_read(&self, cx: &mut Cx<'_>, short: Option<QueryReply>) -> Flow {
+    fn spawn_read(&self, cx: &mut Cx<'_>, short: Option<QueryReply>) -> StepOutcome {
         let origin = Origin::Query {
             query: self.handle,
             number: 0,
@@ -375,7 +376,7 @@ impl LongPollOp {
         is_same.then(|| got.siblings.iter().collect())
     }
 
-    fn on_query_page(&mut self, cx: &mut Cx<'_>, mut page: QueryReply) -> Flow {
+    fn on_query_page(&mut self, cx: &mut Cx<'_>, mut page: QueryReply) -> StepOutcome {
         self.examined = self.examined.saturating_add(page.examined);
         page.examined = self.examined;
         let is_partial = matches!(&self.watched, WatchedRead::Items { query, .. }
@@ -390,7 +391,7 @@ impl LongPollOp {
         }
     }
 
-    fn finish_if_changed(&mut self, cx: &mut Cx<'_>, response: Response) -> Flow {
+    fn finish_if_changed(&mut self, cx: &mut Cx<'_>, response: Response) -> StepOutcome {
         let Some(values) = self.values_if_unchanged(cx, &response) else {
             return self.release_permit_and_reply(cx, response);
         };
@@ -410,11 +411,11 @@ impl LongPollOp {
         } else {
             self.next_round_at.max(cx.now.mono + left)
         };
-        self.sleep_until(cx, wake)
+        self.sleep_or_reply_at_deadline(cx, wake)
     }
 
     /// Schedules the next round for `wake`, or responds if the waiting time is over.
-    fn sleep_until(&mut self, cx: &mut Cx<'_>, wake: Instant) -> Flow {
+    fn sleep_or_reply_at_deadline(&mut self, cx: &mut Cx<'_>, wake: Instant) -> StepOutcome {
         if self.wait_until <= cx.now.mono {
             if self.is_long_poll && self.is_in_minority_partition(cx) {
                 let message = format!(
@@ -438,31 +439,33 @@ impl LongPollOp {
 
     /// True if most owners are unreachable. In a tie, true unless a majority of the members is reachable.
     fn is_in_minority_partition(&self, cx: &Cx<'_>) -> bool {
-        let needed = if cx.cluster.reaches_majority() {
+        let needed = if cx.cluster.can_reach_majority() {
             Threshold::Half
         } else {
             Threshold::Majority
         };
-        let quorum = cx.cluster.local_client_quorum(&self.record_key, needed);
+        let quorum = cx
+            .cluster
+            .quorum_for_local_clients(&self.record_key, needed);
         !quorum.is_met(|node| cx.cluster.can_reach(node))
     }
 
-    fn on_change_notified(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn on_change_notified(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         self.is_notified = true;
         match self.phase {
-            LongPollPhase::Sleeping(_) => self.sleep_until(cx, self.next_round_at),
+            LongPollPhase::Sleeping(_) => self.sleep_or_reply_at_deadline(cx, self.next_round_at),
             LongPollPhase::Queued(_) | LongPollPhase::Watching(_) | LongPollPhase::Reading => {
                 self.wait_for_next_timeout()
             }
         }
     }
 
-    fn release_permit_and_reply(&self, cx: &mut Cx<'_>, response: Response) -> Flow {
+    fn release_permit_and_reply(&self, cx: &mut Cx<'_>, response: Response) -> StepOutcome {
         cx.wake_permits.release(self.handle);
-        cx.finish_with(self.origin, response)
+        cx.finish_with_response(self.origin, response)
     }
 
-    fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn on_timeout(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         match self.phase {
             LongPollPhase::Queued(_) => {
                 let error = report_permit_timeout(cx);
@@ -473,7 +476,7 @@ impl LongPollOp {
                 self.release_permit_and_reply(cx, Response::Error(cancelled_error()))
             }
             LongPollPhase::Sleeping(wake) if cx.now.mono < wake => self.renew_watches(cx, wake),
-            LongPollPhase::Sleeping(wake) => self.sleep_until(cx, wake),
+            LongPollPhase::Sleeping(wake) => self.sleep_or_reply_at_deadline(cx, wake),
         }
     }
 }
@@ -499,16 +502,16 @@ fn common_prefix(range: &QueryRange) -> Option<&[u8]> {
 }
 
 impl Operation for LongPollOp {
-    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> StepOutcome {
         match input {
             Input::Reply(reply) => self.on_reply(cx, reply),
-            Input::Notice(LocalResultNotice::ReadResponse(_, response)) => {
+            Input::Notice(LocalWorkResult::ReadResponse(_, response)) => {
                 if let Response::Query(page) = *response {
                     return self.on_query_page(cx, page);
                 }
                 self.finish_if_changed(cx, *response)
             }
-            Input::Notice(LocalResultNotice::ReadPermit)
+            Input::Notice(LocalWorkResult::ReadPermit)
                 if matches!(self.phase, LongPollPhase::Queued(_)) =>
             {
                 self.register_watches(cx);
@@ -533,8 +536,8 @@ impl Operation for LongPollOp {
         }
     }
 
-    fn wait_for_next_timeout(&self) -> Flow {
-        Flow::WaitUntil(match self.phase {
+    fn wait_for_next_timeout(&self) -> StepOutcome {
+        StepOutcome::WaitUntil(match self.phase {
             LongPollPhase::Queued(at) | LongPollPhase::Watching(at) => at,
             LongPollPhase::Sleeping(at) => at.min(self.renew_at),
             // Let the read time out first, because its error is more specific.
@@ -545,7 +548,7 @@ impl Operation for LongPollOp {
     fn operation_flags(&self) -> OperationFlags {
         OperationFlags {
             is_waiter: true,
-            ..OperationFlags::cancellable_by(self.origin)
+            ..OperationFlags::cancellable_by_origin(self.origin)
         }
     }
 }

@@ -17,12 +17,12 @@ use quorate_wire::{
 
 use super::{
     changed_keys::{ChangedKeys, ChangesFromMember},
-    cursor::{FeedCursor, FeedStage, LogCursor, resync_error},
+    cursor::{FeedCursor, FeedStage, LogCursor, resync_required_error},
     watchers::is_notification,
 };
 use crate::{
     cluster::buckets::Bucket,
-    effect::{internal_message::LocalResultNotice, observability_event::Event},
+    effect::{internal_message::LocalWorkResult, observability_event::Event},
     message::{
         change_feed::LogRequest,
         range_read::{PAGE_BYTES, PageRejection, RangeReadPurpose, ReadRange},
@@ -31,11 +31,11 @@ use crate::{
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        operation_table::{Flow, Input, Operation, OperationFlags, Reply},
+        operation_table::{Input, Operation, OperationFlags, Reply, StepOutcome},
         resend_timer::ResendTimer,
-        scatter_gather::Gather,
+        scatter_gather::ScatterGather,
     },
-    serve::{KEYS_PAGE_MAX, get, validate::invalid_argument_error},
+    serve::{KEYS_PER_PAGE_MAX, get, validate::invalid_argument_error},
     storage::scan::StoreRange,
 };
 
@@ -46,7 +46,7 @@ const PAGE_BYTES_MAX: usize = 4 * PAGE_BYTES;
 /// The time limit for each phase of a round: fetching the logs, and starting the reads.
 const PHASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause after a round that could not advance the cursor to the end of the logs.
-const STALL_BACKOFF: Duration = Duration::from_millis(250);
+const NO_PROGRESS_BACKOFF: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
 enum FeedPhase {
@@ -66,7 +66,7 @@ enum FeedPhase {
 
 /// One page of a feed, coordinated by this node.
 #[derive(Debug)]
-pub(crate) struct FeedOp {
+pub(crate) struct FeedPageOp {
     handle: OpHandle,
     origin: Origin,
     request: FeedRequest,
@@ -80,7 +80,7 @@ pub(crate) struct FeedOp {
     quorums: Arc<BTreeSet<Quorum>>,
     round_began: Instant,
     phase: FeedPhase,
-    members: Gather<ReadRange, ChangesFromMember>,
+    members: ScatterGather<ReadRange, ChangesFromMember>,
     changed: ChangedKeys,
     /// The sequence number of this round's first read. Responses to earlier reads are ignored.
     first_read_number: usize,
@@ -99,7 +99,7 @@ pub(super) fn long_poll_deadline(cx: &Cx<'_>, wait_ms: u32, deadline: Instant) -
 }
 
 /// Acquires one of the permits that limit concurrent reads by long polls. If none is free, queues the
-/// operation for a [`LocalResultNotice::ReadPermit`], and returns the deadline for that wait as the error.
+/// operation for a [`LocalWorkResult::ReadPermit`], and returns the deadline for that wait as the error.
 pub(super) fn acquire_read_permit(
     cx: &mut Cx<'_>,
     handle: OpHandle,
@@ -133,7 +133,7 @@ fn find_bucket_with_feed(cx: &Cx<'_>, name: &str) -> Result<Bucket, ErrorBody> {
     Ok(bucket)
 }
 
-impl FeedOp {
+impl FeedPageOp {
     /// Starts a page. Fails if the request is invalid, or its cursor can no longer be followed.
     pub(crate) fn start(
         cx: &mut Cx<'_>,
@@ -141,11 +141,11 @@ impl FeedOp {
         origin: Origin,
         request: FeedRequest,
     ) -> Result<Self, ErrorBody> {
-        if !(1..=KEYS_PAGE_MAX).contains(&request.limit)
+        if !(1..=KEYS_PER_PAGE_MAX).contains(&request.limit)
             || request.digests.len() > DIGESTS_PER_REQUEST_MAX
         {
             return Err(invalid_argument_error(format!(
-                "limit must be 1 to {KEYS_PAGE_MAX}, with at most {DIGESTS_PER_REQUEST_MAX} digests"
+                "limit must be 1 to {KEYS_PER_PAGE_MAX}, with at most {DIGESTS_PER_REQUEST_MAX} digests"
             )));
         }
         let bucket = find_bucket_with_feed(cx, &request.bucket)?;
@@ -166,7 +166,7 @@ impl FeedOp {
             quorums: Arc::default(),
             round_began: cx.now.mono,
             phase: FeedPhase::Paused(deadline),
-            members: Gather::new(handle),
+            members: ScatterGather::new(handle),
             changed: ChangedKeys::default(),
             first_read_number: 0,
             is_notified: false,
@@ -184,7 +184,8 @@ impl FeedOp {
         if self.is_first_round {
             self.cursor = FeedCursor::from_request(cx.cluster, &self.bucket, &self.request)?;
         }
-        self.cursor.update_to_epoch(cx.cluster, &self.bucket)?;
+        self.cursor
+            .update_to_config_epoch(cx.cluster, &self.bucket)?;
         let ring = &cx.cluster.ring;
         let interest = self.cursor.interest;
         let [first, last] = [interest.first, interest.last]
@@ -263,7 +264,7 @@ impl FeedOp {
         self.meets_all_quorums(|node| self.members.has_responded(node))
     }
 
-    fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
+    fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> StepOutcome {
         if self.members.is_current_rpc(reply.id) && is_notification(&reply) {
             return self.on_change_notified(cx);
         }
@@ -278,7 +279,7 @@ impl FeedOp {
                     "the feed log of {name} no longer has entries that this cursor has \
                          yet to read"
                 );
-                self.fail(cx, resync_error(&why))
+                self.fail(cx, resync_required_error(&why))
             }
             // Any other rejection is treated as no response, so the request is resent.
             Some((_, Err(_))) | None => self.wait_for_next_timeout(),
@@ -290,7 +291,7 @@ impl FeedOp {
         cx: &mut Cx<'_>,
         from: NodeId,
         response: ChangesFromMember,
-    ) -> Flow {
+    ) -> StepOutcome {
         let FeedPhase::FetchingLogs(until) = self.phase else {
             // The response is too late for this round, but any entries in it should trigger another round.
             return if response.log.entries.is_empty() {
@@ -310,7 +311,7 @@ impl FeedOp {
         if log.after.is_none() && !self.is_first_round {
             let name = cx.cluster.node_name(from);
             let why = format!("{name} was unresponsive or still joining when the snapshot began");
-            return self.fail(cx, resync_error(&why));
+            return self.fail(cx, resync_required_error(&why));
         }
         self.members.record_response(from, response);
         if self.awaited_members(cx).next().is_none() {
@@ -326,7 +327,7 @@ impl FeedOp {
         self.wait_for_next_timeout()
     }
 
-    fn begin_changed_key_reads(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn begin_changed_key_reads(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         if self.is_first_round && !self.has_majority_responded() {
             return self.fail_without_majority(cx);
         }
@@ -340,7 +341,7 @@ impl FeedOp {
     }
 
     /// Starts reads until the page is full. Ends the round when no read is in flight.
-    fn read_changed_keys(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn read_changed_keys(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         let FeedPhase::ReadingKeys {
             started,
             in_flight,
@@ -375,7 +376,7 @@ impl FeedOp {
         }
     }
 
-    fn on_key_read(&mut self, cx: &mut Cx<'_>, number: usize, response: Response) -> Flow {
+    fn on_key_read(&mut self, cx: &mut Cx<'_>, number: usize, response: Response) -> StepOutcome {
         let FeedPhase::ReadingKeys { in_flight, .. } = &mut self.phase else {
             return self.wait_for_next_timeout();
         };
@@ -397,7 +398,7 @@ impl FeedOp {
             // The first key is exempt from the page size limit, so that each page makes progress.
             changed.is_read = (at == 0 || self.page_bytes < PAGE_BYTES_MAX)
                 && cx
-                    .reserve_memory(&mut self.origin, change.estimated_size())
+                    .reserve_read_result_memory(&mut self.origin, change.estimated_size())
                     .is_ok();
             if changed.is_read && digest.is_none_or(|digest| self.delivered.insert(digest)) {
                 self.page_bytes += change.estimated_size();
@@ -409,7 +410,7 @@ impl FeedOp {
     }
 
     /// Advances the cursor. Then either responds, or continues until there is something to return.
-    fn advance_cursor_after_round(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn advance_cursor_after_round(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         let mut at_head = BTreeSet::new();
         let mut has_moved = false;
         for log in &mut self.cursor.logs {
@@ -471,7 +472,7 @@ impl FeedOp {
         } else {
             self.release_permit_and_pause(
                 cx,
-                now + STALL_BACKOFF.min(self.deadline.since(now) / 2),
+                now + NO_PROGRESS_BACKOFF.min(self.deadline.since(now) / 2),
             );
         }
         self.wait_for_next_timeout()
@@ -482,7 +483,7 @@ impl FeedOp {
         self.phase = FeedPhase::Paused(until);
     }
 
-    fn on_change_notified(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn on_change_notified(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         self.is_notified = true;
         if matches!(self.phase, FeedPhase::Paused(_))
             && self.page.current
@@ -502,17 +503,17 @@ impl FeedOp {
             .node_names(members.filter(|node| !self.members.has_responded(*node)))
     }
 
-    fn reply_with_page(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn reply_with_page(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         if self.page.stalled && self.page.changes.is_empty() && !self.page.snapshot_ends {
             return self.fail_without_majority(cx);
         }
         let mut page = std::mem::take(&mut self.page);
         page.cursor = self.cursor.encode(&self.request.bucket, &page.digests);
         cx.wake_permits.release(self.handle);
-        cx.finish_with(self.origin, Response::Feed(page))
+        cx.finish_with_response(self.origin, Response::Feed(page))
     }
 
-    fn fail_without_majority(&self, cx: &mut Cx<'_>) -> Flow {
+    fn fail_without_majority(&self, cx: &mut Cx<'_>) -> StepOutcome {
         let unresponsive = match &self.unresponsive_members(cx)[..] {
             [] => String::new(),
             names => format!(" (no response from {})", names.join(", ")),
@@ -525,17 +526,17 @@ impl FeedOp {
         self.fail(cx, ErrorBody::new(ErrorCode::Unavailable, message))
     }
 
-    fn fail(&self, cx: &mut Cx<'_>, error: ErrorBody) -> Flow {
+    fn fail(&self, cx: &mut Cx<'_>, error: ErrorBody) -> StepOutcome {
         cx.wake_permits.release(self.handle);
-        cx.fail_with(self.origin, error)
+        cx.finish_with_error(self.origin, error)
     }
 
-    fn fail_with_timeout(&self, cx: &mut Cx<'_>) -> Flow {
+    fn fail_with_timeout(&self, cx: &mut Cx<'_>) -> StepOutcome {
         let message = "timed out reading a page of the feed; try again";
         self.fail(cx, ErrorBody::new(ErrorCode::Unavailable, message))
     }
 
-    fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn on_timeout(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         let now = cx.now.mono;
         match self.phase {
             FeedPhase::Queued(_) => {
@@ -557,7 +558,7 @@ impl FeedOp {
     }
 
     /// Discards the partial page and restarts the round, because a page must be read within one epoch.
-    fn on_config_changed(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn on_config_changed(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         for digest in std::mem::take(&mut self.page).digests {
             self.delivered.remove(&digest);
         }
@@ -569,14 +570,14 @@ impl FeedOp {
     }
 }
 
-impl Operation for FeedOp {
-    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+impl Operation for FeedPageOp {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> StepOutcome {
         match input {
             Input::Reply(reply) => self.on_reply(cx, reply),
-            Input::Notice(LocalResultNotice::ReadResponse(number, response)) => {
+            Input::Notice(LocalWorkResult::ReadResponse(number, response)) => {
                 self.on_key_read(cx, number, *response)
             }
-            Input::Notice(LocalResultNotice::ReadPermit)
+            Input::Notice(LocalWorkResult::ReadPermit)
                 if matches!(self.phase, FeedPhase::Queued(_)) =>
             {
                 self.begin_round(cx);
@@ -589,18 +590,18 @@ impl Operation for FeedOp {
         }
     }
 
-    fn wait_for_next_timeout(&self) -> Flow {
+    fn wait_for_next_timeout(&self) -> StepOutcome {
         match self.phase {
             FeedPhase::FetchingLogs(until) => self.members.wait_for_next_timeout(until),
-            FeedPhase::ReadingKeys { .. } => Flow::WaitUntil(self.deadline),
-            FeedPhase::Queued(until) | FeedPhase::Paused(until) => Flow::WaitUntil(until),
+            FeedPhase::ReadingKeys { .. } => StepOutcome::WaitUntil(self.deadline),
+            FeedPhase::Queued(until) | FeedPhase::Paused(until) => StepOutcome::WaitUntil(until),
         }
     }
 
     fn operation_flags(&self) -> OperationFlags {
         OperationFlags {
             is_waiter: true,
-            ..OperationFlags::cancellable_by(self.origin)
+            ..OperationFlags::cancellable_by_origin(self.origin)
         }
     }
 }

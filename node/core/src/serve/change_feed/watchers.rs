@@ -26,7 +26,7 @@ use crate::{
 /// An operation that waits longer than this renews its watchers.
 pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_millis(WAIT_MS_MAX as u64);
 /// How long a watcher lives without renewal. Allows the renewal to be a second late.
-const LIFETIME: Duration = RENEWAL_INTERVAL.saturating_add(Duration::from_secs(1));
+const WATCHER_TTL: Duration = RENEWAL_INTERVAL.saturating_add(Duration::from_secs(1));
 
 /// The sort key of a watcher, chosen so that a write finds its watchers by range lookups. Among token ranges
 /// of the same width, those that contain a given token are adjacent.
@@ -141,7 +141,7 @@ impl Watchers {
     }
 
     fn insert(&mut self, now: Instant, key: WatcherKey, id: RpcId) {
-        let expires_at = now + LIFETIME;
+        let expires_at = now + WATCHER_TTL;
         if let Some(old) = self.all.insert(key, Watcher { id, expires_at }) {
             self.by_expiry.remove(&(old.expires_at, key));
         }
@@ -334,7 +334,7 @@ mod tests {
         watchers.insert(Instant::START, renewed, RpcId(1));
         watchers.insert(Instant::START, other, RpcId(2));
         watchers.insert(Instant::START + RENEWAL_INTERVAL, renewed, RpcId(1));
-        watchers.expire(Instant::START + LIFETIME);
+        watchers.expire(Instant::START + WATCHER_TTL);
         assert!(watchers.all.keys().eq([&renewed]));
     }
 }

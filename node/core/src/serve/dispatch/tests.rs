@@ -137,7 +137,7 @@ fn request_without_required_role_is_denied() {
 #[test]
 fn write_delayed_in_transit_reads_replicas_before_applying() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     let now = fixture.now.wall_ms;
     fixture.put(&key, |write| write.issued_ms = now - 100);
     assert_eq!(fetch_count(&mut fixture), 0);
@@ -187,7 +187,7 @@ fn node_without_cluster_time_rejects_only_ttl_writes() {
 #[test]
 fn low_disk_forwards_puts_but_coordinates_deletes() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     fixture.node.update_host_status(HostStatus {
         disk_low: true,
         ..HostStatus::default()
@@ -213,7 +213,7 @@ fn low_disk_forwards_puts_but_coordinates_deletes() {
 #[test]
 fn overload_error_names_exceeded_limit() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     fixture.hold_disk_completions();
     fixture.node.shared.cluster.limits.requests_max = 1;
     fixture.put(&key, |_| {});
@@ -228,7 +228,7 @@ fn overload_error_names_exceeded_limit() {
 #[test]
 fn drained_node_serves_peers_but_rejects_clients() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     let id = RpcId(1);
     let body = MaintenanceMessage::Drain(Drain { on: true });
     fixture.receive(2, Message::Maintenance { id, body });
@@ -247,7 +247,7 @@ fn drained_node_serves_peers_but_rejects_clients() {
 #[test]
 fn duplicated_forward_is_executed_once() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     forward_to_replica(&mut fixture, &key, GcEpoch::ZERO);
     forward_to_replica(&mut fixture, &key, GcEpoch::ZERO);
     assert_eq!(fixture.take_replicate_messages().len(), 2);
@@ -256,7 +256,7 @@ fn duplicated_forward_is_executed_once() {
 #[test]
 fn non_replica_rejects_forwarded_write() {
     let mut fixture = Fixture::new(5);
-    let key = fixture.key_by_ownership(false);
+    let key = fixture.find_owned_or_unowned_key(false);
     forward_to_replica(&mut fixture, &key, GcEpoch::ZERO);
     assert_eq!(
         stale_epoch_count(&mut fixture),
@@ -275,7 +275,7 @@ fn non_replica_rejects_forwarded_write() {
 #[test]
 fn forwarded_write_with_stale_gc_epoch_is_rejected() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     let slot = slot_of_token(record_key(&fixture.node.shared.cluster, &key).token);
     fixture
         .node

@@ -31,9 +31,9 @@ use quorate_wire::{BucketInfo, Cause, ErrorBody, ErrorCode, GetReply, Response};
 
 use self::replica_call::{FetchResult, FetchedCopy, ReadCall};
 use crate::{
-    cluster::{hybrid_clock::unknown_time_error, key_owners::QuorumSiteScope},
+    cluster::{hybrid_clock::cluster_time_unknown_error, key_owners::QuorumSiteScope},
     effect::{
-        internal_message::{LocalResultNotice, ReadOutcome, RepairFailure, RepairOutcome},
+        internal_message::{LocalWorkResult, ReadOutcome, RepairFailure, RepairOutcome},
         observability_event::Event,
     },
     message::fetch_record::Fetch,
@@ -46,18 +46,18 @@ use crate::{
     runtime::{
         context::{Cx, Origin},
         operation_table::{
-            ExclusiveKeyOperation, Flow, Input, Operation, OperationFlags, WatchedGcSlots,
+            ExclusiveKeyRole, Input, Operation, OperationFlags, StepOutcome, WatchedGcSlots,
             cancelled_error,
         },
-        scatter_gather::Gather,
+        scatter_gather::ScatterGather,
     },
     serve::{
-        add_omitted_conflicts, latency_probe::probe_slow_replica, to_version_with_conflicts,
+        add_conflicts_that_fit_frame, latency_probe::probe_slow_replica, to_version_with_conflicts,
         validate::check_bucket_not_dropped,
     },
     storage::{
-        RecordKey, change_log::state_digest, data_dir_identity::process_state::Lifecycle,
-        lost_range::CORRUPTION_ADVICE,
+        RecordKey, change_log::state_digest,
+        data_dir_identity::process_state::ProcessLifecycleState, lost_range::CORRUPTION_ADVICE,
     },
 };
 
@@ -130,7 +130,7 @@ pub(crate) struct ReadOp {
     /// The nodes that count as fallbacks in a sloppy quorum: actual fallbacks whose hints were requested, and
     /// replicas that are not registered yet or whose disks are too full for a repair.
     fallbacks: Vec<NodeId>,
-    calls: Gather<ReadCall, FetchResult>,
+    calls: ScatterGather<ReadCall, FetchResult>,
     /// The hedges that were due up to this instant have been handled.
     hedged_until: Option<Instant>,
     /// The locally cached record. A replica with an identical record responds with `NotModified`.
@@ -214,7 +214,7 @@ impl ReadOp {
             record_key,
             rules,
             fallbacks: Vec::new(),
-            calls: Gather::new(handle),
+            calls: ScatterGather::new(handle),
             hedged_until: None,
             cached: None,
             phase: ReadPhase::Gathering,
@@ -235,7 +235,7 @@ impl ReadOp {
         op.is_local_suspect = op.is_corruption_recovery();
         op.cached = cx
             .replica
-            .cached_record_to_validate(&op.record_key)
+            .record_for_conditional_read(&op.record_key)
             .filter(|_| !op.is_corruption_recovery());
         cx.latencies.hedging.add_credit_for_read();
         if !op.fetch_initial_quorum(cx) {
@@ -269,10 +269,10 @@ impl ReadOp {
         }
         self.repair_quorum = self.current_repair_quorum(cx);
         let mut order = cx.reachable_by_latency(self.quorum.owners());
-        order.sort_by_key(|node| !self.feed_notifier_nodes().contains(node));
+        order.sort_by_key(|node| !self.nodes_that_reported_change().contains(node));
         let mut order = self.quorum.shortest_prefix_with_quorum(order);
         let others: Nodes = self
-            .feed_notifier_nodes()
+            .nodes_that_reported_change()
             .iter()
             .filter(|node| !order.contains(node))
             .copied()
@@ -307,7 +307,7 @@ impl ReadOp {
         }
     }
 
-    fn feed_notifier_nodes(&self) -> &[NodeId] {
+    fn nodes_that_reported_change(&self) -> &[NodeId] {
         match &self.reader {
             ReadRequester::Client { notifiers, .. } => notifiers,
             ReadRequester::ParentOp(_) | ReadRequester::Recovery => &[],
@@ -317,9 +317,11 @@ impl ReadOp {
     /// Returns the replicas that must store the result. During a ring change, a sloppy read ignores the
     /// second ring if the joint quorum is unreachable.
     fn current_repair_quorum(&self, cx: &Cx<'_>) -> Quorum {
-        let joint = cx
-            .cluster
-            .joint_quorum(&self.record_key, Threshold::Half, self.rules.scope);
+        let joint = cx.cluster.write_quorum_in_both_rings(
+            &self.record_key,
+            Threshold::Half,
+            self.rules.scope,
+        );
         let needs_both_rings = matches!(self.reader, ReadRequester::Client { .. })
             && (!self.rules.sloppy
                 || !joint.is_joint()
@@ -327,7 +329,7 @@ impl ReadOp {
         if needs_both_rings {
             joint
         } else {
-            joint.without_joint_owners()
+            joint.for_read_ring_only()
         }
     }
 
@@ -373,12 +375,12 @@ impl ReadOp {
         node: NodeId,
         copy: FetchedCopy,
         counts: bool,
-    ) -> Flow {
+    ) -> StepOutcome {
         if let FetchedCopy::Full(stored) = &copy {
             let reserved = match &mut self.reader {
                 ReadRequester::Client { origin, .. } => cx.reserve_record_memory(origin, stored),
                 ReadRequester::ParentOp(_) => {
-                    cx.reserve_memory_for_write(&mut self.reserved_bytes, stored)
+                    cx.reserve_pre_read_memory(&mut self.reserved_bytes, stored)
                 }
                 ReadRequester::Recovery => Ok(()),
             };
@@ -386,7 +388,7 @@ impl ReadOp {
                 return self.finish_read(cx, Err(error));
             }
         }
-        let counts = counts || self.count_untrusted_as_fallback(cx, node);
+        let counts = counts || self.count_untrusted_copy_in_minority(cx, node);
         self.calls
             .record_response(node, FetchResult::Copy { copy, counts });
         match self.phase {
@@ -396,7 +398,7 @@ impl ReadOp {
     }
 
     /// Records that a node has no usable copy of the key.
-    fn record_failed_fetch(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Flow {
+    fn record_failed_fetch(&mut self, cx: &mut Cx<'_>, node: NodeId) -> StepOutcome {
         self.calls.record_response(node, FetchResult::Failed);
         match self.phase {
             ReadPhase::Gathering => self.advance_toward_quorum(cx),
@@ -458,7 +460,7 @@ impl ReadOp {
     }
 
     /// Contacts more nodes if the quorum is not met. Otherwise merges the responses, and repairs or replies.
-    fn advance_toward_quorum(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn advance_toward_quorum(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         assert!(
             matches!(self.phase, ReadPhase::Gathering),
             "the result of a read is fixed once its repair has begun"
@@ -470,7 +472,8 @@ impl ReadOp {
                 .pending_nodes()
                 .filter(|node| !self.is_node_unavailable(cx, *node))
                 .count();
-            if expected < lacking && !self.fetch_from_another(cx) && self.calls.is_complete() {
+            if expected < lacking && !self.fetch_from_uncalled_node(cx) && self.calls.is_complete()
+            {
                 return self.fail_without_quorum(cx);
             }
             return self.wait_for_next_timeout();
@@ -488,7 +491,7 @@ impl ReadOp {
             }
         }
         if let Some(notifier) = self
-            .feed_notifier_nodes()
+            .nodes_that_reported_change()
             .iter()
             .find(|node| !self.has_responded(**node))
         {
@@ -527,7 +530,7 @@ impl ReadOp {
     }
 
     /// Discards all responses, and starts the read again.
-    fn restart(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn restart(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         self.gc_epoch = cx.replica.gc_epoch(self.record_key.token);
         // Repairs that are under way carry the old result, so they must not count for the restarted read.
         cx.repairs.remove_waiter(&self.record_key, self.handle);
@@ -543,7 +546,7 @@ impl ReadOp {
     }
 
     /// Fails the read because too few nodes have responded or been repaired.
-    fn fail_without_quorum(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn fail_without_quorum(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         if let ReadPhase::Repairing { rejections, .. } = &self.phase {
             let error = self.repair_timeout_error(cx, rejections);
             return self.finish_read(cx, Err(error));
@@ -560,8 +563,8 @@ impl ReadOp {
             let message = format!("no replica sent the value of key {key} in time. Try again");
             return self.finish_read(cx, Err(ErrorBody::new(ErrorCode::Unavailable, message)));
         }
-        if self.fallback_response_count() > 0 && self.has_only_empty_fallbacks() {
-            return self.finish_read(cx, Err(self.only_empty_fallbacks_error(cx)));
+        if self.fallback_response_count() > 0 && self.only_fallbacks_and_no_value() {
+            return self.finish_read(cx, Err(self.no_value_on_fallbacks_error(cx)));
         }
         let failed = |node: &NodeId| self.calls.was_called(*node) || !cx.cluster.can_reach(*node);
         let others = self
@@ -589,13 +592,17 @@ impl ReadOp {
         self.finish_read(cx, Err(ErrorBody { cause, ..error }))
     }
 
-    fn finish_read(&self, cx: &mut Cx<'_>, mut result: Result<&VersionSet, ErrorBody>) -> Flow {
+    fn finish_read(
+        &self,
+        cx: &mut Cx<'_>,
+        mut result: Result<&VersionSet, ErrorBody>,
+    ) -> StepOutcome {
         // Hints may have held values that are all deleted or expired after the merge. Fallbacks
         // alone cannot prove that the key has no value.
         let now_ms = cx.cluster_time_ms().unwrap_or(0);
         let is_empty = |merged: &&VersionSet| merged.live_values(now_ms).next().is_none();
         if self.cannot_prove_absence() && result.as_ref().is_ok_and(is_empty) {
-            result = Err(self.only_empty_fallbacks_error(cx));
+            result = Err(self.no_value_on_fallbacks_error(cx));
         }
         match &self.reader {
             ReadRequester::Recovery => {}
@@ -606,51 +613,51 @@ impl ReadOp {
                     Err(error) => ReadOutcome::Failed(error),
                 };
                 cx.out
-                    .notify_operation(*parent, LocalResultNotice::Read(outcome));
+                    .notify_operation(*parent, LocalWorkResult::Read(outcome));
             }
             ReadRequester::Client { origin, .. } => {
                 let reply = result.and_then(|merged| self.build_reply(cx, merged));
                 cx.reply(*origin, reply.map_or_else(Response::Error, Response::Got));
             }
         }
-        Flow::Finished
+        StepOutcome::Finished
     }
 
     fn build_reply(&self, cx: &Cx<'_>, merged: &VersionSet) -> Result<GetReply, ErrorBody> {
         // A feed still shows expired values, and reports their later removal as a separate change.
-        let now_ms = if self.feed_notifier_nodes().is_empty() {
+        let now_ms = if self.nodes_that_reported_change().is_empty() {
             cx.now_for_expiry_check(merged)
-                .ok_or_else(unknown_time_error)?
+                .ok_or_else(cluster_time_unknown_error)?
         } else {
             0
         };
-        let mut reply = to_get_reply_at(cx, &self.record_key, merged, now_ms);
+        let mut reply = to_get_reply_at_time(cx, &self.record_key, merged, now_ms);
         if self.rules.all_conflicts {
-            add_omitted_conflicts(merged, &mut reply.siblings);
+            add_conflicts_that_fit_frame(merged, &mut reply.siblings);
         }
         Ok(GetReply {
-            digest: feed_dedup_digest(self.feed_notifier_nodes(), &self.record_key, merged),
+            digest: feed_dedup_digest(self.nodes_that_reported_change(), &self.record_key, merged),
             contacted: u8::try_from(self.calls.called_nodes().count()).unwrap_or(u8::MAX),
             responded: u8::try_from(self.quorum_response_count()).unwrap_or(u8::MAX),
             fallbacks: u8::try_from(self.fallback_response_count()).unwrap_or(u8::MAX),
             replicas: cx
                 .cluster
-                .site_replicas_above_default(self.record_key.bucket),
+                .site_replicas_if_above_default(self.record_key.bucket),
             ..reply
         })
     }
 
     /// Handles the result of a job of the local replica.
-    fn on_local_result(&mut self, cx: &mut Cx<'_>, done: JobResult) -> Flow {
+    fn on_local_result(&mut self, cx: &mut Cx<'_>, done: JobResult) -> StepOutcome {
         match done {
             // The cluster has not accepted this node's data directory yet, so ignore the local record.
             // It may hold a deleted value whose tombstone the other replicas have purged.
-            JobResult::Read(_) if !cx.counts_toward_quorums() => {
+            JobResult::Read(_) if !cx.local_copies_count_for_quorum() => {
                 self.record_failed_fetch(cx, cx.cluster.me)
             }
             JobResult::Read(state) => {
                 let me = cx.cluster.me;
-                let alone = cx.replica.lifecycle() == Lifecycle::Isolated
+                let alone = cx.replica.lifecycle() == ProcessLifecycleState::Isolated
                     && self.quorum.votes_needed() == 1;
                 let counts = cx.replica.counts_for_read_quorum() || alone;
                 match state {
@@ -692,13 +699,13 @@ impl ReadOp {
         }
     }
 
-    fn on_cancel(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn on_cancel(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         cx.replica.cancel_queued_jobs(&self.record_key, self.handle);
         self.finish_read(cx, Err(cancelled_error()))
     }
 
     /// Restarts the read after a ring change, if the owners differ or a repair is under way.
-    fn on_config_changed(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn on_config_changed(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         if matches!(self.reader, ReadRequester::Client { .. })
             && let Err(error) = check_bucket_not_dropped(cx, self.record_key.bucket)
         {
@@ -722,12 +729,12 @@ pub(crate) fn to_get_reply(
     key: &RecordKey,
     state: &VersionSet,
 ) -> Result<GetReply, ErrorBody> {
-    Ok(to_get_reply_at(
+    Ok(to_get_reply_at_time(
         cx,
         key,
         state,
         cx.now_for_expiry_check(state)
-            .ok_or_else(unknown_time_error)?,
+            .ok_or_else(cluster_time_unknown_error)?,
     ))
 }
 
@@ -743,7 +750,7 @@ pub(crate) fn feed_dedup_digest(
         .filter(|digest| *digest != 0)
 }
 
-fn to_get_reply_at(cx: &Cx<'_>, key: &RecordKey, state: &VersionSet, now_ms: u64) -> GetReply {
+fn to_get_reply_at_time(cx: &Cx<'_>, key: &RecordKey, state: &VersionSet, now_ms: u64) -> GetReply {
     let state = state.state_visible_at(now_ms);
     let live = state.visible_values(now_ms);
     let cluster = cx.cluster;
@@ -762,11 +769,11 @@ fn to_get_reply_at(cx: &Cx<'_>, key: &RecordKey, state: &VersionSet, now_ms: u64
 }
 
 impl Operation for ReadOp {
-    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> StepOutcome {
         match input {
             Input::Reply(reply) => self.on_reply(cx, reply),
-            Input::Notice(LocalResultNotice::JobDone(done)) => self.on_local_result(cx, done),
-            Input::Notice(LocalResultNotice::Repaired(RepairOutcome { replica, rejection })) => {
+            Input::Notice(LocalWorkResult::JobDone(done)) => self.on_local_result(cx, done),
+            Input::Notice(LocalWorkResult::Repaired(RepairOutcome { replica, rejection })) => {
                 match rejection {
                     None => self.on_repair_done(cx, replica),
                     Some(why) => self.on_repair_rejected(cx, replica, why),
@@ -780,17 +787,17 @@ impl Operation for ReadOp {
         }
     }
 
-    fn wait_for_next_timeout(&self) -> Flow {
+    fn wait_for_next_timeout(&self) -> StepOutcome {
         let resends = self.resend_at.values().copied();
-        Flow::WaitUntil(resends.fold(self.wake_at.min(self.deadline), Instant::min))
+        StepOutcome::WaitUntil(resends.fold(self.wake_at.min(self.deadline), Instant::min))
     }
 
     fn operation_flags(&self) -> OperationFlags {
         let of_reader = match self.reader {
-            ReadRequester::Client { origin, .. } => OperationFlags::cancellable_by(origin),
+            ReadRequester::Client { origin, .. } => OperationFlags::cancellable_by_origin(origin),
             ReadRequester::ParentOp(_) | ReadRequester::Recovery => OperationFlags::default(),
         };
-        let recovery = || ExclusiveKeyOperation::Recovery(self.record_key.clone());
+        let recovery = || ExclusiveKeyRole::Recovery(self.record_key.clone());
         OperationFlags {
             gc_slots: WatchedGcSlots::gc_slot_of_token(self.record_key.token),
             role: self.is_corruption_recovery().then(recovery),

@@ -154,13 +154,13 @@ fn half_built() -> Fixture {
 fn index_build_resumes_after_restart() {
     let mut fixture = half_built();
     let (_, done) = parses_and_entries(&fixture);
-    let progress = fixture.node.view().status().building[0].progress;
+    let progress = fixture.node.state_view().status().building[0].progress;
     assert!(progress.bytes > (done * DOCUMENT_BYTES) as u64);
     assert_eq!(progress.seconds_left, None, "the build is stalled");
     fixture.restart();
     fixture.advance_ms(5_000);
     assert_eq!(parses_and_entries(&fixture), (100 - done, 100));
-    assert_eq!(fixture.node.view().status().building, []);
+    assert_eq!(fixture.node.state_view().status().building, []);
 }
 
 #[test]

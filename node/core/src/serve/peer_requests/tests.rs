@@ -21,7 +21,8 @@ use crate::{
     },
     node::fixture::{Fixture, encoded_record, node_id},
     storage::{
-        RecordKey, data_dir_identity::member_incarnations::DataDirVerdict, gc_epochs::slot_of_token,
+        RecordKey, data_dir_identity::member_incarnations::DataDirCheckResult,
+        gc_epochs::slot_of_token,
     },
 };
 
@@ -96,7 +97,7 @@ fn fetch(
 #[test]
 fn replica_acks_only_after_disk_write() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     let record = fixture.record_written_by_peer(&key, "value");
     fixture.hold_disk_completions();
     assert_eq!(replicate(&mut fixture, &key, record, None), None);
@@ -109,7 +110,7 @@ fn replica_acks_only_after_disk_write() {
 #[test]
 fn replica_rejects_record_corrupted_in_transit() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     let mut record = fixture.record_written_by_peer(&key, "value").to_vec();
     *record.last_mut().unwrap() ^= 1;
     let verdict = replicate(&mut fixture, &key, record.into(), None);
@@ -120,7 +121,7 @@ fn replica_rejects_record_corrupted_in_transit() {
 #[test]
 fn replica_rejects_different_value_with_same_dot() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     let one = fixture.record_written_by_peer(&key, "one");
     let other = fixture.record_written_by_peer(&key, "other");
     replicate(&mut fixture, &key, one.clone(), None);
@@ -137,8 +138,8 @@ fn replica_rejects_different_value_with_same_dot() {
 
 #[test]
 fn replica_rejects_writes_as_overloaded_until_peers_accept_its_data_dir() {
-    let mut fixture = Fixture::with_directory_verdict(3, None);
-    let key = fixture.key_by_ownership(true);
+    let mut fixture = Fixture::with_data_dir_announce_verdict(3, None);
+    let key = fixture.find_owned_or_unowned_key(true);
     let record = fixture.record_written_by_peer(&key, "value");
     let verdict = replicate(&mut fixture, &key, record, None);
     assert_eq!(verdict, Some(WriteAck::Overloaded(Limit::Unregistered)));
@@ -147,7 +148,7 @@ fn replica_rejects_writes_as_overloaded_until_peers_accept_its_data_dir() {
 #[test]
 fn replica_rejects_record_with_stale_gc_epoch() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     let record = fixture.record_written_by_peer(&key, "collected");
     let slot = slot_of_token(fixture.record_key(&key).token);
     fixture
@@ -182,7 +183,7 @@ fn replica_rejects_record_with_stale_gc_epoch() {
 #[test]
 fn late_replication_does_not_resurrect_dropped_bucket() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     let catalogue = &mut fixture.node.shared.cluster.catalogue;
     let options = BucketOptions::default();
     catalogue
@@ -206,7 +207,7 @@ fn late_replication_does_not_resurrect_dropped_bucket() {
 #[test]
 fn digest_omits_large_values() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     let record = fixture.record_written_by_peer(&key, &"large".repeat(100));
     replicate(&mut fixture, &key, record.clone(), None);
     let (_, _, digest) = fetch(&mut fixture, &key, Some(1_000));
@@ -220,8 +221,9 @@ fn digest_omits_large_values() {
 
 #[test]
 fn rebuilding_replica_flags_responses_as_possibly_incomplete() {
-    let mut fixture = Fixture::with_directory_verdict(3, Some(DataDirVerdict::Rejected));
-    let key = fixture.key_by_ownership(true);
+    let mut fixture =
+        Fixture::with_data_dir_announce_verdict(3, Some(DataDirCheckResult::Rejected));
+    let key = fixture.find_owned_or_unowned_key(true);
     let (state, suspect, _) = fetch(&mut fixture, &key, None);
     assert_eq!((state, suspect), (ReplicaKeyState::Absent, true));
 }

@@ -11,19 +11,19 @@ use quorate_ring::NodeId;
 use quorate_wire::Limit;
 
 use super::{
-    coordinator_state::{Coordinator, NextStep, PreReadResult},
+    coordinator_state::{Coordinator, NextWriteStep, PreReadResult},
     errors,
     forward::CoordinatorCandidates,
-    pre_read::READ_AGE_MAX,
+    pre_read::PRE_READ_AGE_MAX,
 };
 use crate::{
-    effect::{internal_message::LocalResultNotice, observability_event::Event},
+    effect::{internal_message::LocalWorkResult, observability_event::Event},
     replica::{Job, JobResult, Rejection},
     runtime::context::Cx,
 };
 
 /// If the disk takes this long to read the record, another replica is asked to coordinate the write.
-const SLOW_READ_TIMEOUT: Duration = Duration::from_millis(100);
+const SLOW_DISK_FAILOVER_TIMEOUT: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub(super) struct LocalApplyPhase {
@@ -47,14 +47,14 @@ impl LocalApplyPhase {
             Err(limit) => {
                 let rejected = JobResult::Rejected(Rejection::Limit(limit));
                 cx.out
-                    .notify_operation(coordinator.handle, LocalResultNotice::JobDone(rejected));
+                    .notify_operation(coordinator.handle, LocalWorkResult::JobDone(rejected));
             }
         }
         let can_forward = coordinator.request.is_some();
         let timeout = if can_forward {
-            SLOW_READ_TIMEOUT
+            SLOW_DISK_FAILOVER_TIMEOUT
         } else {
-            READ_AGE_MAX
+            PRE_READ_AGE_MAX
         };
         let cancel_at = Some(cx.now.mono + timeout);
         Some(Self { cancel_at })
@@ -68,12 +68,12 @@ impl LocalApplyPhase {
         &mut self,
         cx: &mut Cx<'_>,
         coordinator: &mut Coordinator,
-    ) -> NextStep {
+    ) -> NextWriteStep {
         let is_due = self.cancel_at.take_if(|at| *at <= cx.now.mono).is_some();
         if is_due && try_cancel(cx, coordinator) {
             return on_slow_disk(cx, coordinator);
         }
-        NextStep::Wait
+        NextWriteStep::Wait
     }
 }
 
@@ -88,12 +88,12 @@ pub(super) fn on_rejected(
     cx: &mut Cx<'_>,
     coordinator: &mut Coordinator,
     why: &Rejection,
-) -> NextStep {
+) -> NextWriteStep {
     // Read from a quorum if the local record lacks versions, or if tombstone GC has invalidated an earlier
     // read, whose result may contain deleted values.
     let lacks_versions = matches!(why, Rejection::Unreadable | Rejection::BehindContext);
     if lacks_versions && !coordinator.needs_read || *why == Rejection::StaleGcEpoch {
-        return NextStep::Read;
+        return NextWriteStep::Read;
     }
     if let Rejection::Limit(limit) = *why {
         if matches!(limit, Limit::ReplicaKeys | Limit::KeyQueue) && coordinator.request.is_some() {
@@ -105,17 +105,17 @@ pub(super) fn on_rejected(
     let may_succeed_elsewhere = *why == Rejection::Unreadable
         || *why == Rejection::CounterFull && coordinator.quorum.owners().iter().any(is_other);
     if may_succeed_elsewhere && let Some(request) = coordinator.request.take() {
-        return NextStep::Forward(
+        return NextWriteStep::Forward(
             request,
             alternative_coordinators(cx, coordinator).without_candidate(cx.cluster.me),
         );
     }
-    NextStep::Fail(errors::local_rejection_error(cx, &coordinator.write, why))
+    NextWriteStep::Fail(errors::local_rejection_error(cx, &coordinator.write, why))
 }
 
-fn on_slow_disk(cx: &Cx<'_>, coordinator: &mut Coordinator) -> NextStep {
+fn on_slow_disk(cx: &Cx<'_>, coordinator: &mut Coordinator) -> NextWriteStep {
     match coordinator.request.take() {
-        Some(request) => NextStep::Forward(
+        Some(request) => NextWriteStep::Forward(
             request,
             alternative_coordinators(cx, coordinator).with_this_node_last(),
         ),

@@ -8,7 +8,7 @@ use crate::{
         gc_epoch::GcEpoch,
         versions::{
             ClientPutOrDelete, HlcTimestamp, RetryStatus, VersionSet, WriteConstraints,
-            mode::{PreReadRule, RetryHandling},
+            mode::{ReadBeforeWriteRule, RetryHandling},
         },
     },
     replica::ClientWriteJob,
@@ -18,12 +18,15 @@ use crate::{
 
 impl EventualWrite {
     const fn pre_reads_like_get(&self) -> bool {
-        matches!(self.effect.rules().pre_read, PreReadRule::LikeGet { .. })
+        matches!(
+            self.effect.coordination_rules().pre_read,
+            ReadBeforeWriteRule::LikeGet { .. }
+        )
     }
 
     /// True if a read of R replicas sees every attempt of this write that was acknowledged in this site. If a
     /// later write has seen an attempt in another site, it carries that attempt's operation id along.
-    fn read_sees_earlier_attempts(&self) -> bool {
+    fn read_quorum_sees_prior_attempts(&self) -> bool {
         let info = &self.bucket.info;
         !self.sloppy && info.r.saturating_add(self.w) > info.n
     }
@@ -38,7 +41,8 @@ impl EventualWrite {
         gc_epoch: GcEpoch,
     ) -> Result<ClientWriteJob, Limit> {
         let rules = self.bucket.mode_rules();
-        let lacks_time = self.effect.rules().needs_cluster_time && cx.cluster_time_ms().is_none();
+        let lacks_time =
+            self.effect.coordination_rules().needs_cluster_time && cx.cluster_time_ms().is_none();
         if self.timing.lacks_cluster_time || lacks_time {
             return Err(Limit::ClocksCompared);
         }
@@ -54,7 +58,7 @@ impl EventualWrite {
         // If the cluster's time is unknown, use zero: no value then expires, and no operation id is
         // forgotten.
         let now_ms = cx.cluster_time_ms().unwrap_or(0);
-        let rules_of_write = self.effect.rules();
+        let rules_of_write = self.effect.coordination_rules();
         let least_ms = if rules_of_write.may_be_backdated && self.timing.retry.may_be_retry() {
             0
         } else if rules_of_write.uses_first_attempt_time {
@@ -65,7 +69,7 @@ impl EventualWrite {
         // If an overlapping quorum read found no earlier attempt, none was acknowledged in this site, so the
         // write may be ordered after everything that was read.
         let is_as_new =
-            base.is_some() && self.pre_reads_like_get() && self.read_sees_earlier_attempts();
+            base.is_some() && self.pre_reads_like_get() && self.read_quorum_sees_prior_attempts();
         let version = ClientPutOrDelete {
             op: self.op,
             request_hash: self.request_hash,
@@ -86,7 +90,7 @@ impl EventualWrite {
         Ok(ClientWriteJob {
             is_known_absent: false,
             remembers_retry: self.timing.retry.is_resent()
-                && self.effect.needs_id_to_discard_copies()
+                && self.effect.needs_op_id_for_dedup()
                 && RETRIED_OPS_GATE.is_enabled_at_version(cx.cluster.cluster_format_version()),
             allows_counter_delta: COUNTER_DELTAS_GATE
                 .is_enabled_at_version(cx.cluster.cluster_format_version()),

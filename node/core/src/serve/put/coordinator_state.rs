@@ -54,7 +54,7 @@ pub(crate) enum CoordinatorRole {
     clippy::large_enum_variant,
     reason = "it is only returned, never stored"
 )]
-pub(super) enum NextStep {
+pub(super) enum NextWriteStep {
     Wait,
     /// Start or repeat the preliminary read.
     Read,
@@ -90,9 +90,9 @@ impl Coordinator {
             entry_node,
             count: write.sites,
         };
-        let quorum = cx
-            .cluster
-            .joint_quorum(&write.record_key, write.threshold, scope);
+        let quorum =
+            cx.cluster
+                .write_quorum_in_both_rings(&write.record_key, write.threshold, scope);
         check_quorum_reachable(cx, &write, &quorum)?;
         Ok(Self {
             handle,
@@ -128,14 +128,14 @@ impl Coordinator {
     }
 
     /// Restarts a write that has waited so long that another coordinator may have applied it.
-    pub(super) fn restart_as_retry(&mut self) -> NextStep {
+    pub(super) fn restart_as_retry(&mut self) -> NextWriteStep {
         self.write.timing.mark_as_possible_retry();
-        NextStep::Read
+        NextWriteStep::Read
     }
 
     /// Fails if the bucket id or bulk load ticket that the write expects is no longer current. An importer
     /// that takes over a bulk load starts writing as soon as the nodes have the new configuration.
-    pub(super) fn check_bucket_write_guard(&self, cx: &Cx<'_>) -> Result<(), ErrorBody> {
+    pub(super) fn check_bucket_id_and_load_ticket(&self, cx: &Cx<'_>) -> Result<(), ErrorBody> {
         let write = &self.write;
         cx.cluster
             .catalogue
@@ -144,9 +144,10 @@ impl Coordinator {
 
     pub(super) fn on_config_changed(&mut self, cx: &Cx<'_>) {
         let (cluster, write) = (cx.cluster, &self.write);
-        self.quorum = cluster.joint_quorum(&write.record_key, write.threshold, self.scope);
+        self.quorum =
+            cluster.write_quorum_in_both_rings(&write.record_key, write.threshold, self.scope);
         self.fallback_for
-            .take_if(|owner| !self.quorum.accepts_fallback(cluster.me, *owner));
+            .take_if(|owner| !self.quorum.fallback_counts_for_owner(cluster.me, *owner));
         self.first_rpc = self.first_rpc.next_round_id();
     }
 }
@@ -157,11 +158,11 @@ fn check_quorum_reachable(
     write: &EventualWrite,
     quorum: &Quorum,
 ) -> Result<(), ErrorBody> {
-    check_quorum_possible(cx, write, quorum, |node| cx.cluster.can_reach(node))
+    check_quorum_given_reachability(cx, write, quorum, |node| cx.cluster.can_reach(node))
 }
 
 /// Fails if the replicas for which `reaches` holds and the reachable fallbacks cannot make up the quorum.
-pub(super) fn check_quorum_possible(
+pub(super) fn check_quorum_given_reachability(
     cx: &Cx<'_>,
     write: &EventualWrite,
     quorum: &Quorum,

@@ -83,7 +83,7 @@ fn not_applied_error(why: &str) -> ErrorBody {
 }
 
 /// Returns the error for a retry so old that its key may no longer store its operation id.
-fn op_id_forgotten_error(write: &EventualWrite) -> ErrorBody {
+fn retry_too_old_error(write: &EventualWrite) -> ErrorBody {
     let key = &write.record_key;
     let message = format!(
         "key {key} no longer remembers whether this write was already applied, so this \
@@ -131,8 +131,10 @@ pub(super) fn local_rejection_error(
             format!("another write to key {key} already used this operation id; use a new id"),
         ),
         // Without cluster time, the write may only appear old. Make the client try another node.
-        Rejection::TooOld if cx.cluster_time_ms().is_none() => hybrid_clock::unknown_time_error(),
-        Rejection::TooOld => op_id_forgotten_error(write),
+        Rejection::TooOld if cx.cluster_time_ms().is_none() => {
+            hybrid_clock::cluster_time_unknown_error()
+        }
+        Rejection::TooOld => retry_too_old_error(write),
         Rejection::TooManySiblings(count) => ErrorBody::new(
             ErrorCode::TooManySiblings,
             format!(

@@ -28,7 +28,7 @@ use crate::{
     runtime::{
         context::{Cx, Origin},
         operation_table::{
-            Flow, Input, Operation, OperationFlags, Reply, ReplyBody, cancelled_error,
+            Input, Operation, OperationFlags, Reply, ReplyBody, StepOutcome, cancelled_error,
         },
         resend_timer::ResendTimer,
     },
@@ -37,19 +37,19 @@ use crate::{
 };
 
 /// The initial backoff after an attempt is rejected for a stale ring epoch. It doubles each time.
-const STALE_RING_DELAY: Duration = Duration::from_millis(5);
-const STALE_RING_DELAY_MAX: Duration = Duration::from_millis(160);
+const STALE_RING_BACKOFF_MIN: Duration = Duration::from_millis(5);
+const STALE_RING_BACKOFF_MAX: Duration = Duration::from_millis(160);
 /// Coordinators time out before the client does, by a twentieth of the timeout and at most this long.
-const REPLY_MARGIN_MAX: Duration = Duration::from_millis(100);
+const CLIENT_DEADLINE_MARGIN_MAX: Duration = Duration::from_millis(100);
 /// How long a strong write waits for the next ring, after the last owner in the current ring has failed it.
 const WAIT_FOR_NEXT_RING_TIMEOUT: Duration = Duration::from_millis(500);
 /// A coordinator gets at most `1 / ATTEMPT_TIMEOUT_DIVISOR` of the remaining time before another one is
 /// asked.
 const ATTEMPT_TIMEOUT_DIVISOR: u32 = 5;
 /// The least time that a strong read waits for one proposer.
-const READ_PROPOSAL_TIMEOUT_MIN: Duration = Duration::from_millis(80);
+const STRONG_READ_ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(80);
 /// The round trips allowed for a Paxos proposer, enough to lose a round or two.
-const PROPOSER_ROUND_TRIPS: u32 = 8;
+const PROPOSER_TIMEOUT_ROUND_TRIPS: u32 = 8;
 /// How many forwarded writes a node remembers to detect duplicates. The duplicate of an older write
 /// counts as new.
 const DEDUP_ENTRIES_MAX: usize = 4_096;
@@ -132,7 +132,7 @@ impl CoordinatorCandidates {
 
 /// Forwards a write to one coordinator after another, until one returns a result.
 ///
-/// This does not use `Gather`, because earlier attempts stay active, and the request changes with each one.
+/// This does not use `ScatterGather`, because earlier attempts stay active, and the request changes with each one.
 #[derive(Debug)]
 pub(crate) struct ForwardOp {
     origin: Origin,
@@ -169,7 +169,7 @@ impl ForwardOp {
         deadline: Instant,
     ) -> Self {
         let left = deadline.since(cx.now.mono);
-        let margin = (left / 20).min(REPLY_MARGIN_MAX);
+        let margin = (left / 20).min(CLIENT_DEADLINE_MARGIN_MAX);
         Self {
             origin,
             principal: write.principal,
@@ -181,8 +181,8 @@ impl ForwardOp {
             rejected_by: Vec::new(),
             deferred_response: None,
             retry_at: deadline,
-            stale_epoch_backoff: ResendTimer::new(STALE_RING_DELAY)
-                .with_max_pause(STALE_RING_DELAY_MAX),
+            stale_epoch_backoff: ResendTimer::new(STALE_RING_BACKOFF_MIN)
+                .with_max_pause(STALE_RING_BACKOFF_MAX),
             coordinator_deadline: cx.now.mono + left.saturating_sub(margin),
             deadline,
         }
@@ -208,19 +208,19 @@ impl ForwardOp {
     }
 
     /// Ends the calling operation, and forwards `write` in its place. The result goes to `origin`.
-    pub(crate) fn finish_and_forward(
+    pub(crate) fn replace_caller_with_forward_op(
         cx: &mut Cx<'_>,
         origin: Origin,
         write: ClientWrite,
         coordinators: CoordinatorCandidates,
         deadline: Instant,
-    ) -> Flow {
+    ) -> StepOutcome {
         let handle = cx.out.new_op_handle();
         match Self::new(cx, handle, origin, write, coordinators, deadline).start(cx) {
             Ok(op) => cx.spawn(handle, op),
             Err(error) => cx.reply(origin, Response::Error(error)),
         }
-        Flow::Finished
+        StepOutcome::Finished
     }
 
     /// If this node is the best coordinator, records an attempt here, and returns the origin to which the
@@ -279,7 +279,7 @@ impl ForwardOp {
             order.sort_by_key(|node| self.paxos_proposer_preference(cx, *node));
             // Other nodes evidently still use an active proposer, and a second one would compete with it.
             let active = cx.active_proposer(&self.coordinators.record_key);
-            order.sort_by_key(|node| cx.should_avoid(*node) && active != Some(*node));
+            order.sort_by_key(|node| cx.should_avoid_node(*node) && active != Some(*node));
             // Above all, prefer the site with a majority of the owners: it needs no cross-site round trip.
             if let Some(home) = cx.cluster.site_with_owner_majority(replicas) {
                 order.sort_by_key(|node| cx.cluster.site_of(*node) != home);
@@ -311,7 +311,7 @@ impl ForwardOp {
             );
             order.retain(|node| is_eligible(node));
         }
-        if self.is_relayed_by_fallback() && is_eligible(&cx.cluster.me) {
+        if self.was_received_as_fallback() && is_eligible(&cx.cluster.me) {
             order.push(cx.cluster.me);
         }
         order
@@ -345,7 +345,7 @@ impl ForwardOp {
 
     /// True if an owner of a strong key may have rejected the write because it has switched to a ring in
     /// which it is no longer an owner. This node will then soon learn the new owners.
-    fn may_have_newer_ring(&self, cx: &Cx<'_>, node: NodeId) -> bool {
+    fn owner_may_have_newer_ring(&self, cx: &Cx<'_>, node: NodeId) -> bool {
         let next_owners = cx
             .cluster
             .extra_write_ring_owners(&self.coordinators.record_key);
@@ -376,13 +376,14 @@ impl ForwardOp {
             let least = Duration::from_millis(ASSUME_RETRY_AFTER_MS) * 2;
             // Allow for cross-site latency: a premature second proposer would compete and slow both down.
             let owners = self.coordinators.owners.iter().copied();
-            let round_trip = cx.cluster.round_trip_to_remote(owners);
-            let rounds = (round_trip * PROPOSER_ROUND_TRIPS).min(share * 2);
+            let round_trip = cx.cluster.longest_cross_site_rtt(owners);
+            let rounds = (round_trip * PROPOSER_TIMEOUT_ROUND_TRIPS).min(share * 2);
             let write_timeout = (rpc_timeout * 2).min(share).max(least);
             let timeout = if self.is_for_strong_read() && round_trip.is_zero() {
                 // A read can safely be proposed twice, so it waits only as long as a few rounds take.
                 let usual = cx.latencies.health.usual_response_time();
-                write_timeout.min(READ_PROPOSAL_TIMEOUT_MIN.max(usual * PROPOSER_ROUND_TRIPS))
+                write_timeout
+                    .min(STRONG_READ_ATTEMPT_TIMEOUT_MIN.max(usual * PROPOSER_TIMEOUT_ROUND_TRIPS))
             } else {
                 write_timeout
             };
@@ -437,7 +438,7 @@ impl ForwardOp {
         error.with_advice("Retry with the same operation id")
     }
 
-    fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
+    fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> StepOutcome {
         let attempt = (reply.id, reply.from);
         if !self.attempts.contains(&attempt) {
             return self.wait_for_next_timeout();
@@ -463,7 +464,7 @@ impl ForwardOp {
         from: NodeId,
         id: RpcId,
         mut response: Response,
-    ) -> Flow {
+    ) -> StepOutcome {
         if let Response::Error(error) = &mut response {
             compat::upgrade_error_from_v0_4(error);
         }
@@ -512,7 +513,7 @@ impl ForwardOp {
                 response = Response::Error(self.unknown_outcome_error(error.clone()));
             }
         }
-        if self.is_relayed_by_fallback()
+        if self.was_received_as_fallback()
             && has_time
             && matches!(&response, Response::Error(error)
                 if error.code == ErrorCode::UnknownOutcome && error.limit.is_none())
@@ -530,25 +531,25 @@ impl ForwardOp {
                 error
             });
         }
-        if matches!(response, Response::Error(_)) && self.may_have_newer_ring(cx, from) {
+        if matches!(response, Response::Error(_)) && self.owner_may_have_newer_ring(cx, from) {
             self.deferred_response = Some(response);
             self.retry_at = cx.now.mono + WAIT_FOR_NEXT_RING_TIMEOUT;
             return self.wait_for_next_timeout();
         }
-        cx.finish_with(self.origin, response)
+        cx.finish_with_response(self.origin, response)
     }
 
-    fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn on_timeout(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         let now = cx.now.mono;
         let has_time = now < self.coordinator_deadline;
         if let Some(response) = self.deferred_response.take() {
             if has_time && self.try_next_coordinator(cx) {
                 return self.wait_for_next_timeout();
             }
-            return cx.finish_with(self.origin, response);
+            return cx.finish_with_response(self.origin, response);
         }
         if self.deadline <= now {
-            return cx.fail_with(self.origin, self.timeout_error(cx));
+            return cx.finish_with_error(self.origin, self.timeout_error(cx));
         }
         if self.retry_at <= now && !(has_time && self.try_next_coordinator(cx)) {
             self.retry_at = self.deadline;
@@ -558,18 +559,18 @@ impl ForwardOp {
 
     /// True if this node has received the write as a fallback. It then reports no unknown outcome before the
     /// deadline, because that would stop the sender from trying other coordinators.
-    fn is_relayed_by_fallback(&self) -> bool {
+    fn was_received_as_fallback(&self) -> bool {
         self.coordinators.fallbacks == FallbackCoordinatorPolicy::ThisNode
     }
 
     /// Ends the write if owners are unreachable, no attempt can respond, and no other node can be asked.
-    pub(crate) fn fail_if_coordinators_lost(&mut self, cx: &mut Cx<'_>) -> Flow {
+    pub(crate) fn fail_if_coordinators_lost(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         let is_reachable = |node: &NodeId| cx.cluster.can_reach(*node);
         let may_respond = |(id, node): &(RpcId, NodeId)| {
             is_reachable(node) && !self.abandoned_attempts.contains(id)
         };
         if self.attempts.is_empty()
-            || self.is_relayed_by_fallback()
+            || self.was_received_as_fallback()
             || self.deferred_response.is_some()
             || self.coordinators.owners.iter().all(is_reachable)
             || self.attempts.iter().any(may_respond)
@@ -577,7 +578,7 @@ impl ForwardOp {
         {
             return self.wait_for_next_timeout();
         }
-        cx.fail_with(self.origin, self.timeout_error(cx))
+        cx.finish_with_error(self.origin, self.timeout_error(cx))
     }
 
     fn timeout_error(&self, cx: &Cx<'_>) -> ErrorBody {
@@ -602,7 +603,7 @@ impl ForwardOp {
     }
 
     /// Looks up the owners again after a ring change.
-    fn on_config_changed(&mut self, cx: &Cx<'_>) -> Flow {
+    fn on_config_changed(&mut self, cx: &Cx<'_>) -> StepOutcome {
         if let Ok(bucket) = cx.cluster.catalogue.find(&self.write.bucket) {
             let record_key = cx
                 .cluster
@@ -626,27 +627,27 @@ const fn is_value_dependent_error(code: ErrorCode) -> bool {
 }
 
 impl Operation for ForwardOp {
-    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> StepOutcome {
         match input {
             Input::Reply(reply) => self.on_reply(cx, reply),
             Input::Timeout => self.on_timeout(cx),
-            Input::Cancel => cx.fail_with(self.origin, cancelled_error()),
+            Input::Cancel => cx.finish_with_error(self.origin, cancelled_error()),
             Input::ConfigChanged => self.on_config_changed(cx),
             Input::Notice(_) | Input::GcEpochRaised => self.wait_for_next_timeout(),
         }
     }
 
-    fn wait_for_next_timeout(&self) -> Flow {
-        Flow::WaitUntil(self.retry_at.min(self.deadline))
+    fn wait_for_next_timeout(&self) -> StepOutcome {
+        StepOutcome::WaitUntil(self.retry_at.min(self.deadline))
     }
 
     fn operation_flags(&self) -> OperationFlags {
         // A write cannot be cancelled, since a coordinator may have applied it.
         if self.is_for_strong_read() {
-            return OperationFlags::cancellable_by(self.origin);
+            return OperationFlags::cancellable_by_origin(self.origin);
         }
         OperationFlags {
-            is_forwarded: self.is_relayed_by_fallback()
+            is_forwarded: self.was_received_as_fallback()
                 || (self.coordinators.is_strong && matches!(self.origin, Origin::Peer { .. })),
             ..OperationFlags::default()
         }

@@ -16,16 +16,16 @@ use crate::model::{
     quorum::Threshold,
     versions::{
         Precondition,
-        mode::{PreReadRule, WriteEffect},
+        mode::{ReadBeforeWriteRule, WriteEffect},
     },
 };
 
 /// Maximum age of the quorum read that precedes a write. An older read proves nothing: this process
 /// may have been suspended since, and another coordinator may have applied the write meanwhile.
-pub(crate) const READ_AGE_MAX: Duration = Duration::from_secs(1);
+pub(crate) const PRE_READ_AGE_MAX: Duration = Duration::from_secs(1);
 /// Maximum age of the read that precedes a restore, whose key may take over a second to read. Operation ids
 /// are retained for longer than this, so a duplicate restore is still merged with the first.
-const RESTORE_READ_AGE_MAX: Duration = Duration::from_secs(20);
+const RESTORE_PRE_READ_AGE_MAX: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PreReadRequirement {
@@ -48,23 +48,29 @@ pub(super) struct PreReadQuorumPlan {
 pub(super) fn plan_pre_read(coordinator: &Coordinator) -> PreReadRequirement {
     let Coordinator { write, quorum, .. } = coordinator;
     let bucket = &write.bucket.info;
-    let rule = write.effect.rules().pre_read;
+    let rule = write.effect.coordination_rules().pre_read;
     let is_conditional = write.precondition != Precondition::None;
     let is_fallback = matches!(coordinator.role, CoordinatorRole::FallbackFor(_));
     let (mode_requires_read, mode_uses_value) = match rule {
-        PreReadRule::No => (false, false),
-        PreReadRule::IfStrictMajority => (!write.sloppy && quorum.any_two_quorums_overlap(), false),
+        ReadBeforeWriteRule::No => (false, false),
+        ReadBeforeWriteRule::IfStrictMajority => {
+            (!write.sloppy && quorum.any_two_quorums_overlap(), false)
+        }
         // If R > W, a required read would make the write less available than a put.
-        PreReadRule::LikeGet { is_removal: false } => (bucket.r <= write.w && !write.sloppy, true),
-        PreReadRule::LikeGet { is_removal: true } => (bucket.r <= write.w || is_fallback, true),
-        PreReadRule::Always => (true, true),
+        ReadBeforeWriteRule::LikeGet { is_removal: false } => {
+            (bucket.r <= write.w && !write.sloppy, true)
+        }
+        ReadBeforeWriteRule::LikeGet { is_removal: true } => {
+            (bucket.r <= write.w || is_fallback, true)
+        }
+        ReadBeforeWriteRule::Always => (true, true),
     };
     let is_required = is_conditional || mode_requires_read;
     let uses_value = is_conditional || mode_uses_value;
     if !(is_required || uses_value || write.timing.retry.may_be_retry() || coordinator.needs_read) {
         return PreReadRequirement::Skip;
     }
-    let threshold = if let PreReadRule::LikeGet { is_removal } = rule
+    let threshold = if let ReadBeforeWriteRule::LikeGet { is_removal } = rule
         && !is_conditional
     {
         Threshold::for_read(bucket, None, Some(is_removal.into()))
@@ -76,9 +82,9 @@ pub(super) fn plan_pre_read(coordinator: &Coordinator) -> PreReadRequirement {
         // Looking for earlier attempts or timestamps is not worth a round trip to another site.
         sites: if uses_value { write.sites } else { 1 },
         age_max: if matches!(write.effect, WriteEffect::Restore(_)) {
-            RESTORE_READ_AGE_MAX
+            RESTORE_PRE_READ_AGE_MAX
         } else {
-            READ_AGE_MAX
+            PRE_READ_AGE_MAX
         },
     };
     if is_required {

@@ -6,12 +6,12 @@ use quorate_gossip::Instant;
 use quorate_wire::{ErrorBody, ErrorCode};
 
 use super::{
-    coordinator_state::{Coordinator, NextStep, PreReadResult},
+    coordinator_state::{Coordinator, NextWriteStep, PreReadResult},
     pre_read::{PreReadRequirement, plan_pre_read},
 };
 use crate::{
-    effect::internal_message::{LocalResultNotice, ReadOutcome},
-    model::versions::{Precondition, mode::PreReadRule},
+    effect::internal_message::{LocalWorkResult, ReadOutcome},
+    model::versions::{Precondition, mode::ReadBeforeWriteRule},
     runtime::context::Cx,
     serve::{
         get::quorum_read::{ReadOp, ReadRequester, ReadRules},
@@ -22,7 +22,7 @@ use crate::{
 /// A best-effort read gets a quarter of the write's remaining time, but at least this much.
 const READ_TIMEOUT_MIN: Duration = Duration::from_millis(50);
 /// How often a write checks whether the timestamp lease has reached the disk.
-const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(5);
+const TIMESTAMP_LEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 #[derive(Debug)]
 pub(super) enum WritePreparation {
@@ -76,7 +76,7 @@ impl WritePreparation {
                     ErrorBody::new(ErrorCode::Unavailable, message).not_applied(),
                 );
                 cx.out
-                    .notify_operation(coordinator.handle, LocalResultNotice::Read(failed));
+                    .notify_operation(coordinator.handle, LocalWorkResult::Read(failed));
             }
         }
         let valid_until = now + plan.age_max;
@@ -88,32 +88,32 @@ impl WritePreparation {
         cx: &Cx<'_>,
         coordinator: &mut Coordinator,
         outcome: ReadOutcome,
-    ) -> NextStep {
+    ) -> NextWriteStep {
         let Self::Reading { valid_until } = *self else {
             unreachable!("a write waits for the lease only after its read has ended");
         };
         match outcome {
             ReadOutcome::Quorum(..) if valid_until < cx.now.mono => coordinator.restart_as_retry(),
             ReadOutcome::Quorum(found, gc_epoch) => {
-                NextStep::Apply(PreReadResult(Some(found), gc_epoch))
+                NextWriteStep::Apply(PreReadResult(Some(found), gc_epoch))
             }
             ReadOutcome::Failed(error) => {
                 let write = &coordinator.write;
                 let is_optional = matches!(
                     plan_pre_read(coordinator),
                     PreReadRequirement::BestEffort(_)
-                ) || overwrites_lost_key(cx, write);
+                ) || may_overwrite_lost_key(cx, write);
                 if !is_optional || error.code != ErrorCode::Unavailable {
-                    return NextStep::Fail(error);
+                    return NextWriteStep::Fail(error);
                 }
                 let gc_epoch = cx.replica.gc_epoch(write.record_key.token);
-                NextStep::Apply(PreReadResult(None, gc_epoch))
+                NextWriteStep::Apply(PreReadResult(None, gc_epoch))
             }
         }
     }
 
     pub(super) fn await_timestamp_lease(cx: &Cx<'_>) -> Self {
-        let check_at = cx.now.mono + LEASE_CHECK_INTERVAL;
+        let check_at = cx.now.mono + TIMESTAMP_LEASE_POLL_INTERVAL;
         Self::AwaitingLease { check_at }
     }
 
@@ -125,26 +125,33 @@ impl WritePreparation {
     }
 
     /// Continues the write if the lease has reached the disk.
-    pub(super) fn on_timeout(&mut self, cx: &Cx<'_>, coordinator: &mut Coordinator) -> NextStep {
+    pub(super) fn on_timeout(
+        &mut self,
+        cx: &Cx<'_>,
+        coordinator: &mut Coordinator,
+    ) -> NextWriteStep {
         if self.next_timeout().is_none_or(|at| cx.now.mono < at) {
-            NextStep::Wait
+            NextWriteStep::Wait
         } else if cx.is_renewing_timestamp_lease() {
             *self = Self::await_timestamp_lease(cx);
-            NextStep::Wait
+            NextWriteStep::Wait
         } else if coordinator.request.is_none() || coordinator.write.timing.is_presumed_retry(cx) {
             // The forwarding node or the client may have asked another coordinator meanwhile.
             coordinator.restart_as_retry()
         } else if coordinator.needs_read {
-            NextStep::Read
+            NextWriteStep::Read
         } else {
-            NextStep::Apply(PreReadResult::NO_PRE_READ)
+            NextWriteStep::Apply(PreReadResult::NO_PRE_READ)
         }
     }
 }
 
 /// True if the key's state is lost on all replicas, and this write does not depend on it.
-fn overwrites_lost_key(cx: &Cx<'_>, write: &EventualWrite) -> bool {
+fn may_overwrite_lost_key(cx: &Cx<'_>, write: &EventualWrite) -> bool {
     write.precondition == Precondition::None
-        && !matches!(write.effect.rules().pre_read, PreReadRule::Always)
+        && !matches!(
+            write.effect.coordination_rules().pre_read,
+            ReadBeforeWriteRule::Always
+        )
         && cx.replica.is_key_unrecoverable(&write.record_key)
 }

@@ -5,7 +5,7 @@
 //! with sites and zones. Replicas receive the record in `serve::peer_requests::merge_from_peer`, and
 //! fallbacks in `maintain::hints::receive::store_hint`. Their responses arrive in `on_reply`.
 //!
-//! Unlike most requests to several nodes, replication does not use `Gather`: each destination has its
+//! Unlike most requests to several nodes, replication does not use `ScatterGather`: each destination has its
 //! own timers, a retransmission may contain a newer record, and acknowledgements remain valid across
 //! ring changes.
 
@@ -169,7 +169,7 @@ impl ReplicationPhase {
             self.zone_deadline = None;
             return false;
         }
-        !self.awaits_another_zone(cx)
+        !self.awaits_ack_from_another_zone(cx)
     }
 
     /// Starts to wait for one node's copy, with timers for resending and for a fallback.
@@ -193,7 +193,7 @@ impl ReplicationPhase {
 
     pub(super) fn next_timeout(&self) -> Option<Instant> {
         let timers = self.pending.values().map(|copy| {
-            let due = copy.resend.due();
+            let due = copy.resend.due_at();
             copy.fallback_at.map_or(due, |at| at.min(due))
         });
         timers.chain(self.zone_deadline).min()
@@ -264,11 +264,12 @@ impl ReplicationPhase {
         let is_intact = |node| node == me || !cx.cluster.config.is_suspended_for_rebuild(node);
         self.acks.retain(|node, ack| match ack {
             Ack::Replica { .. } => is_intact(node) && quorum.has_voter(node),
-            Ack::Hint { owner } => is_intact(node) && quorum.accepts_fallback(node, owner),
+            Ack::Hint { owner } => is_intact(node) && quorum.fallback_counts_for_owner(node, owner),
         });
         // Forget the fallbacks that have not responded, so that they can be asked with the new message id.
         self.fallbacks.retain(|&node, &owner| {
-            (node == me || self.acks.is_hint_holder(node)) && quorum.accepts_fallback(node, owner)
+            (node == me || self.acks.is_hint_holder(node))
+                && quorum.fallback_counts_for_owner(node, owner)
         });
         self.quorum = quorum;
         self.routes.rpc = self.routes.rpc.next_round_id();

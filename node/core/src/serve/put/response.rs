@@ -45,7 +45,7 @@ impl AppliedWrite {
                 dot,
                 op: write.op,
                 timestamp: new_version_timestamp(write, dot, version_set),
-                window_end: version_set.rules().expiry_of_increment(dot),
+                window_end: version_set.mode_behavior().expiry_of_increment(dot),
                 rule,
             });
         }
@@ -83,7 +83,7 @@ impl AppliedWrite {
         // Do not echo the values of a restore, which may be very large.
         let siblings = siblings.filter(|_| !matches!(write.effect, WriteEffect::Restore(_)));
         let primaries = quorum.count_primary_votes(|node| acks.has_replica_ack(node));
-        let number = version_set.rules().numeric_value().or(self.changes);
+        let number = version_set.mode_behavior().numeric_value().or(self.changes);
         WriteReply {
             context: cluster
                 .context_key
@@ -102,7 +102,7 @@ impl AppliedWrite {
             version: None,
             unread_context: None,
             resent: write.timing.retry.is_resent(),
-            number: number.or_else(|| write.effect.rules().default_numeric_value),
+            number: number.or_else(|| write.effect.coordination_rules().default_numeric_value),
         }
     }
 
@@ -138,10 +138,10 @@ fn new_version_timestamp(
 ) -> Option<HlcTimestamp> {
     let own = version_set.siblings().find(|(other, _)| *other == dot);
     let issued = version_set
-        .timestamp()
+        .ordering_timestamp()
         .map(|_| HlcTimestamp::from_unix_ms(write.timing.issued_ms));
     own.map_or_else(
         || issued.max(write.context.timestamp.map(HlcTimestamp::next)),
-        |_| version_set.timestamp(),
+        |_| version_set.ordering_timestamp(),
     )
 }

@@ -16,8 +16,8 @@ use quorate_wire::{ErrorBody, ErrorCode, Limit, OpIdParts, WriteRequest};
 use crate::{
     cluster::buckets::Bucket,
     model::versions::{
-        RECENT_WINDOW_MS, RetryStatus,
-        mode::{RetryHandling, TtlStart},
+        OP_ID_RETENTION_MS, RetryStatus,
+        mode::{RetryHandling, TtlStartPoint},
     },
     runtime::context::Cx,
 };
@@ -30,10 +30,10 @@ pub(crate) const ASSUME_RETRY_AFTER_MS: u64 = 250;
 const SEND_TIME_AHEAD_MAX_MS: u64 = 2_000;
 
 /// An operation id whose embedded time is off by more than this is assumed to be a hash without a time.
-const SEND_TIME_ERROR_MAX_MS: u64 = 7 * 24 * 3_600 * 1_000;
+const OP_ID_TIME_DEVIATION_MAX_MS: u64 = 7 * 24 * 3_600 * 1_000;
 
 /// The time in a version 7 UUID is ignored if it is further ahead than this, in retries too.
-const CLOCK_AHEAD_MAX_MS: u64 = 3_600 * 1_000;
+const UUID_TIME_AHEAD_MAX_MS: u64 = 3_600 * 1_000;
 
 /// Returns the send time that a client library or a node has embedded in an operation id, in Unix
 /// milliseconds. `None` if there is none, or it is more than a week from `time_ms`.
@@ -42,7 +42,7 @@ pub fn send_time_in_op_id(op_id: u128, time_ms: u64) -> Option<u64> {
     let OpIdParts::Sequenced { date_ms, .. } = OpIdParts::from_op_id(op_id) else {
         return None;
     };
-    (date_ms != 0 && date_ms.abs_diff(time_ms) <= SEND_TIME_ERROR_MAX_MS).then_some(date_ms)
+    (date_ms != 0 && date_ms.abs_diff(time_ms) <= OP_ID_TIME_DEVIATION_MAX_MS).then_some(date_ms)
 }
 
 /// The times of a write, in unix milliseconds, and whether it is a retry.
@@ -77,7 +77,8 @@ impl WriteTimestamps {
         let in_id_ms = id_date_ms.or_else(|| uuid_v7_time_ms(cx, bucket, op_id));
         let latest_ms = explicit_ms.max(in_id_ms).unwrap_or(0);
         // Without a confirmed cluster time, only a grossly wrong send time can be rejected.
-        let ahead_max_ms = confirmed_ms.map_or(SEND_TIME_ERROR_MAX_MS, |_| SEND_TIME_AHEAD_MAX_MS);
+        let ahead_max_ms =
+            confirmed_ms.map_or(OP_ID_TIME_DEVIATION_MAX_MS, |_| SEND_TIME_AHEAD_MAX_MS);
         let is_checked = is_forwarded && explicit_ms.is_some();
         if time_ms + ahead_max_ms < latest_ms && !is_checked {
             return Err(future_date_error(latest_ms, time_ms));
@@ -111,7 +112,7 @@ impl WriteTimestamps {
         let sent_ms = in_id_ms.or(explicit_ms);
 
         let is_extended =
-            retry.may_be_retry() && bucket.mode_rules().ttl_start != TtlStart::Proposal;
+            retry.may_be_retry() && bucket.mode_rules().ttl_start != TtlStartPoint::Proposal;
         let first_ms = if is_extended { issued_ms } else { time_ms };
         let begins_ms = confirmed_ms.map(|now_ms| now_ms.min(first_ms.saturating_add(1)));
         let ttl_ms = write.ttl_ms.unwrap_or(bucket.info.ttl_ms);
@@ -163,10 +164,10 @@ fn uuid_v7_time_ms(cx: &Cx<'_>, bucket: &Bucket, op_id: u128) -> Option<u64> {
     let time_ms = cx.estimated_time_ms();
     // Reject writes from a fast client clock only in modes where a duplicate would give a wrong result.
     let ahead_max_ms = match bucket.mode_rules().retries {
-        RetryHandling::NeverApplied | RetryHandling::Subtracted => CLOCK_AHEAD_MAX_MS,
+        RetryHandling::NeverApplied | RetryHandling::Subtracted => UUID_TIME_AHEAD_MAX_MS,
         RetryHandling::Merged => SEND_TIME_AHEAD_MAX_MS,
     };
-    let credible = time_ms.saturating_sub(RECENT_WINDOW_MS)..=time_ms + ahead_max_ms;
+    let credible = time_ms.saturating_sub(OP_ID_RETENTION_MS)..=time_ms + ahead_max_ms;
     credible.contains(&clock_ms).then_some(clock_ms)
 }
 

@@ -27,19 +27,19 @@ use crate::{
     cluster::buckets::{Bucket, check_quorum_in_range},
     message::range_read::{PAGE_BYTES, PageRejection, RangePage, RangeReadPurpose, ReadRange},
     model::{
-        key::next_store_key,
+        key::store_key_successor,
         quorum::{Nodes, Quorum, Threshold},
-        versions::{VersionSet, listing_digest},
+        versions::{VersionSet, key_listing_digest},
     },
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        operation_table::{Flow, Input, Operation, OperationFlags, cancelled_error},
+        operation_table::{Input, Operation, OperationFlags, StepOutcome, cancelled_error},
         resend_timer::ResendTimer,
-        scatter_gather::Gather,
+        scatter_gather::ScatterGather,
     },
     serve::{
-        KEYS_PAGE_MAX, strong, to_client_version,
+        KEYS_PER_PAGE_MAX, strong, to_client_version,
         validate::{check_bucket_not_dropped, invalid_argument_error},
     },
     storage::{
@@ -54,7 +54,7 @@ const NODES_PER_ROUND_MAX: usize = 8;
 
 /// Returns the cursor of a listing that has ended at `position`, in a ring with this seed.
 #[must_use]
-pub fn listing_cursor(seed: u32, position: &RecordKey) -> Bytes {
+pub fn encode_listing_cursor(seed: u32, position: &RecordKey) -> Bytes {
     let scope = CursorScope::Listing {
         seed,
         bucket: position.bucket,
@@ -89,7 +89,7 @@ pub(crate) struct ListingOp {
     round_last_token: u64,
     /// The distinct read quorums of this round's partitions.
     quorums: BTreeSet<Quorum>,
-    pages: Gather<ReadRange, RangePage>,
+    pages: ScatterGather<ReadRange, RangePage>,
     /// True once this round has asked all owners. Any quorum of them then ends it.
     has_called_all: bool,
     saw_gap: bool,
@@ -113,9 +113,9 @@ impl ListingOp {
     ) -> Result<Self, ErrorBody> {
         let bucket = cx.cluster.catalogue.find(&request.bucket)?;
         check_quorum_in_range("r", request.r.unwrap_or(bucket.info.r), 1, bucket.info.n)?;
-        if !(1..=KEYS_PAGE_MAX).contains(&request.limit) {
+        if !(1..=KEYS_PER_PAGE_MAX).contains(&request.limit) {
             return Err(invalid_argument_error(format!(
-                "limit must be 1 to {KEYS_PAGE_MAX}, not {}",
+                "limit must be 1 to {KEYS_PER_PAGE_MAX}, not {}",
                 request.limit
             )));
         }
@@ -127,7 +127,7 @@ impl ListingOp {
             bucket,
             round_last_token: 0,
             quorums: BTreeSet::new(),
-            pages: Gather::new(handle),
+            pages: ScatterGather::new(handle),
             has_called_all: false,
             saw_gap: false,
             items: Vec::new(),
@@ -171,7 +171,7 @@ impl ListingOp {
         self.has_called_all = false;
         let pause = cx.limits.replica_timeout_max;
         if self.request.values {
-            self.request_from_quorums(cx);
+            self.request_rows_from_quorums(cx);
             self.pages
                 .start_resend_timer(cx, ResendTimer::new(pause / 4).with_max_pause(pause));
         } else {
@@ -199,7 +199,7 @@ impl ListingOp {
             RangeReadPurpose::Keys { bucket, prefix }
         };
         let keys = StoreRange::up_to_token_inclusive(
-            next_store_key(&self.position.store_key()),
+            store_key_successor(&self.position.store_key()),
             self.round_last_token,
         );
         // Request extra rows for the deleted keys seen so far, because more are likely to follow.
@@ -207,7 +207,7 @@ impl ListingOp {
     }
 
     /// Asks just enough owners for each quorum, one of them as the source of its values.
-    fn request_from_quorums(&mut self, cx: &mut Cx<'_>) {
+    fn request_rows_from_quorums(&mut self, cx: &mut Cx<'_>) {
         let mut targets = BTreeSet::new();
         let mut sources = BTreeSet::new();
         for quorum in &self.quorums {
@@ -242,14 +242,14 @@ impl ListingOp {
     }
 
     /// Adds the keys of this round to the page. Then ends the page, or begins the next round.
-    fn add_round_keys_to_page(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn add_round_keys_to_page(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         let pages = self.pages.take_responses();
         let merged = MergedPages::from_pages(
             pages.iter().map(|(node, page)| (*node, page)),
             ScanOrder::Ascending,
         );
         for (store_key, copies) in merged.copies_by_key() {
-            let Some(key) = RecordKey::parse(store_key) else {
+            let Some(key) = RecordKey::parse_store_key(store_key) else {
                 continue;
             };
             if self.request.values {
@@ -264,12 +264,15 @@ impl ListingOp {
                 return self.reply_with_page(cx, Some(self.next_page_cursor(cx)));
             }
         }
-        self.position = match merged.last_key.as_ref().map(RecordKey::parse) {
+        self.position = match merged.last_key.as_ref().map(RecordKey::parse_store_key) {
             Some(Some(stop)) => stop,
             Some(None) => {
                 let message =
                     "a replica sent a corrupt page; resume the listing from the last cursor";
-                return cx.fail_with(self.origin, ErrorBody::new(ErrorCode::Unavailable, message));
+                return cx.finish_with_error(
+                    self.origin,
+                    ErrorBody::new(ErrorCode::Unavailable, message),
+                );
             }
             None if self.round_last_token == self.last_token_to_list() => {
                 return self.reply_with_page(cx, None);
@@ -322,7 +325,7 @@ impl ListingOp {
         if live.peek().is_some() || !is_sure {
             let (key, sort) = key.key_and_sort_key();
             let digest = is_sure.then(|| {
-                listing_digest(live.map(|(dot, value)| to_client_version(dot, value, false)))
+                key_listing_digest(live.map(|(dot, value)| to_client_version(dot, value, false)))
             });
             self.items.push(KeyItem {
                 key,
@@ -381,7 +384,7 @@ impl ListingOp {
                 .any(|(holder, row)| *holder == node && row.is_suspect)
         };
         let digest = match &got {
-            Some(got) => Some(listing_digest(&got.siblings)),
+            Some(got) => Some(key_listing_digest(&got.siblings)),
             None => quorum
                 .is_met(|node| pages.contains_key(&node) && !is_corrupt(node))
                 .then_some(0),
@@ -403,16 +406,16 @@ impl ListingOp {
     }
 
     fn next_page_cursor(&self, cx: &Cx<'_>) -> Bytes {
-        listing_cursor(cx.cluster.ring.seed(), &self.position)
+        encode_listing_cursor(cx.cluster.ring.seed(), &self.position)
     }
 
-    fn reply_with_page(&mut self, cx: &mut Cx<'_>, cursor: Option<Bytes>) -> Flow {
+    fn reply_with_page(&mut self, cx: &mut Cx<'_>, cursor: Option<Bytes>) -> StepOutcome {
         let items = std::mem::take(&mut self.items);
         let share = self
             .request
             .background
-            .then(|| cx.governor.grant_background_share());
-        cx.finish_with(
+            .then(|| cx.governor.grant_time_share_to_peer_job());
+        cx.finish_with_response(
             self.origin,
             Response::Keys(KeysReply {
                 items,
@@ -449,14 +452,15 @@ impl ListingOp {
 }
 
 impl Operation for ListingOp {
-    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> StepOutcome {
         match input {
             Input::Reply(reply) => match self.pages.unpack_awaited_reply(cx, reply) {
                 Some((node, Ok(page))) => {
                     if self.request.values
-                        && let Err(error) = cx.reserve_memory(&mut self.origin, page.size_bytes())
+                        && let Err(error) =
+                            cx.reserve_read_result_memory(&mut self.origin, page.size_bytes())
                     {
-                        return cx.fail_with(self.origin, error);
+                        return cx.finish_with_error(self.origin, error);
                     }
                     self.pages.record_response(node, page);
                 }
@@ -473,12 +477,12 @@ impl Operation for ListingOp {
                     self.call_remaining_owners(cx);
                 }
             }
-            Input::Timeout => return cx.fail_with(self.origin, self.no_quorum_error(cx)),
+            Input::Timeout => return cx.finish_with_error(self.origin, self.no_quorum_error(cx)),
             Input::ConfigChanged => match check_bucket_not_dropped(cx, self.bucket.id) {
                 Ok(()) => self.request_next_partitions(cx),
-                Err(error) => return cx.fail_with(self.origin, error),
+                Err(error) => return cx.finish_with_error(self.origin, error),
             },
-            Input::Cancel => return cx.fail_with(self.origin, cancelled_error()),
+            Input::Cancel => return cx.finish_with_error(self.origin, cancelled_error()),
             Input::Notice(_) | Input::GcEpochRaised => {}
         }
         if self.is_round_over() {
@@ -487,12 +491,12 @@ impl Operation for ListingOp {
         self.wait_for_next_timeout()
     }
 
-    fn wait_for_next_timeout(&self) -> Flow {
+    fn wait_for_next_timeout(&self) -> StepOutcome {
         self.pages.wait_for_next_timeout(self.deadline)
     }
 
     fn operation_flags(&self) -> OperationFlags {
-        OperationFlags::cancellable_by(self.origin)
+        OperationFlags::cancellable_by_origin(self.origin)
     }
 }
 

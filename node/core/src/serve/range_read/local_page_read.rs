@@ -6,17 +6,17 @@
 use bytes::Bytes;
 use quorate_ring::NodeId;
 
-use super::scan_rules::{self, DerivedTableSources, RowBuilder, ScanRules};
+use super::scan_rules::{self, DerivedTableStates, RowBuilder, ScanRules};
 use crate::{
     message::range_read::{
         PAGE_BYTES, PageExtra, PageRejection, RangePage, RangeReadPurpose, ReadRange, page_digest,
     },
-    model::key::next_store_key,
+    model::key::store_key_successor,
     runtime::context::Cx,
     serve::change_feed::log_page,
     storage::{
         RecordKey, ScanBounds, ScanResult, Table, UnreadableError,
-        merkle_trie::Depth,
+        merkle_trie::MerkleDepth,
         scan::token_of_store_key,
         scan::{ScanOrder, StoreRange},
     },
@@ -56,7 +56,7 @@ impl PageRead {
         }
     }
 
-    pub(super) fn begin(&mut self, cx: &Cx<'_>, sources: DerivedTableSources<'_>) -> NextScan {
+    pub(super) fn begin(&mut self, cx: &Cx<'_>, sources: DerivedTableStates<'_>) -> NextScan {
         scan_rules::check_no_rows_missing(cx, sources, &self.request)?;
         self.page.extra = scan_rules::initial_page_metadata(cx, sources, &self.request)?;
         if let RangeReadPurpose::Changes(log) = &self.request.kind
@@ -72,7 +72,7 @@ impl PageRead {
     pub(super) fn add_scan_result(
         &mut self,
         cx: &mut Cx<'_>,
-        sources: DerivedTableSources<'_>,
+        sources: DerivedTableStates<'_>,
         scanned: ScanResult<'_>,
         more: bool,
     ) -> NextScan {
@@ -156,10 +156,12 @@ impl PageRead {
             return Err(PageRejection::Unreadable(unreadable.reason.clone()));
         };
         let unreadable_range = unreadable_range.insert(self.request.keys.clone());
-        let leaf = Depth::MIN
+        let leaf = MerkleDepth::MIN
             .leaf_of_token(token_of_store_key(&self.remaining.start))
             .saturating_add(self.leaves_to_skip);
-        let Some(token) = Depth::MIN.first_token_of_leaf(leaf.min(Depth::MIN.leaf_count())) else {
+        let Some(token) =
+            MerkleDepth::MIN.first_token_of_leaf(leaf.min(MerkleDepth::MIN.leaf_count()))
+        else {
             return Ok(None);
         };
         self.leaves_to_skip = self.leaves_to_skip.saturating_mul(2);
@@ -178,7 +180,7 @@ impl PageRead {
                 *bytes = self.scanned_bytes as u64;
                 let mut covered = self.request.keys;
                 if let Some(stop) = &self.page.last_key {
-                    covered.truncate_before_key(next_store_key(stop));
+                    covered.truncate_before_key(store_key_successor(stop));
                 }
                 if scan_rules::overlaps_lost_range(cx, None, &covered.token_range()) {
                     *unreadable_range = Some(covered);
@@ -189,12 +191,12 @@ impl PageRead {
                 missing,
                 ..
             }) => {
-                *time_share = cx.governor.grant_background_share();
+                *time_share = cx.governor.grant_time_share_to_peer_job();
                 // The scan itself may have met a corrupt block.
                 missing.merge(scan_rules::ranges_missing_records(cx, &self.request));
             }
             Some(PageExtra::Digest { hashes, time_share }) => {
-                *time_share = cx.governor.grant_background_share();
+                *time_share = cx.governor.grant_time_share_to_peer_job();
                 hashes.extend(self.page.rows.drain(..).filter_map(|row| row.digest));
                 let digest = page_digest(hashes.iter().copied());
                 if matches!(

@@ -72,7 +72,9 @@ pub(super) fn result_if_copies_agree(
     // During a ring change, the result must be in both rings, or a later read could miss it.
     if cx.cluster.second_ring.is_some() {
         let scope = QuorumSiteScope::client_site_only(cx.cluster.me);
-        let holders = cx.cluster.joint_quorum(key, Threshold::Half, scope);
+        let holders = cx
+            .cluster
+            .write_quorum_in_both_rings(key, Threshold::Half, scope);
         let has_copy = |node| copies.iter().any(|(holder, _)| *holder == node);
         if holders.is_joint() && !holders.is_met(has_copy) {
             return None;

@@ -10,10 +10,10 @@ use quorate_ring::{NodeId, RingEpoch};
 
 use super::{
     local_page_read::{NextScan, PageRead},
-    scan_rules::{ConcurrencyPool, DerivedTableSources, ScanRules},
+    scan_rules::{DerivedTableStates, RangeReadConcurrencyPool, ScanRules},
 };
 use crate::{
-    effect::outbox::{AfterPersistAction, DigestAwaitingSync, ScanPurpose},
+    effect::outbox::{AfterPersistAction, DigestReplyAwaitingFsync, ScanPurpose},
     message::{
         Message, RpcId, TrafficClass,
         range_read::{PageRejection, RangeReadPurpose, ReadRange},
@@ -33,15 +33,15 @@ pub(crate) struct PageRequester {
 
 /// The range reads that wait for this node's store.
 #[derive(Debug, Default)]
-pub(crate) struct RangeServer {
+pub(crate) struct RangeReadServer {
     reads: BTreeMap<IoId, (PageRequester, PageRead)>,
     /// The requests in `reads` by pool, for concurrency limits and deduplication.
-    pools: LiteMap<ConcurrencyPool, BTreeSet<PageRequester>>,
+    pools: LiteMap<RangeReadConcurrencyPool, BTreeSet<PageRequester>>,
 }
 
-impl RangeServer {
+impl RangeReadServer {
     /// Returns how many reads of a pool are in progress.
-    pub(crate) fn reads_in_progress(&self, pool: ConcurrencyPool) -> usize {
+    pub(crate) fn reads_in_progress(&self, pool: RangeReadConcurrencyPool) -> usize {
         self.pools.get(&pool).map_or(0, BTreeSet::len)
     }
 
@@ -49,7 +49,7 @@ impl RangeServer {
     pub(crate) fn serve(
         &mut self,
         cx: &mut Cx<'_>,
-        sources: DerivedTableSources<'_>,
+        sources: DerivedTableStates<'_>,
         watchers: &mut Watchers,
         caller: PageRequester,
         request: ReadRange,
@@ -81,7 +81,7 @@ impl RangeServer {
     pub(crate) fn on_scan_result(
         &mut self,
         cx: &mut Cx<'_>,
-        sources: DerivedTableSources<'_>,
+        sources: DerivedTableStates<'_>,
         io_id: IoId,
         scanned: ScanResult<'_>,
         more: bool,
@@ -98,7 +98,7 @@ impl RangeServer {
             .fence
             .allows_request_epoch(&cx.cluster.config, caller.epoch)
         {
-            return cx.reject_stale_epoch(caller.from, caller.id);
+            return cx.reject_stale_config_epoch(caller.from, caller.id);
         }
         let next = read.add_scan_result(cx, sources, scanned, more);
         self.scan_or_reply(cx, caller, read, next);
@@ -130,7 +130,7 @@ impl RangeServer {
         } else if next.is_ok() && matches!(read.request.kind, RangeReadPurpose::Digest { .. }) {
             // The caller deletes the records that a digest confirms, so they must be durable here first.
             let tokens = read.request.keys.token_range();
-            let receipt = DigestAwaitingSync {
+            let receipt = DigestReplyAwaitingFsync {
                 to: caller.from,
                 id: caller.id,
                 epoch: caller.epoch,
@@ -158,15 +158,15 @@ impl RangeServer {
 }
 
 /// Sends a digest, or a rejection if the ring has changed or this node's copies no longer count.
-pub(crate) fn send_digest(cx: &mut Cx<'_>, receipt: DigestAwaitingSync) {
-    let DigestAwaitingSync { to, id, .. } = receipt;
+pub(crate) fn send_digest(cx: &mut Cx<'_>, receipt: DigestReplyAwaitingFsync) {
+    let DigestReplyAwaitingFsync { to, id, .. } = receipt;
     if !receipt
         .fence
         .allows_request_epoch(&cx.cluster.config, receipt.epoch)
     {
-        return cx.reject_stale_epoch(to, id);
+        return cx.reject_stale_config_epoch(to, id);
     }
-    let page = Box::new(if cx.counts_toward_quorums() {
+    let page = Box::new(if cx.local_copies_count_for_quorum() {
         Ok(receipt.page)
     } else {
         Err(PageRejection::Incomplete)

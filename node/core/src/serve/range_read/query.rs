@@ -23,21 +23,21 @@ use super::{
     query_plan::{QueryPlan, RowMatchOutcome, RowSource},
 };
 use crate::{
-    effect::{internal_message::LocalResultNotice, observability_event::Event},
+    effect::{internal_message::LocalWorkResult, observability_event::Event},
     message::{
         Message, TrafficClass,
         range_read::{PAGE_BYTES, PageRejection, RangePage, ReadRange},
     },
     model::{
         quorum::{Nodes, Quorum},
-        versions::listing_digest,
+        versions::key_listing_digest,
     },
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        operation_table::{Flow, Input, Operation, OperationFlags, cancelled_error},
+        operation_table::{Input, Operation, OperationFlags, StepOutcome, cancelled_error},
         resend_timer::ResendTimer,
-        scatter_gather::Gather,
+        scatter_gather::ScatterGather,
     },
     serve::{get, strong},
     storage::{RecordKey, lost_range::CORRUPTION_ADVICE, secondary_index},
@@ -67,7 +67,7 @@ pub(crate) struct QueryOp {
     rows_max: usize,
     /// The distinct quorums of the partitions that the query reads.
     quorums: BTreeSet<Quorum>,
-    pages: Gather<ReadRange, RangePage>,
+    pages: ScatterGather<ReadRange, RangePage>,
     /// The rejections in this round. Their senders stay pending, and are retried.
     rejections: LiteMap<NodeId, PageRejection>,
     /// The rows of this round that are not examined yet. The first of them has the number `page.examined`.
@@ -110,7 +110,7 @@ impl QueryOp {
             rows_max: plan.limit.min(cx.limits.query_fetch_max),
             plan,
             quorums: BTreeSet::new(),
-            pages: Gather::new(handle),
+            pages: ScatterGather::new(handle),
             rejections: LiteMap::new(),
             candidates: VecDeque::new(),
             next_to_read: 0,
@@ -146,7 +146,7 @@ impl QueryOp {
         op.page_bytes = short.items.iter().map(QueryItem::estimated_size).sum();
         op.page.items = short.items;
         op.page.digest = short.digest;
-        cx.reserve_memory(&mut op.origin, op.page_bytes)?;
+        cx.reserve_read_result_memory(&mut op.origin, op.page_bytes)?;
         Ok(op)
     }
 
@@ -180,7 +180,7 @@ impl QueryOp {
             RowSource::Items(key) if self.plan.bucket.mode_rules().uses_consensus() => {
                 [strong::paxos_quorum(cx, key)].into()
             }
-            RowSource::Items(key) => [cx.cluster.local_client_quorum(key, threshold)].into(),
+            RowSource::Items(key) => [cx.cluster.quorum_for_local_clients(key, threshold)].into(),
             RowSource::Index(_) => {
                 let bucket = &self.plan.bucket.info;
                 let quorum = |partition| {
@@ -232,8 +232,8 @@ impl QueryOp {
         cx: &mut Cx<'_>,
         from: NodeId,
         page: RangePage,
-    ) -> Result<Flow, ErrorBody> {
-        cx.reserve_memory(&mut self.origin, page.size_bytes())?;
+    ) -> Result<StepOutcome, ErrorBody> {
+        cx.reserve_read_result_memory(&mut self.origin, page.size_bytes())?;
         self.rejections.remove(&from);
         self.pages.record_response(from, page);
         if !self
@@ -331,7 +331,7 @@ impl QueryOp {
     }
 
     /// Moves the candidates that have been read into the page, in order. Then replies, or fetches more.
-    fn fill_page(&mut self, cx: &mut Cx<'_>) -> Result<Flow, ErrorBody> {
+    fn fill_page(&mut self, cx: &mut Cx<'_>) -> Result<StepOutcome, ErrorBody> {
         while let Some(candidate) = self
             .candidates
             .pop_front_if(|first| first.read_result.is_some())
@@ -446,7 +446,7 @@ impl QueryOp {
         response: Response,
     ) -> Result<(), ErrorBody> {
         let got = if let Response::Got(got) = response {
-            cx.reserve_memory(&mut self.origin, reply_size(&got))?;
+            cx.reserve_read_result_memory(&mut self.origin, reply_size(&got))?;
             Ok(got)
         } else if let Response::Error(error) = response {
             Err(error)
@@ -464,7 +464,7 @@ impl QueryOp {
     }
 
     /// Returns the page, with a cursor unless `last_examined` is `None`.
-    fn reply_with_page(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn reply_with_page(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         for (node, entries) in std::mem::take(&mut self.stale_entries) {
             cx.out.send(
                 node,
@@ -482,7 +482,7 @@ impl QueryOp {
             point_reads: self.read_count,
             returned: page.items.len() as u64,
         });
-        cx.finish_with(self.origin, Response::Query(page))
+        cx.finish_with_response(self.origin, Response::Query(page))
     }
 
     /// Returns the error for a round that has too few responses.
@@ -547,20 +547,24 @@ impl QueryOp {
         ErrorBody::new(ErrorCode::Unavailable, message)
     }
 
-    fn try_handle_input(&mut self, cx: &mut Cx<'_>, input: Input) -> Result<Flow, ErrorBody> {
+    fn try_handle_input(
+        &mut self,
+        cx: &mut Cx<'_>,
+        input: Input,
+    ) -> Result<StepOutcome, ErrorBody> {
         match input {
             Input::Reply(reply) => match self.pages.unpack_awaited_reply(cx, reply) {
                 Some((from, Ok(page))) => return self.on_page(cx, from, page),
                 Some((from, Err(rejection))) => self.on_rejection(cx, from, rejection)?,
                 None => {}
             },
-            Input::Notice(LocalResultNotice::ReadResponse(number, response)) => {
+            Input::Notice(LocalWorkResult::ReadResponse(number, response)) => {
                 self.on_candidate_read(cx, number, *response)?;
                 return self.fill_page(cx);
             }
             Input::Timeout => self.on_timeout(cx)?,
             Input::ConfigChanged => {
-                self.plan.check_not_dropped(cx)?;
+                self.plan.check_bucket_and_index_exist(cx)?;
                 // Existing candidates stay valid. If there are none, restart the round with the new owners.
                 if self.candidates.is_empty() {
                     self.request_next_rows(cx)?;
@@ -574,21 +578,21 @@ impl QueryOp {
 }
 
 impl Operation for QueryOp {
-    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> StepOutcome {
         match self.try_handle_input(cx, input) {
             Ok(flow) => flow,
             // Return the partial page. If the error persists, the next request will report it.
             Err(_) if self.last_examined.is_some() => self.reply_with_page(cx),
-            Err(error) => cx.fail_with(self.origin, error),
+            Err(error) => cx.finish_with_error(self.origin, error),
         }
     }
 
-    fn wait_for_next_timeout(&self) -> Flow {
+    fn wait_for_next_timeout(&self) -> StepOutcome {
         self.pages.wait_for_next_timeout(self.effective_deadline())
     }
 
     fn operation_flags(&self) -> OperationFlags {
-        OperationFlags::cancellable_by(self.origin)
+        OperationFlags::cancellable_by_origin(self.origin)
     }
 }
 
@@ -608,7 +612,7 @@ pub(crate) fn delete_stale_index_entries(cx: &mut Cx<'_>, entries: Vec<Bytes>) {
 /// Hashes an item for a long poll's change detection. A strong item uses its version, because its dot can
 /// change without a write. The bucket id is included because versions repeat across clusters.
 fn hash_item_state(item: &QueryItem, record: &RecordKey) -> u64 {
-    let dots = || listing_digest(&item.siblings);
+    let dots = || key_listing_digest(&item.siblings);
     let state = xxh3_64_with_seed(&item.sort, item.version.unwrap_or_else(dots));
     xxh3_64_with_seed(&record.bucket.0.to_le_bytes(), state)
 }

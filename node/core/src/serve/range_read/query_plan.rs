@@ -9,10 +9,10 @@ use super::cursor::CursorScope;
 use crate::{
     cluster::buckets::Bucket,
     message::range_read::{EpochFence, RangeReadPurpose, ReadRange},
-    model::key::{next_store_key, prefix_upper_bound},
+    model::key::{prefix_upper_bound, store_key_successor},
     runtime::context::Cx,
     serve::{
-        KEYS_PAGE_MAX,
+        KEYS_PER_PAGE_MAX,
         get::{self, quorum_read::ReadRules},
         validate::{
             check_sort_key, invalid_argument_error, resolve_bucket_and_key, unsorted_bucket_error,
@@ -55,7 +55,7 @@ impl QueryInterval {
             .map(prefix_upper_bound)
             .filter(|past| !past.is_empty());
         Ok(Self {
-            high: [eq.as_deref().map(next_store_key), past, to]
+            high: [eq.as_deref().map(store_key_successor), past, to]
                 .into_iter()
                 .flatten()
                 .min(),
@@ -105,9 +105,9 @@ pub(super) struct QueryPlan {
 impl QueryPlan {
     pub(super) fn from_request(cx: &Cx<'_>, request: &QueryRequest) -> Result<Self, ErrorBody> {
         let limit = request.limit;
-        if limit == 0 || limit > KEYS_PAGE_MAX {
+        if limit == 0 || limit > KEYS_PER_PAGE_MAX {
             return Err(invalid_argument_error(format!(
-                "limit must be 1 to {KEYS_PAGE_MAX}, not {limit}"
+                "limit must be 1 to {KEYS_PER_PAGE_MAX}, not {limit}"
             )));
         }
         let bucket = cx.cluster.catalogue.find(&request.bucket)?;
@@ -193,7 +193,7 @@ impl QueryPlan {
     }
 
     /// Fails if the bucket or the index has been dropped since the query began.
-    pub(super) fn check_not_dropped(&self, cx: &Cx<'_>) -> Result<(), ErrorBody> {
+    pub(super) fn check_bucket_and_index_exist(&self, cx: &Cx<'_>) -> Result<(), ErrorBody> {
         // After a bulk load's swap, the query continues in the bucket generation in which it began.
         let catalogue = &cx.cluster.catalogue;
         let now = catalogue.find(
@@ -224,7 +224,7 @@ impl QueryPlan {
     pub(super) fn record_key_of_row(&self, store_key: &Bytes) -> Option<RecordKey> {
         match self.source {
             _ if !self.remaining.contains(store_key) => None,
-            RowSource::Items(_) => RecordKey::parse(store_key),
+            RowSource::Items(_) => RecordKey::parse_store_key(store_key),
             RowSource::Index(_) => secondary_index::record_key_of_entry(store_key),
         }
     }

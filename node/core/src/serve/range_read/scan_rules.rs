@@ -16,7 +16,7 @@ use crate::{
     replica::{Job, JobRequester, LocalRecord, merkle_hash::RecordHasher},
     runtime::context::Cx,
     serve::{
-        KEYS_PAGE_MAX,
+        KEYS_PER_PAGE_MAX,
         change_feed::{log::FeedLogs, log_page},
         indexes::IndexBuildState,
     },
@@ -35,7 +35,7 @@ const LISTING_SCAN_RECORDS: usize = 1_024;
 /// Maximum bytes per store scan of a listing. Most of them are values, which the listing omits.
 const LISTING_SCAN_BYTES: usize = 4 << 20;
 /// Maximum rows per page of a listing with values, which are decoded under the node's lock.
-const VALUE_ROWS_MAX: usize = 500;
+const LISTING_WITH_VALUES_ROWS_MAX: usize = 500;
 /// Maximum bytes per store scan for an operator's `verify` or `salvage`.
 const ADMIN_SCAN_BYTES: usize = 512 << 10;
 /// Maximum concurrent page reads for operators' `verify` and `salvage` requests.
@@ -43,14 +43,14 @@ const CONCURRENT_ADMIN_SCANS_MAX: usize = 8;
 
 /// The state of the derived tables from which pages are read.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct DerivedTableSources<'a> {
+pub(crate) struct DerivedTableStates<'a> {
     pub(crate) indexes: &'a IndexBuildState,
     pub(crate) logs: &'a FeedLogs,
 }
 
 /// A group of range reads with its own concurrency limit, so that a flood of listings cannot stop a transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum ConcurrencyPool {
+pub(crate) enum RangeReadConcurrencyPool {
     Listings,
     Queries,
     Feeds,
@@ -58,7 +58,7 @@ pub(crate) enum ConcurrencyPool {
     Inspections,
 }
 
-impl ConcurrencyPool {
+impl RangeReadConcurrencyPool {
     /// Each pool, with the name of its limit.
     pub(crate) const ALL_POOLS: [(Self, &str); 5] = [
         (Self::Listings, "scans"),
@@ -81,7 +81,7 @@ impl ConcurrencyPool {
 /// How the store is scanned for one page.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ScanRules {
-    pub(super) pool: ConcurrencyPool,
+    pub(super) pool: RangeReadConcurrencyPool,
     pub(super) table: Table,
     /// If set, the store reads only this bucket's records.
     pub(super) bucket: Option<BucketId>,
@@ -98,7 +98,7 @@ pub(super) struct ScanRules {
 
 impl ScanRules {
     pub(super) fn for_request(cx: &Cx<'_>, request: &ReadRange) -> Self {
-        let rows = request.limit.clamp(1, KEYS_PAGE_MAX as usize);
+        let rows = request.limit.clamp(1, KEYS_PER_PAGE_MAX as usize);
         let one_scan = |pool, rows, scan_bytes| Self {
             pool,
             table: Table::Objects,
@@ -112,25 +112,31 @@ impl ScanRules {
         let query_rows = request.limit.clamp(1, cx.limits.query_fetch_max);
         let query = Self {
             is_urgent: true,
-            ..one_scan(ConcurrencyPool::Queries, query_rows, PAGE_BYTES)
+            ..one_scan(RangeReadConcurrencyPool::Queries, query_rows, PAGE_BYTES)
         };
-        let inspection = one_scan(ConcurrencyPool::Inspections, rows, ADMIN_SCAN_BYTES);
+        let inspection = one_scan(
+            RangeReadConcurrencyPool::Inspections,
+            rows,
+            ADMIN_SCAN_BYTES,
+        );
         match &request.kind {
             RangeReadPurpose::Keys { bucket, .. } => Self {
                 bucket: Some(*bucket),
                 scan_records: LISTING_SCAN_RECORDS.min(cx.limits.listing_records_max),
                 scans_until_full: true,
-                ..one_scan(ConcurrencyPool::Listings, rows, LISTING_SCAN_BYTES)
+                ..one_scan(RangeReadConcurrencyPool::Listings, rows, LISTING_SCAN_BYTES)
             },
             RangeReadPurpose::Items { collection, .. } => Self {
                 bucket: Some(collection.bucket),
                 ..query
             },
             RangeReadPurpose::Records { bucket, .. } => {
-                let rows = rows.min(VALUE_ROWS_MAX).min(cx.limits.listing_records_max);
+                let rows = rows
+                    .min(LISTING_WITH_VALUES_ROWS_MAX)
+                    .min(cx.limits.listing_records_max);
                 Self {
                     bucket: Some(*bucket),
-                    ..one_scan(ConcurrencyPool::Listings, rows, PAGE_BYTES)
+                    ..one_scan(RangeReadConcurrencyPool::Listings, rows, PAGE_BYTES)
                 }
             }
             RangeReadPurpose::Index(_) => Self {
@@ -139,7 +145,7 @@ impl ScanRules {
             },
             RangeReadPurpose::Changes(log) => Self {
                 bucket: Some(log.interest.bucket),
-                ..one_scan(ConcurrencyPool::Feeds, rows, PAGE_BYTES)
+                ..one_scan(RangeReadConcurrencyPool::Feeds, rows, PAGE_BYTES)
             },
             RangeReadPurpose::Transfer {
                 bytes_max,
@@ -148,14 +154,14 @@ impl ScanRules {
             } => Self {
                 bucket: *only_bucket,
                 ..one_scan(
-                    ConcurrencyPool::Transfers,
+                    RangeReadConcurrencyPool::Transfers,
                     request.limit.clamp(1, TRANSFER_PAGE_RECORDS),
                     cx.limits.transfer_page_bytes.min(*bytes_max).max(1),
                 )
             },
             RangeReadPurpose::Digest { only_bucket, .. } => Self {
                 bucket: *only_bucket,
-                ..one_scan(ConcurrencyPool::Transfers, rows, PAGE_BYTES)
+                ..one_scan(RangeReadConcurrencyPool::Transfers, rows, PAGE_BYTES)
             },
             RangeReadPurpose::Inspection => inspection,
             RangeReadPurpose::Quarantine => Self {
@@ -179,7 +185,7 @@ pub(super) fn permitted_key_range(request: &ReadRange) -> StoreRange {
 /// Fails if this node may be missing rows that the caller would assume were never written.
 pub(super) fn check_no_rows_missing(
     cx: &Cx<'_>,
-    sources: DerivedTableSources<'_>,
+    sources: DerivedTableStates<'_>,
     request: &ReadRange,
 ) -> Result<(), PageRejection> {
     let bucket = ScanRules::for_request(cx, request).bucket;
@@ -190,7 +196,7 @@ pub(super) fn check_no_rows_missing(
         | RangeReadPurpose::Quarantine => None,
         // The reply only confirms the records that are present, so missing ones are harmless.
         RangeReadPurpose::Digest { .. } => {
-            (!cx.counts_toward_quorums()).then_some(PageRejection::Incomplete)
+            (!cx.local_copies_count_for_quorum()).then_some(PageRejection::Incomplete)
         }
         _ if !cx.replica.counts_for_read_quorum() => Some(PageRejection::Incomplete),
         RangeReadPurpose::Keys { .. }
@@ -259,7 +265,7 @@ fn is_strong_key(cx: &Cx<'_>, key: &RecordKey) -> bool {
 /// Returns the page's extra metadata, with the fields that must be captured before the rows are scanned.
 pub(super) fn initial_page_metadata(
     cx: &Cx<'_>,
-    sources: DerivedTableSources<'_>,
+    sources: DerivedTableStates<'_>,
     request: &ReadRange,
 ) -> Result<Option<PageExtra>, PageRejection> {
     Ok(match &request.kind {
@@ -323,7 +329,7 @@ impl<'a> RowBuilder<'a> {
         store_key: &Bytes,
         value: &Bytes,
     ) -> Option<Row> {
-        let record_key = || RecordKey::parse(store_key);
+        let record_key = || RecordKey::parse_store_key(store_key);
         let mut row = Row::default();
         match self.kind {
             RangeReadPurpose::Keys { bucket, prefix } => {
@@ -407,7 +413,7 @@ impl<'a> RowBuilder<'a> {
         }
         if !format::has_valid_checksums(key, value) {
             // Submit a read, which detects the corruption and starts the recovery.
-            cx.submit_replica_job_for(JobRequester::Nobody, key, Job::Read);
+            cx.submit_job_for_requester(JobRequester::Nobody, key, Job::Read);
             return false;
         }
         // The token range spans all buckets, including those that must not leave this site.
@@ -422,7 +428,7 @@ impl<'a> RowBuilder<'a> {
 
 /// Returns a record's key if it matches the listing's bucket and prefix.
 fn key_if_in_listing(store_key: &Bytes, bucket: BucketId, prefix: &[u8]) -> Option<RecordKey> {
-    RecordKey::parse(store_key)
+    RecordKey::parse_store_key(store_key)
         .filter(|key| key.bucket == bucket && key.key_and_sort_key().0.starts_with(prefix))
 }
 
@@ -456,7 +462,7 @@ fn digest_row_if_trusted(cx: &Cx<'_>, key: &RecordKey, value: &Bytes) -> Option<
     }
     let held = cx.replica.decode_with_cache(&key.into(), value);
     let is_trusted =
-        !held.may_lack_writes() && (!is_strong || cx.counts_as_paxos_accepted(key, &held));
+        !held.may_lack_writes() && (!is_strong || cx.is_local_copy_paxos_accepted(key, &held));
     let state = held.version_set().filter(|_| is_trusted)?;
     Some(Row {
         digest: Some(u64::try_from(digest(state) >> 64).expect("half of 128 bits")),

@@ -49,9 +49,9 @@ pub(crate) fn on_paxos_request(cx: &mut Cx<'_>, from: NodeId, id: RpcId, request
     {
         cx.latencies
             .health
-            .on_proposal(from, record_key.token, cx.now.mono);
+            .record_paxos_proposer(from, record_key.token, cx.now.mono);
     }
-    cx.submit_replica_job_for(JobRequester::Proposer(from, id), &record_key, job);
+    cx.submit_job_for_requester(JobRequester::Proposer(from, id), &record_key, job);
 }
 
 /// Sends this replica's vote to the proposer, once the vote is on disk.
@@ -66,7 +66,9 @@ pub(crate) fn on_vote_stored(
         JobResult::Strong(PaxosResult::Voted(voted)) if cx.may_vote_in_paxos(record_key) => {
             send_vote(cx, to, id, voted, record_key);
         }
-        JobResult::Rejected(Rejection::StaleGcEpoch) => cx.send_gc_epoch(to, record_key.token),
+        JobResult::Rejected(Rejection::StaleGcEpoch) => {
+            cx.reject_stale_gc_epoch(to, record_key.token)
+        }
         JobResult::Rejected(Rejection::BaseMissing) => {
             let key = record_key.clone();
             cx.out

@@ -17,15 +17,15 @@ use crate::{
     runtime::{
         context::Cx,
         operation_table::{
-            ExclusiveKeyOperation, Flow, Input, Operation, OperationFlags, Reply, WatchedGcSlots,
+            ExclusiveKeyRole, Input, Operation, OperationFlags, Reply, StepOutcome, WatchedGcSlots,
         },
-        scatter_gather::Gather,
+        scatter_gather::ScatterGather,
     },
     storage::{RecordKey, format},
 };
 
 /// The time limit of one attempt. The next access to the key starts another attempt.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const RECOVERY_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// One attempt to recover a strong key.
 #[derive(Debug)]
@@ -36,7 +36,7 @@ pub(crate) struct RecoveryOp {
     other_owners: Vec<NodeId>,
     round: Round,
     /// The state that each owner held when it promised `round`.
-    promises: Gather<StrongRequest, VersionSet>,
+    promises: ScatterGather<StrongRequest, VersionSet>,
     deadline: Instant,
 }
 
@@ -54,8 +54,8 @@ impl RecoveryOp {
             other_owners: others,
             round: Round::lowest_with_sequence(cx.replica.gc_epoch(record_key.token).get()),
             record_key,
-            promises: Gather::new(handle),
-            deadline: cx.now.mono + TIMEOUT,
+            promises: ScatterGather::new(handle),
+            deadline: cx.now.mono + RECOVERY_ATTEMPT_TIMEOUT,
         };
         op.send_paxos_prepare(cx, op.round);
         Some(op)
@@ -63,7 +63,10 @@ impl RecoveryOp {
 
     /// Asks all other owners to promise a Paxos round higher than `above`.
     fn send_paxos_prepare(&mut self, cx: &mut Cx<'_>, above: Round) {
-        if let Ok(round) = cx.replica.next_round(above, cx.cluster.ring.epoch()) {
+        if let Ok(round) = cx
+            .replica
+            .allocate_paxos_round(above, cx.cluster.ring.epoch())
+        {
             self.round = round;
         }
         let prepare = StrongRequest::Prepare {
@@ -77,7 +80,7 @@ impl RecoveryOp {
         self.promises.call_all(cx, others, &prepare);
     }
 
-    fn on_vote(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
+    fn on_vote(&mut self, cx: &mut Cx<'_>, reply: Reply) -> StepOutcome {
         match self.promises.unpack_awaited_reply(cx, reply) {
             Some((from, StrongVote::Promised { record, gc_epoch })) => {
                 if cx.check_gc_epoch(from, self.record_key.token, gc_epoch)
@@ -97,13 +100,13 @@ impl RecoveryOp {
             newest.merge(state).ok();
         }
         let job = Job::Recover(self.corruption_id, self.round, newest);
-        cx.submit_replica_job_for(JobRequester::Nobody, &self.record_key, job);
-        Flow::Finished
+        cx.submit_job_for_requester(JobRequester::Nobody, &self.record_key, job);
+        StepOutcome::Finished
     }
 }
 
 impl Operation for RecoveryOp {
-    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> StepOutcome {
         match input {
             Input::Reply(reply) => self.on_vote(cx, reply),
             Input::Timeout if cx.now.mono < self.deadline => {
@@ -111,19 +114,19 @@ impl Operation for RecoveryOp {
                 self.wait_for_next_timeout()
             }
             // Abandon the attempt: it timed out, or the promises may be from former owners or predate a GC.
-            Input::Timeout | Input::ConfigChanged | Input::GcEpochRaised => Flow::Finished,
+            Input::Timeout | Input::ConfigChanged | Input::GcEpochRaised => StepOutcome::Finished,
             Input::Notice(_) | Input::Cancel => self.wait_for_next_timeout(),
         }
     }
 
-    fn wait_for_next_timeout(&self) -> Flow {
+    fn wait_for_next_timeout(&self) -> StepOutcome {
         self.promises.wait_for_next_timeout(self.deadline)
     }
 
     fn operation_flags(&self) -> OperationFlags {
         OperationFlags {
             gc_slots: WatchedGcSlots::gc_slot_of_token(self.record_key.token),
-            role: Some(ExclusiveKeyOperation::Recovery(self.record_key.clone())),
+            role: Some(ExclusiveKeyRole::Recovery(self.record_key.clone())),
             ..OperationFlags::default()
         }
     }
@@ -161,7 +164,7 @@ mod tests {
             let body = ReplyBody::Message(Message::StrongVoted { id, vote });
             let from = node_id(owner);
             let flow = recover.on_vote(cx, Reply { from, id, body });
-            assert_eq!(flow == Flow::Finished, is_over);
+            assert_eq!(flow == StepOutcome::Finished, is_over);
         }
     }
 }

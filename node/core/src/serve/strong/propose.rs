@@ -20,7 +20,7 @@ use super::{emit_paxos_event, paxos_quorum, resend_timer, sign_causal_context, t
 use crate::{
     cluster::hybrid_clock,
     effect::{
-        internal_message::{LocalResultNotice, MissingDeltaBase},
+        internal_message::{LocalWorkResult, MissingDeltaBase},
         observability_event::{Event, PaxosStep},
     },
     message::strong_paxos::{StrongRequest, StrongVote},
@@ -34,7 +34,7 @@ use crate::{
             strong::{
                 Ballot, OpOutcome, OpRejection, Round,
                 apply::{
-                    Condition, OpResult, RetryDedupEvidence, StrongCommand, recent_op_ballot_hashes,
+                    Condition, NotARetryEvidence, OpResult, StrongCommand, recent_op_ballot_hashes,
                 },
             },
         },
@@ -45,10 +45,10 @@ use crate::{
     runtime::{
         context::{Cx, Origin},
         operation_table::{
-            ExclusiveKeyOperation, Flow, Input, Operation, OperationFlags, Reply, WatchedGcSlots,
+            ExclusiveKeyRole, Input, Operation, OperationFlags, Reply, StepOutcome, WatchedGcSlots,
         },
         resend_timer::ResendTimer,
-        scatter_gather::Gather,
+        scatter_gather::ScatterGather,
     },
     serve::{peer_requests::repair_lagging_replica, to_client_version},
     storage::{RecordKey, format},
@@ -83,8 +83,8 @@ impl PendingWrite {
     /// Notes the operation ids that the record held when this write arrived. Ids are evicted oldest first, so
     /// while one of these remains, the absence of this write's id proves that it was not applied.
     fn record_op_ids_at_arrival(&mut self, known: &Arc<[u64]>) {
-        if self.command.dedup_proof == RetryDedupEvidence::StateUnchanged {
-            self.command.dedup_proof = RetryDedupEvidence::OpsAtArrival(Arc::clone(known));
+        if self.command.dedup_proof == NotARetryEvidence::StateUnchanged {
+            self.command.dedup_proof = NotARetryEvidence::OpsAtArrival(Arc::clone(known));
         }
     }
 }
@@ -145,7 +145,7 @@ pub(crate) struct ProposeOp {
     waiting: IndexedQueue<Instant, PendingWrite>,
     phase: ProposalPhase,
     /// The votes of the current phase.
-    votes: Gather<StrongRequest, Vote>,
+    votes: ScatterGather<StrongRequest, Vote>,
     /// Identifies, by ballot hash, the operations that the key's record remembered at the last proposal.
     recent_ops: Option<Arc<[u64]>>,
     /// The highest Paxos round that an acceptor has named in a rejection.
@@ -171,7 +171,7 @@ impl ProposeOp {
             record_key,
             waiting: IndexedQueue::from_iter([(write.deadline, write)]),
             phase: ProposalPhase::IDLE,
-            votes: Gather::new(handle),
+            votes: ScatterGather::new(handle),
             recent_ops: None,
             highest_rival_round: None,
             backoff: ResendTimer::new(BACKOFF_MIN).with_max_pause(BACKOFF_MAX),
@@ -230,12 +230,15 @@ impl ProposeOp {
     }
 
     /// Starts phase 1: asks all owners to promise a Paxos round higher than `above`.
-    fn send_paxos_prepares(&mut self, cx: &mut Cx<'_>, above: Round) -> Flow {
+    fn send_paxos_prepares(&mut self, cx: &mut Cx<'_>, above: Round) -> StepOutcome {
         assert!(
             !self.phase.is_proposing_writes(),
             "a new round drops no write"
         );
-        let Ok(round) = cx.replica.next_round(above, cx.cluster.ring.epoch()) else {
+        let Ok(round) = cx
+            .replica
+            .allocate_paxos_round(above, cx.cluster.ring.epoch())
+        else {
             return self.start_backoff(cx);
         };
         self.gc_epoch = cx.replica.gc_epoch(self.record_key.token);
@@ -270,7 +273,7 @@ impl ProposeOp {
         let me = cx.cluster.me;
         cx.latencies
             .health
-            .on_proposal(me, self.record_key.token, cx.now.mono);
+            .record_paxos_proposer(me, self.record_key.token, cx.now.mono);
         for node in self.quorum.voters().filter(|node| *node != me) {
             self.votes.call(cx, node, accept(delta.unwrap_or(state)));
             self.votes.mark_pending(cx, node, accept(state));
@@ -284,7 +287,7 @@ impl ProposeOp {
     }
 
     /// Records a promise, an acceptance or a rejection.
-    fn record_vote(&mut self, cx: &mut Cx<'_>, from: NodeId, voted: &AcceptorVote) -> Flow {
+    fn record_vote(&mut self, cx: &mut Cx<'_>, from: NodeId, voted: &AcceptorVote) -> StepOutcome {
         match (&mut self.phase, voted) {
             (ProposalPhase::Preparing { newest, .. }, AcceptorVote::Promised(stored)) => {
                 self.votes.record_response(from, Vote::Granted);
@@ -308,7 +311,7 @@ impl ProposeOp {
     }
 
     /// Advances if the current phase has its quorum, and abandons the Paxos round if no quorum is possible.
-    fn advance_if_quorum_voted(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn advance_if_quorum_voted(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         let me = cx.cluster.me;
         let granted = self.owners_with_vote(Vote::Granted);
         let rejected = self.owners_with_vote(Vote::Rejected);
@@ -316,13 +319,13 @@ impl ProposeOp {
         let is_lost = |node| {
             let is_unhealthy = || {
                 !cx.cluster.can_reach(node)
-                    || (node != me && !granted.contains(&node) && cx.should_avoid(node))
+                    || (node != me && !granted.contains(&node) && cx.should_avoid_node(node))
             };
             !rejected.is_empty() && (rejected.contains(&node) || is_unhealthy())
         };
         match &mut self.phase {
             ProposalPhase::Preparing { round, newest } => {
-                let quorum = self.quorum.without_joint_owners();
+                let quorum = self.quorum.for_read_ring_only();
                 // The proposer's own promise is required. Later writes skip phase 1 only while its
                 // record holds that promise.
                 if granted.contains(&me) && quorum.is_met(|node| granted.contains(&node)) {
@@ -346,7 +349,7 @@ impl ProposeOp {
     }
 
     /// Responds to the writes of a state that a quorum has accepted, and proposes the waiting writes.
-    fn on_quorum_accepted(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn on_quorum_accepted(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         let phase = std::mem::replace(&mut self.phase, ProposalPhase::IDLE);
         if let ProposalPhase::Accepting {
             mut writes, stored, ..
@@ -370,20 +373,20 @@ impl ProposeOp {
     }
 
     /// Proposes the waiting writes, or ends the operation if there are none.
-    fn propose_next_or_finish(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn propose_next_or_finish(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         if self.waiting.is_empty() {
-            return Flow::Finished;
+            return StepOutcome::Finished;
         }
         self.apply_waiting_writes(cx, None);
         self.wait_for_next_timeout()
     }
 
     /// Abandons the current Paxos round. Its writes are proposed again after a random pause.
-    fn start_backoff(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn start_backoff(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         emit_paxos_event(cx, PaxosStep::Preempted);
         self.requeue_proposed_writes();
         // The competing proposer needs a round trip to finish. A shorter pause would make both fail.
-        let round_trip = cx.cluster.round_trip_to_remote(self.quorum.voters());
+        let round_trip = cx.cluster.longest_cross_site_rtt(self.quorum.voters());
         let until =
             cx.now.mono + round_trip + cx.jitter(self.backoff.double_pause() + 2 * round_trip);
         self.phase = ProposalPhase::Backoff { until };
@@ -525,7 +528,7 @@ impl ProposeOp {
         })
     }
 
-    fn on_vote(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
+    fn on_vote(&mut self, cx: &mut Cx<'_>, reply: Reply) -> StepOutcome {
         let Some((from, vote)) = self.votes.unpack_awaited_reply(cx, reply) else {
             return self.wait_for_next_timeout();
         };
@@ -547,7 +550,7 @@ impl ProposeOp {
         self.record_vote(cx, from, &voted)
     }
 
-    fn on_missing_delta_base(&self, cx: &mut Cx<'_>, missing: &MissingDeltaBase) -> Flow {
+    fn on_missing_delta_base(&self, cx: &mut Cx<'_>, missing: &MissingDeltaBase) -> StepOutcome {
         if self.votes.is_current_rpc(missing.id) {
             self.votes.resend_to(cx, missing.replica);
         } else {
@@ -557,7 +560,7 @@ impl ProposeOp {
     }
 
     /// Handles the result of a job of the local replica.
-    fn on_local_result(&mut self, cx: &mut Cx<'_>, done: JobResult) -> Flow {
+    fn on_local_result(&mut self, cx: &mut Cx<'_>, done: JobResult) -> StepOutcome {
         let me = cx.cluster.me;
         match done {
             JobResult::Strong(PaxosResult::Proposed {
@@ -637,7 +640,7 @@ impl ProposeOp {
         }
     }
 
-    fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn on_timeout(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         let now = cx.now.mono;
         if let ProposalPhase::Applying { until, .. } = &mut self.phase
             && *until <= now
@@ -655,7 +658,7 @@ impl ProposeOp {
         {
             return self.propose_next_or_finish(cx);
         }
-        if self.wait_for_next_timeout() != Flow::Finished && self.votes.back_off_if_due(cx) {
+        if self.wait_for_next_timeout() != StepOutcome::Finished && self.votes.back_off_if_due(cx) {
             if !self.owners_with_vote(Vote::Rejected).is_empty() {
                 // An owner has rejected this Paxos round, and those that could still complete a quorum have
                 // not responded.
@@ -668,7 +671,7 @@ impl ProposeOp {
     }
 
     /// Fails all writes if too few owners remain reachable, so that their clients can try another node.
-    pub(crate) fn fail_if_quorum_lost(&mut self, cx: &mut Cx<'_>) -> Flow {
+    pub(crate) fn fail_if_quorum_lost(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         let granted = self.owners_with_vote(Vote::Granted);
         let may_vote = |node| cx.cluster.can_reach(node) || granted.contains(&node);
         // The local replica may be storing the writes. The next resend repeats this check.
@@ -680,7 +683,7 @@ impl ProposeOp {
     }
 
     /// Starts over, because a ring change may have ended the Paxos round, or GC has outdated its state.
-    fn restart(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn restart(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         self.quorum = paxos_quorum(cx, &self.record_key);
         if matches!(self.phase, ProposalPhase::Applying { .. }) {
             // The local replica is still applying the writes, so wait for its result. If the Paxos
@@ -695,7 +698,7 @@ impl ProposeOp {
     }
 
     /// Fails all writes, because the local replica has rejected the Paxos job.
-    fn on_local_rejection(&mut self, cx: &mut Cx<'_>, rejection: &Rejection) -> Flow {
+    fn on_local_rejection(&mut self, cx: &mut Cx<'_>, rejection: &Rejection) -> StepOutcome {
         self.requeue_proposed_writes();
         let name = rejection.wire_name();
         let why = if let Rejection::Limit(limit) = rejection {
@@ -708,7 +711,7 @@ impl ProposeOp {
     }
 
     /// Fails the waiting writes, with an error that makes the nodes which forwarded them ask another owner.
-    fn fail_over_to_other_owner(&mut self, cx: &mut Cx<'_>, why: &str) -> Flow {
+    fn fail_over_to_other_owner(&mut self, cx: &mut Cx<'_>, why: &str) -> StepOutcome {
         for write in self.waiting.drain() {
             let name = cx.cluster.node_name(cx.cluster.me);
             let error = if write.was_proposed {
@@ -724,7 +727,7 @@ impl ProposeOp {
             };
             cx.reply(write.origin, Response::Error(error));
         }
-        Flow::Finished
+        StepOutcome::Finished
     }
 }
 
@@ -781,11 +784,11 @@ fn rejection_error(why: OpRejection, condition: Condition, key: &str) -> ErrorBo
 }
 
 impl Operation for ProposeOp {
-    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> StepOutcome {
         match input {
             Input::Reply(reply) => self.on_vote(cx, reply),
-            Input::Notice(LocalResultNotice::JobDone(done)) => self.on_local_result(cx, done),
-            Input::Notice(LocalResultNotice::MissingBase(missing)) => {
+            Input::Notice(LocalWorkResult::JobDone(done)) => self.on_local_result(cx, done),
+            Input::Notice(LocalWorkResult::MissingBase(missing)) => {
                 self.on_missing_delta_base(cx, &missing)
             }
             Input::Notice(_) | Input::Cancel => self.wait_for_next_timeout(),
@@ -794,7 +797,7 @@ impl Operation for ProposeOp {
         }
     }
 
-    fn wait_for_next_timeout(&self) -> Flow {
+    fn wait_for_next_timeout(&self) -> StepOutcome {
         let waiting = self.waiting.min_key().into_iter();
         let deadline = match &self.phase {
             ProposalPhase::Applying { until, .. } | ProposalPhase::Backoff { until } => {
@@ -804,7 +807,7 @@ impl Operation for ProposeOp {
             ProposalPhase::Accepting { writes, .. } => waiting.chain(writes.min_key()).min(),
         };
         // A proposer without writes has nothing to wait for.
-        deadline.map_or(Flow::Finished, |deadline| {
+        deadline.map_or(StepOutcome::Finished, |deadline| {
             self.votes.wait_for_next_timeout(deadline)
         })
     }
@@ -812,7 +815,7 @@ impl Operation for ProposeOp {
     fn operation_flags(&self) -> OperationFlags {
         OperationFlags {
             gc_slots: WatchedGcSlots::gc_slot_of_token(self.record_key.token),
-            role: Some(ExclusiveKeyOperation::Proposer(self.record_key.clone())),
+            role: Some(ExclusiveKeyRole::Proposer(self.record_key.clone())),
             is_forwarded: true,
             ..OperationFlags::default()
         }

@@ -17,7 +17,7 @@ use quorate_wire::{ErrorBody, ErrorCode, Response, UpdateKind};
 use super::{emit_paxos_event, paxos_quorum, reproposal_request, to_get_reply};
 use crate::{
     cluster::buckets::Bucket,
-    effect::{internal_message::LocalResultNotice, observability_event::PaxosStep},
+    effect::{internal_message::LocalWorkResult, observability_event::PaxosStep},
     message::{
         ReplicaKeyState,
         fetch_record::Fetch,
@@ -32,10 +32,10 @@ use crate::{
     runtime::{
         context::{Cx, Origin},
         operation_table::{
-            Flow, Input, Operation, OperationFlags, Reply, WatchedGcSlots, cancelled_error,
+            Input, Operation, OperationFlags, Reply, StepOutcome, WatchedGcSlots, cancelled_error,
         },
         resend_timer::ResendTimer,
-        scatter_gather::Gather,
+        scatter_gather::ScatterGather,
     },
     serve::{
         get::quorum_read::feed_dedup_digest,
@@ -87,7 +87,7 @@ pub(crate) struct StrongReadOp {
     notifiers: Nodes,
     /// The locally cached record. An owner with an identical record responds with `NotModified`.
     cached: Option<Arc<StoredRecord>>,
-    states: Gather<Fetch, OwnerPaxosState>,
+    states: ScatterGather<Fetch, OwnerPaxosState>,
     /// The time of the last timeout. Requests sent before it are no longer waited for.
     overdue_before: Instant,
     /// True until the first timeout of a round, which is the time to hedge.
@@ -96,7 +96,7 @@ pub(crate) struct StrongReadOp {
     /// The ballot that the owners are asked to accept, once their states were found to differ.
     repair_ballot: Option<Ballot>,
     /// The requests to accept `repair_ballot`, and the owners that have accepted it.
-    repairs: Gather<StrongRequest, ()>,
+    repairs: ScatterGather<StrongRequest, ()>,
     /// The key's GC epoch when the owners were first asked.
     gc_epoch: GcEpoch,
     deadline: Instant,
@@ -116,16 +116,16 @@ impl StrongReadOp {
             handle,
             origin,
             quorum: paxos_quorum(cx, &record_key),
-            cached: cx.replica.cached_record_to_validate(&record_key),
+            cached: cx.replica.record_for_conditional_read(&record_key),
             bucket,
             record_key,
             notifiers,
-            states: Gather::new(handle),
+            states: ScatterGather::new(handle),
             overdue_before: cx.now.mono,
             is_before_hedge: true,
             saw_corruption: false,
             repair_ballot: None,
-            repairs: Gather::new_with_separate_ids(handle),
+            repairs: ScatterGather::new_with_separate_rpc_ids(handle),
             gc_epoch: GcEpoch::ZERO,
             deadline,
         };
@@ -192,7 +192,7 @@ impl StrongReadOp {
     }
 
     /// Sends the request to the remaining reachable owners. False if there are none.
-    fn fetch_from_others(&mut self, cx: &mut Cx<'_>) -> bool {
+    fn fetch_from_uncalled_owners(&mut self, cx: &mut Cx<'_>) -> bool {
         let others = self.uncalled_owners(cx);
         for node in &others {
             self.fetch_from(cx, *node, false);
@@ -201,7 +201,7 @@ impl StrongReadOp {
     }
 
     /// Asks one more owner for each peer that takes longer than usual, if the budget allows it.
-    fn hedge(&mut self, cx: &mut Cx<'_>) {
+    fn send_hedged_fetches(&mut self, cx: &mut Cx<'_>) {
         let pending = self.states.pending_nodes();
         let slow: Nodes = pending.filter(|node| *node != cx.cluster.me).collect();
         let mut others = cx
@@ -217,7 +217,7 @@ impl StrongReadOp {
         }
     }
 
-    fn on_fetched(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
+    fn on_fetched(&mut self, cx: &mut Cx<'_>, reply: Reply) -> StepOutcome {
         let Some((from, fetched)) = self.states.unpack_awaited_reply(cx, reply) else {
             return self.wait_for_next_timeout();
         };
@@ -250,12 +250,12 @@ impl StrongReadOp {
         self.record_owner_state(cx, from, state)
     }
 
-    fn on_local_read(&mut self, cx: &mut Cx<'_>, state: LocalRecord) -> Flow {
+    fn on_local_read(&mut self, cx: &mut Cx<'_>, state: LocalRecord) -> StepOutcome {
         // The read may have started over since it submitted the job.
         if !self.states.was_called(cx.cluster.me) {
             return self.wait_for_next_timeout();
         }
-        let accepted = cx.counts_as_paxos_accepted(&self.record_key, &state);
+        let accepted = cx.is_local_copy_paxos_accepted(&self.record_key, &state);
         let stored = match state {
             LocalRecord::Absent => None,
             LocalRecord::Present(stored) => Some(stored),
@@ -276,18 +276,18 @@ impl StrongReadOp {
         cx: &mut Cx<'_>,
         node: NodeId,
         state: OwnerPaxosState,
-    ) -> Flow {
+    ) -> StepOutcome {
         if let Some(stored) = &state.stored
             && let Err(error) = cx.reserve_record_memory(&mut self.origin, stored)
         {
-            return cx.fail_with(self.origin, error);
+            return cx.finish_with_error(self.origin, error);
         }
         self.states.record_response(node, state);
         self.reply_if_quorum_agrees(cx)
     }
 
     /// Replies if a quorum has accepted one ballot. Otherwise asks more owners, or repairs them.
-    fn reply_if_quorum_agrees(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn reply_if_quorum_agrees(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         let mut least = None;
         for node in &self.notifiers {
             let Some(state) = self.states.response(*node) else {
@@ -297,7 +297,7 @@ impl StrongReadOp {
         }
         // The result need not have the highest ballot. A higher one had no quorum when the read began, so
         // the read need not show it.
-        let ballots = self.ballots().filter(|ballot| least <= *ballot);
+        let ballots = self.reported_ballots().filter(|ballot| least <= *ballot);
         if let Some(ballot) = ballots
             .filter(|ballot| self.is_accepted_by_quorum(*ballot))
             .max()
@@ -311,15 +311,15 @@ impl StrongReadOp {
         if self.states.meets_quorum(&self.quorum) && !expects_more {
             // The owners that have responded can complete the read, so do not wait for an avoided one.
             let others = self.uncalled_owners(cx);
-            if others.iter().all(|node| cx.should_avoid(*node)) {
+            if others.iter().all(|node| cx.should_avoid_node(*node)) {
                 return self.write_back_newest(cx);
             }
-            self.fetch_from_others(cx);
+            self.fetch_from_uncalled_owners(cx);
         }
         self.wait_for_next_timeout()
     }
 
-    fn ballots(&self) -> impl Iterator<Item = Option<Ballot>> {
+    fn reported_ballots(&self) -> impl Iterator<Item = Option<Ballot>> {
         self.states.responses().map(|(_, state)| state.ballot)
     }
 
@@ -340,7 +340,7 @@ impl StrongReadOp {
     }
 
     /// Asks an owner that has this ballot for the full record.
-    fn fetch_value(&mut self, cx: &mut Cx<'_>, ballot: Option<Ballot>) -> Flow {
+    fn fetch_value(&mut self, cx: &mut Cx<'_>, ballot: Option<Ballot>) -> StepOutcome {
         let holder = self
             .states
             .responses()
@@ -352,7 +352,7 @@ impl StrongReadOp {
     }
 
     /// Responds with the state of a ballot that a quorum has accepted.
-    fn respond(&mut self, cx: &mut Cx<'_>, ballot: Option<Ballot>) -> Flow {
+    fn respond(&mut self, cx: &mut Cx<'_>, ballot: Option<Ballot>) -> StepOutcome {
         let nothing = VersionSet::new();
         let state = match self.full_record_for_ballot(ballot) {
             _ if ballot.is_none() => &nothing,
@@ -374,15 +374,15 @@ impl StrongReadOp {
         let responded = self.states.responses().count();
         let mut reply = to_get_reply(cx, &self.record_key, state, contacted, responded);
         reply.digest = feed_dedup_digest(&self.notifiers, &self.record_key, state);
-        cx.finish_with(self.origin, Response::Got(reply))
+        cx.finish_with_response(self.origin, Response::Got(reply))
     }
 
     /// Sends the newest state to the owners that have not accepted it, as phase 2 of its ballot.
-    fn write_back_newest(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn write_back_newest(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         if self.repair_ballot.is_some() {
             return self.wait_for_next_timeout();
         }
-        let ballot = self.ballots().max().flatten();
+        let ballot = self.reported_ballots().max().flatten();
         if ballot.is_none() {
             return self.forward_to_proposer(cx, UpdateKind::Read, None);
         }
@@ -408,7 +408,7 @@ impl StrongReadOp {
     }
 
     /// Handles an owner's vote on the repair.
-    fn on_write_back_vote(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
+    fn on_write_back_vote(&mut self, cx: &mut Cx<'_>, reply: Reply) -> StepOutcome {
         let Some((from, vote)) = self.repairs.unpack_awaited_reply(cx, reply) else {
             return self.wait_for_next_timeout();
         };
@@ -426,13 +426,13 @@ impl StrongReadOp {
         cx: &mut Cx<'_>,
         update: UpdateKind,
         version: Option<u64>,
-    ) -> Flow {
+    ) -> StepOutcome {
         let write = reproposal_request(&self.bucket, &self.record_key, update, version);
         let owners = CoordinatorCandidates::for_strong_key(cx, self.record_key.clone());
-        ForwardOp::finish_and_forward(cx, self.origin, write, owners, self.deadline)
+        ForwardOp::replace_caller_with_forward_op(cx, self.origin, write, owners, self.deadline)
     }
 
-    fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn on_timeout(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         if self.deadline <= cx.now.mono {
             let responded = self.states.responses().map(|(node, _)| node);
             let advice = if self.saw_corruption {
@@ -446,7 +446,8 @@ impl StrongReadOp {
                 &self.record_key,
                 cx.cluster.node_names(responded).join(", "),
             );
-            return cx.fail_with(self.origin, ErrorBody::new(ErrorCode::Unavailable, message));
+            return cx
+                .finish_with_error(self.origin, ErrorBody::new(ErrorCode::Unavailable, message));
         }
         if self.repairs.back_off_if_due(cx) {
             // An owner has not accepted the state in time, so a new Paxos round is needed.
@@ -457,7 +458,7 @@ impl StrongReadOp {
             return self.wait_for_next_timeout();
         }
         if std::mem::take(&mut self.is_before_hedge) {
-            self.hedge(cx);
+            self.send_hedged_fetches(cx);
             // During a ring change, all replicas were already contacted, and one may be dead. If the others
             // differ, waiting for a second timeout could exhaust the request's time.
             if self.quorum.is_joint() {
@@ -469,7 +470,7 @@ impl StrongReadOp {
             cx.latencies
                 .record_timeout(node, cx.now.mono.since(request.sent_at));
         }
-        if !self.fetch_from_others(cx) {
+        if !self.fetch_from_uncalled_owners(cx) {
             if self.states.meets_quorum(&self.quorum) {
                 return self.write_back_newest(cx);
             }
@@ -485,18 +486,18 @@ impl StrongReadOp {
 }
 
 impl Operation for StrongReadOp {
-    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> StepOutcome {
         match input {
             Input::Reply(reply) if self.repairs.is_current_rpc(reply.id) => {
                 self.on_write_back_vote(cx, reply)
             }
             Input::Reply(reply) => self.on_fetched(cx, reply),
-            Input::Notice(LocalResultNotice::JobDone(JobResult::Read(state))) => {
+            Input::Notice(LocalWorkResult::JobDone(JobResult::Read(state))) => {
                 self.on_local_read(cx, state)
             }
             Input::Notice(_) => self.wait_for_next_timeout(),
             Input::Timeout => self.on_timeout(cx),
-            Input::Cancel => cx.fail_with(self.origin, cancelled_error()),
+            Input::Cancel => cx.finish_with_error(self.origin, cancelled_error()),
             Input::ConfigChanged | Input::GcEpochRaised => {
                 self.quorum = paxos_quorum(cx, &self.record_key);
                 self.fetch_initial_quorum(cx);
@@ -505,7 +506,7 @@ impl Operation for StrongReadOp {
         }
     }
 
-    fn wait_for_next_timeout(&self) -> Flow {
+    fn wait_for_next_timeout(&self) -> StepOutcome {
         match self.repair_ballot {
             Some(_) => self.repairs.wait_for_next_timeout(self.deadline),
             None => self.states.wait_for_next_timeout(self.deadline),
@@ -515,7 +516,7 @@ impl Operation for StrongReadOp {
     fn operation_flags(&self) -> OperationFlags {
         OperationFlags {
             gc_slots: WatchedGcSlots::gc_slot_of_token(self.record_key.token),
-            ..OperationFlags::cancellable_by(self.origin)
+            ..OperationFlags::cancellable_by_origin(self.origin)
         }
     }
 }

@@ -20,7 +20,7 @@ use super::{
     reproposal_request,
 };
 use crate::{
-    cluster::{buckets::Bucket, hybrid_clock::unknown_time_error},
+    cluster::{buckets::Bucket, hybrid_clock::cluster_time_unknown_error},
     message::RpcId,
     model::{quorum::Nodes, versions::strong::apply},
     runtime::{
@@ -74,13 +74,13 @@ pub(crate) fn write(
     {
         // The two nodes have different rings. The rejection makes the node with the older ring learn
         // the newer ring.
-        cx.reject_stale_epoch(node, rpc);
+        cx.reject_stale_config_epoch(node, rpc);
         return Ok(());
     }
     // If this node reaches too few owners, the error makes a forwarding node ask another owner.
     check_quorum_reachable(cx, &write.record_key)?;
     if let Origin::Peer { node, .. } = origin
-        && (original.request.retry || !has_skipped_active_proposer(cx, node, &write.record_key))
+        && (original.request.retry || !sender_bypassed_active_proposer(cx, node, &write.record_key))
     {
         return propose(cx, operations, origin, write, deadline);
     }
@@ -101,7 +101,7 @@ pub(crate) fn write(
 
 /// True if `sender` has avoided an owner that is busy proposing other nodes' writes to the key. Only owners
 /// can see that, so this node forwards the write once more. An owner's write is never forwarded again.
-fn has_skipped_active_proposer(cx: &Cx<'_>, sender: NodeId, key: &RecordKey) -> bool {
+fn sender_bypassed_active_proposer(cx: &Cx<'_>, sender: NodeId, key: &RecordKey) -> bool {
     cx.active_proposer(key).is_some_and(|active| {
         let owners = cx.cluster.owners(key);
         let mut preferred = owners.iter().take_while(|node| **node != cx.cluster.me);
@@ -120,7 +120,7 @@ fn propose(
     deadline: Instant,
 ) -> Result<(), ErrorBody> {
     if write.lacks_cluster_time {
-        return Err(unknown_time_error());
+        return Err(cluster_time_unknown_error());
     }
     if !cx.may_vote_in_paxos(&write.record_key) {
         let (name, key) = (cx.cluster.node_name(cx.cluster.me), &write.record_key);

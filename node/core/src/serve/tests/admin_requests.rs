@@ -14,13 +14,13 @@ use crate::{
         maintenance::QUARANTINE_ITEMS_MAX,
         range_read::{PageExtra, RangePage, Row},
     },
-    model::{gc_epoch::GcEpoch, key::next_store_key},
+    model::{gc_epoch::GcEpoch, key::store_key_successor},
     node::fixture::{
         member,
         range_reads::{last_page, row},
         ring_change_config,
     },
-    serve::KEYS_PAGE_MAX,
+    serve::KEYS_PER_PAGE_MAX,
     storage::RecordKey,
 };
 
@@ -36,7 +36,7 @@ pub(super) fn list(fixture: &mut Fixture, limit: u32) -> u64 {
 #[test]
 fn listing_rejects_out_of_range_limit() {
     let mut fixture = Fixture::new(1);
-    for limit in [0, KEYS_PAGE_MAX + 1] {
+    for limit in [0, KEYS_PER_PAGE_MAX + 1] {
         let request = list(&mut fixture, limit);
         assert_eq!(fixture.error_code(request), "invalid_argument");
     }
@@ -200,7 +200,7 @@ fn verify(fixture: &mut Fixture, key: &str, stop: fn(u32) -> Option<Bytes>) -> V
 #[test]
 fn verify_finds_missing_copies_and_misplaced_ones_if_ring_is_stable() {
     let mut fixture = Fixture::new(4);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     let found = |fixture: &mut Fixture| {
         let differences = verify(fixture, &key, |_| None).differences;
         differences
@@ -220,6 +220,6 @@ fn verify_page_ends_at_shortest_response() {
     let stop = |round: u32| Some(RecordKey::token_lower_bound(u64::MAX >> round).store_key());
     assert_eq!(
         verify(&mut fixture, &key, stop).next,
-        stop(3).as_deref().map(next_store_key)
+        stop(3).as_deref().map(store_key_successor)
     );
 }

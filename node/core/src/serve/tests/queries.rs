@@ -70,7 +70,7 @@ fn use_index(request: &mut QueryRequest) {
 /// The peers that were asked reply with this node's own page, after `change`.
 fn reply(fixture: &mut Fixture, change: impl Fn(&mut RangePage)) {
     for read in fixture.take_range_reads() {
-        let mut page = fixture.read_own_page(&read.request).unwrap();
+        let mut page = fixture.serve_range_read_locally(&read.request).unwrap();
         change(&mut page);
         fixture.receive_peer_page(&read, Ok(page));
     }
@@ -219,7 +219,7 @@ fn index_query_finds_item_indexed_on_one_replica_and_reports_stale_entries() {
     let RangeReadPurpose::Index(id) = read.request.kind else {
         panic!("{read:?}")
     };
-    let record = RecordKey::parse(&fixture.table_contents(Table::Objects)[0].0).unwrap();
+    let record = RecordKey::parse_store_key(&fixture.table_contents(Table::Objects)[0].0).unwrap();
     let stale = secondary_index::entry_key(id, b"z", &record);
     let row = Row {
         key: stale.clone(),

@@ -7,10 +7,10 @@ use crate::{
         range_read::{EpochFence, PageExtra, PageRejection, RangeReadPurpose, ReadRange},
         ring_change::RingMessage,
     },
-    serve::range_read::scan_rules::ConcurrencyPool,
+    serve::range_read::scan_rules::RangeReadConcurrencyPool,
     storage::{
         Table,
-        lost_range::Gap,
+        lost_range::LostTokenRange,
         scan::{ScanOrder, StoreRange},
     },
 };
@@ -117,7 +117,12 @@ fn range_read_reports_records_lost_during_its_scan() {
         fixture.node.shared.cluster.gaps.clear();
         fixture.hold_disk_completions();
         fixture.receive_range_read(2, read);
-        fixture.node.shared.cluster.gaps.push(Gap::new(7, 9));
+        fixture
+            .node
+            .shared
+            .cluster
+            .gaps
+            .push(LostTokenRange::new(7, 9));
         fixture.release_disk_completions();
         fixture.take_sent_pages().remove(0)
     };
@@ -150,11 +155,11 @@ fn listing_scan_stops_at_byte_limit() {
         fixture.store_raw_record(key, fixture.record_written_by_peer(key, &value));
     }
     let mut read = listing(&fixture);
-    let first = fixture.read_own_page(&read).unwrap();
+    let first = fixture.serve_range_read_locally(&read).unwrap();
     assert!(first.rows.len() < 6);
     read.keys
         .advance_past(&first.last_key.unwrap(), ScanOrder::Ascending);
-    let second = fixture.read_own_page(&read).unwrap();
+    let second = fixture.serve_range_read_locally(&read).unwrap();
     assert_eq!(first.rows.len() + second.rows.len(), 6);
     assert_eq!(second.last_key, None);
 }
@@ -164,7 +169,9 @@ fn item_page_includes_tombstone_rows() {
     let (mut fixture, [_, items, _]) = quorum_reads();
     let deleted = put(None, &mut dot_allocator(9), 1, &[], None);
     fixture.store_raw_record("any", encoded_record(&fixture.record_key("any"), deleted));
-    assert!(matches!(&fixture.read_own_page(&items).unwrap().rows[..], [row] if row.is_deleted));
+    assert!(
+        matches!(&fixture.serve_range_read_locally(&items).unwrap().rows[..], [row] if row.is_deleted)
+    );
 }
 
 #[test]
@@ -178,7 +185,7 @@ fn duplicate_range_read_starts_no_second_scan() {
     fixture.release_disk_completions();
     assert_eq!(fixture.take_sent_pages().len(), 2);
     assert!(
-        fixture.read_own_page(&read).is_ok(),
+        fixture.serve_range_read_locally(&read).is_ok(),
         "the response may have been lost"
     );
 }
@@ -190,7 +197,10 @@ fn listing_concurrency_limit_does_not_block_transfers() {
     let read = listing(&fixture);
     fixture.hold_disk_completions();
     fixture.receive_range_read(3, &read);
-    assert_eq!(fixture.read_own_page(&read), Err(PageRejection::Busy));
+    assert_eq!(
+        fixture.serve_range_read_locally(&read),
+        Err(PageRejection::Busy)
+    );
     fixture.receive_range_read(2, &transfer());
     fixture.release_disk_completions();
     assert!(matches!(fixture.take_sent_pages()[..], [Ok(_), Ok(_)]));
@@ -199,7 +209,7 @@ fn listing_concurrency_limit_does_not_block_transfers() {
             .node
             .components
             .range_server
-            .reads_in_progress(ConcurrencyPool::Listings),
+            .reads_in_progress(RangeReadConcurrencyPool::Listings),
         0
     );
 }
@@ -210,7 +220,7 @@ fn listing_of_set_aside_records_excludes_other_metadata() {
     assert!(!fixture.table_contents(Table::Meta).is_empty());
     assert_eq!(
         fixture
-            .read_own_page(&full_range_read(RangeReadPurpose::Quarantine))
+            .serve_range_read_locally(&full_range_read(RangeReadPurpose::Quarantine))
             .unwrap()
             .rows,
         []
@@ -229,6 +239,6 @@ fn row_has_no_digest_while_write_is_in_flight() {
     fixture.put("cart", |_| ());
     assert_eq!(fixture.drop_held_completions(), 1);
     assert!(
-        matches!(&fixture.read_own_page(&items).unwrap().rows[..], [row] if row.digest.is_none())
+        matches!(&fixture.serve_range_read_locally(&items).unwrap().rows[..], [row] if row.digest.is_none())
     );
 }

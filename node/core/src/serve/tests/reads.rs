@@ -338,7 +338,7 @@ fn read_is_not_resubmitted_to_slow_local_disk() {
 #[test]
 fn slow_fallback_read_does_not_change_hedge_delay() {
     let mut fixture = Fixture::new(5);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     let cluster = &fixture.node.shared.cluster;
     let fallback = cluster.fallbacks_in_owner_site(&record_key(cluster, &key), node_id(1))[0];
     stop_other_owners(&mut fixture, &key);

@@ -420,7 +420,8 @@ fn strong_query_row_has_digest_only_if_accepted() {
             collection: record_key.clone(),
             values: true,
         };
-        let page = fixture.read_own_page(&ReadRange::new(kind, StoreRange::default(), 1));
+        let page =
+            fixture.serve_range_read_locally(&ReadRange::new(kind, StoreRange::default(), 1));
         page.unwrap().rows[0].digest.is_some()
     });
     assert_eq!(has_digest, [true, false]);

@@ -51,7 +51,7 @@ fn write_is_resent_only_after_gc_in_its_key_range() {
 /// fallback stores a hint. Returns the node, the fallback, and the owner that the hint is for.
 fn put_with_hint() -> (Fixture, NodeId, NodeId) {
     let mut fixture = Fixture::new(4);
-    fixture.put(&fixture.key_by_ownership(true), |write| {
+    fixture.put(&fixture.find_owned_or_unowned_key(true), |write| {
         write.w = Some(3);
         write.timeout_ms = 20_000;
     });
@@ -65,7 +65,9 @@ fn put_with_hint() -> (Fixture, NodeId, NodeId) {
 fn rejecting_replica_gets_fallback_unless_overloaded() {
     for (limit, fallbacks) in [(Limit::Unregistered, 1), (Limit::KeyQueue, 0)] {
         let mut fixture = Fixture::new(4);
-        fixture.put(&fixture.key_by_ownership(true), |write| write.w = Some(3));
+        fixture.put(&fixture.find_owned_or_unowned_key(true), |write| {
+            write.w = Some(3)
+        });
         for _ in 0..100 {
             for (from, id) in fixture.take_replicate_messages() {
                 let verdict = WriteAck::Overloaded(limit);
@@ -136,7 +138,7 @@ fn failed_read_before_write_fails_conditional_put_but_not_retried_put() {
 #[test]
 fn strict_write_on_full_disk_is_overloaded_if_peers_are_down() {
     let mut fixture = Fixture::new(5);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     stop_other_owners(&mut fixture, &key);
     fixture.node.update_host_status(HostStatus {
         disk_low: true,

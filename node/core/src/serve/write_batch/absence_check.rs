@@ -10,13 +10,13 @@ use quorate_ring::NodeId;
 use quorate_wire::BATCH_WRITES_MAX;
 
 use crate::{
-    effect::{internal_message::LocalResultNotice, outbox::ScanPurpose},
+    effect::{internal_message::LocalWorkResult, outbox::ScanPurpose},
     message::{Message, RpcId, TrafficClass, fetch_record::FindAbsentKeys},
-    model::key::next_store_key,
+    model::key::store_key_successor,
     replica::{OpHandle, absent_key_tracking::RangeWriteTracker},
     runtime::{
         context::Cx,
-        operation_table::{Flow, Input, Operation, Operations},
+        operation_table::{Input, Operation, Operations, StepOutcome},
     },
     storage::{
         Command, RecordKey, Table,
@@ -25,8 +25,8 @@ use crate::{
 };
 
 /// The limits of the scan, in records and in bytes.
-const SCAN_RECORDS: usize = 64;
-const SCAN_BYTES: usize = 64 << 10;
+const SCAN_RECORDS_MAX: usize = 64;
+const SCAN_BYTES_MAX: usize = 64 << 10;
 
 /// A running check of which keys are absent from the local store.
 #[derive(Debug)]
@@ -57,7 +57,7 @@ impl LocalAbsenceScan {
             .filter(|_| is_valid && cx.replica.counts_for_read_quorum())?;
         let range = StoreRange {
             start: first.store_key(),
-            end: next_store_key(&keys.last()?.store_key()),
+            end: store_key_successor(&keys.last()?.store_key()),
         };
         let bounds = ScanBounds {
             only_bucket: Some(first.bucket),
@@ -66,8 +66,8 @@ impl LocalAbsenceScan {
             ..ScanBounds::new(
                 range.start.clone(),
                 range.end.clone(),
-                SCAN_RECORDS.min(keys.len()),
-                SCAN_BYTES,
+                SCAN_RECORDS_MAX.min(keys.len()),
+                SCAN_BYTES_MAX,
             )
         };
         let tracker = cx.replica.track_writes_in_range(range.clone());
@@ -93,8 +93,8 @@ impl LocalAbsenceScan {
     }
 
     /// Handles a result of the store. Returns true if it completes the lookup.
-    pub(super) fn on_store_result(&mut self, cx: &mut Cx<'_>, notice: LocalResultNotice) -> bool {
-        if let LocalResultNotice::ScanPage { records, more, .. } = notice {
+    pub(super) fn on_store_result(&mut self, cx: &mut Cx<'_>, notice: LocalWorkResult) -> bool {
+        if let LocalWorkResult::ScanPage { records, more, .. } = notice {
             // Ignore the scan if the store has gaps: it misses lost records, which may be refilled soon.
             if let Ok(records) = records
                 && cx.cluster.gaps.is_empty()
@@ -119,7 +119,7 @@ impl LocalAbsenceScan {
                     .queue_store_scan(ScanPurpose::ExistingRecords(self.handle), read);
                 return false;
             }
-        } else if let LocalResultNotice::Records(values) = notice {
+        } else if let LocalWorkResult::Records(values) = notice {
             for (position, (_, key)) in self.keys[self.scanned..].iter().enumerate() {
                 if !matches!(values.get(position), Some(Ok(None))) {
                     self.present_keys.push((key.clone(), Bytes::new()));
@@ -140,7 +140,7 @@ impl LocalAbsenceScan {
     pub(super) fn is_key_proven_absent(&self, cx: &mut Cx<'_>, position: usize) -> bool {
         let (key, store_key) = &self.keys[position];
         cx.replica.counts_for_read_quorum()
-            && cx.replica.has_no_in_memory_state(key)
+            && cx.replica.is_key_absent_from_memory(key)
             && cx.replica.range_trackers.is_certainly_absent(
                 &self.tracker,
                 &cx.cluster.gaps,
@@ -192,7 +192,7 @@ struct PeerAbsenceCheckOp {
 }
 
 impl Operation for PeerAbsenceCheckOp {
-    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> StepOutcome {
         let mut absent = Vec::new();
         match input {
             Input::Notice(notice) => {
@@ -220,10 +220,10 @@ impl Operation for PeerAbsenceCheckOp {
                 absent,
             },
         );
-        Flow::Finished
+        StepOutcome::Finished
     }
 
-    fn wait_for_next_timeout(&self) -> Flow {
-        Flow::WaitUntil(self.deadline)
+    fn wait_for_next_timeout(&self) -> StepOutcome {
+        StepOutcome::WaitUntil(self.deadline)
     }
 }

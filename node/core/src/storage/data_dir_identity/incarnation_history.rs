@@ -15,14 +15,14 @@ pub const INCARNATIONS_MAX: usize = 8;
 /// The latest checkpoints of a data directory's history. Each has a number and a random nonce, by which
 /// peers detect that the directory was rolled back or copied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Incarnations {
+pub struct IncarnationHistory {
     number: u64,
     /// The random id of each checkpoint (incarnation), newest first. Only the first `number` are valid.
     #[serde(rename = "marks")]
     nonces: [u64; INCARNATIONS_MAX],
 }
 
-impl Incarnations {
+impl IncarnationHistory {
     /// Builds the list of a data directory's checkpoints from the newest one's `number` and the
     /// random ids (nonces) of the latest ones. None if there are too many or too few ids.
     #[must_use]
@@ -100,7 +100,10 @@ mod tests {
 
     #[test]
     fn cloned_data_dirs_share_only_history_from_before_cloning() {
-        let common = (1..=20).fold(Incarnations::default(), Incarnations::with_next_incarnation);
+        let common = (1..=20).fold(
+            IncarnationHistory::default(),
+            IncarnationHistory::with_next_incarnation,
+        );
         let one = common.with_next_incarnation(100).with_next_incarnation(101);
         let two = common.with_next_incarnation(200);
         assert_eq!(one.contains(20, 20), Some(true));
@@ -108,19 +111,25 @@ mod tests {
         assert_eq!(one.contains(21, 200), Some(false));
         assert_eq!(two.contains(22, 101), Some(false), "not reached yet");
         assert_eq!(one.contains(3, 7), None, "long ago");
-        assert_eq!(Incarnations::default().contains(1, 7), Some(false));
+        assert_eq!(IncarnationHistory::default().contains(1, 7), Some(false));
     }
 
     #[test]
     fn incarnations_round_trip() {
-        let mut incarnations = Incarnations::default();
+        let mut incarnations = IncarnationHistory::default();
         for nonce in 0..20 {
             let mut out = BytesMut::new();
             incarnations.encode_into(&mut out);
             let mut rest = &out[..];
-            assert_eq!(Incarnations::decode_from(&mut rest), Some(incarnations));
+            assert_eq!(
+                IncarnationHistory::decode_from(&mut rest),
+                Some(incarnations)
+            );
             assert!(rest.is_empty());
-            assert_eq!(Incarnations::decode_from(&mut &out[..out.len() - 1]), None);
+            assert_eq!(
+                IncarnationHistory::decode_from(&mut &out[..out.len() - 1]),
+                None
+            );
             incarnations = incarnations.with_next_incarnation(nonce);
         }
     }

@@ -20,7 +20,7 @@ use bytes::{BufMut as _, Bytes};
 use quorate_ring::{MEMBERS_MAX, NodeId, NodeUuid};
 use serde::{Deserialize, Serialize};
 
-use super::{Identity, Incarnations};
+use super::{Identity, IncarnationHistory};
 use crate::storage::metadata_framing::MetadataFormat;
 
 /// The key in [`Table::Meta`](crate::storage::Table::Meta) that stores the table of all members' known
@@ -43,7 +43,7 @@ pub struct DataDirAnnouncement {
     /// How many times a process has started on the data directory.
     pub boot: u64,
     /// The latest checkpoints of the data directory's history, each with a random nonce.
-    pub incarnations: Incarnations,
+    pub incarnations: IncarnationHistory,
 }
 
 /// The latest checkpoint (incarnation) that this node knows of a member's data directory.
@@ -68,7 +68,7 @@ pub struct KnownIncarnation {
 
 /// A member's response to a process that announces its data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum DataDirVerdict {
+pub enum DataDirCheckResult {
     /// The data directory is accepted: it was not rolled back or copied, or it belongs to a new member.
     #[serde(rename = "Welcome")]
     Accepted,
@@ -97,11 +97,11 @@ impl IncarnationTable {
         &mut self,
         node: NodeId,
         announcement: &DataDirAnnouncement,
-    ) -> (DataDirVerdict, bool) {
+    ) -> (DataDirCheckResult, bool) {
         if self.is_uuid_of_other_node(node, announcement.uuid)
             || !self.has_capacity_for_member(node)
         {
-            return (DataDirVerdict::Rejected, false);
+            return (DataDirCheckResult::Rejected, false);
         }
         let known_incarnations = self.known_incarnations.entry(node).or_default();
         let (number, nonce) = announcement.incarnations.newest();
@@ -113,7 +113,7 @@ impl IncarnationTable {
                 // The member's list of data directories is full, so this unknown one could be an old one that
                 // was dropped from the list. Only a boot counter of 1 proves that it is new.
                 if announcement.boot != 1 {
-                    return (DataDirVerdict::Rejected, false);
+                    return (DataDirCheckResult::Rejected, false);
                 }
                 self.uuids.remove(&known_incarnations.remove(0).uuid);
             }
@@ -127,11 +127,11 @@ impl IncarnationTable {
                 nonce,
                 cloned,
             });
-            return (acceptance_verdict(known_incarnations), true);
+            return (accepted_data_dir_result(known_incarnations), true);
         };
         let known = &mut known_incarnations[at];
         if known.cloned {
-            return (DataDirVerdict::Rejected, false);
+            return (DataDirCheckResult::Rejected, false);
         }
         if announcement
             .incarnations
@@ -141,12 +141,12 @@ impl IncarnationTable {
             // The data directory lacks the checkpoint that we know. If it has another checkpoint
             // with that number, two copies of it were in use. Otherwise it was only rolled back.
             known.cloned = known.number <= number;
-            return (DataDirVerdict::Rejected, known.cloned);
+            return (DataDirCheckResult::Rejected, known.cloned);
         }
         let has_changed = (known.number, known.nonce) != (number, nonce);
         known.number = number;
         known.nonce = nonce;
-        (acceptance_verdict(known_incarnations), has_changed)
+        (accepted_data_dir_result(known_incarnations), has_changed)
     }
 
     /// Merges an entry from another member's table into this table. True if this table has changed.
@@ -261,7 +261,7 @@ impl IncarnationTable {
     pub(crate) fn from_bytes(bytes: &[u8]) -> Self {
         let mut incarnation_table = Self::default();
         let body = FORMAT.decode(bytes).unwrap_or_default();
-        for incarnation in body.as_chunks::<ENTRY_BYTES>().0 {
+        for incarnation in body.as_chunks::<ENCODED_ENTRY_BYTES>().0 {
             let word = |at: usize| {
                 let bytes: [u8; 8] = std::array::from_fn(|byte| incarnation[at + byte]);
                 u64::from_le_bytes(bytes)
@@ -303,13 +303,13 @@ pub fn knows_later_incarnation(incarnation_table: &[u8], identity: &[u8]) -> boo
     incarnation_table.known_incarnations().any(later)
 }
 
-const ENTRY_BYTES: usize = 8 + 16 + 8 + 8 + 1;
+const ENCODED_ENTRY_BYTES: usize = 8 + 16 + 8 + 8 + 1;
 
-fn acceptance_verdict(known_incarnations: &[KnownIncarnation]) -> DataDirVerdict {
+fn accepted_data_dir_result(known_incarnations: &[KnownIncarnation]) -> DataDirCheckResult {
     if known_incarnations.len() == 1 {
-        DataDirVerdict::Accepted
+        DataDirCheckResult::Accepted
     } else {
-        DataDirVerdict::AcceptedReplacement
+        DataDirCheckResult::AcceptedReplacement
     }
 }
 
@@ -323,10 +323,10 @@ mod tests {
     const UUID: NodeUuid = NodeUuid::new(7);
 
     fn announcement(uuid: NodeUuid, boot: u64, nonces: &[u64]) -> DataDirAnnouncement {
-        let incarnations = nonces
-            .iter()
-            .copied()
-            .fold(Incarnations::default(), Incarnations::with_next_incarnation);
+        let incarnations = nonces.iter().copied().fold(
+            IncarnationHistory::default(),
+            IncarnationHistory::with_next_incarnation,
+        );
         DataDirAnnouncement {
             uuid,
             boot,
@@ -339,20 +339,20 @@ mod tests {
         let mut incarnation_table = IncarnationTable::default();
         assert_eq!(
             incarnation_table.check_rollback_or_clone(NODE, &announcement(UUID, 1, &[1])),
-            (DataDirVerdict::Accepted, true)
+            (DataDirCheckResult::Accepted, true)
         );
         assert_eq!(
             incarnation_table.check_rollback_or_clone(NODE, &announcement(UUID, 1, &[1])),
-            (DataDirVerdict::Accepted, false)
+            (DataDirCheckResult::Accepted, false)
         );
         assert_eq!(
             incarnation_table.check_rollback_or_clone(NODE, &announcement(UUID, 2, &[1, 2])),
-            (DataDirVerdict::Accepted, true)
+            (DataDirCheckResult::Accepted, true)
         );
         let later: Vec<u64> = (1..40).collect();
         assert_eq!(
             incarnation_table.check_rollback_or_clone(NODE, &announcement(UUID, 9, &later)),
-            (DataDirVerdict::Accepted, true)
+            (DataDirCheckResult::Accepted, true)
         );
         assert_eq!(incarnation_table.sole_data_dir_uuid(NODE), Some(UUID));
     }
@@ -366,24 +366,24 @@ mod tests {
             incarnation_table
                 .check_rollback_or_clone(NODE, &announcement(UUID, 2, &[1, 2]))
                 .0,
-            DataDirVerdict::Rejected
+            DataDirCheckResult::Rejected
         );
         assert_eq!(
             incarnation_table.check_rollback_or_clone(NODE, &announcement(UUID, 3, &[1, 2, 9])),
-            (DataDirVerdict::Rejected, true)
+            (DataDirCheckResult::Rejected, true)
         );
         assert_eq!(
             incarnation_table
                 .check_rollback_or_clone(NODE, &announcement(UUID, 4, &[1, 2, 9, 10]))
                 .0,
-            DataDirVerdict::Rejected
+            DataDirCheckResult::Rejected
         );
         // The copy was detected, so now the original data directory is rejected too.
         assert_eq!(
             incarnation_table
                 .check_rollback_or_clone(NODE, &announcement(UUID, 3, &[1, 2, 3, 4]))
                 .0,
-            DataDirVerdict::Rejected
+            DataDirCheckResult::Rejected
         );
         assert_eq!(incarnation_table.sole_data_dir_uuid(NODE), None);
     }
@@ -395,7 +395,7 @@ mod tests {
         let other = NodeUuid::new(8);
         assert_eq!(
             incarnation_table.check_rollback_or_clone(NODE, &announcement(other, 1, &[5])),
-            (DataDirVerdict::AcceptedReplacement, true)
+            (DataDirCheckResult::AcceptedReplacement, true)
         );
         assert_eq!(
             (
@@ -408,7 +408,7 @@ mod tests {
             incarnation_table
                 .check_rollback_or_clone(NodeId::new(3), &announcement(UUID, 1, &[1]))
                 .0,
-            DataDirVerdict::Rejected
+            DataDirCheckResult::Rejected
         );
     }
 
@@ -423,28 +423,28 @@ mod tests {
         };
         assert_eq!(
             announce(&mut incarnation_table, 1, 1),
-            DataDirVerdict::Accepted
+            DataDirCheckResult::Accepted
         );
         let many = DATA_DIRS_PER_MEMBER_MAX as u128;
         for uuid in 2..=many {
             assert_eq!(
                 announce(&mut incarnation_table, uuid, 2),
-                DataDirVerdict::AcceptedReplacement
+                DataDirCheckResult::AcceptedReplacement
             );
         }
         // The table is full, so it rejects an unknown directory that has booted before: it may have
         // dropped it.
         assert_eq!(
             announce(&mut incarnation_table, many + 1, 1),
-            DataDirVerdict::AcceptedReplacement
+            DataDirCheckResult::AcceptedReplacement
         );
         assert_eq!(
             announce(&mut incarnation_table, 1, 2),
-            DataDirVerdict::Rejected
+            DataDirCheckResult::Rejected
         );
         assert_eq!(
             announce(&mut incarnation_table, many + 1, 2),
-            DataDirVerdict::AcceptedReplacement
+            DataDirCheckResult::AcceptedReplacement
         );
     }
 
@@ -462,7 +462,7 @@ mod tests {
         assert_eq!(
             two.check_rollback_or_clone(NODE, &announcement(UUID, 2, &[1, 2, 9]))
                 .0,
-            DataDirVerdict::Rejected
+            DataDirCheckResult::Rejected
         );
     }
 

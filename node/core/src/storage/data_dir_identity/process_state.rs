@@ -11,11 +11,11 @@
 /// | `ServingSite` | yes | yes | yes | on strong keys that live only in its site |
 /// | `Serving` | yes | yes | yes | on strong keys and tombstone GC |
 ///
-/// See `Cx::submit_replica_job_for`, `Cx::counts_toward_quorums`, `Replica::counts_for_reads`,
+/// See `Cx::submit_job_for_requester`, `Cx::counts_toward_quorums`, `Replica::counts_for_reads`,
 /// `Cx::may_vote_in_paxos` and `gc::voter`. Draining and store failure are tracked separately, because they
 /// can occur in any of these states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Lifecycle {
+pub(crate) enum ProcessLifecycleState {
     /// Too few members have confirmed so far that the data directory was not copied or rolled back.
     Unregistered,
     /// The data directory is outdated: the node is moving its records into quarantine, and reads and

@@ -20,7 +20,7 @@ use crate::model::versions::{
     },
 };
 
-const INCREMENT_BYTES: usize = OpHash::BYTES + 1;
+const ENCODED_INCREMENT_BYTES: usize = OpHash::BYTES + 1;
 
 /// Estimates the size of the encoding.
 pub(super) fn estimated_size(counter: &Counter) -> usize {
@@ -58,13 +58,13 @@ pub(super) fn read_counter(reader: &mut Reader<'_>) -> Result<Counter, Malformed
     let shards = read_list(reader, ACTOR_BYTES, |reader| {
         Ok((reader.read_actor()?, read_shard(reader)?))
     })?;
-    let count = reader.read_count(INCREMENT_BYTES)?;
+    let count = reader.read_count(ENCODED_INCREMENT_BYTES)?;
     let duplicates = DuplicateIncrements::decode(reader, count)?;
     let sums = read_list(reader, 2, |reader| {
         Ok((read_ttl_window_end(reader)?, reader.read_signed_varint()?))
     })?;
     let actors = read_list(reader, ACTOR_BYTES, Reader::read_actor)?;
-    let upto_ms = reader.varint()?;
+    let upto_ms = reader.read_varint()?;
     let is_canonical = shards.is_sorted_by(|a, b| a.0 < b.0) && sums.is_sorted_by(|a, b| a.0 < b.0);
     if !is_canonical {
         return Err(Malformed);
@@ -80,7 +80,7 @@ pub(super) fn read_counter(reader: &mut Reader<'_>) -> Result<Counter, Malformed
         },
         voted_round: read_compaction_round(reader)?,
         base_deleted: read_compaction_round(reader)?,
-        deleted_ms: reader.varint()?,
+        deleted_ms: reader.read_varint()?,
         expired_until: read_ttl_window_end(reader)?,
     })
 }
@@ -104,18 +104,18 @@ fn put_shard(out: &mut BytesMut, shard: &Shard) {
 
 fn read_shard(reader: &mut Reader<'_>) -> Result<Shard, Malformed> {
     let mut tally = || {
-        let n = reader.varint()?;
+        let n = reader.read_varint()?;
         let total = reader.read_signed_varint()?;
         Ok(ShardTotal { n, total })
     };
     let current = tally()?;
     let deleted = tally()?;
     let window_end = read_ttl_window_end(reader)?;
-    let dedup_horizon_ms = reader.varint()?;
+    let dedup_horizon_ms = reader.read_varint()?;
     let mut n = 0_u64;
     let mut at_ms = 0_u64;
-    let recent = read_list(reader, INCREMENT_BYTES, |reader| {
-        n = n.checked_add(reader.varint()?).ok_or(Malformed)?;
+    let recent = read_list(reader, ENCODED_INCREMENT_BYTES, |reader| {
+        n = n.checked_add(reader.read_varint()?).ok_or(Malformed)?;
         let increment = IncrementIdentity::decode(reader)?;
         at_ms = at_ms.wrapping_add_signed(reader.read_signed_varint()?);
         Ok(RecentIncrement {
@@ -154,11 +154,11 @@ fn put_ttl_window_end(out: &mut BytesMut, end: TtlWindowEnd) {
 }
 
 fn read_ttl_window_end(reader: &mut Reader<'_>) -> Result<TtlWindowEnd, Malformed> {
-    Ok(TtlWindowEnd(reader.varint()?.wrapping_sub(1)))
+    Ok(TtlWindowEnd(reader.read_varint()?.wrapping_sub(1)))
 }
 
 fn read_compaction_round(reader: &mut Reader<'_>) -> Result<CompactionRound, Malformed> {
-    let epoch = reader.varint()?;
-    let number = reader.varint()?;
+    let epoch = reader.read_varint()?;
+    let number = reader.read_varint()?;
     Ok(CompactionRound { epoch, number })
 }

@@ -31,7 +31,7 @@ const KIND_OBJECT: u8 = 0;
 const KIND_LEAF: u8 = 1;
 const KIND_EXPIRED: u8 = 2;
 const IS_SUPERSEDED: u8 = 4;
-const HAS_ORIGIN: u8 = 8;
+const HAS_ORIGINATING_WRITE: u8 = 8;
 const HAS_EXPIRY: u8 = 16;
 const HAS_SUPERSEDED_TAGS: u8 = 32;
 
@@ -78,7 +78,7 @@ pub(super) fn read_document(
     } else {
         None
     };
-    let deleted_at_ms = reader.varint()?;
+    let deleted_at_ms = reader.read_varint()?;
     let mut coder = FieldEntryCodec {
         is_partial,
         ..FieldEntryCodec::new(vector)
@@ -99,8 +99,8 @@ fn put_expiry(out: &mut BytesMut, expiry: Expiry) {
 
 fn read_expiry(reader: &mut Reader<'_>) -> Result<Expiry, Malformed> {
     Ok(Expiry {
-        set_at_ms: reader.varint()?,
-        end_ms: reader.varint()?.wrapping_sub(1),
+        set_at_ms: reader.read_varint()?,
+        end_ms: reader.read_varint()?.wrapping_sub(1),
     })
 }
 
@@ -147,7 +147,7 @@ impl<'a> FieldEntryCodec<'a> {
         let flags = content
             | (IS_SUPERSEDED * u8::from(entry.is_superseded))
             | (HAS_SUPERSEDED_TAGS * u8::from(!entry.supersedes.is_empty()))
-            | (HAS_ORIGIN * u8::from(self.last_origin != Some(entry.origin)))
+            | (HAS_ORIGINATING_WRITE * u8::from(self.last_origin != Some(entry.origin)))
             | (HAS_EXPIRY * u8::from(self.last_expiry != entry.expiry));
         self.last_origin = Some(entry.origin);
         self.last_expiry = entry.expiry;
@@ -158,7 +158,7 @@ impl<'a> FieldEntryCodec<'a> {
         let previous_ms = self.previous_entry_time_ms();
         let flags = self.next_entry_flags(entry);
         out.put_u8(flags);
-        if flags & HAS_ORIGIN != 0 {
+        if flags & HAS_ORIGINATING_WRITE != 0 {
             let OriginatingWrite { dot, tag, date_ms } = entry.origin;
             let index = self
                 .vector
@@ -194,7 +194,7 @@ impl<'a> FieldEntryCodec<'a> {
             name: read_text(reader, record)?,
             ..Field::default()
         };
-        let shape = reader.varint()?;
+        let shape = reader.read_varint()?;
         for _ in 0..shape / 2 {
             field.entries.push(self.read_entry(reader, record)?);
         }
@@ -225,7 +225,7 @@ impl<'a> FieldEntryCodec<'a> {
         record: &Bytes,
     ) -> Result<FieldEntry, Malformed> {
         let flags = reader.read_byte()?;
-        let origin = match flags & HAS_ORIGIN {
+        let origin = match flags & HAS_ORIGINATING_WRITE {
             0 => self.last_origin.ok_or(Malformed)?,
             _ => self.read_originating_write(reader)?,
         };
@@ -233,7 +233,8 @@ impl<'a> FieldEntryCodec<'a> {
             0 => self.last_expiry,
             _ => read_expiry(reader)?,
         };
-        let content = match flags & !(IS_SUPERSEDED | HAS_ORIGIN | HAS_EXPIRY | HAS_SUPERSEDED_TAGS)
+        let content = match flags
+            & !(IS_SUPERSEDED | HAS_ORIGINATING_WRITE | HAS_EXPIRY | HAS_SUPERSEDED_TAGS)
         {
             KIND_OBJECT => FieldContent::Object,
             KIND_LEAF => FieldContent::Leaf(read_text(reader, record)?),
@@ -266,10 +267,10 @@ impl<'a> FieldEntryCodec<'a> {
         &self,
         reader: &mut Reader<'_>,
     ) -> Result<OriginatingWrite, Malformed> {
-        let index = usize::try_from(reader.varint()?).map_err(|_| Malformed)?;
+        let index = usize::try_from(reader.read_varint()?).map_err(|_| Malformed)?;
         let (actor, counter) = *self.vector.entries().get(index).ok_or(Malformed)?;
         let n = counter
-            .checked_sub(reader.varint()?)
+            .checked_sub(reader.read_varint()?)
             .filter(|n| *n > 0)
             .ok_or(Malformed)?;
         Ok(OriginatingWrite {

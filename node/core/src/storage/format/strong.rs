@@ -12,8 +12,8 @@ use crate::model::versions::{
 };
 
 /// Minimum and typical encoded size, in bytes, of a recent operation in a strong key's record.
-const OP_BYTES_MIN: usize = OpHash::BYTES + 4 + 1 + 1;
-const OP_BYTES_TYPICAL: usize = OP_BYTES_MIN + 8 + 2;
+const RECORDED_OP_BYTES_MIN: usize = OpHash::BYTES + 4 + 1 + 1;
+const RECORDED_OP_BYTES_TYPICAL: usize = RECORDED_OP_BYTES_MIN + 8 + 2;
 const VOTE_BYTES: usize = 1 + 8 + 16 + 3;
 /// The byte that encodes the outcome of a successful operation. Lower values are `OpRejection` codes.
 const OUTCOME_APPLIED: u8 = 0x80;
@@ -22,7 +22,7 @@ const OUTCOME_APPLIED: u8 = 0x80;
 const OUTCOME_INCREMENTED: u8 = 0x81;
 /// Flag in an encoded operation's outcome byte: its ballot hash is omitted, because it equals the
 /// previous operation's.
-const FLAG_SAME_BALLOT: u8 = 0x40;
+const FLAG_SAME_BALLOT_AS_PREVIOUS: u8 = 0x40;
 
 /// A replica's Paxos acceptor state for a strong key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,12 +36,12 @@ pub struct AcceptorState {
 
 /// Returns the approximate size in bytes of a strong key's encoded state and Paxos vote.
 pub(super) fn estimated_size(strong: &StrongState) -> usize {
-    48 + OP_BYTES_TYPICAL * (strong.ops.len() + strong.writer_table.len()) + VOTE_BYTES
+    48 + RECORDED_OP_BYTES_TYPICAL * (strong.ops.len() + strong.writer_table.len()) + VOTE_BYTES
 }
 
 /// Returns how many of a key's oldest operations go into its separately stored segment. The segment changes
 /// only every [`OPS_PER_EVICTION`] operations.
-const fn segment_op_count(ops: usize) -> usize {
+const fn older_ops_segment_len(ops: usize) -> usize {
     if ops < 2 * OPS_PER_EVICTION {
         0
     } else {
@@ -51,8 +51,8 @@ const fn segment_op_count(ops: usize) -> usize {
 
 /// Encodes a strong key's older operations and writer table, preceded by the version and time to which they
 /// are relative. Empty if the key has too few operations.
-pub(super) fn encode_op_segment(strong: &StrongState) -> Bytes {
-    let ops = &strong.ops[..segment_op_count(strong.ops.len())];
+pub(super) fn encode_older_ops_segment(strong: &StrongState) -> Bytes {
+    let ops = &strong.ops[..older_ops_segment_len(strong.ops.len())];
     let Some(sent_ms) = ops.iter().map(|recorded| recorded.sent_ms).max() else {
         return Bytes::new();
     };
@@ -63,8 +63,9 @@ pub(super) fn encode_op_segment(strong: &StrongState) -> Bytes {
             OpOutcome::Applied { version, .. } => Some(version),
             OpOutcome::Rejected(_) => None,
         });
-    let mut out =
-        BytesMut::with_capacity(16 + OP_BYTES_TYPICAL * (ops.len() + strong.writer_table.len()));
+    let mut out = BytesMut::with_capacity(
+        16 + RECORDED_OP_BYTES_TYPICAL * (ops.len() + strong.writer_table.len()),
+    );
     codec::put_varint(&mut out, version.unwrap_or(0));
     codec::put_varint(&mut out, sent_ms);
     put_recorded_ops(&mut out, ops, version.unwrap_or(0), sent_ms);
@@ -77,12 +78,12 @@ pub(super) fn encode_op_segment(strong: &StrongState) -> Bytes {
     out.freeze()
 }
 
-/// Encodes a strong key's state, except for the part that [`encode_op_segment`] covers.
+/// Encodes a strong key's state, except for the part that [`encode_older_ops_segment`] covers.
 pub(super) fn put_strong_state(out: &mut BytesMut, strong: &StrongState) {
     codec::put_varint(out, strong.version);
     codec::put_varint(out, strong.modified_ms);
     codec::put_varint(out, strong.dedup_horizon_ms);
-    let tail = &strong.ops[segment_op_count(strong.ops.len())..];
+    let tail = &strong.ops[older_ops_segment_len(strong.ops.len())..];
     put_recorded_ops(out, tail, strong.version, strong.modified_ms);
 }
 
@@ -96,7 +97,14 @@ fn put_recorded_ops(out: &mut BytesMut, ops: &[RecordedOp], newest_version: u64,
             OpOutcome::Applied { .. } => OUTCOME_INCREMENTED,
         };
         let same = before.replace(recorded.ballot_hash) == Some(recorded.ballot_hash);
-        out.put_u8(outcome | if same { FLAG_SAME_BALLOT } else { 0 });
+        out.put_u8(
+            outcome
+                | if same {
+                    FLAG_SAME_BALLOT_AS_PREVIOUS
+                } else {
+                    0
+                },
+        );
         if !same {
             out.put_u64_le(recorded.ballot_hash);
         }
@@ -118,22 +126,22 @@ pub(super) fn read_strong_state(
     reader: &mut Reader<'_>,
     segment: &[u8],
 ) -> Result<StrongState, Malformed> {
-    let version = reader.varint()?;
-    let modified_ms = reader.varint()?;
-    let dedup_horizon_ms = reader.varint()?;
+    let version = reader.read_varint()?;
+    let modified_ms = reader.read_varint()?;
+    let dedup_horizon_ms = reader.read_varint()?;
     let mut ops = Vec::new();
     let mut writer_table = Arc::default();
     if !segment.is_empty() {
         let mut segment = Reader::new(segment);
-        let version = segment.varint()?;
-        let sent_ms = segment.varint()?;
+        let version = segment.read_varint()?;
+        let sent_ms = segment.read_varint()?;
         ops = read_recorded_ops(&mut segment, version, sent_ms)?;
         writer_table = read_recorded_ops(&mut segment, version, sent_ms)?.into();
         segment.expect_end()?;
     }
     let older = ops.len();
     ops.append(&mut read_recorded_ops(reader, version, modified_ms)?);
-    if older != segment_op_count(ops.len()) {
+    if older != older_ops_segment_len(ops.len()) {
         return Err(Malformed);
     }
     Ok(StrongState {
@@ -150,12 +158,12 @@ fn read_recorded_ops(
     newest_version: u64,
     newest_ms: u64,
 ) -> Result<Vec<RecordedOp>, Malformed> {
-    let count = reader.read_count(OP_BYTES_MIN)?;
+    let count = reader.read_count(RECORDED_OP_BYTES_MIN)?;
     let mut ops: Vec<RecordedOp> = Vec::with_capacity(count);
     for _ in 0..count {
         let code = reader.read_byte()?;
         let before = ops.last().map(|recorded| recorded.ballot_hash);
-        let ballot_hash = if code & FLAG_SAME_BALLOT != 0 {
+        let ballot_hash = if code & FLAG_SAME_BALLOT_AS_PREVIOUS != 0 {
             before.ok_or(Malformed)?
         } else {
             let ballot_hash = u64::from_le_bytes(reader.read_array()?);
@@ -165,10 +173,10 @@ fn read_recorded_ops(
         };
         let op = OpHash::from_bytes(reader.read_array()?);
         let request_hash = u32::from_le_bytes(reader.read_array()?);
-        let sent_ms = newest_ms.wrapping_sub(reader.varint()?);
-        let outcome = match code & !FLAG_SAME_BALLOT {
+        let sent_ms = newest_ms.wrapping_sub(reader.read_varint()?);
+        let outcome = match code & !FLAG_SAME_BALLOT_AS_PREVIOUS {
             code @ (OUTCOME_APPLIED | OUTCOME_INCREMENTED) => OpOutcome::Applied {
-                version: newest_version.wrapping_sub(reader.varint()?),
+                version: newest_version.wrapping_sub(reader.read_varint()?),
                 number: if code == OUTCOME_INCREMENTED {
                     Some(i64::from_le_bytes(reader.read_array()?))
                 } else {
@@ -205,7 +213,7 @@ pub(super) fn read_vote(reader: &mut Reader<'_>) -> Result<AcceptorState, Malfor
             sequence: HlcTimestamp::new(u64::from_le_bytes(reader.read_array()?)),
             actor: Actor {
                 uuid: quorate_ring::NodeUuid::new(u128::from_le_bytes(reader.read_array()?)),
-                epoch: reader.varint()?,
+                epoch: reader.read_varint()?,
             },
         },
     })

@@ -11,7 +11,7 @@ use crate::{
         strong::{
             Ballot, OpOutcome, OpRejection, RecordedOp, Round, StrongState,
             apply::{
-                Condition, RetryDedupEvidence, StrongCommand, Update, VersionNumberFloor, apply,
+                Condition, NotARetryEvidence, StrongCommand, Update, VersionNumberFloor, apply,
             },
         },
         tests::fixtures,
@@ -54,7 +54,7 @@ fn golden() -> Record {
 /// A key with a large sibling and a segment of operation ids.
 fn golden_chunks() -> Record {
     let mut dot_allocator = fixtures::dot_allocator(1);
-    let large = "l".repeat(SIBLING_CHUNK_BYTES_MIN);
+    let large = "l".repeat(CHUNK_BYTES_MIN_WITH_SIBLINGS);
     let mut state = fixtures::put(None, &mut dot_allocator, 1, &[], Some("small"));
     for id in 2..36 {
         state = fixtures::put(
@@ -103,7 +103,7 @@ fn golden_strong() -> Record {
         expires_at_ms: Some(1_800_000_000_000),
         value_bytes_max: 100,
         may_run_elsewhere: true,
-        dedup_proof: RetryDedupEvidence::SendTimeOnly,
+        dedup_proof: NotARetryEvidence::SendTimeOnly,
         sent_ms: 1_700_000_000_000,
         keeps_expiry: false,
         content_type: None,

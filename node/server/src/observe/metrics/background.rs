@@ -141,7 +141,7 @@ impl BackgroundMetrics {
         self.scrub_bytes.inc_by(bytes);
     }
 
-    pub(super) fn set_repaired_gauge(&self, records: u64) {
+    pub(super) fn set_repaired_records_gauge(&self, records: u64) {
         self.repaired_records
             .set(i64::try_from(records).unwrap_or(i64::MAX));
     }
@@ -165,7 +165,7 @@ impl BackgroundMetrics {
         }
     }
 
-    pub(crate) fn count_dropped_records(&self, records: u64) {
+    pub(crate) fn count_dropped_bucket_records(&self, records: u64) {
         self.dropped_bucket_records.inc_by(records);
     }
 
@@ -182,7 +182,7 @@ impl BackgroundMetrics {
         self.waiters.set(i64::try_from(waiters).unwrap_or(i64::MAX));
     }
 
-    pub(super) fn set_background_share_gauge(&self, thousandths: u32) {
+    pub(super) fn set_time_share_gauge(&self, thousandths: u32) {
         self.time_share.set(i64::from(thousandths));
     }
 }

@@ -234,7 +234,7 @@ impl ClusterMetrics {
         }
     }
 
-    pub(super) fn knows_last_sync_time(&self) -> bool {
+    pub(super) fn knows_last_replica_sync_time(&self) -> bool {
         self.last_sync_time.get() > 0.0
     }
 

@@ -12,7 +12,7 @@ use super::text_format::encode_registry;
 use crate::view::cluster_health::ClusterHealth;
 
 /// Bounds the cardinality during an outage of a cluster with many buckets.
-const UNAVAILABLE_SERIES_MAX: usize = 200;
+const UNAVAILABLE_BUCKET_SERIES_MAX: usize = 200;
 
 type Labels<const N: usize> = [(&'static str, String); N];
 
@@ -62,7 +62,7 @@ pub(crate) fn health_metrics_text(
         .unavailable
         .iter()
         .flatten()
-        .take(UNAVAILABLE_SERIES_MAX)
+        .take(UNAVAILABLE_BUCKET_SERIES_MAX)
     {
         let labels = escaped_labels([
             ("bucket", &failure.bucket),

@@ -142,7 +142,10 @@ impl LoadHistory {
     }
 
     /// Retains this node's report for future watchers, and returns the current watchers.
-    pub(crate) fn store_and_list_subscribers(&self, report: &ClientTrafficReport) -> Vec<NodeId> {
+    pub(crate) fn save_report_and_list_subscribers(
+        &self,
+        report: &ClientTrafficReport,
+    ) -> Vec<NodeId> {
         let now = report.second;
         let mut subscribers = self.lock_load_subscribers();
         let LoadSubscribers { watchers, reports } = &mut *subscribers;
@@ -288,7 +291,7 @@ mod tests {
         let [first, _] = [100, 101].map(|second| {
             busy.count_request(Op::Get, &get_response(), Duration::ZERO);
             let report = busy.take_report(second);
-            assert_eq!(busy.store_and_list_subscribers(&report), []);
+            assert_eq!(busy.save_report_and_list_subscribers(&report), []);
             report
         });
         watcher.record_report(101, from, &first);
@@ -307,11 +310,11 @@ mod tests {
         );
         assert_eq!(busy.add_load_subscriber(103, to), []);
         assert_eq!(
-            busy.store_and_list_subscribers(&busy.take_report(103)),
+            busy.save_report_and_list_subscribers(&busy.take_report(103)),
             [to]
         );
         assert_eq!(
-            busy.store_and_list_subscribers(&busy.take_report(104 + SUBSCRIPTION_SECONDS)),
+            busy.save_report_and_list_subscribers(&busy.take_report(104 + SUBSCRIPTION_SECONDS)),
             []
         );
     }

@@ -15,7 +15,7 @@ pub(crate) enum Op {
     Feed = 7,
 }
 
-pub(super) const OPS: [(Op, &str); 8] = [
+pub(super) const OP_LABELS: [(Op, &str); 8] = [
     (Op::Get, "get"),
     (Op::Put, "put"),
     (Op::Delete, "delete"),

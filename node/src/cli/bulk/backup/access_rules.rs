@@ -12,11 +12,11 @@ use crate::cli::{
         retry::Backoff,
     },
     failure::Failure,
-    terminal::output::print_note,
+    terminal::output::print_to_stderr,
 };
 
 /// How long a request is retried, unless `--timeout` is given.
-const RETRY_FOR: Duration = Duration::from_mins(1);
+const DEFAULT_RETRY_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Which of a backup's access rules a restore applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,12 +42,12 @@ pub(super) async fn fetch_access_rules(
     retry_for: Option<Duration>,
 ) -> Result<Option<AccessRules>, Failure> {
     let tally = ProgressCounters::default();
-    let mut backoff = Backoff::new(&tally, retry_for.or(Some(RETRY_FOR)));
+    let mut backoff = Backoff::new(&tally, retry_for.or(Some(DEFAULT_RETRY_TIMEOUT)));
     loop {
         match client.admin().access().await {
             Ok(reply) => return Ok(Some(reply.rules)),
             Err(error) if error.code() == ErrorCode::Denied => {
-                print_note(
+                print_to_stderr(
                     "warning: grants and revocations are left out, because reading them needs the role admin",
                 );
                 return Ok(None);
@@ -124,7 +124,7 @@ impl AccessRestorePlan {
         let tally = ProgressCounters::default();
         let mut unconfirmed = Vec::new();
         for change in &self.changes {
-            let mut backoff = Backoff::new(&tally, retry_for.or(Some(RETRY_FOR)));
+            let mut backoff = Backoff::new(&tally, retry_for.or(Some(DEFAULT_RETRY_TIMEOUT)));
             // Only the last response matters: a node that confirms a change also has all earlier changes.
             unconfirmed = loop {
                 match client.admin().change_access(change.clone()).await {

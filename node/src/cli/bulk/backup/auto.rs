@@ -15,42 +15,45 @@ use super::{
     manifest::{Manifest, cluster_instance_id},
     read::check_backup_files_intact,
     restore::bucket_has_keys,
-    series::{BackupState, Series, SeriesEntry, age, name_for_time, now_ms, time_in_name},
+    series::{
+        BackupInSeries, BackupSeries, BackupState, backup_name_for_time, elapsed_since_timestamp,
+        now_ms, parse_time_from_backup_name,
+    },
 };
-use crate::cli::{failure::Failure, terminal::output::print_note};
+use crate::cli::{failure::Failure, terminal::output::print_to_stderr};
 
 /// Returns the target of the next backup below `root`, which is at `path`, and its base if it needs one.
-pub(super) async fn next_backup(
+pub(super) async fn next_backup_target_and_base(
     client: &Client,
     root: &BackupFolder,
     path: &Path,
     buckets: &[String],
     full_every: Duration,
 ) -> Result<(PathBuf, Option<PathBuf>), Failure> {
-    if root.keys.encrypts() && !root.keys.decrypts() {
-        print_note("warning: --auto needs --identity to continue an encrypted series");
+    if root.keys.has_encryption_keys() && !root.keys.has_decryption_keys() {
+        print_to_stderr("warning: --auto needs --identity to continue an encrypted series");
     }
     root.create_directory()?;
-    let series = Series::read(root)?;
+    let series = BackupSeries::read(root)?;
     series.warn_of_corrupt_manifests();
     check_same_cluster(client, &series).await?;
     check_no_bucket_omitted(client, &series, buckets).await?;
     let corrupt = series
         .corrupt
         .iter()
-        .filter_map(|(name, _)| time_in_name(name));
+        .filter_map(|(name, _)| parse_time_from_backup_name(name));
     let used = series
         .backups
         .iter()
-        .map(SeriesEntry::order_ms)
+        .map(BackupInSeries::sort_timestamp_ms)
         .chain(corrupt);
-    let target = path.join(name_for_time(
+    let target = path.join(backup_name_for_time(
         used.map(|ms| ms + 1).fold(now_ms(), u64::max),
     ));
     let Some(newest) = series.backups.last() else {
         return Ok((target, None));
     };
-    let chain = series.with_bases(newest);
+    let chain = series.backup_and_its_bases(newest);
     let full = &chain[chain.len() - 1].manifest;
     let resumes = newest.state == BackupState::Unfinished;
     let selected = &newest.manifest.selected_buckets;
@@ -68,10 +71,10 @@ pub(super) async fn next_backup(
         "a file or a base of the newest backup is missing".to_owned()
     } else if newest.manifest.recipients != root.keys.recipients() || !same_buckets {
         "the recipients or the buckets have changed".to_owned()
-    } else if !resumes && age(&full.began).is_none_or(|age| age >= full_every) {
+    } else if !resumes && elapsed_since_timestamp(&full.began).is_none_or(|age| age >= full_every) {
         format!("the last one began at {}", full.began)
     } else {
-        let check = |backup: &&SeriesEntry| {
+        let check = |backup: &&BackupInSeries| {
             check_backup_files_intact(
                 &backup.folder,
                 &backup.manifest,
@@ -85,14 +88,14 @@ pub(super) async fn next_backup(
             Err(error) => return Err(error.into()),
         }
     };
-    print_note(&format!("taking a full backup, because {reason}"));
+    print_to_stderr(&format!("taking a full backup, because {reason}"));
     Ok((target, None))
 }
 
 /// Rejects a narrower `--bucket` selection, whose backups would displace the only ones of the other buckets.
 async fn check_no_bucket_omitted(
     client: &Client,
-    series: &Series,
+    series: &BackupSeries,
     buckets: &[String],
 ) -> Result<(), Failure> {
     if buckets.is_empty() {
@@ -100,7 +103,7 @@ async fn check_no_bucket_omitted(
     }
     for bucket in client.admin().buckets().await? {
         let name = &bucket.name;
-        let has_bucket = |backup: &SeriesEntry| {
+        let has_bucket = |backup: &BackupInSeries| {
             backup.has_generated_name() && backup.manifest.selected_buckets.contains(name)
         };
         if !buckets.contains(name) && series.backups.iter().any(has_bucket) {
@@ -114,8 +117,8 @@ async fn check_no_bucket_omitted(
 }
 
 /// Rejects the series of another cluster, so that an empty replacement cannot become the newest backup.
-async fn check_same_cluster(client: &Client, series: &Series) -> Result<(), Failure> {
-    let reject = |backup: &SeriesEntry, problem: &str| {
+async fn check_same_cluster(client: &Client, series: &BackupSeries) -> Result<(), Failure> {
+    let reject = |backup: &BackupInSeries, problem: &str| {
         let name = backup.folder.name();
         Err(Failure::usage(format!(
             "{name} {problem}. Nothing was written; start a new series elsewhere"
@@ -126,7 +129,7 @@ async fn check_same_cluster(client: &Client, series: &Series) -> Result<(), Fail
     if let Some(other) = series
         .backups
         .iter()
-        .find(|backup| !backup.manifest.is_from(&cluster, instance))
+        .find(|backup| !backup.manifest.may_be_from_cluster(&cluster, instance))
     {
         return reject(
             other,

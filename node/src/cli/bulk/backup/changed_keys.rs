@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, iter, time::Duration};
 
 use bytes::Bytes;
 use quorate_client::{Client, Cursor, raw};
-use quorate_core::{listing_cursor, message::BucketId, storage::RecordKey};
+use quorate_core::{encode_listing_cursor, message::BucketId, storage::RecordKey};
 use quorate_ring::Token;
 use quorate_wire::{BucketInfo, KeyItem, Mode, Name, record_name};
 
@@ -12,12 +12,12 @@ use super::{
     manifest::KeySortPosition,
     read::{BackupChain, DELETION_MARKER_HASH},
 };
-use crate::cli::terminal::output::print_note;
+use crate::cli::terminal::output::print_to_stderr;
 
 /// Above this many changed keys, listing the whole bucket is no slower and needs less memory.
 const CHANGED_KEYS_MAX: usize = 1_000_000;
 /// After this many consecutive stalled feed pages, the backup lists the whole bucket instead.
-const STALLED_PAGES_MAX: u32 = 20;
+const STALLED_FEED_PAGES_MAX: u32 = 20;
 
 /// Returns a feed cursor for all future changes. `None` if the bucket has no feed, or the request fails.
 pub(super) async fn current_feed_cursor(client: &Client, bucket: &BucketInfo) -> Option<Cursor> {
@@ -66,11 +66,11 @@ pub(super) async fn keys_changed_since_backup(
         changed.extend(names.map(|key| manifest.key_sort_position(name, key)));
         if page.current {
             return Some((changed, Cursor::from_bytes(page.cursor)));
-        } else if changed.len() > CHANGED_KEYS_MAX || stalled > STALLED_PAGES_MAX {
+        } else if changed.len() > CHANGED_KEYS_MAX || stalled > STALLED_FEED_PAGES_MAX {
             break "the backup could not catch up with it".to_owned();
         }
     };
-    print_note(&format!(
+    print_to_stderr(&format!(
         "the change feed of bucket {name} cannot be used ({why}); listing all its keys instead"
     ));
     None
@@ -78,7 +78,7 @@ pub(super) async fn keys_changed_since_backup(
 
 /// Emulates a bucket listing by merging the base backups' keys with the `changed` keys. Changed keys get the
 /// digest 0 (no values), which forces a read. Each item comes with the listing cursor that resumes after it.
-pub(super) fn merge_with_base_keys<'a>(
+pub(super) fn merge_with_base_backup_keys<'a>(
     chain: &'a BackupChain,
     bucket: &'a BucketInfo,
     id: BucketId,
@@ -107,7 +107,7 @@ pub(super) fn merge_with_base_keys<'a>(
             } else {
                 key.clone()
             };
-            let cursor = listing_cursor(
+            let cursor = encode_listing_cursor(
                 chain.newest_manifest().seed,
                 &RecordKey::new(token.get(), id, stored),
             );

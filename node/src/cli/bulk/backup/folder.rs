@@ -29,17 +29,17 @@ use super::encryption::EncryptionKeys;
 use crate::cli::{
     failure::Failure,
     files::{TEMP_FILE_PREFIX, replace_file},
-    terminal::{output::print_note, quoting::show_key},
+    terminal::{output::print_to_stderr, quoting::format_key},
 };
 
 #[cfg(feature = "object-store")]
-use self::cloud_storage::Objects;
+use self::cloud_storage::ObjectStoreFolder;
 
 /// The file names of a manifest. A directory with either file holds a backup.
 pub(super) const FINISHED_MANIFEST: &str = "backup.json";
 pub(super) const UNFINISHED_MANIFEST: &str = "unfinished.json";
 /// The manifest of a backup that `prune` has begun to delete.
-pub(super) const DELETING_MANIFEST: &str = "deleting.json";
+pub(super) const PARTLY_DELETED_MANIFEST: &str = "deleting.json";
 const MANIFEST_FILE_NAMES: [&str; 2] = [FINISHED_MANIFEST, UNFINISHED_MANIFEST];
 const ENCRYPTED_SUFFIX: &str = ".age";
 
@@ -71,7 +71,7 @@ pub(super) struct BackupFolder {
     target: PathBuf,
     /// The same for messages; quoted if it is not printable.
     name: String,
-    files: Files,
+    files: StorageBackend,
     pub(super) keys: Arc<EncryptionKeys>,
     /// How long to retry a request to an object store.
     timeout: Option<Duration>,
@@ -80,10 +80,10 @@ pub(super) struct BackupFolder {
 }
 
 #[derive(Debug)]
-enum Files {
+enum StorageBackend {
     Directory(PathBuf),
     #[cfg(feature = "object-store")]
-    Objects(Objects),
+    Objects(ObjectStoreFolder),
 }
 
 /// A lock that keeps other processes from writing into a backup's directory. The operating system
@@ -100,8 +100,8 @@ impl BackupFolder {
         self.suffix = ENCRYPTED_SUFFIX;
         if !self.has_manifest()? {
             self.suffix = "";
-            if self.keys.decrypts() && self.has_manifest()? {
-                print_note(&format!(
+            if self.keys.has_decryption_keys() && self.has_manifest()? {
+                print_to_stderr(&format!(
                     "warning: {} is not encrypted, so --identity is ignored; if you created this \
                      backup with encryption, somebody has replaced it",
                     self.name
@@ -113,7 +113,7 @@ impl BackupFolder {
 
     /// Opens a backup for writing, and locks it. The backup is encrypted exactly if the keys have recipients.
     pub(super) fn create(self) -> Result<(Self, BackupLock), Failure> {
-        let (suffix, other, kind) = if self.keys.encrypts() {
+        let (suffix, other, kind) = if self.keys.has_encryption_keys() {
             (
                 ENCRYPTED_SUFFIX,
                 "",
@@ -142,12 +142,12 @@ impl BackupFolder {
     }
 
     /// Checks a path or URL, without accessing it.
-    pub(super) fn locate(
+    pub(super) fn from_path_or_url(
         target: &Path,
         keys: Arc<EncryptionKeys>,
         timeout: Option<Duration>,
     ) -> Result<Self, Failure> {
-        let name = show_key(target.as_os_str().as_encoded_bytes());
+        let name = format_key(target.as_os_str().as_encoded_bytes());
         // A mistyped URL such as `s3:/bucket` must not become a local directory.
         let text = target.to_string_lossy().to_lowercase();
         let is_url = text.contains("://")
@@ -155,10 +155,10 @@ impl BackupFolder {
                 .iter()
                 .any(|scheme| text.starts_with(scheme));
         let files = if is_url {
-            objects(target.to_str().unwrap_or_default(), timeout)
+            open_object_store(target.to_str().unwrap_or_default(), timeout)
                 .map_err(|error| Failure::usage(format!("{name}: {error}")))?
         } else {
-            Files::Directory(target.to_owned())
+            StorageBackend::Directory(target.to_owned())
         };
         let target = target.to_owned();
         Ok(Self {
@@ -172,22 +172,22 @@ impl BackupFolder {
     }
 
     /// Opens another backup with the same keys and timeout.
-    pub(super) fn open_other(&self, target: &Path) -> Result<Self, Failure> {
-        Self::locate(target, self.keys.clone(), self.timeout)?.open()
+    pub(super) fn open_with_same_settings(&self, target: &Path) -> Result<Self, Failure> {
+        Self::from_path_or_url(target, self.keys.clone(), self.timeout)?.open()
     }
 
     /// Returns a subfolder, which shares this folder's connections.
     pub(super) fn child(&self, name: &str) -> Self {
         let files = match &self.files {
-            Files::Directory(path) => Files::Directory(path.join(name)),
+            StorageBackend::Directory(path) => StorageBackend::Directory(path.join(name)),
             #[cfg(feature = "object-store")]
-            Files::Objects(objects) => Files::Objects(objects.child(name)),
+            StorageBackend::Objects(objects) => StorageBackend::Objects(objects.subfolder(name)),
         };
         self.with_location(self.target.join(name), files)
     }
 
-    fn with_location(&self, target: PathBuf, files: Files) -> Self {
-        let name = show_key(target.as_os_str().as_encoded_bytes());
+    fn with_location(&self, target: PathBuf, files: StorageBackend) -> Self {
+        let name = format_key(target.as_os_str().as_encoded_bytes());
         Self {
             target,
             name,
@@ -200,9 +200,9 @@ impl BackupFolder {
     /// Returns the names in this folder. Those of subfolders, but not of links to them, end in a slash.
     pub(super) fn list(&self) -> Result<BTreeSet<String>, Failure> {
         let names = match &self.files {
-            Files::Directory(path) => list_directory(path),
+            StorageBackend::Directory(path) => list_directory(path),
             #[cfg(feature = "object-store")]
-            Files::Objects(objects) => objects.list(),
+            StorageBackend::Objects(objects) => objects.list(),
         };
         names.map_err(|error| {
             if error.kind() == io::ErrorKind::NotFound {
@@ -222,7 +222,7 @@ impl BackupFolder {
             Err(failure) if failure.code == ErrorCode::NotFound => BTreeSet::new(),
             names => names?,
         };
-        let mut manifests = MANIFEST_FILE_NAMES.iter().chain(&[DELETING_MANIFEST]);
+        let mut manifests = MANIFEST_FILE_NAMES.iter().chain(&[PARTLY_DELETED_MANIFEST]);
         let is_encrypted =
             manifests.any(|name| names.contains(&format!("{name}{ENCRYPTED_SUFFIX}")));
         self.suffix = if is_encrypted { ENCRYPTED_SUFFIX } else { "" };
@@ -259,10 +259,10 @@ impl BackupFolder {
 
     /// Returns the full path or URL of a file, for messages.
     pub(super) fn display_path(&self, file: &str) -> String {
-        self.path_of(&self.name_with_encryption_suffix(file))
+        self.display_path_of_stored_name(&self.name_with_encryption_suffix(file))
     }
 
-    fn path_of(&self, stored: &str) -> String {
+    fn display_path_of_stored_name(&self, stored: &str) -> String {
         format!("{}/{stored}", self.name.trim_end_matches('/'))
     }
 
@@ -270,18 +270,18 @@ impl BackupFolder {
         not(feature = "object-store"),
         expect(clippy::unnecessary_wraps, reason = "an object store has no directory")
     )]
-    fn directory(&self) -> Option<&Path> {
+    fn local_directory(&self) -> Option<&Path> {
         match &self.files {
-            Files::Directory(path) => Some(path),
+            StorageBackend::Directory(path) => Some(path),
             #[cfg(feature = "object-store")]
-            Files::Objects(_) => None,
+            StorageBackend::Objects(_) => None,
         }
     }
 
     /// Creates the directory if necessary, but not its parent, whose absence may mean an unmounted volume.
     pub(super) fn create_directory(&self) -> Result<(), Failure> {
         match self
-            .directory()
+            .local_directory()
             .map(|path| DirBuilder::new().mode(0o700).create(path))
         {
             Some(Err(error)) if error.kind() == io::ErrorKind::NotFound => {
@@ -299,11 +299,11 @@ impl BackupFolder {
 
     /// Creates the directory if necessary, and locks it. Rejects a non-empty directory without a manifest.
     fn lock(&self) -> Result<BackupLock, Failure> {
-        let Some(path) = self.directory() else {
+        let Some(path) = self.local_directory() else {
             return Ok(BackupLock(None));
         };
         self.create_directory()?;
-        self.check_empty_or_backup()?;
+        self.check_is_empty_or_holds_backup()?;
         let lock = open_regular_file(
             File::options().write(true).create(true).mode(0o600),
             &path.join("lock"),
@@ -324,7 +324,7 @@ impl BackupFolder {
         }
     }
 
-    fn check_empty_or_backup(&self) -> Result<(), Failure> {
+    fn check_is_empty_or_holds_backup(&self) -> Result<(), Failure> {
         let names = self.list()?;
         let is_ours = |name: &String| Self::is_manifest_name(name);
         // A new file system has `lost+found`, and a killed backup may have left a temporary file.
@@ -344,13 +344,15 @@ impl BackupFolder {
     pub(super) fn file_size(&self, file: &str) -> Result<Option<u64>, Failure> {
         let file = &self.name_with_encryption_suffix(file);
         match &self.files {
-            Files::Directory(path) => match fs::symlink_metadata(path.join(file)) {
+            StorageBackend::Directory(path) => match fs::symlink_metadata(path.join(file)) {
                 Ok(file) => Ok(Some(file.len())),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
                 Err(error) => Err(self.io_failure(file, &error)),
             },
             #[cfg(feature = "object-store")]
-            Files::Objects(objects) => objects.size(file).map_err(|e| self.io_failure(file, &e)),
+            StorageBackend::Objects(objects) => {
+                objects.size(file).map_err(|e| self.io_failure(file, &e))
+            }
         }
     }
 
@@ -358,24 +360,27 @@ impl BackupFolder {
     /// so two backups may start under one prefix, and they must not overwrite each other's files.
     pub(super) fn per_run_file_suffix(&self) -> String {
         match &self.files {
-            Files::Directory(_) => String::new(),
+            StorageBackend::Directory(_) => String::new(),
             #[cfg(feature = "object-store")]
-            Files::Objects(objects) => objects.tag.clone(),
+            StorageBackend::Objects(objects) => objects.tag.clone(),
         }
     }
 
     /// Returns the content of a file, truncated to `bytes_max` stored bytes, or `None` if it does not exist.
     pub(super) fn read(&self, file: &str, bytes_max: u64) -> Result<Option<Vec<u8>>, ReadError> {
-        let is_manifest = Self::is_manifest_name(file) || file == DELETING_MANIFEST;
+        let is_manifest = Self::is_manifest_name(file) || file == PARTLY_DELETED_MANIFEST;
         let file = &self.name_with_encryption_suffix(file);
         let read = match &self.files {
-            Files::Directory(path) => read_regular_file(&path.join(file), bytes_max),
+            StorageBackend::Directory(path) => read_regular_file(&path.join(file), bytes_max),
             #[cfg(feature = "object-store")]
-            Files::Objects(objects) => objects.read(file, bytes_max),
+            StorageBackend::Objects(objects) => objects.read(file, bytes_max),
         };
         match read {
             Ok(Some(bytes)) if self.is_encrypted() => {
-                match self.keys.decrypt(&self.path_of(file), &bytes) {
+                match self
+                    .keys
+                    .decrypt(&self.display_path_of_stored_name(file), &bytes)
+                {
                     // The key is missing or wrong. A key that decrypts the manifest fits all other files.
                     Err(failure) if is_manifest && failure.code == ErrorCode::InvalidArgument => {
                         Err(failure.into())
@@ -400,9 +405,9 @@ impl BackupFolder {
         let bytes = encrypted.as_deref().unwrap_or(bytes);
         let written = match &self.files {
             // Only the owner may read the file, because a backup contains all the data.
-            Files::Directory(path) => replace_file(&path.join(file), bytes, 0o600),
+            StorageBackend::Directory(path) => replace_file(&path.join(file), bytes, 0o600),
             #[cfg(feature = "object-store")]
-            Files::Objects(objects) => objects.write(file, bytes),
+            StorageBackend::Objects(objects) => objects.write(file, bytes),
         };
         written.map_err(|error| self.io_failure(file, &error))?;
         Ok(bytes.len() as u64)
@@ -411,9 +416,9 @@ impl BackupFolder {
     pub(super) fn remove(&self, file: &str) -> Result<(), Failure> {
         let file = &self.name_with_encryption_suffix(file);
         let removed = match &self.files {
-            Files::Directory(path) => fs::remove_file(path.join(file)),
+            StorageBackend::Directory(path) => fs::remove_file(path.join(file)),
             #[cfg(feature = "object-store")]
-            Files::Objects(objects) => objects.remove(file),
+            StorageBackend::Objects(objects) => objects.remove(file),
         };
         match removed {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -424,7 +429,7 @@ impl BackupFolder {
     }
 
     /// Removes a file that does no harm if it stays, because a backup account may lack the right to delete.
-    pub(super) fn remove_if_allowed(&self, file: &str) {
+    pub(super) fn remove_best_effort(&self, file: &str) {
         let _ = self.remove(file);
     }
 
@@ -435,16 +440,16 @@ impl BackupFolder {
         mut files: impl Iterator<Item = String>,
     ) -> Result<(), Failure> {
         self.remove(UNFINISHED_MANIFEST)?;
-        let [from, to] = [FINISHED_MANIFEST, DELETING_MANIFEST]
+        let [from, to] = [FINISHED_MANIFEST, PARTLY_DELETED_MANIFEST]
             .map(|file| self.name_with_encryption_suffix(file));
         let renamed = match &self.files {
-            Files::Directory(path) => {
+            StorageBackend::Directory(path) => {
                 let _ = fs::remove_file(path.join("lock"));
                 fs::rename(path.join(&from), path.join(to))
                     .and_then(|()| File::open(path)?.sync_all())
             }
             #[cfg(feature = "object-store")]
-            Files::Objects(objects) => objects.rename(&from, &to),
+            StorageBackend::Objects(objects) => objects.rename(&from, &to),
         };
         if let Err(error) = renamed
             && error.kind() != io::ErrorKind::NotFound
@@ -452,13 +457,13 @@ impl BackupFolder {
             return Err(self.io_failure(&from, &error));
         }
         files.try_for_each(|file| self.remove(&file))?;
-        self.remove(DELETING_MANIFEST)?;
+        self.remove(PARTLY_DELETED_MANIFEST)?;
         self.remove_directory_if_empty();
         Ok(())
     }
 
     pub(super) fn remove_directory_if_empty(&self) {
-        let _ = self.directory().map(fs::remove_dir);
+        let _ = self.local_directory().map(fs::remove_dir);
     }
 
     /// Returns the name under which this backup's manifest refers to an earlier backup. If both
@@ -480,11 +485,13 @@ impl BackupFolder {
         let (parent, _) = here.rsplit_once('/').unwrap_or_default();
         let path = PathBuf::from(format!("{parent}/{name}"));
         let files = match &self.files {
-            Files::Directory(_) => (!path.is_symlink()).then(|| Files::Directory(path.clone())),
+            StorageBackend::Directory(_) => {
+                (!path.is_symlink()).then(|| StorageBackend::Directory(path.clone()))
+            }
             #[cfg(feature = "object-store")]
-            Files::Objects(objects) => objects
+            StorageBackend::Objects(objects) => objects
                 .parent()
-                .map(|parent| Files::Objects(parent.child(name))),
+                .map(|parent| StorageBackend::Objects(parent.subfolder(name))),
         };
         let escapes = name.contains('/') || matches!(name, "" | "." | "..");
         let Some(files) = files.filter(|_| !escapes) else {
@@ -496,7 +503,7 @@ impl BackupFolder {
     }
 
     fn canonical_path(&self) -> Result<String, Failure> {
-        let Some(path) = self.directory() else {
+        let Some(path) = self.local_directory() else {
             return Ok(self
                 .target
                 .to_string_lossy()
@@ -510,7 +517,7 @@ impl BackupFolder {
     fn io_failure(&self, file: &str, error: &io::Error) -> Failure {
         Failure::new(
             ErrorCode::Internal,
-            format!("{}: {error}", self.path_of(file)),
+            format!("{}: {error}", self.display_path_of_stored_name(file)),
         )
     }
 }
@@ -563,12 +570,12 @@ fn remove_temp_files(dir: &Path) -> io::Result<()> {
 }
 
 #[cfg(feature = "object-store")]
-fn objects(url: &str, timeout: Option<Duration>) -> Result<Files, String> {
-    Objects::open(url, timeout).map(Files::Objects)
+fn open_object_store(url: &str, timeout: Option<Duration>) -> Result<StorageBackend, String> {
+    ObjectStoreFolder::open(url, timeout).map(StorageBackend::Objects)
 }
 
 #[cfg(not(feature = "object-store"))]
-fn objects(_: &str, _: Option<Duration>) -> Result<Files, String> {
+fn objects(_: &str, _: Option<Duration>) -> Result<StorageBackend, String> {
     Err(quorate_server::config::build_info::missing_feature_message(
         "object stores",
         "object-store",
@@ -586,7 +593,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let draft = dir.path().join(format!("{TEMP_FILE_PREFIX}abc"));
         fs::write(&draft, "half").unwrap();
-        let folder = BackupFolder::locate(dir.path(), Arc::default(), None).unwrap();
+        let folder = BackupFolder::from_path_or_url(dir.path(), Arc::default(), None).unwrap();
         let (folder, _lock) = folder.create().unwrap();
         assert!(!draft.exists());
         folder.write("file", b"whole").unwrap();

@@ -7,7 +7,7 @@ use quorate_wire::Name;
 
 /// The options that limit a restore to some keys.
 #[derive(Debug, clap::Args)]
-pub(super) struct SelectionArgs {
+pub(super) struct KeySelectionArgs {
     /// Restore only this key, or all items of this collection; may be given several times.
     #[arg(long, num_args = 1.., requires = "bucket", conflicts_with = "prefix")]
     key: Vec<OsString>,
@@ -22,7 +22,7 @@ pub(super) struct RestoreKeyFilter {
     prefix_bytes: Option<usize>,
 }
 
-impl SelectionArgs {
+impl KeySelectionArgs {
     pub(super) const fn selects_only_some_keys(&self) -> bool {
         !self.key.is_empty() || self.prefix.is_some()
     }

@@ -17,7 +17,7 @@ use quorate_wire::{AccessRules, BucketInfo, ErrorCode, Name};
 use serde::{Deserialize, Serialize};
 
 use super::folder::{BackupFolder, FINISHED_MANIFEST, ReadError, UNFINISHED_MANIFEST};
-use crate::cli::{failure::Failure, terminal::quoting::show_key};
+use crate::cli::{failure::Failure, terminal::quoting::format_key};
 
 /// The version number of the backup format. Increase it for a change that older releases would misread.
 const FORMAT_VERSION: u32 = 1;
@@ -26,7 +26,7 @@ const MANIFEST_READ_BYTES_MAX: u64 = 64 << 20;
 /// The size limit for writing a manifest. It is lower, to allow for the overhead of encryption.
 const MANIFEST_WRITE_BYTES_MAX: usize = 63 << 20;
 /// The limit on the total of all counts in a manifest, which prevents arithmetic overflow.
-const COUNTS_SANITY_LIMIT: u64 = 1 << 52;
+const SUM_OF_COUNTS_MAX: u64 = 1 << 52;
 
 /// The table of contents of a backup.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -235,7 +235,7 @@ impl Manifest {
         };
         let at = folder.display_path(name);
         let corrupt = |error: String| {
-            let message = format!("{at} is corrupt: {}", show_key(error.as_bytes()));
+            let message = format!("{at} is corrupt: {}", format_key(error.as_bytes()));
             ReadError::Corrupt(Failure::new(ErrorCode::Internal, message))
         };
         let FormatHeader { format, checksum } =
@@ -294,7 +294,7 @@ impl Manifest {
             .iter()
             .flat_map(|part| [part.keys, part.keys_read, part.siblings, part.bytes]);
         let counts = counts.chain(files.flat_map(|pair| [pair.records, pair.bytes]));
-        if counts.fold(0, u64::saturating_add) > COUNTS_SANITY_LIMIT {
+        if counts.fold(0, u64::saturating_add) > SUM_OF_COUNTS_MAX {
             return Err("its key or byte counts are too large to be valid".to_owned());
         }
         Ok(manifest)
@@ -310,7 +310,7 @@ impl Manifest {
     /// Writes the manifest as `backup.json`, which marks the backup as finished.
     pub(super) fn save_finished(&self, folder: &BackupFolder) -> Result<(), Failure> {
         folder.write(FINISHED_MANIFEST, &self.to_json()?)?;
-        folder.remove_if_allowed(UNFINISHED_MANIFEST);
+        folder.remove_best_effort(UNFINISHED_MANIFEST);
         Ok(())
     }
 
@@ -326,8 +326,8 @@ impl Manifest {
         let files: Vec<RecordAndIndexFiles> = parts.flat_map(|part| part.files).collect();
         self.save_unfinished(folder)?;
         for pair in files {
-            folder.remove_if_allowed(&pair.records_file_name());
-            folder.remove_if_allowed(&pair.index_file_name());
+            folder.remove_best_effort(&pair.records_file_name());
+            folder.remove_best_effort(&pair.index_file_name());
         }
         Ok(())
     }
@@ -364,7 +364,7 @@ impl Manifest {
     }
 
     /// Whether the backup may have been taken from a cluster with these ids.
-    pub(super) fn is_from(&self, cluster: &str, instance: Option<u64>) -> bool {
+    pub(super) fn may_be_from_cluster(&self, cluster: &str, instance: Option<u64>) -> bool {
         self.cluster == cluster
             && self
                 .cluster_instance_id()
@@ -377,7 +377,7 @@ impl Manifest {
     }
 
     /// Returns the settings that determine key order: the ring's seed, and whether the bucket is sorted.
-    pub(super) fn ring_seed_and_sorted(&self, bucket: &str) -> (u32, bool) {
+    pub(super) fn key_order_settings(&self, bucket: &str) -> (u32, bool) {
         (
             self.seed,
             self.bucket(bucket).is_some_and(|part| part.settings.sorted),
@@ -385,7 +385,7 @@ impl Manifest {
     }
 
     pub(super) fn key_sort_position(&self, bucket: &str, name: Name) -> KeySortPosition {
-        let (seed, is_sorted) = self.ring_seed_and_sorted(bucket);
+        let (seed, is_sorted) = self.key_order_settings(bucket);
         let length = if is_sorted { name.key.len() } else { 0 };
         ((Token::for_key(seed, bucket, &name.key), length), name)
     }

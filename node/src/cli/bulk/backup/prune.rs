@@ -12,16 +12,19 @@ use serde_json::json;
 
 use super::{
     folder::ReadError,
-    read::{IdentityArgs, check_backup_files_intact},
-    series::{BackupState, Series, SeriesEntry, age, time_in_name},
+    read::{DecryptionKeyArgs, check_backup_files_intact},
+    series::{
+        BackupInSeries, BackupSeries, BackupState, elapsed_since_timestamp,
+        parse_time_from_backup_name,
+    },
 };
 use crate::cli::{
     failure::Failure,
-    terminal::output::{Out, print_note},
+    terminal::output::{CommandOutput, print_to_stderr},
 };
 
 /// The number of complete chains that are kept whatever their age, because the clock may be wrong.
-const COMPLETE_CHAINS_MIN: usize = 2;
+const KEPT_BACKUP_CHAINS_MIN: usize = 2;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct PruneArgs {
@@ -37,7 +40,7 @@ pub(super) struct PruneArgs {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    keys: IdentityArgs,
+    keys: DecryptionKeyArgs,
 }
 
 /// Parses a duration, but requires a unit: `--keep 30` is unlikely to mean seconds.
@@ -49,9 +52,13 @@ pub(super) fn parse_period(text: &str) -> Result<Duration, String> {
 }
 
 impl PruneArgs {
-    pub(super) fn run(&self, timeout: Option<Duration>, out: &mut Out) -> Result<u8, Failure> {
+    pub(super) fn run(
+        &self,
+        timeout: Option<Duration>,
+        out: &mut CommandOutput,
+    ) -> Result<u8, Failure> {
         let root = self.keys.locate_folder(&self.root, timeout)?;
-        let series = Series::read(&root)?;
+        let series = BackupSeries::read(&root)?;
         check_prunable(&series)?;
         let expired = expired_backups(&series, self.keep).map_err(|failure| {
             Failure::new(failure.code, format!("{failure}. Nothing was deleted"))
@@ -71,9 +78,12 @@ impl PruneArgs {
                     })?;
             }
             // A killed run may have left an empty directory. A new one belongs to a starting backup.
-            let oldest_ms = series.backups.first().map(SeriesEntry::order_ms);
+            let oldest_ms = series
+                .backups
+                .first()
+                .map(BackupInSeries::sort_timestamp_ms);
             for name in &series.unrecognized {
-                if time_in_name(name).is_some_and(|ms| Some(ms) < oldest_ms) {
+                if parse_time_from_backup_name(name).is_some_and(|ms| Some(ms) < oldest_ms) {
                     root.child(name).remove_directory_if_empty();
                 }
             }
@@ -105,13 +115,13 @@ impl PruneArgs {
 }
 
 /// Fails if a backup's base is unknown, or if another cluster's backups could displace those of this one.
-fn check_prunable(series: &Series) -> Result<(), Failure> {
+fn check_prunable(series: &BackupSeries) -> Result<(), Failure> {
     let advice = "Nothing was deleted; move that backup out of the series";
     if let Some((_, failure)) = series.corrupt.first() {
         return Err(Failure::new(failure.code, format!("{failure}. {advice}")));
     }
     let mut instance = None;
-    for SeriesEntry {
+    for BackupInSeries {
         folder, manifest, ..
     } in &series.backups
     {
@@ -131,41 +141,44 @@ fn check_prunable(series: &Series) -> Result<(), Failure> {
 }
 
 /// Returns the backups to delete. Each comes before its base, so that an interruption breaks no backup.
-fn expired_backups(series: &Series, keep: Duration) -> Result<Vec<&SeriesEntry>, Failure> {
+fn expired_backups(series: &BackupSeries, keep: Duration) -> Result<Vec<&BackupInSeries>, Failure> {
     let mut expired = Vec::new();
-    let mut chains: BTreeMap<&str, Vec<&SeriesEntry>> = BTreeMap::new();
+    let mut chains: BTreeMap<&str, Vec<&BackupInSeries>> = BTreeMap::new();
     for backup in &series.backups {
         if backup.state == BackupState::Deleting {
             expired.push(backup);
-        } else if let Some(full) = series.with_bases(backup).pop() {
+        } else if let Some(full) = series.backup_and_its_bases(backup).pop() {
             chains.entry(&full.manifest.id).or_default().push(backup);
         }
     }
     let mut chains: Vec<_> = chains.into_values().collect();
     chains.sort_by_key(|chain| {
         let newest = chain.iter().max_by_key(|backup| backup.is_complete());
-        Reverse(newest.map(|backup| backup.order_ms()))
+        Reverse(newest.map(|backup| backup.sort_timestamp_ms()))
     });
-    let is_old = |backup: &&SeriesEntry| {
+    let is_old = |backup: &&BackupInSeries| {
         let manifest = &backup.manifest;
-        age(manifest.ended.as_ref().unwrap_or(&manifest.began)).is_some_and(|age| age > keep)
+        elapsed_since_timestamp(manifest.ended.as_ref().unwrap_or(&manifest.began))
+            .is_some_and(|age| age > keep)
     };
     // The last finished backups of the kept chains. Their files are checked only if a deletion depends on it.
-    let mut unchecked: VecDeque<&SeriesEntry> = VecDeque::new();
-    let mut intact: Vec<&SeriesEntry> = Vec::new();
+    let mut unchecked: VecDeque<&BackupInSeries> = VecDeque::new();
+    let mut intact: Vec<&BackupInSeries> = Vec::new();
     let outside_base_ms = series
         .backups
         .iter()
         .rfind(|backup| {
-            backup.base_name().is_some_and(|name| name.contains('/'))
-                && series.with_bases(backup).len() == 1
+            backup
+                .base_backup_name()
+                .is_some_and(|name| name.contains('/'))
+                && series.backup_and_its_bases(backup).len() == 1
         })
-        .map(SeriesEntry::order_ms);
+        .map(BackupInSeries::sort_timestamp_ms);
     for (rank, mut chain) in chains.into_iter().enumerate() {
-        if rank >= COMPLETE_CHAINS_MIN && chain.iter().all(is_old) {
-            let is_replaced = |intact: &[&SeriesEntry]| {
+        if rank >= KEPT_BACKUP_CHAINS_MIN && chain.iter().all(is_old) {
+            let is_replaced = |intact: &[&BackupInSeries]| {
                 let replacements = intact.iter().filter(|newer| covers_buckets(newer, &chain));
-                replacements.count() >= COMPLETE_CHAINS_MIN
+                replacements.count() >= KEPT_BACKUP_CHAINS_MIN
             };
             while !is_replaced(&intact)
                 && let Some(newer) = unchecked.pop_front()
@@ -179,16 +192,16 @@ fn expired_backups(series: &Series, keep: Duration) -> Result<Vec<&SeriesEntry>,
                 "it has an unfinished backup"
             } else if chain.iter().all(|backup| backup.manifest.since.is_some()) {
                 "its full backup is not in the series"
-            } else if outside_base_ms.is_some_and(|ms| chain[0].order_ms() <= ms) {
+            } else if outside_base_ms.is_some_and(|ms| chain[0].sort_timestamp_ms() <= ms) {
                 "a newer backup may depend on it through a base outside the series"
             } else if is_replaced(&intact) {
-                chain.sort_by_cached_key(|backup| series.with_bases(backup).len());
+                chain.sort_by_cached_key(|backup| series.backup_and_its_bases(backup).len());
                 expired.extend(chain.into_iter().rev());
                 continue;
             } else {
                 "fewer than two newer chains are intact and have all its buckets"
             };
-            print_note(&format!(
+            print_to_stderr(&format!(
                 "warning: keeping the old chain of {}, because {reason}",
                 chain[0].folder.name()
             ));
@@ -204,7 +217,7 @@ fn expired_backups(series: &Series, keep: Duration) -> Result<Vec<&SeriesEntry>,
 
 /// Whether `newer` has every bucket of `chain`. Between two backups of `--auto`, which rejects a narrower
 /// selection, a bucket can be absent only because it was dropped.
-fn covers_buckets(newer: &SeriesEntry, chain: &[&SeriesEntry]) -> bool {
+fn covers_buckets(newer: &BackupInSeries, chain: &[&BackupInSeries]) -> bool {
     chain.iter().all(|old| {
         let mut buckets = old.manifest.selected_buckets.iter();
         (old.has_generated_name() && newer.has_generated_name())
@@ -213,7 +226,7 @@ fn covers_buckets(newer: &SeriesEntry, chain: &[&SeriesEntry]) -> bool {
 }
 
 /// Whether a backup lacks no key, and its files and those of its bases pass [`check_backup_files_intact`].
-fn is_intact(series: &Series, backup: &SeriesEntry) -> Result<bool, Failure> {
+fn is_intact(series: &BackupSeries, backup: &BackupInSeries) -> Result<bool, Failure> {
     let lacks_keys = backup
         .manifest
         .buckets
@@ -222,11 +235,11 @@ fn is_intact(series: &Series, backup: &SeriesEntry) -> Result<bool, Failure> {
     if lacks_keys || !backup.is_complete() {
         return Ok(false);
     }
-    for layer in series.with_bases(backup) {
+    for layer in series.backup_and_its_bases(backup) {
         match check_backup_files_intact(&layer.folder, &layer.manifest, "take a full backup") {
             Ok(()) => {}
             Err(ReadError::Corrupt(failure)) => {
-                print_note(&format!("warning: {failure}"));
+                print_to_stderr(&format!("warning: {failure}"));
                 return Ok(false);
             }
             Err(ReadError::Unreadable(failure)) => return Err(failure),

@@ -16,7 +16,7 @@ use std::{
 
 use futures_util::StreamExt as _;
 use quorate_client::{Client, raw};
-use quorate_core::cluster::buckets::{DEFAULT_BUCKET, DEFAULT_REPLICAS, check_name};
+use quorate_core::cluster::buckets::{DEFAULT_BUCKET, DEFAULT_REPLICAS, check_bucket_name};
 use quorate_wire::{BucketInfo, BucketOptions, ErrorCode, IndexInfo, Mode, Restore};
 use serde_json::json;
 
@@ -30,7 +30,7 @@ use self::{
 };
 use super::{
     access_rules::{self, AccessRestorePlan, RulesToRestore},
-    key_selection::SelectionArgs,
+    key_selection::KeySelectionArgs,
     manifest::{BucketBackup, Manifest, cluster_instance_id},
     read::{BackupChain, BackupCorruption, BackupReadArgs, RecordReadResult},
     series::parse_time,
@@ -50,8 +50,8 @@ use crate::cli::{
     },
     failure::Failure,
     terminal::{
-        output::{Out, print_note},
-        quoting::show_key_and_sort,
+        output::{CommandOutput, print_to_stderr},
+        quoting::format_key_and_sort,
     },
 };
 
@@ -75,7 +75,7 @@ pub(crate) struct RestoreArgs {
     #[arg(long)]
     bucket: Vec<String>,
     #[command(flatten)]
-    keys: SelectionArgs,
+    keys: KeySelectionArgs,
     /// Restore a single bucket under a different name.
     #[arg(long = "as", value_name = "NAME")]
     name: Option<String>,
@@ -105,7 +105,7 @@ struct DestinationBucket<'a> {
     /// The bucket in this cluster, if it exists.
     bucket: Option<BucketInfo>,
     name: &'a str,
-    keys: &'a SelectionArgs,
+    keys: &'a KeySelectionArgs,
 }
 
 impl RestoreArgs {
@@ -114,7 +114,7 @@ impl RestoreArgs {
         &self,
         client: &Client,
         retry_for: Option<Duration>,
-        out: &mut Out,
+        out: &mut CommandOutput,
     ) -> Result<u8, Failure> {
         let began = Instant::now();
         let chain = self.chain.open(&self.target, self.before, retry_for)?;
@@ -139,7 +139,7 @@ impl RestoreArgs {
             Box::pin(access.apply_to_cluster(client, retry_for)).await?;
         }
         for warning in &access.warnings {
-            print_note(&format!("warning: {warning}"));
+            print_to_stderr(&format!("warning: {warning}"));
         }
         let tally = Arc::new(ProgressCounters::default());
         let keys: u64 = dests.iter().map(|dest| dest.backup.keys).sum();
@@ -159,7 +159,7 @@ impl RestoreArgs {
                     .prepare_bucket_and_writer(client, retry_for, start, dest)
                     .await?;
                 let checkpoint = Arc::new(
-                    match writer.as_ref().filter(|_| self.writes_whole_buckets()) {
+                    match writer.as_ref().filter(|_| self.restores_whole_buckets()) {
                         Some(writer) => {
                             UnfinishedRestoreMarker::write_or_delete_marker(
                                 client,
@@ -216,7 +216,7 @@ impl RestoreArgs {
             }
             let here = cluster_instance_id(&client.admin().bucket(DEFAULT_BUCKET).await?);
             if here.is_none() || here != cluster_instance_id(&backup.settings) {
-                print_note(&format!(
+                print_to_stderr(&format!(
                     "warning: fencing tokens of bucket {name} could decrease, because the backup is from \
                      another cluster. If applications use them, restore with --merge --version-floor N \
                      before they start, where N is the highest token ever seen"
@@ -226,7 +226,7 @@ impl RestoreArgs {
         Ok(())
     }
 
-    const fn writes_whole_buckets(&self) -> bool {
+    const fn restores_whole_buckets(&self) -> bool {
         !self.dry_run && !self.keys.selects_only_some_keys()
     }
 
@@ -358,7 +358,7 @@ impl RestoreArgs {
         let mut dests = Vec::new();
         for part in parts {
             let name = self.name.as_ref().unwrap_or(&part.settings.name);
-            check_name(name)?;
+            check_bucket_name(name)?;
             // Fetch the bucket individually, because the bucket list omits ids.
             let bucket = if existing.iter().any(|bucket| bucket.name == *name) {
                 Some(client.admin().bucket(name).await?)
@@ -370,12 +370,12 @@ impl RestoreArgs {
             if let Some(bucket) = &bucket {
                 self.check_destination(client, chain, part, bucket).await?;
             } else if let Some(substitute) = &replicas.substitute_note {
-                print_note(&format!(
+                print_to_stderr(&format!(
                     "bucket {name} will use {substitute}; to replicate it differently, create the \
                      bucket before restoring"
                 ));
             } else if part.settings.n < DEFAULT_REPLICAS && replicas.placement.is_none() {
-                print_note(&format!(
+                print_to_stderr(&format!(
                     "bucket {name} will have a replication factor of only n={}, as in the backup; \
                      for more replicas, create the bucket before restoring",
                     part.settings.n
@@ -428,7 +428,7 @@ impl RestoreArgs {
         }
         if bucket_has_keys(client, name).await? {
             if self.dry_run {
-                print_note(&format!(
+                print_to_stderr(&format!(
                     "bucket {name} already has keys, so the restore needs --merge or --replace"
                 ));
                 return Ok(());
@@ -456,7 +456,7 @@ impl RestoreArgs {
         dest: &DestinationBucket<'_>,
     ) -> Result<Option<Arc<RecordWriter>>, Failure> {
         let settings = &dest.backup.settings;
-        let is_plain = self.writes_whole_buckets() && !(self.merge || self.replace);
+        let is_plain = self.restores_whole_buckets() && !(self.merge || self.replace);
         let is_default = dest.name == DEFAULT_BUCKET && settings.name == DEFAULT_BUCKET;
         // A partial restore into the original bucket need not raise the version floor (the minimum for new
         // versions), because every write increases the version. This lets it run during a ring change.
@@ -500,7 +500,7 @@ impl RestoreArgs {
             // Only the default bucket gets the backup's settings. Any other existing bucket was
             // created by an operator, whose settings stay.
             Some(bucket) if is_plain && is_default && bucket.n == settings.n => {
-                print_note(&format!(
+                print_to_stderr(&format!(
                     "applying the settings from the backup to bucket {DEFAULT_BUCKET}"
                 ));
                 let changes = BucketOptions {
@@ -523,14 +523,14 @@ impl RestoreArgs {
             .indexes
             .iter()
             .filter(is_missing)
-            .filter(|_| self.writes_whole_buckets() || dest.bucket.is_none())
+            .filter(|_| self.restores_whole_buckets() || dest.bucket.is_none())
         {
             client
                 .admin()
                 .create_index(dest.name, &index.name, &index.pointer, index.kind)
                 .await?;
             if dest.bucket.is_some() {
-                print_note(&format!(
+                print_to_stderr(&format!(
                     "created index {} of bucket {}, as in the backup; if it is no longer needed, remove it \
                      with `quorate index drop`",
                     index.name, dest.name
@@ -631,7 +631,7 @@ impl RestoreArgs {
         rows: &[(&str, RestoreCounts)],
         access: &AccessRestorePlan,
         began: Instant,
-        out: &mut Out,
+        out: &mut CommandOutput,
     ) -> Result<u8, Failure> {
         let failed: usize = rows.iter().map(|(_, counts)| counts.failure_count).sum();
         let is_missing = rows.iter().any(|(_, counts)| !counts.missing.is_empty());
@@ -657,11 +657,11 @@ impl RestoreArgs {
                     ));
                 }
                 lines.extend(counts.missing.iter().map(|key| {
-                    format!("not in the backup, and left unchanged: {name} {}", show_key_and_sort(key))
+                    format!("not in the backup, and left unchanged: {name} {}", format_key_and_sort(key))
                 }));
                 let failed = counts.failed.iter().take(FAILURES_SHOWN);
                 lines.extend(failed.map(|(key, failure)| {
-                    format!("not restored: {name} {}: {failure}", show_key_and_sort(key))
+                    format!("not restored: {name} {}: {failure}", format_key_and_sort(key))
                 }));
                 if counts.failure_count > FAILURES_SHOWN {
                     let more = counts.failure_count - FAILURES_SHOWN;

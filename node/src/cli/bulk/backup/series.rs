@@ -10,17 +10,19 @@ use serde_json::json;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 use super::{
-    folder::{BackupFolder, DELETING_MANIFEST, FINISHED_MANIFEST, ReadError, UNFINISHED_MANIFEST},
+    folder::{
+        BackupFolder, FINISHED_MANIFEST, PARTLY_DELETED_MANIFEST, ReadError, UNFINISHED_MANIFEST,
+    },
     manifest::Manifest,
 };
 use crate::cli::{
     failure::Failure,
     terminal::{
-        output::{Out, print_note},
-        quoting::show_key,
+        output::{CommandOutput, print_to_stderr},
+        quoting::format_key,
         table::{
             Column::{Left, Right},
-            table,
+            format_table,
         },
     },
 };
@@ -37,7 +39,7 @@ pub(super) enum BackupState {
     Deleting,
 }
 
-pub(super) struct SeriesEntry {
+pub(super) struct BackupInSeries {
     pub(super) name: String,
     pub(super) folder: BackupFolder,
     pub(super) manifest: Manifest,
@@ -45,16 +47,16 @@ pub(super) struct SeriesEntry {
 }
 
 #[derive(Default)]
-pub(super) struct Series {
+pub(super) struct BackupSeries {
     /// Oldest first.
-    pub(super) backups: Vec<SeriesEntry>,
+    pub(super) backups: Vec<BackupInSeries>,
     /// The names of the backups whose manifests are corrupt, each with its error.
     pub(super) corrupt: Vec<(String, Failure)>,
     /// The names of the folders that have no manifest.
     pub(super) unrecognized: Vec<String>,
 }
 
-impl SeriesEntry {
+impl BackupInSeries {
     /// Returns `None` if the folder has no manifest.
     fn read(root: &BackupFolder, name: &str) -> Result<Option<Self>, ReadError> {
         let mut folder = root.child(name);
@@ -65,7 +67,7 @@ impl SeriesEntry {
             for (file, mut state) in [
                 (FINISHED_MANIFEST, BackupState::Complete),
                 (UNFINISHED_MANIFEST, BackupState::Unfinished),
-                (DELETING_MANIFEST, BackupState::Deleting),
+                (PARTLY_DELETED_MANIFEST, BackupState::Deleting),
             ] {
                 if files.contains(file)
                     && let Some(manifest) = Manifest::read(&folder, file)?
@@ -95,8 +97,8 @@ impl SeriesEntry {
     }
 
     /// Returns the position in the series. Generated names increase even if the clock is set back.
-    pub(super) fn order_ms(&self) -> u64 {
-        time_in_name(&self.name)
+    pub(super) fn sort_timestamp_ms(&self) -> u64 {
+        parse_time_from_backup_name(&self.name)
             .or_else(|| parse_time(&self.manifest.began).ok())
             .unwrap_or(0)
     }
@@ -106,10 +108,11 @@ impl SeriesEntry {
     }
 
     pub(super) fn has_generated_name(&self) -> bool {
-        time_in_name(&self.name).is_some_and(|ms| name_for_time(ms) == self.name)
+        parse_time_from_backup_name(&self.name)
+            .is_some_and(|ms| backup_name_for_time(ms) == self.name)
     }
 
-    pub(super) fn base_name(&self) -> Option<&str> {
+    pub(super) fn base_backup_name(&self) -> Option<&str> {
         Some(&self.manifest.since.as_ref()?.target)
     }
 
@@ -118,7 +121,7 @@ impl SeriesEntry {
     }
 }
 
-impl Series {
+impl BackupSeries {
     /// Reads all manifests below `root`. Fails if one cannot be fetched or decrypted.
     pub(super) fn read(root: &BackupFolder) -> Result<Self, Failure> {
         let names = root.list()?;
@@ -134,20 +137,23 @@ impl Series {
         let mut series = Self::default();
         let folders = names.iter().filter_map(|name| name.strip_suffix('/'));
         for name in folders.filter(|name| *name != "lost+found") {
-            match SeriesEntry::read(root, name) {
+            match BackupInSeries::read(root, name) {
                 Ok(Some(backup)) => series.backups.push(backup),
                 Ok(None) => series.unrecognized.push(name.to_owned()),
                 Err(ReadError::Corrupt(failure)) => series.corrupt.push((name.to_owned(), failure)),
                 Err(error) => return Err(error.into()),
             }
         }
-        series.backups.sort_by_cached_key(SeriesEntry::order_ms);
+        series
+            .backups
+            .sort_by_cached_key(BackupInSeries::sort_timestamp_ms);
         for at in 0..series.backups.len() {
-            let chain = series.with_bases(&series.backups[at]);
+            let chain = series.backup_and_its_bases(&series.backups[at]);
             let mut expected = Some(chain[0].name.as_str());
             let is_linked = chain.iter().all(|backup| {
                 backup.is_complete()
-                    && std::mem::replace(&mut expected, backup.base_name()) == Some(&backup.name)
+                    && std::mem::replace(&mut expected, backup.base_backup_name())
+                        == Some(&backup.name)
             });
             if chain[0].is_complete() && (!is_linked || expected.is_some()) {
                 series.backups[at].state = BackupState::Broken;
@@ -157,7 +163,10 @@ impl Series {
     }
 
     /// Returns a backup, followed by those of its bases that are in the series.
-    pub(super) fn with_bases<'a>(&'a self, backup: &'a SeriesEntry) -> Vec<&'a SeriesEntry> {
+    pub(super) fn backup_and_its_bases<'a>(
+        &'a self,
+        backup: &'a BackupInSeries,
+    ) -> Vec<&'a BackupInSeries> {
         let chain = std::iter::successors(Some(backup), |backup| {
             let since = backup.manifest.since.as_ref()?;
             let copies = self
@@ -172,19 +181,19 @@ impl Series {
 
     pub(super) fn warn_of_corrupt_manifests(&self) {
         for (_, failure) in &self.corrupt {
-            print_note(&format!("warning: {failure}"));
+            print_to_stderr(&format!("warning: {failure}"));
         }
     }
 
     /// Runs `backup list`.
-    pub(super) fn print(&self, out: &mut Out) -> Result<u8, Failure> {
+    pub(super) fn print_backup_list(&self, out: &mut CommandOutput) -> Result<u8, Failure> {
         self.warn_of_corrupt_manifests();
         let backups = self.backups.iter().map(|backup| {
             let Manifest { began, ended, cluster, .. } = &backup.manifest;
             json!({
-                "name": backup.name, "base": backup.base_name(), "complete": backup.is_complete(),
+                "name": backup.name, "base": backup.base_backup_name(), "complete": backup.is_complete(),
                 "state": backup.state_name(), "began": began, "ended": ended, "cluster": cluster,
-                "age_seconds": age(began).map(|age| age.as_secs()), "keys": backup.manifest.key_count(),
+                "age_seconds": elapsed_since_timestamp(began).map(|age| age.as_secs()), "keys": backup.manifest.key_count(),
             })
         });
         let corrupt: Vec<_> = self.corrupt.iter().map(|(name, _)| name).collect();
@@ -193,14 +202,14 @@ impl Series {
             || {
                 let rows = self.backups.iter().map(|backup| {
                     [
-                        show_key(backup.name.as_bytes()),
+                        format_key(backup.name.as_bytes()),
                         backup.state_name(),
                         backup.manifest.ended.clone().unwrap_or_default(),
                         backup.manifest.key_count().to_string(),
-                        show_key(backup.base_name().unwrap_or("(full)").as_bytes()),
+                        format_key(backup.base_backup_name().unwrap_or("(full)").as_bytes()),
                     ]
                 });
-                table(
+                format_table(
                     [
                         Left("NAME"),
                         Left("STATE"),
@@ -228,29 +237,31 @@ pub(super) fn select_backup(
     if before_ms.is_none() && target.has_manifest()? {
         return Ok(target);
     }
-    let series = Series::read(&target)?;
+    let series = BackupSeries::read(&target)?;
     series.warn_of_corrupt_manifests();
     let limit_ms = before_ms.unwrap_or_else(now_ms);
     for backup in series.backups.into_iter().rev() {
         let name = backup.folder.name();
         let ended = backup.manifest.ended.as_deref().unwrap_or_default();
         if !backup.is_complete() {
-            print_note(&format!(
+            print_to_stderr(&format!(
                 "warning: skipping {name}, which is {}",
                 backup.state_name()
             ));
         } else if parse_time(ended).is_ok_and(|ended_ms| ended_ms < limit_ms) {
-            let newer = backup.order_ms()..limit_ms;
+            let newer = backup.sort_timestamp_ms()..limit_ms;
             let mut corrupt = series.corrupt.iter();
-            if corrupt.any(|(name, _)| time_in_name(name).is_none_or(|ms| newer.contains(&ms))) {
+            if corrupt.any(|(name, _)| {
+                parse_time_from_backup_name(name).is_none_or(|ms| newer.contains(&ms))
+            }) {
                 let message =
                     format!("a corrupt backup may be the newest; to skip it, specify {name}");
                 return Err(Failure::new(ErrorCode::Internal, message));
             }
-            print_note(&format!("using the backup {name}, which ended at {ended}"));
+            print_to_stderr(&format!("using the backup {name}, which ended at {ended}"));
             return backup.folder.open();
         } else if before_ms.is_none() {
-            print_note(&format!(
+            print_to_stderr(&format!(
                 "warning: skipping {name}, which ended in the future; check the clock"
             ));
         }
@@ -261,11 +272,11 @@ pub(super) fn select_backup(
 }
 
 /// Returns the name of a backup that begins at this time. Some file systems do not allow colons.
-pub(super) fn name_for_time(unix_ms: u64) -> String {
+pub(super) fn backup_name_for_time(unix_ms: u64) -> String {
     rfc3339(unix_ms).replace(':', "-")
 }
 
-pub(super) fn time_in_name(name: &str) -> Option<u64> {
+pub(super) fn parse_time_from_backup_name(name: &str) -> Option<u64> {
     let (date, time) = name.split_once('T')?;
     parse_time(&format!("{date}T{}", time.replace('-', ":"))).ok()
 }
@@ -278,7 +289,7 @@ pub(super) fn parse_time(text: &str) -> Result<u64, &'static str> {
 }
 
 /// Returns how long ago a manifest's time was, or `None` if it is invalid or in the future.
-pub(super) fn age(time: &str) -> Option<Duration> {
+pub(super) fn elapsed_since_timestamp(time: &str) -> Option<Duration> {
     now_ms()
         .checked_sub(parse_time(time).ok()?)
         .map(Duration::from_millis)

@@ -10,13 +10,13 @@ use super::{
     manifest::{BucketBackup, decode_key_and_sort},
     read::BackupCorruption,
 };
-use crate::cli::{bulk::record::BulkRecord, terminal::quoting::show_key_and_sort};
+use crate::cli::{bulk::record::BulkRecord, terminal::quoting::format_key_and_sort};
 
 /// The maximum number of corrupt keys that the text output lists.
 const CORRUPT_KEYS_SHOWN: usize = 20;
 /// Limits on the number and total size of the corrupt keys that are listed. Further keys are only counted.
-pub(super) const LISTED_KEYS_MAX: usize = 100_000;
-const LISTED_KEY_BYTES_MAX: usize = 16 << 20;
+pub(super) const LISTED_CORRUPT_KEYS_MAX: usize = 100_000;
+const LISTED_CORRUPT_KEY_BYTES_MAX: usize = 16 << 20;
 
 /// The totals of a backup, a verification or a restore.
 #[derive(Debug, Default)]
@@ -40,7 +40,9 @@ impl BackupTotals {
     }
 
     pub(super) fn count_corrupt_key(&mut self, bucket: &str, key: Name) {
-        if self.corrupt.len() < LISTED_KEYS_MAX && self.name_bytes < LISTED_KEY_BYTES_MAX {
+        if self.corrupt.len() < LISTED_CORRUPT_KEYS_MAX
+            && self.name_bytes < LISTED_CORRUPT_KEY_BYTES_MAX
+        {
             self.name_bytes += bucket.len() + key.byte_len();
             self.corrupt.push((bucket.to_owned(), key));
         } else {
@@ -99,7 +101,7 @@ impl BackupTotals {
         );
         let keys = self.corrupt.iter().take(CORRUPT_KEYS_SHOWN);
         lines.extend(
-            keys.map(|(bucket, key)| format!("corrupt: {bucket} {}", show_key_and_sort(key))),
+            keys.map(|(bucket, key)| format!("corrupt: {bucket} {}", format_key_and_sort(key))),
         );
         if self.corrupt.len() > CORRUPT_KEYS_SHOWN {
             let more = self.corrupt.len() - CORRUPT_KEYS_SHOWN;

@@ -31,19 +31,19 @@ const BLOCK_BYTES: usize = 64 << 10;
 /// redo only the file that was open.
 const TARGET_FILE_BYTES: usize = 16 << 20;
 /// A file is also closed after this time, so that a slow backup saves its progress too.
-const FILE_AGE_MAX: Duration = Duration::from_secs(30);
+const FILE_ROTATION_INTERVAL: Duration = Duration::from_secs(30);
 
 /// One line of a backup's index file. It describes one compressed block of the record file.
 #[derive(Serialize)]
-struct IndexBlockView<'a> {
+struct IndexBlockJsonView<'a> {
     /// The offset of the block in the file of records.
     #[serde(rename = "at")]
     offset: usize,
-    keys: Vec<IndexEntryView<'a>>,
+    keys: Vec<IndexEntryJsonView<'a>>,
 }
 
 #[derive(Serialize)]
-struct IndexEntryView<'a> {
+struct IndexEntryJsonView<'a> {
     #[serde(flatten)]
     key: NameView<'a>,
     #[serde(flatten)]
@@ -158,7 +158,8 @@ impl<'a, I: Iterator<Item = (KeySortPosition, IndexEntry)>> BucketWriter<'a, I> 
         }
         match page.cursor {
             Some(cursor)
-                if self.bytes >= TARGET_FILE_BYTES || self.began.elapsed() > FILE_AGE_MAX =>
+                if self.bytes >= TARGET_FILE_BYTES
+                    || self.began.elapsed() > FILE_ROTATION_INTERVAL =>
             {
                 self.began = Instant::now();
                 self.end_file(Some(&cursor))
@@ -214,11 +215,11 @@ impl<'a, I: Iterator<Item = (KeySortPosition, IndexEntry)>> BucketWriter<'a, I> 
         if self.keys.is_empty() {
             return Ok(());
         }
-        let keys = self.keys.iter().map(|(key, entry)| IndexEntryView {
+        let keys = self.keys.iter().map(|(key, entry)| IndexEntryJsonView {
             key: NameView::new(key),
             entry: *entry,
         });
-        let block = IndexBlockView {
+        let block = IndexBlockJsonView {
             offset: self.data.len(),
             keys: keys.collect(),
         };

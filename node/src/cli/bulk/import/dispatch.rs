@@ -17,14 +17,14 @@ use tokio::{
 };
 
 use super::{
-    ImportRun, SEEN_KEYS_MAX,
+    DUPLICATE_CHECK_KEYS_MAX, ImportRun,
     line_reader::{ImportLine, LineResult},
     worker::{ImportWorker, QueuedLine},
 };
 use crate::cli::{
     bulk::{
         restore_marker::ImportLock,
-        write_batches::{BatchWriter, BatchableItem, BatchedItemOutcome, CHUNK_BYTES},
+        write_batches::{BatchWriter, BatchableItem, BatchedItemOutcome, INPUT_CHUNK_BYTES},
     },
     failure::Failure,
 };
@@ -66,7 +66,7 @@ pub(super) async fn write_all_lines(
             dispatcher.wait_for_workers().await?;
             return end;
         }
-        chunk = if chunk.bytes > 2 * CHUNK_BYTES {
+        chunk = if chunk.bytes > 2 * INPUT_CHUNK_BYTES {
             // After a huge line, finish all writes before reading more, to bound the memory use.
             dispatcher.write_chunk(chunk.lines).await?;
             drop(dispatcher.memory.acquire_many(MEMORY_BUDGET_KIB).await);
@@ -92,7 +92,7 @@ impl LineChunk {
         let mut chunk = Self::default();
         let mut next = Vec::new();
         let mut deadline = None;
-        while chunk.bytes < CHUNK_BYTES && chunk.end.is_none() {
+        while chunk.bytes < INPUT_CHUNK_BYTES && chunk.end.is_none() {
             let receive = lines.recv_many(&mut next, LINES_PER_RECV);
             let received = match deadline {
                 Some(deadline) => timeout_at(deadline, receive).await,
@@ -126,7 +126,7 @@ struct LineDispatcher<'a> {
     workers: JoinSet<Result<(), Failure>>,
     queues: Vec<Option<mpsc::Sender<QueuedLine>>>,
     memory: Arc<Semaphore>,
-    /// The hashes of the first [`SEEN_KEYS_MAX`] keys.
+    /// The hashes of the first [`DUPLICATE_CHECK_KEYS_MAX`] keys.
     seen_keys: HashSet<u64>,
 }
 
@@ -134,7 +134,7 @@ impl LineDispatcher<'_> {
     async fn write_chunk(&mut self, lines: Vec<ImportLine>) -> Result<(), Failure> {
         // Counters cannot use write batches, because setting one takes several requests.
         let mut uses_batches = self.run.bucket.mode != Mode::Counter;
-        if self.seen_keys.len() >= SEEN_KEYS_MAX {
+        if self.seen_keys.len() >= DUPLICATE_CHECK_KEYS_MAX {
             // Duplicate keys can no longer be detected, so drain the workers to keep each key's order.
             drop(self.memory.acquire_many(MEMORY_BUDGET_KIB).await);
             uses_batches &= !self.worker.has_postponed_lines();
@@ -201,7 +201,7 @@ impl LineDispatcher<'_> {
     fn find_repeated_keys(&mut self, lines: &[ImportLine]) -> Vec<bool> {
         let mut in_chunk = HashSet::new();
         let is_repeat = |hash| {
-            if self.seen_keys.len() < SEEN_KEYS_MAX {
+            if self.seen_keys.len() < DUPLICATE_CHECK_KEYS_MAX {
                 !self.seen_keys.insert(hash)
             } else {
                 self.seen_keys.contains(&hash) || !in_chunk.insert(hash)

@@ -34,15 +34,15 @@ use super::{
 use crate::cli::{
     bulk::record::{BulkRecord, BulkSibling},
     failure::Failure,
-    terminal::output::print_note,
+    terminal::output::print_to_stderr,
 };
 
 /// The number of lines that are read ahead.
-const QUEUE_LINES: usize = 1_024;
+const READ_AHEAD_LINES_MAX: usize = 1_024;
 /// The maximum bytes read ahead. The last line may exceed this limit.
-const QUEUE_BYTES: usize = 4 << 20;
+const READ_AHEAD_BYTES_MAX: usize = 4 << 20;
 /// The maximum number of bytes examined to detect the format.
-const SNIFF_BYTES: usize = 1 << 16;
+const FORMAT_DETECTION_BYTES: usize = 1 << 16;
 
 /// The format of a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -170,7 +170,7 @@ pub(super) struct LineSender {
 
 impl LineSender {
     pub(super) fn channel() -> (Self, mpsc::Receiver<LineResult>) {
-        let (queue, lines) = mpsc::channel(QUEUE_LINES);
+        let (queue, lines) = mpsc::channel(READ_AHEAD_LINES_MAX);
         let sender = Self {
             queue,
             bytes: 0,
@@ -188,8 +188,8 @@ impl LineSender {
             Err(_) => 0,
         };
         let _ = self.queue.blocking_send(line);
-        if self.bytes >= QUEUE_BYTES {
-            while self.queue.capacity() < QUEUE_LINES && self.is_receiver_alive() {
+        if self.bytes >= READ_AHEAD_BYTES_MAX {
+            while self.queue.capacity() < READ_AHEAD_LINES_MAX && self.is_receiver_alive() {
                 std::thread::sleep(Duration::from_millis(1));
             }
             self.bytes = 0;
@@ -199,7 +199,7 @@ impl LineSender {
     /// Prints a warning, but only for the first line to which it applies.
     fn warn_once(&mut self, number: u64, warning: &'static str) {
         if self.warnings.insert(warning) {
-            print_note(&format!(
+            print_to_stderr(&format!(
                 "warning: line {number}, and possibly later lines: {warning}"
             ));
         }
@@ -288,7 +288,7 @@ impl LineReader {
             } else {
                 self.parse(text.line_number, line.into())
             };
-            self.send(text.line_number, parsed, sender);
+            self.pad_sort_key_and_queue(text.line_number, parsed, sender);
         }
         Ok(())
     }
@@ -332,13 +332,18 @@ impl LineReader {
                 let value = row_to_json(&names, &fields, &numbers)?;
                 Ok(ImportLine::from_value(row.line_number, name, value))
             });
-            self.send(row.line_number, parsed, sender);
+            self.pad_sort_key_and_queue(row.line_number, parsed, sender);
         }
         Ok(())
     }
 
     /// Pads the sort key of a line if that was requested, and queues the line.
-    fn send(&self, number: u64, parsed: Result<ImportLine, String>, sender: &mut LineSender) {
+    fn pad_sort_key_and_queue(
+        &self,
+        number: u64,
+        parsed: Result<ImportLine, String>,
+        sender: &mut LineSender,
+    ) {
         let parsed = parsed.and_then(|mut line| {
             if let Some(width) = self.sort_width {
                 let sort = padded_sort_key(&line.key.sort, width.into()).ok_or_else(|| {
@@ -408,7 +413,7 @@ fn peek_input_until(
     is_enough: fn(&[u8]) -> bool,
 ) -> io::Result<Box<dyn BufRead + Send>> {
     let mut head = Vec::new();
-    while head.len() < SNIFF_BYTES
+    while head.len() < FORMAT_DETECTION_BYTES
         && !is_enough(&head)
         && let chunk @ [_, ..] = input.fill_buf()?
     {

@@ -25,7 +25,7 @@ use crate::cli::{
         record::{BulkRecord, BulkSibling, ClusterTimeAtStart},
     },
     failure::Failure,
-    terminal::output::print_note,
+    terminal::output::print_to_stderr,
 };
 
 /// An open snapshot. Both passes read the same file, even if a server saves a new one under its name.
@@ -67,7 +67,7 @@ impl SnapshotFile {
     fn reader_from_start(&self) -> Result<SnapshotReader<Box<dyn BufRead + Send>>, Failure> {
         (&*self.file).rewind()?;
         let input = BufReader::with_capacity(1 << 16, self.file.clone());
-        SnapshotReader::new(decompress_if_gzip(Box::new(input))?).map_err(unreadable_error)
+        SnapshotReader::new(decompress_if_gzip(Box::new(input))?).map_err(unreadable_snapshot_error)
     }
 
     /// Reads the whole snapshot, and fails if it is corrupt.
@@ -81,7 +81,11 @@ impl SnapshotFile {
             });
         let checked = run_on_new_thread(move || {
             let mut reader = file.reader_from_start()?;
-            while reader.next_entry().map_err(unreadable_error)?.is_some() {
+            while reader
+                .next_entry()
+                .map_err(unreadable_snapshot_error)?
+                .is_some()
+            {
                 tally.add_done(1);
             }
             Ok::<_, Failure>(reader)
@@ -94,13 +98,13 @@ impl SnapshotFile {
             ..failure
         })?;
         if reader.is_cluster_shard() {
-            print_note(
+            print_to_stderr(
                 "the snapshot contains only one shard of a Redis Cluster; import the snapshots of \
                  the other primaries too",
             );
         }
         if !reader.is_checksum_verified() {
-            print_note("the snapshot has no checksum, so corrupt values cannot be detected");
+            print_to_stderr("the snapshot has no checksum, so corrupt values cannot be detected");
         }
         Ok(())
     }
@@ -146,7 +150,7 @@ impl SnapshotFile {
         let mut skipped = SkippedEntries::default();
         let mut number = 0;
         while sender.is_receiver_alive()
-            && let Some(entry) = reader.next_entry().map_err(unreadable_error)?
+            && let Some(entry) = reader.next_entry().map_err(unreadable_snapshot_error)?
         {
             match entry {
                 SnapshotEntry::Functions(name) => skipped.add(EntrySkipReason::Functions, &name),
@@ -156,7 +160,7 @@ impl SnapshotFile {
                         number += 1;
                         sender.send(Ok(Ok(to_import_line(number, record))));
                     });
-                    if let Some(reason) = converted.map_err(unreadable_error)? {
+                    if let Some(reason) = converted.map_err(unreadable_snapshot_error)? {
                         skipped.add(EntrySkipReason::Key(reason), &key.name);
                     }
                 }
@@ -178,7 +182,7 @@ fn to_import_line(number: u64, record: SnapshotRecord) -> ImportLine {
     ImportLine::from_record(number, record)
 }
 
-fn unreadable_error(error: RdbErrorAtOffset) -> Failure {
+fn unreadable_snapshot_error(error: RdbErrorAtOffset) -> Failure {
     Failure::usage(format!("the Redis snapshot cannot be read: {error}"))
 }
 

@@ -15,9 +15,9 @@ use crate::cli::{
     bulk::{progress_counters::ProgressCounters, retry::Backoff},
     failure::Failure,
     terminal::{
-        output::{Out, print_note},
+        output::{CommandOutput, print_to_stderr},
         quoting::program_path,
-        signals::{Signals, exit_code_for_signal},
+        signals::{SignalListener, exit_code_for_signal},
     },
 };
 
@@ -33,7 +33,7 @@ impl ImportArgs {
         &self,
         client: &Client,
         retry_for: Option<Duration>,
-        out: &mut Out,
+        out: &mut CommandOutput,
     ) -> Result<u8, Failure> {
         let run = BucketReplacingImport {
             args: self,
@@ -53,7 +53,7 @@ struct BucketReplacingImport<'a> {
 
 impl BucketReplacingImport<'_> {
     /// Imports the file, and swaps generations if every line was acknowledged. Returns the exit code.
-    async fn run(&self, out: &mut Out) -> Result<u8, Failure> {
+    async fn run(&self, out: &mut CommandOutput) -> Result<u8, Failure> {
         let bucket = &self.args.bucket;
         let admin = self.client.admin();
         // Check the file first, so that a mistyped path does not displace a running bulk load.
@@ -70,7 +70,7 @@ impl BucketReplacingImport<'_> {
         let source = self.client.op_id().to_string();
         let lease = Duration::from_mins(LEASE_MINUTES);
         // Catch signals in order to cancel the bulk load, which would otherwise keep blocking writes.
-        let mut signals = Signals::install_handlers()?;
+        let mut signals = SignalListener::install_handlers()?;
         let mut signalled = pin!(signals.wait_for_signal());
         let mut begun =
             pin!(self.retry_transient_errors(|| admin.begin_load(bucket, &source, lease)));
@@ -119,7 +119,7 @@ impl BucketReplacingImport<'_> {
                     .to_owned()
             }
         };
-        print_note(&format!("interrupted; {outcome}"));
+        print_to_stderr(&format!("interrupted; {outcome}"));
         exit_code_for_signal(signal)
     }
 
@@ -191,7 +191,7 @@ impl BucketReplacingImport<'_> {
                 .then(|| format!("waiting: {failure}"));
             backoff.on_error(failure).await?;
             if let Some(notice) = notice {
-                print_note(&notice);
+                print_to_stderr(&notice);
             }
         }
     }
@@ -247,7 +247,7 @@ fn report_old_generations(report: &mut ImportReport, info: &BucketInfo) {
         .filter(|retained| retained.may_have_late_writes)
     {
         let generation = &retained.contents;
-        print_note(&format!(
+        print_to_stderr(&format!(
             "a node was unreachable during the swap and may have acknowledged late writes to the \
              bucket's old version. That version is retained: inspect it with `{program} export \
              {generation}`, then delete it with `{program} bucket free {generation}`"

@@ -10,7 +10,7 @@ use quorate_wire::{
 };
 use serde_json::{Value, json};
 
-use crate::cli::terminal::quoting::{quote, show_key};
+use crate::cli::terminal::quoting::{format_key, quote_shell_argument};
 
 /// The number of names that are shown for each reason.
 const EXAMPLES_MAX: usize = 5;
@@ -123,7 +123,7 @@ impl SkippedEntries {
     pub(super) fn to_json(&self, bucket: &BucketInfo) -> Value {
         let rows = self.0.iter().map(|(omission, row)| {
             let (reason, message) = omission.code_and_description(bucket);
-            let examples: Vec<String> = row.examples.iter().map(|name| show_key(name)).collect();
+            let examples: Vec<String> = row.examples.iter().map(|name| format_key(name)).collect();
             let mut json = json!({
                 "reason": reason, "count": row.count, "message": message, "examples": examples,
             });
@@ -137,7 +137,11 @@ impl SkippedEntries {
 
     pub(super) fn to_text(&self, bucket: &BucketInfo) -> Vec<String> {
         let rows = self.0.iter().map(|(omission, row)| {
-            let mut names: Vec<String> = row.examples.iter().map(|name| quote(name)).collect();
+            let mut names: Vec<String> = row
+                .examples
+                .iter()
+                .map(|name| quote_shell_argument(name))
+                .collect();
             if row.count > names.len() as u64 {
                 names.push("...".to_owned());
             }

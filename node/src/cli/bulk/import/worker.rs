@@ -25,12 +25,12 @@ use crate::cli::{
         retry::Backoff,
     },
     failure::Failure,
-    terminal::quoting::show_key_and_sort,
+    terminal::quoting::format_key_and_sort,
 };
 
 /// The memory for lines that are postponed to the end of the import, in KiB. These are lines that an earlier
 /// import wrote and that were overwritten since.
-const POSTPONED_LINES_KIB: usize = 16 << 10;
+const POSTPONED_LINES_BUDGET_KIB: usize = 16 << 10;
 
 /// An input line that waits for its worker, with its share of the import's memory budget.
 pub(super) struct QueuedLine {
@@ -126,7 +126,7 @@ impl ImportWorker {
             retry_for,
             tally,
             batchers,
-            postponed_memory: Semaphore::new(POSTPONED_LINES_KIB),
+            postponed_memory: Semaphore::new(POSTPONED_LINES_BUDGET_KIB),
         }
     }
 
@@ -178,7 +178,7 @@ impl ImportWorker {
 
     /// True if any worker has postponed a line until the end of the import.
     pub(super) fn has_postponed_lines(&self) -> bool {
-        self.postponed_memory.available_permits() < POSTPONED_LINES_KIB
+        self.postponed_memory.available_permits() < POSTPONED_LINES_BUDGET_KIB
     }
 
     /// Returns a line's put for a write batch. It is the same as a worker's first attempt would be.
@@ -213,7 +213,7 @@ impl ImportWorker {
                     return Err(failure);
                 }
                 if self.source == ImportInputKind::Snapshot {
-                    failure.message = format!("key {}: {failure}", show_key_and_sort(&line.key));
+                    failure.message = format!("key {}: {failure}", format_key_and_sort(&line.key));
                 }
                 self.tally.add_failure(line.number, &failure);
             }

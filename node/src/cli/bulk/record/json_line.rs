@@ -58,16 +58,16 @@ impl BulkSibling {
 }
 
 #[derive(Serialize)]
-struct RecordView<'a> {
+struct RecordJsonView<'a> {
     #[serde(flatten)]
     key: NameView<'a>,
-    siblings: Vec<SiblingView<'a>>,
+    siblings: Vec<SiblingJsonView<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     conflicts: Option<ConflictsView<'a>>,
 }
 
 #[derive(Serialize)]
-struct SiblingView<'a> {
+struct SiblingJsonView<'a> {
     #[serde(flatten)]
     value: ValueView<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -78,22 +78,22 @@ struct SiblingView<'a> {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct RecordLine {
+struct RecordJsonInput {
     key: Option<String>,
     key_base64: Option<String>,
     sort: Option<String>,
     sort_base64: Option<String>,
     #[serde(deserialize_with = "bounded_siblings")]
-    siblings: Vec<SiblingLine>,
+    siblings: Vec<SiblingJsonInput>,
     #[serde(default)]
     conflicts: BTreeMap<String, Vec<Box<RawValue>>>,
 }
 
-fn bounded_siblings<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<SiblingLine>, D::Error> {
-    struct BoundedSiblings;
+fn bounded_siblings<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<SiblingJsonInput>, D::Error> {
+    struct BoundedSiblingsVisitor;
 
-    impl<'de> de::Visitor<'de> for BoundedSiblings {
-        type Value = Vec<SiblingLine>;
+    impl<'de> de::Visitor<'de> for BoundedSiblingsVisitor {
+        type Value = Vec<SiblingJsonInput>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
             write!(f, "a list of at most {LINE_SIBLINGS_MAX} siblings")
@@ -111,12 +111,12 @@ fn bounded_siblings<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<SiblingLin
         }
     }
 
-    from.deserialize_seq(BoundedSiblings)
+    from.deserialize_seq(BoundedSiblingsVisitor)
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct SiblingLine {
+struct SiblingJsonInput {
     value: Option<String>,
     value_base64: Option<String>,
     expires_at_ms: Option<u64>,
@@ -142,12 +142,12 @@ impl BulkRecord {
 
     /// Returns the record as a line of JSON, without a newline.
     pub(crate) fn to_line(&self) -> Vec<u8> {
-        let siblings = self.siblings.iter().map(|sibling| SiblingView {
+        let siblings = self.siblings.iter().map(|sibling| SiblingJsonView {
             value: ValueView::new(&sibling.value),
             content_type: sibling.content_type.as_ref(),
             expires_at_ms: sibling.expires_at_ms,
         });
-        let view = RecordView {
+        let view = RecordJsonView {
             key: NameView::new(&self.key),
             siblings: siblings.collect(),
             conflicts: self
@@ -161,7 +161,8 @@ impl BulkRecord {
 
     /// Parses a line that [`to_line`](Self::to_line) has written.
     pub(crate) fn parse(line: &[u8]) -> Result<Self, String> {
-        let parsed: RecordLine = serde_json::from_slice(line).map_err(|error| error.to_string())?;
+        let parsed: RecordJsonInput =
+            serde_json::from_slice(line).map_err(|error| error.to_string())?;
         let key = decode_key(
             [parsed.key, parsed.key_base64],
             [parsed.sort, parsed.sort_base64],

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesOrdered};
 use quorate_client::{Cursor, Error, Keys, raw};
 use quorate_core::{
-    listing_cursor, message::BucketId, storage::RecordKey, unverified_cursor_position,
+    encode_listing_cursor, message::BucketId, storage::RecordKey, unverified_cursor_position,
 };
 use quorate_wire::{ErrorCode, KeysReply};
 use tokio::task::{JoinHandle, yield_now};
@@ -102,7 +102,7 @@ impl ParallelKeyListing {
 
     fn cursor_after_token(&self, token: u64) -> Option<Bytes> {
         let position = RecordKey::new(token.checked_add(1)?, self.bucket, Bytes::new());
-        Some(listing_cursor(self.seed, &position))
+        Some(encode_listing_cursor(self.seed, &position))
     }
 
     /// Schedules the remainder of `range`, and returns its page with a cursor valid for the whole bucket.

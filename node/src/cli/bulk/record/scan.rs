@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_client::{Client, Error, Get, raw};
-use quorate_core::{message::BucketId, model::versions::listing_digest};
+use quorate_core::{message::BucketId, model::versions::key_listing_digest};
 use quorate_wire::{BucketInfo, ErrorCode, GetReply, KeyItem, KeysReply, Name};
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +21,7 @@ use crate::cli::{
 };
 
 /// How long a read that misses its quorum is retried, unless `--timeout` is given.
-const RETRY_FOR: Duration = Duration::from_mins(1);
+const DEFAULT_READ_RETRY_TIMEOUT: Duration = Duration::from_mins(1);
 /// The number of concurrent reads.
 const CONCURRENT_READS: usize = 128;
 /// The maximum number of keys in a page.
@@ -29,14 +29,14 @@ const PAGE_KEYS_MAX: u64 = 500;
 /// The number of token ranges that are listed concurrently, unless the scan is throttled.
 const CONCURRENT_RANGES: usize = 8;
 /// An incremental backup requests values with its listing if more than one in this many keys has changed.
-const LIST_VALUES_CHANGE_RATIO: usize = 8;
+const INLINE_VALUES_KEYS_PER_CHANGE: usize = 8;
 /// The target size of a page in bytes. The number of keys is estimated from the previous page.
 const PAGE_BYTES: u64 = 16 << 20;
 /// 100 %, in thousandths. At this share of the nodes' time, reading a bucket is not throttled at all.
-const DUTY_CYCLE_FULL: u32 = 1_000;
+const DUTY_CYCLE_FULL_PERMILLE: u32 = 1_000;
 /// The smallest fraction of the time that a throttled backup still reads, in thousandths. It is
 /// higher than the minimum for the nodes' own background work, because a person waits for a backup.
-const DUTY_CYCLE_MIN: u32 = 200;
+const DUTY_CYCLE_MIN_PERMILLE: u32 = 200;
 const THROTTLE_PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// All keys of a bucket with their values, in the order of their tokens.
@@ -111,7 +111,7 @@ impl<'a> BucketScan<'a> {
             bucket: &bucket.name,
             r,
             is_paced: false,
-            retry_for: retry_for.unwrap_or(RETRY_FOR),
+            retry_for: retry_for.unwrap_or(DEFAULT_READ_RETRY_TIMEOUT),
             tally,
         };
         let id = bucket_id(bucket)?;
@@ -197,7 +197,7 @@ impl<'a> BucketScan<'a> {
         });
         let unchanged = unchanged.collect();
         let read = self.reader.read_page_values(page, unchanged).await?;
-        self.is_throttled = read.time_share < DUTY_CYCLE_FULL;
+        self.is_throttled = read.time_share < DUTY_CYCLE_FULL_PERMILLE;
         let bytes: u64 = read
             .summaries
             .iter()
@@ -205,15 +205,17 @@ impl<'a> BucketScan<'a> {
             .sum();
         if let Some(each) = bytes.checked_div(read.summaries.len() as u64) {
             self.lists_values =
-                read.records.len() * LIST_VALUES_CHANGE_RATIO > read.summaries.len();
+                read.records.len() * INLINE_VALUES_KEYS_PER_CHANGE > read.summaries.len();
             let limit = (PAGE_BYTES / each.max(1)).min(PAGE_KEYS_MAX);
             // Other clients' requests may queue behind a whole page, so pages shrink when nodes are
             // busy.
-            self.page_size =
-                (u32::try_from(limit).unwrap_or(1) * read.time_share / DUTY_CYCLE_FULL).max(1);
+            self.page_size = (u32::try_from(limit).unwrap_or(1) * read.time_share
+                / DUTY_CYCLE_FULL_PERMILLE)
+                .max(1);
         }
         if self.is_throttled {
-            let pause = began.elapsed() * (DUTY_CYCLE_FULL - read.time_share) / read.time_share;
+            let pause =
+                began.elapsed() * (DUTY_CYCLE_FULL_PERMILLE - read.time_share) / read.time_share;
             tokio::time::sleep(pause.min(THROTTLE_PAUSE_MAX)).await;
         }
         Ok(Some(read))
@@ -299,8 +301,8 @@ impl<'a> ValueReader<'a> {
         let mut read = ValuePage {
             time_share: shares
                 .chain(page.background_share)
-                .fold(DUTY_CYCLE_FULL, u32::min)
-                .max(DUTY_CYCLE_MIN),
+                .fold(DUTY_CYCLE_FULL_PERMILLE, u32::min)
+                .max(DUTY_CYCLE_MIN_PERMILLE),
             cursor: page.cursor,
             ..ValuePage::default()
         };
@@ -321,7 +323,7 @@ impl<'a> ValueReader<'a> {
                     // Compute the key's digest from the values just read. The digest in the listing
                     // may describe another state of the key, and the next incremental backup would
                     // then skip a change.
-                    let digest = listing_digest(&siblings);
+                    let digest = key_listing_digest(&siblings);
                     let record = BulkRecord::new(key.clone(), siblings);
                     let summary = ValueSummary {
                         digest,

@@ -19,7 +19,7 @@ use crate::cli::{
 };
 
 /// The timeout of a request for a key that is larger than any single value.
-const LARGE_KEY_TIMEOUT: Duration = Duration::from_mins(5);
+const LARGE_RECORD_TIMEOUT: Duration = Duration::from_mins(5);
 /// How long a restore waits for the cluster's time, unless `--timeout` is given.
 const CLUSTER_TIME_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -220,7 +220,7 @@ impl RecordWriter {
             || retry_id.is_none() && self.reads_first.load(Ordering::Relaxed);
         loop {
             let (outcome, seen) = if reads {
-                self.compare_with_stored(
+                self.decide_write_from_stored(
                     &record,
                     self.read_stored_record(&record, &mut backoff).await?,
                 )
@@ -266,7 +266,7 @@ impl RecordWriter {
     }
 
     /// Decides what to do with a key that was read, and returns the context for its write.
-    fn compare_with_stored(
+    fn decide_write_from_stored(
         &self,
         record: &BulkRecord,
         got: GetReply,
@@ -324,7 +324,7 @@ impl RecordWriter {
                 get.pr(self.bucket.r)
             };
             let get = if is_large_record(record) {
-                get.timeout(LARGE_KEY_TIMEOUT)
+                get.timeout(LARGE_RECORD_TIMEOUT)
             } else {
                 get
             };
@@ -444,7 +444,7 @@ pub(crate) fn build_restore_request(
         restore,
     );
     Ok(if is_large_record(record) {
-        request.timeout(LARGE_KEY_TIMEOUT)
+        request.timeout(LARGE_RECORD_TIMEOUT)
     } else {
         request
     })
@@ -464,7 +464,7 @@ pub(crate) fn parse_counter(value: &[u8]) -> Result<i64, ErrorBody> {
 }
 
 /// Turns the result of a conditional write into true if it was applied, and false after a conflict.
-fn was_applied(result: Result<(), Failure>) -> Result<bool, Failure> {
+fn was_conditional_write_applied(result: Result<(), Failure>) -> Result<bool, Failure> {
     match result {
         Ok(()) => Ok(true),
         Err(failure) if failure.code == ErrorCode::Conflict => Ok(false),

@@ -8,13 +8,13 @@ use quorate_wire::{NodeState, NodeStatus};
 
 use crate::cli::terminal::table::{
     Column::{Left, LeftIfUsed, Right},
-    abridged_name_list, table,
+    abridged_name_list, format_table,
 };
 
 /// The maximum number of node rows. A larger cluster is summarised.
-pub(super) const ROWS_MAX: usize = 20;
+pub(super) const NODE_ROWS_MAX: usize = 20;
 /// The maximum number of node names in a merged line.
-const NAMES_MAX: usize = 12;
+const NODE_NAMES_PER_LINE_MAX: usize = 12;
 
 /// Returns a table with the totals of each zone.
 pub(super) fn zone_table(nodes: &[NodeStatus]) -> Vec<String> {
@@ -38,44 +38,48 @@ pub(super) fn zone_table(nodes: &[NodeStatus]) -> Vec<String> {
     ];
     let zone_count = zones.len();
     let mut zones: Vec<_> = zones.into_iter().collect();
-    if zone_count > ROWS_MAX {
+    if zone_count > NODE_ROWS_MAX {
         zones.sort_by_key(|(_, nodes)| nodes.iter().all(|node| node.state.is_alive()));
     }
-    let rows = zones.iter().take(ROWS_MAX).map(|((site, zone), nodes)| {
-        let sum = |figure: fn(&NodeStatus) -> u64| nodes.iter().copied().map(figure).sum::<u64>();
-        let up = sum(|node| node.state.is_alive().into());
-        let responded = nodes.iter().filter(|node| node.has_answered());
-        let fullest = responded.max_by_key(|node| node.disk_bytes);
-        let reported = |text| {
-            if fullest.is_some() {
-                text
-            } else {
-                "-".to_owned()
-            }
-        };
-        [
-            (*site).clone(),
-            (*zone).clone(),
-            format!("{up} of {}", nodes.len()),
-            reported(format_size(sum(|node| node.disk_bytes))),
-            fullest.map_or_else(
-                || "-".to_owned(),
-                |node| format!("{} ({})", node.name, format_size(node.disk_bytes)),
-            ),
-            reported(sum(|node| node.hints_held).to_string()),
-            sum(|node| node.hints_owed).to_string(),
-            reported(sum(|node| node.corrupt).to_string()),
-            reported(sum(|node| node.behind_keys).to_string()),
-        ]
-    });
-    let mut lines = table(columns, rows);
-    if zone_count > ROWS_MAX {
-        lines.push(format!("and {} more zones", zone_count - ROWS_MAX));
+    let rows = zones
+        .iter()
+        .take(NODE_ROWS_MAX)
+        .map(|((site, zone), nodes)| {
+            let sum =
+                |figure: fn(&NodeStatus) -> u64| nodes.iter().copied().map(figure).sum::<u64>();
+            let up = sum(|node| node.state.is_alive().into());
+            let responded = nodes.iter().filter(|node| node.has_answered());
+            let fullest = responded.max_by_key(|node| node.disk_bytes);
+            let reported = |text| {
+                if fullest.is_some() {
+                    text
+                } else {
+                    "-".to_owned()
+                }
+            };
+            [
+                (*site).clone(),
+                (*zone).clone(),
+                format!("{up} of {}", nodes.len()),
+                reported(format_size(sum(|node| node.disk_bytes))),
+                fullest.map_or_else(
+                    || "-".to_owned(),
+                    |node| format!("{} ({})", node.name, format_size(node.disk_bytes)),
+                ),
+                reported(sum(|node| node.hints_held).to_string()),
+                sum(|node| node.hints_owed).to_string(),
+                reported(sum(|node| node.corrupt).to_string()),
+                reported(sum(|node| node.behind_keys).to_string()),
+            ]
+        });
+    let mut lines = format_table(columns, rows);
+    if zone_count > NODE_ROWS_MAX {
+        lines.push(format!("and {} more zones", zone_count - NODE_ROWS_MAX));
     }
     lines
 }
 
-/// Returns the nodes that need a row of their own, at most [`ROWS_MAX`]. Those that are down come first.
+/// Returns the nodes that need a row of their own, at most [`NODE_ROWS_MAX`]. Those that are down come first.
 pub(super) fn nodes_needing_attention(nodes: &[NodeStatus]) -> Vec<NodeStatus> {
     let is_unusual = |node: &&NodeStatus| {
         node.state != NodeState::Up
@@ -88,7 +92,7 @@ pub(super) fn nodes_needing_attention(nodes: &[NodeStatus]) -> Vec<NodeStatus> {
     };
     let mut found: Vec<_> = nodes.iter().filter(is_unusual).cloned().collect();
     found.sort_by_key(|node| node.state.is_alive());
-    found.truncate(ROWS_MAX);
+    found.truncate(NODE_ROWS_MAX);
     found
 }
 
@@ -115,7 +119,7 @@ pub(super) fn merge_similar_lines(lines: Vec<(&str, String)>) -> Vec<String> {
         [] => line,
         others => format!(
             "{line}\n  also affects {}",
-            abridged_name_list(others, NAMES_MAX)
+            abridged_name_list(others, NODE_NAMES_PER_LINE_MAX)
         ),
     });
     lines.collect()

@@ -61,14 +61,14 @@ struct Deadline(Duration);
 
 impl Deadline {
     fn from_instant(instant: Instant) -> Self {
-        Self(Self::now() + instant.saturating_duration_since(Instant::now()))
+        Self(Self::monotonic_now() + instant.saturating_duration_since(Instant::now()))
     }
 
     fn remaining(self) -> Duration {
-        self.0.saturating_sub(Self::now())
+        self.0.saturating_sub(Self::monotonic_now())
     }
 
-    fn now() -> Duration {
+    fn monotonic_now() -> Duration {
         ClockId::CLOCK_MONOTONIC
             .now()
             .expect("Linux has this clock")
@@ -78,7 +78,7 @@ impl Deadline {
 
 /// An input to the watchdog's event loop.
 #[derive(Serialize, Deserialize)]
-enum Event {
+enum WatchdogEvent {
     Renewed(Deadline),
     Signal(i32),
     /// The lock is lost, or its holder is gone.
@@ -89,7 +89,7 @@ enum Event {
 
 /// How the command has ended.
 #[derive(Serialize, Deserialize)]
-pub(super) enum ExitReport {
+pub(super) enum CommandExitReport {
     Ended(u8),
     Stopped,
     NotStarted(String),
@@ -142,7 +142,7 @@ impl Watchdog {
 
     /// Lets the command run until this time.
     pub(super) fn extend_deadline(&mut self, held_until: Instant) -> io::Result<()> {
-        self.send_event(&Event::Renewed(Deadline::from_instant(held_until)))
+        self.send_event(&WatchdogEvent::Renewed(Deadline::from_instant(held_until)))
     }
 
     /// Forwards a signal to the command, unless the terminal has already delivered it: many programs skip
@@ -156,27 +156,27 @@ impl Watchdog {
         if is_keyboard && this.is_some_and(|this| this.foreground == Some(this.group)) {
             return Ok(());
         }
-        self.send_event(&Event::Signal(signal))
+        self.send_event(&WatchdogEvent::Signal(signal))
     }
 
     /// Stops the command if it still runs, and blocks until it has ended.
-    pub(super) fn stop_and_wait(self) -> ExitReport {
+    pub(super) fn stop_and_wait(self) -> CommandExitReport {
         let report = self.report.0.try_clone();
         drop(self);
         let report = report
             .ok()
             .and_then(|pipe| serde_json::from_reader(pipe).ok());
-        report.unwrap_or(ExitReport::Stopped)
+        report.unwrap_or(CommandExitReport::Stopped)
     }
 
-    fn send_event(&mut self, event: &Event) -> io::Result<()> {
+    fn send_event(&mut self, event: &WatchdogEvent) -> io::Result<()> {
         writeln!(self.events.1, "{}", serde_json::to_string(event)?)
     }
 }
 
 impl Drop for Watchdog {
     fn drop(&mut self) {
-        if self.send_event(&Event::Stop).is_err()
+        if self.send_event(&WatchdogEvent::Stop).is_err()
             || !self.child.wait().is_ok_and(|status| status.success())
         {
             kill_descendants(&self.unrelated_pids);
@@ -202,19 +202,22 @@ pub(crate) fn run_if_watchdog() -> Option<u8> {
         .and_then(|pipe| {
             let report = supervise_command(&config, &mut command).unwrap_or_else(|error| {
                 kill_descendants(&[]);
-                ExitReport::NotStarted(error.to_string())
+                CommandExitReport::NotStarted(error.to_string())
             });
             Ok(serde_json::to_writer(pipe, &report)?)
         });
     Some(u8::from(reported.is_err()))
 }
 
-fn supervise_command(config: &WatchdogConfig, command: &mut Command) -> io::Result<ExitReport> {
+fn supervise_command(
+    config: &WatchdogConfig,
+    command: &mut Command,
+) -> io::Result<CommandExitReport> {
     let pipe = File::open(&config.events)?;
     prctl::set_child_subreaper(true)?;
     let mut deadline = config.deadline;
     if deadline.remaining().is_zero() {
-        return Ok(ExitReport::Stopped);
+        return Ok(CommandExitReport::Stopped);
     }
     let command = Pid::from_raw(command.spawn()?.id().cast_signed());
     // Block signals here, so that the threads inherit the mask but the command does not.
@@ -222,41 +225,43 @@ fn supervise_command(config: &WatchdogConfig, command: &mut Command) -> io::Resu
     let events = spawn_event_threads(pipe, command)?;
     loop {
         match events.recv_timeout(deadline.remaining()) {
-            Ok(Event::Renewed(later)) => deadline = later,
+            Ok(WatchdogEvent::Renewed(later)) => deadline = later,
             // `nix` cannot send real-time signals, so substitute SIGTERM, which has the same default action.
-            Ok(Event::Signal(number)) => {
+            Ok(WatchdogEvent::Signal(number)) => {
                 deliver_signal(command, Signal::try_from(number).unwrap_or(Signal::SIGTERM));
             }
-            Ok(Event::Ended(code)) => return Ok(ExitReport::Ended(code)),
-            Ok(Event::Stop) | Err(_) => break,
+            Ok(WatchdogEvent::Ended(code)) => return Ok(CommandExitReport::Ended(code)),
+            Ok(WatchdogEvent::Stop) | Err(_) => break,
         }
     }
-    let mut kill_at = Deadline(deadline.0.min(Deadline::now()) + config.grace);
+    let mut kill_at = Deadline(deadline.0.min(Deadline::monotonic_now()) + config.grace);
     deliver_signal(command, Signal::SIGTERM);
     loop {
         match events.recv_timeout(kill_at.remaining()) {
-            Ok(Event::Ended(_)) | Err(RecvTimeoutError::Disconnected) => {
-                return Ok(ExitReport::Stopped);
+            Ok(WatchdogEvent::Ended(_)) | Err(RecvTimeoutError::Disconnected) => {
+                return Ok(CommandExitReport::Stopped);
             }
-            Ok(Event::Renewed(_) | Event::Signal(_) | Event::Stop) => {}
+            Ok(WatchdogEvent::Renewed(_) | WatchdogEvent::Signal(_) | WatchdogEvent::Stop) => {}
             Err(RecvTimeoutError::Timeout) => {
                 kill_descendants(&[]);
-                kill_at = Deadline(Deadline::now() + KILL_RETRY_INTERVAL);
+                kill_at = Deadline(Deadline::monotonic_now() + KILL_RETRY_INTERVAL);
             }
         }
     }
 }
 
 /// Starts the threads that wait for the holder's messages, and for the end of all descendants.
-fn spawn_event_threads(pipe: File, command: Pid) -> io::Result<Receiver<Event>> {
+fn spawn_event_threads(pipe: File, command: Pid) -> io::Result<Receiver<WatchdogEvent>> {
     let (sender, events) = sync_channel(1);
     let ended = sender.clone();
-    thread::Builder::new().spawn(move || ended.send(Event::Ended(reap_all_children(command))))?;
+    thread::Builder::new()
+        .spawn(move || ended.send(WatchdogEvent::Ended(reap_all_children(command))))?;
     thread::Builder::new().spawn(move || {
         let lines = BufReader::new(pipe).lines();
-        let received = lines.map_while(|line| serde_json::from_str::<Event>(&line.ok()?).ok());
+        let received =
+            lines.map_while(|line| serde_json::from_str::<WatchdogEvent>(&line.ok()?).ok());
         received
-            .chain([Event::Stop])
+            .chain([WatchdogEvent::Stop])
             .try_for_each(|event| sender.send(event))
     })?;
     Ok(events)

@@ -36,7 +36,7 @@ use tokio::{
 use crate::cli::{
     bulk::{progress::ProgressDisplayTask, progress_counters::ProgressCounters},
     failure::Failure,
-    terminal::output::print_note,
+    terminal::output::print_to_stderr,
 };
 
 pub(super) const PAGE_ROWS: usize = 64;
@@ -145,8 +145,8 @@ impl OfflineStoreReader {
         // Raise the open file limit, because RocksDB keeps all SSTables open during a scan.
         let _ = getrlimit(Resource::RLIMIT_NOFILE)
             .and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
-        print_note(&format!("warning: {STALE_DATA_WARNING}"));
-        print_note(&format!(
+        print_to_stderr(&format!("warning: {STALE_DATA_WARNING}"));
+        print_to_stderr(&format!(
             "checking all files in {} before reading their records",
             path.display()
         ));
@@ -282,7 +282,7 @@ fn record_copies_by_key(
         }
         Some((key, own, others))
     });
-    rows.filter_map(|(key, own, others)| Some((RecordKey::parse(&key)?, own, others)))
+    rows.filter_map(|(key, own, others)| Some((RecordKey::parse_store_key(&key)?, own, others)))
 }
 
 /// Returns the buckets in the newest readable configuration of the store.

@@ -19,7 +19,7 @@ const STATE_HEADER_BYTES: usize = 8 + BALLOT_BYTES + BALLOT_BYTES + 1;
 /// Error: the acceptor's stored Paxos state is corrupt, so this voter must not vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("this node's stored Paxos state for the next ring is corrupt")]
-pub(crate) struct CorruptAcceptor;
+pub(crate) struct CorruptAcceptorState;
 
 /// One voter's state for one epoch.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,12 +45,12 @@ impl Acceptor {
     }
 
     /// The accepted value and its ballot.
-    pub(crate) const fn accepted(&self) -> Option<&(Ballot, Bytes)> {
+    pub(crate) const fn accepted_proposal(&self) -> Option<&(Ballot, Bytes)> {
         self.accepted.as_ref()
     }
 
     /// The highest ballot that the voter has seen.
-    pub(crate) const fn promised(&self) -> Ballot {
+    pub(crate) const fn promised_ballot(&self) -> Ballot {
         self.promised
     }
 
@@ -88,10 +88,12 @@ impl Acceptor {
     }
 
     /// Decodes an acceptor's state that [`to_bytes`](Self::to_bytes) has encoded.
-    pub(crate) fn from_bytes(bytes: &Bytes) -> Result<Self, CorruptAcceptor> {
-        let body = STATE_FORMAT.decode(bytes).map_err(|_| CorruptAcceptor)?;
+    pub(crate) fn from_bytes(bytes: &Bytes) -> Result<Self, CorruptAcceptorState> {
+        let body = STATE_FORMAT
+            .decode(bytes)
+            .map_err(|_| CorruptAcceptorState)?;
         if body.len() < STATE_HEADER_BYTES {
-            return Err(CorruptAcceptor);
+            return Err(CorruptAcceptorState);
         }
         let mut rest = bytes.slice_ref(body);
         let epoch = rest.get_u64_le();

@@ -74,7 +74,7 @@ impl Proposer {
     }
 
     /// The value that this proposer started with, which may differ from the chosen value.
-    pub(crate) const fn own_value(&self) -> &Bytes {
+    pub(crate) const fn initial_proposed_value(&self) -> &Bytes {
         &self.own_value
     }
 

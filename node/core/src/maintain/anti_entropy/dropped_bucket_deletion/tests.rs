@@ -12,7 +12,7 @@ use crate::{
     node::fixture::{Fixture, node_id},
     storage::{
         BucketId, Table,
-        lost_range::Gap,
+        lost_range::LostTokenRange,
         scan::{StoreRange, bucket_of_store_key},
     },
 };
@@ -78,7 +78,7 @@ fn count_records(fixture: &Fixture, bucket: BucketId) -> usize {
 
 fn assert_trees_match_records(fixture: &Fixture) {
     let objects = fixture.table_contents(Table::Objects);
-    let view = fixture.node.view();
+    let view = fixture.node.state_view();
     assert!(view.is_merkle_tree_ready());
     assert_eq!(view.audit_merkle_tree(&objects), None);
     assert_eq!(
@@ -100,7 +100,7 @@ fn is_comparable(fixture: &Fixture) -> bool {
         .components
         .anti_entropy
         .forest
-        .is_comparable(placements[0])
+        .is_trie_comparable(placements[0])
 }
 
 #[test]
@@ -210,9 +210,9 @@ fn listing_and_index_build_scan_only_their_bucket() {
 fn refetch_of_lost_range_scans_only_affected_bucket() {
     let (mut fixture, small) = with_two_buckets();
     let bucket = Some(small);
-    fixture.node.handle_lost_token_ranges(vec![Gap {
+    fixture.node.handle_lost_token_ranges(vec![LostTokenRange {
         bucket,
-        ..Gap::new(0, u64::MAX)
+        ..LostTokenRange::new(0, u64::MAX)
     }]);
     fixture.advance_ms(2_000);
     let request = fixture.take_range_reads().remove(0).request;

@@ -25,7 +25,7 @@ use std::{
 use bytes::Bytes;
 
 use crate::{
-    model::key::next_store_key,
+    model::key::store_key_successor,
     replica::{CompletedRecordWrite, LocalRecord, PendingRecordWrite, merkle_hash::RecordHasher},
     runtime::{
         background_throttle::BackgroundJob,
@@ -38,10 +38,10 @@ use crate::{
 };
 
 /// The most records or sections in one step of the background work.
-const PAGE_ITEMS: usize = 256;
-const PAGE_BYTES: usize = 256 << 10;
+const SCAN_PAGE_ITEMS_MAX: usize = 256;
+const SCAN_PAGE_BYTES_MAX: usize = 256 << 10;
 /// The pause between two rounds over the sections that are not saved.
-const SAVE_ROUND_PAUSE: Duration = Duration::from_secs(1);
+const HASH_PERSIST_INTERVAL: Duration = Duration::from_secs(1);
 /// Estimated memory use of a section, excluding its boundary key.
 const SECTION_MEMORY_BYTES: usize = 200;
 /// Memory limit for all sections. Beyond it, new boundaries are ignored, so sections grow longer.
@@ -96,12 +96,12 @@ fn is_same_collection(left: &RecordKey, right: &RecordKey) -> bool {
 }
 
 /// Reads the first records from the store key `first` through the boundary `end`.
-fn scan_to_boundary(first: Bytes, end: &RecordKey) -> NextMaintenanceStep {
+fn scan_to_section_end(first: Bytes, end: &RecordKey) -> NextMaintenanceStep {
     let bounds = ScanBounds::new(
         first,
-        next_store_key(&end.store_key()),
-        PAGE_ITEMS,
-        PAGE_BYTES,
+        store_key_successor(&end.store_key()),
+        SCAN_PAGE_ITEMS_MAX,
+        SCAN_PAGE_BYTES_MAX,
     );
     let only = Some(end.bucket);
     NextMaintenanceStep::Scan(
@@ -237,7 +237,7 @@ impl SectionHashIndex {
     }
 
     /// Handles the end of the oldest staged write. `change` is `None` if a full disk has rejected it.
-    fn on_write_ended(&mut self, change: Option<&CompletedRecordWrite>) {
+    fn on_oldest_staged_write_done(&mut self, change: Option<&CompletedRecordWrite>) {
         self.writes_ended += 1;
         let Some(CompletedRecordWrite { location, old, new }) = change else {
             return;
@@ -265,13 +265,21 @@ impl SectionHashIndex {
     }
 
     /// Takes one step of the background work. Returns `None` if the next may follow after a short pause.
-    fn advance(&mut self, trigger: MaintenanceTrigger<'_>) -> Option<NextMaintenanceStep> {
+    fn next_maintenance_step(
+        &mut self,
+        trigger: MaintenanceTrigger<'_>,
+    ) -> Option<NextMaintenanceStep> {
         match (trigger, std::mem::take(&mut self.task)) {
             (MaintenanceTrigger::Due, _) => {
                 return Some(match self.restore_from.clone() {
                     Some(from) => NextMaintenanceStep::Scan(
                         Table::Trees,
-                        ScanBounds::new(from, Bytes::new(), PAGE_ITEMS, PAGE_BYTES),
+                        ScanBounds::new(
+                            from,
+                            Bytes::new(),
+                            SCAN_PAGE_ITEMS_MAX,
+                            SCAN_PAGE_BYTES_MAX,
+                        ),
                     ),
                     None => self.save_or_hash_next_sections(),
                 });
@@ -323,17 +331,20 @@ impl SectionHashIndex {
             }
         }
         let last = page.iter().flatten().next_back().filter(|_| more);
-        self.restore_from = last.map(|(key, _)| next_store_key(key));
+        self.restore_from = last.map(|(key, _)| store_key_successor(key));
     }
 
     /// Saves the hashes of the next idle sections, or starts to compute a missing hash.
     fn save_or_hash_next_sections(&mut self) -> NextMaintenanceStep {
         let from = self.cursor.take().map_or(Unbounded, Excluded);
-        let next = self.unsaved.range((from, Unbounded)).take(PAGE_ITEMS);
+        let next = self
+            .unsaved
+            .range((from, Unbounded))
+            .take(SCAN_PAGE_ITEMS_MAX);
         let next: Vec<RecordKey> = next.cloned().collect();
         if next.is_empty() {
             self.idle_through_write = self.writes_ended;
-            return NextMaintenanceStep::Wait(SAVE_ROUND_PAUSE);
+            return NextMaintenanceStep::Wait(HASH_PERSIST_INTERVAL);
         }
         let mut ends = Vec::new();
         let mut rows = Vec::new();
@@ -351,11 +362,11 @@ impl SectionHashIndex {
                     // The first boundary of a collection is read only to see whether it exists.
                     let first = start.map_or_else(
                         || end.store_key(),
-                        |start| next_store_key(&start.store_key()),
+                        |start| store_key_successor(&start.store_key()),
                     );
                     self.cursor = Some(end.clone());
                     self.task = PendingSectionIo::Hashing(end.clone(), 0);
-                    return scan_to_boundary(first, &end);
+                    return scan_to_section_end(first, &end);
                 }
                 None => break,
             }
@@ -379,7 +390,7 @@ impl SectionHashIndex {
             return None;
         };
         for (store_key, value) in items {
-            if let Some(key) = RecordKey::parse(store_key) {
+            if let Some(key) = RecordKey::parse_store_key(store_key) {
                 section_hash = section_hash.wrapping_add(
                     self.hasher
                         .hash_record(&key, &LocalRecord::decode(&key, value)),
@@ -390,7 +401,7 @@ impl SectionHashIndex {
         let last = items.last().map(|(key, _)| key);
         if let Some(last) = last.filter(|last| more && **last < end_key) {
             self.task = PendingSectionIo::Hashing(end.clone(), section_hash);
-            return Some(scan_to_boundary(next_store_key(last), &end));
+            return Some(scan_to_section_end(store_key_successor(last), &end));
         }
         if last != Some(&end_key) || !self.is_boundary(&end) {
             // Also invalidate the next row: deleting this one could make its outdated hash look valid.
@@ -415,7 +426,7 @@ impl DerivedTable for SectionHashIndex {
     }
 
     fn on_write_finished(&mut self, _cx: &Cx<'_>, change: Option<&CompletedRecordWrite>) {
-        self.on_write_ended(change);
+        self.on_oldest_staged_write_done(change);
     }
 
     fn invalidate(&mut self, _cx: &Cx<'_>, loss: RecordLossEvent) {
@@ -436,7 +447,7 @@ impl DerivedTable for SectionHashIndex {
         trigger: MaintenanceTrigger<'_>,
         busy: Duration,
     ) -> NextMaintenanceStep {
-        self.advance(trigger).unwrap_or_else(|| {
+        self.next_maintenance_step(trigger).unwrap_or_else(|| {
             NextMaintenanceStep::Wait(
                 cx.governor
                     .pause_after_step(BackgroundJob::AntiEntropy, busy),

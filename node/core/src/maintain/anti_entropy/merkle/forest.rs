@@ -28,18 +28,18 @@ use super::leaf_set::LeafSet;
 use crate::{
     cluster::buckets::Catalogue,
     message::BucketId,
-    model::{key::next_store_key, versions::ContextMacKey},
+    model::{key::store_key_successor, versions::ContextMacKey},
     replica::{CompletedRecordWrite, LocalRecord, Replica, merkle_hash::RecordHasher},
     storage::{
         Command, IoId, RecordKey, ScanBounds, ScanResult, Table,
-        merkle_trie::{Depth, LeafRange, MerkleTrie},
+        merkle_trie::{LeafRange, MerkleDepth, MerkleTrie},
     },
 };
 
 /// Maximum number of records in one page of a store scan.
-const PAGE_ITEMS: usize = 256;
+const SCAN_PAGE_ITEMS_MAX: usize = 256;
 /// Maximum number of bytes in one page of a store scan.
-const PAGE_BYTES: usize = 256 << 10;
+const SCAN_PAGE_BYTES_MAX: usize = 256 << 10;
 
 /// A scan restarts if more keys than this are written while it runs, which bounds its memory.
 const WRITES_DURING_SCAN_MAX: usize = 32_768;
@@ -59,7 +59,7 @@ enum ScanReason {
 
 #[derive(Debug)]
 struct TreeScan {
-    depth: Depth,
+    depth: MerkleDepth,
     io_id: IoId,
     reason: ScanReason,
     /// The Merkle leaves that this scan covers. The scan replaces a leaf's hash once it has read the
@@ -126,7 +126,7 @@ impl TreeScan {
         let search = match (last, self.bisection) {
             (Some((last, _)), search) if more || search.is_some() => {
                 self.bisection = None;
-                let key = RecordKey::parse(last);
+                let key = RecordKey::parse_store_key(last);
                 let end = key.as_ref().map_or_else(
                     || self.depth.leaf_count(),
                     |key| self.depth.leaf_of_token(key.token),
@@ -137,7 +137,7 @@ impl TreeScan {
                         unreadable_leaf: None,
                     };
                 };
-                self.start = next_store_key(last);
+                self.start = store_key_successor(last);
                 return ScanProgress::Paused(key);
             }
             (None, Some(search)) if items.is_ok() => LeafRange {
@@ -159,7 +159,7 @@ impl TreeScan {
                 ..search
             },
             (_, None) => LeafRange {
-                first: RecordKey::parse(&self.start)
+                first: RecordKey::parse_store_key(&self.start)
                     .map_or(0, |key| self.depth.leaf_of_token(key.token)),
                 end: self.span.end,
             },
@@ -212,7 +212,7 @@ pub(crate) struct ScannedPageSummary {
 pub(crate) struct MerkleForest {
     /// The uuid of this node's data directory, and its boot counter.
     process_id: (NodeUuid, u64),
-    depth: Depth,
+    depth: MerkleDepth,
     hasher: RecordHasher,
     tries: LiteMap<Placement, MerkleTrie>,
     /// The placement (replica count) of each bucket whose records the tries include.
@@ -237,7 +237,7 @@ impl MerkleForest {
         secret: &ContextMacKey,
         me: NodeId,
         process_id: (NodeUuid, u64),
-        depth: Depth,
+        depth: MerkleDepth,
     ) -> Self {
         Self {
             process_id,
@@ -256,7 +256,7 @@ impl MerkleForest {
         }
     }
 
-    pub(crate) const fn depth(&self) -> Depth {
+    pub(crate) const fn depth(&self) -> MerkleDepth {
         self.depth
     }
 
@@ -274,7 +274,7 @@ impl MerkleForest {
     }
 
     /// True if the trie can be compared with a peer's: it is built, and includes no dropped bucket.
-    pub(crate) fn is_comparable(&self, placement: Placement) -> bool {
+    pub(crate) fn is_trie_comparable(&self, placement: Placement) -> bool {
         let is_included = |bucket| self.placements.get(bucket) == Some(&placement);
         self.is_built() && !self.dropped.iter().any(is_included)
     }
@@ -285,7 +285,7 @@ impl MerkleForest {
     }
 
     /// Forgets a dropped bucket, after the delete of its last record has completed.
-    pub(crate) fn forget_bucket(&mut self, bucket: BucketId) {
+    pub(crate) fn forget_dropped_bucket(&mut self, bucket: BucketId) {
         self.dropped.remove(&bucket);
         self.placements.remove(&bucket);
     }
@@ -296,14 +296,14 @@ impl MerkleForest {
     }
 
     /// Returns true if the store command with this I/O id belongs to the current scan.
-    pub(crate) fn is_waiting_for_scan(&self, io_id: IoId) -> bool {
+    pub(crate) fn is_current_scan_io(&self, io_id: IoId) -> bool {
         let scan = self.scan.as_ref();
         scan.is_some_and(|scan| scan.io_id == io_id && !scan.is_paused)
     }
 
     /// True while a page of records is being read, or the stored hashes are being restored.
     pub(crate) fn is_scanning(&self) -> bool {
-        self.scan.as_ref().is_some_and(|scan| !scan.is_paused) || self.is_restoring()
+        self.scan.as_ref().is_some_and(|scan| !scan.is_paused) || self.is_loading_stored_hashes()
     }
 
     /// True if leaves wait to be scanned.
@@ -317,7 +317,7 @@ impl MerkleForest {
 
     /// Marks a leaf to be scanned again.
     pub(crate) fn mark_for_rescan(&mut self, leaf: u32) {
-        if self.is_restoring() {
+        if self.is_loading_stored_hashes() {
             self.unhashed_leaves.insert(leaf);
         } else if leaf < self.built_until {
             self.suspect_leaves.insert(leaf);
@@ -344,7 +344,7 @@ impl MerkleForest {
     /// Updates the Merkle tries after a change of the bucket catalogue. Rebuilds them if a bucket has
     /// another placement, and rescans the leaves that held records of an unknown bucket.
     fn on_catalogue_changed(&mut self, catalogue: &Catalogue) {
-        self.update_placements(catalogue);
+        self.sync_bucket_placements(catalogue);
         let has_changed = |(seen, _): &mut (u64, LeafSet)| *seen != catalogue.catalogue_hash();
         if let Some((_, leaves)) = self.unknown_buckets.take_if(has_changed) {
             self.scan = None;
@@ -357,7 +357,7 @@ impl MerkleForest {
     }
 
     /// Notes the dropped buckets. Begins to rebuild the tries if a bucket has another placement now.
-    fn update_placements(&mut self, catalogue: &Catalogue) {
+    fn sync_bucket_placements(&mut self, catalogue: &Catalogue) {
         let included = self.placements.keys().copied();
         self.dropped
             .extend(included.filter(|id| catalogue.is_dropped(*id)));
@@ -528,7 +528,7 @@ impl MerkleForest {
         }
         let (end, unreadable_leaf) = match active.advance_past_page(items, more) {
             ScanProgress::Paused(last) => {
-                self.pause_within_leaf(&mut active, last, replica);
+                self.pause_scan_within_leaf(&mut active, last, replica);
                 self.scan = Some(active);
                 return findings;
             }
@@ -578,7 +578,7 @@ impl MerkleForest {
         catalogue: &Catalogue,
         findings: &mut ScannedPageSummary,
     ) {
-        let Some(record_key) = RecordKey::parse(store_key) else {
+        let Some(record_key) = RecordKey::parse_store_key(store_key) else {
             return;
         };
         let local_state = replica.decode_with_cache(&(&record_key).into(), value);
@@ -617,7 +617,7 @@ impl MerkleForest {
         // For a key with a write in progress, hash its last completed state. The scan may have read
         // either state.
         for (record_key, local_state) in
-            replica.active_keys_durable_states(self.depth.token_range_of_leaves(span))
+            replica.durable_states_of_active_keys(self.depth.token_range_of_leaves(span))
         {
             let is_passed = active
                 .partial_leaf
@@ -635,7 +635,7 @@ impl MerkleForest {
 
     /// Pauses a scan within its first leaf, and combines the hashes of the records up to `last`, so that
     /// memory use does not grow with a collection's size. Later pages pick up writes to later keys.
-    fn pause_within_leaf(&mut self, scan: &mut TreeScan, last: RecordKey, replica: &Replica) {
+    fn pause_scan_within_leaf(&mut self, scan: &mut TreeScan, last: RecordKey, replica: &Replica) {
         let first = scan.span.first;
         let states = self.take_record_hashes(
             scan,
@@ -750,7 +750,7 @@ impl MerkleForest {
         let mut hasher = RecordHasher::new(secret, me);
         let mut expected: LiteMap<Placement, MerkleTrie> = LiteMap::new();
         for (store_key, value) in objects {
-            let key = RecordKey::parse(store_key)?;
+            let key = RecordKey::parse_store_key(store_key)?;
             let placement = match self.placements.get(&key.bucket) {
                 _ if !catalogue.is_dropped(key.bucket) => catalogue.placement(key.bucket)?,
                 Some(placement) => *placement,
@@ -793,7 +793,7 @@ fn scan_page_command(io_id: IoId, start: Bytes, end: Bytes) -> Command {
     Command::Scan {
         io_id,
         table: Table::Objects,
-        bounds: ScanBounds::new(start, end, PAGE_ITEMS, PAGE_BYTES),
+        bounds: ScanBounds::new(start, end, SCAN_PAGE_ITEMS_MAX, SCAN_PAGE_BYTES_MAX),
     }
 }
 

@@ -12,9 +12,9 @@ use super::collection_section_hashes::SectionHashIndex;
 use crate::{
     cluster::buckets::Catalogue,
     message::anti_entropy::{KeyRange, LeafKey, RecordSummary, SUBRANGES_PER_REQUEST_MAX},
-    model::key::next_store_key,
+    model::key::store_key_successor,
     replica::{LocalRecord, merkle_hash::RecordHasher},
-    storage::{Command, IoId, RecordKey, ScanBounds, ScanResult, Table, merkle_trie::Depth},
+    storage::{Command, IoId, RecordKey, ScanBounds, ScanResult, Table, merkle_trie::MerkleDepth},
 };
 
 /// The most leaves that one page covers.
@@ -22,9 +22,9 @@ const PAGE_LEAVES_MAX: usize = 256;
 const PAGE_ITEMS: usize = 256;
 const PAGE_BYTES: usize = 512 << 10;
 /// One scan covers several Merkle leaves only while it reads at most this many unwanted records per leaf.
-const UNWANTED_RECORDS_PER_LEAF_MAX: usize = 4;
+const SKIPPED_RECORDS_PER_LEAF_MAX: usize = 4;
 /// The initiator of a comparison hashes about this many bytes of records for one request.
-const HASHED_BYTES_MAX: usize = 16 << 20;
+const HASHED_BYTES_PER_REQUEST_MAX: usize = 16 << 20;
 
 /// What a scan of Merkle leaves is for.
 #[derive(Debug)]
@@ -40,7 +40,7 @@ pub(crate) enum LeafScanMode {
 /// A scan that lists the keys and version vectors in some Merkle leaves, or hashes them by subrange.
 #[derive(Debug)]
 pub(crate) struct LeafScan {
-    depth: Depth,
+    depth: MerkleDepth,
     placement: Placement,
     pub(crate) mode: LeafScanMode,
     /// The leaves to read, in ascending order.
@@ -72,7 +72,7 @@ impl LeafScan {
     /// Starts the scan. The caller must pass the returned command to the store.
     pub(crate) fn start(
         io_id: IoId,
-        (depth, placement): (Depth, Placement),
+        (depth, placement): (MerkleDepth, Placement),
         mut leaves: Vec<u32>,
         KeyRange { after, until }: KeyRange,
         mode: LeafScanMode,
@@ -108,7 +108,7 @@ impl LeafScan {
             let passed = scan
                 .add_cached_section_hashes(sections, after)
                 .unwrap_or(after);
-            scan.resume_key = Some(next_store_key(&passed.store_key()));
+            scan.resume_key = Some(store_key_successor(&passed.store_key()));
         }
         let command = scan.next_page_command(io_id);
         (scan, command)
@@ -149,7 +149,7 @@ impl LeafScan {
             .filter(|until| self.depth.leaf_of_token(until.token) == last);
         let end = until.map_or_else(
             || self.depth.leaf_start_key(last + 1),
-            |until| next_store_key(&until.store_key()),
+            |until| store_key_successor(&until.store_key()),
         );
         if self.resume_key.as_ref() == Some(&end) {
             self.leaf_index = self.leaves.len();
@@ -206,7 +206,7 @@ impl LeafScan {
             } else if self.has_reached_scan_limit() {
                 self.more = true;
                 return None;
-            } else if let Some(record_key) = RecordKey::parse(store_key)
+            } else if let Some(record_key) = RecordKey::parse_store_key(store_key)
                 && catalogue.placement(record_key.bucket) == Some(self.placement)
             {
                 self.add_record(record_key.clone(), value, hasher);
@@ -218,12 +218,12 @@ impl LeafScan {
         let stop = items.last().filter(|_| more);
         let (finished, resumed) = match stop.map(|(key, _)| (self.leaf_index_for_key(key), key)) {
             None => (self.leaves_in_current_page().len(), None),
-            Some((Ok(finished), key)) => (finished, Some(next_store_key(key.max(&passed)))),
+            Some((Ok(finished), key)) => (finished, Some(store_key_successor(key.max(&passed)))),
             Some((Err(finished), _)) => (finished, None),
         };
         self.leaf_index += finished;
         self.resume_key = resumed;
-        if skipped > UNWANTED_RECORDS_PER_LEAF_MAX * finished {
+        if skipped > SKIPPED_RECORDS_PER_LEAF_MAX * finished {
             self.page_width_max = self.page_width.div_ceil(2);
         }
         self.page_width = self.page_width_max.min(2 * self.page_width);
@@ -235,11 +235,13 @@ impl LeafScan {
         match self.mode {
             LeafScanMode::Keys(max) => max <= self.entries.len(),
             LeafScanMode::OwnSubranges(_) => {
-                SUBRANGES_PER_REQUEST_MAX <= self.subranges.len() || HASHED_BYTES_MAX <= bytes
+                SUBRANGES_PER_REQUEST_MAX <= self.subranges.len()
+                    || HASHED_BYTES_PER_REQUEST_MAX <= bytes
             }
             // Stop if this node has far more records than the peer: the hashes then differ anyway.
             LeafScanMode::PeerSubranges(_, each) => {
-                2 * SUBRANGES_PER_REQUEST_MAX * each <= records || 2 * HASHED_BYTES_MAX <= bytes
+                2 * SUBRANGES_PER_REQUEST_MAX * each <= records
+                    || 2 * HASHED_BYTES_PER_REQUEST_MAX <= bytes
             }
         }
     }
@@ -347,7 +349,11 @@ pub(crate) struct KeyListDiff {
 }
 
 /// Compares this node's and the peer's sorted key lists of the same Merkle leaves.
-pub(crate) fn diff_key_lists(depth: Depth, ours: &[LeafKey], theirs: &[LeafKey]) -> KeyListDiff {
+pub(crate) fn diff_key_lists(
+    depth: MerkleDepth,
+    ours: &[LeafKey],
+    theirs: &[LeafKey],
+) -> KeyListDiff {
     let mut diff = KeyListDiff::default();
     let mut a = ours.iter().peekable();
     let mut b = theirs.iter().peekable();
@@ -363,7 +369,7 @@ pub(crate) fn diff_key_lists(depth: Depth, ours: &[LeafKey], theirs: &[LeafKey])
         let Some(record_key) = our.or(their).map(|entry| &entry.record_key) else {
             return diff;
         };
-        let (pull, push) = sync_directions(our, their);
+        let (pull, push) = key_needs_pull_and_push(our, their);
         if !pull && !push {
             continue;
         }
@@ -383,7 +389,7 @@ pub(crate) fn diff_key_lists(depth: Depth, ours: &[LeafKey], theirs: &[LeafKey])
 
 /// Returns whether a key has to be pulled, and whether it has to be pushed. A record that the other
 /// node's version vector covers is not sent.
-fn sync_directions(our: Option<&LeafKey>, their: Option<&LeafKey>) -> (bool, bool) {
+fn key_needs_pull_and_push(our: Option<&LeafKey>, their: Option<&LeafKey>) -> (bool, bool) {
     let readable = |entry: Option<&LeafKey>| match entry.map(|entry| &entry.summary) {
         Some(RecordSummary::Record { vector, hash }) => Some((vector.clone(), *hash)),
         Some(RecordSummary::Unreadable) | None => None,
@@ -469,11 +475,11 @@ mod tests {
             entry(8, &[(1, 1)], 88),
             entry(9, &[(1, 1)], 9),
         ];
-        let diff = diff_key_lists(Depth::MIN, &ours, &theirs);
+        let diff = diff_key_lists(MerkleDepth::MIN, &ours, &theirs);
         assert_eq!(keys(&diff.pulls), [4, 5, 6, 8, 9]);
         assert_eq!(keys(&diff.pushes), [2, 3, 6, 8]);
         assert_eq!(diff.keys, 7);
-        let back = diff_key_lists(Depth::MIN, &theirs, &ours);
+        let back = diff_key_lists(MerkleDepth::MIN, &theirs, &ours);
         assert_eq!(keys(&back.pulls), keys(&diff.pushes));
         assert_eq!(keys(&back.pushes), keys(&diff.pulls));
     }
@@ -491,7 +497,7 @@ mod tests {
         let placement = Placement::new(3);
         let mut hasher = RecordHasher::new(&ContextMacKey::new([1; 32]), NodeId::new(1));
         let tokens = (0..2_000).flat_map(|leaf| {
-            (0..each).map(move |at| Depth::MIN.first_token_of_leaf(leaf).unwrap() + at)
+            (0..each).map(move |at| MerkleDepth::MIN.first_token_of_leaf(leaf).unwrap() + at)
         });
         let store: Vec<Bytes> = tokens
             .map(|token| RecordKey::new(token, bucket, Bytes::new()).store_key())
@@ -504,7 +510,7 @@ mod tests {
         let mode = LeafScanMode::Keys(usize::MAX);
         let (mut scan, mut next) = LeafScan::start(
             IoId(1),
-            (Depth::MIN, placement),
+            (MerkleDepth::MIN, placement),
             leaves.to_vec(),
             range,
             mode,
@@ -522,7 +528,7 @@ mod tests {
             records += page.len();
             let has_more = start + page.len() < end;
             let is_corrupt =
-                (bounds.start..bounds.end).contains(&Depth::MIN.leaf_start_key(corrupt));
+                (bounds.start..bounds.end).contains(&MerkleDepth::MIN.leaf_start_key(corrupt));
             let items = if is_corrupt {
                 Err(UnreadableError {
                     reason: String::new(),
@@ -549,7 +555,7 @@ mod tests {
                 let (same, fewer, more) = list(&leaves, each, corrupt, 256);
                 assert_eq!(keys, same);
                 assert!(
-                    more <= records + UNWANTED_RECORDS_PER_LEAF_MAX * leaves.len() + 2 * PAGE_ITEMS
+                    more <= records + SKIPPED_RECORDS_PER_LEAF_MAX * leaves.len() + 2 * PAGE_ITEMS
                 );
                 assert!(corrupt < 2_000 || step > 3 || each > 3 || fewer * 20 < commands);
             }
@@ -558,7 +564,7 @@ mod tests {
 
     #[test]
     fn diff_skips_record_unreadable_on_both_replicas() {
-        let diff = diff_key_lists(Depth::MIN, &[unreadable(1)], &[unreadable(1)]);
+        let diff = diff_key_lists(MerkleDepth::MIN, &[unreadable(1)], &[unreadable(1)]);
         assert_eq!(diff.keys, 0);
     }
 }

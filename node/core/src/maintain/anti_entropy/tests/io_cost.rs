@@ -86,7 +86,7 @@ fn each_tree_level_cuts_repair_reads_sixteenfold() {
     for (deepens_at, expected) in [([4, 4], 512), ([3, 4], 32), ([3, 3], 2), ([4, 4], 512)] {
         fixture.deepen_trees_at(deepens_at);
         fixture.advance_ms(5_000);
-        let view = fixture.node.view();
+        let view = fixture.node.state_view();
         let objects = fixture.table_contents(Table::Objects);
         let stored = fixture.table_contents(Table::Trees);
         assert!(view.is_merkle_tree_ready());

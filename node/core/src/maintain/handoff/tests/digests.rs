@@ -35,7 +35,7 @@ fn confirm_digests(fixture: &mut Fixture, reads: &[SentRangeRead]) {
 fn stored_hashes(fixture: &Fixture) -> Vec<u64> {
     let cluster = &fixture.node.shared.cluster;
     let hash = |(key, record): (Bytes, Bytes)| {
-        record_hash(cluster, &RecordKey::parse(&key).unwrap(), &record)
+        record_hash(cluster, &RecordKey::parse_store_key(&key).unwrap(), &record)
     };
     fixture
         .table_contents(Table::Objects)
@@ -133,10 +133,10 @@ fn replicate(fixture: &mut Fixture, key: RecordKey) {
 fn cleanup_keeps_record_written_after_scan() {
     let mut fixture = former_owner("value");
     let reads = fixture.take_range_reads();
-    let key = RecordKey::parse(&reads[0].request.keys.start).unwrap();
+    let key = RecordKey::parse_store_key(&reads[0].request.keys.start).unwrap();
     replicate(&mut fixture, key.clone());
     // A bulk job evicts the record from the cache, so that only the range tracker can detect the write.
-    fixture.node.shared.cx().submit_replica_job_for(
+    fixture.node.shared.cx().submit_job_for_requester(
         JobRequester::BulkItem(OpHandle(0), 0),
         &key,
         Job::ReadLatest,
@@ -154,7 +154,7 @@ fn owner_digest_covers_only_moved_and_synced_records() {
     let key = fixture.record_key(&moved);
     replicate(&mut fixture, key);
     let hashes = stored_hashes(&fixture);
-    let foreign = fixture.key_by_ownership(false);
+    let foreign = fixture.find_owned_or_unowned_key(false);
     fixture.store_raw_record(&foreign, fixture.record_written_by_peer(&foreign, "value"));
     let kind = RangeReadPurpose::Digest {
         expected: 0,

@@ -15,22 +15,22 @@ use crate::{
     runtime::context::Cx,
     storage::{
         BucketId, RecordKey,
-        lost_range::{Gap, is_in_lost_range},
+        lost_range::{LostTokenRange, is_in_lost_range},
     },
 };
 
 /// Returns the parts of `gaps` whose tokens satisfy `keeps`, in canonical form: sorted, as wide as possible,
 /// and each with one existing bucket. `keeps` may change only at the ends of partitions and of `boundaries`.
-pub(super) fn filter_gaps(
+pub(super) fn filter_lost_ranges(
     cluster: &Cluster,
-    gaps: &[Gap],
-    boundaries: &[Gap],
+    gaps: &[LostTokenRange],
+    boundaries: &[LostTokenRange],
     keeps: impl Fn(BucketId, u64) -> bool,
-) -> Vec<Gap> {
+) -> Vec<LostTokenRange> {
     let rings = || [&cluster.ring].into_iter().chain(&cluster.second_ring);
     let mut gaps = gaps.to_vec();
     gaps.sort_unstable();
-    let mut parts: Vec<Gap> = Vec::new();
+    let mut parts: Vec<LostTokenRange> = Vec::new();
     for bucket in cluster.catalogue.ids() {
         let boundaries = boundaries.iter().filter(|edge| edge.affects_bucket(bucket));
         let ends: BTreeSet<u64> = boundaries
@@ -58,7 +58,7 @@ pub(super) fn filter_gaps(
                     Some(part) if part.bucket == bucket && part.last + 1 == first => {
                         part.last = last;
                     }
-                    Some(_) | None => parts.push(Gap {
+                    Some(_) | None => parts.push(LostTokenRange {
                         first,
                         last,
                         bucket,
@@ -71,18 +71,30 @@ pub(super) fn filter_gaps(
     parts
 }
 
-pub(super) fn union(cluster: &Cluster, gaps: &[Gap], others: &[Gap]) -> Vec<Gap> {
-    filter_gaps(cluster, &[gaps, others].concat(), &[], |_, _| true)
+pub(super) fn union(
+    cluster: &Cluster,
+    gaps: &[LostTokenRange],
+    others: &[LostTokenRange],
+) -> Vec<LostTokenRange> {
+    filter_lost_ranges(cluster, &[gaps, others].concat(), &[], |_, _| true)
 }
 
-pub(super) fn intersection(cluster: &Cluster, gaps: &[Gap], others: &[Gap]) -> Vec<Gap> {
-    filter_gaps(cluster, gaps, others, |bucket, token| {
+pub(super) fn intersection(
+    cluster: &Cluster,
+    gaps: &[LostTokenRange],
+    others: &[LostTokenRange],
+) -> Vec<LostTokenRange> {
+    filter_lost_ranges(cluster, gaps, others, |bucket, token| {
         is_in_lost_range(others, bucket, token)
     })
 }
 
-pub(super) fn difference(cluster: &Cluster, gaps: &[Gap], others: &[Gap]) -> Vec<Gap> {
-    filter_gaps(cluster, gaps, others, |bucket, token| {
+pub(super) fn difference(
+    cluster: &Cluster,
+    gaps: &[LostTokenRange],
+    others: &[LostTokenRange],
+) -> Vec<LostTokenRange> {
+    filter_lost_ranges(cluster, gaps, others, |bucket, token| {
         !is_in_lost_range(others, bucket, token)
     })
 }
@@ -97,8 +109,8 @@ pub(super) fn replicas_serving_reads(
 }
 
 /// Returns the parts of this node's gaps that have no other replica.
-pub(super) fn gaps_without_other_replica(cluster: &Cluster) -> Vec<Gap> {
-    filter_gaps(cluster, &cluster.gaps, &[], |bucket, token| {
+pub(super) fn lost_ranges_with_no_peer_copy(cluster: &Cluster) -> Vec<LostTokenRange> {
+    filter_lost_ranges(cluster, &cluster.gaps, &[], |bucket, token| {
         replicas_serving_reads(cluster, bucket, token) == [cluster.me]
     })
 }
@@ -111,9 +123,9 @@ pub(super) fn is_strong_bucket(cluster: &Cluster, bucket: Option<BucketId>) -> b
 #[derive(Debug)]
 pub(super) struct LostRangesByReplica<'a> {
     cluster: &'a Cluster,
-    gaps: BTreeMap<NodeId, Vec<Gap>>,
+    gaps: BTreeMap<NodeId, Vec<LostTokenRange>>,
     /// The ranges that were pulled from a node while it did not count for reads.
-    incomplete: BTreeMap<NodeId, Vec<Gap>>,
+    incomplete: BTreeMap<NodeId, Vec<LostTokenRange>>,
 }
 
 impl<'a> LostRangesByReplica<'a> {
@@ -129,11 +141,11 @@ impl<'a> LostRangesByReplica<'a> {
             .copied()
             .filter(|_| cluster.second_ring.is_some());
         for node in dead.chain(cx.must_rebuild_local_data().then_some(cluster.me)) {
-            incomplete.insert(node, vec![Gap::new(0, u64::MAX)]);
+            incomplete.insert(node, vec![LostTokenRange::new(0, u64::MAX)]);
         }
         for (transfer, missing) in reports {
             if missing.is_incomplete {
-                let range = Gap::new(transfer.first, transfer.last);
+                let range = LostTokenRange::new(transfer.first, transfer.last);
                 incomplete.entry(transfer.source).or_default().push(range);
             }
             let source_gaps = gaps.entry(transfer.source).or_default();
@@ -149,31 +161,37 @@ impl<'a> LostRangesByReplica<'a> {
     }
 
     /// Returns the lost ranges that no replica can restore, among the tokens that were pulled.
-    pub(super) fn unrecoverable_gaps(&self, is_pulled: impl Fn(BucketId, u64) -> bool) -> Vec<Gap> {
-        let gaps: Vec<Gap> = self.gaps.values().flatten().copied().collect();
-        filter_gaps(
+    pub(super) fn unrecoverable_ranges(
+        &self,
+        is_pulled: impl Fn(BucketId, u64) -> bool,
+    ) -> Vec<LostTokenRange> {
+        let gaps: Vec<LostTokenRange> = self.gaps.values().flatten().copied().collect();
+        filter_lost_ranges(
             self.cluster,
             &gaps,
-            &self.all_reported_gaps(),
+            &self.all_reported_lost_ranges(),
             |bucket, token| {
                 is_pulled(bucket, token)
-                    && self.count_replicas_with_gap(bucket, token) > 0
+                    && self.count_replicas_that_lost_token(bucket, token) > 0
                     && !self.is_token_recoverable(bucket, token)
             },
         )
     }
 
     /// Returns this node's lost ranges that another replica can restore, among the tokens that were pulled.
-    pub(super) fn recoverable_gaps(&self, is_pulled: impl Fn(BucketId, u64) -> bool) -> Vec<Gap> {
-        filter_gaps(
+    pub(super) fn recoverable_ranges(
+        &self,
+        is_pulled: impl Fn(BucketId, u64) -> bool,
+    ) -> Vec<LostTokenRange> {
+        filter_lost_ranges(
             self.cluster,
             &self.cluster.gaps,
-            &self.all_reported_gaps(),
+            &self.all_reported_lost_ranges(),
             |bucket, token| is_pulled(bucket, token) && self.is_token_recoverable(bucket, token),
         )
     }
 
-    fn all_reported_gaps(&self) -> Vec<Gap> {
+    fn all_reported_lost_ranges(&self) -> Vec<LostTokenRange> {
         self.gaps
             .values()
             .chain(self.incomplete.values())
@@ -183,7 +201,7 @@ impl<'a> LostRangesByReplica<'a> {
     }
 
     /// Returns how many replicas of a token have a gap there.
-    fn count_replicas_with_gap(&self, bucket: BucketId, token: u64) -> usize {
+    fn count_replicas_that_lost_token(&self, bucket: BucketId, token: u64) -> usize {
         let replicas = replicas_serving_reads(self.cluster, bucket, token);
         let gaps = replicas.iter().filter_map(|node| self.gaps.get(node));
         gaps.filter(|gaps| is_in_lost_range(gaps, bucket, token))
@@ -202,7 +220,7 @@ impl<'a> LostRangesByReplica<'a> {
         replicas_serving_reads(self.cluster, bucket, token)
             .into_iter()
             .any(is_complete)
-            && (self.count_replicas_with_gap(bucket, token) < 2
+            && (self.count_replicas_that_lost_token(bucket, token) < 2
                 || !is_strong_bucket(self.cluster, Some(bucket)))
     }
 

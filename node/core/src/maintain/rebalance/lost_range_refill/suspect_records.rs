@@ -10,18 +10,18 @@ use bytes::Bytes;
 use quorate_gossip::Instant;
 
 use crate::{
-    effect::{internal_message::LocalResultNotice, outbox::ScanPurpose},
+    effect::{internal_message::LocalWorkResult, outbox::ScanPurpose},
     message::range_read::PAGE_BYTES,
-    model::key::next_store_key,
+    model::key::store_key_successor,
     replica::{Job, JobRequester, JobResult, LocalRecord, OpHandle},
     runtime::{
         context::Cx,
         derived_tables::BLOCKED_MAINTENANCE_BACKOFF,
-        operation_table::{Flow, Input, Operation},
+        operation_table::{Input, Operation, StepOutcome},
     },
     storage::{
         Command, RecordKey, ScanBounds, Table,
-        lost_range::{Gap, is_in_lost_range},
+        lost_range::{LostTokenRange, is_in_lost_range},
         scan::StoreRange,
     },
 };
@@ -35,10 +35,10 @@ pub(super) const RECOVERY_POLLS_MAX: u32 = 100;
 pub(super) struct SuspectRecordSweepOp {
     handle: OpHandle,
     /// The ranges that are left. The last one is being scanned.
-    ranges: Vec<Gap>,
+    ranges: Vec<LostTokenRange>,
     /// The number of leading `ranges` in which recovery is abandoned.
     abandoned_ranges: usize,
-    open_gaps: Vec<Gap>,
+    open_gaps: Vec<LostTokenRange>,
     /// The store key at which the current page begins; `None` at the start of a range.
     cursor: Option<Bytes>,
     /// The store key at which the next page begins; `None` at the end of a range.
@@ -54,9 +54,9 @@ pub(super) struct SuspectRecordSweepOp {
 impl SuspectRecordSweepOp {
     pub(super) fn new(
         handle: OpHandle,
-        to_abandon: Vec<Gap>,
-        to_recover: Vec<Gap>,
-        open_gaps: Vec<Gap>,
+        to_abandon: Vec<LostTokenRange>,
+        to_recover: Vec<LostTokenRange>,
+        open_gaps: Vec<LostTokenRange>,
         now: Instant,
     ) -> Self {
         Self {
@@ -74,9 +74,9 @@ impl SuspectRecordSweepOp {
         }
     }
 
-    fn scan(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn scan(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         let Some(range) = self.ranges.last() else {
-            return Flow::Finished;
+            return StepOutcome::Finished;
         };
         let first = RecordKey::token_lower_bound(range.first).store_key();
         let keys =
@@ -89,7 +89,7 @@ impl SuspectRecordSweepOp {
                 ..ScanBounds::new(
                     keys.start,
                     keys.end,
-                    cx.limits.keys_per_job_group(),
+                    cx.limits.keys_per_replica_job_group(),
                     PAGE_BYTES,
                 )
             },
@@ -104,7 +104,7 @@ impl SuspectRecordSweepOp {
 
     fn submit_jobs(&mut self, cx: &mut Cx<'_>, records: &[(Bytes, Bytes)]) {
         for (store_key, value) in records {
-            let Some(key) = RecordKey::parse(store_key) else {
+            let Some(key) = RecordKey::parse_store_key(store_key) else {
                 continue;
             };
             let deletes_unreadable = !is_in_lost_range(&self.open_gaps, key.bucket, key.token);
@@ -120,26 +120,26 @@ impl SuspectRecordSweepOp {
             } else {
                 continue;
             };
-            cx.submit_replica_job_for(JobRequester::BulkItem(self.handle, 0), &key, job);
+            cx.submit_job_for_requester(JobRequester::BulkItem(self.handle, 0), &key, job);
             self.pending += 1;
         }
     }
 }
 
 impl Operation for SuspectRecordSweepOp {
-    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> StepOutcome {
         self.wake_at = cx.now.mono + BLOCKED_MAINTENANCE_BACKOFF;
         match input {
-            Input::Notice(LocalResultNotice::ScanPage { records, more, .. }) => {
+            Input::Notice(LocalWorkResult::ScanPage { records, more, .. }) => {
                 self.has_failed = records.is_err();
                 let records = records.unwrap_or_default();
                 self.next_cursor = records
                     .last()
                     .filter(|_| more)
-                    .map(|(key, _)| next_store_key(key));
+                    .map(|(key, _)| store_key_successor(key));
                 cx.batch_replica_jobs(|cx| self.submit_jobs(cx, &records));
             }
-            Input::Notice(LocalResultNotice::BulkItemDone(_, done)) => {
+            Input::Notice(LocalWorkResult::BulkItemDone(_, done)) => {
                 self.has_failed |= matches!(done, JobResult::Rejected(_));
             }
             Input::Timeout if self.pending == 0 => return self.scan(cx),
@@ -167,7 +167,7 @@ impl Operation for SuspectRecordSweepOp {
         self.scan(cx)
     }
 
-    fn wait_for_next_timeout(&self) -> Flow {
-        Flow::WaitUntil(self.wake_at)
+    fn wait_for_next_timeout(&self) -> StepOutcome {
+        StepOutcome::WaitUntil(self.wake_at)
     }
 }

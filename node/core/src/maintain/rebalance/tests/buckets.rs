@@ -133,5 +133,5 @@ fn bucket_change_is_confirmed_once_config_is_durable() {
     assert!(!fixture.sent.contains(&confirmed));
     fixture.release_disk_completions();
     assert!(fixture.sent.contains(&confirmed));
-    assert_eq!(fixture.node.view().buckets(), catalogue.list());
+    assert_eq!(fixture.node.state_view().buckets(), catalogue.list());
 }

@@ -10,7 +10,7 @@ use crate::{
     node::fixture::Fixture,
     storage::{
         Table, Write,
-        cluster_state::{META_CONFIG_KEY, META_SCRUB_KEY, META_VERSION_KEY},
+        cluster_state::{META_CONFIG_KEY, META_DATA_DIR_VERSION_KEY, META_SCRUB_KEY},
     },
 };
 
@@ -20,7 +20,7 @@ fn new_cluster_starts_at_newest_version() {
     assert_eq!(fixture.config().version, ClusterVersion::NEWEST);
     assert!(
         fixture
-            .read_from_disk(Table::Meta, META_VERSION_KEY)
+            .read_from_disk(Table::Meta, META_DATA_DIR_VERSION_KEY)
             .is_some()
     );
 }
@@ -47,7 +47,7 @@ fn node_stops_serving_on_unreadable_config() {
             fixture.events.last(),
             Some(Event::UnreadableConfig { .. })
         ));
-        assert!(!fixture.node.view().is_ready());
+        assert!(!fixture.node.state_view().is_ready());
         let get = fixture.get("key", 1);
         assert_eq!(fixture.reply_for(get), None);
         fixture.restart();
@@ -72,7 +72,7 @@ fn corrupt_scrub_checkpoint_is_reported() {
 
 #[test]
 fn lone_initial_member_reports_no_unfinished_upgrade() {
-    let mut fixture = Fixture::with_directory_verdict(3, None);
+    let mut fixture = Fixture::with_data_dir_announce_verdict(3, None);
     let request = fixture.request(Request::Status);
     fixture.advance_ms(5_000);
     let Some(Response::Status(status)) = fixture.reply_for(request) else {
@@ -83,7 +83,7 @@ fn lone_initial_member_reports_no_unfinished_upgrade() {
 
 #[test]
 fn config_of_unfinalized_upgrade_stops_only_bootstrapping_node() {
-    let mut initial_member = Fixture::with_directory_verdict(3, None);
+    let mut initial_member = Fixture::with_data_dir_announce_verdict(3, None);
     let mut old = initial_member
         .config()
         .with_data_dir_ids(&[], String::new());

@@ -137,7 +137,7 @@ fn later_sources_skip_already_transferred_records() {
 #[test]
 fn transfer_omits_records_receiver_already_has() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     let put = fixture.put(&key, |write| write.w = Some(1));
     fixture.expect_written(put);
     let record_key = fixture.record_key(&key);
@@ -152,7 +152,8 @@ fn transfer_omits_records_receiver_already_has() {
             only_bucket: None,
             bytes_max: usize::MAX,
         };
-        let page = fixture.read_own_page(&ReadRange::new(kind, StoreRange::default(), 10));
+        let page =
+            fixture.serve_range_read_locally(&ReadRange::new(kind, StoreRange::default(), 10));
         assert_eq!(page.unwrap().transferred_records().len(), expected);
     }
 }
@@ -160,7 +161,7 @@ fn transfer_omits_records_receiver_already_has() {
 #[test]
 fn transfer_sends_no_unowned_records_to_remote_site() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     fixture.put(&key, |write| write.w = Some(1));
     let config = fixture.config();
     let members = (1..=3).map(member).chain(member(4).with_site("us"));
@@ -244,7 +245,7 @@ fn write_overtaken_by_ring_change_is_not_acknowledged() {
 fn newer_epoch_message_waits_for_config() {
     let mut fixture = Fixture::new(3);
     let config = ring_change_config(&fixture.config(), &[1, 2, 3, 4]);
-    let key = fixture.key_by_ownership(true);
+    let key = fixture.find_owned_or_unowned_key(true);
     replicate(&mut fixture, &key, config.epoch);
     assert_eq!(acknowledged(&mut fixture), None);
     assert_eq!(
@@ -412,7 +413,7 @@ fn connection_error_is_reported_only_while_peer_is_unreachable() {
         quorate_wire::ConnectCause::Other,
         "refused".to_owned(),
     )];
-    assert_eq!(fixture.node.view().status().unreachable, []);
+    assert_eq!(fixture.node.state_view().status().unreachable, []);
     fixture.stop_peer(node_id(2));
-    assert_eq!(fixture.node.view().status().unreachable.len(), 1);
+    assert_eq!(fixture.node.state_view().status().unreachable.len(), 1);
 }

@@ -127,7 +127,7 @@ pub(super) fn pages() -> Vec<Message> {
             gc_epochs: Vec::new(),
             time_share: 1,
             missing: MissingRanges {
-                gaps: vec![Gap::new(2, 3)],
+                gaps: vec![LostTokenRange::new(2, 3)],
                 is_incomplete: true,
             },
         }),

@@ -22,7 +22,8 @@ use super::{
         edit::{EditKind, EditOptions},
     },
     interface::{
-        PreReadRule, WriteCoordinationRules, invalid_for_bucket_error, parse_increment_amount,
+        ReadBeforeWriteRule, WriteCoordinationRules, invalid_for_bucket_error,
+        parse_increment_amount,
     },
 };
 use crate::model::{
@@ -43,10 +44,10 @@ pub const CLOCK_SKEW_MAX_MS: u64 = 60_000;
 
 /// Identical restores share an operation id only within a period of this length. Otherwise a later restore of
 /// a key that was deleted again could be dropped by a replica whose tombstone still lists the id.
-const OP_ID_PERIOD_MS: u64 = 300_000;
+const RESTORE_OP_ID_WINDOW_MS: u64 = 300_000;
 
 pub(super) const RESTORE_RULES: WriteCoordinationRules = WriteCoordinationRules {
-    pre_read: PreReadRule::Always,
+    pre_read: ReadBeforeWriteRule::Always,
     uses_first_attempt_time: true,
     ..WriteCoordinationRules::PUT
 };
@@ -109,7 +110,7 @@ impl RestorePayload {
     ) -> OpId {
         let parts = (
             expires_at_ms,
-            issued_ms / OP_ID_PERIOD_MS,
+            issued_ms / RESTORE_OP_ID_WINDOW_MS,
             &self.siblings,
             &self.conflicts,
         );
@@ -159,11 +160,11 @@ impl RestorePayload {
         }
         let Some(local) = local else { return Ok(()) };
         let seen = &write.context.vector;
-        let is_changed = if seen.is_empty() || local.rules().has_derived_version_vector() {
+        let is_changed = if seen.is_empty() || local.mode_behavior().has_derived_version_vector() {
             !seen.dominates(&local.vector)
         } else {
             local
-                .rules()
+                .mode_behavior()
                 .any_live_dot_matches(local, &|dot| !seen.covers(dot))
         };
         let is_superseded = |n| {

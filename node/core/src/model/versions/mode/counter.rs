@@ -31,11 +31,11 @@ pub use self::{
 };
 use super::interface::{
     BucketRules, RecordCompactionKind, RecordModeBehavior, ReplicationProtocol, RetryHandling,
-    TtlStart, WriteCoordinationRules, WriteEffect, invalid_for_bucket_error,
+    TtlStartPoint, WriteCoordinationRules, WriteEffect, invalid_for_bucket_error,
     parse_increment_amount, unsupported_update_error,
 };
 use crate::model::versions::{
-    causal_context::{Context, short_hash},
+    causal_context::{Context, nonzero_hash32},
     dot::{Actor, Dot, OpId},
     last_op_per_writer::TimestampedOp,
     version_set::{Delta, ModeState, RecentOps, Sibling, VersionSet},
@@ -43,9 +43,9 @@ use crate::model::versions::{
 };
 
 pub(super) const BUCKET_RULES: BucketRules = BucketRules {
-    protocol: ReplicationProtocol::Eventual(effect_of_request),
+    protocol: ReplicationProtocol::Eventual(write_effect_for_request),
     retries: RetryHandling::Subtracted,
-    ttl_start: TtlStart::CounterWindow,
+    ttl_start: TtlStartPoint::CounterWindow,
     uses_timestamps: false,
     has_version_numbers: false,
     supports_renewals: false,
@@ -65,7 +65,7 @@ pub(super) const INCREMENT_RULES: WriteCoordinationRules = WriteCoordinationRule
     clippy::wildcard_enum_match_arm,
     reason = "all other updates are rejected"
 )]
-fn effect_of_request(
+fn write_effect_for_request(
     bucket: &BucketInfo,
     request: &WriteRequest,
 ) -> Result<WriteEffect, ErrorBody> {
@@ -133,7 +133,7 @@ impl RecordModeBehavior for Counter {
     }
 
     fn find_applied_op(&self, _: &VersionSet, op: OpId) -> Option<u32> {
-        self.increment_amount(op.hash()).map(|_| 0)
+        self.remembered_amount_of_op(op.hash()).map(|_| 0)
     }
 
     fn may_have_evicted_op(&self, _: &VersionSet, dated: TimestampedOp) -> bool {
@@ -150,7 +150,7 @@ impl RecordModeBehavior for Counter {
 
     /// Hashes the value instead of the dot, because compaction changes the dot but not the value.
     fn value_hash(&self, _: Dot, sibling: &Sibling) -> u32 {
-        short_hash(sibling.value.as_deref().unwrap_or_default(), 0)
+        nonzero_hash32(sibling.value.as_deref().unwrap_or_default(), 0)
     }
 
     fn numeric_value(&self) -> Option<i64> {
@@ -158,7 +158,7 @@ impl RecordModeBehavior for Counter {
     }
 
     fn expires_at_ms(&self, _: &VersionSet) -> Option<u64> {
-        self.live_sums_by_window().into_keys().next()?.at_ms()
+        self.live_sums_by_ttl_window().into_keys().next()?.at_ms()
     }
 
     fn expiry_of_increment(&self, dot: Dot) -> Option<TtlWindowEnd> {
@@ -173,7 +173,7 @@ impl RecordModeBehavior for Counter {
             .counter()
             .is_some_and(|old| old.duplicates == self.duplicates)
         {
-            base = delta_base(&std::mem::take(&mut counter.duplicates));
+            base = delta_base_from_duplicates(&std::mem::take(&mut counter.duplicates));
         }
         let partial = VersionSet::from_counter(counter);
         Delta { base, partial }
@@ -203,7 +203,7 @@ impl RecordModeBehavior for Counter {
 
 /// Returns the base of a delta that omits these entries. A counter's version vector does not determine its
 /// entries, so the base holds their hash instead.
-fn delta_base(omitted: &DuplicateIncrements) -> VersionVector {
+fn delta_base_from_duplicates(omitted: &DuplicateIncrements) -> VersionVector {
     let actor = Actor {
         uuid: NodeUuid::ANY,
         epoch: 0,
@@ -233,7 +233,7 @@ impl VersionSet {
             let n = shard.current.n;
             state.vector.insert(Dot { actor, n });
         }
-        let last_end = counter.live_sums_by_window().into_keys().next_back();
+        let last_end = counter.live_sums_by_ttl_window().into_keys().next_back();
         let version = Sibling {
             value: counter.value().map(|value| value.to_string().into()),
             op: OpId {
@@ -290,10 +290,14 @@ impl VersionSet {
     }
 
     /// Fills in the retry entries that this delta omits. False unless `local` has exactly those entries.
-    pub(super) fn fill_omitted_duplicates(&mut self, base: &VersionVector, local: &Self) -> bool {
+    pub(super) fn fill_delta_duplicate_increments(
+        &mut self,
+        base: &VersionVector,
+        local: &Self,
+    ) -> bool {
         let Some(local) = local
             .counter()
-            .filter(|local| delta_base(&local.duplicates) == *base)
+            .filter(|local| delta_base_from_duplicates(&local.duplicates) == *base)
         else {
             return false;
         };

@@ -35,8 +35,8 @@ use self::{
 pub use self::{field_hashes::FieldHashes, state::Document};
 use super::conflict_list::ConflictList;
 use super::interface::{
-    BucketRules, PreReadRule, RecordModeBehavior, ReplicationProtocol, RetryHandling, TtlStart,
-    WriteCoordinationRules, WriteEffect, unsupported_update_error,
+    BucketRules, ReadBeforeWriteRule, RecordModeBehavior, ReplicationProtocol, RetryHandling,
+    TtlStartPoint, WriteCoordinationRules, WriteEffect, unsupported_update_error,
 };
 use crate::model::{
     json::{self, FIELDS_MAX, Json, Object},
@@ -48,9 +48,9 @@ use crate::model::{
 };
 
 pub(super) const BUCKET_RULES: BucketRules = BucketRules {
-    protocol: ReplicationProtocol::Eventual(effect_of_request),
+    protocol: ReplicationProtocol::Eventual(write_effect_for_request),
     retries: RetryHandling::Merged,
-    ttl_start: TtlStart::FirstAttempt,
+    ttl_start: TtlStartPoint::FirstAttempt,
     uses_timestamps: false,
     has_version_numbers: false,
     supports_renewals: true,
@@ -62,9 +62,9 @@ pub(super) const fn write_rules(edit: EditOptions) -> WriteCoordinationRules {
     let is_renewal = matches!(edit.kind, EditKind::Renew);
     WriteCoordinationRules {
         pre_read: if is_renewal {
-            PreReadRule::Always
+            ReadBeforeWriteRule::Always
         } else {
-            PreReadRule::LikeGet {
+            ReadBeforeWriteRule::LikeGet {
                 is_removal: edit.removes_without_context,
             }
         },
@@ -78,7 +78,7 @@ pub(super) const fn write_rules(edit: EditOptions) -> WriteCoordinationRules {
     }
 }
 
-fn effect_of_request(
+fn write_effect_for_request(
     bucket: &BucketInfo,
     request: &WriteRequest,
 ) -> Result<WriteEffect, ErrorBody> {
@@ -225,7 +225,7 @@ impl Document {
         };
         let version = Sibling {
             value,
-            content_type: Some(json::content_type()),
+            content_type: Some(json::json_content_type()),
             op: OpId {
                 principal: 0,
                 id: 0,

@@ -27,7 +27,7 @@ use crate::model::versions::{
 pub(crate) struct BucketRules {
     pub(crate) protocol: ReplicationProtocol,
     pub(crate) retries: RetryHandling,
-    pub(crate) ttl_start: TtlStart,
+    pub(crate) ttl_start: TtlStartPoint,
     /// True if each write gets a timestamp from the hybrid clock.
     pub(crate) uses_timestamps: bool,
     /// True if keys have version numbers. These never repeat, not even in a later bucket of the same name.
@@ -79,7 +79,7 @@ pub(crate) enum RetryHandling {
 
 /// The moment from which a write's TTL is counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum TtlStart {
+pub(crate) enum TtlStartPoint {
     /// When the write was first sent, so that a retry does not extend it.
     FirstAttempt,
     /// When the write is proposed in Paxos, so that a lease lasts its full TTL.
@@ -115,7 +115,7 @@ pub(crate) enum WriteEffect {
 #[derive(Clone, Copy, Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(crate) struct WriteCoordinationRules {
-    pub(crate) pre_read: PreReadRule,
+    pub(crate) pre_read: ReadBeforeWriteRule,
     /// True if a node that does not know the cluster's time must reject the write.
     pub(crate) needs_cluster_time: bool,
     /// True if the write replaces what its context covers. Otherwise a context is a condition.
@@ -134,7 +134,7 @@ pub(crate) struct WriteCoordinationRules {
 impl WriteCoordinationRules {
     /// The rules of an ordinary put or delete.
     pub(super) const PUT: Self = Self {
-        pre_read: PreReadRule::No,
+        pre_read: ReadBeforeWriteRule::No,
         needs_cluster_time: false,
         replaces_context: true,
         uses_first_attempt_time: false,
@@ -146,7 +146,7 @@ impl WriteCoordinationRules {
 
 /// Whether an unconditional first attempt of a write must be preceded by a quorum read.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum PreReadRule {
+pub(crate) enum ReadBeforeWriteRule {
     No,
     /// Read first only if the write quorum is a strict majority, so that the read sees all such writes.
     IfStrictMajority,
@@ -227,12 +227,12 @@ pub(crate) trait RecordModeBehavior {
 
     fn context(&self, set: &VersionSet) -> Context {
         let seen = set.siblings().map(|(_, sibling)| sibling.op);
-        Context::new(set.vector.clone(), seen.collect()).with_timestamp(set.timestamp())
+        Context::new(set.vector.clone(), seen.collect()).with_timestamp(set.ordering_timestamp())
     }
 
     /// Hashes a visible value. Long polls compare these hashes to detect a change.
     fn value_hash(&self, dot: Dot, sibling: &Sibling) -> u32 {
-        causal_context::short_hash(
+        causal_context::nonzero_hash32(
             &dot.actor.uuid.get().to_le_bytes(),
             dot.actor.epoch.rotate_left(32) ^ dot.n ^ sibling.renewed_at_ms.rotate_left(16),
         )

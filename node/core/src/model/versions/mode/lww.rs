@@ -10,8 +10,9 @@ use std::{cmp::Ordering, mem};
 use quorate_wire::{BucketInfo, ErrorBody, UpdateKind, WriteRequest};
 
 use super::interface::{
-    BucketRules, PreReadRule, RecordModeBehavior, ReplicationProtocol, RetryHandling, TtlStart,
-    WriteCoordinationRules, WriteEffect, invalid_for_bucket_error, unsupported_update_error,
+    BucketRules, ReadBeforeWriteRule, RecordModeBehavior, ReplicationProtocol, RetryHandling,
+    TtlStartPoint, WriteCoordinationRules, WriteEffect, invalid_for_bucket_error,
+    unsupported_update_error,
 };
 use crate::model::versions::{
     dot::Dot,
@@ -24,9 +25,9 @@ use crate::model::versions::{
 };
 
 pub(super) const BUCKET_RULES: BucketRules = BucketRules {
-    protocol: ReplicationProtocol::Eventual(effect_of_request),
+    protocol: ReplicationProtocol::Eventual(write_effect_for_request),
     retries: RetryHandling::Merged,
-    ttl_start: TtlStart::FirstAttempt,
+    ttl_start: TtlStartPoint::FirstAttempt,
     uses_timestamps: true,
     has_version_numbers: false,
     supports_renewals: false,
@@ -36,7 +37,7 @@ pub(super) const BUCKET_RULES: BucketRules = BucketRules {
 
 /// Reading a majority first lets a write take a timestamp above all earlier writes, despite clock skew.
 pub(super) const OVERWRITE_RULES: WriteCoordinationRules = WriteCoordinationRules {
-    pre_read: PreReadRule::IfStrictMajority,
+    pre_read: ReadBeforeWriteRule::IfStrictMajority,
     ..WriteCoordinationRules::PUT
 };
 
@@ -49,7 +50,7 @@ impl RecordModeBehavior for Lww {}
     clippy::wildcard_enum_match_arm,
     reason = "all other updates are rejected"
 )]
-fn effect_of_request(
+fn write_effect_for_request(
     bucket: &BucketInfo,
     request: &WriteRequest,
 ) -> Result<WriteEffect, ErrorBody> {
@@ -93,7 +94,7 @@ impl ClientPutOrDelete {
         let before = if self.retry.must_keep_timestamp() {
             self.context.timestamp
         } else {
-            local.timestamp().max(self.context.timestamp)
+            local.ordering_timestamp().max(self.context.timestamp)
         };
         let least = before.map(HlcTimestamp::next);
         least.max(Some(own))
@@ -109,7 +110,7 @@ impl VersionSet {
     /// Returns the rank of the only version, or `None` if there is no version.
     fn current_lww_rank(&self) -> Option<(HlcTimestamp, Dot)> {
         let (dot, _) = self.siblings.first()?;
-        Some(lww_rank_of_version(self.timestamp()?, *dot))
+        Some(lww_rank_of_version(self.ordering_timestamp()?, *dot))
     }
 
     /// Adds a version under a new dot, and keeps the version with the greatest rank. The new version loses
@@ -131,13 +132,14 @@ impl VersionSet {
             self.recent_ops
                 .insert(superseded_op_entry(loser, issued_ms));
         }
-        self.unmark_winner_as_superseded();
-        self.recent_ops.evict_oldest(self.last_write_ms());
+        self.remove_winner_from_superseded();
+        self.recent_ops
+            .flush_tail_and_evict_if_due(self.last_write_ms());
     }
 
     pub(super) fn merge_lww(&mut self, other: &Self) -> Result<bool, DotCollision> {
         let mut changed = self.merge_vectors_and_op_ids(other, Self::keep_latest)?;
-        changed |= self.unmark_winner_as_superseded();
+        changed |= self.remove_winner_from_superseded();
         changed |= self.merge_dedup_horizon(other);
         Ok(changed)
     }
@@ -173,7 +175,7 @@ impl VersionSet {
 
     /// Removes the live version's operation from the list of superseded operations; true if it was listed. It
     /// is listed if a retried write created two versions, and the second one is the last write.
-    fn unmark_winner_as_superseded(&mut self) -> bool {
+    fn remove_winner_from_superseded(&mut self) -> bool {
         let live = self.siblings.first().map(|(_, live)| live.op.hash());
         live.is_some_and(|op| self.recent_ops.remove(op))
     }

@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 
 use bytes::Bytes;
 
-use super::siblings::{apply_checked_write, check_sibling_limits};
+use super::siblings::{apply_validated_write, check_sibling_limits};
 use crate::model::versions::{
     dot::{Dot, OpId},
     dot_allocation::{ClientPutOrDelete, ClientWriteOutcome, DotAllocator},
@@ -32,7 +32,7 @@ pub(crate) fn add(
         check_sibling_limits(local, &write, checks, 0)
     })?;
     let pruned = local.and_then(|local| local.without_old_adds(&write));
-    Ok(apply_checked_write(
+    Ok(apply_validated_write(
         pruned.as_ref().or(local),
         allocator,
         write,
@@ -42,12 +42,12 @@ pub(crate) fn add(
 
 impl Sibling {
     /// True for the empty value without a type, which says that an item is a member of its set.
-    pub(crate) fn is_set_member(&self) -> bool {
+    pub(crate) fn is_set_membership_marker(&self) -> bool {
         self.value.as_ref().is_some_and(Bytes::is_empty) && self.content_type.is_none()
     }
 
     /// Orders adds by their first attempts, so that all coordinators agree on the oldest.
-    fn add_time_sort_key(&self) -> (u64, OpId) {
+    fn sort_key_by_time_added(&self) -> (u64, OpId) {
         (self.op.first_sent_ms(self.written_at_ms), self.op)
     }
 }
@@ -56,11 +56,14 @@ impl VersionSet {
     /// Returns the values visible at `now_ms`. Of a set member's adds, only the last to expire is included.
     pub fn visible_values(&self, now_ms: u64) -> impl Iterator<Item = (Dot, &Sibling)> + Clone {
         let live = self.live_values(now_ms);
-        let members = live.clone().filter(|(_, sibling)| sibling.is_set_member());
-        let last = members
-            .max_by_key(|(_, sibling)| (sibling.expiry_or_max_ms(), sibling.add_time_sort_key()));
+        let members = live
+            .clone()
+            .filter(|(_, sibling)| sibling.is_set_membership_marker());
+        let last = members.max_by_key(|(_, sibling)| {
+            (sibling.expiry_or_max_ms(), sibling.sort_key_by_time_added())
+        });
         let last = last.map(|(dot, _)| dot);
-        live.filter(move |(dot, sibling)| !sibling.is_set_member() || Some(*dot) == last)
+        live.filter(move |(dot, sibling)| !sibling.is_set_membership_marker() || Some(*dot) == last)
     }
 
     /// Returns the versions to list in the response to the write `op`: its `new` version, tombstones and live
@@ -74,10 +77,10 @@ impl VersionSet {
         let own = self.siblings().filter(|(_, sibling)| sibling.op == op);
         let member = own
             .chain(self.visible_values(now_ms))
-            .find(|(_, sibling)| sibling.is_set_member());
+            .find(|(_, sibling)| sibling.is_set_membership_marker());
         let member = member.map(|(dot, _)| dot);
         self.siblings().filter(move |(dot, sibling)| {
-            if sibling.is_set_member() {
+            if sibling.is_set_membership_marker() {
                 return Some(*dot) == member;
             }
             Some(*dot) == new || sibling.value.is_none() || sibling.is_live_value(now_ms)
@@ -91,14 +94,14 @@ impl VersionSet {
         let mut adds: Vec<_> = self
             .siblings
             .iter()
-            .filter(|(_, existing)| existing.is_set_member())
+            .filter(|(_, existing)| existing.is_set_membership_marker())
             .collect();
-        adds.sort_by_key(|(_, existing)| Reverse(existing.add_time_sort_key()));
+        adds.sort_by_key(|(_, existing)| Reverse(existing.sort_key_by_time_added()));
         let mut replaced = adds.split_off(adds.len().min(ADDS_PER_MEMBER_MAX - 1));
         // The latest add sets the member's TTL.
         replaced.extend(adds.into_iter().filter(|(_, existing)| {
-            let is_earlier =
-                existing.add_time_sort_key() < (add.op.first_sent_ms(add.written_at_ms), add.op);
+            let is_earlier = existing.sort_key_by_time_added()
+                < (add.op.first_sent_ms(add.written_at_ms), add.op);
             is_earlier
                 && add
                     .expires_at_ms

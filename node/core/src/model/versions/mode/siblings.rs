@@ -20,8 +20,8 @@ use bytes::Bytes;
 use quorate_wire::{BucketInfo, ErrorBody, UpdateKind, WriteBasis, WriteRequest};
 
 use super::interface::{
-    BucketRules, RecordModeBehavior, ReplicationProtocol, RetryHandling, TtlStart, WriteEffect,
-    unsupported_update_error,
+    BucketRules, RecordModeBehavior, ReplicationProtocol, RetryHandling, TtlStartPoint,
+    WriteEffect, unsupported_update_error,
 };
 use crate::model::versions::{
     causal_context::Context,
@@ -88,11 +88,11 @@ impl VersionSet {
     fn has_superseded_version(&self, dot: Dot, op: OpId) -> bool {
         self.vector.covers(dot)
             || self.recent_ops.contains(op.hash())
-            || self.has_superseded_retry(op)
+            || self.is_retried_op_superseded(op)
     }
 
     /// True if `op` was applied as a retry, and none of its versions is left.
-    fn has_superseded_retry(&self, op: OpId) -> bool {
+    fn is_retried_op_superseded(&self, op: OpId) -> bool {
         self.recent_ops.retried.find(op.hash()).is_some()
             && self.siblings().all(|(_, live)| live.op != op)
     }
@@ -140,7 +140,7 @@ impl VersionSet {
                 .siblings()
                 .any(|(_, live)| !seen_ops.contains(&live.op));
         if is_new {
-            self.discard_seen_versions(context, issued_ms, now_ms);
+            self.discard_versions_in_context(context, issued_ms, now_ms);
         }
         is_new
     }
@@ -150,7 +150,7 @@ impl VersionSet {
     /// The most recently expired values stay, as many as `limits` allows. If this node's wall clock is
     /// ahead, they may not really have expired.
     #[must_use]
-    pub(crate) fn without_dead_versions(
+    pub(crate) fn without_tombstones_and_expired(
         &self,
         now_ms: u64,
         limits: ExpiredValueLimits,
@@ -228,9 +228,9 @@ fn is_retry_duplicate(one: &Sibling, other: &Sibling) -> bool {
 }
 
 pub(super) const BUCKET_RULES: BucketRules = BucketRules {
-    protocol: ReplicationProtocol::Eventual(effect_of_request),
+    protocol: ReplicationProtocol::Eventual(write_effect_for_request),
     retries: RetryHandling::Merged,
-    ttl_start: TtlStart::FirstAttempt,
+    ttl_start: TtlStartPoint::FirstAttempt,
     uses_timestamps: false,
     has_version_numbers: false,
     supports_renewals: true,
@@ -254,7 +254,7 @@ pub(crate) struct ExpiredValueLimits {
     clippy::wildcard_enum_match_arm,
     reason = "all other updates are rejected"
 )]
-fn effect_of_request(
+fn write_effect_for_request(
     bucket: &BucketInfo,
     request: &WriteRequest,
 ) -> Result<WriteEffect, ErrorBody> {
@@ -282,11 +282,11 @@ pub(crate) fn put(
     checks.check_with_growth_limit(local, &write, |local| {
         check_sibling_limits(local, &write, checks, members_max)
     })?;
-    Ok(apply_checked_write(local, allocator, write, checks))
+    Ok(apply_validated_write(local, allocator, write, checks))
 }
 
 /// Adds the version of a write that has passed its checks, and drops the dead versions.
-pub(super) fn apply_checked_write(
+pub(super) fn apply_validated_write(
     local: Option<&VersionSet>,
     allocator: &mut DotAllocator,
     write: ClientPutOrDelete,
@@ -296,7 +296,7 @@ pub(super) fn apply_checked_write(
         count: checks.siblings_max,
         bytes: checks.siblings_bytes_max,
     };
-    let pruned = local.and_then(|local| local.without_dead_versions(write.now_ms, limits));
+    let pruned = local.and_then(|local| local.without_tombstones_and_expired(write.now_ms, limits));
     apply_client_write(pruned.as_ref().or(local), allocator, write)
 }
 
@@ -319,7 +319,10 @@ pub(super) fn check_sibling_limits(
     let mut replaced_bytes = 0;
     let mut members_counted = 0..members_max;
     for (dot, sibling) in local.live_values(write.now_ms) {
-        if sibling.is_set_member() && !vector.covers(dot) && members_counted.next().is_none() {
+        if sibling.is_set_membership_marker()
+            && !vector.covers(dot)
+            && members_counted.next().is_none()
+        {
             continue;
         }
         let size = sibling.value.as_ref().map_or(0, Bytes::len);

@@ -21,7 +21,7 @@ pub use self::state::{
     StrongState,
 };
 use super::interface::{
-    BucketRules, RecordModeBehavior, ReplicationProtocol, RetryHandling, TtlStart,
+    BucketRules, RecordModeBehavior, ReplicationProtocol, RetryHandling, TtlStartPoint,
     invalid_argument_error, invalid_for_bucket_error, parse_increment_amount,
 };
 use crate::model::{
@@ -38,7 +38,7 @@ use crate::model::{
 pub(super) const BUCKET_RULES: BucketRules = BucketRules {
     protocol: ReplicationProtocol::Consensus,
     retries: RetryHandling::NeverApplied,
-    ttl_start: TtlStart::Proposal,
+    ttl_start: TtlStartPoint::Proposal,
     uses_timestamps: false,
     has_version_numbers: true,
     supports_renewals: true,
@@ -47,7 +47,7 @@ pub(super) const BUCKET_RULES: BucketRules = BucketRules {
 };
 
 /// Translates a write request into an update of a strong key. Fails if its operand is invalid.
-pub(crate) fn update_of_request(
+pub(crate) fn update_from_request(
     bucket: &BucketInfo,
     request: &WriteRequest,
 ) -> Result<apply::Update, ErrorBody> {
@@ -75,7 +75,7 @@ pub(crate) fn update_of_request(
 }
 
 /// True if the new value inherits the expiry of the old one.
-pub(crate) const fn keeps_expiry(request: &WriteRequest) -> bool {
+pub(crate) const fn inherits_old_expiry(request: &WriteRequest) -> bool {
     match request.update {
         UpdateKind::Set | UpdateKind::Add | UpdateKind::Renew => false,
         UpdateKind::Patch => request.ttl_ms.is_none() && request.expires_at_ms.is_none(),
@@ -87,7 +87,7 @@ pub(crate) const fn keeps_expiry(request: &WriteRequest) -> bool {
 
 /// Returns a strong write's condition, which the request may state as a flag, a causal context, or an
 /// expected version number.
-pub(crate) fn condition_of_request(
+pub(crate) fn condition_from_request(
     request: &WriteRequest,
     context: &Context,
 ) -> Result<apply::Condition, ErrorBody> {
@@ -130,7 +130,7 @@ impl RecordModeBehavior for StrongState {
         let mode = ModeState::Strong {
             round: ballot.round.sequence,
             state: Box::new(Self {
-                ops: self.ops_of_ballot(ballot).to_vec(),
+                ops: self.ops_added_by_ballot(ballot).to_vec(),
                 writer_table: Arc::default(),
                 ..*self
             }),
@@ -161,7 +161,7 @@ impl StrongState {
         };
         let proposed = mem::replace(&mut self.ops, before.ops.clone());
         self.writer_table = Arc::clone(&before.writer_table);
-        self.remember_ops(&proposed);
+        self.append_recent_ops(&proposed);
         true
     }
 }
@@ -236,7 +236,7 @@ impl VersionSet {
 
     /// Returns the value of a strong key, or `None` if it is absent, deleted or expired at `now_ms`.
     #[must_use]
-    pub fn value(&self, now_ms: u64) -> Option<&Bytes> {
+    pub fn live_strong_value(&self, now_ms: u64) -> Option<&Bytes> {
         let (_, sibling) = self.live_values(now_ms).next()?;
         sibling.value.as_ref()
     }

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::fixtures;
-use crate::model::versions::{ACTOR_EPOCHS_PER_LEASE, DotAllocator};
+use crate::model::versions::{ACTOR_EPOCHS_PER_RESERVATION, DotAllocator};
 
 #[derive(Clone, Copy, Debug)]
 enum LeaseStep {
@@ -28,7 +28,7 @@ proptest! {
     fn version_vector_actor_ids_are_unique_and_reserved_on_disk_before_use(
         steps in prop::collection::vec(step(), 1..40),
     ) {
-        let mut durable = 1 + ACTOR_EPOCHS_PER_LEASE;
+        let mut durable = 1 + ACTOR_EPOCHS_PER_RESERVATION;
         let mut dot_allocator = DotAllocator::new(fixtures::uuid(1), 1, durable);
         let mut requested = None;
         let mut last = 0;
@@ -56,9 +56,9 @@ proptest! {
                 LeaseStep::Crash(written) => {
                     let requested = requested.take().filter(|_| written);
                     let start = requested.unwrap_or(durable);
-                    durable = start + ACTOR_EPOCHS_PER_LEASE;
+                    durable = start + ACTOR_EPOCHS_PER_RESERVATION;
                     dot_allocator = DotAllocator::new(fixtures::uuid(1), start, durable);
-                    prop_assert!(last < dot_allocator.first_epoch_of_process());
+                    prop_assert!(last < dot_allocator.first_actor_epoch_of_process());
                 }
             }
         }
@@ -68,13 +68,13 @@ proptest! {
 #[test]
 fn more_actor_ids_are_reserved_when_80_percent_are_used() {
     let mut dot_allocator = fixtures::dot_allocator(1);
-    for _ in 0..ACTOR_EPOCHS_PER_LEASE / 5 * 4 - 1 {
+    for _ in 0..ACTOR_EPOCHS_PER_RESERVATION / 5 * 4 - 1 {
         dot_allocator.allocate_actor_epoch().unwrap();
     }
     assert_eq!(dot_allocator.next_reserved_epochs_end(), None);
     dot_allocator.allocate_actor_epoch().unwrap();
     assert_eq!(
         dot_allocator.next_reserved_epochs_end(),
-        Some(1 + 2 * ACTOR_EPOCHS_PER_LEASE)
+        Some(1 + 2 * ACTOR_EPOCHS_PER_RESERVATION)
     );
 }

@@ -15,6 +15,6 @@ fn version_vector_decoding_rejects_repeated_uuid() {
 
 #[test]
 fn varint_decoding_rejects_overflow() {
-    let read = |last| Reader::new(&[&[0xff; 9][..], &[last]].concat()).varint();
+    let read = |last| Reader::new(&[&[0xff; 9][..], &[last]].concat()).read_varint();
     assert_eq!([1, 2].map(read), [Ok(u64::MAX), Err(Malformed)]);
 }

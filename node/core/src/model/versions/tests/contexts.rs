@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::fixtures;
 use crate::{
-    model::versions::{Context, ContextMacKey, InvalidContextError, OpId, SEEN_OPS_MAX},
+    model::versions::{CONTEXT_OP_IDS_MAX, Context, ContextMacKey, InvalidContextError, OpId},
     storage::{BucketId, RecordKey},
 };
 use bytes::Bytes;
@@ -46,7 +46,7 @@ fn context_matches_golden_bytes() {
 fn context_caps_op_ids() {
     let seen = (0..1_000).map(fixtures::op).collect();
     let context = Context::new(crate::model::versions::VersionVector::new(), seen);
-    assert_eq!(context.seen_ops.len(), SEEN_OPS_MAX);
+    assert_eq!(context.seen_ops.len(), CONTEXT_OP_IDS_MAX);
 }
 
 #[test]

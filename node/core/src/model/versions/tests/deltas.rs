@@ -7,7 +7,7 @@ use crate::model::versions::{
     Delta, HlcTimestamp, RetryStatus, VersionSet, merge_remote_state,
     strong::{
         Ballot, Round,
-        apply::{Condition, RetryDedupEvidence, StrongCommand, Update, VersionNumberFloor, apply},
+        apply::{Condition, NotARetryEvidence, StrongCommand, Update, VersionNumberFloor, apply},
     },
 };
 
@@ -82,7 +82,7 @@ fn increment(id: u128) -> StrongCommand {
         expires_at_ms: None,
         value_bytes_max: 100,
         may_run_elsewhere: false,
-        dedup_proof: RetryDedupEvidence::StateUnchanged,
+        dedup_proof: NotARetryEvidence::StateUnchanged,
         sent_ms: 0,
         keeps_expiry: false,
         content_type: None,

@@ -22,7 +22,7 @@ pub(super) fn assert_matches_full_merge(a: &VersionSet, b: &VersionSet) {
         values.any(|(dot, _)| !a.version_vector().covers(dot))
     };
     match a
-        .merged_with_digest(&b.without_values())
+        .merged_with_valueless_state(&b.without_values())
         .expect("no dot is reused")
     {
         Some(merged) => assert_eq!(merged, merge_of(a, b)),
@@ -63,7 +63,7 @@ fn digest_merge_of_expired_value_needs_no_full_read() {
     let mut expired = whole.clone();
     expired.expire(fixtures::NOW_MS);
     for (one, other) in [(&whole, &expired), (&expired, &whole)] {
-        let merged = one.merged_with_digest(&other.without_values());
+        let merged = one.merged_with_valueless_state(&other.without_values());
         assert_eq!(merged, Ok(Some(expired.clone())));
     }
 }
@@ -72,7 +72,10 @@ fn digest_merge_of_expired_value_needs_no_full_read() {
 fn digest_merge_detects_reused_dot() {
     let one = fixtures::put(None, &mut fixtures::dot_allocator(1), 1, &[], Some("milk"));
     let other = fixtures::put(None, &mut fixtures::dot_allocator(1), 1, &[], Some("cream"));
-    assert!(one.merged_with_digest(&other.without_values()).is_err());
+    assert!(
+        one.merged_with_valueless_state(&other.without_values())
+            .is_err()
+    );
 }
 
 #[test]
@@ -88,7 +91,7 @@ fn lww_digest_merge_of_winning_retry_needs_full_read() {
     let replaced = fixtures::apply_write(Some(&first), &mut one, timestamped(2, 20));
     let again = fixtures::apply_write(None, &mut two, timestamped(1, 30));
     assert_eq!(
-        replaced.merged_with_digest(&again.without_values()),
+        replaced.merged_with_valueless_state(&again.without_values()),
         Ok(None)
     );
     assert_matches_full_merge(&again, &replaced);

@@ -3,7 +3,7 @@
 use super::fixtures::{NOW_MS, apply_write, dot_allocator, op, put, uuid, write};
 use crate::{
     model::versions::{
-        Actor, ClientWriteOutcome, Context, Dot, DotAllocator, NewActorReason, RECENT_WINDOW_MS,
+        Actor, ClientWriteOutcome, Context, Dot, DotAllocator, NewActorReason, OP_ID_RETENTION_MS,
         RETAINED_OP_IDS_MAX, RETAINED_OP_IDS_MIN, RemoteMergeError, VersionSet, apply_client_write,
         merge_remote_state,
     },
@@ -291,7 +291,7 @@ fn recent_op_ids_are_bounded_by_count_and_age() {
 fn superseded_op_ids_expire_after_15_minutes() {
     let current = overwritten(3, 10);
     let mut late = write(100, Some("v"));
-    late.now_ms += 1_000 + RECENT_WINDOW_MS;
+    late.now_ms += 1_000 + OP_ID_RETENTION_MS;
     let current = apply_write(Some(&current), &mut dot_allocator(1), late);
     assert_eq!(current.superseded_ops().count(), 0);
     assert!(current.find_applied_op(op(2)).is_some(), "still live");
@@ -300,7 +300,7 @@ fn superseded_op_ids_expire_after_15_minutes() {
 #[test]
 fn all_old_op_ids_of_busy_key_expire_after_retry_window() {
     let mut late = write(1_000, Some("v"));
-    late.now_ms += 2 * RECENT_WINDOW_MS;
+    late.now_ms += 2 * OP_ID_RETENTION_MS;
     let current = apply_write(Some(&overwritten(200, 10)), &mut dot_allocator(1), late);
     assert_eq!(current.superseded_ops().count(), 0);
 }

@@ -120,7 +120,9 @@ impl LwwModel {
         let local = self.states[replica].as_ref();
         let version_set = fixtures::apply_write(local, &mut self.allocators[replica], write);
         let (dot, _) = version_set.siblings().next().expect("just written");
-        let timestamp = version_set.timestamp().expect("every version has one");
+        let timestamp = version_set
+            .ordering_timestamp()
+            .expect("every version has one");
         let read = self.last_read.1.clone();
         let seen_writes = &mut self.seen_writes[replica];
         seen_writes.extend(read);
@@ -191,7 +193,7 @@ proptest! {
             world.step(step);
             for replica in 0..REPLICAS {
                 let stored = world.state_of(replica);
-                let versions = stored.siblings().map(|(dot, _)| (stored.timestamp(), dot));
+                let versions = stored.siblings().map(|(dot, _)| (stored.ordering_timestamp(), dot));
                 let last = world.seen_writes[replica].last().map(|(timestamp, dot)| (Some(*timestamp), *dot));
                 prop_assert_eq!(versions.collect::<Vec<_>>(), Vec::from_iter(last));
             }
@@ -228,7 +230,7 @@ proptest! {
             let a = world.state_of(a);
             let b = world.state_of(b);
             if a.version_vector().dominates(b.version_vector()) {
-                prop_assert!(b.timestamp() <= a.timestamp());
+                prop_assert!(b.ordering_timestamp() <= a.ordering_timestamp());
             }
         }
     }
@@ -248,7 +250,10 @@ fn lww_retried_write_merges_to_one_valid_version() {
     let again = fixtures::apply_write(None, &mut two, timestamped(1, 30));
     for merged in [merge_of(&replaced, &again), merge_of(&again, &replaced)] {
         assert_eq!(merged.siblings().len(), 1);
-        assert_eq!(merged.timestamp(), Some(HlcTimestamp::from_unix_ms(30)));
+        assert_eq!(
+            merged.ordering_timestamp(),
+            Some(HlcTimestamp::from_unix_ms(30))
+        );
         let parts: Vec<_> = merged.siblings().map(|(dot, s)| (dot, s.clone())).collect();
         let vector = merged.version_vector().clone();
         let recent = merged.recent_ops().clone();

@@ -11,7 +11,7 @@ use proptest::prelude::*;
 
 use super::fixtures;
 use crate::model::versions::{
-    ACTOR_EPOCHS_PER_LEASE, ClientWriteOutcome, Context, Delta, DotAllocator, OpId, Sibling,
+    ACTOR_EPOCHS_PER_RESERVATION, ClientWriteOutcome, Context, Delta, DotAllocator, OpId, Sibling,
     VersionSet, apply_client_write, merge_remote_state,
 };
 
@@ -129,11 +129,11 @@ impl CausalModel {
                 self.seen_ops[replica].clear();
             }
             HistoryStep::Restart { replica } => {
-                let start =
-                    self.allocators[replica].first_epoch_of_process() + ACTOR_EPOCHS_PER_LEASE;
+                let start = self.allocators[replica].first_actor_epoch_of_process()
+                    + ACTOR_EPOCHS_PER_RESERVATION;
                 let uuid = self.allocators[replica].uuid();
                 self.allocators[replica] =
-                    DotAllocator::new(uuid, start, start + ACTOR_EPOCHS_PER_LEASE);
+                    DotAllocator::new(uuid, start, start + ACTOR_EPOCHS_PER_RESERVATION);
             }
             HistoryStep::Retry {
                 replica,

@@ -12,7 +12,10 @@ fn merge_of(a: &VersionSet, b: &VersionSet) -> VersionSet {
     let [merged, reversed] = [(a, b), (b, a)].map(|(ours, theirs)| {
         let mut merged = ours.clone();
         merged.merge(theirs).unwrap();
-        if let Some(by_digest) = ours.merged_with_digest(&theirs.without_values()).unwrap() {
+        if let Some(by_digest) = ours
+            .merged_with_valueless_state(&theirs.without_values())
+            .unwrap()
+        {
             assert_eq!(by_digest, merged);
         }
         merged

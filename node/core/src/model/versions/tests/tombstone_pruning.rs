@@ -84,7 +84,7 @@ impl PruningModel {
                 }
                 let state = &self.states[at];
                 let pruned = state
-                    .without_dead_versions(NOW_MS, EXPIRED_LIMITS)
+                    .without_tombstones_and_expired(NOW_MS, EXPIRED_LIMITS)
                     .filter(|_| self.prunes);
                 let local = pruned.as_ref().unwrap_or(state);
                 self.states[at] = apply_write(Some(local), &mut self.allocators[at], write);
@@ -134,7 +134,7 @@ fn repeated_blind_deletes_leave_one_tombstone() {
     let mut state = put(None, &mut dot_allocator, 0, &[], None);
     for id in 1..200 {
         let pruned = state
-            .without_dead_versions(NOW_MS, EXPIRED_LIMITS)
+            .without_tombstones_and_expired(NOW_MS, EXPIRED_LIMITS)
             .expect("a tombstone");
         state = put(Some(&pruned), &mut dot_allocator, id, &[], None);
         assert_eq!(state.siblings().len(), 1);
@@ -155,15 +155,15 @@ fn pruning_keeps_most_recently_expired_values() {
         state.siblings().map(|(_, sibling)| sibling.op.id).collect()
     };
     let pruned = state
-        .without_dead_versions(NOW_MS, EXPIRED_LIMITS)
+        .without_tombstones_and_expired(NOW_MS, EXPIRED_LIMITS)
         .expect("three are dropped");
     assert_eq!(ids(&pruned), [4, 5]);
     let few = ExpiredValueLimits { count: 5, bytes: 7 };
     let pruned = state
-        .without_dead_versions(NOW_MS, few)
+        .without_tombstones_and_expired(NOW_MS, few)
         .expect("four are dropped");
     assert_eq!(ids(&pruned), [5]);
-    assert!(pruned.without_dead_versions(NOW_MS, few).is_none());
+    assert!(pruned.without_tombstones_and_expired(NOW_MS, few).is_none());
 }
 
 #[test]
@@ -172,7 +172,9 @@ fn op_id_of_pruned_tombstone_is_remembered_unless_live_value_has_it() {
     for (id, remembered) in [(1, 0), (2, 1)] {
         let mut both = put(None, &mut dot_allocator(2), id, &[], None);
         both.merge(&value).unwrap();
-        let pruned = both.without_dead_versions(NOW_MS, EXPIRED_LIMITS).unwrap();
+        let pruned = both
+            .without_tombstones_and_expired(NOW_MS, EXPIRED_LIMITS)
+            .unwrap();
         assert_eq!(pruned.superseded_ops().count(), remembered);
     }
 }

@@ -22,7 +22,7 @@ impl VersionSet {
     /// version always knows which operations it replaced.
     #[must_use]
     pub fn delta_since(&self, before: &Self, op_ids: &[OpId]) -> Delta {
-        self.rules().delta_since(self, before, op_ids)
+        self.mode_behavior().delta_since(self, before, op_ids)
     }
 
     /// Builds a delta of the versions and operation ids. `mode` supplies the mode-specific part.
@@ -38,7 +38,7 @@ impl VersionSet {
                 sibling.value = sibling.value.as_ref().map(|_| Bytes::new());
             }
         }
-        let mut recent_ops = self.recent_ops.without_ops();
+        let mut recent_ops = self.recent_ops.empty_with_same_dedup_horizon();
         // A replica that learned of a retry only from a context lacks its entry. The list is therefore sent
         // until that replica may have forgotten the id, and whenever a retry is replaced.
         let retried = &self.recent_ops.retried;
@@ -69,7 +69,7 @@ impl VersionSet {
         base: &VersionVector,
         local: &Self,
     ) -> bool {
-        let has_timestamp = self.timestamp().is_some();
+        let has_timestamp = self.ordering_timestamp().is_some();
         if !local.vector.dominates(base) {
             return false;
         }
@@ -104,6 +104,6 @@ impl VersionSet {
     /// Returns how many operations this state remembers, apart from those of its live siblings.
     #[must_use]
     pub fn recent_op_count(&self) -> usize {
-        self.rules().recent_op_count(self)
+        self.mode_behavior().recent_op_count(self)
     }
 }

@@ -24,7 +24,7 @@ use crate::model::versions::{
 };
 
 /// A key keeps at least this many ids of superseded operations, the newest ones, until they are older
-/// than [`RECENT_WINDOW_MS`].
+/// than [`OP_ID_RETENTION_MS`].
 pub const RETAINED_OP_IDS_MIN: usize = 64;
 
 /// A flush keeps at most this many ids of superseded operations, besides the writer table.
@@ -33,16 +33,16 @@ pub const RETAINED_OP_IDS_MAX: usize = 1_024;
 /// A key keeps more than [`RETAINED_OP_IDS_MIN`] operation ids only if they are at most this many
 /// milliseconds older than the newest. A request that the client has retried at another node may still be in
 /// transit for that long.
-pub const EXTRA_IDS_RETENTION_MS: u64 = 10_000;
+pub const IDS_ABOVE_MIN_RETENTION_MS: u64 = 10_000;
 
 /// How long a key keeps the id of a superseded write, in milliseconds. A later retry may create a duplicate.
-pub const RECENT_WINDOW_MS: u64 = 15 * 60 * 1_000;
+pub const OP_ID_RETENTION_MS: u64 = 15 * 60 * 1_000;
 
 /// The number of ids at which the first immutable segment is created.
-const SEGMENT_OPS_MIN: usize = 32;
+const OPS_FOR_FIRST_SEGMENT: usize = 32;
 
 /// How long expired ids may stay in a segment, so that it is not rebuilt each time one expires.
-const SEGMENT_GRACE_MS: u64 = 60 * 1_000;
+const SEGMENT_EVICTION_GRACE_MS: u64 = 60 * 1_000;
 
 /// The superseded operations that a key remembers. Two lists are equal if they have the same ids, however
 /// these are divided between segment and tail.
@@ -83,7 +83,7 @@ impl RecentOps {
     }
 
     /// Returns an empty list with the same deduplication horizon.
-    pub(crate) fn without_ops(&self) -> Self {
+    pub(crate) fn empty_with_same_dedup_horizon(&self) -> Self {
         Self {
             dedup_horizon_ms: self.dedup_horizon_ms,
             ..Self::default()
@@ -132,7 +132,7 @@ impl RecentOps {
     /// True if `target`, which is not in the list, may have been evicted from it.
     pub(crate) fn may_have_evicted(&self, target: TimestampedOp) -> bool {
         let in_segment = self.segment.iter_from_hash(target.op);
-        let later = in_segment.take_while(|entry| entry.op.is_later_of_same_writer(target.op));
+        let later = in_segment.take_while(|entry| entry.op.is_later_op_of_same_writer(target.op));
         let mut entry = later.chain(self.tail.iter().copied());
         target.at_ms <= self.dedup_horizon_ms
             || entry.any(|entry| entry.timestamped_op().displaces_earlier_op(target))
@@ -152,7 +152,7 @@ impl RecentOps {
     ///
     /// `now_ms` is zero on a node that does not know the cluster's time. Its clock may be far behind, and
     /// the next flush would then forget the newest ids first.
-    pub(crate) fn superseded_at_ms(&self, issued_ms: u64, now_ms: u64) -> u64 {
+    pub(crate) fn timestamp_for_superseded_ops(&self, issued_ms: u64, now_ms: u64) -> u64 {
         if now_ms != 0 {
             return issued_ms;
         }
@@ -161,11 +161,12 @@ impl RecentOps {
         times.chain(in_segment).fold(issued_ms, u64::max)
     }
 
-    /// Forgets the ids that are older than [`RECENT_WINDOW_MS`].
+    /// Forgets the ids that are older than [`OP_ID_RETENTION_MS`].
     pub(crate) fn evict_expired(&mut self, now_ms: u64) {
-        let since = now_ms.saturating_sub(RECENT_WINDOW_MS);
+        let since = now_ms.saturating_sub(OP_ID_RETENTION_MS);
         let times = self.segment.time_range_ms();
-        if times.is_some_and(|(oldest, _)| oldest.saturating_add(SEGMENT_GRACE_MS) < since) {
+        if times.is_some_and(|(oldest, _)| oldest.saturating_add(SEGMENT_EVICTION_GRACE_MS) < since)
+        {
             self.move_segment_into_tail();
         }
         let forgotten = self.tail.extract_if(.., |entry| entry.at_ms < since);
@@ -205,12 +206,12 @@ impl RecentOps {
         {
             Ok(index) => {
                 let existing = &mut self.tail[index];
-                let merged = existing.merged(entry);
+                let merged = existing.merged_with(entry);
                 mem::replace(existing, merged) != merged
             }
             Err(index) => {
                 let in_segment = self.segment.find(entry.op);
-                let merged = in_segment.map_or(entry, |existing| existing.merged(entry));
+                let merged = in_segment.map_or(entry, |existing| existing.merged_with(entry));
                 let is_new = in_segment != Some(merged);
                 if is_new {
                     self.tail.insert(index, merged);
@@ -225,14 +226,14 @@ impl RecentOps {
     ///
     /// Ids from around `now_ms` are kept even if the list has later times, which result from a wrong or
     /// corrected clock. A node that does not know the cluster's time passes zero, so that no id ages out.
-    pub(crate) fn evict_oldest(&mut self, now_ms: u64) {
+    pub(crate) fn flush_tail_and_evict_if_due(&mut self, now_ms: u64) {
         self.retried.evict_expired(self.dedup_horizon_ms);
         if !self.is_tail_flush_due() {
             return;
         }
         let mut ops: Vec<_> = self.iter().collect();
         let newest = ops.iter().map(|entry| entry.at_ms).max().unwrap_or(0);
-        let since = newest.saturating_sub(EXTRA_IDS_RETENTION_MS);
+        let since = newest.saturating_sub(IDS_ABOVE_MIN_RETENTION_MS);
         let young = ops.iter().filter(|entry| since <= entry.at_ms).count();
         let excess = ops
             .len()
@@ -245,7 +246,7 @@ impl RecentOps {
             let listed_since_ms = ages[excess..].iter().min().map_or(0, |first| first.at_ms);
             let unlisted = ops.extract_if(.., |entry| entry.timestamped_op() <= last_unlisted);
             let horizon_ms = &mut self.dedup_horizon_ms;
-            let table = last_op_per_writer::build_writer_table(
+            let table = last_op_per_writer::retain_last_op_per_writer(
                 unlisted.collect(),
                 RecentOp::timestamped_op,
                 listed_since_ms.min(now_ms),
@@ -262,7 +263,7 @@ impl RecentOps {
     /// different histories flush at the same write, and end up with identical segments.
     fn is_tail_flush_due(&self) -> bool {
         if self.segment.is_empty() {
-            return self.tail.len() >= SEGMENT_OPS_MIN;
+            return self.tail.len() >= OPS_FOR_FIRST_SEGMENT;
         }
         // Each write stores the tail and each flush the segment, so sqrt(len) minimizes the bytes written.
         let interval = self.segment.len().isqrt().next_power_of_two();

@@ -4,10 +4,10 @@ use quorate_wire::{HintStatus, HintsReport, MaintenanceReply, Response};
 
 use crate::{
     message::{hint::HintCounts, rpc::CountHints},
-    runtime::{context::Cx, scatter_gather::Gather},
+    runtime::{context::Cx, scatter_gather::ScatterGather},
 };
 
-pub(super) fn build_hints_report(cx: &Cx<'_>, responses: &Gather<CountHints>) -> Response {
+pub(super) fn build_hints_report(cx: &Cx<'_>, responses: &ScatterGather<CountHints>) -> Response {
     let mut reply = HintsReport::default();
     for node in responses.called_nodes() {
         let holder = cx.cluster.node_name(node);

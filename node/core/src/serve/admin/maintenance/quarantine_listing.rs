@@ -11,7 +11,7 @@ use crate::{
         maintenance::QUARANTINE_ITEMS_MAX,
         range_read::{EpochFence, PageRejection, RangePage, RangeReadPurpose, ReadRange},
     },
-    model::key::next_store_key,
+    model::key::store_key_successor,
     runtime::context::Cx,
     serve::fill_salvage_versions,
     storage::{
@@ -48,7 +48,7 @@ pub(super) fn build_listing_response(
         rows: stored
             .filter_map(|stored| quarantine_row(cx, &stored.key, &stored.record))
             .collect(),
-        next: page.last_key.as_deref().map(next_store_key),
+        next: page.last_key.as_deref().map(store_key_successor),
     }))
 }
 

@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
     message::anti_entropy::{AskRoots, MerkleRoots, PeerSyncReport},
-    runtime::{context::Cx, scatter_gather::Gather},
+    runtime::{context::Cx, scatter_gather::ScatterGather},
 };
 
 /// Maximum number of reasons that a reply gives for replicas not being in sync.
@@ -19,7 +19,7 @@ const OUT_OF_SYNC_REASONS_MAX: usize = 20;
 /// Builds the report. If `placement` is given, it covers only the buckets with that placement.
 pub(super) fn build_sync_report(
     cx: &Cx<'_>,
-    responses: &Gather<AskRoots>,
+    responses: &ScatterGather<AskRoots>,
     placement: Option<Placement>,
 ) -> Response {
     let is_settled = |(_, roots): (NodeId, &MerkleRoots)| roots.ready && roots.hints == 0;
@@ -64,7 +64,7 @@ fn add_replica_pair_report(
     node: NodeId,
     pair: &PeerSyncReport,
     repair_seq: u64,
-    responses: &Gather<AskRoots>,
+    responses: &ScatterGather<AskRoots>,
     reply: &mut RepairReport,
 ) {
     let theirs = responses.response(pair.peer);

@@ -6,12 +6,12 @@ use crate::{
     effect::request_tracking::{slow_log, top_keys},
     message::{
         maintenance::AskSlowLog,
-        rpc::{AskTopKeys, Call},
+        rpc::{AskTopKeys, RpcRequest},
     },
-    runtime::{context::Cx, scatter_gather::Gather},
+    runtime::{context::Cx, scatter_gather::ScatterGather},
 };
 
-pub(super) fn report_top_keys(cx: &Cx<'_>, responses: &Gather<AskTopKeys>) -> Response {
+pub(super) fn report_top_keys(cx: &Cx<'_>, responses: &ScatterGather<AskTopKeys>) -> Response {
     let reports: Vec<_> = responses.responses().map(|(_, report)| report).collect();
     let report = top_keys::merge_node_reports(&reports, unresponsive_nodes(cx, responses));
     Response::Maintenance(MaintenanceReply::Top(Box::new(report)))
@@ -19,7 +19,7 @@ pub(super) fn report_top_keys(cx: &Cx<'_>, responses: &Gather<AskTopKeys>) -> Re
 
 pub(super) fn report_slow_requests(
     cx: &Cx<'_>,
-    responses: &Gather<AskSlowLog>,
+    responses: &ScatterGather<AskSlowLog>,
     limit: u32,
 ) -> Response {
     let requests: Vec<_> = responses
@@ -32,7 +32,7 @@ pub(super) fn report_slow_requests(
     }))
 }
 
-fn unresponsive_nodes<C: Call>(cx: &Cx<'_>, responses: &Gather<C>) -> Vec<String> {
+fn unresponsive_nodes<C: RpcRequest>(cx: &Cx<'_>, responses: &ScatterGather<C>) -> Vec<String> {
     let mut names = cx.cluster.node_names(responses.pending_nodes());
     names.sort_unstable();
     names

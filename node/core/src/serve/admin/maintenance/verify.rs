@@ -15,13 +15,13 @@ use quorate_wire::{Defect, MaintenanceReply, ReplicaDifference, Response, Verify
 
 use crate::{
     message::range_read::{EpochFence, PageExtra, RangePage, RangeReadPurpose, ReadRange, Row},
-    model::key::next_store_key,
+    model::key::store_key_successor,
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        operation_table::{Flow, Input, Operation},
+        operation_table::{Input, Operation, StepOutcome},
         resend_timer::ResendTimer,
-        scatter_gather::Gather,
+        scatter_gather::ScatterGather,
     },
     serve::{
         admin::status,
@@ -34,7 +34,7 @@ use crate::{
 };
 
 /// How many times a page is read before the problems that persist are reported.
-const RECHECK_ROUNDS: u32 = 3;
+const COMPARISON_ROUNDS_MAX: u32 = 3;
 /// How many times a round sends its request to an unresponsive node.
 const SEND_ATTEMPTS: u32 = 2;
 /// The most records that a node lists for one page.
@@ -58,7 +58,7 @@ pub(crate) struct VerifyOp {
     nodes: Vec<NodeId>,
     /// Nodes that are down or unresponsive.
     down: Vec<NodeId>,
-    pages: Gather<ReadRange, RangePage>,
+    pages: ScatterGather<ReadRange, RangePage>,
     round: u32,
     /// The problems that were the same in all earlier rounds.
     stable_findings: Findings,
@@ -91,7 +91,7 @@ impl VerifyOp {
             },
             nodes,
             down,
-            pages: Gather::new(handle),
+            pages: ScatterGather::new(handle),
             round: 0,
             stable_findings: Findings::new(),
             is_paused: false,
@@ -117,18 +117,18 @@ impl VerifyOp {
     }
 
     /// Compares the pages that have arrived. Replies if nothing is wrong or this was the last round.
-    fn compare_replica_pages(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn compare_replica_pages(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         let unresponsive = self
             .nodes
             .extract_if(.., |node| !self.pages.has_responded(*node));
         self.down.extend(unresponsive);
         let merged = MergedPages::from_pages(self.pages.responses(), ScanOrder::Ascending);
         if let Some(stop) = &merged.last_key {
-            self.keys.truncate_before_key(next_store_key(stop));
+            self.keys.truncate_before_key(store_key_successor(stop));
         }
         let mut findings = self.find_defective_keys(cx, &merged);
         let found = findings.len();
-        let is_last = self.round == RECHECK_ROUNDS || self.deadline <= cx.now.mono;
+        let is_last = self.round == COMPARISON_ROUNDS_MAX || self.deadline <= cx.now.mono;
         if self.round > 1 || is_last {
             findings.retain(|key, finding| self.stable_findings.get(key) == Some(finding));
         }
@@ -140,7 +140,7 @@ impl VerifyOp {
                 ..self.build_verify_page(cx)
             };
             let reply = MaintenanceReply::Verify(Box::new(verified));
-            return cx.finish_with(self.origin, Response::Maintenance(reply));
+            return cx.finish_with_response(self.origin, Response::Maintenance(reply));
         }
         self.pages.begin_next_round();
         self.is_paused = true;
@@ -150,7 +150,7 @@ impl VerifyOp {
 
     fn find_defective_keys(&self, cx: &Cx<'_>, merged: &MergedPages<'_>) -> Findings {
         let findings = merged.copies_by_key().filter_map(|(store_key, copies)| {
-            let key = RecordKey::parse(store_key)?;
+            let key = RecordKey::parse_store_key(store_key)?;
             let defects = self.find_replica_defects(cx, &key, copies);
             let copies = copies
                 .iter()
@@ -268,7 +268,7 @@ impl VerifyOp {
 }
 
 impl Operation for VerifyOp {
-    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> StepOutcome {
         match input {
             Input::Reply(reply) => {
                 if let Some((node, Ok(page))) = self.pages.unpack_awaited_reply(cx, reply) {
@@ -289,7 +289,7 @@ impl Operation for VerifyOp {
         self.wait_for_next_timeout()
     }
 
-    fn wait_for_next_timeout(&self) -> Flow {
+    fn wait_for_next_timeout(&self) -> StepOutcome {
         self.pages
             .wait_for_next_timeout(self.phase_end.min(self.deadline))
     }

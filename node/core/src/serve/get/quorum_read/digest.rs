@@ -76,7 +76,7 @@ impl ReadOp {
         let mut missing = Vec::new();
         for (node, copy) in self.fetched_copies() {
             if let FetchedCopy::Digest(record) = copy {
-                match merged.merged_with_digest(&record.version_set)? {
+                match merged.merged_with_valueless_state(&record.version_set)? {
                     Some(more) => merged = more,
                     None => missing.push((node, record.version_set.version_vector())),
                 }
@@ -89,11 +89,11 @@ impl ReadOp {
             (
                 !cx.cluster.can_reach(*node),
                 cx.cluster.is_in_remote_site(*node),
-                cx.should_avoid(*node),
+                cx.should_avoid_node(*node),
                 cx.latencies.expected_latency(*node),
             )
         });
-        for node in choose_nodes_to_fetch(&missing) {
+        for node in choose_full_record_sources(&missing) {
             self.fetch_from(cx, node, true);
         }
         Ok(None)
@@ -102,7 +102,7 @@ impl ReadOp {
 
 /// Chooses which of the nodes that sent digests (`missing`) to ask for full records. Skips a node if a
 /// chosen node's version vector covers its version vector.
-fn choose_nodes_to_fetch(missing: &[(NodeId, &VersionVector)]) -> Vec<NodeId> {
+fn choose_full_record_sources(missing: &[(NodeId, &VersionVector)]) -> Vec<NodeId> {
     let mut chosen: Vec<(NodeId, &VersionVector)> = Vec::new();
     for (node, vector) in missing {
         if !chosen.iter().any(|(_, other)| other.dominates(vector)) {

@@ -18,7 +18,7 @@ use crate::{
         quorum::{Quorum, SloppyFallbacks},
         versions::VersionSet,
     },
-    runtime::{context::Cx, operation_table::Flow},
+    runtime::{context::Cx, operation_table::StepOutcome},
 };
 
 impl ReadOp {
@@ -55,9 +55,10 @@ impl ReadOp {
     /// If this node reaches no majority, counts a replica's untrusted response as a fallback's, and returns
     /// true. Otherwise reads would fail on the minority side of a network partition after a restart, because
     /// the replica cannot register its data directory until the partition heals.
-    pub(super) fn count_untrusted_as_fallback(&mut self, cx: &Cx<'_>, node: NodeId) -> bool {
-        let is_taken =
-            self.rules.sloppy && !self.fallbacks.contains(&node) && !cx.cluster.reaches_majority();
+    pub(super) fn count_untrusted_copy_in_minority(&mut self, cx: &Cx<'_>, node: NodeId) -> bool {
+        let is_taken = self.rules.sloppy
+            && !self.fallbacks.contains(&node)
+            && !cx.cluster.can_reach_majority();
         if is_taken {
             self.fallbacks.push(node);
         }
@@ -68,7 +69,10 @@ impl ReadOp {
     /// Sloppy writes succeed in this state, so their values must be readable too. The full replicas count as
     /// fallbacks, which tells the client that a later read may return older data. Returns `None` if the
     /// repair can still succeed, or if PR needs those replicas.
-    pub(super) fn finish_if_full_disks_block_repair(&mut self, cx: &mut Cx<'_>) -> Option<Flow> {
+    pub(super) fn finish_if_full_disks_block_repair(
+        &mut self,
+        cx: &mut Cx<'_>,
+    ) -> Option<StepOutcome> {
         let ReadPhase::Repairing {
             merged,
             holders,
@@ -119,7 +123,7 @@ impl ReadOp {
             .min(self.usable_fallback_count(cx));
         lacking
             .saturating_sub(usable_fallbacks)
-            .max(usize::from(self.has_only_empty_fallbacks()))
+            .max(usize::from(self.only_fallbacks_and_no_value()))
     }
 
     /// True if only fallbacks have responded, and the caller relies on a "not found" result. Fallbacks cannot
@@ -129,7 +133,7 @@ impl ReadOp {
     }
 
     /// True if the read can succeed only with a value from a fallback, and no node has sent a value.
-    pub(super) fn has_only_empty_fallbacks(&self) -> bool {
+    pub(super) fn only_fallbacks_and_no_value(&self) -> bool {
         let has_value = |versions: &VersionSet| versions.live_values(0).next().is_some();
         self.cannot_prove_absence() && !self.fetched_version_sets().any(has_value)
     }
@@ -145,7 +149,7 @@ impl ReadOp {
         let needed = match self.usable_fallback_count(cx) {
             0 => 0,
             // A write uses up to one fallback for each owner, and any of these fallbacks may hold a value.
-            _ if self.has_only_empty_fallbacks() => self.quorum.owners().len(),
+            _ if self.only_fallbacks_and_no_value() => self.quorum.owners().len(),
             usable_fallbacks => usable_fallbacks,
         };
         if self.fallback_response_count() >= needed {
@@ -156,7 +160,7 @@ impl ReadOp {
     }
 
     /// Returns the error for a read to which only fallbacks responded, none of them with a value.
-    pub(super) fn only_empty_fallbacks_error(&self, cx: &Cx<'_>) -> ErrorBody {
+    pub(super) fn no_value_on_fallbacks_error(&self, cx: &Cx<'_>) -> ErrorBody {
         let message = format!(
             "no replica of key {} responded to {} (replicas: {}), so it is unknown whether the \
              key exists. Try again later, or try another node. A blind write, without a context, \

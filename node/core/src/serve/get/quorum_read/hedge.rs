@@ -15,7 +15,7 @@ use quorate_ring::NodeId;
 use super::{ReadOp, ReadPhase};
 use crate::runtime::{
     context::Cx,
-    operation_table::{Flow, Operation as _},
+    operation_table::{Operation as _, StepOutcome},
 };
 
 impl ReadOp {
@@ -27,13 +27,13 @@ impl ReadOp {
     }
 
     /// Returns when the read must next check for unresponsive nodes.
-    fn next_wake(&self, now: Instant) -> Instant {
+    fn next_hedge_or_retry_at(&self, now: Instant) -> Instant {
         let hedges = self.hedge_deadlines().map(|(_, at)| at);
         let overdue = Some(self.fallback_at).filter(|at| now < *at);
         hedges.chain(overdue).fold(self.retry_at, Instant::min)
     }
 
-    pub(super) fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
+    pub(super) fn on_timeout(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         let now = cx.now.mono;
         if self.deadline <= now {
             cx.replica.cancel_queued_jobs(&self.record_key, self.handle);
@@ -46,7 +46,7 @@ impl ReadOp {
                     self.retry_timed_out_fetches(cx);
                 }
                 self.resend_after_stale_gc_epoch(cx);
-                self.wake_at = self.next_wake(now);
+                self.wake_at = self.next_hedge_or_retry_at(now);
                 // Check the quorum again: if a replica has now been unresponsive for too long, a fallback
                 // node's response counts in its place.
                 return self.advance_toward_quorum(cx);
@@ -89,7 +89,7 @@ impl ReadOp {
             cx.latencies
                 .record_timeout(node, now.since(request.sent_at));
         }
-        if !self.fetch_from_another(cx) {
+        if !self.fetch_from_uncalled_node(cx) {
             self.resend_to_unresponsive(cx);
         }
     }
@@ -105,7 +105,7 @@ impl ReadOp {
 
     /// Asks the best replica that has not been asked yet, or else a fallback. False if there is
     /// none.
-    pub(super) fn fetch_from_another(&mut self, cx: &mut Cx<'_>) -> bool {
+    pub(super) fn fetch_from_uncalled_node(&mut self, cx: &mut Cx<'_>) -> bool {
         let mut next = self.fastest_uncalled_replica(cx);
         if next.is_none() {
             next = self.next_fallback(cx);

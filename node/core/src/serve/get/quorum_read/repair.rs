@@ -31,7 +31,7 @@ use crate::{
     replica::{IncomingMerge, Job, JobRequester},
     runtime::{
         context::Cx,
-        operation_table::{Flow, Operation as _},
+        operation_table::{Operation as _, StepOutcome},
         read_repair::MergedRecordForRepair,
     },
     storage::format::{self, Record},
@@ -75,7 +75,7 @@ struct RepairPlan {
 impl ReadOp {
     /// Repairs the replicas whose responses lack part of `merged`. The read waits for these repairs
     /// if a later majority read might otherwise miss its result.
-    pub(super) fn repair_and_reply(&mut self, cx: &mut Cx<'_>, merged: VersionSet) -> Flow {
+    pub(super) fn repair_and_reply(&mut self, cx: &mut Cx<'_>, merged: VersionSet) -> StepOutcome {
         let RepairPlan {
             mut holders,
             mut stale,
@@ -109,7 +109,7 @@ impl ReadOp {
         let bytes = format::encode(&self.record_key, &record);
         // A replica is often stale because its disk is slow. Another one may already have the record.
         let wait_for = |node: &NodeId| {
-            if cx.should_avoid(*node) && self.fastest_uncalled_replica(cx).is_some() {
+            if cx.should_avoid_node(*node) && self.fastest_uncalled_replica(cx).is_some() {
                 cx.limits.replica_timeout_min
             } else {
                 cx.rpc_timeout(*node)
@@ -187,7 +187,7 @@ impl ReadOp {
         } else {
             JobRequester::Nobody
         };
-        cx.submit_replica_job_for(caller, &self.record_key, job);
+        cx.submit_job_for_requester(caller, &self.record_key, job);
     }
 
     /// Returns the reachable replicas that are only in the second ring of a ring change, and serve no reads.
@@ -224,7 +224,7 @@ impl ReadOp {
                 .siblings()
                 .any(|(of, sibling)| of == dot && sibling.value.is_none())
         };
-        !self.feed_notifier_nodes().is_empty()
+        !self.nodes_that_reported_change().is_empty()
             && versions
                 .siblings()
                 .any(|(dot, sibling)| sibling.value.is_some() && is_removed(dot))
@@ -241,7 +241,7 @@ impl ReadOp {
     }
 
     /// Handles the completion of a repair of the local record.
-    pub(super) fn on_local_repair_done(&mut self, cx: &mut Cx<'_>) -> Flow {
+    pub(super) fn on_local_repair_done(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         assert!(
             self.outdated_repairs <= self.local_repairs,
             "outdated repairs are among the pending ones"
@@ -255,7 +255,7 @@ impl ReadOp {
     }
 
     /// Records that a replica holds the result, and replies if enough replicas do.
-    pub(super) fn on_repair_done(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Flow {
+    pub(super) fn on_repair_done(&mut self, cx: &mut Cx<'_>, node: NodeId) -> StepOutcome {
         let ReadPhase::Repairing {
             merged, holders, ..
         } = &mut self.phase
@@ -276,7 +276,7 @@ impl ReadOp {
         cx: &mut Cx<'_>,
         node: NodeId,
         why: RepairFailure,
-    ) -> Flow {
+    ) -> StepOutcome {
         if let ReadPhase::Repairing { rejections, .. } = &mut self.phase {
             rejections.insert(node, why);
             self.fetch_from_next_replica(cx);
@@ -296,7 +296,7 @@ impl ReadOp {
 
     /// Handles a replica's response that arrives while the read waits for read repairs. If that replica
     /// lacks the read's result, it is repaired too.
-    pub(super) fn on_copy_while_repairing(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Flow {
+    pub(super) fn on_copy_while_repairing(&mut self, cx: &mut Cx<'_>, node: NodeId) -> StepOutcome {
         let ReadPhase::Repairing { merged, .. } = &self.phase else {
             return self.wait_for_next_timeout();
         };

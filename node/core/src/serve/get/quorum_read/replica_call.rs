@@ -11,7 +11,7 @@ use crate::{
         Message, RpcId, TrafficClass,
         fetch_record::{Fetch, FetchReply},
         hint::{FetchHints, StoredHints},
-        rpc::Call,
+        rpc::RpcRequest,
     },
     model::versions::VersionSet,
     replica::StoredRecord,
@@ -41,7 +41,7 @@ pub(super) enum ReadReply {
     Hints(StoredHints),
 }
 
-impl Call for ReadCall {
+impl RpcRequest for ReadCall {
     type Reply = ReadReply;
 
     fn class(&self) -> TrafficClass {

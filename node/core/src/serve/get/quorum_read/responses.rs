@@ -16,16 +16,16 @@ use crate::{
     replica::StoredRecord,
     runtime::{
         context::Cx,
-        operation_table::{Flow, Operation as _, Reply},
+        operation_table::{Operation as _, Reply, StepOutcome},
     },
     storage::format::{self, Record},
 };
 
 /// The time that a replica gets to adopt the current GC epoch before the request is resent.
-const STALE_GC_EPOCH_DELAY: Duration = Duration::from_millis(5);
+const STALE_GC_EPOCH_RETRY_DELAY: Duration = Duration::from_millis(5);
 
 impl ReadOp {
-    pub(super) fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
+    pub(super) fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> StepOutcome {
         let Some((from, reply)) = self.calls.unpack_awaited_reply(cx, reply) else {
             return self.wait_for_next_timeout();
         };
@@ -42,7 +42,12 @@ impl ReadOp {
         }
     }
 
-    fn on_replica_response(&mut self, cx: &mut Cx<'_>, from: NodeId, fetched: FetchReply) -> Flow {
+    fn on_replica_response(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        fetched: FetchReply,
+    ) -> StepOutcome {
         let FetchReply {
             state,
             suspect,
@@ -98,10 +103,10 @@ impl ReadOp {
         }
     }
 
-    /// Schedules the next request after `STALE_GC_EPOCH_DELAY`, by when the outdated replica should have
+    /// Schedules the next request after `STALE_GC_EPOCH_RETRY_DELAY`, by when the outdated replica should have
     /// adopted the current GC epoch.
-    fn schedule_stale_gc_epoch_retry(&mut self, cx: &Cx<'_>, outdated: NodeId) -> Flow {
-        let at = cx.now.mono + STALE_GC_EPOCH_DELAY;
+    fn schedule_stale_gc_epoch_retry(&mut self, cx: &Cx<'_>, outdated: NodeId) -> StepOutcome {
+        let at = cx.now.mono + STALE_GC_EPOCH_RETRY_DELAY;
         self.resend_at.insert(outdated, at);
         self.retry_at = self.retry_at.min(at);
         self.wake_at = self.wake_at.min(self.retry_at);
@@ -127,7 +132,7 @@ impl ReadOp {
         cx: &mut Cx<'_>,
         from: NodeId,
         response: &StoredHints,
-    ) -> Flow {
+    ) -> StepOutcome {
         let mut merged = VersionSet::new();
         for (_, bytes) in &response.hints {
             let decoded = format::decode(&self.record_key, bytes);

@@ -10,7 +10,7 @@ use crate::{
     },
     runtime::{
         context::Cx,
-        operation_table::{Flow, Operation as _},
+        operation_table::{Operation as _, StepOutcome},
     },
 };
 
@@ -29,7 +29,7 @@ impl ReadOp {
     ///
     /// Once all replicas have responded, missing versions are acceptable in two cases: no replica has the
     /// key, because its tombstone was purged; or compaction has removed their version vector entries.
-    pub(super) fn ensure_not_older_than_session(&mut self, cx: &mut Cx<'_>) -> Option<Flow> {
+    pub(super) fn ensure_not_older_than_session(&mut self, cx: &mut Cx<'_>) -> Option<StepOutcome> {
         let seen = self
             .session_version_vector()
             .filter(|seen| !seen.is_empty())?
@@ -38,12 +38,12 @@ impl ReadOp {
         let mut is_compacted = false;
         for versions in self.fetched_version_sets() {
             found.join(versions.version_vector());
-            is_compacted |= versions.rules().vector_may_omit_nodes();
+            is_compacted |= versions.mode_behavior().vector_may_omit_nodes();
         }
         if found.dominates(&seen) {
             return None;
         }
-        while self.fetch_from_another(cx) {}
+        while self.fetch_from_uncalled_node(cx) {}
         let owners = cx.cluster.owners(&self.record_key);
         for node in cx.reachable_by_latency(&owners) {
             if !self.calls.was_called(node) {
@@ -66,7 +66,7 @@ impl ReadOp {
         Some(self.fail_older_than_session(cx))
     }
 
-    pub(super) fn fail_older_than_session(&self, cx: &mut Cx<'_>) -> Flow {
+    pub(super) fn fail_older_than_session(&self, cx: &mut Cx<'_>) -> StepOutcome {
         let owners = Quorum::requiring_all(cx.cluster.owners(&self.record_key));
         let unresponsive = owners.missing_voters(|node| self.has_responded(node));
         let message = format!(

@@ -61,7 +61,7 @@ fn take_forwards(fixture: &mut Fixture) -> Vec<SentForward> {
 /// message with which the node has forwarded the put.
 fn start_forwarded_put() -> (Fixture, u64, SentForward) {
     let mut fixture = Fixture::new(5);
-    let key = fixture.key_by_ownership(false);
+    let key = fixture.find_owned_or_unowned_key(false);
     let put = fixture.put(&key, |_| {});
     let first = take_forwards(&mut fixture).remove(0);
     (fixture, put, first)
@@ -339,7 +339,7 @@ fn coordinator_timeout_error_reaches_client() {
             let key = strong_key(&fixture, |_| true);
             fixture.put(&key, |write| "strong".clone_into(&mut write.bucket))
         } else {
-            fixture.put(&fixture.key_by_ownership(false), |write| {
+            fixture.put(&fixture.find_owned_or_unowned_key(false), |write| {
                 write.sloppy = Some(false);
             })
         };
@@ -410,7 +410,7 @@ fn forward_dedup_size_is_bounded() {
 #[test]
 fn forward_omits_issue_time_while_clocks_disagree() {
     let mut fixture = Fixture::new(4);
-    let key = fixture.key_by_ownership(false);
+    let key = fixture.find_owned_or_unowned_key(false);
     fixture.put(&key, |_| ());
     assert_ne!(take_forwards(&mut fixture)[0].write.issued_ms, 0);
     let now = fixture.now;

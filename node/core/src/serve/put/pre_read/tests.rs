@@ -84,7 +84,7 @@ fn overlapping(sites: u8) -> PreReadQuorumPlan {
     PreReadQuorumPlan {
         threshold: Threshold::Overlapping { w: 2, bucket_n: 0 },
         sites,
-        age_max: READ_AGE_MAX,
+        age_max: PRE_READ_AGE_MAX,
     }
 }
 

@@ -67,7 +67,7 @@ impl ReplicationPhase {
         // Once W is reached, only PW can be lacking, and no fallback helps with that.
         if self
             .acks
-            .satisfy_quorum(&self.quorum.without_primary_minimum())
+            .satisfy_quorum(&self.quorum.without_required_primaries())
             && self.zone_deadline.is_none()
         {
             return;
@@ -148,7 +148,7 @@ impl ReplicationPhase {
 
     /// True if a write that has met its quorum should wait for a copy in another zone. It waits at most
     /// `replica_timeout_max`, or a quarter of its remaining time.
-    pub(super) fn awaits_another_zone(&mut self, cx: &Cx<'_>) -> bool {
+    pub(super) fn awaits_ack_from_another_zone(&mut self, cx: &Cx<'_>) -> bool {
         if self.fallbacks.is_empty() || self.quorum.is_met(|node| self.acks.has_replica_ack(node)) {
             return false;
         }

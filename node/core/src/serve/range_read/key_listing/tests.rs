@@ -236,7 +236,7 @@ fn listed_digest_matches_get() {
         fixture.put("cart", |write| write.w = Some(1));
         let listing = list(&mut fixture, Bytes::new());
         let read = fixture.get("cart", 1);
-        let digest = listing_digest(&fixture.expect_get_reply(read).siblings);
+        let digest = key_listing_digest(&fixture.expect_get_reply(read).siblings);
         assert_eq!(page(&fixture, listing).items[0].digest, Some(digest));
         assert!(digests.insert(digest), "every write changes it");
     }
@@ -269,7 +269,7 @@ fn listing_returns_values_only_where_replicas_agree() {
     let request = list_values(&mut fixture, None);
     let sent = fixture.take_range_reads();
     assert_eq!(sent.len(), 1, "not counting this node");
-    let mut theirs = fixture.read_own_page(&sent[0].request).unwrap();
+    let mut theirs = fixture.serve_range_read_locally(&sent[0].request).unwrap();
     assert!(theirs.rows.iter().all(|row| row.record.is_empty()));
     // The peer's four copies are identical, different, corrupt and missing, in that order.
     theirs.rows[1].digest = Some(1);
@@ -284,11 +284,14 @@ fn listing_returns_values_only_where_replicas_agree() {
     let digests: Vec<_> = items.iter().map(|item| item.digest).collect();
     assert_eq!(
         digests,
-        [Some(listing_digest(siblings)), Some(0), None, Some(0)]
+        [Some(key_listing_digest(siblings)), Some(0), None, Some(0)]
     );
     // An owner flags its own corrupt copy as suspect.
     fixture.store_raw_record("e", "damaged".into());
-    let rows = fixture.read_own_page(&sent[0].request).unwrap().rows;
+    let rows = fixture
+        .serve_range_read_locally(&sent[0].request)
+        .unwrap()
+        .rows;
     assert_eq!(rows.iter().filter(|row| row.is_suspect).count(), 1);
 }
 
@@ -300,7 +303,7 @@ fn listing_with_values_replaces_unresponsive_owner() {
     fixture.advance_ms(300);
     let sent = fixture.take_range_reads();
     let other = sent.iter().find(|read| read.to != unresponsive).unwrap();
-    let theirs = fixture.read_own_page(&other.request);
+    let theirs = fixture.serve_range_read_locally(&other.request);
     fixture.receive_peer_page(other, theirs);
     assert!(page(&fixture, request).items[0].values.is_some());
 }

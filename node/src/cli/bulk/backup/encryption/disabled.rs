@@ -27,11 +27,11 @@ impl EncryptionKeys {
         )))
     }
 
-    pub(crate) fn encrypts(&self) -> bool {
+    pub(crate) fn has_encryption_keys(&self) -> bool {
         false
     }
 
-    pub(crate) fn decrypts(&self) -> bool {
+    pub(crate) fn has_decryption_keys(&self) -> bool {
         false
     }
 

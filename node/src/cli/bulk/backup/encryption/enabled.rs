@@ -36,11 +36,11 @@ impl EncryptionKeys {
         let bad =
             |path: &Path, error: io::Error| Failure::usage(format!("{}: {error}", path.display()));
         for path in &to.recipients_file {
-            keys.add_recipients(path)
+            keys.add_recipients_from_file(path)
                 .map_err(|error| bad(path, error))?;
         }
         for path in identities {
-            keys.add_identities(path)
+            keys.add_private_keys_from_file(path)
                 .map_err(|error| bad(path, error))?;
         }
         if keys.recipients.len() > RECIPIENTS_MAX {
@@ -48,7 +48,7 @@ impl EncryptionKeys {
                 "a backup can have at most {RECIPIENTS_MAX} recipients"
             )));
         }
-        if keys.encrypts() {
+        if keys.has_encryption_keys() {
             // Fail early with a trial encryption: `age` cannot mix post-quantum and other recipients.
             keys.encrypt(&[])
                 .map_err(|error| Failure::usage(error.to_string()))?;
@@ -73,7 +73,7 @@ impl EncryptionKeys {
         Ok(())
     }
 
-    fn add_recipients(&mut self, path: &Path) -> io::Result<()> {
+    fn add_recipients_from_file(&mut self, path: &Path) -> io::Result<()> {
         let text = fs::read_to_string(path)?;
         let lines = text.lines().map(str::trim);
         let mut keys = lines
@@ -85,7 +85,7 @@ impl EncryptionKeys {
         keys.try_for_each(|key| self.add_recipient(key))
     }
 
-    fn add_identities(&mut self, path: &Path) -> io::Result<()> {
+    fn add_private_keys_from_file(&mut self, path: &Path) -> io::Result<()> {
         let file = IdentityFile::from_buffer(io::BufReader::new(fs::File::open(path)?))?;
         let identities = file.into_identities().map_err(io::Error::other)?;
         if identities.is_empty() {
@@ -95,11 +95,11 @@ impl EncryptionKeys {
         Ok(())
     }
 
-    pub(crate) fn encrypts(&self) -> bool {
+    pub(crate) fn has_encryption_keys(&self) -> bool {
         !self.recipients.is_empty()
     }
 
-    pub(crate) fn decrypts(&self) -> bool {
+    pub(crate) fn has_decryption_keys(&self) -> bool {
         !self.identities.is_empty()
     }
 
@@ -121,12 +121,12 @@ impl EncryptionKeys {
 
     /// Decrypts the content of a file. `at` is its path, for error messages.
     pub(crate) fn decrypt(&self, at: &str, bytes: &[u8]) -> Result<Vec<u8>, Failure> {
-        if !self.decrypts() {
+        if !self.has_decryption_keys() {
             return Err(Failure::usage(format!(
                 "{at} is encrypted; give a private key with --identity FILE"
             )));
         }
-        self.decrypt_chunks(bytes).map_err(|error| {
+        self.decrypt_until_corrupt_chunk(bytes).map_err(|error| {
             if matches!(error, DecryptError::NoMatchingKeys) {
                 Failure::usage(format!(
                     "{at} is encrypted to other keys than those in --identity; use the private \
@@ -139,7 +139,7 @@ impl EncryptionKeys {
     }
 
     /// Returns the plaintext up to the first corrupt chunk. Callers detect the truncation by checksum.
-    fn decrypt_chunks(&self, bytes: &[u8]) -> Result<Vec<u8>, DecryptError> {
+    fn decrypt_until_corrupt_chunk(&self, bytes: &[u8]) -> Result<Vec<u8>, DecryptError> {
         let header =
             bytes[..bytes.len().min(HEADER_BYTES_MAX)].split_inclusive(|byte| *byte == b'\n');
         if !header
@@ -180,8 +180,8 @@ mod tests {
         }
         let content = vec![7; 100 << 10];
         let mut file = keys.encrypt(&content).unwrap();
-        assert!(keys.decrypt_chunks(&file).unwrap() == content);
+        assert!(keys.decrypt_until_corrupt_chunk(&file).unwrap() == content);
         file.pop();
-        assert!(keys.decrypt_chunks(&file).unwrap() == content[..64 << 10]);
+        assert!(keys.decrypt_until_corrupt_chunk(&file).unwrap() == content[..64 << 10]);
     }
 }

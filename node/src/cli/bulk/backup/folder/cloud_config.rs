@@ -15,14 +15,14 @@ use reqwest::Url;
 
 type ConfigResult<T> = Result<T, Box<dyn Error>>;
 
-const URL_SYNTAX: &str = "expected s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH, without \
+const URL_SYNTAX_MESSAGE: &str = "expected s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH, without \
     ?, #, %, \\, // or dots as a directory. The address of an S3 server belongs in AWS_ENDPOINT_URL";
 
 /// Returns the client for a URL, and the URL's path within its bucket. Sends no request.
 pub(super) fn build_client(text: &str) -> ConfigResult<(Arc<dyn ObjectStore>, Path)> {
     // The HTTP client brings no crypto provider of its own. An error only means that one is installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let (scheme, prefix) = parse_url(text).ok_or(URL_SYNTAX)?;
+    let (scheme, prefix) = parse_url(text).ok_or(URL_SYNTAX_MESSAGE)?;
     // `cloud_retry` replaces the library's retries, and its limit on the duration of a transfer.
     let mut options = ClientOptions::new().with_timeout_disabled();
     let no_retries = RetryConfig {
@@ -46,11 +46,13 @@ pub(super) fn build_client(text: &str) -> ConfigResult<(Arc<dyn ObjectStore>, Pa
             // A container may have no system certificates, which plain HTTP does not need.
             let store = build(options.clone())
                 .or_else(|_| build(options.with_no_system_certificates(true)));
-            Arc::new(store.map_err(|error| name_invalid_variable(error.to_string(), &variables))?)
+            Arc::new(
+                store.map_err(|error| add_env_var_name_to_error(error.to_string(), &variables))?,
+            )
         }};
     }
     let store: Arc<dyn ObjectStore> = if scheme == ObjectStoreScheme::AmazonS3 {
-        if let Some(path) = variable("AWS_CA_BUNDLE") {
+        if let Some(path) = non_empty_env_var("AWS_CA_BUNDLE") {
             let bundle =
                 read_ca_bundle(&path).map_err(|error| format!("AWS_CA_BUNDLE: {path}: {error}"))?;
             options = bundle
@@ -60,20 +62,20 @@ pub(super) fn build_client(text: &str) -> ConfigResult<(Arc<dyn ObjectStore>, Pa
         let builder = s3_builder()?;
         build!(
             builder.clone(),
-            provider_variables::<AmazonS3ConfigKey>("AWS_")?
+            provider_env_vars::<AmazonS3ConfigKey>("AWS_")?
         )
     } else if scheme == ObjectStoreScheme::GoogleCloudStorage {
         build!(
             GoogleCloudStorageBuilder::new(),
-            provider_variables::<GoogleConfigKey>("GOOGLE_")?
+            provider_env_vars::<GoogleConfigKey>("GOOGLE_")?
         )
     } else if scheme == ObjectStoreScheme::MicrosoftAzure {
         build!(
             MicrosoftAzureBuilder::new(),
-            provider_variables::<AzureConfigKey>("AZURE_")?
+            provider_env_vars::<AzureConfigKey>("AZURE_")?
         )
     } else {
-        return Err(URL_SYNTAX.into());
+        return Err(URL_SYNTAX_MESSAGE.into());
     };
     Ok((store, prefix))
 }
@@ -102,26 +104,30 @@ fn is_host_name(text: &str) -> bool {
 }
 
 fn s3_builder() -> ConfigResult<AmazonS3Builder> {
-    if variable("AWS_PROFILE").is_some() && variable("AWS_ACCESS_KEY_ID").is_none() {
+    if non_empty_env_var("AWS_PROFILE").is_some()
+        && non_empty_env_var("AWS_ACCESS_KEY_ID").is_none()
+    {
         return Err(
             "AWS_PROFILE is not supported; unset it, or set the variables that \
             `aws configure export-credentials --format env` prints"
                 .into(),
         );
     }
-    if variable("AWS_ENDPOINT")
-        .zip(variable("AWS_ENDPOINT_URL"))
+    if non_empty_env_var("AWS_ENDPOINT")
+        .zip(non_empty_env_var("AWS_ENDPOINT_URL"))
         .is_some_and(|(one, other)| one != other)
     {
         return Err("AWS_ENDPOINT and AWS_ENDPOINT_URL differ; unset one of them".into());
     }
     // Not every S3-compatible store has bulk deletes.
     let builder = AmazonS3Builder::new().with_disable_bulk_delete(true);
-    Ok(match variable("AWS_REQUEST_CHECKSUM_CALCULATION") {
-        Some(when) if when.eq_ignore_ascii_case("when_required") => builder,
-        // Object Lock rejects uploads without a checksum.
-        _ => builder.with_checksum_algorithm(Checksum::SHA256),
-    })
+    Ok(
+        match non_empty_env_var("AWS_REQUEST_CHECKSUM_CALCULATION") {
+            Some(when) if when.eq_ignore_ascii_case("when_required") => builder,
+            // Object Lock rejects uploads without a checksum.
+            _ => builder.with_checksum_algorithm(Checksum::SHA256),
+        },
+    )
 }
 
 fn read_ca_bundle(path: &str) -> ConfigResult<Vec<Certificate>> {
@@ -132,13 +138,13 @@ fn read_ca_bundle(path: &str) -> ConfigResult<Vec<Certificate>> {
     Ok(bundle)
 }
 
-fn variable(name: &str) -> Option<String> {
+fn non_empty_env_var(name: &str) -> Option<String> {
     env::var(name).ok().filter(|value| !value.is_empty())
 }
 
 /// Returns the provider's variables. The library also accepts names without the prefix, such as `TOKEN`, but
 /// those belong to other programs. Errors omit the value, which may be secret.
-fn provider_variables<Key: FromStr>(prefix: &str) -> ConfigResult<BTreeMap<String, String>> {
+fn provider_env_vars<Key: FromStr>(prefix: &str) -> ConfigResult<BTreeMap<String, String>> {
     let mut variables = BTreeMap::new();
     for (name, value) in env::vars_os() {
         let name = name.to_string_lossy();
@@ -154,24 +160,26 @@ fn provider_variables<Key: FromStr>(prefix: &str) -> ConfigResult<BTreeMap<Strin
             .map_err(|_| format!("{name} is not valid UTF-8"))?;
         let is_json_or_pem =
             name.ends_with("SERVICE_ACCOUNT_KEY") || name.ends_with("_CERTIFICATE");
-        let problem = if !is_json_or_pem
-            && (value.contains(char::is_control) || value.trim() != value)
-        {
-            "contains a line break, or begins or ends with a space"
-        } else if name.contains("_ENDPOINT") && !name.contains("_USE_") && !is_endpoint(&value) {
-            "must be a URL such as https://HOST:PORT"
-        } else if name.ends_with("_REGION") && !is_host_name(&value) {
-            "must be the name of a region, such as us-east-1"
-        } else {
-            variables.extend((!value.is_empty()).then(|| (name.into_owned(), value)));
-            continue;
-        };
+        let problem =
+            if !is_json_or_pem && (value.contains(char::is_control) || value.trim() != value) {
+                "contains a line break, or begins or ends with a space"
+            } else if name.contains("_ENDPOINT")
+                && !name.contains("_USE_")
+                && !is_valid_endpoint_url(&value)
+            {
+                "must be a URL such as https://HOST:PORT"
+            } else if name.ends_with("_REGION") && !is_host_name(&value) {
+                "must be the name of a region, such as us-east-1"
+            } else {
+                variables.extend((!value.is_empty()).then(|| (name.into_owned(), value)));
+                continue;
+            };
         return Err(format!("{name} {problem}").into());
     }
     Ok(variables)
 }
 
-fn is_endpoint(text: &str) -> bool {
+fn is_valid_endpoint_url(text: &str) -> bool {
     (text.starts_with("http://") || text.starts_with("https://"))
         && text
             .chars()
@@ -181,7 +189,7 @@ fn is_endpoint(text: &str) -> bool {
 }
 
 /// Adds the variable's name to an error of the library, which only quotes the value.
-fn name_invalid_variable(error: String, variables: &BTreeMap<String, String>) -> String {
+fn add_env_var_name_to_error(error: String, variables: &BTreeMap<String, String>) -> String {
     match variables
         .iter()
         .find(|(_, value)| error.contains(&format!("{value:?}")))

@@ -14,18 +14,18 @@ use std::{
 use object_store::client::HttpError;
 use tokio::time::{sleep, timeout};
 
-use crate::cli::terminal::output::print_note;
+use crate::cli::terminal::output::print_to_stderr;
 
-const PAUSE_MIN: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(5);
-const NOTE_INTERVAL: Duration = Duration::from_secs(10);
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(5);
+const RETRY_NOTICE_INTERVAL: Duration = Duration::from_secs(10);
 /// The first attempt is abandoned after this time without progress. The limit then doubles.
-const FIRST_STALL_LIMIT: Duration = Duration::from_secs(15);
+const INITIAL_STALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// The kind of all errors that are worth a retry.
-const TRANSIENT: ErrorKind = ErrorKind::TimedOut;
+const RETRYABLE_ERROR_KIND: ErrorKind = ErrorKind::TimedOut;
 
 /// The likely remedy for a permanent error whose cause contains one of these words. The first match counts.
-const REMEDIES: &[(&[&str], &str)] = &[
+const ADVICE_BY_ERROR_KEYWORD: &[(&[&str], &str)] = &[
     (
         &["Expired", "InvalidToken"],
         "Renew the credentials, including AWS_SESSION_TOKEN",
@@ -89,16 +89,16 @@ impl RetryPolicy<'_> {
         &self,
         attempt: impl Fn() -> F,
     ) -> io::Result<T> {
-        let mut pause = PAUSE_MIN;
-        let mut stall_limit = FIRST_STALL_LIMIT.min(self.timeout / 2);
+        let mut pause = BACKOFF_MIN;
+        let mut stall_limit = INITIAL_STALL_TIMEOUT.min(self.timeout / 2);
         // Sending the same bytes again does not count as progress.
         let (mut furthest, mut furthest_at) = (0, Instant::now());
-        let mut next_note = Instant::now() + 5 * PAUSE_MIN;
+        let mut next_note = Instant::now() + 5 * BACKOFF_MIN;
         loop {
             let mut response = pin!(attempt());
             let (mut position, mut moved_at) = (0, Instant::now());
             let error = loop {
-                let result = timeout(PAUSE_MIN, &mut response).await;
+                let result = timeout(BACKOFF_MIN, &mut response).await;
                 if (self.position)() > position {
                     (position, moved_at) = ((self.position)(), Instant::now());
                 }
@@ -108,15 +108,21 @@ impl RetryPolicy<'_> {
                 let limit = stall_limit.min(
                     self.timeout
                         .saturating_sub(moved_at - furthest_at)
-                        .max(PAUSE_MAX),
+                        .max(BACKOFF_MAX),
                 );
                 match result {
                     Ok(Ok(value)) => return Ok(value),
-                    Ok(Err(error)) => break classify(&error, &self.request, pause == PAUSE_MAX),
+                    Ok(Err(error)) => {
+                        break classify_object_store_error(
+                            &error,
+                            &self.request,
+                            pause == BACKOFF_MAX,
+                        );
+                    }
                     Err(_) if moved_at.elapsed() > limit + self.drain_time => {
                         stall_limit = stall_limit.saturating_mul(2);
                         break io::Error::new(
-                            TRANSIENT,
+                            RETRYABLE_ERROR_KIND,
                             format!("{} got no response", self.request),
                         );
                     }
@@ -124,7 +130,7 @@ impl RetryPolicy<'_> {
                 }
             };
             let left = self.timeout.saturating_sub(furthest_at.elapsed());
-            if error.kind() != TRANSIENT {
+            if error.kind() != RETRYABLE_ERROR_KIND {
                 return Err(error);
             } else if left.is_zero() {
                 return Err(io::Error::other(format!(
@@ -133,13 +139,13 @@ impl RetryPolicy<'_> {
                     self.timeout
                 )));
             } else if Instant::now() >= next_note {
-                next_note = Instant::now() + NOTE_INTERVAL;
-                print_note(&format!(
+                next_note = Instant::now() + RETRY_NOTICE_INTERVAL;
+                print_to_stderr(&format!(
                     "waiting for the object store, retrying for {left:.0?}: {error}"
                 ));
             }
             sleep(pause.min(left)).await;
-            pause = (pause * 2).min(PAUSE_MAX);
+            pause = (pause * 2).min(BACKOFF_MAX);
         }
     }
 }
@@ -148,7 +154,11 @@ impl RetryPolicy<'_> {
 /// confirms that the object is missing, because a proxy or a missing bucket can cause a 404 too.
 ///
 /// The library keeps the type with the status and the body private, so they are taken from its message.
-fn classify(error: &object_store::Error, request: &str, has_persisted: bool) -> io::Error {
+fn classify_object_store_error(
+    error: &object_store::Error,
+    request: &str,
+    has_persisted: bool,
+) -> io::Error {
     let causes = || iter::successors(Some(error as &dyn Error), |&error| error.source());
     let message = error.to_string();
     let http_request = message
@@ -174,7 +184,7 @@ fn classify(error: &object_store::Error, request: &str, has_persisted: bool) -> 
         .filter(|c| !c.is_control())
         .take(400)
         .collect();
-    let remedy = REMEDIES
+    let remedy = ADVICE_BY_ERROR_KEYWORD
         .iter()
         .find(|(words, _)| words.iter().any(|word| cause.contains(word)));
     let mut remedy = remedy.map(|(_, remedy)| *remedy);
@@ -188,16 +198,20 @@ fn classify(error: &object_store::Error, request: &str, has_persisted: bool) -> 
         (Some(416), _) => ErrorKind::UnexpectedEof,
         (Some(501), _) | (_, "NotImplemented") => ErrorKind::Unsupported,
         (Some(408 | 409 | 429 | 500..=506 | 508..), _)
-        | (_, "RequestTimeout" | "SlowDown" | "IncompleteBody" | "BadDigest") => TRANSIENT,
+        | (_, "RequestTimeout" | "SlowDown" | "IncompleteBody" | "BadDigest") => {
+            RETRYABLE_ERROR_KIND
+        }
         _ if matches!(error, object_store::Error::NotImplemented { .. }) => ErrorKind::Unsupported,
-        (None, _) if remedy.is_none() && causes().any(<dyn Error>::is::<HttpError>) => TRANSIENT,
+        (None, _) if remedy.is_none() && causes().any(<dyn Error>::is::<HttpError>) => {
+            RETRYABLE_ERROR_KIND
+        }
         _ => ErrorKind::Other,
     };
     let problem = format!(
         "{request} failed: {}",
         cause.trim_end_matches([' ', '.', ':'])
     );
-    if kind == TRANSIENT {
+    if kind == RETRYABLE_ERROR_KIND {
         return io::Error::new(kind, problem);
     }
     let remedy = remedy.unwrap_or(

@@ -25,7 +25,7 @@ use tokio::runtime::{self, Runtime};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{cloud_config::build_client, cloud_retry::RetryPolicy};
-use crate::cli::terminal::output::print_note;
+use crate::cli::terminal::output::print_to_stderr;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_mins(5);
 /// The unit in which the progress of an upload is observed.
@@ -37,7 +37,7 @@ static RUNTIME: LazyLock<io::Result<Runtime>> =
     LazyLock::new(|| runtime::Builder::new_current_thread().enable_all().build());
 
 #[derive(Debug)]
-pub(super) struct Objects {
+pub(super) struct ObjectStoreFolder {
     store: Arc<dyn ObjectStore>,
     prefix: Path,
     timeout: Duration,
@@ -48,7 +48,7 @@ pub(super) struct Objects {
     lacks_conditional_writes: AtomicBool,
 }
 
-impl Objects {
+impl ObjectStoreFolder {
     pub(super) fn open(url: &str, timeout: Option<Duration>) -> Result<Self, String> {
         let (store, prefix) = build_client(url).map_err(|error| error.to_string())?;
         Ok(Self::new(store, prefix, timeout.unwrap_or(DEFAULT_TIMEOUT)))
@@ -66,8 +66,8 @@ impl Objects {
         }
     }
 
-    pub(super) fn child(&self, name: &str) -> Self {
-        Self::new(self.store.clone(), self.path(name), self.timeout)
+    pub(super) fn subfolder(&self, name: &str) -> Self {
+        Self::new(self.store.clone(), self.object_path(name), self.timeout)
     }
 
     pub(super) fn parent(&self) -> Option<Self> {
@@ -78,7 +78,7 @@ impl Objects {
         ))
     }
 
-    fn path(&self, name: &str) -> Path {
+    fn object_path(&self, name: &str) -> Path {
         self.prefix
             .clone()
             .join(PathPart::parse(name).unwrap_or_else(|_| name.into()))
@@ -101,7 +101,7 @@ impl Objects {
 
     /// Reads up to `bytes_max` bytes of an object. An interrupted download continues where it stopped.
     pub(super) fn read(&self, file: &str, bytes_max: u64) -> io::Result<Option<Vec<u8>>> {
-        let path = self.path(file);
+        let path = self.object_path(file);
         let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
         let (bytes, e_tag) = (Mutex::new(Vec::new()), Mutex::new(None));
         let position = || lock(&bytes).len();
@@ -138,7 +138,7 @@ impl Objects {
     }
 
     pub(super) fn size(&self, file: &str) -> io::Result<Option<u64>> {
-        let path = self.path(file);
+        let path = self.object_path(file);
         // Read one byte, because the response to a HEAD request has no body that explains an error.
         let options = GetOptions::new().with_range(Some(0..1_u64));
         let get = || async {
@@ -166,13 +166,13 @@ impl Objects {
         let mode = lock(&self.preconditions).get(file).cloned();
         let Some(mode) = mode.filter(|_| !self.lacks_conditional_writes.load(Ordering::Relaxed))
         else {
-            return self.put(file, bytes, &PutMode::Overwrite);
+            return self.upload_object(file, bytes, &PutMode::Overwrite);
         };
-        match self.put(file, bytes, &mode) {
+        match self.upload_object(file, bytes, &mode) {
             Err(error) if error.kind() == ErrorKind::Unsupported => {
-                self.put(file, bytes, &PutMode::Overwrite)?;
+                self.upload_object(file, bytes, &PutMode::Overwrite)?;
                 self.lacks_conditional_writes.store(true, Ordering::Relaxed);
-                print_note(
+                print_to_stderr(
                     "warning: without conditional writes, concurrent backups are not detected",
                 );
                 Ok(())
@@ -193,8 +193,8 @@ impl Objects {
         }
     }
 
-    fn put(&self, file: &str, bytes: &[u8], mode: &PutMode) -> io::Result<()> {
-        let path = self.path(file);
+    fn upload_object(&self, file: &str, bytes: &[u8], mode: &PutMode) -> io::Result<()> {
+        let path = self.object_path(file);
         // The library reports no progress, but its HTTP client shares the chunks that it is sending. Each
         // attempt has its own chunks, because an abandoned connection may keep some.
         let sending = Mutex::new(PutPayload::new());
@@ -224,7 +224,7 @@ impl Objects {
     }
 
     pub(super) fn remove(&self, file: &str) -> io::Result<()> {
-        let path = self.path(file);
+        let path = self.object_path(file);
         lock(&self.preconditions).remove(file);
         block_on(
             self.retry_policy("DELETE", &path)
@@ -235,7 +235,7 @@ impl Objects {
     /// Renames a small object. An interruption can leave it under both names.
     pub(super) fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let bytes = self.read(from, u64::MAX)?.ok_or(ErrorKind::NotFound)?;
-        self.put(to, &bytes, &PutMode::Overwrite)
+        self.upload_object(to, &bytes, &PutMode::Overwrite)
             .map_err(io::Error::other)?;
         self.remove(from)
     }

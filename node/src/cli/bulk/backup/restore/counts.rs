@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::cli::{
     bulk::{
-        backup::totals::{BackupTotals, LISTED_KEYS_MAX},
+        backup::totals::{BackupTotals, LISTED_CORRUPT_KEYS_MAX},
         record::{BulkRecord, RecordWriteOutcome},
     },
     failure::Failure,
@@ -21,7 +21,7 @@ pub(super) struct RestoreCounts {
     pub(super) kept_existing: u64,
     pub(super) expired: u64,
     pub(super) failure_count: usize,
-    /// The first [`LISTED_KEYS_MAX`] failures.
+    /// The first [`LISTED_CORRUPT_KEYS_MAX`] failures.
     pub(super) failed: Vec<(Name, Failure)>,
     /// The `--key` or `--prefix` arguments that matched nothing in the backup.
     pub(super) missing: Vec<Name>,
@@ -53,7 +53,7 @@ impl RestoreCounts {
             Err(failure) => {
                 let bytes = record.size_bytes();
                 self.failure_count += 1;
-                if self.failed.len() < LISTED_KEYS_MAX {
+                if self.failed.len() < LISTED_CORRUPT_KEYS_MAX {
                     self.failed.push((record.key, failure));
                 }
                 return Ok(bytes);

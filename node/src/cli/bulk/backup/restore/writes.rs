@@ -13,7 +13,7 @@ use crate::cli::{
         progress_counters::ProgressCounters,
         record::{BulkRecord, RecordWriteOutcome, RecordWriter},
         restore_marker::UnfinishedRestoreMarker,
-        write_batches::{BatchWriter, BatchableItem, BatchedItemOutcome, CHUNK_BYTES},
+        write_batches::{BatchWriter, BatchableItem, BatchedItemOutcome, INPUT_CHUNK_BYTES},
     },
     failure::Failure,
 };
@@ -64,9 +64,9 @@ impl<'a> PendingRestoreWrites<'a> {
     ) -> Result<(), Failure> {
         self.chunk_bytes += record.memory_bytes();
         self.chunk.push(record);
-        if self.chunk_bytes >= CHUNK_BYTES {
+        if self.chunk_bytes >= INPUT_CHUNK_BYTES {
             self.await_chunk_writes(counts, totals).await?;
-            let has_huge_record = self.chunk_bytes > 2 * CHUNK_BYTES;
+            let has_huge_record = self.chunk_bytes > 2 * INPUT_CHUNK_BYTES;
             self.start_chunk_writes();
             if has_huge_record {
                 // Finish the huge record before reading ahead, which could double the memory use.

@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use quorate_client::{Context, Put, raw};
 use quorate_wire::{ErrorCode, GetReply};
 
-use super::{RecordWriteOutcome, RecordWriter, parse_counter, was_applied};
+use super::{RecordWriteOutcome, RecordWriter, parse_counter, was_conditional_write_applied};
 use crate::cli::{
     bulk::{record::json_line::BulkRecord, retry::Backoff},
     failure::Failure,
@@ -61,7 +61,7 @@ impl RecordWriter {
             if !self.clear_counter(record, got, backoff).await? {
                 continue;
             }
-            if was_applied(send!(
+            if was_conditional_write_applied(send!(
                 self.batchers.puts,
                 self.client.op_id(),
                 backoff,

@@ -86,7 +86,7 @@ impl SectionsModel {
         match (record, is_applied) {
             (None, true) => self.advance(MaintenanceTrigger::Written),
             (None, false) => self.advance(MaintenanceTrigger::Rejected),
-            (Some(_), false) => self.sections.on_write_ended(None),
+            (Some(_), false) => self.sections.on_oldest_staged_write_done(None),
             (Some((key, new)), true) => {
                 let old = self.records.remove(&key.store_key());
                 self.records
@@ -98,13 +98,17 @@ impl SectionsModel {
                 });
                 let location = (&key).into();
                 self.sections
-                    .on_write_ended(Some(&CompletedRecordWrite { location, old, new }));
+                    .on_oldest_staged_write_done(Some(&CompletedRecordWrite {
+                        location,
+                        old,
+                        new,
+                    }));
             }
         }
     }
 
     fn advance(&mut self, trigger: MaintenanceTrigger<'_>) {
-        match self.sections.advance(trigger) {
+        match self.sections.next_maintenance_step(trigger) {
             Some(NextMaintenanceStep::Scan(table, ScanBounds { start, end, .. })) => {
                 let table = if table == Table::Trees {
                     &self.rows
@@ -152,9 +156,9 @@ impl SectionsModel {
             };
             let records = self
                 .records
-                .range(next_store_key(&start.store_key())..=end.store_key());
+                .range(store_key_successor(&start.store_key())..=end.store_key());
             let hashes = records.map(|(key, value)| {
-                let key = RecordKey::parse(key).unwrap();
+                let key = RecordKey::parse_store_key(key).unwrap();
                 self.sections
                     .hasher
                     .hash_record(&key, &LocalRecord::decode(&key, value))

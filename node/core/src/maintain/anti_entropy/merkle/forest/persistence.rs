@@ -29,7 +29,7 @@ use crate::{
     cluster::buckets::Catalogue,
     maintain::anti_entropy::merkle::leaf_set::LeafSet,
     message::BucketId,
-    model::key::next_store_key,
+    model::key::store_key_successor,
     replica::{CompletedRecordWrite, LocalRecord, PendingRecordWrite, Replica},
     runtime::{
         context::Cx,
@@ -41,7 +41,7 @@ use crate::{
         ScanBounds, ScanResult, Table, Write,
         lost_range::RecordLossEvent,
         merkle_format::{self, TreeRow},
-        merkle_trie::{Depth, LeafRange},
+        merkle_trie::{LeafRange, MerkleDepth},
     },
 };
 
@@ -70,7 +70,7 @@ impl DerivedTable for MerkleForest {
             batch.push(merkle_format::invalidate_trees());
         }
         let leaf = self.depth.leaf_of_token(write.key.token);
-        let change = self.exact_hash_delta(write, &cx.cluster.catalogue);
+        let change = self.leaf_hash_delta_if_known(write, &cx.cluster.catalogue);
         self.persisted.staged_deltas.push(change);
         if !write.is_last_in_leaf {
             return;
@@ -79,7 +79,7 @@ impl DerivedTable for MerkleForest {
         let is_certain = changes.iter().all(Option::is_some);
         if !is_certain {
             self.persisted.outdated.insert(leaf);
-            if self.is_restoring() {
+            if self.is_loading_stored_hashes() {
                 self.unhashed_leaves.insert(leaf);
             }
         }
@@ -107,7 +107,7 @@ impl DerivedTable for MerkleForest {
     fn invalidate(&mut self, cx: &Cx<'_>, loss: RecordLossEvent) {
         let cluster = cx.cluster;
         match loss {
-            RecordLossEvent::Gap(gap) if self.is_restoring() => {
+            RecordLossEvent::Gap(gap) if self.is_loading_stored_hashes() => {
                 self.persisted.lost_ranges.push((gap.first, gap.last));
             }
             RecordLossEvent::Gap(gap) => self.rescan_lost_range(gap.first, gap.last),
@@ -177,7 +177,7 @@ impl DerivedTable for MerkleForest {
 
 impl MerkleForest {
     /// Begins to build the tries again if the depth has changed.
-    fn rebuild_if_depth_changed(&mut self, depth: Depth, replica: &Replica) {
+    fn rebuild_if_depth_changed(&mut self, depth: MerkleDepth, replica: &Replica) {
         if self.depth == depth {
             return;
         }
@@ -219,7 +219,7 @@ impl MerkleForest {
     fn take_leaves_of_old_depth(&mut self) -> Vec<u32> {
         let surplus = LeafRange {
             first: self.depth.leaf_count(),
-            end: Depth::MAX.leaf_count(),
+            end: MerkleDepth::MAX.leaf_count(),
         };
         let outdated = &mut self.persisted.outdated;
         let outdated_leaves =
@@ -244,7 +244,7 @@ impl MerkleForest {
     }
 
     /// Returns true until the stored leaf hashes have been read. Writes continue meanwhile.
-    pub(super) const fn is_restoring(&self) -> bool {
+    pub(super) const fn is_loading_stored_hashes(&self) -> bool {
         self.persisted.restore_from.is_some()
     }
 
@@ -266,7 +266,7 @@ impl MerkleForest {
                     self.persisted.sealed_buckets = replicas.collect();
                     self.persisted.is_seal_invalid = self.persisted.sealed_buckets.is_none();
                 }
-                Some(TreeRow::Leaf(leaf, hashes)) if leaf < Depth::MAX.leaf_count() => {
+                Some(TreeRow::Leaf(leaf, hashes)) if leaf < MerkleDepth::MAX.leaf_count() => {
                     if hashes.is_empty() {
                         self.unhashed_leaves.insert(leaf);
                         self.persisted.outdated.insert(leaf);
@@ -285,7 +285,7 @@ impl MerkleForest {
         if let Ok(Some((last, _))) = last
             && more
         {
-            self.persisted.restore_from = Some(next_store_key(last));
+            self.persisted.restore_from = Some(store_key_successor(last));
             return;
         }
         if last.is_err() {
@@ -297,7 +297,7 @@ impl MerkleForest {
         }
         self.unhashed_leaves.remove_span(LeafRange {
             first: self.depth.leaf_count(),
-            end: Depth::MAX.leaf_count(),
+            end: MerkleDepth::MAX.leaf_count(),
         });
         self.persisted.restore_from = None;
         let Some(sealed) = &self.persisted.sealed_buckets else {
@@ -322,7 +322,7 @@ impl MerkleForest {
     }
 
     /// Returns the first process that might trust the stored seal: this one or, if it is invalid, the next.
-    pub(crate) fn boot_id_for_hash_restore(&self) -> (NodeUuid, u64) {
+    pub(crate) fn first_process_trusting_seal(&self) -> (NodeUuid, u64) {
         let (uuid, boot) = self.process_id;
         (uuid, boot + u64::from(self.persisted.is_seal_invalid))
     }
@@ -334,13 +334,13 @@ impl MerkleForest {
         let processes = [(uuid, boot), (uuid, boot.saturating_sub(1))];
         !self.persisted.is_seal_invalid
             && processes.into_iter().any(|process_id| {
-                self.hasher.stored_tree_fingerprint(process_id, self.depth) == check
+                self.hasher.stored_tree_check_value(process_id, self.depth) == check
             })
     }
 
     /// Returns how a write changes the hash of its leaf, and in which trie. `None` if the resulting
     /// hash is uncertain.
-    fn exact_hash_delta(
+    fn leaf_hash_delta_if_known(
         &mut self,
         write: PendingRecordWrite<'_>,
         catalogue: &Catalogue,
@@ -416,7 +416,7 @@ impl MerkleForest {
         if writes_seal {
             let check = self
                 .hasher
-                .stored_tree_fingerprint(self.process_id, self.depth);
+                .stored_tree_check_value(self.process_id, self.depth);
             writes.push(merkle_format::mark_trees_valid(
                 check,
                 self.placements

@@ -14,7 +14,7 @@ use crate::{
     },
     storage::{
         RecordKey, UnreadableError,
-        data_dir_identity::{Identity, Incarnations},
+        data_dir_identity::{Identity, IncarnationHistory},
         format::{self, Record},
         gc_epochs::GcEpochs,
     },
@@ -109,7 +109,7 @@ impl ForestFixture {
             lease_start: 1,
             lease_end: 1_000,
             rebuilding: false,
-            incarnations: Incarnations::default(),
+            incarnations: IncarnationHistory::default(),
         };
         let mut catalogue = Catalogue::with_default_bucket(3);
         let me = identity.node;
@@ -117,8 +117,12 @@ impl ForestFixture {
         catalogue
             .create(me, BUCKET, &options, &ring_for(3))
             .unwrap();
-        let mut forest =
-            MerkleForest::new(&secret, NodeId::new(1), (NodeUuid::new(7), 1), Depth::MIN);
+        let mut forest = MerkleForest::new(
+            &secret,
+            NodeId::new(1),
+            (NodeUuid::new(7), 1),
+            MerkleDepth::MIN,
+        );
         forest.restore_hash_page(&Ok(Vec::new()), false, &catalogue);
         Self {
             disk: FakeDisk::default(),
@@ -300,7 +304,7 @@ fn rescan_corrects_merkle_hashes_of_lost_corrupt_and_replaced_records() {
     let absent = MerkleTrie::default();
     let trie = fixture.forest.trie(Placement::new(3)).unwrap_or(&absent);
     assert_ne!(
-        trie.leaf_hash(Depth::MIN.leaf_of_token(7 << 55)),
+        trie.leaf_hash(MerkleDepth::MIN.leaf_of_token(7 << 55)),
         0,
         "unreadable is not absent"
     );
@@ -325,7 +329,7 @@ fn unreadable_leaf_is_bisected_and_gets_distinct_hash() {
         fixture.put(token, n, false);
     }
     fixture.scan_all();
-    let leaf = Depth::MIN.leaf_of_token(200 << 55);
+    let leaf = MerkleDepth::MIN.leaf_of_token(200 << 55);
     let intact = fixture
         .forest
         .trie(Placement::new(3))

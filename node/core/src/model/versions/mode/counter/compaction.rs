@@ -24,13 +24,13 @@ impl Counter {
         // Each owner's newest shard is still in use, and cannot be compacted.
         let open = owners
             .iter()
-            .filter_map(|owner| self.newest_actor_of(*owner));
+            .filter_map(|owner| self.newest_actor_of_data_dir(*owner));
         !self.duplicates.is_empty() || open.count() < self.shards.len()
     }
 
     /// Returns the newest actor of the data directory `uuid` that has a shard in this counter.
     #[must_use]
-    pub fn newest_actor_of(&self, uuid: NodeUuid) -> Option<Actor> {
+    pub fn newest_actor_of_data_dir(&self, uuid: NodeUuid) -> Option<Actor> {
         self.shards
             .keys()
             .rfind(|actor| actor.uuid == uuid)
@@ -43,7 +43,7 @@ impl Counter {
     pub fn propose_compaction(&self, owners: &[NodeUuid], upto_ms: u64) -> Option<CompactedBase> {
         let upto_ms = upto_ms.max(self.base.upto_ms);
         let is_open = |actor: Actor| {
-            owners.contains(&actor.uuid) && self.newest_actor_of(actor.uuid) == Some(actor)
+            owners.contains(&actor.uuid) && self.newest_actor_of_data_dir(actor.uuid) == Some(actor)
         };
         let mut actors: Vec<Actor> = self.shards.keys().copied().collect();
         actors.retain(|actor| !is_open(*actor) && self.is_shard_idle(*actor, upto_ms));
@@ -52,7 +52,7 @@ impl Counter {
             upto_ms,
             ..CompactedBase::default()
         };
-        base.sums = self.sums_by_window(self.shards_to_compact(&base), upto_ms);
+        base.sums = self.sums_by_ttl_window(self.shards_to_compact(&base), upto_ms);
         let is_new = !base.actors.is_empty() || self.duplicates_to_compact(&base).next().is_some();
         is_new.then_some(base)
     }
@@ -84,7 +84,7 @@ impl Counter {
     #[must_use]
     pub fn compaction_input_hash(&self, base: &CompactedBase) -> Option<u128> {
         let is_idle = |actor: &Actor| self.is_shard_idle(*actor, base.upto_ms);
-        let sums = self.sums_by_window(self.shards_to_compact(base), base.upto_ms);
+        let sums = self.sums_by_ttl_window(self.shards_to_compact(base), base.upto_ms);
         if !base.actors.iter().all(is_idle) || sums != base.sums {
             return None;
         }
@@ -117,7 +117,7 @@ impl Counter {
             hash_actor(&mut hash, *actor);
             hash_shard(&mut hash, shard);
         }
-        hash.update(self.duplicates.hash_input());
+        hash.update(self.duplicates.canonical_bytes_for_hash());
         for round in [self.base.round, self.voted_round, self.base_deleted] {
             hash_compaction_round(&mut hash, round);
         }

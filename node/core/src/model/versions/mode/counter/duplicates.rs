@@ -119,12 +119,12 @@ impl DuplicateIncrements {
     }
 
     /// Returns what [`feed_entry_to_hasher`] yields for all entries.
-    pub(super) fn hash_input(&self) -> &[u8] {
+    pub(super) fn canonical_bytes_for_hash(&self) -> &[u8] {
         &self.0.hash_input
     }
 
     /// Returns the entries with several dots. Only these affect the counter's value.
-    pub(super) fn with_surplus(&self) -> &[DuplicateEntry] {
+    pub(super) fn entries_applied_repeatedly(&self) -> &[DuplicateEntry] {
         &self.0.with_surplus
     }
 
@@ -180,7 +180,7 @@ impl DuplicateIncrements {
     }
 
     /// Removes the entries that are no newer than `upto_ms`.
-    pub(super) fn remove_up_to(&mut self, upto_ms: u64) {
+    pub(super) fn remove_entries_up_to_ms(&mut self, upto_ms: u64) {
         if self.0.oldest_ms.is_some_and(|ms| ms <= upto_ms) {
             let kept = self
                 .iter()
@@ -241,11 +241,11 @@ fn put_entry(out: &mut BytesMut, increment: IncrementIdentity, duplicate: &Dupli
 
 fn read_entry(reader: &mut Reader<'_>) -> Result<DuplicateEntry, Malformed> {
     let increment = IncrementIdentity::decode(reader)?;
-    let at_ms = reader.varint()?;
+    let at_ms = reader.read_varint()?;
     let mut dots = SmallVec::<[Dot; 2]>::new();
     for _ in 0..reader.read_count(ACTOR_BYTES)? {
         let actor = reader.read_actor()?;
-        let n = reader.varint()?;
+        let n = reader.read_varint()?;
         dots.push(Dot { actor, n });
     }
     if dots.is_empty() || !dots.is_sorted_by(|a, b| a < b) {

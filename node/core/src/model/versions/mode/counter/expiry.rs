@@ -32,13 +32,13 @@ pub enum TtlWindowLifetime {
 impl Counter {
     /// Returns the sum of each TTL window, excluding increments that are deleted or known to have expired.
     #[must_use]
-    pub fn live_sums_by_window(&self) -> TtlWindowSums {
-        self.sums_by_window(self.shards.values(), u64::MAX)
+    pub fn live_sums_by_ttl_window(&self) -> TtlWindowSums {
+        self.sums_by_ttl_window(self.shards.values(), u64::MAX)
     }
 
     /// Sums the compacted base and `shards` per TTL window, minus deleted or expired counts, and minus the
     /// duplicates up to `upto_ms`.
-    pub(super) fn sums_by_window<'a>(
+    pub(super) fn sums_by_ttl_window<'a>(
         &self,
         shards: impl Iterator<Item = &'a Shard>,
         upto_ms: u64,
@@ -54,7 +54,7 @@ impl Counter {
         for shard in shards.filter(|shard| shard.is_live()) {
             add(shard.window_end, shard.total_minus_deleted());
         }
-        let duplicates = self.duplicates.with_surplus().iter();
+        let duplicates = self.duplicates.entries_applied_repeatedly().iter();
         for (increment, duplicate) in duplicates.filter(|(_, duplicate)| duplicate.at_ms <= upto_ms)
         {
             for end in self.duplicate_increment_expiries(duplicate) {
@@ -94,7 +94,7 @@ impl Counter {
 
     /// Returns the end of a TTL window that starts at `now_ms`: the latest expiry for a new increment.
     #[must_use]
-    pub fn new_window_end(&self, now_ms: u64, lifetime: TtlWindowLifetime) -> TtlWindowEnd {
+    pub fn new_ttl_window_end(&self, now_ms: u64, lifetime: TtlWindowLifetime) -> TtlWindowEnd {
         match lifetime {
             // The previous window may have been expired by a node whose clock is ahead of this node's.
             TtlWindowLifetime::Ttl(ttl_ms) => {
@@ -120,12 +120,12 @@ impl Counter {
 
     /// Assigns the actor's shard to a TTL window; an increment must follow. A shard without live increments
     /// joins the earliest window that ends by `new_end`, or else starts one that ends at `new_end`.
-    pub fn assign_shard_to_window(&mut self, actor: Actor, new_end: TtlWindowEnd) {
+    pub fn assign_shard_to_ttl_window(&mut self, actor: Actor, new_end: TtlWindowEnd) {
         if self.live_shard_expiry(actor).is_some() {
             return;
         }
         let end = self
-            .live_sums_by_window()
+            .live_sums_by_ttl_window()
             .into_keys()
             .fold(new_end, TtlWindowEnd::min);
         let shard = self.shards.entry(actor).or_default();

@@ -264,7 +264,7 @@ impl Counter {
     /// Returns the value, or `None` if every increment is deleted or has [expired](Self::expire).
     #[must_use]
     pub fn value(&self) -> Option<i64> {
-        self.live_sums_by_window()
+        self.live_sums_by_ttl_window()
             .into_values()
             .reduce(i64::wrapping_add)
     }
@@ -285,7 +285,7 @@ impl Counter {
     }
 
     /// True if tracking all unacknowledged increments of `actor` would exceed [`DUPLICATE_INCREMENTS_MAX`].
-    pub fn nears_duplicate_limit(
+    pub fn unacked_exceed_duplicate_limit(
         &self,
         actor: Actor,
         ack_state: impl Fn(Dot) -> IncrementAckState,
@@ -327,8 +327,8 @@ impl Counter {
         for actor in &self.base.actors {
             self.shards.remove(actor);
         }
-        self.record_duplicates(&added);
-        self.duplicates.remove_up_to(self.base.upto_ms);
+        self.record_duplicate_increments(&added);
+        self.duplicates.remove_entries_up_to_ms(self.base.upto_ms);
         self.voted_round = self.voted_round.max(other.voted_round);
         self.base_deleted = self.base_deleted.max(other.base_deleted);
         self.deleted_ms = self.deleted_ms.max(other.deleted_ms);
@@ -336,7 +336,7 @@ impl Counter {
     }
 
     /// Searches all shards for copies of `increments`, and records those found in `duplicates` as needed.
-    fn record_duplicates(&mut self, increments: &BTreeSet<IncrementIdentity>) {
+    fn record_duplicate_increments(&mut self, increments: &BTreeSet<IncrementIdentity>) {
         let mut copies = Vec::new();
         for (actor, shard) in self.shards.iter().filter(|_| !increments.is_empty()) {
             // Skip copies that compaction has already corrected for, or they would be subtracted twice.
@@ -365,7 +365,7 @@ impl Counter {
 
     /// Returns the amount of the increment `op`, if the counter still remembers it.
     #[must_use]
-    pub fn increment_amount(&self, op: OpHash) -> Option<i64> {
+    pub fn remembered_amount_of_op(&self, op: OpHash) -> Option<i64> {
         let listed = self.shards.values().flat_map(|shard| shard.recent.iter());
         let mut known = listed
             .map(|listed| listed.increment)
@@ -374,7 +374,7 @@ impl Counter {
     }
 
     /// True if the increment `op`, first sent at or after `at_ms`, may have been applied and since forgotten.
-    /// Meaningful only if [`increment_amount`](Self::increment_amount) does not find it.
+    /// Meaningful only if [`remembered_amount_of_op`](Self::increment_amount) does not find it.
     #[must_use]
     pub fn may_have_evicted_increment(&self, op: OpHash, at_ms: u64) -> bool {
         let forgotten = self.shards.values().map(|shard| shard.dedup_horizon_ms);
@@ -400,7 +400,7 @@ impl Counter {
         is_resent: bool,
     ) -> Result<(), CounterRejection> {
         let is_old = is_resent && self.may_have_evicted_increment(increment.op, at_ms);
-        match self.increment_amount(increment.op) {
+        match self.remembered_amount_of_op(increment.op) {
             Some(amount) if amount == increment.amount => Err(CounterRejection::AlreadyApplied),
             Some(_) => Err(CounterRejection::OpIdReused),
             None if is_old => Err(CounterRejection::TooOld),

@@ -209,14 +209,14 @@ impl CounterModel {
         }
         *self.sent_ops.entry(op).or_default() |= !is_retry && outcome.is_none();
         counter.expire(self.now_ms);
-        let fresh = counter.new_window_end(self.now_ms, self.lifetime);
-        let newest = counter.newest_actor_of(dot_allocator.uuid());
+        let fresh = counter.new_ttl_window_end(self.now_ms, self.lifetime);
+        let newest = counter.newest_actor_of_data_dir(dot_allocator.uuid());
         let reuses_actor = newest.is_none_or(|actor| !counter.shard_expires_after(actor, fresh));
         let vector = replica.state.as_ref().map(VersionSet::version_vector);
         let (actor, _) = dot_allocator
             .actor_for_write(vector.filter(|_| reuses_actor))
             .unwrap();
-        counter.assign_shard_to_window(actor, fresh);
+        counter.assign_shard_to_ttl_window(actor, fresh);
         let end = counter.shards[&actor].window_end;
         assert!(self.now_ms < end.0 && end <= fresh, "{counter:?}");
         let ack_state = |dot| {
@@ -321,7 +321,7 @@ impl CounterModel {
         for (dot_allocator, replica) in &mut self.nodes[..OWNERS] {
             let mut counter = replica.counter();
             let is_counting = counter
-                .newest_actor_of(dot_allocator.uuid())
+                .newest_actor_of_data_dir(dot_allocator.uuid())
                 .is_some_and(|own| base.actors.contains(&own));
             counter
                 .compaction_input_hash(&base)
@@ -502,7 +502,7 @@ fn slow_clock_does_not_revive_expired_increments() {
     assert_eq!(
         replica
             .counter()
-            .new_window_end(1, TtlWindowLifetime::Ttl(2)),
+            .new_ttl_window_end(1, TtlWindowLifetime::Ttl(2)),
         TtlWindowEnd(5)
     );
 }

@@ -43,7 +43,11 @@ impl VersionSet {
         // An entry unknown to the sender may stem from a retry. Only a full record has the ids to detect
         // that.
         let is_unseen = |dot| !self.vector.covers(dot);
-        if !local.vector.dominates(base) || local.rules().any_live_dot_matches(local, &is_unseen) {
+        if !local.vector.dominates(base)
+            || local
+                .mode_behavior()
+                .any_live_dot_matches(local, &is_unseen)
+        {
             return false;
         }
         let Some(

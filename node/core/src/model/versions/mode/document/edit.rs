@@ -9,12 +9,13 @@ use super::{
     state::{Expiry, Field, FieldContent, FieldEntry, OriginatingWrite, RequestDedupTag},
 };
 use crate::model::{
-    json::{FIELD_LIMIT_SLACK_FACTOR, FIELDS_MAX, Json, Object},
+    json::{FIELDS_MAX, Json, MERGED_FIELD_LIMIT_FACTOR, Object},
     versions::version_vector::VersionVector,
 };
 
 /// The field limit for writing back a document that merges have grown beyond the normal limit.
-pub(super) const MERGED_DOCUMENT_FIELDS_MAX: usize = FIELD_LIMIT_SLACK_FACTOR as usize * FIELDS_MAX;
+pub(super) const MERGED_DOCUMENT_FIELDS_MAX: usize =
+    MERGED_FIELD_LIMIT_FACTOR as usize * FIELDS_MAX;
 
 /// The kind of a write to a document, with its options and size limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,7 +114,7 @@ impl Editor<'_> {
             | EditKind::Patch
             | EditKind::BlindPatch => {
                 self.write_children(root, PathHash::ROOT, object);
-                self.set(root, FieldContent::Object);
+                self.set_field_content(root, FieldContent::Object);
             }
             EditKind::Delete => self.remove_replaceable_entries(root),
             EditKind::NoOpDelete | EditKind::Renew => {}
@@ -131,7 +132,7 @@ impl Editor<'_> {
                     self.remove_replaceable_entries(child);
                 }
                 Some((name, value)) => {
-                    is_set |= self.write(child, path.child_path_hash(name.as_bytes()), value);
+                    is_set |= self.write_field(child, path.child_path_hash(name.as_bytes()), value);
                 }
                 None if matches!(self.kind, EditKind::Put | EditKind::PutAllFields) => {
                     self.remove_replaceable_entries(child);
@@ -144,7 +145,7 @@ impl Editor<'_> {
     }
 
     /// Returns true if the field was set.
-    fn write(&self, field: &mut Field, path: PathHash, value: &Json) -> bool {
+    fn write_field(&self, field: &mut Field, path: PathHash, value: &Json) -> bool {
         match value {
             Json::Leaf(text) => {
                 if self.client_read_same_value(path, VisibleValue::Leaf(text)) {
@@ -155,7 +156,7 @@ impl Editor<'_> {
                     !child.is_empty()
                 });
                 // Copy the value, because a slice would pin the whole request buffer.
-                self.set(field, FieldContent::Leaf(Bytes::copy_from_slice(text)));
+                self.set_field_content(field, FieldContent::Leaf(Bytes::copy_from_slice(text)));
             }
             Json::Object(object) => {
                 if !self.write_children(field, path, object)
@@ -163,7 +164,7 @@ impl Editor<'_> {
                 {
                     return false;
                 }
-                self.set(field, FieldContent::Object);
+                self.set_field_content(field, FieldContent::Object);
             }
         }
         true
@@ -194,16 +195,16 @@ impl Editor<'_> {
     /// Removes the entries that the write may replace from a field and all its descendants.
     fn remove_replaceable_entries(&self, field: &mut Field) {
         field.update_entries_recursively(&|entries| {
-            let seen = request_tags_of(entries, |entry| self.may_replace_entry(entry));
+            let seen = dedup_tags_of_entries(entries, |entry| self.may_replace_entry(entry));
             entries.retain(|entry| !seen.contains(&entry.origin.tag));
         });
     }
 
     /// Writes `content` to this field, replacing the entries that the write has seen. Children are
     /// unaffected.
-    fn set(&self, field: &mut Field, content: FieldContent) {
+    fn set_field_content(&self, field: &mut Field, content: FieldContent) {
         let entries = &mut field.entries;
-        let unseen_leaves = request_tags_of(entries, |entry| {
+        let unseen_leaves = dedup_tags_of_entries(entries, |entry| {
             entry.content != FieldContent::Object && !self.may_replace_entry(entry)
         });
         // One entry suffices to mark a field as an object, so the others are replaced even if unseen. Keep
@@ -217,7 +218,7 @@ impl Editor<'_> {
                     .iter()
                     .any(|tag| unseen_leaves.contains(tag))
         };
-        let seen = request_tags_of(entries, |entry| {
+        let seen = dedup_tags_of_entries(entries, |entry| {
             self.may_replace_entry(entry) || is_redundant(entry)
         });
         let ranks = entries.iter().map(|entry| entry.origin.conflict_rank());
@@ -229,7 +230,7 @@ impl Editor<'_> {
             self.origin.conflict_rank() < entry.origin.conflict_rank()
                 || !self.has_stable_rank && is_current_leaf
         };
-        let mut superseded = request_tags_of(entries, may_outrank);
+        let mut superseded = dedup_tags_of_entries(entries, may_outrank);
         superseded.retain(|tag| seen.contains(tag));
         superseded.extend(
             highest
@@ -265,7 +266,7 @@ impl Editor<'_> {
 }
 
 /// Returns the request tags of the chosen entries. Replacing by tag also removes the copies made by retries.
-fn request_tags_of(
+fn dedup_tags_of_entries(
     entries: &[FieldEntry],
     is_chosen: impl Fn(&FieldEntry) -> bool,
 ) -> SmallVec<[RequestDedupTag; 4]> {

@@ -85,7 +85,7 @@ impl FieldHashes {
             let is_as_read = |side: &&Vec<u64>| side.iter().fold(0, |all, hash| all ^ hash) == *xor;
             match sides.iter().find(is_as_read) {
                 Some(side) => read.extend_from_slice(side),
-                None => read.extend(subset_with_xor(sides.concat(), *xor)?),
+                None => read.extend(find_subset_xoring_to(sides.concat(), *xor)?),
             }
         }
         read.sort_unstable();
@@ -121,7 +121,7 @@ impl FieldsReadByClient {
 }
 
 /// Returns a subset of `hashes` whose XOR is `xor`, found by Gaussian elimination over GF(2).
-fn subset_with_xor(mut hashes: Vec<u64>, xor: u64) -> Option<Vec<u64>> {
+fn find_subset_xoring_to(mut hashes: Vec<u64>, xor: u64) -> Option<Vec<u64>> {
     // A row is a XOR of hashes, and the bit set of their positions.
     let reduce = |row: (u64, u64), by: &(u64, u64)| row.min((row.0 ^ by.0, row.1 ^ by.1));
     hashes.sort_unstable();

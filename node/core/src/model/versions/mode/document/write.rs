@@ -47,7 +47,7 @@ pub(crate) fn apply(
     }
     write.value.take_if(|_| edit.kind == EditKind::Renew);
     if before.find_applied_op(write.op).is_none() {
-        check_applicable(before, &write, checks, edit)?;
+        check_write_applicable(before, &write, checks, edit)?;
         checks.check_disk_and_precondition(local, &write)?;
     }
     let object = write
@@ -162,11 +162,13 @@ fn with_expiry(old: &Document, expiry: Option<Expiry>, now_ms: u64) -> Document 
 /// True if a write also replaces expired entries. It keeps them only if the client read the document after
 /// the expiry, and so never saw their values.
 fn replaces_expired_entries(context: &Context, document: &Document, edit: EditOptions) -> bool {
-    edit.kind == EditKind::Delete || context.is_empty() || has_read_before_expiry(context, document)
+    edit.kind == EditKind::Delete
+        || context.is_empty()
+        || client_read_predates_expiry(context, document)
 }
 
 /// True if the client read a live document, but none of the entries written since it last expired.
-fn has_read_before_expiry(context: &Context, document: &Document) -> bool {
+fn client_read_predates_expiry(context: &Context, document: &Document) -> bool {
     context.values_hash != 0
         && !document.root.any_entry_matches(|entry| {
             entry.content != FieldContent::Expired && context.vector.covers(entry.origin.dot)
@@ -174,7 +176,7 @@ fn has_read_before_expiry(context: &Context, document: &Document) -> bool {
 }
 
 /// Rejects a new write that cannot be applied to the state `before`.
-fn check_applicable(
+fn check_write_applicable(
     before: &VersionSet,
     write: &ClientPutOrDelete,
     checks: &WriteConstraints,
@@ -224,9 +226,9 @@ fn allocate_dot(
         && let Some((_, version)) = version_set.siblings.pop()
     {
         let recent = &mut version_set.recent_ops;
-        let at_ms = recent.superseded_at_ms(version.written_at_ms.max(now_ms), now_ms);
+        let at_ms = recent.timestamp_for_superseded_ops(version.written_at_ms.max(now_ms), now_ms);
         recent.insert(superseded_op_entry(&version, at_ms));
-        recent.evict_oldest(now_ms);
+        recent.flush_tail_and_evict_if_due(now_ms);
     }
     coordinated
 }

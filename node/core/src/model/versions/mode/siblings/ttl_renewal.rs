@@ -11,14 +11,14 @@ use std::mem;
 use crate::model::versions::{
     dot::Dot,
     dot_allocation::{ClientPutOrDelete, ClientWriteOutcome, DotAllocator, apply_client_write},
-    mode::interface::{PreReadRule, WriteCoordinationRules},
+    mode::interface::{ReadBeforeWriteRule, WriteCoordinationRules},
     version_set::{Sibling, VersionSet, superseded_op_entry},
     write_checks::{Precondition, Rejection, WriteConstraints},
 };
 
 /// A TTL renewal needs a quorum read to find the value, and the cluster's time to check its expiry.
 pub(crate) const RENEW_RULES: WriteCoordinationRules = WriteCoordinationRules {
-    pre_read: PreReadRule::Always,
+    pre_read: ReadBeforeWriteRule::Always,
     needs_cluster_time: true,
     replaces_context: false,
     ..WriteCoordinationRules::PUT
@@ -108,7 +108,7 @@ impl VersionSet {
         let (_, renewal) = self.siblings.remove(at);
         self.recent_ops
             .insert(superseded_op_entry(&renewal, renewal.written_at_ms));
-        self.recent_ops.evict_oldest(now_ms);
+        self.recent_ops.flush_tail_and_evict_if_due(now_ms);
         let date_ms = renewal.op.first_sent_ms(renewal.written_at_ms);
         for (_, sibling) in &mut self.siblings {
             if sibling.is_live_value(now_ms) {

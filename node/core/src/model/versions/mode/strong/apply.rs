@@ -11,7 +11,7 @@ use crate::model::{
     versions::{
         dot::{OpId, short_request_hash},
         last_op_per_writer::TimestampedOp,
-        version_set::{RECENT_WINDOW_MS, Sibling, VersionSet},
+        version_set::{OP_ID_RETENTION_MS, Sibling, VersionSet},
     },
 };
 
@@ -114,7 +114,7 @@ pub struct StrongCommand {
     /// rejected, the key then remembers the rejection, so that every attempt gets the same response.
     pub may_run_elsewhere: bool,
     /// Evidence that this is not the retry of an operation whose id the key has already forgotten.
-    pub dedup_proof: RetryDedupEvidence,
+    pub dedup_proof: NotARetryEvidence,
     /// When the client first sent the operation, in Unix milliseconds; the same in every attempt. Zero
     /// if unknown.
     pub sent_ms: u64,
@@ -126,7 +126,7 @@ pub struct StrongCommand {
 /// evidence is the list of operations that the key remembered when the request arrived. A key forgets
 /// oldest first: while it remembers one of these, it has forgotten nothing that was applied later.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RetryDedupEvidence {
+pub enum NotARetryEvidence {
     /// The key's state has not changed since the request arrived, so no operation id was forgotten meanwhile.
     StateUnchanged,
     /// Identifies, by the hashes of their ballots, the operations that the key remembered when the
@@ -173,18 +173,18 @@ impl StrongState {
             return false;
         }
         let known = match &command.dedup_proof {
-            RetryDedupEvidence::StateUnchanged => true,
-            RetryDedupEvidence::OpsAtArrival(ballot_hashes) => self
+            NotARetryEvidence::StateUnchanged => true,
+            NotARetryEvidence::OpsAtArrival(ballot_hashes) => self
                 .ops
                 .iter()
                 .any(|known| ballot_hashes.contains(&known.ballot_hash)),
-            RetryDedupEvidence::SendTimeOnly => false,
+            NotARetryEvidence::SendTimeOnly => false,
         };
         // Every other operation that was dropped was sent no later than `dedup_horizon_ms`, so a command that
         // was sent later is not one of them.
         known
             || self.dedup_horizon_ms < command.sent_ms
-            || self.dedup_horizon_ms + RECENT_WINDOW_MS < now_ms
+            || self.dedup_horizon_ms + OP_ID_RETENTION_MS < now_ms
     }
 }
 
@@ -249,7 +249,12 @@ impl NextStateBuilder {
         }
     }
 
-    fn write(&mut self, value: Option<Bytes>, expires_at_ms: Option<u64>, now_ms: u64) -> u64 {
+    fn write_new_version(
+        &mut self,
+        value: Option<Bytes>,
+        expires_at_ms: Option<u64>,
+        now_ms: u64,
+    ) -> u64 {
         if value.is_none() {
             self.content_type = None;
         }
@@ -275,13 +280,13 @@ impl NextStateBuilder {
         now_ms: u64,
     ) -> OpResult {
         if self.expires_at_ms.is_some_and(|at| at <= now_ms) && self.value.is_some() {
-            self.write(None, None, now_ms);
+            self.write_new_version(None, None, now_ms);
         }
         match command.update {
             Update::Read => return OpResult::Read,
             Update::Expire(version) => {
                 if self.strong.version == version && self.expires_at_ms.is_some() {
-                    self.write(None, None, now_ms);
+                    self.write_new_version(None, None, now_ms);
                 }
                 return OpResult::Read;
             }
@@ -325,10 +330,11 @@ impl NextStateBuilder {
                 if let Update::Set(_) = command.update {
                     self.content_type.clone_from(&command.content_type);
                 }
-                let version = self.write(value, expires, now_ms);
+                let version = self.write_new_version(value, expires, now_ms);
                 if json_tree.is_some() {
                     self.json_tree = OnceCell::from(json_tree);
-                    self.content_type.get_or_insert_with(json::content_type);
+                    self.content_type
+                        .get_or_insert_with(json::json_content_type);
                 }
                 OpOutcome::Applied { version, number }
             }
@@ -468,7 +474,7 @@ pub fn with_new_ballot(
 
 impl NextStateBuilder {
     fn into_version_set(mut self, ballot: Ballot) -> VersionSet {
-        self.strong.remember_ops(&self.applied);
+        self.strong.append_recent_ops(&self.applied);
         let sibling = Sibling {
             value: self.value,
             content_type: self.content_type,

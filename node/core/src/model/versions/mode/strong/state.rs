@@ -99,7 +99,7 @@ pub struct StrongState {
 impl StrongState {
     /// Appends a proposal's operations to `ops`. Moves older ones to `writer_table` in groups of
     /// [`OPS_PER_EVICTION`], leaving at least [`RECENT_OPS_MIN`]. Acceptors replay this to complete a delta.
-    pub(super) fn remember_ops(&mut self, proposed: &[RecordedOp]) {
+    pub(super) fn append_recent_ops(&mut self, proposed: &[RecordedOp]) {
         let older = self.ops.len();
         self.ops.extend_from_slice(proposed);
         let excess = self.ops.len().saturating_sub(RECENT_OPS_MIN).min(older) / OPS_PER_EVICTION
@@ -107,7 +107,7 @@ impl StrongState {
         if excess == 0 {
             return;
         }
-        // The writer table skips operations, so it cannot support a `RetryDedupEvidence` and needs no ballot
+        // The writer table skips operations, so it cannot support a `NotARetryEvidence` and needs no ballot
         // hashes.
         let leaving = self.ops.drain(..excess).map(|recorded| RecordedOp {
             ballot_hash: 0,
@@ -116,7 +116,7 @@ impl StrongState {
         let unlisted = self.writer_table.iter().copied().chain(leaving).collect();
         let since_ms = self.ops.iter().map(|recorded| recorded.sent_ms).min();
         let since_ms = since_ms.unwrap_or(0);
-        self.writer_table = last_op_per_writer::build_writer_table(
+        self.writer_table = last_op_per_writer::retain_last_op_per_writer(
             unlisted,
             RecordedOp::timestamped_op,
             since_ms,
@@ -126,7 +126,7 @@ impl StrongState {
     }
 
     /// Returns the suffix of `ops` that the proposal with this ballot added.
-    pub(super) fn ops_of_ballot(&self, ballot: Ballot) -> &[RecordedOp] {
+    pub(super) fn ops_added_by_ballot(&self, ballot: Ballot) -> &[RecordedOp] {
         let ballot_hash = ballot.short_hash();
         let older = self
             .ops

@@ -35,7 +35,7 @@ impl RecentOp {
     }
 
     /// Combines what two replicas remember of one operation.
-    pub(super) fn merged(self, other: Self) -> Self {
+    pub(super) fn merged_with(self, other: Self) -> Self {
         Self {
             op: self.op,
             request_hash: self.request_hash.max(other.request_hash),

@@ -57,7 +57,7 @@ impl RetriedOps {
     pub(crate) fn push(&mut self, mut entry: RecentOp, horizon_ms: u64) {
         let later = self.iter().map(|known| known.at_ms.saturating_add(1));
         entry.at_ms = later.fold(entry.at_ms.max(horizon_ms), u64::max);
-        *self = Self::within_limits(self.iter().chain([entry]), horizon_ms);
+        *self = Self::from_newest_unexpired(self.iter().chain([entry]), horizon_ms);
     }
 
     /// Adds the entries of another replica. Returns true if the list changed.
@@ -71,7 +71,7 @@ impl RetriedOps {
             self.evict_expired(horizon_ms);
             return self.0.is_some();
         }
-        let merged = Self::within_limits(self.iter().chain(theirs.iter()), horizon_ms);
+        let merged = Self::from_newest_unexpired(self.iter().chain(theirs.iter()), horizon_ms);
         let changed = merged != *self;
         *self = merged;
         changed
@@ -81,16 +81,16 @@ impl RetriedOps {
     pub(super) fn evict_expired(&mut self, horizon_ms: u64) {
         let times = self.0.as_deref().and_then(OpIdSegment::time_range_ms);
         if times.is_some_and(|(oldest_ms, _)| is_expired(oldest_ms, horizon_ms)) {
-            *self = Self::within_limits(self.iter(), horizon_ms);
+            *self = Self::from_newest_unexpired(self.iter(), horizon_ms);
         }
     }
 
     /// Makes a list of the newest `entries` that have not expired.
-    fn within_limits(entries: impl Iterator<Item = RecentOp>, horizon_ms: u64) -> Self {
+    fn from_newest_unexpired(entries: impl Iterator<Item = RecentOp>, horizon_ms: u64) -> Self {
         let mut by_op = BTreeMap::new();
         for entry in entries.filter(|entry| !is_expired(entry.at_ms, horizon_ms)) {
             let known = by_op.entry(entry.op).or_insert(entry);
-            *known = known.merged(entry);
+            *known = known.merged_with(entry);
         }
         let mut ops: Vec<_> = by_op.into_values().collect();
         if ops.len() > RETRIED_OPS_MAX {

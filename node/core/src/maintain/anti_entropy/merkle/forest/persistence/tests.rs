@@ -14,8 +14,8 @@ use crate::{
     model::gc_epoch::GcEpoch,
     node::fixture::{Fixture, record_key},
     storage::{
-        Table, data_dir_identity::member_incarnations::DataDirVerdict, merkle_format,
-        merkle_trie::Depth,
+        Table, data_dir_identity::member_incarnations::DataDirCheckResult, merkle_format,
+        merkle_trie::MerkleDepth,
     },
 };
 
@@ -26,7 +26,7 @@ impl Fixture {
         shared.cluster.limits.tree_depth_thresholds = sizes;
         shared
             .replica
-            .set_tree_depth(shared.cluster.merkle_tree_depth());
+            .set_merkle_tree_depth(shared.cluster.merkle_tree_depth());
         self.node
             .components
             .derived_tables()
@@ -39,7 +39,8 @@ fn keys_sharing_leaves(fixture: &Fixture) -> Vec<String> {
     let mut leaves: BTreeMap<u32, Vec<String>> = BTreeMap::new();
     for number in 0..4_000 {
         let key = format!("key-{number}");
-        let leaf = Depth::MIN.leaf_of_token(record_key(&fixture.node.shared.cluster, &key).token);
+        let leaf =
+            MerkleDepth::MIN.leaf_of_token(record_key(&fixture.node.shared.cluster, &key).token);
         leaves.entry(leaf).or_default().push(key);
     }
     let (shared, alone): (Vec<_>, Vec<_>) = leaves.into_values().partition(|keys| keys.len() > 1);
@@ -56,7 +57,7 @@ fn check_stored_hashes(fixture: &Fixture) -> bool {
     let is_sealed = stored.iter().any(|(key, _)| key.len() == 1);
     let differs = fixture
         .node
-        .view()
+        .state_view()
         .audit_stored_merkle_tree(&objects, stored);
     assert_eq!(differs, None);
     is_sealed
@@ -65,10 +66,10 @@ fn check_stored_hashes(fixture: &Fixture) -> bool {
 fn is_ready(fixture: &Fixture) -> bool {
     let differs = fixture
         .node
-        .view()
+        .state_view()
         .audit_merkle_tree(&fixture.table_contents(Table::Objects));
     assert_eq!(differs, None);
-    fixture.node.view().is_merkle_tree_ready()
+    fixture.node.state_view().is_merkle_tree_ready()
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -168,7 +169,7 @@ fn merkle_trees_become_ready_after_stalled_disk_read() {
     fixture.restart();
     fixture.hold_disk_completions();
     fixture.advance_ms(2_000);
-    assert!(!fixture.node.view().is_merkle_tree_ready());
+    assert!(!fixture.node.state_view().is_merkle_tree_ready());
     fixture.release_disk_completions();
     fixture.advance_ms(10_000);
     assert!(is_ready(&fixture) && check_stored_hashes(&fixture));
@@ -214,7 +215,7 @@ fn setting_stale_records_aside_invalidates_stored_merkle_hashes() {
     fixture.put("key", |write| write.w = Some(1));
     fixture.advance_ms(2_000);
     assert!(check_stored_hashes(&fixture));
-    fixture.directory_verdict = Some(DataDirVerdict::Rejected);
+    fixture.directory_verdict = Some(DataDirCheckResult::Rejected);
     fixture.put("another", |write| write.w = Some(1));
     fixture.hold_disk_completions();
     fixture.advance_ms(2_500);

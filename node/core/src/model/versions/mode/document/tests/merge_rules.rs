@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::replica_fixture::{Replicas, Request, encode, key};
 use crate::{
     model::versions::{
-        DotAllocator, Precondition, RECENT_WINDOW_MS, Rejection,
+        DotAllocator, OP_ID_RETENTION_MS, Precondition, Rejection,
         mode::document::edit::EditKind,
         tests::fixtures::{NOW_MS, uuid},
     },
@@ -497,7 +497,9 @@ fn patch_counts_added_and_removed_top_level_fields() {
     );
     let [after, before, _] = &replicas.states;
     assert_eq!(
-        after.rules().count_changed_fields(Some(before), NOW_MS),
+        after
+            .mode_behavior()
+            .count_changed_fields(Some(before), NOW_MS),
         Some(3)
     );
 }
@@ -541,7 +543,7 @@ fn record_size_does_not_grow_with_patch_count() {
         for number in 0..=patches {
             // The pause before the last patch lets the key forget its operation ids.
             now += if number == patches {
-                2 * RECENT_WINDOW_MS
+                2 * OP_ID_RETENTION_MS
             } else {
                 1_000
             };

@@ -22,7 +22,7 @@ fn command(id: u128, update: Update) -> StrongCommand {
         expires_at_ms: None,
         value_bytes_max: 100,
         may_run_elsewhere: false,
-        dedup_proof: RetryDedupEvidence::StateUnchanged,
+        dedup_proof: NotARetryEvidence::StateUnchanged,
         sent_ms: 0,
         keeps_expiry: false,
         content_type: None,
@@ -65,7 +65,7 @@ impl StrongKey {
     }
 
     fn value(&self, now_ms: u64) -> Option<&[u8]> {
-        self.0.value(now_ms).map(|value| &value[..])
+        self.0.live_strong_value(now_ms).map(|value| &value[..])
     }
 }
 
@@ -161,7 +161,7 @@ fn retry_returns_original_outcome() {
     assert_eq!(key.run(&add, NOW_MS), incremented(1, 1));
     assert_eq!(key.new_op(Update::Increment(5)), incremented(2, 6));
     let retry = StrongCommand {
-        dedup_proof: RetryDedupEvidence::SendTimeOnly,
+        dedup_proof: NotARetryEvidence::SendTimeOnly,
         ..add.clone()
     };
     assert_eq!(key.run(&retry, NOW_MS), incremented(1, 1));
@@ -212,15 +212,15 @@ fn retry_of_evicted_op_returns_unknown_outcome() {
         ..add.clone()
     };
     assert_eq!(
-        key.run(&retry(RetryDedupEvidence::SendTimeOnly), NOW_MS),
+        key.run(&retry(NotARetryEvidence::SendTimeOnly), NOW_MS),
         OpResult::Unknown
     );
     let sent = |sent_ms| StrongCommand {
         sent_ms,
-        ..retry(RetryDedupEvidence::SendTimeOnly)
+        ..retry(NotARetryEvidence::SendTimeOnly)
     };
     assert_eq!(key.run(&sent(NOW_MS), NOW_MS), OpResult::Unknown);
-    let arrived = RetryDedupEvidence::OpsAtArrival(known);
+    let arrived = NotARetryEvidence::OpsAtArrival(known);
     assert_eq!(key.run(&retry(arrived), NOW_MS), incremented(81, 81));
 }
 
@@ -235,7 +235,7 @@ fn retry_sent_after_newest_forgotten_op_id_is_applied() {
         key
     };
     let retry = |sent_ms| StrongCommand {
-        dedup_proof: RetryDedupEvidence::SendTimeOnly,
+        dedup_proof: NotARetryEvidence::SendTimeOnly,
         sent_ms,
         ..command(7, Update::Increment(1))
     };
@@ -244,7 +244,7 @@ fn retry_sent_after_newest_forgotten_op_id_is_applied() {
         incremented(81, 81)
     );
     assert_eq!(forgot().run(&retry(0), NOW_MS), OpResult::Unknown);
-    let later = NOW_MS + RECENT_WINDOW_MS + 1;
+    let later = NOW_MS + OP_ID_RETENTION_MS + 1;
     assert_eq!(forgot().run(&retry(0), later), incremented(81, 81));
 }
 
@@ -341,7 +341,10 @@ fn patches_of_one_proposal_see_earlier_writes() {
         NOW_MS,
     );
     assert_eq!(results, expected);
-    assert_eq!(next.unwrap().value(NOW_MS).unwrap(), r#"{"b":1.10,"d":1}"#);
+    assert_eq!(
+        next.unwrap().live_strong_value(NOW_MS).unwrap(),
+        r#"{"b":1.10,"d":1}"#
+    );
 }
 
 #[test]
