@@ -17,6 +17,8 @@ use std::{fmt::Debug, future::Future, str::FromStr, time::Duration};
 use bytes::Bytes;
 use quorate_wire::{ErrorBody, ErrorCode};
 
+use crate::saved_records::SavedContext;
+
 /// How long the etcd driver waits before it retries, if retries are enabled. This is well below the election
 /// timeout. Without it, a put that was forwarded to a failed leader would wait for etcd's own timeout of 7 s.
 pub(crate) const ETCD_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
@@ -27,7 +29,7 @@ pub(crate) const ETCD_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) trait Driver: Debug + Send + Sync + 'static {
     /// The state that a client passes from a key's last response to its next write, such as a causal context.
     /// `()` if the store needs none.
-    type Context: Clone + Debug + Send + Sync;
+    type Context: SavedContext + Clone + Debug + Send + Sync;
 
     /// Returns all values of a key, or an empty list if the key does not exist.
     fn read(

@@ -6,6 +6,8 @@
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::{BufMut as _, Bytes, BytesMut};
+use rand::{RngExt as _, SeedableRng as _};
+use rand_pcg::Pcg64Mcg;
 
 /// Size of a value's header: the record index and the sequence number.
 pub(crate) const VALUE_BYTES_MIN: usize = 16;
@@ -13,17 +15,21 @@ pub(crate) const VALUE_BYTES_MIN: usize = 16;
 const SEQUENCE_BITS: u32 = 24;
 
 /// Builds a value of `size` bytes for a record and a sequence number.
+///
+/// Each run of 32 random bytes occurs twice, so values compress about twofold, as typical JSON does.
+/// Different values share no runs, so the ratio hardly depends on the algorithm or the block size.
 pub(crate) fn generate(record: usize, number: u64, size: usize) -> Bytes {
     let mut bytes = BytesMut::with_capacity(size);
     bytes.put_u64_le(record as u64);
     bytes.put_u64_le(number);
-    let mut word = (record as u64) << 32 ^ number;
+    let record_seed: u64 = Pcg64Mcg::seed_from_u64(record as u64).random();
+    let mut rng = Pcg64Mcg::seed_from_u64(record_seed ^ number);
     while bytes.len() < size {
-        // Fill the value with pseudo-random bytes, so that it does not compress. The multiplier is
-        // that of Knuth's MMIX generator.
-        word = word.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        let length = (size - bytes.len()).min(8);
-        bytes.put_slice(&word.to_le_bytes()[..length]);
+        let words: [u64; 4] = std::array::from_fn(|_| rng.random());
+        for word in words.iter().chain(&words) {
+            let length = (size - bytes.len()).min(8);
+            bytes.put_slice(&word.to_le_bytes()[..length]);
+        }
     }
     bytes.freeze()
 }
@@ -81,6 +87,16 @@ impl KeyNames {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn values_repeat_half_of_their_own_bytes_and_share_none() {
+        let values = [(1, 1), (2, 1), (1, 2)].map(|(record, number)| generate(record, number, 656));
+        let words = values
+            .iter()
+            .flat_map(|value| value[VALUE_BYTES_MIN..].chunks(4));
+        let distinct: std::collections::BTreeSet<_> = words.collect();
+        assert_eq!(distinct.len() * 4, 3 * 640 / 2);
+    }
 
     #[test]
     fn value_encodes_record_index_and_sequence_number() {

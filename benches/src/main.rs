@@ -21,6 +21,7 @@ mod quorum_staleness;
 mod report;
 mod request_pacer;
 mod runner;
+mod saved_records;
 mod stats;
 mod store_comparison;
 mod system_stats;

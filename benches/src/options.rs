@@ -38,7 +38,8 @@ pub(crate) enum BenchCommand {
     /// comparison.
     ///
     /// Requires `etcd` and `valkey-server` in PATH, and `quorate` in PATH or in the same directory
-    /// as this program. Takes about five minutes, or one minute with `--rounds 1`.
+    /// as this program. Runs YCSB A, B and C on a million records of 1 kB, which takes 25 minutes
+    /// plus the time to load each store. `--quick` takes about five minutes.
     Peers(PeersOptions),
     /// Measure the cost of thousands of HTTP connections and long-poll requests on a `quorate dev`
     /// node.
@@ -260,7 +261,7 @@ pub(crate) struct RunOptions {
     #[arg(long, default_value_t = 1_000_000)]
     pub(crate) inserts_max: usize,
     /// Size of each value, 16 bytes or more; with a range like 100..4KiB, each put picks a random
-    /// size.
+    /// size. Values compress about twofold, as typical JSON does.
     #[arg(long, default_value = "100")]
     pub(crate) value_bytes: SizeRange,
     /// Distribution of requests over records; by default latest for workload d and zipf for the others.
@@ -325,33 +326,40 @@ pub(crate) struct RunOptions {
 #[derive(Clone, Debug, Args)]
 pub(crate) struct PeersOptions {
     /// Instead of throughput, compare the latency of Quorate and etcd while one server is killed or
-    /// paused. Changes the defaults to 3 rounds, 12s and 1000 records, and does not require Valkey.
+    /// paused. Changes the defaults to 3 rounds, 12s and 1000 records of 100 bytes. Does not require Valkey.
     #[arg(long)]
     pub(crate) failover: bool,
-    /// Where to write the HTML report of --failover, with plots of latency over time.
-    #[arg(long, requires = "failover")]
+    /// Measure only puts and gets, on data that fits in the caches. Changes the defaults to 5 rounds, 2s
+    /// and 10000 records of 100 bytes.
+    #[arg(long, conflicts_with = "failover")]
+    pub(crate) quick: bool,
+    /// Where to write an HTML report. It plots p99 and p99.9 against offered load, which takes further
+    /// measurements; or with --failover, latency over time.
+    #[arg(long)]
     pub(crate) report: Option<PathBuf>,
     /// How many times each store is started and measured; the table shows the medians.
-    #[arg(long, default_value_t = 5, value_parser = value_parser!(u32).range(1..))]
-    #[arg(default_value_if("failover", "true", "3"))]
+    #[arg(long, default_value_t = 1, value_parser = value_parser!(u32).range(1..))]
+    #[arg(default_value_ifs = [("failover", "true", "3"), ("quick", "true", "5")])]
     pub(crate) rounds: u32,
-    /// Duration of each measurement; a round consists of fourteen measurements, or eight with --failover.
-    #[arg(long, default_value = "2s", value_parser = parse_duration)]
-    #[arg(default_value_if("failover", "true", "12s"))]
+    /// Duration of each measurement.
+    #[arg(long, default_value = "60s", value_parser = parse_duration)]
+    #[arg(default_value_ifs = [("failover", "true", "12s"), ("quick", "true", "2s")])]
     pub(crate) duration: Duration,
     /// How long the same load runs before each measurement.
-    #[arg(long, default_value = "500ms", value_parser = parse_duration)]
+    #[arg(long, default_value = "10s", value_parser = parse_duration)]
+    #[arg(default_value_ifs = [("failover", "true", "500ms"), ("quick", "true", "500ms")])]
     pub(crate) warm_up: Duration,
     /// Number of clients; each has at most one operation in progress.
     #[arg(long, default_value_t = 64)]
     pub(crate) clients: usize,
     /// Number of records; they are written before the measurements start.
-    #[arg(long, default_value_t = 10_000)]
-    #[arg(default_value_if("failover", "true", "1000"))]
+    #[arg(long, default_value_t = 1_000_000)]
+    #[arg(default_value_ifs = [("failover", "true", "1000"), ("quick", "true", "10000")])]
     pub(crate) records: usize,
     /// Size of each value, 16 bytes or more; with a range like 100..4KiB, each put picks a random
     /// size.
-    #[arg(long, default_value = "100")]
+    #[arg(long, default_value = "1000")]
+    #[arg(default_value_ifs = [("failover", "true", "100"), ("quick", "true", "100")])]
     pub(crate) value_bytes: SizeRange,
     /// Quorate's storage engine; by default that of `quorate dev`. Omit it for release 0.3, which has
     /// only fjall.

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use crate::{
     compare_runs, html,
     message_and_sync_counts::TrafficCounters,
-    options::RunOptions,
+    options::{OpMix, RunOptions},
     stats::{OpStats, micros},
     system_stats::{ProcessUsage, command_line},
     terminal::{print_note, table},
@@ -193,6 +193,28 @@ impl RunReport {
         (!self.process_usage.is_empty()).then(|| self.micros_per_op(all))
     }
 
+    /// Returns the bytes that all servers together wrote to disk, per byte of value that clients put.
+    #[expect(clippy::cast_precision_loss, reason = "only for display")]
+    pub(crate) fn write_amplification(&self) -> Option<f64> {
+        let sizes = self.run.value_bytes;
+        let put = self.total.put.len() * sizes.min.midpoint(sizes.max) as u64;
+        let written: u64 = self
+            .process_usage
+            .iter()
+            .map(|used| used.written_bytes)
+            .sum();
+        (put > 0 && written > 0 && self.run.workload != OpMix::Counter)
+            .then(|| written as f64 / put as f64)
+    }
+
+    /// Returns the resident memory of the largest server at the end of the run.
+    pub(crate) fn resident_bytes_max(&self) -> Option<u64> {
+        self.process_usage
+            .iter()
+            .filter_map(|used| used.resident_bytes)
+            .max()
+    }
+
     /// Prints the report as text, and writes the JSON and HTML files that the options ask for.
     pub(crate) fn publish(&self) -> io::Result<()> {
         let results = self.json();
@@ -220,6 +242,7 @@ impl RunReport {
         let mut results = self.summary_json();
         let details = json!({
             "latency_percentiles_us": self.total.curves_json(),
+            "write_amplification": self.write_amplification(),
             "service_us": self.total.service_json(),
             "nodes": self.nodes.iter().zip(&self.process_usage).map(|(name, used)| json!({
                 "name": name, "cpu_us_per_op": self.micros_per_op(used.cpu),
@@ -333,6 +356,11 @@ impl RunReport {
         if let Some([messages, syncs]) = self.traffic_per_op() {
             lines.push(format!(
                 "all nodes together: {messages:.2} messages and {syncs:.2} syncs per op"
+            ));
+        }
+        if let Some(factor) = self.write_amplification() {
+            lines.push(format!(
+                "write amplification: {factor:.1} in all nodes together"
             ));
         }
         lines.extend(self.events.iter().map(FaultEvent::text));

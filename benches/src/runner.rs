@@ -31,6 +31,7 @@ use crate::{
     progress::{ProgressDisplay, progress_bar},
     report::{FaultEvent, IntervalSample, RunReport},
     request_pacer::Pacer,
+    saved_records,
     stats::OpStats,
     system_stats::{self, Processes},
     terminal,
@@ -40,6 +41,13 @@ use crate::{
 /// The maximum number of attempts to read or write a record before or after the measurement.
 const ATTEMPTS_MAX: u32 = 10;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// From this many records on, a run loads in bulk, and saves the records' contexts for the next run.
+pub(crate) const BULK_RECORDS_MIN: usize = 100_000;
+/// The limits on the writes in progress while loading in bulk. The servers commit them in batches.
+const BULK_WRITES_MAX: usize = 256;
+const BULK_BYTES_MAX: usize = 1 << 20;
+/// The number of records that are read to find out whether the store is empty, or unchanged.
+const SAMPLED_RECORDS: usize = 200;
 const SECOND: Duration = Duration::from_secs(1);
 
 /// The faults that have been injected so far, in order.
@@ -171,7 +179,15 @@ async fn run_with_driver<D: Driver>(
         inserts: Mutex::new(InsertTracker::new(inserts_max)),
         stats: Mutex::new(OpStats::new()),
     });
-    let workers = populate_records(&shared).await?;
+    let saved_path = dir.join(format!("{}-{}.records", run.bucket, target.name()));
+    let mut workers = new_clients(&shared, run.clients);
+    if run.workload != OpMix::Counter {
+        for own in prepare_records(&shared, &saved_path).await? {
+            workers[own.record % run.clients].owned.push(own);
+        }
+    }
+    // Loading is not part of the measurement.
+    shared.with_stats(|stats| *stats = OpStats::new());
     let counts = run.verify && run.workload == OpMix::Counter;
     let sum_before = if counts {
         sum_of_counters(&shared).await?
@@ -180,7 +196,19 @@ async fn run_with_driver<D: Driver>(
     };
     // Reset the usage counters, to exclude the CPU time and disk writes of creating the records.
     processes.usage();
-    measure(&shared, workers, &mut processes, dir, &mut report).await?;
+    let mut records = measure(&shared, workers, &mut processes, dir, &mut report).await?;
+    if records.len() >= BULK_RECORDS_MIN {
+        records.sort_unstable_by_key(|own| own.record);
+        for own in &mut records {
+            own.sequence = shared.ledger.acknowledged(own.record);
+        }
+        if let Err(error) = saved_records::save(&saved_path, &records) {
+            terminal::print_note(&format!(
+                "cannot write {}: {error}; the next run will read every record first",
+                saved_path.display()
+            ));
+        }
+    }
     if run.verify {
         report.lost_writes = Some(if counts {
             verify_counters(&shared, sum_before).await?
@@ -193,48 +221,89 @@ async fn run_with_driver<D: Driver>(
     Ok(report)
 }
 
-/// Creates the missing records. Returns the clients, each with the contexts of its own records.
-async fn populate_records<D: Driver>(
-    shared: &Arc<RunState<D>>,
-) -> Result<Vec<LoadClient<D>>, ErrorBody> {
+/// Returns `count` clients that own no records yet.
+fn new_clients<D: Driver>(shared: &Arc<RunState<D>>, count: usize) -> Vec<LoadClient<D>> {
     let run = &shared.options;
     let all = KeyChooser::new(run.distribution(), run.records);
-    let own = KeyChooser::new(run.distribution(), run.records.div_ceil(run.clients));
-    let template = "loading {bar:40} {human_pos}/{human_len} records, {eta} left";
-    let bar = progress_bar(run.records as u64, template);
-    let mut populating = JoinSet::new();
-    for number in 0..run.clients {
-        let worker = LoadClient {
+    let own = KeyChooser::new(run.distribution(), run.records.div_ceil(count));
+    // Each run draws different records, or it would find those of the previous run in the caches.
+    let seed = shared.key_names.first_sequence();
+    (0..count)
+        .map(|number| LoadClient {
             shared: shared.clone(),
-            owned: Vec::with_capacity(run.records.div_ceil(run.clients)),
+            owned: Vec::with_capacity(run.records.div_ceil(count)),
             read_chooser: all.clone(),
             write_chooser: own.clone(),
-            rng: Pcg64Mcg::seed_from_u64(number as u64),
-        };
-        populating.spawn(populate_own_records(worker, number, bar.clone()));
-    }
-    let mut workers = Vec::new();
-    while let Some(worker) = populating.join_next().await {
-        workers.push(worker.map_err(internal_error)??);
-    }
-    // The writes of this phase are not part of the measurement.
-    shared.with_stats(|stats| *stats = OpStats::new());
-    Ok(workers)
+            rng: Pcg64Mcg::seed_from_u64(seed + number as u64),
+        })
+        .collect()
 }
 
-/// Reads the records that client `number` owns, and writes those that do not exist.
+/// Returns all records in order, with their contexts. Reuses those of the previous run if a sample of the
+/// store matches them, and loads them otherwise.
+async fn prepare_records<D: Driver>(
+    shared: &Arc<RunState<D>>,
+    saved_path: &Path,
+) -> Result<Vec<OwnRecord<D::Context>>, ErrorBody> {
+    let run = &shared.options;
+    let mut saved = saved_records::take::<D::Context>(saved_path).unwrap_or_default();
+    if run.records < BULK_RECORDS_MIN || run.verify {
+        return populate_records(shared, run.clients, false).await;
+    }
+    let mut is_empty = true;
+    let mut is_unchanged = saved.len() == run.records;
+    for record in (0..run.records).step_by(run.records / SAMPLED_RECORDS) {
+        let (newest, _) = read_newest(shared, record).await?;
+        is_empty &= newest == 0;
+        is_unchanged &= saved.get(record).is_some_and(|own| own.sequence == newest);
+    }
+    if !is_unchanged {
+        let loaders = (BULK_BYTES_MAX / run.value_bytes.max).clamp(1, BULK_WRITES_MAX);
+        return populate_records(shared, loaders.max(run.clients), is_empty).await;
+    }
+    for own in &mut saved {
+        shared.ledger.acknowledge(own.record, own.sequence);
+        own.sequence = own.sequence.max(shared.key_names.first_sequence());
+    }
+    Ok(saved)
+}
+
+/// Creates the missing records, `loaders` at a time. Returns all records in order.
+async fn populate_records<D: Driver>(
+    shared: &Arc<RunState<D>>,
+    loaders: usize,
+    is_empty: bool,
+) -> Result<Vec<OwnRecord<D::Context>>, ErrorBody> {
+    let count = shared.options.records;
+    let template = "loading {bar:40} {human_pos}/{human_len} records, {eta} left";
+    let bar = progress_bar(count as u64, template);
+    let mut populating = JoinSet::new();
+    for (number, worker) in new_clients(shared, loaders).into_iter().enumerate() {
+        let records = (number..count).step_by(loaders).collect();
+        populating.spawn(populate_own_records(worker, records, is_empty, bar.clone()));
+    }
+    let mut records: Vec<OwnRecord<D::Context>> = Vec::with_capacity(count);
+    while let Some(worker) = populating.join_next().await {
+        records.extend(worker.map_err(internal_error)??.owned);
+    }
+    records.sort_unstable_by_key(|own| own.record);
+    Ok(records)
+}
+
+/// Reads `records`, unless the store is empty, and writes those that do not exist.
 async fn populate_own_records<D: Driver>(
     mut worker: LoadClient<D>,
-    number: usize,
+    records: Vec<usize>,
+    is_empty: bool,
     bar: ProgressBar,
 ) -> Result<LoadClient<D>, ErrorBody> {
     let first = worker.shared.key_names.first_sequence();
-    let clients = worker.shared.options.clients;
-    if worker.shared.options.workload == OpMix::Counter {
-        return Ok(worker);
-    }
-    for record in (number..worker.shared.options.records).step_by(clients) {
-        let (newest, context) = read_newest(&worker.shared, record).await?;
+    for record in records {
+        let (newest, context) = if is_empty {
+            (0, None)
+        } else {
+            read_newest(&worker.shared, record).await?
+        };
         worker.shared.ledger.acknowledge(record, newest);
         worker.owned.push(OwnRecord {
             record,
@@ -256,14 +325,14 @@ async fn populate_own_records<D: Driver>(
     Ok(worker)
 }
 
-/// Runs the warm-up and the measurement.
+/// Runs the warm-up and the measurement. Returns the records of all clients.
 async fn measure<D: Driver>(
     shared: &Arc<RunState<D>>,
     workers: Vec<LoadClient<D>>,
     processes: &mut Processes,
     dir: &Path,
     report: &mut RunReport,
-) -> Result<(), ErrorBody> {
+) -> Result<Vec<OwnRecord<D::Context>>, ErrorBody> {
     let run = &shared.options;
     // Fetching the nodes' metrics blocks all load clients if a node does not respond. So fetch them
     // once before the load starts, and again during the warm-up only if that succeeded.
@@ -306,8 +375,9 @@ async fn measure<D: Driver>(
     // batches its work may be slow to complete them.
     report.seconds = begin.elapsed().as_secs_f64();
     report.not_started = pace.backlog();
+    let mut records = Vec::new();
     while let Some(ended) = working.join_next().await {
-        ended.map_err(internal_error)?;
+        records.extend(ended.map_err(internal_error)?);
     }
     let last_sample = sampler.take_sample(shared, &pace, processes);
     drop(sampler);
@@ -321,7 +391,8 @@ async fn measure<D: Driver>(
     report.events = std::mem::take(&mut events.lock().unwrap_or_else(PoisonError::into_inner));
     pacer
         .join()
-        .map_err(|_| internal_error("the pacing thread panicked"))
+        .map_err(|_| internal_error("the pacing thread panicked"))?;
+    Ok(records)
 }
 
 /// Returns the end of each interval, counted from the start of the warm-up. Intervals last a second,

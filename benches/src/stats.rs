@@ -99,6 +99,18 @@ impl OpStats {
         self.resurrected += other.resurrected;
     }
 
+    /// Returns a quantile of the latencies of gets and puts together, in microseconds, or NaN without any.
+    #[expect(clippy::cast_precision_loss, reason = "latencies far below 2^52")]
+    pub(crate) fn latency_at(&self, quantile: f64) -> f64 {
+        let mut all = self.get.clone();
+        all.add(&self.put).expect("the same bounds");
+        if all.is_empty() {
+            f64::NAN
+        } else {
+            all.value_at_quantile(quantile) as f64
+        }
+    }
+
     /// Returns the number of successful gets and puts.
     pub(crate) fn ops(&self) -> u64 {
         self.get.len() + self.put.len()

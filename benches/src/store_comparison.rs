@@ -1,22 +1,21 @@
 //! `quorate-bench peers`: compares each Quorate interface with its closest alternative, etcd or Valkey.
 //!
-//! The speed of a machine drifts, so the comparison has several short rounds. A round starts each
-//! contender on empty directories, measures puts and then gets, and stops it. Only one contender runs
+//! The speed of a machine drifts, so the comparison can have several rounds. A round starts each
+//! contender on empty directories, measures each workload, and stops it. Only one contender runs
 //! at a time. Every second round goes backwards, so that a steady drift favours no contender.
 
 mod cluster;
 mod compared_stores;
 mod failover;
+mod offered_load;
 mod results_table;
 
-use std::{
-    io::{self, Write as _},
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use clap::ValueEnum as _;
 use indicatif::HumanDuration;
 use quorate_wire::{ErrorBody, ErrorCode};
+use serde_json::Value;
 
 use self::{
     cluster::LocalCluster,
@@ -24,7 +23,9 @@ use self::{
     results_table::{ResultsTable, RoundResult},
 };
 use crate::{
+    html,
     options::{OpMix, PeersOptions, RunOptions, StoreProduct},
+    report::{self, RunReport},
     runner::{self, internal_error},
     system_stats,
     terminal::{print_note, shutdown_signal},
@@ -50,10 +51,13 @@ async fn compare(options: &PeersOptions) -> Result<bool, ErrorBody> {
     if options.failover {
         return Box::pin(failover::compare(options)).await;
     }
-    let runs = [
-        options.run_options(OpMix::Put)?,
-        options.run_options(OpMix::Get)?,
-    ];
+    let workloads: &[OpMix] = if options.quick {
+        &[OpMix::Put, OpMix::Get]
+    } else {
+        &[OpMix::A, OpMix::B, OpMix::C]
+    };
+    let first = options.run_options(workloads[0])?;
+    let mut curves = Vec::new();
     let mut contenders = Contender::ALL.to_vec();
     contenders.retain(|contender| !options.without.contains(&contender.product()));
     let settings = describe_setup(
@@ -73,24 +77,54 @@ async fn compare(options: &PeersOptions) -> Result<bool, ErrorBody> {
                 options.rounds,
                 contender.label()
             ));
-            let cluster = LocalCluster::start(contender, options, &runs[0].bucket).await?;
-            for run in &runs {
-                let run = RunOptions {
-                    dir: Some(cluster.dir().to_owned()),
-                    target: cluster.target().clone(),
-                    ..run.clone()
+            let cluster = LocalCluster::start(contender, options, &first.bucket).await?;
+            if options.records >= runner::BULK_RECORDS_MIN {
+                // Load in a separate run, so that no measurement inherits the loaders' connections.
+                let load = RunOptions {
+                    warm_up: Duration::ZERO,
+                    duration: Duration::from_secs(1),
+                    ..first.clone()
                 };
-                let report = runner::run(&run).await;
-                // Check for a dead server first: it would explain any error, and invalidates the results.
-                cluster.check_alive()?;
-                results.add(run.workload, contender, RoundResult::of(&report?));
+                measure(&cluster, load).await?;
+            }
+            let mut rates = Vec::new();
+            for &workload in workloads {
+                let report = measure(&cluster, options.run_options(workload)?).await?;
+                rates.push(report.rate());
+                results.add(workload, contender, RoundResult::of(&report));
+            }
+            if options.report.is_some() && round == options.rounds {
+                curves.push((
+                    contender,
+                    offered_load::measure_curve(&cluster, &first, rates[0]).await?,
+                ));
             }
             done += 1;
         }
         contenders.reverse();
     }
-    write!(io::stdout().lock(), "{}\n{settings}", results.markdown()).map_err(internal_error)?;
-    Ok(results.has_no_anomalies())
+    let mut text = format!("{}\n{settings}", results.markdown());
+    let page = options.report.as_deref().map(|path| {
+        text += &offered_load::markdown(&curves);
+        let plots = offered_load::plots(&curves, first.workload);
+        (path, html::plot_page("Quorate · comparison", &plots, &text))
+    });
+    report::publish(text, &Value::Null, None, page).map_err(internal_error)?;
+    let mut points = curves.iter().flat_map(|(_, points)| points);
+    Ok(results.has_no_anomalies() && points.all(|point| point.has_no_anomalies))
+}
+
+/// Runs one measurement against a cluster.
+async fn measure(cluster: &LocalCluster, run: RunOptions) -> Result<RunReport, ErrorBody> {
+    let run = RunOptions {
+        dir: Some(cluster.dir().to_owned()),
+        target: cluster.target().clone(),
+        ..run
+    };
+    let report = Box::pin(runner::run(&run)).await;
+    // Check for a dead server first: it would explain any error, and invalidates the results.
+    cluster.check_alive()?;
+    report
 }
 
 /// Estimates the remaining time from the `done` of `turns` measurements that have finished.
@@ -106,7 +140,7 @@ fn time_left(began: Instant, done: usize, turns: usize) -> String {
 fn describe_load(options: &PeersOptions) -> String {
     format!(
         "{} clients; {} records of {}, Zipfian. Medians of {} × {}, each after a warm-up of {}. In brackets: \
-         the lowest and the highest ratio within a round.",
+         the lowest and the highest ratio within a round. Values compress about twofold.",
         options.clients,
         units::count(options.records as u64),
         options.value_bytes,

@@ -90,7 +90,7 @@ impl InsertTracker {
 }
 
 /// A record that only one client writes.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct OwnRecord<C> {
     pub(crate) record: usize,
     pub(crate) context: Option<C>,
@@ -111,8 +111,8 @@ pub(crate) struct LoadClient<D: Driver> {
 }
 
 impl<D: Driver> LoadClient<D> {
-    /// Runs operations until the end of the run.
-    pub(crate) async fn run(mut self, pace: Arc<Pacer>) {
+    /// Runs operations until the end of the run, and returns the client's records.
+    pub(crate) async fn run(mut self, pace: Arc<Pacer>) -> Vec<OwnRecord<D::Context>> {
         while let Some(due) = pace.next().await {
             let percent = self.rng.random_range(0..100_u8);
             match self.shared.options.workload {
@@ -128,6 +128,7 @@ impl<D: Driver> LoadClient<D> {
                 }
             }
         }
+        self.owned
     }
 
     async fn get(&mut self, due: Instant) {

@@ -37,6 +37,8 @@ const READY_TIMEOUT: Duration = Duration::from_mins(1);
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of lines of a server's log that an error shows.
 const LOG_LINES: usize = 5;
+/// Raises the default of 2 GiB, which leaves little room for the revisions of a million records.
+const ETCD_QUOTA: &str = "--quota-backend-bytes=8589934592";
 /// Makes Valkey fsync its log before each response, take no snapshots, detect `WAITAOF` timeouts within 5 ms,
 /// and start syncing a new replica immediately.
 const VALKEY_SETTINGS: [&str; 10] = [
@@ -65,7 +67,7 @@ pub(super) fn describe(product: StoreProduct, options: &PeersOptions) -> Result<
         ),
         StoreProduct::Etcd => (
             "the package etcd-server from Debian, or etcd from conda-forge",
-            "3 members with the default settings; linearizable reads".to_owned()
+            format!("3 members with `{ETCD_QUOTA}`; linearizable reads")
                 + if options.failover {
                     ""
                 } else {
@@ -276,7 +278,7 @@ impl LocalCluster {
                 "--initial-advertise-peer-urls",
                 &peers,
             ]);
-            self.spawn(etcd.arg("--data-dir"), index)?;
+            self.spawn(etcd.args([ETCD_QUOTA, "--data-dir"]), index)?;
         }
         let mut servers = self.servers(PortGroup::Native, None);
         let leader = self.etcd_leader().await?;

@@ -15,8 +15,8 @@ use crate::{
 
 const HEADER: &str = "\
 | op | store | op/s | p50 | p99 | CPU per op: servers | clients | failed \
-| rate ÷ peer's | servers' CPU ÷ peer's |
-|---|---|--:|--:|--:|--:|--:|--:|---|---|
+| rate ÷ peer's | servers' CPU ÷ peer's | p99.9 | memory per server | write amplification |
+|---|---|--:|--:|--:|--:|--:|--:|---|---|--:|--:|--:|
 ";
 
 /// The results of one measurement. Times are in microseconds.
@@ -25,6 +25,11 @@ pub(super) struct RoundResult {
     rate: f64,
     p50: f64,
     p99: f64,
+    p999: f64,
+    /// Resident memory of the largest server.
+    resident_bytes: Option<u64>,
+    /// Zero if nothing was written.
+    write_amplification: f64,
     /// CPU time per operation, of all servers together.
     servers_cpu: f64,
     /// CPU time per operation, of the load generator.
@@ -35,15 +40,15 @@ pub(super) struct RoundResult {
 }
 
 impl RoundResult {
-    /// Takes the results from the report of a run that had only puts, or only gets.
-    #[expect(clippy::cast_precision_loss, reason = "latencies far below 2^52")]
     pub(super) fn of(report: &RunReport) -> Self {
-        let latencies = report.total.latencies().next();
-        let latency = |at| latencies.map_or(f64::NAN, |(_, all)| all.value_at_quantile(at) as f64);
+        let latency = |at| report.total.latency_at(at);
         Self {
             rate: report.rate(),
             p50: latency(0.5),
             p99: latency(0.99),
+            p999: latency(0.999),
+            resident_bytes: report.resident_bytes_max(),
+            write_amplification: report.write_amplification().unwrap_or(0.0),
             servers_cpu: report.cpu_us_per_op().unwrap_or(f64::NAN),
             clients_cpu: report.micros_per_op(report.generator_cpu),
             failed: report.total.errors() + report.total.stale,
@@ -68,7 +73,7 @@ impl ResultsTable {
 
     pub(super) fn markdown(&self) -> String {
         let mut text = HEADER.to_owned();
-        for workload in [OpMix::Put, OpMix::Get] {
+        for workload in [OpMix::A, OpMix::B, OpMix::C, OpMix::Put, OpMix::Get] {
             for cells in Contender::ALL
                 .into_iter()
                 .filter_map(|contender| self.row(workload, contender))
@@ -99,7 +104,7 @@ impl ResultsTable {
     }
 
     /// Returns the cells of a row, or `None` if the contender was left out.
-    fn row(&self, workload: OpMix, contender: Contender) -> Option<[String; 10]> {
+    fn row(&self, workload: OpMix, contender: Contender) -> Option<[String; 13]> {
         let own = self.rounds(workload, contender);
         let ratio = |metric: MetricSelector| {
             let peer = contender.baseline()?;
@@ -117,6 +122,8 @@ impl ResultsTable {
             ))
         };
         (!own.is_empty()).then(|| {
+            let memory = own.iter().filter_map(|round| round.resident_bytes).max();
+            let amplification = median(&own, |round| round.write_amplification);
             [
                 workload.name(),
                 contender.label().to_owned(),
@@ -128,6 +135,13 @@ impl ResultsTable {
                 units::count(own.iter().map(|round| round.failed).sum()),
                 ratio(|round| round.rate).unwrap_or_default(),
                 ratio(|round| round.servers_cpu).unwrap_or_default(),
+                units::time(median(&own, |round| round.p999)),
+                memory.map(units::size).unwrap_or_default(),
+                if amplification > 0.0 {
+                    format!("{amplification:.1}")
+                } else {
+                    String::new()
+                },
             ]
         })
     }
@@ -165,11 +179,11 @@ mod tests {
         let row = table.row(OpMix::Put, Contender::Strong).unwrap();
         assert_eq!([&row[2], &row[5], &row[7]], ["8,000", "100 µs", "3"]);
         assert_eq!(
-            row[8..],
+            row[8..10],
             ["4.00 × etcd (0.50 to 8.00)", "0.25 × etcd (0.25 to 0.25)"]
         );
         let without_peer = table.row(OpMix::Put, Contender::RedisPort).unwrap();
-        assert_eq!(without_peer[8..], ["", ""]);
+        assert_eq!(without_peer[8..10], ["", ""]);
         assert_eq!(table.markdown().lines().count(), 2 + 4);
     }
 }

@@ -113,7 +113,7 @@ impl BucketKind {
         if is_document && let Some(first) = parts.clone().next() {
             document_as_hash::check_command_supported(
                 command.name,
-                &command.to_partial_key_command(apply, first[1..].to_vec()),
+                &command.build_partial_key_command(apply, first[1..].to_vec()),
             )?;
         }
         // A document is a single record even in a sorted bucket, so its hash commands are not split.
@@ -128,7 +128,7 @@ impl BucketKind {
             }
         }
         let steps = parts.map(move |part| {
-            let step = command.to_partial_key_command(apply, part[1..].to_vec());
+            let step = command.build_partial_key_command(apply, part[1..].to_vec());
             (Name::from_key(part[0].clone()), step)
         });
         Ok(CommandPlan::Steps(Box::new(steps), split.reply_combiner()))

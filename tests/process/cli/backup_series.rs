@@ -51,7 +51,7 @@ fn auto_backup_resumes_extends_or_replaces_newest_chain() {
     // A backup from a clock that ran ahead must not stay the newest.
     let future = back_up(&dev, "");
     edit_manifest(future.join("backup.json"), |manifest| {
-        manifest["began"] = json!("2999-01-01T00:00:00Z")
+        manifest["began"] = json!("2999-01-01T00:00:00Z");
     });
     fs::rename(&future, future.with_file_name("2999-01-01T00-00-00.000Z")).unwrap();
     back_up(&dev, "");
@@ -90,7 +90,7 @@ fn auto_backup_rejects_other_cluster_and_invalid_targets() {
         ("/buckets/0/settings/version_bound/incarnation", json!(7)),
     ] {
         edit_manifest(file.clone(), |manifest| {
-            *manifest.pointer_mut(field).unwrap() = value
+            *manifest.pointer_mut(field).unwrap() = value;
         });
         dev.fails(2, "invalid_argument", &auto);
         dev.fails(2, "invalid_argument", &words(PRUNE));
@@ -111,7 +111,7 @@ fn prune_keeps_two_complete_chains_unfinished_backups_and_unknown_files() {
     symlink("../outside", all[0].with_file_name("link")).unwrap();
     // The chain's newest backup counts, not its base.
     edit_manifest(all[0].join("backup.json"), |manifest| {
-        manifest["ended"] = json!("2001-01-01T00:00:00Z")
+        manifest["ended"] = json!("2001-01-01T00:00:00Z");
     });
     dev.ok(&words("backup prune root --keep 1d --yes"));
     dev.fails(2, "invalid_argument", &words("backup prune root --keep 0s"));
@@ -193,7 +193,7 @@ fn restore_before_selects_by_end_time_and_stops_at_corrupt_manifest() {
     dev.ok(&words("put default later v"));
     let second = back_up(&dev, "");
     edit_manifest(first.join("backup.json"), |manifest| {
-        manifest["ended"] = json!("2001-01-01T12:00:00Z")
+        manifest["ended"] = json!("2001-01-01T12:00:00Z");
     });
     let restore = |time| dev.run(&["restore", "root", "--dry-run", "--before", time]);
     assert_eq!(restore("2001-01-01T13:00:00+01:00").exit, 3);

@@ -42,9 +42,6 @@ fn find(name: &str) -> &'static Path {
 
 /// Builds the programs with the profile and the features of the running test, and returns their paths.
 fn build() -> Vec<PathBuf> {
-    if let Some(path) = env::var_os("Q92") {
-        return vec![path.into()];
-    }
     // The running test is TARGET/PROFILE/deps/NAME.
     let executable = env::current_exe().unwrap();
     let directory = executable.ancestors().nth(2).unwrap();

@@ -96,7 +96,7 @@ macro_rules! calls {
             |$id:pat_param, $epoch:pat_param, $request:pat_param| $message:expr,
             $pattern:pat => $value:expr;
     )*) => {$(
-        impl Call for $call {
+        impl RpcRequest for $call {
             type Reply = $reply;
 
             fn class(&self) -> TrafficClass {

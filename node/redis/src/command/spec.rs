@@ -187,13 +187,13 @@ impl CommandSpec {
         let CommandHandler::Key(apply, split) = self.handler else {
             return None;
         };
-        let mut step = self.to_partial_key_command(apply, args.to_vec());
+        let mut step = self.build_partial_key_command(apply, args.to_vec());
         step.wraps_reply = split.reply_combiner() == Some(ReplyCombiner::Array);
         Some(step)
     }
 
     /// Builds the [`KeyCommand`] for one of the call's keys. The caller combines the replies.
-    pub(crate) fn to_partial_key_command(&self, apply: CommandFn, args: Argv) -> KeyCommand {
+    pub(crate) fn build_partial_key_command(&self, apply: CommandFn, args: Argv) -> KeyCommand {
         let effect = (self.effect)(&args);
         let mut step = KeyCommand::new(apply, args, self.may_write(), effect);
         step.repeats_elements = self.cost == CpuCostModel::Count;

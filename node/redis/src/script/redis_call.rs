@@ -128,7 +128,7 @@ impl RedisCallContext {
                 }
                 let mut replies = Vec::new();
                 for part in split.split_arguments(arguments) {
-                    let step = command.to_partial_key_command(apply, part[1..].to_vec());
+                    let step = command.build_partial_key_command(apply, part[1..].to_vec());
                     replies.push(self.run_key_command(
                         &step,
                         self.estimate_cpu_steps(command, &part[1..]),

@@ -29,14 +29,17 @@ fn assert_cleaned_up(dev: &DevCluster) {
 }
 
 #[test]
-fn bench_peers_reports_puts_and_gets_for_every_interface() {
+fn bench_peers_reports_ycsb_and_plots_latency_for_every_interface() {
     let dev = DevCluster::unstarted();
-    let output = bench_peers(&dev, "--without etcd,valkey --rounds 1 --duration 1s")
-        .output()
-        .unwrap();
+    let output = bench_peers(
+        &dev,
+        "--without etcd,valkey --rounds 1 --duration 1s --report load.html",
+    )
+    .output()
+    .unwrap();
     assert!(output.status.success(), "{output:?}");
     let table = String::from_utf8(output.stdout).unwrap();
-    for op in ["put", "get"] {
+    for op in ["a", "b", "c"] {
         for interface in [
             "QUIC, siblings",
             "QUIC, strong",
@@ -48,12 +51,17 @@ fn bench_peers_reports_puts_and_gets_for_every_interface() {
             let cells: Vec<_> = row.expect(&table).split(" | ").collect();
             assert_ne!(cells[0], "0", "the rate: {table}");
             assert_eq!(cells[5], "0", "the failures: {table}");
+            assert!(cells[9].ends_with("iB"), "the memory: {table}");
         }
     }
     assert!(
         table.contains(concat!("Quorate ", env!("CARGO_PKG_VERSION"))),
         "{table}"
     );
+    let report = dev.dir.path().join("load.html");
+    let page = fs::read_to_string(&report).unwrap();
+    assert_eq!(page.matches("<polyline").count(), 2 * 4, "{page}");
+    fs::remove_file(report).unwrap();
     assert_cleaned_up(&dev);
 }
 
