@@ -582,7 +582,9 @@ impl Host {
                 biased;
                 () = stop.cancelled() => return,
                 () = self.timer_changed.notified() => {}
-                () = sleep.as_mut() => self.apply_inputs_and_send_outputs(|inner, now| inner.node.handle_timeout(now)),
+                () = sleep.as_mut() => {
+                    self.apply_inputs_and_send_outputs(|inner, now| inner.node.handle_timeout(now));
+                }
             }
             let next = {
                 let mut inner = self.lock_state();

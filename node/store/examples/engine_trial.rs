@@ -42,7 +42,8 @@ const MIB: u64 = 1 << 20;
 /// A tiny SSTable holds about this many values of 2 KiB.
 const TINY_SSTABLE_RECORDS: u64 = 4;
 const TINY_SSTABLE_BYTES: u64 = 8 << 10;
-/// The trial of a size ends when compactions have changed the last level this often, or after `TRIAL_DURATION_MAX`.
+/// The trial of a size ends when compactions have changed the last level this often, or after
+/// `TRIAL_DURATION_MAX`.
 const LAST_LEVEL_COMPACTIONS_TARGET: usize = 3;
 const TRIAL_DURATION_MAX: Duration = Duration::from_mins(1);
 

@@ -53,8 +53,8 @@ pub fn check_read(
             return violation(index, "is shown after its time");
         }
     }
-    // No value may be hidden before it expires. A full context (`CONTEXT_OP_IDS_MAX` operations) is exempt, because
-    // `shown` may then include versions that were merely replaced.
+    // No value may be hidden before it expires. A full context (`CONTEXT_OP_IDS_MAX` operations) is exempt,
+    // because `shown` may then include versions that were merely replaced.
     let hidden = shown.iter().filter(|index| !listing.ops.contains(index));
     for index in hidden {
         let op = history.op(*index);

@@ -208,8 +208,8 @@ impl ReadOracle {
         let Some(seen) = history.op(index).seen.clone() else {
             return;
         };
-        // A context holds at most `CONTEXT_OP_IDS_MAX` operation ids. If it is full, a write that the client had
-        // seen may be missing from it, and a late retry of that write may legitimately stay live.
+        // A context holds at most `CONTEXT_OP_IDS_MAX` operation ids. If it is full, a write that the client
+        // had seen may be missing from it, and a late retry of that write may legitimately stay live.
         let named = seen.ops.len() < CONTEXT_OP_IDS_MAX;
         for parent in seen.ops.iter().filter(|_| named) {
             let parent = &mut history.ops[parent.index()];

@@ -73,13 +73,13 @@ struct PendingTimestampBoundWrite {
     ms: u64,
 }
 
-const CLUSTER_TIME_UNKNOWN_MESSAGE: &str = "this request needs cluster time, but this node has not synchronized \
+const NO_CLUSTER_TIME_MESSAGE: &str = "this request needs cluster time, but this node has not synchronized \
      its clock with a majority of the nodes since it started: they are unreachable, or their \
      clocks differ by more than a second";
 
 /// Returns the error for a request that needs the cluster's time while that is unknown.
 pub(crate) fn cluster_time_unknown_error() -> ErrorBody {
-    ErrorBody::overloaded(Limit::ClocksCompared, CLUSTER_TIME_UNKNOWN_MESSAGE)
+    ErrorBody::overloaded(Limit::ClocksCompared, NO_CLUSTER_TIME_MESSAGE)
         .not_applied()
         .with_advice("Try another node, or correct the clocks")
 }
@@ -92,7 +92,7 @@ pub(crate) fn cluster_time_unknown_error() -> ErrorBody {
 )]
 pub(crate) const fn explain_clock_rejection(limit: Limit) -> Option<&'static str> {
     match limit {
-        Limit::ClocksCompared => Some(CLUSTER_TIME_UNKNOWN_MESSAGE),
+        Limit::ClocksCompared => Some(NO_CLUSTER_TIME_MESSAGE),
         Limit::ClockSkew => Some(
             "this last-write-wins bucket needs synchronized clocks, but no majority of the nodes \
              agrees on the time",

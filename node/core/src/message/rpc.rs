@@ -88,8 +88,8 @@ impl RpcRequest for ReadRange {
     }
 }
 
-/// Implements [`RpcRequest`]. A row has three lines: the types and the traffic class, the message of the request,
-/// and the pattern of the reply.
+/// Implements [`RpcRequest`]. A row has three lines: the types and the traffic class, the message of the
+/// request, and the pattern of the reply.
 macro_rules! calls {
     ($(
         $call:ty => $reply:ty, $class:ident,

@@ -71,8 +71,8 @@ impl Replica {
                     self.merge_received_state(location, latest.version_set(), base.clone())?;
                 // If the key is absent here and the other replicas' state is empty too, the key stays
                 // absent.
-                let nothing = received.version_set.version_vector().is_empty();
-                (!nothing).then_some((Cow::Owned(received.version_set), received.changed))
+                let is_absent = received.version_set.version_vector().is_empty();
+                (!is_absent).then_some((Cow::Owned(received.version_set), received.changed))
             }
             (latest, None) => latest
                 .version_set()
@@ -82,7 +82,8 @@ impl Replica {
         let local = merged.map(|(version_set, _)| version_set);
         let seen = local.as_deref();
         let write = &intent.write;
-        let replaces = intent.effect.coordination_rules().replaces_context;
+        let rules = intent.effect.coordination_rules();
+        let replaces = rules.replaces_context;
         let is_known = seen.is_some_and(|local| local.find_applied_op(write.op).is_some());
         let retry = (is_known && replaces).then(|| write.clone());
         let mut op_ids = SmallVec::<[OpId; 2]>::new();
@@ -90,11 +91,7 @@ impl Replica {
             op_ids.extend_from_slice(&write.context.seen_ops);
         }
         op_ids.push(write.op);
-        let counted_at_ms = intent
-            .effect
-            .coordination_rules()
-            .counts_changes
-            .then_some(write.now_ms);
+        let counted_at_ms = rules.counts_changes.then_some(write.now_ms);
         let allows_delta = seen.is_some_and(|before| intent.may_replicate_as_delta_of(before));
         let (bytes_max, now_ms) = (intent.record_bytes_max(), write.now_ms);
         match self.apply_write_by_mode(location, seen, intent)? {
@@ -111,11 +108,9 @@ impl Replica {
                     delta.partial.omit_unchanged_fields(before);
                     delta
                 });
-                let count = counted_at_ms.and_then(|now_ms| {
-                    version_set
-                        .mode_behavior()
-                        .count_changed_fields(seen, now_ms)
-                });
+                let mode = version_set.mode_behavior();
+                let count =
+                    counted_at_ms.and_then(|now_ms| mode.count_changed_fields(seen, now_ms));
                 let new = encode_as_local_record(&location.key, version_set, suspect);
                 let LocalRecord::Present(stored) = &new else {
                     unreachable!("just encoded")

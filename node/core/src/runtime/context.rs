@@ -199,7 +199,8 @@ impl Cx<'_> {
     }
 
     /// Reserves memory for a large record read before a write, and adds its size to `reserved`, which the
-    /// caller must [release](Self::release_memory). Fails like [`reserve_read_result_memory`](Self::reserve_memory).
+    /// caller must [release](Self::release_memory). Fails like
+    /// [`reserve_read_result_memory`](Self::reserve_memory).
     pub(crate) fn reserve_pre_read_memory(
         &mut self,
         reserved: &mut usize,

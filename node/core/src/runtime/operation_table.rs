@@ -5,7 +5,8 @@
 //! delivered to all operations; every other input is routed through an index. Long polls (*waiters*) can be
 //! very numerous, so configuration changes and timeouts are delivered to them in batches.
 //!
-//! To add an operation, implement the trait, ask peers through a `ScatterGather`, and start it with [`Cx::spawn`].
+//! To add an operation, implement the trait, ask peers through a `ScatterGather`, and start it with
+//! [`Cx::spawn`].
 
 use std::{
     any::{Any, TypeId},

@@ -1,12 +1,13 @@
 //! Scatter and gather: sends requests to several nodes, and collects their replies.
 //!
-//! A [`ScatterGather`] does the bookkeeping, so that a protocol only decides which nodes to call, which replies
-//! count, and how many are enough. It works in *rounds*, each with its own request id. A called node is
-//! *pending* until its response is recorded. Only a pending node's reply in the current round reaches the
+//! A [`ScatterGather`] does the bookkeeping, so that a protocol only decides which nodes to call, which
+//! replies count, and how many are enough. It works in *rounds*, each with its own request id. A called node
+//! is *pending* until its response is recorded. Only a pending node's reply in the current round reaches the
 //! protocol, so late, duplicate and unrequested replies never count.
 //!
 //! A request is resent when the timer is due, or immediately if it was rejected for a stale ring epoch.
-//! Restarting or dropping a `ScatterGather` cancels its requests locally; the recipients may still execute them.
+//! Restarting or dropping a `ScatterGather` cancels its requests locally; the recipients may still execute
+//! them.
 
 use std::time::Duration;
 
@@ -58,8 +59,8 @@ impl<C: RpcRequest, A> ScatterGather<C, A> {
         }
     }
 
-    /// Creates a second `ScatterGather` for an operation that makes two kinds of calls concurrently. Its ids differ
-    /// from the first one's, so [`is_current_rpc`](Self::is_current_rpc) distinguishes their replies.
+    /// Creates a second `ScatterGather` for an operation that makes two kinds of calls concurrently. Its ids
+    /// differ from the first one's, so [`is_current_rpc`](Self::is_current_rpc) distinguishes their replies.
     pub(crate) fn new_with_separate_rpc_ids(operation: OpHandle) -> Self {
         Self {
             id: operation.first_rpc_id().id_of_most_distant_round(),

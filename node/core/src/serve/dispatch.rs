@@ -143,14 +143,8 @@ pub(crate) fn dispatch_request(
     let mut client_write = |request: WriteRequest, source| {
         let deadline = cx.cluster.request_deadline(request.timeout_ms);
         let principal = principal.clone();
-        begin_write(
-            cx,
-            operations,
-            origin,
-            ClientWrite { principal, request },
-            source,
-            deadline,
-        )
+        let write = ClientWrite { principal, request };
+        begin_write(cx, operations, origin, write, source, deadline)
     };
     match request {
         Request::Get(request) => get::validate_and_start(
@@ -173,15 +167,11 @@ pub(crate) fn dispatch_request(
                 &request.bucket,
                 &request.cursor,
                 |cx, bucket| {
-                    ListingOp::start(
-                        cx,
-                        handle,
-                        origin,
-                        KeysRequest {
-                            bucket,
-                            ..request.clone()
-                        },
-                    )
+                    let request = KeysRequest {
+                        bucket,
+                        ..request.clone()
+                    };
+                    ListingOp::start(cx, handle, origin, request)
                 },
             )?;
             operations.register(handle, op);
@@ -195,16 +185,11 @@ pub(crate) fn dispatch_request(
                 &request.bucket,
                 &request.cursor,
                 |cx, bucket| {
-                    QueryOp::start(
-                        cx,
-                        handle,
-                        origin,
-                        &QueryRequest {
-                            bucket,
-                            ..request.clone()
-                        },
-                        deadline,
-                    )
+                    let request = QueryRequest {
+                        bucket,
+                        ..request.clone()
+                    };
+                    QueryOp::start(cx, handle, origin, &request, deadline)
                 },
             )?;
             operations.register(handle, op);

@@ -217,7 +217,7 @@ impl WriteOp {
                 }
             }
             NextWriteStep::Apply(read) => {
-                self.phase = apply_on_local_replica(cx, coordinator, read)
+                self.phase = apply_on_local_replica(cx, coordinator, read);
             }
             NextWriteStep::Forward(request, to) => {
                 let (origin, deadline) = (coordinator.origin, coordinator.deadline);

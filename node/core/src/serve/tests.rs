@@ -263,7 +263,7 @@ fn departed_fallback_gets_no_second_hint() {
 fn put_resends_unacked_hint_across_config_change() {
     let mut fixture = Fixture::new(4);
     let put = fixture.put(&fixture.find_owned_or_unowned_key(true), |write| {
-        write.w = Some(2)
+        write.w = Some(2);
     });
     fixture.advance_ms(1_500);
     assert!(!take_hints(&mut fixture).is_empty());

@@ -60,10 +60,10 @@ impl LostRangeChanges {
         for write in batch.iter().filter(|write| write.table() == Table::Meta) {
             match write {
                 Write::Put { key, .. } => {
-                    change.opened.extend(LostTokenRange::parse_marker_key(key))
+                    change.opened.extend(LostTokenRange::parse_marker_key(key));
                 }
                 Write::Delete { key, .. } => {
-                    change.closed.extend(LostTokenRange::parse_marker_key(key))
+                    change.closed.extend(LostTokenRange::parse_marker_key(key));
                 }
             }
         }

@@ -1,9 +1,9 @@
 //! A Merkle tree over the token space, with one hash for each token prefix.
 //!
-//! A leaf covers all tokens that share the first [`MerkleDepth`] bits. Its hash is the wrapping sum of its records'
-//! hashes, and a prefix's hash is the sum over its leaves. Equal hashes mean equal *sets* of records, in
-//! whatever order they were written and however the ring is partitioned. Record hashes are keyed, so that
-//! nobody can construct two sets with the same hash, as would be easy with a plain XOR.
+//! A leaf covers all tokens that share the first [`MerkleDepth`] bits. Its hash is the wrapping sum of its
+//! records' hashes, and a prefix's hash is the sum over its leaves. Equal hashes mean equal *sets* of
+//! records, in whatever order they were written and however the ring is partitioned. Record hashes are keyed,
+//! so that nobody can construct two sets with the same hash, as would be easy with a plain XOR.
 //!
 //! The trie is sparse: a block of 256 leaves exists only if it has records. `replica::merkle_hash` hashes
 //! records, and `anti_entropy::merkle` keeps the trie consistent with the store.

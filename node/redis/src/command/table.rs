@@ -62,57 +62,61 @@ pub static COMMANDS: &[CommandSpec] = &[
     script_spec("evalsha", &[Write, NoData], ScriptSource::Sha),
     script_spec("evalsha_ro", &[NoData], ScriptSource::Sha),
     default_spec("exec", 1, &[Immediate], CommandHandler::Exec).with_permission_scope(Public),
-    single_key_spec("exists", -2, &[], keys::exists).with_multiple_keys(1, Sum).with_sorted_bucket_range_command(Range::Exists),
-    single_key_spec("expire", -3, &[Write], keys::expire).with_effect(|_| ChangesExpiry),
-    single_key_spec("expireat", -3, &[Write], keys::expireat).with_effect(|_| ChangesExpiry),
-    single_key_spec("expiretime", 2, &[], keys::expiretime),
-    keyspace_spec("flushall", -1, &[Write], Keyspace::FlushAll).with_permission_scope(PermissionScope::AllDatabases),
+    key_spec("exists", -2, &[], keys::exists).with_multiple_keys(1, Sum).with_range_command(Range::Exists),
+    key_spec("expire", -3, &[Write], keys::expire).with_effect(|_| ChangesExpiry),
+    key_spec("expireat", -3, &[Write], keys::expireat).with_effect(|_| ChangesExpiry),
+    key_spec("expiretime", 2, &[], keys::expiretime),
+    keyspace_spec("flushall", -1, &[Write], Keyspace::FlushAll)
+        .with_permission_scope(PermissionScope::AllDatabases),
     keyspace_spec("flushdb", -1, &[Write], Keyspace::FlushDb),
     server_spec("function", -2, &[], Server::Function).with_permission_scope(Public),
     string_spec("get", 2, &[], strings::get),
     string_spec("getbit", 3, &[], strings::getbit),
     string_spec("getdel", 2, &[Write], strings::getdel),
-    single_key_spec("getex", -2, &[Write], strings::getex).with_effect(|_| ChangesExpiry),
+    key_spec("getex", -2, &[Write], strings::getex).with_effect(|_| ChangesExpiry),
     string_spec("getrange", 4, &[], strings::getrange),
     string_spec("getset", 3, &[Write], strings::getset),
-    single_key_spec("hdel", -3, &[Write, Hash, Counter], hashes::hdel).with_sorted_bucket_item_command(Item::Del, Each(1, Sum))
+    key_spec("hdel", -3, &[Write, Hash, Counter], hashes::hdel).with_item_command(Item::Del, Each(1, Sum))
         .with_effect(|_| EffectOnValue::RemovesFields),
     server_spec("hello", -1, &[NoAuth, NoMulti], Server::Hello).with_permission_scope(Public),
-    single_key_spec("hexists", 3, &[Hash], hashes::hexists).with_sorted_bucket_item_command(Item::Exists, One),
-    single_key_spec("hget", 3, &[Hash], hashes::hget).with_sorted_bucket_item_command(Item::Get, One),
-    single_key_spec("hgetall", 2, &[Hash], hashes::hgetall).with_sorted_bucket_range_command(Range::HGetAll),
-    single_key_spec("hincrby", 4, &[Write, Hash, Counter], hashes::hincrby).with_sorted_bucket_item_command(Item::IncrBy, One),
-    single_key_spec("hincrbyfloat", 4, &[Write, Hash], hashes::hincrbyfloat).with_sorted_bucket_item_command(Item::IncrByFloat, One),
-    single_key_spec("hkeys", 2, &[Hash], hashes::hkeys).with_sorted_bucket_range_command(Range::HKeys),
-    single_key_spec("hlen", 2, &[Hash], hashes::hlen).with_sorted_bucket_range_command(Range::HLen),
-    single_key_spec("hmget", -3, &[Hash], hashes::hmget).with_sorted_bucket_item_command(Item::Get, Each(1, Array)),
-    single_key_spec("hmset", -4, &[Write, Hash], hashes::hmset).with_sorted_bucket_item_command(Item::Set, Each(2, ReplyCombiner::Ok))
+    key_spec("hexists", 3, &[Hash], hashes::hexists).with_item_command(Item::Exists, One),
+    key_spec("hget", 3, &[Hash], hashes::hget).with_item_command(Item::Get, One),
+    key_spec("hgetall", 2, &[Hash], hashes::hgetall).with_range_command(Range::HGetAll),
+    key_spec("hincrby", 4, &[Write, Hash, Counter], hashes::hincrby).with_item_command(Item::IncrBy, One),
+    key_spec("hincrbyfloat", 4, &[Write, Hash], hashes::hincrbyfloat)
+        .with_item_command(Item::IncrByFloat, One),
+    key_spec("hkeys", 2, &[Hash], hashes::hkeys).with_range_command(Range::HKeys),
+    key_spec("hlen", 2, &[Hash], hashes::hlen).with_range_command(Range::HLen),
+    key_spec("hmget", -3, &[Hash], hashes::hmget).with_item_command(Item::Get, Each(1, Array)),
+    key_spec("hmset", -4, &[Write, Hash], hashes::hmset)
+        .with_item_command(Item::Set, Each(2, ReplyCombiner::Ok))
         .with_effect(|_| EffectOnValue::SetsFields),
-    single_key_spec("hrandfield", -2, &[Hash], hashes::hrandfield).with_cost(CpuCostModel::Count),
-    single_key_spec("hscan", -3, &[Hash], hashes::hscan).with_cost(CpuCostModel::Pattern).with_sorted_bucket_range_command(Range::HScan),
-    single_key_spec("hset", -4, &[Write, Hash], hashes::hset).with_sorted_bucket_item_command(Item::Set, Each(2, Sum))
+    key_spec("hrandfield", -2, &[Hash], hashes::hrandfield).with_cost(CpuCostModel::Count),
+    key_spec("hscan", -3, &[Hash], hashes::hscan).with_cost(CpuCostModel::Pattern)
+        .with_range_command(Range::HScan),
+    key_spec("hset", -4, &[Write, Hash], hashes::hset).with_item_command(Item::Set, Each(2, Sum))
         .with_effect(|_| EffectOnValue::SetsFields),
-    single_key_spec("hsetnx", 4, &[Write, Hash], hashes::hsetnx).with_sorted_bucket_item_command(Item::SetNx, One),
-    single_key_spec("hstrlen", 3, &[Hash], hashes::hstrlen).with_sorted_bucket_item_command(Item::StrLen, One),
-    single_key_spec("hvals", 2, &[Hash], hashes::hvals).with_sorted_bucket_range_command(Range::HVals),
+    key_spec("hsetnx", 4, &[Write, Hash], hashes::hsetnx).with_item_command(Item::SetNx, One),
+    key_spec("hstrlen", 3, &[Hash], hashes::hstrlen).with_item_command(Item::StrLen, One),
+    key_spec("hvals", 2, &[Hash], hashes::hvals).with_range_command(Range::HVals),
     string_spec("incr", 2, &[Write, Counter], strings::incr).with_effect(|_| Adds(1)),
     string_spec("incrby", 3, &[Write, Counter], strings::incrby).with_effect(EffectOnValue::effect_of_incrby),
     string_spec("incrbyfloat", 3, &[Write], strings::incrbyfloat),
     server_spec("info", -1, &[NoData], Server::Info).with_permission_scope(Public),
     keyspace_spec("keys", 2, &[], Keyspace::Keys),
-    single_key_spec("lindex", 3, &[], lists::lindex),
-    single_key_spec("linsert", 5, &[Write], lists::linsert),
-    single_key_spec("llen", 2, &[], lists::llen),
+    key_spec("lindex", 3, &[], lists::lindex),
+    key_spec("linsert", 5, &[Write], lists::linsert),
+    key_spec("llen", 2, &[], lists::llen),
     cross_key_spec("lmove", TWO_KEYS)
-        .with_same_key_variant(&single_key_spec("lmove", 5, &[Write], lists::lmove).with_keys(TWO_KEYS)),
-    single_key_spec("lpop", -2, &[Write], lists::lpop),
-    single_key_spec("lpos", -3, &[], lists::lpos),
-    single_key_spec("lpush", -3, &[Write], lists::lpush),
-    single_key_spec("lpushx", -3, &[Write], lists::lpushx),
-    single_key_spec("lrange", 4, &[], lists::lrange),
-    single_key_spec("lrem", 4, &[Write], lists::lrem),
-    single_key_spec("lset", 4, &[Write], lists::lset),
-    single_key_spec("ltrim", 4, &[Write], lists::ltrim),
+        .with_same_key_variant(&key_spec("lmove", 5, &[Write], lists::lmove).with_keys(TWO_KEYS)),
+    key_spec("lpop", -2, &[Write], lists::lpop),
+    key_spec("lpos", -3, &[], lists::lpos),
+    key_spec("lpush", -3, &[Write], lists::lpush),
+    key_spec("lpushx", -3, &[Write], lists::lpushx),
+    key_spec("lrange", 4, &[], lists::lrange),
+    key_spec("lrem", 4, &[Write], lists::lrem),
+    key_spec("lset", 4, &[Write], lists::lset),
+    key_spec("ltrim", 4, &[Write], lists::ltrim),
     server_spec("memory", -2, &[], Server::Memory),
     string_spec("mget", -2, &[], strings::get_or_nil_if_wrong_type).with_multiple_keys(1, Array),
     string_spec("mset", -3, &[Write], strings::set_without_options)
@@ -120,19 +124,21 @@ pub static COMMANDS: &[CommandSpec] = &[
     cross_key_spec("msetnx", KEY_VALUE_PAIRS),
     server_spec("multi", 1, &[Immediate, Unordered], Server::Multi).with_permission_scope(Public),
     server_spec("object", -2, &[], Server::Object),
-    single_key_spec("persist", 2, &[Write, RemovesTtl], keys::persist).with_effect(|_| ChangesExpiry),
-    single_key_spec("pexpire", -3, &[Write], keys::pexpire).with_effect(|_| ChangesExpiry),
-    single_key_spec("pexpireat", -3, &[Write], keys::pexpireat).with_effect(|_| ChangesExpiry),
-    single_key_spec("pexpiretime", 2, &[], keys::pexpiretime),
-    server_spec("ping", -1, &[WhileSubscribed, NoData, Unordered], Server::Ping).with_permission_scope(Public),
+    key_spec("persist", 2, &[Write, RemovesTtl], keys::persist).with_effect(|_| ChangesExpiry),
+    key_spec("pexpire", -3, &[Write], keys::pexpire).with_effect(|_| ChangesExpiry),
+    key_spec("pexpireat", -3, &[Write], keys::pexpireat).with_effect(|_| ChangesExpiry),
+    key_spec("pexpiretime", 2, &[], keys::pexpiretime),
+    server_spec("ping", -1, &[WhileSubscribed, NoData, Unordered], Server::Ping)
+        .with_permission_scope(Public),
     string_spec("psetex", 4, &[Write], strings::psetex).with_effect(EffectOnValue::effect_of_setex),
     subscribe_spec("psubscribe", SubscriptionKind::Pattern),
-    single_key_spec("pttl", 2, &[], keys::pttl),
+    key_spec("pttl", 2, &[], keys::pttl),
     server_spec("publish", 3, &[Write, NoData], Server::Publish(SubscriptionKind::Channel))
         .with_permission_scope(PermissionScope::FirstChannel),
     server_spec("pubsub", -2, &[NoData], Server::PubSub).with_permission_scope(PermissionScope::NumSub),
     unsubscribe_spec("punsubscribe", SubscriptionKind::Pattern),
-    server_spec("quit", -1, &[NoAuth, WhileSubscribed, Immediate], Server::Quit).with_permission_scope(Public),
+    server_spec("quit", -1, &[NoAuth, WhileSubscribed, Immediate], Server::Quit)
+        .with_permission_scope(Public),
     server_spec("quorate.get", 2, &[], Server::QuorateGet).with_keys(ONE_KEY),
     server_spec("quorate.put", -3, &[Write], Server::QuoratePut).with_keys(ONE_KEY),
     keyspace_spec("randomkey", 1, &[], Keyspace::RandomKey),
@@ -140,16 +146,17 @@ pub static COMMANDS: &[CommandSpec] = &[
     server_spec("readwrite", 1, &[], Server::Routing).with_permission_scope(Public),
     cross_key_spec("rename", TWO_KEYS),
     cross_key_spec("renamenx", TWO_KEYS),
-    server_spec("reset", 1, &[NoAuth, WhileSubscribed, Immediate], Server::Reset).with_permission_scope(Public),
+    server_spec("reset", 1, &[NoAuth, WhileSubscribed, Immediate], Server::Reset)
+        .with_permission_scope(Public),
     server_spec("role", 1, &[NoData], Server::Role).with_permission_scope(Public),
-    single_key_spec("rpop", -2, &[Write], lists::rpop),
+    key_spec("rpop", -2, &[Write], lists::rpop),
     cross_key_spec("rpoplpush", TWO_KEYS)
-        .with_same_key_variant(&single_key_spec("rpoplpush", 3, &[Write], lists::rpoplpush).with_keys(TWO_KEYS)),
-    single_key_spec("rpush", -3, &[Write], lists::rpush),
-    single_key_spec("rpushx", -3, &[Write], lists::rpushx),
-    single_key_spec("sadd", -3, &[Write], sets::sadd).with_sorted_bucket_item_command(Item::Set, Each(1, Sum)),
+        .with_same_key_variant(&key_spec("rpoplpush", 3, &[Write], lists::rpoplpush).with_keys(TWO_KEYS)),
+    key_spec("rpush", -3, &[Write], lists::rpush),
+    key_spec("rpushx", -3, &[Write], lists::rpushx),
+    key_spec("sadd", -3, &[Write], sets::sadd).with_item_command(Item::Set, Each(1, Sum)),
     keyspace_spec("scan", -2, &[], Keyspace::Scan),
-    single_key_spec("scard", 2, &[], sets::scard).with_sorted_bucket_range_command(Range::SCard),
+    key_spec("scard", 2, &[], sets::scard).with_range_command(Range::SCard),
     server_spec("script", -2, &[NoData], Server::Script).with_permission_scope(Public),
     keyspace_spec("sdiff", -2, &[], Keyspace::Combine(Difference)).with_keys(ALL_KEYS),
     cross_key_spec("sdiffstore", ALL_KEYS),
@@ -163,17 +170,17 @@ pub static COMMANDS: &[CommandSpec] = &[
     keyspace_spec("sinter", -2, &[], Keyspace::Combine(Intersection)).with_keys(ALL_KEYS),
     keyspace_spec("sintercard", -3, &[], Keyspace::SInterCard).with_keys(Counted(1)),
     cross_key_spec("sinterstore", ALL_KEYS),
-    single_key_spec("sismember", 3, &[], sets::sismember).with_sorted_bucket_item_command(Item::Exists, One),
+    key_spec("sismember", 3, &[], sets::sismember).with_item_command(Item::Exists, One),
     server_spec("slowlog", -2, &[NoData], Server::SlowLog).with_permission_scope(PermissionScope::Admin),
     SMEMBERS,
-    single_key_spec("smismember", -3, &[], sets::smismember).with_sorted_bucket_item_command(Item::Exists, Each(1, Array)),
+    key_spec("smismember", -3, &[], sets::smismember).with_item_command(Item::Exists, Each(1, Array)),
     cross_key_spec("smove", TWO_KEYS),
-    single_key_spec("spop", -2, &[Write], sets::spop),
+    key_spec("spop", -2, &[Write], sets::spop),
     server_spec("spublish", 3, &[Write, NoData], Server::Publish(SubscriptionKind::Shard))
         .with_permission_scope(PermissionScope::FirstChannel),
-    single_key_spec("srandmember", -2, &[], sets::srandmember).with_cost(CpuCostModel::Count),
-    single_key_spec("srem", -3, &[Write], sets::srem).with_sorted_bucket_item_command(Item::Del, Each(1, Sum)),
-    single_key_spec("sscan", -3, &[], sets::sscan).with_cost(CpuCostModel::Pattern).with_sorted_bucket_range_command(Range::SScan),
+    key_spec("srandmember", -2, &[], sets::srandmember).with_cost(CpuCostModel::Count),
+    key_spec("srem", -3, &[Write], sets::srem).with_item_command(Item::Del, Each(1, Sum)),
+    key_spec("sscan", -3, &[], sets::sscan).with_cost(CpuCostModel::Pattern).with_range_command(Range::SScan),
     subscribe_spec("ssubscribe", SubscriptionKind::Shard),
     string_spec("strlen", 2, &[], strings::strlen),
     subscribe_spec("subscribe", SubscriptionKind::Channel),
@@ -182,51 +189,51 @@ pub static COMMANDS: &[CommandSpec] = &[
     cross_key_spec("sunionstore", ALL_KEYS),
     unsubscribe_spec("sunsubscribe", SubscriptionKind::Shard),
     server_spec("time", 1, &[NoData], Server::Time).with_permission_scope(Public),
-    single_key_spec("touch", -2, &[], keys::exists).with_multiple_keys(1, Sum).with_sorted_bucket_range_command(Range::Exists),
-    single_key_spec("ttl", 2, &[], keys::ttl),
+    key_spec("touch", -2, &[], keys::exists).with_multiple_keys(1, Sum).with_range_command(Range::Exists),
+    key_spec("ttl", 2, &[], keys::ttl),
     TYPE,
-    single_key_spec("unlink", -2, &[Write, Counter], keys::del)
-        .with_multiple_keys(1, Sum).with_effect(|_| Deletes).with_sorted_bucket_range_command(Range::Del),
+    key_spec("unlink", -2, &[Write, Counter], keys::del)
+        .with_multiple_keys(1, Sum).with_effect(|_| Deletes).with_range_command(Range::Del),
     unsubscribe_spec("unsubscribe", SubscriptionKind::Channel),
     server_spec("unwatch", 1, &[NoData, Unordered], Server::Unwatch).with_permission_scope(Public),
     server_spec("wait", 3, &[NoData], Server::Wait),
     server_spec("watch", -2, &[Immediate], Server::Watch).with_keys(ALL_KEYS),
-    single_key_spec("zadd", -4, &[Write], zsets::zadd),
-    single_key_spec("zcard", 2, &[], zsets::zcard),
-    single_key_spec("zcount", 4, &[], zsets::zcount),
-    single_key_spec("zincrby", 4, &[Write], zsets::zincrby),
-    single_key_spec("zlexcount", 4, &[], zsets::zlexcount),
-    single_key_spec("zmscore", -3, &[], zsets::zmscore),
-    single_key_spec("zpopmax", -2, &[Write], zsets::zpopmax),
-    single_key_spec("zpopmin", -2, &[Write], zsets::zpopmin),
-    single_key_spec("zrandmember", -2, &[], zsets::zrandmember).with_cost(CpuCostModel::Count),
-    single_key_spec("zrange", -4, &[], zsets::zrange),
-    single_key_spec("zrangebylex", -4, &[], zsets::zrangebylex),
-    single_key_spec("zrangebyscore", -4, &[], zsets::zrangebyscore),
-    single_key_spec("zrank", -3, &[], zsets::zrank),
-    single_key_spec("zrem", -3, &[Write], zsets::zrem),
-    single_key_spec("zremrangebylex", 4, &[Write], zsets::zremrangebylex),
-    single_key_spec("zremrangebyrank", 4, &[Write], zsets::zremrangebyrank),
-    single_key_spec("zremrangebyscore", 4, &[Write], zsets::zremrangebyscore),
-    single_key_spec("zrevrange", -4, &[], zsets::zrevrange),
-    single_key_spec("zrevrangebylex", -4, &[], zsets::zrevrangebylex),
-    single_key_spec("zrevrangebyscore", -4, &[], zsets::zrevrangebyscore),
-    single_key_spec("zrevrank", -3, &[], zsets::zrevrank),
-    single_key_spec("zscan", -3, &[], zsets::zscan).with_cost(CpuCostModel::Pattern),
-    single_key_spec("zscore", 3, &[], zsets::zscore),
+    key_spec("zadd", -4, &[Write], zsets::zadd),
+    key_spec("zcard", 2, &[], zsets::zcard),
+    key_spec("zcount", 4, &[], zsets::zcount),
+    key_spec("zincrby", 4, &[Write], zsets::zincrby),
+    key_spec("zlexcount", 4, &[], zsets::zlexcount),
+    key_spec("zmscore", -3, &[], zsets::zmscore),
+    key_spec("zpopmax", -2, &[Write], zsets::zpopmax),
+    key_spec("zpopmin", -2, &[Write], zsets::zpopmin),
+    key_spec("zrandmember", -2, &[], zsets::zrandmember).with_cost(CpuCostModel::Count),
+    key_spec("zrange", -4, &[], zsets::zrange),
+    key_spec("zrangebylex", -4, &[], zsets::zrangebylex),
+    key_spec("zrangebyscore", -4, &[], zsets::zrangebyscore),
+    key_spec("zrank", -3, &[], zsets::zrank),
+    key_spec("zrem", -3, &[Write], zsets::zrem),
+    key_spec("zremrangebylex", 4, &[Write], zsets::zremrangebylex),
+    key_spec("zremrangebyrank", 4, &[Write], zsets::zremrangebyrank),
+    key_spec("zremrangebyscore", 4, &[Write], zsets::zremrangebyscore),
+    key_spec("zrevrange", -4, &[], zsets::zrevrange),
+    key_spec("zrevrangebylex", -4, &[], zsets::zrevrangebylex),
+    key_spec("zrevrangebyscore", -4, &[], zsets::zrevrangebyscore),
+    key_spec("zrevrank", -3, &[], zsets::zrevrank),
+    key_spec("zscan", -3, &[], zsets::zscan).with_cost(CpuCostModel::Pattern),
+    key_spec("zscore", 3, &[], zsets::zscore),
 ];
 
 /// `DEL`, which the server also runs as a part of other commands.
-pub const DEL: CommandSpec = single_key_spec("del", -2, &[Write, Counter], keys::del)
+pub const DEL: CommandSpec = key_spec("del", -2, &[Write, Counter], keys::del)
     .with_multiple_keys(1, Sum)
     .with_effect(|_| Deletes)
-    .with_sorted_bucket_range_command(Range::Del);
+    .with_range_command(Range::Del);
 /// `SMEMBERS`, which the server also runs as a part of other commands.
-pub const SMEMBERS: CommandSpec = single_key_spec("smembers", 2, &[], sets::smembers)
-    .with_sorted_bucket_range_command(Range::SMembers);
+pub const SMEMBERS: CommandSpec =
+    key_spec("smembers", 2, &[], sets::smembers).with_range_command(Range::SMembers);
 /// `TYPE`, which the server also runs as a part of other commands.
 pub const TYPE: CommandSpec =
-    single_key_spec("type", 2, &[], keys::key_type).with_sorted_bucket_range_command(Range::Type);
+    key_spec("type", 2, &[], keys::key_type).with_range_command(Range::Type);
 
 /// Looks up a command by its case-insensitive name.
 #[must_use]
@@ -291,7 +298,7 @@ const fn default_spec(
     }
 }
 
-const fn single_key_spec(
+const fn key_spec(
     name: &'static str,
     arity: i32,
     flags: &'static [CommandFlag],
@@ -300,7 +307,7 @@ const fn single_key_spec(
     default_spec(name, arity, flags, CommandHandler::Key(apply, One)).with_keys(ONE_KEY)
 }
 
-/// Like `single_key_spec`, for a string command, which behaves the same in a sorted bucket.
+/// Like `key_spec`, for a string command, which behaves the same in a sorted bucket.
 const fn string_spec(
     name: &'static str,
     arity: i32,
@@ -309,7 +316,7 @@ const fn string_spec(
 ) -> CommandSpec {
     CommandSpec {
         sorted_support: SortedBucketSupport::Unchanged,
-        ..single_key_spec(name, arity, flags, apply)
+        ..key_spec(name, arity, flags, apply)
     }
 }
 
@@ -384,16 +391,12 @@ impl CommandSpec {
         Self { effect, ..self }
     }
 
-    const fn with_sorted_bucket_item_command(
-        mut self,
-        command: Item,
-        split: ArgumentGrouping,
-    ) -> Self {
+    const fn with_item_command(mut self, command: Item, split: ArgumentGrouping) -> Self {
         self.sorted_support = SortedBucketSupport::Items(command, split);
         self
     }
 
-    const fn with_sorted_bucket_range_command(mut self, command: Range) -> Self {
+    const fn with_range_command(mut self, command: Range) -> Self {
         self.sorted_support = SortedBucketSupport::Range(command);
         self
     }

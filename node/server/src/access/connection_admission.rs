@@ -356,7 +356,7 @@ impl AdmissionControl {
     /// Exempts the connection of a cluster member from all limits.
     pub(super) fn exempt_from_limits(&mut self, id: ConnectionId) {
         self.update_connection(id, |admitted| {
-            admitted.account = ConnectionQuotaOwner::Exempt
+            admitted.account = ConnectionQuotaOwner::Exempt;
         });
     }
 
@@ -462,7 +462,7 @@ impl PortConnections {
                 .addresses
                 .insert(admitted.network, admitted.eviction_rank(id)),
             ConnectionQuotaOwner::User(name) => {
-                self.users.insert(name.clone(), admitted.eviction_rank(id))
+                self.users.insert(name.clone(), admitted.eviction_rank(id));
             }
             ConnectionQuotaOwner::Exempt => {}
         }

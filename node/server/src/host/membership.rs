@@ -42,7 +42,7 @@ impl Host {
     /// Handles the response of member `from` to a repeated join request.
     pub(crate) fn on_join_response(&self, from: NodeId, response: &JoinResponse) {
         self.apply_inputs_and_send_outputs(|inner, now| {
-            inner.node.handle_join_response(now, from, response)
+            inner.node.handle_join_response(now, from, response);
         });
     }
 

@@ -114,7 +114,7 @@ impl Host {
     /// Advertises this node's address for `protocol` to its peers. `None` withdraws the address.
     pub(crate) fn advertise_address(&self, protocol: ClientProtocol, address: Option<String>) {
         self.apply_inputs_and_send_outputs(|inner, now| {
-            inner.node.advertise_client_address(now, protocol, address)
+            inner.node.advertise_client_address(now, protocol, address);
         });
     }
 }

@@ -187,7 +187,8 @@ impl HttpServer {
         }
     }
 
-    /// Limits request starts to [`REQUEST_STARTS_PER_YIELD_MAX`] per scheduler round, queueing each user separately.
+    /// Limits request starts to [`REQUEST_STARTS_PER_YIELD_MAX`] per scheduler round, queueing each user
+    /// separately.
     async fn throttle_request(&self, handle: &ConnectionHandle) {
         let user = handle.user_name();
         let permit = if user.is_empty() {

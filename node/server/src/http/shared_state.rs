@@ -27,9 +27,11 @@ use crate::{
 
 /// The maximum number of readers of `/events`.
 const EVENT_STREAMS_MAX: usize = 32;
-/// HTTP may use `1 / IN_FLIGHT_REQUEST_SHARE_DIVISOR` of the node's concurrent requests. Further requests queue.
+/// HTTP may use `1 / IN_FLIGHT_REQUEST_SHARE_DIVISOR` of the node's concurrent requests. Further requests
+/// queue.
 const IN_FLIGHT_REQUEST_SHARE_DIVISOR: usize = 4;
-/// Long polls that retry for lack of memory may reserve `1 / LONG_POLL_RETRY_POOL_DIVISOR` of the response pool.
+/// Long polls that retry for lack of memory may reserve `1 / LONG_POLL_RETRY_POOL_DIVISOR` of the response
+/// pool.
 const LONG_POLL_RETRY_POOL_DIVISOR: usize = 2;
 
 /// The HTTP settings from the node's configuration.

@@ -49,8 +49,8 @@ use crate::{
 
 /// The size of the send queue for control messages, which are small and few.
 const CONTROL_QUEUE_BYTES_MAX: usize = 4 << 20;
-/// Each data, bulk or pub/sub queue may use `1 / SEND_QUEUE_POOL_SHARE_DIVISOR` of its pool, so that one slow peer
-/// cannot starve the others. If a peer's queue is full, requests use other replicas.
+/// Each data, bulk or pub/sub queue may use `1 / SEND_QUEUE_POOL_SHARE_DIVISOR` of its pool, so that one slow
+/// peer cannot starve the others. If a peer's queue is full, requests use other replicas.
 const SEND_QUEUE_POOL_SHARE_DIVISOR: usize = 3;
 /// A larger data message uses the bulk stream, so that small messages need not wait behind it.
 const BULK_STREAM_THRESHOLD_BYTES: usize = 128 << 10;

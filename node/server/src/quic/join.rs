@@ -135,8 +135,8 @@ pub(super) fn is_certificate_error(error: &quinn::ConnectionError) -> bool {
 
 impl Joiner {
     /// Asks all members once, and passes each response to `responded`. Blocks for
-    /// at most [`UNOPENABLE_STORE_REPLY_TIMEOUT`]. For `unopenable`, see [`JoinerStatusReport`]. `rejected` receives a description of
-    /// each rejection.
+    /// at most [`UNOPENABLE_STORE_REPLY_TIMEOUT`]. For `unopenable`, see [`JoinerStatusReport`]. `rejected`
+    /// receives a description of each rejection.
     pub(crate) fn announce_unopenable_store(
         &self,
         unopenable: &str,

@@ -28,8 +28,8 @@ use crate::{
 
 /// The maximum number of threads that apply expensive Redis commands of one user at a time.
 const THREADS_PER_USER_MAX: usize = 4;
-/// How many threads may run a script or transaction for longer than [`FIRST_ATTEMPT_CPU_TIME_MAX`]. A user gets one of
-/// them, so it leaves a core to the others even on a small machine.
+/// How many threads may run a script or transaction for longer than [`FIRST_ATTEMPT_CPU_TIME_MAX`]. A user
+/// gets one of them, so it leaves a core to the others even on a small machine.
 const SLOW_SCRIPT_THREADS_MAX: usize = 2;
 /// The CPU time limit of a slow run. It exceeds a script's own limit, which has a more specific error.
 const SLOW_SCRIPT_CPU_TIME_MAX: Duration = Duration::from_secs(5);

@@ -374,7 +374,9 @@ impl TransfersArgs {
                 Some(screen) if self.watch => screen.redraw(&lines)?,
                 _ if is_done => return out.print(view, || lines),
                 _ if is_text && lines != printed => {
-                    lines.iter().for_each(|line| print_to_stderr(line))
+                    for line in &lines {
+                        print_to_stderr(line);
+                    }
                 }
                 _ => {}
             }

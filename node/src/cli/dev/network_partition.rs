@@ -78,7 +78,8 @@ impl DevNetwork {
         if let Some(node) = network.nodes.iter().find(|node| !node.can_be_cut) {
             return Err(Failure::usage(format!(
                 "nothing was cut, because {} is not configured for simulated network partitions: \
-                 add dev_cut_file = \"../{NETWORK_PARTITION_FILE}\" at the top of its node.toml, and restart it",
+                 add dev_cut_file = \"../{NETWORK_PARTITION_FILE}\" at the top of its node.toml, \
+                 and restart it",
                 node.name
             )));
         }

@@ -33,7 +33,7 @@ const TOP_TABLE_ROWS_MAX: usize = 5;
 /// The maximum number of characters of a key or a name in a table.
 const CELL_CHARS_MAX: usize = 60;
 /// Printed after the error messages, because their "nothing was applied" refers to only one attempt.
-const ERRORS_ARE_PER_ATTEMPT_NOTE: &str = "each row and message describes one attempt; another attempt of the same \
+const PER_ATTEMPT_ERROR_NOTE: &str = "each row and message describes one attempt; another attempt of the same \
     write may have been applied";
 
 /// Show the busiest keys, buckets and users of the whole cluster, and the largest keys, until Ctrl-C.
@@ -198,7 +198,7 @@ fn latest_error_message_lines(requests: &[SlowRequest]) -> Vec<String> {
             );
         }
     }
-    let note = (!latest.is_empty()).then(|| ERRORS_ARE_PER_ATTEMPT_NOTE.to_owned());
+    let note = (!latest.is_empty()).then(|| PER_ATTEMPT_ERROR_NOTE.to_owned());
     latest.into_values().chain(note).collect()
 }
 
@@ -281,7 +281,7 @@ mod tests {
             lines,
             [
                 r"latest unavailable, on n1: n3\nis down",
-                ERRORS_ARE_PER_ATTEMPT_NOTE
+                PER_ATTEMPT_ERROR_NOTE
             ]
         );
         assert_eq!(

@@ -33,7 +33,7 @@ use crate::cli::{
 };
 
 const NEXT_CA_KEY_FILE: &str = "next.key";
-const COPY_FILES_AND_RELOAD_ADVICE: &str = "copy the files to all nodes and clients, send SIGHUP to the nodes, restart \
+const COPY_AND_RELOAD_ADVICE: &str = "copy the files to all nodes and clients, send SIGHUP to the nodes, restart \
     the clients, check that `quorate cluster status` shows all nodes up and reports no missed \
     node";
 
@@ -101,7 +101,7 @@ impl RotateCommand {
             }
         };
         pki::renew_certificates(&holders.ca, &holders.dirs, holders.expires, format)?;
-        print_to_stderr(&format!("now {COPY_FILES_AND_RELOAD_ADVICE}{then}"));
+        print_to_stderr(&format!("now {COPY_AND_RELOAD_ADVICE}{then}"));
         Ok(())
     }
 }

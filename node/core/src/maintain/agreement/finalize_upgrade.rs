@@ -159,7 +159,7 @@ impl Operation for FinalizeOp {
         let is_raising = self.releases.is_complete();
         match input {
             Input::Reply(reply) if is_raising => {
-                self.raise_calls.unpack_and_record_reply(cx, reply)
+                self.raise_calls.unpack_and_record_reply(cx, reply);
             }
             Input::Reply(reply) => self.releases.unpack_and_record_reply(cx, reply),
             Input::Timeout => {

@@ -398,7 +398,8 @@ impl DirectoryTrustState {
         self.update_node_lifecycle_state(cx);
     }
 
-    /// Recomputes the node's `ProcessLifecycleState` state, and tells the replica whether its copies count for quorums.
+    /// Recomputes the node's `ProcessLifecycleState` state, and tells the replica whether its copies count
+    /// for quorums.
     pub(crate) fn update_node_lifecycle_state(&mut self, cx: &mut Cx<'_>) {
         let quarantined = cx.replica.is_quarantining_records();
         let rebuilding =

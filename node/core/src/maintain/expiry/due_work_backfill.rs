@@ -26,7 +26,8 @@ use crate::{
 /// A step takes no more records once they have this many bytes.
 pub(super) const PAGE_BYTES: usize = 1 << 20;
 
-/// How complete the table is: a constant below, or the [`counter_ownership_fingerprint`] that it was built for.
+/// How complete the table is: a constant below, or the [`counter_ownership_fingerprint`] that it was built
+/// for.
 type BackfillState = u64;
 /// All records have their rows, and there is no bucket of counters. A new store begins with this.
 const STATE_DONE_NO_COUNTER_BUCKETS: BackfillState = 0;

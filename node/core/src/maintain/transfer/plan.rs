@@ -56,8 +56,8 @@ impl TokenRangePull {
     }
 }
 
-/// Plans a ring change: each partition that `me` [`ring_change_requires_pull`], from each old owner that was not declared
-/// dead. Empty unless data is moving. `placements` are those of the buckets.
+/// Plans a ring change: each partition that `me` [`ring_change_requires_pull`], from each old owner that was
+/// not declared dead. Empty unless data is moving. `placements` are those of the buckets.
 pub(crate) fn plan_ring_change_transfers(
     config: &ClusterConfig,
     me: NodeId,

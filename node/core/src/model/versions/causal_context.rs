@@ -68,7 +68,8 @@ pub enum InvalidContextError {
 }
 
 impl Context {
-    /// Makes a context. Sorts the operation ids in `seen_ops`, and keeps at most [`CONTEXT_OP_IDS_MAX`] of them.
+    /// Makes a context. Sorts the operation ids in `seen_ops`, and keeps at most [`CONTEXT_OP_IDS_MAX`] of
+    /// them.
     #[must_use]
     pub fn new(vector: VersionVector, mut seen_ops: Vec<OpId>) -> Self {
         seen_ops.sort_unstable();

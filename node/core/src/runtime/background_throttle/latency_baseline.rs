@@ -20,7 +20,8 @@ const SLOW_THRESHOLD_INITIAL_US: u64 = 25_000;
 /// Minimum number of requests for one measurement of the 99th percentile latency. Requests of
 /// several time windows are pooled until there are this many.
 const BASELINE_REQUESTS_MIN: u32 = 12;
-/// Number of latency measurements kept. The `BASELINE_NTH_LOWEST_SAMPLE`th lowest of them is the baseline latency.
+/// Number of latency measurements kept. The `BASELINE_NTH_LOWEST_SAMPLE`th lowest of them is the baseline
+/// latency.
 const BASELINE_SAMPLES: usize = 8;
 const BASELINE_NTH_LOWEST_SAMPLE: usize = 6;
 /// The baseline latency rises by at most one part in `BASELINE_RISE_DIVISOR` with each measurement.

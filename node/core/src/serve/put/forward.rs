@@ -132,7 +132,8 @@ impl CoordinatorCandidates {
 
 /// Forwards a write to one coordinator after another, until one returns a result.
 ///
-/// This does not use `ScatterGather`, because earlier attempts stay active, and the request changes with each one.
+/// This does not use `ScatterGather`, because earlier attempts stay active, and the request changes with each
+/// one.
 #[derive(Debug)]
 pub(crate) struct ForwardOp {
     origin: Origin,

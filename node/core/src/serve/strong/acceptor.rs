@@ -67,7 +67,7 @@ pub(crate) fn on_vote_stored(
             send_vote(cx, to, id, voted, record_key);
         }
         JobResult::Rejected(Rejection::StaleGcEpoch) => {
-            cx.reject_stale_gc_epoch(to, record_key.token)
+            cx.reject_stale_gc_epoch(to, record_key.token);
         }
         JobResult::Rejected(Rejection::BaseMissing) => {
             let key = record_key.clone();

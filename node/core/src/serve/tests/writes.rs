@@ -66,7 +66,7 @@ fn rejecting_replica_gets_fallback_unless_overloaded() {
     for (limit, fallbacks) in [(Limit::Unregistered, 1), (Limit::KeyQueue, 0)] {
         let mut fixture = Fixture::new(4);
         fixture.put(&fixture.find_owned_or_unowned_key(true), |write| {
-            write.w = Some(3)
+            write.w = Some(3);
         });
         for _ in 0..100 {
             for (from, id) in fixture.take_replicate_messages() {

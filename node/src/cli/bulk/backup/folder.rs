@@ -575,7 +575,7 @@ fn open_object_store(url: &str, timeout: Option<Duration>) -> Result<StorageBack
 }
 
 #[cfg(not(feature = "object-store"))]
-fn objects(_: &str, _: Option<Duration>) -> Result<StorageBackend, String> {
+fn open_object_store(_: &str, _: Option<Duration>) -> Result<StorageBackend, String> {
     Err(quorate_server::config::build_info::missing_feature_message(
         "object stores",
         "object-store",

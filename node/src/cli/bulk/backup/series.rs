@@ -193,7 +193,8 @@ impl BackupSeries {
             json!({
                 "name": backup.name, "base": backup.base_backup_name(), "complete": backup.is_complete(),
                 "state": backup.state_name(), "began": began, "ended": ended, "cluster": cluster,
-                "age_seconds": elapsed_since_timestamp(began).map(|age| age.as_secs()), "keys": backup.manifest.key_count(),
+                "age_seconds": elapsed_since_timestamp(began).map(|age| age.as_secs()),
+                "keys": backup.manifest.key_count(),
             })
         });
         let corrupt: Vec<_> = self.corrupt.iter().map(|(name, _)| name).collect();

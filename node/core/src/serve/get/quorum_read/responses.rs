@@ -103,8 +103,8 @@ impl ReadOp {
         }
     }
 
-    /// Schedules the next request after `STALE_GC_EPOCH_RETRY_DELAY`, by when the outdated replica should have
-    /// adopted the current GC epoch.
+    /// Schedules the next request after `STALE_GC_EPOCH_RETRY_DELAY`, by when the outdated replica should
+    /// have adopted the current GC epoch.
     fn schedule_stale_gc_epoch_retry(&mut self, cx: &Cx<'_>, outdated: NodeId) -> StepOutcome {
         let at = cx.now.mono + STALE_GC_EPOCH_RETRY_DELAY;
         self.resend_at.insert(outdated, at);

@@ -15,14 +15,14 @@ use reqwest::Url;
 
 type ConfigResult<T> = Result<T, Box<dyn Error>>;
 
-const URL_SYNTAX_MESSAGE: &str = "expected s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH, without \
+const URL_SYNTAX_HELP: &str = "expected s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH, without \
     ?, #, %, \\, // or dots as a directory. The address of an S3 server belongs in AWS_ENDPOINT_URL";
 
 /// Returns the client for a URL, and the URL's path within its bucket. Sends no request.
 pub(super) fn build_client(text: &str) -> ConfigResult<(Arc<dyn ObjectStore>, Path)> {
     // The HTTP client brings no crypto provider of its own. An error only means that one is installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let (scheme, prefix) = parse_url(text).ok_or(URL_SYNTAX_MESSAGE)?;
+    let (scheme, prefix) = parse_url(text).ok_or(URL_SYNTAX_HELP)?;
     // `cloud_retry` replaces the library's retries, and its limit on the duration of a transfer.
     let mut options = ClientOptions::new().with_timeout_disabled();
     let no_retries = RetryConfig {
@@ -75,7 +75,7 @@ pub(super) fn build_client(text: &str) -> ConfigResult<(Arc<dyn ObjectStore>, Pa
             provider_env_vars::<AzureConfigKey>("AZURE_")?
         )
     } else {
-        return Err(URL_SYNTAX_MESSAGE.into());
+        return Err(URL_SYNTAX_HELP.into());
     };
     Ok((store, prefix))
 }
