@@ -31,11 +31,11 @@ use crate::{
     progress::{ProgressDisplay, progress_bar},
     report::{FaultEvent, IntervalSample, RunReport},
     request_pacer::Pacer,
-    saved_records,
+    saved_records::{self, OwnRecord},
     stats::OpStats,
     system_stats::{self, Processes},
     terminal,
-    worker::{InsertTracker, LoadClient, OwnRecord, RunState},
+    worker::{InsertTracker, LoadClient, RunState},
 };
 
 /// The maximum number of attempts to read or write a record before or after the measurement.

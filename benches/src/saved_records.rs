@@ -13,7 +13,14 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use quorate_client::Context;
 
-use crate::worker::OwnRecord;
+/// A record that only one client writes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct OwnRecord<C> {
+    pub(crate) record: usize,
+    pub(crate) context: Option<C>,
+    /// The sequence number in the last value that this client sent for the record.
+    pub(crate) sequence: u64,
+}
 
 /// A driver's context that can be saved as one line of text.
 pub(crate) trait SavedContext: Sized {

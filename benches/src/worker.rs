@@ -21,6 +21,7 @@ use crate::{
     key_value_generator::{self, KeyNames},
     options::{OpMix, RunOptions},
     request_pacer::Pacer,
+    saved_records::OwnRecord,
     stats::{OpKind, OpStats},
 };
 
@@ -87,15 +88,6 @@ impl InsertTracker {
             self.completed_below += 1;
         }
     }
-}
-
-/// A record that only one client writes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct OwnRecord<C> {
-    pub(crate) record: usize,
-    pub(crate) context: Option<C>,
-    /// The sequence number in the last value that this client sent for the record.
-    pub(crate) sequence: u64,
 }
 
 /// A client and its own records.

@@ -94,7 +94,7 @@ pub struct HostStatus {
 }
 
 /// The store's progress with the compactions requested through
-/// [`Node::ready_compaction_request_seq`](crate::node::Node::runnable_compaction_number).
+/// [`Node::ready_compaction_request_seq`](crate::node::Node::ready_compaction_request_seq).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CompactionProgress {
     /// The number of the last request whose compaction has ended.

@@ -120,8 +120,8 @@ impl RequestTracker {
         }
     }
 
-    /// Like [`begin_client_request`](Self::begin) for a write that `from` has forwarded, and has counted
-    /// already.
+    /// Like [`begin_client_request`](Self::begin_client_request) for a write that `from` has forwarded, and
+    /// has counted already.
     pub(crate) fn begin_forwarded_write(
         &mut self,
         now: ClockReading,

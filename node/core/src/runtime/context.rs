@@ -169,7 +169,8 @@ impl Cx<'_> {
         *self.load
     }
 
-    /// Calls [`reserve_read_result_memory`](Self::reserve_memory) for a record that a get has read.
+    /// Calls [`reserve_read_result_memory`](Self::reserve_read_result_memory) for a record that a get has
+    /// read.
     pub(crate) fn reserve_record_memory(
         &mut self,
         origin: &mut Origin,
@@ -200,7 +201,7 @@ impl Cx<'_> {
 
     /// Reserves memory for a large record read before a write, and adds its size to `reserved`, which the
     /// caller must [release](Self::release_memory). Fails like
-    /// [`reserve_read_result_memory`](Self::reserve_memory).
+    /// [`reserve_read_result_memory`](Self::reserve_read_result_memory).
     pub(crate) fn reserve_pre_read_memory(
         &mut self,
         reserved: &mut usize,

@@ -226,7 +226,7 @@ impl Link {
         self.replaced.cancel();
     }
 
-    /// Waits until [`close_as_replaced`](Self::mark_replaced) is called.
+    /// Waits until [`close_as_replaced`](Self::close_as_replaced) is called.
     pub(crate) async fn wait_until_replaced(&self) {
         self.replaced.cancelled().await;
     }

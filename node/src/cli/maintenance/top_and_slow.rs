@@ -33,8 +33,8 @@ const TOP_TABLE_ROWS_MAX: usize = 5;
 /// The maximum number of characters of a key or a name in a table.
 const CELL_CHARS_MAX: usize = 60;
 /// Printed after the error messages, because their "nothing was applied" refers to only one attempt.
-const PER_ATTEMPT_ERROR_NOTE: &str = "each row and message describes one attempt; another attempt of the same \
-    write may have been applied";
+const PER_ATTEMPT_ERROR_NOTE: &str = "each row and message describes one attempt; another attempt of the \
+    same write may have been applied";
 
 /// Show the busiest keys, buckets and users of the whole cluster, and the largest keys, until Ctrl-C.
 #[derive(Debug, clap::Args)]

@@ -33,8 +33,8 @@ use crate::cli::{
 };
 
 const NEXT_CA_KEY_FILE: &str = "next.key";
-const COPY_AND_RELOAD_ADVICE: &str = "copy the files to all nodes and clients, send SIGHUP to the nodes, restart \
-    the clients, check that `quorate cluster status` shows all nodes up and reports no missed \
+const COPY_AND_RELOAD_ADVICE: &str = "copy the files to all nodes and clients, send SIGHUP to the nodes, \
+    restart the clients, check that `quorate cluster status` shows all nodes up and reports no missed \
     node";
 
 #[derive(Debug, clap::Subcommand)]

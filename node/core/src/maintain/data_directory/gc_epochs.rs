@@ -81,8 +81,8 @@ impl DirectoryTrustState {
     }
 
     /// Applies a stored configuration that declares a member's data lost; see
-    /// [`writes_for_member_suspension`](Self::writes_for_declared_loss). Raises the GC epochs, and lets that
-    /// member quarantine its records. Returns the key-space slots whose GC epoch rose.
+    /// [`writes_for_member_suspension`](Self::writes_for_member_suspension). Raises the GC epochs, and lets
+    /// that member quarantine its records. Returns the key-space slots whose GC epoch rose.
     pub(crate) fn apply_member_suspension(
         &mut self,
         cx: &mut Cx<'_>,

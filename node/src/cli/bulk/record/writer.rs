@@ -6,7 +6,7 @@ use std::{
 };
 
 use quorate_client::{Client, Context, OpId, Put, raw};
-use quorate_core::model::versions::mode::backup_restore::CLOCK_SKEW_MAX_MS;
+use quorate_core::model::versions::mode::backup_restore::RESTORE_BACKDATE_MS;
 use quorate_wire::{
     BucketInfo, ErrorBody, ErrorCode, GetReply, Mode, Name, Restore, RestoredSibling,
     frame::VALUE_BYTES_MAX,
@@ -297,7 +297,7 @@ impl RecordWriter {
             let now_ms = raw::cluster_time_ms(&self.client).max(began.now_ms());
             // Ignore timestamps that lie far in the future. They come from a wrong clock, and would
             // otherwise keep every restore from replacing the value.
-            let meanwhile = began.cluster_ms..=now_ms + CLOCK_SKEW_MAX_MS;
+            let meanwhile = began.cluster_ms..=now_ms + RESTORE_BACKDATE_MS;
             got.siblings
                 .iter()
                 .any(|live| meanwhile.contains(&live.written_at_ms))

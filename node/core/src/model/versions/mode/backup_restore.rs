@@ -40,7 +40,7 @@ use crate::model::{
 };
 
 /// The clock skew, in milliseconds, up to which a write during a restore wins over the restored value.
-pub const CLOCK_SKEW_MAX_MS: u64 = 60_000;
+pub const RESTORE_BACKDATE_MS: u64 = 60_000;
 
 /// Identical restores share an operation id only within a period of this length. Otherwise a later restore of
 /// a key that was deleted again could be dropped by a replica whose tombstone still lists the id.
@@ -96,7 +96,7 @@ impl RestorePayload {
             restore_as,
             siblings: restore.siblings.clone(),
             conflicts: restore.conflicts.clone(),
-            write_time_ms: began_ms.saturating_sub(CLOCK_SKEW_MAX_MS),
+            write_time_ms: began_ms.saturating_sub(RESTORE_BACKDATE_MS),
             retry,
         })
     }

@@ -309,7 +309,7 @@ fn listing_with_values_replaces_unresponsive_owner() {
 }
 
 #[test]
-fn listing_includes_last_token_and_stops() {
+fn listing_ends_at_requested_token_inclusive() {
     let mut fixture = Fixture::new(1);
     let mut tokens = ["a", "b", "c"].map(|key| {
         fixture.put(key, |write| write.w = Some(1));

@@ -374,7 +374,7 @@ impl Counter {
     }
 
     /// True if the increment `op`, first sent at or after `at_ms`, may have been applied and since forgotten.
-    /// Meaningful only if [`remembered_amount_of_op`](Self::increment_amount) does not find it.
+    /// Meaningful only if [`remembered_amount_of_op`](Self::remembered_amount_of_op) does not find it.
     #[must_use]
     pub fn may_have_evicted_increment(&self, op: OpHash, at_ms: u64) -> bool {
         let forgotten = self.shards.values().map(|shard| shard.dedup_horizon_ms);
