@@ -62,6 +62,9 @@ fn build() -> Vec<PathBuf> {
     if cfg!(feature = "encryption") {
         cargo.args(["--features", "encryption"]);
     }
+    if cfg!(feature = "object-store") {
+        cargo.args(["--features", "object-store"]);
+    }
     if cfg!(feature = "otlp") {
         cargo.args(["--features", "otlp"]);
     }
