@@ -1,6 +1,8 @@
 """Backups in MinIO: every fault at every request, and common restrictions. Start it with `run`."""
 
 import base64
+import contextlib
+import http.client
 import itertools
 import json
 import os
@@ -9,7 +11,6 @@ import subprocess
 import tempfile
 import time
 import unittest
-import urllib.request
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -19,6 +20,9 @@ MANUAL = Path(__file__).resolve().parents[3] / "node/docs/how-to/object-stores.m
 STORE_PORT, SECRET = 8790, os.urandom(12).hex()
 PROXY = Proxy(STORE_PORT)
 THROTTLED, DENIED = (503, "SlowDown"), (403, "AccessDenied")
+# "expired" also rejects all later requests, and so leaves the same state as a killed command.
+FAULTS = [THROTTLED, DENIED, "cut", "lost", "truncated", "expired"]
+BRIEF = bool(os.environ.get("BRIEF"))
 # A test-only key pair.
 PUBLIC = "age1r08naf55tf3xa7lzln2q59hd6w9cytmaxd3aa8m4qa7g5eyh6ewsn94smv"
 PRIVATE = "AGE-SECRET-KEY-1E5MZADYZDFRK4WF7QDT7DAEM4VZ6TUXNNQYK63G82RXYJSTG8LPS05ZS28"
@@ -29,6 +33,7 @@ ENV = {
     **dict(AWS_ENDPOINT_URL=PROXY.url, MC_HOST_store=f"http://tester:{SECRET}@127.0.0.1:{STORE_PORT}"),
     "SSL_CERT_FILE": os.devnull,  # no system certificates, as in the container image
 }
+WITHOUT_PROXY = dict(AWS_ENDPOINT_URL=f"http://127.0.0.1:{STORE_PORT}")
 NAMES = (f"run{number}" for number in itertools.count())
 
 
@@ -53,20 +58,28 @@ def tool(line):
 
 
 def export(bucket):
-    return sorted(run(f"export {bucket}").stdout.splitlines())
+    done = run(f"export {bucket}")
+    assert done.returncode == 0 and done.stdout, done
+    return sorted(done.stdout.splitlines())
 
 
 def request(path, method="GET", data=None):
     """Accesses the bucket `public` directly."""
-    url = f"http://127.0.0.1:{STORE_PORT}/public/{path}"
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with opener.open(urllib.request.Request(url, data, method=method)) as response:
+    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", STORE_PORT)) as store:
+        store.request(method, f"/public/{path}", data)
+        response = store.getresponse()
+        assert response.status < 300, response.read()
         return response.read()
 
 
+def checksums(root):
+    """Returns the MD5 hash of each object below a prefix."""
+    listing = ElementTree.fromstring(request(f"?prefix={root}/")).iterfind("{*}Contents")
+    return {each.findtext("{*}Key").removeprefix(root): each.findtext("{*}ETag") for each in listing}
+
+
 def objects(root):
-    keys = ElementTree.fromstring(request(f"?prefix={root}/")).iterfind(".//{*}Key")
-    return {key.text.removeprefix(root): request(key.text) for key in keys}
+    return {file: request(root + file) for file in checksums(root)}
 
 
 def setUpModule():
@@ -89,38 +102,54 @@ def setUpModule():
     ok("backup s3://public/two --auto")
 
 
+def faults_for(request):
+    if not BRIEF:
+        return FAULTS
+    return [FAULTS[request.number % len(FAULTS)]] if request.command == "GET" else ["lost", "expired"]
+
+
 class FaultSweep(unittest.TestCase):
     def sweep(self, line, check, files={}, check_interrupted=lambda name: None):
         """Fails each request of a command in turn. `{}` stands for a new name, whose prefix has `files`."""
-        # "expired" also rejects all later requests, and so leaves the same state as a killed command.
-        for fault in [THROTTLED, DENIED, "cut", "lost", "truncated", "expired"]:
-            for number, name in enumerate(NAMES):
-                for file, content in files.items():
-                    request(name + file, "PUT", content)
-                if fault == "expired":
-                    PROXY.inject(lambda request: request.number >= number and DENIED)
-                else:
-                    PROXY.inject(lambda request: request.number == number and fault)
-                done, count = run(line.format(name)), len(PROXY.requests)
-                PROXY.inject()
-                with self.subTest(fault=fault, request=number):
-                    assert "corrupt" not in done.stdout + done.stderr, done
-                    if done.returncode:
-                        assert fault in (DENIED, "expired") and done.returncode == 1, done
-                        self.assertRegex(done.stdout, "(GET|PUT|DELETE) http.*403.*AccessDenied.*permissions")
-                        check_interrupted(name)
-                    check(name, ok(line.format(name)) if done.returncode else json.loads(done.stdout))
-                if count <= number:
-                    break
-        print(f"{count} requests", end=" ", flush=True)
+        line = line.format(name := next(NAMES))
+        for file, content in files.items():
+            request(name + file, "PUT", content)
+        original = checksums(name)
+        PROXY.inject()
+        result = ok(line)
+        cases = [(each.number, fault) for each in PROXY.requests for fault in faults_for(each)]
+        print(f"{len(PROXY.requests)} requests, {len(cases)} cases", end=" ", flush=True)
+        check(name, result)
+        for number, fault in cases:
+            current = checksums(name)
+            for file in current.keys() - original.keys():
+                request(name + file, "DELETE")
+            for file, _ in original.items() - current.items():
+                request(name + file, "PUT", files[file])
+            if fault == "expired":
+                PROXY.inject(lambda request: request.number >= number and DENIED)
+            else:
+                PROXY.inject(lambda request: request.number == number and fault)
+            done = run(line)
+            with self.subTest(fault=fault, request=number):
+                assert len(PROXY.requests) > number, "the fault was not injected"
+                assert "corrupt" not in done.stdout + done.stderr, done
+                if done.returncode:
+                    assert fault in (DENIED, "expired") and done.returncode == 1, done
+                    self.assertRegex(done.stdout, "(GET|PUT|DELETE) http.*403.*AccessDenied.*permissions")
+                    check_interrupted(name)
+                check(name, ok(line, **WITHOUT_PROXY) if done.returncode else json.loads(done.stdout))
+
+    def tearDown(self):
+        PROXY.inject()
 
     def sweep_backup(self, options, files):
         def data(name):
             # A resumed backup may leave identical copies under other names.
-            return {content for file, content in objects(name).items() if file.endswith(".jsonl.gz")}
+            return {checksum for file, checksum in checksums(name).items() if file.endswith(".jsonl.gz")}
 
-        def check(name, _):
-            verified = ok(f"backup verify s3://public/{name}")
+        def check(name, result):
+            verified = ok(f"backup verify {result['target']}", **WITHOUT_PROXY)
             assert (verified["keys"], verified["siblings"]) == (19, 20) and data(name) == expected
 
         ok(f"backup s3://public/{(full := next(NAMES))} --bucket default")
@@ -138,8 +167,9 @@ class FaultSweep(unittest.TestCase):
 
     def test_restore(self):
         def check(name, _):
-            assert export(name) == expected
+            restored = export(name)
             ok(f"bucket drop {name} --yes")
+            self.assertEqual(restored, expected)
 
         expected = export("default")
         self.sweep("restore s3://public/two --as {}", check)
@@ -147,12 +177,12 @@ class FaultSweep(unittest.TestCase):
     def test_prune(self):
         for _ in range(2):
             ok("backup s3://public/kept --auto --full-every 0s --bucket default")
-        kept = objects("kept")
+        kept = checksums("kept")
         self.sweep(
             "backup prune s3://public/{} --keep 0s --yes",
-            lambda name, _: self.assertEqual(objects(name), kept),
-            objects("two") | kept,
-            lambda name: ok(f"backup list s3://public/{name}"),  # fails if a backup is broken
+            lambda name, _: self.assertEqual(checksums(name), kept),
+            objects("two") | objects("kept"),
+            lambda name: ok(f"backup list s3://public/{name}", **WITHOUT_PROXY),  # fails if one is broken
         )
 
 
@@ -207,6 +237,7 @@ class Restrictions(unittest.TestCase):
         done = run("backup s3://public/pruned/next --since s3://public/pruned/base")
         assert done.returncode and "was deleted" in done.stdout, done
 
+    @unittest.skipIf(BRIEF, "waits for minutes")
     def test_slow_upload_with_private_ca_is_sent_once(self):
         tool(
             "openssl req -x509 -newkey rsa:2048 -nodes -keyout tls.key -out tls.pem -subj /CN=store "
@@ -228,6 +259,22 @@ class Restrictions(unittest.TestCase):
         uploads = [each.path for each in proxy.requests if ".gz" in each.path]
         assert len(uploads) == len(set(uploads)), uploads
 
+    def test_partly_applied_restore_can_be_repeated(self):
+        for bucket in ["first", "second"]:
+            ok(f"bucket create {bucket}")
+            self.addCleanup(ok, f"bucket drop {bucket} --yes")
+            ok(f"put {bucket} k v")
+        expected = export("first"), export("second")
+        ok(f"backup {self.url} --bucket first --bucket second")
+        ok("bucket drop first --yes")
+        ok("bucket drop second --yes")
+        PROXY.inject(lambda request: "/second." in request.path and DENIED)
+        fails(f"restore {self.url}", "the restore is incomplete")
+        assert export("first") == expected[0]
+        ok(f"restore {self.url}", **WITHOUT_PROXY)
+        assert (export("first"), export("second")) == expected
+
+    @unittest.skipIf(BRIEF, "waits for 45 seconds")
     def test_restore_outlasts_outage_longer_than_idle_timeout_of_cluster(self):
         end = time.time() + 45
         PROXY.inject(lambda request: ".gz" in request.path and time.time() < end and THROTTLED)

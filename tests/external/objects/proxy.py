@@ -1,5 +1,7 @@
 """An HTTP proxy in front of an S3 server, which injects faults."""
 
+import contextlib
+import copy
 import http.client
 import http.server
 import threading
@@ -29,27 +31,33 @@ class Handler(http.server.BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
 
+    def handle(self):
+        self.store = http.client.HTTPConnection("127.0.0.1", self.server.store_port)
+        with contextlib.closing(self.store):
+            super().handle()
+
     def forward(self):
         self.number = len(self.server.requests)
-        self.server.requests.append(self)
+        self.server.requests.append(copy.copy(self))  # a handler serves all requests of a connection
         fault = self.server.fault(self)
-        self.close_connection = True
+        self.close_connection = fault in ("cut", "hang", "lost", "truncated")
         if fault == "cut":
             return
         body, size = bytearray(), int(self.headers.get("Content-Length", 0))
         while chunk := self.rfile.read(min(size - len(body), 1 << 16)):
             body += chunk
-            time.sleep(1 if fault == "slow" else 0)
+            if fault == "slow":
+                time.sleep(1)
         if fault == "hang":
             return self.rfile.read(1)
         if isinstance(fault, tuple):
             status, headers, body = fault[0], [], f"<Error><Code>{fault[1]}</Code></Error>".encode()
         else:
-            store = http.client.HTTPConnection("127.0.0.1", self.server.store_port)
-            store.request(self.command, self.path, body, dict(self.headers))
-            response = store.getresponse()
+            if fault == "slow":
+                self.store.close()  # the store may have closed the idle connection
+            self.store.request(self.command, self.path, body, dict(self.headers))
+            response = self.store.getresponse()
             status, headers, body = response.status, response.getheaders(), response.read()
-            store.close()
         if fault == "lost":
             return
         self.send_response_only(status)
@@ -57,7 +65,6 @@ class Handler(http.server.BaseHTTPRequestHandler):
             if name.lower() not in ("content-length", "transfer-encoding", "connection"):
                 self.send_header(name, value)
         self.send_header("Content-Length", len(body))
-        self.send_header("Connection", "close")
         self.end_headers()
         self.wfile.write(body[: (len(body) + 1) // 2] if fault == "truncated" else body)
 
