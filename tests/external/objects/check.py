@@ -296,6 +296,12 @@ class Restrictions(unittest.TestCase):
         PROXY.inject(lambda request: ".gz" in request.path and (404, "NoSuchKey"))
         assert json.loads(run(verify).stdout)["damaged_files"]
 
+    def test_failed_listing_names_its_cause(self):
+        done = run("backup list s3://public/two", AWS_ENDPOINT_URL=f"{PROXY.url}/public")
+        self.assertRegex(done.stdout, "GET http.*404.*must not include the bucket")
+        request("foreign/x%09y", "PUT", b"")
+        self.assertRegex(run("backup list s3://public/foreign").stdout, r"x\\+ty.*move it elsewhere")
+
     def test_invalid_targets_and_variables_are_rejected(self):
         paths = [f"s3://public/a{rest}" for rest in ["#1", "?1", "%41", "/../b", "//b"]]
         for url in [*paths, "s3://", "s3:/public", "s3://host:9000/b", "memory:///b", "file:///b", PROXY.url]:
@@ -308,6 +314,7 @@ class Restrictions(unittest.TestCase):
             "AWS_ALLOW_HTTP": ["", "perhaps"],
             "AWS_ACCESS_KEY_ID": ["tester\n", "nobody"],
             "AWS_SECRET_ACCESS_KEY": ["", "wrong"],
+            "AWS_VIRTUAL_HOSTED_STYLE_REQUEST": ["true"],
             "AWS_REGION": ["eu west"],
             "AWS_CA_BUNDLE": ["absent", os.devnull],
         }.items():

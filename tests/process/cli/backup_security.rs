@@ -255,6 +255,17 @@ fn encrypted_series_needs_identity_and_starts_new_chain_for_new_recipient() {
     }
     dev.ok(&words(&format!("{prune} -i keys")));
     assert_eq!(files(&dev.dir.path().join("root")).count(), 3);
+    fs::write(dev.dir.path().join("current"), ANNA_SECRET).unwrap();
+    let newest = files(&dev.dir.path().join("root")).max().unwrap();
+    assert_fails(
+        &dev,
+        "restore root -i current",
+        newest.file_name().unwrap().to_str().unwrap(),
+    );
+    let mismatch = dev.output(&words(&format!(
+        "backup other --auto -i current -r {BO_PUBLIC}"
+    )));
+    assert!(String::from_utf8_lossy(&mismatch.stderr).contains("will need --identity"));
     dev.ok(&words("restore root -i keys --as copy"));
     assert_eq!(dev.ok(&words("get copy k")).values(), ["v"]);
 }

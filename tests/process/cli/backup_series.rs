@@ -71,6 +71,8 @@ fn auto_backup_rejects_other_cluster_and_invalid_targets() {
         "backup missing/b",
         "backup missing/root --auto",
         "backup s3:bucket",
+        "backup sftp:host:root",
+        "restore root --merge --version-floor 4503599627370496",
         "backup b --full-every 1d",
         "backup prune root --keep 30 --yes",
         "restore root --before yesterday",
@@ -94,6 +96,8 @@ fn auto_backup_rejects_other_cluster_and_invalid_targets() {
         });
         dev.fails(2, "invalid_argument", &auto);
         dev.fails(2, "invalid_argument", &words(PRUNE));
+        dev.fails(2, "invalid_argument", &words("restore root --merge"));
+        assert_eq!(dev.run(&words("backup list root")).exit, 1);
         fs::write(&file, &original).unwrap();
     }
     assert_eq!(listed(&dev, "name").len(), 2);
@@ -236,6 +240,59 @@ fn restore_into_other_cluster_warns_of_fencing_tokens_and_accepts_floor() {
     assert!(warns(&new, "--merge"));
     assert!(!warns(&new, "--version-floor=4000000000000000"));
     assert!(new.ok(&words("put locks k v")).json["version"].as_u64() > Some(4_000_000_000_000_000));
+}
+
+#[test]
+fn backup_with_exhausted_versions_is_restored_only_with_explicit_floor() {
+    let dev = DevCluster::with_nodes(1);
+    dev.ok(&words("bucket create locks --mode strong"));
+    dev.ok(&words("put locks k v"));
+    edit_manifest(
+        back_up(&dev, "--bucket locks").join("backup.json"),
+        |manifest| {
+            manifest["buckets"][0]["settings"]["version_bound"] =
+                json!({"incarnation": 7, "lead": 1_u64 << 52});
+        },
+    );
+    for line in ["restore root --as copy", "restore root --as copy --dry-run"] {
+        let failed = dev.fails(2, "invalid_argument", &words(line));
+        assert!(failed.json.to_string().contains("--version-floor"));
+    }
+    dev.ok(&words("restore root --as copy --version-floor 900"));
+    assert!(dev.ok(&words("get copy k")).json["version"].as_u64() > Some(900));
+}
+
+#[test]
+fn verify_reports_broken_newest_backup_that_restore_skips() {
+    let dev = cluster_with_key();
+    back_up(&dev, "");
+    dev.ok(&words("put default later v"));
+    let newest = back_up(&dev, FULL);
+    let check = || {
+        assert_eq!(dev.run(&words("backup verify root")).exit, 1);
+        assert_eq!(dev.ok(&words("restore root --dry-run")).json["keys"], 1);
+    };
+    fs::write(newest.join("default.1.jsonl.gz"), "").unwrap();
+    assert_eq!(listed(&dev, "state"), ["complete", "broken"]);
+    check();
+    for file in ["default.1.keys.gz", "backup.json"] {
+        fs::remove_file(newest.join(file)).unwrap();
+        check();
+    }
+    let warnings = dev.output(&words("backup list root")).stderr;
+    assert!(String::from_utf8_lossy(&warnings).contains("lost its manifest"));
+}
+
+#[test]
+fn manual_backup_of_fewer_buckets_is_neither_chosen_nor_resumed() {
+    let dev = cluster_with_key();
+    dev.ok(&words("bucket create more"));
+    let manual = back_up(&dev, "").with_file_name("manual");
+    dev.ok(&words("backup root/manual --bucket more"));
+    dev.fails(2, "invalid_argument", &words("restore root --merge"));
+    fs::rename(manual.join("backup.json"), manual.join("unfinished.json")).unwrap();
+    assert_ne!(back_up(&dev, ""), manual);
+    assert_eq!(dev.ok(&words("backup verify root")).json["keys"], 1);
 }
 
 #[test]

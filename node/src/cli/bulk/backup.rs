@@ -50,7 +50,7 @@ use self::{
     manifest::{BaseBackupRef, BucketBackup, Manifest, ResumePoint},
     prune::{PruneArgs, parse_period},
     read::{BackupChain, BackupCorruption, BackupReadArgs, DecryptionKeyArgs, RecordReadResult},
-    series::{BackupSeries, now_ms, parse_time_from_backup_name, select_backup},
+    series::{BackupChoice, BackupSeries, now_ms, parse_time_from_backup_name, select_backup},
     totals::BackupTotals,
     write::BucketWriter,
 };
@@ -64,7 +64,7 @@ use crate::cli::{
     help_examples::examples,
     terminal::{
         output::{CommandOutput, print_to_stderr},
-        quoting::{format_key, program_path},
+        quoting::{format_key, program_path, quote_shell_argument},
         table::{
             Column::{Left, Right},
             format_table,
@@ -114,7 +114,7 @@ enum BackupCommand {
     /// Read an entire backup and report any corruption.
     #[command(after_help = examples(&["backup verify monday"]))]
     Verify {
-        /// A backup, or a series for its newest complete backup.
+        /// A backup, or a series for its newest finished backup.
         target: PathBuf,
         #[command(flatten)]
         chain: BackupReadArgs,
@@ -153,12 +153,14 @@ impl BackupArgs {
         out: &mut CommandOutput,
     ) -> Result<u8, Failure> {
         match &self.subcommand {
-            Some(BackupCommand::Verify { target, chain }) => {
-                verify(&chain.open(target, None, timeout)?, out)
-            }
+            Some(BackupCommand::Verify { target, chain }) => verify(
+                &chain.open(target, BackupChoice::NewestFinished, timeout)?,
+                out,
+            ),
             Some(BackupCommand::Show { target, chain }) => {
                 let folder = chain.keys.locate_folder(target, timeout)?.open()?;
-                show_manifest(&select_backup(folder, None)?, out).map(|()| 0)
+                let choice = BackupChoice::NewestComplete { before_ms: None };
+                show_manifest(&select_backup(folder, choice)?, out).map(|()| 0)
             }
             Some(BackupCommand::List { root, keys }) => {
                 BackupSeries::read(&keys.locate_folder(root, timeout)?)?.print_backup_list(out)
@@ -205,8 +207,13 @@ impl BackupArgs {
         let (folder, _lock) = locate(&target)?.create()?;
         let manifest = match Manifest::read_unfinished(&folder)? {
             _ if Manifest::finished_backup_exists(&folder)? => {
+                let advice = if self.auto {
+                    "a concurrent run has just finished it"
+                } else {
+                    "choose a new directory"
+                };
                 let message = format!(
-                    "{} already contains a finished backup; choose a new directory",
+                    "{} already contains a finished backup; {advice}",
                     folder.name()
                 );
                 return Err(Failure::usage(message));
@@ -606,7 +613,7 @@ fn exit_on_interrupt(advice: &'static str) -> Result<oneshot::Sender<()>, Failur
 fn check_not_backup_series_root(folder: &BackupFolder) -> Result<(), Failure> {
     // A single backup does not otherwise need a listing, so ignore its failure.
     let names = folder.list().unwrap_or_default();
-    if names.iter().any(|name| {
+    if names.keys().any(|name| {
         name.strip_suffix('/')
             .and_then(parse_time_from_backup_name)
             .is_some()
@@ -672,8 +679,9 @@ fn print_summary(
             " --identity FILE"
         };
         lines.push(format!(
-            "run `{} backup verify {target}{identity}` to check the entire backup",
-            program_path()
+            "run `{} backup verify {}{identity}` to check the entire backup",
+            program_path(),
+            quote_shell_argument(target.to_string().as_bytes())
         ));
         lines
     })?;
@@ -707,6 +715,11 @@ fn verify(chain: &BackupChain, out: &mut CommandOutput) -> Result<u8, Failure> {
             format_size(totals.bytes)
         )];
         lines.extend(totals.corruption_report_lines());
+        if exit != 0 {
+            let advice = "Take a full backup (in a series, with --auto --full-every 0s), and delete no \
+                          older backups until it is verified";
+            lines.push(advice.to_owned());
+        }
         lines
     })?;
     Ok(exit)

@@ -30,12 +30,14 @@ pub(super) async fn next_backup_target_and_base(
     buckets: &[String],
     full_every: Duration,
 ) -> Result<(PathBuf, Option<PathBuf>), Failure> {
-    if root.keys.has_encryption_keys() && !root.keys.has_decryption_keys() {
-        print_to_stderr("warning: --auto needs --identity to continue an encrypted series");
+    if root.keys.has_encryption_keys() && root.keys.decrypt("", &root.keys.encrypt(&[])?).is_err() {
+        print_to_stderr(
+            "warning: the next --auto will need --identity with a recipient's private key",
+        );
     }
     root.create_directory()?;
     let series = BackupSeries::read(root)?;
-    series.warn_of_corrupt_manifests();
+    series.warn_of_unusable_manifests();
     check_same_cluster(client, &series).await?;
     check_no_bucket_omitted(client, &series, buckets).await?;
     let corrupt = series
@@ -57,11 +59,20 @@ pub(super) async fn next_backup_target_and_base(
     let full = &chain[chain.len() - 1].manifest;
     let resumes = newest.state == BackupState::Unfinished;
     let selected = &newest.manifest.selected_buckets;
-    let same_buckets = buckets.is_empty()
-        || buckets
+    let same_buckets = if !buckets.is_empty() {
+        buckets
             .iter()
             .chain(selected)
-            .all(|name| buckets.contains(name) && selected.contains(name));
+            .all(|name| buckets.contains(name) && selected.contains(name))
+    } else if newest.has_generated_name() {
+        true
+    } else {
+        // A manual backup of some buckets must not take the place of this one.
+        let existing = client.admin().buckets().await?;
+        existing
+            .iter()
+            .all(|bucket| selected.contains(&bucket.name))
+    };
     let reason = if full.since.is_some()
         || !chain
             .iter()
@@ -83,7 +94,11 @@ pub(super) async fn next_backup_target_and_base(
         };
         match chain.iter().try_for_each(check) {
             Ok(()) if resumes => return Ok((path.join(&newest.name), None)),
-            Ok(()) => return Ok((target, Some(path.join(&newest.name)))),
+            Ok(()) => {
+                let base = newest.folder.name();
+                print_to_stderr(&format!("taking an incremental backup since {base}"));
+                return Ok((target, Some(path.join(&newest.name))));
+            }
             Err(ReadError::Corrupt(failure)) => failure.message,
             Err(error) => return Err(error.into()),
         }

@@ -13,7 +13,7 @@ mod cloud_retry;
 mod cloud_storage;
 
 use std::{
-    collections::BTreeSet,
+    collections::BTreeMap,
     fs::{self, DirBuilder, File, OpenOptions, TryLockError},
     io::{self, Read as _},
     os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _},
@@ -42,6 +42,9 @@ pub(super) const UNFINISHED_MANIFEST: &str = "unfinished.json";
 pub(super) const PARTLY_DELETED_MANIFEST: &str = "deleting.json";
 const MANIFEST_FILE_NAMES: [&str; 2] = [FINISHED_MANIFEST, UNFINISHED_MANIFEST];
 const ENCRYPTED_SUFFIX: &str = ".age";
+
+/// The names in a folder, each with its stored size in bytes.
+pub(super) type FolderListing = BTreeMap<String, u64>;
 
 /// The reason why a file of a backup cannot be used.
 #[derive(Debug)]
@@ -148,12 +151,14 @@ impl BackupFolder {
         timeout: Option<Duration>,
     ) -> Result<Self, Failure> {
         let name = format_key(target.as_os_str().as_encoded_bytes());
-        // A mistyped URL such as `s3:/bucket` must not become a local directory.
+        // A mistyped URL such as `s3:/bucket`, or a target of restic, must not become a local directory.
         let text = target.to_string_lossy().to_lowercase();
         let is_url = text.contains("://")
-            || ["s3:", "gs:", "az:"]
-                .iter()
-                .any(|scheme| text.starts_with(scheme));
+            || [
+                "s3:", "gs:", "az:", "azure:", "b2:", "rclone:", "sftp:", "swift:",
+            ]
+            .iter()
+            .any(|scheme| text.starts_with(scheme));
         let files = if is_url {
             open_object_store(target.to_str().unwrap_or_default(), timeout)
                 .map_err(|error| Failure::usage(format!("{name}: {error}")))?
@@ -198,7 +203,7 @@ impl BackupFolder {
     }
 
     /// Returns the names in this folder. Those of subfolders, but not of links to them, end in a slash.
-    pub(super) fn list(&self) -> Result<BTreeSet<String>, Failure> {
+    pub(super) fn list(&self) -> Result<FolderListing, Failure> {
         let names = match &self.files {
             StorageBackend::Directory(path) => list_directory(path),
             #[cfg(feature = "object-store")]
@@ -206,10 +211,12 @@ impl BackupFolder {
         };
         names.map_err(|error| {
             if error.kind() == io::ErrorKind::NotFound {
-                Failure::new(
-                    ErrorCode::NotFound,
-                    format!("there is no backup in {}", self.name),
-                )
+                let message = match self.local_directory() {
+                    Some(_) => format!("there is no backup in {}", self.name),
+                    // An unused prefix has an empty listing, so the endpoint is probably wrong.
+                    None => format!("found no backup in {}, because {error}", self.name),
+                };
+                Failure::new(ErrorCode::NotFound, message)
             } else {
                 self.io_failure("", &error)
             }
@@ -217,19 +224,19 @@ impl BackupFolder {
     }
 
     /// Detects whether the backup is encrypted, and returns the names of its files without the suffix.
-    pub(super) fn list_backup_files(&mut self) -> Result<BTreeSet<String>, Failure> {
+    pub(super) fn list_backup_files(&mut self) -> Result<FolderListing, Failure> {
         let names = match self.list() {
-            Err(failure) if failure.code == ErrorCode::NotFound => BTreeSet::new(),
+            Err(failure) if failure.code == ErrorCode::NotFound => FolderListing::new(),
             names => names?,
         };
         let mut manifests = MANIFEST_FILE_NAMES.iter().chain(&[PARTLY_DELETED_MANIFEST]);
         let is_encrypted =
-            manifests.any(|name| names.contains(&format!("{name}{ENCRYPTED_SUFFIX}")));
+            manifests.any(|name| names.contains_key(&format!("{name}{ENCRYPTED_SUFFIX}")));
         self.suffix = if is_encrypted { ENCRYPTED_SUFFIX } else { "" };
         let names = names
             .iter()
-            .filter_map(|name| name.strip_suffix(self.suffix));
-        Ok(names.map(str::to_owned).collect())
+            .filter_map(|(name, size)| Some((name.strip_suffix(self.suffix)?.to_owned(), *size)));
+        Ok(names.collect())
     }
 
     pub(super) fn is_manifest_name(name: &str) -> bool {
@@ -331,8 +338,8 @@ impl BackupFolder {
         let other = |name: &&String| {
             !["lock", "lost+found/"].contains(&name.as_str()) && !name.starts_with(TEMP_FILE_PREFIX)
         };
-        match names.iter().find(other) {
-            Some(other) if !names.iter().any(is_ours) => Err(Failure::usage(format!(
+        match names.keys().find(other) {
+            Some(other) if !names.keys().any(is_ours) => Err(Failure::usage(format!(
                 "{} contains other files, such as {other:?}; choose a new directory",
                 self.name
             ))),
@@ -545,11 +552,16 @@ fn read_regular_file(path: &Path, bytes_max: u64) -> io::Result<Option<Vec<u8>>>
     Ok(Some(bytes))
 }
 
-fn list_directory(path: &Path) -> io::Result<BTreeSet<String>> {
+fn list_directory(path: &Path) -> io::Result<FolderListing> {
     let names = fs::read_dir(path)?.map(|entry| {
         let entry = entry?;
         let slash = if entry.file_type()?.is_dir() { "/" } else { "" };
-        Ok(format!("{}{slash}", entry.file_name().display()))
+        let size = match entry.metadata() {
+            // A concurrent command has just removed the file.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
+            metadata => metadata?.len(),
+        };
+        Ok((format!("{}{slash}", entry.file_name().display()), size))
     });
     names.collect()
 }

@@ -7,15 +7,15 @@ use std::{
     time::Duration,
 };
 
-use quorate_server::view::text_formats::parse_duration;
+use quorate_server::view::text_formats::{parse_duration, rfc3339};
 use serde_json::json;
 
 use super::{
     folder::ReadError,
     read::{DecryptionKeyArgs, check_backup_files_intact},
     series::{
-        BackupInSeries, BackupSeries, BackupState, elapsed_since_timestamp,
-        parse_time_from_backup_name,
+        BackupInSeries, BackupSeries, BackupState, check_single_cluster, elapsed_since_timestamp,
+        now_ms, parse_time_from_backup_name,
     },
 };
 use crate::cli::{
@@ -88,9 +88,11 @@ impl PruneArgs {
                 }
             }
         } else if !self.dry_run && count > 0 {
+            let keep_ms = u64::try_from(self.keep.as_millis()).unwrap_or(u64::MAX);
+            let cutoff = rfc3339(now_ms().saturating_sub(keep_ms));
             return Err(Failure::usage(format!(
-                "this would delete {count} backups and keep {kept}. Nothing was deleted; add --dry-run \
-                 to list them, or --yes to confirm"
+                "this would delete {count} backups from before {cutoff}, and keep {kept}. Nothing was \
+                 deleted; add --dry-run to list them, or --yes to confirm"
             )));
         }
         let names: Vec<_> = expired.iter().map(|backup| &backup.name).collect();
@@ -120,24 +122,7 @@ fn check_prunable(series: &BackupSeries) -> Result<(), Failure> {
     if let Some((_, failure)) = series.corrupt.first() {
         return Err(Failure::new(failure.code, format!("{failure}. {advice}")));
     }
-    let mut instance = None;
-    for BackupInSeries {
-        folder, manifest, ..
-    } in &series.backups
-    {
-        let oldest = &series.backups[0];
-        // A backup that has only just begun has no buckets, from which its instance id comes.
-        let is_other_instance = !manifest.buckets.is_empty()
-            && std::mem::replace(&mut instance, manifest.cluster_instance_id())
-                .is_some_and(|earlier| instance != Some(earlier));
-        if is_other_instance || manifest.cluster != oldest.manifest.cluster {
-            let (name, oldest) = (folder.name(), oldest.folder.name());
-            return Err(Failure::usage(format!(
-                "{name} is from another cluster than {oldest}. {advice}"
-            )));
-        }
-    }
-    Ok(())
+    check_single_cluster(&series.backups, advice)
 }
 
 /// Returns the backups to delete. Each comes before its base, so that an interruption breaks no backup.

@@ -26,7 +26,7 @@ use super::{
     encryption::{EncryptionKeys, RecipientArgs},
     folder::{BackupFolder, ReadError},
     manifest::{BucketBackup, KeySortPosition, Manifest, RecordAndIndexFiles, decode_key_and_sort},
-    series::select_backup,
+    series::{BackupChoice, select_backup},
 };
 use crate::cli::{
     bulk::record::{self, BulkRecord, RECORD_LINE_BYTES_MAX, ValueSummary},
@@ -80,10 +80,10 @@ impl BackupReadArgs {
     pub(super) fn open(
         &self,
         target: &Path,
-        before_ms: Option<u64>,
+        choice: BackupChoice,
         timeout: Option<Duration>,
     ) -> Result<BackupChain, Failure> {
-        let folder = select_backup(self.keys.locate_folder(target, timeout)?.open()?, before_ms)?;
+        let folder = select_backup(self.keys.locate_folder(target, timeout)?.open()?, choice)?;
         let manifest = Manifest::open(&folder)?;
         let bases = BackupChain::open_base_backups(&folder, &manifest, &self.base)?;
         let mut layers = vec![(folder, manifest)];

@@ -22,8 +22,8 @@ use serde_json::json;
 
 use self::{
     bucket_settings::{
-        ReplicationSettings, create_bucket, raise_version_floor, to_bucket_options,
-        version_floor_after_restore,
+        ReplicationSettings, choose_version_floor, create_bucket, parse_version_floor,
+        raise_version_floor, to_bucket_options, version_floor_after_restore,
     },
     counts::RestoreCounts,
     writes::PendingRestoreWrites,
@@ -33,7 +33,7 @@ use super::{
     key_selection::KeySelectionArgs,
     manifest::{BucketBackup, Manifest, cluster_instance_id},
     read::{BackupChain, BackupCorruption, BackupReadArgs, RecordReadResult},
-    series::parse_time,
+    series::{BackupChoice, parse_time},
     totals::BackupTotals,
 };
 use crate::cli::{
@@ -69,7 +69,7 @@ pub(crate) struct RestoreArgs {
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     before: Option<u64>,
     /// Start the versions in strong buckets above this number: the highest fencing token ever seen.
-    #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(..=1 << 52))]
+    #[arg(long, value_name = "VERSION", value_parser = parse_version_floor)]
     version_floor: Option<u64>,
     /// Restore only this bucket; may be given several times.
     #[arg(long)]
@@ -117,7 +117,13 @@ impl RestoreArgs {
         out: &mut CommandOutput,
     ) -> Result<u8, Failure> {
         let began = Instant::now();
-        let chain = self.chain.open(&self.target, self.before, retry_for)?;
+        let chain = self.chain.open(
+            &self.target,
+            BackupChoice::NewestComplete {
+                before_ms: self.before,
+            },
+            retry_for,
+        )?;
         let dests = self.select_destination_buckets(client, &chain).await?;
         self.warn_of_decreasing_fencing_tokens(client, &dests)
             .await?;
@@ -467,16 +473,17 @@ impl RestoreArgs {
                     && (cluster_instance_id(bucket), bucket.id)
                         == (cluster_instance_id(settings), settings.id)
             });
-        let raises_floor = settings.mode == Mode::Strong && !self.dry_run && !keeps_floor;
+        let raises_floor = settings.mode == Mode::Strong && !keeps_floor;
         let version_floor = match began.filter(|_| raises_floor) {
             Some(began) => {
                 let here = client.admin().bucket(DEFAULT_BUCKET).await?.version_bound;
-                Some(version_floor_after_restore(
-                    settings,
-                    here.unwrap_or_default(),
-                    began.now_ms(),
-                ))
-                .max(self.version_floor)
+                let estimate =
+                    version_floor_after_restore(settings, here.unwrap_or_default(), began.now_ms());
+                Some(choose_version_floor(
+                    dest.name,
+                    estimate,
+                    self.version_floor,
+                )?)
             }
             None => None,
         };
@@ -494,7 +501,7 @@ impl RestoreArgs {
                 )
                 .await?
             }
-            Some(_) if version_floor.is_some() => {
+            Some(_) if version_floor.is_some() && !self.dry_run => {
                 raise_version_floor(client, dest.name, version_floor).await?
             }
             // Only the default bucket gets the backup's settings. Any other existing bucket was

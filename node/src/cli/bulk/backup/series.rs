@@ -11,7 +11,8 @@ use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 use super::{
     folder::{
-        BackupFolder, FINISHED_MANIFEST, PARTLY_DELETED_MANIFEST, ReadError, UNFINISHED_MANIFEST,
+        BackupFolder, FINISHED_MANIFEST, FolderListing, PARTLY_DELETED_MANIFEST, ReadError,
+        UNFINISHED_MANIFEST,
     },
     manifest::Manifest,
 };
@@ -31,12 +32,21 @@ use crate::cli::{
 pub(super) enum BackupState {
     /// Finished, and neither this backup nor its bases lack a file.
     Complete,
-    /// Finished, but a file or a base is missing.
+    /// Finished, but a file or a base is missing, or a record file has the wrong size.
     Broken,
     /// Running or interrupted.
     Unfinished,
     /// Partly deleted by `prune`.
     Deleting,
+}
+
+/// Which backup of a series a command uses.
+#[derive(Clone, Copy)]
+pub(super) enum BackupChoice {
+    /// The newest complete backup that ended before this time, or before now.
+    NewestComplete { before_ms: Option<u64> },
+    /// The newest finished backup, even if it is broken.
+    NewestFinished,
 }
 
 pub(super) struct BackupInSeries {
@@ -54,13 +64,15 @@ pub(super) struct BackupSeries {
     pub(super) corrupt: Vec<(String, Failure)>,
     /// The names of the folders that have no manifest.
     pub(super) unrecognized: Vec<String>,
+    /// The start times of those folders that hold files of a backup nevertheless.
+    lost_manifest_times_ms: Vec<u64>,
 }
 
 impl BackupInSeries {
     /// Returns `None` if the folder has no manifest.
     fn read(root: &BackupFolder, name: &str) -> Result<Option<Self>, ReadError> {
         let mut folder = root.child(name);
-        let mut previous = None;
+        let mut previous: Option<FolderListing> = None;
         // A concurrent command may remove the listed manifest, so repeat until the listing is stable.
         loop {
             let files = folder.list_backup_files()?;
@@ -69,12 +81,19 @@ impl BackupInSeries {
                 (UNFINISHED_MANIFEST, BackupState::Unfinished),
                 (PARTLY_DELETED_MANIFEST, BackupState::Deleting),
             ] {
-                if files.contains(file)
+                if files.contains_key(file)
                     && let Some(manifest) = Manifest::read(&folder, file)?
                 {
-                    if state == BackupState::Complete
-                        && !manifest.file_names().all(|file| files.contains(&file))
-                    {
+                    let has_all_files =
+                        manifest
+                            .buckets
+                            .iter()
+                            .flat_map(|part| &part.files)
+                            .all(|pair| {
+                                files.get(&pair.records_file_name()) == Some(&pair.bytes)
+                                    && files.get(&pair.index_file_name()) > Some(&0)
+                            });
+                    if state == BackupState::Complete && !has_all_files {
                         state = BackupState::Broken;
                     }
                     let name = name.to_owned();
@@ -88,7 +107,7 @@ impl BackupInSeries {
             }
             if previous
                 .as_ref()
-                .is_some_and(|previous| files.is_superset(previous))
+                .is_some_and(|previous| previous.keys().all(|file| files.contains_key(file)))
             {
                 return Ok(None);
             }
@@ -126,7 +145,7 @@ impl BackupSeries {
     pub(super) fn read(root: &BackupFolder) -> Result<Self, Failure> {
         let names = root.list()?;
         if names
-            .iter()
+            .keys()
             .any(|name| BackupFolder::is_manifest_name(name))
         {
             return Err(Failure::usage(format!(
@@ -135,12 +154,24 @@ impl BackupSeries {
             )));
         }
         let mut series = Self::default();
-        let folders = names.iter().filter_map(|name| name.strip_suffix('/'));
-        for name in folders.filter(|name| *name != "lost+found") {
+        let folders = names
+            .keys()
+            .filter_map(|name| name.strip_suffix('/'))
+            .filter(|name| *name != "lost+found");
+        for name in folders.clone() {
             match BackupInSeries::read(root, name) {
                 Ok(Some(backup)) => series.backups.push(backup),
                 Ok(None) => series.unrecognized.push(name.to_owned()),
                 Err(ReadError::Corrupt(failure)) => series.corrupt.push((name.to_owned(), failure)),
+                Err(ReadError::Unreadable(failure))
+                    if failure.code == ErrorCode::InvalidArgument =>
+                {
+                    let last = folders.max_by_key(|name| parse_time_from_backup_name(name));
+                    return Err(Failure::usage(format!(
+                        "{failure}. To read only one backup of the series, specify it, for example {}",
+                        root.child(last.unwrap_or(name)).name()
+                    )));
+                }
                 Err(error) => return Err(error.into()),
             }
         }
@@ -157,6 +188,24 @@ impl BackupSeries {
             });
             if chain[0].is_complete() && (!is_linked || expected.is_some()) {
                 series.backups[at].state = BackupState::Broken;
+            }
+        }
+        // Older folders hold what `prune` did not recognise.
+        let oldest_ms = series
+            .backups
+            .first()
+            .map(BackupInSeries::sort_timestamp_ms);
+        for name in &series.unrecognized {
+            let began_ms = parse_time_from_backup_name(name);
+            if began_ms > oldest_ms {
+                let files = root.child(name).list_backup_files()?;
+                if files.keys().any(|file| file.contains(".jsonl.gz"))
+                    && !files
+                        .keys()
+                        .any(|file| BackupFolder::is_manifest_name(file))
+                {
+                    series.lost_manifest_times_ms.extend(began_ms);
+                }
             }
         }
         Ok(series)
@@ -179,15 +228,19 @@ impl BackupSeries {
         chain.take(self.backups.len()).collect()
     }
 
-    pub(super) fn warn_of_corrupt_manifests(&self) {
+    pub(super) fn warn_of_unusable_manifests(&self) {
         for (_, failure) in &self.corrupt {
             print_to_stderr(&format!("warning: {failure}"));
+        }
+        for began_ms in &self.lost_manifest_times_ms {
+            let name = backup_name_for_time(*began_ms);
+            print_to_stderr(&format!("warning: the backup {name} has lost its manifest"));
         }
     }
 
     /// Runs `backup list`.
     pub(super) fn print_backup_list(&self, out: &mut CommandOutput) -> Result<u8, Failure> {
-        self.warn_of_corrupt_manifests();
+        self.warn_of_unusable_manifests();
         let backups = self.backups.iter().map(|backup| {
             let Manifest { began, ended, cluster, .. } = &backup.manifest;
             json!({
@@ -226,25 +279,79 @@ impl BackupSeries {
             .backups
             .iter()
             .any(|backup| backup.state == BackupState::Broken);
-        Ok(u8::from(has_broken || !corrupt.is_empty()))
+        let is_mixed = check_single_cluster(&self.backups, "Move it out of the series")
+            .inspect_err(|failure| print_to_stderr(&format!("warning: {failure}")))
+            .is_err();
+        Ok(u8::from(has_broken || is_mixed || !corrupt.is_empty()))
     }
 }
 
-/// Returns `target` if it is a backup, and otherwise the newest complete backup below it that ended in time.
+/// Fails if the backups, given oldest first, are from different clusters.
+pub(super) fn check_single_cluster(
+    backups: &[BackupInSeries],
+    advice: &str,
+) -> Result<(), Failure> {
+    let mut instance = None;
+    for BackupInSeries {
+        folder, manifest, ..
+    } in backups
+    {
+        // A backup that has only just begun has no buckets, from which its instance id comes.
+        let is_other_instance = !manifest.buckets.is_empty()
+            && std::mem::replace(&mut instance, manifest.cluster_instance_id())
+                .is_some_and(|earlier| instance != Some(earlier));
+        if is_other_instance || manifest.cluster != backups[0].manifest.cluster {
+            let (name, oldest) = (folder.name(), backups[0].folder.name());
+            return Err(Failure::usage(format!(
+                "{name} is from another cluster than {oldest}. {advice}"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Fails if the last backup does not continue the others: it is from another cluster, or it is a manual
+/// backup of fewer buckets than `--auto` took.
+fn check_continues_series(backups: &[BackupInSeries]) -> Result<(), Failure> {
+    let advice = "Nothing was changed; specify one of the backups that `quorate backup list` shows";
+    check_single_cluster(backups, advice)?;
+    if let Some(last) = backups.last()
+        && let Some(automatic) = backups.iter().rfind(|backup| backup.has_generated_name())
+        && let Some(bucket) = automatic
+            .manifest
+            .selected_buckets
+            .iter()
+            .find(|name| !last.manifest.selected_buckets.contains(name))
+    {
+        let (last, automatic) = (last.folder.name(), automatic.folder.name());
+        return Err(Failure::usage(format!(
+            "{last} lacks bucket {bucket}, unlike {automatic}. {advice}"
+        )));
+    }
+    Ok(())
+}
+
+/// Returns `target` if it is a backup, and otherwise the chosen backup of the series below it.
 pub(super) fn select_backup(
     target: BackupFolder,
-    before_ms: Option<u64>,
+    choice: BackupChoice,
 ) -> Result<BackupFolder, Failure> {
+    let (before_ms, accepts_broken) = match choice {
+        BackupChoice::NewestComplete { before_ms } => (before_ms, false),
+        BackupChoice::NewestFinished => (None, true),
+    };
     if before_ms.is_none() && target.has_manifest()? {
         return Ok(target);
     }
     let series = BackupSeries::read(&target)?;
-    series.warn_of_corrupt_manifests();
+    series.warn_of_unusable_manifests();
     let limit_ms = before_ms.unwrap_or_else(now_ms);
-    for backup in series.backups.into_iter().rev() {
+    for (position, backup) in series.backups.iter().enumerate().rev() {
         let name = backup.folder.name();
         let ended = backup.manifest.ended.as_deref().unwrap_or_default();
-        if !backup.is_complete() {
+        let is_usable =
+            backup.is_complete() || (accepts_broken && backup.state == BackupState::Broken);
+        if !is_usable {
             print_to_stderr(&format!(
                 "warning: skipping {name}, which is {}",
                 backup.state_name()
@@ -252,15 +359,19 @@ pub(super) fn select_backup(
         } else if parse_time(ended).is_ok_and(|ended_ms| ended_ms < limit_ms) {
             let newer = backup.sort_timestamp_ms()..limit_ms;
             let mut corrupt = series.corrupt.iter();
-            if corrupt.any(|(name, _)| {
-                parse_time_from_backup_name(name).is_none_or(|ms| newer.contains(&ms))
-            }) {
+            let mut lost = series.lost_manifest_times_ms.iter();
+            if (accepts_broken && lost.any(|ms| newer.contains(ms)))
+                || corrupt.any(|(name, _)| {
+                    parse_time_from_backup_name(name).is_none_or(|ms| newer.contains(&ms))
+                })
+            {
                 let message =
                     format!("a corrupt backup may be the newest; to skip it, specify {name}");
                 return Err(Failure::new(ErrorCode::Internal, message));
             }
+            check_continues_series(&series.backups[..=position])?;
             print_to_stderr(&format!("using the backup {name}, which ended at {ended}"));
-            return backup.folder.open();
+            return target.child(&backup.name).open();
         } else if before_ms.is_none() {
             print_to_stderr(&format!(
                 "warning: skipping {name}, which ended in the future; check the clock"

@@ -59,7 +59,7 @@ pub(super) fn build_client(text: &str) -> ConfigResult<(Arc<dyn ObjectStore>, Pa
                 .into_iter()
                 .fold(options, ClientOptions::with_root_certificate);
         }
-        let builder = s3_builder()?;
+        let builder = s3_builder(Url::parse(text)?.host_str().unwrap_or_default())?;
         build!(
             builder.clone(),
             provider_env_vars::<AmazonS3ConfigKey>("AWS_")?
@@ -103,7 +103,7 @@ fn is_host_name(text: &str) -> bool {
             .all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
 }
 
-fn s3_builder() -> ConfigResult<AmazonS3Builder> {
+fn s3_builder(bucket: &str) -> ConfigResult<AmazonS3Builder> {
     if non_empty_env_var("AWS_PROFILE").is_some()
         && non_empty_env_var("AWS_ACCESS_KEY_ID").is_none()
     {
@@ -118,6 +118,17 @@ fn s3_builder() -> ConfigResult<AmazonS3Builder> {
         .is_some_and(|(one, other)| one != other)
     {
         return Err("AWS_ENDPOINT and AWS_ENDPOINT_URL differ; unset one of them".into());
+    }
+    // In this style the library takes the bucket from the endpoint, and ignores the one in the URL.
+    if let Some(style) = non_empty_env_var("AWS_VIRTUAL_HOSTED_STYLE_REQUEST")
+        && ["1", "true", "on", "yes", "y"].contains(&style.to_lowercase().as_str())
+        && let Some(endpoint) = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"]
+            .into_iter()
+            .find_map(non_empty_env_var)
+        && !endpoint.contains(&format!("://{bucket}."))
+    {
+        let advice = format!("unset it, or use an endpoint such as https://{bucket}.HOST");
+        return Err(format!("AWS_VIRTUAL_HOSTED_STYLE_REQUEST is set; {advice}").into());
     }
     // Not every S3-compatible store has bulk deletes.
     let builder = AmazonS3Builder::new().with_disable_bulk_delete(true);

@@ -47,6 +47,10 @@ const ADVICE_BY_ERROR_KEYWORD: &[(&[&str], &str)] = &[
         &["HeaderMalformed", "redirect", "Redirect"],
         "Set AWS_REGION to the region of the bucket",
     ),
+    (
+        &["illegal character sequence", "empty path segment"],
+        "This object is not part of a backup; move it elsewhere",
+    ),
     (&["Content-MD5"], "Unset AWS_REQUEST_CHECKSUM_CALCULATION"),
     (
         &["x-amz-checksum", "501 Not"],
@@ -180,9 +184,16 @@ fn classify_object_store_error(
         _ => response.unwrap_or(&cause).to_owned(),
     };
     let cause: String = cause
+        .trim()
         .chars()
-        .filter(|c| !c.is_control())
         .take(400)
+        .map(|c| {
+            if c.is_control() {
+                c.escape_default().to_string()
+            } else {
+                c.to_string()
+            }
+        })
         .collect();
     let remedy = ADVICE_BY_ERROR_KEYWORD
         .iter()
@@ -214,9 +225,11 @@ fn classify_object_store_error(
     if kind == RETRYABLE_ERROR_KIND {
         return io::Error::new(kind, problem);
     }
-    let remedy = remedy.unwrap_or(
+    let remedy = remedy.unwrap_or(if request.starts_with("PUT") {
         "Check the endpoint and the credentials. If the store rejects conditional writes, set \
-         AWS_CONDITIONAL_PUT=disabled",
-    );
+         AWS_CONDITIONAL_PUT=disabled"
+    } else {
+        "Check the credentials, and the endpoint, whose path must not include the bucket"
+    });
     io::Error::new(kind, format!("{problem}. {remedy}"))
 }

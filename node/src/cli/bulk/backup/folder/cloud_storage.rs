@@ -5,7 +5,7 @@
 //! manifest, and one of them fails.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     io::{self, ErrorKind},
     sync::{
         Arc, LazyLock, Mutex, MutexGuard, PoisonError,
@@ -84,18 +84,18 @@ impl ObjectStoreFolder {
             .join(PathPart::parse(name).unwrap_or_else(|_| name.into()))
     }
 
-    /// Returns the names directly below the prefix. Those of further prefixes end in a slash.
-    pub(super) fn list(&self) -> io::Result<BTreeSet<String>> {
+    /// Returns the names and sizes directly below the prefix. The names of further prefixes end in a slash.
+    pub(super) fn list(&self) -> io::Result<BTreeMap<String, u64>> {
         let list = || self.store.list_with_delimiter(Some(&self.prefix));
         let found = block_on(self.retry_policy("LIST", &self.prefix).run(list))?;
         let folders = found.common_prefixes.iter().filter_map(Path::filename);
         let files = found
             .objects
             .iter()
-            .filter_map(|object| object.location.filename());
+            .filter_map(|object| Some((object.location.filename()?.to_owned(), object.size)));
         Ok(folders
-            .map(|name| format!("{name}/"))
-            .chain(files.map(str::to_owned))
+            .map(|name| (format!("{name}/"), 0))
+            .chain(files)
             .collect())
     }
 

@@ -12,6 +12,10 @@ use crate::cli::failure::Failure;
 
 /// The assumed maximum of configuration epochs after a backup. Each may raise strong versions by 2^32.
 const EPOCHS_SINCE_BACKUP_MAX: u64 = 256;
+/// The highest version floor that nodes accept.
+const VERSION_FLOOR_MAX: u64 = 1 << 52;
+/// The limit for `--version-floor`. Later restores add the elapsed microseconds, so it leaves 15 years.
+const REQUESTED_VERSION_FLOOR_MAX: u64 = 4_000_000_000_000_000;
 
 /// The replication settings of a bucket that the restore creates.
 pub(super) struct ReplicationSettings {
@@ -134,6 +138,30 @@ pub(super) fn version_floor_after_restore(
         .saturating_add(lead)
         .max(backup.version_floor.unwrap_or(0));
     known.saturating_add(EPOCHS_SINCE_BACKUP_MAX << 32)
+}
+
+pub(super) fn parse_version_floor(text: &str) -> Result<u64, &'static str> {
+    let floor = text
+        .parse()
+        .ok()
+        .filter(|floor| *floor <= REQUESTED_VERSION_FLOOR_MAX);
+    floor.ok_or("expected the highest fencing token ever seen; omit this option if it is unknown")
+}
+
+/// Returns the higher of the two floors. If the estimate is too high for a node, the operator must decide.
+pub(super) fn choose_version_floor(
+    bucket: &str,
+    estimate: u64,
+    requested: Option<u64>,
+) -> Result<u64, Failure> {
+    let usable = (estimate <= VERSION_FLOOR_MAX).then_some(estimate);
+    usable.max(requested).ok_or_else(|| {
+        Failure::usage(format!(
+            "bucket {bucket} was not restored, because its fencing tokens may have reached {estimate}, \
+             which is above the highest possible floor. Repeat the command with --version-floor N, where N \
+             is the highest token ever seen, or 0 if applications use none"
+        ))
+    })
 }
 
 /// Raises the version floor of an existing strong bucket: the number above which new versions start.
