@@ -41,6 +41,11 @@ groups:
       # The members that other members cannot reach.
       - record: quorate:node:unreachable
         expr: max without (condition, severity) (quorate:condition{condition=~"node_down|node_unresponsive"})
+      # The nodes that can hold up a quorum or a ring change. Alerts about a whole cluster list them in `nodes`.
+      - record: quorate:node:impaired
+        expr: |
+          quorate:node:unreachable or max without (condition, severity) (
+            quorate:condition{node!="", severity="critical"} or quorate:condition{condition="rebuilding"})
 
       - alert: QuorateClusterUnreachable
         expr: |
@@ -53,6 +58,12 @@ groups:
         annotations:
           summary: >-
             Cluster {{ $labels.cluster_name }}: no member responds to Prometheus.
+          nodes: >-
+            {{ range $i, $member := printf `group by (node) (
+              max_over_time(quorate:node:info{job=%q, cluster=%q, namespace=%q, cluster_id=%q}[6h])
+              unless on (job, cluster, namespace, instance) up == 1)`
+              $labels.job $labels.cluster $labels.namespace $labels.cluster_id | query | sortByLabel "node"
+            }}{{ if $i }}, {{ end }}{{ $member.Labels.node }}{{ end }}
           runbook_url: node/docs/how-to/runbook.md#quorateclusterunreachable
 
       - alert: QuorateMajorityLost
@@ -65,19 +76,31 @@ groups:
           summary: >-
             Cluster {{ $labels.cluster_name }}: no node reaches a majority. Members are down, or the network is
             partitioned.
+          nodes: &impaired_nodes >-
+            {{ range $i, $member := printf "quorate:node:impaired{job=%q, cluster=%q, namespace=%q, cluster_id=%q}"
+              $labels.job $labels.cluster $labels.namespace $labels.cluster_id | query | sortByLabel "node"
+            }}{{ if $i }}, {{ end }}{{ $member.Labels.node }}{{ end }}
           runbook_url: node/docs/how-to/runbook.md#quoratemajoritylost
 
       - alert: QuorateOperationsUnavailable
         expr: |
-          max by (job, cluster, namespace, cluster_name, cluster_id, bucket, operation) (
+          max by (job, cluster, namespace, cluster_name, cluster_id, bucket) (
             quorate_unavailable_keys_ratio
             * on (job, cluster, namespace, instance) group_left (cluster_name, cluster_id) quorate:node:witness)
         for: 2m
         labels: { severity: critical }
         annotations:
           summary: >-
-            Cluster {{ $labels.cluster_name }}: {{ $labels.operation }} in bucket {{ $labels.bucket }} lack a quorum
-            for {{ $value | humanizePercentage }} of the keys.
+            Cluster {{ $labels.cluster_name }}: some operations in bucket {{ $labels.bucket }} lack a quorum.
+          operations: >-
+            {{ range $i, $failing := printf `max by (operation) (
+              quorate_unavailable_keys_ratio{job=%q, cluster=%q, namespace=%q, bucket=%q}
+              and on (job, cluster, namespace, instance) quorate:node:witness{cluster_id=%q})`
+              $labels.job $labels.cluster $labels.namespace $labels.bucket $labels.cluster_id
+              | query | sortByLabel "operation"
+            }}{{ if $i }}, {{ end }}{{ $failing.Labels.operation }}
+            ({{ $failing.Value | humanizePercentage }} of keys){{ end }}
+          nodes: *impaired_nodes
           runbook_url: node/docs/how-to/runbook.md#quorateoperationsunavailable
 
       - alert: QuorateQuorumsFail
@@ -119,7 +142,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: >-
-            Cluster {{ $labels.cluster_name }}: {{ $labels.node }} is running, but other members cannot reach it.
+            Cluster {{ $labels.cluster_name }}: {{ $labels.node }} is running, but some members cannot reach it.
           runbook_url: node/docs/how-to/runbook.md#quoratenetworkpartition
 
       - alert: QuorateNodeCannotServe
@@ -147,7 +170,8 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: >-
-            Cluster {{ $labels.cluster_name }}: the disk of {{ $labels.node }} is full, and it rejects new values.
+            Cluster {{ $labels.cluster_name }}: {{ $labels.node }} has less disk space free than its disk_free_min, and
+            rejects new values.
           runbook_url: node/docs/how-to/runbook.md#quoratediskfull
 
       - alert: QuorateDiskFillingUp
@@ -167,9 +191,12 @@ groups:
             {{ $value | humanize1024 }}B are free.
           runbook_url: node/docs/how-to/runbook.md#quoratediskfillingup
 
+      # On an idle node, a single slow sync would determine the percentile.
       - alert: QuorateDiskSlow
         expr: |
-          (histogram_quantile(0.99, rate(quorate_storage_fsync_duration_seconds_bucket[5m])) > 0.05)
+          (histogram_quantile(0.99, rate(quorate_storage_fsync_duration_seconds_bucket[5m])) > 0.05
+            and ignoring (le) increase(quorate_storage_fsync_duration_seconds_bucket{le="+Inf"}[5m])
+            - ignoring (le) increase(quorate_storage_fsync_duration_seconds_bucket{le="0.0512"}[5m]) > 2)
           * on (job, cluster, namespace, instance) group_left (cluster_name, cluster_id, node) quorate:node:info
         for: 10m
         labels: { severity: warning }
@@ -213,6 +240,7 @@ groups:
         annotations:
           summary: >-
             Cluster {{ $labels.cluster_name }}: a ring change makes no progress.
+          nodes: *impaired_nodes
           runbook_url: node/docs/how-to/runbook.md#quorateringchangestalled
 
       - alert: QuorateTransferStalled
@@ -268,8 +296,9 @@ groups:
 
       - alert: QuorateScrapeFails
         expr: |
-          quorate:node:info and on (job, cluster, namespace, instance) up == 0
-          and on (job, cluster, namespace) quorate:node:up
+          (quorate:node:info and on (job, cluster, namespace, cluster_id) quorate:node:up
+            or quorate:node:info{cluster_id=""} and on (job, cluster, namespace) quorate:node:up)
+          and on (job, cluster, namespace, instance) up == 0
           unless on (job, cluster, namespace, cluster_name, cluster_id, node) quorate:node:unreachable
         for: 10m
         labels: { severity: warning }
