@@ -319,7 +319,7 @@ fn transfer_progress_lines(status: &RingStatus) -> Vec<String> {
         [
             row.node.clone(),
             if row.up { "up" } else { "down" }.to_owned(),
-            if row.adopted { "adopted" } else { "waiting" }.to_owned(),
+            if row.adopted { "adopted" } else { "pending" }.to_owned(),
             reported(format!("{} of {}", row.done, row.total)),
             reported(format_size(row.bytes)),
             if row.clean {

@@ -79,7 +79,7 @@ fn hints_table(reply: &HintsReport) -> Vec<String> {
             Right("BYTES"),
             Right("OLDEST"),
             Right("PER MIN"),
-            Right("LEFT"),
+            Right("TIME LEFT"),
             Left(""),
         ];
         let rows = reply.kept.iter().map(|hints| {
