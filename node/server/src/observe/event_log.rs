@@ -110,7 +110,7 @@ pub(crate) fn report_event(event: &Event, name: &dyn Fn(NodeId) -> String, metri
              it, or remove it with quorate ring stage remove NODE --dead"
         ),
         Event::GapRefilled => tracing::warn!(
-            "closed the gap of a corrupt block; records that no other replica had are lost"
+            "closed the gap of a corrupt block; its records are restored if any other replica had them"
         ),
         Event::MemberForgotten { name } => tracing::warn!(node = name, "forgotten"),
         Event::RingChanged { epoch, phase, .. } => {

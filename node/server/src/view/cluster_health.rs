@@ -204,7 +204,8 @@ impl ClusterHealth {
         ] {
             all.extend(message.map(|message| Condition::new(kind, severity, message)));
         }
-        all.sort_by_key(|condition| condition.severity);
+        // A node that is down is usually the cause of the other warnings.
+        all.sort_by_key(|condition| (condition.severity, condition.kind != "node_down"));
         Self {
             conditions: all,
             unavailable,
@@ -249,13 +250,17 @@ fn availability_conditions(
         // The quorums were counted in one ring, and on the assumption that each replica is complete.
         let lacks_records = |node: &NodeStatus| node.gaps > 0 || node.has_data_loss();
         if status.ring_state != Phase::Stable || status.nodes.iter().any(lacks_records) {
-            let message = "it is unknown whether all keys are served: a ring change or a corrupt \
-                           block can make requests depend on an unavailable member";
-            return vec![Condition::new(
-                "availability_unknown",
-                Warning,
-                message.to_owned(),
-            )];
+            let cause = if status.ring_state == Phase::Stable {
+                "a corrupt block"
+            } else {
+                "the ring change"
+            };
+            let message = format!(
+                "it is unknown whether all keys are served: {cause} can make requests depend on an \
+                 unavailable member. To see failed requests"
+            );
+            let unknown = Condition::new("availability_unknown", Warning, message);
+            return vec![unknown.with_suggested_command("quorate slow".to_owned())];
         }
         let message = "all keys are still served, by the replicas that are up".to_owned();
         return vec![Condition::new("reduced_redundancy", Info, message)];
@@ -415,7 +420,7 @@ fn self_reported_conditions(node: &NodeStatus, has_majority: bool) -> Vec<Condit
         // The count lasts until a restart, even if an operator has already cleared `corruption_found`.
         let message = format!(
             "{name} has found {corrupt} corrupt records and repaired {repaired}; its disk may be failing. \
-             To check all replicas"
+             This warning lasts until the node restarts. To check all replicas"
         );
         all.push(
             Condition::new("corrupt_records", Warning, message)

@@ -38,7 +38,8 @@ pub(crate) fn disk_full_condition(name: &str, free: u64) -> NodeCondition {
     // A disk without inodes reports no free bytes.
     let or_inodes = if free == 0 { " (or no inodes)" } else { "" };
     let message = format!(
-        "{name} has only {} of its disk free{or_inodes} and rejects new values: {DISK_SPACE_ADVICE}",
+        "{name} has only {} of its disk free{or_inodes}, less than disk_free_min, and rejects new \
+         values: {DISK_SPACE_ADVICE}",
         format_size(free)
     );
     NodeCondition::warning(ConditionKind::DiskFull, message)
@@ -100,7 +101,8 @@ pub fn ring_change_stall_reasons(ring: &RingStatus) -> Vec<String> {
         };
         stalls.push(format!(
             "{prefix} nodes that are down: {down}. Start them, or repair the network partition. If a node \
-             is permanently lost, remove it: quorate ring stage remove NODE --dead, then quorate ring plan"
+             is stopped and permanently lost, remove it: quorate ring stage remove NODE --dead, then \
+             quorate ring plan"
         ));
     }
     if is_ring_change_complete(ring) {
