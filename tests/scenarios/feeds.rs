@@ -314,6 +314,7 @@ fn cut_links(cluster: &mut TestCluster, one: usize, others: &[usize]) {
         cluster.world.network.set_cut(one, *other, true);
         cluster.world.network.set_cut(*other, one, true);
     }
+    cluster.world.record_health();
 }
 
 /// Reads `pages` feed pages, advancing `cursor`. Returns the sibling count of the last change, if any.

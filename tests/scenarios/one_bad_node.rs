@@ -376,10 +376,14 @@ fn strong_read_that_needs_a_proposal_bypasses_paused_proposer() {
             value: Some(Bytes::new()),
             op_id: Bytes::from_static(&[1; 16]),
             ttl_ms: Some(100),
+            timeout_ms: TIMEOUT_MS,
             ..WriteRequest::default()
         });
         let response = load.cluster.request(nodes[0], put, TIMEOUT_MS);
-        assert!(matches!(response, Some(Response::Written(_))));
+        assert!(
+            matches!(response, Some(Response::Written(_))),
+            "{response:?}"
+        );
         while !load.pending.is_empty() {
             load.tick();
         }
@@ -461,6 +465,8 @@ fn no_node_is_avoided_and_few_reads_are_hedged_when_all_are_slow() {
             }
             load.cluster.world.network.counts.sent - before
         };
+        // Until the timeouts have adapted, reads ask another replica regardless of the budget.
+        count_messages(250);
         // A read needs one request and one response.
         let messages = count_messages(5_000) - count_messages(0);
         assert!(messages <= 10_500, "{mode:?}: {messages}");

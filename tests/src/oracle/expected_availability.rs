@@ -179,7 +179,7 @@ impl Health {
 
 impl World {
     /// Updates the health of all nodes and links. Call this whenever their health may have changed.
-    pub(crate) fn record_health(&mut self) {
+    pub fn record_health(&mut self) {
         let now = self.now;
         let count = self.processes.len();
         for node in 0..count {

@@ -36,6 +36,11 @@ const PAXOS_PROPOSER_ACTIVE_FOR: Duration = Duration::from_millis(50);
 /// How many keys' proposers are remembered. A hot key regains its slot with its next proposal.
 const PAXOS_PROPOSER_CACHE_SLOTS: u64 = 64;
 
+/// Returns the extra response time that a record of this size explains. It is zero below 256 KiB.
+pub(crate) fn transfer_time_allowance(bytes: usize) -> Duration {
+    LAG_ALLOWANCE_PER_256_KIB * u32::try_from(bytes >> 18).unwrap_or(u32::MAX)
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum TimedRequestKind {
     Read,
@@ -188,7 +193,7 @@ impl PeerHealth {
     /// If the message has a large record, allows extra lag for a while, and returns that lag.
     #[expect(
         clippy::wildcard_enum_match_arm,
-        reason = "only the records of client requests count"
+        reason = "other messages have no large record"
     )]
     fn allow_lag_if_large_record(&mut self, message: &Message, now: Instant) -> Option<Duration> {
         let bytes = match message {
@@ -200,18 +205,19 @@ impl PeerHealth {
             | Message::StrongVoted {
                 vote: StrongVote::Promised { record, .. },
                 ..
-            } => record,
-            Message::Forward(request) => request.write.value.as_ref()?,
+            } => record.len(),
+            Message::Forward(request) => request.write.value.as_ref()?.len(),
             Message::Fetched { reply, .. } => match &reply.state {
-                ReplicaKeyState::Present(record) => record,
+                ReplicaKeyState::Present(record) => record.len(),
                 _ => return None,
             },
+            Message::Hint { body, .. } => body.estimated_size(),
+            Message::Handoff { request, .. } => {
+                request.records.iter().map(|it| it.record.len()).max()?
+            }
             _ => return None,
         };
-        let units = u32::try_from(bytes.len() >> 18)
-            .ok()
-            .filter(|units| *units > 0)?;
-        let extra = LAG_ALLOWANCE_PER_256_KIB * units;
+        let extra = Some(transfer_time_allowance(bytes)).filter(|extra| !extra.is_zero())?;
         if self.large_record_lag_allowance(now) <= extra {
             self.large_transfer = Some((now, extra));
         }

@@ -29,6 +29,8 @@ const READS_PER_TAIL_LATENCY_OUTLIER: u64 = 50;
 const TAIL_LATENCY_DECAY_DIVISOR: u64 = 512;
 /// A peer that got no request for this long is sent one, only to measure its latency.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// An avoided peer is probed more often, or the probes could all fall between its stalls.
+const LAGGING_PEER_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, Debug)]
 struct RoundTripEstimate {
@@ -94,7 +96,12 @@ impl PeerLatencies {
     ) -> Option<NodeId> {
         let is_due_for_probe = |peer: &NodeId| {
             let sent_at = self.last_request_at.get(peer);
-            sent_at.is_none_or(|sent_at| now.since(*sent_at) >= PROBE_INTERVAL)
+            let interval = if self.health.is_lagging(*peer, now) {
+                LAGGING_PEER_PROBE_INTERVAL
+            } else {
+                PROBE_INTERVAL
+            };
+            sent_at.is_none_or(|sent_at| now.since(*sent_at) >= interval)
         };
         peers.iter().copied().find(is_due_for_probe)
     }

@@ -535,7 +535,9 @@ impl Cx<'_> {
     pub(crate) fn rpc_timeout(&self, node: NodeId) -> Duration {
         let limit = self.latencies.replica_timeout(node, self.limits);
         if !self.cluster.is_in_remote_site(node) {
-            return limit;
+            // Timeouts have no budget, so they must stay rare when a peer is slow but steady.
+            let steady = self.latencies.expected_latency(node) * 3 / 2;
+            return limit.max(steady.min(self.limits.replica_timeout_max));
         }
         // Remote sites have few latency samples, so also use gossip's round-trip time. Cap it, because a past
         // stall can inflate it to seconds.

@@ -36,7 +36,7 @@ use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, ErrorCode, GetReply, UpdateKind, WriteRequest};
 
 use crate::{
-    cluster::{buckets::Bucket, key_owners::QuorumSiteScope},
+    cluster::{buckets::Bucket, key_owners::QuorumSiteScope, peer_health::transfer_time_allowance},
     effect::observability_event::{Event, PaxosStep},
     message::{Principal, Role},
     model::{
@@ -58,10 +58,15 @@ pub(crate) fn paxos_quorum(cx: &Cx<'_>, record_key: &RecordKey) -> Quorum {
 }
 
 /// Returns the resend timer for a Paxos request to these acceptors.
-fn resend_timer(cx: &Cx<'_>, acceptors: impl Iterator<Item = NodeId>) -> ResendTimer {
+fn resend_timer(
+    cx: &Cx<'_>,
+    acceptors: impl Iterator<Item = NodeId>,
+    record_bytes: usize,
+) -> ResendTimer {
     let reached = acceptors.filter(|node| cx.cluster.can_reach(*node));
     let slowest = reached.map(|node| cx.rpc_timeout(node)).max();
-    ResendTimer::new(slowest.unwrap_or(cx.limits.replica_timeout_max) * 2)
+    let rpc_timeout = slowest.unwrap_or(cx.limits.replica_timeout_max);
+    ResendTimer::new(rpc_timeout * 2 + transfer_time_allowance(record_bytes))
 }
 
 /// Fails if this node cannot reach a Paxos quorum of the key's owners.

@@ -23,6 +23,7 @@ use quorate_ring::{NodeId, Phase};
 use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, UpdateKind, WriteRequest, compat};
 
 use crate::{
+    cluster::peer_health::transfer_time_allowance,
     message::{ForwardRequest, Message, Principal, RpcId, TrafficClass},
     replica::OpHandle,
     runtime::{
@@ -368,7 +369,10 @@ impl ForwardOp {
     /// Returns how long to wait for a coordinator before also trying another. Several nodes may be
     /// unresponsive, so each gets only part of the remaining time. Once all were tried, the timeouts grow.
     fn attempt_timeout(&self, cx: &Cx<'_>, node: NodeId) -> Duration {
-        let mut rpc_timeout = cx.rpc_timeout(node) * 4 + Duration::from_millis(50);
+        let value_bytes = self.write.value.as_deref().map_or(0, <[u8]>::len);
+        let mut rpc_timeout = cx.rpc_timeout(node) * 4
+            + Duration::from_millis(50)
+            + transfer_time_allowance(value_bytes);
         let share = self.deadline.since(cx.now.mono) / ATTEMPT_TIMEOUT_DIVISOR;
         if self.coordinators.is_strong {
             // A Paxos proposer may have to wait for competing proposers, so give it more time. The

@@ -24,6 +24,7 @@ use quorate_wire::Limit;
 use self::acks::Ack;
 pub(super) use self::{acks::Acks, site_routing::RecordSender};
 use crate::{
+    cluster::peer_health::transfer_time_allowance,
     effect::internal_message::MissingDeltaBase,
     message::{Message, WriteAck},
     model::quorum::Quorum,
@@ -174,7 +175,7 @@ impl ReplicationPhase {
 
     /// Starts to wait for one node's copy, with timers for resending and for a fallback.
     fn start_ack_timers(&mut self, cx: &Cx<'_>, node: NodeId) {
-        let wait = cx.rpc_timeout(node);
+        let wait = cx.rpc_timeout(node) + transfer_time_allowance(self.routes.record.len());
         let sent_at = cx.now.mono;
         // Wait for this node for at most a quarter of the remaining time, to leave time for a fallback node.
         let share = self.deadline.since(sent_at) / 4;

@@ -76,7 +76,7 @@ impl RecoveryOp {
         let others = self.other_owners.iter().copied();
         self.promises.begin_next_round();
         self.promises
-            .start_resend_timer(cx, resend_timer(cx, others.clone()));
+            .start_resend_timer(cx, resend_timer(cx, others.clone(), 0));
         self.promises.call_all(cx, others, &prepare);
     }
 

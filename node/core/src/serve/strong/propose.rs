@@ -256,10 +256,15 @@ impl ProposeOp {
 
     /// Begins a Paxos phase, in which no earlier vote counts.
     fn begin_paxos_phase(&mut self, cx: &Cx<'_>, phase: ProposalPhase) {
+        let record_bytes = if let ProposalPhase::Accepting { stored, .. } = &phase {
+            stored.bytes.len()
+        } else {
+            0
+        };
         self.phase = phase;
         self.votes.begin_next_round();
-        self.votes
-            .start_resend_timer(cx, resend_timer(cx, self.quorum.voters()));
+        let timer = resend_timer(cx, self.quorum.voters(), record_bytes);
+        self.votes.start_resend_timer(cx, timer);
     }
 
     /// Starts phase 2: asks all other owners to accept the state that the local replica has proposed.

@@ -32,7 +32,7 @@ pub(crate) struct RecordSender {
     /// acknowledgements which are still on their way do not count.
     pub(super) rpc: RpcId,
     pub(super) key: RecordKey,
-    record: Bytes,
+    pub(super) record: Bytes,
     /// The GC epoch when `record` was read.
     gc_epoch: GcEpoch,
 }
