@@ -21,10 +21,10 @@ static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
 /// Allocations and reallocations per [`BATCH_REQUESTS`] requests.
 const RECORDED: [(&str, usize); 4] = [
-    ("core put", 0),
-    ("core get", 0),
-    ("HTTP put", 0),
-    ("HTTP get", 0),
+    ("core put", 900),
+    ("core get", 130),
+    ("HTTP put", 1_721),
+    ("HTTP get", 1_150),
 ];
 const BATCH_REQUESTS: usize = 10;
 const BATCHES: usize = 100;

@@ -206,7 +206,8 @@ fn restore_before_selects_by_end_time_and_stops_at_corrupt_manifest() {
     fs::write(second.join("backup.json"), "{").unwrap();
     dev.fails(1, "internal", &words("restore root --as stale"));
     back_up(&dev, "");
-    assert_eq!(dev.ok(&words("backup verify root")).json["keys"], 2);
+    // The new backup also has the two keys of the bucket `copy`.
+    assert_eq!(dev.ok(&words("backup verify root")).json["keys"], 4);
 }
 
 #[test]

@@ -225,11 +225,13 @@ fn classify_object_store_error(
     if kind == RETRYABLE_ERROR_KIND {
         return io::Error::new(kind, problem);
     }
-    let remedy = remedy.unwrap_or(if request.starts_with("PUT") {
-        "Check the endpoint and the credentials. If the store rejects conditional writes, set \
+    let remedy = remedy.unwrap_or_else(|| {
+        if request.starts_with("PUT") {
+            "Check the endpoint and the credentials. If the store rejects conditional writes, set \
          AWS_CONDITIONAL_PUT=disabled"
-    } else {
-        "Check the credentials, and the endpoint, whose path must not include the bucket"
+        } else {
+            "Check the credentials, and the endpoint, whose path must not include the bucket"
+        }
     });
     io::Error::new(kind, format!("{problem}. {remedy}"))
 }
