@@ -6,6 +6,7 @@ pub(crate) mod indexed_queue;
 pub mod json;
 pub mod key;
 pub mod limits;
+pub(crate) mod node_map;
 pub mod quorum;
 pub mod transfer_time_share;
 pub mod versions;

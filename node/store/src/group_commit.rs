@@ -44,9 +44,12 @@ pub struct CommitWorker<E> {
     durability: Durability,
     poisoned: Option<String>,
     batch: Vec<Write>,
+    /// Empty between groups, like `batch`. Both are kept for their capacity.
+    pending: Vec<PendingCommand>,
 }
 
 /// A command of the current group commit that has no `Completion` yet.
+#[derive(Debug)]
 enum PendingCommand {
     /// A write command, with the index range of its changes in the group's batch.
     Write(IoId, Range<usize>),
@@ -63,6 +66,7 @@ impl<E: Engine> CommitWorker<E> {
             durability,
             poisoned: None,
             batch: Vec::new(),
+            pending: Vec::new(),
         }
     }
 
@@ -101,8 +105,7 @@ impl<E: Engine> CommitWorker<E> {
         &mut self,
         group: impl IntoIterator<Item = Command>,
     ) -> Vec<Completion> {
-        let group = group.into_iter();
-        let mut pending = Vec::with_capacity(group.size_hint().0);
+        let mut pending = std::mem::take(&mut self.pending);
         for command in group {
             pending.push(match command {
                 Command::Write { io_id, writes } => {
@@ -130,7 +133,7 @@ impl<E: Engine> CommitWorker<E> {
         let persist = self.sync_mode_for_batch();
         let outcome = self.commit(0..self.batch.len(), persist);
         let mut completions = Vec::with_capacity(pending.len());
-        for pending in pending {
+        for pending in pending.drain(..) {
             let outcome = match (&pending, &outcome) {
                 // On a full disk, each command is retried alone, so that a rejected put does not block
                 // the deletes of its group.
@@ -141,6 +144,7 @@ impl<E: Engine> CommitWorker<E> {
             };
             completions.push(self.build_completion(pending, &outcome, persist));
         }
+        self.pending = pending;
         self.batch.clear();
         completions
     }

@@ -386,7 +386,8 @@ impl MemoryEngine {
                     }
                     None => None,
                 };
-                let key = other.unwrap_or_else(|| copy_bytes(key));
+                let existing = || Some(self.image.table(*table).get_key_value(key)?.0.clone());
+                let key = other.or_else(existing).unwrap_or_else(|| copy_bytes(key));
                 Some((*table, key, Some(copy_bytes(value))))
             }
             Write::Delete { table, key } => Some((*table, key.clone(), None)),

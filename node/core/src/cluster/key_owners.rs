@@ -8,7 +8,7 @@ use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, GetReply, Sites};
 use super::{Cluster, buckets::Bucket};
 use crate::{
     model::{
-        quorum::{Quorum, SloppyFallbacks, Threshold},
+        quorum::{Nodes, Quorum, SloppyFallbacks, Threshold},
         versions::mode,
     },
     storage::{BucketId, RecordKey},
@@ -80,10 +80,11 @@ impl Cluster {
 
     /// Returns the owners that serve this node's clients: all owners for a strong key, and otherwise the
     /// owners in one site.
-    pub(crate) fn owners_serving_this_site(&self, record_key: &RecordKey) -> Vec<NodeId> {
-        self.quorum_for_local_clients(record_key, Threshold::All)
-            .owners()
-            .to_vec()
+    pub(crate) fn owners_serving_this_site(&self, record_key: &RecordKey) -> Nodes {
+        Nodes::from_slice(
+            self.quorum_for_local_clients(record_key, Threshold::All)
+                .owners(),
+        )
     }
 
     /// During a ring change, returns the key's owners in the ring that does not serve reads; a

@@ -38,6 +38,8 @@ const TRACKED_REQUESTS_MAX: usize = 16_384;
 const OPS_PER_REQUEST_MAX: usize = 256;
 /// Maximum requests that one operation is attributed to. All writes of a strong key share one proposer.
 const REQUESTS_PER_OP_MAX: usize = 64;
+/// Maximum number of finished requests whose allocations are kept for later ones.
+const REUSABLE_REQUESTS_MAX: usize = 128;
 /// Maximum finished traces queued for export by the server. Further traces are dropped.
 const FINISHED_TRACES_MAX: usize = 4_096;
 /// The age at which a leaked timeline is dropped: a forwarded request may end without a response.
@@ -65,6 +67,8 @@ pub(crate) struct RequestTracker {
     /// The request that the node is processing right now. New operations are attributed to it.
     current_request: Option<InFlightRequestId>,
     open: FxHashMap<InFlightRequestId, Box<InFlightRequest>>,
+    /// Finished requests, which new ones overwrite to avoid an allocation.
+    reusable: VecDeque<Box<InFlightRequest>>,
     by_operation: FxHashMap<OpHandle, SmallVec<[InFlightRequestId; 1]>>,
     next_sweep: Instant,
     /// The parent span for the client request that is submitted next.
@@ -86,6 +90,7 @@ impl RequestTracker {
             },
             current_request: None,
             open: FxHashMap::default(),
+            reusable: VecDeque::new(),
             by_operation: FxHashMap::default(),
             next_sweep: Instant::START,
             next_trace_parent: None,
@@ -170,10 +175,17 @@ impl RequestTracker {
             }
         }
         if self.open.len() < TRACKED_REQUESTS_MAX {
-            let open = Box::new(InFlightRequest {
+            let request = InFlightRequest {
                 timeline,
                 operations: SmallVec::new(),
-            });
+            };
+            let open = match self.reusable.pop_back() {
+                Some(mut reused) => {
+                    *reused = request;
+                    reused
+                }
+                None => Box::new(request),
+            };
             if let Some(replaced) = self.open.insert(requester, open) {
                 self.detach_operations(requester, &replaced);
             }
@@ -291,6 +303,8 @@ impl RequestTracker {
         self.slow.record_if_slow_or_failed(timeline);
         if timeline.trace.is_some() && self.finished_traces.len() < FINISHED_TRACES_MAX {
             self.finished_traces.push_back(open.timeline);
+        } else if self.reusable.len() < REUSABLE_REQUESTS_MAX {
+            self.reusable.push_back(open);
         }
     }
 }

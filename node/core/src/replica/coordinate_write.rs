@@ -5,13 +5,14 @@
 
 use std::{borrow::Cow, sync::Arc};
 
+use bytes::Bytes;
 use quorate_wire::Limit;
 use smallvec::SmallVec;
 
 use super::{
     Replica,
     key_job::{ActiveKey, AwaitedStoreWrite, ClientWriteJob, JobRequester, JobResult, Rejection},
-    local_record::{LocalRecord, encode_as_local_record},
+    local_record::{LocalRecord, StoredRecord, encode_as_local_record},
     record_location::Location,
     size_limit::check_record_size,
 };
@@ -100,14 +101,6 @@ impl Replica {
                 version_set,
                 rule,
             } => {
-                // A fallback sends no delta, because the owners are unlikely to have the state that it builds
-                // on.
-                let before = seen.filter(|_| !location.is_hint());
-                let delta = before.filter(|_| allows_delta).map(|before| {
-                    let mut delta = version_set.delta_since(before, &op_ids);
-                    delta.partial.omit_unchanged_fields(before);
-                    delta
-                });
                 let mode = version_set.mode_behavior();
                 let count =
                     counted_at_ms.and_then(|now_ms| mode.count_changed_fields(seen, now_ms));
@@ -119,14 +112,18 @@ impl Replica {
                 let untracked = IncrementAckState::Acknowledged;
                 check_record_size(&location.key, seen, stored, bytes_max, now_ms)
                     .inspect_err(|_| self.counters.record_ack_state(dot, untracked))?;
+                // A fallback sends no delta, because the owners are unlikely to have the state that it builds
+                // on.
+                let before = seen.filter(|_| !location.is_hint());
+                let delta = before
+                    .filter(|_| allows_delta)
+                    .and_then(|before| encode_delta_if_smaller(location, stored, before, &op_ids));
                 let result = JobResult::Coordinated {
                     dot: Some(dot),
                     changes: count,
                     rule,
                     stored: Arc::clone(stored),
-                    delta: delta.and_then(|delta| {
-                        format::encode_delta(&location.key, delta, stored.bytes.len())
-                    }),
+                    delta,
                 };
                 entry.latest = new;
                 Ok((result, AwaitedStoreWrite::ForNextWrite))
@@ -275,4 +272,20 @@ impl Replica {
             }
         }
     }
+}
+
+/// Encodes the change from `before` to `stored`. Returns `None` if the full record should be sent instead.
+fn encode_delta_if_smaller(
+    location: &Location,
+    stored: &StoredRecord,
+    before: &VersionSet,
+    op_ids: &[OpId],
+) -> Option<Bytes> {
+    let version_set = &stored.record.version_set;
+    if !format::may_benefit_from_delta(version_set, before, stored.bytes.len()) {
+        return None;
+    }
+    let mut delta = version_set.delta_since(before, op_ids);
+    delta.partial.omit_unchanged_fields(before);
+    format::encode_delta(&location.key, delta, stored.bytes.len())
 }

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     message::{RpcId, rpc::RpcRequest},
-    model::quorum::Quorum,
+    model::{node_map::NodeMap, quorum::Quorum},
     replica::OpHandle,
 };
 
@@ -45,16 +45,16 @@ enum CallState<C, A> {
 #[derive(Debug)]
 pub(crate) struct ScatterGather<C: RpcRequest, A = <C as RpcRequest>::Reply> {
     id: RpcId,
-    nodes: LiteMap<NodeId, CallState<C, A>>,
+    nodes: NodeMap<CallState<C, A>>,
     timer: Option<ResendTimer>,
 }
 
 impl<C: RpcRequest, A> ScatterGather<C, A> {
     /// Creates a `ScatterGather` with no calls. Replies will be routed to `operation`.
-    pub(crate) const fn new(operation: OpHandle) -> Self {
+    pub(crate) fn new(operation: OpHandle) -> Self {
         Self {
             id: operation.first_rpc_id(),
-            nodes: LiteMap::new(),
+            nodes: NodeMap::default(),
             timer: None,
         }
     }
@@ -190,7 +190,7 @@ impl<C: RpcRequest, A> ScatterGather<C, A> {
 
     /// True if the node is pending or has responded.
     pub(crate) fn was_called(&self, node: NodeId) -> bool {
-        self.nodes.contains_key(&node)
+        self.nodes.contains_key(node)
     }
 
     pub(crate) fn has_responded(&self, node: NodeId) -> bool {
@@ -219,7 +219,7 @@ impl<C: RpcRequest, A> ScatterGather<C, A> {
 
     /// Returns the request to a node, if that node is pending.
     pub(crate) fn pending_request(&self, node: NodeId) -> Option<&PendingCall<C>> {
-        match self.nodes.get(&node)? {
+        match self.nodes.get(node)? {
             CallState::Pending(pending) => Some(pending),
             CallState::Responded(_) => None,
         }
@@ -236,7 +236,7 @@ impl<C: RpcRequest, A> ScatterGather<C, A> {
     }
 
     pub(crate) fn response(&self, node: NodeId) -> Option<&A> {
-        match self.nodes.get(&node)? {
+        match self.nodes.get(node)? {
             CallState::Pending(_) => None,
             CallState::Responded(response) => Some(response),
         }
@@ -255,7 +255,7 @@ impl<C: RpcRequest, A> ScatterGather<C, A> {
     /// [`begin_next_round`](Self::begin_next_round).
     pub(crate) fn take_responses(&mut self) -> LiteMap<NodeId, A> {
         self.timer = None;
-        let nodes = std::mem::take(&mut self.nodes).into_iter();
+        let nodes = self.nodes.drain();
         let responses = nodes.filter_map(|(node, progress)| match progress {
             CallState::Pending(_) => None,
             CallState::Responded(response) => Some((node, response)),

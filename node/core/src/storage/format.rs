@@ -154,9 +154,26 @@ pub fn encode(key: &RecordKey, record: &Record) -> Bytes {
 pub fn encode_delta(key: &RecordKey, delta: Delta, record_bytes: usize) -> Option<Bytes> {
     let Delta { base, partial } = delta;
     let bytes = estimated_size(&partial) + codec::estimated_vector_size(&base);
-    let is_worth =
-        !base.is_empty() && bytes + DELTA_SAVED_BYTES_MIN.max(record_bytes / 5) <= record_bytes;
+    let is_worth = !base.is_empty() && is_delta_small_enough(bytes, record_bytes);
     is_worth.then(|| encode_record_or_delta(key, &Record::from_version_set(partial), &base).bytes)
+}
+
+fn is_delta_small_enough(delta_bytes: usize, record_bytes: usize) -> bool {
+    delta_bytes + DELTA_SAVED_BYTES_MIN.max(record_bytes / 5) <= record_bytes
+}
+
+/// False if the versions added since `before` are already too large for [`encode_delta`], so that the delta
+/// need not be built.
+pub(crate) fn may_benefit_from_delta(
+    after: &VersionSet,
+    before: &VersionSet,
+    record_bytes: usize,
+) -> bool {
+    let added = after
+        .siblings()
+        .filter(|(dot, _)| !before.version_vector().covers(*dot))
+        .map(|(_, new)| SIBLING_METADATA_BYTES_TYPICAL + new.value.as_ref().map_or(0, Bytes::len));
+    after.mode_behavior().has_computed_value() || is_delta_small_enough(added.sum(), record_bytes)
 }
 
 /// True if the header says that the bytes are a delta. Checks nothing else.

@@ -161,7 +161,7 @@ pub(crate) struct ConfigChangeOp {
 }
 
 impl ConfigChangeOp {
-    pub(crate) const fn new(
+    pub(crate) fn new(
         handle: OpHandle,
         origin: Origin,
         change: ConfigChange,

@@ -10,6 +10,7 @@
 use std::fmt;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
@@ -41,7 +42,7 @@ pub struct Context {
     /// Covers every version that the writer has read.
     pub vector: VersionVector,
     /// The ids of the operations that wrote the versions the writer has read, strictly ascending.
-    pub seen_ops: Vec<OpId>,
+    pub seen_ops: SmallVec<[OpId; 1]>,
     /// In last-write-wins buckets: the highest timestamp that the writer has read.
     pub timestamp: Option<HlcTimestamp>,
     /// In counter buckets: the state of each shard that the writer has read.
@@ -71,7 +72,8 @@ impl Context {
     /// Makes a context. Sorts the operation ids in `seen_ops`, and keeps at most [`CONTEXT_OP_IDS_MAX`] of
     /// them.
     #[must_use]
-    pub fn new(vector: VersionVector, mut seen_ops: Vec<OpId>) -> Self {
+    pub fn new(vector: VersionVector, seen_ops: impl IntoIterator<Item = OpId>) -> Self {
+        let mut seen_ops: SmallVec<[OpId; 1]> = seen_ops.into_iter().collect();
         seen_ops.sort_unstable();
         seen_ops.dedup();
         seen_ops.truncate(CONTEXT_OP_IDS_MAX);
@@ -124,9 +126,13 @@ impl ContextMacKey {
     /// Encodes a context and adds its MAC. The result is the opaque bytes that a client receives.
     #[must_use]
     pub fn encode_with_mac(&self, cluster: u128, key: &RecordKey, context: &Context) -> Bytes {
-        let vector_bytes = codec::estimated_vector_size(&context.vector);
-        let bytes =
-            1 + 8 + vector_bytes + 10 + 8 + context.seen_ops.len() * OP_ID_BYTES + MAC_BYTES;
+        // The size is exact, except for counters and documents. Freezing a buffer that has spare capacity
+        // would allocate again.
+        let ops = context.seen_ops.len();
+        let ops_bytes = codec::varint_size(ops as u64) + ops * OP_ID_BYTES;
+        let vector_bytes = codec::exact_vector_size(&context.vector);
+        let timestamp_bytes = context.timestamp.map_or(0, |_| 8);
+        let bytes = 1 + 8 + vector_bytes + ops_bytes + timestamp_bytes + MAC_BYTES;
         let mut out = BytesMut::with_capacity(bytes);
         out.put_u8(FORMAT_VERSION);
         out.put_u32_le(nonzero_hash32(&key.key, 0));
@@ -218,7 +224,7 @@ fn decode_context_body(mut reader: Reader<'_>) -> Result<Context, Malformed> {
     let values_hash = u32::from_le_bytes(reader.read_array()?);
     let vector = reader.read_version_vector()?;
     let count = reader.read_count(OP_ID_BYTES)?;
-    let mut seen_ops = Vec::with_capacity(count);
+    let mut seen_ops = SmallVec::with_capacity(count);
     for _ in 0..count {
         seen_ops.push(OpId {
             principal: u64::from_le_bytes(reader.read_array()?),

@@ -8,7 +8,10 @@ use bytes::{BufMut, BytesMut};
 use quorate_ring::NodeUuid;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
-use super::{dot::Actor, version_vector::VersionVector};
+use super::{
+    dot::Actor,
+    version_vector::{VectorEntries, VersionVector},
+};
 
 /// Decoding error: the bytes are not a valid encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,6 +64,26 @@ pub(crate) fn put_version_vector(out: &mut BytesMut, vector: &VersionVector) {
             before = actor.epoch;
         }
     }
+}
+
+/// Returns the number of bytes that [`put_varint`] appends.
+pub(crate) const fn varint_size(value: u64) -> usize {
+    (value | 1).ilog2() as usize / 7 + 1
+}
+
+/// Returns the number of bytes that [`put_version_vector`] appends.
+pub(crate) fn exact_vector_size(vector: &VersionVector) -> usize {
+    let groups = || vector.entries().chunk_by(|a, b| a.0.uuid == b.0.uuid);
+    let mut bytes = varint_size(groups().count() as u64);
+    for group in groups() {
+        bytes += size_of::<u128>() + varint_size(group.len() as u64);
+        let mut before = 0;
+        for (actor, n) in group {
+            bytes += varint_size(actor.epoch - before) + varint_size(*n);
+            before = actor.epoch;
+        }
+    }
+    bytes
 }
 
 /// Serializes a version vector for messages between nodes, as a byte string in the compact encoding.
@@ -166,7 +189,7 @@ impl<'a> Reader<'a> {
 
     pub(crate) fn read_version_vector(&mut self) -> Result<VersionVector, Malformed> {
         let groups = self.read_count(19)?;
-        let mut entries = Vec::with_capacity(groups * 2);
+        let mut entries = VectorEntries::with_capacity(groups);
         for _ in 0..groups {
             let uuid = NodeUuid::new(u128::from_be_bytes(self.read_array()?));
             let mut epoch = 0_u64;

@@ -1,7 +1,7 @@
 //! Version vectors, which record the highest counter seen from each actor (Parker et al., 1983). The
 //! Dynamo paper calls them vector clocks.
 //!
-//! Entries are kept in a sorted `Vec`, because nearly every key has only one to four actors. Unlike
+//! Entries are kept in a sorted list, because nearly every key has only one to four actors. Unlike
 //! Dynamo, Quorate does not truncate long vectors: without an entry, a stale replica could resurrect
 //! the versions that it covered. Only garbage collection removes entries, after all owners have agreed
 //! (see `maintain::gc`).
@@ -9,28 +9,30 @@
 use std::cmp::Ordering;
 
 use quorate_ring::NodeUuid;
+use smallvec::SmallVec;
 
 use super::dot::{Actor, Dot};
+
+/// The entries of a version vector. Those of a key with a single actor need no allocation.
+pub(crate) type VectorEntries = SmallVec<[(Actor, u64); 1]>;
 
 /// A version vector. It covers the dot (a, n) if its entry for `a` is at least n.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct VersionVector {
     /// Each actor with its counter, strictly ascending by actor. No counter is zero.
-    entries: Vec<(Actor, u64)>,
+    entries: VectorEntries,
 }
 
 impl VersionVector {
     /// A version vector that covers nothing.
     #[must_use]
-    pub const fn new() -> Self {
-        Self {
-            entries: Vec::new(),
-        }
+    pub fn new() -> Self {
+        Self::default()
     }
 
     /// Makes a version vector from entries. None unless actors strictly ascend and all counters are above
     /// zero.
-    pub(crate) fn from_sorted(entries: Vec<(Actor, u64)>) -> Option<Self> {
+    pub(crate) fn from_sorted(entries: VectorEntries) -> Option<Self> {
         let sorted = entries.windows(2).all(|pair| pair[0].0 < pair[1].0);
         let positive = entries.iter().all(|(_, n)| *n > 0);
         (sorted && positive).then_some(Self { entries })
@@ -105,7 +107,7 @@ impl VersionVector {
         if self.dominates(other) {
             return false;
         }
-        let mut joined = Vec::with_capacity(self.entries.len() + other.entries.len());
+        let mut joined = VectorEntries::with_capacity(self.len().max(other.len()));
         let mut ours = self.entries.iter();
         let mut theirs = other.entries.iter();
         let mut left = ours.next();
@@ -127,8 +129,8 @@ impl VersionVector {
                 }
             }
         }
-        joined.extend(left.into_iter().chain(ours));
-        joined.extend(right.into_iter().chain(theirs));
+        joined.extend(left.into_iter().chain(ours).copied());
+        joined.extend(right.into_iter().chain(theirs).copied());
         self.entries = joined;
         true
     }

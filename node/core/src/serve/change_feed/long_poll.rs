@@ -83,7 +83,7 @@ impl WatchConfigSnapshot {
             bucket: cx.cluster.catalogue.find(watched.bucket()).ok(),
             base_epoch: cx.cluster.config.base_epoch,
             phase: cx.cluster.config.phase,
-            owners: cx.cluster.owners_serving_this_site(record_key),
+            owners: cx.cluster.owners_serving_this_site(record_key).into_vec(),
         }
     }
 }

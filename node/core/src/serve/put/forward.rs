@@ -90,7 +90,7 @@ impl CoordinatorCandidates {
     /// Returns the owners of a key that is not strong, and its fallbacks if `sloppy`.
     pub(crate) fn for_eventual_key(cx: &Cx<'_>, record_key: RecordKey, sloppy: bool) -> Self {
         Self {
-            owners: cx.cluster.owners_serving_this_site(&record_key),
+            owners: cx.cluster.owners_serving_this_site(&record_key).into_vec(),
             record_key,
             fallbacks: if sloppy {
                 FallbackCoordinatorPolicy::Reachable
@@ -613,7 +613,7 @@ impl ForwardOp {
             let record_key = cx
                 .cluster
                 .record_key(&bucket, &self.write.key, &self.write.sort);
-            self.coordinators.owners = cx.cluster.owners_serving_this_site(&record_key);
+            self.coordinators.owners = cx.cluster.owners_serving_this_site(&record_key).into_vec();
         }
         self.stale_epoch_backoff.reset();
         if self.attempts.is_empty() || self.deferred_response.is_some() {

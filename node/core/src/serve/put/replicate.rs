@@ -27,7 +27,7 @@ use crate::{
     cluster::peer_health::transfer_time_allowance,
     effect::internal_message::MissingDeltaBase,
     message::{Message, WriteAck},
-    model::quorum::Quorum,
+    model::{node_map::NodeMap, quorum::Quorum},
     runtime::{
         context::Cx,
         operation_table::{Reply, ReplyBody},
@@ -48,7 +48,7 @@ pub(super) struct ReplicationPhase {
     /// Whether fallbacks may stand in for unavailable replicas.
     sloppy: bool,
     deadline: Instant,
-    pending: LiteMap<NodeId, UnacknowledgedCopy>,
+    pending: NodeMap<UnacknowledgedCopy>,
     acks: Acks,
     /// The fallbacks that were asked, each with the replica it replaces.
     fallbacks: LiteMap<NodeId, NodeId>,
@@ -82,7 +82,7 @@ impl ReplicationPhase {
             quorum,
             sloppy,
             deadline,
-            pending: LiteMap::new(),
+            pending: NodeMap::default(),
             acks: Acks::default(),
             fallbacks: LiteMap::new(),
             zone_deadline: None,
@@ -121,7 +121,7 @@ impl ReplicationPhase {
                 self.on_replicate_response(cx, reply.from, &verdict);
                 return true;
             }
-            ReplyBody::StaleEpoch if self.pending.contains_key(&reply.from) => {
+            ReplyBody::StaleEpoch if self.pending.contains_key(reply.from) => {
                 self.send_record(cx, reply.from);
             }
             ReplyBody::Message(_) | ReplyBody::StaleEpoch => {}
@@ -132,7 +132,7 @@ impl ReplicationPhase {
     fn on_replicate_response(&mut self, cx: &mut Cx<'_>, from: NodeId, verdict: &WriteAck) {
         match *verdict {
             WriteAck::Durable | WriteAck::Stored => {
-                if let Some(copy) = self.pending.remove(&from) {
+                if let Some(copy) = self.pending.remove(from) {
                     cx.latencies.record_reply(from, copy.sent_at, cx.now.mono);
                     self.record_ack(from, *verdict == WriteAck::Durable);
                 }
@@ -141,7 +141,7 @@ impl ReplicationPhase {
                 self.on_hint_rejected(cx, from);
             }
             WriteAck::Overloaded(limit) => {
-                if let Some(copy) = self.pending.get_mut(&from) {
+                if let Some(copy) = self.pending.get_mut(from) {
                     copy.fallback_at.take_if(|_| is_transient_rejection(limit));
                     copy.limit = Some(limit);
                     copy.resend
@@ -149,7 +149,7 @@ impl ReplicationPhase {
                 }
             }
             WriteAck::Failed(_) => {
-                self.pending.remove(&from);
+                self.pending.remove(from);
             }
         }
     }
@@ -212,7 +212,7 @@ impl ReplicationPhase {
         for node in due {
             self.send_record(cx, node);
             let rpc_timeout = cx.rpc_timeout(node);
-            if let Some(copy) = self.pending.get_mut(&node) {
+            if let Some(copy) = self.pending.get_mut(node) {
                 if copy.limit.is_none() {
                     cx.latencies.record_timeout(node, now.since(copy.sent_at));
                 } else if self.sloppy {
@@ -249,7 +249,7 @@ impl ReplicationPhase {
     ) {
         if missing.id != self.routes.rpc {
             repair_lagging_replica(cx, &self.routes.key, missing);
-        } else if self.pending.contains_key(&missing.replica) {
+        } else if self.pending.contains_key(missing.replica) {
             if let Some(record) = newer {
                 self.routes.set_outgoing_record(cx, record);
             }

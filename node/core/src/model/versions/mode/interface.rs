@@ -227,7 +227,7 @@ pub(crate) trait RecordModeBehavior {
 
     fn context(&self, set: &VersionSet) -> Context {
         let seen = set.siblings().map(|(_, sibling)| sibling.op);
-        Context::new(set.vector.clone(), seen.collect()).with_timestamp(set.ordering_timestamp())
+        Context::new(set.vector.clone(), seen).with_timestamp(set.ordering_timestamp())
     }
 
     /// Hashes a visible value. Long polls compare these hashes to detect a change.

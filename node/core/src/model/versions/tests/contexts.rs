@@ -44,7 +44,7 @@ fn context_matches_golden_bytes() {
 
 #[test]
 fn context_caps_op_ids() {
-    let seen = (0..1_000).map(fixtures::op).collect();
+    let seen = (0..1_000).map(fixtures::op);
     let context = Context::new(crate::model::versions::VersionVector::new(), seen);
     assert_eq!(context.seen_ops.len(), CONTEXT_OP_IDS_MAX);
 }
@@ -111,5 +111,13 @@ proptest! {
     #[test]
     fn context_of_random_bytes_is_rejected(token in prop::collection::vec(any::<u8>(), 0..200)) {
         prop_assert!(secret().verify_and_decode(CLUSTER, &KEY, &token).is_err());
+    }
+}
+
+proptest! {
+    #[test]
+    fn encoded_context_has_no_spare_capacity(context in context()) {
+        let encoded = secret().encode_with_mac(1, &KEY, &context).try_into_mut().unwrap();
+        prop_assert_eq!(encoded.capacity(), encoded.len());
     }
 }

@@ -1,9 +1,11 @@
 //! The acknowledgements of a write, at most one from each node.
 
-use litemap::LiteMap;
 use quorate_ring::NodeId;
 
-use crate::model::quorum::{Nodes, Quorum, SloppyFallbacks};
+use crate::model::{
+    node_map::NodeMap,
+    quorum::{Nodes, Quorum, SloppyFallbacks},
+};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Ack {
@@ -14,7 +16,7 @@ pub(super) enum Ack {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Acks(LiteMap<NodeId, Ack>);
+pub(crate) struct Acks(NodeMap<Ack>);
 
 impl Acks {
     /// Whether the acknowledgements satisfy both W and PW.
@@ -44,11 +46,11 @@ impl Acks {
     }
 
     pub(crate) fn has_replica_ack(&self, node: NodeId) -> bool {
-        matches!(self.0.get(&node), Some(Ack::Replica { .. }))
+        matches!(self.0.get(node), Some(Ack::Replica { .. }))
     }
 
     pub(super) fn is_hint_holder(&self, node: NodeId) -> bool {
-        matches!(self.0.get(&node), Some(Ack::Hint { .. }))
+        matches!(self.0.get(node), Some(Ack::Hint { .. }))
     }
 
     pub(crate) fn has_hint_for_owner(&self, owner: NodeId) -> bool {

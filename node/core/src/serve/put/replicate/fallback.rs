@@ -59,7 +59,7 @@ impl ReplicationPhase {
     pub(crate) fn replace_unresponsive_nodes(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         let mut unresponsive = Vec::new();
-        for (node, copy) in &mut self.pending {
+        for (node, copy) in self.pending.iter_mut() {
             if copy.fallback_at.take_if(|at| *at <= now).is_some() {
                 unresponsive.push(*node);
             }
@@ -85,7 +85,7 @@ impl ReplicationPhase {
 
     /// Asks the next fallback after `holder` has rejected the hint, if the hint is still needed.
     pub(super) fn on_hint_rejected(&mut self, cx: &mut Cx<'_>, holder: NodeId) {
-        self.pending.remove(&holder);
+        self.pending.remove(holder);
         if let Some(owner) = self.fallbacks.get(&holder).copied()
             && !self.acks.has_hint_for_owner(owner)
         {
