@@ -318,8 +318,8 @@ const INITIAL_BODY_BUFFER_BYTES: usize = 64 << 10;
 /// Splits a stream into frames, without IO. Pass received bytes to [`push_bytes`](Self::push_bytes), then
 /// call [`next_frame`](Self::next_frame) until it returns `None`.
 ///
-/// A body that arrives in one chunk is not copied. Other bodies are copied once, and partly twice if
-/// above 64 KiB. For one frame, the reader holds at most four times the bytes received, plus 64 KiB,
+/// A body that arrives in one chunk is not copied. Other bodies are copied once, and at worst partly twice
+/// if above 64 KiB. For one frame, the reader holds at most four times the bytes received, plus 64 KiB,
 /// plus the bytes that were fed and not yet decoded.
 #[derive(Debug)]
 pub struct FrameReader {
@@ -464,12 +464,14 @@ impl FrameReader {
             }
         }
         while self.body.len() < length {
-            let front = self.input.front_mut()?;
-            let taken = front.len().min(length - self.body.len());
+            let taken = self.input.front()?.len().min(length - self.body.len());
             if self.body.capacity() < self.body.len() + taken {
-                let grown = (4 * (self.body.len() + taken)).max(INITIAL_BODY_BUFFER_BYTES);
+                // Count all queued chunks, because growing again would copy the body.
+                let queued: usize = self.input.iter().map(Bytes::len).sum();
+                let grown = (4 * (self.body.len() + queued)).max(INITIAL_BODY_BUFFER_BYTES);
                 self.body.reserve(grown.min(length) - self.body.len());
             }
+            let front = self.input.front_mut()?;
             self.body.extend_from_slice(&front[..taken]);
             front.advance(taken);
             self.pop_empty_chunk();
