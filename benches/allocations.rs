@@ -21,10 +21,10 @@ static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
 /// Allocations and reallocations per [`BATCH_REQUESTS`] requests.
 const RECORDED: [(&str, usize); 4] = [
-    ("core put", 900),
-    ("core get", 130),
-    ("HTTP put", 1_721),
-    ("HTTP get", 1_150),
+    ("core put", 570),
+    ("core get", 80),
+    ("HTTP put", 1_101),
+    ("HTTP get", 590),
 ];
 const BATCH_REQUESTS: usize = 10;
 const BATCHES: usize = 100;

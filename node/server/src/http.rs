@@ -45,7 +45,7 @@ use axum::{
     http::{HeaderName, HeaderValue, Method, StatusCode, header},
     middleware::{self, Next},
     response::{IntoResponse, Response},
-    routing::{get, post, put},
+    routing::{any, get, post, put},
 };
 use quorate_core::{cluster::authorization::AccessRight, message::ClientProtocol};
 use quorate_wire::{ConditionKind, ErrorCode};
@@ -132,7 +132,6 @@ fn router(web: Arc<HttpFrontend>) -> Router {
         .route_layer(middleware::map_request(reject_unused_input::reject_params))
         // The handlers below check their own parameters.
         .route("/kv/_batch", post(batch::handle_batch).fallback(handle_kv))
-        .route("/kv/{*path}", axum::routing::any(handle_kv))
         .route("/items/{*path}", get(range_query::query_collection))
         .route("/index/{*path}", get(range_query::query_index))
         .route("/feed/{*path}", get(change_feed::handle_feed_request))
@@ -151,26 +150,50 @@ fn router(web: Arc<HttpFrontend>) -> Router {
         .method_not_allowed_fallback(only_get_or_head_allowed)
         .layer(middleware::from_fn_with_state(
             web.clone(),
-            add_common_headers,
+            common_headers_middleware,
         ))
+        // The layers above do not apply to this route.
+        .route("/kv/{*path}", any(handle_kv_with_middleware))
         .with_state(web)
+}
+
+/// Calls the middleware of the other routes directly, because their layers allocate over 30 times per
+/// request.
+async fn handle_kv_with_middleware(
+    State(web): HttpState,
+    Extension(handle): Extension<Arc<ConnectionHandle>>,
+    Extension(transport): Extension<TransportSecurity>,
+    request: Request,
+) -> Response {
+    // Boxed, or the future of each middleware would reserve space for several copies of it.
+    let respond = |request| {
+        Box::pin(async {
+            match reject_unused_input::reject_get_or_delete_body(request).await {
+                Ok(request) => handle_kv(State(web.clone()), request).await.into_response(),
+                Err(rejection) => rejection.into_response(),
+            }
+        })
+    };
+    let check = |request| check_request(&web, &handle, transport, request, respond);
+    add_common_headers(&web, request, check).await
 }
 
 /// Handles every HTTP method on a key or a bucket under `/kv`.
 async fn handle_kv(State(web): HttpState, request: Request) -> Result<Response, HttpError> {
-    let principal = web.principal_from_token(request.headers())?;
+    let user = web.authenticate(request.headers())?;
+    let principal = &user.principal;
     let target = KeyPath::from_uri(request.uri(), "/kv/")?;
     if !request.method().is_safe() {
-        web.require_permission(&principal, AccessRight::write(&target.bucket))?;
+        web.require_permission(principal, AccessRight::write(&target.bucket))?;
     }
     // Box the write future, so that its size does not inflate the futures of thousands of long polls.
     match *request.method() {
         Method::GET | Method::HEAD if target.key.is_none() => {
-            read::list_keys(&web, &principal, target.bucket, request.uri()).await
+            read::list_keys(&web, principal, target.bucket, request.uri()).await
         }
-        Method::GET | Method::HEAD => read::get(&web, &principal, target, request).await,
+        Method::GET | Method::HEAD => read::get(&web, principal, target, request).await,
         Method::PUT | Method::POST | Method::PATCH | Method::DELETE => {
-            Box::pin(write::handle_write(&web, &principal, target, request)).await
+            Box::pin(write::handle_write(&web, principal, target, request)).await
         }
         _ => Err(method_not_allowed("GET, HEAD, PUT, POST, PATCH, DELETE")),
     }
@@ -255,13 +278,26 @@ fn method_not_allowed(allowed: &str) -> HttpError {
         .with_header(header::ALLOW, allowed)
 }
 
-/// Checks every request except those for health and metrics.
 async fn check_request_middleware(
     State(web): HttpState,
     Extension(handle): Extension<Arc<ConnectionHandle>>,
     Extension(transport): Extension<TransportSecurity>,
     request: Request,
     next: Next,
+) -> Response {
+    check_request(&web, &handle, transport, request, |request| {
+        next.run(request)
+    })
+    .await
+}
+
+/// Checks every request except those for health and metrics.
+async fn check_request<F: Future<Output = Response>>(
+    web: &HttpFrontend,
+    handle: &ConnectionHandle,
+    transport: TransportSecurity,
+    request: Request,
+    next: impl FnOnce(Request) -> F,
 ) -> Response {
     // Reject even the dashboard's static files, because the page would then send its token in plaintext.
     if transport == TransportSecurity::UntrustedPlaintext {
@@ -282,15 +318,27 @@ async fn check_request_middleware(
     if web.host.tracer.is_some()
         && let Some(parent) = traces::parse_traceparent(request.headers())
     {
-        let work = web.run_until_token_invalid(&handle, request, next);
+        let work = web.run_until_token_invalid(handle, request, next);
         return Box::pin(traces::with_parent_span(parent, work)).await;
     }
-    web.run_until_token_invalid(&handle, request, next).await
+    web.run_until_token_invalid(handle, request, next).await
+}
+
+async fn common_headers_middleware(
+    State(web): HttpState,
+    request: Request,
+    next: Next,
+) -> Response {
+    add_common_headers(&web, request, |request| next.run(request)).await
 }
 
 /// Adds the cluster's time, the site and security headers to every response. While the node drains, also
 /// closes the connection.
-async fn add_common_headers(State(web): HttpState, request: Request, next: Next) -> Response {
+async fn add_common_headers<F: Future<Output = Response>>(
+    web: &HttpFrontend,
+    request: Request,
+    next: impl FnOnce(Request) -> F,
+) -> Response {
     let is_value = request.uri().path().starts_with("/kv/");
     let policy = if is_value {
         STORED_VALUE_CSP
@@ -306,7 +354,7 @@ async fn add_common_headers(State(web): HttpState, request: Request, next: Next)
     let path = path.starts_with("/v1/buckets/").then(|| path.to_owned());
     let mut response = match origin.preflight_response(&request) {
         Some(response) => response,
-        None => next.run(request).await,
+        None => next(request).await,
     };
     if let Some(NeedsAuditLogMarker(why)) = response.extensions().get() {
         let token = authorization
@@ -334,9 +382,11 @@ async fn add_common_headers(State(web): HttpState, request: Request, next: Next)
         response = change_feed::error_as_event_stream(response).await;
     }
     if let Some(time_ms) = web.host.cluster_time_ms() {
-        response
-            .headers_mut()
-            .insert(headers::CLUSTER_TIME, time_ms.into());
+        headers::set(
+            response.headers_mut(),
+            headers::CLUSTER_TIME,
+            time_ms.to_string(),
+        );
     }
     headers::set(response.headers_mut(), headers::SITE, &web.host.site);
     origin.add_cors_headers(response.headers_mut());

@@ -13,7 +13,10 @@ use quorate_wire::{Request, Response};
 use tokio::{sync::oneshot, task::yield_now};
 
 use super::{Host, ResponseRecipient, op_ids::PendingOpId, request_inbox::SubmittedRequest};
-use crate::observe::{audit, metrics::Op, traces};
+use crate::{
+    observe::{audit, metrics::Op, traces},
+    view::text_formats::hex,
+};
 
 /// The future response to a request from an HTTP or Redis task. Dropping it cancels the request.
 pub(crate) struct PendingResponse {
@@ -26,7 +29,7 @@ pub(crate) struct PendingResponse {
 impl PendingResponse {
     /// Returns the operation id of a pending write, as 32 hex digits.
     pub(crate) fn op_id(&self) -> Option<String> {
-        Some(format!("{:032x}", self.write.as_ref()?.id))
+        Some(hex(&self.write.as_ref()?.id.to_be_bytes()))
     }
 }
 

@@ -5,7 +5,6 @@ use std::{net::IpAddr, sync::Arc};
 use axum::{
     extract::Request,
     http::{HeaderMap, StatusCode, header, uri::Authority},
-    middleware::Next,
     response::{IntoResponse as _, Response},
 };
 use quorate_core::{cluster::authorization::AccessRight, message::Principal};
@@ -40,11 +39,11 @@ impl HttpFrontend {
     }
 
     /// Runs a request, and cancels it if its token expires or is revoked meanwhile.
-    pub(super) async fn run_until_token_invalid(
+    pub(super) async fn run_until_token_invalid<F: Future<Output = Response>>(
         &self,
         handle: &ConnectionHandle,
         request: Request,
-        next: Next,
+        next: impl FnOnce(Request) -> F,
     ) -> Response {
         // A request without a valid token runs too; handlers that need a token reject it themselves.
         let user = self.authenticate(request.headers()).ok();
@@ -56,7 +55,7 @@ impl HttpFrontend {
             Err(rejection) => return rejection.into_response(),
         };
         let only_reads = request.method().is_safe();
-        match ended.run_until_cancelled(next.run(request)).await {
+        match ended.run_until_cancelled(next(request)).await {
             Some(response) => response,
             None if only_reads => revoked_or_expired_error().into_response(),
             None => {
@@ -98,7 +97,7 @@ impl HttpFrontend {
         Ok(self.host.access_table().authorize(principal, right)?)
     }
 
-    fn authenticate(&self, headers: &HeaderMap) -> Result<Arc<User>, HttpError> {
+    pub(super) fn authenticate(&self, headers: &HeaderMap) -> Result<Arc<User>, HttpError> {
         let reject = |message: &str| Err(unauthorized(message));
         let Some(given) = headers.get(header::AUTHORIZATION) else {
             return reject(

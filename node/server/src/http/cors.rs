@@ -68,7 +68,7 @@ impl Origin {
             Self::Allowed(origin) => {
                 let names: Vec<_> = headers.keys().map(HeaderName::as_str).collect();
                 let names = names.join(", ");
-                set(headers, header::ACCESS_CONTROL_EXPOSE_HEADERS, &names);
+                set(headers, header::ACCESS_CONTROL_EXPOSE_HEADERS, names);
                 headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
             }
         }

@@ -1,6 +1,10 @@
 //! The headers that accompany keys and values.
 
-use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
+use axum::{
+    http::{HeaderMap, HeaderName, HeaderValue, header},
+    response::Response,
+};
+use bytes::Bytes;
 use quorate_client::Context;
 use quorate_wire::Version;
 
@@ -27,8 +31,19 @@ pub(super) const ACCEPT_PATCH: HeaderName = HeaderName::from_static("accept-patc
 
 const STRONG_KEY_VERSION: HeaderName = HeaderName::from_static("x-quorate-version");
 
-pub(super) fn set(headers: &mut HeaderMap, name: HeaderName, value: &str) {
-    if let Ok(value) = HeaderValue::from_str(value) {
+/// The number of headers for which a response with data reserves space.
+const RESPONSE_HEADERS_TYPICAL: usize = 20;
+
+/// Returns a response that has no headers yet, but space for them.
+pub(super) fn response_with_body(body: Bytes) -> Response {
+    let mut response = Response::new(body.into());
+    *response.headers_mut() = HeaderMap::with_capacity(RESPONSE_HEADERS_TYPICAL);
+    response
+}
+
+/// Sets a header, unless the value is invalid. A `String` is not copied.
+pub(super) fn set(headers: &mut HeaderMap, name: HeaderName, value: impl TryInto<HeaderValue>) {
+    if let Ok(value) = value.try_into() {
         headers.insert(name, value);
     }
 }
@@ -58,14 +73,15 @@ pub(super) fn if_none_match_etag(headers: &HeaderMap) -> Result<Option<&str>, Ht
 /// Sets the causal context in its own header, and also as the `ETag`.
 pub(super) fn set_context(headers: &mut HeaderMap, context: &Context) {
     let text = context.to_text();
-    set(headers, CAUSAL_CONTEXT, &text);
-    set(headers, header::ETAG, &format!("\"{text}\""));
+    let etag = ["\"", &text, "\""].concat();
+    set(headers, CAUSAL_CONTEXT, text);
+    set(headers, header::ETAG, etag);
 }
 
 /// Sets the headers that count the live values and the document fields with conflicts.
 pub(super) fn set_sibling_and_conflict_counts(headers: &mut HeaderMap, versions: &[Version]) {
     let values = versions.iter().filter(|version| !version.tombstone);
-    set(headers, SIBLING_COUNT, &values.count().to_string());
+    set(headers, SIBLING_COUNT, values.count().to_string());
     if let Some(document) = versions
         .iter()
         .find(|version| !version.conflicts.is_empty())
@@ -78,6 +94,6 @@ pub(super) fn set_sibling_and_conflict_counts(headers: &mut HeaderMap, versions:
 /// Sets the header with the version number of a key in a strong bucket.
 pub(super) fn set_strong_key_version(headers: &mut HeaderMap, version: Option<u64>) {
     if let Some(version) = version {
-        set(headers, STRONG_KEY_VERSION, &version.to_string());
+        set(headers, STRONG_KEY_VERSION, version.to_string());
     }
 }

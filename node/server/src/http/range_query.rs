@@ -173,7 +173,7 @@ async fn run_query(
         set(
             response.headers_mut(),
             header::ETAG,
-            &format!("\"{}\"", reply.digest),
+            format!("\"{}\"", reply.digest),
         );
     }
     Ok(response)

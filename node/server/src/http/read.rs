@@ -23,7 +23,7 @@ use super::{
     content_negotiation::ResponseFormat,
     error::HttpError,
     headers::{
-        CAUSAL_CONTEXT, OP_ID, if_none_match_etag, set, set_context,
+        CAUSAL_CONTEXT, OP_ID, if_none_match_etag, response_with_body, set, set_context,
         set_sibling_and_conflict_counts, set_strong_key_version,
     },
     reverse_proxy,
@@ -125,7 +125,7 @@ pub(super) async fn get(
     };
     let headers = response.headers_mut();
     let replicas = format!("{}/{}", got.responded, got.contacted);
-    set(headers, REPLICAS_HEADER, &replicas);
+    set(headers, REPLICAS_HEADER, replicas);
     set_sibling_and_conflict_counts(headers, &got.siblings);
     set_strong_key_version(headers, got.version);
     if let Some(context) = &got.context.map(Context::from_bytes) {
@@ -174,14 +174,15 @@ fn content_type_of(version: &Version) -> &str {
 
 fn single_value_response(version: &Version) -> Response {
     let value = version.value.clone().unwrap_or_default();
-    let mut response = ([(header::CONTENT_TYPE, content_type_of(version))], value).into_response();
+    let mut response = response_with_body(value);
     let headers = response.headers_mut();
+    set(headers, header::CONTENT_TYPE, content_type_of(version));
     set(headers, DOT_HEADER, &version.dot);
-    set(headers, WRITTEN_AT_HEADER, &rfc3339(version.written_at_ms));
+    set(headers, WRITTEN_AT_HEADER, rfc3339(version.written_at_ms));
     if let Some(at) = version.expires_at_ms {
-        set(headers, EXPIRES_AT_HEADER, &rfc3339(at));
+        set(headers, EXPIRES_AT_HEADER, rfc3339(at));
     }
-    set(headers, OP_ID, &hex(&version.op_id));
+    set(headers, OP_ID, hex(&version.op_id));
     response
 }
 

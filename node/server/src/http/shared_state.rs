@@ -4,8 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use axum::{
     extract::State,
-    http::header,
-    response::{IntoResponse as _, Response},
+    http::{HeaderValue, header},
+    response::Response,
 };
 use futures_util::FutureExt as _;
 use quorate_core::message::Principal;
@@ -14,7 +14,7 @@ use serde::Serialize;
 use tokio::time::{Instant, timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use super::error::HttpError;
+use super::{error::HttpError, headers::response_with_body};
 use crate::{
     access::plaintext_policy::PlaintextPolicy,
     host::{Host, submit_request::PendingResponse},
@@ -33,6 +33,8 @@ const IN_FLIGHT_REQUEST_SHARE_DIVISOR: usize = 4;
 /// Long polls that retry for lack of memory may reserve `1 / LONG_POLL_RETRY_POOL_DIVISOR` of the response
 /// pool.
 const LONG_POLL_RETRY_POOL_DIVISOR: usize = 2;
+/// The initial size of the buffer for a JSON response. The response to a write usually fits.
+const JSON_RESPONSE_BYTES_TYPICAL: usize = 1 << 10;
 
 /// The HTTP settings from the node's configuration.
 pub(crate) struct HttpSettings {
@@ -90,13 +92,19 @@ impl HttpFrontend {
 
     /// Builds a JSON response whose body counts against the user's memory share until it is sent.
     pub(super) fn json_response(&self, to: &Principal, json: &impl Serialize) -> Response {
-        let body = serde_json::to_vec(json).expect("names of fields are text");
+        let mut body = Vec::with_capacity(JSON_RESPONSE_BYTES_TYPICAL);
+        serde_json::to_writer(&mut body, json).expect("names of fields are text");
         // A boxed slice has no spare capacity, which would not be counted.
         let body = self
             .host
             .buffers
             .charge_bytes_to_response_pool(&to.name, body.into_boxed_slice().into());
-        ([(header::CONTENT_TYPE, "application/json")], body).into_response()
+        let mut response = response_with_body(body);
+        let content_type = HeaderValue::from_static("application/json");
+        response
+            .headers_mut()
+            .insert(header::CONTENT_TYPE, content_type);
+        response
     }
 
     /// Acquires a permit for a long poll or feed. Fails if the user's share or the memory is exhausted.

@@ -247,7 +247,7 @@ async fn execute_write(
         set_sibling_and_conflict_counts(headers, &reply.siblings);
         set_context(headers, &Context::from_bytes(reply.context));
     }
-    set(headers, OP_ID, &op_id);
+    set(headers, OP_ID, op_id);
     if reply.resent {
         set(headers, WRITE_RESENT, "true");
     }
@@ -264,7 +264,7 @@ mod tests {
     fn headers(pairs: &[(&'static str, &str)]) -> HeaderMap {
         let mut headers = HeaderMap::new();
         for (name, value) in pairs {
-            set(&mut headers, HeaderName::from_static(name), value);
+            set(&mut headers, HeaderName::from_static(name), *value);
         }
         headers
     }

@@ -139,7 +139,11 @@ impl BytePool {
             shares.reserve(live);
         }
         let share = Self::with_parent(self.max, parent, self.wakeups_max);
-        shares.insert(user.into(), Arc::downgrade(&share));
+        if let Some(dropped) = shares.get_mut(user) {
+            *dropped = Arc::downgrade(&share);
+        } else {
+            shares.insert(user.into(), Arc::downgrade(&share));
+        }
         share
     }
 
