@@ -4,8 +4,13 @@
 //! clients. Both queues are unbounded, because the node limits its concurrent reads.
 //!
 //! Most reads hit the page cache and take microseconds, which is less than waking a thread. So one thread
-//! drains the queue while reads are fast, and each read gets its own thread while they are slow. The results
-//! of fast reads go to the node in groups, so that the keys of a batch stay together.
+//! drains the queue, and more join it, up to the number of cores, only if the queue is long. The results go
+//! to the node in groups, so that the keys of a batch stay together.
+//!
+//! While reads wait for the disk, each gets its own thread. Their duration alone does not reveal this,
+//! because decompression and preemption also take time. A read has blocked if its thread gave up the CPU
+//! voluntarily.
+
 //!
 //! A record's size is unknown until it has been read. A pool therefore assumes the size of the largest recent
 //! record, and runs only as many concurrent reads as fit into the memory budget for reads.
@@ -13,6 +18,7 @@
 use std::{
     collections::VecDeque,
     mem,
+    num::NonZero,
     sync::{Arc, Condvar, Mutex, MutexGuard},
     thread,
     time::{Duration, Instant},
@@ -22,19 +28,23 @@ use bytes::Bytes;
 use quorate_core::storage::{Command, Completion};
 use tokio::{sync::mpsc, time::sleep};
 
-use crate::memory::pool::{ByteLease, BytePool};
+use crate::{
+    memory::pool::{ByteLease, BytePool},
+    os::process_stats::voluntary_context_switches,
+};
 
 /// The maximum number of threads that read the store for clients. Network disks need this many
 /// concurrent reads to reach their full throughput.
 const CLIENT_READ_THREADS_MAX: usize = 64;
 /// The maximum number of threads for scans and background reads.
 const BACKGROUND_THREADS: usize = 8;
-/// If the average read takes longer than this, reads are going to the disk instead of the page cache,
-/// and each gets its own thread.
-const SLOW_AVERAGE_READ_THRESHOLD: Duration = Duration::from_micros(50);
-/// A read that takes this long counts as blocked, and the reads queued behind it get another thread. Samples
-/// for the average are capped at this time, so that one preempted thread does not make the disk seem slow.
-const BLOCKED_READ_THRESHOLD: Duration = Duration::from_micros(500);
+/// If the average read blocks for longer than this, each read gets its own thread.
+const BLOCKED_TIME_THRESHOLD: Duration = Duration::from_micros(50);
+/// Queued reads get another thread if they would wait this long. Samples for the averages are capped at this
+/// time, so that one outlier does not make the disk seem slow.
+const QUEUE_DELAY_MAX: Duration = Duration::from_micros(500);
+/// An unfinished read is assumed to be blocked after this time, which exceeds the scheduler's time slices.
+const HANGING_READ_THRESHOLD: Duration = Duration::from_millis(20);
 /// The moving average of read durations covers about this many reads.
 const LATENCY_AVERAGE_WINDOW: u32 = 32;
 /// The maximum number of groups of results that may wait for the node.
@@ -133,6 +143,10 @@ struct PoolState {
     last_read_start: Instant,
     /// The moving average of the reads' durations.
     mean_latency: Duration,
+    /// The same average, with zero for the reads that did not block. It decays to zero in about 200 reads.
+    mean_blocked_time: Duration,
+    cores: usize,
+
     /// The size of the largest recent record.
     largest_record: usize,
     is_closed: bool,
@@ -148,23 +162,40 @@ impl PoolState {
             waking_threads: 0,
             last_read_start: Instant::now(),
             mean_latency: Duration::ZERO,
+            mean_blocked_time: Duration::ZERO,
+            cores: thread::available_parallelism().map_or(1, NonZero::get),
+
             largest_record: 0,
             is_closed: false,
         }
     }
 
-    /// Returns how many more threads the waiting reads need.
-    fn extra_threads_needed(&self) -> usize {
-        let needed = if self.mean_latency > SLOW_AVERAGE_READ_THRESHOLD {
-            self.queue.len()
-        } else if self.queue.is_empty() {
-            0
+    /// Returns how many more threads the queued reads need, if no read has begun for the time `stalled`.
+    fn extra_threads_needed(&self, stalled: Duration) -> usize {
+        let queued = self.queue.len();
+        let needed = if queued == 0 || self.mean_blocked_time > BLOCKED_TIME_THRESHOLD {
+            queued
+        } else if self.awake_threads == 0 {
+            1
+        } else if self.awake_threads < self.cores {
+            let per_thread = u32::try_from(queued / self.awake_threads).unwrap_or(u32::MAX);
+            usize::from(stalled.max(self.mean_latency * per_thread) > QUEUE_DELAY_MAX)
+        } else if self.mean_blocked_time.is_zero() {
+            usize::from(stalled > HANGING_READ_THRESHOLD)
         } else {
-            usize::from(
-                self.awake_threads == 0 || self.last_read_start.elapsed() > BLOCKED_READ_THRESHOLD,
-            )
+            usize::from(stalled > QUEUE_DELAY_MAX)
         };
         needed.saturating_sub(self.waking_threads)
+    }
+
+    /// Adds a finished read to the moving averages.
+    fn record_read(&mut self, took: Duration, has_blocked: bool) {
+        let add = |mean: &mut Duration, sample: Duration| {
+            *mean = (*mean * (LATENCY_AVERAGE_WINDOW - 1) + sample.min(QUEUE_DELAY_MAX))
+                / LATENCY_AVERAGE_WINDOW;
+        };
+        add(&mut self.mean_latency, took);
+        add(&mut self.mean_blocked_time, took * u32::from(has_blocked));
     }
 }
 
@@ -184,9 +215,13 @@ impl ReaderPool {
     fn submit(self: &Arc<Self>, commands: Vec<Command>) {
         let mut state = self.lock_state();
         state.queue.extend(commands);
-        // Deliver the buffered results if the current read is blocked.
+        if state.queue.is_empty() && state.finished.is_empty() {
+            return;
+        }
+        let stalled = state.last_read_start.elapsed();
+        // Deliver the buffered results if the current read is slow.
         if !state.finished.is_empty()
-            && state.last_read_start.elapsed() > BLOCKED_READ_THRESHOLD
+            && stalled > QUEUE_DELAY_MAX
             && let Ok(permit) = self.results.try_reserve()
         {
             permit.send(mem::take(&mut state.finished));
@@ -194,7 +229,7 @@ impl ReaderPool {
         let spare = self
             .threads_within_memory_budget(&state)
             .saturating_sub(state.awake_threads);
-        let count = state.extra_threads_needed().min(spare);
+        let count = state.extra_threads_needed(stalled).min(spare);
         state.awake_threads += count;
         state.waking_threads += count;
         let new = state.awake_threads.saturating_sub(state.threads);
@@ -241,21 +276,25 @@ impl ReaderPool {
                 let begun = Instant::now();
                 state.last_read_start = begun;
                 drop(state);
+                let switches = voluntary_context_switches();
                 let completion = (self.read)(command);
-                let took =
-                    (begun.elapsed() / count_keys_read(&completion)).min(BLOCKED_READ_THRESHOLD);
+                let took = begun.elapsed() / count_keys_read(&completion);
+                let has_blocked = took > BLOCKED_TIME_THRESHOLD
+                    && (switches.is_none() || switches != voluntary_context_switches());
+
                 let (bytes, largest) = total_and_largest_size(&completion);
                 let result = (completion, self.memory.reserve_without_waiting(bytes));
                 state = self.lock_state();
-                state.mean_latency = (state.mean_latency * (LATENCY_AVERAGE_WINDOW - 1) + took)
-                    / LATENCY_AVERAGE_WINDOW;
+                state.record_read(took, has_blocked);
+
                 state.largest_record = largest
                     .max(state.largest_record - state.largest_record / RECORD_SIZE_DECAY_DIVISOR);
                 state.finished.push(result);
                 let continues = !state.queue.is_empty()
                     && state.awake_threads <= self.threads_within_memory_budget(&state);
                 if continues
-                    && took.max(state.mean_latency) <= SLOW_AVERAGE_READ_THRESHOLD
+                    && took <= QUEUE_DELAY_MAX
+                    && state.mean_blocked_time <= BLOCKED_TIME_THRESHOLD
                     && state.finished.len() < RESULTS_PER_BATCH_MAX
                 {
                     continue;
@@ -355,7 +394,7 @@ mod tests {
     fn submit_until(readers: &StoreReaderPools, mut is_done: impl FnMut() -> bool) {
         while !is_done() {
             readers.submit(Vec::new());
-            thread::sleep(BLOCKED_READ_THRESHOLD);
+            thread::sleep(QUEUE_DELAY_MAX);
         }
     }
 
@@ -375,6 +414,31 @@ mod tests {
         });
         io_ids.sort_unstable();
         io_ids
+    }
+
+    #[test]
+    fn threads_exceed_cores_only_if_reads_block() {
+        let slow = 4 * QUEUE_DELAY_MAX;
+        let mut state = PoolState {
+            queue: reads(0..40, false).into(),
+            cores: 2,
+            awake_threads: 1,
+            ..PoolState::new()
+        };
+        assert_eq!(state.extra_threads_needed(Duration::ZERO), 0);
+        for _ in 0..LATENCY_AVERAGE_WINDOW {
+            state.record_read(slow, false);
+        }
+        assert_eq!(state.extra_threads_needed(Duration::ZERO), 1);
+        state.awake_threads = 2;
+        assert_eq!(state.extra_threads_needed(slow), 0);
+        assert_eq!(state.extra_threads_needed(2 * HANGING_READ_THRESHOLD), 1);
+        state.record_read(slow, true);
+        assert_eq!(state.extra_threads_needed(slow), 1);
+        for _ in 0..LATENCY_AVERAGE_WINDOW {
+            state.record_read(slow, true);
+        }
+        assert_eq!(state.extra_threads_needed(Duration::ZERO), 40);
     }
 
     #[test]
@@ -425,7 +489,7 @@ mod tests {
         let gate = disk.gate.write();
         readers.submit(reads(HANGING_ID..HANGING_ID + 100, false));
         submit_until(&readers, || 3 <= disk.hanging.load(Ordering::SeqCst));
-        thread::sleep(2 * BLOCKED_READ_THRESHOLD);
+        thread::sleep(2 * HANGING_READ_THRESHOLD);
         readers.submit(Vec::new());
         assert_eq!(readers.clients.lock_state().awake_threads, 3);
         drop(gate);

@@ -3,7 +3,7 @@
 //!
 //! The metrics are read from `/proc` on request. Values that cannot be read are left out.
 
-use std::{fmt::Write as _, fs, time::Duration};
+use std::{ffi::c_long, fmt::Write as _, fs, time::Duration};
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
@@ -90,6 +90,20 @@ fn parse_cpu_ticks(stat: &str) -> Option<(u64, u64)> {
     Some((user.parse().ok()?, system.parse().ok()?))
 }
 
+/// Returns how often this thread has blocked, if the system counts that. Preemptions are not included.
+#[cfg(target_os = "linux")]
+pub(crate) fn voluntary_context_switches() -> Option<c_long> {
+    use nix::sys::resource::{UsageWho, getrusage};
+
+    let usage = getrusage(UsageWho::RUSAGE_THREAD).ok()?;
+    Some(usage.voluntary_context_switches())
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(crate) const fn voluntary_context_switches() -> Option<c_long> {
+    None
+}
+
 /// The resident memory of this process, in bytes.
 pub(crate) fn resident_memory() -> Option<usize> {
     parse_resident_bytes(&fs::read_to_string("/proc/self/status").ok()?)
@@ -116,6 +130,16 @@ mod tests {
             parse_resident_bytes("Name:\tx\nVmRSS:\t   12 kB\n"),
             Some(12_288)
         );
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn sleeping_counts_as_voluntary_context_switch() {
+        let before = voluntary_context_switches().unwrap();
+        for _ in 0..10 {
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        assert!(voluntary_context_switches().unwrap() > before);
     }
 
     #[test]
