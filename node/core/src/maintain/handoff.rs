@@ -349,7 +349,7 @@ impl HandoffOp {
             // If the receipt has too few entries, treat the remaining records as unconfirmed.
             let (verdict, vector) = verdicts
                 .next()
-                .unwrap_or((WriteAck::Stored, VersionVector::new()));
+                .unwrap_or_else(|| (WriteAck::Stored, VersionVector::new()));
             if copy.disposition.is_none() {
                 copy.disposition = copy.local_copy_action_for_ack(cx, from, verdict, &vector);
             }

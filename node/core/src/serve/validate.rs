@@ -50,6 +50,10 @@ pub(crate) enum WriteSource {
 
 /// A write that has passed every check.
 #[derive(Debug)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a box would cost each request an allocation"
+)]
 pub(crate) enum ValidWrite {
     Eventual(EventualWrite),
     Strong(StrongWrite),

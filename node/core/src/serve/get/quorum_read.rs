@@ -105,6 +105,10 @@ impl ReadRules {
 }
 
 #[derive(Debug)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a box would cost each request an allocation"
+)]
 enum ReadPhase {
     Gathering,
     /// The read waits until enough replicas have stored its result.
