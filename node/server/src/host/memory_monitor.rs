@@ -92,7 +92,7 @@ pub(crate) fn spawn_memory_monitor(
             let is_short = bytes > budget - budget / 32;
             connections.set_short_of_memory(is_short);
             let pause = Duration::from_millis(
-                (large.saturating_sub(bytes) / ASSUMED_GROWTH_BYTES_PER_MS) as u64,
+                (critical.saturating_sub(bytes) / ASSUMED_GROWTH_BYTES_PER_MS) as u64,
             );
             let least = if blocked.is_some() {
                 LOW_MEMORY_CHECK_INTERVAL

@@ -1,23 +1,26 @@
 //! Derives all of RocksDB's options from the settings that the engines share.
 //!
 //! Compaction is leveled, in one column family, so the WAL is never larger than the memtables. Values are not
-//! kept in blob files: those compress each value alone, turn scans into random reads, and are reclaimed by
-//! age instead of by key range.
+//! kept in blob files: those turn scans into random reads, are reclaimed by age instead of by key range, and
+//! cannot be [repaired](super::repair) like SSTables.
 
-use std::{num::NonZero, thread};
+use std::{error::Error, num::NonZero, sync::Once, thread};
 
 use rocksdb::{
-    BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, InfoLogger,
-    LogLevel, LruCacheOptions, Options, WriteBufferManager,
+    BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, Env,
+    InfoLogger, LogLevel, LruCacheOptions, Options, WriteBufferManager,
 };
 
 use crate::options::{DiskOptions, MIB};
 
 /// Larger blocks compress better and have a smaller index, but each read decompresses a whole block.
-const BLOCK_BYTES: u64 = 16 << 10;
+const BLOCK_BYTES: u64 = 4 << 10;
 const FILTER_BITS_PER_KEY: f64 = 10.0;
 /// A run of this many deleted keys is flushed and compacted away, because it slows scans down.
 const DELETES_TRIGGERING_COMPACTION: usize = 8_192;
+/// Added to the nice value of compaction threads, which then get a sixth of another busy thread's CPU time.
+/// RocksDB itself offers only 19, with which reads could starve the compactions that stalled writes wait for.
+const COMPACTION_NICENESS: i32 = 8;
 
 pub(super) fn db_options(store: DiskOptions) -> Result<Options, rocksdb::Error> {
     db_options_with_overrides(store, "")
@@ -104,6 +107,9 @@ fn limit_memory(options: &mut Options, store: DiskOptions) {
     tables.set_cache_index_and_filter_blocks(true);
     tables.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
     tables.set_partition_filters(true);
+    // A read checks the filter of every file in level 0. Pinning saves a cache lookup for each of them.
+    tables.set_pin_l0_filter_and_index_blocks_in_cache(true);
+
     options.set_block_based_table_factory(&tables);
 }
 
@@ -131,11 +137,62 @@ fn configure_levels(options: &mut Options, store: DiskOptions) {
     let zstd_level = 1;
     options.set_bottommost_compression_options(-14, zstd_level, 0, 0, true);
     let cores = thread::available_parallelism().map_or(1, NonZero::get);
-    options.set_max_background_jobs(i32::try_from(cores).unwrap_or(i32::MAX).clamp(3, 8));
+    let jobs = i32::try_from(cores).unwrap_or(i32::MAX).clamp(3, 8);
+    options.set_max_background_jobs(jobs);
+    start_compaction_threads(jobs);
+
     // A burst of dirty pages would delay the syncs of the WAL.
     options.set_bytes_per_sync(MIB);
 }
 
+/// Starts the compaction threads, which all databases of the process share, with a lower CPU priority.
+fn start_compaction_threads(count: i32) {
+    static STARTED: Once = Once::new();
+    // New threads inherit the priority. A temporary thread starts them, because lowering it cannot be undone.
+    let start = move || -> Result<(), Box<dyn Error + Send + Sync>> {
+        rustix::process::nice(COMPACTION_NICENESS)?;
+        Env::new()?.set_low_priority_background_threads(count);
+        Ok(())
+    };
+    // On other systems, the nice value applies to the whole process.
+    if cfg!(target_os = "linux") {
+        STARTED.call_once(|| {
+            if let Ok(Err(error)) = thread::spawn(start).join() {
+                tracing::info!(%error, "compactions run at normal CPU priority");
+            }
+        });
+    }
+}
+
 fn to_usize(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
+}
+
+#[cfg(test)]
+#[cfg(target_os = "linux")]
+mod tests {
+    use std::fs;
+
+    use rustix::process::{Pid, getpriority_process};
+
+    use super::*;
+
+    #[test]
+    fn compactions_have_lower_priority_than_flushes() {
+        let normal = getpriority_process(None).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let _db = rocksdb::DB::open(&db_options(DiskOptions::default()).unwrap(), &dir).unwrap();
+        let lowered = (normal + COMPACTION_NICENESS).min(19);
+        for (name, expected) in [("rocksdb:low\n", lowered), ("rocksdb:high\n", normal)] {
+            let mut found = Vec::new();
+            for task in fs::read_dir("/proc/self/task").unwrap().flatten() {
+                if fs::read_to_string(task.path().join("comm")).is_ok_and(|comm| comm == name) {
+                    let id = task.file_name().to_str().unwrap().parse().unwrap();
+                    found.push(getpriority_process(Pid::from_raw(id)).unwrap());
+                }
+            }
+            found.dedup();
+            assert_eq!(found, [expected], "{name}");
+        }
+    }
 }
