@@ -336,7 +336,9 @@ impl World {
                         && node.state_view().is_data_directory_trusted()
                 })
         };
+                // A write may still be in the network after its client has timed out.
         self.workload.waiting() == 0
+            && self.network.late_until <= self.now
             && self.dead_members().is_empty()
             && self.survivors().all(settled)
     }

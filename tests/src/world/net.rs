@@ -91,7 +91,10 @@ pub struct Network {
     nodes: usize,
     links: Vec<Link>,
     options: NetOptions,
-    rng: Rng,
+        rng: Rng,
+    /// When the extra delay of the last late message or client request ends.
+    pub(crate) late_until: u64,
+
     /// Counts of the messages that were sent, lost, delayed and so on.
     pub counts: NetCounts,
 }
@@ -111,6 +114,7 @@ impl Network {
             links: (0..nodes * nodes).map(|_| link()).collect(),
             options,
             rng: Rng::new(seed, 0x0e70),
+                        late_until: 0,
             counts: NetCounts::default(),
         }
     }
@@ -164,7 +168,7 @@ impl Network {
     }
 
     fn arrival(&mut self, now: u64, from: usize, to: usize, takes: u64) -> u64 {
-        let (delay, tail) = self.delay();
+        let (delay, tail) = self.delay(now);
         let link = &mut self.links[from * self.nodes + to];
         let counts = &mut self.counts;
         counts.late += u64::from(tail != 0);
@@ -189,7 +193,7 @@ impl Network {
     }
 
     /// Draws the delay of one message, in nanoseconds: the usual part, and an extra part that is mostly zero.
-    fn delay(&mut self) -> (u64, u64) {
+    fn delay(&mut self, now: u64) -> (u64, u64) {
         let delay = self.options.delay_min + self.rng.exponential(self.options.delay_mean);
         let long = self.rng.chance(self.options.tail_chance);
         let tail = if long {
@@ -206,7 +210,7 @@ impl Network {
             self.counts.client_lost += 1;
             return None;
         }
-        let (delay, tail) = self.delay();
+        let (delay, tail) = self.delay(now);
         Some(now + delay + tail)
     }
 
