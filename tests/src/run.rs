@@ -66,6 +66,8 @@ pub struct Report {
 
 const SECOND: u64 = 1_000_000_000;
 const READ_INTERVAL: u64 = 1_000_000;
+/// How long the run continues after the final read of every key, in simulated nanoseconds.
+const REPAIR_WAIT: u64 = 2 * SECOND;
 /// How long nodes may take to remove expired values from their disks, in simulated nanoseconds.
 const EXPIRY_TIME_MAX: u64 = 40 * SECOND;
 
@@ -336,9 +338,10 @@ impl World {
                         && node.state_view().is_data_directory_trusted()
                 })
         };
-                // A write may still be in the network after its client has timed out.
+        // A write may still be in the network after its client has timed out. It must arrive before
+        // `read_everything` returns, because the checks after that expect no more writes.
         self.workload.waiting() == 0
-            && self.network.late_until <= self.now
+            && self.network.late_until <= self.now + REPAIR_WAIT
             && self.dead_members().is_empty()
             && self.survivors().all(settled)
     }
@@ -354,7 +357,7 @@ impl World {
             self.send_request(attempt);
             self.run_until(self.now + READ_INTERVAL);
         }
-        self.run_until(self.now + 2 * SECOND);
+        self.run_until(self.now + REPAIR_WAIT);
     }
 
     /// Lists all keys, in pages of a random size, and compares them with what is on the disks.

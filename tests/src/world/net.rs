@@ -91,10 +91,9 @@ pub struct Network {
     nodes: usize,
     links: Vec<Link>,
     options: NetOptions,
-        rng: Rng,
+    rng: Rng,
     /// When the extra delay of the last late message or client request ends.
     pub(crate) late_until: u64,
-
     /// Counts of the messages that were sent, lost, delayed and so on.
     pub counts: NetCounts,
 }
@@ -114,7 +113,7 @@ impl Network {
             links: (0..nodes * nodes).map(|_| link()).collect(),
             options,
             rng: Rng::new(seed, 0x0e70),
-                        late_until: 0,
+            late_until: 0,
             counts: NetCounts::default(),
         }
     }
@@ -197,7 +196,9 @@ impl Network {
         let delay = self.options.delay_min + self.rng.exponential(self.options.delay_mean);
         let long = self.rng.chance(self.options.tail_chance);
         let tail = if long {
-            self.rng.below(self.options.tail_max)
+            let tail = self.rng.below(self.options.tail_max);
+            self.late_until = self.late_until.max(now + tail);
+            tail
         } else {
             0
         };
@@ -339,6 +340,28 @@ mod tests {
                 .first
                 .is_some_and(|at| at < 1_000_000_000)
         );
+    }
+
+    #[test]
+    fn late_requests_and_messages_are_remembered_after_healing() {
+        for is_client in [true, false] {
+            let mut options = Options::fault_free(1).net;
+            options.tail_chance = 1_000_000;
+            options.tail_max = 12_000_000_000;
+            let mut net = Network::new(2, options, 1);
+            let send = |now| {
+                if is_client {
+                    net.client_send(now)
+                } else {
+                    net.send(now, 0, 1, 9).first
+                }
+            };
+            let last = (0..20).filter_map(send).max().expect("nothing is lost");
+            net.heal();
+            assert!(net.client_send(2 * last).is_some());
+            // The two differ by the usual delay of a message.
+            assert!(last.abs_diff(net.late_until) < 100_000_000);
+        }
     }
 
     #[test]
