@@ -15,13 +15,14 @@
 //! same time. Then the bucket's mode decides what is kept.
 
 mod error_replies;
+mod memory_accounting;
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 use quorate_wire::{
     ErrorCode, GetReply, GetRequest, Mode, Name, Request, Response, UpdateKind, WriteReply,
-    WriteRequest,
+    WriteRequest, frame::VALUE_BYTES_MAX,
 };
 
 pub use self::error_replies::{error_if_siblings_conflict, error_reply, key_siblings_error};
@@ -29,7 +30,7 @@ use crate::{
     command::{EffectOnValue, KeyCommand, PutWithCausalContext},
     commands::CommandEnv,
     document_as_hash,
-    resp::{ARGUMENT_BYTES_MAX, Reply},
+    resp::Reply,
     value::{KeyState, Value},
 };
 
@@ -99,7 +100,12 @@ enum QueuePhase<W> {
     Idle,
     Reading(Vec<AtomicCommandGroup<W>>),
     /// The key's new value is being written. The prepared Redis replies are sent if the write succeeds.
-    Writing(Vec<AtomicCommandGroup<W>>, Vec<CommandReplies>, KeyState),
+    /// The state is then cached, if it was kept.
+    Writing(
+        Vec<AtomicCommandGroup<W>>,
+        Vec<CommandReplies>,
+        Option<KeyState>,
+    ),
     /// One combined increment for all these commands is in progress. The numbers are their individual
     /// amounts.
     Incrementing(Vec<AtomicCommandGroup<W>>, Vec<i64>),
@@ -127,6 +133,10 @@ pub struct KeyQueue<W> {
     value_bytes: usize,
     /// Reserves memory for a recipient's replies. Returns false if not enough is available.
     reserve: fn(&mut W, usize) -> bool,
+    /// See [`with_reply_charger`](Self::with_reply_charger).
+    charge_reply: fn(&mut W, usize) -> bool,
+    /// The estimated memory of the last write, and of the state that was kept with it.
+    last_write_memory_bytes: usize,
     /// Why the current submission was deferred, if it was.
     defer_reason: Option<DeferralReason>,
 }
@@ -147,6 +157,8 @@ impl<W> KeyQueue<W> {
             unbatched_left: 0,
             value_bytes: 0,
             reserve: |_, _| true,
+            charge_reply: |_, _| true,
+            last_write_memory_bytes: 0,
             defer_reason: None,
         }
     }
@@ -348,7 +360,8 @@ impl<W> KeyQueue<W> {
         Some(self.start_read(jobs))
     }
 
-    fn start_read(&mut self, jobs: Vec<AtomicCommandGroup<W>>) -> Request {
+    fn start_read(&mut self, mut jobs: Vec<AtomicCommandGroup<W>>) -> Request {
+        self.release_reply_charges(&mut jobs);
         self.phase = QueuePhase::Reading(jobs);
         Request::Get(GetRequest {
             bucket: self.bucket.clone(),
@@ -404,6 +417,7 @@ impl<W> KeyQueue<W> {
         let mut bytes = 0;
         let mut size_bound = self.value_bytes;
         let is_unknown = !was_read && base.version.is_none();
+        let mut must_rerun = false;
         for job in &mut jobs {
             // End the batch if the next command would see a state that sequential execution cannot produce:
             // an oversized value that the node will reject, or a key left unread by a failed `SET`.
@@ -438,11 +452,13 @@ impl<W> KeyQueue<W> {
             };
             let ran = if has_unbounded_cost(&job.steps) {
                 run_atomically(&job.steps, &mut entry, env, reserve)
-            } else {
-                let replies = job.steps.iter().map(|step| step.run(&mut entry, env));
-                let replies: Vec<_> = replies.collect();
+            } else if let Some(replies) = self.run_and_charge(job, &mut entry, env, was_read) {
                 bytes += replies.iter().map(Reply::memory_bytes).sum::<usize>();
                 Ok(Ok(Some(replies)))
+            } else {
+                // The only way to undo this command is to run the earlier ones again without it.
+                must_rerun = job.steps.iter().any(|step| step.writes);
+                break;
             };
             match ran {
                 Ok(replies) => results.push(replies),
@@ -457,7 +473,7 @@ impl<W> KeyQueue<W> {
         for job in jobs.drain(results.len() + usize::from(is_deferred)..).rev() {
             self.waiting.push_front(job);
         }
-        if is_deferred {
+        if is_deferred || must_rerun {
             // Read the key again when the submission resumes, because the delay may be long.
             return Some(self.start_read(jobs));
         }
@@ -473,13 +489,24 @@ impl<W> KeyQueue<W> {
             if_version: base.version,
             ..self.build_write_request(&jobs, &entry, base.context, env)
         };
+        Some(self.start_write(jobs, results, entry, write))
+    }
+
+    fn start_write(
+        &mut self,
+        jobs: Vec<AtomicCommandGroup<W>>,
+        results: Vec<CommandReplies>,
+        entry: KeyState,
+        write: WriteRequest,
+    ) -> Request {
         let is_delete = entry.value.is_none();
-        self.phase = QueuePhase::Writing(jobs, results, entry);
-        Some(if is_delete {
+        let kept = self.keep_state_if_cacheable(entry, write.value.as_deref().unwrap_or_default());
+        self.phase = QueuePhase::Writing(jobs, results, kept);
+        if is_delete {
             Request::Delete(write)
         } else {
             Request::Put(write)
-        })
+        }
     }
 
     /// Builds the write that stores `entry`, the batch's result. `context` comes from the preceding read.
@@ -545,7 +572,7 @@ impl<W> KeyQueue<W> {
                 );
             }
             (QueuePhase::Writing(jobs, results, entry), Response::Written(reply)) => {
-                self.cached = (self.mode == Mode::Strong).then(|| state_after_write(entry, &reply));
+                self.cached = entry.map(|entry| state_after_write(entry, &reply));
                 done.extend(jobs.into_iter().map(|job| job.waiter).zip(results));
             }
             (QueuePhase::Incrementing(jobs, amounts), Response::Written(reply)) => {
@@ -576,9 +603,10 @@ impl<W> KeyQueue<W> {
             }
             // The batch has made the value too large. Retry its commands one at a time, so that only
             // the culprit fails.
-            (QueuePhase::Writing(jobs, ..), Response::Error(error))
+            (QueuePhase::Writing(mut jobs, ..), Response::Error(error))
                 if error.code == ErrorCode::InvalidArgument && jobs.len() > 1 =>
             {
+                self.release_reply_charges(&mut jobs);
                 self.unbatched_left = jobs.len();
                 self.waiting = jobs.into_iter().chain(self.waiting.drain(..)).collect();
             }
@@ -638,14 +666,12 @@ impl<W> KeyQueue<W> {
 
 /// True for a transaction, a script, or any other command whose cost is not bounded by its size.
 fn has_unbounded_cost(steps: &[KeyCommand]) -> bool {
-    steps.len() > 1
-        || steps
-            .iter()
-            .any(|step| step.cost_bytes >= ARGUMENT_BYTES_MAX)
+    steps.len() > 1 || steps.iter().any(KeyCommand::has_unknown_cost)
 }
 
 /// Applies a script or transaction, and calls `reserve` with the size of its replies in bytes. A transaction
-/// whose replies exceed [`REPLIES_BYTES_MAX`] is rolled back and gets an error reply.
+/// whose replies exceed [`REPLIES_BYTES_MAX`], or whose scripts make the value too large for any bucket, is
+/// rolled back and gets an error reply.
 ///
 /// # Errors
 ///
@@ -661,13 +687,18 @@ pub fn run_atomically(
     let mut bytes = 0;
     let is_unbounded = steps.len() > 1 || steps.iter().any(|step| step.repeats_elements);
     let is_too_large = |bytes| is_unbounded && bytes > REPLIES_BYTES_MAX;
+    let mut is_value_too_large = false;
     for step in steps {
-        if env.is_past_deadline() || is_too_large(bytes) {
+        if env.is_past_deadline() || is_too_large(bytes) || is_value_too_large {
             break;
         }
         let reply = step.run(entry, env);
         bytes += reply.memory_bytes();
         replies.push(reply);
+        if steps.len() > 1 && step.writes && step.has_unknown_cost() {
+            let value = entry.value.as_ref();
+            is_value_too_large = value.is_some_and(|value| value.encode().len() > VALUE_BYTES_MAX);
+        }
     }
     let undone = if env.is_past_deadline() {
         Err(DeferralReason::Time)
@@ -675,6 +706,11 @@ pub fn run_atomically(
         let max = REPLIES_BYTES_MAX >> 20;
         Ok(Err(Reply::error(&format!(
             "the replies exceed {max} MiB; nothing was applied"
+        ))))
+    } else if is_value_too_large {
+        let max = VALUE_BYTES_MAX >> 20;
+        Ok(Err(Reply::error(&format!(
+            "the value would exceed {max} MiB; nothing was applied. Spread it over several keys"
         ))))
     } else if reserve(bytes) {
         return Ok(Ok(Some(replies)));

@@ -8,9 +8,14 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
+use quorate_wire::frame::VALUE_BYTES_MAX;
 use serde::{Serialize, de::DeserializeOwned};
 
 const TYPED_VALUE_MAGIC: [u8; 2] = [0xc1, b'R'];
+/// The estimated memory of a decoded element beyond its contents, including its place in a reply.
+const ELEMENT_OVERHEAD_BYTES: usize = 128;
+/// The most elements that fit into a value, because [`Value::encode`] needs at least two bytes for each.
+const ELEMENTS_MAX: usize = VALUE_BYTES_MAX / 2;
 
 /// The value of a key.
 #[derive(Clone, Debug, PartialEq)]
@@ -39,12 +44,44 @@ impl Value {
         }
         match kind {
             b'=' => Some(Self::String(bytes.slice(3..))),
+            _ if Self::stored_element_count(bytes) > ELEMENTS_MAX => None,
             b'h' => decode_collection(rest).map(Self::Hash),
             b's' => decode_collection(rest).map(Self::Set),
             b'z' => decode_collection(rest).map(Self::Zset),
             b'l' => decode_collection(rest).map(Self::List),
             _ => None,
         }
+    }
+
+    /// Returns the number of elements that a stored collection declares, without decoding it. A pair counts
+    /// as two elements, and a string has none.
+    #[must_use]
+    pub fn stored_element_count(stored: &[u8]) -> usize {
+        let Some([b'h' | b's' | b'z' | b'l', marker, rest @ ..]) =
+            stored.strip_prefix(&TYPED_VALUE_MAGIC)
+        else {
+            return 0;
+        };
+        let length = |width: usize| {
+            let digits = rest.iter().take(width);
+            digits.fold(0_usize, |length, byte| length * 256 + usize::from(*byte))
+        };
+        // The markers of short, 16-bit and 32-bit arrays, and then those of maps.
+        let declared = match *marker {
+            0x90..=0x9f => usize::from(*marker - 0x90),
+            0xdc => length(2),
+            0xdd => length(4),
+            0x80..=0x8f => usize::from(*marker - 0x80) * 2,
+            0xde => length(2) * 2,
+            0xdf => length(4).saturating_mul(2),
+            _ => 0,
+        };
+        declared.min(rest.len())
+    }
+
+    /// Estimates the bytes of memory that a command needs to decode a stored value and work on it.
+    pub(crate) fn decoded_memory_bytes(stored: &[u8]) -> usize {
+        stored.len() + Self::stored_element_count(stored) * ELEMENT_OVERHEAD_BYTES
     }
 
     /// Encodes the value for storage.
@@ -145,6 +182,27 @@ mod tests {
 
     fn bytes(text: &'static str) -> Bytes {
         Bytes::from_static(text.as_bytes())
+    }
+
+    #[test]
+    fn elements_are_counted_without_decoding() {
+        for count in [1_usize, 15, 16, 65_535, 65_536] {
+            let names = (0..count).map(|number| Bytes::from(number.to_string()));
+            let list = Value::List(names.clone().collect()).encode();
+            let zset = Value::Zset(names.map(|name| (name, 1.0)).collect()).encode();
+            assert_eq!(Value::stored_element_count(&list), count);
+            assert_eq!(Value::stored_element_count(&zset), 2 * count);
+            assert_eq!(
+                Value::stored_element_count(&Value::String(list).encode()),
+                0
+            );
+        }
+    }
+
+    #[test]
+    fn forged_list_with_too_many_elements_is_corrupt() {
+        let forged = encode_collection(b'l', &vec![""; ELEMENTS_MAX + 1]);
+        assert!(Value::decode(&forged).is_none());
     }
 
     #[test]

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::{
     commands::{CommandEnv, CommandFn, integer_arg, matches_keyword},
-    resp::{Argv, Reply, argv_memory_bytes},
+    resp::{ARGUMENT_BYTES_MAX, Argv, Reply, argv_memory_bytes},
     value::{KeyState, Value},
 };
 
@@ -133,6 +133,11 @@ impl KeyCommand {
         }
     }
 
+    /// True for a script, or any other command whose cost is not bounded by its size.
+    pub(crate) const fn has_unknown_cost(&self) -> bool {
+        self.cost_bytes >= ARGUMENT_BYTES_MAX
+    }
+
     /// Returns the arguments after the key. Empty unless this is a built-in command.
     pub(crate) fn arguments(&self) -> &[Bytes] {
         match &self.action {
@@ -168,7 +173,9 @@ impl KeyCommand {
     /// Returns the command that writes the destination of `COPY`. `stored` is the encoded source value.
     #[must_use]
     pub fn for_copy_destination(stored: Bytes, expires_at_ms: Option<u64>, replaces: bool) -> Self {
-        Self::from_closure(true, stored.len(), move |entry, _| {
+        // A cost of `ARGUMENT_BYTES_MAX` would mean that the cost is unknown.
+        let cost_bytes = Value::decoded_memory_bytes(&stored).min(ARGUMENT_BYTES_MAX - 1);
+        Self::from_closure(true, cost_bytes, move |entry, _| {
             if entry.value.is_some() && !replaces {
                 return Reply::from_bool(false);
             }

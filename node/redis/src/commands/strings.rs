@@ -1,6 +1,7 @@
 //! The Redis commands on strings, including those that treat a string as a number or as bits.
 
 use bytes::{Bytes, BytesMut};
+use quorate_wire::frame::VALUE_BYTES_MAX;
 
 use super::{
     Args, CmdResult, CommandEnv, add_decimals, integer_arg, integer_arg_at, keys::ExpiryOption,
@@ -196,11 +197,9 @@ pub(crate) fn getrange(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv)
     let start = integer_arg_at(args, 0)?;
     let end = integer_arg_at(args, 1)?;
     let current = string_or_empty(entry)?;
-    Ok(Reply::Bulk(current.slice(substring_range(
-        start,
-        end,
-        current.len(),
-    ))))
+    let range = substring_range(start, end, current.len());
+    // Copy, because a slice would keep the whole string alive.
+    Ok(Reply::Bulk(Bytes::copy_from_slice(&current[range])))
 }
 
 pub(crate) fn setrange(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
@@ -211,7 +210,7 @@ pub(crate) fn setrange(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv)
         return Ok(Reply::from_count(current.len()));
     }
     let end = offset.saturating_add(args[1].len());
-    if end > ARGUMENT_BYTES_MAX {
+    if end > VALUE_BYTES_MAX {
         return Err(too_large_error());
     }
     let mut current = BytesMut::from(&current[..]);
@@ -272,7 +271,7 @@ pub(crate) fn setbit(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -
     let current = string_or_empty(entry)?;
     let byte = offset / 8;
     let shift = 7 - offset % 8;
-    if byte >= ARGUMENT_BYTES_MAX {
+    if byte >= VALUE_BYTES_MAX {
         return Err(too_large_error());
     }
     let mut current = BytesMut::from(&current[..]);

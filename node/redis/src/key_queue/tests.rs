@@ -1,6 +1,7 @@
 //! Tests of the Redis command queues of two nodes that share one key of a strong bucket.
 
 mod documents;
+mod memory_accounting;
 
 use std::sync::{
     Arc,

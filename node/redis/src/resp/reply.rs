@@ -101,6 +101,24 @@ impl Reply {
         size_of::<Self>() + inner
     }
 
+    /// Returns the bulk string that is encoded last, and so lives as long as the reply.
+    pub fn last_bulk_mut(&mut self) -> Option<&mut Bytes> {
+        match self {
+            Self::Bulk(bytes) => Some(bytes),
+            Self::Array(all) | Self::Set(all) | Self::Push(all) => {
+                all.iter_mut().rev().find_map(Self::last_bulk_mut)
+            }
+            Self::Map(all) | Self::Pairs(all) => all.last_mut()?.1.last_bulk_mut(),
+            Self::Simple(_)
+            | Self::Status(_)
+            | Self::Error(_)
+            | Self::Integer(_)
+            | Self::Double(_)
+            | Self::Nil
+            | Self::NilArray => None,
+        }
+    }
+
     /// An array of strings.
     #[must_use]
     pub fn bulk_array<'a>(items: impl IntoIterator<Item = &'a Bytes>) -> Self {
@@ -155,7 +173,7 @@ impl Encoder {
         let is_resp3 = self.is_resp3;
         let flat =
             |pairs: Vec<(Reply, Reply)>| pairs.into_iter().flat_map(<[_; 2]>::from).collect();
-        let (prefix, count, items) = match part {
+        let (prefix, count, mut items) = match part {
             Reply::Simple(text) => return write_line(out, b'+', text),
             Reply::Status(text) => return write_line(out, b'+', &text),
             Reply::Error(text) => return write_line(out, b'-', &text.replace(['\r', '\n'], " ")),
@@ -187,7 +205,13 @@ impl Encoder {
             Reply::Map(pairs) | Reply::Pairs(pairs) => (b'*', pairs.len() * 2, flat(pairs)),
         };
         write_line(out, prefix, &count.to_string());
-        self.pending.extend(items.into_iter().rev());
+        items.reverse();
+        if self.pending.is_empty() {
+            // Avoid a second copy of a large array.
+            self.pending = items;
+        } else {
+            self.pending.append(&mut items);
+        }
     }
 }
 

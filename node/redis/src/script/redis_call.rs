@@ -4,7 +4,7 @@ use bytes::Bytes;
 use mlua::{Error, Lua, MultiValue, Result, Value as LuaValue};
 
 use super::{
-    limits::{BYTES_PER_CPU_STEP, HostAllocationBudget, MEMORY_BYTES_MAX, ScriptResourceMeter},
+    limits::{BYTES_PER_CPU_STEP, HostAllocationBudget, ScriptResourceMeter},
     lua_conversion::LuaReplyConverter,
 };
 use crate::{
@@ -175,13 +175,7 @@ impl RedisCallContext {
         meter: &mut ScriptResourceMeter,
     ) -> Result<Reply> {
         meter.charge_steps(cost)?;
-        let reply = step.run(&mut self.state, &mut self.env);
-        // `SETRANGE` and `SETBIT` make a large string from short arguments.
-        if matches!(&self.state.value, Some(Value::String(bytes)) if bytes.len() > MEMORY_BYTES_MAX)
-        {
-            return Err(meter.abort_for_memory_limit());
-        }
-        Ok(reply)
+        Ok(step.run(&mut self.state, &mut self.env))
     }
 
     /// Estimates a command's CPU cost in steps. Most commands scan the whole value.

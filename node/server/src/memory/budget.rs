@@ -126,6 +126,11 @@ impl MemoryBudget {
         self.capped_share_of_total(8, 1_024 * MIB)
     }
 
+    /// The memory limit for the values that Redis commands decode and write. Comes out of the reserve.
+    pub(crate) fn redis_value_bytes(self) -> usize {
+        self.capped_share_of_total(16, 1_024 * MIB)
+    }
+
     /// The QUIC receive window of a client in bytes, given the number of open `connections`.
     pub(crate) fn client_receive_window(self, connections: usize) -> usize {
         // Round down to a power of two, so that the window rarely changes with the number of clients.

@@ -349,7 +349,7 @@ async fn write_replies<S: AsyncWrite>(
         while let Some((version, awaited)) = next {
             let reply = awaited.await_reply();
             tokio::pin!(reply);
-            let (reply, _lease) = tokio::select! {
+            let (reply, lease) = tokio::select! {
                 biased;
                 reply = &mut reply => reply,
                 () = std::future::ready(()), if !buffer.is_empty() => {
@@ -361,6 +361,9 @@ async fn write_replies<S: AsyncWrite>(
                     reply.await
                 }
             };
+            // A reply with many short elements occupies far more memory than its encoding.
+            let leased_bytes = lease.as_ref().map_or(0, ByteLease::bytes);
+            reply_estimate.fetch_max(leased_bytes, Ordering::Relaxed);
             completed.send_modify(|count| *count += 1);
             let mut encoder = Encoder::new(reply, version);
             let mut bytes = 0;
@@ -377,7 +380,7 @@ async fn write_replies<S: AsyncWrite>(
             // Lower the estimated reply size only slowly: a client that got one large reply may
             // ask for more.
             let estimate = reply_estimate.load(Ordering::Relaxed) / 4 * 3;
-            reply_estimate.store(estimate.max(bytes), Ordering::Relaxed);
+            reply_estimate.store(estimate.max(bytes).max(leased_bytes), Ordering::Relaxed);
             next = waiting.try_recv().ok();
         }
         if !writer.flush_replies(&mut buffer).await {

@@ -56,8 +56,9 @@ impl ItemPager<'_> {
     }
 }
 
+/// Copies the name of a field or member, because a slice would keep its whole page alive.
 fn member_name(item: &QueryItem) -> Bytes {
-    item.sort.slice(1..)
+    Bytes::copy_from_slice(&item.sort[1..])
 }
 
 fn hash_value_reply(item: &QueryItem) -> Result<Reply, Reply> {
@@ -65,10 +66,12 @@ fn hash_value_reply(item: &QueryItem) -> Result<Reply, Reply> {
     let stored = item
         .siblings
         .first()
-        .and_then(|first| first.value.clone())
+        .and_then(|first| first.value.as_deref().map(Bytes::copy_from_slice))
         .unwrap_or_default();
     Ok(Reply::Bulk(
-        if let Some(Value::String(text)) = Value::decode(&stored) {
+        if Value::stored_element_count(&stored) == 0
+            && let Some(Value::String(text)) = Value::decode(&stored)
+        {
             text
         } else {
             stored
@@ -105,7 +108,7 @@ impl RedisSession {
         let SortedBucketSupport::Range(command) = command.sorted_support else {
             return Err(Reply::error("this command is not a range read"));
         };
-        match command {
+        let reply = match command {
             SortedBucketRangeCommand::Del => self.delete_collection(database, key).await,
             SortedBucketRangeCommand::Exists => Ok(Reply::from_bool(
                 self.first_sort_key(database, key).await?.is_some(),
@@ -155,7 +158,8 @@ impl RedisSession {
                 .await
                 .map(Reply::Map)
             }
-        }
+        };
+        Ok(self.charge_reply(reply?))
     }
 
     /// Returns the key of the collection that a listing's `cursor` points into, unless it has no items.
@@ -260,6 +264,8 @@ impl RedisSession {
         }
         let mut items = pages.next_item_page().await?.unwrap_or_default();
         if let Some(pattern) = options.pattern {
+            let _lease =
+                self.charge_response_memory(items.iter().map(QueryItem::estimated_size).sum());
             let matching = move || {
                 items.retain(|item| pattern.matches(&member_name(item)));
                 items
@@ -308,14 +314,7 @@ async fn collect_items<T>(
     convert: impl Fn(&QueryItem) -> Result<T, Reply>,
 ) -> Result<Vec<T>, Reply> {
     let mut all = Vec::new();
-    let mut lease = pages
-        .session
-        .frontend
-        .host
-        .buffers
-        .responses
-        .sub_pool_for_user(&pages.session.caller.user)
-        .reserve_without_waiting(0);
+    let mut lease = pages.session.charge_response_memory(0);
     while let Some(items) = pages.next_item_page().await? {
         for item in &items {
             all.push(convert(item)?);

@@ -44,8 +44,8 @@ use super::{
 };
 use crate::{
     host::Host,
-    memory::pool::{ByteLease, FairSemaphore, Permit},
-    net::buffer_pools::count_and_build_overload_error,
+    memory::pool::{ALWAYS_GRANTED_LEASE_BYTES, ByteLease, BytePool, FairSemaphore, Permit},
+    net::buffer_pools::{BUDGET_EXEMPT_RESPONSE_BYTES, count_and_build_overload_error},
 };
 
 /// The maximum number of queues that share a task, and so a thread.
@@ -96,12 +96,33 @@ type BucketAndKey = (Arc<str>, Name, u64);
 struct ReplySender {
     caller: Arc<RedisCaller>,
     sender: oneshot::Sender<RepliesWithMemoryLease>,
+    /// The memory of the replies to a script or transaction.
     lease: ByteLease,
+    /// The memory of a large reply to any other command, from the user's share of `response_pool`.
+    command_lease: Option<ByteLease>,
+    response_pool: Arc<BytePool>,
     /// For a step of a multi-key command: the deadline for obtaining memory.
     memory_deadline: Option<Instant>,
     /// The bucket's settings at submission time. They may change during the life of a busy queue.
     ttl_ms: Option<u64>,
     value_bytes_max: usize,
+}
+
+impl ReplySender {
+    /// Charges the reply to a single command like the response to a read. Returns false if the pool is
+    /// exhausted, in which case the user's next read waits for memory.
+    fn try_charge_reply(&mut self, bytes: usize) -> bool {
+        self.command_lease = None;
+        if bytes <= BUDGET_EXEMPT_RESPONSE_BYTES {
+            return true;
+        }
+        let pool = self.response_pool.sub_pool_for_user(&self.caller.user);
+        if pool.is_full() && pool.is_over_hard_limit() {
+            return false;
+        }
+        self.command_lease = Some(pool.reserve_without_waiting(bytes));
+        true
+    }
 }
 
 /// A queue that no task drives yet.
@@ -134,6 +155,9 @@ pub(super) struct KeyQueues {
     /// Limits concurrent requests. Redis clients wait for a permit, because they do not retry rejections.
     /// They get a third of the node's request limit, which leaves capacity for the user's other clients.
     request_permits: FairSemaphore,
+    /// The memory for the values that the queues decode and write. It is not part of the response pool,
+    /// because a queue holds a response while it waits for this memory.
+    value_pool: Arc<BytePool>,
     pub(super) contention: AdvisoryLocks,
     inner: Mutex<QueueTable>,
 }
@@ -162,6 +186,7 @@ impl KeyQueues {
                     .requests_max
                     / 3,
             ),
+            value_pool: BytePool::new(host.buffers.budget.redis_value_bytes()),
             contention: AdvisoryLocks::new(move |broadcast| relay.broadcast(broadcast.encode())),
             quotas: CommandResourceLimiter::new(host.clone()),
             host,
@@ -344,6 +369,8 @@ impl KeyQueues {
                 caller: caller.clone(),
                 sender,
                 lease,
+                command_lease: None,
+                response_pool: self.host.buffers.responses.clone(),
                 memory_deadline,
                 ttl_ms: database.ttl_ms,
                 value_bytes_max: database.value_bytes_max,
@@ -363,6 +390,7 @@ impl KeyQueues {
                 let queue_key = vacant.key().clone();
                 let bucket = database.bucket.clone();
                 let queue = KeyQueue::new(bucket, queue_key.1.clone(), database.kind.mode)
+                    .with_reply_charger(ReplySender::try_charge_reply)
                     .with_memory_reserver(|waiter: &mut ReplySender, bytes| {
                         try_reserve_reply_memory(&mut waiter.lease, bytes)
                     });
@@ -408,6 +436,34 @@ impl KeyQueues {
         }
     }
 
+    /// Returns the share of the value pool that pays for `bytes` of this queue, or `None` for a small amount.
+    fn value_pool_for(&self, queue: &KeyQueue<ReplySender>, bytes: usize) -> Option<Arc<BytePool>> {
+        let user = &queue.oldest_waiter()?.caller.user;
+        (ALWAYS_GRANTED_LEASE_BYTES < bytes).then(|| self.value_pool.sub_pool_for_user(user))
+    }
+
+    /// Waits for the memory to advance a queue, which must hold no lease from the value pool. This needs no
+    /// timeout, because each lease lasts for only one batch or one request.
+    async fn reserve_value_memory(
+        &self,
+        queue: &mut KeyQueue<ReplySender>,
+        bytes: usize,
+    ) -> Option<ByteLease> {
+        let pool = self.value_pool_for(queue, bytes)?;
+        let must_wait = pool.is_full() || pool.has_waiters();
+        if must_wait && ALWAYS_GRANTED_LEASE_BYTES < queue.retained_memory_bytes() {
+            queue.drop_cached_state();
+        }
+        Some(pool.reserve(bytes).await)
+    }
+
+    /// Charges the memory that a queue keeps during its next request.
+    fn charge_retained_memory(&self, queue: &KeyQueue<ReplySender>) -> Option<ByteLease> {
+        let bytes = queue.retained_memory_bytes();
+        let pool = self.value_pool_for(queue, bytes)?;
+        Some(pool.reserve_without_waiting(bytes))
+    }
+
     /// Runs the queued Redis commands of one key until none is left.
     async fn run_queue(
         self: Arc<Self>,
@@ -426,6 +482,8 @@ impl KeyQueues {
                 env.value_bytes_max = job.waiter.value_bytes_max;
                 queue.push(job);
             }
+            let needed = queue.memory_bytes_to_advance(response.as_ref());
+            let batch_lease = self.reserve_value_memory(&mut queue, needed).await;
             let keys = self.clone();
             // An expensive batch runs on a thread from the quota of the oldest submission's user.
             let is_heavy = !queue.can_advance_on_request_thread(response.as_ref());
@@ -443,14 +501,17 @@ impl KeyQueues {
                 Some(caller) => self.quotas.run_blocking(&caller.user, advance).await,
                 None => advance(),
             };
+            let _request_lease = self.charge_retained_memory(&queue);
+            drop(batch_lease);
             if !progress.done.is_empty() {
                 contender.release_lock();
                 // The submission that had the permit is done.
                 slow = None;
             }
-            for (ReplySender { sender, lease, .. }, replies) in progress.done {
+            for (waiter, replies) in progress.done {
+                let lease = waiter.command_lease.unwrap_or(waiter.lease);
                 // Ignore a send error: the Redis client has disconnected.
-                drop(sender.send((replies, Some(lease))));
+                drop(waiter.sender.send((replies, Some(lease))));
             }
             // The permit for a slow run is valid for one run only.
             let last_permit = slow.take();

@@ -195,13 +195,7 @@ impl RedisSession {
         }
         keys.dedup();
         Ok(ScanPage {
-            _lease: self
-                .frontend
-                .host
-                .buffers
-                .responses
-                .sub_pool_for_user(&self.caller.user)
-                .reserve_without_waiting(argv_memory_bytes(&keys)),
+            _lease: self.charge_response_memory(argv_memory_bytes(&keys)),
             next_token: reply.cursor.as_ref().and_then(next).unwrap_or(0),
             keys,
             last_key: reply
@@ -565,7 +559,7 @@ impl RedisSession {
         members_max: usize,
     ) -> Result<Reply, Reply> {
         // Combine the sets one at a time, so that only the partial result and one more set are in memory.
-        let mut sets = Vec::new();
+        let mut sets: Vec<Reply> = Vec::new();
         for (count, key) in (1..).zip(keys.chunks(1)) {
             self.check_command_may_continue()?;
             sets.extend(self.run_on_each_key(database, &SMEMBERS, key).await);
@@ -574,14 +568,20 @@ impl RedisSession {
             } else {
                 usize::MAX
             };
-            let combined = self
-                .frontend
-                .key_queues
-                .quotas
-                .run_blocking(&self.caller.user, move || {
-                    operation.apply_set_operation(sets, members_max)
-                });
-            sets = vec![combined.await?];
+            let combined =
+                self.frontend
+                    .key_queues
+                    .quotas
+                    .run_blocking(&self.caller.user, move || {
+                        // Detach the sets' leases, which would otherwise accumulate in the result.
+                        let mut leased_members = Vec::new();
+                        for last in sets.iter_mut().filter_map(Reply::last_bulk_mut) {
+                            let copy = Bytes::copy_from_slice(last);
+                            leased_members.push(std::mem::replace(last, copy));
+                        }
+                        operation.apply_set_operation(sets, members_max)
+                    });
+            sets = vec![self.charge_reply(combined.await?)];
             self.frontend.check_reply_size(sets[0].memory_bytes())?;
         }
         sets.pop().ok_or_else(unexpected_response)

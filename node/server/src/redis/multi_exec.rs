@@ -183,13 +183,7 @@ impl RedisSession {
         let mut remaining = queued.into_iter().peekable();
         let mut all = Vec::new();
         let mut bytes_left = self.frontend.reply_bytes_max();
-        let mut lease = self
-            .frontend
-            .host
-            .buffers
-            .responses
-            .sub_pool_for_user(&self.caller.user)
-            .reserve_without_waiting(0);
+        let mut lease = self.charge_response_memory(0);
         while let Some(first) = remaining.next() {
             let before = all.len();
             if let Some(key) = first.key.clone() {

@@ -46,7 +46,22 @@ pub(super) async fn await_replies(
 pub(super) async fn await_single_reply(
     receiver: oneshot::Receiver<RepliesWithMemoryLease>,
 ) -> Reply {
-    into_single_reply(await_replies(receiver).await.0)
+    let (replies, lease) = await_replies(receiver).await;
+    let reply = into_single_reply(replies);
+    match lease {
+        Some(lease) => attach_lease_to_reply(lease, reply),
+        None => reply,
+    }
+}
+
+/// Ties a lease to the last string of a reply, so that the memory counts until the reply is sent or dropped.
+pub(super) fn attach_lease_to_reply(lease: ByteLease, mut reply: Reply) -> Reply {
+    if lease.bytes() > 0
+        && let Some(last) = reply.last_bulk_mut()
+    {
+        *last = lease.attach_to_bytes(std::mem::take(last));
+    }
+    reply
 }
 
 /// Returns the reply to a submission of one command.

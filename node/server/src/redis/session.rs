@@ -32,7 +32,7 @@ use super::{
     pubsub::Subscriber,
     reply_queue::{
         BlockedOperationCounter, Disconnect, PendingReply, RepliesWithMemoryLease,
-        ReplyQueueSender, await_single_reply,
+        ReplyQueueSender, attach_lease_to_reply, await_single_reply,
     },
     scripts::SlowScriptTimeTracker,
     server_commands::{self, ClientState},
@@ -45,7 +45,7 @@ use crate::{
         plaintext_policy::{TLS_ADVICE, TLS_REQUIRED_MESSAGE, TransportSecurity},
     },
     config::{PipelineOrdering, REDIS_DATABASES},
-    memory::pool::ALWAYS_GRANTED_LEASE_BYTES,
+    memory::pool::{ALWAYS_GRANTED_LEASE_BYTES, ByteLease},
     net::buffer_pools::BUDGET_EXEMPT_RESPONSE_BYTES,
     observe::audit::{self, PendingAuditEntry},
 };
@@ -427,6 +427,18 @@ impl RedisSession {
         Ok(())
     }
 
+    /// Charges memory that is already in use to the user's response pool. Reads wait while that is full.
+    pub(super) fn charge_response_memory(&self, bytes: usize) -> ByteLease {
+        let pool = &self.frontend.host.buffers.responses;
+        pool.sub_pool_for_user(&self.caller.user)
+            .reserve_without_waiting(bytes)
+    }
+
+    /// Charges a reply to the user's response pool until it is sent or dropped.
+    pub(super) fn charge_reply(&self, reply: Reply) -> Reply {
+        attach_lease_to_reply(self.charge_response_memory(reply.memory_bytes()), reply)
+    }
+
     /// Runs independent steps, a limited number at a time, and returns their replies. It starts no further
     /// step after an error, or when time or memory is used up. The replies then contain an error.
     pub(super) async fn run_key_commands(
@@ -441,13 +453,7 @@ impl RedisSession {
         let mut permits = Vec::new();
         let mut writes = false;
         // The memory of the tiny values. Larger ones are counted one by one.
-        let mut lease = self
-            .frontend
-            .host
-            .buffers
-            .responses
-            .sub_pool_for_user(&self.caller.user)
-            .reserve_without_waiting(0);
+        let mut lease = self.charge_response_memory(0);
         // Start steps in groups, which share messages and syncs, whenever half of the running ones finish.
         let mut refill_at = 0;
         loop {

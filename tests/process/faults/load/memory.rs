@@ -7,7 +7,12 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use quorate_harness::{DevCluster, embedded_cluster::FrameClient, wait_until_async};
+use quorate_harness::{
+    DevCluster,
+    embedded_cluster::FrameClient,
+    redis::{RedisClient, encode},
+    wait_until, wait_until_async,
+};
 use quorate_wire::{GetRequest, Limit, Request, Response, WriteRequest};
 use tokio::task::JoinSet;
 
@@ -197,6 +202,44 @@ async fn stalled_reader_leaves_memory_for_other_connections() {
     assert_eq!(send_redis(&dev, &redis_set(1_000_000), 1).1, ["+OK"]);
     let _stalled = send_redis(&dev, &format!("MGET{}\r\n", " k".repeat(45)), 1);
     assert_serves_large_values(&dev, "redis").await;
+}
+
+#[test]
+fn expanded_redis_values_stay_within_memory_budget() {
+    const ELEMENTS: usize = 200_000;
+    let dev = smallest_node();
+    let mut redis = RedisClient::open_ready(&dev, 1);
+    let push = format!("RPUSH list{}", " x".repeat(ELEMENTS / 4));
+    for _ in 0..4 {
+        assert!(redis.call(&push).is_number());
+    }
+    for (command, connections, repeats) in [
+        ("COPY list copy@", 40, 1),
+        ("LSET copy@ 0 y", 40, 1),
+        ("SETRANGE string@ 60000000 x", 20, 1),
+        ("LRANGE copy@ 0 -1", 12, 8),
+    ] {
+        let mut clients: Vec<_> = (0..connections)
+            .map(|_| RedisClient::open(&dev, 1))
+            .collect();
+        for (number, client) in clients.iter_mut().enumerate() {
+            let words = command.replace('@', &number.to_string());
+            client
+                .write(&encode(words.split(' ')).repeat(repeats))
+                .unwrap();
+        }
+        // Each client reads only its first reply. The node may reject the command, or disconnect the client.
+        for client in &mut clients {
+            drop(client.try_read());
+        }
+        let peak = dev.peak_memory(1);
+        assert!(peak <= BUDGET, "{} MiB after {command}", peak >> 20);
+    }
+    let length = wait_until("the node serves the whole list again", || {
+        let reply = RedisClient::open(&dev, 1).try_call("LRANGE list 0 -1")?;
+        reply.as_array().map(Vec::len)
+    });
+    assert_eq!(length, ELEMENTS);
 }
 
 #[test]

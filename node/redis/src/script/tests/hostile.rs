@@ -133,7 +133,7 @@ fn script_memory_is_limited() {
         local t = {} while true do t = {t} end => memory
         local t = {} for i = 1, 1e9 do t[i] = i end => memory
         pcall(cjson.decode, '[' .. ('[1],'):rep(1e6) .. '1]') return 1 => memory
-        redis.pcall('setrange', 'k', 4e7, 'a') => memory
+        redis.call('setrange', 'k', 4e7, 'a') => exceeds maximum allowed size
         ",
     );
     let mut large = call("return 1", "");
