@@ -217,7 +217,7 @@ fn expanded_redis_values_stay_within_memory_budget() {
         ("COPY list copy@", 40, 1),
         ("LSET copy@ 0 y", 40, 1),
         ("SETRANGE string@ 60000000 x", 20, 1),
-        ("LRANGE copy@ 0 -1", 12, 8),
+        ("LRANGE copy@ 0 -1", 24, 8),
     ] {
         let mut clients: Vec<_> = (0..connections)
             .map(|_| RedisClient::open(&dev, 1))
