@@ -268,7 +268,7 @@ impl ReaderPool {
             if state.is_closed {
                 return;
             }
-                        state.waking_threads -= 1;
+            state.waking_threads -= 1;
             let mut switches = voluntary_context_switches();
             while (!state.finished.is_empty()
                 || state.awake_threads <= self.threads_within_memory_budget(&state))
@@ -277,15 +277,14 @@ impl ReaderPool {
                 let begun = Instant::now();
                 state.last_read_start = begun;
                 drop(state);
-                
+
                 let completion = (self.read)(command);
                 let took = begun.elapsed() / count_keys_read(&completion);
-                                // Fast reads save the system call, so a rare wait for a lock counts for the next slow read.
+                // Fast reads save the system call, so a rare wait for a lock counts for the next slow read.
                 let has_blocked = took > BLOCKED_TIME_THRESHOLD && {
                     let before = mem::replace(&mut switches, voluntary_context_switches());
                     before.is_none() || before != switches
                 };
-
 
                 let (bytes, largest) = total_and_largest_size(&completion);
                 let result = (completion, self.memory.reserve_without_waiting(bytes));
