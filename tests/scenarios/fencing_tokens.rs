@@ -1,6 +1,7 @@
 //! After data loss or bucket recreation, fencing tokens still increase, and old tags and cursors are invalid.
 
 use bytes::Bytes;
+use quorate_core::cluster::buckets::Catalogue;
 use quorate_ring::{Phase, Placement, Token};
 use quorate_sim::{
     Options,
@@ -21,7 +22,7 @@ const BUCKET: &str = "b0";
 const KEY: &str = "lock";
 const TIMEOUT_MS: u32 = 5_000;
 
-fn put(cluster: &mut TestCluster, node: usize) -> WriteReply {
+fn start_put(cluster: &mut TestCluster, node: usize) -> u64 {
     let put = Request::Put(WriteRequest {
         bucket: BUCKET.to_owned(),
         key: KEY.into(),
@@ -30,10 +31,19 @@ fn put(cluster: &mut TestCluster, node: usize) -> WriteReply {
         timeout_ms: TIMEOUT_MS,
         ..WriteRequest::default()
     });
-    match cluster.request(node, put, TIMEOUT_MS) {
+    cluster.start_admin(node, put, TIMEOUT_MS)
+}
+
+fn await_put(cluster: &mut TestCluster, serial: u64) -> WriteReply {
+    match cluster.await_admin(serial) {
         Some(Response::Written(reply)) => reply,
         other => panic!("{other:?}"),
     }
+}
+
+fn put(cluster: &mut TestCluster, node: usize) -> WriteReply {
+    let serial = start_put(cluster, node);
+    await_put(cluster, serial)
 }
 
 fn next_token(cluster: &mut TestCluster, node: usize) -> u64 {
@@ -115,19 +125,45 @@ fn fencing_tokens_increase_after_forced_ring_change() {
     assert!(before < next_token(&mut cluster, nodes[3]));
 }
 
-#[test]
-fn fencing_tokens_increase_after_leaving_owner_loses_disk() {
-    let (mut cluster, nodes) = with_replicas(1);
-    let before = next_token(&mut cluster, nodes[0]);
+/// Starts the leave of `nodes[0]`, and wipes its disk before it has transferred anything.
+fn leave_and_wipe(cluster: &mut TestCluster, nodes: &[usize]) {
     let digest = cluster.stage(nodes[1], &[(NodeChange::Leave, nodes[0])]);
     cluster.world.crash(nodes[0], None);
     cluster
         .ring_request(nodes[1], commit(&digest))
         .expect("a commit");
     assert_eq!(cluster.config().phase, Phase::Moving);
-    wipe(&mut cluster, nodes[0]);
+    wipe(cluster, nodes[0]);
+}
+
+#[test]
+fn fencing_tokens_increase_after_leaving_owner_loses_disk() {
+    let (mut cluster, nodes) = with_replicas(1);
+    let before = next_token(&mut cluster, nodes[0]);
+    leave_and_wipe(&mut cluster, &nodes);
     cluster.wait_until_settled();
     assert!(before < next_token(&mut cluster, nodes[1]));
+}
+
+/// The new owner assigns the version at once, but cannot acknowledge the write until the ring change ends.
+#[test]
+fn fencing_token_assigned_in_switched_phase_exceeds_lost_ones() {
+    let (mut cluster, nodes) = with_replicas(1);
+    let before = next_token(&mut cluster, nodes[0]);
+    leave_and_wipe(&mut cluster, &nodes);
+    while cluster.config().phase == Phase::Moving {
+        cluster.world.step();
+    }
+    let catalogue = Catalogue::from_bytes(&cluster.config().buckets).ok();
+    let floor = catalogue.and_then(|all| all.find(BUCKET).ok()?.info.version_floor);
+    // Pausing the leaving node holds the ring change in `Switched`.
+    cluster.world.pause(nodes[0]);
+    cluster.wait(50);
+    let serial = start_put(&mut cluster, nodes[1]);
+    cluster.wait(50);
+    cluster.world.resume(nodes[0]);
+    assert!(Some(before) < await_put(&mut cluster, serial).version);
+    assert!(Some(before) < floor, "{floor:?}");
 }
 
 #[test]

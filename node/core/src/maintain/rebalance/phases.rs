@@ -42,15 +42,18 @@ pub(crate) fn propose_next_phase(
         reports.participants().contains(&named.node) && uuid(named.node) != named.uuid
     };
     let mut directories = config.voters.iter().chain(&config.joining_or_leaving);
-    let next = if !replaced.is_empty() {
+    let mut next = if !replaced.is_empty() {
         config.with_data_dir_ids(&replaced, config.note.clone())
     } else if config.phase == Phase::Moving {
         config.switch_reads_to_new_ring(uuid)
-    } else if directories.any(is_lost) {
-        raise_version_floors(cx, config.complete_ring_change(uuid))
     } else {
         config.complete_ring_change(uuid)
     };
+    // New owners assign versions from `Switched` on. A write that gets no quorum in that phase can be
+    // acknowledged later with the same version, so the floors must not wait for the end of the change.
+    if replaced.is_empty() && directories.any(is_lost) {
+        next = raise_version_floors(cx, next);
+    }
     agreement.propose(cx, &next, None);
 }
 
