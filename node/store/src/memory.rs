@@ -295,11 +295,17 @@ impl MemoryEngine {
             .cloned();
         let table = Table::Objects;
         let mut writes: Vec<Write> = lost.map(|key| Write::Delete { table, key }).collect();
-        let gaps = gap.cover_with_unrecorded_ranges(&self.earlier_gaps);
+        let gaps = self.gaps_opened_by_loss(gap);
         self.earlier_gaps.extend(&gaps);
         writes.extend(gaps.into_iter().map(LostTokenRange::put_marker));
         self.apply(&writes);
         self.sync();
+    }
+
+    /// Returns the gaps that the loss of `range` would open. They are wider if it was lost before.
+    #[must_use]
+    pub fn gaps_opened_by_loss(&self, range: LostTokenRange) -> Vec<LostTokenRange> {
+        range.cover_with_unrecorded_ranges(&self.earlier_gaps)
     }
 
     /// Makes all unreadable keys readable again, as at the end of a transient I/O error.

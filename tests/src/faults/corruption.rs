@@ -274,7 +274,18 @@ impl World {
         }
     }
 
-    fn may_lose_block(&self, replicas: &ReplicaLocator, node: usize, gap: LostTokenRange) -> bool {
+    fn may_lose_block(
+        &self,
+        replicas: &ReplicaLocator,
+        node: usize,
+        block: LostTokenRange,
+    ) -> bool {
+        let gaps = self.processes[node].disk.gaps_opened_by_loss(block);
+        gaps.into_iter()
+            .all(|gap| self.may_open_gap(replicas, node, gap))
+    }
+
+    fn may_open_gap(&self, replicas: &ReplicaLocator, node: usize, gap: LostTokenRange) -> bool {
         let overlaps = |other: &LostTokenRange| overlap(gap, *other);
         // Look at the keys of all nodes, because a gap also makes absent keys unreadable.
         (0..self.processes.len()).all(|other| {
@@ -382,5 +393,23 @@ impl World {
 
     pub(super) fn count_fault(&mut self, name: &'static str, applies: bool) {
         *self.nemesis.counts.entry(name).or_default() += u64::from(applies);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_cluster::TestCluster;
+
+    #[test]
+    fn repeated_block_loss_is_skipped_if_widened_gap_overlaps_gap_of_other_node() {
+        let mut cluster = TestCluster::new(1);
+        let world = &mut cluster.world;
+        let replicas = ReplicaLocator::new(world.rings.newest());
+        let block = LostTokenRange::new(10, 19);
+        world.lose_range(1, LostTokenRange::new(20, 29));
+        assert!(world.may_lose_block(&replicas, 0, block));
+        world.lose_range(0, block);
+        assert!(!world.may_lose_block(&replicas, 0, block));
     }
 }

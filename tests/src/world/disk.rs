@@ -440,6 +440,11 @@ impl Disk {
         self.worker.engine_mut().simulate_lost_token_range(gap);
     }
 
+    /// Returns the gaps that the loss of `block` would open. They are wider if it was lost before.
+    pub(crate) fn gaps_opened_by_loss(&self, block: LostTokenRange) -> Vec<LostTokenRange> {
+        self.worker.engine().gaps_opened_by_loss(block)
+    }
+
     /// Returns the ranges in which records may be missing, because disk blocks were lost.
     #[must_use]
     pub fn gaps(&self) -> Vec<LostTokenRange> {
