@@ -42,7 +42,9 @@ impl World {
         if !self.faults_on {
             return;
         }
-        if let Some(fault) = self.nemesis.next_fault() {
+        if !self.are_faults_paused_for_removal()
+            && let Some(fault) = self.nemesis.next_fault()
+        {
             self.trace.log(self.now, format_args!("fault: {fault:?}"));
             self.inject(fault);
         }

@@ -1,5 +1,6 @@
 //! A focused run must complete enough writes in its mode. Otherwise it would pass without checking anything.
 
+use quorate_ring::Phase;
 use quorate_wire::{Mode, Response};
 
 use super::Violation;
@@ -24,7 +25,24 @@ impl World {
             Mode::Strong => matches!(call, Call::Strong(..) | Call::RedisQueue(..)),
         };
         let is_written = matches!(response, Response::Written(_));
-        self.focused_writes += u64::from(self.faults_on && is_in_focus && is_written);
+        let has_faults = self.faults_on && !self.are_faults_paused_for_removal();
+        self.focused_writes += u64::from(has_faults && is_in_focus && is_written);
+    }
+
+    /// True if a focused run still lacks writes after half of its time limit, and dead members remain.
+    ///
+    /// Keys may have no quorum until those members are removed, and frequent crashes can prevent the removal
+    /// indefinitely. So random faults pause until it is complete, and writes do not count meanwhile.
+    pub(crate) fn are_faults_paused_for_removal(&self) -> bool {
+        if self.options.focus.is_none()
+            || WRITES_MIN <= self.focused_writes
+            || self.now < DURATION_MAX / 2
+        {
+            return false;
+        }
+        let config = self.rings.newest();
+        let is_removing = config.phase != Phase::Stable && !config.dead.is_empty();
+        is_removing || !self.dead_members().is_empty()
     }
 
     /// Prolongs a focused run in which too few writes have succeeded, and fails it if that does not help.
@@ -45,7 +63,28 @@ impl World {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Options;
+    use crate::{
+        Options,
+        test_cluster::{
+            TestCluster,
+            admin::{NodeChange, commit},
+        },
+    };
+
+    #[test]
+    fn run_without_writes_pauses_faults_until_dead_member_is_removed() {
+        let mut options = Options::fault_free(1);
+        options.focus = Options::from_seed(1).focus;
+        let mut cluster = TestCluster::with_options(options);
+        cluster.world.kill_permanently(4);
+        assert!(!cluster.world.are_faults_paused_for_removal());
+        cluster.world.run_until(DURATION_MAX / 2 + SECOND);
+        assert!(cluster.world.are_faults_paused_for_removal());
+        let digest = cluster.stage(0, &[(NodeChange::Remove, 4)]);
+        cluster.ring_request(0, commit(&digest)).expect("a commit");
+        cluster.wait_until_settled();
+        assert!(!cluster.world.are_faults_paused_for_removal());
+    }
 
     #[test]
     fn swarm_test_run_fails_without_successful_writes() {
