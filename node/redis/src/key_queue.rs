@@ -184,16 +184,19 @@ impl<W> KeyQueue<W> {
     /// Returns the recipient of the oldest submission.
     #[must_use]
     pub fn oldest_waiter(&self) -> Option<&W> {
+        self.waiters().next()
+    }
+
+    /// Returns the recipients of all unfinished submissions, oldest first.
+    pub fn waiters(&self) -> impl Iterator<Item = &W> {
         let active = match &self.phase {
-            QueuePhase::Idle => None,
+            QueuePhase::Idle => &[][..],
             QueuePhase::Reading(jobs)
             | QueuePhase::Writing(jobs, ..)
             | QueuePhase::CausalPutting(jobs)
-            | QueuePhase::Incrementing(jobs, _) => jobs.first(),
+            | QueuePhase::Incrementing(jobs, _) => &jobs[..],
         };
-        active
-            .or_else(|| self.waiting.front())
-            .map(|job| &job.waiter)
+        active.iter().chain(&self.waiting).map(|job| &job.waiter)
     }
 
     /// Queues a command or transaction. If no request to the node is in progress, the caller must

@@ -5,7 +5,9 @@
 
 use quorate_wire::{Mode, Response, frame::VALUE_BYTES_MAX};
 
-use super::{AtomicCommandGroup, COMMAND_GROUPS_PER_BATCH_MAX, KeyQueue, QueuePhase};
+use super::{
+    AtomicCommandGroup, COMMAND_GROUPS_PER_BATCH_MAX, CommandReplies, KeyQueue, QueuePhase,
+};
 use crate::{
     commands::CommandEnv,
     resp::Reply,
@@ -66,13 +68,30 @@ impl<W> KeyQueue<W> {
         }
     }
 
-    /// Frees the cached state, so that the next batch reads the key. No request may be in progress.
+    /// Frees the cached state, so that the next batch reads the key. A pending write still counts.
     pub fn drop_cached_state(&mut self) {
         self.cached = None;
-        self.last_write_memory_bytes = 0;
-        if let QueuePhase::Writing(_, _, kept) = &mut self.phase {
-            *kept = None;
+        if let QueuePhase::Writing(_, _, kept) = &mut self.phase
+            && kept.take().is_some()
+        {
+            self.last_write_memory_bytes = self.last_write_memory_bytes.min(self.value_bytes);
         }
+    }
+
+    /// Takes `response` if it acknowledges a write, and returns the finished replies. This needs no memory,
+    /// because it starts no batch. The caller must then call [`advance`](Self::advance).
+    pub fn finish_acknowledged_write(
+        &mut self,
+        response: &mut Option<Response>,
+        env: &mut CommandEnv,
+    ) -> Vec<(W, CommandReplies)> {
+        let mut done = Vec::new();
+        if let Some(written) = response.take_if(|response| matches!(response, Response::Written(_)))
+        {
+            let request = self.on_node_response(written, env, &mut done);
+            debug_assert!(request.is_none(), "a successful write is not retried");
+        }
+        done
     }
 
     /// Records the memory for a write of `stored`. Returns `entry` if it may be cached after that write.

@@ -217,6 +217,15 @@ impl BytePool {
         self.wait_queue.available_permits() < self.wakeups_max
     }
 
+    /// True if a task waits for bytes in any user's share of this pool.
+    pub(crate) fn has_waiters_of_any_user(&self) -> bool {
+        let shares = self.shares.lock().expect("a panic ends the process");
+        shares
+            .values()
+            .filter_map(Weak::upgrade)
+            .any(|share| share.has_waiters())
+    }
+
     /// Waits until the pool is not full, and takes `bytes`. Cancel-safe.
     pub(crate) async fn reserve(self: &Arc<Self>, bytes: usize) -> ByteLease {
         let _own = self.wait_for_capacity().await;

@@ -6,6 +6,7 @@ use quorate_core::message::{Principal, Role};
 use quorate_wire::{ErrorBody, ErrorCode};
 use tokio_util::sync::CancellationToken;
 
+use super::reply_queue::PipelineProgress;
 use crate::memory::pool::BytePool;
 
 /// The user and the connection of a command.
@@ -15,6 +16,7 @@ pub(super) struct RedisCaller {
     pub(super) user: String,
     /// The user's memory for the replies of scripts, transactions and `KEYS`.
     pub(super) reply_pool: Arc<BytePool>,
+    pub(super) pipeline: Arc<PipelineProgress>,
     /// Cancelled when the client disconnects. Its short writes still run, as clients need not read replies.
     pub(super) disconnected: CancellationToken,
     /// Cancelled when no further command of the connection may run. This also cancels `disconnected`.
@@ -23,11 +25,16 @@ pub(super) struct RedisCaller {
 
 impl RedisCaller {
     /// Returns the caller for a new connection, which the node ends through `closing`.
-    pub(super) fn new(reply_pool: Arc<BytePool>, closing: &CancellationToken) -> Self {
+    pub(super) fn new(
+        reply_pool: Arc<BytePool>,
+        pipeline: Arc<PipelineProgress>,
+        closing: &CancellationToken,
+    ) -> Self {
         let aborted = closing.child_token();
         Self {
             user: String::new(),
             reply_pool,
+            pipeline,
             disconnected: aborted.child_token(),
             aborted,
         }

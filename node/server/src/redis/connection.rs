@@ -26,7 +26,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     read_ahead::{InputEndReason, ReadAheadInput},
-    reply_queue::{BlockedOperationCounter, Disconnect, ReplyQueueReceiver, ReplyQueueSender},
+    reply_queue::{
+        BlockedOperationCounter, Disconnect, PipelineProgress, ReplyQueueReceiver, ReplyQueueSender,
+    },
     session::{COMMAND_OVERHEAD_BYTES, RedisSession},
     shared_state::RedisFrontend,
     transaction::QueuedBytes,
@@ -71,6 +73,7 @@ pub(super) async fn serve_connection<S>(
     );
     let writer = ReplyWriter {
         stream: writer,
+        pipeline: session.caller.pipeline.clone(),
         handle: handle.clone(),
         responses: frontend.host.buffers.responses.clone(),
         large_replies: frontend.key_queues.quotas.reply_pool.clone(),
@@ -381,6 +384,7 @@ async fn write_replies<S: AsyncWrite>(
             // ask for more.
             let estimate = reply_estimate.load(Ordering::Relaxed) / 4 * 3;
             reply_estimate.store(estimate.max(bytes).max(leased_bytes), Ordering::Relaxed);
+            writer.pipeline.count_written_reply();
             next = waiting.try_recv().ok();
         }
         if !writer.flush_replies(&mut buffer).await {
@@ -397,6 +401,7 @@ async fn write_replies<S: AsyncWrite>(
 /// The sending side of a connection.
 struct ReplyWriter<S> {
     stream: WriteHalf<S>,
+    pipeline: Arc<PipelineProgress>,
     handle: Arc<ConnectionHandle>,
     responses: Arc<BytePool>,
     /// The part of `responses` for scripts, transactions and `KEYS`.
@@ -430,14 +435,16 @@ impl<S: AsyncWrite> ReplyWriter<S> {
                 }
                 let is_large =
                     ALWAYS_GRANTED_LEASE_BYTES < self.reply_estimate.load(Ordering::Relaxed);
+                let share = self.responses.sub_pool_for_user(&user);
+                // Beyond the hard limit, responses are rejected without waiting.
+                let is_needed = share.is_full()
+                    && (share.is_over_hard_limit() || self.responses.has_waiters_of_any_user());
                 if is_large
                     && (uncontended_at.elapsed() > MEMORY_WAIT_TIMEOUT / 2
-                        || timeout(
-                            MEMORY_WAIT_TIMEOUT / 2,
-                            self.responses.sub_pool_for_user(&user).reserve(0),
-                        )
-                        .await
-                        .is_err())
+                        || (is_needed
+                            && timeout(MEMORY_WAIT_TIMEOUT / 2, share.reserve(0))
+                                .await
+                                .is_err()))
                 {
                     break;
                 }

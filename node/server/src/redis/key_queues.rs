@@ -3,6 +3,8 @@
 //! A queue has a task of its own. But the queues that a command on many keys opens share a task, so that
 //! their requests reach the inbox together.
 
+mod read_admission;
+
 use std::{
     collections::{BTreeMap, HashMap, hash_map},
     sync::{Arc, Mutex, MutexGuard},
@@ -17,7 +19,8 @@ use quorate_redis::{
     command::{CommandFlag, CommandSpec, KeyCommand},
     command_plan::BucketKind,
     key_queue::{
-        AtomicCommandGroup, KeyQueue, NODE_REQUEST_TIMEOUT_MS, error_reply, run_atomically,
+        AtomicCommandGroup, CommandReplies, KeyQueue, NODE_REQUEST_TIMEOUT_MS, error_reply,
+        run_atomically,
     },
     resp::Reply,
     value::KeyState,
@@ -30,7 +33,7 @@ use quorate_wire::{
 };
 use tokio::{
     sync::oneshot,
-    time::{Instant, sleep, timeout},
+    time::{Instant, timeout},
 };
 use tokio_util::task::TaskTracker;
 
@@ -53,8 +56,8 @@ const QUEUES_PER_TASK: usize = 64;
 /// How long one step of a multi-key command waits for memory to read. The wait is long because the command's
 /// other steps usually hold the memory, and a failure would leave the command half done.
 const MULTI_KEY_MEMORY_WAIT: Duration = Duration::from_secs(30);
-/// The pause before a step of a multi-key command retries after a lack of memory.
-const MULTI_KEY_RETRY_BACKOFF: Duration = Duration::from_millis(50);
+/// How many reads may bypass a full response pool at a time. See [`ReplySender::may_overdraw`].
+const OVERDRAWING_READS_MAX: usize = 2;
 
 /// A Redis database, and the bucket that stores its keys.
 #[derive(Debug)]
@@ -101,6 +104,8 @@ struct ReplySender {
     /// The memory of a large reply to any other command, from the user's share of `response_pool`.
     command_lease: Option<ByteLease>,
     response_pool: Arc<BytePool>,
+    /// The position of the command in its connection's pipeline.
+    position: u64,
     /// For a step of a multi-key command: the deadline for obtaining memory.
     memory_deadline: Option<Instant>,
     /// The bucket's settings at submission time. They may change during the life of a busy queue.
@@ -117,11 +122,19 @@ impl ReplySender {
             return true;
         }
         let pool = self.response_pool.sub_pool_for_user(&self.caller.user);
-        if pool.is_full() && pool.is_over_hard_limit() {
+        if pool.is_full() && pool.is_over_hard_limit() && !self.may_overdraw() {
             return false;
         }
         self.command_lease = Some(pool.reserve_without_waiting(bytes));
         true
+    }
+}
+
+fn send_replies(done: Vec<(ReplySender, CommandReplies)>) {
+    for (waiter, replies) in done {
+        let lease = waiter.command_lease.unwrap_or(waiter.lease);
+        // Ignore a send error: the Redis client has disconnected.
+        drop(waiter.sender.send((replies, Some(lease))));
     }
 }
 
@@ -155,6 +168,7 @@ pub(super) struct KeyQueues {
     /// Limits concurrent requests. Redis clients wait for a permit, because they do not retry rejections.
     /// They get a third of the node's request limit, which leaves capacity for the user's other clients.
     request_permits: FairSemaphore,
+    overdraw_permits: FairSemaphore,
     /// The memory for the values that the queues decode and write. It is not part of the response pool,
     /// because a queue holds a response while it waits for this memory.
     value_pool: Arc<BytePool>,
@@ -186,6 +200,7 @@ impl KeyQueues {
                     .requests_max
                     / 3,
             ),
+            overdraw_permits: FairSemaphore::new(OVERDRAWING_READS_MAX),
             value_pool: BytePool::new(host.buffers.budget.redis_value_bytes()),
             contention: AdvisoryLocks::new(move |broadcast| relay.broadcast(broadcast.encode())),
             quotas: CommandResourceLimiter::new(host.clone()),
@@ -225,46 +240,25 @@ impl KeyQueues {
         permit.await.map_err(rejected)
     }
 
-    /// Sends the request of a queue whose oldest submission is `first`.
+    /// Sends the request of a queue whose oldest submission is `first`. `is_shared` is true if the queue
+    /// holds commands of several connections.
     async fn send_request_for_key_queue(
         &self,
         queue_key: &BucketAndKey,
         caller: &RedisCaller,
         first: Option<&ReplySender>,
+        is_shared: bool,
         mut request: Request,
     ) -> Result<Response, ErrorBody> {
         if let Request::Put(write) | Request::Delete(write) = &mut request {
             write.guard = Some(WriteGuard::BucketId(queue_key.2));
         }
-        let step = first
-            .filter(|first| first.memory_deadline.is_some() && matches!(request, Request::Get(_)));
-        loop {
-            let again = step.map(|step| (step, request.clone()));
-            let response = self.send_request(caller, request).await;
-            let lacks_memory = response
-                .as_ref()
-                .is_err_and(|error| error.limit == Some(Limit::AnswerBytes));
-            match again {
-                Some((step, again))
-                    if lacks_memory && self.may_wait_for_memory(queue_key, step) =>
-                {
-                    request = again;
-                }
-                Some(_) | None => return response,
-            }
-            sleep(MULTI_KEY_RETRY_BACKOFF).await;
+        if let Some(first) = first
+            && matches!(request, Request::Get(_))
+        {
+            return self.send_read(queue_key, first, is_shared, &request).await;
         }
-    }
-
-    /// True if a step may keep waiting for memory: its reply is still needed, and it delays no other user.
-    fn may_wait_for_memory(&self, queue_key: &BucketAndKey, step: &ReplySender) -> bool {
-        let inner = self.lock_queue_table();
-        let mut later = inner.submissions.get(queue_key).into_iter().flatten();
-        step.memory_deadline
-            .is_some_and(|until| Instant::now() < until)
-            && !step.sender.is_closed()
-            && !step.caller.disconnected.is_cancelled()
-            && later.all(|job| job.waiter.caller.user == step.caller.user)
+        self.send_request(caller, request).await
     }
 
     /// Like [`send_request`](Self::send_request), for a long poll. Takes no permit, because the node limits
@@ -370,6 +364,7 @@ impl KeyQueues {
                 sender,
                 lease,
                 command_lease: None,
+                position: caller.pipeline.next_position(),
                 response_pool: self.host.buffers.responses.clone(),
                 memory_deadline,
                 ttl_ms: database.ttl_ms,
@@ -457,11 +452,22 @@ impl KeyQueues {
         Some(pool.reserve(bytes).await)
     }
 
-    /// Charges the memory that a queue keeps during its next request.
-    fn charge_retained_memory(&self, queue: &KeyQueue<ReplySender>) -> Option<ByteLease> {
+    /// Replaces a batch's lease with one for the memory that the queue keeps during its next request.
+    /// Cached state may fill only half of the pool, because the request may be slow.
+    fn charge_retained_memory(
+        &self,
+        queue: &mut KeyQueue<ReplySender>,
+        batch_lease: Option<ByteLease>,
+    ) -> Option<ByteLease> {
         let bytes = queue.retained_memory_bytes();
         let pool = self.value_pool_for(queue, bytes)?;
-        Some(pool.reserve_without_waiting(bytes))
+        let batch_bytes = batch_lease.as_ref().map_or(0, ByteLease::bytes);
+        if self.value_pool.used() + bytes > self.value_pool.max() / 2 + batch_bytes {
+            queue.drop_cached_state();
+        }
+        let lease = pool.reserve_without_waiting(queue.retained_memory_bytes());
+        drop(batch_lease);
+        Some(lease)
     }
 
     /// Runs the queued Redis commands of one key until none is left.
@@ -482,6 +488,12 @@ impl KeyQueues {
                 env.value_bytes_max = job.waiter.value_bytes_max;
                 queue.push(job);
             }
+            // Acknowledge a write before the next batch waits for memory.
+            let written = queue.finish_acknowledged_write(&mut response, &mut env);
+            if !written.is_empty() {
+                contender.release_lock();
+                send_replies(written);
+            }
             let needed = queue.memory_bytes_to_advance(response.as_ref());
             let batch_lease = self.reserve_value_memory(&mut queue, needed).await;
             let keys = self.clone();
@@ -501,18 +513,13 @@ impl KeyQueues {
                 Some(caller) => self.quotas.run_blocking(&caller.user, advance).await,
                 None => advance(),
             };
-            let _request_lease = self.charge_retained_memory(&queue);
-            drop(batch_lease);
+            let _request_lease = self.charge_retained_memory(&mut queue, batch_lease);
             if !progress.done.is_empty() {
                 contender.release_lock();
                 // The submission that had the permit is done.
                 slow = None;
             }
-            for (waiter, replies) in progress.done {
-                let lease = waiter.command_lease.unwrap_or(waiter.lease);
-                // Ignore a send error: the Redis client has disconnected.
-                drop(waiter.sender.send((replies, Some(lease))));
-            }
+            send_replies(progress.done);
             // The permit for a slow run is valid for one run only.
             let last_permit = slow.take();
             if let Some((waiter, shortage)) = queue.take_deferred_command_group() {
@@ -546,10 +553,15 @@ impl KeyQueues {
                     }
                     let first = queue.oldest_waiter();
                     let caller = first.map_or(&opener, |first| &first.caller);
+                    let is_shared = queue
+                        .waiters()
+                        .any(|waiter| !Arc::ptr_eq(&waiter.caller, caller));
                     Some(
-                        self.send_request_for_key_queue(&queue_key, caller, first, request)
-                            .await
-                            .unwrap_or_else(Response::Error),
+                        self.send_request_for_key_queue(
+                            &queue_key, caller, first, is_shared, request,
+                        )
+                        .await
+                        .unwrap_or_else(Response::Error),
                     )
                 }
                 None => None,

@@ -23,7 +23,8 @@ use tokio::time::timeout;
 
 use super::{
     key_queues::{Database, unexpected_response},
-    reply_queue::await_single_reply,
+    reply_queue::{await_single_reply, detach_lease_from_reply},
+    script_limits::try_reserve_reply_memory,
     session::RedisSession,
 };
 use crate::{
@@ -560,7 +561,12 @@ impl RedisSession {
     ) -> Result<Reply, Reply> {
         // Combine the sets one at a time, so that only the partial result and one more set are in memory.
         let mut sets: Vec<Reply> = Vec::new();
-        for (count, key) in (1..).zip(keys.chunks(1)) {
+        let quotas = &self.frontend.key_queues.quotas;
+        let pool = quotas.partial_set_pool.sub_pool_for_user(&self.caller.user);
+        let mut lease = pool.reserve_without_waiting(0);
+        let mut count = 0;
+        while let Some(key) = keys.get(count).map(std::slice::from_ref) {
+            count += 1;
             self.check_command_may_continue()?;
             sets.extend(self.run_on_each_key(database, &SMEMBERS, key).await);
             let members_max = if count == keys.len() {
@@ -568,23 +574,31 @@ impl RedisSession {
             } else {
                 usize::MAX
             };
-            let combined =
-                self.frontend
-                    .key_queues
-                    .quotas
-                    .run_blocking(&self.caller.user, move || {
-                        // Detach the sets' leases, which would otherwise accumulate in the result.
-                        let mut leased_members = Vec::new();
-                        for last in sets.iter_mut().filter_map(Reply::last_bulk_mut) {
-                            let copy = Bytes::copy_from_slice(last);
-                            leased_members.push(std::mem::replace(last, copy));
-                        }
-                        operation.apply_set_operation(sets, members_max)
-                    });
-            sets = vec![self.charge_reply(combined.await?)];
-            self.frontend.check_reply_size(sets[0].memory_bytes())?;
+            let work = move || {
+                // Detach the new set's lease, which would otherwise stay in the result.
+                let _leased_member = sets.last_mut().and_then(detach_lease_from_reply);
+                operation.apply_set_operation(sets, members_max)
+            };
+            let combined = quotas.run_blocking(&self.caller.user, work).await?;
+            let bytes = combined.memory_bytes();
+            self.frontend.check_reply_size(bytes)?;
+            if count == keys.len() {
+                return Ok(self.charge_reply(combined));
+            }
+            sets = vec![combined];
+            if !try_reserve_reply_memory(&mut lease, bytes) {
+                // Start again, because operations that hold memory while waiting for more could deadlock.
+                // The lease at least doubles, which limits the number of attempts.
+                let needed = bytes
+                    .max(2 * lease.bytes())
+                    .min(self.frontend.reply_bytes_max());
+                sets.clear();
+                count = 0;
+                drop(lease);
+                lease = pool.reserve(needed).await;
+            }
         }
-        sets.pop().ok_or_else(unexpected_response)
+        Err(unexpected_response())
     }
 
     /// `SINTERCARD COUNT KEY... [LIMIT N]`: counts the members that all the sets have in common.

@@ -1,13 +1,17 @@
 //! The replies of one connection on their way from its session to its writer, in the order of the commands.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
+};
 
+use bytes::Bytes;
 use quorate_redis::{
     command::{ReplyCombiner, combine_replies},
     key_queue::CommandReplies,
     resp::Reply,
 };
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use crate::memory::pool::ByteLease;
 
@@ -64,6 +68,13 @@ pub(super) fn attach_lease_to_reply(lease: ByteLease, mut reply: Reply) -> Reply
     reply
 }
 
+/// Undoes [`attach_lease_to_reply`]. The lease lasts until the result is dropped.
+pub(super) fn detach_lease_from_reply(reply: &mut Reply) -> Option<Bytes> {
+    let last = reply.last_bulk_mut()?;
+    let copy = Bytes::copy_from_slice(last);
+    Some(std::mem::replace(last, copy))
+}
+
 /// Returns the reply to a submission of one command.
 pub(super) fn into_single_reply(replies: CommandReplies) -> Reply {
     match replies {
@@ -98,10 +109,40 @@ impl PendingReply {
     }
 }
 
+/// Tells the key queues where a command stands in its connection's pipeline. Positions count from zero.
+#[derive(Debug, Default)]
+pub(super) struct PipelineProgress {
+    queued: AtomicU64,
+    written: AtomicU64,
+    pub(super) reply_written: Notify,
+}
+
+impl PipelineProgress {
+    /// Returns the position of the command that the session is starting.
+    pub(super) fn next_position(&self) -> u64 {
+        self.queued.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn count_written_reply(&self) {
+        self.written.fetch_add(1, Ordering::Relaxed);
+        self.reply_written.notify_waiters();
+    }
+
+    pub(super) fn has_unwritten_replies_before(&self, position: u64) -> bool {
+        self.written.load(Ordering::Relaxed) < position
+    }
+
+    /// True if the reply at `position` is the next to be written, and others are queued behind it.
+    pub(super) fn blocks_later_replies(&self, position: u64) -> bool {
+        self.written.load(Ordering::Relaxed) == position && position + 1 < self.next_position()
+    }
+}
+
 /// The sending half of a connection's queue of replies, which its session holds.
 pub(super) struct ReplyQueueSender {
     sender: mpsc::Sender<(u8, PendingReply)>,
     sent: u64,
+    pub(super) progress: Arc<PipelineProgress>,
     completed: watch::Receiver<u64>,
 }
 
@@ -125,6 +166,7 @@ impl ReplyQueueSender {
             Self {
                 sender,
                 sent: 0,
+                progress: Arc::default(),
                 completed,
             },
             outgoing,
@@ -142,6 +184,7 @@ impl ReplyQueueSender {
             .await
             .map_err(|_| Disconnect)?;
         self.sent += 1;
+        self.progress.queued.store(self.sent, Ordering::Relaxed);
         Ok(())
     }
 

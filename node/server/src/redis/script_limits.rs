@@ -48,6 +48,9 @@ pub(super) struct CommandResourceLimiter {
     slow_per_user: FairSemaphore,
     /// The memory for the replies of scripts, transactions and `KEYS`.
     pub(super) reply_pool: Arc<BytePool>,
+    /// The memory for the partial results of set operations. It is not part of the response pool, because an
+    /// operation holds it while its next read waits for that pool.
+    pub(super) partial_set_pool: Arc<BytePool>,
 }
 
 /// The right to run for longer than [`FIRST_ATTEMPT_CPU_TIME_MAX`].
@@ -63,6 +66,7 @@ impl CommandResourceLimiter {
             slow_threads: FairSemaphore::new(SLOW_SCRIPT_THREADS_MAX),
             slow_per_user: FairSemaphore::new(1),
             reply_pool: host.buffers.responses.sub_pool(REPLY_POOL_DIVISOR),
+            partial_set_pool: BytePool::new(host.buffers.responses.max() / 2),
             host,
         }
     }

@@ -113,6 +113,7 @@ impl RedisSession {
             closing: frontend.readiness.close_connections_signal(),
             caller: Arc::new(RedisCaller::new(
                 frontend.key_queues.quotas.reply_pool.clone(),
+                outbox.progress.clone(),
                 &handle.closing,
             )),
             frontend,

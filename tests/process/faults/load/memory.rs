@@ -213,8 +213,12 @@ fn expanded_redis_values_stay_within_memory_budget() {
     for _ in 0..4 {
         assert!(redis.call(&push).is_number());
     }
+    // Make these copies one at a time, so that none is rejected.
+    for number in 0..40 {
+        assert_eq!(redis.call(&format!("COPY list copy{number}")), 1);
+    }
     for (command, connections, repeats) in [
-        ("COPY list copy@", 40, 1),
+        ("COPY list copy@ REPLACE", 40, 1),
         ("LSET copy@ 0 y", 40, 1),
         ("SETRANGE string@ 60000000 x", 20, 1),
         ("LRANGE copy@ 0 -1", 24, 8),
@@ -240,6 +244,63 @@ fn expanded_redis_values_stay_within_memory_budget() {
         reply.as_array().map(Vec::len)
     });
     assert_eq!(length, ELEMENTS);
+}
+
+#[test]
+fn concurrent_intersections_of_large_sets_all_succeed() {
+    const MEMBERS: usize = 100_000;
+    let dev = smallest_node();
+    let mut redis = RedisClient::open_ready(&dev, 1);
+    let members: Vec<_> = (0..MEMBERS).map(|number| number.to_string()).collect();
+    for part in members.chunks(MEMBERS / 4) {
+        assert_eq!(
+            redis.call(&format!("SADD a {}", part.join(" "))),
+            part.len()
+        );
+    }
+    assert_eq!(redis.call("COPY a b"), 1);
+    // Together, the partial results are several times larger than the response pool.
+    let mut clients: Vec<_> = (0..32).map(|_| RedisClient::open(&dev, 1)).collect();
+    for client in &mut clients {
+        client.send("SINTERCARD 2 a b");
+    }
+    for client in &mut clients {
+        assert_eq!(client.read(), MEMBERS);
+    }
+    let peak = dev.peak_memory(1);
+    assert!(peak <= BUDGET, "{} MiB", peak >> 20);
+}
+
+#[test]
+fn pipeline_succeeds_when_its_later_replies_fill_response_pool() {
+    const ELEMENTS: usize = 10_000;
+    const REPEATS: usize = 64;
+    let dev = smallest_node();
+    let mut redis = RedisClient::open_ready(&dev, 1);
+    let keys = ["a", "b", "c", "d"];
+    for key in keys {
+        assert_eq!(
+            redis.call(&format!("RPUSH {key}{}", " x".repeat(ELEMENTS))),
+            ELEMENTS
+        );
+    }
+    // Small replies lower the connection's estimate, so that it starts the whole pipeline at once.
+    for _ in 0..50 {
+        assert_eq!(redis.call("LLEN a"), ELEMENTS);
+    }
+    // The replies for one key need several batches, and so several reads.
+    let pipeline = keys.map(|key| encode(["LRANGE", key, "0", "-1"]).repeat(REPEATS));
+    redis.write(&pipeline.concat()).unwrap();
+    for number in 0..keys.len() * REPEATS {
+        let reply = redis.read();
+        assert_eq!(
+            reply.as_array().map(Vec::len),
+            Some(ELEMENTS),
+            "reply {number}: {reply}"
+        );
+    }
+    let peak = dev.peak_memory(1);
+    assert!(peak <= BUDGET, "{} MiB", peak >> 20);
 }
 
 #[test]
