@@ -10,7 +10,6 @@
 //! While reads wait for the disk, each gets its own thread. Their duration alone does not reveal this,
 //! because decompression and preemption also take time. A read has blocked if its thread gave up the CPU
 //! voluntarily.
-
 //!
 //! A record's size is unknown until it has been read. A pool therefore assumes the size of the largest recent
 //! record, and runs only as many concurrent reads as fit into the memory budget for reads.
@@ -43,6 +42,8 @@ const BLOCKED_TIME_THRESHOLD: Duration = Duration::from_micros(50);
 /// Queued reads get another thread if they would wait this long. Samples for the averages are capped at this
 /// time, so that one outlier does not make the disk seem slow.
 const QUEUE_DELAY_MAX: Duration = Duration::from_micros(500);
+/// About how long a result may wait for others to join its group.
+const RESULT_DELAY_MAX: Duration = Duration::from_millis(4);
 /// An unfinished read is assumed to be blocked after this time, which exceeds the scheduler's time slices.
 const HANGING_READ_THRESHOLD: Duration = Duration::from_millis(20);
 /// The moving average of read durations covers about this many reads.
@@ -146,7 +147,6 @@ struct PoolState {
     /// The same average, with zero for the reads that did not block. It decays to zero in about 200 reads.
     mean_blocked_time: Duration,
     cores: usize,
-
     /// The size of the largest recent record.
     largest_record: usize,
     is_closed: bool,
@@ -164,7 +164,6 @@ impl PoolState {
             mean_latency: Duration::ZERO,
             mean_blocked_time: Duration::ZERO,
             cores: thread::available_parallelism().map_or(1, NonZero::get),
-
             largest_record: 0,
             is_closed: false,
         }
@@ -186,6 +185,13 @@ impl PoolState {
             usize::from(stalled > QUEUE_DELAY_MAX)
         };
         needed.saturating_sub(self.waking_threads)
+    }
+
+    /// True if the buffered results are too many, or took too long to read, to wait for further ones.
+    fn is_result_batch_full(&self) -> bool {
+        let count = self.finished.len();
+        count >= RESULTS_PER_BATCH_MAX
+            || self.mean_latency * u32::try_from(count).unwrap_or(u32::MAX) > RESULT_DELAY_MAX
     }
 
     /// Adds a finished read to the moving averages.
@@ -277,7 +283,6 @@ impl ReaderPool {
                 let begun = Instant::now();
                 state.last_read_start = begun;
                 drop(state);
-
                 let completion = (self.read)(command);
                 let took = begun.elapsed() / count_keys_read(&completion);
                 // Fast reads save the system call, so a rare wait for a lock counts for the next slow read.
@@ -290,7 +295,6 @@ impl ReaderPool {
                 let result = (completion, self.memory.reserve_without_waiting(bytes));
                 state = self.lock_state();
                 state.record_read(took, has_blocked);
-
                 state.largest_record = largest
                     .max(state.largest_record - state.largest_record / RECORD_SIZE_DECAY_DIVISOR);
                 state.finished.push(result);
@@ -299,7 +303,7 @@ impl ReaderPool {
                 if continues
                     && took <= QUEUE_DELAY_MAX
                     && state.mean_blocked_time <= BLOCKED_TIME_THRESHOLD
-                    && state.finished.len() < RESULTS_PER_BATCH_MAX
+                    && !state.is_result_batch_full()
                 {
                     continue;
                 }
