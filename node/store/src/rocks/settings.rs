@@ -146,6 +146,10 @@ fn configure_levels(options: &mut Options, store: DiskOptions) {
 }
 
 /// Starts the compaction threads, which all databases of the process share, with a lower CPU priority.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the simulator does not use RocksDB"
+)]
 fn start_compaction_threads(count: i32) {
     static STARTED: Once = Once::new();
     // New threads inherit the priority. A temporary thread starts them, because lowering it cannot be undone.
