@@ -10,7 +10,7 @@ use std::{
 use bytesize::ByteSize;
 use clap::{Args, Parser, Subcommand, ValueEnum, value_parser};
 use humantime::parse_duration;
-use quorate_wire::{ErrorBody, ErrorCode};
+use quorate_wire::{ErrorBody, ErrorCode, frame::VALUE_BYTES_MAX};
 use tokio::sync::Notify;
 
 use crate::{
@@ -253,7 +253,7 @@ pub(crate) struct RunOptions {
         ]
     )]
     pub(crate) bucket: String,
-    /// Number of records; missing ones are written before the measurement starts.
+    /// Number of records; those that are missing or have another size are written before the measurement starts.
     #[arg(long, default_value_t = 10_000)]
     pub(crate) records: usize,
     /// Maximum number of records that workloads d and e may insert; each uses 8 bytes of the load
@@ -474,6 +474,14 @@ impl RunOptions {
                 "workload patch is for quorate only",
             ),
             (self.records == 0, "--records must be at least 1"),
+            (
+                self.records > 1_000_000_000,
+                "--records must be at most a billion",
+            ),
+            (
+                self.value_bytes.max > VALUE_BYTES_MAX,
+                "--value-bytes must be at most 4MiB",
+            ),
             (self.value_bytes.min < VALUE_BYTES_MIN, &*too_small),
             (self.rate == Some(0), "--rate must be greater than zero"),
             (

@@ -253,9 +253,12 @@ async fn prepare_records<D: Driver>(
     let mut is_empty = true;
     let mut is_unchanged = saved.len() == run.records;
     for record in (0..run.records).step_by(run.records / SAMPLED_RECORDS) {
-        let (newest, _) = read_newest(shared, record).await?;
-        is_empty &= newest == 0;
-        is_unchanged &= saved.get(record).is_some_and(|own| own.sequence == newest);
+        let stored = read_newest(shared, record).await?;
+        is_empty &= stored.sequence == 0;
+        is_unchanged &= stored.is_reusable
+            && saved
+                .get(record)
+                .is_some_and(|own| own.sequence == stored.sequence);
     }
     if !is_unchanged {
         let loaders = (BULK_BYTES_MAX / run.value_bytes.max).clamp(1, BULK_WRITES_MAX);
@@ -290,7 +293,7 @@ async fn populate_records<D: Driver>(
     Ok(records)
 }
 
-/// Reads `records`, unless the store is empty, and writes those that do not exist.
+/// Reads `records`, unless the store is empty, and writes those that are missing or have another size.
 async fn populate_own_records<D: Driver>(
     mut worker: LoadClient<D>,
     records: Vec<usize>,
@@ -299,19 +302,23 @@ async fn populate_own_records<D: Driver>(
 ) -> Result<LoadClient<D>, ErrorBody> {
     let first = worker.shared.key_names.first_sequence();
     for record in records {
-        let (newest, context) = if is_empty {
-            (0, None)
+        let stored = if is_empty {
+            StoredRecord {
+                sequence: 0,
+                context: None,
+                is_reusable: false,
+            }
         } else {
             read_newest(&worker.shared, record).await?
         };
-        worker.shared.ledger.acknowledge(record, newest);
+        worker.shared.ledger.acknowledge(record, stored.sequence);
         worker.owned.push(OwnRecord {
             record,
-            context,
-            sequence: newest.max(first),
+            context: stored.context,
+            sequence: stored.sequence.max(first),
         });
         let mut tries = 0;
-        while newest == 0
+        while !stored.is_reusable
             && let Err(body) = worker.write(worker.owned.len() - 1, Instant::now()).await
         {
             tries += 1;
@@ -517,7 +524,7 @@ async fn count_lost_writes<D: Driver>(shared: &Arc<RunState<D>>) -> Result<u64, 
             for record in (number..count).step_by(clients) {
                 let acked = shared.ledger.acknowledged(record);
                 let mut check = ReadCheck::default();
-                while acked > 0 && read_newest(&shared, record).await?.0 < acked {
+                while acked > 0 && read_newest(&shared, record).await?.sequence < acked {
                     check.stale = Instant::now() < deadline;
                     if !check.stale {
                         lost += 1;
@@ -569,16 +576,30 @@ async fn sum_of_counters<D: Driver>(shared: &RunState<D>) -> Result<u64, ErrorBo
     Ok(sum)
 }
 
-/// Reads a record before or after the measurement. Returns the sequence number of its
-/// newest value (0 if it has none), and the context.
+/// What the store holds for a record.
+struct StoredRecord<C> {
+    /// The sequence number of the newest value, or 0 if there is none.
+    sequence: u64,
+    context: Option<C>,
+    /// True if the record exists, and has the size that this run is meant to measure.
+    is_reusable: bool,
+}
+
+/// Reads a record before or after the measurement.
 async fn read_newest<D: Driver>(
     shared: &RunState<D>,
     record: usize,
-) -> Result<(u64, Option<D::Context>), ErrorBody> {
+) -> Result<StoredRecord<D::Context>, ErrorBody> {
     let read = read_with_retries(shared, record).await?;
     let check = shared.ledger.check_read(record, &read.values, 0);
     shared.with_stats(|stats| stats.record_anomalies(check));
-    Ok((check.newest, read.context))
+    let sizes = shared.options.value_bytes.min..=shared.options.value_bytes.max;
+    Ok(StoredRecord {
+        sequence: check.newest,
+        is_reusable: check.newest > 0
+            && read.values.iter().all(|value| sizes.contains(&value.len())),
+        context: read.context,
+    })
 }
 
 async fn read_with_retries<D: Driver>(

@@ -162,6 +162,12 @@ fn describe_setup(
             lines.push(cluster::describe(product, options)?);
         }
     }
+    if lines.len() == 1 {
+        return Err(ErrorBody::new(
+            ErrorCode::InvalidArgument,
+            "--without leaves no store to measure",
+        ));
+    }
     let sync = system_stats::fdatasync_p50(&options.dir).map_err(|error| {
         let message = format!("--dir {}: {error}", options.dir.display());
         ErrorBody::new(ErrorCode::InvalidArgument, message)

@@ -83,3 +83,17 @@ fn bench_verifies_range_counter_and_patch_workloads() {
         );
     }
 }
+
+#[test]
+fn bench_rewrites_records_of_another_size() {
+    let dev = DevCluster::start();
+    let load =
+        "run --workload c --clients 1 --records 1 --warm-up 0s --duration 100ms --value-bytes";
+    // The value has random bytes, so it is printed in base64.
+    for (bytes, encoded_bytes) in [("300", 400), ("600", 800)] {
+        dev.bench_report(load, &[bytes]);
+        let record = dev.ok(&["get", "bench", "r000000000"]).json;
+        let value = record["siblings"][0]["value_base64"].as_str();
+        assert_eq!(value.map(str::len), Some(encoded_bytes), "{record}");
+    }
+}
