@@ -9,12 +9,14 @@ import { InvalidError, invalid } from "./errors.js";
 import { HedgeBudget, Latencies } from "./latency.js";
 import { OpIdAllocator } from "./op-ids.js";
 import { classifyException, type Failure, classifyReply, noResponseError } from "./retry.js";
-import { type Signals, SingleFlight, waitFor, deadlineIn } from "./time.js";
+import { now, type Signals, SingleFlight, waitFor } from "./time.js";
 import {
   type Exchange,
+  fetchTransport,
   type HttpRequest,
   IS_NODE,
-  fetchTransport,
+  isLarge,
+  LARGE_MESSAGE_BYTES,
   type Reply,
   type Transport,
 } from "./transport.js";
@@ -193,6 +195,8 @@ export class Nodes {
     limit: number,
     signals: Signals,
     watchdog?: Watchdog,
+    /** The limit up to which a large request or response may extend `limit`. */
+    limitMax = limit,
   ): Promise<Reply | Failure> {
     const transport = await this.#transport;
     const headers = {
@@ -204,8 +208,17 @@ export class Nodes {
     const sent = performance.now();
     let exchange: Exchange | undefined;
     const fail = (error: unknown) => classifyException(error, { mayBeSent: exchange?.mayBeSent() ?? false });
-    const reply = await waitFor<Reply | Failure>(deadlineIn(limit), signals, (report) => {
-      exchange = transport.send({ ...request, url: node.url + request.url, headers });
+    const began = now();
+    let extendedLimit = limit;
+    let receivedBytes = 0;
+    const onReceived = (bytes: number) => {
+      receivedBytes += bytes;
+      if (receivedBytes > LARGE_MESSAGE_BYTES) extendedLimit = Math.min(now() - began + limit, limitMax);
+    };
+    // A large request gets all of the time, because buffers hide the progress of an upload.
+    const deadline = () => began + (isLarge(request) && exchange?.mayBeSent() ? limitMax : extendedLimit);
+    const reply = await waitFor<Reply | Failure>(deadline, signals, (report) => {
+      exchange = transport.send({ ...request, url: node.url + request.url, headers }, onReceived);
       const { reply, cancel } = exchange;
       const receive = (received: Reply) => {
         node.respondedAt = performance.now();
@@ -219,7 +232,7 @@ export class Nodes {
         cancel();
       };
     }).catch(() => fail(new Error("aborted")));
-    if (reply === undefined) return fail(await this.#timeoutError(node, limit));
+    if (reply === undefined) return fail(await this.#timeoutError(node, deadline() - began));
     // A 401 may come from another cluster, so ignore its time and site.
     if ("error" in reply || reply.status === 401) return reply;
     this.opIds.observeTime(reply.header("x-quorate-time"), sent);

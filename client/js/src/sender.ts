@@ -235,7 +235,10 @@ export class Sender {
     const { waitMs } = first.call;
     const call = run.isBatch ? undefined : first.call;
     const watchdog = waitMs === undefined ? new Watchdog(this.nodes, node, encoded, call) : undefined;
-    const reply = await this.nodes.exchange(node, encoded.request, time + (waitMs ?? 0), signals, watchdog);
+    const wait = waitMs ?? 0;
+    // A batch of several operations gets no extra time, because it can be split instead.
+    const limitMax = wait + (pending.length > 1 ? time : Math.max(run.deadline - now(), time));
+    const reply = await this.nodes.exchange(node, encoded.request, wait + time, signals, watchdog, limitMax);
     const results = "error" in reply ? pending.map(() => reply) : encoded.decode(reply);
     if (!results.some((result) => "error" in result)) watchdog?.recordSuccess();
     return results;

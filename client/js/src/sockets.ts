@@ -6,7 +6,7 @@ import * as http from "node:http";
 import * as https from "node:https";
 import type { LookupFunction, Socket } from "node:net";
 import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promises";
-import type { Exchange, HttpRequest, Reply, Transport } from "./transport.js";
+import type { Exchange, HttpRequest, OnReceived, Reply, Transport } from "./transport.js";
 
 /** Closes idle connections before a proxy does. */
 const IDLE_TIMEOUT = 4_000;
@@ -58,7 +58,7 @@ export function socketTransport(ca: string | undefined, maxConnections: number):
   for (const agent of [plain, secure]) agent.on("free", (socket: Socket) => socket.on("data", closeIdle));
   let lastSent = 0;
 
-  const send = ({ url, method, headers, body }: HttpRequest): Exchange => {
+  const send = ({ url, method, headers, body }: HttpRequest, onReceived: OnReceived): Exchange => {
     const isSecure = url.startsWith("https:");
     let request: http.ClientRequest | undefined;
     let isConnected = false;
@@ -80,7 +80,7 @@ export function socketTransport(ca: string | undefined, maxConnections: number):
         else socket.once(isSecure ? "secureConnect" : "connect", () => (isConnected = true));
       });
       sent.on("response", () => (isResponding = true));
-      const reply = await readReply(sent.end(body));
+      const reply = await readReply(sent.end(body), onReceived);
       // A proxy may reject a body without reading it. The socket cannot be reused then.
       isOver = sent.writableFinished;
       return reply;
@@ -100,14 +100,17 @@ function closeIdle(this: Socket): void {
   this.destroy();
 }
 
-function readReply(request: http.ClientRequest): Promise<Reply> {
+function readReply(request: http.ClientRequest, onReceived: OnReceived): Promise<Reply> {
   return new Promise((resolve, reject) => {
     request.on("error", reject).on("response", (response) => {
       const header = (name: string) => response.headers[name]?.toString();
       let text = "";
       response
         .setEncoding("utf8")
-        .on("data", (chunk) => (text += chunk))
+        .on("data", (chunk) => {
+          text += chunk;
+          onReceived(Buffer.byteLength(chunk));
+        })
         .on("error", reject)
         .on("end", () => resolve({ status: response.statusCode ?? 0, header, text }));
     });

@@ -4,6 +4,13 @@ import type { ClientOptions } from "./types.js";
 
 export const IS_NODE = globalThis.process?.versions?.node !== undefined;
 
+export const LARGE_MESSAGE_BYTES = 64 << 10;
+
+export const isLarge = (request?: HttpRequest) => (request?.body?.length ?? 0) > LARGE_MESSAGE_BYTES;
+
+/** Called with the size of each part of a reply's body as it arrives. */
+export type OnReceived = (bytes: number) => void;
+
 export interface HttpRequest {
   url: string;
   method: string;
@@ -28,14 +35,14 @@ export interface Exchange {
 }
 
 export interface Transport {
-  send(request: HttpRequest): Exchange;
+  send(request: HttpRequest, onReceived: OnReceived): Exchange;
   /** True while the host of `url` has no address and is being looked up. `fetch` cannot tell. */
   awaitsDns?(url: string): boolean;
   close(): void;
 }
 
 export function fetchTransport(custom: ClientOptions["fetch"]): Transport {
-  const send = ({ url, ...request }: HttpRequest): Exchange => {
+  const send = ({ url, ...request }: HttpRequest, onReceived: OnReceived): Exchange => {
     const controller = new AbortController();
     const { signal } = controller;
     let mayBeSent = true;
@@ -47,7 +54,7 @@ export function fetchTransport(custom: ClientOptions["fetch"]): Transport {
         const response = await (custom ?? fetch)(url, init);
         isResponding = true;
         const header = (name: string) => response.headers.get(name) ?? undefined;
-        return { status: response.status, header, text: await response.text() };
+        return { status: response.status, header, text: await readText(response, onReceived) };
       } catch (error) {
         mayBeSent = !rootCauses(error).every(isConnectError);
         throw error;
@@ -57,6 +64,20 @@ export function fetchTransport(custom: ClientOptions["fetch"]): Transport {
     return { reply: receive(), mayBeSent: () => mayBeSent, isResponding: () => isResponding, cancel };
   };
   return { send, close() {} };
+}
+
+async function readText(response: Response, onReceived: OnReceived): Promise<string> {
+  // The response of a custom `fetch` may have no web stream.
+  const reader = response.body?.getReader?.();
+  if (!reader) return response.text();
+  const decoder = new TextDecoder();
+  let text = "";
+  for (;;) {
+    const { done, value } = await reader.read();
+    if (done) return text + decoder.decode();
+    onReceived(value.length);
+    text += decoder.decode(value, { stream: true });
+  }
 }
 
 function isConnectError(cause: NodeJS.ErrnoException): boolean {

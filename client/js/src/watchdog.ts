@@ -8,7 +8,7 @@ import type { EncodedRequest } from "./encoding.js";
 import type { Node, Nodes } from "./nodes.js";
 import type { Call } from "./operation.js";
 import { now, type Signals, sleep } from "./time.js";
-import type { Exchange, Reply } from "./transport.js";
+import { type Exchange, isLarge, type Reply } from "./transport.js";
 
 const TICK_MS = 50;
 const PROBE_AFTER_MS = 250;
@@ -84,7 +84,9 @@ export class Watchdog {
       const isOverdue = waited >= threshold;
       // Only writes show progress here, because a node with a slow disk still serves reads.
       const isStalled = isOverdue && !this.#isRead && performance.now() - node.wroteAt >= threshold;
-      if (isStalled || waited >= VERY_SLOW * threshold) nodes.markSlow(node, waited);
+      const isSlow = isStalled || waited >= VERY_SLOW * threshold;
+      // The duration of a large upload depends on the link, and says nothing about the node.
+      if (isSlow && !isLarge(this.encoded?.request)) nodes.markSlow(node, waited);
       if (!nodes.alternativeTo(node)) await nodes.probe(VERIFY_TIMEOUT_MS, signals, new Set([node]));
       const other = nodes.alternativeTo(node);
       if (!other) continue;

@@ -22,6 +22,7 @@ class FakeCluster:
     retry_after: bytes = b"0"
     others: int = 0
     seconds_per_key: float = 0
+    replies: list[Reply] = field(default_factory=list)
     attempts: list[float] = field(default_factory=list)
 
     def wait(self, step: Step) -> None:
@@ -35,6 +36,8 @@ class FakeCluster:
             nodes = [{"site": "eu", "http": f"other{number}:1"} for number in range(self.others)]
             return Reply(200, {b"x-quorate-site": b"eu"}, json.dumps({"nodes": nodes}).encode())
         self.attempts.append(self.now)
+        if self.replies:
+            return self.replies.pop(0)
         if request.startswith(b"POST /kv/_batch"):
             operations = json.loads(request.partition(b"\r\n\r\n")[2])["operations"]
             needed = len(operations) * self.seconds_per_key
@@ -75,6 +78,25 @@ def test_retry_honours_retry_after(cluster: FakeCluster) -> None:
     cluster.retry_after = b"3"
     Client("http://given", token="t").get("b", "k")
     assert [int(at) for at in cluster.attempts] == [0, 3, 6]
+
+
+@pytest.mark.parametrize(
+    "rejection",
+    [
+        *(Reply(status, {}, b"") for status in (401, 404, 413)),
+        Reply(403, {}, b'{"error": {"code": "denied", "message": "no"}}'),
+        Reply(400, {}, b'{"error": {"code": "invalid_argument", "message": "no", "limit": "future_date"}}'),
+    ],
+)
+def test_unknown_outcome_keeps_op_id_after_rejected_retry(cluster: FakeCluster, rejection: Reply) -> None:
+    db = Client("http://given", token="t")
+    cluster.replies = [Reply(504, {}, b""), rejection] * 2
+    with pytest.raises(UnknownOutcome) as single:
+        db.increment("b", "k")
+    for error in (single.value, *db.put_many("b", [("k", "v"), ("l", "v")])):
+        assert isinstance(error, UnknownOutcome)
+        assert error.op_id and error.op_id in str(error)
+    assert len(cluster.attempts) == 4
 
 
 def test_batch_is_split_after_timeout(cluster: FakeCluster) -> None:

@@ -3,7 +3,7 @@
 import asyncio
 import json
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -14,7 +14,9 @@ import pytest
 
 from harness import WAIT_MAX, wait_until
 from quorate_client import AsyncClient, Client, UnknownOutcome, _latency
+from quorate_client._http import Deadline
 from quorate_client._latency import Latencies, RequestKind
+from quorate_client._retry import RetryLoop
 
 
 class Received(NamedTuple):
@@ -32,6 +34,8 @@ class Site:
         self.released = Event()
         self.delay: Callable[[Received], object] = lambda _: None
         self.denies = False
+        self.padding: Callable[[Received], Iterable[bytes]] = lambda _: ()
+        """Yields whitespace to send before the JSON of a response."""
         self.hosts = [self._start(node, stack) for node in range(2)]
         stack.callback(self.released.set)
 
@@ -55,6 +59,7 @@ class Site:
                     self.send_header("X-Quorate-Time", str(time.time_ns() // 10**6))
                     self.end_headers()
                     reply = error if site.denies else body | {"op_id": op_id, "nodes": nodes}
+                    self.wfile.writelines(site.padding(request))
                     self.wfile.write(json.dumps(reply).encode())
 
             do_GET = do_POST = respond
@@ -87,6 +92,13 @@ def site(monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
 @pytest.fixture
 def no_probe_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Latencies, "probe_timeout", lambda _: WAIT_MAX)
+
+
+@pytest.fixture
+def short_attempts(monkeypatch: pytest.MonkeyPatch, no_probe_timeout: None) -> None:
+    """Gives each attempt two seconds of the long timeout, and disables hedges."""
+    monkeypatch.setattr(RetryLoop, "_attempt_deadline", lambda loop: Deadline(loop._timer, 2))
+    monkeypatch.setattr(_latency.HedgeBudget, "withdraw", lambda _: False)
 
 
 def finish(result: Any) -> Any:
@@ -157,6 +169,36 @@ def test_large_write_and_long_poll_do_not_make_node_slow(site: Site) -> None:
     db.wait("b", "k", seconds=0.1)
     assert {it.node for it in site.log} == {0}
     assert db._cluster.nodes[0].slow_until < 0
+
+
+@both_clients
+@pytest.mark.parametrize(("size", "nodes"), [(100_000, [0, 0]), (100, [0, 1, 1])])
+@pytest.mark.usefixtures("short_attempts")
+def test_only_large_write_outlasts_its_share(
+    site: Site, client_class: Any, size: int, nodes: list[int]
+) -> None:
+    db = site.client(client_class)
+    seconds = 3 if size > 100 else WAIT_MAX
+    site.delay = lambda it: (it.node, it.kind) == (0, "POST") and site.released.wait(seconds)
+    finish(db.put("b", "k", bytes(size)))
+    site.released.set()
+    finish(db.put("b", "next", "v"))
+    assert [it.node for it in site.received("POST")] == nodes
+
+
+@both_clients
+@pytest.mark.parametrize(("gap", "node"), [(0.1, 0), (WAIT_MAX, 1)])
+@pytest.mark.usefixtures("short_attempts")
+def test_large_read_fails_over_only_if_it_stalls(
+    site: Site, client_class: Any, gap: float, node: int
+) -> None:
+    def padding(request: Received) -> Iterator[bytes]:
+        for _ in range(30 if (request.node, request.kind) == (0, "GET") else 0):
+            yield b" " * 70_000
+            site.released.wait(gap)
+
+    site.padding = padding
+    assert finish(site.client(client_class).get("b", "k")).key == f"from {node}"
 
 
 def test_blocked_event_loop_does_not_make_node_slow(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -21,7 +21,7 @@ from ._op_ids import timestamp_of
 from ._pool import TrafficClass
 from ._responses import parse_response
 from ._results import Json
-from ._retry import RetryLoop, is_retryable
+from ._retry import RetryLoop, is_id_forgotten, is_retryable
 from ._steps import Steps, Timer
 
 T = TypeVar("T")
@@ -97,12 +97,14 @@ class Request:
         if not self.maybe_applied:
             # A node that is shutting down reports an unknown outcome even for reads.
             return convert_error(last, Unavailable) if isinstance(last, UnknownOutcome) else last
-        op_id = self.op_id if is_retryable(last) and not self.follows_read else None
+        # Keep the id even after a permanent rejection: the caller can remove its cause, and then retry.
+        op_id = None if self.follows_read or is_id_forgotten(last) else self.op_id
         # Omit the last attempt's "nothing was applied", because an earlier attempt may have been applied.
         why = last._without_outcome or str(last)
         advice = f"Retry it with again={op_id!r}" if op_id else "Read the key before you retry"
         error = UnknownOutcome(f"the write may or may not have been applied: {why}. {advice}")
         error.op_id = op_id
+        error._is_final = not is_retryable(last)
         error.limit = last.limit
         error.cause_code = last.cause_code
         error.__cause__ = last
@@ -117,6 +119,7 @@ def call(
     def attempt(node: Node, deadline: Deadline) -> "Steps[T]":
         request.assign_id(cluster)
         request.node = node
+        deadline.may_extend = True
         try:
             reply = yield from cluster.exchange(node, _encode(request, deadline.remaining()), deadline)
             result = parse_response(node.address, reply, parse)

@@ -20,6 +20,7 @@ from ._errors import InvalidArgument
 from ._steps import Poll, Steps, Timer
 
 _READ_BYTES = 64 << 10
+LARGE_MESSAGE_BYTES = 64 << 10
 
 
 class Address(NamedTuple):
@@ -60,6 +61,8 @@ class Deadline:
 
     request_bytes = 0
     response_bytes = 0
+    may_extend = False
+    """True if a large request or response may use the time that is reserved for other attempts."""
 
     def __init__(self, timer: Timer, seconds: float) -> None:
         self.timer = timer
@@ -68,6 +71,22 @@ class Deadline:
 
     def remaining(self) -> float:
         return self.timer.remaining() - self._reserved
+
+    def extended_by(self, seconds: float) -> "Deadline":
+        later = Deadline(self.timer, self.remaining() + seconds)
+        later.may_extend = self.may_extend
+        return later
+
+    def begin_request(self) -> None:
+        """Gives a large request all of the call's time, because buffers hide the progress of an upload."""
+        if self.may_extend and self.request_bytes > LARGE_MESSAGE_BYTES:
+            self._reserved = 0
+
+    def record_received(self, size: int) -> None:
+        """Restarts the attempt's time whenever more of a large response arrives."""
+        self.response_bytes += size
+        if self.may_extend and self.response_bytes > LARGE_MESSAGE_BYTES:
+            self._reserved = min(self._reserved, max(self.timer.remaining() - self._seconds, 0))
 
     def poll(self, sock: socket.socket, *, for_writing: bool = False) -> Steps[None]:
         remaining = self.remaining()
@@ -113,6 +132,7 @@ class Connection:
 
     def exchange(self, request: bytes, deadline: Deadline) -> Steps[Reply]:
         self.is_reusable = False
+        deadline.begin_request()
         if self._tls:
             self._tls.write(request)
             request = self._outgoing.read()
@@ -194,7 +214,7 @@ class Connection:
             data = yield from (self._decrypt(self._tls, deadline) if self._tls else self._receive(deadline))
             if not data:
                 break
-            deadline.response_bytes += len(data)
+            deadline.record_received(len(data))
             try:
                 parser.feed_data(data)
             except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:

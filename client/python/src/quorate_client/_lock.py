@@ -117,9 +117,7 @@ class Lock:
                 yield from self._send_put(request, timer)
                 return request.id_assigned_at
             except QuorateError as error:
-                can_repeat = (
-                    error.op_id if isinstance(error, UnknownOutcome) else isinstance(error, Unavailable)
-                )
+                can_repeat = not error._is_final if error.maybe_applied else isinstance(error, Unavailable)
                 pause = next(pauses)
                 if not can_repeat or timer.remaining() <= pause or self._stopping.is_set:
                     self._pending_put = request if error.maybe_applied else None

@@ -262,6 +262,7 @@ class _Batch(Generic[T]):
         """Sends one part. Raises an error unless the batch made progress or was split."""
         part = dict(islice(self._pending.items(), self._size))
         seconds = deadline.remaining()
+        deadline.may_extend = len(part) == 1  # A larger part is split instead.
         try:
             yield from self._send(part, node, deadline)
         except QuorateError as error:

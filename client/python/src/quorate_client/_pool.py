@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Generic, Literal, TypeVar
 
 from ._errors import QuorateError, Unavailable, UnknownOutcome, Untrusted, not_applied, with_code
-from ._http import Address, Connection, Deadline, Reply
+from ._http import LARGE_MESSAGE_BYTES, Address, Connection, Deadline, Reply
 from ._steps import Pause, Signal, Steps, Timer
 
 T = TypeVar("T")
@@ -26,7 +26,6 @@ TrafficClass = Literal["plain", "wait", "lock", "discovery"]
 
 # Connections idle for this many seconds are not reused: a proxy or firewall may be about to drop them.
 _IDLE_MAX = 30
-_LARGE_REQUEST_BYTES = 64 << 10
 
 
 class ProcessLocal(Generic[T]):
@@ -171,9 +170,9 @@ class ConnectionPool:
             if not connection.is_reusable:
                 yield from self._open(connection, address, deadline)
             if wait:
-                deadline = Deadline(deadline.timer, deadline.remaining() + wait)
+                deadline = deadline.extended_by(wait)
             reply = yield from connection.exchange(request, deadline)
-            if reply.status >= 400 and len(request) > _LARGE_REQUEST_BYTES:
+            if reply.status >= 400 and len(request) > LARGE_MESSAGE_BYTES:
                 # A peer that rejects a body without reading it closes the connection a moment later.
                 connection.is_reusable = False
             idle = self._idle[address]

@@ -39,9 +39,13 @@ _RETRY_CODES = (*_NO_RESPONSE_CODES, "overloaded", "stale", "unknown_outcome", "
 _LIMITED_RETRY_CODES = ("unavailable", "internal", "bad_answer", "untrusted")
 
 
+def is_id_forgotten(error: QuorateError) -> bool:
+    """True if the key no longer remembers the operation id, so that no retry can determine the outcome."""
+    return isinstance(error, UnknownOutcome) and error.limit is not None
+
+
 def is_retryable(error: QuorateError) -> bool:
-    # An unknown outcome with a limit means that the key no longer remembers the id, so retries cannot help.
-    if error._is_final or (isinstance(error, UnknownOutcome) and error.limit is not None):
+    if error._is_final or is_id_forgotten(error):
         return False
     return error.code in _RETRY_CODES + _LIMITED_RETRY_CODES or error.limit == "future_date"
 

@@ -13,7 +13,7 @@ from typing import Generic, TypeVar
 
 from ._cluster import Cluster, HttpRequest, Node
 from ._errors import QuorateError
-from ._http import Deadline
+from ._http import LARGE_MESSAGE_BYTES, Deadline
 from ._latency import RequestKind
 from ._steps import Pause, Steps, Timer, race
 
@@ -77,7 +77,8 @@ class Watchdog(Generic[T]):
             waited = ticked - _transfer_time(self._deadline.request_bytes)
             if self._deadline.response_bytes or waited < min(threshold, _PROBE_AFTER):
                 continue
-            if kind and waited >= threshold:
+            # The duration of a large upload depends on the link, and says nothing about the node.
+            if kind and waited >= threshold and self._deadline.request_bytes <= LARGE_MESSAGE_BYTES:
                 # Only writes show progress here, because a node with a slow disk still serves reads.
                 is_stalled = not kind.is_read and time.monotonic() - node.wrote_at >= threshold
                 if is_stalled or waited >= _VERY_SLOW * threshold:
