@@ -3,6 +3,7 @@
 import asyncio
 import multiprocessing
 import os
+import signal
 import socket
 import subprocess
 import sys
@@ -140,6 +141,19 @@ def test_blocked_event_loop_loses_lock_but_fails_no_call(
     asyncio.run(work())
 
 
+def webapp_environment(dev: DevCluster, stacks: Path, patch: str = "") -> dict[str, str]:
+    node = dev.nodes[0].replace("http:", "https:")
+    settings = {"NODE": node, "TOKEN": dev.token, "CA": str(dev.ca), "PATCH": patch, "STACKS": str(stacks)}
+    return os.environ | settings
+
+
+def test_preloading_web_application_starts_no_thread(dev: DevCluster, tmp_path: Path) -> None:
+    # A thread that has used TLS takes a global OpenSSL lock as it exits, possibly after `join` has returned.
+    # A worker forked at that moment inherits the lock, and its new threads hang in their first handshake.
+    command = [sys.executable, "-B", "-c", "import threading; del threading.Thread.start; import webapp"]
+    subprocess.run(command, cwd=Path(__file__).parent, env=webapp_environment(dev, tmp_path), check=True)
+
+
 @pytest.mark.parametrize(
     ("server", "patch"),
     [
@@ -150,7 +164,9 @@ def test_blocked_event_loop_loses_lock_but_fails_no_call(
         ("uvicorn", ""),
     ],
 )
-def test_web_server_workers_do_not_mix_up_responses(dev: DevCluster, server: str, patch: str) -> None:
+def test_web_server_workers_do_not_mix_up_responses(
+    dev: DevCluster, server: str, patch: str, tmp_path: Path
+) -> None:
     with (
         socket.create_server(("127.0.0.1", 0)) as listener,
         httpx.Client(timeout=WAIT_MAX, trust_env=False) as http,
@@ -158,11 +174,9 @@ def test_web_server_workers_do_not_mix_up_responses(dev: DevCluster, server: str
         descriptor = listener.fileno()
         port = listener.getsockname()[1]
         if server == "uvicorn":
-            options = f"--fd {descriptor} --lifespan off webapp:asgi"
+            options = f"--fd {descriptor} --lifespan off --no-access-log webapp:asgi"
         else:
             options = f"--bind fd://{descriptor} --preload -w 2 -t 0 --no-control-socket webapp:wsgi"
-        node = dev.nodes[0].replace("http:", "https:")
-        settings = {"NODE": node, "TOKEN": dev.token, "CA": str(dev.ca), "PATCH": patch}
 
         def visit(number: int) -> None:
             name = f"/{port}/{number}"
@@ -170,11 +184,22 @@ def test_web_server_workers_do_not_mix_up_responses(dev: DevCluster, server: str
 
         command = [sys.executable, "-B", "-m", *f"{server} {options}".split()]
         with subprocess.Popen(
-            command, cwd=Path(__file__).parent, env=os.environ | settings, pass_fds=[descriptor]
+            command,
+            cwd=Path(__file__).parent,
+            env=webapp_environment(dev, tmp_path, patch),
+            pass_fds=[descriptor],
+            process_group=0,
+            stdout=subprocess.PIPE,
         ) as process:
             listener.close()
             try:
                 with ThreadPoolExecutor(12) as visitors:
                     list(visitors.map(visit, range(36)))
+            except httpx.TimeoutException as error:
+                os.killpg(process.pid, signal.SIGALRM)
+                process.communicate(timeout=WAIT_MAX)  # The pipe closes when the last worker has exited.
+                for stacks in sorted(tmp_path.iterdir()):
+                    error.add_note(f"Process {stacks.name}:\n{stacks.read_text()}")
+                raise
             finally:
                 process.terminate()

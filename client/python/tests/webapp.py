@@ -8,17 +8,34 @@ if os.environ["PATCH"] == "first":
     gevent.monkey.patch_all()
 
 import asyncio
+import faulthandler
+import signal
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from quorate_client import AsyncClient, Client
 
+
+def dump_stacks_on_alarm() -> None:
+    """Makes SIGALRM write the stacks of all threads to a file, and then end the process."""
+    file = os.open(f"{os.environ['STACKS']}/{os.getpid()}", os.O_WRONLY | os.O_CREAT, 0o600)
+    faulthandler.register(signal.SIGALRM, file, chain=True)
+
+
+dump_stacks_on_alarm()
+os.register_at_fork(after_in_child=dump_stacks_on_alarm)
+
 options: Any = {"token": os.environ["TOKEN"], "ca": os.environ["CA"], "timeout": 60, "max_connections": 2}
 db = Client(os.environ["NODE"], **options)
 async_db = AsyncClient(os.environ["NODE"], **options)
 db.increment("counters", "starts")
-with ThreadPoolExecutor() as threads:
-    threads.submit(asyncio.run, async_db.increment("counters", "starts")).result()
+if "uvicorn" in sys.modules:
+    # uvicorn imports the application inside its event loop, and does not fork.
+    with ThreadPoolExecutor() as threads:
+        threads.submit(asyncio.run, async_db.increment("counters", "starts")).result()
+else:
+    asyncio.run(async_db.increment("counters", "starts"))
 
 
 def wsgi(environ: Any, start_response: Any) -> list[bytes]:
