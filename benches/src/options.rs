@@ -253,7 +253,7 @@ pub(crate) struct RunOptions {
         ]
     )]
     pub(crate) bucket: String,
-    /// Number of records; those that are missing or have another size are written before the measurement starts.
+    /// Number of records; those that are missing or have another size are written first.
     #[arg(long, default_value_t = 10_000)]
     pub(crate) records: usize,
     /// Maximum number of records that workloads d and e may insert; each uses 8 bytes of the load
