@@ -86,6 +86,8 @@ async fn compare(options: &PeersOptions) -> Result<bool, ErrorBody> {
                     ..first.clone()
                 };
                 measure(&cluster, load).await?;
+                print_note("waiting for the compactions that loading has caused");
+                cluster.wait_until_idle().await;
             }
             let mut rates = Vec::new();
             for &workload in workloads {

@@ -177,6 +177,23 @@ impl LocalCluster {
         &self.target
     }
 
+    /// Waits, for at most five minutes, until each server uses less than a tenth of a core.
+    pub(super) async fn wait_until_idle(&self) {
+        let pids: Vec<u32> = self.servers.iter().map(|(pid, _)| *pid).collect();
+        let mut processes = system_stats::Processes::from_pids(&pids);
+        let interval = Duration::from_secs(3);
+        for _ in 0..100 {
+            sleep(interval).await;
+            if processes
+                .usage()
+                .iter()
+                .all(|used| used.cpu < interval / 10)
+            {
+                return;
+            }
+        }
+    }
+
     /// Fails if a server has exited. The error includes the end of that server's log.
     pub(super) fn check_alive(&self) -> Result<(), ErrorBody> {
         let Some((_, log)) = self

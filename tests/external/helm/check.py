@@ -71,6 +71,9 @@ def check_manifests():
             assert [other for other in sets if matches(other["selector"]["matchLabels"], labels)] == [spec]
     assert policies(render("networkPolicy.clients=null"))[0]["ingress"] == [nodes]
     assert policies(render("networkPolicy.enabled=false")) == []
+    both = render("redisScripts=true") + render("redisScripts=false")
+    with_scripts, without = [each["spec"]["template"] for each in both if each["kind"] == "StatefulSet"]
+    assert with_scripts != without, "changing redisScripts must replace the pods"
     kinds = {each["kind"]: each for each in render("podMonitor.enabled=true", "podMonitor.labels.team=db")}
     monitor, pod = kinds["PodMonitor"], kinds["StatefulSet"]["spec"]["template"]
     assert monitor["metadata"]["labels"]["team"] == "db"

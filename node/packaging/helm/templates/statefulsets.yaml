@@ -31,7 +31,7 @@ spec:
         quorate/set: {{ $name | quote }}
       annotations:
         # Changed settings replace the pods. A changed number of nodes does not.
-        {{- $settings := pick .Values "settings" "allowedHosts" "httpOrigins" "listenAddress" "plaintext" }}
+        {{- $settings := pick .Values "settings" "allowedHosts" "httpOrigins" "listenAddress" "plaintext" "redisScripts" }}
         checksum/settings: {{ $settings | toJson | sha256sum | quote }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
