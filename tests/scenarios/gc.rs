@@ -333,6 +333,73 @@ fn gc_waits_for_former_member_with_hint() {
     cluster.finish();
 }
 
+/// Commits one change through n1, and waits until it has ended.
+fn change_ring(cluster: &mut TestCluster, change: NodeChange, node: usize) {
+    let digest = cluster.stage(0, &[(change, node)]);
+    cluster
+        .ring_request(0, commit(&digest))
+        .expect("the commit succeeds");
+    cluster.wait(20_000);
+    assert_eq!(cluster.config().phase, Phase::Stable);
+}
+
+/// Deletes enough keys that every member is the first owner of one, and checks that no tombstone remains.
+fn assert_every_member_purges(cluster: &mut TestCluster, members: &[usize]) {
+    let keys = 0..u32::try_from(cluster.world.options.workload.keys).unwrap();
+    for key in keys.clone() {
+        let seen = cluster.put(0, key, None).1.context();
+        cluster.delete(0, key, seen);
+    }
+    cluster.wait(30_000);
+    for &node in members {
+        assert!(keys.clone().any(|key| cluster.owner(key, 0) == node));
+        let mut keys = keys.clone();
+        let kept = keys.find(|key| cluster.world.record(node, *key).is_some());
+        assert_eq!(kept, None, "n{} keeps a tombstone", node + 1);
+    }
+}
+
+/// Returns a cluster from which n5 has left, and was then stopped. n6 is a spare node that is not running.
+fn cluster_with_stopped_former_member(seed: u64) -> TestCluster {
+    let mut options = eager_gc_options(seed);
+    options.spare = 1;
+    options.workload.keys = 40;
+    let mut cluster = TestCluster::with_options(options);
+    cluster.wait(2_000);
+    cluster.world.crash(5, None);
+    change_ring(&mut cluster, NodeChange::Leave, 4);
+    cluster.world.crash(4, None);
+    cluster.wait(10_000);
+    cluster
+}
+
+/// A stopped node cannot repeat its report that it is empty, so the members must have stored it.
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn gc_ignores_stopped_former_member_after_all_members_restart() {
+    let mut cluster = cluster_with_stopped_former_member(351);
+    let members = [0, 1, 2, 3];
+    for node in members {
+        cluster.world.crash(node, None);
+    }
+    for node in members {
+        cluster.world.start(node);
+    }
+    cluster.wait(10_000);
+    assert_every_member_purges(&mut cluster, &members);
+}
+
+/// The joining node never received a report from the former member.
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn gc_ignores_former_member_that_stopped_before_another_node_joined() {
+    let mut cluster = cluster_with_stopped_former_member(352);
+    cluster.world.start(5);
+    cluster.wait(10_000);
+    change_ring(&mut cluster, NodeChange::Join, 5);
+    assert_every_member_purges(&mut cluster, &[0, 1, 2, 3, 5]);
+}
+
 /// A restore from a backup makes the version numbers of strong keys start from a very high minimum. Garbage
 /// collection of such keys must still work, and their versions must keep rising.
 #[test]

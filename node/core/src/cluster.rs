@@ -39,6 +39,7 @@ pub(crate) mod address_book;
 pub mod authorization;
 pub mod buckets;
 pub mod double_bootstrap;
+mod empty_nonmembers;
 mod health;
 pub(crate) mod heartbeats;
 pub mod hedged_read_budget;
@@ -99,6 +100,8 @@ pub(crate) struct Cluster {
     pub(crate) access: Arc<AccessTable>,
     /// Nodes that have joined the cluster and are not in the ring.
     pub(crate) pending_members: LiteMap<NodeId, PendingMember>,
+    /// The nodes outside the ring that are known to hold no records or hints.
+    empty_nonmembers: BTreeSet<NodeId>,
     /// The nodes whose join an admin has staged.
     staged_joins: BTreeSet<NodeId>,
     /// The nodes from which only join requests are accepted; see `node_admission`.
@@ -164,6 +167,7 @@ impl Cluster {
             second_ring: other,
             catalogue,
             pending_members: LiteMap::new(),
+            empty_nonmembers: BTreeSet::new(),
             staged_joins: BTreeSet::new(),
             unadmitted: BTreeSet::new(),
             addresses: AddressBook::default(),

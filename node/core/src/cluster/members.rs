@@ -12,7 +12,7 @@ use std::{sync::Arc, time::Duration};
 
 use litemap::LiteMap;
 use quorate_gossip::MemberState;
-use quorate_ring::{ClusterConfig, MEMBERS_MAX, Member, NodeId, Ring};
+use quorate_ring::{ClusterConfig, MEMBERS_MAX, Member, NodeId, Ring, RingEpoch};
 use quorate_wire::{ErrorBody, ErrorCode, Limit};
 
 use crate::{
@@ -319,6 +319,7 @@ impl Cluster {
     fn disconnect_and_forget(&mut self, out: &mut Outbox, node: NodeId) {
         self.gossip.remove_member(node);
         self.addresses.mark_peer_aware_of_address(node);
+        self.empty_nonmembers.remove(&node);
         out.push(NodeOutput::Disconnect(node));
         if let Some(pending) = self.pending_members.remove(&node) {
             let name = pending.member.name;
@@ -399,20 +400,23 @@ impl Cluster {
         if record.is_forgotten {
             return self.apply_node_removal(out, member, version, last_seen);
         }
-        if self.config.member(member.id).is_some() {
-            return version != 0
-                && self.update_member_address(out, member.id, &member.address, version);
-        }
-        self.upsert_pending_member(
-            out,
-            PendingMember {
+        let id = member.id;
+        let mut changed = if self.config.member(id).is_some() {
+            version != 0 && self.update_member_address(out, id, &member.address, version)
+        } else {
+            let pending = PendingMember {
                 member,
                 version,
                 last_seen,
                 has_left: record.has_left,
                 applicant: record.applicant,
-            },
-        )
+            };
+            self.upsert_pending_member(out, pending)
+        };
+        if let Some(epoch) = record.empty_at_epoch {
+            changed |= self.merge_empty_nonmember(id, RingEpoch::new(epoch));
+        }
+        changed
     }
 
     /// Adds or updates a pending member (a node that has joined but is not in the ring). True if it changed.
@@ -489,6 +493,7 @@ impl Cluster {
                 );
             }
         }
+        self.revalidate_empty_nonmembers(before);
         self.connect_to_members(out);
     }
 
@@ -549,7 +554,7 @@ impl Cluster {
     }
 
     /// Stores the list of known nodes.
-    fn persist_member_list(&self, out: &mut Outbox) {
+    pub(super) fn persist_member_list(&self, out: &mut Outbox) {
         let members =
             self.build_member_list_write(out.config_being_stored().unwrap_or(&self.config));
         out.persist_node_state(vec![members], AfterPersistAction::Nothing);
@@ -566,7 +571,7 @@ impl Cluster {
     }
 
     /// Returns what this node knows about members beyond the configuration `after`: nodes outside
-    /// the ring, changed addresses, and nodes that an operator has removed.
+    /// the ring and whether they are empty, changed addresses, and nodes that an operator has removed.
     fn member_records(&self, after: &ClusterConfig) -> Vec<MemberRecord> {
         let now = self.now.mono;
         let mut all: LiteMap<NodeId, MemberRecord> = LiteMap::new();
@@ -612,7 +617,29 @@ impl Cluster {
                 all.insert(node, record);
             }
         }
+        if self.may_share_empty_nonmembers() {
+            self.mark_empty_nonmembers(&mut all);
+        }
         all.into_iter().map(|(_, record)| record).collect()
+    }
+
+    /// Marks the records of the nodes that are known to be empty. A node that the last ring change removed is
+    /// still listed in the configuration, so it may have no record yet.
+    fn mark_empty_nonmembers(&self, records: &mut LiteMap<NodeId, MemberRecord>) {
+        for node in &self.empty_nonmembers {
+            if let Some(member) = self.config.member(*node)
+                && !self.config.dead.contains(node)
+            {
+                let record = MemberRecord {
+                    has_left: true,
+                    ..MemberRecord::from(member)
+                };
+                records.try_insert(*node, record);
+            }
+            if let Some(record) = records.get_mut(node) {
+                record.empty_at_epoch = Some(self.config.epoch.get());
+            }
+        }
     }
 }
 

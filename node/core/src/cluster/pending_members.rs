@@ -90,6 +90,9 @@ pub struct MemberRecord {
     /// True if the cluster knows the node only from its own request to join.
     #[serde(default, skip_serializing_if = "is_default")]
     pub applicant: bool,
+    /// An epoch at which the node was outside the ring, and held no records or hints.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub empty_at_epoch: Option<u64>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -128,6 +131,7 @@ impl From<&Member> for MemberRecord {
             is_forgotten: false,
             applicant: false,
             has_left: false,
+            empty_at_epoch: None,
         }
     }
 }

@@ -11,7 +11,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use litemap::LiteMap;
 use quorate_gossip::Instant;
-use quorate_ring::{ClusterConfig, NodeId, NodeUuid, Phase, Ring};
+use quorate_ring::{ClusterConfig, NodeId, NodeUuid, Phase};
 
 use crate::{
     cluster::{Cluster, is_ring_member},
@@ -36,8 +36,6 @@ pub(crate) struct ProgressReports {
     latest: LiteMap<NodeId, RingChangeProgress>,
     /// The members for which the current or last ring change waits.
     participants: BTreeSet<NodeId>,
-    /// Nodes outside the ring that have reported that they hold no records or hints.
-    empty_nonmembers: BTreeSet<NodeId>,
     /// Whether this node's last report said that it holds no records of other owners.
     reported_clean: bool,
     /// Until when progress reports go to all neighbours, because `reported_clean` has changed.
@@ -65,7 +63,6 @@ impl ProgressReports {
         Self {
             latest: LiteMap::new(),
             participants: participants(cluster),
-            empty_nonmembers: BTreeSet::new(),
             reported_clean: is_clean,
             broadcast_until: cluster.now.mono,
             next_report: cluster.now.mono,
@@ -74,21 +71,10 @@ impl ProgressReports {
     }
 
     /// Forgets the reports of the previous epoch.
-    pub(crate) fn on_config_adopted(
-        &mut self,
-        cx: &Cx<'_>,
-        before: &ClusterConfig,
-        is_clean: bool,
-    ) {
+    pub(crate) fn on_config_adopted(&mut self, cx: &Cx<'_>, is_clean: bool) {
         let config = &cx.cluster.config;
         self.latest.clear();
         self.participants = participants(cx.cluster);
-        // Forget that a node reported holding no data once it joins the ring. If this node has
-        // missed a ring change, any node may have joined, so forget all such reports.
-        let has_missed_a_change =
-            before.epoch.get() + 1 < config.epoch.get() && before.epoch <= config.base_epoch;
-        self.empty_nonmembers
-            .retain(|node| !has_missed_a_change && !is_ring_member(config, *node));
         // Members discard all reports at a new epoch, so broadcast the cleanup state after a ring change.
         self.reported_clean = is_clean && config.old_ring.is_none();
         self.report_soon(cx.now.mono);
@@ -162,16 +148,6 @@ impl ProgressReports {
             cx.cluster.config.epoch.get(),
             "only reports of the current epoch advance a ring change"
         );
-        // An empty node stays empty: it merges nothing before it rejoins the ring.
-        if !is_ring_member(&cx.cluster.config, from) {
-            let empty = &mut self.empty_nonmembers;
-            if progress.is_cleaned_up {
-                empty.retain(|node| cx.cluster.is_known_node(*node));
-                empty.insert(from);
-            } else {
-                empty.remove(&from);
-            }
-        }
         self.latest.insert(from, *progress).is_none()
     }
 
@@ -193,28 +169,6 @@ impl ProgressReports {
 
     pub(crate) const fn participants(&self) -> &BTreeSet<NodeId> {
         &self.participants
-    }
-
-    /// True if `node` has reported from outside the ring that it holds no records or hints.
-    pub(crate) fn is_nonmember_without_data(&self, node: NodeId) -> bool {
-        self.empty_nonmembers.contains(&node)
-    }
-
-    /// Returns any node outside the ring that has not yet reported that it holds no records or hints.
-    pub(crate) fn departed_node_with_data(&self, cx: &Cx<'_>) -> Option<NodeId> {
-        let config = &cx.cluster.config;
-        let outside = cx.cluster.pending_members.keys().copied();
-        // An unadmitted node cannot report, and must not be able to block tombstone GC by asking to join.
-        let outside = outside.filter(|node| !cx.cluster.is_unadmitted(*node));
-        let former = config
-            .old_ring
-            .iter()
-            .flat_map(Ring::members)
-            .map(|member| member.id);
-        let mut outside = outside.chain(former.filter(|node| !config.dead.contains(node)));
-        let may_have_data =
-            |node: &NodeId| !is_ring_member(config, *node) && !self.empty_nonmembers.contains(node);
-        outside.find(may_have_data)
     }
 
     /// The uuid of the data directory that a member last reported or announced; zero if unknown.

@@ -68,3 +68,7 @@ pub const RETRIED_OPS_GATE: FormatGate =
 /// Gates the deltas of counters, which omit the entries of retried increments.
 pub const COUNTER_DELTAS_GATE: FormatGate =
     FormatGate::since_cluster_version_3("sending the delta of a counter");
+
+/// Gates the field of a member record that says when a node outside the ring was empty.
+pub const EMPTY_NONMEMBERS_GATE: FormatGate =
+    FormatGate::since_cluster_version_3("remembering that a former member is empty");

@@ -53,11 +53,8 @@ impl Components {
             .plan_transfers_for_new_config(&shared.cx(), operations, &before);
         self.rebalance
             .plan_unowned_cleanup(&mut shared.cx(), &before);
-        self.reports.on_config_adopted(
-            &shared.cx(),
-            &before,
-            self.rebalance.holds_only_owned_records(),
-        );
+        self.reports
+            .on_config_adopted(&shared.cx(), self.rebalance.holds_only_owned_records());
         self.polling.poll_soon();
         // Register the members that have left the ring as known nodes, before any message is sent to them.
         shared

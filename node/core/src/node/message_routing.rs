@@ -68,10 +68,10 @@ impl Components {
         match message {
             Message::Ring { id, message } => {
                 if let RingMessage::ProgressReport(progress) = &message {
-                    shared.cluster.set_peer_draining(from, progress.draining);
-                    shared
-                        .cluster
-                        .set_ring_change_blocker(from, progress.blocking_condition);
+                    let cluster = &mut shared.cluster;
+                    cluster.set_peer_draining(from, progress.draining);
+                    cluster.set_ring_change_blocker(from, progress.blocking_condition);
+                    cluster.record_whether_empty(&mut shared.out, from, progress);
                 }
                 self.route_ring_message(&mut shared.cx(), from, id, message);
             }

@@ -66,7 +66,7 @@ const TIMERS: &[Timer] = &[
             deadline_unless_quarantining(shared, components.gc.next_timeout())
         },
         fire: |components, shared| {
-            let unclean = components.reports.departed_node_with_data(&shared.cx());
+            let unclean = shared.cluster.nonmember_with_data();
             components.gc.on_timeout(&mut shared.cx(), unclean);
         },
     },

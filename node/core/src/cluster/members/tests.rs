@@ -209,3 +209,27 @@ fn stale_member_list_does_not_restore_dead_member() {
     cluster.merge_members(out, &record(&member(4), 0));
     assert!(!cluster.is_known_node(node_id(4)));
 }
+
+#[test]
+fn member_list_from_before_a_rejoin_does_not_mark_node_as_empty() {
+    let mut shared = shared_state(3);
+    let SharedState { cluster, out, .. } = &mut shared;
+    let empty_at = |epoch: RingEpoch| {
+        records_to_bytes(&[MemberRecord {
+            empty_at_epoch: Some(epoch.get()),
+            ..MemberRecord::from(&member(4))
+        }])
+    };
+    let old_list = empty_at(cluster.config.epoch);
+    cluster.merge_members(out, &old_list);
+    assert!(cluster.is_empty_nonmember(node_id(4)));
+    for members in [&[1, 2, 3, 4][..], &[1, 2, 3]] {
+        let before = cluster.adopt_config(&Arc::new(stable_config(&cluster.config, members)));
+        cluster.sync_pending_members_with_ring(out, &before);
+        cluster.merge_members(out, &old_list);
+        assert!(!cluster.is_empty_nonmember(node_id(4)));
+    }
+    assert_eq!(cluster.nonmember_with_data(), Some(node_id(4)));
+    cluster.merge_members(out, &empty_at(cluster.config.epoch));
+    assert_eq!(cluster.nonmember_with_data(), None);
+}

@@ -237,7 +237,7 @@ impl RingCommandHandler<'_> {
             .reports_including_own(cx.cluster.me, self.own_progress);
         let is_empty = |node| match reports.get(&node) {
             Some(report) => report.is_cleaned_up,
-            None => self.reports.is_nonmember_without_data(node),
+            None => cx.cluster.is_empty_nonmember(node),
         };
         let mut members = plan.ring.members().iter();
         match members.find(|member| old.member(member.id).is_none() && !is_empty(member.id)) {

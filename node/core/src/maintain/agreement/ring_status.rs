@@ -14,7 +14,7 @@ use super::{
     },
 };
 use crate::{
-    cluster::{Cluster, is_ring_member},
+    cluster::Cluster,
     maintain::{
         ring_change_reports::ProgressReports,
         transfer::{plan::ring_change_participants, stall_reports},
@@ -35,8 +35,7 @@ pub(crate) fn ring_status(
     let mut nodes = config.members_of_either_ring();
     // Leave out a node that has left the ring and reported that it holds no data: it may be
     // switched off, and nothing waits for it.
-    let is_gone = |node| !is_ring_member(config, node) && peers.is_nonmember_without_data(node);
-    nodes.retain(|node| reports.contains_key(node) || !is_gone(*node));
+    nodes.retain(|node| reports.contains_key(node) || !cluster.is_empty_nonmember(*node));
     // Also omit nodes that are down and take no part in the change.
     nodes.retain(|node| cluster.is_up(*node) || peers.participants().contains(node));
     let rows = nodes.into_iter().map(|node| {
