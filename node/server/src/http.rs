@@ -217,7 +217,8 @@ fn not_ready_response(
 }
 
 /// `/health/ready`. A node that waits to be staged counts as ready, although it cannot serve clients. Load
-/// balancers exclude it by adding `?admitted`.
+/// balancers exclude it by adding `?admitted`. That also excludes a rebuilding node, which serves no reads as a
+/// replica: Kubernetes would otherwise consider it safe to stop a second replica.
 async fn health_ready(
     State(web): HttpState,
     request: Request,
@@ -227,12 +228,12 @@ async fn health_ready(
         reject_unused_input::reject_params(request).await?;
     }
     let tolerated = (!must_be_admitted).then_some(ConditionKind::NotAdmitted);
-    let text = if web.host.is_rebuilding() {
-        "ready, rebuilding\n"
-    } else {
-        "ready\n"
+    let (status, text) = match (web.host.is_rebuilding(), must_be_admitted) {
+        (false, _) => (StatusCode::OK, "ready\n"),
+        (true, false) => (StatusCode::OK, "ready, rebuilding\n"),
+        (true, true) => (StatusCode::SERVICE_UNAVAILABLE, "not ready: rebuilding\n"),
     };
-    Ok(not_ready_response(&web, tolerated).unwrap_or_else(|| (StatusCode::OK, text.to_owned())))
+    Ok(not_ready_response(&web, tolerated).unwrap_or_else(|| (status, text.to_owned())))
 }
 
 /// `/health/quorum`: whether this node is ready and can reach a majority of the ring, or of its site if the

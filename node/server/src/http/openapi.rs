@@ -350,7 +350,7 @@ fn add_cluster_operations(api: &mut ApiBuilder) {
         (
             "/health/ready",
             "ready",
-            "The node is ready; with `?admitted`, it is also staged or in the ring",
+            "The node is ready; with `?admitted`, it is also staged or in the ring, and is not rebuilding",
             TEXT_CONTENT_TYPE,
         ),
         (
