@@ -2,6 +2,8 @@
 //!
 //! Cargo builds a package's programs only for the tests of that same package. The harness therefore
 //! runs `cargo build` itself, once per test process, so that no test can run a stale program.
+//!
+//! To test a release instead, set `RELEASE_CANDIDATE` to a directory that contains `quorate` and `quorate-bench`.
 
 use std::{
     env,
@@ -13,6 +15,11 @@ use std::{
 use serde_json::Value;
 
 static PROGRAMS: LazyLock<Vec<PathBuf>> = LazyLock::new(build);
+static RELEASE_CANDIDATE: LazyLock<Vec<PathBuf>> = LazyLock::new(|| {
+    let programs = |dir| ["quorate", "quorate-bench"].map(|name| Path::new(&dir).join(name));
+    let dir = env::var_os("RELEASE_CANDIDATE");
+    dir.into_iter().flat_map(programs).collect()
+});
 
 /// Returns the root directory of the repository.
 pub fn workspace() -> &'static Path {
@@ -36,7 +43,9 @@ pub fn example(name: &str) -> &'static Path {
 }
 
 fn find(name: &str) -> &'static Path {
-    let found = PROGRAMS.iter().find(|path| path.ends_with(name));
+    let is_wanted = |path: &&PathBuf| path.ends_with(name);
+    let released = RELEASE_CANDIDATE.iter().find(is_wanted);
+    let found = released.or_else(|| PROGRAMS.iter().find(is_wanted));
     found.unwrap_or_else(|| panic!("{name} is not among the programs: {:?}", *PROGRAMS))
 }
 

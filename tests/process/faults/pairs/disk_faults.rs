@@ -103,9 +103,9 @@ impl<'a> FaultyDisk<'a> {
             Fault::ReadError => {
                 // The hard link prevents a later file from reusing the inode.
                 fs::hard_link(table(), self.path("bad-file")).unwrap();
-                fs::write(self.path("disk.c"), include_str!("bad_sector.c")).unwrap();
+                fs::write(self.path("bad_sector.c"), include_str!("bad_sector.c")).unwrap();
                 let mut cc = Command::new("cc");
-                cc.args(["-shared", "-fPIC", "-o", "disk.so", "disk.c"])
+                cc.args(["-o", "bad_sector", "bad_sector.c"])
                     .current_dir(self.path(""));
                 assert!(cc.status().expect("a C compiler").success());
             }
@@ -124,14 +124,12 @@ impl<'a> FaultyDisk<'a> {
         if self.namespace.is_some() {
             return self.shell(&format!("\"$QUORATE\" dev node start {number} --dir .."));
         }
-        let mut start = self
-            .dev
-            .command(&["dev", "node", "start", &number.to_string()]);
+        let mut start = self.dev.program(quorate());
         if self.fault == Fault::ReadError {
-            start
-                .env("LD_PRELOAD", self.path("disk.so"))
-                .env("BAD_FILE", self.path("bad-file"));
+            start = self.dev.program(&self.path("bad_sector"));
+            start.arg(self.path("bad-file")).arg(quorate());
         }
+        start.args(["dev", "node", "start", &number.to_string()]);
         let mut start = start.stdout(Stdio::null()).spawn().unwrap();
         wait_until("the node has started", || {
             start.try_wait().unwrap().is_some() || self.has_failed_to_open()
