@@ -217,8 +217,8 @@ fn not_ready_response(
 }
 
 /// `/health/ready`. A node that waits to be staged counts as ready, although it cannot serve clients. Load
-/// balancers exclude it by adding `?admitted`. That also excludes a rebuilding node, which serves no reads as a
-/// replica: Kubernetes would otherwise consider it safe to stop a second replica.
+/// balancers exclude it by adding `?admitted`. That also excludes a rebuilding node, which serves no reads
+/// as a replica: Kubernetes would otherwise consider it safe to stop a second replica.
 async fn health_ready(
     State(web): HttpState,
     request: Request,

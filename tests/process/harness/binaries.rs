@@ -3,7 +3,7 @@
 //! Cargo builds a package's programs only for the tests of that same package. The harness therefore
 //! runs `cargo build` itself, once per test process, so that no test can run a stale program.
 //!
-//! To test a release instead, set `RELEASE_CANDIDATE` to a directory that contains `quorate` and `quorate-bench`.
+//! To test a release instead, set `RELEASE_CANDIDATE` to a directory with `quorate` and `quorate-bench`.
 
 use std::{
     env,

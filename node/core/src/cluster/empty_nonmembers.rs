@@ -1,10 +1,11 @@
 //! Tracks which nodes outside the ring hold no records or hints. Tombstone GC waits for all others.
 //!
-//! A node reports that it is empty only while it runs, and an operator stops it soon after it has left the ring.
-//! Members therefore store the fact in their member list, and pass it on to members that missed the report.
+//! A node reports that it is empty only while it runs, and an operator stops it soon after it has left the
+//! ring. Members therefore store the fact in their member list, and pass it on to each other.
 //!
 //! An empty node stays empty until it enters the ring, because it merges nothing before then. So the fact is
-//! dated with an epoch, and holds for as long as the node cannot have been in the ring since.
+//! dated with an epoch, and holds for as long as the node cannot have been in the ring since. If its
+//! directory is restored from a backup, it holds only data that it has already handed off.
 
 use quorate_ring::{ClusterConfig, NodeId, Ring, RingEpoch};
 
@@ -54,13 +55,13 @@ impl Cluster {
         } else {
             self.empty_nonmembers.remove(&node)
         };
-        if has_changed && self.may_share_empty_nonmembers() {
+        if has_changed && EMPTY_NONMEMBERS_GATE.is_enabled_at_version(self.config.version) {
             self.persist_member_list(out);
         }
     }
 
-    /// Merges the statement of a stored or received member list that `node` was empty at `epoch`. Returns true
-    /// if that is news. A running node speaks for itself, because its directory may have been restored since.
+    /// Merges the statement of a stored or received member list that `node` was empty at `epoch`. Returns
+    /// true if that is news. For a running node, only its own reports count.
     pub(super) fn merge_empty_nonmember(&mut self, node: NodeId, epoch: RingEpoch) -> bool {
         node != self.me
             && self.is_known_node(node)
@@ -69,17 +70,9 @@ impl Cluster {
             && self.empty_nonmembers.insert(node)
     }
 
-    /// Forgets the nodes that may have entered the ring since the configuration `before`, or are no longer known.
+    /// Forgets the nodes that may have entered the ring since the configuration `before`.
     pub(super) fn revalidate_empty_nonmembers(&mut self, before: &ClusterConfig) {
-        let mut empty = std::mem::take(&mut self.empty_nonmembers);
-        empty.retain(|node| {
-            self.is_known_node(*node) && has_stayed_outside(&self.config, *node, before.epoch)
-        });
-        self.empty_nonmembers = empty;
-    }
-
-    /// True if member lists may say which nodes are empty.
-    pub(super) fn may_share_empty_nonmembers(&self) -> bool {
-        EMPTY_NONMEMBERS_GATE.is_enabled_at_version(self.cluster_format_version())
+        self.empty_nonmembers
+            .retain(|node| has_stayed_outside(&self.config, *node, before.epoch));
     }
 }

@@ -30,6 +30,7 @@ use crate::{
         outbox::{AfterPersistAction, Outbox},
     },
     message::{Message, TrafficClass},
+    model::format_gate::EMPTY_NONMEMBERS_GATE,
     storage::Write,
 };
 
@@ -458,6 +459,8 @@ impl Cluster {
         before: &ClusterConfig,
     ) {
         let last_seen = LastSeen::now(self.now.mono);
+        // Do this before any member list is stored, because that dates the empty nodes with the new epoch.
+        self.revalidate_empty_nonmembers(before);
         self.remove_dead_members(out, before);
         for member in members_not_declared_dead(before, &self.config.dead.clone()) {
             if self.config.member(member.id).is_none() {
@@ -493,7 +496,6 @@ impl Cluster {
                 );
             }
         }
-        self.revalidate_empty_nonmembers(before);
         self.connect_to_members(out);
     }
 
@@ -617,7 +619,7 @@ impl Cluster {
                 all.insert(node, record);
             }
         }
-        if self.may_share_empty_nonmembers() {
+        if EMPTY_NONMEMBERS_GATE.is_enabled_at_version(after.version) {
             self.mark_empty_nonmembers(&mut all);
         }
         all.into_iter().map(|(_, record)| record).collect()
