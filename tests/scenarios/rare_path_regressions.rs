@@ -95,6 +95,9 @@ fn sloppy_read_uses_fallback_for_rebuilding_replica() {
     assert_eq!(cluster.get(a, KEY, 3).ops(), [op]);
     assert!(cluster.has_reported(b, |event| matches!(event, Event::Rebuilding { .. })));
     assert!(!cluster.has_reported(b, |event| *event == Event::Rebuilt));
+    cluster.world.network.restore_links();
+    cluster.wait(30_000);
+    assert!(cluster.has_reported(b, |event| *event == Event::Rebuilt));
     cluster.finish();
 }
 

@@ -56,8 +56,11 @@ pub(crate) fn drive_rebuild(
         uuid: identity.uuid,
     }];
     if configured == identity.uuid {
-        if identity.rebuilding {
+        // A new directory has no flag: only the configuration says that it must be rebuilt.
+        if identity.rebuilding || rebalancer.rebuild_planned_for.is_some() {
             cx.out.emit_event(Event::Rebuilt);
+        }
+        if identity.rebuilding {
             directory.set_rebuilding(cx, false);
         }
         return rebalancer.cancel_rebuild(operations);
