@@ -1,0 +1,53 @@
+"""The bulk of the data, which `quorate-bench` reads, overwrites and verifies through the Rust library."""
+
+import json
+import signal
+import subprocess
+import threading
+import time
+
+from cluster import Failed, eventually
+
+BUCKET = "bulk"
+VALUE_BYTES = 4000
+
+
+class BulkLoad:
+    def __init__(self, bench, cluster, out, records, rate):
+        self.cluster, self.records = cluster, records
+        self.log, self.results = out / "bench.log", out / "bench.json"
+        self.command = [bench, "run", "--dir", cluster.directory]
+        self.command += f"--bucket {BUCKET} --records {records} --value-bytes {VALUE_BYTES}".split()
+        self.command += f"--workload a --key-dist uniform --clients 16 --rate {rate}".split()
+        self.process = self.timer = self.began = None
+
+    def fill(self):
+        # The load generator does not record its retries. With strict quorums, it needs no exemptions.
+        self.cluster.create_bucket(BUCKET, "--sloppy", "false")
+        self.cluster.converge()
+        self.launch("--duration", "1s")
+        if self.process.wait() != 0:
+            raise Failed(f"the load generator could not fill its bucket; see {self.log.name}")
+
+    def launch(self, *options):
+        with self.log.open("w") as log:
+            self.process = subprocess.Popen([*self.command, *options], stdout=log, stderr=log)
+
+    def start(self, seconds):
+        """Returns once the load generator has read all records, and its load has begun."""
+        self.launch("--duration", f"{seconds:.0f}s", "--verify", "--json", self.results)
+        eventually("the bulk load begins", lambda: "errors:" in self.log.read_text() or self.process.poll() is not None)
+        self.began = time.time()
+        # Its final check must follow the last fault. So suspend it shortly before, if the schedule is late.
+        self.timer = threading.Timer(seconds - 10, self.process.send_signal, [signal.SIGSTOP])
+        self.timer.daemon = True
+        self.timer.start()
+
+    def finish(self):
+        """Waits for the end of the load and for its final check. Returns the results."""
+        self.timer.cancel()
+        self.timer.join()
+        self.process.send_signal(signal.SIGCONT)
+        if self.process.wait() not in (0, 1) or not self.results.exists():
+            raise Failed(f"the load generator failed: {self.log.read_text().splitlines()[-1]}")
+        return json.loads(self.results.read_text())

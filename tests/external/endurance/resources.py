@@ -1,0 +1,102 @@
+"""Samples each node's use of resources, and judges whether that use levels off."""
+
+import csv
+import os
+import threading
+import time
+from collections import defaultdict
+from contextlib import suppress
+from dataclasses import dataclass
+from statistics import mean
+
+from cluster import Failed
+
+MIB = 1 << 20
+
+
+@dataclass(frozen=True)
+class Resource:
+    name: str
+    unit: str
+    # Between two periods, the mean may grow by this share plus this amount.
+    growth: float
+    slack: float
+    # The size of a pool that grows on demand and never shrinks. The mean may grow up to that size.
+    pool_size: int = 0
+
+    @property
+    def file_name(self):
+        return self.name.lower().replace(" ", "-")
+
+
+RESOURCES = [
+    Resource("Memory", "MiB", 0.10, 8),
+    Resource("Open files", "", 0.10, 5),
+    Resource("Reader threads", "", 0, 0, pool_size=64 + 8),  # see node/server/src/disk/reader_threads.rs
+    Resource("Other threads", "", 0, 2),
+    Resource("Disk space", "MiB", 0.15, 16),
+    Resource("Hints", "", 0, 20),
+    Resource("Tombstones", "", 0.10, 100),
+]
+
+
+def disk_usage(directory):
+    total = 0
+    for path in directory.rglob("*"):
+        with suppress(FileNotFoundError):
+            total += path.stat().st_size
+    return total
+
+
+class Sampler:
+    def __init__(self, cluster, load, interval):
+        self.cluster, self.load, self.interval = cluster, load, interval
+        # For each resource and node, pairs of a time and a value.
+        self.series = {resource: defaultdict(list) for resource in RESOURCES}
+        self.operations = []
+        self.stopping = threading.Event()
+        self.thread = threading.Thread(target=self.repeat, daemon=True)
+
+    def repeat(self):
+        while not self.stopping.wait(self.interval):
+            self.operations.append((time.time(), self.load.counts()))
+            for node in self.cluster.members:
+                with suppress(Failed, OSError, KeyError):  # The node is down, or has just restarted.
+                    for resource, value in zip(RESOURCES, self.sample(node)):
+                        self.series[resource][node].append((time.time(), value))
+
+    def sample(self, node):
+        metrics, status = self.cluster.metrics(node, timeout=1), self.cluster.process_status(node)
+        process = self.cluster.process(node)
+        threads = [path.read_text().strip() for path in process.glob("task/*/comm")]
+        return [
+            int(status["VmRSS"]) / 1024,
+            len(os.listdir(process / "fd")),
+            threads.count("reader"),
+            len(threads) - threads.count("reader"),
+            disk_usage(self.cluster.home(node) / "data") / MIB,
+            metrics["hints_pending"],
+            metrics['tombstones{state="live"}'],
+        ]
+
+    def stop(self):
+        self.stopping.set()
+        self.thread.join()
+
+    def save(self, path, began):
+        with path.open("w") as file:
+            rows = csv.writer(file)
+            rows.writerow(["resource", "node", "seconds", "value"])
+            for resource, nodes in self.series.items():
+                for node, points in nodes.items():
+                    rows.writerows([resource.name, node, f"{at - began:.0f}", f"{value:.1f}"] for at, value in points)
+
+    def compare(self, resource, node, earlier, later, tolerance=1):
+        """Returns whether the node's mean has levelled off between two periods, and a description."""
+        points = self.series[resource][node]
+        samples = [[value for at, value in points if start <= at <= end] for start, end in (earlier, later)]
+        if not all(samples):
+            return False, f"{node} has no samples"
+        before, after = map(mean, samples)
+        is_level = after <= (resource.pool_size or before + tolerance * (before * resource.growth + resource.slack))
+        return is_level, f"{node} {before:,.0f} → {after:,.0f}{'' if is_level else ' (grows)'}"
