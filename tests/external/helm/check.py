@@ -57,6 +57,7 @@ def check_manifests():
         sets = [each["spec"] for each in manifests if each["kind"] == "StatefulSet"]
         (budget,) = [each["spec"] for each in manifests if each["kind"] == "PodDisruptionBudget"]
         assert [spec["replicas"] for spec in sets] == sizes
+        assert all(spec["updateStrategy"] == {"type": "OnDelete"} for spec in sets)
         (policy,) = policies(manifests)
         nodes, clients = policy["ingress"]
         assert nodes["from"] == [{"podSelector": policy["podSelector"]}]
@@ -73,7 +74,7 @@ def check_manifests():
     assert policies(render("networkPolicy.enabled=false")) == []
     both = render("redisScripts=true") + render("redisScripts=false")
     with_scripts, without = [each["spec"]["template"] for each in both if each["kind"] == "StatefulSet"]
-    assert with_scripts != without, "changing redisScripts must replace the pods"
+    assert with_scripts != without, "changing redisScripts must mark the pods as outdated"
     kinds = {each["kind"]: each for each in render("podMonitor.enabled=true", "podMonitor.labels.team=db")}
     monitor, pod = kinds["PodMonitor"], kinds["StatefulSet"]["spec"]["template"]
     assert monitor["metadata"]["labels"]["team"] == "db"

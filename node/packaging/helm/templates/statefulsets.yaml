@@ -18,8 +18,9 @@ spec:
   podManagementPolicy: Parallel
   minReadySeconds: 10
   updateStrategy:
-    # With RollingUpdate, the zones' StatefulSets would each stop a replica at the same time.
-    type: {{ if gt (len .Values.zones) 1 }}OnDelete{{ else }}RollingUpdate{{ end }}
+    # RollingUpdate can lose the quorum. With the policy Parallel, it stops a pod even if one with a lower ordinal
+    # is down, and each zone's StatefulSet would stop a pod at the same time. It also ignores the disruption budget.
+    type: OnDelete
   selector:
     matchLabels:
       {{- include "quorate.selector" . | nindent 6 }}
@@ -30,7 +31,7 @@ spec:
         {{- include "quorate.labels" . | nindent 8 }}
         quorate/set: {{ $name | quote }}
       annotations:
-        # Changed settings replace the pods. A changed number of nodes does not.
+        # Changed settings mark the pods as outdated. A changed number of nodes does not.
         {{- $settings := pick .Values "settings" "allowedHosts" "httpOrigins" "listenAddress" "plaintext" "redisScripts" }}
         checksum/settings: {{ $settings | toJson | sha256sum | quote }}
         {{- with .Values.podAnnotations }}
