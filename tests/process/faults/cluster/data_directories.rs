@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use quorate_harness::{DevCluster, copy_dir, wait_until};
+use quorate_harness::{DevCluster, copy_dir, http::HttpClient, wait_until};
 use serde_json::Value;
 
 /// Reads a key from `r` replicas. Retries, because a node that was just rebuilt may not count towards the
@@ -46,6 +46,25 @@ pub(super) fn data_dir_id(dev: &DevCluster, name: &str) -> String {
 
 pub(super) fn data_dir(dev: &DevCluster, number: u16) -> PathBuf {
     dev.path(&format!("node{number}/data"))
+}
+
+#[test]
+fn rebuilding_node_is_not_ready_for_load_balancers() {
+    let dev = DevCluster::with_nodes(5);
+    dev.wait_until_settled();
+    // The rebuild needs every other replica, so it lasts until n3 returns.
+    dev.node("kill", 3);
+    dev.node("kill", 2);
+    std::fs::remove_dir_all(data_dir(&dev, 2)).expect("it was there");
+    dev.node("start", 2);
+    let http = HttpClient::new(&dev, 2);
+    let status = |path| http.get(path, &[]).status;
+    wait_until("n2 is rebuilding", || {
+        status_row(&dev, "n2")["rebuilding"] == true && status("/health/ready") == 200
+    });
+    assert_eq!(status("/health/ready?admitted"), 503);
+    dev.node("start", 3);
+    wait_until("n2 is ready", || status("/health/ready?admitted") == 200);
 }
 
 #[test]
