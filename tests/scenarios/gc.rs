@@ -345,7 +345,7 @@ fn change_ring(cluster: &mut TestCluster, change: NodeChange, node: usize) {
 
 /// Deletes enough keys that every member is the first owner of one, and checks that no tombstone remains.
 fn assert_every_member_purges(cluster: &mut TestCluster, members: &[usize]) {
-    let keys = 0..u32::try_from(cluster.world.options.workload.keys).unwrap();
+    let keys = 0..u32::try_from(cluster.world.options.workload.keys).expect("there are few keys");
     for key in keys.clone() {
         let seen = cluster.put(0, key, None).1.context();
         cluster.delete(0, key, seen);
