@@ -10,7 +10,7 @@
 # The image comes from `docker load -i quorate-VERSION-image.tar`.
 
 x-node: &node
-  image: quorate:0.4.0
+  image: quorate:0.5.0
   restart: unless-stopped
   stop_grace_period: 30s
 

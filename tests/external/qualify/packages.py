@@ -19,6 +19,13 @@ def sha256(data):
     return hashlib.sha256(data).hexdigest()
 
 
+def install_program(path, contents):
+    """Writes an executable file. Leaves an equal one alone, because another qualification may be running it."""
+    if not path.exists() or path.read_bytes() != contents:
+        path.write_bytes(contents)
+        path.chmod(0o755)
+
+
 def read_member(archive, suffix):
     """Returns the contents of the file whose path ends with `suffix` in a tar archive, or None."""
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
@@ -83,6 +90,5 @@ class Packages:
         """Writes the binary into `directory`, sets `self.binary` to its path, and returns `self`."""
         directory.mkdir(parents=True, exist_ok=True)
         self.binary = directory / "quorate"
-        self.binary.write_bytes(self._contents)
-        self.binary.chmod(0o755)
+        install_program(self.binary, self._contents)
         return self

@@ -1,5 +1,6 @@
 """Runs the steps of a qualification, saves their results, and writes the report."""
 
+import fcntl
 import json
 import os
 import re
@@ -52,6 +53,15 @@ def run_contained(command, log):
             return None
 
 
+def try_lock(file):
+    """Locks a file until it is closed. Returns False if somebody else holds the lock."""
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
 def commit_of_tests():
     described = subprocess.run("git describe --always --dirty".split(), cwd=ROOT, capture_output=True, text=True)
     return described.stdout.strip() or "unknown"
@@ -82,12 +92,20 @@ class Qualification:
         return [step for step in self.steps if not (result := self.result(step)) or result["failure"]]
 
     def run(self, names):
-        """Runs those of the named steps that have not passed. A failure does not stop the later steps."""
+        """Runs those of the named steps that have not passed. A failure does not stop the later steps.
+
+        Several processes can share the work: each leaves out the steps that another is running or has passed.
+        """
         pending = [step for step in self.open_steps() if step.name in names]
         for number, step in enumerate(pending, 1):
-            print(f"[{number}/{len(pending)}] {step.name}; its output goes to {self._path(step, 'log')}", flush=True)
-            result = self._run_step(step)
-            self._path(step, "json").write_text(json.dumps(result, indent=2))
+            heading = f"[{number}/{len(pending)}] {step.name}"
+            with self._path(step, "lock").open("w") as lock:
+                if not try_lock(lock) or step not in self.open_steps():
+                    print(f"{heading} was taken by another process", flush=True)
+                    continue
+                print(f"{heading}; its output goes to {self._path(step, 'log')}", flush=True)
+                result = self._run_step(step)
+                self._path(step, "json").write_text(json.dumps(result, indent=2))
             print(f"      {result['failure'] or 'passed'} after {result['seconds']} s", flush=True)
 
     def _run_step(self, step):

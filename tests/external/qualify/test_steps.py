@@ -1,13 +1,12 @@
 """Tests how a qualification resumes, judges and contains its steps, with shell commands as steps."""
 
-import fcntl
 import multiprocessing
 import tempfile
 import time
 import unittest
 from pathlib import Path
 
-from steps import Qualification, Step
+from steps import Qualification, Step, try_lock
 
 
 class QualificationTest(unittest.TestCase):
@@ -57,13 +56,20 @@ class QualificationTest(unittest.TestCase):
         self.wait_until(self.is_lock_free)
         self.assertEqual(len(qualification.open_steps()), 1)
 
+    def test_two_processes_run_each_step_once(self):
+        slow = self.step("slow", "touch started; until test -e finished; do sleep 0.1; done")
+        qualification = self.qualification(slow, self.step("quick", "touch finished"))
+        process = multiprocessing.get_context("fork").Process(target=qualification.run, args=[["slow", "quick"]])
+        process.start()
+        self.wait_until((self.directory / "started").exists)
+        qualification.run(["slow", "quick"])
+        process.join()
+        self.assertEqual((self.directory / "ran").read_text().split(), ["slow", "quick"])
+        self.assertEqual(qualification.verdict(), "Qualified.")
+
     def is_lock_free(self):
         with (self.directory / "lock").open() as lock:
-            try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                return False
-        return True
+            return try_lock(lock)
 
     def wait_until(self, condition):
         for _ in range(1800):
