@@ -5,6 +5,7 @@ import json
 import random
 import time
 from functools import partial
+from operator import itemgetter
 
 import bulk
 from checker import INVENTED, LOST, RETURNED
@@ -64,11 +65,11 @@ def no_violation(run, kind):
 
 
 def bulk_data_intact(run):
-    results = run.bulk_results
-    anomalies = {name: results[name] for name in ("lost", "stale", "duplicated", "resurrected")}
-    puts = results["latency_us"].get("put", {}).get("count", 0)
+    anomalies = {name: run.bulk.total(itemgetter(name)) for name in ("lost", "stale", "duplicated", "resurrected")}
+    puts = run.bulk.total(lambda results: results["latency_us"].get("put", {}).get("count", 0))
+    is_verified = all(results["verified"] for _, results in run.bulk.runs)
     evidence = ", ".join(f"{count:,} {name}" for name, count in anomalies.items())
-    passed = results["verified"] and not any(anomalies.values()) and puts >= run.seconds
+    passed = is_verified and not any(anomalies.values()) and puts >= run.seconds
     return passed, f"{evidence}; {puts:,} acknowledged puts"
 
 

@@ -62,7 +62,7 @@ def operations(run):
         [bucket, name, *(f"{counts[bucket, name, it]:,}" for it in ("ok", "failed", "unknown", "retried"))]
         for bucket, name in sorted({kind[:2] for kind in counts})
     ]
-    if results := run.bulk_results:
+    for _, results in run.bulk.runs:
         rows += [[bulk.BUCKET, "get or put", f"{results['ops']:,}", f"{sum(results['errors'].values()):,}", "", ""]]
     return table(["Bucket", "Operation", "Succeeded", "Failed", "Unknown outcome", "Retried"], rows)
 
@@ -75,9 +75,10 @@ def throughput(run):
             outcomes[outcome] += count if name != "feed change" else 0
         lines["succeeded"].append((end, outcomes["ok"] / (end - start)))
         lines["failed or unknown"].append((end, (outcomes["failed"] + outcomes["unknown"]) / (end - start)))
-    series, size = run.bulk_results.get("series", []), round(run.sampler.interval)
+    series = [it | {"at": began + it["at"]} for began, results in run.bulk.runs for it in results["series"]]
+    size = round(run.sampler.interval)
     for chunk in (series[at : at + size] for at in range(0, len(series), size)):
-        end, seconds = run.bulk.began + chunk[-1]["at"], sum(it["seconds"] for it in chunk)
+        end, seconds = chunk[-1]["at"], sum(it["seconds"] for it in chunk)
         lines["bulk succeeded"].append((end, sum(it["ops_per_second"] * it["seconds"] for it in chunk) / seconds))
         lines["bulk failed"].append((end, sum(it["errors"] for it in chunk) / seconds))
     return lines

@@ -33,6 +33,11 @@ def draw_round(rng, number):
     return [step for group in groups for step in group]
 
 
+def final_healthy_seconds(seconds):
+    """Returns how long the load of a run must continue after the last fault."""
+    return 0.3 * seconds if seconds >= TWO_ROUNDS_SECONDS else 0
+
+
 def draw_schedule(rng, seconds):
     if seconds >= TWO_ROUNDS_SECONDS:
         periods = [(0.08, 0.30), (0.44, 0.64)]
