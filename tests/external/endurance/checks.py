@@ -5,20 +5,20 @@ import json
 import random
 import time
 from functools import partial
+from itertools import pairwise
 from operator import itemgetter
 
 import bulk
 from checker import INVENTED, LOST, RETURNED
-from cluster import TOMBSTONE_AGE, Cluster, eventually
+from cluster import GC_SECONDS, REPLICAS, TOMBSTONE_AGE, Cluster, eventually
 from load import FEED_WRONG, INDEX_WRONG
-from resources import RESOURCES
+from resources import RESOURCES, TOMBSTONES, mean_during
 from schedule import TWO_ROUNDS_SECONDS
 
 OPERATIONS_MIN_PER_MINUTE = 2
-# The time that garbage collection gets for a tombstone that is old enough.
-GC_SECONDS = 4 * 60
 GC_RUN_SECONDS = 25 * 60
 GC_SAMPLE = 300
+NEEDS_TWO_ROUNDS = f"needs a run of {TWO_ROUNDS_SECONDS // 60} minutes"
 
 
 def checks_of(run):
@@ -35,7 +35,8 @@ def checks_of(run):
         "All replicas are identical": partial(replicas_identical, run),
         "The last backup restores correctly into a new cluster": partial(backup_restores, run),
         "Tombstones are collected after the last fault": partial(tombstones_collected, run),
-        **{f"Levels off: {it.name.lower()}": partial(levels_off, run, it) for it in RESOURCES},
+        **{f"Levels off: {it.name.lower()}": partial(levels_off, run, it) for it in RESOURCES if it != TOMBSTONES},
+        "Levels off: tombstones": partial(tombstones_level_off, run),
     }
 
 
@@ -122,19 +123,34 @@ def has_record(cluster, key):
     return any(replica["state"] != "absent" for replica in replicas)
 
 
+def thirds_of_final_period(run):
+    third = (run.load_ended - run.faults_ended) / 3
+    return pairwise(run.faults_ended + third * number for number in range(4))
+
+
+def tombstones_level_off(run):
+    """Checks that the cluster ends with no more tombstones than its recent deletes and expiries account for."""
+    if run.seconds < TWO_ROUNDS_SECONDS:
+        return None, NEEDS_TWO_ROUNDS
+    *_, period = thirds_of_final_period(run)
+    held = sum(mean_during(run.sampler.series[TOMBSTONES][node], period) for node in run.cluster.members) / REPLICAS
+    allowed = mean_during(run.sampler.emptied_keys, period)
+    minutes = (TOMBSTONE_AGE + GC_SECONDS) // 60
+    return held <= allowed, f"means: {held:,.0f} keys have one; {allowed:,.0f} were emptied within {minutes} minutes"
+
+
 def levels_off(run, resource):
     """Compares the last third of the final healthy period with the third before it.
 
     The first third is left for caches to fill, and for garbage collection to catch up. To find a slower leak, the node
     that never restarts is also compared with its state in the healthy period between the two rounds of faults.
     """
-    third = (run.load_ended - run.faults_ended) / 3
-    earlier, later = ((run.load_ended - third * n, run.load_ended - third * (n - 1)) for n in (2, 1))
+    if run.seconds < TWO_ROUNDS_SECONDS:
+        return None, NEEDS_TWO_ROUNDS
+    _, earlier, later = thirds_of_final_period(run)
     results = [run.sampler.compare(resource, node, earlier, later) for node in run.cluster.members]
     evidence = f"means in {resource.unit}: " if resource.unit else "means: "
     evidence += ", ".join(text for _, text in results)
-    if run.seconds < TWO_ROUNDS_SECONDS:
-        return None, f"needs a run of {TWO_ROUNDS_SECONDS // 60} minutes" + (f"; {evidence}" if third > 60 else "")
     start = max(step.ended for step in run.schedule if step.round == 0)
     end = min(step.began for step in run.schedule if step.round == 1)
     is_level, text = run.sampler.compare(resource, run.faults.survivor, ((start + end) / 2, end), later, tolerance=2)

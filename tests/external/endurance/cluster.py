@@ -12,7 +12,10 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 ZONES = 3
+REPLICAS = 3
 TOMBSTONE_AGE = 15 * 60
+# The time that garbage collection gets for a tombstone that is old enough.
+GC_SECONDS = 4 * 60
 # How long any state may take to arrive. It only bounds a hang, so it is far above the time that a slow machine needs.
 DEADLINE = 600
 PORTS = range(24000, 26000, 100)

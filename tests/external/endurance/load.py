@@ -353,3 +353,9 @@ class Load:
             for key in writer.retired
             if not key.open and key.writes[-1].value is None and earliest < key.writes[-1].acknowledged_at < latest
         ]
+
+    def count_emptied_keys(self, earliest, latest):
+        """Returns the number of keys whose last write was a delete in this period, or a value that expired in it."""
+        last_writes = [key.writes[-1] for writer in self.writers for key in list(writer.keys.values()) if key.writes]
+        times = (it.attempts[-1].ended + (0 if it.value is None else it.ttl) for it in last_writes)
+        return sum(earliest < at < latest for at in times)

@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from statistics import mean
 
-from cluster import Failed
+from cluster import GC_SECONDS, TOMBSTONE_AGE, Failed
 
 MIB = 1 << 20
 
@@ -19,8 +19,8 @@ class Resource:
     name: str
     unit: str
     # Between two periods, the mean may grow by this share plus this amount.
-    growth: float
-    slack: float
+    growth: float = 0
+    slack: float = 0
     # The size of a pool that grows on demand and never shrinks. The mean may grow up to that size.
     pool_size: int = 0
 
@@ -29,14 +29,16 @@ class Resource:
         return self.name.lower().replace(" ", "-")
 
 
+# The number of tombstones follows the rate of deletes, which varies, so it is judged against that rate.
+TOMBSTONES = Resource("Tombstones", "")
 RESOURCES = [
     Resource("Memory", "MiB", 0.10, 8),
     Resource("Open files", "", 0.10, 5),
-    Resource("Reader threads", "", 0, 0, pool_size=64 + 8),  # see node/server/src/disk/reader_threads.rs
+    Resource("Reader threads", "", pool_size=64 + 8),  # see node/server/src/disk/reader_threads.rs
     Resource("Other threads", "", 0, 2),
     Resource("Disk space", "MiB", 0.15, 16),
     Resource("Hints", "", 0, 20),
-    Resource("Tombstones", "", 0.10, 100),
+    TOMBSTONES,
 ]
 
 
@@ -48,18 +50,30 @@ def disk_usage(directory):
     return total
 
 
+def mean_during(points, period):
+    start, end = period
+    values = [value for at, value in points if start <= at <= end]
+    if not values:
+        raise Failed("a period has no samples")
+    return mean(values)
+
+
 class Sampler:
     def __init__(self, cluster, load, interval):
         self.cluster, self.load, self.interval = cluster, load, interval
         # For each resource and node, pairs of a time and a value.
         self.series = {resource: defaultdict(list) for resource in RESOURCES}
         self.operations = []
+        # Pairs of a time and the number of keys that were emptied too recently for their tombstones to be overdue.
+        self.emptied_keys = []
         self.stopping = threading.Event()
         self.thread = threading.Thread(target=self.repeat, daemon=True)
 
     def repeat(self):
         while not self.stopping.wait(self.interval):
-            self.operations.append((time.time(), self.load.counts()))
+            now = time.time()
+            self.operations.append((now, self.load.counts()))
+            self.emptied_keys.append((now, self.load.count_emptied_keys(now - TOMBSTONE_AGE - GC_SECONDS, now)))
             for node in self.cluster.members:
                 with suppress(Failed, OSError, KeyError):  # The node is down, or has just restarted.
                     for resource, value in zip(RESOURCES, self.sample(node)):
@@ -93,10 +107,6 @@ class Sampler:
 
     def compare(self, resource, node, earlier, later, tolerance=1):
         """Returns whether the node's mean has levelled off between two periods, and a description."""
-        points = self.series[resource][node]
-        samples = [[value for at, value in points if start <= at <= end] for start, end in (earlier, later)]
-        if not all(samples):
-            return False, f"{node} has no samples"
-        before, after = map(mean, samples)
+        before, after = (mean_during(self.series[resource][node], period) for period in (earlier, later))
         is_level = after <= (resource.pool_size or before + tolerance * (before * resource.growth + resource.slack))
         return is_level, f"{node} {before:,.0f} → {after:,.0f}{'' if is_level else ' (grows)'}"
