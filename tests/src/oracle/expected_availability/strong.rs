@@ -215,8 +215,8 @@ impl World {
     }
 
     /// Returns whether a process cannot vote because it has reached no majority of members since it started.
-    /// Its directory might be a restored one, so it must not vote on multi-site keys. An initial member does
-    /// not vote at all until a majority has recorded its directory.
+    /// Its directory might be a restored one, so it must not vote, except on the keys of a site whose
+    /// majority it has reached. An initial member does not vote until a majority has recorded its directory.
     fn cannot_register(&self, node: usize, since: u64) -> bool {
         let voters = &self.rings.newest().voters;
         let responds = |other: &usize| {
@@ -231,7 +231,9 @@ impl World {
             .newest()
             .voter_data_dir_id(self.processes[node].id)
             == Some(NodeUuid::ANY);
+        let lacks_registration =
+            self.processes[node].is_site_only || self.health.was_unregistered(node, since);
         2 * numbers.copied().filter(responds).count() <= voters.len()
-            && (is_bootstrapping || self.processes[node].is_site_only)
+            && (is_bootstrapping || lacks_registration)
     }
 }
