@@ -9,10 +9,15 @@ use std::{
     os::unix::{fs::PermissionsExt as _, process::ExitStatusExt as _},
     process::{Child, Command, Stdio},
     thread,
+    time::Duration,
 };
 
 use bytes::{Bytes, BytesMut};
-use quorate_client::tls::{Alpn, Role};
+use quinn::{ConnectionError::ApplicationClosed, VarInt};
+use quorate_client::{
+    tls::{Alpn, Role},
+    transport::close,
+};
 use quorate_harness::{
     embedded_cluster::{CLUSTER_ID, EmbeddedCluster, EmbeddedNode, FrameClient},
     quorate, signal, wait_until_async,
@@ -23,6 +28,7 @@ use quorate_wire::{
     WriteRequest,
     frame::{HEADER_BYTES, Header, kind},
 };
+use tokio::time::timeout;
 
 const TIMEOUT_MS: u32 = 10_000;
 
@@ -123,7 +129,7 @@ async fn put_is_readable_from_all_three_nodes() {
 async fn draining_node_is_not_ready_but_serves_during_grace_period() {
     let cluster = EmbeddedCluster::new(1);
     let mut config = cluster.config(0);
-    config.drain_grace.0 = std::time::Duration::from_hours(1);
+    config.drain_grace.0 = Duration::from_hours(1);
     config.http_allowed_hosts = vec!["db-1.example".to_owned()];
     let node = EmbeddedNode::start(config);
     let mut client = cluster.client(0, Role::Admin).await;
@@ -248,7 +254,17 @@ async fn connections_require_matching_role_and_ring_membership() {
     ] {
         let credentials = cluster.credentials(role, name);
         let outcome = FrameClient::try_connect(cluster.address(0), &credentials, alpn).await;
-        assert!(outcome.is_err(), "{role} {name}");
+        // A node outside the ring may ask to join, so the response to its hello precedes the rejection.
+        // The client receives that response unless the closing of the connection discards it.
+        if let Ok(stranger) = outcome {
+            assert_eq!(name, "n9", "{role} {name} was accepted");
+            let closed = timeout(Duration::from_secs(60), stranger.connection.closed()).await;
+            let role_code = VarInt::from_u32(close::ROLE);
+            assert!(
+                matches!(&closed, Ok(ApplicationClosed(why)) if why.error_code == role_code),
+                "{closed:?}"
+            );
+        }
     }
     assert!(matches!(
         reader.call(&Request::Status).await,
