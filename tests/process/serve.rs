@@ -258,7 +258,7 @@ async fn connections_require_matching_role_and_ring_membership() {
         // The client receives that response unless the closing of the connection discards it.
         if let Ok(outsider) = outcome {
             assert_eq!(name, "n9", "{role} {name} was accepted");
-            let closed = timeout(Duration::from_secs(60), outsider.connection.closed()).await;
+            let closed = timeout(Duration::from_mins(1), outsider.connection.closed()).await;
             let role_code = VarInt::from_u32(close::ROLE);
             assert!(
                 matches!(&closed, Ok(ApplicationClosed(why)) if why.error_code == role_code),
