@@ -138,6 +138,7 @@ def replace_pod(name):
     retry(f"cluster check --down {name}")
     shell(f"kubectl delete pod -n db {name}")
     retry("cluster wait-converged")
+    shell(f"kubectl wait -n db pod/{name} --for condition=Ready --timeout 10m")
 
 
 def roll(application):

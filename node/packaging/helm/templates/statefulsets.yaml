@@ -111,6 +111,9 @@ spec:
             periodSeconds: 3
             timeoutSeconds: 3
             failureThreshold: 2
+            # A node that reaches no other member reports ready after a second, so that it can serve during a
+            # network partition. A new pod's DNS and network policies can take longer than that to work.
+            successThreshold: 4
           resources: {{ toJson .Values.resources }}
           securityContext:
             allowPrivilegeEscalation: false
