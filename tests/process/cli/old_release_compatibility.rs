@@ -202,3 +202,16 @@ fn cluster_from_0_4_0_starts_and_finalizes(engine: &str) {
 fn backup_from_0_4_0_restores_into_new_cluster() {
     check_backup("0.4.0-rocksdb"); // a backup does not depend on the engine
 }
+
+quorate_harness::on_each_engine!(cluster_from_0_5_0_starts);
+fn cluster_from_0_5_0_starts(engine: &str) {
+    let dev = start(&format!("0.5.0-{engine}"));
+    check_cluster(&dev);
+    assert_eq!(dev.engine(1), engine);
+}
+
+#[test]
+#[ignore = "second tier"]
+fn backup_from_0_5_0_restores_into_new_cluster() {
+    check_backup("0.5.0-rocksdb");
+}
