@@ -10,6 +10,11 @@ info = redis.Redis.info
 redis.Redis.info = lambda *args, **more: {"arch_bits": 64, "cluster_enabled": 0} | info(*args, **more)
 
 
+def pytest_runtest_setup(item):
+    if item.name == "test_readonly_invalid_cluster_state":
+        pytest.skip("a node accepts READONLY, because clients for Redis Cluster send it")
+
+
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(item, call):
     report = (yield).get_result()
