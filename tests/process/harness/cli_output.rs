@@ -7,7 +7,8 @@ use crate::{DevCluster, words};
 /// Returns the sorted lines of an export.
 pub fn export(dev: &DevCluster, bucket: &str) -> Vec<String> {
     let exported = dev.output(&["export", bucket]);
-    assert!(exported.status.success());
+    let errors = String::from_utf8_lossy(&exported.stderr);
+    assert!(exported.status.success(), "export {bucket}: {errors}");
     let text = String::from_utf8(exported.stdout).unwrap();
     let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
     lines.sort_unstable();

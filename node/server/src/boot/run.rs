@@ -116,11 +116,15 @@ pub fn serve_standalone(config: &NodeConfig, verbose: bool) -> Result<ExitReason
     if let Some(warning) = UNOPTIMISED_WARNING {
         tracing::warn!("{warning}");
     }
-    run(
-        config,
-        &StopHandle::default(),
-        StandaloneOrEmbedded::Standalone,
-    )
+    let stop = StopHandle::default();
+    match run(config, &stop, StandaloneOrEmbedded::Standalone) {
+        // The caller would restart the node, although the operator has asked it to stop.
+        Err(error) if error.is_fixed_by_restart() && stop.gracefully.is_cancelled() => {
+            tracing::warn!(%error, "stopped; the node recovers at its next start");
+            Ok(ExitReason::Forced)
+        }
+        result => result,
+    }
 }
 
 /// Runs a node inside the caller's process, and blocks until `stop` is triggered. The caller handles panics,

@@ -5,7 +5,7 @@ use std::{
     process::{Child, Stdio},
 };
 
-use quorate_harness::{DevCluster, copy_dir, wait_until, words};
+use quorate_harness::{DevCluster, copy_dir, signal, wait_until, words};
 
 use super::data_directories::{
     data_dir, data_dir_id, get_value, put, status_row, wait_until_rebuilt,
@@ -139,6 +139,21 @@ fn rebootstrapped_node_rejoins_automatically_only_if_recent() {
     wait_until_rejoined(&dev, 1);
     let _n2 = ServeProcess::start(&dev, &format!("node2/node.toml --join {}", dev.address(3)));
     wait_until_rejoined(&dev, 2);
+}
+
+#[test]
+fn stopping_node_exits_instead_of_restarting_to_rejoin() {
+    let dev = DevCluster::start();
+    dev.retry(&words("put default old tea --w 3"));
+    dev.wait_until_settled();
+    dev.set_config(1, "drain_grace", Some("1h"));
+    bootstrap_again(&dev, &[1, 2]);
+    signal(dev.pid(1).unwrap(), "TERM");
+    wait_until("n1 is stopping", || dev.log(1).contains("stopping;"));
+    dev.node("start", 3);
+    wait_until("n1 stops", || !dev.is_running(1));
+    dev.node("start", 1);
+    wait_until_rejoined(&dev, 1);
 }
 
 #[test]
