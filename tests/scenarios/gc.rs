@@ -478,3 +478,22 @@ fn gc_ignores_dead_node_whose_removal_one_member_missed() {
     cluster.wait(15_000);
     assert_eq!(copy_count(&cluster), 0);
 }
+
+/// The other members store the new GC epoch of the fence, and reject writes that are forwarded with an older one.
+#[test]
+fn node_too_full_to_store_gc_epoch_still_forwards_writes() {
+    let mut cluster = eager_gc_cluster(350);
+    let owners = [0, 1, 2].map(|position| cluster.owner(KEY, position));
+    let full = (0..5).find(|node| !owners.contains(node)).unwrap();
+    cluster.world.processes[full].disk.set_full(true);
+    put_and_delete(&mut cluster);
+    cluster.wait(10_000);
+    let first = cluster.world.processes[owners[0]].machine.as_ref();
+    let blocker = first.unwrap().state_view().status().gc_blocker;
+    assert_eq!(blocker.unwrap().node, cluster.world.processes[full].name);
+
+    let (op, response) = cluster.put(full, KEY, None);
+    assert_eq!(response.ops(), [op]);
+    cluster.world.processes[full].disk.set_full(false);
+    cluster.finish();
+}

@@ -143,6 +143,7 @@ impl Components {
             Some(AfterPersistAction::Quarantine) => {
                 self.directory.on_quarantine_disk_full(cx);
             }
+            Some(AfterPersistAction::GcEpochRaised(_)) => self.gc.on_gc_epoch_disk_full(),
             Some(AfterPersistAction::LeftRingCleared(left)) => {
                 undo_clear_left_ring_flag(cx, left);
             }

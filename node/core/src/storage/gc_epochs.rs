@@ -3,6 +3,8 @@
 //! The token space has 256 slots, one for each first byte of the token. Slots do not depend on the ring's
 //! partitions, so a ring change leaves them as they are, and all GC epochs fit into one small record.
 
+use std::collections::BTreeSet;
+
 use bytes::{BufMut as _, Bytes};
 use litemap::LiteMap;
 use quorate_ring::{RingDecodeError, RingEpoch};
@@ -37,9 +39,12 @@ pub(crate) struct GcEpochs {
     /// The ring epoch at which this node left the ring, as long as it may still hold records from
     /// before. Zero if it holds no such records.
     left_ring_at: u64,
-    /// The slots in which tombstones were purged since this node left the ring, each with the GC epoch
-    /// that another node reported. Other nodes reject this node's old records in these slots.
-    rejected_slots: LiteMap<u8, GcEpoch>,
+    /// The slots in which tombstones were purged since this node left the ring. Other nodes reject this
+    /// node's old records in these slots.
+    rejected_slots: BTreeSet<u8>,
+    /// The highest GC epoch that another node has reported for each slot. It is durable on that node, so no
+    /// later GC round can use it again.
+    reported: LiteMap<u8, GcEpoch>,
 }
 
 impl Default for GcEpochs {
@@ -48,7 +53,8 @@ impl Default for GcEpochs {
             durable: vec![GcEpoch::ZERO; TOKEN_SLOT_COUNT],
             pending: vec![GcEpoch::ZERO; TOKEN_SLOT_COUNT],
             left_ring_at: 0,
-            rejected_slots: LiteMap::new(),
+            rejected_slots: BTreeSet::new(),
+            reported: LiteMap::new(),
         }
     }
 }
@@ -83,23 +89,28 @@ impl GcEpochs {
 
     /// Records that tombstones were purged in `slot` since this node left the ring. Other nodes therefore
     /// reject its old records in that slot.
-    pub(crate) fn mark_slot_data_stale(&mut self, slot: u8, gc_epoch: GcEpoch) {
-        let reported = self.rejected_slots.entry(slot).or_default();
+    pub(crate) fn mark_slot_data_stale(&mut self, slot: u8) {
+        self.rejected_slots.insert(slot);
+    }
+
+    /// Records the GC epoch that another node has in force for `slot`.
+    pub(crate) fn record_peer_epoch(&mut self, slot: u8, gc_epoch: GcEpoch) {
+        let reported = self.reported.entry(slot).or_default();
         *reported = gc_epoch.max(*reported);
     }
 
     /// Returns the GC epoch to send with a forwarded client request for `slot`. A request carries none of
-    /// this node's old records, so a node that has left the ring may use the newer value that others
-    /// reported.
+    /// this node's records, so it may use a reported value that this node cannot adopt, because it has left
+    /// the ring or its disk is full.
     pub(crate) fn epoch_for_forwarded_writes(&self, slot: u8) -> GcEpoch {
-        let reported = self.rejected_slots.get(&slot).copied().unwrap_or_default();
+        let reported = self.reported.get(&slot).copied().unwrap_or_default();
         self.epoch_of_slot(slot).max(reported)
     }
 
     /// True if other nodes reject this node's old records in `slot`, because they have purged tombstones
     /// there since this node left the ring.
     pub(crate) fn is_slot_data_stale(&self, slot: u8) -> bool {
-        self.rejected_slots.contains_key(&slot)
+        self.rejected_slots.contains(&slot)
     }
 
     /// True if this node may adopt another node's GC epoch. It may if it has not
@@ -181,7 +192,8 @@ impl GcEpochs {
             pending: durable.clone(),
             durable,
             left_ring_at,
-            rejected_slots: LiteMap::new(),
+            rejected_slots: BTreeSet::new(),
+            reported: LiteMap::new(),
         })
     }
 }
@@ -275,7 +287,7 @@ mod tests {
         };
         assert!(gc_epochs.may_adopt_peer_epoch(suspended(before)));
         assert!(!gc_epochs.may_adopt_peer_epoch(suspended(since)));
-        gc_epochs.mark_slot_data_stale(7, since);
+        gc_epochs.record_peer_epoch(7, since);
         assert_eq!(
             (
                 gc_epochs.epoch_of_slot(7),

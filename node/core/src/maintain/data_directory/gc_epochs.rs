@@ -26,17 +26,20 @@ impl DirectoryTrustState {
     /// node has lost or quarantined its data directory: GC pauses until the rebuild ends, and all
     /// its present records arrived after the loss.
     pub(crate) fn adopt_peer_gc_epoch(&self, cx: &mut Cx<'_>, slot: u8, gc_epoch: GcEpoch) {
-        let knows_epoch = gc_epoch.ring_epoch() <= cx.cluster.config.epoch;
         // Keep the old GC epoch while our records may still be outdated.
         if !self.is_accepted_by_members() || cx.replica.is_quarantining_records() {
             return;
         }
+        if cx.cluster.config.epoch < gc_epoch.ring_epoch() {
+            return;
+        }
+        cx.replica.gc_epochs.record_peer_epoch(slot, gc_epoch);
         let may_adopt = cx.replica.gc_epochs.may_adopt_peer_epoch(gc_epoch);
         // Tombstones in this key range may have been purged while this node was out of the ring.
-        if knows_epoch && !may_adopt {
-            cx.replica.gc_epochs.mark_slot_data_stale(slot, gc_epoch);
+        if !may_adopt {
+            return cx.replica.gc_epochs.mark_slot_data_stale(slot);
         }
-        if !may_adopt || !knows_epoch || gc_epoch <= cx.replica.gc_epochs.epoch_of_slot(slot) {
+        if gc_epoch <= cx.replica.gc_epochs.epoch_of_slot(slot) {
             return;
         }
         // Every rejected request reports the GC epoch again until it is durable here. Writing it each time

@@ -25,9 +25,9 @@ use crate::{
 };
 
 impl TombstoneGcInitiator {
-    /// Handles a tombstone GC message. If it is an acceptable fence (a request to reject records
-    /// read before now), returns the new GC epoch that the caller must store. `clean` is
-    /// true if this node holds only records that it owns.
+    /// Handles a tombstone GC message. Returns the GC epoch that the caller must store, if any: a new one for
+    /// an acceptable fence (a request to reject records read before now), or the current one to test a disk
+    /// that was full. `clean` is true if this node holds only records that it owns.
     pub(crate) fn on_message(
         &mut self,
         cx: &mut Cx<'_>,
@@ -37,6 +37,15 @@ impl TombstoneGcInitiator {
         body: GcMessage,
     ) -> Option<PendingGcEpochRaise> {
         match body {
+            // The round would raise the GC epoch of all other members, and they would then reject this node's
+            // responses to reads in one more slot. The initiator repeats an unanswered vote.
+            GcMessage::Vote { slot, .. } if self.voter.is_disk_full => {
+                return Some(PendingGcEpochRaise {
+                    slot,
+                    gc_epoch: cx.replica.gc_epochs.epoch_of_slot(slot),
+                    fence: None,
+                });
+            }
             GcMessage::Vote { epoch, .. } | GcMessage::Commit { epoch, .. } => {
                 let readiness = local_gc_readiness(cx, epoch, clean);
                 self.voter.on_vote_or_commit(cx, from, id, body, readiness);
@@ -73,6 +82,11 @@ impl TombstoneGcInitiator {
         None
     }
 
+    /// Withholds this node's votes until it can store its GC epochs again.
+    pub(crate) const fn on_gc_epoch_disk_full(&mut self) {
+        self.voter.is_disk_full = true;
+    }
+
     /// Responds to a request to raise the GC epoch, once the new value is on disk. `first` is true if this
     /// disk write is the one that raised it.
     pub(crate) fn on_raised_gc_epoch_stored(
@@ -82,6 +96,7 @@ impl TombstoneGcInitiator {
         raise: PendingGcEpochRaise,
         first: bool,
     ) {
+        self.voter.is_disk_full = false;
         let PendingGcEpochRaise { slot, gc_epoch, .. } = raise;
         if let Some((from, id, epoch)) = raise.fence {
             let readiness = local_gc_readiness(cx, epoch, clean);

@@ -387,6 +387,32 @@ fn gc_epoch_raise_is_acknowledged_once_durable() {
 }
 
 #[test]
+fn node_too_full_to_store_gc_epoch_votes_again_only_when_it_has_space() {
+    let (mut fixture, key) = with_tombstone();
+    let request = fence(&fixture, &key);
+    let vote = GcMessage::Vote {
+        epoch: fixture.config().epoch,
+        slot: slot_of_token(fixture.record_key(&key).token).wrapping_add(1),
+        candidates: Vec::new(),
+        is_second_vote: false,
+    };
+    fixture.is_disk_full = true;
+    assert_eq!(send_request(&mut fixture, 2, request), None);
+    for initiator in [2, 3] {
+        assert_eq!(send_request(&mut fixture, initiator, vote.clone()), None);
+    }
+
+    fixture.is_disk_full = false;
+    send_request(&mut fixture, 3, vote.clone());
+    let voted = GcMessage::Voted {
+        readiness: GcReadiness::Ready,
+        gc_epoch: GcEpoch::ZERO,
+        agreed: Vec::new(),
+    };
+    assert_eq!(send_request(&mut fixture, 3, vote), Some(voted));
+}
+
+#[test]
 fn request_to_raise_gc_epoch_may_be_repeated_only_by_same_node() {
     let (mut fixture, key) = with_tombstone();
     let request = fence(&fixture, &key);

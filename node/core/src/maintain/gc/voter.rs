@@ -68,6 +68,8 @@ pub(crate) struct GcVoter {
     last_fences: LiteMap<u8, (NodeId, GcEpoch)>,
     /// For each slot and initiator, the latest corruption that this node had detected when it first voted.
     corruption_at_vote: LiteMap<(u8, NodeId), CorruptionId>,
+    /// True if the latest attempt to store the GC epochs found the disk full.
+    pub(super) is_disk_full: bool,
 }
 
 impl GcVoter {
