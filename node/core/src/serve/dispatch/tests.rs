@@ -23,7 +23,7 @@ use crate::{
         maintenance::{Drain, MaintenanceMessage},
         ring_change::RingMessage,
     },
-    model::gc_epoch::GcEpoch,
+    model::{gc_epoch::GcEpoch, versions::OP_ID_RETENTION_MS},
     node::fixture::{Fixture, node_id, record_key},
     storage::gc_epochs::slot_of_token,
 };
@@ -182,6 +182,41 @@ fn node_without_cluster_time_rejects_only_ttl_writes() {
     assert!(fixture.stored_record("a").is_none());
     let without_ttl = fixture.put("b", |write| write.w = Some(1));
     assert_eq!(fixture.expect_written(without_ttl).durable_on, ["n1"]);
+}
+
+#[test]
+fn retry_dated_by_slow_clock_stays_retryable_if_cluster_time_arrives_meanwhile() {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.find_owned_or_unowned_key(true);
+    let mut context = None;
+    // The third write makes the key forget the id of the first.
+    for pause_ms in [0, 0, OP_ID_RETENTION_MS + 1_000] {
+        fixture.advance_ms(pause_ms);
+        let put = fixture.put(&key, |write| {
+            write.w = Some(1);
+            write.context = context.take();
+        });
+        context = Some(fixture.expect_written(put).context.clone());
+    }
+    for peer in [2, 3] {
+        fixture.stop_peer(node_id(peer));
+    }
+    fixture.restart();
+    fixture.advance_ms(2_000);
+
+    fixture.hold_disk_completions();
+    fixture.holds_reads = true;
+    fixture.now.wall_ms -= 2 * OP_ID_RETENTION_MS;
+    let retry = fixture.put(&key, |write| {
+        write.w = Some(1);
+        write.retry = true;
+    });
+    fixture.now.wall_ms += 2 * OP_ID_RETENTION_MS;
+    fixture.restart_peers();
+    assert!(fixture.node.shared.cx().cluster_time_ms().is_some());
+    assert_eq!(fixture.reply_for(retry), None);
+    fixture.release_disk_completions();
+    assert_eq!(fixture.error_code(retry), "overloaded");
 }
 
 #[test]

@@ -110,7 +110,7 @@ pub(super) fn on_rejected(
             alternative_coordinators(cx, coordinator).without_candidate(cx.cluster.me),
         );
     }
-    NextWriteStep::Fail(errors::local_rejection_error(cx, &coordinator.write, why))
+    NextWriteStep::Fail(errors::local_rejection_error(&coordinator.write, why))
 }
 
 fn on_slow_disk(cx: &Cx<'_>, coordinator: &mut Coordinator) -> NextWriteStep {

@@ -118,11 +118,7 @@ fn too_large_error(write: &EventualWrite, bytes: usize, bytes_max: usize) -> Err
 }
 
 /// Returns the error for a write that the local replica rejected.
-pub(super) fn local_rejection_error(
-    cx: &Cx<'_>,
-    write: &EventualWrite,
-    rejection: &Rejection,
-) -> ErrorBody {
+pub(super) fn local_rejection_error(write: &EventualWrite, rejection: &Rejection) -> ErrorBody {
     let key = &write.record_key;
     match rejection {
         Rejection::Limit(limit) => limit_error(*limit),
@@ -131,7 +127,7 @@ pub(super) fn local_rejection_error(
             format!("another write to key {key} already used this operation id; use a new id"),
         ),
         // Without cluster time, the write may only appear old. Make the client try another node.
-        Rejection::TooOld if cx.cluster_time_ms().is_none() => {
+        Rejection::TooOld if write.timing.is_estimated => {
             hybrid_clock::cluster_time_unknown_error()
         }
         Rejection::TooOld => retry_too_old_error(write),

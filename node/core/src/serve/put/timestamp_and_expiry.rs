@@ -55,6 +55,8 @@ pub(crate) struct WriteTimestamps {
     pub(crate) sent_ms: Option<u64>,
     /// True if this node assigned the time of the first attempt, because the request carries none.
     is_dated_here: bool,
+    /// True if this node did not know the cluster's time when it determined these times.
+    pub(crate) is_estimated: bool,
     pub(crate) retry: RetryStatus,
     pub(crate) expires_at_ms: Option<u64>,
     /// True if the write needs the cluster's time, and this node does not know it.
@@ -126,6 +128,7 @@ impl WriteTimestamps {
             issued_ms,
             sent_ms: sent_ms.or_else(|| (!may_be_old).then_some(time_ms)),
             is_dated_here: sent_ms.is_none(),
+            is_estimated: confirmed_ms.is_none(),
             retry,
             expires_at_ms,
             lacks_cluster_time: begins_ms.is_none()
