@@ -264,8 +264,8 @@ fn read_repairs_stale_replica() {
     assert_eq!(fixture.take_replicate_messages()[0].0, from);
 }
 
-/// Starts a majority read of a key that only this node has. The second replica's disk is full.
-fn read_with_full_replica(fixture: &mut Fixture, pr: u8) -> u64 {
+/// Starts a majority read of a key that only this node has, which then waits for the second replica's repair.
+fn read_with_stale_replica(fixture: &mut Fixture, pr: u8) -> u64 {
     fixture.store_raw_record("cart", fixture.record_written_by_peer("cart", "milk"));
     let get = fixture.request(Request::Get(GetRequest {
         bucket: "default".to_owned(),
@@ -276,6 +276,12 @@ fn read_with_full_replica(fixture: &mut Fixture, pr: u8) -> u64 {
     }));
     let (from, id) = take_fetches(fixture)[0];
     fixture.receive_from(from, fetch_reply(id, ReplicaKeyState::Absent));
+    get
+}
+
+/// Like [`read_with_stale_replica`], but the second replica rejects the repair because its disk is full.
+fn read_with_full_replica(fixture: &mut Fixture, pr: u8) -> u64 {
+    let get = read_with_stale_replica(fixture, pr);
     let (from, id) = fixture.take_replicate_messages()[0];
     let verdict = WriteAck::Overloaded(Limit::DiskFull);
     fixture.receive_from(from, Message::Replicated { id, verdict });
@@ -301,6 +307,30 @@ fn replica_out_of_space_counts_as_fallback_only_as_last_resort() {
     );
 
     let get = read_with_full_replica(&mut fixture, 2);
+    fixture.advance_ms(5_000);
+    assert_eq!(fixture.error_code(get), "unavailable");
+}
+
+#[test]
+fn replica_with_overdue_repair_counts_as_fallback_only_while_another_is_unreachable() {
+    let mut fixture = Fixture::new(3);
+    let get = read_with_stale_replica(&mut fixture, 0);
+    fixture.advance_ms(5_000);
+    assert_eq!(fixture.error_code(get), "unavailable");
+
+    let mut fixture = Fixture::new(3);
+    fixture.stop_peer(node_id(3));
+    let get = read_with_stale_replica(&mut fixture, 1);
+    fixture.advance_ms(900);
+    assert!(fixture.reply_for(get).is_none(), "the repair may succeed");
+    fixture.advance_ms(200);
+    let got = fixture.expect_get_reply(get);
+    assert_eq!(
+        (got.siblings.len(), got.responded, got.fallbacks),
+        (1, 2, 1)
+    );
+
+    let get = read_with_stale_replica(&mut fixture, 2);
     fixture.advance_ms(5_000);
     assert_eq!(fixture.error_code(get), "unavailable");
 }

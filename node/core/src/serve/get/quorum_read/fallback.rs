@@ -65,14 +65,12 @@ impl ReadOp {
         is_taken
     }
 
-    /// Ends a sloppy read whose result cannot be stored on enough replicas, because their disks are full.
-    /// Sloppy writes succeed in this state, so their values must be readable too. The full replicas count as
-    /// fallbacks, which tells the client that a later read may return older data. Returns `None` if the
-    /// repair can still succeed, or if PR needs those replicas.
-    pub(super) fn finish_if_full_disks_block_repair(
-        &mut self,
-        cx: &mut Cx<'_>,
-    ) -> Option<StepOutcome> {
+    /// Ends a sloppy read whose result cannot be stored on enough replicas: their disks are full, or their
+    /// repairs are overdue while another replica is unreachable. Sloppy writes succeed in these states, so
+    /// their values must be readable too. The blocked replicas count as fallbacks, which tells the client
+    /// that a later read may return older data. Returns `None` if the repair can still succeed, or if PR
+    /// needs those replicas.
+    pub(super) fn finish_if_repair_is_blocked(&mut self, cx: &mut Cx<'_>) -> Option<StepOutcome> {
         let ReadPhase::Repairing {
             merged,
             holders,
@@ -81,27 +79,34 @@ impl ReadOp {
         else {
             return None;
         };
-        let full: Vec<NodeId> = rejections
-            .iter()
-            .filter(|(_, why)| matches!(why, RepairFailure::Limit(Limit::DiskFull)))
-            .map(|(node, _)| *node)
+        let is_full = |node| {
+            let rejection = rejections.get(&node);
+            matches!(rejection, Some(RepairFailure::Limit(Limit::DiskFull)))
+        };
+        let is_overdue = self.fallback_at <= cx.now.mono
+            && self.quorum.voters().any(|node| !cx.cluster.can_reach(node));
+        let blocked: Vec<NodeId> = self
+            .fetched_copies()
+            .map(|(node, _)| node)
             .filter(|node| self.counts_as_replica(*node) && !holders.contains(node))
+            .filter(|node| is_overdue || is_full(*node))
             .collect();
-        let may_hold =
-            |node| holders.contains(&node) || !full.contains(&node) && cx.cluster.can_reach(node);
-        let is_primary = |node| self.counts_as_replica(node) && !full.contains(&node);
+        let may_hold = |node| {
+            holders.contains(&node) || !blocked.contains(&node) && cx.cluster.can_reach(node)
+        };
+        let is_primary = |node| self.counts_as_replica(node) && !blocked.contains(&node);
         // If the other replicas meet the quorum, the response would still promise a monotonic read.
         if !self.rules.sloppy
             || self.repair_quorum.is_met(may_hold)
             || self.quorum.is_met(is_primary)
             || !self
                 .quorum
-                .is_met_with_fallbacks(is_primary, SloppyFallbacks::Replacing(&full))
+                .is_met_with_fallbacks(is_primary, SloppyFallbacks::Replacing(&blocked))
         {
             return None;
         }
         let merged = merged.clone();
-        self.fallbacks.extend(full);
+        self.fallbacks.extend(blocked);
         Some(self.finish_read(cx, Ok(&merged)))
     }
 

@@ -29,11 +29,22 @@ impl ReadOp {
     /// Returns when the read must next check for unresponsive nodes.
     fn next_hedge_or_retry_at(&self, now: Instant) -> Instant {
         let hedges = self.hedge_deadlines().map(|(_, at)| at);
-        let overdue = Some(self.fallback_at).filter(|at| now < *at);
-        hedges.chain(overdue).fold(self.retry_at, Instant::min)
+        hedges.fold(self.next_retry_or_fallback_at(now), Instant::min)
+    }
+
+    /// Returns when the read must next repeat a request, or stop waiting for the replicas.
+    pub(super) fn next_retry_or_fallback_at(&self, now: Instant) -> Instant {
+        if now < self.fallback_at {
+            self.retry_at.min(self.fallback_at)
+        } else {
+            self.retry_at
+        }
     }
 
     pub(super) fn on_timeout(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
+        if let Some(outcome) = self.finish_if_repair_is_blocked(cx) {
+            return outcome;
+        }
         let now = cx.now.mono;
         if self.deadline <= now {
             cx.replica.cancel_queued_jobs(&self.record_key, self.handle);
@@ -56,7 +67,7 @@ impl ReadOp {
                     self.resend_repairs(cx);
                 }
                 self.resend_after_stale_gc_epoch(cx);
-                self.wake_at = self.retry_at;
+                self.wake_at = self.next_retry_or_fallback_at(now);
             }
         }
         self.wait_for_next_timeout()

@@ -6,7 +6,8 @@
 //! A majority read waits for repair if a later majority read could otherwise miss its result. Any
 //! sufficiently large set of replicas will do. If one replica is unresponsive or rejects the repair,
 //! for example because its disk is full, the coordinator tries another, which may already have the
-//! result. If full disks leave too few replicas, a sloppy read responds without this guarantee (`fallback`).
+//! result. If full or slow disks leave too few replicas, a sloppy read responds without this guarantee
+//! (`fallback`).
 //!
 //! A read can also recover the coordinator's own corrupt record, but only if every other replica has
 //! responded since the corruption was detected.
@@ -134,7 +135,7 @@ impl ReadOp {
                 rejections: LiteMap::new(),
             };
             self.retry_at = cx.now.mono + rpc_timeout;
-            self.wake_at = self.retry_at;
+            self.wake_at = self.next_retry_or_fallback_at(cx.now.mono);
             // During a ring change, the second ring's quorum may need a replica that was not read.
             if !is_enough {
                 self.fetch_from_next_replica(cx);
@@ -281,7 +282,7 @@ impl ReadOp {
             rejections.insert(node, why);
             self.fetch_from_next_replica(cx);
         }
-        self.finish_if_full_disks_block_repair(cx)
+        self.finish_if_repair_is_blocked(cx)
             .unwrap_or_else(|| self.wait_for_next_timeout())
     }
 
