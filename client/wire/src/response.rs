@@ -77,7 +77,8 @@ pub struct GetReply {
     /// The number of replicas that responded in time.
     #[serde(rename = "answered")]
     pub responded: u8,
-    /// How many of the responses came from fallback nodes, which serve reads from their hints.
+    /// How many of the responses came from fallback nodes, which serve reads from their hints, or from
+    /// replicas that could not store the result of the read.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub fallbacks: u8,
     /// For routing: the bucket's number of replicas in the responding node's site, if that exceeds

@@ -30,8 +30,8 @@ pub struct Got {
     /// How many nodes responded.
     pub answered: u8,
     /// How many of the responding nodes are fallbacks for unreachable replicas. A replica whose disk is too
-    /// full for repair may also count. If nonzero, the read may have missed acknowledged writes, and a later
-    /// read may return older data.
+    /// full or too slow for repair may also count. If nonzero, the read may have missed acknowledged writes,
+    /// and a later read may return older data.
     pub fallbacks: u8,
 }
 

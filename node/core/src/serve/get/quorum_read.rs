@@ -29,7 +29,10 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::{BucketInfo, Cause, ErrorBody, ErrorCode, GetReply, Response};
 
-use self::replica_call::{FetchResult, FetchedCopy, ReadCall};
+use self::{
+    fallback::has_live_value,
+    replica_call::{FetchResult, FetchedCopy, ReadCall},
+};
 use crate::{
     cluster::{hybrid_clock::cluster_time_unknown_error, key_owners::QuorumSiteScope},
     effect::{
@@ -52,8 +55,8 @@ use crate::{
         scatter_gather::ScatterGather,
     },
     serve::{
-        add_conflicts_that_fit_frame, latency_probe::probe_slow_replica, to_version_with_conflicts,
-        validate::check_bucket_not_dropped,
+        add_conflicts_that_fit_frame, latency_probe::probe_slow_replica, put::PRE_READ_AGE_MAX,
+        to_version_with_conflicts, validate::check_bucket_not_dropped,
     },
     storage::{
         RecordKey, change_log::state_digest,
@@ -132,7 +135,7 @@ pub(crate) struct ReadOp {
     /// them. During a ring change, a client's read needs this quorum in both rings.
     repair_quorum: Quorum,
     /// The nodes that count as fallbacks in a sloppy quorum: actual fallbacks whose hints were requested, and
-    /// replicas that are not registered yet or whose disks are too full for a repair.
+    /// replicas that are not registered yet or whose disks are too full or too slow for a repair.
     fallbacks: Vec<NodeId>,
     calls: ScatterGather<ReadCall, FetchResult>,
     /// The hedges that were due up to this instant have been handled.
@@ -286,7 +289,12 @@ impl ReadOp {
         // Wait for the replicas for at most a quarter of the remaining time. The rest is for fallback
         // nodes, which may be slow to respond too.
         let share = self.deadline.since(cx.now.mono) / 4;
-        self.fallback_at = cx.now.mono + share.min(cx.limits.replica_timeout_max);
+        let wait_max = match self.reader {
+            // A write discards the result of a read that took too long, and would start all over again.
+            ReadRequester::ParentOp(_) => PRE_READ_AGE_MAX / 2,
+            ReadRequester::Client { .. } | ReadRequester::Recovery => cx.limits.replica_timeout_max,
+        };
+        self.fallback_at = cx.now.mono + share.min(wait_max);
         self.wake_at = self.fallback_at;
         let mut full = true;
         for node in order {
@@ -603,8 +611,7 @@ impl ReadOp {
     ) -> StepOutcome {
         // Hints may have held values that are all deleted or expired after the merge. Fallbacks
         // alone cannot prove that the key has no value.
-        let now_ms = cx.cluster_time_ms().unwrap_or(0);
-        let is_empty = |merged: &&VersionSet| merged.live_values(now_ms).next().is_none();
+        let is_empty = |merged: &&VersionSet| !has_live_value(cx, merged);
         if self.cannot_prove_absence() && result.as_ref().is_ok_and(is_empty) {
             result = Err(self.no_value_on_fallbacks_error(cx));
         }

@@ -336,6 +336,36 @@ fn replica_with_overdue_repair_counts_as_fallback_only_while_another_is_unreacha
 }
 
 #[test]
+fn read_of_deleted_key_keeps_waiting_if_all_repairs_are_overdue() {
+    let mut fixture = Fixture::new(3);
+    fixture.stop_peer(node_id(3));
+    let [ours, theirs] = [8, 9].map(|n| put(None, &mut dot_allocator(n), n.into(), &[], None));
+    fixture.store_raw_record("cart", encoded_record(&fixture.record_key("cart"), ours));
+    let get = fixture.get("cart", 2);
+    let (from, id) = take_fetches(&mut fixture)[0];
+    fixture.hold_disk_completions();
+    fixture.receive_from(from, fetch_reply(id, present(&fixture, "cart", &theirs)));
+    fixture.advance_ms(1_100);
+    assert_eq!(fixture.reply_for(get), None);
+
+    fixture.release_disk_completions();
+    let got = fixture.expect_get_reply(get);
+    assert_eq!((got.siblings.len(), got.fallbacks), (0, 1));
+}
+
+#[test]
+fn read_before_write_stops_waiting_for_repair_before_it_is_too_old() {
+    let mut fixture = Fixture::new(3);
+    fixture.stop_peer(node_id(3));
+    fixture.store_raw_record("cart", fixture.record_written_by_peer("cart", "milk"));
+    let write = fixture.put("cart", |write| write.condition = Condition::IfAbsent);
+    let (from, id) = take_fetches(&mut fixture)[0];
+    fixture.receive_from(from, fetch_reply(id, ReplicaKeyState::Absent));
+    fixture.advance_ms(900);
+    assert_eq!(fixture.error_code(write), "conflict");
+}
+
+#[test]
 fn rebuilding_node_does_not_serve_r1_read_alone() {
     let mut fixture = Fixture::new(3);
     fixture.adopt_config(

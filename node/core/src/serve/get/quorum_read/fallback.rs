@@ -21,6 +21,12 @@ use crate::{
     runtime::{context::Cx, operation_table::StepOutcome},
 };
 
+/// True if the merged responses contain a value that is neither deleted nor expired.
+pub(super) fn has_live_value(cx: &Cx<'_>, merged: &VersionSet) -> bool {
+    let now_ms = cx.cluster_time_ms().unwrap_or(0);
+    merged.live_values(now_ms).next().is_some()
+}
+
 impl ReadOp {
     /// True if a node is unreachable, has timed out, or sent a response that does not count for the quorum.
     pub(super) fn is_node_unavailable(&self, cx: &Cx<'_>, node: NodeId) -> bool {
@@ -68,8 +74,8 @@ impl ReadOp {
     /// Ends a sloppy read whose result cannot be stored on enough replicas: their disks are full, or their
     /// repairs are overdue while another replica is unreachable. Sloppy writes succeed in these states, so
     /// their values must be readable too. The blocked replicas count as fallbacks, which tells the client
-    /// that a later read may return older data. Returns `None` if the repair can still succeed, or if PR
-    /// needs those replicas.
+    /// that a later read may return older data. Returns `None` if enough other replicas may still store the
+    /// result, or if the read needs a blocked replica for PR or to report "not found".
     pub(super) fn finish_if_repair_is_blocked(&mut self, cx: &mut Cx<'_>) -> Option<StepOutcome> {
         let ReadPhase::Repairing {
             merged,
@@ -95,8 +101,10 @@ impl ReadOp {
             holders.contains(&node) || !blocked.contains(&node) && cx.cluster.can_reach(node)
         };
         let is_primary = |node| self.counts_as_replica(node) && !blocked.contains(&node);
+        let needs_primary = self.rules.must_prove_absence && !has_live_value(cx, merged);
         // If the other replicas meet the quorum, the response would still promise a monotonic read.
         if !self.rules.sloppy
+            || needs_primary && !self.quorum.voters().any(is_primary)
             || self.repair_quorum.is_met(may_hold)
             || self.quorum.is_met(is_primary)
             || !self

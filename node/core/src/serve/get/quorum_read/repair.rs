@@ -265,7 +265,9 @@ impl ReadOp {
         };
         holders.insert(node);
         if !self.repair_quorum.is_met(|node| holders.contains(&node)) {
-            return self.wait_for_next_timeout();
+            return self
+                .finish_if_repair_is_blocked(cx)
+                .unwrap_or_else(|| self.wait_for_next_timeout());
         }
         let merged = std::mem::take(merged);
         self.finish_read(cx, Ok(&merged))
