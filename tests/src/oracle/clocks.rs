@@ -63,8 +63,10 @@ impl World {
         let config = machine.state_view().config();
         let mut rings = config.old_ring.iter().chain([&config.ring]);
         // Monotonic clocks gain less than a millisecond per second.
-        let plausible =
-            correct_ms - BEHIND_MAX_MS..=correct_ms + SKEW_MAX_MS + self.now / 1_000_000_000;
+        let drift_max_ms = self.now / 1_000_000_000;
+        self.timestamps
+            .record_drift(time_ms.saturating_sub(correct_ms).min(drift_max_ms));
+        let plausible = correct_ms - BEHIND_MAX_MS..=correct_ms + SKEW_MAX_MS + drift_max_ms;
         let problem = if !was_confirmed && !rings.any(|ring| self.has_majority_readings(node, ring))
         {
             "without a majority of the clocks"

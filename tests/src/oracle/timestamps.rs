@@ -1,7 +1,8 @@
 //! Checks the timestamps of last-write-wins buckets (P1).
 //!
 //! - A write's timestamp exceeds those of the writes that its client had seen.
-//! - A timestamp is not in the future, unless its key already has such a timestamp.
+//! - A timestamp is not in the future, unless its key already has such a timestamp, or a node's cluster
+//!   time has drifted that far ahead.
 //! - A timestamp does not predate its write, whatever the client's clock shows.
 //! - A client library's delayed write does not beat an acknowledged write that was first sent after it.
 //!
@@ -52,6 +53,8 @@ struct KeyTimestamps {
 #[derive(Debug)]
 pub struct TimestampOracle {
     keys: Vec<KeyTimestamps>,
+    /// The furthest that drift has put a node's cluster time ahead of the true time, in milliseconds.
+    drift_ms: u64,
 }
 
 /// A write to which a node has just assigned a last-write-wins timestamp.
@@ -74,7 +77,13 @@ impl TimestampOracle {
     pub fn new(keys: usize) -> Self {
         Self {
             keys: vec![KeyTimestamps::default(); keys],
+            drift_ms: 0,
         }
+    }
+
+    /// Records that a node's cluster time is ahead, because its monotonic clock ran fast while it was cut off.
+    pub(super) fn record_drift(&mut self, drift_ms: u64) {
+        self.drift_ms = self.drift_ms.max(drift_ms);
     }
 
     /// Records that a write was acknowledged.
@@ -117,7 +126,8 @@ impl TimestampOracle {
         let Some(time_ms) = write.time_ms else {
             return Ok(());
         };
-        let most = before.map_or(0, HlcTimestamp::unix_ms).max(time_ms) + ROUNDING_MS;
+        let before_ms = before.map_or(0, HlcTimestamp::unix_ms);
+        let most = before_ms.max(time_ms + self.drift_ms) + ROUNDING_MS;
         let oldest = time_ms - (at.saturating_sub(op.started) + CLOCK_TOLERANCE) / 1_000_000;
         if !(oldest..=most).contains(&timestamp.unix_ms()) {
             let detail = format!(
