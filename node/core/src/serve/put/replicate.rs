@@ -52,6 +52,8 @@ pub(super) struct ReplicationPhase {
     acks: Acks,
     /// The fallbacks that were asked, each with the replica it replaces.
     fallbacks: LiteMap<NodeId, NodeId>,
+    /// The fallbacks that have rejected their hints, each with the limit that it has reached.
+    rejected_hints: LiteMap<NodeId, Limit>,
     /// Until when a write that has met its quorum waits for a copy in another zone.
     zone_deadline: Option<Instant>,
 }
@@ -85,6 +87,7 @@ impl ReplicationPhase {
             pending: NodeMap::default(),
             acks: Acks::default(),
             fallbacks: LiteMap::new(),
+            rejected_hints: LiteMap::new(),
             zone_deadline: None,
         }
     }
@@ -137,7 +140,11 @@ impl ReplicationPhase {
                     self.record_ack(from, *verdict == WriteAck::Durable);
                 }
             }
-            WriteAck::Overloaded(_) | WriteAck::Failed(_) if self.fallbacks.contains_key(&from) => {
+            WriteAck::Overloaded(limit) if self.fallbacks.contains_key(&from) => {
+                self.rejected_hints.insert(from, limit);
+                self.on_hint_rejected(cx, from);
+            }
+            WriteAck::Failed(_) if self.fallbacks.contains_key(&from) => {
                 self.on_hint_rejected(cx, from);
             }
             WriteAck::Overloaded(limit) => {
@@ -286,9 +293,12 @@ impl ReplicationPhase {
         &self.acks
     }
 
-    /// Returns the nodes that have yet to acknowledge, each with the reason for its last rejection.
+    /// Returns the replicas and fallbacks that have not acknowledged, each with the reason for its last
+    /// rejection.
     pub(super) fn unacknowledged_nodes(&self) -> impl Iterator<Item = (NodeId, Option<Limit>)> {
-        self.pending.iter().map(|(node, copy)| (*node, copy.limit))
+        let pending = self.pending.iter().map(|(node, copy)| (*node, copy.limit));
+        let rejected = self.rejected_hints.iter();
+        pending.chain(rejected.map(|(node, limit)| (*node, Some(*limit))))
     }
 }
 

@@ -80,6 +80,23 @@ fn rejecting_replica_gets_fallback_unless_overloaded() {
 }
 
 #[test]
+fn error_says_why_fallback_rejected_hint() {
+    let mut fixture = Fixture::new(4);
+    let write = fixture.put(&fixture.find_owned_or_unowned_key(true), |_| {});
+    fixture.advance_ms(1_500);
+    let (fallback, (id, _)) = take_hints(&mut fixture)[0];
+    let verdict = WriteAck::Overloaded(Limit::HintBytes);
+    fixture.receive_from(fallback, Message::Replicated { id, verdict });
+    fixture.advance_ms(5_000);
+    let Some(Response::Error(error)) = fixture.reply_for(write) else {
+        panic!("only the coordinator has stored the write");
+    };
+    let name = fixture.node.shared.cluster.node_name(fallback);
+    let reason = format!("{name}: hint_bytes");
+    assert!(error.message.contains(&reason), "{}", error.message);
+}
+
+#[test]
 fn fallback_that_counts_towards_w_gets_no_second_hint() {
     let (mut fixture, ..) = put_with_hint();
     fixture.advance_ms(5_000);
