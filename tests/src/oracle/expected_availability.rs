@@ -707,6 +707,7 @@ impl World {
         let others = all.iter().filter(|node| {
             !owners.contains(node)
                 && is_member(**node)
+                && !self.fallbacks.was_full(**node, began)
                 && self.is_healthy(**node, HealthLevel::HasSpace, since)
         });
         let others = others.count();

@@ -23,7 +23,8 @@ use quorate_core::{
     },
 };
 use quorate_wire::{
-    ErrorCode, GetReply, MaintenanceReply, QuarantineReason, Response, VerifyPage, WriteReply,
+    ErrorCode, GetReply, Limit, MaintenanceReply, QuarantineReason, Response, VerifyPage,
+    WriteReply,
 };
 
 use quorate_ring::ClusterConfig;
@@ -113,7 +114,10 @@ impl World {
                 false
             }
             NodeEvent::StoreFailed { .. } => true,
-            NodeEvent::Rejected { .. } => {
+            NodeEvent::Rejected { limit } => {
+                if *limit == Limit::HintBytes {
+                    self.record_hint_rejection(node);
+                }
                 self.limit_hits += 1;
                 self.health.record_overload(node, self.now);
                 false

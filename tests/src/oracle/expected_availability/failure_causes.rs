@@ -152,8 +152,15 @@ impl World {
             let delay = self.network.head_of_line_delay(self.now, node, **owner);
             attempt.timeout < (4 * delay).min(2 * options.net.tail_max).max(delay)
         };
-        let blocks =
-            |owners: &[usize]| owners.len() <= 2 * owners.iter().filter(is_blocked).count();
+        // Without a fallback, an unreachable owner cannot make up for a blocked one either.
+        let has_fallback = options.sloppy && nodes.iter().any(|other| !owners.contains(other));
+        let is_useless = |owner: &&usize| {
+            is_blocked(owner) || !has_fallback && self.is_unreachable(node, **owner)
+        };
+        let blocks = |owners: &[usize]| {
+            owners.iter().any(|owner| is_blocked(&owner))
+                && owners.len() <= 2 * owners.iter().filter(is_useless).count()
+        };
         // A change needs a majority in both rings, and in a ring of two that is both members.
         let config = self.rings.newest();
         let rings = config.old_ring.iter().chain([&config.ring]);

@@ -19,6 +19,8 @@ use crate::{
 
 /// A replica counts as unresponsive after this many nanoseconds without a response.
 const UNRESPONSIVE_AFTER: u64 = 10_000_000;
+/// The bytes that each hint counts towards `hint_space`, in addition to its key and record.
+const HINT_OVERHEAD_BYTES: usize = 256;
 
 /// Counts of hints and fallbacks.
 #[derive(Clone, Debug, Default)]
@@ -44,6 +46,15 @@ pub struct HintCounts {
 pub struct FallbackTracker {
     overloaded: BTreeMap<(usize, RpcId, NodeId), Option<u64>>,
     hints_requested: BTreeSet<(usize, RpcId, NodeId)>,
+    /// When each node last rejected a hint while the hints on its disk had reached their limit.
+    full_at: BTreeMap<usize, u64>,
+}
+
+impl FallbackTracker {
+    /// Returns whether a node has lacked the space for a hint at any time from `since` on.
+    pub(crate) fn was_full(&self, node: usize, since: u64) -> bool {
+        self.full_at.get(&node).is_some_and(|at| since <= *at)
+    }
 }
 
 impl HintCounts {
@@ -69,6 +80,19 @@ impl HintCounts {
 }
 
 impl World {
+    /// Records that a node has rejected a hint for lack of space, provided that its disk confirms this.
+    pub(crate) fn record_hint_rejection(&mut self, node: usize) {
+        let disk = &self.processes[node].disk;
+        let size = |stored: Bytes| {
+            let (_, hinted) = RecordKey::parse_hint_store_key(&stored)?;
+            let record = disk.synced(Table::Hints, &stored)?;
+            Some(hinted.key.len() + record.len() + HINT_OVERHEAD_BYTES)
+        };
+        if self.options.limits.hint_bytes_max <= disk.hints().into_iter().filter_map(size).sum() {
+            self.fallbacks.full_at.insert(node, self.now);
+        }
+    }
+
     /// Records that a replica reported overload. `DiskFull` and `Unregistered` do not count as overload.
     pub(crate) fn record_overload_reply(&mut self, node: usize, from: NodeId, message: &Message) {
         if let Message::Replicated {
