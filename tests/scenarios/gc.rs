@@ -479,7 +479,7 @@ fn gc_ignores_dead_node_whose_removal_one_member_missed() {
     assert_eq!(copy_count(&cluster), 0);
 }
 
-/// The other members store the new GC epoch of the fence, and reject writes that are forwarded with an older one.
+/// The other members store the new GC epoch of the fence, and reject forwarded writes with an older one.
 #[test]
 fn node_too_full_to_store_gc_epoch_still_forwards_writes() {
     let mut cluster = eager_gc_cluster(350);

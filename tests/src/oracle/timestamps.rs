@@ -81,7 +81,7 @@ impl TimestampOracle {
         }
     }
 
-    /// Records that a node's cluster time is ahead, because its monotonic clock ran fast while it was cut off.
+    /// Records that a node's cluster time is ahead, because its monotonic clock ran fast in a partition.
     pub(super) fn record_drift(&mut self, drift_ms: u64) {
         self.drift_ms = self.drift_ms.max(drift_ms);
     }
