@@ -19,7 +19,7 @@ mod tests;
 pub(crate) mod validate;
 pub(crate) mod write_batch;
 
-use std::fmt::Write as _;
+use std::{fmt::Write as _, time::Duration};
 
 use bytes::Bytes;
 pub use quorate_wire::record_name::KEY_BYTES_MAX;
@@ -32,6 +32,9 @@ use crate::model::versions::{Dot, Sibling, VersionSet};
 
 /// Maximum number of keys in one page.
 pub const KEYS_PER_PAGE_MAX: u32 = 1_000;
+/// Maximum age of the quorum read that precedes a write. An older read proves nothing: this process
+/// may have been suspended since, and another coordinator may have applied the write meanwhile.
+const PRE_READ_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// Converts a sibling of `state` to the version that clients see, with the conflicts of its value.
 pub(crate) fn to_version_with_conflicts(

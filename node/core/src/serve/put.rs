@@ -28,6 +28,7 @@ use bytes::Bytes;
 use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, Response};
 
+pub(crate) use self::coordinator_state::{Coordinator, CoordinatorRole};
 use self::{
     apply_locally::LocalApplyPhase,
     coordinator_state::{NextWriteStep, PreReadResult, check_quorum_given_reachability},
@@ -35,10 +36,6 @@ use self::{
     pre_read_phase::WritePreparation,
     replicate::{RecordSender, ReplicationPhase},
     response::AppliedWrite,
-};
-pub(crate) use self::{
-    coordinator_state::{Coordinator, CoordinatorRole},
-    pre_read::PRE_READ_AGE_MAX,
 };
 use crate::{
     effect::{internal_message::LocalWorkResult, observability_event::Event},

@@ -43,7 +43,7 @@ use crate::{
         scatter_gather::ScatterGather,
     },
     serve::{
-        put::PRE_READ_AGE_MAX,
+        PRE_READ_AGE_MAX,
         validate::{EventualWrite, ValidWrite, WriteSource, validate},
     },
 };

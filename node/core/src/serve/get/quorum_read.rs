@@ -29,10 +29,7 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::{BucketInfo, Cause, ErrorBody, ErrorCode, GetReply, Response};
 
-use self::{
-    fallback::has_live_value,
-    replica_call::{FetchResult, FetchedCopy, ReadCall},
-};
+use self::replica_call::{FetchResult, FetchedCopy, ReadCall};
 use crate::{
     cluster::{hybrid_clock::cluster_time_unknown_error, key_owners::QuorumSiteScope},
     effect::{
@@ -55,7 +52,7 @@ use crate::{
         scatter_gather::ScatterGather,
     },
     serve::{
-        add_conflicts_that_fit_frame, latency_probe::probe_slow_replica, put::PRE_READ_AGE_MAX,
+        PRE_READ_AGE_MAX, add_conflicts_that_fit_frame, latency_probe::probe_slow_replica,
         to_version_with_conflicts, validate::check_bucket_not_dropped,
     },
     storage::{
@@ -166,6 +163,12 @@ pub(crate) struct ReadOp {
     outdated_repairs: u32,
     /// The memory reserved by a read that precedes a write. A client's read tracks this in its `Origin`.
     reserved_bytes: usize,
+}
+
+/// True if the merged responses contain a value that is neither deleted nor expired.
+fn has_live_value(cx: &Cx<'_>, merged: &VersionSet) -> bool {
+    let now_ms = cx.cluster_time_ms().unwrap_or(0);
+    merged.live_values(now_ms).next().is_some()
 }
 
 impl ReadOp {

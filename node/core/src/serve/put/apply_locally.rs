@@ -14,12 +14,12 @@ use super::{
     coordinator_state::{Coordinator, NextWriteStep, PreReadResult},
     errors,
     forward::CoordinatorCandidates,
-    pre_read::PRE_READ_AGE_MAX,
 };
 use crate::{
     effect::{internal_message::LocalWorkResult, observability_event::Event},
     replica::{Job, JobResult, Rejection},
     runtime::context::Cx,
+    serve::PRE_READ_AGE_MAX,
 };
 
 /// If the disk takes this long to read the record, another replica is asked to coordinate the write.

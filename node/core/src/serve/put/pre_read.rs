@@ -12,17 +12,17 @@ mod tests;
 use std::time::Duration;
 
 use super::coordinator_state::{Coordinator, CoordinatorRole};
-use crate::model::{
-    quorum::Threshold,
-    versions::{
-        Precondition,
-        mode::{ReadBeforeWriteRule, WriteEffect},
+use crate::{
+    model::{
+        quorum::Threshold,
+        versions::{
+            Precondition,
+            mode::{ReadBeforeWriteRule, WriteEffect},
+        },
     },
+    serve::PRE_READ_AGE_MAX,
 };
 
-/// Maximum age of the quorum read that precedes a write. An older read proves nothing: this process
-/// may have been suspended since, and another coordinator may have applied the write meanwhile.
-pub(crate) const PRE_READ_AGE_MAX: Duration = Duration::from_secs(1);
 /// Maximum age of the read that precedes a restore, whose key may take over a second to read. Operation ids
 /// are retained for longer than this, so a duplicate restore is still merged with the first.
 const RESTORE_PRE_READ_AGE_MAX: Duration = Duration::from_secs(20);

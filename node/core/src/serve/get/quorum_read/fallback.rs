@@ -11,7 +11,7 @@
 use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, ErrorCode, Limit};
 
-use super::{FetchResult, ReadOp, ReadPhase};
+use super::{FetchResult, ReadOp, ReadPhase, has_live_value};
 use crate::{
     effect::internal_message::RepairFailure,
     model::{
@@ -20,12 +20,6 @@ use crate::{
     },
     runtime::{context::Cx, operation_table::StepOutcome},
 };
-
-/// True if the merged responses contain a value that is neither deleted nor expired.
-pub(super) fn has_live_value(cx: &Cx<'_>, merged: &VersionSet) -> bool {
-    let now_ms = cx.cluster_time_ms().unwrap_or(0);
-    merged.live_values(now_ms).next().is_some()
-}
 
 impl ReadOp {
     /// True if a node is unreachable, has timed out, or sent a response that does not count for the quorum.
