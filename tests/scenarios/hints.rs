@@ -88,6 +88,25 @@ fn write_is_readable_with_one_replica_dead_and_one_full() {
     cluster.finish();
 }
 
+/// All replicas are reachable, so only their rejections tell the read that its repair cannot succeed.
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn write_is_readable_with_two_replicas_full() {
+    let mut cluster = TestCluster::with_options(sloppy_options(103));
+    let [a, b, c] = owners(&cluster);
+    let (_, response) = cluster.put(a, KEY, None);
+    cluster.wait(1_000);
+    for full in [b, c] {
+        cluster.world.processes[full].disk.set_full(true);
+    }
+    let (second, _) = cluster.put(a, KEY, Some(response.context()));
+    assert_eq!(cluster.get(a, KEY, 2).ops(), [second]);
+    for full in [b, c] {
+        cluster.world.processes[full].disk.set_full(false);
+    }
+    cluster.finish();
+}
+
 /// A fallback has no state for a key after it has delivered and deleted its hint. If it coordinates another
 /// write to that key, it must use a new actor epoch, so that no dot is reused.
 #[test]

@@ -115,11 +115,7 @@ impl World {
             }
             NodeEvent::StoreFailed { .. } => true,
             NodeEvent::Rejected { limit } => {
-                if *limit == Limit::HintBytes {
-                    self.record_hint_rejection(node);
-                }
-                self.limit_hits += 1;
-                self.health.record_overload(node, self.now);
+                self.record_limit_hit(node, *limit);
                 false
             }
             NodeEvent::TreeCorrected { leaves } => self.check_tree_correction(node, *leaves),
@@ -186,6 +182,15 @@ impl World {
             | NodeEvent::Queried { .. }
             | NodeEvent::Ready => false,
         }
+    }
+
+    /// Records that a node has rejected work because it is at this limit.
+    fn record_limit_hit(&mut self, node: usize, limit: Limit) {
+        if limit == Limit::HintBytes {
+            self.record_hint_rejection(node);
+        }
+        self.limit_hits += 1;
+        self.health.record_overload(node, self.now);
     }
 
     /// Checks that the persisted Merkle tree that a starting node reads matches its store.

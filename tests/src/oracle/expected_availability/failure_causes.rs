@@ -152,8 +152,14 @@ impl World {
             let delay = self.network.head_of_line_delay(self.now, node, **owner);
             attempt.timeout < (4 * delay).min(2 * options.net.tail_max).max(delay)
         };
-        // Without a fallback, an unreachable owner cannot make up for a blocked one either.
-        let has_fallback = options.sloppy && nodes.iter().any(|other| !owners.contains(other));
+        // Without a fallback that can respond in time, an unreachable owner cannot make up for a blocked one.
+        let config = self.rings.newest();
+        let is_fallback = |other: &usize| {
+            !owners.contains(other)
+                && config.ring.member(self.processes[*other].id).is_some()
+                && !is_blocked(&other)
+        };
+        let has_fallback = options.sloppy && nodes.iter().any(is_fallback);
         let is_useless = |owner: &&usize| {
             is_blocked(owner) || !has_fallback && self.is_unreachable(node, **owner)
         };
@@ -162,7 +168,6 @@ impl World {
                 && owners.len() <= 2 * owners.iter().filter(is_useless).count()
         };
         // A change needs a majority in both rings, and in a ring of two that is both members.
-        let config = self.rings.newest();
         let rings = config.old_ring.iter().chain([&config.ring]);
         let mut pairs = rings.filter_map(|ring| match ring.members() {
             [one, other] if config.phase != Phase::Stable => {
