@@ -478,7 +478,11 @@ fn feed_reads_changed_key_from_owner_that_logged_it() {
         let Response::Feed(mut first) = (**response).clone() else {
             panic!("{response:?}")
         };
+        // A late response would repair the other owners, whose logs would then report a skipped change.
+        cluster.world.crash(node, None);
         cluster.wait(2_000);
+        cluster.world.start(node);
+        cluster.wait(5_000);
         let last = read_pages(&mut cluster, node, &mut first.cursor, 2);
         assert_eq!(
             last.or_else(|| first.changes.last().map(|change| change.siblings.len())),
