@@ -20,12 +20,8 @@ use in_memory_cluster::{Cluster, VALUE};
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
 /// Allocations and reallocations per [`BATCH_REQUESTS`] requests.
-const RECORDED: [(&str, usize); 4] = [
-    ("core put", 570),
-    ("core get", 80),
-    ("HTTP put", 1_101),
-    ("HTTP get", 590),
-];
+const RECORDED: [(&str, usize); 4] =
+    [("core put", 570), ("core get", 80), ("HTTP put", 1_101), ("HTTP get", 590)];
 const BATCH_REQUESTS: usize = 10;
 const BATCHES: usize = 100;
 
@@ -62,9 +58,7 @@ fn send_request(stream: &mut TcpStream, request: &[u8]) {
                 .headers
                 .iter()
                 .find(|header| header.name.eq_ignore_ascii_case("content-length"))
-                .map_or(0, |header| {
-                    str::from_utf8(header.value).unwrap().parse().unwrap()
-                });
+                .map_or(0, |header| str::from_utf8(header.value).unwrap().parse().unwrap());
             if filled == head + length {
                 return;
             }
@@ -106,18 +100,12 @@ fn count_through_http() -> [usize; 2] {
 #[test]
 fn puts_and_gets_allocate_at_most_five_percent_more_than_recorded() {
     let mut cluster = Cluster::populated();
-    let core = [
-        count_allocations(|| cluster.put()),
-        count_allocations(|| cluster.get()),
-    ];
+    let core = [count_allocations(|| cluster.put()), count_allocations(|| cluster.get())];
     let counts = [core, count_through_http()].concat();
     let measured: Vec<_> = RECORDED.iter().map(|row| row.0).zip(counts).collect();
     eprintln!("allocations per {BATCH_REQUESTS} requests: {measured:?}");
     assert!(
-        measured
-            .iter()
-            .zip(RECORDED)
-            .all(|(now, recorded)| now.1 * 100 <= recorded.1 * 105),
+        measured.iter().zip(RECORDED).all(|(now, recorded)| now.1 * 100 <= recorded.1 * 105),
         "allocations have risen by more than 5 %.\nmeasured: {measured:?}\nrecorded: {RECORDED:?}\n\
          For counts by call site, run `valgrind --tool=dhat --num-callers=40 {}`, open its output in \
          Valgrind's dh_view.html, and sort by total blocks. If the rise is justified, update RECORDED.",

@@ -85,10 +85,7 @@ fn ratio(a: u64, b: u64) -> f64 {
 }
 
 fn print_comparison(quiet: &WindowLatencies, busy: &WindowLatencies) {
-    for (op, quiet, busy) in [
-        ("get", &quiet.get, &busy.get),
-        ("put", &quiet.put, &busy.put),
-    ] {
+    for (op, quiet, busy) in [("get", &quiet.get, &busy.get), ("put", &quiet.put, &busy.put)] {
         let q = median(quiet);
         let b = median(busy);
         let windows = quiet.len();

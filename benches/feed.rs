@@ -78,16 +78,10 @@ fn cpu_time(id: &str) -> Duration {
 /// Prints the share of a core that each of the processes in `NODE_PIDS` uses.
 async fn print_cpu_usage(label: &str) {
     let ids = env::var("NODE_PIDS").unwrap_or_default();
-    let before: Vec<_> = ids
-        .split_whitespace()
-        .map(|id| (id, cpu_time(id)))
-        .collect();
+    let before: Vec<_> = ids.split_whitespace().map(|id| (id, cpu_time(id))).collect();
     sleep(CPU_WINDOW).await;
     for (id, before) in before {
-        let percent = 100.0
-            * cpu_time(id)
-                .saturating_sub(before)
-                .div_duration_f64(CPU_WINDOW);
+        let percent = 100.0 * cpu_time(id).saturating_sub(before).div_duration_f64(CPU_WINDOW);
         eprintln!("{label}: process {id} uses {percent:.1} % of a core");
     }
 }

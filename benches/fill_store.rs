@@ -23,14 +23,9 @@ fn main() -> BoxResult {
     let [dir, bucket, count] = &arguments[..] else {
         return Err("usage: fill DATA_DIR BUCKET KEYS".into());
     };
-    let options = DiskOptions {
-        memtable_bytes_max: 64 << 20,
-        ..DiskOptions::default()
-    };
+    let options = DiskOptions { memtable_bytes_max: 64 << 20, ..DiskOptions::default() };
     let (mut store, _) = DiskEngine::open(Path::new(dir), options)?;
-    let ring = store
-        .get(Table::Meta, b"ring")?
-        .ok_or("no node has used this directory")?;
+    let ring = store.get(Table::Meta, b"ring")?.ok_or("no node has used this directory")?;
     let seed = Ring::from_bytes(&ring)?.seed();
     let token = |number: usize| Token::for_key(seed, bucket, number.to_string().as_bytes()).get();
 
@@ -47,16 +42,11 @@ fn main() -> BoxResult {
             None => break,
         }
         // Delete the template records, whose key range would overlap every new file and force compactions.
-        deletes.push(Write::Delete {
-            table: Table::Objects,
-            key: key.store_key(),
-        });
+        deletes.push(Write::Delete { table: Table::Objects, key: key.store_key() });
     }
     store.commit(&deletes, SyncMode::Now)?;
 
-    let mut keys: Vec<_> = (0..count.parse()?)
-        .map(|number| (token(number), number))
-        .collect();
+    let mut keys: Vec<_> = (0..count.parse()?).map(|number| (token(number), number)).collect();
     keys.sort_unstable();
     // Write in descending order to minimise file overlap, since every commit also writes the lowest key.
     for batch in keys.rchunks(BATCH_RECORDS) {
@@ -75,19 +65,9 @@ fn main() -> BoxResult {
 
 /// Returns the bucket of the record with this token.
 fn bucket_at(store: &DiskEngine, token: u64) -> BoxResult<BucketId> {
-    let from = ScanBounds::new(
-        RecordKey::token_lower_bound(token).store_key(),
-        Bytes::new(),
-        1,
-        1 << 20,
-    );
+    let from =
+        ScanBounds::new(RecordKey::token_lower_bound(token).store_key(), Bytes::new(), 1, 1 << 20);
     let page = store.scan(Table::Objects, &from)?;
-    let first = page
-        .items
-        .first()
-        .and_then(|(key, _)| RecordKey::parse_store_key(key));
-    Ok(first
-        .filter(|key| key.token == token)
-        .ok_or("the bucket has no key 0")?
-        .bucket)
+    let first = page.items.first().and_then(|(key, _)| RecordKey::parse_store_key(key));
+    Ok(first.filter(|key| key.token == token).ok_or("the bucket has no key 0")?.bucket)
 }

@@ -64,18 +64,11 @@ impl Cluster {
         let partitions = PartitionCount::new(256).expect("a power of two");
         let ring =
             Arc::new(Ring::initial(members.to_vec(), partitions, 7, 3).expect("there are members"));
-        let now = ClockReading {
-            mono: Instant::START,
-            wall_ms: 1_750_000_000_000,
-        };
+        let now = ClockReading { mono: Instant::START, wall_ms: 1_750_000_000_000 };
         let nodes = members.iter().zip(1..).map(|(member, number)| {
             let node =
                 Node::new(options(&ring, member.id, number), now).expect("nothing is stored");
-            (
-                member.id,
-                node,
-                CommitWorker::new(MemoryEngine::new(), Durability::Sync),
-            )
+            (member.id, node, CommitWorker::new(MemoryEngine::new(), Durability::Sync))
         });
         let mut cluster = Self {
             nodes: nodes.collect(),
@@ -118,11 +111,8 @@ impl Cluster {
             let from = *from;
             match output {
                 NodeOutput::Send { to, message, .. } => {
-                    let (_, peer, _) = self
-                        .nodes
-                        .iter_mut()
-                        .find(|(id, ..)| *id == to)
-                        .expect("it is a member");
+                    let (_, peer, _) =
+                        self.nodes.iter_mut().find(|(id, ..)| *id == to).expect("it is a member");
                     peer.handle_message(self.now, from, message);
                 }
                 NodeOutput::Store(command) => {
@@ -149,17 +139,13 @@ impl Cluster {
             self.advance_clock(10);
         }
         let id = RequestId(self.requests as u64);
-        self.nodes[0]
-            .1
-            .handle_request(self.now, id, &self.user, request);
+        self.nodes[0].1.handle_request(self.now, id, &self.user, request);
         self.run_until_idle().expect("no message is lost")
     }
 
     pub(crate) fn put(&mut self) {
         let (number, key) = self.next_key();
-        let op_id = self
-            .writers
-            .allocate_op_id(self.now.wall_ms, || self.requests as u64 + 1);
+        let op_id = self.writers.allocate_op_id(self.now.wall_ms, || self.requests as u64 + 1);
         let context = self.contexts[number].take();
         let response = self.send_request(Request::Put(WriteRequest {
             bucket: "default".to_owned(),
@@ -184,9 +170,6 @@ impl Cluster {
             timeout_ms: 5_000,
             ..GetRequest::default()
         }));
-        assert!(
-            matches!(&response, Response::Got(got) if got.siblings.len() == 1),
-            "{response:?}"
-        );
+        assert!(matches!(&response, Response::Got(got) if got.siblings.len() == 1), "{response:?}");
     }
 }

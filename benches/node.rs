@@ -48,10 +48,7 @@ fn measure<T, F: FnMut() -> T>(c: &mut Criterion, name: &str, prepare: impl Fn()
 /// Returns the version set that results when node `number` overwrites all values in `state`.
 fn overwritten(state: &VersionSet, number: u128) -> VersionSet {
     let write = ClientPutOrDelete {
-        op: OpId {
-            principal: 1,
-            id: number,
-        },
+        op: OpId { principal: 1, id: number },
         context: state.context(),
         value: Some(VALUE.into()),
         request_hash: 1,
@@ -105,16 +102,10 @@ fn bench_merkle(c: &mut Criterion) {
 }
 
 fn bench_codec(c: &mut Criterion) {
-    let key = RecordKey {
-        token: 1,
-        bucket: BucketId(1),
-        key: "user:1000".into(),
-    };
+    let key = RecordKey { token: 1, bucket: BucketId(1), key: "user:1000".into() };
     let record = Record::from_version_set(overwritten(&VersionSet::new(), 1));
     let stored = format::encode(&key, &record);
-    measure(c, "codec/encode-record", || {
-        || format::encode(&key, black_box(&record))
-    });
+    measure(c, "codec/encode-record", || || format::encode(&key, black_box(&record)));
     measure(c, "codec/decode-record", || {
         || format::decode(&key, black_box(&stored)).expect("it is intact")
     });
@@ -142,10 +133,9 @@ fn bench_codec(c: &mut Criterion) {
 }
 
 fn bench_requests(c: &mut Criterion) {
-    for (name, request) in [
-        ("cluster/put", Cluster::put as fn(&mut Cluster)),
-        ("cluster/get", Cluster::get),
-    ] {
+    for (name, request) in
+        [("cluster/put", Cluster::put as fn(&mut Cluster)), ("cluster/get", Cluster::get)]
+    {
         measure(c, name, || {
             let mut cluster = Cluster::populated();
             move || request(&mut cluster)
@@ -153,11 +143,5 @@ fn bench_requests(c: &mut Criterion) {
     }
 }
 
-criterion_group!(
-    benches,
-    bench_merges,
-    bench_merkle,
-    bench_codec,
-    bench_requests
-);
+criterion_group!(benches, bench_merges, bench_merkle, bench_codec, bench_requests);
 criterion_main!(benches);

@@ -29,10 +29,7 @@ fn group(next: &mut u64, commands: usize) -> Vec<Command> {
     (0..commands)
         .map(|_| {
             *next += 1;
-            Command::Write {
-                io_id: IoId(*next),
-                writes: vec![put(*next)],
-            }
+            Command::Write { io_id: IoId(*next), writes: vec![put(*next)] }
         })
         .collect()
 }
@@ -41,9 +38,7 @@ fn commits<E: Engine>(c: &mut Criterion, name: &str, engine: E, durability: Dura
     let mut worker = CommitWorker::new(engine, durability);
     let mut next = 0;
     let mut benches = c.benchmark_group(name);
-    benches
-        .measurement_time(Duration::from_secs(3))
-        .sample_size(30);
+    benches.measurement_time(Duration::from_secs(3)).sample_size(30);
     for commands in [1, 64, 256] {
         benches.throughput(Throughput::Elements(commands as u64));
         benches.bench_function(format!("{commands} puts"), |bencher| {
@@ -57,9 +52,7 @@ fn commits<E: Engine>(c: &mut Criterion, name: &str, engine: E, durability: Dura
 }
 
 fn open(dir: &tempfile::TempDir) -> DiskEngine {
-    DiskEngine::open(dir.path(), DiskOptions::default())
-        .expect("a fresh directory opens")
-        .0
+    DiskEngine::open(dir.path(), DiskOptions::default()).expect("a fresh directory opens").0
 }
 
 fn group_commit(c: &mut Criterion) {
@@ -68,18 +61,8 @@ fn group_commit(c: &mut Criterion) {
     eprintln!("fdatasync of 4 KiB, p50: {p50:?}");
     commits(c, "commit/synced", open(&dir), Durability::Sync);
     let dir = tempfile::tempdir().expect("there is a directory for temporary files");
-    commits(
-        c,
-        "commit/unsynced",
-        open(&dir),
-        Durability::Interval { ms: 1_000 },
-    );
-    commits(
-        c,
-        "commit/memory engine",
-        MemoryEngine::new(),
-        Durability::Sync,
-    );
+    commits(c, "commit/unsynced", open(&dir), Durability::Interval { ms: 1_000 });
+    commits(c, "commit/memory engine", MemoryEngine::new(), Durability::Sync);
 }
 
 fn reads(c: &mut Criterion) {
@@ -89,9 +72,7 @@ fn reads(c: &mut Criterion) {
     let numbers: Vec<u64> = (0..keys).collect();
     for part in numbers.chunks(1000) {
         let writes: Vec<Write> = part.iter().map(|number| put(*number)).collect();
-        engine
-            .commit(&writes, SyncMode::Later)
-            .expect("the disk takes writes");
+        engine.commit(&writes, SyncMode::Later).expect("the disk takes writes");
     }
     let reader = engine.reader();
     let mut number = 0;
@@ -101,10 +82,7 @@ fn reads(c: &mut Criterion) {
             black_box(reader.get(Table::Objects, put(number).key()))
         });
     });
-    let bounds = ScanBounds {
-        items_max: 100,
-        ..ScanBounds::whole_table()
-    };
+    let bounds = ScanBounds { items_max: 100, ..ScanBounds::whole_table() };
     c.bench_function("read/scan of 100", |bencher| {
         bencher.iter(|| black_box(reader.scan(Table::Objects, &bounds)));
     });

@@ -76,17 +76,10 @@ impl WriteLedger {
 
     /// Records a write with an unknown outcome.
     pub(crate) fn record_unknown(&self, record: usize, number: u64) {
-        let mut unknown_writes = self
-            .unknown_writes
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut unknown_writes = self.unknown_writes.lock().unwrap_or_else(PoisonError::into_inner);
         unknown_writes.count += 1;
         if unknown_writes.count <= UNKNOWN_WRITES_MAX {
-            unknown_writes
-                .by_record
-                .entry(record)
-                .or_default()
-                .push(number);
+            unknown_writes.by_record.entry(record).or_default().push(number);
         }
     }
 
@@ -99,10 +92,8 @@ impl WriteLedger {
 
     /// Returns the lower and upper bound on the number of applied increments.
     pub(crate) fn increment_bounds(&self) -> [u64; 2] {
-        let [acked, unknown] = self
-            .increments
-            .each_ref()
-            .map(|count| count.load(Ordering::Relaxed));
+        let [acked, unknown] =
+            self.increments.each_ref().map(|count| count.load(Ordering::Relaxed));
         [acked, acked + unknown]
     }
 
@@ -110,34 +101,22 @@ impl WriteLedger {
     /// number that was acknowledged before the read began.
     pub(crate) fn check_read(&self, record: usize, values: &[Bytes], acked: u64) -> ReadCheck {
         let numbers = || {
-            values
-                .iter()
-                .filter_map(|value| key_value_generator::sequence_number(record, value))
+            values.iter().filter_map(|value| key_value_generator::sequence_number(record, value))
         };
         let newest = numbers().max().unwrap_or(0);
-        let mut result = ReadCheck {
-            newest,
-            stale: newest < acked,
-            ..ReadCheck::default()
-        };
+        let mut result = ReadCheck { newest, stale: newest < acked, ..ReadCheck::default() };
         if values.len() < 2 {
             return result;
         }
-        let mut returned: Vec<u64> = numbers()
-            .filter(|number| *number > self.first_sequence)
-            .collect();
+        let mut returned: Vec<u64> =
+            numbers().filter(|number| *number > self.first_sequence).collect();
         returned.sort_unstable();
         result.duplicated = returned.windows(2).any(|pair| pair[0] == pair[1]);
-        let unknown_writes = self
-            .unknown_writes
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let unknown_writes = self.unknown_writes.lock().unwrap_or_else(PoisonError::into_inner);
         let unknown = unknown_writes.by_record.get(&record);
         let is_unknown = |number| unknown.is_some_and(|unknown| unknown.contains(&number));
         result.resurrected = unknown_writes.count <= UNKNOWN_WRITES_MAX
-            && returned
-                .into_iter()
-                .any(|number| number < newest && !is_unknown(number));
+            && returned.into_iter().any(|number| number < newest && !is_unknown(number));
         result
     }
 }
@@ -147,10 +126,8 @@ mod tests {
     use super::*;
 
     fn check_values(ledger: &WriteLedger, numbers: &[u64]) -> ReadCheck {
-        let values: Vec<_> = numbers
-            .iter()
-            .map(|number| key_value_generator::generate(3, *number, 20))
-            .collect();
+        let values: Vec<_> =
+            numbers.iter().map(|number| key_value_generator::generate(3, *number, 20)).collect();
         ledger.check_read(3, &values, ledger.acknowledged(3))
     }
 
@@ -165,11 +142,7 @@ mod tests {
         assert!(!check_values(&ledger, &[2, 5]).stale);
         assert!(!check_values(&ledger, &[6]).stale);
         let other = [key_value_generator::generate(2, 9, 20)];
-        assert_eq!(
-            ledger.check_read(3, &other, 5).newest,
-            0,
-            "a value of another record"
-        );
+        assert_eq!(ledger.check_read(3, &other, 5).newest, 0, "a value of another record");
     }
 
     #[test]
@@ -178,18 +151,9 @@ mod tests {
         ledger.acknowledge(3, 6);
         assert!(check_values(&ledger, &[5, 6]).resurrected);
         ledger.record_unknown(3, 5);
-        assert_eq!(
-            check_values(&ledger, &[5, 6]),
-            ReadCheck {
-                newest: 6,
-                ..ReadCheck::default()
-            }
-        );
+        assert_eq!(check_values(&ledger, &[5, 6]), ReadCheck { newest: 6, ..ReadCheck::default() });
         assert!(check_values(&ledger, &[4, 5, 6]).resurrected);
-        assert!(
-            !check_values(&ledger, &[1, 6]).resurrected,
-            "of an earlier run"
-        );
+        assert!(!check_values(&ledger, &[1, 6]).resurrected, "of an earlier run");
     }
 
     #[test]

@@ -49,9 +49,7 @@ impl Quantity {
         let latencies = ["get", "put"].into_iter().flat_map(|op| {
             ["mean", "p50", "p99", "p999"].map(|statistic| Self::Latency { op, statistic })
         });
-        iter::once(Self::Throughput)
-            .chain(latencies)
-            .chain([Self::CpuPerOp])
+        iter::once(Self::Throughput).chain(latencies).chain([Self::CpuPerOp])
     }
 
     /// Returns the name of the quantity in JSON.
@@ -86,13 +84,8 @@ impl Quantity {
             Self::Throughput => rate,
             Self::Latency { op, statistic } => second["latency_us"][op][statistic].as_f64(),
             Self::CpuPerOp => {
-                let nodes = second["nodes"]
-                    .as_array()
-                    .filter(|nodes| !nodes.is_empty())?;
-                let cores: f64 = nodes
-                    .iter()
-                    .filter_map(|node| node["cpu_cores"].as_f64())
-                    .sum();
+                let nodes = second["nodes"].as_array().filter(|nodes| !nodes.is_empty())?;
+                let cores: f64 = nodes.iter().filter_map(|node| node["cpu_cores"].as_f64()).sum();
                 Some(cores * 1e6 / rate.filter(|rate| *rate > 0.0)?)
             }
         }
@@ -151,17 +144,10 @@ pub(crate) fn run(options: &CompareOptions) -> Result<(), ErrorBody> {
     let comparison = compare(&a, &b);
     let text = match options.output {
         CompareFormat::Table => {
-            let differing = [
-                "workload",
-                "clients",
-                "records",
-                "value_bytes",
-                "loop",
-                "rate",
-            ]
-            .into_iter()
-            .filter(|name| a[0][*name] != b[0][*name])
-            .collect::<Vec<_>>();
+            let differing = ["workload", "clients", "records", "value_bytes", "loop", "rate"]
+                .into_iter()
+                .filter(|name| a[0][*name] != b[0][*name])
+                .collect::<Vec<_>>();
             let mut text = comparison.text("A", "B");
             if !differing.is_empty() {
                 let _ = writeln!(text, "note: the runs differ in {}", differing.join(", "));
@@ -183,9 +169,7 @@ pub(crate) fn compare(a: &[Value], b: &[Value]) -> RunComparison {
         let samples = |runs: &[Value]| -> Vec<f64> {
             let runs = runs.iter().map(|run| samples(run, quantity));
             if samples_are_runs {
-                runs.filter(|run| !run.is_empty())
-                    .map(|run| mean(&run))
-                    .collect()
+                runs.filter(|run| !run.is_empty()).map(|run| mean(&run)).collect()
             } else {
                 runs.flatten().collect()
             }
@@ -201,24 +185,15 @@ pub(crate) fn compare(a: &[Value], b: &[Value]) -> RunComparison {
             });
         }
     }
-    RunComparison {
-        metrics,
-        samples_are_runs,
-    }
+    RunComparison { metrics, samples_are_runs }
 }
 
 /// Returns the value of a quantity in each complete second after the warm-up.
 fn samples(run: &Value, quantity: Quantity) -> Vec<f64> {
-    let seconds = run["series"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter(|second| {
-            second["at"].as_f64() > Some(0.0) && second["seconds"].as_f64() > Some(0.9)
-        });
-    seconds
-        .filter_map(|second| quantity.sample(second))
-        .collect()
+    let seconds = run["series"].as_array().into_iter().flatten().filter(|second| {
+        second["at"].as_f64() > Some(0.0) && second["seconds"].as_f64() > Some(0.9)
+    });
+    seconds.filter_map(|second| quantity.sample(second)).collect()
 }
 
 #[expect(clippy::cast_precision_loss, reason = "counts far below 2^52")]
@@ -237,17 +212,10 @@ fn mean(samples: &[f64]) -> f64 {
 pub(crate) fn bootstrap_ratio(a: &[f64], b: &[f64], independent: bool) -> Ratio {
     let ratio = mean(b) / mean(a);
     if a.len() < SAMPLES_MIN || b.len() < SAMPLES_MIN {
-        return Ratio {
-            ratio,
-            interval: None,
-        };
+        return Ratio { ratio, interval: None };
     }
     let block = |samples: &[f64]| {
-        if independent {
-            1
-        } else {
-            (samples.len() as f64).cbrt().ceil() as usize
-        }
+        if independent { 1 } else { (samples.len() as f64).cbrt().ceil() as usize }
     };
     let mut rng = Pcg64Mcg::seed_from_u64(1);
     let mut ratios: Vec<f64> = (0..RESAMPLES)
@@ -256,10 +224,7 @@ pub(crate) fn bootstrap_ratio(a: &[f64], b: &[f64], independent: bool) -> Ratio 
         .collect();
     ratios.sort_unstable_by(f64::total_cmp);
     let at = |share: usize| ratios.get(ratios.len() * share / 1_000).copied();
-    Ratio {
-        ratio,
-        interval: at(25).zip(at(975)),
-    }
+    Ratio { ratio, interval: at(25).zip(at(975)) }
 }
 
 /// Returns the mean of one bootstrap resample. It is drawn in blocks of `block` consecutive samples,
@@ -292,10 +257,7 @@ impl RunComparison {
                 metric.verdict().to_owned(),
             ]
         });
-        let text = table(
-            ["", a, b, "ratio", "95 % interval", &format!("{b} is")],
-            rows,
-        );
+        let text = table(["", a, b, "ratio", "95 % interval", &format!("{b} is")], rows);
         text + if self.samples_are_runs {
             "\nmeans of whole runs\n"
         } else {
@@ -344,16 +306,10 @@ mod tests {
 
     #[test]
     fn confidence_interval_contains_true_speedup_and_rules_out_no_change() {
-        let Ratio { ratio, interval } = bootstrap_ratio(
-            &noisy_samples(1, 100.0, 60),
-            &noisy_samples(2, 120.0, 60),
-            false,
-        );
+        let Ratio { ratio, interval } =
+            bootstrap_ratio(&noisy_samples(1, 100.0, 60), &noisy_samples(2, 120.0, 60), false);
         let (low, high) = interval.unwrap();
-        assert!(
-            low > 1.0 && low < 1.2 && high > 1.2 && high < 1.3,
-            "{low} {high}"
-        );
+        assert!(low > 1.0 && low < 1.2 && high > 1.2 && high < 1.3, "{low} {high}");
         assert!(low < ratio && ratio < high);
     }
 
@@ -376,21 +332,15 @@ mod tests {
         let a = run(&noisy_samples(1, 1_000.0, 31), 500.0);
         let b = run(&noisy_samples(2, 1_500.0, 31), 700.0);
         let compared = compare(&[a], &[b]);
-        let verdicts: Vec<_> = compared
-            .metrics
-            .iter()
-            .map(|m| (m.quantity.name(), m.verdict()))
-            .collect();
+        let verdicts: Vec<_> =
+            compared.metrics.iter().map(|m| (m.quantity.name(), m.verdict())).collect();
         let expected = [
             ("ops/s", "better"),
             ("get p50", "no difference seen"),
             ("get p99", "worse"),
             ("cpu us/op", "better"),
         ];
-        assert_eq!(
-            verdicts,
-            expected.map(|(name, verdict)| (name.to_owned(), verdict))
-        );
+        assert_eq!(verdicts, expected.map(|(name, verdict)| (name.to_owned(), verdict)));
         let text = compared.text("A", "B");
         for part in ["no difference seen", " op/s", "700 µs"] {
             assert!(text.contains(part), "{text}");
@@ -404,9 +354,7 @@ mod tests {
         let compared = compare(slice::from_ref(&short), slice::from_ref(&short));
         assert_eq!(compared.metrics[0].verdict(), "too few samples");
         let many = |seed: u64| -> Vec<_> {
-            (0..5)
-                .map(|n| run(&noisy_samples(seed + n, 1_000.0, 10), 500.0))
-                .collect()
+            (0..5).map(|n| run(&noisy_samples(seed + n, 1_000.0, 10), 500.0)).collect()
         };
         assert!(compare(&many(1), &many(11)).samples_are_runs);
     }

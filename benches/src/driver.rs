@@ -53,20 +53,12 @@ pub(crate) trait Driver: Debug + Send + Sync + 'static {
         _key: &str,
         _count: u8,
     ) -> impl Future<Output = Result<Vec<Bytes>, ErrorBody>> + Send {
-        async {
-            Err(unsupported(
-                "workload e is supported only for quorate and etcd",
-            ))
-        }
+        async { Err(unsupported("workload e is supported only for quorate and etcd")) }
     }
 
     /// Adds one to a counter.
     fn increment(&self, _key: &str) -> impl Future<Output = Result<(), ErrorBody>> + Send {
-        async {
-            Err(unsupported(
-                "workload counter is supported only for quorate",
-            ))
-        }
+        async { Err(unsupported("workload counter is supported only for quorate")) }
     }
 
     /// Closes the connections.
@@ -179,15 +171,10 @@ impl FromStr for TargetStore {
 /// Splits `SCHEME://[:PASSWORD@]REST` into its three parts. The password may contain any character.
 fn split_url(text: &str) -> Option<(&str, Option<&str>, &str)> {
     let (scheme, rest) = text.split_once("://")?;
-    Some(
-        match rest
-            .strip_prefix(':')
-            .and_then(|rest| rest.rsplit_once('@'))
-        {
-            Some((password, rest)) => (scheme, Some(password), rest),
-            None => (scheme, None, rest),
-        },
-    )
+    Some(match rest.strip_prefix(':').and_then(|rest| rest.rsplit_once('@')) {
+        Some((password, rest)) => (scheme, Some(password), rest),
+        None => (scheme, None, rest),
+    })
 }
 
 /// Redacts the password in a command-line argument that is a store URL.
@@ -213,16 +200,10 @@ mod tests {
         let etcd = TargetStore::Etcd(servers.clone());
         assert_eq!("etcd://a:1,b:2?pid=7,8".parse(), Ok(etcd));
         let valkey = TargetStore::Redis {
-            servers: Servers {
-                password: Some("p@s?s".to_owned()),
-                ..servers
-            },
+            servers: Servers { password: Some("p@s?s".to_owned()), ..servers },
             waitaof: Some(1),
         };
-        assert_eq!(
-            "redis://:p@s?s@a:1,b:2?waitaof=1&pid=7,8".parse(),
-            Ok(valkey)
-        );
+        assert_eq!("redis://:p@s?s@a:1,b:2?waitaof=1&pid=7,8".parse(), Ok(valkey));
         for invalid in [
             "redis",
             "redis://a",

@@ -64,20 +64,14 @@ impl FromStr for NodeFault {
         if !ACTIONS.contains(&action) {
             return invalid("unknown action");
         }
-        let number = node
-            .strip_prefix('n')
-            .and_then(|number| number.parse().ok());
+        let number = node.strip_prefix('n').and_then(|number| number.parse().ok());
         let Some(node) = number.filter(|number| *number > 0) else {
             return invalid("invalid node name");
         };
         let Some(Ok(at)) = at.strip_prefix('@').map(humantime::parse_duration) else {
             return invalid("invalid time");
         };
-        Ok(Self {
-            at,
-            action: action.to_owned(),
-            node,
-        })
+        Ok(Self { at, action: action.to_owned(), node })
     }
 }
 
@@ -129,19 +123,11 @@ mod tests {
 
     #[test]
     fn fault_schedule_is_sorted_by_time() {
-        let schedule: FaultSchedule = "start n2 @20s, kill n2 @10s,pause n10 @500ms"
-            .parse()
-            .unwrap();
-        let all: Vec<_> = schedule
-            .faults()
-            .iter()
-            .map(|fault| (fault.name(), fault.at.as_millis()))
-            .collect();
-        let expected = [
-            ("pause n10", 500),
-            ("kill n2", 10_000),
-            ("start n2", 20_000),
-        ];
+        let schedule: FaultSchedule =
+            "start n2 @20s, kill n2 @10s,pause n10 @500ms".parse().unwrap();
+        let all: Vec<_> =
+            schedule.faults().iter().map(|fault| (fault.name(), fault.at.as_millis())).collect();
+        let expected = [("pause n10", 500), ("kill n2", 10_000), ("start n2", 20_000)];
         assert_eq!(all, expected.map(|(name, at)| (name.to_owned(), at)));
         assert_eq!(schedule.last_fault_at(), Some(Duration::from_secs(20)));
     }

@@ -15,11 +15,7 @@ const TEMPLATE: &str = include_str!("report.html");
 pub(crate) fn report_page(results: &Value) -> String {
     // In a script element only `<` needs escaping, since only a tag can end the element.
     let data = results.to_string().replace('<', "\\u003c");
-    let title = format!(
-        "{} · workload {}",
-        text(&results["target"]),
-        text(&results["workload"])
-    );
+    let title = format!("{} · workload {}", text(&results["target"]), text(&results["workload"]));
     let (before, rest) = TEMPLATE.split_once("{{summary}}").unwrap_or((TEMPLATE, ""));
     let (middle, after) = rest.split_once("{{data}}").unwrap_or((rest, ""));
     let before = before.replace("{{title}}", &escape(&title));
@@ -79,9 +75,7 @@ fn number(value: &Value, format: fn(u64) -> String) -> String {
 }
 
 fn text(value: &Value) -> String {
-    value
-        .as_str()
-        .map_or_else(|| value.to_string(), str::to_owned)
+    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
 fn escape(text: &str) -> String {

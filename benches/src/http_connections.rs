@@ -44,12 +44,7 @@ pub(crate) async fn run(options: &ConnectionsOptions) -> Result<bool, ErrorBody>
     let servers = Servers {
         addresses: vec![options.http.clone()],
         password: Some(read("http.token")?.trim().to_owned()),
-        pids: vec![
-            read("node1/node.pid")?
-                .trim()
-                .parse()
-                .map_err(internal_error)?,
-        ],
+        pids: vec![read("node1/node.pid")?.trim().parse().map_err(internal_error)?],
     };
     let mut node = Processes::from_pids(&servers.pids);
     let mut usage = || node.usage().pop().unwrap_or_default();
@@ -57,9 +52,7 @@ pub(crate) async fn run(options: &ConnectionsOptions) -> Result<bool, ErrorBody>
     let step = options.duration / 12;
     let writer = Http::connect(&servers, BUCKET).await?;
     let context = writer.read(KEY).await?.context;
-    writer
-        .write(KEY, vec![b'x'; 100].into(), context.as_ref())
-        .await?;
+    writer.write(KEY, vec![b'x'; 100].into(), context.as_ref()).await?;
 
     if let Some(token) = &options.flood {
         return measure_floods(options, &servers, token).await;
@@ -69,10 +62,8 @@ pub(crate) async fn run(options: &ConnectionsOptions) -> Result<bool, ErrorBody>
     sleep(step).await;
     let empty = usage();
     let bytes_each = |now: ProcessUsage| {
-        let grown = now
-            .resident_bytes
-            .unwrap_or(0)
-            .saturating_sub(empty.resident_bytes.unwrap_or(0));
+        let grown =
+            now.resident_bytes.unwrap_or(0).saturating_sub(empty.resident_bytes.unwrap_or(0));
         ByteSize(grown / u64::from(options.connections))
     };
     let mut clients = Vec::new();
@@ -81,11 +72,7 @@ pub(crate) async fn run(options: &ConnectionsOptions) -> Result<bool, ErrorBody>
         client.read(KEY).await?;
         clients.push(Arc::new(client));
     }
-    print(format!(
-        "{} idle connections: {} each",
-        clients.len(),
-        bytes_each(usage())
-    ))?;
+    print(format!("{} idle connections: {} each", clients.len(), bytes_each(usage())))?;
 
     for _ in 0..ROUNDS {
         let [few, many] = [FEW_CONNECTIONS, MANY_CONNECTIONS].map(|count| count.min(clients.len()));
@@ -99,21 +86,15 @@ pub(crate) async fn run(options: &ConnectionsOptions) -> Result<bool, ErrorBody>
 
     let mut waiters = JoinSet::new();
     for (number, client) in clients.into_iter().enumerate() {
-        waiters.spawn(async move {
-            client
-                .read(&format!("never-{number}?wait=1h"))
-                .await
-                .map(drop)
-        });
+        waiters
+            .spawn(async move { client.read(&format!("never-{number}?wait=1h")).await.map(drop) });
     }
     sleep(step).await;
     usage();
     sleep(options.duration).await;
     let waiting = usage();
     if let Some(ended) = waiters.try_join_next() {
-        return Err(internal_error(format!(
-            "a long-poll request ended unexpectedly: {ended:?}"
-        )));
+        return Err(internal_error(format!("a long-poll request ended unexpectedly: {ended:?}")));
     }
     print(format!(
         "{} idle waiters: {:.1} % of a core, against {:.1} % without; {} each",
@@ -140,14 +121,11 @@ async fn measure_floods(
     token: &str,
 ) -> Result<bool, ErrorBody> {
     use FloodBehaviour::{NeverReads, Reconnects};
-    let victims: Vec<_> = (0..FEW_CONNECTIONS)
-        .map(|_| Arc::new(Http::new(servers, BUCKET)))
-        .collect();
+    let victims: Vec<_> =
+        (0..FEW_CONNECTIONS).map(|_| Arc::new(Http::new(servers, BUCKET))).collect();
 
     let context = victims[0].read("large").await?.context;
-    victims[0]
-        .write("large", vec![b'x'; 1_000_000].into(), context.as_ref())
-        .await?;
+    victims[0].write("large", vec![b'x'; 1_000_000].into(), context.as_ref()).await?;
     let head = |method: &str, key: &str, length: usize| {
         format!(
             "{method} /kv/{BUCKET}/{key} HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {token}\r\n\
@@ -159,34 +137,15 @@ async fn measure_floods(
     for (name, count, bytes, behaviour) in [
         ("unauthenticated", all, "GET /".to_owned(), Reconnects),
         ("waiters", all, head("GET", "never?wait=1h", 0), Reconnects),
-        (
-            "busy readers",
-            all / 10,
-            head("GET", KEY, 0).repeat(200) + "end\r\n",
-            Reconnects,
-        ),
-        (
-            "slow senders",
-            all / 10,
-            head("PUT", "slow", 1 << 20) + &"x".repeat(100_000),
-            Reconnects,
-        ),
-        (
-            "slow readers",
-            all / 10,
-            head("GET", "large", 0).repeat(20),
-            NeverReads,
-        ),
+        ("busy readers", all / 10, head("GET", KEY, 0).repeat(200) + "end\r\n", Reconnects),
+        ("slow senders", all / 10, head("PUT", "slow", 1 << 20) + &"x".repeat(100_000), Reconnects),
+        ("slow readers", all / 10, head("GET", "large", 0).repeat(20), NeverReads),
     ] {
         let alone = gets_per_second(&victims, step).await?;
         let bytes: Arc<str> = bytes.into();
         let mut flood = JoinSet::new();
         for _ in 0..count {
-            flood.spawn(run_flood_connection(
-                options.http.clone(),
-                bytes.clone(),
-                behaviour,
-            ));
+            flood.spawn(run_flood_connection(options.http.clone(), bytes.clone(), behaviour));
         }
         sleep(step / 2).await;
         let flooded = gets_per_second(&victims, step).await?;

@@ -48,10 +48,7 @@ impl KeyChooser {
     }
 
     /// Draws a record index below `count`, which must be positive and never decrease.
-    #[expect(
-        clippy::cast_possible_truncation,
-        reason = "below a count that is a usize"
-    )]
+    #[expect(clippy::cast_possible_truncation, reason = "below a count that is a usize")]
     pub(crate) fn next(&mut self, rng: &mut Pcg64Mcg, count: usize) -> usize {
         let items = count as u64;
         match self {
@@ -189,9 +186,6 @@ mod tests {
     #[test]
     fn hash_matches_fnv1a_test_vector() {
         // FNV-1a of eight zero bytes, as a negative number made positive.
-        assert_eq!(
-            fnv(0),
-            0xa8c7_f832_281a_39c5_u64.cast_signed().unsigned_abs()
-        );
+        assert_eq!(fnv(0), 0xa8c7_f832_281a_39c5_u64.cast_signed().unsigned_abs());
     }
 }

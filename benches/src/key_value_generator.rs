@@ -51,10 +51,7 @@ pub(crate) fn to_patch(value: &[u8], others: usize) -> String {
 /// Returns the value that [`to_patch`] has set in a document.
 pub(crate) fn from_document(document: &[u8]) -> Option<Bytes> {
     let document: serde_json::Value = serde_json::from_slice(document).ok()?;
-    STANDARD
-        .decode(document["value"].as_str()?)
-        .ok()
-        .map(Bytes::from)
+    STANDARD.decode(document["value"].as_str()?).ok().map(Bytes::from)
 }
 
 /// Maps record indexes to keys. Initial records have the same keys in every run; inserted ones do not.
@@ -91,9 +88,7 @@ mod tests {
     #[test]
     fn values_repeat_half_of_their_own_bytes_and_share_none() {
         let values = [(1, 1), (2, 1), (1, 2)].map(|(record, number)| generate(record, number, 656));
-        let words = values
-            .iter()
-            .flat_map(|value| value[VALUE_BYTES_MIN..].chunks(4));
+        let words = values.iter().flat_map(|value| value[VALUE_BYTES_MIN..].chunks(4));
         let distinct: std::collections::BTreeSet<_> = words.collect();
         assert_eq!(distinct.len() * 4, 3 * 640 / 2);
     }

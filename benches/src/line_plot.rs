@@ -34,14 +34,7 @@ pub(crate) struct Curve {
 
 impl LinePlot<'_> {
     pub(crate) fn svg(&self) -> String {
-        let Self {
-            description,
-            x_title,
-            y_title,
-            legend_title,
-            curves,
-            ..
-        } = self;
+        let Self { description, x_title, y_title, legend_title, curves, .. } = self;
         let x = |share: f64| (LEFT + share * self.width).round();
         let y = |share: f64| (BOTTOM - share * (BOTTOM - TOP)).round();
         let right = x(1.0);

@@ -25,9 +25,7 @@ impl TrafficCounters {
     /// Reads the metrics of the node with this `node.toml`. Returns `None` if it does not respond.
     pub(crate) fn scrape_node(config: &Path) -> Option<Self> {
         let config = fs::read_to_string(config).ok()?;
-        let address = config
-            .lines()
-            .find_map(|line| line.strip_prefix("http = "))?;
+        let address = config.lines().find_map(|line| line.strip_prefix("http = "))?;
         let address: SocketAddr = address.trim_matches('"').parse().ok()?;
         let mut stream = TcpStream::connect_timeout(&address, TIMEOUT).ok()?;
         stream.set_read_timeout(Some(TIMEOUT)).ok()?;
@@ -40,10 +38,7 @@ impl TrafficCounters {
     }
 
     pub(crate) fn plus(self, other: Self) -> Self {
-        Self {
-            messages: self.messages + other.messages,
-            syncs: self.syncs + other.syncs,
-        }
+        Self { messages: self.messages + other.messages, syncs: self.syncs + other.syncs }
     }
 
     /// Returns the growth since `earlier`; `None` if a total has fallen, because a node restarted.
@@ -60,10 +55,7 @@ fn parse(response: &str) -> Option<TrafficCounters> {
         let mut lines = response.lines().filter_map(|line| line.split_once(' '));
         lines.find(|(series, _)| *series == name)?.1.parse().ok()
     };
-    Some(TrafficCounters {
-        messages: total(MESSAGES_METRIC)?,
-        syncs: total(SYNCS_METRIC)?,
-    })
+    Some(TrafficCounters { messages: total(MESSAGES_METRIC)?, syncs: total(SYNCS_METRIC)? })
 }
 
 #[cfg(test)]
@@ -79,11 +71,7 @@ mod tests {
         assert_eq!((traffic.messages, traffic.syncs), (40, 30));
         assert_eq!(parse(&format!("{MESSAGES_METRIC} 40\n")), None);
         assert_eq!(traffic.since(traffic), Some(TrafficCounters::default()));
-        assert_eq!(
-            TrafficCounters::default().since(traffic),
-            None,
-            "a node was restarted"
-        );
+        assert_eq!(TrafficCounters::default().since(traffic), None, "a node was restarted");
         assert_eq!(TrafficCounters::scrape_node(Path::new("/nowhere")), None);
     }
 }

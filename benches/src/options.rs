@@ -102,10 +102,7 @@ fn check_outputs(json: Option<&Path>, report: Option<&Path>) -> Result<(), Error
     });
     let [json_file, report_file] = [json, report].map(|path| std::path::absolute(path?).ok());
     let message = if let Some(path) = misplaced {
-        format!(
-            "cannot write {}: specify a file in an existing directory",
-            path.display()
-        )
+        format!("cannot write {}: specify a file in an existing directory", path.display())
     } else if report == Some(Path::new("-")) {
         "--report requires a file name; only --json accepts `-` for stdout".to_owned()
     } else if json_file.is_some() && json_file == report_file {
@@ -213,9 +210,7 @@ impl FromStr for SizeRange {
             None => (number(text)?, number(text)?),
         };
         if max < min {
-            return Err(format!(
-                "invalid range {text:?}: the minimum is greater than the maximum"
-            ));
+            return Err(format!("invalid range {text:?}: the minimum is greater than the maximum"));
         }
         Ok(Self { min, max })
     }
@@ -224,11 +219,7 @@ impl FromStr for SizeRange {
 impl std::fmt::Display for SizeRange {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let [min, max] = [self.min, self.max].map(|bytes| units::size(bytes as u64));
-        if self.min == self.max {
-            write!(f, "{min}")
-        } else {
-            write!(f, "{min} to {max}")
-        }
+        if self.min == self.max { write!(f, "{min}") } else { write!(f, "{min} to {max}") }
     }
 }
 
@@ -464,24 +455,15 @@ impl RunOptions {
         check_outputs(self.json.as_deref(), self.report.as_deref())?;
         let problems = [
             (self.clients == 0, "--clients must be at least 1"),
-            (
-                self.records < self.clients && self.workload != OpMix::Counter,
-                &*needs_records,
-            ),
+            (self.records < self.clients && self.workload != OpMix::Counter, &*needs_records),
             (
                 self.workload == OpMix::Patch
                     && (self.target != TargetStore::Quorate || !self.also.is_empty()),
                 "workload patch is for quorate only",
             ),
             (self.records == 0, "--records must be at least 1"),
-            (
-                self.records > 1_000_000_000,
-                "--records must be at most a billion",
-            ),
-            (
-                self.value_bytes.max > VALUE_BYTES_MAX,
-                "--value-bytes must be at most 4MiB",
-            ),
+            (self.records > 1_000_000_000, "--records must be at most a billion"),
+            (self.value_bytes.max > VALUE_BYTES_MAX, "--value-bytes must be at most 4MiB"),
             (self.value_bytes.min < VALUE_BYTES_MIN, &*too_small),
             (self.rate == Some(0), "--rate must be greater than zero"),
             (
@@ -490,10 +472,9 @@ impl RunOptions {
             ),
         ];
         match problems.into_iter().find(|(applies, _)| *applies) {
-            Some((_, message)) => Err(ErrorBody::new(
-                ErrorCode::InvalidArgument,
-                message.to_owned(),
-            )),
+            Some((_, message)) => {
+                Err(ErrorBody::new(ErrorCode::InvalidArgument, message.to_owned()))
+            }
             None => Ok(self),
         }
     }
@@ -550,14 +531,8 @@ mod tests {
 
     #[test]
     fn key_distribution_defaults_by_workload() {
-        assert_eq!(
-            run(&["--workload", "d"]).unwrap().distribution(),
-            KeyDist::Latest
-        );
-        assert_eq!(
-            run(&["--workload", "a"]).unwrap().distribution(),
-            KeyDist::Zipf
-        );
+        assert_eq!(run(&["--workload", "d"]).unwrap().distribution(), KeyDist::Latest);
+        assert_eq!(run(&["--workload", "a"]).unwrap().distribution(), KeyDist::Zipf);
         let explicit = run(&["--workload", "d", "--key-dist", "uniform"]).unwrap();
         assert_eq!(explicit.distribution(), KeyDist::Uniform);
     }
@@ -588,11 +563,7 @@ mod tests {
             let [json, report] = args;
             let quorums = QuorumsOptions::parse_from(["quorums", json, report]);
             assert_eq!(quorums.check().is_ok(), is_valid, "{args:?}");
-            assert_eq!(
-                run(&["--workload=a", json, report]).is_ok(),
-                is_valid,
-                "{args:?}"
-            );
+            assert_eq!(run(&["--workload=a", json, report]).is_ok(), is_valid, "{args:?}");
         }
     }
 

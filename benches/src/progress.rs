@@ -30,20 +30,13 @@ impl ProgressDisplay {
     pub(crate) fn new(run: &RunOptions, target: &str) -> Self {
         let template = "{prefix}\n{bar:40} {pos}/{len} s\n{msg}";
         let bar = progress_bar(run.duration.as_secs(), template);
-        Self {
-            bar: bar.with_prefix(format!("{target} · {}", run.describe())),
-            rates: Vec::new(),
-        }
+        Self { bar: bar.with_prefix(format!("{target} · {}", run.describe())), rates: Vec::new() }
     }
 
     /// Shows the results of one more second.
     pub(crate) fn show(&mut self, sample: &IntervalSample) {
         if self.bar.is_hidden() {
-            return print_note(&format!(
-                "{:>5.0} s   {}",
-                sample.at,
-                format_sample(sample, "   ")
-            ));
+            return print_note(&format!("{:>5.0} s   {}", sample.at, format_sample(sample, "   ")));
         }
         if self.rates.len() >= SPARKLINE_WIDTH {
             self.rates.remove(0);
@@ -72,11 +65,7 @@ fn format_sample(sample: &IntervalSample, separator: &str) -> String {
     }
     let _ = write!(text, "{separator}errors: {}", sample.stats.errors_text());
     if sample.backlog > 0 {
-        let _ = write!(
-            text,
-            "{separator}overdue operations: {}",
-            units::count(sample.backlog)
-        );
+        let _ = write!(text, "{separator}overdue operations: {}", units::count(sample.backlog));
     }
     text
 }

@@ -101,10 +101,8 @@ async fn create_bucket(client: &Client, options: &QuorumsOptions) -> Result<Buck
         Ok(bucket) => return Ok(bucket),
         Err(error) => raw::error_body(error),
     };
-    let mut message = format!(
-        "cannot create a scratch bucket, so nothing was measured: {}",
-        error.message
-    );
+    let mut message =
+        format!("cannot create a scratch bucket, so nothing was measured: {}", error.message);
     if error.code == ErrorCode::Denied {
         message += ". Use a --profile whose certificate has the admin role";
     } else if error.code == ErrorCode::UnknownOutcome
@@ -259,12 +257,7 @@ impl ProbeClients {
             readers.push(connect(profile).await?);
             writers.push(connect(profile).await?);
         }
-        Ok(Self {
-            bucket: bucket.name.clone(),
-            n,
-            readers,
-            writers,
-        })
+        Ok(Self { bucket: bucket.name.clone(), n, readers, writers })
     }
 
     /// Writes `key`, and reads it once, `wait` after the acknowledgement.
@@ -302,9 +295,6 @@ impl ProbeClients {
 
     async fn close(self) {
         let all = self.readers.into_iter().chain(self.writers);
-        all.map(Client::close)
-            .collect::<JoinSet<_>>()
-            .join_all()
-            .await;
+        all.map(Client::close).collect::<JoinSet<_>>().join_all().await;
     }
 }

@@ -142,8 +142,7 @@ impl RunReport {
     pub(crate) fn push(&mut self, sample: IntervalSample) {
         if sample.at > 0.0 {
             self.total.add(&sample.stats);
-            self.process_usage
-                .resize(sample.usage.len(), ProcessUsage::default());
+            self.process_usage.resize(sample.usage.len(), ProcessUsage::default());
             for (used, more) in self.process_usage.iter_mut().zip(&sample.usage) {
                 used.cpu += more.cpu;
                 used.written_bytes += more.written_bytes;
@@ -198,42 +197,28 @@ impl RunReport {
     pub(crate) fn write_amplification(&self) -> Option<f64> {
         let sizes = self.run.value_bytes;
         let put = self.total.put.len() * sizes.min.midpoint(sizes.max) as u64;
-        let written: u64 = self
-            .process_usage
-            .iter()
-            .map(|used| used.written_bytes)
-            .sum();
+        let written: u64 = self.process_usage.iter().map(|used| used.written_bytes).sum();
         (put > 0 && written > 0 && self.run.workload != OpMix::Counter)
             .then(|| written as f64 / put as f64)
     }
 
     /// Returns the resident memory of the largest server at the end of the run.
     pub(crate) fn resident_bytes_max(&self) -> Option<u64> {
-        self.process_usage
-            .iter()
-            .filter_map(|used| used.resident_bytes)
-            .max()
+        self.process_usage.iter().filter_map(|used| used.resident_bytes).max()
     }
 
     /// Prints the report as text, and writes the JSON and HTML files that the options ask for.
     pub(crate) fn publish(&self) -> io::Result<()> {
         let results = self.json();
         let mut text = self.text();
-        for (other, report) in results["also"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .zip(&self.other_stores)
+        for (other, report) in
+            results["also"].as_array().into_iter().flatten().zip(&self.other_stores)
         {
             let _ = write!(text, "\n{}", report.text());
             text += &compare_runs::compare(slice::from_ref(other), slice::from_ref(&results))
                 .text(report.target, self.target);
         }
-        let page = self
-            .run
-            .report
-            .as_deref()
-            .map(|path| (path, html::report_page(&results)));
+        let page = self.run.report.as_deref().map(|path| (path, html::report_page(&results)));
         publish(text, &results, self.run.json.as_deref(), page)
     }
 
@@ -304,14 +289,7 @@ impl RunReport {
         let latencies = total.latencies().map(|(name, histogram)| {
             let [p50, p99, p999, max] =
                 [0.5, 0.99, 0.999, 1.0].map(|at| units::latency(histogram.value_at_quantile(at)));
-            [
-                name.to_owned(),
-                p50,
-                p99,
-                p999,
-                max,
-                units::count(histogram.len()),
-            ]
+            [name.to_owned(), p50, p99, p999, max, units::count(histogram.len())]
         });
         let mut lines = vec![
             format!(
@@ -333,23 +311,15 @@ impl RunReport {
                 "latency is measured from the scheduled start; {} scheduled operations never \
                  started{}",
                 units::count(self.not_started),
-                if self.is_saturated() {
-                    ": SATURATED"
-                } else {
-                    ""
-                }
+                if self.is_saturated() { ": SATURATED" } else { "" }
             ));
         }
         if let Some(cpu) = self.cpu_us_per_op() {
             let [nodes, own] = [cpu, self.micros_per_op(self.generator_cpu)].map(units::time);
-            lines.push(format!(
-                "CPU: {nodes} per op in all nodes together, {own} in this process"
-            ));
+            lines.push(format!("CPU: {nodes} per op in all nodes together, {own} in this process"));
             let memory = self.process_usage.iter();
-            let memory = memory.map(|used| {
-                used.resident_bytes
-                    .map_or_else(|| "down".to_owned(), units::size)
-            });
+            let memory = memory
+                .map(|used| used.resident_bytes.map_or_else(|| "down".to_owned(), units::size));
             let memory: Vec<_> = memory.collect();
             lines.push(format!("memory of each node: {}", memory.join(", ")));
         }
@@ -359,9 +329,7 @@ impl RunReport {
             ));
         }
         if let Some(factor) = self.write_amplification() {
-            lines.push(format!(
-                "write amplification: {factor:.1} in all nodes together"
-            ));
+            lines.push(format!("write amplification: {factor:.1} in all nodes together"));
         }
         lines.extend(self.events.iter().map(FaultEvent::text));
         lines.push(format!("errors: {}", total.errors_text()));
@@ -403,11 +371,7 @@ pub(crate) fn publish(
     if let Err(error) = write!(io::stdout().lock(), "{text}") {
         errors.push(format!("cannot write to stdout: {error}"));
     }
-    if errors.is_empty() {
-        Ok(())
-    } else {
-        Err(io::Error::other(errors.join("; ")))
-    }
+    if errors.is_empty() { Ok(()) } else { Err(io::Error::other(errors.join("; "))) }
 }
 
 fn merge(into: &mut Value, more: Value) {

@@ -45,11 +45,7 @@ impl Pacer {
             released: AtomicU64::new(0),
             started_ops: AtomicU64::new(0),
         });
-        Self {
-            started: Instant::now(),
-            stopped: AtomicBool::new(false),
-            open_loop,
-        }
+        Self { started: Instant::now(), stopped: AtomicBool::new(false), open_loop }
     }
 
     /// Waits until an operation is due, and returns its scheduled start; `None` after `stop`.
@@ -77,9 +73,7 @@ impl Pacer {
             open_loop.due_permits.add_permits(more);
             let released = released + more as u64;
             open_loop.released.store(released, Ordering::Relaxed);
-            let left = open_loop
-                .scheduled_time(released)
-                .saturating_sub(self.started.elapsed());
+            let left = open_loop.scheduled_time(released).saturating_sub(self.started.elapsed());
             thread::sleep(left.clamp(SLEEP_MIN, SLEEP_MAX));
         }
     }
@@ -137,10 +131,7 @@ mod tests {
             thread::sleep(Duration::from_millis(1));
         }
         pace.stop();
-        assert!(
-            pace.next().await.is_none(),
-            "what is due is not begun after the end"
-        );
+        assert!(pace.next().await.is_none(), "what is due is not begun after the end");
         driver.join().unwrap();
         assert!(pace.backlog() >= 5);
     }

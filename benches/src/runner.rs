@@ -56,14 +56,9 @@ pub(crate) type FaultLog = Arc<Mutex<Vec<FaultEvent>>>;
 /// Measures `--target`, and then each store of `--also`.
 pub(crate) async fn run(run: &RunOptions) -> Result<RunReport, ErrorBody> {
     let mut report = run_against(run, &run.target).await?;
-    let without_faults = RunOptions {
-        fault: None,
-        ..run.clone()
-    };
+    let without_faults = RunOptions { fault: None, ..run.clone() };
     for other in &run.also {
-        report
-            .other_stores
-            .push(run_against(&without_faults, other).await?);
+        report.other_stores.push(run_against(&without_faults, other).await?);
     }
     Ok(report)
 }
@@ -134,10 +129,7 @@ pub(crate) fn profile_path(
         None => {
             let message = "no client profile found: specify one with --profile, or start a local \
                 cluster with `quorate dev`";
-            Err(ErrorBody::new(
-                ErrorCode::InvalidArgument,
-                message.to_owned(),
-            ))
+            Err(ErrorBody::new(ErrorCode::InvalidArgument, message.to_owned()))
         }
     }
 }
@@ -189,11 +181,7 @@ async fn run_with_driver<D: Driver>(
     // Loading is not part of the measurement.
     shared.with_stats(|stats| *stats = OpStats::new());
     let counts = run.verify && run.workload == OpMix::Counter;
-    let sum_before = if counts {
-        sum_of_counters(&shared).await?
-    } else {
-        0
-    };
+    let sum_before = if counts { sum_of_counters(&shared).await? } else { 0 };
     // Reset the usage counters, to exclude the CPU time and disk writes of creating the records.
     processes.usage();
     let mut records = measure(&shared, workers, &mut processes, dir, &mut report).await?;
@@ -256,9 +244,7 @@ async fn prepare_records<D: Driver>(
         let stored = read_newest(shared, record).await?;
         is_empty &= stored.sequence == 0;
         is_unchanged &= stored.is_reusable
-            && saved
-                .get(record)
-                .is_some_and(|own| own.sequence == stored.sequence);
+            && saved.get(record).is_some_and(|own| own.sequence == stored.sequence);
     }
     if !is_unchanged {
         let loaders = (BULK_BYTES_MAX / run.value_bytes.max).clamp(1, BULK_WRITES_MAX);
@@ -303,11 +289,7 @@ async fn populate_own_records<D: Driver>(
     let first = worker.shared.key_names.first_sequence();
     for record in records {
         let stored = if is_empty {
-            StoredRecord {
-                sequence: 0,
-                context: None,
-                is_reusable: false,
-            }
+            StoredRecord { sequence: 0, context: None, is_reusable: false }
         } else {
             read_newest(&worker.shared, record).await?
         };
@@ -390,15 +372,10 @@ async fn measure<D: Driver>(
     drop(sampler);
     report.push(last_sample);
     report.generator_cpu = system_stats::own_cpu().saturating_sub(own_cpu);
-    report.traffic = processes
-        .traffic()
-        .zip(traffic)
-        .and_then(|(now, before)| now.since(before));
+    report.traffic = processes.traffic().zip(traffic).and_then(|(now, before)| now.since(before));
     faults.await.map_err(internal_error)?;
     report.events = std::mem::take(&mut events.lock().unwrap_or_else(PoisonError::into_inner));
-    pacer
-        .join()
-        .map_err(|_| internal_error("the pacing thread panicked"))?;
+    pacer.join().map_err(|_| internal_error("the pacing thread panicked"))?;
     Ok(records)
 }
 
@@ -450,10 +427,7 @@ pub(crate) fn spawn_faults(
                 name,
                 error,
             };
-            events
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .push(event);
+            events.lock().unwrap_or_else(PoisonError::into_inner).push(event);
         }
     })
 }
@@ -556,10 +530,7 @@ async fn verify_counters<D: Driver>(shared: &RunState<D>, before: u64) -> Result
     ));
     let duplicated = most < added;
     shared.with_stats(|stats| {
-        stats.record_anomalies(ReadCheck {
-            duplicated,
-            ..ReadCheck::default()
-        });
+        stats.record_anomalies(ReadCheck { duplicated, ..ReadCheck::default() });
     });
     Ok(least.saturating_sub(added))
 }
@@ -568,9 +539,7 @@ async fn sum_of_counters<D: Driver>(shared: &RunState<D>) -> Result<u64, ErrorBo
     let mut sum = 0;
     for record in 0..shared.options.records {
         for value in read_with_retries(shared, record).await?.values {
-            sum += String::from_utf8_lossy(&value)
-                .parse::<u64>()
-                .map_err(internal_error)?;
+            sum += String::from_utf8_lossy(&value).parse::<u64>().map_err(internal_error)?;
         }
     }
     Ok(sum)
@@ -624,10 +593,7 @@ mod tests {
     #[test]
     fn sample_intervals_restart_after_warm_up() {
         let millis = |warm_up, duration| {
-            let all = sample_times(
-                Duration::from_millis(warm_up),
-                Duration::from_millis(duration),
-            );
+            let all = sample_times(Duration::from_millis(warm_up), Duration::from_millis(duration));
             all.into_iter().map(|at| at.as_millis()).collect::<Vec<_>>()
         };
         assert_eq!(millis(0, 2_500), [1_000, 2_000, 2_500]);

@@ -92,11 +92,7 @@ pub(crate) fn take<C: SavedContext>(path: &Path) -> Option<Vec<OwnRecord<C>>> {
             Some((sequence, context)) => (sequence, Some(C::from_line(context)?)),
             None => (line, None),
         };
-        records.push(OwnRecord {
-            record,
-            context,
-            sequence: sequence.parse().ok()?,
-        });
+        records.push(OwnRecord { record, context, sequence: sequence.parse().ok()? });
     }
     Some(records)
 }

@@ -104,11 +104,7 @@ impl OpStats {
     pub(crate) fn latency_at(&self, quantile: f64) -> f64 {
         let mut all = self.get.clone();
         all.add(&self.put).expect("the same bounds");
-        if all.is_empty() {
-            f64::NAN
-        } else {
-            all.value_at_quantile(quantile) as f64
-        }
+        if all.is_empty() { f64::NAN } else { all.value_at_quantile(quantile) as f64 }
     }
 
     /// Returns the number of successful gets and puts.
@@ -132,20 +128,14 @@ impl OpStats {
 
     /// Returns the histograms that are not empty, each with the name of its operation.
     pub(crate) fn latencies(&self) -> impl Iterator<Item = (&'static str, &Histogram<u64>)> {
-        let all = [
-            ("get", &self.get),
-            ("put", &self.put),
-            ("change", &self.read_modify_write),
-        ];
-        all.into_iter()
-            .filter(|(_, histogram)| !histogram.is_empty())
+        let all = [("get", &self.get), ("put", &self.put), ("change", &self.read_modify_write)];
+        all.into_iter().filter(|(_, histogram)| !histogram.is_empty())
     }
 
     /// Returns the latency percentiles of each kind of operation.
     pub(crate) fn latency_json(&self) -> Value {
-        let all = self
-            .latencies()
-            .map(|(name, histogram)| (name.to_owned(), percentiles(histogram)));
+        let all =
+            self.latencies().map(|(name, histogram)| (name.to_owned(), percentiles(histogram)));
         Value::Object(all.collect::<Map<_, _>>())
     }
 
@@ -173,9 +163,7 @@ fn percentiles(histogram: &Histogram<u64>) -> Value {
 
 fn percentile_curve(histogram: &Histogram<u64>) -> Value {
     let points = histogram.iter_quantiles(QUANTILE_TICKS_PER_HALF);
-    points
-        .map(|point| json!([point.quantile_iterated_to(), point.value_iterated_to()]))
-        .collect()
+    points.map(|point| json!([point.quantile_iterated_to(), point.value_iterated_to()])).collect()
 }
 
 /// Converts a duration to whole microseconds.
@@ -195,10 +183,7 @@ mod tests {
             let latency = Duration::from_millis(second);
             stats.record_success(OpKind::Get, latency, latency / 2);
             stats.record_success(OpKind::ReadModifyWrite, latency * 2, latency);
-            stats.record_anomalies(ReadCheck {
-                stale: true,
-                ..ReadCheck::default()
-            });
+            stats.record_anomalies(ReadCheck { stale: true, ..ReadCheck::default() });
             total.add(&stats);
         }
         assert_eq!((total.ops(), total.stale), (10, 10));

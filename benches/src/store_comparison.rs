@@ -42,29 +42,20 @@ pub(crate) async fn run(options: &PeersOptions) -> Result<bool, ErrorBody> {
         () = interrupted => {}
         is_clean = Box::pin(compare(options)) => return is_clean,
     }
-    Err(internal_error(
-        "interrupted; the servers are stopped, and their data is deleted",
-    ))
+    Err(internal_error("interrupted; the servers are stopped, and their data is deleted"))
 }
 
 async fn compare(options: &PeersOptions) -> Result<bool, ErrorBody> {
     if options.failover {
         return Box::pin(failover::compare(options)).await;
     }
-    let workloads: &[OpMix] = if options.quick {
-        &[OpMix::Put, OpMix::Get]
-    } else {
-        &[OpMix::A, OpMix::B, OpMix::C]
-    };
+    let workloads: &[OpMix] =
+        if options.quick { &[OpMix::Put, OpMix::Get] } else { &[OpMix::A, OpMix::B, OpMix::C] };
     let first = options.run_options(workloads[0])?;
     let mut curves = Vec::new();
     let mut contenders = Contender::ALL.to_vec();
     contenders.retain(|contender| !options.without.contains(&contender.product()));
-    let settings = describe_setup(
-        options,
-        describe_load(options),
-        StoreProduct::value_variants(),
-    )?;
+    let settings = describe_setup(options, describe_load(options), StoreProduct::value_variants())?;
     let mut results = ResultsTable::default();
     let began = Instant::now();
     let mut done = 0;
@@ -118,11 +109,8 @@ async fn compare(options: &PeersOptions) -> Result<bool, ErrorBody> {
 
 /// Runs one measurement against a cluster.
 async fn measure(cluster: &LocalCluster, run: RunOptions) -> Result<RunReport, ErrorBody> {
-    let run = RunOptions {
-        dir: Some(cluster.dir().to_owned()),
-        target: cluster.target().clone(),
-        ..run
-    };
+    let run =
+        RunOptions { dir: Some(cluster.dir().to_owned()), target: cluster.target().clone(), ..run };
     let report = Box::pin(runner::run(&run)).await;
     // Check for a dead server first: it would explain any error, and invalidates the results.
     cluster.check_alive()?;

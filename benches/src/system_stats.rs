@@ -134,13 +134,7 @@ impl Processes {
 
 impl WatchedProcess {
     fn new(name: String, source: PidSource) -> Self {
-        let mut watched = Self {
-            name,
-            source,
-            pid: None,
-            cpu_ticks: 0,
-            written_bytes: 0,
-        };
+        let mut watched = Self { name, source, pid: None, cpu_ticks: 0, written_bytes: 0 };
         // Take a first reading, so that later ones exclude what the process has used so far.
         watched.pid = watched.current_pid();
         watched.usage();
@@ -197,10 +191,7 @@ fn cpu_ticks(dir: &Path) -> Option<u64> {
 
 fn resident_bytes(dir: &Path) -> Option<u64> {
     let status = fs::read_to_string(dir.join("status")).ok()?;
-    let kib: u64 = proc_field(&status, "VmRSS:")?
-        .trim_end_matches(" kB")
-        .parse()
-        .ok()?;
+    let kib: u64 = proc_field(&status, "VmRSS:")?.trim_end_matches(" kB").parse().ok()?;
     Some(kib * 1024)
 }
 
@@ -230,9 +221,7 @@ pub(crate) fn quorate_binary() -> PathBuf {
 
 /// Returns the command line of this process without its passwords, quoted for a shell.
 pub(crate) fn command_line() -> String {
-    let arguments: Vec<String> = env::args()
-        .map(|argument| without_password(&argument))
-        .collect();
+    let arguments: Vec<String> = env::args().map(|argument| without_password(&argument)).collect();
     // Quoting fails only for a NUL byte, which no argument can contain.
     shlex::try_join(arguments.iter().map(String::as_str)).unwrap_or_default()
 }
@@ -246,10 +235,7 @@ mod tests {
         let mut own = Processes::from_pids(&[std::process::id()]);
         let usage = own.usage()[0];
         assert!(usage.resident_bytes > Some(1 << 20));
-        assert!(
-            usage.cpu < Duration::from_secs(10),
-            "usage counts from the first reading"
-        );
+        assert!(usage.cpu < Duration::from_secs(10), "usage counts from the first reading");
         assert_eq!(own.names().len(), 1);
     }
 
@@ -278,10 +264,6 @@ mod tests {
     fn environment_reports_cores_and_kernel() {
         let environment = environment();
         assert!(environment["cores"].as_u64() > Some(0), "{environment}");
-        assert!(
-            environment["kernel"]
-                .as_str()
-                .is_some_and(|name| !name.is_empty())
-        );
+        assert!(environment["kernel"].as_str().is_some_and(|name| !name.is_empty()));
     }
 }

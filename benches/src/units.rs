@@ -54,9 +54,7 @@ mod tests {
     #[test]
     fn times_format_with_three_digits_and_unit() {
         let printed = [7, 74, 740, 1_250, 99_960, 999_600, 60_000_000].map(latency);
-        let expected = [
-            "7.00 µs", "74.0 µs", "740 µs", "1.25 ms", "100 ms", "1.00 s", "60.0 s",
-        ];
+        let expected = ["7.00 µs", "74.0 µs", "740 µs", "1.25 ms", "100 ms", "1.00 s", "60.0 s"];
         assert_eq!(printed, expected);
     }
 

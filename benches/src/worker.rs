@@ -67,12 +67,7 @@ pub(crate) struct InsertTracker {
 
 impl InsertTracker {
     pub(crate) fn new(max: usize) -> Self {
-        Self {
-            max,
-            next: 0,
-            completed_out_of_order: BTreeSet::new(),
-            completed_below: 0,
-        }
+        Self { max, next: 0, completed_out_of_order: BTreeSet::new(), completed_below: 0 }
     }
 
     fn begin(&mut self) -> Option<usize> {
@@ -124,9 +119,7 @@ impl<D: Driver> LoadClient<D> {
     }
 
     async fn get(&mut self, due: Instant) {
-        let record = self
-            .read_chooser
-            .next(&mut self.rng, self.shared.record_count());
+        let record = self.read_chooser.next(&mut self.rng, self.shared.record_count());
         self.read(record, due).await;
     }
 
@@ -137,10 +130,7 @@ impl<D: Driver> LoadClient<D> {
         let acked = shared.ledger.acknowledged(record);
         let started = Instant::now();
         let count = self.rng.random_range(1..=100);
-        let values = shared
-            .driver
-            .scan(&shared.key_names.key(record), count)
-            .await;
+        let values = shared.driver.scan(&shared.key_names.key(record), count).await;
         shared.with_stats(|stats| match values {
             Ok(values) => {
                 stats.record_success(OpKind::Get, due.elapsed(), started.elapsed());
@@ -237,11 +227,7 @@ impl<D: Driver> LoadClient<D> {
         let bytes = key_value_generator::generate(owned.record, owned.sequence, size);
         let key = shared.key_names.key(owned.record);
         let started = Instant::now();
-        match shared
-            .driver
-            .write(&key, bytes, owned.context.as_ref())
-            .await
-        {
+        match shared.driver.write(&key, bytes, owned.context.as_ref()).await {
             Ok(context) => {
                 let ended = Instant::now();
                 owned.context = context;

@@ -13,10 +13,7 @@ use quorate_client::{Bucket, Client, Profile, Result};
 type Cart = BTreeMap<String, u32>;
 
 async fn add_item_to_cart(carts: Bucket, user: String, item: String) -> Result<()> {
-    carts
-        .patch_json(user, &Cart::from([(item, 1)]))?
-        .send()
-        .await?;
+    carts.patch_json(user, &Cart::from([(item, 1)]))?.send().await?;
     Ok(())
 }
 

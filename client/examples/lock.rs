@@ -12,11 +12,7 @@ use quorate_client::{
 };
 
 async fn work_while_holding_lock(locks: Bucket, worker: u32) -> Result<()> {
-    let lock = locks
-        .lock("report")
-        .holder(format!("worker {worker}"))
-        .acquire()
-        .await?;
+    let lock = locks.lock("report").holder(format!("worker {worker}")).acquire().await?;
     // A paused holder may still act after its lease has expired. So the protected resource must
     // reject any fencing token that is lower than the highest it has seen.
     println!("{} begins", lock.token());

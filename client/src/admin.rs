@@ -70,16 +70,10 @@ impl Client {
 /// Sends a request, and extracts the result from the response by matching it against the given pattern.
 macro_rules! send_request {
     ($admin:expr, $request:expr, $idempotency:expr, $pattern:pat => $result:expr) => {{
-        let to_error = if $idempotency == Idempotency::Read {
-            Error::from_failed_read
-        } else {
-            Error::from
-        };
-        let response = $admin
-            .0
-            .send_request($request, $idempotency, None)
-            .await
-            .map_err(to_error)?;
+        let to_error =
+            if $idempotency == Idempotency::Read { Error::from_failed_read } else { Error::from };
+        let response =
+            $admin.0.send_request($request, $idempotency, None).await.map_err(to_error)?;
         let $pattern = response else {
             return Err(to_error(unexpected_response_error(&response)));
         };
@@ -101,10 +95,7 @@ macro_rules! send_maintenance {
     };
 }
 
-#[expect(
-    clippy::missing_errors_doc,
-    reason = "the type lists the common errors"
-)]
+#[expect(clippy::missing_errors_doc, reason = "the type lists the common errors")]
 impl Admin {
     /// Creates a bucket, and returns all its settings. Every live node knows it when this returns.
     ///
@@ -167,12 +158,7 @@ impl Admin {
         pointer: &str,
         kind: TermKind,
     ) -> Result<BucketInfo> {
-        let index = IndexInfo {
-            name: name.to_owned(),
-            pointer: pointer.to_owned(),
-            kind,
-            id: 0,
-        };
+        let index = IndexInfo { name: name.to_owned(), pointer: pointer.to_owned(), kind, id: 0 };
         let request = BucketChange::CreateIndex(index).for_bucket(bucket);
         send_request!(
             self,
@@ -202,9 +188,7 @@ impl Admin {
 
     /// Returns the settings of a bucket.
     pub async fn bucket(&self, name: &str) -> Result<BucketInfo> {
-        let request = BucketRequest::Show {
-            name: name.to_owned(),
-        };
+        let request = BucketRequest::Show { name: name.to_owned() };
         send_request!(self, request.with_timeout(0), Idempotency::Read, Response::Bucket(bucket) => bucket)
     }
 
@@ -298,13 +282,8 @@ impl Admin {
             send_request!(self, Request::Ring, Idempotency::Read, Response::Ring(reply) => reply);
         let ring = Ring::from_bytes(&reply?.ring)
             .map_err(|error| ErrorBody::new(ErrorCode::Internal, error.to_string()))?;
-        let named = ring
-            .placement_rules()
-            .values()
-            .filter(|rule| !rule.name.is_empty());
-        Ok(named
-            .map(|rule| (rule.name.clone(), rule.counts.clone()))
-            .collect())
+        let named = ring.placement_rules().values().filter(|rule| !rule.name.is_empty());
+        Ok(named.map(|rule| (rule.name.clone(), rule.counts.clone())).collect())
     }
 
     /// Discards all staged changes of the ring.
@@ -331,8 +310,7 @@ impl Admin {
     pub async fn commit(&self, digest: &str) -> Result<RingStatus> {
         let digest = digest.to_owned();
         let force = None;
-        self.send_ring_request(RingRequest::Commit { digest, force })
-            .await
+        self.send_ring_request(RingRequest::Commit { digest, force }).await
     }
 
     /// Aborts the running ring change. This is possible only while reads still use the old ring.
@@ -346,11 +324,8 @@ impl Admin {
     }
 
     pub(crate) async fn send_ring_request(&self, request: RingRequest) -> Result<RingStatus> {
-        let idempotency = if request.is_read_only() {
-            Idempotency::Read
-        } else {
-            Idempotency::AtMostOnce
-        };
+        let idempotency =
+            if request.is_read_only() { Idempotency::Read } else { Idempotency::AtMostOnce };
         send_request!(self, request.with_timeout(0), idempotency, Response::RingChange(ring) => *ring)
     }
 
@@ -365,10 +340,7 @@ impl Admin {
     }
 
     async fn set_draining(&self, node: &str, on: bool) -> Result<()> {
-        let request = MaintenanceRequest::Drain {
-            node: node.to_owned(),
-            on,
-        };
+        let request = MaintenanceRequest::Drain { node: node.to_owned(), on };
         send_request!(self, request.with_timeout(0), Idempotency::Idempotent, Response::Maintenance(_) => ())
     }
 
@@ -386,25 +358,13 @@ impl Admin {
     /// ```
     pub async fn start_repair(&self, bucket: Option<&str>) -> Result<RepairReport> {
         let bucket = bucket.map(str::to_owned);
-        send_maintenance!(
-            self,
-            Repair {
-                bucket,
-                start: true
-            }
-        )
+        send_maintenance!(self, Repair { bucket, start: true })
     }
 
     /// Returns which pairs of replicas agree, for one bucket or for all.
     pub async fn repairs(&self, bucket: Option<&str>) -> Result<RepairReport> {
         let bucket = bucket.map(str::to_owned);
-        send_maintenance!(
-            self,
-            Repair {
-                bucket,
-                start: false
-            }
-        )
+        send_maintenance!(self, Repair { bucket, start: false })
     }
 
     /// Starts a scrub: every node checks all its stored records for corruption. Does not wait for the end.
@@ -435,9 +395,7 @@ impl Admin {
     /// Sets the [transfer share](Self::transfer_share) of all nodes, 1 to 100, and returns it. Running
     /// transfers adopt the new share.
     pub async fn set_transfer_share(&self, percent: u8) -> Result<u8> {
-        let request = MaintenanceRequest::TransferShare {
-            percent: Some(percent),
-        };
+        let request = MaintenanceRequest::TransferShare { percent: Some(percent) };
         send_request!(
             self,
             request.with_timeout(0),
@@ -500,11 +458,7 @@ impl BucketSettings {
     /// Enables the bucket's [feed](crate::Feed), and keeps changes for `retention`, which limits how long a
     /// consumer may be disconnected. Zero disables the feed.
     pub fn feed(mut self, retention: Duration) -> Self {
-        self.0.feed_ms = Some(if retention.is_zero() {
-            0
-        } else {
-            millis_ceil(retention)
-        });
+        self.0.feed_ms = Some(if retention.is_zero() { 0 } else { millis_ceil(retention) });
         self
     }
 

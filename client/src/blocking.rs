@@ -49,9 +49,7 @@ impl Client {
     /// As [`ClientBuilder::connect`].
     pub fn connect_with(builder: ClientBuilder) -> Result<Self, ConnectError> {
         let runtime = builder.io_runtime()?;
-        let inner = runtime
-            .handle
-            .block_on(builder.connect_on_runtime(&runtime))?;
+        let inner = runtime.handle.block_on(builder.connect_on_runtime(&runtime))?;
         Ok(Self { inner })
     }
 

@@ -125,11 +125,7 @@ impl OpId {
     /// bits are overwritten, so that nodes do not mistake part of the hash for a timestamp.
     #[must_use]
     pub const fn from_hash(hash: [u8; 16]) -> Self {
-        Self(
-            uuid::Builder::from_random_bytes(hash)
-                .into_uuid()
-                .into_bytes(),
-        )
+        Self(uuid::Builder::from_random_bytes(hash).into_uuid().into_bytes())
     }
 
     /// Builds a UUID of version 7 from a time in Unix milliseconds and random bytes. If the time is
@@ -228,12 +224,9 @@ mod tests {
         let id = OpId::from_bytes(*b"0123456789abcdef");
         assert_eq!(id.to_string(), "30313233343536373839616263646566");
         assert_eq!(id.to_string().parse(), Ok(id));
-        for bad in [
-            "",
-            "12",
-            "+0313233343536373839616263646566",
-            "3031323334353637383961626364656g",
-        ] {
+        for bad in
+            ["", "12", "+0313233343536373839616263646566", "3031323334353637383961626364656g"]
+        {
             assert_eq!(bad.parse::<OpId>(), Err(TextError::OpId));
         }
     }

@@ -97,19 +97,13 @@ impl Profile {
     /// If the file cannot be read, is not a valid profile, or lists no nodes.
     pub fn load(path: impl AsRef<Path>) -> Result<Self, ProfileError> {
         let path = path.as_ref();
-        let text = fs::read_to_string(path).map_err(|source| ProfileError::Read {
-            path: path.to_owned(),
-            source,
+        let text = fs::read_to_string(path)
+            .map_err(|source| ProfileError::Read { path: path.to_owned(), source })?;
+        let mut profile: Self = toml::from_str(&text).map_err(|source| {
+            ProfileError::Malformed { path: path.to_owned(), source: Box::new(source) }
         })?;
-        let mut profile: Self =
-            toml::from_str(&text).map_err(|source| ProfileError::Malformed {
-                path: path.to_owned(),
-                source: Box::new(source),
-            })?;
         if profile.nodes.is_empty() {
-            return Err(ProfileError::NoNodes {
-                path: path.to_owned(),
-            });
+            return Err(ProfileError::NoNodes { path: path.to_owned() });
         }
         let base = path.parent().unwrap_or_else(|| Path::new(""));
         for file in [&mut profile.ca, &mut profile.cert, &mut profile.key] {

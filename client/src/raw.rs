@@ -31,11 +31,7 @@ use crate::{
 pub async fn get(mut get: Get) -> Result<GetReply> {
     loop {
         let reply = get.clone().send_raw().await?;
-        if reply
-            .siblings
-            .iter()
-            .all(|version| version.omitted_conflicts == 0)
-        {
+        if reply.siblings.iter().all(|version| version.omitted_conflicts == 0) {
             return Ok(reply);
         }
         if std::mem::replace(&mut get.request.all_conflicts, true) {
@@ -52,9 +48,7 @@ pub async fn get(mut get: Get) -> Result<GetReply> {
 #[must_use]
 pub fn with_bucket_guard(client: &Client, bucket: &BucketInfo) -> Client {
     let mut client = client.clone();
-    client.write_guard = client
-        .write_guard
-        .or_else(|| bucket.id.map(WriteGuard::BucketId));
+    client.write_guard = client.write_guard.or_else(|| bucket.id.map(WriteGuard::BucketId));
     client
 }
 
@@ -98,9 +92,7 @@ pub async fn write_batch(
         writes: writes.collect(),
         timeout_ms: 0,
     });
-    let mut response = client
-        .send_request(request, Idempotency::AtMostOnce, None)
-        .await?;
+    let mut response = client.send_request(request, Idempotency::AtMostOnce, None).await?;
     if let Response::WriteBatch(reply) = &mut response
         && reply.outcomes.len() == count
     {
@@ -155,9 +147,7 @@ pub async fn query(query: &Query) -> Result<QueryReply> {
 
 /// Sends a maintenance request, which must not be `Drain`.
 pub async fn maintenance(client: &Client, request: MaintenanceRequest) -> Result<MaintenanceReply> {
-    let response = client
-        .send_request(request.with_timeout(0), Idempotency::Read, None)
-        .await?;
+    let response = client.send_request(request.with_timeout(0), Idempotency::Read, None).await?;
     let Response::Maintenance(reply) = response else {
         return Err(unexpected_response_error(&response).into());
     };
@@ -239,9 +229,7 @@ pub struct RingInfo {
 
 /// Fetches the ring.
 pub async fn ring(client: &Client) -> Result<RingInfo> {
-    let response = client
-        .send_request(Request::Ring, Idempotency::Read, None)
-        .await?;
+    let response = client.send_request(Request::Ring, Idempotency::Read, None).await?;
     let Response::Ring(reply) = response else {
         return Err(unexpected_response_error(&response).into());
     };

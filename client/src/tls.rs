@@ -173,10 +173,7 @@ impl Credentials {
         let mut roots = RootCertStore::empty();
         let own = chain.first().ok_or(TlsError::Nobody)?;
         let identity = Identity::of(own)?;
-        let mut expiry = CertificateExpiry {
-            own: Identity::expiry(own)?,
-            ca: 0,
-        };
+        let mut expiry = CertificateExpiry { own: Identity::expiry(own)?, ca: 0 };
         let mut trusted_issuers = Vec::new();
         for ca in cas {
             // A CA certificate is self-signed, so its issuer is the CA's own name.
@@ -312,18 +309,11 @@ pub fn peer_identity(connection: &quinn::Connection) -> Result<(Identity, Alpn),
         quinn::Side::Client => role == Role::Node,
         quinn::Side::Server => alpn.permits_role(role),
     };
-    if fits {
-        Ok((identity, alpn))
-    } else {
-        Err(TlsError::RoleDoesNotFit { role, alpn })
-    }
+    if fits { Ok((identity, alpn)) } else { Err(TlsError::RoleDoesNotFit { role, alpn }) }
 }
 
 fn read_pem_file(path: &Path) -> Result<Vec<u8>, TlsError> {
-    fs::read(path).map_err(|source| TlsError::Read {
-        path: path.to_owned(),
-        source,
-    })
+    fs::read(path).map_err(|source| TlsError::Read { path: path.to_owned(), source })
 }
 
 fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
@@ -339,13 +329,7 @@ fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsErr
     let bytes = read_pem_file(path)?;
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&bytes).collect();
     certificates
-        .and_then(|all| {
-            if all.is_empty() {
-                Err(pem::Error::NoItemsFound)
-            } else {
-                Ok(all)
-            }
-        })
+        .and_then(|all| if all.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(all) })
         .map_err(|source| TlsError::Pem {
             path: path.to_owned(),
             expected: "a certificate",
@@ -366,16 +350,11 @@ pub const fn has_private_permissions(mode: u32, owner: u32) -> bool {
 fn check_key_permissions(path: &Path) -> Result<(), TlsError> {
     use std::os::unix::fs::MetadataExt as _;
 
-    let metadata = fs::metadata(path).map_err(|source| TlsError::Read {
-        path: path.to_owned(),
-        source,
-    })?;
+    let metadata =
+        fs::metadata(path).map_err(|source| TlsError::Read { path: path.to_owned(), source })?;
     let mode = metadata.mode() & 0o777;
     if !has_private_permissions(mode, metadata.uid()) {
-        return Err(TlsError::KeyIsOpen {
-            path: path.to_owned(),
-            mode,
-        });
+        return Err(TlsError::KeyIsOpen { path: path.to_owned(), mode });
     }
     Ok(())
 }

@@ -162,20 +162,13 @@ async fn write_is_retried_with_same_op_id_after_node_restart() {
             };
             let mut recorded = recorded.lock().unwrap();
             recorded.push((put.op_id.clone(), put.retry));
-            if recorded.len() == 1 {
-                Reaction::Ignore
-            } else {
-                write_ack()
-            }
+            if recorded.len() == 1 { Reaction::Ignore } else { write_ack() }
         }),
     );
     let client = cluster.client(LONG_TIMEOUT).await;
     let writer = client.clone();
     let put = tokio::spawn(async move { writer.put("b", "k", "v").send().await });
-    wait_until("the put has arrived", async || {
-        !retries.lock().unwrap().is_empty()
-    })
-    .await;
+    wait_until("the put has arrived", async || !retries.lock().unwrap().is_empty()).await;
     cluster.kill(0);
     cluster.restart(0);
     let written = put.await.unwrap().unwrap();
@@ -208,11 +201,7 @@ async fn write_without_response_has_unknown_outcome() {
     assert!(error.code() == ErrorCode::UnknownOutcome);
     assert_eq!(error.outcome(), Outcome::Unknown);
     let get = client.get("b", "k").timeout(Duration::from_millis(100));
-    assert!(
-        get.send()
-            .await
-            .is_err_and(|error| error.code() == ErrorCode::Unavailable)
-    );
+    assert!(get.send().await.is_err_and(|error| error.code() == ErrorCode::Unavailable));
 }
 
 #[tokio::test]
@@ -241,11 +230,7 @@ async fn slow_read_is_hedged_to_another_node() {
         3,
         handler(move |node, request| {
             let slow = *first.lock().unwrap().get_or_insert(node);
-            if slow == node {
-                Reaction::Ignore
-            } else {
-                Reaction::Respond(store.respond(request))
-            }
+            if slow == node { Reaction::Ignore } else { Reaction::Respond(store.respond(request)) }
         }),
     );
     let client = cluster.client(LONG_TIMEOUT).await;
@@ -370,10 +355,7 @@ async fn create_bucket_is_not_retried_after_lost_connection() {
         }),
     );
     let client = cluster.client(LONG_TIMEOUT).await;
-    let created = client
-        .admin()
-        .create_bucket("b", BucketSettings::new())
-        .await;
+    let created = client.admin().create_bucket("b", BucketSettings::new()).await;
     assert!(created.is_err_and(|error| error.code() == ErrorCode::UnknownOutcome));
     assert_eq!(creations.load(Ordering::SeqCst), 1);
     assert_eq!(client.admin().bucket("b").await.unwrap().name, "b");
@@ -392,12 +374,7 @@ async fn connect_succeeds_with_one_live_seed_node() {
 #[test]
 fn close_notifies_nodes_without_waiting_for_response() {
     let cluster = MockCluster::start(1, store_handler());
-    let runtime = || {
-        tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .unwrap()
-    };
+    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let once = || {
         runtime().block_on(async {
             let client = cluster.client(LONG_TIMEOUT).await;
@@ -424,10 +401,8 @@ fn close_notifies_nodes_without_waiting_for_response() {
 
 #[tokio::test]
 async fn node_error_takes_precedence_over_connection_errors() {
-    let mut cluster = MockCluster::start(
-        3,
-        handler(|_, _| Reaction::Respond(error(ErrorCode::Unavailable))),
-    );
+    let mut cluster =
+        MockCluster::start(3, handler(|_, _| Reaction::Respond(error(ErrorCode::Unavailable))));
     cluster.kill(1);
     cluster.kill(2);
     let client = cluster.client(LONG_TIMEOUT).await;
@@ -443,17 +418,12 @@ async fn delete_advises_passing_context_if_its_own_read_of_key_fails() {
         1,
         handler(|_, _| {
             let error = quorate_wire::ErrorBody::new(ErrorCode::Unavailable, "n2 is down");
-            Reaction::Respond(Response::Error(
-                error.with_cause(quorate_wire::Cause::ReadQuorum),
-            ))
+            Reaction::Respond(Response::Error(error.with_cause(quorate_wire::Cause::ReadQuorum)))
         }),
     );
     let client = cluster.client(LONG_TIMEOUT).await;
     let rejection = client.delete("b", "k").send().await.unwrap_err();
-    assert!(
-        rejection.to_string().contains("delete with that context"),
-        "{rejection}"
-    );
+    assert!(rejection.to_string().contains("delete with that context"), "{rejection}");
 }
 
 #[tokio::test]
@@ -462,10 +432,8 @@ async fn connect_fails_fast_on_closed_ports() {
     for number in 0..3 {
         cluster.kill(number);
     }
-    let Err(ConnectError::Unreachable { tried }) = Client::builder(&cluster.profile)
-        .timeout(LONG_TIMEOUT)
-        .connect()
-        .await
+    let Err(ConnectError::Unreachable { tried }) =
+        Client::builder(&cluster.profile).timeout(LONG_TIMEOUT).connect().await
     else {
         panic!("expected all nodes to be unreachable");
     };
@@ -479,10 +447,7 @@ async fn client_of_other_cluster_is_denied() {
     let other = MockCluster::start(1, store_handler());
     let mut profile = cluster.profile.clone();
     profile.nodes = other.profile.nodes.clone();
-    let client = Client::builder(&profile)
-        .timeout(LONG_TIMEOUT)
-        .connect()
-        .await;
+    let client = Client::builder(&profile).timeout(LONG_TIMEOUT).connect().await;
     assert!(matches!(client, Err(ConnectError::Denied(_))), "{client:?}");
 }
 
@@ -495,9 +460,5 @@ async fn context_parsed_from_text_works_in_conditional_put() {
     let context = Context::from_text(&text).unwrap();
     let put = client.put("b", "k", "2").if_match(&context);
     put.clone().send().await.unwrap();
-    assert!(
-        put.send()
-            .await
-            .is_err_and(|error| error.code() == ErrorCode::Conflict)
-    );
+    assert!(put.send().await.is_err_and(|error| error.code() == ErrorCode::Conflict));
 }

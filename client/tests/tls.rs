@@ -63,10 +63,7 @@ async fn handshake_with_config(node: &Credentials, config: quinn::ClientConfig) 
             .map_err(|error| format!("{error:?}"))?;
         let mut byte = [0];
         let mut stream = connection.accept_uni().await.map_err(|e| e.to_string())?;
-        stream
-            .read_exact(&mut byte)
-            .await
-            .map_err(|e| e.to_string())?;
+        stream.read_exact(&mut byte).await.map_err(|e| e.to_string())?;
         let (identity, _) = tls::peer_identity(&connection).map_err(|e| e.to_string())?;
         connection.close(0_u32.into(), b"");
         Ok(identity)
@@ -92,12 +89,7 @@ async fn certificate_role_must_match_alpn_protocol() {
                 assert_eq!((identity.role, negotiated), (role, alpn));
                 assert_eq!(result.dialled.unwrap().name, "n1");
             } else {
-                assert!(
-                    result
-                        .accepted
-                        .unwrap_err()
-                        .contains("may not use the protocol")
-                );
+                assert!(result.accepted.unwrap_err().contains("may not use the protocol"));
                 assert!(result.dialled.is_err());
             }
         }
@@ -115,10 +107,7 @@ async fn connect_any_skips_unreachable_addresses() {
     });
     // One address that cannot be reached, and one that never responds.
     let unresponsive = std::net::UdpSocket::bind(LOOPBACK).unwrap();
-    let addresses = [
-        "[::1]:1".parse().unwrap(),
-        unresponsive.local_addr().unwrap(),
-    ];
+    let addresses = ["[::1]:1".parse().unwrap(), unresponsive.local_addr().unwrap()];
     let client = ca.credentials(CLUSTER_ID, Role::Read, "c");
     let config = client.client_config(Alpn::Client, None).unwrap();
     let dialler = Endpoint::client(LOOPBACK).unwrap();
@@ -144,10 +133,7 @@ async fn mtu_discovery_raises_packet_size() {
     let is_large = |connection: &quinn::Connection| {
         transport::PACKET_BYTES_MAX - 100 < connection.stats().path.current_mtu
     };
-    wait_until("both ends send large packets", async || {
-        both.iter().all(is_large)
-    })
-    .await;
+    wait_until("both ends send large packets", async || both.iter().all(is_large)).await;
 }
 
 #[tokio::test]
@@ -157,12 +143,7 @@ async fn certificate_from_other_ca_is_rejected_by_both_sides() {
     let node = ours.credentials(CLUSTER_ID, Role::Node, "n1");
     let foreign = theirs.credentials(CLUSTER_ID, Role::Admin, "c");
     let result = handshake(&node, &foreign, Alpn::Client).await;
-    assert!(
-        result
-            .dialled
-            .unwrap_err()
-            .contains("invalid peer certificate")
-    );
+    assert!(result.dialled.unwrap_err().contains("invalid peer certificate"));
 
     // The client trusts the node's certificate authority, so any rejection must come from the node.
     let uri = foreign.identity().to_uri();
@@ -197,11 +178,7 @@ async fn certificate_of_other_cluster_is_rejected_by_both_sides() {
     let ca = CertificateAuthority::new();
     let node = ca.credentials(CLUSTER_ID, Role::Node, "n1");
     for role in [Role::Admin, Role::Node] {
-        let alpn = if role == Role::Node {
-            Alpn::Peer
-        } else {
-            Alpn::Client
-        };
+        let alpn = if role == Role::Node { Alpn::Peer } else { Alpn::Client };
         let other = ca.credentials(CLUSTER_ID + 1, role, "c");
         let result = handshake(&node, &other, alpn).await;
         assert!(result.dialled.unwrap_err().contains("Cluster"));
@@ -239,10 +216,7 @@ async fn client_without_certificate_is_rejected() {
 async fn client_certificate_cannot_impersonate_node() {
     let ca = CertificateAuthority::new();
     let client = ca.credentials(CLUSTER_ID, Role::Admin, "c");
-    let uri = ca
-        .credentials(CLUSTER_ID, Role::Write, "n1")
-        .identity()
-        .to_uri();
+    let uri = ca.credentials(CLUSTER_ID, Role::Write, "n1").identity().to_uri();
     let (certificate, key) = ca.issue(&[uri], key_usages(Role::Node), |_| {});
     let impostor = credentials_of(&ca, &certificate, &key);
     let result = handshake(&impostor, &client, Alpn::Client).await;
@@ -253,10 +227,7 @@ async fn client_certificate_cannot_impersonate_node() {
 async fn node_certificate_without_server_auth_usage_is_rejected() {
     let ca = CertificateAuthority::new();
     let client = ca.credentials(CLUSTER_ID, Role::Admin, "c");
-    let uri = ca
-        .credentials(CLUSTER_ID, Role::Node, "n1")
-        .identity()
-        .to_uri();
+    let uri = ca.credentials(CLUSTER_ID, Role::Node, "n1").identity().to_uri();
     let usage = [ExtendedKeyUsagePurpose::ClientAuth];
     let (certificate, key) = ca.issue(&[uri], &usage, |_| {});
     let node = credentials_of(&ca, &certificate, &key);
@@ -271,30 +242,21 @@ async fn node_with_unexpected_name_is_rejected() {
     let peer = ca.credentials(CLUSTER_ID, Role::Node, "n2");
     for (expected, good) in [("n1", true), ("n3", false)] {
         let config = peer.client_config(Alpn::Peer, Some(expected)).unwrap();
-        assert_eq!(
-            handshake_with_config(&node, config).await.dialled.is_ok(),
-            good
-        );
+        assert_eq!(handshake_with_config(&node, config).await.dialled.is_ok(), good);
     }
 }
 
 #[test]
 fn certificate_must_contain_exactly_one_identity_uri() {
     let ca = CertificateAuthority::new();
-    let node = ca
-        .credentials(CLUSTER_ID, Role::Node, "n1")
-        .identity()
-        .clone();
+    let node = ca.credentials(CLUSTER_ID, Role::Node, "n1").identity().clone();
     for (uris, count) in [
         (vec![], 0),
         (vec!["https://example.org/".to_owned()], 0),
         (vec![node.to_uri(), node.to_uri()], 2),
     ] {
         let (certificate, _) = ca.issue(&uris, &[], |_| {});
-        assert_eq!(
-            Identity::of(certificate.der()),
-            Err(IdentityError::NotOne(count))
-        );
+        assert_eq!(Identity::of(certificate.der()), Err(IdentityError::NotOne(count)));
     }
     let uris = [node.to_uri(), "https://example.org/".to_owned()];
     let (certificate, _) = ca.issue(&uris, &[], |_| {});
@@ -308,10 +270,7 @@ fn credentials_require_valid_pem_files_and_private_key_mode() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name);
     let ca = CertificateAuthority::new();
-    let node = ca
-        .credentials(CLUSTER_ID, Role::Node, "n1")
-        .identity()
-        .clone();
+    let node = ca.credentials(CLUSTER_ID, Role::Node, "n1").identity().clone();
     let (certificate, key) = ca.issue(&[node.to_uri()], key_usages(Role::Node), |_| {});
     std::fs::write(path("ca.pem"), ca.pem()).unwrap();
     std::fs::write(path("node.pem"), certificate.pem()).unwrap();
@@ -341,16 +300,7 @@ fn group_readable_key_must_be_root_owned_and_read_only() {
             && has_private_permissions(0o400, 1000)
             && has_private_permissions(0o440, 0)
     );
-    for (mode, owner) in [
-        (0o440, 1000),
-        (0o444, 0),
-        (0o460, 0),
-        (0o640, 0),
-        (0o604, 0),
-    ] {
-        assert!(
-            !has_private_permissions(mode, owner),
-            "{mode:o} of user {owner}"
-        );
+    for (mode, owner) in [(0o440, 1000), (0o444, 0), (0o460, 0), (0o640, 0), (0o604, 0)] {
+        assert!(!has_private_permissions(mode, owner), "{mode:o} of user {owner}");
     }
 }

@@ -61,9 +61,6 @@ impl Config {
     /// Timings for the simulator: its runs last a minute, so rare events must happen sooner.
     #[must_use]
     pub const fn for_simulator() -> Self {
-        Self {
-            sync_interval: Duration::from_secs(5),
-            ..Self::for_lan()
-        }
+        Self { sync_interval: Duration::from_secs(5), ..Self::for_lan() }
     }
 }

@@ -84,10 +84,8 @@ impl Gossip {
         self.probe_indirectly(now);
         if self.next_probe <= now {
             self.next_probe = now + self.health.scale_timeout(self.config.probe_interval);
-            let retry_target = self
-                .probe
-                .take()
-                .and_then(|probe| self.on_probe_timeout(now, &probe));
+            let retry_target =
+                self.probe.take().and_then(|probe| self.on_probe_timeout(now, &probe));
             if let Some(target) = retry_target.or_else(|| self.next_probe_target()) {
                 self.start_probe(now, target);
             }
@@ -102,11 +100,7 @@ impl Gossip {
         if !self.members.contains_key(&from) || message.me.node != from {
             return;
         }
-        let Message {
-            kind,
-            me,
-            mut updates,
-        } = message;
+        let Message { kind, me, mut updates } = message;
         updates.truncate(kind.updates_max());
         self.apply_update(now, me);
         for update in &updates {
@@ -122,10 +116,9 @@ impl Gossip {
         match kind {
             MessageKind::Ping(sequence) => self.send(from, MessageKind::Ack(sequence)),
             MessageKind::Ack(sequence) => self.on_ack(sequence),
-            MessageKind::PingRequest {
-                number: sequence,
-                target,
-            } => self.on_indirect_ping_request(now, from, sequence, target),
+            MessageKind::PingRequest { number: sequence, target } => {
+                self.on_indirect_ping_request(now, from, sequence, target)
+            }
             MessageKind::Nack(sequence) => self.on_nack(sequence),
             MessageKind::Push { first, last } => {
                 self.on_membership_sync_push(from, first, last, &updates);
@@ -148,9 +141,7 @@ impl Gossip {
         let mut rng = Pcg64Mcg::seed_from_u64(seed);
         let first = config.probe_interval.mul_f64(rng.random());
         let mut sync_rng = Pcg64Mcg::seed_from_u64(seed ^ 0x5341_4745);
-        let first_sync = config
-            .probe_interval
-            .mul_f64(1.0 + sync_rng.random::<f64>());
+        let first_sync = config.probe_interval.mul_f64(1.0 + sync_rng.random::<f64>());
         let mut gossip = Self {
             health: LocalHealth::new(config.health_score_max),
             next_sync: now + first_sync,
@@ -165,9 +156,7 @@ impl Gossip {
                 incarnation: 1,
                 state: MemberState::Up,
             },
-            members: peers
-                .map(|node| (node, MemberEntry::new(now, node)))
-                .collect(),
+            members: peers.map(|node| (node, MemberEntry::new(now, node))).collect(),
             suspects: BTreeSet::new(),
             down: BTreeSet::new(),
             remote_site_members: BTreeSet::new(),
@@ -242,9 +231,7 @@ impl Gossip {
     /// A member's latest membership update, and the time at which it entered its current state.
     #[must_use]
     pub fn latest_member_update(&self, node: NodeId) -> Option<(MemberUpdate, Instant)> {
-        self.members
-            .get(&node)
-            .map(|row| (row.update, row.state_since))
+        self.members.get(&node).map(|row| (row.update, row.state_since))
     }
 
     /// Returns how slow this process itself seems to be (its Lifeguard score): zero is healthy,
@@ -285,11 +272,7 @@ impl Gossip {
         };
         row.last_message_at = now;
         let is_not_up = row.update.state != MemberState::Up;
-        if self
-            .probe
-            .as_ref()
-            .is_some_and(|probe| probe.target == node)
-        {
+        if self.probe.as_ref().is_some_and(|probe| probe.target == node) {
             self.complete_probe();
         }
         if is_not_up && self.probe.is_none() {
@@ -312,9 +295,7 @@ impl Gossip {
     }
 
     fn suspected_members(&self) -> impl Iterator<Item = &MemberEntry> {
-        self.suspects
-            .iter()
-            .filter_map(|node| self.members.get(node))
+        self.suspects.iter().filter_map(|node| self.members.get(node))
     }
 
     /// The next effect to carry out, if any.
@@ -325,9 +306,7 @@ impl Gossip {
     /// The longest time for which a dead member can appear to be up, in a cluster of this size.
     #[must_use]
     pub fn max_failure_detection_time(&self) -> Duration {
-        let pass = u32::try_from(self.members.len())
-            .unwrap_or(u32::MAX)
-            .saturating_mul(4);
+        let pass = u32::try_from(self.members.len()).unwrap_or(u32::MAX).saturating_mul(4);
         self.config.probe_interval.saturating_mul(pass) + self.suspicion_timeout() * 2
     }
 }

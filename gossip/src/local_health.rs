@@ -60,9 +60,6 @@ mod tests {
     fn zero_maximum_score_disables_timeout_scaling() {
         let mut health = LocalHealth::new(0);
         health.worsen_score(u32::MAX);
-        assert_eq!(
-            health.scale_timeout(Duration::from_secs(1)),
-            Duration::from_secs(1)
-        );
+        assert_eq!(health.scale_timeout(Duration::from_secs(1)), Duration::from_secs(1));
     }
 }

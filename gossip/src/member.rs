@@ -40,26 +40,14 @@ struct WireMemberUpdate(NodeId, NodeUuid, u64, u64, MemberState);
 
 impl From<MemberUpdate> for WireMemberUpdate {
     fn from(update: MemberUpdate) -> Self {
-        let MemberUpdate {
-            node,
-            uuid,
-            boot,
-            incarnation,
-            state,
-        } = update;
+        let MemberUpdate { node, uuid, boot, incarnation, state } = update;
         Self(node, uuid, boot, incarnation, state)
     }
 }
 
 impl From<WireMemberUpdate> for MemberUpdate {
     fn from(WireMemberUpdate(node, uuid, boot, incarnation, state): WireMemberUpdate) -> Self {
-        Self {
-            node,
-            uuid,
-            boot,
-            incarnation,
-            state,
-        }
+        Self { node, uuid, boot, incarnation, state }
     }
 }
 

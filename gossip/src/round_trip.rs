@@ -20,20 +20,15 @@ pub(crate) struct RttEstimator {
 }
 
 impl RttEstimator {
-    pub(crate) const WITHOUT_SAMPLES: Self = Self {
-        pending_ping: None,
-        samples: [None; RTT_SAMPLES_PER_MEMBER],
-    };
+    pub(crate) const WITHOUT_SAMPLES: Self =
+        Self { pending_ping: None, samples: [None; RTT_SAMPLES_PER_MEMBER] };
 
     pub(crate) const fn on_ping_sent(&mut self, now: Instant, sequence: u64) {
         self.pending_ping = Some((sequence, now));
     }
 
     pub(crate) fn on_ack(&mut self, now: Instant, sequence: u64) {
-        if let Some((_, sent)) = self
-            .pending_ping
-            .take_if(|(pending, _)| *pending == sequence)
-        {
+        if let Some((_, sent)) = self.pending_ping.take_if(|(pending, _)| *pending == sequence) {
             self.samples.rotate_right(1);
             self.samples[0] = Some(now.since(sent));
         }

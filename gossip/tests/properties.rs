@@ -27,22 +27,11 @@ fn detector(node: u64, members: u64) -> Gossip {
     let process = (NodeUuid::new(u128::from(node)), 1);
     let peers = (1..=members).map(NodeId::new);
     let config = Config::for_localhost();
-    Gossip::new(
-        config,
-        NodeId::new(node),
-        process,
-        peers,
-        node,
-        Instant::START,
-    )
+    Gossip::new(config, NodeId::new(node), process, peers, node, Instant::START)
 }
 
 fn any_state() -> impl Strategy<Value = MemberState> {
-    prop_oneof![
-        Just(MemberState::Up),
-        Just(MemberState::Suspect),
-        Just(MemberState::Down)
-    ]
+    prop_oneof![Just(MemberState::Up), Just(MemberState::Suspect), Just(MemberState::Down)]
 }
 
 fn any_kind() -> impl Strategy<Value = MessageKind> {

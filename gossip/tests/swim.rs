@@ -29,21 +29,12 @@ fn id(at: usize) -> NodeId {
 
 fn detector(at: usize, count: usize, boot: u64, now: Instant) -> Gossip {
     let process = (NodeUuid::new(at as u128 + 1), boot);
-    Gossip::new(
-        Config::for_localhost(),
-        id(at),
-        process,
-        (0..count).map(id),
-        at as u64,
-        now,
-    )
+    Gossip::new(Config::for_localhost(), id(at), process, (0..count).map(id), at as u64, now)
 }
 
 impl Cluster {
     fn new(count: usize, loss_rate: f64, seed: u64) -> Self {
-        let nodes = (0..count)
-            .map(|at| Some(detector(at, count, 1, Instant::START)))
-            .collect();
+        let nodes = (0..count).map(|at| Some(detector(at, count, 1, Instant::START))).collect();
         let rng = Pcg64Mcg::seed_from_u64(seed);
         Self {
             now: Instant::START,
@@ -92,24 +83,18 @@ impl Cluster {
                 let to = usize::try_from(to.get()).unwrap() - 1;
                 let crosses = (at < self.remote_site_size) != (to < self.remote_site_size);
                 let delay = delay + SITE_DELAY * u32::from(crosses);
-                self.in_flight
-                    .insert((self.now + delay, self.sent), (at, to, message));
+                self.in_flight.insert((self.now + delay, self.sent), (at, to, message));
             }
         }
     }
 
     fn state_seen_by(&self, by: usize, about: usize) -> MemberState {
-        self.nodes[by]
-            .as_ref()
-            .unwrap()
-            .member_state(id(about))
-            .unwrap()
+        self.nodes[by].as_ref().unwrap().member_state(id(about)).unwrap()
     }
 
     fn all_report_state(&self, about: usize, state: MemberState) -> bool {
         let live = (0..self.nodes.len()).filter(|by| *by != about && self.nodes[*by].is_some());
-        live.into_iter()
-            .all(|by| self.state_seen_by(by, about) == state)
+        live.into_iter().all(|by| self.state_seen_by(by, about) == state)
     }
 }
 
@@ -162,26 +147,15 @@ fn all_members_detect_crash_and_restart() {
         let mut cluster = Cluster::new(8, 0.05, seed);
         cluster.run(Duration::from_secs(5));
         cluster.nodes[3] = None;
-        let bound = cluster.nodes[0]
-            .as_ref()
-            .unwrap()
-            .max_failure_detection_time();
+        let bound = cluster.nodes[0].as_ref().unwrap().max_failure_detection_time();
         cluster.run(bound * 2);
-        assert!(
-            cluster.all_report_state(3, MemberState::Down),
-            "seed {seed}"
-        );
+        assert!(cluster.all_report_state(3, MemberState::Down), "seed {seed}");
         cluster.nodes[3] = Some(detector(3, 8, 2, cluster.now));
         cluster.run(bound * 2);
         cluster.loss_rate = 0.0;
         cluster.run(bound * 2);
         assert!(cluster.all_report_state(3, MemberState::Up), "seed {seed}");
-        let row = cluster.nodes[0]
-            .as_ref()
-            .unwrap()
-            .latest_member_update(id(3))
-            .unwrap()
-            .0;
+        let row = cluster.nodes[0].as_ref().unwrap().latest_member_update(id(3)).unwrap().0;
         assert_eq!(row.boot, 2, "seed {seed}: the restart was detected");
     }
 }
@@ -193,10 +167,7 @@ fn members_return_to_up_after_heavy_packet_loss() {
         cluster.run(Duration::from_mins(1));
         cluster.loss_rate = 0.0;
         cluster.run(Duration::from_secs(30));
-        assert!(
-            (0..10).all(|at| cluster.all_report_state(at, MemberState::Up)),
-            "seed {seed}"
-        );
+        assert!((0..10).all(|at| cluster.all_report_state(at, MemberState::Up)), "seed {seed}");
     }
 }
 

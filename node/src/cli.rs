@@ -89,9 +89,7 @@ pub fn main() -> u8 {
 fn output_format_from_args(args: impl Iterator<Item = OsString>) -> OutputFormat {
     let args = args.map(|arg| arg.to_string_lossy().into_owned());
     let args: Vec<String> = args.take_while(|arg| arg != "--").collect();
-    let separate = args
-        .windows(2)
-        .filter(|pair| pair[0] == "--output" || pair[0] == "-o");
+    let separate = args.windows(2).filter(|pair| pair[0] == "--output" || pair[0] == "-o");
     let separate = separate.map(|pair| pair[1].as_str());
     let joined = args.iter().filter_map(|arg| {
         let short = || Some(arg.strip_prefix("-o")?.trim_start_matches('='));
@@ -111,28 +109,21 @@ fn run(cli: Cli) -> Result<u8, Failure> {
     }
     let format = cli.output;
     let cli = match cli {
-        Cli {
-            command: Command::Node(NodeSetupCommand::Serve(serve)),
-            verbose,
-            ..
-        } => return serve.run(verbose),
-        Cli {
-            command: Command::Node(NodeSetupCommand::Tls(tls)),
-            ..
-        } => return tls.run(format).map(|()| 0),
-        Cli {
-            command: Command::Node(NodeSetupCommand::Init(init)),
-            ..
-        } => return init.run(format).map(|()| 0),
-        Cli {
-            command: Command::Tool(ShellOrManualCommand::Manual(manual)),
-            ..
-        } => return manual.run(&mut CommandOutput::stdout(format)).map(|()| 0),
-        Cli {
-            command: Command::Bulk(BulkCommand::Backup(backup)),
-            timeout,
-            ..
-        } if backup.needs_no_cluster() => {
+        Cli { command: Command::Node(NodeSetupCommand::Serve(serve)), verbose, .. } => {
+            return serve.run(verbose);
+        }
+        Cli { command: Command::Node(NodeSetupCommand::Tls(tls)), .. } => {
+            return tls.run(format).map(|()| 0);
+        }
+        Cli { command: Command::Node(NodeSetupCommand::Init(init)), .. } => {
+            return init.run(format).map(|()| 0);
+        }
+        Cli { command: Command::Tool(ShellOrManualCommand::Manual(manual)), .. } => {
+            return manual.run(&mut CommandOutput::stdout(format)).map(|()| 0);
+        }
+        Cli { command: Command::Bulk(BulkCommand::Backup(backup)), timeout, .. }
+            if backup.needs_no_cluster() =>
+        {
             return backup.run_subcommand(timeout, &mut CommandOutput::stdout(format));
         }
         cli => cli,
@@ -140,9 +131,7 @@ fn run(cli: Cli) -> Result<u8, Failure> {
     if cli.verbose {
         logging::init("warn,quorate_client=trace,quorate_node=trace");
     }
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let mut connections = ClusterConnections::new(&cli);
         if let Command::Node(NodeSetupCommand::Dev(dev)) = &cli.command {
@@ -176,9 +165,6 @@ mod tests {
         assert_eq!(format_of("ring plan -o json"), OutputFormat::Json);
         assert_eq!(format_of("ring plan -ojson"), OutputFormat::Json);
         assert_eq!(format_of("put b k -- --output=json"), OutputFormat::Table);
-        assert_eq!(
-            format_of("--output json --output table"),
-            OutputFormat::Table
-        );
+        assert_eq!(format_of("--output json --output table"), OutputFormat::Table);
     }
 }

@@ -42,18 +42,13 @@ const GOLDEN: [&str; 3] = [
 /// The contents of all code blocks of one kind.
 fn code_blocks<'a>(text: &'a str, fence: &str) -> Vec<&'a str> {
     let parts = text.split(fence).skip(1);
-    parts
-        .map(|part| part.split("\n```").next().unwrap())
-        .collect()
+    parts.map(|part| part.split("\n```").next().unwrap()).collect()
 }
 
 /// The bytes of a hex dump with comments after semicolons; `None` for other blocks.
 fn parse_hex_dump(block: &str) -> Option<Vec<u8>> {
     let lines = block.lines().map(|line| line.split(';').next().unwrap());
-    let text: String = lines
-        .flat_map(str::chars)
-        .filter(|c| !c.is_whitespace())
-        .collect();
+    let text: String = lines.flat_map(str::chars).filter(|c| !c.is_whitespace()).collect();
     if text.len() < 16 || !text.chars().all(|c| c.is_ascii_hexdigit()) {
         return None;
     }
@@ -64,9 +59,7 @@ fn parse_hex_dump(block: &str) -> Option<Vec<u8>> {
 fn hex(bytes: &[u8]) -> String {
     let digits = |byte: &u8| [byte >> 4, byte & 15];
     let digits = bytes.iter().flat_map(digits);
-    digits
-        .map(|digit| char::from_digit(digit.into(), 16).unwrap())
-        .collect()
+    digits.map(|digit| char::from_digit(digit.into(), 16).unwrap()).collect()
 }
 
 fn documented_frames() -> Vec<Vec<u8>> {
@@ -116,17 +109,10 @@ fn documented_frames_match_encoder_and_golden_bytes() {
         let frame = frame.unwrap_or_else(|| panic!("not a whole frame: {}", hex(bytes)));
         assert!(reader.is_between_frames(), "kind {}", frame.kind);
         assert_eq!(hex(&reencode(&frame)), hex(bytes), "kind {}", frame.kind);
-        assert!(
-            golden.contains(&hex(bytes)),
-            "kind {} is not golden",
-            frame.kind
-        );
+        assert!(golden.contains(&hex(bytes)), "kind {} is not golden", frame.kind);
         // All peer messages have the same frame kind, so distinguish them by their leading variant name.
-        let name = if frame.kind == kind::PEER_MESSAGE {
-            2 + usize::from(frame.body[1] & 31)
-        } else {
-            0
-        };
+        let name =
+            if frame.kind == kind::PEER_MESSAGE { 2 + usize::from(frame.body[1] & 31) } else { 0 };
         kinds.push((frame.kind, frame.body.slice(..name)));
     }
     kinds.sort_unstable();
@@ -137,10 +123,7 @@ fn documented_frames_match_encoder_and_golden_bytes() {
 /// The rows of the table under a heading.
 fn table_rows(heading: &str) -> Vec<Vec<String>> {
     let table = PROTOCOL_DOCS.split(heading).nth(1).unwrap();
-    let rows = table
-        .lines()
-        .skip(2)
-        .take_while(|line| line.starts_with('|'));
+    let rows = table.lines().skip(2).take_while(|line| line.starts_with('|'));
     let cells = |row: &str| -> Vec<String> {
         let cells = row.trim_matches('|').split('|');
         cells.map(|cell| cell.trim().replace('`', "")).collect()
@@ -155,10 +138,7 @@ fn documented_tokens_and_node_ids_match_code() {
     for row in table_rows("| seed | bucket | key | token | of 256 |") {
         let token = Token::for_key(row[0].parse().unwrap(), &row[1], row[2].as_bytes());
         let partition = PartitionCount::new(256).unwrap().partition_of_token(token);
-        assert_eq!(
-            [&row[3], &row[4]],
-            [&token.to_string(), &partition.0.to_string()]
-        );
+        assert_eq!([&row[3], &row[4]], [&token.to_string(), &partition.0.to_string()]);
     }
     for row in table_rows("| name | id |") {
         assert_eq!(row[1], NodeId::from_name(&row[0]).to_string());
@@ -171,12 +151,8 @@ fn documented_ring_encoding_matches_code() {
         |n: u8| Member::new(&format!("n{n}"), &format!("10.0.0.{n}:7400"), "default", 1).unwrap();
     let members = vec![member(1), member(2), member(3)];
     let ring = Ring::initial(members, PartitionCount::new(8).unwrap(), 42, 2).unwrap();
-    let documented = code_blocks(PROTOCOL_DOCS, "```text\n")
-        .into_iter()
-        .filter_map(parse_hex_dump);
-    let documented: Vec<_> = documented
-        .filter(|bytes| bytes.starts_with(b"QRNG"))
-        .collect();
+    let documented = code_blocks(PROTOCOL_DOCS, "```text\n").into_iter().filter_map(parse_hex_dump);
+    let documented: Vec<_> = documented.filter(|bytes| bytes.starts_with(b"QRNG")).collect();
     assert_eq!(documented.len(), 1);
     assert_eq!(hex(&documented[0]), hex(&ring.to_bytes()));
 
@@ -188,10 +164,7 @@ fn documented_ring_encoding_matches_code() {
         let at = |place: usize| usize::from(lists[(partition * 2 + place) * 2]);
         let owners = [members[at(0)].id, members[at(1)].id];
         let number = u32::try_from(partition).unwrap();
-        assert_eq!(
-            ring.partition_owners(Partition(number), Placement::new(2))[..],
-            owners
-        );
+        assert_eq!(ring.partition_owners(Partition(number), Placement::new(2))[..], owners);
     }
 }
 
@@ -213,9 +186,7 @@ fn documented_metrics_exist() {
     sources_under(&shell, &mut sources);
     let chapters = [OPERATIONS_DOCS, REFERENCE_DOCS].concat();
     let words = chapters.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-    let mut metrics: Vec<&str> = words
-        .filter_map(|word| word.strip_prefix("quorate_"))
-        .collect();
+    let mut metrics: Vec<&str> = words.filter_map(|word| word.strip_prefix("quorate_")).collect();
     metrics.sort_unstable();
     metrics.dedup();
     assert!(metrics.len() >= 20, "{metrics:?}");

@@ -80,12 +80,7 @@ impl PlannedTopology {
         buckets: BucketPlacements,
     ) -> Result<Self, PlanError> {
         let (ring, dead) = apply_member_changes(config, staged)?;
-        let mut applied = Self {
-            old: config.ring.clone(),
-            ring,
-            dead,
-            buckets,
-        };
+        let mut applied = Self { old: config.ring.clone(), ring, dead, buckets };
         for change in staged.changes() {
             if let Change::Placement(name, counts) = change {
                 applied.define_named_placement(name, counts)?;
@@ -101,11 +96,7 @@ impl PlannedTopology {
             {
                 let rule = applied.placement_rule_for(target)?;
                 let group = (from, format!("{} {}", rule.name, rule.counts));
-                groups
-                    .entry(group)
-                    .or_insert((rule, Vec::new()))
-                    .1
-                    .push(name);
+                groups.entry(group).or_insert((rule, Vec::new())).1.push(name);
             }
         }
         for ((from, _), (rule, names)) in groups {
@@ -149,29 +140,17 @@ impl PlannedTopology {
                 "the ring already has the maximum number of placements".to_owned(),
             )
         };
-        Placement::ids_reserved_for_rules()
-            .find(is_free)
-            .ok_or_else(full)
+        Placement::ids_reserved_for_rules().find(is_free).ok_or_else(full)
     }
 
     fn define_named_placement(&mut self, name: &str, counts: &SiteCounts) -> Result<(), PlanError> {
         check_name(name).map_err(|error| PlanError::InvalidSetting(error.to_string()))?;
         self.check_replica_counts(counts)?;
         if self.ring.placement_by_name(name).is_none() {
-            let rule = PlacementRule {
-                name: name.to_owned(),
-                counts: counts.clone(),
-            };
-            self.ring
-                .rules
-                .insert(self.find_unused_placement_id()?, rule);
+            let rule = PlacementRule { name: name.to_owned(), counts: counts.clone() };
+            self.ring.rules.insert(self.find_unused_placement_id()?, rule);
         }
-        for rule in self
-            .ring
-            .rules
-            .values_mut()
-            .filter(|rule| rule.name == name)
-        {
+        for rule in self.ring.rules.values_mut().filter(|rule| rule.name == name) {
             rule.counts = counts.clone();
         }
         Ok(())
@@ -180,16 +159,14 @@ impl PlannedTopology {
     fn placement_rule_for(&self, target: &Target) -> Result<PlacementRule, PlanError> {
         let rule = match target {
             Target::Placement(name) => {
-                let rule = self
-                    .ring
-                    .placement_by_name(name)
-                    .map(|id| self.ring.rules[&id].clone());
+                let rule = self.ring.placement_by_name(name).map(|id| self.ring.rules[&id].clone());
                 let advice = "define it with `quorate ring stage placement`";
                 rule.ok_or_else(|| format!("there is no placement {name:?}; {advice}"))
             }
-            Target::Replicas(_) if self.ring.has_several_sites() => Err(
-                "the ring has several sites, so a bucket needs a placement, not an n".to_owned(),
-            ),
+            Target::Replicas(_) if self.ring.has_several_sites() => {
+                Err("the ring has several sites, so a bucket needs a placement, not an n"
+                    .to_owned())
+            }
             Target::Replicas(0) => Err("n must be at least 1".to_owned()),
             Target::Replicas(n) => Ok(PlacementRule {
                 name: String::new(),
@@ -220,35 +197,24 @@ impl PlannedTopology {
             return Ok(());
         }
         let is_shared = self.buckets.0.values().filter(|id| **id == from).count() > names.len();
-        let id = if is_shared || plain.is_some() {
-            self.find_unused_placement_id()?
-        } else {
-            from
-        };
+        let id = if is_shared || plain.is_some() { self.find_unused_placement_id()? } else { from };
         self.old.rules.insert(id, before);
         self.ring.rules.insert(id, rule);
         // Keep the previous named placement defined, so that operators can still refer to it.
         if let Some(former_rule) = present.filter(|former_rule| {
             !former_rule.name.is_empty() && self.ring.placement_by_name(&former_rule.name).is_none()
         }) {
-            self.ring
-                .rules
-                .insert(self.find_unused_placement_id()?, former_rule);
+            self.ring.rules.insert(self.find_unused_placement_id()?, former_rule);
         }
-        self.buckets
-            .0
-            .extend(names.iter().map(|name| ((*name).clone(), id)));
+        self.buckets.0.extend(names.iter().map(|name| ((*name).clone(), id)));
         Ok(())
     }
 
     /// Fails if the changes remove the last member of a site in which a bucket has replicas.
     fn check_no_used_site_is_empty(&self) -> Result<(), PlanError> {
         for (bucket, placement) in &self.buckets.0 {
-            let ring = if placement.as_replication_factor().is_some() {
-                &self.old
-            } else {
-                &self.ring
-            };
+            let ring =
+                if placement.as_replication_factor().is_some() { &self.old } else { &self.ring };
             if let Some((site, _)) = ring
                 .replicas_per_site(*placement)
                 .find(|(site, _)| self.ring.site_preference_lists(site).is_none())
@@ -267,9 +233,7 @@ impl PlannedTopology {
         let used = self.buckets.placements_in_use();
         let before = self.ring.clone();
         self.ring.rules.retain(|id, rule| {
-            rule.counts
-                .0
-                .retain(|(site, _)| before.site_preference_lists(site).is_some());
+            rule.counts.0.retain(|(site, _)| before.site_preference_lists(site).is_some());
             let is_named =
                 before.placement_by_name(&rule.name) == Some(*id) && !rule.counts.0.is_empty();
             is_named || used.contains(id)
@@ -350,8 +314,5 @@ fn apply_member_changes(
     if let Some(member) = members.iter().find(|member| dead.contains(&member.id)) {
         return Err(PlanError::DeadMember(member.name.clone()));
     }
-    Ok((
-        base.next_ring_with_replacements(members, &replacements)?,
-        dead,
-    ))
+    Ok((base.next_ring_with_replacements(members, &replacements)?, dead))
 }

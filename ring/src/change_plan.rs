@@ -100,12 +100,8 @@ impl ChangePlan {
         if staged.base_epoch() != config.epoch || staged.changes().next().is_none() {
             return Err(PlanError::NothingStaged);
         }
-        let PlannedTopology {
-            old,
-            ring,
-            dead,
-            buckets,
-        } = PlannedTopology::new(config, staged, buckets.into())?;
+        let PlannedTopology { old, ring, dead, buckets } =
+            PlannedTopology::new(config, staged, buckets.into())?;
         let mut bytes = ring.to_bytes();
         bytes.extend(old.hash().to_le_bytes());
         for node in &dead {
@@ -122,21 +118,13 @@ impl ChangePlan {
                 after: SiteReplicas::new(&ring, site, &used),
             })
             .collect();
-        let moves: Vec<ReplicaMove> = sites
-            .iter()
-            .flat_map(|site| site.replica_moves(&used))
-            .collect();
-        let replica_count = sites
-            .iter()
-            .map(|site| site.after.total_replicas_in_site())
-            .sum();
+        let moves: Vec<ReplicaMove> =
+            sites.iter().flat_map(|site| site.replica_moves(&used)).collect();
+        let replica_count = sites.iter().map(|site| site.after.total_replicas_in_site()).sum();
         let worst = |imbalance: fn(&SiteReplicaDiff<'_>) -> f64| {
             sites.iter().map(imbalance).fold(0.0, f64::max)
         };
-        let mut warnings: Vec<_> = sites
-            .iter()
-            .flat_map(|site| site.after.warnings())
-            .collect();
+        let mut warnings: Vec<_> = sites.iter().flat_map(|site| site.after.warnings()).collect();
         warnings.extend(data_loss_warnings(config, &dead));
         Ok(Self {
             imbalance: (
@@ -145,16 +133,10 @@ impl ChangePlan {
             ),
             moved_share: ratio(moves.len() as u64, replica_count),
             min_moved_share: ratio(
-                sites
-                    .iter()
-                    .map(|site| site.replica_moves_lower_bound(&used))
-                    .sum(),
+                sites.iter().map(|site| site.replica_moves_lower_bound(&used)).sum(),
                 replica_count,
             ),
-            replicas_per_node: sites
-                .iter()
-                .flat_map(SiteReplicaDiff::replicas_per_node)
-                .collect(),
+            replicas_per_node: sites.iter().flat_map(SiteReplicaDiff::replicas_per_node).collect(),
             under_replicated: sites.iter().any(|site| site.after.is_under_replicated()),
             warnings,
             digest: format!("{:012x}", hash & 0xffff_ffff_ffff),
@@ -167,10 +149,7 @@ impl ChangePlan {
     }
 }
 
-#[expect(
-    clippy::cast_precision_loss,
-    reason = "counts of replicas are far below 2^52"
-)]
+#[expect(clippy::cast_precision_loss, reason = "counts of replicas are far below 2^52")]
 fn ratio(part: u64, whole: u64) -> f64 {
     part as f64 / whole.max(1) as f64
 }
@@ -186,17 +165,9 @@ struct SiteReplicas<'a> {
 
 impl<'a> SiteReplicas<'a> {
     fn new(ring: &'a Ring, site: &'a str, used: &BTreeSet<Placement>) -> Self {
-        let counts = used
-            .iter()
-            .flat_map(|placement| ring.replicas_per_site(*placement));
-        let here = counts
-            .filter(|(named, _)| *named == site)
-            .map(|(_, count)| count);
-        Self {
-            ring,
-            site,
-            replicas: here.max().unwrap_or(0),
-        }
+        let counts = used.iter().flat_map(|placement| ring.replicas_per_site(*placement));
+        let here = counts.filter(|(named, _)| *named == site).map(|(_, count)| count);
+        Self { ring, site, replicas: here.max().unwrap_or(0) }
     }
 
     fn owners(self, token: Token) -> &'a [NodeId] {
@@ -238,10 +209,7 @@ impl<'a> SiteReplicas<'a> {
         for node in self.partitions().flat_map(|(_, token)| self.owners(token)) {
             *replica_counts.entry(*node).or_default() += 1;
         }
-        let mean = ratio(
-            self.total_replicas_in_site(),
-            self.zone_weights().values().sum(),
-        );
+        let mean = ratio(self.total_replicas_in_site(), self.zone_weights().values().sum());
         let members = self.ring.members_in_site(self.site);
         let full = members.filter_map(|member| {
             Some(ratio(*replica_counts.get(&member.id)?, member.weight.into()) / mean)
@@ -282,10 +250,7 @@ impl<'a> SiteReplicas<'a> {
         let count = self.ring.members_in_site(self.site).count();
         let n = usize::from(self.replicas);
         let (scope, there) = if self.ring.has_several_sites() {
-            (
-                format!("site {}", self.site),
-                format!(" in site {}", self.site),
-            )
+            (format!("site {}", self.site), format!(" in site {}", self.site))
         } else {
             ("the ring".to_owned(), String::new())
         };
@@ -320,13 +285,8 @@ impl SiteReplicaDiff<'_> {
             [self.before, self.after]
                 .map(|share| SiteReplicas::new(share.ring, share.site, &[*id].into()).replicas)
         });
-        let growing = counts
-            .filter(|[before, after]| before < after)
-            .map(|[before, _]| before);
-        SiteReplicas {
-            replicas: growing.min().unwrap_or(self.before.replicas),
-            ..self.before
-        }
+        let growing = counts.filter(|[before, after]| before < after).map(|[before, _]| before);
+        SiteReplicas { replicas: growing.min().unwrap_or(self.before.replicas), ..self.before }
     }
 
     fn replica_moves(&self, used: &BTreeSet<Placement>) -> Vec<ReplicaMove> {
@@ -338,22 +298,13 @@ impl SiteReplicaDiff<'_> {
             let mut former_owners = before.iter().filter(|node| !after.contains(node));
             // A site without previous replicas receives its data from another site.
             let remote = || {
-                let mut owners = used
-                    .iter()
-                    .flat_map(|id| retained.ring.owners(token, *id).to_vec());
+                let mut owners =
+                    used.iter().flat_map(|id| retained.ring.owners(token, *id).to_vec());
                 owners.find(|node| !after.contains(node))
             };
             for &to in after.iter().filter(|node| !before.contains(node)) {
-                let from = former_owners
-                    .next()
-                    .or_else(|| before.first())
-                    .copied()
-                    .or_else(remote);
-                moves.extend(from.map(|from| ReplicaMove {
-                    partition,
-                    from,
-                    to,
-                }));
+                let from = former_owners.next().or_else(|| before.first()).copied().or_else(remote);
+                moves.extend(from.map(|from| ReplicaMove { partition, from, to }));
             }
         }
         moves
@@ -361,11 +312,8 @@ impl SiteReplicaDiff<'_> {
 
     fn replicas_per_node(&self) -> BTreeMap<NodeId, (u64, u64)> {
         let members = [self.before, self.after].map(|share| share.ring.members_in_site(share.site));
-        let mut replicas_per_node: BTreeMap<_, _> = members
-            .into_iter()
-            .flatten()
-            .map(|member| (member.id, (0, 0)))
-            .collect();
+        let mut replicas_per_node: BTreeMap<_, _> =
+            members.into_iter().flatten().map(|member| (member.id, (0, 0))).collect();
         for (_, token) in self.after.partitions() {
             for node in self.before.owners(token) {
                 replicas_per_node.entry(*node).or_default().0 += 1;
@@ -387,10 +335,7 @@ impl SiteReplicaDiff<'_> {
         let deficits = ring.members_in_site(self.after.site).map(|member| {
             let (share, weights) = shares.get(member.zone.as_str()).copied().unwrap_or((0, 1));
             let fair = (share * u64::from(member.weight) / weights).min(partition_count);
-            let (before, after) = replicas_per_node
-                .get(&member.id)
-                .copied()
-                .unwrap_or_default();
+            let (before, after) = replicas_per_node.get(&member.id).copied().unwrap_or_default();
             // A node's weight may call for more replicas than it can get, since it holds each partition
             // at most once. So cap its fair number at the number that it really gets.
             fair.min(after).saturating_sub(before)
@@ -399,26 +344,16 @@ impl SiteReplicaDiff<'_> {
             .after
             .total_replicas_in_site()
             .saturating_sub(self.retained_replicas(used).total_replicas_in_site());
-        deficits
-            .sum::<u64>()
-            .max(self.count_same_zone_replicas())
-            .max(added)
+        deficits.sum::<u64>().max(self.count_same_zone_replicas()).max(added)
     }
 
     /// Counts the replicas that must move because they share a zone in the new ring, although other
     /// zones hold no replica of their partition.
     fn count_same_zone_replicas(&self) -> u64 {
-        let zones = self
-            .after
-            .zone_weights()
-            .len()
-            .min(self.after.owners_per_partition());
+        let zones = self.after.zone_weights().len().min(self.after.owners_per_partition());
         let deficits = self.after.partitions().map(|(_, token)| {
-            let retained = self
-                .before
-                .owners(token)
-                .iter()
-                .filter_map(|node| self.after.ring.member(*node));
+            let retained =
+                self.before.owners(token).iter().filter_map(|node| self.after.ring.member(*node));
             let mut here: Vec<&str> = retained.map(|member| member.zone.as_str()).collect();
             let retained = here.len();
             here.sort_unstable();
@@ -437,11 +372,7 @@ fn is_majority_dead(dead: &[NodeId], old: &Ring) -> bool {
 
 fn data_loss_warnings(config: &ClusterConfig, dead: &[NodeId]) -> Vec<String> {
     let mut warnings = Vec::new();
-    let name = |node: &NodeId| {
-        config
-            .member(*node)
-            .map_or("", |member| member.name.as_str())
-    };
+    let name = |node: &NodeId| config.member(*node).map_or("", |member| member.name.as_str());
     for name in dead.iter().map(name) {
         warnings.push(format!(
             "data that only {name} holds is lost: writes that only this node acknowledged, and \

@@ -184,9 +184,7 @@ impl ClusterConfig {
     ) -> Self {
         let old = self.ring.clone();
         let voters_of = |ring| {
-            voters_for_ring(ring, &dead, |node| {
-                self.data_dir_id_in_next_config(node, &uuid)
-            })
+            voters_for_ring(ring, &dead, |node| self.data_dir_id_in_next_config(node, &uuid))
         };
         let mut joining_or_leaving = [voters_of(&old), voters_of(&ring)].concat();
         joining_or_leaving
@@ -217,9 +215,8 @@ impl ClusterConfig {
     #[must_use]
     pub fn complete_ring_change(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Self {
         let next = self.next_epoch_config(Phase::Stable, self.note.clone());
-        let voters = voters_for_ring(&next.ring, &[], |node| {
-            self.data_dir_id_in_next_config(node, &uuid)
-        });
+        let voters =
+            voters_for_ring(&next.ring, &[], |node| self.data_dir_id_in_next_config(node, &uuid));
         self.update_removal_history(Self { voters, ..next })
     }
 
@@ -227,15 +224,10 @@ impl ClusterConfig {
     /// the phase is `Moving`.
     #[must_use]
     pub fn abort_ring_change(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Option<Self> {
-        let old = self
-            .old_ring
-            .clone()
-            .filter(|_| self.phase == Phase::Moving)?;
+        let old = self.old_ring.clone().filter(|_| self.phase == Phase::Moving)?;
         let next = self.next_epoch_config(Phase::Stable, format!("{}; aborted", self.note));
         Some(self.update_removal_history(Self {
-            voters: voters_for_ring(&old, &[], |node| {
-                self.data_dir_id_in_next_config(node, &uuid)
-            }),
+            voters: voters_for_ring(&old, &[], |node| self.data_dir_id_in_next_config(node, &uuid)),
             old_ring: Some(next.ring.clone()),
             ring: old,
             dead: Vec::new(),
@@ -275,9 +267,8 @@ impl ClusterConfig {
     pub fn with_data_dir_ids(&self, directories: &[ConfigVoter], note: String) -> Self {
         let mut next = self.next_epoch_config(self.phase, note);
         for voter in next.voters.iter_mut().chain(&mut next.joining_or_leaving) {
-            if let Some(registered) = directories
-                .iter()
-                .find(|registered| registered.node == voter.node)
+            if let Some(registered) =
+                directories.iter().find(|registered| registered.node == voter.node)
             {
                 voter.uuid = registered.uuid;
             }
@@ -288,19 +279,13 @@ impl ClusterConfig {
     /// Returns the next configuration, which has this encoded bucket catalogue.
     #[must_use]
     pub fn with_buckets(&self, buckets: Vec<u8>, note: String) -> Self {
-        Self {
-            buckets,
-            ..self.next_epoch_config(self.phase, note)
-        }
+        Self { buckets, ..self.next_epoch_config(self.phase, note) }
     }
 
     /// Returns the next configuration, with new encoded access rules. A running ring change continues.
     #[must_use]
     pub fn with_access_rules(&self, access: Vec<u8>) -> Self {
-        Self {
-            access,
-            ..self.next_epoch_config(self.phase, self.note.clone())
-        }
+        Self { access, ..self.next_epoch_config(self.phase, self.note.clone()) }
     }
 
     /// Returns the next configuration, which raises the cluster version. A running ring change continues.
@@ -341,8 +326,7 @@ impl ClusterConfig {
         node: NodeId,
         uuid: &impl Fn(NodeId) -> NodeUuid,
     ) -> NodeUuid {
-        self.paxos_acceptor_data_dir_id(node)
-            .unwrap_or_else(|| uuid(node))
+        self.paxos_acceptor_data_dir_id(node).unwrap_or_else(|| uuid(node))
     }
 
     /// Updates `removed` and `history` in `next` with the differences from this configuration: newly dead
@@ -350,8 +334,7 @@ impl ClusterConfig {
     fn update_removal_history(&self, mut next: Self) -> Self {
         let newly_dead = next.dead.iter().filter(|node| !self.removed.contains(node));
         next.removed.extend(newly_dead);
-        next.removed
-            .retain(|node| next.ring.member(*node).is_none());
+        next.removed.retain(|node| next.ring.member(*node).is_none());
         let excess = next.removed.len().saturating_sub(MEMBERS_MAX);
         next.removed.drain(..excess);
         let is_retired =
@@ -367,23 +350,16 @@ impl ClusterConfig {
             .filter_map(|voter| self.member(voter.node))
             .collect();
         for member in retired {
-            next.history
-                .entry(member.site.clone())
-                .or_default()
-                .retired_directories += 1;
+            next.history.entry(member.site.clone()).or_default().retired_directories += 1;
         }
         if let (Phase::Moving, Phase::Switched, Some(old)) =
             (self.phase, next.phase, &self.old_ring)
         {
             for (id, after) in self.ring.placement_rules() {
-                for (site, _) in old
-                    .replicas_per_site(*id)
-                    .filter(|(site, _)| after.counts.in_site(site) == 0)
+                for (site, _) in
+                    old.replicas_per_site(*id).filter(|(site, _)| after.counts.in_site(site) == 0)
                 {
-                    next.history
-                        .entry(site.to_owned())
-                        .or_default()
-                        .vacated_epoch = next.epoch;
+                    next.history.entry(site.to_owned()).or_default().vacated_epoch = next.epoch;
                 }
             }
         }
@@ -413,10 +389,7 @@ impl ClusterConfig {
     /// Returns how many data directories of a site, or of all sites, have ever stopped serving reads.
     #[must_use]
     pub fn retired_data_dir_count(&self, site: Option<&str>) -> u64 {
-        let sites = self
-            .history
-            .iter()
-            .filter(|(name, _)| site.is_none_or(|site| site == *name));
+        let sites = self.history.iter().filter(|(name, _)| site.is_none_or(|site| site == *name));
         sites.map(|(_, history)| history.retired_directories).sum()
     }
 
@@ -450,9 +423,7 @@ impl ClusterConfig {
     /// True if the last ring change may give the token different owners.
     #[must_use]
     pub fn may_change_token_owners(&self, token: Token) -> bool {
-        self.old_ring
-            .as_ref()
-            .is_some_and(|old| !old.has_same_owners(&self.ring, token))
+        self.old_ring.as_ref().is_some_and(|old| !old.has_same_owners(&self.ring, token))
     }
 
     /// True if a request that was routed with the ring of `epoch` may still be executed for this
@@ -534,19 +505,9 @@ impl ClusterConfig {
         out.extend(self.previous_hash.to_le_bytes());
         out.push(self.phase as u8);
         out.extend(self.base_epoch.get().to_le_bytes());
-        let old = self
-            .old_ring
-            .as_ref()
-            .map(Ring::to_bytes)
-            .unwrap_or_default();
+        let old = self.old_ring.as_ref().map(Ring::to_bytes).unwrap_or_default();
         let ring = self.ring.to_bytes();
-        for bytes in [
-            &ring,
-            &old,
-            self.note.as_bytes(),
-            &self.buckets,
-            &self.access,
-        ] {
+        for bytes in [&ring, &old, self.note.as_bytes(), &self.buckets, &self.access] {
             out.extend(length_prefix(bytes.len()).to_le_bytes());
             out.extend(bytes);
         }
@@ -584,9 +545,7 @@ impl ClusterConfig {
         let base_epoch = RingEpoch::new(u64::from_le_bytes(take_array(&mut rest)?));
         let ring = Ring::from_bytes(take_length_prefixed(&mut rest)?)?;
         let old_ring = take_length_prefixed(&mut rest)?;
-        let old_ring = (!old_ring.is_empty())
-            .then(|| Ring::from_bytes(old_ring))
-            .transpose()?;
+        let old_ring = (!old_ring.is_empty()).then(|| Ring::from_bytes(old_ring)).transpose()?;
         let text = std::str::from_utf8(take_length_prefixed(&mut rest)?)
             .map_err(|_| RingDecodeError::Corrupt)?;
         let buckets = take_length_prefixed(&mut rest)?;
@@ -600,18 +559,12 @@ impl ClusterConfig {
             let site = decode_string(&mut rest)?;
             let retired_directories = u64::from_le_bytes(take_array(&mut rest)?);
             let vacated_epoch = RingEpoch::new(u64::from_le_bytes(take_array(&mut rest)?));
-            history.insert(
-                site.to_owned(),
-                SiteRemovalHistory {
-                    retired_directories,
-                    vacated_epoch,
-                },
-            );
+            history
+                .insert(site.to_owned(), SiteRemovalHistory { retired_directories, vacated_epoch });
         }
         let lacks_old_ring = phase != Phase::Stable && old_ring.is_none();
-        let has_other_seed = old_ring
-            .as_ref()
-            .is_some_and(|old_ring| old_ring.seed() != ring.seed());
+        let has_other_seed =
+            old_ring.as_ref().is_some_and(|old_ring| old_ring.seed() != ring.seed());
         let is_too_long = text.len() > CONFIG_NOTE_BYTES_MAX
             || buckets.len() > BUCKET_CATALOGUE_BYTES_MAX
             || access.len() > ACCESS_RULES_BYTES_MAX;
@@ -665,12 +618,7 @@ fn voters_for_ring(
 ) -> Vec<ConfigVoter> {
     let alive = ring.members().iter().map(|member| member.id);
     let alive = alive.filter(|node| !dead.contains(node));
-    alive
-        .map(|node| ConfigVoter {
-            node,
-            uuid: uuid(node),
-        })
-        .collect()
+    alive.map(|node| ConfigVoter { node, uuid: uuid(node) }).collect()
 }
 
 fn length_prefix(length: usize) -> u32 {
@@ -720,9 +668,7 @@ fn decode_list_length(rest: &mut &[u8], max: usize) -> Result<usize, RingDecodeE
 
 fn take_length_prefixed<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], RingDecodeError> {
     let length = u32::from_le_bytes(take_array(rest)?) as usize;
-    let (head, tail) = rest
-        .split_at_checked(length)
-        .ok_or(RingDecodeError::Corrupt)?;
+    let (head, tail) = rest.split_at_checked(length).ok_or(RingDecodeError::Corrupt)?;
     *rest = tail;
     Ok(head)
 }

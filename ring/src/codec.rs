@@ -65,11 +65,7 @@ impl Ring {
         for node in self.tables.iter().flat_map(|table| &table.lists) {
             let at = self.members.binary_search_by_key(node, |member| member.id);
             let at = at.expect("preference lists contain only members");
-            out.extend(
-                u16::try_from(at)
-                    .expect("at most a thousand members")
-                    .to_le_bytes(),
-            );
+            out.extend(u16::try_from(at).expect("at most a thousand members").to_le_bytes());
         }
         out
     }
@@ -124,17 +120,10 @@ impl Ring {
             for _ in 0..partitions.count() as usize * length {
                 let member = members.get(usize::from(u16::from_le_bytes(take_array(&mut rest)?)));
                 lists.push(
-                    member
-                        .filter(|member| member.site == site)
-                        .ok_or(RingDecodeError::Corrupt)?
-                        .id,
+                    member.filter(|member| member.site == site).ok_or(RingDecodeError::Corrupt)?.id,
                 );
             }
-            tables.push(SitePreferenceLists {
-                site: site.to_owned(),
-                lists,
-                length,
-            });
+            tables.push(SitePreferenceLists { site: site.to_owned(), lists, length });
         }
         if replicas_max == 0
             || !rest.is_empty()
@@ -179,22 +168,14 @@ pub(crate) fn decode_member(rest: &mut &[u8]) -> Result<Member, RingDecodeError>
 
 pub(crate) fn encode_replica_counts(out: &mut Vec<u8>, counts: &SiteCounts) {
     let text = counts.to_string();
-    out.extend(
-        u16::try_from(text.len())
-            .expect("a placement has few sites")
-            .to_le_bytes(),
-    );
+    out.extend(u16::try_from(text.len()).expect("a placement has few sites").to_le_bytes());
     out.extend(text.as_bytes());
 }
 
 pub(crate) fn decode_replica_counts(rest: &mut &[u8]) -> Result<SiteCounts, RingDecodeError> {
     let length = u16::from_le_bytes(take_array(rest)?);
-    let text = rest
-        .split_off(..usize::from(length))
-        .ok_or(RingDecodeError::Corrupt)?;
-    let counts = std::str::from_utf8(text)
-        .ok()
-        .and_then(|text| text.parse().ok());
+    let text = rest.split_off(..usize::from(length)).ok_or(RingDecodeError::Corrupt)?;
+    let counts = std::str::from_utf8(text).ok().and_then(|text| text.parse().ok());
     counts.ok_or(RingDecodeError::Corrupt)
 }
 
@@ -206,9 +187,8 @@ pub(crate) fn take_array<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], R
 
 pub(crate) fn decode_string<'a>(bytes: &mut &'a [u8]) -> Result<&'a str, RingDecodeError> {
     let [length] = take_array(bytes)?;
-    let (head, tail) = bytes
-        .split_at_checked(usize::from(length))
-        .ok_or(RingDecodeError::Corrupt)?;
+    let (head, tail) =
+        bytes.split_at_checked(usize::from(length)).ok_or(RingDecodeError::Corrupt)?;
     *bytes = tail;
     std::str::from_utf8(head).map_err(|_| RingDecodeError::Corrupt)
 }

@@ -53,9 +53,7 @@ impl Member {
     pub fn new(name: &str, address: &str, zone: &str, weight: u32) -> Result<Self, MemberError> {
         check_name(name)?;
         check_name(zone)?;
-        let port = address
-            .rsplit_once(':')
-            .map(|(_, port)| port.parse::<u16>());
+        let port = address.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
         if address.len() > ADDRESS_BYTES_MAX || !matches!(port, Some(Ok(_))) {
             return Err(MemberError::Address(address.chars().take(80).collect()));
         }
@@ -87,9 +85,7 @@ impl Member {
 pub(crate) fn check_name(text: &str) -> Result<(), MemberError> {
     let is_allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
     if text.is_empty() || text.len() > NAME_BYTES_MAX || !text.bytes().all(is_allowed) {
-        return Err(MemberError::Name(
-            text.chars().take(NAME_BYTES_MAX).collect(),
-        ));
+        return Err(MemberError::Name(text.chars().take(NAME_BYTES_MAX).collect()));
     }
     Ok(())
 }

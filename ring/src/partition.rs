@@ -24,9 +24,7 @@ impl PartitionCount {
     #[must_use]
     pub const fn new(count: u32) -> Option<Self> {
         if count.is_power_of_two() && count >= PARTITIONS_MIN && count <= PARTITIONS_MAX {
-            Some(Self {
-                bits: count.trailing_zeros(),
-            })
+            Some(Self { bits: count.trailing_zeros() })
         } else {
             None
         }
@@ -71,14 +69,8 @@ mod tests {
             for partition in (0..count).map(Partition) {
                 let tokens = partitions.token_range(partition);
                 assert_eq!(next, Some(*tokens.start()));
-                assert_eq!(
-                    partitions.partition_of_token(Token::new(*tokens.start())),
-                    partition
-                );
-                assert_eq!(
-                    partitions.partition_of_token(Token::new(*tokens.end())),
-                    partition
-                );
+                assert_eq!(partitions.partition_of_token(Token::new(*tokens.start())), partition);
+                assert_eq!(partitions.partition_of_token(Token::new(*tokens.end())), partition);
                 next = tokens.end().checked_add(1);
             }
             assert_eq!(next, None);

@@ -31,10 +31,7 @@ struct ReplicaCountsPerNode<'a> {
 
 impl<'a> ReplicaCountsPerNode<'a> {
     fn new(nodes: &'a [WeightedNode], length: usize) -> Self {
-        Self {
-            nodes,
-            by_prefix: vec![vec![0; nodes.len()]; length],
-        }
+        Self { nodes, by_prefix: vec![vec![0; nodes.len()]; length] }
     }
 
     fn increment_replica_count(&mut self, position: usize, node: usize) {
@@ -70,11 +67,7 @@ impl<'a> ReplicaCountsPerNode<'a> {
             one.cmp(&two)
         };
         compare_prefix(&self.by_prefix[position])
-            .then_with(|| {
-                self.by_prefix
-                    .last()
-                    .map_or(std::cmp::Ordering::Equal, compare_prefix)
-            })
+            .then_with(|| self.by_prefix.last().map_or(std::cmp::Ordering::Equal, compare_prefix))
             .then(a.cmp(&b))
     }
 
@@ -83,9 +76,7 @@ impl<'a> ReplicaCountsPerNode<'a> {
     fn least_loaded_eligible_node(&self, position: usize, list: &[Option<usize>]) -> usize {
         let used: BTreeSet<usize> = list.iter().flatten().map(|n| self.nodes[*n].zone).collect();
         let free = (0..self.nodes.len()).filter(|node| !list.contains(&Some(*node)));
-        let in_new_zone = free
-            .clone()
-            .filter(|node| !used.contains(&self.nodes[*node].zone));
+        let in_new_zone = free.clone().filter(|node| !used.contains(&self.nodes[*node].zone));
         in_new_zone
             .min_by(|a, b| self.compare_load(position, *a, *b))
             .or_else(|| free.min_by(|a, b| self.compare_load(position, *a, *b)))
@@ -149,10 +140,7 @@ pub(crate) fn reassign_with_fewest_moves(
     for position in 0..length {
         balance_replicas_at_position(nodes, &mut counts, &mut lists, position);
     }
-    lists
-        .into_iter()
-        .map(|list| list.into_iter().flatten().collect())
-        .collect()
+    lists.into_iter().map(|list| list.into_iter().flatten().collect()).collect()
 }
 
 /// Gives each prefix of a preference list as many zones as possible, since zones may have changed
@@ -164,20 +152,13 @@ fn spread_across_zones(
     list: &mut Vec<Option<usize>>,
 ) {
     for position in 1..list.len() {
-        let used: BTreeSet<usize> = list[..position]
-            .iter()
-            .flatten()
-            .map(|n| nodes[*n].zone)
-            .collect();
+        let used: BTreeSet<usize> =
+            list[..position].iter().flatten().map(|n| nodes[*n].zone).collect();
         let in_new_zone = |node: &usize| !used.contains(&nodes[*node].zone);
         if list[position].as_ref().is_some_and(in_new_zone) {
             continue;
         }
-        let behind = list[position + 1..]
-            .iter()
-            .flatten()
-            .copied()
-            .find(in_new_zone);
+        let behind = list[position + 1..].iter().flatten().copied().find(in_new_zone);
         let free = (0..nodes.len()).filter(in_new_zone);
         let best = behind.or_else(|| free.min_by(|a, b| counts.compare_load(position, *a, *b)));
         if let Some(node) = best {
@@ -208,9 +189,8 @@ fn balance_replicas_at_position(
             (replicas[recipient] + 1) * nodes[donor].weight
                 < replicas[donor] * nodes[recipient].weight
         };
-        let mut donors: Vec<usize> = (0..nodes.len())
-            .filter(|node| improves_balance(*node))
-            .collect();
+        let mut donors: Vec<usize> =
+            (0..nodes.len()).filter(|node| improves_balance(*node)).collect();
         donors.sort_by(|a, b| counts.compare_load(position, *b, *a));
         let next_move = donors.into_iter().find_map(|donor| {
             let at = lists

@@ -33,21 +33,13 @@ impl Placement {
     /// Returns the placement with this number of replicas in the ring's home site.
     #[must_use]
     pub const fn new(replicas: u8) -> Self {
-        Self(if replicas < FIRST_RULE_ID {
-            replicas
-        } else {
-            Self::REPLICAS_MAX
-        })
+        Self(if replicas < FIRST_RULE_ID { replicas } else { Self::REPLICAS_MAX })
     }
 
     /// Returns the replication factor, or `None` if this id refers to a [`PlacementRule`].
     #[must_use]
     pub const fn as_replication_factor(self) -> Option<u8> {
-        if self.0 < FIRST_RULE_ID {
-            Some(self.0)
-        } else {
-            None
-        }
+        if self.0 < FIRST_RULE_ID { Some(self.0) } else { None }
     }
 
     /// Returns the placement ids that are reserved for [`PlacementRule`]s.
@@ -107,12 +99,7 @@ impl SiteCounts {
 
     /// Collects (site, replica count) pairs, ignoring any beyond [`SITES_MAX`].
     pub(crate) fn from_sites<'a>(sites: impl Iterator<Item = (&'a str, u8)>) -> Self {
-        Self(
-            sites
-                .take(SITES_MAX)
-                .map(|(site, count)| (site.to_owned(), count))
-                .collect(),
-        )
+        Self(sites.take(SITES_MAX).map(|(site, count)| (site.to_owned(), count)).collect())
     }
 
     /// Returns each site with its number of replicas, in order.
@@ -123,9 +110,7 @@ impl SiteCounts {
     /// Returns the number of replicas in a site; zero if the site is not listed.
     #[must_use]
     pub fn in_site(&self, site: &str) -> u8 {
-        self.iter()
-            .find(|(named, _)| *named == site)
-            .map_or(0, |(_, count)| count)
+        self.iter().find(|(named, _)| *named == site).map_or(0, |(_, count)| count)
     }
 
     /// Returns the largest number of replicas in one site.
@@ -137,8 +122,7 @@ impl SiteCounts {
     /// Returns the total number of replicas in all sites, saturating at 255.
     #[must_use]
     pub fn total(&self) -> u8 {
-        self.iter()
-            .fold(0, |sum, (_, count)| sum.saturating_add(count))
+        self.iter().fold(0, |sum, (_, count)| sum.saturating_add(count))
     }
 }
 
@@ -150,10 +134,7 @@ impl FromStr for SiteCounts {
         let mut counts = Self(Vec::new());
         for part in text.split(',') {
             let (site, count) = part.split_once('=').ok_or_else(bad)?;
-            let count = count
-                .parse()
-                .ok()
-                .filter(|count| (1..FIRST_RULE_ID).contains(count));
+            let count = count.parse().ok().filter(|count| (1..FIRST_RULE_ID).contains(count));
             if check_name(site).is_err() || counts.in_site(site) > 0 || counts.0.len() == SITES_MAX
             {
                 return Err(bad());
@@ -166,10 +147,7 @@ impl FromStr for SiteCounts {
 
 impl fmt::Display for SiteCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let parts: Vec<_> = self
-            .iter()
-            .map(|(site, count)| format!("{site}={count}"))
-            .collect();
+        let parts: Vec<_> = self.iter().map(|(site, count)| format!("{site}={count}")).collect();
         f.pad(&parts.join(","))
     }
 }

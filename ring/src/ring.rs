@@ -102,17 +102,10 @@ impl Ring {
         partition: Partition,
         placement: Placement,
     ) -> impl Iterator<Item = KeyOwnersInSite<'_>> {
-        self.replicas_per_site(placement)
-            .filter_map(move |(site, replicas)| {
-                let nodes = self
-                    .site_preference_lists(site)?
-                    .preference_list(partition, replicas);
-                Some(KeyOwnersInSite {
-                    site,
-                    replicas,
-                    nodes,
-                })
-            })
+        self.replicas_per_site(placement).filter_map(move |(site, replicas)| {
+            let nodes = self.site_preference_lists(site)?.preference_list(partition, replicas);
+            Some(KeyOwnersInSite { site, replicas, nodes })
+        })
     }
 
     /// Builds the first ring of a cluster. Each preference list has up to `replicas_max` nodes. A multi-site
@@ -130,21 +123,14 @@ impl Ring {
         let members = sorted_members(members)?;
         let initial_table =
             |members: Vec<_>| SitePreferenceLists::initial(&members, partitions, replicas_max);
-        let tables: Vec<_> = members_by_site(&members)
-            .into_values()
-            .map(initial_table)
-            .collect();
+        let tables: Vec<_> = members_by_site(&members).into_values().map(initial_table).collect();
         let count = |table: &SitePreferenceLists| {
-            u8::try_from(table.length)
-                .unwrap_or(u8::MAX)
-                .min(DEFAULT_REPLICAS)
+            u8::try_from(table.length).unwrap_or(u8::MAX).min(DEFAULT_REPLICAS)
         };
         let default_rule = (tables.len() > 1).then(|| PlacementRule {
             name: DEFAULT_PLACEMENT_NAME.to_owned(),
             counts: SiteCounts::from_sites(
-                tables
-                    .iter()
-                    .map(|table| (table.site.as_str(), count(table))),
+                tables.iter().map(|table| (table.site.as_str(), count(table))),
             ),
         });
         Ok(Self {
@@ -155,9 +141,7 @@ impl Ring {
             previous_hash: 0,
             members,
             home_site: tables[0].site.clone(),
-            rules: Placement::ids_reserved_for_rules()
-                .zip(default_rule)
-                .collect(),
+            rules: Placement::ids_reserved_for_rules().zip(default_rule).collect(),
             tables,
         })
     }
@@ -205,24 +189,14 @@ impl Ring {
 
     /// Returns this ring with twice or half as many partitions, or None for other numbers.
     pub(crate) fn with_partition_count(&self, partitions: PartitionCount) -> Option<Self> {
-        let tables = self
-            .tables
-            .iter()
-            .map(|table| table.with_partition_count(partitions));
-        Some(Self {
-            partitions,
-            tables: tables.collect::<Option<_>>()?,
-            ..self.clone()
-        })
+        let tables = self.tables.iter().map(|table| table.with_partition_count(partitions));
+        Some(Self { partitions, tables: tables.collect::<Option<_>>()?, ..self.clone() })
     }
 
     /// Returns a copy of this ring with another epoch.
     #[must_use]
     pub fn with_epoch(&self, epoch: RingEpoch) -> Self {
-        Self {
-            epoch,
-            ..self.clone()
-        }
+        Self { epoch, ..self.clone() }
     }
 
     /// Returns a copy of this ring with the addresses that `address_of` gives. A member for which it
@@ -278,10 +252,7 @@ impl Ring {
     /// The member with this id.
     #[must_use]
     pub fn member(&self, id: NodeId) -> Option<&Member> {
-        let at = self
-            .members
-            .binary_search_by_key(&id, |member| member.id)
-            .ok()?;
+        let at = self.members.binary_search_by_key(&id, |member| member.id).ok()?;
         Some(&self.members[at])
     }
 
@@ -307,9 +278,7 @@ impl Ring {
         &'a self,
         site: &'a str,
     ) -> impl Iterator<Item = &'a Member> + Clone {
-        self.members
-            .iter()
-            .filter(move |member| member.site == site)
+        self.members.iter().filter(move |member| member.site == site)
     }
 
     /// Returns the placements that operators have defined, by their ids.
@@ -327,21 +296,11 @@ impl Ring {
 
     /// Returns the (site, replica count) pairs of a placement, or no pairs if the placement is unknown.
     pub fn replicas_per_site(&self, placement: Placement) -> impl Iterator<Item = (&str, u8)> {
-        let plain = placement
-            .as_replication_factor()
-            .map(|count| (self.home_site.as_str(), count));
-        let rule = plain
-            .is_none()
-            .then(|| self.rules.get(&placement))
-            .flatten();
-        let all = self
-            .sites()
-            .filter(move |_| placement == Placement::ALL_REPLICAS);
+        let plain = placement.as_replication_factor().map(|count| (self.home_site.as_str(), count));
+        let rule = plain.is_none().then(|| self.rules.get(&placement)).flatten();
+        let all = self.sites().filter(move |_| placement == Placement::ALL_REPLICAS);
         let named = rule.into_iter().flat_map(|rule| rule.counts.iter());
-        plain
-            .into_iter()
-            .chain(named)
-            .chain(all.map(|site| (site, u8::MAX)))
+        plain.into_iter().chain(named).chain(all.map(|site| (site, u8::MAX)))
     }
 
     /// Formats a placement for display: `n=3`, or `world (eu=3,us=3)`.
@@ -367,8 +326,7 @@ impl Ring {
         placement: Placement,
         site: &str,
     ) -> Option<KeyOwnersInSite<'_>> {
-        self.partition_owners_by_site(partition, placement)
-            .min_by_key(|owners| owners.site != site)
+        self.partition_owners_by_site(partition, placement).min_by_key(|owners| owners.site != site)
     }
 
     /// Returns the first `count` nodes of a partition's preference list in a site. Empty for an unknown site.

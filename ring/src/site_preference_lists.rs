@@ -50,9 +50,8 @@ impl SitePreferenceLists {
             members.binary_search_by_key(id, |member| member.id).ok()
         };
         let old = self.lists.chunks(self.length);
-        let old: Vec<Vec<Option<usize>>> = old
-            .map(|list| list.iter().map(position).collect())
-            .collect();
+        let old: Vec<Vec<Option<usize>>> =
+            old.map(|list| list.iter().map(position).collect()).collect();
         let is_unchanged = |old: &&Member| {
             position(&old.id)
                 .is_some_and(|at| members[at].zone == old.zone && members[at].weight == old.weight)
@@ -91,10 +90,7 @@ impl SitePreferenceLists {
         } else {
             return None;
         };
-        Some(Self {
-            lists,
-            ..self.clone()
-        })
+        Some(Self { lists, ..self.clone() })
     }
 
     /// Returns the first `count` nodes of a partition's list, or all if it is shorter.
@@ -123,9 +119,7 @@ fn weighted_nodes(members: &[&Member]) -> Vec<WeightedNode> {
     zones.sort_unstable();
     zones.dedup();
     let candidate = |member: &&Member| WeightedNode {
-        zone: zones
-            .binary_search(&member.zone.as_str())
-            .expect("collected from the same members"),
+        zone: zones.binary_search(&member.zone.as_str()).expect("collected from the same members"),
         weight: u64::from(member.weight),
     };
     members.iter().map(candidate).collect()

@@ -83,10 +83,9 @@ impl Change {
             Self::Join(m) if m.site == DEFAULT_SITE_NAME => {
                 format!("join {} zone {} weight {}", m.name, m.zone, m.weight)
             }
-            Self::Join(m) => format!(
-                "join {} site {} zone {} weight {}",
-                m.name, m.site, m.zone, m.weight
-            ),
+            Self::Join(m) => {
+                format!("join {} site {} zone {} weight {}", m.name, m.site, m.zone, m.weight)
+            }
             Self::Placement(name, counts) => format!("placement {name} {counts}"),
             Self::Bucket(name, Target::Replicas(n)) => format!("bucket {name} --n {n}"),
             Self::Bucket(name, Target::Placement(to)) => format!("bucket {name} --placement {to}"),
@@ -118,10 +117,7 @@ impl StagedChanges {
     /// Returns an empty set of staged changes for the ring of this epoch.
     #[must_use]
     pub const fn new(base_epoch: RingEpoch) -> Self {
-        Self {
-            base_epoch,
-            entries: BTreeMap::new(),
-        }
+        Self { base_epoch, entries: BTreeMap::new() }
     }
 
     /// Returns the epoch of the ring that these changes apply to.
@@ -160,8 +156,7 @@ impl StagedChanges {
         }
         let timestamp = (self.latest_timestamp() + 1, by);
         let change = Some(change);
-        self.entries
-            .insert(entry_key, TimestampedChange { timestamp, change });
+        self.entries.insert(entry_key, TimestampedChange { timestamp, change });
         true
     }
 
@@ -169,10 +164,7 @@ impl StagedChanges {
     pub fn clear(&mut self, by: NodeId) {
         let timestamp = (self.latest_timestamp() + 1, by);
         for entry in self.entries.values_mut() {
-            *entry = TimestampedChange {
-                timestamp,
-                change: None,
-            };
+            *entry = TimestampedChange { timestamp, change: None };
         }
     }
 
@@ -247,15 +239,9 @@ impl StagedChanges {
             let node = NodeId::new(u64::from_le_bytes(take_array(&mut rest)?));
             let change = decode_change(&mut rest)?;
             let timestamp = (counter, node);
-            staged
-                .entries
-                .insert(entry_key, TimestampedChange { timestamp, change });
+            staged.entries.insert(entry_key, TimestampedChange { timestamp, change });
         }
-        if rest.is_empty() {
-            Ok(staged)
-        } else {
-            Err(RingDecodeError::Corrupt)
-        }
+        if rest.is_empty() { Ok(staged) } else { Err(RingDecodeError::Corrupt) }
     }
 }
 
@@ -331,23 +317,14 @@ fn decode_change(rest: &mut &[u8]) -> Result<Option<Change>, RingDecodeError> {
             let name = decode_string(rest)?.to_owned();
             Some(Change::Zone(name, decode_string(rest)?.to_owned()))
         }
-        8 => Some(Change::Placement(
-            decode_string(rest)?.to_owned(),
-            decode_replica_counts(rest)?,
-        )),
+        8 => Some(Change::Placement(decode_string(rest)?.to_owned(), decode_replica_counts(rest)?)),
         9 => {
             let name = decode_string(rest)?.to_owned();
-            Some(Change::Bucket(
-                name,
-                Target::Replicas(u8::from_le_bytes(take_array(rest)?)),
-            ))
+            Some(Change::Bucket(name, Target::Replicas(u8::from_le_bytes(take_array(rest)?))))
         }
         10 => {
             let name = decode_string(rest)?.to_owned();
-            Some(Change::Bucket(
-                name,
-                Target::Placement(decode_string(rest)?.to_owned()),
-            ))
+            Some(Change::Bucket(name, Target::Placement(decode_string(rest)?.to_owned())))
         }
         _ => return Err(RingDecodeError::Corrupt),
     })

@@ -39,9 +39,8 @@ impl Token {
         let bucket = bucket.split_once('@').map_or(bucket, |(name, _)| name);
         let length = u16::try_from(bucket.len()).expect("bucket names are short");
         let length = length.to_le_bytes();
-        let mut bytes = Cursor::new(&length[..])
-            .chain(Cursor::new(bucket.as_bytes()))
-            .chain(Cursor::new(key));
+        let mut bytes =
+            Cursor::new(&length[..]).chain(Cursor::new(bucket.as_bytes())).chain(Cursor::new(key));
         Self::hash(&mut bytes, seed)
     }
 
@@ -72,19 +71,13 @@ mod tests {
     fn murmur3_matches_published_test_vector() {
         let hash = murmur3::murmur3_x64_128(&mut Cursor::new(b"hello"), 0).unwrap();
         assert_eq!(hash, 0x5b1e_906a_48ae_1d19_cbd8_a7b3_41bd_9b02);
-        assert_eq!(
-            Token::hash(&mut Cursor::new(b"hello"), 0).get(),
-            0xcbd8_a7b3_41bd_9b02
-        );
+        assert_eq!(Token::hash(&mut Cursor::new(b"hello"), 0).get(), 0xcbd8_a7b3_41bd_9b02);
     }
 
     #[test]
     fn token_hashes_length_prefixed_bucket_and_key() {
-        for (bucket, key) in [
-            ("b", &b"k"[..]),
-            ("default", b""),
-            ("a-long-bucket-name", &[7; 100]),
-        ] {
+        for (bucket, key) in [("b", &b"k"[..]), ("default", b""), ("a-long-bucket-name", &[7; 100])]
+        {
             let mut bytes = vec![u8::try_from(bucket.len()).unwrap(), 0];
             bytes.extend_from_slice(bucket.as_bytes());
             bytes.extend_from_slice(key);

@@ -59,9 +59,7 @@ fn zone_and_weight_changes_respread_replicas_across_zones() {
     assert_eq!((reweighted.zone.as_str(), reweighted.weight), ("z", 2));
     for p in (0..64).map(quorate_ring::Partition) {
         let owners = plan.ring.partition_owners(p, Placement::new(3));
-        let zones = owners
-            .iter()
-            .map(|id| plan.ring.member(*id).unwrap().zone.as_str());
+        let zones = owners.iter().map(|id| plan.ring.member(*id).unwrap().zone.as_str());
         assert_eq!(zones.collect::<std::collections::BTreeSet<_>>().len(), 3);
     }
     let invalid = staged(&config, [zone(0, "no zone")]);
@@ -77,32 +75,18 @@ fn replacement_node_takes_over_only_replaced_nodes_replicas() {
     let change = Change::Replace("n2".to_owned(), member(9));
     let plan = ChangePlan::new(&config, &staged(&config, [change]), Placement::new(3)).unwrap();
     let gone = NodeId::from_name("n2");
-    assert!(
-        plan.moves
-            .iter()
-            .all(|step| step.from == gone && step.to == member(9).id)
-    );
-    assert_eq!(
-        plan.replicas_per_node[&gone].0,
-        plan.replicas_per_node[&member(9).id].1
-    );
+    assert!(plan.moves.iter().all(|step| step.from == gone && step.to == member(9).id));
+    assert_eq!(plan.replicas_per_node[&gone].0, plan.replicas_per_node[&member(9).id].1);
 }
 
 #[test]
 fn doubling_partition_count_moves_no_replicas() {
     let config = initial_config(5, 64);
-    let plan = ChangePlan::new(
-        &config,
-        &staged(&config, [Change::Resize(128)]),
-        Placement::new(3),
-    )
-    .unwrap();
+    let plan = ChangePlan::new(&config, &staged(&config, [Change::Resize(128)]), Placement::new(3))
+        .unwrap();
     assert!(plan.moves.is_empty());
-    let invalid = ChangePlan::new(
-        &config,
-        &staged(&config, [Change::Resize(512)]),
-        Placement::new(3),
-    );
+    let invalid =
+        ChangePlan::new(&config, &staged(&config, [Change::Resize(512)]), Placement::new(3));
     assert_eq!(invalid, Err(PlanError::Partitions(512)));
     let moving = config.begin_ring_change(plan.ring, Vec::new(), String::new(), uuid);
     for token in (0..1000).map(|at| Token::new(u64::MAX / 1000 * at)) {
@@ -116,30 +100,17 @@ fn plan_rejects_invalid_or_empty_staged_changes() {
     let plan = |change| ChangePlan::new(&config, &staged(&config, [change]), Placement::new(3));
     let unknown = Change::Leave("n7".to_owned());
     assert_eq!(plan(unknown), Err(PlanError::NotAMember("n7".to_owned())));
-    assert_eq!(
-        plan(Change::Join(member(1))),
-        Err(PlanError::AlreadyMember("n1".to_owned()))
-    );
-    let nothing = ChangePlan::new(
-        &config,
-        &StagedChanges::new(config.epoch),
-        Placement::new(3),
-    );
+    assert_eq!(plan(Change::Join(member(1))), Err(PlanError::AlreadyMember("n1".to_owned())));
+    let nothing = ChangePlan::new(&config, &StagedChanges::new(config.epoch), Placement::new(3));
     assert_eq!(nothing, Err(PlanError::NothingStaged));
     let stale = StagedChanges::new(RingEpoch::new(9));
-    assert_eq!(
-        ChangePlan::new(&config, &stale, Placement::new(3)),
-        Err(PlanError::NothingStaged)
-    );
+    assert_eq!(ChangePlan::new(&config, &stale, Placement::new(3)), Err(PlanError::NothingStaged));
 }
 
 #[test]
 fn plan_rejects_dead_node_as_replacement() {
     let config = initial_config(4, 8);
-    let changes = [
-        Change::Remove("n1".to_owned()),
-        Change::Replace("n3".to_owned(), member(1)),
-    ];
+    let changes = [Change::Remove("n1".to_owned()), Change::Replace("n3".to_owned(), member(1))];
     let plan = ChangePlan::new(&config, &staged(&config, changes), Placement::new(3));
     assert_eq!(plan, Err(PlanError::DeadMember("n1".to_owned())));
 }
@@ -147,10 +118,7 @@ fn plan_rejects_dead_node_as_replacement() {
 #[test]
 fn ring_change_phases_chain_hashes_and_switch_read_ring() {
     let stable = initial_config(4, 64);
-    let next = stable
-        .ring
-        .next_ring_for_members((0..5).map(member).collect())
-        .unwrap();
+    let next = stable.ring.next_ring_for_members((0..5).map(member).collect()).unwrap();
     let moving = stable.begin_ring_change(next.clone(), Vec::new(), "join n4".to_owned(), uuid);
     let switched = moving.switch_reads_to_new_ring(uuid);
     let settled = switched.complete_ring_change(uuid);
@@ -158,23 +126,14 @@ fn ring_change_phases_chain_hashes_and_switch_read_ring() {
     assert_eq!(moving.previous_hash, stable.hash());
     assert_eq!(settled.previous_hash, switched.hash());
     assert_eq!(settled.epoch, RingEpoch::new(4));
-    assert_eq!(
-        moving.ring_for_reads(),
-        stable.ring.with_epoch(moving.epoch)
-    );
-    assert_eq!(
-        moving.write_only_ring(),
-        Some(next.with_epoch(moving.epoch))
-    );
+    assert_eq!(moving.ring_for_reads(), stable.ring.with_epoch(moving.epoch));
+    assert_eq!(moving.write_only_ring(), Some(next.with_epoch(moving.epoch)));
     assert_eq!(switched.ring_for_reads(), next.with_epoch(switched.epoch));
     assert_eq!(aborted.ring, stable.ring);
     assert_eq!(switched.abort_ring_change(uuid), None);
     assert_eq!(settled.phase, Phase::Stable);
     for config in [&stable, &moving, &switched, &settled, &aborted] {
-        assert_eq!(
-            ClusterConfig::from_bytes(&config.to_bytes()).as_ref(),
-            Ok(config)
-        );
+        assert_eq!(ClusterConfig::from_bytes(&config.to_bytes()).as_ref(), Ok(config));
     }
     let tokens = (0..64).map(|at| Token::new(u64::MAX / 64 * at));
     for token in tokens {
@@ -189,37 +148,18 @@ fn ring_change_phases_chain_hashes_and_switch_read_ring() {
 fn bucket_catalogue_survives_ring_changes() {
     let stable = initial_config(4, 64);
     let defined = stable.with_buckets(b"buckets".to_vec(), "bucket b: create".to_owned());
-    assert_eq!(
-        (defined.previous_hash, defined.phase),
-        (stable.hash(), Phase::Stable)
-    );
+    assert_eq!((defined.previous_hash, defined.phase), (stable.hash(), Phase::Stable));
     assert_eq!(defined.ring, stable.ring);
-    assert!(
-        defined.accepts_request_epoch(stable.epoch, Token::new(7)),
-        "no data moves"
-    );
-    let next = stable
-        .ring
-        .next_ring_for_members((0..5).map(member).collect())
-        .unwrap();
+    assert!(defined.accepts_request_epoch(stable.epoch, Token::new(7)), "no data moves");
+    let next = stable.ring.next_ring_for_members((0..5).map(member).collect()).unwrap();
     let moving = defined.begin_ring_change(next, Vec::new(), "join n4".to_owned(), uuid);
     let aborted = moving.abort_ring_change(uuid).unwrap();
-    for config in [
-        &moving
-            .switch_reads_to_new_ring(uuid)
-            .complete_ring_change(uuid),
-        &aborted,
-    ] {
+    for config in [&moving.switch_reads_to_new_ring(uuid).complete_ring_change(uuid), &aborted] {
         assert_eq!(config.buckets, b"buckets");
-        assert_eq!(
-            ClusterConfig::from_bytes(&config.to_bytes()).as_ref(),
-            Ok(config)
-        );
+        assert_eq!(ClusterConfig::from_bytes(&config.to_bytes()).as_ref(), Ok(config));
     }
     assert_ne!(
-        stable
-            .with_buckets(b"others".to_vec(), defined.note.clone())
-            .hash(),
+        stable.with_buckets(b"others".to_vec(), defined.note.clone()).hash(),
         defined.hash()
     );
 }
@@ -231,10 +171,7 @@ fn member_votes_only_with_data_dir_recorded_in_config() {
     let other = NodeUuid::new(99);
     assert!(stable.may_vote_on_next_config(node, other));
     let moving = stable.begin_ring_change(stable.ring.clone(), Vec::new(), String::new(), uuid);
-    assert!(
-        moving.may_vote_on_next_config(node, other),
-        "no directory is registered yet"
-    );
+    assert!(moving.may_vote_on_next_config(node, other), "no directory is registered yet");
     let moving = with_directories(&stable).begin_ring_change(
         stable.ring.clone(),
         Vec::new(),
@@ -252,35 +189,22 @@ fn member_votes_only_with_data_dir_recorded_in_config() {
 #[test]
 fn joining_and_leaving_members_stay_acceptors_during_ring_change() {
     let stable = with_directories(&initial_config(4, 8));
-    let next = stable
-        .ring
-        .next_ring_for_members((2..5).map(member).collect())
-        .unwrap();
+    let next = stable.ring.next_ring_for_members((2..5).map(member).collect()).unwrap();
     let [dead, leaves, joins] = [0, 1, 4].map(|number| member(number).id);
     let moving = stable.begin_ring_change(next, vec![dead], String::new(), uuid);
     let switched = moving.switch_reads_to_new_ring(|_| NodeUuid::new(99));
-    assert_eq!(
-        moving.voter_data_dir_id(joins),
-        None,
-        "it is not a voter yet"
-    );
+    assert_eq!(moving.voter_data_dir_id(joins), None, "it is not a voter yet");
     assert_eq!(switched.voter_data_dir_id(joins), Some(uuid(joins)));
     assert_eq!(switched.voter_data_dir_id(leaves), None);
     for config in [&moving, &switched] {
         let named = [dead, leaves, joins].map(|node| config.paxos_acceptor_data_dir_id(node));
         assert_eq!(named, [None, Some(uuid(leaves)), Some(uuid(joins))]);
-        assert_eq!(
-            &ClusterConfig::from_bytes(&config.to_bytes()).unwrap(),
-            config
-        );
+        assert_eq!(&ClusterConfig::from_bytes(&config.to_bytes()).unwrap(), config);
     }
 }
 
 fn with_directories(config: &ClusterConfig) -> ClusterConfig {
-    let voters = config.voters.iter().map(|voter| ConfigVoter {
-        uuid: uuid(voter.node),
-        ..*voter
-    });
+    let voters = config.voters.iter().map(|voter| ConfigVoter { uuid: uuid(voter.node), ..*voter });
     config.with_data_dir_ids(&voters.collect::<Vec<_>>(), "named".to_owned())
 }
 
@@ -305,28 +229,18 @@ fn rebuilding_member_cannot_vote_until_config_records_its_new_data_dir() {
         !suspending.accepts_request_epoch(stable.epoch, token)
             && suspending.fences_older_epochs(token)
     );
-    let next = stable
-        .ring
-        .next_ring_for_members((0..4).map(member).collect())
-        .unwrap();
+    let next = stable.ring.next_ring_for_members((0..4).map(member).collect()).unwrap();
     let moving = suspending.begin_ring_change(next, Vec::new(), String::new(), |_| other);
-    let settled = moving
-        .switch_reads_to_new_ring(|_| other)
-        .complete_ring_change(|_| other);
-    assert!(
-        settled.is_suspended_for_rebuild(node),
-        "a ring change does not end a suspension"
-    );
+    let settled = moving.switch_reads_to_new_ring(|_| other).complete_ring_change(|_| other);
+    assert!(settled.is_suspended_for_rebuild(node), "a ring change does not end a suspension");
     assert_eq!(
         settled.voter_data_dir_id(member(3).id),
         Some(other),
         "the new member's directory is registered"
     );
     let uuid = other;
-    let again = settled.with_data_dir_ids(
-        &[ConfigVoter { node, uuid }],
-        "n0 has been rebuilt".to_owned(),
-    );
+    let again =
+        settled.with_data_dir_ids(&[ConfigVoter { node, uuid }], "n0 has been rebuilt".to_owned());
     assert!(again.may_vote_on_next_config(node, other));
     assert!(
         again.accepts_request_epoch(settled.epoch, token) || again.may_change_token_owners(token)

@@ -32,30 +32,10 @@ struct ClusterShape {
 }
 
 const SHAPES: [ClusterShape; 4] = [
-    ClusterShape {
-        name: "equal nodes, one zone",
-        partitions: 256,
-        zones: 1,
-        weights: 1,
-    },
-    ClusterShape {
-        name: "equal nodes, 3 zones",
-        partitions: 256,
-        zones: 3,
-        weights: 1,
-    },
-    ClusterShape {
-        name: "weights 1 to 4, 3 zones",
-        partitions: 256,
-        zones: 3,
-        weights: 4,
-    },
-    ClusterShape {
-        name: "weights 1 to 4, 3 zones",
-        partitions: 1024,
-        zones: 3,
-        weights: 4,
-    },
+    ClusterShape { name: "equal nodes, one zone", partitions: 256, zones: 1, weights: 1 },
+    ClusterShape { name: "equal nodes, 3 zones", partitions: 256, zones: 3, weights: 1 },
+    ClusterShape { name: "weights 1 to 4, 3 zones", partitions: 256, zones: 3, weights: 4 },
+    ClusterShape { name: "weights 1 to 4, 3 zones", partitions: 1024, zones: 3, weights: 4 },
 ];
 
 impl ClusterShape {
@@ -101,9 +81,8 @@ fn grow(shape: ClusterShape, sizes: impl IntoIterator<Item = usize>) -> GrowthSt
         let plan = ChangePlan::new(&config, &staged, PLACEMENT).unwrap();
         assert_zone_spread(&plan.ring, shape.zones);
         growth.final_imbalance = plan.imbalance.1;
-        growth.worst_imbalance = growth
-            .worst_imbalance
-            .max(plan.imbalance.1 / min_imbalance(&plan.ring));
+        growth.worst_imbalance =
+            growth.worst_imbalance.max(plan.imbalance.1 / min_imbalance(&plan.ring));
         growth.moved_share += plan.moved_share;
         growth.min_moved_share += plan.min_moved_share;
         let ratio = plan.moved_share / plan.min_moved_share;
@@ -116,10 +95,8 @@ fn grow(shape: ClusterShape, sizes: impl IntoIterator<Item = usize>) -> GrowthSt
 fn assert_zone_spread(ring: &Ring, zones: usize) {
     for partition in (0..ring.partitions().count()).map(Partition) {
         let owners = ring.partition_owners(partition, PLACEMENT);
-        let here: BTreeSet<&str> = owners
-            .iter()
-            .map(|id| ring.member(*id).unwrap().zone.as_str())
-            .collect();
+        let here: BTreeSet<&str> =
+            owners.iter().map(|id| ring.member(*id).unwrap().zone.as_str()).collect();
         assert_eq!(here.len(), N.min(zones));
     }
 }
@@ -133,16 +110,9 @@ fn min_imbalance(ring: &Ring) -> f64 {
     let mean = partitions * N as f64 / f64::from(weights);
     let zones: BTreeSet<&str> = ring.members().iter().map(|m| m.zone.as_str()).collect();
     let full = ring.members().iter().map(|member| {
-        let zone = ring
-            .members()
-            .iter()
-            .filter(|other| other.zone == member.zone);
+        let zone = ring.members().iter().filter(|other| other.zone == member.zone);
         let zone: u32 = zone.map(|other| other.weight).sum();
-        let share = if zones.len() == N {
-            partitions / f64::from(zone)
-        } else {
-            mean
-        };
+        let share = if zones.len() == N { partitions / f64::from(zone) } else { mean };
         (share * f64::from(member.weight)).ceil() / f64::from(member.weight) / mean
     });
     full.fold(1.0, f64::max)

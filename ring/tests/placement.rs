@@ -15,13 +15,7 @@ fn members(count: usize, zones: usize, weight: impl Fn(usize) -> u32) -> Vec<Mem
     let member = |at| {
         let name = format!("n{at}");
         let zone = format!("z{}", at % zones);
-        Member::new(
-            &name,
-            &format!("127.0.0.1:{}", 7400 + at),
-            &zone,
-            weight(at),
-        )
-        .unwrap()
+        Member::new(&name, &format!("127.0.0.1:{}", 7400 + at), &zone, weight(at)).unwrap()
     };
     (0..count).map(member).collect()
 }
@@ -64,9 +58,7 @@ fn imbalance(ring: &Ring, n: usize) -> f64 {
 /// preference lists.
 fn moved_replicas(old: &Ring, new: &Ring, n: usize) -> usize {
     let pairs = lists(old, n).zip(lists(new, n));
-    pairs
-        .map(|(old, new)| new.iter().filter(|node| !old.contains(node)).count())
-        .sum()
+    pairs.map(|(old, new)| new.iter().filter(|node| !old.contains(node)).count()).sum()
 }
 
 fn check_distinct(ring: &Ring) {
@@ -88,10 +80,7 @@ fn equal_weights_give_balanced_replicas_for_every_n() {
         let ring = initial_ring(equal_members(count), q);
         check_distinct(&ring);
         for n in 1..=5 {
-            assert!(
-                imbalance(&ring, n) <= 1.02,
-                "{count} nodes, {q} partitions, n={n}"
-            );
+            assert!(imbalance(&ring, n) <= 1.02, "{count} nodes, {q} partitions, n={n}");
         }
     }
 }
@@ -117,18 +106,13 @@ fn ring_of_200_nodes_stays_balanced_after_leave() {
 fn join_moves_only_fair_share_of_new_node() {
     for count in [3_usize, 5, 9, 29] {
         let ring = initial_ring(equal_members(count), 1024);
-        let next = ring
-            .next_ring_for_members(equal_members(count + 1))
-            .unwrap();
+        let next = ring.next_ring_for_members(equal_members(count + 1)).unwrap();
         check_distinct(&next);
         for n in [3, 5] {
             let fair = 1024.0 * n.min(count + 1) as f64 / (count + 1) as f64;
             let grown = 1024.0 * (n.min(count + 1) - n.min(count)) as f64;
             let moved = moved_replicas(&ring, &next, n) as f64;
-            assert!(
-                moved <= 1.10 * fair.max(grown) + 1.0,
-                "{count} nodes, n={n}: {moved}"
-            );
+            assert!(moved <= 1.10 * fair.max(grown) + 1.0, "{count} nodes, n={n}: {moved}");
             assert!(imbalance(&next, n) <= 1.02, "{count} nodes, n={n}");
         }
     }
@@ -146,10 +130,7 @@ fn ring_stays_balanced_over_successive_joins() {
 
 #[test]
 fn replica_counts_are_proportional_to_weights() {
-    let ring = initial_ring(
-        members(12, 1, |at| 1 + u32::try_from(at % 4).unwrap()),
-        1024,
-    );
+    let ring = initial_ring(members(12, 1, |at| 1 + u32::try_from(at % 4).unwrap()), 1024);
     assert!(imbalance(&ring, 3) <= 1.02);
 }
 

@@ -18,12 +18,8 @@ fn curl_commands(document: &str) -> Vec<String> {
     let (curls, variables): (Vec<&str>, Vec<&str>) =
         block.lines().partition(|line| line.starts_with("curl "));
     // Skip the command that streams events, because it never exits.
-    let curls = curls
-        .into_iter()
-        .filter(|line| !line.starts_with("curl -N"));
-    curls
-        .map(|curl| format!("{}\n{curl}", variables.join("\n")))
-        .collect()
+    let curls = curls.into_iter().filter(|line| !line.starts_with("curl -N"));
+    curls.map(|curl| format!("{}\n{curl}", variables.join("\n"))).collect()
 }
 
 #[test]
@@ -37,9 +33,7 @@ fn documented_curl_commands_return_documented_statuses() {
     for command in commands {
         let http = dev.ports.http(1).to_string();
         let command = command.replace("127.0.0.1:8400", &http);
-        let output = bash(dev.dir.path(), &command.replace("CONTEXT", &context))
-            .output()
-            .unwrap();
+        let output = bash(dev.dir.path(), &command.replace("CONTEXT", &context)).output().unwrap();
         let printed = String::from_utf8(output.stdout).unwrap();
         assert!(output.status.success(), "{command}: {printed}");
         let status = printed.lines().next().unwrap_or_default();
@@ -50,9 +44,7 @@ fn documented_curl_commands_return_documented_statuses() {
         } else if command.contains("curl -i") {
             assert!(status.starts_with("HTTP/1.1 2"), "{command}: {printed}");
         }
-        let header = printed
-            .lines()
-            .find_map(|line| line.strip_prefix("x-quorate-context: "));
+        let header = printed.lines().find_map(|line| line.strip_prefix("x-quorate-context: "));
         if let Some(found) = header {
             found.trim().clone_into(&mut context);
         }

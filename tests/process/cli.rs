@@ -28,10 +28,7 @@ use quorate_harness::{DevCluster, parse_output, wait_until, words};
 fn put_get_and_delete_round_trip_with_siblings() {
     let dev = DevCluster::shared_with_bucket("basics");
     let put = dev.ok(&["put", "basics", "k", "one"]);
-    assert_eq!(
-        (&put.json["bucket"], &put.json["key"]),
-        (&"basics".into(), &"k".into())
-    );
+    assert_eq!((&put.json["bucket"], &put.json["key"]), (&"basics".into(), &"k".into()));
     assert!(2 <= put.json["durable_on"].as_array().unwrap().len());
     assert_eq!(put.json["hinted"], 0);
     assert_eq!(put.json["op_id"].as_str().unwrap().len(), 32);
@@ -43,10 +40,7 @@ fn put_get_and_delete_round_trip_with_siblings() {
     assert_eq!(sibling["op_id"], put.json["op_id"]);
     assert!(sibling["written_at"].as_str().unwrap().ends_with('Z'));
     assert!(2 <= get.json["replicas"]["answered"].as_u64().unwrap());
-    assert_eq!(
-        dev.output(&["get", "basics", "k", "--value"]).stdout,
-        b"one"
-    );
+    assert_eq!(dev.output(&["get", "basics", "k", "--value"]).stdout, b"one");
 
     // A put without a context adds a sibling. A put with the context of both siblings replaces them.
     dev.ok(&["put", "basics", "k", "two"]);
@@ -74,27 +68,15 @@ fn binary_values_round_trip_via_hex_file_and_stdin() {
     let bytes: Vec<u8> = (0..=255).cycle().take(100_000).collect();
     fs::write(&file, &bytes).unwrap();
     dev.ok(&["put", "bytes", "file", "--file", file.to_str().unwrap()]);
-    assert_eq!(
-        dev.output(&["get", "bytes", "file", "--value"]).stdout,
-        bytes
-    );
-    assert_eq!(
-        parse_output(&dev.run_with_stdin(&["put", "bytes", "pipe", "-"], &bytes)).exit,
-        0
-    );
-    assert_eq!(
-        dev.output(&["get", "bytes", "pipe", "--value"]).stdout,
-        bytes
-    );
+    assert_eq!(dev.output(&["get", "bytes", "file", "--value"]).stdout, bytes);
+    assert_eq!(parse_output(&dev.run_with_stdin(&["put", "bytes", "pipe", "-"], &bytes)).exit, 0);
+    assert_eq!(dev.output(&["get", "bytes", "pipe", "--value"]).stdout, bytes);
     dev.ok(&["put", "bytes", "empty", ""]);
     assert_eq!(dev.ok(&["get", "bytes", "empty"]).values(), [""]);
     dev.ok(&["put", "bytes", "-5", "-0.5"]);
     assert_eq!(dev.ok(&["get", "bytes", "-5"]).values(), ["-0.5"]);
     let keys = dev.output(&["keys", "bytes", "--prefix", "p"]).stdout;
-    assert_eq!(
-        String::from_utf8(keys).unwrap().trim(),
-        "{\"key\":\"pipe\"}"
-    );
+    assert_eq!(String::from_utf8(keys).unwrap().trim(), "{\"key\":\"pipe\"}");
     let keys = dev.output(&["keys", "bytes", "--limit", "2"]).stdout;
     assert_eq!(String::from_utf8(keys).unwrap().lines().count(), 2);
 }
@@ -123,13 +105,7 @@ fn binary_keys_can_be_written_listed_and_deleted() {
     let listed = run_raw_args(&dev, &["ls", "binary"], &[]);
     let mut listed: Vec<&str> = listed.lines().collect();
     listed.sort_unstable();
-    let shown = [
-        "$'caf\\xe9'",
-        "$'two\\nlines'",
-        "--hex 6100",
-        "-dash",
-        "it's",
-    ];
+    let shown = ["$'caf\\xe9'", "$'two\\nlines'", "--hex 6100", "-dash", "it's"];
     assert_eq!(listed, shown);
 
     // The shell accepts keys as the listing prints them, and in the quoting of a POSIX shell.
@@ -161,17 +137,10 @@ fn context_option_last_reuses_context_of_previous_command() {
     let message = unread.json["error"]["message"].as_str().unwrap();
     assert!(message.contains("get recent k"), "{message}");
     let siblings = run_raw_args(&dev, &["get", "recent"], &[b"k"]);
-    assert!(
-        siblings.contains("put recent k --context last '<merged value>'"),
-        "{siblings}"
-    );
+    assert!(siblings.contains("put recent k --context last '<merged value>'"), "{siblings}");
     dev.ok(&last("four"));
     assert_eq!(dev.ok(&["get", "recent", "k"]).values(), ["four"]);
-    dev.fails(
-        2,
-        "bad_context",
-        &["delete", "recent", "l", "--context", "last"],
-    );
+    dev.fails(2, "bad_context", &["delete", "recent", "l", "--context", "last"]);
     dev.ok(&["delete", "recent", "k", "--context", "last"]);
     assert_eq!(dev.run(&["get", "recent", "k"]).exit, 3);
 }
@@ -199,23 +168,12 @@ fn put_honours_op_id_conditions_and_ttl() {
     let id = "00112233445566778899aabbccddeeff";
     let first = dev.ok(&["put", "once", "k", "v", "--op-id", id]);
     let again = dev.ok(&["put", "once", "k", "v", "--op-id", id]);
-    assert_eq!(
-        first.json["siblings"][0]["dot"],
-        again.json["siblings"][0]["dot"]
-    );
+    assert_eq!(first.json["siblings"][0]["dot"], again.json["siblings"][0]["dot"]);
     assert_eq!(dev.ok(&["get", "once", "k"]).values(), ["v"]);
-    dev.fails(
-        6,
-        "op_id_reused",
-        &["put", "once", "k", "other", "--op-id", id],
-    );
+    dev.fails(6, "op_id_reused", &["put", "once", "k", "other", "--op-id", id]);
     dev.fails(6, "conflict", &["put", "once", "k", "w", "--if-absent"]);
     dev.ok(&["put", "once", "k", "w", "--if-match", again.context()]);
-    dev.fails(
-        6,
-        "conflict",
-        &["put", "once", "k", "x", "--if-match", again.context()],
-    );
+    dev.fails(6, "conflict", &["put", "once", "k", "x", "--if-match", again.context()]);
     assert_eq!(dev.ok(&["get", "once", "k"]).values(), ["w"]);
     dev.ok(&["put", "once", "new", "n", "--if-absent"]);
     dev.ok(&["put", "once", "brief", "b", "--ttl", "1ms"]);
@@ -229,11 +187,7 @@ fn put_honours_op_id_conditions_and_ttl() {
     assert_eq!(shown, Some(1), "a put does not return expired siblings");
     // `--op-id` is rejected for a delete without a context: such a delete reads first, so a retry could
     // delete a newer value.
-    dev.fails(
-        2,
-        "invalid_argument",
-        &["delete", "once", "k", "--op-id", id],
-    );
+    dev.fails(2, "invalid_argument", &["delete", "once", "k", "--op-id", id]);
 }
 
 #[test]
@@ -241,75 +195,37 @@ fn failed_condition_on_strong_key_reports_cause() {
     let dev = DevCluster::shared_with_bucket("causes");
     dev.ok(&words("bucket create causes-strong --mode strong"));
     let wait_for_error = |command: &[&str], cause: &str| {
-        wait_until(cause, || {
-            dev.run(command).json["error"].to_string().contains(cause)
-        });
+        wait_until(cause, || dev.run(command).json["error"].to_string().contains(cause));
     };
     dev.retry(&words("put causes-strong k v"));
-    wait_for_error(
-        &words("put causes-strong k v --if-absent"),
-        "exists already;",
-    );
-    wait_for_error(
-        &words("renew causes-strong k --ttl 1h --if-absent"),
-        "Omit the condition",
-    );
+    wait_for_error(&words("put causes-strong k v --if-absent"), "exists already;");
+    wait_for_error(&words("renew causes-strong k --ttl 1h --if-absent"), "Omit the condition");
     // Without a context, renew and delete must be unconditional.
     dev.retry(&words("renew causes-strong k --ttl 1h"));
     dev.retry(&words("delete causes-strong k"));
     let brief = dev.retry(&words("put causes-strong k v --ttl 1ms"));
-    wait_until("it expires", || {
-        dev.run(&words("get causes-strong k")).exit == 3
-    });
+    wait_until("it expires", || dev.run(&words("get causes-strong k")).exit == 3);
     let context = brief["context"].as_str().unwrap();
-    wait_for_error(
-        &["put", "causes-strong", "k", "w", "--if-match", context],
-        "expired",
-    );
+    wait_for_error(&["put", "causes-strong", "k", "w", "--if-match", context], "expired");
 }
 
 #[test]
 fn bucket_can_be_created_changed_and_dropped() {
     let dev = DevCluster::shared();
-    let make = [
-        "bucket",
-        "create",
-        "b",
-        "--n",
-        "3",
-        "--r",
-        "1",
-        "--w",
-        "3",
-        "--value-bytes-max",
-    ];
+    let make = ["bucket", "create", "b", "--n", "3", "--r", "1", "--w", "3", "--value-bytes-max"];
     dev.ok(&[&make[..], &["1KiB"]].concat());
     let show = dev.ok(&["bucket", "show", "b"]).json;
-    assert_eq!(
-        (&show["n"], &show["r"], &show["w"]),
-        (&3.into(), &1.into(), &3.into())
-    );
+    assert_eq!((&show["n"], &show["r"], &show["w"]), (&3.into(), &1.into(), &3.into()));
     dev.ok(&["bucket", "set", "b", "--w", "2"]);
     assert_eq!(dev.ok(&["bucket", "show", "b"]).json["w"], 2);
-    dev.fails(
-        2,
-        "invalid_argument",
-        &["bucket", "set", "b", "--mode", "lww"],
-    );
-    dev.fails(
-        2,
-        "invalid_argument",
-        &["bucket", "create", "c", "--w", "4"],
-    );
+    dev.fails(2, "invalid_argument", &["bucket", "set", "b", "--mode", "lww"]);
+    dev.fails(2, "invalid_argument", &["bucket", "create", "c", "--w", "4"]);
     dev.fails(2, "invalid_argument", &["bucket", "drop", "b"]);
     dev.ok(&["put", "b", "k", "v"]);
     dev.ok(&["bucket", "drop", "b", "--yes"]);
     dev.fails(2, "unknown_bucket", &["get", "b", "k"]);
     let list = String::from_utf8(dev.output(&["bucket", "list"]).stdout).unwrap();
-    assert!(
-        list.contains("default") && !list.contains("\"b\""),
-        "{list}"
-    );
+    assert!(list.contains("default") && !list.contains("\"b\""), "{list}");
 }
 
 /// Two clients create the same bucket through different nodes. One succeeds, the other gets an
@@ -320,9 +236,7 @@ fn concurrent_bucket_creation_succeeds_once() {
     for name in ["a", "b", "c"] {
         let make = |node, n| {
             let address = dev.address(node);
-            let exit = dev
-                .run(&["--node", &address, "bucket", "create", name, "--n", n])
-                .exit;
+            let exit = dev.run(&["--node", &address, "bucket", "create", name, "--n", n]).exit;
             (exit, n)
         };
         let mut results = thread::scope(|scope| {
@@ -332,14 +246,8 @@ fn concurrent_bucket_creation_succeeds_once() {
         results.sort_unstable();
         assert_eq!((results[0].0, results[1].0), (0, 6), "{results:?}");
         for node in 1..=3 {
-            let shown = dev
-                .ok(&["--node", &dev.address(node), "bucket", "show", name])
-                .json;
-            assert_eq!(
-                shown["n"].to_string(),
-                results[0].1,
-                "n{node} shows the created bucket"
-            );
+            let shown = dev.ok(&["--node", &dev.address(node), "bucket", "show", name]).json;
+            assert_eq!(shown["n"].to_string(), results[0].1, "n{node} shows the created bucket");
         }
     }
 }
@@ -352,10 +260,7 @@ fn quorum_requests_fail_with_two_of_three_nodes_down() {
     dev.node("kill", 2);
     dev.node("kill", 3);
     let put = dev.run(&["--timeout", "2s", "put", "default", "k", "w"]);
-    assert!(matches!(
-        (put.exit, put.code()),
-        (4, "unknown_outcome") | (5, "unavailable")
-    ));
+    assert!(matches!((put.exit, put.code()), (4, "unknown_outcome") | (5, "unavailable")));
     let get = dev.run(&["--timeout", "2s", "get", "default", "k"]);
     assert_eq!((get.exit, get.code()), (5, "unavailable"));
     // The error names the missing quorum. It must not say "nothing was applied", since this is a
@@ -364,20 +269,8 @@ fn quorum_requests_fail_with_two_of_three_nodes_down() {
     assert!(message.contains("r=2 needed"), "{message}");
     assert!(!message.contains("applied"), "{message}");
     let make = dev.run(&["--timeout", "2s", "bucket", "create", "b"]);
-    assert!(matches!(
-        (make.exit, make.code()),
-        (4, "unknown_outcome") | (5, "unavailable")
-    ));
-    let one = [
-        "--node",
-        &dev.address(1),
-        "--pin",
-        "get",
-        "default",
-        "k",
-        "--r",
-        "1",
-    ];
+    assert!(matches!((make.exit, make.code()), (4, "unknown_outcome") | (5, "unavailable")));
+    let one = ["--node", &dev.address(1), "--pin", "get", "default", "k", "--r", "1"];
     assert!(dev.ok(&one).values().contains(&"v"));
     let saved = dev.output(&["export", "default", "--r", "1"]);
     assert!(saved.status.success() && saved.stdout.starts_with(br#"{"key":"k","#));
@@ -414,32 +307,21 @@ fn status_ring_show_and_explain_return_expected_json() {
         "version",
         "uptime_seconds",
     ] {
-        assert!(
-            nodes.iter().any(|node| !node[field].is_null()),
-            "{field}: {status}"
-        );
+        assert!(nodes.iter().any(|node| !node[field].is_null()), "{field}: {status}");
     }
     assert!(nodes.iter().all(|node| node["state"] == "up"), "{status}");
     let ring = dev.ok(&["ring", "show"]).json;
     assert_eq!(ring["partitions"].as_array().unwrap().len(), 256);
     // A new cluster is soon at epoch 2, because its first ring change records the ids of the members' data
     // directories.
-    assert_eq!(
-        (&ring["epoch"], &ring["state"]),
-        (&2.into(), &"stable".into())
-    );
+    assert_eq!((&ring["epoch"], &ring["state"]), (&2.into(), &"stable".into()));
     let key = dev.ok(&["ring", "show", "--key", "default", "k"]).json;
     assert_eq!(key["replicas"].as_array().unwrap().len(), 3);
     assert!(key["token"].is_string() && key["partition"].is_u64());
     let explain = dev.ok(&["explain", "default", "k"]).json;
     let replicas = explain["replicas"].as_array().unwrap();
     assert_eq!(replicas.len(), 3, "{explain}");
-    assert!(
-        replicas
-            .iter()
-            .all(|r| r["versions"].as_array().unwrap().len() == 1),
-        "{explain}"
-    );
+    assert!(replicas.iter().all(|r| r["versions"].as_array().unwrap().len() == 1), "{explain}");
 }
 
 #[test]
@@ -467,38 +349,21 @@ fn import_export_and_shell_process_each_line() {
     let text: String = (0..300).map(line).collect();
     let file = dev.dir.path().join("lines.jsonl");
     fs::write(&file, &text).unwrap();
-    let args = [
-        "import",
-        "default",
-        file.to_str().unwrap(),
-        "--format",
-        "jsonl",
-        "--key",
-        "id",
-    ];
+    let args = ["import", "default", file.to_str().unwrap(), "--format", "jsonl", "--key", "id"];
     for _ in 0..2 {
         let imported = dev.ok(&args).json;
-        assert_eq!(
-            (&imported["imported"], &imported["failed"]),
-            (&300.into(), &0.into())
-        );
+        assert_eq!((&imported["imported"], &imported["failed"]), (&300.into(), &0.into()));
     }
     let exported = dev.output(&["export", "default"]).stdout;
     let exported = std::str::from_utf8(&exported).unwrap();
     assert_eq!(exported.lines().count(), 300);
     let line = r#"{"key":"k7","siblings":[{"value":"{\"id\":\"k7\",\"text\":\"«7»\"}"}]}"#;
     assert!(exported.lines().any(|exported| exported == line));
-    let tsv = dev.run_with_stdin(
-        &["import", "default", "-", "--format", "tsv"],
-        b"a\tb\tc\na\td\n",
-    );
+    let tsv =
+        dev.run_with_stdin(&["import", "default", "-", "--format", "tsv"], b"a\tb\tc\na\td\n");
     let tsv = parse_output(&tsv);
     assert_eq!((tsv.exit, &tsv.json["replaced"]), (0, &1.into()));
-    assert_eq!(
-        dev.ok(&["get", "default", "a"]).values(),
-        ["d"],
-        "the later line counts"
-    );
+    assert_eq!(dev.ok(&["get", "default", "a"]).values(), ["d"], "the later line counts");
     let twice = br#"{"key":"x","siblings":[{"value":"live"}]}
 {"key":"x","siblings":[{"value":"old","expires_at_ms":5}]}"#;
     let counts =
@@ -520,10 +385,7 @@ fn import_export_and_shell_process_each_line() {
         .lines()
         .map(|line| serde_json::from_str(line).unwrap())
         .collect();
-    let exits: Vec<_> = printed
-        .iter()
-        .map(|line| line["exit"].as_i64().unwrap())
-        .collect();
+    let exits: Vec<_> = printed.iter().map(|line| line["exit"].as_i64().unwrap()).collect();
     assert_eq!(exits, [0, 0, 3, 2, 0]);
     assert_eq!(printed[1]["siblings"][0]["value"], "two words");
     assert_eq!(printed[4]["items"].as_array().unwrap().len(), 2);

@@ -34,12 +34,8 @@ async fn concurrent_writes_stay_siblings_until_merged() {
     let one = dev.pinned_client(1).await;
     let two = dev.pinned_client(2).await;
     let before = one.put("merged", "cart", "empty").send().await.unwrap();
-    let milk = one
-        .put("merged", "cart", "milk")
-        .context(before.context().unwrap());
-    let eggs = two
-        .put("merged", "cart", "eggs")
-        .context(before.context().unwrap());
+    let milk = one.put("merged", "cart", "milk").context(before.context().unwrap());
+    let eggs = two.put("merged", "cart", "eggs").context(before.context().unwrap());
     let (milk, eggs) = tokio::join!(milk.send(), eggs.send());
     milk.unwrap();
     eggs.unwrap();
@@ -52,10 +48,7 @@ async fn concurrent_writes_stay_siblings_until_merged() {
     let merged = three.put("merged", "cart", "eggs, milk").context(&seen);
     merged.send().await.unwrap();
     let got = one.get("merged", "cart").send().await.unwrap();
-    assert_eq!(
-        got.value().unwrap().map(|v| &v[..]),
-        Some(&b"eggs, milk"[..])
-    );
+    assert_eq!(got.value().unwrap().map(|v| &v[..]), Some(&b"eggs, milk"[..]));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -89,10 +82,7 @@ fn anti_entropy_updates_restarted_node_without_reads() {
     assert_eq!(early.exit, 4, "n3 is still down: {}", early.json);
     dev.node("start", 3);
     dev.ok(&["repair", "--wait", "--timeout", "60s"]);
-    assert_eq!(
-        dev.ok(&["cluster", "wait-converged"]).json["converged"],
-        true
-    );
+    assert_eq!(dev.ok(&["cluster", "wait-converged"]).json["converged"], true);
     runtime.block_on(async {
         let own = dev.pinned_client(3).await;
         for key in 0..KEYS {

@@ -32,13 +32,8 @@ fn send(client: &HttpClient, head: &str) -> BufReader<TcpStream> {
 
 /// Sends a request without its body, and returns the response status.
 fn http_status(client: &HttpClient, method: &str, path: &str, length: usize) -> u16 {
-    let response = send(
-        client,
-        &client.request_head(method, path, &[], Some(length)),
-    );
-    words(&response.lines().next().unwrap().unwrap())[1]
-        .parse()
-        .unwrap()
+    let response = send(client, &client.request_head(method, path, &[], Some(length)));
+    words(&response.lines().next().unwrap().unwrap())[1].parse().unwrap()
 }
 
 #[track_caller]
@@ -56,9 +51,7 @@ fn scoped_user_sees_only_granted_buckets_until_grant_is_narrowed() {
         assert_eq!(admin.call("SET k v"), "+OK");
     }
     dev.ok(&words("bucket create shop --feed 1h"));
-    dev.ok(&words(
-        "access grant shop --write redis redis-4 shop* --read redis-1",
-    ));
+    dev.ok(&words("access grant shop --write redis redis-4 shop* --read redis-1"));
     let token = token(&dev, "--name shop --role write --scoped");
     let http = HttpClient::new(&dev, 1).with_token(&token);
     check_other_buckets_are_hidden(&dev, &http);
@@ -67,10 +60,7 @@ fn scoped_user_sees_only_granted_buckets_until_grant_is_narrowed() {
 
     let sha = admin.call("SCRIPT LOAD return(1)");
     let by_sha = format!("EVALSHA_RO {} 0", sha.as_str().unwrap());
-    assert!(has_prefix(
-        &connect(&dev, &token).call(&by_sha),
-        "-NOSCRIPT"
-    ));
+    assert!(has_prefix(&connect(&dev, &token).call(&by_sha), "-NOSCRIPT"));
     assert_eq!(admin.call(&by_sha), 1);
 
     for (name, remedy) in [("n1", "--cert"), ("shpo", "shpo")] {
@@ -103,9 +93,7 @@ fn scoped_user_sees_only_granted_buckets_until_grant_is_narrowed() {
     assert_eq!(http.get("/v1/buckets", &[]).json()["buckets"], json!([]));
     let _open = connect(&dev, &token);
     wait_until("the token is listed", || {
-        dev.ok(&words("access list")).json["in_use"]
-            .to_string()
-            .contains("shop")
+        dev.ok(&words("access list")).json["in_use"].to_string().contains("shop")
     });
     // Ignore the result: this revokes the caller, so the node may disconnect before responding.
     dev.run(&words("access revoke dev-admin --yes"));
@@ -127,9 +115,7 @@ fn check_other_buckets_are_hidden(dev: &DevCluster, http: &HttpClient) {
         assert!(!text(http, path).contains("secret"), "{path}");
     }
     dev.ok(&words("index create shop i /a"));
-    let first = http
-        .events()
-        .wait_for(|event| event["kind"] == "index_built");
+    let first = http.events().wait_for(|event| event["kind"] == "index_built");
     assert_eq!(first["bucket"], "shop");
 }
 
@@ -164,18 +150,10 @@ fn check_narrowed_grant_ends_requests(
     http: &HttpClient,
     admin: &mut RedisClient,
 ) {
-    let mut waiter = send(
-        http,
-        &http.request_head("GET", "/kv/shop/absent?wait=5m", &[], None),
-    );
+    let mut waiter = send(http, &http.request_head("GET", "/kv/shop/absent?wait=5m", &[], None));
     let feed = send(
         http,
-        &http.request_head(
-            "GET",
-            "/feed/shop",
-            &[("Accept", "text/event-stream")],
-            None,
-        ),
+        &http.request_head("GET", "/feed/shop", &[("Accept", "text/event-stream")], None),
     );
     let mut feed = feed.lines().map(Result::unwrap);
     assert!(feed.any(|line| line == "event: page"));
@@ -185,9 +163,7 @@ fn check_narrowed_grant_ends_requests(
     queued.call("MULTI");
     assert_eq!(queued.call("SET k changed"), "+QUEUED");
     popper.send("BLPOP jobs 0");
-    wait_until("the pop waits", || {
-        admin.info_field("blocked_clients") == "1"
-    });
+    wait_until("the pop waits", || admin.info_field("blocked_clients") == "1");
 
     dev.ok(&words("access grant shop --read redis"));
     dev.ok(&words("put shop absent late"));

@@ -72,10 +72,7 @@ fn put_get_and_delete_round_trip_with_siblings_and_contexts() {
     let again = web.get("/kv/round/k?r=1", &[("X-Quorate-Context", seen)]);
     assert_eq!((again.status, values(&again)), (300, values(&both)));
     let foreign = web.get("/kv/round/other", &[("X-Quorate-Context", seen)]);
-    assert_eq!(
-        (foreign.status, foreign.code()),
-        (400, "bad_context".to_owned())
-    );
+    assert_eq!((foreign.status, foreign.code()), (400, "bad_context".to_owned()));
     let merged = web.put("/kv/round/k", b"xy", &[("X-Quorate-Context", seen)]);
     assert_eq!(merged.status, 200, "{merged:?}");
     assert_eq!(other.get("/kv/round/k", &[]).body, b"xy");
@@ -92,25 +89,14 @@ fn put_get_and_delete_round_trip_with_siblings_and_contexts() {
     // The key has not changed since it was deleted, so the entity tag of the 404 response still matches.
     let tag = gone.header("etag").unwrap();
     let new = web.put("/kv/round/k", b"new", &[("If-Match", tag)]);
-    assert_eq!(
-        (new.status, new.header("x-quorate-siblings")),
-        (200, Some("1"))
-    );
-    assert_eq!(
-        web.put("/kv/round/k", b"z", &[("If-Match", tag)]).status,
-        412
-    );
+    assert_eq!((new.status, new.header("x-quorate-siblings")), (200, Some("1")));
+    assert_eq!(web.put("/kv/round/k", b"z", &[("If-Match", tag)]).status, 412);
     let first = web.put("/kv/round/first", b"1", &[("X-Quorate-Context", "")]);
     assert_eq!(first.status, 200, "{first:?}");
     assert_eq!(first.json()["siblings"][0].get("expires_at"), None);
     assert_eq!(web.put("/kv/round/lent?ttl=1h", b"1", &[]).status, 200);
     let expiring = web.get("/kv/round/lent", &[]);
-    assert!(
-        expiring
-            .header("x-quorate-expires-at")
-            .unwrap()
-            .ends_with('Z')
-    );
+    assert!(expiring.header("x-quorate-expires-at").unwrap().ends_with('Z'));
     let keys = web.get("/kv/round?prefix=a", &[]);
     assert_eq!(keys.json()["items"], json!([{ "key_base64": "YS9iIP8=" }]));
 }
@@ -153,10 +139,7 @@ fn accept_header_selects_format_and_sibling_count_is_reported() {
     assert_eq!(second.header("x-quorate-siblings"), Some("2"));
     assert_eq!(second.json()["siblings"].as_array().unwrap().len(), 2);
     let both = web.get("/kv/forms/k", &common);
-    assert_eq!(
-        (both.status, both.header("x-quorate-siblings")),
-        (300, Some("2"))
-    );
+    assert_eq!((both.status, both.header("x-quorate-siblings")), (300, Some("2")));
     // Weak entity tags must match too, because proxies weaken the tag when they compress a response.
     let weak = format!("W/{}", both.header("etag").unwrap());
     let merged = web.put("/kv/forms/k", b"1", &[("If-Match", &weak)]);
@@ -176,10 +159,7 @@ fn put_with_same_op_id_is_applied_once() {
     assert_eq!(first.header("x-quorate-op-id"), Some(id));
     assert_eq!(web.get("/kv/named/k", &[]).status, 200, "one value");
     let other = web.put("/kv/named/k", b"w", &named);
-    assert_eq!(
-        (other.status, other.code()),
-        (409, "op_id_reused".to_owned())
-    );
+    assert_eq!((other.status, other.code()), (409, "op_id_reused".to_owned()));
     let delete = web.delete("/kv/named/k", &named);
     assert_eq!(delete.status, 400);
 }
@@ -197,14 +177,8 @@ fn bearer_token_role_limits_allowed_requests() {
     let write = with(&["--role", "write"]);
     assert_eq!(write.put("/kv/tokens/k", b"v", &[]).status, 200);
     assert_eq!(read.get("/kv/tokens/k", &[]).body, b"v");
-    for rejected in [
-        read.put("/kv/tokens/k", b"w", &[]),
-        read.delete("/kv/tokens/k", &[]),
-    ] {
-        assert_eq!(
-            (rejected.status, rejected.code()),
-            (403, "denied".to_owned())
-        );
+    for rejected in [read.put("/kv/tokens/k", b"w", &[]), read.delete("/kv/tokens/k", &[])] {
+        assert_eq!((rejected.status, rejected.code()), (403, "denied".to_owned()));
     }
     let expired = with(&["--role", "admin", "--name", "late", "--expires", "0s"]);
     let web = HttpClient::new(&dev, 2);
@@ -253,11 +227,7 @@ fn unknown_host_header_gets_only_health_and_metrics() {
         ("/health/ready", 200),
     ] {
         let head = |host: &str| format!("GET {path} HTTP/1.1\r\nConnection: close\r\n{host}\r\n");
-        for host in [
-            "Host: evil.example\r\n",
-            "Host: 127.0.0.1\r\nHost: evil.example\r\n",
-            "",
-        ] {
+        for host in ["Host: evil.example\r\n", "Host: 127.0.0.1\r\nHost: evil.example\r\n", ""] {
             let status = web.send_raw(head(host).as_bytes()).status;
             assert_eq!(status, expected, "{path} {host:?}");
         }
@@ -288,17 +258,9 @@ fn invalid_requests_return_4xx() {
         (web.put("/v1/status", b"v", &[]), 405, "invalid_argument"),
         (web.get("/nothing", &[]), 404, "not_found"),
         // This value exceeds the bucket's size limit. The global limit is tested below.
-        (
-            web.put("/kv/errors/k", &vec![7; (1 << 20) + 1], &[]),
-            413,
-            "invalid_argument",
-        ),
+        (web.put("/kv/errors/k", &vec![7; (1 << 20) + 1], &[]), 413, "invalid_argument"),
     ] {
-        assert_eq!(
-            (response.status, response.code().as_str()),
-            (status, code),
-            "{response:?}"
-        );
+        assert_eq!((response.status, response.code().as_str()), (status, code), "{response:?}");
     }
     let wrong = web.put("/v1/status", b"v", &[]);
     assert_eq!(wrong.header("allow"), Some("GET, HEAD"));
@@ -321,16 +283,10 @@ fn invalid_requests_return_4xx() {
     }
     chunked.extend(b"0\r\n\r\n");
     assert_eq!(web.send_raw(&chunked).status, 413);
-    let headers = format!(
-        "GET / HTTP/1.1\r\nHost: localhost\r\nX: {}\r\n\r\n",
-        "x".repeat(200_000)
-    );
+    let headers =
+        format!("GET / HTTP/1.1\r\nHost: localhost\r\nX: {}\r\n\r\n", "x".repeat(200_000));
     assert_eq!(web.send_raw(headers.as_bytes()).status, 431);
-    assert_eq!(
-        web.get("/kv/errors/k", &[]).status,
-        404,
-        "nothing was applied"
-    );
+    assert_eq!(web.get("/kv/errors/k", &[]).status, 404, "nothing was applied");
 }
 
 #[test]
@@ -341,37 +297,19 @@ fn node_kill_appears_in_events_status_and_metrics() {
     let mut events = web.events();
     dev.node("kill", 3);
     let down = events.wait_for(|event| event["kind"] == "membership" && event["state"] == "down");
-    assert_eq!(
-        (&down["node"], &down["seen_by"]),
-        (&json!("n3"), &json!("n1"))
-    );
+    assert_eq!((&down["node"], &down["seen_by"]), (&json!("n3"), &json!("n1")));
     let kept = web.get("/v1/events", &[]).json();
     assert!(kept["events"].as_array().unwrap().contains(&down));
 
     let status = web.get("/v1/status", &[]).json();
     let nodes = status["nodes"].as_array().unwrap();
-    let seen: Vec<_> = nodes
-        .iter()
-        .map(|node| node["state"].as_str().unwrap())
-        .collect();
-    assert_eq!(
-        (seen, &status["answered_by"]),
-        (vec!["up", "up", "down"], &json!("n1"))
-    );
+    let seen: Vec<_> = nodes.iter().map(|node| node["state"].as_str().unwrap()).collect();
+    assert_eq!((seen, &status["answered_by"]), (vec!["up", "up", "down"], &json!("n1")));
     assert_eq!(web.get("/health/ready", &[]).status, 200);
-    assert_eq!(
-        web.get("/v1/ring", &[]).json()["partitions"]
-            .as_array()
-            .unwrap()
-            .len(),
-        256
-    );
+    assert_eq!(web.get("/v1/ring", &[]).json()["partitions"].as_array().unwrap().len(), 256);
     let explained = web.get("/v1/explain/default/k", &[]).json();
     assert_eq!(explained["replicas"].as_array().unwrap().len(), 3);
-    assert_eq!(
-        web.get("/v1/buckets", &[]).json()["buckets"][0]["name"],
-        "default"
-    );
+    assert_eq!(web.get("/v1/buckets", &[]).json()["buckets"][0]["name"], "default");
 
     // With one of three nodes down, w=3 cannot be met, so the write is rejected without being applied.
     let put = web.put("/kv/default/k?w=3", b"w", &[]);
@@ -379,10 +317,7 @@ fn node_kill_appears_in_events_status_and_metrics() {
     assert!(put.header("retry-after").is_some());
     // The advice names the parameter of the URL, not a flag of the command line.
     let message = put.json()["error"]["message"].to_string();
-    assert!(
-        message.contains("a lower w") && !message.contains("--"),
-        "{message}"
-    );
+    assert!(message.contains("a lower w") && !message.contains("--"), "{message}");
     let samples = web.metrics();
     assert!(1.0 <= samples["quorate_members{state=\"down\"}"]);
     assert!(samples["process_resident_memory_bytes"] > 1_000_000.0);
@@ -461,11 +396,7 @@ fn batch_returns_status_per_operation() {
     assert_eq!(many(1000).json()["results"].as_array().unwrap().len(), 1000);
     assert_eq!(many(1001).status, 400);
     // JSON escapes each of these bytes as six, so only two of the values fit in one response.
-    assert!(
-        web.put("/kv/default/escaped", &vec![1; 1_000_000], &[])
-            .status
-            < 300
-    );
+    assert!(web.put("/kv/default/escaped", &vec![1; 1_000_000], &[]).status < 300);
     let get = json!({"op": "get", "bucket": "default", "key": "escaped"});
     let gets = json!({"operations": vec![get; 3]}).to_string();
     let results = &web.post("/kv/_batch", gets.as_bytes()).json()["results"];
@@ -493,19 +424,14 @@ fn sighup_reloads_revoked_tokens_and_ignores_invalid_config() {
     // An invalid configuration changes nothing, and does not stop the node.
     std::fs::write(&file, format!("revoked_tokens = [\"x\"]\n{text}")).unwrap();
     hang_up();
-    wait_until("the reload has failed", || {
-        log().contains("the reload failed")
-    });
+    wait_until("the reload has failed", || log().contains("the reload failed"));
     assert_eq!(other.put("/kv/default/j", b"v", &[]).status, 200);
 
     std::fs::write(&file, format!("revoked_tokens = [\"{id}\"]\n{text}")).unwrap();
     hang_up();
     wait_until("the node has reloaded", || log().contains("were reloaded"));
     let rejected = other.put("/kv/default/k", b"v", &[]);
-    assert_eq!(
-        (rejected.status, rejected.code()),
-        (401, "denied".to_owned())
-    );
+    assert_eq!((rejected.status, rejected.code()), (401, "denied".to_owned()));
     assert_eq!(web.get("/kv/default/k", &[]).status, 200);
     assert_eq!(dev.ok(&["get", "default", "k"]).json["found"], true);
 }

@@ -31,17 +31,10 @@ fn export_includes_conflicts_omitted_from_other_responses() {
     dev.ok(&words("bucket create long-paths --mode document"));
     let web = HttpClient::new(&dev, 1);
     let [_, written] = [1, 2].map(|value| {
-        let fields = (0..200)
-            .map(|field| (field.to_string(), value))
-            .collect::<Value>();
+        let fields = (0..200).map(|field| (field.to_string(), value)).collect::<Value>();
         let document = json!({ "~".repeat(1_000): fields }).to_string();
         let unread = [("X-Quorate-Context", "")];
-        web.put(
-            "/kv/long-paths/k?w=3&timeout=60s",
-            document.as_bytes(),
-            &unread,
-        )
-        .json()
+        web.put("/kv/long-paths/k?w=3&timeout=60s", document.as_bytes(), &unread).json()
     });
     assert_eq!(written["siblings"][0]["omitted_conflicts"], 70);
     let line: Value =
@@ -64,15 +57,10 @@ fn redis_follows_recreated_bucket_and_treats_at_sign_literally() {
 
     dev.ok(&words("access grant shop --write shop"));
     let [mut app, mut shop] = ["app", "shop --scoped"].map(|user| {
-        let made = dev.ok(&words(&format!(
-            "tls token --ca quorate-dev/ca --role write --name {user}"
-        )));
-        RedisClient::connect(
-            dev.ports.redis(1),
-            made.json["token"].as_str().unwrap(),
-            WAIT_MAX,
-        )
-        .unwrap()
+        let made =
+            dev.ok(&words(&format!("tls token --ca quorate-dev/ca --role write --name {user}")));
+        RedisClient::connect(dev.ports.redis(1), made.json["token"].as_str().unwrap(), WAIT_MAX)
+            .unwrap()
     });
     assert_eq!(app.call("PUBLISH room@42 hello"), 0);
     for command in ["SUBSCRIBE shop@42:orders", "PSUBSCRIBE shop@42:*"] {
@@ -102,24 +90,15 @@ fn bucket_rollback_warns_about_unreachable_node() {
 fn rejected_strong_patch_names_exceeded_limit() {
     let dev = DevCluster::shared();
     dev.ok(&words("bucket create named-limits --mode strong"));
-    let fields = |count| {
-        (0..count)
-            .map(|n: u32| (n.to_string(), 1))
-            .collect::<Value>()
-    };
+    let fields = |count| (0..count).map(|n: u32| (n.to_string(), 1)).collect::<Value>();
     dev.ok(&["put", "named-limits", "k", &fields(1_024).to_string()]);
     for (limit, patch) in [
         ("document_fields", fields(1_025)),
         ("document_fields", json!({ "more": 1 })),
-        (
-            "document_depth",
-            (0..33).fold(json!(1), |inner, _| json!({ "a": inner })),
-        ),
+        ("document_depth", (0..33).fold(json!(1), |inner, _| json!({ "a": inner }))),
         ("field_name_bytes", json!({ "n".repeat(1_025): 1 })),
     ] {
-        let response = dev
-            .run(&["patch", "named-limits", "k", &patch.to_string()])
-            .json;
+        let response = dev.run(&["patch", "named-limits", "k", &patch.to_string()]).json;
         assert!(response["error"].to_string().contains(limit), "{response}");
     }
 }

@@ -22,16 +22,11 @@ fn short_bench_run_verifies_and_writes_report() {
     assert_eq!(stats["resident_bytes"].as_array().map(Vec::len), Some(3));
     assert!(stats["latency_us"]["get"]["p50"].as_u64() > Some(0));
     let series = stats["series"].as_array().unwrap();
-    assert!(
-        series[0]["at"].as_f64() <= Some(0.0),
-        "the warm-up is shown"
-    );
+    assert!(series[0]["at"].as_f64() <= Some(0.0), "the warm-up is shown");
     assert!(series[1]["at"].as_f64() > Some(0.0));
     assert_eq!(series[0]["nodes"].as_array().map(Vec::len), Some(3));
     let counted = stats["latency_us"]["get"]["count"].as_u64();
-    let in_seconds = series[1..]
-        .iter()
-        .map(|s| s["latency_us"]["get"]["count"].as_u64());
+    let in_seconds = series[1..].iter().map(|s| s["latency_us"]["get"]["count"].as_u64());
     assert!(in_seconds.flatten().sum::<u64>() <= counted.unwrap());
     assert!(text.contains("op/s"), "a line each second: {text}");
     let page = std::fs::read_to_string(dev.dir.path().join("out.html")).unwrap();
@@ -44,9 +39,7 @@ fn bench_measures_http_and_redis_without_leaking_token() {
     let dev = DevCluster::start();
     let token = dev.token();
     let ports = |port: fn(&Ports, u16) -> SocketAddr| {
-        [1, 2, 3]
-            .map(|number| port(&dev.ports, number).to_string())
-            .join(",")
+        [1, 2, 3].map(|number| port(&dev.ports, number).to_string()).join(",")
     };
     let http = format!("http://:{token}@{}", ports(Ports::http));
     let redis = format!("--also=redis://:{token}@{}", ports(Ports::redis));
@@ -61,25 +54,18 @@ fn bench_measures_http_and_redis_without_leaking_token() {
         }
     }
     // The HTTP driver sends contexts, so its writes leave no siblings.
-    assert_eq!(
-        dev.ok(&["get", "default", "r000000000"]).json["siblings"][1],
-        Value::Null
-    );
+    assert_eq!(dev.ok(&["get", "default", "r000000000"]).json["siblings"][1], Value::Null);
     let page = std::fs::read_to_string(dev.dir.path().join("out.html")).unwrap();
     for report in [stats.to_string(), text, page] {
         assert!(!report.contains(&token), "{report}");
     }
-    for (scheme, port, rejection) in [
-        ("http", dev.ports.http(1), "token"),
-        ("redis", dev.ports.redis(1), "WRONGPASS"),
-    ] {
+    for (scheme, port, rejection) in
+        [("http", dev.ports.http(1), "token"), ("redis", dev.ports.redis(1), "WRONGPASS")]
+    {
         let target = format!("{scheme}://:wrong@{port}");
         let output = dev.bench(&["run", "--workload", "put", "--target", &target]);
         assert!(!output.status.success(), "{output:?}");
-        assert!(
-            String::from_utf8_lossy(&output.stderr).contains(rejection),
-            "{output:?}"
-        );
+        assert!(String::from_utf8_lossy(&output.stderr).contains(rejection), "{output:?}");
     }
 }
 

@@ -39,19 +39,13 @@ fn check_options(command: &str, words: &[&str]) {
     let options: Vec<&&str> = words.iter().filter(|word| word.starts_with("--")).collect();
     assert!(!options.is_empty());
     for option in options {
-        assert!(
-            help.contains(&format!("{option} ")),
-            "{command} has no {option}"
-        );
+        assert!(help.contains(&format!("{option} ")), "{command} has no {option}");
     }
 }
 
 fn deb_metadata() -> toml::Table {
     let manifest: toml::Table = toml::from_str(CARGO_MANIFEST).unwrap();
-    manifest["package"]["metadata"]["deb"]
-        .as_table()
-        .unwrap()
-        .clone()
+    manifest["package"]["metadata"]["deb"].as_table().unwrap().clone()
 }
 
 #[test]
@@ -65,22 +59,11 @@ fn systemd_unit_starts_packaged_binary() {
     assert_eq!(words.last(), Some(&CONFIG_PATH));
     assert_eq!(unit["ConditionPathExists"], CONFIG_PATH);
     let installed = deb_metadata();
-    let installed = installed["assets"].as_array().unwrap()[0]
-        .as_array()
-        .unwrap();
-    assert_eq!(
-        binary,
-        format!("/{}quorate", installed[1].as_str().unwrap())
-    );
-    assert_eq!(
-        unit["RestartPreventExitStatus"], "2",
-        "the exit code of a bad configuration"
-    );
+    let installed = installed["assets"].as_array().unwrap()[0].as_array().unwrap();
+    assert_eq!(binary, format!("/{}quorate", installed[1].as_str().unwrap()));
+    assert_eq!(unit["RestartPreventExitStatus"], "2", "the exit code of a bad configuration");
     let mut bad = Command::new(quorate());
-    let status = bad
-        .args([command, "--config", "/nowhere/node.toml"])
-        .status()
-        .unwrap();
+    let status = bad.args([command, "--config", "/nowhere/node.toml"]).status().unwrap();
     assert_eq!(status.code(), Some(2));
 }
 
@@ -98,21 +81,13 @@ fn packaging_files_agree_on_data_dir_user_and_ports() {
         NodeConfig::parse(EXAMPLE_CONFIG, Path::new(CONFIG_PATH).parent().unwrap()).unwrap();
     config.validate().unwrap();
     assert_eq!(config.data_dir, Path::new(&state));
-    assert!(
-        config
-            .tls
-            .key
-            .starts_with(format!("/etc/{}", unit["ConfigurationDirectory"]))
-    );
+    assert!(config.tls.key.starts_with(format!("/etc/{}", unit["ConfigurationDirectory"])));
     let port = |address: &str| address.rsplit_once(':').unwrap().1.to_owned();
     let quic = port(&config.listen);
     let http = port(&config.http);
     assert!(CONTAINERFILE.contains(&format!("EXPOSE {quic}/udp {http}/tcp\n")));
     let defaults = help(&["dev", "--help"]);
-    assert!(
-        defaults.contains(&format!("{quic} if not given")),
-        "{defaults}"
-    );
+    assert!(defaults.contains(&format!("{quic} if not given")), "{defaults}");
 }
 
 #[test]
@@ -126,18 +101,14 @@ fn deployment_doc_config_is_valid() {
         "disk_free_min = \"1GiB\"\n",
     ];
     let more = format!("{}{text}", known.concat());
-    NodeConfig::parse(&more, Path::new("/etc/quorate"))
-        .unwrap()
-        .validate()
-        .unwrap();
+    NodeConfig::parse(&more, Path::new("/etc/quorate")).unwrap().validate().unwrap();
 }
 
 #[test]
 fn containerfile_uses_valid_options_and_paths() {
     let line = |start: &str| {
         let line = CONTAINERFILE.lines().find(|line| line.starts_with(start));
-        line.unwrap_or_else(|| panic!("there is no {start}"))
-            .to_owned()
+        line.unwrap_or_else(|| panic!("there is no {start}")).to_owned()
     };
     let command = line("CMD ");
     let words: Vec<&str> = command.split('"').filter(|word| word.len() > 2).collect();
@@ -169,19 +140,10 @@ fn helm_chart_uses_current_version() {
 #[test]
 fn release_notes_list_current_release_and_format_versions() {
     let version = env!("CARGO_PKG_VERSION");
-    let version = if version.ends_with("-dev") {
-        "Unreleased"
-    } else {
-        version
-    };
-    assert!(
-        RELEASE_NOTES.contains(&format!("\n## {version}\n")),
-        "{version}"
-    );
+    let version = if version.ends_with("-dev") { "Unreleased" } else { version };
+    assert!(RELEASE_NOTES.contains(&format!("\n## {version}\n")), "{version}");
     let workspace = quorate_harness::workspace();
-    let rows = RELEASE_NOTES
-        .lines()
-        .filter(|line| line.ends_with(".rs` |"));
+    let rows = RELEASE_NOTES.lines().filter(|line| line.ends_with(".rs` |"));
     for row in rows {
         let cells: Vec<&str> = row.split('|').map(str::trim).collect();
         let [_, what, version, file, _] = cells[..] else {
@@ -219,11 +181,7 @@ fn debian_package_assets_exist() {
     let name = unit["unit-name"].as_str();
     let unit = format!("{}/{}.service", dir.unwrap(), name.unwrap());
     assert!(home.join(unit).exists());
-    assert!(
-        home.join(deb["maintainer-scripts"].as_str().unwrap())
-            .join("postinst")
-            .exists()
-    );
+    assert!(home.join(deb["maintainer-scripts"].as_str().unwrap()).join("postinst").exists());
     // The `release` script runs `quorate completions` for each shell.
     check_completions();
 }

@@ -16,25 +16,18 @@ type Socket = BufReader<TcpStream>;
 
 /// Returns a new write token and its id.
 fn token(dev: &DevCluster, options: &str) -> [String; 2] {
-    let made = dev.ok(&words(&format!(
-        "tls token --ca quorate-dev/ca --role write {options}"
-    )));
+    let made = dev.ok(&words(&format!("tls token --ca quorate-dev/ca --role write {options}")));
     ["token", "id"].map(|field| made.json[field].as_str().unwrap().to_owned())
 }
 
 fn wait_for_audit(dev: &DevCluster, parts: &[&str]) {
     let has_all =
         |line: &str| line.contains(" audit: ") && parts.iter().all(|part| line.contains(part));
-    wait_until(&format!("the audit log has {parts:?}"), || {
-        dev.log(1).lines().any(has_all)
-    });
+    wait_until(&format!("the audit log has {parts:?}"), || dev.log(1).lines().any(has_all));
 }
 
 fn read_until(socket: &mut Socket, part: &str) {
-    assert!(
-        socket.lines().any(|line| line.unwrap().contains(part)),
-        "{part}"
-    );
+    assert!(socket.lines().any(|line| line.unwrap().contains(part)), "{part}");
 }
 
 /// Reads until the node closes the connection.
@@ -47,9 +40,7 @@ fn read_to_end(mut socket: Socket) -> String {
 fn send_redis(dev: &DevCluster, token: &str, command: &str) -> Socket {
     let mut stream = TcpStream::connect(dev.ports.redis(1)).unwrap();
     stream.set_read_timeout(Some(WAIT_MAX)).unwrap();
-    stream
-        .write_all(format!("AUTH {token}\r\n{command}\r\n").as_bytes())
-        .unwrap();
+    stream.write_all(format!("AUTH {token}\r\n{command}\r\n").as_bytes()).unwrap();
     BufReader::new(stream)
 }
 
@@ -74,29 +65,17 @@ fn assert_streams_end(dev: &DevCluster, token: &str, revoke: impl FnOnce()) {
     send_get(&mut events, &user, "/events", &[("Connection", "close")]);
     read_until(&mut events, "retry:");
     let path = format!("/feed/default?token={token}");
-    send_get(
-        &mut feed,
-        &admin.without_token(),
-        &path,
-        &[("Accept", "text/event-stream")],
-    );
+    send_get(&mut feed, &admin.without_token(), &path, &[("Accept", "text/event-stream")]);
     read_until(&mut feed, "event: page");
     let mut subscriber = send_redis(dev, token, "SUBSCRIBE chat");
     read_until(&mut subscriber, ":1");
     let popper = send_redis(dev, token, "BLPOP jobs 0");
-    wait_until("the pop waits", || {
-        as_admin(dev, "INFO").contains("blocked_clients:1")
-    });
+    wait_until("the pop waits", || as_admin(dev, "INFO").contains("blocked_clients:1"));
 
     revoke();
     // The node may send `NOPERM` before it closes the connection.
     let replies = read_to_end(subscriber) + &read_to_end(popper);
-    assert!(
-        replies
-            .lines()
-            .all(|line| line == "+OK" || line.starts_with("-NOPERM")),
-        "{replies}"
-    );
+    assert!(replies.lines().all(|line| line == "+OK" || line.starts_with("-NOPERM")), "{replies}");
     assert!(as_admin(dev, "INFO").contains("blocked_clients:0"));
     assert!(as_admin(dev, "RPUSH jobs kept\r\nLPOP jobs").contains("kept"));
     assert!(read_to_end(events).ends_with("0\r\n\r\n"));
@@ -115,11 +94,7 @@ fn revoked_or_expired_token_ends_open_requests_and_streams() {
     dev.ok(&words("bucket set default --feed 1h"));
     dev.ok(&words("put default k v"));
     as_admin(&dev, "FLUSHALL");
-    dev.fails(
-        2,
-        "invalid_argument",
-        &words("tls token --ca quorate-dev/node1/tls --role read"),
-    );
+    dev.fails(2, "invalid_argument", &words("tls token --ca quorate-dev/node1/tls --role read"));
     let [brief, _] = token(&dev, "--name brief --expires 5s");
     let expiring = send_redis(&dev, &brief, "SUBSCRIBE news");
 
@@ -135,15 +110,9 @@ fn revoked_or_expired_token_ends_open_requests_and_streams() {
     assert_streams_end(&dev, &second, || {
         let file = dev.path("node1/node.toml");
         let text = fs::read_to_string(&file).unwrap();
-        fs::write(
-            &file,
-            format!("odd = \nrevoked_tokens = [\"x\", \"{id}\"]\n{text}"),
-        )
-        .unwrap();
+        fs::write(&file, format!("odd = \nrevoked_tokens = [\"x\", \"{id}\"]\n{text}")).unwrap();
         signal(dev.pid(1).unwrap(), "HUP");
-        wait_until("the node logs the failed reload", || {
-            dev.log(1).contains("the reload failed")
-        });
+        wait_until("the node logs the failed reload", || dev.log(1).contains("the reload failed"));
         fs::write(file, text).unwrap();
     });
 
@@ -152,10 +121,7 @@ fn revoked_or_expired_token_ends_open_requests_and_streams() {
 
     read_to_end(expiring);
     wait_for_audit(&dev, &["brief", "expired"]);
-    wait_for_audit(
-        &dev,
-        &["dev-admin", "127.0.0.1:", "flush redis", "outcome=\"ok\""],
-    );
+    wait_for_audit(&dev, &["dev-admin", "127.0.0.1:", "flush redis", "outcome=\"ok\""]);
     assert!(!dev.log(1).contains("quorate1."));
 }
 
@@ -164,30 +130,13 @@ fn rejected_requests_cannot_flood_or_forge_audit_log() {
     let dev = DevCluster::with_nodes(1);
     let admin = HttpClient::new(&dev, 1);
     let [writer, _] = token(&dev, "--name shop");
-    read_to_end(send_redis(
-        &dev,
-        &writer,
-        &("AUTH hunter2\r\n".repeat(1_000) + "QUIT"),
-    ));
+    read_to_end(send_redis(&dev, &writer, &("AUTH hunter2\r\n".repeat(1_000) + "QUIT")));
     let [noisy, _] = token(&dev, "--name noisy --scoped");
-    read_to_end(send_redis(
-        &dev,
-        &noisy,
-        &("GET k\r\n".repeat(300) + "QUIT"),
-    ));
-    assert_eq!(
-        admin
-            .with_token(&writer)
-            .put("/v1/buckets/mine", b"{}", &[])
-            .status,
-        403
-    );
+    read_to_end(send_redis(&dev, &noisy, &("GET k\r\n".repeat(300) + "QUIT")));
+    assert_eq!(admin.with_token(&writer).put("/v1/buckets/mine", b"{}", &[]).status, 403);
     admin.put("/v1/buckets/x%0Aforged", b"{}", &[]);
     admin.put("/v1/buckets/orders", b"{}", &[]);
-    wait_for_audit(
-        &dev,
-        &["dev-admin", "127.0.0.1:", "orders", "outcome=\"ok\""],
-    );
+    wait_for_audit(&dev, &["dev-admin", "127.0.0.1:", "orders", "outcome=\"ok\""]);
     wait_for_audit(&dev, &["refused", "shop", "mine"]);
     wait_for_audit(&dev, &["refusals suppressed", "noisy", "count="]);
     let log = dev.log(1);

@@ -85,11 +85,7 @@ async fn wait_for_readiness(cluster: &EmbeddedCluster, status: u16) {
 
 fn http_get(cluster: &EmbeddedCluster, node: usize, path: &str, host: &str) -> String {
     let mut stream = TcpStream::connect(cluster.http(node)).unwrap();
-    write!(
-        stream,
-        "GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n"
-    )
-    .unwrap();
+    write!(stream, "GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n").unwrap();
     let mut text = String::new();
     stream.read_to_string(&mut text).unwrap();
     text
@@ -111,10 +107,7 @@ async fn put_is_readable_from_all_three_nodes() {
         assert_eq!(reply.siblings[0].value.as_deref(), Some(&b"value"[..]));
     }
     let metrics = http_get(&cluster, 0, "/metrics", "localhost");
-    assert!(
-        metrics.contains("quorate_requests_total{op=\"put\",outcome=\"ok\"} 1"),
-        "{metrics}"
-    );
+    assert!(metrics.contains("quorate_requests_total{op=\"put\",outcome=\"ok\"} 1"), "{metrics}");
     // A node serves requests before it is ready. It is ready once it has compared its list of buckets
     // with all other nodes.
     wait_for_readiness(&cluster, 200).await;
@@ -178,13 +171,7 @@ async fn restart_keeps_data_and_rejects_other_cluster_id() {
         unreachable!();
     };
     read.r = Some(1);
-    assert_eq!(
-        expect_read(&mut client, Request::Get(read))
-            .await
-            .siblings
-            .len(),
-        1
-    );
+    assert_eq!(expect_read(&mut client, Request::Get(read)).await.siblings.len(), 1);
     drop(client);
     node.stop().unwrap();
 
@@ -226,10 +213,7 @@ fn startup_rejects_world_readable_keys_and_wrong_certificate() {
     config.tls.cert = cluster.node_dir(1).join("node.pem");
     config.tls.key = cluster.node_dir(1).join("node.key");
     let error = EmbeddedNode::start(config).wait_for_exit().unwrap_err();
-    assert!(
-        matches!(error, ServeError::WrongCertificate { .. }),
-        "{error}"
-    );
+    assert!(matches!(error, ServeError::WrongCertificate { .. }), "{error}");
     let mut config = cluster.config(0);
     config.listen = "nowhere".to_owned();
     let error = EmbeddedNode::start(config).wait_for_exit().unwrap_err();
@@ -266,10 +250,7 @@ async fn connections_require_matching_role_and_ring_membership() {
             );
         }
     }
-    assert!(matches!(
-        reader.call(&Request::Status).await,
-        Response::Status(_)
-    ));
+    assert!(matches!(reader.call(&Request::Status).await, Response::Status(_)));
 }
 
 #[tokio::test]
@@ -277,12 +258,7 @@ async fn malformed_frame_closes_only_its_connection() {
     let cluster = EmbeddedCluster::new(1);
     let _node = cluster.start(0);
     let mut witness = cluster.client(0, Role::Read).await;
-    let too_long = Header {
-        length: 0,
-        kind: kind::GET,
-        flags: 0,
-        id: 1,
-    };
+    let too_long = Header { length: 0, kind: kind::GET, flags: 0, id: 1 };
     let mut too_long = too_long.encode();
     too_long[..4].copy_from_slice(&[0xff; 4]);
     for garbage in [&[0xff; 100][..], &too_long, b"GET / HTTP/1.1\r\n\r\n"] {
@@ -294,12 +270,7 @@ async fn malformed_frame_closes_only_its_connection() {
     let mut client = cluster.client(0, Role::Admin).await;
     for (kind, body) in [(kind::PUT, &[0xc1; 7][..]), (999, b"\x80"), (203, b"\x80")] {
         let length = u32::try_from(body.len()).unwrap();
-        let header = Header {
-            length,
-            kind,
-            flags: 0,
-            id: 77,
-        };
+        let header = Header { length, kind, flags: 0, id: 77 };
         let mut out = BytesMut::with_capacity(HEADER_BYTES);
         out.extend_from_slice(&header.encode());
         out.extend_from_slice(body);
@@ -307,14 +278,8 @@ async fn malformed_frame_closes_only_its_connection() {
         let frame = client.read().await.unwrap();
         assert_eq!((frame.kind, frame.id), (kind::ERROR, 77));
     }
-    assert!(matches!(
-        client.call(&Request::Status).await,
-        Response::Status(_)
-    ));
-    assert!(matches!(
-        witness.call(&Request::Status).await,
-        Response::Status(_)
-    ));
+    assert!(matches!(client.call(&Request::Status).await, Response::Status(_)));
+    assert!(matches!(witness.call(&Request::Status).await, Response::Status(_)));
 }
 
 #[tokio::test]
@@ -335,11 +300,7 @@ async fn large_batch_responds_in_order_despite_overlong_bucket_name() {
     }
     client.write(&out).await.unwrap();
     for id in 1..=last {
-        let expected = if id == 1 {
-            kind::ERROR
-        } else {
-            kind::RING_REPLY
-        };
+        let expected = if id == 1 { kind::ERROR } else { kind::RING_REPLY };
         let frame = client.read().await.unwrap();
         assert_eq!((frame.id, frame.kind), (id, expected));
     }
@@ -381,24 +342,12 @@ async fn failed_assertion_aborts_process_and_is_logged() {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    expect_write(
-        &mut cluster.client(0, Role::Write).await,
-        put(b"key", b"value", 1),
-    )
-    .await;
+    expect_write(&mut cluster.client(0, Role::Write).await, put(b"key", b"value", 1)).await;
     let result = node.wait_with_output().unwrap();
     let log = String::from_utf8_lossy(&result.stderr);
     assert_eq!(result.status.signal(), Some(SIGABRT), "{log}");
-    let parts = [
-        "internal error: the node is stopping",
-        "an invariant",
-        file!(),
-    ];
-    assert!(
-        log.lines()
-            .any(|line| parts.iter().all(|part| line.contains(part))),
-        "{log}"
-    );
+    let parts = ["internal error: the node is stopping", "an invariant", file!()];
+    assert!(log.lines().any(|line| parts.iter().all(|part| line.contains(part))), "{log}");
     let _node = cluster.start(0);
     let reply = expect_read(&mut cluster.client(0, Role::Read).await, get(b"key")).await;
     assert_eq!(reply.siblings.len(), 1);
@@ -440,9 +389,6 @@ fn exporting_traces_without_otlp_feature_fails_startup() {
     up.env("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:4318");
     let output = up.output().unwrap();
     let message = String::from_utf8_lossy(&output.stderr);
-    assert!(
-        !output.status.success() && message.contains("--features otlp"),
-        "{output:?}"
-    );
+    assert!(!output.status.success() && message.contains("--features otlp"), "{output:?}");
     assert!(TcpStream::connect(dev.ports.http(1)).is_err());
 }

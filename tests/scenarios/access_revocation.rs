@@ -18,10 +18,7 @@ use crate::buckets::with_long_timeouts;
 const TIMEOUT_MS: u32 = 5_000;
 
 fn revocation(user: &str) -> AccessChange {
-    AccessChange::Revoke {
-        subject: Subject::User(user.to_owned()),
-        even_own: false,
-    }
+    AccessChange::Revoke { subject: Subject::User(user.to_owned()), even_own: false }
 }
 
 fn revoke_request(user: &str) -> Request {
@@ -46,18 +43,8 @@ fn wait_for(cluster: &mut TestCluster, is_reached: impl Fn(&TestCluster) -> bool
 }
 
 fn revoked_users(cluster: &TestCluster, node: usize) -> Vec<String> {
-    let machine = cluster.world.processes[node]
-        .machine
-        .as_ref()
-        .expect("the node runs");
-    machine
-        .state_view()
-        .access_rules()
-        .rules()
-        .revoked_users
-        .iter()
-        .cloned()
-        .collect()
+    let machine = cluster.world.processes[node].machine.as_ref().expect("the node runs");
+    machine.state_view().access_rules().rules().revoked_users.iter().cloned().collect()
 }
 
 #[test]
@@ -71,11 +58,7 @@ fn revocation_reports_unconfirmed_nodes_and_reaches_them_later() {
     assert_eq!(revoke(&mut cluster, 4, "bob"), Err(ErrorCode::Unavailable));
     cluster.world.crash(2, None);
     cluster.world.start(2);
-    assert_eq!(
-        revoked_users(&cluster, 2),
-        ["ann"],
-        "it is known before any message arrives"
-    );
+    assert_eq!(revoked_users(&cluster, 2), ["ann"], "it is known before any message arrives");
     cluster.world.network.restore_links();
     cluster.world.start(3);
     cluster.wait(20_000);
@@ -121,9 +104,7 @@ fn forced_commit_keeps_revocations() {
     // Slow the links, so that the vote is still in flight when `wait_for` returns.
     cluster.world.network.slow_down(Some(2), 50);
     cluster.start_admin(0, revoke_request("bob"), TIMEOUT_MS);
-    wait_for(&mut cluster, |cluster| {
-        has_voted_to_revoke(cluster, 2, b"bob")
-    });
+    wait_for(&mut cluster, |cluster| has_voted_to_revoke(cluster, 2, b"bob"));
     cluster.world.crash(0, None);
     cluster.world.crash(1, None);
     cluster.world.network.slow_down(None, 1);
@@ -131,16 +112,12 @@ fn forced_commit_keeps_revocations() {
     assert_eq!(revoked_users(&cluster, 2), ["ann"]);
     let digest = cluster.stage(2, &[0, 1, 3, 4].map(|node| (NodeChange::Remove, node)));
     let force = Some("simulated".to_owned());
-    cluster
-        .ring_request(2, RingRequest::Commit { digest, force })
-        .expect("it needs no majority");
+    cluster.ring_request(2, RingRequest::Commit { digest, force }).expect("it needs no majority");
     assert_eq!(revoked_users(&cluster, 2), ["ann", "bob"]);
 }
 
 fn has_voted_to_revoke(cluster: &TestCluster, node: usize, user: &[u8]) -> bool {
-    let vote = cluster.world.processes[node]
-        .disk
-        .synced(Table::Meta, b"decree-vote");
+    let vote = cluster.world.processes[node].disk.synced(Table::Meta, b"decree-vote");
     vote.is_some_and(|vote| vote.windows(user.len()).any(|part| part == user))
 }
 
@@ -148,17 +125,10 @@ fn has_voted_to_revoke(cluster: &TestCluster, node: usize, user: &[u8]) -> bool 
 fn grant_limit_does_not_block_revocations() {
     let grant = |user: usize, patterns| AccessChange::Grant {
         user: user.to_string(),
-        grant: Grant {
-            read: vec!["b".to_owned(); patterns],
-            write: Vec::new(),
-        },
+        grant: Grant { read: vec!["b".to_owned(); patterns], write: Vec::new() },
     };
     let mut table = AccessTable::default();
-    assert!(
-        table
-            .with_change(&grant(0, GRANT_PATTERNS_MAX + 1))
-            .is_err()
-    );
+    assert!(table.with_change(&grant(0, GRANT_PATTERNS_MAX + 1)).is_err());
     for user in 1..=TOTAL_BUCKET_PATTERNS_MAX / GRANT_PATTERNS_MAX {
         table = table.with_change(&grant(user, GRANT_PATTERNS_MAX)).unwrap();
     }

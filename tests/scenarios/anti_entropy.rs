@@ -52,8 +52,7 @@ fn transferred_keys(cluster: &TestCluster) -> u64 {
     let nodes = cluster.world.processes.iter();
     let pairs = nodes.flat_map(|process| {
         let node = process.machine.as_ref();
-        node.map(|node| node.state_view().peer_sync_reports())
-            .unwrap_or_default()
+        node.map(|node| node.state_view().peer_sync_reports()).unwrap_or_default()
     });
     pairs.map(|pair| pair.moved_keys).sum()
 }
@@ -91,9 +90,7 @@ fn anti_entropy_repairs_rolled_back_records() {
     }
     wait_until_equal(&mut cluster, 0..50);
     let victim = cluster.owner(KEY, 1);
-    let old: Vec<_> = (0..50)
-        .map(|key| cluster.world.stored_record(victim, key))
-        .collect();
+    let old: Vec<_> = (0..50).map(|key| cluster.world.stored_record(victim, key)).collect();
     for key in 0..50 {
         let node = cluster.owner(key, 0);
         let seen = cluster.get(node, key, 2).context();
@@ -122,17 +119,12 @@ fn anti_entropy_restores_silently_lost_records() {
     wait_until_equal(&mut cluster, 0..50);
     let before = transferred_keys(&cluster);
     let victim = cluster.owner(KEY, 1);
-    let lost = (0..50)
-        .filter(|key| cluster.world.lose_record(victim, *key))
-        .count() as u64;
+    let lost = (0..50).filter(|key| cluster.world.lose_record(victim, *key)).count() as u64;
     assert!(lost > 10);
     wait_until_equal(&mut cluster, 0..50);
     // Anti-entropy transfers each lost record at least once, and possibly from several replicas.
     let moved = transferred_keys(&cluster) - before;
-    assert!(
-        lost <= moved && moved <= 4 * lost,
-        "{moved} moved for {lost} lost"
-    );
+    assert!(lost <= moved && moved <= 4 * lost, "{moved} moved for {lost} lost");
     cluster.finish();
 }
 
@@ -167,10 +159,7 @@ fn converged_replicas_exchange_no_keys() {
     let bytes = |cluster: &TestCluster| -> u64 {
         let nodes = cluster.world.processes.iter();
         let pairs = nodes.flat_map(|process| {
-            process
-                .machine
-                .iter()
-                .flat_map(|node| node.state_view().peer_sync_reports())
+            process.machine.iter().flat_map(|node| node.state_view().peer_sync_reports())
         });
         pairs.map(|pair| pair.moved_bytes).sum()
     };
@@ -194,13 +183,8 @@ fn scrub_corrects_merkle_tree_of_former_owner() {
     cluster.put(other, KEY, None);
     cluster.wait(1_000);
     let digest = cluster.stage(other, &[(NodeChange::Leave, leaver)]);
-    assert!(
-        cluster.world.lose_record(leaver, KEY),
-        "the record was there"
-    );
-    cluster
-        .ring_request(other, commit(&digest))
-        .expect("the commit succeeds");
+    assert!(cluster.world.lose_record(leaver, KEY), "the record was there");
+    cluster.ring_request(other, commit(&digest)).expect("the commit succeeds");
     cluster.wait(3_000);
     let result = merkle::check_against_store(&cluster.world.processes[leaver], cluster.world.now);
     assert!(result.is_err(), "the tree still includes the record");

@@ -25,15 +25,10 @@ fn cluster_with_bucket(seed: u64, mode: Mode) -> TestCluster {
     // This limits each scan of the `DueWork` table to eight rows.
     options.limits.replica_keys_max = 64;
     let mut cluster = TestCluster::with_options(options);
-    let options = BucketOptions {
-        mode: Some(mode),
-        ..BucketOptions::default()
-    };
+    let options = BucketOptions { mode: Some(mode), ..BucketOptions::default() };
     expect_ok(
         &mut cluster,
-        BucketChange::Create(options)
-            .for_bucket(BUCKET)
-            .with_timeout(TIMEOUT_MS),
+        BucketChange::Create(options).for_bucket(BUCKET).with_timeout(TIMEOUT_MS),
     );
     cluster.wait(2_000);
     cluster
@@ -41,10 +36,7 @@ fn cluster_with_bucket(seed: u64, mode: Mode) -> TestCluster {
 
 fn expect_ok(cluster: &mut TestCluster, request: Request) {
     let response = cluster.request(0, request, TIMEOUT_MS);
-    assert!(
-        matches!(response, Some(Response::Bucket(_) | Response::Written(_))),
-        "{response:?}"
-    );
+    assert!(matches!(response, Some(Response::Bucket(_) | Response::Written(_))), "{response:?}");
 }
 
 fn put(cluster: &mut TestCluster, keys: Range<u128>, ttl_ms: Option<u64>) {
@@ -65,21 +57,11 @@ fn put(cluster: &mut TestCluster, keys: Range<u128>, ttl_ms: Option<u64>) {
 
 /// Counts the keys of a table on all nodes.
 fn row_count(cluster: &TestCluster, table: Table) -> usize {
-    cluster
-        .world
-        .processes
-        .iter()
-        .map(|process| process.disk.keys(table).len())
-        .sum()
+    cluster.world.processes.iter().map(|process| process.disk.keys(table).len()).sum()
 }
 
 fn values_read(cluster: &TestCluster) -> usize {
-    cluster
-        .world
-        .processes
-        .iter()
-        .map(|process| process.disk.values_read)
-        .sum()
+    cluster.world.processes.iter().map(|process| process.disk.values_read).sum()
 }
 
 #[test]
@@ -95,11 +77,7 @@ fn expiry_and_gc_read_only_due_records() {
     assert_eq!(row_count(&cluster, Table::Objects), 3 * 400);
     assert_eq!(row_count(&cluster, Table::DueWork), 3 * 200);
     let after = values_read(&cluster);
-    assert!(
-        after - before < 3 * 10 * 10,
-        "{} values were read",
-        after - before
-    );
+    assert!(after - before < 3 * 10 * 10, "{} values were read", after - before);
     cluster.wait(70_000);
     assert_eq!(values_read(&cluster), after, "idle nodes read nothing");
 }
@@ -118,11 +96,7 @@ fn values_expire_after_restart_with_one_owner_down() {
             for (key, bytes) in process.disk.objects().unwrap() {
                 let record =
                     format::decode(&RecordKey::parse_store_key(&key).unwrap(), &bytes).unwrap();
-                assert!(
-                    record.version_set.is_all_tombstones(),
-                    "{mode:?} on {}",
-                    process.name
-                );
+                assert!(record.version_set.is_all_tombstones(), "{mode:?} on {}", process.name);
             }
         }
         cluster.world.start(0);
@@ -144,19 +118,9 @@ fn expiry_schedule_follows_ring_change_and_bucket_drop() {
     assert!(cluster.ring_request(0, commit(&digest)).is_ok());
     cluster.wait_until_settled();
     cluster.wait(10_000);
-    assert!(
-        cluster.world.processes[1]
-            .disk
-            .keys(Table::DueWork)
-            .is_empty()
-    );
+    assert!(cluster.world.processes[1].disk.keys(Table::DueWork).is_empty());
     assert_eq!(row_count(&cluster, Table::DueWork), 3 * 40);
-    expect_ok(
-        &mut cluster,
-        BucketChange::Drop
-            .for_bucket(BUCKET)
-            .with_timeout(TIMEOUT_MS),
-    );
+    expect_ok(&mut cluster, BucketChange::Drop.for_bucket(BUCKET).with_timeout(TIMEOUT_MS));
     cluster.wait(10_000);
     assert_eq!(row_count(&cluster, Table::DueWork), 0);
 }

@@ -16,18 +16,15 @@ fn cluster_and_puts(seed: u64) -> (TestCluster, Vec<OpIndex>) {
     options.workload.keys = KEYS as usize;
     options.workload.batch_max = KEYS as usize;
     let mut cluster = TestCluster::with_options(options);
-    let puts = (0..KEYS)
-        .map(|key| cluster.prepare_write(key, false, None, Condition::IfAbsent))
-        .collect();
+    let puts =
+        (0..KEYS).map(|key| cluster.prepare_write(key, false, None, Condition::IfAbsent)).collect();
     (cluster, puts)
 }
 
 fn start_batch(cluster: &mut TestCluster, node: usize, puts: &[OpIndex]) -> Vec<u64> {
     let world = &mut cluster.world;
-    let attempts: Vec<_> = puts
-        .iter()
-        .map(|op| world.workload.write(0, *op, &mut world.history))
-        .collect();
+    let attempts: Vec<_> =
+        puts.iter().map(|op| world.workload.write(0, *op, &mut world.history)).collect();
     let serials = attempts.iter().map(|attempt| attempt.serial).collect();
     world.send_batch(node, attempts);
     serials
@@ -35,10 +32,7 @@ fn start_batch(cluster: &mut TestCluster, node: usize, puts: &[OpIndex]) -> Vec<
 
 fn send_batch(cluster: &mut TestCluster, node: usize, puts: &[OpIndex]) -> Vec<RequestResult> {
     let serials = start_batch(cluster, node, puts);
-    serials
-        .into_iter()
-        .map(|serial| cluster.await_result(serial))
-        .collect()
+    serials.into_iter().map(|serial| cluster.await_result(serial)).collect()
 }
 
 #[test]
@@ -90,10 +84,8 @@ fn put_retries_after_crash_in_write_batch_apply_each_key_once() {
     for ms in [2, 4, 50] {
         let (mut cluster, puts) = cluster_and_puts(ms);
         let world = &mut cluster.world;
-        let attempts = puts
-            .iter()
-            .map(|op| world.workload.write(0, *op, &mut world.history))
-            .collect();
+        let attempts =
+            puts.iter().map(|op| world.workload.write(0, *op, &mut world.history)).collect();
         world.send_write_batch(0, attempts);
         cluster.wait(ms);
         cluster.world.crash(0, None);

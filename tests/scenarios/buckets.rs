@@ -38,21 +38,12 @@ fn replica_count(result: &BucketResult) -> Option<u8> {
 }
 
 fn create(name: &str, n: u8) -> BucketRequest {
-    BucketChange::Create(BucketOptions {
-        n: Some(n),
-        ..BucketOptions::default()
-    })
-    .for_bucket(name)
+    BucketChange::Create(BucketOptions { n: Some(n), ..BucketOptions::default() }).for_bucket(name)
 }
 
 /// Returns what a node reports about a bucket.
 fn show_bucket(cluster: &mut TestCluster, node: usize, name: &str) -> BucketResult {
-    let serial = cluster.start_bucket(
-        node,
-        BucketRequest::Show {
-            name: name.to_owned(),
-        },
-    );
+    let serial = cluster.start_bucket(node, BucketRequest::Show { name: name.to_owned() });
     cluster.await_bucket(serial)
 }
 
@@ -67,22 +58,13 @@ fn concurrent_bucket_creation_gives_one_conflict() {
         let result = pending.map(|serial| cluster.await_bucket(serial));
         let codes = result.each_ref().map(error_code);
         assert!(
-            [
-                [None, Some(ErrorCode::Conflict)],
-                [Some(ErrorCode::Conflict), None]
-            ]
-            .contains(&codes),
+            [[None, Some(ErrorCode::Conflict)], [Some(ErrorCode::Conflict), None]].contains(&codes),
             "{result:?}"
         );
         let won = result.iter().find_map(replica_count);
         for node in 0..5 {
             let there = show_bucket(&mut cluster, node, "b");
-            assert_eq!(
-                replica_count(&there),
-                won,
-                "n{} shows the winning settings",
-                node + 1
-            );
+            assert_eq!(replica_count(&there), won, "n{} shows the winning settings", node + 1);
         }
         cluster.finish();
     }
@@ -94,9 +76,8 @@ fn concurrent_bucket_creation_gives_one_conflict() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn bucket_creation_needs_majority() {
     let mut cluster = with_long_timeouts(376, 0);
-    for (minority, majority) in [3, 4]
-        .iter()
-        .flat_map(|minority| [0, 1, 2].map(|majority| (*minority, majority)))
+    for (minority, majority) in
+        [3, 4].iter().flat_map(|minority| [0, 1, 2].map(|majority| (*minority, majority)))
     {
         cluster.world.network.set_cut(minority, majority, true);
         cluster.world.network.set_cut(majority, minority, true);
@@ -106,10 +87,7 @@ fn bucket_creation_needs_majority() {
     let minority = cluster.await_bucket(minority);
     let majority = cluster.await_bucket(majority);
     assert!(
-        matches!(
-            error_code(&minority),
-            Some(ErrorCode::UnknownOutcome | ErrorCode::Unavailable)
-        ),
+        matches!(error_code(&minority), Some(ErrorCode::UnknownOutcome | ErrorCode::Unavailable)),
         "{minority:?}"
     );
     cluster.wait(20_000);
@@ -124,14 +102,8 @@ fn bucket_creation_needs_majority() {
     for (change, expected) in [
         (create("c", 1), ErrorCode::Unavailable),
         (BucketChange::Drop.for_bucket("b"), ErrorCode::Unavailable),
-        (
-            BucketChange::Set(<_>::default()).for_bucket("b"),
-            ErrorCode::Unavailable,
-        ),
-        (
-            BucketChange::CreateIndex(<_>::default()).for_bucket("b"),
-            ErrorCode::Unavailable,
-        ),
+        (BucketChange::Set(<_>::default()).for_bucket("b"), ErrorCode::Unavailable),
+        (BucketChange::CreateIndex(<_>::default()).for_bucket("b"), ErrorCode::Unavailable),
         (create("default", 1), ErrorCode::Conflict),
     ] {
         let rejected = cluster.start_bucket(4, change);
@@ -140,12 +112,7 @@ fn bucket_creation_needs_majority() {
     cluster.world.network.restore_links();
     cluster.wait(20_000);
     for node in 0..5 {
-        assert_eq!(
-            replica_count(&show_bucket(&mut cluster, node, "b")),
-            Some(3),
-            "n{}",
-            node + 1
-        );
+        assert_eq!(replica_count(&show_bucket(&mut cluster, node, "b")), Some(3), "n{}", node + 1);
         assert_eq!(
             error_code(&show_bucket(&mut cluster, node, "c")),
             Some(ErrorCode::UnknownBucket)
@@ -161,16 +128,11 @@ fn ring_change_allows_bucket_creation_but_not_quorum_change() {
     let mut cluster = with_long_timeouts(378, 1);
     let digest = cluster.stage(0, &[(NodeChange::Join, 5)]);
     cluster.world.isolate(5);
-    cluster
-        .ring_request(0, commit(&digest))
-        .expect("the commit succeeds");
+    cluster.ring_request(0, commit(&digest)).expect("the commit succeeds");
     cluster.wait(20_000);
     cluster.fill_bucket(2, "b", 5, 20);
     assert_eq!(cluster.config().phase, Phase::Moving);
-    let quorum = BucketOptions {
-        w: Some(1),
-        ..BucketOptions::default()
-    };
+    let quorum = BucketOptions { w: Some(1), ..BucketOptions::default() };
     let pending = cluster.start_bucket(2, BucketChange::Set(quorum).for_bucket("default"));
     let result = cluster.await_bucket(pending);
     assert_eq!(error_code(&result), Some(ErrorCode::Conflict), "{result:?}");
@@ -200,14 +162,11 @@ fn change_buckets_while_moving(cluster: &mut TestCluster) {
         pw: Some(0),
         ..BucketOptions::default()
     };
-    for change in [
-        BucketChange::Drop.for_bucket("junk"),
-        BucketChange::Set(options).for_bucket("logs"),
-    ] {
+    for change in
+        [BucketChange::Drop.for_bucket("junk"), BucketChange::Set(options).for_bucket("logs")]
+    {
         let pending = cluster.start_bucket(0, change);
-        cluster
-            .await_bucket(pending)
-            .expect("it does not wait for the ring");
+        cluster.await_bucket(pending).expect("it does not wait for the ring");
     }
     cluster.wait(5_000);
     assert_eq!(cluster.config().phase, Phase::Moving);
@@ -237,23 +196,16 @@ fn stalled_ring_change_allows_bucket_drop_and_limit_change() {
         let digest = cluster.stage(0, &[(NodeChange::Join, 5)]);
         cluster.world.network.set_cut(5, 2, true);
         cluster.wait(3_000);
-        cluster
-            .ring_request(0, commit(&digest))
-            .expect("the commit succeeds");
+        cluster.ring_request(0, commit(&digest)).expect("the commit succeeds");
         // An unreachable source is reported only after a delay, because the node may just be reconnecting.
         for (ms, blamed) in [(2_000, None), (3_000, Some("n3"))] {
             cluster.wait(ms);
-            let status = cluster
-                .ring_request(0, RingRequest::Transfers)
-                .expect("a status");
+            let status = cluster.ring_request(0, RingRequest::Transfers).expect("a status");
             let joiner = status.transfers.iter().find(|row| row.node == "n6");
             assert_eq!(joiner.expect("a row").unreachable_source.as_deref(), blamed);
         }
         change_buckets_while_moving(&mut cluster);
-        assert_eq!(
-            replica_count(&show_bucket(&mut cluster, 5, "logs")),
-            Some(n)
-        );
+        assert_eq!(replica_count(&show_bucket(&mut cluster, 5, "logs")), Some(n));
         cluster.finish();
     }
 }
@@ -290,16 +242,11 @@ fn dropped_bucket_is_purged_from_node_that_was_down() {
 fn leave_finishes_only_after_dropped_bucket_is_purged() {
     let mut cluster = with_long_timeouts(384, 0);
     let records = |cluster: &TestCluster| {
-        cluster.world.processes[4]
-            .disk
-            .objects()
-            .map_or(0, |all| all.len())
+        cluster.world.processes[4].disk.objects().map_or(0, |all| all.len())
     };
     cluster.fill_bucket(0, "gone", 3, 2_000);
     let digest = cluster.stage(0, &[(NodeChange::Leave, 4)]);
-    cluster
-        .ring_request(0, commit(&digest))
-        .expect("the commit succeeds");
+    cluster.ring_request(0, commit(&digest)).expect("the commit succeeds");
     while cluster.config().phase != Phase::Stable {
         cluster.wait(1);
     }

@@ -30,9 +30,7 @@ fn call(cluster: &mut TestCluster, node: usize, request: Request) -> Result<Resp
 
 fn change_bucket(cluster: &mut TestCluster, change: BucketChange) -> Result<BucketInfo, ErrorCode> {
     let serial = cluster.start_bucket(0, change.for_bucket("b"));
-    cluster
-        .await_bucket(serial)
-        .map_err(|error| error.unwrap().code)
+    cluster.await_bucket(serial).map_err(|error| error.unwrap().code)
 }
 
 fn apply_change(
@@ -123,25 +121,15 @@ fn list(cluster: &mut TestCluster, cursor: Bytes, limit: u32) -> KeysReply {
 
 fn with_old_generation(seed: u64, spare: usize, n: u8) -> TestCluster {
     let mut cluster = with_long_timeouts(seed, spare);
-    let options = BucketOptions {
-        n: Some(n),
-        ..BucketOptions::default()
-    };
+    let options = BucketOptions { n: Some(n), ..BucketOptions::default() };
     change_bucket(&mut cluster, BucketChange::Create(options)).unwrap();
     fill(&mut cluster, "b", "old").unwrap();
     cluster
 }
 
 fn begin_bulk_load(cluster: &mut TestCluster, source: &str) -> BulkLoad {
-    let begin = BulkLoadChange::Begin {
-        source: source.to_owned(),
-        lease_ms: 20_000,
-    };
-    apply_change(cluster, begin)
-        .unwrap()
-        .open_load()
-        .unwrap()
-        .clone()
+    let begin = BulkLoadChange::Begin { source: source.to_owned(), lease_ms: 20_000 };
+    apply_change(cluster, begin).unwrap().open_load().unwrap().clone()
 }
 
 fn swap_in(cluster: &mut TestCluster, value: &'static str) -> BucketInfo {
@@ -171,25 +159,13 @@ fn bulk_load_is_hidden_until_swapped_in_and_can_be_rolled_back_once() {
         apply_change(cluster, BulkLoadChange::Swap(bulk_load.ticket)).unwrap();
         assert_all_values(cluster, "new");
     }
-    assert_eq!(
-        fill_bulk_load(cluster, &bulk_load, "late"),
-        Err(ErrorCode::UnknownBucket)
-    );
-    let update = WriteRequest {
-        context,
-        condition: Condition::IfMatch,
-        ..write(cluster, "b", "a", "x")
-    };
-    assert_eq!(
-        call(cluster, 0, Request::Put(update)),
-        Err(ErrorCode::Conflict)
-    );
+    assert_eq!(fill_bulk_load(cluster, &bulk_load, "late"), Err(ErrorCode::UnknownBucket));
+    let update =
+        WriteRequest { context, condition: Condition::IfMatch, ..write(cluster, "b", "a", "x") };
+    assert_eq!(call(cluster, 0, Request::Put(update)), Err(ErrorCode::Conflict));
 
     apply_change(cluster, BulkLoadChange::Rollback(None)).unwrap();
-    assert_eq!(
-        apply_change(cluster, BulkLoadChange::Rollback(None)),
-        Err(ErrorCode::Conflict)
-    );
+    assert_eq!(apply_change(cluster, BulkLoadChange::Rollback(None)), Err(ErrorCode::Conflict));
     assert_all_values(cluster, "old");
     assert_eq!(swap_in(cluster, "third").kept().len(), 1);
 }
@@ -209,33 +185,21 @@ fn cut_off_write_to_replaced_bucket_contents_survives_two_more_bulk_loads() {
     let mut cluster = with_old_generation(6_102, 0, 5);
     cut_last_node(&mut cluster, true);
     let old = swap_in(&mut cluster, "first").kept()[0].contents.clone();
-    let late = WriteRequest {
-        w: Some(1),
-        ..write(&cluster, "b", "late", "late")
-    };
+    let late = WriteRequest { w: Some(1), ..write(&cluster, "b", "late", "late") };
     call(&mut cluster, 4, Request::Put(late)).unwrap();
     cut_last_node(&mut cluster, false);
     swap_in(&mut cluster, "second");
     assert_eq!(swap_in(&mut cluster, "third").kept().len(), 2);
     cluster.world.heal_and_check().unwrap();
-    assert_eq!(
-        get(&mut cluster, 0, &old, "late").unwrap().siblings.len(),
-        1
-    );
+    assert_eq!(get(&mut cluster, 0, &old, "late").unwrap().siblings.len(), 1);
     apply_change(&mut cluster, BulkLoadChange::Free(old.clone())).unwrap();
-    assert_eq!(
-        get(&mut cluster, 0, &old, "late"),
-        Err(ErrorCode::UnknownBucket)
-    );
+    assert_eq!(get(&mut cluster, 0, &old, "late"), Err(ErrorCode::UnknownBucket));
 }
 
 #[test]
 fn bulk_load_writes_must_reach_every_read_quorum() {
     let cluster = &mut with_old_generation(6_103, 0, 5);
-    let options = BucketOptions {
-        r: Some(1),
-        ..BucketOptions::default()
-    };
+    let options = BucketOptions { r: Some(1), ..BucketOptions::default() };
     change_bucket(cluster, BucketChange::Set(options)).unwrap();
     cut_last_node(cluster, true);
     let bulk_load = begin_bulk_load(cluster, "new");
@@ -247,10 +211,7 @@ fn put_guarded(
     bucket: &str,
     guard: WriteGuard,
 ) -> Result<(), ErrorCode> {
-    let put = WriteRequest {
-        guard: Some(guard),
-        ..write(cluster, bucket, "a", "guarded")
-    };
+    let put = WriteRequest { guard: Some(guard), ..write(cluster, bucket, "a", "guarded") };
     call(cluster, 2, Request::Put(put)).map(drop)
 }
 
@@ -263,21 +224,12 @@ fn write_to_superseded_bulk_load_or_replaced_bucket_is_rejected() {
     let [first, second] = ["one"; 2].map(|source| begin_bulk_load(cluster, source));
     let [lost, owned] =
         [&first, &second].map(|bulk_load| WriteGuard::BulkLoadTicket(bulk_load.ticket));
-    assert_eq!(
-        put_guarded(cluster, &first.contents, lost),
-        Err(ErrorCode::UnknownBucket)
-    );
-    assert_eq!(
-        fill(cluster, &second.contents, "no ticket"),
-        Err(ErrorCode::InvalidArgument)
-    );
+    assert_eq!(put_guarded(cluster, &first.contents, lost), Err(ErrorCode::UnknownBucket));
+    assert_eq!(fill(cluster, &second.contents, "no ticket"), Err(ErrorCode::InvalidArgument));
     put_guarded(cluster, &second.contents, owned).unwrap();
     apply_change(cluster, BulkLoadChange::Swap(second.ticket)).unwrap();
     for guard in [old, owned] {
-        assert_eq!(
-            put_guarded(cluster, "b", guard),
-            Err(ErrorCode::UnknownBucket)
-        );
+        assert_eq!(put_guarded(cluster, "b", guard), Err(ErrorCode::UnknownBucket));
     }
     assert_eq!(get(cluster, 0, "b", "a").unwrap().siblings.len(), 1);
 }
@@ -285,19 +237,11 @@ fn write_to_superseded_bulk_load_or_replaced_bucket_is_rejected() {
 #[test]
 fn concurrently_started_bulk_loads_get_distinct_ids() {
     let cluster = &mut with_old_generation(6_121, 0, 3);
-    let begin = BucketChange::Load(BulkLoadChange::Begin {
-        source: "one".into(),
-        lease_ms: 20_000,
-    });
+    let begin =
+        BucketChange::Load(BulkLoadChange::Begin { source: "one".into(), lease_ms: 20_000 });
     let serials = [0, 0].map(|node| cluster.start_bucket(node, begin.clone().for_bucket("b")));
-    let [a, b] = serials.map(|serial| {
-        cluster
-            .await_bucket(serial)
-            .unwrap()
-            .open_load()
-            .unwrap()
-            .ticket
-    });
+    let [a, b] =
+        serials.map(|serial| cluster.await_bucket(serial).unwrap().open_load().unwrap().ticket);
     assert_ne!(a, b);
     let swapped = apply_change(cluster, BulkLoadChange::Swap(a.max(b))).unwrap();
     assert!(!swapped.kept()[0].may_have_late_writes);
@@ -310,14 +254,8 @@ fn bulk_load_resumes_only_from_same_source_and_only_latest_can_be_swapped_in() {
         ["one", "one", "two"].map(|source| begin_bulk_load(cluster, source));
     assert_eq!(first.contents, again.contents);
     assert_ne!(first.contents, other.contents);
-    assert_eq!(
-        fill_bulk_load(cluster, &first, "one"),
-        Err(ErrorCode::UnknownBucket)
-    );
-    assert_eq!(
-        apply_change(cluster, BulkLoadChange::Swap(again.ticket)),
-        Err(ErrorCode::Conflict)
-    );
+    assert_eq!(fill_bulk_load(cluster, &first, "one"), Err(ErrorCode::UnknownBucket));
+    assert_eq!(apply_change(cluster, BulkLoadChange::Swap(again.ticket)), Err(ErrorCode::Conflict));
     assert_all_values(cluster, "old");
 }
 
@@ -343,14 +281,8 @@ fn ring_change_moves_unfinished_bulk_load_and_contents_kept_for_rollback() {
     let old = swap_in(&mut cluster, "first").kept()[0].contents.clone();
     let bulk_load = begin_bulk_load(&mut cluster, "second");
     fill_bulk_load(&mut cluster, &bulk_load, "second").unwrap();
-    let digest = cluster.stage(
-        0,
-        &[
-            (NodeChange::Join, 5),
-            (NodeChange::Join, 6),
-            (NodeChange::Leave, 4),
-        ],
-    );
+    let digest =
+        cluster.stage(0, &[(NodeChange::Join, 5), (NodeChange::Join, 6), (NodeChange::Leave, 4)]);
     cluster.ring_request(0, commit(&digest)).unwrap();
     cluster.wait_until_settled();
     for key in KEYS {

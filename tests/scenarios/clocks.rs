@@ -9,10 +9,7 @@ const KEY: u32 = 0;
 const HOUR_MS: i64 = 3_600_000;
 
 fn lww_cluster(seed: u64) -> TestCluster {
-    TestCluster::with_options(Options {
-        lww: true,
-        ..Options::fault_free(seed)
-    })
+    TestCluster::with_options(Options { lww: true, ..Options::fault_free(seed) })
 }
 
 /// A node whose clock is an hour ahead must not use it for last-write-wins timestamps, or
@@ -68,15 +65,9 @@ fn temporary_clock_jump_affects_only_keys_written_during_it() {
             let (next, response) = cluster.put(node, other, None);
             assert_eq!(response.ops(), [next]);
             let timestamp = cluster.world.history.op(next).timestamps[0];
-            let now_ms = cluster.world.processes[node]
-                .clock
-                .moment(cluster.world.now)
-                .wall_ms;
+            let now_ms = cluster.world.processes[node].clock.moment(cluster.world.now).wall_ms;
             assert!(timestamp < ahead);
-            assert!(
-                timestamp.unix_ms() < now_ms + 11_000,
-                "{restarted}: {timestamp}"
-            );
+            assert!(timestamp.unix_ms() < now_ms + 11_000, "{restarted}: {timestamp}");
         }
         for node in 0..all {
             cluster.world.crash(node, None);

@@ -77,26 +77,19 @@ fn query_skips_deletes_missed_by_one_owner() {
     let items = items_by_sort_key(&cluster);
     let behind = cluster.owner(0, 0);
     let other = cluster.owner(0, 1);
-    let old: Vec<_> = items[..30]
-        .iter()
-        .map(|item| cluster.world.stored_record(behind, *item))
-        .collect();
+    let old: Vec<_> =
+        items[..30].iter().map(|item| cluster.world.stored_record(behind, *item)).collect();
     for item in &items[..30] {
         let seen = cluster.get(other, *item, 2).context();
         cluster.delete(other, *item, seen);
     }
     cluster.wait(100);
     for (item, old) in items.iter().zip(old) {
-        cluster
-            .world
-            .revert_record(behind, *item, old.expect("all owners had it"));
+        cluster.world.revert_record(behind, *item, old.expect("all owners had it"));
     }
     let (page, _) = first_page(&mut cluster, false, 5);
     assert_eq!((page.items.len(), page.examined), (5, 35));
-    assert_eq!(
-        page.items[0].sort,
-        cluster.world.workload.name(items[30]).sort
-    );
+    assert_eq!(page.items[0].sort, cluster.world.workload.name(items[30]).sort);
     cluster.finish();
 }
 
@@ -115,9 +108,7 @@ fn query_includes_items_missing_on_one_owner() {
         assert!(cluster.world.lose_record(behind, *item));
     }
     let (page, _) = first_page(&mut cluster, false, 5);
-    let sorts = items[3..8]
-        .iter()
-        .map(|item| cluster.world.workload.name(*item).sort);
+    let sorts = items[3..8].iter().map(|item| cluster.world.workload.name(*item).sort);
     assert!(page.items.into_iter().map(|item| item.sort).eq(sorts));
 }
 
@@ -146,15 +137,8 @@ fn prefix_waiter_wakes_on_matching_item() {
     else {
         panic!("no page");
     };
-    let watched = WatchedRead::Items {
-        query,
-        unless: seen.digest,
-    };
-    let request = WaitRequest {
-        watched,
-        wait_ms: 4_000,
-        timeout_ms: 9_000,
-    };
+    let watched = WatchedRead::Items { query, unless: seen.digest };
+    let request = WaitRequest { watched, wait_ms: 4_000, timeout_ms: 9_000 };
     let waiter = cluster.start_admin(owner, Request::Wait(Box::new(request)), 9_000);
     cluster.wait(500);
     cluster.put(owner, item, None);
@@ -169,10 +153,7 @@ fn wait_for_change(
     timeout_ms: u32,
 ) -> Option<QueryReply> {
     let request = Request::Wait(Box::new(WaitRequest {
-        watched: WatchedRead::Items {
-            query: query(cluster, false, 2),
-            unless: seen.digest,
-        },
+        watched: WatchedRead::Items { query: query(cluster, false, 2), unless: seen.digest },
         wait_ms: timeout_ms / 2,
         timeout_ms,
     }));
@@ -237,11 +218,8 @@ fn postponed_repair_of_large_collection_is_reported_as_difference() {
     let mut has_reported = false;
     for _ in 0..4 {
         lose_until_repaired(&mut cluster, 0, 300, |cluster| {
-            let nodes = cluster
-                .world
-                .processes
-                .iter()
-                .filter_map(|process| process.machine.as_ref());
+            let nodes =
+                cluster.world.processes.iter().filter_map(|process| process.machine.as_ref());
             let mut pairs = nodes.flat_map(|node| node.state_view().peer_sync_reports());
             has_reported |=
                 pairs.any(|pair| pair.last_error.contains("a large collection differs"));
@@ -276,10 +254,7 @@ fn hanging_read_during_leaf_scan_does_not_delay_next_repair() {
     };
     cluster.world.hang_reads(leader);
     cluster.wait(60_000);
-    assert!(
-        cluster.world.stored_record(victim, 300).is_none(),
-        "the walk hangs"
-    );
+    assert!(cluster.world.stored_record(victim, 300).is_none(), "the walk hangs");
     cluster.world.resume_reads(leader);
     cluster.wait(10_000);
     assert!(cluster.world.stored_record(victim, 300).is_some());
@@ -338,11 +313,7 @@ fn missed_write_is_repaired_after_restart_without_full_scan() {
         cluster.wait(30_000);
         assert!(cluster.world.stored_record(owners[at], item).is_some());
         for (after, before) in read(&cluster).into_iter().zip(before) {
-            assert!(
-                after - before < MANY_ITEMS as usize / 3,
-                "{} reads",
-                after - before
-            );
+            assert!(after - before < MANY_ITEMS as usize / 3, "{} reads", after - before);
         }
     }
 }

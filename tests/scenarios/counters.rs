@@ -53,8 +53,7 @@ impl CounterFixture {
     }
 
     fn change_bucket(&mut self, change: BucketChange) {
-        self.cluster
-            .request(0, change.for_bucket(BUCKET).with_timeout(5_000), 5_000);
+        self.cluster.request(0, change.for_bucket(BUCKET).with_timeout(5_000), 5_000);
         self.cluster.wait(1_000);
     }
 
@@ -69,10 +68,7 @@ impl CounterFixture {
         WriteRequest {
             bucket: BUCKET.to_owned(),
             key: "key".into(),
-            op_id: u128::from(self.cluster.world.now)
-                .to_be_bytes()
-                .to_vec()
-                .into(),
+            op_id: u128::from(self.cluster.world.now).to_be_bytes().to_vec().into(),
             timeout_ms: 5_000,
             ..WriteRequest::default()
         }
@@ -89,9 +85,7 @@ impl CounterFixture {
     /// Sends a write that must succeed, and waits for its hints to be delivered.
     fn write(&mut self, node: usize, request: Request) -> WriteReply {
         let response = self.cluster.request(node, request, 5_000);
-        let Some(Response::Written(reply)) = response else {
-            panic!("{response:?}")
-        };
+        let Some(Response::Written(reply)) = response else { panic!("{response:?}") };
         self.cluster.wait(500);
         reply
     }
@@ -102,13 +96,7 @@ impl CounterFixture {
 
     fn delete(&mut self) {
         let context = self.get().context;
-        self.write(
-            0,
-            Request::Delete(WriteRequest {
-                context,
-                ..self.request()
-            }),
-        );
+        self.write(0, Request::Delete(WriteRequest { context, ..self.request() }));
     }
 
     fn get(&mut self) -> GetReply {
@@ -120,9 +108,7 @@ impl CounterFixture {
             ..GetRequest::default()
         };
         let response = self.cluster.request(0, Request::Get(get), 5_000);
-        let Some(Response::Got(got)) = response else {
-            panic!("{response:?}")
-        };
+        let Some(Response::Got(got)) = response else { panic!("{response:?}") };
         got
     }
 
@@ -132,10 +118,7 @@ impl CounterFixture {
     }
 
     fn stored_counter(&self, node: usize) -> Option<Counter> {
-        let objects = self.cluster.world.processes[node]
-            .disk
-            .objects()
-            .unwrap_or_default();
+        let objects = self.cluster.world.processes[node].disk.objects().unwrap_or_default();
         objects.iter().find_map(|(key, bytes)| {
             let record = format::decode(&RecordKey::parse_store_key(key)?, bytes).ok()?;
             record.version_set.counter().cloned()
@@ -143,8 +126,7 @@ impl CounterFixture {
     }
 
     fn shard_count(&self) -> usize {
-        self.stored_counter(self.owners[0])
-            .map_or(0, |counter| counter.shards.len())
+        self.stored_counter(self.owners[0]).map_or(0, |counter| counter.shards.len())
     }
 
     /// Cuts the links between two groups of nodes, and waits until the nodes detect it.
@@ -219,13 +201,8 @@ fn only_creating_increment_may_set_counter_expiry() {
     hits.delete();
     let node = hits.fallbacks[0];
     let expires_at_ms = Some(unix_ms(hits.cluster.world.now) + 9_000);
-    let mut named = WriteRequest {
-        expires_at_ms,
-        ..hits.increment(7)
-    };
-    let rejected = hits
-        .cluster
-        .request(node, Request::Put(named.clone()), 5_000);
+    let mut named = WriteRequest { expires_at_ms, ..hits.increment(7) };
+    let rejected = hits.cluster.request(node, Request::Put(named.clone()), 5_000);
     assert!(matches!(rejected, Some(Response::Error(_))), "{rejected:?}");
     named.condition = Condition::IfAbsent;
     hits.write(node, Request::Put(named));
@@ -347,11 +324,7 @@ fn fast_clock_delays_counter_compaction_only_if_used_before_peers_correct_it() {
 
     hits.cluster.world.crash(node, None);
     hits.cluster.world.start(node);
-    let retry = WriteRequest {
-        retry: true,
-        resent: true,
-        ..hits.increment(1)
-    };
+    let retry = WriteRequest { retry: true, resent: true, ..hits.increment(1) };
     hits.write(node, Request::Put(retry));
     let deadline = hits.cluster.world.compaction_deadline();
     let is_compacted =

@@ -12,9 +12,7 @@ use quorate_wire::ErrorCode;
 const KEY: u32 = 0;
 
 fn uuid(world: &World, node: usize) -> NodeUuid {
-    let stored = world.processes[node]
-        .disk
-        .synced(Table::Meta, META_IDENTITY_KEY);
+    let stored = world.processes[node].disk.synced(Table::Meta, META_IDENTITY_KEY);
     let identity = Identity::from_bytes(&stored.expect("every directory has one"));
     identity.expect("it is intact").uuid
 }
@@ -37,17 +35,12 @@ fn wiped_node_is_excluded_from_read_quorums_until_rebuilt() {
     cluster.wait(1_000);
     let before = uuid(&cluster.world, b);
     assert!(is_uuid_in_ring(&cluster.world, b));
-    cluster
-        .world
-        .replace_directory(b, None, DiskImage::default());
+    cluster.world.replace_directory(b, None, DiskImage::default());
     cluster.world.isolate(c);
     cluster.world.start(b);
     cluster.wait(5_000);
     assert_ne!(uuid(&cluster.world, b), before);
-    assert!(
-        !is_uuid_in_ring(&cluster.world, b),
-        "the rebuild waits for the isolated owner"
-    );
+    assert!(!is_uuid_in_ring(&cluster.world, b), "the rebuild waits for the isolated owner");
     assert_eq!(
         cluster.get(a, KEY, 2).code(),
         Some(ErrorCode::Unavailable),
@@ -126,9 +119,7 @@ fn member_that_missed_data_dir_replacement_of_peer_accepts_new_data_dir() {
     cluster.put(a, KEY, None);
     cluster.wait(5_000);
     cluster.world.isolate(c);
-    cluster
-        .world
-        .replace_directory(b, None, DiskImage::default());
+    cluster.world.replace_directory(b, None, DiskImage::default());
     cluster.world.start(b);
     cluster.wait(3_000);
     let new = uuid(&cluster.world, b);
@@ -167,10 +158,7 @@ fn rollback_of_isolated_node_is_detected_after_heal() {
     assert_eq!(uuid(&cluster.world, a), before, "it is still isolated");
     cluster.world.network.restore_links();
     let read = cluster.get(b, KEY, 2).ops();
-    assert!(
-        read.contains(&second),
-        "an unregistered directory does not count towards the quorum"
-    );
+    assert!(read.contains(&second), "an unregistered directory does not count towards the quorum");
     cluster.wait(20_000);
     assert_ne!(uuid(&cluster.world, a), before);
     assert!(is_uuid_in_ring(&cluster.world, a));
@@ -186,9 +174,7 @@ fn wiping_each_node_in_turn_loses_no_data() {
     let (op, _) = cluster.put(a, KEY, None);
     cluster.wait(1_000);
     for node in 0..5 {
-        cluster
-            .world
-            .replace_directory(node, None, DiskImage::default());
+        cluster.world.replace_directory(node, None, DiskImage::default());
         cluster.world.start(node);
         cluster.wait(10_000);
         assert!(is_uuid_in_ring(&cluster.world, node), "n{}", node + 1);

@@ -21,9 +21,7 @@ fn with_bucket(mode: Mode, sorted: bool) -> TestCluster {
     };
     cluster.request(
         0,
-        BucketChange::Create(options)
-            .for_bucket("merged")
-            .with_timeout(5_000),
+        BucketChange::Create(options).for_bucket("merged").with_timeout(5_000),
         5_000,
     );
     cluster
@@ -57,11 +55,8 @@ fn write_request(update: UpdateKind, op: u8, resent: bool) -> WriteRequest {
 #[test]
 fn blind_delete_is_rejected_in_siblings_and_counter_modes() {
     for mode in [Mode::Siblings, Mode::Counter] {
-        let delete = WriteRequest {
-            value: None,
-            blind: true,
-            ..write_request(UpdateKind::Set, 1, false)
-        };
+        let delete =
+            WriteRequest { value: None, blind: true, ..write_request(UpdateKind::Set, 1, false) };
         let response = with_bucket(mode, false).request(0, Request::Delete(delete), 5_000);
         assert!(
             matches!(&response, Some(Response::Error(error)) if error.message.contains("blind")),
@@ -74,21 +69,13 @@ fn blind_delete_is_rejected_in_siblings_and_counter_modes() {
 fn apply(cluster: &mut TestCluster, update: UpdateKind, op: u8, resent: bool) -> VersionSet {
     let put = Request::Put(write_request(update, op, resent));
     let response = cluster.request(0, put, 5_000);
-    assert!(
-        matches!(response, Some(Response::Written(_))),
-        "{response:?}"
-    );
+    assert!(matches!(response, Some(Response::Written(_))), "{response:?}");
     cluster.wait(100);
-    let objects = cluster.world.processes[0]
-        .disk
-        .objects()
-        .unwrap_or_default();
+    let objects = cluster.world.processes[0].disk.objects().unwrap_or_default();
     let mut records = objects
         .iter()
         .filter_map(|(key, bytes)| format::decode(&RecordKey::parse_store_key(key)?, bytes).ok());
-    let Some(record) = records.next() else {
-        panic!("the record is stored")
-    };
+    let Some(record) = records.next() else { panic!("the record is stored") };
     record.version_set
 }
 
@@ -125,10 +112,7 @@ fn remove(cluster: &mut TestCluster, seen: GetReply) {
         ..write_request(UpdateKind::Set, 99, false)
     };
     let response = cluster.request(0, Request::Delete(delete), 5_000);
-    assert!(
-        matches!(response, Some(Response::Written(_))),
-        "{response:?}"
-    );
+    assert!(matches!(response, Some(Response::Written(_))), "{response:?}");
 }
 
 /// An add's first attempt reaches only an isolated node. The others apply its retry, and then a remove.
@@ -141,10 +125,7 @@ fn delayed_add_attempt_does_not_revive_removed_set_member() {
             apply(&mut cluster, UpdateKind::Add, op, false);
         }
         cluster.world.isolate(4);
-        let first = WriteRequest {
-            w: Some(1),
-            ..write_request(UpdateKind::Add, 20, false)
-        };
+        let first = WriteRequest { w: Some(1), ..write_request(UpdateKind::Add, 20, false) };
         let first = cluster.request(4, Request::Put(first), 5_000);
         assert!(matches!(first, Some(Response::Written(_))), "{first:?}");
         apply(&mut cluster, UpdateKind::Add, 20, true);
@@ -161,17 +142,12 @@ fn ttl_renewal_changes_digest_but_loses_to_concurrent_delete() {
     let mut cluster = with_bucket(Mode::Siblings, false);
     apply(&mut cluster, UpdateKind::Set, 1, false);
     let seen = read(&mut cluster, 5);
-    let renewal = WriteRequest {
-        ttl_ms: Some(600_000),
-        ..write_request(UpdateKind::Renew, 2, false)
-    };
+    let renewal =
+        WriteRequest { ttl_ms: Some(600_000), ..write_request(UpdateKind::Renew, 2, false) };
     cluster.request(1, Request::Put(renewal), 5_000);
     let renewed = read(&mut cluster, 5).siblings;
     assert_eq!(renewed[0].dot, seen.siblings[0].dot);
-    assert_ne!(
-        key_listing_digest(&renewed),
-        key_listing_digest(&seen.siblings)
-    );
+    assert_ne!(key_listing_digest(&renewed), key_listing_digest(&seen.siblings));
     remove(&mut cluster, seen);
     assert_eq!(read(&mut cluster, 5).siblings, []);
 }
@@ -182,10 +158,7 @@ fn set_add_survives_concurrent_remove() {
     let mut cluster = with_bucket(Mode::Siblings, true);
     cluster.world.isolate(4);
     cluster.wait(10_000);
-    let alone = |op| WriteRequest {
-        w: Some(1),
-        ..write_request(UpdateKind::Add, op, false)
-    };
+    let alone = |op| WriteRequest { w: Some(1), ..write_request(UpdateKind::Add, op, false) };
     let Some(Response::Written(first)) = cluster.request(4, Request::Put(alone(1)), 5_000) else {
         panic!("the add succeeds")
     };
@@ -230,17 +203,11 @@ fn strong_patch_honours_conditions_keeps_expiry_and_applies_once() {
     };
     let first = send(0, create(1, false)).unwrap();
     assert_eq!(send(1, create(2, false)), Err(ErrorCode::Conflict));
-    let remove = |op| WriteRequest {
-        if_version: first,
-        ..patch(op, false, r#"{"a":null}"#)
-    };
+    let remove = |op| WriteRequest { if_version: first, ..patch(op, false, r#"{"a":null}"#) };
     send(2, remove(3)).unwrap();
     assert_eq!(send(3, remove(4)), Err(ErrorCode::Conflict));
     assert_eq!(send(4, create(1, true)), Ok(first));
-    assert_eq!(
-        send(0, patch(5, false, "[]")),
-        Err(ErrorCode::InvalidArgument)
-    );
+    assert_eq!(send(0, patch(5, false, "[]")), Err(ErrorCode::InvalidArgument));
     let get = GetRequest {
         bucket: "merged".to_owned(),
         key: "key".into(),
@@ -261,10 +228,7 @@ fn ttl_renewal_revives_no_expired_or_deleted_value() {
     for mode in [Mode::Siblings, Mode::Strong] {
         let mut cluster = with_bucket(mode, false);
         let put = |cluster: &mut TestCluster, node, update, op, ttl_ms| {
-            let request = WriteRequest {
-                ttl_ms: Some(ttl_ms),
-                ..write_request(update, op, false)
-            };
+            let request = WriteRequest { ttl_ms: Some(ttl_ms), ..write_request(update, op, false) };
             match cluster.request(node, Request::Put(request), 5_000) {
                 Some(Response::Written(written)) => Ok(written),
                 Some(Response::Error(error)) => Err(error.code),
@@ -306,14 +270,8 @@ fn ttl_renewal_revives_no_expired_or_deleted_value() {
 
 #[test]
 fn retried_increment_changes_counter_hash_and_is_not_compacted_early() {
-    let count = |resent| {
-        apply(
-            &mut with_bucket(Mode::Counter, false),
-            UpdateKind::Increment,
-            1,
-            resent,
-        )
-    };
+    let count =
+        |resent| apply(&mut with_bucket(Mode::Counter, false), UpdateKind::Increment, 1, resent);
     let [first, again] = [false, true].map(count);
     let [first, again] = [&first, &again].map(|record| record.counter().unwrap());
     assert_eq!((first.value(), again.value()), (Some(1), Some(1)));
@@ -337,34 +295,20 @@ fn index_entry_is_written_after_earlier_write_of_same_term_fails() {
         };
         cluster.request(
             0,
-            BucketChange::CreateIndex(index)
-                .for_bucket("merged")
-                .with_timeout(5_000),
+            BucketChange::CreateIndex(index).for_bucket("merged").with_timeout(5_000),
             5_000,
         );
         cluster.wait(5_000);
         cluster.world.processes[1].disk.set_slow(true);
         cluster.world.processes[1].disk.set_full(true);
         for op in [1, 2] {
-            cluster.request(
-                0,
-                Request::Put(write_request(UpdateKind::Set, op, false)),
-                5_000,
-            );
+            cluster.request(0, Request::Put(write_request(UpdateKind::Set, op, false)), 5_000);
         }
         cluster.wait(step * step);
         cluster.world.processes[1].disk.set_full(false);
-        while cluster.world.processes[1]
-            .disk
-            .keys(Table::Objects)
-            .is_empty()
-        {
+        while cluster.world.processes[1].disk.keys(Table::Objects).is_empty() {
             cluster.world.step();
         }
-        assert_eq!(
-            cluster.world.processes[1].disk.keys(Table::Index).len(),
-            1,
-            "step {step}"
-        );
+        assert_eq!(cluster.world.processes[1].disk.keys(Table::Index).len(), 1, "step {step}");
     }
 }

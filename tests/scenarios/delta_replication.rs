@@ -60,9 +60,8 @@ fn delta_for_small_sibling_omits_large_sibling() {
     let mut cluster = TestCluster::new(1);
     let [a, ..] = owners(&cluster);
     let (large, _) = cluster.put_large(a, KEY, None, LARGE_BYTES);
-    let ((small, _), writes) = count_writes(&mut cluster, |cluster| {
-        cluster.put_large(a, KEY, None, SMALL_BYTES)
-    });
+    let ((small, _), writes) =
+        count_writes(&mut cluster, |cluster| cluster.put_large(a, KEY, None, SMALL_BYTES));
     println!(
         "{writes:?}, stored: {:?}",
         cluster.world.stored_record(a, KEY).map(|bytes| bytes.len())
@@ -86,9 +85,8 @@ fn replicated_bytes_do_not_grow_with_key_history() {
         // Use the cheaper of two puts, because one may coincide with a compaction that sends the full record.
         let two = [(); 2].map(|()| {
             let writes;
-            (seen, writes) = count_writes(&mut cluster, |cluster| {
-                overwrite(cluster, a, seen.take(), 1)
-            });
+            (seen, writes) =
+                count_writes(&mut cluster, |cluster| overwrite(cluster, a, seen.take(), 1));
             writes
         });
         let writes = two.into_iter().min_by_key(|writes| writes.bytes).unwrap();
@@ -132,10 +130,7 @@ fn replica_without_delta_base_gets_full_record_after_ack() {
     let [a, _, c] = owners(&cluster);
     let (seen, writes) = count_writes(&mut cluster, |cluster| {
         cluster.world.network.restore_links();
-        cluster
-            .world
-            .network
-            .stall(a, c, cluster.world.now + 30_000_000);
+        cluster.world.network.stall(a, c, cluster.world.now + 30_000_000);
         overwrite(cluster, a, seen, 1)
     });
     assert_eq!(counts_by_kind(writes), [2, 1, 1]);
@@ -156,10 +151,7 @@ fn quorum_replica_without_delta_base_gets_full_record() {
         overwrite(cluster, a, seen, 1)
     });
     assert_eq!(counts_by_kind(writes), [2, 1, 1]);
-    assert_eq!(
-        cluster.world.stored_record(a, KEY),
-        cluster.world.stored_record(c, KEY)
-    );
+    assert_eq!(cluster.world.stored_record(a, KEY), cluster.world.stored_record(c, KEY));
     cluster.finish();
 }
 
@@ -177,17 +169,10 @@ fn delta_carries_replaced_op_ids_unknown_to_replicas() {
     let seen = cluster.get(c, KEY, 1).context();
     let (_, writes) = count_writes(&mut cluster, |cluster| cluster.put(a, KEY, Some(seen)));
     assert_eq!(writes.delta, 2);
-    assert_eq!(
-        cluster.world.stored_record(a, KEY),
-        cluster.world.stored_record(b, KEY)
-    );
+    assert_eq!(cluster.world.stored_record(a, KEY), cluster.world.stored_record(b, KEY));
     cluster.world.crash(a, None);
     cluster.send(b, replaced);
-    assert_eq!(
-        cluster.world.history.op(replaced).dots.len(),
-        1,
-        "only one dot is allocated"
-    );
+    assert_eq!(cluster.world.history.op(replaced).dots.len(), 1, "only one dot is allocated");
     cluster.finish();
 }
 
@@ -230,9 +215,7 @@ impl StrongCounter {
     fn records(&self) -> [Bytes; 2] {
         [self.owners[0], self.owners[2]].map(|node| {
             let records = self.cluster.world.processes[node].disk.objects();
-            let (_, bytes) = records
-                .and_then(|mut all| all.pop())
-                .expect("it has the key");
+            let (_, bytes) = records.and_then(|mut all| all.pop()).expect("it has the key");
             assert!(!format::is_delta(&bytes));
             bytes
         })
@@ -244,22 +227,12 @@ impl StrongCounter {
 fn strong_write_delta_contains_only_new_operations() {
     let mut cluster = TestCluster::new(6);
     cluster.fill_bucket(0, STRONG_BUCKET, 3, 0);
-    let mut counter = StrongCounter {
-        cluster,
-        owners: Vec::new(),
-        last_op_id: 1,
-    };
+    let mut counter = StrongCounter { cluster, owners: Vec::new(), last_op_id: 1 };
     counter.increment(0, 1);
     counter.cluster.wait(50);
-    let disks = counter
-        .cluster
-        .world
-        .processes
-        .iter()
-        .map(|node| node.disk.objects());
-    let holders = disks
-        .enumerate()
-        .filter(|(_, all)| all.as_ref().is_some_and(|all| !all.is_empty()));
+    let disks = counter.cluster.world.processes.iter().map(|node| node.disk.objects());
+    let holders =
+        disks.enumerate().filter(|(_, all)| all.as_ref().is_some_and(|all| !all.is_empty()));
     counter.owners = holders.map(|(node, _)| node).collect();
     counter.measure_increments(100);
 
@@ -277,11 +250,7 @@ fn strong_write_delta_contains_only_new_operations() {
     assert_eq!(counts_by_kind(counter.measure_increments(1)), [2, 1, 1]);
     let [first, third] = counter.records();
     assert_eq!(first, third, "it has the operations that it missed");
-    assert_eq!(
-        counter.increment(c, 103),
-        Some(103),
-        "a retry gets the original response"
-    );
+    assert_eq!(counter.increment(c, 103), Some(103), "a retry gets the original response");
 
     counter.cluster.world.digest_counts = DigestCounts::default();
     let get = Request::Get(GetRequest {
@@ -294,10 +263,7 @@ fn strong_write_delta_contains_only_new_operations() {
     let got = counter.cluster.request(c, get, 2_000);
     assert!(matches!(got, Some(Response::Got(got)) if got.version == Some(106)));
     let responses = counter.cluster.world.digest_counts;
-    assert!(
-        responses.not_modified > 0 && responses.full_records == 0,
-        "{responses:?}"
-    );
+    assert!(responses.not_modified > 0 && responses.full_records == 0, "{responses:?}");
     counter.cluster.finish();
 }
 
@@ -323,12 +289,7 @@ fn corrupt_chunk_is_repaired_and_replaced_chunk_is_deleted() {
     cluster.put_large(a, KEY, Some(both.context()), SMALL_BYTES);
     cluster.wait(50);
     for node in owners(&cluster) {
-        assert!(
-            cluster.world.processes[node]
-                .disk
-                .keys(Table::Chunks)
-                .is_empty()
-        );
+        assert!(cluster.world.processes[node].disk.keys(Table::Chunks).is_empty());
     }
     cluster.finish();
 }

@@ -32,11 +32,7 @@ fn corrupt_bytes_are_neither_served_nor_replicated() {
         let (first, _) = cluster.put(a, KEY, None);
         cluster.wait(1_000);
         assert!(cluster.world.corrupt(b, KEY), "the record was there");
-        assert_eq!(
-            cluster.get(b, KEY, 1).ops(),
-            [first],
-            "from another replica"
-        );
+        assert_eq!(cluster.get(b, KEY, 1).ops(), [first], "from another replica");
         let (second, _) = cluster.put(b, KEY, None);
         cluster.wait(1_000);
         assert_eq!(cluster.get(b, KEY, 3).ops(), [first, second]);
@@ -81,11 +77,7 @@ fn lost_block_refill_waits_for_intact_replica() {
     cluster.world.start(c);
     cluster.wait(10_000);
     assert_eq!(gaps(&cluster), [0, 0]);
-    assert!(
-        [a, b]
-            .iter()
-            .all(|node| cluster.world.record(*node, KEY).is_some())
-    );
+    assert!([a, b].iter().all(|node| cluster.world.record(*node, KEY).is_some()));
     assert_eq!(cluster.get(b, KEY, 3).ops(), [first]);
     cluster.finish();
 }
@@ -159,10 +151,7 @@ fn reads_succeed_when_full_replica_rejects_read_repair() {
     for full in owners {
         cluster.wait(1_500);
         cluster.world.processes[full].disk.set_full(true);
-        for coordinator in owners
-            .into_iter()
-            .filter(|coordinator| *coordinator != full)
-        {
+        for coordinator in owners.into_iter().filter(|coordinator| *coordinator != full) {
             let (op, changed) = cluster.put(coordinator, KEY, Some(response.context()));
             for node in owners {
                 assert_eq!(cluster.get(node, KEY, 2).ops(), [op]);
@@ -290,21 +279,13 @@ fn rolled_back_records_are_detected_and_repaired() {
     let b = cluster.owner(KEY, 1);
     let owns =
         |cluster: &TestCluster, key: u32| (0..3).any(|position| cluster.owner(key, position) == b);
-    let keys: Vec<u32> = (0..100)
-        .filter(|key| owns(&cluster, *key))
-        .take(20)
-        .collect();
+    let keys: Vec<u32> = (0..100).filter(|key| owns(&cluster, *key)).take(20).collect();
     let mut old = Vec::new();
     for &key in &keys {
         let node = cluster.owner(key, 0);
         cluster.put(node, key, None);
         cluster.wait(100);
-        old.push(
-            cluster
-                .world
-                .stored_record(b, key)
-                .expect("it owns the key"),
-        );
+        old.push(cluster.world.stored_record(b, key).expect("it owns the key"));
         cluster.put(node, key, None);
     }
     cluster.wait(5_000);
@@ -313,11 +294,7 @@ fn rolled_back_records_are_detected_and_repaired() {
     }
     cluster.wait(15_000);
     for (&key, old) in keys.iter().zip(&old) {
-        assert_ne!(
-            cluster.world.stored_record(b, key).as_ref(),
-            Some(old),
-            "key {key}"
-        );
+        assert_ne!(cluster.world.stored_record(b, key).as_ref(), Some(old), "key {key}");
     }
     cluster.finish();
 }
@@ -385,11 +362,7 @@ fn corrupt_replica_recovery_waits_for_unreachable_replica() {
     cluster.world.isolate(b);
     cluster.wait(10_000);
     let response = cluster.get(c, KEY, 2);
-    assert_eq!(
-        response.code(),
-        Some(ErrorCode::Unavailable),
-        "B is unreachable"
-    );
+    assert_eq!(response.code(), Some(ErrorCode::Unavailable), "B is unreachable");
     cluster.world.network.restore_links();
     cluster.wait(30_000);
     cluster.world.isolate(b);
@@ -410,9 +383,5 @@ fn absent_key_stops_counting_as_corrupt_after_refill() {
     cluster.world.network.restore_links();
     cluster.wait(10_000);
     let gauges = cluster.world.processes[a].gauges();
-    assert!(
-        gauges
-            .iter()
-            .any(|gauge| gauge.name == "damages" && gauge.value == 0)
-    );
+    assert!(gauges.iter().any(|gauge| gauge.name == "damages" && gauge.value == 0));
 }

@@ -35,10 +35,7 @@ fn value_and_conflicts(siblings: &[Version]) -> (Value, Value) {
     let conflicts =
         conflicts.map(|(path, texts)| (path.clone(), texts.iter().map(parse).collect()));
     let shown = siblings.first().and_then(|only| only.value.as_ref());
-    (
-        shown.map_or(Value::Null, parse),
-        Value::Object(conflicts.collect()),
-    )
+    (shown.map_or(Value::Null, parse), Value::Object(conflicts.collect()))
 }
 
 fn get_request() -> GetRequest {
@@ -68,27 +65,17 @@ impl DocumentFixture {
             id: 0,
         };
         let mut cluster = TestCluster::with_options(options);
-        for change in [
-            BucketChange::Create(settings),
-            BucketChange::CreateIndex(index),
-        ] {
+        for change in [BucketChange::Create(settings), BucketChange::CreateIndex(index)] {
             let serial = cluster.start_bucket(0, change.for_bucket(BUCKET));
             cluster.await_bucket(serial).expect("there are no faults");
         }
         cluster.wait(3_000);
-        Self {
-            cluster,
-            last_op_id: 0,
-        }
+        Self { cluster, last_op_id: 0 }
     }
 
     /// Three nodes with strict quorums.
     fn strict_quorums() -> Self {
-        Self::with(Options {
-            nodes: 3,
-            sloppy: false,
-            ..Options::fault_free(1)
-        })
+        Self::with(Options { nodes: 3, sloppy: false, ..Options::fault_free(1) })
     }
 
     /// Two sites that both have this document, and are now cut off from each other.
@@ -111,9 +98,7 @@ impl DocumentFixture {
     }
 
     fn call(&mut self, node: usize, request: Request) -> Response {
-        self.cluster
-            .request(node, request, TIMEOUT_MS)
-            .expect("a response")
+        self.cluster.request(node, request, TIMEOUT_MS).expect("a response")
     }
 
     /// Builds a patch request, or a delete if `patch` is null. Advances time, so that it is the newest write.
@@ -124,11 +109,7 @@ impl DocumentFixture {
             bucket: BUCKET.to_owned(),
             key: "ada".into(),
             value: patch.is_object().then(|| patch.to_string().into()),
-            update: if patch.is_null() {
-                UpdateKind::Set
-            } else {
-                UpdateKind::Patch
-            },
+            update: if patch.is_null() { UpdateKind::Set } else { UpdateKind::Patch },
             blind: patch.is_null(),
             op_id: Bytes::copy_from_slice(&self.last_op_id.to_be_bytes()),
             timeout_ms: TIMEOUT_MS,
@@ -138,11 +119,8 @@ impl DocumentFixture {
 
     #[track_caller]
     fn send(&mut self, node: usize, write: WriteRequest) {
-        let request = if write.value.is_some() {
-            Request::Put(write)
-        } else {
-            Request::Delete(write)
-        };
+        let request =
+            if write.value.is_some() { Request::Put(write) } else { Request::Delete(write) };
         let response = self.call(node, request);
         assert!(matches!(response, Response::Written(_)), "{response:?}");
     }
@@ -152,28 +130,18 @@ impl DocumentFixture {
     fn patch(&mut self, node: usize, patch: Value) -> WriteRequest {
         let write = self.request(patch);
         self.send(node, write.clone());
-        WriteRequest {
-            retry: true,
-            resent: true,
-            ..write
-        }
+        WriteRequest { retry: true, resent: true, ..write }
     }
 
     #[track_caller]
     fn put(&mut self, node: usize, document: Value, context: Option<Bytes>) {
-        let write = WriteRequest {
-            update: UpdateKind::Set,
-            context,
-            ..self.request(document)
-        };
+        let write = WriteRequest { update: UpdateKind::Set, context, ..self.request(document) };
         self.send(node, write);
     }
 
     fn get(&mut self, node: usize) -> GetReply {
         let response = self.call(node, Request::Get(get_request()));
-        let Response::Got(got) = response else {
-            panic!("{response:?}")
-        };
+        let Response::Got(got) = response else { panic!("{response:?}") };
         got
     }
 
@@ -182,11 +150,7 @@ impl DocumentFixture {
     fn assert_value(&mut self, document: Value, conflicts: Value) {
         let expected = (document, conflicts);
         for node in 0..self.cluster.world.processes.len() {
-            assert_eq!(
-                value_and_conflicts(&self.get(node).siblings),
-                expected,
-                "node {node}"
-            );
+            assert_eq!(value_and_conflicts(&self.get(node).siblings), expected, "node {node}");
         }
     }
 
@@ -194,10 +158,7 @@ impl DocumentFixture {
         let query = QueryRequest {
             bucket: BUCKET.to_owned(),
             source: QuerySource::Index("city".to_owned()),
-            range: QueryRange {
-                eq: Some(city.into()),
-                ..QueryRange::default()
-            },
+            range: QueryRange { eq: Some(city.into()), ..QueryRange::default() },
             reverse: false,
             cursor: Bytes::new(),
             limit: 10,
@@ -205,28 +166,21 @@ impl DocumentFixture {
             timeout_ms: TIMEOUT_MS,
         };
         let response = self.call(node, Request::Query(query));
-        let Response::Query(page) = response else {
-            panic!("{response:?}")
-        };
+        let Response::Query(page) = response else { panic!("{response:?}") };
         !page.items.is_empty()
     }
 
     /// Returns the nodes that have a row in this table.
     fn nodes_with_rows(&self, table: Table) -> Vec<usize> {
         let all = &self.cluster.world.processes;
-        (0..all.len())
-            .filter(|node| !all[*node].disk.keys(table).is_empty())
-            .collect()
+        (0..all.len()).filter(|node| !all[*node].disk.keys(table).is_empty()).collect()
     }
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn fallbacks_accept_patch_while_all_owners_are_unreachable() {
-    let mut fixture = DocumentFixture::with(Options {
-        sloppy: true,
-        ..Options::fault_free(3)
-    });
+    let mut fixture = DocumentFixture::with(Options { sloppy: true, ..Options::fault_free(3) });
     fixture.patch(0, json!({"name": "Ada"}));
     fixture.cluster.wait(1_000);
     let owners = fixture.nodes_with_rows(Table::Objects);
@@ -241,10 +195,7 @@ fn fallbacks_accept_patch_while_all_owners_are_unreachable() {
     fixture.patch(owners[0], json!({"city": "Oslo"}));
     fixture.patch(others[0], json!({"phone": 1}));
     fixture.heal();
-    fixture.assert_value(
-        json!({"name": "Ada", "city": "Oslo", "phone": 1}),
-        json!({}),
-    );
+    fixture.assert_value(json!({"name": "Ada", "city": "Oslo", "phone": 1}), json!({}));
     fixture.cluster.finish();
 }
 
@@ -252,20 +203,11 @@ fn fallbacks_accept_patch_while_all_owners_are_unreachable() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn sites_merge_patches_and_keep_conflict_until_field_is_written() {
     let mut fixture = DocumentFixture::partitioned_sites(json!({"home": {"zip": 1}}));
-    fixture.patch(
-        EU,
-        json!({"city": "Bergen", "home": {"floor": 2}, "pet": {"cat": 1}}),
-    );
-    fixture.patch(
-        US,
-        json!({"city": "Oslo", "home": {"zip": null, "door": 3}, "pet": false}),
-    );
+    fixture.patch(EU, json!({"city": "Bergen", "home": {"floor": 2}, "pet": {"cat": 1}}));
+    fixture.patch(US, json!({"city": "Oslo", "home": {"zip": null, "door": 3}, "pet": false}));
     fixture.heal();
     let merged = json!({"city": "Oslo", "home": {"floor": 2, "door": 3}, "pet": {"cat": 1}});
-    fixture.assert_value(
-        merged.clone(),
-        json!({"/city": ["Bergen"], "/pet": [false]}),
-    );
+    fixture.assert_value(merged.clone(), json!({"/city": ["Bergen"], "/pet": [false]}));
     fixture.patch(EU, json!({"city": "Oslo"}));
     fixture.cluster.wait(1_000);
     fixture.assert_value(merged, json!({"/pet": [false]}));
@@ -329,16 +271,9 @@ fn resent_patch_replaces_earlier_patch_from_fast_clock() {
     let uuid = u128::from(clock_ms) << 80 | 7 << 76 | 0b10 << 62;
     first.op_id = Bytes::copy_from_slice(&uuid.to_be_bytes());
     fixture.send(EU, first);
-    let second = WriteRequest {
-        retry: true,
-        resent: true,
-        ..fixture.request(json!({"a": 2}))
-    };
+    let second = WriteRequest { retry: true, resent: true, ..fixture.request(json!({"a": 2})) };
     fixture.send(EU, second);
-    assert_eq!(
-        value_and_conflicts(&fixture.get(EU).siblings),
-        (json!({"a": 2}), json!({}))
-    );
+    assert_eq!(value_and_conflicts(&fixture.get(EU).siblings), (json!({"a": 2}), json!({})));
 }
 
 #[test]
@@ -356,10 +291,7 @@ fn strict_resent_patch_wins_despite_older_op_id() {
         ..fixture.request(json!({"a": 2}))
     };
     fixture.send(EU, second);
-    assert_eq!(
-        value_and_conflicts(&fixture.get(EU).siblings),
-        (json!({"a": 2}), json!({}))
-    );
+    assert_eq!(value_and_conflicts(&fixture.get(EU).siblings), (json!({"a": 2}), json!({})));
 }
 
 #[test]
@@ -390,10 +322,7 @@ fn oversized_merged_document_can_be_read_and_shrunk() {
         matches!(&response, Response::Error(error) if error.code == ErrorCode::InvalidArgument),
         "{response:?}"
     );
-    fixture.assert_value(
-        json!({"a": text, "b": text, "c": text, "d": text}),
-        json!({}),
-    );
+    fixture.assert_value(json!({"a": text, "b": text, "c": text, "d": text}), json!({}));
     fixture.patch(EU, json!({"a": null}));
     fixture.patch(EU, json!({"b": null, "e": 1}));
     fixture.cluster.wait(1_000);
@@ -429,22 +358,14 @@ fn waiter_and_feed_report_merge_that_only_adds_conflict() {
     };
     let mut next_change = |fixture: &mut DocumentFixture| {
         let response = fixture.call(EU, Request::Feed(feed.clone()));
-        let Response::Feed(page) = response else {
-            panic!("{response:?}")
-        };
+        let Response::Feed(page) = response else { panic!("{response:?}") };
         feed.cursor = page.cursor.clone();
         feed.digests.extend(&page.digests);
         value_and_conflicts(&page.changes[0].siblings)
     };
-    assert_eq!(
-        next_change(&mut fixture),
-        (json!({"city": "Oslo"}), json!({}))
-    );
+    assert_eq!(next_change(&mut fixture), (json!({"city": "Oslo"}), json!({})));
     let wait = Request::Wait(Box::new(WaitRequest {
-        watched: WatchedRead::Key {
-            get: get_request(),
-            unless: fixture.get(EU).context,
-        },
+        watched: WatchedRead::Key { get: get_request(), unless: fixture.get(EU).context },
         wait_ms: 3_000,
         timeout_ms: TIMEOUT_MS,
     }));
@@ -453,9 +374,7 @@ fn waiter_and_feed_report_merge_that_only_adds_conflict() {
     let response = (0..10)
         .map(|_| fixture.call(EU, wait.clone()))
         .find(|response| *response != Response::Unchanged);
-    let Some(Response::Got(got)) = response else {
-        panic!("{response:?}")
-    };
+    let Some(Response::Got(got)) = response else { panic!("{response:?}") };
     let merged = (json!({"city": "Oslo"}), json!({"/city": ["Bergen"]}));
     assert_eq!(value_and_conflicts(&got.siblings), merged);
     assert_eq!(next_change(&mut fixture), merged);
@@ -464,10 +383,7 @@ fn waiter_and_feed_report_merge_that_only_adds_conflict() {
 #[test]
 fn patch_keeps_expiry_and_revives_no_expired_field() {
     let mut fixture = DocumentFixture::strict_quorums();
-    let write = WriteRequest {
-        ttl_ms: Some(2_000),
-        ..fixture.request(json!({"city": "Oslo"}))
-    };
+    let write = WriteRequest { ttl_ms: Some(2_000), ..fixture.request(json!({"city": "Oslo"})) };
     fixture.send(0, write);
     fixture.cluster.wait(1_000);
     fixture.patch(1, json!({"b": 2}));
@@ -484,23 +400,14 @@ fn patch_keeps_expiry_and_revives_no_expired_field() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn gc_purges_deleted_and_expired_documents_but_not_empty_ones() {
     let mut fixture = DocumentFixture::strict_quorums();
-    for (last, ttl_ms, holders) in [
-        (Value::Null, None, 0),
-        (json!({}), Some(1_000), 0),
-        (json!({"city": null}), None, 3),
-    ] {
+    for (last, ttl_ms, holders) in
+        [(Value::Null, None, 0), (json!({}), Some(1_000), 0), (json!({"city": null}), None, 3)]
+    {
         fixture.patch(0, json!({"city": "Oslo"}));
-        let write = WriteRequest {
-            ttl_ms,
-            ..fixture.request(last)
-        };
+        let write = WriteRequest { ttl_ms, ..fixture.request(last) };
         fixture.send(1, write);
         fixture.cluster.wait(90_000);
-        assert_eq!(
-            fixture.nodes_with_rows(Table::Objects).len(),
-            holders,
-            "{ttl_ms:?}"
-        );
+        assert_eq!(fixture.nodes_with_rows(Table::Objects).len(), holders, "{ttl_ms:?}");
         assert!(fixture.nodes_with_rows(Table::Index).is_empty());
     }
     fixture.assert_value(json!({}), json!({}));
@@ -512,10 +419,8 @@ fn write_to_all_sites_first_reads_changes_made_in_other_site() {
     for is_conditional in [false, true] {
         let mut fixture = DocumentFixture::partitioned_sites(json!({"a": 1}));
         let context = fixture.get(EU).context;
-        let mut write = WriteRequest {
-            sites: Some(Sites::All),
-            ..fixture.request(json!({"city": null}))
-        };
+        let mut write =
+            WriteRequest { sites: Some(Sites::All), ..fixture.request(json!({"city": null})) };
         fixture.patch(US, json!({"city": "Oslo"}));
         fixture.cluster.world.network.restore_links();
         if is_conditional {

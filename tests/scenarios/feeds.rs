@@ -26,11 +26,7 @@ fn with_long_timeouts(seed: u64, feed_ms: u64) -> TestCluster {
 
 fn wait_request(cluster: &TestCluster, bucket: &str, unless: Option<Bytes>) -> Request {
     let key = cluster.world.workload.name(KEY).key;
-    let get = GetRequest {
-        bucket: bucket.to_owned(),
-        key,
-        ..GetRequest::default()
-    };
+    let get = GetRequest { bucket: bucket.to_owned(), key, ..GetRequest::default() };
     Request::Wait(Box::new(WaitRequest {
         watched: WatchedRead::Key { get, unless },
         wait_ms: 5_000,
@@ -47,9 +43,7 @@ fn waiter_racing_with_write_wakes_promptly() {
     for step in 0..300 {
         let op = cluster.prepare_write(KEY, false, Some(seen.clone()), Condition::None);
         let write = cluster.start_write(cluster.owner(KEY, step % 3), op);
-        cluster
-            .world
-            .run_until(cluster.world.now + step as u64 * MS / 100);
+        cluster.world.run_until(cluster.world.now + step as u64 * MS / 100);
         let began = cluster.world.now;
         let request = wait_request(&cluster, "default", Some(seen.context.clone()));
         let response = cluster.request(step % 5, request, 9_000);
@@ -60,10 +54,7 @@ fn waiter_racing_with_write_wakes_promptly() {
     }
     let began = cluster.world.now;
     let request = wait_request(&cluster, "default", Some(seen.context));
-    assert_eq!(
-        cluster.request(0, request, 9_000),
-        Some(Response::Unchanged)
-    );
+    assert_eq!(cluster.request(0, request, 9_000), Some(Response::Unchanged));
     assert!(cluster.world.now >= began + 4_900 * MS);
     cluster.finish();
 }
@@ -124,13 +115,8 @@ fn read_page(
 fn snapshot_cursor(cluster: &mut TestCluster) -> Bytes {
     cluster.put(cluster.owner(KEY, 0), KEY, None);
     cluster.wait(100);
-    let Ok(first) = read_page(cluster, 0, &Bytes::new()) else {
-        panic!("no snapshot")
-    };
-    assert!(
-        first.changes.len() == 1 && first.snapshot_ends && first.current,
-        "{first:?}"
-    );
+    let Ok(first) = read_page(cluster, 0, &Bytes::new()) else { panic!("no snapshot") };
+    assert!(first.changes.len() == 1 && first.snapshot_ends && first.current, "{first:?}");
     first.cursor
 }
 
@@ -144,10 +130,7 @@ fn feed_reports_delete_after_tombstone_gc() {
     cluster.wait(90_000);
     assert!((0..5).all(|node| cluster.world.stored_record(node, KEY).is_none()));
     let next = read_page(&mut cluster, 3, &cursor).unwrap();
-    assert!(
-        matches!(&next.changes[..], [only] if only.siblings.is_empty()),
-        "{next:?}"
-    );
+    assert!(matches!(&next.changes[..], [only] if only.siblings.is_empty()), "{next:?}");
 }
 
 #[test]
@@ -182,19 +165,11 @@ fn log_trim_invalidates_only_older_cursors_across_restart() {
 fn disabling_feed_invalidates_its_cursors() {
     let mut cluster = with_long_timeouts(5, HOUR_MS);
     let cursor = snapshot_cursor(&mut cluster);
-    for (feed_ms, code) in [
-        (0, ErrorCode::InvalidArgument),
-        (HOUR_MS, ErrorCode::Resync),
-    ] {
-        let options = BucketOptions {
-            feed_ms: Some(feed_ms),
-            ..BucketOptions::default()
-        };
+    for (feed_ms, code) in [(0, ErrorCode::InvalidArgument), (HOUR_MS, ErrorCode::Resync)] {
+        let options = BucketOptions { feed_ms: Some(feed_ms), ..BucketOptions::default() };
         cluster.request(
             0,
-            BucketChange::Set(options)
-                .for_bucket("default")
-                .with_timeout(5_000),
+            BucketChange::Set(options).for_bucket("default").with_timeout(5_000),
             5_000,
         );
         assert_eq!(read_page(&mut cluster, 1, &cursor), Err(code));
@@ -209,17 +184,11 @@ fn feed_neither_rewinds_nor_stalls_with_one_node_down() {
     cluster.world.crash(down, None);
     cluster.put(up, 1, None);
     let next = read_page(&mut cluster, up, &cursor).unwrap();
-    assert_eq!(
-        (next.changes.len(), next.current, next.unresponsive.len()),
-        (1, true, 1)
-    );
+    assert_eq!((next.changes.len(), next.current, next.unresponsive.len()), (1, true, 1));
     cluster.world.start(down);
     cluster.wait(20_000);
     let last = read_page(&mut cluster, down, &next.cursor).unwrap();
-    assert!(
-        last.changes.is_empty() && last.unresponsive.is_empty(),
-        "{last:?}"
-    );
+    assert!(last.changes.is_empty() && last.unresponsive.is_empty(), "{last:?}");
 }
 
 #[test]
@@ -229,9 +198,7 @@ fn cursor_survives_one_disk_loss_but_needs_resync_after_two() {
     let away = snapshot_cursor(&mut cluster);
     let mut cursor = away.clone();
     for node in [0, 1, 2] {
-        cluster
-            .world
-            .replace_directory(node, None, DiskImage::default());
+        cluster.world.replace_directory(node, None, DiskImage::default());
         cluster.world.start(node);
         cluster.wait(60_000);
         cursor = read_page(&mut cluster, 4, &cursor).unwrap().cursor;
@@ -249,25 +216,16 @@ fn feed_follows_log_of_high_latency_member() {
         cluster.get(0, key % 3, 3);
         cursor = read_page(&mut cluster, 0, &cursor).unwrap().cursor;
     }
-    assert_eq!(
-        read_page(&mut cluster, 0, &cursor).unwrap().unresponsive,
-        [""; 0]
-    );
+    assert_eq!(read_page(&mut cluster, 0, &cursor).unwrap().unresponsive, [""; 0]);
 }
 
 #[test]
 fn busy_log_does_not_block_trimming_of_other_log() {
     let mut cluster = with_long_timeouts(9, 2_000);
-    let options = BucketOptions {
-        feed_ms: Some(2_000),
-        n: Some(5),
-        ..BucketOptions::default()
-    };
+    let options = BucketOptions { feed_ms: Some(2_000), n: Some(5), ..BucketOptions::default() };
     cluster.request(
         0,
-        BucketChange::Create(options)
-            .for_bucket("quiet")
-            .with_timeout(5_000),
+        BucketChange::Create(options).for_bucket("quiet").with_timeout(5_000),
         5_000,
     );
     let owner = cluster.owner(KEY, 0);
@@ -286,10 +244,7 @@ fn busy_log_does_not_block_trimming_of_other_log() {
         timeout_ms: 5_000,
         ..WriteRequest::default()
     });
-    assert!(matches!(
-        cluster.request(owner, put, 5_000),
-        Some(Response::Written(_))
-    ));
+    assert!(matches!(cluster.request(owner, put, 5_000), Some(Response::Written(_))));
     let logs = |cluster: &TestCluster| {
         let entries = cluster.world.processes[owner].disk.keys(Table::Feed);
         entries.chunk_by(|a, b| a[..8] == b[..8]).count()
@@ -303,10 +258,7 @@ fn busy_log_does_not_block_trimming_of_other_log() {
 /// Returns the owners of the key, and another node.
 fn owners_and_other(cluster: &TestCluster) -> ([usize; 3], usize) {
     let owners = [0, 1, 2].map(|position| cluster.owner(KEY, position));
-    (
-        owners,
-        (0..5).find(|node| !owners.contains(node)).unwrap_or(0),
-    )
+    (owners, (0..5).find(|node| !owners.contains(node)).unwrap_or(0))
 }
 
 fn cut_links(cluster: &mut TestCluster, one: usize, others: &[usize]) {
@@ -326,14 +278,8 @@ fn read_pages(
 ) -> Option<usize> {
     let mut values = None;
     for _ in 0..pages {
-        let Ok(next) = read_page(cluster, node, cursor) else {
-            panic!("the feed request failed")
-        };
-        values = next
-            .changes
-            .last()
-            .map(|change| change.siblings.len())
-            .or(values);
+        let Ok(next) = read_page(cluster, node, cursor) else { panic!("the feed request failed") };
+        values = next.changes.last().map(|change| change.siblings.len()).or(values);
         *cursor = next.cursor;
     }
     values
@@ -352,10 +298,7 @@ fn feed_stalls_while_any_key_lacks_majority() {
         cluster.put(a, key, None);
         match read_page(&mut cluster, node, &cursor) {
             Ok(next) => {
-                assert!(
-                    next.stalled && !next.current && !next.changes.is_empty(),
-                    "{next:?}"
-                );
+                assert!(next.stalled && !next.current && !next.changes.is_empty(), "{next:?}");
                 cursor = next.cursor;
             }
             Err(code) => assert_eq!(code, ErrorCode::Unavailable),
@@ -365,10 +308,7 @@ fn feed_stalls_while_any_key_lacks_majority() {
     cluster.world.start(c);
     cluster.wait(20_000);
     // A page that is cut short by `limit` is not current, but must not be reported as stalled.
-    let short = Request::Feed(FeedRequest {
-        limit: 1,
-        ..feed_request(&Bytes::new())
-    });
+    let short = Request::Feed(FeedRequest { limit: 1, ..feed_request(&Bytes::new()) });
     let Some(Response::Feed(short)) = cluster.request(node, short, 9_000) else {
         panic!("a snapshot begins")
     };
@@ -388,19 +328,10 @@ fn isolated_node_rejects_feed_and_wait_requests() {
     cluster.put(other, KEY, None);
     // Request a page both before and after the node detects the network partition.
     for _ in 0..2 {
-        assert_eq!(
-            read_page(&mut cluster, alone, &cursor),
-            Err(ErrorCode::Unavailable)
-        );
+        assert_eq!(read_page(&mut cluster, alone, &cursor), Err(ErrorCode::Unavailable));
         cluster.wait(4_000);
     }
-    assert_eq!(
-        read_page(&mut cluster, other, &cursor)
-            .unwrap()
-            .changes
-            .len(),
-        1
-    );
+    assert_eq!(read_page(&mut cluster, other, &cursor).unwrap().changes.len(), 1);
 
     let mut wait_with_one_replica = |node, wait_ms| {
         let get = GetRequest {
@@ -410,14 +341,9 @@ fn isolated_node_rejects_feed_and_wait_requests() {
             ..GetRequest::default()
         };
         let unless = Some(seen.context.clone());
-        let request = WaitRequest {
-            watched: WatchedRead::Key { get, unless },
-            wait_ms,
-            timeout_ms: 9_000,
-        };
-        cluster
-            .request(node, Request::Wait(Box::new(request)), 9_000)
-            .unwrap()
+        let request =
+            WaitRequest { watched: WatchedRead::Key { get, unless }, wait_ms, timeout_ms: 9_000 };
+        cluster.request(node, Request::Wait(Box::new(request)), 9_000).unwrap()
     };
     assert_eq!(wait_with_one_replica(alone, 0), Response::Unchanged);
     let rejected = wait_with_one_replica(alone, 1_000);
@@ -425,10 +351,7 @@ fn isolated_node_rejects_feed_and_wait_requests() {
         matches!(&rejected, Response::Error(error) if error.code == ErrorCode::Unavailable),
         "{rejected:?}"
     );
-    assert!(matches!(
-        wait_with_one_replica(other, 1_000),
-        Response::Got(_)
-    ));
+    assert!(matches!(wait_with_one_replica(other, 1_000), Response::Got(_)));
 }
 
 /// Only one owner notifies the waiter of the write, and another owner's stale read response arrives later.
@@ -475,9 +398,7 @@ fn feed_reads_changed_key_from_owner_that_logged_it() {
         else {
             panic!("the feed request got no response");
         };
-        let Response::Feed(mut first) = (**response).clone() else {
-            panic!("{response:?}")
-        };
+        let Response::Feed(mut first) = (**response).clone() else { panic!("{response:?}") };
         // A late response would repair the other owners, whose logs would then report a skipped change.
         cluster.world.crash(node, None);
         cluster.wait(2_000);
@@ -501,9 +422,7 @@ fn feed_reads_log_of_rebuilt_node_from_start() {
     cluster.world.start(a);
     cluster.wait(10_000);
     let mut cursor = snapshot_cursor(&mut cluster);
-    cluster
-        .world
-        .replace_directory(a, None, DiskImage::default());
+    cluster.world.replace_directory(a, None, DiskImage::default());
     cluster.world.start(a);
     cluster.wait(60_000);
     cut_links(&mut cluster, c, &[a, b]);
@@ -518,17 +437,10 @@ fn second_disk_loss_forces_resync_if_rebuilt_log_was_unread() {
     for is_rebuilding in [true, false] {
         let mut cluster = with_long_timeouts(13, HOUR_MS);
         let mut cursor = snapshot_cursor(&mut cluster);
-        cluster
-            .world
-            .replace_directory(0, None, DiskImage::default());
+        cluster.world.replace_directory(0, None, DiskImage::default());
         cluster.world.start(0);
         if is_rebuilding {
-            while cluster
-                .config()
-                .voters
-                .iter()
-                .all(|voter| voter.uuid != NodeUuid::NONE)
-            {
+            while cluster.config().voters.iter().all(|voter| voter.uuid != NodeUuid::NONE) {
                 cluster.world.step();
             }
         } else {
@@ -539,16 +451,10 @@ fn second_disk_loss_forces_resync_if_rebuilt_log_was_unread() {
         read_pages(&mut cluster, 4, &mut cursor, 2);
         cluster.world.network.restore_links();
         cluster.wait(60_000);
-        cluster
-            .world
-            .replace_directory(1, None, DiskImage::default());
+        cluster.world.replace_directory(1, None, DiskImage::default());
         cluster.world.start(1);
         cluster.wait(60_000);
-        assert_eq!(
-            read_page(&mut cluster, 4, &cursor),
-            Err(ErrorCode::Resync),
-            "{is_rebuilding}"
-        );
+        assert_eq!(read_page(&mut cluster, 4, &cursor), Err(ErrorCode::Resync), "{is_rebuilding}");
     }
 }
 
@@ -561,21 +467,9 @@ fn waiting_feed_request_fails_when_feed_is_disabled() {
     });
     let waiting = cluster.start_admin(1, request, 9_000);
     cluster.wait(100);
-    let off = BucketOptions {
-        feed_ms: Some(0),
-        ..BucketOptions::default()
-    };
-    cluster.request(
-        0,
-        BucketChange::Set(off)
-            .for_bucket("default")
-            .with_timeout(5_000),
-        5_000,
-    );
-    assert_eq!(
-        cluster.await_result(waiting).code(),
-        Some(ErrorCode::InvalidArgument)
-    );
+    let off = BucketOptions { feed_ms: Some(0), ..BucketOptions::default() };
+    cluster.request(0, BucketChange::Set(off).for_bucket("default").with_timeout(5_000), 5_000);
+    assert_eq!(cluster.await_result(waiting).code(), Some(ErrorCode::InvalidArgument));
 }
 
 #[test]
@@ -587,10 +481,7 @@ fn record_and_feed_entry_are_written_atomically() {
     while cluster.world.stored_record(owner, KEY).is_none() {
         cluster.world.step();
     }
-    assert_eq!(
-        cluster.world.processes[owner].disk.keys(Table::Feed).len(),
-        1
-    );
+    assert_eq!(cluster.world.processes[owner].disk.keys(Table::Feed).len(), 1);
 }
 
 #[test]

@@ -55,19 +55,15 @@ fn with_replicas(n: u8) -> (TestCluster, Vec<usize>) {
     let mut cluster = TestCluster::new(57);
     cluster.fill_bucket(0, BUCKET, n, 0);
     let config = cluster.config();
-    let owners = config.ring.owners(
-        Token::for_key(TOKEN_SEED, BUCKET, KEY.as_bytes()),
-        Placement::new(n),
-    );
+    let owners =
+        config.ring.owners(Token::for_key(TOKEN_SEED, BUCKET, KEY.as_bytes()), Placement::new(n));
     let mut nodes: Vec<usize> = (0..5).collect();
     nodes.sort_by_key(|node| !owners.contains(&cluster.world.processes[*node].id));
     (cluster, nodes)
 }
 
 fn wipe(cluster: &mut TestCluster, node: usize) {
-    cluster
-        .world
-        .replace_directory(node, None, DiskImage::default());
+    cluster.world.replace_directory(node, None, DiskImage::default());
     cluster.world.start(node);
 }
 
@@ -117,9 +113,7 @@ fn fencing_tokens_increase_after_forced_ring_change() {
     cluster.wait(20_000);
     let digest = cluster.stage(nodes[3], &removals);
     let force = Some("simulated".to_owned());
-    cluster
-        .ring_request(nodes[3], RingRequest::Commit { digest, force })
-        .expect("a commit");
+    cluster.ring_request(nodes[3], RingRequest::Commit { digest, force }).expect("a commit");
     cluster.wait_until_settled();
     cluster.wait(5_000);
     assert!(before < next_token(&mut cluster, nodes[3]));
@@ -129,9 +123,7 @@ fn fencing_tokens_increase_after_forced_ring_change() {
 fn leave_and_wipe(cluster: &mut TestCluster, nodes: &[usize]) {
     let digest = cluster.stage(nodes[1], &[(NodeChange::Leave, nodes[0])]);
     cluster.world.crash(nodes[0], None);
-    cluster
-        .ring_request(nodes[1], commit(&digest))
-        .expect("a commit");
+    cluster.ring_request(nodes[1], commit(&digest)).expect("a commit");
     assert_eq!(cluster.config().phase, Phase::Moving);
     wipe(cluster, nodes[0]);
 }
@@ -191,16 +183,9 @@ fn recreated_bucket_matches_no_old_cursor_context_or_version() {
     assert!(
         matches!(rest, Some(Response::Error(error)) if error.code == ErrorCode::InvalidArgument)
     );
-    let get = GetRequest {
-        bucket: BUCKET.to_owned(),
-        key: KEY.into(),
-        ..GetRequest::default()
-    };
+    let get = GetRequest { bucket: BUCKET.to_owned(), key: KEY.into(), ..GetRequest::default() };
     let wait = WaitRequest {
-        watched: WatchedRead::Key {
-            get,
-            unless: Some(before.context),
-        },
+        watched: WatchedRead::Key { get, unless: Some(before.context) },
         wait_ms: 100,
         timeout_ms: TIMEOUT_MS,
     };
@@ -224,9 +209,7 @@ fn owner_that_missed_bucket_drop_does_not_reuse_old_versions() {
         }),
     ] {
         let pending = cluster.start_bucket(nodes[1], change.for_bucket(BUCKET));
-        cluster
-            .await_bucket(pending)
-            .expect_err("the owner does not confirm it");
+        cluster.await_bucket(pending).expect_err("the owner does not confirm it");
     }
     cluster.world.processes[nodes[0]].disk.set_full(false);
     assert!(before + 1 < next_token(&mut cluster, nodes[1]));

@@ -38,9 +38,7 @@ fn eager_gc_options(seed: u64) -> Options {
 
 pub(super) fn copy_count(cluster: &TestCluster) -> usize {
     let nodes = 0..cluster.world.processes.len();
-    nodes
-        .filter(|&node| cluster.world.record(node, KEY).is_some())
-        .count()
+    nodes.filter(|&node| cluster.world.record(node, KEY).is_some()).count()
 }
 
 /// Puts a value and deletes it, on all owners.
@@ -77,11 +75,7 @@ fn gc_waits_for_down_owner_and_resurrects_nothing() {
     cluster.world.crash(c, None);
     cluster.delete(b, KEY, seen);
     cluster.wait(60_000);
-    assert_eq!(
-        copy_count(&cluster),
-        3,
-        "the owner that is down still has the value"
-    );
+    assert_eq!(copy_count(&cluster), 3, "the owner that is down still has the value");
     cluster.world.start(c);
     cluster.wait(20_000);
     assert_eq!(copy_count(&cluster), 0);
@@ -93,9 +87,7 @@ fn gc_waits_for_down_owner_and_resurrects_nothing() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn gc_waits_for_down_non_owner() {
     let mut cluster = eager_gc_cluster(332);
-    let owners: Vec<usize> = (0..3)
-        .map(|position| cluster.owner(KEY, position))
-        .collect();
+    let owners: Vec<usize> = (0..3).map(|position| cluster.owner(KEY, position)).collect();
     let other = (0..5).find(|node| !owners.contains(node)).unwrap();
     cluster.world.crash(other, None);
     put_and_delete(&mut cluster);
@@ -174,11 +166,7 @@ fn late_message_after_gc_does_not_resurrect_value() {
         };
         let payload = Payload::Plain(Box::new(message));
         let at = cluster.world.now;
-        let event = Event::Deliver {
-            from: a,
-            to,
-            payload,
-        };
+        let event = Event::Deliver { from: a, to, payload };
         cluster.world.queue.push(at, event);
         cluster.wait(1_000);
     };
@@ -253,9 +241,7 @@ fn write_concurrent_with_gc_survives() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn version_vector_stays_small_across_thousand_restarts() {
     let mut cluster = eager_gc_cluster(335);
-    let owners: Vec<usize> = (0..3)
-        .map(|position| cluster.owner(KEY, position))
-        .collect();
+    let owners: Vec<usize> = (0..3).map(|position| cluster.owner(KEY, position)).collect();
     let mut last = None;
     for round in 0..334 {
         for &node in &owners {
@@ -315,9 +301,7 @@ fn gc_waits_for_former_member_with_hint() {
     cluster.wait(5_000);
     cluster.ring_request(a, replace).expect("it is staged");
     let digest = cluster.plan_digest(a).expect("a plan");
-    cluster
-        .ring_request(a, commit(&digest))
-        .expect("the commit succeeds");
+    cluster.ring_request(a, commit(&digest)).expect("the commit succeeds");
     cluster.wait(10_000);
     assert_eq!(cluster.config().phase, Phase::Stable);
     assert_eq!(cluster.get(b, KEY, 3).ops(), [op]);
@@ -336,9 +320,7 @@ fn gc_waits_for_former_member_with_hint() {
 /// Commits one change through n1, and waits until it has ended.
 fn change_ring(cluster: &mut TestCluster, change: NodeChange, node: usize) {
     let digest = cluster.stage(0, &[(change, node)]);
-    cluster
-        .ring_request(0, commit(&digest))
-        .expect("the commit succeeds");
+    cluster.ring_request(0, commit(&digest)).expect("the commit succeeds");
     cluster.wait(20_000);
     assert_eq!(cluster.config().phase, Phase::Stable);
 }
@@ -411,12 +393,10 @@ fn very_high_strong_versions_keep_increasing_across_gc() {
     let timeout_ms = 5_000;
     let mut cluster = eager_gc_cluster(338);
     cluster.fill_bucket(0, bucket, 3, 1);
-    let raise = BucketChange::Set(BucketOptions {
-        version_floor: Some(FLOOR),
-        ..BucketOptions::default()
-    })
-    .for_bucket(bucket)
-    .with_timeout(timeout_ms);
+    let raise =
+        BucketChange::Set(BucketOptions { version_floor: Some(FLOOR), ..BucketOptions::default() })
+            .for_bucket(bucket)
+            .with_timeout(timeout_ms);
     let raised = cluster.request(0, raise, timeout_ms);
     assert!(matches!(raised, Some(Response::Bucket(_))), "{raised:?}");
 
@@ -465,9 +445,7 @@ fn gc_ignores_dead_node_whose_removal_one_member_missed() {
     cluster.wait(20_000);
     for change in [(NodeChange::Remove, dead), (NodeChange::Weight, 0)] {
         let digest = cluster.stage(0, &[change]);
-        cluster
-            .ring_request(0, commit(&digest))
-            .expect("the commit succeeds");
+        cluster.ring_request(0, commit(&digest)).expect("the commit succeeds");
         cluster.wait(30_000);
     }
     cluster.world.start(away);

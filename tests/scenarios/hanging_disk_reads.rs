@@ -49,10 +49,7 @@ fn write_waits_for_hanging_disks_and_applies_once() {
     for node in owners {
         cluster.world.resume_reads(node);
     }
-    assert!(matches!(
-        cluster.await_result(serial),
-        RequestResult::Siblings(..)
-    ));
+    assert!(matches!(cluster.await_result(serial), RequestResult::Siblings(..)));
     cluster.wait(1_000);
     assert_eq!(cluster.get(owners[1], KEY, 3).ops(), [op]);
     cluster.finish();

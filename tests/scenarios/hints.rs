@@ -123,11 +123,7 @@ fn fallback_reuses_no_dot_after_handoff() {
     assert_eq!(total_hints(&cluster), 0, "all of it is delivered");
     kill(&mut cluster, &[a, b]);
     let (second, response) = cluster.put(f, KEY, None);
-    assert_eq!(
-        response.ops(),
-        [second],
-        "the fallback no longer has the first write"
-    );
+    assert_eq!(response.ops(), [second], "the fallback no longer has the first write");
     start(&mut cluster, &[a, b, c]);
     assert_eq!(cluster.get(c, KEY, 3).ops(), [first, second]);
     cluster.finish();
@@ -160,22 +156,13 @@ fn write_survives_hint_delivery_and_disk_loss_before_last_ack() {
     set_cut(&mut cluster, true); // no other node may take over
     cluster.world.network.set_cut(f, a, false);
     cluster.wait(300);
-    assert_eq!(
-        hint_count(&cluster, f),
-        0,
-        "the coordinator has delivered its hint"
-    );
+    assert_eq!(hint_count(&cluster, f), 0, "the coordinator has delivered its hint");
     assert!(cluster.world.stored_record(b, KEY).is_some());
-    cluster
-        .world
-        .replace_directory(b, None, DiskImage::default());
+    cluster.world.replace_directory(b, None, DiskImage::default());
     cluster.world.resume(c);
     assert_eq!(cluster.await_result(serial).ops(), [write]);
     let exemptions = ExemptionCounts::take().to_string();
-    assert!(
-        exemptions.contains("the coordinator cannot know yet"),
-        "{exemptions}"
-    );
+    assert!(exemptions.contains("the coordinator cannot know yet"), "{exemptions}");
     set_cut(&mut cluster, false);
     start(&mut cluster, &[b]);
     assert_eq!(cluster.get(b, KEY, 3).ops(), [write]);
@@ -221,11 +208,7 @@ fn full_fallback_rejects_new_hints_and_keeps_old_ones() {
     let [a, b, c] = owners(&cluster);
     kill(&mut cluster, &[b, c]);
     let (first, response) = cluster.put(a, KEY, None);
-    assert_eq!(
-        response.ops(),
-        [first],
-        "each fallback has space for one hint"
-    );
+    assert_eq!(response.ops(), [first], "each fallback has space for one hint");
     cluster.wait(200);
     assert_eq!(total_hints(&cluster), 2);
     let before = cluster.world.limit_hits;

@@ -14,10 +14,7 @@ const NODES: usize = 30;
 const KEY: u32 = 0;
 
 fn unreachable_count(cluster: &TestCluster, by: usize) -> usize {
-    let node = cluster.world.processes[by]
-        .machine
-        .as_ref()
-        .expect("it runs");
+    let node = cluster.world.processes[by].machine.as_ref().expect("it runs");
     node.state_view().unreachable_members().len()
 }
 
@@ -68,10 +65,7 @@ fn briefly_isolated_node_does_not_connect_to_all_peers() {
     cluster.world.network.restore_links();
     cluster.wait(8_000);
     let links = cluster.world.network.links_used_after(since);
-    assert!(
-        links < idle + 2 * NODES,
-        "{links} links, and {idle} when idle"
-    );
+    assert!(links < idle + 2 * NODES, "{links} links, and {idle} when idle");
 }
 
 /// Gossip still reaches the replica indirectly, so only heartbeats can detect the cut link.
@@ -82,11 +76,7 @@ fn requests_detect_cut_link_between_non_neighbours() {
     cluster.wait(40_000);
     let owners = [0, 1, 2].map(|position| cluster.owner(KEY, position));
     let is_far = |node: &usize| {
-        let view = cluster.world.processes[*node]
-            .machine
-            .as_ref()
-            .unwrap()
-            .state_view();
+        let view = cluster.world.processes[*node].machine.as_ref().unwrap().state_view();
         let knows = |owner: &usize| view.is_gossip_neighbour(cluster.world.processes[*owner].id);
         !owners.contains(node) && !owners.iter().any(knows)
     };
@@ -110,12 +100,7 @@ fn cluster_time_follows_correction_of_all_clocks() {
     cluster.wait(5_000);
     for process in &cluster.world.processes {
         let now = process.clock.moment(cluster.world.now);
-        let time_ms = process
-            .machine
-            .as_ref()
-            .unwrap()
-            .state_view()
-            .cluster_time_ms(now);
+        let time_ms = process.machine.as_ref().unwrap().state_view().cluster_time_ms(now);
         assert!(time_ms.unwrap().abs_diff(now.wall_ms) < 1_000);
     }
 }
@@ -151,25 +136,13 @@ fn ring_change_completes_without_uninvolved_node() {
     cluster.world.isolate(away);
     cluster.wait(20_000);
     let before = cluster.config().epoch;
-    cluster
-        .ring_request(0, commit(&digest))
-        .expect("the commit succeeds");
+    cluster.ring_request(0, commit(&digest)).expect("the commit succeeds");
     cluster.wait(20_000);
     assert_eq!(cluster.config().phase, Phase::Stable);
-    assert!(
-        cluster
-            .config()
-            .ring
-            .member(cluster.world.processes[NODES].id)
-            .is_some()
-    );
+    assert!(cluster.config().ring.member(cluster.world.processes[NODES].id).is_some());
     assert!(cluster.reports_change_done(0));
     cluster.use_all_keys(&[0, NODES]);
-    let view = cluster.world.processes[away]
-        .machine
-        .as_ref()
-        .unwrap()
-        .state_view();
+    let view = cluster.world.processes[away].machine.as_ref().unwrap().state_view();
     assert_eq!(view.config().epoch, before);
     let moved = (0..200).find(|key| (0..3).any(|at| cluster.owner(*key, at) == NODES));
     let moved = moved.unwrap();
@@ -194,9 +167,7 @@ fn ring_change_waits_for_former_owner() {
     let by = (leaver + 1) % NODES;
     let digest = cluster.stage(by, &[(NodeChange::Leave, leaver)]);
     cluster.world.isolate(leaver);
-    cluster
-        .ring_request(by, commit(&digest))
-        .expect("the commit succeeds");
+    cluster.ring_request(by, commit(&digest)).expect("the commit succeeds");
     cluster.wait(30_000);
     assert_eq!(cluster.config().phase, Phase::Moving);
     cluster.world.network.restore_links();

@@ -212,20 +212,12 @@ fn unknown_outcome_write_stays_visible_once_read() {
     cluster.world.isolate(a);
     let (op, response) = cluster.put(a, KEY, None);
     assert_eq!(response.code(), Some(ErrorCode::UnknownOutcome));
-    assert_eq!(
-        cluster.get(b, KEY, 2).ops(),
-        [],
-        "no other replica has the write"
-    );
+    assert_eq!(cluster.get(b, KEY, 2).ops(), [], "no other replica has the write");
     cluster.world.network.restore_links();
     cluster.wait(10_000);
     assert_eq!(cluster.get(b, KEY, 3).ops(), [op]);
     cluster.world.isolate(a);
-    assert_eq!(
-        cluster.get(b, KEY, 2).ops(),
-        [op],
-        "the write stays visible after it was read"
-    );
+    assert_eq!(cluster.get(b, KEY, 2).ops(), [op], "the write stays visible after it was read");
     cluster.finish();
 }
 
@@ -268,9 +260,7 @@ fn future_clock_does_not_block_later_overwrite() {
     let mut cluster = TestCluster::new(9);
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);
-    cluster.world.processes[a]
-        .clock
-        .set_offset(1_000 * 3_600 * 1_000);
+    cluster.world.processes[a].clock.set_offset(1_000 * 3_600 * 1_000);
     cluster.put(a, KEY, None);
     let seen = cluster.get(b, KEY, 2).context();
     let (second, _) = cluster.put(b, KEY, Some(seen));
@@ -305,10 +295,7 @@ fn failed_fsync_stops_node_without_data_loss() {
     let (second, response) = cluster.put(a, KEY, None);
     assert_eq!(response.ops(), [first, second], "two of three are enough");
     cluster.wait(100);
-    assert!(
-        cluster.world.processes[b].machine.is_none(),
-        "the node must stop"
-    );
+    assert!(cluster.world.processes[b].machine.is_none(), "the node must stop");
     cluster.finish();
 }
 

@@ -23,10 +23,7 @@ fn members(cluster: &TestCluster, observer: usize) -> Vec<Member> {
 fn member_state(cluster: &TestCluster, observer: usize, about: usize) -> Option<MemberState> {
     let node = cluster.world.processes[about].id;
     let machine = cluster.world.processes[observer].machine.as_ref();
-    machine
-        .expect("the node is running")
-        .state_view()
-        .member_state(node)
+    machine.expect("the node is running").state_view().member_state(node)
 }
 
 fn address(cluster: &TestCluster, observer: usize, about: usize) -> String {
@@ -56,12 +53,7 @@ fn member_is_found_at_new_address() {
         cluster.world.start(b);
         cluster.wait(8_000);
         for observer in 0..5 {
-            assert_eq!(
-                address(&cluster, observer, b),
-                new_address,
-                "as n{} sees it",
-                observer + 1
-            );
+            assert_eq!(address(&cluster, observer, b), new_address, "as n{} sees it", observer + 1);
             assert_ne!(
                 member_state(&cluster, observer, b),
                 Some(MemberState::Down),
@@ -112,42 +104,27 @@ fn dead_pending_member_is_eventually_forgotten() {
     let away = 3;
     let knows = |cluster: &TestCluster, observer: usize| {
         let id = cluster.world.processes[spare].id;
-        members(cluster, observer)
-            .iter()
-            .any(|member| member.id == id)
+        members(cluster, observer).iter().any(|member| member.id == id)
     };
     cluster.wait(30_000);
-    assert!(
-        (0..5).all(|observer| knows(&cluster, observer)),
-        "while it lives"
-    );
+    assert!((0..5).all(|observer| knows(&cluster, observer)), "while it lives");
     cluster.world.crash(spare, None);
     cluster.wait(5_000);
     cluster.world.crash(away, None);
     cluster.wait(40_000);
     cluster.world.start(away);
     cluster.wait(30_000);
-    let left: Vec<usize> = (0..5)
-        .filter(|observer| knows(&cluster, *observer))
-        .collect();
+    let left: Vec<usize> = (0..5).filter(|observer| knows(&cluster, *observer)).collect();
     assert!(left.is_empty(), "all have forgotten it: {left:?}");
     let moment = cluster.world.processes[0].clock.moment(cluster.world.now);
     let member = quorate_sim::world::key_owners::KeyLayout::member(
         &cluster.world.processes[spare].name.clone(),
     );
-    let machine = cluster.world.processes[0]
-        .machine
-        .as_mut()
-        .expect("it lives");
-    machine
-        .handle_join_request(moment, &member)
-        .expect("it may join again");
+    let machine = cluster.world.processes[0].machine.as_mut().expect("it lives");
+    machine.handle_join_request(moment, &member).expect("it may join again");
     cluster.world.start(spare);
     cluster.wait(10_000);
-    assert!(
-        (0..5).all(|observer| knows(&cluster, observer)),
-        "it has joined again"
-    );
+    assert!((0..5).all(|observer| knows(&cluster, observer)), "it has joined again");
 }
 
 /// Gray failure: reads contact a slow replica last. Once it is fast again, they return to it, even though no
@@ -174,11 +151,7 @@ fn slow_replica_is_read_last_until_it_recovers() {
     cluster.world.network.slow_down(Some(b), 400);
     let worst = slowest(&mut cluster, 3);
     assert!(worst > 100, "a read with r=3 waits for b: {worst} ms");
-    assert_ne!(
-        member_state(&cluster, a, b),
-        Some(MemberState::Down),
-        "slow is not dead"
-    );
+    assert_ne!(member_state(&cluster, a, b), Some(MemberState::Down), "slow is not dead");
     let worst = slowest(&mut cluster, 2);
     assert!(worst < 5, "b is asked last: {worst} ms");
     // Now b is fast again and c is slow. The coordinator's latency estimate for b is still worse than for c,
@@ -235,15 +208,9 @@ fn restart_does_not_revive_removed_initial_member() {
     let dead = cluster.world.processes[4].id;
     cluster.world.crash(4, None);
     cluster.wait(20_000);
-    for change in [
-        (NodeChange::Remove, 4),
-        (NodeChange::Join, 5),
-        (NodeChange::Weight, 0),
-    ] {
+    for change in [(NodeChange::Remove, 4), (NodeChange::Join, 5), (NodeChange::Weight, 0)] {
         let digest = cluster.stage(0, &[change]);
-        cluster
-            .ring_request(0, commit(&digest))
-            .expect("the commit succeeds");
+        cluster.ring_request(0, commit(&digest)).expect("the commit succeeds");
         cluster.wait(30_000);
     }
     assert!(cluster.config().dead.is_empty());
@@ -251,10 +218,6 @@ fn restart_does_not_revive_removed_initial_member() {
     cluster.world.start(0);
     cluster.wait(10_000);
     for observer in [0, 1] {
-        assert!(
-            members(&cluster, observer)
-                .iter()
-                .all(|member| member.id != dead)
-        );
+        assert!(members(&cluster, observer).iter().all(|member| member.id != dead));
     }
 }

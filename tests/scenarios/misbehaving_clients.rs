@@ -18,12 +18,7 @@ fn forged_context_is_rejected() {
     let foreign = cluster.get(a, 1, 2).context().context;
     let mut changed = own.to_vec();
     changed[12] ^= 1;
-    let forgeries = [
-        foreign,
-        Bytes::from(changed),
-        own.slice(..own.len() - 1),
-        Bytes::new(),
-    ];
+    let forgeries = [foreign, Bytes::from(changed), own.slice(..own.len() - 1), Bytes::new()];
     for forged in forgeries {
         let op = cluster.prepare_write(KEY, true, None, Condition::None);
         cluster.world.history.ops[op.index()].forged_context = Some(forged);
@@ -66,19 +61,13 @@ fn write_rejected_as_overloaded_is_not_applied() {
     options.workload.retry_after_ack = 0;
     let mut cluster = TestCluster::with_options(options);
     let a = cluster.owner(KEY, 0);
-    let ops: Vec<OpIndex> = (0..20)
-        .map(|_| cluster.prepare_write(KEY, false, None, Condition::None))
-        .collect();
+    let ops: Vec<OpIndex> =
+        (0..20).map(|_| cluster.prepare_write(KEY, false, None, Condition::None)).collect();
     let serials: Vec<u64> = ops.iter().map(|&op| cluster.start_write(a, op)).collect();
-    let responses: Vec<_> = serials
-        .into_iter()
-        .map(|serial| cluster.await_result(serial))
-        .collect();
+    let responses: Vec<_> =
+        serials.into_iter().map(|serial| cluster.await_result(serial)).collect();
     let rejected = |code| code == Some(ErrorCode::Overloaded);
-    let count = responses
-        .iter()
-        .filter(|response| rejected(response.code()))
-        .count();
+    let count = responses.iter().filter(|response| rejected(response.code())).count();
     assert!((1..20).contains(&count), "{count} were rejected");
     cluster.wait(1_000);
     let live = cluster.get(a, KEY, 3).ops();
@@ -114,12 +103,8 @@ fn delayed_write_on_paused_node_does_not_undo_delete() {
         options.lww = lww;
         let mut cluster = TestCluster::with_options(options);
         for key in 0..20 {
-            let owners: Vec<usize> = (0..3)
-                .map(|position| cluster.owner(key, position))
-                .collect();
-            let gateway = (0..5)
-                .find(|node| !owners.contains(node))
-                .expect("five nodes");
+            let owners: Vec<usize> = (0..3).map(|position| cluster.owner(key, position)).collect();
+            let gateway = (0..5).find(|node| !owners.contains(node)).expect("five nodes");
             let stopped = owners[usize::try_from(key % 3).expect("a place")];
             cluster.world.pause(stopped);
             let (op, _) = cluster.put(gateway, key, None);
@@ -128,11 +113,7 @@ fn delayed_write_on_paused_node_does_not_undo_delete() {
             assert_eq!(cluster.delete(gateway, key, read.context()).1.code(), None);
             cluster.world.resume(stopped);
             cluster.wait(2_000);
-            assert_eq!(
-                cluster.get(gateway, key, 2).ops(),
-                [],
-                "lww {lww}, key {key}"
-            );
+            assert_eq!(cluster.get(gateway, key, 2).ops(), [], "lww {lww}, key {key}");
         }
         cluster.finish();
     }

@@ -92,9 +92,6 @@ fn quorum_reads_stay_monotonic_across_power_loss() {
     cluster.world.start(b);
     cluster.wait(10_000);
     let later = cluster.get(c, KEY, 2).ops();
-    assert!(
-        read.iter().all(|seen| later.contains(seen)),
-        "{read:?}, {later:?}"
-    );
+    assert!(read.iter().all(|seen| later.contains(seen)), "{read:?}, {later:?}");
     cluster.finish();
 }

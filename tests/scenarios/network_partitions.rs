@@ -38,9 +38,7 @@ fn links_between(one: &[usize], other: &[usize]) -> Links {
 }
 
 fn cut(cluster: &mut TestCluster, links: &Links) {
-    cluster
-        .world
-        .inject(Fault::Partition(links.clone(), 60_000 * MS));
+    cluster.world.inject(Fault::Partition(links.clone(), 60_000 * MS));
 }
 
 fn owners(cluster: &TestCluster, key: u32) -> [usize; 3] {
@@ -136,10 +134,7 @@ fn replicas_restarted_in_minority_serve_sloppy_reads() {
     cluster.wait(3_000);
     let mut kinds = BTreeSet::new();
     for (key, old) in (0..KEYS).zip(old) {
-        let replicas = owners(&cluster, key)
-            .iter()
-            .filter(|node| side.contains(node))
-            .count();
+        let replicas = owners(&cluster, key).iter().filter(|node| side.contains(node)).count();
         kinds.insert(replicas);
         if replicas > 0 {
             assert_eq!(cluster.get(4, key, 2).ops(), [old]);
@@ -160,10 +155,7 @@ fn isolated_node_rejects_quorum_requests_immediately() {
     cut(&mut cluster, &one_way_links(&others, &[alone]));
     cluster.wait(3_000);
     let began = cluster.world.now;
-    assert_eq!(
-        cluster.get(alone, 0, 2).code(),
-        Some(ErrorCode::Unavailable)
-    );
+    assert_eq!(cluster.get(alone, 0, 2).code(), Some(ErrorCode::Unavailable));
     let (_, response) = cluster.put(alone, 0, None);
     assert_eq!(response.code(), Some(ErrorCode::Unavailable));
     assert_eq!(cluster.get(alone, 0, 1).ops(), [old[0]]);
@@ -176,9 +168,7 @@ fn isolated_node_rejects_quorum_requests_immediately() {
 fn node_with_unconfirmed_clock_forwards_ttl_write() {
     let (mut cluster, _) = filled_cluster(613);
     let [late, peer, _] = owners(&cluster, 0);
-    let others: Vec<usize> = (0..NODES)
-        .filter(|node| ![late, peer].contains(node))
-        .collect();
+    let others: Vec<usize> = (0..NODES).filter(|node| ![late, peer].contains(node)).collect();
     cluster.world.crash(late, None);
     cluster.world.processes[late].clock.set_offset(-120_000);
     cut(&mut cluster, &links_between(&[late], &others));
@@ -190,11 +180,7 @@ fn node_with_unconfirmed_clock_forwards_ttl_write() {
     assert_eq!(cluster.send(late, lease).ops(), [lease]);
     assert_eq!(cluster.get(peer, 0, 2).ops(), [lease]);
     assert_eq!(cluster.get(late, 0, 1).code(), Some(ErrorCode::Overloaded));
-    assert_eq!(
-        cluster.get(late, 1, 1).code(),
-        None,
-        "this value cannot expire"
-    );
+    assert_eq!(cluster.get(late, 1, 1).code(), None, "this value cannot expire");
     cluster.finish();
 }
 
@@ -223,11 +209,8 @@ fn strong_requests_do_not_wait_for_unreachable_owners() {
     for number in 0..120_u8 {
         let node = usize::from(number) % NODES;
         let began = cluster.world.now;
-        let response = cluster.request(
-            node,
-            lock_request(&format!("l{number}"), number.into()),
-            5_000,
-        );
+        let response =
+            cluster.request(node, lock_request(&format!("l{number}"), number.into()), 5_000);
         match response {
             Some(Response::Written(_)) => {}
             Some(Response::Error(error)) if node != 2 => {
@@ -243,10 +226,7 @@ fn strong_requests_do_not_wait_for_unreachable_owners() {
 /// proposer begins a higher Paxos round, and does not wait for the vote of the cut-off owner.
 #[test]
 fn rejected_proposer_does_not_wait_for_unreachable_owner() {
-    let mut cluster = TestCluster::with_options(Options {
-        nodes: 3,
-        ..Options::fault_free(618)
-    });
+    let mut cluster = TestCluster::with_options(Options { nodes: 3, ..Options::fault_free(618) });
     cluster.fill_bucket(0, LOCK_BUCKET, 3, 1);
     cut(&mut cluster, &links_between(&[0, 1], &[2]));
     cluster.wait(3_000);
@@ -269,10 +249,8 @@ fn rejected_proposer_does_not_wait_for_unreachable_owner() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn skewed_clock_never_grants_lock_twice() {
     for (seed, wrong_ms) in [(615, -120_000), (616, 120_000)] {
-        let mut cluster = TestCluster::with_options(Options {
-            nodes: 3,
-            ..Options::fault_free(seed)
-        });
+        let mut cluster =
+            TestCluster::with_options(Options { nodes: 3, ..Options::fault_free(seed) });
         cluster.fill_bucket(0, LOCK_BUCKET, 3, 1);
         cluster.world.crash(0, None);
         cluster.world.processes[0].clock.set_offset(wrong_ms);
@@ -287,10 +265,7 @@ fn skewed_clock_never_grants_lock_twice() {
         for number in 0..80_u128 {
             let holders = order.into_iter().filter(|node| {
                 let request = lock_request(&format!("l{number}"), 2 * number + *node as u128);
-                matches!(
-                    cluster.request(*node, request, 5_000),
-                    Some(Response::Written(_))
-                )
+                matches!(cluster.request(*node, request, 5_000), Some(Response::Written(_)))
             });
             let holders = holders.count();
             assert!(holders <= 1, "lock {number} has two holders");

@@ -48,30 +48,20 @@ fn outputs_for_message(
     let process = &mut cluster.world.processes[node];
     let moment = process.clock.moment(cluster.world.now);
     let machine = process.machine.as_mut().expect("it runs");
-    let message = Message::Ring {
-        id: RpcId(0),
-        message,
-    };
+    let message = Message::Ring { id: RpcId(0), message };
     machine.handle_message(moment, NodeId::from_name(from), message);
     std::iter::from_fn(|| machine.poll_output()).collect()
 }
 
 /// Asserts that n1 to n4 have no link to `name`, and neither respond to it nor adopt its configuration.
 fn assert_ignored(cluster: &mut TestCluster, name: &str) {
-    let forged = cluster
-        .config()
-        .with_data_dir_ids(&[], "forged".to_owned())
-        .to_bytes();
+    let forged = cluster.config().with_data_dir_ids(&[], "forged".to_owned()).to_bytes();
     for node in 0..4 {
         assert!(
-            !cluster.world.processes[node]
-                .peer_addresses
-                .contains_key(&NodeId::from_name(name))
+            !cluster.world.processes[node].peer_addresses.contains_key(&NodeId::from_name(name))
         );
-        for message in [
-            RingMessage::FetchConfig,
-            RingMessage::ClusterConfig(forged.clone().into()),
-        ] {
+        for message in [RingMessage::FetchConfig, RingMessage::ClusterConfig(forged.clone().into())]
+        {
             let outputs = outputs_for_message(cluster, node, name, message);
             assert!(outputs.is_empty(), "{outputs:?}");
         }
@@ -100,10 +90,7 @@ fn new_node_is_ignored_unless_its_join_is_staged() {
             matches!(
                 output,
                 NodeOutput::Send {
-                    message: Message::Ring {
-                        message: RingMessage::ClusterConfig(_),
-                        ..
-                    },
+                    message: Message::Ring { message: RingMessage::ClusterConfig(_), .. },
                     ..
                 }
             )
@@ -111,9 +98,7 @@ fn new_node_is_ignored_unless_its_join_is_staged() {
         assert!(outputs.iter().any(is_response), "{outputs:?}");
     }
 
-    cluster
-        .ring_request(3, RingRequest::Unstage)
-        .expect("it is withdrawn");
+    cluster.ring_request(3, RingRequest::Unstage).expect("it is withdrawn");
     assert_ignored(&mut cluster, "n6");
 }
 
@@ -125,42 +110,31 @@ fn removed_node_is_ignored_until_staged_and_then_hands_off_records() {
     cluster.fill_bucket(0, "b0", 1, KEYS as u128);
     let records_on_others = |cluster: &TestCluster| -> usize {
         let others = cluster.world.processes[..4].iter();
-        others
-            .map(|process| process.disk.objects().expect("it is readable").len())
-            .sum()
+        others.map(|process| process.disk.objects().expect("it is readable").len()).sum()
     };
 
     // The removed node keeps running, as a stolen one would.
     let digest = cluster.stage(0, &[(NodeChange::Remove, 4)]);
-    cluster
-        .ring_request(0, commit(&digest))
-        .expect("the commit succeeds");
+    cluster.ring_request(0, commit(&digest)).expect("the commit succeeds");
     let Some(Response::Ring(reply)) = cluster.request(0, Request::Ring, 1_000) else {
         panic!("no ring");
     };
     let ring = Ring::from_bytes(&reply.ring).expect("a ring");
-    let listed = ring
-        .member(NodeId::from_name("n5"))
-        .expect("its data still moves");
+    let listed = ring.member(NodeId::from_name("n5")).expect("its data still moves");
     assert_ne!(listed.address, cluster.world.processes[4].address);
     cluster.wait(20_000);
     assert_ignored(&mut cluster, "n5");
 
     // After one more ring change, neither the current nor the previous ring lists n5.
     let digest = cluster.stage(0, &[(NodeChange::Weight, 0)]);
-    cluster
-        .ring_request(0, commit(&digest))
-        .expect("the commit succeeds");
+    cluster.ring_request(0, commit(&digest)).expect("the commit succeeds");
     cluster.wait(20_000);
     let mut response = request_join(&mut cluster, 0, "n5");
     deliver_join_response(&mut cluster, 4, "n1", &response);
     restart(&mut cluster, 1);
     assert_ignored(&mut cluster, "n5");
     let agreed = cluster.config();
-    response.config = agreed
-        .with_data_dir_ids(&[], "forged".to_owned())
-        .to_bytes()
-        .into();
+    response.config = agreed.with_data_dir_ids(&[], "forged".to_owned()).to_bytes().into();
     deliver_join_response(&mut cluster, 1, "n5", &response);
     assert_eq!(cluster.config(), agreed);
     assert!(records_on_others(&cluster) < KEYS);
@@ -168,9 +142,7 @@ fn removed_node_is_ignored_until_staged_and_then_hands_off_records() {
     let digest = cluster.stage(0, &[(NodeChange::Join, 4)]);
     cluster.wait(30_000);
     assert_eq!(records_on_others(&cluster), KEYS);
-    cluster
-        .ring_request(0, commit(&digest))
-        .expect("the commit succeeds");
+    cluster.ring_request(0, commit(&digest)).expect("the commit succeeds");
     cluster.wait_until_settled();
     assert!(cluster.config().removed.is_empty());
 }
@@ -186,9 +158,6 @@ fn isolated_member_catches_up_through_join_request() {
     cluster.fill_bucket(0, "b0", 3, 0);
     let response = request_join(&mut cluster, 0, "n5");
     deliver_join_response(&mut cluster, 4, "n9", &response);
-    let machine = cluster.world.processes[4]
-        .machine
-        .as_ref()
-        .expect("it runs");
+    let machine = cluster.world.processes[4].machine.as_ref().expect("it runs");
     assert_eq!(*machine.state_view().config(), cluster.config());
 }

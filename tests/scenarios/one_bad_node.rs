@@ -88,8 +88,7 @@ impl Load {
             })
         };
         let serial = self.cluster.start_admin(node, request, TIMEOUT_MS);
-        self.pending
-            .push((serial, is_write, self.cluster.world.now));
+        self.pending.push((serial, is_write, self.cluster.world.now));
         serial
     }
 
@@ -110,8 +109,7 @@ impl Load {
                     matches!(response, Some(Response::Got(_) | Response::Written(_))),
                     "{response:?}"
                 );
-                self.finished
-                    .push((is_write, began..self.cluster.world.now));
+                self.finished.push((is_write, began..self.cluster.world.now));
             }
             !is_done
         });
@@ -134,36 +132,21 @@ impl Load {
         }
         let check =
             |(is_write, request): &(bool, _)| check_duration(*is_write, request, detection).err();
-        self.finished
-            .iter()
-            .filter_map(check)
-            .map(|violation| violation.detail)
-            .collect()
+        self.finished.iter().filter_map(check).map(|violation| violation.detail).collect()
     }
 
     /// True if some node avoids another, or itself.
     fn has_lagging_node(&self) -> bool {
         let processes = &self.cluster.world.processes;
-        let mut machines = processes
-            .iter()
-            .filter_map(|process| process.machine.as_ref());
-        machines.any(|machine| {
-            processes
-                .iter()
-                .any(|peer| machine.state_view().is_peer_slow(peer.id))
-        })
+        let mut machines = processes.iter().filter_map(|process| process.machine.as_ref());
+        machines
+            .any(|machine| processes.iter().any(|peer| machine.state_view().is_peer_slow(peer.id)))
     }
 
     /// True if some node has started a Paxos round since the events were cleared.
     fn has_new_paxos_round(&self) -> bool {
-        let is_new_round = |event: &Event| {
-            matches!(
-                event,
-                Event::Paxos {
-                    step: PaxosStep::Prepared
-                }
-            )
-        };
+        let is_new_round =
+            |event: &Event| matches!(event, Event::Paxos { step: PaxosStep::Prepared });
         (0..self.cluster.world.processes.len())
             .any(|node| self.cluster.has_reported(node, is_new_round))
     }
@@ -175,10 +158,7 @@ impl Load {
         let processes = &self.cluster.world.processes;
         let mut nodes: Vec<_> = (0..processes.len()).collect();
         nodes.sort_by_key(|node| {
-            owners
-                .iter()
-                .position(|id| *id == processes[*node].id)
-                .unwrap_or(3)
+            owners.iter().position(|id| *id == processes[*node].id).unwrap_or(3)
         });
         nodes
     }
@@ -187,11 +167,7 @@ impl Load {
 fn check_latency(detection_time: u64, fault: impl Fn(&mut Load)) {
     let mut failures = Vec::new();
     for (seed, nodes) in (0..10).zip((3..=7).cycle()) {
-        let eventual = if seed % 2 == 0 {
-            Mode::Siblings
-        } else {
-            Mode::Lww
-        };
+        let eventual = if seed % 2 == 0 { Mode::Siblings } else { Mode::Lww };
         for mode in [eventual, Mode::Strong] {
             let mut load = Load::with_options(options(seed, nodes), mode);
             // The bad node becomes the last proposer of some keys, and other keys stay unwritten.
@@ -202,9 +178,7 @@ fn check_latency(detection_time: u64, fault: impl Fn(&mut Load)) {
             fault(&mut load);
             let slow = load.violations(&(began..began + detection_time));
             failures.extend(
-                slow.iter()
-                    .take(3)
-                    .map(|it| format!("seed {seed}, {nodes} nodes, {mode:?}: {it}")),
+                slow.iter().take(3).map(|it| format!("seed {seed}, {nodes} nodes, {mode:?}: {it}")),
             );
         }
     }
@@ -228,11 +202,7 @@ fn graceful_restart_delays_no_request() {
     check_latency(0, |load| {
         let world = &mut load.cluster.world;
         let now = world.processes[BAD].clock.moment(world.now);
-        world.processes[BAD]
-            .machine
-            .as_mut()
-            .unwrap()
-            .shut_down(now);
+        world.processes[BAD].machine.as_mut().unwrap().shut_down(now);
         world.handle_outputs(BAD);
         load.run(2, 40);
         load.cluster.world.crash(BAD, None);
@@ -336,10 +306,7 @@ fn hot_strong_key_keeps_its_proposer_when_one_node_avoids_it() {
             load.send(other, 0, true);
             load.tick();
         }
-        assert!(
-            load.has_lagging_node() && !load.has_new_paxos_round(),
-            "{position}"
-        );
+        assert!(load.has_lagging_node() && !load.has_new_paxos_round(), "{position}");
     }
 }
 
@@ -349,9 +316,7 @@ fn hot_strong_key_keeps_its_proposer_that_finds_its_own_disk_slow() {
     let mut load = Load::new(5, Mode::Strong);
     let nodes = load.nodes_by_preference();
     for turn in 0..600 {
-        load.cluster.world.processes[nodes[0]]
-            .disk
-            .set_slow((50..100).contains(&turn));
+        load.cluster.world.processes[nodes[0]].disk.set_slow((50..100).contains(&turn));
         if turn == 300 {
             load.cluster.world.events = Some(Vec::new());
         }
@@ -380,10 +345,7 @@ fn strong_read_that_needs_a_proposal_bypasses_paused_proposer() {
             ..WriteRequest::default()
         });
         let response = load.cluster.request(nodes[0], put, TIMEOUT_MS);
-        assert!(
-            matches!(response, Some(Response::Written(_))),
-            "{response:?}"
-        );
+        assert!(matches!(response, Some(Response::Written(_))), "{response:?}");
         while !load.pending.is_empty() {
             load.tick();
         }
@@ -434,10 +396,8 @@ fn large_value_is_not_mistaken_for_bad_node() {
 fn distant_site_is_not_mistaken_for_bad_node() {
     for mode in [Mode::Siblings, Mode::Strong] {
         let mut options = options(900, 7);
-        options.sites = SiteOptions {
-            delay: 75 * MS,
-            ..SiteOptions::of(&[4, 3], "eu=3,us=2", "eu=3")
-        };
+        options.sites =
+            SiteOptions { delay: 75 * MS, ..SiteOptions::of(&[4, 3], "eu=3,us=2", "eu=3") };
         let mut load = Load::with_options(options, mode);
         load.run(7, 2_500);
         assert!(!load.has_lagging_node(), "{mode:?}");

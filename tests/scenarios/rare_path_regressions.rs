@@ -86,9 +86,7 @@ fn sloppy_read_uses_fallback_for_rebuilding_replica() {
     let (mut cluster, [a, b, c]) = cluster_and_replicas(603, true);
     let (op, _) = cluster.put(a, KEY, None);
     cluster.wait(1_000);
-    cluster
-        .world
-        .replace_directory(b, None, DiskImage::default());
+    cluster.world.replace_directory(b, None, DiskImage::default());
     cluster.world.isolate(c);
     cluster.world.start(b);
     cluster.wait(5_000);
@@ -106,9 +104,7 @@ fn wiped_node_rejects_local_reads_after_second_restart() {
     let (mut cluster, [a, b, c]) = cluster_and_replicas(604, false);
     cluster.put(a, KEY, None);
     cluster.wait(1_000);
-    cluster
-        .world
-        .replace_directory(b, None, DiskImage::default());
+    cluster.world.replace_directory(b, None, DiskImage::default());
     cluster.world.crash(a, None);
     cluster.world.crash(c, None);
     cluster.world.start(b);
@@ -160,9 +156,7 @@ fn transfer_completes_when_pages_exceed_in_flight_key_limit() {
         cluster.put(cluster.owner(key, 0), key, None);
     }
     let digest = cluster.stage(0, &[(NodeChange::Join, 5)]);
-    cluster
-        .ring_request(0, commit(&digest))
-        .expect("the commit succeeds");
+    cluster.ring_request(0, commit(&digest)).expect("the commit succeeds");
     cluster.wait(100);
     cluster.wait_until_settled();
     assert!(cluster.has_reached(5, CoveragePoint::PageMergedInParts));
@@ -181,14 +175,8 @@ fn join_resumes_transfers_after_restart() {
         cluster.put(cluster.owner(key, 0), key, None);
     }
     let digest = cluster.stage(0, &[(NodeChange::Join, 5)]);
-    cluster
-        .ring_request(0, commit(&digest))
-        .expect("the commit succeeds");
-    while cluster.world.processes[5]
-        .disk
-        .objects()
-        .is_some_and(|records| records.len() < 100)
-    {
+    cluster.ring_request(0, commit(&digest)).expect("the commit succeeds");
+    while cluster.world.processes[5].disk.objects().is_some_and(|records| records.len() < 100) {
         cluster.wait(1);
     }
     cluster.world.crash(5, None);
@@ -209,18 +197,12 @@ fn wiped_rejoining_node_does_not_set_aside_new_writes_as_stale() {
     options.workload.keys = 100;
     let mut cluster = TestCluster::with_options(options);
     let digest = cluster.stage(0, &[(NodeChange::Leave, 3)]);
-    cluster
-        .ring_request(0, commit(&digest))
-        .expect("the commit succeeds");
+    cluster.ring_request(0, commit(&digest)).expect("the commit succeeds");
     cluster.wait(10_000);
     cluster.wait_until_settled();
     let digest = cluster.stage(0, &[(NodeChange::Join, 3)]);
-    cluster
-        .ring_request(0, commit(&digest))
-        .expect("the commit succeeds");
-    cluster
-        .world
-        .replace_directory(3, None, DiskImage::default());
+    cluster.ring_request(0, commit(&digest)).expect("the commit succeeds");
+    cluster.world.replace_directory(3, None, DiskImage::default());
     cluster.world.start(3);
     cluster.world.processes[3].disk.set_slow(true);
     for key in 0..100 {
@@ -230,10 +212,9 @@ fn wiped_rejoining_node_does_not_set_aside_new_writes_as_stale() {
     }
     cluster.wait(5_000);
     assert!(cluster.has_reached(3, CoveragePoint::RequestPostponed));
-    assert!(cluster.has_reported(3, |event| matches!(
-        event,
-        Event::Quarantined { records: 0, .. }
-    )));
+    assert!(
+        cluster.has_reported(3, |event| matches!(event, Event::Quarantined { records: 0, .. }))
+    );
     cluster.wait_until_settled();
     cluster.finish();
 }
@@ -260,10 +241,7 @@ fn coordinator_turned_replica_does_not_count_own_hint_as_primary() {
         serials.push(cluster.start_write(fallback, op));
         cluster.wait(5);
     }
-    assert!(cluster.has_reported(fallback, |event| matches!(
-        event,
-        Event::DotAllocated { .. }
-    )));
+    assert!(cluster.has_reported(fallback, |event| matches!(event, Event::DotAllocated { .. })));
     cluster.wait(200);
     cluster.world.network.restore_links();
     let Some(Response::Written(reply)) = cluster.await_admin(serials[serials.len() - 2]) else {

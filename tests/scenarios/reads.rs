@@ -78,10 +78,7 @@ fn read_fetches_version_known_only_from_digest() {
         cluster.world.network.restore_links();
         let (response, responses) = count_responses(&mut cluster, |cluster| cluster.get(c, KEY, 2));
         assert_eq!(response.ops(), [first, second]);
-        assert!(
-            responses.digest > 0 && responses.full_records > 0,
-            "{responses:?}"
-        );
+        assert!(responses.digest > 0 && responses.full_records > 0, "{responses:?}");
         cluster.finish();
     }
 }

@@ -35,9 +35,7 @@ fn rebuilt_node_stores_acked_writes_and_pulls_new_ranges() {
         cluster.put(1, key, None);
     }
     let digest = cluster.stage(1, &[(NodeChange::Leave, 3), (NodeChange::Leave, 4)]);
-    cluster
-        .ring_request(1, commit(&digest))
-        .expect("the change begins");
+    cluster.ring_request(1, commit(&digest)).expect("the change begins");
     cluster.wait_until_settled();
     assert_eq!(ExemptionCounts::take(), ExemptionCounts::default());
 }

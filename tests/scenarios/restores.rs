@@ -31,20 +31,13 @@ impl RestoreFixture {
             siblings_warn: siblings,
             ..BucketOptions::default()
         });
-        let show = BucketRequest::Show {
-            name: BUCKET.to_owned(),
-        };
+        let show = BucketRequest::Show { name: BUCKET.to_owned() };
         let [_, shown] = [create.for_bucket(BUCKET), show].map(|request| {
             let serial = cluster.start_bucket(0, request);
             cluster.await_bucket(serial).expect("there are no faults")
         });
         cluster.wait(3_000);
-        Self {
-            cluster,
-            mode,
-            bucket_id: shown.id.expect("a bucket has an id"),
-            last_op_id: 0,
-        }
+        Self { cluster, mode, bucket_id: shown.id.expect("a bucket has an id"), last_op_id: 0 }
     }
 
     /// Builds a restore request whose values are all derived from `number`.
@@ -54,10 +47,7 @@ impl RestoreFixture {
         let mut value = number.to_string();
         if self.mode == Mode::Siblings {
             restore.siblings = others
-                .map(|value| RestoredSibling {
-                    value,
-                    ..RestoredSibling::default()
-                })
+                .map(|value| RestoredSibling { value, ..RestoredSibling::default() })
                 .collect();
         } else if self.mode == Mode::Document {
             value = format!(r#"{{"{number}":null,"a":{{"b":{number}}}}}"#);
@@ -80,15 +70,8 @@ impl RestoreFixture {
     }
 
     fn send(&mut self, node: usize, request: Request) -> Result<(), ErrorCode> {
-        let response = self
-            .cluster
-            .request(node, request, TIMEOUT_MS)
-            .expect("a response");
-        if let Response::Error(error) = response {
-            Err(error.code)
-        } else {
-            Ok(())
-        }
+        let response = self.cluster.request(node, request, TIMEOUT_MS).expect("a response");
+        if let Response::Error(error) = response { Err(error.code) } else { Ok(()) }
     }
 
     fn restore(
@@ -109,9 +92,7 @@ impl RestoreFixture {
             ..GetRequest::default()
         };
         let response = self.cluster.request(node, Request::Get(get), TIMEOUT_MS);
-        let Some(Response::Got(got)) = response else {
-            panic!("{response:?}")
-        };
+        let Some(Response::Got(got)) = response else { panic!("{response:?}") };
         got
     }
 
@@ -122,11 +103,8 @@ impl RestoreFixture {
         let expected = self.request(number, None);
         let restore = expected.restore.expect("the request is a restore");
         assert_eq!(got.siblings[0].conflicts, restore.conflicts);
-        let mut values: Vec<_> = got
-            .siblings
-            .into_iter()
-            .filter_map(|sibling| sibling.value)
-            .collect();
+        let mut values: Vec<_> =
+            got.siblings.into_iter().filter_map(|sibling| sibling.value).collect();
         values.sort();
         let others = restore.siblings.into_iter().map(|other| other.value);
         assert_eq!(
@@ -143,18 +121,9 @@ impl RestoreFixture {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn restore_needs_current_context_and_applies_once() {
     for mode in EVENTUAL_MODES.into_iter().chain([Mode::Strong]) {
-        let mut key = RestoreFixture::new(
-            mode,
-            Options {
-                nodes: 5,
-                ..Options::fault_free(1)
-            },
-        );
+        let mut key = RestoreFixture::new(mode, Options { nodes: 5, ..Options::fault_free(1) });
         let mut first = key.request(100, None);
-        assert_eq!(
-            key.send(0, Request::Put(first.clone())),
-            Err(ErrorCode::InvalidArgument)
-        );
+        assert_eq!(key.send(0, Request::Put(first.clone())), Err(ErrorCode::InvalidArgument));
         let id = std::mem::take(&mut key.bucket_id);
         assert_eq!(key.restore(0, 100, None), Err(ErrorCode::UnknownBucket));
         key.bucket_id = id;
@@ -165,18 +134,10 @@ fn restore_needs_current_context_and_applies_once() {
         let old = key.assert_restored(1, 100);
         key.restore(2, 200, old.clone()).unwrap();
         for (number, stale) in [(100, None), (300, None), (300, old)] {
-            assert_eq!(
-                key.restore(3, number, stale),
-                Err(ErrorCode::Conflict),
-                "{mode}"
-            );
+            assert_eq!(key.restore(3, number, stale), Err(ErrorCode::Conflict), "{mode}");
         }
         let context = key.assert_restored(4, 200);
-        let delete = WriteRequest {
-            value: None,
-            restore: None,
-            ..key.request(0, context)
-        };
+        let delete = WriteRequest { value: None, restore: None, ..key.request(0, context) };
         key.send(0, Request::Delete(delete)).unwrap();
         let _ = key.send(1, Request::Restore(first));
         let deleted = key.get(2);
@@ -193,14 +154,8 @@ fn restore_needs_current_context_and_applies_once() {
 fn identical_restores_across_network_partition_apply_once() {
     for mode in EVENTUAL_MODES {
         let sites = SiteOptions::of(&[3, 3], "eu=3,us=3", "eu=3");
-        let mut key = RestoreFixture::new(
-            mode,
-            Options {
-                nodes: 6,
-                sites,
-                ..Options::fault_free(2)
-            },
-        );
+        let mut key =
+            RestoreFixture::new(mode, Options { nodes: 6, sites, ..Options::fault_free(2) });
         for number in [100, 200] {
             key.cluster.world.cut_site(0, true, true);
             for node in [0, 3] {
@@ -223,13 +178,7 @@ fn identical_restores_across_network_partition_apply_once() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn batched_restore_applies_once_when_retried() {
     for mode in EVENTUAL_MODES.into_iter().chain([Mode::Strong]) {
-        let mut key = RestoreFixture::new(
-            mode,
-            Options {
-                nodes: 3,
-                ..Options::fault_free(1)
-            },
-        );
+        let mut key = RestoreFixture::new(mode, Options { nodes: 3, ..Options::fault_free(1) });
         let mut write = key.request(100, None);
         let batch = Request::WriteBatch(WriteBatchRequest {
             bucket: BUCKET.to_owned(),

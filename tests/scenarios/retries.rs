@@ -34,18 +34,10 @@ impl RetryFixture {
         };
         cluster.request(
             0,
-            BucketChange::Create(options)
-                .for_bucket(BUCKET)
-                .with_timeout(5_000),
+            BucketChange::Create(options).for_bucket(BUCKET).with_timeout(5_000),
             5_000,
         );
-        Self {
-            cluster,
-            mode,
-            writers: OpIdAllocator::default(),
-            id_counter: 0,
-            context: None,
-        }
+        Self { cluster, mode, writers: OpIdAllocator::default(), id_counter: 0, context: None }
     }
 
     const fn uses_increments(&self) -> bool {
@@ -62,10 +54,7 @@ impl RetryFixture {
     /// Builds a write as an HTTP client would, with a version 7 UUID from a clock that is `skew_ms` ahead.
     fn uuid_v7_write(&mut self, skew_ms: i64, value: u64) -> WriteRequest {
         let id = self.next_op_id(skew_ms) ^ 0xf << 76;
-        WriteRequest {
-            retry: true,
-            ..self.write(id, value)
-        }
+        WriteRequest { retry: true, ..self.write(id, value) }
     }
 
     /// Returns an increment by `value`, or a put that replaces the last one.
@@ -78,11 +67,7 @@ impl RetryFixture {
             } else {
                 value.to_string().into()
             }),
-            update: if self.uses_increments() {
-                UpdateKind::Increment
-            } else {
-                UpdateKind::Set
-            },
+            update: if self.uses_increments() { UpdateKind::Increment } else { UpdateKind::Set },
             context: self.context.clone().filter(|_| self.mode == Mode::Siblings),
             op_id: Bytes::copy_from_slice(&id.to_be_bytes()),
             timeout_ms: 5_000,
@@ -91,10 +76,7 @@ impl RetryFixture {
     }
 
     fn send(&mut self, node: usize, write: &WriteRequest) -> Result<WriteReply, ErrorBody> {
-        match self
-            .cluster
-            .request(node, Request::Put(write.clone()), 5_000)
-        {
+        match self.cluster.request(node, Request::Put(write.clone()), 5_000) {
             Some(Response::Written(reply)) => {
                 self.context = Some(reply.context.clone());
                 Ok(reply)
@@ -105,11 +87,7 @@ impl RetryFixture {
     }
 
     fn resend(&mut self, write: &WriteRequest) -> Result<WriteReply, ErrorBody> {
-        let again = WriteRequest {
-            retry: true,
-            resent: true,
-            ..write.clone()
-        };
+        let again = WriteRequest { retry: true, resent: true, ..write.clone() };
         self.send(1, &again)
     }
 
@@ -120,8 +98,7 @@ impl RetryFixture {
             let id = self.next_op_id(0);
             let write = self.write(id, 1);
             let reply = self.send(0, &write).expect("no fault");
-            self.writers
-                .release_op_id(id, Ok(&Response::Written(reply)));
+            self.writers.release_op_id(id, Ok(&Response::Written(reply)));
             first.get_or_insert(write);
         }
         first.expect("at least one write")
@@ -141,13 +118,7 @@ impl RetryFixture {
     }
 
     fn send_with_w_1(&mut self, write: WriteRequest) -> Result<WriteReply, ErrorBody> {
-        self.send(
-            0,
-            &WriteRequest {
-                w: Some(1),
-                ..write
-            },
-        )
+        self.send(0, &WriteRequest { w: Some(1), ..write })
     }
 
     fn read(&mut self) -> GetReply {
@@ -171,10 +142,7 @@ impl RetryFixture {
 
     /// Returns the key's record on a node, and its size in bytes.
     fn record(&self, node: usize) -> (VersionSet, usize) {
-        let objects = self.cluster.world.processes[node]
-            .disk
-            .objects()
-            .unwrap_or_default();
+        let objects = self.cluster.world.processes[node].disk.objects().unwrap_or_default();
         let record = objects.iter().find_map(|(key, bytes)| {
             let record = format::decode(&RecordKey::parse_store_key(key)?, bytes).ok()?;
             Some((record.version_set, bytes.len()))
@@ -197,11 +165,8 @@ fn retry_applies_once_despite_many_intervening_writes() {
             key.write(id, value)
         });
         key.send(0, &applied).unwrap();
-        let acked = key.write_many(if key.uses_increments() {
-            600
-        } else {
-            RETAINED_OP_IDS_MAX + 300
-        });
+        let acked =
+            key.write_many(if key.uses_increments() { 600 } else { RETAINED_OP_IDS_MAX + 300 });
         assert!(key.resend(&applied).unwrap().resent);
         // This id is forgotten, as its writer has sent later writes. An LWW retry keeps its old timestamp.
         let forgotten = (mode != Mode::Lww).then_some(Limit::RememberedOperations);
@@ -228,29 +193,20 @@ fn retry_of_possibly_forgotten_op_id_is_not_reapplied() {
     for mode in MODES {
         let mut key = RetryFixture::new(mode, 0);
         let id = key.next_op_id(0);
-        let create = WriteRequest {
-            condition: Condition::IfAbsent,
-            ..key.write(id, 1_000)
-        };
+        let create = WriteRequest { condition: Condition::IfAbsent, ..key.write(id, 1_000) };
         key.send(0, &create).unwrap();
         let foreign = key.uuid_v7_write(0, 1);
         key.send(0, &foreign).unwrap();
         key.write_many(1);
         key.cluster.wait(WRITER_RETENTION_MS + 1_000);
         key.write_many(198);
-        assert_eq!(
-            exceeded_limit(key.resend(&foreign)),
-            Some(Limit::RememberedOperations)
-        );
+        assert_eq!(exceeded_limit(key.resend(&foreign)), Some(Limit::RememberedOperations));
         assert_eq!(
             exceeded_limit(key.resend(&create)),
             Some(Limit::RememberedOperations),
             "{mode}"
         );
-        assert_eq!(
-            key.values(),
-            [if key.uses_increments() { "1200" } else { "1" }]
-        );
+        assert_eq!(key.values(), [if key.uses_increments() { "1200" } else { "1" }]);
     }
 }
 
@@ -261,10 +217,7 @@ fn stranded_first_attempt_does_not_undo_delete_of_busy_key() {
         key.cluster.wait(1_000);
         key.cluster.world.isolate(4);
         key.cluster.wait(10_000);
-        let first = WriteRequest {
-            w: Some(1),
-            ..key.uuid_v7_write(0, 7)
-        };
+        let first = WriteRequest { w: Some(1), ..key.uuid_v7_write(0, 7) };
         key.send(4, &first).unwrap();
         key.resend(&first).unwrap();
         key.cluster.wait(100);
@@ -288,9 +241,7 @@ fn stranded_first_attempt_does_not_undo_delete_of_busy_key() {
         key.cluster.wait(30_000);
         for node in 0..5 {
             let (record, _) = key.record(node);
-            let is_zero = record
-                .counter()
-                .is_some_and(|counter| counter.value() == Some(0));
+            let is_zero = record.counter().is_some_and(|counter| counter.value() == Some(0));
             assert!(record.is_all_tombstones() || is_zero, "{mode}: {record:?}");
         }
     }
@@ -308,12 +259,7 @@ fn stranded_first_attempt_does_not_return_as_sibling() {
         seen = cluster.put(healthy, 0, Some(seen)).1.context();
         cluster.wait(400);
     }
-    assert!(
-        !cluster
-            .world
-            .history
-            .may_be_forgotten(retried, cluster.world.now)
-    );
+    assert!(!cluster.world.history.may_be_forgotten(retried, cluster.world.now));
     cluster.world.network.heal();
     cluster.wait(15_000);
     assert_eq!(cluster.get(healthy, 0, 3).ops().len(), 1);
@@ -336,12 +282,8 @@ fn retried_op_ids_are_bounded_by_count_and_age() {
     assert!(retry_many(RETRIED_OPS_MAX - 1).contains(&oldest));
     let newest = retry_many(1);
     assert!(newest.len() == RETRIED_OPS_MAX && !newest.contains(&oldest));
-    for (days, count) in [
-        (1, RETRIED_OPS_MAX),
-        (6, RETRIED_OPS_MAX),
-        (8, RETRIED_OPS_MAX),
-        (9, 0),
-    ] {
+    for (days, count) in [(1, RETRIED_OPS_MAX), (6, RETRIED_OPS_MAX), (8, RETRIED_OPS_MAX), (9, 0)]
+    {
         key.cluster.world.set_clocks(days * 86_400_000);
         key.cluster.wait(5_000);
         let write = key.uuid_v7_write(days * 86_400_000, 1);
@@ -436,11 +378,7 @@ fn slow_clock_does_not_evict_own_op_ids_early() {
     }
     let (record, ..) = key.record(0);
     assert_eq!(record.dedup_horizon_ms(), 0);
-    assert!(
-        record
-            .superseded_ops()
-            .all(|known| unix_ms(0) <= known.at_ms)
-    );
+    assert!(record.superseded_ops().all(|known| unix_ms(0) <= known.at_ms));
 }
 
 #[test]
@@ -480,10 +418,8 @@ fn increment_on_fast_clock_takes_time_from_op_id() {
     key.send_with_w_1(increment).unwrap();
     key.cluster.wait(100);
     let (record, ..) = key.record(0);
-    let compaction = record
-        .counter()
-        .unwrap()
-        .propose_compaction(&[], unix_ms(key.cluster.world.now));
+    let compaction =
+        record.counter().unwrap().propose_compaction(&[], unix_ms(key.cluster.world.now));
     assert!(compaction.is_some());
 }
 
@@ -524,14 +460,7 @@ fn client_clock_skew_affects_neither_order_expiry_nor_retries() {
             let last = key.uuid_v7_write(skew_ms, 1_000);
             key.send(3, &last).unwrap();
             key.resend(&first).unwrap();
-            assert_eq!(
-                key.values(),
-                [if key.uses_increments() {
-                    "1151"
-                } else {
-                    "1000"
-                }]
-            );
+            assert_eq!(key.values(), [if key.uses_increments() { "1151" } else { "1000" }]);
             let begins_ms = key.read().siblings[0].expires_at_ms.unwrap() - 20_000;
             let meanwhile = began_ms - 10..=unix_ms(key.cluster.world.now);
             assert!(meanwhile.contains(&begins_ms), "{mode}, {skew_ms}");
@@ -555,15 +484,9 @@ fn failed_condition_is_marked_definite_only_for_resent_strong_write() {
         let mut key = RetryFixture::new(mode, 0);
         key.write_many(1);
         let id = key.next_op_id(0);
-        let create = WriteRequest {
-            condition: Condition::IfAbsent,
-            context: None,
-            ..key.write(id, 1)
-        };
+        let create =
+            WriteRequest { condition: Condition::IfAbsent, context: None, ..key.write(id, 1) };
         assert!(!key.send(0, &create).unwrap_err().definite);
-        assert_eq!(
-            key.resend(&create).unwrap_err().definite,
-            mode == Mode::Strong
-        );
+        assert_eq!(key.resend(&create).unwrap_err().definite, mode == Mode::Strong);
     }
 }

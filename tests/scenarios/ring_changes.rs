@@ -55,9 +55,7 @@ fn reads_see_latest_write_while_two_nodes_join_and_two_leave() {
     let digest = cluster.stage(0, &moving);
     // Slow the transfers, so that every phase lasts long enough for all these requests.
     cluster.world.network.slow_down(Some(5), 300);
-    cluster
-        .ring_request(3, commit(&digest))
-        .expect("the commit succeeds");
+    cluster.ring_request(3, commit(&digest)).expect("the commit succeeds");
     let mut phases = Vec::new();
     while !cluster.is_settled() {
         phases.push(cluster.config().phase);
@@ -76,9 +74,8 @@ fn quorum_read_repairs_new_owners_during_ring_change() {
     options.spare = 2;
     options.workload.keys = 60;
     let mut cluster = TestCluster::with_options(options);
-    let keys: Vec<u32> = (0..60)
-        .filter(|key| (0..3).all(|position| cluster.owner(*key, position) != 4))
-        .collect();
+    let keys: Vec<u32> =
+        (0..60).filter(|key| (0..3).all(|position| cluster.owner(*key, position) != 4)).collect();
     for key in &keys {
         cluster.put(cluster.owner(*key, 0), *key, None);
     }
@@ -95,14 +92,10 @@ fn quorum_read_repairs_new_owners_during_ring_change() {
         cluster.world.network.set_cut(old, new, true);
         cluster.world.network.set_cut(new, old, true);
     }
-    cluster
-        .ring_request(4, commit(&digest))
-        .expect("the commit succeeds");
+    cluster.ring_request(4, commit(&digest)).expect("the commit succeeds");
     cluster.wait(2_000);
     let has_arrived = |cluster: &TestCluster, key: u32| {
-        [5, 6]
-            .iter()
-            .any(|new| cluster.world.stored_record(*new, key).is_some())
+        [5, 6].iter().any(|new| cluster.world.stored_record(*new, key).is_some())
     };
     assert!(!keys.iter().any(|key| has_arrived(&cluster, *key)));
     for key in &keys {
@@ -119,9 +112,7 @@ fn stalled_join_blocks_no_requests_and_can_be_aborted() {
     let members = [0, 1, 2, 3, 4];
     check_all_keys(&mut cluster, &members);
     let digest = cluster.stage(0, &[(NodeChange::Join, 5)]);
-    cluster
-        .ring_request(0, commit(&digest))
-        .expect("the commit succeeds");
+    cluster.ring_request(0, commit(&digest)).expect("the commit succeeds");
     cluster.world.isolate(5);
     for _ in 0..3 {
         check_all_keys(&mut cluster, &members);
@@ -130,9 +121,7 @@ fn stalled_join_blocks_no_requests_and_can_be_aborted() {
     }
     cluster.world.crash(5, None);
     // Abort through another node than the one that began the change.
-    cluster
-        .ring_request(3, RingRequest::Abort)
-        .expect("the change is aborted");
+    cluster.ring_request(3, RingRequest::Abort).expect("the change is aborted");
     cluster.wait_until_settled();
     let ring = cluster.config();
     assert!(ring.ring.members().iter().all(|node| node.name != "n6"));
@@ -152,9 +141,7 @@ fn leave_of_crashed_node_waits_for_restart_or_abort() {
         check_all_keys(&mut cluster, &[0, 1, 2, 3, 4]);
         let digest = cluster.stage(0, &[(NodeChange::Leave, 4), (NodeChange::Join, 5)]);
         cluster.world.network.slow_down(Some(5), 300);
-        cluster
-            .ring_request(1, commit(&digest))
-            .expect("the commit succeeds");
+        cluster.ring_request(1, commit(&digest)).expect("the commit succeeds");
         cluster.wait(100);
         cluster.world.crash(4, None);
         cluster.wait(10_000);
@@ -163,18 +150,13 @@ fn leave_of_crashed_node_waits_for_restart_or_abort() {
         if comes_back {
             cluster.world.start(4);
         } else {
-            cluster
-                .ring_request(2, RingRequest::Abort)
-                .expect("the change is aborted");
+            cluster.ring_request(2, RingRequest::Abort).expect("the change is aborted");
             cluster.world.start(4);
         }
         cluster.wait_until_settled();
         let members = cluster.config().ring.members().to_vec();
         let is_member = |name: &str| members.iter().any(|node| node.name == name);
-        assert_eq!(
-            (is_member("n5"), is_member("n6")),
-            (!comes_back, comes_back)
-        );
+        assert_eq!((is_member("n5"), is_member("n6")), (!comes_back, comes_back));
         check_all_keys(&mut cluster, &others);
         cluster.finish();
     }
@@ -199,9 +181,7 @@ fn ring_change_continues_after_coordinator_crash() {
         cluster.wait(10_000);
         if cluster.config().epoch.get() == 2 {
             let digest = cluster.plan_digest(3).expect("a plan");
-            cluster
-                .ring_request(3, commit(&digest))
-                .expect("the commit succeeds");
+            cluster.ring_request(3, commit(&digest)).expect("the commit succeeds");
         } else {
             resumed += 1;
         }
@@ -213,10 +193,7 @@ fn ring_change_continues_after_coordinator_crash() {
         check_all_keys(&mut cluster, &[0, 1, 2, 3, 4]);
         cluster.finish();
     }
-    assert!(
-        (3..13).contains(&resumed),
-        "{resumed} of 13 continued without a second commit"
-    );
+    assert!((3..13).contains(&resumed), "{resumed} of 13 continued without a second commit");
 }
 
 /// The node through which a change was committed dies. The change can be aborted through any other
@@ -229,16 +206,12 @@ fn any_node_can_abort_ring_change_after_coordinator_crash() {
         check_all_keys(&mut cluster, &[0, 1, 2, 3, 4]);
         let digest = cluster.stage(0, &[(NodeChange::Join, 5), (NodeChange::Leave, 4)]);
         cluster.world.network.slow_down(Some(5), 300);
-        cluster
-            .ring_request(0, commit(&digest))
-            .expect("the commit succeeds");
+        cluster.ring_request(0, commit(&digest)).expect("the commit succeeds");
         cluster.wait(50);
         cluster.world.crash(0, None);
         cluster.wait(5_000);
         assert_eq!(cluster.config().phase, Phase::Moving);
-        cluster
-            .ring_request(other, RingRequest::Abort)
-            .expect("the change is aborted");
+        cluster.ring_request(other, RingRequest::Abort).expect("the change is aborted");
         check_all_keys(&mut cluster, &[1, 2, 3, 4]);
         cluster.world.start(0);
         cluster.wait_until_settled();
@@ -256,9 +229,7 @@ fn all_nodes_promptly_report_ring_change_completion() {
         let mut cluster = with_spares(seed);
         check_all_keys(&mut cluster, &[0, 1, 2, 3, 4]);
         let digest = cluster.stage(0, &[(NodeChange::Join, 5), (NodeChange::Leave, 4)]);
-        cluster
-            .ring_request(0, commit(&digest))
-            .expect("the commit succeeds");
+        cluster.ring_request(0, commit(&digest)).expect("the commit succeeds");
         cluster.wait_until_settled();
         cluster.wait(300);
         for by in 0..6 {
@@ -300,35 +271,24 @@ fn split_network(cluster: &mut TestCluster, side: &[usize]) {
 fn only_majority_side_commits_ring_change_in_network_partition() {
     let mut cluster = with_spares(37);
     let lost = cluster.stage(0, &[(NodeChange::Weight, 0)]);
-    cluster
-        .ring_request(2, RingRequest::Unstage)
-        .expect("nothing is staged");
+    cluster.ring_request(2, RingRequest::Unstage).expect("nothing is staged");
     let won = cluster.stage(3, &[(NodeChange::Weight, 4)]);
-    cluster
-        .ring_request(2, RingRequest::Unstage)
-        .expect("nothing is staged");
+    cluster.ring_request(2, RingRequest::Unstage).expect("nothing is staged");
     let again = cluster.stage(0, &[(NodeChange::Weight, 0)]);
     assert_eq!(lost, again, "equal plans have equal digests");
     split_network(&mut cluster, &[0, 1]);
     let waiting = cluster.start_ring(0, commit(&lost));
-    let rejection = cluster
-        .await_ring(waiting)
-        .expect_err("three nodes are unreachable");
+    let rejection = cluster.await_ring(waiting).expect_err("three nodes are unreachable");
     let code = rejection.map(|error| error.code);
     assert_eq!(code, Some(ErrorCode::UnknownOutcome));
     // Wait long: a node that cannot reach most others suspects its own network, and so is slow to declare
     // them down.
     cluster.wait(40_000);
-    cluster
-        .ring_request(3, RingRequest::Unstage)
-        .expect("nothing is staged");
+    cluster.ring_request(3, RingRequest::Unstage).expect("nothing is staged");
     assert_eq!(cluster.stage(3, &[(NodeChange::Weight, 4)]), won);
-    cluster
-        .ring_request(4, commit(&won))
-        .expect("three of five agree");
-    let rejection = cluster
-        .ring_request(1, commit(&lost))
-        .expect_err("the partition has been detected");
+    cluster.ring_request(4, commit(&won)).expect("three of five agree");
+    let rejection =
+        cluster.ring_request(1, commit(&lost)).expect_err("the partition has been detected");
     let code = rejection.map(|error| error.code);
     assert_eq!(code, Some(ErrorCode::Unavailable));
     // A commit that is pending when the partition ends reports that another ring change has won.
@@ -336,15 +296,11 @@ fn only_majority_side_commits_ring_change_in_network_partition() {
     cluster.world.network.restore_links();
     let rejection = cluster.await_ring(waiting).expect_err("another was first");
     let code = rejection.map(|error| error.code);
-    assert!(
-        matches!(code, Some(ErrorCode::Unavailable | ErrorCode::Conflict)),
-        "{code:?}"
-    );
+    assert!(matches!(code, Some(ErrorCode::Unavailable | ErrorCode::Conflict)), "{code:?}");
     cluster.wait_until_settled();
     assert_eq!((weight(&cluster, 0), weight(&cluster, 4)), (1, 2));
-    let rejection = cluster
-        .ring_request(0, commit(&lost))
-        .expect_err("the plan is for an old ring");
+    let rejection =
+        cluster.ring_request(0, commit(&lost)).expect_err("the plan is for an old ring");
     assert_eq!(rejection.map(|error| error.code), Some(ErrorCode::Conflict));
     cluster.finish();
 }
@@ -382,10 +338,7 @@ fn ring_change_vote_survives_voter_restart() {
             cluster.world.start(node);
         }
         cluster.wait(3_000);
-        let other = RingRequest::Stage(StagedChange::Weight {
-            node: "n5".to_owned(),
-            weight: 3,
-        });
+        let other = RingRequest::Stage(StagedChange::Weight { node: "n5".to_owned(), weight: 3 });
         for _ in 0..5 {
             let _ = cluster.ring_request(3, other.clone());
             if let Some(digest) = cluster.plan_digest(3) {
@@ -415,14 +368,10 @@ fn reads_see_latest_write_while_each_owner_is_replaced() {
     for position in 0..3 {
         let leaver = cluster.owner(0, position);
         let stays = cluster.owner(0, (position + 1) % 3);
-        let digest = cluster.stage(
-            stays,
-            &[(NodeChange::Join, spare), (NodeChange::Leave, leaver)],
-        );
+        let digest =
+            cluster.stage(stays, &[(NodeChange::Join, spare), (NodeChange::Leave, leaver)]);
         cluster.world.network.slow_down(Some(spare), 300);
-        cluster
-            .ring_request(stays, commit(&digest))
-            .expect("the commit succeeds");
+        cluster.ring_request(stays, commit(&digest)).expect("the commit succeeds");
         while !cluster.is_settled() {
             check_all_keys(&mut cluster, &[0, 1, 2, 3]);
         }
@@ -443,9 +392,7 @@ fn join_duration_ms(delay_ms: u64) -> u64 {
     let mut cluster = TestCluster::with_options(options);
     cluster.fill_bucket(0, "filled", 3, 300);
     let digest = cluster.stage(0, &[(NodeChange::Join, 5)]);
-    cluster
-        .ring_request(0, commit(&digest))
-        .expect("the commit succeeds");
+    cluster.ring_request(0, commit(&digest)).expect("the commit succeeds");
     let began = cluster.world.now;
     while !cluster.is_settled() {
         check_all_keys(&mut cluster, &[0, 1, 2, 3, 4, 5]);
@@ -469,9 +416,7 @@ fn network_latency_barely_slows_join() {
 fn leave_until_switched(cluster: &mut TestCluster, leaver: usize) {
     let other = (leaver + 1) % 5;
     let digest = cluster.stage(other, &[(NodeChange::Leave, leaver)]);
-    cluster
-        .ring_request(other, commit(&digest))
-        .expect("the commit succeeds");
+    cluster.ring_request(other, commit(&digest)).expect("the commit succeeds");
     while cluster.config().phase != Phase::Switched {
         cluster.wait(1);
     }
@@ -531,9 +476,7 @@ fn join_completes_despite_store_backpressure() {
     let mut cluster = TestCluster::with_options(options);
     cluster.fill_bucket(0, "many", 3, 3_000);
     let digest = cluster.stage(0, &[(NodeChange::Join, 5)]);
-    cluster
-        .ring_request(0, commit(&digest))
-        .expect("the commit succeeds");
+    cluster.ring_request(0, commit(&digest)).expect("the commit succeeds");
     cluster.wait_until_settled();
     cluster.finish();
 }
@@ -553,9 +496,7 @@ fn merkle_trees_resize_with_ring_and_still_repair() {
         (NodeChange::Leave, 5),
     ] {
         let digest = cluster.stage(0, &[change]);
-        cluster
-            .ring_request(0, commit(&digest))
-            .expect("the commit succeeds");
+        cluster.ring_request(0, commit(&digest)).expect("the commit succeeds");
         while !cluster.is_settled() {
             check_all_keys(&mut cluster, &[0, 1, 2]);
         }
@@ -602,29 +543,16 @@ fn filled_cluster() -> TestCluster {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn ring_change_sends_each_record_once_per_new_owner() {
     for change in [
-        StagedChange::Join {
-            nodes: vec!["n6".to_owned()],
-            zone: None,
-            weight: None,
-        },
-        StagedChange::Leave {
-            node: "n2".to_owned(),
-        },
-        StagedChange::Replace {
-            old: "n3".to_owned(),
-            new: "n6".to_owned(),
-        },
+        StagedChange::Join { nodes: vec!["n6".to_owned()], zone: None, weight: None },
+        StagedChange::Leave { node: "n2".to_owned() },
+        StagedChange::Replace { old: "n3".to_owned(), new: "n6".to_owned() },
     ] {
         let mut cluster = filled_cluster();
         let before = stored_copies(&cluster);
         cluster.world.delta_counts = <_>::default();
-        cluster
-            .ring_request(0, RingRequest::Stage(change.clone()))
-            .expect("it is staged");
+        cluster.ring_request(0, RingRequest::Stage(change.clone())).expect("it is staged");
         let digest = cluster.plan_digest(0).expect("a plan");
-        cluster
-            .ring_request(0, commit(&digest))
-            .expect("the commit succeeds");
+        cluster.ring_request(0, commit(&digest)).expect("the commit succeeds");
         cluster.wait_until_settled();
         let after = stored_copies(&cluster);
         let gained = after.difference(&before).count();

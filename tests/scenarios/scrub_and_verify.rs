@@ -21,10 +21,7 @@ fn without_background_repair(seed: u64) -> TestCluster {
 
 fn scrub(cluster: &mut TestCluster, node: usize) {
     let machine = cluster.world.processes[node].machine.as_mut();
-    let requested = machine
-        .expect("it runs")
-        .start_or_poll_scrub(true)
-        .requested;
+    let requested = machine.expect("it runs").start_or_poll_scrub(true).requested;
     cluster.world.handle_outputs(node);
     cluster.wait(2_000);
     let machine = cluster.world.processes[node].machine.as_mut();
@@ -75,17 +72,11 @@ fn scrub_finds_corruption_hidden_by_cache() {
 fn overlapping_scrub_requests_are_all_fulfilled() {
     let mut cluster = without_background_repair(72);
     let a = cluster.owner(KEY, 0);
-    let machine = cluster.world.processes[a]
-        .machine
-        .as_mut()
-        .expect("it runs");
+    let machine = cluster.world.processes[a].machine.as_mut().expect("it runs");
     let requests = [(); 3].map(|()| machine.start_or_poll_scrub(true).requested);
     cluster.world.handle_outputs(a);
     cluster.wait(2_000);
-    let machine = cluster.world.processes[a]
-        .machine
-        .as_mut()
-        .expect("it runs");
+    let machine = cluster.world.processes[a].machine.as_mut().expect("it runs");
     assert_eq!(machine.start_or_poll_scrub(false).fulfilled, requests[2]);
     cluster.finish();
 }
@@ -106,10 +97,7 @@ fn verify_reports_corrupt_missing_and_stale_records() {
     }
     cluster.wait(1_000);
     assert_eq!(verify(&mut cluster), []);
-    let old = cluster
-        .world
-        .stored_record(owners[2], KEY)
-        .expect("it is there");
+    let old = cluster.world.stored_record(owners[2], KEY).expect("it is there");
     let node = cluster.owner(KEY, 0);
     cluster.put(node, KEY, None);
     cluster.wait(1_000);
@@ -148,8 +136,5 @@ fn verify_reports_down_node_as_unresponsive() {
             break page;
         }
     };
-    assert_eq!(
-        (page.unresponsive, page.differences),
-        (vec![name], Vec::new())
-    );
+    assert_eq!((page.unresponsive, page.differences), (vec![name], Vec::new()));
 }

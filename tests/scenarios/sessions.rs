@@ -69,10 +69,7 @@ fn write_cancelled_before_dot_allocation_is_not_applied() {
     let serial = cluster.start_write(a, op);
     cluster.wait(20);
     cluster.cancel(a, serial);
-    assert_eq!(
-        cluster.await_result(serial).code(),
-        Some(ErrorCode::Unavailable)
-    );
+    assert_eq!(cluster.await_result(serial).code(), Some(ErrorCode::Unavailable));
     cluster.world.network.restore_links();
     cluster.wait(5_000);
     assert_eq!(cluster.get(a, KEY, 3).ops(), before);

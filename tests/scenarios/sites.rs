@@ -36,10 +36,8 @@ fn options(counts: &str, strong_counts: &str) -> Options {
 
 fn sized_options(nodes_in: &[usize], counts: &str, strong_counts: &str) -> Options {
     let mut options = Options::fault_free(42);
-    options.sites = SiteOptions {
-        delay: DELAY,
-        ..SiteOptions::of(nodes_in, counts, strong_counts)
-    };
+    options.sites =
+        SiteOptions { delay: DELAY, ..SiteOptions::of(nodes_in, counts, strong_counts) };
     options.nodes = nodes_in.iter().sum();
     options.sloppy = true;
     options.workload.keys = 4_000;
@@ -80,11 +78,7 @@ fn put_key(
         ..WriteRequest::default()
     });
     let response = cluster.request(node, put, 3_000).expect("a response");
-    let code = if let Response::Error(error) = response {
-        Some(error.code)
-    } else {
-        None
-    };
+    let code = if let Response::Error(error) = response { Some(error.code) } else { None };
     (code, cluster.world.now - began)
 }
 
@@ -146,10 +140,7 @@ fn all_sites_write_takes_one_round_trip_or_fails_fast() {
     cluster.world.cut_site(0, true, true);
     cluster.wait(4_000);
     let (error, took) = put(&mut cluster, EU, LWW_BUCKET, Some(Sites::Count(2)));
-    assert!(
-        error == Some(ErrorCode::Unavailable) && took < 10 * MS,
-        "{error:?} {took}"
-    );
+    assert!(error == Some(ErrorCode::Unavailable) && took < 10 * MS, "{error:?} {took}");
 }
 
 #[test]
@@ -192,20 +183,12 @@ fn partitioned_site_serves_after_full_restart() {
             assert_eq!(response.code(), None);
             assert_eq!(cluster.get(node / 3 * 3, key, 2).ops(), [op]);
         }
-        let mut machines = cluster
-            .world
-            .processes
-            .iter()
-            .filter_map(|process| process.machine.as_ref());
-        assert!(
-            machines.all(|node| node.state_view().is_registered_in_site_only()
-                && !node.state_view().is_data_directory_trusted())
-        );
+        let mut machines =
+            cluster.world.processes.iter().filter_map(|process| process.machine.as_ref());
+        assert!(machines.all(|node| node.state_view().is_registered_in_site_only()
+            && !node.state_view().is_data_directory_trusted()));
         // Owners registered only within their site serve a strong key only if it has no remote replicas.
-        assert_eq!(
-            put(&mut cluster, EU, STRONG_BUCKET, None).0.is_none(),
-            agrees
-        );
+        assert_eq!(put(&mut cluster, EU, STRONG_BUCKET, None).0.is_none(), agrees);
         assert!(put(&mut cluster, US, STRONG_BUCKET, None).0.is_some());
         cluster.finish();
     }
@@ -218,12 +201,7 @@ fn session_read_falls_back_to_other_site() {
     let (op, response) = cluster.put(EU, 0, None);
     assert!(cluster.world.record(US, 0).is_none());
     cluster.world.crash(cluster.owner(0, 3), Some(2_000 * MS));
-    assert_eq!(
-        cluster
-            .get_in_session(cluster.owner(0, 4), 0, 2, &response.context())
-            .ops(),
-        [op]
-    );
+    assert_eq!(cluster.get_in_session(cluster.owner(0, 4), 0, 2, &response.context()).ops(), [op]);
     cluster.finish();
 }
 
@@ -254,10 +232,7 @@ fn assert_catches_up(mut cluster: TestCluster) {
         panic!("no status");
     };
     let lags = status.nodes.iter().flat_map(|node| &node.site_lags);
-    assert_eq!(
-        lags.filter(|lag| lag.agreed_seconds_ago.is_some()).count(),
-        6
-    );
+    assert_eq!(lags.filter(|lag| lag.agreed_seconds_ago.is_some()).count(), 6);
 }
 
 #[test]
@@ -274,10 +249,7 @@ fn site_lag_survives_restart_during_network_partition() {
     };
     let lags = status.nodes.iter().flat_map(|node| &node.site_lags);
     let ages: Vec<_> = lags.filter_map(|lag| lag.agreed_seconds_ago).collect();
-    assert!(
-        ages.len() == 3 && ages.iter().all(|age| (75..120).contains(age)),
-        "{ages:?}"
-    );
+    assert!(ages.len() == 3 && ages.iter().all(|age| (75..120).contains(age)), "{ages:?}");
 }
 
 #[test]
@@ -292,12 +264,7 @@ fn new_site_forwards_reads_until_transfer_completes() {
     assert_eq!(cluster.config().phase, Phase::Moving);
     assert_eq!(cluster.get(US, 0, 2).ops(), [first]);
     let (second, _) = cluster.put(US, 1, None);
-    assert!(
-        (US..6)
-            .filter(|node| cluster.world.record(*node, 1).is_some())
-            .count()
-            >= 2
-    );
+    assert!((US..6).filter(|node| cluster.world.record(*node, 1).is_some()).count() >= 2);
     cluster.wait_until_settled();
     cluster.world.cut_site(0, true, true);
     assert_eq!(
@@ -334,9 +301,7 @@ fn remove_lost_site(phase: Phase) {
     stage_placement(&mut cluster, STRONG_PLACEMENT, "eu=3");
     let digest = cluster.stage(EU, &[3, 4, 5].map(|node| (NodeChange::Remove, node)));
     let force = Some("simulated".to_owned());
-    cluster
-        .ring_request(EU, RingRequest::Commit { digest, force })
-        .expect("a forced commit");
+    cluster.ring_request(EU, RingRequest::Commit { digest, force }).expect("a forced commit");
     assert_eq!(cluster.put(EU, 1, None).1.code(), None);
     cluster.wait_until_settled();
     assert!(!cluster.config().ring.has_several_sites());
@@ -352,10 +317,7 @@ fn site_removal_can_be_repeated_after_another_node_dies() {
     let stage_removal = |cluster: &mut TestCluster, dead: &[usize]| {
         stage_placement(cluster, PLACEMENT, "eu=3");
         stage_placement(cluster, STRONG_PLACEMENT, "eu=3");
-        let removals: Vec<_> = dead
-            .iter()
-            .map(|node| (NodeChange::Remove, *node))
-            .collect();
+        let removals: Vec<_> = dead.iter().map(|node| (NodeChange::Remove, *node)).collect();
         cluster.stage(EU, &removals)
     };
     (5..8).for_each(|node| cluster.world.crash(node, None));
@@ -370,9 +332,7 @@ fn site_removal_can_be_repeated_after_another_node_dies() {
     assert_eq!(cluster.config().phase, Phase::Moving);
     let digest = stage_removal(&mut cluster, &[4]);
     let force = Some("simulated".to_owned());
-    cluster
-        .ring_request(EU, RingRequest::Commit { digest, force })
-        .expect("a forced commit");
+    cluster.ring_request(EU, RingRequest::Commit { digest, force }).expect("a forced commit");
     cluster.wait_until_settled();
     assert_eq!(cluster.config().ring.members().len(), 4);
 }
@@ -389,13 +349,8 @@ fn feed_follows_local_site_during_network_partition() {
     cluster.put(EU, 2, None);
     let page = |cluster: &mut TestCluster, node, cursor| {
         let bucket = "default".to_owned();
-        let request = FeedRequest {
-            bucket,
-            cursor,
-            limit: 100,
-            timeout_ms: 1_000,
-            ..FeedRequest::default()
-        };
+        let request =
+            FeedRequest { bucket, cursor, limit: 100, timeout_ms: 1_000, ..FeedRequest::default() };
         cluster.request(node, Request::Feed(request), 1_000)
     };
     let Some(Response::Feed(first)) = page(&mut cluster, US, Bytes::new()) else {
@@ -447,10 +402,7 @@ fn delayed_relay_write_does_not_resurrect_purged_value() {
     let first = cluster.owner(0, 0);
     let writer = cluster.owner(0, 1);
     let arrives = cluster.world.now + 40_000 * MS;
-    cluster
-        .world
-        .network
-        .stall(writer, cluster.owner(0, 3), arrives);
+    cluster.world.network.stall(writer, cluster.owner(0, 3), arrives);
     let (_, response) = cluster.put(writer, 0, None);
     cluster.delete(first, 0, response.context());
     let is_gone = |cluster: &TestCluster| super::gc::copy_count(cluster) == 0;
@@ -507,10 +459,7 @@ fn strong_write_in_network_partition_needs_site_with_most_owners() {
     cluster.world.cut_site(0, true, true);
     cluster.wait(4_000);
     assert_eq!(put(&mut cluster, EU, STRONG_BUCKET, None).0, None);
-    assert_eq!(
-        put(&mut cluster, US, STRONG_BUCKET, None).0,
-        Some(ErrorCode::Unavailable)
-    );
+    assert_eq!(put(&mut cluster, US, STRONG_BUCKET, None).0, Some(ErrorCode::Unavailable));
 }
 
 /// The partitioned site cannot distinguish an abort from a forced commit that moved its strong keys away.
@@ -527,9 +476,7 @@ fn site_that_missed_ring_change_abort_rejects_strong_writes_until_heal() {
     cluster.wait(300);
     cluster.world.cut_site(0, true, true);
     cluster.wait(4_000);
-    cluster
-        .ring_request(EU, RingRequest::Abort)
-        .expect("an abort");
+    cluster.ring_request(EU, RingRequest::Abort).expect("an abort");
     cluster.world.plan_strong();
     cluster.wait(15_000);
     let rejection = put(&mut cluster, us, STRONG_BUCKET, None).0;
@@ -566,11 +513,7 @@ fn node_reports_quorum_availability_per_bucket() {
     let has_quorum = |cluster: &TestCluster, bucket| {
         [EU, US].map(|node| {
             let machine = cluster.world.processes[node].machine.as_ref();
-            machine
-                .unwrap()
-                .state_view()
-                .can_reach_bucket_quorum(bucket)
-                .unwrap()
+            machine.unwrap().state_view().can_reach_bucket_quorum(bucket).unwrap()
         })
     };
     for (counts, plain, strong, after_restart) in [
@@ -688,10 +631,7 @@ fn strong_feed_ignores_sites_without_its_bucket() {
     let Some(Response::Feed(page)) = cluster.request(EU, Request::Feed(request), 3_000) else {
         panic!("no page");
     };
-    assert!(
-        page.current && page.unresponsive.is_empty() && page.changes.len() == 1,
-        "{page:?}"
-    );
+    assert!(page.current && page.unresponsive.is_empty() && page.changes.len() == 1, "{page:?}");
 }
 
 /// The final restart is the check: every start compares the stored Merkle hashes with the records.
@@ -705,9 +645,7 @@ fn write_during_placement_change_stores_correct_merkle_hash() {
         name: cluster.world.options.bucket().to_owned(),
         target: Target::Placement(STRONG_PLACEMENT.to_owned()),
     };
-    cluster
-        .ring_request(EU, RingRequest::Stage(change))
-        .expect("staged");
+    cluster.ring_request(EU, RingRequest::Stage(change)).expect("staged");
     let digest = cluster.plan_digest(EU).expect("a plan");
     cluster.world.processes[2].disk.set_slow(true);
     cluster.start_ring(EU, commit(&digest));

@@ -39,11 +39,7 @@ fn records_of_data_dir_restored_from_before_gc_are_set_aside() {
     cluster.world.start(a);
     cluster.wait(20_000);
     assert_eq!(copy_count(&cluster), 0);
-    assert_eq!(
-        quarantined_count(&cluster, a),
-        1,
-        "the record is quarantined"
-    );
+    assert_eq!(quarantined_count(&cluster, a), 1, "the record is quarantined");
     assert_eq!(cluster.get(a, KEY, 3).ops(), []);
     cluster.finish();
 }
@@ -56,17 +52,10 @@ fn stale_records_are_set_aside_despite_failed_scan() {
     let backup = snapshot_then_gc(&mut cluster, 0);
     cluster.world.replace_directory(a, None, backup);
     let key = &cluster.world.layout.store_keys[0];
-    assert!(
-        cluster.world.processes[a]
-            .disk
-            .corrupt_as(key, ValueCorruptionKind::Unreadable)
-    );
+    assert!(cluster.world.processes[a].disk.corrupt_as(key, ValueCorruptionKind::Unreadable));
     cluster.world.start(a);
     cluster.wait(20_000);
-    assert_eq!(
-        (copy_count(&cluster), quarantined_count(&cluster, a)),
-        (0, 1)
-    );
+    assert_eq!((copy_count(&cluster), quarantined_count(&cluster, a)), (0, 1));
     cluster.finish();
 }
 
@@ -102,10 +91,7 @@ fn records_of_data_dir_cloned_before_gc_are_set_aside() {
     cluster.world.replace_directory(b, None, copy);
     cluster.world.start(b);
     cluster.wait(20_000);
-    assert_eq!(
-        (copy_count(&cluster), quarantined_count(&cluster, b)),
-        (0, 1)
-    );
+    assert_eq!((copy_count(&cluster), quarantined_count(&cluster, b)), (0, 1));
     cluster.finish();
 }
 
@@ -123,11 +109,7 @@ fn crash_while_setting_stale_records_aside_resurrects_no_keys() {
         cluster.world.crash(a, None);
         cluster.world.start(a);
         cluster.wait(20_000);
-        assert_eq!(
-            (copy_count(&cluster), quarantined_count(&cluster, a)),
-            (0, 1),
-            "{pause} ms"
-        );
+        assert_eq!((copy_count(&cluster), quarantined_count(&cluster, a)), (0, 1), "{pause} ms");
         cluster.finish();
     }
 }

@@ -53,9 +53,7 @@ impl AppendLogs {
         options.spare = 3;
         let mut logs = Self::with(options, n);
         let digest = logs.cluster.stage(0, changes);
-        logs.cluster
-            .ring_request(0, commit(&digest))
-            .expect("the commit succeeds");
+        logs.cluster.ring_request(0, commit(&digest)).expect("the commit succeeds");
         logs
     }
 
@@ -64,9 +62,7 @@ impl AppendLogs {
         let token = Token::for_key(config.ring.seed(), BUCKET, key);
         let processes = &self.cluster.world.processes;
         let is_up = |id: &&NodeId| processes.iter().any(|node| node.id == **id && node.is_up());
-        let mut rings = [config.ring_for_reads()]
-            .into_iter()
-            .chain(config.write_only_ring());
+        let mut rings = [config.ring_for_reads()].into_iter().chain(config.write_only_ring());
         rings.all(|ring| {
             let owners = ring.owners(token, Placement::new(self.n));
             owners.len() / 2 < owners.iter().filter(is_up).count()
@@ -106,9 +102,7 @@ impl AppendLogs {
 
     fn append(&mut self, key: &Bytes) {
         self.last_op_id += 1;
-        let response = self
-            .cluster
-            .request(self.gateway, append(key, self.last_op_id), TIMEOUT_MS);
+        let response = self.cluster.request(self.gateway, append(key, self.last_op_id), TIMEOUT_MS);
         let is_written = matches!(response, Some(Response::Written(_)));
         assert!(is_written, "{}: {response:?}", self.cluster.config().note);
     }
@@ -139,11 +133,7 @@ impl AppendLogs {
             let is_member = config.ring.member(node.id).is_some();
             let is_initial_member = at < self.cluster.world.options.nodes;
             assert!(!is_member || !nodes.contains(&at), "{}", node.name);
-            assert!(
-                is_member || nodes.contains(&at) || !is_initial_member,
-                "{}",
-                node.name
-            );
+            assert!(is_member || nodes.contains(&at) || !is_initial_member, "{}", node.name);
         }
         let name = processes[dead].name.clone();
         self.cluster.wait(5_000);
@@ -175,10 +165,7 @@ fn append(key: &Bytes, op_id: u128) -> Request {
 }
 
 fn forced_commit(digest: &str) -> RingRequest {
-    RingRequest::Commit {
-        digest: digest.to_owned(),
-        force: Some("simulated".to_owned()),
-    }
+    RingRequest::Commit { digest: digest.to_owned(), force: Some("simulated".to_owned()) }
 }
 
 /// A strong key is available in both phases of a ring change whenever majorities of its old and of
@@ -189,14 +176,7 @@ fn joining_and_leaving_members_vote_in_both_ring_change_phases() {
     let changes: [(usize, &[(NodeChange, usize)]); 5] = [
         (3, &[(NodeChange::Join, 3)]),
         (3, &[(NodeChange::Join, 3), (NodeChange::Join, 4)]),
-        (
-            3,
-            &[
-                (NodeChange::Join, 3),
-                (NodeChange::Join, 4),
-                (NodeChange::Join, 5),
-            ],
-        ),
+        (3, &[(NodeChange::Join, 3), (NodeChange::Join, 4), (NodeChange::Join, 5)]),
         (5, &[(NodeChange::Leave, 3), (NodeChange::Leave, 4)]),
         (
             5,
@@ -276,13 +256,9 @@ fn shrinking_ring_pulls_missed_writes_before_reads_switch() {
         for key in keys {
             logs.append(&key);
         }
-        let leaves: Vec<_> = (stay..members)
-            .map(|node| (NodeChange::Leave, node))
-            .collect();
+        let leaves: Vec<_> = (stay..members).map(|node| (NodeChange::Leave, node)).collect();
         let digest = logs.cluster.stage(logs.gateway, &leaves);
-        logs.cluster
-            .ring_request(logs.gateway, commit(&digest))
-            .expect("the commit succeeds");
+        logs.cluster.ring_request(logs.gateway, commit(&digest)).expect("the commit succeeds");
         for node in missing.clone() {
             logs.cluster.world.start(node);
         }
@@ -311,14 +287,9 @@ fn survivor_of_two_members_serves_after_forced_removal() {
         ..GetRequest::default()
     });
     let response = logs.cluster.request(0, get, TIMEOUT_MS);
-    assert!(
-        matches!(response, Some(Response::Error(_))),
-        "a member that is down counts"
-    );
+    assert!(matches!(response, Some(Response::Error(_))), "a member that is down counts");
     let digest = logs.cluster.stage(0, &[(NodeChange::Remove, 1)]);
-    logs.cluster
-        .ring_request(0, forced_commit(&digest))
-        .expect("it needs no majority");
+    logs.cluster.ring_request(0, forced_commit(&digest)).expect("it needs no majority");
     logs.cluster.wait_until_settled();
     logs.check_all_keys(Phase::Stable);
 }
@@ -341,10 +312,7 @@ fn joining_member_wiped_after_voting_registers_new_data_dir() {
         let after = logs.cluster.config();
         let id = logs.cluster.world.processes[3].id;
         assert_eq!(after.epoch.get(), before.epoch.get() + 1);
-        assert_ne!(
-            after.paxos_acceptor_data_dir_id(id),
-            before.paxos_acceptor_data_dir_id(id)
-        );
+        assert_ne!(after.paxos_acceptor_data_dir_id(id), before.paxos_acceptor_data_dir_id(id));
         logs.check_all_keys(Phase::Moving);
         logs.cluster.world.start(1);
         logs.cluster.wait_until_settled();
@@ -386,16 +354,10 @@ fn node_lost_during_ring_change_can_be_removed() {
             logs.crash_and_wait(lost);
             logs.check_all_keys(phase);
             let digest = logs.cluster.stage(2, &[(NodeChange::Remove, lost)]);
-            logs.cluster
-                .ring_request(2, commit(&digest))
-                .expect("the commit succeeds");
+            logs.cluster.ring_request(2, commit(&digest)).expect("the commit succeeds");
             logs.cluster.wait_until_settled();
             logs.check_all_keys(Phase::Stable);
-            let gone = if phase == Phase::Moving {
-                joins
-            } else {
-                leaves
-            };
+            let gone = if phase == Phase::Moving { joins } else { leaves };
             logs.assert_ring_lacks(&[gone, lost], lost);
         }
     }
@@ -409,17 +371,10 @@ fn majority_lost_during_ring_change_can_be_force_removed() {
     logs.crash_and_wait(2);
     logs.check_all_keys(Phase::Moving);
     logs.crash_and_wait(3);
-    let digest = logs
-        .cluster
-        .stage(0, &[(NodeChange::Remove, 2), (NodeChange::Remove, 3)]);
+    let digest = logs.cluster.stage(0, &[(NodeChange::Remove, 2), (NodeChange::Remove, 3)]);
     let rejected = logs.cluster.ring_request(0, commit(&digest)).unwrap_err();
-    assert_eq!(
-        rejected.map(|error| error.code),
-        Some(ErrorCode::Unavailable)
-    );
-    logs.cluster
-        .ring_request(0, forced_commit(&digest))
-        .expect("it needs no majority");
+    assert_eq!(rejected.map(|error| error.code), Some(ErrorCode::Unavailable));
+    logs.cluster.ring_request(0, forced_commit(&digest)).expect("it needs no majority");
     logs.cluster.wait_until_settled();
     logs.assert_ring_lacks(&[2, 3, 4], 2);
     logs.check_all_keys(Phase::Stable);
@@ -436,9 +391,7 @@ fn members_restart_without_nodes_of_previous_ring() {
             AppendLogs::with_ring_change(11, members, 3, &[3, 4, 5].map(|node| (verb, node)));
         if verb == NodeChange::Join {
             logs.crash_and_wait(5);
-            logs.cluster
-                .ring_request(0, RingRequest::Abort)
-                .expect("the change is aborted");
+            logs.cluster.ring_request(0, RingRequest::Abort).expect("the change is aborted");
         }
         logs.cluster.wait_until_settled();
         for node in 0..6 {
@@ -463,19 +416,11 @@ fn dead_nodes_can_be_removed_consecutively() {
         logs.cluster.wait_until_settled();
         logs.crash_and_wait(2);
         let digest = logs.cluster.stage(0, &[(NodeChange::Remove, 2)]);
-        logs.cluster
-            .ring_request(0, commit(&digest))
-            .expect("the commit succeeds");
+        logs.cluster.ring_request(0, commit(&digest)).expect("the commit succeeds");
         logs.crash_and_wait(3);
         let digest = logs.cluster.stage(0, &[(NodeChange::Remove, 3)]);
-        let request = if force {
-            forced_commit(&digest)
-        } else {
-            commit(&digest)
-        };
-        logs.cluster
-            .ring_request(0, request)
-            .expect("the commit succeeds");
+        let request = if force { forced_commit(&digest) } else { commit(&digest) };
+        logs.cluster.ring_request(0, request).expect("the commit succeeds");
         logs.cluster.wait_until_settled();
         logs.assert_ring_lacks(&[2, 3], 2);
         logs.check_all_keys(Phase::Stable);
@@ -512,9 +457,7 @@ fn proposer_reports_limit_that_caused_rejection() {
     let mut options = Options::fault_free(14);
     options.limits.store_bytes_max = 1;
     let mut cluster = AppendLogs::with(options, 1).cluster;
-    let rejection = Event::Rejected {
-        limit: Limit::StoreQueueBytes,
-    };
+    let rejection = Event::Rejected { limit: Limit::StoreQueueBytes };
     let has_rejected = |cluster: &TestCluster| {
         (0..5).any(|node| cluster.has_reported(node, |it| *it == rejection))
     };
@@ -525,9 +468,7 @@ fn proposer_reports_limit_that_caused_rejection() {
             cluster.start_admin(0, put, TIMEOUT_MS)
         })
         .collect();
-    let failed = writes
-        .into_iter()
-        .filter_map(|write| cluster.await_result(write).code());
+    let failed = writes.into_iter().filter_map(|write| cluster.await_result(write).code());
     assert!(failed.count() > 0 && has_rejected(&cluster));
 }
 
@@ -538,13 +479,7 @@ fn strong_read_is_hedged_when_preferred_replica_pauses() {
     cluster.fill_bucket(0, BUCKET, 3, 1);
     let token = Token::for_key(cluster.config().ring.seed(), BUCKET, b"0");
     let owners = cluster.config().ring.owners(token, Placement::new(3));
-    let number = |id| {
-        cluster
-            .world
-            .processes
-            .iter()
-            .position(|node| node.id == id)
-    };
+    let number = |id| cluster.world.processes.iter().position(|node| node.id == id);
     let [reader, others @ ..] = [0, 1, 2].map(|at| number(owners[at]).unwrap());
     let read_ms = |cluster: &mut TestCluster| {
         let get = GetRequest {
@@ -567,11 +502,7 @@ fn strong_read_is_hedged_when_preferred_replica_pauses() {
         assert!(took < 10, "{took} ms");
         cluster.world.resume(paused);
     }
-    let view = cluster.world.processes[reader]
-        .machine
-        .as_ref()
-        .unwrap()
-        .state_view();
+    let view = cluster.world.processes[reader].machine.as_ref().unwrap().state_view();
     assert!(view.hedged_read_stats().hedged_count() > 0);
     cluster.finish();
 }

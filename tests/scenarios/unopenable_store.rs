@@ -82,12 +82,7 @@ fn assert_fully_replicated(mut cluster: TestCluster) {
     for key in 0..KEYS {
         assert_eq!(cluster.get(0, key, 3).ops().len(), 1);
         let nodes = 0..cluster.world.processes.len();
-        assert_eq!(
-            nodes
-                .filter(|node| cluster.world.record(*node, key).is_some())
-                .count(),
-            3
-        );
+        assert_eq!(nodes.filter(|node| cluster.world.record(*node, key).is_some()).count(), 3);
     }
     cluster.finish();
 }
@@ -96,20 +91,11 @@ fn assert_fully_replicated(mut cluster: TestCluster) {
 fn unopenable_store_is_rebuilt_once_other_replicas_are_up() {
     let mut cluster = filled_cluster(1, 3);
     cluster.world.crash(1, None);
-    assert_eq!(
-        start_unopenable(&mut cluster, 0),
-        Err(RebuildBlocker::Unresponsive(node_name(1)))
-    );
+    assert_eq!(start_unopenable(&mut cluster, 0), Err(RebuildBlocker::Unresponsive(node_name(1))));
     // Two nodes with unopenable stores must not count on each other for a rebuild.
-    assert_eq!(
-        start_unopenable(&mut cluster, 1),
-        Err(RebuildBlocker::Unresponsive(node_name(0)))
-    );
+    assert_eq!(start_unopenable(&mut cluster, 1), Err(RebuildBlocker::Unresponsive(node_name(0))));
     cluster.world.crash(2, None);
-    assert_eq!(
-        start_unopenable(&mut cluster, 0),
-        Err(RebuildBlocker::NoResponse)
-    );
+    assert_eq!(start_unopenable(&mut cluster, 0), Err(RebuildBlocker::NoResponse));
     cluster.world.start(1);
     cluster.world.start(2);
     cluster.wait(5_000);
@@ -123,15 +109,8 @@ fn unopenable_store_is_kept_while_other_replica_is_empty() {
     assert_eq!(start_unopenable(&mut cluster, 1), Ok(()));
     cluster.world.crash(0, None);
     cluster.wait(15_000);
-    assert!(
-        !cluster
-            .config()
-            .is_suspended_for_rebuild(cluster.world.processes[1].id)
-    );
-    assert_eq!(
-        start_unopenable(&mut cluster, 0),
-        Err(RebuildBlocker::NotServing(node_name(1)))
-    );
+    assert!(!cluster.config().is_suspended_for_rebuild(cluster.world.processes[1].id));
+    assert_eq!(start_unopenable(&mut cluster, 0), Err(RebuildBlocker::NotServing(node_name(1))));
 }
 
 #[test]
@@ -141,14 +120,8 @@ fn unopenable_store_is_kept_only_if_peer_lost_shared_range() {
     cluster.world.lose_block(b, 0);
     let outside = (0..5).find(|node| ![a, b, c].contains(node)).unwrap();
     let responses = collect_member_reports(&mut cluster, outside);
-    assert_eq!(
-        check_rebuild_is_safe(cluster.world.processes[outside].id, &responses),
-        Ok(())
-    );
-    assert_eq!(
-        start_unopenable(&mut cluster, a),
-        Err(RebuildBlocker::Gap(node_name(b)))
-    );
+    assert_eq!(check_rebuild_is_safe(cluster.world.processes[outside].id, &responses), Ok(()));
+    assert_eq!(start_unopenable(&mut cluster, a), Err(RebuildBlocker::Gap(node_name(b))));
 }
 
 #[test]
@@ -159,11 +132,7 @@ fn empty_lost_range_does_not_delay_rebuild_of_unopenable_store() {
         bucket: Some(BucketId(u64::MAX)),
         ..LostTokenRange::new(0, 0)
     });
-    process
-        .machine
-        .as_mut()
-        .unwrap()
-        .handle_lost_token_ranges(process.disk.gaps());
+    process.machine.as_mut().unwrap().handle_lost_token_ranges(process.disk.gaps());
     assert_eq!(start_unopenable(&mut cluster, 0), Ok(()));
     assert_fully_replicated(cluster);
 }
@@ -172,13 +141,8 @@ fn empty_lost_range_does_not_delay_rebuild_of_unopenable_store() {
 fn unopenable_store_is_kept_during_ring_change() {
     let mut cluster = filled_cluster(5, 5);
     let digest = cluster.stage(1, &[(NodeChange::Leave, 4)]);
-    cluster
-        .ring_request(1, commit(&digest))
-        .expect("the change begins");
-    assert_eq!(
-        start_unopenable(&mut cluster, 0),
-        Err(RebuildBlocker::RingChange)
-    );
+    cluster.ring_request(1, commit(&digest)).expect("the change begins");
+    assert_eq!(start_unopenable(&mut cluster, 0), Err(RebuildBlocker::RingChange));
 }
 
 #[test]
@@ -193,10 +157,7 @@ fn unopenable_store_is_kept_if_bucket_has_one_replica() {
 
 #[test]
 fn unopenable_store_is_kept_if_peers_lack_majority() {
-    let blocker = RebuildBlocker::NoMajority {
-        serving: 1,
-        members: 2,
-    };
+    let blocker = RebuildBlocker::NoMajority { serving: 1, members: 2 };
     assert_eq!(start_unopenable(&mut filled_cluster(7, 2), 0), Err(blocker));
 }
 

@@ -44,13 +44,7 @@ impl GapFixture {
 
     fn with_cluster(cluster: TestCluster, mode: Mode, n: u8) -> Self {
         let key = RecordKey::new(0, BucketId(0), Bytes::new());
-        let mut fixture = Self {
-            cluster,
-            key,
-            replicas: Vec::new(),
-            gateway: 0,
-            last_op_id: 0,
-        };
+        let mut fixture = Self { cluster, key, replicas: Vec::new(), gateway: 0, last_op_id: 0 };
         let options = BucketOptions {
             mode: Some(mode),
             n: Some(n),
@@ -58,11 +52,7 @@ impl GapFixture {
             ..BucketOptions::default()
         };
         fixture
-            .call(
-                BucketChange::Create(options)
-                    .for_bucket(BUCKET)
-                    .with_timeout(TIMEOUT_MS),
-            )
+            .call(BucketChange::Create(options).for_bucket(BUCKET).with_timeout(TIMEOUT_MS))
             .unwrap();
         fixture.cluster.wait(1_000);
         fixture.put("k", "old").unwrap();
@@ -80,10 +70,7 @@ impl GapFixture {
     }
 
     fn call(&mut self, request: Request) -> Result<Response, Box<ErrorBody>> {
-        let response = self
-            .cluster
-            .request(self.gateway, request, TIMEOUT_MS)
-            .expect("a response");
+        let response = self.cluster.request(self.gateway, request, TIMEOUT_MS).expect("a response");
         if let Response::Error(error) = response {
             return Err(error.into());
         }
@@ -113,13 +100,7 @@ impl GapFixture {
         let Response::Got(got) = self.call(Request::Get(request))? else {
             panic!("not a read");
         };
-        Ok((
-            got.siblings
-                .into_iter()
-                .filter_map(|version| version.value)
-                .collect(),
-            got.version,
-        ))
+        Ok((got.siblings.into_iter().filter_map(|version| version.value).collect(), got.version))
     }
 
     fn list(&mut self) -> Result<Response, Box<ErrorBody>> {
@@ -132,9 +113,7 @@ impl GapFixture {
     }
 
     fn records(&self, node: usize) -> Vec<(Bytes, Bytes)> {
-        self.cluster.world.processes[node]
-            .disk
-            .readable(Table::Objects)
+        self.cluster.world.processes[node].disk.readable(Table::Objects)
     }
 
     /// Returns a gap from `below` tokens before the token of "k" to `above` tokens after it.
@@ -149,11 +128,7 @@ impl GapFixture {
     fn lose_block(&mut self, node: usize, gap: LostTokenRange) {
         let process = &mut self.cluster.world.processes[node];
         process.disk.lose_block(gap);
-        process
-            .machine
-            .as_mut()
-            .unwrap()
-            .handle_lost_token_ranges(process.disk.gaps());
+        process.machine.as_mut().unwrap().handle_lost_token_ranges(process.disk.gaps());
         self.cluster.world.record_corruption(node, self.key.clone());
     }
 
@@ -164,12 +139,8 @@ impl GapFixture {
     }
 
     fn gaps(&self) -> Vec<LostTokenRange> {
-        let running = self
-            .cluster
-            .world
-            .processes
-            .iter()
-            .filter(|process| process.machine.is_some());
+        let running =
+            self.cluster.world.processes.iter().filter(|process| process.machine.is_some());
         running.flat_map(|process| process.disk.gaps()).collect()
     }
 
@@ -186,10 +157,8 @@ impl GapFixture {
     }
 
     fn send_accept_loss(&mut self, node: &str, ranges: &[LostRange]) -> LossReport {
-        let request = MaintenanceRequest::AcceptLoss {
-            node: node.to_owned(),
-            ranges: ranges.to_vec(),
-        };
+        let request =
+            MaintenanceRequest::AcceptLoss { node: node.to_owned(), ranges: ranges.to_vec() };
         match self.call(request.with_timeout(TIMEOUT_MS)) {
             Ok(Response::Maintenance(MaintenanceReply::AcceptLoss(report))) => report,
             other => panic!("{other:?}"),
@@ -225,9 +194,7 @@ impl GapFixture {
     fn change_ring(&mut self, stage: NodeChange, nodes: &[usize]) {
         let changes: Vec<_> = nodes.iter().map(|node| (stage, *node)).collect();
         let digest = self.cluster.stage(self.gateway, &changes);
-        self.cluster
-            .ring_request(self.gateway, commit(&digest))
-            .unwrap();
+        self.cluster.ring_request(self.gateway, commit(&digest)).unwrap();
     }
 
     fn restart(&mut self, node: usize) {
@@ -241,13 +208,7 @@ fn lost_range_without_replica_fails_reads_until_accept_loss() {
     let mut fixture = GapFixture::new(Mode::Siblings, 1);
     let node = fixture.replicas[0];
     let gap = fixture.gap_around(5, 5);
-    fixture.lose_block(
-        node,
-        LostTokenRange {
-            bucket: None,
-            ..gap
-        },
-    );
+    fixture.lose_block(node, LostTokenRange { bucket: None, ..gap });
     fixture.expect_loss(1);
     assert_eq!(fixture.gaps(), [gap], "the other buckets are covered");
     for error in [fixture.get().unwrap_err(), fixture.list().unwrap_err()] {
@@ -312,10 +273,7 @@ fn lost_range_moves_to_new_owner_despite_restarts() {
 fn rebuilt_replica_inherits_lost_range_of_its_only_source() {
     let mut fixture = GapFixture::new(Mode::Siblings, 2);
     let wiped = fixture.replicas[1];
-    fixture
-        .cluster
-        .world
-        .replace_directory(wiped, None, <_>::default());
+    fixture.cluster.world.replace_directory(wiped, None, <_>::default());
     fixture.lose_on_replicas(1);
     fixture.cluster.world.start(wiped);
     fixture.cluster.wait(10_000);
@@ -333,10 +291,7 @@ fn removing_dead_replica_loses_data_only_without_intact_copy() {
         fixture.cluster.world.crash(dead, None);
         fixture.lose_on_replicas(1);
         fixture.cluster.wait(15_000);
-        assert!(
-            fixture.nodes_with_loss().is_empty(),
-            "the replica may return"
-        );
+        assert!(fixture.nodes_with_loss().is_empty(), "the replica may return");
         fixture.change_ring(NodeChange::Remove, &[dead]);
         fixture.cluster.wait(10_000);
         if n == 2 {
@@ -378,10 +333,8 @@ fn lost_strong_key_needs_accept_loss_and_keeps_version_monotonic() {
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn accept_loss_works_locally_before_upgrade_is_finalized() {
-    let mut cluster = TestCluster::with_options(Options {
-        upgrades: true,
-        ..Options::fault_free(86)
-    });
+    let mut cluster =
+        TestCluster::with_options(Options { upgrades: true, ..Options::fault_free(86) });
     cluster.world.upgrade.old_nodes.clear();
     let mut fixture = GapFixture::with_cluster(cluster, Mode::Siblings, 1);
     fixture.lose_on_replicas(1);
@@ -414,31 +367,16 @@ fn refetch_of_large_lost_range_restores_all_records_and_discards_superseded_copi
         let quarantined = writes[0].key().clone();
         fixture.cluster.world.processes[node]
             .disk
-            .commit_now(Command::Write {
-                io_id: IoId(0),
-                writes,
-            });
+            .commit_now(Command::Write { io_id: IoId(0), writes });
         fixture.lose_block(node, fixture.gap_around(u64::MAX, u64::MAX));
         fixture.cluster.wait(15_000);
         let is_intact = |(key, bytes): &(Bytes, Bytes)| {
-            !format::decode(&RecordKey::parse_store_key(key).unwrap(), bytes)
-                .unwrap()
-                .suspect
+            !format::decode(&RecordKey::parse_store_key(key).unwrap(), bytes).unwrap().suspect
         };
-        assert_eq!(
-            fixture.records(node).into_iter().filter(is_intact).count(),
-            count,
-            "{mode:?}"
-        );
+        assert_eq!(fixture.records(node).into_iter().filter(is_intact).count(), count, "{mode:?}");
         assert_eq!(fixture.gaps(), []);
-        let kept = fixture.cluster.world.processes[node]
-            .disk
-            .synced(Table::Meta, &quarantined);
-        assert_eq!(
-            kept.is_some(),
-            mode == Mode::Strong,
-            "a higher ballot supersedes nothing"
-        );
+        let kept = fixture.cluster.world.processes[node].disk.synced(Table::Meta, &quarantined);
+        assert_eq!(kept.is_some(), mode == Mode::Strong, "a higher ballot supersedes nothing");
         assert!(
             !fixture
                 .cluster
@@ -453,14 +391,8 @@ fn lost_range_survives_replication_factor_changes() {
     let mut fixture = GapFixture::new(Mode::Siblings, 1);
     fixture.lose_on_replicas(1);
     for n in [3, 2] {
-        let change = StagedChange::Bucket {
-            name: BUCKET.to_owned(),
-            target: Target::Replicas(n),
-        };
-        fixture
-            .cluster
-            .ring_request(fixture.gateway, RingRequest::Stage(change))
-            .unwrap();
+        let change = StagedChange::Bucket { name: BUCKET.to_owned(), target: Target::Replicas(n) };
+        fixture.cluster.ring_request(fixture.gateway, RingRequest::Stage(change)).unwrap();
         fixture.change_ring(NodeChange::Join, &[]);
         fixture.cluster.wait_until_settled();
         fixture.expect_loss(n.into());
@@ -495,17 +427,10 @@ fn lost_range_blocks_index_build_only_in_its_bucket() {
     fixture.lose_on_replicas(1);
     let buckets = [BUCKET, "default"];
     for bucket in buckets {
-        let index = IndexInfo {
-            name: "a".to_owned(),
-            pointer: "/a".to_owned(),
-            ..IndexInfo::default()
-        };
+        let index =
+            IndexInfo { name: "a".to_owned(), pointer: "/a".to_owned(), ..IndexInfo::default() };
         fixture
-            .call(
-                BucketChange::CreateIndex(index)
-                    .for_bucket(bucket)
-                    .with_timeout(TIMEOUT_MS),
-            )
+            .call(BucketChange::CreateIndex(index).for_bucket(bucket).with_timeout(TIMEOUT_MS))
             .unwrap();
     }
     let built = |fixture: &GapFixture| {
@@ -562,11 +487,7 @@ fn strong_key_with_two_corrupt_replicas_needs_rebuild() {
     let mut fixture = GapFixture::with_cluster(TestCluster::with_options(options), Mode::Strong, 3);
     let (first, second) = (fixture.replicas[0], fixture.replicas[1]);
     let world = &mut fixture.cluster.world;
-    assert!(
-        world.processes[first]
-            .disk
-            .corrupt_scannable(&fixture.key.store_key())
-    );
+    assert!(world.processes[first].disk.corrupt_scannable(&fixture.key.store_key()));
     world.record_corruption(first, fixture.key.clone());
     fixture.lose_block(second, fixture.gap_around(5, 5));
     fixture.cluster.wait(25_000);

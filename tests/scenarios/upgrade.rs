@@ -15,20 +15,14 @@ use quorate_wire::{
 
 /// Returns five nodes that run the new release, at the old cluster version.
 fn unfinalized_cluster(seed: u64) -> TestCluster {
-    let mut cluster = TestCluster::with_options(Options {
-        upgrades: true,
-        ..Options::fault_free(seed)
-    });
+    let mut cluster =
+        TestCluster::with_options(Options { upgrades: true, ..Options::fault_free(seed) });
     cluster.world.upgrade.old_nodes.clear();
     cluster
 }
 
 fn start_finalize(cluster: &mut TestCluster, node: usize) -> u64 {
-    cluster.start_admin(
-        node,
-        MaintenanceRequest::Finalize.with_timeout(1_000),
-        1_000,
-    )
+    cluster.start_admin(node, MaintenanceRequest::Finalize.with_timeout(1_000), 1_000)
 }
 
 fn finalize_result(cluster: &mut TestCluster, serial: u64) -> Result<(), ErrorBody> {
@@ -52,9 +46,7 @@ fn upgrade_state(cluster: &mut TestCluster) -> UpgradeState {
 
 fn finalized_disk_count(cluster: &TestCluster) -> usize {
     let disks = cluster.world.processes.iter().map(|process| &process.disk);
-    disks
-        .filter_map(|disk| disk.synced(Table::Meta, META_DATA_DIR_VERSION_KEY))
-        .count()
+    disks.filter_map(|disk| disk.synced(Table::Meta, META_DATA_DIR_VERSION_KEY)).count()
 }
 
 #[test]
@@ -63,18 +55,12 @@ fn finalize_fails_and_names_old_or_unreachable_node() {
     cluster.put(0, 0, None);
     cluster.world.upgrade.old_nodes.insert(3);
     let error = finalize(&mut cluster, 0).unwrap_err();
-    assert!(
-        error.code == ErrorCode::Conflict && error.message.contains("n4 runs"),
-        "{error}"
-    );
+    assert!(error.code == ErrorCode::Conflict && error.message.contains("n4 runs"), "{error}");
     assert_eq!(upgrade_state(&mut cluster), UpgradeState::Blocked);
     cluster.world.upgrade.old_nodes.clear();
     cluster.world.crash(4, None);
     let error = finalize(&mut cluster, 0).unwrap_err();
-    assert!(
-        error.code == ErrorCode::Unavailable && error.message.contains("from n5;"),
-        "{error}"
-    );
+    assert!(error.code == ErrorCode::Unavailable && error.message.contains("from n5;"), "{error}");
     assert_eq!(finalized_disk_count(&cluster), 0);
     cluster.world.start(4);
     cluster.wait(3_000);
@@ -92,10 +78,7 @@ fn interrupted_finalize_completes_through_another_node() {
     let mut cluster = unfinalized_cluster(7501);
     cluster.world.processes[4].disk.set_full(true);
     let error = finalize(&mut cluster, 0).unwrap_err();
-    assert!(
-        error.code == ErrorCode::UnknownOutcome && error.message.contains("by n5."),
-        "{error}"
-    );
+    assert!(error.code == ErrorCode::UnknownOutcome && error.message.contains("by n5."), "{error}");
     cluster.world.processes[4].disk.set_full(false);
     for node in 0..5 {
         cluster.world.crash(node, None);

@@ -29,11 +29,7 @@ fn put_and_count_zones(cluster: &mut TestCluster, coordinator: usize) -> usize {
     let op = cluster.prepare_write(KEY, false, None, Condition::None);
     let serial = cluster.start_write(coordinator, op);
     cluster.await_result(serial);
-    let received = &cluster
-        .world
-        .outcomes
-        .as_ref()
-        .expect("responses are recorded")[&serial];
+    let received = &cluster.world.outcomes.as_ref().expect("responses are recorded")[&serial];
     let CallOutcome::Response(response, _) = received else {
         panic!("the write got no response");
     };
@@ -41,12 +37,7 @@ fn put_and_count_zones(cluster: &mut TestCluster, coordinator: usize) -> usize {
         panic!("the write has failed: {received:?}");
     };
     let zone = |name: &String| name[1..].parse::<usize>().expect("nodes are numbered") % 3;
-    reply
-        .durable_on
-        .iter()
-        .map(zone)
-        .collect::<BTreeSet<_>>()
-        .len()
+    reply.durable_on.iter().map(zone).collect::<BTreeSet<_>>().len()
 }
 
 #[test]
@@ -56,10 +47,7 @@ fn hint_is_stored_in_zone_of_its_owner() {
         let down = owners[position];
         cluster.world.crash(down, None);
         cluster.wait(5_000);
-        assert_eq!(
-            put_and_count_zones(&mut cluster, owners[(position + 1) % 3]),
-            2
-        );
+        assert_eq!(put_and_count_zones(&mut cluster, owners[(position + 1) % 3]), 2);
         cluster.wait(500);
         assert_eq!(cluster.world.hints_of(zone_peer(down), KEY).count(), 1);
     }
@@ -91,11 +79,7 @@ fn write_waits_bounded_time_for_second_zone() {
     }
     cluster.world.isolate(b);
     cluster.world.isolate(zone_peer(b));
-    assert_eq!(
-        put_and_count_zones(&mut cluster, a),
-        1,
-        "before the partition is detected"
-    );
+    assert_eq!(put_and_count_zones(&mut cluster, a), 1, "before the partition is detected");
     cluster.wait(5_000);
     assert_eq!(put_and_count_zones(&mut cluster, a), 1, "and afterwards");
     cluster.finish();

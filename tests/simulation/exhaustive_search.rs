@@ -13,9 +13,7 @@ use quorate_sim::model_check::{
 fn shortest_loss_without(rule: NewActorReason) -> usize {
     let reports = model_check::dot_allocation(9, &[rule]);
     let lost = reports.lost_write();
-    lost.unwrap_or_else(|| panic!("nothing is lost without {rule:?}:\n{reports}"))
-        .steps
-        .len()
+    lost.unwrap_or_else(|| panic!("nothing is lost without {rule:?}:\n{reports}")).steps.len()
 }
 
 fn assert_no_violation(reports: &Reports) {
@@ -70,13 +68,7 @@ fn search_finds_double_apply_if_retries_get_new_timestamps() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn ring_change_keeps_acked_writes_visible_in_all_histories() {
     for (r, w) in [(2, 2), (3, 1), (1, 3)] {
-        let change = OwnerChange {
-            r,
-            w,
-            replaced: 1,
-            loss: true,
-            omitted_rule: None,
-        };
+        let change = OwnerChange { r, w, replaced: 1, loss: true, omitted_rule: None };
         let outcome = change.search();
         assert!(outcome.violation.is_none(), "{outcome}");
     }
@@ -87,20 +79,12 @@ fn ring_change_keeps_acked_writes_visible_in_all_histories() {
 fn every_ring_change_rule_is_necessary() {
     let breaks = |rule: &TransitionRule| {
         [(2, 2), (3, 1), (1, 3)].into_iter().any(|(r, w)| {
-            let change = OwnerChange {
-                r,
-                w,
-                replaced: 1,
-                loss: true,
-                omitted_rule: Some(*rule),
-            };
+            let change = OwnerChange { r, w, replaced: 1, loss: true, omitted_rule: Some(*rule) };
             change.search().violation.is_some()
         })
     };
-    let needless: Vec<TransitionRule> = TransitionRule::ALL
-        .into_iter()
-        .filter(|rule| !breaks(rule))
-        .collect();
+    let needless: Vec<TransitionRule> =
+        TransitionRule::ALL.into_iter().filter(|rule| !breaks(rule)).collect();
     assert!(needless.is_empty(), "nothing breaks without {needless:?}");
 }
 

@@ -31,10 +31,7 @@ fn traffic_per_node(count: usize, loss: f64) -> (f64, f64) {
     world.run(Duration::from_mins(1));
     let nodes = f64::from(u32::try_from(count).unwrap());
     let per_node = |sum: u64| f64::from(u32::try_from(sum).unwrap()) / nodes / 60.0;
-    (
-        per_node(world.messages_sent - before.0),
-        per_node(world.bytes_sent - before.1),
-    )
+    (per_node(world.messages_sent - before.0), per_node(world.bytes_sent - before.1))
 }
 
 #[test]
@@ -98,9 +95,7 @@ fn live_nodes_are_all_up_after_heavy_packet_loss_ends() {
         let mut wrong = 0;
         for _ in 0..60 {
             world.run(Duration::from_secs(1));
-            wrong += (0..count)
-                .map(|about| world.down_observer_count(about))
-                .sum::<usize>();
+            wrong += (0..count).map(|about| world.down_observer_count(about)).sum::<usize>();
         }
         let pairs = f64::from(u32::try_from(count * (count - 1) * 60).unwrap());
         let share = f64::from(u32::try_from(wrong).unwrap()) / pairs;
@@ -130,11 +125,7 @@ fn false_alarms_with_starved_nodes(config: Config) -> (usize, usize) {
         world.starve(slow);
     }
     world.run(Duration::from_mins(2));
-    let healthy = |state| {
-        (SLOW..COUNT)
-            .map(|about| world.times_marked(about, state))
-            .sum()
-    };
+    let healthy = |state| (SLOW..COUNT).map(|about| world.times_marked(about, state)).sum();
     let outcome = (healthy(MemberState::Suspect), healthy(MemberState::Down));
     world.end_starvation();
     world.run(Duration::from_mins(1));
@@ -148,10 +139,8 @@ fn false_alarms_with_starved_nodes(config: Config) -> (usize, usize) {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn cpu_starved_nodes_cause_few_false_suspicions() {
     let with = false_alarms_with_starved_nodes(Config::for_lan());
-    let without = false_alarms_with_starved_nodes(Config {
-        health_score_max: 0,
-        ..Config::for_lan()
-    });
+    let without =
+        false_alarms_with_starved_nodes(Config { health_score_max: 0, ..Config::for_lan() });
     println!(
         "5 of 50 processes starved for two minutes: {} suspicions and {} false downs of healthy \
          nodes, without the multiplier {} and {}",
@@ -168,11 +157,7 @@ fn long_paused_node_suspects_no_healthy_peers() {
     world.run(Duration::from_secs(10));
     world.pause(4);
     world.run(Duration::from_secs(40));
-    assert_eq!(
-        world.down_observer_count(4),
-        19,
-        "all peers mark the paused node as down"
-    );
+    assert_eq!(world.down_observer_count(4), 19, "all peers mark the paused node as down");
     world.resume(4);
     world.run(Duration::from_secs(30));
     let others: BTreeMap<usize, usize> = (0..20)

@@ -21,10 +21,7 @@ fn assert_no_violation(summary: &Summary) {
 fn first_seeds_pass_with_and_without_message_encoding() {
     let mut summary = Summary::default();
     for seed in 0..10 {
-        let spec = RunSpec {
-            seconds: Some(10),
-            ..RunSpec::new(seed)
-        };
+        let spec = RunSpec { seconds: Some(10), ..RunSpec::new(seed) };
         let report = summary.run(spec, false);
         summary.rerun_unencoded(spec, &report);
     }
@@ -61,11 +58,7 @@ fn shifting_all_wall_clocks_changes_no_outcome() {
             quorate_sim::run(options, false)
         };
         let shift_ms = -4_000_000_000;
-        assert_eq!(
-            run(0, false).history_hash,
-            run(shift_ms, false).history_hash,
-            "seed {seed}"
-        );
+        assert_eq!(run(0, false).history_hash, run(shift_ms, false).history_hash, "seed {seed}");
         let violation = run(shift_ms, true).violation;
         assert!(violation.is_none(), "seed {seed}: {violation:?}");
     }
@@ -73,10 +66,7 @@ fn shifting_all_wall_clocks_changes_no_outcome() {
 
 #[test]
 fn same_seed_gives_identical_run() {
-    let spec = RunSpec {
-        seconds: Some(5),
-        ..RunSpec::new(4)
-    };
+    let spec = RunSpec { seconds: Some(5), ..RunSpec::new(4) };
     let mut summary = Summary::default();
     let first = summary.run(spec, false);
     let second = summary.run(spec, false);

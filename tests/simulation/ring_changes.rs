@@ -15,11 +15,7 @@ use quorate_sim::{
 /// Runs a seed with constant ring changes, with or without other faults. Returns how many changes
 /// were completed.
 fn run_ring_changes(seed: u64, is_fault_free: bool) -> u64 {
-    let mut options = if is_fault_free {
-        Options::fault_free(seed)
-    } else {
-        Options::mixed(seed)
-    };
+    let mut options = if is_fault_free { Options::fault_free(seed) } else { Options::mixed(seed) };
     options.spare = 2;
     options.ring_interval = Some(500_000_000);
     options.duration = 20_000_000_000;
@@ -97,13 +93,8 @@ fn hundred_node_ring_stabilizes_after_changes() {
         while cluster.config().epoch.get() < 2 || !cluster.is_settled() {
             cluster.wait(10);
         }
-        eprintln!(
-            "{percent} % lost: bootstrapped in {} ms",
-            cluster.world.now / MS
-        );
-        let some: Vec<_> = (0..10)
-            .map(|node| (NodeChange::Weight, 10 * node))
-            .collect();
+        eprintln!("{percent} % lost: bootstrapped in {} ms", cluster.world.now / MS);
+        let some: Vec<_> = (0..10).map(|node| (NodeChange::Weight, 10 * node)).collect();
         for (what, changes) in [
             ("one weight", &some[..1]),
             ("nine weights", &some[1..]),

@@ -163,9 +163,7 @@ struct RunArguments {
 impl RunArguments {
     fn spec(&self) -> Option<RunSpec> {
         Some(RunSpec {
-            seconds: self
-                .seconds
-                .or_else(|| self.minutes.map(|minutes| minutes * 60)),
+            seconds: self.seconds.or_else(|| self.minutes.map(|minutes| minutes * 60)),
             variant: self.variant,
             encode: !self.no_encode,
             dir_faults: DirFaults::parse(&self.extras)?,
@@ -180,13 +178,9 @@ fn main() -> ExitCode {
             Some(spec) => run_once(spec, trace, shrink),
             None => unknown_extras(),
         },
-        SimCommand::Soak {
-            minutes,
-            seeds,
-            jobs,
-            seed,
-            no_shrink,
-        } => print_summary(&run_many(minutes, seeds, jobs, seed), !no_shrink),
+        SimCommand::Soak { minutes, seeds, jobs, seed, no_shrink } => {
+            print_summary(&run_many(minutes, seeds, jobs, seed), !no_shrink)
+        }
         SimCommand::Meta { run } => run.spec().map_or_else(unknown_extras, run_twice),
         SimCommand::Replay { line, trace } => match RunSpec::from_line(&line.join(" ")) {
             Ok(spec) => run_once(spec, trace, false),
@@ -203,16 +197,7 @@ fn main() -> ExitCode {
         }
         SimCommand::Scale { nodes } => scale(nodes.into()),
         SimCommand::Search { depth } => search_models(depth),
-        SimCommand::Strength {
-            names,
-            seeds,
-            jobs,
-            scratch,
-            source,
-            resume,
-            tries,
-            write_only,
-        } => {
+        SimCommand::Strength { names, seeds, jobs, scratch, source, resume, tries, write_only } => {
             let options = MutationOptions {
                 source,
                 scratch: scratch.unwrap_or_else(|| env::temp_dir().join("quorate-strength")),
@@ -238,14 +223,10 @@ fn scale(nodes: usize) -> ExitCode {
     print_line(&format!("{nodes} nodes are ready"));
     if spare > 0 {
         let seconds = cluster.replace_members() / 1_000;
-        print_line(&format!(
-            "{spare} dead nodes were replaced in {seconds} simulated s"
-        ));
+        print_line(&format!("{spare} dead nodes were replaced in {seconds} simulated s"));
     }
     let IdleCost { messages, peers } = cluster.idle_cost();
-    print_line(&format!(
-        "an idle node sends {messages:.1} messages a second, to {peers:.1} peers"
-    ));
+    print_line(&format!("an idle node sends {messages:.1} messages a second, to {peers:.1} peers"));
     cluster.finish();
     print_line("no guarantee is violated");
     ExitCode::SUCCESS
@@ -286,9 +267,7 @@ fn run_many(minutes: Option<u64>, seeds: Option<u64>, jobs: usize, seed: Option<
         let seconds = report.simulated_ns / 1_000_000_000;
         let simulated = simulated.fetch_add(seconds, Ordering::Relaxed) + seconds;
         if runs.is_multiple_of(100) {
-            print_error(&format!(
-                "{runs} runs, {simulated} simulated s, no violations"
-            ));
+            print_error(&format!("{runs} runs, {simulated} simulated s, no violations"));
         }
     })
 }
@@ -363,10 +342,7 @@ fn print_summary(summary: &Summary, shrink: bool) -> ExitCode {
     };
     print_line(&spec.to_string());
     if shrink {
-        let report = Report {
-            violation: Some(violation.clone()),
-            ..Report::default()
-        };
+        let report = Report { violation: Some(violation.clone()), ..Report::default() };
         let (smaller, report) = shrink::shrink(*spec, report, SHRINK_TIME_MAX);
         if smaller != *spec
             && let Some(violation) = &report.violation

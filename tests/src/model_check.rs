@@ -40,9 +40,7 @@ impl Reports {
     /// Returns the first lost write.
     #[must_use]
     pub fn lost_write(&self) -> Option<&Counterexample> {
-        self.families
-            .iter()
-            .find_map(|report| report.lost_write.as_ref())
+        self.families.iter().find_map(|report| report.lost_write.as_ref())
     }
 
     /// Returns the first violation of any kind.
@@ -72,11 +70,7 @@ pub fn dot_allocation(depth: usize, rules_off: &[NewActorReason]) -> Reports {
     let families = if rules_off.is_empty() {
         FaultFamily::FAMILIES.to_vec()
     } else {
-        rules_off
-            .iter()
-            .copied()
-            .map(FaultFamily::requiring_rule)
-            .collect()
+        rules_off.iter().copied().map(FaultFamily::requiring_rule).collect()
     };
     let families = thread::scope(|scope| {
         let begin =
@@ -84,9 +78,7 @@ pub fn dot_allocation(depth: usize, rules_off: &[NewActorReason]) -> Reports {
         let running: Vec<_> = families.into_iter().map(begin).collect();
         let end = |search: thread::ScopedJoinHandle<'_, SearchReport>| search.join();
         let ended = running.into_iter().map(end);
-        ended
-            .collect::<Result<_, _>>()
-            .expect("a search does not panic")
+        ended.collect::<Result<_, _>>().expect("a search does not panic")
     });
     Reports { families }
 }
@@ -103,20 +95,14 @@ fn explore_family(faults: FaultFamily, depth: usize, rules_off: &[NewActorReason
 pub fn retries(depth: usize) -> Reports {
     let families = [FaultFamily::RETRIES, FaultFamily::LWW_RETRIES];
     let families = families.map(|faults| explore_family(faults, depth, &[]));
-    Reports {
-        families: families.into(),
-    }
+    Reports { families: families.into() }
 }
 
 /// Searches histories with retried requests like [`retries`], but only with last-write-wins, and with a
 /// new timestamp for each retry.
 #[must_use]
 pub fn retries_with_new_timestamps(depth: usize) -> Reports {
-    let faults = FaultFamily {
-        timestamps: TimestampChoice::ExecutionTime,
-        ..FaultFamily::LWW_RETRIES
-    };
-    Reports {
-        families: vec![explore_family(faults, depth, &[])],
-    }
+    let faults =
+        FaultFamily { timestamps: TimestampChoice::ExecutionTime, ..FaultFamily::LWW_RETRIES };
+    Reports { families: vec![explore_family(faults, depth, &[])] }
 }

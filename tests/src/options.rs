@@ -27,10 +27,7 @@ use crate::world::rng::nanos;
 
 /// The classes of fault a run may contain.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[expect(
-    clippy::struct_excessive_bools,
-    reason = "each class of fault is there or not"
-)]
+#[expect(clippy::struct_excessive_bools, reason = "each class of fault is there or not")]
 pub struct FaultClasses {
     /// Processes die and lose writes that were not synced.
     pub crash: bool,
@@ -388,11 +385,7 @@ impl Options {
     /// Draws the options of a seed.
     #[must_use]
     pub fn from_seed(seed: u64) -> Self {
-        if seed.is_multiple_of(2) {
-            Self::mixed(seed)
-        } else {
-            Self::focused(seed)
-        }
+        if seed.is_multiple_of(2) { Self::mixed(seed) } else { Self::focused(seed) }
     }
 
     /// Draws the options of a mixed run.

@@ -87,11 +87,7 @@ pub struct Violation {
 
 impl Violation {
     pub(crate) fn new(guarantee: &'static str, at: u64, detail: String) -> Self {
-        Self {
-            guarantee,
-            at,
-            detail,
-        }
+        Self { guarantee, at, detail }
     }
 }
 
@@ -99,9 +95,7 @@ impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let seconds = self.at / 1_000_000_000;
         let nanos = self.at % 1_000_000_000;
-        let Self {
-            guarantee, detail, ..
-        } = self;
+        let Self { guarantee, detail, .. } = self;
         write!(f, "{guarantee} broken at {seconds}.{nanos:09}: {detail}")
     }
 }

@@ -122,9 +122,7 @@ pub fn run(options: Options, print: bool) -> Report {
         world.record_check(result);
     }
     if world.violation.is_none() {
-        let result = world
-            .check_revocations()
-            .and_then(|()| world.salvage_quarantines());
+        let result = world.check_revocations().and_then(|()| world.salvage_quarantines());
         world.record_check(result);
     }
     world.report(rounds)
@@ -314,10 +312,7 @@ impl World {
             }
             // A process whose next sync is set to fail has to crash, because nothing else ends that
             // fault.
-            if matches!(
-                self.processes[node].planned_crash,
-                Some(PlannedCrash::OnStoreFailure(_))
-            ) {
+            if matches!(self.processes[node].planned_crash, Some(PlannedCrash::OnStoreFailure(_))) {
                 self.crash(node, None);
             }
             self.processes[node].planned_crash = None;
@@ -414,21 +409,17 @@ impl World {
 
     /// Returns the first key whose replicas differ, and how.
     pub(crate) fn first_difference(&self) -> Option<(u32, String)> {
-        (0_u32..)
-            .zip(&self.layout.owners)
-            .find_map(|(key, owners)| {
-                let mut bytes = owners.iter().map(|&node| self.record_bytes(node, key));
-                let first = bytes.next();
-                if bytes.all(|bytes| Some(bytes) == first) {
-                    return None;
-                }
-                let states: Vec<String> = owners
-                    .iter()
-                    .map(|&node| self.describe_record(node, key))
-                    .collect();
-                let same = states.windows(2).all(|pair| pair[0] == pair[1]);
-                (!same).then(|| (key, states.join(" | ")))
-            })
+        (0_u32..).zip(&self.layout.owners).find_map(|(key, owners)| {
+            let mut bytes = owners.iter().map(|&node| self.record_bytes(node, key));
+            let first = bytes.next();
+            if bytes.all(|bytes| Some(bytes) == first) {
+                return None;
+            }
+            let states: Vec<String> =
+                owners.iter().map(|&node| self.describe_record(node, key)).collect();
+            let same = states.windows(2).all(|pair| pair[0] == pair[1]);
+            (!same).then(|| (key, states.join(" | ")))
+        })
     }
 
     fn describe_record(&self, node: usize, key: u32) -> String {
@@ -476,11 +467,7 @@ impl World {
             let stray = (0..self.processes.len())
                 .find(|node| !owners.contains(node) && self.record_bytes(*node, key).is_some());
             if let Some(node) = stray {
-                return Err(ring::stray_record(
-                    &self.processes[node].name,
-                    key,
-                    self.now,
-                ));
+                return Err(ring::stray_record(&self.processes[node].name, key, self.now));
             }
         }
         self.check_chunks()?;
@@ -541,25 +528,16 @@ impl World {
             ("limits_met", self.limit_hits),
             ("required_successes", self.health.required_successes),
             ("strong_responses", self.strong.completed),
-            (
-                "strong_successes_required_in_changes",
-                self.strong.required_in_changes,
-            ),
+            ("strong_successes_required_in_changes", self.strong.required_in_changes),
             ("full_responses", self.digest_counts.full_records),
             ("digest_responses", self.digest_counts.digest),
             ("not_modified_responses", self.digest_counts.not_modified),
             ("deltas", self.delta_counts.delta),
             ("deltas_without_base", self.delta_counts.base_missing),
-            (
-                "slow_commits",
-                self.processes.iter().map(|p| p.disk.slow_commits()).sum(),
-            ),
+            ("slow_commits", self.processes.iter().map(|p| p.disk.slow_commits()).sum()),
             ("ring_changes", self.rings.changes()),
             ("purged", self.gc_counts.get(&true).copied().unwrap_or(0)),
-            (
-                "compacted",
-                self.gc_counts.get(&false).copied().unwrap_or(0),
-            ),
+            ("compacted", self.gc_counts.get(&false).copied().unwrap_or(0)),
         ] {
             faults.insert(name, count);
         }
@@ -579,10 +557,7 @@ impl World {
         ]);
         faults.extend(self.node_loss.counts_by_name());
         if self.options.sites.is_on() {
-            faults.insert(
-                "buckets_dropped_in_sites",
-                self.bucket_changes.oracle.drops(),
-            );
+            faults.insert("buckets_dropped_in_sites", self.bucket_changes.oracle.drops());
         }
         Report {
             seed: self.options.seed,

@@ -216,9 +216,7 @@ impl Process {
         self.planned_crash = None;
         self.backlog.clear();
         self.disk.crash();
-        std::mem::take(&mut self.open_requests)
-            .into_values()
-            .collect()
+        std::mem::take(&mut self.open_requests).into_values().collect()
     }
 
     /// Tells the node whether its disk is nearly full, as the real server does periodically.
@@ -249,19 +247,12 @@ impl Process {
     /// Returns whether the node reports that it is ready.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        self.is_up()
-            && self
-                .machine
-                .as_ref()
-                .is_some_and(|node| node.state_view().is_ready())
+        self.is_up() && self.machine.as_ref().is_some_and(|node| node.state_view().is_ready())
     }
 }
 
 fn limits(run: &Options) -> Limits {
-    let AntiEntropyOptions {
-        interval,
-        audit_pause,
-    } = run.anti_entropy;
+    let AntiEntropyOptions { interval, audit_pause } = run.anti_entropy;
     Limits {
         anti_entropy_interval: interval,
         scrub_period: audit_pause / 2,
@@ -272,8 +263,5 @@ fn limits(run: &Options) -> Limits {
 }
 
 fn host_status(disk_low: bool) -> HostStatus {
-    HostStatus {
-        disk_low,
-        ..HostStatus::default()
-    }
+    HostStatus { disk_low, ..HostStatus::default() }
 }

@@ -194,12 +194,7 @@ impl TestCluster {
         condition: Condition,
     ) -> OpIndex {
         let op = Op::new(key, delete, self.world.now);
-        self.world.history.push(Op {
-            seen,
-            condition,
-            sloppy: self.world.options.sloppy,
-            ..op
-        })
+        self.world.history.push(Op { seen, condition, sloppy: self.world.options.sloppy, ..op })
     }
 
     /// Sends an operation, for the first time or as a retry, and waits for the response.
@@ -261,11 +256,7 @@ impl TestCluster {
     pub fn await_result(&mut self, serial: u64) -> RequestResult {
         loop {
             self.check();
-            let outcome = self
-                .world
-                .outcomes
-                .as_ref()
-                .and_then(|outcomes| outcomes.get(&serial));
+            let outcome = self.world.outcomes.as_ref().and_then(|outcomes| outcomes.get(&serial));
             let Some(outcome) = outcome else {
                 self.world.step();
                 continue;
@@ -282,9 +273,7 @@ impl TestCluster {
             return RequestResult::Failed(error.code);
         }
         let (versions, _) = versions(response).unwrap_or_default();
-        let ops = versions
-            .iter()
-            .filter_map(|version| self.world.history.find(&version.op_id));
+        let ops = versions.iter().filter_map(|version| self.world.history.find(&version.op_id));
         RequestResult::Siblings(ops.collect(), seen)
     }
 

@@ -260,10 +260,7 @@ impl World {
             trace: Trace::new(print),
             rings: RingHistory::new(key_owners::initial_config(&layout.ring(), &options)),
             operator: Operator::new(&options, names.clone()),
-            members: names
-                .iter()
-                .map(|name| KeyLayout::member_in(name, &options.sites))
-                .collect(),
+            members: names.iter().map(|name| KeyLayout::member_in(name, &options.sites)).collect(),
             initial_ring: layout.ring(),
             violation: None,
             corruptions: vec![CorruptionLog::default(); count],
@@ -339,10 +336,7 @@ impl World {
         self.trace.log(0, format_args!("{:?}", self.options));
         if self.options.bucket_interval.is_some() {
             // Record the initial buckets, because clients may change them too.
-            let result = self
-                .bucket_changes
-                .oracle
-                .record_config(self.rings.newest(), 0);
+            let result = self.bucket_changes.oracle.record_config(self.rings.newest(), 0);
             self.record_check(result);
         }
         for node in 0..self.processes.len() {
@@ -431,8 +425,7 @@ impl World {
             Event::FaultEnd(fault_end) => self.end_fault(fault_end),
             Event::CheckInvariants => {
                 self.check_invariants();
-                self.queue
-                    .push(self.now + CHECK_INTERVAL, Event::CheckInvariants);
+                self.queue.push(self.now + CHECK_INTERVAL, Event::CheckInvariants);
             }
         }
     }
@@ -446,8 +439,7 @@ impl World {
         if self.trace.prints() {
             let from = &self.processes[from].name;
             let to = &self.processes[to].name;
-            self.trace
-                .log(self.now, format_args!("{to} <- {from}: {message:?}"));
+            self.trace.log(self.now, format_args!("{to} <- {from}: {message:?}"));
         }
         let from = self.processes[from].id;
         self.handle_input(to, Input::Message(from, message));
@@ -498,9 +490,7 @@ impl World {
                 let principal = &self.principals[attempt.client];
                 let request = attempt.request.clone();
                 let deadline = self.now + attempt.timeout;
-                process
-                    .open_requests
-                    .insert(id, OpenRequest { attempt, deadline });
+                process.open_requests.insert(id, OpenRequest { attempt, deadline });
                 machine.handle_request(
                     moment,
                     quorate_core::effect::node_io::RequestId(id),
@@ -510,8 +500,7 @@ impl World {
             }
             Input::Message(from, message) => machine.handle_message(moment, from, *message),
             Input::Completion(completion) => {
-                self.trace
-                    .hash_event(self.now, node as u64, completion.io_id().0);
+                self.trace.hash_event(self.now, node as u64, completion.io_id().0);
                 machine.handle_store_completion(moment, completion);
             }
             Input::Timeout => machine.handle_timeout(moment),
@@ -617,11 +606,7 @@ fn processes(names: &[String], options: &Options) -> Vec<Process> {
         .map(|(node, name)| {
             let drift = rng.below(500);
             let skew = skew(&mut rng, options);
-            let skew = if options.may_skew_clock(node) {
-                skew
-            } else {
-                0
-            };
+            let skew = if options.may_skew_clock(node) { skew } else { 0 };
             let offset = skew + options.wall_shift_ms;
             let clock = Clock::new(drift, offset);
             let disk = Disk::new(options.disk.clone(), Rng::new(rng.next_u64(), 1));

@@ -106,9 +106,7 @@ fn split_words(text: &str) -> String {
 }
 
 fn find_retired_words(path: &str, text: &str) -> Vec<String> {
-    let text = KEPT
-        .iter()
-        .fold(text.to_owned(), |text, name| text.replace(name, " "));
+    let text = KEPT.iter().fold(text.to_owned(), |text, name| text.replace(name, " "));
     let words = split_words(&text);
     let is_unquoted = |word: &str| {
         let pattern = format!(" {word} ");

@@ -15,10 +15,7 @@ fn import_graph(source: &Path) -> BTreeMap<Module, BTreeSet<Module>> {
     collect(source, &mut Vec::new(), &mut texts);
     assert!(!texts.is_empty(), "{} has sources", source.display());
     let known: BTreeSet<&Module> = texts.keys().collect();
-    texts
-        .iter()
-        .map(|(module, text)| (module.clone(), imports(module, text, &known)))
-        .collect()
+    texts.iter().map(|(module, text)| (module.clone(), imports(module, text, &known))).collect()
 }
 
 /// Returns the imports from a higher layer. `layers` lists the children of the module `parent`,
@@ -44,14 +41,10 @@ pub(crate) fn layer_violations(source: &Path, parent: &[&str], layers: &[&str]) 
 /// Returns the largest set of files in which each imports every other one, directly or indirectly.
 pub(crate) fn largest_cycle(source: &Path) -> Vec<String> {
     let imports = import_graph(source);
-    let reach: BTreeMap<&Module, BTreeSet<&Module>> = imports
-        .keys()
-        .map(|module| (module, reachable(module, &imports)))
-        .collect();
+    let reach: BTreeMap<&Module, BTreeSet<&Module>> =
+        imports.keys().map(|module| (module, reachable(module, &imports))).collect();
     let cycles = reach.iter().map(|(module, reached)| {
-        let mutual = reached
-            .iter()
-            .filter(|other| reach[**other].contains(*module));
+        let mutual = reached.iter().filter(|other| reach[**other].contains(*module));
         mutual.map(|module| module.join("/")).collect::<Vec<_>>()
     });
     cycles.max_by_key(Vec::len).unwrap_or_default()
@@ -88,9 +81,7 @@ fn collect(dir: &Path, at: &mut Module, found: &mut BTreeMap<Module, String>) {
             }
             let text = fs::read_to_string(&path).unwrap();
             let text = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
-            let code = text
-                .lines()
-                .filter(|line| !line.trim_start().starts_with("//"));
+            let code = text.lines().filter(|line| !line.trim_start().starts_with("//"));
             let code = code.collect::<Vec<_>>().join("\n");
             // A visibility such as `pub(in crate::x)` is not an import, so hide its path.
             let code = code.replace("pub(in crate::", "pub(in ");
@@ -105,18 +96,10 @@ fn collect(dir: &Path, at: &mut Module, found: &mut BTreeMap<Module, String>) {
 /// Returns the modules that a module names in its `use` declarations, or by a path from `crate`.
 fn imports(module: &Module, text: &str, known: &BTreeSet<&Module>) -> BTreeSet<Module> {
     let mut found = BTreeSet::new();
-    let uses = text
-        .split("use ")
-        .skip(1)
-        .filter_map(|rest| rest.split(';').next());
+    let uses = text.split("use ").skip(1).filter_map(|rest| rest.split(';').next());
     let ends = |c: char| !c.is_alphanumeric() && c != '_' && c != ':';
-    let paths = text
-        .split(ends)
-        .filter(|word| word.starts_with("crate::") && !word.ends_with(':'));
-    for path in uses
-        .chain(paths)
-        .flat_map(|tree| flatten_use_tree(&[], tree))
-    {
+    let paths = text.split(ends).filter(|word| word.starts_with("crate::") && !word.ends_with(':'));
+    for path in uses.chain(paths).flat_map(|tree| flatten_use_tree(&[], tree)) {
         let mut target: Module = match path.first().map(String::as_str) {
             Some("crate") => path[1..].to_vec(),
             Some("self") => [module, &path[1..]].concat(),
@@ -144,10 +127,7 @@ fn flatten_use_tree(prefix: &[String], tree: &str) -> Vec<Module> {
         Some((head, rest)) => (head, rest.rsplit_once('}').map(|(inner, _)| inner)),
         None => (tree, None),
     };
-    let parts = head
-        .split("::")
-        .map(str::trim)
-        .filter(|part| !part.is_empty());
+    let parts = head.split("::").map(str::trim).filter(|part| !part.is_empty());
     let path = [prefix, &parts.map(str::to_owned).collect::<Vec<_>>()].concat();
     let Some(inner) = inner else {
         return vec![path];

@@ -39,9 +39,7 @@ fn anchors(lines: &[&str]) -> BTreeSet<String> {
     let headings = lines.iter().filter(|line| line.starts_with('#'));
     let anchor = |line: &&str| -> String {
         let title = line.trim_start_matches('#').trim().to_lowercase();
-        let kept = title
-            .chars()
-            .filter(|c| c.is_alphanumeric() || " -_".contains(*c));
+        let kept = title.chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c));
         kept.map(|c| if c == ' ' { '-' } else { c }).collect()
     };
     headings.map(anchor).collect()
@@ -119,17 +117,10 @@ fn table_of_contents_lists_every_page() {
 
 #[test]
 fn heading_anchors_and_link_targets_parse_like_github() {
-    let headings = anchors(&[
-        "## `bucket create`, *set* or drop",
-        "# Stop, restart, upgrade",
-    ]);
+    let headings = anchors(&["## `bucket create`, *set* or drop", "# Stop, restart, upgrade"]);
     assert!(headings.contains("bucket-create-set-or-drop"));
     assert!(headings.contains("stop-restart-upgrade"));
-    assert_eq!(
-        targets("[a](b.md#c) and [d](e)"),
-        vec!["b.md#c", "e"],
-        "inline"
-    );
+    assert_eq!(targets("[a](b.md#c) and [d](e)"), vec!["b.md#c", "e"], "inline");
     assert_eq!(targets("[a]: b.md"), vec!["b.md"]);
 }
 

@@ -34,13 +34,8 @@ const IO_APIS: [&str; 7] = [
 ];
 
 /// Crates, or parts of crates, that do no IO.
-const SANS_IO_CRATES: [&str; 5] = [
-    "ring/src/",
-    "gossip/src/",
-    "node/core/src/",
-    "node/redis/src/",
-    "client/wire/src/",
-];
+const SANS_IO_CRATES: [&str; 5] =
+    ["ring/src/", "gossip/src/", "node/core/src/", "node/redis/src/", "client/wire/src/"];
 
 /// The crates whose files must have no circular imports.
 const ACYCLIC_CRATES: [&str; 10] = [
@@ -88,10 +83,7 @@ struct SourceFile {
 
 fn root() -> PathBuf {
     let manifest = Path::new(env!("CARGO_MANIFEST_DIR"));
-    manifest
-        .parent()
-        .expect("the workspace is above")
-        .to_owned()
+    manifest.parent().expect("the workspace is above").to_owned()
 }
 
 fn sources() -> Vec<SourceFile> {
@@ -114,10 +106,7 @@ fn collect(dir: &Path, found: &mut Vec<SourceFile>) {
         } else if path.extension().is_some_and(|extension| extension == "rs") {
             let text = fs::read_to_string(&path).unwrap();
             let path = path.strip_prefix(root()).unwrap().to_str().unwrap();
-            found.push(SourceFile {
-                path: path.to_owned(),
-                text,
-            });
+            found.push(SourceFile { path: path.to_owned(), text });
         }
     }
 }
@@ -130,20 +119,14 @@ fn assert_no_problems(problems: &[String]) {
 /// Ring changes are exempt, because only the command line can ask for them.
 #[test]
 fn client_errors_mention_cli_flags_only_in_full_commands() {
-    let parts = [
-        "node/core/src/",
-        "node/redis/src/",
-        "node/server/src/http",
-        "node/server/src/redis",
-    ];
+    let parts =
+        ["node/core/src/", "node/redis/src/", "node/server/src/http", "node/server/src/redis"];
     let mut problems = Vec::new();
     for SourceFile { path, text } in sources() {
         if !parts.iter().any(|part| path.starts_with(part)) || path.contains("/agreement/") {
             continue;
         }
-        let code = text
-            .lines()
-            .filter(|line| !line.trim_start().starts_with("//"));
+        let code = text.lines().filter(|line| !line.trim_start().starts_with("//"));
         let code = code.collect::<Vec<_>>().join("\n");
         for (at, _) in code.match_indices(" --") {
             let literal = code[..at].rsplit('"').next().unwrap_or_default();
@@ -229,15 +212,11 @@ fn dev_dependencies_enable_no_extra_features() {
     let features = |edges| {
         let output = std::process::Command::new(env!("CARGO"))
             .current_dir(root())
-            .args([
-                "tree", "--locked", "--prefix", "none", "--format", "{p} {f}", "--edges", edges,
-            ])
+            .args(["tree", "--locked", "--prefix", "none", "--format", "{p} {f}", "--edges", edges])
             .output()
             .unwrap();
         assert!(output.status.success(), "{output:?}");
-        String::from_utf8(output.stdout)
-            .unwrap()
-            .replace(" (*)", "")
+        String::from_utf8(output.stdout).unwrap().replace(" (*)", "")
     };
     let in_tests = features("normal,build,dev");
     let changed: Vec<String> = features("normal,build")

@@ -20,10 +20,7 @@ const PINNED: &[(&str, &str)] = &[
     ("has siblings\"", "core/src/serve/put"),
     ("\"; nothing was renewed", "core/src/serve/put"),
     ("that the context has seen\"", "core/src/serve/put"),
-    (
-        "that the context has seen have changed",
-        "core/src/serve/put",
-    ),
+    ("that the context has seen have changed", "core/src/serve/put"),
     ("was compacted since", "core/src/serve/put"),
     ("node's certificate", "client/src/transport"),
     ("DNS cannot", "client/src/transport"),
@@ -39,12 +36,7 @@ fn errors_keep_the_phrases_that_release_0_4_matches() {
         sources
             .iter()
             .filter(|source| source.path.contains(path) && !source.path.contains("tests"))
-            .flat_map(|source| {
-                source
-                    .text
-                    .lines()
-                    .take_while(|line| *line != "mod tests {")
-            })
+            .flat_map(|source| source.text.lines().take_while(|line| *line != "mod tests {"))
             .any(|line| line.contains(phrase) && !line.trim_start().starts_with("//"))
     };
     let missing: Vec<String> = PINNED

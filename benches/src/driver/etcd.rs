@@ -69,30 +69,19 @@ impl fmt::Debug for Etcd {
 impl Etcd {
     /// Opens enough connections for `clients`, and equally many to every member.
     pub(crate) async fn connect(addresses: &[String], clients: usize) -> Result<Self, ErrorBody> {
-        let count = clients
-            .div_ceil(CLIENTS_PER_CONNECTION)
-            .next_multiple_of(addresses.len());
+        let count = clients.div_ceil(CLIENTS_PER_CONNECTION).next_multiple_of(addresses.len());
         let mut connections = Vec::with_capacity(count);
         for address in addresses.iter().cycle().take(count) {
             let connect_error = |error: etcd_client::Error| {
                 let message = format!("no connection to etcd at {address}: {error}");
                 ErrorBody::new(ErrorCode::Unavailable, message)
             };
-            let mut client = Client::connect([address], None)
-                .await
-                .map_err(connect_error)?;
+            let mut client = Client::connect([address], None).await.map_err(connect_error)?;
             // The crate connects lazily. A read shows that the member is there, and has a leader.
             client.get("probe", None).await.map_err(connect_error)?;
-            connections.push(Arc::new(Connection {
-                client,
-                is_avoided: AtomicBool::new(false),
-            }));
+            connections.push(Arc::new(Connection { client, is_avoided: AtomicBool::new(false) }));
         }
-        Ok(Self {
-            connections,
-            retries: false,
-            next_index: AtomicUsize::new(0),
-        })
+        Ok(Self { connections, retries: false, next_index: AtomicUsize::new(0) })
     }
 
     pub(crate) fn with_retries(self, retries: bool) -> Self {
@@ -104,10 +93,7 @@ impl Etcd {
         for (index, connection) in self.connections.iter().enumerate() {
             let mut client = connection.client.maintenance_client();
             let status = client.status().await.map_err(unknown_outcome)?;
-            if status
-                .header()
-                .is_some_and(|own| own.member_id() == status.leader())
-            {
+            if status.header().is_some_and(|own| own.member_id() == status.leader()) {
                 return Ok(index);
             }
         }
@@ -166,14 +152,9 @@ impl Driver for Etcd {
     async fn read(&self, key: &str) -> Result<ReadValues<i64>, ErrorBody> {
         let get = |mut client: KvClient| async move { client.get(key, None).await };
         let entry = self.send(get).await?.take_kvs().pop();
-        let revision = entry
-            .as_ref()
-            .map_or(0, etcd_client::KeyValue::mod_revision);
+        let revision = entry.as_ref().map_or(0, etcd_client::KeyValue::mod_revision);
         let value = entry.map(|entry| Bytes::from(entry.into_key_value().1));
-        Ok(ReadValues {
-            values: value.into_iter().collect(),
-            context: Some(revision),
-        })
+        Ok(ReadValues { values: value.into_iter().collect(), context: Some(revision) })
     }
 
     async fn write(
@@ -206,15 +187,8 @@ impl Driver for Etcd {
         let range = GetOptions::new().with_from_key().with_limit(count.into());
         let mut client = self.next_connection().client.kv_client();
         let response = client.get(key, Some(range)).await;
-        let first = response
-            .map_err(unknown_outcome)?
-            .take_kvs()
-            .into_iter()
-            .next();
-        Ok(first
-            .map(|entry| entry.into_key_value().1.into())
-            .into_iter()
-            .collect())
+        let first = response.map_err(unknown_outcome)?.take_kvs().into_iter().next();
+        Ok(first.map(|entry| entry.into_key_value().1.into()).into_iter().collect())
     }
 
     async fn close(&self) {}

@@ -90,10 +90,7 @@ impl Driver for Http {
             300 | 404 => response.siblings().ok_or_else(|| response.error())?,
             _ => return Err(response.error()),
         };
-        Ok(ReadValues {
-            values,
-            context: response.context,
-        })
+        Ok(ReadValues { values, context: response.context })
     }
 
     async fn write(
@@ -133,10 +130,7 @@ impl HttpResponse {
             return Ok(None);
         };
         let header = |name: &str| {
-            let found = head
-                .headers
-                .iter()
-                .find(|header| header.name.eq_ignore_ascii_case(name));
+            let found = head.headers.iter().find(|header| header.name.eq_ignore_ascii_case(name));
             str::from_utf8(found?.value).ok()
         };
         let length = header("content-length").and_then(|length| length.parse().ok());
@@ -158,16 +152,9 @@ impl HttpResponse {
     fn siblings(&self) -> Option<Vec<Bytes>> {
         let value = |sibling: &Value| match sibling["value"].as_str() {
             Some(text) => Some(Bytes::from(text.to_owned())),
-            None => STANDARD
-                .decode(sibling["value_base64"].as_str()?)
-                .ok()
-                .map(Bytes::from),
+            None => STANDARD.decode(sibling["value_base64"].as_str()?).ok().map(Bytes::from),
         };
-        self.json()["siblings"]
-            .as_array()?
-            .iter()
-            .map(value)
-            .collect()
+        self.json()["siblings"].as_array()?.iter().map(value).collect()
     }
 
     /// Returns the error in the body, or else one that names the status.
@@ -186,19 +173,14 @@ mod tests {
     #[test]
     fn http_parser_waits_for_complete_response() {
         let body = r#"{"siblings":[{"value":"a"},{"value_base64":"/w=="}]}"#;
-        let head = format!(
-            "HTTP/1.1 300 X\r\nX-Quorate-Context: c\r\ncontent-length: {}",
-            body.len()
-        );
+        let head =
+            format!("HTTP/1.1 300 X\r\nX-Quorate-Context: c\r\ncontent-length: {}", body.len());
         let bytes = format!("{head}\r\n\r\n{body}").into_bytes();
         for length in 0..bytes.len() {
             assert!(HttpResponse::parse(&bytes[..length]).unwrap().is_none());
         }
         let response = HttpResponse::parse(&bytes).unwrap().unwrap();
-        assert_eq!(
-            (response.status, response.context.as_deref()),
-            (300, Some("c"))
-        );
+        assert_eq!((response.status, response.context.as_deref()), (300, Some("c")));
         assert_eq!(response.siblings().unwrap(), [&b"a"[..], b"\xff"]);
     }
 }

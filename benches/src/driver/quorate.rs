@@ -24,21 +24,17 @@ pub(crate) async fn connect(profile: &Path) -> Result<Client, ErrorBody> {
     let builder = Client::builder(&profile)
         .runtime(tokio::runtime::Handle::current())
         .max_in_flight(usize::MAX);
-    builder
-        .connect()
-        .await
-        .map_err(|error| raw::error_body(error.into()))
+    builder.connect().await.map_err(|error| raw::error_body(error.into()))
 }
 
 /// Prints a warning if a node is a debug build.
 pub(crate) async fn warn_of_unoptimised_nodes(client: &Client) {
     // Ignore errors: the user may not be allowed to read the status, and the run does not need it.
     if let Ok(status) = client.admin().status().await
-        && let Some(node) = status.nodes.iter().find(|node| {
-            node.version
-                .as_ref()
-                .is_some_and(|version| version.ends_with("+debug"))
-        })
+        && let Some(node) = status
+            .nodes
+            .iter()
+            .find(|node| node.version.as_ref().is_some_and(|version| version.ends_with("+debug")))
     {
         crate::terminal::warn_unoptimised(&format!("node {}", node.name));
     }
@@ -89,11 +85,7 @@ impl Quorate {
 
     /// Returns the key and the sort key of a record.
     fn key_and_sort_key<'a>(&self, record: &'a str) -> (&'a str, &'a str) {
-        if self.is_sorted {
-            (COLLECTION, record)
-        } else {
-            (record, "")
-        }
+        if self.is_sorted { (COLLECTION, record) } else { (record, "") }
     }
 }
 
@@ -114,10 +106,7 @@ impl Driver for Quorate {
                 sibling.value
             }
         });
-        Ok(ReadValues {
-            values: values.collect(),
-            context: got.context,
-        })
+        Ok(ReadValues { values: values.collect(), context: got.context })
     }
 
     async fn write(
@@ -129,13 +118,8 @@ impl Driver for Quorate {
         let (key, sort) = self.key_and_sort_key(key);
         let put = if self.uses_patches {
             // No context means a new record, so create all its fields. Patches never send the context.
-            let others = if context.is_none() {
-                DOCUMENT_FIELDS - 1
-            } else {
-                0
-            };
-            self.client
-                .patch(&*self.bucket, key, to_patch(&value, others))
+            let others = if context.is_none() { DOCUMENT_FIELDS - 1 } else { 0 };
+            self.client.patch(&*self.bucket, key, to_patch(&value, others))
         } else if context.is_some() {
             self.client.put(&*self.bucket, key, value).context(context)
         } else {
@@ -155,11 +139,7 @@ impl Driver for Quorate {
     }
 
     async fn scan(&self, key: &str, count: u8) -> Result<Vec<Bytes>, ErrorBody> {
-        let mut query = self
-            .client
-            .items(&*self.bucket, COLLECTION)
-            .from(key)
-            .limit(count.into());
+        let mut query = self.client.items(&*self.bucket, COLLECTION).from(key).limit(count.into());
         if let Some(r) = self.r {
             query = query.r(r);
         }
@@ -173,11 +153,7 @@ impl Driver for Quorate {
 
     async fn increment(&self, key: &str) -> Result<(), ErrorBody> {
         let (key, sort) = self.key_and_sort_key(key);
-        let mut increment = self
-            .client
-            .bucket(&*self.bucket)
-            .increment(key, 1)
-            .sort(sort);
+        let mut increment = self.client.bucket(&*self.bucket).increment(key, 1).sort(sort);
         if let Some(w) = self.w {
             increment = increment.w(w);
         }

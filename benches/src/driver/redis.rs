@@ -52,11 +52,8 @@ impl Redis {
     async fn open(&self) -> Result<TcpConnection, ErrorBody> {
         let mut connection = self.pool.open().await?;
         if let Some(password) = &self.password {
-            let [_ok] = call(
-                &mut connection,
-                &encode_command(&[b"AUTH", password.as_bytes()]),
-            )
-            .await?;
+            let [_ok] =
+                call(&mut connection, &encode_command(&[b"AUTH", password.as_bytes()])).await?;
         }
         Ok(connection)
     }
@@ -88,10 +85,7 @@ impl Driver for Redis {
             }
         };
         self.pool.idle().push(connection);
-        Ok(ReadValues {
-            values,
-            context: None,
-        })
+        Ok(ReadValues { values, context: None })
     }
 
     async fn write(
@@ -121,12 +115,8 @@ async fn set_and_wait(
     set: &[u8],
     replicas: u8,
 ) -> Result<(), ErrorBody> {
-    let wait = encode_command(&[
-        b"WAITAOF",
-        b"1",
-        replicas.to_string().as_bytes(),
-        WAIT_MS.as_bytes(),
-    ]);
+    let wait =
+        encode_command(&[b"WAITAOF", b"1", replicas.to_string().as_bytes(), WAIT_MS.as_bytes()]);
     let [_ok, mut synced] = call(connection, &[set, &wait].concat()).await?;
     let mut waits = 1;
     while !synced.is_synced_on(replicas) {
@@ -161,9 +151,7 @@ async fn call<const N: usize>(
             ));
         }
     }
-    Ok(replies
-        .try_into()
-        .expect("as many replies as were asked for"))
+    Ok(replies.try_into().expect("as many replies as were asked for"))
 }
 
 /// Encodes a command as a RESP array of bulk strings.
@@ -211,18 +199,13 @@ impl RespReply {
                 Self::parse_many(bytes, count.parse().map_err(io::Error::other)?)?.map(Self::Array)
             }
             _ => {
-                return Err(io::Error::other(format!(
-                    "{line:?} is not a valid Redis response"
-                )));
+                return Err(io::Error::other(format!("{line:?} is not a valid Redis response")));
             }
         })
     }
 
     fn parse_many(bytes: &mut &[u8], count: usize) -> io::Result<Option<Vec<Self>>> {
-        (0..count)
-            .map(|_| Self::parse(bytes).transpose())
-            .collect::<Option<_>>()
-            .transpose()
+        (0..count).map(|_| Self::parse(bytes).transpose()).collect::<Option<_>>().transpose()
     }
 
     /// Returns true if this reply to `WAITAOF` counts the primary, and at least `replicas` replicas.
@@ -242,10 +225,7 @@ mod tests {
     fn resp_parser_waits_for_complete_replies() {
         let bytes = b"$-1\r\n*2\r\n:1\r\n:0\r\n-NO way\r\n$4\r\na\r\nb\r\n";
         for length in 0..bytes.len() {
-            assert_eq!(
-                RespReply::parse_many(&mut &bytes[..length], 4).unwrap(),
-                None
-            );
+            assert_eq!(RespReply::parse_many(&mut &bytes[..length], 4).unwrap(), None);
         }
         let expected = vec![
             RespReply::Nil,
@@ -253,21 +233,15 @@ mod tests {
             RespReply::Error("NO way".to_owned()),
             RespReply::Text(Bytes::from_static(b"a\r\nb")),
         ];
-        assert_eq!(
-            RespReply::parse_many(&mut &bytes[..], 4).unwrap(),
-            Some(expected)
-        );
+        assert_eq!(RespReply::parse_many(&mut &bytes[..], 4).unwrap(), Some(expected));
         assert!(RespReply::parse(&mut &b"HTTP/1.1 400\r\n"[..]).is_err());
     }
 
     #[test]
     fn waitaof_requires_primary_and_enough_replicas() {
         let is_synced = |primary, replicas| {
-            RespReply::Array(vec![
-                RespReply::Integer(primary),
-                RespReply::Integer(replicas),
-            ])
-            .is_synced_on(1)
+            RespReply::Array(vec![RespReply::Integer(primary), RespReply::Integer(replicas)])
+                .is_synced_on(1)
         };
         assert!(is_synced(1, 1) && is_synced(1, 2));
         assert!(!is_synced(1, 0) && !is_synced(0, 2));

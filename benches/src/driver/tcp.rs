@@ -31,11 +31,7 @@ pub(super) struct TcpPool {
 
 impl TcpPool {
     pub(super) fn new(addresses: &[String]) -> Self {
-        Self {
-            addresses: addresses.to_vec(),
-            opened: AtomicUsize::new(0),
-            idle: Mutex::default(),
-        }
+        Self { addresses: addresses.to_vec(), opened: AtomicUsize::new(0), idle: Mutex::default() }
     }
 
     /// Gives access to the connections without an operation in progress.
@@ -53,11 +49,7 @@ impl TcpPool {
         };
         let stream = TcpStream::connect(address).await.map_err(connect_error)?;
         stream.set_nodelay(true).map_err(connect_error)?;
-        Ok(TcpConnection {
-            address: address.clone(),
-            stream,
-            received: Vec::new(),
-        })
+        Ok(TcpConnection { address: address.clone(), stream, received: Vec::new() })
     }
 }
 

@@ -97,8 +97,7 @@ impl<'a> QuorumResults<'a> {
         }
         match probe.read {
             Some(Ok(read)) => {
-                row.stats
-                    .record_success(OpKind::Get, read.latency, read.latency);
+                row.stats.record_success(OpKind::Get, read.latency, read.latency);
                 let range = AGES_MS.partition_point(|ms| Duration::from_millis(*ms) <= read.age);
                 let (stale, reads) = &mut row.by_age[range - 1];
                 *reads += 1;
@@ -123,11 +122,7 @@ impl<'a> QuorumResults<'a> {
             Some("strict quorums with R + W > N returned stale data")
         } else if self.events.iter().any(FaultEvent::has_failed) {
             Some("a fault could not be injected, so these results do not show its effect")
-        } else if self
-            .combinations
-            .values()
-            .all(|row| row.stats.get.is_empty())
-        {
+        } else if self.combinations.values().all(|row| row.stats.get.is_empty()) {
             Some("no read succeeded, so staleness was not measured")
         } else {
             None
@@ -150,12 +145,7 @@ impl<'a> QuorumResults<'a> {
     /// Summarises all combinations in one line.
     pub(super) fn progress(&self) -> String {
         let sum = |count: fn(&OpStats) -> u64| {
-            units::count(
-                self.combinations
-                    .values()
-                    .map(|row| count(&row.stats))
-                    .sum(),
-            )
+            units::count(self.combinations.values().map(|row| count(&row.stats)).sum())
         };
         format!(
             "{} reads, {} stale, {} failed requests",
@@ -170,26 +160,19 @@ impl<'a> QuorumResults<'a> {
         let text = self.text();
         let page = self.options.report.as_deref().map(|path| {
             let text = format!("{text}\n{}", system_stats::command_line());
-            (
-                path,
-                html::plot_page("Quorate · quorums", &self.plot(), &text),
-            )
+            (path, html::plot_page("Quorate · quorums", &self.plot(), &text))
         });
         report::publish(text, &self.json(), self.options.json.as_deref(), page)
     }
 
     fn json(&self) -> Value {
         let quorums = self.combinations.iter().map(|((r, w), row)| {
-            let by_age = row
-                .by_age
-                .iter()
-                .enumerate()
-                .map(|(range, (stale, reads))| {
-                    json!({
-                        "from_ms": AGES_MS[range], "to_ms": AGES_MS.get(range + 1),
-                        "reads": reads, "stale_reads": stale,
-                    })
-                });
+            let by_age = row.by_age.iter().enumerate().map(|(range, (stale, reads))| {
+                json!({
+                    "from_ms": AGES_MS[range], "to_ms": AGES_MS.get(range + 1),
+                    "reads": reads, "stale_reads": stale,
+                })
+            });
             json!({
                 "r": r, "w": w, "reads": row.stats.get.len(), "stale_reads": row.stats.stale,
                 "writes": row.stats.put.len(), "latency_us": row.stats.latency_json(),
@@ -261,9 +244,7 @@ impl<'a> QuorumResults<'a> {
             Some(micros) => units::latency(micros),
         };
         let rows = self.combinations.iter().map(|((r, w), row)| {
-            let OpStats {
-                get, put, stale, ..
-            } = &row.stats;
+            let OpStats { get, put, stale, .. } = &row.stats;
             let [[read_p50, read_p99], [write_p50, write_p99]] = [get, put].map(|all| {
                 [0.5, 0.99].map(|at| time((!all.is_empty()).then(|| all.value_at_quantile(at))))
             });
@@ -274,9 +255,7 @@ impl<'a> QuorumResults<'a> {
                 write_p50,
                 write_p99,
                 format!("{} / {}", self.n - r, self.n - w),
-                [row.failed_reads, row.failed_writes]
-                    .map(units::count)
-                    .join(" / "),
+                [row.failed_reads, row.failed_writes].map(units::count).join(" / "),
                 [*stale, get.len()].map(units::count).join(" of "),
                 time(row.oldest_stale.map(micros)),
             ]
@@ -340,18 +319,8 @@ mod tests {
 
     fn probe(w: u8, age_us: u64, is_stale: bool) -> ProbeOutcome {
         let (age, latency) = (Duration::from_micros(age_us), Duration::from_millis(70));
-        let read = Some(Ok(ProbeRead {
-            age,
-            latency,
-            is_stale,
-            is_late: age.as_secs() > 1,
-        }));
-        ProbeOutcome {
-            r: 1,
-            w,
-            write: Ok(latency),
-            read,
-        }
+        let read = Some(Ok(ProbeRead { age, latency, is_stale, is_late: age.as_secs() > 1 }));
+        ProbeOutcome { r: 1, w, write: Ok(latency), read }
     }
 
     #[test]
@@ -365,10 +334,7 @@ mod tests {
         failed.read = Some(Err(internal_error("no response")));
         results.record(failed);
         let row = &results.combinations[&(1, 1)];
-        assert_eq!(
-            [0, 4, 5, 9].map(|range| row.by_age[range]),
-            [(1, 1), (1, 1), (0, 1), (0, 1)]
-        );
+        assert_eq!([0, 4, 5, 9].map(|range| row.by_age[range]), [(1, 1), (1, 1), (0, 1), (0, 1)]);
         let row = &results.json()["quorums"][0];
         for (field, expected) in [
             ("writes", 5),
@@ -409,11 +375,9 @@ mod tests {
 
     #[test]
     fn stale_read_fails_run_only_if_strict_quorums_overlap() {
-        for (line, w, is_clean) in [
-            ("quorums", 2, true),
-            ("quorums", 3, false),
-            ("quorums --sloppy", 3, true),
-        ] {
+        for (line, w, is_clean) in
+            [("quorums", 2, true), ("quorums", 3, false), ("quorums --sloppy", 3, true)]
+        {
             let options = QuorumsOptions::parse_from(line.split(' '));
             let mut results = QuorumResults::new(&options, 3, "main");
             results.record(probe(w, 0, true));

@@ -68,11 +68,7 @@ pub(super) fn describe(product: StoreProduct, options: &PeersOptions) -> Result<
         StoreProduct::Etcd => (
             "the package etcd-server from Debian, or etcd from conda-forge",
             format!("3 members with `{ETCD_QUOTA}`; linearizable reads")
-                + if options.failover {
-                    ""
-                } else {
-                    ". Ratios are to the faster of its two rows"
-                },
+                + if options.failover { "" } else { ". Ratios are to the faster of its two rows" },
         ),
         StoreProduct::Valkey => (
             "the package valkey-server from Debian or conda-forge",
@@ -93,10 +89,7 @@ pub(super) fn describe(product: StoreProduct, options: &PeersOptions) -> Result<
     }
     let mut words = printed.split([' ', '\n', '=']);
     let version = words.find(|word| word.starts_with(|first: char| first.is_ascii_digit()));
-    Ok(format!(
-        "{name} {}: {settings}.",
-        version.unwrap_or("of an unknown version")
-    ))
+    Ok(format!("{name} {}: {settings}.", version.unwrap_or("of an unknown version")))
 }
 
 /// The role of the server that a fault affects. Only etcd has a leader and followers.
@@ -130,9 +123,7 @@ impl LocalCluster {
         bucket: &str,
     ) -> Result<Self, ErrorBody> {
         check_ports(options.base_port)?;
-        let dir = tempfile::Builder::new()
-            .prefix("quorate-peers-")
-            .tempdir_in(&options.dir);
+        let dir = tempfile::Builder::new().prefix("quorate-peers-").tempdir_in(&options.dir);
         let mut cluster = Self {
             contender,
             target: TargetStore::Quorate,
@@ -144,11 +135,7 @@ impl LocalCluster {
         };
         cluster.target = match contender {
             Contender::Siblings | Contender::Strong => {
-                let mode = if contender == Contender::Strong {
-                    "strong"
-                } else {
-                    "siblings"
-                };
+                let mode = if contender == Contender::Strong { "strong" } else { "siblings" };
                 cluster.start_quorate(options, bucket, mode)?;
                 TargetStore::Quorate
             }
@@ -184,11 +171,7 @@ impl LocalCluster {
         let interval = Duration::from_secs(3);
         for _ in 0..100 {
             sleep(interval).await;
-            if processes
-                .usage()
-                .iter()
-                .all(|used| used.cpu < interval / 10)
-            {
+            if processes.usage().iter().all(|used| used.cpu < interval / 10) {
                 return;
             }
         }
@@ -196,10 +179,7 @@ impl LocalCluster {
 
     /// Fails if a server has exited. The error includes the end of that server's log.
     pub(super) fn check_alive(&self) -> Result<(), ErrorBody> {
-        let Some((_, log)) = self
-            .servers
-            .iter()
-            .find(|(pid, _)| !system_stats::is_running(*pid))
+        let Some((_, log)) = self.servers.iter().find(|(pid, _)| !system_stats::is_running(*pid))
         else {
             return Ok(());
         };
@@ -256,9 +236,7 @@ impl LocalCluster {
         run_command(dev.arg("--detach"))?;
         for number in 1..=SERVERS {
             let home = self.dir().join(format!("node{number}"));
-            let pid = read_trimmed(&home.join("node.pid"))?
-                .parse()
-                .map_err(internal_error)?;
+            let pid = read_trimmed(&home.join("node.pid"))?.parse().map_err(internal_error)?;
             self.servers.push((pid, home.join("node.log")));
         }
         let mut create = program(StoreProduct::Quorate);
@@ -277,24 +255,9 @@ impl LocalCluster {
             let [clients, peers] =
                 [PortGroup::Native, PortGroup::Http].map(|group| url(self, group, index));
             let mut etcd = program(StoreProduct::Etcd);
-            etcd.args([
-                "--name",
-                &format!("e{index}"),
-                "--initial-cluster",
-                &members,
-            ])
-            .args([
-                "--listen-client-urls",
-                &clients,
-                "--advertise-client-urls",
-                &clients,
-            ])
-            .args([
-                "--listen-peer-urls",
-                &peers,
-                "--initial-advertise-peer-urls",
-                &peers,
-            ]);
+            etcd.args(["--name", &format!("e{index}"), "--initial-cluster", &members])
+                .args(["--listen-client-urls", &clients, "--advertise-client-urls", &clients])
+                .args(["--listen-peer-urls", &peers, "--initial-advertise-peer-urls", &peers]);
             self.spawn(etcd.args([ETCD_QUOTA, "--data-dir"]), index)?;
         }
         let mut servers = self.servers(PortGroup::Native, None);
@@ -322,9 +285,7 @@ impl LocalCluster {
         for index in 0..SERVERS {
             let port = self.port(PortGroup::Redis, index).to_string();
             let mut valkey = program(StoreProduct::Valkey);
-            valkey
-                .args(["--bind", "127.0.0.1", "--port", &port])
-                .args(VALKEY_SETTINGS);
+            valkey.args(["--bind", "127.0.0.1", "--port", &port]).args(VALKEY_SETTINGS);
             if index > 0 {
                 valkey.args(["--replicaof", "127.0.0.1", &primary]);
             }
@@ -338,10 +299,7 @@ impl LocalCluster {
             all_replicas.write("probe", Bytes::new(), None).await
         })
         .await?;
-        Ok(TargetStore::Redis {
-            servers,
-            waitaof: Some(1),
-        })
+        Ok(TargetStore::Redis { servers, waitaof: Some(1) })
     }
 
     /// Starts a server, with a new data directory as its last argument.
@@ -350,11 +308,7 @@ impl LocalCluster {
         let path = data.with_extension("log");
         let child = File::create(&path).and_then(|log| {
             fs::create_dir(&data)?;
-            server
-                .arg(&data)
-                .stdout(log.try_clone()?)
-                .stderr(log)
-                .spawn()
+            server.arg(&data).stdout(log.try_clone()?).stderr(log).spawn()
         });
         let child = child.map_err(internal_error)?;
         self.servers.push((child.id(), path));
@@ -387,9 +341,7 @@ impl LocalCluster {
 
     fn servers(&self, group: PortGroup, password: Option<String>) -> Servers {
         Servers {
-            addresses: (0..SERVERS)
-                .map(|index| self.address(group, index))
-                .collect(),
+            addresses: (0..SERVERS).map(|index| self.address(group, index)).collect(),
             password,
             pids: self.servers.iter().map(|(pid, _)| *pid).collect(),
         }
@@ -470,10 +422,7 @@ fn run_command(command: &mut Command) -> Result<String, ErrorBody> {
         output.map_err(|error| internal_error(format!("`{program}` cannot be run: {error}")))?;
     if !output.status.success() {
         let stderr = String::from_utf8_lossy(&output.stderr);
-        return Err(internal_error(format!(
-            "`{program}` failed: {}",
-            stderr.trim()
-        )));
+        return Err(internal_error(format!("`{program}` failed: {}", stderr.trim())));
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

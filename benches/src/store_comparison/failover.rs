@@ -86,11 +86,7 @@ pub(super) async fn compare(options: &PeersOptions) -> Result<bool, ErrorBody> {
     for (fault, signal) in FAULTS {
         for (server, contender, victim) in CASES {
             if !options.without.contains(&contender.product()) {
-                let row = Row {
-                    fault,
-                    server,
-                    rounds: Vec::new(),
-                };
+                let row = Row { fault, server, rounds: Vec::new() };
                 cases.push((row, contender, victim, signal));
             }
         }
@@ -149,27 +145,17 @@ fn slowest_per_interval(series: &Value, fault_at: f64) -> Vec<(f64, f64)> {
     let point = |sample: &Value| {
         let at = sample["at"].as_f64().filter(|at| *at > 0.0)?;
         let kinds = sample["latency_us"].as_object()?.values();
-        let slowest = kinds
-            .filter_map(|kind| kind["max"].as_f64())
-            .reduce(f64::max)?;
+        let slowest = kinds.filter_map(|kind| kind["max"].as_f64()).reduce(f64::max)?;
         Some((at - fault_at, slowest))
     };
-    series
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter_map(point)
-        .collect()
+    series.as_array().into_iter().flatten().filter_map(point).collect()
 }
 
 impl Timeline {
     /// Returns the highest latency in a range of time, or infinity if no request succeeded.
     fn slowest_in(&self, range: impl RangeBounds<f64>) -> f64 {
         let points = self.slowest.iter().filter(|(at, _)| range.contains(at));
-        points
-            .map(|point| point.1)
-            .reduce(f64::max)
-            .unwrap_or(f64::INFINITY)
+        points.map(|point| point.1).reduce(f64::max).unwrap_or(f64::INFINITY)
     }
 }
 
@@ -203,11 +189,7 @@ fn markdown(rows: &[Row]) -> String {
 fn plot(rows: &[Row], fault: &str) -> String {
     // All plots have the same axes, so that they can be compared.
     let points = rows.iter().flat_map(|row| &row.ranked_rounds()[1].slowest);
-    let first = points
-        .clone()
-        .map(|point| point.0)
-        .fold(-1.0, f64::min)
-        .floor();
+    let first = points.clone().map(|point| point.0).fold(-1.0, f64::min).floor();
     let last = points.map(|point| point.0).fold(1.0, f64::max).ceil();
     let x = |seconds: f64| (seconds - first) / (last - first);
     let y = |micros: f64| ((micros.log10() - 2.0) / 5.0).clamp(0.0, 1.0);
@@ -252,10 +234,7 @@ mod tests {
                 { "at": 2.0, "latency_us": {} },
                 { "at": 3.0, "latency_us": { "get": { "max": 5 }, "put": { "max": stall } } },
             ]);
-            Timeline {
-                slowest: slowest_per_interval(&series, 1.5),
-                counts: [10, 1, 0, 2],
-            }
+            Timeline { slowest: slowest_per_interval(&series, 1.5), counts: [10, 1, 0, 2] }
         };
         let rows = [Row {
             fault: "killed",

@@ -100,9 +100,7 @@ pub(super) fn plots(curves: &[(Contender, Vec<LoadPoint>)], workload: OpMix) -> 
             x_ticks: [0.0_f64, 0.25, 0.5, 0.75, 1.0]
                 .map(|at| (at, units::rounded(at * axis_end)))
                 .into(),
-            y_ticks: [1e2, 1e3, 1e4, 1e5, 1e6, 1e7]
-                .map(|at| (y(at), units::time(at)))
-                .into(),
+            y_ticks: [1e2, 1e3, 1e4, 1e5, 1e6, 1e7].map(|at| (y(at), units::time(at))).into(),
             event_at: None,
             curves: curves.collect(),
         };

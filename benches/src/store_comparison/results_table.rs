@@ -74,9 +74,8 @@ impl ResultsTable {
     pub(super) fn markdown(&self) -> String {
         let mut text = HEADER.to_owned();
         for workload in [OpMix::A, OpMix::B, OpMix::C, OpMix::Put, OpMix::Get] {
-            for cells in Contender::ALL
-                .into_iter()
-                .filter_map(|contender| self.row(workload, contender))
+            for cells in
+                Contender::ALL.into_iter().filter_map(|contender| self.row(workload, contender))
             {
                 let _ = writeln!(text, "| {} |", cells.join(" | "));
             }
@@ -85,10 +84,7 @@ impl ResultsTable {
     }
 
     fn rounds(&self, workload: OpMix, contender: Contender) -> Vec<RoundResult> {
-        let own = self
-            .0
-            .iter()
-            .filter(|(mix, other, _)| (*mix, *other) == (workload, contender));
+        let own = self.0.iter().filter(|(mix, other, _)| (*mix, *other) == (workload, contender));
         own.map(|(.., result)| *result).collect()
     }
 
@@ -109,17 +105,11 @@ impl ResultsTable {
         let ratio = |metric: MetricSelector| {
             let peer = contender.baseline()?;
             let theirs = self.fastest(workload, peer)?;
-            let ratios = own
-                .iter()
-                .zip(&theirs)
-                .map(|(own, theirs)| metric(own) / metric(theirs));
+            let ratios = own.iter().zip(&theirs).map(|(own, theirs)| metric(own) / metric(theirs));
             let low = ratios.clone().reduce(f64::min)?;
             let high = ratios.reduce(f64::max)?;
             let ratio = median(&own, metric) / median(&theirs, metric);
-            Some(format!(
-                "{ratio:.2} × {} ({low:.2} to {high:.2})",
-                peer.name()
-            ))
+            Some(format!("{ratio:.2} × {} ({low:.2} to {high:.2})", peer.name()))
         };
         (!own.is_empty()).then(|| {
             let memory = own.iter().filter_map(|round| round.resident_bytes).max();
@@ -137,11 +127,7 @@ impl ResultsTable {
                 ratio(|round| round.servers_cpu).unwrap_or_default(),
                 units::time(median(&own, |round| round.p999)),
                 memory.map(units::size).unwrap_or_default(),
-                if amplification > 0.0 {
-                    format!("{amplification:.1}")
-                } else {
-                    String::new()
-                },
+                if amplification > 0.0 { format!("{amplification:.1}") } else { String::new() },
             ]
         })
     }
@@ -178,10 +164,7 @@ mod tests {
         }
         let row = table.row(OpMix::Put, Contender::Strong).unwrap();
         assert_eq!([&row[2], &row[5], &row[7]], ["8,000", "100 µs", "3"]);
-        assert_eq!(
-            row[8..10],
-            ["4.00 × etcd (0.50 to 8.00)", "0.25 × etcd (0.25 to 0.25)"]
-        );
+        assert_eq!(row[8..10], ["4.00 × etcd (0.50 to 8.00)", "0.25 × etcd (0.25 to 0.25)"]);
         let without_peer = table.row(OpMix::Put, Contender::RedisPort).unwrap();
         assert_eq!(without_peer[8..10], ["", ""]);
         assert_eq!(table.markdown().lines().count(), 2 + 4);

@@ -24,10 +24,7 @@ impl Client {
     }
 }
 
-#[expect(
-    clippy::missing_errors_doc,
-    reason = "the type lists the common errors"
-)]
+#[expect(clippy::missing_errors_doc, reason = "the type lists the common errors")]
 impl Admin {
     /// Starts a bulk load into a new generation of a bucket, which must not be strong. The bucket rejects
     /// writes until the swap or cancellation, or until `lease` passes without a [renewal](Self::renew_load).
@@ -55,25 +52,18 @@ impl Admin {
             lease_ms: u32::try_from(millis_ceil(lease)).unwrap_or(u32::MAX),
         };
         // Do not retry: a delayed first attempt would invalidate the ticket that the retry returned.
-        let info = self
-            .change_bulk_load(bucket, begin, Idempotency::AtMostOnce)
-            .await?;
+        let info = self.change_bulk_load(bucket, begin, Idempotency::AtMostOnce).await?;
         let bulk_load = info.open_load().cloned();
         bulk_load.ok_or_else(|| {
-            ErrorBody::new(
-                ErrorCode::Internal,
-                "the response does not identify the bulk load",
-            )
-            .into()
+            ErrorBody::new(ErrorCode::Internal, "the response does not identify the bulk load")
+                .into()
         })
     }
 
     /// Renews the lease of a bulk load. Each renewal needs consensus, so renew only every few minutes.
     pub async fn renew_load(&self, bucket: &str, bulk_load: &BulkLoad) -> Result<()> {
         let renew = BulkLoadChange::Renew(bulk_load.ticket);
-        self.change_bulk_load(bucket, renew, Idempotency::Idempotent)
-            .await
-            .map(drop)
+        self.change_bulk_load(bucket, renew, Idempotency::Idempotent).await.map(drop)
     }
 
     /// Waits until the new generation's indexes are built, and then starts serving that generation. Call it
@@ -83,8 +73,7 @@ impl Admin {
     /// writes.
     pub async fn swap(&self, bucket: &str, bulk_load: &BulkLoad) -> Result<BucketInfo> {
         for index in self.bucket(&bulk_load.contents).await?.indexes {
-            self.wait_for_index(&bulk_load.contents, &index.name)
-                .await?;
+            self.wait_for_index(&bulk_load.contents, &index.name).await?;
         }
         self.change_bulk_load(
             bucket,

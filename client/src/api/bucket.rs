@@ -115,11 +115,7 @@ impl Session {
     /// Returns a handle whose gets, writes and updates belong to this session. Listings do not.
     #[must_use]
     pub fn bucket(&self, name: impl Into<String>) -> Bucket {
-        Bucket(CommonOpFields::new(
-            self.client.clone(),
-            name.into(),
-            Some(self.clone()),
-        ))
+        Bucket(CommonOpFields::new(self.client.clone(), name.into(), Some(self.clone())))
     }
 }
 
@@ -178,9 +174,7 @@ impl Bucket {
     /// [`InvalidArgument`](crate::ErrorCode::InvalidArgument) if JSON cannot express the value, such as a
     /// map whose keys are lists.
     pub fn put_json<T: Serialize + ?Sized>(&self, key: impl AsRef<[u8]>, value: &T) -> Result<Put> {
-        Ok(self
-            .put(key, to_json(value)?)
-            .content_type(json_content_type()))
+        Ok(self.put(key, to_json(value)?).content_type(json_content_type()))
     }
 
     /// Sets and removes fields of a JSON object, in a document bucket or a strong one. The patch is a JSON
@@ -198,8 +192,7 @@ impl Bucket {
     /// # }
     /// ```
     pub fn patch(&self, key: impl AsRef<[u8]>, patch: impl Into<Bytes>) -> Put {
-        self.put(key, patch)
-            .with_update_kind(quorate_wire::UpdateKind::Patch)
+        self.put(key, patch).with_update_kind(quorate_wire::UpdateKind::Patch)
     }
 
     /// Sends a value as a [`patch`](Self::patch). Serde writes `None` as `null`, which **removes** the field;
@@ -343,8 +336,7 @@ impl Bucket {
     /// # }
     /// ```
     pub fn increment(&self, key: impl AsRef<[u8]>, by: i64) -> Put {
-        self.put(key, by.to_string())
-            .with_update_kind(quorate_wire::UpdateKind::Increment)
+        self.put(key, by.to_string()).with_update_kind(quorate_wire::UpdateKind::Increment)
     }
 
     /// Appends to a value in a strong bucket. A missing key counts as empty. The result must fit the
@@ -357,8 +349,7 @@ impl Bucket {
     /// # }
     /// ```
     pub fn append(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Put {
-        self.put(key, value)
-            .with_update_kind(quorate_wire::UpdateKind::Append)
+        self.put(key, value).with_update_kind(quorate_wire::UpdateKind::Append)
     }
 
     /// Reads a key, and replaces its siblings with the result of `merge`. If the key does not exist,
@@ -454,10 +445,7 @@ impl Bucket {
     {
         let merge = move |siblings: &[Sibling]| {
             if siblings.len() > 1 {
-                return Err(Error::from(Conflict {
-                    siblings: siblings.to_vec(),
-                    context: None,
-                }));
+                return Err(Error::from(Conflict { siblings: siblings.to_vec(), context: None }));
             }
             let stored = siblings.first().map_or(&b"{}"[..], |only| &only.value[..]);
             json_edit::edit_keeping_unknown_fields::<T>(stored, &mut edit).map_err(|error| {

@@ -129,16 +129,8 @@ impl ClientBuilder {
     ) -> Result<Client, ConnectError> {
         let timeout = self.settings.timeout;
         let connecting = Box::pin(Pool::connect(self.settings, runtime.clone()));
-        let pool = runtime
-            .spawn_and_wait(connecting)
-            .await
-            .map_err(io::Error::from)??;
-        Ok(Client {
-            pool,
-            timeout,
-            skips_queue: false,
-            write_guard: None,
-        })
+        let pool = runtime.spawn_and_wait(connecting).await.map_err(io::Error::from)??;
+        Ok(Client { pool, timeout, skips_queue: false, write_guard: None })
     }
 }
 
@@ -242,13 +234,10 @@ impl Client {
                 write.op_id = id.to_bytes();
             }
             let left = Some(timeout.saturating_sub(begun.elapsed()));
-            let result = self
-                .admit_and_send_request(&mut request, Idempotency::Idempotent, left)
-                .await;
+            let result =
+                self.admit_and_send_request(&mut request, Idempotency::Idempotent, left).await;
             let number = u128::from_be_bytes(*id.as_bytes());
-            self.pool
-                .lock_op_id_allocator()
-                .release_op_id(number, result.as_ref());
+            self.pool.lock_op_id_allocator().release_op_id(number, result.as_ref());
             let is_future_dated = result.as_ref().is_err_and(|error| {
                 error.code == ErrorCode::InvalidArgument && error.limit == Some(Limit::FutureDate)
             });
@@ -266,9 +255,7 @@ impl Client {
             let _turn = self.pool.clock_sync_lock.lock().await;
             if !self.pool.clock.is_fresh(begun) {
                 // Ignore errors: the write that follows will report them.
-                let _ = self
-                    .send_request(Request::Ring, Idempotency::Read, Some(timeout))
-                    .await;
+                let _ = self.send_request(Request::Ring, Idempotency::Read, Some(timeout)).await;
             }
         };
         let _ = timeout_at(begun + timeout, fetch_time).await;
@@ -283,8 +270,7 @@ impl Client {
         idempotency: Idempotency,
         timeout: Option<Duration>,
     ) -> Result<Response, ErrorBody> {
-        self.admit_and_send_request(&mut request, idempotency, timeout)
-            .await
+        self.admit_and_send_request(&mut request, idempotency, timeout).await
     }
 
     async fn admit_and_send_request(
@@ -308,9 +294,7 @@ impl Client {
                     .await?,
             )
         };
-        let time_left = permit
-            .as_ref()
-            .map_or_else(|| limit.duration(), |permit| permit.time_left);
+        let time_left = permit.as_ref().map_or_else(|| limit.duration(), |permit| permit.time_left);
         let call = retry_loop::run_with_retries(&self.pool, request, idempotency, time_left);
         call.instrument(span).await
     }

@@ -17,15 +17,13 @@ fn raw_json_bytes(value: &RawValue) -> &[u8] {
 /// True if two texts differ at most in the order and the spacing of fields outside arrays.
 pub(crate) fn is_same_json(one: &[u8], other: &[u8]) -> bool {
     one == other
-        || parse_object_fields(one)
-            .zip(parse_object_fields(other))
-            .is_some_and(|(one, other)| {
-                one.keys().eq(other.keys())
-                    && one
-                        .values()
-                        .zip(other.values())
-                        .all(|(a, b)| is_same_json(raw_json_bytes(a), raw_json_bytes(b)))
-            })
+        || parse_object_fields(one).zip(parse_object_fields(other)).is_some_and(|(one, other)| {
+            one.keys().eq(other.keys())
+                && one
+                    .values()
+                    .zip(other.values())
+                    .all(|(a, b)| is_same_json(raw_json_bytes(a), raw_json_bytes(b)))
+        })
 }
 
 /// Deserializes `stored` as a `T`, runs `edit`, and applies only the resulting changes to `stored`. Other

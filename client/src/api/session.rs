@@ -116,9 +116,7 @@ impl Session {
     /// client that may read the keys can use them.
     #[must_use]
     pub fn to_text(&self) -> String {
-        let token = SessionToken {
-            keys: self.lock_context_cache().export(),
-        };
+        let token = SessionToken { keys: self.lock_context_cache().export() };
         let mut out = BytesMut::new();
         token.append_to(&mut out);
         URL_SAFE_NO_PAD.encode(out)
@@ -175,8 +173,7 @@ impl Session {
     /// Records that the application never saw the values that this causal context covers, so that the
     /// session's writes do not replace them.
     pub(crate) fn mark_context_unseen_by_app(&self, name: &BucketKey, context: Option<&Bytes>) {
-        self.lock_context_cache()
-            .mark_context_unseen_by_app(name, context);
+        self.lock_context_cache().mark_context_unseen_by_app(name, context);
     }
 
     /// Returns false if the session holds so many causal contexts for the key that a read must merge
@@ -191,11 +188,7 @@ impl Session {
             let message = "this session has too many writes to this key in progress";
             return Err(ErrorBody::overloaded(Limit::SessionContexts, message).into());
         };
-        Ok(PendingWriteGuard {
-            session: self,
-            key,
-            context,
-        })
+        Ok(PendingWriteGuard { session: self, key, context })
     }
 }
 
@@ -231,8 +224,7 @@ impl PendingWriteGuard {
     /// Stops later writes from using the key's cached contexts, which do not cover the patch just written.
     pub(crate) fn exclude_contexts_from_writes(&self) {
         for observed in self.session.observed_contexts(&self.key) {
-            self.session
-                .mark_context_unseen_by_app(&self.key, Some(observed.context.as_bytes()));
+            self.session.mark_context_unseen_by_app(&self.key, Some(observed.context.as_bytes()));
         }
     }
 
@@ -250,16 +242,12 @@ impl PendingWriteGuard {
             on_owners: reply.hinted == 0,
             has_unread_values: unread || reply.unread_context.is_some(),
         };
-        self.session
-            .lock_context_cache()
-            .record_write_ack(&self.key, sent, observed);
+        self.session.lock_context_cache().record_write_ack(&self.key, sent, observed);
     }
 }
 
 impl Drop for PendingWriteGuard {
     fn drop(&mut self) {
-        self.session
-            .lock_context_cache()
-            .unregister_pending_write(&self.key);
+        self.session.lock_context_cache().unregister_pending_write(&self.key);
     }
 }

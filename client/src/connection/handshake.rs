@@ -53,24 +53,15 @@ impl EstablishedConnection {
 }
 
 fn transient_dial_error(message: impl Into<Box<dyn Error>>) -> DialError {
-    DialError {
-        message: message.into().to_string(),
-        cause: DialErrorKind::Transient,
-    }
+    DialError { message: message.into().to_string(), cause: DialErrorKind::Transient }
 }
 
 fn access_denied_error(message: impl Into<Box<dyn Error>>) -> DialError {
-    DialError {
-        message: message.into().to_string(),
-        cause: DialErrorKind::Denied,
-    }
+    DialError { message: message.into().to_string(), cause: DialErrorKind::Denied }
 }
 
 const fn certificate_rejected_error(message: String) -> DialError {
-    DialError {
-        message,
-        cause: DialErrorKind::CertificateRejected,
-    }
+    DialError { message, cause: DialErrorKind::CertificateRejected }
 }
 
 /// Connects to a node. The caller sets a timeout.
@@ -96,18 +87,13 @@ pub(crate) async fn connect_to_node(
         | ConnectFailure::Refused) => transient_dial_error(other),
     })?;
     match exchange_hello(&connection, credentials, ring_epoch).await {
-        Ok((streams, reader, reply)) => Ok(EstablishedConnection {
-            connection,
-            streams,
-            reader,
-            reply,
-        }),
+        Ok((streams, reader, reply)) => {
+            Ok(EstablishedConnection { connection, streams, reader, reply })
+        }
         Err(why) => {
             // If the node closed the connection, report its close reason, which says more than the
             // stream error.
-            let why = connection
-                .close_reason()
-                .map_or(why, |gone| dial_error_from_quic(&gone));
+            let why = connection.close_reason().map_or(why, |gone| dial_error_from_quic(&gone));
             connection.close(close::HELLO.into(), b"");
             Err(why)
         }
@@ -127,17 +113,13 @@ async fn exchange_hello(
     let hello = Hello::new(identity.cluster, identity.name.as_str(), ring_epoch);
     frame::append(&mut out, kind::HELLO, 0, &hello).map_err(transient_dial_error)?;
     let (mut send, mut receive) = connection.open_bi().await.map_err(transient_dial_error)?;
-    send.write_chunk(out.freeze())
-        .await
-        .map_err(transient_dial_error)?;
+    send.write_chunk(out.freeze()).await.map_err(transient_dial_error)?;
     let mut reader = FrameReader::new();
     let frame = read_first_frame(&mut receive, &mut reader).await?;
     match frame.kind {
         kind::HELLO_REPLY => {
             let reply: HelloReply = decode_body(&frame.body).map_err(transient_dial_error)?;
-            reply
-                .check_cluster_and_protocol(identity.cluster)
-                .map_err(access_denied_error)?;
+            reply.check_cluster_and_protocol(identity.cluster).map_err(access_denied_error)?;
             Ok(((send, receive), reader, reply))
         }
         kind::ERROR => {

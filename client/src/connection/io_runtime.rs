@@ -28,18 +28,12 @@ impl IoRuntime {
         thread::Builder::new()
             .name("quorate-client".to_owned())
             .spawn(move || runtime.block_on(dropped))?;
-        Ok(Self {
-            handle,
-            _shutdown_on_drop: Some(Arc::new(alive)),
-        })
+        Ok(Self { handle, _shutdown_on_drop: Some(Arc::new(alive)) })
     }
 
     /// Uses a runtime of the application.
     pub(crate) const fn from_handle(handle: Handle) -> Self {
-        Self {
-            handle,
-            _shutdown_on_drop: None,
-        }
+        Self { handle, _shutdown_on_drop: None }
     }
 
     /// Spawns `work` on this runtime, which then owns its sockets and tasks. Dropping the future cancels it.

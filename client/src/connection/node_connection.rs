@@ -138,11 +138,7 @@ impl NodeConnection {
         tracker.spawn(connection.clone().pace_long_polls());
         tracker.spawn(connection.clone().remeasure_rtt());
         tracker.spawn(connection.clone().write_loop(send));
-        tracker.spawn(
-            connection
-                .clone()
-                .read_loop(receive, reader, on_ring_update),
-        );
+        tracker.spawn(connection.clone().read_loop(receive, reader, on_ring_update));
         connection
     }
 
@@ -193,12 +189,7 @@ impl NodeConnection {
         if was_empty {
             self.wake_writer.notify_one();
         }
-        Ok(PendingResponse {
-            connection: self.clone(),
-            id,
-            receiver,
-            is_complete: false,
-        })
+        Ok(PendingResponse { connection: self.clone(), id, receiver, is_complete: false })
     }
 
     /// Waits until a long poll may be sent, or the connection is closed. Cancel-safe.
@@ -213,17 +204,13 @@ impl NodeConnection {
     /// acknowledged, but the node reads in order, so the response to a later probe proves that it has read
     /// them.
     async fn pace_long_polls(self: Arc<Self>) {
-        while let Ok(group) = self
-            .unread_long_polls
-            .acquire_many(LONG_POLLS_PER_BATCH.into())
-            .await
+        while let Ok(group) = self.unread_long_polls.acquire_many(LONG_POLLS_PER_BATCH.into()).await
         {
             group.forget();
             if let Ok(mut probe) = self.send(&Request::Ring) {
                 probe.wait_for_response().await;
             }
-            self.long_poll_permits
-                .add_permits(LONG_POLLS_PER_BATCH.into());
+            self.long_poll_permits.add_permits(LONG_POLLS_PER_BATCH.into());
         }
     }
 
@@ -283,11 +270,7 @@ impl NodeConnection {
             let idle = shared.pending.is_empty();
             let liveness = &mut shared.liveness;
             if idle || datagrams != liveness.datagrams {
-                *liveness = LivenessProbeState {
-                    datagrams,
-                    last_received: now,
-                    probe_sent: false,
-                };
+                *liveness = LivenessProbeState { datagrams, last_received: now, probe_sent: false };
                 return;
             }
             if !liveness.probe_sent
@@ -389,10 +372,7 @@ impl NodeConnection {
             on_ring_update(&self.node, &frame.body);
         }
         let mut shared = self.lock_state();
-        frames
-            .drain(..)
-            .filter_map(|frame| Some((shared.pending.take(frame.id)?, frame)))
-            .collect()
+        frames.drain(..).filter_map(|frame| Some((shared.pending.take(frame.id)?, frame))).collect()
     }
 }
 
@@ -452,21 +432,14 @@ mod tests {
 
     /// Returns the sizes of the groups in which `deliver_responses` delivers `count` responses of this kind.
     fn dispatch_group_sizes(kind: u16, count: usize) -> Vec<usize> {
-        let frame = Frame {
-            kind,
-            flags: 0,
-            id: 1,
-            body: Bytes::new(),
-        };
+        let frame = Frame { kind, flags: 0, id: 1, body: Bytes::new() };
         let (senders, mut callers): (Vec<_>, Vec<_>) =
             (0..count).map(|_| oneshot::channel()).unzip();
         let responses = senders.into_iter().map(|sender| (sender, frame.clone()));
         let mut dispatching = pin!(deliver_responses(responses.collect()));
         let mut groups = Vec::new();
         loop {
-            let state = dispatching
-                .as_mut()
-                .poll(&mut Context::from_waker(Waker::noop()));
+            let state = dispatching.as_mut().poll(&mut Context::from_waker(Waker::noop()));
             let completed = callers.extract_if(.., |caller| caller.try_recv().is_ok());
             groups.push(completed.count());
             if state.is_ready() {
@@ -485,10 +458,7 @@ mod tests {
             dispatch_group_sizes(kind::GET_REPLY, GET_RESPONSES_PER_YIELD + 1),
             [GET_RESPONSES_PER_YIELD, 1]
         );
-        assert_eq!(
-            dispatch_group_sizes(kind::GET_REPLY, 1_000),
-            [250; YIELDS_PER_STREAM_READ_MAX]
-        );
+        assert_eq!(dispatch_group_sizes(kind::GET_REPLY, 1_000), [250; YIELDS_PER_STREAM_READ_MAX]);
         assert_eq!(dispatch_group_sizes(kind::WRITE_REPLY, 1_000), [1_000]);
     }
 }

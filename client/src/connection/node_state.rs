@@ -125,10 +125,7 @@ fn extra_latency_for_size(bytes: usize) -> Option<Duration> {
 impl NodeStats {
     /// Checks for a stall. True if the node is unresponsive, or has stalled recently.
     fn should_avoid(&mut self, now: Instant) -> bool {
-        if self
-            .stalled_at
-            .is_some_and(|at| now < at + AVOID_STALLED_FOR)
-        {
+        if self.stalled_at.is_some_and(|at| now < at + AVOID_STALLED_FOR) {
             return true;
         }
         if !self.is_unresponsive(now) {
@@ -173,11 +170,7 @@ impl NodeLink {
             address,
             dial_lock: Arc::default(),
             connection: ArcSwapOption::empty(),
-            dial_state: Mutex::new(DialState {
-                last_failure: None,
-                backoff: None,
-                began: None,
-            }),
+            dial_state: Mutex::new(DialState { last_failure: None, backoff: None, began: None }),
             is_dial_requested: AtomicBool::new(false),
             stats: Mutex::default(),
         }
@@ -193,9 +186,7 @@ impl NodeLink {
 
     /// The connection, if it is open.
     pub(crate) fn connection(&self) -> Option<Arc<NodeConnection>> {
-        self.connection
-            .load_full()
-            .filter(|connection| !connection.is_closed())
+        self.connection.load_full().filter(|connection| !connection.is_closed())
     }
 
     pub(crate) fn on_dial_started(&self, now: Instant) {
@@ -205,11 +196,7 @@ impl NodeLink {
     /// Returns the time at which a request stops waiting for this connection and tries another node.
     pub(crate) fn dial_failover_deadline(&self, now: Instant) -> Instant {
         let is_dialling = self.dial_lock.try_lock().is_err();
-        let began = self
-            .lock_dial_state()
-            .began
-            .filter(|_| is_dialling)
-            .unwrap_or(now);
+        let began = self.lock_dial_state().began.filter(|_| is_dialling).unwrap_or(now);
         (began + SLOW_DIAL_FAILOVER_AFTER).max(now + OVERDUE_DIAL_WAIT)
     }
 
@@ -236,10 +223,7 @@ impl NodeLink {
 
     /// The error of the last connection attempt, if it failed.
     pub(crate) fn last_dial_error(&self) -> Option<DialError> {
-        self.lock_dial_state()
-            .last_failure
-            .as_ref()
-            .map(|(error, _)| error.clone())
+        self.lock_dial_state().last_failure.as_ref().map(|(error, _)| error.clone())
     }
 
     /// Returns the node's health, load and latency, for routing. If the node is not connected, also
@@ -251,9 +235,7 @@ impl NodeLink {
             .as_ref()
             .and_then(|connection| connection.unsent_request_count());
         let mut stats = self.lock_stats();
-        if stats
-            .rtt_measured_at
-            .is_none_or(|at| now >= at + RTT_SAMPLE_INTERVAL)
+        if stats.rtt_measured_at.is_none_or(|at| now >= at + RTT_SAMPLE_INTERVAL)
             && let Some(connection) = self.connection.load().as_ref()
         {
             stats.min_rtt = connection.min_rtt();
@@ -262,11 +244,7 @@ impl NodeLink {
         // The latency estimate of an unused node decays towards zero, so use the network's round-trip
         // time as its lower bound.
         let latency = stats.latency.expected_latency(now);
-        let least = if latency.is_zero() {
-            latency
-        } else {
-            stats.min_rtt
-        };
+        let least = if latency.is_zero() { latency } else { stats.min_rtt };
         let health = if stats.draining_until.is_some_and(|until| now < until) {
             LinkHealth::Down
         } else if unsent.is_some() {
@@ -366,9 +344,7 @@ impl NodeLink {
     }
 
     fn lock_dial_state(&self) -> MutexGuard<'_, DialState> {
-        self.dial_state
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.dial_state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -399,10 +375,7 @@ mod tests {
         );
         assert_eq!(link.dial_failover_deadline(late), late + OVERDUE_DIAL_WAIT);
         drop(guard);
-        assert_eq!(
-            link.dial_failover_deadline(late),
-            late + SLOW_DIAL_FAILOVER_AFTER
-        );
+        assert_eq!(link.dial_failover_deadline(late), late + SLOW_DIAL_FAILOVER_AFTER);
     }
 
     #[test]

@@ -19,10 +19,7 @@ pub(crate) struct PendingRequests<T> {
 
 impl<T> PendingRequests<T> {
     pub(crate) const fn new() -> Self {
-        Self {
-            slots: Vec::new(),
-            free_slots: Vec::new(),
-        }
+        Self { slots: Vec::new(), free_slots: Vec::new() }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -36,10 +33,7 @@ impl<T> PendingRequests<T> {
     /// Stores `value` and returns its request id. Ids are never zero, which the Hello message uses.
     pub(crate) fn insert(&mut self, value: T) -> u64 {
         let index = self.free_slots.pop().unwrap_or_else(|| {
-            self.slots.push(Slot {
-                generation: 0,
-                value: None,
-            });
+            self.slots.push(Slot { generation: 0, value: None });
             u32::try_from(self.slots.len() - 1).expect("four billion requests do not fit in memory")
         });
         let slot = &mut self.slots[index as usize];

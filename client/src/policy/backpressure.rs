@@ -92,10 +92,7 @@ impl AdmissionQueue {
         let count = (1 + bytes / BYTES_PER_PERMIT).min(self.capacity);
         let count = u32::try_from(count).unwrap_or(u32::MAX);
         if let Ok(permits) = self.permits.clone().try_acquire_many_owned(count) {
-            return Ok(AdmissionPermit {
-                time_left: limit.duration(),
-                _permits: permits,
-            });
+            return Ok(AdmissionPermit { time_left: limit.duration(), _permits: permits });
         }
         // Boxed, to keep the future of every operation small.
         let permit = match limit {
@@ -118,15 +115,9 @@ impl AdmissionQueue {
         let began = Instant::now();
         let reserve = (limit / 2).min(RESERVED_SEND_TIME_MAX);
         let acquire = self.permits.clone().acquire_many_owned(count);
-        let permits = timeout(limit.saturating_sub(reserve), acquire)
-            .await
-            .ok()?
-            .ok()?;
+        let permits = timeout(limit.saturating_sub(reserve), acquire).await.ok()?.ok()?;
         let time_left = limit.saturating_sub(began.elapsed());
-        (time_left >= reserve).then_some(AdmissionPermit {
-            time_left,
-            _permits: permits,
-        })
+        (time_left >= reserve).then_some(AdmissionPermit { time_left, _permits: permits })
     }
 
     async fn acquire_unless_stalled(&self, count: u32, limit: Duration) -> Option<AdmissionPermit> {
@@ -135,10 +126,7 @@ impl AdmissionQueue {
         while stalls < NO_PROGRESS_CHECKS_MAX {
             let before = self.completed.load(Ordering::Relaxed);
             if let Ok(permits) = timeout(limit / NO_PROGRESS_CHECKS_MAX, &mut acquire).await {
-                return Some(AdmissionPermit {
-                    time_left: limit,
-                    _permits: permits.ok()?,
-                });
+                return Some(AdmissionPermit { time_left: limit, _permits: permits.ok()? });
             }
             let has_progressed = self.completed.load(Ordering::Relaxed) != before;
             stalls = if has_progressed { 0 } else { stalls + 1 };

@@ -86,9 +86,7 @@ impl ClusterClock {
 
     /// The cluster's estimated time in Unix milliseconds; zero if no node has reported it.
     pub(crate) fn time_ms(&self, now: Instant) -> u64 {
-        let time = self
-            .lock_estimate()
-            .and_then(|current| current.cluster_time_at(now));
+        let time = self.lock_estimate().and_then(|current| current.cluster_time_at(now));
         time.map_or(0, |time| u64::try_from(time.as_millis()).unwrap_or(0))
     }
 
@@ -97,10 +95,7 @@ impl ClusterClock {
     }
 }
 
-#[expect(
-    clippy::disallowed_methods,
-    reason = "only the wall clock shows a suspend"
-)]
+#[expect(clippy::disallowed_methods, reason = "only the wall clock shows a suspend")]
 fn wall_clock() -> SystemTime {
     SystemTime::now()
 }

@@ -72,36 +72,24 @@ mod tests {
     fn slow_threshold_tracks_measured_latency() {
         let now = Instant::now();
         let mut latency = LatencyEstimator::default();
-        assert_eq!(
-            latency.slow_response_threshold(),
-            SLOW_RESPONSE_THRESHOLD_MAX
-        );
+        assert_eq!(latency.slow_response_threshold(), SLOW_RESPONSE_THRESHOLD_MAX);
         for _ in 0..100 {
             latency.record(Duration::from_micros(500), now);
         }
-        assert_eq!(
-            latency.slow_response_threshold(),
-            SLOW_RESPONSE_THRESHOLD_MIN
-        );
+        assert_eq!(latency.slow_response_threshold(), SLOW_RESPONSE_THRESHOLD_MIN);
         for _ in 0..100 {
             latency.record(Duration::from_millis(100), now);
         }
         assert!(latency.slow_response_threshold() >= Duration::from_millis(100));
         latency.record(Duration::MAX, now);
-        assert_eq!(
-            latency.slow_response_threshold(),
-            SLOW_RESPONSE_THRESHOLD_MAX
-        );
+        assert_eq!(latency.slow_response_threshold(), SLOW_RESPONSE_THRESHOLD_MAX);
     }
 
     #[test]
     fn one_late_response_does_not_hide_next_stall() {
         let (now, ms) = (Instant::now(), Duration::from_millis);
         let mut latency = LatencyEstimator::default();
-        assert_eq!(
-            latency.unresponsive_threshold(),
-            2 * SLOW_RESPONSE_THRESHOLD_MAX
-        );
+        assert_eq!(latency.unresponsive_threshold(), 2 * SLOW_RESPONSE_THRESHOLD_MAX);
         latency.record(ms(2), now);
         assert_eq!(latency.unresponsive_threshold(), ms(60));
         latency.record(ms(82), now);

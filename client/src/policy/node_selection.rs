@@ -85,9 +85,7 @@ impl Candidate {
     /// Estimates the latency of one more request to this node, in microseconds.
     fn expected_delay_us(&self) -> u64 {
         let latency = u64::try_from(self.latency.as_micros()).unwrap_or(u64::MAX >> 20);
-        latency
-            .max(1)
-            .saturating_mul(u64::try_from(self.in_flight).unwrap_or(u64::MAX) + 1)
+        latency.max(1).saturating_mul(u64::try_from(self.in_flight).unwrap_or(u64::MAX) + 1)
     }
 
     fn is_degraded(&self, fastest: Duration) -> bool {
@@ -140,9 +138,8 @@ pub(crate) fn pick_best_node(
     let fastest = lowest_latency(candidates);
     let rank = |one: &Candidate| one.routing_rank(fastest);
     let best = candidates.iter().map(rank).min()?;
-    let mut tied: SmallVec<[usize; 4]> = (0..candidates.len())
-        .filter(|at| rank(&candidates[*at]) == best)
-        .collect();
+    let mut tied: SmallVec<[usize; 4]> =
+        (0..candidates.len()).filter(|at| rank(&candidates[*at]) == best).collect();
     let nearest = tied.iter().map(|at| candidates[*at].min_rtt).min()?;
     tied.retain(|at| candidates[*at].min_rtt <= nearest + NEARBY_RTT_MARGIN);
     let cost = |at: &usize| candidates[*at].expected_delay_us();
@@ -167,11 +164,7 @@ pub(crate) fn pick_best_node(
             let other = (one + 1 + random_below(random >> 32, tied.len() - 1)) % tied.len();
             let one = tied[one];
             let other = tied[other];
-            Some(if cost(&other) < cost(&one) {
-                other
-            } else {
-                one
-            })
+            Some(if cost(&other) < cost(&one) { other } else { one })
         }
     }
 }
@@ -215,10 +208,7 @@ mod tests {
     }
 
     fn with_health(candidate: Candidate, health: LinkHealth) -> Candidate {
-        Candidate {
-            health,
-            ..candidate
-        }
+        Candidate { health, ..candidate }
     }
 
     /// Counts how often routing chooses each candidate in many random draws.
@@ -232,32 +222,20 @@ mod tests {
 
     #[test]
     fn write_goes_to_first_live_replica() {
-        let busy = Candidate {
-            in_flight: 1,
-            ..replica()
-        };
+        let busy = Candidate { in_flight: 1, ..replica() };
         let nodes = [with_health(replica(), LinkHealth::Down), busy, replica()];
         assert_eq!(pick_counts(&nodes, SelectionPolicy::First), [0, 3000, 0]);
     }
 
     #[test]
     fn write_goes_to_second_replica_if_much_faster() {
-        let busy = Candidate {
-            in_flight: 9,
-            ..replica()
-        };
-        assert_eq!(
-            pick_counts(&[busy, replica()], SelectionPolicy::First),
-            [0, 3000]
-        );
+        let busy = Candidate { in_flight: 9, ..replica() };
+        assert_eq!(pick_counts(&[busy, replica()], SelectionPolicy::First), [0, 3000]);
     }
 
     #[test]
     fn reads_avoid_busiest_replica_and_spread_over_others() {
-        let busy = |in_flight| Candidate {
-            in_flight,
-            ..replica()
-        };
+        let busy = |in_flight| Candidate { in_flight, ..replica() };
         let counts = pick_counts(&[busy(3), busy(0), busy(9)], SelectionPolicy::LowestDelay);
         assert_eq!(counts[2], 0);
         assert!(counts[0] > 800 && counts[1] > 1800, "{counts:?}");
@@ -273,11 +251,7 @@ mod tests {
 
     #[test]
     fn get_joins_unsent_batch_unless_full_or_node_is_slow() {
-        let batch = |unsent| Candidate {
-            in_flight: unsent,
-            unsent,
-            ..replica()
-        };
+        let batch = |unsent| Candidate { in_flight: unsent, unsent, ..replica() };
         let joins = |one| pick_counts(&[replica(), one], SelectionPolicy::Batched) == [0, 3000];
         assert!(joins(batch(1)) && joins(batch(BATCHED_REQUESTS_MAX - 1)));
         assert!(!joins(batch(BATCHED_REQUESTS_MAX)));
@@ -298,20 +272,11 @@ mod tests {
 
     #[test]
     fn expected_delay_combines_latency_and_in_flight_requests() {
-        let near = Candidate {
-            in_flight: 3,
-            ..replica()
-        };
-        let far = Candidate {
-            latency: 3 * MS,
-            ..replica()
-        };
+        let near = Candidate { in_flight: 3, ..replica() };
+        let far = Candidate { latency: 3 * MS, ..replica() };
         // Because of its queue, the near node is expected to take four milliseconds; the far node
         // takes three.
-        assert_eq!(
-            pick_counts(&[near, far], SelectionPolicy::LowestDelay),
-            [0, 3000]
-        );
+        assert_eq!(pick_counts(&[near, far], SelectionPolicy::LowestDelay), [0, 3000]);
     }
 
     #[test]
@@ -322,45 +287,26 @@ mod tests {
             latency: latency * MS,
             ..replica()
         };
-        for preference in [
-            SelectionPolicy::First,
-            SelectionPolicy::LowestDelay,
-            SelectionPolicy::Batched,
-        ] {
+        for preference in
+            [SelectionPolicy::First, SelectionPolicy::LowestDelay, SelectionPolicy::Batched]
+        {
             let nodes = [at(40, 82), at(40, 0), at(1, 43)];
             assert_eq!(pick_counts(&nodes, preference), [0, 0, 3000]);
-            assert_eq!(
-                pick_counts(&[at(1, 900), at(40, 82)], preference),
-                [0, 3000]
-            );
+            assert_eq!(pick_counts(&[at(1, 900), at(40, 82)], preference), [0, 3000]);
         }
-        assert_eq!(
-            pick_counts(&[at(3, 5), at(1, 5)], SelectionPolicy::First),
-            [3000, 0]
-        );
+        assert_eq!(pick_counts(&[at(3, 5), at(1, 5)], SelectionPolicy::First), [3000, 0]);
     }
 
     #[test]
     fn degraded_replica_ranks_below_all_healthy_nodes() {
-        let slow = Candidate {
-            latency: 50 * MS,
-            ..replica()
-        };
-        let unresponsive = Candidate {
-            unresponsive: true,
-            ..replica()
-        };
-        for preference in [
-            SelectionPolicy::First,
-            SelectionPolicy::LowestDelay,
-            SelectionPolicy::Batched,
-        ] {
+        let slow = Candidate { latency: 50 * MS, ..replica() };
+        let unresponsive = Candidate { unresponsive: true, ..replica() };
+        for preference in
+            [SelectionPolicy::First, SelectionPolicy::LowestDelay, SelectionPolicy::Batched]
+        {
             for degraded in [slow, unresponsive] {
                 assert_eq!(pick_counts(&[degraded, replica()], preference), [0, 3000]);
-                assert_eq!(
-                    pick_counts(&[degraded, non_replica()], preference),
-                    [0, 3000]
-                );
+                assert_eq!(pick_counts(&[degraded, non_replica()], preference), [0, 3000]);
                 let down = with_health(replica(), LinkHealth::Down);
                 assert_eq!(pick_counts(&[degraded, down], preference), [3000, 0]);
             }
@@ -371,20 +317,11 @@ mod tests {
 
     #[test]
     fn jitter_or_uniform_slowness_marks_no_node_degraded() {
-        let jittery = Candidate {
-            latency: 9 * MS,
-            ..replica()
-        };
+        let jittery = Candidate { latency: 9 * MS, ..replica() };
         let counts = pick_counts(&[jittery, replica(), replica()], SelectionPolicy::First);
         assert_eq!(counts, [0, 3000, 0]);
-        let slow = Candidate {
-            latency: 300 * MS,
-            ..replica()
-        };
-        assert_eq!(
-            pick_counts(&[slow, slow], SelectionPolicy::First),
-            [3000, 0]
-        );
+        let slow = Candidate { latency: 300 * MS, ..replica() };
+        assert_eq!(pick_counts(&[slow, slow], SelectionPolicy::First), [3000, 0]);
     }
 
     #[test]
@@ -400,14 +337,8 @@ mod tests {
             with_health(replica(), LinkHealth::Down),
             with_health(non_replica(), LinkHealth::Untried),
         ];
-        assert_eq!(
-            pick_counts(&nodes, SelectionPolicy::LowestDelay),
-            [0, 0, 3000]
-        );
-        assert_eq!(
-            pick_counts(&nodes[..2], SelectionPolicy::LowestDelay),
-            [0, 3000]
-        );
+        assert_eq!(pick_counts(&nodes, SelectionPolicy::LowestDelay), [0, 0, 3000]);
+        assert_eq!(pick_counts(&nodes[..2], SelectionPolicy::LowestDelay), [0, 3000]);
         assert_eq!(pick_best_node(&[], SelectionPolicy::LowestDelay, 7), None);
     }
 

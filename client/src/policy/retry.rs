@@ -25,10 +25,7 @@ pub(crate) struct Backoff {
 
 impl Backoff {
     pub(crate) fn new(seed: u64) -> Self {
-        Self {
-            rng: Pcg32::new(seed, 0),
-            ceiling: BACKOFF_INITIAL,
-        }
+        Self { rng: Pcg32::new(seed, 0), ceiling: BACKOFF_INITIAL }
     }
 
     /// The next pause: random, up to a limit that doubles each time.
@@ -99,9 +96,7 @@ impl<const CAPACITY: u64, const COST: u64> TokenBucket<CAPACITY, COST> {
     /// Spends one attempt; returns false if the budget is empty.
     pub(crate) fn try_spend(&self) -> bool {
         let spend = |left: u64| left.checked_sub(COST);
-        self.0
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, spend)
-            .is_ok()
+        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, spend).is_ok()
     }
 }
 

@@ -119,10 +119,7 @@ impl Pool {
             endpoint: transport::client_endpoint()?,
             seeds: profile.nodes.iter().map(|address| link(address)).collect(),
             pinned: settings.pinned_node.as_deref().map(link),
-            site: profile
-                .site
-                .clone()
-                .map_or_else(OnceLock::new, OnceLock::from),
+            site: profile.site.clone().map_or_else(OnceLock::new, OnceLock::from),
             routing_table: ArcSwapOption::empty(),
             ring_update_lock: Mutex::new(()),
             discovers_nodes: settings.discovers_nodes,
@@ -140,12 +137,7 @@ impl Pool {
             stop: stop.clone(),
             _stop_on_drop: stop.drop_guard(),
         });
-        match timeout(
-            settings.timeout.duration(),
-            pool.clone().connect_and_fetch_ring(),
-        )
-        .await
-        {
+        match timeout(settings.timeout.duration(), pool.clone().connect_and_fetch_ring()).await {
             Ok(result) => result?,
             Err(_) => return Err(pool.explain_connect_failure()),
         }
@@ -206,11 +198,7 @@ impl Pool {
         };
         let mut dials = JoinSet::new();
         for seed in &self.seeds {
-            match ring
-                .members()
-                .iter()
-                .find(|member| member.address == seed.address)
-            {
+            match ring.members().iter().find(|member| member.address == seed.address) {
                 Some(member) if member.site == self.site() => {}
                 Some(_) => return Err(mixed(seed)),
                 None => {
@@ -234,11 +222,7 @@ impl Pool {
 
     /// The nodes through which the client first connects.
     fn initial_contact_nodes(&self) -> &[Arc<NodeLink>] {
-        if self.is_pinned_to_node() {
-            self.pinned.as_slice()
-        } else {
-            &self.seeds
-        }
+        if self.is_pinned_to_node() { self.pinned.as_slice() } else { &self.seeds }
     }
 
     /// Dials the seeds with staggered starts, and returns the first connection and the position of its seed.
@@ -254,9 +238,7 @@ impl Pool {
                 let seed = seed.clone();
                 dials.spawn(async move {
                     let _guard = seed.dial_lock.lock().await;
-                    pool.dial(&seed)
-                        .await
-                        .map(|connection| (position, connection))
+                    pool.dial(&seed).await.map(|connection| (position, connection))
                 });
             }
             tokio::select! {
@@ -272,8 +254,7 @@ impl Pool {
     fn permanent_connect_error(&self) -> Option<ConnectError> {
         let mut links = self.initial_contact_nodes().iter();
         links.find_map(|link| {
-            link.last_dial_error()?
-                .connect_error_if_permanent(&link.display_name())
+            link.last_dial_error()?.connect_error_if_permanent(&link.display_name())
         })
     }
 
@@ -287,16 +268,13 @@ impl Pool {
             ));
         }
         let why = |link: &Arc<NodeLink>| {
-            let error = link
-                .last_dial_error()
-                .filter(|error| error.cause != DialErrorKind::TimedOut);
+            let error =
+                link.last_dial_error().filter(|error| error.cause != DialErrorKind::TimedOut);
             let error = error.unwrap_or_else(|| DialError::timed_out(link));
             format!("{}: {error}", link.display_name())
         };
         self.permanent_connect_error()
-            .unwrap_or_else(|| ConnectError::Unreachable {
-                tried: links.iter().map(why).collect(),
-            })
+            .unwrap_or_else(|| ConnectError::Unreachable { tried: links.iter().map(why).collect() })
     }
 
     /// Returns the open connection to a node, or connects. Callable from any runtime. Waits at most
@@ -321,10 +299,7 @@ impl Pool {
                 let _guard = guard;
                 pool.stop.run_until_cancelled(pool.dial(&link)).await
             });
-            self.tracker
-                .spawn_on(attempt, &self.runtime.handle)
-                .await
-                .ok()?
+            self.tracker.spawn_on(attempt, &self.runtime.handle).await.ok()?
         };
         match timeout_at(link.dial_failover_deadline(Instant::now()), dialled).await {
             Ok(Some(result)) => result,
@@ -376,8 +351,7 @@ impl Pool {
                 );
                 link.on_connected(connection.clone());
                 if epoch != 0 && epoch < opened.reply.ring_epoch {
-                    self.tracker
-                        .spawn(refresh_ring(self.clone(), connection.clone()));
+                    self.tracker.spawn(refresh_ring(self.clone(), connection.clone()));
                 }
                 Ok(connection)
             }
@@ -410,10 +384,8 @@ impl Pool {
         }
         let table = self.routing_table.load();
         let table = table.as_ref()?;
-        let inputs = NodeSelectionInputs {
-            now: Instant::now(),
-            random: splitmix64(self.next_rng_seed()),
-        };
+        let inputs =
+            NodeSelectionInputs { now: Instant::now(), random: splitmix64(self.next_rng_seed()) };
         let chosen = table.choose_node(&self.seeds, route, preference, tried, inputs);
         chosen.cloned()
     }
@@ -455,41 +427,29 @@ impl Pool {
     /// Asks one node for its ring. The caller sets a timeout.
     async fn fetch_ring(&self, connection: &Arc<NodeConnection>) -> Result<Ring, String> {
         let sent = Instant::now();
-        let mut pending = connection
-            .send(&Request::Ring)
-            .map_err(|error| format!("{error:?}"))?;
+        let mut pending = connection.send(&Request::Ring).map_err(|error| format!("{error:?}"))?;
         let frame = pending
             .wait_for_response()
             .await
             .ok_or_else(|| format!("{} closed the connection", connection.node_name()))?;
         let response = Response::decode(frame.kind, &frame.body).map_err(|e| e.to_string())?;
         if let Response::Ring(reply) = &response {
-            self.clock
-                .record_node_time(reply.time_ms, sent, Instant::now());
+            self.clock.record_node_time(reply.time_ms, sent, Instant::now());
             return Ring::from_bytes(&reply.ring).map_err(|error| error.to_string());
         }
         if let Response::Error(body) = response {
             return Err(body.message);
         }
         let kind = response.kind();
-        Err(format!(
-            "{} responded with unexpected message kind {kind}",
-            connection.node_name()
-        ))
+        Err(format!("{} responded with unexpected message kind {kind}", connection.node_name()))
     }
 
     /// Uses `ring` for routing, unless a newer ring is known. Of two rings with the same epoch, the
     /// one received later wins, since it has the members' new addresses.
     pub(crate) fn install_ring(&self, ring: Ring) {
-        let _guard = self
-            .ring_update_lock
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.ring_update_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let old = self.routing_table.load_full();
-        if old
-            .as_ref()
-            .is_none_or(|old| old.is_outdated_by_ring(&ring))
-        {
+        if old.as_ref().is_none_or(|old| old.is_outdated_by_ring(&ring)) {
             let mut table = RoutingTable::new(ring, self.site(), old.as_deref());
             if !self.discovers_nodes {
                 table.clear_members();
@@ -501,19 +461,15 @@ impl Pool {
     /// Reuses the connection to a seed address for the ring member that runs at that address.
     fn reuse_seed_connection(&self, connection: Arc<NodeConnection>) {
         let table = self.routing_table.load();
-        if let Some(link) = table
-            .as_ref()
-            .and_then(|table| table.node_link_by_name(connection.node_name()))
+        if let Some(link) =
+            table.as_ref().and_then(|table| table.node_link_by_name(connection.node_name()))
         {
             link.on_connected(connection);
         }
     }
 
     fn ring_epoch(&self) -> u64 {
-        self.routing_table
-            .load()
-            .as_ref()
-            .map_or(0, |table| table.epoch())
+        self.routing_table.load().as_ref().map_or(0, |table| table.epoch())
     }
 
     /// An open connection to any member of the ring.
@@ -604,11 +560,9 @@ async fn refresh_ring(pool: Arc<Pool>, connection: Arc<NodeConnection>) {
     let fetched = timeout(RING_FETCH_TIMEOUT, pool.fetch_ring(&connection)).await;
     match fetched.unwrap_or_else(|late| Err(late.to_string())) {
         Ok(ring) => pool.install_ring(ring),
-        Err(error) => tracing::debug!(
-            node = connection.node_name(),
-            error,
-            "cannot fetch the newer ring"
-        ),
+        Err(error) => {
+            tracing::debug!(node = connection.node_name(), error, "cannot fetch the newer ring")
+        }
     }
 }
 

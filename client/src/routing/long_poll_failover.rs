@@ -38,13 +38,8 @@ impl RecentlyFailedNodes {
         choose_except: impl Fn(&[Arc<NodeLink>]) -> Option<Arc<NodeLink>>,
     ) -> Option<Arc<NodeLink>> {
         let mut excluded = tried.to_vec();
-        self.lock_avoided_nodes()
-            .retain(|(_, failed)| failed.elapsed() < AVOID_FAILED_NODE_FOR);
-        excluded.extend(
-            self.lock_avoided_nodes()
-                .iter()
-                .map(|(link, _)| link.clone()),
-        );
+        self.lock_avoided_nodes().retain(|(_, failed)| failed.elapsed() < AVOID_FAILED_NODE_FOR);
+        excluded.extend(self.lock_avoided_nodes().iter().map(|(link, _)| link.clone()));
         choose_except(&excluded).or_else(|| {
             self.lock_avoided_nodes().clear();
             choose_except(tried)

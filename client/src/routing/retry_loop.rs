@@ -56,10 +56,7 @@ pub(crate) enum Idempotency {
 /// Returns the error for a response whose type does not match the request. For a write, this error
 /// means that the outcome is unknown.
 pub(crate) fn unexpected_response_error(response: &Response) -> ErrorBody {
-    let message = format!(
-        "the node responded with unexpected message kind {}",
-        response.kind()
-    );
+    let message = format!("the node responded with unexpected message kind {}", response.kind());
     ErrorBody::new(ErrorCode::UnknownOutcome, message)
 }
 
@@ -263,13 +260,10 @@ impl RetryState<'_> {
             Idempotency::Idempotent | Idempotency::AtMostOnce => SelectionPolicy::First,
         };
         let choose = |tried: &[Arc<NodeLink>]| {
-            self.pool
-                .choose_node(route_for_request(self.request), preference, tried)
+            self.pool.choose_node(route_for_request(self.request), preference, tried)
         };
         if is_long_poll(self.request) {
-            self.pool
-                .failover
-                .choose_node_avoiding_failed(&self.tried, choose)
+            self.pool.failover.choose_node_avoiding_failed(&self.tried, choose)
         } else {
             choose(&self.tried)
         }
@@ -327,19 +321,12 @@ impl RetryState<'_> {
     /// Waits for `delay` and the backoff; returns false if no time is left.
     async fn back_off(&mut self, delay: Duration) -> bool {
         let seed = self.pool.next_rng_seed();
-        let pause = self
-            .backoff
-            .get_or_insert_with(|| Backoff::new(seed))
-            .next_delay();
+        let pause = self.backoff.get_or_insert_with(|| Backoff::new(seed)).next_delay();
         let until = Instant::now() + delay + pause;
         let is_rejected_write = self.idempotency != Idempotency::Read
             && self.last_node_error.is_some()
             && !self.maybe_applied;
-        let reserve = if is_rejected_write {
-            self.no_retry_window
-        } else {
-            Duration::ZERO
-        };
+        let reserve = if is_rejected_write { self.no_retry_window } else { Duration::ZERO };
         if until + reserve >= self.deadline || self.pool.stop.is_cancelled() {
             return false;
         }
@@ -351,10 +338,7 @@ impl RetryState<'_> {
     /// `UnknownOutcome`.
     fn final_error(&mut self) -> ErrorBody {
         // Prefer an error that a node returned to a connection failure: it tells the caller more.
-        let last = self
-            .last_node_error
-            .take()
-            .or_else(|| self.last_transport_error.take());
+        let last = self.last_node_error.take().or_else(|| self.last_transport_error.take());
         let last = last.unwrap_or_else(|| {
             ErrorBody::new(
                 ErrorCode::Unavailable,
@@ -394,12 +378,9 @@ impl RetryState<'_> {
             },
         };
         if is_long_poll(self.request)
-            && Box::pin(timeout_at(
-                self.deadline,
-                connection.wait_to_send_long_poll(),
-            ))
-            .await
-            .is_err()
+            && Box::pin(timeout_at(self.deadline, connection.wait_to_send_long_poll()))
+                .await
+                .is_err()
         {
             return AttemptResult::NotSent(format!(
                 "{} is not reading requests",
@@ -452,10 +433,7 @@ impl RetryState<'_> {
     /// Connects to a node. If an earlier, slow attempt of this read completes meanwhile, stops connecting and
     /// returns that attempt's response as `Err`.
     async fn dial(&mut self, link: &Arc<NodeLink>) -> Result<Arc<NodeConnection>, AttemptResult> {
-        let dialling = timeout_at(
-            self.deadline,
-            self.pool.get_or_dial_connection(link.clone()),
-        );
+        let dialling = timeout_at(self.deadline, self.pool.get_or_dial_connection(link.clone()));
         tokio::pin!(dialling);
         let mut slow = self.slow_attempt.take();
         let dialled = match &mut slow {
@@ -474,13 +452,12 @@ impl RetryState<'_> {
         self.slow_attempt = slow;
         match dialled {
             Ok(Ok(connection)) => Ok(connection),
-            Ok(Err(reason)) if reason.cause == DialErrorKind::CertificateRejected => Err(
-                AttemptResult::Denied(format!("{}: {reason}", link.display_name())),
-            ),
-            Ok(Err(reason)) => Err(AttemptResult::NotSent(format!(
-                "{}: {reason}",
-                link.display_name()
-            ))),
+            Ok(Err(reason)) if reason.cause == DialErrorKind::CertificateRejected => {
+                Err(AttemptResult::Denied(format!("{}: {reason}", link.display_name())))
+            }
+            Ok(Err(reason)) => {
+                Err(AttemptResult::NotSent(format!("{}: {reason}", link.display_name())))
+            }
             Err(_) => {
                 let reason = format!("{}: {}", link.display_name(), DialError::timed_out(link));
                 Err(AttemptResult::NotSent(reason))
@@ -503,9 +480,7 @@ impl RetryState<'_> {
         let stalled_at = attempt.started
             + attempt.link.slow_response_threshold()
             + extra_hedge_delay(self.request);
-        let outcome = self
-            .wait_for_response_until(attempt, stalled_at.min(self.deadline))
-            .await;
+        let outcome = self.wait_for_response_until(attempt, stalled_at.min(self.deadline)).await;
         // If no other node or no budget is left, keep waiting for the slow attempt until the deadline.
         if matches!(outcome, AttemptResult::Slow)
             && !(self.choose_next_node().is_some() && self.try_spend_hedge())
@@ -549,9 +524,7 @@ impl RetryState<'_> {
         let now = Instant::now();
         if attempt.in_flight.is_some() {
             let took = now - attempt.started;
-            attempt
-                .link
-                .clear_stall_if_large_response(frame.body.len(), took, now);
+            attempt.link.clear_stall_if_large_response(frame.body.len(), took, now);
             attempt.link.record_response_latency(took, now);
         }
         match Response::decode(frame.kind, &frame.body) {
@@ -559,9 +532,7 @@ impl RetryState<'_> {
                 if let Response::Written(WriteReply { time_ms, .. })
                 | Response::Ring(RingReply { time_ms, .. }) = response
                 {
-                    self.pool
-                        .clock
-                        .record_node_time(time_ms, attempt.started, now);
+                    self.pool.clock.record_node_time(time_ms, attempt.started, now);
                 }
                 if attempt.in_flight.is_some() {
                     let is_unavailable = matches!(&response, Response::Error(error)
@@ -608,18 +579,13 @@ async fn race_hedged_attempts(
             else => HedgeOutcome::Current(None),
         }
     };
-    timeout_at(until, both)
-        .await
-        .unwrap_or(HedgeOutcome::TimedOut)
+    timeout_at(until, both).await.unwrap_or(HedgeOutcome::TimedOut)
 }
 
 /// True for requests whose latency reflects the speed of the node that was asked. Requests that
 /// involve all nodes do not: they wait for the slowest node.
 const fn is_get_put_or_delete(request: &Request) -> bool {
-    matches!(
-        request,
-        Request::Get(_) | Request::Put(_) | Request::Delete(_)
-    )
+    matches!(request, Request::Get(_) | Request::Put(_) | Request::Delete(_))
 }
 
 /// True for the requests that wait for a change, and that their callers repeat.
@@ -644,9 +610,10 @@ fn route_for_request(request: &Request) -> RoutingTarget<'_> {
         Request::Put(write) | Request::Delete(write) | Request::Restore(write) => {
             RoutingTarget::Key(&write.bucket, &write.key)
         }
-        Request::WriteBatch(batch) => batch.writes.first().map_or(RoutingTarget::Any, |write| {
-            RoutingTarget::Key(&batch.bucket, &write.key)
-        }),
+        Request::WriteBatch(batch) => batch
+            .writes
+            .first()
+            .map_or(RoutingTarget::Any, |write| RoutingTarget::Key(&batch.bucket, &write.key)),
         Request::Explain(explain) => RoutingTarget::Key(&explain.bucket, &explain.key),
         Request::Query(query) => route_for_query(query),
         Request::Wait(wait) => match &wait.watched {
@@ -673,11 +640,7 @@ fn route_for_query(query: &QueryRequest) -> RoutingTarget<'_> {
 
 /// Returns the queue of a request. Long polls have their own, so that they cannot starve the others.
 pub(crate) fn admission_queue_for<'a>(pool: &'a Pool, request: &Request) -> &'a AdmissionQueue {
-    if is_long_poll(request) {
-        &pool.long_poll_queue
-    } else {
-        &pool.operation_queue
-    }
+    if is_long_poll(request) { &pool.long_poll_queue } else { &pool.operation_queue }
 }
 
 /// Sets the request's timeout to `left`. In a write, also sets the retry flags.

@@ -47,10 +47,7 @@ impl RoutingTable {
                 .and_then(|old| old.links.get(&member.id))
                 .filter(|link| link.address == member.address);
             let link = existing.cloned().unwrap_or_else(|| {
-                Arc::new(NodeLink::new(
-                    Some(member.name.clone()),
-                    member.address.clone(),
-                ))
+                Arc::new(NodeLink::new(Some(member.name.clone()), member.address.clone()))
             });
             (member.id, link)
         });
@@ -127,8 +124,7 @@ impl RoutingTable {
                 let token = Token::for_key(self.ring.seed(), bucket, key);
                 let partition = self.ring.partitions().partition_of_token(token);
                 let owners =
-                    self.ring
-                        .preference_list(&self.site, partition, self.replica_count(bucket));
+                    self.ring.preference_list(&self.site, partition, self.replica_count(bucket));
                 let replicas = owners.iter().filter_map(|id| self.links.get(id));
                 eligible.add_candidates(replicas.filter(untried), true, inputs.now);
                 if let Some(good) = eligible.best_if_healthy_replica(preference, inputs.random) {
@@ -151,11 +147,7 @@ impl RoutingTable {
             let mut tried = tried.iter();
             tried.any(|tried| tried.address == seed.address && tried.connection().is_some())
         };
-        if eligible
-            .candidates
-            .iter()
-            .all(|one| one.health == LinkHealth::Down)
-        {
+        if eligible.candidates.iter().all(|one| one.health == LinkHealth::Down) {
             let seeds = seeds.iter().filter(untried).filter(|seed| !was_tried(seed));
             eligible.add_candidates(seeds, false, inputs.now);
         }
@@ -187,8 +179,7 @@ impl<'a> CandidateNodes<'a> {
     ) {
         for link in links {
             self.links.push(link);
-            self.candidates
-                .push(link.routing_candidate(is_replica, now));
+            self.candidates.push(link.routing_candidate(is_replica, now));
         }
     }
 
@@ -220,10 +211,7 @@ mod tests {
     }
 
     fn inputs(random: u64) -> NodeSelectionInputs {
-        NodeSelectionInputs {
-            now: Instant::now(),
-            random: splitmix64(random),
-        }
+        NodeSelectionInputs { now: Instant::now(), random: splitmix64(random) }
     }
 
     fn failover_order(
@@ -257,11 +245,7 @@ mod tests {
     #[test]
     fn requests_stay_in_client_site() {
         let link_of = |member: &Member| {
-            let site = if member.name.as_str() < "n5" {
-                "eu"
-            } else {
-                "us"
-            };
+            let site = if member.name.as_str() < "n5" { "eu" } else { "us" };
             member.clone().with_site(site).unwrap()
         };
         let members = ring(6).members().iter().map(link_of).collect();
@@ -279,25 +263,15 @@ mod tests {
         let table = RoutingTable::new(ring(3), DEFAULT_SITE_NAME, None);
         let route = RoutingTarget::Key("b", b"k");
         let choose = |random| {
-            let link = table.choose_node(
-                &[],
-                route,
-                SelectionPolicy::LowestDelay,
-                &[],
-                inputs(random),
-            );
+            let link =
+                table.choose_node(&[], route, SelectionPolicy::LowestDelay, &[], inputs(random));
             link.unwrap().clone()
         };
         let now = Instant::now();
-        let requests: Vec<_> = (0..300)
-            .map(|random| choose(random).track_in_flight_request(now))
-            .collect();
+        let requests: Vec<_> =
+            (0..300).map(|random| choose(random).track_in_flight_request(now)).collect();
         let in_flight = |link: &Arc<NodeLink>| link.routing_candidate(true, now).in_flight;
-        assert!(
-            table
-                .member_node_links()
-                .all(|link| (98..=102).contains(&in_flight(link)))
-        );
+        assert!(table.member_node_links().all(|link| (98..=102).contains(&in_flight(link))));
         drop(requests);
         assert!(table.member_node_links().all(|link| in_flight(link) == 0));
     }

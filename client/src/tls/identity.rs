@@ -84,9 +84,7 @@ impl Identity {
     pub fn of(certificate: &CertificateDer<'_>) -> Result<Self, IdentityError> {
         let (_, parsed) =
             X509Certificate::from_der(certificate).map_err(|_| IdentityError::Unreadable)?;
-        let names = parsed
-            .subject_alternative_name()
-            .map_err(|_| IdentityError::Unreadable)?;
+        let names = parsed.subject_alternative_name().map_err(|_| IdentityError::Unreadable)?;
         let ours: Vec<&str> = names
             .iter()
             .flat_map(|names| &names.value.general_names)
@@ -121,9 +119,7 @@ impl Identity {
     /// Parses a URI of the form `quorate://<cluster id>/<role>/<name>`.
     pub fn from_uri(uri: &str) -> Result<Self, IdentityError> {
         let malformed = || IdentityError::Malformed(uri.chars().take(120).collect());
-        let rest = uri
-            .strip_prefix(IDENTITY_URI_SCHEME)
-            .ok_or_else(malformed)?;
+        let rest = uri.strip_prefix(IDENTITY_URI_SCHEME).ok_or_else(malformed)?;
         let mut parts = rest.splitn(4, '/');
         let (Some(cluster), Some(role), Some(name), scope @ (None | Some("scoped"))) =
             (parts.next(), parts.next(), parts.next(), parts.next())
@@ -147,10 +143,7 @@ impl Identity {
     #[must_use]
     pub fn to_uri(&self) -> String {
         let scope = if self.scoped { "/scoped" } else { "" };
-        format!(
-            "{IDENTITY_URI_SCHEME}{:032x}/{}/{}{scope}",
-            self.cluster, self.role, self.name
-        )
+        format!("{IDENTITY_URI_SCHEME}{:032x}/{}/{}{scope}", self.cluster, self.role, self.name)
     }
 }
 
@@ -194,10 +187,7 @@ mod tests {
             format!("quorate://{}/node/n1", id.to_uppercase()),
             format!("other://{id}/node/n1"),
         ] {
-            assert!(
-                matches!(Identity::from_uri(&uri), Err(IdentityError::Malformed(_))),
-                "{uri}"
-            );
+            assert!(matches!(Identity::from_uri(&uri), Err(IdentityError::Malformed(_))), "{uri}");
         }
     }
 

@@ -61,12 +61,7 @@ impl ServerVerifier {
         cluster: u128,
         expected_name: Option<&str>,
     ) -> Self {
-        Self {
-            roots,
-            provider,
-            cluster,
-            expected_name: expected_name.map(str::to_owned),
-        }
+        Self { roots, provider, cluster, expected_name: expected_name.map(str::to_owned) }
     }
 
     fn check_server_identity(&self, identity: Identity) -> Result<(), CertificateRejection> {
@@ -77,10 +72,9 @@ impl ServerVerifier {
             return Err(CertificateRejection::NotANode(identity.role));
         }
         match &self.expected_name {
-            Some(expected) if *expected != identity.name => Err(CertificateRejection::Name {
-                expected: expected.clone(),
-                found: identity.name,
-            }),
+            Some(expected) if *expected != identity.name => {
+                Err(CertificateRejection::Name { expected: expected.clone(), found: identity.name })
+            }
             Some(_) | None => Ok(()),
         }
     }
@@ -128,9 +122,7 @@ impl ServerCertVerifier for ServerVerifier {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider
-            .signature_verification_algorithms
-            .supported_schemes()
+        self.provider.signature_verification_algorithms.supported_schemes()
     }
 }
 
@@ -164,9 +156,7 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let verified = self
-            .webpki
-            .verify_client_cert(end_entity, intermediates, now)?;
+        let verified = self.webpki.verify_client_cert(end_entity, intermediates, now)?;
         let identity = Identity::of(end_entity).map_err(CertificateRejection::from)?;
         if identity.cluster != self.cluster {
             return Err(CertificateRejection::Cluster.into());

@@ -74,11 +74,7 @@ impl ConnectFailure {
 
 impl From<ConnectionError> for ConnectFailure {
     fn from(error: ConnectionError) -> Self {
-        if error == ConnectionError::TimedOut {
-            Self::NoResponse
-        } else {
-            Self::Connection(error)
-        }
+        if error == ConnectionError::TimedOut { Self::NoResponse } else { Self::Connection(error) }
     }
 }
 
@@ -136,9 +132,7 @@ mod tests {
     #[test]
     fn connect_timeout_error_names_dns_or_network_or_both() {
         let blames = |resolution: &DnsCacheEntry| {
-            let text = ConnectFailure::NoResponse
-                .with_dns_failure(resolution.clone())
-                .to_string();
+            let text = ConnectFailure::NoResponse.with_dns_failure(resolution.clone()).to_string();
             ["DNS", "UDP"].map(|cause| text.contains(cause))
         };
         let mut resolution = Resolver::system().cached_entry("10.0.0.1:7400");

@@ -134,9 +134,7 @@ impl Resolver {
     /// If the lookup fails and no address is cached.
     pub async fn wait_for_address(&self, name: &str) -> Result<(), DnsFailure> {
         let resolution = self.resolve(name).await;
-        let failure = resolution
-            .failure
-            .filter(|_| resolution.addresses.is_empty());
+        let failure = resolution.failure.filter(|_| resolution.addresses.is_empty());
         failure.map_or(Ok(()), Err)
     }
 
@@ -185,9 +183,7 @@ impl Resolver {
         old: &[SocketAddr],
     ) -> Option<DnsCacheEntry> {
         let mut updates = self.get_or_create_entry(name)?.subscribe();
-        let moved = updates
-            .wait_for(|cached| cached.addresses_differ_from(old))
-            .await;
+        let moved = updates.wait_for(|cached| cached.addresses_differ_from(old)).await;
         moved.ok().as_deref().cloned()
     }
 
@@ -195,9 +191,7 @@ impl Resolver {
     fn start_lookup_if_due(&self, name: &str, entry: &watch::Sender<DnsCacheEntry>) {
         let is_due = entry.send_if_modified(|cached| {
             if cached.is_lookup_pending()
-                || cached
-                    .last_lookup_at
-                    .is_some_and(|at| at.elapsed() < LOOKUP_TTL)
+                || cached.last_lookup_at.is_some_and(|at| at.elapsed() < LOOKUP_TTL)
             {
                 return false;
             }
@@ -223,11 +217,7 @@ impl Resolver {
     fn get_or_create_entry(&self, name: &str) -> Option<watch::Sender<DnsCacheEntry>> {
         let new = || watch::Sender::new(DnsCacheEntry::default());
         let is_name = name.parse::<SocketAddr>().is_err();
-        is_name.then(|| {
-            self.lock_name_cache()
-                .get_or_insert(name.to_owned(), new)
-                .clone()
-        })
+        is_name.then(|| self.lock_name_cache().get_or_insert(name.to_owned(), new).clone())
     }
 
     fn lock_name_cache(&self) -> MutexGuard<'_, NameCache> {
@@ -288,10 +278,7 @@ mod tests {
 
         let changes = resolver.changes();
         RESPONSE.wait();
-        let new = resolver
-            .wait_for_address_change(NAME, &old.addresses)
-            .await
-            .unwrap();
+        let new = resolver.wait_for_address_change(NAME, &old.addresses).await.unwrap();
         assert_eq!(new.failure, None);
         assert!(changes.has_changed().unwrap());
         resolver.add_fallback_address(NAME, address(3));

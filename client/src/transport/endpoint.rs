@@ -84,11 +84,7 @@ impl HmacKey for StatelessResetKey {
     fn verify(&self, data: &[u8], signature: &[u8]) -> Result<(), CryptoError> {
         let signature = blake3::Hash::from_slice(signature).map_err(|_| CryptoError)?;
         // The comparison takes constant time, so it reveals nothing about the token.
-        if blake3::keyed_hash(&self.0, data) == signature {
-            Ok(())
-        } else {
-            Err(CryptoError)
-        }
+        if blake3::keyed_hash(&self.0, data) == signature { Ok(()) } else { Err(CryptoError) }
     }
 }
 
@@ -102,11 +98,7 @@ pub(crate) fn fill_random(bytes: &mut [u8]) -> io::Result<()> {
 
 /// Opens a UDP socket with large buffers. The kernel may grant smaller ones.
 pub fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
-    let socket = Socket::new(
-        Domain::for_address(address),
-        Type::DGRAM,
-        Some(Protocol::UDP),
-    )?;
+    let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
     if address.is_ipv6() {
         socket.set_only_v6(false)?;
     }

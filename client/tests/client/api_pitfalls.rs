@@ -29,10 +29,8 @@ impl TwoSiblingsNode {
     async fn start() -> Self {
         let writes = Arc::new(Mutex::new(Vec::new()));
         let recorded = writes.clone();
-        let version = |value: &'static str| Version {
-            value: Some(value.into()),
-            ..Version::default()
-        };
+        let version =
+            |value: &'static str| Version { value: Some(value.into()), ..Version::default() };
         let react = handler(move |_, request| match request {
             Request::Get(_) => Reaction::Respond(Response::Got(GetReply {
                 siblings: vec![version("1"), version("2")],
@@ -50,12 +48,7 @@ impl TwoSiblingsNode {
         });
         let cluster = MockCluster::start(1, react);
         let client = cluster.client(LONG_TIMEOUT).await;
-        Self {
-            bucket: client.bucket("b"),
-            client,
-            writes,
-            _cluster: cluster,
-        }
+        Self { bucket: client.bucket("b"), client, writes, _cluster: cluster }
     }
 
     fn pop_write(&self) -> Option<WriteRequest> {
@@ -68,20 +61,11 @@ async fn ttl_rounds_up_so_only_zero_disables_expiry() {
     let node = TwoSiblingsNode::start().await;
     let put = node.bucket.put("k", "v");
     for (micros, ms) in [(0, 0), (1, 1), (999, 1), (1_000, 1), (1_001, 2)] {
-        put.clone()
-            .ttl(Duration::from_micros(micros))
-            .send()
-            .await
-            .unwrap();
+        put.clone().ttl(Duration::from_micros(micros)).send().await.unwrap();
         assert_eq!(node.pop_write().unwrap().ttl_ms, Some(ms));
     }
     let long_ago = SystemTime::UNIX_EPOCH - LONG_TIMEOUT;
-    put.clone()
-        .ttl(LONG_TIMEOUT)
-        .expires_at(long_ago)
-        .send()
-        .await
-        .unwrap();
+    put.clone().ttl(LONG_TIMEOUT).expires_at(long_ago).send().await.unwrap();
     let sent = node.pop_write().unwrap();
     assert_eq!((sent.ttl_ms, sent.expires_at_ms), (None, Some(1)));
     put.never_expires().send().await.unwrap();
@@ -93,10 +77,7 @@ async fn value_accessor_returns_conflict_for_siblings() {
     let node = TwoSiblingsNode::start().await;
     let got = node.bucket.get("k").send().await.unwrap();
     let conflict = got.value().unwrap_err();
-    assert_eq!(
-        (conflict.siblings.len(), &conflict.context),
-        (2, &got.context)
-    );
+    assert_eq!((conflict.siblings.len(), &conflict.context), (2, &got.context));
     assert_eq!(got.json::<u8>().unwrap_err().code(), ErrorCode::Conflict);
 }
 
@@ -110,18 +91,13 @@ async fn delete_without_context_reads_key_first() {
     assert_eq!(node.pop_write().unwrap().context, None);
     // A retry of the delete would read again, and delete values that the first attempt had not seen.
     let again = delete.op_id(id).send().await.unwrap_err();
-    assert_eq!(
-        (again.code(), node.pop_write()),
-        (ErrorCode::InvalidArgument, None)
-    );
+    assert_eq!((again.code(), node.pop_write()), (ErrorCode::InvalidArgument, None));
 }
 
 #[tokio::test]
 async fn update_json_writes_nothing_on_type_mismatch() {
     let node = TwoSiblingsNode::start().await;
-    let update = node
-        .bucket
-        .update_json("k", |texts: Vec<String>| texts.concat());
+    let update = node.bucket.update_json("k", |texts: Vec<String>| texts.concat());
     let code = update.send().await.unwrap_err().code();
     assert_eq!((code, node.pop_write()), (ErrorCode::InvalidArgument, None));
     let unreadable = node.bucket.update_json("k", |_| f64::NAN).send().await;
@@ -170,10 +146,7 @@ async fn contradictory_write_conditions_are_rejected() {
     let node = TwoSiblingsNode::start().await;
     let context = node.bucket.get("k").send().await.unwrap().context;
     let put = node.bucket.put("k", "v");
-    for put in [
-        put.clone().if_match(&context).context(None),
-        put.if_absent().if_match(&context),
-    ] {
+    for put in [put.clone().if_match(&context).context(None), put.if_absent().if_match(&context)] {
         let code = put.send().await.unwrap_err().code();
         assert_eq!((code, node.pop_write()), (ErrorCode::InvalidArgument, None));
     }

@@ -40,25 +40,11 @@ async fn full_queue_blocks_writes_but_not_lock_release() {
             _ => write_ack(),
         }),
     );
-    let client = Client::builder(&cluster.profile)
-        .max_in_flight(1)
-        .connect()
-        .await
-        .unwrap();
+    let client = Client::builder(&cluster.profile).max_in_flight(1).connect().await.unwrap();
     let mut waiter = Box::pin(client.get("b", "k").unless(&None).wait(LONG_TIMEOUT).send());
     assert!((&mut waiter).now_or_never().is_none());
-    client
-        .put("b", "k", "v")
-        .timeout(Duration::from_secs(4))
-        .send()
-        .await
-        .unwrap();
-    let lock = client
-        .lock("b", "lock")
-        .lease(LONG_TIMEOUT)
-        .acquire()
-        .await
-        .unwrap();
+    client.put("b", "k", "v").timeout(Duration::from_secs(4)).send().await.unwrap();
+    let lock = client.lock("b", "lock").lease(LONG_TIMEOUT).acquire().await.unwrap();
     let mut stuck = Box::pin(client.get("b", "k").timeout(LONG_TIMEOUT).send());
     assert!((&mut stuck).now_or_never().is_none());
     let put = client.put("b", "k", "v");
@@ -79,11 +65,7 @@ async fn default_timeout_excludes_wait_in_progressing_queue() {
         1,
         handler(move |_, _| Reaction::RespondAfter(Duration::from_millis(100), response.clone())),
     );
-    let client = Client::builder(&cluster.profile)
-        .max_in_flight(1)
-        .connect()
-        .await
-        .unwrap();
+    let client = Client::builder(&cluster.profile).max_in_flight(1).connect().await.unwrap();
     for result in join_all((0..60_u8).map(|key| client.put("b", [key], "v").send())).await {
         result.unwrap();
     }
@@ -129,18 +111,14 @@ fn client_outlives_creating_runtime_and_closes_on_drop() {
     runtime().block_on(put()).unwrap();
     drop(first);
     for _ in 0..2 {
-        runtime().block_on(wait_until(
-            "another node has accepted a write",
-            async || put().await.is_ok(),
-        ));
+        runtime().block_on(wait_until("another node has accepted a write", async || {
+            put().await.is_ok()
+        }));
     }
     assert_eq!(contacted.lock().unwrap().len(), 3);
     drop(client);
     let all_closed = async || {
-        cluster
-            .nodes
-            .iter()
-            .all(|node| node.closed_connections.load(Ordering::SeqCst) > 0)
+        cluster.nodes.iter().all(|node| node.closed_connections.load(Ordering::SeqCst) > 0)
     };
     runtime().block_on(wait_until("all nodes see the close", all_closed));
 }
@@ -149,13 +127,10 @@ fn client_outlives_creating_runtime_and_closes_on_drop() {
 fn client_closes_when_supplied_runtime_shuts_down() {
     let cluster = MockCluster::start(1, store_handler());
     let borrowed = runtime();
-    let builder = Client::builder(&cluster.profile)
-        .timeout(LONG_TIMEOUT)
-        .runtime(borrowed.handle().clone());
+    let builder =
+        Client::builder(&cluster.profile).timeout(LONG_TIMEOUT).runtime(borrowed.handle().clone());
     let client = borrowed.block_on(builder.connect()).unwrap();
     drop(borrowed);
-    let error = runtime()
-        .block_on(client.put("b", "k", "v").send())
-        .unwrap_err();
+    let error = runtime().block_on(client.put("b", "k", "v").send()).unwrap_err();
     assert_eq!(error.retry(), Retry::Never);
 }

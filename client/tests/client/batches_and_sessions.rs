@@ -46,13 +46,7 @@ async fn batch_operations_succeed_or_fail_individually() {
     let puts = ["a", "conflict", "silence", "b"].map(|key| bucket.put(key, "v"));
     let [a, conflict, no_response, b] = puts;
     let no_response = no_response.timeout(SHORT_TIMEOUT);
-    let puts = [
-        a,
-        conflict,
-        no_response,
-        b,
-        bucket.put("named", "v").op_id(explicit_id),
-    ];
+    let puts = [a, conflict, no_response, b, bucket.put("named", "v").op_id(explicit_id)];
     let many = Batch::from_iter(puts).concurrency(2).send().await;
     let outcomes: Vec<_> = many.iter().map(Result::is_ok).collect();
     assert_eq!(outcomes, [true, false, false, true, true]);
@@ -75,11 +69,7 @@ async fn batch_operations_succeed_or_fail_individually() {
     ids.sort_unstable();
     ids.dedup();
     assert_eq!(ids.len(), 5);
-    let got = client
-        .bucket("b")
-        .get_many(["x", "absent", "y"])
-        .send()
-        .await;
+    let got = client.bucket("b").get_many(["x", "absent", "y"]).send().await;
     let succeeded: Vec<_> = got.iter().map(Result::is_ok).collect();
     assert_eq!(succeeded, [true, false, true]);
 }
@@ -92,12 +82,7 @@ async fn large_batch_returns_results_in_request_order() {
     let written = client.bucket("b").put_many(items).send().await;
     assert!(written.iter().all(Result::is_ok));
     let keys = (0..1000_u32).map(u32::to_be_bytes);
-    let got = client
-        .bucket("b")
-        .get_many(keys)
-        .concurrency(300)
-        .send()
-        .await;
+    let got = client.bucket("b").get_many(keys).concurrency(300).send().await;
     for (n, got) in got.into_iter().enumerate() {
         assert_eq!(got.unwrap().value().unwrap().unwrap(), &n.to_string());
     }
@@ -157,12 +142,7 @@ async fn session_sends_observed_contexts_with_requests() {
     let sent_contexts = sent_contexts.lock().unwrap();
     let texts: Vec<Vec<&str>> = sent_contexts
         .iter()
-        .map(|recorded| {
-            recorded
-                .iter()
-                .map(|s| std::str::from_utf8(s).unwrap())
-                .collect()
-        })
+        .map(|recorded| recorded.iter().map(|s| std::str::from_utf8(s).unwrap()).collect())
         .collect();
     let expected: [&[&str]; 7] = [&[], &["0"], &["1"], &["2"], &["2"], &["4"], &[]];
     assert_eq!(texts, expected);
@@ -202,9 +182,7 @@ fn blocking_client_works_from_multiple_threads() {
     let builder = Client::builder(&cluster.profile).timeout(LONG_TIMEOUT);
     let client = blocking::Client::connect_with(builder).unwrap();
     let bucket = client.bucket("b");
-    client
-        .wait(bucket.put_json("k", &[1, 2]).unwrap().send())
-        .unwrap();
+    client.wait(bucket.put_json("k", &[1, 2]).unwrap().send()).unwrap();
     let rejected = client.wait(bucket.put("k", "w").if_absent().send());
     assert_eq!(rejected.unwrap_err().code(), ErrorCode::Conflict);
     let longer = |old: Vec<Vec<u8>>| [old.concat(), vec![3]].concat();

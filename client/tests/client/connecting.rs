@@ -53,9 +53,7 @@ async fn slow_relay(node: SocketAddr, delay_ms: Arc<AtomicU64>) -> String {
 async fn handshake_slower_than_failover_timeout_still_connects() {
     let mut cluster = MockCluster::start(1, store_handler());
     let relay = slow_relay(cluster.nodes[0].address, Arc::new(300.into())).await;
-    let builder = Client::builder(&cluster.profile)
-        .timeout(LONG_TIMEOUT)
-        .pin(relay);
+    let builder = Client::builder(&cluster.profile).timeout(LONG_TIMEOUT).pin(relay);
     let client = builder.connect().await.unwrap();
     cluster.kill(0);
     cluster.restart(0);

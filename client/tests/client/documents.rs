@@ -49,10 +49,7 @@ async fn patch_sends_one_request_and_returns_merged_document() {
     let patch = bucket.patch_json("k", &json!({"phone": null})).unwrap();
     let written = patch.sort("s").send().await.unwrap();
     let sent = writes.try_recv().unwrap();
-    assert_eq!(
-        (sent.update, sent.context, sent.content_type),
-        (UpdateKind::Patch, None, None)
-    );
+    assert_eq!((sent.update, sent.context, sent.content_type), (UpdateKind::Patch, None, None));
     assert_eq!([sent.sort, sent.value.unwrap()], ["s", r#"{"phone":null}"#]);
     assert_eq!(written.document().unwrap().value, DOCUMENT);
     assert!(written.context().is_err() && written.sum.is_none());
@@ -83,11 +80,7 @@ async fn only_put_without_session_or_context_option_overwrites_unread_fields() {
     for (put, has_context, blind) in [
         (client.put("b", "k", "{}"), false, false),
         (client.put("b", "k", "{}").context(None), false, true),
-        (
-            session.put("k", r#"{"price": 1.10, "city": "Oslo"}"#),
-            false,
-            true,
-        ),
+        (session.put("k", r#"{"price": 1.10, "city": "Oslo"}"#), false, true),
         // The previous put's response matched its value. This put's response has another writer's field.
         (session.put("k", r#"{"city":"Oslo"}"#), true, false),
         (session.put("k", "{}"), false, true),

@@ -41,15 +41,9 @@ async fn dropped_request_is_cancelled_on_node() {
         let client = client.clone();
         tasks.spawn(async move { client.put("b", [n], "v").send().await });
     }
-    wait_until("all requests have arrived", async || {
-        requests.load(Ordering::SeqCst) == 10
-    })
-    .await;
+    wait_until("all requests have arrived", async || requests.load(Ordering::SeqCst) == 10).await;
     tasks.shutdown().await;
-    wait_until("all requests are cancelled", async || {
-        cluster.cancelled() == 10
-    })
-    .await;
+    wait_until("all requests are cancelled", async || cluster.cancelled() == 10).await;
 }
 
 #[tokio::test]
@@ -157,10 +151,7 @@ async fn stalled_reads_are_hedged_and_then_cancelled() {
     }
     let extra = count.load(Ordering::SeqCst) - READS;
     assert!((10..=READS / 20 + 64).contains(&extra), "{extra} extra");
-    wait_until("the cancellations have arrived", async || {
-        cluster.cancelled() >= 10
-    })
-    .await;
+    wait_until("the cancellations have arrived", async || cluster.cancelled() >= 10).await;
 }
 
 #[tokio::test]
@@ -204,16 +195,7 @@ async fn slow_key_listing_is_not_hedged() {
     for n in 0..READS {
         client.get("b", n.to_string()).send().await.unwrap();
     }
-    assert!(
-        client
-            .bucket("b")
-            .keys()
-            .page()
-            .await
-            .unwrap()
-            .next
-            .is_none()
-    );
+    assert!(client.bucket("b").keys().page().await.unwrap().next.is_none());
     assert_eq!(listings.load(Ordering::SeqCst), 1);
 }
 

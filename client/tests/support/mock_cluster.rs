@@ -97,26 +97,14 @@ impl MockCluster {
         };
         let members = nodes.iter().enumerate().map(member).collect();
         let partitions = PartitionCount::new(64).unwrap();
-        ring.set(Ring::initial(members, partitions, 7, 5).unwrap())
-            .unwrap();
+        ring.set(Ring::initial(members, partitions, 7, 5).unwrap()).unwrap();
         let dir = tempfile::tempdir().unwrap();
         let profile = write_profile(dir.path(), &ca, &nodes);
-        Self {
-            nodes,
-            profile,
-            ca,
-            handler,
-            ring,
-            _dir: dir,
-        }
+        Self { nodes, profile, ca, handler, ring, _dir: dir }
     }
 
     pub async fn client(&self, timeout: Duration) -> Client {
-        Client::builder(&self.profile)
-            .timeout(timeout)
-            .connect()
-            .await
-            .unwrap()
+        Client::builder(&self.profile).timeout(timeout).connect().await.unwrap()
     }
 
     /// Number of cancelled requests on all nodes.
@@ -231,10 +219,7 @@ impl MockNode {
                     time_ms: time_ms.clone(),
                     senders: senders.clone(),
                 };
-                tokio::spawn(count_client_close(
-                    connection.clone(),
-                    closed_connections.clone(),
-                ));
+                tokio::spawn(count_client_close(connection.clone(), closed_connections.clone()));
                 tokio::spawn(serve(connection, state));
             }
         });
@@ -376,15 +361,9 @@ fn context(count: u64) -> Bytes {
 }
 
 fn version(value: &Bytes) -> Version {
-    Version {
-        value: Some(value.clone()),
-        ..Version::default()
-    }
+    Version { value: Some(value.clone()), ..Version::default() }
 }
 
 pub fn error(code: ErrorCode) -> Response {
-    Response::Error(ErrorBody::new(
-        code,
-        format!("the test says {}", code.as_str()),
-    ))
+    Response::Error(ErrorBody::new(code, format!("the test says {}", code.as_str())))
 }

@@ -1,10 +1,6 @@
 //! Certificates for tests.
 
-#![allow(
-    dead_code,
-    unreachable_pub,
-    reason = "each test program uses what it needs"
-)]
+#![allow(dead_code, unreachable_pub, reason = "each test program uses what it needs")]
 #![allow(clippy::unwrap_used, clippy::wildcard_enum_match_arm, reason = "tests")]
 
 pub mod mock_cluster;
@@ -26,10 +22,7 @@ pub const CLUSTER_ID: u128 = 0xabcd;
 pub async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_mins(1);
     while !condition().await {
-        assert!(
-            Instant::now() < deadline,
-            "waited a minute until {description}"
-        );
+        assert!(Instant::now() < deadline, "waited a minute until {description}");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
@@ -83,13 +76,7 @@ impl CertificateAuthority {
         change: impl FnOnce(&mut CertificateParams),
     ) -> Credentials {
         let name = name.to_owned();
-        let uri = Identity {
-            scoped: false,
-            cluster,
-            role,
-            name,
-        }
-        .to_uri();
+        let uri = Identity { scoped: false, cluster, role, name }.to_uri();
         let (certificate, key) = self.issue(&[uri], key_usages(role), change);
         credentials_of(self, &certificate, &key)
     }
@@ -106,10 +93,7 @@ pub fn credentials_of(
 
 pub fn key_usages(role: Role) -> &'static [ExtendedKeyUsagePurpose] {
     match role {
-        Role::Node => &[
-            ExtendedKeyUsagePurpose::ServerAuth,
-            ExtendedKeyUsagePurpose::ClientAuth,
-        ],
+        Role::Node => &[ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth],
         Role::Read | Role::Write | Role::Admin => &[ExtendedKeyUsagePurpose::ClientAuth],
     }
 }

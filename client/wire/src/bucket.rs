@@ -260,38 +260,26 @@ impl BucketInfo {
     /// `id`.
     #[must_use]
     pub fn pinned(&self) -> Self {
-        let id = self
-            .id
-            .filter(|_| split_generation_name(&self.name).is_none());
+        let id = self.id.filter(|_| split_generation_name(&self.name).is_none());
         let name = id.map_or_else(|| self.name.clone(), |id| generation_name(&self.name, id));
-        Self {
-            name,
-            ..self.clone()
-        }
+        Self { name, ..self.clone() }
     }
 
     /// Returns the placement id, which the ring needs to look up the owners of the bucket's keys.
     #[must_use]
     pub fn placement(&self) -> Placement {
-        self.placed
-            .as_ref()
-            .map_or_else(|| Placement::new(self.n), |placed| placed.id)
+        self.placed.as_ref().map_or_else(|| Placement::new(self.n), |placed| placed.id)
     }
 
     /// Returns the bucket's placement, if it has one with a name.
     #[must_use]
     pub fn named_placement(&self) -> Option<&PlacementRule> {
-        self.placed
-            .as_ref()
-            .map(|placed| &placed.rule)
-            .filter(|rule| !rule.name.is_empty())
+        self.placed.as_ref().map(|placed| &placed.rule).filter(|rule| !rule.name.is_empty())
     }
 
     /// Returns in how many sites the bucket has replicas.
     #[must_use]
     pub fn site_count(&self) -> usize {
-        self.placed
-            .as_ref()
-            .map_or(1, |placed| placed.rule.counts.iter().len())
+        self.placed.as_ref().map_or(1, |placed| placed.rule.counts.iter().len())
     }
 }

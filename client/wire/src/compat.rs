@@ -18,14 +18,8 @@ const CAUSES_BY_PHRASE: [(&str, Cause); 10] = [
     ("are up, but a majority", Cause::NoMajority),
     ("`quorate bucket cancel-load ", Cause::BulkLoad),
     ("has no value to renew", Cause::NothingToRenew),
-    (
-        "has siblings; nothing was renewed",
-        Cause::RenewalOfSiblings,
-    ),
-    (
-        "that the context has seen have changed",
-        Cause::FieldsChanged,
-    ),
+    ("has siblings; nothing was renewed", Cause::RenewalOfSiblings),
+    ("that the context has seen have changed", Cause::FieldsChanged),
     ("that the context has seen", Cause::BehindContext),
     ("was compacted since", Cause::CounterCompacted),
 ];
@@ -75,11 +69,7 @@ fn mask_quoted_text(message: &str) -> String {
     let mask = |byte: u8| {
         is_quoted ^= byte == b'"' && !is_escaped;
         is_escaped = byte == b'\\' && !is_escaped;
-        if is_quoted || !byte.is_ascii() {
-            '_'
-        } else {
-            char::from(byte)
-        }
+        if is_quoted || !byte.is_ascii() { '_' } else { char::from(byte) }
     };
     message.bytes().map(mask).collect()
 }

@@ -63,11 +63,7 @@ impl ConvergenceTracker {
             }
             number += round.number;
         }
-        self.round = Some(RepairRound {
-            number,
-            began: received,
-            epoch: report.epoch,
-        });
+        self.round = Some(RepairRound { number, began: received, epoch: report.epoch });
         self.needs_repair = true;
         false
     }
@@ -82,10 +78,7 @@ mod tests {
     fn converges_at(change: impl Fn(u64, &mut RepairReport)) -> Option<u64> {
         let mut wait = ConvergenceTracker::default();
         (0..20).find(|second| {
-            let pair = PairStatus {
-                agreed_ms_ago: Some(500),
-                ..PairStatus::default()
-            };
+            let pair = PairStatus { agreed_ms_ago: Some(500), ..PairStatus::default() };
             let mut report = RepairReport {
                 settled: true,
                 digest: *second,
@@ -102,14 +95,8 @@ mod tests {
     fn convergence_wait_ends_on_equal_merkle_roots_or_after_two_repair_rounds() {
         assert_eq!(converges_at(|_, report| report.converged = true), Some(0));
         assert_eq!(converges_at(|_, _| {}), Some(2));
-        assert_eq!(
-            converges_at(|second, report| report.settled = second >= 5),
-            Some(7)
-        );
-        assert_eq!(
-            converges_at(|second, report| report.epoch = second.min(5)),
-            Some(7)
-        );
+        assert_eq!(converges_at(|second, report| report.settled = second >= 5), Some(7));
+        assert_eq!(converges_at(|second, report| report.epoch = second.min(5)), Some(7));
     }
 
     #[test]

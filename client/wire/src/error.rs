@@ -52,10 +52,7 @@ impl ErrorCode {
     /// True for the errors that are the cluster's fault, and not the caller's.
     #[must_use]
     pub const fn is_failure(self) -> bool {
-        matches!(
-            self,
-            Self::UnknownOutcome | Self::Unavailable | Self::Overloaded | Self::Internal
-        )
+        matches!(self, Self::UnknownOutcome | Self::Unavailable | Self::Overloaded | Self::Internal)
     }
 
     /// Returns the exit code with which the command line reports this error.
@@ -155,8 +152,7 @@ impl ErrorBody {
     }
 
     fn append_to_message(&mut self, text: &str) {
-        self.problem
-            .get_or_insert_with(|| self.message.as_str().into());
+        self.problem.get_or_insert_with(|| self.message.as_str().into());
         self.message.push_str(text);
     }
 
@@ -169,9 +165,6 @@ impl ErrorBody {
     /// Returns an `overloaded` error that names the limit.
     #[must_use]
     pub fn overloaded(limit: Limit, message: impl Into<String>) -> Self {
-        Self {
-            limit: Some(limit),
-            ..Self::new(ErrorCode::Overloaded, message)
-        }
+        Self { limit: Some(limit), ..Self::new(ErrorCode::Overloaded, message) }
     }
 }

@@ -36,10 +36,7 @@ impl std::str::FromStr for FeedPart {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let parse = |(number, of): (&str, &str)| {
-            Some(Self {
-                number: number.parse().ok()?,
-                of: of.parse().ok()?,
-            })
+            Some(Self { number: number.parse().ok()?, of: of.parse().ok()? })
         };
         let part = text.split_once('/').and_then(parse);
         part.filter(|part| part.tokens().is_some())

@@ -143,12 +143,7 @@ impl Header {
         if length as usize > body_max {
             return Err(FrameError::TooLarge { length, body_max });
         }
-        Ok(Self {
-            length,
-            kind: u16::from_le_bytes([k0, k1]),
-            flags,
-            id: u64::from_le_bytes(id),
-        })
+        Ok(Self { length, kind: u16::from_le_bytes([k0, k1]), flags, id: u64::from_le_bytes(id) })
     }
 }
 
@@ -302,12 +297,7 @@ fn fill_in_header(out: &mut BytesMut, start: usize, kind: u16, id: u64) -> Resul
 /// Appends the frame that cancels the request with this id. Its body is an empty map. The node
 /// skips work on the request that has not started.
 pub fn append_cancel(out: &mut BytesMut, id: u64) {
-    let header = Header {
-        length: 1,
-        kind: kind::CANCEL,
-        flags: 0,
-        id,
-    };
+    let header = Header { length: 1, kind: kind::CANCEL, flags: 0, id };
     out.extend_from_slice(&header.encode());
     out.extend_from_slice(&[0x80]);
 }
@@ -420,12 +410,7 @@ impl FrameReader {
         };
         self.header = None;
         self.header_filled = 0;
-        Ok(Some(Frame {
-            kind: header.kind,
-            flags: header.flags,
-            id: header.id,
-            body,
-        }))
+        Ok(Some(Frame { kind: header.kind, flags: header.flags, id: header.id, body }))
     }
 
     fn take_header(&mut self) -> Result<Option<Header>, FrameError> {
@@ -518,12 +503,7 @@ mod tests {
 
     #[test]
     fn frame_header_matches_golden_bytes() {
-        let header = Header {
-            length: 0x0102,
-            kind: kind::HELLO,
-            flags: 0,
-            id: 0x0a0b,
-        };
+        let header = Header { length: 0x0102, kind: kind::HELLO, flags: 0, id: 0x0a0b };
         let bytes = [2, 1, 0, 0, 0xe8, 3, 0, 1, 0x0b, 0x0a, 0, 0, 0, 0, 0, 0];
         assert_eq!(header.encode(), bytes);
         assert_eq!(Header::decode(bytes, BODY_BYTES_MAX), Ok(header));
@@ -532,13 +512,7 @@ mod tests {
     #[test]
     fn oversized_body_is_rejected_before_allocation() {
         for length in [u32::MAX, u32::try_from(BODY_BYTES_MAX).unwrap() + 1] {
-            let mut bytes = Header {
-                length: 0,
-                kind: kind::PUT,
-                flags: 0,
-                id: 1,
-            }
-            .encode();
+            let mut bytes = Header { length: 0, kind: kind::PUT, flags: 0, id: 1 }.encode();
             bytes[..4].copy_from_slice(&length.to_le_bytes());
             let mut reader = FrameReader::for_requests();
             reader.push_bytes(Bytes::copy_from_slice(&bytes));
@@ -553,10 +527,7 @@ mod tests {
     fn unknown_frame_version_is_rejected() {
         let mut bytes = [0; HEADER_BYTES];
         bytes[7] = 2;
-        assert_eq!(
-            Header::decode(bytes, BODY_BYTES_MAX),
-            Err(FrameError::Version { version: 2 })
-        );
+        assert_eq!(Header::decode(bytes, BODY_BYTES_MAX), Err(FrameError::Version { version: 2 }));
     }
 
     #[test]
@@ -592,10 +563,7 @@ mod tests {
     fn oversized_message_leaves_output_buffer_unchanged() {
         let mut out = BytesMut::from(&b"before"[..]);
         let body = Bytes::from(vec![0; BODY_BYTES_MAX]);
-        assert!(matches!(
-            append(&mut out, kind::PUT, 1, &body),
-            Err(EncodeError::TooLarge { .. })
-        ));
+        assert!(matches!(append(&mut out, kind::PUT, 1, &body), Err(EncodeError::TooLarge { .. })));
         assert_eq!(&out[..], b"before");
     }
 

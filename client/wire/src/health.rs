@@ -93,20 +93,12 @@ impl NodeCondition {
     /// Returns a condition under which the node cannot serve clients.
     #[must_use]
     pub const fn critical(kind: ConditionKind, message: String) -> Self {
-        Self {
-            kind,
-            critical: true,
-            message,
-        }
+        Self { kind, critical: true, message }
     }
 
     /// Returns a condition under which the node still serves reads and deletes.
     #[must_use]
     pub const fn warning(kind: ConditionKind, message: String) -> Self {
-        Self {
-            kind,
-            critical: false,
-            message,
-        }
+        Self { kind, critical: false, message }
     }
 }

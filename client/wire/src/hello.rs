@@ -110,10 +110,7 @@ impl Hello {
         }
         let newest = self.proto_max.min(PROTOCOL_MAX);
         if newest < self.proto_min.max(PROTOCOL_MIN) {
-            return Err(HelloError::Protocol {
-                min: self.proto_min,
-                max: self.proto_max,
-            });
+            return Err(HelloError::Protocol { min: self.proto_min, max: self.proto_max });
         }
         Ok(newest)
     }
@@ -139,10 +136,7 @@ impl HelloReply {
             return Err(HelloError::Cluster);
         }
         if !(PROTOCOL_MIN..=PROTOCOL_MAX).contains(&self.proto) {
-            return Err(HelloError::Protocol {
-                min: self.proto,
-                max: self.proto,
-            });
+            return Err(HelloError::Protocol { min: self.proto, max: self.proto });
         }
         Ok(())
     }
@@ -165,28 +159,16 @@ mod tests {
         let mut hello = Hello::new(7, "n1", 3);
         hello.proto_min = PROTOCOL_MAX + 1;
         hello.proto_max = PROTOCOL_MAX + 2;
-        assert!(matches!(
-            hello.negotiate_protocol(7),
-            Err(HelloError::Protocol { .. })
-        ));
+        assert!(matches!(hello.negotiate_protocol(7), Err(HelloError::Protocol { .. })));
         let reply = HelloReply::new(PROTOCOL_MAX + 1, 7, "n2", 3);
-        assert!(matches!(
-            reply.check_cluster_and_protocol(7),
-            Err(HelloError::Protocol { .. })
-        ));
+        assert!(matches!(reply.check_cluster_and_protocol(7), Err(HelloError::Protocol { .. })));
     }
 
     #[test]
     fn handshake_rejects_other_cluster_on_both_sides() {
-        assert_eq!(
-            Hello::new(7, "n1", 3).negotiate_protocol(8),
-            Err(HelloError::Cluster)
-        );
+        assert_eq!(Hello::new(7, "n1", 3).negotiate_protocol(8), Err(HelloError::Cluster));
         let reply = HelloReply::new(1, 7, "n2", 3);
-        assert_eq!(
-            reply.check_cluster_and_protocol(8),
-            Err(HelloError::Cluster)
-        );
+        assert_eq!(reply.check_cluster_and_protocol(8), Err(HelloError::Cluster));
         assert_eq!(reply.check_cluster_and_protocol(7), Ok(()));
     }
 }

@@ -247,12 +247,7 @@ impl QuarantineReason {
     /// Returns the reason with this number: the reverse of `as u8`.
     #[must_use]
     pub fn from_code(number: u8) -> Option<Self> {
-        let all = [
-            Self::OutOfRing,
-            Self::RolledBack,
-            Self::LostWrites,
-            Self::BeforeRebuild,
-        ];
+        let all = [Self::OutOfRing, Self::RolledBack, Self::LostWrites, Self::BeforeRebuild];
         all.into_iter().find(|why| *why as u8 == number)
     }
 

@@ -45,18 +45,13 @@ pub enum OpIdParts {
 impl OpIdParts {
     /// Decodes an operation id.
     #[must_use]
-    #[expect(
-        clippy::cast_possible_truncation,
-        reason = "each cast cuts out a field"
-    )]
+    #[expect(clippy::cast_possible_truncation, reason = "each cast cuts out a field")]
     pub const fn from_op_id(id: u128) -> Self {
         let time_ms = (id >> TIMESTAMP_SHIFT) as u64;
         match id & UUID_VERSION_VARIANT_MASK {
-            UUID_VERSION_8 => Self::Sequenced {
-                date_ms: time_ms,
-                writer: (id >> 16) as u64,
-                number: id as u16,
-            },
+            UUID_VERSION_8 => {
+                Self::Sequenced { date_ms: time_ms, writer: (id >> 16) as u64, number: id as u16 }
+            }
             UUID_VERSION_7 => Self::UuidV7 { clock_ms: time_ms },
             _ => Self::Opaque,
         }
@@ -105,10 +100,7 @@ mod tests {
     use crate::WriteReply;
 
     fn written(resent: bool) -> Response {
-        Response::Written(WriteReply {
-            resent,
-            ..WriteReply::default()
-        })
+        Response::Written(WriteReply { resent, ..WriteReply::default() })
     }
 
     #[test]
@@ -119,15 +111,8 @@ mod tests {
             assert_eq!(id, 0x0123_4567_89ab_8fff_bfff_ffff_ffff_0000 + number);
             writers.release_op_id(id, Ok(&written(false)));
         }
-        let fresh = OpIdParts::Sequenced {
-            date_ms: 5,
-            writer: 0x8000_8000_0000_0007,
-            number: 0,
-        };
-        assert_eq!(
-            OpIdParts::from_op_id(writers.allocate_op_id(5, || 7)),
-            fresh
-        );
+        let fresh = OpIdParts::Sequenced { date_ms: 5, writer: 0x8000_8000_0000_0007, number: 0 };
+        assert_eq!(OpIdParts::from_op_id(writers.allocate_op_id(5, || 7)), fresh);
     }
 
     #[test]
@@ -142,17 +127,9 @@ mod tests {
         ] {
             let mut writers = OpIdAllocator::default();
             let id = writers.allocate_op_id(1, || 1);
-            assert_ne!(
-                writers.allocate_op_id(1, || 2),
-                id + 1,
-                "one write at a time"
-            );
+            assert_ne!(writers.allocate_op_id(1, || 2), id + 1, "one write at a time");
             writers.release_op_id(id, Ok(&response));
-            assert_eq!(
-                writers.allocate_op_id(1, || 3) == id + 1,
-                is_reused,
-                "{response:?}"
-            );
+            assert_eq!(writers.allocate_op_id(1, || 3) == id + 1, is_reused, "{response:?}");
         }
     }
 }

@@ -452,10 +452,7 @@ impl NodeStatus {
     /// Returns each peer that the node cannot connect to, with the cause and its description.
     pub fn connect_failures(&self) -> impl Iterator<Item = (&str, ConnectCause, &str)> {
         self.unreachable.iter().map(|(peer, why)| {
-            let typed = self
-                .unreachable_causes
-                .iter()
-                .find(|(name, _)| name == peer);
+            let typed = self.unreachable_causes.iter().find(|(name, _)| name == peer);
             let cause = typed.map_or_else(|| compat::infer_connect_cause(why), |(_, cause)| *cause);
             (peer.as_str(), cause, why.as_str())
         })
@@ -464,9 +461,7 @@ impl NodeStatus {
     /// True if the node has lost data, and an operator has not yet accepted the loss.
     #[must_use]
     pub fn has_data_loss(&self) -> bool {
-        self.conditions
-            .iter()
-            .any(|condition| condition.kind == crate::ConditionKind::DataLoss)
+        self.conditions.iter().any(|condition| condition.kind == crate::ConditionKind::DataLoss)
     }
 }
 
@@ -565,10 +560,7 @@ pub struct ClusterStatus {
     pub cluster_version: ClusterVersion,
 }
 
-#[expect(
-    clippy::trivially_copy_pass_by_ref,
-    reason = "serde passes a reference"
-)]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 fn is_cluster_v1(version: &ClusterVersion) -> bool {
     *version == ClusterVersion::V1
 }
@@ -587,10 +579,7 @@ impl std::fmt::Display for UnderReplicated {
         write!(f, "under-replicated buckets: {}. ", self.buckets.join(", "))?;
         match self.nodes {
             1 => f.write_str("The ring has one node, so one lost disk loses their data")?,
-            nodes => write!(
-                f,
-                "The ring has {nodes} nodes, so their keys have {nodes} replicas"
-            )?,
+            nodes => write!(f, "The ring has {nodes} nodes, so their keys have {nodes} replicas")?,
         }
         f.write_str(". Add nodes: quorate ring stage join NODE")
     }

@@ -59,10 +59,7 @@ impl ClusterStatus {
     /// responded. Nodes that have only asked to join do not count.
     pub fn upgrade_blockers(&self) -> impl Iterator<Item = &NodeStatus> {
         let is_open = self.cluster_version < ClusterVersion::NEWEST;
-        let nodes = self
-            .nodes
-            .iter()
-            .filter(move |node| is_open && !node.applicant);
+        let nodes = self.nodes.iter().filter(move |node| is_open && !node.applicant);
         nodes.filter(|node| node.is_older_release() || !node.has_answered())
     }
 }

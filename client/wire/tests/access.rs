@@ -10,24 +10,13 @@ use quorate_wire::{
 #[test]
 fn revocation_request_and_response_match_golden_bytes() {
     let id = CredentialId::Token(0xab);
-    let change = AccessChange::Revoke {
-        subject: Subject::Credential(id),
-        even_own: false,
-    };
+    let change = AccessChange::Revoke { subject: Subject::Credential(id), even_own: false };
     let mut reply = AccessReply::default();
-    reply
-        .rules
-        .grants
-        .insert("ann".to_owned(), Grant::default());
+    reply.rules.grants.insert("ann".to_owned(), Grant::default());
     reply.rules.revoked_credentials.insert(id);
     let mut out = BytesMut::new();
-    AccessRequest::Change(change)
-        .with_timeout(7)
-        .append_to(&mut out, 1)
-        .unwrap();
-    Response::Access(Box::new(reply))
-        .append_to(&mut out, 1)
-        .unwrap();
+    AccessRequest::Change(change).with_timeout(7).append_to(&mut out, 1).unwrap();
+    Response::Access(Box::new(reply)).append_to(&mut out, 1).unwrap();
     let mut hex = String::new();
     for byte in out {
         write!(hex, "{byte:02x}").unwrap();

@@ -32,18 +32,13 @@ fn restore_matches_golden_bytes() {
 
 #[test]
 fn write_guard_field_is_last_and_omitted_in_protocol_1() {
-    let write = WriteRequest {
-        guard: Some(WriteGuard::BulkLoadTicket(7)),
-        ..WriteRequest::default()
-    };
+    let write =
+        WriteRequest { guard: Some(WriteGuard::BulkLoadTicket(7)), ..WriteRequest::default() };
     let bytes = rmp_serde::to_vec_named(&write).unwrap();
     assert!(bytes.ends_with(b"\xa5guard\x81\xabload_ticket\x07"));
     let put = Request::Put(write);
     assert_eq!(*put.downgrade_for_protocol(2), put);
-    assert_eq!(
-        *put.downgrade_for_protocol(1),
-        Request::Put(WriteRequest::default())
-    );
+    assert_eq!(*put.downgrade_for_protocol(1), Request::Put(WriteRequest::default()));
 }
 
 #[test]
@@ -55,8 +50,5 @@ fn write_basis_field_is_omitted_in_protocol_1() {
     let bytes = rmp_serde::to_vec_named(&write).unwrap();
     assert!(bytes.ends_with(b"\xa5basis\xabmissing_key"));
     let put = Request::Put(write);
-    assert_eq!(
-        *put.downgrade_for_protocol(1),
-        Request::Put(WriteRequest::default())
-    );
+    assert_eq!(*put.downgrade_for_protocol(1), Request::Put(WriteRequest::default()));
 }

@@ -13,16 +13,9 @@ fn bytes(text: &'static str) -> Bytes {
 }
 
 fn long_poll_requests() -> Vec<(Request, &'static str)> {
-    let get = GetRequest {
-        bucket: "b".to_owned(),
-        key: bytes("k"),
-        ..GetRequest::default()
-    };
+    let get = GetRequest { bucket: "b".to_owned(), key: bytes("k"), ..GetRequest::default() };
     let wait = WaitRequest {
-        watched: WatchedRead::Key {
-            get,
-            unless: Some(bytes("c")),
-        },
+        watched: WatchedRead::Key { get, unless: Some(bytes("c")) },
         wait_ms: 300,
         timeout_ms: 500,
     };
@@ -63,11 +56,7 @@ fn wait_and_feed_requests_match_golden_bytes() {
 #[test]
 fn feed_page_matches_golden_bytes() {
     let changes = Response::Feed(FeedReply {
-        changes: vec![QueryItem {
-            key: bytes("k"),
-            context: bytes("c"),
-            ..QueryItem::default()
-        }],
+        changes: vec![QueryItem { key: bytes("k"), context: bytes("c"), ..QueryItem::default() }],
         digests: vec![7],
         cursor: bytes("n"),
         snapshot_ends: true,

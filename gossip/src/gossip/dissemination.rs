@@ -32,10 +32,7 @@ impl Gossip {
                 && now.since(row.last_message_at) < suspicion
         };
         if update.state == MemberState::Down
-            && self
-                .members
-                .get(&update.node)
-                .is_some_and(is_recently_alive)
+            && self.members.get(&update.node).is_some_and(is_recently_alive)
         {
             update.state = MemberState::Suspect;
         }
@@ -59,10 +56,9 @@ impl Gossip {
         if update.state == MemberState::Suspect {
             row.suspicion_deadline = now + suspicion;
         }
-        for (state, nodes) in [
-            (MemberState::Suspect, &mut self.suspects),
-            (MemberState::Down, &mut self.down),
-        ] {
+        for (state, nodes) in
+            [(MemberState::Suspect, &mut self.suspects), (MemberState::Down, &mut self.down)]
+        {
             if update.state == state {
                 nodes.insert(update.node);
             } else {
@@ -74,8 +70,7 @@ impl Gossip {
         self.broadcasts.set_send_count(update.node, 0);
         if (before.state, before.uuid, before.boot) != (update.state, update.uuid, update.boot) {
             row.state_since = now;
-            self.outputs
-                .push_back(Output::Event(Event::Changed(update)));
+            self.outputs.push_back(Output::Event(Event::Changed(update)));
         }
     }
 
@@ -92,11 +87,7 @@ impl Gossip {
             // local health score, which lengthens the timeouts.
             self.health.worsen_score(1);
         }
-        self.me.incarnation = self
-            .me
-            .incarnation
-            .max(update.incarnation)
-            .saturating_add(1);
+        self.me.incarnation = self.me.incarnation.max(update.incarnation).saturating_add(1);
         self.broadcasts.set_send_count(self.me.node, 0);
     }
 
@@ -112,10 +103,7 @@ impl Gossip {
         }
         let transmit_limit = 3 * (usize::BITS - self.members.len().leading_zeros()) + 3;
         // Fetch two extra updates, because the loop skips those about this node and the receiver.
-        for (sent, node) in self
-            .broadcasts
-            .least_sent_updates(PIGGYBACKED_UPDATES_MAX + 2)
-        {
+        for (sent, node) in self.broadcasts.least_sent_updates(PIGGYBACKED_UPDATES_MAX + 2) {
             if updates.len() >= PIGGYBACKED_UPDATES_MAX {
                 break;
             }

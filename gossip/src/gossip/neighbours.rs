@@ -44,26 +44,19 @@ impl Gossip {
         let mut neighbours = BTreeSet::new();
         for ring in 0..self.config.neighbour_rings {
             let own = neighbour_ring_position(ring, self.me.node);
-            let ahead = |node: &NodeId| {
-                (
-                    neighbour_ring_position(ring, *node).wrapping_sub(own),
-                    *node,
-                )
-            };
+            let ahead =
+                |node: &NodeId| (neighbour_ring_position(ring, *node).wrapping_sub(own), *node);
             let distances = live.iter().map(ahead);
             let adjacent = [distances.clone().min(), distances.max()];
             neighbours.extend(adjacent.into_iter().flatten().map(|(_, node)| node));
         }
         if self.is_neighbour_rotation_due() {
             let next = live.iter().find(|node| self.rotating_neighbour < **node);
-            self.rotating_neighbour = *next
-                .or_else(|| live.first())
-                .unwrap_or(&self.rotating_neighbour);
+            self.rotating_neighbour =
+                *next.or_else(|| live.first()).unwrap_or(&self.rotating_neighbour);
         }
-        neighbours.extend(
-            live.contains(&self.rotating_neighbour)
-                .then_some(self.rotating_neighbour),
-        );
+        neighbours
+            .extend(live.contains(&self.rotating_neighbour).then_some(self.rotating_neighbour));
         if neighbours.is_disjoint(&self.remote_site_members) {
             neighbours.extend(self.cross_site_rtt_probe_target(&live));
         }
@@ -74,10 +67,7 @@ impl Gossip {
     /// Returns a live member of another site to ping, unless a cross-site round-trip time is already known.
     /// Until one is measured, timeouts and backoffs assume the latency of a single site.
     fn cross_site_rtt_probe_target(&self, live: &[NodeId]) -> Option<NodeId> {
-        let remote = || {
-            live.iter()
-                .filter(|node| self.remote_site_members.contains(node))
-        };
+        let remote = || live.iter().filter(|node| self.remote_site_members.contains(node));
         let is_unknown = remote().all(|node| self.members[node].rtt.min_recent_rtt().is_zero());
         // Choose relative to the rotating neighbour, so that an unreachable member is not chosen forever.
         let next =

@@ -36,11 +36,7 @@ impl Gossip {
     }
 
     pub(super) fn on_ack(&mut self, sequence: u64) {
-        if self
-            .probe
-            .as_ref()
-            .is_some_and(|probe| probe.sequence == sequence)
-        {
+        if self.probe.as_ref().is_some_and(|probe| probe.sequence == sequence) {
             self.complete_probe();
         }
         if let Some(relay) = self.relays.remove(&sequence) {
@@ -59,11 +55,7 @@ impl Gossip {
     }
 
     pub(super) fn on_nack(&mut self, sequence: u64) {
-        if let Some(probe) = self
-            .probe
-            .as_mut()
-            .filter(|probe| probe.sequence == sequence)
-        {
+        if let Some(probe) = self.probe.as_mut().filter(|probe| probe.sequence == sequence) {
             probe.missing_nacks = probe.missing_nacks.saturating_sub(1);
         }
     }
@@ -121,10 +113,7 @@ impl Gossip {
         let sequence = probe.sequence;
         let target = probe.target;
         let helpers = self.choose_indirect_probers(target);
-        let near = helpers
-            .iter()
-            .filter(|node| !self.remote_site_members.contains(node))
-            .count();
+        let near = helpers.iter().filter(|node| !self.remote_site_members.contains(node)).count();
         if let Some(probe) = &mut self.probe {
             probe.is_indirect = true;
             probe.missing_nacks = u32::try_from(near).unwrap_or(u32::MAX);
@@ -132,13 +121,7 @@ impl Gossip {
         // Ping once more directly, since the first ping may have been lost.
         self.send(target, MessageKind::Ping(sequence));
         for helper in helpers {
-            self.send(
-                helper,
-                MessageKind::PingRequest {
-                    number: sequence,
-                    target,
-                },
-            );
+            self.send(helper, MessageKind::PingRequest { number: sequence, target });
         }
     }
 
@@ -159,8 +142,7 @@ impl Gossip {
             row.missed_last_probe = false;
             return None;
         }
-        self.health
-            .worsen_score(probe.missing_nacks.max(no_helpers));
+        self.health.worsen_score(probe.missing_nacks.max(no_helpers));
         if row.update.state != MemberState::Up {
             return None;
         }
@@ -168,10 +150,7 @@ impl Gossip {
         if row.missed_last_probe {
             return Some(target);
         }
-        let update = MemberUpdate {
-            state: MemberState::Suspect,
-            ..row.update
-        };
+        let update = MemberUpdate { state: MemberState::Suspect, ..row.update };
         self.apply_update(now, update);
         // Ping the suspect immediately: only the suspect itself can refute the suspicion.
         self.sequence += 1;
@@ -183,15 +162,11 @@ impl Gossip {
     /// does the number of rounds that updates need to reach everybody.
     pub(super) fn suspicion_timeout(&self) -> Duration {
         let members = u32::try_from(self.members.len() + 1).unwrap_or(u32::MAX);
-        self.config
-            .suspicion_timeout
-            .mul_f64(f64::from(members).log10().max(1.0))
+        self.config.suspicion_timeout.mul_f64(f64::from(members).log10().max(1.0))
     }
 
     pub(super) fn mark_expired_suspects_down(&mut self, now: Instant) {
-        let expired = self
-            .suspected_members()
-            .filter(|row| row.suspicion_deadline <= now);
+        let expired = self.suspected_members().filter(|row| row.suspicion_deadline <= now);
         let down: Vec<MemberUpdate> = expired.map(|row| row.update).collect();
         for update in down {
             let state = MemberState::Down;
@@ -229,9 +204,7 @@ impl Gossip {
             self.choose_neighbours();
         }
         let down = self.down.len();
-        let probes_down = self
-            .probe_round
-            .is_multiple_of(self.config.probe_down_every);
+        let probes_down = self.probe_round.is_multiple_of(self.config.probe_down_every);
         if down > 0 && (probes_down || down == self.members.len()) {
             let chosen = self.rng.random_range(0..down);
             return self.down.iter().nth(chosen).copied();
@@ -256,10 +229,7 @@ impl Gossip {
         let mut up = self.neighbours_in_state(|state| state == MemberState::Up);
         up.retain(|node| *node != target);
         // Prefer local helpers. A nack from another site would arrive late, and degrade our health score.
-        if up
-            .iter()
-            .any(|node| !self.remote_site_members.contains(node))
-        {
+        if up.iter().any(|node| !self.remote_site_members.contains(node)) {
             up.retain(|node| !self.remote_site_members.contains(node));
         }
         up.shuffle(&mut self.rng);

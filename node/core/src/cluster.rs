@@ -197,10 +197,7 @@ impl Cluster {
 
     /// Returns the site of a node. An unknown node counts as one of this node's site.
     pub(crate) fn site_of(&self, node: NodeId) -> &str {
-        let member = self
-            .ring
-            .member(node)
-            .or_else(|| self.config.ring.member(node));
+        let member = self.ring.member(node).or_else(|| self.config.ring.member(node));
         let pending = || Some(&self.pending_members.get(&node)?.member);
         let member = member
             .or_else(pending)
@@ -238,10 +235,7 @@ impl Cluster {
     /// True if a majority of this site's members satisfy `counts`. Always false unless the ring has several
     /// sites and this one is large enough to operate alone (`AUTONOMOUS_SITE_MEMBERS_MIN`).
     pub(crate) fn has_local_site_majority(&self, counts: impl Fn(NodeId) -> bool) -> bool {
-        let members = self
-            .ring
-            .members_in_site(self.own_site())
-            .map(|member| member.id);
+        let members = self.ring.members_in_site(self.own_site()).map(|member| member.id);
         self.ring.has_several_sites() && {
             let all = members.clone().count();
             AUTONOMOUS_SITE_MEMBERS_MIN <= all
@@ -263,10 +257,7 @@ impl Cluster {
     /// Switches to `config`, which must be [readable](Self::check_config_decodable). Returns the previous
     /// one.
     pub(crate) fn adopt_config(&mut self, config: &Arc<ClusterConfig>) -> Arc<ClusterConfig> {
-        assert!(
-            self.config.epoch < config.epoch,
-            "the epoch in force only rises"
-        );
+        assert!(self.config.epoch < config.epoch, "the epoch in force only rises");
         (self.ring, self.second_ring) = read_ring_and_extra_write_ring(config);
         let checked = "only a readable configuration is stored";
         if config.buckets != self.config.buckets || !self.ring.placement_rules().is_empty() {
@@ -300,9 +291,7 @@ impl Cluster {
     /// Records the host status that the server has observed, such as free disk space.
     pub(crate) fn set_host_status(&mut self, out: &mut Outbox, host_status: HostStatus) {
         if host_status.disk_low && !self.host_status.disk_low {
-            out.emit_event(Event::Rejected {
-                limit: Limit::DiskFull,
-            });
+            out.emit_event(Event::Rejected { limit: Limit::DiskFull });
         }
         self.host_status = host_status;
     }
@@ -428,8 +417,7 @@ impl Cluster {
         peers.retain(|node| !self.is_unadmitted(*node));
         // Nodes outside the ring get heartbeats too, so they count here.
         let is_large = peers.len() > self.limits.small_cluster_peers;
-        self.heartbeats
-            .on_timeout(out, self.now.mono, &peers, &self.gossip, is_large);
+        self.heartbeats.on_timeout(out, self.now.mono, &peers, &self.gossip, is_large);
     }
 
     /// True unless the node is unadmitted or gossip reports it down. A node that is up may be unreachable.
@@ -440,11 +428,7 @@ impl Cluster {
     }
 
     pub(crate) fn node_name(&self, node: NodeId) -> String {
-        let pending = || {
-            self.pending_members
-                .get(&node)
-                .map(|pending| &pending.member)
-        };
+        let pending = || self.pending_members.get(&node).map(|pending| &pending.member);
         let member = self.config.member(node).or_else(pending);
         member.map_or_else(|| node.to_string(), |member| member.name.clone())
     }
@@ -483,10 +467,7 @@ impl Cluster {
     /// Returns the record key for a client's key and sort key in a bucket.
     pub(crate) fn record_key(&self, bucket: &Bucket, key: &Bytes, sort: &[u8]) -> RecordKey {
         let token = Token::for_key(self.ring.seed(), &bucket.info.name, key);
-        let item = bucket
-            .info
-            .sorted
-            .then(|| record_name::encode_key_and_sort(key, sort));
+        let item = bucket.info.sorted.then(|| record_name::encode_key_and_sort(key, sort));
         RecordKey::new(token.get(), bucket.id, item.unwrap_or_else(|| key.clone()))
     }
 
@@ -510,13 +491,9 @@ impl Cluster {
 
     /// Returns a remote site in which all of `replicas` are unreachable, if there is one.
     fn unreachable_site(&self, replicas: &[NodeId]) -> Option<&str> {
-        let remote = replicas
-            .iter()
-            .filter(|node| self.is_in_remote_site(**node));
+        let remote = replicas.iter().filter(|node| self.is_in_remote_site(**node));
         remote.map(|node| self.site_of(*node)).find(|site| {
-            replicas
-                .iter()
-                .all(|node| self.site_of(*node) != *site || !self.can_reach(*node))
+            replicas.iter().all(|node| self.site_of(*node) != *site || !self.can_reach(*node))
         })
     }
 
@@ -534,25 +511,12 @@ impl Cluster {
         let is_read = option == "r";
         let all = replicas.len();
         let (cause, advice) = if !self.has_replicas_in_this_site(bucket) && up == 0 && all > 0 {
-            (
-                None,
-                format!("; the bucket has no replicas in site {}", self.own_site()),
-            )
+            (None, format!("; the bucket has no replicas in site {}", self.own_site()))
         } else if let Some(site) = self.unreachable_site(replicas) {
-            (
-                Some(Cause::Quorum),
-                format!(", or ask for fewer sites, to proceed without {site}"),
-            )
+            (Some(Cause::Quorum), format!(", or ask for fewer sites, to proceed without {site}"))
         } else if needed > 1 {
-            let cause = if is_read {
-                Cause::ReadQuorum
-            } else {
-                Cause::Quorum
-            };
-            (
-                Some(cause),
-                format!(", or ask for fewer with a lower {option}"),
-            )
+            let cause = if is_read { Cause::ReadQuorum } else { Cause::Quorum };
+            (Some(cause), format!(", or ask for fewer with a lower {option}"))
         } else {
             (None, String::new())
         };
@@ -569,10 +533,7 @@ impl Cluster {
             self.node_name(self.me),
             down.join(", "),
         );
-        let error = ErrorBody {
-            cause,
-            ..ErrorBody::new(ErrorCode::Unavailable, message)
-        };
+        let error = ErrorBody { cause, ..ErrorBody::new(ErrorCode::Unavailable, message) };
         let error = if is_read { error } else { error.not_applied() };
         error.with_advice(&format!("{}{advice}", self.advice_for_unreachable_nodes()))
     }
@@ -591,8 +552,5 @@ pub(crate) fn is_ring_member(config: &ClusterConfig, node: NodeId) -> bool {
 pub(crate) fn read_ring_and_extra_write_ring(
     config: &ClusterConfig,
 ) -> (Arc<Ring>, Option<Arc<Ring>>) {
-    (
-        Arc::new(config.ring_for_reads()),
-        config.write_only_ring().map(Arc::new),
-    )
+    (Arc::new(config.ring_for_reads()), config.write_only_ring().map(Arc::new))
 }

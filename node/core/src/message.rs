@@ -97,21 +97,8 @@ impl RelayedReplicate {
     /// Returns the message that the coordinator would have sent directly.
     #[must_use]
     pub fn into_replicate(self) -> Message {
-        let Self {
-            id,
-            epoch,
-            key,
-            record,
-            gc_epoch,
-            ..
-        } = self;
-        Message::Replicate {
-            id,
-            epoch,
-            key,
-            record,
-            gc_epoch,
-        }
+        let Self { id, epoch, key, record, gc_epoch, .. } = self;
+        Message::Replicate { id, epoch, key, record, gc_epoch }
     }
 }
 

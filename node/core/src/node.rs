@@ -78,22 +78,16 @@ impl Node {
         }
         let unfinished = options.stored_ring.quarantine_reason();
         let mut components = Components::new(options, &shared.cluster);
-        shared
-            .replica
-            .set_merkle_tree_depth(shared.cluster.merkle_tree_depth());
+        shared.replica.set_merkle_tree_depth(shared.cluster.merkle_tree_depth());
         components.derived_tables().configure(&shared.cx());
         if let Some(why) = unfinished {
-            components
-                .directory
-                .resume_quarantine(&mut shared.cx(), why);
+            components.directory.resume_quarantine(&mut shared.cx(), why);
         }
         shared
             .cluster
             .admit_nodes_with_staged_join(&mut shared.out, components.staging.staged_changes());
         shared.cluster.connect_to_members(&mut shared.out);
-        components
-            .directory
-            .update_registration_state(&mut shared.cx());
+        components.directory.update_registration_state(&mut shared.cx());
         shared.cx().renew_timestamp_lease();
         components.drain_queues(&mut shared);
         Ok(Self { shared, components })
@@ -108,12 +102,8 @@ impl Node {
         request: Request,
     ) {
         self.shared.cluster.now = now;
-        self.shared
-            .out
-            .activity
-            .begin_client_request(now, id, principal, &request);
-        self.components
-            .handle_request(&mut self.shared, id, principal, request);
+        self.shared.out.activity.begin_client_request(now, id, principal, &request);
+        self.components.handle_request(&mut self.shared, id, principal, request);
         self.shared.out.activity.clear_current_request();
         self.components.drain_queues(&mut self.shared);
     }
@@ -150,9 +140,7 @@ impl Node {
         for id in ids {
             self.shared.out.activity.mark_cancelled_by_client(*id);
         }
-        self.components
-            .operations
-            .cancel(&mut self.shared.cx(), ids);
+        self.components.operations.cancel(&mut self.shared.cx(), ids);
         self.components.drain_queues(&mut self.shared);
     }
 
@@ -165,20 +153,14 @@ impl Node {
         {
             return;
         }
-        self.shared
-            .cluster
-            .addresses
-            .mark_peer_aware_of_address(from);
+        self.shared.cluster.addresses.mark_peer_aware_of_address(from);
         let SharedState { cluster, out, .. } = &mut self.shared;
         cluster.heartbeats.on_message(out, now.mono, from, &message);
         // Heartbeats do not prove health: a node that receives nothing still sends them, yet is down.
         if !matches!(message, Message::Gossip(_) | Message::Heartbeat { .. }) {
             cluster.gossip.mark_alive(now.mono, from);
         }
-        self.shared
-            .latencies
-            .health
-            .on_message_received(from, &message, now.mono);
+        self.shared.latencies.health.on_message_received(from, &message, now.mono);
         self.components.receive(&mut self.shared, from, message);
         self.components.drain_queues(&mut self.shared);
     }
@@ -193,8 +175,7 @@ impl Node {
             let me = self.shared.cluster.me;
             self.shared.latencies.health.on_local_write_finished(me);
         }
-        self.components
-            .handle_completion(&mut self.shared, completion);
+        self.components.handle_completion(&mut self.shared, completion);
         self.components.drain_queues(&mut self.shared);
     }
 
@@ -270,10 +251,7 @@ impl Node {
     #[must_use]
     pub fn ready_compaction_request_seq(&self) -> Option<u64> {
         let requested = self.components.compaction_requested;
-        (self
-            .components
-            .anti_entropy
-            .is_requested_scrub_done(requested)
+        (self.components.anti_entropy.is_requested_scrub_done(requested)
             && !self.components.expiry.is_expiry_pass_running())
         .then_some(requested)
     }
@@ -283,9 +261,7 @@ impl Node {
         let SharedState { cluster, out, .. } = &mut self.shared;
         cluster.add_known_members(out, known);
         if let Some(incarnations) = &known.incarnations {
-            self.components
-                .directory
-                .restore_peer_incarnations(incarnations);
+            self.components.directory.restore_peer_incarnations(incarnations);
         }
         self.components.drain_queues(&mut self.shared);
         let SharedState { cluster, out, .. } = &mut self.shared;
@@ -338,17 +314,12 @@ impl Node {
     ) -> Result<JoinResponse, ErrorBody> {
         self.shared.cluster.now = now;
         if !self.state_view().is_ready()
-            || self
-                .state_view()
-                .awaits_join_approval(self.shared.cluster.me)
+            || self.state_view().awaits_join_approval(self.shared.cluster.me)
         {
             let message = "this node is not ready yet; try again, or try another node";
             return Err(ErrorBody::new(ErrorCode::Unavailable, message));
         }
-        let response = self
-            .shared
-            .cluster
-            .on_join_request(&mut self.shared.out, member)?;
+        let response = self.shared.cluster.on_join_request(&mut self.shared.out, member)?;
         self.components.drain_queues(&mut self.shared);
         Ok(response)
     }
@@ -366,9 +337,7 @@ impl Node {
         message: &str,
     ) -> Result<JoinResponse, ErrorBody> {
         let response = self.handle_join_request(now, member);
-        self.shared
-            .cluster
-            .record_unopenable_store(member.id, message);
+        self.shared.cluster.record_unopenable_store(member.id, message);
         Ok(JoinResponse {
             report: Some(self.state_view().fitness_as_rebuild_source()),
             ..response?
@@ -404,17 +373,12 @@ impl Node {
     /// Returns the progress of this node's scrub. `begin` first requests a new pass over all
     /// records.
     pub fn start_or_poll_scrub(&mut self, begin: bool) -> ScrubProgress {
-        self.components
-            .anti_entropy
-            .on_scrub_request(&self.shared.cx(), begin)
+        self.components.anti_entropy.on_scrub_request(&self.shared.cx(), begin)
     }
 
     /// Returns a read-only view of the node's state, for the server and the simulator's oracles.
     #[must_use]
     pub const fn state_view(&self) -> StateView<'_> {
-        StateView {
-            shared: &self.shared,
-            components: &self.components,
-        }
+        StateView { shared: &self.shared, components: &self.components }
     }
 }

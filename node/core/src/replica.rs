@@ -319,10 +319,7 @@ impl Replica {
 
     /// Returns the token of each write in progress, except those of hints. This visits all active keys.
     pub(crate) fn tokens_being_written(&self) -> impl Iterator<Item = u64> {
-        let own = self
-            .active_keys
-            .iter()
-            .filter(|(location, _)| !location.is_hint());
+        let own = self.active_keys.iter().filter(|(location, _)| !location.is_hint());
         own.flat_map(|(location, entry)| {
             std::iter::repeat_n(location.key.token, entry.writes.len())
         })
@@ -364,18 +361,13 @@ impl Replica {
         if let Some(entry) = self.active_keys.remove(&location) {
             return self.submit_to_busy_key(limits, io_ids, location, entry, caller, job);
         }
-        let from_cache = self
-            .cache
-            .get_and_mark_used(&location)
-            .map(LocalRecord::Present)
-            .or_else(|| {
+        let from_cache =
+            self.cache.get_and_mark_used(&location).map(LocalRecord::Present).or_else(|| {
                 if let Job::DeleteIfUnchanged(_, unchanged) = &job {
                     return unchanged.clone().map(LocalRecord::Present);
                 }
-                let adds_versions = matches!(
-                    job,
-                    Job::Coordinate(_) | Job::Merge(_) | Job::MergeSynced(_)
-                );
+                let adds_versions =
+                    matches!(job, Job::Coordinate(_) | Job::Merge(_) | Job::MergeSynced(_));
                 (adds_versions && self.cache.is_known_absent(&location))
                     .then_some(LocalRecord::Absent)
             });
@@ -383,8 +375,7 @@ impl Replica {
             // Serve a read of a cached record immediately, without creating an `ActiveKey`.
             Some(record_state) if matches!(job, Job::Read) => {
                 self.reserve_more_actor_epochs(io_ids);
-                self.job_results
-                    .push_back((caller, location, JobResult::Read(record_state)));
+                self.job_results.push_back((caller, location, JobResult::Read(record_state)));
             }
             _ if self.active_keys.len() >= limits.replica_keys_max => {
                 self.reject_job_over_limit(caller, location, Limit::ReplicaKeys);
@@ -398,10 +389,8 @@ impl Replica {
             None if matches!(&job, Job::Merge(merge) if merge.is_known_absent)
                 || matches!(&job, Job::Coordinate(intent) if intent.is_known_absent) =>
             {
-                let entry = Box::new(ActiveKey {
-                    is_reading: false,
-                    ..ActiveKey::awaiting_store_read()
-                });
+                let entry =
+                    Box::new(ActiveKey { is_reading: false, ..ActiveKey::awaiting_store_read() });
                 self.run_jobs(io_ids, location, entry, Some((caller, job)));
             }
             None => {
@@ -426,8 +415,7 @@ impl Replica {
     }
 
     pub(crate) fn reject_job(&mut self, caller: JobRequester, location: Location, why: Rejection) {
-        self.job_results
-            .push_back((caller, location, JobResult::Rejected(why)));
+        self.job_results.push_back((caller, location, JobResult::Rejected(why)));
     }
 
     /// Empties the cache and invalidates all range trackers, because the store may have lost records.
@@ -472,8 +460,7 @@ impl Replica {
         if location.is_hint() && matches!(record_state, LocalRecord::Unreadable) {
             // An unreadable hint holds nothing to recover, and nobody reads the key's state from a
             // hint. So treat it as absent.
-            self.corruption_reports
-                .push_back(Corruption::Unreadable(location.clone()));
+            self.corruption_reports.push_back(Corruption::Unreadable(location.clone()));
             record_state = LocalRecord::Absent;
         }
         if let Some(mut entry) = self.active_keys.remove(&location) {
@@ -502,10 +489,8 @@ impl Replica {
             );
             entry.is_reading = false;
             entry.from_cache = false;
-            entry.corrupt_bytes = value
-                .ok()
-                .flatten()
-                .filter(|_| matches!(record_state, LocalRecord::Unreadable));
+            entry.corrupt_bytes =
+                value.ok().flatten().filter(|_| matches!(record_state, LocalRecord::Unreadable));
             entry.latest = record_state.clone();
             entry.durable = record_state;
             self.run_jobs(io_ids, location, entry, None);
@@ -592,8 +577,7 @@ impl Replica {
                 let durable = self.durable_writes || location.is_hint();
                 let result =
                     vote.map_or(JobResult::Stored { durable }, JobResult::from_acceptor_vote);
-                self.job_results
-                    .push_back((caller, location.clone(), result));
+                self.job_results.push_back((caller, location.clone(), result));
             }
         }
         if next.changed
@@ -639,14 +623,12 @@ impl Replica {
                 entry.was_read = true;
                 next.changed |= matches!(job, Job::ReadDurable) && entry.force_chunk_rewrite();
                 let result = JobResult::Read(entry.durable.clone());
-                self.job_results
-                    .push_back((caller, location.clone(), result));
+                self.job_results.push_back((caller, location.clone(), result));
                 AwaitedStoreWrite::No
             }
             Job::ReadLatest => {
                 let result = JobResult::Read(entry.latest.clone());
-                self.job_results
-                    .push_back((caller, location.clone(), result));
+                self.job_results.push_back((caller, location.clone(), result));
                 AwaitedStoreWrite::No
             }
             Job::Merge(merge) => self.apply_merge(entry, location, caller, merge),
@@ -705,8 +687,7 @@ impl Replica {
             }
             Job::Propose(proposal) => match self.propose(entry, location, *proposal) {
                 Ok((result, waits)) => {
-                    self.job_results
-                        .push_back((caller, location.clone(), result));
+                    self.job_results.push_back((caller, location.clone(), result));
                     waits
                 }
                 Err(why) => {
@@ -778,11 +759,7 @@ impl Replica {
         entry.latest = match merge.bytes {
             Some(bytes) if !suspect && received.equals_incoming => {
                 let version_set = received.version_set;
-                let record = Record {
-                    version_set,
-                    suspect,
-                    vote: None,
-                };
+                let record = Record { version_set, suspect, vote: None };
                 LocalRecord::Present(Arc::new(StoredRecord::new(record, bytes)))
             }
             Some(_) | None => encode_as_local_record(&location.key, received.version_set, suspect),

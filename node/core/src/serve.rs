@@ -56,8 +56,7 @@ pub fn fill_salvage_versions(row: &mut QuarantineRow, state: &VersionSet, now_ms
         // An expired value does not count as live.
         let live = sibling.expires_at_ms.is_none_or(|at| now_ms < at);
         let ttl = sibling.expires_at_ms.map(|at| at.saturating_sub(now_ms));
-        row.versions
-            .push(to_version_with_conflicts(state, dot, sibling, live));
+        row.versions.push(to_version_with_conflicts(state, dot, sibling, live));
         row.ttls_ms.push(ttl);
     }
     add_conflicts_that_fit_frame(state, &mut row.versions);
@@ -67,10 +66,7 @@ pub fn fill_salvage_versions(row: &mut QuarantineRow, state: &VersionSet, now_ms
 /// Adds the document conflicts that [`to_version_with_conflicts`] has omitted, as far as they fit in a
 /// response frame.
 pub(crate) fn add_conflicts_that_fit_frame(state: &VersionSet, versions: &mut [Version]) {
-    for version in versions
-        .iter_mut()
-        .filter(|version| version.omitted_conflicts > 0)
-    {
+    for version in versions.iter_mut().filter(|version| version.omitted_conflicts > 0) {
         add_document_conflicts(state, version, RESPONSE_BYTES_MAX / 4 * 3);
     }
 }
@@ -91,10 +87,7 @@ pub(crate) fn to_client_version(dot: Dot, sibling: &Sibling, with_value: bool) -
         conflicts: quorate_wire::Conflicts::new(),
         omitted_conflicts: 0,
         value: sibling.value.clone().filter(|_| with_value),
-        content_type: sibling
-            .value
-            .as_ref()
-            .and_then(|_| sibling.content_type.clone()),
+        content_type: sibling.value.as_ref().and_then(|_| sibling.content_type.clone()),
         tombstone: sibling.value.is_none(),
         written_at_ms: sibling.written_at_ms,
         op_id: Bytes::copy_from_slice(&sibling.op.id.to_be_bytes()),

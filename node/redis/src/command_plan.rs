@@ -39,10 +39,7 @@ pub struct BucketKind {
 pub type PerRecordSteps<'a> = Box<dyn ExactSizeIterator<Item = (Name, KeyCommand)> + Send + 'a>;
 
 /// How a command is executed in a particular bucket.
-#[expect(
-    missing_debug_implementations,
-    reason = "the steps are a boxed iterator"
-)]
+#[expect(missing_debug_implementations, reason = "the steps are a boxed iterator")]
 pub enum CommandPlan<'a> {
     /// Independent steps, and how to combine their replies. `None` if there is always exactly one step.
     Steps(PerRecordSteps<'a>, Option<ReplyCombiner>),
@@ -57,9 +54,7 @@ pub enum CommandPlan<'a> {
 /// If the key is empty or longer than [`KEY_BYTES_MAX`].
 pub fn check_key_length(key: &[u8]) -> Result<(), Reply> {
     if key.is_empty() || key.len() > KEY_BYTES_MAX {
-        return Err(Reply::error(&format!(
-            "a key must be 1 to {KEY_BYTES_MAX} bytes"
-        )));
+        return Err(Reply::error(&format!("a key must be 1 to {KEY_BYTES_MAX} bytes")));
     }
     Ok(())
 }
@@ -91,22 +86,16 @@ impl BucketKind {
         argv: &'a [Bytes],
     ) -> Result<CommandPlan<'a>, Reply> {
         let CommandHandler::Key(apply, split) = command.handler else {
-            return Err(Reply::error(
-                "this command does not operate on a single key",
-            ));
+            return Err(Reply::error("this command does not operate on a single key"));
         };
         let parts = split.split_arguments(&argv[1..]);
-        parts
-            .clone()
-            .try_for_each(|part| check_key_length(&part[0]))?;
+        parts.clone().try_for_each(|part| check_key_length(&part[0]))?;
         if self.mode == Mode::Counter {
             if command.may_write() && !command.has_flag(CommandFlag::Counter) {
                 return Err(counter_bucket_error(command.name));
             }
             if command.has_flag(CommandFlag::Hash) && !self.is_sorted {
-                return Err(Reply::error(
-                    "a hash of counters needs a bucket that is also sorted",
-                ));
+                return Err(Reply::error("a hash of counters needs a bucket that is also sorted"));
             }
         }
         let is_document = self.mode == Mode::Document;
@@ -150,9 +139,7 @@ impl BucketKind {
                 | SortedBucketItemCommand::SetNx
         );
         if is_read_modify_write && !matches!(self.mode, Mode::Strong | Mode::Counter) {
-            return Err(Reply::error(&format!(
-                "'{name}' needs a bucket in strong mode"
-            )));
+            return Err(Reply::error(&format!("'{name}' needs a bucket in strong mode")));
         }
         let members = &argv[2..];
         if let ArgumentGrouping::Each(count, _) = split
@@ -161,10 +148,7 @@ impl BucketKind {
             return Err(Reply::wrong_arity_error(name));
         }
         let max = SORT_KEY_BYTES_MAX - 1;
-        if split
-            .split_arguments(members)
-            .any(|part| part[0].len() > max)
-        {
+        if split.split_arguments(members).any(|part| part[0].len() > max) {
             return Err(Reply::error(&format!(
                 "a field or member must be at most {max} bytes in this bucket"
             )));
@@ -222,10 +206,7 @@ fn field_or_member_command(
 
 /// Writes a field or member, and replies whether it is new. An existing one is rewritten, so that an add wins
 /// over a concurrent removal.
-#[expect(
-    clippy::unnecessary_wraps,
-    reason = "all commands have the same signature"
-)]
+#[expect(clippy::unnecessary_wraps, reason = "all commands have the same signature")]
 fn replace_item_value(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let is_new = !entry.delete();
     entry.replace_value_keep_expiry(Value::String(args.first().cloned().unwrap_or_default()));

@@ -1,9 +1,6 @@
 //! The single-key Redis commands and their helpers. Each command is a function that takes the key's state and
 //! the arguments after the key, and returns a reply.
-#![expect(
-    clippy::unnecessary_wraps,
-    reason = "all commands have the same signature"
-)]
+#![expect(clippy::unnecessary_wraps, reason = "all commands have the same signature")]
 
 mod collection_access;
 pub(crate) mod hashes;
@@ -75,9 +72,7 @@ impl CommandEnv {
     }
 
     pub(crate) fn is_past_deadline(&self) -> bool {
-        self.deadline
-            .as_deref()
-            .is_some_and(ExecutionDeadline::has_passed)
+        self.deadline.as_deref().is_some_and(ExecutionDeadline::has_passed)
     }
 
     /// Returns the cluster time, or an error reply if the node's clock is not synchronized yet.
@@ -105,11 +100,7 @@ pub(crate) fn syntax_error() -> Reply {
 pub(crate) fn resolve_index_range(start: i64, end: i64, len: usize) -> std::ops::Range<usize> {
     let length = i64::try_from(len).unwrap_or(i64::MAX);
     let from_start = |position: i64| {
-        if position < 0 {
-            position + length
-        } else {
-            position
-        }
+        if position < 0 { position + length } else { position }
     };
     let start = from_start(start).max(0);
     let end = from_start(end).min(length - 1) + 1;
@@ -215,9 +206,7 @@ pub(crate) fn pick_random_elements<T: Clone>(
     if size > RANDOM_ELEMENTS_MAX {
         return Err(Reply::error("value is out of range"));
     }
-    Ok((0..size)
-        .map(|_| items[env.random_index(items.len())].clone())
-        .collect())
+    Ok((0..size).map(|_| items[env.random_index(items.len())].clone()).collect())
 }
 
 /// The arguments of `HSCAN`, `SSCAN` or `ZSCAN` after the key.
@@ -240,9 +229,7 @@ impl ScanOptions {
     ///
     /// If the cursor is not a number, or an option is unknown or invalid.
     pub fn parse(args: &[Bytes]) -> Result<Self, Reply> {
-        let cursor = std::str::from_utf8(&args[0])
-            .ok()
-            .and_then(|text| text.parse().ok());
+        let cursor = std::str::from_utf8(&args[0]).ok().and_then(|text| text.parse().ok());
         let mut parsed = Self {
             cursor: cursor.ok_or_else(|| Reply::error("invalid cursor"))?,
             ..Self::default()
@@ -277,17 +264,10 @@ pub(crate) fn scan_reply(
     let options = ScanOptions::parse(args)?;
     let mut found = Vec::new();
     for (name, value) in items.filter(|_| options.cursor == 0) {
-        if options
-            .pattern
-            .as_ref()
-            .is_none_or(|pattern| pattern.matches(&name))
-        {
+        if options.pattern.as_ref().is_none_or(|pattern| pattern.matches(&name)) {
             found.push(Reply::Bulk(name));
             found.extend(value.filter(|_| !options.names_only));
         }
     }
-    Ok(Reply::Array(vec![
-        Reply::bulk_text("0"),
-        Reply::Array(found),
-    ]))
+    Ok(Reply::Array(vec![Reply::bulk_text("0"), Reply::Array(found)]))
 }

@@ -88,7 +88,5 @@ pub(crate) fn build_merge_patch<'a>(steps: impl Iterator<Item = &'a KeyCommand>)
             fields.extend(words.iter().filter_map(text).map(|name| (name, None)));
         }
     }
-    serde_json::to_vec(&fields)
-        .expect("a map of strings is JSON")
-        .into()
+    serde_json::to_vec(&fields).expect("a map of strings is JSON").into()
 }

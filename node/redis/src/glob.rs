@@ -31,11 +31,7 @@ struct AutomatonBlock {
 }
 
 impl AutomatonBlock {
-    const EMPTY_BLOCK: Self = Self {
-        byte_masks: [0; 256],
-        negation_mask: 0,
-        star_mask: 0,
-    };
+    const EMPTY_BLOCK: Self = Self { byte_masks: [0; 256], negation_mask: 0, star_mask: 0 };
 
     fn add_byte_range_transition(&mut self, state: u64, bytes: RangeInclusive<u8>) {
         for byte in bytes {
@@ -164,11 +160,7 @@ mod tests {
             ("[abc", "a", true),
             ("foo*", "fo", false),
         ] {
-            assert_eq!(
-                matches(pattern.as_bytes(), text.as_bytes()),
-                fits,
-                "{pattern} {text}"
-            );
+            assert_eq!(matches(pattern.as_bytes(), text.as_bytes()), fits, "{pattern} {text}");
         }
     }
 }

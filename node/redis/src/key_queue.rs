@@ -101,11 +101,7 @@ enum QueuePhase<W> {
     Reading(Vec<AtomicCommandGroup<W>>),
     /// The key's new value is being written. The prepared Redis replies are sent if the write succeeds.
     /// The state is then cached, if it was kept.
-    Writing(
-        Vec<AtomicCommandGroup<W>>,
-        Vec<CommandReplies>,
-        Option<KeyState>,
-    ),
+    Writing(Vec<AtomicCommandGroup<W>>, Vec<CommandReplies>, Option<KeyState>),
     /// One combined increment for all these commands is in progress. The numbers are their individual
     /// amounts.
     Incrementing(Vec<AtomicCommandGroup<W>>, Vec<i64>),
@@ -220,10 +216,7 @@ impl<W> KeyQueue<W> {
             (QueuePhase::Writing(jobs, ..), Some(Response::Error(_))) => active = jobs,
             _ => {}
         }
-        let steps = active
-            .iter()
-            .chain(&self.waiting)
-            .flat_map(|job| &job.steps);
+        let steps = active.iter().chain(&self.waiting).flat_map(|job| &job.steps);
         steps.zip(1..).all(|(step, count)| {
             bytes += 1 + step.cost_bytes;
             bytes * count <= REQUEST_THREAD_WORK_MAX
@@ -240,11 +233,7 @@ impl<W> KeyQueue<W> {
         let mut request =
             response.and_then(|response| self.on_node_response(response, env, &mut done));
         while request.is_none() && !self.waiting.is_empty() {
-            let max = if self.unbatched_left == 0 {
-                COMMAND_GROUPS_PER_BATCH_MAX
-            } else {
-                1
-            };
+            let max = if self.unbatched_left == 0 { COMMAND_GROUPS_PER_BATCH_MAX } else { 1 };
             self.unbatched_left = self.unbatched_left.saturating_sub(1);
             let count = self.batchable_group_count().min(max);
             let jobs = self.waiting.drain(..count).collect();
@@ -313,10 +302,7 @@ impl<W> KeyQueue<W> {
         let adds = |job: &AtomicCommandGroup<W>| {
             amounts_if_all_increments(std::slice::from_ref(job)).is_some()
         };
-        let batchable_run = jobs
-            .chunk_by(|a, b| adds(a) == adds(b))
-            .next()
-            .unwrap_or_default();
+        let batchable_run = jobs.chunk_by(|a, b| adds(a) == adds(b)).next().unwrap_or_default();
         let mut counts = (1..=batchable_run.len()).rev();
         counts
             .find(|count| {
@@ -505,11 +491,7 @@ impl<W> KeyQueue<W> {
         let is_delete = entry.value.is_none();
         let kept = self.keep_state_if_cacheable(entry, write.value.as_deref().unwrap_or_default());
         self.phase = QueuePhase::Writing(jobs, results, kept);
-        if is_delete {
-            Request::Delete(write)
-        } else {
-            Request::Put(write)
-        }
+        if is_delete { Request::Delete(write) } else { Request::Put(write) }
     }
 
     /// Builds the write that stores `entry`, the batch's result. `context` comes from the preceding read.
@@ -534,9 +516,8 @@ impl<W> KeyQueue<W> {
             write.ttl_ms = write.expires_at_ms.is_none().then_some(0);
         } else if self.mode == Mode::Document && !is_delete {
             write.update = UpdateKind::Patch;
-            write.value = Some(document_as_hash::build_merge_patch(
-                jobs.iter().flat_map(|job| &job.steps),
-            ));
+            write.value =
+                Some(document_as_hash::build_merge_patch(jobs.iter().flat_map(|job| &job.steps)));
             // Omit the context, so that the node reads a newer one, which causes fewer conflicts.
             write.context = None;
             // A patch preserves the expiry, so set it only to override the bucket's default TTL.
@@ -579,10 +560,7 @@ impl<W> KeyQueue<W> {
                 done.extend(jobs.into_iter().map(|job| job.waiter).zip(results));
             }
             (QueuePhase::Incrementing(jobs, amounts), Response::Written(reply)) => {
-                let mut sum = reply
-                    .number
-                    .unwrap_or_default()
-                    .wrapping_sub(amounts.iter().sum());
+                let mut sum = reply.number.unwrap_or_default().wrapping_sub(amounts.iter().sum());
                 for (job, number) in jobs.into_iter().zip(amounts) {
                     sum = sum.wrapping_add(number);
                     done.push((job.waiter, Ok(Some(vec![Reply::Integer(sum)]))));
@@ -627,11 +605,7 @@ impl<W> KeyQueue<W> {
                 | QueuePhase::Incrementing(jobs, _),
                 _,
             ) => {
-                fail_command_groups(
-                    jobs,
-                    &Reply::error("unexpected response from the node"),
-                    done,
-                );
+                fail_command_groups(jobs, &Reply::error("unexpected response from the node"), done);
             }
             (QueuePhase::Idle, _) => {}
         }
@@ -707,9 +681,7 @@ pub fn run_atomically(
         Err(DeferralReason::Time)
     } else if is_too_large(bytes) {
         let max = REPLIES_BYTES_MAX >> 20;
-        Ok(Err(Reply::error(&format!(
-            "the replies exceed {max} MiB; nothing was applied"
-        ))))
+        Ok(Err(Reply::error(&format!("the replies exceed {max} MiB; nothing was applied"))))
     } else if is_value_too_large {
         let max = VALUE_BYTES_MAX >> 20;
         Ok(Err(Reply::error(&format!(
@@ -732,9 +704,7 @@ fn only_sets_hash_fields<W>(job: &AtomicCommandGroup<W>) -> bool {
 
 /// Returns true if the submission changes nothing except the key's expiry time.
 fn only_changes_expiry<W>(job: &AtomicCommandGroup<W>) -> bool {
-    job.steps
-        .iter()
-        .all(|step| !step.writes || step.effect == EffectOnValue::ChangesExpiry)
+    job.steps.iter().all(|step| !step.writes || step.effect == EffectOnValue::ChangesExpiry)
 }
 
 /// Returns true if the submission's first command must be rejected if the key has siblings or is corrupt.
@@ -762,11 +732,7 @@ fn value_fits_limit(entry: &KeyState, size_bound: &mut usize, max: usize) -> boo
 
 /// Returns the key's state, version and context after a successful write.
 fn state_after_write(entry: KeyState, reply: &WriteReply) -> StateBeforeBatch {
-    StateBeforeBatch {
-        entry,
-        version: reply.version,
-        ..StateBeforeBatch::default()
-    }
+    StateBeforeBatch { entry, version: reply.version, ..StateBeforeBatch::default() }
 }
 
 /// Returns the amounts to add, if all submissions are single increments with the same sign.
@@ -776,9 +742,7 @@ fn amounts_if_all_increments<W>(jobs: &[AtomicCommandGroup<W>]) -> Option<Vec<i6
         _ => None,
     };
     let amounts: Vec<i64> = jobs.iter().map(number).collect::<Option<_>>()?;
-    let sum = amounts
-        .iter()
-        .try_fold(0_i64, |sum, number| sum.checked_add(*number));
+    let sum = amounts.iter().try_fold(0_i64, |sum, number| sum.checked_add(*number));
     let same_sign = amounts.iter().all(|n| *n >= 0) || amounts.iter().all(|n| *n <= 0);
     sum.filter(|_| same_sign).map(|_| amounts)
 }

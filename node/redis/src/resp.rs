@@ -30,17 +30,13 @@ pub type Argv = Vec<Bytes>;
 /// Returns the bytes of memory that a command's name and arguments occupy.
 #[must_use]
 pub fn argv_memory_bytes(argv: &[Bytes]) -> usize {
-    argv.iter()
-        .map(|word| size_of::<Bytes>() + word.len())
-        .sum()
+    argv.iter().map(|word| size_of::<Bytes>() + word.len()).sum()
 }
 
 /// Copies arguments for long-term storage. A parsed argument would keep the whole receive buffer alive.
 #[must_use]
 pub fn deep_copy_argv(argv: &[Bytes]) -> Argv {
-    argv.iter()
-        .map(|word| Bytes::copy_from_slice(word))
-        .collect()
+    argv.iter().map(|word| Bytes::copy_from_slice(word)).collect()
 }
 
 /// Parses the commands of one connection.
@@ -228,10 +224,8 @@ fn split_inline_command(line: &[u8]) -> Option<Argv> {
 /// Decodes the escape sequence after a backslash into `word`, and returns the rest of the input.
 fn unescape<'a>(rest: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
     if let [b'x', high, low, after @ ..] = rest
-        && let (Some(high), Some(low)) = (
-            char::from(*high).to_digit(16),
-            char::from(*low).to_digit(16),
-        )
+        && let (Some(high), Some(low)) =
+            (char::from(*high).to_digit(16), char::from(*low).to_digit(16))
     {
         word.push(u8::try_from(high * 16 + low).ok()?);
         return Some(after);

@@ -38,12 +38,8 @@ pub const RUN_STACK_BYTES: usize = 4 << 20;
 const STACK_PER_SOURCE_BYTE: usize = 2 << 10;
 
 /// Redis's shebang flags other than `no-writes`. They concern server states that Quorate does not have.
-const IGNORED_SHEBANG_FLAGS: [&str; 4] = [
-    "allow-cross-slot-keys",
-    "allow-oom",
-    "allow-stale",
-    "no-cluster",
-];
+const IGNORED_SHEBANG_FLAGS: [&str; 4] =
+    ["allow-cross-slot-keys", "allow-oom", "allow-stale", "no-cluster"];
 
 /// Returns the name of a script: the SHA-1 of its source, in lower-case hexadecimal.
 #[must_use]
@@ -78,23 +74,15 @@ impl Script {
         let invalid =
             |why: &str| Reply::error(&format!("Error compiling script (new function): {why}"));
         if source.len() > SOURCE_BYTES_MAX {
-            return Err(invalid(&format!(
-                "a script must be at most {SOURCE_BYTES_MAX} bytes"
-            )));
+            return Err(invalid(&format!("a script must be at most {SOURCE_BYTES_MAX} bytes")));
         }
         // Reject bytecode, and NUL bytes, at which the compiler would silently truncate the source.
         if source.starts_with(b"\x1b") || source.contains(&0) {
-            return Err(invalid(
-                "a script must be text, not bytecode; write a zero byte as \\0",
-            ));
+            return Err(invalid("a script must be text, not bytecode; write a zero byte as \\0"));
         }
         let (writes, body) = parse_shebang(&source)?;
         let bytecode = sandbox::compile(body).map_err(|why| invalid(&why))?;
-        Ok(Self {
-            sha: script_sha1_hex(&source),
-            bytecode: bytecode.into(),
-            writes,
-        })
+        Ok(Self { sha: script_sha1_hex(&source), bytecode: bytecode.into(), writes })
     }
 
     /// Returns the SHA-1 of the source, in lower-case hexadecimal.
@@ -186,18 +174,11 @@ impl ScriptCall {
         own_env.ttl_ms = env.ttl_ms;
         let access = RedisCallContext::new(self.keys.first(), entry, own_env, self.may_write());
         let deadline = env.deadline.clone();
-        let is_late = move || {
-            is_late()
-                || deadline
-                    .as_deref()
-                    .is_some_and(ExecutionDeadline::has_passed)
-        };
+        let is_late =
+            move || is_late() || deadline.as_deref().is_some_and(ExecutionDeadline::has_passed);
         let meter = ScriptResourceMeter::new(self.script.bytecode.len(), Box::new(is_late));
-        let ScriptOutcome {
-            result,
-            line,
-            state,
-        } = sandbox::run(&self.script.bytecode, &self.keys, &self.args, access, meter);
+        let ScriptOutcome { result, line, state } =
+            sandbox::run(&self.script.bytecode, &self.keys, &self.args, access, meter);
         match result {
             Ok(reply) => {
                 if state.changed {
@@ -210,11 +191,7 @@ impl ScriptCall {
                 let sha = self.script.sha();
                 let position = position.unwrap_or_default();
                 // Mention the rollback in the error, because Redis would have kept the writes.
-                let undone = if state.changed {
-                    " Its writes were undone."
-                } else {
-                    ""
-                };
+                let undone = if state.changed { " Its writes were undone." } else { "" };
                 Reply::Error(format!("{error} script: {sha}{position}.{undone}"))
             }
         }

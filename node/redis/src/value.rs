@@ -192,10 +192,7 @@ mod tests {
             let zset = Value::Zset(names.map(|name| (name, 1.0)).collect()).encode();
             assert_eq!(Value::stored_element_count(&list), count);
             assert_eq!(Value::stored_element_count(&zset), 2 * count);
-            assert_eq!(
-                Value::stored_element_count(&Value::String(list).encode()),
-                0
-            );
+            assert_eq!(Value::stored_element_count(&Value::String(list).encode()), 0);
         }
     }
 

@@ -372,13 +372,9 @@ impl NodeConfig {
         let mut config: Self =
             toml::from_str(text).map_err(|error| ParseError(error.to_string()))?;
         let tls = &mut config.tls;
-        for path in [
-            &mut config.data_dir,
-            &mut tls.ca,
-            &mut tls.cert,
-            &mut tls.key,
-            &mut tls.cluster_key,
-        ] {
+        for path in
+            [&mut config.data_dir, &mut tls.ca, &mut tls.cert, &mut tls.key, &mut tls.cluster_key]
+        {
             *path = dir.join(&*path);
         }
         for FrontendTlsFiles { cert, key } in
@@ -398,8 +394,7 @@ impl NodeConfig {
     pub(crate) fn thread_count(&self) -> usize {
         // `available_parallelism` respects the process's CPU affinity and the quota of its cgroup.
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        self.threads
-            .unwrap_or_else(|| (cores - 1).clamp(1, DEFAULT_THREADS_MAX))
+        self.threads.unwrap_or_else(|| (cores - 1).clamp(1, DEFAULT_THREADS_MAX))
     }
 
     fn check_sstable_size(&self, problems: &mut Vec<String>) {
@@ -415,10 +410,7 @@ impl NodeConfig {
     }
 
     fn check_threads(&self, problems: &mut Vec<String>) {
-        if let Some(threads) = self
-            .threads
-            .filter(|count| !(1..=THREADS_MAX).contains(count))
-        {
+        if let Some(threads) = self.threads.filter(|count| !(1..=THREADS_MAX).contains(count)) {
             problems.push(format!(
                 "threads must be 1 to {THREADS_MAX}, not {threads}; omit it for a default based \
                  on the number of cores"
@@ -439,17 +431,13 @@ impl NodeConfig {
     fn check_redis(&self, problems: &mut Vec<String>) {
         let names = self.redis_database_buckets();
         if names.len() < self.redis_buckets.len() {
-            problems.push(format!(
-                "redis_buckets has more than {REDIS_DATABASES} names"
-            ));
+            problems.push(format!("redis_buckets has more than {REDIS_DATABASES} names"));
         }
         for (at, name) in names.iter().enumerate() {
             if let Err(error) = buckets::check_bucket_name(name) {
                 problems.push(format!("redis_buckets: {name:?}: {}", error.message));
             } else if names[..at].contains(name) {
-                problems.push(format!(
-                    "redis_buckets: {name:?} is assigned to two databases"
-                ));
+                problems.push(format!("redis_buckets: {name:?} is assigned to two databases"));
             }
         }
     }
@@ -459,10 +447,9 @@ impl NodeConfig {
     fn check_simulated_network_is_local(&self, problems: &mut Vec<String>) {
         let listen = self.listen.parse::<SocketAddr>();
         let is_public = listen.is_ok_and(|at| !at.ip().is_loopback());
-        for (key, is_set) in [
-            ("dev_cut_file", self.dev_cut_file.is_some()),
-            ("dev_delay", self.dev_delay.is_some()),
-        ] {
+        for (key, is_set) in
+            [("dev_cut_file", self.dev_cut_file.is_some()), ("dev_delay", self.dev_delay.is_some())]
+        {
             if is_set && is_public {
                 problems.push(format!(
                     "{key} is for `quorate dev`, and listen = {:?} is not on loopback: remove {key}",
@@ -476,9 +463,8 @@ impl NodeConfig {
     pub fn validate(&self) -> Result<(), ValidationErrors> {
         let mut problems = Vec::new();
         let redis = self.redis.iter().map(|address| ("redis", address));
-        for (field, address) in [("listen", &self.listen), ("http", &self.http)]
-            .into_iter()
-            .chain(redis)
+        for (field, address) in
+            [("listen", &self.listen), ("http", &self.http)].into_iter().chain(redis)
         {
             if address.parse::<SocketAddr>().is_err() {
                 problems.push(format!("{field} = {address:?} is not IP:PORT"));
@@ -539,11 +525,7 @@ impl NodeConfig {
         self.check_threads(&mut problems);
         self.check_sstable_size(&mut problems);
         self.check_members(&mut problems);
-        if problems.is_empty() {
-            Ok(())
-        } else {
-            Err(ValidationErrors(problems))
-        }
+        if problems.is_empty() { Ok(()) } else { Err(ValidationErrors(problems)) }
     }
 
     /// Returns this node as a ring member, with its advertised address. Fails if an attribute is invalid.
@@ -566,9 +548,7 @@ impl NodeConfig {
         let parse = |address: &str| address.parse::<SocketAddr>().ok();
         let own = parse(&self.listen);
         let list = parse(&listed.address);
-        let moved = own
-            .zip(list)
-            .is_some_and(|(own, list)| own.ip() == list.ip());
+        let moved = own.zip(list).is_some_and(|(own, list)| own.ip() == list.ip());
         let other = if moved { &self.listen } else { &listed.address };
         self.advertise.as_ref().unwrap_or(other).clone()
     }
@@ -612,10 +592,7 @@ impl NodeConfig {
             }
         }
         let Some(me) = self.members.iter().find(|member| member.name == self.name) else {
-            problems.push(format!(
-                "this node, {:?}, is not among [[members]]",
-                self.name
-            ));
+            problems.push(format!("this node, {:?}, is not among [[members]]", self.name));
             return;
         };
         if let Some(site) = &self.site
@@ -645,9 +622,9 @@ impl NodeConfig {
     #[must_use]
     pub fn store_durability(&self) -> Durability {
         match (self.durability, self.sync_interval) {
-            (DurabilityMode::Interval, Some(DurationSetting(time))) => Durability::Interval {
-                ms: u64::try_from(time.as_millis()).unwrap_or(u64::MAX),
-            },
+            (DurabilityMode::Interval, Some(DurationSetting(time))) => {
+                Durability::Interval { ms: u64::try_from(time.as_millis()).unwrap_or(u64::MAX) }
+            }
             (DurabilityMode::Sync | DurabilityMode::Interval, _) => Durability::Sync,
         }
     }
@@ -759,11 +736,7 @@ mod tests {
         let address = |config: &NodeConfig| config.own_ring_member().unwrap().address;
         assert_eq!(address(&config), "127.0.0.1:7400");
         config.listen = "0.0.0.0:7500".to_owned();
-        assert_eq!(
-            address(&config),
-            "127.0.0.1:7400",
-            "behind an address of its own"
-        );
+        assert_eq!(address(&config), "127.0.0.1:7400", "behind an address of its own");
         config.listen = "127.0.0.1:7500".to_owned();
         assert_eq!(address(&config), "127.0.0.1:7500");
         config.advertise = Some("10.0.0.1:7400".to_owned());
@@ -780,14 +753,8 @@ mod tests {
 
     #[test]
     fn redis_databases_need_distinct_valid_buckets() {
-        let with = |name: &str| NodeConfig {
-            redis_buckets: vec![name.to_owned()],
-            ..config()
-        };
-        assert_eq!(
-            with("carts").redis_database_buckets()[..2],
-            ["carts", "redis-1"]
-        );
+        let with = |name: &str| NodeConfig { redis_buckets: vec![name.to_owned()], ..config() };
+        assert_eq!(with("carts").redis_database_buckets()[..2], ["carts", "redis-1"]);
         with("carts").validate().unwrap();
         with("redis-1").validate().unwrap_err();
         with("no name").validate().unwrap_err();

@@ -202,14 +202,7 @@ impl PeerLinkFactory {
         let credentials = self.credentials();
         let dial = credentials.client_config(Alpn::Peer, Some(&name))?;
         let cluster = credentials.identity().cluster;
-        Ok(Link::new(
-            name,
-            address,
-            dial,
-            self.hello.clone(),
-            cluster,
-            buffers,
-        ))
+        Ok(Link::new(name, address, dial, self.hello.clone(), cluster, buffers))
     }
 }
 
@@ -326,22 +319,15 @@ impl Host {
         let ring_changed = mem::take(&mut inner.ring_changed);
         if ring_changed {
             let version = inner.node.state_view().config().version;
-            inner
-                .links
-                .values()
-                .for_each(|link| link.require_cluster_version(version));
+            inner.links.values().for_each(|link| link.require_cluster_version(version));
         }
         let end = self.clock.monotonic_now();
         inner.busy_time += end.since(now.mono);
         drop(inner);
 
         if ring_changed {
-            self.clients.send_ring(|| {
-                self.lock_state()
-                    .node
-                    .state_view()
-                    .ring_for_client_routing()
-            });
+            self.clients
+                .send_ring(|| self.lock_state().node.state_view().ring_for_client_routing());
         }
         self.send_outgoing(outgoing, end);
         if has_commands {
@@ -366,9 +352,7 @@ impl Host {
             self.metrics.count_limit_reached(limit);
         }
         if let Some(bucket) = request.bucket {
-            self.buffers
-                .response_sizes
-                .record_response(bucket, &response);
+            self.buffers.response_sizes.record_response(bucket, &response);
         }
         if let Some(series) = &request.bucket_metrics
             && !matches!(request.recipient, ResponseRecipient::Cancelled)
@@ -422,14 +406,12 @@ impl Host {
                 Completion::Read { .. } | Completion::ReadMany { .. } => inner.reads_in_flight -= 1,
                 Completion::Scanned { .. } => {
                     inner.reads_in_flight -= 1;
-                    inner
-                        .node
-                        .handle_lost_token_ranges(inner.store.reader().lost_token_ranges());
+                    inner.node.handle_lost_token_ranges(inner.store.reader().lost_token_ranges());
                 }
                 // Report new gaps: a write that waited for a store repair may refer to a chunk that was lost.
-                Completion::Written { .. } => inner
-                    .node
-                    .handle_lost_token_ranges(inner.store.reader().lost_token_ranges()),
+                Completion::Written { .. } => {
+                    inner.node.handle_lost_token_ranges(inner.store.reader().lost_token_ranges())
+                }
                 Completion::DiskFull { .. } | Completion::Failed { .. } => {}
             }
             inner.node.handle_store_completion(now, completion);
@@ -441,20 +423,14 @@ impl Host {
     fn process_node_outputs(&self, inner: &mut HostState) {
         while let Some(timeline) = inner.node.poll_trace() {
             let nodes = timeline.calls.iter().map(|call| call.node);
-            let names = nodes
-                .map(|node| inner.node.state_view().node_name(node))
-                .collect();
-            inner
-                .outgoing
-                .push(OutgoingMessage::Trace(Box::new(timeline), names));
+            let names = nodes.map(|node| inner.node.state_view().node_name(node)).collect();
+            inner.outgoing.push(OutgoingMessage::Trace(Box::new(timeline), names));
         }
         while let Some(output) = inner.node.poll_output() {
             match output {
                 NodeOutput::Send { to, class, message } => {
                     if let Some(link) = inner.links.get(&to) {
-                        inner
-                            .outgoing
-                            .push(OutgoingMessage::Message(link.clone(), class, message));
+                        inner.outgoing.push(OutgoingMessage::Message(link.clone(), class, message));
                     }
                 }
                 NodeOutput::Connect(member) => self.ensure_peer_link(inner, &member),
@@ -465,9 +441,7 @@ impl Host {
                 }
                 NodeOutput::Reply { id, response } => {
                     if let Some(request) = inner.open_requests.remove(id.0) {
-                        inner
-                            .outgoing
-                            .push(OutgoingMessage::Response(request, response));
+                        inner.outgoing.push(OutgoingMessage::Response(request, response));
                     }
                 }
                 NodeOutput::Store(write @ Command::Write { .. }) => inner.store.queue_write(write),
@@ -484,10 +458,7 @@ impl Host {
                 NodeOutput::Event(event) => {
                     inner.ring_changed |=
                         matches!(event, Event::RingChanged { .. } | Event::MemberMoved { .. });
-                    if matches!(
-                        event,
-                        Event::RingChanged { .. } | Event::PeerUnreachable { .. }
-                    ) {
+                    if matches!(event, Event::RingChanged { .. } | Event::PeerUnreachable { .. }) {
                         self.service_changed.notify_one();
                     }
                     let name = |node| inner.node.state_view().node_name(node);
@@ -496,11 +467,7 @@ impl Host {
                     // also emits `RingChanged`, so new buckets are checked too.
                     if matches!(
                         event,
-                        Event::Ready
-                            | Event::RingChanged {
-                                phase: Phase::Stable,
-                                ..
-                            }
+                        Event::Ready | Event::RingChanged { phase: Phase::Stable, .. }
                     ) && let Some(short) = inner.node.state_view().under_replicated_buckets()
                     {
                         tracing::warn!("{short}");
@@ -510,8 +477,7 @@ impl Host {
                         bucket: &|bucket| inner.node.state_view().bucket_name(bucket),
                     };
                     let wall_ms = || self.clock.now().wall_ms;
-                    self.recent_events
-                        .record(&event, &names, &self.name, wall_ms);
+                    self.recent_events.record(&event, &names, &self.name, wall_ms);
                     if let Event::StoreFailed { reason } = event {
                         inner.failure = Some(ServeError::store_failure(&self.disk.dir, &reason));
                         self.failed.cancel();
@@ -553,11 +519,7 @@ impl Host {
         for link in inner.links.values() {
             link.renew_credentials(|name| credentials.client_config(Alpn::Peer, Some(name)))?;
         }
-        let mut known = self
-            .dialler
-            .credentials
-            .lock()
-            .expect("a panic ends the process");
+        let mut known = self.dialler.credentials.lock().expect("a panic ends the process");
         *known = credentials;
         Ok(())
     }
@@ -625,16 +587,9 @@ impl Host {
     /// Passes the results of reads and scans to the node.
     pub(super) async fn forward_read_results(&self, mut results: mpsc::Receiver<Vec<ReadResult>>) {
         let mut batch = Vec::with_capacity(READ_RESULT_BATCHES_PER_CALL_MAX);
-        while results
-            .recv_many(&mut batch, READ_RESULT_BATCHES_PER_CALL_MAX)
-            .await
-            != 0
-        {
+        while results.recv_many(&mut batch, READ_RESULT_BATCHES_PER_CALL_MAX).await != 0 {
             self.on_store_completions(
-                batch
-                    .drain(..)
-                    .flatten()
-                    .map(|(completion, _memory)| completion),
+                batch.drain(..).flatten().map(|(completion, _memory)| completion),
             );
             // A long scan can deliver results without a break for minutes, so let the thread's other
             // tasks run.
@@ -648,11 +603,7 @@ impl Host {
         mut completions: mpsc::Receiver<Vec<Completion>>,
     ) {
         let mut groups = Vec::with_capacity(COMMIT_RESULTS_PER_CALL_MAX);
-        while completions
-            .recv_many(&mut groups, COMMIT_RESULTS_PER_CALL_MAX)
-            .await
-            != 0
-        {
+        while completions.recv_many(&mut groups, COMMIT_RESULTS_PER_CALL_MAX).await != 0 {
             self.on_store_completions(groups.drain(..).flatten());
         }
     }
@@ -661,10 +612,7 @@ impl Host {
     pub(super) fn peer_addresses(&self) -> Option<Vec<String>> {
         let inner = self.lock_state();
         let view = inner.node.state_view();
-        let others = view
-            .members()
-            .into_iter()
-            .filter(|member| member.name != self.name);
+        let others = view.members().into_iter().filter(|member| member.name != self.name);
         let others: Vec<_> = others.map(|member| member.address).collect();
         (!others.is_empty() || view.is_ready() && !view.is_rebuilding()).then_some(others)
     }
@@ -685,10 +633,8 @@ impl Host {
         if let Some(compaction) = compaction {
             store.request_compaction(compaction);
         }
-        let free = self
-            .disk
-            .watchdog
-            .run_monitored(|| quorate_store::free_bytes(&self.disk.dir).ok());
+        let free =
+            self.disk.watchdog.run_monitored(|| quorate_store::free_bytes(&self.disk.dir).ok());
         self.schedule_store_pauses(&store);
         let found = self.metrics.corrupt_records.get();
         let mut saved_corrupt_count = self.lock_state().disk.saved_corrupt_count;
@@ -718,13 +664,8 @@ impl Host {
         let credentials = self.credentials();
         let expiry = credentials.expiry();
         self.apply_inputs_and_send_outputs(|inner, _| {
-            let failures = inner
-                .links
-                .values()
-                .filter_map(|link| link.last_connect_error());
-            inner
-                .node
-                .handle_lost_token_ranges(inner.store.reader().lost_token_ranges());
+            let failures = inner.links.values().filter_map(|link| link.last_connect_error());
+            inner.node.handle_lost_token_ranges(inner.store.reader().lost_token_ranges());
             inner.node.update_host_status(HostStatus {
                 compaction: disk.compaction.clone(),
                 corruption_findings: disk.evidence.findings,

@@ -83,8 +83,7 @@ pub(super) async fn serve(
     listener: TcpListener,
     tls: watch::Receiver<FrontendTls>,
 ) {
-    web.host
-        .advertise_address(ClientProtocol::Http, web.settings.address.advertised());
+    web.host.advertise_address(ClientProtocol::Http, web.settings.address.advertised());
     let web = Arc::new(web);
     server::serve(web.clone(), router(web), listener, tls).await;
 }
@@ -97,9 +96,7 @@ fn router(web: Arc<HttpFrontend>) -> Router {
         .route("/openapi.json", get(openapi::serve_document))
         .route_layer(middleware::map_request(reject_unused_input::reject_params))
         .route("/health/ready", get(health_ready))
-        .route_layer(middleware::map_request(
-            reject_unused_input::reject_get_or_delete_body,
-        ));
+        .route_layer(middleware::map_request(reject_unused_input::reject_get_or_delete_body));
     dashboard::routes(Router::new())
         .route("/v1/status", get(cluster::get_cluster_status))
         .route("/v1/nodes", get(cluster::get_node_addresses))
@@ -121,10 +118,7 @@ fn router(web: Arc<HttpFrontend>) -> Router {
                 .delete(buckets::remove_index)
                 .fallback(|| async { method_not_allowed("PUT, DELETE") }),
         )
-        .route(
-            "/v1/buckets/{bucket}/size",
-            get(bucket_size::get_bucket_size),
-        )
+        .route("/v1/buckets/{bucket}/size", get(bucket_size::get_bucket_size))
         .route("/v1/load", get(cluster_load::get_recent_load))
         .route("/v1/top", get(cluster::get_top_activity))
         .route("/v1/events", get(event_stream::get_recent_events))
@@ -137,21 +131,13 @@ fn router(web: Arc<HttpFrontend>) -> Router {
         .route("/feed/{*path}", get(change_feed::handle_feed_request))
         .route("/v1/slow", get(cluster::get_slow_requests))
         .route("/v1/explain/{*path}", get(cluster::explain_key_replicas))
-        .route_layer(middleware::map_request(
-            reject_unused_input::reject_get_or_delete_body,
-        ))
+        .route_layer(middleware::map_request(reject_unused_input::reject_get_or_delete_body))
         .fallback(not_found)
         .layer(DefaultBodyLimit::disable())
-        .layer(middleware::from_fn_with_state(
-            web.clone(),
-            check_request_middleware,
-        ))
+        .layer(middleware::from_fn_with_state(web.clone(), check_request_middleware))
         .merge(open)
         .method_not_allowed_fallback(only_get_or_head_allowed)
-        .layer(middleware::from_fn_with_state(
-            web.clone(),
-            common_headers_middleware,
-        ))
+        .layer(middleware::from_fn_with_state(web.clone(), common_headers_middleware))
         // The layers above do not apply to this route.
         .route("/kv/{*path}", any(handle_kv_with_middleware))
         .with_state(web)
@@ -206,9 +192,7 @@ fn not_ready_response(
 ) -> Option<(StatusCode, String)> {
     let text = if web.host.is_ready() {
         let condition = web.host.critical_condition();
-        let kind = condition
-            .filter(|found| Some(found.kind) != tolerated)?
-            .kind;
+        let kind = condition.filter(|found| Some(found.kind) != tolerated)?.kind;
         format!("not ready: {}\n", kind.summary())
     } else {
         "not ready\n".to_owned()
@@ -259,10 +243,7 @@ async fn health_quorum(State(web): HttpState) -> (StatusCode, String) {
 }
 
 async fn metrics(State(web): HttpState) -> impl IntoResponse {
-    (
-        [(header::CONTENT_TYPE, METRICS_CONTENT_TYPE)],
-        web.host.metrics_text(),
-    )
+    ([(header::CONTENT_TYPE, METRICS_CONTENT_TYPE)], web.host.metrics_text())
 }
 
 async fn not_found() -> HttpError {
@@ -286,10 +267,7 @@ async fn check_request_middleware(
     request: Request,
     next: Next,
 ) -> Response {
-    check_request(&web, &handle, transport, request, |request| {
-        next.run(request)
-    })
-    .await
+    check_request(&web, &handle, transport, request, |request| next.run(request)).await
 }
 
 /// Checks every request except those for health and metrics.
@@ -341,11 +319,7 @@ async fn add_common_headers<F: Future<Output = Response>>(
     next: impl FnOnce(Request) -> F,
 ) -> Response {
     let is_value = request.uri().path().starts_with("/kv/");
-    let policy = if is_value {
-        STORED_VALUE_CSP
-    } else {
-        DASHBOARD_CSP
-    };
+    let policy = if is_value { STORED_VALUE_CSP } else { DASHBOARD_CSP };
     let is_feed_stream = change_feed::wants_event_stream(&request);
     let origin = cors::Origin::from_request(&request, &web.settings.origins);
     let authorization = request.headers().get(header::AUTHORIZATION).cloned();
@@ -358,36 +332,21 @@ async fn add_common_headers<F: Future<Output = Response>>(
         None => next(request).await,
     };
     if let Some(NeedsAuditLogMarker(why)) = response.extensions().get() {
-        let token = authorization
-            .as_ref()
-            .and_then(|given| Some(given.to_str().ok()?.split_once(' ')?.1));
+        let token =
+            authorization.as_ref().and_then(|given| Some(given.to_str().ok()?.split_once(' ')?.1));
         let action = format!("HTTP {method} {}", path.unwrap_or_default());
-        web.host
-            .audit_rejection(token.unwrap_or_default(), action.trim_end(), why);
+        web.host.audit_rejection(token.unwrap_or_default(), action.trim_end(), why);
     }
-    web.host
-        .metrics
-        .count_http_response(response.status().as_u16());
-    if response
-        .extensions()
-        .get::<NeedsErrorMetricMarker>()
-        .is_some()
-    {
-        web.host
-            .metrics
-            .load
-            .count_error(ErrorCode::InvalidArgument);
+    web.host.metrics.count_http_response(response.status().as_u16());
+    if response.extensions().get::<NeedsErrorMetricMarker>().is_some() {
+        web.host.metrics.load.count_error(ErrorCode::InvalidArgument);
     }
     // This changes the status to 200, so it must follow the metrics, which count the real status.
     if is_feed_stream && response.status().is_server_error() {
         response = change_feed::error_as_event_stream(response).await;
     }
     if let Some(time_ms) = web.host.cluster_time_ms() {
-        headers::set(
-            response.headers_mut(),
-            headers::CLUSTER_TIME,
-            time_ms.to_string(),
-        );
+        headers::set(response.headers_mut(), headers::CLUSTER_TIME, time_ms.to_string());
     }
     headers::set(response.headers_mut(), headers::SITE, &web.host.site);
     origin.add_cors_headers(response.headers_mut());
@@ -402,10 +361,7 @@ async fn add_common_headers<F: Future<Output = Response>>(
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::REFERRER_POLICY, "no-referrer"),
         (header::CACHE_CONTROL, "no-store"),
-        (
-            HeaderName::from_static("cross-origin-resource-policy"),
-            "same-origin",
-        ),
+        (HeaderName::from_static("cross-origin-resource-policy"), "same-origin"),
     ] {
         let value = HeaderValue::from_static(value);
         response.headers_mut().insert(name, value);

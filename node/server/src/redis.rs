@@ -88,26 +88,17 @@ use crate::{
 pub(super) async fn serve(frontend: Arc<RedisFrontend>, listener: TcpListener) {
     broadcast_receiver::start_receiving(&frontend);
     let watch = frontend.readiness.clone().watch_node_state();
-    frontend
-        .tasks
-        .spawn(frontend.stop.clone().run_until_cancelled_owned(watch));
+    frontend.tasks.spawn(frontend.stop.clone().run_until_cancelled_owned(watch));
     let mut listener = Some(listener);
-    while let Some((stream, address)) = frontend
-        .readiness
-        .accept_unless_drained(&mut listener)
-        .await
+    while let Some((stream, address)) =
+        frontend.readiness.accept_unless_drained(&mut listener).await
     {
-        let handle = frontend
-            .host
-            .connections
-            .register_connection(PortKind::Redis, address);
+        let handle = frontend.host.connections.register_connection(PortKind::Redis, address);
         frontend.stats.count_connection();
         let shared = frontend.clone();
-        frontend
-            .tasks
-            .spawn(audit::with_remote_address(address, async move {
-                Box::pin(negotiate_tls(&shared, stream, &handle)).await;
-            }));
+        frontend.tasks.spawn(audit::with_remote_address(address, async move {
+            Box::pin(negotiate_tls(&shared, stream, &handle)).await;
+        }));
     }
 }
 

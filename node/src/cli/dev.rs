@@ -103,9 +103,7 @@ impl DevArgs {
                 let json = json!({ "node": node.name, "done": action });
                 print_result(format, &json, &format!("{action} {}", node.name))
             }
-            Some(DevCommand::Cut {
-                site: Some(site), ..
-            }) => {
+            Some(DevCommand::Cut { site: Some(site), .. }) => {
                 self.apply_network_partition(&DevNetwork::isolate_site(&self.dir, site)?, format)
                     .await
             }
@@ -117,8 +115,7 @@ impl DevArgs {
                 .await
             }
             Some(DevCommand::Heal) => {
-                self.apply_network_partition(&DevNetwork::fully_connected(&self.dir)?, format)
-                    .await
+                self.apply_network_partition(&DevNetwork::fully_connected(&self.dir)?, format).await
             }
         }
     }
@@ -134,11 +131,7 @@ impl DevArgs {
     }
 
     fn describe_network_partition(&self, network: &DevNetwork) -> String {
-        network.describe(&format!(
-            "{} dev heal{}",
-            program_path(),
-            self.dir_flag_text()
-        ))
+        network.describe(&format!("{} dev heal{}", program_path(), self.dir_flag_text()))
     }
 
     async fn add_node(&self, site: Option<&str>, format: OutputFormat) -> Result<(), Failure> {
@@ -149,9 +142,7 @@ impl DevArgs {
             node.check_ports_free()?;
             // Put the new node on one side of any simulated network partition before it starts, or it
             // would bridge the sides.
-            DevNetwork::read_network_state(&self.dir)?
-                .save_and_await_reload()
-                .await?;
+            DevNetwork::read_network_state(&self.dir)?.save_and_await_reload().await?;
             node.spawn()?;
             node.wait_ready().await
         };
@@ -234,15 +225,13 @@ impl DevArgs {
         if !DevDirectory::exists(&self.dir) {
             rollback.created_dir = Some(DevDirectory::create(&self.dir, &self.topology)?);
         } else if self.fresh {
-            let topology = self
-                .topology
-                .with_defaults_from_existing(&DevNode::read_all_nodes(&self.dir)?);
+            let topology =
+                self.topology.with_defaults_from_existing(&DevNode::read_all_nodes(&self.dir)?);
             stop_all_nodes(&self.dir)?;
             DevDirectory::open(&self.dir)?.remove()?;
             rollback.created_dir = Some(DevDirectory::create(&self.dir, &topology)?);
         } else {
-            self.topology
-                .check_matches_existing(&DevNode::read_all_nodes(&self.dir)?)?;
+            self.topology.check_matches_existing(&DevNode::read_all_nodes(&self.dir)?)?;
         }
         let network = DevNetwork::read_network_state(&self.dir)?;
         if network.is_partitioned() {
@@ -262,21 +251,14 @@ impl DevArgs {
         for node in &nodes {
             node.wait_ready().await?;
         }
-        Ok(ReadyCluster {
-            nodes,
-            took: began.elapsed(),
-            was_running,
-        })
+        Ok(ReadyCluster { nodes, took: began.elapsed(), was_running })
     }
 
     /// Returns the `--dir` option for printed commands. It is empty for the default directory.
     fn dir_flag_text(&self) -> String {
         match self.dir.as_path() {
             dir if dir == Path::new("quorate-dev") => String::new(),
-            dir => format!(
-                " --dir {}",
-                quote_shell_argument(dir.as_os_str().as_encoded_bytes())
-            ),
+            dir => format!(" --dir {}", quote_shell_argument(dir.as_os_str().as_encoded_bytes())),
         }
     }
 
@@ -325,10 +307,7 @@ impl DevArgs {
         let of_sites = sites.iter().filter(|_| sites.len() > 1).map(|(site, own)| {
             let names: Vec<&str> = own.iter().map(|node| node.name.as_str()).collect();
             let file = DevDirectory::site_profile_file_name(site);
-            format!(
-                "  site {site}: {}   --profile {shown}/{file}",
-                names.join(" ")
-            )
+            format!("  site {site}: {}   --profile {shown}/{file}", names.join(" "))
         });
         let rows = rows.chain(of_sites).collect::<Vec<_>>().join("\n");
         let http = nodes[0].http;
@@ -465,9 +444,7 @@ async fn run_prompt_command(dir: &Path, text: &str) -> Result<String, Failure> {
         }
         ("cut", numbers @ [_, ..]) => DevNetwork::isolate_nodes(dir, numbers)?,
         (_, [number]) => {
-            DevNode::by_number(dir, *number)?
-                .apply_process_action(action)
-                .await?;
+            DevNode::by_number(dir, *number)?.apply_process_action(action).await?;
             return Ok("ok".to_owned());
         }
         _ => return Err(Failure::usage("name one node, for example :kill n2")),

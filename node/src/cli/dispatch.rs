@@ -87,10 +87,8 @@ impl ConnectionSettings {
         }
         if self.pin {
             if self.nodes.len() > 1 {
-                let message = format!(
-                    "--pin needs exactly one --node, but {} were given",
-                    self.nodes.len()
-                );
+                let message =
+                    format!("--pin needs exactly one --node, but {} were given", self.nodes.len());
                 return Err(Failure::usage(message));
             }
             builder = builder.pin(&profile.nodes[0]);
@@ -117,10 +115,7 @@ pub(crate) struct ClusterConnections {
 
 impl ClusterConnections {
     pub(crate) fn new(cli: &Cli) -> Self {
-        Self {
-            target: ConnectionSettings::from(cli),
-            clients: Vec::new(),
-        }
+        Self { target: ConnectionSettings::from(cli), clients: Vec::new() }
     }
 
     /// Closes all connections.
@@ -164,19 +159,13 @@ impl ClusterConnections {
         let ended = match command {
             Command::Data(command) => command.run(&self.get_or_connect(target).await?, out).await,
             Command::Bulk(command) => {
-                command
-                    .run(&self.get_or_connect(target).await?, timeout, out)
-                    .await
+                command.run(&self.get_or_connect(target).await?, timeout, out).await
             }
             Command::Cluster(command) => {
-                command
-                    .run(&self.get_or_connect(target).await?, timeout, out)
-                    .await
+                command.run(&self.get_or_connect(target).await?, timeout, out).await
             }
             Command::Maintenance(command) => {
-                command
-                    .run(&self.get_or_connect(target).await?, timeout, out)
-                    .await
+                command.run(&self.get_or_connect(target).await?, timeout, out).await
             }
             Command::Node(_) | Command::Tool(_) | Command::Other(_) => Err(Failure::usage(
                 "this command is not available inside `quorate shell` or at the `dev` prompt",
@@ -198,9 +187,7 @@ fn suggest_cluster_status(mut failure: Failure, command: &Command) -> Failure {
     let is_explained = matches!(failure.cause, Some(Cause::NoMajority | Cause::BulkLoad));
     if failure.code == ErrorCode::Unavailable && !is_explained && !status {
         let program = quoting::program_path();
-        failure.advice = Some(format!(
-            "`{program} cluster status` shows which nodes are up"
-        ));
+        failure.advice = Some(format!("`{program} cluster status` shows which nodes are up"));
     }
     failure
 }

@@ -35,10 +35,6 @@ pub(crate) fn state_dir() -> Option<PathBuf> {
     let state = state.map(PathBuf::from);
     let state = state.or_else(|| Some(env::home_dir()?.join(".local/state")))?;
     let dir = state.join("quorate");
-    DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(&dir)
-        .ok()?;
+    DirBuilder::new().recursive(true).mode(0o700).create(&dir).ok()?;
     Some(dir)
 }

@@ -36,10 +36,8 @@ pub(crate) async fn run(
     format: OutputFormat,
 ) -> Result<(), Failure> {
     let mut shell = Shell::new(connections, format);
-    let completer = LineCompleter::new(
-        manual::build_clap_command(),
-        &[("exit", &[]), ("quit", &[])],
-    );
+    let completer =
+        LineCompleter::new(manual::build_clap_command(), &[("exit", &[]), ("quit", &[])]);
     let mut prompt =
         PromptLineReader::spawn_stdin_reader("quorate> ", CtrlCAction::ClearLine, completer);
     if prompt.is_terminal() {
@@ -97,11 +95,7 @@ fn reads_stdin(command: &Command) -> bool {
 
 impl Shell {
     pub(crate) fn new(connections: ClusterConnections, format: OutputFormat) -> Self {
-        Self {
-            grammar: manual::build_clap_command().no_binary_name(true),
-            connections,
-            format,
-        }
+        Self { grammar: manual::build_clap_command().no_binary_name(true), connections, format }
     }
 
     /// Runs a command for a program that drives the shell, and returns its JSON. `None` for an empty line.
@@ -112,9 +106,7 @@ impl Shell {
             Ok(ShellLine::Help(help)) => Ok((json_text(json!({ "help": help })), 0)),
             Ok(ShellLine::Run(parsed)) => {
                 let target = &parsed.target;
-                let run = self
-                    .connections
-                    .execute_on_target(target, &parsed.command, &mut out);
+                let run = self.connections.execute_on_target(target, &parsed.command, &mut out);
                 Box::pin(run).await.map(|exit| (out.into_captured(), exit))
             }
             Err(failure) => Err(failure),
@@ -135,9 +127,7 @@ impl Shell {
             Ok(ShellLine::Run(parsed)) => {
                 let mut out = CommandOutput::stdout(parsed.format);
                 let target = &parsed.target;
-                let run = self
-                    .connections
-                    .execute_on_target(target, &parsed.command, &mut out);
+                let run = self.connections.execute_on_target(target, &parsed.command, &mut out);
                 (Box::pin(run).await.map(drop), parsed.format)
             }
             Err(failure) => (Err(failure), self.format),
@@ -158,9 +148,7 @@ impl Shell {
         let matches = match self.grammar.try_get_matches_from_mut(words) {
             Ok(matches) => matches,
             Err(error) if error.use_stderr() => {
-                return Err(crate::cli::terminal::output::usage_failure_from_clap(
-                    &error,
-                ));
+                return Err(crate::cli::terminal::output::usage_failure_from_clap(&error));
             }
             Err(help) => return Ok(ShellLine::Help(help.to_string())),
         };

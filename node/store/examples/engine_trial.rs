@@ -51,10 +51,7 @@ fn main() -> TrialResult {
     let mut arguments = env::args().skip(1).peekable();
     let engine = arguments.peek().and_then(|name| name.parse().ok());
     arguments.next_if(|_| engine.is_some());
-    let options = DiskOptions {
-        engine,
-        ..DiskOptions::default()
-    };
+    let options = DiskOptions { engine, ..DiskOptions::default() };
     let trial = match arguments.next().as_deref() {
         Some("tables") => many_sstables_trial,
         Some("buckets") => many_buckets_trial,
@@ -77,10 +74,8 @@ fn many_sstables_trial(options: DiskOptions, count: u64) -> TrialResult {
     let (mut engine, _) = DiskEngine::open(dir.path(), options)?;
     let reader = engine.reader();
     let mut random = Pcg64Mcg::new(1);
-    engine.commit(
-        &random_puts(&mut random, count * TINY_SSTABLE_RECORDS, 1, 2_048),
-        SyncMode::Now,
-    )?;
+    engine
+        .commit(&random_puts(&mut random, count * TINY_SSTABLE_RECORDS, 1, 2_048), SyncMode::Now)?;
     reader.request_compaction(1);
     while reader.compaction_progress().completed_request == 0 {
         thread::sleep(Duration::from_millis(50));
@@ -107,10 +102,7 @@ fn many_sstables_trial(options: DiskOptions, count: u64) -> TrialResult {
 
 fn write_trial(options: DiskOptions, mib: u64) -> TrialResult {
     let dir = tempfile::tempdir()?;
-    let options = DiskOptions {
-        memtable_bytes_max: 32 * MIB,
-        ..options
-    };
+    let options = DiskOptions { memtable_bytes_max: 32 * MIB, ..options };
     let (mut engine, _) = DiskEngine::open(dir.path(), options)?;
     let mut random = Pcg64Mcg::new(1);
     let batches = (0..mib * 4).map(|_| random_puts(&mut random, 256, 1, 1_024));
@@ -136,23 +128,13 @@ fn many_buckets_trial(options: DiskOptions, count: u64) -> TrialResult {
     let (mut engine, _) = DiskEngine::open(dir.path(), options)?;
     let mut random = Pcg64Mcg::new(1);
     for _ in 0..200 {
-        engine.commit(
-            &random_puts(&mut random, 1_000, count, 200),
-            SyncMode::Later,
-        )?;
+        engine.commit(&random_puts(&mut random, 1_000, count, 200), SyncMode::Later)?;
     }
     for (only, items_max) in [(None, 256), (None, 4_096), (Some(BucketId(0)), 256)] {
-        let bounds = ScanBounds {
-            items_max,
-            only_bucket: only,
-            ..ScanBounds::whole_table()
-        };
+        let bounds = ScanBounds { items_max, only_bucket: only, ..ScanBounds::whole_table() };
         let (found, took) = measure_wall_and_cpu_time(|| scan(&engine.reader(), bounds));
         let which = only.map_or("all", |_| "one");
-        println!(
-            "{which} of {count} buckets, pages of {items_max}: {} records in {took}",
-            found?
-        );
+        println!("{which} of {count} buckets, pages of {items_max}: {} records in {took}", found?);
     }
     Ok(())
 }
@@ -228,21 +210,13 @@ struct WallAndCpuTime {
 
 impl WallAndCpuTime {
     fn fieldwise_max(self, other: Self) -> Self {
-        Self {
-            wall: self.wall.max(other.wall),
-            cpu_ms: self.cpu_ms.max(other.cpu_ms),
-        }
+        Self { wall: self.wall.max(other.wall), cpu_ms: self.cpu_ms.max(other.cpu_ms) }
     }
 }
 
 impl fmt::Display for WallAndCpuTime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{} ms ({} ms of CPU)",
-            self.wall.as_millis(),
-            self.cpu_ms
-        )
+        write!(f, "{} ms ({} ms of CPU)", self.wall.as_millis(), self.cpu_ms)
     }
 }
 
@@ -259,7 +233,5 @@ fn measure_wall_and_cpu_time<T>(work: impl FnOnce() -> T) -> (T, WallAndCpuTime)
 fn cpu_ms() -> u64 {
     let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let ticks = stat.split(' ').skip(13).take(2);
-    10 * ticks
-        .filter_map(|ticks| ticks.parse::<u64>().ok())
-        .sum::<u64>()
+    10 * ticks.filter_map(|ticks| ticks.parse::<u64>().ok()).sum::<u64>()
 }

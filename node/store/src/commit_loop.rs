@@ -77,11 +77,7 @@ fn next_commit_group_len(waiting: &VecDeque<Command>) -> usize {
         bytes += command.size_bytes();
         before < GROUP_BYTES_MAX
     };
-    waiting
-        .iter()
-        .take(GROUP_COMMANDS_MAX)
-        .take_while(has_capacity)
-        .count()
+    waiting.iter().take(GROUP_COMMANDS_MAX).take_while(has_capacity).count()
 }
 
 #[cfg(test)]
@@ -96,15 +92,8 @@ mod tests {
 
     fn put(io_id: u64) -> Command {
         let key = Bytes::copy_from_slice(&io_id.to_be_bytes());
-        let write = Write::Put {
-            table: Table::Objects,
-            key,
-            value: Bytes::new(),
-        };
-        Command::Write {
-            io_id: IoId(io_id),
-            writes: vec![write],
-        }
+        let write = Write::Put { table: Table::Objects, key, value: Bytes::new() };
+        Command::Write { io_id: IoId(io_id), writes: vec![write] }
     }
 
     #[test]
@@ -118,10 +107,7 @@ mod tests {
         drop(sender);
         let mut groups = Vec::new();
         run(&mut worker, &receiver, |group| groups.push(group)).unwrap();
-        assert_eq!(
-            groups.iter().map(Vec::len).collect::<Vec<_>>(),
-            [4_096, 4_096, 808]
-        );
+        assert_eq!(groups.iter().map(Vec::len).collect::<Vec<_>>(), [4_096, 4_096, 808]);
         let io_ids = groups.iter().flatten().map(|done| done.io_id().0);
         assert!(io_ids.eq(0..9_000));
         assert_eq!(worker.engine().unsynced_commit_count(), 0);
@@ -138,10 +124,7 @@ mod tests {
         drop(sender);
         let mut failed = 0;
         let outcome = run(&mut worker, &receiver, |group| {
-            failed += group
-                .iter()
-                .filter(|done| matches!(done, Completion::Failed { .. }))
-                .count();
+            failed += group.iter().filter(|done| matches!(done, Completion::Failed { .. })).count();
         });
         assert!(outcome.is_err());
         assert_eq!(failed, 9_000);

@@ -57,11 +57,7 @@ struct DiskFixture {
 impl DiskFixture {
     fn new(kind: EngineKind) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let mut subject = Self {
-            kind,
-            dir,
-            engine: None,
-        };
+        let mut subject = Self { kind, dir, engine: None };
         subject.reopen();
         subject
     }
@@ -90,54 +86,30 @@ fn text_to_bytes(text: &str) -> Bytes {
 }
 
 fn put_op(table: Table, key: &str, value: &str) -> Write {
-    Write::Put {
-        table,
-        key: text_to_bytes(key),
-        value: text_to_bytes(value),
-    }
+    Write::Put { table, key: text_to_bytes(key), value: text_to_bytes(value) }
 }
 
 fn delete_op(table: Table, key: &str) -> Write {
-    Write::Delete {
-        table,
-        key: text_to_bytes(key),
-    }
+    Write::Delete { table, key: text_to_bytes(key) }
 }
 
 fn scan_bounds(start: &str, end: &str, items_max: usize, bytes_max: usize) -> ScanBounds {
-    ScanBounds::new(
-        text_to_bytes(start),
-        text_to_bytes(end),
-        items_max,
-        bytes_max,
-    )
+    ScanBounds::new(text_to_bytes(start), text_to_bytes(end), items_max, bytes_max)
 }
 
 fn page_keys(page: &StoreScanPage) -> Vec<&str> {
-    page.items
-        .iter()
-        .map(|(key, _)| std::str::from_utf8(key).unwrap())
-        .collect()
+    page.items.iter().map(|(key, _)| std::str::from_utf8(key).unwrap()).collect()
 }
 
 fn committed_writes_survive_kill(subject: &mut dyn EngineUnderTest) {
     for (round, persist) in [SyncMode::Now, SyncMode::Later].into_iter().enumerate() {
         let key = format!("key{round}");
-        let writes = [
-            put_op(Table::Objects, &key, "a"),
-            put_op(Table::Meta, &key, "b"),
-        ];
+        let writes = [put_op(Table::Objects, &key, "a"), put_op(Table::Meta, &key, "b")];
         subject.engine().commit(&writes, persist).unwrap();
         for _ in 0..2 {
             let engine = subject.engine();
-            assert_eq!(
-                engine.get(Table::Objects, key.as_bytes()),
-                Ok(Some(text_to_bytes("a")))
-            );
-            assert_eq!(
-                engine.get(Table::Meta, key.as_bytes()),
-                Ok(Some(text_to_bytes("b")))
-            );
+            assert_eq!(engine.get(Table::Objects, key.as_bytes()), Ok(Some(text_to_bytes("a"))));
+            assert_eq!(engine.get(Table::Meta, key.as_bytes()), Ok(Some(text_to_bytes("b"))));
             subject.reopen();
         }
     }
@@ -145,21 +117,11 @@ fn committed_writes_survive_kill(subject: &mut dyn EngineUnderTest) {
 
 fn tables_are_isolated(subject: &mut dyn EngineUnderTest) {
     let engine = subject.engine();
-    engine
-        .commit(&[put_op(Table::Objects, "key", "a")], SyncMode::Now)
-        .unwrap();
+    engine.commit(&[put_op(Table::Objects, "key", "a")], SyncMode::Now).unwrap();
     assert_eq!(engine.get(Table::Meta, b"key"), Ok(None));
-    assert_eq!(
-        engine.scan(Table::Meta, &ScanBounds::whole_table()),
-        Ok(StoreScanPage::default())
-    );
-    engine
-        .commit(&[delete_op(Table::Meta, "key")], SyncMode::Now)
-        .unwrap();
-    assert_eq!(
-        engine.get(Table::Objects, b"key"),
-        Ok(Some(text_to_bytes("a")))
-    );
+    assert_eq!(engine.scan(Table::Meta, &ScanBounds::whole_table()), Ok(StoreScanPage::default()));
+    engine.commit(&[delete_op(Table::Meta, "key")], SyncMode::Now).unwrap();
+    assert_eq!(engine.get(Table::Objects, b"key"), Ok(Some(text_to_bytes("a"))));
 }
 
 fn last_write_of_key_in_batch_wins(subject: &mut dyn EngineUnderTest) {
@@ -176,10 +138,7 @@ fn last_write_of_key_in_batch_wins(subject: &mut dyn EngineUnderTest) {
     for _ in 0..2 {
         let engine = subject.engine();
         assert_eq!(engine.get(Table::Objects, b"a"), Ok(None));
-        assert_eq!(
-            engine.get(Table::Objects, b"b"),
-            Ok(Some(text_to_bytes("2")))
-        );
+        assert_eq!(engine.get(Table::Objects, b"b"), Ok(Some(text_to_bytes("2"))));
         assert_eq!(engine.get(Table::Objects, b"c"), Ok(Some(Bytes::new())));
         subject.reopen();
     }
@@ -191,50 +150,31 @@ fn scans_are_ordered_and_respect_bounds(subject: &mut dyn EngineUnderTest) {
     engine.commit(&writes, SyncMode::Now).unwrap();
     let scan = |bounds| engine.scan(Table::Objects, &bounds).unwrap();
     let all = scan(ScanBounds::whole_table());
-    assert_eq!(
-        (page_keys(&all), all.more),
-        (vec!["a", "aa", "ab", "b", "c", "\u{7f}"], false)
-    );
+    assert_eq!((page_keys(&all), all.more), (vec!["a", "aa", "ab", "b", "c", "\u{7f}"], false));
     let part = scan(scan_bounds("aa", "c", usize::MAX, usize::MAX));
-    assert_eq!(
-        (page_keys(&part), part.more),
-        (vec!["aa", "ab", "b"], false)
-    );
+    assert_eq!((page_keys(&part), part.more), (vec!["aa", "ab", "b"], false));
     let two = scan(scan_bounds("aa", "", 2, usize::MAX));
     assert_eq!((page_keys(&two), two.more), (vec!["aa", "ab"], true));
     let exact = scan(scan_bounds("aa", "c", 3, usize::MAX));
-    assert_eq!(
-        (page_keys(&exact), exact.more),
-        (vec!["aa", "ab", "b"], false)
-    );
+    assert_eq!((page_keys(&exact), exact.more), (vec!["aa", "ab", "b"], false));
     let small = scan(scan_bounds("", "", usize::MAX, 4));
     assert_eq!((page_keys(&small), small.more), (vec!["a", "aa"], true));
     let one = scan(scan_bounds("", "", usize::MAX, 1));
     assert_eq!(page_keys(&one), ["a"], "one item always fits");
-    for empty in [
-        scan_bounds("c", "a", 9, 9),
-        scan_bounds("a", "a", 9, 9),
-        scan_bounds("", "", 0, 9),
-    ] {
+    for empty in
+        [scan_bounds("c", "a", 9, 9), scan_bounds("a", "a", 9, 9), scan_bounds("", "", 0, 9)]
+    {
         assert_eq!(scan(empty), StoreScanPage::default());
     }
 }
 
 fn deletes_survive_kill(subject: &mut dyn EngineUnderTest) {
-    subject
-        .engine()
-        .commit(&[put_op(Table::Objects, "key", "a")], SyncMode::Now)
-        .unwrap();
-    let gone = [
-        delete_op(Table::Objects, "key"),
-        delete_op(Table::Objects, "never was"),
-    ];
+    subject.engine().commit(&[put_op(Table::Objects, "key", "a")], SyncMode::Now).unwrap();
+    let gone = [delete_op(Table::Objects, "key"), delete_op(Table::Objects, "never was")];
     subject.engine().commit(&gone, SyncMode::Now).unwrap();
     for _ in 0..2 {
         assert_eq!(subject.engine().get(Table::Objects, b"key"), Ok(None));
-        let page = subject
-            .engine()
-            .scan(Table::Objects, &ScanBounds::whole_table());
+        let page = subject.engine().scan(Table::Objects, &ScanBounds::whole_table());
         assert_eq!(page, Ok(StoreScanPage::default()));
         subject.reopen();
     }
@@ -242,32 +182,19 @@ fn deletes_survive_kill(subject: &mut dyn EngineUnderTest) {
 
 fn large_keys_and_values_round_trip(subject: &mut dyn EngineUnderTest) {
     let key = Bytes::from(vec![b'k'; 5000]);
-    let value: Bytes = (0..3_000_000u32)
-        .map(|n| (n.wrapping_mul(n) / 7).to_le_bytes()[1])
-        .collect();
-    let write = Write::Put {
-        table: Table::Objects,
-        key: key.clone(),
-        value: value.clone(),
-    };
+    let value: Bytes =
+        (0..3_000_000u32).map(|n| (n.wrapping_mul(n) / 7).to_le_bytes()[1]).collect();
+    let write = Write::Put { table: Table::Objects, key: key.clone(), value: value.clone() };
     subject.engine().commit(&[write], SyncMode::Now).unwrap();
     for _ in 0..2 {
-        assert_eq!(
-            subject.engine().get(Table::Objects, &key),
-            Ok(Some(value.clone()))
-        );
+        assert_eq!(subject.engine().get(Table::Objects, &key), Ok(Some(value.clone())));
         subject.reopen();
     }
 }
 
 fn worker_commits_group_once_and_propagates_failure(subject: &mut dyn EngineUnderTest) {
-    let mut worker = CommitWorker::new(
-        FailingEngine {
-            engine: subject,
-            commits: 1,
-        },
-        Durability::Sync,
-    );
+    let mut worker =
+        CommitWorker::new(FailingEngine { engine: subject, commits: 1 }, Durability::Sync);
     let read = |io_id| Command::Read {
         background: false,
         io_id: IoId(io_id),
@@ -280,27 +207,14 @@ fn worker_commits_group_once_and_propagates_failure(subject: &mut dyn EngineUnde
     };
     let done = worker.execute_command_group([write(1, "a"), read(2), write(3, "b")]);
     let expected = [
-        Completion::Written {
-            io_id: IoId(1),
-            durable: true,
-        },
-        Completion::Read {
-            io_id: IoId(2),
-            value: Ok(Some(text_to_bytes("b"))),
-        },
-        Completion::Written {
-            io_id: IoId(3),
-            durable: true,
-        },
+        Completion::Written { io_id: IoId(1), durable: true },
+        Completion::Read { io_id: IoId(2), value: Ok(Some(text_to_bytes("b"))) },
+        Completion::Written { io_id: IoId(3), durable: true },
     ];
     assert_eq!(done, expected);
     for _ in 0..2 {
         let done = worker.execute_command_group([write(4, "c"), read(5)]);
-        assert!(
-            done.iter()
-                .all(|done| matches!(done, Completion::Failed { .. })),
-            "{done:?}"
-        );
+        assert!(done.iter().all(|done| matches!(done, Completion::Failed { .. })), "{done:?}");
     }
 }
 
@@ -338,10 +252,7 @@ impl Engine for FailingEngine<'_> {
 
 fn get_and_scan_reassemble_chunked_records(subject: &mut dyn EngineUnderTest) {
     let write = ClientPutOrDelete {
-        op: OpId {
-            principal: 1,
-            id: 1,
-        },
+        op: OpId { principal: 1, id: 1 },
         request_hash: 1,
         context: Context::default(),
         value: Some(vec![7; 100_000].into()),
@@ -359,10 +270,8 @@ fn get_and_scan_reassemble_chunked_records(subject: &mut dyn EngineUnderTest) {
     else {
         panic!("a first write is applied");
     };
-    let record = format::encode(
-        &RecordKey::token_lower_bound(0),
-        &Record::from_version_set(version_set),
-    );
+    let record =
+        format::encode(&RecordKey::token_lower_bound(0), &Record::from_version_set(version_set));
     let engine = subject.engine();
     for key in ["a", "b"] {
         let writes = record_chunks::store_writes_for_record(
@@ -373,28 +282,16 @@ fn get_and_scan_reassemble_chunked_records(subject: &mut dyn EngineUnderTest) {
         engine.commit(&writes, SyncMode::Now).unwrap();
     }
     assert_eq!(engine.get(Table::Objects, b"a"), Ok(Some(record.clone())));
-    let page = engine
-        .scan(Table::Objects, &scan_bounds("", "", 9, 50_000))
-        .unwrap();
-    assert_eq!(
-        (page.items, page.more),
-        (vec![(text_to_bytes("a"), record.clone())], true)
-    );
+    let page = engine.scan(Table::Objects, &scan_bounds("", "", 9, 50_000)).unwrap();
+    assert_eq!((page.items, page.more), (vec![(text_to_bytes("a"), record.clone())], true));
 
     let table = Table::Chunks;
     let key = record_chunks::chunk_keys(b"a", &record).next().unwrap();
-    engine
-        .commit(&[Write::Delete { table, key }], SyncMode::Now)
-        .unwrap();
+    engine.commit(&[Write::Delete { table, key }], SyncMode::Now).unwrap();
     let head = engine.get(Table::Objects, b"a").unwrap().unwrap();
     assert!(head.len() < 200 && record.starts_with(&head));
-    let page = engine
-        .scan(Table::Objects, &ScanBounds::whole_table())
-        .unwrap();
-    assert_eq!(
-        page.items,
-        [(text_to_bytes("a"), head), (text_to_bytes("b"), record)]
-    );
+    let page = engine.scan(Table::Objects, &ScanBounds::whole_table()).unwrap();
+    assert_eq!(page.items, [(text_to_bytes("a"), head), (text_to_bytes("b"), record)]);
 }
 
 macro_rules! conformance {
@@ -449,11 +346,8 @@ fn any_key() -> impl Strategy<Value = Bytes> {
 }
 
 fn any_short_key() -> impl Strategy<Value = Bytes> {
-    proptest::collection::vec(
-        prop_oneof![Just(0u8), Just(1), Just(0xfe), Just(0xff)],
-        1..3,
-    )
-    .prop_map(Bytes::from)
+    proptest::collection::vec(prop_oneof![Just(0u8), Just(1), Just(0xfe), Just(0xff)], 1..3)
+        .prop_map(Bytes::from)
 }
 
 fn any_write() -> impl Strategy<Value = Write> {
@@ -470,13 +364,11 @@ fn any_engine_op() -> impl Strategy<Value = EngineOp> {
     let start = prop_oneof![Just(Bytes::new()), any_key()];
     let only = proptest::option::weighted(0.3, any_bucket());
     let bounds = (start, end, 0..9usize, 0..200usize, any::<bool>(), only);
-    let bounds = bounds.prop_map(
-        |(start, end, items_max, bytes_max, reverse, only)| ScanBounds {
-            only_bucket: only,
-            reverse,
-            ..ScanBounds::new(start, end, items_max, bytes_max)
-        },
-    );
+    let bounds = bounds.prop_map(|(start, end, items_max, bytes_max, reverse, only)| ScanBounds {
+        only_bucket: only,
+        reverse,
+        ..ScanBounds::new(start, end, items_max, bytes_max)
+    });
     let persist = prop_oneof![Just(SyncMode::Now), Just(SyncMode::Later)];
     prop_oneof![
         10 => (proptest::collection::vec(any_write(), 1..6), persist)

@@ -16,10 +16,7 @@
 //! ```
 //!
 //! This module never deletes a quarantined engine, and ignores all other files in the directory.
-#![expect(
-    clippy::disallowed_types,
-    reason = "adapters of the real disk may touch files"
-)]
+#![expect(clippy::disallowed_types, reason = "adapters of the real disk may touch files")]
 
 use std::{
     fs::{self, File, OpenOptions, Permissions, TryLockError},
@@ -154,10 +151,7 @@ pub enum OpenError {
 
 impl OpenError {
     pub(super) fn io(path: &Path, error: &impl std::fmt::Display) -> Self {
-        Self::Io {
-            path: path.to_owned(),
-            reason: error.to_string(),
-        }
+        Self::Io { path: path.to_owned(), reason: error.to_string() }
     }
 }
 
@@ -181,28 +175,19 @@ impl DataDirectory {
             tracing::warn!(%dir, %error, "other users may read the data directory; give it mode 700");
         }
         let lock_path = path.join("lock");
-        let lock = OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .open(&lock_path);
+        let lock = OpenOptions::new().write(true).create(true).truncate(false).open(&lock_path);
         let lock = lock.map_err(|error| OpenError::io(&lock_path, &error))?;
         match lock.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
-                return Err(OpenError::Locked {
-                    dir: path.to_owned(),
-                });
+                return Err(OpenError::Locked { dir: path.to_owned() });
             }
             Err(TryLockError::Error(error)) => return Err(OpenError::io(&lock_path, &error)),
         }
         // Another process may have created the directory before this one got the lock.
         let found = read_engine_from_format_file(path)?;
-        let directory = Self {
-            path: path.to_owned(),
-            kind: choose_engine(path, found, options)?,
-            _lock: lock,
-        };
+        let directory =
+            Self { path: path.to_owned(), kind: choose_engine(path, found, options)?, _lock: lock };
         if found.is_none() {
             directory.write_format_file(OLDEST_FORMAT).map_err(io)?;
         }
@@ -232,10 +217,7 @@ impl DataDirectory {
     #[cfg(feature = "rocksdb")]
     pub(super) fn install_repaired_engine(&self) -> io::Result<()> {
         File::open(self.repair_staging_path())?.sync_all()?;
-        fs::rename(
-            self.repair_staging_path(),
-            self.path.join(REPAIR_STAGING_DIR),
-        )?;
+        fs::rename(self.repair_staging_path(), self.path.join(REPAIR_STAGING_DIR))?;
         self.finish_replacing_engine()
     }
 
@@ -362,19 +344,11 @@ pub fn free_bytes(dir: &Path) -> io::Result<u64> {
     let disk = rustix::fs::statvfs(dir)?;
     // A file system that allocates inodes on demand reports none at all.
     let has_inodes = disk.f_files == 0 || disk.f_favail >= FREE_INODES_MIN;
-    Ok(if has_inodes {
-        disk.f_bavail.saturating_mul(disk.f_frsize)
-    } else {
-        0
-    })
+    Ok(if has_inodes { disk.f_bavail.saturating_mul(disk.f_frsize) } else { 0 })
 }
 
 fn remove_folder(path: &Path) -> io::Result<()> {
-    if path.try_exists()? {
-        fs::remove_dir_all(path)
-    } else {
-        Ok(())
-    }
+    if path.try_exists()? { fs::remove_dir_all(path) } else { Ok(()) }
 }
 
 /// Returns the engine for a directory that records the engine `found`.
@@ -386,11 +360,9 @@ fn choose_engine(
     let dir = dir.to_owned();
     let engine = found.or(options.engine).unwrap_or(options.default_engine);
     match options.engine {
-        Some(requested) if requested != engine => Err(OpenError::EngineMismatch {
-            dir,
-            found: engine,
-            requested,
-        }),
+        Some(requested) if requested != engine => {
+            Err(OpenError::EngineMismatch { dir, found: engine, requested })
+        }
         Some(_) | None if engine.is_compiled_in() => Ok(engine),
         Some(_) | None => Err(OpenError::MissingEngine { dir, engine }),
     }
@@ -416,18 +388,12 @@ fn read_engine_from_format_file(dir: &Path) -> Result<Option<EngineKind>, OpenEr
         Err(error) => return Err(OpenError::io(&path, &error)),
     };
     let dir = dir.to_owned();
-    let rest = text
-        .strip_prefix(FORMAT_FILE_TEXT_PREFIX)
-        .unwrap_or_default()
-        .trim_end();
-    let (number, engine) = rest
-        .split_once(' ')
-        .unwrap_or((rest, EngineKind::Fjall.name()));
+    let rest = text.strip_prefix(FORMAT_FILE_TEXT_PREFIX).unwrap_or_default().trim_end();
+    let (number, engine) = rest.split_once(' ').unwrap_or((rest, EngineKind::Fjall.name()));
     match number.parse().ok() {
-        Some(OLDEST_FORMAT..=NEWEST_FORMAT) => engine
-            .parse()
-            .map(Some)
-            .map_err(|_| foreign("its FORMAT file names an unknown engine")),
+        Some(OLDEST_FORMAT..=NEWEST_FORMAT) => {
+            engine.parse().map(Some).map_err(|_| foreign("its FORMAT file names an unknown engine"))
+        }
         Some(found) if found > NEWEST_FORMAT => Err(OpenError::FormatTooNew { dir, found }),
         Some(FORMAT_AT_CLUSTER_V1) => Err(OpenError::NotFinalized { dir }),
         Some(_) => Err(OpenError::FormatTooOld { dir }),
@@ -446,13 +412,8 @@ fn restrict_permissions(path: &Path) -> io::Result<()> {
     for entry in fs::read_dir(path)? {
         let name = entry?.file_name();
         let name = name.to_string_lossy();
-        if !DATA_DIR_FILE_PREFIXES
-            .iter()
-            .any(|own| name.starts_with(own))
-        {
-            return Err(io::Error::other(format!(
-                "it has other files, such as {name:?}"
-            )));
+        if !DATA_DIR_FILE_PREFIXES.iter().any(|own| name.starts_with(own)) {
+            return Err(io::Error::other(format!("it has other files, such as {name:?}")));
         }
     }
     fs::set_permissions(path, Permissions::from_mode(private))
@@ -477,10 +438,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("FORMAT"), "quorate store 6\n").unwrap();
         let error = DataDirectory::open(dir.path(), DiskOptions::default()).unwrap_err();
-        assert!(
-            matches!(error, OpenError::FormatTooNew { found: 6, .. }),
-            "{error}"
-        );
+        assert!(matches!(error, OpenError::FormatTooNew { found: 6, .. }), "{error}");
         let left = fs::read_to_string(dir.path().join("FORMAT")).unwrap();
         assert_eq!(left, "quorate store 6\n");
     }
@@ -491,11 +449,7 @@ mod tests {
             ("3", None, "`quorate cluster finalize`"),
             ("3 rocksdb", None, "`quorate cluster finalize`"),
             ("4", Some(EngineKind::RocksDb), "uses the engine fjall"),
-            (
-                "4 rocksdb",
-                Some(EngineKind::Fjall),
-                "uses the engine rocksdb",
-            ),
+            ("4 rocksdb", Some(EngineKind::Fjall), "uses the engine rocksdb"),
             ("4 other", None, "unknown engine"),
         ];
         if !EngineKind::RocksDb.is_compiled_in() {
@@ -505,10 +459,7 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let text = format!("quorate store {format}\n");
             fs::write(dir.path().join("FORMAT"), &text).unwrap();
-            let options = DiskOptions {
-                engine,
-                ..DiskOptions::default()
-            };
+            let options = DiskOptions { engine, ..DiskOptions::default() };
             let error = DataDirectory::open(dir.path(), options).unwrap_err();
             assert!(error.to_string().contains(expected), "{error}");
             assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
@@ -518,22 +469,13 @@ mod tests {
 
     #[test]
     fn directory_keeps_engine_across_default_and_format_changes() {
-        let by_default = |default_engine| DiskOptions {
-            default_engine,
-            ..DiskOptions::default()
-        };
+        let by_default = |default_engine| DiskOptions { default_engine, ..DiskOptions::default() };
         for kind in EngineKind::ALL {
             let dir = tempfile::tempdir().unwrap();
             let path = dir.path().join("data");
-            assert_eq!(
-                DataDirectory::open(&path, by_default(kind)).is_ok(),
-                kind.is_compiled_in()
-            );
+            assert_eq!(DataDirectory::open(&path, by_default(kind)).is_ok(), kind.is_compiled_in());
             assert_eq!(path.exists(), kind.is_compiled_in());
-            for other in EngineKind::ALL
-                .into_iter()
-                .filter(|_| kind.is_compiled_in())
-            {
+            for other in EngineKind::ALL.into_iter().filter(|_| kind.is_compiled_in()) {
                 let directory = DataDirectory::open(&path, by_default(other)).unwrap();
                 directory.write_format_file(NEWEST_FORMAT).unwrap();
                 assert_eq!(EngineKind::from_data_directory(&path).unwrap(), Some(kind));
@@ -571,17 +513,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("FORMAT"), [0xff, 0]).unwrap();
         let error = DataDirectory::open(dir.path(), DiskOptions::default()).unwrap_err();
-        assert!(
-            matches!(error, OpenError::NotDataDirectory { .. }),
-            "{error}"
-        );
+        assert!(matches!(error, OpenError::NotDataDirectory { .. }), "{error}");
         fs::remove_file(dir.path().join("FORMAT")).unwrap();
         fs::create_dir(dir.path().join("engine")).unwrap();
         let error = DataDirectory::open(dir.path(), DiskOptions::default()).unwrap_err();
-        assert!(
-            matches!(error, OpenError::NotDataDirectory { .. }),
-            "{error}"
-        );
+        assert!(matches!(error, OpenError::NotDataDirectory { .. }), "{error}");
     }
 
     #[test]

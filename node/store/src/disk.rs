@@ -73,10 +73,7 @@ impl DiskEngine {
             opened => return opened,
         };
         let moved_to = DataDirectory::open(dir, options)?.quarantine_engine();
-        let moved_to = moved_to
-            .map_err(|error| OpenError::io(dir, &error))?
-            .display()
-            .to_string();
+        let moved_to = moved_to.map_err(|error| OpenError::io(dir, &error))?.display().to_string();
         let (engine, mut opened) = Self::try_open(dir, options)?;
         opened.quarantined = Some(EngineQuarantineReport { moved_to, reason });
         Ok((engine, opened))
@@ -111,9 +108,7 @@ impl DiskEngine {
         let (mut marker, content) = CommitMarker::open(&marker_path).map_err(marker_io)?;
         let started = open_engine(&directory, options, existed.then_some(content))?;
         // The engine may have created its directory.
-        directory
-            .sync()
-            .map_err(|error| OpenError::io(dir, &error))?;
+        directory.sync().map_err(|error| OpenError::io(dir, &error))?;
         let sequence = started.sequence;
         let (reason, last) = match content {
             MarkerReadResult::Corrupt => {
@@ -173,10 +168,9 @@ impl DiskEngine {
         };
         let lost_writes = engine.init_meta_table(loss).map_err(|error| {
             match engine.reader.maintenance_state().await_repair() {
-                Err(RepairError::Unrepairable(reason)) => OpenError::Corrupt {
-                    dir: dir.clone(),
-                    reason,
-                },
+                Err(RepairError::Unrepairable(reason)) => {
+                    OpenError::Corrupt { dir: dir.clone(), reason }
+                }
                 Ok(()) | Err(_) => OpenError::io(&path, &error),
             }
         })?;
@@ -208,11 +202,9 @@ impl DiskEngine {
         }
         self.writer.lock().save_metadata_backup()?;
         self.flush()?;
-        Ok(self
-            .get(Table::Meta, DATA_LOSS_MARKER_KEY)?
-            .map(|reason| LostWritesReport {
-                reason: String::from_utf8_lossy(&reason).into_owned(),
-            }))
+        Ok(self.get(Table::Meta, DATA_LOSS_MARKER_KEY)?.map(|reason| LostWritesReport {
+            reason: String::from_utf8_lossy(&reason).into_owned(),
+        }))
     }
 
     /// Calls `write`, and repeats it after the repair if a failed compaction blocks the database.
@@ -249,14 +241,8 @@ impl Engine for DiskEngine {
     fn commit(&mut self, writes: &[Write], persist: SyncMode) -> Result<(), CommitError> {
         self.write_retrying_after_repair(|writer| {
             writer.check_space(writes)?;
-            writer
-                .directory
-                .bump_format_if_needed(writes)
-                .map_err(WriteError::Error)?;
-            writer
-                .reader
-                .adapter
-                .throttle_write(writes.iter().map(Write::size_bytes).sum())?;
+            writer.directory.bump_format_if_needed(writes).map_err(WriteError::Error)?;
+            writer.reader.adapter.throttle_write(writes.iter().map(Write::size_bytes).sum())?;
             writer.commit(writes, persist)
         })
     }
@@ -288,19 +274,15 @@ fn open_engine(
         #[cfg(not(feature = "rocksdb"))]
         EngineKind::RocksDb => unreachable!("a directory opens only with an engine of this build"),
     };
-    let corrupt = |reason| OpenError::Corrupt {
-        dir: directory.path().to_owned(),
-        reason,
-    };
+    let corrupt = |reason| OpenError::Corrupt { dir: directory.path().to_owned(), reason };
     match open() {
         Ok(started) if was_used && started.sequence == 0 => {
             return Err(corrupt("it opened empty".to_owned()));
         }
         Ok(started) => return Ok(started),
-        Err(EngineOpenError::Corrupt {
-            reason,
-            has_commits,
-        }) if was_used || has_commits => return Err(corrupt(reason)),
+        Err(EngineOpenError::Corrupt { reason, has_commits }) if was_used || has_commits => {
+            return Err(corrupt(reason));
+        }
         Err(EngineOpenError::Corrupt { .. }) => {}
         Err(EngineOpenError::Error(error)) => return Err(error),
     }
@@ -308,11 +290,8 @@ fn open_engine(
     // no loss of data. Otherwise a power cut during a cluster's first start could leave several nodes waiting
     // to be rebuilt from each other.
     let engine = directory.engine_path();
-    fs::rename(
-        &engine,
-        directory.unused_numbered_path("engine.unfinished-"),
-    )
-    .map_err(|error| OpenError::io(&engine, &error))?;
+    fs::rename(&engine, directory.unused_numbered_path("engine.unfinished-"))
+        .map_err(|error| OpenError::io(&engine, &error))?;
     open().map_err(|again| match again {
         EngineOpenError::Corrupt { reason, .. } => OpenError::io(&engine, &reason),
         EngineOpenError::Error(error) => error,

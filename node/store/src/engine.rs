@@ -80,9 +80,7 @@ pub(crate) fn fill_key_value_page<V, E>(
     entries: impl Iterator<Item = Result<V, E>>,
     read: impl Fn(V) -> Result<Option<(Bytes, Bytes)>, E>,
 ) -> Result<StoreScanPage, E> {
-    let (items, more) = fill_page(bounds, entries, read, |(key, value)| {
-        key.len() + value.len()
-    })?;
+    let (items, more) = fill_page(bounds, entries, read, |(key, value)| key.len() + value.len())?;
     Ok(StoreScanPage { items, more })
 }
 
@@ -91,13 +89,7 @@ pub(crate) fn reverse_if_descending_scan<I: DoubleEndedIterator>(
     mut entries: I,
     reverse: bool,
 ) -> impl Iterator<Item = I::Item> {
-    std::iter::from_fn(move || {
-        if reverse {
-            entries.next_back()
-        } else {
-            entries.next()
-        }
-    })
+    std::iter::from_fn(move || if reverse { entries.next_back() } else { entries.next() })
 }
 
 /// Why a commit failed.

@@ -116,14 +116,9 @@ fn audit_and_trim_journals(
     let mut trimmed = None;
     if tail.has_later_batch {
         let copy = directory.unused_numbered_path("engine.tail-");
-        tail.save_torn_tail(&copy)
-            .and_then(|()| directory.sync())
-            .map_err(io)?;
+        tail.save_torn_tail(&copy).and_then(|()| directory.sync()).map_err(io)?;
         let saved_as = copy.display().to_string();
-        trimmed = Some(JournalTrimReport {
-            saved_as,
-            reason: tail.reason.to_owned(),
-        });
+        trimmed = Some(JournalTrimReport { saved_as, reason: tail.reason.to_owned() });
     }
     tail.truncate_torn_tail().map_err(io)?;
     Ok((audit, trimmed))

@@ -61,13 +61,7 @@ enum PendingCommand {
 impl<E: Engine> CommitWorker<E> {
     /// Creates a worker for an open engine.
     pub fn new(engine: E, durability: Durability) -> Self {
-        Self {
-            engine,
-            durability,
-            poisoned: None,
-            batch: Vec::new(),
-            pending: Vec::new(),
-        }
+        Self { engine, durability, poisoned: None, batch: Vec::new(), pending: Vec::new() }
     }
 
     /// Returns the storage engine that this worker commits to.
@@ -113,15 +107,11 @@ impl<E: Engine> CommitWorker<E> {
                     self.batch.extend(writes);
                     PendingCommand::Write(io_id, first..self.batch.len())
                 }
-                Command::Read {
-                    io_id, table, key, ..
-                } => PendingCommand::Read(io_id, table, key),
+                Command::Read { io_id, table, key, .. } => PendingCommand::Read(io_id, table, key),
                 Command::ReadMany { io_id, keys, .. } => PendingCommand::ReadMany(io_id, keys),
-                Command::Scan {
-                    io_id,
-                    table,
-                    bounds,
-                } => PendingCommand::Scan(io_id, table, bounds),
+                Command::Scan { io_id, table, bounds } => {
+                    PendingCommand::Scan(io_id, table, bounds)
+                }
             });
         }
         assert!(pending.len() <= GROUP_COMMANDS_MAX, "a group is bounded");
@@ -166,11 +156,8 @@ impl<E: Engine> CommitWorker<E> {
     /// a power cut undid the node's reservation of version-vector ids, two processes of the node could
     /// create the same dot. And a hint may be the only copy of a write.
     fn sync_mode_for_batch(&self) -> SyncMode {
-        let own = || {
-            self.batch
-                .iter()
-                .any(|write| matches!(write.table(), Table::Meta | Table::Hints))
-        };
+        let own =
+            || self.batch.iter().any(|write| matches!(write.table(), Table::Meta | Table::Hints));
         match self.durability {
             Durability::Sync => SyncMode::Now,
             Durability::Interval { .. } if own() => SyncMode::Now,
@@ -208,37 +195,26 @@ impl<E: Engine> CommitWorker<E> {
             | PendingCommand::Read(io_id, ..)
             | PendingCommand::ReadMany(io_id, _)
             | PendingCommand::Scan(io_id, ..)) = pending;
-            return Completion::Failed {
-                io_id,
-                reason: reason.clone(),
-            };
+            return Completion::Failed { io_id, reason: reason.clone() };
         }
         match pending {
             PendingCommand::Write(io_id, _) if outcome.is_err() => Completion::DiskFull { io_id },
-            PendingCommand::Write(io_id, _) => Completion::Written {
-                io_id,
-                durable: persist == SyncMode::Now,
-            },
-            PendingCommand::Read(io_id, table, key) => Completion::Read {
-                io_id,
-                value: self.engine.get(table, &key),
-            },
+            PendingCommand::Write(io_id, _) => {
+                Completion::Written { io_id, durable: persist == SyncMode::Now }
+            }
+            PendingCommand::Read(io_id, table, key) => {
+                Completion::Read { io_id, value: self.engine.get(table, &key) }
+            }
             PendingCommand::ReadMany(io_id, keys) => {
                 Completion::execute_read_many(io_id, &keys, |table, key| {
                     self.engine.get(table, key)
                 })
             }
             PendingCommand::Scan(io_id, table, bounds) => match self.engine.scan(table, &bounds) {
-                Ok(page) => Completion::Scanned {
-                    io_id,
-                    items: Ok(page.items),
-                    more: page.more,
-                },
-                Err(corruption) => Completion::Scanned {
-                    io_id,
-                    items: Err(corruption),
-                    more: false,
-                },
+                Ok(page) => Completion::Scanned { io_id, items: Ok(page.items), more: page.more },
+                Err(corruption) => {
+                    Completion::Scanned { io_id, items: Err(corruption), more: false }
+                }
             },
         }
     }
@@ -253,23 +229,11 @@ mod tests {
 
     fn put(io_id: u64, table: Table, value: &'static [u8]) -> Command {
         let value = Bytes::from_static(value);
-        Command::Write {
-            io_id: IoId(io_id),
-            writes: vec![Write::Put {
-                table,
-                key: KEY,
-                value,
-            }],
-        }
+        Command::Write { io_id: IoId(io_id), writes: vec![Write::Put { table, key: KEY, value }] }
     }
 
     fn read(io_id: u64) -> Command {
-        Command::Read {
-            io_id: IoId(io_id),
-            table: Table::Objects,
-            key: KEY,
-            background: false,
-        }
+        Command::Read { io_id: IoId(io_id), table: Table::Objects, key: KEY, background: false }
     }
 
     #[test]
@@ -291,22 +255,10 @@ mod tests {
         let durability = Durability::Interval { ms: 100 };
         let mut worker = CommitWorker::new(MemoryEngine::new(), durability);
         let object = worker.execute_command_group([put(1, Table::Objects, b"a")]);
-        assert_eq!(
-            object,
-            [Completion::Written {
-                io_id: IoId(1),
-                durable: false
-            }]
-        );
+        assert_eq!(object, [Completion::Written { io_id: IoId(1), durable: false }]);
         assert_eq!(worker.engine().unsynced_commit_count(), 1);
         let metadata = worker.execute_command_group([put(2, Table::Meta, b"a")]);
-        assert_eq!(
-            metadata,
-            [Completion::Written {
-                io_id: IoId(2),
-                durable: true
-            }]
-        );
+        assert_eq!(metadata, [Completion::Written { io_id: IoId(2), durable: true }]);
         assert_eq!(worker.engine().unsynced_commit_count(), 0);
     }
 
@@ -315,17 +267,9 @@ mod tests {
         let mut worker = CommitWorker::new(MemoryEngine::new(), Durability::Sync);
         worker.engine_mut().fail_next_sync();
         let first = worker.execute_command_group([put(1, Table::Objects, b"a"), read(2)]);
-        assert!(
-            first
-                .iter()
-                .all(|done| matches!(done, Completion::Failed { .. }))
-        );
+        assert!(first.iter().all(|done| matches!(done, Completion::Failed { .. })));
         let later = worker.execute_command_group([put(3, Table::Objects, b"b"), read(4)]);
-        assert!(
-            later
-                .iter()
-                .all(|done| matches!(done, Completion::Failed { .. }))
-        );
+        assert!(later.iter().all(|done| matches!(done, Completion::Failed { .. })));
         assert!(worker.flush().is_err());
         assert!(worker.fatal_error().is_some());
     }
@@ -339,22 +283,10 @@ mod tests {
         let value = Ok(Some(Bytes::from_static(b"a")));
         assert_eq!(
             done,
-            [
-                Completion::DiskFull { io_id: IoId(2) },
-                Completion::Read {
-                    io_id: IoId(3),
-                    value
-                }
-            ]
+            [Completion::DiskFull { io_id: IoId(2) }, Completion::Read { io_id: IoId(3), value }]
         );
         worker.engine_mut().set_disk_full(false);
         let done = worker.execute_command_group([put(4, Table::Objects, b"b")]);
-        assert_eq!(
-            done,
-            [Completion::Written {
-                io_id: IoId(4),
-                durable: true
-            }]
-        );
+        assert_eq!(done, [Completion::Written { io_id: IoId(4), durable: true }]);
     }
 }

@@ -13,10 +13,7 @@
 //! takes only commits from that window, the loss goes unnoticed. Closing the window would cost a
 //! third of the throughput: with groups of 32 KiB, on a disk that syncs in 0.23-0.32 ms, writing
 //! the marker takes 0.001 ms, and syncing it with every group 0.13-0.16 ms.
-#![expect(
-    clippy::disallowed_types,
-    reason = "adapters of the real disk may touch files"
-)]
+#![expect(clippy::disallowed_types, reason = "adapters of the real disk may touch files")]
 
 use std::{
     fs::{File, OpenOptions},
@@ -54,20 +51,10 @@ pub(super) enum MarkerReadResult {
 impl CommitMarker {
     /// Creates a marker file with commit number zero. Syncs the file, but not its directory entry.
     pub(super) fn create(path: &Path) -> io::Result<Self> {
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .open(path)?;
+        let file =
+            OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path)?;
         file.set_len(2 * SLOT_BYTES)?;
-        let mut marker = Self {
-            file,
-            slot: 0,
-            dirty: false,
-            last_sequence: 0,
-            meta_hash: None,
-        };
+        let mut marker = Self { file, slot: 0, dirty: false, last_sequence: 0, meta_hash: None };
         marker.write(0)?;
         marker.write(0)?;
         marker.file.sync_all()?;
@@ -86,25 +73,13 @@ impl CommitMarker {
         let found = found.map_or(MarkerReadResult::Corrupt, |(sequence, _)| {
             MarkerReadResult::Sequence(sequence)
         });
-        Ok((
-            Self {
-                file,
-                slot,
-                dirty: false,
-                last_sequence: 0,
-                meta_hash,
-            },
-            found,
-        ))
+        Ok((Self { file, slot, dirty: false, last_sequence: 0, meta_hash }, found))
     }
 
     /// Writes the number of a durable commit to the marker file, without syncing the file.
     pub(super) fn write(&mut self, sequence: u64) -> io::Result<()> {
         // A lower marker would hide the loss of acknowledged writes.
-        assert!(
-            self.last_sequence <= sequence,
-            "the commit marker never decreases"
-        );
+        assert!(self.last_sequence <= sequence, "the commit marker never decreases");
         self.last_sequence = sequence;
         let mut record = [0; RECORD_BYTES];
         record[..8].copy_from_slice(&MAGIC);
@@ -173,16 +148,9 @@ mod tests {
         let (mut marker, found) = CommitMarker::open(&path).unwrap();
         assert_eq!(found, MarkerReadResult::Sequence(1));
         marker.write(3).unwrap();
-        assert_eq!(
-            read_slot(&marker.file, 0),
-            Some((1, None)),
-            "the good slot was overwritten"
-        );
+        assert_eq!(read_slot(&marker.file, 0), Some((1, None)), "the good slot was overwritten");
         corrupt_slot(&path, 0);
         corrupt_slot(&path, 1);
-        assert_eq!(
-            CommitMarker::open(&path).unwrap().1,
-            MarkerReadResult::Corrupt
-        );
+        assert_eq!(CommitMarker::open(&path).unwrap().1, MarkerReadResult::Corrupt);
     }
 }

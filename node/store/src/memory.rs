@@ -150,10 +150,7 @@ impl MemoryEngine {
         let mut opened = OpenReport::default();
         if std::mem::take(&mut self.faults.open_fails) {
             let commit_marker = self.image.commit_marker;
-            self.image = DiskImage {
-                commit_marker,
-                ..DiskImage::default()
-            };
+            self.image = DiskImage { commit_marker, ..DiskImage::default() };
             opened.quarantined = Some(EngineQuarantineReport {
                 moved_to: "engine.refused-1".into(),
                 reason: "simulated corruption".into(),
@@ -176,12 +173,9 @@ impl MemoryEngine {
         self.reset_process_state();
         opened.sequence = self.image.sequence;
         opened.lost_writes =
-            self.image
-                .table(Table::Meta)
-                .get(DATA_LOSS_MARKER_KEY)
-                .map(|reason| LostWritesReport {
-                    reason: String::from_utf8_lossy(reason).into_owned(),
-                });
+            self.image.table(Table::Meta).get(DATA_LOSS_MARKER_KEY).map(|reason| {
+                LostWritesReport { reason: String::from_utf8_lossy(reason).into_owned() }
+            });
         opened
     }
 
@@ -193,10 +187,7 @@ impl MemoryEngine {
     /// Replaces the simulated data directory with an old copy, including its record of the last durable
     /// commit. The engine must be reopened.
     pub fn restore(&mut self, image: DiskImage) {
-        *self = Self {
-            image,
-            ..Self::default()
-        };
+        *self = Self { image, ..Self::default() };
     }
 
     /// Makes the next sync fail. The commit may or may not survive the crash that has to follow.
@@ -233,8 +224,7 @@ impl MemoryEngine {
         let count = self.image.table(Table::Objects).len();
         let nth = random_below(rng, count.max(1));
         let key = self.image.table(Table::Objects).keys().nth(nth)?.clone();
-        self.corrupt_key(rng, Table::Objects, &key, kind)
-            .then_some(key)
+        self.corrupt_key(rng, Table::Objects, &key, kind).then_some(key)
     }
 
     /// Corrupts the stored value of one key. Returns false if there was nothing to corrupt.
@@ -260,8 +250,7 @@ impl MemoryEngine {
             }
             ValueCorruptionKind::Truncate => {
                 let len = random_below(rng, value.len());
-                self.image
-                    .put(table, key.clone(), Bytes::copy_from_slice(&value[..len]));
+                self.image.put(table, key.clone(), Bytes::copy_from_slice(&value[..len]));
             }
             ValueCorruptionKind::Remove => {
                 self.image.delete(table, key);
@@ -287,12 +276,7 @@ impl MemoryEngine {
             gap.overlaps(token_of_store_key(key), token_of_store_key(key))
                 && gap.affects_bucket(bucket_of_store_key(key))
         };
-        let lost = self
-            .image
-            .table(Table::Objects)
-            .keys()
-            .filter(is_lost)
-            .cloned();
+        let lost = self.image.table(Table::Objects).keys().filter(is_lost).cloned();
         let table = Table::Objects;
         let mut writes: Vec<Write> = lost.map(|key| Write::Delete { table, key }).collect();
         let gaps = self.gaps_opened_by_loss(gap);
@@ -315,10 +299,7 @@ impl MemoryEngine {
 
     /// Returns the token ranges that the `Meta` table records as lost.
     pub fn lost_token_ranges(&self) -> impl Iterator<Item = LostTokenRange> {
-        let from = self
-            .image
-            .table(Table::Meta)
-            .range(Bytes::from_static(MARKER_KEY_PREFIX)..);
+        let from = self.image.table(Table::Meta).range(Bytes::from_static(MARKER_KEY_PREFIX)..);
         from.map_while(|(key, _)| LostTokenRange::parse_marker_key(key))
     }
 
@@ -366,8 +347,7 @@ impl MemoryEngine {
                 continue;
             };
             if table == Table::Meta {
-                self.earlier_gaps
-                    .extend(LostTokenRange::parse_marker_key(&key));
+                self.earlier_gaps.extend(LostTokenRange::parse_marker_key(&key));
             }
             let before = match value {
                 Some(value) => self.image.put(table, key.clone(), value),
@@ -410,9 +390,7 @@ impl MemoryEngine {
     }
 
     fn check_not_failed(&self) -> Result<(), CommitError> {
-        self.failure
-            .clone()
-            .map_or(Ok(()), |reason| Err(CommitError::Failed(reason)))
+        self.failure.clone().map_or(Ok(()), |reason| Err(CommitError::Failed(reason)))
     }
 
     fn enter_sync_failed_state(&mut self) -> CommitError {
@@ -433,8 +411,7 @@ impl Engine for MemoryEngine {
             });
         }
         if value.is_none() && table == Table::Objects {
-            self.lost_token_ranges()
-                .try_for_each(|gap| gap.check_key_not_lost(key))?;
+            self.lost_token_ranges().try_for_each(|gap| gap.check_key_not_lost(key))?;
         }
         Ok(value.map(|value| self.image.reassemble_chunks(table, key, value)))
     }
@@ -444,10 +421,8 @@ impl Engine for MemoryEngine {
             return Ok(StoreScanPage::default());
         }
         let end = Some(bounds.end.clone()).filter(|end| !end.is_empty());
-        let range = (
-            Bound::Included(bounds.start.clone()),
-            end.map_or(Bound::Unbounded, Bound::Excluded),
-        );
+        let range =
+            (Bound::Included(bounds.start.clone()), end.map_or(Bound::Unbounded, Bound::Excluded));
         let entries = engine::reverse_if_descending_scan(
             self.image.table(table).range(range),
             bounds.reverse,
@@ -459,10 +434,7 @@ impl Engine for MemoryEngine {
                 let reason = "simulated corruption".into();
                 return Err(UnreadableError { reason });
             }
-            Ok(Some((
-                key.clone(),
-                self.image.reassemble_chunks(table, key, value),
-            )))
+            Ok(Some((key.clone(), self.image.reassemble_chunks(table, key, value))))
         })
     }
 
@@ -513,10 +485,7 @@ impl DiskImage {
         };
         let whole =
             (table == Table::Objects).then(|| record_chunks::reassemble(key, value.clone(), get));
-        whole
-            .and_then(Result::ok)
-            .flatten()
-            .unwrap_or_else(|| value.clone())
+        whole.and_then(Result::ok).flatten().unwrap_or_else(|| value.clone())
     }
 
     fn put(&mut self, table: Table, key: Bytes, value: Bytes) -> Option<Bytes> {
@@ -526,9 +495,7 @@ impl DiskImage {
         self.bytes += (key.len() + value.len()) as u64;
         let len = key.len();
         let before = self.table_mut(table).insert(key, value);
-        self.bytes -= before
-            .as_ref()
-            .map_or(0, |before| (len + before.len()) as u64);
+        self.bytes -= before.as_ref().map_or(0, |before| (len + before.len()) as u64);
         before
     }
 
@@ -537,25 +504,19 @@ impl DiskImage {
             self.unreadable.remove(&(table, key.clone()));
         }
         let before = self.table_mut(table).remove(key);
-        self.bytes -= before
-            .as_ref()
-            .map_or(0, |before| (key.len() + before.len()) as u64);
+        self.bytes -= before.as_ref().map_or(0, |before| (key.len() + before.len()) as u64);
         before
     }
 
     fn is_unreadable(&self, table: Table, key: &[u8]) -> bool {
         !self.unreadable.is_empty()
-            && self
-                .unreadable
-                .contains(&(table, Bytes::copy_from_slice(key)))
+            && self.unreadable.contains(&(table, Bytes::copy_from_slice(key)))
     }
 
     /// The next key after `key`, or else the first one. Never `key` itself.
     fn next_key_wrapping(&self, table: Table, key: &Bytes) -> Option<Bytes> {
         let map = self.table(table);
-        let after = map
-            .range((Bound::Excluded(key.clone()), Bound::Unbounded))
-            .next();
+        let after = map.range((Bound::Excluded(key.clone()), Bound::Unbounded)).next();
         let (other, _) = after.or_else(|| map.first_key_value())?;
         (other != key).then(|| other.clone())
     }
@@ -580,11 +541,7 @@ mod tests {
     use super::*;
 
     fn put(key: &'static str, value: &'static str) -> Write {
-        Write::Put {
-            table: Table::Objects,
-            key: key.into(),
-            value: value.into(),
-        }
+        Write::Put { table: Table::Objects, key: key.into(), value: value.into() }
     }
 
     fn get(engine: &MemoryEngine, key: &str) -> Option<Bytes> {
@@ -594,9 +551,7 @@ mod tests {
     fn with_synced_writes(writes: &[Write]) -> MemoryEngine {
         let mut engine = MemoryEngine::new();
         for write in writes {
-            engine
-                .commit(std::slice::from_ref(write), SyncMode::Now)
-                .unwrap();
+            engine.commit(std::slice::from_ref(write), SyncMode::Now).unwrap();
         }
         engine
     }
@@ -610,15 +565,7 @@ mod tests {
         engine.simulate_process_kill();
         assert!(engine.reopen().lost_writes.is_some());
         let key = Bytes::from_static(DATA_LOSS_MARKER_KEY);
-        engine
-            .commit(
-                &[Write::Delete {
-                    table: Table::Meta,
-                    key,
-                }],
-                SyncMode::Now,
-            )
-            .unwrap();
+        engine.commit(&[Write::Delete { table: Table::Meta, key }], SyncMode::Now).unwrap();
         engine.simulate_power_cut(&mut Pcg64Mcg::new(1));
         assert_eq!(engine.reopen().lost_writes, None);
     }
@@ -687,13 +634,8 @@ mod tests {
             let before: Bytes = if key == "a" { "1".into() } else { "2".into() };
             let after = engine.get(Table::Objects, &key);
             assert_ne!(after, Ok(Some(before)), "{kind:?}");
-            engine
-                .commit(&[put("a", "5"), put("b", "5")], SyncMode::Now)
-                .unwrap();
-            assert_eq!(
-                get(&engine, std::str::from_utf8(&key).unwrap()),
-                Some("5".into())
-            );
+            engine.commit(&[put("a", "5"), put("b", "5")], SyncMode::Now).unwrap();
+            assert_eq!(get(&engine, std::str::from_utf8(&key).unwrap()), Some("5".into()));
         }
         assert_eq!(
             MemoryEngine::new()

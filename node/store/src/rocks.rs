@@ -51,10 +51,7 @@ pub(crate) fn open(
     let path = directory.engine_path();
     let is_bad_sector = |reason: &str| {
         error_class::file_named_in_eio_error(reason).is_some_and(|name| {
-            matches!(
-                BadSectors::find(directory.path(), &path.join(name)),
-                Ok(Some(_))
-            )
+            matches!(BadSectors::find(directory.path(), &path.join(name)), Ok(Some(_)))
         })
     };
     let open_error = |error| match error {
@@ -116,18 +113,11 @@ fn inspect_before_open(
     let sequence = read_or(&LAST_COMMIT_NUMBER_KEY, marker_sequence)?;
     let counted = read_or(&COMMIT_COUNT_KEY, sequence)?;
     if counted != sequence {
-        return corrupt(&format!(
-            "the engine holds {counted} of its {sequence} commits"
-        ));
+        return corrupt(&format!("the engine holds {counted} of its {sequence} commits"));
     }
     let newest_listed = database.live_sstables()?.iter().map(file_number).max();
-    let newest_present = numbered_files(engine, "sst")
-        .map_err(io)?
-        .pop()
-        .map(|(number, _)| number);
-    let lacks_table = incomplete
-        .iter()
-        .any(|file| !engine.join(&file.name).exists());
+    let newest_present = numbered_files(engine, "sst").map_err(io)?.pop().map(|(number, _)| number);
+    let lacks_table = incomplete.iter().any(|file| !engine.join(&file.name).exists());
     if newest_listed < newest_present && (sequence < marker_sequence || lacks_table) {
         return corrupt("data is missing, and its MANIFEST does not list the newest SSTables");
     }

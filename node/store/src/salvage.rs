@@ -32,14 +32,10 @@ impl SalvageReader {
         {
             fjall::open(engine, &errors)?
         } else if files_with_extensions(engine, &["sst", "log"])?.is_empty() {
-            return Err(io::Error::other(
-                "it contains no SSTable and no write-ahead log",
-            ));
+            return Err(io::Error::other("it contains no SSTable and no write-ahead log"));
         } else {
             #[cfg(not(feature = "rocksdb"))]
-            return Err(io::Error::other(
-                "it needs a build with the feature `rocksdb`",
-            ));
+            return Err(io::Error::other("it needs a build with the feature `rocksdb`"));
             #[cfg(feature = "rocksdb")]
             crate::rocks::salvage::open(engine, &errors)?
         };
@@ -49,11 +45,8 @@ impl SalvageReader {
     /// Returns each store key of a table with its newest readable value, or with several values if their
     /// order is unknown. Records include their chunks.
     pub fn readable_rows(&self, table: Table) -> impl Iterator<Item = (Bytes, Vec<Bytes>)> {
-        let mut scans: Vec<_> = self
-            .sources
-            .iter()
-            .map(|source| source.scan(table as u8))
-            .collect();
+        let mut scans: Vec<_> =
+            self.sources.iter().map(|source| source.scan(table as u8)).collect();
         // The next entry of each scan, by key.
         let mut heads = BTreeMap::<Bytes, Vec<(usize, SalvagedEntry)>>::new();
         let mut consumed: Vec<usize> = (0..scans.len()).collect();
@@ -61,15 +54,11 @@ impl SalvageReader {
         let rows = iter::from_fn(move || {
             for index in consumed.drain(..) {
                 if let Some(entry) = scans[index].find(|entry| entry.key != previous) {
-                    heads
-                        .entry(entry.key.clone())
-                        .or_default()
-                        .push((index, entry));
+                    heads.entry(entry.key.clone()).or_default().push((index, entry));
                 }
             }
-            let (key, entries) = heads
-                .pop_first()
-                .filter(|(key, _)| key.starts_with(&[table as u8]))?;
+            let (key, entries) =
+                heads.pop_first().filter(|(key, _)| key.starts_with(&[table as u8]))?;
             previous = key.clone();
             let key = key.slice_ref(engine_key_to_store_key(&key));
             consumed.extend(entries.iter().map(|(index, _)| *index));
@@ -109,10 +98,7 @@ impl SalvageReader {
             }
             // The key of a chunk includes its hash, so any copy is the right one.
             let key = engine_key(table, key);
-            Ok(self
-                .sources
-                .iter()
-                .find_map(|source| Some(source.get(&key)?.1)))
+            Ok(self.sources.iter().find_map(|source| Some(source.get(&key)?.1)))
         };
         let Ok(record) = record_chunks::reassemble(key, head.clone(), get);
         record.unwrap_or(head)

@@ -25,14 +25,10 @@ fn put(shell: &mut JsonRepl, key: &str, value: &str, context: Option<&str>) -> (
     let line = format!("put default {key} {value} --timeout 1s{seen}");
     let mut id = None;
     wait_until(&format!("`{line}` is acknowledged"), || {
-        let again = id
-            .as_ref()
-            .map_or_else(String::new, |id| format!(" --op-id {id}"));
+        let again = id.as_ref().map_or_else(String::new, |id| format!(" --op-id {id}"));
         let response = shell.call(&format!("{line}{again}"));
         if response["exit"] == 0 {
-            let context = response["context"]
-                .as_str()
-                .expect("a put returns a context");
+            let context = response["context"].as_str().expect("a put returns a context");
             let hinted = response["hinted"].as_u64().expect("a number");
             return Ok((context.to_owned(), hinted > 0));
         }
@@ -174,15 +170,10 @@ fn partial_and_full_network_partitions_allow_reads_and_writes() {
     for number in 0..KEYS {
         let key = format!("old{number}");
         // Use a strict quorum, so that `durable_on` lists no fallbacks even on a slow machine.
-        let put = shell.call(&format!(
-            "put default {key} before --w 3 --sloppy false --timeout 60s"
-        ));
-        let names = put["durable_on"]
-            .as_array()
-            .unwrap_or_else(|| panic!("{put}"));
-        let numbers = names
-            .iter()
-            .filter_map(|name| name.as_str()?[1..].parse().ok());
+        let put =
+            shell.call(&format!("put default {key} before --w 3 --sloppy false --timeout 60s"));
+        let names = put["durable_on"].as_array().unwrap_or_else(|| panic!("{put}"));
+        let numbers = names.iter().filter_map(|name| name.as_str()?[1..].parse().ok());
         let replicas: Vec<usize> = numbers.collect();
         // One key for each set of replicas is enough.
         if !old.values().any(|known| *known == replicas) {
@@ -195,11 +186,7 @@ fn partial_and_full_network_partitions_allow_reads_and_writes() {
 
     cluster.cut_links(&near, &far[..2]);
     let with_bridge = [&near[..], &far[2..]].concat();
-    let reachable = [
-        (near[0], &with_bridge[..]),
-        (far[0], far),
-        (far[2], &[1, 2, 3, 4, 5]),
-    ];
+    let reachable = [(near[0], &with_bridge[..]), (far[0], far), (far[2], &[1, 2, 3, 4, 5])];
     let mut written = check_all_serve(&cluster, reachable, &old, "partial");
     cluster.split(far);
     let reachable = [(near[0], &near[..]), (near[1], &near[..]), (far[1], far)];
@@ -238,18 +225,10 @@ fn majority_ring_change_wins_over_minority_in_network_partition() {
 
     // Commit immediately, before any node detects the partition.
     let commit = ["ring", "commit", &lost, "--timeout", "110s"];
-    let waiting = cluster
-        .quorate(1, &commit)
-        .stdout(Stdio::piped())
-        .spawn()
-        .expect("it runs");
+    let waiting = cluster.quorate(1, &commit).stdout(Stdio::piped()).spawn().expect("it runs");
     let brief = cluster.run(2, &["ring", "commit", &lost, "--timeout", "1s"]);
     assert_eq!(brief.exit, 4, "{}", brief.json);
-    assert_eq!(
-        brief.json["error"]["code"], "unknown_outcome",
-        "{}",
-        brief.json
-    );
+    assert_eq!(brief.json["error"]["code"], "unknown_outcome", "{}", brief.json);
 
     cluster.ok(3, &["ring", "unstage", "--timeout", "60s"]);
     let stage = ["ring", "stage", "weight", "n5", "2"];
@@ -262,9 +241,7 @@ fn majority_ring_change_wins_over_minority_in_network_partition() {
     cluster.wait_until_up(2, &MINORITY);
     let rejected = cluster.run(2, &["ring", "commit", &lost]);
     assert_eq!(rejected.exit, 5, "{}", rejected.json);
-    let message = rejected.json["error"]["message"]
-        .as_str()
-        .expect("a message");
+    let message = rejected.json["error"]["message"].as_str().expect("a message");
     assert_eq!(rejected.json["error"]["code"], "unavailable");
     assert!(
         message.contains("2 of 5 members of the ring are up") && message.contains("--force"),
@@ -283,13 +260,8 @@ fn majority_ring_change_wins_over_minority_in_network_partition() {
     for number in 1..=5 {
         cluster.ok(number, &["ring", "wait", "--timeout", "120s"]);
     }
-    let shown: Vec<Value> = (1..=5)
-        .map(|by| cluster.ok(by, &["ring", "show"]))
-        .collect();
-    assert!(
-        shown.iter().all(|ring| *ring == shown[0]),
-        "one history: {shown:?}"
-    );
+    let shown: Vec<Value> = (1..=5).map(|by| cluster.ok(by, &["ring", "show"])).collect();
+    assert!(shown.iter().all(|ring| *ring == shown[0]), "one history: {shown:?}");
     assert_eq!(shown[0]["state"], "stable");
     for by in 1..=5 {
         let weights = (weight(&cluster, by, "n1"), weight(&cluster, by, "n5"));

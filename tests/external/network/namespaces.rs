@@ -95,10 +95,7 @@ impl NetnsCluster {
 
     fn serve(&self, number: usize) -> Child {
         let mut options = fs::File::options();
-        let log = options
-            .create(true)
-            .append(true)
-            .open(self.log_path(number));
+        let log = options.create(true).append(true).open(self.log_path(number));
         self.command_in_netns(number)
             .args(["serve", "--config", &format!("node{number}/node.toml")])
             .stdin(Stdio::null())
@@ -118,21 +115,12 @@ impl NetnsCluster {
     /// Silently drops all packets between the two groups. Other nodes can still reach both.
     pub(crate) fn cut_links(&self, some: &[usize], others: &[usize]) {
         for (senders, receivers) in [(some, others), (others, some)] {
-            for (from, to) in senders
-                .iter()
-                .flat_map(|from| receivers.iter().map(move |to| (from, to)))
+            for (from, to) in
+                senders.iter().flat_map(|from| receivers.iter().map(move |to| (from, to)))
             {
                 let netns = self.namespace(*from);
                 let host = format!("10.77.0.{to}");
-                let entry = [
-                    "neighbour",
-                    "replace",
-                    &host,
-                    "lladdr",
-                    BLACKHOLE_MAC,
-                    "dev",
-                    "eth0",
-                ];
+                let entry = ["neighbour", "replace", &host, "lladdr", BLACKHOLE_MAC, "dev", "eth0"];
                 ip(&[&["-n", &netns][..], &entry].concat()).expect("the entry is valid");
             }
         }
@@ -158,9 +146,7 @@ impl NetnsCluster {
     /// node only.
     pub(crate) fn quorate(&self, number: usize, args: &[&str]) -> Command {
         let mut command = self.command_in_netns(number);
-        command
-            .args(["--node", &address(number), "--pin", "--output", "json"])
-            .args(args);
+        command.args(["--node", &address(number), "--pin", "--output", "json"]).args(args);
         command
     }
 
@@ -277,11 +263,8 @@ impl NetnsCluster {
         }
         let join = format!("join = [{}]", addresses.join(", "));
         for (number, site) in (1..).zip(sites) {
-            let (join, members) = if number <= initial_members {
-                ("", &*members)
-            } else {
-                (&*join, "")
-            };
+            let (join, members) =
+                if number <= initial_members { ("", &*members) } else { (&*join, "") };
             let host = format!("10.77.0.{number}");
             let name = format!("n{number}");
             let out = format!("node{number}/tls");
@@ -333,9 +316,7 @@ fn ip(args: &[&str]) -> Result<(), String> {
 /// Removes the namespaces of tests whose process no longer exists.
 fn remove_orphans() {
     remove_namespaces(|name| {
-        let process = name
-            .strip_prefix(NETNS_PREFIX)
-            .and_then(|rest| rest.split('-').next());
+        let process = name.strip_prefix(NETNS_PREFIX).and_then(|rest| rest.split('-').next());
         process.is_some_and(|process| !Path::new("/proc").join(process).exists())
     });
 }

@@ -79,8 +79,7 @@ fn partitioned_sites_serve_alone_and_converge_after_heal() {
     cluster.restart_all();
     for (site, written) in [EU, US].into_iter().zip(&mut written) {
         cluster.wait_until_up(*site.start(), &site.clone().collect::<Vec<_>>());
-        site.clone()
-            .for_each(|node| drop(retry(&cluster, node, "cluster status")));
+        site.clone().for_each(|node| drop(retry(&cluster, node, "cluster status")));
         let node = *site.start();
         let name = SITES[site.start() - 1];
         assert_has_keys(&cluster, node, written);
@@ -145,16 +144,7 @@ fn change_under_load(cluster: &NetnsCluster, name: &str, changes: &[&str]) -> Ve
 }
 
 fn commit(cluster: &NetnsCluster) {
-    cluster.ok(
-        1,
-        &[
-            "ring",
-            "commit",
-            &plan_digest(cluster, 1),
-            "--timeout",
-            "60s",
-        ],
-    );
+    cluster.ok(1, &["ring", "commit", &plan_digest(cluster, 1), "--timeout", "60s"]);
     cluster.ok(1, &["ring", "wait", "--timeout", "5m"]);
 }
 
@@ -180,10 +170,7 @@ fn site_is_added_and_removed_under_load() {
     for node in US {
         retry(&cluster, node, "cluster status");
     }
-    let add = [
-        "ring stage placement world eu=3,us=3",
-        "bucket set default --placement world",
-    ];
+    let add = ["ring stage placement world eu=3,us=3", "bucket set default --placement world"];
     written.extend(change_under_load(&cluster, "adding", &add));
     retry(&cluster, 1, "cluster wait-converged");
     assert_eq!(nodes_with_marker(&cluster), [true; 6]);
@@ -199,15 +186,10 @@ fn site_is_added_and_removed_under_load() {
     written.extend(change_under_load(&cluster, "removing", &remove));
     wait_until("only eu has records", || {
         let found = nodes_with_marker(&cluster);
-        (found == SITES.map(|site| site == "eu"))
-            .then_some(())
-            .ok_or(found)
+        (found == SITES.map(|site| site == "eu")).then_some(()).ok_or(found)
     });
     for node in US {
-        cluster.ok(
-            1,
-            &words(&format!("ring stage leave n{node} --timeout 60s")),
-        );
+        cluster.ok(1, &words(&format!("ring stage leave n{node} --timeout 60s")));
     }
     commit(&cluster);
     cluster.split(&[4, 5, 6]);

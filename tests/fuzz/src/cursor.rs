@@ -61,10 +61,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
 }
 
 fn with_checksum(kind: u8, body: &[u8]) -> Option<Bytes> {
-    let bucket = Catalogue::from_bytes(&INITIAL_CONFIG.buckets)
-        .unwrap()
-        .find("a")
-        .unwrap();
+    let bucket = Catalogue::from_bytes(&INITIAL_CONFIG.buckets).unwrap().find("a").unwrap();
     let id = bucket.info.indexes[0].id;
     let terms = StoreRange {
         start: secondary_index::exact_term_key_prefix(id, b"a").into(),
@@ -72,10 +69,7 @@ fn with_checksum(kind: u8, body: &[u8]) -> Option<Bytes> {
     };
     let scope = match kind {
         FEED => CursorScope::Feed("a"),
-        LISTING => CursorScope::Listing {
-            seed: INITIAL_CONFIG.ring.seed(),
-            bucket: bucket.id,
-        },
+        LISTING => CursorScope::Listing { seed: INITIAL_CONFIG.ring.seed(), bucket: bucket.id },
         QUERY => CursorScope::Query(&terms, ScanOrder::Ascending),
         _ => return None,
     };
@@ -84,25 +78,15 @@ fn with_checksum(kind: u8, body: &[u8]) -> Option<Bytes> {
 
 fn request(kind: u8, cursor: Bytes) -> Request {
     match kind {
-        FEED => Request::Feed(FeedRequest {
-            cursor,
-            ..seed_requests::feed()
-        }),
-        LISTING => Request::Keys(KeysRequest {
-            cursor,
-            ..seed_requests::keys()
-        }),
+        FEED => Request::Feed(FeedRequest { cursor, ..seed_requests::feed() }),
+        LISTING => Request::Keys(KeysRequest { cursor, ..seed_requests::keys() }),
         _ => {
             let range = QueryRange {
                 from: Some("a".into()),
                 to: Some("z".into()),
                 ..QueryRange::default()
             };
-            Request::Query(QueryRequest {
-                cursor,
-                range,
-                ..seed_requests::query()
-            })
+            Request::Query(QueryRequest { cursor, range, ..seed_requests::query() })
         }
     }
 }

@@ -56,10 +56,7 @@ pub(crate) fn fuzz_client(mut input: &[u8]) -> Option<()> {
     while let Some((&kind, rest)) = input.split_first() {
         input = rest;
         rmp_serde::from_read::<_, IgnoredAny>(&mut input).ok()?;
-        requests.push(decode_request(
-            kind.into(),
-            &rest[..rest.len() - input.len()],
-        )?);
+        requests.push(decode_request(kind.into(), &rest[..rest.len() - input.len()])?);
     }
     let mut cluster = MemoryCluster::new();
     for request in requests {
@@ -77,10 +74,7 @@ pub(crate) fn client_seeds() -> Vec<Vec<u8>> {
         bytes
     };
     let samples = seed_requests::samples();
-    samples
-        .iter()
-        .map(|request| [pack(request), pack(&samples[1])].concat())
-        .collect()
+    samples.iter().map(|request| [pack(request), pack(&samples[1])].concat()).collect()
 }
 
 /// Checks that nodes survive a forged peer message during a request. Input: the index of a sample request,
@@ -95,13 +89,8 @@ pub(crate) fn fuzz_peer(input: &[u8]) -> Option<()> {
     for _ in 0..earlier {
         cluster.deliver();
     }
-    let (from, to) = cluster
-        .network
-        .front()
-        .map_or((1, 0), |next| (next.from, next.to));
-    cluster
-        .network
-        .push_front(InFlightMessage { from, to, message });
+    let (from, to) = cluster.network.front().map_or((1, 0), |next| (next.from, next.to));
+    cluster.network.push_front(InFlightMessage { from, to, message });
     if let Some(response) = cluster.try_await_response() {
         encode_response(&response);
     }
@@ -135,14 +124,8 @@ pub(crate) fn peer_seeds() -> Vec<Vec<u8>> {
 fn repair_checksums(message: &mut Message) {
     match message {
         Message::Replicate { key, record, .. }
-        | Message::Strong {
-            request: StrongRequest::Accept { key, record, .. },
-            ..
-        }
-        | Message::Hint {
-            body: HintMessage::Store { key, record, .. },
-            ..
-        } => {
+        | Message::Strong { request: StrongRequest::Accept { key, record, .. }, .. }
+        | Message::Hint { body: HintMessage::Store { key, record, .. }, .. } => {
             *record = record::with_checksums(key, record);
         }
         Message::Handoff { request, .. } => {
@@ -150,10 +133,7 @@ fn repair_checksums(message: &mut Message) {
                 sent.record = record::with_checksums(&sent.key, &sent.record);
             }
         }
-        Message::Tree {
-            body: TreeMessage::Push { records, .. },
-            ..
-        } => {
+        Message::Tree { body: TreeMessage::Push { records, .. }, .. } => {
             for (key, record, _) in records {
                 *record = record::with_checksums(key, record);
             }
@@ -163,9 +143,7 @@ fn repair_checksums(message: &mut Message) {
 }
 
 fn golden_frames() -> impl Iterator<Item = Vec<u8>> {
-    GOLDEN_FRAMES
-        .lines()
-        .map(|line| HEXLOWER.decode(line.as_bytes()).unwrap())
+    GOLDEN_FRAMES.lines().map(|line| HEXLOWER.decode(line.as_bytes()).unwrap())
 }
 
 /// Reads a stream in chunks of this size. Returns its frames, and any error that ends it.
@@ -186,19 +164,13 @@ fn split_frames(input: &[u8], chunk_bytes: usize) -> (Vec<Frame>, Option<FrameEr
 
 fn decode_message(body: &[u8]) -> Option<Message> {
     let message = decode_body(body).ok()?;
-    assert_eq!(
-        wire::decode(&wire::encode(&message).unwrap()).unwrap(),
-        message
-    );
+    assert_eq!(wire::decode(&wire::encode(&message).unwrap()).unwrap(), message);
     Some(message)
 }
 
 fn decode_request(kind: u16, body: &[u8]) -> Option<Request> {
     let request = Request::decode(kind, body).ok()?;
-    assert_eq!(
-        Request::decode(kind, &encode_request(&request)[HEADER_BYTES..]).unwrap(),
-        request
-    );
+    assert_eq!(Request::decode(kind, &encode_request(&request)[HEADER_BYTES..]).unwrap(), request);
     Some(request)
 }
 
@@ -211,9 +183,6 @@ fn encode_request(request: &Request) -> Vec<u8> {
 fn encode_response(response: &Response) -> Vec<u8> {
     let mut out = BytesMut::new();
     response.append_to(&mut out, 1).unwrap();
-    assert_eq!(
-        &Response::decode(response.kind(), &out[HEADER_BYTES..]).unwrap(),
-        response
-    );
+    assert_eq!(&Response::decode(response.kind(), &out[HEADER_BYTES..]).unwrap(), response);
     out.into()
 }

@@ -15,11 +15,7 @@ use quorate_harness::{
 use quorate_server::access::bearer_token::Claims;
 
 /// The response timeout. It is short while fuzzing, because a long poll could block for minutes.
-const TIMEOUT: Duration = if cfg!(test) {
-    WAIT_MAX
-} else {
-    Duration::from_secs(2)
-};
+const TIMEOUT: Duration = if cfg!(test) { WAIT_MAX } else { Duration::from_secs(2) };
 /// The first byte of a TLS connection. The server responds to it with a TLS alert instead of HTTP.
 const TLS_HANDSHAKE: u8 = 0x16;
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -41,15 +37,7 @@ pub(crate) fn run(input: &[u8]) -> Option<()> {
     let response = NODE.with(|node| {
         // An input must not drop the buckets that later ones need.
         let is_harmless = input.starts_with(b"GET ") || input.starts_with(b"PUT /v1/buckets/e");
-        node.send(
-            input,
-            if is_harmless {
-                &node.admin
-            } else {
-                &node.writer
-            },
-            TIMEOUT,
-        )
+        node.send(input, if is_harmless { &node.admin } else { &node.writer }, TIMEOUT)
     });
     match response {
         Ok(status) => {
@@ -71,11 +59,7 @@ fn is_taken_for_http2(input: &[u8]) -> bool {
             plain[at] = b'?';
         }
     }
-    plain != input
-        && matches!(
-            NODE.with(|node| node.send(&plain, &node.writer, WAIT_MAX)),
-            Ok(400)
-        )
+    plain != input && matches!(NODE.with(|node| node.send(&plain, &node.writer, WAIT_MAX)), Ok(400))
 }
 
 struct HttpNode {
@@ -89,12 +73,7 @@ impl HttpNode {
     fn start() -> Self {
         let cluster = EmbeddedCluster::new(1);
         let token = |role| {
-            let claims = Claims {
-                name: "fuzz",
-                role,
-                scoped: false,
-                expires: None,
-            };
+            let claims = Claims { name: "fuzz", role, scoped: false, expires: None };
             cluster.token_key().issue_token(&claims).unwrap().text
         };
         let node = Self {
@@ -123,10 +102,7 @@ impl HttpNode {
         let address = self.cluster.http(0);
         let mut lines = head.split(|byte| *byte == b'\n');
         let mut request = lines.next().unwrap_or_default().to_vec();
-        write!(
-            request,
-            " HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n"
-        )?;
+        write!(request, " HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n")?;
         write!(request, "Content-Length: {}\r\n", body.len())?;
         // Send the input's headers first, so that they can override the access token.
         for line in lines {

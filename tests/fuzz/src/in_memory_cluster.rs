@@ -47,16 +47,10 @@ pub(crate) static INITIAL_CONFIG: LazyLock<ClusterConfig> = LazyLock::new(|| {
         };
         catalogue.create(author, name, &options, &ring).unwrap();
     }
-    let index = IndexInfo {
-        name: "i".to_owned(),
-        pointer: "/a".to_owned(),
-        ..IndexInfo::default()
-    };
+    let index =
+        IndexInfo { name: "i".to_owned(), pointer: "/a".to_owned(), ..IndexInfo::default() };
     catalogue.create_index(author, "a", &index).unwrap();
-    ClusterConfig {
-        buckets: catalogue.to_bytes().into(),
-        ..ClusterConfig::initial(ring)
-    }
+    ClusterConfig { buckets: catalogue.to_bytes().into(), ..ClusterConfig::initial(ring) }
 });
 
 /// A message that is sent but not yet delivered. Nodes are numbered from 0.
@@ -89,10 +83,7 @@ impl MemoryCluster {
     pub(crate) fn with_limits(limits: &Limits) -> Self {
         let mut cluster = Self {
             nodes: NODE_NAMES.map(|name| {
-                (
-                    start_node(name, limits),
-                    CommitWorker::new(MemoryEngine::new(), Durability::Sync),
-                )
+                (start_node(name, limits), CommitWorker::new(MemoryEngine::new(), Durability::Sync))
             }),
             network: VecDeque::new(),
             isolated: None,
@@ -135,8 +126,7 @@ impl MemoryCluster {
 
     /// Waits for the response, for longer than any possible request timeout.
     pub(crate) fn await_response(&mut self) -> Response {
-        self.try_await_response()
-            .expect("a node cannot read the configuration")
+        self.try_await_response().expect("a node cannot read the configuration")
     }
 
     /// Like `await_response`, but returns `None` if the node stops, which closes the client's connection.
@@ -165,9 +155,7 @@ impl MemoryCluster {
     pub(crate) fn deliver(&mut self) {
         if let Some(InFlightMessage { from, to, message }) = self.network.pop_front() {
             let from = NodeId::from_name(NODE_NAMES[from]);
-            self.nodes[to]
-                .0
-                .handle_message(moment(self.elapsed_ms), from, message);
+            self.nodes[to].0.handle_message(moment(self.elapsed_ms), from, message);
             self.handle_outputs(to);
         }
     }
@@ -186,21 +174,15 @@ impl MemoryCluster {
         let (node, store) = &mut self.nodes[from];
         while let Some(output) = node.poll_output() {
             match output {
-                NodeOutput::Send {
-                    class: TrafficClass::Data,
-                    ..
-                } if self.isolated.is_some() => {}
+                NodeOutput::Send { class: TrafficClass::Data, .. } if self.isolated.is_some() => {}
                 NodeOutput::Send { to, message, .. } => {
                     if let Message::Fetched { reply, .. } = &message
                         && let ReplicaKeyState::Present(record) = &reply.state
                     {
                         self.largest_record = self.largest_record.max(record.len());
                     }
-                    let to = NODE_NAMES
-                        .iter()
-                        .position(|name| NodeId::from_name(name) == to);
-                    self.network
-                        .extend(to.map(|to| InFlightMessage { from, to, message }));
+                    let to = NODE_NAMES.iter().position(|name| NodeId::from_name(name) == to);
+                    self.network.extend(to.map(|to| InFlightMessage { from, to, message }));
                 }
                 NodeOutput::Reply { id, response } => {
                     assert!(
@@ -246,8 +228,5 @@ fn start_node(name: &str, limits: &Limits) -> Node {
 }
 
 fn moment(elapsed_ms: u64) -> ClockReading {
-    ClockReading {
-        mono: Instant::from_nanos(elapsed_ms * 1_000_000),
-        wall_ms: NOW_MS + elapsed_ms,
-    }
+    ClockReading { mono: Instant::from_nanos(elapsed_ms * 1_000_000), wall_ms: NOW_MS + elapsed_ms }
 }

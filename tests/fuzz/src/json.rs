@@ -5,9 +5,7 @@ use quorate_core::model::json::{count_fields, merge_patch, parse, parse_with_fie
 
 /// Checks that a patched document round-trips through JSON, and that the patch is idempotent.
 pub(crate) fn run(input: &[u8]) -> Option<()> {
-    let mut parts = input
-        .splitn(2, |byte| *byte == 0)
-        .map(Bytes::copy_from_slice);
+    let mut parts = input.splitn(2, |byte| *byte == 0).map(Bytes::copy_from_slice);
     let mut document = parse(&parts.next()?).ok()?;
     let patch = parse(&parts.next()?).ok()?;
     merge_patch(&mut document, &patch);
@@ -23,7 +21,5 @@ pub(crate) fn run(input: &[u8]) -> Option<()> {
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let document = r#"{"a": {"b": 1.10e-3, "\u0063\n": "é"}, "d": [true, {"e": [], "f": null}]}"#;
     let patches = ["{}", r#"{"a":{"b":null},"d":{"e":{}}}"#, document];
-    patches
-        .map(|patch| format!("{document}\0{patch}").into_bytes())
-        .into()
+    patches.map(|patch| format!("{document}\0{patch}").into_bytes()).into()
 }

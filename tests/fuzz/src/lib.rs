@@ -102,27 +102,19 @@ mod tests {
         let is_accepted = |input: &&Vec<u8>| (target.run)(input).is_some();
         let seeds = (target.seeds)();
         for seed in &seeds {
-            assert!(
-                is_accepted(&seed),
-                "a seed is rejected: {}",
-                seed.escape_ascii()
-            );
+            assert!(is_accepted(&seed), "a seed is rejected: {}", seed.escape_ascii());
         }
         let corpus = target.corpus();
         let accepted = seeds.len() + corpus.iter().filter(is_accepted).count();
-        assert!(
-            accepted > corpus.len() / 2,
-            "only {accepted} inputs are accepted"
-        );
+        assert!(accepted > corpus.len() / 2, "only {accepted} inputs are accepted");
     }
 
     #[test]
     fn fuzz_targets_pass_on_seeds_and_corpus() {
         thread::scope(|scope| {
             for target in &TARGETS {
-                let thread = thread::Builder::new()
-                    .name(target.name.to_owned())
-                    .stack_size(STACK_BYTES);
+                let thread =
+                    thread::Builder::new().name(target.name.to_owned()).stack_size(STACK_BYTES);
                 thread.spawn_scoped(scope, || replay(target)).unwrap();
             }
         });

@@ -55,27 +55,14 @@ fn mutate_msgpack_value(input: &[u8], random: usize) -> Option<Vec<u8>> {
     let value = match input[range.start] {
         marker @ (0xc2 | 0xc3) => vec![marker ^ 1], // false and true
         0xc4..=0xc6 => {
-            let mut bytes = rmp_serde::from_slice::<Bytes>(&input[range.clone()])
-                .ok()?
-                .to_vec();
+            let mut bytes = rmp_serde::from_slice::<Bytes>(&input[range.clone()]).ok()?.to_vec();
             let size = bytes.len();
             bytes.resize(size + 32, 0);
             let size = fuzzer_mutate(&mut bytes, size, size + 32);
             rmp_serde::to_vec(&Bytes::copy_from_slice(&bytes[..size])).ok()?
         }
         _ => {
-            let numbers = [
-                0,
-                1,
-                2,
-                3,
-                0xff,
-                0xffff,
-                0xffff_ffff,
-                1 << 48,
-                1 << 63,
-                u64::MAX,
-            ];
+            let numbers = [0, 1, 2, 3, 0xff, 0xffff, 0xffff_ffff, 1 << 48, 1 << 63, u64::MAX];
             rmp_serde::to_vec(&numbers[random % numbers.len()]).ok()?
         }
     };

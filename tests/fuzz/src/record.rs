@@ -25,15 +25,9 @@ const FLAG_CHUNKS: u8 = 0x80;
 /// Checks that decoded input round-trips, and that a record remains encodable after merging and expiry.
 pub(crate) fn run(input: &[u8]) -> Option<()> {
     if let Ok(config) = ClusterConfig::from_bytes(input) {
-        assert_eq!(
-            ClusterConfig::from_bytes(&config.to_bytes()).unwrap(),
-            config
-        );
+        assert_eq!(ClusterConfig::from_bytes(&config.to_bytes()).unwrap(), config);
         let catalogue = Catalogue::from_bytes(&config.buckets).ok()?.to_bytes();
-        assert_eq!(
-            Catalogue::from_bytes(&catalogue).unwrap().to_bytes(),
-            catalogue
-        );
+        assert_eq!(Catalogue::from_bytes(&catalogue).unwrap().to_bytes(), catalogue);
         return Some(());
     }
     let bytes = with_checksums(&KEY, input);
@@ -43,11 +37,7 @@ pub(crate) fn run(input: &[u8]) -> Option<()> {
     if base.is_empty() {
         assert_eq!(format::encode(&KEY, &record), bytes);
         let same = record.version_set.clone();
-        let _ = (
-            same.context_at_time(NOW_MS),
-            same.without_values(),
-            same.with_pruned_vector(),
-        );
+        let _ = (same.context_at_time(NOW_MS), same.without_values(), same.with_pruned_vector());
         record.version_set.merge(&same).unwrap();
         record.version_set.expire(u64::MAX);
         format::decode(&KEY, &format::encode(&KEY, &record)).unwrap();
@@ -90,9 +80,7 @@ pub(crate) fn with_checksums(key: &RecordKey, record: &[u8]) -> Bytes {
 
 /// Writes the hashes of the record's chunks into `copy`. Returns the offset of the first chunk.
 fn hash_chunks(record: &[u8], copy: &mut [u8]) -> Option<usize> {
-    let mut list = record
-        .get(HEADER_BYTES..)
-        .filter(|_| record[2] & FLAG_CHUNKS != 0)?;
+    let mut list = record.get(HEADER_BYTES..).filter(|_| record[2] & FLAG_CHUNKS != 0)?;
     let head = list.try_get_u32_le().ok()? as usize;
     let mut chunks = record.get(head..)?;
     for _ in 0..list.try_get_u8().ok()? {

@@ -35,12 +35,7 @@ pub(crate) fn first_writes() -> [Request; 5] {
         write("c", UpdateKind::Increment),
         write("d", UpdateKind::Set),
     ];
-    writes.map(|write| {
-        Request::Put(WriteRequest {
-            op_id: vec![2; 16].into(),
-            ..write
-        })
-    })
+    writes.map(|write| Request::Put(WriteRequest { op_id: vec![2; 16].into(), ..write }))
 }
 
 /// Returns requests of all kinds. Only append to the list: `peer` inputs refer to requests by index.
@@ -55,18 +50,9 @@ pub(crate) fn samples() -> Vec<Request> {
         let write = write(bucket, update);
         let bucket = write.bucket.clone();
         let sort = write.sort.clone();
-        let get = GetRequest {
-            bucket,
-            key: KEY,
-            sort,
-            timeout_ms: TIMEOUT_MS,
-            ..GetRequest::default()
-        };
-        let delete = WriteRequest {
-            value: None,
-            update: UpdateKind::Set,
-            ..write.clone()
-        };
+        let get =
+            GetRequest { bucket, key: KEY, sort, timeout_ms: TIMEOUT_MS, ..GetRequest::default() };
+        let delete = WriteRequest { value: None, update: UpdateKind::Set, ..write.clone() };
         all.extend([
             Request::Get(get.clone()),
             Request::Put(write.clone()),
@@ -85,33 +71,16 @@ pub(crate) fn samples() -> Vec<Request> {
             wait(WatchedRead::Key { get, unless: None }),
         ]);
     }
-    let range = QueryRange {
-        from: Some("a".into()),
-        to: Some("z".into()),
-        ..QueryRange::default()
-    };
-    let items = QueryRequest {
-        source: QuerySource::Items(KEY),
-        range,
-        reverse: true,
-        ..query()
-    };
+    let range =
+        QueryRange { from: Some("a".into()), to: Some("z".into()), ..QueryRange::default() };
+    let items = QueryRequest { source: QuerySource::Items(KEY), range, reverse: true, ..query() };
     all.extend([
-        Request::Put(WriteRequest {
-            if_version: Some(1),
-            ..write("d", UpdateKind::Append)
-        }),
-        Request::Put(WriteRequest {
-            value: Some(Bytes::new()),
-            ..write("a", UpdateKind::Add)
-        }),
+        Request::Put(WriteRequest { if_version: Some(1), ..write("d", UpdateKind::Append) }),
+        Request::Put(WriteRequest { value: Some(Bytes::new()), ..write("a", UpdateKind::Add) }),
         Request::Keys(keys()),
         Request::Query(query()),
         Request::Query(items.clone()),
-        wait(WatchedRead::Items {
-            query: items,
-            unless: 1,
-        }),
+        wait(WatchedRead::Items { query: items, unless: 1 }),
         Request::Feed(feed()),
         Request::Feed(FeedRequest {
             part: Some(FeedPart { number: 1, of: 2 }),
@@ -135,12 +104,7 @@ pub(crate) fn samples() -> Vec<Request> {
 /// Returns document writes, including a blind put that creates a field conflict.
 fn document_writes() -> [Request; 4] {
     [
-        (
-            3,
-            "f",
-            UpdateKind::Patch,
-            r#"{"a":{"b":1.0,"c":[{}]},"d":"x"}"#,
-        ),
+        (3, "f", UpdateKind::Patch, r#"{"a":{"b":1.0,"c":[{}]},"d":"x"}"#),
         (4, "f", UpdateKind::Set, r#"{"a":1,"d":null}"#),
         (5, "f", UpdateKind::Patch, r#"{"a":{"b":null}}"#),
         (6, "d", UpdateKind::Patch, r#"{"a":{"b":null}}"#),
@@ -158,52 +122,29 @@ fn document_writes() -> [Request; 4] {
 
 fn admin_requests() -> Vec<Request> {
     let node = || "n2".to_owned();
-    let options = BucketOptions {
-        feed_ms: Some(7_200_000),
-        ..BucketOptions::default()
-    };
-    let index = IndexInfo {
-        name: "j".to_owned(),
-        pointer: "/a".to_owned(),
-        ..IndexInfo::default()
-    };
+    let options = BucketOptions { feed_ms: Some(7_200_000), ..BucketOptions::default() };
+    let index =
+        IndexInfo { name: "j".to_owned(), pointer: "/a".to_owned(), ..IndexInfo::default() };
     let buckets = [
         ("e", BucketChange::Create(options.clone())),
         ("a", BucketChange::Set(options)),
         (
             "d",
-            BucketChange::Set(BucketOptions {
-                version_floor: Some(9),
-                ..BucketOptions::default()
-            }),
+            BucketChange::Set(BucketOptions { version_floor: Some(9), ..BucketOptions::default() }),
         ),
         ("b", BucketChange::CreateIndex(index)),
         ("d", BucketChange::Drop),
     ];
     let maintenance = [
-        MaintenanceRequest::Repair {
-            bucket: None,
-            start: true,
-        },
+        MaintenanceRequest::Repair { bucket: None, start: true },
         MaintenanceRequest::Scrub { start: true },
         MaintenanceRequest::Compact { start: true },
         MaintenanceRequest::Verify { after: None },
-        MaintenanceRequest::Verify {
-            after: Some(vec![0; 17].into()),
-        },
+        MaintenanceRequest::Verify { after: Some(vec![0; 17].into()) },
         MaintenanceRequest::Hints,
-        MaintenanceRequest::Quarantine {
-            node: node(),
-            after: Some(KEY),
-        },
-        MaintenanceRequest::Discard {
-            node: node(),
-            ids: vec![KEY],
-        },
-        MaintenanceRequest::Drain {
-            node: node(),
-            on: true,
-        },
+        MaintenanceRequest::Quarantine { node: node(), after: Some(KEY) },
+        MaintenanceRequest::Discard { node: node(), ids: vec![KEY] },
+        MaintenanceRequest::Drain { node: node(), on: true },
         MaintenanceRequest::Finalize,
         MaintenanceRequest::Top,
         MaintenanceRequest::Slow { limit: 1 },
@@ -218,10 +159,7 @@ fn admin_requests() -> Vec<Request> {
         },
     ];
     let ring = [
-        RingRequest::Stage(StagedChange::Weight {
-            node: node(),
-            weight: 2,
-        }),
+        RingRequest::Stage(StagedChange::Weight { node: node(), weight: 2 }),
         RingRequest::Stage(StagedChange::Resize { partitions: 16 }),
         RingRequest::Stage(StagedChange::Leave { node: node() }),
         RingRequest::Plan,
@@ -229,11 +167,7 @@ fn admin_requests() -> Vec<Request> {
     ];
     let mut all = vec![Request::Ring, Request::Status];
     all.extend(buckets.map(|(name, change)| {
-        BucketRequest::Change {
-            name: name.to_owned(),
-            change,
-        }
-        .with_timeout(TIMEOUT_MS)
+        BucketRequest::Change { name: name.to_owned(), change }.with_timeout(TIMEOUT_MS)
     }));
     all.extend(maintenance.map(|action| action.with_timeout(TIMEOUT_MS)));
     all.extend(ring.map(|action| action.with_timeout(TIMEOUT_MS)));
@@ -241,28 +175,14 @@ fn admin_requests() -> Vec<Request> {
 }
 
 fn access_requests() -> [Request; 3] {
-    let grant = Grant {
-        read: vec!["a*".to_owned()],
-        write: vec!["b".to_owned()],
-    };
+    let grant = Grant { read: vec!["a*".to_owned()], write: vec!["b".to_owned()] };
     let subject = Subject::Credential(CredentialId::Token(1));
     let actions = [
         AccessRequest::List,
-        AccessRequest::Change(AccessChange::Grant {
-            user: "u".to_owned(),
-            grant,
-        }),
-        AccessRequest::Change(AccessChange::Revoke {
-            subject,
-            even_own: false,
-        }),
+        AccessRequest::Change(AccessChange::Grant { user: "u".to_owned(), grant }),
+        AccessRequest::Change(AccessChange::Revoke { subject, even_own: false }),
     ];
-    actions.map(|action| {
-        Request::Access(WithTimeout {
-            action,
-            timeout_ms: TIMEOUT_MS,
-        })
-    })
+    actions.map(|action| Request::Access(WithTimeout { action, timeout_ms: TIMEOUT_MS }))
 }
 
 pub(crate) fn keys() -> KeysRequest {
@@ -297,11 +217,7 @@ pub(crate) fn query() -> QueryRequest {
 }
 
 fn wait(watched: WatchedRead) -> Request {
-    Request::Wait(Box::new(WaitRequest {
-        watched,
-        wait_ms: 100,
-        timeout_ms: TIMEOUT_MS,
-    }))
+    Request::Wait(Box::new(WaitRequest { watched, wait_ms: 100, timeout_ms: TIMEOUT_MS }))
 }
 
 pub(crate) fn write(bucket: &str, update: UpdateKind) -> WriteRequest {

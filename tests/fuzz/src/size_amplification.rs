@@ -41,17 +41,9 @@ fn document(number: u8, [depth, name, letter, width, length]: [u8; 5]) -> Bytes 
     let opening = format!(r#"{{"{}":"#, letter.repeat(4 * usize::from(name)));
     let count = 4 * usize::from(width) + 1;
     let text = "x".repeat((4 * usize::from(length).pow(2)).min(VALUE_BYTES_MAX / count));
-    let fields: Vec<_> = (0..count)
-        .map(|field| format!(r#""{field}":"{number}{text}""#))
-        .collect();
+    let fields: Vec<_> = (0..count).map(|field| format!(r#""{field}":"{number}{text}""#)).collect();
     let depth = usize::from(depth % 32);
-    format!(
-        "{}{{{}}}{}",
-        opening.repeat(depth),
-        fields.join(","),
-        "}".repeat(depth)
-    )
-    .into()
+    format!("{}{{{}}}{}", opening.repeat(depth), fields.join(","), "}".repeat(depth)).into()
 }
 
 struct SizeCheck {
@@ -70,18 +62,12 @@ impl SizeCheck {
         let mut frame = BytesMut::new();
         response.append_to(&mut frame, 1).unwrap();
         let bytes_max = 2 * self.written_bytes + CONFLICT_JSON_POINTER_BYTES_MAX;
-        assert!(
-            frame.len() <= bytes_max,
-            "a response has {} bytes",
-            frame.len()
-        );
+        assert!(frame.len() <= bytes_max, "a response has {} bytes", frame.len());
         response
     }
 
     fn read(&mut self) -> GetReply {
-        let WriteRequest {
-            bucket, key, sort, ..
-        } = self.template.clone();
+        let WriteRequest { bucket, key, sort, .. } = self.template.clone();
         let get = GetRequest {
             bucket,
             key,
@@ -110,9 +96,7 @@ impl SizeCheck {
             update,
             value: Some(value),
             blind: has(BLIND),
-            context: has(WITH_CONTEXT)
-                .then(|| self.read())
-                .and_then(|got| got.context),
+            context: has(WITH_CONTEXT).then(|| self.read()).and_then(|got| got.context),
             retry: has(BACKDATED),
             issued_ms: u64::from(has(BACKDATED)) * (NOW_MS - u64::from(number)),
             w: is_isolated.then_some(1),
@@ -126,13 +110,7 @@ impl SizeCheck {
     }
 
     fn check_record(&mut self) {
-        let WriteRequest {
-            bucket,
-            key,
-            sort,
-            timeout_ms,
-            ..
-        } = self.template.clone();
+        let WriteRequest { bucket, key, sort, timeout_ms, .. } = self.template.clone();
         self.cluster.start_request(Request::Explain(ExplainRequest {
             bucket,
             key,
@@ -147,11 +125,8 @@ impl SizeCheck {
         }
         self.cluster.await_response();
         let bytes = self.cluster.largest_record;
-        let values_max = if self.mode == Mode::Document {
-            DOCUMENT_BYTES_MAX
-        } else {
-            SIBLINGS_BYTES_MAX
-        };
+        let values_max =
+            if self.mode == Mode::Document { DOCUMENT_BYTES_MAX } else { SIBLINGS_BYTES_MAX };
         let is_admissible = self.has_merged || bytes <= values_max + RECORD_METADATA_BYTES;
         assert!(
             is_admissible && bytes <= RECORD_FACTOR * self.written_bytes,
@@ -163,10 +138,7 @@ impl SizeCheck {
 pub(crate) fn run(input: &[u8]) -> Option<()> {
     let (bucket, writes) = input.split_first()?;
     let (bucket, mode) = BUCKETS[usize::from(*bucket) % BUCKETS.len()];
-    let limits = Limits {
-        siblings_bytes_max: SIBLINGS_BYTES_MAX,
-        ..Limits::default()
-    };
+    let limits = Limits { siblings_bytes_max: SIBLINGS_BYTES_MAX, ..Limits::default() };
     let mut run = SizeCheck {
         cluster: MemoryCluster::with_limits(&limits),
         mode,
@@ -178,11 +150,7 @@ pub(crate) fn run(input: &[u8]) -> Option<()> {
         run.write(number, *write);
         run.check_record();
     }
-    let delete = WriteRequest {
-        value: None,
-        context: run.read().context,
-        ..run.template.clone()
-    };
+    let delete = WriteRequest { value: None, context: run.read().context, ..run.template.clone() };
     let response = run.execute(Request::Delete(delete));
     assert!(matches!(response, Response::Written(_)), "{response:?}");
     (run.cluster.largest_record > 0).then_some(())
@@ -201,9 +169,6 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         input(DOCUMENTS, &[deep(BLIND, 0); 2]),
         input(DOCUMENTS, &[deep(ISOLATED, 0), deep(ISOLATED, 1)]),
         // Each write is dated before the previous one, so superseded values stay stored although hidden.
-        input(
-            DOCUMENTS,
-            &[large(0, BLIND | WITH_CONTEXT | BACKDATED, 0); 6],
-        ),
+        input(DOCUMENTS, &[large(0, BLIND | WITH_CONTEXT | BACKDATED, 0); 6]),
     ]
 }

@@ -14,11 +14,7 @@ fn restore_reads_backup_format_1() {
     let dev = DevCluster::start();
     assert_eq!(dev.ok(&["backup", "verify", fixture]).json["keys"], 5);
     let restored = dev.ok(&["restore", fixture]).json;
-    assert!(
-        restored["access"]["warnings"]
-            .to_string()
-            .contains("no access rules")
-    );
+    assert!(restored["access"]["warnings"].to_string().contains("no access rules"));
 
     // The key `gone` was deleted between the full backup and the incremental one.
     let default = [
@@ -81,30 +77,16 @@ fn restore_skips_expired_values() {
         }
         fs::remove_dir_all(dev.dir.path().join("b")).unwrap();
     }
-    wait_until("the value has expired", || {
-        dev.run(&["get", "default", "session"]).exit == 3
-    });
+    wait_until("the value has expired", || dev.run(&["get", "default", "session"]).exit == 3);
     let dry = dev.ok(&["restore", "b", "--as", "again", "--dry-run"]).json;
-    assert_eq!(
-        [&dry["buckets"][0]["added"], &dry["buckets"][0]["expired"]],
-        [0, 1]
-    );
+    assert_eq!([&dry["buckets"][0]["added"], &dry["buckets"][0]["expired"]], [0, 1]);
     dev.ok(&["put", "default", "session", "new"]);
     let restored = dev.ok(&["restore", "b", "--replace"]).json;
     assert_eq!(restored["buckets"][0]["expired"], 1);
-    let printed = dev
-        .text_command(&["restore", "b", "--merge"])
-        .output()
-        .unwrap();
+    let printed = dev.text_command(&["restore", "b", "--merge"]).output().unwrap();
     let printed = String::from_utf8(printed.stdout).unwrap();
-    assert!(
-        printed.contains("nothing was restored: all 1 keys"),
-        "{printed}"
-    );
-    assert_eq!(
-        dev.ok(&["import", "default", "b/default.1.jsonl.gz"]).json["expired"],
-        1
-    );
+    assert!(printed.contains("nothing was restored: all 1 keys"), "{printed}");
+    assert_eq!(dev.ok(&["import", "default", "b/default.1.jsonl.gz"]).json["expired"], 1);
     assert_eq!(dev.ok(&["get", "default", "session"]).values(), ["new"]);
 }
 
@@ -117,10 +99,7 @@ fn restore_merge_does_not_revive_resolved_siblings() {
     dev.ok(&["backup", "b"]);
     dev.ok(&["get", "default", "cart"]);
     dev.ok(&["put", "default", "cart", "milk", "--context", "last"]);
-    assert_eq!(
-        dev.ok(&["restore", "b", "--merge"]).json["buckets"][0]["kept"],
-        1
-    );
+    assert_eq!(dev.ok(&["restore", "b", "--merge"]).json["buckets"][0]["kept"], 1);
     assert_eq!(dev.ok(&["get", "default", "cart"]).values(), ["milk"]);
 }
 
@@ -164,21 +143,11 @@ fn restore_keeps_bucket_settings_and_may_exceed_sibling_limit() {
         dev.ok(&["put", "default", "k", value]);
     }
     dev.ok(&["backup", "b"]);
-    dev.fails(
-        2,
-        "invalid_argument",
-        &["restore", "b", "--as", "no name", "--dry-run"],
-    );
+    dev.fails(2, "invalid_argument", &["restore", "b", "--as", "no name", "--dry-run"]);
     dev.ok(&["bucket", "create", "safe", "--w", "3"]);
     dev.ok(&["restore", "b", "--as", "safe"]);
     assert_eq!(dev.ok(&["bucket", "show", "safe"]).json["w"], 3);
-    dev.ok(&[
-        "bucket",
-        "create",
-        "few",
-        "--siblings-max=2",
-        "--siblings-warn=1",
-    ]);
+    dev.ok(&["bucket", "create", "few", "--siblings-max=2", "--siblings-warn=1"]);
     dev.ok(&["put", "few", "k", "precious"]);
     let replace = ["restore", "b", "--as", "few", "--replace", "--dry-run"];
     dev.ok(&replace);
@@ -192,25 +161,13 @@ fn restore_keeps_bucket_settings_and_may_exceed_sibling_limit() {
 fn import_fails_on_unclosed_quote_or_dropped_bucket() {
     let dev = DevCluster::shared_with_bucket("quotes");
     let table = ["import", "quotes", "-", "--format=csv", "--key=id"];
-    assert!(
-        dev.run_with_stdin(&table, b"id,v\n0,\"a\n\"")
-            .status
-            .success()
-    );
-    assert!(
-        !dev.run_with_stdin(&table, b"id,v\n1,\"a\n2,b\n")
-            .status
-            .success()
-    );
+    assert!(dev.run_with_stdin(&table, b"id,v\n0,\"a\n\"").status.success());
+    assert!(!dev.run_with_stdin(&table, b"id,v\n1,\"a\n2,b\n").status.success());
     assert_eq!(export(&dev, "quotes").len(), 1);
 
     dev.ok(&["bucket", "create", "day"]);
     let mut import = dev.command(&["import", "day", "-"]);
-    let mut import = import
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .spawn()
-        .unwrap();
+    let mut import = import.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
     import.stdin.as_ref().unwrap().write_all(b"k\tv\n").unwrap();
     wait_until("the first line is imported", || {
         assert!(import.try_wait().unwrap().is_none());
@@ -256,16 +213,11 @@ fn partial_restore_changes_selected_keys_and_reports_missing() {
     dev.ok(&words("delete partly b1"));
     dev.ok(&words("restore b --bucket partly --prefix b"));
     assert_eq!(values(), ["bad", "bad", "good", "bad", "bad"]);
-    let partly = dev.run(&words(
-        "restore b --bucket partly --key a --key new --replace",
-    ));
+    let partly = dev.run(&words("restore b --bucket partly --key a --key new --replace"));
     assert_eq!(partly.exit, 1);
     assert_eq!(partly.json["buckets"][0]["missing"][0]["key"], "new");
     assert_eq!(values(), ["good", "bad", "good", "bad", "bad"]);
-    assert_eq!(
-        dev.run(&words("restore b --bucket partly --prefix c")).exit,
-        1
-    );
+    assert_eq!(dev.run(&words("restore b --bucket partly --prefix c")).exit, 1);
     dev.fails(2, "invalid_argument", &words("restore b --key a"));
 }
 
@@ -301,14 +253,8 @@ fn restore_always_adds_revocations_but_does_not_bring_back_removed_grants() {
     }
     let backup = old.dir.path().join("b");
     let rules_after = |option| {
-        let restored = new
-            .ok(&["restore", backup.to_str().unwrap(), "--merge", option])
-            .json;
-        assert!(
-            restored["access"]["warnings"]
-                .to_string()
-                .contains("repeat all revocations")
-        );
+        let restored = new.ok(&["restore", backup.to_str().unwrap(), "--merge", option]).json;
+        assert!(restored["access"]["warnings"].to_string().contains("repeat all revocations"));
         new.ok(&words("access list")).json
     };
     new.ok(&words("access revoke fired"));
@@ -316,10 +262,7 @@ fn restore_always_adds_revocations_but_does_not_bring_back_removed_grants() {
     let rules = rules_after("--timeout=60s");
     assert_eq!(rules["revoked_users"], json!(["fired", "thief"]));
     assert_eq!(rules["revoked_credentials"], json!(["0123456789abcdef"]));
-    assert_eq!(
-        rules["grants"],
-        json!({"shop": {"read": [], "write": ["default"]}})
-    );
+    assert_eq!(rules["grants"], json!({"shop": {"read": [], "write": ["default"]}}));
     new.ok(&words("access grant shop"));
     assert_eq!(rules_after("--timeout=60s")["grants"], json!({}));
     assert_eq!(rules_after("--grants")["grants"], rules["grants"]);
@@ -370,12 +313,7 @@ fn killed_restore_resumes_grants_without_exposing_other_data() {
     let backup = old.dir.path().join("b");
     fs::write(backup.join("backup.json"), manifest.to_string()).unwrap();
     let restore = ["restore", backup.to_str().unwrap()];
-    let grants = || {
-        new.ok(&words("access list")).json["grants"]
-            .as_object()
-            .unwrap()
-            .len()
-    };
+    let grants = || new.ok(&words("access list")).json["grants"].as_object().unwrap().len();
     new.ok(&words("bucket create secrets"));
     new.ok(&words("put secrets k v"));
     new.ok(&restore);
@@ -400,11 +338,7 @@ fn strong_key_restore_increments_version_by_one() {
     dev.ok(&words("put fenced k good"));
     dev.ok(&words("backup b --bucket fenced"));
     dev.ok(&words("put fenced k bad"));
-    let version = || {
-        dev.ok(&words("get fenced k")).json["version"]
-            .as_u64()
-            .unwrap()
-    };
+    let version = || dev.ok(&words("get fenced k")).json["version"].as_u64().unwrap();
     let before = version();
     dev.sleep_past_restore_margin();
     dev.ok(&words("restore b --bucket fenced --key k --replace"));

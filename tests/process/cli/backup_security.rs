@@ -26,14 +26,8 @@ const BO_SECRET: &str =
 fn assert_fails(dev: &DevCluster, line: &str, why: &str) {
     let output = dev.text_command(&words(line)).output().unwrap();
     let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-    assert!(
-        matches!(output.status.code(), Some(1 | 2)),
-        "{line}: {printed}"
-    );
-    assert!(
-        printed.contains(why) && !printed.contains('\x1b'),
-        "{line}: {printed}"
-    );
+    assert!(matches!(output.status.code(), Some(1 | 2)), "{line}: {printed}");
+    assert!(printed.contains(why) && !printed.contains('\x1b'), "{line}: {printed}");
 }
 
 fn files(dir: &Path) -> impl Iterator<Item = PathBuf> {
@@ -62,10 +56,7 @@ fn forged_backup_cannot_escape_its_directory() {
     dev.ok(&words("backup good"));
     let good = dev.dir.path().join("good");
     for private in [&good, &dev.path("node1/data")] {
-        assert_eq!(
-            fs::metadata(private).unwrap().permissions().mode() & 0o777,
-            0o700
-        );
+        assert_eq!(fs::metadata(private).unwrap().permissions().mode() & 0o777, 0o700);
     }
 
     for (field, value) in [
@@ -94,13 +85,7 @@ fn forged_backup_cannot_escape_its_directory() {
     assert_fails(&dev, "backup verify forged", "forms a cycle");
     let id = &dev.ok(&words("backup show good")).json["id"];
     symlink("good", dev.dir.path().join("link")).unwrap();
-    for target in [
-        good.to_str().unwrap(),
-        "./good",
-        "link",
-        "s3://good",
-        "\x1b[2J",
-    ] {
+    for target in [good.to_str().unwrap(), "./good", "link", "s3://good", "\x1b[2J"] {
         since(target, id);
         assert_fails(&dev, "backup verify forged", "--base");
         dev.ok(&words("backup verify forged --base good"));
@@ -117,13 +102,7 @@ fn forged_backup_cannot_escape_its_directory() {
         symlink(good.join(name), &file).unwrap();
         assert_fails(&dev, line, name);
         fs::remove_file(&file).unwrap();
-        assert!(
-            Command::new("mkfifo")
-                .arg(&file)
-                .status()
-                .unwrap()
-                .success()
-        );
+        assert!(Command::new("mkfifo").arg(&file).status().unwrap().success());
         assert_fails(&dev, line, name);
     }
     let hard = dev.dir.path().join("hard");
@@ -153,11 +132,7 @@ fn encrypted_backup_needs_private_key_to_resume_or_restore() {
     let path = |name: &str| dev.dir.path().join(name);
     fs::write(path("anna"), format!("# a comment\n{ANNA_SECRET}\n")).unwrap();
     fs::write(path("bo"), BO_SECRET).unwrap();
-    fs::write(
-        path("both"),
-        format!("# a comment\n{ANNA_PUBLIC}\n\n{BO_PUBLIC}\n"),
-    )
-    .unwrap();
+    fs::write(path("both"), format!("# a comment\n{ANNA_PUBLIC}\n\n{BO_PUBLIC}\n")).unwrap();
     fs::write(path("nobody"), "# a comment\n").unwrap();
     dev.ok(&words("bucket create slow --r 3"));
     dev.ok(&words("put slow k v --w 3"));
@@ -180,24 +155,15 @@ fn encrypted_backup_needs_private_key_to_resume_or_restore() {
     dev.node("start", 3);
     assert_fails(&dev, "backup monday", "is encrypted");
     assert_fails(&dev, "backup monday -R both", "--identity");
-    assert_fails(
-        &dev,
-        &format!("backup monday -r {BO_PUBLIC} -i bo"),
-        "other recipients",
-    );
+    assert_fails(&dev, &format!("backup monday -r {BO_PUBLIC} -i bo"), "other recipients");
     dev.ok(&words("backup monday -R both -i bo"));
 
     dev.ok(&words("put default new second"));
     assert_fails(&dev, "backup tuesday --since monday -i bo", "--recipient");
-    dev.ok(&words(&format!(
-        "backup tuesday --since monday -i bo -r {ANNA_PUBLIC}"
-    )));
+    dev.ok(&words(&format!("backup tuesday --since monday -i bo -r {ANNA_PUBLIC}")));
     for file in files(&path("monday")).chain(files(&path("tuesday"))) {
         let bytes = fs::read(&file).unwrap();
-        assert!(
-            bytes.is_empty() || bytes.starts_with(b"age-encryption"),
-            "{file:?}"
-        );
+        assert!(bytes.is_empty() || bytes.starts_with(b"age-encryption"), "{file:?}");
     }
     assert_fails(&dev, "backup show tuesday", "--identity");
     assert_fails(&dev, "restore tuesday -i bo", "other keys");
@@ -211,18 +177,11 @@ fn encrypted_backup_needs_private_key_to_resume_or_restore() {
     let mut bytes = fs::read(&file).unwrap();
     bytes.pop();
     fs::write(file, bytes).unwrap();
-    assert_fails(
-        &dev,
-        "backup verify tuesday -i anna",
-        "corrupt: default old",
-    );
+    assert_fails(&dev, "backup verify tuesday -i anna", "corrupt: default old");
 
     // A forged manifest does not switch the encryption off.
     dev.ok(&words("backup plain"));
-    let verified = dev
-        .text_command(&words("backup verify plain -i anna"))
-        .output()
-        .unwrap();
+    let verified = dev.text_command(&words("backup verify plain -i anna")).output().unwrap();
     assert!(String::from_utf8_lossy(&verified.stderr).contains("is not encrypted"));
     let mixed = dev.output(&words("backup mixed --since plain -R both"));
     assert!(String::from_utf8_lossy(&mixed.stderr).contains("is not encrypted"));
@@ -234,19 +193,9 @@ fn encrypted_backup_needs_private_key_to_resume_or_restore() {
 #[test]
 fn encrypted_series_needs_identity_and_starts_new_chain_for_new_recipient() {
     let dev = DevCluster::with_nodes(1);
-    fs::write(
-        dev.dir.path().join("keys"),
-        format!("{ANNA_SECRET}\n{BO_SECRET}"),
-    )
-    .unwrap();
+    fs::write(dev.dir.path().join("keys"), format!("{ANNA_SECRET}\n{BO_SECRET}")).unwrap();
     dev.ok(&words("put default k v"));
-    for key in [
-        ANNA_PUBLIC,
-        ANNA_PUBLIC,
-        BO_PUBLIC,
-        ANNA_PUBLIC,
-        ANNA_PUBLIC,
-    ] {
+    for key in [ANNA_PUBLIC, ANNA_PUBLIC, BO_PUBLIC, ANNA_PUBLIC, ANNA_PUBLIC] {
         dev.ok(&words(&format!("backup root --auto -i keys -r {key}")));
     }
     let prune = "backup prune root --keep 0s --yes";
@@ -257,14 +206,8 @@ fn encrypted_series_needs_identity_and_starts_new_chain_for_new_recipient() {
     assert_eq!(files(&dev.dir.path().join("root")).count(), 3);
     fs::write(dev.dir.path().join("current"), ANNA_SECRET).unwrap();
     let newest = files(&dev.dir.path().join("root")).max().unwrap();
-    assert_fails(
-        &dev,
-        "restore root -i current",
-        newest.file_name().unwrap().to_str().unwrap(),
-    );
-    let mismatch = dev.output(&words(&format!(
-        "backup other --auto -i current -r {BO_PUBLIC}"
-    )));
+    assert_fails(&dev, "restore root -i current", newest.file_name().unwrap().to_str().unwrap());
+    let mismatch = dev.output(&words(&format!("backup other --auto -i current -r {BO_PUBLIC}")));
     assert!(String::from_utf8_lossy(&mismatch.stderr).contains("will need --identity"));
     dev.ok(&words("restore root -i keys --as copy"));
     assert_eq!(dev.ok(&words("get copy k")).values(), ["v"]);

@@ -18,9 +18,7 @@ fn back_up(dev: &DevCluster, options: &str) -> PathBuf {
 fn listed(dev: &DevCluster, field: &str) -> Vec<String> {
     let list = dev.run(&words("backup list root")).json;
     let backups = list["backups"].as_array().unwrap().iter();
-    backups
-        .map(|backup| backup[field].as_str().unwrap_or_default().to_owned())
-        .collect()
+    backups.map(|backup| backup[field].as_str().unwrap_or_default().to_owned()).collect()
 }
 
 fn edit_manifest(file: PathBuf, change: impl FnOnce(&mut Value)) {
@@ -87,10 +85,9 @@ fn auto_backup_rejects_other_cluster_and_invalid_targets() {
     back_up(&dev, FULL);
     let file = first.join("backup.json");
     let original = fs::read(&file).unwrap();
-    for (field, value) in [
-        ("/cluster", json!("other")),
-        ("/buckets/0/settings/version_bound/incarnation", json!(7)),
-    ] {
+    for (field, value) in
+        [("/cluster", json!("other")), ("/buckets/0/settings/version_bound/incarnation", json!(7))]
+    {
         edit_manifest(file.clone(), |manifest| {
             *manifest.pointer_mut(field).unwrap() = value;
         });
@@ -161,11 +158,7 @@ fn backups_of_fewer_buckets_replace_a_chain_only_after_a_drop() {
     let dev = cluster_with_key();
     dev.ok(&words("bucket create more"));
     let whole = back_up(&dev, "");
-    dev.fails(
-        2,
-        "invalid_argument",
-        &words("backup root --auto --bucket default"),
-    );
+    dev.fails(2, "invalid_argument", &words("backup root --auto --bucket default"));
     dev.ok(&words("backup root/a --bucket default"));
     dev.ok(&words("backup root/b --bucket default"));
     assert_eq!(dev.ok(&words(PRUNE)).json["deleted"], json!([]));
@@ -248,13 +241,10 @@ fn backup_with_exhausted_versions_is_restored_only_with_explicit_floor() {
     let dev = DevCluster::with_nodes(1);
     dev.ok(&words("bucket create locks --mode strong"));
     dev.ok(&words("put locks k v"));
-    edit_manifest(
-        back_up(&dev, "--bucket locks").join("backup.json"),
-        |manifest| {
-            manifest["buckets"][0]["settings"]["version_bound"] =
-                json!({"incarnation": 7, "lead": 1_u64 << 52});
-        },
-    );
+    edit_manifest(back_up(&dev, "--bucket locks").join("backup.json"), |manifest| {
+        manifest["buckets"][0]["settings"]["version_bound"] =
+            json!({"incarnation": 7, "lead": 1_u64 << 52});
+    });
     for line in ["restore root --as copy", "restore root --as copy --dry-run"] {
         let failed = dev.fails(2, "invalid_argument", &words(line));
         assert!(failed.json.to_string().contains("--version-floor"));

@@ -3,10 +3,7 @@
 use quorate_harness::{DevCluster, cli_output::stdout_of, http::HttpClient, parse_output, words};
 use serde_json::json;
 
-const MERGE_PATCH: (&str, &str) = (
-    "Content-Type",
-    "application/merge-patch+json; charset=utf-8",
-);
+const MERGE_PATCH: (&str, &str) = ("Content-Type", "application/merge-patch+json; charset=utf-8");
 /// Numbers whose text would change if they were converted to floating point.
 const EXACT_NUMBERS: &str = "[1.10,1e999,18446744073709551617]";
 const WINNING_JSON: &str = r#"{"a":{"b":3},"city":"Oslo","n":2.50}"#;
@@ -15,11 +12,9 @@ const WINNING_JSON: &str = r#"{"a":{"b":3},"city":"Oslo","n":2.50}"#;
 #[ignore = "second tier"]
 fn documents_and_conflicts_round_trip_via_cli_http_and_backup() {
     let dev = DevCluster::start();
-    for bucket in [
-        "users --mode document --sorted --feed 1h",
-        "copy --mode document",
-        "exact --mode strong",
-    ] {
+    for bucket in
+        ["users --mode document --sorted --feed 1h", "copy --mode document", "exact --mode strong"]
+    {
         dev.ok(&words(&format!("bucket create {bucket}")));
     }
     dev.ok(&words("index create users by-city /city"));
@@ -33,32 +28,18 @@ fn documents_and_conflicts_round_trip_via_cli_http_and_backup() {
 
 fn patch_on_the_command_line(dev: &DevCluster) {
     for key in ["users k --sort s", "exact k"] {
-        stdout_of(
-            dev,
-            &format!(r#"patch {key} {{"a":1.10,"b":2}} --if-absent --ttl 1h"#),
-        );
-        let piped = dev.run_with_stdin(
-            &words(&format!("patch {key} -")),
-            br#"{"b": null, "c": {"d": []}}"#,
-        );
+        stdout_of(dev, &format!(r#"patch {key} {{"a":1.10,"b":2}} --if-absent --ttl 1h"#));
+        let piped = dev
+            .run_with_stdin(&words(&format!("patch {key} -")), br#"{"b": null, "c": {"d": []}}"#);
         assert!(piped.status.success(), "{piped:?}");
         assert_eq!(parse_output(&piped).json.get("value"), None);
         dev.fails(2, "invalid_argument", &words(&format!("patch {key} [1]")));
-        dev.fails(
-            6,
-            "conflict",
-            &words(&format!("patch {key} {{}} --if-absent")),
-        );
-        assert_eq!(
-            stdout_of(dev, &format!("get {key} --value")),
-            r#"{"a":1.10,"c":{"d":[]}}"#
-        );
+        dev.fails(6, "conflict", &words(&format!("patch {key} {{}} --if-absent")));
+        assert_eq!(stdout_of(dev, &format!("get {key} --value")), r#"{"a":1.10,"c":{"d":[]}}"#);
     }
-    for put in [
-        r#"put copy k {"a":1}"#,
-        r#"put copy k {"b":2}"#,
-        r#"put copy k {"c":3} --context last"#,
-    ] {
+    for put in
+        [r#"put copy k {"a":1}"#, r#"put copy k {"b":2}"#, r#"put copy k {"c":3} --context last"#]
+    {
         assert_eq!(dev.ok(&words(put)).values(), [words(put)[3]]);
     }
     let unread =
@@ -77,24 +58,13 @@ fn patch_over_http(dev: &DevCluster) {
         let path = format!("/kv/{bucket}?key=web");
         let untyped = web.request("PATCH", &path, &[], b"{}");
         assert_eq!(untyped.status, 415);
-        assert_eq!(
-            untyped.header("accept-patch"),
-            Some("application/merge-patch+json")
-        );
+        assert_eq!(untyped.header("accept-patch"), Some("application/merge-patch+json"));
         let first = web.request("PATCH", &path, &[MERGE_PATCH], br#"{"a":1}"#);
         let unchanged = [MERGE_PATCH, ("If-Match", first.header("etag").unwrap())];
         for status in [200, 412] {
-            assert_eq!(
-                web.request("PATCH", &path, &unchanged, br#"{"b":2}"#)
-                    .status,
-                status
-            );
+            assert_eq!(web.request("PATCH", &path, &unchanged, br#"{"b":2}"#).status, status);
         }
-        assert_eq!(
-            web.post(&format!("{path}&op=patch"), br#"{"a":null}"#)
-                .status,
-            200
-        );
+        assert_eq!(web.post(&format!("{path}&op=patch"), br#"{"a":null}"#).status, 200);
         for (value, status) in [(r#"{"c":3}"#, 200), (r#"{"d":1,"d":2}"#, 400)] {
             let operation =
                 json!({ "op": "patch", "bucket": bucket, "key": "web", "value": value });
@@ -110,27 +80,19 @@ fn patch_over_http(dev: &DevCluster) {
 }
 
 fn import_values(dev: &DevCluster) {
-    let import = |options: &str, input: &str| {
-        parse_output(&dev.run_with_stdin(
-            &words(&format!("import copy - --key id {options}")),
-            input.as_bytes(),
-        ))
-    };
-    let lines = [
-        r#"{"id":1,"a":1}"#,
-        r#"{"id":2,"b":1,"b":2}"#,
-        r#"{"id":1,"c":null}"#,
-    ];
+    let import =
+        |options: &str, input: &str| {
+            parse_output(&dev.run_with_stdin(
+                &words(&format!("import copy - --key id {options}")),
+                input.as_bytes(),
+            ))
+        };
+    let lines = [r#"{"id":1,"a":1}"#, r#"{"id":2,"b":1,"b":2}"#, r#"{"id":1,"c":null}"#];
     let bad = import("--format jsonl", &lines.join("\n"));
     assert_eq!((bad.exit, &bad.json["errors"][0]["line"]), (2, &json!(2)));
     assert_eq!(stdout_of(dev, "get copy 1 --value"), r#"{"c":null,"id":1}"#);
-    import("--format csv --number n --swap", "id,n\n1,1.10\n")
-        .result()
-        .unwrap();
-    assert_eq!(
-        stdout_of(dev, "get copy 1 --value"),
-        r#"{"id":"1","n":1.10}"#
-    );
+    import("--format csv --number n --swap", "id,n\n1,1.10\n").result().unwrap();
+    assert_eq!(stdout_of(dev, "get copy 1 --value"), r#"{"id":"1","n":1.10}"#);
 }
 
 /// Creates conflicts by sending several patches with the same context, which makes them concurrent.
@@ -138,13 +100,7 @@ fn make_conflicts(dev: &DevCluster) {
     let first = dev.ok(&words("put users ann {} --ttl 1h"));
     let numbers = format!(r#"{{"a":1,"n":{EXACT_NUMBERS}}}"#);
     for patch in [&numbers, r#"{"a":{"b":2},"n":7}"#, WINNING_JSON] {
-        stdout_of(
-            dev,
-            &format!(
-                "patch users ann {patch} --w 3 --context {}",
-                first.context()
-            ),
-        );
+        stdout_of(dev, &format!("patch users ann {patch} --w 3 --context {}", first.context()));
     }
 }
 
@@ -155,44 +111,27 @@ fn show_conflicts(dev: &DevCluster) {
         assert!(json.contains(&conflicts), "{json}");
     };
     dev.retry(&words("find users by-city --count"));
-    let reads = [
-        "get users ann",
-        "items users ann",
-        "find users by-city Oslo",
-        "explain users ann",
-    ];
+    let reads =
+        ["get users ann", "items users ann", "find users by-city Oslo", "explain users ann"];
     for read in reads {
         let text = stdout_of(dev, read);
-        assert!(
-            text.contains(&format!("conflict in /n: also 7, {EXACT_NUMBERS}")),
-            "{text}"
-        );
+        assert!(text.contains(&format!("conflict in /n: also 7, {EXACT_NUMBERS}")), "{text}");
     }
-    for read in reads
-        .into_iter()
-        .chain(["export users", "feed users --until-current"])
-    {
+    for read in reads.into_iter().chain(["export users", "feed users --until-current"]) {
         assert_has_conflicts(&dev.output(&words(read)).stdout);
         assert_has_conflicts(
-            &dev.run_with_stdin(&["shell"], format!("{read}\n").as_bytes())
-                .stdout,
+            &dev.run_with_stdin(&["shell"], format!("{read}\n").as_bytes()).stdout,
         );
     }
     let web = HttpClient::new(dev, 2);
-    for path in [
-        "/kv/users/ann",
-        "/items/users/ann",
-        "/index/users/by-city",
-        "/v1/explain/users/ann",
-    ] {
+    for path in
+        ["/kv/users/ann", "/items/users/ann", "/index/users/by-city", "/v1/explain/users/ann"]
+    {
         assert_has_conflicts(&web.get(path, &[("Accept", "application/json")]).body);
     }
     assert_has_conflicts(
-        &web.post(
-            "/kv/_batch",
-            br#"{"operations":[{"op":"get","bucket":"users","key":"ann"}]}"#,
-        )
-        .body,
+        &web.post("/kv/_batch", br#"{"operations":[{"op":"get","bucket":"users","key":"ann"}]}"#)
+            .body,
     );
     assert_has_conflicts(&web.post("/kv/users/ann?op=patch", b"{}").body);
     let raw = web.get("/kv/users/ann", &[]);
@@ -214,10 +153,7 @@ fn restore_conflicts(dev: &DevCluster) {
     dev.ok(&words("restore monday --as again"));
     assert_eq!(export("again"), monday);
     let import = |line| parse_output(&dev.run_with_stdin(&words(line), monday[0].as_bytes())).exit;
-    assert_eq!(
-        [import("import copy - --swap"), import("import default -")],
-        [0, 2]
-    );
+    assert_eq!([import("import copy - --swap"), import("import default -")], [0, 2]);
     assert_eq!(export("copy"), monday[..1]);
 
     // Rewriting the winning values resolves the conflicts without changing the document.

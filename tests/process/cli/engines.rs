@@ -23,29 +23,17 @@ fn wrong_engine_fails_startup_without_changing_files() {
     let dev = DevCluster::with_nodes(1);
     assert_eq!(dev.engine(1), DEFAULT_ENGINE);
     dev.ok(&words("put default k v"));
-    dev.fails(
-        2,
-        "invalid_argument",
-        &words("dev --fresh --engine bitcask"),
-    );
+    dev.fails(2, "invalid_argument", &words("dev --fresh --engine bitcask"));
     dev.node("stop", 1);
     dev.set_config(1, "engine", Some("bitcask"));
     assert_start_fails(&dev, "rocksdb");
-    let other = if DEFAULT_ENGINE == "fjall" {
-        "rocksdb"
-    } else {
-        "fjall"
-    };
+    let other = if DEFAULT_ENGINE == "fjall" { "rocksdb" } else { "fjall" };
     dev.set_config(1, "engine", Some(other));
     assert_start_fails(&dev, other);
     dev.set_config(1, "engine", None);
 
     if !cfg!(feature = "rocksdb") {
-        dev.fails(
-            2,
-            "invalid_argument",
-            &words("dev --fresh --engine rocksdb"),
-        );
+        dev.fails(2, "invalid_argument", &words("dev --fresh --engine rocksdb"));
         let format = dev.path("node1/data/FORMAT");
         let ours = fs::read_to_string(&format).unwrap();
         fs::write(&format, ours.replace('\n', " rocksdb\n")).unwrap();

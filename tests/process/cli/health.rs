@@ -21,25 +21,14 @@ fn wait_for_output(dev: &DevCluster, line: &str, text: &str) {
 
 /// Waits until a node has logged `condition`, and its health check and `PING` agree with `is_ready`.
 fn wait_for_condition(dev: &DevCluster, number: u16, condition: &str, is_ready: bool) {
-    wait_until(condition, || {
-        dev.log(number)
-            .contains(&format!("condition=\"{condition}\""))
-    });
-    let (status, reply) = if is_ready {
-        (200, "+PONG")
-    } else {
-        (503, "-CLUSTERDOWN use another node")
-    };
+    wait_until(condition, || dev.log(number).contains(&format!("condition=\"{condition}\"")));
+    let (status, reply) =
+        if is_ready { (200, "+PONG") } else { (503, "-CLUSTERDOWN use another node") };
     wait_until("the health check agrees", || {
-        HttpClient::new(dev, number)
-            .get("/health/ready", &[])
-            .status
-            == status
+        HttpClient::new(dev, number).get("/health/ready", &[]).status == status
     });
     wait_until(reply, || {
-        RedisClient::open(dev, number)
-            .try_call("PING")
-            .is_some_and(|got| has_prefix(&got, reply))
+        RedisClient::open(dev, number).try_call("PING").is_some_and(|got| has_prefix(&got, reply))
     });
 }
 
@@ -54,22 +43,14 @@ fn full_disk_and_removed_members_appear_in_status_and_health() {
     dev.node("start", 2);
     wait_for_condition(&dev, 2, "disk_full", true);
     wait_for_output(&dev, "cluster status", "! n2 has only");
-    wait_for_output(
-        &dev,
-        "cluster check --down n3",
-        "should not stop now: n2 has only",
-    );
+    wait_for_output(&dev, "cluster check --down n3", "should not stop now: n2 has only");
     wait_for_output(&dev, "cluster check --down n2", "next   quorate drain n2");
     wait_for_output(&dev, "drain n2", "next   restart n2");
     wait_for_output(&dev, "cluster check --down n2", "next   restart n2");
     dev.retry(&words("drain n2 --undo"));
 
     dev.retry(&words("ring stage leave n4"));
-    wait_for_output(
-        &dev,
-        "ring plan",
-        "n2 will receive data, but its disk is nearly full",
-    );
+    wait_for_output(&dev, "ring plan", "n2 will receive data, but its disk is nearly full");
     dev.change_ring(&["leave", "n4"]);
     let left = "! n4 is running, but no longer in the ring";
     wait_for_output(&dev, "cluster status", left);
@@ -80,11 +61,7 @@ fn full_disk_and_removed_members_appear_in_status_and_health() {
     dev.change_ring(&["remove", "n3", "--dead"]);
     dev.node("start", 3);
     wait_for_condition(&dev, 3, "removed", false);
-    wait_for_output(
-        &dev,
-        "cluster status",
-        "! n3 was removed from the ring as dead",
-    );
+    wait_for_output(&dev, "cluster status", "! n3 was removed from the ring as dead");
     wait_for_output(&dev, "cluster status", left);
 }
 
@@ -101,11 +78,7 @@ fn invalid_certificate_is_critical_only_if_peers_reject_it() {
     };
     issue("--host 127.0.0.9");
     wait_for_condition(&dev, 1, "certificate_mismatch", true);
-    wait_for_output(
-        &dev,
-        "cluster status",
-        "does not cover its address 127.0.0.1",
-    );
+    wait_for_output(&dev, "cluster status", "does not cover its address 127.0.0.1");
     issue("--host 127.0.0.1 --expires 1s");
     wait_for_condition(&dev, 1, "certificate_expired", true);
     issue("--host 127.0.0.1");
@@ -122,10 +95,7 @@ fn invalid_certificate_is_critical_only_if_peers_reject_it() {
     wait_for_condition(&dev, 1, "certificate_expired", true);
     // Revoke through n1 itself, so that it sees the revocation before its peers disconnect it.
     wait_until("n1 knows of its revocation", || {
-        dev.run_on(
-            1,
-            &words("access revoke --cert quorate-dev/node1/tls/node.pem"),
-        );
+        dev.run_on(1, &words("access revoke --cert quorate-dev/node1/tls/node.pem"));
         dev.log(1).contains("certificate_revoked")
     });
     wait_for_condition(&dev, 1, "certificate_revoked", false);

@@ -39,10 +39,7 @@ fn man_pages_completions_and_help_cover_all_commands() {
     }
     assert!(stdout_of(&["import", "--help"]).contains("If an import is interrupted"));
     let help = stdout_of(&["get", "--help"]);
-    assert!(
-        help.contains("Examples:\n  quorate get default cart\n"),
-        "{help}"
-    );
+    assert!(help.contains("Examples:\n  quorate get default cart\n"), "{help}");
 }
 
 #[test]
@@ -83,10 +80,7 @@ fn usage_errors_suggest_next_command() {
         (&["plan"], "did you mean `ring plan`?"),
         (&["status"], "dev` starts a local cluster"),
         (&["nodes"], "dev` starts a local cluster"),
-        (
-            &["dev", "node", "kill", "n2"],
-            "there is no dev cluster in quorate-dev",
-        ),
+        (&["dev", "node", "kill", "n2"], "there is no dev cluster in quorate-dev"),
         (
             &["tls", "node", "--ca", "none", "--host", "h", "--out", "o"],
             "to create a CA, run `quorate tls ca`",
@@ -123,25 +117,16 @@ fn usage_errors_honour_json_output() {
 fn tls_commands_add_keys_to_gitignore() {
     let dir = tempfile::tempdir().unwrap();
     let make = |command: &str| {
-        let output = Command::new(quorate())
-            .args(command.split(' '))
-            .current_dir(&dir)
-            .output()
-            .unwrap();
+        let output =
+            Command::new(quorate()).args(command.split(' ')).current_dir(&dir).output().unwrap();
         assert!(output.status.success(), "{output:?}");
     };
     let rules = |path: &str| fs::read_to_string(dir.path().join(path).join(".gitignore")).unwrap();
     make("tls ca --out pki");
     make("tls node --ca pki --host h --out n1/tls");
-    assert_eq!(
-        (rules("pki"), rules("n1/tls")),
-        ("*\n".into(), "*\n".into())
-    );
+    assert_eq!((rules("pki"), rules("n1/tls")), ("*\n".into(), "*\n".into()));
     fs::remove_file(dir.path().join("n1/tls/ca.pem")).unwrap();
-    let again = run_in(
-        dir.path(),
-        &words("tls node --ca pki --host h --out n1/tls"),
-    );
+    let again = run_in(dir.path(), &words("tls node --ca pki --host h --out n1/tls"));
     assert!(again.json.to_string().contains("tls renew"), "{again:?}");
     assert!(!dir.path().join("n1/tls/ca.pem").exists());
     // An existing directory may be a whole repository, so only the new files are ignored.

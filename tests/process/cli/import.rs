@@ -90,21 +90,9 @@ fn import_rejects_unsupported_file_formats() {
             b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$3\r\na\tb\r\n",
             "append-only",
         ),
-        (
-            &["formats"],
-            b"file a.aof.1.base.rdb seq 1 type b\n",
-            "append-only",
-        ),
-        (
-            &["formats", "--key=id", "--number=n"],
-            b"{\"id\":1}\n",
-            "--number",
-        ),
-        (
-            &["formats", "--key=id", "--number=n"],
-            b"id\tcity\n7\tOslo\n",
-            "no column",
-        ),
+        (&["formats"], b"file a.aof.1.base.rdb seq 1 type b\n", "append-only"),
+        (&["formats", "--key=id", "--number=n"], b"{\"id\":1}\n", "--number"),
+        (&["formats", "--key=id", "--number=n"], b"id\tcity\n7\tOslo\n", "no column"),
         (&["formats", "--key=id"], b"{\n  \"id\": 1\n}\n", "jq -c"),
         (&["formats"], b"PK\x03\x04\0\tx\n", "not UTF-8 text"),
         (&["formats"], b"id\tcity\n7\tOslo\n", "--key"),
@@ -168,20 +156,12 @@ fn padded_sort_keys_are_listed_in_numeric_order() {
 fn rdb_import_converts_hashes_to_documents() {
     let dev = DevCluster::shared();
     for (bucket, option) in [("hashes", ""), ("sorted-hashes", " --sorted")] {
-        dev.ok(&words(&format!(
-            "bucket create {bucket} --mode document{option}"
-        )));
+        dev.ok(&words(&format!("bucket create {bucket} --mode document{option}")));
         let CliResult { exit, json } = import(&dev, &[bucket], RDB_SNAPSHOT);
         assert_eq!([&json["imported"], &json["failed"]], [2, 0], "{json}");
-        assert!(
-            exit == 2 && json.to_string().contains("not_document"),
-            "{json}"
-        );
+        assert!(exit == 2 && json.to_string().contains("not_document"), "{json}");
         let got = dev.output(&["get", bucket, "hash:small", "--value"]);
-        assert_eq!(
-            parse_output(&got).json,
-            json!({ "born": "1815", "name": "Ada" })
-        );
+        assert_eq!(parse_output(&got).json, json!({ "born": "1815", "name": "Ada" }));
     }
 }
 
@@ -190,16 +170,10 @@ fn rdb_import_converts_hashes_to_documents() {
 fn redis_call(dev: &DevCluster, database: u8, command: &str) -> String {
     let mut stream = TcpStream::connect(dev.ports.redis(1)).unwrap();
     let token = dev.token();
-    write!(
-        stream,
-        "AUTH {token}\r\nSELECT {database}\r\n{command}\r\nQUIT\r\n"
-    )
-    .unwrap();
+    write!(stream, "AUTH {token}\r\nSELECT {database}\r\n{command}\r\nQUIT\r\n").unwrap();
     let mut responses = String::new();
     stream.read_to_string(&mut responses).unwrap();
-    let lines = responses
-        .lines()
-        .filter(|line| *line != "+OK" && !line.starts_with(['$', '*']));
+    let lines = responses.lines().filter(|line| *line != "+OK" && !line.starts_with(['$', '*']));
     lines.collect::<Vec<_>>().join(" ")
 }
 
@@ -248,10 +222,7 @@ fn rdb_import_preserves_redis_types_and_expiry() {
     assert_eq!(left_out.collect::<serde_json::Value>(), expected);
     assert_eq!(json["left_out"][0]["examples"], json!(["stream"]));
     assert_eq!(import_file(RDB_SNAPSHOT, &["redis-1"]).json["failed"], 0);
-    assert_eq!(
-        import(&dev, &["redis-3", "--db", "3"], RDB_SNAPSHOT).exit,
-        0
-    );
+    assert_eq!(import(&dev, &["redis-3", "--db", "3"], RDB_SNAPSHOT).exit, 0);
 
     for (database, command, response) in [
         (0, "GET string", "hello"),

@@ -32,11 +32,7 @@ impl InitCluster {
         let ports = Ports::reserve();
         let node = |number| format!("{},http={}", ports.quic(number), ports.http(number).port());
         let init = format!("init --partitions 16 {}", [1, 2, 3].map(node).join(" "));
-        let mut cluster = Self {
-            dir,
-            ports,
-            nodes: Vec::new(),
-        };
+        let mut cluster = Self { dir, ports, nodes: Vec::new() };
         cluster.ok(&init);
         cluster.serve();
         cluster
@@ -46,21 +42,16 @@ impl InitCluster {
     fn serve(&mut self) {
         for number in 1..=3 {
             let mut command = quorate_in(self.dir.path());
-            command.args(words(&format!(
-                "serve --config cluster/n{number}/node.toml"
-            )));
+            command.args(words(&format!("serve --config cluster/n{number}/node.toml")));
             let log = File::create(self.log(number)).unwrap();
-            self.nodes
-                .push(command.stdin(Stdio::null()).stderr(log).spawn().unwrap());
+            self.nodes.push(command.stdin(Stdio::null()).stderr(log).spawn().unwrap());
         }
         for number in 1..=3 {
             // Use the process id as the operation id, so that retries share an id but a restart changes it.
             let node = self.ports.quic(number);
             let id = self.pid(number);
             let put = format!("--node {node} --pin put default probe v --w 3 --op-id {id:032}");
-            wait_until("a write reaches all nodes", || {
-                self.run_as("cluster", &put).result()
-            });
+            wait_until("a write reaches all nodes", || self.run_as("cluster", &put).result());
         }
     }
 
@@ -99,24 +90,13 @@ impl InitCluster {
     /// Copies the current client profile and certificates into the new directory `client`.
     fn copy_client_files(&self, client: &str) {
         fs::create_dir(self.path(client)).unwrap();
-        copy_dir(
-            &self.path("cluster/client"),
-            &self.path(client).join("client"),
-        );
-        fs::copy(
-            self.path("cluster/client.toml"),
-            self.path(client).join("client.toml"),
-        )
-        .unwrap();
+        copy_dir(&self.path("cluster/client"), &self.path(client).join("client"));
+        fs::copy(self.path("cluster/client.toml"), self.path(client).join("client.toml")).unwrap();
     }
 
     fn reload(&self, number: u16) {
-        let reloads = || {
-            fs::read_to_string(self.log(number))
-                .unwrap()
-                .matches("were reloaded")
-                .count()
-        };
+        let reloads =
+            || fs::read_to_string(self.log(number)).unwrap().matches("were reloaded").count();
         let before = reloads();
         signal(self.pid(number), "HUP");
         wait_until("the node has reloaded", || reloads() > before);
@@ -223,16 +203,10 @@ fn ca_and_token_secret_rotate_under_load() {
     cluster.serve();
     let replace = format!("put default cart tea --w 3 --context {}", before.context());
     cluster.run_as("cluster", &replace).result().unwrap();
-    assert_eq!(
-        cluster.run_as("cluster", "get default cart").values(),
-        ["tea"]
-    );
+    assert_eq!(cluster.run_as("cluster", "get default cart").values(), ["tea"]);
     let listed = cluster.run_as("cluster", "keys default").json;
     for key in keys {
-        assert!(
-            listed.as_str().unwrap().contains(&format!("\"{key}\"")),
-            "{key}"
-        );
+        assert!(listed.as_str().unwrap().contains(&format!("\"{key}\"")), "{key}");
     }
 }
 
@@ -249,22 +223,14 @@ fn ca_rotation_warns_about_missed_node_before_lockout() {
         let output = quorate_in(cluster.dir.path()).args(line).output().unwrap();
         String::from_utf8(output.stdout).unwrap()
     };
-    let check = format!(
-        "--node {} --pin cluster check --down n3",
-        cluster.ports.quic(1)
-    );
+    let check = format!("--node {} --pin cluster check --down n3", cluster.ports.quic(1));
     step_without_n3("trust");
-    wait_until("the status names n3", || {
-        status().contains("authorities: n3 | n1, n2.")
-    });
+    wait_until("the status names n3", || status().contains("authorities: n3 | n1, n2."));
     step_without_n3("sign");
     wait_until("n3 may not stop", || {
         let rejected = cluster.run_as("cluster", &check);
         rejected.exit == 6
-            && rejected
-                .json
-                .to_string()
-                .contains("n3 would be unable to reconnect to n1, n2")
+            && rejected.json.to_string().contains("n3 would be unable to reconnect to n1, n2")
     });
     cluster.reload(3);
     wait_until("n3 may stop", || cluster.run_as("cluster", &check).result());
@@ -297,10 +263,7 @@ fn ca_rotation_steps_are_ordered_and_repeatable() {
             let CliResult { exit, json } = run(&format!("tls rotate {step} {holders}"));
             assert_eq!(exit, missing.map_or(0, |_| 2), "{step}: {json}");
             let advice = missing.map(|step| format!("rotate {step}` first"));
-            assert!(
-                advice.is_none_or(|advice| json.to_string().contains(&advice)),
-                "{json}"
-            );
+            assert!(advice.is_none_or(|advice| json.to_string().contains(&advice)), "{json}");
         }
         let new = read("n3/tls/ca.pem");
         assert!(new != old && new == read("ca/ca.pem") && new.matches("BEGIN").count() == 1);
@@ -331,11 +294,7 @@ fn init_writes_sites_zones_and_aliases_without_overwriting() {
         "a --partitions 100",
         "a --alias http://db",
     ] {
-        assert_eq!(
-            run(&format!("init {bad}")).code(),
-            "invalid_argument",
-            "{bad}"
-        );
+        assert_eq!(run(&format!("init {bad}")).code(), "invalid_argument", "{bad}");
         assert!(!dir.path().join("cluster").exists(), "{bad}");
     }
 
@@ -344,28 +303,17 @@ fn init_writes_sites_zones_and_aliases_without_overwriting() {
     assert_eq!(run(init).json["nodes"][1]["dir"], "cluster/n2");
     let config = read_config(&dir.path().join("cluster/a/node.toml")).unwrap();
     let own = config.own_ring_member().unwrap();
-    assert_eq!(
-        [own.address, own.site, own.zone],
-        ["a.example:7400", "eu", "x"]
-    );
+    assert_eq!([own.address, own.site, own.zone], ["a.example:7400", "eu", "x"]);
     assert_eq!(config.http_allowed_hosts, ["a.example", "db.example"]);
     assert_eq!(config.data_dir.to_str(), Some("/srv/db"));
     assert!(read("client.toml").starts_with("nodes = [\"a.example:7400\"]\n"));
     assert!(read("client-us.toml").starts_with("nodes = [\"10.0.0.2:7400\"]\n"));
 
     let key = read("ca/ca.key");
-    for again in [
-        init,
-        "init b --out cluster/ca",
-        "init b --out cluster/client.toml",
-    ] {
+    for again in [init, "init b --out cluster/ca", "init b --out cluster/client.toml"] {
         let rejected = run(again);
         assert_eq!(rejected.exit, 2);
-        assert!(
-            rejected.json.to_string().contains("Nothing was written"),
-            "{}",
-            rejected.json
-        );
+        assert!(rejected.json.to_string().contains("Nothing was written"), "{}", rejected.json);
     }
     assert_eq!(read("ca/ca.key"), key);
 }

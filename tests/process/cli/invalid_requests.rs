@@ -16,25 +16,12 @@ fn invalid_arguments_are_rejected_without_side_effects() {
     dev.fails(2, "invalid_argument", &["get", "intact", &long]);
     dev.ok(&["put", "intact", &long[1..], "v"]);
     let much = parse_output(&dev.run_with_stdin(&["put", "intact", "big", "-"], &big));
-    assert_eq!(
-        (much.exit, much.code()),
-        (2, "invalid_argument"),
-        "{}",
-        much.json
-    );
+    assert_eq!((much.exit, much.code()), (2, "invalid_argument"), "{}", much.json);
     for wrong in [["--w", "0"], ["--w", "4"], ["--pw", "4"]] {
-        dev.fails(
-            2,
-            "invalid_argument",
-            &[&["put", "intact", "k", "v"], &wrong[..]].concat(),
-        );
+        dev.fails(2, "invalid_argument", &[&["put", "intact", "k", "v"], &wrong[..]].concat());
     }
     for wrong in [["--r", "0"], ["--r", "4"], ["--pr", "4"]] {
-        dev.fails(
-            2,
-            "invalid_argument",
-            &[&["get", "intact", "kept"], &wrong[..]].concat(),
-        );
+        dev.fails(2, "invalid_argument", &[&["get", "intact", "kept"], &wrong[..]].concat());
     }
     dev.ok(&["get", "intact", "kept", "--pr", "0"]);
     dev.fails(2, "invalid_argument", &["get", "intact"]);
@@ -47,16 +34,8 @@ fn invalid_arguments_are_rejected_without_side_effects() {
     let changed = if context.ends_with('A') { "B" } else { "A" };
     let changed = format!("{}{changed}", &context[..context.len() - 1]);
     for (key, bad) in [("other", context), ("kept", &changed), ("kept", "nonsense")] {
-        dev.fails(
-            2,
-            "bad_context",
-            &["put", "intact", key, "x", "--context", bad],
-        );
-        dev.fails(
-            2,
-            "bad_context",
-            &["delete", "intact", key, "--context", bad],
-        );
+        dev.fails(2, "bad_context", &["put", "intact", key, "x", "--context", bad]);
+        dev.fails(2, "bad_context", &["delete", "intact", key, "--context", bad]);
     }
     assert_eq!(dev.ok(&["get", "intact", "kept"]).values(), ["v"]);
 }
@@ -78,16 +57,8 @@ fn client_certificate_role_limits_allowed_commands() {
     };
     dev.ok(&["put", "default", "k", "v"]);
     let read = profile("read", "quorate-dev/ca");
-    assert_eq!(
-        dev.ok(&["--profile", &read, "get", "default", "k"])
-            .values(),
-        ["v"]
-    );
-    dev.fails(
-        7,
-        "denied",
-        &["--profile", &read, "put", "default", "k", "w"],
-    );
+    assert_eq!(dev.ok(&["--profile", &read, "get", "default", "k"]).values(), ["v"]);
+    dev.fails(7, "denied", &["--profile", &read, "put", "default", "k", "w"]);
     dev.fails(7, "denied", &["--profile", &read, "delete", "default", "k"]);
     let write = profile("write", "quorate-dev/ca");
     dev.ok(&["--profile", &write, "put", "default", "k2", "w"]);
@@ -96,32 +67,15 @@ fn client_certificate_role_limits_allowed_commands() {
     for profile in [&read, &write] {
         dev.fails(7, "denied", &["--profile", profile, "salvage", "n1"]);
         let restore = ["salvage", "n1", "default", "k", "--restore"];
-        dev.fails(
-            7,
-            "denied",
-            &[&["--profile", profile], &restore[..]].concat(),
-        );
+        dev.fails(7, "denied", &[&["--profile", profile], &restore[..]].concat());
     }
 
     // A certificate from the CA of another cluster is rejected.
     let foreign = other.path("ca");
     fs::remove_dir_all(dev.path("read")).unwrap();
     let outsider = profile("read", foreign.to_str().unwrap());
-    let rejected = dev.run(&[
-        "--profile",
-        &outsider,
-        "--timeout",
-        "60s",
-        "get",
-        "default",
-        "k",
-    ]);
-    assert_eq!(
-        (rejected.exit, rejected.code()),
-        (7, "denied"),
-        "{}",
-        rejected.json
-    );
+    let rejected = dev.run(&["--profile", &outsider, "--timeout", "60s", "get", "default", "k"]);
+    assert_eq!((rejected.exit, rejected.code()), (7, "denied"), "{}", rejected.json);
     let there = other.ok(&["put", "default", "k", "v"]);
     let context = there.context();
     let put = ["put", "default", "k", "w", "--context", context];
@@ -136,20 +90,12 @@ fn serve_rejects_foreign_data_dir_busy_port_and_bad_config() {
     dev.ok(&["put", "default", "k", "v", "--w", "3"]);
     let config = dev.path("node1/node.toml");
     let serve = |args: &[&str]| {
-        run_in(
-            dev.dir.path(),
-            &[&["serve", "--config", config.to_str().unwrap()], args].concat(),
-        )
+        run_in(dev.dir.path(), &[&["serve", "--config", config.to_str().unwrap()], args].concat())
     };
     let rejected = |args: &[&str], why: &str| {
         let result = serve(args);
         let message = result.json["error"]["message"].as_str().unwrap_or_default();
-        assert_eq!(
-            (result.exit, result.code()),
-            (1, "internal"),
-            "{}",
-            result.json
-        );
+        assert_eq!((result.exit, result.code()), (1, "internal"), "{}", result.json);
         assert!(message.contains(why), "{why:?}: {message}");
     };
     // Three conflicts in turn: the node already runs, its port is taken, and its data directory
@@ -172,19 +118,10 @@ fn serve_rejects_foreign_data_dir_busy_port_and_bad_config() {
     fs::write(&config, format!("wieght = 3\n{text}")).unwrap();
     let unknown = serve(&[]);
     assert_eq!((unknown.exit, unknown.code()), (2, "invalid_argument"));
-    assert!(
-        unknown.json["error"]["message"]
-            .as_str()
-            .unwrap()
-            .contains("wieght")
-    );
+    assert!(unknown.json["error"]["message"].as_str().unwrap().contains("wieght"));
     fs::write(&config, text).unwrap();
     // The configuration file lists the initial members, which conflicts with these options.
-    for flag in [
-        &["--bootstrap"][..],
-        &["--partitions", "64"],
-        &["--cluster-name", "c"],
-    ] {
+    for flag in [&["--bootstrap"][..], &["--partitions", "64"], &["--cluster-name", "c"]] {
         assert_eq!(serve(flag).code(), "invalid_argument", "{flag:?}");
     }
     dev.node("start", 1);

@@ -14,16 +14,12 @@ use tempfile::TempDir;
 fn node_states(status: &serde_json::Value) -> Vec<(String, String)> {
     let text = |value: &serde_json::Value| value.as_str().unwrap().to_owned();
     let nodes = status["nodes"].as_array().unwrap().iter();
-    nodes
-        .map(|node| (text(&node["name"]), text(&node["state"])))
-        .collect()
+    nodes.map(|node| (text(&node["name"]), text(&node["state"]))).collect()
 }
 
 fn to_string_pairs(expected: &[(&str, &str)]) -> Vec<(String, String)> {
     let expected = expected.iter();
-    expected
-        .map(|(name, state)| ((*name).to_owned(), (*state).to_owned()))
-        .collect()
+    expected.map(|(name, state)| ((*name).to_owned(), (*state).to_owned())).collect()
 }
 
 #[test]
@@ -37,11 +33,7 @@ fn added_node_joins_ring_and_survives_kill() {
     assert_eq!(added.json["node"], "n4");
     let waiting = to_string_pairs(&[("n1", "up"), ("n2", "up"), ("n3", "up"), ("n4", "joining")]);
     let rejected = dev.run_on(4, &["get", "default", "k0", "--timeout", "2s"]);
-    assert!(
-        rejected.json.to_string().contains("ring stage join n4"),
-        "{}",
-        rejected.json
-    );
+    assert!(rejected.json.to_string().contains("ring stage join n4"), "{}", rejected.json);
     // A client whose first seed node is the pending member fails over to its next seed.
     let (first, second) = (dev.address(4), dev.address(1));
     dev.ok(&["--node", &first, "--node", &second, "get", "default", "k0"]);
@@ -66,10 +58,7 @@ fn added_node_joins_ring_and_survives_kill() {
     assert!(status.json["nodes"][3]["owned"].as_f64().unwrap() > 0.0);
     for number in 0..20 {
         let key = format!("k{number}");
-        assert_eq!(
-            dev.ok(&["get", "default", &key, "--r", "3"]).values(),
-            ["v"]
-        );
+        assert_eq!(dev.ok(&["get", "default", &key, "--r", "3"]).values(), ["v"]);
     }
 }
 
@@ -88,10 +77,7 @@ impl ManualCluster {
         let at = dir.path();
         assert_eq!(run_in(at, &["tls", "ca", "--out", "ca"]).exit, 0);
         let client = ["tls", "client", "--ca", "ca", "--role", "admin"];
-        assert_eq!(
-            run_in(at, &[&client[..], &["--out", "me"]].concat()).exit,
-            0
-        );
+        assert_eq!(run_in(at, &[&client[..], &["--out", "me"]].concat()).exit, 0);
         for number in 1..=3 {
             Self::write_config(at, &ports, number, "ca");
         }
@@ -100,11 +86,7 @@ impl ManualCluster {
              key = \"me/client.key\"\n"
         );
         fs::write(at.join("client.toml"), profile).unwrap();
-        Self {
-            dir,
-            ports,
-            processes: Vec::new(),
-        }
+        Self { dir, ports, processes: Vec::new() }
     }
 
     fn write_config(at: &Path, ports: &Ports, number: u16, ca: &str) {
@@ -112,18 +94,7 @@ impl ManualCluster {
         let out = format!("m{number}/tls");
         let made = run_in(
             at,
-            &[
-                "tls",
-                "node",
-                "--ca",
-                ca,
-                "--host",
-                "127.0.0.1",
-                "--name",
-                &name,
-                "--out",
-                &out,
-            ],
+            &["tls", "node", "--ca", ca, "--host", "127.0.0.1", "--name", &name, "--out", &out],
         );
         assert_eq!(made.exit, 0, "{}", made.json);
         let quic = ports.quic(number);
@@ -154,19 +125,14 @@ impl ManualCluster {
     }
 
     fn run(&self, args: &[&str]) -> CliResult {
-        run_in(
-            self.dir.path(),
-            &[&["--profile", "client.toml"], args].concat(),
-        )
+        run_in(self.dir.path(), &[&["--profile", "client.toml"], args].concat())
     }
 
     /// Waits until the cluster shows these nodes in these states.
     fn wait_for_states(&self, expected: &[(&str, &str)]) {
         wait_until(&format!("the nodes are {expected:?}"), || {
             let status = self.run(&["cluster", "status"]).result()?;
-            (node_states(&status) == to_string_pairs(expected))
-                .then_some(())
-                .ok_or(status)
+            (node_states(&status) == to_string_pairs(expected)).then_some(()).ok_or(status)
         });
     }
 }
@@ -186,16 +152,7 @@ fn cluster_bootstraps_from_one_node_and_grows_by_joins() {
     let mut nodes = ManualCluster::new();
     let nothing = parse_output(&nodes.serve(1, &[]).output().unwrap());
     assert_eq!((nothing.exit, nothing.code()), (2, "invalid_argument"));
-    nodes.start(
-        1,
-        &[
-            "--bootstrap",
-            "--cluster-name",
-            "orders",
-            "--partitions",
-            "64",
-        ],
-    );
+    nodes.start(1, &["--bootstrap", "--cluster-name", "orders", "--partitions", "64"]);
     nodes.wait_for_states(&[("m1", "up")]);
 
     // Quorums shrink to the single node, and the status reports the buckets as under-replicated.
@@ -228,10 +185,7 @@ fn cluster_bootstraps_from_one_node_and_grows_by_joins() {
     assert_eq!(nodes.run(&["get", "early", "k"]).values(), ["v"]);
     let put = nodes.run(&["put", "default", "other", "v", "--w", "3"]);
     assert_eq!(put.json["durable_on"].as_array().unwrap().len(), 3);
-    assert_eq!(
-        nodes.run(&["get", "default", "k", "--r", "3"]).values(),
-        ["v"]
-    );
+    assert_eq!(nodes.run(&["get", "default", "k", "--r", "3"]).values(), ["v"]);
 
     // The data directory now contains the cluster configuration, so a restart needs no `--join`.
     let third = nodes.processes.pop().unwrap();
@@ -256,27 +210,14 @@ fn join_rejects_duplicate_name_and_foreign_ca() {
     // If two processes claim the same name, the one that is already up stays the member.
     fs::create_dir(nodes.dir.path().join("elsewhere")).unwrap();
     let port = nodes.ports.quic(2).to_string();
-    let flags = [
-        "--join",
-        &first,
-        "--data-dir",
-        "elsewhere",
-        "--listen",
-        &port,
-        "--http",
-        "127.0.0.1:0",
-    ];
+    let flags =
+        ["--join", &first, "--data-dir", "elsewhere", "--listen", &port, "--http", "127.0.0.1:0"];
     let twin = parse_output(&nodes.serve(1, &flags).output().unwrap());
     assert_eq!(twin.exit, 1);
     let message = twin.json["error"]["message"].as_str().unwrap();
     assert!(message.contains("m1 is up at"), "{message}");
 
-    let both = parse_output(
-        &nodes
-            .serve(2, &["--join", &first, "--bootstrap"])
-            .output()
-            .unwrap(),
-    );
+    let both = parse_output(&nodes.serve(2, &["--join", &first, "--bootstrap"]).output().unwrap());
     assert_eq!(both.exit, 2);
 
     // A node with a certificate from another CA cannot join. Its error names the member that it contacted.
@@ -297,10 +238,7 @@ fn cluster_check_reports_whether_nodes_may_stop() {
     let one = dev.ok(&["cluster", "check", "--down", "n2"]);
     assert_eq!(one.json["ok"], true);
     let bucket = &one.json["buckets"][0];
-    assert_eq!(
-        (&bucket["name"], &bucket["least_replicas"]),
-        (&"default".into(), &2.into())
-    );
+    assert_eq!((&bucket["name"], &bucket["least_replicas"]), (&"default".into(), &2.into()));
     let two = dev.fails(6, "conflict", &["cluster", "check", "--down", "n2,n3"]);
     assert_eq!(two.json["error"]["buckets"][0]["writes"], false);
     dev.fails(2, "invalid_argument", &["cluster", "check", "--down", "n9"]);
@@ -308,12 +246,6 @@ fn cluster_check_reports_whether_nodes_may_stop() {
     dev.node("kill", 1);
     let late = dev.fails(6, "conflict", &["cluster", "check", "--down", "n2"]);
     let message = late.json["error"]["message"].as_str().unwrap();
-    assert!(
-        message.contains("n1 is down or not responding"),
-        "{message}"
-    );
-    assert_eq!(
-        dev.ok(&["cluster", "check", "--down", "n1"]).json["ok"],
-        true
-    );
+    assert!(message.contains("n1 is down or not responding"), "{message}");
+    assert_eq!(dev.ok(&["cluster", "check", "--down", "n1"]).json["ok"], true);
 }

@@ -17,26 +17,17 @@ fn verify_scrub_drain_and_check_succeed_on_healthy_cluster() {
         dev.ok(&["put", "default", key, "v", "--w", "3"]);
     }
     let verified = dev.ok(&["verify"]).json;
-    assert_eq!(
-        (&verified["ok"], &verified["records"]),
-        (&true.into(), &9.into())
-    );
+    assert_eq!((&verified["ok"], &verified["records"]), (&true.into(), &9.into()));
     let scrubbed = dev.ok(&["scrub", "--wait"]).json;
     let nodes = scrubbed["nodes"].as_array().expect("nodes");
     assert_eq!(nodes.len(), 3);
     let whole = |node: &serde_json::Value| node["done"] == true && node["records"] == 3;
     assert!(nodes.iter().all(whole), "{scrubbed}");
 
-    assert_eq!(
-        dev.ok(&["cluster", "check", "--down", "n2"]).json["ok"],
-        true
-    );
+    assert_eq!(dev.ok(&["cluster", "check", "--down", "n2"]).json["ok"], true);
     let both = dev.fails(6, "conflict", &["cluster", "check", "--down", "n2,n3"]);
     let bucket = &both.json["error"]["buckets"][0];
-    assert_eq!(
-        (&bucket["reads"], &bucket["sloppy"]),
-        (&false.into(), &true.into())
-    );
+    assert_eq!((&bucket["reads"], &bucket["sloppy"]), (&false.into(), &true.into()));
 
     dev.ok(&["drain", "n2"]);
     assert_eq!(draining_flags(&dev), [false, true, false]);
@@ -51,10 +42,6 @@ fn verify_scrub_drain_and_check_succeed_on_healthy_cluster() {
     let staged = dev.ok(&["ring", "stage", "zone", "n3", "b"]).json;
     assert_eq!(staged["staged"], serde_json::json!(["zone n3 b"]));
     let plan = dev.ok(&["ring", "plan"]).json;
-    assert_eq!(
-        plan["moves"],
-        serde_json::json!([]),
-        "three nodes hold everything"
-    );
+    assert_eq!(plan["moves"], serde_json::json!([]), "three nodes hold everything");
     dev.ok(&["ring", "unstage"]);
 }

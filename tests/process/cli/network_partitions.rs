@@ -28,10 +28,7 @@ fn dev_cut_separates_nodes_but_not_clients_and_survives_restart() {
     let get = ["get", "default", "k"];
     assert_eq!(dev.run_on(2, &get).values(), ["near"]);
 
-    assert_eq!(
-        dev.ok(&["dev", "heal"]).json["sides"],
-        json!([["n1", "n2", "n3"]])
-    );
+    assert_eq!(dev.ok(&["dev", "heal"]).json["sides"], json!([["n1", "n2", "n3"]]));
     dev.ok(&["repair", "--wait"]);
     for number in 1..=3 {
         assert_eq!(dev.run_on(number, &get).values(), ["far", "near"]);

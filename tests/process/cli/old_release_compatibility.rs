@@ -17,8 +17,7 @@ fn unpack(release: &str) -> DevCluster {
     let dev = DevCluster::unstarted();
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("cli/old_release_compatibility");
     let mut tar = Command::new("tar");
-    tar.arg("-xzf")
-        .arg(fixtures.join(format!("{release}.tar.gz")));
+    tar.arg("-xzf").arg(fixtures.join(format!("{release}.tar.gz")));
     assert!(tar.current_dir(&dev.dir).status().unwrap().success());
     dev
 }
@@ -40,9 +39,7 @@ fn use_own_ports(dev: &DevCluster, name: &str) {
         };
         Some(address.to_string())
     };
-    let words = text
-        .split('"')
-        .map(|word| own(word).unwrap_or_else(|| word.to_owned()));
+    let words = text.split('"').map(|word| own(word).unwrap_or_else(|| word.to_owned()));
     fs::write(dev.path(name), words.collect::<Vec<_>>().join("\"")).unwrap();
 }
 
@@ -75,11 +72,8 @@ fn check_data(dev: &DevCluster) {
 fn prepare(release: &str) -> DevCluster {
     let dev = unpack(release);
     // Renew the fixture's certificates, which may have expired.
-    let renew = |holder: &str| {
-        dev.ok(&words(
-            format!("tls renew --ca quorate-dev/ca {holder}").trim(),
-        ))
-    };
+    let renew =
+        |holder: &str| dev.ok(&words(format!("tls renew --ca quorate-dev/ca {holder}").trim()));
     renew("");
     renew("quorate-dev/client");
     use_own_ports(&dev, "client.toml");
@@ -114,11 +108,7 @@ fn check_cluster(dev: &DevCluster) {
         let is_healthy = |node: &Value| {
             node["state"] == "up" && node["version"] != "" && node["unreachable"] == json!({})
         };
-        if nodes.as_array().unwrap().iter().all(is_healthy) {
-            Ok(nodes)
-        } else {
-            Err(nodes)
-        }
+        if nodes.as_array().unwrap().iter().all(is_healthy) { Ok(nodes) } else { Err(nodes) }
     });
     for node in nodes.as_array().unwrap() {
         for count in ["corrupt", "gaps", "quarantined", "repaired"] {

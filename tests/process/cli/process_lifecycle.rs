@@ -17,10 +17,7 @@ fn failed_dev_start_cleans_up_and_can_be_retried() {
     let failed = dev.start_nodes();
     let message = failed.json["error"]["message"].as_str().unwrap();
     assert_eq!((failed.exit, failed.code()), (1, "internal"));
-    assert!(
-        message.contains(&format!("port {}", dev.ports.quic(2).port())),
-        "{message}"
-    );
+    assert!(message.contains(&format!("port {}", dev.ports.quic(2).port())), "{message}");
     assert!(!dev.path("client.toml").exists() && !dev.path("node1").exists());
     drop(taken);
     wait_for_forks();
@@ -32,11 +29,7 @@ fn failed_dev_start_cleans_up_and_can_be_retried() {
     let home = dev.dir.path().join("home");
     fs::create_dir(&home).unwrap();
     fs::write(home.join("letter"), "dear").unwrap();
-    dev.fails(
-        2,
-        "invalid_argument",
-        &["dev", "--detach", "--fresh", "--dir", "home"],
-    );
+    dev.fails(2, "invalid_argument", &["dev", "--detach", "--fresh", "--dir", "home"]);
     assert!(home.join("letter").exists());
 }
 
@@ -46,12 +39,8 @@ fn dev_prints_commands_that_run_verbatim() {
     let mut up = dev.dev_command(&["--detach"]);
     let printed = String::from_utf8(up.output().unwrap().stdout).unwrap();
     let program = quorate().to_str().unwrap();
-    let commands = printed
-        .lines()
-        .filter_map(|line| line.find(program).map(|at| &line[at..]));
-    let commands: Vec<&str> = commands
-        .map(|line| line.split("  ").next().unwrap())
-        .collect();
+    let commands = printed.lines().filter_map(|line| line.find(program).map(|at| &line[at..]));
+    let commands: Vec<&str> = commands.map(|line| line.split("  ").next().unwrap()).collect();
     assert_eq!(commands.len(), 6, "{printed}");
     for command in commands {
         let mut bash = Command::new("bash");
@@ -70,12 +59,7 @@ fn foreground_dev_accepts_commands_and_stops_on_sigterm() {
     assert_eq!(repl.read_response()["ready"], true);
     assert!((1..=3).all(|number| dev.is_running(number)));
     repl.send_line(":kill n2");
-    assert!(
-        2 <= repl.call("put default k v")["durable_on"]
-            .as_array()
-            .unwrap()
-            .len()
-    );
+    assert!(2 <= repl.call("put default k v")["durable_on"].as_array().unwrap().len());
     assert!(!dev.is_running(2));
     repl.send_line(":start n2");
     assert_eq!(repl.call("get default k")["siblings"][0]["value"], "v");
@@ -100,10 +84,7 @@ fn dev_stops_nodes_when_stdout_is_closed() {
     drop(stdin);
     let mut printed = String::new();
     child.stderr.unwrap().read_to_string(&mut printed).unwrap();
-    assert!(
-        printed.lines().all(|line| line.contains("unoptimised")),
-        "{printed}"
-    );
+    assert!(printed.lines().all(|line| line.contains("unoptimised")), "{printed}");
     assert!(dev.path("client.toml").exists());
     assert!(!(1..=3).any(|number| dev.is_running(number)));
 }
@@ -158,9 +139,7 @@ fn status_watch_reports_node_state_changes() {
     let state = |status: &Value| status["nodes"][1]["state"].as_str().map(str::to_owned);
     assert_eq!(state(&watch.read_response()).as_deref(), Some("up"));
     dev.node("kill", 2);
-    wait_until("the kill is reported", || {
-        state(&watch.read_response()).as_deref() != Some("up")
-    });
+    wait_until("the kill is reported", || state(&watch.read_response()).as_deref() != Some("up"));
     // If the reader closes the pipe, the command ends without an error.
     assert_eq!(watch.close_stdout(), Some(0));
     dev.node("start", 2);

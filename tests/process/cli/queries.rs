@@ -12,20 +12,13 @@ fn numeric_index_reports_skipped_values_until_reimport() {
             b"id,card\nanna,89490200001234567891\nbert,89490200001234567892\ncleo,\ndora,lost\n";
         parse_output(&dev.run_with_stdin(&words(&line), table)).json
     };
-    let keys = |line| {
-        json_lines(&dev, line)
-            .into_iter()
-            .map(|hit| hit["key"].clone())
-            .collect::<Vec<_>>()
-    };
+    let keys =
+        |line| json_lines(&dev, line).into_iter().map(|hit| hit["key"].clone()).collect::<Vec<_>>();
     assert_eq!(import("--key id")["failed"], 0);
     dev.ok(&words("index create cards by-card /card --number"));
     let built = dev.ok(&words("index wait cards by-card")).json;
     assert_eq!(built["skipped"], json!({ "count": 4, "exact": true }));
-    let found = dev
-        .text_command(&words("find cards by-card"))
-        .output()
-        .unwrap();
+    let found = dev.text_command(&words("find cards by-card")).output().unwrap();
     assert!(found.stdout.is_empty());
     assert!(String::from_utf8_lossy(&found.stderr).contains("--skipped"));
 
@@ -62,12 +55,6 @@ fn empty_arguments_never_widen_ranges_or_drop_conditions() {
     ] {
         assert_eq!(dev.run(&words(line)).exit, 2, "{line}");
     }
-    assert_eq!(
-        dev.ok(&words("find users by-city --count ")).json["count"],
-        0
-    );
-    assert_eq!(
-        dev.ok(&words("find users by-city --count Oslo")).json["count"],
-        1
-    );
+    assert_eq!(dev.ok(&words("find users by-city --count ")).json["count"], 0);
+    assert_eq!(dev.ok(&words("find users by-city --count Oslo")).json["count"], 1);
 }

@@ -135,10 +135,7 @@ fn feed_and_lock_doc_examples_match_output() {
 
 #[test]
 fn access_control_doc_examples_match_output() {
-    run_on_dev(
-        &DevCluster::start(),
-        &section_steps(ACCESS_DOC, "Two applications on one cluster"),
-    );
+    run_on_dev(&DevCluster::start(), &section_steps(ACCESS_DOC, "Two applications on one cluster"));
 }
 
 #[test]
@@ -193,10 +190,7 @@ fn run_with_own_nodes(steps: &[ConsoleStep<'_>]) {
         (1..=3).fold(command.replace("127.0.0.1:850", &http), |command, digit| {
             let quic = ports.quic(digit + 1);
             let http = ports.http(digit + 1).port();
-            command.replace(
-                &format!("127.0.0.1:750{digit}"),
-                &format!("{quic},http={http}"),
-            )
+            command.replace(&format!("127.0.0.1:750{digit}"), &format!("{quic},http={http}"))
         })
     };
     run_steps(dir.path(), None, steps, map_ports);

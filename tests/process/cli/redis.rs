@@ -35,11 +35,7 @@ fn redis_port_uses_configured_bucket_and_reloads_certificate() {
     let file = dev.path("node1/node.toml");
     let settings =
         "redis_buckets = ['default']\nredis_tls = { cert = 'redis.pem', key = 'redis.key' }";
-    fs::write(
-        &file,
-        format!("{settings}\n{}", fs::read_to_string(&file).unwrap()),
-    )
-    .unwrap();
+    fs::write(&file, format!("{settings}\n{}", fs::read_to_string(&file).unwrap())).unwrap();
     dev.node("kill", 1);
     dev.node("start", 1);
     dev.ok(&["cluster", "wait-converged"]);
@@ -56,9 +52,7 @@ fn redis_port_uses_configured_bucket_and_reloads_certificate() {
     let new = install_certificate(&dev, "redis");
     call_over_tls(&dev, &new, "PING").unwrap_err();
     signal(dev.pid(1).unwrap(), "HUP");
-    wait_until("the node uses the new certificate", || {
-        call_over_tls(&dev, &new, "PING")
-    });
+    wait_until("the node uses the new certificate", || call_over_tls(&dev, &new, "PING"));
     call_over_tls(&dev, &old, "PING").unwrap_err();
 }
 
@@ -76,10 +70,7 @@ fn redis_database_creation_needs_admin_and_uses_three_replicas() {
     for (role, command) in [("read", "GET k"), ("read", "DBSIZE"), ("write", "SET k v")] {
         let rejection = ask(role, command);
         assert!(rejection.starts_with("-NOPERM"), "{rejection}");
-        assert!(
-            rejection.contains("quorate bucket create redis"),
-            "{rejection}"
-        );
+        assert!(rejection.contains("quorate bucket create redis"), "{rejection}");
     }
     dev.fails(2, "unknown_bucket", &["bucket", "show", "redis"]);
     assert_eq!(ask("admin", "GET k"), "$-1");
@@ -91,8 +82,5 @@ fn redis_database_creation_needs_admin_and_uses_three_replicas() {
         assert_eq!(dev.ok(&["bucket", "show", bucket]).json["n"], 3);
     }
     let log = fs::read_to_string(dev.path("node1/node.log")).unwrap();
-    assert!(
-        log.contains("under-replicated buckets: default, redis."),
-        "{log}"
-    );
+    assert!(log.contains("under-replicated buckets: default, redis."), "{log}");
 }

@@ -30,11 +30,7 @@ struct TutorialRunner<'a> {
 impl<'a> TutorialRunner<'a> {
     fn new(dev: &'a DevCluster) -> Self {
         let (_, sections) = TUTORIAL.split_once("\n## ").unwrap();
-        Self {
-            dev,
-            sections: sections.split("\n## "),
-            variables: String::new(),
-        }
+        Self { dev, sections: sections.split("\n## "), variables: String::new() }
     }
 
     /// Returns a command with this cluster's ports and the current variables.
@@ -65,9 +61,7 @@ impl<'a> TutorialRunner<'a> {
         let section = self.sections.next().unwrap();
         assert!(section.starts_with(title), "{section}");
         let blocks = section.split("```console\n").skip(1);
-        blocks
-            .flat_map(|block| parse_steps(block.split("```").next().unwrap()))
-            .collect()
+        blocks.flat_map(|block| parse_steps(block.split("```").next().unwrap())).collect()
     }
 
     fn run_section(&mut self, title: &str) {
@@ -100,10 +94,7 @@ impl<'a> TutorialRunner<'a> {
                 .collect();
             increased.contains(&mechanism).then_some(increased)
         });
-        assert!(
-            increased.iter().all(|name| *name == mechanism),
-            "{title}: {increased:?}"
-        );
+        assert!(increased.iter().all(|name| *name == mechanism), "{title}: {increased:?}");
     }
 
     /// Runs a section under the tutorial's load generator. Short runs are repeated until the section ends, so
@@ -131,9 +122,7 @@ impl<'a> TutorialRunner<'a> {
                 let keys = dev.output(&["keys", "bench"]).stdout;
                 String::from_utf8_lossy(&keys).lines().count() >= 500
             });
-            run_steps(dev.dir.path(), None, &commands, |command| {
-                self.expand_command(command)
-            });
+            run_steps(dev.dir.path(), None, &commands, |command| self.expand_command(command));
         });
     }
 }
@@ -142,9 +131,7 @@ impl<'a> TutorialRunner<'a> {
 fn metric_total(dev: &DevCluster, nodes: &[u16], name: &str) -> u64 {
     let pages: String = nodes.iter().map(|node| metrics(dev, *node)).collect();
     let samples = pages.lines().filter(|line| line.starts_with(name));
-    samples
-        .map(|line| line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap())
-        .sum()
+    samples.map(|line| line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap()).sum()
 }
 
 #[test]

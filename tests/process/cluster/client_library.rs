@@ -9,9 +9,7 @@ use quorate_harness::{DevCluster, WAIT_MAX, wait_until};
 fn blocking_client_writes_reads_lists_and_deletes() {
     let dev = DevCluster::shared_with_bucket("blocking");
     // A burst of 300 requests would delay the other tests on the shared cluster.
-    let builder = Client::builder(&dev.profile())
-        .max_in_flight(8)
-        .timeout(WAIT_MAX);
+    let builder = Client::builder(&dev.profile()).max_in_flight(8).timeout(WAIT_MAX);
     let client = blocking::Client::connect_with(builder).expect("connects");
     let bucket = client.bucket("blocking");
     let items = (0..300).map(|n| (format!("k{n}"), n.to_string()));
@@ -38,11 +36,7 @@ fn session_put_never_replaces_unread_sibling() {
     client.wait(plain.put("k", "other").w(3).send()).unwrap();
     let written = client.wait(session.put("k", "first").send()).unwrap();
     let shown = written.context().unwrap_err().siblings;
-    assert!(
-        ["other", "first"]
-            .iter()
-            .all(|value| shown.iter().any(|one| one.value == value))
-    );
+    assert!(["other", "first"].iter().all(|value| shown.iter().any(|one| one.value == value)));
     client.wait(session.put("k", "second").send()).unwrap();
     let got = client.wait(session.get("k").send()).unwrap();
     assert!(got.value().is_err());
@@ -61,9 +55,7 @@ fn updates_on_both_sides_of_network_partition_are_kept() {
             |sets: Vec<BTreeSet<u16>>| sets.into_iter().flatten().chain([node]).collect();
         // Retrying is safe: adding to a set is idempotent, even if an earlier attempt took effect.
         wait_until("an update succeeds", || {
-            runtime
-                .block_on(bucket.update_json("k", with_node).r(1).w(1).send())
-                .is_ok()
+            runtime.block_on(bucket.update_json("k", with_node).r(1).w(1).send()).is_ok()
         });
     };
     dev.ok(&["dev", "cut", "n3"]);

@@ -9,9 +9,7 @@ fn owners(dev: &DevCluster, key: &str) -> Vec<u16> {
     let shown = dev.ok(&["ring", "show", "--key", "default", key]).json;
     let names = shown["replicas"].as_array().expect("replicas").iter();
     let number = |name: &Value| name.as_str()?.strip_prefix('n')?.parse().ok();
-    names
-        .map(|name| number(name).expect("n1, n2, ..."))
-        .collect()
+    names.map(|name| number(name).expect("n1, n2, ...")).collect()
 }
 
 fn hint_count(dev: &DevCluster) -> u64 {
@@ -63,19 +61,14 @@ fn hints_survive_fallback_kill_and_are_delivered_without_traffic() {
         dev.node("kill", *number);
     }
     let written = runtime.block_on(put(&dev, owners[0], "cart", "milk"));
-    assert!(
-        written.hinted >= 1 && written.durable_on.len() >= 2,
-        "{written:?}"
-    );
+    assert!(written.hinted >= 1 && written.durable_on.len() >= 2, "{written:?}");
     let hints_before = hint_count(&dev);
     assert!(hints_before >= 1, "{hints_before}");
     for number in &fallbacks {
         dev.node("kill", *number);
         dev.node("start", *number);
     }
-    wait_until("the fallbacks have their hints again", || {
-        hint_count(&dev) >= hints_before
-    });
+    wait_until("the fallbacks have their hints again", || hint_count(&dev) >= hints_before);
     for number in &owners[1..] {
         dev.node("start", *number);
     }
@@ -83,10 +76,7 @@ fn hints_survive_fallback_kill_and_are_delivered_without_traffic() {
     assert_eq!(converged["converged"], true, "{converged}");
     assert_eq!(hint_count(&dev), 0);
     let stored = runtime.block_on(stored_values(&dev, &owners, "cart"));
-    assert!(
-        stored.iter().all(|values| *values == ["milk"]),
-        "{stored:?}"
-    );
+    assert!(stored.iter().all(|values| *values == ["milk"]), "{stored:?}");
 }
 
 /// When all replicas are down, a fallback coordinates the write. Its version becomes a sibling of
@@ -105,18 +95,12 @@ fn fallbacks_serve_key_while_all_replicas_are_down() {
         dev.node("kill", *number);
     }
     let written = runtime.block_on(put(&dev, fallbacks[0], "cart", "eggs"));
-    assert_eq!(
-        (written.stored_on.len(), written.hinted),
-        (2, 2),
-        "{written:?}"
-    );
+    assert_eq!((written.stored_on.len(), written.hinted), (2, 2), "{written:?}");
     let seen = runtime.block_on(async {
         let client = dev.pinned_client(fallbacks[1]).await;
         // Retry the read: a node asks fallbacks only once gossip has declared the replicas down.
         let get = async || client.get("default", "cart").send().await;
-        wait_until_async("the fallbacks serve the read", get)
-            .await
-            .siblings
+        wait_until_async("the fallbacks serve the read", get).await.siblings
     });
     assert_eq!(seen.len(), 1, "{seen:?}");
     for number in &owners {
@@ -125,8 +109,5 @@ fn fallbacks_serve_key_while_all_replicas_are_down() {
     let converged = dev.ok(&["cluster", "wait-converged"]).json;
     assert_eq!(converged["converged"], true, "{converged}");
     let stored = runtime.block_on(stored_values(&dev, &owners, "cart"));
-    assert!(
-        stored.iter().all(|values| *values == ["eggs", "milk"]),
-        "{stored:?}"
-    );
+    assert!(stored.iter().all(|values| *values == ["eggs", "milk"]), "{stored:?}");
 }

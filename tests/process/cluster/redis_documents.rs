@@ -13,20 +13,12 @@ fn hash_commands_operate_on_top_level_document_fields() {
     dev.retry(&words("bucket create redis --mode document"));
     dev.retry(&words("bucket create redis-1 --mode document --sorted"));
     let mut redis = RedisClient::open_ready(&dev, 1);
-    wait_until("the node knows the time", || {
-        !has_prefix(&redis.call("EXPIRE k 9"), "-")
-    });
+    wait_until("the node knows the time", || !has_prefix(&redis.call("EXPIRE k 9"), "-"));
     for database in ["1", "0"] {
         redis.call(&format!("SELECT {database}"));
         for (command, reply) in [
-            (
-                r#"QUORATE.PUT k {"n":1.10,"o":{"a":[1]},"s":"\u00e9","z":null}"#,
-                json!(1),
-            ),
-            (
-                "HMGET k n o s z x",
-                json!(["1.10", r#"{"a":[1]}"#, "é", "null", null]),
-            ),
+            (r#"QUORATE.PUT k {"n":1.10,"o":{"a":[1]},"s":"\u00e9","z":null}"#, json!(1)),
+            ("HMGET k n o s z x", json!(["1.10", r#"{"a":[1]}"#, "é", "null", null])),
             ("HSET k s 5 t 6 t 7", json!(1)),
             ("HDEL k o z z x", json!(2)),
             ("HGETALL k", json!(["n", "1.10", "s", "5", "t", "7"])),
@@ -37,19 +29,11 @@ fn hash_commands_operate_on_top_level_document_fields() {
         ] {
             assert_eq!(redis.call(command), reply, "{database}: {command}");
         }
-        for command in [
-            "SET k v",
-            "HINCRBY k t 1",
-            "HSETNX k u 1",
-            "EVAL return(1) 1 k",
-        ] {
+        for command in ["SET k v", "HINCRBY k t 1", "HSETNX k u 1", "EVAL return(1) 1 k"] {
             assert!(has_prefix(&redis.call(command), "-ERR"), "{command}");
         }
         assert!(has_prefix(&redis.call("GET k"), "-WRONGTYPE"));
-        assert_eq!(
-            redis.call("QUORATE.GET k")[0][0],
-            r#"{"n":1.10,"s":"5","t":"7"}"#
-        );
+        assert_eq!(redis.call("QUORATE.GET k")[0][0], r#"{"n":1.10,"s":"5","t":"7"}"#);
     }
     for (command, reply) in [
         ("EXPIREAT k 4000000000", 1_i64),

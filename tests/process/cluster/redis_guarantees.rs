@@ -36,14 +36,8 @@ fn bucket_drop_invalidates_watch_and_scan_cursor() {
     dev.ok(&words("bucket drop redis --yes"));
     dev.ok(&words("bucket create redis --mode strong"));
     assert_eq!(other.call("SET 0 new"), "+OK");
-    assert_eq!(
-        last_reply(&mut present, "MULTI, SET 0 x, EXEC"),
-        Value::Null
-    );
-    assert_eq!(
-        last_reply(&mut absent, "MULTI, SET none x, EXEC"),
-        Value::Null
-    );
+    assert_eq!(last_reply(&mut present, "MULTI, SET 0 x, EXEC"), Value::Null);
+    assert_eq!(last_reply(&mut absent, "MULTI, SET none x, EXEC"), Value::Null);
     assert!(has_prefix(&other.call(&scan), "-ERR invalid cursor"));
 }
 
@@ -85,11 +79,7 @@ fn pipelined_writes_apply_in_order() {
         });
         while !writing.is_finished() {
             if let Value::String(round) = reader.call("GET pointer") {
-                assert_eq!(
-                    reader.call(&format!("EXISTS document{round}")),
-                    1,
-                    "{round}"
-                );
+                assert_eq!(reader.call(&format!("EXISTS document{round}")), 1, "{round}");
             }
         }
     });
@@ -154,9 +144,7 @@ fn script_runs_atomically_through_any_node() {
             assert!(reply.is_u64() || has_prefix(&reply, "-TRYAGAIN"), "{reply}");
             reply.as_u64()
         };
-        (0..ROUNDS)
-            .map(|_| wait_until("the script runs", &mut once))
-            .collect::<Vec<_>>()
+        (0..ROUNDS).map(|_| wait_until("the script runs", &mut once)).collect::<Vec<_>>()
     };
     let clients = [1, 2, 3, 1, 2, 3].map(|number| RedisClient::select(&dev, number, 6));
     let mut sums = thread::scope(|scope| {

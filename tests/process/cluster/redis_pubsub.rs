@@ -12,27 +12,12 @@ fn published_messages_reach_all_nodes_in_order() {
     let mut publisher = publisher(&dev);
     let [mut near, mut old, mut new] = [1, 2, 3].map(|node| RedisClient::open_ready(&dev, node));
     new.call("HELLO 3");
-    assert_eq!(
-        near.call("SUBSCRIBE news.a"),
-        json!(["subscribe", "news.a", 1])
-    );
-    assert_eq!(
-        old.call("SUBSCRIBE news.a"),
-        json!(["subscribe", "news.a", 1])
-    );
-    assert_eq!(
-        new.call("PSUBSCRIBE news.*"),
-        json!([">", "psubscribe", "news.*", 1])
-    );
-    assert_eq!(
-        new.call("SSUBSCRIBE orders"),
-        json!([">", "ssubscribe", "orders", 1])
-    );
+    assert_eq!(near.call("SUBSCRIBE news.a"), json!(["subscribe", "news.a", 1]));
+    assert_eq!(old.call("SUBSCRIBE news.a"), json!(["subscribe", "news.a", 1]));
+    assert_eq!(new.call("PSUBSCRIBE news.*"), json!([">", "psubscribe", "news.*", 1]));
+    assert_eq!(new.call("SSUBSCRIBE orders"), json!([">", "ssubscribe", "orders", 1]));
     assert_eq!(old.call("PING hello"), json!(["pong", "hello"]));
-    assert!(has_prefix(
-        &old.call("ECHO no"),
-        "-ERR Can't execute 'echo'"
-    ));
+    assert!(has_prefix(&old.call("ECHO no"), "-ERR Can't execute 'echo'"));
     assert_eq!(new.call("PUBSUB NUMPAT"), 1);
 
     // Small messages must not overtake large ones, and identical messages must not be deduplicated.
@@ -52,9 +37,7 @@ fn published_messages_reach_all_nodes_in_order() {
         assert!(old.read() == json!(["message", "news.a", payload]));
         assert!(new.read() == json!([">", "pmessage", "news.*", "news.a", payload]));
     }
-    let rejection = publisher
-        .call(&format!("PUBLISH news.a {}", large.repeat(4)))
-        .to_string();
+    let rejection = publisher.call(&format!("PUBLISH news.a {}", large.repeat(4))).to_string();
     assert!(rejection.contains("nothing was published"), "{rejection}");
 
     assert_eq!(old.call("UNSUBSCRIBE"), json!(["unsubscribe", "news.a", 0]));

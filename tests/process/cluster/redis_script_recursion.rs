@@ -18,9 +18,7 @@ fn call(redis: &mut RedisClient, words: [&str; 3]) -> Value {
 fn deeply_nested_scripts() -> Vec<String> {
     let mut sources = Vec::new();
     // The parser limits the length of each operator chain, but not the total depth of nested chains.
-    for link in [
-        ".a", "[1]", "()", "''", "{}", ":a()", "+a", "<a", " and a", " or a",
-    ] {
+    for link in [".a", "[1]", "()", "''", "{}", ":a()", "+a", "<a", " and a", " or a"] {
         let chain = format!("){}", link.repeat(900));
         let layers = SOURCE_BYTES / chain.len();
         let deep = format!("{}a{}", "(".repeat(layers), chain.repeat(layers));
@@ -41,11 +39,7 @@ fn deeply_nested_scripts() -> Vec<String> {
         ("type T = ", "T<", ">"),
     ] {
         for depth in [330, 490, 990, SOURCE_BYTES / (open.len() + close.len())] {
-            sources.push(format!(
-                "{start}{} a{}",
-                open.repeat(depth),
-                close.repeat(depth)
-            ));
+            sources.push(format!("{start}{} a{}", open.repeat(depth), close.repeat(depth)));
         }
     }
     sources
@@ -60,11 +54,7 @@ fn deeply_nested_scripts_do_not_overflow_native_stack() {
         let reply = call(redis, ["SCRIPT", "LOAD", &source]);
         let is_sha = reply.as_str().is_some_and(|sha| sha.len() == 40);
         assert!(
-            is_sha
-                || has_prefix(
-                    &reply,
-                    "-ERR Error compiling script (new function): user_script"
-                ),
+            is_sha || has_prefix(&reply, "-ERR Error compiling script (new function): user_script"),
             "{reply}"
         );
     }
@@ -75,10 +65,7 @@ fn deeply_nested_scripts_do_not_overflow_native_stack() {
         let reply = call(redis, ["EVAL", &source, "0"]);
         assert!(reply.to_string().contains("got '@'"), "{reply}");
     }
-    assert_eq!(
-        call(redis, ["EVAL", "return 'a@native' -- @", "0"]),
-        "a@native"
-    );
+    assert_eq!(call(redis, ["EVAL", "return 'a@native' -- @", "0"]), "a@native");
 
     // Nest each kind of callback up to Luau's depth limit, and call recursive library functions near it.
     for callback in [
@@ -103,18 +90,11 @@ fn deeply_nested_scripts_do_not_overflow_native_stack() {
             f()"
         );
         let reply = call(redis, ["EVAL", &source, "0"]);
-        assert!(
-            reply.to_string().contains("stack overflow"),
-            "{callback}: {reply}"
-        );
+        assert!(reply.to_string().contains("stack overflow"), "{callback}: {reply}");
     }
 
     // Luau's garbage collector must traverse long chains of tables, metatables and closures.
-    for link in [
-        "{last}",
-        "setmetatable({}, last)",
-        "{function() return last end}",
-    ] {
+    for link in ["{last}", "setmetatable({}, last)", "{function() return last end}"] {
         let source =
             format!("local t = {{}} for i = 1, 6e4 do local last = t t = {link} end return 1");
         assert_eq!(call(redis, ["EVAL", &source, "0"]), 1, "{link}");

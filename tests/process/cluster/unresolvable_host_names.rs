@@ -37,14 +37,7 @@ fn nodes_connect_via_saved_address_when_dns_fails() {
         fs::read_to_string(path("db2/data/net.addresses")).is_ok_and(|text| text == line(1))
     });
     wait_until("a write reaches both nodes", || {
-        let put = [
-            "--profile=cluster/client.toml",
-            "put",
-            "default",
-            "k",
-            "v",
-            "--w=2",
-        ];
+        let put = ["--profile=cluster/client.toml", "put", "default", "k", "v", "--w=2"];
         dev.run_on(2, &put).exit == 0
     });
 }

@@ -33,12 +33,9 @@ fn mentions_a_client(sentence: &str) -> bool {
 fn documented_client_behaviour_has_conformance_cases() {
     let mut sentences = Vec::new();
     collect_sentences(workspace(), &mut sentences);
-    let quotes = conformance_cases::all()
-        .into_iter()
-        .flat_map(|case| case.doc_quotes);
-    let mut quotes: Vec<String> = quotes
-        .map(|quote| quote.trim_end_matches('.').to_owned())
-        .collect();
+    let quotes = conformance_cases::all().into_iter().flat_map(|case| case.doc_quotes);
+    let mut quotes: Vec<String> =
+        quotes.map(|quote| quote.trim_end_matches('.').to_owned()).collect();
     let mut unproven = sentences.clone();
     unproven.retain(|sentence| mentions_a_client(sentence) && !quotes.contains(sentence));
     quotes.retain(|quote| !sentences.contains(quote));

@@ -66,9 +66,7 @@ fn acked_writes_survive_node_pause_and_restart() {
 /// Returns sample data that resembles a package index: one line of JSON for each package.
 fn package_index(count: usize) -> String {
     let line = |n: usize| {
-        let depends: Vec<_> = (0..n % 7)
-            .map(|d| format!("lib{}", (n * 31 + d) % count))
-            .collect();
+        let depends: Vec<_> = (0..n % 7).map(|d| format!("lib{}", (n * 31 + d) % count)).collect();
         serde_json::json!({
             "Package": format!("package-{n}"), "Version": format!("{}.{}-{}", n % 9, n % 41, n % 5),
             "Depends": depends.join(", "), "Installed-Size": n * 37 % 90_000,
@@ -103,10 +101,7 @@ async fn import_survives_node_kill_and_is_readable_from_every_node() {
     let text = String::from_utf8(output.stdout).unwrap();
     assert_eq!(output.status.code(), Some(0), "{text}");
     let counts: serde_json::Value = serde_json::from_str(&text).unwrap();
-    assert_eq!(
-        (&counts["imported"], &counts["failed"]),
-        (&3_000.into(), &0.into())
-    );
+    assert_eq!((&counts["imported"], &counts["failed"]), (&3_000.into(), &0.into()));
 
     dev.node("start", 2);
     // Read with r=3, so that read repair delivers the writes that the killed node missed.
@@ -116,11 +111,7 @@ async fn import_survives_node_kill_and_is_readable_from_every_node() {
         let package: serde_json::Value = serde_json::from_str(line).unwrap();
         let key = package["Package"].as_str().unwrap().to_owned();
         let got = all.get("packages", &key).r(3).send().await.unwrap();
-        assert_eq!(
-            got.value().unwrap().map(|v| &v[..]),
-            Some(line.as_bytes()),
-            "{key}"
-        );
+        assert_eq!(got.value().unwrap().map(|v| &v[..]), Some(line.as_bytes()), "{key}");
         repaired.push((key, line));
     }
     for number in 1..=3 {

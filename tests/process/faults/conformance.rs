@@ -42,26 +42,19 @@ struct LibraryRunner<'a> {
 #[test]
 fn client_libraries_pass_all_cases() {
     let dev = DevCluster::unstarted();
-    let started = dev
-        .dev_command(&words("--detach --sites eu=3,us=1"))
-        .output()
-        .unwrap();
+    let started = dev.dev_command(&words("--detach --sites eu=3,us=1")).output().unwrap();
     assert!(started.status.success(), "{started:?}");
     dev.wait_until_settled();
     let runtime = Runtime::new().unwrap();
     let names = env::var("QUORATE_LIBRARIES").unwrap_or_else(|_| "rust".to_owned());
-    let mut libraries: Vec<_> = names
-        .split(' ')
-        .map(|name| LibraryRunner::start(name, &dev, &runtime))
-        .collect();
+    let mut libraries: Vec<_> =
+        names.split(' ').map(|name| LibraryRunner::start(name, &dev, &runtime)).collect();
     let only = env::var("ONLY").unwrap_or_default();
     let mut cases = conformance_cases::all();
     cases.retain(|case| case.title == "Setup" || case.title.contains(&only));
     assert!(cases.len() > 1, "no title contains {only:?}");
-    let failures: Vec<String> = cases
-        .iter()
-        .flat_map(|case| run_case(case, &dev, &mut libraries))
-        .collect();
+    let failures: Vec<String> =
+        cases.iter().flat_map(|case| run_case(case, &dev, &mut libraries)).collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
@@ -120,15 +113,7 @@ impl<'a> LibraryRunner<'a> {
         let node = StepArgs::parse(&format!("{} discover=false timeout=60", dev.address(1)));
         runtime.block_on(other_client.execute("connect", node));
         let proxy = runtime.block_on(FaultProxy::start(dev));
-        Self {
-            name,
-            dev,
-            runtime,
-            driver,
-            other_client,
-            proxy,
-            last_fields: Map::new(),
-        }
+        Self { name, dev, runtime, driver, other_client, proxy, last_fields: Map::new() }
     }
 
     /// Runs a step. Returns the response as an error if it does not match the step's expectation.
@@ -143,10 +128,7 @@ impl<'a> LibraryRunner<'a> {
         }
         let (call, expected) = step.split_once(" -> ").unwrap_or((&step, "ok"));
         let response = self.execute_call(call);
-        if expected
-            .split(" or ")
-            .any(|args| StepArgs::parse(args).matches(&response))
-        {
+        if expected.split(" or ").any(|args| StepArgs::parse(args).matches(&response)) {
             Ok(())
         } else {
             Err(response.to_string())
@@ -169,11 +151,8 @@ impl<'a> LibraryRunner<'a> {
                     .block_on(self.other_client.execute(verb.as_str().unwrap(), args));
             }
             "connect" => {
-                args.positional = args
-                    .positional
-                    .iter()
-                    .map(|node| json!(self.address(node)))
-                    .collect();
+                args.positional =
+                    args.positional.iter().map(|node| json!(self.address(node))).collect();
                 // The default timeouts are too short for a busy machine.
                 args.options.entry("timeout").or_insert(json!(30));
             }
@@ -183,8 +162,7 @@ impl<'a> LibraryRunner<'a> {
             Driver::Rust(driver) => self.runtime.block_on(driver.execute(verb, args)),
             Driver::Subprocess(program) => program.call(&json!([verb, args.to_json()]).to_string()),
         };
-        self.last_fields
-            .extend(response.as_object().unwrap().clone());
+        self.last_fields.extend(response.as_object().unwrap().clone());
         response
     }
 

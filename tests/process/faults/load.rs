@@ -16,17 +16,9 @@ fn multi_threaded_nodes_lose_no_writes_across_kill() {
         let text = std::fs::read_to_string(&file).unwrap();
         let start = |threads: usize| std::fs::write(&file, format!("threads = {threads}\n{text}"));
         start(0).unwrap();
-        let rejected = dev.fails(
-            2,
-            "invalid_argument",
-            &["serve", "--config", file.to_str().unwrap()],
-        );
-        assert!(
-            rejected
-                .json
-                .to_string()
-                .contains("threads must be 1 to 256")
-        );
+        let rejected =
+            dev.fails(2, "invalid_argument", &["serve", "--config", file.to_str().unwrap()]);
+        assert!(rejected.json.to_string().contains("threads must be 1 to 256"));
         start(4).unwrap();
         dev.node("start", number);
     }
@@ -54,20 +46,11 @@ fn open_loop_bench_keeps_its_rate_during_node_kill() {
     // The bound has some slack: on a busy machine the run may end late, and the fixed rate schedules more
     // operations.
     assert!(started <= 900, "more than the rate allows: {started}");
-    assert!(
-        stats["latency_us"]["put"]["count"].as_u64() > Some(0),
-        "inserts"
-    );
+    assert!(stats["latency_us"]["put"]["count"].as_u64() > Some(0), "inserts");
     let events = stats["events"].as_array().unwrap();
-    let names: Vec<_> = events
-        .iter()
-        .map(|event| event["name"].as_str().unwrap())
-        .collect();
+    let names: Vec<_> = events.iter().map(|event| event["name"].as_str().unwrap()).collect();
     assert_eq!(names, ["kill n2", "start n2"]);
-    assert!(
-        events.iter().all(|event| event["error"].is_null()),
-        "{events:?}"
-    );
+    assert!(events.iter().all(|event| event["error"].is_null()), "{events:?}");
 }
 
 #[test]
@@ -77,10 +60,7 @@ fn bench_verifies_range_counter_and_patch_workloads() {
         let load = "run --clients 8 --records 50 --warm-up 1s --duration 1s --verify --workload";
         let (stats, _) = dev.bench_report(load, &[workload]);
         assert!(stats["ops"].as_u64() > Some(0), "{stats}");
-        assert_eq!(
-            (&stats["lost"], &stats["verified"]),
-            (&0.into(), &true.into())
-        );
+        assert_eq!((&stats["lost"], &stats["verified"]), (&0.into(), &true.into()));
     }
 }
 

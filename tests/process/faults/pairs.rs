@@ -72,11 +72,8 @@ fn run(fault: Fault, state: State, engine: &str) {
         engine == "fjall" && matches!(fault, Fault::TruncatedTable | Fault::MissingTable);
     let has_one_victim = matches!(state, State::Stable | State::Joining);
     // Size the cluster so that a majority keeps its stores, and at least three members remain.
-    let nodes = if loses_store && !has_one_victim {
-        5
-    } else {
-        3 + u16::from(state == State::NodeDead)
-    };
+    let nodes =
+        if loses_store && !has_one_victim { 5 } else { 3 + u16::from(state == State::NodeDead) };
     let dev = DevCluster::with_engine(nodes, engine);
     let mut data = Workload::new(&dev);
     data.write(0, Required);
@@ -84,9 +81,8 @@ fn run(fault: Fault, state: State, engine: &str) {
     dev.ok(&["compact"]);
     data.write(1, Required);
     let victims = 1..=1 + u16::from(state == State::SecondNode);
-    let mut disks: Vec<_> = victims
-        .map(|number| FaultyDisk::prepare(&dev, number, fault))
-        .collect();
+    let mut disks: Vec<_> =
+        victims.map(|number| FaultyDisk::prepare(&dev, number, fault)).collect();
     dev.wait_until_settled();
 
     inject_fault_in_state(&dev, &mut disks, fault, state);

@@ -37,48 +37,13 @@ enum Permission {
 
 /// Each user's name, role, grant and expected permissions.
 const USERS: [(&str, &str, &str, &[Permission]); 9] = [
-    (
-        "root",
-        "admin",
-        "",
-        &[Public, Login, Read, Write, ReadAll, WriteAll, Admin],
-    ),
-    (
-        "writer",
-        "write",
-        "--read other",
-        &[Public, Login, Read, Write, ReadAll, WriteAll],
-    ),
-    (
-        "reader",
-        "read",
-        "--write *",
-        &[Public, Login, Read, ReadAll],
-    ),
-    (
-        "owner",
-        "write --scoped",
-        "--write red*",
-        &[Public, Login, Read, Write],
-    ),
-    (
-        "guest",
-        "write --scoped",
-        "--read redis --write other",
-        &[Public, Login, Read],
-    ),
-    (
-        "viewer",
-        "read --scoped",
-        "--write *",
-        &[Public, Login, Read],
-    ),
-    (
-        "neighbour",
-        "write --scoped",
-        "--write red redis-* REDIS",
-        &[Public, Login],
-    ),
+    ("root", "admin", "", &[Public, Login, Read, Write, ReadAll, WriteAll, Admin]),
+    ("writer", "write", "--read other", &[Public, Login, Read, Write, ReadAll, WriteAll]),
+    ("reader", "read", "--write *", &[Public, Login, Read, ReadAll]),
+    ("owner", "write --scoped", "--write red*", &[Public, Login, Read, Write]),
+    ("guest", "write --scoped", "--read redis --write other", &[Public, Login, Read]),
+    ("viewer", "read --scoped", "--write *", &[Public, Login, Read]),
+    ("neighbour", "write --scoped", "--write red redis-* REDIS", &[Public, Login]),
     ("newcomer", "write --scoped", "", &[Public, Login]),
     ("revoked", "admin", "", &[Public]),
 ];
@@ -103,13 +68,7 @@ fn with_timeout<T>(
     wrap: fn(WithTimeout<T>) -> Request,
 ) -> impl Iterator<Item = (Permission, Request)> {
     rows.into_iter().map(move |(required, action)| {
-        (
-            required,
-            wrap(WithTimeout {
-                action,
-                timeout_ms: TIMEOUT_MS,
-            }),
-        )
+        (required, wrap(WithTimeout { action, timeout_ms: TIMEOUT_MS }))
     })
 }
 
@@ -173,26 +132,11 @@ fn admin_request_rows() -> [Vec<(Permission, Request)>; 4] {
 
 fn quic_rows() -> Vec<(Permission, Request)> {
     let name = || "redis".to_owned();
-    let get = GetRequest {
-        bucket: name(),
-        ..GetRequest::default()
-    };
-    let write = WriteRequest {
-        bucket: name(),
-        ..WriteRequest::default()
-    };
-    let keys = KeysRequest {
-        bucket: name(),
-        ..KeysRequest::default()
-    };
-    let feed = FeedRequest {
-        bucket: name(),
-        ..FeedRequest::default()
-    };
-    let explain = ExplainRequest {
-        bucket: name(),
-        ..ExplainRequest::default()
-    };
+    let get = GetRequest { bucket: name(), ..GetRequest::default() };
+    let write = WriteRequest { bucket: name(), ..WriteRequest::default() };
+    let keys = KeysRequest { bucket: name(), ..KeysRequest::default() };
+    let feed = FeedRequest { bucket: name(), ..FeedRequest::default() };
+    let explain = ExplainRequest { bucket: name(), ..ExplainRequest::default() };
     let query = |source| QueryRequest {
         bucket: name(),
         source,
@@ -206,21 +150,11 @@ fn quic_rows() -> Vec<(Permission, Request)> {
     let items = query(QuerySource::Items("k".into()));
     let index = query(QuerySource::Index(name()));
     let waits = [
-        WatchedRead::Key {
-            get: get.clone(),
-            unless: None,
-        },
-        WatchedRead::Items {
-            query: items.clone(),
-            unless: 0,
-        },
+        WatchedRead::Key { get: get.clone(), unless: None },
+        WatchedRead::Items { query: items.clone(), unless: 0 },
     ];
     let wait = |watched| {
-        Request::Wait(Box::new(WaitRequest {
-            watched,
-            wait_ms: 0,
-            timeout_ms: TIMEOUT_MS,
-        }))
+        Request::Wait(Box::new(WaitRequest { watched, wait_ms: 0, timeout_ms: TIMEOUT_MS }))
     };
     let [bucket, ring, maintenance, access] = admin_request_rows();
     rows! { Request:
@@ -263,12 +197,7 @@ const HTTP_ROWS: &[(Permission, &str, &str, &str)] = &[
     (Login, "/v1/buckets", "GET", ""),
     (Read, "/v1/buckets/{bucket}", "GET", "redis"),
     (Admin, "/v1/buckets/{bucket}", "PUT DELETE", "red-2"),
-    (
-        Admin,
-        "/v1/buckets/{bucket}/indexes/{index}",
-        "PUT DELETE",
-        "redis/indexes/i",
-    ),
+    (Admin, "/v1/buckets/{bucket}/indexes/{index}", "PUT DELETE", "redis/indexes/i"),
     (Read, "/v1/buckets/{bucket}/size", "GET", "redis/size"),
     (Login, "/v1/load", "GET", ""),
     (Admin, "/v1/top", "GET", ""),
@@ -324,18 +253,13 @@ fn path(route: &str, parameters: &str) -> String {
 }
 
 fn check_all_routes_have_rows(admin: &HttpClient) {
-    let routes = ROUTER_SOURCE
-        .split(".route(")
-        .skip(1)
-        .map(|call| call.split('"').nth(1).unwrap());
+    let routes = ROUTER_SOURCE.split(".route(").skip(1).map(|call| call.split('"').nth(1).unwrap());
     let routes: BTreeSet<_> = routes.collect();
     assert_eq!(routes, HTTP_ROWS.iter().map(|row| row.1).collect());
     // Skip `/kv/_batch`, whose other methods fall through to the route `/kv/{*path}`.
     for (_, route, _, parameters) in HTTP_ROWS.iter().filter(|row| row.1 != "/kv/_batch") {
         for method in words("GET PUT POST PATCH DELETE") {
-            let has_row = HTTP_ROWS
-                .iter()
-                .any(|row| row.1 == *route && row.2.contains(method));
+            let has_row = HTTP_ROWS.iter().any(|row| row.1 == *route && row.2.contains(method));
             assert!(
                 has_row || super::http_status(admin, method, &path(route, parameters), 0) == 405,
                 "{method} {route} has no row"
@@ -350,11 +274,7 @@ fn check_http(client: &HttpClient, user: &str, rights: &[Permission]) {
         for method in words(methods) {
             let is_allowed = rights.contains(required);
             // Announce a body but never send it, to check that the node rejects the request without it.
-            let length = if !is_allowed && method.starts_with('P') {
-                100_000
-            } else {
-                0
-            };
+            let length = if !is_allowed && method.starts_with('P') { 100_000 } else { 0 };
             let status = super::http_status(client, method, &path(route, parameters), length);
             let rejected = matches!(status, 401 | 403).then_some(status);
             assert_eq!(
@@ -385,23 +305,12 @@ fn redis_rows(admin: &mut RedisClient) -> Vec<(Permission, String)> {
     let row = |command: &serde_json::Value| {
         let name = command[0].as_str().unwrap();
         let count = usize::try_from(command[1].as_i64().unwrap().abs()).unwrap();
-        let row = REDIS_ROWS
-            .iter()
-            .find(|(_, names)| words(names).contains(&name));
+        let row = REDIS_ROWS.iter().find(|(_, names)| words(names).contains(&name));
         let (required, _) = row.unwrap_or_else(|| panic!("{name} has no row"));
         let arguments = ["redis", "a", "b", "c", "d"][..count - 1].join(" ");
-        (
-            *required,
-            format!("{name} {arguments}").trim_end().to_owned(),
-        )
+        (*required, format!("{name} {arguments}").trim_end().to_owned())
     };
-    admin
-        .call("COMMAND")
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(row)
-        .collect()
+    admin.call("COMMAND").as_array().unwrap().iter().map(row).collect()
 }
 
 fn check_redis(
@@ -449,11 +358,7 @@ async fn check_quic(dev: &DevCluster, user: &str, rights: &[Permission]) {
             }
             response => response.is_some(),
         };
-        assert_eq!(
-            is_allowed,
-            rights.contains(&required),
-            "{user}: {request:?}: {response:?}"
-        );
+        assert_eq!(is_allowed, rights.contains(&required), "{user}: {request:?}: {response:?}");
     }
 }
 
@@ -471,9 +376,7 @@ async fn each_credential_is_allowed_exactly_its_permitted_requests() {
         }
         let options = format!("--name {user} --role {role}");
         let token = token(&dev, &options);
-        dev.ok(&words(&format!(
-            "tls client --ca quorate-dev/ca --out {user} {options}"
-        )));
+        dev.ok(&words(&format!("tls client --ca quorate-dev/ca --out {user} {options}")));
         check_quic(&dev, user, rights).await;
         check_http(&admin.with_token(&token), user, rights);
         check_redis(&dev, &token, user, rights, &commands);
@@ -483,10 +386,7 @@ async fn each_credential_is_allowed_exactly_its_permitted_requests() {
 fn batch(write: &WriteRequest, restore: Option<Box<quorate_wire::Restore>>) -> Request {
     Request::WriteBatch(quorate_wire::WriteBatchRequest {
         bucket: write.bucket.clone(),
-        writes: vec![WriteRequest {
-            restore,
-            ..write.clone()
-        }],
+        writes: vec![WriteRequest { restore, ..write.clone() }],
         timeout_ms: TIMEOUT_MS,
     })
 }

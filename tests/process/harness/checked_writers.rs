@@ -107,9 +107,7 @@ pub fn with_writers(dev: &DevCluster, faults: impl FnOnce(&dyn Fn(u64))) {
         .collect();
     let progress = |by: u64| {
         let goal = acknowledged.load(Ordering::Relaxed) + by;
-        wait_until("more writes are acknowledged", || {
-            acknowledged.load(Ordering::Relaxed) >= goal
-        });
+        wait_until("more writes are acknowledged", || acknowledged.load(Ordering::Relaxed) >= goal);
     };
     progress(100);
     faults(&progress);

@@ -20,9 +20,7 @@ pub fn json_lines(dev: &DevCluster, line: &str) -> Vec<Value> {
     let output = dev.output(&words(line));
     assert!(output.status.success(), "{line}: {output:?}");
     let text = String::from_utf8(output.stdout).unwrap();
-    text.lines()
-        .map(|line| serde_json::from_str(line).unwrap())
-        .collect()
+    text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
 /// Runs a command that must succeed, and returns what it prints.

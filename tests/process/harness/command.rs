@@ -30,10 +30,7 @@ impl CliResult {
     pub fn values(&self) -> Vec<&str> {
         let siblings = self.json["siblings"].as_array();
         let siblings = siblings.unwrap_or_else(|| panic!("no siblings: {}", self.json));
-        let mut values: Vec<_> = siblings
-            .iter()
-            .filter_map(|s| s["value"].as_str())
-            .collect();
+        let mut values: Vec<_> = siblings.iter().filter_map(|s| s["value"].as_str()).collect();
         values.sort_unstable();
         values
     }
@@ -46,11 +43,7 @@ impl CliResult {
 
     /// Returns the JSON output, as `Err` if the exit code is not 0.
     pub fn result(self) -> Result<Value, Value> {
-        if self.exit == 0 {
-            Ok(self.json)
-        } else {
-            Err(self.json)
-        }
+        if self.exit == 0 { Ok(self.json) } else { Err(self.json) }
     }
 }
 
@@ -88,10 +81,7 @@ pub fn quorate_in(dir: &Path) -> Command {
 
 /// Runs `quorate` in `dir`, with JSON output.
 pub fn run_in(dir: &Path, args: &[&str]) -> CliResult {
-    let output = quorate_in(dir)
-        .args(["--output", "json"])
-        .args(args)
-        .output();
+    let output = quorate_in(dir).args(["--output", "json"]).args(args).output();
     parse_output(&output.unwrap())
 }
 
@@ -190,10 +180,5 @@ impl JsonRepl {
 
 /// Starts a program with piped stdin, stdout and stderr.
 pub fn spawn(command: &mut Command) -> Child {
-    command
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap()
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
 }

@@ -28,10 +28,7 @@ pub fn all() -> Vec<Case> {
             continue;
         }
         let Some(line) = line.strip_prefix("  ") else {
-            cases.push(Case {
-                title: line.to_owned(),
-                ..Case::default()
-            });
+            cases.push(Case { title: line.to_owned(), ..Case::default() });
             continue;
         };
         let case = cases.last_mut().unwrap();
@@ -72,8 +69,7 @@ impl StepArgs {
         for part in parts {
             let (times, entry) = part.trim().split_once(" times ").unwrap_or(("1", part));
             for number in 0..times.parse::<usize>().unwrap() {
-                args.batch_entries
-                    .push(Self::parse(&entry.replace('%', &number.to_string())));
+                args.batch_entries.push(Self::parse(&entry.replace('%', &number.to_string())));
             }
         }
         args
@@ -88,27 +84,14 @@ impl StepArgs {
     /// Whether `response` has the outcome, fields and batch entries that `self` expects.
     pub fn matches(&self, response: &Value) -> bool {
         let outcome = response["error"].as_str().unwrap_or("ok");
-        let batch_entries = response["entries"]
-            .as_array()
-            .map_or(&[][..], Vec::as_slice);
-        outcome
-            == self
-                .positional
-                .first()
-                .and_then(Value::as_str)
-                .unwrap_or("ok")
+        let batch_entries = response["entries"].as_array().map_or(&[][..], Vec::as_slice);
+        outcome == self.positional.first().and_then(Value::as_str).unwrap_or("ok")
             && (response["maybe_applied"] == true) == (outcome == "unknown_outcome")
             && self.options.iter().all(|(name, expected)| {
-                response
-                    .get(name)
-                    .is_some_and(|actual| value_matches(expected, actual))
+                response.get(name).is_some_and(|actual| value_matches(expected, actual))
             })
             && self.batch_entries.len() == batch_entries.len()
-            && self
-                .batch_entries
-                .iter()
-                .zip(batch_entries)
-                .all(|(args, entry)| args.matches(entry))
+            && self.batch_entries.iter().zip(batch_entries).all(|(args, entry)| args.matches(entry))
     }
 }
 
@@ -117,7 +100,5 @@ fn value_matches(expected: &Value, actual: &Value) -> bool {
         return expected == actual;
     };
     let range = low.parse::<u64>().map_or(0, |low| low + 1)..high.parse().unwrap_or(u64::MAX);
-    actual
-        .as_u64()
-        .is_some_and(|number| range.contains(&number))
+    actual.as_u64().is_some_and(|number| range.contains(&number))
 }

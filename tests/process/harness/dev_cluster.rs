@@ -53,11 +53,7 @@ impl DevCluster {
         });
         let dir = tempfile::tempdir_in(&CLUSTER.dir).unwrap();
         symlink(CLUSTER.path(""), dir.path().join("quorate-dev")).unwrap();
-        Self {
-            dir,
-            ports: CLUSTER.ports.clone(),
-            watchdog: None,
-        }
+        Self { dir, ports: CLUSTER.ports.clone(), watchdog: None }
     }
 
     /// Returns the [shared](Self::shared) cluster, with a new bucket that has the default settings.
@@ -85,8 +81,7 @@ impl DevCluster {
     fn with_options(nodes: u16, options: &[&str]) -> Self {
         let dev = Self::unstarted();
         let mut up = dev.dev_command(&["--detach", "--nodes", &nodes.to_string()]);
-        up.args(options)
-            .stdin(dev.watchdog.as_ref().unwrap().keep_alive_stdin());
+        up.args(options).stdin(dev.watchdog.as_ref().unwrap().keep_alive_stdin());
         let output = up.output().unwrap();
         assert!(output.status.success(), "the cluster starts: {output:?}");
         // On a busy machine, a node may report ready before it has made contact with its peers.
@@ -105,32 +100,22 @@ impl DevCluster {
     /// Reserves a directory and ports, but starts nothing.
     pub fn unstarted() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        Self {
-            watchdog: Some(Watchdog::start(dir.path())),
-            dir,
-            ports: Ports::reserve(),
-        }
+        Self { watchdog: Some(Watchdog::start(dir.path())), dir, ports: Ports::reserve() }
     }
 
     /// Returns the command `quorate dev` with this cluster's ports and these further arguments.
     pub fn dev_command(&self, args: &[&str]) -> Command {
         let quic = self.ports.quic(1).port();
         let http = self.ports.http(1).port();
-        let mut command = self.text_command(&words(&format!(
-            "dev --base-port {quic} --base-http {http}"
-        )));
+        let mut command =
+            self.text_command(&words(&format!("dev --base-port {quic} --base-http {http}")));
         command.args(args);
         command
     }
 
     /// Starts the nodes in the background, whether or not they have run before.
     pub fn start_nodes(&self) -> CliResult {
-        parse_output(
-            &self
-                .dev_command(&["--detach", "--output", "json"])
-                .output()
-                .unwrap(),
-        )
+        parse_output(&self.dev_command(&["--detach", "--output", "json"]).output().unwrap())
     }
 
     /// Applies `start`, `stop`, `kill`, `pause` or `resume` to a node.
@@ -144,10 +129,7 @@ impl DevCluster {
         let old = fs::read_to_string(&path).unwrap();
         let start = format!("{key} = ");
         let mut new = value.map_or_else(String::new, |value| format!("{start}{value:?}\n"));
-        new.extend(
-            old.split_inclusive('\n')
-                .filter(|line| !line.starts_with(&start)),
-        );
+        new.extend(old.split_inclusive('\n').filter(|line| !line.starts_with(&start)));
         fs::write(path, new).unwrap();
     }
 
@@ -244,10 +226,7 @@ impl DevCluster {
     /// Runs a command with JSON output and `input` on its stdin, and returns its raw output.
     pub fn run_with_stdin(&self, args: &[&str], input: &[u8]) -> Output {
         let mut command = self.command(args);
-        command
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped());
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().unwrap();
         child.stdin.take().unwrap().write_all(input).unwrap();
         child.wait_with_output().unwrap()
@@ -279,11 +258,7 @@ impl DevCluster {
     pub fn fails(&self, exit: i32, code: &str, args: &[&str]) -> CliResult {
         let result = self.run(args);
         let json = &result.json;
-        assert_eq!(
-            (result.exit, result.code()),
-            (exit, code),
-            "{args:?}: {json}"
-        );
+        assert_eq!((result.exit, result.code()), (exit, code), "{args:?}: {json}");
         let message = json["error"]["message"].as_str();
         assert!(message.is_some_and(|text| text.len() > 10), "{json}");
         result
@@ -353,10 +328,7 @@ impl DevCluster {
     /// Connects a client that sends all requests to one node.
     pub async fn pinned_client(&self, number: u16) -> Client {
         let builder = || Client::builder(&self.profile()).pin(self.address(number));
-        wait_until_async("the client has connected", async || {
-            builder().connect().await
-        })
-        .await
+        wait_until_async("the client has connected", async || builder().connect().await).await
     }
 
     /// Returns a command that runs any program, such as an example, in the working directory.
@@ -383,8 +355,7 @@ impl Drop for DevCluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let logs = (1..).map(|number| self.path(&format!("node{number}/node.log")));
-            logs.take_while(|log| log.exists())
-                .for_each(|log| print_log_tail(&log));
+            logs.take_while(|log| log.exists()).for_each(|log| print_log_tail(&log));
         }
         if self.watchdog.is_some() && self.path("client.toml").exists() {
             let stopped = self.output(&["dev", "stop"]);

@@ -107,10 +107,7 @@ impl EmbeddedCluster {
         fs::write(dir.join("node.pem"), certificate.pem()).unwrap();
         write_secret(&dir.join("node.key"), &key.serialize_pem());
         let public = hex(&self.token_key().public_key());
-        write_secret(
-            &dir.join("cluster.key"),
-            &format!("{}\n{public}\n", "5a".repeat(32)),
-        );
+        write_secret(&dir.join("cluster.key"), &format!("{}\n{public}\n", "5a".repeat(32)));
     }
 
     /// Returns the key that signs this cluster's tokens.
@@ -127,11 +124,7 @@ impl EmbeddedCluster {
         for node in 0..self.nodes {
             let address = self.address(node);
             let name = node_name(node);
-            writeln!(
-                members,
-                "[[members]]\nname = \"{name}\"\naddress = \"{address}\""
-            )
-            .unwrap();
+            writeln!(members, "[[members]]\nname = \"{name}\"\naddress = \"{address}\"").unwrap();
         }
         let text = format!(
             "name = \"{}\"\nlisten = \"{}\"\nhttp = \"{}\"\n\
@@ -148,18 +141,11 @@ impl EmbeddedCluster {
 
     fn issue(&self, cluster: u128, role: Role, name: &str) -> (rcgen::Certificate, KeyPair) {
         let mut params = CertificateParams::default();
-        let identity = Identity {
-            scoped: false,
-            cluster,
-            role,
-            name: name.to_owned(),
-        };
+        let identity = Identity { scoped: false, cluster, role, name: name.to_owned() };
         let uri = identity.to_uri().as_str().try_into().unwrap();
         params.subject_alt_names.push(SanType::URI(uri));
-        params.extended_key_usages = vec![
-            ExtendedKeyUsagePurpose::ServerAuth,
-            ExtendedKeyUsagePurpose::ClientAuth,
-        ];
+        params.extended_key_usages =
+            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let key = KeyPair::generate().unwrap();
         (params.signed_by(&key, &self.authority).unwrap(), key)
     }
@@ -202,10 +188,7 @@ impl EmbeddedNode {
         let stop = StopHandle::default();
         let stopped = stop.clone();
         let thread = thread::spawn(move || serve_embedded(&config, &stopped));
-        Self {
-            stop,
-            thread: Some(thread),
-        }
+        Self { stop, thread: Some(thread) }
     }
 
     /// Waits for the node to exit by itself.

@@ -11,11 +11,7 @@ use crate::DevCluster;
 pub fn list_files(dev: &DevCluster, number: u16, filter: fn(&Path) -> bool) -> Vec<(u64, PathBuf)> {
     let engine = dev.path(&format!("node{number}/data/engine"));
     let folders = [engine.join("keyspaces/1/tables"), engine].map(fs::read_dir);
-    let paths = folders
-        .into_iter()
-        .flatten()
-        .flatten()
-        .map(|file| file.unwrap().path());
+    let paths = folders.into_iter().flatten().flatten().map(|file| file.unwrap().path());
     // Ignore missing files, because a compaction may remove one at any time.
     let mut files: Vec<_> = paths
         .filter(|path| filter(path))

@@ -1,11 +1,7 @@
 //! Runs tests on each storage engine that is compiled in.
 
 /// The storage engine used when a test does not choose one.
-pub const DEFAULT_ENGINE: &str = if cfg!(feature = "rocksdb") {
-    "rocksdb"
-} else {
-    "fjall"
-};
+pub const DEFAULT_ENGINE: &str = if cfg!(feature = "rocksdb") { "rocksdb" } else { "fjall" };
 
 /// Declares the tests `NAME::fjall` and `NAME::rocksdb` for a function `NAME(engine: &str)`.
 #[macro_export]

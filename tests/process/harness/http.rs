@@ -47,19 +47,13 @@ impl HttpResponse {
 impl HttpClient {
     /// Returns a client of this node, with the admin token.
     pub fn new(dev: &DevCluster, number: u16) -> Self {
-        Self {
-            address: dev.ports.http(number).to_string(),
-            token: dev.token(),
-        }
+        Self { address: dev.ports.http(number).to_string(), token: dev.token() }
     }
 
     /// Returns a client of the same node with another token.
     #[must_use]
     pub fn with_token(&self, token: &str) -> Self {
-        Self {
-            address: self.address.clone(),
-            token: token.to_owned(),
-        }
+        Self { address: self.address.clone(), token: token.to_owned() }
     }
 
     /// Returns an unauthenticated client of the same node.
@@ -102,9 +96,7 @@ impl HttpClient {
         headers: &[(&str, &str)],
         body: &[u8],
     ) -> HttpResponse {
-        let mut bytes = self
-            .request_head(method, path, headers, Some(body.len()))
-            .into_bytes();
+        let mut bytes = self.request_head(method, path, headers, Some(body.len())).into_bytes();
         bytes.extend(body);
         self.send_raw(&bytes)
     }
@@ -201,9 +193,7 @@ impl EventStream {
 /// Reads the next response of a connection.
 pub fn read_response(reader: &mut BufReader<TcpStream>) -> HttpResponse {
     let mut response = read_head(reader);
-    let length = response
-        .header("content-length")
-        .map(|text| text.parse().unwrap());
+    let length = response.header("content-length").map(|text| text.parse().unwrap());
     match length {
         Some(length) => {
             response.body.resize(length, 0);
@@ -222,10 +212,7 @@ fn read_head(reader: &mut BufReader<TcpStream>) -> HttpResponse {
         line.trim_end().to_owned()
     };
     let first = line();
-    let status = first
-        .split(' ')
-        .nth(1)
-        .and_then(|status| status.parse().ok());
+    let status = first.split(' ').nth(1).and_then(|status| status.parse().ok());
     let status = status.unwrap_or_else(|| panic!("not a response: {first:?}"));
     let mut headers = BTreeMap::new();
     loop {
@@ -235,11 +222,7 @@ fn read_head(reader: &mut BufReader<TcpStream>) -> HttpResponse {
         };
         headers.insert(name.to_ascii_lowercase(), value.to_owned());
     }
-    HttpResponse {
-        status,
-        headers,
-        body: Vec::new(),
-    }
+    HttpResponse { status, headers, body: Vec::new() }
 }
 
 /// Returns the metrics of a node.

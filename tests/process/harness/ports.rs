@@ -38,17 +38,13 @@ impl Ports {
             let block = (std::process::id() + NEXT_BLOCK.fetch_add(1, Ordering::Relaxed)) % BLOCKS;
             FIRST_PORT + u16::try_from(block).unwrap() * PORTS_PER_BLOCK
         });
-        blocks
-            .find_map(Self::try_reserve)
-            .expect("a block of ports is free")
+        blocks.find_map(Self::try_reserve).expect("a block of ports is free")
     }
 
     fn try_reserve(base: u16) -> Option<Self> {
         let ports = Self {
             base,
-            _reservation: UdpSocket::bind(loopback(base + PORTS_PER_BLOCK - 1))
-                .ok()?
-                .into(),
+            _reservation: UdpSocket::bind(loopback(base + PORTS_PER_BLOCK - 1)).ok()?.into(),
         };
         // Other programs and nodes left by killed tests may use ports without a reservation. Probe by
         // connecting, not binding, because a process forked by another test could inherit a bound socket.

@@ -69,8 +69,7 @@ impl RedisClient {
 
     /// Sends a command whose words are separated by spaces.
     pub fn send(&mut self, command: &str) {
-        self.write(&encode(command.split(' ')))
-            .expect("the connection is open");
+        self.write(&encode(command.split(' '))).expect("the connection is open");
     }
 
     /// Reads the next reply. Returns `None` if the connection has closed or timed out.
@@ -114,9 +113,7 @@ impl RedisClient {
 
     /// Waits until the node closes the connection. Returns the number of bytes that were still unread.
     pub fn read_to_end(mut self) -> usize {
-        self.0
-            .read_to_end(&mut Vec::new())
-            .expect("the node closes the connection")
+        self.0.read_to_end(&mut Vec::new()).expect("the node closes the connection")
     }
 
     /// Returns a field of `INFO`.

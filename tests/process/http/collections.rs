@@ -10,11 +10,7 @@ fn items_can_be_written_paged_and_found_by_index() {
     dev.ok(&words("index create chat by-author /by"));
     let web = HttpClient::new(&dev, 1);
     let other = HttpClient::new(&dev, 2);
-    assert_eq!(
-        web.put("/kv/chat/room?sort=a", br#"{"by":"bo"}"#, &[])
-            .status,
-        200
-    );
+    assert_eq!(web.put("/kv/chat/room?sort=a", br#"{"by":"bo"}"#, &[]).status, 200);
     assert_eq!(web.post("/kv/chat/room?sort=%ff&op=add", b"").status, 200);
     assert_eq!(web.put("/kv/chat/room?sort=b", b"hello", &[]).status, 200);
     assert_eq!(other.get("/kv/chat/room?sort=b", &[]).body, b"hello");
@@ -23,21 +19,9 @@ fn items_can_be_written_paged_and_found_by_index() {
     assert_eq!(first["items"][0]["sort_base64"], "/w==");
     assert_eq!(first["items"][1]["siblings"][0]["value"], "hello");
     let cursor = first["cursor"].as_str().unwrap();
-    let rest = other
-        .get(
-            &format!("/items/chat/room?reverse=true&cursor={cursor}"),
-            &[],
-        )
-        .json();
-    assert_eq!(
-        (&rest["items"][0]["sort"], &rest["cursor"]),
-        (&json!("a"), &Value::Null)
-    );
-    assert_eq!(
-        web.get(&format!("/items/chat/room?cursor={cursor}"), &[])
-            .status,
-        400
-    );
+    let rest = other.get(&format!("/items/chat/room?reverse=true&cursor={cursor}"), &[]).json();
+    assert_eq!((&rest["items"][0]["sort"], &rest["cursor"]), (&json!("a"), &Value::Null));
+    assert_eq!(web.get(&format!("/items/chat/room?cursor={cursor}"), &[]).status, 400);
 
     dev.ok(&words("index wait chat by-author"));
     let found = web.get("/index/chat/by-author?eq=bo", &[]).json();
@@ -45,32 +29,17 @@ fn items_can_be_written_paged_and_found_by_index() {
         (&found["items"][0]["key"], &found["items"][0]["sort"]),
         (&json!("room"), &json!("a"))
     );
-    assert_eq!(
-        web.get("/index/chat/by-author?eq=", &[]).json()["items"],
-        json!([])
-    );
-    assert_eq!(
-        web.get("/index/chat/none?eq=bo", &[]).code(),
-        "unknown_index"
-    );
+    assert_eq!(web.get("/index/chat/by-author?eq=", &[]).json()["items"], json!([]));
+    assert_eq!(web.get("/index/chat/none?eq=bo", &[]).code(), "unknown_index");
     let skipped = web.get("/index/chat/by-author?skipped=true", &[]).json();
     assert_eq!(skipped["items"].as_array().unwrap().len(), 1);
     assert_eq!(skipped["items"][0]["sort"], "b");
-    assert_eq!(
-        web.get("/index/chat/by-author?eq=%ff", &[]).json()["items"],
-        json!([])
-    );
-    for rejected in [
-        "/index/chat/by-author?skipped=true&eq=bo",
-        "/items/chat/room?skipped=true",
-    ] {
+    assert_eq!(web.get("/index/chat/by-author?eq=%ff", &[]).json()["items"], json!([]));
+    for rejected in ["/index/chat/by-author?skipped=true&eq=bo", "/items/chat/room?skipped=true"] {
         assert_eq!(web.get(rejected, &[]).status, 400);
     }
     assert_eq!(web.delete("/kv/chat/room?sort=a", &[]).status, 200);
-    assert_eq!(
-        web.get("/index/chat/by-author", &[]).json()["items"],
-        json!([])
-    );
+    assert_eq!(web.get("/index/chat/by-author", &[]).json()["items"], json!([]));
     assert_eq!(web.put("/kv/unsorted/k?sort=a", b"v", &[]).status, 400);
 }
 
@@ -87,9 +56,7 @@ fn queue_worker_gets_all_jobs_regardless_of_arrival_order() {
         scope.spawn(|| {
             for job in jobs.iter().rev() {
                 assert_eq!(
-                    producer
-                        .put(&format!("/kv/jobs/mail?sort={job}"), b"job", &[])
-                        .status,
+                    producer.put(&format!("/kv/jobs/mail?sort={job}"), b"job", &[]).status,
                     200
                 );
             }
@@ -99,12 +66,7 @@ fn queue_worker_gets_all_jobs_regardless_of_arrival_order() {
             for item in page["items"].as_array().unwrap() {
                 let job = item["sort"].as_str().unwrap();
                 done.push(job.to_owned());
-                assert_eq!(
-                    worker
-                        .delete(&format!("/kv/jobs/mail?sort={job}"), &[])
-                        .status,
-                    200
-                );
+                assert_eq!(worker.delete(&format!("/kv/jobs/mail?sort={job}"), &[]).status, 200);
             }
         }
     });
@@ -125,10 +87,7 @@ fn retried_increment_counts_once_across_network_partition() {
     }
     dev.ok(&words("dev heal"));
     dev.ok(&words("repair --wait"));
-    assert_eq!(
-        HttpClient::new(&dev, 2).get("/kv/likes/post", &[]).body,
-        b"5"
-    );
+    assert_eq!(HttpClient::new(&dev, 2).get("/kv/likes/post", &[]).body, b"5");
 }
 
 #[test]
@@ -139,10 +98,9 @@ fn set_remove_without_read_quorum_suggests_lower_r() {
     dev.ok(&words("dev cut n3"));
     let web = HttpClient::new(&dev, 3);
     let run = |line| dev.run_on(3, &words(line));
-    for rejection in [
-        run("remove sets k m --w 1").json,
-        web.delete("/kv/sets/k?sort=m&w=1", &[]).json(),
-    ] {
+    for rejection in
+        [run("remove sets k m --w 1").json, web.delete("/kv/sets/k?sort=m&w=1", &[]).json()]
+    {
         let advice = "read with a lower r, and delete with that context";
         assert!(rejection.to_string().contains(advice), "{rejection}");
     }

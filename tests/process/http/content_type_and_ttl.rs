@@ -12,30 +12,16 @@ fn content_type_is_stored_with_each_value() {
     dev.ok(&words("bucket create exact --mode strong"));
     let web = HttpClient::new(&dev, 1);
     let other = HttpClient::new(&dev, 2);
-    let type_of = |path: &str| {
-        other
-            .get(path, &[])
-            .header("content-type")
-            .unwrap()
-            .to_owned()
-    };
+    let type_of = |path: &str| other.get(path, &[]).header("content-type").unwrap().to_owned();
     for path in ["/kv/default/page", "/kv/last/page", "/kv/exact/page"] {
         assert_eq!(web.put(path, b"<script>", &[HTML]).status, 200);
         assert_eq!(type_of(path), HTML.1);
         let got = other.get(path, &[]);
-        assert!(
-            got.header("content-security-policy")
-                .unwrap()
-                .starts_with("sandbox;")
-        );
+        assert!(got.header("content-security-policy").unwrap().starts_with("sandbox;"));
         assert_eq!(got.header("x-content-type-options"), Some("nosniff"));
     }
     let form = ("Content-Type", "application/x-www-form-urlencoded");
-    assert_eq!(
-        web.request("POST", "/kv/exact/page?op=append", &[form], b"1")
-            .status,
-        200
-    );
+    assert_eq!(web.request("POST", "/kv/exact/page?op=append", &[form], b"1").status, 200);
     assert_eq!(type_of("/kv/exact/page"), HTML.1);
 
     // Each sibling has its own type, or none.
@@ -50,10 +36,7 @@ fn content_type_is_stored_with_each_value() {
     let parts = other.get("/kv/default/page", &[("Accept", "multipart/mixed")]);
     let parts = String::from_utf8(parts.body).unwrap();
     for kind in [HTML.1, "application/octet-stream"] {
-        assert!(
-            parts.contains(&format!("Content-Type: {kind}\r\n")),
-            "{parts}"
-        );
+        assert!(parts.contains(&format!("Content-Type: {kind}\r\n")), "{parts}");
     }
 
     let put = |key, kind| {
@@ -66,11 +49,7 @@ fn content_type_is_stored_with_each_value() {
     assert_eq!([&results[0]["status"], &results[1]["status"]], [200, 400]);
     assert_eq!(type_of("/kv/last/good"), "image/png");
     let long = "x".repeat(256);
-    assert_eq!(
-        web.put("/kv/last/bad", b"v", &[("Content-Type", &long)])
-            .status,
-        400
-    );
+    assert_eq!(web.put("/kv/last/bad", b"v", &[("Content-Type", &long)]).status, 400);
 
     let keep = ("X-Quorate-Keep-Ttl", "true");
     assert_eq!(web.put("/kv/last/no-ttl", b"v", &[keep]).status, 400);
@@ -78,10 +57,7 @@ fn content_type_is_stored_with_each_value() {
     // Reusing an operation id with a different content type counts as a different request.
     let id = ("X-Quorate-Op-Id", "00000000000000000000000000000001");
     assert_eq!(web.put("/kv/default/once", b"v", &[id, HTML]).status, 200);
-    assert_eq!(
-        web.put("/kv/default/once", b"v", &[id, form]).code(),
-        "op_id_reused"
-    );
+    assert_eq!(web.put("/kv/default/once", b"v", &[id, form]).code(), "op_id_reused");
 
     dev.ok(&words("backup saved"));
     for path in ["/kv/last/page", "/kv/exact/page"] {
@@ -129,11 +105,7 @@ fn renew_changes_ttl_without_resending_value() {
         assert_eq!(expiry(), None);
         assert_eq!(renew("5h", &[matching, id]).status, 200);
         assert_eq!(expiry(), None, "a repeated renewal is applied once");
-        assert_eq!(
-            web.post(&format!("{path}?op=renew&ttl=1h"), b"value")
-                .status,
-            400
-        );
+        assert_eq!(web.post(&format!("{path}?op=renew&ttl=1h"), b"value").status, 400);
 
         assert_eq!(web.delete(path, &[]).status, 200);
         assert_eq!(renew("1h", &[]).status, 404);
@@ -143,9 +115,7 @@ fn renew_changes_ttl_without_resending_value() {
         wait_until("the value has expired", || web.get(path, &[]).status == 404);
     }
 
-    let version = web.put("/kv/exact/k", b"v", &[]).json()["version"]
-        .as_u64()
-        .unwrap();
+    let version = web.put("/kv/exact/k", b"v", &[]).json()["version"].as_u64().unwrap();
     let at_version = format!("/kv/exact/k?op=renew&ttl=1h&if_version={version}");
     assert_eq!(web.post(&at_version, b"").status, 200);
     assert_eq!(web.post(&at_version, b"").status, 412);
@@ -153,28 +123,12 @@ fn renew_changes_ttl_without_resending_value() {
     // Equal siblings are renewed together. Different ones must be merged first.
     for (value, status, siblings) in [(b"a", 200, "1"), (b"a", 200, "2"), (b"b", 409, "3")] {
         assert_eq!(web.put("/kv/renewed/k", value, &[]).status, 200);
-        assert_eq!(
-            other.post("/kv/renewed/k?op=renew&ttl=1h", b"").status,
-            status
-        );
-        assert_eq!(
-            web.get("/kv/renewed/k", &[]).header("x-quorate-siblings"),
-            Some(siblings)
-        );
+        assert_eq!(other.post("/kv/renewed/k?op=renew&ttl=1h", b"").status, status);
+        assert_eq!(web.get("/kv/renewed/k", &[]).header("x-quorate-siblings"), Some(siblings));
     }
     for mode in ["lww", "counter"] {
-        dev.ok(&[
-            "bucket",
-            "create",
-            &format!("renewed-{mode}"),
-            "--mode",
-            mode,
-        ]);
-        assert_eq!(
-            web.post(&format!("/kv/renewed-{mode}/k?op=renew&ttl=1h"), b"")
-                .status,
-            400
-        );
+        dev.ok(&["bucket", "create", &format!("renewed-{mode}"), "--mode", mode]);
+        assert_eq!(web.post(&format!("/kv/renewed-{mode}/k?op=renew&ttl=1h"), b"").status, 400);
     }
 }
 

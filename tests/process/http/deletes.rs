@@ -11,11 +11,7 @@ fn delete_without_context_removes_value_or_is_rejected() {
         dev.retry(&words(&format!("bucket create {mode} --mode {mode}")));
         let path = format!("/kv/{mode}/k");
         let write = || {
-            let verb = if mode == "counter" {
-                "increment"
-            } else {
-                "put"
-            };
+            let verb = if mode == "counter" { "increment" } else { "put" };
             dev.retry(&[verb, mode, "k", "1"]);
         };
         let is_gone = || web.get(&path, &[]).status == 404;
@@ -33,10 +29,7 @@ fn delete_without_context_removes_value_or_is_rejected() {
                 write();
                 let error = delete()["error"].take();
                 if blind && matches!(mode, "siblings" | "counter") {
-                    assert!(
-                        error.to_string().contains("blind") && !is_gone(),
-                        "{mode}: {error}"
-                    );
+                    assert!(error.to_string().contains("blind") && !is_gone(), "{mode}: {error}");
                 } else {
                     assert!(error.is_null() && is_gone(), "{mode}: {error}");
                 }
@@ -51,10 +44,6 @@ fn delete_without_context_removes_value_or_is_rejected() {
     assert_eq!(web.send_in_batch(&delete)["status"], 400);
     delete["context"] = json!("");
     assert_eq!(web.send_in_batch(&delete)["status"], 200);
-    assert_eq!(
-        web.delete("/kv/default/k", &[("X-Quorate-Context", "")])
-            .status,
-        200
-    );
+    assert_eq!(web.delete("/kv/default/k", &[("X-Quorate-Context", "")]).status, 200);
     assert_eq!(web.get("/kv/default/k", &[]).body, b"later");
 }

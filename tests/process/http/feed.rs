@@ -18,27 +18,20 @@ fn long_poll_waits_until_etag_changes() {
     dev.ok(&words("bucket create rooms --sorted"));
     let web = HttpClient::new(&dev, 1);
     let other = HttpClient::new(&dev, 2);
-    for (read, write) in [
-        ("/kv/tagged/k", "/kv/tagged/k"),
-        ("/items/rooms/room", "/kv/rooms/room?sort=a"),
-    ] {
+    for (read, write) in
+        [("/kv/tagged/k", "/kv/tagged/k"), ("/items/rooms/room", "/kv/rooms/room?sort=a")]
+    {
         other.put(write, b"one", &[]);
         let first = web.get(read, &[]);
         let known = [("If-None-Match", first.header("etag").unwrap())];
         assert_eq!(web.get(&format!("{read}?wait=100ms"), &known).status, 304);
-        assert_eq!(
-            web.get("/kv/tagged/none", &[("If-None-Match", "*")]).status,
-            404
-        );
+        assert_eq!(web.get("/kv/tagged/none", &[("If-None-Match", "*")]).status, 404);
         let changed = thread::scope(|scope| {
             let waiter = scope.spawn(|| web.get(&format!("{read}?wait=2m"), &known));
             other.delete(write, &[]);
             waiter.join().unwrap()
         });
-        assert!(
-            changed.status == 404 || changed.json()["items"] == json!([]),
-            "{changed:?}"
-        );
+        assert!(changed.status == 404 || changed.json()["items"] == json!([]), "{changed:?}");
     }
 }
 
@@ -54,10 +47,7 @@ fn read_event_stream(web: &HttpClient, headers: &[(&str, &str)]) -> String {
     let mut stream = web.connect();
     stream.write_all(head.as_bytes()).unwrap();
     let lines = BufReader::new(stream).lines().map(Result::unwrap);
-    lines
-        .take_while(|line| !line.contains(r#""current":true"#))
-        .map(|line| line + "\n")
-        .collect()
+    lines.take_while(|line| !line.contains(r#""current":true"#)).map(|line| line + "\n").collect()
 }
 
 #[test]
@@ -74,27 +64,14 @@ fn feed_is_served_as_pages_or_resumable_event_stream() {
         (&json!("old"), &json!(true))
     );
     let stream = read_event_stream(&web, &[]);
-    assert!(
-        stream.contains("event: snapshot") && stream.contains(r#""key":"old""#),
-        "{stream}"
-    );
+    assert!(stream.contains("event: snapshot") && stream.contains(r#""key":"old""#), "{stream}");
 
     web.put("/kv/default/new", b"v", &[]);
-    let next = format!(
-        "/feed/default?wait=5s&cursor={}",
-        first["cursor"].as_str().unwrap()
-    );
+    let next = format!("/feed/default?wait=5s&cursor={}", first["cursor"].as_str().unwrap());
     assert_eq!(other.get(&next, &[]).json()["changes"][0]["key"], "new");
-    let id = stream
-        .lines()
-        .rev()
-        .find_map(|line| line.strip_prefix("id: "))
-        .unwrap();
+    let id = stream.lines().rev().find_map(|line| line.strip_prefix("id: ")).unwrap();
     let resumed = read_event_stream(&other, &[("Last-Event-ID", id)]);
-    assert!(
-        resumed.contains(r#""key":"new""#) && !resumed.contains(r#""key":"old""#),
-        "{resumed}"
-    );
+    assert!(resumed.contains(r#""key":"new""#) && !resumed.contains(r#""key":"old""#), "{resumed}");
     assert!(
         metrics(&dev, 1)
             .lines()
@@ -105,10 +82,7 @@ fn feed_is_served_as_pages_or_resumable_event_stream() {
     dev.ok(&words("bucket set default --feed 1h"));
     assert_eq!(other.get(&next, &[]).status, 410);
     let again = read_event_stream(&other, &[("Last-Event-ID", id)]);
-    assert!(
-        again.contains("event: resync") && again.contains(r#""key":"old""#),
-        "{again}"
-    );
+    assert!(again.contains("event: resync") && again.contains(r#""key":"old""#), "{again}");
     let broken_off = read_event_stream(&other, &[("Last-Event-ID", "snapshot")]);
     assert!(
         again.contains("id: snapshot") && broken_off.contains(r#""key":"old""#),
@@ -121,14 +95,8 @@ fn feed_is_served_as_pages_or_resumable_event_stream() {
     let cursor = now["cursor"].as_str().unwrap();
     dev.ok(&words("dev cut n2"));
     wait_until("n2 rejects the feed request", || {
-        other
-            .get(&format!("/feed/default?cursor={cursor}"), &[])
-            .status
-            == 503
+        other.get(&format!("/feed/default?cursor={cursor}"), &[]).status == 503
     });
     let result = read_event_stream(&other, &[("Last-Event-ID", cursor)]);
-    assert!(
-        result.contains("event: error") && result.contains("unavailable"),
-        "{result}"
-    );
+    assert!(result.contains("event: error") && result.contains("unavailable"), "{result}");
 }

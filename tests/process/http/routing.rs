@@ -13,10 +13,7 @@ fn key_parameter_works_and_empty_or_repeated_ones_are_rejected() {
     let item = "/kv/b?key=../a+%2B%ff&sort=s";
     assert_eq!(web.post(item, b"v").status, 200);
     assert_eq!(web.get("/kv/b/..%2Fa%20+%ff?sort=s", &[]).body, b"v");
-    let items = |range: &str| {
-        web.get(&format!("/items/b?key=../a+%2B%ff{range}"), &[])
-            .json()
-    };
+    let items = |range: &str| web.get(&format!("/items/b?key=../a+%2B%ff{range}"), &[]).json();
     assert_eq!(items("")["items"][0]["sort"], "s");
     assert_eq!(items("&eq=&prefix=&to=")["items"], json!([]));
     assert_eq!(web.get("/v1/explain/b?key=..", &[]).json()["key"], "..");
@@ -55,11 +52,7 @@ fn node_lists_peers_and_enforces_site_header_and_cors_origins() {
             dev.dev_command(&["--detach", "--sites", "eu=1,us=1", "--http-origins", origin]);
         command.output().unwrap().status.code()
     };
-    for wrong in [
-        "shop.example",
-        "https://shop.example/",
-        "https://shop.example:443",
-    ] {
+    for wrong in ["shop.example", "https://shop.example/", "https://shop.example:443"] {
         assert_eq!(launch(wrong), Some(2), "{wrong}");
     }
     assert_eq!(launch(SHOP_ORIGIN), Some(0));
@@ -68,30 +61,18 @@ fn node_lists_peers_and_enforces_site_header_and_cors_origins() {
         let node =
             json!({ "name": format!("n{number}"), "site": site, "http": dev.ports.http(number) });
         wait_until("n1 lists the node", || {
-            web.get("/v1/nodes", &[]).json()["nodes"]
-                .as_array()
-                .unwrap()
-                .contains(&node)
+            web.get("/v1/nodes", &[]).json()["nodes"].as_array().unwrap().contains(&node)
         });
     }
     assert_eq!(web.without_token().get("/v1/nodes", &[]).status, 401);
 
-    let rejected = web.put(
-        "/kv/default/k",
-        b"v",
-        &[("X-Quorate-Site", "us"), ("Origin", SHOP_ORIGIN)],
-    );
+    let rejected =
+        web.put("/kv/default/k", b"v", &[("X-Quorate-Site", "us"), ("Origin", SHOP_ORIGIN)]);
     assert_eq!(rejected.status, 421);
     assert_eq!(rejected.code(), "wrong_site");
     assert_eq!(rejected.header("x-quorate-site"), Some("eu"));
-    assert_eq!(
-        rejected.header("access-control-allow-origin"),
-        Some(SHOP_ORIGIN)
-    );
-    assert_eq!(
-        web.get("/kv/default/k", &[("X-Quorate-Site", "eu")]).status,
-        404
-    );
+    assert_eq!(rejected.header("access-control-allow-origin"), Some(SHOP_ORIGIN));
+    assert_eq!(web.get("/kv/default/k", &[("X-Quorate-Site", "eu")]).status, 404);
 
     let stream = web.request_head("GET", "/events", &[], None);
     let mut connection = web.connect();
@@ -100,14 +81,11 @@ fn node_lists_peers_and_enforces_site_header_and_cors_origins() {
     let mut head = lines.take_while(|line| !line.is_empty());
     assert!(head.any(|line| line == "x-accel-buffering: no"));
 
-    for (origin, status, allowed) in [
-        (SHOP_ORIGIN, 204, Some(SHOP_ORIGIN)),
-        ("https://shop.example.evil", 403, None),
-    ] {
+    for (origin, status, allowed) in
+        [(SHOP_ORIGIN, 204, Some(SHOP_ORIGIN)), ("https://shop.example.evil", 403, None)]
+    {
         let headers = [("Origin", origin), ("Access-Control-Request-Method", "PUT")];
-        let response = web
-            .without_token()
-            .request("OPTIONS", "/v1/buckets/b", &headers, b"");
+        let response = web.without_token().request("OPTIONS", "/v1/buckets/b", &headers, b"");
         assert_eq!(response.status, status);
         assert_eq!(response.header("access-control-allow-origin"), allowed);
     }
@@ -115,8 +93,5 @@ fn node_lists_peers_and_enforces_site_header_and_cors_origins() {
     // Idle connections get 408 at shutdown, the only status that makes a browser retry a racing request.
     let idle = BufReader::new(web.connect());
     dev.node("stop", 1);
-    assert_eq!(
-        idle.lines().next().unwrap().unwrap(),
-        "HTTP/1.1 408 Request Timeout"
-    );
+    assert_eq!(idle.lines().next().unwrap().unwrap(), "HTTP/1.1 408 Request Timeout");
 }

@@ -47,17 +47,10 @@ fn fill(dev: &DevCluster) -> EtagsAndCursors {
 fn assert_invalidated(dev: &DevCluster, saved: &EtagsAndCursors) {
     let web = HttpClient::new(dev, 1);
     for (path, tag) in &saved.etags {
-        assert_eq!(
-            web.get(path, &[("If-None-Match", tag)]).status,
-            200,
-            "{path}"
-        );
+        assert_eq!(web.get(path, &[("If-None-Match", tag)]).status, 200, "{path}");
     }
     let (path, tag) = &saved.etags[1];
-    assert_eq!(
-        web.put(path, b"", &[("If-Match", tag)]).code(),
-        "bad_context"
-    );
+    assert_eq!(web.put(path, b"", &[("If-Match", tag)]).code(), "bad_context");
     for (path, status) in &saved.cursors {
         assert_eq!(web.get(path, &[]).status, *status, "{path}");
     }

@@ -20,10 +20,7 @@ fn client_config_trusting(root: CertificateDer<'static>) -> Arc<ClientConfig> {
     roots.add(root).unwrap();
     let builder = ClientConfig::builder_with_provider(ring::default_provider().into());
     let builder = builder.with_safe_default_protocol_versions().unwrap();
-    builder
-        .with_root_certificates(roots)
-        .with_no_client_auth()
-        .into()
+    builder.with_root_certificates(roots).with_no_client_auth().into()
 }
 
 /// Gives the first node a new certificate for `localhost`, in `NAME.pem` and `NAME.key`. Returns a client
@@ -57,10 +54,7 @@ fn one_port_serves_http_and_https_and_reloads_certificate() {
     assert_eq!(plain.put("/kv/default/k", b"v", &[]).status, 200);
     let authority =
         client_config_trusting(CertificateDer::from_pem_file(dev.path("ca/ca.pem")).unwrap());
-    assert_eq!(
-        get(&dev, &authority, "127.0.0.1").unwrap(),
-        "HTTP/1.1 200 OK"
-    );
+    assert_eq!(get(&dev, &authority, "127.0.0.1").unwrap(), "HTTP/1.1 200 OK");
 
     let other = install_certificate(&dev, "http");
     get(&dev, &other, "localhost").unwrap_err();
@@ -69,9 +63,7 @@ fn one_port_serves_http_and_https_and_reloads_certificate() {
     let setting = "http_tls = { cert = 'http.pem', key = 'http.key' }";
     fs::write(&file, format!("{setting}\n{settings}")).unwrap();
     signal(dev.pid(1).unwrap(), "HUP");
-    wait_until("the node uses the new certificate", || {
-        get(&dev, &other, "localhost")
-    });
+    wait_until("the node uses the new certificate", || get(&dev, &other, "localhost"));
     get(&dev, &authority, "127.0.0.1").unwrap_err();
     assert_eq!(plain.get("/kv/default/k", &[]).body, b"v");
 }

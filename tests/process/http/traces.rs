@@ -41,18 +41,13 @@ fn receive_spans(stream: TcpStream) -> Option<Vec<Span>> {
     let lines = reader.by_ref().lines().map_while(Result::ok);
     let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
     assert_eq!(head.first()?, "POST /v1/traces HTTP/1.1");
-    let length = head
-        .iter()
-        .find_map(|line| line.strip_prefix("content-length: "))?;
+    let length = head.iter().find_map(|line| line.strip_prefix("content-length: "))?;
     let mut body = vec![0; length.parse().unwrap()];
     reader.read_exact(&mut body).ok()?;
     let response = b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
     reader.get_mut().write_all(response).ok()?;
     let export = ExportTraceServiceRequest::decode(&body[..]).unwrap();
-    let scopes = export
-        .resource_spans
-        .into_iter()
-        .flat_map(|node| node.scope_spans);
+    let scopes = export.resource_spans.into_iter().flat_map(|node| node.scope_spans);
     Some(scopes.flat_map(|scope| scope.spans).collect())
 }
 
@@ -63,9 +58,7 @@ fn children<'a>(spans: &'a [Span], parent: &[u8]) -> Vec<&'a Span> {
 
 /// True if some request of the trace has a span for each of these replicas.
 fn has_replica_spans(spans: &[Span], trace: u128, replicas: &BTreeSet<&str>) -> bool {
-    let mut requests = spans
-        .iter()
-        .filter(|span| span.trace_id == trace.to_be_bytes());
+    let mut requests = spans.iter().filter(|span| span.trace_id == trace.to_be_bytes());
     requests.any(|request| {
         let calls = children(spans, &request.span_id).into_iter();
         let calls = calls.filter_map(|call| call.name.split_once(' '));
@@ -114,9 +107,7 @@ fn forwarded_request_has_span_for_each_replica() {
                 span.parent_span_id == CALLER_SPAN_ID.to_be_bytes() || spans.iter().any(is_parent)
             });
             let names: Vec<_> = spans.iter().map(|span| span.name.clone()).collect();
-            (is_whole && has_replica_spans(&spans, trace, &replicas))
-                .then_some(())
-                .ok_or(names)
+            (is_whole && has_replica_spans(&spans, trace, &replicas)).then_some(()).ok_or(names)
         });
     }
     let spans = spans.lock().unwrap();
@@ -143,12 +134,8 @@ fn hanging_trace_collector_blocks_neither_requests_nor_shutdown() {
     let read = |count: usize| {
         let operation = serde_json::json!({ "op": "get", "bucket": "default", "key": "k" });
         let batch = serde_json::json!({ "operations": vec![operation; count] }).to_string();
-        let response = web.request(
-            "POST",
-            "/kv/_batch",
-            &[("traceparent", &header)],
-            batch.as_bytes(),
-        );
+        let response =
+            web.request("POST", "/kv/_batch", &[("traceparent", &header)], batch.as_bytes());
         assert_eq!(response.status, 200);
     };
     read(1);

@@ -5,14 +5,8 @@ use serde_json::{Value, json};
 
 #[track_caller]
 fn assert_rejected(response: &Value, name: &str, case: &str) {
-    assert_eq!(
-        response["error"]["code"], "invalid_argument",
-        "{case}: {response}"
-    );
-    assert!(
-        response.to_string().contains(&format!("`{name}`")),
-        "{case}: {response}"
-    );
+    assert_eq!(response["error"]["code"], "invalid_argument", "{case}: {response}");
+    assert!(response.to_string().contains(&format!("`{name}`")), "{case}: {response}");
 }
 
 /// Tests every route in the node's `/openapi.json`, so that new routes are covered automatically.
@@ -25,10 +19,7 @@ fn check_every_route(web: &HttpClient) {
             let case = format!("{method} {path}");
             let response = web.request(&method, &format!("{path}?dry_run=true"), &[], b"");
             assert_rejected(&response.json(), "dry_run", &case);
-            let with_body = || {
-                web.request(&method, &path, &[], br#"{"dry_run": true}"#)
-                    .json()
-            };
+            let with_body = || web.request(&method, &path, &[], br#"{"dry_run": true}"#).json();
             if operation["requestBody"].is_null() {
                 assert_rejected(&with_body(), "body", &case);
             } else if operation["requestBody"]["content"]["application/json"].is_object() {
@@ -52,28 +43,17 @@ fn check_single_requests(web: &HttpClient) {
         ("GET", "/feed/bucket?token=a", "token"),
     ] {
         let body = if name == "body" { "50" } else { "" };
-        assert_rejected(
-            &web.request(method, path, &[], body.as_bytes()).json(),
-            name,
-            path,
-        );
+        assert_rejected(&web.request(method, path, &[], body.as_bytes()).json(), name, path);
     }
     let chunked = |method, chunks| {
-        let head = web.request_head(
-            method,
-            "/kv/bucket/key",
-            &[("Transfer-Encoding", "chunked")],
-            None,
-        );
+        let head =
+            web.request_head(method, "/kv/bucket/key", &[("Transfer-Encoding", "chunked")], None);
         web.send_raw(format!("{head}{chunks}0\r\n\r\n").as_bytes())
     };
     assert_rejected(&chunked("DELETE", "1\r\na\r\n").json(), "body", "chunked");
     assert_eq!(chunked("GET", "").status, 200);
     // `%73ort` decodes to `sort`, so this deletes the item `a` and leaves the test's value intact.
-    assert_eq!(
-        web.delete("/kv/bucket/key?%73ort=a", &[]).json()["sort"],
-        "a"
-    );
+    assert_eq!(web.delete("/kv/bucket/key?%73ort=a", &[]).json()["sort"], "a");
 }
 
 fn check_batches(web: &HttpClient) {
@@ -83,10 +63,7 @@ fn check_batches(web: &HttpClient) {
         "if_version": 1, "if_absent": true, "op_id": "07", "retry": true,
     });
     for (op, names) in [
-        (
-            "get",
-            "value value_base64 content_type by blind ttl w pw sloppy",
-        ),
+        ("get", "value value_base64 content_type by blind ttl w pw sloppy"),
         ("get", "context if_match if_version if_absent op_id retry"),
         ("put", "by blind r pr"),
         ("delete", "value value_base64 content_type by ttl r pr"),
@@ -103,11 +80,7 @@ fn check_batches(web: &HttpClient) {
     }
     let delete = json!({ "op": "delete", "bucket": "bucket", "key": "key" });
     let batch = json!({ "operations": [delete, { "amount": 1 }] }).to_string();
-    assert_rejected(
-        &web.post("/kv/_batch", batch.as_bytes()).json(),
-        "amount",
-        "batch",
-    );
+    assert_rejected(&web.post("/kv/_batch", batch.as_bytes()).json(), "amount", "batch");
 }
 
 #[test]
@@ -118,13 +91,8 @@ fn unknown_and_unused_parameters_are_rejected_by_name() {
     dev.retry(&words("index create bucket index /name"));
     dev.retry(&words("put bucket key 1"));
     let state = || {
-        let key = web
-            .get("/kv/bucket/key", &[("Accept", "application/json")])
-            .json();
-        (
-            key["version"].clone(),
-            web.get("/v1/buckets/bucket", &[]).json(),
-        )
+        let key = web.get("/kv/bucket/key", &[("Accept", "application/json")]).json();
+        (key["version"].clone(), web.get("/v1/buckets/bucket", &[]).json())
     };
     let before = state();
     check_every_route(&web);

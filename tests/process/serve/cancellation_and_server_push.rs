@@ -56,18 +56,10 @@ async fn node_pushes_new_ring_to_clients() {
     };
     let node = "n1".to_owned();
     ask(RingRequest::Stage(StagedChange::Weight { node, weight: 3 })).await;
-    let Response::Plan(plan) = ask(RingRequest::Plan).await else {
-        panic!("no plan")
-    };
+    let Response::Plan(plan) = ask(RingRequest::Plan).await else { panic!("no plan") };
     let digest = plan.digest;
-    ask(RingRequest::Commit {
-        digest,
-        force: None,
-    })
-    .await;
-    listener
-        .wait_for_ring(|ring| ring.members()[0].weight == 3)
-        .await;
+    ask(RingRequest::Commit { digest, force: None }).await;
+    listener.wait_for_ring(|ring| ring.members()[0].weight == 3).await;
 }
 
 #[tokio::test]
@@ -84,7 +76,5 @@ async fn node_pushes_changed_member_address_to_clients() {
     let address = config.listen.clone();
     let _moved = EmbeddedNode::start(config);
     let is_there = |member: &Member| member.name == "n2" && member.address == address;
-    listener
-        .wait_for_ring(|ring| ring.members().iter().any(is_there))
-        .await;
+    listener.wait_for_ring(|ring| ring.members().iter().any(is_there)).await;
 }

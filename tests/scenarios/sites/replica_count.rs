@@ -21,10 +21,7 @@ fn raising_n_raises_r_to_keep_quorum_overlap() {
     else {
         panic!("no plan");
     };
-    assert_eq!(
-        plan.quorums,
-        ["bucket overlap: n=2 r=1 w=2 becomes n=3 r=2 w=2"]
-    );
+    assert_eq!(plan.quorums, ["bucket overlap: n=2 r=1 w=2 becomes n=3 r=2 w=2"]);
     commit_staged(&mut cluster);
     cluster.wait_until_settled();
     isolate(&mut cluster, 2);
@@ -64,27 +61,13 @@ fn strong_write_needs_new_majority_while_n_grows() {
     let (old, _) = cluster.world.layout.strong_record_key(b"k");
     stage_placement(&mut cluster, STRONG_PLACEMENT, "eu=5");
     // Crash an owner, so that the ring change stays in the `Moving` phase.
-    cluster.world.crash(
-        *old.iter().rfind(|node| **node != EU).expect("three owners"),
-        None,
-    );
+    cluster.world.crash(*old.iter().rfind(|node| **node != EU).expect("three owners"), None);
     commit_staged(&mut cluster);
     cluster.wait(1_000);
-    let gateway = *old
-        .iter()
-        .find(|node| cluster.world.processes[**node].is_up())
-        .expect("two owners");
-    assert_eq!(
-        put_key(&mut cluster, gateway, STRONG_BUCKET, "k", None).0,
-        None
-    );
-    (0..5)
-        .filter(|node| !old.contains(node))
-        .for_each(|node| cluster.world.crash(node, None));
-    assert!(
-        put_key(&mut cluster, gateway, STRONG_BUCKET, "k", None)
-            .0
-            .is_some()
-    );
+    let gateway =
+        *old.iter().find(|node| cluster.world.processes[**node].is_up()).expect("two owners");
+    assert_eq!(put_key(&mut cluster, gateway, STRONG_BUCKET, "k", None).0, None);
+    (0..5).filter(|node| !old.contains(node)).for_each(|node| cluster.world.crash(node, None));
+    assert!(put_key(&mut cluster, gateway, STRONG_BUCKET, "k", None).0.is_some());
     assert_eq!(cluster.config().phase, Phase::Moving);
 }

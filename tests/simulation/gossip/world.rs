@@ -52,14 +52,7 @@ impl GossipWorld {
             let process = (NodeUuid::new(at as u128 + 1), 1);
             let peers = (0..count).map(node_id);
             let seed = seed * 1_000 + at as u64;
-            Gossip::new(
-                config.clone(),
-                node_id(at),
-                process,
-                peers,
-                seed,
-                Instant::START,
-            )
+            Gossip::new(config.clone(), node_id(at), process, peers, seed, Instant::START)
         };
         let mut world = Self {
             now: Instant::START,

@@ -62,25 +62,13 @@ impl BucketChangeClient {
         let n = n.unwrap_or_else(|| *self.rng.pick(&[1, 2, 3]));
         options.n = Some(n);
         options.mode =
-            Some(
-                *self
-                    .rng
-                    .pick(&[Mode::Siblings, Mode::Lww, Mode::Strong, Mode::Strong]),
-            );
+            Some(*self.rng.pick(&[Mode::Siblings, Mode::Lww, Mode::Strong, Mode::Strong]));
         if !self.placements.is_empty() {
             options.n = None;
             options.placement = Some((*self.rng.pick(self.placements)).to_owned());
         } else if options.mode != Some(Mode::Strong) {
-            for quorum in [
-                &mut options.r,
-                &mut options.w,
-                &mut options.pr,
-                &mut options.pw,
-            ] {
-                *quorum = self
-                    .rng
-                    .chance(500_000)
-                    .then(|| n.min(*self.rng.pick(&[1, 2, 3])));
+            for quorum in [&mut options.r, &mut options.w, &mut options.pr, &mut options.pw] {
+                *quorum = self.rng.chance(500_000).then(|| n.min(*self.rng.pick(&[1, 2, 3])));
             }
             options.sloppy = Some(self.rng.chance(700_000));
         }
@@ -92,10 +80,8 @@ impl BucketChangeClient {
         self.change_id += 1;
         let kind = if n.is_some() { 0 } else { self.rng.index(6) };
         let name = (*self.rng.pick(&BUCKETS)).to_owned();
-        let options = BucketOptions {
-            value_bytes_max: Some(self.change_id),
-            ..BucketOptions::default()
-        };
+        let options =
+            BucketOptions { value_bytes_max: Some(self.change_id), ..BucketOptions::default() };
         let change = match kind {
             0..=2 => BucketChange::Create(self.random_settings(options, n)),
             3 => BucketChange::Set(options),
@@ -138,9 +124,7 @@ impl World {
         let request = self.bucket_changes.random_change(n);
         let call = Call::BucketChange(self.bucket_changes.change_id);
         let client = self.options.workload.clients;
-        let attempt = self
-            .workload
-            .attempt(client, target, TIMEOUT, call, request);
+        let attempt = self.workload.attempt(client, target, TIMEOUT, call, request);
         self.send_request(attempt);
     }
 

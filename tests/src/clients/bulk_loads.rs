@@ -72,8 +72,7 @@ impl BulkLoadClients {
     /// Updates the loader's state from a response.
     pub(crate) fn on_response(&mut self, request: &Request, response: &Response) {
         if let (Request::Put(write), Response::Written(_)) = (request, response) {
-            self.acked_writes
-                .insert((write.bucket.clone(), write.key.clone()));
+            self.acked_writes.insert((write.bucket.clone(), write.key.clone()));
         } else if let Response::Bucket(info) = response {
             self.bulk_load = info.open_load().cloned();
         }
@@ -83,9 +82,7 @@ impl BulkLoadClients {
     fn next_missing_key(&self) -> Option<(String, &'static str)> {
         let generation = &self.bulk_load.as_ref()?.contents;
         let is_missing = |key: &&'static str| {
-            !self
-                .acked_writes
-                .contains(&(generation.clone(), Bytes::from(*key)))
+            !self.acked_writes.contains(&(generation.clone(), Bytes::from(*key)))
         };
         Some((generation.clone(), KEYS.into_iter().find(is_missing)?))
     }
@@ -125,10 +122,9 @@ impl BulkLoadClients {
                 BulkLoadChange::Swap(*self.last_swap_ticket.insert(ticket))
             }
             (4.., Some(ticket), _) => BulkLoadChange::Renew(ticket),
-            _ => BulkLoadChange::Begin {
-                source: self.rng.index(2).to_string(),
-                lease_ms: LEASE_MS,
-            },
+            _ => {
+                BulkLoadChange::Begin { source: self.rng.index(2).to_string(), lease_ms: LEASE_MS }
+            }
         })
     }
 }
@@ -149,10 +145,7 @@ impl World {
         if !self.faults_on || !clients.is_on {
             return;
         }
-        self.queue.push(
-            self.now + 1 + clients.rng.exponential(INTERVAL),
-            Event::BulkLoadOp,
-        );
+        self.queue.push(self.now + 1 + clients.rng.exponential(INTERVAL), Event::BulkLoadOp);
         let request = match (clients.rng.index(6), clients.next_missing_key()) {
             _ if clients.next_change <= self.now => {
                 clients.next_change = self.now + SECOND / 4 + clients.rng.exponential(SECOND / 2);
@@ -195,11 +188,8 @@ impl World {
     }
 
     fn bulk_load_put(&mut self, bucket: String, key: &'static str) -> Request {
-        let bulk_load = self
-            .bulk_loads
-            .bulk_load
-            .as_ref()
-            .filter(|bulk_load| bulk_load.contents == bucket);
+        let bulk_load =
+            self.bulk_loads.bulk_load.as_ref().filter(|bulk_load| bulk_load.contents == bucket);
         let mut write = WriteRequest {
             guard: bulk_load.map(|bulk_load| WriteGuard::BulkLoadTicket(bulk_load.ticket)),
             value: Some(self.bulk_loads.oracle.value_for(&bucket)),
@@ -213,10 +203,7 @@ impl World {
             timeout_ms: TIMEOUT_MS,
             ..WriteRequest::default()
         };
-        let id = self
-            .bulk_loads
-            .callers
-            .begin_write(0, self.now, self.options.wall_shift_ms);
+        let id = self.bulk_loads.callers.begin_write(0, self.now, self.options.wall_shift_ms);
         id.apply_to(&mut write, false);
         Request::Put(write)
     }
@@ -226,14 +213,10 @@ impl World {
         let Some(node) = &self.processes[target].machine else {
             return;
         };
-        let call = Call::BulkLoad(
-            node.state_view().config().epoch.get(),
-            self.rings.newest().epoch.get(),
-        );
+        let call =
+            Call::BulkLoad(node.state_view().config().epoch.get(), self.rings.newest().epoch.get());
         let client = self.options.workload.clients;
-        let attempt = self
-            .workload
-            .attempt(client, target, 3 * SECOND, call, request);
+        let attempt = self.workload.attempt(client, target, 3 * SECOND, call, request);
         self.send_request(attempt);
     }
 }

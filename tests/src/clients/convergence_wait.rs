@@ -51,8 +51,7 @@ impl World {
     /// Starts the operator in only a quarter of the runs, as its repairs would mask bugs in periodic repair.
     pub(crate) fn plan_convergence(&mut self) {
         if self.convergence.rng.chance(250_000) {
-            self.queue
-                .push(self.now + POLL_INTERVAL, Event::PollConvergence);
+            self.queue.push(self.now + POLL_INTERVAL, Event::PollConvergence);
         }
     }
 
@@ -63,15 +62,11 @@ impl World {
         }
         let client = &mut self.convergence;
         client.began.get_or_insert(self.now);
-        let request = MaintenanceRequest::Repair {
-            bucket: None,
-            start: client.wait.should_start_repair(),
-        };
+        let request =
+            MaintenanceRequest::Repair { bucket: None, start: client.wait.should_start_repair() };
         let node = client.rng.index(self.processes.len());
-        self.convergence.in_flight = Some((
-            self.send_admin_to(node, request.with_timeout(3_000)),
-            self.now,
-        ));
+        self.convergence.in_flight =
+            Some((self.send_admin_to(node, request.with_timeout(3_000)), self.now));
     }
 
     pub(crate) fn on_convergence_outcome(&mut self, serial: u64, outcome: &CallOutcome) {
@@ -79,8 +74,7 @@ impl World {
         let Some((_, sent)) = client.in_flight.take_if(|(open, _)| *open == serial) else {
             return;
         };
-        self.queue
-            .push(self.now + POLL_INTERVAL, Event::PollConvergence);
+        self.queue.push(self.now + POLL_INTERVAL, Event::PollConvergence);
         let [sent, received] = [sent, self.now].map(Duration::from_nanos);
         if let CallOutcome::Response(response, _) = outcome
             && let Response::Maintenance(MaintenanceReply::Repair(report)) = &**response
@@ -105,9 +99,7 @@ impl World {
             }
             let owners = &self.layout.owners[index_of(op.key)];
             if let Some(node) = owners.iter().find(|node| !self.holds_write(**node, index))
-                && !owners
-                    .iter()
-                    .any(|node| self.exempts_copy(GUARANTEE, *node, op.key, began))
+                && !owners.iter().any(|node| self.exempts_copy(GUARANTEE, *node, op.key, began))
                 && !exempt_if(op.may_be_lost(), GUARANTEE, SITE_LOST)
             {
                 let name = &self.processes[*node].name;

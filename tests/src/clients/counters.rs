@@ -102,17 +102,9 @@ pub(crate) fn key_name(counter: usize) -> String {
 /// Returns the bucket, the key and the sort key of a counter, or of a member.
 fn key_parts(is_counter: bool, number: usize) -> (String, Bytes, Bytes) {
     if is_counter {
-        (
-            COUNTER_BUCKET.to_owned(),
-            key_name(number).into(),
-            Bytes::new(),
-        )
+        (COUNTER_BUCKET.to_owned(), key_name(number).into(), Bytes::new())
     } else {
-        (
-            SET_BUCKET.to_owned(),
-            SET_KEY.into(),
-            number.to_string().into(),
-        )
+        (SET_BUCKET.to_owned(), SET_KEY.into(), number.to_string().into())
     }
 }
 
@@ -141,9 +133,7 @@ impl CounterClients {
             ("increments", increments().count() as u64),
             (
                 "increments_applied_twice",
-                increments()
-                    .filter(|increment| increment.times_applied > 1)
-                    .count() as u64,
+                increments().filter(|increment| increment.times_applied > 1).count() as u64,
             ),
             ("counter_compactions", self.compactions),
         ]
@@ -212,27 +202,20 @@ impl World {
         let counter = clients.in_use[position];
         let any = clients.rng.index(clients.counters.len());
         let (action, request) = match OperationMix::new(&self.options).draw(&mut clients.rng, 40) {
-            0..6 => (
-                CounterAction::Read(counter),
-                self.counter_get(true, counter),
-            ),
+            0..6 => (CounterAction::Read(counter), self.counter_get(true, counter)),
             6..10 => (CounterAction::Read(any), self.counter_get(true, any)),
             10..14 => self.random_member_read(position),
             14 if !clients.recent_reads.is_empty() => {
                 let (counter, value, context) = clients.rng.pick(&clients.recent_reads).clone();
-                for (increment, count) in clients.counters[counter]
-                    .iter_mut()
-                    .zip(counter::increment_counts(value))
+                for (increment, count) in
+                    clients.counters[counter].iter_mut().zip(counter::increment_counts(value))
                 {
                     increment.may_be_deleted |= count > 0;
                 }
                 let context = Some(context);
                 (
                     CounterAction::Reset(counter, value),
-                    Request::Delete(WriteRequest {
-                        context,
-                        ..self.counter_write(true, counter)
-                    }),
+                    Request::Delete(WriteRequest { context, ..self.counter_write(true, counter) }),
                 )
             }
             15 | 16 if !clients.members.recent_reads.is_empty() => self.random_remove(),
@@ -261,10 +244,7 @@ impl World {
         }
         self.change_counter_ttl();
         self.cut_from_owners(counter);
-        let pause = 1 + self
-            .counters
-            .rng
-            .bursty_delay(self.options.operation_interval(INTERVAL));
+        let pause = 1 + self.counters.rng.bursty_delay(self.options.operation_interval(INTERVAL));
         self.queue.push(self.now + pause, Event::CounterOp);
     }
 
@@ -276,14 +256,7 @@ impl World {
         let (bucket, key, sort) = key_parts(is_counter, number);
         let timeout_ms = self.client_timeout_ms();
         let r = (!self.faults_on).then_some(self.options.replicas);
-        Request::Get(GetRequest {
-            bucket,
-            key,
-            sort,
-            r,
-            timeout_ms,
-            ..GetRequest::default()
-        })
+        Request::Get(GetRequest { bucket, key, sort, r, timeout_ms, ..GetRequest::default() })
     }
 
     /// Returns a write request with only the bucket, key, sort key and timeout set.
@@ -318,17 +291,12 @@ impl World {
         let budget = nanos(self.options.workload.timeout);
         let operation = &mut clients.operations[op];
         if let Request::Put(write) | Request::Delete(write) = &mut operation.request {
-            let begin = || {
-                clients
-                    .callers
-                    .begin_write(op % CLIENTS, self.now, self.options.wall_shift_ms)
-            };
+            let begin =
+                || clients.callers.begin_write(op % CLIENTS, self.now, self.options.wall_shift_ms);
             let id = *operation.id.get_or_insert_with(begin);
             id.apply_to(write, operation.attempts > 0);
             clients.ops_by_id.insert(id.id, op);
-            clients
-                .members
-                .record_op_id(&operation.action, &write.op_id);
+            clients.members.record_op_id(&operation.action, &write.op_id);
         }
         operation.attempts += 1;
         if let CounterAction::Increment(counter, k) = operation.action {
@@ -349,9 +317,7 @@ impl World {
 
     /// Randomly retries a failed write, and sometimes a successful one.
     pub(crate) fn on_counter_outcome(&mut self, op: usize, outcome: &CallOutcome) {
-        self.counters
-            .callers
-            .on_response(op % CLIENTS, outcome.response());
+        self.counters.callers.on_response(op % CLIENTS, outcome.response());
         let operation = &self.counters.operations[op];
         let work = &self.options.workload;
         let is_written = |response: &Response| matches!(response, Response::Written(_));
@@ -360,11 +326,7 @@ impl World {
             !matches!(operation.request, Request::Get(_)) && operation.attempts < ATTEMPTS_MAX;
         if may
             && self.faults_on
-            && self.counters.rng.chance(if is_done {
-                work.retry_after_ack
-            } else {
-                work.retry
-            })
+            && self.counters.rng.chance(if is_done { work.retry_after_ack } else { work.retry })
         {
             self.send_counter_attempt(op);
         } else if let (1, Some(id), Some(response)) =
@@ -416,9 +378,8 @@ impl World {
                 establish(&mut clients.counters[counter][k].visible_since);
             }
             CounterAction::Reset(counter, value) => {
-                let seen = clients.counters[counter]
-                    .iter_mut()
-                    .zip(counter::increment_counts(value));
+                let seen =
+                    clients.counters[counter].iter_mut().zip(counter::increment_counts(value));
                 for (increment, _) in seen.filter(|(_, count)| *count > 0) {
                     establish(&mut increment.deleted_since);
                     for owner in durable_owners(response) {
@@ -444,34 +405,24 @@ impl World {
         operation.has_response = true;
         let is_sure = must_be_current(&operation.request, got);
         let reflects_until = if is_sure { operation.began } else { 0 };
-        let values: Vec<&[u8]> = got
-            .siblings
-            .iter()
-            .filter_map(|version| version.value.as_deref())
-            .collect();
+        let values: Vec<&[u8]> =
+            got.siblings.iter().filter_map(|version| version.value.as_deref()).collect();
         if let CounterAction::ReadMember(member) = operation.action {
             return self.check_member_read(member, got, reflects_until);
         }
         let CounterAction::Read(number) = operation.action else {
             return Ok(());
         };
-        let value = values.first().map_or(0, |text| {
-            String::from_utf8_lossy(text).parse().unwrap_or(i64::MAX)
-        });
+        let value = values
+            .first()
+            .map_or(0, |text| String::from_utf8_lossy(text).parse().unwrap_or(i64::MAX));
         remember_read(
             &mut clients.recent_reads,
             got.context.clone().map(|context| (number, value, context)),
         );
         let may_forget_ids = self.options.limits.recent_increments < INCREMENTS_MAX;
-        CounterRead {
-            key: &key_name(number),
-            value,
-            reflects_until,
-            may_forget_ids,
-            during_ms,
-            at,
-        }
-        .check(&clients.counters[number])
+        CounterRead { key: &key_name(number), value, reflects_until, may_forget_ids, during_ms, at }
+            .check(&clients.counters[number])
     }
 
     /// Returns the record key of a counter, and its owners.
@@ -480,9 +431,8 @@ impl World {
         let catalogue =
             quorate_core::cluster::buckets::Catalogue::from_bytes(&config.buckets).ok()?;
         let token = Token::for_key(TOKEN_SEED, COUNTER_BUCKET, key_name(counter).as_bytes());
-        let owners = config
-            .ring
-            .owners(token, catalogue.find(COUNTER_BUCKET).ok()?.info.placement());
+        let owners =
+            config.ring.owners(token, catalogue.find(COUNTER_BUCKET).ok()?.info.placement());
         let owners = owners
             .iter()
             .filter_map(|id| self.processes.iter().position(|process| process.id == *id));
@@ -511,9 +461,8 @@ impl World {
 
     /// Corrupts the record of a counter on one node.
     fn corrupt_counter(&mut self, counter: usize) {
-        if let Some((key, owners)) = self
-            .counter_key(counter)
-            .filter(|(_, owners)| owners.len() > 2)
+        if let Some((key, owners)) =
+            self.counter_key(counter).filter(|(_, owners)| owners.len() > 2)
         {
             self.corrupt_one_copy(key, &owners, counter);
         }
@@ -530,9 +479,7 @@ impl World {
             let hints = process.disk.hints().into_iter();
             let hints = hints.filter_map(|hint| process.disk.synced(Table::Hints, &hint));
             // Hints for other keys fail the checksum, and so are skipped.
-            for stored in hints
-                .chain(record)
-                .filter_map(|bytes| format::decode(&key, &bytes).ok())
+            for stored in hints.chain(record).filter_map(|bytes| format::decode(&key, &bytes).ok())
             {
                 for (actor, _) in stored.version_set.version_vector().iter() {
                     epochs.entry(actor.uuid).or_default().insert(actor.epoch);
@@ -547,19 +494,13 @@ impl World {
         (0..self.counters.counters.len()).find_map(|number| {
             let (key, owners) = self.counter_key(number)?;
             owners.iter().find_map(|node| {
-                let bytes = self.processes[*node]
-                    .disk
-                    .synced(Table::Objects, &key.store_key())?;
+                let bytes = self.processes[*node].disk.synced(Table::Objects, &key.store_key())?;
                 let record = format::decode(&key, &bytes).ok()?;
                 let counter = record.version_set.counter()?;
                 let is_large =
                     counter.shards.len() > owners.len() || !counter.duplicates.is_empty();
                 is_large.then(|| {
-                    format!(
-                        "{} is not compacted on n{}: {counter:?}",
-                        key_name(number),
-                        node + 1
-                    )
+                    format!("{} is not compacted on n{}: {counter:?}", key_name(number), node + 1)
                 })
             })
         })
@@ -569,10 +510,7 @@ impl World {
     /// Allows for increments that a node with a fast clock has dated in the future.
     #[must_use]
     pub const fn compaction_deadline(&self) -> u64 {
-        let ahead_ms = self
-            .counters
-            .guessed_time_ms
-            .saturating_sub(self.true_ms(self.now));
+        let ahead_ms = self.counters.guessed_time_ms.saturating_sub(self.true_ms(self.now));
         self.now + ahead_ms * (SECOND / 1_000) + self.counters.tombstone_age + 120 * SECOND
     }
 
@@ -595,11 +533,7 @@ impl World {
             self.run_until(self.now + SECOND);
         }
         let clients = &mut self.counters;
-        for operation in clients
-            .operations
-            .iter()
-            .filter(|operation| operation.has_response)
-        {
+        for operation in clients.operations.iter().filter(|operation| operation.has_response) {
             if let CounterAction::Increment(counter, k) = operation.action {
                 clients.counters[counter][k].visible_since = Some(0);
             }
@@ -619,18 +553,13 @@ impl World {
             let mut reads = open.iter().map(read).collect::<Vec<_>>().into_iter();
             self.run_until(self.now + SECOND);
             open.retain(|_| {
-                reads
-                    .next()
-                    .is_some_and(|op| !self.counters.operations[op].has_response)
+                reads.next().is_some_and(|op| !self.counters.operations[op].has_response)
             });
             if open.is_empty() || self.violation.is_some() {
                 return Ok(());
             }
         }
-        Err(counter::not_converged(
-            format!("the counters {open:?} cannot be read"),
-            self.now,
-        ))
+        Err(counter::not_converged(format!("the counters {open:?} cannot be read"), self.now))
     }
 }
 
@@ -668,15 +597,8 @@ mod tests {
     #[test]
     fn counter_read_must_be_current_with_r_3_or_responses_from_two_replicas() {
         let is_current = |r, fallbacks| {
-            let request = Request::Get(GetRequest {
-                r,
-                ..GetRequest::default()
-            });
-            let got = GetReply {
-                responded: 3,
-                fallbacks,
-                ..GetReply::default()
-            };
+            let request = Request::Get(GetRequest { r, ..GetRequest::default() });
+            let got = GetReply { responded: 3, fallbacks, ..GetReply::default() };
             must_be_current(&request, &got)
         };
         assert!(is_current(None, 1));

@@ -127,11 +127,7 @@ fn overwrite_leaves(patch: &mut Value, read: &Value, write: usize) {
         return;
     };
     for (field, old) in read {
-        let new = if old.is_object() {
-            json!({})
-        } else {
-            json!(write)
-        };
+        let new = if old.is_object() { json!({}) } else { json!(write) };
         overwrite_leaves(patch.entry(field.clone()).or_insert(new), old, write);
     }
 }
@@ -187,10 +183,7 @@ impl DocumentClients {
         } else {
             (document, String::new())
         };
-        Name {
-            key: format!("document-{key}").into(),
-            sort: sort.into(),
-        }
+        Name { key: format!("document-{key}").into(), sort: sort.into() }
     }
 
     fn find_by_key(&self, key: &[u8], sort: &[u8]) -> Option<usize> {
@@ -214,8 +207,7 @@ impl DocumentClients {
         if self.rng.chance(100_000) && self.all.get(any).is_some_and(has_space) {
             return any;
         }
-        self.in_use
-            .retain(|used| self.all[*used].writes.len() < WRITES_MAX * 2 / 3);
+        self.in_use.retain(|used| self.all[*used].writes.len() < WRITES_MAX * 2 / 3);
         while self.in_use.len() < ACTIVE_DOCUMENTS {
             let expires = self.rng.chance(self.ttl_chance);
             self.in_use.push(self.all.len());
@@ -239,11 +231,8 @@ impl DocumentClients {
             // This field is unique to the write, so it shows which responses reflect the write.
             patch[format!("w{number}")] = json!(number);
         }
-        let recent: Vec<_> = self
-            .recent_reads
-            .iter()
-            .filter(|recent| recent.document == document)
-            .collect();
+        let recent: Vec<_> =
+            self.recent_reads.iter().filter(|recent| recent.document == document).collect();
         let read = recent.get(self.rng.index(recent.len())).copied();
         let kind = self.mix.draw(&mut self.rng, 40);
         let read = read.filter(|read| match kind {
@@ -263,10 +252,7 @@ impl DocumentClients {
                 self.in_use.retain(|used| *used != document);
             }
             request.blind = read.is_none();
-            return (
-                write(FieldChanges::patch(&Value::Null)),
-                Request::Delete(request),
-            );
+            return (write(FieldChanges::patch(&Value::Null)), Request::Delete(request));
         }
         let mut value = read.map_or(Value::Null, |read| read.view.fields.json.clone());
         if kind < 11 && self.all[document].ttl.is_some() {
@@ -313,10 +299,7 @@ impl World {
         if self.options.classes.bit_rot && self.documents.rng.chance(10_000) {
             self.corrupt_document(document);
         }
-        let pause = 1 + self
-            .documents
-            .rng
-            .bursty_delay(self.options.operation_interval(54 * MS));
+        let pause = 1 + self.documents.rng.bursty_delay(self.options.operation_interval(54 * MS));
         self.queue.push(self.now + pause, Event::Document);
     }
 
@@ -327,10 +310,7 @@ impl World {
             Request::Query(QueryRequest {
                 bucket: DOCUMENT_BUCKET.to_owned(),
                 source,
-                range: QueryRange {
-                    eq,
-                    ..QueryRange::default()
-                },
+                range: QueryRange { eq, ..QueryRange::default() },
                 reverse: false,
                 cursor: Bytes::new(),
                 limit: 100,
@@ -340,10 +320,9 @@ impl World {
         };
         let request = match action {
             DocumentAction::Query => query(QuerySource::Items(key), None),
-            DocumentAction::QueryIndex(term) => query(
-                QuerySource::Index(DOCUMENT_INDEX.to_owned()),
-                Some(term.to_string().into()),
-            ),
+            DocumentAction::QueryIndex(term) => {
+                query(QuerySource::Index(DOCUMENT_INDEX.to_owned()), Some(term.to_string().into()))
+            }
             DocumentAction::Get | DocumentAction::Write(_) => Request::Get(GetRequest {
                 bucket: DOCUMENT_BUCKET.to_owned(),
                 key,
@@ -371,17 +350,12 @@ impl World {
         write.began = self.now;
         if !self.options.sloppy {
             let sites = &self.options.sites;
-            write.read_sites = if sites.uses_all_sites(op) {
-                u8::MAX
-            } else {
-                1 << sites.client_site(op)
-            };
+            write.read_sites =
+                if sites.uses_all_sites(op) { u8::MAX } else { 1 << sites.client_site(op) };
         }
         let number = clients.all[document].writes.len();
         clients.all[document].writes.push(write);
-        let id = clients
-            .callers
-            .begin_write(op % CLIENTS, self.now, self.options.wall_shift_ms);
+        let id = clients.callers.begin_write(op % CLIENTS, self.now, self.options.wall_shift_ms);
         clients.writes_by_id.insert(id.id, (document, number));
         if clients.rng.chance(self.options.workload.hedged_writes) {
             let at = self.now + clients.rng.exponential(2 * MS);
@@ -444,25 +418,15 @@ impl World {
 
     /// Randomly retries a failed write, and sometimes a successful one.
     pub(crate) fn on_document_outcome(&mut self, op: usize, outcome: &CallOutcome) {
-        let DocumentClients {
-            rng,
-            callers,
-            operations,
-            ..
-        } = &mut self.documents;
+        let DocumentClients { rng, callers, operations, .. } = &mut self.documents;
         callers.on_response(op % CLIENTS, outcome.response());
         let operation = &mut operations[op];
         let Some(id) = operation.id else { return };
         let work = &self.options.workload;
         let is_done = matches!(outcome.response(), Some(Response::Written(_)));
-        if rng.chance(if is_done {
-            work.retry_after_ack
-        } else {
-            work.retry
-        }) {
+        if rng.chance(if is_done { work.retry_after_ack } else { work.retry }) {
             let longest = *rng.pick(&[MS, 200 * MS, 3 * SECOND]);
-            self.queue
-                .push(self.now + rng.below(longest), Event::DocumentRetry(op));
+            self.queue.push(self.now + rng.below(longest), Event::DocumentRetry(op));
         } else if let (1, Some(response)) = (operation.attempts, outcome.response()) {
             callers.end_write(id, response);
             operation.id = None;

@@ -182,12 +182,7 @@ impl ExpiringKey {
                     || rng.chance(400_000),
             ),
         };
-        let earlier = self
-            .reads
-            .iter()
-            .nth_back(*rng.pick(&[0, 0, 1, 2]))
-            .cloned()
-            .flatten();
+        let earlier = self.reads.iter().nth_back(*rng.pick(&[0, 0, 1, 2])).cloned().flatten();
         let creates = matches!(action, WriteKind::Put(_) | WriteKind::Patch(_));
         let (condition, read) = match (mode, rng.below(10)) {
             (Mode::Counter, _) if creates => (Condition::IfAbsent, None),
@@ -196,24 +191,15 @@ impl ExpiringKey {
             (_, 4..6) if !is_race && creates => {
                 (Condition::IfAbsent, latest.filter(|_| mode == Mode::Lww))
             }
-            _ => (
-                Condition::None,
-                latest.filter(|_| needs_context && mode != Mode::Strong),
-            ),
+            _ => (Condition::None, latest.filter(|_| needs_context && mode != Mode::Strong)),
         };
         let ttl_ms = has_ttl.then(|| *rng.pick(&TTLS_MS[usize::from(is_race)..]));
-        ModelWrite {
-            action,
-            ttl_ms,
-            condition,
-            read,
-        }
+        ModelWrite { action, ttl_ms, condition, read }
     }
 
     fn check_read(&mut self, got: &GetReply) -> Result<(), String> {
         let read = self.model.check_read(got);
-        self.reads
-            .push(read.map_err(|problem| format!("{problem} in {:?}", got.siblings))?);
+        self.reads.push(read.map_err(|problem| format!("{problem} in {:?}", got.siblings))?);
         self.is_verified = true;
         Ok(())
     }
@@ -307,10 +293,7 @@ impl World {
 
     fn begin_expiring_key(&mut self, mode: Mode, is_lease: bool) {
         let ExpiryClients { rng, keys, .. } = &mut self.expiring_keys;
-        self.queue.push(
-            self.now + rng.between(100, 700) * MS,
-            Event::ExpiringKeyOp(keys.len()),
-        );
+        self.queue.push(self.now + rng.between(100, 700) * MS, Event::ExpiringKeyOp(keys.len()));
         keys.push(ExpiringKey {
             model: KeyModel::new(mode, self.options.data.expiring_ttl_ms),
             is_lease,
@@ -348,10 +331,9 @@ impl World {
                 window.end() + 1
             };
             key.is_verified &= rng.chance(700_000);
-            return self.queue.push(
-                self.now + 1 + (until_ms - now_ms) * MS,
-                Event::ExpiringKeyOp(number),
-            );
+            return self
+                .queue
+                .push(self.now + 1 + (until_ms - now_ms) * MS, Event::ExpiringKeyOp(number));
         }
         if !key.is_verified {
             return self.read_expiring_key(number);
@@ -360,10 +342,8 @@ impl World {
         key.began_ms = now_ms;
         let can_renew = !matches!(mode, Mode::Lww | Mode::Counter) && key.model.value_count() == 1;
         if is_lease && key.reads.len() == 1 && mode != Mode::Counter {
-            let put = ModelWrite {
-                action: WriteKind::Put(json!({"a": 0, "b": 0})),
-                ..renewal(LEASE_MS)
-            };
+            let put =
+                ModelWrite { action: WriteKind::Put(json!({"a": 0, "b": 0})), ..renewal(LEASE_MS) };
             return self.write_expiring_key(number, put, self.now);
         }
         if is_lease && can_renew && rng.chance(600_000) {
@@ -412,9 +392,7 @@ impl World {
             value: value.map(Into::into),
             update,
             ttl_ms: write.ttl_ms,
-            if_version: read
-                .and_then(|read| read.version)
-                .filter(|_| clients.rng.chance(500_000)),
+            if_version: read.and_then(|read| read.version).filter(|_| clients.rng.chance(500_000)),
             timeout_ms,
             ..WriteRequest::default()
         };
@@ -422,24 +400,15 @@ impl World {
             request.condition = write.condition;
             request.context = read.map(|read| read.context.clone());
         }
-        let id = clients
-            .callers
-            .begin_write(0, dated, self.options.wall_shift_ms);
+        let id = clients.callers.begin_write(0, dated, self.options.wall_shift_ms);
         id.apply_to(&mut request, false);
         if mode != Mode::Strong {
             clients.keys_by_op_id.insert(id.id, number);
         }
         let index = key.pending.len();
-        key.pending.push(PendingWrite {
-            write,
-            id: id.id,
-            outcome: None,
-        });
-        let request = if request.value.is_some() {
-            Request::Put(request)
-        } else {
-            Request::Delete(request)
-        };
+        key.pending.push(PendingWrite { write, id: id.id, outcome: None });
+        let request =
+            if request.value.is_some() { Request::Put(request) } else { Request::Delete(request) };
         self.send_expiry_request(number, Some(index), request);
     }
 
@@ -469,11 +438,7 @@ impl World {
             // In a slow race, the expiry that one write has set may pass before the other is applied.
             let is_slow_race = key.pending.len() > 1 && key.began_ms + TOLERANCE_MS < now_ms;
             key.is_model_exact &= outcome.is_some() && is_certain && !is_slow_race;
-            if clients
-                .in_flight
-                .values()
-                .any(|(other, _)| *other == number)
-            {
+            if clients.in_flight.values().any(|(other, _)| *other == number) {
                 return;
             }
             if key.is_model_exact {
@@ -500,8 +465,7 @@ impl World {
         } else {
             50 * MS + clients.rng.exponential(100 * MS)
         };
-        self.queue
-            .push(self.now + pause, Event::ExpiringKeyOp(number));
+        self.queue.push(self.now + pause, Event::ExpiringKeyOp(number));
         self.record_check(checked);
     }
 

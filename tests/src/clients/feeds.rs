@@ -70,12 +70,8 @@ impl Consumer {
             self.missed_log_head |= !page.unresponsive.is_empty();
         }
         for change in &page.changes {
-            let row = MirrorRow {
-                versions: change.siblings.clone(),
-                predates_snapshot: false,
-            };
-            self.rows
-                .insert(Name::new(change.key.clone(), change.sort.clone()), row);
+            let row = MirrorRow { versions: change.siblings.clone(), predates_snapshot: false };
+            self.rows.insert(Name::new(change.key.clone(), change.sort.clone()), row);
         }
         self.rows.retain(|_, row| {
             !(row.versions.is_empty() || page.snapshot_ends && row.predates_snapshot)
@@ -115,22 +111,12 @@ impl Consumers {
             (DOCUMENT_BUCKET, options.data.documents),
         ];
         let consumer = |(bucket, _): (&str, bool)| Consumer {
-            request: FeedRequest {
-                bucket: bucket.to_owned(),
-                ..FeedRequest::default()
-            },
+            request: FeedRequest { bucket: bucket.to_owned(), ..FeedRequest::default() },
             ..Consumer::default()
         };
-        let all = buckets
-            .into_iter()
-            .filter(|(_, is_used)| is_on && *is_used)
-            .map(consumer)
-            .collect();
-        Self {
-            rng: Rng::new(options.seed, 0xfeed),
-            all,
-            counts: [0; 3],
-        }
+        let all =
+            buckets.into_iter().filter(|(_, is_used)| is_on && *is_used).map(consumer).collect();
+        Self { rng: Rng::new(options.seed, 0xfeed), all, counts: [0; 3] }
     }
 
     /// Returns the counts by name, for the summary.
@@ -181,27 +167,17 @@ impl World {
         all.push(all[number].clone());
         let last = all.len() - 1;
         for (at, part) in [(number, 1), (last, 2)] {
-            all[at].request.part = Some(FeedPart {
-                number: part,
-                of: 2,
-            });
+            all[at].request.part = Some(FeedPart { number: part, of: 2 });
             let rows = std::mem::take(&mut all[at].rows).into_iter();
-            all[at].rows = rows
-                .filter(|(name, _)| all[at].follows(&name.key))
-                .collect();
+            all[at].rows = rows.filter(|(name, _)| all[at].follows(&name.key)).collect();
         }
         self.queue.push(self.now + 1, Event::PollFeed(last));
     }
 
     fn set_feed(&mut self, feed_ms: u64) {
-        let options = BucketOptions {
-            feed_ms: Some(feed_ms),
-            ..BucketOptions::default()
-        };
+        let options = BucketOptions { feed_ms: Some(feed_ms), ..BucketOptions::default() };
         self.send_admin(
-            BucketChange::Set(options)
-                .for_bucket(self.options.bucket())
-                .with_timeout(2_000),
+            BucketChange::Set(options).for_bucket(self.options.bucket()).with_timeout(2_000),
         );
     }
 
@@ -221,18 +197,12 @@ impl World {
         self.send_for_consumer(
             node,
             Call::Admin,
-            Request::Wait(Box::new(WaitRequest {
-                watched,
-                wait_ms: 300,
-                timeout_ms,
-            })),
+            Request::Wait(Box::new(WaitRequest { watched, wait_ms: 300, timeout_ms })),
         );
     }
 
     fn poll_feed(&mut self, number: usize) {
-        let starts = self
-            .feed_settings(&self.consumers.all[number].request.bucket)
-            .1;
+        let starts = self.feed_settings(&self.consumers.all[number].request.bucket).1;
         let timeout_ms = self.client_timeout_ms();
         let r = self.options.replicas / 2 + 1;
         let Consumers { rng, all, .. } = &mut self.consumers;
@@ -241,42 +211,24 @@ impl World {
             consumer.snapshot_at = self.now;
             consumer.snapshot_baseline = (self.rings.newest().retired_data_dir_count(None), starts);
             consumer.missed_log_head = self.rings.newest().phase == Phase::Moving;
-            consumer
-                .rows
-                .values_mut()
-                .for_each(|row| row.predates_snapshot = true);
+            consumer.rows.values_mut().for_each(|row| row.predates_snapshot = true);
         }
         consumer.is_polling = true;
         consumer.is_current = false;
-        let node = *consumer
-            .node
-            .get_or_insert_with(|| rng.index(self.processes.len()));
+        let node = *consumer.node.get_or_insert_with(|| rng.index(self.processes.len()));
         let (limit, wait_ms) = if self.faults_on {
             (*rng.pick(&[1, 5, 100, 100]), *rng.pick(&[0, 300]))
         } else {
             (100, 0)
         };
-        let request = FeedRequest {
-            limit,
-            wait_ms,
-            timeout_ms,
-            ..consumer.request.clone()
-        };
-        let keys = if request.bucket == self.options.bucket() {
-            self.options.workload.keys
-        } else {
-            0
-        };
-        let reads = (0..)
-            .take(keys)
-            .map(|key| self.read_oracle.begin_read(key, r, self.now))
-            .collect();
+        let request = FeedRequest { limit, wait_ms, timeout_ms, ..consumer.request.clone() };
+        let keys =
+            if request.bucket == self.options.bucket() { self.options.workload.keys } else { 0 };
+        let reads =
+            (0..).take(keys).map(|key| self.read_oracle.begin_read(key, r, self.now)).collect();
         self.send_for_consumer(
             node,
-            Call::Feed(Rc::new(FeedPoll {
-                consumer: number,
-                reads,
-            })),
+            Call::Feed(Rc::new(FeedPoll { consumer: number, reads })),
             Request::Feed(request),
         );
     }
@@ -297,15 +249,8 @@ impl World {
         let consumer = &mut all[number];
         consumer.is_polling = false;
         let node = consumer.node.take();
-        let mean = if rng.chance(5_000) {
-            8 * SECOND
-        } else {
-            SECOND / 12
-        };
-        self.queue.push(
-            self.now + 1 + rng.exponential(mean),
-            Event::PollFeed(number),
-        );
+        let mean = if rng.chance(5_000) { 8 * SECOND } else { SECOND / 12 };
+        self.queue.push(self.now + 1 + rng.exponential(mean), Event::PollFeed(number));
         let CallOutcome::Response(response, _) = outcome else {
             return;
         };
@@ -318,11 +263,7 @@ impl World {
             }
             counts[0] += page.changes.len() as u64;
             counts[1] += u64::from(page.current);
-            let result = if page.current {
-                self.check_caught_up(poll)
-            } else {
-                progress
-            };
+            let result = if page.current { self.check_caught_up(poll) } else { progress };
             self.record_check(result);
         } else if matches!(&**response, Response::Error(error) if error.code == ErrorCode::Resync) {
             consumer.saved_cursor = Bytes::new();
@@ -355,10 +296,7 @@ impl World {
                 }
                 self.run_until(self.now + SECOND / 10);
                 let consumer = &self.consumers.all[number];
-                match consumer
-                    .is_current
-                    .then(|| self.mirror_difference(consumer))
-                {
+                match consumer.is_current.then(|| self.mirror_difference(consumer)) {
                     Some(None) => break,
                     Some(Some(difference)) => last_error = difference,
                     None if last_error.is_empty() => {

@@ -68,10 +68,7 @@ impl World {
             TokenAction::Delete,
             TokenAction::Get,
         ]);
-        self.queue.push(
-            self.now + 1 + rng.exponential(INTERVAL),
-            Event::FencingTokenOp,
-        );
+        self.queue.push(self.now + 1 + rng.exponential(INTERVAL), Event::FencingTokenOp);
         self.send_token_request(bucket, key, action);
     }
 
@@ -108,28 +105,18 @@ impl World {
             timeout_ms: TIMEOUT_MS,
             ..WriteRequest::default()
         };
-        let id = self
-            .tokens
-            .callers
-            .begin_write(0, self.now, self.options.wall_shift_ms);
+        let id = self.tokens.callers.begin_write(0, self.now, self.options.wall_shift_ms);
         id.apply_to(&mut write, false);
         let request = match action {
             TokenAction::Put => Request::Put(write),
-            TokenAction::PutWithContext => Request::Put(WriteRequest {
-                context: oracle.first_context(bucket, key),
-                ..write
-            }),
-            TokenAction::Delete => Request::Delete(WriteRequest {
-                value: None,
-                ..write
-            }),
+            TokenAction::PutWithContext => {
+                Request::Put(WriteRequest { context: oracle.first_context(bucket, key), ..write })
+            }
+            TokenAction::Delete => Request::Delete(WriteRequest { value: None, ..write }),
             TokenAction::PutIfOldVersion => {
                 let saved = oracle.versions(bucket, key);
                 let if_version = (!saved.is_empty()).then(|| *self.tokens.rng.pick(&saved));
-                Request::Put(WriteRequest {
-                    if_version,
-                    ..write
-                })
+                Request::Put(WriteRequest { if_version, ..write })
             }
             TokenAction::Get => Request::Get(GetRequest {
                 bucket: write.bucket,
@@ -141,8 +128,7 @@ impl World {
         let client = self.options.workload.clients;
         let budget = u64::from(TIMEOUT_MS) * 1_000_000;
         let attempt =
-            self.workload
-                .attempt(client, target, budget, Call::FencingToken(number), request);
+            self.workload.attempt(client, target, budget, Call::FencingToken(number), request);
         self.send_request(attempt);
     }
 }

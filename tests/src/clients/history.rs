@@ -31,10 +31,7 @@ impl OpIndex {
     /// Returns the content type of this write's value. Every third write has one.
     #[must_use]
     pub fn content_type(self) -> Option<quorate_wire::ContentType> {
-        let text = self
-            .index()
-            .is_multiple_of(3)
-            .then(|| format!("x/{}", self.index()));
+        let text = self.index().is_multiple_of(3).then(|| format!("x/{}", self.index()));
         text.and_then(|text| text.parse().ok())
     }
 
@@ -243,11 +240,7 @@ impl History {
     pub fn terms(&self, index: OpIndex, bytes: usize) -> Vec<&'static str> {
         let hash = xxh3_64_with_seed(&index.0.to_le_bytes(), 1).to_le_bytes();
         let count = [1, 1, 1, 1, 2, 3, 0][usize::from(hash[0]) % 7];
-        let Some(all) = self
-            .term_kind
-            .filter(|_| bytes < 10_000)
-            .map(index_terms::all)
-        else {
+        let Some(all) = self.term_kind.filter(|_| bytes < 10_000).map(index_terms::all) else {
             return Vec::new();
         };
         let term = |byte: &u8| all[usize::from(*byte) % all.len()];
@@ -338,11 +331,7 @@ impl History {
     pub fn was_seen(&self, index: OpIndex) -> bool {
         let key = self.op(index).key;
         let mut later = self.ops[index.index()..].iter().filter(|op| op.key == key);
-        later.any(|op| {
-            op.seen
-                .as_ref()
-                .is_some_and(|seen| seen.ops.contains(&index))
-        })
+        later.any(|op| op.seen.as_ref().is_some_and(|seen| seen.ops.contains(&index)))
     }
 
     /// Returns a hash of the dots of every write, of when it was acknowledged, and of what its client
@@ -386,11 +375,7 @@ mod tests {
     fn op(seen: &[u32]) -> Op {
         let ops: Vec<OpIndex> = seen.iter().map(|&index| OpIndex(index)).collect();
         let op = Op::new(0, false, 0);
-        if ops.is_empty() {
-            op
-        } else {
-            op.with_context(Bytes::new(), &ops)
-        }
+        if ops.is_empty() { op } else { op.with_context(Bytes::new(), &ops) }
     }
 
     #[test]

@@ -48,10 +48,7 @@ pub(crate) fn is_in_range(kind: TermKind, range: &QueryRange, term: &str) -> boo
     let rank = |term: &[u8]| all(kind).iter().position(|known| known.as_bytes() == term);
     let order = |bound: &Bytes| rank(term.as_bytes()).cmp(&rank(bound));
     range.eq.iter().all(|eq| order(eq).is_eq())
-        && range
-            .prefix
-            .iter()
-            .all(|prefix| term.as_bytes().starts_with(prefix))
+        && range.prefix.iter().all(|prefix| term.as_bytes().starts_with(prefix))
         && range.from.iter().all(|from| order(from).is_ge())
         && range.to.iter().all(|to| order(to).is_lt())
 }

@@ -11,9 +11,8 @@ use crate::{
 };
 
 /// Client clock offsets, in milliseconds, chosen to fall on both sides of each limit that nodes enforce.
-const CLOCK_ERRORS_MS: [i64; 10] = [
-    -7_200_000, -600_000, -30_000, -5_000, 0, 1_500, 18_000, 25_000, 600_000, 7_200_000,
-];
+const CLOCK_ERRORS_MS: [i64; 10] =
+    [-7_200_000, -600_000, -30_000, -5_000, 0, 1_500, 18_000, 25_000, 600_000, 7_200_000];
 
 /// The operation id of a write, and its origin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,11 +63,7 @@ impl ClientBehaviour {
             writers: OpIdAllocator::default(),
             uses_dated_ids: options.dated_ids,
             // With a lag, a write can be dated before the version that it replaces.
-            lag_ms: if options.lww && options.focus.is_some() {
-                100
-            } else {
-                0
-            },
+            lag_ms: if options.lww && options.focus.is_some() { 100 } else { 0 },
             sticky_nodes: BTreeMap::new(),
         }
     }
@@ -79,11 +74,7 @@ impl ClientBehaviour {
         let is_app_chosen = client % 3 == 2;
         let random = self.rng.next_u64();
         let id = if !is_app_chosen {
-            let date_ms = if self.uses_dated_ids {
-                time_ms - self.lag_ms
-            } else {
-                0
-            };
+            let date_ms = if self.uses_dated_ids { time_ms - self.lag_ms } else { 0 };
             self.writers.allocate_op_id(date_ms, || random)
         } else if self.rng.chance(250_000) || !self.uses_dated_ids {
             u128::from(random)

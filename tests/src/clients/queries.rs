@@ -82,12 +82,7 @@ impl World {
             return;
         }
         let has_index = self.index_id().is_some();
-        if data.indexed
-            && self
-                .queries
-                .rng
-                .chance(if has_index { 10_000 } else { 150_000 })
-        {
+        if data.indexed && self.queries.rng.chance(if has_index { 10_000 } else { 150_000 }) {
             let index = IndexInfo {
                 name: INDEX.to_owned(),
                 pointer: "/terms".to_owned(),
@@ -130,27 +125,14 @@ impl World {
         };
         let [low, high] = bounds.map(Some);
         let range = match rng.below(7) {
-            0 => QueryRange {
-                eq: high,
-                ..QueryRange::default()
-            },
+            0 => QueryRange { eq: high, ..QueryRange::default() },
             1 if !of_index || kind == TermKind::Text => QueryRange {
                 prefix: high.map(|high| high.slice(..high.len().min(1 + rng.index(2)))),
                 ..QueryRange::default()
             },
-            2 => QueryRange {
-                from: low,
-                to: high,
-                ..QueryRange::default()
-            },
-            3 => QueryRange {
-                to: high,
-                ..QueryRange::default()
-            },
-            4 => QueryRange {
-                skipped: of_index,
-                ..QueryRange::default()
-            },
+            2 => QueryRange { from: low, to: high, ..QueryRange::default() },
+            3 => QueryRange { to: high, ..QueryRange::default() },
+            4 => QueryRange { skipped: of_index, ..QueryRange::default() },
             _ => QueryRange::default(),
         };
         QueryRequest {
@@ -173,9 +155,7 @@ impl World {
     fn send_query(&mut self, request: QueryRequest, seen: Option<&QueryReply>) {
         let keys = (0..).take(self.options.workload.keys);
         let r = request.r.unwrap_or(R_DEFAULT);
-        let reads = keys
-            .map(|key| self.read_oracle.begin_read(key, r, self.now))
-            .collect();
+        let reads = keys.map(|key| self.read_oracle.begin_read(key, r, self.now)).collect();
         let call = Call::Query(Rc::new(SentQuery {
             request: request.clone(),
             reads,
@@ -188,10 +168,7 @@ impl World {
             Some(page) => Request::Wait(Box::new(WaitRequest {
                 wait_ms: 100,
                 timeout_ms: request.timeout_ms,
-                watched: WatchedRead::Items {
-                    query: request,
-                    unless: page.digest,
-                },
+                watched: WatchedRead::Items { query: request, unless: page.digest },
             })),
         };
         let attempt = self.workload.attempt(0, target, budget, call, request);
@@ -210,18 +187,10 @@ impl World {
         let may_wait = self.faults_on && matches!(query.request.source, QuerySource::Items(_));
         if may_wait && self.queries.rng.chance(250_000) {
             self.send_query(query.request.clone(), Some(page));
-        } else if let Some(cursor) = page
-            .cursor
-            .clone()
-            .filter(|_| self.faults_on && self.queries.rng.chance(700_000))
+        } else if let Some(cursor) =
+            page.cursor.clone().filter(|_| self.faults_on && self.queries.rng.chance(700_000))
         {
-            self.send_query(
-                QueryRequest {
-                    cursor,
-                    ..query.request.clone()
-                },
-                None,
-            );
+            self.send_query(QueryRequest { cursor, ..query.request.clone() }, None);
         }
     }
 
@@ -236,13 +205,7 @@ impl World {
         while self.options.data.indexed && self.violation.is_none() {
             if self.index_id().is_some() {
                 for skipped in [false, true] {
-                    self.query_all(
-                        true,
-                        QueryRange {
-                            skipped,
-                            ..QueryRange::default()
-                        },
-                    )?;
+                    self.query_all(true, QueryRange { skipped, ..QueryRange::default() })?;
                 }
             }
             self.run_until(self.now + SECOND / 2);
@@ -263,12 +226,7 @@ impl World {
 
     fn query_all(&mut self, of_index: bool, range: QueryRange) -> Result<(), Violation> {
         let r = Some(self.options.replicas);
-        let mut request = QueryRequest {
-            range,
-            limit: 50,
-            r,
-            ..self.random_query(of_index)
-        };
+        let mut request = QueryRequest { range, limit: 50, r, ..self.random_query(of_index) };
         let mut failures = 0;
         while self.violation.is_none() {
             self.queries.last_page = None;

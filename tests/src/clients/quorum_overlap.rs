@@ -63,10 +63,7 @@ impl World {
     }
 
     fn check_quorums_overlap(&self) -> CheckResult {
-        let nodes = self
-            .processes
-            .iter()
-            .filter_map(|process| process.machine.as_ref());
+        let nodes = self.processes.iter().filter_map(|process| process.machine.as_ref());
         let mut buckets = nodes.flat_map(|node| node.state_view().buckets());
         let violation =
             buckets.find(|bucket| bucket.name == OVERLAP_BUCKET && bucket.r + bucket.w <= bucket.n);

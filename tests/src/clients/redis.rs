@@ -100,9 +100,7 @@ fn command_args(action: &RegisterOp) -> Argv {
 fn key_command(action: &RegisterOp) -> KeyCommand {
     let args = command_args(action);
     let command = lookup_and_check_arity(&args).expect("the command exists");
-    command
-        .to_key_command(&args[2..])
-        .expect("the command is about one key")
+    command.to_key_command(&args[2..]).expect("the command is about one key")
 }
 
 /// Translates a Redis reply for the linearizability checker. Returns `None` if the reply does not show the
@@ -138,24 +136,13 @@ impl World {
         if self.processes[node].machine.is_none() {
             return self.end_redis_op(waiter, None, true);
         }
-        let job = AtomicCommandGroup {
-            waiter,
-            steps: vec![key_command(&action)],
-            watched_version: None,
-        };
+        let job =
+            AtomicCommandGroup { waiter, steps: vec![key_command(&action)], watched_version: None };
         let mut is_new = false;
-        let queue = self
-            .redis_queues
-            .queues
-            .entry((node, key))
-            .or_insert_with(|| {
-                is_new = true;
-                KeyQueue::new(
-                    STRONG_BUCKET.to_owned(),
-                    Name::from_key(key_name(key)),
-                    Mode::Strong,
-                )
-            });
+        let queue = self.redis_queues.queues.entry((node, key)).or_insert_with(|| {
+            is_new = true;
+            KeyQueue::new(STRONG_BUCKET.to_owned(), Name::from_key(key_name(key)), Mode::Strong)
+        });
         queue.push(job);
         if is_new {
             self.advance_queue(node, key, None);
@@ -168,16 +155,9 @@ impl World {
         let Some(machine) = &process.machine else {
             return;
         };
-        self.redis_queues.env.time_ms = machine
-            .state_view()
-            .cluster_time_ms(process.clock.moment(self.now));
-        let RedisQueues {
-            queues,
-            env,
-            writers,
-            pending_op_ids,
-            ..
-        } = &mut self.redis_queues;
+        self.redis_queues.env.time_ms =
+            machine.state_view().cluster_time_ms(process.clock.moment(self.now));
+        let RedisQueues { queues, env, writers, pending_op_ids, .. } = &mut self.redis_queues;
         let Some(queue) = queues.get_mut(&(node, key)) else {
             return;
         };
@@ -219,9 +199,7 @@ impl World {
             return;
         };
         let reply = match results {
-            Ok(replies) => replies
-                .and_then(|mut replies| replies.pop())
-                .unwrap_or(Reply::Nil),
+            Ok(replies) => replies.and_then(|mut replies| replies.pop()).unwrap_or(Reply::Nil),
             Err(error) => error,
         };
         let is_unknown = reply.is_unknown_outcome();

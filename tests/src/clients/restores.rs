@@ -29,14 +29,8 @@ use crate::{
 
 const GUARANTEE: &str = "restores and rejected writes (P1, P6)";
 const PREFIX: &str = "restored-";
-const MODES: [Mode; 6] = [
-    Mode::Siblings,
-    Mode::Lww,
-    Mode::Counter,
-    Mode::Document,
-    Mode::Document,
-    Mode::Strong,
-];
+const MODES: [Mode; 6] =
+    [Mode::Siblings, Mode::Lww, Mode::Counter, Mode::Document, Mode::Document, Mode::Strong];
 /// The approximate number of requests in a run.
 const REQUESTS_PER_RUN: u64 = 150;
 const WRITES_PER_KEY: u64 = 6;
@@ -99,13 +93,11 @@ impl KeyBackup {
 
     /// Turns `write` into a request that restores this backup.
     fn restore(&self, write: WriteRequest, began_ms: u64) -> Request {
-        let siblings = self.values[1..]
-            .iter()
-            .map(|(value, expiry)| RestoredSibling {
-                value: value.to_string().into(),
-                expires_at_ms: *expiry,
-                content_type: None,
-            });
+        let siblings = self.values[1..].iter().map(|(value, expiry)| RestoredSibling {
+            value: value.to_string().into(),
+            expires_at_ms: *expiry,
+            content_type: None,
+        });
         let (value, expiry) = &self.values[0];
         Request::Restore(WriteRequest {
             value: Some(value.to_string().into()),
@@ -163,12 +155,8 @@ impl RestoredKey {
                 }
             }
         } else {
-            let numbers = [first]
-                .into_iter()
-                .chain(others.filter(|_| self.mode == Mode::Siblings));
-            backup
-                .values
-                .extend(numbers.map(|number| (json!(number), expiry())));
+            let numbers = [first].into_iter().chain(others.filter(|_| self.mode == Mode::Siblings));
+            backup.values.extend(numbers.map(|number| (json!(number), expiry())));
         }
         backup
     }
@@ -209,10 +197,8 @@ impl RestoredKey {
         self.is_verified = true;
         self.context.clone_from(&got.context);
         if self.is_large && self.first_read.is_none() {
-            self.first_read = found
-                .values
-                .first()
-                .map(|(value, _)| (value.clone(), got.context.clone()));
+            self.first_read =
+                found.values.first().map(|(value, _)| (value.clone(), got.context.clone()));
         }
         if found == self.expected || self.pending.as_ref() == Some(&found) {
             return Ok(());
@@ -221,10 +207,8 @@ impl RestoredKey {
     }
 
     fn check_acknowledged(&mut self, request: &Request) -> Result<(), String> {
-        self.expected = self
-            .pending
-            .take()
-            .ok_or_else(|| format!("{request:?} had to be rejected"))?;
+        self.expected =
+            self.pending.take().ok_or_else(|| format!("{request:?} had to be rejected"))?;
         self.outdated_context = self.context.take();
         Ok(())
     }
@@ -282,10 +266,7 @@ impl World {
     /// Schedules the client's next request. It uses the buckets of the expiring keys, if the run has them.
     pub(crate) fn plan_restore(&mut self) {
         if self.faults_on && self.options.data.expiring_keys && !self.options.sites.is_on() {
-            let pause = 1 + self
-                .restores
-                .rng
-                .exponential(self.options.duration / REQUESTS_PER_RUN);
+            let pause = 1 + self.restores.rng.exponential(self.options.duration / REQUESTS_PER_RUN);
             self.queue.push(self.now + pause, Event::Restore);
         }
     }
@@ -297,9 +278,7 @@ impl World {
         }
         let now_ms = self.true_ms(self.now);
         let timeout_ms = self.client_timeout_ms().min(TIMEOUT_MAX_MS);
-        let RestoreClient {
-            rng, callers, keys, ..
-        } = &mut self.restores;
+        let RestoreClient { rng, callers, keys, .. } = &mut self.restores;
         if keys.last().is_none_or(RestoredKey::is_finished) {
             let focus = self.options.focus.as_ref();
             let mode = focus.map_or_else(|| *rng.pick(&MODES), |focus| focus.mode);
@@ -310,10 +289,7 @@ impl World {
         let number = keys.len() - 1;
         let key = &mut keys[number];
         let bucket = bucket_name(key.mode);
-        let mut nodes = self
-            .processes
-            .iter()
-            .filter_map(|process| process.machine.as_ref());
+        let mut nodes = self.processes.iter().filter_map(|process| process.machine.as_ref());
         let known = nodes.find_map(|node| node.state_view().find_bucket(&bucket));
         let Some(known) = known.filter(|_| key.is_verified) else {
             return self.read_restored_key(number);
@@ -325,9 +301,7 @@ impl World {
             timeout_ms,
             ..WriteRequest::default()
         };
-        callers
-            .begin_write(0, self.now, self.options.wall_shift_ms)
-            .apply_to(&mut write, false);
+        callers.begin_write(0, self.now, self.options.wall_shift_ms).apply_to(&mut write, false);
         let request = key.next_write(rng, write, now_ms);
         self.send_restore_request(number, request);
     }
@@ -351,13 +325,7 @@ impl World {
 
     /// Checks the result of a request, if this client has sent it, and plans the next one.
     pub(crate) fn on_restore_outcome(&mut self, serial: u64, outcome: &CallOutcome) {
-        let RestoreClient {
-            rng,
-            keys,
-            in_flight,
-            counts,
-            ..
-        } = &mut self.restores;
+        let RestoreClient { rng, keys, in_flight, counts, .. } = &mut self.restores;
         let Some((number, mut request)) = in_flight.remove(&serial) else {
             return;
         };
@@ -386,11 +354,7 @@ impl World {
             write.resent = true;
             return self.send_restore_request(number, request);
         } else if is_written {
-            count(if key.first_read.is_some() {
-                "large_document_edits"
-            } else {
-                "restores"
-            });
+            count(if key.first_read.is_some() { "large_document_edits" } else { "restores" });
             checked = key.check_acknowledged(&request);
         } else if is_rejected && !is_resent && !matches!(request, Request::Get(_)) {
             key.pending = None;

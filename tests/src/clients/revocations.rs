@@ -22,11 +22,7 @@ pub(crate) struct Revocations {
 impl Revocations {
     pub(crate) fn new(seed: u64) -> Self {
         let mut rng = Rng::new(seed, 0xacce);
-        Self {
-            is_on: rng.chance(250_000),
-            rng,
-            acknowledged: BTreeSet::new(),
-        }
+        Self { is_on: rng.chance(250_000), rng, acknowledged: BTreeSet::new() }
     }
 }
 
@@ -61,11 +57,7 @@ impl World {
                 continue;
             };
             let is_revoked = |user: &String| {
-                node.state_view()
-                    .access_rules()
-                    .rules()
-                    .revoked_users
-                    .contains(user)
+                node.state_view().access_rules().rules().revoked_users.contains(user)
             };
             let mut expected = self.revocations.acknowledged.iter();
             if let Some(user) = expected.find(|user| !is_revoked(user)) {

@@ -71,10 +71,7 @@ impl Operator {
     /// Returns the operator's next request under this configuration, if any.
     pub fn next_request(&mut self, config: &ClusterConfig) -> Option<Request> {
         if config.phase != Phase::Stable {
-            return self
-                .rng
-                .chance(150_000)
-                .then(|| RingRequest::Abort.with_timeout(TIMEOUT_MS));
+            return self.rng.chance(150_000).then(|| RingRequest::Abort.with_timeout(TIMEOUT_MS));
         }
         if self.sites.overlap_quorums.is_some() && self.rng.chance(300_000) {
             return Some(RingRequest::Stage(self.resize_overlap(config)).with_timeout(TIMEOUT_MS));
@@ -82,19 +79,13 @@ impl Operator {
         if self.sites.is_on() && self.rng.chance(600_000) {
             return Some(RingRequest::Stage(self.stage_placement(config)).with_timeout(TIMEOUT_MS));
         }
-        let members: BTreeSet<&str> = config
-            .ring
-            .members()
-            .iter()
-            .map(|member| member.name.as_str())
-            .collect();
+        let members: BTreeSet<&str> =
+            config.ring.members().iter().map(|member| member.name.as_str()).collect();
         let names = self.names.iter().cloned();
         let (inside, outside): (Vec<String>, Vec<String>) =
             names.partition(|name| members.contains(name.as_str()));
         if let Some(turn) = self.replacements.filter(|_| !outside.is_empty()) {
-            let owners = config
-                .ring
-                .partition_owners(Partition(0), Placement::new(3));
+            let owners = config.ring.partition_owners(Partition(0), Placement::new(3));
             let member = config.ring.member(owners[turn % owners.len()])?;
             let old = member.name.clone();
             let new = self.rng.pick(&outside).clone();
@@ -109,17 +100,8 @@ impl Operator {
                 zone: None,
                 weight: None,
             },
-            3 | 4
-                if inside.len()
-                    > if self.may_shrink_to_one {
-                        1
-                    } else {
-                        MEMBERS_MIN
-                    } =>
-            {
-                StagedChange::Leave {
-                    node: self.rng.pick(&inside).clone(),
-                }
+            3 | 4 if inside.len() > if self.may_shrink_to_one { 1 } else { MEMBERS_MIN } => {
+                StagedChange::Leave { node: self.rng.pick(&inside).clone() }
             }
             5 if !outside.is_empty() => StagedChange::Replace {
                 old: self.rng.pick(&inside).clone(),
@@ -171,26 +153,15 @@ impl Operator {
         {
             let target =
                 Target::Placement((*self.rng.pick(&[PLACEMENT, EXTRA_PLACEMENT])).to_owned());
-            return StagedChange::Bucket {
-                name: self.bucket.to_owned(),
-                target,
-            };
+            return StagedChange::Bucket { name: self.bucket.to_owned(), target };
         }
         // The strong placement needs only three owners in total to survive a disk loss, not three per site.
-        let least = if name == STRONG_PLACEMENT {
-            1
-        } else {
-            MEMBERS_MIN as u64
-        };
+        let least = if name == STRONG_PLACEMENT { 1 } else { MEMBERS_MIN as u64 };
         loop {
             let mut parts = Vec::new();
             for site in config.ring.sites() {
                 let nodes = config.ring.members_in_site(site).count().min(5) as u64;
-                let most = if self.sites.changes_n || least == 1 {
-                    nodes
-                } else {
-                    least
-                };
+                let most = if self.sites.changes_n || least == 1 { nodes } else { least };
                 if least <= nodes && self.rng.chance(700_000) {
                     parts.insert(
                         self.rng.index(parts.len() + 1),
@@ -201,10 +172,7 @@ impl Operator {
             if let Ok(counts) = parts.join(",").parse::<SiteCounts>()
                 && usize::from(counts.total()) >= MEMBERS_MIN
             {
-                return StagedChange::Placement {
-                    name: name.to_owned(),
-                    counts,
-                };
+                return StagedChange::Placement { name: name.to_owned(), counts };
             }
         }
     }
@@ -224,11 +192,8 @@ impl Operator {
     /// Returns the first request for removing a lost site. Its response lists the staged changes.
     pub fn list_staged_request(&mut self) -> Request {
         // As in `next_removal_request`, previously staged changes may block the removal.
-        let request = if self.rng.chance(200_000) {
-            RingRequest::Unstage
-        } else {
-            RingRequest::Transfers
-        };
+        let request =
+            if self.rng.chance(200_000) { RingRequest::Unstage } else { RingRequest::Transfers };
         request.with_timeout(TIMEOUT_MS)
     }
 
@@ -254,10 +219,7 @@ impl Operator {
 
     /// Returns whether a staged change makes a node of this site leave the ring.
     fn is_leave_in_site(&self, change: &str, site: &str) -> bool {
-        let node = self
-            .names
-            .iter()
-            .position(|name| change.strip_prefix("leave ") == Some(name));
+        let node = self.names.iter().position(|name| change.strip_prefix("leave ") == Some(name));
         node.is_some_and(|node| SITES[self.sites.site(node)] == site)
     }
 
@@ -268,17 +230,10 @@ impl Operator {
             // the loss of a data directory. Several staged leaves can add up to such a plan.
             let members = plan.nodes.iter().filter(|node| node.after > 0).count();
             let in_site = |site| {
-                plan.nodes
-                    .iter()
-                    .filter(|node| node.site == site || node.site.is_empty())
-                    .count()
+                plan.nodes.iter().filter(|node| node.site == site || node.site.is_empty()).count()
             };
-            let leaves = |site| {
-                plan.staged
-                    .iter()
-                    .filter(|it| self.is_leave_in_site(it, site))
-                    .count()
-            };
+            let leaves =
+                |site| plan.staged.iter().filter(|it| self.is_leave_in_site(it, site)).count();
             let shrinks = |site| leaves(site) > 0 && in_site(site) < MEMBERS_MIN + leaves(site);
             let is_short = plan.under_replicated;
             let is_too_small = match &plan.staged[..] {

@@ -33,11 +33,8 @@ use crate::{
 };
 
 /// The error codes that a request for a strong (linearizable) key may legitimately get during faults.
-const EXPECTED_ERRORS: [ErrorCode; 3] = [
-    ErrorCode::UnknownOutcome,
-    ErrorCode::Unavailable,
-    ErrorCode::Overloaded,
-];
+const EXPECTED_ERRORS: [ErrorCode; 3] =
+    [ErrorCode::UnknownOutcome, ErrorCode::Unavailable, ErrorCode::Overloaded];
 const ATTEMPTS_MAX: u32 = 4;
 /// How many strong keys the final check reads, after all faults have ended.
 const FINAL_CHECK_KEYS: usize = 3;
@@ -149,8 +146,7 @@ impl StrongClients {
     pub(crate) fn record_config(&mut self, config: &ClusterConfig, at: u64) {
         let catalogue = Catalogue::from_bytes(&config.buckets).ok();
         let floor = catalogue.and_then(|all| all.find(STRONG_BUCKET).ok()?.info.version_floor);
-        self.version_floors
-            .extend(floor.map(|version| VersionFloor { version, at }));
+        self.version_floors.extend(floor.map(|version| VersionFloor { version, at }));
     }
 
     /// Returns how many keys were used.
@@ -168,17 +164,10 @@ impl StrongClients {
     /// Returns the extra delay of a message, in nanoseconds. The same nodes receive all Paxos messages late
     /// for a period, so that they all miss the majority's decisions.
     pub(crate) fn delay(&mut self, now: u64, to: usize, message: &Message) -> u64 {
-        let is_ours = if let Message::Fetch {
-            request: Fetch { key, .. },
-            ..
-        } = message
-        {
+        let is_ours = if let Message::Fetch { request: Fetch { key, .. }, .. } = message {
             Some(key.bucket) == self.bucket
         } else {
-            matches!(
-                message,
-                Message::Strong { .. } | Message::StrongVoted { .. }
-            )
+            matches!(message, Message::Strong { .. } | Message::StrongVoted { .. })
         };
         if self.options.late_vote_chance == 0 || !is_ours {
             return 0;
@@ -311,10 +300,7 @@ fn request(
         let number = u32::try_from(Token::for_key(TOKEN_SEED, &bucket, &key).get() >> 33)
             .expect("31 bits")
             + 1;
-        let part = Some(FeedPart {
-            number,
-            of: 1 << 31,
-        });
+        let part = Some(FeedPart { number, of: 1 << 31 });
         return Request::Feed(FeedRequest {
             bucket,
             part,
@@ -348,19 +334,9 @@ fn request(
         });
     }
     if *action == RegisterOp::Get {
-        return Request::Get(GetRequest {
-            bucket,
-            key,
-            timeout_ms,
-            ..GetRequest::default()
-        });
+        return Request::Get(GetRequest { bucket, key, timeout_ms, ..GetRequest::default() });
     }
-    let mut write = WriteRequest {
-        bucket,
-        key,
-        timeout_ms,
-        ..WriteRequest::default()
-    };
+    let mut write = WriteRequest { bucket, key, timeout_ms, ..WriteRequest::default() };
     match action {
         RegisterOp::Get | RegisterOp::DeleteIfPresent => {}
         RegisterOp::Increment(by) => {
@@ -402,8 +378,7 @@ impl World {
     pub fn plan_strong(&mut self) {
         for client in 0..self.strong.options.clients {
             let pause = self.strong.rng.exponential(self.strong.options.interval);
-            self.queue
-                .push(self.now + 200_000_000 + pause, Event::Strong(client));
+            self.queue.push(self.now + 200_000_000 + pause, Event::Strong(client));
         }
     }
 
@@ -434,11 +409,7 @@ impl World {
         self.strong.op_count += 1;
         let op = self.strong.op_count;
         let speaks_redis = self.strong.options.redis && client.is_multiple_of(2) && self.faults_on;
-        let action = if speaks_redis {
-            restrict_to_redis(action)
-        } else {
-            action
-        };
+        let action = if speaks_redis { restrict_to_redis(action) } else { action };
         let open = PendingOp {
             op,
             key,
@@ -499,18 +470,14 @@ impl World {
         if let Request::Put(write) | Request::Delete(write) = &mut open.request {
             let callers = &mut self.strong.callers;
             let begin = || callers.begin_write(client, self.now, self.options.wall_shift_ms);
-            open.id
-                .get_or_insert_with(begin)
-                .apply_to(write, open.attempts > 0);
+            open.id.get_or_insert_with(begin).apply_to(write, open.attempts > 0);
         }
         open.attempts += 1;
         let budget = u64::from(self.strong.options.timeout_ms) * 1_000_000;
         let call = Call::Strong(client, open.op);
         let checker_client = self.options.workload.clients;
         let request = open.request.clone();
-        let attempt = self
-            .workload
-            .attempt(checker_client, target, budget, call, request);
+        let attempt = self.workload.attempt(checker_client, target, budget, call, request);
         if let Some(open) = &mut self.strong.pending[client] {
             open.serial = attempt.serial;
         }
@@ -530,10 +497,7 @@ impl World {
         StrongOpId { client, op }: StrongOpId,
         response: &Response,
     ) -> CheckResult {
-        let Some(open) = self.strong.pending[client]
-            .as_mut()
-            .filter(|open| open.op == op)
-        else {
+        let Some(open) = self.strong.pending[client].as_mut().filter(|open| open.op == op) else {
             return Ok(());
         };
         let is_last = open.serial == attempt.serial && !open.is_backing_off;
@@ -603,11 +567,7 @@ impl World {
         }
         self.strong.completed += 1;
         // A node may combine several Redis commands into one write, so versions rise by unknown steps.
-        let result = if self.strong.options.redis {
-            result.without_version()
-        } else {
-            result
-        };
+        let result = if self.strong.options.redis { result.without_version() } else { result };
         self.strong.registers[key].record_result(op, result, self.now);
         Ok(())
     }
@@ -619,10 +579,7 @@ impl World {
         serial: u64,
         outcome: &CallOutcome,
     ) {
-        let Some(open) = self.strong.pending[client]
-            .as_mut()
-            .filter(|open| open.op == op)
-        else {
+        let Some(open) = self.strong.pending[client].as_mut().filter(|open| open.op == op) else {
             return;
         };
         if open.serial != serial {
@@ -637,12 +594,9 @@ impl World {
         };
         open.may_apply |= !certain;
         self.strong.callers.on_response(client, outcome.response());
-        if let (true, 1, Some(id), Some(response)) = (
-            open.has_response,
-            open.attempts,
-            open.id,
-            outcome.response(),
-        ) {
+        if let (true, 1, Some(id), Some(response)) =
+            (open.has_response, open.attempts, open.id, outcome.response())
+        {
             self.strong.callers.end_write(id, response);
         }
         let key = open.key;
@@ -673,11 +627,9 @@ impl World {
         }
         let keys = self.strong.keys.iter().take(FINAL_CHECK_KEYS);
         for key in keys.map(|(key, _)| *key).collect::<Vec<_>>() {
-            for action in [
-                RegisterOp::Get,
-                RegisterOp::Append(Bytes::from_static(b"0")),
-                RegisterOp::Get,
-            ] {
+            for action in
+                [RegisterOp::Get, RegisterOp::Append(Bytes::from_static(b"0")), RegisterOp::Get]
+            {
                 let before = self.strong.completed;
                 for _ in 0..ATTEMPTS_MAX {
                     if self.strong.completed != before || self.violation.is_some() {
@@ -708,9 +660,8 @@ impl World {
             for key in 0..self.strong.registers.len() {
                 let (owners, stored) = self.layout.strong_record_key(&key_name(key));
                 let has_version = |owner: &usize| {
-                    let bytes = self.processes[*owner]
-                        .disk
-                        .synced(Table::Objects, &stored.store_key());
+                    let bytes =
+                        self.processes[*owner].disk.synced(Table::Objects, &stored.store_key());
                     let record = bytes.and_then(|bytes| format::decode(&stored, &bytes).ok());
                     *owner != node
                         && record

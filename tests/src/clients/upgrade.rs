@@ -138,10 +138,7 @@ impl World {
         }
         let mut is_understood = true;
         let verdict = match &mut output {
-            NodeOutput::Send {
-                message: Message::StatusReport { status, .. },
-                ..
-            } => {
+            NodeOutput::Send { message: Message::StatusReport { status, .. }, .. } => {
                 if self.upgrade.old_nodes.contains(&node) {
                     status.supported_version = Some(ClusterVersion::OLDEST);
                 } else {
@@ -151,16 +148,11 @@ impl World {
             }
             NodeOutput::Send {
                 to,
-                message:
-                    Message::Ring {
-                        id,
-                        message: RingMessage::RaiseDirectoryVersion(_),
-                    },
+                message: Message::Ring { id, message: RingMessage::RaiseDirectoryVersion(_) },
                 ..
             } => {
-                is_understood = self
-                    .node_index(*to)
-                    .is_some_and(|to| !self.upgrade.old_nodes.contains(&to));
+                is_understood =
+                    self.node_index(*to).is_some_and(|to| !self.upgrade.old_nodes.contains(&to));
                 self.check_version_raise(node, *to, *id)
             }
             NodeOutput::Send { message, .. } => {
@@ -170,9 +162,7 @@ impl World {
                 // A sole member sends its proposal only to itself.
                 let is_sole = machine.state_view().config().voters.len() == 1;
                 let has_begun = is_sole || !self.upgrade.raise_requests.is_empty();
-                writes
-                    .iter()
-                    .try_for_each(|write| upgrade_formats::check_write(write, has_begun))
+                writes.iter().try_for_each(|write| upgrade_formats::check_write(write, has_begun))
             }
             NodeOutput::Event(NodeEvent::RingChanged { .. }) => {
                 upgrade_formats::check_definitions(machine)
@@ -191,11 +181,7 @@ impl World {
         };
         let name = &self.processes[node].name;
         let result = verdict.map_err(|problem| {
-            Violation::new(
-                upgrade_formats::GUARANTEE,
-                self.now,
-                format!("{name} {problem}"),
-            )
+            Violation::new(upgrade_formats::GUARANTEE, self.now, format!("{name} {problem}"))
         });
         self.record_check(result);
         is_understood.then_some(output)
@@ -217,10 +203,7 @@ impl World {
         if self.upgrade.reported_new.contains(&to) {
             return Ok(());
         }
-        Err(format!(
-            "begins to finalize, but n{} has never reported the new release",
-            to + 1
-        ))
+        Err(format!("begins to finalize, but n{} has never reported the new release", to + 1))
     }
 
     fn check_upgrade_message(
@@ -229,32 +212,21 @@ impl World {
         config: &ClusterConfig,
         message: &Message,
     ) -> Result<(), String> {
-        if let Message::Ring {
-            id,
-            message: RingMessage::Confirmed,
-        } = message
+        if let Message::Ring { id, message: RingMessage::Confirmed } = message
             && self.upgrade.raise_requests.contains(&(node, *id))
         {
-            let stored = self.processes[node]
-                .disk
-                .synced(Table::Meta, META_DATA_DIR_VERSION_KEY);
+            let stored = self.processes[node].disk.synced(Table::Meta, META_DATA_DIR_VERSION_KEY);
             stored
                 .filter(|stored| stored[..] == ClusterVersion::NEWEST.get().to_le_bytes())
                 .ok_or("confirms a directory version that is not durable")?;
             self.upgrade.raised_nodes.insert(node);
         }
-        if let Message::Ring {
-            message: RingMessage::Propose { value, .. },
-            ..
-        } = message
+        if let Message::Ring { message: RingMessage::Propose { value, .. }, .. } = message
             && ClusterConfig::from_bytes(value).is_ok_and(|next| next.version > config.version)
             && !std::mem::replace(&mut self.upgrade.is_proposed, true)
         {
-            let mut members = config
-                .ring
-                .members()
-                .iter()
-                .filter_map(|member| self.node_index(member.id));
+            let mut members =
+                config.ring.members().iter().filter_map(|member| self.node_index(member.id));
             if let Some(other) =
                 members.find(|other| *other != node && !self.upgrade.raised_nodes.contains(other))
             {

@@ -153,18 +153,15 @@ impl Workload {
     #[must_use]
     pub fn new(options: &Options) -> Self {
         let work = options.workload.clone();
-        let mut names: Vec<_> = (0..4_000)
-            .map(|key| Bytes::from(format!("key-{key:04}")))
-            .collect();
+        let mut names: Vec<_> =
+            (0..4_000).map(|key| Bytes::from(format!("key-{key:04}"))).collect();
         if work.shared_merkle_leaves {
             shared_leaves_first(&mut names, options.bucket());
         }
         names.truncate(work.keys);
         let collections = options.data.collections;
         if collections > 0 {
-            names = (0..work.keys)
-                .map(|number| item_name(number, collections))
-                .collect();
+            names = (0..work.keys).map(|number| item_name(number, collections)).collect();
         }
         Self {
             pinned_key: None,
@@ -290,15 +287,9 @@ impl Workload {
         if self.options.sessions == 0 || !self.session_rng.chance(self.options.sessions) {
             return attempt;
         }
-        let clients = [
-            attempt.client,
-            self.session_rng.index(2 * self.contexts.len()),
-        ];
+        let clients = [attempt.client, self.session_rng.index(2 * self.contexts.len())];
         let contexts = clients.map(|client| self.contexts.get(client)?.get(&read.key).cloned());
-        contexts
-            .iter()
-            .flatten()
-            .fold(attempt, |attempt, seen| self.with_context(attempt, seen))
+        contexts.iter().flatten().fold(attempt, |attempt, seen| self.with_context(attempt, seen))
     }
 
     /// Adds a context to a get.
@@ -345,10 +336,7 @@ impl Workload {
     fn random_write(&mut self, now: u64, client: usize, key: u32, read_oracle: &ReadOracle) -> Op {
         let delete = self.rng.chance(self.options.deletes);
         let contextual = self.rng.chance(self.options.with_context);
-        let seen = self.contexts[client]
-            .get(&key)
-            .filter(|_| contextual)
-            .cloned();
+        let seen = self.contexts[client].get(&key).filter(|_| contextual).cloned();
         let w = if self.rng.chance(self.options.custom_quorum) {
             self.random_quorum(self.options.w_min)
         } else {
@@ -395,10 +383,7 @@ impl Workload {
     ) -> Attempt {
         self.counts.operations += 1;
         self.counts.sibling_puts += 1;
-        let mut op = Op {
-            value_bytes: bytes,
-            ..Op::new(key, false, now)
-        };
+        let mut op = Op { value_bytes: bytes, ..Op::new(key, false, now) };
         self.choose_quorum_options(&mut op);
         let client = self.quorum_rng.index(self.options.clients);
         let op = history.push(op);
@@ -413,11 +398,9 @@ impl Workload {
 
     /// Sometimes returns a PR or PW for this R or W.
     fn random_primaries(&mut self, quorum: u8) -> Option<u8> {
-        self.quorum_rng
-            .chance(self.options.primary_quorum)
-            .then(|| {
-                u8::try_from(self.quorum_rng.between(1, quorum.into())).expect("between two bytes")
-            })
+        self.quorum_rng.chance(self.options.primary_quorum).then(|| {
+            u8::try_from(self.quorum_rng.between(1, quorum.into())).expect("between two bytes")
+        })
     }
 
     /// Decides whether the client also sends this write to a second node. Returns the delay in nanoseconds.
@@ -429,12 +412,8 @@ impl Workload {
 
     /// Sends a write to a second node too, while its client still waits for the first attempt.
     pub fn hedge_write(&mut self, serial: u64, history: &mut History) -> Option<Attempt> {
-        let Attempt {
-            client,
-            target,
-            call: Call::Write(index),
-            ..
-        } = *self.waiting.get(&serial)?
+        let Attempt { client, target, call: Call::Write(index), .. } =
+            *self.waiting.get(&serial)?
         else {
             return None;
         };
@@ -521,10 +500,7 @@ impl Workload {
         if op.outcome == OpStatus::NotApplied {
             op.outcome = OpStatus::Unknown;
         }
-        let begin = || {
-            self.callers
-                .begin_write(client, op.started, self.time_offset_ms)
-        };
+        let begin = || self.callers.begin_write(client, op.started, self.time_offset_ms);
         let id = *op.id.get_or_insert_with(begin);
         history.ops_by_id.insert(id.id, index);
         let mut write = WriteRequest {
@@ -543,11 +519,7 @@ impl Workload {
             ..WriteRequest::default()
         };
         id.apply_to(&mut write, retry);
-        let request = if op.delete {
-            Request::Delete(write)
-        } else {
-            Request::Put(write)
-        };
+        let request = if op.delete { Request::Delete(write) } else { Request::Put(write) };
         let target = self.rng.index(self.nodes);
         let timeout = u64::from(timeout_ms) * 1_000_000;
         self.attempt(client, target, timeout, Call::Write(index), request)
@@ -581,14 +553,7 @@ impl Workload {
         request: Request,
     ) -> Attempt {
         self.serial += 1;
-        let attempt = Attempt {
-            serial: self.serial,
-            client,
-            target,
-            timeout,
-            call,
-            request,
-        };
+        let attempt = Attempt { serial: self.serial, client, target, timeout, call, request };
         self.waiting.insert(self.serial, attempt.clone());
         attempt
     }
@@ -628,9 +593,8 @@ impl Workload {
         };
         let op = &mut history.ops[index.index()];
         if op.outcome == OpStatus::NotApplied
-            && let Some(undated) = outcome
-                .response()
-                .and_then(|response| op.id?.without_rejected_date(response))
+            && let Some(undated) =
+                outcome.response().and_then(|response| op.id?.without_rejected_date(response))
         {
             op.id = Some(undated);
             return Some(self.write(attempt.client, index, history));
@@ -782,9 +746,6 @@ impl Op {
     #[must_use]
     pub fn with_context(self, context: Bytes, ops: &[OpIndex]) -> Self {
         let ops = Rc::from(ops);
-        Self {
-            seen: Some(ReadContext { context, ops }),
-            ..self
-        }
+        Self { seen: Some(ReadContext { context, ops }), ..self }
     }
 }

@@ -82,14 +82,10 @@ impl World {
                 &self.read_oracle,
             ));
             let Some(key) = key else { continue };
-            node = *self
-                .batch_writers
-                .rng
-                .pick(&self.layout.owners[index_of(key)]);
+            node = *self.batch_writers.rng.pick(&self.layout.owners[index_of(key)]);
             if self.batch_writers.rng.chance(400_000) {
                 let rival =
-                    self.workload
-                        .racing_write(self.now, key, &mut self.history, &self.read_oracle);
+                    self.workload.racing_write(self.now, key, &mut self.history, &self.read_oracle);
                 let arrival = self.network.client_send(self.now);
                 let delay = self.batch_writers.rng.below(5_000_000);
                 self.plan_request(rival, arrival.map(|at| at + delay));
@@ -101,9 +97,8 @@ impl World {
             write.target = node;
             self.route_to_client_site(write);
         }
-        let (here, elsewhere): (Vec<_>, Vec<_>) = writes
-            .into_iter()
-            .partition(|write| sites.site(write.target) == sites.site(node));
+        let (here, elsewhere): (Vec<_>, Vec<_>) =
+            writes.into_iter().partition(|write| sites.site(write.target) == sites.site(node));
         for write in elsewhere {
             self.send_request(write);
         }
@@ -122,14 +117,9 @@ impl World {
         };
         let timeout_at = self.now + self.workload.client_timeout();
         for attempt in &attempts {
-            let Request::Put(write) = &attempt.request else {
-                panic!("a batch consists of puts")
-            };
+            let Request::Put(write) = &attempt.request else { panic!("a batch consists of puts") };
             batch.writes.push(write.clone());
-            self.queue.push(
-                timeout_at,
-                Event::ClientOutcome(attempt.serial, CallOutcome::Timeout),
-            );
+            self.queue.push(timeout_at, Event::ClientOutcome(attempt.serial, CallOutcome::Timeout));
         }
         let batch = self.workload.attempt(
             first.client,
@@ -139,13 +129,9 @@ impl World {
             Request::WriteBatch(batch),
         );
         let applied_before = self.batch_writers.applied.len();
-        self.batch_writers.in_flight.insert(
-            batch.serial,
-            PendingBatch {
-                attempts,
-                applied_before,
-            },
-        );
+        self.batch_writers
+            .in_flight
+            .insert(batch.serial, PendingBatch { attempts, applied_before });
         self.send_request(batch);
     }
 
@@ -176,9 +162,7 @@ impl World {
     }
 
     fn count_races(&mut self, config: &ClusterConfig, batch: &PendingBatch, attempt: &Attempt) {
-        let Call::Write(index) = attempt.call else {
-            panic!("a batch consists of writes")
-        };
+        let Call::Write(index) = attempt.call else { panic!("a batch consists of writes") };
         let key = self.history.op(index).key;
         let has_rival = self.batch_writers.applied[batch.applied_before..]
             .iter()
@@ -203,15 +187,10 @@ impl World {
             BatchWriteOutcome::Skipped => return error(ErrorCode::Unavailable),
             BatchWriteOutcome::Unknown => return error(ErrorCode::UnknownOutcome),
         };
-        let Call::Write(index) = attempt.call else {
-            panic!("a batch consists of writes")
-        };
+        let Call::Write(index) = attempt.call else { panic!("a batch consists of writes") };
         let op = self.history.op(index);
         let key = &self.layout.record_keys[index_of(op.key)];
-        let names: Vec<_> = holders
-            .iter()
-            .map(|at| reply.replicas[*at].clone())
-            .collect();
+        let names: Vec<_> = holders.iter().map(|at| reply.replicas[*at].clone()).collect();
         Response::Written(WriteReply {
             // A batch reply contains no versions, so the context is empty.
             context: ContextMacKey::new(CONTEXT_SECRET).encode_with_mac(
@@ -220,9 +199,7 @@ impl World {
                 &Context::default(),
             ),
             // A batch uses no fallbacks, so it guarantees W primaries.
-            primaries: op
-                .w
-                .min(u8::try_from(names.len()).expect("a run has few nodes")),
+            primaries: op.w.min(u8::try_from(names.len()).expect("a run has few nodes")),
             stored_on: names.clone(),
             durable_on: names,
             ..WriteReply::default()

@@ -76,14 +76,10 @@ impl World {
             ]);
             self.processes[node].disk.corrupt_hint(&hint, rot);
             let name = &self.processes[node].name;
-            self.trace.log(
-                self.now,
-                format_args!("fault: a hint of {key} rots on {name}: {rot:?}"),
-            );
+            self.trace
+                .log(self.now, format_args!("fault: a hint of {key} rots on {name}: {rot:?}"));
             self.count_fault("corrupt_hints", true);
-            self.corruptions[node]
-                .hints
-                .push((key, stored.version_vector().clone()));
+            self.corruptions[node].hints.push((key, stored.version_vector().clone()));
         }
     }
 
@@ -110,9 +106,7 @@ impl World {
             }
         }
         copies.iter().any(|(owner, holder)| {
-            copies
-                .iter()
-                .any(|other| other.0 != *owner && other.1 != *holder)
+            copies.iter().any(|other| other.0 != *owner && other.1 != *holder)
         })
     }
 
@@ -171,9 +165,7 @@ impl World {
     /// Destroys a node's block of a single-replica bucket. Returns false if the fault is skipped.
     fn lose_only_copy(&mut self, replicas: &ReplicaLocator, node: usize) -> bool {
         let keys = self.record_keys_on(node);
-        let found = keys
-            .iter()
-            .find(|key| replicas.has_single_replica(key.bucket));
+        let found = keys.iter().find(|key| replicas.has_single_replica(key.bucket));
         let Some(key) = found.filter(|_| self.keeps_uncovered_gaps()) else {
             return false;
         };
@@ -230,12 +222,8 @@ impl World {
 
     /// Corrupts a node's copy of a record without making scans over it fail.
     pub(super) fn corrupt_record(&mut self, node: usize, key: RecordKey) {
-        if self.processes[node]
-            .disk
-            .corrupt_scannable(&key.store_key())
-        {
-            self.trace
-                .log(self.now, format_args!("fault: {key} rots on n{}", node + 1));
+        if self.processes[node].disk.corrupt_scannable(&key.store_key()) {
+            self.trace.log(self.now, format_args!("fault: {key} rots on n{}", node + 1));
             self.count_corruption(node, "corrupt_records");
             if key.bucket != self.layout.bucket {
                 self.strong.corrupt_nodes.insert(node);
@@ -281,8 +269,7 @@ impl World {
         block: LostTokenRange,
     ) -> bool {
         let gaps = self.processes[node].disk.gaps_opened_by_loss(block);
-        gaps.into_iter()
-            .all(|gap| self.may_open_gap(replicas, node, gap))
+        gaps.into_iter().all(|gap| self.may_open_gap(replicas, node, gap))
     }
 
     fn may_open_gap(&self, replicas: &ReplicaLocator, node: usize, gap: LostTokenRange) -> bool {

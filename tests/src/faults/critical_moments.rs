@@ -111,10 +111,7 @@ impl World {
     pub(crate) fn owners_in(&self, ring: &Ring, key: usize) -> Vec<usize> {
         let token = self.layout.record_keys[key].token;
         let owners = ring.owners(Token::new(token), self.layout.placement);
-        owners
-            .iter()
-            .filter_map(|id| self.node_index(*id))
-            .collect()
+        owners.iter().filter_map(|id| self.node_index(*id)).collect()
     }
 
     /// Delays Paxos messages for a strong key that gets new owners. During the change, all new owners
@@ -126,10 +123,7 @@ impl World {
         let token = Token::for_key(new.seed(), STRONG_BUCKET, &name);
         let owners = |ring: &Ring| {
             let owners = ring.owners(token, self.layout.strong_placement);
-            owners
-                .iter()
-                .filter_map(|id| self.node_index(*id))
-                .collect()
+            owners.iter().filter_map(|id| self.node_index(*id)).collect()
         };
         let (before, after): (Vec<usize>, Vec<usize>) = (owners(old), owners(new));
         let Some(alone) = after.iter().find(|node| before.contains(node)) else {
@@ -137,13 +131,8 @@ impl World {
         };
         let is_over = phase == Phase::Stable;
         let delayed = after.iter().filter(|node| (*node == alone) == is_over);
-        let duration = if is_over {
-            PAXOS_DELAY_PERIOD
-        } else {
-            PAXOS_DELAY_PERIOD * 10
-        };
-        self.strong
-            .delay_paxos_messages(delayed.copied(), self.now + duration);
+        let duration = if is_over { PAXOS_DELAY_PERIOD } else { PAXOS_DELAY_PERIOD * 10 };
+        self.strong.delay_paxos_messages(delayed.copied(), self.now + duration);
     }
 
     /// Slows the disk of a replica of a key that the ring change moves, so that this replica adopts the new
@@ -154,11 +143,7 @@ impl World {
             let key = (first + at) % self.options.workload.keys;
             let before = self.owners_in(old, key);
             let after = self.owners_in(new, key);
-            let stays: Vec<usize> = before
-                .iter()
-                .copied()
-                .filter(|o| after.contains(o))
-                .collect();
+            let stays: Vec<usize> = before.iter().copied().filter(|o| after.contains(o)).collect();
             if stays.is_empty() || stays.len() == before.len() {
                 continue;
             }

@@ -63,8 +63,7 @@ impl World {
         self.inject(Fault::Crash(vec![(other, down + anew + again + after)]));
         self.inject(Fault::Corruption(Corruption::Wipe(node, down)));
         let opened_again = Fault::Crash(vec![(node, again)]);
-        self.queue
-            .push(self.now + down + anew, Event::Fault(opened_again));
+        self.queue.push(self.now + down + anew, Event::Fault(opened_again));
     }
 
     /// Returns a key that the node owns, and another owner of that key.
@@ -82,10 +81,7 @@ impl World {
 
     /// Cuts the links between a node and some others for a while, in both directions.
     fn partition_from(&mut self, node: usize, others: &[usize], duration: u64) {
-        let links = others
-            .iter()
-            .flat_map(|&from| [(from, node), (node, from)])
-            .collect();
+        let links = others.iter().flat_map(|&from| [(from, node), (node, from)]).collect();
         self.inject(Fault::Partition(links, duration));
     }
 
@@ -93,8 +89,7 @@ impl World {
         let number = u32::try_from(key).expect("a run has few keys");
         for request in 0..BURST_REQUESTS {
             let when = self.now + request * BURST_INTERVAL;
-            self.queue
-                .push(when, Event::Fault(Fault::RequestKey(number)));
+            self.queue.push(when, Event::Fault(Fault::RequestKey(number)));
         }
     }
 
@@ -117,8 +112,6 @@ impl World {
             return;
         }
         let down = self.disk_loss_rng.between(10, 300) * MS;
-        self.processes[node]
-            .planned_crash
-            .get_or_insert(PlannedCrash::OnCommit(down));
+        self.processes[node].planned_crash.get_or_insert(PlannedCrash::OnCommit(down));
     }
 }

@@ -68,10 +68,7 @@ impl World {
 
     /// Sometimes fills a key up to a limit, with many small siblings or a few large ones.
     fn maybe_flood_siblings(&mut self) {
-        if !self
-            .disk_space_rng
-            .chance(self.options.workload.sibling_floods)
-        {
+        if !self.disk_space_rng.chance(self.options.workload.sibling_floods) {
             return;
         }
         let key = self.disk_space_rng.index(self.options.workload.hot_keys);
@@ -80,15 +77,10 @@ impl World {
         // to simulate.
         let large = self.options.net.bandwidth == 0 && !self.has_large_siblings;
         self.has_large_siblings |= large;
-        let (count, bytes) = if large {
-            LARGE_SIBLINGS
-        } else {
-            SMALL_SIBLINGS
-        };
+        let (count, bytes) = if large { LARGE_SIBLINGS } else { SMALL_SIBLINGS };
         for number in 0..count {
             let upload = Event::Fault(Fault::AddSibling(key, bytes));
-            self.queue
-                .push(self.now + number * SIBLING_PUT_INTERVAL, upload);
+            self.queue.push(self.now + number * SIBLING_PUT_INTERVAL, upload);
         }
     }
 
@@ -116,8 +108,7 @@ impl World {
                 if self.processes[node].is_up() {
                     self.pause(node);
                     let fault_end = FaultEnd::Resume(node, self.processes[node].boot_count);
-                    self.queue
-                        .push(self.now + duration, Event::FaultEnd(fault_end));
+                    self.queue.push(self.now + duration, Event::FaultEnd(fault_end));
                 }
             }
             Fault::Partition(links, duration) => {
@@ -125,8 +116,7 @@ impl World {
                     self.network.set_cut(from, to, true);
                 }
                 let fault_end = FaultEnd::Heal(links);
-                self.queue
-                    .push(self.now + duration, Event::FaultEnd(fault_end));
+                self.queue.push(self.now + duration, Event::FaultEnd(fault_end));
             }
             Fault::ClockJump(node, offset_ms) => {
                 if self.options.may_skew_clock(node) {
@@ -180,9 +170,7 @@ impl World {
                 self.workload.pin_key(None);
             }
             Fault::AddSibling(key, bytes) => {
-                let attempt = self
-                    .workload
-                    .sibling_put(self.now, key, bytes, &mut self.history);
+                let attempt = self.workload.sibling_put(self.now, key, bytes, &mut self.history);
                 self.send_request(attempt);
             }
             Fault::CorruptAmidPartitions(key, duration) => {
@@ -224,8 +212,7 @@ impl World {
         let at = self.now + duration;
         for &(node, _) in &down {
             self.processes[node].disk.set_slow(true);
-            self.queue
-                .push(at, Event::FaultEnd(FaultEnd::SlowDisk(node)));
+            self.queue.push(at, Event::FaultEnd(FaultEnd::SlowDisk(node)));
         }
         // Spread client requests over the time before the power cut, so that clients read what others have
         // just written. In half of these faults, all requests go to one key whose replicas all lose power.
@@ -349,11 +336,7 @@ impl World {
         };
         // A restarted node serves requests once `registrars` other members have registered its start. Every
         // such group must include a member that can tell that the restored directory is outdated.
-        let registrars = if is_member(node) {
-            members.len() / 2
-        } else {
-            members.len() / 2 + 1
-        };
+        let registrars = if is_member(node) { members.len() / 2 } else { members.len() / 2 + 1 };
         let count = others.clone().count();
         count - registrars < others.filter(knows).count()
     }
@@ -426,8 +409,7 @@ impl World {
         }
         let node = owners[number % owners.len()];
         if self.processes[node].disk.corrupt(&key.store_key()) {
-            self.trace
-                .log(self.now, format_args!("fault: {key} rots on n{}", node + 1));
+            self.trace.log(self.now, format_args!("fault: {key} rots on n{}", node + 1));
             self.strong.corrupt_nodes.insert(node);
             self.record_corruption(node, key);
         }
@@ -508,8 +490,7 @@ impl World {
             self.queue.push(self.now + RESTART_DELAY, fault_end);
             return;
         }
-        self.trace
-            .log(self.now, format_args!("n{} starts", node + 1));
+        self.trace.log(self.now, format_args!("n{} starts", node + 1));
         // Simulate join requests by giving node 0 the list of pending members; gossip informs the others.
         // Dead nodes do not repeat their request, but initial members stay listed. With only two neighbours
         // gossip is slow, so all nodes get the list, as if from the admitting member's broadcast.
@@ -551,23 +532,20 @@ impl World {
         }
         if let Some(duration) = duration {
             let fault_end = FaultEnd::Start(node);
-            self.queue
-                .push(self.now + duration, Event::FaultEnd(fault_end));
+            self.queue.push(self.now + duration, Event::FaultEnd(fault_end));
         }
     }
 
     /// Pauses a node.
     pub fn pause(&mut self, node: usize) {
-        self.trace
-            .log(self.now, format_args!("n{} pauses", node + 1));
+        self.trace.log(self.now, format_args!("n{} pauses", node + 1));
         self.processes[node].paused = true;
         self.record_health();
     }
 
     /// Lets a paused node continue.
     pub fn resume(&mut self, node: usize) {
-        self.trace
-            .log(self.now, format_args!("n{} resumes", node + 1));
+        self.trace.log(self.now, format_args!("n{} resumes", node + 1));
         let process = &mut self.processes[node];
         process.paused = false;
         for waiting in process.open_requests.values_mut() {
@@ -647,8 +625,7 @@ impl World {
 
     /// Destroys a node's records in a range, and opens a gap for it.
     pub fn lose_range(&mut self, node: usize, gap: LostTokenRange) {
-        self.trace
-            .log(self.now, format_args!("fault: n{} loses {gap:?}", node + 1));
+        self.trace.log(self.now, format_args!("fault: n{} loses {gap:?}", node + 1));
         let stored = self.record_keys_on(node);
         let process = &mut self.processes[node];
         process.disk.lose_block(gap);

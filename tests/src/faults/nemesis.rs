@@ -190,11 +190,8 @@ impl Nemesis {
     /// Returns the next fault; `None` if its class is switched off in `Options::disabled_faults`.
     pub fn next_fault(&mut self) -> Option<Fault> {
         let class = *self.rng.pick(&self.classes);
-        let node = if self.rng.chance(self.same_node_chance) {
-            0
-        } else {
-            self.rng.index(self.nodes)
-        };
+        let node =
+            if self.rng.chance(self.same_node_chance) { 0 } else { self.rng.index(self.nodes) };
         let duration = self.rng.between(self.duration_max / 20, self.duration_max);
         let (name, fault) = match class {
             FaultClass::Crash => ("crash", self.crash(node, duration)),
@@ -202,16 +199,12 @@ impl Nemesis {
             FaultClass::Brownout => {
                 let slow = self.rng.between(BROWNOUT_MIN, BROWNOUT_MAX);
                 let requests = u32::try_from(self.rng.below(80)).expect("below 80");
-                (
-                    "brownout",
-                    Fault::Brownout(self.pick_crash_victims(), slow, requests),
-                )
+                ("brownout", Fault::Brownout(self.pick_crash_victims(), slow, requests))
             }
             FaultClass::Pause => ("pause", Fault::Pause(node, duration)),
-            FaultClass::Partition => (
-                "partition",
-                Fault::Partition(self.partition_links(node), duration),
-            ),
+            FaultClass::Partition => {
+                ("partition", Fault::Partition(self.partition_links(node), duration))
+            }
             FaultClass::ClockJump => ("clock", Fault::ClockJump(node, self.clock_error_ms())),
             FaultClass::IsolatedStart => {
                 let fault = Fault::IsolatedStart(node, duration, self.clock_error_ms());
@@ -221,14 +214,12 @@ impl Nemesis {
             FaultClass::HangingReads => ("hanging_reads", Fault::HangingReads(node, duration)),
             FaultClass::FsyncError => ("fsync_error", Fault::FsyncError(node, duration)),
             FaultClass::DiskFull => ("disk_full", Fault::DiskFull(node, duration)),
-            FaultClass::StallLinks => (
-                "clog",
-                Fault::StallLinks(self.partition_links(node), duration),
-            ),
-            FaultClass::BridgedPartition => (
-                "bridge",
-                Fault::Partition(self.bridged_links(node), duration),
-            ),
+            FaultClass::StallLinks => {
+                ("clog", Fault::StallLinks(self.partition_links(node), duration))
+            }
+            FaultClass::BridgedPartition => {
+                ("bridge", Fault::Partition(self.bridged_links(node), duration))
+            }
             FaultClass::RollingPartition => ("swizzle", self.rolling_partition()),
             FaultClass::Overload => {
                 let requests = u32::try_from(self.rng.between(20, 600)).expect("a small number");
@@ -236,10 +227,9 @@ impl Nemesis {
             }
             FaultClass::Straggler => ("straggler", self.straggler(node)),
             FaultClass::DiskLoss => ("disk_loss", Fault::LoseDisk(self.victim)),
-            FaultClass::CorruptAmidPartitions => (
-                "ambush",
-                Fault::CorruptAmidPartitions(self.pick_key(), duration),
-            ),
+            FaultClass::CorruptAmidPartitions => {
+                ("ambush", Fault::CorruptAmidPartitions(self.pick_key(), duration))
+            }
             FaultClass::BitRot
             | FaultClass::SilentLoss
             | FaultClass::Misdirected
@@ -278,10 +268,7 @@ impl Nemesis {
         } else if class == FaultClass::LyingDisk {
             ("lying_disk", Corruption::LyingDisk(victim))
         } else if class == FaultClass::CorruptJournal {
-            (
-                "damaged_journal",
-                Corruption::CorruptJournal(victim, duration),
-            )
+            ("damaged_journal", Corruption::CorruptJournal(victim, duration))
         } else if class == FaultClass::CloneDirectory {
             let other = (victim + 1 + self.rng.index(self.nodes - 1)) % self.nodes;
             ("clone", Corruption::CloneDirectory(victim, other, duration))
@@ -294,9 +281,7 @@ impl Nemesis {
     /// key takes.
     fn straggler(&mut self, node: usize) -> Fault {
         let other = (node + 1 + self.rng.index(self.nodes - 1)) % self.nodes;
-        let duration = self
-            .rng
-            .between(self.duration_max / 2, self.duration_max * 2);
+        let duration = self.rng.between(self.duration_max / 2, self.duration_max * 2);
         Fault::StallLinks(vec![(node, other)], duration)
     }
 
@@ -309,9 +294,7 @@ impl Nemesis {
     fn bridged_links(&mut self, node: usize) -> Vec<(usize, usize)> {
         let side: Vec<bool> = (0..self.nodes).map(|_| self.rng.chance(500_000)).collect();
         let pairs = (0..self.nodes).flat_map(|from| (0..self.nodes).map(move |to| (from, to)));
-        pairs
-            .filter(|&(from, to)| from != node && to != node && side[from] != side[to])
-            .collect()
+        pairs.filter(|&(from, to)| from != node && to != node && side[from] != side[to]).collect()
     }
 
     /// Returns a fault that cuts some nodes off one after the other, and reconnects them in another order.
@@ -354,13 +337,7 @@ impl Nemesis {
     fn partition_links(&mut self, node: usize) -> Vec<(usize, usize)> {
         let kind = self.rng.below(4);
         let side: Vec<bool> = (0..self.nodes)
-            .map(|other| {
-                if kind == 0 {
-                    other == node
-                } else {
-                    self.rng.chance(500_000)
-                }
-            })
+            .map(|other| if kind == 0 { other == node } else { self.rng.chance(500_000) })
             .collect();
         let other = self.rng.index(self.nodes);
         let mut links = Vec::new();
@@ -387,10 +364,7 @@ fn enabled_classes(classes: &FaultClasses, extras: DirFaults) -> Vec<FaultClass>
         (classes.pause, FaultClass::Pause),
         (classes.partition, FaultClass::Partition),
         (classes.clock, FaultClass::ClockJump),
-        (
-            classes.clock || classes.crash && classes.partition,
-            FaultClass::IsolatedStart,
-        ),
+        (classes.clock || classes.crash && classes.partition, FaultClass::IsolatedStart),
         (classes.slow_disk, FaultClass::SlowDisk),
         (classes.hanging_reads, FaultClass::HangingReads),
         (classes.fsync_error, FaultClass::FsyncError),
@@ -402,10 +376,7 @@ fn enabled_classes(classes: &FaultClasses, extras: DirFaults) -> Vec<FaultClass>
         (classes.partial_partitions, FaultClass::BridgedPartition),
         (classes.partial_partitions, FaultClass::RollingPartition),
         (classes.overload, FaultClass::Overload),
-        (
-            classes.corrupt_amid_partitions,
-            FaultClass::CorruptAmidPartitions,
-        ),
+        (classes.corrupt_amid_partitions, FaultClass::CorruptAmidPartitions),
         (classes.brownout, FaultClass::Brownout),
         (extras.wipe, FaultClass::Wipe),
         (extras.restore, FaultClass::Restore),

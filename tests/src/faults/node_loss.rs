@@ -36,11 +36,7 @@ pub(crate) struct NodeLoss {
 
 impl NodeLoss {
     pub(crate) fn new(options: &Options) -> Self {
-        Self {
-            rng: Rng::new(options.seed, 0xdead),
-            dead: BTreeSet::new(),
-            removed_in_phase: None,
-        }
+        Self { rng: Rng::new(options.seed, 0xdead), dead: BTreeSet::new(), removed_in_phase: None }
     }
 
     /// Returns named counters for the run's summary. They say in which phase of a ring change the operator
@@ -70,8 +66,7 @@ impl World {
         if self.options.node_loss == Some(LossTiming::InPhase(config.phase)) && rng.chance(500_000)
         {
             let after = *rng.pick(&[1, MS, 20 * MS]);
-            self.queue
-                .push(self.now + after, Event::Fault(Fault::LoseNode));
+            self.queue.push(self.now + after, Event::Fault(Fault::LoseNode));
         }
     }
 
@@ -90,10 +85,7 @@ impl World {
             return;
         }
         let mut candidates = config.members_of_either_ring();
-        candidates.retain(|id| {
-            self.node_index(*id)
-                .is_some_and(|node| sites.site(node) == 0)
-        });
+        candidates.retain(|id| self.node_index(*id).is_some_and(|node| sites.site(node) == 0));
         let id = *self.node_loss.rng.pick(&candidates);
         let Some(node) = self.node_index(id) else {
             return;
@@ -102,34 +94,23 @@ impl World {
             self.count_fault("nodes_lost_in_sites", self.options.sites.is_on());
             self.kill_permanently(node);
         } else {
-            self.queue
-                .push(self.now + 50 * MS, Event::Fault(Fault::LoseNode));
+            self.queue.push(self.now + 50 * MS, Event::Fault(Fault::LoseNode));
         }
     }
 
     /// Kills a node, and never starts it again.
     pub(crate) fn kill_permanently(&mut self, node: usize) {
-        self.trace
-            .log(self.now, format_args!("n{} dies permanently", node + 1));
+        self.trace.log(self.now, format_args!("n{} dies permanently", node + 1));
         self.node_loss.dead.insert(node);
         self.crash(node, None);
     }
 
     /// Returns the names of the permanently dead nodes that the cluster configuration still includes.
     pub(crate) fn dead_members(&self) -> Vec<String> {
-        let dead = self
-            .node_loss
-            .dead
-            .iter()
-            .map(|node| &self.processes[*node]);
-        dead.filter(|dead| {
-            self.rings
-                .newest()
-                .members_of_either_ring()
-                .contains(&dead.id)
-        })
-        .map(|dead| dead.name.clone())
-        .collect()
+        let dead = self.node_loss.dead.iter().map(|node| &self.processes[*node]);
+        dead.filter(|dead| self.rings.newest().members_of_either_ring().contains(&dead.id))
+            .map(|dead| dead.name.clone())
+            .collect()
     }
 
     /// Sends the operator's next request to remove dead members. Returns false if there are none.
@@ -137,9 +118,7 @@ impl World {
         let Some(name) = self.dead_members().pop() else {
             return false;
         };
-        self.node_loss
-            .removed_in_phase
-            .get_or_insert(self.rings.newest().phase);
+        self.node_loss.removed_in_phase.get_or_insert(self.rings.newest().phase);
         let request = if self.site_oracle.lost_site.is_some() {
             self.operator.list_staged_request()
         } else {

@@ -25,11 +25,7 @@ impl World {
     /// Returns the ring that serves reads and, during a ring change, the write-only ring.
     fn active_rings(&self) -> Vec<Ring> {
         let config = self.rings.newest();
-        config
-            .write_only_ring()
-            .into_iter()
-            .chain([config.ring_for_reads()])
-            .collect()
+        config.write_only_ring().into_iter().chain([config.ring_for_reads()]).collect()
     }
 
     /// Kills a random site whose loss the cluster can survive, if there is one.
@@ -94,13 +90,11 @@ impl World {
     pub(crate) fn site_removal_steps(&self, site: usize) -> Vec<(String, StagedChange)> {
         let ring = self.rings.newest().ring_for_reads();
         let rules = ring.placement_rules().values();
-        let placements = rules
-            .filter(|rule| rule.counts.in_site(SITES[site]) > 0)
-            .filter_map(|rule| {
+        let placements =
+            rules.filter(|rule| rule.counts.in_site(SITES[site]) > 0).filter_map(|rule| {
                 let left = rule.counts.iter().filter(|(name, _)| *name != SITES[site]);
-                let mut left: Vec<_> = left
-                    .map(|(name, count)| format!("{name}={count}"))
-                    .collect();
+                let mut left: Vec<_> =
+                    left.map(|(name, count)| format!("{name}={count}")).collect();
                 if left.is_empty() && fencing_tokens::BUCKETS.contains(&&rule.name[..]) {
                     left.extend(
                         ring.sites()

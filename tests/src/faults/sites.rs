@@ -44,9 +44,8 @@ impl World {
         let all = 0..self.processes.len();
         let (inside, outside): (Vec<_>, Vec<_>) =
             all.partition(|node| self.options.sites.site(*node) == site);
-        for (one, other) in inside
-            .iter()
-            .flat_map(|one| outside.iter().map(move |other| (*one, *other)))
+        for (one, other) in
+            inside.iter().flat_map(|one| outside.iter().map(move |other| (*one, *other)))
         {
             self.network.set_cut(one, other, outward);
             self.network.set_cut(other, one, inward);
@@ -73,9 +72,8 @@ impl World {
             Call::List(_) | Call::Query(_) | Call::Counter(_) | Call::Feed(_) => 0,
         };
         let site = sites.client_site(number);
-        let nodes: Vec<_> = (0..self.processes.len())
-            .filter(|node| sites.site(*node) == site)
-            .collect();
+        let nodes: Vec<_> =
+            (0..self.processes.len()).filter(|node| sites.site(*node) == site).collect();
         attempt.target = nodes[attempt.target % nodes.len()];
         let is_everywhere = sites.uses_all_sites(number);
         if let Request::Get(quorate_wire::GetRequest { sites, .. })

@@ -63,12 +63,7 @@ pub(super) struct ModelState {
 
 impl ModelState {
     pub(super) const fn new() -> Self {
-        let node = ModelNode {
-            durable: 0,
-            latest: 0,
-            boot_epoch: 1,
-            next_epoch: 1,
-        };
+        let node = ModelNode { durable: 0, latest: 0, boot_epoch: 1, next_epoch: 1 };
         Self {
             nodes: [node; NODES],
             read: [0; CLIENTS],
@@ -117,11 +112,7 @@ impl ModelState {
             if more {
                 out.push(ModelStep::BlindPut { node });
                 let readers = (0..2_u8).filter(|client| self.read[usize::from(*client)] != 0);
-                out.extend(
-                    readers
-                        .clone()
-                        .map(|client| ModelStep::Put { client, node }),
-                );
+                out.extend(readers.clone().map(|client| ModelStep::Put { client, node }));
                 if self.power_cuts < faults.power_cuts {
                     out.push(ModelStep::BlindPutUnsynced { node });
                     out.extend(readers.map(|client| ModelStep::PutUnsynced { client, node }));
@@ -283,11 +274,7 @@ impl ModelState {
             let mut request = request(write, context.map(VersionSet::context).unwrap_or_default());
             request.timestamp =
                 (timestamp_ms != 0).then(|| HlcTimestamp::from_unix_ms(timestamp_ms.into()));
-            request.retry = if repeated {
-                RetryStatus::Resent
-            } else {
-                RetryStatus::No
-            };
+            request.retry = if repeated { RetryStatus::Resent } else { RetryStatus::No };
             let outcome = if params.rules_off.is_empty() {
                 apply_client_write(local, &mut dot_allocator(at, node), request)
             } else {
@@ -295,10 +282,7 @@ impl ModelState {
                 let rule = new_epoch_rule(params, at, node, vector, &request.context.vector);
                 apply_write_given_actor_reason(rule, local, &mut dot_allocator(at, node), request)
             };
-            let ClientWriteOutcome::NewVersion {
-                version_set, rule, ..
-            } = outcome
-            else {
+            let ClientWriteOutcome::NewVersion { version_set, rule, .. } = outcome else {
                 return None;
             };
             let events = pool.writes(node.latest) | past | 1 << write;
@@ -325,32 +309,16 @@ impl ModelState {
         sent: PoolId,
     ) -> bool {
         let node = self.nodes[at];
-        let call = [
-            RECEIVE_TAG,
-            to_u8(at),
-            node.boot_epoch,
-            node.next_epoch,
-            0,
-            0,
-            0,
-            0,
-        ];
+        let call = [RECEIVE_TAG, to_u8(at), node.boot_epoch, node.next_epoch, 0, 0, 0, 0];
         let result = pool.memoize([node.latest, sent], call, |pool| {
             let local = pool.version_set(node.latest);
-            let incoming = pool
-                .version_set(sent)
-                .expect("only states are sent")
-                .clone();
+            let incoming = pool.version_set(sent).expect("only states are sent").clone();
             let outcome = if params.rules_off.contains(&NewActorReason::ReceivedOwnDot) {
                 merge_given_actor_reason(None, local, incoming, &mut dot_allocator(at, node))
             } else {
                 merge_remote_state(local, incoming, &mut dot_allocator(at, node))
             };
-            let MergeOutcome {
-                version_set,
-                took_new_actor,
-                ..
-            } = outcome.ok()?;
+            let MergeOutcome { version_set, took_new_actor, .. } = outcome.ok()?;
             let events = pool.writes(node.latest) | pool.writes(sent);
             Some((version_set, events, took_new_actor))
         });
@@ -435,19 +403,14 @@ fn uuid(node: usize) -> NodeUuid {
 fn dot_allocator(at: usize, node: ModelNode) -> DotAllocator {
     let mut dot_allocator = DotAllocator::new(uuid(at), node.boot_epoch.into(), u64::MAX);
     for _ in node.boot_epoch..node.next_epoch {
-        dot_allocator
-            .allocate_actor_epoch()
-            .expect("the lease has no end here");
+        dot_allocator.allocate_actor_epoch().expect("the lease has no end here");
     }
     dot_allocator
 }
 
 fn request(write: usize, context: Context) -> ClientPutOrDelete {
     ClientPutOrDelete {
-        op: OpId {
-            principal: 0,
-            id: write as u128,
-        },
+        op: OpId { principal: 0, id: write as u128 },
         request_hash: 1 + write as u64,
         context,
         value: Some(Bytes::from_static(b"v")),

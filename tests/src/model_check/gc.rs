@@ -176,11 +176,7 @@ struct GcSearch {
 #[must_use]
 pub fn gc(writes: u8, omitted_rule: Option<GcRule>) -> GcResult {
     let begun = Instant::now();
-    let mut search = GcSearch {
-        writes,
-        omitted_rule,
-        pool: Pool::default(),
-    };
+    let mut search = GcSearch { writes, omitted_rule, pool: Pool::default() };
     let mut known = PrehashedSet::default();
     known.insert(GcState::default().fingerprint());
     let mut states = vec![GcState::default()];
@@ -199,9 +195,7 @@ pub fn gc(writes: u8, omitted_rule: Option<GcRule>) -> GcResult {
             }
             states.push(next);
             origins.push((u32::try_from(at).expect("fewer than 2^32 states"), step));
-            let back = search
-                .is_resurrected(&next)
-                .then_some("a deleted value is back");
+            let back = search.is_resurrected(&next).then_some("a deleted value is back");
             if let Some(problem) = lost.or(back) {
                 violation = Some((problem, trace_back(&origins)));
                 break;
@@ -244,10 +238,7 @@ impl GcSearch {
         if stored(NON_OWNER) != 0 {
             let after_fence = state.nodes[usize::from(NON_OWNER)].fenced;
             let state_of = stored(NON_OWNER);
-            let hint = SentState {
-                state: state_of,
-                after_fence,
-            };
+            let hint = SentState { state: state_of, after_fence };
             let to = OWNERS.filter(|to| fits(hint, *to));
             steps.extend(to.map(|to| GcStep::HandOff { to }));
             steps.push(GcStep::DropHint);
@@ -315,10 +306,7 @@ impl GcSearch {
         let node = state.nodes[usize::from(state.reader.max(1) - 1)];
         let after_fence =
             state.read.after_fence || (node.fenced && !self.uses_rule(GcRule::EpochFromReadStart));
-        SentState {
-            after_fence,
-            ..state.read
-        }
+        SentState { after_fence, ..state.read }
     }
 
     /// Applies a step to the state. Returns a description of the loss if the step lost a value.
@@ -330,10 +318,7 @@ impl GcSearch {
                 let node = state.nodes[usize::from(node)];
                 let stored = node.store;
                 let after_fence = node.fenced;
-                state.messages[usize::from(slot)] = SentState {
-                    state: stored,
-                    after_fence,
-                };
+                state.messages[usize::from(slot)] = SentState { state: stored, after_fence };
             }
             GcStep::Deliver { slot, to } => {
                 let message = state.messages[usize::from(slot)].state;
@@ -346,19 +331,14 @@ impl GcSearch {
             GcStep::DropHint => state.nodes[usize::from(NON_OWNER)].store = 0,
             GcStep::BeginRead { node } => {
                 state.reader = node + 1;
-                state.read = SentState {
-                    state: 0,
-                    after_fence: state.nodes[usize::from(node)].fenced,
-                };
+                state.read =
+                    SentState { state: 0, after_fence: state.nodes[usize::from(node)].fenced };
             }
             GcStep::Fetch { from } => {
                 let node = state.nodes[usize::from(from)];
                 let stored = node.store;
                 let after_fence = node.fenced;
-                state.response = SentState {
-                    state: stored,
-                    after_fence,
-                };
+                state.response = SentState { state: stored, after_fence };
                 state.has_response = true;
             }
             GcStep::MergeResponse => self.merge_response(state),
@@ -391,23 +371,14 @@ impl GcSearch {
     fn merge(&mut self, state: &mut GcState, to: u8, incoming: PoolId) {
         let node = &mut state.nodes[usize::from(to)];
         let ids = [node.store, incoming];
-        let result = self
-            .pool
-            .memoize(ids, [0, to, node.epochs, 0, 0, 0, 0, 0], |pool| {
-                let [local, incoming] = ids.map(|id| pool.version_set(id));
-                let received = merge_remote_state(
-                    local,
-                    incoming?.clone(),
-                    &mut dot_allocator(to, node.epochs),
-                );
-                let received = received.expect("there are epochs left");
-                let events = ids.map(|id| pool.writes(id));
-                Some((
-                    received.version_set,
-                    events[0] | events[1],
-                    received.took_new_actor,
-                ))
-            });
+        let result = self.pool.memoize(ids, [0, to, node.epochs, 0, 0, 0, 0, 0], |pool| {
+            let [local, incoming] = ids.map(|id| pool.version_set(id));
+            let received =
+                merge_remote_state(local, incoming?.clone(), &mut dot_allocator(to, node.epochs));
+            let received = received.expect("there are epochs left");
+            let events = ids.map(|id| pool.writes(id));
+            Some((received.version_set, events[0] | events[1], received.took_new_actor))
+        });
         node.store_result(result);
     }
 
@@ -422,10 +393,7 @@ impl GcSearch {
             let local = pool.version_set(store);
             let context = local.filter(|_| !value).map(VersionSet::context);
             let write = ClientPutOrDelete {
-                op: OpId {
-                    principal: 1,
-                    id: u128::from(at),
-                },
+                op: OpId { principal: 1, id: u128::from(at) },
                 request_hash: 1 + u64::from(at),
                 context: context.unwrap_or_default(),
                 value: value.then(|| bytes::Bytes::from_static(b"value")),
@@ -437,9 +405,8 @@ impl GcSearch {
                 now_ms: 0,
                 content_type: None,
             };
-            let ClientWriteOutcome::NewVersion {
-                version_set, rule, ..
-            } = apply_client_write(local, &mut dot_allocator(node, epochs), write)
+            let ClientWriteOutcome::NewVersion { version_set, rule, .. } =
+                apply_client_write(local, &mut dot_allocator(node, epochs), write)
             else {
                 return None;
             };
@@ -485,9 +452,7 @@ impl GcState {
 fn dot_allocator(node: u8, used: u8) -> DotAllocator {
     let mut dot_allocator = DotAllocator::new(NodeUuid::new(1 + u128::from(node)), 1, 100);
     for _ in 0..used {
-        dot_allocator
-            .allocate_actor_epoch()
-            .expect("a hundred epochs");
+        dot_allocator.allocate_actor_epoch().expect("a hundred epochs");
     }
     dot_allocator
 }

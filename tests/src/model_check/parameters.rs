@@ -51,25 +51,14 @@ impl FaultFamily {
         depth_reduction: 1,
     };
     /// The search in which a fallback node hands its copy over to a primary replica, and then deletes it.
-    pub const HAND_OFF: Self = Self {
-        name: "hand-off and drop",
-        hand_off: true,
-        depth_reduction: 2,
-        ..Self::NONE
-    };
+    pub const HAND_OFF: Self =
+        Self { name: "hand-off and drop", hand_off: true, depth_reduction: 2, ..Self::NONE };
     /// The search in which one node loses its record of the key.
-    pub const LOSS: Self = Self {
-        name: "key lost at a node",
-        losses: 1,
-        depth_reduction: 0,
-        ..Self::NONE
-    };
+    pub const LOSS: Self =
+        Self { name: "key lost at a node", losses: 1, depth_reduction: 0, ..Self::NONE };
     /// The search with one power cut, which may strike after a write was sent but before it was synced.
-    pub const POWER_CUT: Self = Self {
-        name: "power cut between send and fsync",
-        power_cuts: 1,
-        ..Self::NONE
-    };
+    pub const POWER_CUT: Self =
+        Self { name: "power cut between send and fsync", power_cuts: 1, ..Self::NONE };
     /// All faults together.
     pub const ALL: Self = Self {
         name: "all faults",

@@ -223,11 +223,7 @@ impl OwnerChange {
 
     /// Returns the owners of the key after the change.
     fn final_owners(&self, state: &TransitionState) -> NodeSet {
-        if state.aborted {
-            OLD_OWNERS
-        } else {
-            self.new_owners()
-        }
+        if state.aborted { OLD_OWNERS } else { self.new_owners() }
     }
 
     /// Returns the two sets of owners in which a write needs its quorum under this ring.
@@ -283,11 +279,7 @@ impl OwnerChange {
             let (one, other) = self.write_owners(state, state.writer_epoch);
             let open = (one | other) & !state.acks;
             let takes = |node: &u8| !self.is_fenced(state, *node, state.writer_epoch);
-            steps.extend(
-                nodes_in(open)
-                    .filter(takes)
-                    .map(|node| TransitionStep::Write { node }),
-            );
+            steps.extend(nodes_in(open).filter(takes).map(|node| TransitionStep::Write { node }));
         }
         for by in nodes_in(self.new_owners() & !OLD_OWNERS) {
             if state.adopted[usize::from(by)] == MOVING {
@@ -297,9 +289,7 @@ impl OwnerChange {
                 };
                 let open = OLD_OWNERS & !state.pulled[usize::from(by)] & !state.lost;
                 steps.extend(
-                    nodes_in(open)
-                        .filter(ready)
-                        .map(|from| TransitionStep::Pull { by, from }),
+                    nodes_in(open).filter(ready).map(|from| TransitionStep::Pull { by, from }),
                 );
             }
         }
@@ -326,11 +316,8 @@ impl OwnerChange {
         match state.agreed_epoch {
             STABLE => true,
             MOVING => {
-                let enough = if self.uses_rule(TransitionRule::PullFromEnough) {
-                    N - self.w + 1
-                } else {
-                    0
-                };
+                let enough =
+                    if self.uses_rule(TransitionRule::PullFromEnough) { N - self.w + 1 } else { 0 };
                 let full = |node| enough <= state.pulled[usize::from(node)].count_ones();
                 nodes_in(self.new_owners() & !OLD_OWNERS).all(full)
             }

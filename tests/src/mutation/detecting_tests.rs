@@ -69,9 +69,7 @@ impl TestBinaries {
         let listed = Command::new(&self.scenarios).arg("--list").output()?;
         let listed = String::from_utf8_lossy(&listed.stdout);
         let paths = listed.lines().filter_map(|it| it.strip_suffix(": test"));
-        Ok(paths
-            .map(|path| Detector::Scenario(path.to_owned()))
-            .collect())
+        Ok(paths.map(|path| Detector::Scenario(path.to_owned())).collect())
     }
 
     /// Runs `detector` with the named mutant enabled, or with none if the name is empty. `limit` is CPU time,
@@ -84,10 +82,9 @@ impl TestBinaries {
     ) -> io::Result<Output> {
         let (program, arguments) = match detector {
             Detector::Scenario(path) => (&self.scenarios, format!("--exact {path}")),
-            Detector::Seed { seed, variant } => (
-                &self.simulator,
-                format!("run --no-encode --seed {seed} --variant {variant}"),
-            ),
+            Detector::Seed { seed, variant } => {
+                (&self.simulator, format!("run --no-encode --seed {seed} --variant {variant}"))
+            }
         };
         let seconds = limit.as_secs();
         let limits = format!("ulimit -c 0; ulimit -t {seconds}; ulimit -v {MEMORY_KIB_MAX}");

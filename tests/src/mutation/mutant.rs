@@ -88,10 +88,7 @@ pub fn all(source: &Path) -> Result<Vec<Mutant>, MutantError> {
     for entry in fs::read_dir(&dir).map_err(fail)? {
         let path = entry.map_err(fail)?.path();
         let name = path.file_stem().unwrap_or_default().to_string_lossy();
-        if path
-            .extension()
-            .is_some_and(|extension| extension == "patch")
-        {
+        if path.extension().is_some_and(|extension| extension == "patch") {
             let text = fs::read_to_string(&path).map_err(fail)?;
             mutants.push(Mutant::parse(&name, &text)?);
         }
@@ -124,11 +121,7 @@ impl Mutant {
                 (PatchSection::Outside, _) if line == "FIND" || line.starts_with("FIND in ") => {
                     let file = file.ok_or_else(|| wrong("FIND before FILE"))?;
                     let function = line.strip_prefix("FIND in ").map(str::to_owned);
-                    edits.push(Edit {
-                        file: file.to_owned(),
-                        function,
-                        ..Edit::default()
-                    });
+                    edits.push(Edit { file: file.to_owned(), function, ..Edit::default() });
                     part = PatchSection::Find;
                 }
                 (PatchSection::Find, "REPLACE") => part = PatchSection::Replace,
@@ -192,9 +185,7 @@ impl Mutant {
                 let why = "two bodies cannot return one `impl Trait`; change another function";
                 return Err(MutantError::Malformed(self.name.clone(), why));
             }
-            let text = bodies
-                .entry(range.start)
-                .or_insert_with(|| lines[range].join("\n"));
+            let text = bodies.entry(range.start).or_insert_with(|| lines[range].join("\n"));
             *text = edit.apply(text).map_err(lost)?;
         }
         Ok(bodies)
@@ -226,9 +217,7 @@ fn mutate_file(mutants: &[Mutant], file: &str, text: &str) -> Result<String, Mut
     for mutant in mutants {
         for edit in &mutant.edits {
             if edit.file == file && edit.function.is_none() {
-                text = edit
-                    .apply(&text)
-                    .map_err(|times| mutant.not_unique(edit, times))?;
+                text = edit.apply(&text).map_err(|times| mutant.not_unique(edit, times))?;
             }
         }
     }
@@ -332,12 +321,7 @@ mod tests {
         assert!(text.ends_with("if *ON { return {\n    return 2;\n}; } }\n    return 1;\n}"));
         assert!(mutate_file(&mutants, "a.rs", "fn two() {}").is_err());
         assert!(
-            mutate_file(
-                &mutants,
-                "a.rs",
-                &CODE.replace("two()", "two() -> impl Copy")
-            )
-            .is_err()
+            mutate_file(&mutants, "a.rs", &CODE.replace("two()", "two() -> impl Copy")).is_err()
         );
     }
 

@@ -85,9 +85,8 @@ pub fn run_mutants(
         }
     }
     let mut table = ResultsTable::read(&options.source, &mutants)?;
-    let (tested, simulated): (Vec<_>, Vec<_>) = select(mutants.clone(), options)?
-        .into_iter()
-        .partition(|mutant| mutant.test.is_some());
+    let (tested, simulated): (Vec<_>, Vec<_>) =
+        select(mutants.clone(), options)?.into_iter().partition(|mutant| mutant.test.is_some());
     let all_failed = run_named_tests(&tested, &mut table, options, &print)?;
     if simulated.is_empty() {
         return Ok(all_failed);
@@ -110,11 +109,7 @@ pub fn write_mutated_copy(
     mutants.retain(Mutant::has_switch);
     mutants.extend(unswitched.cloned());
     let mutated = mutant::mutate(&mutants, &options.source)?;
-    Ok(ScratchWorkspace::new(
-        &options.source,
-        &options.scratch,
-        mutated,
-    )?)
+    Ok(ScratchWorkspace::new(&options.source, &options.scratch, mutated)?)
 }
 
 /// Runs the test command of each mutant, first without the mutant. Returns true if each command fails with
@@ -203,19 +198,13 @@ impl<Print: Fn(&str) + Sync> MutantSearch<'_, Print> {
         let work = || std::iter::from_fn(next).try_for_each(|mutant| self.search(mutant));
         thread::scope(|scope| {
             let threads: Vec<_> = (0..self.options.jobs).map(|_| scope.spawn(work)).collect();
-            threads
-                .into_iter()
-                .try_for_each(|thread| thread.join().expect(POISONED))
+            threads.into_iter().try_for_each(|thread| thread.join().expect(POISONED))
         })
     }
 
     fn search(&self, mutant: &Mutant) -> io::Result<()> {
         let mutant_name = &mutant.name;
-        let last = self
-            .table
-            .lock()
-            .expect(POISONED)
-            .last_detector(mutant_name);
+        let last = self.table.lock().expect(POISONED).last_detector(mutant_name);
         let detectors =
             ordered_detectors(&last, self.options.seeds, mutant.needs_sites, &self.tests);
         for (tries, detector) in (1..).zip(detectors).take(self.options.tries) {
@@ -224,9 +213,7 @@ impl<Print: Fn(&str) + Sync> MutantSearch<'_, Print> {
                 continue;
             }
             let failure = describe_failure(&output);
-            (self.print)(&format!(
-                "{mutant_name}: found in try {tries} by {detector}: {failure}"
-            ));
+            (self.print)(&format!("{mutant_name}: found in try {tries} by {detector}: {failure}"));
             return self.record(mutant_name, detector, &failure);
         }
         (self.print)(&format!("{mutant_name}: MISSED"));
@@ -275,20 +262,13 @@ fn ordered_detectors(
     let variants = seed
         .into_iter()
         .flat_map(|seed| (0..=SEED_VARIANTS).map(move |variant| Detector::Seed { seed, variant }));
-    let first = if needs_sites {
-        FIRST_SEED_WITH_SITES
-    } else {
-        0
-    };
+    let first = if needs_sites { FIRST_SEED_WITH_SITES } else { 0 };
     let others = (first..first + seeds).filter(|other| Some(*other) != seed);
     let (early, late): (Vec<_>, Vec<_>) = tests.iter().cloned().partition(|test| {
         needs_sites && matches!(test, Detector::Scenario(path) if path.starts_with("sites::"))
     });
-    let mut detectors: Vec<Detector> = variants
-        .chain(others.map(Detector::seed))
-        .chain(early)
-        .chain(late)
-        .collect();
+    let mut detectors: Vec<Detector> =
+        variants.chain(others.map(Detector::seed)).chain(early).chain(late).collect();
     detectors.sort_by_cached_key(|detector| detector.to_string() != last);
     detectors
 }
@@ -347,10 +327,7 @@ esac
                 tries: 4,
                 jobs: 2,
             };
-            let programs = TestBinaries {
-                scenarios: program.clone(),
-                simulator: program.clone(),
-            };
+            let programs = TestBinaries { scenarios: program.clone(), simulator: program.clone() };
             let table = ResultsTable::read(root, &mutants).unwrap();
             let text = Mutex::new(Vec::new());
             let print = |line: &str| text.lock().unwrap().push(line.to_owned());
@@ -384,26 +361,17 @@ esac
         };
         let run = |test: &str| {
             let edit = "FILE tests/program\nFIND\nexit 0\nREPLACE\nexit 1\nEND\n";
-            fs::write(
-                mutants.join("a.patch"),
-                format!("# Breaks: all\n# Test: {test}\n{edit}"),
-            )
-            .unwrap();
+            fs::write(mutants.join("a.patch"), format!("# Breaks: all\n# Test: {test}\n{edit}"))
+                .unwrap();
             run_mutants(&options, |_| ())
         };
         assert!(run("sh tests/program").unwrap());
         assert!(!run("true").unwrap());
-        assert!(matches!(
-            run("false"),
-            Err(MutationError::FailsWithoutMutant(_))
-        ));
+        assert!(matches!(run("false"), Err(MutationError::FailsWithoutMutant(_))));
     }
 
     fn order(last: &str) -> Vec<String> {
-        let tests = [
-            Detector::Scenario("a::b".into()),
-            Detector::Scenario("c".into()),
-        ];
+        let tests = [Detector::Scenario("a::b".into()), Detector::Scenario("c".into())];
         let detectors = ordered_detectors(last, 2, false, &tests);
         detectors.iter().map(Detector::to_string).collect()
     }
@@ -412,10 +380,7 @@ esac
     fn multi_site_mutant_tries_site_seeds_and_scenarios_first() {
         let [other, site] = ["gc::a", "sites::b"].map(|path| Detector::Scenario(path.into()));
         let detectors = ordered_detectors("", 1, true, &[other.clone(), site.clone()]);
-        assert_eq!(
-            detectors,
-            [Detector::seed(FIRST_SEED_WITH_SITES), site, other]
-        );
+        assert_eq!(detectors, [Detector::seed(FIRST_SEED_WITH_SITES), site, other]);
     }
 
     #[test]
@@ -425,10 +390,7 @@ esac
         assert_eq!(order("scenario `gone`"), usual);
         assert_eq!(order("scenario `b`")[..2], ["scenario `b`", "seed 0"]);
         let order = order("seed 1, variant 2");
-        assert_eq!(
-            order[..3],
-            ["seed 1, variant 2", "seed 1", "seed 1, variant 1"]
-        );
+        assert_eq!(order[..3], ["seed 1, variant 2", "seed 1", "seed 1, variant 1"]);
         assert_eq!(order[11..], ["seed 0", "scenario `b`", "scenario `c`"]);
     }
 }

@@ -40,10 +40,7 @@ impl ScratchWorkspace {
     ///
     /// If files cannot be read or written.
     pub fn new(source: &Path, root: &Path, mutated: BTreeMap<String, String>) -> io::Result<Self> {
-        let mutated = mutated
-            .into_iter()
-            .map(|(file, text)| (source.join(file), text))
-            .collect();
+        let mutated = mutated.into_iter().map(|(file, text)| (source.join(file), text)).collect();
         for part in COPIED_PATHS {
             if source.join(part).exists() {
                 copy(&source.join(part), &root.join(part), &mutated)?;
@@ -98,9 +95,7 @@ impl ScratchWorkspace {
     /// If the program does not compile.
     pub fn build(&self, command: &str) -> Result<PathBuf, MutationError> {
         let mut cargo = self.cargo(&command.split(' ').collect::<Vec<_>>());
-        let output = cargo
-            .arg("--message-format=json-render-diagnostics")
-            .output()?;
+        let output = cargo.arg("--message-format=json-render-diagnostics").output()?;
         // `cargo test` also builds the package's binaries, which must not be taken for the test.
         let is_test = command.starts_with("test");
         let built = String::from_utf8_lossy(&output.stdout);
@@ -113,10 +108,7 @@ impl ScratchWorkspace {
             return Ok(program);
         }
         let text = String::from_utf8_lossy(&output.stderr);
-        let errors: Vec<&str> = text
-            .lines()
-            .skip_while(|l| !l.starts_with("error"))
-            .collect();
+        let errors: Vec<&str> = text.lines().skip_while(|l| !l.starts_with("error")).collect();
         Err(MutationError::Build(errors.join("\n")))
     }
 }
@@ -150,10 +142,7 @@ fn copy(from: &Path, to: &Path, mutated: &BTreeMap<PathBuf, String>) -> io::Resu
             fs::remove_file(path)?;
         }
     }
-    for name in source_names
-        .iter()
-        .filter(|name| *name != "target" && *name != "node_modules")
-    {
+    for name in source_names.iter().filter(|name| *name != "target" && *name != "node_modules") {
         copy(&from.join(name), &to.join(name), mutated)?;
     }
     Ok(())

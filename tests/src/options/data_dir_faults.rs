@@ -3,10 +3,7 @@
 /// Fault classes that affect a whole data directory. Seeds draw all except `lying_disk`, which Quorate is not
 /// designed to survive. `--extras` enables each by name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(
-    clippy::struct_excessive_bools,
-    reason = "each class of fault is there or not"
-)]
+#[expect(clippy::struct_excessive_bools, reason = "each class of fault is there or not")]
 pub struct DirFaults {
     /// A node's disk is replaced by an empty one.
     pub wipe: bool,

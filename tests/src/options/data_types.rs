@@ -10,10 +10,7 @@ pub(crate) const COUNTER_TTLS_MS: [u64; 6] = [0, 0, 1_000, 3_000, 6_000, 12_000]
 
 /// Which kinds of data the clients of a run use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[expect(
-    clippy::struct_excessive_bools,
-    reason = "each kind is drawn by itself"
-)]
+#[expect(clippy::struct_excessive_bools, reason = "each kind is drawn by itself")]
 pub struct DataOptions {
     /// If not zero, the keys of the run are the items of this many collections, and the strong bucket is
     /// sorted too.
@@ -82,15 +79,10 @@ impl Options {
             *Rng::new(self.seed, 0xdee9).pick(&[usual, usual, [1, 1], [4, 6], [5, 7]]);
         limits.recent_increments =
             *rng.pick(&[1, 4, limits.recent_increments, limits.recent_increments]);
-        self.data.feed_ms = *rng.pick(&[
-            0, 0, 0, 0, 0, 4_000, 20_000, 3_600_000, 3_600_000, 3_600_000,
-        ]);
+        self.data.feed_ms =
+            *rng.pick(&[0, 0, 0, 0, 0, 4_000, 20_000, 3_600_000, 3_600_000, 3_600_000]);
         self.data.feed_toggles = rng.chance(150_000);
-        limits.feed_bytes_max = if rng.chance(100_000) {
-            20_000
-        } else {
-            limits.feed_bytes_max
-        };
+        limits.feed_bytes_max = if rng.chance(100_000) { 20_000 } else { limits.feed_bytes_max };
         limits.counter_shards_max = *rng.pick(&[8, 8, limits.counter_shards_max]);
         self.data.counter_ttl_ms = *rng.pick(&COUNTER_TTLS_MS);
         self.data.counter_ttl_changes = rng.chance(400_000);

@@ -122,11 +122,7 @@ impl Options {
     pub(super) fn with_small_transfer_pages(mut self) -> Self {
         let sizes = [1, 600, 4_000, self.limits.transfer_page_bytes];
         // Each page takes a round trip. Between distant sites, a transfer of single records takes minutes.
-        let least = if self.sites.delay > 20_000_000 {
-            4_000
-        } else {
-            1
-        };
+        let least = if self.sites.delay > 20_000_000 { 4_000 } else { 1 };
         self.limits.transfer_page_bytes = least.max(*Rng::new(self.seed, 0x09a6).pick(&sizes));
         self
     }

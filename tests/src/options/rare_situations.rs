@@ -76,15 +76,9 @@ impl Options {
 
     /// Makes one node lose its data directory repeatedly, and disables other faults.
     fn disk_loss(mut self, rng: &mut Rng) -> Self {
-        self.classes = FaultClasses {
-            disk_loss: true,
-            missed_replacement: true,
-            ..FaultClasses::default()
-        };
-        self.dir_faults = DirFaults {
-            wipe: true,
-            ..DirFaults::NONE
-        };
+        self.classes =
+            FaultClasses { disk_loss: true, missed_replacement: true, ..FaultClasses::default() };
+        self.dir_faults = DirFaults { wipe: true, ..DirFaults::NONE };
         self.net.loss = 0;
         self.ring_interval = None;
         self.nemesis.interval = rng.between(1_500, 4_000) * MS;

@@ -51,10 +51,7 @@ impl SiteOptions {
     /// Returns sites with `nodes_in[i]` nodes in site `i`. Nodes are numbered site by site.
     #[must_use]
     pub fn of(nodes_in: &[usize], counts: &str, strong_counts: &str) -> Self {
-        let nodes = nodes_in
-            .iter()
-            .enumerate()
-            .flat_map(|(site, size)| vec![site; *size]);
+        let nodes = nodes_in.iter().enumerate().flat_map(|(site, size)| vec![site; *size]);
         Self {
             node_sites: nodes.collect(),
             counts: counts.to_owned(),
@@ -72,9 +69,7 @@ impl SiteOptions {
     /// Returns the site to which the operation with this number is sent.
     #[must_use]
     pub fn client_site(&self, number: usize) -> usize {
-        number
-            .checked_rem(self.client_sites.len())
-            .map_or(0, |at| self.client_sites[at])
+        number.checked_rem(self.client_sites.len()).map_or(0, |at| self.client_sites[at])
     }
 
     /// Returns whether the operation with this number requires a quorum in all sites.
@@ -97,19 +92,11 @@ impl Options {
         }
         let mut rng = Rng::new(self.seed, 0x0942);
         let (nodes_in, counts, strong): (&[usize], &[&str], &[&str]) = *rng.pick(&[
-            (
-                &[3, 3][..],
-                &["eu=3,us=3", "us=3,eu=3", "eu=3"][..],
-                &["eu=3", "eu=3,us=2"][..],
-            ),
+            (&[3, 3][..], &["eu=3,us=3", "us=3,eu=3", "eu=3"][..], &["eu=3", "eu=3,us=2"][..]),
             (&[4, 3], &["eu=3,us=3"], &["us=3", "eu=3,us=3"]),
             (&[4, 4], &["eu=3,us=3", "us=3"], &["eu=3", "eu=3,us=2"]),
             (&[3, 3, 1], &["eu=3,us=3"], &["eu=2,us=2,ch=1", "eu=3"]),
-            (
-                &[3, 3, 3],
-                &["eu=3,us=3,ch=3", "ch=3,eu=3"],
-                &["eu=1,us=1,ch=1", "us=3"],
-            ),
+            (&[3, 3, 3], &["eu=3,us=3,ch=3", "ch=3,eu=3"], &["eu=1,us=1,ch=1", "us=3"]),
             (&[5], &["eu=3"], &["eu=3", "eu=5"]),
         ]);
         let counts = *rng.pick(counts);
@@ -117,9 +104,7 @@ impl Options {
         let mut sites = SiteOptions::of(nodes_in, counts, strong);
         self.nodes = sites.node_sites.len();
         self.spare = self.spare.min(2);
-        sites
-            .node_sites
-            .extend((0..self.spare).map(|_| rng.index(nodes_in.len().min(2))));
+        sites.node_sites.extend((0..self.spare).map(|_| rng.index(nodes_in.len().min(2))));
         sites.delay = *rng.pick(&[0, 15, 15, 40, 75]) * MS;
         sites.client_sites = if rng.chance(500_000) {
             (0..nodes_in.len()).collect()
@@ -183,20 +168,16 @@ impl Options {
             // Give every site clients, so that the lost site has writes. The first client site always
             // survives.
             self.sites.client_sites = (0..nodes_in.len()).collect();
-            self.sites
-                .client_sites
-                .rotate_left(rng.index(nodes_in.len() - 1));
+            self.sites.client_sites.rotate_left(rng.index(nodes_in.len() - 1));
             self.workload.conditional = 0;
             let first = SITES[self.sites.client_sites[0]];
             for &site in &self.sites.client_sites[1..] {
                 let home = SITES[site];
-                self.sites
-                    .home_site_counts
-                    .push(if nodes_in[site] > 1 && rng.chance(600_000) {
-                        format!("{home}=2,{first}=1")
-                    } else {
-                        format!("{home}=1")
-                    });
+                self.sites.home_site_counts.push(if nodes_in[site] > 1 && rng.chance(600_000) {
+                    format!("{home}=2,{first}=1")
+                } else {
+                    format!("{home}=1")
+                });
             }
         }
         self

@@ -204,12 +204,7 @@ impl Options {
         let mut faults = run.enable_random(FAULTS, count, &mut rng, scale);
         faults.extend(run.enable_random(DESTRUCTIVE_FAULTS, destructive, &mut rng, scale));
         run.workload.w_min = if destructive == 0 { 1 } else { 2 };
-        run.focus = Some(Focus {
-            mode,
-            time_scale: scale,
-            features,
-            faults,
-        });
+        run.focus = Some(Focus { mode, time_scale: scale, features, faults });
         let uses_ttls = std::mem::take(&mut run.data.expiring_keys);
         run = run.with_sites().with_tombstone_age(&mut rng);
         if uses_ttls {
@@ -225,10 +220,7 @@ impl Options {
 
     /// Returns a cluster without faults whose clients only get and put a few keys.
     fn minimal(seed: u64, rng: &mut Rng, scale: u64) -> Self {
-        let mut run = Self::basic(seed)
-            .with_digests()
-            .with_shared_merkle_leaves()
-            .with_data();
+        let mut run = Self::basic(seed).with_digests().with_shared_merkle_leaves().with_data();
         run.duration = (25 * scale).clamp(10_000 * MS, 120_000 * MS);
         run.nodes = *rng.pick(&[3, 4, 5, 5, 6]);
         run.sloppy = rng.chance(600_000);
@@ -343,11 +335,7 @@ impl Options {
     /// Returns the mean time between two operations of a mode's clients, in nanoseconds. It is `usual` in a
     /// mixed run.
     pub(crate) const fn operation_interval(&self, usual: u64) -> u64 {
-        if self.focus.is_some() {
-            self.duration / OPERATIONS
-        } else {
-            usual
-        }
+        if self.focus.is_some() { self.duration / OPERATIONS } else { usual }
     }
 }
 
@@ -361,9 +349,7 @@ pub(crate) struct OperationMix {
 
 impl OperationMix {
     pub(crate) fn new(options: &Options) -> Self {
-        Self {
-            subset_seed: options.focus.as_ref().map(|_| options.seed),
-        }
+        Self { subset_seed: options.focus.as_ref().map(|_| options.seed) }
     }
 
     /// Returns a number below `bound`. A focused run draws from at most eight numbers. These include the
@@ -391,10 +377,8 @@ mod tests {
         let all: Vec<Focus> = all.collect();
         assert_eq!(all.len(), 500);
         assert!(all.iter().all(|run| (2..=3).contains(&run.faults.len())));
-        let used: BTreeSet<_> = all
-            .into_iter()
-            .flat_map(|run| [run.features, run.faults].concat())
-            .collect();
+        let used: BTreeSet<_> =
+            all.into_iter().flat_map(|run| [run.features, run.faults].concat()).collect();
         let known = [FEATURES, PLAIN_FEATURES, FAULTS, DESTRUCTIVE_FAULTS].concat();
         assert_eq!(used, known.iter().map(|(name, ..)| *name).collect());
     }

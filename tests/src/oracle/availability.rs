@@ -38,10 +38,8 @@ impl NodeCount {
 #[must_use]
 pub fn is_unavailable(error: &ErrorBody) -> bool {
     let no_space = error.limit == Some(Limit::DiskFull);
-    matches!(
-        error.code,
-        ErrorCode::Unavailable | ErrorCode::UnknownOutcome
-    ) || (error.code == ErrorCode::Overloaded && no_space)
+    matches!(error.code, ErrorCode::Unavailable | ErrorCode::UnknownOutcome)
+        || (error.code == ErrorCode::Overloaded && no_space)
 }
 
 /// Reports that a key cannot be read although all faults have ended.

@@ -39,21 +39,13 @@ pub(crate) struct RollbackOracle {
 
 impl BucketState {
     fn retained(&self, generation: &str) -> Option<&KeptContents> {
-        self.bucket
-            .info
-            .kept()
-            .iter()
-            .find(|kept| kept.contents == generation)
+        self.bucket.info.kept().iter().find(|kept| kept.contents == generation)
     }
 
     /// Returns the generation that a rollback to `to` restores, or `None` if it must be rejected.
     fn target(&self, to: Option<&String>) -> Option<&String> {
         let kept = self.retained(to.or(self.previous.as_ref())?)?;
-        self.bucket
-            .info
-            .open_load()
-            .is_none()
-            .then_some(&kept.contents)
+        self.bucket.info.open_load().is_none().then_some(&kept.contents)
     }
 
     /// Validates the transition from `before`, and derives `previous` and `rollback_args` from it.
@@ -62,15 +54,8 @@ impl BucketState {
         before: &Self,
         freed: &BTreeSet<String>,
     ) -> Result<(), &'static str> {
-        let (old, new) = (
-            served_generation(&before.bucket),
-            served_generation(&self.bucket),
-        );
-        let swapped = before
-            .bucket
-            .info
-            .open_load()
-            .filter(|bulk_load| bulk_load.contents == new);
+        let (old, new) = (served_generation(&before.bucket), served_generation(&self.bucket));
+        let swapped = before.bucket.info.open_load().filter(|bulk_load| bulk_load.contents == new);
         let is_gone = |kept: &KeptContents| {
             kept.contents != new
                 && self.retained(&kept.contents).is_none()
@@ -80,15 +65,11 @@ impl BucketState {
             return Err("a retained generation is gone");
         }
         if old == new {
-            self.previous = before
-                .previous
-                .clone()
-                .filter(|previous| self.retained(previous).is_some());
+            self.previous =
+                before.previous.clone().filter(|previous| self.retained(previous).is_some());
             return Ok(());
         }
-        let left = self
-            .retained(&old)
-            .ok_or("the previously served generation is not retained")?;
+        let left = self.retained(&old).ok_or("the previously served generation is not retained")?;
         if !left.may_have_late_writes && swapped.is_none_or(|bulk_load| !bulk_load.confirmed) {
             return Err("a generation that may get late writes is not marked");
         }
@@ -100,8 +81,7 @@ impl BucketState {
             return Ok(());
         }
         self.rollback_args = vec![None, Some(new.clone())];
-        self.rollback_args
-            .retain(|to| before.target(to.as_ref()) == Some(&new));
+        self.rollback_args.retain(|to| before.target(to.as_ref()) == Some(&new));
         if self.rollback_args.is_empty() {
             return Err("no rollback may lead to this generation");
         }
@@ -112,10 +92,7 @@ impl BucketState {
 impl RollbackOracle {
     /// Returns the number of rollbacks.
     pub(crate) fn count(&self) -> u64 {
-        self.by_epoch
-            .values()
-            .filter(|state| !state.rollback_args.is_empty())
-            .count() as u64
+        self.by_epoch.values().filter(|state| !state.rollback_args.is_empty()).count() as u64
     }
 
     /// Records that the operator has requested a change.
@@ -135,25 +112,15 @@ impl RollbackOracle {
     ) -> CheckResult {
         let before = self.by_epoch.values().next_back();
         let violation = |problem: &str| {
-            Violation::new(
-                GUARANTEE,
-                at,
-                format!("{problem}: {bucket:?} follows {before:?}"),
-            )
+            Violation::new(GUARANTEE, at, format!("{problem}: {bucket:?} follows {before:?}"))
         };
-        let mut state = BucketState {
-            bucket: bucket.clone(),
-            previous: None,
-            rollback_args: Vec::new(),
-        };
+        let mut state =
+            BucketState { bucket: bucket.clone(), previous: None, rollback_args: Vec::new() };
         if let Some(before) = before {
             state.check_transition(before, freed).map_err(violation)?;
         }
         if !state.rollback_args.is_empty()
-            && !state
-                .rollback_args
-                .iter()
-                .any(|to| self.requested.contains(to))
+            && !state.rollback_args.iter().any(|to| self.requested.contains(to))
         {
             return Err(violation("nobody has requested this rollback"));
         }
@@ -166,12 +133,7 @@ impl RollbackOracle {
             return Err(violation("the wrong generation is offered for a rollback"));
         }
         for index in &bucket.info.indexes {
-            if *self
-                .indexes
-                .entry(index.id)
-                .or_insert_with(|| generation.clone())
-                != generation
-            {
+            if *self.indexes.entry(index.id).or_insert_with(|| generation.clone()) != generation {
                 return Err(violation("the index belongs to another generation"));
             }
         }
@@ -193,11 +155,7 @@ impl RollbackOracle {
         let Request::Bucket(timed) = request else {
             return Ok(());
         };
-        let BucketRequest::Change {
-            change: BucketChange::Load(change),
-            ..
-        } = &timed.action
-        else {
+        let BucketRequest::Change { change: BucketChange::Load(change), .. } = &timed.action else {
             return Ok(());
         };
         let since = |epoch: u64| self.by_epoch.range(epoch..).map(|(_, state)| state);
@@ -216,8 +174,6 @@ impl RollbackOracle {
             _ => true,
         };
         let detail = || format!("{change:?}, sent to a node in epoch {known}, got {response:?}");
-        is_valid
-            .then_some(())
-            .ok_or_else(|| Violation::new(GUARANTEE, at, detail()))
+        is_valid.then_some(()).ok_or_else(|| Violation::new(GUARANTEE, at, detail()))
     }
 }

@@ -45,10 +45,7 @@ pub struct BucketOracle {
 /// Returns the bucket settings that only clients change. Excludes the version floor, which rises
 /// automatically, and a placement's replica counts and quorums, which ring changes alter.
 fn settings(bucket: &BucketInfo) -> (BucketInfo, Option<String>) {
-    let mut info = BucketInfo {
-        version_floor: None,
-        ..bucket.clone()
-    };
+    let mut info = BucketInfo { version_floor: None, ..bucket.clone() };
     let placement = info.placed.take().map(|placed| placed.rule.name);
     if placement.is_some() {
         [info.n, info.r, info.w, info.pr, info.pw] = [0; 5];
@@ -71,10 +68,7 @@ impl BucketOracle {
 
     /// Returns the number of buckets that were dropped.
     pub(crate) fn drops(&self) -> u64 {
-        self.drop_epochs
-            .values()
-            .map(|epochs| epochs.len() as u64)
-            .sum()
+        self.drop_epochs.values().map(|epochs| epochs.len() as u64).sum()
     }
 
     /// Records that a client has requested a bucket change.
@@ -103,11 +97,7 @@ impl BucketOracle {
         let changed: Vec<String> = names
             .into_iter()
             .filter(|name| before.get(name).map(settings) != self.current.get(name).map(settings))
-            .filter(|name| {
-                self.requests
-                    .values()
-                    .any(|requested| requested.name == *name)
-            })
+            .filter(|name| self.requests.values().any(|requested| requested.name == *name))
             .collect();
         let fail = |detail: String| Err(Violation::new(GUARANTEE, at, detail));
         let name = match &changed[..] {
@@ -132,18 +122,14 @@ impl BucketOracle {
             | BucketChange::Load(_) => false,
         };
         if requested.is_none_or(|requested| requested.name != *name || !fits(requested)) {
-            return fail(format!(
-                "{old:?} became {new:?}, but the request was {requested:?}"
-            ));
+            return fail(format!("{old:?} became {new:?}, but the request was {requested:?}"));
         }
         let change_id = new.value_bytes_max;
         if self.rejected.contains(&change_id) {
             return fail(format!("{new:?} was applied despite its rejection"));
         }
         if old.is_some_and(|old| (old.n, &old.placed, old.mode) != (new.n, &new.placed, new.mode)) {
-            return fail(format!(
-                "{old:?} became {new:?}: n, placement and mode are fixed"
-            ));
+            return fail(format!("{old:?} became {new:?}: n, placement and mode are fixed"));
         }
         if let Some(epoch) = self.change_epochs.insert(change_id, self.epoch) {
             return fail(format!("{new:?} was agreed on in epoch {epoch} as well"));
@@ -209,10 +195,7 @@ impl BucketOracle {
         if self.current.is_empty() || self.current.values().eq(listed) {
             return Ok(());
         }
-        let detail = format!(
-            "{node} knows {listed:?}, and agreed on is {:?}",
-            self.current
-        );
+        let detail = format!("{node} knows {listed:?}, and agreed on is {:?}", self.current);
         Err(Violation::new(GUARANTEE, at, detail))
     }
 }

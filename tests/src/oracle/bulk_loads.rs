@@ -72,10 +72,7 @@ fn is_from_served(value: &[u8], bucket: &Bucket) -> bool {
 fn keeps_writes(bucket: &Bucket, generation: &str) -> bool {
     let is_marked = |kept: &KeptContents| kept.contents == generation && kept.may_have_late_writes;
     (served_generation(bucket) == generation
-        && bucket
-            .info
-            .open_load()
-            .is_none_or(|bulk_load| !bulk_load.confirmed))
+        && bucket.info.open_load().is_none_or(|bulk_load| !bulk_load.confirmed))
         || bucket.info.kept().iter().any(is_marked)
 }
 
@@ -116,14 +113,9 @@ impl BulkLoadOracle {
         };
         if let Some((_, before)) = self.by_epoch.last_key_value() {
             self.swap_count += u64::from(before.id != bucket.id);
-            let marked = before
-                .info
-                .kept()
-                .iter()
-                .filter(|kept| kept.may_have_late_writes);
-            for generation in marked
-                .map(|kept| kept.contents.clone())
-                .chain([served_generation(before)])
+            let marked = before.info.kept().iter().filter(|kept| kept.may_have_late_writes);
+            for generation in
+                marked.map(|kept| kept.contents.clone()).chain([served_generation(before)])
             {
                 if catalogue.find(&generation).is_err() && !self.freed.contains(&generation) {
                     return Err(Violation::new(
@@ -134,8 +126,7 @@ impl BulkLoadOracle {
                 }
             }
         }
-        self.rollbacks
-            .record_config(config.epoch.get(), &bucket, &self.freed, at)?;
+        self.rollbacks.record_config(config.epoch.get(), &bucket, &self.freed, at)?;
         self.by_epoch.insert(config.epoch.get(), bucket);
         Ok(())
     }
@@ -148,13 +139,9 @@ impl BulkLoadOracle {
     /// Checks that no bulk load is open, and that a read and a write have succeeded.
     pub(crate) fn check_service(&self, at: u64) -> CheckResult {
         match self.bucket() {
-            Some(info) if info.open_load().is_some() || !self.has_read || !self.has_written => {
-                Err(Violation::new(
-                    GUARANTEE,
-                    at,
-                    format!("{info:?} does not serve after the faults"),
-                ))
-            }
+            Some(info) if info.open_load().is_some() || !self.has_read || !self.has_written => Err(
+                Violation::new(GUARANTEE, at, format!("{info:?} does not serve after the faults")),
+            ),
             Some(_) | None => Ok(()),
         }
     }
@@ -174,19 +161,12 @@ impl BulkLoadOracle {
         let token = Token::for_key(TOKEN_SEED, BUCKET, CLIENTS_KEY.as_bytes()).get();
         let has_responded = |bucket: &&Bucket| {
             let key = RecordKey::new(token, bucket.id, CLIENTS_KEY.into());
-            ContextMacKey::new(CONTEXT_SECRET)
-                .verify_and_decode(CLUSTER_ID, &key, context)
-                .is_ok()
+            ContextMacKey::new(CONTEXT_SECRET).verify_and_decode(CLUSTER_ID, &key, context).is_ok()
         };
-        self.since(0)
-            .find(has_responded)
-            .map(served_generation)
-            .is_some_and(|generation| {
-                self.freed.contains(&generation)
-                    || self
-                        .since(epoch)
-                        .any(|bucket| keeps_writes(bucket, &generation))
-            })
+        self.since(0).find(has_responded).map(served_generation).is_some_and(|generation| {
+            self.freed.contains(&generation)
+                || self.since(epoch).any(|bucket| keeps_writes(bucket, &generation))
+        })
     }
 }
 
@@ -219,14 +199,8 @@ impl World {
         let is_valid = match (request, response) {
             (_, Response::Got(got)) => {
                 oracle.has_read = true;
-                match got
-                    .siblings
-                    .first()
-                    .and_then(|sibling| sibling.value.as_ref())
-                {
-                    Some(value) => oracle
-                        .since(known)
-                        .any(|bucket| is_from_served(value, bucket)),
+                match got.siblings.first().and_then(|sibling| sibling.value.as_ref()) {
+                    Some(value) => oracle.since(known).any(|bucket| is_from_served(value, bucket)),
                     None => oracle.may_be_empty(known),
                 }
             }
@@ -258,11 +232,8 @@ impl World {
                     error.limit,
                     Some(Limit::ClocksCompared | Limit::ClockSkew | Limit::FutureDate)
                 );
-                oracle.has_written |= exempt_if(
-                    lacks_time && are_wrong,
-                    GUARANTEE,
-                    "most nodes have wrong clocks",
-                );
+                oracle.has_written |=
+                    exempt_if(lacks_time && are_wrong, GUARANTEE, "most nodes have wrong clocks");
                 true
             }
             (Request::Get(_) | Request::Keys(_), Response::Error(error)) => {
@@ -292,10 +263,8 @@ mod tests {
         let mut cluster = TestCluster::new(1);
         let world = &mut cluster.world;
         world.faults_on = false;
-        let put = Request::Put(WriteRequest {
-            bucket: BUCKET.to_owned(),
-            ..WriteRequest::default()
-        });
+        let put =
+            Request::Put(WriteRequest { bucket: BUCKET.to_owned(), ..WriteRequest::default() });
         let rejection =
             Response::Error(ErrorBody::overloaded(Limit::ClocksCompared, String::new()));
         for node in 0..3 {

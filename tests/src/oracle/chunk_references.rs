@@ -17,9 +17,7 @@ pub fn match_records(
     at: u64,
 ) -> CheckResult {
     let records = process.disk.readable(Table::Objects);
-    let listed = records
-        .iter()
-        .flat_map(|(key, record)| record_chunks::chunk_keys(key, record));
+    let listed = records.iter().flat_map(|(key, record)| record_chunks::chunk_keys(key, record));
     let listed: BTreeSet<_> = listed.collect();
     let stored: BTreeSet<_> = process.disk.keys(Table::Chunks).into_iter().collect();
     if listed.symmetric_difference(&stored).all(is_exempt) {
@@ -27,9 +25,6 @@ pub fn match_records(
     }
     let missing = listed.difference(&stored).count();
     let stray = stored.difference(&listed).count();
-    let detail = format!(
-        "{}: {missing} chunks are missing, {stray} have no record",
-        process.name
-    );
+    let detail = format!("{}: {missing} chunks are missing, {stray} have no record", process.name);
     Err(Violation::new(GUARANTEE, at, detail))
 }

@@ -64,8 +64,7 @@ impl World {
         let mut rings = config.old_ring.iter().chain([&config.ring]);
         // Monotonic clocks gain less than a millisecond per second.
         let drift_max_ms = self.now / 1_000_000_000;
-        self.timestamps
-            .record_drift(time_ms.saturating_sub(correct_ms).min(drift_max_ms));
+        self.timestamps.record_drift(time_ms.saturating_sub(correct_ms).min(drift_max_ms));
         let plausible = correct_ms - BEHIND_MAX_MS..=correct_ms + SKEW_MAX_MS + drift_max_ms;
         let problem = if !was_confirmed && !rings.any(|ring| self.has_majority_readings(node, ring))
         {
@@ -99,22 +98,15 @@ impl World {
         machine: &Node,
         reply: &GetReply,
     ) -> CheckResult {
-        let Some(expiry_ms) = reply
-            .siblings
-            .iter()
-            .filter_map(|version| version.expires_at_ms)
-            .min()
+        let Some(expiry_ms) =
+            reply.siblings.iter().filter_map(|version| version.expires_at_ms).min()
         else {
             return Ok(());
         };
         let process = &self.processes[node];
-        let time_ms = machine
-            .state_view()
-            .cluster_time_ms(process.clock.moment(self.now));
+        let time_ms = machine.state_view().cluster_time_ms(process.clock.moment(self.now));
         // A sole member resets its cluster time when the ring grows.
-        if time_ms.map_or(self.observers[node].clocks.is_confirmed, |ms| {
-            ms <= expiry_ms
-        }) {
+        if time_ms.map_or(self.observers[node].clocks.is_confirmed, |ms| ms <= expiry_ms) {
             return Ok(());
         }
         let detail = format!(
@@ -145,10 +137,7 @@ impl World {
         {
             return Ok(());
         }
-        let detail = format!(
-            "{version:?} of key {} must expire within {expected:?}",
-            op.key
-        );
+        let detail = format!("{version:?} of key {} must expire within {expected:?}", op.key);
         Err(Violation::new(GUARANTEE, self.now, detail))
     }
 }

@@ -23,18 +23,13 @@ const GUARANTEE: &str = "conditional writes (P6)";
 
 /// Checks that a successful conditional put has no live sibling on its coordinator, except expiring ones.
 pub(super) fn check_ack(op: &Op, reply: &WriteReply, at: u64) -> CheckResult {
-    let mut lasting = reply
-        .siblings
-        .iter()
-        .filter(|other| other.expires_at_ms.is_none());
+    let mut lasting = reply.siblings.iter().filter(|other| other.expires_at_ms.is_none());
     if op.condition != Condition::None
         && created_value(reply).is_some()
         && let Some(other) = lasting.find(|other| other.value.is_some())
     {
-        let detail = format!(
-            "{:?} has passed on key {} beside {}",
-            op.condition, op.key, other.dot
-        );
+        let detail =
+            format!("{:?} has passed on key {} beside {}", op.condition, op.key, other.dot);
         return Err(Violation::new(GUARANTEE, at, detail));
     }
     Ok(())
@@ -75,11 +70,7 @@ fn check_precondition(
         if once
             && lives
             && read_oracle.must_see(op.key, read_quorum, known)
-            && !exempt_if(
-                read_oracle.lost_since(op.key, op.started),
-                GUARANTEE,
-                LOST_DURING_READ,
-            )
+            && !exempt_if(read_oracle.lost_since(op.key, op.started), GUARANTEE, LOST_DURING_READ)
         {
             let detail = format!(
                 "{index:?} of key {} had the condition {:?} and was applied beside {:?}, \

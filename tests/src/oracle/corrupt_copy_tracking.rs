@@ -110,10 +110,7 @@ impl World {
     /// destroyed on any node. Such a gap moves with its range, and makes absent keys hash as corrupt.
     fn has_uncovered_gap(&self, node: usize) -> bool {
         self.processes[node].disk.gaps().into_iter().any(|gap| {
-            let mut lost = self
-                .corruptions
-                .iter()
-                .flat_map(|corruption| &corruption.gaps);
+            let mut lost = self.corruptions.iter().flat_map(|corruption| &corruption.gaps);
             lost.any(|(block, _)| overlap(gap, *block))
                 && gap.bucket.is_some_and(|id| {
                     ReplicaLocator::new(self.rings.newest()).has_single_replica(id)
@@ -130,17 +127,14 @@ impl World {
 
     fn record_lost_copy(&mut self, node: usize, key: RecordKey, was_in_gap: bool) {
         self.forget_refills(node, |lost| *lost == key);
-        if let Some((number, _)) = (0..)
-            .zip(&self.layout.record_keys)
-            .find(|(_, known)| **known == key)
+        if let Some((number, _)) =
+            (0..).zip(&self.layout.record_keys).find(|(_, known)| **known == key)
         {
             self.causality.forget(node, number);
             self.read_oracle.record_corruption(number, self.now);
         }
         let record = CorruptRecord {
-            corrupt_bytes: self.processes[node]
-                .disk
-                .synced(Table::Objects, &key.store_key()),
+            corrupt_bytes: self.processes[node].disk.synced(Table::Objects, &key.store_key()),
             was_in_gap,
             repaired_at: NOT_REPAIRED,
         };
@@ -150,13 +144,8 @@ impl World {
 
     /// Stops expecting that running refills bring the matching records to this node, or fetch them from it.
     fn forget_refills(&mut self, node: usize, matches: impl Fn(&RecordKey) -> bool) {
-        self.corruptions[node]
-            .lost_records
-            .retain(|lost| !matches(&lost.key));
-        let lost = self
-            .corruptions
-            .iter_mut()
-            .flat_map(|corruption| &mut corruption.lost_records);
+        self.corruptions[node].lost_records.retain(|lost| !matches(&lost.key));
+        let lost = self.corruptions.iter_mut().flat_map(|corruption| &mut corruption.lost_records);
         for lost in lost.filter(|lost| matches(&lost.key)) {
             lost.copies.retain(|(holder, _)| *holder != node);
         }
@@ -192,10 +181,8 @@ impl World {
                 corruption.rebuilt_at = Some(now);
             }
             let open = disk.gaps();
-            for (gap, repaired_at) in corruption
-                .gaps
-                .iter_mut()
-                .filter(|(_, at)| *at == NOT_REPAIRED)
+            for (gap, repaired_at) in
+                corruption.gaps.iter_mut().filter(|(_, at)| *at == NOT_REPAIRED)
             {
                 if open.iter().any(|other| overlap(*gap, *other)) {
                     continue;
@@ -216,10 +203,8 @@ impl World {
                     }
                 }
             }
-            for (key, record) in corruption
-                .records
-                .iter_mut()
-                .filter(|(_, it)| it.repaired_at == NOT_REPAIRED)
+            for (key, record) in
+                corruption.records.iter_mut().filter(|(_, it)| it.repaired_at == NOT_REPAIRED)
             {
                 let stored = disk.synced(Table::Objects, &key.store_key());
                 let is_intact =
@@ -255,9 +240,7 @@ impl World {
     /// Returns whether a node's copy of a plain key was corrupted at any time from `since` on.
     pub(crate) fn is_corrupt(&self, node: usize, key: u32, since: u64) -> bool {
         let corruption = &self.corruptions[node];
-        let record = corruption
-            .records
-            .get(&self.layout.record_keys[index_of(key)]);
+        let record = corruption.records.get(&self.layout.record_keys[index_of(key)]);
         corruption.affects_directory(since)
             || record.is_some_and(|record| since <= record.repaired_at)
     }
@@ -281,11 +264,7 @@ impl World {
         key: u32,
         since: u64,
     ) -> bool {
-        exempt_if(
-            self.is_corrupt(node, key, since),
-            guarantee,
-            "a copy was corrupted",
-        )
+        exempt_if(self.is_corrupt(node, key, since), guarantee, "a copy was corrupted")
     }
 
     /// Returns whether a fault may have destroyed a node's copy of a write before it was acknowledged. A hint
@@ -296,21 +275,15 @@ impl World {
             *key == self.layout.record_keys[index_of(op.key)]
                 && op.dots.iter().any(|dot| vector.covers(*dot))
         });
-        exempt_if(
-            had_hint,
-            durability::GUARANTEE,
-            "a hint with the write was corrupted",
-        ) || self.exempts_copy(durability::GUARANTEE, node, op.key, op.started)
+        exempt_if(had_hint, durability::GUARANTEE, "a hint with the write was corrupted")
+            || self.exempts_copy(durability::GUARANTEE, node, op.key, op.started)
     }
 
     /// Returns when the latest write that `vector` covers was first sent. No node had this state earlier.
     pub(super) fn latest_write_in(&self, key: u32, vector: &VersionVector) -> u64 {
         let dots = self.history.dots[index_of(key)].iter();
         let covered = dots.filter(|(dot, _)| vector.covers(**dot));
-        covered
-            .map(|(_, op)| self.history.op(*op).started)
-            .max()
-            .unwrap_or(0)
+        covered.map(|(_, op)| self.history.op(*op).started).max().unwrap_or(0)
     }
 
     /// Returns whether corruption explains why a node's Merkle trees differ from its records.
@@ -341,11 +314,7 @@ impl World {
         let is_lost = |node: &usize| self.corruptions[*node].affects_directory(since);
         // A restored node uses its old configuration until it is fenced, and may form a quorum alone.
         let needs_one = matches!(request, Request::Put(_))
-            || self
-                .bulk_loads
-                .oracle
-                .bucket()
-                .is_some_and(|bucket| bucket.r == 1);
+            || self.bulk_loads.oracle.bucket().is_some_and(|bucket| bucket.r == 1);
         let applies = is_lost(&node) || needs_one && self.tampered_dirs.iter().any(is_lost);
         exempt_if(applies, bulk_loads::GUARANTEE, "a node has lost its data")
     }

@@ -71,17 +71,11 @@ impl AppliedIncrement<'_> {
             other.times_applied > 1
                 || deleted.is_none_or(|since| self.knows_deletes_before <= *since)
         };
-        let mut window = others
-            .iter()
-            .filter(|other| other.expiries.contains(&self.expiry));
+        let mut window = others.iter().filter(|other| other.expiries.contains(&self.expiry));
         let joins = earliest_ms < self.expiry.0 && window.any(may_count);
         let fits = |ttl_ms: &u64| {
             let after = |ms: u64| {
-                if *ttl_ms == 0 {
-                    TtlWindowEnd::NEVER_EXPIRES
-                } else {
-                    TtlWindowEnd(ms + ttl_ms)
-                }
+                if *ttl_ms == 0 { TtlWindowEnd::NEVER_EXPIRES } else { TtlWindowEnd(ms + ttl_ms) }
             };
             self.expiry <= after(latest_ms) && (joins || after(earliest_ms) <= self.expiry)
         };
@@ -136,14 +130,9 @@ impl CounterRead<'_> {
         for k in 0..digits.len().max(increments.len()) {
             let count = digits.get(k).copied().unwrap_or(0);
             let known = increments.get(k).unwrap_or(&none);
-            let may_be_over = known
-                .expiries
-                .iter()
-                .any(|end| end.0 <= self.during_ms.end() + SKEW_MS);
-            let is_over = known
-                .expiries
-                .iter()
-                .all(|end| end.0 < self.during_ms.start() - SKEW_MS);
+            let may_be_over =
+                known.expiries.iter().any(|end| end.0 <= self.during_ms.end() + SKEW_MS);
+            let is_over = known.expiries.iter().all(|end| end.0 < self.during_ms.start() - SKEW_MS);
             let least =
                 i64::from(holds(known.visible_since) && !known.may_be_deleted && !may_be_over);
             let most = i64::from(
@@ -155,26 +144,21 @@ impl CounterRead<'_> {
                 && known.times_applied > 1
                 && count <= known.times_applied.into();
             let is_exempt = || {
-                exempt_if(
-                    known.is_late,
-                    GUARANTEE,
-                    "an attempt arrived after tombstone_age",
-                ) || exempt_if(
-                    self.may_forget_ids
-                        && known.is_acknowledged
-                        && known.began + RETRY_WINDOW < self.at,
-                    GUARANTEE,
-                    "a shard forgot an acknowledged increment",
-                )
+                exempt_if(known.is_late, GUARANTEE, "an attempt arrived after tombstone_age")
+                    || exempt_if(
+                        self.may_forget_ids
+                            && known.is_acknowledged
+                            && known.began + RETRY_WINDOW < self.at,
+                        GUARANTEE,
+                        "a shard forgot an acknowledged increment",
+                    )
             };
             if count < least
                 || is_over && count > 0
                 || most < count && !(is_repeated && is_exempt())
             {
-                let detail = format!(
-                    "increment {k} of {} counts {count} times: {known:?}",
-                    self.key
-                );
+                let detail =
+                    format!("increment {k} of {} counts {count} times: {known:?}", self.key);
                 return Err(Violation::new(GUARANTEE, self.at, detail));
             }
         }
@@ -185,11 +169,7 @@ impl CounterRead<'_> {
 /// Checks that `counter_full` is returned only if a node has reached its shard limit. `stored` is the highest
 /// shard count of any node on disk, which may not include its newest shard yet.
 pub(crate) fn check_counter_full(stored: usize, shards_max: usize, at: u64) -> CheckResult {
-    if exempt_if(
-        shards_max <= stored + 1,
-        GUARANTEE,
-        "a node has its maximum of shards",
-    ) {
+    if exempt_if(shards_max <= stored + 1, GUARANTEE, "a node has its maximum of shards") {
         return Ok(());
     }
     let detail = format!("a counter is full, and no node has more than {stored} shards");
@@ -207,13 +187,7 @@ mod tests {
 
     #[test]
     fn counter_value_decodes_to_count_per_increment() {
-        assert_eq!(
-            increment_counts(amount(0) + 2 * amount(1) + amount(3)),
-            [1, 2, 0, 1]
-        );
-        assert_eq!(
-            increment_counts(amount(INCREMENTS_MAX - 1)).len(),
-            INCREMENTS_MAX
-        );
+        assert_eq!(increment_counts(amount(0) + 2 * amount(1) + amount(3)), [1, 2, 0, 1]);
+        assert_eq!(increment_counts(amount(INCREMENTS_MAX - 1)).len(), INCREMENTS_MAX);
     }
 }

@@ -89,10 +89,7 @@ impl DocumentHistory {
         let required = (0..self.writes.len()).filter(|write| self.must_be_visible(*write, reader));
         let visible = fields.values().map(|(_, write)| write);
         let visible_writes = required.chain(visible).chain(reader.write).collect();
-        let view = CheckedRead {
-            fields,
-            visible_writes,
-        };
+        let view = CheckedRead { fields, visible_writes };
         let first_problem = self
             .find_phantom(&view.fields, reader)
             .or_else(|| self.find_lost_value(&view, reader.at))
@@ -130,8 +127,7 @@ impl DocumentHistory {
 
     /// True if the expiry that a write has set may have passed.
     fn may_be_expired(&self, write: &DocumentWrite, at: u64) -> bool {
-        self.ttl
-            .is_some_and(|ttl| write.began + ttl <= at + CLOCK_ERROR)
+        self.ttl.is_some_and(|ttl| write.began + ttl <= at + CLOCK_ERROR)
     }
 
     /// Returns whether `write`, or a write applied later such as a retry, set an expiry that may have passed.
@@ -157,10 +153,7 @@ impl DocumentHistory {
     /// True if each node that has applied `later` knew of `earlier`.
     fn must_have_seen(&self, later: usize, earlier: usize) -> bool {
         let later = &self.writes[later];
-        let read = TimedQuorum {
-            at: later.began,
-            sites: later.read_sites,
-        };
+        let read = TimedQuorum { at: later.began, sites: later.read_sites };
         match &later.context {
             Some(view) => view.visible_writes.contains(&earlier),
             None => self.quorums_overlap(earlier, read),
@@ -176,12 +169,7 @@ impl DocumentHistory {
 
     /// True if `replacer` may have replaced or removed the value of `write` at `path`.
     fn may_replace(&self, replacer: usize, write: usize, path: &str) -> bool {
-        let DocumentWrite {
-            change,
-            context,
-            applied,
-            ..
-        } = &self.writes[replacer];
+        let DocumentWrite { change, context, applied, .. } = &self.writes[replacer];
         if applied.is_empty() || !change.may_replace(path) {
             return false;
         }
@@ -240,14 +228,8 @@ impl DocumentHistory {
             }
             next += 1;
         }
-        let is_shortened = chain
-            .iter()
-            .any(|(write, _)| self.may_expire_early(*write, at));
-        if exempt_if(
-            is_shortened,
-            GUARANTEE,
-            "an older write may have set the expiry last",
-        ) {
+        let is_shortened = chain.iter().any(|(write, _)| self.may_expire_early(*write, at));
+        if exempt_if(is_shortened, GUARANTEE, "an older write may have set the expiry last") {
             return true;
         }
         chain.retain(|(write, _)| self.writes[*write].applied.len() > 1);
@@ -269,14 +251,10 @@ impl DocumentHistory {
     fn find_resurrected(&self, view: &CheckedRead) -> Option<String> {
         view.fields.values().find_map(|(path, write)| {
             let replacer = view.visible_writes.iter().find(|replacer| {
-                let DocumentWrite {
-                    change, context, ..
-                } = &self.writes[**replacer];
+                let DocumentWrite { change, context, .. } = &self.writes[**replacer];
                 change.must_replace(path)
                     && self.must_have_seen(**replacer, write)
-                    && context
-                        .as_ref()
-                        .is_none_or(|read| read.fields.has(path, write))
+                    && context.as_ref().is_none_or(|read| read.fields.has(path, write))
             })?;
             (!self.exempts_retry(write))
                 .then(|| format!("{path} = {write} is back after write {replacer}"))

@@ -57,17 +57,12 @@ pub fn check_ack(history: &History, ack: &Ack<'_>) -> CheckResult {
         return violation(&format!("fewer than w = {}", op.w));
     }
     if ack.primaries < op.pw.min(ack.members) {
-        return violation(&format!(
-            "{} replicas, fewer than pw = {}",
-            ack.primaries, op.pw
-        ));
+        return violation(&format!("{} replicas, fewer than pw = {}", ack.primaries, op.pw));
     }
     let non_owners = distinct.iter().filter(|name| !ack.owners.contains(name));
     if usize::from(ack.hinted) < non_owners.count() || (ack.hinted > 0 && !op.sloppy) {
-        let detail = format!(
-            "only {} may be fallbacks, not all are in the preference list",
-            ack.hinted
-        );
+        let detail =
+            format!("only {} may be fallbacks, not all are in the preference list", ack.hinted);
         return violation(&detail);
     }
     if !ack.missing.is_empty() {

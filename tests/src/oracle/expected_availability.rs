@@ -245,17 +245,9 @@ impl World {
         let others = (0..self.processes.len())
             .filter(|other| !owners.contains(other) && self.is_same_site(node, *other));
         let mut healthy: Vec<usize> = Vec::new();
-        for other in [node]
-            .into_iter()
-            .chain(owners.iter().copied())
-            .chain(others)
-        {
+        for other in [node].into_iter().chain(owners.iter().copied()).chain(others) {
             let is_connected = |known: &usize| self.are_connected(*known, other, since);
-            let level = if other == node {
-                HealthLevel::Serving
-            } else {
-                HealthLevel::Readable
-            };
+            let level = if other == node { HealthLevel::Serving } else { HealthLevel::Readable };
             if !healthy.contains(&other)
                 && self.is_healthy(other, level, since)
                 && healthy.iter().all(is_connected)
@@ -286,9 +278,7 @@ impl World {
             || !self.rings.is_stable()
             || since <= self.health.ring_changed_at
             || self.has_unreliable_link(&nodes, since)
-            || nodes
-                .iter()
-                .any(|node| self.health.overloaded_at[*node] >= Some(since))
+            || nodes.iter().any(|node| self.health.overloaded_at[*node] >= Some(since))
     }
 
     /// Returns whether `node` and `replica` were healthy and connected before and during the write `op`.
@@ -313,10 +303,7 @@ impl World {
             || crdt_key(&attempt.request).is_some()
             || matches!(attempt.call, Call::Feed(_));
         if is_checked && matches!(response, Response::Error(error) if is_unavailable(error)) {
-            exempt(
-                GUARANTEE,
-                "the asked node is not registered, or lacks the newest ring",
-            );
+            exempt(GUARANTEE, "the asked node is not registered, or lacks the newest ring");
         }
     }
 
@@ -329,25 +316,15 @@ impl World {
         waiting: &OpenRequest,
         error: &ErrorBody,
     ) {
-        let since = waiting
-            .deadline
-            .saturating_sub(waiting.attempt.timeout + SETTLE_TIME);
+        let since = waiting.deadline.saturating_sub(waiting.attempt.timeout + SETTLE_TIME);
         if since == 0 || !self.reaches_all_copies(node, key, since) || self.has_many_siblings(key) {
-            return exempt(
-                GUARANTEE,
-                "a conditional or cross-site request lacks a healthy owner",
-            );
+            return exempt(GUARANTEE, "a conditional or cross-site request lacks a healthy owner");
         }
         let cause = self.failure_cause(node, &self.layout.owners[index_of(key)], waiting);
         let cause = cause.unwrap_or(FailureCause::Transient(
             "a conditional or cross-site request needs more rounds",
         ));
-        self.exempt_rejection(
-            GUARANTEE,
-            RequestRoute::of(node, key.into(), waiting),
-            cause,
-            error,
-        );
+        self.exempt_rejection(GUARANTEE, RequestRoute::of(node, key.into(), waiting), cause, error);
     }
 
     /// Checks a node's response: a request may be rejected only if too few nodes were healthy.
@@ -412,17 +389,8 @@ impl World {
         // Members that exchange heartbeats with all others notice a recovery without waiting for gossip.
         let is_in_touch = self.options.neighbour_rings > 1
             && !self.options.sites.is_on()
-            && self
-                .rings
-                .newest()
-                .ring
-                .member(self.processes[node].id)
-                .is_some();
-        let settled = if is_in_touch && error.is_some() {
-            DETECTION_TIME
-        } else {
-            SETTLE_TIME
-        };
+            && self.rings.newest().ring.member(self.processes[node].id).is_some();
+        let settled = if is_in_touch && error.is_some() { DETECTION_TIME } else { SETTLE_TIME };
         let Some((healthy, needed)) = enough(settled) else {
             if error.is_some() && enough(0).is_some() {
                 exempt(GUARANTEE, JUST_RECOVERED);
@@ -435,10 +403,7 @@ impl World {
                 exempt("availability", "the key has too many siblings");
             }
             Some(_) if self.session_awaited_replica(node, key, waiting) => {
-                exempt(
-                    "availability",
-                    "a session has waited for a replica that was away",
-                );
+                exempt("availability", "a session has waited for a replica that was away");
             }
             Some(error) => {
                 if let Some(cause) = cause {
@@ -478,9 +443,7 @@ impl World {
         let is_far_and_away =
             |owner: &usize| !self.is_same_site(node, *owner) && self.is_unreachable(node, *owner);
         let may_need_far_replica = has_session(&waiting.attempt.request)
-            && self.layout.owners[index_of(key)]
-                .iter()
-                .any(is_far_and_away);
+            && self.layout.owners[index_of(key)].iter().any(is_far_and_away);
         if self.health.changed_at + DETECTION_TIME <= began
             && !self.health.nodes.iter().any(is_degraded)
             && !self.network.has_slow_links()
@@ -535,14 +498,9 @@ impl World {
                 && !owners.contains(other)
                 && responds(*other)
         });
-        let away = owners
-            .iter()
-            .filter(|owner| self.is_unreachable(node, **owner));
+        let away = owners.iter().filter(|owner| self.is_unreachable(node, **owner));
         let away = away.count() * usize::from(self.health.changed_at <= began);
-        NodeCount {
-            nodes: replicas + fallbacks.count().min(away),
-            replicas,
-        }
+        NodeCount { nodes: replicas + fallbacks.count().min(away), replicas }
     }
 
     /// Returns whether a write may have exceeded the limit of siblings. After several attempts, that is
@@ -559,11 +517,7 @@ impl World {
     /// Records a coordinator's justified rejection of a write for a future date or too many siblings. It is
     /// validated at send time, because the siblings may be replaced before it reaches `forwarder`.
     pub(crate) fn record_rejection(&mut self, forwarder: usize, message: &Message) {
-        let Message::Forwarded {
-            response: response @ Response::Error(error),
-            ..
-        } = message
-        else {
+        let Message::Forwarded { response: response @ Response::Error(error), .. } = message else {
             return;
         };
         for OpenRequest { attempt, .. } in self.processes[forwarder].open_requests.values() {
@@ -615,22 +569,14 @@ impl World {
         let is_member = self.rings.newest().ring.member(id).is_some();
         let is_corrupt = |node: &usize| self.is_corrupt(*node, read.key, began);
         let is_busy = !self.options.has_default_limits()
-            && self
-                .health
-                .overloaded_at
-                .iter()
-                .any(|at| *at >= Some(began));
+            && self.health.overloaded_at.iter().any(|at| *at >= Some(began));
         let has_cause = !is_final_check
             || !is_member
             || is_busy
             || owners.iter().any(is_corrupt)
             || !owners.iter().all(is_connected);
         if error.code != ErrorCode::Overloaded
-            && !exempt_if(
-                has_cause,
-                GUARANTEE,
-                "a read fails while the last faults are repaired",
-            )
+            && !exempt_if(has_cause, GUARANTEE, "a read fails while the last faults are repaired")
         {
             let name = &self.processes[node].name;
             let violation = unreadable_key(name, read.key, error, self.now);
@@ -724,14 +670,8 @@ impl World {
         };
         let absent = owners.iter().filter(|owner| !all.contains(owner));
         let away = absent.filter(|owner| !is_there(**owner)).count();
-        let healthy = NodeCount {
-            nodes: stored + others.min(away),
-            replicas: stored,
-        };
-        let needed = NodeCount {
-            nodes: w,
-            replicas: if op.sloppy { pw } else { w },
-        };
+        let healthy = NodeCount { nodes: stored + others.min(away), replicas: stored };
+        let needed = NodeCount { nodes: w, replicas: if op.sloppy { pw } else { w } };
         Some((healthy, needed))
     }
 }
@@ -788,15 +728,11 @@ mod tests {
         cluster.wait(5_000);
         let world = &mut cluster.world;
         let read = world.read_oracle.begin_read(0, 2, world.now);
-        let registered = world.health.nodes[restarted]
-            .unregistered_at
-            .expect("a process starts unregistered");
+        let registered =
+            world.health.nodes[restarted].unregistered_at.expect("a process starts unregistered");
         for coordinator in [restarted, other] {
-            let replicas = |began| {
-                world
-                    .readable_nodes(coordinator, &read, began, world.now)
-                    .replicas
-            };
+            let replicas =
+                |began| world.readable_nodes(coordinator, &read, began, world.now).replicas;
             assert_eq!(replicas(registered), 2);
             assert_eq!(replicas(registered + 1), 3);
         }

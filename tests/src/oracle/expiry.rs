@@ -18,8 +18,7 @@ const CLOCK_TOLERANCE: u64 = 2_000_000_000;
 /// Returns whether a write's value may have expired by the given time.
 #[must_use]
 pub fn may_be_expired(op: &Op, at: u64) -> bool {
-    op.expires
-        .is_some_and(|(earliest, _)| earliest <= at + CLOCK_TOLERANCE)
+    op.expires.is_some_and(|(earliest, _)| earliest <= at + CLOCK_TOLERANCE)
 }
 
 /// Checks that a read returns no expired value, and hides no value before it expires. The read began at
@@ -41,14 +40,8 @@ pub fn check_read(
     };
     for index in &listing.ops {
         let op = history.op(*index);
-        if op
-            .expires
-            .is_some_and(|(_, latest)| latest.saturating_add(CLOCK_TOLERANCE) < started)
-            && !exempt_if(
-                op.reuse == IdReuse::Applied,
-                GUARANTEE,
-                "two values have one id",
-            )
+        if op.expires.is_some_and(|(_, latest)| latest.saturating_add(CLOCK_TOLERANCE) < started)
+            && !exempt_if(op.reuse == IdReuse::Applied, GUARANTEE, "two values have one id")
         {
             return violation(index, "is shown after its time");
         }
@@ -84,9 +77,7 @@ pub fn check_no_early_removal(
         version.value.is_none()
             && Some(true_ms) < version.expires_at_ms
             && old.version_vector() == new.version_vector()
-            && old
-                .siblings()
-                .any(|(same, stored)| same == *dot && stored.value.is_some())
+            && old.siblings().any(|(same, stored)| same == *dot && stored.value.is_some())
     });
     early.map_or(Ok(()), |(_, version)| {
         let detail = format!("{node} removes the value of {version:?} at {true_ms}");

@@ -25,33 +25,26 @@ impl World {
 
     fn missing_due_row(&self, node: usize) -> Option<(ScheduledTask, RecordKey)> {
         let disk = &self.processes[node].disk;
-        disk.readable(Table::Objects)
-            .iter()
-            .find_map(|(store_key, bytes)| {
-                let key = RecordKey::parse_store_key(store_key)?;
-                let state = format::decode(&key, bytes).ok()?.version_set;
-                let expiry = state
-                    .expires_at_ms()
-                    .map(|ms| (ScheduledTaskKind::Expiry, ms.div_ceil(1_000)));
-                let garbage = if state.is_all_tombstones() {
-                    Some((ScheduledTaskKind::Tombstone, state.modified_at_ms() / 1_000))
-                } else {
-                    let is_long =
-                        self.options.limits.prunable_actors_min <= state.prunable_actors().len();
-                    is_long.then_some((ScheduledTaskKind::Compaction, 0))
-                };
-                let mut tasks =
-                    expiry
-                        .into_iter()
-                        .chain(garbage)
-                        .map(|(kind, second)| ScheduledTask {
-                            kind,
-                            unix_second: second,
-                        });
-                let missing = tasks
-                    .find(|task| disk.synced(Table::DueWork, &task.row_key(&key)).is_none())?;
-                (!self.exempts_entry(GUARANTEE, node, |corrupt| *corrupt == key))
-                    .then_some((missing, key))
-            })
+        disk.readable(Table::Objects).iter().find_map(|(store_key, bytes)| {
+            let key = RecordKey::parse_store_key(store_key)?;
+            let state = format::decode(&key, bytes).ok()?.version_set;
+            let expiry =
+                state.expires_at_ms().map(|ms| (ScheduledTaskKind::Expiry, ms.div_ceil(1_000)));
+            let garbage = if state.is_all_tombstones() {
+                Some((ScheduledTaskKind::Tombstone, state.modified_at_ms() / 1_000))
+            } else {
+                let is_long =
+                    self.options.limits.prunable_actors_min <= state.prunable_actors().len();
+                is_long.then_some((ScheduledTaskKind::Compaction, 0))
+            };
+            let mut tasks = expiry
+                .into_iter()
+                .chain(garbage)
+                .map(|(kind, second)| ScheduledTask { kind, unix_second: second });
+            let missing =
+                tasks.find(|task| disk.synced(Table::DueWork, &task.row_key(&key)).is_none())?;
+            (!self.exempts_entry(GUARANTEE, node, |corrupt| *corrupt == key))
+                .then_some((missing, key))
+        })
     }
 }

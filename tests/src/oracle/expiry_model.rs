@@ -99,8 +99,7 @@ impl KeyModel {
     /// Drops the values that expired before `during`. Returns false if the state in that period is uncertain.
     pub(crate) fn advance(&mut self, during: &Period) -> bool {
         let may_last = |end: &Period| *during.start() <= end.end().saturating_add(TOLERANCE_MS);
-        self.values
-            .retain(|value| value.expiries.iter().any(may_last));
+        self.values.retain(|value| value.expiries.iter().any(may_last));
         *during.end() < self.exact_until_ms.min(*self.next_expiry_window().start())
     }
 
@@ -206,8 +205,7 @@ impl KeyModel {
             self.values.clear();
             self.has_renewed_value = is_renewal;
         }
-        self.values
-            .extend(json.map(|json| ModelValue { json, expiries }));
+        self.values.extend(json.map(|json| ModelValue { json, expiries }));
     }
 
     /// Applies a renewal and a concurrent write with a later date. If the write sets an expiry too, that one
@@ -224,9 +222,7 @@ impl KeyModel {
             } else {
                 *self.expiry_of(write, during).start()
             };
-            self.exact_until_ms = self
-                .exact_until_ms
-                .min(end_ms.saturating_add(REMOVAL_DELAY_MS));
+            self.exact_until_ms = self.exact_until_ms.min(end_ms.saturating_add(REMOVAL_DELAY_MS));
         }
         self.apply(renewal, during);
         self.apply(write, during);

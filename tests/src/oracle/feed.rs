@@ -29,9 +29,7 @@ impl World {
     pub(crate) fn feed_settings(&self, bucket: &str) -> (u64, u32) {
         let catalogue = Catalogue::from_bytes(&self.rings.newest().buckets).ok();
         let bucket = catalogue.and_then(|catalogue| catalogue.find(bucket).ok());
-        bucket.map_or((0, 0), |bucket| {
-            (bucket.info.feed_ms, bucket.info.feed_starts)
-        })
+        bucket.map_or((0, 0), |bucket| (bucket.info.feed_ms, bucket.info.feed_starts))
     }
 
     /// Checks each change in a page as if it were the response to a get.
@@ -45,15 +43,9 @@ impl World {
         }
         for change in &page.changes {
             let name = Name::new(change.key.clone(), change.sort.clone());
-            let read = poll
-                .reads
-                .iter()
-                .find(|read| self.workload.name(read.key) == name);
+            let read = poll.reads.iter().find(|read| self.workload.name(read.key) == name);
             // Unlike a get, a feed may return expired values.
-            let can_expire = change
-                .siblings
-                .iter()
-                .any(|version| version.expires_at_ms.is_some());
+            let can_expire = change.siblings.iter().any(|version| version.expires_at_ms.is_some());
             if let Some(read) = read.filter(|_| !can_expire) {
                 let reply = GetReply {
                     siblings: change.siblings.clone(),
@@ -73,14 +65,9 @@ impl World {
         for read in &poll.reads {
             let name = self.workload.name(read.key);
             let read = self.capped_to_ring(read);
-            let versions = consumer
-                .rows
-                .get(&name)
-                .map_or(&[][..], |row| &row.versions);
+            let versions = consumer.rows.get(&name).map_or(&[][..], |row| &row.versions);
             let is_there = |op: &_| {
-                versions
-                    .iter()
-                    .any(|version| self.history.find(&version.op_id) == Some(*op))
+                versions.iter().any(|version| self.history.find(&version.op_id) == Some(*op))
             };
             let missing = self
                 .required_values(&read, |op| consumer.follows(&name.key) && !is_there(&op))
@@ -125,9 +112,7 @@ impl World {
                 "a placement has changed",
             )
             || exempt_if(
-                self.corruptions
-                    .iter()
-                    .any(|it| it.affects_directory(consumer.snapshot_at)),
+                self.corruptions.iter().any(|it| it.affects_directory(consumer.snapshot_at)),
                 RESYNC_GUARANTEE,
                 "a directory was lost since the snapshot",
             );
@@ -159,36 +144,19 @@ impl World {
                 state.merge(&record.version_set).ok()?;
             }
         }
-        let mut names = stored
-            .keys()
-            .chain(consumer.rows.keys())
-            .filter(|name| consumer.follows(&name.key));
+        let mut names =
+            stored.keys().chain(consumer.rows.keys()).filter(|name| consumer.follows(&name.key));
         names.find_map(|name| {
-            let versions = stored
-                .get(name)
-                .into_iter()
-                .flat_map(|state| state.visible_values(0));
-            let expected: Vec<&Bytes> = versions
-                .filter_map(|(_, version)| version.value.as_ref())
-                .collect();
-            let versions = consumer
-                .rows
-                .get(name)
-                .into_iter()
-                .flat_map(|row| &row.versions);
-            let copied: Vec<&Bytes> = versions
-                .filter_map(|version| version.value.as_ref())
-                .collect();
-            let mut shown = stored
-                .get(name)
-                .into_iter()
-                .flat_map(|state| state.visible_values(0));
+            let versions = stored.get(name).into_iter().flat_map(|state| state.visible_values(0));
+            let expected: Vec<&Bytes> =
+                versions.filter_map(|(_, version)| version.value.as_ref()).collect();
+            let versions = consumer.rows.get(name).into_iter().flat_map(|row| &row.versions);
+            let copied: Vec<&Bytes> =
+                versions.filter_map(|version| version.value.as_ref()).collect();
+            let mut shown = stored.get(name).into_iter().flat_map(|state| state.visible_values(0));
             let misses_a_renewal = shown.any(|(_, on_disk)| {
-                let mut mirrored = consumer
-                    .rows
-                    .get(name)
-                    .into_iter()
-                    .flat_map(|row| &row.versions);
+                let mut mirrored =
+                    consumer.rows.get(name).into_iter().flat_map(|row| &row.versions);
                 on_disk.renewed_at_ms > 0
                     && mirrored.all(|copy| copy.expires_at_ms != on_disk.expires_at_ms)
             });
@@ -205,11 +173,7 @@ impl World {
 
 /// Reports a consumer whose final mirror differs from the bucket.
 pub(crate) fn mirror_differs(consumer: &Consumer, detail: &str, at: u64) -> Violation {
-    Violation::new(
-        MIRROR_GUARANTEE,
-        at,
-        format!("in {}: {detail}", consumer.request.bucket),
-    )
+    Violation::new(MIRROR_GUARANTEE, at, format!("in {}: {detail}", consumer.request.bucket))
 }
 
 /// Checks that a page is current, has a change, or moves the consumer's cursor.

@@ -70,9 +70,7 @@ impl FencingTokenOracle {
         let catalogue = Catalogue::from_bytes(&config.buckets).ok();
         for name in BUCKETS {
             if let Some(bucket) = catalogue.as_ref().and_then(|all| all.find(name).ok()) {
-                self.buckets
-                    .entry(bucket.id)
-                    .or_insert((name, config.epoch));
+                self.buckets.entry(bucket.id).or_insert((name, config.epoch));
             }
         }
     }
@@ -119,10 +117,7 @@ impl FencingTokenOracle {
     ) -> Result<RingEpoch, Violation> {
         let token = Token::for_key(TOKEN_SEED, sent.bucket, sent.key.as_bytes()).get();
         let secret = ContextMacKey::new(CONTEXT_SECRET);
-        let mut named = self
-            .buckets
-            .iter()
-            .filter(|(_, (name, _))| *name == sent.bucket);
+        let mut named = self.buckets.iter().filter(|(_, (name, _))| *name == sent.bucket);
         let found = named.clone().find(|(id, _)| {
             let key = RecordKey::new(token, **id, sent.key.into());
             secret.verify_and_decode(CLUSTER_ID, &key, context).is_ok()
@@ -235,11 +230,7 @@ impl World {
             && let Some(context) = &got.context
         {
             let created = oracle.responding_bucket(sent, context, self.crashes, self.now)?;
-            for value in got
-                .siblings
-                .iter()
-                .filter_map(|sibling| sibling.value.as_ref())
-            {
+            for value in got.siblings.iter().filter_map(|sibling| sibling.value.as_ref()) {
                 let writer = oracle.writer_of(value);
                 if writer
                     .is_none_or(|writer| writer.bucket_epoch.is_some_and(|then| then != created))

@@ -64,15 +64,8 @@ impl GcEvent<'_> {
         let Some((dot, _)) = live else {
             return Ok(());
         };
-        let action = if self.is_purge {
-            "purged"
-        } else {
-            "compacted in its version vector"
-        };
-        let detail = format!(
-            "key {} is {action}, and {holder} holds {dot:?} live",
-            self.key
-        );
+        let action = if self.is_purge { "purged" } else { "compacted in its version vector" };
+        let detail = format!("key {} is {action}, and {holder} holds {dot:?} live", self.key);
         Err(Violation::new(GUARANTEE, self.at, detail))
     }
 }
@@ -104,12 +97,8 @@ pub(super) struct GcFences {
 
 impl GcFences {
     pub(super) fn record_received(&mut self, from: NodeId, message: &Message) {
-        if let Message::Gc {
-            id,
-            body: GcMessage::Fenced {
-                readiness: GcReadiness::Ready,
-            },
-        } = message
+        if let Message::Gc { id, body: GcMessage::Fenced { readiness: GcReadiness::Ready } } =
+            message
             && let Some(&(slot, gc_epoch)) = self.requested.get(id)
         {
             self.confirmed.insert((slot, gc_epoch, from));
@@ -129,19 +118,10 @@ impl GcFences {
         };
         if let GcMessage::Fence { slot, gc_epoch, .. } = *body {
             self.requested.insert(*id, (slot, gc_epoch));
-        } else if let GcMessage::Commit {
-            epoch,
-            slot,
-            gc_epoch,
-            ..
-        } = *body
+        } else if let GcMessage::Commit { epoch, slot, gc_epoch, .. } = *body
             && epoch == config.epoch
         {
-            let mut others = config
-                .ring
-                .members()
-                .iter()
-                .filter(|member| member.id != me);
+            let mut others = config.ring.members().iter().filter(|member| member.id != me);
             let missing =
                 others.find(|member| !self.confirmed.contains(&(slot, gc_epoch, member.id)));
             if missing.is_some() || config.phase != Phase::Stable {

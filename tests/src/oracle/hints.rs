@@ -29,13 +29,7 @@ pub fn check_delivered(hint: &DeletedHint<'_>) -> CheckResult {
     if hint.is_delivered {
         return Ok(());
     }
-    let DeletedHint {
-        holder,
-        owner,
-        key,
-        at,
-        ..
-    } = hint;
+    let DeletedHint { holder, owner, key, at, .. } = hint;
     let detail = format!("{holder} deleted its hint of key {key} for {owner}, who lacks it");
     Err(Violation::new(GUARANTEE, *at, detail))
 }

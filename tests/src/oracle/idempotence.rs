@@ -65,38 +65,30 @@ pub fn check_reused_id(
         || history.was_seen(index)
         || op.may_vanish()
         || !op.timestamps.is_empty();
-    if exempt_if(
-        was_seen,
-        GUARANTEE,
-        "an id is reused after its write may have been replaced",
-    ) || exempt_if(
-        since > OP_ID_WINDOW,
-        GUARANTEE,
-        "an id is reused after many others",
-    ) || exempt_if(
-        is_disturbed || op.w == 1,
-        GUARANTEE,
-        "an id is reused while a quorum may miss it",
-    ) || exempt_if(
-        !op.acked_first_try,
-        GUARANTEE,
-        "the id of a sloppy, forwarded or repeated write is reused",
-    ) {
+    if exempt_if(was_seen, GUARANTEE, "an id is reused after its write may have been replaced")
+        || exempt_if(since > OP_ID_WINDOW, GUARANTEE, "an id is reused after many others")
+        || exempt_if(
+            is_disturbed || op.w == 1,
+            GUARANTEE,
+            "an id is reused while a quorum may miss it",
+        )
+        || exempt_if(
+            !op.acked_first_try,
+            GUARANTEE,
+            "the id of a sloppy, forwarded or repeated write is reused",
+        )
+    {
         return Ok(());
     }
-    let detail = format!(
-        "another write under the id of {index:?} of key {} was acknowledged",
-        op.key
-    );
+    let detail =
+        format!("another write under the id of {index:?} of key {} was acknowledged", op.key);
     Err(Violation::new(GUARANTEE, at, detail))
 }
 
 /// Checks that a response lists no two siblings of one operation, unless the id was used for two writes.
 pub fn check_siblings(history: &History, listing: &SiblingList) -> CheckResult {
     let ops = listing.ops.iter().copied();
-    let mut ops: Vec<_> = ops
-        .filter(|&op| history.op(op).reuse != IdReuse::Applied)
-        .collect();
+    let mut ops: Vec<_> = ops.filter(|&op| history.op(op).reuse != IdReuse::Applied).collect();
     ops.sort_unstable();
     if let Some([twice, _]) = ops.windows(2).find(|pair| pair[0] == pair[1]) {
         let detail = format!("key {} lists {twice:?} twice", listing.key);
@@ -113,20 +105,14 @@ pub fn check_final_state(
     at: u64,
 ) -> CheckResult {
     for (&key, ops) in live {
-        let listing = SiblingList {
-            key,
-            at,
-            ops: ops.clone(),
-        };
+        let listing = SiblingList { key, at, ops: ops.clone() };
         check_siblings(history, &listing)?;
         for &index in ops {
             let Some(seen) = history.op(index).seen.clone() else {
                 continue;
             };
-            if let Some(back) = ops
-                .iter()
-                .filter(|&&op| op != index && history.replaces(&seen, op))
-                .find(|&&op| {
+            if let Some(back) =
+                ops.iter().filter(|&&op| op != index && history.replaces(&seen, op)).find(|&&op| {
                     !exempt_if(history.may_be_forgotten(op, at), GUARANTEE, OP_ID_FORGOTTEN)
                 })
             {

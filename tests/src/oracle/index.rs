@@ -31,26 +31,15 @@ impl World {
     /// Returns the id of the index in the newest configuration, if there is one.
     pub(crate) fn index_id(&self) -> Option<u64> {
         let catalogue = Catalogue::from_bytes(&self.rings.newest().buckets).ok()?;
-        Some(
-            catalogue
-                .find(self.options.bucket())
-                .ok()?
-                .info
-                .indexes
-                .first()?
-                .id,
-        )
+        Some(catalogue.find(self.options.bucket()).ok()?.info.indexes.first()?.id)
     }
 
     /// Returns the entries for the value of an operation, each with its term.
     fn entries(&self, id: u64, op: OpIndex) -> impl Iterator<Item = (&'static str, Bytes)> {
         let written = self.history.op(op);
         let record = &self.layout.record_keys[index_of(written.key)];
-        let terms = self
-            .history
-            .terms(op, written.value_bytes)
-            .into_iter()
-            .filter(|_| !written.delete);
+        let terms =
+            self.history.terms(op, written.value_bytes).into_iter().filter(|_| !written.delete);
         terms.map(move |term| {
             let encoded =
                 secondary_index::encode_term(self.options.data.term_kind, term.as_bytes());
@@ -81,9 +70,7 @@ impl World {
                     version.value.is_some() && version.value == self.history.op(*op).value
                 });
                 needed.extend(
-                    op.into_iter()
-                        .flat_map(|op| self.entries(id, op))
-                        .map(|(_, entry)| entry),
+                    op.into_iter().flat_map(|op| self.entries(id, op)).map(|(_, entry)| entry),
                 );
             }
         }
@@ -118,9 +105,7 @@ impl World {
         };
         let mut surplus = Vec::new();
         for node in (0..self.processes.len()).filter(|node| !self.node_loss.dead.contains(node)) {
-            let needed = id
-                .map(|id| self.needed_entries(node, id))
-                .unwrap_or_default();
+            let needed = id.map(|id| self.needed_entries(node, id)).unwrap_or_default();
             let stored = self.processes[node].disk.keys(Table::Index).into_iter();
             surplus.extend(
                 stored
@@ -145,14 +130,11 @@ impl World {
             Vec::from_iter(self.skipped_entry(0, written.key, value))
         } else {
             let kind = self.options.data.term_kind;
-            let matching = self
-                .entries(0, op)
-                .filter(|(term, _)| index_terms::is_in_range(kind, range, term));
+            let matching =
+                self.entries(0, op).filter(|(term, _)| index_terms::is_in_range(kind, range, term));
             matching.map(|(_, entry)| entry).collect()
         };
-        matching
-            .into_iter()
-            .map(|entry| entry.slice(size_of::<u64>()..))
+        matching.into_iter().map(|entry| entry.slice(size_of::<u64>()..))
     }
 
     /// Checks a page of an index query for false hits, misses and order.
@@ -169,10 +151,7 @@ impl World {
         let mut last = None::<Bytes>;
         for item in &page.items {
             let name = Name::new(item.key.clone(), item.sort.clone());
-            let read = query
-                .reads
-                .iter()
-                .find(|read| self.workload.name(read.key) == name);
+            let read = query.reads.iter().find(|read| self.workload.name(read.key) == name);
             let Some(read) = read.filter(|read| hits.insert(read.key)) else {
                 return violation(format!("{name:?} is there twice, or nobody has written it"));
             };
@@ -182,18 +161,11 @@ impl World {
             });
             let is_next = |position: &Bytes| {
                 query.page_covers(page, position)
-                    && last
-                        .as_ref()
-                        .is_none_or(|last| query.precedes(last, position))
+                    && last.as_ref().is_none_or(|last| query.precedes(last, position))
             };
-            let positions = ops
-                .flat_map(|(op, value)| self.positions(query, op, value))
-                .filter(is_next);
-            last = if query.request.reverse {
-                positions.max()
-            } else {
-                positions.min()
-            };
+            let positions =
+                ops.flat_map(|(op, value)| self.positions(query, op, value)).filter(is_next);
+            last = if query.request.reverse { positions.max() } else { positions.min() };
             if last.is_none() {
                 return violation(format!("{name:?} is a false hit, or out of order"));
             }
@@ -201,9 +173,8 @@ impl World {
         let mut others = query.reads.iter().filter(|read| !hits.contains(&read.key));
         match others.find(|read| self.must_be_in_page(query, page, &self.capped_to_ring(read))) {
             Some(read) => {
-                let required: Vec<_> = self
-                    .required_values(&self.capped_to_ring(read), |_| true)
-                    .collect();
+                let required: Vec<_> =
+                    self.required_values(&self.capped_to_ring(read), |_| true).collect();
                 violation(format!("key {} is missed, with {required:?}", read.key))
             }
             None => Ok(()),
@@ -220,14 +191,8 @@ impl World {
         })
         .next()
         .is_some()
-            && writes
-                .flat_map(|op| positions(*op))
-                .all(|position| query.is_after_cursor(&position))
-            && !exempt_if(
-                self.read_oracle.raced_with_loss(read),
-                QUERY_GUARANTEE,
-                LOST_DURING_READ,
-            )
+            && writes.flat_map(|op| positions(*op)).all(|position| query.is_after_cursor(&position))
+            && !exempt_if(self.read_oracle.raced_with_loss(read), QUERY_GUARANTEE, LOST_DURING_READ)
     }
 
     /// Returns the writes matching `is_missing` that a read must see and that cannot have been replaced.
@@ -250,10 +215,7 @@ impl World {
                 && !history.was_seen(op)
                 && !history.dots[index_of(read.key)].values().any(outranks)
         };
-        let known = read
-            .frontier
-            .iter()
-            .chain(read.lww_frontier.iter().map(|(_, known)| known));
+        let known = read.frontier.iter().chain(read.lww_frontier.iter().map(|(_, known)| known));
         known
             .filter(move |known| {
                 is_missing(known.op)
@@ -266,10 +228,6 @@ impl World {
 
 /// Reports entries that neither queries nor the sweep have removed.
 pub(crate) fn stale_entries_remain(surplus: &[(usize, Bytes)], at: u64) -> Violation {
-    let detail = format!(
-        "{} stale entries stay, such as {:?}",
-        surplus.len(),
-        surplus.first()
-    );
+    let detail = format!("{} stale entries stay, such as {:?}", surplus.len(), surplus.first());
     Violation::new(DISK_GUARANTEE, at, detail)
 }

@@ -30,10 +30,7 @@ impl LwwOracle {
     /// Returns the oracle for this many keys.
     #[must_use]
     pub fn new(keys: usize) -> Self {
-        Self {
-            frontiers: vec![Vec::new(); keys],
-            purged: vec![None; keys],
-        }
+        Self { frontiers: vec![Vec::new(); keys], purged: vec![None; keys] }
     }
 
     /// Records that a delete was garbage-collected, and with it everything that it had replaced.
@@ -83,11 +80,7 @@ impl LwwOracle {
     ) -> CheckResult {
         let result = Self::check_current(history, read_oracle, read, listing, shown);
         if result.is_err()
-            && exempt_if(
-                read_oracle.raced_with_loss(read),
-                GUARANTEE,
-                LOST_DURING_READ,
-            )
+            && exempt_if(read_oracle.raced_with_loss(read), GUARANTEE, LOST_DURING_READ)
         {
             return Ok(());
         }
@@ -105,16 +98,7 @@ impl LwwOracle {
             let replaced = history.op(index).replaced;
             if let Some((at, w, sites)) = replaced
                 && at < read.started
-                && read_oracle.must_see(
-                    read.key,
-                    read.r,
-                    &VisibleWrite {
-                        op: index,
-                        w,
-                        at,
-                        sites,
-                    },
-                )
+                && read_oracle.must_see(read.key, read.r, &VisibleWrite { op: index, w, at, sites })
             {
                 let detail = format!(
                     "{index:?} of key {} is back after it was replaced by a write that had seen it",
@@ -123,9 +107,7 @@ impl LwwOracle {
                 return Err(Violation::new(GUARANTEE, listing.at, detail));
             }
         }
-        let timestamps = shown
-            .iter()
-            .flat_map(|&index| &history.op(index).timestamps);
+        let timestamps = shown.iter().flat_map(|&index| &history.op(index).timestamps);
         let forgotten = read_oracle.lww.as_ref();
         let forgotten = forgotten.and_then(|latest| latest.purged_timestamp(read.key));
         let reached = timestamps.max().copied().max(forgotten);

@@ -165,10 +165,9 @@ impl RegisterState {
             (state, result)
         };
         match action {
-            RegisterOp::Get => vec![(
-                self.clone(),
-                OpResult::Value(self.value.clone(), Some(self.version)),
-            )],
+            RegisterOp::Get => {
+                vec![(self.clone(), OpResult::Value(self.value.clone(), Some(self.version)))]
+            }
             RegisterOp::Set(value, condition) => {
                 let (may, must) = self.satisfies(*condition);
                 let mut ends = Vec::new();
@@ -200,29 +199,22 @@ impl RegisterState {
             RegisterOp::Increment(by) => {
                 let stored = self.value.as_deref().map_or(Some(0), parse_number);
                 match stored.and_then(|stored| stored.checked_add(*by)) {
-                    Some(sum) => vec![done(
-                        self.write_keeping_ttl(sum.to_string().into()),
-                        Some(sum),
-                    )],
+                    Some(sum) => {
+                        vec![done(self.write_keeping_ttl(sum.to_string().into()), Some(sum))]
+                    }
                     None => vec![(self.clone(), OpResult::Rejected)],
                 }
             }
             RegisterOp::Append(more) => {
                 let stored = self.value.as_deref().unwrap_or_default();
-                vec![done(
-                    self.write_keeping_ttl([stored, more].concat().into()),
-                    None,
-                )]
+                vec![done(self.write_keeping_ttl([stored, more].concat().into()), None)]
             }
         }
     }
 
     /// Returns the state after a write that keeps the expiry of the value.
     fn write_keeping_ttl(&self, value: Bytes) -> Self {
-        Self {
-            expiring: self.expiring,
-            ..self.write(Some(value))
-        }
+        Self { expiring: self.expiring, ..self.write(Some(value)) }
     }
 
     /// Returns whether the precondition `condition` may hold in this state, and whether it certainly does.
@@ -340,17 +332,13 @@ impl Register {
                 return Ok(());
             };
             let mut responded = prefix.clone();
-            let used = responded
-                .linearized_early
-                .extract_if(.., |op| !self.results.contains_key(op));
+            let used =
+                responded.linearized_early.extract_if(.., |op| !self.results.contains_key(op));
             let used: Vec<u32> = used.collect();
             let tried = seen.entry(responded).or_default();
             // Skip this state if it was already tried with a subset of its pending operations. They are
             // optional, so including more of them cannot explain more responses.
-            if !tried
-                .iter()
-                .any(|fewer| fewer.iter().all(|op| used.contains(op)))
-            {
+            if !tried.iter().any(|fewer| fewer.iter().all(|op| used.contains(op))) {
                 tried.push(used);
                 count += 1;
                 self.extend(prefix, response, &mut stack);
@@ -422,16 +410,13 @@ impl Register {
         ops.sort_by_key(|op| self.results.contains_key(op));
         ops.push(response.op);
         for op in ops {
-            let (Some(action), Err(position)) = (
-                self.actions.get(&op),
-                prefix.linearized_early.binary_search(&op),
-            ) else {
+            let (Some(action), Err(position)) =
+                (self.actions.get(&op), prefix.linearized_early.binary_search(&op))
+            else {
                 continue;
             };
-            for (mut state, expected) in self
-                .outcomes(&prefix.state, action, response.at)
-                .into_iter()
-                .rev()
+            for (mut state, expected) in
+                self.outcomes(&prefix.state, action, response.at).into_iter().rev()
             {
                 self.merge_equivalent_states(&mut state);
                 let is_possible = match self.results.get(&op) {

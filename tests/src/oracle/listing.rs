@@ -46,19 +46,12 @@ pub fn check_omitted_key(
             other.may_vanish() && (value <= index || outranks)
         })
     };
-    let mut known = read
-        .frontier
-        .iter()
-        .chain(read.lww_frontier.iter().map(|(_, known)| known));
+    let mut known = read.frontier.iter().chain(read.lww_frontier.iter().map(|(_, known)| known));
     let required =
         known.find(|known| !may_be_gone(known.op) && read_oracle.must_see(read.key, read.r, known));
-    match required.filter(|_| {
-        !exempt_if(
-            read_oracle.raced_with_loss(read),
-            GUARANTEE,
-            LOST_DURING_READ,
-        )
-    }) {
+    match required
+        .filter(|_| !exempt_if(read_oracle.raced_with_loss(read), GUARANTEE, LOST_DURING_READ))
+    {
         Some(known) => {
             let key = read.key;
             let started = read.started;

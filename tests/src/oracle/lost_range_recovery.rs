@@ -75,9 +75,7 @@ impl ReplicaLocator {
 
     /// Returns whether the id belongs to any generation of the bulk-loaded bucket.
     pub(crate) fn is_bulk_loaded(&self, bucket: BucketId) -> bool {
-        self.catalogue
-            .name(bucket)
-            .is_some_and(|name| name.starts_with(bulk_loads::BUCKET))
+        self.catalogue.name(bucket).is_some_and(|name| name.starts_with(bulk_loads::BUCKET))
     }
 
     pub(crate) fn is_strong(&self, bucket: BucketId) -> bool {
@@ -156,9 +154,7 @@ impl World {
             let values = self.values_on(other, &key);
             copies.extend(values.into_iter().map(|dot| (other, dot)));
         }
-        self.corruptions[node]
-            .lost_records
-            .push(LostRecord { key, copies });
+        self.corruptions[node].lost_records.push(LostRecord { key, copies });
     }
 
     /// Checks the lost records whose gaps a node's latest commit has closed.
@@ -223,21 +219,11 @@ impl World {
         let replicas = ReplicaLocator::new(self.rings.newest());
         for target in 0..self.processes.len() {
             let mut ranges = Vec::new();
-            for LostTokenRange {
-                first,
-                last,
-                bucket,
-            } in self.processes[target].disk.gaps()
-            {
+            for LostTokenRange { first, last, bucket } in self.processes[target].disk.gaps() {
                 if let Some(id) = bucket.filter(|id| replicas.has_single_replica(*id)) {
                     self.tokens.losses.accepted.insert(id);
                     let bucket = replicas.catalogue.name(id).unwrap_or_default().to_owned();
-                    ranges.push(LostRange {
-                        bucket,
-                        bucket_id: id.0,
-                        first,
-                        last,
-                    });
+                    ranges.push(LostRange { bucket, bucket_id: id.0, first, last });
                 }
             }
             if !ranges.is_empty() {

@@ -14,19 +14,15 @@ pub(crate) const GUARANTEE: &str = "merkle truth (P5, W15)";
 pub fn disagreement<'a>(processes: impl IntoIterator<Item = &'a Process>) -> Option<String> {
     let processes: Vec<&Process> = processes.into_iter().collect();
     for process in &processes {
-        let Some(node) = process
-            .machine
-            .as_ref()
-            .filter(|node| node.state_view().is_merkle_tree_ready())
+        let Some(node) =
+            process.machine.as_ref().filter(|node| node.state_view().is_merkle_tree_ready())
         else {
             return Some(format!("{}: its tree is not ready", process.name));
         };
         for pair in node.state_view().peer_sync_reports() {
             let peer = processes.iter().find(|other| other.id == pair.peer);
             let peer = peer.and_then(|other| other.machine.as_ref());
-            let theirs = peer
-                .map(|peer| peer.state_view().peer_sync_reports())
-                .unwrap_or_default();
+            let theirs = peer.map(|peer| peer.state_view().peer_sync_reports()).unwrap_or_default();
             let theirs = theirs
                 .iter()
                 .find(|their| their.peer == process.id && their.placement == pair.placement);
@@ -34,9 +30,7 @@ pub fn disagreement<'a>(processes: impl IntoIterator<Item = &'a Process>) -> Opt
                 let name = &process.name;
                 let peer = pair.peer;
                 let placement = pair.placement;
-                return Some(format!(
-                    "{name} and {peer} differ for {placement}: {pair:?}"
-                ));
+                return Some(format!("{name} and {peer} differ for {placement}: {pair:?}"));
             }
         }
     }
@@ -71,9 +65,7 @@ pub fn check_stored_tree(process: &Process, at: u64) -> CheckResult {
     let (Some(node), Some(objects)) = (&process.machine, process.disk.objects()) else {
         return Ok(());
     };
-    let differs = node
-        .state_view()
-        .audit_stored_merkle_tree(&objects, process.disk.trees());
+    let differs = node.state_view().audit_stored_merkle_tree(&objects, process.disk.trees());
     differs.map_or(Ok(()), |detail| {
         let detail = format!("{}, at its start: {detail}", process.name);
         Err(Violation::new(GUARANTEE, at, detail))
@@ -89,10 +81,7 @@ pub fn mismatch(node: &str, leaves: u64, at: u64) -> CheckResult {
 /// Reports that a comparison of Merkle trees does not end.
 pub fn comparison_never_finished(process: &Process, at: u64) -> CheckResult {
     let levels: Vec<QueueGauge> = process.gauges().into_iter().filter(is_tree_gauge).collect();
-    let detail = format!(
-        "{} has been comparing for too long: {levels:?}",
-        process.name
-    );
+    let detail = format!("{} has been comparing for too long: {levels:?}", process.name);
     Err(Violation::new(GUARANTEE, at, detail))
 }
 
@@ -104,8 +93,7 @@ fn is_tree_gauge(level: &QueueGauge) -> bool {
 #[must_use]
 pub fn comparisons(process: &Process) -> Vec<u64> {
     let node = process.machine.as_ref();
-    node.map(|node| node.state_view().anti_entropy_session_ids())
-        .unwrap_or_default()
+    node.map(|node| node.state_view().anti_entropy_session_ids()).unwrap_or_default()
 }
 
 /// Returns whether any anti-entropy session in `begun` is still running, or the node serves a peer's.

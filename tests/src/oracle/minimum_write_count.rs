@@ -94,9 +94,6 @@ mod tests {
         options.workload.interval = SECOND;
         options.net.client_loss = 1_000_000;
         let violation = crate::run(options, false).violation;
-        assert_eq!(
-            violation.map(|violation| violation.guarantee),
-            Some(GUARANTEE)
-        );
+        assert_eq!(violation.map(|violation| violation.guarantee), Some(GUARANTEE));
     }
 }

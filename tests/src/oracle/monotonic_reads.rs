@@ -27,10 +27,8 @@ impl World {
     ) -> CheckResult {
         let key = &self.layout.record_keys[index_of(read.key)];
         let secret = ContextMacKey::new(CONTEXT_SECRET);
-        let Some(Ok(context)) = reply
-            .context
-            .as_ref()
-            .map(|sealed| secret.verify_and_decode(CLUSTER_ID, key, sealed))
+        let Some(Ok(context)) =
+            reply.context.as_ref().map(|sealed| secret.verify_and_decode(CLUSTER_ID, key, sealed))
         else {
             return Ok(());
         };
@@ -54,10 +52,8 @@ impl World {
             let is_exempt =
                 |node: &&usize| self.exempts_copy(GUARANTEE, **node, read.key, read.started);
             if lacking.iter().filter(is_exempt).take(needed).count() < needed {
-                let names: Vec<_> = lacking
-                    .iter()
-                    .map(|node| &self.processes[*node].name)
-                    .collect();
+                let names: Vec<_> =
+                    lacking.iter().map(|node| &self.processes[*node].name).collect();
                 let detail = format!(
                     "a majority read of key {} returns {:?}, which is not on {names:?}",
                     read.key, context.vector
@@ -71,12 +67,8 @@ impl World {
     /// Returns whether a node's disk covers all of `vector` that was not garbage-collected.
     fn holds_vector(&self, node: usize, key: u32, vector: &VersionVector) -> bool {
         let record = self.record(node, key);
-        let stored = record
-            .as_ref()
-            .map(|record| record.version_set.version_vector());
+        let stored = record.as_ref().map(|record| record.version_set.version_vector());
         let known = [stored, self.gc_vectors.get(&key)];
-        vector
-            .iter()
-            .all(|(actor, n)| known.iter().flatten().any(|known| n <= known.get(actor)))
+        vector.iter().all(|(actor, n)| known.iter().flatten().any(|known| n <= known.get(actor)))
     }
 }

@@ -68,10 +68,7 @@ impl World {
             events.push((node, event.clone()));
         }
         self.message_oracle.record(node, event, self.now);
-        if matches!(
-            event,
-            NodeEvent::DirectoryFenced { .. } | NodeEvent::Rebuilding { .. }
-        ) {
+        if matches!(event, NodeEvent::DirectoryFenced { .. } | NodeEvent::Rebuilding { .. }) {
             self.record_directory_corruption(node);
         }
     }
@@ -98,13 +95,7 @@ impl World {
                 }
                 false
             }
-            NodeEvent::DotAllocated {
-                key,
-                dot,
-                op,
-                timestamp,
-                ..
-            } => {
+            NodeEvent::DotAllocated { key, dot, op, timestamp, .. } => {
                 if let (Some(timestamp), Some(index)) = (timestamp, self.history.find_by_id(op.id))
                 {
                     self.record_check(self.check_timestamp_order(node, index, *timestamp));
@@ -203,17 +194,14 @@ impl World {
 
     /// Checks the chunks on every disk. A record lost to corruption may leave orphaned chunks.
     pub(crate) fn check_chunks(&self) -> CheckResult {
-        self.processes
-            .iter()
-            .enumerate()
-            .try_for_each(|(node, process)| {
-                let is_exempt = |chunk: &Bytes| {
-                    self.exempts_entry(chunk_references::GUARANTEE, node, |key| {
-                        chunk.starts_with(&key.store_key())
-                    })
-                };
-                chunk_references::match_records(process, is_exempt, self.now)
-            })
+        self.processes.iter().enumerate().try_for_each(|(node, process)| {
+            let is_exempt = |chunk: &Bytes| {
+                self.exempts_entry(chunk_references::GUARANTEE, node, |key| {
+                    chunk.starts_with(&key.store_key())
+                })
+            };
+            chunk_references::match_records(process, is_exempt, self.now)
+        })
     }
 
     /// Handles a node's report that its Merkle tree differed from its stored records. That fails the run,
@@ -237,11 +225,7 @@ impl World {
 
     /// Reports an event that must never happen.
     fn fail_on_event(&mut self, guarantee: &'static str, event: &NodeEvent) -> bool {
-        self.record_check(Err(Violation::new(
-            guarantee,
-            self.now,
-            format!("{event:?}"),
-        )));
+        self.record_check(Err(Violation::new(guarantee, self.now, format!("{event:?}"))));
         false
     }
 
@@ -276,9 +260,7 @@ impl World {
         }
         // Records list their retries only after an upgrade is finalized.
         if !self.options.upgrades {
-            self.history
-                .retries
-                .record_applied(node, dot.actor, index, op);
+            self.history.retries.record_applied(node, dot.actor, index, op);
         }
         let result = causality::check_unique_dot(&mut self.history, number, dot, index, at);
         self.record_check(result);
@@ -316,8 +298,7 @@ impl World {
         if self.trace.prints() {
             let name = &self.processes[node].name;
             let serial = attempt.serial;
-            self.trace
-                .log(self.now, format_args!("{name}: {serial} = {response:?}"));
+            self.trace.log(self.now, format_args!("{name}: {serial} = {response:?}"));
         }
         self.record_revocation(&attempt.request, &response);
         self.record_progress(&attempt.call, &response);
@@ -383,12 +364,12 @@ impl World {
                     is_exempt.then_some(()).ok_or(violation)
                 })
                 .map(|()| None),
-            (Call::FencingToken(number), _) => self
-                .check_token(*number, &attempt.request, response)
-                .map(|()| None),
-            (Call::List(reads), Response::Keys(page)) => self
-                .check_listing_page(&attempt.request, reads, page)
-                .map(|()| None),
+            (Call::FencingToken(number), _) => {
+                self.check_token(*number, &attempt.request, response).map(|()| None)
+            }
+            (Call::List(reads), Response::Keys(page)) => {
+                self.check_listing_page(&attempt.request, reads, page).map(|()| None)
+            }
             (Call::Query(query), Response::Query(page)) => {
                 self.check_query_page(query, page).map(|()| None)
             }
@@ -396,9 +377,9 @@ impl World {
             (Call::Feed(poll), Response::Feed(page)) => {
                 self.check_changes(poll, page).map(|()| None)
             }
-            (Call::Document(op), _) => self
-                .check_document(*op, self.read_oracle.current_sites, response)
-                .map(|()| None),
+            (Call::Document(op), _) => {
+                self.check_document(*op, self.read_oracle.current_sites, response).map(|()| None)
+            }
             (Call::Counter(op), _) => self.check_counter_response(*op, response).map(|()| None),
             (
                 Call::Read(_) | Call::List(_) | Call::Query(_) | Call::Feed(_) | Call::ReuseId(_),
@@ -494,15 +475,10 @@ impl World {
         // Count only the key's own replicas towards the read quorum: fallback nodes need not hold
         // acknowledged writes.
         let read = &PendingRead {
-            r: if self.is_whole_ring(primaries) {
-                read.r
-            } else {
-                read.r.min(primaries)
-            },
+            r: if self.is_whole_ring(primaries) { read.r } else { read.r.min(primaries) },
             ..read.clone()
         };
-        self.read_oracle
-            .check_read(&mut self.history, read, listing, shown)?;
+        self.read_oracle.check_read(&mut self.history, read, listing, shown)?;
         // Later reads must see this read's result, unless a fallback responded. During a ring change, a
         // sloppy read may also skip the second ring if its owners are unreachable.
         let is_spread = self.rings.is_stable() || !self.options.sloppy;
@@ -514,8 +490,7 @@ impl World {
                 }
                 let history = &mut self.history;
                 let at = self.now;
-                self.read_oracle
-                    .record_visible(history, index, W_BUCKET, at);
+                self.read_oracle.record_visible(history, index, W_BUCKET, at);
             }
         }
         Ok(())
@@ -543,9 +518,7 @@ impl World {
     /// be larger, two primaries are not a majority, so each hint counts as a missing replica.
     pub(crate) fn effective_primaries(&self, reply: &WriteReply) -> u8 {
         if self.options.sites.changes_n {
-            reply
-                .primaries
-                .min(2_u8.saturating_sub(reply.hinted).max(1))
+            reply.primaries.min(2_u8.saturating_sub(reply.hinted).max(1))
         } else {
             reply.primaries
         }
@@ -591,13 +564,10 @@ impl World {
                 all.partition(|node| self.is_on_disk(*node, index, &mut last));
             holders = own.len();
             // A node that received the copy may have lost it since.
-            let (kept, not): (Vec<usize>, Vec<usize>) = not
-                .into_iter()
-                .partition(|node| self.is_in_hint(*node, index));
+            let (kept, not): (Vec<usize>, Vec<usize>) =
+                not.into_iter().partition(|node| self.is_in_hint(*node, index));
             let lacking = usize::from(w).saturating_sub(holders + kept.len());
-            let exempted = not
-                .iter()
-                .filter(|node| self.exempts_acked_copy(**node, index));
+            let exempted = not.iter().filter(|node| self.exempts_acked_copy(**node, index));
             if exempted.take(lacking).count() == lacking {
                 missing.clear();
             }
@@ -628,10 +598,8 @@ impl World {
             members,
         };
         durability::check_ack(&self.history, &ack)?;
-        self.read_oracle
-            .record_visible(&mut self.history, index, w, self.now);
-        self.read_oracle
-            .record_replacement(&mut self.history, index, w, self.now);
+        self.read_oracle.record_visible(&mut self.history, index, w, self.now);
+        self.read_oracle.record_replacement(&mut self.history, index, w, self.now);
         Ok(())
     }
 
@@ -659,18 +627,12 @@ impl World {
         // If a node deleted a key and received it again, the record's version vector may legitimately be
         // smaller than before.
         for deleted in self.processes[node].disk.take_deleted_keys() {
-            let number = self
-                .layout
-                .store_keys
-                .iter()
-                .position(|key| *key == deleted);
+            let number = self.layout.store_keys.iter().position(|key| *key == deleted);
             if let Some(number) = number.and_then(|number| u32::try_from(number).ok()) {
                 self.causality.forget(node, number);
             }
         }
-        let result = self
-            .causality
-            .check_vector_grows(node, key, vector, self.now);
+        let result = self.causality.check_vector_grows(node, key, vector, self.now);
         self.record_check(result);
         covered
     }
@@ -735,10 +697,7 @@ impl World {
                 }
             }
         }
-        Some(ReadContext {
-            context: context.clone(),
-            ops: Rc::from(ops),
-        })
+        Some(ReadContext { context: context.clone(), ops: Rc::from(ops) })
     }
 
     /// Records that a request certainly did not reach its node.
@@ -773,11 +732,7 @@ impl World {
         }
         let mut results = Vec::new();
         for process in self.processes.iter().filter(|process| process.is_up()) {
-            results.push(resource_limits::check_gauges(
-                &process.name,
-                &process.gauges(),
-                self.now,
-            ));
+            results.push(resource_limits::check_gauges(&process.name, &process.gauges(), self.now));
             if let Some(node) = &process.machine
                 && !node.state_view().hedged_read_stats().is_within_budget()
             {
@@ -795,9 +750,7 @@ impl World {
             if let Some((request, waiting)) = overdue {
                 let name = &process.name;
                 let due = waiting.deadline;
-                results.push(Err(resource_limits::missed_deadline(
-                    name, *request, due, self.now,
-                )));
+                results.push(Err(resource_limits::missed_deadline(name, *request, due, self.now)));
             }
         }
         for result in results {

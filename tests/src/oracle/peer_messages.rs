@@ -144,14 +144,7 @@ impl World {
         if let Message::Announced(_) = message {
             self.message_oracle.process(node).is_registered = true;
         }
-        if let Message::Replicate {
-            id,
-            epoch,
-            key,
-            gc_epoch,
-            ..
-        } = message
-        {
+        if let Message::Replicate { id, epoch, key, gc_epoch, .. } = message {
             self.record_received_write(node, (from, *id, 0), *epoch, key.token, Some(*gc_epoch));
         } else if let Message::Handoff { id, epoch, request } = message {
             for (position, sent) in request.records.iter().enumerate() {
@@ -182,10 +175,7 @@ impl World {
         gc_epoch: Option<GcEpoch>,
     ) {
         let process = &self.processes[node];
-        let Some(config) = process
-            .machine
-            .as_ref()
-            .map(|machine| machine.state_view().config())
+        let Some(config) = process.machine.as_ref().map(|machine| machine.state_view().config())
         else {
             return;
         };
@@ -200,18 +190,8 @@ impl World {
                 && gc_epoch.is_some_and(|read| read < *least)
         });
         let newest_epoch = config.epoch.max(epoch);
-        let new = ReceivedWrite {
-            newest_epoch,
-            token,
-            min_gc_epoch: None,
-            acks_allowed: 0,
-        };
-        let entry = self
-            .message_oracle
-            .process(node)
-            .received
-            .entry(position)
-            .or_insert(new);
+        let new = ReceivedWrite { newest_epoch, token, min_gc_epoch: None, acks_allowed: 0 };
+        let entry = self.message_oracle.process(node).received.entry(position).or_insert(new);
         entry.newest_epoch = entry.newest_epoch.max(newest_epoch);
         entry.min_gc_epoch = entry.min_gc_epoch.or(least);
         entry.acks_allowed += u32::from(least.is_none());
@@ -244,31 +224,25 @@ impl World {
 
     /// Checks a message that a node sends.
     fn check_sent_message(&mut self, node: usize, machine: &Node, to: NodeId, message: &Message) {
-        #[expect(
-            clippy::wildcard_enum_match_arm,
-            reason = "other messages need no check"
-        )]
+        #[expect(clippy::wildcard_enum_match_arm, reason = "other messages need no check")]
         let result = match message {
-            Message::Replicated {
-                id,
-                verdict: WriteAck::Durable | WriteAck::Stored,
-            } => self.check_replica_ack(node, machine.state_view().config(), (to, *id, 0)),
+            Message::Replicated { id, verdict: WriteAck::Durable | WriteAck::Stored } => {
+                self.check_replica_ack(node, machine.state_view().config(), (to, *id, 0))
+            }
             Message::Receipt { id, reply } => {
                 let verdicts = reply.verdicts.iter().enumerate();
-                verdicts
-                    .filter(|(_, (verdict, _))| *verdict == WriteAck::Durable)
-                    .try_for_each(|(position, _)| {
+                verdicts.filter(|(_, (verdict, _))| *verdict == WriteAck::Durable).try_for_each(
+                    |(position, _)| {
                         self.check_replica_ack(
                             node,
                             machine.state_view().config(),
                             (to, *id, position),
                         )
-                    })
+                    },
+                )
             }
             Message::RangePage { id, page }
-                if page
-                    .iter()
-                    .any(|page| matches!(page.extra, Some(PageExtra::Digest { .. }))) =>
+                if page.iter().any(|page| matches!(page.extra, Some(PageExtra::Digest { .. }))) =>
             {
                 self.check_replica_ack(node, machine.state_view().config(), (to, *id, 0))
             }
@@ -277,8 +251,7 @@ impl World {
                 Ok(())
             }
             Message::Tree {
-                body: TreeMessage::Push { .. } | TreeMessage::Pulled { .. },
-                ..
+                body: TreeMessage::Push { .. } | TreeMessage::Pulled { .. }, ..
             } => self.check_registered(node, machine.state_view().config(), "spreads records"),
             Message::Replicate { .. } => {
                 self.check_resent_record(node, machine.state_view().config(), message)
@@ -292,28 +265,14 @@ impl World {
             Message::Fetched {
                 reply:
                     FetchReply {
-                        state: ReplicaKeyState::Present(_) | ReplicaKeyState::NotModified,
-                        ..
+                        state: ReplicaKeyState::Present(_) | ReplicaKeyState::NotModified, ..
                     },
                 ..
             } => self.check_quarantine_done(node, machine.state_view().config(), "shows a record"),
             Message::Gc {
-                body:
-                    GcMessage::Voted {
-                        readiness: GcReadiness::Ready,
-                        ..
-                    },
-                ..
+                body: GcMessage::Voted { readiness: GcReadiness::Ready, .. }, ..
             } => self.check_registered(node, machine.state_view().config(), "votes for a purge"),
-            Message::Ring {
-                message:
-                    RingMessage::Voted {
-                        epoch,
-                        ballot,
-                        vote,
-                    },
-                ..
-            } => {
+            Message::Ring { message: RingMessage::Voted { epoch, ballot, vote }, .. } => {
                 let name = &self.processes[node].name;
                 self.message_oracle.votes.check_vote(
                     node,
@@ -324,10 +283,9 @@ impl World {
                     self.now,
                 )
             }
-            Message::Ring {
-                message: RingMessage::ProgressReport(progress),
-                ..
-            } => self.check_progress_report(node, machine.state_view().config(), progress),
+            Message::Ring { message: RingMessage::ProgressReport(progress), .. } => {
+                self.check_progress_report(node, machine.state_view().config(), progress)
+            }
             _ => Ok(()),
         };
         self.record_check(result);
@@ -367,9 +325,7 @@ impl World {
             received.acks_allowed == 0
                 && !exempt_if(is_clone, stale_merges_after_gc::GUARANTEE, reason)
         }) {
-            Some(least) => Err(stale_merges_after_gc::merged_stale_record(
-                name, least, self.now,
-            )),
+            Some(least) => Err(stale_merges_after_gc::merged_stale_record(name, least, self.now)),
             None => Ok(()),
         }
     }
@@ -389,15 +345,10 @@ impl World {
         let is_new = self.now < state.began + registration_wait;
         let is_unregistered = is_new
             && !state.is_registered
-            && config
-                .members_of_either_ring()
-                .iter()
-                .any(|other| *other != me);
+            && config.members_of_either_ring().iter().any(|other| *other != me);
         if is_unregistered {
             let name = &self.processes[node].name;
-            return Err(replica_acks::acked_before_registration(
-                name, action, self.now,
-            ));
+            return Err(replica_acks::acked_before_registration(name, action, self.now));
         }
         self.check_quarantine_done(node, config, action)
     }
@@ -410,9 +361,7 @@ impl World {
     ) -> CheckResult {
         if self.message_oracle.process(node).quarantining && config.voters.len() != 1 {
             let name = &self.processes[node].name;
-            return Err(stale_merges_after_gc::served_during_quarantine(
-                name, action, self.now,
-            ));
+            return Err(stale_merges_after_gc::served_during_quarantine(name, action, self.now));
         }
         Ok(())
     }
@@ -425,34 +374,16 @@ impl World {
         config: &ClusterConfig,
         message: &Message,
     ) -> CheckResult {
-        let Message::Replicate {
-            id,
-            key,
-            record,
-            gc_epoch,
-            ..
-        } = message
-        else {
+        let Message::Replicate { id, key, record, gc_epoch, .. } = message else {
             return Ok(());
         };
-        let first = *self
-            .message_oracle
-            .process(node)
-            .sent_gc_epochs
-            .entry(*id)
-            .or_insert(*gc_epoch);
+        let first =
+            *self.message_oracle.process(node).sent_gc_epochs.entry(*id).or_insert(*gc_epoch);
         if *gc_epoch <= first {
             return Ok(());
         }
-        self.message_oracle
-            .process(node)
-            .sent_gc_epochs
-            .insert(*id, *gc_epoch);
-        let number = self
-            .layout
-            .record_keys
-            .iter()
-            .position(|known| known == key);
+        self.message_oracle.process(node).sent_gc_epochs.insert(*id, *gc_epoch);
+        let number = self.layout.record_keys.iter().position(|known| known == key);
         let number = number.and_then(|number| u32::try_from(number).ok());
         let ring = config.ring_for_reads();
         let owners = ring.owners(Token::new(key.token), self.layout.placement);
@@ -483,9 +414,7 @@ impl World {
             return Ok(());
         }
         let name = &self.processes[node].name;
-        Err(stale_merges_after_gc::resent_stale_record(
-            name, number, first, *gc_epoch, self.now,
-        ))
+        Err(stale_merges_after_gc::resent_stale_record(name, number, first, *gc_epoch, self.now))
     }
 
     fn check_progress_report(
@@ -564,11 +493,8 @@ impl World {
             return Ok(());
         }
         let since = self.latest_write_in(number, vector);
-        let is_lost = |owners: &Vec<usize>| {
-            owners
-                .iter()
-                .all(|owner| self.is_corrupt(*owner, number, since))
-        };
+        let is_lost =
+            |owners: &Vec<usize>| owners.iter().all(|owner| self.is_corrupt(*owner, number, since));
         if exempt_if(
             lacks.iter().any(is_lost),
             ownership_handoff::GUARANTEE,
@@ -580,9 +506,7 @@ impl World {
         let names = lacking.iter().map(|other| &self.processes[*other].name[..]);
         let names: Vec<&str> = names.collect();
         let holder = &self.processes[node].name;
-        Err(ownership_handoff::deleted_too_early(
-            holder, number, &names, self.now,
-        ))
+        Err(ownership_handoff::deleted_too_early(holder, number, &names, self.now))
     }
 
     /// Checks that the replicas which a coordinator counts for a write's quorum really hold the write. If the
@@ -638,22 +562,13 @@ impl World {
                 let reason =
                     "a replica has lost its directory, and the coordinator cannot know yet";
                 if missing == 0
-                    || exempt_if(
-                        missing <= lost_unnoticed.count(),
-                        replica_acks::GUARANTEE,
-                        reason,
-                    )
+                    || exempt_if(missing <= lost_unnoticed.count(), replica_acks::GUARANTEE, reason)
                 {
                     continue;
                 }
             }
             let coordinator = &self.processes[node].name;
-            return Err(replica_acks::counted_lost_copy(
-                coordinator,
-                key,
-                name,
-                self.now,
-            ));
+            return Err(replica_acks::counted_lost_copy(coordinator, key, name, self.now));
         }
         Ok(())
     }
@@ -703,21 +618,16 @@ impl World {
         let again = self.message_oracle.lost_at.get(&node);
         let again = again.is_some_and(|again| lost.at <= *again);
         let is_exempt = || {
-            exempt_if(
-                again,
-                rebuild_completeness::GUARANTEE,
-                "the directory was lost again",
-            ) || exempt_if(
-                lost.ring_hash != before.ring.hash(),
-                rebuild_completeness::GUARANTEE,
-                "the ring has changed since the loss",
-            )
+            exempt_if(again, rebuild_completeness::GUARANTEE, "the directory was lost again")
+                || exempt_if(
+                    lost.ring_hash != before.ring.hash(),
+                    rebuild_completeness::GUARANTEE,
+                    "the ring has changed since the loss",
+                )
         };
         let owned = |key: u32| self.layout.owners[index_of(key)].contains(&node);
-        let mut owned_by: BTreeSet<u32> = (0..)
-            .take(self.layout.owners.len())
-            .filter(|key| owned(*key))
-            .collect();
+        let mut owned_by: BTreeSet<u32> =
+            (0..).take(self.layout.owners.len()).filter(|key| owned(*key)).collect();
         for (number, op) in (0_u32..).zip(&self.history.ops) {
             let early = matches!(op.outcome, OpStatus::Acknowledged { at } if at < lost.at);
             let index = OpIndex(number);

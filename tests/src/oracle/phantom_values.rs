@@ -23,9 +23,7 @@ pub fn identify_write(
         let detail = format!("key {key} lists dot {}: {problem}", version.dot);
         Violation::new(GUARANTEE, at, detail)
     };
-    let index = history
-        .find(&version.op_id)
-        .ok_or_else(|| violation("nobody's operation"))?;
+    let index = history.find(&version.op_id).ok_or_else(|| violation("nobody's operation"))?;
     let op = history.op(index);
     if op.key != key {
         return Err(violation(&format!("{index:?} belongs to key {}", op.key)));
@@ -62,8 +60,5 @@ pub fn check_has_dot(history: &History, index: OpIndex, at: u64) -> CheckResult 
 /// Returns the value that a put has just created, which is the only one that its response does not echo. The
 /// response then lists the state in which the coordinator created that version.
 pub(super) fn created_value(reply: &WriteReply) -> Option<&Version> {
-    reply
-        .siblings
-        .iter()
-        .find(|version| version.value.is_none() && !version.tombstone)
+    reply.siblings.iter().find(|version| version.value.is_none() && !version.tombstone)
 }

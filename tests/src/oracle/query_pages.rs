@@ -35,10 +35,7 @@ pub struct SentQuery {
 /// True if a sort key meets all conditions of a range.
 fn is_in_range(range: &QueryRange, bytes: &[u8]) -> bool {
     range.eq.as_ref().is_none_or(|eq| eq == bytes)
-        && range
-            .prefix
-            .as_ref()
-            .is_none_or(|prefix| bytes.starts_with(prefix))
+        && range.prefix.as_ref().is_none_or(|prefix| bytes.starts_with(prefix))
         && range.from.as_ref().is_none_or(|from| &from[..] <= bytes)
         && range.to.as_ref().is_none_or(|to| bytes < &to[..])
 }
@@ -51,11 +48,7 @@ fn position_of(cursor: &Bytes) -> Option<&[u8]> {
 impl SentQuery {
     /// Returns whether position `one` precedes `other` in the direction of the query.
     pub(crate) fn precedes(&self, one: &[u8], other: &[u8]) -> bool {
-        if self.request.reverse {
-            other < one
-        } else {
-            one < other
-        }
+        if self.request.reverse { other < one } else { one < other }
     }
 
     /// True if a position lies after the cursor of the request.
@@ -76,11 +69,7 @@ impl World {
         let request = &query.request;
         let now = self.now;
         let violation = |problem: String| {
-            Err(Violation::new(
-                GUARANTEE,
-                now,
-                format!("{problem}: {request:?} = {page:?}"),
-            ))
+            Err(Violation::new(GUARANTEE, now, format!("{problem}: {request:?} = {page:?}")))
         };
         let is_stuck = page
             .cursor
@@ -103,9 +92,7 @@ impl World {
                 && is_in_range(&request.range, &name.sort)
                 && query.page_covers(page, &name.sort)
         };
-        let is_ordered = page
-            .items
-            .is_sorted_by(|a, b| query.precedes(&a.sort, &b.sort));
+        let is_ordered = page.items.is_sorted_by(|a, b| query.precedes(&a.sort, &b.sort));
         let mut shown = 0;
         for read in query.reads.iter() {
             let name = self.workload.name(read.key);
@@ -140,12 +127,7 @@ impl World {
             return Err(Violation::new(GUARANTEE, self.now, detail));
         };
         let is_full = seen.items.len() == request.limit as usize
-            || seen
-                .items
-                .iter()
-                .map(QueryItem::estimated_size)
-                .sum::<usize>()
-                >= PAGE_BYTES;
+            || seen.items.iter().map(QueryItem::estimated_size).sum::<usize>() >= PAGE_BYTES;
         let last = seen.items.last().filter(|_| is_full);
         for read in query.reads.iter() {
             let name = self.workload.name(read.key);
@@ -168,10 +150,7 @@ impl World {
 
     /// Returns the read with its R capped to the size of the smallest ring since it began.
     pub(crate) fn capped_to_ring(&self, read: &PendingRead) -> PendingRead {
-        PendingRead {
-            r: read.r.min(self.rings.min_size_since(read.started)),
-            ..read.clone()
-        }
+        PendingRead { r: read.r.min(self.rings.min_size_since(read.started)), ..read.clone() }
     }
 
     /// Checks an item as the response to a get.
@@ -189,10 +168,7 @@ impl World {
     /// Checks that a message respects the limits on query rows and anti-entropy keys, and counts them.
     pub(crate) fn check_row_limits(&mut self, from: usize, to: usize, message: &Message) {
         if let Message::ReadRange { id, request, .. } = message
-            && matches!(
-                request.kind,
-                RangeReadPurpose::Items { .. } | RangeReadPurpose::Index(_)
-            )
+            && matches!(request.kind, RangeReadPurpose::Items { .. } | RangeReadPurpose::Index(_))
         {
             self.queries.range_reads.insert((from, *id));
         }
@@ -203,21 +179,14 @@ impl World {
         {
             self.queries.rows += page.rows.len();
             (page.rows.len(), limits.query_fetch_max)
-        } else if let Message::Tree {
-            body: TreeMessage::Leaves { entries, .. },
-            ..
-        } = message
-        {
+        } else if let Message::Tree { body: TreeMessage::Leaves { entries, .. }, .. } = message {
             self.queries.leaf_keys += entries.len();
             let portions = if self.is_same_site(from, to) {
                 BatchLimits::SAME_SITE_LIMITS
             } else {
                 BatchLimits::CROSS_SITE_LIMITS
             };
-            (
-                entries.len(),
-                limits.subrange_records * portions.subranges_listed,
-            )
+            (entries.len(), limits.subrange_records * portions.subranges_listed)
         } else {
             return;
         };

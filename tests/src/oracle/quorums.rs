@@ -149,11 +149,8 @@ impl RequestedQuorum {
         let info = &self.bucket.info;
         let partition = ring.partitions().partition_of_token(self.token);
         let serving = ring.owners_serving_site(partition, info.placement(), site);
-        let (total, primaries) = if self.op_id.is_some() {
-            (info.w, info.pw)
-        } else {
-            (info.r, info.pr)
-        };
+        let (total, primaries) =
+            if self.op_id.is_some() { (info.w, info.pw) } else { (info.r, info.pr) };
         let group = |owners: KeyOwnersInSite<'a>| {
             let needed = |requested: Option<u8>, setting: u8| {
                 let inherited = if owners.replicas == info.n {
@@ -163,17 +160,10 @@ impl RequestedQuorum {
                 } else {
                     setting.min(1)
                 };
-                owners
-                    .nodes
-                    .len()
-                    .min(requested.unwrap_or(inherited).into())
+                owners.nodes.len().min(requested.unwrap_or(inherited).into())
             };
             let primaries = needed(self.primaries, primaries);
-            ReplicaGroup {
-                owners,
-                total: needed(self.total, total).max(primaries),
-                primaries,
-            }
+            ReplicaGroup { owners, total: needed(self.total, total).max(primaries), primaries }
         };
         ring.partition_owners_by_site(partition, info.placement())
             .filter(|owners| self.needs_all_sites || Some(*owners) == serving)
@@ -186,19 +176,12 @@ impl ReplicaGroup<'_> {
     /// Checks the quorum. `primaries` are the nodes that count if they are owners, `all` is the number of
     /// nodes that took part, and at most `fallbacks` of the remaining nodes count.
     fn check(&self, primaries: &BTreeSet<NodeId>, all: usize, fallbacks: u8) -> Result<(), String> {
-        let counted = self
-            .owners
-            .nodes
-            .iter()
-            .filter(|node| primaries.contains(node))
-            .count();
+        let counted = self.owners.nodes.iter().filter(|node| primaries.contains(node)).count();
         let total = all.min(counted + usize::from(fallbacks));
         if self.primaries <= counted && self.total <= total {
             return Ok(());
         }
-        Err(format!(
-            "has {total} nodes, {counted} of them primaries, but needs {self:?}"
-        ))
+        Err(format!("has {total} nodes, {counted} of them primaries, but needs {self:?}"))
     }
 }
 
@@ -210,16 +193,11 @@ impl Coordinator {
         } else if let Input::Request(attempt) = input
             && let Some(quorum) = RequestedQuorum::of_request(machine, &attempt.request, now)
         {
-            self.in_flight
-                .entry(RequestOrigin::Client(attempt.serial))
-                .or_insert(quorum);
+            self.in_flight.entry(RequestOrigin::Client(attempt.serial)).or_insert(quorum);
         }
     }
 
-    #[expect(
-        clippy::wildcard_enum_match_arm,
-        reason = "no other message belongs to a quorum"
-    )]
+    #[expect(clippy::wildcard_enum_match_arm, reason = "no other message belongs to a quorum")]
     fn record_received(&mut self, machine: &Node, from: NodeId, message: &Message, now: u64) {
         match message {
             Message::Forward(forward) => {
@@ -233,10 +211,9 @@ impl Coordinator {
             Message::Fetched { id, reply } if reply.state != ReplicaKeyState::Unreadable => {
                 self.record_response(from, *id, !reply.suspect);
             }
-            Message::Hint {
-                id,
-                body: HintMessage::Fetched(_),
-            } => self.record_response(from, *id, false),
+            Message::Hint { id, body: HintMessage::Fetched(_) } => {
+                self.record_response(from, *id, false)
+            }
             _ => {}
         }
     }
@@ -252,11 +229,7 @@ impl Coordinator {
     fn record_sent(&mut self, to: NodeId, message: &Message, now: u64) {
         if let Message::Fetch { id, request, .. } = message {
             self.reads.insert(*id, (request.key.token, now));
-        } else if let Message::Hint {
-            id,
-            body: HintMessage::Fetch(request),
-        } = message
-        {
+        } else if let Message::Hint { id, body: HintMessage::Fetch(request) } = message {
             self.reads.insert(*id, (request.key.token, now));
         } else if let Message::Replicate { key, .. } = message {
             self.contact(key.token, to).replicated = Some(now);
@@ -264,11 +237,7 @@ impl Coordinator {
     }
 
     fn contact(&mut self, token: u64, peer: NodeId) -> &mut PeerExchange {
-        self.contacts
-            .entry(token)
-            .or_default()
-            .entry(peer)
-            .or_default()
+        self.contacts.entry(token).or_default().entry(peer).or_default()
     }
 
     /// Removes a request. Returns it if this node coordinated it, and its epoch and settings are known.
@@ -320,27 +289,20 @@ impl World {
         let config = machine.state_view().config();
         let violation = |problem: String| self.quorum_violation(node, &quorum, &problem);
         if let Response::Written(reply) = response {
-            return self
-                .check_write_quorum(node, config, &quorum, reply)
-                .map_err(violation);
+            return self.check_write_quorum(node, config, &quorum, reply).map_err(violation);
         }
         let Response::Got(reply) = response else {
             return Ok(());
         };
         let [reading, other] = quorum.groups(config, &self.members[node].site);
-        self.check_read_quorum(node, &quorum, &reading, reply)
-            .map_err(violation)?;
+        self.check_read_quorum(node, &quorum, &reading, reply).map_err(violation)?;
         if let Call::Read(read) = &attempt.call
             && reply.fallbacks == 0
             && config.epoch == self.rings.newest().epoch
-            && reading
-                .iter()
-                .all(|group| group.owners.nodes.len() < 2 * group.total)
+            && reading.iter().all(|group| group.owners.nodes.len() < 2 * group.total)
         {
             // A sloppy read skips the other ring if its owners are unreachable.
-            let groups = reading
-                .iter()
-                .chain(other.iter().filter(|_| !quorum.is_sloppy));
+            let groups = reading.iter().chain(other.iter().filter(|_| !quorum.is_sloppy));
             return self.check_monotonic(read, reply, groups.map(|group| group.owners.nodes));
         }
         Ok(())
@@ -358,10 +320,7 @@ impl World {
         quorum: &RequestedQuorum,
         kind: fn(&PeerExchange) -> Option<u64>,
     ) -> BTreeSet<NodeId> {
-        let contacts = self.observers[node]
-            .coordinator
-            .contacts
-            .get(&quorum.token.get());
+        let contacts = self.observers[node].coordinator.contacts.get(&quorum.token.get());
         contacts
             .into_iter()
             .flatten()
@@ -392,11 +351,7 @@ impl World {
         groups: &[ReplicaGroup<'_>],
         reply: &GetReply,
     ) -> Result<(), String> {
-        let GetReply {
-            responded,
-            fallbacks,
-            ..
-        } = *reply;
+        let GetReply { responded, fallbacks, .. } = *reply;
         for group in groups {
             if usize::from(responded) < group.total.max(group.primaries + usize::from(fallbacks))
                 || fallbacks > 0 && !quorum.is_sloppy
@@ -419,11 +374,8 @@ impl World {
     ) -> Result<(), String> {
         let site = &self.members[node].site;
         let [reading, other] = quorum.groups(config, site);
-        let holders: BTreeSet<_> = reply
-            .durable_on
-            .iter()
-            .map(|name| NodeId::from_name(name))
-            .collect();
+        let holders: BTreeSet<_> =
+            reply.durable_on.iter().map(|name| NodeId::from_name(name)).collect();
         let hinted = if quorum.is_sloppy { reply.hinted } else { 0 };
         for group in reading.iter().chain(&other) {
             group
@@ -437,13 +389,7 @@ impl World {
             return Ok(());
         };
         let sent_to = self.contacted(node, quorum, |contact| contact.replicated);
-        if other.is_empty()
-            && !local
-                .owners
-                .nodes
-                .iter()
-                .all(|owner| sent_to.contains(owner))
-        {
+        if other.is_empty() && !local.owners.nodes.iter().all(|owner| sent_to.contains(owner)) {
             return Err(format!("has sent a write only to {sent_to:?} of {local:?}"));
         }
         self.check_preliminary_read(node, quorum, local)
@@ -455,11 +401,7 @@ impl World {
         quorum: &RequestedQuorum,
         written: &ReplicaGroup<'_>,
     ) -> Result<(), String> {
-        let ReplicaGroup {
-            owners,
-            total,
-            primaries,
-        } = *written;
+        let ReplicaGroup { owners, total, primaries } = *written;
         // `total` is the maximum of W and PW, so it is known to be W only if PW is smaller.
         let is_majority = primaries < total && usize::from(owners.replicas) < 2 * total;
         let needs_timestamp =
@@ -467,23 +409,18 @@ impl World {
         if !quorum.has_condition && !needs_timestamp {
             return Ok(());
         }
-        let majority = ReplicaGroup {
-            owners,
-            total: owners.nodes.len() / 2 + 1,
-            primaries: 0,
-        };
+        let majority = ReplicaGroup { owners, total: owners.nodes.len() / 2 + 1, primaries: 0 };
         let fallbacks = if quorum.is_sloppy { u8::MAX } else { 0 };
-        self.check_responses(node, quorum, &majority, fallbacks)
-            .or_else(|problem| {
-                let is_lost = !quorum.has_condition
-                    && self.corruptions[node].affects_token(
-                        Some(quorum.bucket.id),
-                        quorum.token.get(),
-                        quorum.arrived,
-                    );
-                exempt_if(is_lost, GUARANTEE, "a write replaces a corrupt record")
-                    .then_some(())
-                    .ok_or(problem)
-            })
+        self.check_responses(node, quorum, &majority, fallbacks).or_else(|problem| {
+            let is_lost = !quorum.has_condition
+                && self.corruptions[node].affects_token(
+                    Some(quorum.bucket.id),
+                    quorum.token.get(),
+                    quorum.arrived,
+                );
+            exempt_if(is_lost, GUARANTEE, "a write replaces a corrupt record")
+                .then_some(())
+                .ok_or(problem)
+        })
     }
 }

@@ -94,10 +94,7 @@ impl ReadOracle {
             r,
             started,
             frontier: self.frontiers[index_of(key)].clone(),
-            lww_frontier: self
-                .lww
-                .as_ref()
-                .map_or_else(Vec::new, |latest| latest.frontier(key)),
+            lww_frontier: self.lww.as_ref().map_or_else(Vec::new, |latest| latest.frontier(key)),
         }
     }
 
@@ -128,11 +125,7 @@ impl ReadOracle {
         }
         let reaches = self.n < r + self.copies_left(key, r, known.w, known.at);
         let is_required = self.n < r + known.w;
-        exempt_if(
-            is_required && !reaches,
-            GUARANTEE,
-            "a replica lost its copy of a write",
-        );
+        exempt_if(is_required && !reaches, GUARANTEE, "a replica lost its copy of a write");
         reaches
     }
 
@@ -156,22 +149,13 @@ impl ReadOracle {
     pub fn record_visible(&mut self, history: &mut History, index: OpIndex, w: u8, at: u64) {
         let sites = self.current_sites;
         if let Some(latest) = &mut self.lww {
-            return latest.record_visible(
-                history,
-                VisibleWrite {
-                    op: index,
-                    w,
-                    at,
-                    sites,
-                },
-            );
+            return latest.record_visible(history, VisibleWrite { op: index, w, at, sites });
         }
         let key = history.op(index).key;
         let lost_at = self.lost_at[index_of(key)];
         let frontier = &mut self.frontiers[index_of(key)];
-        if let Some(known) = frontier
-            .iter_mut()
-            .find(|known| (known.op, known.sites) == (index, sites))
+        if let Some(known) =
+            frontier.iter_mut().find(|known| (known.op, known.sites) == (index, sites))
         {
             let lost = lost_at.is_some_and(|lost| known.at <= lost);
             if known.w.saturating_sub(u8::from(lost)) < w {
@@ -181,12 +165,7 @@ impl ReadOracle {
             return;
         }
         if !history.op(index).superseded {
-            frontier.push(VisibleWrite {
-                op: index,
-                w,
-                at,
-                sites,
-            });
+            frontier.push(VisibleWrite { op: index, w, at, sites });
         }
     }
 
@@ -268,12 +247,7 @@ impl ReadOracle {
             let op = history.op(index);
             if let Some((at, w, sites)) = op.replaced
                 && at < read.started
-                && reaches(&VisibleWrite {
-                    op: index,
-                    w,
-                    at,
-                    sites,
-                })
+                && reaches(&VisibleWrite { op: index, w, at, sites })
                 && !exempt_if(
                     history.may_be_forgotten(index, listing.at),
                     GUARANTEE,
@@ -281,9 +255,7 @@ impl ReadOracle {
                 )
             {
                 let key = read.key;
-                return violation(format!(
-                    "{index:?} of key {key} is back after it was replaced"
-                ));
+                return violation(format!("{index:?} of key {key} is back after it was replaced"));
             }
         }
         history.visit_ancestors(shown, |op, _| !op.superseded);

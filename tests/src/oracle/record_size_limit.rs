@@ -17,10 +17,7 @@ pub fn check_ack(op: &Op, reply: &WriteReply, bytes_max: usize, at: u64) -> Chec
         return Ok(());
     }
     // Values with a TTL do not count, because the coordinator may have considered them expired.
-    let lasting = reply
-        .siblings
-        .iter()
-        .filter(|other| other.expires_at_ms.is_none());
+    let lasting = reply.siblings.iter().filter(|other| other.expires_at_ms.is_none());
     let others: usize = lasting.flat_map(|other| &other.value).map(Bytes::len).sum();
     if others == 0 || others + op.value_bytes <= bytes_max {
         return Ok(());

@@ -48,10 +48,7 @@ pub fn check_gauges(node: &str, gauges: &[QueueGauge], at: u64) -> CheckResult {
     for gauge in gauges {
         let own = usize::from(gauge.name == "request_bytes_in_flight") * ONE_READ_BYTES;
         if gauge.max + own < gauge.value {
-            let detail = format!(
-                "{node}: {} is {}, above {}",
-                gauge.name, gauge.value, gauge.max
-            );
+            let detail = format!("{node}: {} is {}, above {}", gauge.name, gauge.value, gauge.max);
             return Err(Violation::new(GUARANTEE, at, detail));
         }
     }
@@ -62,11 +59,7 @@ pub fn check_gauges(node: &str, gauges: &[QueueGauge], at: u64) -> CheckResult {
 /// allows.
 #[must_use]
 pub fn excess_hedging(node: &str, hedging: &HedgeBudget, at: u64) -> Violation {
-    Violation::new(
-        GUARANTEE,
-        at,
-        format!("{node} hedges too much: {hedging:?}"),
-    )
+    Violation::new(GUARANTEE, at, format!("{node} hedges too much: {hedging:?}"))
 }
 
 /// Checks that all tables of an idle node are empty.

@@ -85,9 +85,8 @@ impl World {
         if let Event::DotAllocated { op, .. } = event
             && self.may_most_clocks_be_wrong()
             && let Some(index) = self.history.find_by_id(op.id)
-            && let Some(ms) = machine
-                .state_view()
-                .cluster_time_ms(self.processes[node].clock.moment(self.now))
+            && let Some(ms) =
+                machine.state_view().cluster_time_ms(self.processes[node].clock.moment(self.now))
         {
             self.history.ops[index.index()].cluster_ms.get_or_insert(ms);
             self.history.cluster_ms = self.history.cluster_ms.max(ms);
@@ -108,18 +107,11 @@ impl World {
         };
         let time_ms = |at| unix_ms(at).saturating_add_signed(self.options.wall_shift_ms);
         let lacks_time = || {
-            exempt_if(
-                self.may_most_clocks_be_wrong(),
-                GUARANTEE,
-                "most nodes have wrong clocks",
-            )
+            exempt_if(self.may_most_clocks_be_wrong(), GUARANTEE, "most nodes have wrong clocks")
         };
         let is_valid = if error.limit == Some(Limit::FutureDate) {
             // A node may still use an earlier reading of any clock, so allow for each clock's lowest offset.
-            let mut offsets_ms = self
-                .processes
-                .iter()
-                .map(|process| process.clock.offset_min_ms);
+            let mut offsets_ms = self.processes.iter().map(|process| process.clock.offset_min_ms);
             time_ms(self.now).min(self.median_clock_ms()) < in_id_ms
                 || offsets_ms.any(|ms| unix_ms(self.now).saturating_add_signed(ms) < in_id_ms)
                     && lacks_time()
@@ -130,27 +122,17 @@ impl World {
                 || write.bucket.starts_with(bulk_loads::BUCKET)
                     && self.bulk_loads.oracle.has_counters();
             let is_compacted = is_counter && compacts_after < RETRY_WINDOW;
-            let window = if is_compacted {
-                compacts_after
-            } else {
-                RETRY_WINDOW
-            };
+            let window = if is_compacted { compacts_after } else { RETRY_WINDOW };
             // A node without cluster time dates a write by its own clock, and an increment by the client's.
             // Also, a counter shard without increments is compacted immediately.
             let has_old_writes = window <= self.now || self.options.classes.clock || is_counter;
             let recent_ms = time_ms(self.now) - window / 1_000_000..time_ms(self.now) + HOUR_MS;
             let is_old = has_old_writes && !recent_ms.contains(&in_id_ms);
-            exempt_if(
-                is_old,
-                GUARANTEE,
-                "an id has no date of the last 30 seconds",
-            ) || lacks_time()
+            exempt_if(is_old, GUARANTEE, "an id has no date of the last 30 seconds") || lacks_time()
         } else {
             true
         };
         let detail = || format!("the write {id:032x} at {}: {error}", time_ms(self.now));
-        is_valid
-            .then_some(())
-            .ok_or_else(|| Violation::new(GUARANTEE, self.now, detail()))
+        is_valid.then_some(()).ok_or_else(|| Violation::new(GUARANTEE, self.now, detail()))
     }
 }

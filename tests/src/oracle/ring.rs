@@ -68,10 +68,7 @@ impl RingHistory {
     /// Returns when the first node adopted this epoch or a later one.
     #[must_use]
     pub fn adopted_at(&self, epoch: u64) -> u64 {
-        let before = self
-            .earlier
-            .iter()
-            .rfind(|(config, _)| config.epoch.get() < epoch);
+        let before = self.earlier.iter().rfind(|(config, _)| config.epoch.get() < epoch);
         before.map_or(0, |(_, replaced)| *replaced)
     }
 
@@ -85,9 +82,7 @@ impl RingHistory {
     #[must_use]
     pub fn min_size_since(&self, at: u64) -> u8 {
         let least = self.since(at).map(|config| min_size(config)).min();
-        least
-            .and_then(|least| u8::try_from(least).ok())
-            .unwrap_or(u8::MAX)
+        least.and_then(|least| u8::try_from(least).ok()).unwrap_or(u8::MAX)
     }
 
     /// Returns the number of completed and aborted ring changes.
@@ -106,9 +101,7 @@ impl RingHistory {
     /// lost one.
     #[must_use]
     pub fn current_loss(&self, node: NodeId) -> Option<&DirectoryLoss> {
-        self.directory_losses
-            .get(&node)
-            .filter(|lost| lost.is_current)
+        self.directory_losses.get(&node).filter(|lost| lost.is_current)
     }
 
     /// Returns the latest loss of a member's data directory, even if a new directory has replaced the
@@ -133,10 +126,7 @@ impl RingHistory {
         let hash = config.hash();
         let known = *self.hashes.entry(epoch).or_insert(hash);
         if known != hash {
-            let detail = format!(
-                "two configurations for epoch {epoch}, one is {:?}",
-                config.note
-            );
+            let detail = format!("two configurations for epoch {epoch}, one is {:?}", config.note);
             return Err(Violation::new(GUARANTEE, at, detail));
         }
         let before = self.hashes.get(&(epoch - 1));
@@ -157,12 +147,7 @@ impl RingHistory {
             let now = config.is_suspended_for_rebuild(voter.node);
             if now && !before {
                 let ring_hash = config.ring.hash();
-                let lost = DirectoryLoss {
-                    epoch,
-                    at,
-                    ring_hash,
-                    is_current: now,
-                };
+                let lost = DirectoryLoss { epoch, at, ring_hash, is_current: now };
                 self.directory_losses.insert(voter.node, lost);
             } else if let Some(lost) = self.directory_losses.get_mut(&voter.node) {
                 lost.is_current = now;
@@ -177,21 +162,15 @@ impl RingHistory {
 /// Returns the number of ring members. During a ring change, this is the smaller count of the old and the new
 /// ring.
 fn min_size(config: &ClusterConfig) -> usize {
-    let old = config
-        .old_ring
-        .iter()
-        .filter(|_| config.phase != Phase::Stable);
+    let old = config.old_ring.iter().filter(|_| config.phase != Phase::Stable);
     let sizes = old.map(|ring| ring.members().len());
     sizes.fold(config.ring.members().len(), usize::min)
 }
 
 fn check_partition_owners(config: &ClusterConfig, at: u64) -> CheckResult {
     let ring = &config.ring;
-    let in_site = |site| {
-        ring.members_in_site(site)
-            .count()
-            .min(ring.configured_replicas_max().into())
-    };
+    let in_site =
+        |site| ring.members_in_site(site).count().min(ring.configured_replicas_max().into());
     let want: usize = ring.sites().map(in_site).sum();
     for partition in (0..ring.partitions().count()).map(Partition) {
         let owners = ring.partition_owners(partition, Placement::ALL_REPLICAS);

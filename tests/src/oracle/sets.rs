@@ -77,11 +77,7 @@ impl MemberResponse<'_> {
 
 impl WriteEffect {
     fn of(version: &Version) -> Self {
-        if version.value.as_ref().is_some_and(Bytes::is_empty) {
-            Self::Member
-        } else {
-            Self::Value
-        }
+        if version.value.as_ref().is_some_and(Bytes::is_empty) { Self::Member } else { Self::Value }
     }
 }
 
@@ -89,10 +85,7 @@ impl MemberHistory {
     /// Checks the values that a read has shown.
     pub fn check(&self, read: MemberResponse<'_>) -> CheckResult {
         let count = |effect| {
-            read.versions
-                .iter()
-                .filter(|version| WriteEffect::of(version) == effect)
-                .count()
+            read.versions.iter().filter(|version| WriteEffect::of(version) == effect).count()
         };
         for write in &self.writes {
             let is_required =
@@ -107,9 +100,7 @@ impl MemberHistory {
         if count(WriteEffect::Member) > 1 {
             return read.violation("the member is shown twice");
         }
-        read.versions
-            .iter()
-            .try_for_each(|version| self.check_value(version, read))
+        read.versions.iter().try_for_each(|version| self.check_value(version, read))
     }
 
     /// Checks that a value is not removed, and has the expiry of its latest renewal.
@@ -121,10 +112,7 @@ impl MemberHistory {
             return read.violation("no add or put has written a value");
         };
         let expiry = version.expires_at_ms.map(WriteEffect::Expiry);
-        let renewal = self
-            .writes
-            .iter()
-            .find(|renewal| Some(renewal.effect) == expiry);
+        let renewal = self.writes.iter().find(|renewal| Some(renewal.effect) == expiry);
         let is_undone = |&(began, ended): &(u64, u64)| {
             let is_earlier = |renewal: &MemberWrite| {
                 read.is_strict
@@ -153,10 +141,7 @@ impl MemberHistory {
         let is_seen = |number: &usize| {
             let write = &self.writes[*number];
             read.reflects(write.visible_since)
-                || read
-                    .versions
-                    .iter()
-                    .any(|version| version.op_id == write.op_id)
+                || read.versions.iter().any(|version| version.op_id == write.op_id)
         };
         (0..self.writes.len()).filter(is_seen).collect()
     }

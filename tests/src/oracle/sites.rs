@@ -86,14 +86,9 @@ fn sites_of_buckets(config: &ClusterConfig) -> Vec<(BucketId, String)> {
         let kept = info.kept().iter().map(|kept| &kept.contents);
         let bulk_loading = info.open_load().map(|bulk_load| &bulk_load.contents);
         let names = kept.chain(bulk_loading).chain([&info.name]);
-        names
-            .filter_map(|name| catalogue.find(name).ok())
-            .collect::<Vec<_>>()
+        names.filter_map(|name| catalogue.find(name).ok()).collect::<Vec<_>>()
     });
-    let old = config
-        .old_ring
-        .as_ref()
-        .filter(|_| config.phase != Phase::Stable);
+    let old = config.old_ring.as_ref().filter(|_| config.phase != Phase::Stable);
     let sites = buckets.flat_map(|bucket| {
         let placement = bucket.info.placement();
         let rings = old.into_iter().chain([&config.ring]);
@@ -156,9 +151,7 @@ impl World {
     /// Returns the owners of a key in the site of `node`.
     pub(crate) fn local_owners(&self, node: usize, key: u32) -> Vec<usize> {
         let owners = self.layout.owners[index_of(key)].iter().copied();
-        owners
-            .filter(|owner| self.is_same_site(node, *owner))
-            .collect()
+        owners.filter(|owner| self.is_same_site(node, *owner)).collect()
     }
 
     /// Returns a bitmask of the sites that the quorum of a request to `node` covers.
@@ -175,18 +168,11 @@ impl World {
     fn check_site_allowed(&self, node: usize, bucket: BucketId, action: &str) -> CheckResult {
         let site = SITES[self.options.sites.site(node)];
         if !self.options.sites.is_on()
-            || self
-                .site_oracle
-                .allowed_sites
-                .get(&bucket)
-                .is_none_or(|named| named.contains(site))
+            || self.site_oracle.allowed_sites.get(&bucket).is_none_or(|named| named.contains(site))
         {
             return Ok(());
         }
-        let detail = format!(
-            "{} in {site} {action} of {bucket:?}",
-            self.processes[node].name
-        );
+        let detail = format!("{} in {site} {action} of {bucket:?}", self.processes[node].name);
         Err(Violation::new(RESIDENCY, self.now, detail))
     }
 
@@ -207,19 +193,13 @@ impl World {
     /// Checks at the end of a run that no site holds anything of a bucket that has left it.
     pub(crate) fn check_vacated_sites(&self) -> CheckResult {
         let named = sites_of_buckets(self.rings.newest());
-        for (node, process) in self
-            .processes
-            .iter()
-            .enumerate()
-            .filter(|_| self.options.sites.is_on())
+        for (node, process) in
+            self.processes.iter().enumerate().filter(|_| self.options.sites.is_on())
         {
             let site = SITES[self.options.sites.site(node)];
             for table in Table::ALL {
-                let mut buckets = process
-                    .disk
-                    .keys(table)
-                    .into_iter()
-                    .filter_map(|key| bucket_of(table, &key));
+                let mut buckets =
+                    process.disk.keys(table).into_iter().filter_map(|key| bucket_of(table, &key));
                 if let Some(bucket) =
                     buckets.find(|bucket| !named.contains(&(*bucket, site.to_owned())))
                 {
@@ -245,17 +225,11 @@ impl World {
         if !self.options.sites.is_on() {
             return Ok(());
         }
-        let serving = ring.owners_serving_site(
-            Partition(0),
-            placement,
-            SITES[self.options.sites.site(node)],
-        );
+        let serving =
+            ring.owners_serving_site(Partition(0), placement, SITES[self.options.sites.site(node)]);
         let is_required =
             |owners: &_| self.sites_of(node, attempt) == u8::MAX || Some(*owners) == serving;
-        for owners in ring
-            .partition_owners_by_site(Partition(0), placement)
-            .filter(is_required)
-        {
+        for owners in ring.partition_owners_by_site(Partition(0), placement).filter(is_required) {
             let nodes = self.layout.names.iter().enumerate();
             let there = nodes.filter(|(node, name)| {
                 SITES[self.options.sites.site(*node)] == owners.site
@@ -283,17 +257,12 @@ impl World {
         let holders = (0..self.processes.len())
             .filter(|node| reply.durable_on.contains(&self.layout.names[*node]));
         let epochs = holders.map(|node| self.health.epoch_at(node, self.history.op(index).started));
-        let mut configs = self
-            .rings
-            .since(self.rings.adopted_at(epochs.min().unwrap_or(0)));
+        let mut configs = self.rings.since(self.rings.adopted_at(epochs.min().unwrap_or(0)));
         self.site_oracle.placement_changed && configs.any(|config| config.phase != Phase::Stable)
     }
 
     /// Checks an outgoing message against the rules for residency, relays, hints and votes.
-    #[expect(
-        clippy::wildcard_enum_match_arm,
-        reason = "nothing else carries records or votes"
-    )]
+    #[expect(clippy::wildcard_enum_match_arm, reason = "nothing else carries records or votes")]
     pub(crate) fn check_site_traffic(
         &mut self,
         from: usize,
@@ -308,11 +277,7 @@ impl World {
         let is_same_site = self.is_same_site(from, to);
         let at = self.now;
         let violation = |guarantee, action: &str| {
-            Err(Violation::new(
-                guarantee,
-                at,
-                format!("n{} {action}: {message:?}", from + 1),
-            ))
+            Err(Violation::new(guarantee, at, format!("n{} {action}: {message:?}", from + 1)))
         };
         let is_record = matches!(message, Message::Relay(_) | Message::Replicate { .. });
         self.site_oracle.cross_site_records += u64::from(is_record && !is_same_site);
@@ -342,14 +307,8 @@ impl World {
                 }
                 vec![&relay.key]
             }
-            Message::Hint {
-                body: HintMessage::Store { key, owner, .. },
-                ..
-            } => {
-                if self
-                    .node_index(*owner)
-                    .is_some_and(|owner| !self.is_same_site(owner, to))
-                {
+            Message::Hint { body: HintMessage::Store { key, owner, .. }, .. } => {
+                if self.node_index(*owner).is_some_and(|owner| !self.is_same_site(owner, to)) {
                     return violation(LOCAL_QUORUMS, "sends a hint out of its owner's site");
                 }
                 if !is_same_site
@@ -368,31 +327,19 @@ impl World {
                 request.records.iter().map(|sent| &sent.key).collect()
             }
             Message::RangePage { page, .. } => {
-                transferred = page
-                    .iter()
-                    .flat_map(RangePage::transferred_records)
-                    .collect::<Vec<_>>();
+                transferred =
+                    page.iter().flat_map(RangePage::transferred_records).collect::<Vec<_>>();
                 transferred.iter().map(|item| &item.key).collect()
             }
-            Message::Tree {
-                body: TreeMessage::Push { records },
-                ..
-            } => records.iter().map(|(key, ..)| key).collect(),
-            Message::Tree {
-                body: TreeMessage::Pulled { records },
-                ..
-            } => records.iter().map(|(key, ..)| key).collect(),
-            Message::Ring {
-                message: RingMessage::Voted { .. },
-                ..
+            Message::Tree { body: TreeMessage::Push { records }, .. } => {
+                records.iter().map(|(key, ..)| key).collect()
             }
+            Message::Tree { body: TreeMessage::Pulled { records }, .. } => {
+                records.iter().map(|(key, ..)| key).collect()
+            }
+            Message::Ring { message: RingMessage::Voted { .. }, .. }
             | Message::Gc {
-                body:
-                    GcMessage::Voted {
-                        readiness: GcReadiness::Ready,
-                        ..
-                    },
-                ..
+                body: GcMessage::Voted { readiness: GcReadiness::Ready, .. }, ..
             } if machine.state_view().is_registered_in_site_only() => {
                 return violation(LOCAL_QUORUMS, "votes, though only its site has accepted it");
             }

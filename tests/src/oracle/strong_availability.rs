@@ -22,10 +22,7 @@ pub fn has_majorities(
     healthy: &[NodeId],
 ) -> bool {
     let votes = |node: &&NodeId| healthy.contains(node) && !config.is_suspended_for_rebuild(**node);
-    let old = config
-        .old_ring
-        .as_ref()
-        .filter(|_| config.phase != Phase::Stable);
+    let old = config.old_ring.as_ref().filter(|_| config.phase != Phase::Stable);
     old.into_iter().chain([&config.ring]).all(|ring| {
         let owners = ring.owners(token, placement);
         owners.iter().filter(votes).count() > owners.len() / 2

@@ -75,10 +75,7 @@ impl TimestampOracle {
     /// Returns the oracle for this many keys.
     #[must_use]
     pub fn new(keys: usize) -> Self {
-        Self {
-            keys: vec![KeyTimestamps::default(); keys],
-            drift_ms: 0,
-        }
+        Self { keys: vec![KeyTimestamps::default(); keys], drift_ms: 0 }
     }
 
     /// Records that a node's cluster time is ahead, because its monotonic clock ran fast in a partition.
@@ -102,11 +99,7 @@ impl TimestampOracle {
         write: &TimestampedWrite,
         at: u64,
     ) -> CheckResult {
-        let TimestampedWrite {
-            op: index,
-            timestamp,
-            ..
-        } = *write;
+        let TimestampedWrite { op: index, timestamp, .. } = *write;
         let op = history.op(index);
         let known = &mut self.keys[index_of(op.key)];
         let before = known.greatest;
@@ -137,9 +130,7 @@ impl TimestampOracle {
             return Err(Violation::new(GUARANTEE, at, detail));
         }
         // Skip writes that reuse an operation id: the history has the send time of the id's first write only.
-        let Some(last) = known
-            .last_acked
-            .filter(|last| *last != index && op.reuse == IdReuse::No)
+        let Some(last) = known.last_acked.filter(|last| *last != index && op.reuse == IdReuse::No)
         else {
             return Ok(());
         };
@@ -223,9 +214,7 @@ impl World {
             return;
         };
         let process = &self.processes[node];
-        let time_ms = machine
-            .state_view()
-            .cluster_time_ms(process.clock.moment(self.now));
+        let time_ms = machine.state_view().cluster_time_ms(process.clock.moment(self.now));
         // If the node's time is off, its correction can make a waiting write late.
         let coordinates = is_direct
             && time_ms
@@ -238,18 +227,11 @@ impl World {
                 continue;
             };
             let key = self.history.op(index).key;
-            self.history
-                .retries
-                .record_arrival(node, index, key, write.resent);
+            self.history.retries.record_arrival(node, index, key, write.resent);
             let op = self.history.op(index);
-            let sent_ms = write.op_id[..]
-                .try_into()
-                .ok()
-                .map(u128::from_be_bytes)
-                .and_then(date_ms);
-            let age_ms = time_ms
-                .zip(sent_ms)
-                .map_or(0, |(now, sent)| now.saturating_sub(sent));
+            let sent_ms =
+                write.op_id[..].try_into().ok().map(u128::from_be_bytes).and_then(date_ms);
+            let age_ms = time_ms.zip(sent_ms).map_or(0, |(now, sent)| now.saturating_sub(sent));
             let arrival = if sent_ms.is_some() && (write.resent || DELAY_THRESHOLD_MS < age_ms) {
                 WriteArrival::Repeated
             } else if coordinates
@@ -260,10 +242,7 @@ impl World {
             } else {
                 WriteArrival::Other
             };
-            let known = self.observers[node]
-                .arrivals
-                .entry(index)
-                .or_insert(arrival);
+            let known = self.observers[node].arrivals.entry(index).or_insert(arrival);
             if *known != arrival {
                 *known = WriteArrival::Other;
             }
@@ -278,10 +257,7 @@ impl World {
         timestamp: HlcTimestamp,
     ) -> CheckResult {
         let op = self.history.op(index);
-        let arrival = self.observers[node]
-            .arrivals
-            .get(&index)
-            .filter(|_| op.reuse == IdReuse::No);
+        let arrival = self.observers[node].arrivals.get(&index).filter(|_| op.reuse == IdReuse::No);
         let violated = match arrival {
             Some(WriteArrival::First)
                 if op.attempts == 1
@@ -304,15 +280,9 @@ impl World {
                 let key = &self.layout.record_keys[index_of(op.key)];
                 let secret = ContextMacKey::new(CONTEXT_SECRET);
                 let seen = op.seen.as_ref().and_then(|seen| {
-                    secret
-                        .verify_and_decode(CLUSTER_ID, key, &seen.context)
-                        .ok()?
-                        .timestamp
+                    secret.verify_and_decode(CLUSTER_ID, key, &seen.context).ok()?.timestamp
                 });
-                let original = op
-                    .id
-                    .and_then(|id| date_ms(id.id))
-                    .map(HlcTimestamp::from_unix_ms);
+                let original = op.id.and_then(|id| date_ms(id.id)).map(HlcTimestamp::from_unix_ms);
                 original.filter(|original| {
                     *original < timestamp && seen.map(HlcTimestamp::next) < Some(timestamp)
                 })

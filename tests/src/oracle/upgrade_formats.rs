@@ -62,15 +62,10 @@ pub(crate) fn check_write(write: &Write, has_begun: bool) -> Result<(), String> 
     if is_known {
         return Ok(());
     }
-    Err(format!(
-        "stores a new format under {key:?} in {table:?} before finalizing"
-    ))
+    Err(format!("stores a new format under {key:?} in {table:?} before finalizing"))
 }
 
 /// Checks the buckets and access rules that a node has adopted.
 pub(crate) fn check_definitions(node: &Node) -> Result<(), String> {
-    check_value(&(
-        node.state_view().buckets(),
-        node.state_view().access_rules().rules(),
-    ))
+    check_value(&(node.state_view().buckets(), node.state_view().access_rules().rules()))
 }

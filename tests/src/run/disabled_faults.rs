@@ -122,9 +122,7 @@ impl DisabledFaults {
     pub fn parse(names: &str) -> Option<Self> {
         let mut set = Self::NONE;
         for name in names.split(',').filter(|name| !name.is_empty()) {
-            let position = FAULT_SWITCHES
-                .iter()
-                .position(|(known, _)| *known == name)?;
+            let position = FAULT_SWITCHES.iter().position(|(known, _)| *known == name)?;
             set = set.union(Self(1 << position));
         }
         Some(set)

@@ -44,10 +44,7 @@ impl World {
         let mut rows = BTreeMap::new();
         let mut after = None;
         loop {
-            let request = MaintenanceRequest::Quarantine {
-                node: name.clone(),
-                after,
-            };
+            let request = MaintenanceRequest::Quarantine { node: name.clone(), after };
             let Some(MaintenanceReply::Quarantine(page)) = self.await_maintenance(node, request)
             else {
                 return Ok(());
@@ -62,14 +59,8 @@ impl World {
                 break;
             }
         }
-        if let Some(id) = stored
-            .iter()
-            .find(|id| !self.is_fully_listed(node, id, rows.get(*id)))
-        {
-            return Err(format!(
-                "lists the quarantined record {id:?} as {:?}",
-                rows.get(id)
-            ));
+        if let Some(id) = stored.iter().find(|id| !self.is_fully_listed(node, id, rows.get(*id))) {
+            return Err(format!("lists the quarantined record {id:?} as {:?}", rows.get(id)));
         }
         *self.nemesis.counts.entry("quarantined_listed").or_default() += rows.len() as u64;
         stored.truncate(8);
@@ -97,10 +88,7 @@ impl World {
             record.version_set.siblings().all(|(_, sibling)| {
                 sibling.value.is_none()
                     || sibling.expires_at_ms.is_some()
-                    || row
-                        .versions
-                        .iter()
-                        .any(|version| version.value == sibling.value)
+                    || row.versions.iter().any(|version| version.value == sibling.value)
             })
         })
     }

@@ -167,11 +167,7 @@ impl World {
             let repairable = owners.len() > 1;
             let key = u32::try_from(key).expect("a run has few keys");
             let twice = owners.len() > 2 && second.chance(500_000);
-            if twice
-                && owners
-                    .iter()
-                    .all(|&owner| self.has_permanent_value(owner, key))
-            {
+            if twice && owners.iter().all(|&owner| self.has_permanent_value(owner, key)) {
                 nodes.extend(owners.iter().find(|owner| **owner != nodes[0]));
             }
             // Corrupt at most one key per Merkle leaf. Once a leaf's records cannot be listed, the scrub

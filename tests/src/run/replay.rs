@@ -82,10 +82,8 @@ impl RunSpec {
         let mut spec = Self::new(0);
         let mut seed = None;
         let mut expected = None;
-        let number = |text: &str| {
-            text.parse::<u64>()
-                .map_err(|_| ReplayError::Malformed(text.to_owned()))
-        };
+        let number =
+            |text: &str| text.parse::<u64>().map_err(|_| ReplayError::Malformed(text.to_owned()));
         for word in line.split(|c: char| c.is_whitespace() || c == '\'' || c == '"') {
             match word.split_once('=') {
                 Some(("seed", value)) => seed = Some(number(value)?),
@@ -111,11 +109,9 @@ impl RunSpec {
         spec.seed = seed.ok_or_else(|| ReplayError::Malformed(line.to_owned()))?;
         let found = spec.options().hash();
         match expected {
-            Some(expected) if expected != found => Err(ReplayError::OptionsMismatch {
-                seed: spec.seed,
-                expected,
-                found,
-            }),
+            Some(expected) if expected != found => {
+                Err(ReplayError::OptionsMismatch { seed: spec.seed, expected, found })
+            }
             Some(_) | None => Ok(spec),
         }
     }
@@ -173,10 +169,7 @@ mod tests {
     fn replay_rejects_options_mismatch_and_malformed_line() {
         let line = "quorate-sim replay 'seed=3 options=0000000000000001'";
         let error = RunSpec::from_line(line).expect_err("those are not its options");
-        assert!(matches!(
-            error,
-            ReplayError::OptionsMismatch { seed: 3, .. }
-        ));
+        assert!(matches!(error, ReplayError::OptionsMismatch { seed: 3, .. }));
         assert!(RunSpec::from_line("no line at all").is_err());
     }
 }

@@ -13,19 +13,12 @@ const SECOND: u64 = 1_000_000_000;
 /// Returns the smallest failing run found within the wall time `most`, and its report.
 #[must_use]
 pub fn shrink(spec: RunSpec, report: Report, most: Duration) -> (RunSpec, Report) {
-    let mut shrinker = Shrinker {
-        spec,
-        report,
-        until: Instant::now() + most,
-    };
+    let mut shrinker = Shrinker { spec, report, until: Instant::now() + most };
     shrinker.shorten();
     for knob in DisabledFaults::singletons() {
         let disabled = shrinker.spec.disabled.union(knob);
         if disabled != shrinker.spec.disabled {
-            shrinker.attempt(RunSpec {
-                disabled,
-                ..shrinker.spec
-            });
+            shrinker.attempt(RunSpec { disabled, ..shrinker.spec });
         }
     }
     shrinker.shorten();
@@ -46,12 +39,8 @@ impl Shrinker {
             return false;
         }
         let report = run_catching_panics(spec, false);
-        let guarantee = |report: &Report| {
-            report
-                .violation
-                .as_ref()
-                .map(|violation| violation.guarantee)
-        };
+        let guarantee =
+            |report: &Report| report.violation.as_ref().map(|violation| violation.guarantee);
         let same = guarantee(&report) == guarantee(&self.report);
         if same {
             self.spec = spec;
@@ -62,29 +51,17 @@ impl Shrinker {
 
     /// Shortens the fault phase to the time of the failure, and then repeatedly by a half or a quarter.
     fn shorten(&mut self) {
-        let at = self
-            .report
-            .violation
-            .as_ref()
-            .map_or(0, |violation| violation.at);
+        let at = self.report.violation.as_ref().map_or(0, |violation| violation.at);
         let now = self.spec.options().duration / SECOND;
         let seconds = at / SECOND + 1;
         if seconds > 1 && seconds < now {
-            self.attempt(RunSpec {
-                seconds: Some(seconds),
-                ..self.spec
-            });
+            self.attempt(RunSpec { seconds: Some(seconds), ..self.spec });
         }
         for _ in 0..8 {
             let now = self.spec.options().duration / SECOND;
             let halves = [now / 2, now * 3 / 4];
-            let shorter = halves
-                .into_iter()
-                .filter(|&seconds| seconds > 0 && seconds < now);
-            let done = shorter.map(|seconds| RunSpec {
-                seconds: Some(seconds),
-                ..self.spec
-            });
+            let shorter = halves.into_iter().filter(|&seconds| seconds > 0 && seconds < now);
+            let done = shorter.map(|seconds| RunSpec { seconds: Some(seconds), ..self.spec });
             let plans: Vec<RunSpec> = done.collect();
             if !plans.into_iter().any(|spec| self.attempt(spec)) {
                 return;

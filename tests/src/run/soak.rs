@@ -72,11 +72,7 @@ impl Summary {
         let before = cpu_time();
         let report = run_catching_panics(spec, print);
         let busy = cpu_time().saturating_sub(before);
-        let speed = if spec.encode {
-            &mut self.encoded_speed
-        } else {
-            &mut self.unencoded_speed
-        };
+        let speed = if spec.encode { &mut self.encoded_speed } else { &mut self.unencoded_speed };
         speed.add(report.simulated_ns, busy);
         self.seeds += 1;
         self.simulated += report.simulated_ns;
@@ -96,10 +92,7 @@ impl Summary {
 
     /// Repeats a simulation without serialising its messages, and checks that the run's hash stays the same.
     pub fn rerun_unencoded(&mut self, spec: RunSpec, report: &Report) {
-        let unencoded = RunSpec {
-            encode: false,
-            ..spec
-        };
+        let unencoded = RunSpec { encode: false, ..spec };
         let before = cpu_time();
         let second = run_catching_panics(unencoded, false);
         let busy = cpu_time().saturating_sub(before);
@@ -123,12 +116,8 @@ impl Summary {
         }
         self.exemptions.add(&other.exemptions);
         self.violations.extend(other.violations);
-        self.encoded_speed
-            .add(other.encoded_speed.simulated, other.encoded_speed.cpu_time);
-        self.unencoded_speed.add(
-            other.unencoded_speed.simulated,
-            other.unencoded_speed.cpu_time,
-        );
+        self.encoded_speed.add(other.encoded_speed.simulated, other.encoded_speed.cpu_time);
+        self.unencoded_speed.add(other.unencoded_speed.simulated, other.unencoded_speed.cpu_time);
     }
 }
 

@@ -71,14 +71,9 @@ impl TestCluster {
     /// If a request fails.
     pub fn fill_bucket(&mut self, node: usize, name: &str, n: u8, keys: u128) {
         let timeout_ms = 5_000;
-        let options = BucketOptions {
-            mode: Some(Mode::Strong),
-            n: Some(n),
-            ..BucketOptions::default()
-        };
-        let create = BucketChange::Create(options)
-            .for_bucket(name)
-            .with_timeout(timeout_ms);
+        let options =
+            BucketOptions { mode: Some(Mode::Strong), n: Some(n), ..BucketOptions::default() };
+        let create = BucketChange::Create(options).for_bucket(name).with_timeout(timeout_ms);
         let puts = (0..keys).map(|number| {
             Request::Put(WriteRequest {
                 bucket: name.to_owned(),
@@ -128,11 +123,7 @@ impl TestCluster {
     /// Waits for the response to [`start_admin`](Self::start_admin).
     pub fn await_admin(&mut self, serial: u64) -> Option<Response> {
         self.await_result(serial);
-        let outcome = self
-            .world
-            .outcomes
-            .as_ref()
-            .and_then(|all| all.get(&serial));
+        let outcome = self.world.outcomes.as_ref().and_then(|all| all.get(&serial));
         let Some(CallOutcome::Response(response, _)) = outcome else {
             return None;
         };
@@ -154,11 +145,9 @@ impl TestCluster {
         for (stage, node) in changes {
             let node = format!("n{}", node + 1);
             let request = RingRequest::Stage(match stage {
-                NodeChange::Join => StagedChange::Join {
-                    nodes: vec![node],
-                    zone: None,
-                    weight: None,
-                },
+                NodeChange::Join => {
+                    StagedChange::Join { nodes: vec![node], zone: None, weight: None }
+                }
                 NodeChange::Leave => StagedChange::Leave { node },
                 NodeChange::Remove => StagedChange::Remove { node },
                 NodeChange::Weight => StagedChange::Weight { node, weight: 2 },
@@ -198,12 +187,10 @@ impl TestCluster {
         let newest = self.config();
         let machines = self.world.processes.iter();
         newest.phase == Phase::Stable
-            && machines
-                .filter_map(|process| process.machine.as_ref())
-                .all(|node| {
-                    node.state_view().is_data_movement_done()
-                        && node.state_view().config().hash() == newest.hash()
-                })
+            && machines.filter_map(|process| process.machine.as_ref()).all(|node| {
+                node.state_view().is_data_movement_done()
+                    && node.state_view().config().hash() == newest.hash()
+            })
     }
 
     /// Returns true if node `by` reports that the ring change has ended, and that all nodes have handed over
@@ -236,8 +223,5 @@ impl TestCluster {
 /// Returns the request that commits a plan.
 #[must_use]
 pub fn commit(digest: &str) -> RingRequest {
-    RingRequest::Commit {
-        digest: digest.to_owned(),
-        force: None,
-    }
+    RingRequest::Commit { digest: digest.to_owned(), force: None }
 }

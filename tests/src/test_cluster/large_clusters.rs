@@ -95,8 +95,7 @@ impl TestCluster {
         let changes: Vec<_> = removals.chain(joins).collect();
         let digest = self.stage(live[0], &changes);
         let began = self.world.now;
-        self.ring_request(live[0], commit(&digest))
-            .expect("it is agreed on");
+        self.ring_request(live[0], commit(&digest)).expect("it is agreed on");
         self.use_all_keys(&live);
         self.wait_until_settled();
         let took = (self.world.now - began) / MS;
@@ -113,10 +112,7 @@ impl TestCluster {
             .collect();
         let is_independent = |node: &usize| {
             let id = self.world.processes[*node].id;
-            let mut own: Vec<_> = owners
-                .iter_mut()
-                .filter(|(all, _)| all.contains(&id))
-                .collect();
+            let mut own: Vec<_> = owners.iter_mut().filter(|(all, _)| all.contains(&id)).collect();
             let is_free = own.iter().all(|(_, has_victim)| !has_victim);
             for (_, has_victim) in &mut own {
                 *has_victim |= is_free;

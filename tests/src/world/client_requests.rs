@@ -20,8 +20,7 @@ const OPERATOR_TIMEOUT: u64 = 3_000_000_000;
 impl World {
     pub(super) fn deliver_request(&mut self, attempt: Box<Attempt>) {
         let target = attempt.target;
-        self.trace
-            .hash_event(self.now, target as u64, attempt.serial);
+        self.trace.hash_event(self.now, target as u64, attempt.serial);
         let process = &mut self.processes[target];
         if process.machine.is_none() {
             // The port is closed, so the client knows that nothing has happened.
@@ -38,10 +37,8 @@ impl World {
 
     pub(super) fn on_outcome(&mut self, serial: u64, outcome: CallOutcome) {
         if self.trace.prints() {
-            self.trace.log(
-                self.now,
-                format_args!("client gets the result of {serial}: {outcome:?}"),
-            );
+            self.trace
+                .log(self.now, format_args!("client gets the result of {serial}: {outcome:?}"));
         }
         if let Some(outcomes) = &mut self.outcomes {
             outcomes.entry(serial).or_insert_with(|| outcome.clone());
@@ -116,9 +113,7 @@ impl World {
     /// Sends an operator's request to the node with this index. Returns its serial number.
     pub(crate) fn send_admin_to(&mut self, target: usize, request: Request) -> u64 {
         let client = self.options.workload.clients;
-        let attempt = self
-            .workload
-            .attempt(client, target, OPERATOR_TIMEOUT, Call::Admin, request);
+        let attempt = self.workload.attempt(client, target, OPERATOR_TIMEOUT, Call::Admin, request);
         let serial = attempt.serial;
         self.send_request(attempt);
         serial
@@ -131,12 +126,9 @@ impl World {
     }
 
     pub(super) fn next_attempt(&mut self) -> Attempt {
-        let attempt = self
-            .workload
-            .next_op(self.now, &mut self.history, &self.read_oracle);
+        let attempt = self.workload.next_op(self.now, &mut self.history, &self.read_oracle);
         if let Some(pause) = self.workload.hedge_delay(&attempt) {
-            self.queue
-                .push(self.now + pause, Event::HedgeWrite(attempt.serial));
+            self.queue.push(self.now + pause, Event::HedgeWrite(attempt.serial));
         }
         attempt
     }
@@ -164,25 +156,14 @@ impl World {
             attempt.target = (attempt.target + 1) % self.processes.len();
         }
         if self.trace.prints() {
-            let Attempt {
-                serial,
-                client,
-                target,
-                request,
-                ..
-            } = &attempt;
+            let Attempt { serial, client, target, request, .. } = &attempt;
             let name = &self.processes[*target].name;
-            self.trace.log(
-                self.now,
-                format_args!("client {client} -> {name}: {serial} {request:?}"),
-            );
+            self.trace
+                .log(self.now, format_args!("client {client} -> {name}: {serial} {request:?}"));
         }
         self.plan_cancel(&attempt);
         let timeout_at = self.now + self.workload.client_timeout();
-        self.queue.push(
-            timeout_at,
-            Event::ClientOutcome(attempt.serial, CallOutcome::Timeout),
-        );
+        self.queue.push(timeout_at, Event::ClientOutcome(attempt.serial, CallOutcome::Timeout));
         if let Some(at) = arrival {
             let mut attempt = Box::new(attempt);
             if self.options.encode_messages {

@@ -91,12 +91,7 @@ impl Disk {
             usize::from(matches!(command, Command::Read { .. }))
         };
         let completions = self.worker.execute_command_group([command]);
-        if let [
-            Completion::Scanned {
-                items: Ok(items), ..
-            },
-        ] = &completions[..]
-        {
+        if let [Completion::Scanned { items: Ok(items), .. }] = &completions[..] {
             self.values_read += items.len();
         } else if matches!(completions[..], [Completion::Scanned { .. }])
             && self.synced(Table::Meta, META_IN_PROGRESS_KEY).is_some()
@@ -191,8 +186,7 @@ impl Disk {
     /// Ends a commit. Returns its completions, and when the next commit ends.
     pub fn finish_commit(&mut self, now: u64) -> (Vec<Completion>, Option<u64>) {
         let group = mem::take(&mut self.commit_group);
-        self.deleted_keys
-            .extend(group.iter().flat_map(deleted).cloned());
+        self.deleted_keys.extend(group.iter().flat_map(deleted).cloned());
         self.record_hints(&group);
         let gone = self.deleted_entries(&group, Table::Objects);
         self.deleted_records.extend(gone);
@@ -206,17 +200,14 @@ impl Disk {
         self.waiting.clear();
         let reached = self.worker.fatal_error().is_none() && self.rng.chance(500_000);
         if reached {
-            self.deleted_keys
-                .extend(group.iter().flat_map(deleted).cloned());
+            self.deleted_keys.extend(group.iter().flat_map(deleted).cloned());
             self.record_hints(&group);
             let writes: Vec<Write> = group.into_iter().flat_map(writes).collect();
             // Ignore an error: the writes then never reached the disk, which is also a valid outcome of a
             // crash.
             let _ = self.worker.engine_mut().commit(&writes, SyncMode::Later);
         }
-        self.worker
-            .engine_mut()
-            .simulate_power_cut(&mut self.engine_rng);
+        self.worker.engine_mut().simulate_power_cut(&mut self.engine_rng);
     }
 
     /// Returns the store keys of the records deleted since the last call.
@@ -308,10 +299,7 @@ impl Disk {
     /// Returns all synced records, if all are readable.
     #[must_use]
     pub fn objects(&self) -> Option<Vec<(Bytes, Bytes)>> {
-        let page = self
-            .worker
-            .engine()
-            .scan(Table::Objects, &ScanBounds::whole_table());
+        let page = self.worker.engine().scan(Table::Objects, &ScanBounds::whole_table());
         page.ok().filter(|page| !page.more).map(|page| page.items)
     }
 
@@ -402,9 +390,7 @@ impl Disk {
     /// Like [`corrupt`](Self::corrupt), but scans still succeed. Here only a write repairs an unreadable
     /// record, and a former owner receives none. The real engine drops the block instead: see `lose_block`.
     pub fn corrupt_scannable(&mut self, key: &Bytes) -> bool {
-        let rot = *self
-            .rng
-            .pick(&[ValueCorruptionKind::Flip, ValueCorruptionKind::Truncate]);
+        let rot = *self.rng.pick(&[ValueCorruptionKind::Flip, ValueCorruptionKind::Truncate]);
         self.rng.chance(500_000) && self.corrupt_chunk(key) || self.corrupt_as(key, rot)
     }
 
@@ -464,11 +450,7 @@ impl Disk {
 
     /// Silently replaces one stored record.
     pub fn overwrite(&mut self, key: &Bytes, value: Bytes) {
-        let write = Write::Put {
-            table: Table::Objects,
-            key: key.clone(),
-            value,
-        };
+        let write = Write::Put { table: Table::Objects, key: key.clone(), value };
         // Ignore an error: a full or failed disk just keeps the old record.
         let _ = self.worker.engine_mut().commit(&[write], SyncMode::Now);
     }
@@ -476,12 +458,7 @@ impl Disk {
     /// Silently removes one stored record. Returns false if it does not exist.
     pub fn lose_record(&mut self, key: &Bytes) -> bool {
         let engine = self.worker.engine_mut();
-        engine.corrupt_key(
-            &mut self.engine_rng,
-            Table::Objects,
-            key,
-            ValueCorruptionKind::Remove,
-        )
+        engine.corrupt_key(&mut self.engine_rng, Table::Objects, key, ValueCorruptionKind::Remove)
     }
 }
 

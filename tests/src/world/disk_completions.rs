@@ -20,13 +20,9 @@ impl World {
         let process = &mut self.processes[node];
         if !matches!(command, Command::Write { .. }) {
             let at = self.now + process.disk.half_read_latency();
-            self.queue.push(
-                at,
-                Event::DiskRead(node, process.boot_count, Box::new(command)),
-            );
+            self.queue.push(at, Event::DiskRead(node, process.boot_count, Box::new(command)));
         } else if let Some(at) = process.disk.submit(self.now, command) {
-            self.queue
-                .push(at, Event::DiskCommit(node, process.boot_count));
+            self.queue.push(at, Event::DiskCommit(node, process.boot_count));
         }
     }
 
@@ -85,10 +81,7 @@ impl World {
         if completes_at <= self.now {
             self.deliver_completions(node, boot, completions);
         } else {
-            self.queue.push(
-                completes_at,
-                Event::DiskCompletions(node, boot, completions),
-            );
+            self.queue.push(completes_at, Event::DiskCompletions(node, boot, completions));
         }
     }
 

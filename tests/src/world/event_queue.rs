@@ -13,12 +13,7 @@ pub struct EventQueue<E> {
 
 impl<E> Default for EventQueue<E> {
     fn default() -> Self {
-        Self {
-            order: BinaryHeap::new(),
-            events: Vec::new(),
-            free_slots: Vec::new(),
-            sequence: 0,
-        }
+        Self { order: BinaryHeap::new(), events: Vec::new(), free_slots: Vec::new(), sequence: 0 }
     }
 }
 

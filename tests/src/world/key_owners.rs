@@ -101,12 +101,8 @@ impl KeyLayout {
     fn add_key(&mut self, key: &Bytes, options: &Options) {
         let (hashed, _) = RecordKey::new(0, self.bucket, key.clone()).key_and_sort_key();
         let token = Token::for_key(self.ring.seed(), options.bucket(), &hashed);
-        let owners: Vec<usize> = self
-            .ring
-            .owners(token, self.placement)
-            .iter()
-            .map(|id| self.index(*id))
-            .collect();
+        let owners: Vec<usize> =
+            self.ring.owners(token, self.placement).iter().map(|id| self.index(*id)).collect();
         let names = owners.iter().map(|&node| self.names[node].clone());
         self.owner_names.push(names.collect());
         self.owners.push(owners);
@@ -125,9 +121,7 @@ impl KeyLayout {
         let token = Token::for_key(self.ring.seed(), STRONG_BUCKET, key);
         let owners = self.ring.owners(token, self.strong_placement);
         let bucket = self.strong_bucket.expect("the run has strong keys");
-        let item = bucket
-            .is_sorted_bucket()
-            .then(|| record_name::encode_key_and_sort(key, &[]));
+        let item = bucket.is_sorted_bucket().then(|| record_name::encode_key_and_sort(key, &[]));
         (
             owners.iter().map(|id| self.index(*id)).collect(),
             RecordKey::new(
@@ -140,9 +134,7 @@ impl KeyLayout {
 
     fn index(&self, id: NodeId) -> usize {
         let names = &mut self.names.iter();
-        names
-            .position(|name| NodeId::from_name(name) == id)
-            .expect("the ring has no other members")
+        names.position(|name| NodeId::from_name(name) == id).expect("the ring has no other members")
     }
 
     /// Updates the owners of all keys for a new ring. Former owners stay in `owner_names`, because
@@ -150,9 +142,8 @@ impl KeyLayout {
     pub fn update_owners(&mut self, config: &ClusterConfig) {
         let ring = &config.ring;
         let buckets = Catalogue::from_bytes(&config.buckets).ok();
-        self.placement = buckets
-            .and_then(|buckets| buckets.placement(self.bucket))
-            .unwrap_or(self.placement);
+        self.placement =
+            buckets.and_then(|buckets| buckets.placement(self.bucket)).unwrap_or(self.placement);
         for (at, key) in self.record_keys.iter().enumerate() {
             let owners = ring.owners(Token::new(key.token), self.placement);
             self.owners[at] = owners.iter().map(|id| self.index(*id)).collect();
@@ -185,9 +176,7 @@ impl KeyLayout {
         if !sites.is_on() {
             return member;
         }
-        member
-            .with_site(SITES[sites.site(number - 1)])
-            .expect("the names of sites are good")
+        member.with_site(SITES[sites.site(number - 1)]).expect("the names of sites are good")
     }
 
     /// Returns the initial ring.
@@ -204,11 +193,7 @@ pub fn initial_config(ring: &Ring, run: &Options) -> ClusterConfig {
         buckets: catalogue(ring, run).to_bytes().into(),
         // A nonzero predecessor hash marks the cluster as bootstrapped by the previous release.
         previous_hash: run.upgrades.into(),
-        version: if run.upgrades {
-            ClusterVersion::OLDEST
-        } else {
-            ClusterVersion::NEWEST
-        },
+        version: if run.upgrades { ClusterVersion::OLDEST } else { ClusterVersion::NEWEST },
         ..ClusterConfig::initial(ring.clone())
     }
 }
@@ -224,9 +209,7 @@ pub fn catalogue(ring: &Ring, run: &Options) -> Catalogue {
     let sloppy = run.sloppy;
     let mut catalogue = Catalogue::with_default_bucket(ring.configured_replicas_max());
     catalogue.ensure_cluster_incarnation(0);
-    let placed = ring
-        .placement_by_name(PLACEMENT)
-        .map(|id| (DEFAULT_BUCKET.to_owned(), id));
+    let placed = ring.placement_by_name(PLACEMENT).map(|id| (DEFAULT_BUCKET.to_owned(), id));
     catalogue.set_placements(ring, &BucketPlacements(placed.into_iter().collect()));
     let options = BucketOptions {
         mode: Some(Mode::Lww),
@@ -249,26 +232,11 @@ pub fn catalogue(ring: &Ring, run: &Options) -> Catalogue {
         .expect("the first bucket may be changed");
     let is_sorted = run.data.collections > 0;
     for (is_used, name, mode, sorted) in [
-        (
-            run.strong.clients > 0,
-            STRONG_BUCKET,
-            Mode::Strong,
-            is_sorted,
-        ),
-        (
-            is_sorted,
-            SORTED_BUCKET,
-            if run.lww { Mode::Lww } else { Mode::Siblings },
-            true,
-        ),
+        (run.strong.clients > 0, STRONG_BUCKET, Mode::Strong, is_sorted),
+        (is_sorted, SORTED_BUCKET, if run.lww { Mode::Lww } else { Mode::Siblings }, true),
         (run.data.counters, COUNTER_BUCKET, Mode::Counter, false),
         (run.data.counters, SET_BUCKET, Mode::Siblings, true),
-        (
-            run.data.documents,
-            DOCUMENT_BUCKET,
-            Mode::Document,
-            run.data.documents_sorted,
-        ),
+        (run.data.documents, DOCUMENT_BUCKET, Mode::Document, run.data.documents_sorted),
     ] {
         let options = BucketOptions {
             mode: Some(mode),
@@ -302,18 +270,13 @@ pub fn catalogue(ring: &Ring, run: &Options) -> Catalogue {
             .create(author, OVERLAP_BUCKET, &options, ring)
             .expect("the quorums fit the placement");
     }
-    for name in fencing_tokens::BUCKETS
-        .into_iter()
-        .take(run.sites.home_site_counts.len())
-    {
+    for name in fencing_tokens::BUCKETS.into_iter().take(run.sites.home_site_counts.len()) {
         let options = BucketOptions {
             mode: Some(Mode::Strong),
             placement: Some(name.to_owned()),
             ..BucketOptions::default()
         };
-        catalogue
-            .create(author, name, &options, ring)
-            .expect("the ring has that placement");
+        catalogue.create(author, name, &options, ring).expect("the ring has that placement");
     }
     catalogue
 }
@@ -325,9 +288,7 @@ fn index_documents(catalogue: &mut Catalogue, author: NodeId) {
         kind: TermKind::Number,
         id: 0,
     };
-    catalogue
-        .create_index(author, DOCUMENT_BUCKET, &index)
-        .expect("documents may have an index");
+    catalogue.create_index(author, DOCUMENT_BUCKET, &index).expect("documents may have an index");
 }
 
 fn initial_ring(names: &[String], sites: &SiteOptions) -> Ring {
@@ -341,17 +302,10 @@ fn initial_ring(names: &[String], sites: &SiteOptions) -> Ring {
         return ring;
     }
     let mut staged = StagedChanges::new(ring.epoch());
-    let overlap = sites
-        .overlap_quorums
-        .map(|(r, w)| format!("{}={}", SITES[0], r + w - 1));
-    let placements = [
-        (PLACEMENT, &sites.counts),
-        (STRONG_PLACEMENT, &sites.strong_counts),
-    ];
+    let overlap = sites.overlap_quorums.map(|(r, w)| format!("{}={}", SITES[0], r + w - 1));
+    let placements = [(PLACEMENT, &sites.counts), (STRONG_PLACEMENT, &sites.strong_counts)];
     let overlap = overlap.iter().map(|counts| (OVERLAP_BUCKET, counts));
-    let homes = fencing_tokens::BUCKETS
-        .into_iter()
-        .zip(&sites.home_site_counts);
+    let homes = fencing_tokens::BUCKETS.into_iter().zip(&sites.home_site_counts);
     for (name, counts) in placements.into_iter().chain(overlap).chain(homes) {
         let counts = counts.parse().expect("the counts of a run are good");
         staged.stage(NodeId::new(0), Change::Placement(name.to_owned(), counts));
@@ -361,7 +315,5 @@ fn initial_ring(names: &[String], sites: &SiteOptions) -> Ring {
         &staged,
         BucketPlacements::default(),
     );
-    plan.expect("the sites have enough nodes")
-        .ring
-        .with_epoch(ring.epoch())
+    plan.expect("the sites have enough nodes").ring.with_epoch(ring.epoch())
 }

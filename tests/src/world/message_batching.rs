@@ -34,11 +34,7 @@ pub struct Batches {
 
 impl Batches {
     pub(super) fn new(seed: u64) -> Self {
-        Self {
-            unsent: BTreeMap::new(),
-            rng: Rng::new(seed, 0xba7c),
-            frames: 0,
-        }
+        Self { unsent: BTreeMap::new(), rng: Rng::new(seed, 0xba7c), frames: 0 }
     }
 
     /// Returns the messages that have left their node, and are not in the network yet.
@@ -84,8 +80,7 @@ impl World {
         }
         let unsent = self.batches.unsent.entry((from, to)).or_default();
         if unsent.is_empty() {
-            self.queue
-                .push(self.now + COALESCE_DELAY, Event::FlushFrames(from, to));
+            self.queue.push(self.now + COALESCE_DELAY, Event::FlushFrames(from, to));
         }
         unsent.push(message);
     }

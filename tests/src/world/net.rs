@@ -228,11 +228,9 @@ impl Network {
 
     /// Returns whether a link between two of `nodes` has had this fault at any time from `since` on.
     pub(crate) fn had_fault(&self, fault: LinkFault, nodes: &[usize], since: u64) -> bool {
-        let mut links = nodes.iter().flat_map(|from| {
-            nodes
-                .iter()
-                .map(move |to| &self.links[from * self.nodes + to])
-        });
+        let mut links = nodes
+            .iter()
+            .flat_map(|from| nodes.iter().map(move |to| &self.links[from * self.nodes + to]));
         links.any(|link| link.faulty_until[fault as usize] >= Some(since))
     }
 
@@ -330,16 +328,8 @@ mod tests {
     fn stalled_link_delivers_after_stall_ends() {
         let mut net = Network::new(2, Options::fault_free(1).net, 1);
         net.stall(0, 1, 1_000_000_000);
-        assert!(
-            net.send(5, 0, 1, 9)
-                .first
-                .is_some_and(|at| at > 1_000_000_000)
-        );
-        assert!(
-            net.send(5, 1, 0, 9)
-                .first
-                .is_some_and(|at| at < 1_000_000_000)
-        );
+        assert!(net.send(5, 0, 1, 9).first.is_some_and(|at| at > 1_000_000_000));
+        assert!(net.send(5, 1, 0, 9).first.is_some_and(|at| at < 1_000_000_000));
     }
 
     #[test]
@@ -350,11 +340,7 @@ mod tests {
             options.tail_max = 12_000_000_000;
             let mut net = Network::new(2, options, 1);
             let send = |now| {
-                if is_client {
-                    net.client_send(now)
-                } else {
-                    net.send(now, 0, 1, 9).first
-                }
+                if is_client { net.client_send(now) } else { net.send(now, 0, 1, 9).first }
             };
             let last = (0..20).filter_map(send).max().expect("nothing is lost");
             net.heal();
@@ -371,10 +357,7 @@ mod tests {
         let mut net = Network::new(2, options, 1);
         let mut last = 0;
         for now in 0..1_000 {
-            let at = net
-                .send(now, 0, 1, 9)
-                .first
-                .expect("nothing is lost on a fault-free network");
+            let at = net.send(now, 0, 1, 9).first.expect("nothing is lost on a fault-free network");
             assert!(at > last);
             last = at;
         }

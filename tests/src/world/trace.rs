@@ -28,11 +28,7 @@ impl Trace {
     /// Returns an empty trace.
     #[must_use]
     pub fn new(print: bool) -> Self {
-        Self {
-            hash: 0x9e37_79b9_7f4a_7c15,
-            events: 0,
-            print,
-        }
+        Self { hash: 0x9e37_79b9_7f4a_7c15, events: 0, print }
     }
 
     /// Returns whether lines are printed. Callers check this first, because formatting takes time.
@@ -80,25 +76,16 @@ pub fn fingerprint(message: &Message) -> u64 {
         Message::Forward(ForwardRequest { id, write, .. }) => hash_parts(1, *id, &write.op_id),
         Message::Forwarded { id, .. } => hash_parts(2, *id, &[]),
         Message::Replicate { id, record, .. } => hash_parts(3, *id, record),
-        Message::Handoff { id, request, .. } => hash_parts(
-            60,
-            *id,
-            request.records.first().map_or(&[][..], |sent| &sent.record),
-        ),
+        Message::Handoff { id, request, .. } => {
+            hash_parts(60, *id, request.records.first().map_or(&[][..], |sent| &sent.record))
+        }
         Message::FindAbsent { id, .. } => hash_parts(70, *id, &[]),
         Message::FoundAbsent { id, .. } => hash_parts(71, *id, &[]),
         Message::Receipt { id, .. } => hash_parts(61, *id, &[]),
         Message::Replicated { id, .. } => hash_parts(4, *id, &[]),
         Message::BaseMissing { id, key } => hash_parts(34, *id, &key.key),
-        Message::Fetch {
-            id,
-            request: Fetch { key, .. },
-            ..
-        } => hash_parts(5, *id, &key.key),
-        Message::Fetched {
-            id,
-            reply: FetchReply { state, .. },
-        } => match state {
+        Message::Fetch { id, request: Fetch { key, .. }, .. } => hash_parts(5, *id, &key.key),
+        Message::Fetched { id, reply: FetchReply { state, .. } } => match state {
             ReplicaKeyState::Absent => hash_parts(6, *id, &[]),
             ReplicaKeyState::Present(record) => hash_parts(7, *id, record),
             ReplicaKeyState::NotModified => hash_parts(35, *id, &[]),
@@ -128,11 +115,9 @@ pub fn fingerprint(message: &Message) -> u64 {
         Message::Strong { id, request, .. } => hash_parts(31, *id, &head(request)),
         Message::StrongVoted { id, vote } => hash_parts(45, *id, &head(vote)),
         Message::Members { members } => hash_parts(26, RpcId(0), members),
-        Message::Announce { announcement, .. } => hash_parts(
-            27,
-            RpcId(0),
-            &announcement.incarnations.newest().1.to_le_bytes(),
-        ),
+        Message::Announce { announcement, .. } => {
+            hash_parts(27, RpcId(0), &announcement.incarnations.newest().1.to_le_bytes())
+        }
         Message::Announced(DataDirAnnounceResponse { nonce, .. }) => {
             hash_parts(28, RpcId(0), &nonce.to_le_bytes())
         }
@@ -150,10 +135,7 @@ pub fn fingerprint(message: &Message) -> u64 {
 /// record begins with a checksum of all its bytes.
 fn hash_parts(kind: u64, id: RpcId, bytes: &[u8]) -> u64 {
     let head = &bytes[..bytes.len().min(HEAD_BYTES)];
-    xxh3_64_with_seed(
-        head,
-        id.0.rotate_left(8) ^ kind ^ (bytes.len() as u64) << 32,
-    )
+    xxh3_64_with_seed(head, id.0.rotate_left(8) ^ kind ^ (bytes.len() as u64) << 32)
 }
 
 const HEAD_BYTES: usize = 64;
@@ -178,33 +160,24 @@ pub fn approx_bytes(message: &Message) -> usize {
             Message::Relay(relay) => relay.key.key.len() + relay.record.len(),
             Message::Replicate { key, record, .. } => key.key.len() + record.len(),
             Message::Fetched {
-                reply:
-                    FetchReply {
-                        state: ReplicaKeyState::Present(record),
-                        ..
-                    },
+                reply: FetchReply { state: ReplicaKeyState::Present(record), .. },
                 ..
             } => record.len(),
             Message::Forward(ForwardRequest { write, .. }) => {
                 let parts = [&write.value, &write.context];
                 parts.into_iter().flatten().map(Bytes::len).sum()
             }
-            Message::RangePage { page, .. } => page
-                .iter()
-                .map(|page| page.size_bytes() + 12 * page.rows.len())
-                .sum(),
+            Message::RangePage { page, .. } => {
+                page.iter().map(|page| page.size_bytes() + 12 * page.rows.len()).sum()
+            }
             Message::Tree { body, .. } => body.estimated_size(),
             Message::Hint { body, .. } => body.estimated_size(),
-            Message::Handoff { request, .. } => request
-                .records
-                .iter()
-                .map(|sent| sent.key.key.len() + sent.record.len())
-                .sum(),
-            Message::Receipt { reply, .. } => reply
-                .verdicts
-                .iter()
-                .map(|(_, vector)| 26 * vector.len())
-                .sum(),
+            Message::Handoff { request, .. } => {
+                request.records.iter().map(|sent| sent.key.key.len() + sent.record.len()).sum()
+            }
+            Message::Receipt { reply, .. } => {
+                reply.verdicts.iter().map(|(_, vector)| 26 * vector.len()).sum()
+            }
             Message::Maintenance { body, .. } => body.estimated_size(),
             _ => HEAD_BYTES,
         }

@@ -77,10 +77,7 @@ impl<Kind: Send> Operation for Write<Kind> {
 
 impl<O: Operation> FromIterator<O> for Batch<O> {
     fn from_iter<I: IntoIterator<Item = O>>(operations: I) -> Self {
-        Self {
-            operations: operations.into_iter().collect(),
-            concurrency: DEFAULT_CONCURRENCY,
-        }
+        Self { operations: operations.into_iter().collect(), concurrency: DEFAULT_CONCURRENCY }
     }
 }
 
@@ -110,10 +107,7 @@ impl<O: Operation> Batch<O> {
 
     fn has_duplicate_key(&self) -> bool {
         let mut seen = BTreeSet::new();
-        self.operations
-            .iter()
-            .filter_map(O::replaces)
-            .any(|name| !seen.insert(name))
+        self.operations.iter().filter_map(O::replaces).any(|name| !seen.insert(name))
     }
 
     pub(super) async fn send_allowing_duplicates(self) -> Vec<Result<O::Output>> {

@@ -19,12 +19,7 @@ pub(crate) struct CommonOpFields {
 
 impl CommonOpFields {
     pub(crate) const fn new(client: Client, bucket: String, session: Option<Session>) -> Self {
-        Self {
-            client,
-            bucket,
-            session,
-            timeout: None,
-        }
+        Self { client, bucket, session, timeout: None }
     }
 
     /// Acquires one admission permit for all requests of an operation, and deducts the queueing time from an
@@ -34,12 +29,7 @@ impl CommonOpFields {
             return Ok(None);
         }
         let limit = self.client.effective_timeout(self.timeout);
-        let permit = self
-            .client
-            .pool
-            .operation_queue
-            .wait_for_admission(bytes, limit)
-            .await?;
+        let permit = self.client.pool.operation_queue.wait_for_admission(bytes, limit).await?;
         self.client.skips_queue = true;
         if let OperationTimeout::Explicit(_) = limit {
             self.timeout = Some(permit.time_left);

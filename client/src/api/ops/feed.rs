@@ -92,19 +92,12 @@ impl Feed {
             limit: PAGE_ITEMS_MAX,
             ..FeedRequest::default()
         };
-        Self {
-            scope,
-            request,
-            wait: Duration::MAX,
-            last_page_digests: 0,
-        }
+        Self { scope, request, wait: Duration::MAX, last_page_digests: 0 }
     }
 
     /// Resumes from a saved cursor, or starts from the beginning if `None`.
     pub fn cursor(mut self, saved: Option<&Cursor>) -> Self {
-        self.request.cursor = saved
-            .map(|cursor| cursor.as_bytes().clone())
-            .unwrap_or_default();
+        self.request.cursor = saved.map(|cursor| cursor.as_bytes().clone()).unwrap_or_default();
         self.request.digests.clear();
         self.last_page_digests = 0;
         self
@@ -151,11 +144,7 @@ impl Feed {
         let change = |item: QueryItem| Change {
             key: item.key,
             sort: item.sort,
-            siblings: item
-                .siblings
-                .into_iter()
-                .filter_map(Sibling::from_version)
-                .collect(),
+            siblings: item.siblings.into_iter().filter_map(Sibling::from_version).collect(),
             context: (!item.context.is_empty()).then(|| Context::from_bytes(item.context)),
             version: item.version,
         };
@@ -218,27 +207,15 @@ impl Feed {
     pub(crate) async fn fetch_raw_page(&mut self) -> Result<FeedReply> {
         let longest = Duration::from_millis(quorate_wire::feed::WAIT_MS_MAX.into());
         let (wait_ms, timeout) = long_poll_timeouts(&self.scope, self.wait.min(longest));
-        let request = Request::Feed(FeedRequest {
-            wait_ms,
-            ..self.request.clone()
-        });
-        let result = self
-            .scope
-            .client
-            .send_request(request, Idempotency::Read, timeout)
-            .await;
-        if result
-            .as_ref()
-            .is_err_and(|error| error.code == ErrorCode::Resync)
-        {
+        let request = Request::Feed(FeedRequest { wait_ms, ..self.request.clone() });
+        let result = self.scope.client.send_request(request, Idempotency::Read, timeout).await;
+        if result.as_ref().is_err_and(|error| error.code == ErrorCode::Resync) {
             *self = self.clone().cursor(None);
             self.request.from_now = false;
         }
         let response = result.map_err(Error::from_failed_read)?;
         let Response::Feed(reply) = response else {
-            return Err(Error::from_failed_read(unexpected_response_error(
-                &response,
-            )));
+            return Err(Error::from_failed_read(unexpected_response_error(&response)));
         };
         self.request.cursor = reply.cursor.clone();
         // Every replica logs each write. The digests of the last two pages let the node skip the duplicates.

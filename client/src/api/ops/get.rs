@@ -38,11 +38,7 @@ pub struct Got {
 impl Got {
     fn from_reply(reply: GetReply) -> Self {
         Self {
-            siblings: reply
-                .siblings
-                .into_iter()
-                .filter_map(Sibling::from_version)
-                .collect(),
+            siblings: reply.siblings.into_iter().filter_map(Sibling::from_version).collect(),
             context: reply.context.map(Context::from_bytes),
             version: reply.version,
             answered: reply.responded,
@@ -104,11 +100,7 @@ impl Get {
             key: Bytes::copy_from_slice(key),
             ..GetRequest::default()
         };
-        Self {
-            scope,
-            request,
-            is_internal: false,
-        }
+        Self { scope, request, is_internal: false }
     }
 
     pub(crate) const fn into_internal_read(mut self) -> Self {
@@ -177,15 +169,9 @@ impl Get {
         let Some(session) = &scope.session else {
             return send_get(scope, request).await;
         };
-        let name = (
-            scope.bucket.clone(),
-            request.key.clone(),
-            request.sort.clone(),
-        );
+        let name = (scope.bucket.clone(), request.key.clone(), request.sort.clone());
         let sent = session.observed_contexts(&name);
-        let seen = sent
-            .iter()
-            .map(|observed| observed.context.as_bytes().clone());
+        let seen = sent.iter().map(|observed| observed.context.as_bytes().clone());
         request.session_contexts = seen.collect();
         let reply = match send_get(scope, request.clone()).await {
             Err(error) if !sent.is_empty() && error.code() == ErrorCode::BadContext => {
@@ -236,10 +222,7 @@ impl WaitingGet {
     }
 
     pub(crate) async fn send_raw(self) -> Result<Option<GetReply>> {
-        let watched = WatchedRead::Key {
-            get: self.get.request,
-            unless: self.unless,
-        };
+        let watched = WatchedRead::Key { get: self.get.request, unless: self.unless };
         match poll_until_changed(&self.get.scope, watched, self.wait).await? {
             Some(Response::Got(reply)) => Ok(Some(reply)),
             Some(other) => Err(Error::from_failed_read(unexpected_response_error(&other))),
@@ -251,14 +234,10 @@ impl WaitingGet {
 async fn send_get(scope: &CommonOpFields, request: GetRequest) -> Result<GetReply> {
     let client = &scope.client;
     let request = Request::Get(request);
-    let response = client
-        .send_request(request, Idempotency::Read, scope.timeout)
-        .await;
+    let response = client.send_request(request, Idempotency::Read, scope.timeout).await;
     let response = response.map_err(Error::from_failed_read)?;
     let Response::Got(reply) = response else {
-        return Err(Error::from_failed_read(unexpected_response_error(
-            &response,
-        )));
+        return Err(Error::from_failed_read(unexpected_response_error(&response)));
     };
     Ok(reply)
 }

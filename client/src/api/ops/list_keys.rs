@@ -42,15 +42,8 @@ pub struct KeyPage {
 
 impl Keys {
     pub(crate) fn new(scope: CommonOpFields) -> Self {
-        let request = KeysRequest {
-            bucket: scope.bucket.clone(),
-            ..KeysRequest::default()
-        };
-        Self {
-            scope,
-            request,
-            limit: u64::MAX,
-        }
+        let request = KeysRequest { bucket: scope.bucket.clone(), ..KeysRequest::default() };
+        Self { scope, request, limit: u64::MAX }
     }
 
     /// Lists only keys that begin with these bytes.
@@ -118,16 +111,8 @@ impl Keys {
     /// errors of [every operation](Error#errors-of-every-operation). A limit of 0 is invalid.
     pub async fn page(&self) -> Result<KeyPage> {
         let reply = self.fetch_raw_page().await?;
-        let (keys, sorts) = reply
-            .items
-            .into_iter()
-            .map(|item| (item.key, item.sort))
-            .unzip();
-        Ok(KeyPage {
-            keys,
-            sorts,
-            next: reply.cursor.map(Cursor::from_bytes),
-        })
+        let (keys, sorts) = reply.items.into_iter().map(|item| (item.key, item.sort)).unzip();
+        Ok(KeyPage { keys, sorts, next: reply.cursor.map(Cursor::from_bytes) })
     }
 
     pub(crate) async fn fetch_raw_page(&self) -> Result<KeysReply> {
@@ -137,14 +122,10 @@ impl Keys {
             ..self.request.clone()
         });
         let scope = &self.scope;
-        let call = scope
-            .client
-            .send_request(request, Idempotency::Read, scope.timeout);
+        let call = scope.client.send_request(request, Idempotency::Read, scope.timeout);
         let response = call.await.map_err(Error::from_failed_read)?;
         let Response::Keys(reply) = response else {
-            return Err(Error::from_failed_read(unexpected_response_error(
-                &response,
-            )));
+            return Err(Error::from_failed_read(unexpected_response_error(&response)));
         };
         Ok(reply)
     }

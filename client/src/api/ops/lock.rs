@@ -79,12 +79,7 @@ where
 
 impl Lock {
     pub(crate) fn new(scope: CommonOpFields, key: &[u8]) -> Self {
-        Self {
-            scope,
-            key: Bytes::copy_from_slice(key),
-            holder: Bytes::new(),
-            lease: DEFAULT_LEASE,
-        }
+        Self { scope, key: Bytes::copy_from_slice(key), holder: Bytes::new(), lease: DEFAULT_LEASE }
     }
 
     /// Sets the key's value while the lock is held, so that a get shows who has it.
@@ -140,10 +135,7 @@ impl Lock {
                 Ok(Some(guard)) if !guard.is_lost() => return Ok(guard),
                 Ok(_) => {}
                 Err(error)
-                    if matches!(
-                        error.code(),
-                        ErrorCode::Conflict | ErrorCode::UnknownOutcome
-                    ) =>
+                    if matches!(error.code(), ErrorCode::Conflict | ErrorCode::UnknownOutcome) =>
                 {
                     self.wait_until_free().await?;
                 }
@@ -203,11 +195,7 @@ impl Lock {
         loop {
             let waiting = Get::new(self.scope.clone(), &self.key).unless(&context);
             match waiting
-                .wait(if context.is_none() {
-                    Duration::ZERO
-                } else {
-                    self.lease
-                })
+                .wait(if context.is_none() { Duration::ZERO } else { self.lease })
                 .send()
                 .await
             {
@@ -229,12 +217,7 @@ impl Lock {
             deadline_sender,
             released.clone(),
         ));
-        LockGuard {
-            token,
-            held_until,
-            release: released.drop_guard(),
-            renewer,
-        }
+        LockGuard { token, held_until, release: released.drop_guard(), renewer }
     }
 
     /// Renews the lock until it is released. Dropping `deadline_sender` signals that it is no longer held.

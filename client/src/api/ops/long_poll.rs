@@ -38,19 +38,14 @@ pub(super) async fn poll_until_changed(
     let began = Instant::now();
     let mut backoff = Backoff::new(scope.client.pool.next_rng_seed());
     loop {
-        let (wait_ms, timeout) = long_poll_timeouts(
-            scope,
-            wait.saturating_sub(began.elapsed()).min(POLL_WAIT_MAX),
-        );
+        let (wait_ms, timeout) =
+            long_poll_timeouts(scope, wait.saturating_sub(began.elapsed()).min(POLL_WAIT_MAX));
         let request = Request::Wait(Box::new(WaitRequest {
             watched: watched.clone(),
             wait_ms,
             timeout_ms: 0,
         }));
-        let result = scope
-            .client
-            .send_request(request, Idempotency::Read, timeout)
-            .await;
+        let result = scope.client.send_request(request, Idempotency::Read, timeout).await;
         let has_time_left = began.elapsed() < wait;
         match result.map_err(Error::from_failed_read) {
             Ok(Response::Unchanged) if has_time_left => {}

@@ -73,10 +73,9 @@ impl Item {
     fn single_sibling(&self) -> Result<&Sibling, Conflict> {
         match &self.siblings[..] {
             [only] => Ok(only),
-            several => Err(Conflict {
-                siblings: several.to_vec(),
-                context: Some(self.context.clone()),
-            }),
+            several => {
+                Err(Conflict { siblings: several.to_vec(), context: Some(self.context.clone()) })
+            }
         }
     }
 }
@@ -121,12 +120,7 @@ impl Query {
             r: None,
             timeout_ms: 0,
         };
-        Self {
-            scope,
-            request,
-            limit: u64::MAX,
-            buffered: VecDeque::new(),
-        }
+        Self { scope, request, limit: u64::MAX, buffered: VecDeque::new() }
     }
 
     /// Finds only this term or sort key.
@@ -202,9 +196,7 @@ impl Query {
     /// - The errors of [every operation](Error#errors-of-every-operation). A limit of 0, a lower bound
     ///   above the upper one, and the cursor of another query are invalid.
     pub async fn page(&self) -> Result<ItemPage> {
-        self.fetch_raw_page()
-            .await
-            .map(|reply| self.page_from_reply(reply))
+        self.fetch_raw_page().await.map(|reply| self.page_from_reply(reply))
     }
 
     /// Waits until the items differ from `seen`, an earlier result of this query, and returns the new page.
@@ -217,10 +209,7 @@ impl Query {
     ///
     /// The errors of [`page`](Self::page); `Unavailable` only at the end of the wait.
     pub async fn changed(&self, seen: &ItemPage, wait: Duration) -> Result<Option<ItemPage>> {
-        let watched = WatchedRead::Items {
-            query: self.next_page_request(),
-            unless: seen.digest,
-        };
+        let watched = WatchedRead::Items { query: self.next_page_request(), unless: seen.digest };
         match poll_until_changed(&self.scope, watched, wait).await? {
             Some(Response::Query(reply)) => Ok(Some(self.page_from_reply(reply))),
             Some(other) => Err(Error::from_failed_read(unexpected_response_error(&other))),
@@ -230,11 +219,7 @@ impl Query {
 
     fn page_from_reply(&self, reply: QueryReply) -> ItemPage {
         let item = |hit: QueryItem| Item {
-            siblings: hit
-                .siblings
-                .into_iter()
-                .filter_map(Sibling::from_version)
-                .collect(),
+            siblings: hit.siblings.into_iter().filter_map(Sibling::from_version).collect(),
             context: Context::from_bytes(hit.context),
             version: hit.version,
             key: match &self.request.source {
@@ -300,14 +285,8 @@ impl Query {
     ///
     /// The errors of [`delete`](Self::delete).
     pub async fn delete_with(mut self, mut progress: impl FnMut(u64)) -> Result<u64> {
-        let QueryRange {
-            prefix, from, to, ..
-        } = &self.request.range;
-        if [prefix, from, to]
-            .into_iter()
-            .flatten()
-            .any(Bytes::is_empty)
-        {
+        let QueryRange { prefix, from, to, .. } = &self.request.range;
+        if [prefix, from, to].into_iter().flatten().any(Bytes::is_empty) {
             return Err(Error::invalid_argument(
                 "a prefix or bound of this delete is empty; nothing was applied. To delete \
                  without that restriction, omit it",
@@ -320,12 +299,8 @@ impl Query {
                 delete.sort(&item.sort).context(&item.context)
             };
             // Skip the batch's duplicate check, because an index may list one key under several terms.
-            let results = items
-                .iter()
-                .map(delete)
-                .collect::<Batch<_>>()
-                .send_allowing_duplicates()
-                .await;
+            let results =
+                items.iter().map(delete).collect::<Batch<_>>().send_allowing_duplicates().await;
             for (item, result) in items.iter().zip(results) {
                 match result {
                     Ok(_) => count += 1,
@@ -366,14 +341,10 @@ impl Query {
     pub(crate) async fn fetch_raw_page(&self) -> Result<QueryReply> {
         let request = Request::Query(self.next_page_request());
         let scope = &self.scope;
-        let call = scope
-            .client
-            .send_request(request, Idempotency::Read, scope.timeout);
+        let call = scope.client.send_request(request, Idempotency::Read, scope.timeout);
         let response = call.await.map_err(Error::from_failed_read)?;
         let Response::Query(reply) = response else {
-            return Err(Error::from_failed_read(unexpected_response_error(
-                &response,
-            )));
+            return Err(Error::from_failed_read(unexpected_response_error(&response)));
         };
         Ok(reply)
     }

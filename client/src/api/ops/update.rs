@@ -127,9 +127,9 @@ impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
             return put;
         }
         put.request.basis = Some(WriteBasis::CopiedExpiry);
-        let latest = siblings.iter().try_fold(UNIX_EPOCH, |latest, sibling| {
-            Some(latest.max(sibling.expires_at?))
-        });
+        let latest = siblings
+            .iter()
+            .try_fold(UNIX_EPOCH, |latest, sibling| Some(latest.max(sibling.expires_at?)));
         match latest {
             Some(end) => put.expires_at(end),
             None => put.never_expires(),

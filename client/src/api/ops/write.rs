@@ -78,10 +78,7 @@ impl Written {
         {
             return Ok(context);
         }
-        Err(Conflict {
-            siblings: self.conflicting.clone(),
-            context: self.context.clone(),
-        })
+        Err(Conflict { siblings: self.conflicting.clone(), context: self.context.clone() })
     }
 
     /// Returns the document after the write, merged with the other writes known to the coordinator. `None` if
@@ -92,10 +89,8 @@ impl Written {
 
     fn new(reply: WriteReply, op_id: OpId, value: Option<Bytes>) -> Self {
         let mut conflicting = Vec::new();
-        let document = merged_document(&reply)
-            .cloned()
-            .and_then(Sibling::from_version)
-            .map(Box::new);
+        let document =
+            merged_document(&reply).cloned().and_then(Sibling::from_version).map(Box::new);
         if reply_has_other_values(&reply, op_id, value.as_ref()) {
             // The reply omits the value that this write sent, so fill it in from the request.
             let versions = reply.siblings.into_iter().map(|mut version| {
@@ -111,10 +106,7 @@ impl Written {
             op_id,
             version: reply.version,
             sum: reply.number.filter(|_| document.is_none()),
-            context: reply
-                .unread_context
-                .is_none()
-                .then(|| Context::from_bytes(reply.context)),
+            context: reply.unread_context.is_none().then(|| Context::from_bytes(reply.context)),
             conflicting,
             document,
         }
@@ -185,10 +177,7 @@ impl Put {
     /// Lets the value expire at this moment of the cluster's time, instead of after a ttl.
     pub fn expires_at(self, moment: SystemTime) -> Self {
         let since_epoch = moment.duration_since(SystemTime::UNIX_EPOCH);
-        self.with_expiry(
-            None,
-            Some(millis_ceil(since_epoch.unwrap_or_default()).max(1)),
-        )
+        self.with_expiry(None, Some(millis_ceil(since_epoch.unwrap_or_default()).max(1)))
     }
 
     /// Keeps the value forever, even if the bucket has a ttl.
@@ -253,10 +242,7 @@ impl<Kind> Write<Kind> {
         self.request.context = context.map(|context| context.as_bytes().clone());
         self.request.basis = match context {
             None => Some(WriteBasis::MissingKey),
-            Some(_) => self
-                .request
-                .basis
-                .filter(|basis| *basis != WriteBasis::MissingKey),
+            Some(_) => self.request.basis.filter(|basis| *basis != WriteBasis::MissingKey),
         };
         self.without_implicit_context()
     }
@@ -396,11 +382,7 @@ impl<Kind> Write<Kind> {
         }
         let session = self.scope.session.clone();
         let name = |request: &WriteRequest| {
-            (
-                request.bucket.clone(),
-                request.key.clone(),
-                request.sort.clone(),
-            )
+            (request.bucket.clone(), request.key.clone(), request.sort.clone())
         };
         if session
             .as_ref()
@@ -476,10 +458,7 @@ impl<Kind> Write<Kind> {
     }
 
     async fn read_context_before_delete(&mut self) -> Result<()> {
-        let read = self
-            .read_before_write()
-            .await
-            .map_err(Error::reword_read_error_for_delete)?;
+        let read = self.read_before_write().await.map_err(Error::reword_read_error_for_delete)?;
         if read.version.is_some() {
             // A key in a strong bucket has a single value, so deleting it needs no causal context.
             self.reads_first = false;
@@ -511,12 +490,7 @@ impl<Kind> Write<Kind> {
         };
         let timeout = self.scope.timeout;
         let (op_id, result) = match self.op_id {
-            Some(id) => (
-                id,
-                client
-                    .send_request(request, Idempotency::Idempotent, timeout)
-                    .await,
-            ),
+            Some(id) => (id, client.send_request(request, Idempotency::Idempotent, timeout).await),
             None => client.send_with_new_op_id(request, timeout).await,
         };
         let failed = |body| Error::from_failed_write(body, is_repeatable.then_some(op_id));

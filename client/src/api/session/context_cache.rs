@@ -57,10 +57,7 @@ impl ContextCache {
         let mut contexts_by_op_id = LruCache::unbounded();
         keys.resize(keys_max);
         contexts_by_op_id.resize(keys_max);
-        Self {
-            keys,
-            contexts_by_op_id,
-        }
+        Self { keys, contexts_by_op_id }
     }
 
     /// Returns the causal context of the first attempt with this operation id. If this is the first
@@ -80,9 +77,7 @@ impl ContextCache {
     /// Returns the causal contexts seen for a key. The next read must be at least as new as each of them.
     pub(crate) fn contexts_for_key(&mut self, name: &BucketKey) -> Vec<ObservedContext> {
         let state = self.keys.get(name);
-        state
-            .map(|state| state.contexts.clone())
-            .unwrap_or_default()
+        state.map(|state| state.contexts.clone()).unwrap_or_default()
     }
 
     /// Records the causal context that a read returned. It replaces `sent`, the contexts that were
@@ -101,22 +96,15 @@ impl ContextCache {
             self.replace_contexts(name, sent, None);
             return Ok(());
         };
-        let observed = ObservedContext {
-            context: context.clone(),
-            on_owners: true,
-            has_unread_values: false,
-        };
+        let observed =
+            ObservedContext { context: context.clone(), on_owners: true, has_unread_values: false };
         self.replace_contexts(name, sent, Some(observed));
         Ok(())
     }
 
     /// Records that the application never saw the values that this causal context covers.
     pub(crate) fn mark_context_unseen_by_app(&mut self, name: &BucketKey, context: Option<&Bytes>) {
-        let contexts = self
-            .keys
-            .get_mut(name)
-            .into_iter()
-            .flat_map(|state| &mut state.contexts);
+        let contexts = self.keys.get_mut(name).into_iter().flat_map(|state| &mut state.contexts);
         for observed in contexts {
             observed.has_unread_values |= Some(observed.context.as_bytes()) == context;
         }
@@ -141,10 +129,7 @@ impl ContextCache {
         }
         let state = self.get_or_insert_key(name);
         state.writes_in_flight += 1;
-        let read = state
-            .contexts
-            .iter()
-            .rfind(|observed| !observed.has_unread_values);
+        let read = state.contexts.iter().rfind(|observed| !observed.has_unread_values);
         Ok(read.map(|observed| observed.context.clone()))
     }
 
@@ -167,10 +152,8 @@ impl ContextCache {
     ) {
         let old = self.keys.get(name).map(|state| &state.contexts[..]);
         let old = old.unwrap_or_default().iter();
-        let replaced: Vec<ObservedContext> = old
-            .filter(|observed| Some(&observed.context) == sent)
-            .cloned()
-            .collect();
+        let replaced: Vec<ObservedContext> =
+            old.filter(|observed| Some(&observed.context) == sent).cloned().collect();
         self.replace_contexts(name, &replaced, Some(observed));
     }
 
@@ -201,8 +184,7 @@ impl ContextCache {
 
     /// Returns the session's state for a key, and marks the key as the most recently used.
     fn get_or_insert_key(&mut self, name: &BucketKey) -> &mut CachedKeyContexts {
-        self.keys
-            .get_or_insert_mut(name.clone(), CachedKeyContexts::default)
+        self.keys.get_or_insert_mut(name.clone(), CachedKeyContexts::default)
     }
 
     /// Returns every key with its causal contexts, the most recently used key last.
@@ -214,10 +196,7 @@ impl ContextCache {
                 key: key.clone(),
                 sort: sort.clone(),
                 on_owners: state.contexts.iter().all(|observed| observed.on_owners),
-                has_unread_values: state
-                    .contexts
-                    .iter()
-                    .any(|observed| observed.has_unread_values),
+                has_unread_values: state.contexts.iter().any(|observed| observed.has_unread_values),
                 contexts: state
                     .contexts
                     .iter()
@@ -248,11 +227,7 @@ mod tests {
     use super::*;
 
     fn name(key: &'static str) -> BucketKey {
-        (
-            "b".to_owned(),
-            Bytes::from_static(key.as_bytes()),
-            Bytes::new(),
-        )
+        ("b".to_owned(), Bytes::from_static(key.as_bytes()), Bytes::new())
     }
 
     fn context(text: &'static str) -> Context {
@@ -260,11 +235,7 @@ mod tests {
     }
 
     fn observed(text: &'static str) -> ObservedContext {
-        ObservedContext {
-            context: context(text),
-            on_owners: true,
-            has_unread_values: false,
-        }
+        ObservedContext { context: context(text), on_owners: true, has_unread_values: false }
     }
 
     #[test]
@@ -296,11 +267,8 @@ mod tests {
         let sent = cache.contexts_for_key(&k);
         assert_eq!(cache.record_read(&k, &sent, None), Ok(()));
         assert_eq!(cache.len(), 0);
-        let hinted = ObservedContext {
-            context: context("2"),
-            on_owners: false,
-            has_unread_values: false,
-        };
+        let hinted =
+            ObservedContext { context: context("2"), on_owners: false, has_unread_values: false };
         cache.record_write_ack(&k, None, hinted);
         let sent = cache.contexts_for_key(&k);
         assert_eq!(cache.record_read(&k, &sent, None), Err(StaleReadError));
@@ -345,10 +313,7 @@ mod tests {
         let mut other = ContextCache::new(10.try_into().unwrap());
         other.import(cache.export());
         for key in ["a", "b", "c"] {
-            assert_eq!(
-                other.contexts_for_key(&name(key)),
-                cache.contexts_for_key(&name(key))
-            );
+            assert_eq!(other.contexts_for_key(&name(key)), cache.contexts_for_key(&name(key)));
         }
     }
 }

@@ -76,10 +76,7 @@ fn requests() -> Vec<(Request, &'static str)> {
     let query = Request::Query(QueryRequest {
         bucket: "b".to_owned(),
         source: QuerySource::Items(bytes("k")),
-        range: QueryRange {
-            prefix: Some(bytes("p")),
-            ..QueryRange::default()
-        },
+        range: QueryRange { prefix: Some(bytes("p")), ..QueryRange::default() },
         reverse: true,
         cursor: Bytes::new(),
         limit: 10,
@@ -90,12 +87,7 @@ fn requests() -> Vec<(Request, &'static str)> {
              86a66275636b6574a162a6736f7572636581a56974656d73c4016ba572616e676581a670\
              7265666978c40170a772657665727365c3a56c696d69740aaa74696d656f75745f6d73cd\
              01f4";
-    [
-        requests_for_keys(),
-        requests_for_buckets_and_nodes(),
-        vec![(query, golden)],
-    ]
-    .concat()
+    [requests_for_keys(), requests_for_buckets_and_nodes(), vec![(query, golden)]].concat()
 }
 
 fn requests_for_keys() -> Vec<(Request, &'static str)> {
@@ -143,11 +135,7 @@ fn requests_for_keys() -> Vec<(Request, &'static str)> {
          68aa74696d656f75745f6d73cd01f4",
         ),
         (
-            Request::Delete(WriteRequest {
-                value: None,
-                condition: Condition::None,
-                ..write()
-            }),
+            Request::Delete(WriteRequest { value: None, condition: Condition::None, ..write() }),
             "78000000030000010100000000000000\
              8ca66275636b6574a162a36b6579c4016ba576616c7565c0a7636f6e74657874c40163a1\
              7702a27077c0a6736c6f707079c3a56f705f6964c4103031323334353637383961626364\
@@ -232,11 +220,8 @@ fn requests_for_buckets_and_nodes() -> Vec<(Request, &'static str)> {
          80",
         ),
         (
-            MaintenanceRequest::Repair {
-                bucket: Some("b".to_owned()),
-                start: false,
-            }
-            .with_timeout(7),
+            MaintenanceRequest::Repair { bucket: Some("b".to_owned()), start: false }
+                .with_timeout(7),
             "2d000000170000010100000000000000\
              82a6616374696f6e81a672657061697282a66275636b6574a162a57374617274c2aa7469\
              6d656f75745f6d7307",
@@ -308,12 +293,7 @@ fn responses() -> Vec<(Response, &'static str)> {
              a576616c7565c40176a9746f6d6273746f6e65c2ad7772697474656e5f61745f6d7305a5\
              6f705f6964c41030313233343536373839616263646566a7636f6e74657874c40163a663\
              7572736f72c0a86578616d696e656402";
-    [
-        responses_for_keys(),
-        responses_for_buckets_and_nodes(),
-        vec![(query, golden)],
-    ]
-    .concat()
+    [responses_for_keys(), responses_for_buckets_and_nodes(), vec![(query, golden)]].concat()
 }
 
 fn responses_for_keys() -> Vec<(Response, &'static str)> {
@@ -402,11 +382,7 @@ fn responses_for_buckets_and_nodes() -> Vec<(Response, &'static str)> {
          67735f6d617864",
         ),
         (
-            Response::Ring(RingReply {
-                ring: bytes("ring"),
-                state: Phase::Stable,
-                time_ms: 0,
-            }),
+            Response::Ring(RingReply { ring: bytes("ring"), state: Phase::Stable, time_ms: 0 }),
             "190000006a0000010100000000000000\
              82a472696e67c40472696e67a57374617465a6737461626c65",
         ),
@@ -417,10 +393,7 @@ fn responses_for_buckets_and_nodes() -> Vec<(Response, &'static str)> {
                 cluster_id: "00".to_owned(),
                 epoch: 1,
                 ring_state: Phase::Stable,
-                nodes: vec![NodeStatus {
-                    name: "n1".to_owned(),
-                    ..NodeStatus::default()
-                }],
+                nodes: vec![NodeStatus { name: "n1".to_owned(), ..NodeStatus::default() }],
                 under_replicated: None,
                 departed: Vec::new(),
             }),
@@ -555,9 +528,7 @@ fn values_encode_as_binary_with_minimal_overhead() {
 fn unknown_frame_kind_is_reported_in_error() {
     assert!(matches!(
         Request::decode(kind::GET_REPLY, &[0x80]),
-        Err(DecodeError::UnknownKind {
-            kind: kind::GET_REPLY
-        })
+        Err(DecodeError::UnknownKind { kind: kind::GET_REPLY })
     ));
     assert!(matches!(
         Response::decode(9999, &[0x80]),
@@ -567,21 +538,11 @@ fn unknown_frame_kind_is_reported_in_error() {
 
 #[test]
 fn trailing_bytes_after_body_are_rejected() {
-    for tail in [
-        &[0xc0][..],
-        &[0xc1],
-        &[0x91],
-        &[0xdd, 255, 255],
-        &[0x00; 9],
-        &[0xc2],
-    ] {
+    for tail in [&[0xc0][..], &[0xc1], &[0x91], &[0xdd, 255, 255], &[0x00; 9], &[0xc2]] {
         let mut body = vec![0x80];
         body.extend_from_slice(tail);
         assert!(
-            matches!(
-                Request::decode(kind::RING, &body),
-                Err(DecodeError::TrailingBytes)
-            ),
+            matches!(Request::decode(kind::RING, &body), Err(DecodeError::TrailingBytes)),
             "{tail:?}"
         );
     }
@@ -597,10 +558,7 @@ fn missing_request_fields_get_defaults() {
         timeout_ms: 5,
         ..GetRequest::default()
     };
-    assert_eq!(
-        Request::decode(kind::GET, body).unwrap(),
-        Request::Get(expected)
-    );
+    assert_eq!(Request::decode(kind::GET, body).unwrap(), Request::Get(expected));
 }
 
 /// Returns the body of a frame with one more field, `"site": [1, {"x": nil}]`.
@@ -661,10 +619,7 @@ fn huge_declared_lengths_fail_without_allocation() {
         (kind::STATUS, b"\x81\xa5later\xdd\xff\xff\xff\xff\x01"),
     ];
     for (kind, body) in requests {
-        assert!(matches!(
-            Request::decode(kind, body),
-            Err(DecodeError::Body(_))
-        ));
+        assert!(matches!(Request::decode(kind, body), Err(DecodeError::Body(_))));
     }
     assert!(Response::decode(kind::GET_REPLY, b"\x81\xa8siblings\xdd\xff\xff\xff\xff").is_err());
     assert!(Response::decode(kind::BUCKETS_REPLY, b"\xdf\xff\xff\xff\xff").is_err());

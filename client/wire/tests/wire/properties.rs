@@ -59,41 +59,34 @@ fn any_write() -> impl Strategy<Value = WriteRequest> {
 }
 
 fn any_get_reply() -> impl Strategy<Value = GetReply> {
-    let version = (
-        ".{0,40}",
-        prop::option::of(any_bytes(300)),
-        any::<(bool, u64)>(),
-    );
+    let version = (".{0,40}", prop::option::of(any_bytes(300)), any::<(bool, u64)>());
     (
         prop::collection::vec(version, 0..5),
         prop::option::of(any_bytes(300)),
         any::<(u8, u8, u8, Option<u64>)>(),
     )
-        .prop_map(
-            |(siblings, context, (contacted, responded, fallbacks, version))| GetReply {
-                siblings: siblings
-                    .into_iter()
-                    .map(|(dot, value, (tombstone, written_at_ms))| Version {
-                        dot,
-                        value,
-                        tombstone,
-                        written_at_ms,
-                        expires_at_ms: tombstone.then_some(written_at_ms),
-                        content_type: (written_at_ms % 2 == 0)
-                            .then(|| "image/png".parse().unwrap()),
-                        ..Version::default()
-                    })
-                    .collect(),
-                context,
-                contacted,
-                responded,
-                fallbacks,
-                replicas: None,
-                version,
-                background_share: None,
-                digest: None,
-            },
-        )
+        .prop_map(|(siblings, context, (contacted, responded, fallbacks, version))| GetReply {
+            siblings: siblings
+                .into_iter()
+                .map(|(dot, value, (tombstone, written_at_ms))| Version {
+                    dot,
+                    value,
+                    tombstone,
+                    written_at_ms,
+                    expires_at_ms: tombstone.then_some(written_at_ms),
+                    content_type: (written_at_ms % 2 == 0).then(|| "image/png".parse().unwrap()),
+                    ..Version::default()
+                })
+                .collect(),
+            context,
+            contacted,
+            responded,
+            fallbacks,
+            replicas: None,
+            version,
+            background_share: None,
+            digest: None,
+        })
 }
 
 proptest! {

@@ -25,10 +25,7 @@ impl LastSeen {
     }
 
     pub(crate) const fn with_age(now: Instant, age: Duration) -> Self {
-        Self {
-            recorded_at: now,
-            age,
-        }
+        Self { recorded_at: now, age }
     }
 
     /// Returns the time since the last contact.
@@ -38,11 +35,7 @@ impl LastSeen {
 
     /// Returns the more recent of two times.
     pub(crate) fn latest(self, other: Self, now: Instant) -> Self {
-        if other.elapsed(now) < self.elapsed(now) {
-            other
-        } else {
-            self
-        }
+        if other.elapsed(now) < self.elapsed(now) { other } else { self }
     }
 }
 
@@ -75,9 +68,7 @@ pub(crate) struct AddressBook {
 impl AddressBook {
     /// Returns the address that a member has announced in place of its address in the ring, if any.
     pub(crate) fn announced_address(&self, node: NodeId) -> Option<&str> {
-        self.announced
-            .get(&node)
-            .map(|announced| announced.address.as_str())
+        self.announced.get(&node).map(|announced| announced.address.as_str())
     }
 
     /// Returns the highest known version of a node's address; zero if the node has never moved.
@@ -95,10 +86,7 @@ impl AddressBook {
         address: &str,
         version: u64,
     ) -> bool {
-        let announced = AnnouncedAddress {
-            version,
-            address: address.to_owned(),
-        };
+        let announced = AnnouncedAddress { version, address: address.to_owned() };
         let rank = |announced: &AnnouncedAddress| (announced.version, announced.address.clone());
         match self.announced.get(&node) {
             Some(known) if rank(&announced) <= rank(known) => false,
@@ -158,8 +146,7 @@ impl AddressBook {
     /// Drops the entries of nodes that an operator removed at least `after` ago. By then no node
     /// gossips about them.
     pub(crate) fn expire_removal_records(&mut self, now: Instant, after: Duration) {
-        self.forgotten
-            .retain(|_, forgotten| forgotten.since.elapsed(now) < after);
+        self.forgotten.retain(|_, forgotten| forgotten.since.elapsed(now) < after);
     }
 
     /// Sets the name and address that this node announces for itself.
@@ -201,11 +188,7 @@ mod tests {
     fn forgotten_node(version: u64) -> NodeRemovalRecord {
         let member = Member::new("n4", "h:1", "z", 1).unwrap();
         let since = LastSeen::now(Instant::START);
-        NodeRemovalRecord {
-            member: Member { id: NODE, ..member },
-            version,
-            since,
-        }
+        NodeRemovalRecord { member: Member { id: NODE, ..member }, version, since }
     }
 
     #[test]
@@ -229,10 +212,7 @@ mod tests {
             "gossip from a node that missed the removal"
         );
         assert_eq!(addresses.address_version(NODE), 3);
-        assert!(
-            !addresses.is_removed_at_version(NODE, 4),
-            "it has joined again"
-        );
+        assert!(!addresses.is_removed_at_version(NODE, 4), "it has joined again");
         assert!(!addresses.is_removed_at_version(NODE, 3));
         let day = Duration::from_hours(24);
         addresses.record_node_removal(forgotten_node(5));
@@ -245,10 +225,7 @@ mod tests {
         let mut addresses = AddressBook::default();
         addresses.mark_peers_unaware_of_address([NODE, NodeId::new(5)]);
         addresses.mark_peer_aware_of_address(NODE);
-        assert_eq!(
-            addresses.peers_unaware_of_address().collect::<Vec<_>>(),
-            [NodeId::new(5)]
-        );
+        assert_eq!(addresses.peers_unaware_of_address().collect::<Vec<_>>(), [NodeId::new(5)]);
     }
 
     proptest! {

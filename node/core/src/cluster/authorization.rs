@@ -115,12 +115,9 @@ impl<'a> AccessRight<'a> {
     /// Quarantined records may be deleted data, so only an administrator may list them.
     fn required_for_maintenance(request: &'a MaintenanceRequest) -> Self {
         match request {
-            MaintenanceRequest::Repair {
-                start: false,
-                bucket,
-            } => bucket
-                .as_deref()
-                .map_or(Self::ANY_AUTHENTICATED_USER, Self::read),
+            MaintenanceRequest::Repair { start: false, bucket } => {
+                bucket.as_deref().map_or(Self::ANY_AUTHENTICATED_USER, Self::read)
+            }
             MaintenanceRequest::Scrub { start: false }
             | MaintenanceRequest::Compact { start: false }
             | MaintenanceRequest::TransferShare { percent: None }
@@ -151,9 +148,7 @@ impl AccessTable {
         if config.access.is_empty() {
             return Ok(Self::default());
         }
-        decode_body(&config.access)
-            .map(Self)
-            .map_err(|_| CatalogueDecodeError)
+        decode_body(&config.access).map(Self).map_err(|_| CatalogueDecodeError)
     }
 
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
@@ -213,10 +208,7 @@ impl AccessTable {
         let user = &principal.name;
         let needed = right.role.as_str();
         let message = if self.is_revoked(principal) {
-            format!(
-                "the credential {} of {user:?} is revoked",
-                principal.credential
-            )
+            format!("the credential {} of {user:?} is revoked", principal.credential)
         } else if principal.role < right.role {
             let role = principal.role.as_str();
             format!("this request needs the role {needed}; {user:?} has the role {role}")
@@ -293,9 +285,7 @@ impl AccessTable {
                     )));
                 }
                 rules.grants.insert(user.clone(), grant.clone());
-                rules
-                    .grants
-                    .retain(|_, grant| bucket_patterns(grant).count() > 0);
+                rules.grants.retain(|_, grant| bucket_patterns(grant).count() > 0);
             }
             AccessChange::Revoke { subject, .. } => match subject {
                 Subject::User(user) => {
@@ -338,11 +328,7 @@ pub(crate) fn check_self_revocation(
     sender: &Principal,
     change: &AccessChange,
 ) -> Result<(), ErrorBody> {
-    let AccessChange::Revoke {
-        subject,
-        even_own: false,
-    } = change
-    else {
+    let AccessChange::Revoke { subject, even_own: false } = change else {
         return Ok(());
     };
     let is_own = match subject {
@@ -359,12 +345,10 @@ pub(crate) fn check_self_revocation(
 }
 
 fn matches_any_pattern(patterns: &[String], bucket: &str) -> bool {
-    patterns
-        .iter()
-        .any(|pattern| match pattern.strip_suffix('*') {
-            Some(prefix) => bucket.starts_with(prefix),
-            None => bucket == pattern,
-        })
+    patterns.iter().any(|pattern| match pattern.strip_suffix('*') {
+        Some(prefix) => bucket.starts_with(prefix),
+        None => bucket == pattern,
+    })
 }
 
 fn bucket_patterns(grant: &Grant) -> impl Iterator<Item = &String> {
@@ -404,10 +388,7 @@ fn validate_grant(grant: &Grant) -> Result<(), ErrorBody> {
 }
 
 fn invalid_argument_error(why: &str) -> ErrorBody {
-    ErrorBody::new(
-        ErrorCode::InvalidArgument,
-        format!("nothing was changed: {why}"),
-    )
+    ErrorBody::new(ErrorCode::InvalidArgument, format!("nothing was changed: {why}"))
 }
 
 fn conflict_error(why: &str) -> ErrorBody {

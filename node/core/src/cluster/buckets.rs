@@ -128,22 +128,13 @@ struct CatalogueEntry {
         deserialize_with = "deserialize_into_arc"
     )]
     info: Arc<BucketInfo>,
-    #[serde(
-        rename = "h",
-        default,
-        skip_serializing_if = "BulkLoadState::is_unused"
-    )]
+    #[serde(rename = "h", default, skip_serializing_if = "BulkLoadState::is_unused")]
     bulk_state: BulkLoadState,
 }
 
 impl CatalogueEntry {
     fn new(id: u64, info: BucketInfo) -> Self {
-        Self {
-            id,
-            floor_gc_epoch: 0,
-            bulk_state: BulkLoadState::default(),
-            info: Arc::new(info),
-        }
+        Self { id, floor_gc_epoch: 0, bulk_state: BulkLoadState::default(), info: Arc::new(info) }
     }
 
     fn strong_version_floor(&self) -> BucketVersionFloor {
@@ -247,13 +238,8 @@ fn apply_placement_rule(info: &mut BucketInfo, ring: &Ring, placement: Placement
     } else {
         rule.counts.total()
     };
-    QuorumSettings::from_bucket(info)
-        .scaled_to_replicas(n)
-        .apply_to_bucket(info);
-    info.placed = Some(BucketPlacement {
-        id: placement,
-        rule: rule.clone(),
-    });
+    QuorumSettings::from_bucket(info).scaled_to_replicas(n).apply_to_bucket(info);
+    info.placed = Some(BucketPlacement { id: placement, rule: rule.clone() });
 }
 
 impl Catalogue {
@@ -296,19 +282,15 @@ impl Catalogue {
     /// Returns the placement of each bucket.
     #[must_use]
     pub fn placements_by_bucket(&self) -> BucketPlacements {
-        let placements = self
-            .entries
-            .iter()
-            .map(|(name, entry)| (name.clone(), entry.info.placement()));
+        let placements =
+            self.entries.iter().map(|(name, entry)| (name.clone(), entry.info.placement()));
         BucketPlacements(placements.collect())
     }
 
     /// Assigns these placements to their buckets, using the rules in `ring`.
     pub fn set_placements(&mut self, ring: &Ring, placements: &BucketPlacements) {
-        for (name, placement) in placements
-            .0
-            .iter()
-            .filter(|(_, placement)| placement.as_replication_factor().is_none())
+        for (name, placement) in
+            placements.0.iter().filter(|(_, placement)| placement.as_replication_factor().is_none())
         {
             if let Some(entry) = self.entries.get_mut(name) {
                 apply_placement_rule(Arc::make_mut(&mut entry.info), ring, *placement);
@@ -324,9 +306,7 @@ impl Catalogue {
 
     /// Returns a bucket's quorums in the old ring, during the `Switched` phase of a ring change.
     pub(crate) fn old_ring_quorums(&self, id: BucketId) -> Option<QuorumSettings> {
-        self.in_old_ring
-            .get(&id)
-            .map(|info| QuorumSettings::from_bucket(info))
+        self.in_old_ring.get(&id).map(|info| QuorumSettings::from_bucket(info))
     }
 
     fn from_entries(entries: Vec<CatalogueEntry>, id_counters: BTreeMap<u64, u64>) -> Self {
@@ -353,10 +333,8 @@ impl Catalogue {
             self.by_id.extend(entry.hidden_generations());
         }
         self.placements = self.by_id.values().map(|info| info.placement()).collect();
-        self.needs_timestamps = self
-            .by_id
-            .values()
-            .any(|info| mode::bucket_rules(info).uses_timestamps);
+        self.needs_timestamps =
+            self.by_id.values().any(|info| mode::bucket_rules(info).uses_timestamps);
     }
 
     /// Returns the bucket of that name, or one of its generations if the name has the form `NAME@ID`.
@@ -365,17 +343,13 @@ impl Catalogue {
     ///
     /// `unknown_bucket`, with the command that creates one.
     pub fn find(&self, name: &str) -> Result<Bucket, ErrorBody> {
-        self.find_generation(name)
-            .unwrap_or_else(|| self.find_active_generation(name))
+        self.find_generation(name).unwrap_or_else(|| self.find_active_generation(name))
     }
 
     /// Returns the served generation of a bucket. Does not accept names of the form `NAME@ID`.
     pub(crate) fn find_active_generation(&self, name: &str) -> Result<Bucket, ErrorBody> {
         let entry = self.entry(name)?;
-        Ok(Bucket {
-            id: BucketId(entry.id),
-            info: entry.info.clone(),
-        })
+        Ok(Bucket { id: BucketId(entry.id), info: entry.info.clone() })
     }
 
     fn entry(&self, name: &str) -> Result<&CatalogueEntry, ErrorBody> {
@@ -404,10 +378,8 @@ impl Catalogue {
 
     /// Returns the ids of the buckets in counter mode.
     pub(crate) fn counter_buckets(&self) -> impl Iterator<Item = BucketId> {
-        let is_counter = |id: &BucketId| {
-            self.info(*id)
-                .is_some_and(|info| info.mode == Mode::Counter)
-        };
+        let is_counter =
+            |id: &BucketId| self.info(*id).is_some_and(|info| info.mode == Mode::Counter);
         self.by_id.keys().copied().filter(is_counter)
     }
 
@@ -442,9 +414,7 @@ impl Catalogue {
     /// Returns a strongly consistent bucket's version floor: every write to a key gets a higher version.
     pub(crate) fn version_floor(&self, id: BucketId) -> BucketVersionFloor {
         let entry = self.name(id).and_then(|name| self.entries.get(name));
-        entry
-            .map(CatalogueEntry::strong_version_floor)
-            .unwrap_or_default()
+        entry.map(CatalogueEntry::strong_version_floor).unwrap_or_default()
     }
 
     /// True if the writes of some bucket get timestamps from the hybrid clock.
@@ -465,19 +435,14 @@ impl Catalogue {
         let nodes_in = |info: &BucketInfo| {
             let sites = ring.partition_owners_by_site(quorate_ring::Partition(0), info.placement());
             let short = sites.filter(|site| site.nodes.len() < site.replicas.into());
-            short
-                .filter_map(|site| u8::try_from(site.nodes.len()).ok())
-                .min()
+            short.filter_map(|site| u8::try_from(site.nodes.len()).ok()).min()
         };
         let short = self
             .entries
             .iter()
             .filter_map(|(name, entry)| Some((nodes_in(&entry.info)?, name.clone())));
         let (nodes, buckets): (Vec<_>, _) = short.unzip();
-        Some(UnderReplicated {
-            nodes: nodes.into_iter().min()?,
-            buckets,
-        })
+        Some(UnderReplicated { nodes: nodes.into_iter().min()?, buckets })
     }
 
     /// All buckets, in order of name.
@@ -524,11 +489,7 @@ impl Catalogue {
         info.sloppy = mode::bucket_rules(&info).has_tunable_quorums();
         apply_options(&mut info, options);
         check_resulting_settings(&info, replicas_limit)?;
-        let sorted = if info.sorted {
-            BucketId::SORTED_BUCKET_FLAG
-        } else {
-            0
-        };
+        let sorted = if info.sorted { BucketId::SORTED_BUCKET_FLAG } else { 0 };
         let mut entry = CatalogueEntry::new(self.new_bucket_or_index_id(author) | sorted, info);
         let is_successor = mode::bucket_rules(&entry.info).has_version_numbers
             && self.history.bucket_may_have_existed(name);
@@ -610,10 +571,7 @@ impl Catalogue {
         }
         let mut info = Arc::unwrap_or_clone(bucket.info);
         let id = self.new_bucket_or_index_id(author);
-        info.indexes.push(IndexInfo {
-            id,
-            ..index.clone()
-        });
+        info.indexes.push(IndexInfo { id, ..index.clone() });
         self.sync_hidden_generation_settings(author, &info);
         Ok(self.replace_bucket_settings(info))
     }
@@ -634,19 +592,14 @@ impl Catalogue {
 
     /// Returns the buckets that have indexes.
     pub(crate) fn indexed_buckets(&self) -> BTreeMap<BucketId, Arc<BucketInfo>> {
-        let buckets = self
-            .by_id
-            .iter()
-            .filter(|(_, info)| !info.indexes.is_empty());
+        let buckets = self.by_id.iter().filter(|(_, info)| !info.indexes.is_empty());
         buckets.map(|(id, info)| (*id, Arc::clone(info))).collect()
     }
 
     /// Returns the buckets that have a feed, each with its log retention in milliseconds.
     pub(crate) fn feed_retentions(&self) -> BTreeMap<BucketId, u64> {
         let feeds = self.by_id.iter().map(|(id, info)| (*id, info.feed_ms));
-        feeds
-            .filter(|(_, retention_ms)| *retention_ms > 0)
-            .collect()
+        feeds.filter(|(_, retention_ms)| *retention_ms > 0).collect()
     }
 
     fn replace_bucket_settings(&mut self, info: BucketInfo) -> BucketInfo {
@@ -669,10 +622,8 @@ impl Catalogue {
         replicas_limit: u8,
     ) -> Result<BucketInfo, ErrorBody> {
         let mut info = Arc::unwrap_or_clone(self.find_active_generation(name)?.info);
-        let is_elsewhere = |placement: &String| {
-            info.named_placement()
-                .is_none_or(|rule| rule.name != *placement)
-        };
+        let is_elsewhere =
+            |placement: &String| info.named_placement().is_none_or(|rule| rule.name != *placement);
         if options.n.is_some_and(|n| n != info.n)
             || options.placement.as_ref().is_some_and(is_elsewhere)
         {
@@ -689,9 +640,7 @@ impl Catalogue {
             )));
         }
         if options.sorted.is_some_and(|sorted| sorted != info.sorted) {
-            return Err(invalid_argument_error(
-                "whether a bucket is sorted is fixed at creation",
-            ));
+            return Err(invalid_argument_error("whether a bucket is sorted is fixed at creation"));
         }
         check_requested_options(&info, options)?;
         info.feed_starts += u32::from(info.feed_ms == 0 && options.feed_ms > Some(0));
@@ -712,9 +661,7 @@ impl Catalogue {
     pub fn drop_bucket(&mut self, name: &str) -> Result<BucketInfo, ErrorBody> {
         let info = Arc::unwrap_or_clone(self.find_active_generation(name)?.info);
         if name == DEFAULT_BUCKET {
-            return Err(invalid_argument_error(
-                "the bucket \"default\" cannot be dropped",
-            ));
+            return Err(invalid_argument_error("the bucket \"default\" cannot be dropped"));
         }
         if mode::bucket_rules(&info).has_version_numbers {
             self.history.record_bucket_drop(name);
@@ -744,9 +691,7 @@ impl Catalogue {
             id_counters: self.id_counters.clone(),
             entries: self.entries.values().cloned().collect(),
         };
-        rmp_serde::to_vec_named(&encoded)
-            .expect("writing to memory cannot fail")
-            .into()
+        rmp_serde::to_vec_named(&encoded).expect("writing to memory cannot fail").into()
     }
 
     /// Decodes a catalogue that [`to_bytes`](Self::to_bytes) has encoded.

@@ -47,9 +47,7 @@ pub(crate) fn is_config_from_other_bootstrap(
     me: NodeId,
 ) -> bool {
     let names_me = |config: &ClusterConfig| {
-        config
-            .voter_data_dir_id(me)
-            .is_some_and(|uuid| uuid != NodeUuid::ANY)
+        config.voter_data_dir_id(me).is_some_and(|uuid| uuid != NodeUuid::ANY)
     };
     names_me(ours) && !names_me(newer) && newer.retired_data_dir_count(None) == 0
 }
@@ -65,29 +63,20 @@ mod tests {
     const LOST_DIRECTORY: NodeUuid = NodeUuid::new(99);
 
     fn voter(number: usize) -> ConfigVoter {
-        ConfigVoter {
-            node: node_id(number),
-            uuid: NodeUuid::new(number as u128),
-        }
+        ConfigVoter { node: node_id(number), uuid: NodeUuid::new(number as u128) }
     }
 
     /// Returns a new cluster's configuration, with the data directories of the `named` members registered.
     fn bootstrapped(initial_members: usize, named: &[usize]) -> ClusterConfig {
         let named: Vec<_> = named.iter().copied().map(voter).collect();
-        shared_state(initial_members)
-            .cluster
-            .config
-            .with_data_dir_ids(&named, String::new())
+        shared_state(initial_members).cluster.config.with_data_dir_ids(&named, String::new())
     }
 
     #[test]
     fn second_bootstrap_is_detected_only_if_peer_contradicts_own_config() {
         let own = voter(1).uuid;
-        let (one, two, all) = (
-            bootstrapped(1, &[1]),
-            bootstrapped(3, &[1, 2]),
-            bootstrapped(3, &[1, 2, 3]),
-        );
+        let (one, two, all) =
+            (bootstrapped(1, &[1]), bootstrapped(3, &[1, 2]), bootstrapped(3, &[1, 2, 3]));
         let rebuilt = two
             .with_suspended_members(&[node_id(1)], String::new())
             .with_data_dir_ids(&[voter(1)], String::new());
@@ -112,9 +101,8 @@ mod tests {
         let mut fixture = Fixture::new(3);
         fixture.register_data_directories();
         let before = fixture.config();
-        let second = (0..9).fold(bootstrapped(3, &[2, 3]), |config, _| {
-            config.with_access_rules(Vec::new())
-        });
+        let second =
+            (0..9).fold(bootstrapped(3, &[2, 3]), |config, _| config.with_access_rules(Vec::new()));
         fixture.adopt_config(&second);
         assert_eq!(fixture.config(), before);
     }

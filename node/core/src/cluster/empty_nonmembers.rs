@@ -72,7 +72,6 @@ impl Cluster {
 
     /// Forgets the nodes that may have entered the ring since the configuration `before`.
     pub(super) fn revalidate_empty_nonmembers(&mut self, before: &ClusterConfig) {
-        self.empty_nonmembers
-            .retain(|node| has_stayed_outside(&self.config, *node, before.epoch));
+        self.empty_nonmembers.retain(|node| has_stayed_outside(&self.config, *node, before.epoch));
     }
 }

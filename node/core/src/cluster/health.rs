@@ -19,13 +19,7 @@ impl Cluster {
     pub(crate) fn record_unopenable_store(&mut self, node: NodeId, message: &str) {
         let printable = message.chars().filter(|char| !char.is_control());
         let reports = &mut self.health.unopenable_stores;
-        reports.insert(
-            node,
-            (
-                self.now.mono,
-                printable.take(STORE_OPEN_ERROR_CHARS_MAX).collect(),
-            ),
-        );
+        reports.insert(node, (self.now.mono, printable.take(STORE_OPEN_ERROR_CHARS_MAX).collect()));
         reports.retain(|node, _| self.config.member(*node).is_some());
     }
 
@@ -49,10 +43,7 @@ impl Cluster {
         if !is_unadmitted && !self.is_former_member(node) {
             return None;
         }
-        let own = self
-            .addresses
-            .own_announced_member()
-            .filter(|own| own.id == node);
+        let own = self.addresses.own_announced_member().filter(|own| own.id == node);
         let name = own.map_or_else(|| self.node_name(node), |own| own.name.clone());
         Some(if !is_unadmitted {
             let message = format!(
@@ -87,12 +78,7 @@ impl Cluster {
     /// Returns a node's most severe health condition that can stall a ring change.
     pub(crate) fn ring_change_blocker(&self, node: NodeId) -> Option<ConditionKind> {
         if node != self.me {
-            return self
-                .health
-                .peer_blockers
-                .get(&node)
-                .copied()
-                .filter(|_| self.is_up(node));
+            return self.health.peer_blockers.get(&node).copied().filter(|_| self.is_up(node));
         }
         let own = self.health.host_conditions.iter();
         own.filter(|condition| condition.critical || condition.kind == ConditionKind::DiskFull)

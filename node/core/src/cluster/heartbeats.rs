@@ -169,9 +169,7 @@ impl Heartbeats {
 
     /// False if the peer has stopped responding to this node.
     pub(crate) fn is_peer_reachable(&self, node: NodeId) -> bool {
-        self.peers
-            .get(&node)
-            .is_none_or(|peer| !peer.is_unreachable())
+        self.peers.get(&node).is_none_or(|peer| !peer.is_unreachable())
     }
 
     /// Sets this node's address for a client protocol. A change is sent to the peers immediately.
@@ -228,11 +226,7 @@ impl Heartbeats {
     /// Returns the response to heartbeat `id`.
     pub(crate) fn build_response(&self, id: RpcId, wall_ms: u64) -> Message {
         let addresses = self.own_addresses.clone();
-        Message::HeartbeatResponse {
-            id,
-            wall_ms,
-            addresses,
-        }
+        Message::HeartbeatResponse { id, wall_ms, addresses }
     }
 
     /// Returns when [`on_timeout`](Self::on_timeout) must be called next.
@@ -274,11 +268,7 @@ impl Heartbeats {
             }
             peer.knows_our_addresses = true;
             let addresses = self.own_addresses.clone();
-            out.send(
-                node,
-                TrafficClass::Gossip,
-                Message::Heartbeat { id, addresses },
-            );
+            out.send(node, TrafficClass::Gossip, Message::Heartbeat { id, addresses });
         }
         if has_lost_peer {
             out.emit_internal_event(InternalEvent::PeersLost);
@@ -289,22 +279,12 @@ impl Heartbeats {
         let awaits = self.peers.values().any(|peer| peer.is_response_pending());
         // While some peer's heartbeat is being retried, delay the regular heartbeats until the next
         // retry. Otherwise a heartbeat that was only just sent would count as missed.
-        self.next_timeout = if awaits {
-            now + RESEND_INTERVAL
-        } else {
-            self.next_round
-        };
+        self.next_timeout = if awaits { now + RESEND_INTERVAL } else { self.next_round };
     }
 
     fn on_neighbour_lost(&mut self, gossip: &Gossip, is_large: bool) {
-        let neighbours = self
-            .peers
-            .iter()
-            .filter(|(node, _)| gossip.is_neighbour(**node));
-        let lost = neighbours
-            .clone()
-            .filter(|(_, peer)| peer.is_unreachable())
-            .count();
+        let neighbours = self.peers.iter().filter(|(node, _)| gossip.is_neighbour(**node));
+        let lost = neighbours.clone().filter(|(_, peer)| peer.is_unreachable()).count();
         if is_large {
             self.is_isolated |= lost == neighbours.count();
         } else if lost >= LOST_NEIGHBOURS_FOR_NETSPLIT {
@@ -320,14 +300,10 @@ impl Heartbeats {
 
     /// Adds new peers, removes former ones, and extends the heartbeats to peers that requests have used.
     fn update_peers(&mut self, out: &mut Outbox, peers: &[NodeId], is_large: bool) {
-        let new = PeerHeartbeatState {
-            is_due: !is_large,
-            ..PeerHeartbeatState::default()
-        };
+        let new = PeerHeartbeatState { is_due: !is_large, ..PeerHeartbeatState::default() };
         let known = |node: &NodeId| (*node, self.peers.get(node).copied().unwrap_or(new));
         self.peers = peers.iter().map(known).collect();
-        self.addresses
-            .retain(|node, _| self.peers.contains_key(node));
+        self.addresses.retain(|node, _| self.peers.contains_key(node));
         for node in out.take_recently_used_peers() {
             if let Some(peer) = self.peers.get_mut(&node) {
                 peer.rounds_left = peer.rounds_left.max(HEARTBEATS_AFTER_LAST_REQUEST);
@@ -396,8 +372,7 @@ impl Heartbeats {
         // Probe an unreachable peer that sends a message, because the link may work again. In a large
         // cluster, also send the first heartbeat now, over the connection that an announcement opened.
         let needs_extra = if peer.is_unreachable() {
-            peer.extra_sent_at
-                .is_none_or(|at| at + RESEND_INTERVAL <= now)
+            peer.extra_sent_at.is_none_or(|at| at + RESEND_INTERVAL <= now)
         } else {
             !peer.knows_our_addresses && !peer.is_due
         };
@@ -405,11 +380,7 @@ impl Heartbeats {
             peer.extra_sent_at = Some(now);
             peer.knows_our_addresses = true;
             let addresses = self.own_addresses.clone();
-            out.send(
-                from,
-                TrafficClass::Gossip,
-                Message::Heartbeat { id, addresses },
-            );
+            out.send(from, TrafficClass::Gossip, Message::Heartbeat { id, addresses });
         }
     }
 
@@ -462,24 +433,14 @@ mod tests {
         fn run_timeout(&mut self, late_ms: u64) -> Option<RpcId> {
             self.now = self.heartbeats.next_timeout() + Duration::from_millis(late_ms);
             let process_id = (NodeUuid::ANY, 1);
-            let gossip = Gossip::new(
-                Config::for_lan(),
-                node_id(1),
-                process_id,
-                [node_id(2)],
-                1,
-                self.now,
-            );
-            self.heartbeats
-                .on_timeout(&mut self.out, self.now, &[node_id(2)], &gossip, false);
-            sent_messages(&mut self.out)
-                .pop()
-                .map(|(_, message)| heartbeat_id(&message))
+            let gossip =
+                Gossip::new(Config::for_lan(), node_id(1), process_id, [node_id(2)], 1, self.now);
+            self.heartbeats.on_timeout(&mut self.out, self.now, &[node_id(2)], &gossip, false);
+            sent_messages(&mut self.out).pop().map(|(_, message)| heartbeat_id(&message))
         }
 
         fn receive(&mut self, message: &Message) {
-            self.heartbeats
-                .on_message(&mut self.out, self.now, node_id(2), message);
+            self.heartbeats.on_message(&mut self.out, self.now, node_id(2), message);
         }
 
         fn reaches(&self) -> bool {
@@ -488,11 +449,7 @@ mod tests {
     }
 
     const fn response(id: RpcId) -> Message {
-        Message::HeartbeatResponse {
-            id,
-            wall_ms: id.0,
-            addresses: ClientAddresses::new(),
-        }
+        Message::HeartbeatResponse { id, wall_ms: id.0, addresses: ClientAddresses::new() }
     }
 
     #[test]
@@ -502,10 +459,7 @@ mod tests {
         test.receive(&response(first));
         while test.reaches() {
             let id = test.run_timeout(0).unwrap_or(first);
-            test.receive(&Message::Heartbeat {
-                id,
-                addresses: ClientAddresses::new(),
-            });
+            test.receive(&Message::Heartbeat { id, addresses: ClientAddresses::new() });
         }
         assert_eq!(test.now.since(Instant::START).as_millis(), 2_250);
         let prompted = sent_messages(&mut test.out);
@@ -536,8 +490,7 @@ mod tests {
     fn only_address_change_triggers_immediate_heartbeat() {
         let mut test = Harness::new();
         test.run_timeout(0);
-        test.heartbeats
-            .advertise_client_address(test.now, ClientProtocol::Redis, None);
+        test.heartbeats.advertise_client_address(test.now, ClientProtocol::Redis, None);
         assert!(test.now < test.heartbeats.next_timeout());
         test.heartbeats.advertise_client_address(
             test.now,
@@ -563,32 +516,21 @@ mod tests {
         let peers: Vec<NodeId> = (2..40).map(node_id).collect();
         let mut test = Harness::new();
         let process_id = (NodeUuid::ANY, 1);
-        let gossip = Gossip::new(
-            Config::for_lan(),
-            node_id(1),
-            process_id,
-            peers.clone(),
-            1,
-            test.now,
-        );
+        let gossip =
+            Gossip::new(Config::for_lan(), node_id(1), process_id, peers.clone(), 1, test.now);
         let mut sent_counts = LiteMap::<NodeId, usize>::new();
         let end =
             test.now + Duration::from_secs(2 * INTERVALS_PER_CLOCK_SAMPLE * peers.len() as u64);
         while test.heartbeats.next_timeout() < end {
             let now = test.heartbeats.next_timeout();
-            test.heartbeats
-                .on_timeout(&mut test.out, now, &peers, &gossip, true);
+            test.heartbeats.on_timeout(&mut test.out, now, &peers, &gossip, true);
             for (to, heartbeat) in sent_messages(&mut test.out) {
                 *sent_counts.entry(to).or_default() += 1;
                 let response = response(heartbeat_id(&heartbeat));
-                test.heartbeats
-                    .on_message(&mut test.out, now, to, &response);
+                test.heartbeats.on_message(&mut test.out, now, to, &response);
             }
         }
-        assert!(
-            peers.iter().all(|peer| sent_counts[peer] >= 2),
-            "{sent_counts:?}"
-        );
+        assert!(peers.iter().all(|peer| sent_counts[peer] >= 2), "{sent_counts:?}");
     }
 
     #[test]

@@ -22,12 +22,7 @@ pub struct HedgeBudget {
 
 impl Default for HedgeBudget {
     fn default() -> Self {
-        Self {
-            credit: INITIAL_CREDIT,
-            reads: 0,
-            hedged: 0,
-            denied: 0,
-        }
+        Self { credit: INITIAL_CREDIT, reads: 0, hedged: 0, denied: 0 }
     }
 }
 

@@ -61,10 +61,7 @@ enum TimestampBoundState {
     /// The stored upper bound on the timestamps that earlier processes issued has not been read yet.
     Unread(Option<IoId>),
     /// The upper bound on timestamps is on disk: this node may issue timestamps below `ms`.
-    Known {
-        ms: u64,
-        writing: Option<PendingTimestampBoundWrite>,
-    },
+    Known { ms: u64, writing: Option<PendingTimestampBoundWrite> },
 }
 
 #[derive(Debug)]
@@ -86,10 +83,7 @@ pub(crate) fn cluster_time_unknown_error() -> ErrorBody {
 
 /// Returns a message that explains why this node cannot issue a timestamp. `None` unless `limit` is an error
 /// of [`HybridClock::next_timestamp`].
-#[expect(
-    clippy::wildcard_enum_match_arm,
-    reason = "the other limits are not about time"
-)]
+#[expect(clippy::wildcard_enum_match_arm, reason = "the other limits are not about time")]
 pub(crate) const fn explain_clock_rejection(limit: Limit) -> Option<&'static str> {
     match limit {
         Limit::ClocksCompared => Some(NO_CLUSTER_TIME_MESSAGE),
@@ -133,9 +127,7 @@ fn mono_ms(now: ClockReading) -> i64 {
 }
 
 fn offset_from_monotonic(wall_ms: u64, now: ClockReading) -> i64 {
-    i64::try_from(wall_ms)
-        .unwrap_or(i64::MAX)
-        .saturating_sub(mono_ms(now))
+    i64::try_from(wall_ms).unwrap_or(i64::MAX).saturating_sub(mono_ms(now))
 }
 
 fn wall_ms_from_offset(offset: i64, now: ClockReading) -> u64 {
@@ -198,18 +190,14 @@ impl HybridClock {
         let is_delayed = |known: &i64| read < *known && *known - read < NETWORK_DELAY_MAX_MS;
         let since = self.sampled_at.insert(peer, mono_ms(now)).unwrap_or(0);
         let drift = ((mono_ms(now) - since) / 1_000).max(1);
-        let new = old
-            .filter(is_delayed)
-            .map_or(read, |known| read.max(known - drift));
+        let new = old.filter(is_delayed).map_or(read, |known| read.max(known - drift));
         self.peer_offsets.insert(peer, new);
         replace_in_sorted_offsets(&mut self.offsets, old, new);
         if self.site_members.contains(&peer) {
             replace_in_sorted_offsets(&mut self.site_offsets, old, new);
         }
         self.unreported -= usize::from(old.is_none() && self.members.contains(&peer));
-        self.confirmed_offset = self
-            .majority_confirmed_clock_offset(now)
-            .or(self.confirmed_offset);
+        self.confirmed_offset = self.majority_confirmed_clock_offset(now).or(self.confirmed_offset);
     }
 
     fn rebuild_sorted_peer_offsets(&mut self) {
@@ -217,11 +205,8 @@ impl HybridClock {
         self.offsets.extend(self.peer_offsets.values());
         self.offsets.sort_unstable();
         self.site_offsets.clear();
-        self.site_offsets.extend(
-            self.site_members
-                .iter()
-                .filter_map(|peer| self.peer_offsets.get(peer)),
-        );
+        self.site_offsets
+            .extend(self.site_members.iter().filter_map(|peer| self.peer_offsets.get(peer)));
         self.site_offsets.sort_unstable();
         let is_unreported = |member: &&NodeId| !self.peer_offsets.contains_key(member);
         self.unreported = self.members.iter().filter(is_unreported).count();
@@ -275,9 +260,7 @@ impl HybridClock {
     /// Returns the cluster's time in unix milliseconds. None if no majority has confirmed it since
     /// the start.
     pub(crate) fn majority_confirmed_time_ms(&self, now: ClockReading) -> Option<u64> {
-        let offset = self
-            .majority_confirmed_clock_offset(now)
-            .or(self.confirmed_offset)?;
+        let offset = self.majority_confirmed_clock_offset(now).or(self.confirmed_offset)?;
         Some(wall_ms_from_offset(offset, now))
     }
 
@@ -304,17 +287,12 @@ impl HybridClock {
     /// Returns a unix time in milliseconds that has passed on every node. None until a majority of
     /// the clocks has agreed on the time.
     pub(crate) fn cluster_time_lower_bound_ms(&self, now: ClockReading) -> Option<u64> {
-        Some(
-            self.majority_confirmed_time_ms(now)?
-                .saturating_sub(SKEW_MAX_MS),
-        )
+        Some(self.majority_confirmed_time_ms(now)?.saturating_sub(SKEW_MAX_MS))
     }
 
     /// True if the timestamp is so far ahead of the cluster's time that it must come from a wrong clock.
     fn is_too_far_ahead(&self, timestamp: HlcTimestamp, now: ClockReading) -> bool {
-        self.estimated_time_ms(now)
-            .saturating_add(TIMESTAMP_AHEAD_MAX_MS)
-            < timestamp.unix_ms()
+        self.estimated_time_ms(now).saturating_add(TIMESTAMP_AHEAD_MAX_MS) < timestamp.unix_ms()
     }
 
     /// Advances the clock past the timestamp of a merged record. Returns false, and stays as it is,
@@ -339,10 +317,8 @@ impl HybridClock {
             TimestampBoundState::Unread(_) => 0,
             TimestampBoundState::Known { ms, .. } => ms,
         };
-        let latest_ms = self
-            .last_timestamp
-            .unix_ms()
-            .max(bound_ms.saturating_sub(TIMESTAMP_BOUND_LEAD_MS));
+        let latest_ms =
+            self.last_timestamp.unix_ms().max(bound_ms.saturating_sub(TIMESTAMP_BOUND_LEAD_MS));
         if !self.is_too_far_ahead(HlcTimestamp::from_unix_ms(latest_ms), now)
             || !self.majority_agrees_on_time(now)
         {
@@ -352,10 +328,7 @@ impl HybridClock {
         // Stay above all timestamps that correct clocks may have issued.
         self.last_timestamp = HlcTimestamp::from_unix_ms(time_ms.saturating_add(SKEW_MAX_MS));
         if let TimestampBoundState::Known { ms, .. } = &mut self.bound {
-            let least = self
-                .last_timestamp
-                .unix_ms()
-                .saturating_add(TIMESTAMP_BOUND_LEAD_MIN_MS);
+            let least = self.last_timestamp.unix_ms().saturating_add(TIMESTAMP_BOUND_LEAD_MIN_MS);
             *ms = least.min(*ms);
         }
         Some(latest_ms - time_ms)
@@ -363,9 +336,7 @@ impl HybridClock {
 
     /// Returns the timestamp for a new write, above all earlier ones. `Err` says why none can be issued now.
     pub(crate) fn next_timestamp(&mut self, now: ClockReading) -> Result<HlcTimestamp, Limit> {
-        let time_ms = self
-            .majority_confirmed_time_ms(now)
-            .ok_or(Limit::ClocksCompared)?;
+        let time_ms = self.majority_confirmed_time_ms(now).ok_or(Limit::ClocksCompared)?;
         let timestamp = HlcTimestamp::from_unix_ms(time_ms).max(self.last_timestamp.next());
         if self.is_too_far_ahead(timestamp, now) {
             return Err(Limit::ClockSkew);
@@ -501,10 +472,7 @@ mod tests {
         clock.set_ring_members((2..=6).map(peer).collect());
         clock.set_site_members(vec![peer(2), peer(3)]);
         clock.record_peer_clock(peer(2), START_MS, now);
-        assert!(
-            clock.all_sites_agree_on_time(now),
-            "the other site has not reported"
-        );
+        assert!(clock.all_sites_agree_on_time(now), "the other site has not reported");
         clock.record_peer_clock(peer(3), START_MS, now);
         for far in 4..=6 {
             clock.record_peer_clock(peer(far), START_MS + HOUR_MS, now);
@@ -522,10 +490,7 @@ mod tests {
         clock.begin_timestamp_bound_read(IoId(1));
         assert!(clock.on_timestamp_bound_read(IoId(1), &Ok(None), now));
         assert!(clock.extend_timestamp_bound(now, IoId(2)).is_some());
-        assert!(
-            clock.extend_timestamp_bound(now, IoId(3)).is_none(),
-            "one at a time"
-        );
+        assert!(clock.extend_timestamp_bound(now, IoId(3)).is_none(), "one at a time");
         assert!(clock.on_timestamp_bound_written(IoId(2), true));
         clock
     }
@@ -561,11 +526,7 @@ mod tests {
         let now = at(3_000, START_MS - 2_000);
         clock.record_peer_clock(peer(2), START_MS + 1_000, now);
         clock.record_peer_clock(peer(3), START_MS + 1_000, now);
-        assert_eq!(
-            clock.estimated_time_ms(now),
-            START_MS + 1_000,
-            "clocks were put back"
-        );
+        assert_eq!(clock.estimated_time_ms(now), START_MS + 1_000, "clocks were put back");
     }
 
     #[test]
@@ -585,10 +546,7 @@ mod tests {
         let mut clock = clock();
         clock.confirmed_offset = None;
         clock.set_ring_members((2..=6).map(peer).collect());
-        assert_eq!(
-            clock.next_timestamp(at(1, START_MS)),
-            Err(Limit::ClocksCompared)
-        );
+        assert_eq!(clock.next_timestamp(at(1, START_MS)), Err(Limit::ClocksCompared));
         clock.set_ring_members((2..=5).map(peer).collect());
         assert!(clock.next_timestamp(at(1, START_MS)).is_ok());
     }
@@ -615,10 +573,7 @@ mod tests {
         clock.record_peer_clock(peer(2), START_MS, at(0, START_MS));
         let now = at(5_000, START_MS - HOUR_MS);
         clock.record_peer_clock(peer(2), START_MS + 5_000, now);
-        assert_eq!(
-            clock.majority_confirmed_time_ms(now),
-            Some(START_MS + 5_000)
-        );
+        assert_eq!(clock.majority_confirmed_time_ms(now), Some(START_MS + 5_000));
     }
 
     proptest::proptest! {
@@ -663,19 +618,11 @@ mod tests {
     fn timestamps_increase_across_restart() {
         let mut first = clock();
         let timestamp = first.next_timestamp(at(900, START_MS + 900)).unwrap();
-        let write = first
-            .extend_timestamp_bound(at(3_000, START_MS + 3_000), IoId(4))
-            .unwrap();
-        let Write::Put { value, .. } = write else {
-            unreachable!("a bound is put")
-        };
+        let write = first.extend_timestamp_bound(at(3_000, START_MS + 3_000), IoId(4)).unwrap();
+        let Write::Put { value, .. } = write else { unreachable!("a bound is put") };
         let mut second = HybridClock::new();
         let now = at(0, START_MS - 19_000);
-        assert_eq!(
-            second.next_timestamp(now),
-            Err(Limit::StampLease),
-            "nothing is known yet"
-        );
+        assert_eq!(second.next_timestamp(now), Err(Limit::StampLease), "nothing is known yet");
         second.begin_timestamp_bound_read(IoId(1));
         second.on_timestamp_bound_read(IoId(1), &Ok(Some(value)), now);
         assert_eq!(
@@ -713,11 +660,7 @@ mod tests {
         let before = clock.next_timestamp(at(900, START_MS + 900)).unwrap();
         jump_clocks_ahead(&mut clock);
         let now = at(5_000, START_MS + 5_000);
-        assert_eq!(
-            clock.rewind_if_ahead(now),
-            None,
-            "the peers have not reported yet"
-        );
+        assert_eq!(clock.rewind_if_ahead(now), None, "the peers have not reported yet");
         clock.record_peer_clock(peer(2), now.wall_ms, now);
         assert_eq!(clock.next_timestamp(now), Err(Limit::ClockSkew));
         assert_eq!(clock.rewind_if_ahead(now), Some(HOUR_MS - 5_000));
@@ -769,10 +712,7 @@ mod tests {
         let late = at(TIMESTAMP_BOUND_LEAD_MS, START_MS + TIMESTAMP_BOUND_LEAD_MS);
         assert_eq!(clock.next_timestamp(late), Err(Limit::StampLease));
         clock.extend_timestamp_bound(late, IoId(5)).unwrap();
-        assert!(
-            clock.on_timestamp_bound_written(IoId(5), false),
-            "rejected by the disk"
-        );
+        assert!(clock.on_timestamp_bound_written(IoId(5), false), "rejected by the disk");
         assert_eq!(clock.next_timestamp(late), Err(Limit::StampLease));
         clock.extend_timestamp_bound(late, IoId(6)).unwrap();
         assert!(clock.on_timestamp_bound_written(IoId(6), true));

@@ -37,10 +37,7 @@ pub(crate) struct QuorumSiteScope {
 impl QuorumSiteScope {
     /// Returns the scope of the one site that serves the clients of `entry_node`.
     pub(crate) const fn client_site_only(entry_node: NodeId) -> Self {
-        Self {
-            entry_node,
-            count: 1,
-        }
+        Self { entry_node, count: 1 }
     }
 
     /// Checks a request's `sites`, and returns their number.
@@ -54,15 +51,9 @@ impl QuorumSiteScope {
             Some(Sites::All) => Ok(u8::MAX),
             Some(Sites::Count(count)) if (1..=all).contains(&count.into()) => Ok(count),
             Some(Sites::Count(count)) => {
-                let range = if all > 1 {
-                    format!("1 to {all}")
-                } else {
-                    "1".to_owned()
-                };
-                let message = format!(
-                    "sites must be {range} for bucket {:?}, not {count}",
-                    bucket.name
-                );
+                let range = if all > 1 { format!("1 to {all}") } else { "1".to_owned() };
+                let message =
+                    format!("sites must be {range} for bucket {:?}, not {count}", bucket.name);
                 Err(ErrorBody::new(ErrorCode::InvalidArgument, message))
             }
         }
@@ -72,19 +63,13 @@ impl QuorumSiteScope {
 impl Cluster {
     /// Returns the key's owners in all sites, in the ring that serves reads. Empty if its bucket is unknown.
     pub(crate) fn owners(&self, record_key: &RecordKey) -> Vec<NodeId> {
-        self.owners_in_ring(&self.ring, record_key)
-            .flat_map(|site| site.nodes)
-            .copied()
-            .collect()
+        self.owners_in_ring(&self.ring, record_key).flat_map(|site| site.nodes).copied().collect()
     }
 
     /// Returns the owners that serve this node's clients: all owners for a strong key, and otherwise the
     /// owners in one site.
     pub(crate) fn owners_serving_this_site(&self, record_key: &RecordKey) -> Nodes {
-        Nodes::from_slice(
-            self.quorum_for_local_clients(record_key, Threshold::All)
-                .owners(),
-        )
+        Nodes::from_slice(self.quorum_for_local_clients(record_key, Threshold::All).owners())
     }
 
     /// During a ring change, returns the key's owners in the ring that does not serve reads; a
@@ -112,11 +97,7 @@ impl Cluster {
         record_key: &RecordKey,
         threshold: Threshold,
     ) -> Quorum {
-        self.quorum_for_sites(
-            record_key,
-            threshold,
-            QuorumSiteScope::client_site_only(self.me),
-        )
+        self.quorum_for_sites(record_key, threshold, QuorumSiteScope::client_site_only(self.me))
     }
 
     /// Returns the quorum in the sites of `scope`, in the ring that serves reads.
@@ -176,10 +157,7 @@ impl Cluster {
         let partitions = self.ring.partitions();
         let has_quorum = |at: &u32| {
             let token = *partitions.token_range(Partition(*at)).start();
-            let record_key = RecordKey {
-                bucket: bucket.id,
-                ..RecordKey::token_lower_bound(token)
-            };
+            let record_key = RecordKey { bucket: bucket.id, ..RecordKey::token_lower_bound(token) };
             let is_met = |quorum: Quorum| {
                 let fallbacks = || self.reachable_fallbacks(&record_key, quorum.owners());
                 quorum.is_met(&usable)
@@ -199,10 +177,7 @@ impl Cluster {
                 ))
         };
         let half = partitions.count() as usize / 2;
-        (0..partitions.count())
-            .filter(has_quorum)
-            .nth(half)
-            .is_some()
+        (0..partitions.count()).filter(has_quorum).nth(half).is_some()
     }
 
     fn quorum_in_ring(
@@ -216,9 +191,7 @@ impl Cluster {
         let Some(bucket) = self.catalogue.info(record_key.bucket) else {
             return Quorum::requiring_all([]);
         };
-        let partition = ring
-            .partitions()
-            .partition_of_token(Token::new(record_key.token));
+        let partition = ring.partitions().partition_of_token(Token::new(record_key.token));
         let site = self.site_of(scope.entry_node);
         if scope.count == 1 || !mode::bucket_rules(bucket).has_tunable_quorums() {
             return Quorum::for_local_site(threshold, ring, partition, bucket, site);
@@ -229,25 +202,15 @@ impl Cluster {
         sites.sort_by_cached_key(|owners| {
             let is_short = !Quorum::required_in_each_site(threshold, [*owners])
                 .is_met(|node| self.can_reach(node));
-            let distance = owners
-                .nodes
-                .iter()
-                .map(|node| self.gossip.round_trip_time(*node))
-                .max();
-            (
-                Some(*owners) != first,
-                (!takes_all).then_some((is_short, distance)),
-            )
+            let distance = owners.nodes.iter().map(|node| self.gossip.round_trip_time(*node)).max();
+            (Some(*owners) != first, (!takes_all).then_some((is_short, distance)))
         });
         Quorum::required_in_each_site(threshold, sites.into_iter().take(scope.count.into()))
     }
 
     fn extra_write_ring(&self, record_key: &RecordKey) -> Option<&Ring> {
         let ring = self.second_ring.as_deref();
-        ring.filter(|_| {
-            self.config
-                .may_change_token_owners(Token::new(record_key.token))
-        })
+        ring.filter(|_| self.config.may_change_token_owners(Token::new(record_key.token)))
     }
 
     fn owners_in_ring<'a>(
@@ -255,9 +218,7 @@ impl Cluster {
         ring: &'a Ring,
         record_key: &RecordKey,
     ) -> impl Iterator<Item = KeyOwnersInSite<'a>> + use<'a> {
-        let partition = ring
-            .partitions()
-            .partition_of_token(Token::new(record_key.token));
+        let partition = ring.partitions().partition_of_token(Token::new(record_key.token));
         let placement = self.catalogue.placement(record_key.bucket).into_iter();
         placement.flat_map(move |placement| ring.partition_owners_by_site(partition, placement))
     }
@@ -271,21 +232,12 @@ impl Cluster {
     ) -> Vec<NodeId> {
         let mut fallbacks = Vec::new();
         let holders = self.owners_in_both_rings(record_key);
-        for ring in [&*self.ring]
-            .into_iter()
-            .chain(self.extra_write_ring(record_key))
-        {
-            let partition = ring
-                .partitions()
-                .partition_of_token(Token::new(record_key.token));
-            for owners in self
-                .owners_in_ring(ring, record_key)
-                .filter(|owners| includes_site(owners.site))
+        for ring in [&*self.ring].into_iter().chain(self.extra_write_ring(record_key)) {
+            let partition = ring.partitions().partition_of_token(Token::new(record_key.token));
+            for owners in
+                self.owners_in_ring(ring, record_key).filter(|owners| includes_site(owners.site))
             {
-                for node in ring
-                    .fallbacks_in_site(partition, owners)
-                    .take(FALLBACKS_MAX)
-                {
+                for node in ring.fallbacks_in_site(partition, owners).take(FALLBACKS_MAX) {
                     if !holders.contains(&node) && !fallbacks.contains(&node) {
                         fallbacks.push(node);
                     }
@@ -344,10 +296,8 @@ impl Cluster {
 
     /// True if `node` owns the key, in the old or the new ring during a ring change.
     pub(crate) fn is_owned_by(&self, node: NodeId, record_key: &RecordKey) -> bool {
-        let owns = |ring| {
-            self.owners_in_ring(ring, record_key)
-                .any(|site| site.nodes.contains(&node))
-        };
+        let owns =
+            |ring| self.owners_in_ring(ring, record_key).any(|site| site.nodes.contains(&node));
         owns(&self.ring) || self.extra_write_ring(record_key).is_some_and(owns)
     }
 
@@ -370,10 +320,7 @@ impl Cluster {
         let mut rings = [&self.ring].into_iter().chain(&self.second_ring);
         let placement = self.catalogue.placement(bucket);
         placement.is_some_and(|placement| {
-            rings.any(|ring| {
-                ring.replicas_per_site(placement)
-                    .any(|(name, _)| name == site)
-            })
+            rings.any(|ring| ring.replicas_per_site(placement).any(|(name, _)| name == site))
         })
     }
 
@@ -388,8 +335,7 @@ impl Cluster {
     /// Returns the site whose replicas of a bucket serve this node's clients. `None` for a strong bucket.
     pub(crate) fn site_serving_local_clients(&self, bucket: &BucketInfo) -> Option<&str> {
         let serving =
-            self.ring
-                .owners_serving_site(Partition(0), bucket.placement(), self.own_site());
+            self.ring.owners_serving_site(Partition(0), bucket.placement(), self.own_site());
         serving
             .filter(|_| mode::bucket_rules(bucket).has_tunable_quorums())
             .map(|owners| owners.site)

@@ -41,8 +41,6 @@ impl MajorityQuorumCache {
         let majority =
             |at| cluster.partition_quorum(&bucket.info, Partition(at), Threshold::Majority);
         let range = self.ranges.entry((bucket.id, first, last));
-        range
-            .or_insert_with(|| Arc::new((first..=last).map(majority).collect()))
-            .clone()
+        range.or_insert_with(|| Arc::new((first..=last).map(majority).collect())).clone()
     }
 }

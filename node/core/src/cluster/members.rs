@@ -78,13 +78,7 @@ impl Cluster {
         }
         self.upsert_pending_member(
             out,
-            PendingMember {
-                member,
-                version: 0,
-                last_seen,
-                has_left: false,
-                applicant: false,
-            },
+            PendingMember { member, version: 0, last_seen, has_left: false, applicant: false },
         );
     }
 
@@ -93,9 +87,8 @@ impl Cluster {
     pub(crate) fn restore_stored_members(&mut self, out: &mut Outbox, members: &[u8]) {
         let forget_after_s = self.limits.pending_member_ttl.as_secs();
         for mut record in decode_members(out, members) {
-            record.last_seen_ago_s = record
-                .last_seen_ago_s
-                .max(forget_after_s - forget_after_s / 8);
+            record.last_seen_ago_s =
+                record.last_seen_ago_s.max(forget_after_s - forget_after_s / 8);
             self.merge_member_record(out, &record);
         }
     }
@@ -218,8 +211,7 @@ impl Cluster {
             if self.member_with_current_address(member).address == own.address {
                 return;
             }
-            self.addresses
-                .update_address_if_newer(own.id, &own.address, version.saturating_add(1));
+            self.addresses.update_address_if_newer(own.id, &own.address, version.saturating_add(1));
         } else if let Some(known) = self.pending_members.get(&own.id) {
             if known.member.address == own.address {
                 return;
@@ -252,10 +244,7 @@ impl Cluster {
             return false;
         };
         let before = self.member_with_current_address(&member);
-        if !self
-            .addresses
-            .update_address_if_newer(node, address, version)
-        {
+        if !self.addresses.update_address_if_newer(node, address, version) {
             return false;
         }
         let after = self.member_with_current_address(&member);
@@ -344,11 +333,7 @@ impl Cluster {
         if has_rejoined || id == self.me || self.config.member(id).is_some() {
             return false;
         }
-        let forgotten = NodeRemovalRecord {
-            member,
-            version,
-            since,
-        };
+        let forgotten = NodeRemovalRecord { member, version, since };
         let has_changed = self.addresses.record_node_removal(forgotten);
         if has_changed {
             self.disconnect_and_forget(out, id);
@@ -471,13 +456,7 @@ impl Cluster {
                 self.addresses.remove_address(member.id);
                 self.upsert_pending_member(
                     out,
-                    PendingMember {
-                        member,
-                        version,
-                        last_seen,
-                        has_left: true,
-                        applicant: false,
-                    },
+                    PendingMember { member, version, last_seen, has_left: true, applicant: false },
                 );
             }
         }
@@ -519,9 +498,8 @@ impl Cluster {
         let old = self.config.old_ring.iter().flat_map(Ring::members);
         let all = self.config.ring.members().iter().chain(old);
         let others = all.filter(|member| member.id != self.me);
-        let others: Vec<_> = others
-            .map(|member| self.member_with_current_address(member))
-            .collect();
+        let others: Vec<_> =
+            others.map(|member| self.member_with_current_address(member)).collect();
         for member in others {
             out.push(NodeOutput::Connect(member));
         }
@@ -566,10 +544,7 @@ impl Cluster {
     /// list. The caller must store this write and `after` in one batch. Otherwise a crash between
     /// the two would lose track of nodes that have left.
     pub(crate) fn build_member_list_write(&self, after: &ClusterConfig) -> Write {
-        Write::put_meta(
-            META_MEMBERS_KEY,
-            records_to_bytes(&self.member_records(after)),
-        )
+        Write::put_meta(META_MEMBERS_KEY, records_to_bytes(&self.member_records(after)))
     }
 
     /// Returns what this node knows about members beyond the configuration `after`: nodes outside
@@ -588,9 +563,8 @@ impl Cluster {
         }
         let is_listed = |id: &NodeId| after.member(*id).is_some() && !after.dead.contains(id);
         let before = (after.epoch != self.config.epoch).then_some(&self.config);
-        let survivors = before
-            .into_iter()
-            .flat_map(|before| members_not_declared_dead(before, &after.dead));
+        let survivors =
+            before.into_iter().flat_map(|before| members_not_declared_dead(before, &after.dead));
         for member in survivors.filter(|member| !is_listed(&member.id)) {
             let record = MemberRecord {
                 has_left: true,
@@ -632,10 +606,7 @@ impl Cluster {
             if let Some(member) = self.config.member(*node)
                 && !self.config.dead.contains(node)
             {
-                let record = MemberRecord {
-                    has_left: true,
-                    ..MemberRecord::from(member)
-                };
+                let record = MemberRecord { has_left: true, ..MemberRecord::from(member) };
                 records.try_insert(*node, record);
             }
             if let Some(record) = records.get_mut(node) {

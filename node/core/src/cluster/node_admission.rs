@@ -41,12 +41,10 @@ impl Cluster {
         }
         let name = self.node_name(self.me);
         let message = format!("{name} has not been admitted to the cluster");
-        Err(ErrorBody::overloaded(Limit::Draining, message)
-            .not_applied()
-            .with_advice(&format!(
-                "Try another node, \
+        Err(ErrorBody::overloaded(Limit::Draining, message).not_applied().with_advice(&format!(
+            "Try another node, \
              or run quorate ring stage join {name}"
-            )))
+        )))
     }
 
     /// Admits the nodes whose join is staged, and revokes admission if a staged join was withdrawn.
@@ -85,10 +83,8 @@ impl Cluster {
         }
         for &node in self.unadmitted.difference(&unadmitted) {
             let pending = || Some(self.pending_members.get(&node)?.member.clone());
-            let in_ring = self
-                .config
-                .member(node)
-                .map(|member| self.member_with_current_address(member));
+            let in_ring =
+                self.config.member(node).map(|member| self.member_with_current_address(member));
             if let Some(member) = in_ring.or_else(pending).filter(|_| node != self.me) {
                 out.push(NodeOutput::Connect(member));
             }

@@ -66,9 +66,7 @@ pub(crate) struct PeerHealth {
 impl PeerHealth {
     /// True if the node has recently been unresponsive, or much slower than others.
     pub(crate) fn is_lagging(&self, node: NodeId, now: Instant) -> bool {
-        self.lagged_at
-            .get(&node)
-            .is_some_and(|at| now < *at + AVOID_LAGGING_NODE_FOR)
+        self.lagged_at.get(&node).is_some_and(|at| now < *at + AVOID_LAGGING_NODE_FOR)
     }
 
     /// Returns how long the peers usually take to read or store a record, whichever is longer.
@@ -79,8 +77,7 @@ impl PeerHealth {
 
     /// Records that `proposer`, which may be this node, has proposed a state for the key with this token.
     pub(crate) fn record_paxos_proposer(&mut self, proposer: NodeId, token: u64, now: Instant) {
-        self.proposals
-            .insert(token % PAXOS_PROPOSER_CACHE_SLOTS, (token, proposer, now));
+        self.proposals.insert(token % PAXOS_PROPOSER_CACHE_SLOTS, (token, proposer, now));
     }
 
     /// Returns the node that has just proposed a state for the strong key with this token.
@@ -89,10 +86,7 @@ impl PeerHealth {
         (proposed == token && now < at + PAXOS_PROPOSER_ACTIVE_FOR).then_some(node)
     }
 
-    #[expect(
-        clippy::wildcard_enum_match_arm,
-        reason = "other requests may take arbitrarily long"
-    )]
+    #[expect(clippy::wildcard_enum_match_arm, reason = "other requests may take arbitrarily long")]
     pub(crate) fn on_message_sent(&mut self, to: NodeId, message: &Message, now: Instant) {
         self.allow_lag_if_large_record(message, now);
         let (work, id) = match message {
@@ -103,20 +97,14 @@ impl PeerHealth {
             Message::Forward(request) => (TimedRequestKind::Forward, request.id),
             _ => return,
         };
-        self.timed
-            .entry((work, to))
-            .or_insert((OpHandle::from_rpc_id(id), now));
+        self.timed.entry((work, to)).or_insert((OpHandle::from_rpc_id(id), now));
     }
 
-    #[expect(
-        clippy::wildcard_enum_match_arm,
-        reason = "other messages complete no timed request"
-    )]
+    #[expect(clippy::wildcard_enum_match_arm, reason = "other messages complete no timed request")]
     pub(crate) fn on_message_received(&mut self, from: NodeId, message: &Message, now: Instant) {
         // The size of a response is known only now, and may explain why it was late.
         if let Some(extra) = self.allow_lag_if_large_record(message, now) {
-            self.lagged_at
-                .retain(|node, at| *node != from || *at + extra < now);
+            self.lagged_at.retain(|node, at| *node != from || *at + extra < now);
         }
         let (work, id, is_success) = match message {
             Message::Fetched { id, .. } => (TimedRequestKind::Read, id, true),
@@ -125,21 +113,16 @@ impl PeerHealth {
                 id,
                 matches!(verdict, WriteAck::Durable | WriteAck::Stored),
             ),
-            Message::StrongVoted { id, vote } => (
-                TimedRequestKind::Write,
-                id,
-                !matches!(vote, StrongVote::Rejected { .. }),
-            ),
+            Message::StrongVoted { id, vote } => {
+                (TimedRequestKind::Write, id, !matches!(vote, StrongVote::Rejected { .. }))
+            }
             Message::BaseMissing { id, .. } => (TimedRequestKind::Write, id, false),
-            Message::Forwarded { id, response } => (
-                TimedRequestKind::Forward,
-                id,
-                !matches!(response, Response::Error(_)),
-            ),
-            Message::Ring {
-                message: RingMessage::StaleEpoch(_),
-                ..
-            } => return self.timed.retain(|(_, node), _| *node != from),
+            Message::Forwarded { id, response } => {
+                (TimedRequestKind::Forward, id, !matches!(response, Response::Error(_)))
+            }
+            Message::Ring { message: RingMessage::StaleEpoch(_), .. } => {
+                return self.timed.retain(|(_, node), _| *node != from);
+            }
             _ => return,
         };
         // A response to a later operation counts too, so that one lost message or contended key is harmless.
@@ -156,9 +139,7 @@ impl PeerHealth {
 
     /// Times a write to the disk of this node, `me`, for comparison with the writes of its peers.
     pub(crate) fn on_local_write_started(&mut self, me: NodeId, now: Instant) {
-        self.timed
-            .entry((TimedRequestKind::Write, me))
-            .or_insert((OpHandle(0), now));
+        self.timed.entry((TimedRequestKind::Write, me)).or_insert((OpHandle(0), now));
     }
 
     pub(crate) fn on_local_write_finished(&mut self, me: NodeId) {
@@ -184,28 +165,19 @@ impl PeerHealth {
     }
 
     fn large_record_lag_allowance(&self, now: Instant) -> Duration {
-        let recent = self
-            .large_transfer
-            .filter(|(at, extra)| now < *at + *extra * 2);
+        let recent = self.large_transfer.filter(|(at, extra)| now < *at + *extra * 2);
         recent.map_or(Duration::ZERO, |(_, extra)| extra)
     }
 
     /// If the message has a large record, allows extra lag for a while, and returns that lag.
-    #[expect(
-        clippy::wildcard_enum_match_arm,
-        reason = "other messages have no large record"
-    )]
+    #[expect(clippy::wildcard_enum_match_arm, reason = "other messages have no large record")]
     fn allow_lag_if_large_record(&mut self, message: &Message, now: Instant) -> Option<Duration> {
         let bytes = match message {
             Message::Replicate { record, .. }
-            | Message::Strong {
-                request: StrongRequest::Accept { record, .. },
-                ..
+            | Message::Strong { request: StrongRequest::Accept { record, .. }, .. }
+            | Message::StrongVoted { vote: StrongVote::Promised { record, .. }, .. } => {
+                record.len()
             }
-            | Message::StrongVoted {
-                vote: StrongVote::Promised { record, .. },
-                ..
-            } => record.len(),
             Message::Forward(request) => request.write.value.as_ref()?.len(),
             Message::Fetched { reply, .. } => match &reply.state {
                 ReplicaKeyState::Present(record) => record.len(),

@@ -73,10 +73,10 @@ impl PeerLatencies {
     /// Records that a peer responded after `elapsed`.
     pub(crate) fn record_latency(&mut self, peer: NodeId, elapsed: Duration) {
         let sample = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX >> 8);
-        let latency = self.latency.entry(peer).or_insert(RoundTripEstimate {
-            smooth_us: sample,
-            deviation_us: sample / 2,
-        });
+        let latency = self
+            .latency
+            .entry(peer)
+            .or_insert(RoundTripEstimate { smooth_us: sample, deviation_us: sample / 2 });
         let error = latency.smooth_us.abs_diff(sample);
         latency.deviation_us = (3 * latency.deviation_us + error) / 4;
         latency.smooth_us = (7 * latency.smooth_us + sample) / 8;
@@ -140,9 +140,7 @@ impl PeerLatencies {
 
     /// Returns the expected latency of a peer.
     pub(crate) fn expected_latency(&self, peer: NodeId) -> Duration {
-        self.latency
-            .get(&peer)
-            .map_or(INITIAL_LATENCY, |l| Duration::from_micros(l.smooth_us))
+        self.latency.get(&peer).map_or(INITIAL_LATENCY, |l| Duration::from_micros(l.smooth_us))
     }
 
     /// Slightly lowers a peer's estimated tail latency, after a read that was faster than the estimate.
@@ -162,8 +160,7 @@ impl PeerLatencies {
         let tail = nanos(self.tail_latency(peer, limits));
         let longer =
             tail + tail / TAIL_LATENCY_DECAY_DIVISOR * (READS_PER_TAIL_LATENCY_OUTLIER - 1);
-        self.tail_ns
-            .insert(peer, clamp_tail_latency(longer, limits));
+        self.tail_ns.insert(peer, clamp_tail_latency(longer, limits));
     }
 
     /// Returns a peer's estimated 98th percentile read latency, but at least `hedge_min`.
@@ -228,10 +225,7 @@ mod tests {
         for _ in 0..100 {
             peers.raise_tail_after_slow_read(peer, &limits);
         }
-        assert_eq!(
-            peers.tail_latency(peer, &limits),
-            limits.replica_timeout_max
-        );
+        assert_eq!(peers.tail_latency(peer, &limits), limits.replica_timeout_max);
     }
 
     #[test]
@@ -246,19 +240,12 @@ mod tests {
             peers.record_latency(quick, ms(1));
         }
         peers.record_request_sent(slow, now);
-        assert_eq!(
-            peers.first_peer_due_for_probe(&[slow], now),
-            None,
-            "just asked"
-        );
+        assert_eq!(peers.first_peer_due_for_probe(&[slow], now), None, "just asked");
         let mut probes = 0;
         while ms(2) < peers.expected_latency(slow) {
             now = now + PROBE_INTERVAL;
             peers.record_request_sent(quick, now);
-            assert_eq!(
-                peers.first_peer_due_for_probe(&[quick, slow], now),
-                Some(slow)
-            );
+            assert_eq!(peers.first_peer_due_for_probe(&[quick, slow], now), Some(slow));
             peers.record_probe_sent(slow, RpcId(probes), now);
             peers.record_probe_reply(slow, RpcId(probes + 1), now + ms(1));
             peers.record_probe_reply(slow, RpcId(probes), now + ms(1));
@@ -267,10 +254,7 @@ mod tests {
         assert!(probes < 12, "{probes}");
         peers.record_probe_sent(slow, RpcId(99), now);
         peers.record_probe_sent(slow, RpcId(100), now + PROBE_INTERVAL);
-        assert!(
-            ms(10) < peers.expected_latency(slow),
-            "a missing response counts as a sample"
-        );
+        assert!(ms(10) < peers.expected_latency(slow), "a missing response counts as a sample");
     }
 
     #[test]

@@ -32,16 +32,8 @@ impl PendingMember {
     /// equal, the remaining fields decide, so that all nodes choose the same description.
     pub(crate) fn supersedes(&self, other: &Self) -> bool {
         let rank = |pending: &Self| {
-            let Member {
-                address,
-                site,
-                zone,
-                weight,
-                ..
-            } = &pending.member;
-            let Self {
-                version, has_left, ..
-            } = pending;
+            let Member { address, site, zone, weight, .. } = &pending.member;
+            let Self { version, has_left, .. } = pending;
             (
                 *version,
                 *has_left,
@@ -106,11 +98,7 @@ impl MemberRecord {
     ///
     /// If the name, address, zone or weight is invalid.
     pub fn to_ring_member(&self) -> Result<Member, MemberError> {
-        let site = if self.site.is_empty() {
-            DEFAULT_SITE_NAME
-        } else {
-            &self.site
-        };
+        let site = if self.site.is_empty() { DEFAULT_SITE_NAME } else { &self.site };
         Member::new(&self.name, &self.address, &self.zone, self.weight)?.with_site(site)
     }
 }
@@ -168,9 +156,7 @@ pub struct PeerDataHealthReport {
 /// Never: writing to memory cannot fail.
 #[must_use]
 pub fn records_to_bytes(records: &[MemberRecord]) -> Bytes {
-    rmp_serde::to_vec_named(records)
-        .expect("writing to memory cannot fail")
-        .into()
+    rmp_serde::to_vec_named(records).expect("writing to memory cannot fail").into()
 }
 
 /// Decodes the output of [`records_to_bytes`]. Returns `None` if the bytes are corrupt.
@@ -191,13 +177,7 @@ mod tests {
     fn pending(address: &str, version: u64) -> PendingMember {
         let member = Member::new("n4", address, "z1", 1).unwrap();
         let last_seen = LastSeen::now(Instant::START);
-        PendingMember {
-            applicant: false,
-            member,
-            version,
-            last_seen,
-            has_left: false,
-        }
+        PendingMember { applicant: false, member, version, last_seen, has_left: false }
     }
 
     #[test]
@@ -210,16 +190,8 @@ mod tests {
 
     #[test]
     fn pending_member_versions_are_totally_ordered() {
-        let has_left = PendingMember {
-            has_left: true,
-            ..pending("h:1", 1)
-        };
-        let records = [
-            pending("h:1", 1),
-            pending("h:2", 1),
-            has_left,
-            pending("h:1", 2),
-        ];
+        let has_left = PendingMember { has_left: true, ..pending("h:1", 1) };
+        let records = [pending("h:1", 1), pending("h:2", 1), has_left, pending("h:1", 2)];
         for (at, a) in records.iter().enumerate() {
             assert!(!a.supersedes(a));
             for b in &records[at + 1..] {

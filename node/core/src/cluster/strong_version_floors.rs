@@ -56,9 +56,7 @@ impl IssuedVersionBounds {
 
     /// Returns a number above all versions of earlier epochs.
     pub(super) const fn version_upper_bound(&self) -> u64 {
-        self.time_us
-            .saturating_add(self.gc_epoch)
-            .saturating_add(self.offset)
+        self.time_us.saturating_add(self.gc_epoch).saturating_add(self.offset)
     }
 
     /// Returns a floor of at least `minimum` that replaces `old`, and lifts the ceiling to it.
@@ -67,15 +65,10 @@ impl IssuedVersionBounds {
         old: BucketVersionFloor,
         minimum: u64,
     ) -> BucketVersionFloor {
-        let above_purged = old
-            .version
-            .saturating_add(self.gc_epoch.saturating_sub(old.gc_epoch));
+        let above_purged = old.version.saturating_add(self.gc_epoch.saturating_sub(old.gc_epoch));
         let version = minimum.max(above_purged);
         self.offset += version.saturating_sub(self.version_upper_bound());
-        BucketVersionFloor {
-            version,
-            gc_epoch: self.gc_epoch,
-        }
+        BucketVersionFloor { version, gc_epoch: self.gc_epoch }
     }
 
     /// Records that a strong bucket is dropped.

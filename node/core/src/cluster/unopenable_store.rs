@@ -88,11 +88,7 @@ pub fn check_rebuild_is_safe(
     let reports: BTreeMap<_, _> = current.map(|(node, _, report)| (*node, *report)).collect();
 
     let sources = peers_to_rebuild_from(config, &catalogue, me)?;
-    for member in ring
-        .members()
-        .iter()
-        .filter(|member| sources.contains(&member.id))
-    {
+    for member in ring.members().iter().filter(|member| sources.contains(&member.id)) {
         let blocker = match reports.get(&member.id) {
             None => RebuildBlocker::Unresponsive,
             Some(None) => RebuildBlocker::OldRelease,
@@ -106,10 +102,7 @@ pub fn check_rebuild_is_safe(
         };
         return Err(blocker(member.name.clone()));
     }
-    let voters = config
-        .voters
-        .iter()
-        .filter_map(|voter| *reports.get(&voter.node)?);
+    let voters = config.voters.iter().filter_map(|voter| *reports.get(&voter.node)?);
     let serving = voters.filter(|report| report.is_serving).count();
     let members = config.voters.len();
     if 2 * serving <= members {
@@ -129,10 +122,8 @@ fn peers_to_rebuild_from(
         for partition in (0..config.ring.partitions().count()).map(Partition) {
             let owners = config.ring.partition_owners(partition, placement);
             if owners[..] == [me] {
-                let bucket = catalogue
-                    .list()
-                    .into_iter()
-                    .find(|info| info.placement() == placement);
+                let bucket =
+                    catalogue.list().into_iter().find(|info| info.placement() == placement);
                 return Err(RebuildBlocker::OnlyReplica(
                     bucket.map(|info| info.name).unwrap_or_default(),
                 ));

@@ -29,10 +29,7 @@ pub struct RequestId(pub u64);
 
 /// An effect that the caller has to carry out.
 #[derive(Clone, Debug)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "a box would cost an allocation for every response"
-)]
+#[expect(clippy::large_enum_variant, reason = "a box would cost an allocation for every response")]
 pub enum NodeOutput {
     /// Send a message. It may be lost, duplicated, delayed or reordered.
     Send {

@@ -271,10 +271,7 @@ impl Outbox {
     pub(crate) fn take_after_persist_action(&mut self, io_id: IoId) -> Option<AfterPersistAction> {
         let then = self.continuations.remove(&io_id)?;
         // If writes were reordered, an older identity, Paxos promise or configuration could end up on disk.
-        assert!(
-            self.continuations.range(..io_id).next().is_none(),
-            "writes complete in order"
-        );
+        assert!(self.continuations.range(..io_id).next().is_none(), "writes complete in order");
         Some(then)
     }
 
@@ -289,11 +286,7 @@ impl Outbox {
     /// Returns the newest cluster configuration that is being written to disk.
     pub(crate) fn config_being_stored(&self) -> Option<&Arc<ClusterConfig>> {
         let configs = self.continuations.values().filter_map(|then| {
-            if let AfterPersistAction::AdoptConfig(config) = then {
-                Some(config)
-            } else {
-                None
-            }
+            if let AfterPersistAction::AdoptConfig(config) = then { Some(config) } else { None }
         });
         configs.max_by_key(|config| config.epoch)
     }

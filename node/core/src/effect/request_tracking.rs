@@ -84,10 +84,7 @@ impl RequestTracker {
     pub(crate) fn new(me: NodeId) -> Self {
         Self {
             me,
-            now: ClockReading {
-                mono: Instant::START,
-                wall_ms: 0,
-            },
+            now: ClockReading { mono: Instant::START, wall_ms: 0 },
             current_request: None,
             open: FxHashMap::default(),
             reusable: VecDeque::new(),
@@ -157,10 +154,7 @@ impl RequestTracker {
     /// Returns the span of the current request, if that is traced.
     pub(crate) fn current_span(&self) -> Option<TraceParent> {
         let trace = self.open.get(&self.current_request?)?.timeline.trace?;
-        Some(TraceParent {
-            span_id: trace.span_id,
-            ..trace.parent
-        })
+        Some(TraceParent { span_id: trace.span_id, ..trace.parent })
     }
 
     fn insert(&mut self, requester: InFlightRequestId, timeline: Timeline) {
@@ -175,10 +169,7 @@ impl RequestTracker {
             }
         }
         if self.open.len() < TRACKED_REQUESTS_MAX {
-            let request = InFlightRequest {
-                timeline,
-                operations: SmallVec::new(),
-            };
+            let request = InFlightRequest { timeline, operations: SmallVec::new() };
             let open = match self.reusable.pop_back() {
                 Some(mut reused) => {
                     *reused = request;
@@ -272,11 +263,7 @@ impl RequestTracker {
             }
         } else if let Message::Forwarded { id, response } = message {
             self.finish_request(InFlightRequestId::Peer(to, *id), response);
-        } else if let Message::Ring {
-            id,
-            message: RingMessage::StaleEpoch(_),
-        } = message
-        {
+        } else if let Message::Ring { id, message: RingMessage::StaleEpoch(_) } = message {
             self.remove(InFlightRequestId::Peer(to, *id));
         }
     }

@@ -99,10 +99,7 @@ impl ConfigAgreement {
         config: &ClusterConfig,
         deadline: Option<Instant>,
     ) {
-        assert!(
-            self.operator.is_none(),
-            "the operator of the previous proposal has a response"
-        );
+        assert!(self.operator.is_none(), "the operator of the previous proposal has a response");
         let value = config.to_bytes().into();
         self.voting.propose(cx, config.epoch, value, deadline);
     }
@@ -151,10 +148,7 @@ impl ConfigAgreement {
             cx.send_config(from);
         } else if may_vote(cx, directory, epoch) {
             self.voting.yield_to_rival_proposer(cx, from);
-            if value
-                .as_ref()
-                .is_none_or(|next| is_valid_next_config(cx, epoch, next))
-            {
+            if value.as_ref().is_none_or(|next| is_valid_next_config(cx, epoch, next)) {
                 self.voting.vote(cx, from, epoch, ballot, value);
             }
         }
@@ -204,9 +198,7 @@ impl ConfigAgreement {
         if config.epoch <= latest.epoch {
             let fork = config.epoch == latest.epoch && config != **latest;
             if fork {
-                cx.out.emit_event(Event::RingFork {
-                    epoch: config.epoch,
-                });
+                cx.out.emit_event(Event::RingFork { epoch: config.epoch });
             }
             return;
         }
@@ -231,9 +223,7 @@ impl ConfigAgreement {
         ];
         if config.version > ours.version {
             // A node that is behind may already have confirmed a later version.
-            writes.extend(store_data_dir_version(
-                config.version.max(self.directory_version),
-            ));
+            writes.extend(store_data_dir_version(config.version.max(self.directory_version)));
         }
         writes.extend(mark_left_ring_if_leaving(cx, &config));
         writes.extend(directory.writes_for_member_suspension(cx, &config));
@@ -256,9 +246,7 @@ impl ConfigAgreement {
             config.access = accepted.access;
             config.version = config.version.max(accepted.version);
         }
-        cx.out.emit_event(Event::RingForced {
-            note: config.note.clone(),
-        });
+        cx.out.emit_event(Event::RingForced { note: config.note.clone() });
         self.forced_by = Some(origin);
         self.persist_chosen_config(cx, directory, config);
     }
@@ -340,8 +328,7 @@ impl ConfigAgreement {
         let message = RingMessage::Confirmed;
         let confirm = AfterPersistAction::Send(from, Box::new(Message::Ring { id, message }));
         let writes = store_data_dir_version(self.directory_version);
-        cx.out
-            .persist_node_state(writes.into_iter().collect(), confirm);
+        cx.out.persist_node_state(writes.into_iter().collect(), confirm);
     }
 }
 
@@ -377,13 +364,10 @@ fn broadcast_chosen_config(cx: &mut Cx<'_>, config: &ClusterConfig) {
 
 /// Decodes a configuration that the members have chosen. If that fails, the node stops.
 fn decode_chosen_config(cx: &mut Cx<'_>, bytes: &[u8]) -> Option<ClusterConfig> {
-    ClusterConfig::from_bytes(bytes)
-        .map_err(|error| halt_on_unreadable_config(cx, &error))
-        .ok()
+    ClusterConfig::from_bytes(bytes).map_err(|error| halt_on_unreadable_config(cx, &error)).ok()
 }
 
 /// Stops a node that cannot read the configuration. With its previous one, it would miss revocations.
 fn halt_on_unreadable_config(cx: &mut Cx<'_>, error: &dyn std::error::Error) {
-    cx.out
-        .emit_urgent_internal_event(InternalEvent::UnreadableConfig(error.to_string()));
+    cx.out.emit_urgent_internal_event(InternalEvent::UnreadableConfig(error.to_string()));
 }

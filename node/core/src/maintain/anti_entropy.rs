@@ -193,9 +193,7 @@ impl AntiEntropy {
         }
         let layout = &self.shared_ranges;
         self.sessions.retain(|_, session| {
-            !layout
-                .shared_leaves((session.peer, session.placement))
-                .is_empty()
+            !layout.shared_leaves((session.peer, session.placement)).is_empty()
         });
     }
 
@@ -210,10 +208,7 @@ impl AntiEntropy {
         self.refresh_sync_peers(cx);
         self.scrub.save_checkpoint_if_due(cx);
         let started = cx.cluster.started_at;
-        let led = self
-            .pairs
-            .iter()
-            .filter(|((peer, _), _)| cx.cluster.me < *peer);
+        let led = self.pairs.iter().filter(|((peer, _), _)| cx.cluster.me < *peer);
         let agreed = led.map(|((peer, _), pair)| (*peer, pair.in_sync_at.unwrap_or(started)));
         self.repair_backlog = (
             self.pairs.values().map(|pair| pair.behind_keys).sum(),
@@ -225,8 +220,7 @@ impl AntiEntropy {
         if self.rebuild.is_rebuild_progressing(cx) {
             return self.sessions.clear();
         }
-        self.sessions
-            .retain(|_, session| self.forest.is_trie_comparable(session.placement));
+        self.sessions.retain(|_, session| self.forest.is_trie_comparable(session.placement));
         let due = self.pairs.iter().filter(|((peer, placement), pair)| {
             let running = |s: &Session| s.peer == *peer && s.placement == *placement;
             cx.cluster.me < *peer
@@ -235,9 +229,8 @@ impl AntiEntropy {
                 && cx.cluster.can_reach(*peer)
                 && !self.sessions.values().any(running)
         });
-        let mut due: Vec<(Instant, PeerPlacement)> = due
-            .map(|(key, pair)| (pair.next_session_at, *key))
-            .collect();
+        let mut due: Vec<(Instant, PeerPlacement)> =
+            due.map(|(key, pair)| (pair.next_session_at, *key)).collect();
         due.sort_unstable();
         for (_, pair) in due {
             let has_same_locality = |session: &&Session| {
@@ -248,17 +241,11 @@ impl AntiEntropy {
             }
             let id = self.new_task_id();
             // A repair requested by an operator ignores the backoff of large leaves.
-            let state = self
-                .pairs
-                .get_mut(&pair)
-                .filter(|state| state.repair_seq == self.repair_seq);
+            let state =
+                self.pairs.get_mut(&pair).filter(|state| state.repair_seq == self.repair_seq);
             let backed_off = state.map(|state| {
                 state.backed_off_leaves.take_if(|(_, until)| *until <= now);
-                state
-                    .backed_off_leaves
-                    .clone()
-                    .map(|(leaves, _)| leaves)
-                    .unwrap_or_default()
+                state.backed_off_leaves.clone().map(|(leaves, _)| leaves).unwrap_or_default()
             });
             let session = Session::new(cx, id, pair, self.repair_seq, backed_off);
             self.sessions.insert(id, session);
@@ -317,9 +304,8 @@ impl AntiEntropy {
         };
         let stats = session.stats;
         if !session.large_leaves.is_empty() {
-            let (leaves, until) = pair
-                .backed_off_leaves
-                .get_or_insert_with(|| (BTreeSet::new(), now));
+            let (leaves, until) =
+                pair.backed_off_leaves.get_or_insert_with(|| (BTreeSet::new(), now));
             leaves.extend(&session.large_leaves);
             *until = now.max(*until) + session.read_time * LARGE_LEAF_BACKOFF_FACTOR;
         }
@@ -349,10 +335,7 @@ impl AntiEntropy {
                     cx,
                     session.peer,
                     RpcId(0),
-                    TreeMessage::Agreed {
-                        placement: session.placement,
-                        ms_ago,
-                    },
+                    TreeMessage::Agreed { placement: session.placement, ms_ago },
                 );
             }
         }
@@ -460,9 +443,7 @@ impl AntiEntropy {
         more: bool,
     ) {
         if self.bucket_deleter.is_waiting_for_scan(io_id) {
-            return self
-                .bucket_deleter
-                .on_page_scanned(cx, &mut self.forest, items, more);
+            return self.bucket_deleter.on_page_scanned(cx, &mut self.forest, items, more);
         }
         if self.forest.is_current_scan_io(io_id) {
             return self.on_tree_scan_page(cx, expiry, recovering, io_id, items, more);
@@ -520,12 +501,7 @@ impl AntiEntropy {
         self.scan_next_page(cx);
         self.bucket_deleter.on_timeout(cx, &self.forest);
         let due = |session: &&Session| session.next_timeout().is_some_and(|wake| wake <= now);
-        let due: Vec<u64> = self
-            .sessions
-            .values()
-            .filter(due)
-            .map(Session::id)
-            .collect();
+        let due: Vec<u64> = self.sessions.values().filter(due).map(Session::id).collect();
         for id in due {
             self.advance_session(cx, id);
         }

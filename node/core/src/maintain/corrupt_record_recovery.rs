@@ -34,25 +34,17 @@ pub(crate) fn recover(
 ) {
     let record_key = &corruption.location().key;
     let is_hint = corruption.location().is_hint();
-    if !is_hint
-        && operations
-            .corrupt_record_recoveries()
-            .contains_key(record_key)
-    {
+    if !is_hint && operations.corrupt_record_recoveries().contains_key(record_key) {
         return;
     }
     if is_hint || matches!(corruption, Corruption::Unreadable(_)) {
         totals.found += u64::from(!cx.replica.is_key_unrecoverable(record_key));
         // A lost range (gap) is reported once instead of per key, because it may contain any number of keys.
         if is_hint || !is_in_lost_range(&cx.cluster.gaps, record_key.bucket, record_key.token) {
-            cx.out.emit_event(Event::CorruptRecord {
-                key: record_key.clone(),
-            });
+            cx.out.emit_event(Event::CorruptRecord { key: record_key.clone() });
         }
     } else if cx.replica.is_key_unrecoverable(record_key) {
-        let job = Job::EndRecovery {
-            deletes_unreadable: false,
-        };
+        let job = Job::EndRecovery { deletes_unreadable: false };
         return cx.submit_job_for_requester(JobRequester::Nobody, record_key, job);
     }
     // If too many recoveries are running, skip this one. The next access to the key tries again.
@@ -63,12 +55,7 @@ pub(crate) fn recover(
         return;
     }
     let handle = cx.out.new_op_handle();
-    if cx
-        .cluster
-        .catalogue
-        .find_strong_bucket(record_key.bucket)
-        .is_some()
-    {
+    if cx.cluster.catalogue.find_strong_bucket(record_key.bucket).is_some() {
         if let Some(op) = RecoveryOp::start(cx, handle, record_key.clone()) {
             operations.register(handle, op);
         }

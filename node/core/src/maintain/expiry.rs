@@ -165,17 +165,14 @@ impl DerivedTable for ExpiryScheduler {
         let key = &location.key;
         for work in cleanup_tasks_for_record(cx.cluster, key, new) {
             // Rewind only after the write has completed, when a scan can see the row.
-            self.due_work_cursor_mut(work.kind)
-                .rewind_to(work.unix_second);
+            self.due_work_cursor_mut(work.kind).rewind_to(work.unix_second);
             self.adjust_tombstone_count(work, key, 1);
         }
         for work in cleanup_tasks_for_record(cx.cluster, key, old) {
             self.adjust_tombstone_count(work, key, -1);
         }
         if let Some(step) = &mut self.step
-            && new
-                .version_set()
-                .is_none_or(|state| state.expires_at_ms().is_none())
+            && new.version_set().is_none_or(|state| state.expires_at_ms().is_none())
         {
             step.awaiting_paxos.remove(key);
         }
@@ -201,13 +198,7 @@ impl DerivedTable for ExpiryScheduler {
             return self.begin_step(cx);
         };
         let next = match (trigger, step.task) {
-            (
-                MaintenanceTrigger::Scanned {
-                    page: Ok(page),
-                    more,
-                },
-                task,
-            ) => match task {
+            (MaintenanceTrigger::Scanned { page: Ok(page), more }, task) => match task {
                 ExpiryTaskKind::ProcessDue(kind) => {
                     self.process_due_page(cx, &mut step, kind, page, more)
                 }
@@ -233,8 +224,7 @@ impl DerivedTable for ExpiryScheduler {
                 | MaintenanceTrigger::Rejected,
                 task,
             ) => {
-                self.schedule
-                    .insert(task, cx.now.mono + BLOCKED_MAINTENANCE_BACKOFF);
+                self.schedule.insert(task, cx.now.mono + BLOCKED_MAINTENANCE_BACKOFF);
                 return NextMaintenanceStep::Wait(Duration::ZERO);
             }
         };
@@ -246,29 +236,21 @@ impl DerivedTable for ExpiryScheduler {
 impl ExpiryScheduler {
     /// `built` is the stored value of [`expiry_gc_schedule::META_BUILD_STATE_KEY`].
     pub(crate) fn new(built: Option<&Bytes>, now: Instant) -> Self {
-        let tasks = ScheduledTaskKind::ALL
-            .map(ExpiryTaskKind::ProcessDue)
-            .into_iter();
+        let tasks = ScheduledTaskKind::ALL.map(ExpiryTaskKind::ProcessDue).into_iter();
         let tasks = tasks.chain([
             ExpiryTaskKind::Sweep,
             ExpiryTaskKind::Backfill,
             ExpiryTaskKind::VerifyRow,
         ]);
         // A new process sweeps only the tombstones, to count them.
-        let from = ScheduledTask {
-            kind: ScheduledTaskKind::Tombstone,
-            unix_second: 0,
-        }
-        .row_key_prefix();
+        let from =
+            ScheduledTask { kind: ScheduledTaskKind::Tombstone, unix_second: 0 }.row_key_prefix();
         Self {
             cursors: <_>::default(),
             schedule: tasks.map(|task| (task, now + DUE_CHECK_INTERVAL)).collect(),
             step: None,
             backfill: Backfill::new(built),
-            sweep: Some(StaleScheduleRowSweep {
-                from,
-                tombstones: 0,
-            }),
+            sweep: Some(StaleScheduleRowSweep { from, tombstones: 0 }),
             must_sweep: false,
             rows_to_verify: <_>::default(),
             tombstones: 0,
@@ -283,9 +265,7 @@ impl ExpiryScheduler {
 
     /// True while a pass removes expired values.
     pub(crate) const fn is_expiry_pass_running(&self) -> bool {
-        self.cursors[ScheduledTaskKind::Expiry as usize]
-            .remaining
-            .is_some()
+        self.cursors[ScheduledTaskKind::Expiry as usize].remaining.is_some()
     }
 
     /// Checks a record that the scrub has read. If its cleanup is overdue, its due-work row may be missing.
@@ -357,8 +337,7 @@ impl ExpiryScheduler {
                 if is_strong_key(cx.cluster, key) =>
             {
                 step.awaiting_paxos.insert(key.clone());
-                cx.out
-                    .emit_internal_event(InternalEvent::NeedsPaxosRound(key.clone()));
+                cx.out.emit_internal_event(InternalEvent::NeedsPaxosRound(key.clone()));
             }
             ExpiryTaskKind::ProcessDue(
                 ScheduledTaskKind::Compaction | ScheduledTaskKind::Tombstone,
@@ -384,20 +363,14 @@ impl ExpiryScheduler {
     }
 
     fn rewind_cursors(&mut self) {
-        self.cursors
-            .iter_mut()
-            .for_each(|cursor| cursor.rewind_to(0));
+        self.cursors.iter_mut().for_each(|cursor| cursor.rewind_to(0));
     }
 
     /// Makes a later pass read a row again, if it is still there.
     fn retry_row_later(&mut self, cx: &Cx<'_>, work: ScheduledTask) {
-        let pause = if work.kind == ScheduledTaskKind::Expiry {
-            RETRY_DELAY
-        } else {
-            Duration::ZERO
-        };
-        self.due_work_cursor_mut(work.kind)
-            .schedule_rewind(work.unix_second, cx.now.mono, pause);
+        let pause =
+            if work.kind == ScheduledTaskKind::Expiry { RETRY_DELAY } else { Duration::ZERO };
+        self.due_work_cursor_mut(work.kind).schedule_rewind(work.unix_second, cx.now.mono, pause);
     }
 
     fn adjust_tombstone_count(&mut self, work: ScheduledTask, key: &RecordKey, change: i64) {
@@ -405,11 +378,7 @@ impl ExpiryScheduler {
             return;
         }
         self.tombstones = self.tombstones.saturating_add_signed(change);
-        if let Some(sweep) = self
-            .sweep
-            .as_mut()
-            .filter(|sweep| work.row_key(key) < sweep.from)
-        {
+        if let Some(sweep) = self.sweep.as_mut().filter(|sweep| work.row_key(key) < sweep.from) {
             sweep.tombstones = sweep.tombstones.saturating_add_signed(change);
         }
     }
@@ -474,12 +443,7 @@ impl ExpiryScheduler {
         let bounds = ScanBounds {
             delete_markers_max: (task != ExpiryTaskKind::VerifyRow)
                 .then_some(SKIPPED_DELETE_MARKERS_MAX),
-            ..ScanBounds::new(
-                start,
-                end,
-                cx.limits.keys_per_replica_job_group(),
-                PAGE_BYTES,
-            )
+            ..ScanBounds::new(start, end, cx.limits.keys_per_replica_job_group(), PAGE_BYTES)
         };
         Some(NextMaintenanceStep::Scan(Table::DueWork, bounds))
     }
@@ -573,8 +537,7 @@ impl ExpiryScheduler {
         if let Some((row, record_bytes)) =
             self.rows_to_verify.pop_front().filter(|_| page.is_empty())
         {
-            step.rows
-                .extend(ScheduledTask::parse_row_key(&row).map(|(work, _)| work));
+            step.rows.extend(ScheduledTask::parse_row_key(&row).map(|(work, _)| work));
             batch.push(expiry_gc_schedule::put_row(row, record_bytes));
         }
         NextMaintenanceStep::Write(batch)
@@ -586,14 +549,9 @@ impl ExpiryScheduler {
             self.rewind_cursors();
         }
         if let (ExpiryTaskKind::VerifyRow, Some(added)) = (step.task, step.rows.first()) {
-            self.due_work_cursor_mut(added.kind)
-                .rewind_to(added.unix_second);
+            self.due_work_cursor_mut(added.kind).rewind_to(added.unix_second);
         }
-        for (work, key) in step
-            .stale_rows
-            .iter()
-            .filter_map(ScheduledTask::parse_row_key)
-        {
+        for (work, key) in step.stale_rows.iter().filter_map(ScheduledTask::parse_row_key) {
             self.adjust_tombstone_count(work, &key, -1);
         }
         let took = cx.now.mono.since(step.started_at);
@@ -640,11 +598,7 @@ impl ExpiryStepState {
             );
         }
         NextMaintenanceStep::Write(
-            self.stale_rows
-                .iter()
-                .cloned()
-                .map(expiry_gc_schedule::delete_row)
-                .collect(),
+            self.stale_rows.iter().cloned().map(expiry_gc_schedule::delete_row).collect(),
         )
     }
 }
@@ -668,12 +622,7 @@ fn parse_due_work_page(
         bytes += expiry_gc_schedule::parse_record_size(value);
         rows.extend(ScheduledTask::parse_row_key(row));
     }
-    (
-        rows,
-        page.last()
-            .filter(|_| more)
-            .map(|(last, _)| store_key_successor(last)),
-    )
+    (rows, page.last().filter(|_| more).map(|(last, _)| store_key_successor(last)))
 }
 
 #[cfg(test)]

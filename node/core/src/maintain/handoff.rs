@@ -146,12 +146,8 @@ impl HandoffOp {
         keys: Vec<RecordKey>,
         owner: NodeId,
     ) -> OpHandle {
-        let unread = |key| HandoffRecord {
-            key,
-            record: Bytes::new(),
-            hash: None,
-            gc_epoch: GcEpoch::ZERO,
-        };
+        let unread =
+            |key| HandoffRecord { key, record: Bytes::new(), hash: None, gc_epoch: GcEpoch::ZERO };
         let mut op = Self::new(cx, keys.into_iter().map(unread), Some(owner));
         op.submit_jobs(cx, |_, _| Some(Job::Read));
         op.spawn(cx)
@@ -234,15 +230,10 @@ impl HandoffOp {
     }
 
     fn begin_step(&mut self, cx: &Cx<'_>, step: HandoffPhase) {
-        assert_eq!(
-            self.pending_jobs, 0,
-            "a step begins after the last one's jobs"
-        );
+        assert_eq!(self.pending_jobs, 0, "a step begins after the last one's jobs");
         self.step = step;
-        self.deadline = cx.now.mono
-            + self
-                .hint_for
-                .map_or(CLEANUP_STEP_TIMEOUT, |_| HINT_STEP_TIMEOUT);
+        self.deadline =
+            cx.now.mono + self.hint_for.map_or(CLEANUP_STEP_TIMEOUT, |_| HINT_STEP_TIMEOUT);
     }
 
     fn submit_jobs(
@@ -266,11 +257,7 @@ impl HandoffOp {
 
     /// Chooses the recipients of each record, and asks them which records they have.
     fn begin_digest_comparison(&mut self, cx: &mut Cx<'_>) {
-        for copy in self
-            .copies
-            .iter_mut()
-            .filter(|copy| copy.disposition.is_none())
-        {
+        for copy in self.copies.iter_mut().filter(|copy| copy.disposition.is_none()) {
             // A strong key's record may hold only this node's Paxos promise, which no owner would store.
             let has_no_versions = copy.decoded.version_set() == Some(&VersionSet::new());
             match required_recipients(cx.cluster, &copy.snapshot.key, self.hint_for) {
@@ -285,10 +272,7 @@ impl HandoffOp {
             }
         }
         if self.hint_for.is_none() {
-            let batch = self
-                .copies
-                .iter()
-                .map(|copy| (&copy.snapshot, &copy.recipients[..]));
+            let batch = self.copies.iter().map(|copy| (&copy.snapshot, &copy.recipients[..]));
             self.comparison.begin(cx, batch);
         }
         self.begin_step(cx, HandoffPhase::Comparing);
@@ -309,17 +293,13 @@ impl HandoffOp {
         let mut batches: LiteMap<NodeId, Vec<HandoffRecord>> = LiteMap::new();
         for copy in self.copies.iter().filter(|copy| copy.disposition.is_none()) {
             for node in &copy.recipients {
-                batches
-                    .entry(*node)
-                    .or_default()
-                    .push(copy.snapshot.clone());
+                batches.entry(*node).or_default().push(copy.snapshot.clone());
             }
         }
         for (node, records) in batches {
             self.receipts.call(cx, node, Handoff { records });
         }
-        self.receipts
-            .start_resend_timer(cx, ResendTimer::new(cx.limits.replica_timeout_max / 2));
+        self.receipts.start_resend_timer(cx, ResendTimer::new(cx.limits.replica_timeout_max / 2));
         self.begin_step(cx, HandoffPhase::Sending);
     }
 
@@ -341,15 +321,10 @@ impl HandoffOp {
         self.receipts.record_response(from, ());
         self.peer_share = self.peer_share.min(receipt.time_share);
         let mut verdicts = receipt.verdicts.into_iter();
-        for copy in self
-            .copies
-            .iter_mut()
-            .filter(|copy| copy.recipients.contains(&from))
-        {
+        for copy in self.copies.iter_mut().filter(|copy| copy.recipients.contains(&from)) {
             // If the receipt has too few entries, treat the remaining records as unconfirmed.
-            let (verdict, vector) = verdicts
-                .next()
-                .unwrap_or_else(|| (WriteAck::Stored, VersionVector::new()));
+            let (verdict, vector) =
+                verdicts.next().unwrap_or_else(|| (WriteAck::Stored, VersionVector::new()));
             if copy.disposition.is_none() {
                 copy.disposition = copy.local_copy_action_for_ack(cx, from, verdict, &vector);
             }
@@ -363,11 +338,10 @@ impl HandoffOp {
     fn remove_local_copies(&mut self, cx: &mut Cx<'_>) {
         for copy in &mut self.copies {
             let is_pending = |node: &&NodeId| !self.receipts.has_responded(**node);
-            copy.disposition
-                .get_or_insert_with(|| match copy.recipients.iter().find(is_pending) {
-                    Some(node) => LocalCopyAction::Keep(HandoffOutcome::TimedOut(*node)),
-                    None => LocalCopyAction::Delete(HandoffOutcome::Delivered),
-                });
+            copy.disposition.get_or_insert_with(|| match copy.recipients.iter().find(is_pending) {
+                Some(node) => LocalCopyAction::Keep(HandoffOutcome::TimedOut(*node)),
+                None => LocalCopyAction::Delete(HandoffOutcome::Delivered),
+            });
         }
         self.receipts.begin_next_round();
         self.begin_step(cx, HandoffPhase::Removing);
@@ -382,10 +356,7 @@ impl HandoffOp {
                 let unchanged = tracker
                     .as_ref()
                     .and_then(|tracker| copy.record_if_unchanged_since_scan(cx, tracker));
-                Some(Job::DeleteIfUnchanged(
-                    copy.snapshot.record.clone(),
-                    unchanged,
-                ))
+                Some(Job::DeleteIfUnchanged(copy.snapshot.record.clone(), unchanged))
             }
             LocalCopyAction::Quarantine => {
                 Some(cx.build_quarantine_job(copy.snapshot.record.clone()))
@@ -421,10 +392,7 @@ impl HandoffOp {
     /// they run. Jobs that are already writing always complete.
     fn cancel_waiting_jobs(&mut self, cx: &mut Cx<'_>) {
         for copy in &mut self.copies {
-            if cx
-                .replica
-                .cancel_queued_jobs(copy.storage_location(self.hint_for), self.handle)
-            {
+            if cx.replica.cancel_queued_jobs(copy.storage_location(self.hint_for), self.handle) {
                 copy.disposition = Some(LocalCopyAction::Keep(HandoffOutcome::Interrupted));
                 self.pending_jobs -= 1;
             }
@@ -435,11 +403,7 @@ impl HandoffOp {
     fn end(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         let work = TransferBatchStats {
             records: self.copies.len(),
-            bytes: self
-                .copies
-                .iter()
-                .map(|copy| copy.snapshot.record.len())
-                .sum(),
+            bytes: self.copies.iter().map(|copy| copy.snapshot.record.len()).sum(),
             started_at: self.started_at,
             peer_share: self.peer_share,
         };
@@ -452,8 +416,7 @@ impl HandoffOp {
             outcomes: outcomes.collect(),
             next_batch_at: cx.now.mono + cx.governor.pause_after_transfer(cx.now.mono, work),
         };
-        cx.out
-            .emit_internal_event(InternalEvent::HandoffEnded(self.handle, end));
+        cx.out.emit_internal_event(InternalEvent::HandoffEnded(self.handle, end));
         StepOutcome::Finished
     }
 }
@@ -497,10 +460,7 @@ impl Operation for HandoffOp {
 
 impl HandoffEntry {
     fn storage_location(&self, hint_for: Option<NodeId>) -> Location {
-        Location {
-            key: self.snapshot.key.clone(),
-            hint_for,
-        }
+        Location { key: self.snapshot.key.clone(), hint_for }
     }
 
     /// Returns the record if it is provably unchanged since the scan.
@@ -515,12 +475,8 @@ impl HandoffEntry {
         let key = &self.snapshot.key;
         let is_intact =
             cx.replica.corruption_id(key).is_none() && !cx.cluster.catalogue.is_dropped(key.bucket);
-        (is_intact
-            && cx
-                .replica
-                .range_trackers
-                .is_unchanged_since_scan(tracker, key.store_key()))
-        .then(|| Arc::clone(stored))
+        (is_intact && cx.replica.range_trackers.is_unchanged_since_scan(tracker, key.store_key()))
+            .then(|| Arc::clone(stored))
     }
 
     /// Decides what to do with the copy after a recipient's verdict. `None` if the verdict confirms it.
@@ -531,10 +487,8 @@ impl HandoffEntry {
         verdict: WriteAck,
         vector: &VersionVector,
     ) -> Option<LocalCopyAction> {
-        let is_confirmed = self
-            .decoded
-            .version_set()
-            .is_some_and(|sent| sent.is_confirmed_by_replica_ack(vector));
+        let is_confirmed =
+            self.decoded.version_set().is_some_and(|sent| sent.is_confirmed_by_replica_ack(vector));
         Some(LocalCopyAction::Keep(match verdict {
             WriteAck::Durable if is_confirmed => return None,
             WriteAck::Durable | WriteAck::Stored => HandoffOutcome::Failed(
@@ -554,8 +508,6 @@ impl HandoffEntry {
     /// True if tombstones near the key may have been purged while this node was out of the ring. Its copy
     /// could then bring a deleted value back.
     fn may_have_missed_tombstone_gc(&self, cx: &Cx<'_>) -> bool {
-        cx.replica
-            .gc_epochs
-            .is_slot_data_stale(slot_of_token(self.snapshot.key.token))
+        cx.replica.gc_epochs.is_slot_data_stale(slot_of_token(self.snapshot.key.token))
     }
 }

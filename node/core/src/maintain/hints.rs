@@ -107,16 +107,10 @@ impl HintedHandoff {
         let served = owners.partition_point(|owner| Some(*owner) <= self.last_owner);
         owners.rotate_left(served);
         for owner in owners {
-            let destination = self
-                .destinations
-                .entry(owner)
-                .or_insert_with(|| ReplicaDeliveryState::new(now));
+            let destination =
+                self.destinations.entry(owner).or_insert_with(|| ReplicaDeliveryState::new(now));
             destination.update_delivery_rate(now);
-            let batches = self
-                .batches
-                .values()
-                .filter(|other| **other == owner)
-                .count();
+            let batches = self.batches.values().filter(|other| **other == owner).count();
             if !destination.can_start_batch(now, batches) {
                 continue;
             }
@@ -125,12 +119,8 @@ impl HintedHandoff {
                 destination.idle_until = now + DELIVERY_CHECK_INTERVAL;
                 continue;
             }
-            self.batches
-                .insert(HandoffOp::start_for_hints(cx, keys, owner), owner);
-            assert!(
-                self.batches.len() <= BATCHES_IN_FLIGHT_MAX,
-                "batches in flight are bounded"
-            );
+            self.batches.insert(HandoffOp::start_for_hints(cx, keys, owner), owner);
+            assert!(self.batches.len() <= BATCHES_IN_FLIGHT_MAX, "batches in flight are bounded");
             self.last_owner = Some(owner);
             self.next_tick = now + BATCH_INTERVAL;
             return;
@@ -148,10 +138,8 @@ impl HintedHandoff {
             return;
         };
         let now = cx.now.mono;
-        let destination = self
-            .destinations
-            .entry(owner)
-            .or_insert_with(|| ReplicaDeliveryState::new(now));
+        let destination =
+            self.destinations.entry(owner).or_insert_with(|| ReplicaDeliveryState::new(now));
         destination.window.adjust_after_batch(&end.outcomes);
         if end.outcomes.contains(&HandoffOutcome::Delivered) {
             destination.backoff.reset();
@@ -198,10 +186,7 @@ impl HintedHandoff {
     /// Resets the delivery state after all hints were set aside as outdated (quarantined). Peers'
     /// requests in progress are kept.
     pub(crate) fn reset_deliveries(&mut self, now: Instant) {
-        *self = Self {
-            lookups: std::mem::take(&mut self.lookups),
-            ..Self::new(now)
-        };
+        *self = Self { lookups: std::mem::take(&mut self.lookups), ..Self::new(now) };
     }
 
     /// Returns the number of peers' requests for hints in progress, and the limit on that number.
@@ -224,9 +209,7 @@ impl HintedHandoff {
         if let Some(destination) = self.destinations.get_mut(&peer) {
             destination.idle_until = cx.now.mono;
             destination.backoff.reset();
-            destination
-                .backoff
-                .set_due(cx.now.mono + cx.jitter(BACK_OFF_MIN));
+            destination.backoff.set_due(cx.now.mono + cx.jitter(BACK_OFF_MIN));
             self.next_tick = self.next_tick.min(destination.backoff.due_at());
         }
     }

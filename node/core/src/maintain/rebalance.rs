@@ -128,8 +128,7 @@ impl Rebalancer {
     /// Starts the transfers that are due for a refill or a ring change.
     pub(crate) fn start_transfers(&mut self, cx: &mut Cx<'_>, operations: &mut Operations) {
         self.refill.drive(cx, operations, &mut self.transfers);
-        self.transfers
-            .start_transfers(cx, operations, TransferReason::RingChange);
+        self.transfers.start_transfers(cx, operations, TransferReason::RingChange);
     }
 
     /// Fetches this node's token ranges from the other owners. True once it holds those, and no others.
@@ -143,18 +142,14 @@ impl Rebalancer {
                 node,
                 &cx.cluster.catalogue.distinct_placements(),
             );
-            self.transfers
-                .replace_plan(cx, operations, TransferReason::Rebuild, transfers);
+            self.transfers.replace_plan(cx, operations, TransferReason::Rebuild, transfers);
         }
         if planned_for.is_none() {
             let progress = self.transfers.progress(TransferReason::Rebuild);
-            cx.out.emit_event(Event::Rebuilding {
-                transfers: progress.total - progress.done,
-            });
+            cx.out.emit_event(Event::Rebuilding { transfers: progress.total - progress.done });
         }
         if !self.transfers.is_complete(TransferReason::Rebuild) {
-            self.transfers
-                .start_transfers(cx, operations, TransferReason::Rebuild);
+            self.transfers.start_transfers(cx, operations, TransferReason::Rebuild);
             return false;
         }
         self.holds_only_owned_records()
@@ -162,8 +157,7 @@ impl Rebalancer {
 
     fn cancel_rebuild(&mut self, operations: &mut Operations) {
         self.rebuild_planned_for = None;
-        self.transfers
-            .cancel_plan(operations, TransferReason::Rebuild);
+        self.transfers.cancel_plan(operations, TransferReason::Rebuild);
     }
 
     /// Continues the cleanup. Returns true if it has just ended.
@@ -270,9 +264,7 @@ impl Rebalancer {
         reason: TransferReason,
         now: Instant,
     ) -> Option<JobProgress> {
-        self.transfers
-            .job_progress(reason, now)
-            .filter(|_| !self.transfers.is_complete(reason))
+        self.transfers.job_progress(reason, now).filter(|_| !self.transfers.is_complete(reason))
     }
 
     /// Returns the progress of the cleanup, if it has found records.

@@ -181,9 +181,7 @@ impl ProgressReports {
         if node == cx.cluster.me {
             return cx.replica.data_dir_identity().uuid;
         }
-        let reported = self
-            .latest_report_from(node)
-            .map(|report| NodeUuid::new(report.uuid));
+        let reported = self.latest_report_from(node).map(|report| NodeUuid::new(report.uuid));
         let known = reported.or_else(|| directory.last_announced_uuid(node));
         known.unwrap_or(NodeUuid::ANY)
     }
@@ -204,10 +202,7 @@ impl ProgressReports {
                 voter.uuid != NodeUuid::NONE && config.may_vote_on_next_config(voter.node, uuid);
             cx.cluster.is_up(voter.node) && votes
         });
-        LiveVoterCount {
-            up: up.count(),
-            all: config.voters.len(),
-        }
+        LiveVoterCount { up: up.count(), all: config.voters.len() }
     }
 }
 

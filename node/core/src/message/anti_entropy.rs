@@ -269,11 +269,9 @@ impl TreeMessage {
     pub fn estimated_size(&self) -> usize {
         let record_key = |record_key: &RecordKey| 28 + record_key.key.len();
         20 + match self {
-            Self::CompareHashes {
-                branches,
-                suspect_leaves,
-                ..
-            } => 20 + branches.len() * 17 + suspect_leaves.len() * 5,
+            Self::CompareHashes { branches, suspect_leaves, .. } => {
+                20 + branches.len() * 17 + suspect_leaves.len() * 5
+            }
             Self::Hashes { differing, .. } => {
                 let sizes = differing.iter().map(|part| 12 + part.hashes.len() * 9);
                 8 + sizes.sum::<usize>()
@@ -304,9 +302,7 @@ impl TreeMessage {
                 records.sum()
             }
             Self::Push { records } => {
-                let records = records
-                    .iter()
-                    .map(|(at, bytes, _)| record_key(at) + 5 + bytes.len());
+                let records = records.iter().map(|(at, bytes, _)| record_key(at) + 5 + bytes.len());
                 records.sum()
             }
             Self::Pushed { .. } | Self::AskRoots(_) => 8,

@@ -40,9 +40,7 @@ impl FramePacker {
     /// Adds a message to the last frame, or begins another.
     pub fn push(&mut self, message: Message) {
         let bytes = payload_bytes(&message).unwrap_or(usize::MAX);
-        self.bytes_left = self
-            .bytes_left
-            .and_then(|bytes_left| bytes_left.checked_sub(bytes));
+        self.bytes_left = self.bytes_left.and_then(|bytes_left| bytes_left.checked_sub(bytes));
         if let Some(last) = self.frames.last_mut()
             && self.bytes_left.is_some()
             && last.len() < MESSAGES_MAX
@@ -70,15 +68,11 @@ fn payload_bytes(message: &Message) -> Option<usize> {
     let len = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, Bytes::len);
     Some(match message {
         Message::Replicate { key, record, .. }
-        | Message::Strong {
-            request: StrongRequest::Accept { key, record, .. },
-            ..
-        } => key.key.len() + record.len(),
+        | Message::Strong { request: StrongRequest::Accept { key, record, .. }, .. } => {
+            key.key.len() + record.len()
+        }
         Message::Relay(relay) => relay.key.key.len() + relay.record.len(),
-        Message::Strong {
-            request: StrongRequest::Prepare { key, .. },
-            ..
-        } => key.key.len(),
+        Message::Strong { request: StrongRequest::Prepare { key, .. }, .. } => key.key.len(),
         Message::Fetch { request, .. } => request.key.key.len(),
         Message::Fetched { reply, .. } => match &reply.state {
             ReplicaKeyState::Present(record) => record.len(),
@@ -86,23 +80,15 @@ fn payload_bytes(message: &Message) -> Option<usize> {
             | ReplicaKeyState::NotModified
             | ReplicaKeyState::Unreadable => 0,
         },
-        Message::StrongVoted {
-            vote: StrongVote::Promised { record, .. },
-            ..
-        } => record.len(),
+        Message::StrongVoted { vote: StrongVote::Promised { record, .. }, .. } => record.len(),
         Message::Replicated { .. } | Message::StrongVoted { .. } => 0,
         Message::Forward(request) => {
             let write = &request.write;
             write.key.len() + write.sort.len() + len(&write.value) + len(&write.context)
         }
-        Message::Forwarded {
-            response: Response::Written(reply),
-            ..
-        } => {
-            let versions = reply
-                .siblings
-                .iter()
-                .map(|version| SIBLING_OVERHEAD_BYTES + len(&version.value));
+        Message::Forwarded { response: Response::Written(reply), .. } => {
+            let versions =
+                reply.siblings.iter().map(|version| SIBLING_OVERHEAD_BYTES + len(&version.value));
             reply.context.len() + versions.sum::<usize>()
         }
         _ => return None,

@@ -47,13 +47,8 @@ impl KeyPrefixHash {
     /// Hashes the first `length` bytes of `name`, or all of it if it is shorter.
     #[must_use]
     pub fn hash_prefix(name: &[u8], length: u8) -> Self {
-        let prefix = name
-            .get(..length.into())
-            .filter(|_| length != Self::MATCH_WHOLE_KEY);
-        Self {
-            length,
-            hash: xxh3_64(prefix.unwrap_or(name)),
-        }
+        let prefix = name.get(..length.into()).filter(|_| length != Self::MATCH_WHOLE_KEY);
+        Self { length, hash: xxh3_64(prefix.unwrap_or(name)) }
     }
 }
 

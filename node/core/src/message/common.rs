@@ -79,12 +79,7 @@ pub struct Principal {
 impl Principal {
     /// Returns a principal for a node's own requests. Grants and revocations do not apply to it.
     pub fn for_internal_request(name: impl Into<String>, role: Role) -> Self {
-        Self {
-            name: name.into(),
-            role,
-            scoped: false,
-            credential: CredentialId::None,
-        }
+        Self { name: name.into(), role, scoped: false, credential: CredentialId::None }
     }
 }
 

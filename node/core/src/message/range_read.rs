@@ -47,13 +47,7 @@ impl ReadRange {
     /// Returns an ascending read that any change of the cluster configuration invalidates.
     #[must_use]
     pub const fn new(kind: RangeReadPurpose, keys: StoreRange, limit: usize) -> Self {
-        Self {
-            kind,
-            keys,
-            order: ScanOrder::Ascending,
-            limit,
-            fence: EpochFence::Ring,
-        }
+        Self { kind, keys, order: ScanOrder::Ascending, limit, fence: EpochFence::Ring }
     }
 }
 
@@ -184,9 +178,7 @@ impl RangePage {
         };
         let record_of = |row: &Row| {
             let key = RecordKey::parse_store_key(&row.key)?;
-            let raised = gc_epochs
-                .iter()
-                .find(|(slot, _)| *slot == slot_of_token(key.token));
+            let raised = gc_epochs.iter().find(|(slot, _)| *slot == slot_of_token(key.token));
             Some(TransferredRecord {
                 key,
                 record: row.record.clone(),

@@ -75,15 +75,9 @@ fn truncated_or_padded_frame_is_rejected() {
         }
         let body = &whole[HEADER_BYTES..];
         for end in 0..body.len() {
-            assert!(
-                decode_body(&body[..end]).is_err(),
-                "{message:?} cut at {end}"
-            );
+            assert!(decode_body(&body[..end]).is_err(), "{message:?} cut at {end}");
         }
-        assert!(
-            decode_body(&[body, &[0xc0]].concat()).is_err(),
-            "{message:?} padded"
-        );
+        assert!(decode_body(&[body, &[0xc0]].concat()).is_err(), "{message:?} padded");
     }
 }
 
@@ -92,10 +86,7 @@ fn decode_skips_unknown_fields_and_rejects_unknown_variants() {
     let id = RpcId(1);
     let verdict = WriteAck::Durable;
     let later = b"\x81\xaaReplicated\x83\xa2id\x01\xa7verdict\xa7Durable\xa5later\x92\x01\x02";
-    assert_eq!(
-        decode_body(later).unwrap(),
-        Message::Replicated { id, verdict }
-    );
+    assert_eq!(decode_body(later).unwrap(), Message::Replicated { id, verdict });
     assert!(decode_body(b"\x81\xaaReplicated\x82\xa2id\x01\xa7verdict\xa5Later").is_err());
     assert!(decode_body(b"\x81\xa5Later\x80").is_err());
 }
@@ -103,16 +94,8 @@ fn decode_skips_unknown_fields_and_rejects_unknown_variants() {
 #[test]
 fn unknown_frame_kind_is_rejected() {
     let body = encode(&samples()[0]).unwrap().slice(HEADER_BYTES..);
-    let frame = Frame {
-        kind: 999,
-        flags: 0,
-        id: 0,
-        body,
-    };
-    assert!(matches!(
-        decode_frame(&frame),
-        Err(DecodeError::UnknownKind { kind: 999 })
-    ));
+    let frame = Frame { kind: 999, flags: 0, id: 0, body };
+    assert!(matches!(decode_frame(&frame), Err(DecodeError::UnknownKind { kind: 999 })));
 }
 
 #[test]
@@ -163,40 +146,30 @@ fn messages() -> impl Strategy<Value = Message> {
         },
     );
     let fetched = (any::<(u64, bool, u8, u64)>(), bytes());
-    let fetched = fetched.prop_map(
-        |((id, suspect, state, gc_epoch), record)| Message::Fetched {
-            id: RpcId(id),
-            reply: FetchReply {
-                suspect,
-                digest: state % 3 == 1 && gc_epoch % 2 == 1,
-                gc_epoch: GcEpoch::new(gc_epoch),
-                state: match state % 3 {
-                    0 => ReplicaKeyState::Absent,
-                    1 => ReplicaKeyState::Present(record),
-                    _ => ReplicaKeyState::Unreadable,
-                },
-                accepted: false,
+    let fetched = fetched.prop_map(|((id, suspect, state, gc_epoch), record)| Message::Fetched {
+        id: RpcId(id),
+        reply: FetchReply {
+            suspect,
+            digest: state % 3 == 1 && gc_epoch % 2 == 1,
+            gc_epoch: GcEpoch::new(gc_epoch),
+            state: match state % 3 {
+                0 => ReplicaKeyState::Absent,
+                1 => ReplicaKeyState::Present(record),
+                _ => ReplicaKeyState::Unreadable,
             },
+            accepted: false,
         },
-    );
+    });
     let row = (bytes(), bytes(), any::<Option<u64>>()).prop_map(|(key, record, digest)| Row {
         key,
         record,
         digest,
         ..Row::default()
     });
-    let page = (
-        any::<u64>(),
-        prop::collection::vec(row, 0..5),
-        prop::option::of(bytes()),
-    );
+    let page = (any::<u64>(), prop::collection::vec(row, 0..5), prop::option::of(bytes()));
     let page = page.prop_map(|(id, rows, last_key)| Message::RangePage {
         id: RpcId(id),
-        page: Box::new(Ok(RangePage {
-            rows,
-            last_key,
-            extra: None,
-        })),
+        page: Box::new(Ok(RangePage { rows, last_key, extra: None })),
     });
     let forward = (any::<(u64, u32, u32)>(), any::<String>(), bytes());
     let forward = forward.prop_map(|((id, budget, timeout_ms), name, value)| {
@@ -205,12 +178,8 @@ fn messages() -> impl Strategy<Value = Message> {
             principal: Principal::for_internal_request(name, Role::Admin),
             bucket: BucketId(1),
             time_left: Duration::from_micros(u64::from(budget)),
-            trace: (id % 2 == 0).then(|| {
-                Box::new(TraceParent {
-                    trace_id: u128::from(id) << 40,
-                    span_id: id,
-                })
-            }),
+            trace: (id % 2 == 0)
+                .then(|| Box::new(TraceParent { trace_id: u128::from(id) << 40, span_id: id })),
             write: WriteRequest {
                 value: Some(value),
                 issued_ms: id,

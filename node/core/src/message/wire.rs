@@ -62,9 +62,7 @@ pub fn decode(bytes: &Bytes) -> Result<Message, MessageDecodeError> {
 pub fn parse_single_frame(bytes: &Bytes) -> Result<Frame, MessageDecodeError> {
     let mut reader = FrameReader::new();
     reader.push_bytes(bytes.clone());
-    let frame = reader
-        .next_frame()?
-        .ok_or(MessageDecodeError::NotOneFrame)?;
+    let frame = reader.next_frame()?.ok_or(MessageDecodeError::NotOneFrame)?;
     if !reader.is_between_frames() {
         return Err(MessageDecodeError::NotOneFrame);
     }

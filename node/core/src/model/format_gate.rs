@@ -15,10 +15,7 @@ pub struct FormatGate {
 
 impl FormatGate {
     const fn since_cluster_version_3(feature: &'static str) -> Self {
-        Self {
-            min_version: ClusterVersion::V3,
-            feature,
-        }
+        Self { min_version: ClusterVersion::V3, feature }
     }
 
     /// True if a cluster at `version` may use this format.
@@ -36,10 +33,7 @@ impl FormatGate {
         if self.is_enabled_at_version(version) {
             return Ok(());
         }
-        let Self {
-            min_version,
-            feature,
-        } = self;
+        let Self { min_version, feature } = self;
         let message = format!(
             "{feature} needs cluster version {min_version}, but this cluster is at version {version}"
         );

@@ -66,12 +66,7 @@ impl GcEpoch {
 
     /// Returns the GC epoch for the next GC round, which runs in ring epoch `ring`.
     pub(crate) fn next(self, ring: RingEpoch) -> Self {
-        Self(
-            self.0
-                .saturating_add(1)
-                .max(Self::first_in_ring_epoch(ring).0)
-                | RAISED_BY_GC_FLAG,
-        )
+        Self(self.0.saturating_add(1).max(Self::first_in_ring_epoch(ring).0) | RAISED_BY_GC_FLAG)
     }
 
     /// Returns the GC epoch that follows the suspension of a member in `ring`.

@@ -21,11 +21,7 @@ pub(crate) struct IndexedQueue<K, T> {
 
 impl<K: Copy + Ord, T> IndexedQueue<K, T> {
     pub(crate) const fn new() -> Self {
-        Self {
-            front: None,
-            by_position: BTreeMap::new(),
-            index: BTreeSet::new(),
-        }
+        Self { front: None, by_position: BTreeMap::new(), index: BTreeSet::new() }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -37,17 +33,11 @@ impl<K: Copy + Ord, T> IndexedQueue<K, T> {
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
-        self.front
-            .iter()
-            .chain(self.by_position.values())
-            .map(|(_, item)| item)
+        self.front.iter().chain(self.by_position.values()).map(|(_, item)| item)
     }
 
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut T> {
-        self.front
-            .iter_mut()
-            .chain(self.by_position.values_mut())
-            .map(|(_, item)| item)
+        self.front.iter_mut().chain(self.by_position.values_mut()).map(|(_, item)| item)
     }
 
     pub(crate) fn min_key(&self) -> Option<K> {
@@ -59,20 +49,14 @@ impl<K: Copy + Ord, T> IndexedQueue<K, T> {
         if self.is_empty() {
             self.front = Some((key, item));
         } else {
-            let position = self
-                .by_position
-                .last_key_value()
-                .map_or(0, |(last, _)| last + 1);
+            let position = self.by_position.last_key_value().map_or(0, |(last, _)| last + 1);
             self.insert(position, key, item);
         }
     }
 
     pub(crate) fn push_front(&mut self, key: K, item: T) {
         if let Some((key, item)) = self.front.replace((key, item)) {
-            let position = self
-                .by_position
-                .first_key_value()
-                .map_or(0, |(first, _)| first - 1);
+            let position = self.by_position.first_key_value().map_or(0, |(first, _)| first - 1);
             self.insert(position, key, item);
         }
     }
@@ -88,28 +72,17 @@ impl<K: Copy + Ord, T> IndexedQueue<K, T> {
 
     /// Empties the queue, and returns its items in order.
     pub(crate) fn drain(&mut self) -> impl Iterator<Item = T> + use<K, T> {
-        let Self {
-            front, by_position, ..
-        } = std::mem::replace(self, Self::new());
-        front
-            .into_iter()
-            .chain(by_position.into_values())
-            .map(|(_, item)| item)
+        let Self { front, by_position, .. } = std::mem::replace(self, Self::new());
+        front.into_iter().chain(by_position.into_values()).map(|(_, item)| item)
     }
 
     /// Removes and returns the items with these keys. They need not come in the order of the queue.
     pub(crate) fn remove(&mut self, keys: RangeInclusive<K>) -> Vec<T> {
         let front = self.front.take_if(|(key, _)| keys.contains(key));
         let (first, last) = keys.into_inner();
-        let found = self
-            .index
-            .extract_if((first, i64::MIN)..=(last, i64::MAX), |_| true);
+        let found = self.index.extract_if((first, i64::MIN)..=(last, i64::MAX), |_| true);
         let rest = found.filter_map(|(_, position)| self.by_position.remove(&position));
-        front
-            .into_iter()
-            .chain(rest)
-            .map(|(_, item)| item)
-            .collect()
+        front.into_iter().chain(rest).map(|(_, item)| item).collect()
     }
 
     fn insert(&mut self, position: i64, key: K, item: T) {

@@ -110,11 +110,7 @@ impl RecordKey {
             return None;
         }
         let bucket = BucketId(u64::from_be_bytes(*bucket));
-        Some(Self::new(
-            u64::from_be_bytes(*token),
-            bucket,
-            store_key.slice_ref(key),
-        ))
+        Some(Self::new(u64::from_be_bytes(*token), bucket, store_key.slice_ref(key)))
     }
 
     /// Reverses [`hint_store_key`](Self::hint_store_key), and also returns the hint's owner.
@@ -183,15 +179,9 @@ mod tests {
         let low = RecordKey::new(1, BucketId(u64::MAX), "z".into());
         let high = RecordKey::token_lower_bound(2);
         assert!(low < high && low.store_key() < high.store_key());
-        assert_eq!(
-            RecordKey::parse_store_key(&low.store_key().slice(..15)),
-            None
-        );
+        assert_eq!(RecordKey::parse_store_key(&low.store_key().slice(..15)), None);
         for key in [low, high] {
-            assert_eq!(
-                RecordKey::parse_store_key(&key.store_key()),
-                Some(key.clone())
-            );
+            assert_eq!(RecordKey::parse_store_key(&key.store_key()), Some(key.clone()));
             let owner = NodeId::new(7);
             assert_eq!(
                 RecordKey::parse_hint_store_key(&key.hint_store_key(owner)),
@@ -210,10 +200,7 @@ mod tests {
             let key = RecordKey::new(1, BucketId(1), key);
             let sent = rmp_serde::to_vec_named(&key).unwrap();
             assert_eq!(rmp_serde::from_slice::<RecordKey>(&sent).is_ok(), is_valid);
-            assert_eq!(
-                RecordKey::parse_store_key(&key.store_key()).is_some(),
-                is_valid
-            );
+            assert_eq!(RecordKey::parse_store_key(&key.store_key()).is_some(), is_valid);
         }
     }
 

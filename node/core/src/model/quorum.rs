@@ -57,11 +57,7 @@ impl Quorum {
             let total = primaries + replaced;
             debug_assert!(total <= n, "a replica and its fallback count once");
             let short_of = |needed, votes, of_primaries| {
-                (votes < needed).then_some(VoteShortfall {
-                    owners,
-                    needed,
-                    of_primaries,
-                })
+                (votes < needed).then_some(VoteShortfall { owners, needed, of_primaries })
             };
             short_of(threshold.primary_votes_needed(n), primaries, true)
                 .or_else(|| short_of(threshold.votes_needed(n), total, false))
@@ -184,36 +180,17 @@ impl Quorum {
         if groups.is_empty() {
             return Self::requiring_all([]);
         }
-        Self {
-            threshold,
-            owners,
-            joint_owners: Nodes::new(),
-            joint_threshold: threshold,
-            groups,
-        }
+        Self { threshold, owners, joint_owners: Nodes::new(), joint_threshold: threshold, groups }
     }
 
     /// Returns a joint quorum for a ring change: it must be met among this quorum's owners, and
     /// also among the owners of `second`.
     #[must_use]
     pub fn joint_quorum_with(mut self, second: Self) -> Self {
-        debug_assert!(
-            !self.is_joint() && !second.is_joint(),
-            "a quorum spans at most two rings"
-        );
-        let groups = second
-            .groups
-            .into_iter()
-            .filter(|_| !second.owners.is_empty());
-        self.groups.extend(groups.map(|group| SiteVoterGroup {
-            in_other_ring: true,
-            ..group
-        }));
-        Self {
-            joint_owners: second.owners,
-            joint_threshold: second.threshold,
-            ..self
-        }
+        debug_assert!(!self.is_joint() && !second.is_joint(), "a quorum spans at most two rings");
+        let groups = second.groups.into_iter().filter(|_| !second.owners.is_empty());
+        self.groups.extend(groups.map(|group| SiteVoterGroup { in_other_ring: true, ..group }));
+        Self { joint_owners: second.owners, joint_threshold: second.threshold, ..self }
     }
 
     /// Returns this quorum for the ring that serves reads only, without the other ring of a ring change.
@@ -228,11 +205,7 @@ impl Quorum {
     /// Returns the quorum among the same owners with another threshold.
     #[must_use]
     pub fn with_threshold(&self, threshold: Threshold) -> Self {
-        Self {
-            threshold,
-            joint_threshold: threshold,
-            ..self.clone()
-        }
+        Self { threshold, joint_threshold: threshold, ..self.clone() }
     }
 
     /// Returns this quorum without PR or PW.
@@ -274,16 +247,13 @@ impl Quorum {
     /// serves reads.
     #[must_use]
     pub fn votes_needed(&self) -> usize {
-        self.sum_over_sites(false, |threshold, owners| {
-            threshold.votes_needed(owners.len())
-        })
+        self.sum_over_sites(false, |threshold, owners| threshold.votes_needed(owners.len()))
     }
 
     /// True if the quorum needs a majority of the owners in each of its sites and rings.
     #[must_use]
     pub fn is_majority(&self) -> bool {
-        self.voter_groups()
-            .all(|(threshold, owners)| threshold.is_majority_of(owners.len()))
+        self.voter_groups().all(|(threshold, owners)| threshold.is_majority_of(owners.len()))
     }
 
     /// True if any two sets of owners that meet this quorum in its first site overlap, given that the key has
@@ -310,8 +280,7 @@ impl Quorum {
             let needed = threshold.votes_needed(group.len());
             needed.saturating_sub(count_votes(group, &agreed))
         };
-        self.sum_over_sites(false, lacks)
-            .max(self.sum_over_sites(true, lacks))
+        self.sum_over_sites(false, lacks).max(self.sum_over_sites(true, lacks))
     }
 
     /// Returns how many votes fallbacks must supply if only the `usable` owners vote. A fallback
@@ -321,12 +290,9 @@ impl Quorum {
         let needed = |threshold: Threshold, group: &[NodeId]| {
             let of_owners =
                 count_votes(group, &usable).max(threshold.primary_votes_needed(group.len()));
-            threshold
-                .votes_needed(group.len())
-                .saturating_sub(of_owners)
+            threshold.votes_needed(group.len()).saturating_sub(of_owners)
         };
-        self.sum_over_sites(false, needed)
-            .max(self.sum_over_sites(true, needed))
+        self.sum_over_sites(false, needed).max(self.sum_over_sites(true, needed))
     }
 
     /// Returns how many of the key's owners have agreed, not counting fallbacks. That is the lowest count
@@ -373,9 +339,7 @@ impl Quorum {
     ) -> usize {
         let groups = self.groups.iter().zip(self.voter_groups());
         let of_ring = groups.filter(|(group, _)| group.in_other_ring == in_other_ring);
-        of_ring
-            .map(|(_, (threshold, owners))| number(threshold, owners))
-            .sum()
+        of_ring.map(|(_, (threshold, owners))| number(threshold, owners)).sum()
     }
 }
 

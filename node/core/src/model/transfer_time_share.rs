@@ -17,10 +17,7 @@ pub struct TransferShare {
 
 impl Default for TransferShare {
     fn default() -> Self {
-        Self {
-            timestamp: 0,
-            percent: 25,
-        }
+        Self { timestamp: 0, percent: 25 }
     }
 }
 

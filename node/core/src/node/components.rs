@@ -137,9 +137,6 @@ impl Components {
         let tables = tables.into_iter();
         #[cfg(test)]
         let tables = tables.chain(self.test_table.as_deref_mut().map(|table| table as _));
-        DerivedTables {
-            tables: tables.collect(),
-            schedule: &mut self.derived_schedule,
-        }
+        DerivedTables { tables: tables.collect(), schedule: &mut self.derived_schedule }
     }
 }

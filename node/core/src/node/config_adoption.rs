@@ -24,9 +24,7 @@ impl Components {
         // Switch the ring and the buckets first, because every later step reads them. Then update the hybrid
         // clock: its peers may have changed, and a new last-write-wins bucket may need timestamps.
         let before = shared.cluster.adopt_config(config);
-        shared
-            .replica
-            .set_merkle_tree_depth(shared.cluster.merkle_tree_depth());
+        shared.replica.set_merkle_tree_depth(shared.cluster.merkle_tree_depth());
         self.derived_tables().configure(&shared.cx());
         shared.cx().update_clock_members();
         shared.cx().renew_timestamp_lease();
@@ -41,38 +39,24 @@ impl Components {
         self.staging.on_config_adopted(&before, config);
         // If the configuration declares a member's data lost, the GC epochs rise. Raise them first, so that
         // operations resend records under the new ones.
-        let raised = self
-            .directory
-            .apply_member_suspension(&mut shared.cx(), &before, config);
+        let raised = self.directory.apply_member_suspension(&mut shared.cx(), &before, config);
         self.on_gc_epoch_raised(shared, raised);
         let operations = &mut self.operations;
         // The configuration may list another data directory for this node. Decide whether the node
         // must be rebuilt before any operation counts its copies towards a quorum.
         self.directory.on_config_adopted(&mut shared.cx());
-        self.rebalance
-            .plan_transfers_for_new_config(&shared.cx(), operations, &before);
-        self.rebalance
-            .plan_unowned_cleanup(&mut shared.cx(), &before);
-        self.reports
-            .on_config_adopted(&shared.cx(), self.rebalance.holds_only_owned_records());
+        self.rebalance.plan_transfers_for_new_config(&shared.cx(), operations, &before);
+        self.rebalance.plan_unowned_cleanup(&mut shared.cx(), &before);
+        self.reports.on_config_adopted(&shared.cx(), self.rebalance.holds_only_owned_records());
         self.polling.poll_soon();
         // Register the members that have left the ring as known nodes, before any message is sent to them.
-        shared
-            .cluster
-            .sync_pending_members_with_ring(&mut shared.out, &before);
-        shared
-            .cluster
-            .admit_nodes_with_staged_join(&mut shared.out, self.staging.staged_changes());
+        shared.cluster.sync_pending_members_with_ring(&mut shared.out, &before);
+        shared.cluster.admit_nodes_with_staged_join(&mut shared.out, self.staging.staged_changes());
         // End this node's own proposal first: the next bucket change is proposed only while no
         // other proposal is open.
         let own = self.own_ring_change_progress(&shared.cx());
         self.agreement.on_config_adopted(&mut shared.cx(), |cx| {
-            ring_status(
-                cx.cluster,
-                self.staging.staged_changes(),
-                &self.reports,
-                &own,
-            )
+            ring_status(cx.cluster, self.staging.staged_changes(), &self.reports, &own)
         });
         notify_ops_of_adopted_config(&mut shared.cx(), &mut self.operations, config);
         self.propose_next_config_change(&mut shared.cx());

@@ -3,10 +3,7 @@
 //! The peers are up and accept the node's registration; the test must supply their other responses. The disk
 //! completes each write unless the test delays it. Use [`shared_state`] to test a component without a node.
 
-#![allow(
-    clippy::wildcard_enum_match_arm,
-    reason = "a test looks for one kind of message"
-)]
+#![allow(clippy::wildcard_enum_match_arm, reason = "a test looks for one kind of message")]
 
 mod disk;
 pub(crate) mod range_reads;
@@ -65,10 +62,7 @@ use crate::{
 /// The UUID of the tested node's data directory at its first start.
 pub(crate) const OWN_UUID: NodeUuid = NodeUuid::new(1);
 const START_MS: u64 = 1_750_000_000_000;
-const START_TIME: ClockReading = ClockReading {
-    mono: Instant::START,
-    wall_ms: START_MS,
-};
+const START_TIME: ClockReading = ClockReading { mono: Instant::START, wall_ms: START_MS };
 
 /// The node under test, `n1`, with simulated peers, disk and clock.
 pub(crate) struct Fixture {
@@ -172,18 +166,13 @@ pub(crate) fn sent_messages(out: &mut Outbox) -> Vec<(NodeId, Message)> {
 /// Returns the configuration that results from a completed ring change to these members.
 pub(crate) fn stable_config(config: &ClusterConfig, members: &[usize]) -> ClusterConfig {
     let uuid = |_| NodeUuid::ANY;
-    ring_change_config(config, members)
-        .switch_reads_to_new_ring(uuid)
-        .complete_ring_change(uuid)
+    ring_change_config(config, members).switch_reads_to_new_ring(uuid).complete_ring_change(uuid)
 }
 
 /// The configuration after `config`, in which data moves to a ring with these members.
 pub(crate) fn ring_change_config(config: &ClusterConfig, members: &[usize]) -> ClusterConfig {
     let members = members.iter().copied().map(member).collect();
-    let ring = config
-        .ring
-        .next_ring_for_members(members)
-        .expect("there are members");
+    let ring = config.ring.next_ring_for_members(members).expect("there are members");
     config.begin_ring_change(ring, Vec::new(), "test".to_owned(), |_| NodeUuid::ANY)
 }
 
@@ -302,8 +291,7 @@ impl Fixture {
     /// Delivers the oldest withheld disk completion to the node.
     pub(crate) fn release_one_completion(&mut self) {
         let oldest = self.held_completions.as_mut().and_then(VecDeque::pop_front);
-        self.node
-            .handle_store_completion(self.now, oldest.expect("something is held"));
+        self.node.handle_store_completion(self.now, oldest.expect("something is held"));
         self.drain_outputs();
     }
 
@@ -344,9 +332,7 @@ impl Fixture {
                 return requested;
             }
             for pull in pulls {
-                let within = records
-                    .iter()
-                    .filter(|row| pull.request.keys.contains(&row.key));
+                let within = records.iter().filter(|row| pull.request.keys.contains(&row.key));
                 let page = self.page_with_current_gc_epochs(within.cloned().collect());
                 self.receive_peer_page(&pull, Ok(page));
                 requested.push((pull.to, pull.request.keys.token_range()));
@@ -374,11 +360,8 @@ impl Fixture {
         let witness = node_id(if peer == node_id(2) { 3 } else { 2 });
         let row = self.peer_up_gossip_update(peer);
         // Raise the incarnation: otherwise gossip would only suspect a peer with such recent contact.
-        let down = MemberUpdate {
-            state: MemberState::Down,
-            incarnation: row.incarnation + 1,
-            ..row
-        };
+        let down =
+            MemberUpdate { state: MemberState::Down, incarnation: row.incarnation + 1, ..row };
         let message = quorate_gossip::Message {
             kind: MessageKind::Nack(0),
             me: self.peer_up_gossip_update(witness),
@@ -406,11 +389,7 @@ impl Fixture {
             let wall_ms = self.now.wall_ms;
             self.receive_from(
                 from,
-                Message::HeartbeatResponse {
-                    id,
-                    wall_ms,
-                    addresses: [].into(),
-                },
+                Message::HeartbeatResponse { id, wall_ms, addresses: [].into() },
             );
         }
     }
@@ -471,10 +450,9 @@ impl Fixture {
                     counts_for_reads: true,
                 })
             }
-            Message::Status { id, .. } => Message::StatusReport {
-                id: *id,
-                status: Box::<NodeStatus>::default(),
-            },
+            Message::Status { id, .. } => {
+                Message::StatusReport { id: *id, status: Box::<NodeStatus>::default() }
+            }
             Message::Heartbeat { id, .. } => Message::HeartbeatResponse {
                 addresses: [].into(),
                 id: *id,
@@ -691,10 +669,7 @@ impl Fixture {
         vector: &VersionVector,
     ) {
         let verdicts = vec![(verdict, vector.clone())];
-        let reply = HandoffReceipt {
-            verdicts,
-            time_share: 1_000,
-        };
+        let reply = HandoffReceipt { verdicts, time_share: 1_000 };
         self.receive_from(from, Message::Receipt { id, reply });
     }
 

@@ -50,8 +50,7 @@ impl Components {
             }
             while let Some(mut command) = shared.replica.poll_store_command() {
                 if let Command::Write { io_id, writes } = &mut command {
-                    self.derived_tables()
-                        .add_rows_to_batch(&mut shared.cx(), *io_id, writes);
+                    self.derived_tables().add_rows_to_batch(&mut shared.cx(), *io_id, writes);
                 }
                 shared.out.push(NodeOutput::Store(command));
             }
@@ -60,8 +59,7 @@ impl Components {
             } else if let Some((caller, location, done)) = shared.replica.poll_job_result() {
                 self.route_replica_job_result(shared, caller, &location, done);
             } else if let Some((handle, notice)) = shared.out.poll_local_work_result() {
-                self.operations
-                    .deliver_local_result(&mut shared.cx(), handle, notice);
+                self.operations.deliver_local_result(&mut shared.cx(), handle, notice);
             } else if let Some(message) = shared.out.poll_message_to_self() {
                 let me = shared.cluster.me;
                 self.receive(shared, me, message);
@@ -69,21 +67,18 @@ impl Components {
                 self.route_internal_event(shared, event);
             } else if let Some(corruption) = shared.replica.poll_record_to_recover() {
                 if !corruption.location().is_hint() {
-                    self.anti_entropy
-                        .schedule_leaf_rescan(corruption.location().key.token);
+                    self.anti_entropy.schedule_leaf_rescan(corruption.location().key.token);
                 }
                 let operations = &mut self.operations;
                 let totals = &mut self.corruption_totals;
                 recover(&mut shared.cx(), operations, totals, &corruption);
             } else if let Some(output) = shared.cluster.gossip.poll_output() {
                 self.route_gossip(shared, output);
-            } else if let Some(handle) = shared.wake_permits.grant_next_permit(
-                shared.cluster.now.mono,
-                shared.cluster.limits.waiter_reads_max,
-            ) {
-                shared
-                    .out
-                    .notify_operation(handle, LocalWorkResult::ReadPermit);
+            } else if let Some(handle) = shared
+                .wake_permits
+                .grant_next_permit(shared.cluster.now.mono, shared.cluster.limits.waiter_reads_max)
+            {
+                shared.out.notify_operation(handle, LocalWorkResult::ReadPermit);
             } else {
                 break;
             }
@@ -91,8 +86,7 @@ impl Components {
         self.operations.register_spawned(&mut shared.cx());
         // Moving records into quarantine must wait for the replica's jobs, so check only once all
         // queues are empty.
-        self.directory
-            .start_quarantine_scan_if_idle(&mut shared.cx());
+        self.directory.start_quarantine_scan_if_idle(&mut shared.cx());
         if !shared.cluster.ready && self.directory.may_report_ready(&shared.cx()) {
             shared.cluster.ready = true;
             shared.out.emit_event(Event::Ready);
@@ -108,8 +102,7 @@ impl Components {
                 self.corruption_totals.repaired += 1;
             }
             self.watchers.notify_of_change(&mut shared.cx(), change);
-            self.derived_tables()
-                .on_write_finished(&shared.cx(), Some(change));
+            self.derived_tables().on_write_finished(&shared.cx(), Some(change));
         }
     }
 
@@ -135,13 +128,11 @@ impl Components {
         match caller {
             JobRequester::Nobody => {}
             JobRequester::AntiEntropy(task) => {
-                self.anti_entropy
-                    .on_replica_job_done(cx, task, record_key, done);
+                self.anti_entropy.on_replica_job_done(cx, task, record_key, done);
             }
             JobRequester::HintLookup(number) => self.hints.on_hint_read(cx, number, location, done),
             JobRequester::Expiry(position) => {
-                self.expiry
-                    .on_job_done(cx, &mut self.gc.candidates, position, record_key, done);
+                self.expiry.on_job_done(cx, &mut self.gc.candidates, position, record_key, done);
             }
             JobRequester::Gc(task) => self.gc.voter.on_job_done(cx, task, record_key, done),
             JobRequester::Op(handle)
@@ -151,12 +142,11 @@ impl Components {
             {
                 cx.out.delay_local_write_ack(handle, done);
             }
-            JobRequester::Op(handle) => cx
-                .out
-                .notify_operation(handle, LocalWorkResult::JobDone(done)),
+            JobRequester::Op(handle) => {
+                cx.out.notify_operation(handle, LocalWorkResult::JobDone(done))
+            }
             JobRequester::BulkItem(handle, number) => {
-                cx.out
-                    .notify_operation(handle, LocalWorkResult::BulkItemDone(number, done));
+                cx.out.notify_operation(handle, LocalWorkResult::BulkItemDone(number, done));
             }
             JobRequester::Peer(node, id) => {
                 peer_requests::send_write_ack(cx, node, id, record_key, done);
@@ -185,12 +175,7 @@ impl Components {
         let now = shared.cluster.now.mono;
         let operations = &mut self.operations;
         match event {
-            InternalEvent::PageStored {
-                transfer,
-                bytes,
-                next_key,
-                missing,
-            } => {
+            InternalEvent::PageStored { transfer, bytes, next_key, missing } => {
                 self.rebalance.transfers.on_page_stored(
                     &mut shared.cx(),
                     transfer,
@@ -198,9 +183,7 @@ impl Components {
                     next_key,
                     missing,
                 );
-                self.anti_entropy
-                    .rebuild
-                    .on_page_stored(shared.cluster.now.mono);
+                self.anti_entropy.rebuild.on_page_stored(shared.cluster.now.mono);
             }
             InternalEvent::TransferDone(handle) => self.on_transfer_done(&mut shared.cx(), handle),
             InternalEvent::HandoffEnded(handle, end) => {
@@ -228,22 +211,19 @@ impl Components {
                 shared.out.emit_event(Event::UnreadableConfig { reason });
             }
             InternalEvent::DirectoryRejected => {
-                self.rebalance
-                    .restart_transfers_and_cleanup(&shared.cx(), operations);
+                self.rebalance.restart_transfers_and_cleanup(&shared.cx(), operations);
             }
             InternalEvent::QuarantineBegan => {
                 // The node's records are being set aside as outdated, so stop all work that reads or counts
                 // them. Stop transfers too, because the records that they have merged are also set aside.
                 self.range_server = RangeReadServer::default();
-                self.rebalance
-                    .restart_transfers_and_cleanup(&shared.cx(), operations);
+                self.rebalance.restart_transfers_and_cleanup(&shared.cx(), operations);
                 shared.out.fail_delayed_acks(Limit::Quarantining);
                 put::stop_counting_local_acks(operations, shared.cluster.me);
                 write_batch::abort_all_batches(&mut shared.cx(), operations);
             }
             InternalEvent::ClearLossMarker(loss, mut batch) => {
-                self.derived_tables()
-                    .add_invalidation_writes(loss, &mut batch);
+                self.derived_tables().add_invalidation_writes(loss, &mut batch);
                 let continuation = match loss {
                     RecordLossEvent::Gap(_) => {
                         AfterPersistAction::Gaps(LostRangeChanges::from_write_batch(&batch))
@@ -257,8 +237,7 @@ impl Components {
                 // records, before the node serves again.
                 self.anti_entropy = AntiEntropy::new(&shared.cluster, None);
                 self.gc.candidates = GcQueue::default();
-                self.derived_tables()
-                    .invalidate(&shared.cx(), RecordLossEvent::Quarantine);
+                self.derived_tables().invalidate(&shared.cx(), RecordLossEvent::Quarantine);
                 self.hints.reset_deliveries(now);
                 self.on_gc_epoch_raised(shared, 0..=u8::MAX);
                 self.directory.update_node_lifecycle_state(&mut shared.cx());
@@ -285,8 +264,7 @@ impl Components {
                     && shared.cluster.should_push_state_changes_to(update.node)
                 {
                     self.anti_entropy.on_peer_up(&mut shared.cx(), update.node);
-                    self.directory
-                        .announce_directory(&mut shared.cx(), update.node);
+                    self.directory.announce_directory(&mut shared.cx(), update.node);
                     self.send_progress(&mut shared.cx(), update.node);
                 }
                 shared.out.emit_event(Event::Membership(event));

@@ -46,18 +46,12 @@ impl Components {
         }
         if let Message::Relay(mut relay) = message {
             for node in std::mem::take(&mut relay.forward_to) {
-                shared
-                    .out
-                    .send(node, TrafficClass::Data, Message::Relay(relay.clone()));
+                shared.out.send(node, TrafficClass::Data, Message::Relay(relay.clone()));
             }
             return self.receive(shared, relay.coordinator, relay.into_replicate());
         }
         let reads = !shared.replica.is_quarantining_records() || !message_reads_store(&message);
-        if reads
-            && self
-                .fencing
-                .admit_message_by_epoch(&mut shared.cx(), from, &message)
-        {
+        if reads && self.fencing.admit_message_by_epoch(&mut shared.cx(), from, &message) {
             self.route(shared, from, message);
         }
     }
@@ -86,13 +80,9 @@ impl Components {
             | Message::StrongVoted { id, .. }
             | Message::Receipt { id, .. }
             | Message::StatusReport { id, .. } => operations.deliver_reply(cx, from, id, message),
-            Message::Replicate {
-                id,
-                key,
-                record,
-                gc_epoch,
-                ..
-            } => peer_requests::merge_from_peer(cx, from, id, &key, record, gc_epoch),
+            Message::Replicate { id, key, record, gc_epoch, .. } => {
+                peer_requests::merge_from_peer(cx, from, id, &key, record, gc_epoch)
+            }
             Message::Replicated { id, verdict } => self.route_write_ack(shared, from, id, verdict),
             Message::BaseMissing { id, key } => {
                 peer_requests::on_missing_delta_base(cx, from, id, &key);
@@ -106,13 +96,9 @@ impl Components {
                 operations.deliver_reply(cx, from, id, message);
             }
             Message::ReadRange { id, epoch, request } => {
-                let sources = DerivedTableStates {
-                    indexes: &self.indexes,
-                    logs: &self.feed_logs,
-                };
+                let sources = DerivedTableStates { indexes: &self.indexes, logs: &self.feed_logs };
                 let caller = PageRequester { from, id, epoch };
-                self.range_server
-                    .serve(cx, sources, &mut self.watchers, caller, *request);
+                self.range_server.serve(cx, sources, &mut self.watchers, caller, *request);
             }
             Message::StaleIndexEntries { entries } => delete_stale_index_entries(cx, entries),
             Message::Watch { id, request } => self.watchers.on_watch_request(cx, from, id, request),
@@ -125,10 +111,9 @@ impl Components {
             }
             Message::Hint { id, body } => self.hints.on_message(cx, operations, from, id, body),
             Message::Maintenance { id, body } => self.route_maintenance(shared, from, id, body),
-            Message::Gc {
-                body: GcMessage::StaleGcEpoch { slot, gc_epoch },
-                ..
-            } => self.directory.adopt_peer_gc_epoch(cx, slot, gc_epoch),
+            Message::Gc { body: GcMessage::StaleGcEpoch { slot, gc_epoch }, .. } => {
+                self.directory.adopt_peer_gc_epoch(cx, slot, gc_epoch)
+            }
             Message::Gc { id, body } => {
                 let clean = self.rebalance.holds_only_owned_records();
                 if let Some(raise) = self.gc.on_message(cx, clean, from, id, body) {
@@ -141,11 +126,7 @@ impl Components {
             Message::Members { members } => {
                 shared.cluster.merge_members(&mut shared.out, &members);
             }
-            Message::Announce {
-                announcement,
-                abandoned_uuid,
-                peer_incarnations,
-            } => {
+            Message::Announce { announcement, abandoned_uuid, peer_incarnations } => {
                 self.directory.handle_announcement(
                     cx,
                     from,
@@ -180,8 +161,7 @@ impl Components {
                 CallKind::Write,
             );
         } else {
-            self.operations
-                .deliver_reply(cx, from, id, Message::Replicated { id, verdict });
+            self.operations.deliver_reply(cx, from, id, Message::Replicated { id, verdict });
         }
     }
 
@@ -193,8 +173,7 @@ impl Components {
         body: TreeMessage,
     ) {
         if matches!(body, TreeMessage::Roots(_)) {
-            self.operations
-                .deliver_reply(cx, from, id, Message::Tree { id, body });
+            self.operations.deliver_reply(cx, from, id, Message::Tree { id, body });
         } else if cx.local_copies_count_for_quorum() || matches!(body, TreeMessage::AskRoots(_)) {
             // A data directory that is not accepted may hold deleted values, and must not spread them.
             self.anti_entropy.on_message(cx, from, id, body);
@@ -202,13 +181,7 @@ impl Components {
     }
 
     fn send_status_to_peer(&self, shared: &mut SharedState, to: NodeId, id: RpcId) {
-        let status = Box::new(
-            StateView {
-                shared,
-                components: self,
-            }
-            .status(),
-        );
+        let status = Box::new(StateView { shared, components: self }.status());
         let report = Message::StatusReport { id, status };
         shared.out.send(to, TrafficClass::Control, report);
     }

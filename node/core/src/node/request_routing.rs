@@ -53,10 +53,7 @@ impl Components {
         principal: &Principal,
         request: Request,
     ) -> Result<(), ErrorBody> {
-        shared
-            .cluster
-            .access
-            .authorize(principal, AccessRight::required_for_request(&request))?;
+        shared.cluster.access.authorize(principal, AccessRight::required_for_request(&request))?;
         shared.cluster.check_admitted()?;
         if let Request::RingChange(change) = &request
             && let RingRequest::Stage(StagedChange::Remove { node }) = &change.action
@@ -117,12 +114,8 @@ impl Components {
         let SharedState { cluster, out, .. } = shared;
         cluster.forget_node(out, name)?;
         let own = self.own_ring_change_progress(&shared.cx());
-        let mut status = ring_status(
-            &shared.cluster,
-            self.staging.staged_changes(),
-            &self.reports,
-            &own,
-        );
+        let mut status =
+            ring_status(&shared.cluster, self.staging.staged_changes(), &self.reports, &own);
         status.forgotten = true;
         status.note =
             format!("{name} was not in the ring and has been removed from the member list");

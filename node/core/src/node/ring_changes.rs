@@ -50,10 +50,7 @@ impl Components {
     }
 
     pub(super) fn drive_unowned_record_cleanup(&mut self, cx: &mut Cx<'_>) {
-        if self
-            .rebalance
-            .drive_unowned_cleanup(cx, &mut self.operations)
-        {
+        if self.rebalance.drive_unowned_cleanup(cx, &mut self.operations) {
             self.reports.report_soon(cx.now.mono);
         }
     }
@@ -113,13 +110,11 @@ impl Components {
             let transfers = &mut self.rebalance.transfers;
             transfers.record_stall_causes(cx.cluster, &mut self.operations);
             let own = self.own_ring_change_progress(cx);
-            self.reports
-                .send(cx, &own, self.rebalance.holds_only_owned_records());
+            self.reports.send(cx, &own, self.rebalance.holds_only_owned_records());
             self.polling.poll_if_due(cx, &self.reports, &own);
             let config = &cx.cluster.config;
             let voters = |cx: &Cx<'_>| self.reports.voters_up(cx, &self.directory, config);
-            self.leases
-                .cancel_expired_bulk_load(cx, &mut self.agreement, voters);
+            self.leases.cancel_expired_bulk_load(cx, &mut self.agreement, voters);
         }
         self.start_due_ring_change_work(cx);
     }
@@ -169,16 +164,12 @@ impl Components {
             RingMessage::Prepare { epoch, ballot } => {
                 agreement.on_prepare_or_accept(cx, directory, from, epoch, ballot, None);
             }
-            RingMessage::Propose {
-                epoch,
-                ballot,
-                value,
-            } => agreement.on_prepare_or_accept(cx, directory, from, epoch, ballot, Some(value)),
-            RingMessage::Voted {
-                epoch,
-                ballot,
-                vote,
-            } => agreement.on_vote(cx, directory, from, epoch, ballot, vote),
+            RingMessage::Propose { epoch, ballot, value } => {
+                agreement.on_prepare_or_accept(cx, directory, from, epoch, ballot, Some(value))
+            }
+            RingMessage::Voted { epoch, ballot, vote } => {
+                agreement.on_vote(cx, directory, from, epoch, ballot, vote)
+            }
             RingMessage::ClusterConfig(bytes) => {
                 agreement.decode_and_persist_config(cx, directory, &bytes);
             }
@@ -229,8 +220,7 @@ impl Components {
         if ours < progress.epoch {
             return cx.send_ring_message(from, RpcId(0), RingMessage::FetchConfig);
         }
-        self.staging
-            .send_to_peer_if_different(cx, from, progress.staged_hash);
+        self.staging.send_to_peer_if_different(cx, from, progress.staged_hash);
         if cx.cluster.is_known_node(from) && self.reports.record_peer_report(cx, from, progress) {
             // The peer may have adopted this configuration only after our last report, so report again.
             self.send_progress(cx, from);
@@ -240,8 +230,7 @@ impl Components {
 
     pub(super) fn own_ring_change_progress(&self, cx: &Cx<'_>) -> RingChangeProgress {
         let staged = self.staging.staged_changes_hash();
-        self.rebalance
-            .own_progress(cx.cluster, cx.replica, cx.out, cx.governor, staged)
+        self.rebalance.own_progress(cx.cluster, cx.replica, cx.out, cx.governor, staged)
     }
 
     /// Sends this node's ring change progress to a peer that may not have it yet.

@@ -96,11 +96,7 @@ impl<'a> StateView<'a> {
             let address = cluster.heartbeats.redis_address_of(member.id)?;
             Some((member.name.clone(), address.to_owned()))
         };
-        cluster
-            .ring
-            .members_in_site(cluster.own_site())
-            .filter_map(with_address)
-            .collect()
+        cluster.ring.members_in_site(cluster.own_site()).filter_map(with_address).collect()
     }
 
     /// The members of the ring, each with the HTTP address that it has last sent to this node.
@@ -126,32 +122,21 @@ impl<'a> StateView<'a> {
     /// Returns the number of transfers that remain until this node is rebuilt.
     #[must_use]
     pub fn rebuild_transfers_left(self) -> usize {
-        let progress = self
-            .components
-            .rebalance
-            .transfers
-            .progress(TransferReason::Rebuild);
+        let progress = self.components.rebalance.transfers.progress(TransferReason::Rebuild);
         progress.total - progress.done
     }
 
     /// This node, with the id of its data directory.
     #[must_use]
     pub const fn own_data_directory_id(self) -> ConfigVoter {
-        ConfigVoter {
-            node: self.shared.cluster.me,
-            uuid: self.components.directory.uuid(),
-        }
+        ConfigVoter { node: self.shared.cluster.me, uuid: self.components.directory.uuid() }
     }
 
     /// True if the members have accepted this node's data directory as up to date, and the cluster
     /// configuration lists no other directory for the node.
     #[must_use]
     pub fn is_data_directory_trusted(self) -> bool {
-        let directory = self
-            .shared
-            .cluster
-            .config
-            .voter_data_dir_id(self.shared.cluster.me);
+        let directory = self.shared.cluster.config.voter_data_dir_id(self.shared.cluster.me);
         let uuid = self.shared.replica.data_dir_identity().uuid;
         self.components.directory.is_accepted_by_members()
             && directory.is_none_or(|directory| directory == uuid)
@@ -297,9 +282,7 @@ impl<'a> StateView<'a> {
     pub fn peer_gossip_process_id(self, node: NodeId) -> Option<(quorate_ring::NodeUuid, u64)> {
         let cluster = &self.shared.cluster;
         let (row, _) = cluster.gossip.latest_member_update(node)?;
-        cluster
-            .is_confirmed_alive_by_gossip(node)
-            .then_some((row.uuid, row.boot))
+        cluster.is_confirmed_alive_by_gossip(node).then_some((row.uuid, row.boot))
     }
 
     /// True if `node` is a gossip neighbour: a peer that this node stays in contact with even when idle.
@@ -349,9 +332,7 @@ impl<'a> StateView<'a> {
         let lags = self.components.anti_entropy.site_lags(&self.shared.cluster);
         self.components.site_lags.measured_or_stored_lags(
             lags,
-            self.shared
-                .clock
-                .majority_confirmed_time_ms(self.shared.cluster.now),
+            self.shared.clock.majority_confirmed_time_ms(self.shared.cluster.now),
         )
     }
 
@@ -408,18 +389,13 @@ impl<'a> StateView<'a> {
     /// Returns the approximate number of tombstones, and the number of keys queued for tombstone GC.
     #[must_use]
     pub fn tombstone_and_gc_queue_counts(self) -> (u64, usize) {
-        (
-            self.components.expiry.tombstone_count(),
-            self.components.gc.candidates.waiting_count(),
-        )
+        (self.components.expiry.tombstone_count(), self.components.gc.candidates.waiting_count())
     }
 
     /// Returns what currently prevents this node from purging tombstones that are due, if anything.
     #[must_use]
     pub fn gc_blocker(self) -> Option<GcBlocker> {
-        self.components
-            .gc
-            .blocking_node_and_reason(&self.shared.cluster)
+        self.components.gc.blocking_node_and_reason(&self.shared.cluster)
     }
 
     /// True if this node's Merkle tree covers all its stored records.
@@ -432,9 +408,7 @@ impl<'a> StateView<'a> {
     /// Returns `None` if they agree, or if the tree is not ready.
     #[must_use]
     pub fn audit_merkle_tree(self, objects: &[(Bytes, Bytes)]) -> Option<String> {
-        self.components
-            .anti_entropy
-            .find_merkle_tree_mismatch(&self.shared.cluster, objects)
+        self.components.anti_entropy.find_merkle_tree_mismatch(&self.shared.cluster, objects)
     }
 
     /// Checks the Merkle tree that a restart would read against all stored records, and describes a
@@ -449,9 +423,7 @@ impl<'a> StateView<'a> {
         trees: Vec<(Bytes, Bytes)>,
     ) -> Option<String> {
         let cluster = &self.shared.cluster;
-        self.components
-            .anti_entropy
-            .find_stored_leaf_hash_mismatch(cluster, objects, trees)
+        self.components.anti_entropy.find_stored_leaf_hash_mismatch(cluster, objects, trees)
     }
 
     /// The number of hints kept for other nodes, and the bytes that count towards the limit on
@@ -459,9 +431,7 @@ impl<'a> StateView<'a> {
     #[must_use]
     pub fn stored_hint_totals(self) -> Option<(usize, usize)> {
         let index = self.shared.replica.hint_index();
-        index
-            .has_indexed_all_hints()
-            .then(|| (index.count(), index.bytes_used_and_limit().0))
+        index.has_indexed_all_hints().then(|| (index.count(), index.bytes_used_and_limit().0))
     }
 
     /// The hint totals for each owner, and the limit on the bytes of all hints.
@@ -469,9 +439,7 @@ impl<'a> StateView<'a> {
     pub fn hints_by_owner(self) -> (Vec<(NodeId, HintTotals)>, usize) {
         let bytes_max = self.shared.replica.hint_index().bytes_used_and_limit().1;
         (
-            self.components
-                .hints
-                .totals_by_owner(&self.shared.cluster, &self.shared.replica),
+            self.components.hints.totals_by_owner(&self.shared.cluster, &self.shared.replica),
             bytes_max,
         )
     }
@@ -493,10 +461,7 @@ impl<'a> StateView<'a> {
     /// True if new requests avoid `node` because it has recently been unresponsive or slow.
     #[must_use]
     pub fn is_peer_slow(self, node: NodeId) -> bool {
-        self.shared
-            .latencies
-            .health
-            .is_lagging(node, self.shared.cluster.now.mono)
+        self.shared.latencies.health.is_lagging(node, self.shared.cluster.now.mono)
     }
 
     /// How many reads were hedged.
@@ -508,12 +473,7 @@ impl<'a> StateView<'a> {
     /// The ring that requests are routed by.
     pub fn ring_for_client_routing(self) -> RingReply {
         RingReply {
-            ring: self
-                .shared
-                .cluster
-                .ring_for_client_routing()
-                .to_bytes()
-                .into(),
+            ring: self.shared.cluster.ring_for_client_routing().to_bytes().into(),
             state: self.shared.cluster.config.phase,
             time_ms: self.cluster_time_ms(self.shared.cluster.now).unwrap_or(0),
         }
@@ -550,11 +510,7 @@ impl<'a> StateView<'a> {
                 self.shared.load.bytes,
                 self.shared.cluster.limits.request_bytes_max,
             ),
-            (
-                "replica_keys",
-                keys,
-                self.shared.cluster.limits.replica_keys_max,
-            ),
+            ("replica_keys", keys, self.shared.cluster.limits.replica_keys_max),
             // The maximum has slack, because a write admitted just below the limit may exceed the limit.
             (
                 "store_queue_bytes",
@@ -562,28 +518,12 @@ impl<'a> StateView<'a> {
                 self.shared.cluster.limits.store_bytes_max
                     + 2 * self.shared.cluster.limits.siblings_bytes_max,
             ),
-            (
-                "repairs",
-                self.shared.repairs.len(),
-                self.shared.cluster.limits.repairs_max,
-            ),
-            (
-                "waiters",
-                self.shared.load.waiters,
-                self.shared.cluster.limits.waiters_max,
-            ),
-            (
-                "listeners",
-                self.components.watchers.len(),
-                self.shared.cluster.limits.watchers_max,
-            ),
+            ("repairs", self.shared.repairs.len(), self.shared.cluster.limits.repairs_max),
+            ("waiters", self.shared.load.waiters, self.shared.cluster.limits.waiters_max),
+            ("listeners", self.components.watchers.len(), self.shared.cluster.limits.watchers_max),
             ("ring_stash", postponed.0, postponed.1),
             // The maximum has slack, because a hint admitted just below the limit may exceed the limit.
-            (
-                "hint_bytes",
-                hints.0,
-                hints.1 + 2 * self.shared.cluster.limits.siblings_bytes_max,
-            ),
+            ("hint_bytes", hints.0, hints.1 + 2 * self.shared.cluster.limits.siblings_bytes_max),
             ("hint_inquiries", lookups.0, lookups.1),
             (
                 "recoveries",
@@ -627,15 +567,9 @@ impl<'a> StateView<'a> {
     #[must_use]
     pub fn locally_known_ring_status(self) -> RingStatus {
         let cluster = &self.shared.cluster;
-        let Components {
-            staging, reports, ..
-        } = self.components;
-        let mut status = ring_status(
-            cluster,
-            staging.staged_changes(),
-            reports,
-            &self.ring_change_progress(),
-        );
+        let Components { staging, reports, .. } = self.components;
+        let mut status =
+            ring_status(cluster, staging.staged_changes(), reports, &self.ring_change_progress());
         status.transfers.retain(|row| {
             let node = NodeId::from_name(&row.node);
             !row.up || node == cluster.me || cluster.should_push_state_changes_to(node)
@@ -657,11 +591,9 @@ impl<'a> StateView<'a> {
             .filter(|(name, ..)| !self.can_reach(NodeId::from_name(name)))
             .map(|(name, cause, why)| ((name.clone(), why.clone()), (name.clone(), *cause)))
             .unzip();
-        let rebuilding = self
-            .shared
-            .cluster
-            .must_rebuild_local_data(self.shared.replica.data_dir_identity())
-            || self.is_rebuilding();
+        let rebuilding =
+            self.shared.cluster.must_rebuild_local_data(self.shared.replica.data_dir_identity())
+                || self.is_rebuilding();
         NodeStatus {
             name: self.shared.cluster.node_name(self.shared.cluster.me),
             id: Some(self.shared.replica.data_dir_identity().uuid.to_string()),
@@ -699,10 +631,7 @@ impl<'a> StateView<'a> {
             rebuilding,
             behind_keys,
             site_lags: self.replication_lag_by_site(),
-            building: self
-                .components
-                .indexes
-                .builds_in_progress(&self.shared.cluster),
+            building: self.components.indexes.builds_in_progress(&self.shared.cluster),
             jobs: self.background_jobs(),
             stalls: stall_reports::describe_stalled_plans(
                 &self.shared.cluster,
@@ -727,22 +656,11 @@ impl<'a> StateView<'a> {
             (JobKind::Rebuild, transfers(TransferReason::Rebuild)),
             (JobKind::Refill, transfers(TransferReason::Refill)),
             (JobKind::Transfer, transfers(TransferReason::RingChange)),
-            (
-                JobKind::Cleanup,
-                self.components.rebalance.cleanup_progress(now),
-            ),
-            (
-                JobKind::Scrub,
-                self.components.anti_entropy.scrub_progress(now),
-            ),
+            (JobKind::Cleanup, self.components.rebalance.cleanup_progress(now)),
+            (JobKind::Scrub, self.components.anti_entropy.scrub_progress(now)),
         ];
         jobs.into_iter()
-            .filter_map(|(kind, progress)| {
-                Some(NodeJob {
-                    kind,
-                    progress: progress?,
-                })
-            })
+            .filter_map(|(kind, progress)| Some(NodeJob { kind, progress: progress? }))
             .collect()
     }
 
@@ -750,12 +668,7 @@ impl<'a> StateView<'a> {
     fn hint_counts_by_owner(self) -> Vec<(String, u64)> {
         let totals = self.shared.replica.hint_index().totals_by_owner();
         totals
-            .map(|total| {
-                (
-                    self.shared.cluster.node_name(total.owner),
-                    total.count as u64,
-                )
-            })
+            .map(|total| (self.shared.cluster.node_name(total.owner), total.count as u64))
             .collect()
     }
 }

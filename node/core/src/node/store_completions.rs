@@ -27,28 +27,19 @@ impl Components {
     pub(super) fn handle_completion(&mut self, shared: &mut SharedState, completion: Completion) {
         match completion {
             Completion::Read { io_id, value } => {
-                if shared
-                    .clock
-                    .on_timestamp_bound_read(io_id, &value, shared.cluster.now)
-                {
+                if shared.clock.on_timestamp_bound_read(io_id, &value, shared.cluster.now) {
                     shared.cx().renew_timestamp_lease();
                 } else {
-                    shared
-                        .replica
-                        .on_read_completed(shared.out.io_id_counter(), io_id, [value]);
+                    shared.replica.on_read_completed(shared.out.io_id_counter(), io_id, [value]);
                 }
             }
             Completion::ReadMany { io_id, values } => {
                 if let Some(ScanPurpose::ExistingRecords(handle)) =
                     shared.out.take_scan_purpose(io_id)
                 {
-                    return shared
-                        .out
-                        .notify_operation(handle, LocalWorkResult::Records(values));
+                    return shared.out.notify_operation(handle, LocalWorkResult::Records(values));
                 }
-                shared
-                    .replica
-                    .on_read_completed(shared.out.io_id_counter(), io_id, values);
+                shared.replica.on_read_completed(shared.out.io_id_counter(), io_id, values);
             }
             Completion::Written { io_id, durable } => {
                 match shared.out.take_after_persist_action(io_id) {
@@ -96,12 +87,10 @@ impl Components {
                     let gossip = &mut shared.cluster.gossip;
                     gossip.set_process_identity(identity.uuid, identity.boot_count);
                 }
-                self.directory
-                    .on_identity_stored(&mut shared.cx(), identity);
+                self.directory.on_identity_stored(&mut shared.cx(), identity);
             }
             AfterPersistAction::IncarnationTable(version, to, response) => {
-                self.directory
-                    .on_incarnations_stored(cx, version, to, *response);
+                self.directory.on_incarnations_stored(cx, version, to, *response);
             }
             AfterPersistAction::GcEpochRaised(raise) => {
                 let first = apply_stored_gc_epoch(cx, raise);
@@ -131,9 +120,7 @@ impl Components {
 
     /// Handles a write that was rejected because the disk is full. No part of it was applied.
     fn on_write_disk_full(&mut self, shared: &mut SharedState, io_id: IoId) {
-        shared.out.emit_event(Event::Rejected {
-            limit: Limit::DiskFull,
-        });
+        shared.out.emit_event(Event::Rejected { limit: Limit::DiskFull });
         let continuation = shared.out.take_after_persist_action(io_id);
         let cx = &mut shared.cx();
         match continuation {
@@ -158,9 +145,7 @@ impl Components {
                 for _ in cx.replica.records_in_store_command(io_id) {
                     self.derived_tables().on_write_finished(cx, None);
                 }
-                shared
-                    .replica
-                    .on_disk_full(shared.out.io_id_counter(), io_id);
+                shared.replica.on_disk_full(shared.out.io_id_counter(), io_id);
             }
         }
     }
@@ -192,25 +177,17 @@ impl Components {
                 );
             }
             Some(ScanPurpose::RangeRead) => {
-                let sources = DerivedTableStates {
-                    indexes: &self.indexes,
-                    logs: &self.feed_logs,
-                };
-                self.range_server
-                    .on_scan_result(cx, sources, io_id, &page, more);
+                let sources = DerivedTableStates { indexes: &self.indexes, logs: &self.feed_logs };
+                self.range_server.on_scan_result(cx, sources, io_id, &page, more);
             }
-            Some(ScanPurpose::DerivedTable) => self
-                .derived_tables()
-                .on_page_scanned(cx, io_id, &page, more),
+            Some(ScanPurpose::DerivedTable) => {
+                self.derived_tables().on_page_scanned(cx, io_id, &page, more)
+            }
             Some(ScanPurpose::ExistingRecords(handle)) => {
                 self.operations.deliver_local_result(
                     cx,
                     handle,
-                    LocalWorkResult::ScanPage {
-                        io_id,
-                        records: page,
-                        more,
-                    },
+                    LocalWorkResult::ScanPage { io_id, records: page, more },
                 );
             }
             Some(ScanPurpose::Cleanup) => {
@@ -218,12 +195,11 @@ impl Components {
                 self.drive_unowned_record_cleanup(cx);
             }
             Some(ScanPurpose::Quarantine) => {
-                self.directory
-                    .quarantine_scanned_page(cx, io_id, page, more);
+                self.directory.quarantine_scanned_page(cx, io_id, page, more);
             }
-            Some(ScanPurpose::Salvage) => self
-                .directory
-                .on_quarantine_read_completed(cx, io_id, page, more),
+            Some(ScanPurpose::Salvage) => {
+                self.directory.on_quarantine_read_completed(cx, io_id, page, more)
+            }
             None => {}
         }
     }
@@ -257,8 +233,7 @@ impl Components {
                 if shared.cluster.gaps.len() == known + 1 {
                     shared.replica.on_range_lost(shared.out.io_id_counter());
                 }
-                self.derived_tables()
-                    .invalidate(&shared.cx(), RecordLossEvent::Gap(gap));
+                self.derived_tables().invalidate(&shared.cx(), RecordLossEvent::Gap(gap));
                 self.corruption_totals.found +=
                     u64::from(!self.rebalance.refill.is_known_lost_range(gap));
                 // The store has moved the readable rows that may be outdated into the quarantine.

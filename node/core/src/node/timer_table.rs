@@ -30,9 +30,7 @@ const TIMERS: &[Timer] = &[
     Timer {
         deadline: |components, _| components.operations.next_timeout(),
         fire: |components, shared| {
-            components
-                .operations
-                .wake_timed_out_operations(&mut shared.cx());
+            components.operations.wake_timed_out_operations(&mut shared.cx());
         },
     },
     Timer {
@@ -86,10 +84,7 @@ const TIMERS: &[Timer] = &[
 
 /// Returns the earliest deadline of all timers.
 pub(super) fn next_timeout(components: &Components, shared: &SharedState) -> Option<Instant> {
-    TIMERS
-        .iter()
-        .filter_map(|timer| (timer.deadline)(components, shared))
-        .min()
+    TIMERS.iter().filter_map(|timer| (timer.deadline)(components, shared)).min()
 }
 
 /// Fires each timer that is due, once.
@@ -111,22 +106,13 @@ fn run_anti_entropy(components: &mut Components, shared: &mut SharedState) {
     let now = shared.cluster.now.mono;
     // The governor sets the pace of background work, so it samples the load before a tick starts any.
     if components.anti_entropy.next_tick_at() <= now {
-        let SharedState {
-            cluster,
-            governor,
-            load,
-            ..
-        } = shared;
+        let SharedState { cluster, governor, load, .. } = shared;
         governor.set_max_round_trip(cluster.gossip.longest_member_rtt());
         governor.adjust_share_if_window_ended(now, load.requests, cluster.limits.requests_max);
     }
     let recovering = components.operations.corrupt_record_recoveries().len();
-    components
-        .anti_entropy
-        .on_timeout(&mut shared.cx(), recovering);
-    components
-        .site_lags
-        .persist_if_due(&mut shared.cx(), &components.anti_entropy);
+    components.anti_entropy.on_timeout(&mut shared.cx(), recovering);
+    components.site_lags.persist_if_due(&mut shared.cx(), &components.anti_entropy);
 }
 
 fn run_ring_coordination(components: &mut Components, shared: &mut SharedState) {

@@ -98,8 +98,7 @@ impl RangeWriteTrackers {
 
     /// True if the tracker is usable: its scan has succeeded, and it has not overflowed.
     pub(crate) fn is_tracking(&mut self, tracker: &RangeWriteTracker) -> bool {
-        self.tracked_range_mut(tracker)
-            .is_some_and(|range| range.scanned_hashes.is_some())
+        self.tracked_range_mut(tracker).is_some_and(|range| range.scanned_hashes.is_some())
     }
 
     /// True if the store certainly lacks the key. The result is valid only until the next job runs. Keys must
@@ -111,9 +110,8 @@ impl RangeWriteTrackers {
         key: &RecordKey,
         store_key: &Bytes,
     ) -> bool {
-        let Some(range) = self
-            .tracked_range_mut(tracker)
-            .filter(|range| range.covers_key(store_key))
+        let Some(range) =
+            self.tracked_range_mut(tracker).filter(|range| range.covers_key(store_key))
         else {
             return false;
         };
@@ -133,9 +131,8 @@ impl RangeWriteTrackers {
         tracker: &RangeWriteTracker,
         store_key: Bytes,
     ) -> bool {
-        let Some(range) = self
-            .tracked_range_mut(tracker)
-            .filter(|range| range.covers_key(&store_key))
+        let Some(range) =
+            self.tracked_range_mut(tracker).filter(|range| range.covers_key(&store_key))
         else {
             return false;
         };

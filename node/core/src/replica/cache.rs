@@ -106,10 +106,7 @@ impl RecordCache {
     /// Returns the cached record. Does not mark it as used.
     pub(super) fn peek(&self, location: &Location) -> Option<&Arc<StoredRecord>> {
         let entry = self.records.get(&cache_key(location))?;
-        entry
-            .stored
-            .as_ref()
-            .filter(|_| entry.matches_location(location))
+        entry.stored.as_ref().filter(|_| entry.matches_location(location))
     }
 
     /// Returns the cached record if it was decoded from exactly these bytes. Does not mark it as
@@ -119,8 +116,7 @@ impl RecordCache {
         location: &Location,
         bytes: &Bytes,
     ) -> Option<&Arc<StoredRecord>> {
-        self.peek(location)
-            .filter(|stored| stored.has_same_encoding(bytes))
+        self.peek(location).filter(|stored| stored.has_same_encoding(bytes))
     }
 
     fn entry_mut(&mut self, location: &Location) -> Option<&mut CachedRecord> {
@@ -183,10 +179,7 @@ impl RecordCache {
 
     /// One step of CLOCK eviction: evicts the next record, unless it was used since the last visit.
     fn run_clock_eviction_step(&mut self) {
-        let cache_key = self
-            .eviction_queue
-            .pop_front()
-            .expect("a full cache has entries");
+        let cache_key = self.eviction_queue.pop_front().expect("a full cache has entries");
         let entry = self.records.get_mut(&cache_key).expect("queued keys exist");
         if std::mem::take(&mut entry.recently_used) {
             self.eviction_queue.push_back(cache_key);
@@ -216,10 +209,7 @@ mod tests {
     }
 
     fn stored(bytes: &'static [u8]) -> Arc<StoredRecord> {
-        Arc::new(StoredRecord::new(
-            Record::default(),
-            Bytes::from_static(bytes),
-        ))
+        Arc::new(StoredRecord::new(Record::default(), Bytes::from_static(bytes)))
     }
 
     #[test]
@@ -243,15 +233,9 @@ mod tests {
         assert_eq!(cache.get_and_mark_used(&location(1)).unwrap().bytes, "new");
         cache.remove(&location(1));
         assert!(cache.get_and_mark_used(&location(1)).is_none());
-        assert_eq!(
-            (cache.bytes, cache.eviction_queue.len()),
-            (RECORD_OVERHEAD_BYTES + 1, 1)
-        );
+        assert_eq!((cache.bytes, cache.eviction_queue.len()), (RECORD_OVERHEAD_BYTES + 1, 1));
         cache.insert(&location(1), &stored(b"again"));
-        assert_eq!(
-            cache.get_and_mark_used(&location(1)).unwrap().bytes,
-            "again"
-        );
+        assert_eq!(cache.get_and_mark_used(&location(1)).unwrap().bytes, "again");
         assert_eq!(cache.eviction_queue.len(), 1);
     }
 
@@ -275,10 +259,7 @@ mod tests {
         cache.insert(&location(1), &stored(b"value"));
         cache.remove(&other);
         assert!(cache.get_and_mark_used(&other).is_none());
-        assert_eq!(
-            cache.get_and_mark_used(&location(1)).unwrap().bytes,
-            "value"
-        );
+        assert_eq!(cache.get_and_mark_used(&location(1)).unwrap().bytes, "value");
         cache.insert(&other, &stored(b"another"));
         assert!(cache.get_and_mark_used(&location(1)).is_none());
         assert_eq!(cache.get_and_mark_used(&other).unwrap().bytes, "another");

@@ -41,8 +41,7 @@ impl Replica {
     ) -> AwaitedStoreWrite {
         match self.try_apply_client_write(entry, location, intent) {
             Ok((result, waits)) => {
-                self.job_results
-                    .push_back((caller, location.clone(), result));
+                self.job_results.push_back((caller, location.clone(), result));
                 waits
             }
             Err(rejection) => {
@@ -60,8 +59,7 @@ impl Replica {
     ) -> Result<(JobResult, AwaitedStoreWrite), Rejection> {
         if location.is_hint() {
             let gc_epoch = self.gc_epoch(location.key.token);
-            self.counters
-                .merge_last_delivered_hint(location, gc_epoch, &mut intent);
+            self.counters.merge_last_delivered_hint(location, gc_epoch, &mut intent);
         }
         let suspect =
             entry.latest.may_lack_writes() && !self.corruptions.is_unrecoverable(&location.key);
@@ -75,9 +73,7 @@ impl Replica {
                 let is_absent = received.version_set.version_vector().is_empty();
                 (!is_absent).then_some((Cow::Owned(received.version_set), received.changed))
             }
-            (latest, None) => latest
-                .version_set()
-                .map(|local| (Cow::Borrowed(local), false)),
+            (latest, None) => latest.version_set().map(|local| (Cow::Borrowed(local), false)),
         };
         let mut changed = merged.as_ref().is_some_and(|(_, changed)| *changed);
         let local = merged.map(|(version_set, _)| version_set);
@@ -96,18 +92,12 @@ impl Replica {
         let allows_delta = seen.is_some_and(|before| intent.may_replicate_as_delta_of(before));
         let (bytes_max, now_ms) = (intent.record_bytes_max(), write.now_ms);
         match self.apply_write_by_mode(location, seen, intent)? {
-            ClientWriteOutcome::NewVersion {
-                dot,
-                version_set,
-                rule,
-            } => {
+            ClientWriteOutcome::NewVersion { dot, version_set, rule } => {
                 let mode = version_set.mode_behavior();
                 let count =
                     counted_at_ms.and_then(|now_ms| mode.count_changed_fields(seen, now_ms));
                 let new = encode_as_local_record(&location.key, version_set, suspect);
-                let LocalRecord::Present(stored) = &new else {
-                    unreachable!("just encoded")
-                };
+                let LocalRecord::Present(stored) = &new else { unreachable!("just encoded") };
                 // A rejected increment has never left this node, so it needs no tracking.
                 let untracked = IncrementAckState::Acknowledged;
                 check_record_size(&location.key, seen, stored, bytes_max, now_ms)

@@ -92,12 +92,9 @@ impl CorruptionTracker {
     pub(super) fn on_corruption_found(&mut self, corruption: &Corruption) {
         let location = corruption.location();
         let (again, overwritten) = match corruption {
-            Corruption::Unreadable(_) => (
-                self.by_location
-                    .get(location)
-                    .is_some_and(|k| k.overwritten),
-                false,
-            ),
+            Corruption::Unreadable(_) => {
+                (self.by_location.get(location).is_some_and(|k| k.overwritten), false)
+            }
             Corruption::Suspect(_) => (false, true),
         };
         if again {
@@ -114,8 +111,7 @@ impl CorruptionTracker {
         self.last_id += 1;
         let id = CorruptionId(self.last_id);
         self.by_id.insert(id, location.clone());
-        self.by_location
-            .insert(location.clone(), TrackedCorruption { id, overwritten });
+        self.by_location.insert(location.clone(), TrackedCorruption { id, overwritten });
     }
 
     /// Records that a corrupt record is being overwritten, but may still lack writes (it stays suspect).
@@ -135,10 +131,8 @@ impl CorruptionTracker {
 
     /// Tracks only the keys that `keeps` accepts. Its second argument says if the record was overwritten.
     pub(super) fn retain(&mut self, keeps: impl Fn(&RecordKey, bool) -> bool) {
-        self.by_location
-            .retain(|location, tracked| keeps(&location.key, tracked.overwritten));
-        self.by_id
-            .retain(|_, location| self.by_location.contains_key(location));
+        self.by_location.retain(|location, tracked| keeps(&location.key, tracked.overwritten));
+        self.by_id.retain(|_, location| self.by_location.contains_key(location));
     }
 
     /// Records that a complete record is being written, which repairs the corruption.

@@ -57,14 +57,9 @@ impl CounterWriteState {
         write: &ClientPutOrDelete,
         args: Option<IncrementArgs>,
     ) -> Result<ClientWriteOutcome, Rejection> {
-        let mut counter = local
-            .and_then(VersionSet::counter)
-            .cloned()
-            .unwrap_or_default();
-        let increment = args.map(|args| IncrementIdentity {
-            op: write.op.hash(),
-            amount: args.amount,
-        });
+        let mut counter = local.and_then(VersionSet::counter).cloned().unwrap_or_default();
+        let increment =
+            args.map(|args| IncrementIdentity { op: write.op.hash(), amount: args.amount });
         let at_ms = write.written_at_ms;
         let admitted = match (increment, &write.context.counter) {
             (Some(increment), _) => counter.check_retry_is_safe(
@@ -115,20 +110,11 @@ impl CounterWriteState {
             counter.next_dot(actor)
         };
         if location.is_hint() {
-            let last = LastFallbackWrite {
-                dot,
-                gc_epoch,
-                at_ms,
-            };
-            self.fallback_shards
-                .record_hinted_write(&location.key, last);
+            let last = LastFallbackWrite { dot, gc_epoch, at_ms };
+            self.fallback_shards.record_hinted_write(&location.key, last);
         }
         let version_set = VersionSet::from_counter(counter);
-        Ok(ClientWriteOutcome::NewVersion {
-            dot,
-            version_set,
-            rule,
-        })
+        Ok(ClientWriteOutcome::NewVersion { dot, version_set, rule })
     }
 
     /// Picks the shard (actor) for a write that expires by `new_end`. Also returns the reason for a new one.
@@ -144,8 +130,7 @@ impl CounterWriteState {
         let proof;
         let vector = if location.is_hint() {
             proof = local.and_then(|hint| {
-                self.fallback_shards
-                    .last_own_dot_if_shard_reusable(&location.key, gc_epoch, hint)
+                self.fallback_shards.last_own_dot_if_shard_reusable(&location.key, gc_epoch, hint)
             });
             proof.as_ref()
         } else {
@@ -166,9 +151,7 @@ impl CounterWriteState {
 
     fn increment_ack_state(&self, dot: Dot) -> IncrementAckState {
         let ack_state = self.unacknowledged.get(&dot);
-        ack_state
-            .copied()
-            .unwrap_or(IncrementAckState::Acknowledged)
+        ack_state.copied().unwrap_or(IncrementAckState::Acknowledged)
     }
 
     /// Merges the counter's last delivered hint into the write's base, so that a fallback can reuse its
@@ -180,9 +163,7 @@ impl CounterWriteState {
         intent: &mut ClientWriteJob,
     ) {
         let at_ms = intent.write.written_at_ms;
-        let hint = self
-            .fallback_shards
-            .delivered_hint(&location.key, gc_epoch, at_ms);
+        let hint = self.fallback_shards.delivered_hint(&location.key, gc_epoch, at_ms);
         if let Some(hint) = hint.and_then(VersionSet::counter) {
             let base = intent.base.get_or_insert_default();
             base.change_counter(|counter| counter.merge(hint));

@@ -64,10 +64,7 @@ impl Replica {
         caller: JobRequester,
         change: impl FnOnce(&mut Counter) -> bool,
     ) -> AwaitedStoreWrite {
-        let intact = entry
-            .latest
-            .version_set()
-            .filter(|_| !entry.latest.may_lack_writes());
+        let intact = entry.latest.version_set().filter(|_| !entry.latest.may_lack_writes());
         let mut counter = intact.and_then(VersionSet::counter).cloned();
         let Some(counter) = counter.take_if(change) else {
             self.reject_job(caller, location.clone(), Rejection::PreconditionFailed);

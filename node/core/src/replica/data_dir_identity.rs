@@ -40,12 +40,7 @@ impl Replica {
 
     /// Switches to allocating dots under the data directory's UUID. This process must not have used it yet.
     pub(crate) fn use_stored_uuid(&mut self) {
-        let Identity {
-            uuid,
-            lease_start,
-            lease_end,
-            ..
-        } = self.identity;
+        let Identity { uuid, lease_start, lease_end, .. } = self.identity;
         if self.dot_allocator.uuid() != uuid {
             self.dot_allocator = DotAllocator::new(uuid, lease_start, lease_end);
         }
@@ -77,10 +72,7 @@ impl Replica {
 
     /// Clears all caches and indexes. No data may be left in the store, and no job in progress.
     pub(crate) fn clear_caches_and_indexes(&mut self, limits: &Limits) {
-        assert!(
-            self.active_keys.is_empty(),
-            "no record in memory outlives a quarantine"
-        );
+        assert!(self.active_keys.is_empty(), "no record in memory outlives a quarantine");
         self.clear_cache();
         self.hints = HintIndex::new(limits);
         self.corruptions = CorruptionTracker::new(limits.corrupt_records_max);
@@ -96,15 +88,8 @@ impl Replica {
     /// are reserved. A reservation that is still being written is included, so that storing the identity
     /// cannot undo it.
     fn identity_to_store(&self) -> Identity {
-        let ahead = if self.is_extending_lease {
-            ACTOR_EPOCHS_PER_RESERVATION
-        } else {
-            0
-        };
-        Identity {
-            lease_end: self.identity.lease_end + ahead,
-            ..self.identity
-        }
+        let ahead = if self.is_extending_lease { ACTOR_EPOCHS_PER_RESERVATION } else { 0 };
+        Identity { lease_end: self.identity.lease_end + ahead, ..self.identity }
     }
 
     /// Reserves more actor epochs on disk before the reserved ones run out.
@@ -118,17 +103,10 @@ impl Replica {
         self.is_extending_lease = true;
         let io_id = next_io_id(io_ids);
         let uuid = self.identity.uuid;
-        let identity = Identity {
-            lease_end: end,
-            ..self.identity
-        };
-        self.commands.push_back(Command::Write {
-            io_id,
-            writes: vec![identity.to_store_write()],
-        });
+        let identity = Identity { lease_end: end, ..self.identity };
+        self.commands.push_back(Command::Write { io_id, writes: vec![identity.to_store_write()] });
         self.slice.close_batch();
-        self.pending_writes
-            .insert(io_id, StoreWritePurpose::EpochLease { uuid, end });
+        self.pending_writes.insert(io_id, StoreWritePurpose::EpochLease { uuid, end });
     }
 
     pub(super) fn on_actor_epochs_reserved(&mut self, uuid: NodeUuid, end: u64) {

@@ -53,10 +53,7 @@ pub(crate) struct FallbackShards {
 impl FallbackShards {
     /// Returns an empty table for a node that keeps at most `hints_max` hints.
     pub(super) fn new(hints_max: usize) -> Self {
-        Self {
-            hinted_max: hints_max,
-            ..Self::default()
-        }
+        Self { hinted_max: hints_max, ..Self::default() }
     }
 
     /// Stops reusing all shards. Required outside the ring, where a node is not notified of compactions.
@@ -90,8 +87,7 @@ impl FallbackShards {
             self.delivered_bytes = 0;
         }
         self.delivered_bytes += ENTRY_OVERHEAD_BYTES + key.key.len() + bytes;
-        self.delivered_hints
-            .insert(key.deep_copy(), (last, hint.clone()));
+        self.delivered_hints.insert(key.deep_copy(), (last, hint.clone()));
     }
 
     /// Returns the delivered hint on which a write from `at_ms` can build.
@@ -139,10 +135,7 @@ mod tests {
     #[test]
     fn fallback_reuses_counter_shard_only_if_it_has_its_last_write_and_no_gc_ran() {
         let key = RecordKey::new(1, BucketId(1), "k".into());
-        let actor = Actor {
-            uuid: NodeUuid::new(7),
-            epoch: 1,
-        };
+        let actor = Actor { uuid: NodeUuid::new(7), epoch: 1 };
         let mut counter = Counter::default();
         counter.next_dot(actor);
         let older = VersionSet::from_counter(counter.clone());
@@ -151,35 +144,18 @@ mod tests {
         let mut shards = FallbackShards::new(1);
         shards.record_hinted_write(
             &key,
-            LastFallbackWrite {
-                dot,
-                gc_epoch: GcEpoch::new(5),
-                at_ms: 0,
-            },
+            LastFallbackWrite { dot, gc_epoch: GcEpoch::new(5), at_ms: 0 },
         );
-        assert_eq!(
-            shards.last_own_dot_if_shard_reusable(&key, GcEpoch::new(5), &older),
-            None
-        );
+        assert_eq!(shards.last_own_dot_if_shard_reusable(&key, GcEpoch::new(5), &older), None);
         shards.cache_delivered_hint(&key, &older, 0);
         shards.cache_delivered_hint(&key, &hint, 0);
         assert_eq!(
             shards.delivered_hint(&key, GcEpoch::new(5), SHARD_REUSE_IDLE_MAX_MS),
             Some(&hint)
         );
-        assert_eq!(
-            shards.delivered_hint(&key, GcEpoch::new(5), SHARD_REUSE_IDLE_MAX_MS + 1),
-            None
-        );
-        assert!(
-            shards
-                .last_own_dot_if_shard_reusable(&key, GcEpoch::new(5), &hint)
-                .is_some()
-        );
-        assert_eq!(
-            shards.last_own_dot_if_shard_reusable(&key, GcEpoch::new(6), &hint),
-            None
-        );
+        assert_eq!(shards.delivered_hint(&key, GcEpoch::new(5), SHARD_REUSE_IDLE_MAX_MS + 1), None);
+        assert!(shards.last_own_dot_if_shard_reusable(&key, GcEpoch::new(5), &hint).is_some());
+        assert_eq!(shards.last_own_dot_if_shard_reusable(&key, GcEpoch::new(6), &hint), None);
         assert_eq!(shards.delivered_hint(&key, GcEpoch::new(6), 0), None);
     }
 }

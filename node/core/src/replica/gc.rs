@@ -22,10 +22,7 @@ impl Replica {
         caller: JobRequester,
         request: GcRequest,
     ) {
-        assert!(
-            entry.writes.is_empty(),
-            "garbage collection overtakes no write"
-        );
+        assert!(entry.writes.is_empty(), "garbage collection overtakes no write");
         let stored = match &entry.durable {
             LocalRecord::Present(stored) if !stored.record.suspect => Arc::clone(stored),
             LocalRecord::Present(_) | LocalRecord::Absent | LocalRecord::Unreadable => {
@@ -48,8 +45,7 @@ impl Replica {
             false => encode_as_local_record(&location.key, version_set.with_pruned_vector(), false),
         };
         let result = JobResult::GcStarted(stored);
-        self.job_results
-            .push_back((caller, location.clone(), result));
+        self.job_results.push_back((caller, location.clone(), result));
         self.store_latest_state(io_ids, entry, location, None, [(caller, None)].into());
     }
 

@@ -67,11 +67,7 @@ pub(crate) struct OwnerHintTotals {
 /// Returns a small write that forces a sync of its batch, because the store syncs every write to the
 /// `Meta` table. The sync also covers all earlier writes.
 pub(super) fn fsync_barrier_write() -> Write {
-    Write::Put {
-        table: Table::Meta,
-        key: Bytes::from_static(FORCE_FSYNC_KEY),
-        value: Bytes::new(),
-    }
+    Write::Put { table: Table::Meta, key: Bytes::from_static(FORCE_FSYNC_KEY), value: Bytes::new() }
 }
 
 impl HintIndex {
@@ -109,10 +105,7 @@ impl HintIndex {
     }
 
     pub(crate) fn count(&self) -> usize {
-        self.by_owner
-            .values()
-            .map(|backlog| backlog.keys.len())
-            .sum()
+        self.by_owner.values().map(|backlog| backlog.keys.len()).sum()
     }
 
     pub(crate) fn hint_target_nodes(&self) -> impl Iterator<Item = NodeId> + '_ {
@@ -121,15 +114,13 @@ impl HintIndex {
 
     /// Returns the totals of the stored hints, for each replica that they are meant for.
     pub(crate) fn totals_by_owner(&self) -> impl Iterator<Item = OwnerHintTotals> + '_ {
-        self.by_owner
-            .iter()
-            .map(|(owner, backlog)| OwnerHintTotals {
-                owner: *owner,
-                count: backlog.keys.len(),
-                bytes: backlog.bytes,
-                // The hints are ordered by key, not by age. So estimate the oldest from the first thousand.
-                oldest_ms: backlog.keys.values().take(1_000).map(|k| k.since_ms).min(),
-            })
+        self.by_owner.iter().map(|(owner, backlog)| OwnerHintTotals {
+            owner: *owner,
+            count: backlog.keys.len(),
+            bytes: backlog.bytes,
+            // The hints are ordered by key, not by age. So estimate the oldest from the first thousand.
+            oldest_ms: backlog.keys.values().take(1_000).map(|k| k.since_ms).min(),
+        })
     }
 
     /// Returns, in order, the keys above `after` and the sizes of the hints that this node keeps for `owner`.
@@ -141,9 +132,7 @@ impl HintIndex {
         let start = after.map_or(Bound::Unbounded, Bound::Excluded);
         let backlog = self.by_owner.get(&owner);
         let keys = backlog.map(|backlog| backlog.keys.range((start, Bound::Unbounded)));
-        keys.into_iter()
-            .flatten()
-            .map(|(key, hint)| (key, hint.bytes))
+        keys.into_iter().flatten().map(|(key, hint)| (key, hint.bytes))
     }
 
     /// Returns the replicas for which this node keeps a hint of the key.
@@ -171,19 +160,14 @@ impl HintIndex {
         let bytes = bytes + key.key.len() + HINT_OVERHEAD_BYTES;
         let backlog = self.by_owner.entry(owner).or_default();
 
-        let existing = backlog
-            .keys
-            .entry(key.deep_copy())
-            .or_insert(IndexedHint { bytes: 0, since_ms });
+        let existing =
+            backlog.keys.entry(key.deep_copy()).or_insert(IndexedHint { bytes: 0, since_ms });
         let before = std::mem::replace(&mut existing.bytes, bytes);
         backlog.bytes = backlog.bytes - before + bytes;
         self.bytes = self.bytes - before + bytes;
         debug_assert_eq!(
             self.bytes,
-            self.by_owner
-                .values()
-                .map(|backlog| backlog.bytes)
-                .sum::<usize>(),
+            self.by_owner.values().map(|backlog| backlog.bytes).sum::<usize>(),
             "the limit on hints covers those for every replica"
         );
     }
@@ -197,10 +181,7 @@ impl HintIndex {
             self.bytes -= existing.bytes;
         }
         if backlog.keys.is_empty() {
-            assert_eq!(
-                backlog.bytes, 0,
-                "every hint releases the bytes that it took"
-            );
+            assert_eq!(backlog.bytes, 0, "every hint releases the bytes that it took");
             self.by_owner.remove(&owner);
         }
     }

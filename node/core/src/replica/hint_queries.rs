@@ -26,8 +26,7 @@ impl Replica {
                 continue;
             };
             let decoded = format::decode(&key, record).ok();
-            self.hints
-                .add_scanned_hint(owner, &key, record.len(), decoded.as_ref());
+            self.hints.add_scanned_hint(owner, &key, record.len(), decoded.as_ref());
         }
         if !more || items.is_empty() {
             self.hints.mark_all_hints_indexed();
@@ -43,16 +42,11 @@ impl Replica {
             let next = backlog.keys.range(&first..).next();
             next.is_some_and(|(key, _)| within(key))
         };
-        let mut busy = self
-            .active_keys
-            .range(Location::from(&first)..)
-            .map(|(location, _)| location);
+        let mut busy =
+            self.active_keys.range(Location::from(&first)..).map(|(location, _)| location);
         !self.hints.complete
             || self.hints.by_owner.values().any(indexed)
-            || busy
-                .by_ref()
-                .take_while(|location| within(&location.key))
-                .any(Location::is_hint)
+            || busy.by_ref().take_while(|location| within(&location.key)).any(Location::is_hint)
     }
 
     /// Makes a merge that must be durable (`Job::MergeSynced`) wait for a write with fsync. Forces a

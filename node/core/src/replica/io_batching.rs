@@ -41,30 +41,18 @@ impl Replica {
         self.commands.push_back(match &read.locations[..] {
             [only] => {
                 let (table, key) = place(only);
-                Command::Read {
-                    io_id,
-                    table,
-                    key,
-                    background,
-                }
+                Command::Read { io_id, table, key, background }
             }
             all => {
                 let keys = all.iter().map(place).collect();
-                Command::ReadMany {
-                    io_id,
-                    keys,
-                    background,
-                }
+                Command::ReadMany { io_id, keys, background }
             }
         });
         self.pending_reads.insert(io_id, read);
     }
 
     pub(crate) fn poll_store_command(&mut self) -> Option<Command> {
-        assert_eq!(
-            self.slice.nesting_depth, 0,
-            "commands are polled only outside a slice"
-        );
+        assert_eq!(self.slice.nesting_depth, 0, "commands are polled only outside a slice");
         let command = self.commands.pop_front()?;
         if let Some(StoreWritePurpose::Records { records, .. }) =
             self.pending_writes.get_mut(&command.io_id())
@@ -141,13 +129,7 @@ impl Replica {
         });
         self.commands.push_back(Command::Write { io_id, writes });
         let records = [(location, bytes)].into();
-        self.pending_writes.insert(
-            io_id,
-            StoreWritePurpose::Records {
-                records,
-                derived_bytes: 0,
-            },
-        );
+        self.pending_writes.insert(io_id, StoreWritePurpose::Records { records, derived_bytes: 0 });
         io_id
     }
 }

@@ -41,8 +41,7 @@ impl Replica {
             // The queued jobs cannot change what is durable now, so a read need not start them.
             _ if is_hot && matches!(job, Job::Read) => {
                 let result = JobResult::Read(entry.durable.clone());
-                self.job_results
-                    .push_back((caller, location.clone(), result));
+                self.job_results.push_back((caller, location.clone(), result));
             }
             // Never reject jobs on a hot key. Run the queue early if it is full, or if this job cannot wait.
             _ => return self.run_jobs(io_ids, location, entry, Some((caller, job))),

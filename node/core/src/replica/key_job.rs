@@ -114,11 +114,7 @@ pub(crate) struct ReadReplyOptions {
 impl JobRequester {
     /// Returns the caller's handle, if it is an operation of this node.
     pub(super) const fn op_handle(self) -> Option<OpHandle> {
-        if let Self::Op(handle) | Self::BulkItem(handle, _) = self {
-            Some(handle)
-        } else {
-            None
-        }
+        if let Self::Op(handle) | Self::BulkItem(handle, _) = self { Some(handle) } else { None }
     }
 
     /// Returns true if no client waits for this caller's job.
@@ -126,10 +122,9 @@ impl JobRequester {
         match self {
             // An operation's job is background work if it merges a record for a range transfer, or
             // removes a record in the cleanup after a ring change.
-            Self::Op(_) => matches!(
-                job,
-                Job::Merge(_) | Job::DeleteIfUnchanged(..) | Job::Quarantine(..)
-            ),
+            Self::Op(_) => {
+                matches!(job, Job::Merge(_) | Job::DeleteIfUnchanged(..) | Job::Quarantine(..))
+            }
             Self::Peer(..)
             | Self::PeerRead(..)
             | Self::LaggingPeer(..)
@@ -318,11 +313,7 @@ impl IncomingMerge {
     /// Turns this into the merge of a delta, unless `base` is empty. The bytes of a delta are never stored.
     pub(crate) fn with_delta_base(self, base: VersionVector) -> Self {
         let bytes = self.bytes.filter(|_| base.is_empty());
-        Self {
-            base,
-            bytes,
-            ..self
-        }
+        Self { base, bytes, ..self }
     }
 }
 
@@ -423,11 +414,7 @@ impl ActiveKey {
     /// Returns every record that the disk may hold when the next write of this key is applied. A full disk
     /// may reject any of the writes in progress. Empty bytes stand for no record.
     pub(crate) fn records_possibly_on_disk(&self) -> impl Iterator<Item = &[u8]> {
-        let states = self
-            .writes
-            .iter()
-            .map(|write| &write.state)
-            .chain([&self.durable]);
+        let states = self.writes.iter().map(|write| &write.state).chain([&self.durable]);
         let records = states.map(|local| local.encoded_bytes().map_or(&[][..], |bytes| bytes));
         records.chain(self.corrupt_bytes.as_deref())
     }
@@ -435,10 +422,8 @@ impl ActiveKey {
     /// Makes the next write store all chunks again, if writes in flight prevent verifying them on disk.
     /// Returns true in that case. Otherwise a constantly written key would never replace a lost chunk.
     pub(crate) fn force_chunk_rewrite(&mut self) -> bool {
-        let has_chunks = self
-            .latest
-            .encoded_bytes()
-            .is_some_and(|record| record_chunks::is_chunked(record));
+        let has_chunks =
+            self.latest.encoded_bytes().is_some_and(|record| record_chunks::is_chunked(record));
         let is_unverified = has_chunks && !self.writes.is_empty();
         if is_unverified {
             self.corrupt_bytes = Some(Bytes::new());
@@ -523,9 +508,7 @@ impl Job {
         else {
             return 0;
         };
-        let values = incoming
-            .siblings()
-            .filter_map(|(_, sibling)| sibling.value.as_ref());
+        let values = incoming.siblings().filter_map(|(_, sibling)| sibling.value.as_ref());
         values.map(Bytes::len).sum()
     }
 

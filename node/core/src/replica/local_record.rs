@@ -41,31 +41,15 @@ const ENTRY_OVERHEAD_BYTES: usize = 96;
 
 impl StoredRecord {
     pub(crate) const fn new(record: Record, bytes: Bytes) -> Self {
-        Self {
-            record,
-            bytes,
-            merkle_hash: OnceLock::new(),
-            index_entries: OnceLock::new(),
-        }
+        Self { record, bytes, merkle_hash: OnceLock::new(), index_entries: OnceLock::new() }
     }
 
     /// Returns the memory of the record, and of the index entries that it has cached so far.
     pub(super) fn memory_bytes(&self) -> usize {
-        let entries = self
-            .index_entries
-            .get()
-            .into_iter()
-            .flat_map(|all| &all.by_value)
-            .flatten();
+        let entries = self.index_entries.get().into_iter().flat_map(|all| &all.by_value).flatten();
         self.bytes.len()
-            + self
-                .record
-                .version_set
-                .mode_behavior()
-                .decoded_memory_bytes()
-            + entries
-                .map(|entry| ENTRY_OVERHEAD_BYTES + entry.len())
-                .sum::<usize>()
+            + self.record.version_set.mode_behavior().decoded_memory_bytes()
+            + entries.map(|entry| ENTRY_OVERHEAD_BYTES + entry.len()).sum::<usize>()
     }
 
     /// Hashes the encoded record. A read sends this hash so that replicas can omit an identical record.
@@ -141,11 +125,7 @@ pub(crate) fn encode_with_paxos_vote(
     suspect: bool,
     vote: Option<AcceptorState>,
 ) -> LocalRecord {
-    let mut record = Record {
-        version_set,
-        suspect,
-        vote,
-    };
+    let mut record = Record { version_set, suspect, vote };
     let bytes = format::encode_and_share_buffer(key, &mut record);
     LocalRecord::Present(Arc::new(StoredRecord::new(record, bytes)))
 }
@@ -170,10 +150,8 @@ mod tests {
 
     #[test]
     fn has_bytes_compares_length_and_content() {
-        let stored = StoredRecord::new(
-            Record::from_version_set(VersionSet::new()),
-            vec![0; 40].into(),
-        );
+        let stored =
+            StoredRecord::new(Record::from_version_set(VersionSet::new()), vec![0; 40].into());
         for length in 0..60 {
             assert_eq!(stored.has_same_encoding(&vec![0; length]), length == 40);
         }

@@ -40,11 +40,7 @@ impl RecordHasher {
     pub(crate) fn new(cluster: &ContextMacKey, me: NodeId) -> Self {
         let mut secret = [0; HASH_SECRET_BYTES];
         cluster.derive_secret("leaf hashes", &mut secret);
-        Self {
-            secret,
-            me,
-            scratch: BytesMut::new(),
-        }
+        Self { secret, me, scratch: BytesMut::new() }
     }
 
     /// The hash that a key's record adds to its leaf.
@@ -82,11 +78,7 @@ impl RecordHasher {
             out.put_u64_le(sibling.request_hash);
             out.put_u64_le(sibling.written_at_ms);
             out.put_u64_le(sibling.expires_at_ms.map_or(0, |at| at.saturating_add(1)));
-            out.put_u64_le(
-                version_set
-                    .ordering_timestamp()
-                    .map_or(0, HlcTimestamp::get),
-            );
+            out.put_u64_le(version_set.ordering_timestamp().map_or(0, HlcTimestamp::get));
             if let Some(content_type) = &sibling.content_type {
                 out.put_slice(content_type.as_str().as_bytes());
             }

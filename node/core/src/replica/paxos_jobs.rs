@@ -63,8 +63,5 @@ pub(crate) enum PaxosResult {
         ballot_hashes: Arc<[u64]>,
     },
     /// Nothing was applied: the proposer must first collect promises for a round higher than `highest_round`.
-    NeedsPrepare {
-        highest_round: Round,
-        ballot_hashes: Arc<[u64]>,
-    },
+    NeedsPrepare { highest_round: Round, ballot_hashes: Arc<[u64]> },
 }

@@ -39,10 +39,7 @@ impl Replica {
         id: RpcId,
         key: &RecordKey,
         local: &LocalRecord,
-        ReadReplyOptions {
-            digest_threshold,
-            cached_hash,
-        }: ReadReplyOptions,
+        ReadReplyOptions { digest_threshold, cached_hash }: ReadReplyOptions,
         accepted: bool,
     ) -> Message {
         let is_incomplete = !self.counts_for_reads;
@@ -54,10 +51,7 @@ impl Replica {
                 if cached_hash
                     .is_some_and(|cached_hash| cached_hash == stored.encoded_bytes_hash()) =>
             {
-                (
-                    ReplicaKeyState::NotModified,
-                    is_incomplete || stored.record.suspect,
-                )
+                (ReplicaKeyState::NotModified, is_incomplete || stored.record.suspect)
             }
             LocalRecord::Present(stored) => {
                 let suspect = is_incomplete || stored.record.suspect;

@@ -20,18 +20,12 @@ pub(crate) struct Location {
 impl Location {
     /// Returns the location of this node's own record.
     pub(crate) const fn own_record(key: RecordKey) -> Self {
-        Self {
-            key,
-            hint_for: None,
-        }
+        Self { key, hint_for: None }
     }
 
     /// Returns the location of the hint that this node keeps for `owner`.
     pub(crate) const fn hint_for_owner(key: RecordKey, owner: NodeId) -> Self {
-        Self {
-            key,
-            hint_for: Some(owner),
-        }
+        Self { key, hint_for: Some(owner) }
     }
 
     pub(crate) fn store_key(&self) -> Bytes {

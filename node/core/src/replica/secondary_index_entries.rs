@@ -55,10 +55,7 @@ impl LocalRecord {
         let Self::Present(stored) = self else {
             return None;
         };
-        let cached = stored
-            .index_entries
-            .get()
-            .filter(|cached| cached.indexes == *indexes)?;
+        let cached = stored.index_entries.get().filter(|cached| cached.indexes == *indexes)?;
         let position = sibling_values(stored).position(|own| own == value)?;
         Some(cached.by_value[position].clone())
     }

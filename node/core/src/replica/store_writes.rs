@@ -78,11 +78,7 @@ impl Replica {
         self.pending_write_bytes += size;
         self.hints.add_bytes_in_flight(location, size);
         let io_id = self.add_to_batch(io_ids, entry, (location.clone(), size), kind, writes);
-        entry.writes.push(WriteInFlight {
-            io_id,
-            state: entry.latest.clone(),
-            callers,
-        });
+        entry.writes.push(WriteInFlight { io_id, state: entry.latest.clone(), callers });
     }
 
     /// Returns this node's own records that the store command `io_id` writes. Hints are not among them.
@@ -117,26 +113,22 @@ impl Replica {
         let leaf = self.depth.leaf_of_token(records[0].0.key.token);
         let is_alone_in_leaf = self.writes_per_leaf.get(&leaf) == Some(&in_flight);
         let count = own.len();
-        own.into_iter()
-            .enumerate()
-            .map(move |(number, (key, entry))| {
-                let at = entry.writes.partition_point(|write| write.io_id < io_id);
-                PendingRecordWrite {
-                    key,
-                    new: &entry.writes[at].state,
-                    durable: &entry.durable,
-                    is_alone_in_leaf,
-                    is_last_in_leaf: number + 1 == count,
-                    pending: &entry.writes[..at],
-                }
-            })
+        own.into_iter().enumerate().map(move |(number, (key, entry))| {
+            let at = entry.writes.partition_point(|write| write.io_id < io_id);
+            PendingRecordWrite {
+                key,
+                new: &entry.writes[at].state,
+                durable: &entry.durable,
+                is_alone_in_leaf,
+                is_last_in_leaf: number + 1 == count,
+                pending: &entry.writes[..at],
+            }
+        })
     }
 
     /// True if a record of this bucket has a job or a write in progress. It visits all active keys.
     pub(crate) fn has_jobs_in_bucket(&self, bucket: BucketId) -> bool {
-        self.active_keys
-            .keys()
-            .any(|location| location.key.bucket == bucket && !location.is_hint())
+        self.active_keys.keys().any(|location| location.key.bucket == bucket && !location.is_hint())
     }
 
     /// Counts the derived rows in the store command `io_id` towards the limit of the store's queue.
@@ -168,16 +160,11 @@ impl Replica {
             let new = write.state;
             self.hints.update_after_store_write(&location, &new);
             let old = std::mem::replace(&mut entry.durable, new.clone());
-            self.changes.push_back(CompletedRecordWrite {
-                location: location.clone(),
-                old,
-                new,
-            });
+            self.changes.push_back(CompletedRecordWrite { location: location.clone(), old, new });
             for (caller, voted) in write.callers {
                 let result =
                     voted.map_or(JobResult::Stored { durable }, JobResult::from_acceptor_vote);
-                self.job_results
-                    .push_back((caller, location.clone(), result));
+                self.job_results.push_back((caller, location.clone(), result));
             }
             self.resume_queued_jobs(io_ids, location, entry);
         }
@@ -209,20 +196,10 @@ impl Replica {
     /// Releases the accounting of a write that the store has completed or rejected, and returns its purpose.
     fn untrack_finished_write(&mut self, io_id: IoId) -> StoreWritePurpose {
         // Change feeds and index builds rely on writes completing in order, even across keys.
-        assert!(
-            self.last_completed_write < io_id,
-            "writes complete in order"
-        );
+        assert!(self.last_completed_write < io_id, "writes complete in order");
         self.last_completed_write = io_id;
-        let work = self
-            .pending_writes
-            .remove(&io_id)
-            .expect("only issued writes complete");
-        let StoreWritePurpose::Records {
-            records,
-            derived_bytes,
-        } = &work
-        else {
+        let work = self.pending_writes.remove(&io_id).expect("only issued writes complete");
+        let StoreWritePurpose::Records { records, derived_bytes } = &work else {
             return work;
         };
         self.pending_write_bytes -= derived_bytes;
@@ -230,9 +207,8 @@ impl Replica {
             self.pending_write_bytes -= bytes;
             self.hints.release_bytes_in_flight(location, *bytes);
             if !location.is_hint()
-                && let Entry::Occupied(mut count) = self
-                    .writes_per_leaf
-                    .entry(self.depth.leaf_of_token(location.key.token))
+                && let Entry::Occupied(mut count) =
+                    self.writes_per_leaf.entry(self.depth.leaf_of_token(location.key.token))
             {
                 *count.get_mut() -= 1;
                 if *count.get() == 0 {
@@ -249,10 +225,8 @@ impl Replica {
         location: &Location,
         io_id: IoId,
     ) -> (Box<ActiveKey>, WriteInFlight) {
-        let mut entry = self
-            .active_keys
-            .remove(location)
-            .expect("a key is active until its writes end");
+        let mut entry =
+            self.active_keys.remove(location).expect("a key is active until its writes end");
         let write = entry.writes.remove(0);
         assert_eq!(write.io_id, io_id, "the writes of a key complete in order");
         (entry, write)

@@ -86,17 +86,11 @@ impl Replica {
         };
         // Garbage collection may have deleted the record together with its Paxos promise. Each GC round
         // raises the GC epoch above all such promises, so never vote in a Paxos round below the GC epoch.
-        let gc_epoch = self
-            .gc_epochs
-            .epoch_of_slot(slot_of_token(location.key.token));
+        let gc_epoch = self.gc_epochs.epoch_of_slot(slot_of_token(location.key.token));
         let local = version_set.ballot().map(|ballot| ballot.round);
         let local = local.unwrap_or_else(|| Round::lowest_with_sequence(gc_epoch.get()));
         let round_min = vote.map_or(local, |vote| vote.promised.max(local));
-        Some(AcceptorRecord {
-            version_set,
-            vote,
-            round_min,
-        })
+        Some(AcceptorRecord { version_set, vote, round_min })
     }
 
     /// Delays the response to the caller until this replica's vote is on disk.
@@ -122,17 +116,12 @@ impl Replica {
         location: &Location,
         round: Round,
     ) -> Result<(AcceptorVote, bool), Rejection> {
-        let local = self
-            .acceptor_state(entry, location)
-            .ok_or(Rejection::Unreadable)?;
+        let local = self.acceptor_state(entry, location).ok_or(Rejection::Unreadable)?;
         if round < local.round_min {
             return Ok((AcceptorVote::Rejected(local.round_min), false));
         }
         let accepted = local.vote.is_some_and(|vote| vote.accepted);
-        let vote = Some(AcceptorState {
-            promised: round,
-            accepted,
-        });
+        let vote = Some(AcceptorState { promised: round, accepted });
         let changed = vote != local.vote;
         if changed {
             set_state_and_vote(entry, location, local.version_set, vote);
@@ -152,9 +141,7 @@ impl Replica {
         mut incoming: VersionSet,
         base: &VersionVector,
     ) -> Result<(AcceptorVote, bool), Rejection> {
-        let local = self
-            .acceptor_state(entry, location)
-            .ok_or(Rejection::Unreadable)?;
+        let local = self.acceptor_state(entry, location).ok_or(Rejection::Unreadable)?;
         let proposed = incoming.ballot().ok_or(Rejection::PreconditionFailed)?;
         if proposed.round < local.round_min {
             return Ok((AcceptorVote::Rejected(local.round_min), false));
@@ -172,10 +159,7 @@ impl Replica {
         } else {
             return Err(Rejection::BaseMissing);
         };
-        let vote = Some(AcceptorState {
-            promised: proposed.round,
-            accepted: true,
-        });
+        let vote = Some(AcceptorState { promised: proposed.round, accepted: true });
         let changed = vote != local.vote || state.ballot() != latest_ballot_of_key(entry);
         if changed {
             set_state_and_vote(entry, location, state, vote);
@@ -191,9 +175,7 @@ impl Replica {
         location: &Location,
         proposal: Proposal,
     ) -> Result<(JobResult, AwaitedStoreWrite), Rejection> {
-        let local = self
-            .acceptor_state(entry, location)
-            .ok_or(Rejection::Unreadable)?;
+        let local = self.acceptor_state(entry, location).ok_or(Rejection::Unreadable)?;
         let promised = local.vote.map(|vote| vote.promised);
         let is_prepared = proposal.prepared.is_some();
         let ballot_hashes = apply::recent_op_ballot_hashes(&local.version_set);
@@ -206,14 +188,10 @@ impl Replica {
                 (local.round_min, local.version_set, n)
             }
             _ => {
-                let highest_round = local
-                    .round_min
-                    .max(proposal.highest_round.unwrap_or(local.round_min));
+                let highest_round =
+                    local.round_min.max(proposal.highest_round.unwrap_or(local.round_min));
                 return Ok((
-                    JobResult::Strong(PaxosResult::NeedsPrepare {
-                        highest_round,
-                        ballot_hashes,
-                    }),
+                    JobResult::Strong(PaxosResult::NeedsPrepare { highest_round, ballot_hashes }),
                     AwaitedStoreWrite::No,
                 ));
             }
@@ -225,29 +203,17 @@ impl Replica {
         );
         // A trusted wall clock is needed to decide whether the value has expired, and whether a retry
         // is older than the operation ids that the key still remembers.
-        let has_forgotten = base
-            .strong_state()
-            .is_some_and(|strong| strong.dedup_horizon_ms > 0);
-        let is_repeated = proposal
-            .commands
-            .iter()
-            .any(|command| command.may_run_elsewhere);
+        let has_forgotten = base.strong_state().is_some_and(|strong| strong.dedup_horizon_ms > 0);
+        let is_repeated = proposal.commands.iter().any(|command| command.may_run_elsewhere);
         if !proposal.is_time_confirmed && (base.can_expire() || has_forgotten && is_repeated) {
             return Err(Rejection::Limit(Limit::ClocksCompared));
         }
         let ballot = Ballot { round, n: n + 1 };
-        let version_min = self
-            .gc_epochs
-            .epoch_of_slot(slot_of_token(location.key.token))
-            .get();
+        let version_min = self.gc_epochs.epoch_of_slot(slot_of_token(location.key.token)).get();
         let floor = proposal.version_floor.key_version_floor(version_min);
         let (next, results) =
             apply::apply(&base, ballot, floor, &proposal.commands, proposal.now_ms);
-        assert_eq!(
-            results.len(),
-            proposal.commands.len(),
-            "each operation has one outcome"
-        );
+        assert_eq!(results.len(), proposal.commands.len(), "each operation has one outcome");
         let next = next.or_else(|| {
             is_prepared.then(|| apply::with_new_ballot(&base, ballot, floor, proposal.now_ms))
         });
@@ -256,10 +222,7 @@ impl Replica {
         // If the operations changed nothing, the proposer asks the other owners to accept the present
         // state.
         if let Some(next) = next {
-            let vote = AcceptorState {
-                promised: round,
-                accepted: true,
-            };
+            let vote = AcceptorState { promised: round, accepted: true };
             set_state_and_vote(entry, location, next, Some(vote));
         }
         let LocalRecord::Present(stored) = &entry.latest else {
@@ -269,16 +232,9 @@ impl Replica {
         let ballot = stored.record.version_set.ballot().unwrap_or(ballot);
         let delta =
             delta.and_then(|delta| format::encode_delta(&location.key, delta, stored.bytes.len()));
-        let result = JobResult::Strong(PaxosResult::Proposed {
-            stored,
-            delta,
-            results,
-            ballot_hashes,
-        });
-        Ok((
-            result,
-            AwaitedStoreWrite::ForVote(AcceptorVote::Accepted(ballot), changed),
-        ))
+        let result =
+            JobResult::Strong(PaxosResult::Proposed { stored, delta, results, ballot_hashes });
+        Ok((result, AwaitedStoreWrite::ForVote(AcceptorVote::Accepted(ballot), changed)))
     }
 
     /// True if the proposer may skip Paxos phase 1: this process has proposed and accepted the state
@@ -295,10 +251,7 @@ impl Replica {
         let round = ballot.round;
         let own = round.actor.uuid == self.dot_allocator.uuid()
             && self.dot_allocator.first_actor_epoch_of_process() <= round.actor.epoch;
-        let accepted = AcceptorState {
-            promised: round,
-            accepted: true,
-        };
+        let accepted = AcceptorState { promised: round, accepted: true };
         own && local.vote == Some(accepted)
             && epoch_min <= round.epoch()
             && above.is_none_or(|above| above <= round)
@@ -325,16 +278,10 @@ impl Replica {
             return AwaitedStoreWrite::ForPendingWrites;
         }
         let vote = if may_accept {
-            theirs.map(|ballot| AcceptorState {
-                promised: ballot.round,
-                accepted: true,
-            })
+            theirs.map(|ballot| AcceptorState { promised: ballot.round, accepted: true })
         } else {
             let promised = local.vote.map(|vote| vote.promised);
-            promised.map(|promised| AcceptorState {
-                promised,
-                accepted: false,
-            })
+            promised.map(|promised| AcceptorState { promised, accepted: false })
         };
         assert!(ours <= theirs, "a repair never lowers the ballot");
         set_state_and_vote(entry, location, merge.incoming, vote);
@@ -361,10 +308,7 @@ impl Replica {
             Some(copied) if state.ballot() < copied.ballot() => copied.clone(),
             Some(_) | None => state,
         };
-        let vote = AcceptorState {
-            promised: round,
-            accepted: false,
-        };
+        let vote = AcceptorState { promised: round, accepted: false };
         set_state_and_vote(entry, location, newest, Some(vote));
         AwaitedStoreWrite::ForNextWrite
     }
@@ -381,10 +325,7 @@ fn set_state_and_vote(
         && !before.record.suspect
     {
         let promised = |vote: Option<AcceptorState>| vote.map(|vote| vote.promised);
-        assert!(
-            promised(before.record.vote) <= promised(vote),
-            "a promise never falls"
-        );
+        assert!(promised(before.record.vote) <= promised(vote), "a promise never falls");
     }
     entry.latest = encode_with_paxos_vote(&location.key, state, false, vote);
 }

@@ -19,9 +19,7 @@ fn merge(shared: &mut SharedState, key: &RecordKey, state: VersionSet) {
     let record = Record::from_version_set(state);
     let bytes = format::encode(key, &record);
     let merge = IncomingMerge::from_peer_record(record, bytes, shared.replica.gc_epoch(key.token));
-    shared
-        .cx()
-        .submit_job_for_requester(JobRequester::Nobody, key, Job::Merge(merge));
+    shared.cx().submit_job_for_requester(JobRequester::Nobody, key, Job::Merge(merge));
 }
 
 /// Returns the name of the test bucket that has this mode.
@@ -44,29 +42,17 @@ fn node_with_all_modes() -> (Fixture, Vec<VersionSet>) {
     let mut fixture = Fixture::new(1);
     fixture.advance_ms(5_000);
     for mode in MODES {
-        let options = BucketOptions {
-            mode: Some(mode),
-            ..BucketOptions::default()
-        };
-        fixture.request(
-            BucketChange::Create(options)
-                .for_bucket(bucket(mode))
-                .with_timeout(0),
-        );
+        let options = BucketOptions { mode: Some(mode), ..BucketOptions::default() };
+        fixture.request(BucketChange::Create(options).for_bucket(bucket(mode)).with_timeout(0));
         fixture.advance_ms(1_000);
         for _ in 0..2 {
             let request = write(&mut fixture, mode, "sample");
             fixture.expect_written(request);
         }
     }
-    let states = fixture
-        .table_contents(Table::Objects)
-        .into_iter()
-        .map(|(key, bytes)| {
-            format::decode(&RecordKey::parse_store_key(&key).unwrap(), &bytes)
-                .unwrap()
-                .version_set
-        });
+    let states = fixture.table_contents(Table::Objects).into_iter().map(|(key, bytes)| {
+        format::decode(&RecordKey::parse_store_key(&key).unwrap(), &bytes).unwrap().version_set
+    });
     (fixture, states.collect())
 }
 
@@ -82,17 +68,13 @@ fn out_of_order_write_completion_panics() {
     let mut writes = Vec::new();
     while let Some(command) = shared.replica.poll_store_command() {
         if let Command::Read { io_id, .. } = command {
-            shared
-                .replica
-                .on_read_completed(shared.out.io_id_counter(), io_id, [Ok(None)]);
+            shared.replica.on_read_completed(shared.out.io_id_counter(), io_id, [Ok(None)]);
         } else {
             writes.push(command.io_id());
         }
     }
     for io_id in writes.into_iter().rev() {
-        shared
-            .replica
-            .on_store_write_completed(shared.out.io_id_counter(), io_id, true);
+        shared.replica.on_store_write_completed(shared.out.io_id_counter(), io_id, true);
     }
 }
 
@@ -100,9 +82,7 @@ fn out_of_order_write_completion_panics() {
 fn records_of_wrong_bucket_mode_do_not_panic() {
     let (mut fixture, mut states) = node_with_all_modes();
     states.push(VersionSet::new());
-    let pairs = states
-        .iter()
-        .flat_map(|first| states.iter().map(move |second| [first, second]));
+    let pairs = states.iter().flat_map(|first| states.iter().map(move |second| [first, second]));
     let mut requests = Vec::new();
     for (number, pair) in pairs.enumerate() {
         for mode in MODES {
@@ -125,9 +105,5 @@ fn records_of_wrong_bucket_mode_do_not_panic() {
         }
     }
     fixture.advance_ms(6_000);
-    assert!(
-        requests
-            .into_iter()
-            .all(|request| fixture.reply_for(request).is_some())
-    );
+    assert!(requests.into_iter().all(|request| fixture.reply_for(request).is_some()));
 }

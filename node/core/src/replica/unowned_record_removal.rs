@@ -67,10 +67,7 @@ impl Replica {
             peers.extend(queued.filter_map(|(caller, _)| caller.peer_awaiting_ack()));
             for write in &entry.writes {
                 peers.extend(
-                    write
-                        .callers
-                        .iter()
-                        .filter_map(|(caller, _)| caller.peer_awaiting_ack()),
+                    write.callers.iter().filter_map(|(caller, _)| caller.peer_awaiting_ack()),
                 );
             }
         }
@@ -87,9 +84,7 @@ impl Replica {
         record: &Bytes,
     ) {
         if let Some(hint) = entry.durable.version_set().filter(|_| location.is_hint()) {
-            self.counters
-                .fallback_shards
-                .cache_delivered_hint(&location.key, hint, record.len());
+            self.counters.fallback_shards.cache_delivered_hint(&location.key, hint, record.len());
         }
         self.delete_if_unchanged(io_ids, entry, location, caller, record, None);
     }
@@ -104,11 +99,8 @@ impl Replica {
         record: &Bytes,
         since_ms: u64,
     ) {
-        let quarantined = QuarantineKey {
-            key: location.key.clone(),
-            hint_for: location.hint_for,
-            since_ms,
-        };
+        let quarantined =
+            QuarantineKey { key: location.key.clone(), hint_for: location.hint_for, since_ms };
         let put = Write::Put {
             table: Table::Meta,
             key: quarantined.store_key(),
@@ -145,10 +137,7 @@ impl Replica {
         record: &Bytes,
         extra: Option<Write>,
     ) {
-        assert!(
-            entry.writes.is_empty(),
-            "the removal of a record overtakes no write"
-        );
+        assert!(entry.writes.is_empty(), "the removal of a record overtakes no write");
         // A record that changed since the caller read it may contain writes that no other node has.
         let same = match &entry.durable {
             LocalRecord::Present(stored) => stored.bytes == *record,
@@ -165,8 +154,5 @@ impl Replica {
 
 /// Returns true for the jobs that store something for a peer.
 const fn is_peer_write_job(job: &Job) -> bool {
-    matches!(
-        job,
-        Job::Merge(_) | Job::MergeSynced(_) | Job::Promise(_) | Job::Accept(..)
-    )
+    matches!(job, Job::Merge(_) | Job::MergeSynced(_) | Job::Promise(_) | Job::Accept(..))
 }

@@ -79,18 +79,10 @@ impl RequestKind {
     pub(crate) const fn from_response(response: &Response) -> Option<Self> {
         if let Response::Got(got) = response {
             let is_strong = got.version.is_some();
-            Some(if is_strong {
-                Self::StrongGet
-            } else {
-                Self::Get
-            })
+            Some(if is_strong { Self::StrongGet } else { Self::Get })
         } else if let Response::Written(written) = response {
             let is_strong = written.version.is_some();
-            Some(if is_strong {
-                Self::StrongPut
-            } else {
-                Self::Put
-            })
+            Some(if is_strong { Self::StrongPut } else { Self::Put })
         } else {
             None
         }
@@ -159,10 +151,7 @@ impl Default for BackgroundThrottle {
 
 impl BackgroundThrottle {
     pub(crate) fn new(transfer_share: TransferShare) -> Self {
-        Self {
-            transfer_share,
-            ..Self::default()
-        }
+        Self { transfer_share, ..Self::default() }
     }
 
     /// Records the latency of a client's request.
@@ -200,26 +189,15 @@ impl BackgroundThrottle {
                 self.round_trip_max * ROUND_TRIPS_PER_REQUEST_MAX,
             );
         }
-        self.idle_windows = if any {
-            0
-        } else {
-            self.idle_windows.saturating_add(1)
-        };
+        self.idle_windows = if any { 0 } else { self.idle_windows.saturating_add(1) };
         let is_busy = max < 4 * in_flight;
         if !is_busy && self.idle_windows >= IDLE_AFTER_WINDOWS {
             self.share = TIME_SHARE_FULL_PERMILLE;
         } else if is_busy
-            || self
-                .latencies
-                .iter()
-                .any(RequestLatencyTracker::is_slow_recently_and_now)
+            || self.latencies.iter().any(RequestLatencyTracker::is_slow_recently_and_now)
         {
             self.share = (self.share / 2).max(TIME_SHARE_MIN_PERMILLE);
-        } else if !self
-            .latencies
-            .iter()
-            .any(RequestLatencyTracker::has_too_many_slow_requests)
-        {
+        } else if !self.latencies.iter().any(RequestLatencyTracker::has_too_many_slow_requests) {
             self.share =
                 (self.share + TIME_SHARE_INCREMENT_PERMILLE).min(TIME_SHARE_FULL_PERMILLE / 2);
         }
@@ -273,10 +251,7 @@ impl BackgroundThrottle {
             + TRANSFER_TIME_PER_KIB * times(step.bytes >> 10);
         self.add_job_time(BackgroundJob::Transfer, cost);
         self.job_ran_in_window = true;
-        let share = self
-            .share
-            .min(step.peer_share)
-            .max(self.transfer_share.thousandths());
+        let share = self.share.min(step.peer_share).max(self.transfer_share.thousandths());
         if share >= TIME_SHARE_FULL_PERMILLE || cost.is_zero() {
             return Duration::ZERO;
         }
@@ -290,9 +265,7 @@ impl BackgroundThrottle {
             // The job is already using less than its share.
             return Duration::ZERO;
         }
-        self.next_transfer_at
-            .since(now)
-            .max(self.baseline_measurement_pause())
+        self.next_transfer_at.since(now).max(self.baseline_measurement_pause())
     }
 
     fn add_job_time(&mut self, work: BackgroundJob, step: Duration) {
@@ -333,14 +306,9 @@ mod tests {
 
     /// Returns the percentage of time that transfers get on an overloaded node, if each step takes `step_ms`.
     fn transfer_time_percent(percent: u8, step_ms: u64) -> u128 {
-        let mut governor = BackgroundThrottle {
-            share: TIME_SHARE_MIN_PERMILLE,
-            ..BackgroundThrottle::default()
-        };
-        governor.transfer_share = TransferShare {
-            timestamp: 1,
-            percent,
-        };
+        let mut governor =
+            BackgroundThrottle { share: TIME_SHARE_MIN_PERMILLE, ..BackgroundThrottle::default() };
+        governor.transfer_share = TransferShare { timestamp: 1, percent };
         let mut started_at = after(0);
         for now in (0..60_000).map(after) {
             governor.adjust_share_if_window_ended(now, 100, 100);
@@ -354,10 +322,7 @@ mod tests {
                 started_at = now + governor.pause_after_transfer(now, step);
             }
         }
-        governor.time_spent_by_job()[BackgroundJob::Transfer as usize]
-            .1
-            .as_millis()
-            .div_ceil(600)
+        governor.time_spent_by_job()[BackgroundJob::Transfer as usize].1.as_millis().div_ceil(600)
     }
 
     #[test]
@@ -387,10 +352,7 @@ mod tests {
     fn background_share_shrinks_on_slow_requests_and_recovers_when_idle() {
         let mut governor = BackgroundThrottle::default();
         governor.adjust_share_if_window_ended(after(0), 0, 100);
-        assert_eq!(
-            governor.pause_for_step_duration(Duration::from_millis(10)),
-            Duration::ZERO
-        );
+        assert_eq!(governor.pause_for_step_duration(Duration::from_millis(10)), Duration::ZERO);
         for window in 1..=10 {
             for _ in 0..100 {
                 governor.record_client_latency(RequestKind::Put, Duration::from_millis(2));
@@ -512,10 +474,7 @@ mod tests {
         };
         assert_eq!(windows(&mut governor, 64, 5), TIME_SHARE_FULL_PERMILLE / 2);
         assert_eq!(windows(&mut governor, 5, 40), TIME_SHARE_MIN_PERMILLE);
-        assert_eq!(
-            windows(&mut governor, 400, 40),
-            TIME_SHARE_FULL_PERMILLE / 2
-        );
+        assert_eq!(windows(&mut governor, 400, 40), TIME_SHARE_FULL_PERMILLE / 2);
     }
 
     #[test]
@@ -544,12 +503,8 @@ mod tests {
         let mut governor = BackgroundThrottle::default();
         governor.adjust_share_if_window_ended(after(0), 0, 100);
         let mut pause = |ms, peer_share| {
-            let step = TransferBatchStats {
-                records: 1_000,
-                bytes: 0,
-                started_at: after(ms),
-                peer_share,
-            };
+            let step =
+                TransferBatchStats { records: 1_000, bytes: 0, started_at: after(ms), peer_share };
             governor.pause_after_transfer(after(ms), step).as_millis()
         };
         assert_eq!(pause(0, TIME_SHARE_FULL_PERMILLE), 0);

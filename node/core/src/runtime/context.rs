@@ -248,8 +248,7 @@ impl Cx<'_> {
                 if let (RequestUrgency::Urgent(since), Some(kind)) =
                     (urgency, RequestKind::from_response(&response))
                 {
-                    self.governor
-                        .record_client_latency(kind, self.now.mono.since(since));
+                    self.governor.record_client_latency(kind, self.now.mono.since(since));
                 } else if let (RequestUrgency::Background, Response::Got(got)) =
                     (urgency, &mut response)
                 {
@@ -266,17 +265,9 @@ impl Cx<'_> {
                 {
                     compat::downgrade_error_for_v0_4(error);
                 }
-                self.out.send(
-                    node,
-                    TrafficClass::Data,
-                    Message::Forwarded { id: rpc, response },
-                );
+                self.out.send(node, TrafficClass::Data, Message::Forwarded { id: rpc, response });
             }
-            Origin::Query {
-                query,
-                number,
-                bytes,
-            } => {
+            Origin::Query { query, number, bytes } => {
                 self.load.bytes -= bytes;
                 self.out.notify_operation(
                     query,
@@ -337,9 +328,7 @@ impl Cx<'_> {
         let location = location.into();
         let record_key = &location.key;
         if self.replica.is_quarantining_records() {
-            return self
-                .replica
-                .reject_job_over_limit(caller, location, Limit::Quarantining);
+            return self.replica.reject_job_over_limit(caller, location, Limit::Quarantining);
         }
         // Bucket ids are never reused. A late write must not bring a dropped bucket back.
         let stores_data = matches!(
@@ -352,9 +341,7 @@ impl Cx<'_> {
                 | Job::Propose(_)
         );
         if stores_data && self.cluster.catalogue.is_dropped(record_key.bucket) {
-            return self
-                .replica
-                .reject_job_over_limit(caller, location, Limit::BucketDropped);
+            return self.replica.reject_job_over_limit(caller, location, Limit::BucketDropped);
         }
         let current = self.replica.gc_epoch(record_key.token);
         if job.gc_epoch().is_some_and(|read| read < current) {
@@ -372,14 +359,10 @@ impl Cx<'_> {
         {
             // The record's timestamp is in the future. Report that, but merge the record: otherwise
             // the replicas would differ until that time.
-            self.out.emit_event(Event::TimestampAhead {
-                key: record_key.clone(),
-                timestamp,
-            });
+            self.out.emit_event(Event::TimestampAhead { key: record_key.clone(), timestamp });
         }
         let io_ids = self.out.io_id_counter();
-        self.replica
-            .submit_job(self.limits, io_ids, location, caller, job);
+        self.replica.submit_job(self.limits, io_ids, location, caller, job);
     }
 
     /// Deletes an index entry of a record, unless this node's copy of the record has the entry's term.
@@ -401,10 +384,7 @@ impl Cx<'_> {
     /// Whether this node may act as a Paxos acceptor for a strongly consistent key: the cluster
     /// configuration lists its current data directory, and that directory has lost no data.
     pub(crate) fn may_vote_in_paxos(&self, record_key: &RecordKey) -> bool {
-        let directory = self
-            .cluster
-            .config
-            .paxos_acceptor_data_dir_id(self.cluster.me);
+        let directory = self.cluster.config.paxos_acceptor_data_dir_id(self.cluster.me);
         let is_local = || {
             !self
                 .cluster
@@ -417,19 +397,13 @@ impl Cx<'_> {
             || (lifecycle == ProcessLifecycleState::ServingSite && is_local()))
             && directory == Some(self.replica.data_dir_identity().uuid)
             && self.cluster.is_owned_here(record_key)
-            && !is_in_lost_range(
-                &self.replica.non_voting_gaps,
-                record_key.bucket,
-                record_key.token,
-            )
+            && !is_in_lost_range(&self.replica.non_voting_gaps, record_key.bucket, record_key.token)
     }
 
     /// True if this Paxos round is still valid for the key: no ring change has ended it.
     pub(crate) fn is_paxos_round_valid(&self, record_key: &RecordKey, round: Round) -> bool {
         let token = Token::new(record_key.token);
-        self.cluster
-            .config
-            .accepts_request_epoch(round.epoch(), token)
+        self.cluster.config.accepts_request_epoch(round.epoch(), token)
     }
 
     /// True if this node's copy of a strongly consistent key may count in a read quorum as Paxos-accepted.
@@ -456,8 +430,7 @@ impl Cx<'_> {
 
     /// True if this data directory may lack records that its node has acknowledged.
     pub(crate) fn must_rebuild_local_data(&self) -> bool {
-        self.cluster
-            .must_rebuild_local_data(self.replica.data_dir_identity())
+        self.cluster.must_rebuild_local_data(self.replica.data_dir_identity())
     }
 
     /// The job that moves a record into the quarantine, where only operators see it.
@@ -471,8 +444,7 @@ impl Cx<'_> {
         let gc_epoch = self.replica.gc_epochs.epoch_of_slot(slot);
         if to != self.cluster.me {
             let body = GcMessage::StaleGcEpoch { slot, gc_epoch };
-            self.out
-                .send(to, TrafficClass::Bulk, Message::Gc { id: RpcId(0), body });
+            self.out.send(to, TrafficClass::Bulk, Message::Gc { id: RpcId(0), body });
         }
     }
 
@@ -504,20 +476,14 @@ impl Cx<'_> {
 
     /// Returns the node that is proposing writes to a hot strong key right now, unless it is draining.
     pub(crate) fn active_proposer(&self, key: &RecordKey) -> Option<NodeId> {
-        let proposer = self
-            .latencies
-            .health
-            .recent_paxos_proposer(key.token, self.now.mono);
+        let proposer = self.latencies.health.recent_paxos_proposer(key.token, self.now.mono);
         proposer.filter(|node| !self.is_node_draining(*node))
     }
 
     /// Returns the reachable replicas in order of preference: this node first, slow nodes last.
     pub(crate) fn reachable_by_latency(&self, replicas: &[NodeId]) -> Nodes {
-        let mut order: Nodes = replicas
-            .iter()
-            .copied()
-            .filter(|node| self.cluster.can_reach(*node))
-            .collect();
+        let mut order: Nodes =
+            replicas.iter().copied().filter(|node| self.cluster.can_reach(*node)).collect();
         order.sort_by_key(|node| {
             let own = *node != self.cluster.me;
             (
@@ -582,8 +548,7 @@ impl Cx<'_> {
     }
 
     pub(crate) fn send_ring_message(&mut self, to: NodeId, id: RpcId, message: RingMessage) {
-        self.out
-            .send(to, TrafficClass::Control, Message::Ring { id, message });
+        self.out.send(to, TrafficClass::Control, Message::Ring { id, message });
     }
 
     /// Sends the current cluster configuration to a peer.
@@ -595,7 +560,6 @@ impl Cx<'_> {
     /// Rejects a request that was sent under another configuration epoch, and returns ours to the sender.
     pub(crate) fn reject_stale_config_epoch(&mut self, to: NodeId, id: RpcId) {
         let message = RingMessage::StaleEpoch(self.cluster.config.to_bytes().into());
-        self.out
-            .send(to, TrafficClass::Data, Message::Ring { id, message });
+        self.out.send(to, TrafficClass::Data, Message::Ring { id, message });
     }
 }

@@ -100,10 +100,7 @@ struct MaintenanceTask {
 
 impl MaintenanceTask {
     const fn due_at(due: Instant) -> Self {
-        Self {
-            awaits: MaintenanceWaitReason::Time,
-            due,
-        }
+        Self { awaits: MaintenanceWaitReason::Time, due }
     }
 }
 
@@ -114,10 +111,7 @@ pub(crate) struct MaintenanceSchedule(LiteMap<usize, MaintenanceTask>);
 impl MaintenanceSchedule {
     /// When [`DerivedTables::on_timeout`] should be called next.
     pub(crate) fn next_timeout(&self) -> Option<Instant> {
-        let waiting = self
-            .0
-            .values()
-            .filter(|task| task.awaits == MaintenanceWaitReason::Time);
+        let waiting = self.0.values().filter(|task| task.awaits == MaintenanceWaitReason::Time);
         waiting.map(|task| task.due).min()
     }
 
@@ -142,9 +136,7 @@ impl DerivedTables<'_> {
                 self.schedule.wait_reason_of_table(position),
                 Some(MaintenanceWaitReason::Time) | None
             ) {
-                self.schedule
-                    .0
-                    .insert(position, MaintenanceTask::due_at(cx.now.mono));
+                self.schedule.0.insert(position, MaintenanceTask::due_at(cx.now.mono));
             }
         }
     }
@@ -181,20 +173,14 @@ impl DerivedTables<'_> {
                 self.schedule.wait_reason_of_table(position),
                 Some(MaintenanceWaitReason::Write(_))
             ) {
-                self.schedule
-                    .0
-                    .insert(position, MaintenanceTask::due_at(cx.now.mono));
+                self.schedule.0.insert(position, MaintenanceTask::due_at(cx.now.mono));
             }
         }
     }
 
     /// Adds each table's invalidation to the batch that deletes the store's loss marker.
     pub(crate) fn add_invalidation_writes(self, loss: RecordLossEvent, batch: &mut Vec<Write>) {
-        batch.extend(
-            self.tables
-                .iter()
-                .filter_map(|table| table.invalidate_on_disk(loss)),
-        );
+        batch.extend(self.tables.iter().filter_map(|table| table.invalidate_on_disk(loss)));
     }
 
     /// Runs the maintenance that is due.
@@ -244,11 +230,7 @@ impl DerivedTables<'_> {
     ) {
         let now = cx.now.mono;
         for (position, table) in self.tables.into_iter().enumerate() {
-            let Some(task) = self
-                .schedule
-                .0
-                .get(&position)
-                .filter(|task| task.awaits == arrived)
+            let Some(task) = self.schedule.0.get(&position).filter(|task| task.awaits == arrived)
             else {
                 continue;
             };
@@ -283,11 +265,7 @@ fn run_maintenance_step(
             let io_id = cx.out.new_io_id();
             cx.out.queue_store_scan(
                 ScanPurpose::DerivedTable,
-                Command::Scan {
-                    io_id,
-                    table,
-                    bounds,
-                },
+                Command::Scan { io_id, table, bounds },
             );
             awaiting(MaintenanceWaitReason::Scan(io_id))
         }
@@ -296,8 +274,7 @@ fn run_maintenance_step(
         }
         NextMaintenanceStep::Write(batch) => {
             let io_id = cx.out.peek_io_id();
-            cx.out
-                .persist_node_state(batch, AfterPersistAction::DerivedTable);
+            cx.out.persist_node_state(batch, AfterPersistAction::DerivedTable);
             awaiting(MaintenanceWaitReason::Write(io_id))
         }
         NextMaintenanceStep::Wait(pause) => Some(MaintenanceTask::due_at(now + pause)),

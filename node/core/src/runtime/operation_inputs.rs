@@ -16,10 +16,7 @@ use crate::{
 
 /// Everything that can happen to an operation.
 #[derive(Debug)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "a box would cost each reply an allocation"
-)]
+#[expect(clippy::large_enum_variant, reason = "a box would cost each reply an allocation")]
 pub(crate) enum Input {
     /// A node has replied to one of the operation's requests.
     Reply(Reply),
@@ -77,10 +74,7 @@ pub(crate) struct Reply {
 
 /// The body of a node's reply.
 #[derive(Debug)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "a box would cost each reply an allocation"
-)]
+#[expect(clippy::large_enum_variant, reason = "a box would cost each reply an allocation")]
 pub(crate) enum ReplyBody {
     Message(Message),
     /// The peer rejected the request because the configurations differed. This node now has the newer one,
@@ -127,15 +121,8 @@ pub(crate) struct OperationFlags {
 impl OperationFlags {
     /// Returns the tags of an operation that `origin` can cancel, if that is a client.
     pub(crate) fn cancellable_by_origin(origin: Origin) -> Self {
-        let request = if let Origin::Client { id, .. } = origin {
-            Some(id)
-        } else {
-            None
-        };
-        Self {
-            request,
-            ..Self::default()
-        }
+        let request = if let Origin::Client { id, .. } = origin { Some(id) } else { None };
+        Self { request, ..Self::default() }
     }
 }
 
@@ -166,9 +153,6 @@ pub(crate) enum ExclusiveKeyRole {
 
 /// Returns the error with which a read responds to [`Input::Cancel`].
 pub(crate) fn cancelled_error() -> ErrorBody {
-    ErrorBody::new(
-        ErrorCode::Unavailable,
-        "the request was cancelled by its client",
-    )
-    .with_cause(Cause::Cancelled)
+    ErrorBody::new(ErrorCode::Unavailable, "the request was cancelled by its client")
+        .with_cause(Cause::Cancelled)
 }

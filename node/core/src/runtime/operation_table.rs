@@ -98,10 +98,7 @@ impl Operations {
         let tags = operation.operation_flags();
         self.by_timeout.insert((timeout, handle));
         self.by_request.extend(tags.request.map(|id| (id, handle)));
-        let of_kind = self
-            .by_kind
-            .entry(operation_type_id(&*operation))
-            .or_default();
+        let of_kind = self.by_kind.entry(operation_type_id(&*operation)).or_default();
         of_kind.insert((tags.gc_slots, handle));
         match &tags.role {
             Some(ExclusiveKeyRole::Proposer(key)) => self.proposers.insert(key.clone(), handle),
@@ -109,12 +106,8 @@ impl Operations {
             None => None,
         };
         self.forwarded_count += usize::from(tags.is_forwarded);
-        let running = OperationEntry {
-            operation,
-            timeout,
-            tags,
-            config_changes: self.config_changes,
-        };
+        let running =
+            OperationEntry { operation, timeout, tags, config_changes: self.config_changes };
         self.running.insert(handle, running);
     }
 
@@ -127,10 +120,7 @@ impl Operations {
         if let Some(id) = tags.request {
             self.by_request.remove(&(id, handle));
         }
-        if let Some(of_kind) = self
-            .by_kind
-            .get_mut(&operation_type_id(&*running.operation))
-        {
+        if let Some(of_kind) = self.by_kind.get_mut(&operation_type_id(&*running.operation)) {
             of_kind.remove(&(tags.gc_slots, handle));
         }
         match &tags.role {
@@ -160,9 +150,7 @@ impl Operations {
         self.register_spawned(cx);
         // Record the reply even if the operation has ended, or its request's timeline would blame the peer.
         if let Some((node, kind)) = input.completed_call_for_timeline(cx.cluster.me) {
-            cx.out
-                .activity
-                .on_call_response(cx.now.mono, handle, node, kind);
+            cx.out.activity.on_call_response(cx.now.mono, handle, node, kind);
         }
         let Some(running) = self.running.get_mut(&handle) else {
             return;
@@ -194,21 +182,13 @@ impl Operations {
         message: Message,
     ) {
         let body = ReplyBody::Message(message);
-        self.step(
-            cx,
-            OpHandle::from_rpc_id(id),
-            Input::Reply(Reply { from, id, body }),
-        );
+        self.step(cx, OpHandle::from_rpc_id(id), Input::Reply(Reply { from, id, body }));
     }
 
     /// Notifies an operation that a node rejected request `id` for a [stale epoch](ReplyBody::StaleEpoch).
     pub(crate) fn deliver_stale_epoch(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId) {
         let body = ReplyBody::StaleEpoch;
-        self.step(
-            cx,
-            OpHandle::from_rpc_id(id),
-            Input::Reply(Reply { from, id, body }),
-        );
+        self.step(cx, OpHandle::from_rpc_id(id), Input::Reply(Reply { from, id, body }));
     }
 
     /// Passes the result of local work to an operation.
@@ -247,9 +227,7 @@ impl Operations {
     /// applied. A write that has created its version continues to its replicas, as if the client had
     /// died. Forwarded writes and operators' requests run until their own deadlines.
     pub(crate) fn cancel(&mut self, cx: &mut Cx<'_>, ids: &BTreeSet<RequestId>) {
-        let handles = ids
-            .iter()
-            .flat_map(|id| handles_in_index(&self.by_request, *id));
+        let handles = ids.iter().flat_map(|id| handles_in_index(&self.by_request, *id));
         for handle in handles.collect::<BTreeSet<_>>() {
             self.step(cx, handle, Input::Cancel);
         }
@@ -261,10 +239,7 @@ impl Operations {
         self.config_changes += 1;
         let is_urgent =
             |(_, handle): &&(WatchedGcSlots, OpHandle)| !self.running[handle].tags.is_waiter;
-        let urgent = self
-            .by_kind
-            .values()
-            .flat_map(|of_kind| of_kind.iter().take_while(is_urgent));
+        let urgent = self.by_kind.values().flat_map(|of_kind| of_kind.iter().take_while(is_urgent));
         for handle in urgent.map(|(_, handle)| *handle).collect::<BTreeSet<_>>() {
             self.notify_of_config_change(cx, handle);
         }

@@ -30,12 +30,7 @@ pub(crate) fn poll_nodes<C: RpcRequest + Clone>(
     let handle = cx.out.new_op_handle();
     let mut responses = ScatterGather::new(handle);
     responses.call_all(cx, nodes, call);
-    let op = PollNodesOp {
-        origin,
-        responses,
-        report: Box::new(report),
-        deadline,
-    };
+    let op = PollNodesOp { origin, responses, report: Box::new(report), deadline };
     cx.spawn(handle, op);
 }
 
@@ -58,10 +53,7 @@ impl<C: RpcRequest> Operation for PollNodesOp<C> {
             }
         }
         if cx.now.mono < self.deadline
-            && self
-                .responses
-                .pending_nodes()
-                .any(|node| cx.cluster.is_up(node))
+            && self.responses.pending_nodes().any(|node| cx.cluster.is_up(node))
         {
             return self.wait_for_next_timeout();
         }

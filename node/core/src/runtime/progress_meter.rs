@@ -33,25 +33,14 @@ struct ProgressSample {
 impl ProgressMeter {
     /// Starts measuring from the given progress, which is zero unless the job is being resumed.
     pub(crate) const fn new(now: Instant, bytes: u64, millionths: u32) -> Self {
-        let sample = ProgressSample {
-            at: now,
-            bytes,
-            millionths,
-        };
-        Self {
-            latest: sample,
-            rate_start: sample,
-            next_rate_start: sample,
-        }
+        let sample = ProgressSample { at: now, bytes, millionths };
+        Self { latest: sample, rate_start: sample, next_rate_start: sample }
     }
 
     /// Counts a step of `bytes`, after which `millionths` of the job are done.
     pub(crate) fn record_progress(&mut self, now: Instant, bytes: u64, millionths: u32) {
-        self.latest = ProgressSample {
-            at: now,
-            bytes: self.latest.bytes.saturating_add(bytes),
-            millionths,
-        };
+        self.latest =
+            ProgressSample { at: now, bytes: self.latest.bytes.saturating_add(bytes), millionths };
         if now.since(self.next_rate_start.at) >= RATE_WINDOW {
             self.rate_start = std::mem::replace(&mut self.next_rate_start, self.latest);
         }
@@ -67,9 +56,7 @@ impl ProgressMeter {
     }
 
     pub(crate) fn progress(&self, now: Instant) -> JobProgress {
-        let Self {
-            latest, rate_start, ..
-        } = self;
+        let Self { latest, rate_start, .. } = self;
         let ms = now.since(rate_start.at).as_millis();
         let rate = (u128::from(latest.bytes - rate_start.bytes) * 1_000).checked_div(ms);
         let covered = u128::from(latest.millionths.saturating_sub(rate_start.millionths));

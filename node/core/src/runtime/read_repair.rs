@@ -77,12 +77,7 @@ impl ReadRepairs {
         waiter: Option<OpHandle>,
         rpc_timeout: Duration,
     ) {
-        let MergedRecordForRepair {
-            record_key,
-            merged,
-            bytes,
-            mut gc_epoch,
-        } = record;
+        let MergedRecordForRepair { record_key, merged, bytes, mut gc_epoch } = record;
         let slot = (record_key.clone(), replica);
         if let Some(repair) = self.running.get_mut(&slot)
             && repair.version_set.subsumes_state(merged)
@@ -95,10 +90,7 @@ impl ReadRepairs {
             return;
         }
         // Background repairs may use only half of the limit, to leave capacity for those that block a read.
-        let limit = cluster
-            .limits
-            .repairs_max
-            .div_ceil(if waiter.is_some() { 1 } else { 2 });
+        let limit = cluster.limits.repairs_max.div_ceil(if waiter.is_some() { 1 } else { 2 });
         if self.running.len() >= limit && !self.running.contains_key(&slot) {
             notify_waiters(
                 out,
@@ -128,9 +120,7 @@ impl ReadRepairs {
                     out,
                     replica,
                     old.waiters,
-                    Some(&RepairFailure::Other(
-                        "different versions have the same dot".to_owned(),
-                    )),
+                    Some(&RepairFailure::Other("different versions have the same dot".to_owned())),
                 );
             }
         }
@@ -145,10 +135,7 @@ impl ReadRepairs {
         };
         self.running.insert(slot, repair);
         self.rpcs.insert((replica, rpc), record_key.clone());
-        out.emit_event(Event::ReadRepair {
-            replica,
-            blocking: waiter.is_some(),
-        });
+        out.emit_event(Event::ReadRepair { replica, blocking: waiter.is_some() });
         let message = cluster.build_replicate_message(record_key, rpc, &bytes, gc_epoch);
         out.send(replica, TrafficClass::Data, message);
     }
@@ -214,9 +201,7 @@ impl ReadRepairs {
 
     /// Fails the repairs that got no response in time.
     pub(crate) fn fail_timed_out_repairs(&mut self, out: &mut Outbox, now: Instant) {
-        let stale = self
-            .running
-            .extract_if(.., |_, repair| repair.expires_at <= now);
+        let stale = self.running.extract_if(.., |_, repair| repair.expires_at <= now);
         let stale: Vec<_> = stale.map(|((_, node), repair)| (node, repair)).collect();
         for (node, repair) in stale {
             self.rpcs.remove(&(node, repair.rpc));

@@ -112,9 +112,7 @@ mod tests {
     fn backoff_doubles_between_min_and_max() {
         let mut free = ResendTimer::new(ms(3));
         assert_eq!(pauses(&mut free), [3, 6, 12, 24, 48]);
-        let mut bounded = ResendTimer::new(ms(3))
-            .with_min_pause(ms(20))
-            .with_max_pause(ms(50));
+        let mut bounded = ResendTimer::new(ms(3)).with_min_pause(ms(20)).with_max_pause(ms(50));
         assert_eq!(pauses(&mut bounded), [3, 20, 40, 50, 50]);
     }
 

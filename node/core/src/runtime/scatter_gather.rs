@@ -52,20 +52,13 @@ pub(crate) struct ScatterGather<C: RpcRequest, A = <C as RpcRequest>::Reply> {
 impl<C: RpcRequest, A> ScatterGather<C, A> {
     /// Creates a `ScatterGather` with no calls. Replies will be routed to `operation`.
     pub(crate) fn new(operation: OpHandle) -> Self {
-        Self {
-            id: operation.first_rpc_id(),
-            nodes: NodeMap::default(),
-            timer: None,
-        }
+        Self { id: operation.first_rpc_id(), nodes: NodeMap::default(), timer: None }
     }
 
     /// Creates a second `ScatterGather` for an operation that makes two kinds of calls concurrently. Its ids
     /// differ from the first one's, so [`is_current_rpc`](Self::is_current_rpc) distinguishes their replies.
     pub(crate) fn new_with_separate_rpc_ids(operation: OpHandle) -> Self {
-        Self {
-            id: operation.first_rpc_id().id_of_most_distant_round(),
-            ..Self::new(operation)
-        }
+        Self { id: operation.first_rpc_id().id_of_most_distant_round(), ..Self::new(operation) }
     }
 
     /// Begins the next round: discards all requests and responses, and stops the timer.
@@ -99,8 +92,7 @@ impl<C: RpcRequest, A> ScatterGather<C, A> {
     /// Marks a node as pending whose request was sent by other means. `call` is used only for resends.
     pub(crate) fn mark_pending(&mut self, cx: &Cx<'_>, node: NodeId, call: C) {
         let sent_at = cx.now.mono;
-        self.nodes
-            .insert(node, CallState::Pending(PendingCall { call, sent_at }));
+        self.nodes.insert(node, CallState::Pending(PendingCall { call, sent_at }));
     }
 
     fn send(&self, cx: &mut Cx<'_>, node: NodeId, call: &C) {
@@ -116,9 +108,7 @@ impl<C: RpcRequest, A> ScatterGather<C, A> {
         reply: Reply,
     ) -> Option<(NodeId, C::Reply)> {
         let from = reply.from;
-        let pending = self
-            .pending_request(from)
-            .filter(|_| self.is_current_rpc(reply.id))?;
+        let pending = self.pending_request(from).filter(|_| self.is_current_rpc(reply.id))?;
         if matches!(reply.body, ReplyBody::StaleEpoch) {
             self.send(cx, from, &pending.call);
         }
@@ -137,14 +127,12 @@ impl<C: RpcRequest, A> ScatterGather<C, A> {
 
     /// Returns the timer's current pause; zero without a timer.
     pub(crate) fn resend_interval(&self) -> Duration {
-        self.timer
-            .map_or(Duration::ZERO, |timer| timer.current_pause())
+        self.timer.map_or(Duration::ZERO, |timer| timer.current_pause())
     }
 
     /// Returns when the timer is due, or `deadline` if that is earlier.
     pub(crate) fn next_timeout(&self, deadline: Instant) -> Instant {
-        self.timer
-            .map_or(deadline, |timer| timer.due_at().min(deadline))
+        self.timer.map_or(deadline, |timer| timer.due_at().min(deadline))
     }
 
     /// Lets the operation sleep until the [next timeout](Self::next_timeout).
@@ -227,12 +215,10 @@ impl<C: RpcRequest, A> ScatterGather<C, A> {
 
     /// Returns the pending nodes with their requests.
     pub(crate) fn pending_requests(&self) -> impl Iterator<Item = (NodeId, &PendingCall<C>)> {
-        self.nodes
-            .iter()
-            .filter_map(|(node, progress)| match progress {
-                CallState::Pending(pending) => Some((*node, pending)),
-                CallState::Responded(_) => None,
-            })
+        self.nodes.iter().filter_map(|(node, progress)| match progress {
+            CallState::Pending(pending) => Some((*node, pending)),
+            CallState::Responded(_) => None,
+        })
     }
 
     pub(crate) fn response(&self, node: NodeId) -> Option<&A> {
@@ -243,12 +229,10 @@ impl<C: RpcRequest, A> ScatterGather<C, A> {
     }
 
     pub(crate) fn responses(&self) -> impl Iterator<Item = (NodeId, &A)> {
-        self.nodes
-            .iter()
-            .filter_map(|(node, progress)| match progress {
-                CallState::Pending(_) => None,
-                CallState::Responded(response) => Some((*node, response)),
-            })
+        self.nodes.iter().filter_map(|(node, progress)| match progress {
+            CallState::Pending(_) => None,
+            CallState::Responded(response) => Some((*node, response)),
+        })
     }
 
     /// Ends the round, and returns its responses. The id is unchanged until

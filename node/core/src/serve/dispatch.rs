@@ -93,11 +93,7 @@ fn request_bytes_and_rejection_note(request: &Request) -> (usize, &'static str) 
         ),
         // A restored key may be larger than the whole limit. The server has reserved memory for all of it.
         Request::Restore(write) => (
-            write
-                .value
-                .as_ref()
-                .map_or(0, Bytes::len)
-                .min(VALUE_BYTES_MAX),
+            write.value.as_ref().map_or(0, Bytes::len).min(VALUE_BYTES_MAX),
             "; nothing was applied",
         ),
         Request::WriteBatch(batch) => (batch.payload_size(), "; nothing was applied"),
@@ -167,10 +163,7 @@ pub(crate) fn dispatch_request(
                 &request.bucket,
                 &request.cursor,
                 |cx, bucket| {
-                    let request = KeysRequest {
-                        bucket,
-                        ..request.clone()
-                    };
+                    let request = KeysRequest { bucket, ..request.clone() };
                     ListingOp::start(cx, handle, origin, request)
                 },
             )?;
@@ -185,10 +178,7 @@ pub(crate) fn dispatch_request(
                 &request.bucket,
                 &request.cursor,
                 |cx, bucket| {
-                    let request = QueryRequest {
-                        bucket,
-                        ..request.clone()
-                    };
+                    let request = QueryRequest { bucket, ..request.clone() };
                     QueryOp::start(cx, handle, origin, &request, deadline)
                 },
             )?;
@@ -226,9 +216,9 @@ pub(crate) fn dispatch_request(
             cx.reply(origin, Response::Ring(reply));
             Ok(())
         }
-        Request::Bucket(_) | Request::RingChange(_) | Request::Access(_) => Err(
-            invalid_argument_error("configuration changes cannot be handled as data requests"),
-        ),
+        Request::Bucket(_) | Request::RingChange(_) | Request::Access(_) => {
+            Err(invalid_argument_error("configuration changes cannot be handled as data requests"))
+        }
     }
 }
 
@@ -242,10 +232,7 @@ fn start_in_generation_of_cursor<T>(
 ) -> Result<T, ErrorBody> {
     let catalogue = &cx.cluster.catalogue;
     let mut started = start(cx, name.to_owned());
-    for hidden in catalogue
-        .hidden_generation_ids(name)
-        .filter_map(|id| catalogue.name(id))
-    {
+    for hidden in catalogue.hidden_generation_ids(name).filter_map(|id| catalogue.name(id)) {
         if cursor.is_empty()
             || !matches!(&started, Err(error) if error.code == ErrorCode::InvalidArgument)
         {
@@ -308,10 +295,7 @@ pub(crate) fn begin_forwarded_write(
         &write,
         trace.map(|parent| *parent),
     );
-    let write = ClientWrite {
-        principal,
-        request: write,
-    };
+    let write = ClientWrite { principal, request: write };
     let source = WriteSource::Forwarded { is_fallback };
     if let Err(error) = begin_write(cx, operations, origin, write, source, deadline) {
         cx.reply(origin, Response::Error(error));
@@ -329,9 +313,8 @@ fn reject_bucket_mismatch(cx: &mut Cx<'_>, from: NodeId, rpc: RpcId, bucket_id: 
         return cx.reject_stale_config_epoch(from, rpc);
     }
     let message = "the bucket was dropped and recreated, or swapped";
-    let error = ErrorBody::new(ErrorCode::Unavailable, message)
-        .not_applied()
-        .with_advice("Try again");
+    let error =
+        ErrorBody::new(ErrorCode::Unavailable, message).not_applied().with_advice("Try again");
     cx.reply(Origin::Peer { node: from, rpc }, Response::Error(error));
 }
 
@@ -401,9 +384,8 @@ fn coordinator_role(
     let me = cx.cluster.me;
     let owners = cluster.owners_serving_this_site(&write.record_key);
     let fallbacks = || {
-        let fallbacks = write
-            .sloppy
-            .then(|| cluster.fallbacks_in_owner_site(&write.record_key, me));
+        let fallbacks =
+            write.sloppy.then(|| cluster.fallbacks_in_owner_site(&write.record_key, me));
         fallbacks.unwrap_or_default()
     };
     match source {
@@ -425,9 +407,7 @@ fn coordinator_role(
             // Substitute for an unreachable owner. If there is none, substitute for the first owner, which
             // has not responded to the forwarding node.
             let down = owners.iter().find(|node| !cluster.can_reach(**node));
-            down.or_else(|| owners.first())
-                .copied()
-                .map(CoordinatorRole::FallbackFor)
+            down.or_else(|| owners.first()).copied().map(CoordinatorRole::FallbackFor)
         }
         WriteSource::Forwarded { .. } => None,
     }

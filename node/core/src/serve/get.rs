@@ -94,15 +94,7 @@ pub(crate) fn start_for_feed(
         must_prove_absence: true,
         all_conflicts: false,
     };
-    start_read_op(
-        cx,
-        origin,
-        record_key,
-        rules,
-        VersionVector::new(),
-        notifiers,
-        deadline,
-    )
+    start_read_op(cx, origin, record_key, rules, VersionVector::new(), notifiers, deadline)
 }
 
 /// Starts a read whose response goes to `origin`.
@@ -113,15 +105,7 @@ pub(crate) fn start(
     rules: ReadRules,
     deadline: Instant,
 ) -> Result<(), ErrorBody> {
-    start_read_op(
-        cx,
-        origin,
-        record_key,
-        rules,
-        VersionVector::new(),
-        Nodes::new(),
-        deadline,
-    )
+    start_read_op(cx, origin, record_key, rules, VersionVector::new(), Nodes::new(), deadline)
 }
 
 fn start_read_op(
@@ -137,11 +121,7 @@ fn start_read_op(
         return strong::start_request::read(cx, origin, bucket, record_key, notifiers, deadline);
     }
     let handle = cx.out.new_op_handle();
-    let reader = ReadRequester::Client {
-        origin,
-        seen,
-        notifiers,
-    };
+    let reader = ReadRequester::Client { origin, seen, notifiers };
     let op = ReadOp::start(cx, handle, reader, record_key, rules, deadline)?;
     cx.spawn(handle, op);
     Ok(())

@@ -90,9 +90,7 @@ impl DerivedTable for IndexBuildState {
     fn configure(&mut self, cx: &Cx<'_>) {
         let before = self.defined_index_ids();
         let buckets = cx.cluster.locally_indexed_buckets().into_iter();
-        self.defined = buckets
-            .map(|(id, bucket)| (id, bucket.indexes.as_slice().into()))
-            .collect();
+        self.defined = buckets.map(|(id, bucket)| (id, bucket.indexes.as_slice().into())).collect();
         let ids = self.defined_index_ids();
         self.must_sweep |= !before.is_subset(&ids);
         self.built.retain(|id| ids.contains(id));
@@ -117,16 +115,10 @@ impl DerivedTable for IndexBuildState {
             .possible_prior_states()
             .flat_map(|state| state.index_entries(write.key, indexes, None));
         let old: BTreeSet<Bytes> = old.collect();
-        let new = write
-            .new
-            .index_entries(write.key, indexes, write.possible_prior_states().last());
+        let new = write.new.index_entries(write.key, indexes, write.possible_prior_states().last());
         // Keep the old entries of a suspect record: they may belong to versions lost to corruption.
         if !write.new.may_lack_writes() {
-            batch.extend(
-                old.difference(&new)
-                    .cloned()
-                    .map(secondary_index::delete_entry),
-            );
+            batch.extend(old.difference(&new).cloned().map(secondary_index::delete_entry));
         }
         batch.extend(new.into_iter().map(secondary_index::put_entry));
     }
@@ -158,10 +150,9 @@ impl DerivedTable for IndexBuildState {
     ) -> NextMaintenanceStep {
         match trigger {
             MaintenanceTrigger::Due => self.next_build_or_sweep_step(cx),
-            MaintenanceTrigger::Scanned {
-                page: Ok(page),
-                more,
-            } => self.on_page_scanned(cx, page, more),
+            MaintenanceTrigger::Scanned { page: Ok(page), more } => {
+                self.on_page_scanned(cx, page, more)
+            }
             // Retry later, since the store replaces a corrupt file automatically.
             MaintenanceTrigger::Scanned { page: Err(_), .. } => {
                 NextMaintenanceStep::Wait(BLOCKED_MAINTENANCE_BACKOFF)
@@ -187,9 +178,8 @@ impl IndexBuildState {
     pub(crate) fn new(stored: Option<&Bytes>) -> Self {
         Self {
             defined: BTreeMap::new(),
-            built: stored.map_or_else(BTreeSet::new, |value| {
-                secondary_index::parse_built_indexes(value)
-            }),
+            built: stored
+                .map_or_else(BTreeSet::new, |value| secondary_index::parse_built_indexes(value)),
             cursor: stored.and_then(|value| secondary_index::parse_build_cursor(value)),
             must_sweep: stored.is_some(),
             step: None,
@@ -213,10 +203,7 @@ impl IndexBuildState {
         };
         let mut building = Vec::new();
         for bucket in cluster.locally_indexed_buckets().values() {
-            let unbuilt = bucket
-                .indexes
-                .iter()
-                .filter(|index| !self.is_built(index.id));
+            let unbuilt = bucket.indexes.iter().filter(|index| !self.is_built(index.id));
             building.extend(unbuilt.map(|index| IndexBuild {
                 bucket: bucket.name.clone(),
                 index: index.name.clone(),
@@ -242,10 +229,7 @@ impl IndexBuildState {
                 let only = Some(build.bucket);
                 NextMaintenanceStep::Scan(
                     Table::Objects,
-                    ScanBounds {
-                        only_bucket: only,
-                        ..page_bounds(cx, from.clone())
-                    },
+                    ScanBounds { only_bucket: only, ..page_bounds(cx, from.clone()) },
                 )
             }
             Some(IndexTask::Sweep(from)) => {
@@ -258,25 +242,17 @@ impl IndexBuildState {
     /// Begins a sweep, or else resumes the unfinished build, or builds the next bucket's new indexes.
     fn begin_sweep_or_build(&mut self, cx: &Cx<'_>, is_blocked: bool) -> NextMaintenanceStep {
         let cursor = self.cursor.as_ref();
-        let (from, bytes) = cursor.map_or((Bytes::new(), 0), |cursor| {
-            (cursor.next_key.clone(), cursor.bytes)
-        });
-        let meter = ProgressMeter::new(
-            cx.now.mono,
-            bytes,
-            token_to_millionths(token_of_store_key(&from)),
-        );
+        let (from, bytes) =
+            cursor.map_or((Bytes::new(), 0), |cursor| (cursor.next_key.clone(), cursor.bytes));
+        let meter =
+            ProgressMeter::new(cx.now.mono, bytes, token_to_millionths(token_of_store_key(&from)));
         let is_next = |index: &&IndexInfo| match cursor {
             Some(cursor) => cursor.indexes.contains(&index.id),
             None => !self.is_built(index.id),
         };
         let builds = self.defined.iter().map(|(&bucket, indexes)| {
             let indexes = indexes.iter().filter(is_next).cloned().collect();
-            BuildJob {
-                bucket,
-                indexes,
-                meter,
-            }
+            BuildJob { bucket, indexes, meter }
         });
         // A build would miss the records in a gap (a range lost to corruption), so prefer other buckets.
         let builds = builds.filter(|build| !build.indexes.is_empty());
@@ -290,24 +266,17 @@ impl IndexBuildState {
         };
         self.step = Some(step);
         self.must_sweep = false;
-        NextMaintenanceStep::Write(vec![secondary_index::store_built_indexes(
-            &self.built,
-            cursor,
-        )])
+        NextMaintenanceStep::Write(vec![secondary_index::store_built_indexes(&self.built, cursor)])
     }
 
     /// Marks a build's indexes as ready for queries, if the batch just stored was its last.
     fn mark_built_if_last_batch(&mut self, cx: &mut Cx<'_>) {
-        let Some(IndexTask::Finish(build)) = self
-            .step
-            .take_if(|step| matches!(step, IndexTask::Finish(_)))
+        let Some(IndexTask::Finish(build)) =
+            self.step.take_if(|step| matches!(step, IndexTask::Finish(_)))
         else {
             return;
         };
-        assert!(
-            !bucket_has_lost_range(cx, build.bucket),
-            "a gap ends the build of an index"
-        );
+        assert!(!bucket_has_lost_range(cx, build.bucket), "a gap ends the build of an index");
         self.cursor = None;
         let bucket = cx.cluster.catalogue.name(build.bucket).unwrap_or_default();
         for index in build.indexes.iter() {
@@ -424,9 +393,7 @@ fn delete_dropped_index_entries(
     let live_id =
         |entry: &Bytes| secondary_index::index_id_of_entry(entry).filter(|id| live.contains(id));
     let dropped = page.iter().filter(|(entry, _)| live_id(entry).is_none());
-    let writes = dropped
-        .map(|(entry, _)| secondary_index::delete_entry(entry.clone()))
-        .collect();
+    let writes = dropped.map(|(entry, _)| secondary_index::delete_entry(entry.clone())).collect();
     let next = page.last().map(|(last, _)| match live_id(last) {
         Some(id) => prefix_upper_bound(&id.to_be_bytes()),
         None => store_key_successor(last),

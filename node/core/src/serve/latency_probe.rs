@@ -19,11 +19,7 @@ pub(super) fn probe_slow_replica(cx: &mut Cx<'_>, record_key: &RecordKey, quorum
     };
     let rpc = cx.out.new_background_op_handle().first_rpc_id();
     cx.latencies.record_probe_sent(node, rpc, now);
-    let fetch = Fetch {
-        key: record_key.clone(),
-        digest_threshold: Some(0),
-        cached_hash: None,
-    };
+    let fetch = Fetch { key: record_key.clone(), digest_threshold: Some(0), cached_hash: None };
     let message = fetch.message(rpc, cx.cluster.ring.epoch());
     cx.out.send(node, TrafficClass::Data, message);
 }

@@ -28,11 +28,7 @@ pub(crate) fn on_fetch(cx: &mut Cx<'_>, from: NodeId, id: RpcId, request: &Fetch
         digest_threshold: request.digest_threshold,
         cached_hash: request.cached_hash,
     };
-    cx.submit_job_for_requester(
-        JobRequester::PeerRead(from, id, options),
-        &request.key,
-        Job::Read,
-    );
+    cx.submit_job_for_requester(JobRequester::PeerRead(from, id, options), &request.key, Job::Read);
 }
 
 /// Merges a record or a delta that another node has sent.
@@ -54,11 +50,7 @@ pub(crate) fn merge_from_peer(
         Err(_) => {
             cx.out.emit_event(Event::CorruptMessage { from });
             let verdict = WriteAck::Failed("the record was corrupt on arrival".to_owned());
-            cx.out.send(
-                from,
-                TrafficClass::Data,
-                Message::Replicated { id, verdict },
-            );
+            cx.out.send(from, TrafficClass::Data, Message::Replicated { id, verdict });
         }
     }
 }
@@ -88,16 +80,12 @@ pub(crate) fn send_write_ack(
             cx.reject_stale_gc_epoch(node, record_key.token);
             write_ack_message(id, WriteAck::Overloaded(Limit::GcEpoch))
         }
-        JobResult::Rejected(Rejection::BaseMissing) => Message::BaseMissing {
-            id,
-            key: record_key.clone(),
-        },
+        JobResult::Rejected(Rejection::BaseMissing) => {
+            Message::BaseMissing { id, key: record_key.clone() }
+        }
         JobResult::Rejected(rejection) => {
             if rejection == Rejection::EqualDotsDiffer {
-                cx.out.emit_event(Event::EqualDotsDiffer {
-                    key: record_key.clone(),
-                    from: node,
-                });
+                cx.out.emit_event(Event::EqualDotsDiffer { key: record_key.clone(), from: node });
             }
             write_ack_message(id, WriteAck::Failed(rejection.wire_name()))
         }
@@ -133,11 +121,7 @@ pub(crate) fn send_whole_record(
     } else {
         None
     };
-    let missing = MissingDeltaBase {
-        replica: node,
-        id,
-        latest,
-    };
+    let missing = MissingDeltaBase { replica: node, id, latest };
     let sender = OpHandle::from_rpc_id(id);
     if operations.contains(sender) {
         operations.deliver_local_result(cx, sender, LocalWorkResult::MissingBase(missing));
@@ -164,8 +148,7 @@ pub(crate) fn repair_lagging_replica(
             gc_epoch: cx.replica.gc_epoch(record_key.token),
         };
         let rpc_timeout = cx.rpc_timeout(node);
-        cx.repairs
-            .start_replica_repair(cx.cluster, cx.out, node, record, None, rpc_timeout);
+        cx.repairs.start_replica_repair(cx.cluster, cx.out, node, record, None, rpc_timeout);
     }
 }
 
@@ -181,8 +164,7 @@ pub(crate) fn respond_to_fetch(
     let message = match done {
         JobResult::Read(state) => {
             let accepted = cx.is_local_copy_paxos_accepted(record_key, &state);
-            cx.replica
-                .build_read_reply(id, record_key, &state, options, accepted)
+            cx.replica.build_read_reply(id, record_key, &state, options, accepted)
         }
         JobResult::Rejected(Rejection::Limit(limit)) => {
             cx.out.emit_event(Event::Rejected { limit });

@@ -56,10 +56,7 @@ pub(crate) struct WriteOp {
 }
 
 #[derive(Debug)]
-#[allow(
-    clippy::large_enum_variant,
-    reason = "every successful write reaches the largest phase"
-)]
+#[allow(clippy::large_enum_variant, reason = "every successful write reaches the largest phase")]
 enum WritePhase {
     Preparing(WritePreparation),
     Applying(LocalApplyPhase),
@@ -168,10 +165,8 @@ impl WriteOp {
                 WritePhase::Replicating(replication, applied),
                 LocalWorkResult::MissingBase(missing),
             ) => {
-                let newer = missing
-                    .latest
-                    .as_ref()
-                    .filter(|latest| applied.is_included_in_record(latest));
+                let newer =
+                    missing.latest.as_ref().filter(|latest| applied.is_included_in_record(latest));
                 replication.on_missing_delta_base(cx, &missing, newer.map(|newer| &newer.bytes));
             }
             _ => {}
@@ -181,14 +176,7 @@ impl WriteOp {
 
     /// Starts replication if the local replica has created the version.
     fn on_applied_locally(&mut self, cx: &mut Cx<'_>, done: JobResult) -> StepOutcome {
-        if let JobResult::Coordinated {
-            dot,
-            rule,
-            stored,
-            delta,
-            changes,
-        } = done
-        {
+        if let JobResult::Coordinated { dot, rule, stored, delta, changes } = done {
             let applied =
                 AppliedWrite::new(cx, &self.coordinator.write, stored, dot, rule, changes);
             self.phase = replicate(cx, &self.coordinator, applied, delta.as_ref());
@@ -248,12 +236,7 @@ impl WriteOp {
 
     /// Ends the write if too few nodes remain reachable, so that its client can try another node.
     pub(crate) fn fail_if_quorum_lost(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
-        let Coordinator {
-            origin,
-            write,
-            quorum,
-            ..
-        } = &self.coordinator;
+        let Coordinator { origin, write, quorum, .. } = &self.coordinator;
         let may_count = |node| {
             cx.cluster.can_reach(node)
                 || match &self.phase {
@@ -384,11 +367,8 @@ pub(crate) fn stop_counting_local_acks(operations: &mut Operations, me: NodeId) 
 
 /// True if a write may still store a record on this node, `me`, although the node does not own it.
 pub(crate) fn has_pending_unowned_write(operations: &mut Operations, me: NodeId) -> bool {
-    operations
-        .handles_of_type::<WriteOp>()
-        .into_iter()
-        .any(|handle| {
-            let write = operations.get::<WriteOp>(handle);
-            write.is_some_and(|write| !write.coordinator.quorum.has_voter(me))
-        })
+    operations.handles_of_type::<WriteOp>().into_iter().any(|handle| {
+        let write = operations.get::<WriteOp>(handle);
+        write.is_some_and(|write| !write.coordinator.quorum.has_voter(me))
+    })
 }

@@ -76,10 +76,8 @@ fn check_quorum_reachable(cx: &Cx<'_>, record_key: &RecordKey) -> Result<(), Err
     else {
         return Ok(());
     };
-    let (up, down): (Vec<NodeId>, Vec<NodeId>) = short
-        .owners
-        .iter()
-        .partition(|node| cx.cluster.can_reach(**node));
+    let (up, down): (Vec<NodeId>, Vec<NodeId>) =
+        short.owners.iter().partition(|node| cx.cluster.can_reach(**node));
     let count = short.owners.len();
     let key = &record_key;
     let message = format!(
@@ -124,9 +122,7 @@ fn emit_paxos_event(cx: &mut Cx<'_>, step: PaxosStep) {
 fn sign_causal_context(cx: &Cx<'_>, key: &RecordKey, version: u64) -> Bytes {
     let context = Context::default().with_timestamp(Some(HlcTimestamp::new(version)));
     let cluster = &cx.cluster;
-    cluster
-        .context_key
-        .encode_with_mac(cluster.id, key, &context)
+    cluster.context_key.encode_with_mac(cluster.id, key, &context)
 }
 
 /// Returns the reply to a read, from a state that a quorum has accepted.
@@ -139,15 +135,11 @@ pub(crate) fn to_get_reply(
 ) -> GetReply {
     // Show a value even if it has expired during the read. It is gone only once the owners have
     // agreed on its deletion. Hiding it earlier would let a later read show it again.
-    let live = state
-        .siblings()
-        .filter(|(_, sibling)| sibling.value.is_some());
+    let live = state.siblings().filter(|(_, sibling)| sibling.value.is_some());
     let number = state.version_number().unwrap_or(0);
     let count = |count: usize| u8::try_from(count).unwrap_or(u8::MAX);
     GetReply {
-        siblings: live
-            .map(|(dot, sibling)| to_client_version(dot, sibling, true))
-            .collect(),
+        siblings: live.map(|(dot, sibling)| to_client_version(dot, sibling, true)).collect(),
         context: Some(sign_causal_context(cx, key, number)),
         contacted: count(contacted),
         responded: count(responded),

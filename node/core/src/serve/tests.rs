@@ -1,9 +1,6 @@
 //! Tests the handling of client requests on a single node, whose peers the tests simulate.
 
-#![allow(
-    clippy::wildcard_enum_match_arm,
-    reason = "a test looks for one kind of message"
-)]
+#![allow(clippy::wildcard_enum_match_arm, reason = "a test looks for one kind of message")]
 
 mod admin_requests;
 mod documents;
@@ -42,13 +39,11 @@ use crate::{
 /// a replica.
 fn take_fetches(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
     fixture.take_sent_messages(|message| match message {
-        Message::Fetch {
-            id,
-            request: Fetch {
-                digest_threshold, ..
-            },
-            ..
-        } if *digest_threshold != Some(0) => Some(*id),
+        Message::Fetch { id, request: Fetch { digest_threshold, .. }, .. }
+            if *digest_threshold != Some(0) =>
+        {
+            Some(*id)
+        }
         _ => None,
     })
 }
@@ -71,9 +66,8 @@ fn respond_to_fetches(fixture: &mut Fixture) -> usize {
                 .table_contents(Table::Objects)
                 .into_iter()
                 .find(|(key, _)| *key == store_key);
-            let state = stored.map_or(ReplicaKeyState::Absent, |(_, record)| {
-                ReplicaKeyState::Present(record)
-            });
+            let state = stored
+                .map_or(ReplicaKeyState::Absent, |(_, record)| ReplicaKeyState::Present(record));
             fixture.receive_from(from, fetch_reply(id, state));
             gets.insert(id);
         }
@@ -91,10 +85,7 @@ fn take_forwards(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, WriteRequest))> 
 /// Takes the hints that the node has sent, each with the replica that it is for.
 fn take_hints(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, NodeId))> {
     fixture.take_sent_messages(|message| match message {
-        Message::Hint {
-            id,
-            body: HintMessage::Store { owner, .. },
-        } => Some((*id, *owner)),
+        Message::Hint { id, body: HintMessage::Store { owner, .. } } => Some((*id, *owner)),
         _ => None,
     })
 }
@@ -108,13 +99,8 @@ fn with_bucket(mode: &str) -> Fixture {
 fn with_options(mode: &str, options: BucketOptions) -> Fixture {
     let mut fixture = Fixture::new(3);
     let mut catalogue = fixture.node.shared.cluster.catalogue.clone();
-    let options = BucketOptions {
-        mode: Some(mode.parse().unwrap()),
-        ..options
-    };
-    catalogue
-        .create(node_id(2), mode, &options, &ring_for(3))
-        .unwrap();
+    let options = BucketOptions { mode: Some(mode.parse().unwrap()), ..options };
+    catalogue.create(node_id(2), mode, &options, &ring_for(3)).unwrap();
     let buckets = catalogue.to_bytes().into();
     fixture.adopt_config(&fixture.config().with_buckets(buckets, String::new()));
     fixture
@@ -158,11 +144,7 @@ fn put_succeeds_after_w_durable_acks() {
     fixture.hold_disk_completions();
     let put = fixture.put(&key, |write| write.w = Some(2));
     let copies = fixture.take_replicate_messages();
-    assert_eq!(
-        copies.len(),
-        2,
-        "both other replicas get a copy immediately"
-    );
+    assert_eq!(copies.len(), 2, "both other replicas get a copy immediately");
     fixture.ack_durable(copies[0].0, copies[0].1);
     fixture.ack_durable(copies[0].0, copies[0].1);
     assert!(fixture.reply_for(put).is_none(), "one node counts once");
@@ -198,11 +180,7 @@ fn write_quorum_error_gives_reason_per_replica() {
         panic!("one copy is too few");
     };
     let mentions = |why| error.message.matches(why).count() == 1;
-    assert!(
-        mentions(": disk_full") && mentions(": no response"),
-        "{}",
-        error.message
-    );
+    assert!(mentions(": disk_full") && mentions(": no response"), "{}", error.message);
 }
 
 #[test]
@@ -251,9 +229,7 @@ fn departed_fallback_gets_no_second_hint() {
     let (fallback, (first, slow)) = take_hints(&mut fixture)[0];
     fixture.ack_durable(fallback, first);
     fixture.ack_durable(slow, first);
-    let others: Vec<usize> = (1..=4)
-        .filter(|other| node_id(*other) != fallback)
-        .collect();
+    let others: Vec<usize> = (1..=4).filter(|other| node_id(*other) != fallback).collect();
     fixture.adopt_config(&stable_config(&fixture.config(), &others));
     fixture.advance_ms(5_000);
     assert_eq!(take_hints(&mut fixture), []);
@@ -287,11 +263,7 @@ fn strict_write_uses_no_fallbacks() {
     let hints =
         fixture.take_sent_messages(|message| matches!(message, Message::Hint { .. }).then_some(()));
     assert!(hints.is_empty());
-    assert_eq!(
-        fixture.error_code(put),
-        "unknown_outcome",
-        "copies are on their way"
-    );
+    assert_eq!(fixture.error_code(put), "unknown_outcome", "copies are on their way");
 }
 
 #[test]
@@ -320,10 +292,7 @@ fn write_to_corrupt_record_is_forwarded() {
     let key = fixture.find_owned_or_unowned_key(true);
     fixture.store_raw_record(&key, Bytes::from_static(b"rotten"));
     let put = fixture.put(&key, |write| write.w = Some(1));
-    assert!(
-        take_forwards(&mut fixture).is_empty(),
-        "a quorum may replace it"
-    );
+    assert!(take_forwards(&mut fixture).is_empty(), "a quorum may replace it");
     fixture.advance_ms(2_000);
     let forwarded = take_forwards(&mut fixture);
     let (to, (id, write)) = &forwarded[0];
@@ -338,14 +307,9 @@ fn write_to_corrupt_record_is_forwarded() {
 fn get_response_includes_n_only_if_it_exceeds_default() {
     for (n, reported) in [(3, None), (5, Some(5))] {
         let mut fixture = Fixture::new(3);
-        let options = BucketOptions {
-            n: Some(n),
-            ..BucketOptions::default()
-        };
+        let options = BucketOptions { n: Some(n), ..BucketOptions::default() };
         let catalogue = &mut fixture.node.shared.cluster.catalogue;
-        catalogue
-            .create(node_id(2), "wide", &options, &ring_for(n))
-            .unwrap();
+        catalogue.create(node_id(2), "wide", &options, &ring_for(n)).unwrap();
         let get = fixture.request(Request::Get(GetRequest {
             bucket: "wide".to_owned(),
             key: "k".into(),
@@ -363,10 +327,7 @@ fn get_contacts_only_r_replicas() {
     let mut fixture = Fixture::new(3);
     let key = fixture.find_owned_or_unowned_key(true);
     let alone = fixture.get(&key, 1);
-    assert!(
-        fixture.expect_get_reply(alone).siblings.is_empty(),
-        "this node is enough"
-    );
+    assert!(fixture.expect_get_reply(alone).siblings.is_empty(), "this node is enough");
     take_fetches(&mut fixture);
     let two = fixture.get(&key, 2);
     let sent = take_fetches(&mut fixture);
@@ -383,15 +344,9 @@ fn majority_read_repairs_before_responding() {
     let state = ReplicaKeyState::Present(fixture.record_written_by_peer(&key, "newer"));
     fixture.hold_disk_completions();
     fixture.receive_from(from, fetch_reply(id, state));
-    assert!(
-        fixture.reply_for(get).is_none(),
-        "this node does not have it on disk yet"
-    );
+    assert!(fixture.reply_for(get).is_none(), "this node does not have it on disk yet");
     fixture.release_disk_completions();
-    assert_eq!(
-        fixture.expect_get_reply(get).siblings[0].value.as_deref(),
-        Some(&b"newer"[..])
-    );
+    assert_eq!(fixture.expect_get_reply(get).siblings[0].value.as_deref(), Some(&b"newer"[..]));
 }
 
 #[test]
@@ -441,11 +396,7 @@ fn put_supersedes_only_versions_in_context() {
         write.w = Some(1);
         write.context = Some(seen);
     });
-    assert_eq!(
-        fixture.expect_written(merged).siblings.len(),
-        2,
-        "the blind write stays"
-    );
+    assert_eq!(fixture.expect_written(merged).siblings.len(), 2, "the blind write stays");
 }
 
 #[test]
@@ -485,10 +436,7 @@ fn retried_put_reads_replicas_before_applying() {
     let mut fixture = Fixture::new(3);
     fixture.put("cart", |write| write.retry = true);
     assert!(!take_fetches(&mut fixture).is_empty());
-    assert!(
-        fixture.stored_record("cart").is_none(),
-        "they may have applied it"
-    );
+    assert!(fixture.stored_record("cart").is_none(), "they may have applied it");
 }
 
 #[test]
@@ -503,10 +451,7 @@ fn uuid_v7_op_id_does_not_set_write_time() {
         write.op_id = Bytes::copy_from_slice(&id.to_be_bytes());
         write.retry = true;
     });
-    assert_eq!(
-        fixture.expect_written(again).siblings[0].written_at_ms,
-        now_ms + 60_000
-    );
+    assert_eq!(fixture.expect_written(again).siblings[0].written_at_ms, now_ms + 60_000);
 }
 
 #[test]

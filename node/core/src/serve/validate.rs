@@ -50,10 +50,7 @@ pub(crate) enum WriteSource {
 
 /// A write that has passed every check.
 #[derive(Debug)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "a box would cost each request an allocation"
-)]
+#[expect(clippy::large_enum_variant, reason = "a box would cost each request an allocation")]
 pub(crate) enum ValidWrite {
     Eventual(EventualWrite),
     Strong(StrongWrite),
@@ -122,11 +119,7 @@ pub(crate) fn validate(
     }
     let (bucket, record_key) =
         resolve_bucket_and_key(cx, &request.bucket, &request.key, &request.sort)?;
-    if cx
-        .cluster
-        .catalogue
-        .check_writable(&request.bucket, &bucket)?
-    {
+    if cx.cluster.catalogue.check_writable(&request.bucket, &bucket)? {
         require_bulk_load_ticket(request, source)?;
         if bucket.info.site_count() > 1 {
             // Write to all sites, because each serves the bulk-loaded generation right after the swap.
@@ -134,9 +127,7 @@ pub(crate) fn validate(
         }
     }
     let guard = request.guard;
-    cx.cluster
-        .catalogue
-        .check_write_target_is_current(&bucket, guard)?;
+    cx.cluster.catalogue.check_write_target_is_current(&bucket, guard)?;
     infer_if_absent_condition(&bucket, request);
     if request.update == UpdateKind::Add {
         if !bucket.info.sorted {
@@ -183,21 +174,11 @@ pub(crate) fn validate(
         }
         None => Context::default(),
     };
-    let op = OpId {
-        principal: xxh3_64(principal.name.as_bytes()),
-        id: u128::from_be_bytes(id),
-    };
+    let op = OpId { principal: xxh3_64(principal.name.as_bytes()), id: u128::from_be_bytes(id) };
     let is_forwarded = matches!(source, WriteSource::Forwarded { .. });
     let timing = WriteTimestamps::from_request(cx, &bucket, request, op.id, is_forwarded)?;
     timing.set_first_attempt_time(cx, request);
-    let parts = CommonWriteFields {
-        bucket,
-        record_key,
-        op,
-        context,
-        timing,
-        guard,
-    };
+    let parts = CommonWriteFields { bucket, record_key, op, context, timing, guard };
     if request.restore.is_some() {
         return restore::to_validated_write(parts, request, source);
     }
@@ -256,11 +237,7 @@ fn wrong_bucket_generation_error(
         ErrorCode::BadContext
     };
     let message = format!("the bucket was swapped since key {key} was read");
-    Some(
-        ErrorBody::new(code, message)
-            .not_applied()
-            .with_advice("Read it again"),
-    )
+    Some(ErrorBody::new(code, message).not_applied().with_advice("Read it again"))
 }
 
 /// Fails if the bucket generation being read has been dropped, so that the result may be incomplete.
@@ -474,9 +451,7 @@ pub(crate) fn decode_context(
     sealed: &[u8],
 ) -> Result<Context, ErrorBody> {
     let cluster = cx.cluster;
-    let opened = cluster
-        .context_key
-        .verify_and_decode(cluster.id, record_key, sealed);
+    let opened = cluster.context_key.verify_and_decode(cluster.id, record_key, sealed);
     opened.map_err(|error| {
         let key = &record_key;
         let message = format!("bad context for key {key}: {error}; read the key again");

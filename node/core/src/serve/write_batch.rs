@@ -81,11 +81,8 @@ impl BatchEntry {
         position: usize,
         mut request: WriteRequest,
     ) -> Option<Self> {
-        let source = if request.restore.is_some() {
-            WriteSource::Restore
-        } else {
-            WriteSource::Put
-        };
+        let source =
+            if request.restore.is_some() { WriteSource::Restore } else { WriteSource::Put };
         let Ok(ValidWrite::Eventual(write)) = validate(cx, principal, &mut request, source) else {
             return None;
         };
@@ -129,9 +126,7 @@ impl BatchEntry {
         ]
         .into_iter()
         .all(|threshold| {
-            self.quorum
-                .with_threshold(threshold)
-                .is_met(|node| self.acks.contains(&node))
+            self.quorum.with_threshold(threshold).is_met(|node| self.acks.contains(&node))
         })
     }
 
@@ -195,13 +190,7 @@ pub(super) fn start_write_batch(
         has_capacity.then(|| LocalAbsenceScan::start_local_scan(cx, handle, keys.collect()));
     let Some(lookup) = lookup.flatten() else {
         let outcomes = vec![BatchWriteOutcome::Skipped; count];
-        cx.reply(
-            origin,
-            Response::WriteBatch(WriteBatchReply {
-                outcomes,
-                replicas: Vec::new(),
-            }),
-        );
+        cx.reply(origin, Response::WriteBatch(WriteBatchReply { outcomes, replicas: Vec::new() }));
         return;
     };
     let mut op = WriteBatchOp {
@@ -217,15 +206,9 @@ pub(super) fn start_write_batch(
         stragglers_until: None,
         deadline: cx.cluster.request_deadline(request.timeout_ms),
     };
-    for (node, indexes) in op
-        .entries_by_node
-        .iter()
-        .filter(|(node, _)| **node != cx.cluster.me)
-    {
-        let keys = indexes
-            .iter()
-            .map(|index| op.entries[*index].write.record_key.clone())
-            .collect();
+    for (node, indexes) in op.entries_by_node.iter().filter(|(node, _)| **node != cx.cluster.me) {
+        let keys =
+            indexes.iter().map(|index| op.entries[*index].write.record_key.clone()).collect();
         op.lookups.call(cx, *node, FindAbsentKeys { keys });
     }
     operations.register(handle, op);
@@ -248,11 +231,7 @@ pub(crate) fn on_peers_lost(cx: &mut Cx<'_>, operations: &mut Operations) {
 
 fn entries_by_node(entries: &[BatchEntry]) -> LiteMap<NodeId, Vec<usize>> {
     let mut entries_by_node: LiteMap<_, Vec<_>> = LiteMap::new();
-    for (index, entry) in entries
-        .iter()
-        .enumerate()
-        .filter(|(_, entry)| !entry.is_skipped)
-    {
+    for (index, entry) in entries.iter().enumerate().filter(|(_, entry)| !entry.is_skipped) {
         for node in entry.quorum.voters() {
             entries_by_node.entry(node).or_default().push(index);
         }
@@ -318,15 +297,11 @@ impl WriteBatchOp {
 
     fn is_straggler_wait_over(&mut self, cx: &Cx<'_>, has_quorum: fn(&BatchEntry) -> bool) -> bool {
         if self.stragglers_until.is_none()
-            && self
-                .entries
-                .iter()
-                .all(|entry| entry.is_skipped || has_quorum(entry))
+            && self.entries.iter().all(|entry| entry.is_skipped || has_quorum(entry))
         {
             self.stragglers_until = Some(cx.now.mono + STRAGGLER_WAIT);
         }
-        self.stragglers_until
-            .is_some_and(|until| until <= cx.now.mono)
+        self.stragglers_until.is_some_and(|until| until <= cx.now.mono)
     }
 
     /// Creates the versions. The keys are idle and need no read, so every job runs without queueing.
@@ -339,9 +314,7 @@ impl WriteBatchOp {
                 && entry.has_read_quorum()
                 && lookup.is_key_proven_absent(cx, number as usize)
                 && let Ok(mut intent) =
-                    entry
-                        .write
-                        .build_client_write_job(cx, Some(VersionSet::new()), entry.gc_epoch)
+                    entry.write.build_client_write_job(cx, Some(VersionSet::new()), entry.gc_epoch)
             {
                 intent.is_known_absent = true;
                 let job = Job::Coordinate(Box::new(intent));
@@ -367,10 +340,7 @@ impl WriteBatchOp {
         {
             *left -= 1;
         }
-        if let JobResult::Coordinated {
-            dot, rule, stored, ..
-        } = done
-        {
+        if let JobResult::Coordinated { dot, rule, stored, .. } = done {
             entry.dot = *dot;
             entry.record = stored.bytes.clone();
             let state = &stored.record.version_set;
@@ -397,10 +367,8 @@ impl WriteBatchOp {
     fn replicate(&mut self, cx: &mut Cx<'_>) {
         self.phase = BatchPhase::Replicating;
         self.entries_by_node = entries_by_node(&self.entries);
-        for (node, indexes) in self
-            .entries_by_node
-            .iter()
-            .filter(|(node, _)| **node != cx.cluster.me)
+        for (node, indexes) in
+            self.entries_by_node.iter().filter(|(node, _)| **node != cx.cluster.me)
         {
             let records = indexes.iter().map(|index| {
                 let entry = &self.entries[*index];
@@ -411,16 +379,9 @@ impl WriteBatchOp {
                     gc_epoch: entry.gc_epoch,
                 }
             });
-            self.copies.call(
-                cx,
-                *node,
-                Handoff {
-                    records: records.collect(),
-                },
-            );
+            self.copies.call(cx, *node, Handoff { records: records.collect() });
         }
-        self.copies
-            .start_resend_timer(cx, ResendTimer::new(RESEND_PAUSE));
+        self.copies.start_resend_timer(cx, ResendTimer::new(RESEND_PAUSE));
     }
 
     /// Responds without counting any acknowledgement, because the replicas may lose their copies.
@@ -434,36 +395,21 @@ impl WriteBatchOp {
     fn finish(&self, cx: &mut Cx<'_>) -> StepOutcome {
         let mut outcomes = vec![BatchWriteOutcome::Skipped; self.count];
         let has_versions = !matches!(self.phase, BatchPhase::CheckingAbsence(..));
-        for entry in self
-            .entries
-            .iter()
-            .filter(|entry| has_versions && !entry.is_skipped)
-        {
+        for entry in self.entries.iter().filter(|entry| has_versions && !entry.is_skipped) {
             let (outcome, ack) = if entry.has_write_quorum() {
-                let holders = entry
-                    .acks
-                    .iter()
-                    .filter_map(|node| self.entries_by_node.find_index(node).ok());
-                (
-                    BatchWriteOutcome::Written(holders.collect()),
-                    IncrementAckState::Acknowledged,
-                )
+                let holders =
+                    entry.acks.iter().filter_map(|node| self.entries_by_node.find_index(node).ok());
+                (BatchWriteOutcome::Written(holders.collect()), IncrementAckState::Acknowledged)
             } else {
-                (
-                    BatchWriteOutcome::Unknown,
-                    IncrementAckState::Unacknowledged,
-                )
+                (BatchWriteOutcome::Unknown, IncrementAckState::Unacknowledged)
             };
             outcomes[entry.position] = outcome;
             if let Some(dot) = entry.dot {
                 cx.replica.counters.record_ack_state(dot, ack);
             }
         }
-        let replicas = self
-            .entries_by_node
-            .keys()
-            .map(|node| cx.cluster.node_name(*node))
-            .collect();
+        let replicas =
+            self.entries_by_node.keys().map(|node| cx.cluster.node_name(*node)).collect();
         cx.finish_with_response(
             self.origin,
             Response::WriteBatch(WriteBatchReply { outcomes, replicas }),
@@ -505,9 +451,7 @@ impl Operation for WriteBatchOp {
     }
 
     fn wait_for_next_timeout(&self) -> StepOutcome {
-        let until = self
-            .stragglers_until
-            .map_or(self.deadline, |until| until.min(self.deadline));
+        let until = self.stragglers_until.map_or(self.deadline, |until| until.min(self.deadline));
         match self.phase {
             BatchPhase::CheckingAbsence(_, stale_at) => StepOutcome::WaitUntil(until.min(stale_at)),
             BatchPhase::CreatingVersions(_) | BatchPhase::Replicating => {

@@ -23,10 +23,7 @@ use crate::model::{
 /// The key in [`Table::Meta`] of the positions up to which the change logs were trimmed.
 pub const META_TRIM_POSITIONS_KEY: &[u8] = b"feed";
 
-const TRIM_POSITIONS_FORMAT: MetadataFormat = MetadataFormat {
-    magic: *b"QFED",
-    version: 1,
-};
+const TRIM_POSITIONS_FORMAT: MetadataFormat = MetadataFormat { magic: *b"QFED", version: 1 };
 
 /// A position in a change log: the data directory's start count, and a write's sequence number. The start
 /// count ensures that no position is reused, even if a power failure has lost entries.
@@ -37,10 +34,7 @@ impl LogPosition {
     /// Returns the store key of a bucket's entry at this position.
     #[must_use]
     pub fn store_key(self, bucket: BucketId) -> Bytes {
-        [bucket.0, self.0, self.1]
-            .into_iter()
-            .flat_map(u64::to_be_bytes)
-            .collect()
+        [bucket.0, self.0, self.1].into_iter().flat_map(u64::to_be_bytes).collect()
     }
 
     /// Reverses [`store_key`](Self::store_key).
@@ -81,11 +75,7 @@ pub(crate) fn put_log_entry(
     value.put_slice(&key.key);
     let key = position.store_key(key.bucket);
     let value = value.freeze();
-    Write::Put {
-        table: Table::Feed,
-        key,
-        value,
-    }
+    Write::Put { table: Table::Feed, key, value }
 }
 
 /// A decoded entry of a bucket's change log.
@@ -107,15 +97,9 @@ impl LogEntry {
         let (words, key) = value.split_first_chunk::<24>()?;
         let [at_ms, digest, token] =
             std::array::from_fn(|at| u64::from_be_bytes(words.as_chunks().0[at]));
-        let change = LoggedChange(
-            RecordKey::new(token, bucket, Bytes::copy_from_slice(key)),
-            digest,
-        );
-        Some(Self {
-            position,
-            at_ms,
-            change,
-        })
+        let change =
+            LoggedChange(RecordKey::new(token, bucket, Bytes::copy_from_slice(key)), digest);
+        Some(Self { position, at_ms, change })
     }
 }
 
@@ -124,22 +108,12 @@ pub type TrimPositions = BTreeMap<BucketId, LogPosition>;
 
 /// Returns the write that stores how far each change log was trimmed.
 pub(crate) fn store_trim_positions(positions: &TrimPositions) -> Write {
-    let keys = positions
-        .iter()
-        .flat_map(|(bucket, position)| position.store_key(*bucket));
-    Write::put_meta(
-        META_TRIM_POSITIONS_KEY,
-        TRIM_POSITIONS_FORMAT.encode(|out| out.extend(keys)),
-    )
+    let keys = positions.iter().flat_map(|(bucket, position)| position.store_key(*bucket));
+    Write::put_meta(META_TRIM_POSITIONS_KEY, TRIM_POSITIONS_FORMAT.encode(|out| out.extend(keys)))
 }
 
 /// Decodes the stored trim positions. `None` if they are corrupt.
 #[must_use]
 pub fn parse_trim_positions(value: &[u8]) -> Option<TrimPositions> {
-    TRIM_POSITIONS_FORMAT
-        .decode(value)
-        .ok()?
-        .chunks(24)
-        .map(LogPosition::parse)
-        .collect()
+    TRIM_POSITIONS_FORMAT.decode(value).ok()?.chunks(24).map(LogPosition::parse).collect()
 }

@@ -39,33 +39,18 @@ pub const META_DATA_DIR_VERSION_KEY: &[u8] = b"directory-version";
 
 /// The checksummed metadata whose corruption a node can recover from, each with its name for the log.
 const RECOVERABLE_META_KEYS: [(&[u8], &str); 8] = [
-    (
-        META_PAXOS_ACCEPTOR_KEY,
-        "the vote on the next configuration",
-    ),
+    (META_PAXOS_ACCEPTOR_KEY, "the vote on the next configuration"),
     (META_TRANSFER_CHECKPOINT_KEY, "the progress of transfers"),
     (META_TRANSFER_SHARE_KEY, "the transfer share"),
     (META_SITE_SYNC_TIMES_KEY, "the lag of other sites"),
     (META_SCRUB_KEY, "the progress of the scrub"),
-    (
-        META_INCARNATIONS_KEY,
-        "the table of peers' data directories",
-    ),
-    (
-        super::change_log::META_TRIM_POSITIONS_KEY,
-        "the start of the feed logs",
-    ),
-    (
-        super::secondary_index::META_BUILT_INDEXES_KEY,
-        "the list of built indexes",
-    ),
+    (META_INCARNATIONS_KEY, "the table of peers' data directories"),
+    (super::change_log::META_TRIM_POSITIONS_KEY, "the start of the feed logs"),
+    (super::secondary_index::META_BUILT_INDEXES_KEY, "the list of built indexes"),
 ];
 
 const META_TRANSFER_SHARE_KEY: &[u8] = b"transfer-share";
-const TRANSFER_SHARE_FORMAT: MetadataFormat = MetadataFormat {
-    magic: *b"QSHR",
-    version: 1,
-};
+const TRANSFER_SHARE_FORMAT: MetadataFormat = MetadataFormat { magic: *b"QSHR", version: 1 };
 
 /// The cluster configuration and maintenance state that a node reads from its data directory at startup.
 #[derive(Clone, Debug, Default)]
@@ -127,12 +112,8 @@ impl StoredClusterState {
                 None => ClusterVersion::V1,
             },
             quarantine: quarantine.map(why),
-            config: config
-                .map(|bytes| ClusterConfig::from_bytes(&bytes))
-                .transpose()?,
-            staged: staged
-                .map(|bytes| StagedChanges::from_bytes(&bytes))
-                .transpose()?,
+            config: config.map(|bytes| ClusterConfig::from_bytes(&bytes)).transpose()?,
+            staged: staged.map(|bytes| StagedChanges::from_bytes(&bytes)).transpose()?,
             acceptor: get(META_PAXOS_ACCEPTOR_KEY)?,
             transfer_checkpoint: get(META_TRANSFER_CHECKPOINT_KEY)?,
             cleanup_state: get(META_UNOWNED_CLEANUP_KEY)?,
@@ -184,19 +165,15 @@ pub fn store_data_dir_version(version: ClusterVersion) -> Option<Write> {
 #[must_use]
 pub fn data_dir_version_in_write(write: &Write) -> Option<ClusterVersion> {
     match write {
-        Write::Put {
-            table: Table::Meta,
-            key,
-            value,
-        } if key == META_DATA_DIR_VERSION_KEY => parse_data_dir_version(value),
+        Write::Put { table: Table::Meta, key, value } if key == META_DATA_DIR_VERSION_KEY => {
+            parse_data_dir_version(value)
+        }
         Write::Put { .. } | Write::Delete { .. } => None,
     }
 }
 
 fn parse_data_dir_version(bytes: &[u8]) -> Option<ClusterVersion> {
-    Some(ClusterVersion::new(u16::from_le_bytes(
-        bytes.try_into().ok()?,
-    )))
+    Some(ClusterVersion::new(u16::from_le_bytes(bytes.try_into().ok()?)))
 }
 
 pub(crate) fn store_transfer_share(share: TransferShare) -> Write {
@@ -210,8 +187,5 @@ pub(crate) fn store_transfer_share(share: TransferShare) -> Write {
 /// Returns `None` if the setting is corrupt. The node then learns it from its peers.
 fn parse_transfer_share(bytes: &[u8]) -> Option<TransferShare> {
     let mut body = TRANSFER_SHARE_FORMAT.decode(bytes).ok()?;
-    Some(TransferShare {
-        timestamp: body.try_get_u64_le().ok()?,
-        percent: body.try_get_u8().ok()?,
-    })
+    Some(TransferShare { timestamp: body.try_get_u64_le().ok()?, percent: body.try_get_u8().ok()? })
 }

@@ -106,11 +106,7 @@ pub enum Write {
 impl Write {
     /// Returns a put into the `Meta` table, which holds the node's own state.
     pub(crate) const fn put_meta(key: &'static [u8], value: Bytes) -> Self {
-        Self::Put {
-            table: Table::Meta,
-            key: Bytes::from_static(key),
-            value,
-        }
+        Self::Put { table: Table::Meta, key: Bytes::from_static(key), value }
     }
 
     /// The table that is changed.

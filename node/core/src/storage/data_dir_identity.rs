@@ -36,10 +36,7 @@ pub use self::incarnation_history::{INCARNATIONS_MAX, IncarnationHistory};
 pub const META_IDENTITY_KEY: &[u8] = b"identity";
 
 const VERSION: u16 = 1;
-const FORMAT: MetadataFormat = MetadataFormat {
-    magic: *b"QIDN",
-    version: VERSION,
-};
+const FORMAT: MetadataFormat = MetadataFormat { magic: *b"QIDN", version: VERSION };
 
 /// The identity of a data directory. It also reserves a range of epochs for the running process:
 /// numbers that, together with the UUID, form new actor ids in version vectors.
@@ -108,10 +105,7 @@ pub fn identity_for_startup(
     if let Some(before) = before
         && before.cluster != cluster
     {
-        return Err(IdentityError::ForeignCluster {
-            found: before.cluster,
-            expected: cluster,
-        });
+        return Err(IdentityError::ForeignCluster { found: before.cluster, expected: cluster });
     }
     let copied = before.is_some_and(|before| before.node != node);
     let nonce = incarnation_nonce(fresh_uuid);
@@ -290,10 +284,7 @@ mod tests {
     #[test]
     fn identity_with_invalid_actor_id_reservation_is_corrupt() {
         for lease_end in [0, u64::MAX] {
-            let bytes = encode(&Identity {
-                lease_end,
-                ..Identity::for_first_boot(1, ME, UUID)
-            });
+            let bytes = encode(&Identity { lease_end, ..Identity::for_first_boot(1, ME, UUID) });
             assert_eq!(
                 identity_for_startup(Some(&bytes), 1, ME, false, OTHER),
                 Err(IdentityError::Corrupt)
@@ -339,10 +330,7 @@ mod tests {
         let (next, _) =
             identity_for_startup(Some(&renamed), 1, NodeId::new(4), false, OTHER).unwrap();
         assert_eq!(
-            [
-                (copy.boot_count, copy.total_starts),
-                (next.boot_count, next.total_starts)
-            ],
+            [(copy.boot_count, copy.total_starts), (next.boot_count, next.total_starts)],
             [(1, 2), (2, 3)]
         );
     }
@@ -378,10 +366,7 @@ mod tests {
         let (_, write) = identity_for_startup(None, 1, ME, false, UUID).unwrap();
         assert!(matches!(
             identity_for_startup(Some(&stored(&write)), 2, ME, false, OTHER),
-            Err(IdentityError::ForeignCluster {
-                found: 1,
-                expected: 2
-            })
+            Err(IdentityError::ForeignCluster { found: 1, expected: 2 })
         ));
     }
 
@@ -392,10 +377,7 @@ mod tests {
         for at in 0..good.len() {
             let mut bad = good.to_vec();
             bad[at] ^= 0x10;
-            assert!(
-                identity_for_startup(Some(&bad), 1, ME, false, OTHER).is_err(),
-                "byte {at}"
-            );
+            assert!(identity_for_startup(Some(&bad), 1, ME, false, OTHER).is_err(), "byte {at}");
             assert!(identity_for_startup(Some(&good[..at]), 1, ME, false, OTHER).is_err());
         }
     }

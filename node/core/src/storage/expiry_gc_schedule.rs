@@ -39,21 +39,13 @@ pub struct ScheduledTask {
 impl ScheduledTask {
     /// Returns the key prefix shared by all rows of this kind and time.
     pub(crate) fn row_key_prefix(self) -> Bytes {
-        [&[self.kind as u8][..], &self.unix_second.to_be_bytes()]
-            .concat()
-            .into()
+        [&[self.kind as u8][..], &self.unix_second.to_be_bytes()].concat().into()
     }
 
     /// Returns the key of a record's row.
     #[must_use]
     pub fn row_key(self, key: &RecordKey) -> Bytes {
-        [
-            &[self.kind as u8][..],
-            &self.unix_second.to_be_bytes(),
-            &key.store_key(),
-        ]
-        .concat()
-        .into()
+        [&[self.kind as u8][..], &self.unix_second.to_be_bytes(), &key.store_key()].concat().into()
     }
 
     /// Reverses [`row_key`](Self::row_key). Returns `None` for any other bytes.
@@ -79,10 +71,7 @@ pub(crate) fn put_row(row: Bytes, record_bytes: usize) -> Write {
 }
 
 pub(crate) const fn delete_row(row: Bytes) -> Write {
-    Write::Delete {
-        table: Table::DueWork,
-        key: row,
-    }
+    Write::Delete { table: Table::DueWork, key: row }
 }
 
 /// Returns the record's size from the value of its row, or zero if that is corrupt.
@@ -98,15 +87,9 @@ mod tests {
     #[test]
     fn due_work_row_matches_golden_bytes() {
         let key = RecordKey::new(4, BucketId(5), "k".into());
-        let work = ScheduledTask {
-            kind: ScheduledTaskKind::Tombstone,
-            unix_second: 3,
-        };
+        let work = ScheduledTask { kind: ScheduledTaskKind::Tombstone, unix_second: 3 };
         let row = work.row_key(&key);
-        assert_eq!(
-            &row[..],
-            b"\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\x05k"
-        );
+        assert_eq!(&row[..], b"\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\x05k");
         assert_eq!(ScheduledTask::parse_row_key(&row), Some((work, key)));
         assert_eq!(ScheduledTask::parse_row_key(&work.row_key_prefix()), None);
     }

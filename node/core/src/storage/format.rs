@@ -109,11 +109,7 @@ impl Record {
     /// (`suspect`), and without a Paxos vote.
     #[must_use]
     pub const fn from_version_set(version_set: VersionSet) -> Self {
-        Self {
-            version_set,
-            suspect: false,
-            vote: None,
-        }
+        Self { version_set, suspect: false, vote: None }
     }
 }
 
@@ -194,11 +190,8 @@ pub(crate) fn strip_paxos_vote(store_key: &Bytes, bytes: &Bytes) -> Option<Bytes
 /// Encodes a record like [`encode`], and replaces its values and its segment of operation ids by slices of
 /// the result. Otherwise each would keep alive the buffer of the request or older record that it came from.
 pub(crate) fn encode_and_share_buffer(key: &RecordKey, record: &mut Record) -> Bytes {
-    let EncodedRecord {
-        bytes,
-        head_bytes,
-        version_ends,
-    } = encode_record_or_delta(key, record, &VersionVector::new());
+    let EncodedRecord { bytes, head_bytes, version_ends } =
+        encode_record_or_delta(key, record, &VersionVector::new());
     let siblings = record.version_set.siblings().len();
     let mut next_chunk = head_bytes;
     for (value, end) in record.version_set.values_mut().zip(version_ends) {
@@ -229,12 +222,7 @@ struct EncodedRecord {
 
 /// True if a value is stored as a chunk, in a record with this many siblings.
 const fn is_stored_as_chunk(value: &Bytes, siblings: usize) -> bool {
-    value.len()
-        >= if siblings > 1 {
-            CHUNK_BYTES_MIN_WITH_SIBLINGS
-        } else {
-            CHUNK_BYTES_MIN
-        }
+    value.len() >= if siblings > 1 { CHUNK_BYTES_MIN_WITH_SIBLINGS } else { CHUNK_BYTES_MIN }
 }
 
 fn collect_record_chunks(version_set: &VersionSet) -> SmallVec<[Bytes; 2]> {
@@ -246,12 +234,8 @@ fn collect_record_chunks(version_set: &VersionSet) -> SmallVec<[Bytes; 2]> {
         Some(state) => strong::encode_older_ops_segment(state),
         None => version_set.recent_ops().segment_and_tail().0.clone(),
     };
-    let large = values
-        .filter(|value| is_stored_as_chunk(value, count))
-        .cloned();
-    large
-        .chain(Some(segment).filter(|segment| !segment.is_empty()))
-        .collect()
+    let large = values.filter(|value| is_stored_as_chunk(value, count)).cloned();
+    large.chain(Some(segment).filter(|segment| !segment.is_empty())).collect()
 }
 
 /// Encodes a record. `base` is empty unless the record is a delta.
@@ -262,22 +246,10 @@ fn encode_record_or_delta(key: &RecordKey, record: &Record, base: &VersionVector
         BytesMut::with_capacity(estimated_size(version_set) + codec::estimated_vector_size(base));
     out.put_u8(MAGIC);
     out.put_u8(RECORD_VERSION);
-    let suspect = if record.suspect {
-        FLAG_MAY_LACK_WRITES
-    } else {
-        0
-    };
-    let horizon = if version_set.dedup_horizon_ms() == 0 {
-        0
-    } else {
-        FLAG_HAS_EVICTED_OP_IDS
-    };
+    let suspect = if record.suspect { FLAG_MAY_LACK_WRITES } else { 0 };
+    let horizon = if version_set.dedup_horizon_ms() == 0 { 0 } else { FLAG_HAS_EVICTED_OP_IDS };
 
-    let vote = if record.vote.is_some() {
-        FLAG_PAXOS_VOTE
-    } else {
-        0
-    };
+    let vote = if record.vote.is_some() { FLAG_PAXOS_VOTE } else { 0 };
     // Placeholders: the flags and the checksum are known only after the body is encoded.
     out.put_u8(0);
     out.put_u32_le(0);
@@ -285,11 +257,8 @@ fn encode_record_or_delta(key: &RecordKey, record: &Record, base: &VersionVector
         record_chunks::put_chunk_list(&mut out, &chunks);
     }
     let nothing = VersionSet::new();
-    let versions = if version_set.mode_behavior().has_computed_value() {
-        &nothing
-    } else {
-        version_set
-    };
+    let versions =
+        if version_set.mode_behavior().has_computed_value() { &nothing } else { version_set };
     let vector = if version_set.mode_behavior().has_derived_version_vector() {
         nothing.version_vector()
     } else {
@@ -327,50 +296,25 @@ fn encode_record_or_delta(key: &RecordKey, record: &Record, base: &VersionVector
     let crc = checksum(key, &out[..head_bytes]);
     out[3..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
     let bytes = out.freeze();
-    EncodedRecord {
-        bytes,
-        head_bytes,
-        version_ends,
-    }
+    EncodedRecord { bytes, head_bytes, version_ends }
 }
 
 /// Estimates the size of the encoded record, to allocate its buffer. Excess capacity would stay
 /// allocated as long as the bytes live.
 fn estimated_size(version_set: &VersionSet) -> usize {
-    let listed = |length| {
-        length
-            + if length < CHUNK_BYTES_MIN_WITH_SIBLINGS {
-                0
-            } else {
-                16
-            }
-    };
+    let listed = |length| length + if length < CHUNK_BYTES_MIN_WITH_SIBLINGS { 0 } else { 16 };
     let values: usize = version_set
         .siblings()
         .map(|(_, sibling)| {
             SIBLING_METADATA_BYTES_TYPICAL + listed(sibling.value.as_ref().map_or(0, Bytes::len))
         })
         .sum();
-    let types = version_set
-        .siblings()
-        .filter_map(|(_, sibling)| sibling.content_type.as_ref());
+    let types = version_set.siblings().filter_map(|(_, sibling)| sibling.content_type.as_ref());
     let values = values + types.map(|text| 2 + text.as_str().len()).sum::<usize>();
-    let horizon = if version_set.dedup_horizon_ms() == 0 {
-        0
-    } else {
-        6
-    };
+    let horizon = if version_set.dedup_horizon_ms() == 0 { 0 } else { 6 };
     let (segment, tail) = version_set.recent_ops().segment_and_tail();
-    let segment = if segment.is_empty() {
-        0
-    } else {
-        segment.len() + 16
-    };
-    let retried = version_set
-        .recent_ops()
-        .retried
-        .bytes()
-        .map_or(0, Bytes::len);
+    let segment = if segment.is_empty() { 0 } else { segment.len() + 16 };
+    let retried = version_set.recent_ops().retried.bytes().map_or(0, Bytes::len);
     let recent = segment + retried + tail.len() * RECENT_OP_BYTES_TYPICAL + 8 + horizon;
     let mode = 8 + match version_set.mode() {
         ModeState::Siblings | ModeState::Lww { .. } => 0,
@@ -416,9 +360,7 @@ fn put_mode_state(out: &mut BytesMut, mode: &ModeState, vector: &VersionVector) 
         }
         ModeState::Document(state) => {
             document::put_document(out, state, vector);
-            state
-                .omitted
-                .map_or(MODE_DOCUMENT, |_| MODE_PARTIAL_DOCUMENT)
+            state.omitted.map_or(MODE_DOCUMENT, |_| MODE_PARTIAL_DOCUMENT)
         }
     }
 }
@@ -433,9 +375,7 @@ fn read_mode_state(
     let mut timestamp = || Ok(HlcTimestamp::new(u64::from_le_bytes(reader.read_array()?)));
     Ok(match code {
         MODE_SIBLINGS => ModeState::Siblings,
-        MODE_LWW => ModeState::Lww {
-            timestamp: timestamp()?,
-        },
+        MODE_LWW => ModeState::Lww { timestamp: timestamp()? },
         MODE_STRONG => ModeState::Strong {
             round: timestamp()?,
             state: Box::new(strong::read_strong_state(reader, &std::mem::take(segment))?),
@@ -461,20 +401,9 @@ fn put_sibling(out: &mut BytesMut, version_set: &VersionSet, dot: Dot, sibling: 
         Some(_) => HAS_VALUE,
         None => 0,
     };
-    let expiry = if sibling.expires_at_ms.is_some() {
-        HAS_EXPIRY
-    } else {
-        0
-    };
-    let typed = sibling
-        .content_type
-        .as_ref()
-        .map_or(0, |_| HAS_CONTENT_TYPE);
-    let renewed = if sibling.renewed_at_ms == 0 {
-        0
-    } else {
-        HAS_TTL_RENEWAL
-    };
+    let expiry = if sibling.expires_at_ms.is_some() { HAS_EXPIRY } else { 0 };
+    let typed = sibling.content_type.as_ref().map_or(0, |_| HAS_CONTENT_TYPE);
+    let renewed = if sibling.renewed_at_ms == 0 { 0 } else { HAS_TTL_RENEWAL };
 
     out.put_u8(value | expiry | typed | renewed);
     out.put_u64_le(sibling.op.principal);
@@ -527,9 +456,7 @@ fn checksum(key: &RecordKey, bytes: &[u8]) -> u32 {
 /// If the bytes are not exactly what [`encode`] produces for this bucket and key.
 pub fn decode(key: &RecordKey, bytes: &Bytes) -> Result<Record, CorruptRecord> {
     let (record, base) = decode_record_or_delta(key, bytes)?;
-    base.is_empty()
-        .then_some(record)
-        .ok_or(CorruptRecord::Malformed)
+    base.is_empty().then_some(record).ok_or(CorruptRecord::Malformed)
 }
 
 /// True if a record has the right checksums. That is much cheaper than decoding it.
@@ -567,10 +494,7 @@ pub fn decode_record_or_delta(
     bytes: &Bytes,
 ) -> Result<(Record, VersionVector), CorruptRecord> {
     let (flags, layout) = verify_checksums(key, bytes)?;
-    let mut chunks = layout
-        .chunks
-        .into_iter()
-        .map(|chunk| bytes.slice(chunk.range));
+    let mut chunks = layout.chunks.into_iter().map(|chunk| bytes.slice(chunk.range));
     let mut reader = Reader::new(&bytes[layout.body]);
     let vector = reader.read_version_vector()?;
     let siblings = read_siblings(&mut reader, &vector, bytes, &mut chunks)?;
@@ -578,21 +502,17 @@ pub fn decode_record_or_delta(
     let tail = read_recent_ops(&mut reader)?;
     let horizon_ms = match flags & FLAG_HAS_EVICTED_OP_IDS {
         0 => 0,
-        _ => Some(reader.read_varint()?)
-            .filter(|at| *at != 0)
-            .ok_or(Malformed)?,
+        _ => Some(reader.read_varint()?).filter(|at| *at != 0).ok_or(Malformed)?,
     };
     let mode = read_mode_state(&mut reader, flags & MODE_MASK, &mut segment, bytes, &vector)?;
     let has_vote = flags & FLAG_PAXOS_VOTE != 0;
-    let vote = has_vote
-        .then(|| strong::read_vote(&mut reader))
-        .transpose()?;
+    let vote = has_vote.then(|| strong::read_vote(&mut reader)).transpose()?;
     let base = match flags & FLAG_DELTA {
         0 if flags & MODE_MASK == MODE_PARTIAL_DOCUMENT => return Err(CorruptRecord::Malformed),
         0 => VersionVector::new(),
-        _ => Some(reader.read_version_vector()?)
-            .filter(|base| !base.is_empty())
-            .ok_or(Malformed)?,
+        _ => {
+            Some(reader.read_version_vector()?).filter(|base| !base.is_empty()).ok_or(Malformed)?
+        }
     };
     let mut recent = RecentOps::from_parts(segment, tail, horizon_ms)
         .filter(|_| chunks.next().is_none())
@@ -603,11 +523,7 @@ pub fn decode_record_or_delta(
     }
     reader.expect_end()?;
     let version_set = VersionSet::from_parts(mode, siblings, vector, recent).ok_or(Malformed)?;
-    let record = Record {
-        version_set,
-        suspect: flags & FLAG_MAY_LACK_WRITES != 0,
-        vote,
-    };
+    let record = Record { version_set, suspect: flags & FLAG_MAY_LACK_WRITES != 0, vote };
     Ok((record, base))
 }
 
@@ -634,9 +550,7 @@ fn read_siblings(
         let expires_at_ms = has_expiry.then(|| reader.read_varint()).transpose()?;
         let renewed_at_ms = match flags & HAS_TTL_RENEWAL {
             0 => 0,
-            _ => Some(reader.read_varint()?)
-                .filter(|at| *at != 0)
-                .ok_or(Malformed)?,
+            _ => Some(reader.read_varint()?).filter(|at| *at != 0).ok_or(Malformed)?,
         };
         let is_typed = flags & HAS_CONTENT_TYPE != 0;
         let content_type = is_typed.then(|| read_content_type(reader)).transpose()?;
@@ -650,9 +564,7 @@ fn read_siblings(
             VALUE_IS_IN_CHUNK => Some(chunks.next().ok_or(Malformed)?),
             _ => return Err(Malformed),
         };
-        if value
-            .as_ref()
-            .is_some_and(|value| is_stored_as_chunk(value, count))
+        if value.as_ref().is_some_and(|value| is_stored_as_chunk(value, count))
             != (flags & VALUE_IS_IN_CHUNK != 0)
         {
             return Err(Malformed);

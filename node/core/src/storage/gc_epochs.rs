@@ -18,10 +18,7 @@ use crate::{
 pub(crate) const META_GC_EPOCHS_KEY: &[u8] = b"generations";
 
 const TOKEN_SLOT_COUNT: usize = 256;
-const FORMAT: MetadataFormat = MetadataFormat {
-    magic: *b"QGEN",
-    version: 1,
-};
+const FORMAT: MetadataFormat = MetadataFormat { magic: *b"QGEN", version: 1 };
 
 /// Returns the token's slot: one of 256 equal token ranges, in which tombstones are purged separately.
 #[must_use]
@@ -142,10 +139,7 @@ impl GcEpochs {
     pub(crate) fn commit_raise_all_epochs(&mut self, epoch: RingEpoch) -> Vec<u8> {
         let mut slots: Vec<u8> = (0..=u8::MAX).collect();
         slots.retain(|slot| {
-            self.commit_epoch_raise(
-                *slot,
-                self.epoch_of_slot(*slot).after_member_suspension(epoch),
-            )
+            self.commit_epoch_raise(*slot, self.epoch_of_slot(*slot).after_member_suspension(epoch))
         });
         slots
     }
@@ -207,22 +201,10 @@ mod tests {
         let mut gc_epochs = GcEpochs::default();
         let record = gc_epochs.prepare_epoch_raise(7, GcEpoch::new(5));
         assert_eq!(gc_epochs.epoch_of_slot(7).get(), 0);
-        assert_eq!(
-            GcEpochs::from_bytes(&record)
-                .unwrap()
-                .epoch_of_slot(7)
-                .get(),
-            5
-        );
+        assert_eq!(GcEpochs::from_bytes(&record).unwrap().epoch_of_slot(7).get(), 5);
         assert!(gc_epochs.commit_epoch_raise(7, GcEpoch::new(5)));
         assert!(!gc_epochs.commit_epoch_raise(7, GcEpoch::new(4)));
-        assert_eq!(
-            (
-                gc_epochs.epoch_of_slot(7).get(),
-                gc_epochs.epoch_of_slot(8).get()
-            ),
-            (5, 0)
-        );
+        assert_eq!((gc_epochs.epoch_of_slot(7).get(), gc_epochs.epoch_of_slot(8).get()), (5, 0));
     }
 
     #[test]
@@ -231,10 +213,7 @@ mod tests {
         gc_epochs.prepare_epoch_raise(7, GcEpoch::new(5));
         let record = gc_epochs.prepare_epoch_raise(8, GcEpoch::new(3));
         let read = GcEpochs::from_bytes(&record).unwrap();
-        assert_eq!(
-            (read.epoch_of_slot(7).get(), read.epoch_of_slot(8).get()),
-            (5, 3)
-        );
+        assert_eq!((read.epoch_of_slot(7).get(), read.epoch_of_slot(8).get()), (5, 3));
     }
 
     #[test]
@@ -244,19 +223,9 @@ mod tests {
         gc_epochs.prepare_epoch_raise(7, high);
         let record = gc_epochs.prepare_raise_all_epochs(RingEpoch::new(4));
         let read = GcEpochs::from_bytes(&record).unwrap();
-        assert_eq!(
-            (read.epoch_of_slot(7), read.epoch_of_slot(8).get()),
-            (high, 4 << 32)
-        );
-        assert_eq!(
-            gc_epochs.commit_raise_all_epochs(RingEpoch::new(4)).len(),
-            TOKEN_SLOT_COUNT
-        );
-        assert!(
-            gc_epochs
-                .commit_raise_all_epochs(RingEpoch::new(4))
-                .is_empty()
-        );
+        assert_eq!((read.epoch_of_slot(7), read.epoch_of_slot(8).get()), (high, 4 << 32));
+        assert_eq!(gc_epochs.commit_raise_all_epochs(RingEpoch::new(4)).len(), TOKEN_SLOT_COUNT);
+        assert!(gc_epochs.commit_raise_all_epochs(RingEpoch::new(4)).is_empty());
     }
 
     #[test]
@@ -289,10 +258,7 @@ mod tests {
         assert!(!gc_epochs.may_adopt_peer_epoch(suspended(since)));
         gc_epochs.record_peer_epoch(7, since);
         assert_eq!(
-            (
-                gc_epochs.epoch_of_slot(7),
-                gc_epochs.epoch_for_forwarded_writes(7)
-            ),
+            (gc_epochs.epoch_of_slot(7), gc_epochs.epoch_for_forwarded_writes(7)),
             (GcEpoch::ZERO, since)
         );
         gc_epochs.clear_left_ring();

@@ -166,11 +166,7 @@ impl<'a> Visitor<'a> for ChildValueVisitor<'_, 'a, '_> {
     fn visit_seq<A: SeqAccess<'a>>(self, mut array: A) -> Result<(), A::Error> {
         let mut position = 0;
         while let Some(child) = array.next_element()? {
-            for group in self
-                .0
-                .iter_mut()
-                .filter(|group| group.position == Some(position))
-            {
+            for group in self.0.iter_mut().filter(|group| group.position == Some(position)) {
                 group.child = Some(child);
             }
             position += 1;

@@ -73,19 +73,14 @@ impl LostRangeChanges {
 
 /// True if one of the gaps contains this token of this bucket.
 pub(crate) fn is_in_lost_range(gaps: &[LostTokenRange], bucket: BucketId, token: u64) -> bool {
-    gaps.iter()
-        .any(|gap| gap.overlaps(token, token) && gap.affects_bucket(bucket))
+    gaps.iter().any(|gap| gap.overlaps(token, token) && gap.affects_bucket(bucket))
 }
 
 impl LostTokenRange {
     /// Returns the gap of all buckets in the token range `first..=last`.
     #[must_use]
     pub const fn new(first: u64, last: u64) -> Self {
-        Self {
-            first,
-            last,
-            bucket: None,
-        }
+        Self { first, last, bucket: None }
     }
 
     /// True if this bucket may have lost records.
@@ -103,21 +98,13 @@ impl LostTokenRange {
             [] => None,
             id => Some(BucketId(u64::from_be_bytes(id.try_into().ok()?))),
         };
-        Some(Self {
-            first: u64::from_be_bytes(*first),
-            last: u64::from_be_bytes(*last),
-            bucket,
-        })
+        Some(Self { first: u64::from_be_bytes(*first), last: u64::from_be_bytes(*last), bucket })
     }
 
     /// Returns the write that records this range of lost records in the `Meta` table.
     #[must_use]
     pub fn put_marker(self) -> Write {
-        Write::Put {
-            table: Table::Meta,
-            key: self.marker_key(),
-            value: Bytes::new(),
-        }
+        Write::Put { table: Table::Meta, key: self.marker_key(), value: Bytes::new() }
     }
 
     /// Returns gaps that together cover this one, and of which none is in `earlier`.
@@ -149,10 +136,7 @@ impl LostTokenRange {
     /// not as unreadable.
     #[must_use]
     pub fn delete_marker(self) -> Write {
-        Write::Delete {
-            table: Table::Meta,
-            key: self.marker_key(),
-        }
+        Write::Delete { table: Table::Meta, key: self.marker_key() }
     }
 
     /// Checks that a key which the `Objects` table lacks is really absent, and not possibly lost.
@@ -201,29 +185,16 @@ mod tests {
 
     #[test]
     fn lost_range_in_one_bucket_does_not_affect_others() {
-        let gap = LostTokenRange {
-            bucket: Some(BucketId(7)),
-            ..GAP
-        };
+        let gap = LostTokenRange { bucket: Some(BucketId(7)), ..GAP };
         assert_eq!(gap.marker_key()[20..], [0, 0, 0, 0, 0, 0, 0, 7]);
-        assert_eq!(
-            LostTokenRange::parse_marker_key(&gap.marker_key()),
-            Some(gap)
-        );
+        assert_eq!(LostTokenRange::parse_marker_key(&gap.marker_key()), Some(gap));
         let key = |id| RecordKey::new(3, BucketId(id), "k".into()).store_key();
-        assert_eq!(
-            [7, 8].map(|id| gap.check_key_not_lost(&key(id)).is_ok()),
-            [false, true]
-        );
+        assert_eq!([7, 8].map(|id| gap.check_key_not_lost(&key(id)).is_ok()), [false, true]);
     }
 
     #[test]
     fn each_repeated_loss_of_range_gets_distinct_markers_that_cover_it() {
-        for lost in [
-            GAP,
-            LostTokenRange::new(1, u64::MAX),
-            LostTokenRange::new(0, u64::MAX),
-        ] {
+        for lost in [GAP, LostTokenRange::new(1, u64::MAX), LostTokenRange::new(0, u64::MAX)] {
             let mut earlier = BTreeSet::new();
             for _ in 0..5 {
                 let gaps = lost.cover_with_unrecorded_ranges(&earlier);
@@ -237,8 +208,7 @@ mod tests {
     #[test]
     fn lost_range_includes_both_bounds() {
         let is_absent = |token| {
-            GAP.check_key_not_lost(&RecordKey::token_lower_bound(token).store_key())
-                .is_ok()
+            GAP.check_key_not_lost(&RecordKey::token_lower_bound(token).store_key()).is_ok()
         };
         assert_eq!([1, 2, 4, 5].map(is_absent), [true, false, false, true]);
     }

@@ -76,10 +76,7 @@ pub(crate) fn mark_trees_valid(
 /// Returns the write that invalidates the stored Merkle trees, so that the next start rebuilds them from
 /// the records. Every batch that changes records without their leaves must include this write.
 pub(crate) fn invalidate_trees() -> Write {
-    Write::Delete {
-        table: Table::Trees,
-        key: Bytes::from_static(MERKLE_VALID_MARKER_KEY),
-    }
+    Write::Delete { table: Table::Trees, key: Bytes::from_static(MERKLE_VALID_MARKER_KEY) }
 }
 
 /// Decodes an entry of the `Trees` table. None if it is a seal of another format version, or malformed.
@@ -105,9 +102,7 @@ pub(crate) fn parse_tree_row(key: &[u8], mut value: &[u8]) -> Option<TreeRow> {
 }
 
 fn collection_section_key(end: &RecordKey) -> Bytes {
-    [COLLECTION_SECTION_PREFIX, &end.store_key()[..]]
-        .concat()
-        .into()
+    [COLLECTION_SECTION_PREFIX, &end.store_key()[..]].concat().into()
 }
 
 /// Returns the write that stores the collection section ending at `end`, with its start and hash if `known`.
@@ -121,10 +116,7 @@ pub(crate) fn put_collection_section(end: &RecordKey, known: Option<(&RecordKey,
 }
 
 pub(crate) fn delete_collection_section(end: &RecordKey) -> Write {
-    Write::Delete {
-        table: Table::Trees,
-        key: collection_section_key(end),
-    }
+    Write::Delete { table: Table::Trees, key: collection_section_key(end) }
 }
 
 /// Reverses [`put_collection_section`]. The section's start is returned as key bytes only, without token and
@@ -136,10 +128,7 @@ pub(crate) fn parse_collection_section(
     let end =
         RecordKey::parse_store_key(&key.slice_ref(key.strip_prefix(COLLECTION_SECTION_PREFIX)?))?;
     let known = value.split_first_chunk();
-    Some((
-        end,
-        known.map(|(hash, start)| (value.slice_ref(start), u64::from_le_bytes(*hash))),
-    ))
+    Some((end, known.map(|(hash, start)| (value.slice_ref(start), u64::from_le_bytes(*hash)))))
 }
 
 #[cfg(test)]
@@ -147,9 +136,7 @@ mod tests {
     use super::*;
 
     fn stored(write: Write) -> (Bytes, Bytes) {
-        let Write::Put { key, value, .. } = write else {
-            unreachable!("expected a put")
-        };
+        let Write::Put { key, value, .. } = write else { unreachable!("expected a put") };
         (key, value)
     }
 
@@ -164,10 +151,7 @@ mod tests {
         assert_eq!(parse_tree_row(&key, &value), Some(item));
         let (key, value) = stored(mark_trees_valid(7, [(9, Placement::new(3))].into_iter()));
         assert_eq!(key[..], [0]);
-        assert_eq!(
-            value[..],
-            [2, 7, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 3]
-        );
+        assert_eq!(value[..], [2, 7, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 3]);
         assert_eq!(
             parse_tree_row(&key, &value),
             Some(TreeRow::Seal(7, vec![(9, Placement::new(3))]))
@@ -179,27 +163,15 @@ mod tests {
         let [start, end] =
             ["a", "b"].map(|name| RecordKey::new(1, crate::storage::BucketId(2), name.into()));
         let (key, value) = stored(put_collection_section(&end, Some((&start, 3))));
-        assert_eq!(
-            key[..],
-            [255, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2, b'b']
-        );
+        assert_eq!(key[..], [255, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2, b'b']);
         assert_eq!(value[..], [3, 0, 0, 0, 0, 0, 0, 0, b'a']);
-        assert_eq!(
-            parse_collection_section(&key, &value),
-            Some((end, Some((start.key, 3))))
-        );
+        assert_eq!(parse_collection_section(&key, &value), Some((end, Some((start.key, 3)))));
     }
 
     #[test]
     fn corrupt_merkle_leaf_has_no_hashes_and_row_of_newer_format_is_ignored() {
-        assert_eq!(
-            parse_tree_row(&[0, 0, 0, 1], &[1; 10]),
-            Some(TreeRow::Leaf(1, vec![]))
-        );
-        assert_eq!(
-            parse_tree_row(&[0, 0, 0, 1], &[]),
-            Some(TreeRow::Leaf(1, vec![]))
-        );
+        assert_eq!(parse_tree_row(&[0, 0, 0, 1], &[1; 10]), Some(TreeRow::Leaf(1, vec![])));
+        assert_eq!(parse_tree_row(&[0, 0, 0, 1], &[]), Some(TreeRow::Leaf(1, vec![])));
         assert_eq!(parse_tree_row(&[0], &[3, 7, 0, 0, 0, 0, 0, 0, 0]), None);
         assert_eq!(parse_tree_row(&[0], &[]), None);
         assert_eq!(parse_tree_row(&[1, 2], &[]), None);

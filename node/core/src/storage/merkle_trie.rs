@@ -85,9 +85,7 @@ impl MerkleDepth {
     /// Returns the token range covered by `span`, which must not be empty.
     #[must_use]
     pub fn token_range_of_leaves(self, span: LeafRange) -> RangeInclusive<u64> {
-        let last = self
-            .first_token_of_leaf(span.end)
-            .map_or(u64::MAX, |end| end - 1);
+        let last = self.first_token_of_leaf(span.end).map_or(u64::MAX, |end| end - 1);
         self.first_token_of_leaf(span.first).unwrap_or(u64::MAX)..=last
     }
 
@@ -95,19 +93,16 @@ impl MerkleDepth {
     #[must_use]
     pub fn leaf_start_key(self, leaf: u32) -> Bytes {
         self.first_token_of_leaf(leaf)
-            .map_or_else(Bytes::new, |token| {
-                RecordKey::token_lower_bound(token).store_key()
-            })
+            .map_or_else(Bytes::new, |token| RecordKey::token_lower_bound(token).store_key())
     }
 
     /// Returns the leaves below a prefix. There are none if the prefix is longer than a leaf's.
     #[must_use]
     pub const fn leaves_under_prefix(self, prefix: TokenPrefix) -> LeafRange {
         match self.0.checked_sub(prefix.depth) {
-            Some(width) => LeafRange {
-                first: prefix.bits << width,
-                end: (prefix.bits + 1) << width,
-            },
+            Some(width) => {
+                LeafRange { first: prefix.bits << width, end: (prefix.bits + 1) << width }
+            }
             None => LeafRange { first: 0, end: 0 },
         }
     }
@@ -130,10 +125,7 @@ impl MerkleDepth {
         };
         let depth = prefix.depth + step;
         let count = if depth <= self.0 { 1_u32 << step } else { 0 };
-        (0..count).map(move |child| TokenPrefix {
-            depth,
-            bits: prefix.bits << step | child,
-        })
+        (0..count).map(move |child| TokenPrefix { depth, bits: prefix.bits << step | child })
     }
 }
 
@@ -251,10 +243,7 @@ impl MerkleTrie {
     /// Sets one leaf's hash.
     pub fn set_leaf_hash(&mut self, leaf: u32, hash: u64) {
         let (at, offset) = block_and_offset_of_leaf(leaf);
-        let block = self
-            .blocks
-            .entry(at)
-            .or_insert_with(|| Box::new(LeafBlock::EMPTY));
+        let block = self.blocks.entry(at).or_insert_with(|| Box::new(LeafBlock::EMPTY));
         block.set_leaf_hash(offset, hash);
         if block.is_empty() {
             self.blocks.remove(&at);
@@ -277,18 +266,13 @@ impl MerkleTrie {
             if end - first == block.leaves.len() {
                 return block.hash;
             }
-            block.leaves[first..end]
-                .iter()
-                .copied()
-                .fold(0, u64::wrapping_add)
+            block.leaves[first..end].iter().copied().fold(0, u64::wrapping_add)
         });
         parts.fold(0, u64::wrapping_add)
     }
 
     fn blocks_in_leaf_range(&self, span: LeafRange) -> impl Iterator<Item = (&u32, &LeafBlock)> {
-        let blocks = self
-            .blocks
-            .range(block_and_offset_of_leaf(span.first).0..span.end);
+        let blocks = self.blocks.range(block_and_offset_of_leaf(span.first).0..span.end);
         blocks.map(|(at, block)| (at, &**block))
     }
 
@@ -299,10 +283,7 @@ impl MerkleTrie {
         let from = spans.partition_point(|span| span.end <= all.first);
         let below = spans[from..].iter().take_while(|span| span.first < all.end);
         below.fold(0_u64, |sum, span| {
-            let part = LeafRange {
-                first: span.first.max(all.first),
-                end: span.end.min(all.end),
-            };
+            let part = LeafRange { first: span.first.max(all.first), end: span.end.min(all.end) };
             sum.wrapping_add(self.range_hash(part))
         })
     }
@@ -440,10 +421,7 @@ mod tests {
     #[test]
     fn tree_depth_follows_node_with_largest_share() {
         for few in [members("b", 3, 1), members("a", 1, 100)] {
-            assert_eq!(
-                depth_of(&[members("a", 800, 1), few].concat()),
-                MerkleDepth::MIN
-            );
+            assert_eq!(depth_of(&[members("a", 800, 1), few].concat()), MerkleDepth::MIN);
         }
     }
 
@@ -466,10 +444,7 @@ mod tests {
                 let token = n.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
                 trie.add_to_leaf_hash(DEPTH.leaf_of_token(token ^ (token >> 29)), n + 1);
             }
-            eprintln!(
-                "{thousand} thousand keys: {} KiB",
-                trie.memory_bytes() >> 10
-            );
+            eprintln!("{thousand} thousand keys: {} KiB", trie.memory_bytes() >> 10);
         }
         assert!(trie.memory_bytes() < 9_000_000);
     }

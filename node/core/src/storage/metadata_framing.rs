@@ -64,25 +64,16 @@ mod tests {
 
     #[test]
     fn metadata_decode_rejects_corruption_and_other_versions() {
-        let format = |version| MetadataFormat {
-            magic: *b"TEST",
-            version,
-        };
+        let format = |version| MetadataFormat { magic: *b"TEST", version };
         let bytes = format(2).encode(|out| out.put_slice(b"body"));
         assert_eq!(format(2).decode(&bytes), Ok(&b"body"[..]));
         assert_eq!(format(3).decode(&bytes), Err(MetadataDecodeError::Corrupt));
-        assert_eq!(
-            format(1).decode(&bytes),
-            Err(MetadataDecodeError::NewerVersion(2))
-        );
+        assert_eq!(format(1).decode(&bytes), Err(MetadataDecodeError::NewerVersion(2)));
         for at in 0..bytes.len() {
             let mut flipped = bytes.to_vec();
             flipped[at] ^= 1;
             assert!(format(2).decode(&flipped).is_err());
-            assert_eq!(
-                format(2).decode(&bytes[..at]),
-                Err(MetadataDecodeError::Corrupt)
-            );
+            assert_eq!(format(2).decode(&bytes[..at]), Err(MetadataDecodeError::Corrupt));
         }
     }
 }

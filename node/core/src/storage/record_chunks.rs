@@ -76,17 +76,12 @@ impl RecordLayout {
 
     /// Returns the layout of a record, or `None` if it is malformed or has no chunks.
     fn parse_if_chunked(bytes: &[u8]) -> Option<Self> {
-        Self::parse(bytes)
-            .ok()
-            .filter(|layout| !layout.chunks.is_empty())
+        Self::parse(bytes).ok().filter(|layout| !layout.chunks.is_empty())
     }
 
     /// True if `bytes` end with exactly the listed chunks.
     pub(super) fn has_intact_chunks(&self, bytes: &[u8]) -> bool {
-        let end = self
-            .chunks
-            .last()
-            .map_or(self.body.end, |last| last.range.end);
+        let end = self.chunks.last().map_or(self.body.end, |last| last.range.end);
         let is_intact = |chunk: &ChunkByteRange| xxh3_64(&bytes[chunk.range.clone()]) == chunk.hash;
         end == bytes.len() && self.chunks.iter().all(is_intact)
     }
@@ -118,9 +113,7 @@ pub(crate) fn is_chunked(record: &[u8]) -> bool {
 
 /// Returns the keys in [`Table::Chunks`] that a record lists. `key` is its key in [`Table::Objects`].
 pub fn chunk_keys(key: &[u8], record: &[u8]) -> impl Iterator<Item = Bytes> {
-    listed_chunks(record)
-        .into_iter()
-        .map(|chunk| chunk.chunk_store_key(key))
+    listed_chunks(record).into_iter().map(|chunk| chunk.chunk_store_key(key))
 }
 
 fn listed_chunks(record: &[u8]) -> SmallVec<[ChunkByteRange; 2]> {
@@ -145,11 +138,7 @@ pub fn store_writes_for_record<'a>(
     // Reserve space for the update of the record's Merkle leaf, which `anti_entropy` adds to the batch.
     let mut writes = Vec::with_capacity(2);
     let table = Table::Chunks;
-    for chunk in earlier
-        .iter()
-        .flatten()
-        .filter(|chunk| !lists(chunks, chunk))
-    {
+    for chunk in earlier.iter().flatten().filter(|chunk| !lists(chunks, chunk)) {
         let key = chunk.chunk_store_key(&key);
         let write = Write::Delete { table, key };
         if !writes.contains(&write) {
@@ -191,10 +180,8 @@ pub fn reassemble<E>(
     while let Some(layout) =
         RecordLayout::parse_if_chunked(&head).filter(|parts| parts.body.end == head.len())
     {
-        let found = layout
-            .chunks
-            .iter()
-            .map(|chunk| get(Table::Chunks, &chunk.chunk_store_key(key)));
+        let found =
+            layout.chunks.iter().map(|chunk| get(Table::Chunks, &chunk.chunk_store_key(key)));
         if let Some(mut parts) = found.collect::<Result<Option<Vec<Bytes>>, E>>()? {
             parts.insert(0, head);
             return Ok(Some(parts.concat().into()));

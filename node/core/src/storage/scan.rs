@@ -38,21 +38,13 @@ pub struct StoreRange {
 impl StoreRange {
     /// Returns a range without any key.
     pub(crate) fn empty() -> Self {
-        Self {
-            start: store_key_successor(&[]),
-            end: store_key_successor(&[]),
-        }
+        Self { start: store_key_successor(&[]), end: store_key_successor(&[]) }
     }
 
     /// Returns the range from `start` to the last record that has the token `last`.
     pub(crate) fn up_to_token_inclusive(start: Bytes, last: u64) -> Self {
-        let end = last
-            .checked_add(1)
-            .map(|token| RecordKey::token_lower_bound(token).store_key());
-        Self {
-            start,
-            end: end.unwrap_or_default(),
-        }
+        let end = last.checked_add(1).map(|token| RecordKey::token_lower_bound(token).store_key());
+        Self { start, end: end.unwrap_or_default() }
     }
 
     /// Returns the tokens that records in this range may have.
@@ -142,8 +134,7 @@ impl ScanBounds {
 
     /// True if the scan includes the bucket of this key of the `Objects` table.
     pub fn includes_bucket_of_key(&self, object_key: &[u8]) -> bool {
-        self.only_bucket
-            .is_none_or(|only| only == bucket_of_store_key(object_key))
+        self.only_bucket.is_none_or(|only| only == bucket_of_store_key(object_key))
     }
 }
 
@@ -151,10 +142,7 @@ impl ScanBounds {
 #[must_use]
 pub fn token_of_store_key(object_key: &[u8]) -> u64 {
     let mut token = [0; 8];
-    token
-        .iter_mut()
-        .zip(object_key)
-        .for_each(|(to, from)| *to = *from);
+    token.iter_mut().zip(object_key).for_each(|(to, from)| *to = *from);
     u64::from_be_bytes(token)
 }
 

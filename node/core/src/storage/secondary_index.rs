@@ -43,10 +43,7 @@ const SIGN_POSITIVE: u8 = 3;
 /// The key in [`Table::Meta`] of the ids of the indexes that this node has built.
 pub const META_BUILT_INDEXES_KEY: &[u8] = b"indexes-built";
 
-const BUILT_INDEXES_FORMAT: MetadataFormat = MetadataFormat {
-    magic: *b"QIDX",
-    version: 2,
-};
+const BUILT_INDEXES_FORMAT: MetadataFormat = MetadataFormat { magic: *b"QIDX", version: 2 };
 
 /// The progress of an unfinished index build.
 #[derive(Clone, Debug)]
@@ -93,9 +90,7 @@ pub(crate) fn parse_build_cursor(value: &[u8]) -> Option<BuildCursor> {
 }
 
 fn read_index_ids(body: &mut &[u8]) -> Option<BTreeSet<u64>> {
-    (0..body.try_get_u64_le().ok()?)
-        .map(|_| body.try_get_u64_le().ok())
-        .collect()
+    (0..body.try_get_u64_le().ok()?).map(|_| body.try_get_u64_le().ok()).collect()
 }
 
 /// Extracts the terms of a JSON value for one index, in an order-preserving byte encoding.
@@ -114,11 +109,7 @@ fn terms_by_index(indexes: &[IndexInfo], value: &[u8]) -> Vec<Vec<Vec<u8>>> {
     }
     let pointers: Vec<&str> = indexes.iter().map(|index| index.pointer.as_str()).collect();
     let fields = json_pointer::extract_fields(value, &pointers);
-    indexes
-        .iter()
-        .zip(&fields)
-        .map(|(index, field)| terms_of_field(index, field))
-        .collect()
+    indexes.iter().zip(&fields).map(|(index, field)| terms_of_field(index, field)).collect()
 }
 
 fn array_elements(json: &RawValue) -> Option<Vec<&RawValue>> {
@@ -130,19 +121,13 @@ fn terms_of_field(index: &IndexInfo, field: &json_pointer::FieldLookup<'_>) -> V
     let Ok(field) = *field else {
         return vec![UNINDEXABLE_MARKER_TERM.into()];
     };
-    let mut fields = field
-        .and_then(array_elements)
-        .unwrap_or_else(|| Vec::from_iter(field));
+    let mut fields = field.and_then(array_elements).unwrap_or_else(|| Vec::from_iter(field));
     fields.retain(|field| field.get() != "null");
     let term = |field: &&RawValue| match index.kind {
         TermKind::Text => Some(serde_json::from_str::<String>(field.get()).ok()?.into()),
         TermKind::Number => encode_number_term(field),
     };
-    let mut terms: Vec<_> = fields
-        .iter()
-        .filter_map(term)
-        .take(TERMS_PER_VALUE_MAX)
-        .collect();
+    let mut terms: Vec<_> = fields.iter().filter_map(term).take(TERMS_PER_VALUE_MAX).collect();
     if terms.len() < fields.len() {
         terms.push(UNINDEXABLE_MARKER_TERM.into());
     }
@@ -174,9 +159,7 @@ fn encode_number_term(json: &RawValue) -> Option<Vec<u8>> {
     let shift = i32::try_from(digits.len()).ok()? - i32::try_from(fraction.len()).ok()?;
     let exponent = shift.checked_add(exponent.parse().ok()?)?;
     let biased = exponent.abs_diff(i32::MIN).to_be_bytes();
-    let magnitude = biased
-        .into_iter()
-        .chain(digits.trim_end_matches('0').bytes());
+    let magnitude = biased.into_iter().chain(digits.trim_end_matches('0').bytes());
     Some(if json.get().starts_with('-') {
         // The 0xff terminator makes -1.2 sort above -1.23.
         let inverted = magnitude.map(|byte| !byte).chain([u8::MAX]);
@@ -234,11 +217,7 @@ pub(crate) fn entries_of_value(indexes: &[IndexInfo], key: &RecordKey, value: &[
 
 /// Returns the write that stores an entry.
 pub(crate) const fn put_entry(key: Bytes) -> Write {
-    Write::Put {
-        table: Table::Index,
-        key,
-        value: Bytes::new(),
-    }
+    Write::Put { table: Table::Index, key, value: Bytes::new() }
 }
 
 /// Returns the write that deletes an entry.
@@ -271,24 +250,16 @@ mod tests {
 
     #[test]
     fn unindexable_values_are_indexed_under_marker_term() {
-        let index = IndexInfo {
-            pointer: "/a/b".into(),
-            ..IndexInfo::default()
-        };
+        let index = IndexInfo { pointer: "/a/b".into(), ..IndexInfo::default() };
         let of = |value: &str| extract_terms(&index, value.as_bytes());
         assert_eq!(of(r#"{"a":{"b":"x"}}"#), [b"x"]);
         assert_eq!(
             of(r#"{"a":{"b":["x",1,null,["z"],"y"]}}"#),
             [b"x", b"y", UNINDEXABLE_MARKER_TERM]
         );
-        for absent in [
-            r#"{"a":{"b":null}}"#,
-            r#"{"a":{"b":[]}}"#,
-            r#"{"a":null}"#,
-            r#"{"a":[ ]}"#,
-            "{}",
-            "",
-        ] {
+        for absent in
+            [r#"{"a":{"b":null}}"#, r#"{"a":{"b":[]}}"#, r#"{"a":null}"#, r#"{"a":[ ]}"#, "{}", ""]
+        {
             assert!(of(absent).is_empty(), "{absent}");
         }
         for unfit in [
@@ -349,16 +320,10 @@ mod tests {
 
     #[test]
     fn term_extraction_ignores_invalid_unrelated_fields() {
-        let index = IndexInfo {
-            pointer: "/a~1b/1".to_owned(),
-            ..IndexInfo::default()
-        };
+        let index = IndexInfo { pointer: "/a~1b/1".to_owned(), ..IndexInfo::default() };
         let deep = "[".repeat(500) + &"]".repeat(500);
         let value =
             format!(r#" {{"bio":"\ud83d","n":1e400,"deep":{deep},"a/b":[0, ["x", 5, "y"]]}}"#);
-        assert_eq!(
-            extract_terms(&index, value.as_bytes()),
-            [b"x", b"y", UNINDEXABLE_MARKER_TERM]
-        );
+        assert_eq!(extract_terms(&index, value.as_bytes()), [b"x", b"y", UNINDEXABLE_MARKER_TERM]);
     }
 }

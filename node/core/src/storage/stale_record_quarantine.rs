@@ -83,10 +83,7 @@ pub fn put_in_progress_marker(why: QuarantineReason) -> Write {
 /// Returns the write which records that the node has finished moving all its records into quarantine.
 #[must_use]
 pub const fn delete_in_progress_marker() -> Write {
-    Write::Delete {
-        table: Table::Meta,
-        key: Bytes::from_static(META_IN_PROGRESS_KEY),
-    }
+    Write::Delete { table: Table::Meta, key: Bytes::from_static(META_IN_PROGRESS_KEY) }
 }
 
 /// Returns the writes that move a record or hint from `table` into quarantine at Unix time `since_ms`. Empty
@@ -107,21 +104,14 @@ pub fn move_to_quarantine_writes(
     let Some((hint_for, key)) = parsed else {
         return Vec::new();
     };
-    let quarantined = QuarantineKey {
-        key,
-        hint_for,
-        since_ms,
-    };
+    let quarantined = QuarantineKey { key, hint_for, since_ms };
     let mut writes = vec![
         Write::Put {
             table: Table::Meta,
             key: quarantined.store_key(),
             value: encode_reason_and_record(why, record),
         },
-        Write::Delete {
-            table,
-            key: store_key.clone(),
-        },
+        Write::Delete { table, key: store_key.clone() },
     ];
     if table == Table::Objects {
         let table = Table::Chunks;
@@ -192,10 +182,7 @@ mod tests {
     #[test]
     fn malformed_quarantine_value_fails_to_decode() {
         for bytes in [&b""[..], b"\x01", b"\x02\x01x", b"\x01\x09x"] {
-            assert_eq!(
-                decode_reason_and_record(&Bytes::copy_from_slice(bytes)),
-                None
-            );
+            assert_eq!(decode_reason_and_record(&Bytes::copy_from_slice(bytes)), None);
         }
     }
 }

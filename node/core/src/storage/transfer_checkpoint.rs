@@ -12,10 +12,7 @@ use super::{
     Table, Write, cluster_state::META_TRANSFER_CHECKPOINT_KEY, metadata_framing::MetadataFormat,
 };
 
-const FORMAT: MetadataFormat = MetadataFormat {
-    magic: *b"QTRF",
-    version: 1,
-};
+const FORMAT: MetadataFormat = MetadataFormat { magic: *b"QTRF", version: 1 };
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Checkpoint {
@@ -78,10 +75,7 @@ impl Checkpoint {
 
 /// Returns the write that deletes the checkpoint, for use when the transferred records have been lost.
 pub(crate) const fn delete() -> Write {
-    Write::Delete {
-        table: Table::Meta,
-        key: Bytes::from_static(META_TRANSFER_CHECKPOINT_KEY),
-    }
+    Write::Delete { table: Table::Meta, key: Bytes::from_static(META_TRANSFER_CHECKPOINT_KEY) }
 }
 
 #[cfg(test)]

@@ -92,10 +92,7 @@ mod tests {
         assert!(
             matches!(run(BlockingPop::Min), Reply::Error(error) if error.starts_with("WRONGTYPE"))
         );
-        assert_eq!(
-            run(BlockingPop::Left),
-            Reply::bulk_array(&["k".into(), "a".into()])
-        );
+        assert_eq!(run(BlockingPop::Left), Reply::bulk_array(&["k".into(), "a".into()]));
         assert_eq!(run(BlockingPop::Left), Reply::NilArray);
     }
 

@@ -72,10 +72,7 @@ pub enum SortedBucketSupport {
 }
 
 /// The string command that is applied to the record of a field or member.
-#[expect(
-    missing_docs,
-    reason = "the variants are named after their Redis commands"
-)]
+#[expect(missing_docs, reason = "the variants are named after their Redis commands")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SortedBucketItemCommand {
     Del,
@@ -89,10 +86,7 @@ pub enum SortedBucketItemCommand {
 }
 
 /// A command that reads a range of a collection's records.
-#[expect(
-    missing_docs,
-    reason = "the variants are named after their Redis commands"
-)]
+#[expect(missing_docs, reason = "the variants are named after their Redis commands")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SortedBucketRangeCommand {
     Del,
@@ -109,10 +103,7 @@ pub enum SortedBucketRangeCommand {
 }
 
 /// A command on several or all keys of a database.
-#[expect(
-    missing_docs,
-    reason = "the variants are named after their Redis commands"
-)]
+#[expect(missing_docs, reason = "the variants are named after their Redis commands")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyspaceCommand {
     Copy,
@@ -128,10 +119,7 @@ pub enum KeyspaceCommand {
 }
 
 /// A command about the connection, the server, or the stored form of a key.
-#[expect(
-    missing_docs,
-    reason = "the variants are named after their Redis commands"
-)]
+#[expect(missing_docs, reason = "the variants are named after their Redis commands")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServerCommand {
     Auth,
@@ -177,10 +165,7 @@ pub enum ScriptSource {
 }
 
 /// What a command does to the subscriptions of its connection.
-#[expect(
-    missing_docs,
-    reason = "the variants are named after their Redis commands"
-)]
+#[expect(missing_docs, reason = "the variants are named after their Redis commands")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SubscriptionChange {
     Subscribe(SubscriptionKind),

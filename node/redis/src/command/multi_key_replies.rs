@@ -21,9 +21,7 @@ pub enum ReplyCombiner {
 pub fn combine_replies(mut replies: Vec<Reply>, joined: ReplyCombiner, writes: bool) -> Reply {
     let is_error = |reply: &Reply| matches!(reply, Reply::Error(_));
     if let Some(first) = replies.iter().position(is_error) {
-        let some_changed = replies
-            .iter()
-            .any(|r| !is_error(r) || r.is_unknown_outcome());
+        let some_changed = replies.iter().any(|r| !is_error(r) || r.is_unknown_outcome());
         let error = replies.swap_remove(first);
         if let Reply::Error(error) = &error
             && writes
@@ -40,11 +38,7 @@ pub fn combine_replies(mut replies: Vec<Reply>, joined: ReplyCombiner, writes: b
         ReplyCombiner::Ok => Reply::OK,
         ReplyCombiner::Sum => {
             let number = |reply| {
-                if let Reply::Integer(number) = reply {
-                    number
-                } else {
-                    0
-                }
+                if let Reply::Integer(number) = reply { number } else { 0 }
             };
             Reply::Integer(replies.into_iter().map(number).sum())
         }
@@ -70,23 +64,14 @@ impl SetOperation {
     /// If one of the sets could not be read.
     pub fn apply_set_operation(self, sets: Vec<Reply>, limit: usize) -> Result<Reply, Reply> {
         let text = |reply| {
-            if let Reply::Bulk(bytes) = reply {
-                Some(bytes)
-            } else {
-                None
-            }
+            if let Reply::Bulk(bytes) = reply { Some(bytes) } else { None }
         };
         let mut all = Vec::with_capacity(sets.len());
         for set in sets {
             let Reply::Set(members) = set else {
                 return Err(set);
             };
-            all.push(
-                members
-                    .into_iter()
-                    .filter_map(text)
-                    .collect::<BTreeSet<_>>(),
-            );
+            all.push(members.into_iter().filter_map(text).collect::<BTreeSet<_>>());
         }
         let mut all = all.into_iter();
         let mut result = all.next().unwrap_or_default();
@@ -97,9 +82,7 @@ impl SetOperation {
                 Self::Union => result.extend(set),
             }
         }
-        Ok(Reply::Set(
-            result.into_iter().take(limit).map(Reply::Bulk).collect(),
-        ))
+        Ok(Reply::Set(result.into_iter().take(limit).map(Reply::Bulk).collect()))
     }
 }
 
@@ -112,10 +95,7 @@ mod tests {
         let error = || Reply::Error("CLUSTERDOWN nothing was applied".to_owned());
         let some = combine_replies(vec![Reply::OK, error()], ReplyCombiner::Ok, true);
         assert!(some.is_unknown_outcome(), "{some:?}");
-        assert_eq!(
-            combine_replies(vec![error(), error()], ReplyCombiner::Ok, true),
-            error()
-        );
+        assert_eq!(combine_replies(vec![error(), error()], ReplyCombiner::Ok, true), error());
         let read = vec![Reply::Nil, error()];
         assert_eq!(combine_replies(read, ReplyCombiner::Array, false), error());
     }

@@ -266,9 +266,7 @@ fn unknown_command_error(argv: &[Bytes]) -> Reply {
     let quoted = |word| format!("'{}' ", excerpt(word));
     let name = argv.first().map(excerpt).unwrap_or_default();
     let arguments: String = argv.iter().skip(1).take(8).map(quoted).collect();
-    Reply::error(&format!(
-        "unknown command '{name}', with args beginning with: {arguments}"
-    ))
+    Reply::error(&format!("unknown command '{name}', with args beginning with: {arguments}"))
 }
 
 const ONE_KEY: KeyPositions = KeyPositions::Range { last: 1, step: 1 };
@@ -427,10 +425,7 @@ mod tests {
             Err(Reply::Error(error)) => error,
             other => panic!("{other:?}"),
         };
-        assert_eq!(
-            error("mset a 1 b"),
-            "ERR wrong number of arguments for 'mset' command"
-        );
+        assert_eq!(error("mset a 1 b"), "ERR wrong number of arguments for 'mset' command");
         assert_eq!(
             error("xadd x 0"),
             "ERR unknown command 'xadd', with args beginning with: 'x' '0' "
@@ -458,14 +453,9 @@ mod tests {
         assert_eq!(run("LMOVE l l LEFT right"), Ok(Reply::bulk_text("c")));
         assert_eq!(run("LMOVE l l right RIGHT"), Ok(Reply::bulk_text("c")));
         assert!(run("LMOVE l l up down").is_err());
-        assert_eq!(
-            run("LRANGE l 0 -1"),
-            Ok(Reply::bulk_array(&["a", "b", "c"].map(Bytes::from)))
-        );
+        assert_eq!(run("LRANGE l 0 -1"), Ok(Reply::bulk_array(&["a", "b", "c"].map(Bytes::from))));
         assert!(matches!(
-            lookup_and_check_arity(&argv("RPOPLPUSH l m"))
-                .unwrap()
-                .handler,
+            lookup_and_check_arity(&argv("RPOPLPUSH l m")).unwrap().handler,
             CommandHandler::CrossKey
         ));
         assert!(lookup_and_check_arity(&argv("LMOVE l l LEFT")).is_err());

@@ -44,16 +44,12 @@ pub(crate) fn hsetnx(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -
 }
 
 pub(crate) fn hget(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
-    Ok(Reply::bulk_or_nil(
-        borrow_collection::<Fields>(entry)?.get(&args[0]),
-    ))
+    Ok(Reply::bulk_or_nil(borrow_collection::<Fields>(entry)?.get(&args[0])))
 }
 
 pub(crate) fn hmget(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let fields = borrow_collection::<Fields>(entry)?;
-    let values = args
-        .iter()
-        .map(|field| Reply::bulk_or_nil(fields.get(field)));
+    let values = args.iter().map(|field| Reply::bulk_or_nil(fields.get(field)));
     Ok(Reply::Array(values.collect()))
 }
 
@@ -64,15 +60,11 @@ pub(crate) fn hgetall(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> 
 }
 
 pub(crate) fn hkeys(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
-    Ok(Reply::bulk_array(
-        borrow_collection::<Fields>(entry)?.keys(),
-    ))
+    Ok(Reply::bulk_array(borrow_collection::<Fields>(entry)?.keys()))
 }
 
 pub(crate) fn hvals(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
-    Ok(Reply::bulk_array(
-        borrow_collection::<Fields>(entry)?.values(),
-    ))
+    Ok(Reply::bulk_array(borrow_collection::<Fields>(entry)?.values()))
 }
 
 pub(crate) fn hlen(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
@@ -80,17 +72,11 @@ pub(crate) fn hlen(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> Cmd
 }
 
 pub(crate) fn hstrlen(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
-    Ok(Reply::from_count(
-        borrow_collection::<Fields>(entry)?
-            .get(&args[0])
-            .map_or(0, Bytes::len),
-    ))
+    Ok(Reply::from_count(borrow_collection::<Fields>(entry)?.get(&args[0]).map_or(0, Bytes::len)))
 }
 
 pub(crate) fn hexists(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
-    Ok(Reply::from_bool(
-        borrow_collection::<Fields>(entry)?.contains_key(&args[0]),
-    ))
+    Ok(Reply::from_bool(borrow_collection::<Fields>(entry)?.contains_key(&args[0])))
 }
 
 pub(crate) fn hdel(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
@@ -128,10 +114,8 @@ pub(crate) fn hincrbyfloat(entry: &mut KeyState, args: Args<'_>, _: &mut Command
 }
 
 pub(crate) fn hrandfield(entry: &mut KeyState, args: Args<'_>, env: &mut CommandEnv) -> CmdResult {
-    let all: Vec<(Bytes, Bytes)> = borrow_collection::<Fields>(entry)?
-        .into_owned()
-        .into_iter()
-        .collect();
+    let all: Vec<(Bytes, Bytes)> =
+        borrow_collection::<Fields>(entry)?.into_owned().into_iter().collect();
     let with_values = match args {
         [] => {
             let one = pick_random_elements(all, 1, env)?.pop();
@@ -152,8 +136,5 @@ pub(crate) fn hrandfield(entry: &mut KeyState, args: Args<'_>, env: &mut Command
 
 pub(crate) fn hscan(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let pairs = borrow_collection::<Fields>(entry)?.into_owned().into_iter();
-    scan_reply(
-        args,
-        pairs.map(|(field, value)| (field, Some(Reply::Bulk(value)))),
-    )
+    scan_reply(args, pairs.map(|(field, value)| (field, Some(Reply::Bulk(value)))))
 }

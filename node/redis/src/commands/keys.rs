@@ -34,23 +34,15 @@ impl ExpiryOption {
         command: &str,
         env: &CommandEnv,
     ) -> Result<bool, Reply> {
-        let units = [
-            ("ex", 1_000, true),
-            ("px", 1, true),
-            ("exat", 1_000, false),
-            ("pxat", 1, false),
-        ];
-        let unit = units
-            .into_iter()
-            .find(|(name, ..)| matches_keyword(option, name));
+        let units =
+            [("ex", 1_000, true), ("px", 1, true), ("exat", 1_000, false), ("pxat", 1, false)];
+        let unit = units.into_iter().find(|(name, ..)| matches_keyword(option, name));
         let Some((_, factor, is_relative)) = unit.filter(|_| !self.has_expiry()) else {
             return Ok(false);
         };
         let time = integer_arg(args.next().ok_or_else(syntax_error)?)?;
         let base = if is_relative { env.now_ms()? } else { 0 };
-        let at = (time > 0)
-            .then(|| absolute_expiry_ms(time, factor, base))
-            .flatten();
+        let at = (time > 0).then(|| absolute_expiry_ms(time, factor, base)).flatten();
         let invalid = || Reply::error(&format!("invalid expire time in '{command}' command"));
         self.0 = Some(at.ok_or_else(invalid)?);
         Ok(true)
@@ -73,9 +65,7 @@ pub(crate) fn exists(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> C
 }
 
 pub(crate) fn key_type(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
-    Ok(Reply::Simple(
-        entry.value.as_ref().map_or("none", Value::type_name),
-    ))
+    Ok(Reply::Simple(entry.value.as_ref().map_or("none", Value::type_name)))
 }
 
 fn run_expire_command(

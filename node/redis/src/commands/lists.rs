@@ -26,9 +26,7 @@ enum ListEnd {
 impl ListEnd {
     fn parse(word: &Bytes) -> Result<Self, Reply> {
         let sides = [("left", Self::Left), ("right", Self::Right)];
-        let named = sides
-            .into_iter()
-            .find(|(name, _)| matches_keyword(word, name));
+        let named = sides.into_iter().find(|(name, _)| matches_keyword(word, name));
         named.map(|(_, side)| side).ok_or_else(syntax_error)
     }
 
@@ -51,9 +49,7 @@ impl ListEnd {
 fn resolve_index(index: i64, len: usize) -> Option<usize> {
     let length = i64::try_from(len).ok()?;
     let position = if index < 0 { index + length } else { index };
-    usize::try_from(position)
-        .ok()
-        .filter(|position| *position < len)
+    usize::try_from(position).ok().filter(|position| *position < len)
 }
 
 fn push(entry: &mut KeyState, items: Args<'_>, side: ListEnd) -> CmdResult {
@@ -91,11 +87,7 @@ pub(crate) fn rpushx(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -
 
 fn pop(entry: &mut KeyState, args: Args<'_>, side: ListEnd) -> CmdResult {
     if args.len() > 1 {
-        let name = if side == ListEnd::Left {
-            "lpop"
-        } else {
-            "rpop"
-        };
+        let name = if side == ListEnd::Left { "lpop" } else { "rpop" };
         return Err(Reply::wrong_arity_error(name));
     }
     let count = parse_optional_count(args)?;
@@ -143,29 +135,21 @@ pub(crate) fn rpoplpush(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -
 }
 
 pub(crate) fn llen(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
-    Ok(Reply::from_count(
-        borrow_collection::<Elements>(entry)?.len(),
-    ))
+    Ok(Reply::from_count(borrow_collection::<Elements>(entry)?.len()))
 }
 
 pub(crate) fn lindex(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let index = integer_arg_at(args, 0)?;
     let elements = borrow_collection::<Elements>(entry)?;
     let position = resolve_index(index, elements.len());
-    Ok(Reply::bulk_or_nil(
-        position.and_then(|position| elements.get(position)),
-    ))
+    Ok(Reply::bulk_or_nil(position.and_then(|position| elements.get(position))))
 }
 
 pub(crate) fn lrange(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let start = integer_arg_at(args, 0)?;
     let end = integer_arg_at(args, 1)?;
     let elements = borrow_collection::<Elements>(entry)?;
-    Ok(Reply::bulk_array(elements.range(resolve_index_range(
-        start,
-        end,
-        elements.len(),
-    ))))
+    Ok(Reply::bulk_array(elements.range(resolve_index_range(start, end, elements.len()))))
 }
 
 pub(crate) fn ltrim(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
@@ -281,13 +265,9 @@ pub(crate) fn lpos(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> 
         found.map(|(at, _)| at).collect()
     };
     if count.is_none() {
-        return Ok(found
-            .first()
-            .map_or(Reply::Nil, |at| Reply::from_count(*at)));
+        return Ok(found.first().map_or(Reply::Nil, |at| Reply::from_count(*at)));
     }
-    Ok(Reply::Array(
-        found.into_iter().map(Reply::from_count).collect(),
-    ))
+    Ok(Reply::Array(found.into_iter().map(Reply::from_count).collect()))
 }
 
 #[cfg(test)]

@@ -38,28 +38,20 @@ pub(crate) fn srem(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> 
 }
 
 pub(crate) fn smembers(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
-    Ok(Reply::Set(bulk_replies(
-        borrow_collection::<Members>(entry)?.into_owned(),
-    )))
+    Ok(Reply::Set(bulk_replies(borrow_collection::<Members>(entry)?.into_owned())))
 }
 
 pub(crate) fn scard(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
-    Ok(Reply::from_count(
-        borrow_collection::<Members>(entry)?.len(),
-    ))
+    Ok(Reply::from_count(borrow_collection::<Members>(entry)?.len()))
 }
 
 pub(crate) fn sismember(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
-    Ok(Reply::from_bool(
-        borrow_collection::<Members>(entry)?.contains(&args[0]),
-    ))
+    Ok(Reply::from_bool(borrow_collection::<Members>(entry)?.contains(&args[0])))
 }
 
 pub(crate) fn smismember(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let members = borrow_collection::<Members>(entry)?;
-    let flags = args
-        .iter()
-        .map(|member| Reply::from_bool(members.contains(member)));
+    let flags = args.iter().map(|member| Reply::from_bool(members.contains(member)));
     Ok(Reply::Array(flags.collect()))
 }
 
@@ -81,25 +73,14 @@ pub(crate) fn spop(entry: &mut KeyState, args: Args<'_>, env: &mut CommandEnv) -
 }
 
 pub(crate) fn srandmember(entry: &mut KeyState, args: Args<'_>, env: &mut CommandEnv) -> CmdResult {
-    let all: Vec<Bytes> = borrow_collection::<Members>(entry)?
-        .into_owned()
-        .into_iter()
-        .collect();
+    let all: Vec<Bytes> = borrow_collection::<Members>(entry)?.into_owned().into_iter().collect();
     if args.is_empty() {
-        return Ok(Reply::bulk_or_nil(
-            pick_random_elements(all, 1, env)?.first(),
-        ));
+        return Ok(Reply::bulk_or_nil(pick_random_elements(all, 1, env)?.first()));
     }
-    Ok(Reply::bulk_array(&pick_random_elements(
-        all,
-        integer_arg_at(args, 0)?,
-        env,
-    )?))
+    Ok(Reply::bulk_array(&pick_random_elements(all, integer_arg_at(args, 0)?, env)?))
 }
 
 pub(crate) fn sscan(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
-    let members = borrow_collection::<Members>(entry)?
-        .into_owned()
-        .into_iter();
+    let members = borrow_collection::<Members>(entry)?.into_owned().into_iter();
     scan_reply(args, members.map(|member| (member, None)))
 }

@@ -82,11 +82,7 @@ pub(crate) fn set(entry: &mut KeyState, args: Args<'_>, env: &mut CommandEnv) ->
             return Err(syntax_error());
         }
     }
-    let before = if gets {
-        Some(Reply::bulk_or_nil(string_value(entry)?))
-    } else {
-        None
-    };
+    let before = if gets { Some(Reply::bulk_or_nil(string_value(entry)?)) } else { None };
     let differs = if_equal.is_some() && string_value(entry)? != if_equal;
     if differs || (if_absent && entry.value.is_some()) || (if_present && entry.value.is_none()) {
         return Ok(before.unwrap_or(Reply::Nil));
@@ -243,10 +239,7 @@ pub(crate) fn incrby(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -
 
 pub(crate) fn decrby(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let by = integer_arg_at(args, 0)?.checked_neg();
-    increment_by(
-        entry,
-        by.ok_or_else(|| Reply::error("decrement would overflow"))?,
-    )
+    increment_by(entry, by.ok_or_else(|| Reply::error("decrement would overflow"))?)
 }
 
 pub(crate) fn incrbyfloat(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
@@ -291,12 +284,7 @@ pub(crate) fn getbit(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -
 
 pub(crate) fn bitcount(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let current = string_or_empty(entry)?;
-    let ones = |bytes: &[u8]| {
-        bytes
-            .iter()
-            .map(|byte| byte.count_ones() as usize)
-            .sum::<usize>()
-    };
+    let ones = |bytes: &[u8]| bytes.iter().map(|byte| byte.count_ones() as usize).sum::<usize>();
     let (by_bit, range) = match args {
         [] => return Ok(Reply::from_count(ones(&current))),
         [start, end] => (false, (start, end)),
@@ -307,9 +295,7 @@ pub(crate) fn bitcount(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv)
     let start = integer_arg(range.0)?;
     let end = integer_arg(range.1)?;
     if !by_bit {
-        return Ok(Reply::from_count(ones(
-            &current[substring_range(start, end, current.len())],
-        )));
+        return Ok(Reply::from_count(ones(&current[substring_range(start, end, current.len())])));
     }
     let bits = substring_range(start, end, current.len() * 8);
     let set = bits.filter(|bit| current[bit / 8] >> (7 - bit % 8) & 1 == 1);

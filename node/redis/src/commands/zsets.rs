@@ -43,10 +43,7 @@ fn members_reply(members: RankedMembers, with_scores: bool) -> Reply {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-#[expect(
-    clippy::struct_excessive_bools,
-    reason = "these are the options of ZADD"
-)]
+#[expect(clippy::struct_excessive_bools, reason = "these are the options of ZADD")]
 struct ZaddOptions {
     if_absent: bool,
     if_present: bool,
@@ -95,9 +92,7 @@ pub(crate) fn zadd(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> 
         return Err(Reply::error(message));
     }
     if increments && pairs.len() > 2 {
-        return Err(Reply::error(
-            "INCR option supports a single increment-element pair",
-        ));
+        return Err(Reply::error("INCR option supports a single increment-element pair"));
     }
     let scores = pairs.chunks_exact(2).map(|pair| parse_score(&pair[0]));
     let scores: Vec<f64> = scores.collect::<Result<_, _>>()?;
@@ -107,11 +102,7 @@ pub(crate) fn zadd(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> 
     let mut last = None;
     for (pair, score) in pairs.chunks_exact(2).zip(scores) {
         let before = members.get(&pair[1]).copied();
-        let after = if increments {
-            before.unwrap_or(0.0) + score
-        } else {
-            score
-        };
+        let after = if increments { before.unwrap_or(0.0) + score } else { score };
         if after.is_nan() {
             return Err(Reply::error("resulting score is not a number (NaN)"));
         }
@@ -129,27 +120,17 @@ pub(crate) fn zadd(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> 
     if increments {
         return Ok(last.map_or(Reply::Nil, Reply::Double));
     }
-    Ok(Reply::from_count(if counts_changes {
-        new + changed
-    } else {
-        new
-    }))
+    Ok(Reply::from_count(if counts_changes { new + changed } else { new }))
 }
 
 pub(crate) fn zincrby(entry: &mut KeyState, args: Args<'_>, env: &mut CommandEnv) -> CmdResult {
-    let words = [
-        Bytes::from_static(b"incr"),
-        args[0].clone(),
-        args[1].clone(),
-    ];
+    let words = [Bytes::from_static(b"incr"), args[0].clone(), args[1].clone()];
     zadd(entry, &words, env)
 }
 
 pub(crate) fn zrem(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let mut members = edit_collection::<ScoresByMember>(entry)?;
-    let removed = args
-        .iter()
-        .filter(|member| members.remove(*member).is_some());
+    let removed = args.iter().filter(|member| members.remove(*member).is_some());
     let removed = removed.count();
     if removed > 0 {
         members.commit_edit();
@@ -158,26 +139,17 @@ pub(crate) fn zrem(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> 
 }
 
 pub(crate) fn zcard(entry: &mut KeyState, _: Args<'_>, _: &mut CommandEnv) -> CmdResult {
-    Ok(Reply::from_count(
-        borrow_collection::<ScoresByMember>(entry)?.len(),
-    ))
+    Ok(Reply::from_count(borrow_collection::<ScoresByMember>(entry)?.len()))
 }
 
 pub(crate) fn zscore(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
-    let score = borrow_collection::<ScoresByMember>(entry)?
-        .get(&args[0])
-        .copied();
+    let score = borrow_collection::<ScoresByMember>(entry)?.get(&args[0]).copied();
     Ok(score.map_or(Reply::Nil, Reply::Double))
 }
 
 pub(crate) fn zmscore(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
     let members = borrow_collection::<ScoresByMember>(entry)?;
-    let score = |member| {
-        members
-            .get(member)
-            .copied()
-            .map_or(Reply::Nil, Reply::Double)
-    };
+    let score = |member| members.get(member).copied().map_or(Reply::Nil, Reply::Double);
     Ok(Reply::Array(args.iter().map(score).collect()))
 }
 
@@ -189,11 +161,7 @@ fn rank(entry: &KeyState, args: Args<'_>, reverse: bool) -> CmdResult {
     };
     let all = sorted_by_score(borrow_collection::<ScoresByMember>(entry)?.into_owned());
     let Some(at) = all.iter().position(|(member, _)| *member == args[0]) else {
-        return Ok(if with_score {
-            Reply::NilArray
-        } else {
-            Reply::Nil
-        });
+        return Ok(if with_score { Reply::NilArray } else { Reply::Nil });
     };
     let rank = Reply::from_count(if reverse { all.len() - 1 - at } else { at });
     if with_score {
@@ -227,17 +195,12 @@ fn bounds_to_index_range(
 ) -> Result<Range<usize>, Reply> {
     let (start, end) = match by {
         RangeBy::Rank => {
-            return Ok(resolve_index_range(
-                integer_arg(min)?,
-                integer_arg(max)?,
-                all.len(),
-            ));
+            return Ok(resolve_index_range(integer_arg(min)?, integer_arg(max)?, all.len()));
         }
         RangeBy::Score => {
             let bound = |text: &Bytes| {
-                let (open, text) = text
-                    .strip_prefix(b"(")
-                    .map_or((false, &text[..]), |t| (true, t));
+                let (open, text) =
+                    text.strip_prefix(b"(").map_or((false, &text[..]), |t| (true, t));
                 let invalid = || Reply::error("min or max is not a float");
                 Ok::<_, Reply>((open, parse_float(text).ok_or_else(invalid)?))
             };
@@ -316,11 +279,7 @@ fn range_reply(
         all[indices].to_vec()
     } else {
         // In reverse, the first bound is the greater one.
-        let (min, max) = if reverse {
-            (&args[1], &args[0])
-        } else {
-            (&args[0], &args[1])
-        };
+        let (min, max) = if reverse { (&args[1], &args[0]) } else { (&args[0], &args[1]) };
         let indices = bounds_to_index_range(&all, by, min, max)?;
         let mut chosen = all[indices].to_vec();
         if reverse {
@@ -329,9 +288,7 @@ fn range_reply(
         chosen
     };
     if let Some((offset, count)) = limit {
-        let skip = usize::try_from(offset)
-            .unwrap_or(usize::MAX)
-            .min(chosen.len());
+        let skip = usize::try_from(offset).unwrap_or(usize::MAX).min(chosen.len());
         chosen.drain(..skip);
         chosen.truncate(usize::try_from(count).unwrap_or(usize::MAX));
     }
@@ -372,9 +329,7 @@ pub(crate) fn zrevrangebylex(
 
 fn count_range(entry: &KeyState, args: Args<'_>, by: RangeBy) -> CmdResult {
     let all = sorted_by_score(borrow_collection::<ScoresByMember>(entry)?.into_owned());
-    Ok(Reply::from_count(
-        bounds_to_index_range(&all, by, &args[0], &args[1])?.len(),
-    ))
+    Ok(Reply::from_count(bounds_to_index_range(&all, by, &args[0], &args[1])?.len()))
 }
 
 pub(crate) fn zcount(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
@@ -458,21 +413,13 @@ pub(crate) fn zrandmember(entry: &mut KeyState, args: Args<'_>, env: &mut Comman
         [_, option] if matches_keyword(option, "withscores") => true,
         _ => return Err(syntax_error()),
     };
-    Ok(members_reply(
-        pick_random_elements(all, integer_arg_at(args, 0)?, env)?,
-        with_scores,
-    ))
+    Ok(members_reply(pick_random_elements(all, integer_arg_at(args, 0)?, env)?, with_scores))
 }
 
 pub(crate) fn zscan(entry: &mut KeyState, args: Args<'_>, _: &mut CommandEnv) -> CmdResult {
-    let members = borrow_collection::<ScoresByMember>(entry)?
-        .into_owned()
-        .into_iter();
+    let members = borrow_collection::<ScoresByMember>(entry)?.into_owned().into_iter();
     let score_reply = |score: f64| Reply::bulk_text(crate::resp::format_double(score));
-    scan_reply(
-        args,
-        members.map(|(member, score)| (member, Some(score_reply(score)))),
-    )
+    scan_reply(args, members.map(|(member, score)| (member, Some(score_reply(score)))))
 }
 
 #[cfg(test)]
@@ -481,9 +428,8 @@ mod tests {
 
     #[test]
     fn range_bounds_are_inclusive_by_default() {
-        let all: RankedMembers = (0..5_u8)
-            .map(|at| (Bytes::from(vec![b'a' + at]), f64::from(at)))
-            .collect();
+        let all: RankedMembers =
+            (0..5_u8).map(|at| (Bytes::from(vec![b'a' + at]), f64::from(at))).collect();
         let of = |by, min: &'static str, max: &'static str| {
             bounds_to_index_range(
                 &all,

@@ -12,15 +12,12 @@ pub fn error_if_siblings_conflict(sort: &[u8], siblings: &[Version]) -> Option<R
     let Some((_, field)) = sort.split_first() else {
         return (count > 1).then(|| key_siblings_error(count));
     };
-    siblings
-        .iter()
-        .any(|other| other.value != siblings[0].value)
-        .then(|| {
-            let field = field.escape_ascii();
-            Reply::Error(format!(
-                "SIBLINGS the field '{field}' has {count} conflicting values; HSET replaces them"
-            ))
-        })
+    siblings.iter().any(|other| other.value != siblings[0].value).then(|| {
+        let field = field.escape_ascii();
+        Reply::Error(format!(
+            "SIBLINGS the field '{field}' has {count} conflicting values; HSET replaces them"
+        ))
+    })
 }
 
 /// Returns the error for a command that finds siblings instead of one value.

@@ -23,10 +23,7 @@ impl<W> KeyQueue<W> {
     /// another read. The server should delay or reject that read while it lacks memory.
     #[must_use]
     pub fn with_reply_charger(self, charge_reply: fn(&mut W, usize) -> bool) -> Self {
-        Self {
-            charge_reply,
-            ..self
-        }
+        Self { charge_reply, ..self }
     }
 
     /// Estimates the bytes of memory that [`advance`](Self::advance) needs with this response.
@@ -34,10 +31,7 @@ impl<W> KeyQueue<W> {
     pub fn memory_bytes_to_advance(&self, response: Option<&Response>) -> usize {
         let (mut bytes, active) = match (&self.phase, response) {
             (QueuePhase::Reading(jobs), Some(Response::Got(reply))) => {
-                let stored = reply
-                    .siblings
-                    .first()
-                    .and_then(|first| first.value.as_deref());
+                let stored = reply.siblings.first().and_then(|first| first.value.as_deref());
                 (stored.map_or(0, Value::decoded_memory_bytes), &jobs[..])
             }
             _ if self.waiting.is_empty() => return 0,
@@ -45,10 +39,7 @@ impl<W> KeyQueue<W> {
         };
         let jobs = active.iter().chain(&self.waiting);
         let mut unknown_growth = 0;
-        for step in jobs
-            .take(COMMAND_GROUPS_PER_BATCH_MAX)
-            .flat_map(|job| &job.steps)
-        {
+        for step in jobs.take(COMMAND_GROUPS_PER_BATCH_MAX).flat_map(|job| &job.steps) {
             if !step.has_unknown_cost() {
                 bytes += step.cost_bytes;
             } else if step.writes {

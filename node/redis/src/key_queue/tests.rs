@@ -59,10 +59,7 @@ impl FakeStrongKey {
 
     fn write(&mut self, write: &WriteRequest) -> Response {
         let conflict = || Response::Error(ErrorBody::new(ErrorCode::Conflict, "no"));
-        if write
-            .if_version
-            .is_some_and(|version| version != self.version)
-        {
+        if write.if_version.is_some_and(|version| version != self.version) {
             return conflict();
         }
         if VALUE_BYTES_MAX < write.value.as_ref().map_or(0, Bytes::len) {
@@ -73,10 +70,7 @@ impl FakeStrongKey {
             let parse = |value: &Bytes| String::from_utf8_lossy(value).parse::<i64>().ok();
             let stored = self.value.as_ref().map_or(Some(0), parse);
             let by = write.value.as_ref().and_then(parse);
-            let Some(sum) = stored
-                .zip(by)
-                .and_then(|(stored, by)| stored.checked_add(by))
-            else {
+            let Some(sum) = stored.zip(by).and_then(|(stored, by)| stored.checked_add(by)) else {
                 return conflict();
             };
             number = Some(sum);
@@ -119,9 +113,7 @@ fn expiry_change_in_siblings_bucket_is_sent_as_renewal() {
         let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Siblings);
         queue.push(job(0, command));
         let read = queue.advance(None, &mut env).request.unwrap();
-        let write = queue
-            .advance(Some(register.respond(&read)), &mut env)
-            .request;
+        let write = queue.advance(Some(register.respond(&read)), &mut env).request;
         assert!(matches!(write, Some(Request::Put(put)) if put.update == update));
         let deleted = Response::Error(ErrorBody::new(ErrorCode::NotFound, "no value"));
         assert_eq!(queue.advance(Some(deleted), &mut env).request, Some(read));
@@ -134,10 +126,7 @@ fn put_with_context_is_sent_unbatched_in_queue_order() {
     queue.push(job(0, "set k a"));
     queue.push(AtomicCommandGroup {
         waiter: 1,
-        steps: vec![KeyCommand::put_with_causal_context(
-            "b".into(),
-            Some("seen".into()),
-        )],
+        steps: vec![KeyCommand::put_with_causal_context("b".into(), Some("seen".into()))],
         watched_version: None,
     });
     queue.push(job(2, "append k c"));
@@ -151,10 +140,7 @@ fn put_with_context_is_sent_unbatched_in_queue_order() {
         }
     }
     let seen = Some("seen".into());
-    assert_eq!(
-        puts,
-        [("a".into(), None), ("b".into(), seen), ("bc".into(), None)]
-    );
+    assert_eq!(puts, [("a".into(), None), ("b".into(), seen), ("bc".into(), None)]);
 }
 
 /// Runs commands one after the other.
@@ -223,11 +209,7 @@ fn oversized_value_fails_only_its_command() {
 #[test]
 fn read_trusts_replicas_on_expiry_over_local_clock() {
     let get = |expires_at_ms| {
-        let mut register = FakeStrongKey {
-            value: Some("v".into()),
-            expires_at_ms,
-            version: 1,
-        };
+        let mut register = FakeStrongKey { value: Some("v".into()), expires_at_ms, version: 1 };
         run(&mut register, &["get k"])
     };
     assert_eq!(get(Some(999)), get(None), "this node's clock may be ahead");
@@ -249,14 +231,9 @@ fn large_batches_large_values_and_glob_patterns_are_not_run_inline() {
     let is_cheap = |command, times, bytes| {
         let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
         (0..times).for_each(|_| queue.push(job(0, command)));
-        let read = queue
-            .advance(None, &mut CommandEnv::new(1))
-            .request
-            .unwrap();
-        let mut register = FakeStrongKey {
-            value: Some(vec![0; bytes].into()),
-            ..FakeStrongKey::default()
-        };
+        let read = queue.advance(None, &mut CommandEnv::new(1)).request.unwrap();
+        let mut register =
+            FakeStrongKey { value: Some(vec![0; bytes].into()), ..FakeStrongKey::default() };
         queue.can_advance_on_request_thread(Some(&register.respond(&read)))
     };
     assert!(is_cheap("bitcount k", 1, 10_000));
@@ -278,14 +255,8 @@ fn siblings_and_corrupt_values_allow_only_delete() {
     let mut run = |command: &str, siblings: &[Version]| {
         let mut queue = KeyQueue::new("redis-2".to_owned(), "k".into(), Mode::Siblings);
         queue.push(job(0, command));
-        assert!(matches!(
-            queue.advance(None, &mut env).request,
-            Some(Request::Get(_))
-        ));
-        let found = GetReply {
-            siblings: siblings.to_vec(),
-            ..GetReply::default()
-        };
+        assert!(matches!(queue.advance(None, &mut env).request, Some(Request::Get(_))));
+        let found = GetReply { siblings: siblings.to_vec(), ..GetReply::default() };
         queue.advance(Some(Response::Got(found)), &mut env)
     };
     for command in ["get k", "set k c", "append k c"] {
@@ -299,10 +270,7 @@ fn siblings_and_corrupt_values_allow_only_delete() {
         }
     }
     for siblings in [&both[..], &corrupt] {
-        assert!(matches!(
-            run("del k", siblings).request,
-            Some(Request::Delete(_))
-        ));
+        assert!(matches!(run("del k", siblings).request, Some(Request::Delete(_))));
     }
 }
 
@@ -325,47 +293,17 @@ fn command_replies_match_redis() {
         ("set k a, append k b, get k, strlen k", "+OK, :2, ab, :2"),
         ("incr k, incrby k 5, decr k, get k", ":1, :6, :5, 5"),
         ("set k x, incr k", &format!("+OK, {not_a_number}")),
-        (
-            "set k 1, set k 2 nx, set k 3 xx get, get k",
-            "+OK, $-1, 1, 3",
-        ),
-        (
-            "set k 1 px 500, pttl k, persist k, ttl k",
-            "+OK, :500, :1, :-1",
-        ),
+        ("set k 1, set k 2 nx, set k 3 xx get, get k", "+OK, $-1, 1, 3"),
+        ("set k 1 px 500, pttl k, persist k, ttl k", "+OK, :500, :1, :-1"),
         ("set k 1 ex 0", "-ERR invalid expire time in 'set' command"),
-        (
-            "incrbyfloat k 0.1, incrbyfloat k 0.2, incrbyfloat k -1.4",
-            "0.1, 0.3, -1.1",
-        ),
-        (
-            "hset k a 1 b 2, hincrby k a 4, hget k a, hgetall k",
-            ":2, :5, 5, a 5 b 2",
-        ),
-        (
-            "hset k a 1, get k, incr k",
-            &format!(":1, {wrong}, {wrong}"),
-        ),
-        (
-            "sadd k b a b, srem k b, smembers k, srem k a, type k",
-            ":2, :1, a, :1, +none",
-        ),
-        (
-            "zadd k 2 b 1 a, zrange k 0 -1, zincrby k 5 a, zrank k a",
-            ":2, a b, 6, :1",
-        ),
-        (
-            "zadd k 2 b 1 a, zrange k 0 -1 withscores, zpopmax k",
-            ":2, a 1 b 2, b 2",
-        ),
-        (
-            "rpush k a b c, lpop k, lrange k 0 -1, ltrim k 5 9, llen k",
-            ":3, a, b c, +OK, :0",
-        ),
-        (
-            "setbit k 1 1, getbit k 1, bitcount k, setrange k 1 x, get k",
-            ":0, :1, :1, :2, @x",
-        ),
+        ("incrbyfloat k 0.1, incrbyfloat k 0.2, incrbyfloat k -1.4", "0.1, 0.3, -1.1"),
+        ("hset k a 1 b 2, hincrby k a 4, hget k a, hgetall k", ":2, :5, 5, a 5 b 2"),
+        ("hset k a 1, get k, incr k", &format!(":1, {wrong}, {wrong}")),
+        ("sadd k b a b, srem k b, smembers k, srem k a, type k", ":2, :1, a, :1, +none"),
+        ("zadd k 2 b 1 a, zrange k 0 -1, zincrby k 5 a, zrank k a", ":2, a b, 6, :1"),
+        ("zadd k 2 b 1 a, zrange k 0 -1 withscores, zpopmax k", ":2, a 1 b 2, b 2"),
+        ("rpush k a b c, lpop k, lrange k 0 -1, ltrim k 5 9, llen k", ":3, a, b c, +OK, :0"),
+        ("setbit k 1 1, getbit k 1, bitcount k, setrange k 1 x, get k", ":0, :1, :1, :2, @x"),
         ("set k 1, expire k -1, type k", "+OK, :1, +none"),
     ] {
         let commands: Vec<&str> = commands.split(", ").collect();
@@ -387,13 +325,8 @@ fn transaction_aborts_if_watched_version_changed() {
         queue.push(transaction);
     }
     let read = queue.advance(None, &mut env).request.unwrap();
-    let written = queue
-        .advance(Some(register.respond(&read)), &mut env)
-        .request
-        .unwrap();
-    let done = queue
-        .advance(Some(register.respond(&written)), &mut env)
-        .done;
+    let written = queue.advance(Some(register.respond(&read)), &mut env).request.unwrap();
+    let done = queue.advance(Some(register.respond(&written)), &mut env).done;
     let results: Vec<CommandReplies> = done.into_iter().map(|(_, results)| results).collect();
     assert_eq!(results, [Ok(Some(vec![Reply::Integer(2)])), Ok(None)]);
 }
@@ -482,10 +415,7 @@ fn set_with_ttl_fails_until_clock_is_synchronized() {
     while let Some(request) = progress.request {
         progress = queue.advance(Some(register.respond(&request)), &mut env);
     }
-    assert_eq!(
-        progress.done,
-        [(0, Ok(Some(vec![crate::clock_unsynced_error()])))]
-    );
+    assert_eq!(progress.done, [(0, Ok(Some(vec![crate::clock_unsynced_error()])))]);
     assert_eq!(register.value, None);
 }
 
@@ -602,11 +532,10 @@ fn slow_transaction_is_rolled_back_and_retried_in_order() {
     let mut register = FakeStrongKey::default();
     let mut slow = job(1, "append k b");
     let trigger = deadline.clone();
-    slow.steps
-        .push(KeyCommand::from_closure(false, 0, move |_, _| {
-            trigger.0.store(true, Ordering::Relaxed);
-            Reply::OK
-        }));
+    slow.steps.push(KeyCommand::from_closure(false, 0, move |_, _| {
+        trigger.0.store(true, Ordering::Relaxed);
+        Reply::OK
+    }));
     let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
     for job in [job(0, "append k a"), slow, job(2, "append k c")] {
         queue.push(job);
@@ -632,10 +561,7 @@ fn transaction_without_reply_memory_fails_alone() {
     queue.push(greedy);
     queue.push(job(1, "append k kept"));
     let (_, deferred) = until_deferred(&mut queue, &mut register, None, None);
-    assert_eq!(
-        deferred.unwrap().0,
-        DeferralReason::Memory(2 * size_of::<Reply>() + 4)
-    );
+    assert_eq!(deferred.unwrap().0, DeferralReason::Memory(2 * size_of::<Reply>() + 4));
 
     let rejection = Response::Error(ErrorBody::new(ErrorCode::Overloaded, "full"));
     let (done, _) = until_deferred(&mut queue, &mut register, Some(rejection), None);
@@ -651,26 +577,14 @@ fn last_reply(commands: &[&str]) -> Reply {
 
 #[test]
 fn past_expiry_deletes_key_before_next_command() {
-    assert_eq!(
-        last_reply(&["set k 5 pxat 1000", "incr k"]),
-        Reply::Integer(1)
-    );
-    assert_eq!(
-        last_reply(&["set k 5 pxat 1001", "incr k"]),
-        Reply::Integer(6)
-    );
-    assert_eq!(
-        last_reply(&["set k v", "getex k pxat 1", "get k"]),
-        Reply::Nil
-    );
+    assert_eq!(last_reply(&["set k 5 pxat 1000", "incr k"]), Reply::Integer(1));
+    assert_eq!(last_reply(&["set k 5 pxat 1001", "incr k"]), Reply::Integer(6));
+    assert_eq!(last_reply(&["set k v", "getex k pxat 1", "get k"]), Reply::Nil);
 }
 
 #[test]
 fn zadd_equates_signed_zeros_and_rejects_overflow() {
-    assert_eq!(
-        last_reply(&["zadd k 0 a -0 b", "zrank k a"]),
-        Reply::Integer(0)
-    );
+    assert_eq!(last_reply(&["zadd k 0 a -0 b", "zrank k a"]), Reply::Integer(0));
     assert_eq!(last_reply(&["zadd k -inf a"]), Reply::Integer(1));
     assert!(matches!(last_reply(&["zadd k 1e400 a"]), Reply::Error(_)));
 }

@@ -33,9 +33,8 @@ impl PackedEncoding {
         mut packed: Bytes,
         mut each: impl FnMut([Bytes; N]) -> Result<(), RdbError>,
     ) -> Result<(), RdbError> {
-        let (count, width) = self
-            .strip_header(&mut packed)
-            .ok_or_else(|| self.invalid_encoding_error())?;
+        let (count, width) =
+            self.strip_header(&mut packed).ok_or_else(|| self.invalid_encoding_error())?;
         let mut found = 0;
         while !packed.is_empty() {
             let mut group = [const { Bytes::new() }; N];

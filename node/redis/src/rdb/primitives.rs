@@ -57,11 +57,7 @@ pub enum RdbError {
 
 impl From<io::Error> for RdbError {
     fn from(error: io::Error) -> Self {
-        if error.kind() == ErrorKind::UnexpectedEof {
-            Self::Truncated
-        } else {
-            Self::Io(error)
-        }
+        if error.kind() == ErrorKind::UnexpectedEof { Self::Truncated } else { Self::Io(error) }
     }
 }
 
@@ -74,11 +70,7 @@ pub(super) struct ChecksummingReader<R> {
 
 impl<R: BufRead> ChecksummingReader<R> {
     pub(super) fn new(source: R) -> Self {
-        Self {
-            source,
-            digest: CRC.digest(),
-            offset: 0,
-        }
+        Self { source, digest: CRC.digest(), offset: 0 }
     }
 
     pub(super) fn checksum(&self) -> u64 {
@@ -86,10 +78,7 @@ impl<R: BufRead> ChecksummingReader<R> {
     }
 
     pub(super) const fn error_at_offset(&self, cause: RdbError) -> RdbErrorAtOffset {
-        RdbErrorAtOffset {
-            cause,
-            offset: self.offset,
-        }
+        RdbErrorAtOffset { cause, offset: self.offset }
     }
 
     pub(super) fn is_at_end(&mut self) -> Result<bool, RdbError> {
@@ -100,9 +89,7 @@ impl<R: BufRead> ChecksummingReader<R> {
     fn read_chunks(&mut self, mut count: u64, mut each: impl FnMut(&[u8])) -> Result<(), RdbError> {
         while count > 0 {
             let buffer = self.source.fill_buf()?;
-            let length = buffer
-                .len()
-                .min(usize::try_from(count).unwrap_or(usize::MAX));
+            let length = buffer.len().min(usize::try_from(count).unwrap_or(usize::MAX));
             if length == 0 {
                 return Err(RdbError::Truncated);
             }
@@ -191,10 +178,7 @@ impl<R: BufRead> ChecksummingReader<R> {
         if length > stored.saturating_mul(LZF_RATIO_MAX) {
             return Err(invalid);
         }
-        let Some(stored) = self
-            .read_bytes(stored)?
-            .filter(|_| length <= STRING_BYTES_MAX)
-        else {
+        let Some(stored) = self.read_bytes(stored)?.filter(|_| length <= STRING_BYTES_MAX) else {
             return Ok(None);
         };
         let string = decompress_lzf(&stored, length).ok_or(invalid)?;

@@ -79,13 +79,11 @@ impl<R: BufRead> SnapshotReader<R> {
     /// Reads the header. Fails if it is missing, or the format is older than that of Redis 5.
     pub fn new(source: R) -> Result<Self, RdbErrorAtOffset> {
         let mut input = ChecksummingReader::new(source);
-        let dialect = input
-            .read_byte_array()
-            .and_then(|bytes| match parse_header(bytes) {
-                Some((dialect, VERSION_MIN..)) => Ok(dialect),
-                Some((_, version)) => Err(RdbError::OldVersion(version)),
-                None => Err(RdbError::MissingHeader),
-            });
+        let dialect = input.read_byte_array().and_then(|bytes| match parse_header(bytes) {
+            Some((dialect, VERSION_MIN..)) => Ok(dialect),
+            Some((_, version)) => Err(RdbError::OldVersion(version)),
+            None => Err(RdbError::MissingHeader),
+        });
         Ok(Self {
             dialect: dialect.map_err(|cause| input.error_at_offset(cause))?,
             input,
@@ -100,8 +98,7 @@ impl<R: BufRead> SnapshotReader<R> {
     /// Returns `None` at the end of a valid snapshot. Do not call this again after `None` or an error.
     pub fn next_entry(&mut self) -> Result<Option<SnapshotEntry>, RdbErrorAtOffset> {
         self.read_value_elements(&mut drop)?;
-        self.read_entry()
-            .map_err(|cause| self.input.error_at_offset(cause))
+        self.read_entry().map_err(|cause| self.input.error_at_offset(cause))
     }
 
     /// Whether the snapshot ended with a matching checksum. Redis can be configured to omit the checksum.
@@ -123,11 +120,7 @@ impl<R: BufRead> SnapshotReader<R> {
             return Ok(());
         };
         let input = &mut self.input;
-        let read = ValueReader {
-            input,
-            on_element: each,
-        }
-        .read(kind, self.dialect);
+        let read = ValueReader { input, on_element: each }.read(kind, self.dialect);
         read.map_err(|cause| self.input.error_at_offset(cause))
     }
 

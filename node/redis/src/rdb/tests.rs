@@ -25,10 +25,7 @@ const PLAIN: RdbImportSettings = RdbImportSettings {
     value_bytes_max: 1 << 20,
     now_ms: YEAR_2100 - 1,
 };
-const SORTED: RdbImportSettings = RdbImportSettings {
-    is_sorted: true,
-    ..PLAIN
-};
+const SORTED: RdbImportSettings = RdbImportSettings { is_sorted: true, ..PLAIN };
 
 /// The result of converting a snapshot, with the records indexed by key and sort key.
 #[derive(Debug, Default)]
@@ -59,13 +56,9 @@ fn convert(snapshot: &[u8], target: RdbImportSettings) -> Result<Conversion, Rdb
         };
         let reason = target.key_to_records(&mut reader, &key, |record| {
             let value = (Value::decode(&record.value).unwrap(), record.expires_at_ms);
-            found
-                .records
-                .insert((record.name.key, record.name.sort), value);
+            found.records.insert((record.name.key, record.name.sort), value);
         })?;
-        found
-            .skipped
-            .extend(reason.map(|reason| (key.name, reason)));
+        found.skipped.extend(reason.map(|reason| (key.name, reason)));
     }
     Ok(found)
 }
@@ -95,23 +88,11 @@ fn string(text: &str) -> Value {
 }
 
 fn hash(names: &str, values: &str) -> Value {
-    Value::Hash(
-        names
-            .split(' ')
-            .map(bytes)
-            .zip(words::<Vec<_>>(values))
-            .collect(),
-    )
+    Value::Hash(names.split(' ').map(bytes).zip(words::<Vec<_>>(values)).collect())
 }
 
 fn zset(members: &str, scores: &[f64]) -> Value {
-    Value::Zset(
-        members
-            .split(' ')
-            .map(bytes)
-            .zip(scores.iter().copied())
-            .collect(),
-    )
+    Value::Zset(members.split(' ').map(bytes).zip(scores.iter().copied()).collect())
 }
 
 #[test]
@@ -135,26 +116,14 @@ fn all_types_and_encodings_decode_for_all_server_versions() {
         ("expiring", string("soon")),
         ("list", Value::List(words(&list))),
         ("hash:small", hash("name born", "Ada 1815")),
-        (
-            "hash:large",
-            hash("a b c d e", &format!("1 2 3 4 {}", "e".repeat(100))),
-        ),
+        ("hash:large", hash("a b c d e", &format!("1 2 3 4 {}", "e".repeat(100)))),
         ("set:16", Value::Set(words("-1 2"))),
         ("set:32", Value::Set(words("-70000 2"))),
         ("set:64", Value::Set(words("-5000000000 2"))),
         ("set:small", Value::Set(words("a 1"))),
-        (
-            "set:large",
-            Value::Set(words(&format!("a {}", "b".repeat(2_000)))),
-        ),
-        (
-            "zset:small",
-            zset("low half 7 high", &[-infinity, 1.5, 3.0, infinity]),
-        ),
-        (
-            "zset:large",
-            zset("a b c d e", &[-infinity, -0.25, 0.0, 1e100, infinity]),
-        ),
+        ("set:large", Value::Set(words(&format!("a {}", "b".repeat(2_000))))),
+        ("zset:small", zset("low half 7 high", &[-infinity, 1.5, 3.0, infinity])),
+        ("zset:large", zset("a b c d e", &[-infinity, -0.25, 0.0, 1e100, infinity])),
     ];
     for snapshot in ALL {
         assert!(is_snapshot(snapshot) && check(snapshot).unwrap());
@@ -182,10 +151,7 @@ fn skipped_keys_are_reported_with_reason() {
                 .extend(["fields:small", "fields:large"].map(|key| (key, SkipReason::FieldExpiry)));
         }
         if snapshot == REDIS_8 {
-            skipped.extend([
-                ("vectors", SkipReason::Module),
-                ("array", SkipReason::Array),
-            ]);
+            skipped.extend([("vectors", SkipReason::Module), ("array", SkipReason::Array)]);
         }
         let found = convert(snapshot, PLAIN).unwrap();
         assert!(skipped.iter().all(|(key, _)| found.get(key, "").is_none()));
@@ -198,14 +164,7 @@ fn skipped_keys_are_reported_with_reason() {
 
 #[test]
 fn conversion_selects_requested_database() {
-    let found = convert(
-        REDIS_6,
-        RdbImportSettings {
-            database: 3,
-            ..PLAIN
-        },
-    )
-    .unwrap();
+    let found = convert(REDIS_6, RdbImportSettings { database: 3, ..PLAIN }).unwrap();
     assert_eq!(found.get("elsewhere", ""), Some((string("3"), None)));
     assert_eq!(found.records.len(), 1);
 }
@@ -213,28 +172,12 @@ fn conversion_selects_requested_database() {
 #[test]
 fn value_is_skipped_only_above_bucket_size_limit() {
     let all = convert(REDIS_7_2, PLAIN).unwrap();
-    for key in [
-        "compressed",
-        "list",
-        "hash:large",
-        "set:large",
-        "zset:large",
-    ] {
+    for key in ["compressed", "list", "hash:large", "set:large", "zset:large"] {
         let size = all.get(key, "").unwrap().0.encode().len();
         for (value_bytes_max, fits) in [(size, true), (size - 1, false), (1, false)] {
-            let found = convert(
-                REDIS_7_2,
-                RdbImportSettings {
-                    value_bytes_max,
-                    ..PLAIN
-                },
-            )
-            .unwrap();
+            let found = convert(REDIS_7_2, RdbImportSettings { value_bytes_max, ..PLAIN }).unwrap();
             assert_eq!(found.get(key, "").is_some(), fits, "{key}");
-            assert_eq!(
-                found.skip_reason(key),
-                (!fits).then_some(SkipReason::TooLarge)
-            );
+            assert_eq!(found.skip_reason(key), (!fits).then_some(SkipReason::TooLarge));
         }
     }
 }
@@ -252,40 +195,20 @@ fn sorted_bucket_gets_one_item_per_field_with_expiry() {
             ("fields:large", "hlater", "3", Some(YEAR_2100 + 5)),
             ("set:large", "sa", "", None),
         ] {
-            assert_eq!(
-                found.get(key, sort),
-                Some((string(value), expiry)),
-                "{key} {sort}"
-            );
+            assert_eq!(found.get(key, sort), Some((string(value), expiry)), "{key} {sort}");
         }
         assert_eq!(found.skip_reason("set:large"), Some(SkipReason::TooLarge));
         assert_eq!(found.skip_reason("list"), Some(SkipReason::ListOrZset));
-        assert_eq!(
-            found.skip_reason("zset:small"),
-            Some(SkipReason::ListOrZset)
-        );
+        assert_eq!(found.skip_reason("zset:small"), Some(SkipReason::ListOrZset));
     }
 }
 
 #[test]
 fn expired_hash_fields_are_dropped() {
     for snapshot in WITH_FIELD_EXPIRY {
-        let found = convert(
-            snapshot,
-            RdbImportSettings {
-                now_ms: YEAR_2100,
-                ..PLAIN
-            },
-        )
-        .unwrap();
-        assert_eq!(
-            found.get("fields:small", ""),
-            Some((hash("stays", "1"), None))
-        );
-        assert_eq!(
-            found.skip_reason("fields:large"),
-            Some(SkipReason::FieldExpiry)
-        );
+        let found = convert(snapshot, RdbImportSettings { now_ms: YEAR_2100, ..PLAIN }).unwrap();
+        assert_eq!(found.get("fields:small", ""), Some((hash("stays", "1"), None)));
+        assert_eq!(found.skip_reason("fields:large"), Some(SkipReason::FieldExpiry));
     }
 }
 
@@ -295,10 +218,7 @@ fn module_data_is_skipped_and_reported() {
     let id = ((1_u64 << 58) + (63 << 10) + 1).to_be_bytes();
     let snapshot = snapshot_of(&[b"\xf7\x81", &id, b"\x02\x02\x03four\x04eight...\x05\x01x\0"]);
     let found = convert(&snapshot, PLAIN).unwrap();
-    assert_eq!(
-        found.non_key_entries,
-        [SnapshotEntry::ModuleData(bytes("BAAAAAAA_"))]
-    );
+    assert_eq!(found.non_key_entries, [SnapshotEntry::ModuleData(bytes("BAAAAAAA_"))]);
 }
 
 #[test]
@@ -306,10 +226,7 @@ fn module_data_is_skipped_and_reported() {
 fn truncation_and_bit_flips_are_always_detected() {
     for snapshot in [REDIS_6, REDIS_8] {
         for at in 0..snapshot.len() {
-            assert!(
-                matches!(check(&snapshot[..at]), Err(RdbError::Truncated)),
-                "{at}"
-            );
+            assert!(matches!(check(&snapshot[..at]), Err(RdbError::Truncated)), "{at}");
             let mut changed = snapshot.to_vec();
             changed[at] ^= 1 << (at % 8);
             assert!(check(&changed).is_err(), "{at}");
@@ -333,27 +250,12 @@ fn corrupt_snapshot_error_names_cause() {
         (snapshot_of(&[b"\x02\x01k", huge, b"\x01a"]), "a length"),
         (snapshot_of(&[b"\0\x01k\xc3\x02\x03\x20\x00"]), "compressed"),
         (snapshot_of(&[b"\0\x01k\xc3\x02\x03\x00a"]), "compressed"),
-        (
-            snapshot_of(&[b"\0\x01k\xc3\x02", huge, b"\0a"]),
-            "compressed",
-        ),
-        (
-            snapshot_of(&[b"\x05\x01k\x01\x01a", &not_a_number]),
-            "score",
-        ),
-        (
-            snapshot_of(&[b"\x0b\x01k\x08\x02\0\0\0\xff\xff\xff\xff"]),
-            "intset",
-        ),
-        (
-            snapshot_of(&[b"\x0b\x01k\x09\0\0\0\0\x01\0\0\0a"]),
-            "intset",
-        ),
+        (snapshot_of(&[b"\0\x01k\xc3\x02", huge, b"\0a"]), "compressed"),
+        (snapshot_of(&[b"\x05\x01k\x01\x01a", &not_a_number]), "score"),
+        (snapshot_of(&[b"\x0b\x01k\x08\x02\0\0\0\xff\xff\xff\xff"]), "intset"),
+        (snapshot_of(&[b"\x0b\x01k\x09\0\0\0\0\x01\0\0\0a"]), "intset"),
         // A field without a value.
-        (
-            snapshot_of(&[b"\x10\x01k\x09\x09\0\0\0\x01\0\x05\x01\xff"]),
-            "listpack",
-        ),
+        (snapshot_of(&[b"\x10\x01k\x09\x09\0\0\0\x01\0\x05\x01\xff"]), "listpack"),
     ] {
         let error = check(&snapshot).unwrap_err().to_string();
         assert!(error.contains(why), "{why}: {error}");
@@ -375,10 +277,7 @@ fn huge_lzf_string_is_skipped_without_decompression() {
     let stored = [&b"\0a"[..], &b"\xe0\xff\0".repeat(100_000)].concat();
     let [before, after] = [300_002_u32, 26_400_001].map(u32::to_be_bytes);
     let snapshot = snapshot_of(&[b"\0\x01k\xc3\x80", &before, b"\x80", &after, &stored]);
-    assert_eq!(
-        convert(&snapshot, PLAIN).unwrap().skip_reason("k"),
-        Some(SkipReason::TooLarge)
-    );
+    assert_eq!(convert(&snapshot, PLAIN).unwrap().skip_reason("k"), Some(SkipReason::TooLarge));
 }
 
 #[test]

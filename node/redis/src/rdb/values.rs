@@ -140,11 +140,7 @@ impl<R: BufRead> ValueReader<'_, R> {
     fn read_scored_member(&mut self) -> Result<(), RdbError> {
         let member = self.input.read_string()?;
         let score = f64::from_le_bytes(self.input.read_byte_array()?);
-        self.emit_element(
-            member
-                .map(|member| zset_member(member, score))
-                .transpose()?,
-        );
+        self.emit_element(member.map(|member| zset_member(member, score)).transpose()?);
         Ok(())
     }
 
@@ -182,10 +178,7 @@ impl<R: BufRead> ValueReader<'_, R> {
     fn skip_stream(&mut self, revision: u8) -> Result<(), RdbError> {
         // The blocks of entries, each with its first id; then the length, ids and counters.
         self.read_counted_sequence(|this| {
-            this.input
-                .read_string()
-                .and_then(|_| this.input.read_string())
-                .map(drop)
+            this.input.read_string().and_then(|_| this.input.read_string()).map(drop)
         })?;
         self.input.skip_numbers(if revision >= 2 { 8 } else { 3 })?;
         self.read_counted_sequence(|this| this.skip_consumer_group(revision))?;
@@ -195,9 +188,7 @@ impl<R: BufRead> ValueReader<'_, R> {
             self.read_counted_sequence(|this| {
                 this.input.read_string()?;
                 this.read_counted_sequence(|this| {
-                    this.input
-                        .read_string()
-                        .and_then(|_| this.input.skip_numbers(2))
+                    this.input.read_string().and_then(|_| this.input.skip_numbers(2))
                 })
             })?;
             self.input.skip_numbers(2)?;

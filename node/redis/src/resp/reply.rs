@@ -93,10 +93,9 @@ impl Reply {
             Self::Array(all) | Self::Set(all) | Self::Push(all) => {
                 all.iter().map(Self::memory_bytes).sum()
             }
-            Self::Map(all) | Self::Pairs(all) => all
-                .iter()
-                .map(|(a, b)| a.memory_bytes() + b.memory_bytes())
-                .sum(),
+            Self::Map(all) | Self::Pairs(all) => {
+                all.iter().map(|(a, b)| a.memory_bytes() + b.memory_bytes()).sum()
+            }
         };
         size_of::<Self>() + inner
     }
@@ -141,22 +140,14 @@ impl Encoder {
     /// An encoder for version 2 or 3 of the protocol.
     #[must_use]
     pub fn new(reply: Reply, version: u8) -> Self {
-        Self {
-            bulk_tail: Bytes::new(),
-            pending: vec![reply],
-            is_resp3: version == 3,
-        }
+        Self { bulk_tail: Bytes::new(), pending: vec![reply], is_resp3: version == 3 }
     }
 
     /// Encodes more of the reply into `out`, until `out` has at least `bytes`. True if the reply is complete.
     pub fn encode_next_chunk(&mut self, out: &mut BytesMut, bytes: usize) -> bool {
         while out.len() < bytes {
             if !self.bulk_tail.is_empty() {
-                out.put_slice(
-                    &self
-                        .bulk_tail
-                        .split_to(self.bulk_tail.len().min(CHUNK_BYTES)),
-                );
+                out.put_slice(&self.bulk_tail.split_to(self.bulk_tail.len().min(CHUNK_BYTES)));
                 if self.bulk_tail.is_empty() {
                     out.put_slice(b"\r\n");
                 }

@@ -5,10 +5,7 @@ use proptest::prelude::*;
 use super::*;
 
 fn parser(bytes: &[u8]) -> Parser {
-    let mut parser = Parser {
-        authenticated: true,
-        ..Parser::default()
-    };
+    let mut parser = Parser { authenticated: true, ..Parser::default() };
     parser.buffer().extend_from_slice(bytes);
     parser
 }
@@ -55,13 +52,8 @@ fn protocol_errors_have_specific_messages() {
         assert_eq!(parse_all(bytes), Err(error.to_owned()));
     }
     let mut unauthenticated = Parser::default();
-    unauthenticated
-        .buffer()
-        .extend_from_slice(b"*1\r\n$100000\r\n");
-    assert_eq!(
-        unauthenticated.next_command(),
-        Err("unauthenticated bulk length".to_owned())
-    );
+    unauthenticated.buffer().extend_from_slice(b"*1\r\n$100000\r\n");
+    assert_eq!(unauthenticated.next_command(), Err("unauthenticated bulk length".to_owned()));
 }
 
 #[test]
@@ -73,10 +65,7 @@ fn unauthenticated_size_limit_covers_whole_command() {
     assert_eq!(unauthenticated.next_command(), Ok(None));
     assert!((9_000..9_100).contains(&unauthenticated.buffered_bytes()));
     unauthenticated.buffer().extend_from_slice(&word);
-    assert_eq!(
-        unauthenticated.next_command(),
-        Err("unauthenticated bulk length".to_owned())
-    );
+    assert_eq!(unauthenticated.next_command(), Err("unauthenticated bulk length".to_owned()));
 }
 
 #[test]

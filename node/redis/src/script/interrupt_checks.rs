@@ -158,11 +158,7 @@ fn insert_checks_in_instructions(
             *most = operators.max(*most);
             jumps.push((out.len(), target));
         }
-        out.extend(
-            code.get(at..at + opcode.words)?
-                .iter()
-                .map(|word| (*word, at)),
-        );
+        out.extend(code.get(at..at + opcode.words)?.iter().map(|word| (*word, at)));
         at += opcode.words;
     }
     for (from, target) in jumps {
@@ -233,11 +229,8 @@ impl<'a> BytecodeReader<'a> {
             3 | 6 => self.read_varint().map(drop),
             // The keys of a table, without and with values.
             5 => (0..self.read_varint()?).try_for_each(|_| self.read_varint().map(drop)),
-            8 => (0..self.read_varint()?).try_for_each(|_| {
-                self.read_varint()
-                    .and_then(|_| self.read_bytes(4))
-                    .map(drop)
-            }),
+            8 => (0..self.read_varint()?)
+                .try_for_each(|_| self.read_varint().and_then(|_| self.read_bytes(4)).map(drop)),
             _ => None,
         }
     }

@@ -25,11 +25,8 @@ const ESCAPES: [(u8, u8); 8] = [
 
 /// Returns the JSON text of a value.
 pub(super) fn encode(value: &Value, meter: &mut ScriptResourceMeter) -> Result<Vec<u8>> {
-    let mut writer = LuaToJsonWriter {
-        out: Vec::new(),
-        budget: HostAllocationBudget::new("JSON"),
-        meter,
-    };
+    let mut writer =
+        LuaToJsonWriter { out: Vec::new(), budget: HostAllocationBudget::new("JSON"), meter };
     writer.write_value(value, 0)?;
     Ok(writer.out)
 }
@@ -68,17 +65,14 @@ impl LuaToJsonWriter<'_> {
             self.write_bytes(b"null")
         } else {
             let kind = value.type_name();
-            Err(cannot_serialize_error(&format!(
-                "{kind}: type not supported"
-            )))
+            Err(cannot_serialize_error(&format!("{kind}: type not supported")))
         }
     }
 
     fn write_string(&mut self, text: &[u8]) -> Result<()> {
         let is_special = |byte: &u8| byte.is_ascii_control() || b"\"\\/".contains(byte);
         let specials = text.iter().filter(|byte| is_special(byte)).count();
-        self.budget
-            .charge_bytes(text.len() + 5 * specials, self.meter)?;
+        self.budget.charge_bytes(text.len() + 5 * specials, self.meter)?;
         self.meter.charge_steps(specials + text.len() / 16)?;
         self.out.push(b'"');
         for byte in text {
@@ -151,12 +145,7 @@ impl LuaToJsonWriter<'_> {
 /// Returns the value of a JSON text.
 pub(super) fn decode(lua: &Lua, text: &[u8], meter: &mut ScriptResourceMeter) -> Result<Value> {
     meter.charge_steps(text.len() * 8 / BYTES_PER_CPU_STEP)?;
-    let mut reader = JsonToLuaParser {
-        lua,
-        meter,
-        text,
-        at: 0,
-    };
+    let mut reader = JsonToLuaParser { lua, meter, text, at: 0 };
     let value = reader.parse_value(0)?;
     match reader.peek() {
         None => Ok(value),
@@ -174,9 +163,7 @@ struct JsonToLuaParser<'a> {
 impl JsonToLuaParser<'_> {
     fn unexpected_token_error(&self, what: &str) -> Error {
         let position = self.at + 1;
-        Error::runtime(format!(
-            "Expected {what} but found invalid token at character {position}"
-        ))
+        Error::runtime(format!("Expected {what} but found invalid token at character {position}"))
     }
 
     /// Skips white space, and returns the next byte.
@@ -235,11 +222,7 @@ impl JsonToLuaParser<'_> {
                 return Err(self.unexpected_token_error(&format!("comma or '{end}'")));
             }
             count += 1;
-            let key = if is_object {
-                self.parse_object_key()?
-            } else {
-                Value::Integer(count)
-            };
+            let key = if is_object { self.parse_object_key()? } else { Value::Integer(count) };
             table.raw_set(key, self.parse_value(depth)?)?;
         }
         Ok(Value::Table(table))
@@ -294,9 +277,7 @@ impl JsonToLuaParser<'_> {
         if [self.next_byte()?, self.next_byte()?] != *b"\\u" {
             return None;
         }
-        char::decode_utf16([first, self.parse_utf16_code_unit()?])
-            .next()?
-            .ok()
+        char::decode_utf16([first, self.parse_utf16_code_unit()?]).next()?.ok()
     }
 
     fn parse_utf16_code_unit(&mut self) -> Option<u16> {

@@ -53,9 +53,7 @@ impl ScriptResourceMeter {
 
     /// Ends the script because it has exceeded a limit.
     pub(super) fn abort_for_exceeded_limit(&mut self, limit: &str) -> Error {
-        self.abort(format!(
-            "ERR the script exceeded its limit of {limit}; nothing was applied."
-        ))
+        self.abort(format!("ERR the script exceeded its limit of {limit}; nothing was applied."))
     }
 
     pub(super) fn abort_for_memory_limit(&mut self) -> Error {
@@ -95,8 +93,7 @@ impl ScriptResourceMeter {
             1 + self.extra_steps + self.heap_bytes.saturating_sub(before) / BYTES_PER_CPU_STEP,
         )?;
         if self.heap_bytes > GC_HEAP_BYTES_MIN.max(self.live_bytes + self.live_bytes / 2) {
-            lua.gc_collect()
-                .map_err(|_| self.abort_for_memory_limit())?;
+            lua.gc_collect().map_err(|_| self.abort_for_memory_limit())?;
             lua.gc_stop();
             self.heap_bytes = lua.used_memory();
             self.live_bytes = self.heap_bytes;

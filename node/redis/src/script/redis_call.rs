@@ -41,10 +41,7 @@ impl RedisCallContext {
     ) -> Self {
         Self {
             key: key.cloned(),
-            state: KeyState {
-                changed: false,
-                ..state.clone()
-            },
+            state: KeyState { changed: false, ..state.clone() },
             env,
             writes,
             is_resp3: false,
@@ -66,9 +63,7 @@ impl RedisCallContext {
             return Err(meter.abort_for_exceeded_limit(&format!("{CALLS_MAX} commands")));
         }
         let mut converter = self.converter(lua, meter);
-        let argv = lua_args
-            .iter()
-            .map(|value| converter.lua_to_argument(value));
+        let argv = lua_args.iter().map(|value| converter.lua_to_argument(value));
         let reply = match argv.collect::<Result<Option<Vec<_>>>>()? {
             None => Reply::error("Lua redis lib command arguments must be strings or integers"),
             Some(argv) if argv.is_empty() => {
@@ -90,12 +85,7 @@ impl RedisCallContext {
         lua: &'a Lua,
         meter: &'a mut ScriptResourceMeter,
     ) -> LuaReplyConverter<'a> {
-        LuaReplyConverter {
-            lua,
-            meter,
-            budget: &mut self.command_budget,
-            is_resp3: self.is_resp3,
-        }
+        LuaReplyConverter { lua, meter, budget: &mut self.command_budget, is_resp3: self.is_resp3 }
     }
 
     fn dispatch_command(
@@ -105,12 +95,7 @@ impl RedisCallContext {
     ) -> Result<Reply> {
         let command = match command::lookup_and_check_arity(argv) {
             Ok(command) => command,
-            Err(_)
-                if argv
-                    .first()
-                    .and_then(|name| command::lookup(name))
-                    .is_none() =>
-            {
+            Err(_) if argv.first().and_then(|name| command::lookup(name)).is_none() => {
                 return Ok(Reply::error("Unknown Redis command called from script"));
             }
             Err(_) => return Ok(wrong_arity_error()),
@@ -206,10 +191,7 @@ impl RedisCallContext {
             return Ok(());
         };
         let other = other[..other.len().min(128)].escape_ascii();
-        Err(abort_for_other_key_access(
-            &format!("this one touched '{other}'"),
-            meter,
-        ))
+        Err(abort_for_other_key_access(&format!("this one touched '{other}'"), meter))
     }
 
     fn run_keyless_command(&self, command: ServerCommand, args: &[Bytes]) -> Reply {
@@ -218,12 +200,10 @@ impl RedisCallContext {
             (ServerCommand::Ping | ServerCommand::Echo, [text]) => Reply::Bulk(text.clone()),
             (ServerCommand::Ping, _) => wrong_arity_error(),
             (ServerCommand::Time, _) => {
-                self.env
-                    .time_ms
-                    .map_or_else(clock_unsynced_error, |now_ms| {
-                        let parts = [now_ms / 1_000, now_ms % 1_000 * 1_000];
-                        Reply::Array(parts.map(|part| Reply::bulk_text(part.to_string())).into())
-                    })
+                self.env.time_ms.map_or_else(clock_unsynced_error, |now_ms| {
+                    let parts = [now_ms / 1_000, now_ms % 1_000 * 1_000];
+                    Reply::Array(parts.map(|part| Reply::bulk_text(part.to_string())).into())
+                })
             }
             _ => not_allowed_error(),
         }

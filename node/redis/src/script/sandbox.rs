@@ -86,11 +86,7 @@ pub(super) fn run(
     let vm = IDLE_VM.take().unwrap_or_else(|| {
         LuaVm::new().expect("the library is valid, and has no limit of memory yet")
     });
-    vm.running.replace(Some(RunningScriptState {
-        access,
-        meter,
-        line: None,
-    }));
+    vm.running.replace(Some(RunningScriptState { access, meter, line: None }));
     let returned = vm.call_script(bytecode, keys, args);
     let mut run = vm.running.take().expect("only this function takes the run");
     let result = returned.and_then(|(is_ok, value)| {
@@ -138,10 +134,7 @@ impl RunningScriptState {
     /// Aborts the script if `error` means out of memory. Rust errors reach Lua only for that reason, or after
     /// the script has already been aborted.
     fn abort_if_out_of_memory(&mut self, error: &Value) -> Result<()> {
-        if error.is_error()
-            || error
-                .as_string()
-                .is_some_and(|text| *text == OUT_OF_MEMORY_MESSAGE)
+        if error.is_error() || error.as_string().is_some_and(|text| *text == OUT_OF_MEMORY_MESSAGE)
         {
             return Err(self.meter.abort_for_memory_limit());
         }
@@ -156,15 +149,10 @@ impl RunningScriptState {
         {
             return Ok(lua_conversion::truncate_to_single_line(&text));
         }
-        let text = error
-            .as_string()
-            .map(lua_conversion::truncate_to_single_line);
+        let text = error.as_string().map(lua_conversion::truncate_to_single_line);
         let text = text.unwrap_or_else(|| "unknown error".to_owned());
         // Capitalise this message, as Redis does.
-        let text = text.replace(
-            "attempt to modify a readonly",
-            "Attempt to modify a readonly",
-        );
+        let text = text.replace("attempt to modify a readonly", "Attempt to modify a readonly");
         Ok(format!("ERR {text}"))
     }
 }
@@ -185,11 +173,7 @@ impl LuaVm {
         let libraries = StdLib::TABLE | StdLib::STRING | StdLib::MATH | StdLib::BIT;
         let lua = Lua::new_with(libraries, LuaOptions::new())?;
         let running = SharedRunState::default();
-        let natives = NativeFunctions {
-            lua: &lua,
-            running: &running,
-            table: lua.create_table()?,
-        };
+        let natives = NativeFunctions { lua: &lua, running: &running, table: lua.create_table()? };
         natives.register_all_functions()?;
         // Compile the library without line numbers, so that errors report a line of the user's script.
         let compiler = Compiler::new().set_optimization_level(0).set_debug_level(0);
@@ -204,12 +188,7 @@ impl LuaVm {
             }
             Ok(VmState::Continue)
         });
-        Ok(Self {
-            globals,
-            launcher,
-            running,
-            lua,
-        })
+        Ok(Self { globals, launcher, running, lua })
     }
 
     fn set_keys_and_argv(&self, keys: Value, args: Value) -> Result<()> {
@@ -244,14 +223,9 @@ impl LuaVm {
             // Luau takes a seed of 31 bits.
             run.access.env.random() >> 33
         });
-        self.set_keys_and_argv(
-            self.create_string_array(keys)?,
-            self.create_string_array(args)?,
-        )?;
+        self.set_keys_and_argv(self.create_string_array(keys)?, self.create_string_array(args)?)?;
         let chunk = self.lua.load(bytecode).set_mode(ChunkMode::Binary);
-        let chunk = chunk
-            .set_name("@user_script")
-            .set_environment(self.globals.clone());
+        let chunk = chunk.set_name("@user_script").set_environment(self.globals.clone());
         self.launcher.call((chunk.into_function()?, seed))
     }
 }
@@ -274,12 +248,8 @@ impl NativeFunctions<'_> {
         let running = Rc::clone(self.running);
         let function = self.lua.create_function(move |lua, args: MultiValue| {
             let mut running = running.borrow_mut();
-            let run = running
-                .as_mut()
-                .ok_or_else(|| Error::runtime("no script is running"))?;
-            let result = lua
-                .unpack_multi(args)
-                .and_then(|args| native(lua, run, args));
+            let run = running.as_mut().ok_or_else(|| Error::runtime("no script is running"))?;
+            let result = lua.unpack_multi(args).and_then(|args| native(lua, run, args));
             let error = match result.and_then(|value| value.into_lua(lua)) {
                 Ok(value) => return Ok((value, None)),
                 Err(Error::RuntimeError(message)) => message,
@@ -299,9 +269,7 @@ impl NativeFunctions<'_> {
             run.access.pcall(lua, &mut run.meter, args)
         })?;
         self.register_function("setresp", |_, run, version: Value| {
-            let version = version
-                .as_integer()
-                .filter(|version| [2, 3].contains(version));
+            let version = version.as_integer().filter(|version| [2, 3].contains(version));
             let version = version.ok_or_else(|| Error::runtime("RESP version must be 2 or 3."))?;
             run.access.is_resp3 = version == 3;
             Ok(Value::Nil)
@@ -309,8 +277,7 @@ impl NativeFunctions<'_> {
         self.register_function("sha1hex", |_, run, text: Option<LuaString>| {
             let text = text.ok_or_else(|| Error::runtime("wrong number of arguments"))?;
             let bytes = text.as_bytes();
-            run.meter
-                .charge_steps(20 + bytes.len() * 16 / BYTES_PER_CPU_STEP)?;
+            run.meter.charge_steps(20 + bytes.len() * 16 / BYTES_PER_CPU_STEP)?;
             Ok(sha1_hex(&bytes))
         })?;
         self.register_function("encode", |lua, run, value: Value| {
@@ -320,20 +287,15 @@ impl NativeFunctions<'_> {
             json::decode(lua, &text.as_bytes(), &mut run.meter)
         })?;
         self.register_function("spend", |_, run, steps| {
-            run.meter
-                .charge_steps(float_to_step_count(steps))
-                .map(|()| true)
+            run.meter.charge_steps(float_to_step_count(steps)).map(|()| true)
         })?;
         self.register_function("weigh", |_, run, steps| {
-            run.meter
-                .increase_interrupt_step_cost(float_to_step_count(steps));
+            run.meter.increase_interrupt_step_cost(float_to_step_count(steps));
             Ok(true)
         })?;
         self.register_function("caught", |_, run, error: Value| {
             run.abort_if_out_of_memory(&error)?;
-            run.meter
-                .charge_steps(CAUGHT_ERROR_STEP_COST)
-                .map(|()| true)
+            run.meter.charge_steps(CAUGHT_ERROR_STEP_COST).map(|()| true)
         })?;
         // Records the line of an uncaught error, skipping the library's frames, which have no line numbers.
         self.register_function("locate", |lua, run, error: Value| {
@@ -345,15 +307,7 @@ impl NativeFunctions<'_> {
 }
 
 /// Converts an untrusted step count, computed from a script's arguments. NaN counts as the maximum.
-#[expect(
-    clippy::cast_possible_truncation,
-    clippy::cast_sign_loss,
-    reason = "the cast saturates"
-)]
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
 fn float_to_step_count(steps: f64) -> usize {
-    if steps.is_nan() {
-        usize::MAX
-    } else {
-        steps as usize
-    }
+    if steps.is_nan() { usize::MAX } else { steps as usize }
 }

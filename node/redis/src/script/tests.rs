@@ -49,10 +49,7 @@ impl TestKey {
     fn new() -> Self {
         let mut env = CommandEnv::new(7);
         env.time_ms = Some(NOW_MS);
-        Self {
-            state: KeyState::default(),
-            env,
-        }
+        Self { state: KeyState::default(), env }
     }
 
     fn run(&mut self, call: &ScriptCall) -> String {
@@ -77,9 +74,7 @@ fn assert_replies(cases: &str) {
 /// Checks lines of the form `script => part of its error`.
 #[track_caller]
 fn assert_errors(cases: &str) {
-    check(cases, |actual, expected| {
-        actual.starts_with('-') && actual.contains(expected)
-    });
+    check(cases, |actual, expected| actual.starts_with('-') && actual.contains(expected));
 }
 
 #[track_caller]
@@ -242,10 +237,7 @@ fn script_error_reports_line_and_rolls_back() {
     key.eval("redis.call('set', 'k', 'a') return {err = 'MY own'}", "");
     assert!(key.state.changed);
     key.eval("return redis.call('get', 'k')", "");
-    assert!(
-        key.state.changed,
-        "an earlier change is still to be written"
-    );
+    assert!(key.state.changed, "an earlier change is still to be written");
 }
 
 #[test]
@@ -266,29 +258,14 @@ fn compile_rejects_bad_syntax_size_and_shebang() {
 
 #[test]
 fn read_only_script_cannot_write() {
-    let read_only = |source| ScriptCall {
-        read_only: true,
-        ..call(source, "")
-    };
+    let read_only = |source| ScriptCall { read_only: true, ..call(source, "") };
     let mut key = TestKey::new();
     let rejected = "not allowed from read-only scripts";
-    assert!(
-        key.run(&read_only("redis.call('del', 'k')"))
-            .contains(rejected)
-    );
-    assert!(
-        key.run(&read_only("redis.call('blpop', 'k', 0)"))
-            .contains(rejected)
-    );
+    assert!(key.run(&read_only("redis.call('del', 'k')")).contains(rejected));
+    assert!(key.run(&read_only("redis.call('blpop', 'k', 0)")).contains(rejected));
     assert!(eval("#!lua flags=allow-oom,no-writes\nredis.call('del', 'k')").contains(rejected));
-    assert!(
-        key.run(&read_only("#!lua\nreturn 1"))
-            .contains("with write flag")
-    );
-    assert_eq!(
-        key.run(&read_only("return redis.call('exists', 'k')")),
-        ":0"
-    );
+    assert!(key.run(&read_only("#!lua\nreturn 1")).contains("with write flag"));
+    assert_eq!(key.run(&read_only("return redis.call('exists', 'k')")), ":0");
 }
 
 #[test]
@@ -308,18 +285,10 @@ fn script_touching_second_key_is_rolled_back() {
         assert!(error.contains("nothing was applied"), "{error}");
         assert_eq!(key.state, KeyState::default());
     }
-    let keyless = |source| ScriptCall {
-        keys: Vec::new(),
-        ..call(source, "")
-    };
-    assert_eq!(
-        TestKey::new().run(&keyless("return redis.call('echo', 'a')")),
-        "a"
-    );
+    let keyless = |source| ScriptCall { keys: Vec::new(), ..call(source, "") };
+    assert_eq!(TestKey::new().run(&keyless("return redis.call('echo', 'a')")), "a");
     assert!(
-        TestKey::new()
-            .run(&keyless("redis.call('get', 'k')"))
-            .starts_with("-ERR only one key")
+        TestKey::new().run(&keyless("redis.call('get', 'k')")).starts_with("-ERR only one key")
     );
     assert_replies(
         r"

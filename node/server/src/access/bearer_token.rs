@@ -113,9 +113,7 @@ impl SigningKey {
 
 /// Returns the id of a token without verifying its signature. `None` if the token is malformed.
 pub fn unverified_token_id(token: &str) -> Option<CredentialId> {
-    let bytes = URL_SAFE_NO_PAD
-        .decode(token.strip_prefix(TOKEN_PREFIX)?)
-        .ok()?;
+    let bytes = URL_SAFE_NO_PAD.decode(token.strip_prefix(TOKEN_PREFIX)?).ok()?;
     let (claims, _) = bytes.split_last_chunk::<{ SIGNATURE_BYTES + 8 }>()?;
     let id = claims.get(2..)?.first_chunk()?;
     Some(CredentialId::Token(u64::from_le_bytes(*id)))
@@ -143,10 +141,7 @@ pub struct TokenVerifier {
 impl TokenVerifier {
     /// Creates a verifier that trusts these Ed25519 public keys.
     pub fn new(keys: Vec<[u8; 32]>) -> Self {
-        Self {
-            keys,
-            cache: Mutex::new(LruCache::new(CACHED_TOKENS_MAX)),
-        }
+        Self { keys, cache: Mutex::new(LruCache::new(CACHED_TOKENS_MAX)) }
     }
 
     pub(crate) fn trusts_public_key(&self, key: &[u8; 32]) -> bool {
@@ -199,12 +194,8 @@ impl TokenVerifier {
 mod tests {
     use super::*;
 
-    const SHOP_CLAIMS: Claims<'_> = Claims {
-        name: "shop",
-        role: Role::Write,
-        scoped: true,
-        expires: Some(100),
-    };
+    const SHOP_CLAIMS: Claims<'_> =
+        Claims { name: "shop", role: Role::Write, scoped: true, expires: Some(100) };
 
     fn keys(seed: u8) -> (SigningKey, TokenVerifier) {
         let key = SigningKey::from_seed([seed; 32]);
@@ -216,28 +207,14 @@ mod tests {
     fn token_round_trips_claims_and_has_unique_id() {
         let (key, verifier) = keys(7);
         let name = "n".repeat(quorate_ring::NAME_BYTES_MAX);
-        let claims = Claims {
-            name: &name,
-            ..SHOP_CLAIMS
-        };
+        let claims = Claims { name: &name, ..SHOP_CLAIMS };
         let token = key.issue_token(&claims).unwrap();
         assert_ne!(token.id, key.issue_token(&claims).unwrap().id);
         let user = verifier.verified_user(&token.text).unwrap();
         let credential = token.id;
-        assert_eq!(
-            user.principal,
-            Principal {
-                name,
-                role: Role::Write,
-                scoped: true,
-                credential
-            }
-        );
+        assert_eq!(user.principal, Principal { name, role: Role::Write, scoped: true, credential });
         assert_eq!(user.expires, Some(100));
-        assert!(Arc::ptr_eq(
-            &user,
-            &verifier.verified_user(&token.text).unwrap()
-        ));
+        assert!(Arc::ptr_eq(&user, &verifier.verified_user(&token.text).unwrap()));
         assert!(keys(8).1.verified_user(&token.text).is_none());
     }
 
@@ -245,28 +222,16 @@ mod tests {
     fn token_cannot_be_forged_with_public_key() {
         let (key, verifier) = keys(7);
         let token = key.issue_token(&SHOP_CLAIMS).unwrap().text;
-        let mut signed = URL_SAFE_NO_PAD
-            .decode(&token[TOKEN_PREFIX.len()..])
-            .unwrap();
+        let mut signed = URL_SAFE_NO_PAD.decode(&token[TOKEN_PREFIX.len()..]).unwrap();
         signed.truncate(signed.len() - size_of::<u64>());
-        assert!(
-            verifier
-                .verified_user(&encode_token_text(&key.public_key(), &signed))
-                .is_some()
-        );
-        assert!(
-            verifier
-                .verified_user(&encode_token_text(&[0; 32], &signed))
-                .is_none()
-        );
+        assert!(verifier.verified_user(&encode_token_text(&key.public_key(), &signed)).is_some());
+        assert!(verifier.verified_user(&encode_token_text(&[0; 32], &signed)).is_none());
         for at in 0..signed.len() {
             let mut changed = signed.clone();
             changed[at] ^= 1;
             for forged in [&changed[..], &signed[..at]] {
                 assert!(
-                    verifier
-                        .verified_user(&encode_token_text(&key.public_key(), forged))
-                        .is_none(),
+                    verifier.verified_user(&encode_token_text(&key.public_key(), forged)).is_none(),
                     "byte {at}"
                 );
             }

@@ -252,10 +252,7 @@ impl AdmissionControl {
         self.last_id += 1;
         let id = ConnectionId(self.last_id);
         let aborted = CancellationToken::new();
-        let signals = CloseSignals {
-            closing: aborted.child_token(),
-            aborted,
-        };
+        let signals = CloseSignals { closing: aborted.child_token(), aborted };
         let admitted = AdmittedConnection {
             port,
             network: ipv4_or_ipv6_prefix(address),
@@ -309,21 +306,15 @@ impl AdmissionControl {
         let Some((most, first)) = self.top_eviction_candidate(full, |port| &port.users) else {
             return Ok(());
         };
-        let user_ranks = full
-            .iter()
-            .filter_map(|port| self.port_connections(*port).users.ranks.get(user));
+        let user_ranks =
+            full.iter().filter_map(|port| self.port_connections(*port).users.ranks.get(user));
         let own: usize = user_ranks.map(BTreeSet::len).sum();
         let evicted = if most > own + 1 {
             first
         } else {
             // Only HTTP clients expect that an idle connection closes.
             let eviction_candidates = self.port_connections(port).users.eviction_candidates();
-            let own = self
-                .port_connections(port)
-                .users
-                .ranks
-                .get(user)
-                .map_or(0, BTreeSet::len);
+            let own = self.port_connections(port).users.ranks.get(user).map_or(0, BTreeSet::len);
             let longest = eviction_candidates
                 .filter(|(count, _)| *count >= own)
                 .map(|(_, first)| first)
@@ -391,16 +382,10 @@ impl AdmissionControl {
 
     /// Closes the connections that have not authenticated in time.
     pub(super) fn expire_unauthenticated(&self, now: Instant) {
-        let unauthenticated = self
-            .ports
-            .iter()
-            .flat_map(|port| port.addresses.ranks.values().flatten());
+        let unauthenticated =
+            self.ports.iter().flat_map(|port| port.addresses.ranks.values().flatten());
         for rank in unauthenticated.filter(|rank| rank.since + LOGIN_TIMEOUT <= now) {
-            let AdmittedConnection {
-                signals,
-                paused_since: None,
-                ..
-            } = &self.admitted[&rank.id]
+            let AdmittedConnection { signals, paused_since: None, .. } = &self.admitted[&rank.id]
             else {
                 continue;
             };
@@ -416,12 +401,7 @@ impl AdmissionControl {
 
     fn abort_connection(&mut self, id: ConnectionId) {
         self.update_connection(id, |admitted| {
-            let AdmittedConnection {
-                port,
-                network,
-                account,
-                ..
-            } = &*admitted;
+            let AdmittedConnection { port, network, account, .. } = &*admitted;
             tracing::debug!(?port, %network, ?account, "connection aborted");
             admitted.account = ConnectionQuotaOwner::Exempt;
             admitted.signals.aborted.cancel();
@@ -433,10 +413,7 @@ impl AdmissionControl {
         id: ConnectionId,
         change: impl FnOnce(&mut AdmittedConnection),
     ) {
-        let admitted = self
-            .admitted
-            .get_mut(&id)
-            .expect("an id is not used after its close");
+        let admitted = self.admitted.get_mut(&id).expect("an id is not used after its close");
         let port = &mut self.ports[admitted.port as usize];
         port.remove(id, admitted);
         change(admitted);
@@ -458,9 +435,9 @@ impl PortConnections {
     fn insert(&mut self, id: ConnectionId, admitted: &AdmittedConnection) {
         self.open_count += 1;
         match &admitted.account {
-            ConnectionQuotaOwner::Address => self
-                .addresses
-                .insert(admitted.network, admitted.eviction_rank(id)),
+            ConnectionQuotaOwner::Address => {
+                self.addresses.insert(admitted.network, admitted.eviction_rank(id))
+            }
             ConnectionQuotaOwner::User(name) => {
                 self.users.insert(name.clone(), admitted.eviction_rank(id));
             }
@@ -471,9 +448,9 @@ impl PortConnections {
     fn remove(&mut self, id: ConnectionId, admitted: &AdmittedConnection) {
         self.open_count -= 1;
         match &admitted.account {
-            ConnectionQuotaOwner::Address => self
-                .addresses
-                .remove(&admitted.network, admitted.eviction_rank(id)),
+            ConnectionQuotaOwner::Address => {
+                self.addresses.remove(&admitted.network, admitted.eviction_rank(id))
+            }
             ConnectionQuotaOwner::User(name) => self.users.remove(name, admitted.eviction_rank(id)),
             ConnectionQuotaOwner::Exempt => {}
         }
@@ -482,11 +459,7 @@ impl PortConnections {
 
 impl<K> Default for ConnectionsByQuotaOwner<K> {
     fn default() -> Self {
-        Self {
-            ranks: BTreeMap::new(),
-            total: 0,
-            idle: 0,
-        }
+        Self { ranks: BTreeMap::new(), total: 0, idle: 0 }
     }
 }
 
@@ -498,10 +471,7 @@ impl<K: Ord> ConnectionsByQuotaOwner<K> {
     }
 
     fn remove(&mut self, key: &K, rank: EvictionRank) {
-        let ranks = self
-            .ranks
-            .get_mut(key)
-            .expect("a connection is in its account");
+        let ranks = self.ranks.get_mut(key).expect("a connection is in its account");
         ranks.remove(&rank);
         if ranks.is_empty() {
             self.ranks.remove(key);
@@ -512,9 +482,7 @@ impl<K: Ord> ConnectionsByQuotaOwner<K> {
 
     /// Returns each account's connection count and next eviction victim.
     fn eviction_candidates(&self) -> impl Iterator<Item = (usize, EvictionRank)> {
-        self.ranks
-            .values()
-            .filter_map(|ranks| Some((ranks.len(), *ranks.first()?)))
+        self.ranks.values().filter_map(|ranks| Some((ranks.len(), *ranks.first()?)))
     }
 }
 
@@ -539,10 +507,7 @@ mod tests {
 
     fn with_file_limit(files: usize) -> (AdmissionControl, Instant) {
         let budget = MemoryBudget::new(None, None).unwrap();
-        (
-            AdmissionControl::new(ConnectionLimits::new(budget, files)),
-            Instant::now(),
-        )
+        (AdmissionControl::new(ConnectionLimits::new(budget, files)), Instant::now())
     }
 
     /// Opens connections of a user until one is rejected.
@@ -554,9 +519,7 @@ mod tests {
     ) -> Vec<(ConnectionId, CloseSignals)> {
         let open = || {
             let (id, signals) = all.add_connection(port, IPV4_CLIENT, now);
-            all.admit_as_user(id, user, now)
-                .inspect_err(|_| all.remove_connection(id))
-                .ok()?;
+            all.admit_as_user(id, user, now).inspect_err(|_| all.remove_connection(id)).ok()?;
             Some((id, signals))
         };
         std::iter::from_fn(open).collect()
@@ -571,13 +534,8 @@ mod tests {
             assert_eq!(first.len(), limit);
             assert_eq!(fill_port(&mut all, port, "second", now).len(), limit / 2);
             assert!(fill_port(&mut all, port, "first", now).is_empty());
-            let closed = first
-                .iter()
-                .filter(|(_, signals)| signals.closing.is_cancelled());
-            assert_eq!(
-                (closed.count(), all.authenticated_count(port)),
-                (limit / 2, limit)
-            );
+            let closed = first.iter().filter(|(_, signals)| signals.closing.is_cancelled());
+            assert_eq!((closed.count(), all.authenticated_count(port)), (limit / 2, limit));
         }
     }
 

@@ -49,12 +49,7 @@ impl ConnectionLimits {
         let store_files = budget.store_options().open_files_max.min(files / 2);
         let left = files.saturating_sub(store_files + RESERVED_FILE_DESCRIPTORS);
         let spare_sockets = (left / 16).min(EXTRA_UNAUTHENTICATED_MAX);
-        Self {
-            budget,
-            store_files,
-            sockets: left - 2 * spare_sockets,
-            spare_sockets,
-        }
+        Self { budget, store_files, sockets: left - 2 * spare_sockets, spare_sockets }
     }
 
     /// The connection limit of a port. HTTP and Redis each leave an eighth of the sockets to the other.

@@ -97,22 +97,13 @@ impl ConnectionRegistry {
     /// The number of connections from other members. Looks at every connection.
     pub(crate) fn peer_connection_count(&self) -> usize {
         let table = self.lock_table();
-        let users = table
-            .entries
-            .values()
-            .filter_map(|entry| entry.user.as_ref());
-        users
-            .filter(|user| user.auth_method == AuthMethod::NodeCertificate)
-            .count()
+        let users = table.entries.values().filter_map(|entry| entry.user.as_ref());
+        users.filter(|user| user.auth_method == AuthMethod::NodeCertificate).count()
     }
 
     /// Returns the user of each connection that has one.
     pub(crate) fn connected_users(&self) -> Vec<Arc<User>> {
-        self.lock_table()
-            .entries
-            .values()
-            .filter_map(|entry| entry.user.clone())
-            .collect()
+        self.lock_table().entries.values().filter_map(|entry| entry.user.clone()).collect()
     }
 
     /// Logs out the users that `check` rejects, and returns them. Their connections close, except on the HTTP
@@ -129,10 +120,7 @@ impl ConnectionRegistry {
         // Cache the results, because thousands of connections may share one token.
         let mut results = FxHashMap::default();
         let mut rejection = |user: &Arc<User>| {
-            results
-                .entry(Arc::as_ptr(user))
-                .or_insert_with(|| check(user).err())
-                .clone()
+            results.entry(Arc::as_ptr(user)).or_insert_with(|| check(user).err()).clone()
         };
         for (id, entry) in entries {
             let Some(why) = entry.user.as_ref().and_then(&mut rejection) else {
@@ -164,11 +152,7 @@ impl ConnectionRegistry {
     pub(crate) async fn wait_for_free_socket(&self, port: PortKind) {
         loop {
             let ended = self.connection_ended.notified();
-            if self
-                .lock_table()
-                .admission
-                .make_room_for_socket(port, Instant::now())
-            {
+            if self.lock_table().admission.make_room_for_socket(port, Instant::now()) {
                 return;
             }
             let _ = timeout(EVICTION_RETRY_INTERVAL, ended).await;
@@ -177,9 +161,7 @@ impl ConnectionRegistry {
 
     /// Returns whether a QUIC handshake may begin. May abort an unauthenticated connection to allow it.
     pub(crate) fn make_room_for_handshake(&self, address: SocketAddr) -> bool {
-        self.lock_table()
-            .admission
-            .make_room_for_handshake(address.ip(), Instant::now())
+        self.lock_table().admission.make_room_for_handshake(address.ip(), Instant::now())
     }
 
     /// Registers a new connection. Call `wait_for_free_socket` or `make_room_for_handshake` first.
@@ -189,9 +171,7 @@ impl ConnectionRegistry {
         address: SocketAddr,
     ) -> Arc<ConnectionHandle> {
         let mut table = self.lock_table();
-        let (id, signals) = table
-            .admission
-            .add_connection(port, address.ip(), Instant::now());
+        let (id, signals) = table.admission.add_connection(port, address.ip(), Instant::now());
         let entry = ConnectionEntry {
             port,
             address,
@@ -224,37 +204,25 @@ impl ConnectionHandle {
         if user.auth_method == AuthMethod::NodeCertificate {
             table.admission.exempt_from_limits(self.id);
         } else {
-            table
-                .admission
-                .admit_as_user(self.id, &user.principal.name, Instant::now())?;
+            table.admission.admit_as_user(self.id, &user.principal.name, Instant::now())?;
         }
-        let entry = table
-            .entries
-            .get_mut(&self.id)
-            .expect("an entry lives as long as its registration");
+        let entry =
+            table.entries.get_mut(&self.id).expect("an entry lives as long as its registration");
         entry.user = Some(user);
         Ok(entry.access_ended.clone())
     }
 
     /// Awaits `delay` with the login timer paused, because the node and not the client causes the delay.
     pub(crate) async fn pause_login_timer<T>(&self, delay: impl Future<Output = T>) -> T {
-        self.lock_table()
-            .admission
-            .pause_login_timer(self.id, Instant::now());
+        self.lock_table().admission.pause_login_timer(self.id, Instant::now());
         let outcome = delay.await;
-        self.lock_table()
-            .admission
-            .resume_login_timer(self.id, Instant::now());
+        self.lock_table().admission.resume_login_timer(self.id, Instant::now());
         outcome
     }
 
     /// The user whose quotas the connection uses. Empty for all unauthenticated connections.
     pub(crate) fn user_name(&self) -> Arc<str> {
-        self.lock_table()
-            .admission
-            .user_of_connection(self.id)
-            .cloned()
-            .unwrap_or_default()
+        self.lock_table().admission.user_of_connection(self.id).cloned().unwrap_or_default()
     }
 
     /// Returns a token that is cancelled when the credential of the connection's user is no longer valid.
@@ -268,9 +236,7 @@ impl ConnectionHandle {
 
     /// Marks the connection as busy until the guard is dropped.
     pub(crate) fn mark_busy(self: &Arc<Self>) -> BusyConnectionGuard {
-        self.lock_table()
-            .admission
-            .adjust_in_flight_count(self.id, 1, Instant::now());
+        self.lock_table().admission.adjust_in_flight_count(self.id, 1, Instant::now());
         BusyConnectionGuard(self.clone())
     }
 
@@ -281,10 +247,7 @@ impl ConnectionHandle {
 
 impl Drop for BusyConnectionGuard {
     fn drop(&mut self) {
-        self.0
-            .lock_table()
-            .admission
-            .adjust_in_flight_count(self.0.id, -1, Instant::now());
+        self.0.lock_table().admission.adjust_in_flight_count(self.0.id, -1, Instant::now());
     }
 }
 

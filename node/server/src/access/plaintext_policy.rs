@@ -30,21 +30,14 @@ pub(crate) enum PlaintextPolicy {
 
 impl From<bool> for PlaintextPolicy {
     fn from(setting: bool) -> Self {
-        if setting {
-            Self::FromAnywhere
-        } else {
-            Self::FromLoopback
-        }
+        if setting { Self::FromAnywhere } else { Self::FromLoopback }
     }
 }
 
 impl PlaintextPolicy {
     /// Decides whether to trust a connection that does not use TLS.
     pub(crate) fn classify_connection(self, stream: &TcpStream) -> TransportSecurity {
-        if stream
-            .peer_addr()
-            .is_ok_and(|peer| self.allows_plaintext_from(peer.ip()))
-        {
+        if stream.peer_addr().is_ok_and(|peer| self.allows_plaintext_from(peer.ip())) {
             TransportSecurity::TrustedPlaintext
         } else {
             TransportSecurity::UntrustedPlaintext

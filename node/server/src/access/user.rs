@@ -45,9 +45,7 @@ impl User {
     pub(crate) fn from_connection(connection: &Connection) -> Result<Self, TlsError> {
         let chain = connection.peer_identity().ok_or(TlsError::Nobody)?;
         let chain = chain.downcast_ref::<Vec<CertificateDer<'static>>>();
-        let certificate = chain
-            .and_then(|chain| chain.first())
-            .ok_or(TlsError::Nobody)?;
+        let certificate = chain.and_then(|chain| chain.first()).ok_or(TlsError::Nobody)?;
         let identity = Identity::of(certificate)?;
         let (role, auth_method) = match identity.role {
             CertificateRole::Read => (Role::Read, AuthMethod::ClientCertificate),
@@ -71,13 +69,9 @@ impl User {
 
 /// Returns the id of a certificate: a hash of its public key, which renewals keep. `None` if it is malformed.
 pub fn certificate_id(certificate: &CertificateDer<'_>) -> Option<CredentialId> {
-    let key = ParsedCertificate::try_from(certificate)
-        .ok()?
-        .subject_public_key_info();
+    let key = ParsedCertificate::try_from(certificate).ok()?.subject_public_key_info();
     let hash = blake3::hash(key.as_ref());
-    Some(CredentialId::Certificate(u128::from_be_bytes(
-        *hash.as_bytes().first_chunk()?,
-    )))
+    Some(CredentialId::Certificate(u128::from_be_bytes(*hash.as_bytes().first_chunk()?)))
 }
 
 impl fmt::Display for User {

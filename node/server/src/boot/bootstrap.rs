@@ -52,11 +52,7 @@ impl InitialClusterInfo {
 }
 
 fn meta_table_write(key: &'static [u8], value: Bytes) -> Write {
-    Write::Put {
-        table: Table::Meta,
-        key: Bytes::from_static(key),
-        value,
-    }
+    Write::Put { table: Table::Meta, key: Bytes::from_static(key), value }
 }
 
 /// Rejects a data directory of another site: its records may be forbidden in `site`. Returns the write that
@@ -67,10 +63,7 @@ pub(super) fn check_or_record_site(
     site: &str,
 ) -> Result<Option<Write>, ServeError> {
     match read_meta(config, engine, META_SITE_KEY)? {
-        None => Ok(Some(meta_table_write(
-            META_SITE_KEY,
-            site.to_owned().into(),
-        ))),
+        None => Ok(Some(meta_table_write(META_SITE_KEY, site.to_owned().into()))),
         Some(stored_site) if stored_site == site => Ok(None),
         Some(stored_site) => Err(ServeError::SiteMismatch {
             dir: config.data_dir.clone(),
@@ -192,11 +185,8 @@ pub(super) fn joiner_with_saved_members(
     membership_file: &MembershipFile,
 ) -> Joiner {
     let mut seed_addresses = joiner.seed_addresses.clone();
-    seed_addresses.extend(
-        membership_file
-            .addresses()
-            .filter(|at| !joiner.seed_addresses.contains(at)),
-    );
+    seed_addresses
+        .extend(membership_file.addresses().filter(|at| !joiner.seed_addresses.contains(at)));
     Joiner {
         credentials: joiner.credentials.clone(),
         me: joiner.me.clone(),
@@ -234,10 +224,7 @@ pub(super) fn adopt_join_response(
     engine
         .commit(&writes, SyncMode::Now)
         .map_err(|error| ServeError::store_failure(&config.data_dir, &error))?;
-    Ok(InitialClusterInfo {
-        is_stored: true,
-        ..bootstrap
-    })
+    Ok(InitialClusterInfo { is_stored: true, ..bootstrap })
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "the low half is the seed")]
@@ -251,11 +238,7 @@ fn build_initial_ring(config: &NodeConfig, cluster: u128) -> Result<Ring, ServeE
         .collect::<Result<Vec<_>, _>>()
         .map_err(|error| ServeError::invalid_config(&error))?;
     if members.is_empty() {
-        members.push(
-            config
-                .own_ring_member()
-                .map_err(|error| ServeError::invalid_config(&error))?,
-        );
+        members.push(config.own_ring_member().map_err(|error| ServeError::invalid_config(&error))?);
     }
     let partitions = PartitionCount::new(config.cluster.partitions).expect("it is validated");
     let ring = Ring::initial(
@@ -331,9 +314,6 @@ fn cluster_info_from_config(
     if differences.is_empty() {
         Ok(bootstrap(ring, true))
     } else {
-        Err(ServeError::RingMismatch {
-            dir: config.data_dir.clone(),
-            differences,
-        })
+        Err(ServeError::RingMismatch { dir: config.data_dir.clone(), differences })
     }
 }

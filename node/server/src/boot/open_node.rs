@@ -70,13 +70,11 @@ pub(super) struct BootedNode {
 /// The store itself rejects an engine that is missing, or that conflicts with the setting.
 fn choose_engine(config: &NodeConfig) -> Result<EngineKind, ServeError> {
     let setting = config.engine.map(|setting| setting.0);
-    Ok(
-        match EngineKind::from_data_directory(&config.data_dir)?.or(setting) {
-            Some(kind) => kind,
-            None if EngineKind::RocksDb.is_compiled_in() => EngineKind::RocksDb,
-            None => EngineKind::Fjall,
-        },
-    )
+    Ok(match EngineKind::from_data_directory(&config.data_dir)?.or(setting) {
+        Some(kind) => kind,
+        None if EngineKind::RocksDb.is_compiled_in() => EngineKind::RocksDb,
+        None => EngineKind::Fjall,
+    })
 }
 
 /// Builds the node from its configuration and data directory, without starting its network tasks.
@@ -97,9 +95,7 @@ pub(super) fn boot(
     let credentials = read_credentials(config)?;
     let cluster = credentials.identity().cluster;
     let KeyFile { secret, token_keys } = read_key_file(&config.tls.cluster_key)?;
-    let me = config
-        .own_ring_member()
-        .map_err(|error| ServeError::invalid_config(&error))?;
+    let me = config.own_ring_member().map_err(|error| ServeError::invalid_config(&error))?;
     let credentials = Arc::new(credentials);
     let joiner = Joiner {
         credentials: credentials.clone(),
@@ -169,10 +165,7 @@ pub(super) fn boot(
     let mut node = Node::new(options, clock.now())
         .map_err(|error| ServeError::store_failure(&config.data_dir, &error))?;
     node.init_known_members(&known_members(config, &engine, &me)?);
-    node.update_host_status(HostStatus {
-        engine: Some(kind.name()),
-        ..HostStatus::default()
-    });
+    node.update_host_status(HostStatus { engine: Some(kind.name()), ..HostStatus::default() });
     let keys = read_quic_endpoint_keys(&config.data_dir.join("net.keys"))?;
     Ok(BootedNode {
         process: ProcessIdentity::new(u64::from_le_bytes(random()?), me.address, bootstrap_info),
@@ -258,10 +251,7 @@ fn establish_data_dir_identity(
         lost || unreadable,
         NodeUuid::new(u128::from_le_bytes(random()?)),
     )
-    .map_err(|source| ServeError::Identity {
-        dir: config.data_dir.clone(),
-        source,
-    })?;
+    .map_err(|source| ServeError::Identity { dir: config.data_dir.clone(), source })?;
     if config.from_snapshot {
         tracing::warn!("accepting outdated data directories; omit --from-snapshot next time");
         writes.extend(identity.resume_from_snapshot(clock.now().wall_ms));

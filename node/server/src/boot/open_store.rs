@@ -67,10 +67,7 @@ fn await_rebuild_permission(
     mut joiner: Joiner,
     stop: &CancellationToken,
 ) -> Result<Option<JoinResponse>, ServeError> {
-    let mut message = format!(
-        "the store of {} cannot be opened ({reason})",
-        joiner.me.name
-    );
+    let mut message = format!("the store of {} cannot be opened ({reason})", joiner.me.name);
     while !stop.is_cancelled() {
         let mut responses = BTreeMap::new();
         let mut rejections = BTreeSet::new();
@@ -84,10 +81,7 @@ fn await_rebuild_permission(
         let (config, join_response) = responses
             .into_values()
             .filter_map(|join_response| {
-                Some((
-                    ClusterConfig::from_bytes(&join_response.config).ok()?,
-                    join_response,
-                ))
+                Some((ClusterConfig::from_bytes(&join_response.config).ok()?, join_response))
             })
             .max_by_key(|(config, _)| config.epoch)
             .unzip();
@@ -104,10 +98,8 @@ fn await_rebuild_permission(
         let in_ring = in_ring.map(|member| (&member.name, &member.address));
         let records =
             join_response.and_then(|join_response| records_from_bytes(&join_response.members));
-        let recorded = records
-            .iter()
-            .flatten()
-            .filter(|record| !record.is_forgotten && !record.has_left);
+        let recorded =
+            records.iter().flatten().filter(|record| !record.is_forgotten && !record.has_left);
         for (name, address) in in_ring.chain(recorded.map(|record| (&record.name, &record.address)))
         {
             if *name != joiner.me.name && !joiner.seed_addresses.contains(address) {

@@ -92,8 +92,7 @@ impl Reloader {
         self.public_tls.send_replace(public);
         self.endpoint.set_server_config(Some(server));
         self.host.tokens.store(Arc::new(tokens));
-        self.host
-            .set_revoked_tokens(parse_credential_ids(&config.revoked_tokens));
+        self.host.set_revoked_tokens(parse_credential_ids(&config.revoked_tokens));
         Ok(())
     }
 }
@@ -102,27 +101,18 @@ impl Reloader {
 pub(super) fn parse_credential_ids(
     texts: impl IntoIterator<Item = impl AsRef<str>>,
 ) -> BTreeSet<CredentialId> {
-    texts
-        .into_iter()
-        .filter_map(|text| text.as_ref().parse().ok())
-        .collect()
+    texts.into_iter().filter_map(|text| text.as_ref().parse().ok()).collect()
 }
 
 /// Extracts `revoked_tokens` from a configuration file, tolerating any errors in the file.
 fn parse_revoked_tokens_leniently(text: &str) -> BTreeSet<CredentialId> {
     // Parsing begins at the setting, so that an open bracket above it cannot swallow it.
     let lines = text.split_inclusive('\n');
-    let rest: String = lines
-        .skip_while(|line| !line.trim_start().starts_with("revoked_tokens"))
-        .collect();
+    let rest: String =
+        lines.skip_while(|line| !line.trim_start().starts_with("revoked_tokens")).collect();
     let (table, _errors) = DeTable::parse_recoverable(&rest);
-    let list = table
-        .get_ref()
-        .get("revoked_tokens")
-        .and_then(|list| list.get_ref().as_array());
+    let list = table.get_ref().get("revoked_tokens").and_then(|list| list.get_ref().as_array());
     parse_credential_ids(
-        list.into_iter()
-            .flat_map(|list| list.iter())
-            .filter_map(|id| id.get_ref().as_str()),
+        list.into_iter().flat_map(|list| list.iter()).filter_map(|id| id.get_ref().as_str()),
     )
 }

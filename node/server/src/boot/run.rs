@@ -107,11 +107,7 @@ impl StopHandle {
 /// Runs a node as this process. Logs to standard error (debug lines too if `verbose`), stops at
 /// SIGTERM or SIGINT, and aborts at a panic.
 pub fn serve_standalone(config: &NodeConfig, verbose: bool) -> Result<ExitReason, ServeError> {
-    logging::init(if verbose {
-        VERBOSE_LOG_FILTER
-    } else {
-        LOG_FILTER
-    });
+    logging::init(if verbose { VERBOSE_LOG_FILTER } else { LOG_FILTER });
     traces::check_otlp_compiled_in()?;
     if let Some(warning) = UNOPTIMISED_WARNING {
         tracing::warn!("{warning}");
@@ -169,9 +165,8 @@ fn run(
     let (_signal_runtime, hangup) = early_signals.unzip();
     let sockets = Sockets::bind_sockets(config)?;
     let runtime = build_runtime(config.thread_count()).map_err(ServeError::Start)?;
-    let reason = runtime.block_on(Box::pin(run_node(
-        config, booted, sockets, clock, stop, process, hangup,
-    )));
+    let reason =
+        runtime.block_on(Box::pin(run_node(config, booted, sockets, clock, stop, process, hangup)));
     // Shutting down the runtime ends the connections that are still open. Dropping it instead would
     // wait for a disk that hangs.
     runtime.shutdown_timeout(CONNECTION_CLOSE_TIMEOUT);
@@ -182,11 +177,8 @@ fn run(
 
 fn build_runtime(threads: usize) -> std::io::Result<Runtime> {
     // With a single thread, use the simpler runtime without work stealing.
-    let mut builder = if threads == 1 {
-        Builder::new_current_thread()
-    } else {
-        Builder::new_multi_thread()
-    };
+    let mut builder =
+        if threads == 1 { Builder::new_current_thread() } else { Builder::new_multi_thread() };
     builder
         .worker_threads(threads)
         .thread_stack_size(quorate_redis::script::RUN_STACK_BYTES)
@@ -206,17 +198,11 @@ impl Sockets {
     fn bind_sockets(config: &NodeConfig) -> Result<Self, ServeError> {
         let bind_error = |address: &str, key| {
             let address = address.to_owned();
-            move |source| ServeError::Bind {
-                address,
-                key,
-                source,
-            }
+            move |source| ServeError::Bind { address, key, source }
         };
         let parse = |address: &str| {
             let parsed = address.parse::<SocketAddr>();
-            parsed
-                .map(listener::with_ipv4_fallback)
-                .map_err(std::io::Error::other)
+            parsed.map(listener::with_ipv4_fallback).map_err(std::io::Error::other)
         };
         let quic = parse(&config.listen)
             .and_then(transport::bind)
@@ -228,11 +214,7 @@ impl Sockets {
         Ok(Self {
             quic,
             http: listen(&config.http, "http")?,
-            redis: config
-                .redis
-                .as_ref()
-                .map(|at| listen(at, "redis"))
-                .transpose()?,
+            redis: config.redis.as_ref().map(|at| listen(at, "redis")).transpose()?,
         })
     }
 }
@@ -366,25 +348,13 @@ async fn run_node(
         tracer.close();
     }
     let flushed = is_closed.then(|| thread.join().expect("a panic ends the process"));
-    let flush_failure = || {
-        Some(ServeError::store_failure(
-            &config.data_dir,
-            &flushed?.err()?,
-        ))
-    };
+    let flush_failure = || Some(ServeError::store_failure(&config.data_dir, &flushed?.err()?));
     if let Some(error) = host.take_fatal_error().or_else(flush_failure) {
         let error = error.reclassify_if_corrupt();
         tracing::error!("{error}");
         return Err(error);
     }
-    evicted.map_or(
-        Ok(if is_closed {
-            reason
-        } else {
-            ExitReason::Forced
-        }),
-        Err,
-    )
+    evicted.map_or(Ok(if is_closed { reason } else { ExitReason::Forced }), Err)
 }
 
 fn build_quic_endpoint(
@@ -392,9 +362,7 @@ fn build_quic_endpoint(
     booted: &BootedNode,
     udp: UdpSocket,
 ) -> Result<Endpoint, ServeError> {
-    let socket = QuicRuntime
-        .wrap_udp_socket(udp)
-        .map_err(ServeError::Start)?;
+    let socket = QuicRuntime.wrap_udp_socket(udp).map_err(ServeError::Start)?;
     let socket = delay::wrap_socket(config, socket);
     let socket = match PartitionSimulator::from_config(config) {
         Some(cut) => cut.wrap_socket(socket),
@@ -488,9 +456,7 @@ fn build_server(
             commit_watchdog,
         },
     }));
-    host.set_revoked_tokens(reload_credentials::parse_credential_ids(
-        &config.revoked_tokens,
-    ));
+    host.set_revoked_tokens(reload_credentials::parse_credential_ids(&config.revoked_tokens));
     Ok(ServerComponents {
         host,
         endpoint,
@@ -541,22 +507,14 @@ impl ServerComponents {
             stop: ended.clone(),
         };
         tasks.spawn(acceptor.run_accept_loop(self.endpoint));
-        tasks.spawn(
-            ended
-                .clone()
-                .run_until_cancelled_owned(host.clone().run_credential_sweep()),
-        );
+        tasks.spawn(ended.clone().run_until_cancelled_owned(host.clone().run_credential_sweep()));
         let monitor = HealthMonitor {
             host: host.clone(),
             tls: self.public_tls.subscribe(),
             http: self.http_settings.address.clone(),
             redis: self.redis.as_ref().map(|(_, redis)| redis.address.clone()),
         };
-        tasks.spawn(
-            ended
-                .clone()
-                .run_until_cancelled_owned(monitor.run_health_checks()),
-        );
+        tasks.spawn(ended.clone().run_until_cancelled_owned(monitor.run_health_checks()));
         if let Some((listener, settings)) = self.redis {
             let frontend = RedisFrontend::new(host.clone(), settings, tasks.clone(), ended.clone());
             tasks.spawn(redis::serve(Arc::new(frontend), listener));
@@ -567,37 +525,22 @@ impl ServerComponents {
             http_tasks.tasks.clone(),
             http_tasks.stop.clone(),
         );
-        http_tasks
-            .tasks
-            .spawn(http::serve(web, self.http, self.public_tls.subscribe()));
-        tasks.spawn(run_periodic_disk_check(
-            host.clone(),
-            self.membership_file,
-            ended.clone(),
-        ));
+        http_tasks.tasks.spawn(http::serve(web, self.http, self.public_tls.subscribe()));
+        tasks.spawn(run_periodic_disk_check(host.clone(), self.membership_file, ended.clone()));
         let reading = host.clone();
         let stop = ended.clone();
         tasks.spawn(async move {
-            stop.run_until_cancelled(reading.forward_read_results(self.reads))
-                .await
+            stop.run_until_cancelled(reading.forward_read_results(self.reads)).await
         });
         let reporting = host.clone();
         let stop = ended.clone();
-        tasks.spawn(async move {
-            stop.run_until_cancelled(reporting.run_load_reporter())
-                .await
-        });
-        tasks.spawn(
-            ended
-                .clone()
-                .run_until_cancelled_owned(host.clone().run_inbox()),
-        );
+        tasks.spawn(async move { stop.run_until_cancelled(reporting.run_load_reporter()).await });
+        tasks.spawn(ended.clone().run_until_cancelled_owned(host.clone().run_inbox()));
         let submitting = host.clone();
         let stop = ended.clone();
-        tasks.spawn(async move {
-            stop.run_until_cancelled(submitting.submit_store_commands())
-                .await
-        });
+        tasks.spawn(
+            async move { stop.run_until_cancelled(submitting.submit_store_commands()).await },
+        );
         let timing = host.clone();
         let ended = ended.clone();
         tasks.spawn(async move { timing.run_node_timer(ended).await });
@@ -700,19 +643,14 @@ async fn run_periodic_disk_check(
             return;
         };
         membership_file = checked;
-        ended
-            .run_until_cancelled(clock.sleep_until_next_tick(DISK_CHECK_INTERVAL))
-            .await;
+        ended.run_until_cancelled(clock.sleep_until_next_tick(DISK_CHECK_INTERVAL)).await;
     }
 }
 
 /// Handles stop signals before the node's runtime exists, and defers SIGHUP to the returned stream. Handlers
 /// cannot be uninstalled, so the returned runtime must live on, or signals would be lost.
 fn handle_signals_during_boot(stop: &StopHandle) -> std::io::Result<(Runtime, Signal)> {
-    let runtime = Builder::new_multi_thread()
-        .worker_threads(1)
-        .enable_io()
-        .build()?;
+    let runtime = Builder::new_multi_thread().worker_threads(1).enable_io().build()?;
     let hangup = runtime.block_on(async { signal(SignalKind::hangup()) })?;
     runtime.spawn(handle_stop_signals(stop.clone()));
     Ok((runtime, hangup))
@@ -720,10 +658,9 @@ fn handle_signals_during_boot(stop: &StopHandle) -> std::io::Result<(Runtime, Si
 
 /// The first signal stops the node gracefully, the second immediately.
 async fn handle_stop_signals(stop: StopHandle) {
-    let (Ok(mut terminate), Ok(mut interrupt)) = (
-        signal(SignalKind::terminate()),
-        signal(SignalKind::interrupt()),
-    ) else {
+    let (Ok(mut terminate), Ok(mut interrupt)) =
+        (signal(SignalKind::terminate()), signal(SignalKind::interrupt()))
+    else {
         tracing::warn!("cannot install signal handlers: graceful shutdown is not possible");
         return;
     };

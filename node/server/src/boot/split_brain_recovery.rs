@@ -67,9 +67,7 @@ pub(super) fn persist_self_eviction_reason(dir: &Path, eviction: SelfEvictionRea
 /// Fails if the data directory was once rejected as a clone.
 pub(super) fn fail_if_marked_as_clone(dir: &Path) -> Result<(), ServeError> {
     let file = dir.join(CLONE_MARKER_FILE);
-    read_if_exists(&file)?.map_or(Ok(()), |reason| {
-        Err(ServeError::DuplicateNode { reason, file })
-    })
+    read_if_exists(&file)?.map_or(Ok(()), |reason| Err(ServeError::DuplicateNode { reason, file }))
 }
 
 /// Reads the directory's [`BootstrapInfo`]. `at_ms` is set if the node is bootstrapping now, and is stored.
@@ -79,13 +77,7 @@ pub(super) fn read_or_store_bootstrap_info(
 ) -> Result<BootstrapInfo, ServeError> {
     let file = dir.join(BOOTSTRAP_INFO_FILE);
     if at_ms.is_some() {
-        write_toml(
-            &file,
-            &BootstrapInfo {
-                at_ms,
-                keeps_cluster: false,
-            },
-        )?;
+        write_toml(&file, &BootstrapInfo { at_ms, keeps_cluster: false })?;
     }
     Ok(read_toml(&file)?.unwrap_or_default())
 }
@@ -135,13 +127,7 @@ pub(super) fn recover_from_split_brain(
         }
         adopt_join_response(config, engine, join_response)?;
     }
-    write_toml(
-        &dir.join(BOOTSTRAP_INFO_FILE),
-        &BootstrapInfo {
-            at_ms: None,
-            keeps_cluster,
-        },
-    )?;
+    write_toml(&dir.join(BOOTSTRAP_INFO_FILE), &BootstrapInfo { at_ms: None, keeps_cluster })?;
     fs::remove_file(&file)
         .and_then(|()| File::open(dir)?.sync_all())
         .map_err(|error| ServeError::io(&file, error))
@@ -157,9 +143,7 @@ fn check_join_response(
     let config = Ring::from_bytes(&join_response.ring)
         .and_then(|_| ClusterConfig::from_bytes(&join_response.config))
         .map_err(|error| format!("the response is invalid: {error}"))?;
-    config
-        .check_upgrade_finalized()
-        .map_err(|error| error.to_string())?;
+    config.check_upgrade_finalized().map_err(|error| error.to_string())?;
     if config.member(me).is_none() {
         return Err("its cluster does not list this node".to_owned());
     }
@@ -170,7 +154,7 @@ fn check_join_response(
     };
     if is_second {
         return Err(
-            "it is in this node's present cluster (to keep that, use --keep-cluster)".to_owned(),
+            "it is in this node's present cluster (to keep that, use --keep-cluster)".to_owned()
         );
     }
     Ok(())
@@ -185,9 +169,7 @@ fn read_if_exists(file: &Path) -> Result<Option<String>, ServeError> {
 }
 
 fn read_toml<T: DeserializeOwned>(file: &Path) -> Result<Option<T>, ServeError> {
-    let parsed = read_if_exists(file)?
-        .map(|text| toml::from_str(&text))
-        .transpose();
+    let parsed = read_if_exists(file)?.map(|text| toml::from_str(&text)).transpose();
     parsed.map_err(|error| ServeError::io(file, io::Error::other(error)))
 }
 

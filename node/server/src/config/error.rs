@@ -247,10 +247,7 @@ impl ServeError {
     }
 
     pub(crate) fn io(path: &Path, source: io::Error) -> Self {
-        Self::Io {
-            path: path.to_owned(),
-            source,
-        }
+        Self::Io { path: path.to_owned(), source }
     }
 
     /// The exit code of the process: 2 if the configuration has to be changed, else 1.

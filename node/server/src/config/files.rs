@@ -43,15 +43,11 @@ pub enum ConfigFileError {
 
 /// Reads a configuration file. Does not validate it, because command-line flags may still change it.
 pub fn read_config(path: &Path) -> Result<NodeConfig, ConfigFileError> {
-    let text = fs::read_to_string(path).map_err(|source| ConfigFileError::Read {
-        path: path.to_owned(),
-        source,
-    })?;
+    let text = fs::read_to_string(path)
+        .map_err(|source| ConfigFileError::Read { path: path.to_owned(), source })?;
     let dir = path.parent().unwrap_or_else(|| Path::new(""));
-    let parsed = NodeConfig::parse(&text, dir).map_err(|source| ConfigFileError::Parse {
-        path: path.to_owned(),
-        source,
-    });
+    let parsed = NodeConfig::parse(&text, dir)
+        .map_err(|source| ConfigFileError::Parse { path: path.to_owned(), source });
     let file = Some(path.to_owned());
     parsed.map(|config| NodeConfig { file, ..config })
 }
@@ -92,12 +88,7 @@ impl FrontendTls {
             read_tls_acceptor(config, "redis_tls", config.redis_tls.as_ref())?;
         let (http, http_certificate) =
             read_tls_acceptor(config, "http_tls", config.http_tls.as_ref())?;
-        Ok(Self {
-            redis,
-            http,
-            redis_certificate,
-            http_certificate,
-        })
+        Ok(Self { redis, http, redis_certificate, http_certificate })
     }
 }
 
@@ -107,9 +98,8 @@ fn read_tls_acceptor(
     setting: &'static str,
     other: Option<&FrontendTlsFiles>,
 ) -> Result<(TlsAcceptor, FrontendCertificate), ServeError> {
-    let (cert, key) = other.map_or((&config.tls.cert, &config.tls.key), |other| {
-        (&other.cert, &other.key)
-    });
+    let (cert, key) =
+        other.map_or((&config.tls.cert, &config.tls.key), |other| (&other.cert, &other.key));
     let tls = config_without_client_auth(cert, key).map_err(|error| {
         ServeError::io(cert, io::Error::other(format!("for {setting}: {error}")))
     })?;
@@ -132,22 +122,13 @@ pub(crate) fn read_key_file(path: &Path) -> Result<KeyFile, ServeError> {
     let io = |source| ServeError::io(path, source);
     check_file_is_private(path)?;
     let text = fs::read_to_string(path).map_err(io)?;
-    let decode = |line: &str| {
-        HEXLOWER_PERMISSIVE
-            .decode(line.as_bytes())
-            .ok()?
-            .try_into()
-            .ok()
-    };
+    let decode = |line: &str| HEXLOWER_PERMISSIVE.decode(line.as_bytes()).ok()?.try_into().ok();
     let lines: Option<Vec<[u8; KEY_BYTES]>> = text.split_whitespace().map(decode).collect();
     let Some((&secret, token_keys)) = lines.as_deref().and_then(<[_]>::split_first) else {
         let text = "it does not hold 64 hex digits";
         return Err(io(io::Error::new(io::ErrorKind::InvalidData, text)));
     };
-    Ok(KeyFile {
-        secret,
-        token_keys: token_keys.to_vec(),
-    })
+    Ok(KeyFile { secret, token_keys: token_keys.to_vec() })
 }
 
 fn check_file_is_private(path: &Path) -> Result<(), ServeError> {
@@ -156,10 +137,7 @@ fn check_file_is_private(path: &Path) -> Result<(), ServeError> {
     if has_private_permissions(mode, metadata.uid()) {
         Ok(())
     } else {
-        Err(ServeError::InsecureKeyFile {
-            path: path.to_owned(),
-            mode,
-        })
+        Err(ServeError::InsecureKeyFile { path: path.to_owned(), mode })
     }
 }
 
@@ -193,9 +171,8 @@ pub(crate) fn read_quic_endpoint_keys(path: &Path) -> Result<EndpointKeys, Serve
 pub(crate) fn write_durably(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
     let dir = dir.unwrap_or_else(|| Path::new("."));
-    let mut temp_file = tempfile::Builder::new()
-        .permissions(fs::Permissions::from_mode(mode))
-        .tempfile_in(dir)?;
+    let mut temp_file =
+        tempfile::Builder::new().permissions(fs::Permissions::from_mode(mode)).tempfile_in(dir)?;
     temp_file.write_all(bytes)?;
     // Sync the content before the rename, and the directory after it.
     temp_file.as_file().sync_all()?;

@@ -22,9 +22,7 @@ fn deserialize_with_unit<'de, D: Deserializer<'de>>(
     units: [&str; 2],
 ) -> Result<String, D::Error> {
     let value = Value::deserialize(from)?;
-    let text = value
-        .as_str()
-        .map_or_else(|| value.to_string(), str::to_owned);
+    let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     if text.trim().parse::<f64>().is_ok() {
         let [one, other] = units.map(|unit| format!("\"{text}{unit}\""));
         let message = format!("{text} needs a unit and quotes, for example {one} or {other}");

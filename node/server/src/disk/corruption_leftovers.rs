@@ -28,10 +28,8 @@ pub(crate) struct CorruptionEvidence {
 
 impl CorruptionEvidence {
     pub(crate) fn from_data_dir(dir: &Path) -> Self {
-        let mut evidence = Self {
-            dir: path::absolute(dir).unwrap_or_else(|_| dir.to_owned()),
-            ..Self::default()
-        };
+        let mut evidence =
+            Self { dir: path::absolute(dir).unwrap_or_else(|_| dir.to_owned()), ..Self::default() };
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             if name == CORRUPT_RECORD_COUNT_FILE {
@@ -78,10 +76,7 @@ impl CorruptionEvidence {
             self.dir.display(),
             format_size(self.bytes)
         );
-        Some(NodeCondition::warning(
-            ConditionKind::CorruptionFound,
-            message,
-        ))
+        Some(NodeCondition::warning(ConditionKind::CorruptionFound, message))
     }
 }
 
@@ -115,10 +110,7 @@ mod tests {
         let temporary = tempfile::tempdir().unwrap();
         let dir = temporary.path();
         fs::write(dir.join("engine.tail-1"), "a power cut is not corruption").unwrap();
-        assert_eq!(
-            CorruptionEvidence::from_data_dir(dir).health_condition("n1", true),
-            None
-        );
+        assert_eq!(CorruptionEvidence::from_data_dir(dir).health_condition("n1", true), None);
 
         add_to_corrupt_record_count(dir, 2).unwrap();
         add_to_corrupt_record_count(dir, 3).unwrap();

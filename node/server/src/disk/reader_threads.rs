@@ -232,9 +232,7 @@ impl ReaderPool {
         {
             permit.send(mem::take(&mut state.finished));
         }
-        let spare = self
-            .threads_within_memory_budget(&state)
-            .saturating_sub(state.awake_threads);
+        let spare = self.threads_within_memory_budget(&state).saturating_sub(state.awake_threads);
         let count = state.extra_threads_needed(stalled).min(spare);
         state.awake_threads += count;
         state.waking_threads += count;
@@ -331,19 +329,12 @@ fn count_keys_read(completion: &Completion) -> u32 {
 
 /// Returns the total size of the records that were read, and the size of the largest.
 fn total_and_largest_size(completion: &Completion) -> (usize, usize) {
-    if let Completion::Read {
-        value: Ok(Some(value)),
-        ..
-    } = completion
-    {
+    if let Completion::Read { value: Ok(Some(value)), .. } = completion {
         (value.len(), value.len())
     } else if let Completion::ReadMany { values, .. } = completion {
         let sizes = values.iter().flatten().flatten().map(Bytes::len);
         (sizes.clone().sum(), sizes.max().unwrap_or(0))
-    } else if let Completion::Scanned {
-        items: Ok(items), ..
-    } = completion
-    {
+    } else if let Completion::Scanned { items: Ok(items), .. } = completion {
         let sizes = items.iter().map(|(_, value)| value.len());
         (sizes.clone().sum(), sizes.max().unwrap_or(0))
     } else {
@@ -465,25 +456,15 @@ mod tests {
         let gate = disk.gate.write();
         readers.submit(reads(HANGING_ID..HANGING_ID + 1, false));
         readers.submit(reads(0..500, false));
-        assert!(
-            completed_ids(&readers, &mut results, 500)
-                .into_iter()
-                .eq(0..500)
-        );
+        assert!(completed_ids(&readers, &mut results, 500).into_iter().eq(0..500));
         drop(gate);
         assert_eq!(completed_ids(&readers, &mut results, 1), [HANGING_ID]);
     }
 
     #[test]
     fn large_records_limit_concurrent_reader_threads() {
-        let record = Some(Bytes::from(vec![
-            0;
-            POOL_BYTES / READ_MEMORY_MULTIPLIER / 3
-        ]));
-        let disk = Arc::new(FakeDisk {
-            record,
-            ..FakeDisk::default()
-        });
+        let record = Some(Bytes::from(vec![0; POOL_BYTES / READ_MEMORY_MULTIPLIER / 3]));
+        let disk = Arc::new(FakeDisk { record, ..FakeDisk::default() });
         let (readers, mut results) = readers(&disk);
         readers.submit(reads(0..100, false));
         submit_until(&readers, || {
@@ -513,18 +494,11 @@ mod tests {
         readers.submit(reads(HANGING_ID..HANGING_ID + 100, true));
         submit_until(&readers, || hanging() == BACKGROUND_THREADS);
         readers.submit(reads(HANGING_ID + 100..HANGING_ID + 200, false));
-        submit_until(&readers, || {
-            hanging() == BACKGROUND_THREADS + CLIENT_READ_THREADS_MAX
-        });
-        assert_eq!(
-            readers.background.lock_state().queue.len(),
-            100 - BACKGROUND_THREADS
-        );
+        submit_until(&readers, || hanging() == BACKGROUND_THREADS + CLIENT_READ_THREADS_MAX);
+        assert_eq!(readers.background.lock_state().queue.len(), 100 - BACKGROUND_THREADS);
         drop(gate);
         assert!(
-            completed_ids(&readers, &mut results, 200)
-                .into_iter()
-                .eq(HANGING_ID..HANGING_ID + 200)
+            completed_ids(&readers, &mut results, 200).into_iter().eq(HANGING_ID..HANGING_ID + 200)
         );
     }
 }

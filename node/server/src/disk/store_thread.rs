@@ -53,49 +53,29 @@ pub(crate) fn start(
     let (commands, received) = channel();
     let (done, completions) = mpsc::channel(QUEUED_WRITE_RESULTS_MAX);
     let reader = engine.reader();
-    let engine = TimedEngine {
-        engine,
-        sync_latency,
-        watchdog,
-    };
-    let thread = thread::Builder::new()
-        .name("store".to_owned())
-        .spawn(move || {
-            let mut worker = CommitWorker::new(engine, durability);
-            // Ignore a send error: the receiver is dropped only during shutdown.
-            quorate_store::run(&mut worker, &received, |group| {
-                let _ = done.blocking_send(group);
-            })
-        })?;
-    let store = StoreHandle {
-        commands: Some(commands),
-        queued_writes: Vec::new(),
-        reader,
-    };
-    let thread = StoreThread {
-        completions,
-        thread,
-    };
+    let engine = TimedEngine { engine, sync_latency, watchdog };
+    let thread = thread::Builder::new().name("store".to_owned()).spawn(move || {
+        let mut worker = CommitWorker::new(engine, durability);
+        // Ignore a send error: the receiver is dropped only during shutdown.
+        quorate_store::run(&mut worker, &received, |group| {
+            let _ = done.blocking_send(group);
+        })
+    })?;
+    let store = StoreHandle { commands: Some(commands), queued_writes: Vec::new(), reader };
+    let thread = StoreThread { completions, thread };
     Ok((store, thread))
 }
 
 /// Carries out a read or a scan.
 pub(crate) fn execute_read_or_scan(reader: &DiskReader, command: Command) -> Completion {
     match command {
-        Command::Read {
-            io_id, table, key, ..
-        } => Completion::Read {
-            io_id,
-            value: reader.get(table, &key),
-        },
+        Command::Read { io_id, table, key, .. } => {
+            Completion::Read { io_id, value: reader.get(table, &key) }
+        }
         Command::ReadMany { io_id, keys, .. } => {
             Completion::execute_read_many(io_id, &keys, |table, key| reader.get(table, key))
         }
-        Command::Scan {
-            io_id,
-            table,
-            bounds,
-        } => {
+        Command::Scan { io_id, table, bounds } => {
             let page = reader.scan(table, &bounds);
             Completion::Scanned {
                 io_id,
@@ -157,9 +137,7 @@ impl Engine for TimedEngine {
 
     fn commit(&mut self, writes: &[Write], persist: SyncMode) -> Result<(), CommitError> {
         let start = Instant::now();
-        let outcome = self
-            .watchdog
-            .run_monitored(|| self.engine.commit(writes, persist));
+        let outcome = self.watchdog.run_monitored(|| self.engine.commit(writes, persist));
         if persist == SyncMode::Now {
             self.sync_latency.observe(start.elapsed().as_secs_f64());
         }

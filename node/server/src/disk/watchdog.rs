@@ -33,8 +33,6 @@ impl Watchdog {
 
     /// True while any call has been running for longer than [`HANG_TIMEOUT`].
     pub(crate) fn has_hanging_call(&self) -> bool {
-        self.lock_call_start_times()
-            .iter()
-            .any(|at| at.elapsed() > HANG_TIMEOUT)
+        self.lock_call_start_times().iter().any(|at| at.elapsed() > HANG_TIMEOUT)
     }
 }

@@ -37,9 +37,7 @@ impl Host {
         let ids: BTreeSet<_> = rejected.iter().map(|(id, _)| RequestId(*id)).collect();
         for (id, error) in rejected {
             if let Some(open) = inner.open_requests.remove(id) {
-                inner
-                    .outgoing
-                    .push(OutgoingMessage::Response(open, Response::Error(error)));
+                inner.outgoing.push(OutgoingMessage::Response(open, Response::Error(error)));
             }
         }
         inner.node.handle_cancel(now, &ids);

@@ -41,10 +41,7 @@ impl Host {
 
     /// Fails if a credential is no longer valid.
     pub(crate) fn check_expiry_and_revocation(&self, user: &User) -> Result<(), BadCredential> {
-        if user
-            .expires
-            .is_some_and(|end| end <= self.clock.now().wall_ms / 1_000)
-        {
+        if user.expires.is_some_and(|end| end <= self.clock.now().wall_ms / 1_000) {
             return Err(BadCredential::Expired(user.to_string()));
         }
         let access = self.access_table();
@@ -76,11 +73,7 @@ impl Host {
         let new = Arc::new(ids);
         let old = self.revoked_tokens.swap(new.clone());
         for id in new.symmetric_difference(&old) {
-            let action = if new.contains(id) {
-                "revoke"
-            } else {
-                "reinstate"
-            };
+            let action = if new.contains(id) { "revoke" } else { "reinstate" };
             tracing::info!(target: audit::LOG_TARGET, credential = id.to_string(), action, "revoked_tokens");
         }
     }
@@ -88,9 +81,7 @@ impl Host {
     /// Periodically logs out the users whose credentials are no longer valid. Never returns.
     pub(crate) async fn run_credential_sweep(self: Arc<Self>) {
         loop {
-            self.clock
-                .sleep_until_next_tick(CREDENTIAL_SWEEP_INTERVAL)
-                .await;
+            self.clock.sleep_until_next_tick(CREDENTIAL_SWEEP_INTERVAL).await;
             audit::log_suppressed_rejections();
             // Aggregate by credential and IP address: one line per connection could overflow the log's queue.
             let mut entries = BTreeMap::new();
@@ -119,9 +110,7 @@ impl Host {
 
     /// True if the admin at `address` has a pending request that may revoke its own credential.
     pub(crate) fn is_revoking_own_credential(&self, address: SocketAddr) -> bool {
-        self.lock_state()
-            .open_requests
-            .has_pending_self_revocation(address)
+        self.lock_state().open_requests.has_pending_self_revocation(address)
     }
 
     /// Cancels the requests on all streams of the QUIC connection that `send_queue` belongs to.
@@ -136,22 +125,17 @@ impl Host {
     pub(super) fn credentials_in_use(&self) -> Vec<CredentialUse> {
         let mut all = BTreeMap::new();
         let users = self.connections.connected_users();
-        for user in users
-            .iter()
-            .filter(|user| user.auth_method != AuthMethod::NodeCertificate)
-        {
+        for user in users.iter().filter(|user| user.auth_method != AuthMethod::NodeCertificate) {
             let principal = &user.principal;
-            let used = all
-                .entry(principal.credential)
-                .or_insert_with(|| CredentialUse {
-                    user: principal.name.clone(),
-                    id: principal.credential,
-                    node: self.name.clone(),
-                    role: principal.role.as_str().to_owned(),
-                    scoped: principal.scoped,
-                    expires: user.expires,
-                    connections: 0,
-                });
+            let used = all.entry(principal.credential).or_insert_with(|| CredentialUse {
+                user: principal.name.clone(),
+                id: principal.credential,
+                node: self.name.clone(),
+                role: principal.role.as_str().to_owned(),
+                scoped: principal.scoped,
+                expires: user.expires,
+                connections: 0,
+            });
             used.connections += 1;
         }
         all.into_values().take(REPORTED_CREDENTIALS_MAX).collect()

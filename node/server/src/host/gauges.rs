@@ -20,32 +20,23 @@ impl Host {
         let pairs = node.state_view().peer_sync_reports();
         let placements = node.state_view().bucket_placements();
         let progress = node.state_view().ring_change_progress();
-        let rebuilding = (
-            node.state_view().is_rebuilding(),
-            node.state_view().rebuild_transfers_left(),
-        );
+        let rebuilding =
+            (node.state_view().is_rebuilding(), node.state_view().rebuild_transfers_left());
         let quarantine = node.state_view().quarantine_totals();
         let received_bytes = node.state_view().transfer_bytes_received();
         let site_lags = node.state_view().replication_lag_by_site();
         let gc_blocker = node.state_view().gc_blocker();
-        let mut peers = config
-            .ring
-            .members()
-            .iter()
-            .filter_map(|member| inner.links.get(&member.id));
+        let mut peers =
+            config.ring.members().iter().filter_map(|member| inner.links.get(&member.id));
         let are_peers_upgraded = peers.all(|link| link.is_peer_upgraded());
         let links = inner.links.values();
         let rtt = links.filter_map(|link| link.round_trip_time());
         let rtt = rtt.map(|(name, rtt)| (name, rtt.as_secs_f64())).collect();
         let (hints, hint_bytes_max) = node.state_view().hints_by_owner();
         let name = |id| node.state_view().node_name(id);
-        self.metrics
-            .hints
-            .update_gauges(&hints, hint_bytes_max, &name);
+        self.metrics.hints.update_gauges(&hints, hint_bytes_max, &name);
         let findings = i64::try_from(inner.disk.evidence.findings);
-        self.metrics
-            .corruption_findings
-            .set(findings.unwrap_or(i64::MAX));
+        self.metrics.corruption_findings.set(findings.unwrap_or(i64::MAX));
         drop(inner);
         self.metrics.cluster.update_gauges(&ClusterGaugeSnapshot {
             config: &config,
@@ -102,11 +93,8 @@ impl Host {
                 if inner.node.state_view().awaits_join_approval(member.id) {
                     continue;
                 }
-                let state = inner
-                    .node
-                    .state_view()
-                    .member_state(member.id)
-                    .unwrap_or(MemberState::Up);
+                let state =
+                    inner.node.state_view().member_state(member.id).unwrap_or(MemberState::Up);
                 members[state as usize - MemberState::Up as usize] += 1;
             }
             GaugeSnapshot {

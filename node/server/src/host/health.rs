@@ -100,10 +100,7 @@ impl HealthMonitor {
         all.extend(inner.disk.evidence.health_condition(name, lacks_space));
         let free = inner.node.state_view().free_bytes_if_low();
         all.extend(free.map(|free| disk_full_condition(name, free)));
-        let spare = inner
-            .disk
-            .free_bytes
-            .and_then(|free| free.checked_sub(disk.free_min));
+        let spare = inner.disk.free_bytes.and_then(|free| free.checked_sub(disk.free_min));
         if let Some(spare) = spare.filter(|spare| *spare < inner.disk.used_bytes / 4) {
             let message = format!(
                 "{name} will reject new values after another {}: {DISK_SPACE_ADVICE}",
@@ -111,20 +108,13 @@ impl HealthMonitor {
             );
             all.push(NodeCondition::warning(ConditionKind::DiskLow, message));
         }
-        let percent = inner
-            .node
-            .state_view()
-            .hint_capacity_used_percent()
-            .min(100);
+        let percent = inner.node.state_view().hint_capacity_used_percent().min(100);
         if percent >= HINT_SPACE_WARNING_PERCENT {
             let message = format!(
                 "the hints on {name} use {percent} % of hint_space; at the limit, it cannot stand in for \
                  unavailable replicas. To see which nodes the hints wait for: quorate hints"
             );
-            all.push(NodeCondition::warning(
-                ConditionKind::HintsNearLimit,
-                message,
-            ));
+            all.push(NodeCondition::warning(ConditionKind::HintsNearLimit, message));
         }
         all
     }
@@ -173,10 +163,7 @@ impl HealthMonitor {
                 "the certificate of {name} was issued by a CA that is missing from its CA file: \
                  {CERTIFICATE_RENEWAL_ADVICE}, copy both files, then send the node SIGHUP"
             );
-            all.push(NodeCondition::warning(
-                ConditionKind::CertificateMismatch,
-                message,
-            ));
+            all.push(NodeCondition::warning(ConditionKind::CertificateMismatch, message));
         }
         all
     }
@@ -185,17 +172,10 @@ impl HealthMonitor {
     fn frontend_certificate_warnings(&self) -> Vec<NodeCondition> {
         let name = &self.host.name;
         let tls = self.tls.borrow();
-        let mut all = Vec::from_iter(check_frontend_certificate(
-            name,
-            &tls.http_certificate,
-            &self.http,
-        ));
+        let mut all =
+            Vec::from_iter(check_frontend_certificate(name, &tls.http_certificate, &self.http));
         if let Some(address) = &self.redis {
-            all.extend(check_frontend_certificate(
-                name,
-                &tls.redis_certificate,
-                address,
-            ));
+            all.extend(check_frontend_certificate(name, &tls.redis_certificate, address));
         }
         all.dedup();
         all
@@ -256,18 +236,10 @@ impl HealthChangeLogger {
     /// Logs the conditions that have begun or ended, and those that are due for a reminder.
     fn log_condition_changes(&mut self, conditions: &[NodeCondition]) {
         let before = std::mem::take(&mut self.0);
-        for NodeCondition {
-            kind,
-            critical,
-            message,
-        } in conditions
-        {
+        for NodeCondition { kind, critical, message } in conditions {
             let key = (*kind, *critical);
-            let recent = before
-                .get(&key)
-                .filter(|at| at.elapsed() < LOG_REPEAT_INTERVAL);
-            self.0
-                .insert(key, recent.copied().unwrap_or_else(Instant::now));
+            let recent = before.get(&key).filter(|at| at.elapsed() < LOG_REPEAT_INTERVAL);
+            self.0.insert(key, recent.copied().unwrap_or_else(Instant::now));
             if recent.is_some() {
                 continue;
             }

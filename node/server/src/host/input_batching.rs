@@ -90,10 +90,7 @@ impl Host {
         self.apply_inputs_in_batches(requests, |inner, now, (frame, request)| {
             // A long poll must not pin the memory leases of the whole batch while it waits.
             let batch = if let Request::Wait(_) | Request::Feed(_) = request {
-                Arc::new(ClientRequestBatch {
-                    send_queue: batch.send_queue.clone(),
-                    leases: None,
-                })
+                Arc::new(ClientRequestBatch { send_queue: batch.send_queue.clone(), leases: None })
             } else {
                 batch.clone()
             };
@@ -109,11 +106,8 @@ impl Host {
         });
         if !cancelled.is_empty() {
             self.apply_inputs_and_send_outputs(|inner, now| {
-                let cancel = |frame: &u64| {
-                    inner
-                        .open_requests
-                        .cancel_by_frame_id(&batch.send_queue, *frame)
-                };
+                let cancel =
+                    |frame: &u64| inner.open_requests.cancel_by_frame_id(&batch.send_queue, *frame);
                 let ids: BTreeSet<_> = cancelled.keys().flat_map(cancel).collect();
                 self.metrics.cancels.inc_by(ids.len() as u64);
                 inner.node.handle_cancel(now, &ids);

@@ -16,25 +16,15 @@ impl Host {
     /// to all peers.
     pub(crate) async fn run_load_reporter(&self) {
         loop {
-            sleep(time_until_next_tick(
-                self.cluster_or_wall_ms(),
-                Duration::from_secs(1),
-            ))
-            .await;
+            sleep(time_until_next_tick(self.cluster_or_wall_ms(), Duration::from_secs(1))).await;
             let ended = (self.cluster_or_wall_ms() / 1_000).saturating_sub(1);
             let load = &self.metrics.load;
             let mut report = load.take_report(ended);
             self.record_traffic_report(NodeId::from_name(&self.name), &report);
-            let empty = ClientTrafficReport {
-                second: ended,
-                ..ClientTrafficReport::default()
-            };
+            let empty = ClientTrafficReport { second: ended, ..ClientTrafficReport::default() };
             let is_empty = report == empty;
-            let watchers = if is_empty {
-                Vec::new()
-            } else {
-                load.save_report_and_list_subscribers(&report)
-            };
+            let watchers =
+                if is_empty { Vec::new() } else { load.save_report_and_list_subscribers(&report) };
             let is_watching = load.has_open_dashboard(ended);
             report.is_dashboard_open = is_watching;
             let message = Message::Load(Box::new(report));
@@ -54,9 +44,7 @@ impl Host {
         let inner = self.lock_state();
         let view = inner.node.state_view();
         let reached = links.filter(|(peer, _)| view.can_reach(*peer));
-        reached
-            .map(|(peer, link)| (peer, link, view.is_gossip_neighbour(peer)))
-            .collect()
+        reached.map(|(peer, link)| (peer, link, view.is_gossip_neighbour(peer))).collect()
     }
 
     pub(super) fn record_traffic_report(&self, from: NodeId, report: &ClientTrafficReport) {
@@ -80,8 +68,7 @@ impl Host {
 
     /// The time for load reports in Unix milliseconds: the cluster time if known, else the local wall clock.
     pub(crate) fn cluster_or_wall_ms(&self) -> u64 {
-        self.cluster_time_ms()
-            .unwrap_or_else(|| self.clock.now().wall_ms)
+        self.cluster_time_ms().unwrap_or_else(|| self.clock.now().wall_ms)
     }
 
     /// The names of all members, with their ids.

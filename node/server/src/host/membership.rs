@@ -28,12 +28,8 @@ impl Host {
         self.apply_inputs_and_send_outputs(|inner, now| match unopenable {
             Some(message) => {
                 // The periodic disk check may not have passed on the newest gaps yet.
-                inner
-                    .node
-                    .handle_lost_token_ranges(inner.store.reader().lost_token_ranges());
-                inner
-                    .node
-                    .handle_peer_store_unopenable(now, member, message)
+                inner.node.handle_lost_token_ranges(inner.store.reader().lost_token_ranges());
+                inner.node.handle_peer_store_unopenable(now, member, message)
             }
             None => inner.node.handle_join_request(now, member),
         })
@@ -49,10 +45,7 @@ impl Host {
     /// Whether this node has a connection to any other node.
     pub(crate) fn has_outbound_connection(&self) -> bool {
         let inner = self.lock_state();
-        inner
-            .links
-            .values()
-            .any(|link| link.round_trip_time().is_some())
+        inner.links.values().any(|link| link.round_trip_time().is_some())
     }
 
     /// Whether any other node has a connection to this one.
@@ -63,20 +56,13 @@ impl Host {
     /// True for a node that has joined the cluster, but has not been given partitions of the ring yet.
     pub(crate) fn has_yet_to_join_ring(&self) -> bool {
         let inner = self.lock_state();
-        let member = inner
-            .node
-            .state_view()
-            .config()
-            .member(NodeId::from_name(&self.name));
+        let member = inner.node.state_view().config().member(NodeId::from_name(&self.name));
         member.is_none() && !inner.node.state_view().has_left_ring()
     }
 
     /// True while this node is not yet staged or has been removed, and so may only send join requests.
     pub(crate) fn is_unstaged_or_removed(&self) -> bool {
-        self.lock_state()
-            .node
-            .state_view()
-            .awaits_join_approval(NodeId::from_name(&self.name))
+        self.lock_state().node.state_view().awaits_join_approval(NodeId::from_name(&self.name))
     }
 
     /// True if `node` waits to be staged, and was never removed.
@@ -88,12 +74,7 @@ impl Host {
 
     /// True if the configuration lists `node` as removed.
     pub(crate) fn is_removed(&self, node: NodeId) -> bool {
-        self.lock_state()
-            .node
-            .state_view()
-            .config()
-            .removed
-            .contains(&node)
+        self.lock_state().node.state_view().config().removed.contains(&node)
     }
 
     /// Waits until `node` is no longer a peer. A change of its address does not end the wait.

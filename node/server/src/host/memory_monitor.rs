@@ -48,10 +48,7 @@ pub(crate) fn spawn_memory_monitor(
     let large = budget - (budget / 3).min(1 << 30);
     let critical = budget - (budget / 4).min(512 << 20);
     // The purge delay in milliseconds, and the minimum size in KiB (by default, a whole huge page).
-    let eager_purge = [
-        (mi_option_purge_delay, 0),
-        (mi_option_arena_purge_min_size, 64),
-    ];
+    let eager_purge = [(mi_option_purge_delay, 0), (mi_option_arena_purge_min_size, 64)];
     let defaults = eager_purge.map(|(option, _)| (option, mimalloc::option_get(option)));
     let set = |options: [_; 2]| {
         for (option, value) in options {
@@ -74,10 +71,7 @@ pub(crate) fn spawn_memory_monitor(
                     set(eager_purge);
                     mimalloc::collect(true);
                 }
-            } else if was_large
-                .take_if(|at| at.elapsed() > ALLOCATOR_EAGER_PURGE_TIME)
-                .is_some()
-            {
+            } else if was_large.take_if(|at| at.elapsed() > ALLOCATOR_EAGER_PURGE_TIME).is_some() {
                 set(defaults);
             }
             if bytes > critical {
@@ -94,11 +88,8 @@ pub(crate) fn spawn_memory_monitor(
             let pause = Duration::from_millis(
                 (critical.saturating_sub(bytes) / ASSUMED_GROWTH_BYTES_PER_MS) as u64,
             );
-            let least = if blocked.is_some() {
-                LOW_MEMORY_CHECK_INTERVAL
-            } else {
-                CHECK_INTERVAL_MIN
-            };
+            let least =
+                if blocked.is_some() { LOW_MEMORY_CHECK_INTERVAL } else { CHECK_INTERVAL_MIN };
             let pause = pause.clamp(least, CHECK_INTERVAL_MAX);
             let began = Instant::now();
             if was_large.is_none() && !is_short && pause >= CPU_TIME_SLEEP_MIN {

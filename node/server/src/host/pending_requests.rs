@@ -93,13 +93,9 @@ pub(super) struct PendingRequests {
 
 impl PendingRequests {
     pub(super) fn insert(&mut self, id: u64, request: PendingRequest) {
-        self.by_frame
-            .extend(request.client_frame_id().map(|frame| (frame, id)));
-        self.own_revocations.extend(
-            request
-                .self_revoking_client_address()
-                .map(|sender| (sender, id)),
-        );
+        self.by_frame.extend(request.client_frame_id().map(|frame| (frame, id)));
+        self.own_revocations
+            .extend(request.self_revoking_client_address().map(|sender| (sender, id)));
         self.by_id.insert(id, request);
     }
 
@@ -121,10 +117,7 @@ impl PendingRequests {
 
     /// True if `sender` has a pending request that may revoke its own credential.
     pub(super) fn has_pending_self_revocation(&self, sender: SocketAddr) -> bool {
-        self.own_revocations
-            .range((sender, 0)..=(sender, u64::MAX))
-            .next()
-            .is_some()
+        self.own_revocations.range((sender, 0)..=(sender, u64::MAX)).next().is_some()
     }
 
     /// Marks a request so that its response is discarded. Returns `None` if the request is not open.
@@ -147,14 +140,8 @@ impl PendingRequests {
 
     /// Cancels the requests on all streams of the connection that `send_queue` belongs to, and returns them.
     pub(super) fn cancel_by_connection(&mut self, send_queue: &SendQueue) -> BTreeSet<RequestId> {
-        let first = ClientFrameId {
-            stream: 0,
-            ..ClientFrameId::new(send_queue, 0)
-        };
-        let last = ClientFrameId {
-            stream: usize::MAX,
-            ..ClientFrameId::new(send_queue, u64::MAX)
-        };
+        let first = ClientFrameId { stream: 0, ..ClientFrameId::new(send_queue, 0) };
+        let last = ClientFrameId { stream: usize::MAX, ..ClientFrameId::new(send_queue, u64::MAX) };
         self.cancel_by_frame_range(first..=last)
     }
 
@@ -175,10 +162,7 @@ mod tests {
     use crate::memory::pool::BytePool;
 
     fn request(send_queue: &Arc<SendQueue>, frame: u64) -> PendingRequest {
-        let batch = Arc::new(ClientRequestBatch {
-            send_queue: send_queue.clone(),
-            leases: None,
-        });
+        let batch = Arc::new(ClientRequestBatch { send_queue: send_queue.clone(), leases: None });
         PendingRequest {
             permit: Err(Limit::Waiters),
             recipient: ResponseRecipient::SendQueue { batch, frame },
@@ -202,22 +186,10 @@ mod tests {
         open.insert(3, request(&stream, 8));
         open.insert(4, request(&neighbour, 7));
         open.insert(5, request(&foreign, 7));
-        assert_eq!(
-            open.cancel_by_frame_id(&stream, 7),
-            BTreeSet::from([1, 2].map(RequestId))
-        );
-        assert_eq!(
-            open.cancel_by_connection(&stream),
-            BTreeSet::from([3, 4].map(RequestId))
-        );
-        assert!(matches!(
-            open.remove(4).unwrap().recipient,
-            ResponseRecipient::Cancelled
-        ));
-        assert!(matches!(
-            open.remove(5).unwrap().recipient,
-            ResponseRecipient::SendQueue { .. }
-        ));
+        assert_eq!(open.cancel_by_frame_id(&stream, 7), BTreeSet::from([1, 2].map(RequestId)));
+        assert_eq!(open.cancel_by_connection(&stream), BTreeSet::from([3, 4].map(RequestId)));
+        assert!(matches!(open.remove(4).unwrap().recipient, ResponseRecipient::Cancelled));
+        assert!(matches!(open.remove(5).unwrap().recipient, ResponseRecipient::SendQueue { .. }));
         assert!(open.by_frame.is_empty());
     }
 }

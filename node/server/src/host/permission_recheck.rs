@@ -26,10 +26,7 @@ impl PermissionRecheck {
             Resource::Bucket(_) | Resource::Channel(_) | Resource::Cluster => return None,
         };
         let principal = principal.clone();
-        Some(Box::new(Self {
-            principal,
-            watched_bucket,
-        }))
+        Some(Box::new(Self { principal, watched_bucket }))
     }
 
     /// Removes the parts of the response that the user may not read.
@@ -39,11 +36,6 @@ impl PermissionRecheck {
 
     /// Returns an error if the user may no longer read the bucket that the request waits on.
     pub(super) fn error_if_access_lost(&self, access: &AccessTable) -> Option<ErrorBody> {
-        access
-            .authorize(
-                &self.principal,
-                AccessRight::read(self.watched_bucket.as_ref()?),
-            )
-            .err()
+        access.authorize(&self.principal, AccessRight::read(self.watched_bucket.as_ref()?)).err()
     }
 }

@@ -62,19 +62,12 @@ impl Host {
         let message = Message::Redis { note: payload };
         for (peer, link) in self.peer_links() {
             let max_wait = || {
-                if self
-                    .lock_state()
-                    .node
-                    .state_view()
-                    .unreachable_members()
-                    .contains(&peer)
-                {
+                if self.lock_state().node.state_view().unreachable_members().contains(&peer) {
                     return Duration::ZERO;
                 }
                 BACKPRESSURE_TIMEOUT
             };
-            link.send_pubsub_message(&message, max_wait, &self.metrics)
-                .await;
+            link.send_pubsub_message(&message, max_wait, &self.metrics).await;
         }
     }
 

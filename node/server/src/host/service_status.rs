@@ -55,10 +55,7 @@ impl Host {
         let inner = self.lock_state();
         let view = inner.node.state_view();
         let needed = view.members_for_serving_majority();
-        let unreachable = view
-            .unreachable_members()
-            .into_iter()
-            .filter(|id| needed.contains(id));
+        let unreachable = view.unreachable_members().into_iter().filter(|id| needed.contains(id));
         let mut names: Vec<_> = unreachable.map(|id| view.node_name(id)).collect();
         names.sort_unstable();
         (needed.len(), names)
@@ -68,9 +65,7 @@ impl Host {
     pub(crate) fn has_quorum_in_any_bucket(&self, buckets: &[String]) -> Option<bool> {
         let inner = self.lock_state();
         let view = inner.node.state_view();
-        let mut known = buckets
-            .iter()
-            .filter_map(|name| view.can_reach_bucket_quorum(name));
+        let mut known = buckets.iter().filter_map(|name| view.can_reach_bucket_quorum(name));
         Some(known.next()? || known.any(|has_quorum| has_quorum))
     }
 
@@ -91,9 +86,8 @@ impl Host {
             return !self.is_unstaged_or_removed();
         }
         // An unadmitted node has no link.
-        let peer = self
-            .find_peer_link(NodeId::from_name(name))
-            .and_then(|link| link.peer_certificate());
+        let peer =
+            self.find_peer_link(NodeId::from_name(name)).and_then(|link| link.peer_certificate());
         peer.is_some_and(|peer| self.check_expiry_and_revocation(&peer).is_ok())
     }
 

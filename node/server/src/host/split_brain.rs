@@ -83,17 +83,12 @@ impl ProcessIdentity {
     }
 
     fn is_newly_bootstrapped(&self, now_ms: u64) -> bool {
-        let age = self
-            .bootstrap_info
-            .at_ms
-            .and_then(|at| now_ms.checked_sub(at));
+        let age = self.bootstrap_info.at_ms.and_then(|at| now_ms.checked_sub(at));
         age.is_some_and(|age| Duration::from_millis(age) < NEW_CLUSTER_AGE_MAX)
     }
 
     fn lock_split_brain_report(&self) -> MutexGuard<'_, Option<(Instant, String)>> {
-        self.last_claim
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.last_claim.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -121,9 +116,7 @@ impl Host {
     ) -> bool {
         let me = self.lock_state().node.state_view().own_data_directory_id();
         let config = self.cluster_config();
-        let Principal {
-            name, credential, ..
-        } = caller;
+        let Principal { name, credential, .. } = caller;
         let id = NodeId::from_name(name);
         let expected = hello.expected_directory;
         let Some(kind) = expected.and_then(|uuid| detect_double_bootstrap(&config, me, id, uuid))
@@ -170,11 +163,7 @@ impl Host {
         loop {
             let reason = link.wait_for_rejection_as_clone().await;
             // During a partition, some members may have accepted a clone. They must not stop the original.
-            let is_registered = self
-                .lock_state()
-                .node
-                .state_view()
-                .is_data_directory_trusted();
+            let is_registered = self.lock_state().node.state_view().is_data_directory_trusted();
             if is_registered && self.has_inbound_connection() {
                 tracing::error!("{reason}: stop that process, which is a clone of this node");
             } else {
@@ -195,11 +184,7 @@ impl Host {
 
     /// True if gossip sees `peer` running, as a process other than the one that has sent `hello`.
     pub(crate) fn gossip_reports_other_process(&self, peer: NodeId, hello: &PeerHello) -> bool {
-        let running = self
-            .lock_state()
-            .node
-            .state_view()
-            .peer_gossip_process_id(peer);
+        let running = self.lock_state().node.state_view().peer_gossip_process_id(peer);
         running.is_some_and(|running| running != hello.process_identity)
     }
 

@@ -73,9 +73,7 @@ impl Host {
         mut request: Request,
         from: &Principal,
     ) -> PendingResponse {
-        let write = self
-            .op_ids
-            .assign_op_id(&mut request, || self.cluster_time_ms());
+        let write = self.op_ids.assign_op_id(&mut request, || self.cluster_time_ms());
         let id = self.new_request_id();
         let (sender, receiver) = oneshot::channel();
         let submission = SubmittedRequest {
@@ -97,12 +95,7 @@ impl Host {
                 self.inbox.not_empty.notify_one();
             }
         }
-        PendingResponse {
-            host: self.clone(),
-            id,
-            receiver,
-            write,
-        }
+        PendingResponse { host: self.clone(), id, receiver, write }
     }
 
     /// Passes the submitted requests to the node. Never returns.
@@ -127,15 +120,8 @@ impl Host {
 
     fn start_submitted_requests(&self, submissions: Vec<SubmittedRequest>) {
         self.apply_inputs_in_batches(submissions, |inner, now, submission| {
-            let SubmittedRequest {
-                id,
-                request,
-                from,
-                op,
-                address,
-                trace_parent,
-                response_sender,
-            } = submission;
+            let SubmittedRequest { id, request, from, op, address, trace_parent, response_sender } =
+                submission;
             // Checked under the node's lock, so a later cancellation finds the request open.
             if response_sender.is_closed() {
                 return;

@@ -40,9 +40,7 @@ impl RequestQuotas {
         if let Request::Wait(_) | Request::Feed(_) = request {
             self.waiter_permits.try_acquire(user).ok_or(Limit::Waiters)
         } else {
-            self.request_permits
-                .try_acquire(user)
-                .ok_or(Limit::RequestsInFlight)
+            self.request_permits.try_acquire(user).ok_or(Limit::RequestsInFlight)
         }
     }
 }
@@ -75,10 +73,8 @@ impl HostState {
         };
         if let Err(limit) = open.permit {
             let response = Response::Error(overloaded_error(limit));
-            self.node
-                .record_rejected_request(now, RequestId(id), from, &request, &response);
-            self.outgoing
-                .push(OutgoingMessage::Response(open, response));
+            self.node.record_rejected_request(now, RequestId(id), from, &request, &response);
+            self.outgoing.push(OutgoingMessage::Response(open, response));
             return;
         }
         self.open_requests.insert(id, open);

@@ -47,10 +47,7 @@ impl HttpFrontend {
     ) -> Response {
         // A request without a valid token runs too; handlers that need a token reject it themselves.
         let user = self.authenticate(request.headers()).ok();
-        let ended = match user
-            .map(|user| self.set_connection_user(handle, user))
-            .transpose()
-        {
+        let ended = match user.map(|user| self.set_connection_user(handle, user)).transpose() {
             Ok(ended) => ended.unwrap_or_default(),
             Err(rejection) => return rejection.into_response(),
         };
@@ -69,18 +66,14 @@ impl HttpFrontend {
     /// Rejects a request that is meant for another site, where the client would not see its own writes.
     pub(super) fn check_site_header(&self, headers: &HeaderMap) -> Result<(), HttpError> {
         let own = self.host.site.as_str();
-        let Some(requested) = headers
-            .get_all(SITE)
-            .iter()
-            .find(|site| site.as_bytes() != own.as_bytes())
+        let Some(requested) =
+            headers.get_all(SITE).iter().find(|site| site.as_bytes() != own.as_bytes())
         else {
             return Ok(());
         };
         let message = format!("this node is in site {own:?}, not in {requested:?}");
-        Err(
-            HttpError::new(StatusCode::MISDIRECTED_REQUEST, "wrong_site", &message)
-                .with_not_applied_note(Some("Use a node of that site")),
-        )
+        Err(HttpError::new(StatusCode::MISDIRECTED_REQUEST, "wrong_site", &message)
+            .with_not_applied_note(Some("Use a node of that site")))
     }
 
     /// Returns the user and role of a request's bearer token. The node checks the role later.
@@ -110,9 +103,7 @@ impl HttpFrontend {
         if !scheme.eq_ignore_ascii_case("bearer") {
             return reject("the only supported authorization scheme is Bearer");
         }
-        self.host
-            .authenticate_token(token)
-            .or_else(|error| reject(&error.to_string()))
+        self.host.authenticate_token(token).or_else(|error| reject(&error.to_string()))
     }
 }
 
@@ -179,10 +170,7 @@ mod tests {
             "user@127.0.0.1",
             "[::1",
         ] {
-            assert!(
-                !is_allowed_host(host, &names) && !is_single_label_host(host),
-                "{host}"
-            );
+            assert!(!is_allowed_host(host, &names) && !is_single_label_host(host), "{host}");
         }
     }
 }

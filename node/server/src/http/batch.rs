@@ -72,8 +72,7 @@ impl TryFrom<String> for BatchVerb {
             return Ok(Self::Get);
         }
         let kind = WriteKind::deserialize(name.into_deserializer());
-        kind.map(Self::Write)
-            .map_err(|error: de::value::Error| format!("{error}, `get`"))
+        kind.map(Self::Write).map_err(|error: de::value::Error| format!("{error}, `get`"))
     }
 }
 
@@ -85,9 +84,7 @@ impl JsonSchema for BatchVerb {
     fn json_schema(generator: &mut SchemaGenerator) -> Schema {
         let mut schema = WriteKind::json_schema(generator);
         let names = schema.get_mut("enum").and_then(Value::as_array_mut);
-        names
-            .expect("the kinds are plain names")
-            .insert(0, "get".into());
+        names.expect("the kinds are plain names").insert(0, "get".into());
         schema
     }
 }
@@ -133,12 +130,10 @@ impl BatchOperation {
         find_bucket: impl FnOnce(&str) -> Option<Bucket>,
     ) -> Result<ValidatedRequest, ErrorBody> {
         match self.op {
-            BatchVerb::Get => self
-                .to_get_request(name, timeout_ms)
-                .map(ValidatedRequest::from_get),
-            BatchVerb::Write(kind) => self
-                .to_unvalidated_write(kind, name, timeout_ms)?
-                .into_request(find_bucket),
+            BatchVerb::Get => self.to_get_request(name, timeout_ms).map(ValidatedRequest::from_get),
+            BatchVerb::Write(kind) => {
+                self.to_unvalidated_write(kind, name, timeout_ms)?.into_request(find_bucket)
+            }
         }
     }
 
@@ -190,11 +185,7 @@ impl BatchOperation {
                 self.value.as_deref(),
                 self.value_base64.as_deref(),
             )?,
-            value_field_name: if self.value.is_some() {
-                "value"
-            } else {
-                "value_base64"
-            },
+            value_field_name: if self.value.is_some() { "value" } else { "value_base64" },
             content_type: self.content_type.as_deref(),
             by: self.by,
             ttl: self.ttl.as_deref(),
@@ -217,11 +208,8 @@ impl BatchOperation {
     }
 
     fn parse_sites(&self) -> Result<Option<quorate_wire::Sites>, ErrorBody> {
-        let parse = |sites: &Value| {
-            sites
-                .as_str()
-                .map_or_else(|| sites.to_string().parse(), str::parse)
-        };
+        let parse =
+            |sites: &Value| sites.as_str().map_or_else(|| sites.to_string().parse(), str::parse);
         let sites = self.sites.as_ref().map(parse).transpose();
         sites.map_err(|error: quorate_wire::BadSites| invalid_argument(error.to_string()))
     }
@@ -253,9 +241,7 @@ pub(super) async fn handle_batch(
     request: Request,
 ) -> Result<Response, HttpError> {
     let principal = web.principal_from_token(request.headers())?;
-    let (head, body) = reject_unused_input::reject_params(request)
-        .await?
-        .into_parts();
+    let (head, body) = reject_unused_input::reject_params(request).await?.into_parts();
     let (body, _lease) = receive(&web, &principal, &head.headers, body).await?;
     let batch: BatchBody = serde_json::from_slice(&body)
         .map_err(|error| HttpError::bad_request(format!("invalid batch: {error}")))?;
@@ -364,11 +350,8 @@ impl BatchResponseBuilder {
             omit_values_or_reject(&mut response, Limit::BatchAnswerBytes, |limit| {
                 web.host.metrics.count_rejected(limit);
             });
-            serde_json::to_writer(
-                &mut self.body,
-                &BatchResult::new(pending_op, &response, op_id),
-            )
-            .expect("names of fields are text");
+            serde_json::to_writer(&mut self.body, &BatchResult::new(pending_op, &response, op_id))
+                .expect("names of fields are text");
         }
         self.body.push(b',');
         self.lease.grow_without_waiting(self.body.len() - start);
@@ -377,9 +360,7 @@ impl BatchResponseBuilder {
     fn into_response(mut self) -> Response {
         self.body.pop_if(|last| *last == b',');
         self.body.extend(b"]}");
-        let body = self
-            .lease
-            .attach_to_bytes(self.body.into_boxed_slice().into());
+        let body = self.lease.attach_to_bytes(self.body.into_boxed_slice().into());
         ([(header::CONTENT_TYPE, "application/json")], body).into_response()
     }
 }
@@ -401,10 +382,9 @@ impl<'a> BatchResult<'a> {
                 };
                 (status, ResultBody::Read(ReadView::new(bucket, key, reply)))
             }
-            quorate_wire::Response::Written(reply) => (
-                StatusCode::OK,
-                ResultBody::Write(WriteView::new(bucket, key, reply)),
-            ),
+            quorate_wire::Response::Written(reply) => {
+                (StatusCode::OK, ResultBody::Write(WriteView::new(bucket, key, reply)))
+            }
             quorate_wire::Response::Error(error) => {
                 let unmet = pending_op.is_conditional && error.code == ErrorCode::Conflict;
                 let (status, json) = error_result(error);
@@ -426,10 +406,7 @@ impl<'a> BatchResult<'a> {
             | quorate_wire::Response::Maintenance(_)
             | quorate_wire::Response::RingChange(_)) => error_result(&ErrorBody::new(
                 ErrorCode::Internal,
-                format!(
-                    "the node responded with unexpected message kind {}",
-                    other.kind()
-                ),
+                format!("the node responded with unexpected message kind {}", other.kind()),
             )),
         };
         Self {
@@ -442,10 +419,7 @@ impl<'a> BatchResult<'a> {
 }
 
 fn error_result(error: &ErrorBody) -> (StatusCode, ResultBody<'static>) {
-    (
-        http_status(error.code),
-        ResultBody::Error(error_json(error)),
-    )
+    (http_status(error.code), ResultBody::Error(error_json(error)))
 }
 
 /// Translates an operation into a node request, and returns a future that executes it.
@@ -457,17 +431,15 @@ fn start_operation(
 ) -> (PendingOperation, impl Future<Output = OperationResult>) {
     let name = operation.parse_key_name();
     let find_bucket = |bucket: &str| web.host.find_bucket(bucket);
-    let translated = name
-        .clone()
-        .and_then(|name| operation.to_node_request(name, timeout_ms, find_bucket));
+    let translated =
+        name.clone().and_then(|name| operation.to_node_request(name, timeout_ms, find_bucket));
     let valid = translated.as_ref().ok();
     let pending_op = PendingOperation {
         bucket: operation.bucket,
         key: name.unwrap_or_default(),
         is_conditional: valid.is_some_and(|valid| valid.is_conditional),
-        expected_bytes: valid.map_or(0, |valid| {
-            web.host.buffers.response_sizes.estimate(&valid.request)
-        }),
+        expected_bytes: valid
+            .map_or(0, |valid| web.host.buffers.response_sizes.estimate(&valid.request)),
     };
     let response = async move {
         let mut request = translated?.fetch_context_if_needed(web, principal).await?;
@@ -494,9 +466,9 @@ fn decode_text_or_base64(
     base64: Option<&str>,
 ) -> Result<Option<Bytes>, ErrorBody> {
     match (text, base64) {
-        (Some(_), Some(_)) => Err(invalid_argument(format!(
-            "give {name} or {name}_base64, not both"
-        ))),
+        (Some(_), Some(_)) => {
+            Err(invalid_argument(format!("give {name} or {name}_base64, not both")))
+        }
         (Some(text), None) => Ok(Some(Bytes::copy_from_slice(text.as_bytes()))),
         (None, Some(base64)) => match STANDARD.decode(base64) {
             Ok(bytes) => Ok(Some(bytes.into())),
@@ -516,9 +488,7 @@ mod tests {
         let operation: BatchOperation = serde_json::from_str(json).unwrap();
         let key = Bytes::from_static(b"k");
         let translated = operation.to_node_request(Name::from_key(key), 7, |_| None);
-        translated
-            .map(|valid| valid.request)
-            .map_err(|error| error.code)
+        translated.map(|valid| valid.request).map_err(|error| error.code)
     }
 
     #[test]
@@ -536,10 +506,7 @@ mod tests {
         let Ok(quorate_wire::Request::Put(add)) = add else {
             panic!("{add:?}");
         };
-        assert_eq!(
-            (add.value.as_deref(), add.update),
-            (Some(&b"-2"[..]), UpdateKind::Increment)
-        );
+        assert_eq!((add.value.as_deref(), add.update), (Some(&b"-2"[..]), UpdateKind::Increment));
         let blind = parse(r#"{"op":"delete","bucket":"b","blind":true}"#);
         assert!(matches!(blind, Ok(quorate_wire::Request::Delete(_))));
     }

@@ -41,16 +41,10 @@ pub(super) async fn get_bucket_size(
 ) -> Result<Json<SizeView>, HttpError> {
     let principal = web.principal_from_token(&headers)?;
     let bucket = path_params(name)?;
-    let reader = BucketSampler {
-        web: &web,
-        principal: &principal,
-        bucket: &bucket,
-    };
+    let reader = BucketSampler { web: &web, principal: &principal, bucket: &bucket };
     let (listed, is_complete) = reader.list_first_items().await?;
     let seed = web.host.cluster_config().ring.seed();
-    let last = listed
-        .last()
-        .map(|item| Token::for_key(seed, &bucket, &item.key));
+    let last = listed.last().map(|item| Token::for_key(seed, &bucket, &item.key));
     Ok(Json(SizeView::new(&BucketSample {
         listed: &listed,
         last_token: (!is_complete).then(|| last.unwrap_or(Token::new(0))),

@@ -41,14 +41,9 @@ pub(super) async fn get_bucket(
     headers: HeaderMap,
 ) -> Result<Response, HttpError> {
     let principal = web.principal_from_token(&headers)?;
-    let bucket = send_bucket_request(
-        &web,
-        &principal,
-        BucketRequest::Show {
-            name: path_params(name)?,
-        },
-    )
-    .await?;
+    let bucket =
+        send_bucket_request(&web, &principal, BucketRequest::Show { name: path_params(name)? })
+            .await?;
     Ok(bucket_response(StatusCode::OK, bucket))
 }
 
@@ -73,12 +68,8 @@ pub(super) async fn create_or_update_bucket(
         // A no-op needs no majority, so an application can also start on the minority side of a partition.
         Ok(bucket) if bucket_has_requested_settings(&bucket, &options) => bucket,
         Ok(_) if error.is_conflict() => {
-            send_bucket_request(
-                &web,
-                &principal,
-                BucketChange::Set(options).for_bucket(name),
-            )
-            .await?
+            send_bucket_request(&web, &principal, BucketChange::Set(options).for_bucket(name))
+                .await?
         }
         Ok(_) | Err(_) => return Err(error),
     };
@@ -91,9 +82,7 @@ pub(super) async fn drop_bucket(
     headers: HeaderMap,
 ) -> Result<StatusCode, HttpError> {
     let principal = web.principal_from_token(&headers)?;
-    let request = BucketChange::Drop
-        .for_bucket(path_params(name)?)
-        .with_timeout(TIMEOUT_MS);
+    let request = BucketChange::Drop.for_bucket(path_params(name)?).with_timeout(TIMEOUT_MS);
     web.send_request(request, &principal).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -108,12 +97,7 @@ pub(super) async fn put_index(
     let (bucket, name) = path_params(path)?;
     web.require_permission(&principal, AccessRight::ADMIN)?;
     let IndexBody { pointer, kind } = read_json_body(&web, request).await?;
-    let index = IndexInfo {
-        name,
-        pointer,
-        kind,
-        id: 0,
-    };
+    let index = IndexInfo { name, pointer, kind, id: 0 };
     let create = BucketChange::CreateIndex(index.clone()).for_bucket(&bucket);
     let error = match send_bucket_request(&web, &principal, create).await {
         Ok(bucket) => return Ok(bucket_response(StatusCode::CREATED, bucket)),
@@ -122,12 +106,7 @@ pub(super) async fn put_index(
     };
     let bucket =
         send_bucket_request(&web, &principal, BucketRequest::Show { name: bucket }).await?;
-    let is_same = |other: &IndexInfo| {
-        IndexInfo {
-            id: 0,
-            ..other.clone()
-        } == index
-    };
+    let is_same = |other: &IndexInfo| IndexInfo { id: 0, ..other.clone() } == index;
     if bucket.indexes.iter().any(is_same) {
         Ok(bucket_response(StatusCode::OK, bucket))
     } else {
@@ -142,12 +121,7 @@ pub(super) async fn remove_index(
 ) -> Result<StatusCode, HttpError> {
     let principal = web.principal_from_token(&headers)?;
     let (bucket, name) = path_params(path)?;
-    send_bucket_request(
-        &web,
-        &principal,
-        BucketChange::DropIndex(name).for_bucket(bucket),
-    )
-    .await?;
+    send_bucket_request(&web, &principal, BucketChange::DropIndex(name).for_bucket(bucket)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -162,8 +136,7 @@ fn bucket_has_requested_settings(bucket: &BucketInfo, options: &BucketOptions) -
 }
 
 pub(super) fn path_params<T>(path: PathParams<T>) -> Result<T, HttpError> {
-    path.map(|path| path.0)
-        .map_err(|error| HttpError::bad_request(error.body_text()))
+    path.map(|path| path.0).map_err(|error| HttpError::bad_request(error.body_text()))
 }
 
 /// Reads a JSON body. An empty one counts as `{}`.
@@ -184,9 +157,8 @@ async fn send_bucket_request(
     principal: &Principal,
     request: BucketRequest,
 ) -> Result<BucketInfo, HttpError> {
-    let quorate_wire::Response::Bucket(bucket) = web
-        .send_request(request.with_timeout(TIMEOUT_MS), principal)
-        .await?
+    let quorate_wire::Response::Bucket(bucket) =
+        web.send_request(request.with_timeout(TIMEOUT_MS), principal).await?
     else {
         return Err(HttpError::unexpected_response());
     };
@@ -194,10 +166,6 @@ async fn send_bucket_request(
 }
 
 fn bucket_response(status: StatusCode, bucket: BucketInfo) -> Response {
-    let public = BucketInfo {
-        id: None,
-        version_bound: None,
-        ..bucket
-    };
+    let public = BucketInfo { id: None, version_bound: None, ..bucket };
     (status, Json(view::to_json_value(BucketView::new(&public)))).into_response()
 }

@@ -87,11 +87,7 @@ pub(super) async fn handle_feed_request(
         .token
         .as_ref()
         .and_then(|token| HeaderValue::try_from(format!("Bearer {token}")).ok());
-    headers.extend(
-        token
-            .filter(|_| is_stream)
-            .map(|token| (header::AUTHORIZATION, token)),
-    );
+    headers.extend(token.filter(|_| is_stream).map(|token| (header::AUTHORIZATION, token)));
     let ended = web.authenticate_connection(&handle, &headers)?;
     reject_unused_input::reject_inapplicable_inputs(
         "a page of a feed",
@@ -103,9 +99,7 @@ pub(super) async fn handle_feed_request(
             "a feed covers a whole bucket (/feed/BUCKET), and the only valid value of from is now",
         ));
     }
-    let last = headers
-        .get("last-event-id")
-        .and_then(|last| last.to_str().ok());
+    let last = headers.get("last-event-id").and_then(|last| last.to_str().ok());
     let wait_ms = u32::try_from(parse_wait(&params.wait)?.as_millis())
         .map_or(WAIT_MS_MAX, |ms| ms.min(WAIT_MS_MAX));
     let mut request = FeedRequest {
@@ -130,9 +124,8 @@ pub(super) async fn handle_feed_request(
         timeout_ms: parse_timeout_ms(params.timeout.as_deref())?.saturating_add(WAIT_MS_MAX),
     };
     let principal = web.principal_from_token(&headers)?;
-    let permit = (is_stream || wait_ms > 0)
-        .then(|| web.acquire_long_poll_permit(&principal))
-        .transpose()?;
+    let permit =
+        (is_stream || wait_ms > 0).then(|| web.acquire_long_poll_permit(&principal)).transpose()?;
     let first = read_page(&web, &headers, &request).await;
     if !is_stream {
         let page = first?;
@@ -156,17 +149,9 @@ pub(super) async fn handle_feed_request(
     request.wait_ms = WAIT_MS_MAX;
     let (mut sender, body) = Channel::<Bytes, Infallible>::new(1);
     web.clone().tasks.spawn(async move {
-        let sending = Box::pin(send_events(
-            &web,
-            &principal.name,
-            &headers,
-            &mut sender,
-            request,
-            first,
-        ));
-        let outcome = ended
-            .run_until_cancelled(web.stop.run_until_cancelled(sending))
-            .await;
+        let sending =
+            Box::pin(send_events(&web, &principal.name, &headers, &mut sender, request, first));
+        let outcome = ended.run_until_cancelled(web.stop.run_until_cancelled(sending)).await;
         if outcome.is_none() {
             let error = revoked_or_expired_error();
             let text = format!("event: error\ndata: {}\n\n", error.json());
@@ -175,25 +160,18 @@ pub(super) async fn handle_feed_request(
         drop(permit);
     });
     // Close the connection after the stream, so that a load balancer can choose another node.
-    let headers = [
-        (header::CONTENT_TYPE, EVENT_STREAM_CONTENT_TYPE),
-        (header::CONNECTION, "close"),
-    ];
+    let headers =
+        [(header::CONTENT_TYPE, EVENT_STREAM_CONTENT_TYPE), (header::CONNECTION, "close")];
     Ok((headers, Body::new(body)).into_response())
 }
 
 /// Whether a request asks for a feed as server-sent events.
 pub(super) fn wants_event_stream(request: &Request) -> bool {
     let wants_events = |accept: &HeaderValue| {
-        accept
-            .to_str()
-            .is_ok_and(|text| text.contains(EVENT_STREAM_CONTENT_TYPE))
+        accept.to_str().is_ok_and(|text| text.contains(EVENT_STREAM_CONTENT_TYPE))
     };
     request.uri().path().starts_with("/feed/")
-        && request
-            .headers()
-            .get(header::ACCEPT)
-            .is_some_and(wants_events)
+        && request.headers().get(header::ACCEPT).is_some_and(wants_events)
 }
 
 /// Converts a rejection into a stream that ends after one `error` event. An `EventSource` then reconnects,
@@ -204,11 +182,7 @@ pub(super) async fn error_as_event_stream(rejection: Response) -> Response {
     let error = String::from_utf8_lossy(&error);
     head.status = StatusCode::OK;
     head.headers.remove(header::CONTENT_LENGTH);
-    set(
-        &mut head.headers,
-        header::CONTENT_TYPE,
-        EVENT_STREAM_CONTENT_TYPE,
-    );
+    set(&mut head.headers, header::CONTENT_TYPE, EVENT_STREAM_CONTENT_TYPE);
     set(&mut head.headers, header::CONNECTION, "close");
     Response::from_parts(
         head,
@@ -262,12 +236,8 @@ async fn send_events(
                 }
             }
             Err(error) if error.needs_feed_resync() => {
-                write!(
-                    text,
-                    "event: resync\nid: {RESYNC_EVENT_ID}\ndata: {}\n\n",
-                    error.json()
-                )
-                .ok()?;
+                write!(text, "event: resync\nid: {RESYNC_EVENT_ID}\ndata: {}\n\n", error.json())
+                    .ok()?;
                 request.cursor = Bytes::new();
                 request.from_now = false;
                 request.digests.clear();
@@ -283,18 +253,14 @@ async fn send_events(
                 write!(text, "event: error\ndata: {}\n\n", error.json()).ok()?;
                 return send_with_timeout(
                     sender,
-                    web.host
-                        .buffers
-                        .charge_bytes_to_response_pool(user, text.into()),
+                    web.host.buffers.charge_bytes_to_response_pool(user, text.into()),
                 )
                 .await;
             }
         }
         send_with_timeout(
             sender,
-            web.host
-                .buffers
-                .charge_bytes_to_response_pool(user, std::mem::take(&mut text).into()),
+            web.host.buffers.charge_bytes_to_response_pool(user, std::mem::take(&mut text).into()),
         )
         .await?;
         next = read_page(web, headers, &request).await;

@@ -42,8 +42,7 @@ async fn authenticate_and_send(
     headers: &HeaderMap,
     request: quorate_wire::Request,
 ) -> Result<quorate_wire::Response, HttpError> {
-    web.send_request(request, &web.principal_from_token(headers)?)
-        .await
+    web.send_request(request, &web.principal_from_token(headers)?).await
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -101,9 +100,7 @@ pub(super) async fn get_node_addresses(
     headers: HeaderMap,
 ) -> JsonResult {
     web.principal_from_token(&headers)?;
-    let host = headers
-        .get(header::HOST)
-        .and_then(|host| host.to_str().ok());
+    let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
     // Return loopback addresses only to local callers; a remote caller would connect to itself.
     let is_local_caller = host.is_some_and(is_loopback);
     // Hide remote addresses from a plaintext caller, which would expose its token and be rejected.
@@ -116,30 +113,16 @@ pub(super) async fn get_node_addresses(
         } else {
             advertised?
         };
-        let is_usable = if is_loopback(&http) {
-            is_local_caller
-        } else {
-            may_leave_host
-        };
-        is_usable.then_some(NodeAddress {
-            name: member.name,
-            site: member.site,
-            http,
-        })
+        let is_usable = if is_loopback(&http) { is_local_caller } else { may_leave_host };
+        is_usable.then_some(NodeAddress { name: member.name, site: member.site, http })
     });
-    Ok(Json(view::to_json_value(NodesBody {
-        site: web.host.site.clone(),
-        nodes: nodes.collect(),
-    })))
+    Ok(Json(view::to_json_value(NodesBody { site: web.host.site.clone(), nodes: nodes.collect() })))
 }
 
 /// `/v1/repair`: reports whether the replicas agree, in the JSON of `repair --wait`. Does not start a repair.
 pub(super) async fn get_repair_status(State(web): HttpState, headers: HeaderMap) -> JsonResult {
-    let request = MaintenanceRequest::Repair {
-        bucket: None,
-        start: false,
-    }
-    .with_timeout(TIMEOUT_MS);
+    let request =
+        MaintenanceRequest::Repair { bucket: None, start: false }.with_timeout(TIMEOUT_MS);
     let quorate_wire::Response::Maintenance(MaintenanceReply::Repair(reply)) =
         authenticate_and_send(&web, &headers, request).await?
     else {
@@ -174,9 +157,7 @@ pub(super) async fn get_slow_requests(
     headers: HeaderMap,
 ) -> JsonResult {
     let principal = web.principal_from_token(&headers)?;
-    let limit = parse_query::<SlowQuery>(&uri)?
-        .limit
-        .unwrap_or(DEFAULT_SLOW_LIMIT);
+    let limit = parse_query::<SlowQuery>(&uri)?.limit.unwrap_or(DEFAULT_SLOW_LIMIT);
     let request = MaintenanceRequest::Slow { limit }.with_timeout(TIMEOUT_MS);
     let quorate_wire::Response::Maintenance(MaintenanceReply::Slow(report)) =
         web.send_request(request, &principal).await?
@@ -209,9 +190,7 @@ pub(super) async fn get_ring(State(web): HttpState, headers: HeaderMap) -> JsonR
     let mut placements: Vec<_> = buckets.iter().map(BucketInfo::placement).collect();
     placements.sort_unstable();
     placements.dedup();
-    let counts = placements
-        .iter()
-        .flat_map(|placement| ring.replicas_per_site(*placement));
+    let counts = placements.iter().flat_map(|placement| ring.replicas_per_site(*placement));
     let here = counts.filter(|(site, _)| *site == web.host.site);
     let n = here.map(|(_, count)| count).max().unwrap_or(1);
     Ok(Json(view::to_json_value(RingBody {

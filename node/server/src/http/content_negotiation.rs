@@ -36,9 +36,7 @@ impl ResponseFormat {
 fn accept_q_value(headers: &HeaderMap, kind: &str) -> f32 {
     let (class, _) = kind.split_once('/').unwrap_or((kind, ""));
     let lines = headers.get_all(header::ACCEPT).iter();
-    let ranges = lines
-        .filter_map(|line| line.to_str().ok())
-        .flat_map(|line| line.split(','));
+    let ranges = lines.filter_map(|line| line.to_str().ok()).flat_map(|line| line.split(','));
     let matching = ranges.filter_map(|range| {
         let range = range.to_ascii_lowercase();
         let mut parts = range.split(';').map(str::trim);
@@ -52,9 +50,7 @@ fn accept_q_value(headers: &HeaderMap, kind: &str) -> f32 {
         let weight = parts.find_map(|part| part.strip_prefix("q="));
         Some((specific, weight.map_or(Ok(1.0), str::parse).unwrap_or(1.0)))
     });
-    matching
-        .max_by_key(|(specific, _)| *specific)
-        .map_or(0.0, |(_, weight)| weight)
+    matching.max_by_key(|(specific, _)| *specific).map_or(0.0, |(_, weight)| weight)
 }
 
 #[cfg(test)]
@@ -69,42 +65,24 @@ mod tests {
             // The `Accept` header that axios and Angular send.
             ("application/json, text/plain, */*", ResponseFormat::Value),
             // The `Accept` header that Spring sends when it expects text.
-            (
-                "text/plain, application/json, application/*+json, */*",
-                ResponseFormat::Value,
-            ),
+            ("text/plain, application/json, application/*+json, */*", ResponseFormat::Value),
             // The `Accept` header that a browser sends for a typed URL.
-            (
-                "text/html,application/xml;q=0.9,*/*;q=0.8",
-                ResponseFormat::Value,
-            ),
-            (
-                "application/json;q=0.5, application/octet-stream",
-                ResponseFormat::Value,
-            ),
+            ("text/html,application/xml;q=0.9,*/*;q=0.8", ResponseFormat::Value),
+            ("application/json;q=0.5, application/octet-stream", ResponseFormat::Value),
             ("image/png", ResponseFormat::Value),
             ("application/json", ResponseFormat::Json),
             ("Application/JSON; charset=utf-8", ResponseFormat::Json),
             // The `Accept` headers that HTTPie (with --json) and jQuery's getJSON send.
             ("application/json, */*;q=0.5", ResponseFormat::Json),
-            (
-                "application/json, text/javascript, */*; q=0.01",
-                ResponseFormat::Json,
-            ),
+            ("application/json, text/javascript, */*; q=0.01", ResponseFormat::Json),
             ("multipart/mixed", ResponseFormat::Multipart),
             ("multipart/mixed, */*;q=0.1", ResponseFormat::Multipart),
-            (
-                "multipart/mixed;q=0.5, application/json",
-                ResponseFormat::Json,
-            ),
+            ("multipart/mixed;q=0.5, application/json", ResponseFormat::Json),
         ] {
             let mut headers = HeaderMap::new();
             headers.insert(header::ACCEPT, accept.parse().unwrap());
             assert_eq!(ResponseFormat::negotiate(&headers), expected, "{accept}");
         }
-        assert_eq!(
-            ResponseFormat::negotiate(&HeaderMap::new()),
-            ResponseFormat::Value
-        );
+        assert_eq!(ResponseFormat::negotiate(&HeaderMap::new()), ResponseFormat::Value);
     }
 }

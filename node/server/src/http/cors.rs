@@ -27,11 +27,7 @@ impl Origin {
             return Self::Absent;
         };
         let matches = |entry: &String| entry == "*" || entry.as_bytes() == origin.as_bytes();
-        if allowed.iter().any(matches) {
-            Self::Allowed(origin.clone())
-        } else {
-            Self::Unlisted
-        }
+        if allowed.iter().any(matches) { Self::Allowed(origin.clone()) } else { Self::Unlisted }
     }
 
     /// Returns the response if the request is a preflight. Preflights are exempt from authentication and
@@ -49,11 +45,7 @@ impl Origin {
         }
         let mut headers = HeaderMap::new();
         set(&mut headers, header::ACCESS_CONTROL_ALLOW_METHODS, METHODS);
-        set(
-            &mut headers,
-            header::ACCESS_CONTROL_MAX_AGE,
-            PREFLIGHT_MAX_AGE_SECONDS,
-        );
+        set(&mut headers, header::ACCESS_CONTROL_MAX_AGE, PREFLIGHT_MAX_AGE_SECONDS);
         if let Some(names) = request_headers.get(header::ACCESS_CONTROL_REQUEST_HEADERS) {
             headers.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, names.clone());
         }

@@ -28,11 +28,7 @@ macro_rules! script {
 /// The URL path, content type and content of every file of the dashboard.
 const FILES: [(&str, &str, &str); 16] = [
     ("/", HTML_CONTENT_TYPE, include_str!("dashboard/index.html")),
-    (
-        "/dashboard/style.css",
-        CSS_CONTENT_TYPE,
-        include_str!("dashboard/style.css"),
-    ),
+    ("/dashboard/style.css", CSS_CONTENT_TYPE, include_str!("dashboard/style.css")),
     script!("activity.js"),
     script!("app.js"),
     script!("buckets.js"),
@@ -51,11 +47,9 @@ const FILES: [(&str, &str, &str); 16] = [
 
 /// Adds a route for each file.
 pub(super) fn routes<S: Clone + Send + Sync + 'static>(router: Router<S>) -> Router<S> {
-    FILES
-        .into_iter()
-        .fold(router, |router, (path, kind, text)| {
-            router.route(path, get(move || async move { file_response(kind, text) }))
-        })
+    FILES.into_iter().fold(router, |router, (path, kind, text)| {
+        router.route(path, get(move || async move { file_response(kind, text) }))
+    })
 }
 
 fn file_response(kind: &'static str, text: &'static str) -> Response {
@@ -78,10 +72,7 @@ mod tests {
         let strings = FILES.iter().flat_map(|(_, _, text)| text.split('"'));
         // Only a relative path works under the prefix of a proxy.
         let names = strings.filter(|word| word.starts_with("./")).map(file_name);
-        let used: BTreeSet<&str> = names
-            .filter(|name| name.contains('.'))
-            .chain([""])
-            .collect();
+        let used: BTreeSet<&str> = names.filter(|name| name.contains('.')).chain([""]).collect();
         assert_eq!(here, used);
     }
 

@@ -72,10 +72,7 @@ impl HttpError {
 
     /// Converts an error response of the node, which has already been counted and audited.
     pub(super) fn from_node_error(error: ErrorBody) -> Self {
-        Self {
-            is_from_node: true,
-            ..Self::from(error)
-        }
+        Self { is_from_node: true, ..Self::from(error) }
     }
 
     /// Returns the error for a request that was still pending when the node stopped.
@@ -185,9 +182,7 @@ impl IntoResponse for HttpError {
         let mut response = (self.status, axum::Json(&self.json)).into_response();
         if !self.is_from_node && self.json["error"]["code"] == "denied" {
             let message = self.json["error"]["message"].as_str().unwrap_or_default();
-            response
-                .extensions_mut()
-                .insert(NeedsAuditLogMarker(message.to_owned()));
+            response.extensions_mut().insert(NeedsAuditLogMarker(message.to_owned()));
         }
         response.headers_mut().extend(self.headers);
         // Do not count 404s, because browsers request missing files such as icons on their own.

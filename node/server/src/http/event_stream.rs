@@ -41,9 +41,7 @@ pub(super) async fn authorize(
     headers: &HeaderMap,
 ) -> Result<Principal, HttpError> {
     let principal = web.principal_from_token(headers)?;
-    web.send_request(quorate_wire::Request::Ring, &principal)
-        .await
-        .map(|_| principal)
+    web.send_request(quorate_wire::Request::Ring, &principal).await.map(|_| principal)
 }
 
 /// True if the user may see an event. A free-text `note` may name any bucket, so it needs access to all.
@@ -89,9 +87,7 @@ pub(super) async fn stream_events(
     let stop = web.stop.clone();
     web.tasks.spawn(async move {
         let sending = Box::pin(send_events(sender, &host, &principal, after.unwrap_or(0)));
-        let _ = stop
-            .run_until_cancelled(ended.run_until_cancelled(sending))
-            .await;
+        let _ = stop.run_until_cancelled(ended.run_until_cancelled(sending)).await;
         drop(permit);
     });
     let kind = [(header::CONTENT_TYPE, "text/event-stream")];

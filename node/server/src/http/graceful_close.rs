@@ -31,9 +31,7 @@ pub(super) async fn close<S: AsyncRead + AsyncWrite + Unpin>(
 ) {
     let closing = async {
         if let Some(limit) = rejection {
-            stream
-                .write_all(raw_rejection_response(limit, handle, web).as_bytes())
-                .await?;
+            stream.write_all(raw_rejection_response(limit, handle, web).as_bytes()).await?;
             stream.shutdown().await?;
         }
         timeout(LATE_REQUEST_GRACE, stream.read_u8()).await??;

@@ -51,17 +51,12 @@ pub(super) fn set(headers: &mut HeaderMap, name: HeaderName, value: impl TryInto
 /// Unquotes an entity tag. Accepts `W/`, because compressing proxies mark otherwise unchanged tags as weak.
 pub(super) fn parse_etag(tag: &str) -> Option<&str> {
     let tag = tag.trim();
-    tag.strip_prefix("W/")
-        .unwrap_or(tag)
-        .strip_prefix('"')?
-        .strip_suffix('"')
+    tag.strip_prefix("W/").unwrap_or(tag).strip_prefix('"')?.strip_suffix('"')
 }
 
 /// Returns the entity tag in `If-None-Match` of a read.
 pub(super) fn if_none_match_etag(headers: &HeaderMap) -> Result<Option<&str>, HttpError> {
-    let tag = headers
-        .get(header::IF_NONE_MATCH)
-        .map(|tag| tag.to_str().ok().and_then(parse_etag));
+    let tag = headers.get(header::IF_NONE_MATCH).map(|tag| tag.to_str().ok().and_then(parse_etag));
     let bad = || {
         HttpError::bad_request(
             "If-None-Match on a read must be one quoted entity tag, as returned in ETag",
@@ -82,10 +77,7 @@ pub(super) fn set_context(headers: &mut HeaderMap, context: &Context) {
 pub(super) fn set_sibling_and_conflict_counts(headers: &mut HeaderMap, versions: &[Version]) {
     let values = versions.iter().filter(|version| !version.tombstone);
     set(headers, SIBLING_COUNT, values.count().to_string());
-    if let Some(document) = versions
-        .iter()
-        .find(|version| !version.conflicts.is_empty())
-    {
+    if let Some(document) = versions.iter().find(|version| !version.conflicts.is_empty()) {
         let count = document.conflicts.len() + document.omitted_conflicts as usize;
         headers.insert(CONFLICT_COUNT, count.into());
     }

@@ -24,9 +24,8 @@ impl HttpFrontend {
         timeout_ms: u32,
     ) -> Result<Response, HttpError> {
         let from = principal()?;
-        let _permit = (!wait.is_zero())
-            .then(|| self.acquire_long_poll_permit(&from))
-            .transpose()?;
+        let _permit =
+            (!wait.is_zero()).then(|| self.acquire_long_poll_permit(&from)).transpose()?;
         let response = Box::pin(self.wait_for_change(&from, watched, wait, timeout_ms)).await;
         principal().and(response)
     }
@@ -45,11 +44,7 @@ impl HttpFrontend {
         let mut memory = None;
         loop {
             // Do not wait for a change while holding a memory reservation.
-            let left_ms = if memory.is_some() {
-                0
-            } else {
-                left().as_micros().div_ceil(1_000)
-            };
+            let left_ms = if memory.is_some() { 0 } else { left().as_micros().div_ceil(1_000) };
             let wait_ms = u32::try_from(left_ms).unwrap_or(u32::MAX);
             let request = Request::Wait(Box::new(WaitRequest {
                 watched: watched.clone(),
@@ -71,11 +66,8 @@ impl HttpFrontend {
                     sleep(BACKOFF).await;
                     let pool = self.large_responses.sub_pool_for_user(&from.name);
                     let reserve = timeout(left(), pool.reserve(RETRY_RESERVED_RESPONSE_BYTES));
-                    memory = self
-                        .stop
-                        .run_until_cancelled(Box::pin(reserve))
-                        .await
-                        .and_then(Result::ok);
+                    memory =
+                        self.stop.run_until_cancelled(Box::pin(reserve)).await.and_then(Result::ok);
                 }
                 response => return response,
             }

@@ -37,10 +37,7 @@ const KEY_PATH: &str = "/kv/{bucket}/{key}";
 
 pub(super) async fn serve_document() -> impl IntoResponse {
     static OPENAPI_JSON: LazyLock<String> = LazyLock::new(|| build_document().to_string());
-    (
-        [(header::CONTENT_TYPE, JSON_CONTENT_TYPE)],
-        OPENAPI_JSON.as_str(),
-    )
+    ([(header::CONTENT_TYPE, JSON_CONTENT_TYPE)], OPENAPI_JSON.as_str())
 }
 
 fn build_document() -> Value {
@@ -66,10 +63,7 @@ fn build_document() -> Value {
             "definite": { "type": "boolean" }, "cause": text, "problem": text, "advice": text,
         },
     });
-    schemas.insert(
-        "Error".to_owned(),
-        single_field_object_schema("error", &error),
-    );
+    schemas.insert("Error".to_owned(), single_field_object_schema("error", &error));
     json!({
         "openapi": "3.1.0",
         "info": {
@@ -100,12 +94,7 @@ fn add_key_operations(api: &mut ApiBuilder) {
             "The response must be at least as recent as this context",
         )
         .header_param("X-Quorate-Expect", "`one` to get 412 instead of siblings")
-        .with_response(
-            200,
-            "The value; as JSON if `Accept` prefers that",
-            "*/*",
-            json!({}),
-        )
+        .with_response(200, "The value; as JSON if `Accept` prefers that", "*/*", json!({}))
         .with_context_headers()
         .json_response::<ReadView<'_>>(300, "The key has siblings")
         .with_response(300, "The key has siblings", "multipart/mixed", json!({}))
@@ -121,12 +110,7 @@ fn add_key_operations(api: &mut ApiBuilder) {
     for (method, id, summary, unused) in [
         ("put", "put", "Writes a value", &["blind", "by", "op"][..]),
         ("post", "update", "Applies `op` to a value", &[]),
-        (
-            "patch",
-            "patch",
-            "Sets and removes fields of a JSON object",
-            &["blind", "by", "op"],
-        ),
+        ("patch", "patch", "Sets and removes fields of a JSON object", &["blind", "by", "op"]),
         ("delete", "delete", "Deletes a key", &["by", "op", "ttl"]),
     ] {
         let write = api
@@ -190,40 +174,25 @@ fn add_paged_operations(api: &mut ApiBuilder) {
     api.add_operation("get", "/kv/{bucket}", "keys", "Lists keys")
         .query_params::<KeysQuery>()
         .json_response::<KeysPage<'_>>(200, "A page");
-    api.add_operation(
-        "get",
-        "/items/{bucket}/{key}",
-        "items",
-        "Reads a range of a collection",
-    )
-    .query_params::<Parameters>()
-    .header_param("If-None-Match", "The `ETag` of an earlier response")
-    .json_response::<PageView<'_>>(200, "A page")
-    .empty_response(304, "Nothing has changed");
-    api.add_operation(
-        "get",
-        "/index/{bucket}/{index}",
-        "find",
-        "Finds keys in an index",
-    )
-    .query_params::<Parameters>()
-    .remove_query_params(&["wait"])
-    .json_response::<PageView<'_>>(200, "A page");
-    api.add_operation(
-        "get",
-        "/feed/{bucket}",
-        "feed",
-        "Follows the changes of a bucket",
-    )
-    .query_params::<FeedParameters>()
-    .json_response::<FeedView<'_>>(200, "A page")
-    .with_response(
-        200,
-        "A page, or a stream if `Accept` asks for one",
-        EVENT_STREAM_CONTENT_TYPE,
-        json!({}),
-    )
-    .error_responses(&[410]);
+    api.add_operation("get", "/items/{bucket}/{key}", "items", "Reads a range of a collection")
+        .query_params::<Parameters>()
+        .header_param("If-None-Match", "The `ETag` of an earlier response")
+        .json_response::<PageView<'_>>(200, "A page")
+        .empty_response(304, "Nothing has changed");
+    api.add_operation("get", "/index/{bucket}/{index}", "find", "Finds keys in an index")
+        .query_params::<Parameters>()
+        .remove_query_params(&["wait"])
+        .json_response::<PageView<'_>>(200, "A page");
+    api.add_operation("get", "/feed/{bucket}", "feed", "Follows the changes of a bucket")
+        .query_params::<FeedParameters>()
+        .json_response::<FeedView<'_>>(200, "A page")
+        .with_response(
+            200,
+            "A page, or a stream if `Accept` asks for one",
+            EVENT_STREAM_CONTENT_TYPE,
+            json!({}),
+        )
+        .error_responses(&[410]);
 }
 
 fn add_bucket_operations(api: &mut ApiBuilder) {
@@ -258,24 +227,14 @@ fn add_bucket_operations(api: &mut ApiBuilder) {
     )
     .empty_response(204, "The bucket was dropped")
     .error_responses(&[409]);
-    api.add_operation(
-        "put",
-        INDEX_PATH,
-        "put_index",
-        "Creates an index (role `admin`)",
-    )
-    .request_body::<IndexBody>()
-    .json_response::<BucketView<'_>>(200, "An identical index already existed")
-    .json_response::<BucketView<'_>>(201, "The index build has started")
-    .error_responses(&[409]);
-    api.add_operation(
-        "delete",
-        INDEX_PATH,
-        "drop_index",
-        "Drops an index (role `admin`)",
-    )
-    .empty_response(204, "The index was dropped")
-    .error_responses(&[409]);
+    api.add_operation("put", INDEX_PATH, "put_index", "Creates an index (role `admin`)")
+        .request_body::<IndexBody>()
+        .json_response::<BucketView<'_>>(200, "An identical index already existed")
+        .json_response::<BucketView<'_>>(201, "The index build has started")
+        .error_responses(&[409]);
+    api.add_operation("delete", INDEX_PATH, "drop_index", "Drops an index (role `admin`)")
+        .empty_response(204, "The index was dropped")
+        .error_responses(&[409]);
 }
 
 fn add_top_and_slow_operations(api: &mut ApiBuilder) {
@@ -291,13 +250,8 @@ fn add_top_and_slow_operations(api: &mut ApiBuilder) {
 fn add_cluster_operations(api: &mut ApiBuilder) {
     api.add_operation("get", "/v1/status", "status", "Shows the nodes")
         .json_response::<StatusBody<'_>>(200, "The same data as `quorate cluster status`");
-    api.add_operation(
-        "get",
-        "/v1/nodes",
-        "nodes",
-        "Lists the HTTP addresses of the nodes",
-    )
-    .json_response::<NodesBody>(200, "The members of the ring, in all sites");
+    api.add_operation("get", "/v1/nodes", "nodes", "Lists the HTTP addresses of the nodes")
+        .json_response::<NodesBody>(200, "The members of the ring, in all sites");
     api.add_operation("get", "/v1/load", "load", "Shows the load of the cluster")
         .json_response::<LoadView>(200, "The last five minutes");
     api.add_operation("get", "/v1/ring", "ring", "Shows the ring")
@@ -305,13 +259,8 @@ fn add_cluster_operations(api: &mut ApiBuilder) {
     api.add_operation("get", "/v1/plan", "plan", "Shows the staged ring change")
         .json_response::<PlanView<'_>>(200, "The same data as `quorate ring plan`")
         .error_responses(&[409]);
-    api.add_operation(
-        "get",
-        "/v1/transfers",
-        "transfers",
-        "Shows the change in progress",
-    )
-    .json_response::<TransfersBody<'_>>(200, "The same data as `quorate ring transfers`");
+    api.add_operation("get", "/v1/transfers", "transfers", "Shows the change in progress")
+        .json_response::<TransfersBody<'_>>(200, "The same data as `quorate ring transfers`");
     api.add_operation(
         "get",
         "/v1/repair",
@@ -331,22 +280,20 @@ fn add_cluster_operations(api: &mut ApiBuilder) {
         "events",
         &json!({ "type": "array", "items": { "type": "object" } }),
     );
-    api.add_operation("get", "/v1/events", "events", "Lists the latest events")
-        .with_response(200, "The events, oldest first", JSON_CONTENT_TYPE, events);
-    api.add_operation("get", "/events", "event_stream", "Streams the events")
-        .with_response(
-            200,
-            "Server-sent events",
-            EVENT_STREAM_CONTENT_TYPE,
-            json!({}),
-        );
+    api.add_operation("get", "/v1/events", "events", "Lists the latest events").with_response(
+        200,
+        "The events, oldest first",
+        JSON_CONTENT_TYPE,
+        events,
+    );
+    api.add_operation("get", "/events", "event_stream", "Streams the events").with_response(
+        200,
+        "Server-sent events",
+        EVENT_STREAM_CONTENT_TYPE,
+        json!({}),
+    );
     for (path, id, summary, kind) in [
-        (
-            "/health/live",
-            "live",
-            "The process is running",
-            TEXT_CONTENT_TYPE,
-        ),
+        ("/health/live", "live", "The process is running", TEXT_CONTENT_TYPE),
         (
             "/health/ready",
             "ready",
@@ -359,25 +306,13 @@ fn add_cluster_operations(api: &mut ApiBuilder) {
             "The node is ready and can reach a majority",
             TEXT_CONTENT_TYPE,
         ),
-        (
-            "/metrics",
-            "metrics",
-            "The metrics, for Prometheus",
-            METRICS_CONTENT_TYPE,
-        ),
-        (
-            "/openapi.json",
-            "openapi",
-            "This document",
-            JSON_CONTENT_TYPE,
-        ),
+        ("/metrics", "metrics", "The metrics, for Prometheus", METRICS_CONTENT_TYPE),
+        ("/openapi.json", "openapi", "This document", JSON_CONTENT_TYPE),
     ] {
         let open = api.add_operation("get", path, id, summary);
         open.json["security"] = json!([]);
         open.json["responses"] = json!({});
-        let open = open
-            .with_response(200, summary, kind, json!({}))
-            .error_responses(&[400]);
+        let open = open.with_response(200, summary, kind, json!({})).error_responses(&[400]);
         if matches!(id, "ready" | "quorum") {
             open.with_response(503, "It does not", TEXT_CONTENT_TYPE, json!({}));
         }
@@ -406,20 +341,15 @@ impl ApiBuilder {
         id: &str,
         summary: &str,
     ) -> OperationBuilder<'_> {
-        let names = path
-            .split('/')
-            .filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
+        let names = path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
         let text = json!({ "type": "string", "minLength": 1 });
         let parameters: Vec<_> = names
             .map(|name| json!({ "name": name, "in": "path", "required": true, "schema": text }))
             .collect();
         let json = &mut self.paths.entry(path).or_insert(Value::Null)[method];
         *json = json!({ "operationId": id, "summary": summary, "parameters": parameters });
-        let operation = OperationBuilder {
-            json,
-            response_schemas: &mut self.response_schemas,
-            last_status: 0,
-        };
+        let operation =
+            OperationBuilder { json, response_schemas: &mut self.response_schemas, last_status: 0 };
         operation.error_responses(&[400, 401, 403, 404, 421, 503])
     }
 }
@@ -433,11 +363,7 @@ impl OperationBuilder<'_> {
 
     /// Adds each field of `T` as a query parameter.
     fn query_params<T: JsonSchema>(mut self) -> Self {
-        for (name, schema) in inline_schema::<T>()["properties"]
-            .as_object()
-            .into_iter()
-            .flatten()
-        {
+        for (name, schema) in inline_schema::<T>()["properties"].as_object().into_iter().flatten() {
             // Drop nulls, which a URL cannot express, and serde defaults, which are not the effective ones.
             let mut schema = schema.get("anyOf").map_or(schema, |any| &any[0]).clone();
             if schema["type"].is_array() {

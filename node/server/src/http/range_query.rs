@@ -131,14 +131,8 @@ async fn run_query(
         &[("wait", !is_of_items && !params.wait.is_empty())],
     )?;
     let wait_max = reverse_proxy::long_poll_time_limit(&request);
-    let result = match (
-        if_none_match_etag(headers)?.filter(|_| is_of_items),
-        &params.wait[..],
-    ) {
-        (None, "") => {
-            web.send_request(quorate_wire::Request::Query(query), &principal)
-                .await?
-        }
+    let result = match (if_none_match_etag(headers)?.filter(|_| is_of_items), &params.wait[..]) {
+        (None, "") => web.send_request(quorate_wire::Request::Query(query), &principal).await?,
         (tag, wait) => {
             let unless = parse_optional("If-None-Match", tag.unwrap_or("0"))?.unwrap_or(0);
             let timeout_ms = query.timeout_ms;
@@ -157,24 +151,13 @@ async fn run_query(
     let mut response = web.json_response(
         &principal,
         &PageView {
-            items: reply
-                .items
-                .iter()
-                .map(|item| ItemView::new(&source, item))
-                .collect(),
-            cursor: reply
-                .cursor
-                .clone()
-                .map(|cursor| Cursor::from_bytes(cursor).to_text()),
+            items: reply.items.iter().map(|item| ItemView::new(&source, item)).collect(),
+            cursor: reply.cursor.clone().map(|cursor| Cursor::from_bytes(cursor).to_text()),
             examined: reply.examined,
         },
     );
     if is_of_items {
-        set(
-            response.headers_mut(),
-            header::ETAG,
-            format!("\"{}\"", reply.digest),
-        );
+        set(response.headers_mut(), header::ETAG, format!("\"{}\"", reply.digest));
     }
     Ok(response)
 }

@@ -87,8 +87,7 @@ pub(super) async fn get(
     let reply = match (unless, &query.wait[..]) {
         // Ignore an unparsable entity tag, which may come from a cache. A full response is always valid.
         (Ok(None) | Err(_), "") => {
-            web.send_request(quorate_wire::Request::Get(get), principal)
-                .await?
+            web.send_request(quorate_wire::Request::Get(get), principal).await?
         }
         (unless, wait) => {
             let unless = unless?;
@@ -114,10 +113,7 @@ pub(super) async fn get(
         [] => as_json(StatusCode::NOT_FOUND),
         [one] if format != ResponseFormat::Json => single_value_response(one),
         [_] => as_json(StatusCode::OK),
-        _ if headers
-            .get(EXPECT_SINGLE_VALUE_HEADER)
-            .is_some_and(|expect| expect == "one") =>
-        {
+        _ if headers.get(EXPECT_SINGLE_VALUE_HEADER).is_some_and(|expect| expect == "one") => {
             as_json(StatusCode::PRECONDITION_FAILED)
         }
         many if format == ResponseFormat::Multipart => multipart_response(web, principal, many),
@@ -166,10 +162,7 @@ fn build_get_request(
 }
 
 fn content_type_of(version: &Version) -> &str {
-    version
-        .content_type
-        .as_ref()
-        .map_or(OCTET_STREAM, ContentType::as_str)
+    version.content_type.as_ref().map_or(OCTET_STREAM, ContentType::as_str)
 }
 
 fn single_value_response(version: &Version) -> Response {
@@ -212,9 +205,7 @@ fn multipart_response(web: &HttpFrontend, to: &Principal, versions: &[Version]) 
     (
         StatusCode::MULTIPLE_CHOICES,
         [(header::CONTENT_TYPE, kind)],
-        web.host
-            .buffers
-            .charge_bytes_to_response_pool(&to.name, body.into()),
+        web.host.buffers.charge_bytes_to_response_pool(&to.name, body.into()),
     )
         .into_response()
 }
@@ -273,10 +264,7 @@ pub(super) struct KeysPage<'a> {
 }
 
 fn keys_page_json(bucket: &str, reply: &KeysReply) -> Value {
-    let items = reply
-        .items
-        .iter()
-        .map(|item| NameView::from_key_and_sort(&item.key, &item.sort));
+    let items = reply.items.iter().map(|item| NameView::from_key_and_sort(&item.key, &item.sort));
     let cursor = reply.cursor.clone().map(Cursor::from_bytes);
     view::to_json_value(KeysPage {
         bucket,

@@ -40,10 +40,7 @@ pub(super) async fn reject_params(request: Request) -> Result<Request, HttpError
 
 /// Rejects the body of a `GET`, `HEAD` or `DELETE`.
 pub(super) async fn reject_get_or_delete_body(request: Request) -> Result<Request, HttpError> {
-    if matches!(
-        *request.method(),
-        Method::GET | Method::HEAD | Method::DELETE
-    ) {
+    if matches!(*request.method(), Method::GET | Method::HEAD | Method::DELETE) {
         return reject_any_body(request).await;
     }
     Ok(request)

@@ -26,10 +26,7 @@ pub(super) fn long_poll_time_limit(request: &Request) -> Duration {
 
 /// For an event stream, sets the headers that disable buffering and compression in proxies.
 pub(super) fn disable_buffering(headers: &mut HeaderMap) {
-    if headers
-        .get(header::CONTENT_TYPE)
-        .is_some_and(|kind| kind == EVENT_STREAM_CONTENT_TYPE)
-    {
+    if headers.get(header::CONTENT_TYPE).is_some_and(|kind| kind == EVENT_STREAM_CONTENT_TYPE) {
         set(headers, HeaderName::from_static("x-accel-buffering"), "no");
         set(headers, header::CACHE_CONTROL, "no-store, no-transform");
     }

@@ -111,22 +111,15 @@ fn deep_copy_uri_and_headers(request: &mut Request<Incoming>) {
 
 impl HttpServer {
     fn spawn_connection(self: Arc<Self>, stream: TcpStream, address: SocketAddr) {
-        let handle = self
-            .web
-            .host
-            .connections
-            .register_connection(PortKind::Http, address);
-        self.web
-            .tasks
-            .clone()
-            .spawn(audit::with_remote_address(address, async move {
-                // Biased: an aborted connection still sends its rejection if it can do so without blocking.
-                tokio::select! {
-                    biased;
-                    () = self.negotiate_and_serve(stream, &handle) => {}
-                    () = handle.aborted.cancelled() => {}
-                }
-            }));
+        let handle = self.web.host.connections.register_connection(PortKind::Http, address);
+        self.web.tasks.clone().spawn(audit::with_remote_address(address, async move {
+            // Biased: an aborted connection still sends its rejection if it can do so without blocking.
+            tokio::select! {
+                biased;
+                () = self.negotiate_and_serve(stream, &handle) => {}
+                () = handle.aborted.cancelled() => {}
+            }
+        }));
     }
 
     async fn negotiate_and_serve(&self, stream: TcpStream, handle: &Arc<ConnectionHandle>) {

@@ -72,16 +72,10 @@ impl HttpFrontend {
                 host.connections.limits.http_polls_and_streams_max(),
             ),
             in_flight: FairSemaphore::new(
-                host.buffers
-                    .budget
-                    .state_machine_memory_limits()
-                    .requests_max
+                host.buffers.budget.state_machine_memory_limits().requests_max
                     / IN_FLIGHT_REQUEST_SHARE_DIVISOR,
             ),
-            large_responses: host
-                .buffers
-                .responses
-                .sub_pool(LONG_POLL_RETRY_POOL_DIVISOR),
+            large_responses: host.buffers.responses.sub_pool(LONG_POLL_RETRY_POOL_DIVISOR),
             host,
             settings,
             tasks,
@@ -101,9 +95,7 @@ impl HttpFrontend {
             .charge_bytes_to_response_pool(&to.name, body.into_boxed_slice().into());
         let mut response = response_with_body(body);
         let content_type = HeaderValue::from_static("application/json");
-        response
-            .headers_mut()
-            .insert(header::CONTENT_TYPE, content_type);
+        response.headers_mut().insert(header::CONTENT_TYPE, content_type);
         response
     }
 
@@ -145,10 +137,8 @@ impl HttpFrontend {
         }
         let began = Instant::now();
         let half_ms = *timeout_ms / 2;
-        let queued = timeout(
-            Duration::from_millis(half_ms.into()),
-            self.in_flight.acquire(&from.name),
-        );
+        let queued =
+            timeout(Duration::from_millis(half_ms.into()), self.in_flight.acquire(&from.name));
         let Some(Ok(permit)) = self.stop.run_until_cancelled(Box::pin(queued)).await else {
             return Err(self.reject_over_limit(Limit::RequestsInFlight));
         };

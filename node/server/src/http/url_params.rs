@@ -37,9 +37,7 @@ impl KeyPath {
         };
         let broken = || HttpError::bad_request(BAD_ESCAPE_MESSAGE);
         let bucket = String::from_utf8(percent_decode(bucket).ok_or_else(broken)?);
-        let key = key
-            .map(|key| percent_decode(key).ok_or_else(broken))
-            .transpose()?;
+        let key = key.map(|key| percent_decode(key).ok_or_else(broken)).transpose()?;
         let key = match (key, query_param_bytes(uri, "key")?) {
             (Some(_), Some(_)) => {
                 let message = "give the key in the path or as `key`, not both";
@@ -60,10 +58,7 @@ impl KeyPath {
 
     /// Returns the key and the sort key, or an error if the path names only a bucket.
     pub(super) fn require_key(&self) -> Result<Name, HttpError> {
-        let name = self
-            .key
-            .clone()
-            .map(|key| Name::new(key, self.sort.clone()));
+        let name = self.key.clone().map(|key| Name::new(key, self.sort.clone()));
         name.ok_or_else(|| HttpError::bad_request("this request needs a key: /kv/BUCKET/KEY"))
     }
 }

@@ -99,9 +99,7 @@ pub(super) async fn handle_write(
             None => false,
             Some("true") => true,
             Some(_) => {
-                return Err(HttpError::bad_request(
-                    "X-Quorate-Keep-Ttl must be true, or omitted",
-                ));
+                return Err(HttpError::bad_request("X-Quorate-Keep-Ttl must be true, or omitted"));
             }
         },
         precondition: parse_precondition(headers, query.if_version)?,
@@ -137,9 +135,9 @@ fn resolve_write_kind(method: &Method, op: Option<WriteKind>) -> Result<WriteKin
             reject_unused_input::reject_inapplicable_inputs("a patch", &[("op", op.is_some())])?;
             Ok(WriteKind::Patch)
         }
-        (_, Some(_)) => Err(HttpError::bad_request(
-            "op needs POST, because PUT must be idempotent",
-        )),
+        (_, Some(_)) => {
+            Err(HttpError::bad_request("op needs POST, because PUT must be idempotent"))
+        }
         (_, None) => Ok(WriteKind::Put),
     }
 }
@@ -152,14 +150,9 @@ fn require_merge_patch(headers: &HeaderMap) -> Result<(), HttpError> {
         return Ok(());
     }
     let message = format!("a PATCH needs the header Content-Type: {MERGE_PATCH_CONTENT_TYPE}");
-    let rejection = HttpError::new(
-        StatusCode::UNSUPPORTED_MEDIA_TYPE,
-        "invalid_argument",
-        &message,
-    );
-    Err(rejection
-        .with_not_applied_note(None)
-        .with_header(ACCEPT_PATCH, MERGE_PATCH_CONTENT_TYPE))
+    let rejection =
+        HttpError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "invalid_argument", &message);
+    Err(rejection.with_not_applied_note(None).with_header(ACCEPT_PATCH, MERGE_PATCH_CONTENT_TYPE))
 }
 
 fn header_text<'a>(
@@ -202,11 +195,7 @@ async fn execute_write(
     let size = spec.value.as_deref().map_or(0, <[u8]>::len);
     let write = spec.into_request(|bucket| web.host.find_bucket(bucket))?;
     let conditional = write.is_conditional;
-    let is_too_large = || {
-        web.host
-            .value_bytes_max(bucket)
-            .is_some_and(|max| max < size)
-    };
+    let is_too_large = || web.host.value_bytes_max(bucket).is_some_and(|max| max < size);
     let mut request = write.fetch_context_if_needed(web, principal).await?;
     let _permit = web.acquire_request_permit(&mut request, principal).await?;
     let (buffers, metrics) = (&web.host.buffers, &web.host.metrics);
@@ -227,14 +216,8 @@ async fn execute_write(
     let result = response_to_result(web.await_response(pending).await)
         .map(|result| buffers.charge_or_shorten_response(&principal.name, result, metrics));
     let to_http_error = |rejection: HttpError| {
-        let rejection = rejection
-            .with_413_if_too_large(is_too_large)
-            .with_header(OP_ID, &op_id);
-        if conditional {
-            rejection.conflict_to_412()
-        } else {
-            rejection
-        }
+        let rejection = rejection.with_413_if_too_large(is_too_large).with_header(OP_ID, &op_id);
+        if conditional { rejection.conflict_to_412() } else { rejection }
     };
     let quorate_wire::Response::Written(reply) = result.map_err(to_http_error)? else {
         return Err(HttpError::unexpected_response());
@@ -272,10 +255,7 @@ mod tests {
     #[test]
     fn precondition_headers_parse_to_context_and_condition() {
         let got = |pairs: &[(&'static str, &str)]| {
-            parse_precondition(&headers(pairs), None)
-                .ok()?
-                .parse_context_and_condition()
-                .ok()
+            parse_precondition(&headers(pairs), None).ok()?.parse_context_and_condition().ok()
         };
         let bytes = Some(Bytes::from_static(&[0, 1, 2]));
         assert_eq!(got(&[]), Some((None, Condition::None)));

@@ -25,21 +25,12 @@ pub(super) struct WriteTimeoutStream<S> {
     handle: Arc<ConnectionHandle>,
     /// Set while the client accepts no data: marks the connection as busy, and watches for the user's token
     /// to become invalid, so that a slow reader cannot keep receiving after that.
-    stalled: Option<(
-        BusyConnectionGuard,
-        Pin<Box<WaitForCancellationFutureOwned>>,
-    )>,
+    stalled: Option<(BusyConnectionGuard, Pin<Box<WaitForCancellationFutureOwned>>)>,
 }
 
 impl<S> WriteTimeoutStream<S> {
     pub(super) fn new(stream: S, max_wait: Duration, handle: Arc<ConnectionHandle>) -> Self {
-        Self {
-            stream,
-            max_wait,
-            timer: Box::pin(sleep(max_wait)),
-            handle,
-            stalled: None,
-        }
+        Self { stream, max_wait, timer: Box::pin(sleep(max_wait)), handle, stalled: None }
     }
 
     fn enforce_timeout<T>(

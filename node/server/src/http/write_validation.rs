@@ -61,25 +61,17 @@ impl WriteKind {
         let (error_prefix, update, operand) = match self {
             Self::Put => ("a put", UpdateKind::Set, WritePayloadKind::TypedValue),
             Self::Delete => ("a delete", UpdateKind::Set, WritePayloadKind::Tombstone),
-            Self::Increment => (
-                "an increment adds `by`, and",
-                UpdateKind::Increment,
-                WritePayloadKind::Amount,
-            ),
+            Self::Increment => {
+                ("an increment adds `by`, and", UpdateKind::Increment, WritePayloadKind::Amount)
+            }
             Self::Patch => ("a patch", UpdateKind::Patch, WritePayloadKind::Value),
             Self::Append => ("an append", UpdateKind::Append, WritePayloadKind::Value),
-            Self::Add => (
-                "an add names its member in `sort`, and",
-                UpdateKind::Add,
-                WritePayloadKind::Empty,
-            ),
+            Self::Add => {
+                ("an add names its member in `sort`, and", UpdateKind::Add, WritePayloadKind::Empty)
+            }
             Self::Renew => ("a renewal", UpdateKind::Renew, WritePayloadKind::Empty),
         };
-        WriteKindProperties {
-            error_prefix,
-            update,
-            operand,
-        }
+        WriteKindProperties { error_prefix, update, operand }
     }
 }
 
@@ -169,26 +161,14 @@ impl UnvalidatedWrite<'_> {
         // In a strong bucket, a context acts as a condition, and the empty context requires the key to be
         // absent. Otherwise, a caller that has lost its context would write unconditionally.
         let has_empty_context = precondition.context == Some("") && !precondition.has_condition();
-        let bucket = has_empty_context
-            .then(|| find_bucket(self.bucket))
-            .flatten();
+        let bucket = has_empty_context.then(|| find_bucket(self.bucket)).flatten();
         // Pin the bucket's id, because the bucket may be replaced while the request is queued.
-        let guard = bucket
-            .as_ref()
-            .map(|bucket| WriteGuard::BucketId(bucket.id.0));
+        let guard = bucket.as_ref().map(|bucket| WriteGuard::BucketId(bucket.id.0));
         if has_empty_context && bucket.is_none_or(|bucket| bucket.info.mode == Mode::Strong) {
             condition = Condition::IfAbsent;
         }
-        let op_id = self
-            .op_id
-            .map(str::parse::<OpId>)
-            .transpose()
-            .map_err(invalid_argument)?;
-        let ttl = self
-            .ttl
-            .map(parse_duration)
-            .transpose()
-            .map_err(invalid_argument)?;
+        let op_id = self.op_id.map(str::parse::<OpId>).transpose().map_err(invalid_argument)?;
+        let ttl = self.ttl.map(parse_duration).transpose().map_err(invalid_argument)?;
         let content_type = self.content_type.map(str::parse).transpose();
         let write = WriteRequest {
             bucket: self.bucket.to_owned(),
@@ -227,46 +207,23 @@ impl UnvalidatedWrite<'_> {
         Ok(ValidatedRequest {
             is_conditional: condition != Condition::None || precondition.if_version.is_some(),
             needs_read: deletes && !self.blind && precondition.has_no_context_or_condition(),
-            request: if deletes {
-                Request::Delete(write)
-            } else {
-                Request::Put(write)
-            },
+            request: if deletes { Request::Delete(write) } else { Request::Put(write) },
         })
     }
 
     /// Rejects the inputs that this write would ignore.
     fn reject_unused_inputs(&self) -> Result<(), ErrorBody> {
-        let WriteKindProperties {
-            error_prefix,
-            operand,
-            ..
-        } = self.kind.properties();
+        let WriteKindProperties { error_prefix, operand, .. } = self.kind.properties();
         let inputs = [
-            (
-                self.value_field_name,
-                self.value.is_some() && !operand.is_client_supplied(),
-            ),
+            (self.value_field_name, self.value.is_some() && !operand.is_client_supplied()),
             (
                 "content_type",
                 self.content_type.is_some() && operand != WritePayloadKind::TypedValue,
             ),
-            (
-                "by",
-                self.by.is_some() && operand != WritePayloadKind::Amount,
-            ),
-            (
-                "blind",
-                self.blind && operand != WritePayloadKind::Tombstone,
-            ),
-            (
-                "ttl",
-                self.ttl.is_some() && operand == WritePayloadKind::Tombstone,
-            ),
-            (
-                "X-Quorate-Keep-Ttl",
-                self.keeps_ttl && self.kind != WriteKind::Put,
-            ),
+            ("by", self.by.is_some() && operand != WritePayloadKind::Amount),
+            ("blind", self.blind && operand != WritePayloadKind::Tombstone),
+            ("ttl", self.ttl.is_some() && operand == WritePayloadKind::Tombstone),
+            ("X-Quorate-Keep-Ttl", self.keeps_ttl && self.kind != WriteKind::Put),
         ];
         reject_unused_input::reject_inapplicable_inputs(error_prefix, &inputs)?;
         if !self.precondition.has_no_context_or_condition() {
@@ -300,11 +257,7 @@ pub(super) struct ValidatedRequest {
 
 impl ValidatedRequest {
     pub(super) const fn from_get(get: GetRequest) -> Self {
-        Self {
-            request: Request::Get(get),
-            is_conditional: false,
-            needs_read: false,
-        }
+        Self { request: Request::Get(get), is_conditional: false, needs_read: false }
     }
 
     /// Returns the request, after fetching the context if a delete needs one. On error, nothing was applied.

@@ -215,9 +215,7 @@ pub(crate) fn machine_or_cgroup_memory() -> Option<u64> {
     // A sandbox may hide `/proc/meminfo`, as the packaged systemd unit does. The file still counts, because
     // some containers show their limit only there.
     #[cfg(target_os = "linux")]
-    let physical = nix::sys::sysinfo::sysinfo()
-        .ok()
-        .map(|info| info.ram_total());
+    let physical = nix::sys::sysinfo::sysinfo().ok().map(|info| info.ram_total());
     #[cfg(not(target_os = "linux"))]
     let physical = None;
     read_memory_limit(Path::new("/"), physical)
@@ -237,11 +235,9 @@ fn read_memory_limit(root: &Path, physical: Option<u64>) -> Option<u64> {
         let (mount, files, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
             // Version 2 names no controllers.
             [_, "", group] => ("sys/fs/cgroup", &["memory.max", "memory.high"][..], group),
-            [_, names, group] if names.split(',').any(|name| name == "memory") => (
-                "sys/fs/cgroup/memory",
-                &["memory.limit_in_bytes"][..],
-                group,
-            ),
+            [_, names, group] if names.split(',').any(|name| name == "memory") => {
+                ("sys/fs/cgroup/memory", &["memory.limit_in_bytes"][..], group)
+            }
             _ => continue,
         };
         // The limits of all enclosing groups apply. A container may see its own group as the root.
@@ -281,9 +277,7 @@ mod tests {
     fn cache_size_grows_with_memory_budget() {
         let mut before = 0;
         for total in (TOTAL_MIN..64 << 30).step_by(64 * MIB) {
-            let caches = MemoryBudget::new(Some(total as u64), None)
-                .unwrap()
-                .cache_bytes();
+            let caches = MemoryBudget::new(Some(total as u64), None).unwrap().cache_bytes();
             assert!(before < caches && caches < total / 4 * 3, "{total}");
             before = caches;
         }

@@ -66,11 +66,8 @@ pub(crate) struct Permit {
 
 impl FairSemaphore {
     pub(crate) fn new(count: usize) -> Self {
-        let wakeups_max = if count > PERMIT_WAKEUPS_PER_ROUND {
-            PERMIT_WAKEUPS_PER_ROUND
-        } else {
-            1
-        };
+        let wakeups_max =
+            if count > PERMIT_WAKEUPS_PER_ROUND { PERMIT_WAKEUPS_PER_ROUND } else { 1 };
         Self(BytePool::with_parent(count, ParentPool::None, wakeups_max))
     }
 
@@ -81,17 +78,13 @@ impl FairSemaphore {
 
     /// Acquires a permit, queueing behind the earlier tasks of the same user. Cancel-safe.
     pub(crate) async fn acquire(&self, user: &str) -> Permit {
-        Permit {
-            _lease: self.0.sub_pool_for_user(user).reserve(1).await,
-        }
+        Permit { _lease: self.0.sub_pool_for_user(user).reserve(1).await }
     }
 
     /// Returns a permit if the user's share has one, even if tasks wait for it.
     pub(crate) fn try_acquire(&self, user: &str) -> Option<Permit> {
         let share = self.0.sub_pool_for_user(user);
-        (!share.is_full()).then(|| Permit {
-            _lease: share.reserve_without_waiting(1),
-        })
+        (!share.is_full()).then(|| Permit { _lease: share.reserve_without_waiting(1) })
     }
 
     pub(crate) fn permits_held_by(&self, user: &str) -> usize {
@@ -113,11 +106,7 @@ impl BytePool {
 
     /// Returns a sub-pool for one connection or purpose, which may use `1 / divisor` of this pool.
     pub(crate) fn sub_pool(self: &Arc<Self>, divisor: usize) -> Arc<Self> {
-        Self::with_parent(
-            self.max / divisor,
-            ParentPool::SubPoolOf(self.clone()),
-            self.wakeups_max,
-        )
+        Self::with_parent(self.max / divisor, ParentPool::SubPoolOf(self.clone()), self.wakeups_max)
     }
 
     /// Returns a user's share of this pool. If this is a sub-pool, the result is a sub-pool of the user's
@@ -220,10 +209,7 @@ impl BytePool {
     /// True if a task waits for bytes in any user's share of this pool.
     pub(crate) fn has_waiters_of_any_user(&self) -> bool {
         let shares = self.shares.lock().expect("a panic ends the process");
-        shares
-            .values()
-            .filter_map(Weak::upgrade)
-            .any(|share| share.has_waiters())
+        shares.values().filter_map(Weak::upgrade).any(|share| share.has_waiters())
     }
 
     /// Waits until the pool is not full, and takes `bytes`. Cancel-safe.
@@ -268,9 +254,7 @@ impl BytePool {
             return;
         }
         // The addition wraps, so a negative change subtracts.
-        let before = self
-            .used
-            .fetch_add(change.cast_unsigned(), Ordering::SeqCst);
+        let before = self.used.fetch_add(change.cast_unsigned(), Ordering::SeqCst);
         match &self.parent {
             ParentPool::None => {}
             ParentPool::SubPoolOf(whole) => whole.adjust_used(change),
@@ -380,9 +364,7 @@ mod tests {
     fn pool_wakes_waiters_in_order_after_last_slice_drops() {
         let pool = BytePool::new(10);
         let lease = poll_lease(pin!(pool.reserve(100))).expect("any size fits into an empty pool");
-        let slice = lease
-            .attach_to_bytes(Bytes::from_static(b"value"))
-            .slice(1..2);
+        let slice = lease.attach_to_bytes(Bytes::from_static(b"value")).slice(1..2);
         let mut first = pin!(pool.reserve(10));
         let mut second = pin!(pool.reserve(1));
         assert!(poll_lease(first.as_mut()).is_none() && poll_lease(second.as_mut()).is_none());
@@ -401,10 +383,7 @@ mod tests {
         let take_all = |user| std::iter::from_fn(|| permits.try_acquire(user)).collect::<Vec<_>>();
         let mut first = take_all("first");
         let second = take_all("second");
-        assert_eq!(
-            (first.len(), second.len(), take_all("third").len()),
-            (8, 4, 0)
-        );
+        assert_eq!((first.len(), second.len(), take_all("third").len()), (8, 4, 0));
         let share = permits.0.sub_pool_for_user("first");
         let mut waiting = pin!(share.reserve(1));
         first.truncate(4);

@@ -50,9 +50,7 @@ impl BucketEstimateIndex {
             | Request::RingChange(_) => return None,
         };
         let hash = FxBuildHasher.hash_one(bucket);
-        Some(Self(
-            usize::try_from(hash % ESTIMATE_TABLE_SLOTS as u64).ok()?,
-        ))
+        Some(Self(usize::try_from(hash % ESTIMATE_TABLE_SLOTS as u64).ok()?))
     }
 }
 
@@ -66,16 +64,8 @@ pub(crate) struct ResponseSizeEstimates {
 
 impl ResponseSizeEstimates {
     pub(crate) fn new() -> Self {
-        let all = |first| {
-            (0..ESTIMATE_TABLE_SLOTS)
-                .map(|_| AtomicUsize::new(first))
-                .collect()
-        };
-        Self {
-            reads: all(INITIAL_ESTIMATE),
-            pages: all(INITIAL_ESTIMATE),
-            writes: all(0),
-        }
+        let all = |first| (0..ESTIMATE_TABLE_SLOTS).map(|_| AtomicUsize::new(first)).collect();
+        Self { reads: all(INITIAL_ESTIMATE), pages: all(INITIAL_ESTIMATE), writes: all(0) }
     }
 
     /// Returns the estimated response size in bytes. A put's value size also updates the estimate for gets.
@@ -89,10 +79,7 @@ impl ResponseSizeEstimates {
         if let Request::Put(write) = request
             && write.update != UpdateKind::Patch
         {
-            add_sample(
-                &self.reads[slot],
-                write.value.as_ref().map_or(0, Bytes::len),
-            );
+            add_sample(&self.reads[slot], write.value.as_ref().map_or(0, Bytes::len));
         }
         if let Request::Query(_) | Request::Keys(KeysRequest { values: true, .. }) = request {
             return self.pages[slot].load(Ordering::Relaxed);
@@ -136,15 +123,8 @@ impl ResponseSizeEstimates {
 /// Updates a moving average. Concurrent calls may lose a sample, which is harmless.
 fn add_sample(mean: &AtomicUsize, bytes: usize) {
     let before = mean.load(Ordering::Relaxed);
-    let samples = if before < bytes {
-        AVERAGE_WINDOW_RISING
-    } else {
-        AVERAGE_WINDOW_FALLING
-    };
-    mean.store(
-        (before * (samples - 1) + bytes) / samples,
-        Ordering::Relaxed,
-    );
+    let samples = if before < bytes { AVERAGE_WINDOW_RISING } else { AVERAGE_WINDOW_FALLING };
+    mean.store((before * (samples - 1) + bytes) / samples, Ordering::Relaxed);
 }
 
 /// The size of the stored data in a response.
@@ -154,10 +134,7 @@ pub(crate) fn response_bytes(response: &Response) -> usize {
     } else if let Response::Written(written) = response {
         total_value_bytes(&written.siblings)
     } else if let Response::Explained(explained) = response {
-        let replicas = explained
-            .replicas
-            .iter()
-            .map(|replica| &replica.versions[..]);
+        let replicas = explained.replicas.iter().map(|replica| &replica.versions[..]);
         let hints = explained.hints.iter().map(|hint| &hint.versions[..]);
         replicas.chain(hints).map(total_value_bytes).sum()
     } else if let Response::Query(page) = response {
@@ -174,17 +151,9 @@ pub(crate) fn response_bytes(response: &Response) -> usize {
 /// The total size of these versions, excluding the first one's metadata, which fits into any response.
 fn total_value_bytes(siblings: &[Version]) -> usize {
     let metadata = siblings.iter().skip(1).map(|version| {
-        VERSION_OVERHEAD_BYTES
-            + version
-                .content_type
-                .as_ref()
-                .map_or(0, |text| text.as_str().len())
+        VERSION_OVERHEAD_BYTES + version.content_type.as_ref().map_or(0, |text| text.as_str().len())
     });
-    siblings
-        .iter()
-        .map(Version::value_bytes)
-        .chain(metadata)
-        .sum()
+    siblings.iter().map(Version::value_bytes).chain(metadata).sum()
 }
 
 #[cfg(test)]
@@ -203,10 +172,7 @@ mod tests {
                 ..WriteRequest::default()
             });
             assert!((0..200).all(|_| sizes.estimate(&put) == 0));
-            Request::Get(GetRequest {
-                bucket: bucket.to_owned(),
-                ..GetRequest::default()
-            })
+            Request::Get(GetRequest { bucket: bucket.to_owned(), ..GetRequest::default() })
         };
         let small = after_puts("small", 100);
         let large = after_puts("large", 4_000_000);

@@ -22,11 +22,7 @@ impl ClientFacingAddress {
         } else {
             bound.ip().to_string()
         };
-        Self {
-            bound,
-            host,
-            is_advertised: is_loopback(advertised) || !bound.ip().is_loopback(),
-        }
+        Self { bound, host, is_advertised: is_loopback(advertised) || !bound.ip().is_loopback() }
     }
 
     /// The address that the other nodes pass on to their clients.
@@ -69,11 +65,7 @@ mod tests {
             ("127.0.0.1:6379", "10.0.0.1:7000", None),
         ] {
             let address = ClientFacingAddress::new(bound.parse().unwrap(), advertised);
-            assert_eq!(
-                address.advertised().as_deref(),
-                offer,
-                "{bound} {advertised}"
-            );
+            assert_eq!(address.advertised().as_deref(), offer, "{bound} {advertised}");
         }
     }
 }

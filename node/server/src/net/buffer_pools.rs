@@ -126,9 +126,7 @@ impl BufferPools {
             for sibling in siblings {
                 // The value's lease also covers the conflicts, which have the same lifetime.
                 let bytes = sibling.value_bytes();
-                if let Some(value) = sibling
-                    .value
-                    .take_if(|_| BUDGET_EXEMPT_RESPONSE_BYTES < bytes)
+                if let Some(value) = sibling.value.take_if(|_| BUDGET_EXEMPT_RESPONSE_BYTES < bytes)
                 {
                     sibling.value =
                         Some(pool.reserve_without_waiting(bytes).attach_to_bytes(value));

@@ -72,9 +72,7 @@ fn reject_if_conflicts_omitted(response: &mut Response) {
 
 /// For each request that is cancelled in this batch of frames: the position of its cancel frame.
 pub(crate) fn positions_of_cancel_frames(frames: &[Frame]) -> BTreeMap<u64, usize> {
-    let cancels = (0_usize..)
-        .zip(frames)
-        .filter(|(_, frame)| frame.kind == kind::CANCEL);
+    let cancels = (0_usize..).zip(frames).filter(|(_, frame)| frame.kind == kind::CANCEL);
     cancels.map(|(at, frame)| (frame.id, at)).collect()
 }
 
@@ -108,9 +106,7 @@ pub(crate) fn decode_request(frame: &Frame, send_queue: &SendQueue) -> Option<Re
         let error = ErrorBody::new(ErrorCode::InvalidArgument, text);
         send_response(send_queue, frame.id, &Response::Error(error));
     };
-    Request::decode(frame.kind, &frame.body)
-        .map_err(reject)
-        .ok()
+    Request::decode(frame.kind, &frame.body).map_err(reject).ok()
 }
 
 /// Decodes a peer's frame. If it is invalid, counts it in the metrics and returns no message.
@@ -132,28 +128,13 @@ mod tests {
     use super::*;
 
     fn reads(omitted_conflicts: u32) -> [Response; 3] {
-        let siblings = vec![Version {
-            omitted_conflicts,
-            ..Version::default()
-        }];
-        let item = QueryItem {
-            siblings: siblings.clone(),
-            ..QueryItem::default()
-        };
+        let siblings = vec![Version { omitted_conflicts, ..Version::default() }];
+        let item = QueryItem { siblings: siblings.clone(), ..QueryItem::default() };
         let items = vec![QueryItem::default(), item];
         [
-            Response::Got(GetReply {
-                siblings,
-                ..GetReply::default()
-            }),
-            Response::Feed(FeedReply {
-                changes: items.clone(),
-                ..FeedReply::default()
-            }),
-            Response::Query(QueryReply {
-                items,
-                ..QueryReply::default()
-            }),
+            Response::Got(GetReply { siblings, ..GetReply::default() }),
+            Response::Feed(FeedReply { changes: items.clone(), ..FeedReply::default() }),
+            Response::Query(QueryReply { items, ..QueryReply::default() }),
         ]
     }
 

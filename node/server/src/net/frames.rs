@@ -112,11 +112,7 @@ impl FrameStream {
         frames: &mut Vec<Frame>,
     ) -> Result<FrameReadOutcome, ReceiveError> {
         while !self.take_complete_frames(frames)? {
-            if let Some(length) = self
-                .reader
-                .pending_body_len()
-                .filter(|length| bytes < *length)
-            {
+            if let Some(length) = self.reader.pending_body_len().filter(|length| bytes < *length) {
                 return Ok(FrameReadOutcome::LargeHeader(length));
             }
             if self.read_more_bytes().await?.is_none() {
@@ -133,9 +129,7 @@ impl FrameStream {
         frames: &mut Vec<Frame>,
     ) -> Result<usize, ReceiveError> {
         let read = timeout(STALL_TIMEOUT, self.read_more_bytes()).await;
-        let bytes = read
-            .map_err(|_| ReceiveError::Stalled)??
-            .ok_or(ReceiveError::Truncated)?;
+        let bytes = read.map_err(|_| ReceiveError::Stalled)??.ok_or(ReceiveError::Truncated)?;
         self.take_complete_frames(frames)?;
         Ok(bytes)
     }

@@ -160,9 +160,7 @@ impl Link {
             duplicate_notice: watch::Sender::default(),
             replaced: CancellationToken::new(),
         };
-        link.send_queues()
-            .into_iter()
-            .for_each(SendQueue::start_accepting_frames);
+        link.send_queues().into_iter().for_each(SendQueue::start_accepting_frames);
         link
     }
 
@@ -310,10 +308,7 @@ impl Link {
         if let Message::Gossip(gossip) = message {
             metrics.gossip.count_sent(&gossip.kind);
         }
-        let connection = self
-            .connection
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let connection = self.connection.lock().unwrap_or_else(PoisonError::into_inner);
         let Ok(frame) = wire::encode(message) else {
             return metrics.count_dropped_message("gossip");
         };
@@ -346,37 +341,25 @@ impl Link {
 
     /// The peer's name and the error, if the last attempt to connect has failed lately.
     pub(crate) fn last_connect_error(&self) -> Option<(String, ConnectCause, String)> {
-        let failure = self
-            .last_error
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let failure = self.last_error.lock().unwrap_or_else(PoisonError::into_inner);
         let (at, cause, why) = failure.as_ref()?;
         (at.elapsed() < CONNECT_ERROR_TTL).then(|| (self.name.clone(), *cause, why.clone()))
     }
 
     /// The certificate that the peer last presented, even if it was rejected or the connection has ended.
     pub(crate) fn peer_certificate(&self) -> Option<Arc<User>> {
-        self.peer
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.peer.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     fn set_connect_error(&self, why: Option<(ConnectCause, String)>) {
         let failure = why.map(|(cause, why)| (Instant::now(), cause, why));
-        *self
-            .last_error
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = failure;
+        *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = failure;
     }
 
     /// Retries a failed link immediately, because the peer has just connected to this node.
     pub(crate) fn reconnect_now(&self, mut from: SocketAddr) {
         from.set_ip(from.ip().to_canonical());
-        *self
-            .last_peer_address
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = Some(from);
+        *self.last_peer_address.lock().unwrap_or_else(PoisonError::into_inner) = Some(from);
         if self.last_connect_error().is_some() {
             self.mark_connection_needed();
         }
@@ -430,9 +413,8 @@ impl Link {
                     }
                     let since = Instant::now();
                     let (send, frames) = control;
-                    let failure = self
-                        .send_until_closed(connection, send, frames, || check(&peer))
-                        .await;
+                    let failure =
+                        self.send_until_closed(connection, send, frames, || check(&peer)).await;
                     has_logged = false;
                     was_idle = failure.is_none();
                     if since.elapsed() > BACKOFF_MAX {
@@ -472,10 +454,7 @@ impl Link {
 
     /// Makes future handshakes fail unless the peer supports this cluster version.
     pub(crate) fn require_cluster_version(&self, version: ClusterVersion) {
-        self.hello
-            .lock()
-            .expect("a panic ends the process")
-            .proto_min = version.get();
+        self.hello.lock().expect("a panic ends the process").proto_min = version.get();
     }
 
     pub(crate) fn set_peer_version(&self, version: ClusterVersion) {
@@ -494,10 +473,8 @@ impl Link {
         peer: PeerHello,
     ) -> Result<(Connection, (quinn::SendStream, FrameStream)), DialError> {
         // Fall back to the peer's source address: without DNS, nothing else finds a new or moved peer.
-        let last_peer_address = *self
-            .last_peer_address
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let last_peer_address =
+            *self.last_peer_address.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(last_peer_address) =
             last_peer_address.filter(|_| self.last_connect_error().is_some())
         {
@@ -586,10 +563,7 @@ impl Link {
         self.set_connection(None);
         self.detect_rejection_as_clone(&connection);
         self.detect_removal_notice(&connection);
-        connection.close(
-            quic_close_code(close::REPLACED),
-            b"another connection follows",
-        );
+        connection.close(quic_close_code(close::REPLACED), b"another connection follows");
         failure
     }
 
@@ -607,8 +581,7 @@ impl Link {
             && closed.error_code == quic_close_code(close::DUPLICATE)
         {
             let reason = String::from_utf8_lossy(&closed.reason);
-            self.duplicate_notice
-                .send_replace(format!("{} reports that {reason}", self.name));
+            self.duplicate_notice.send_replace(format!("{} reports that {reason}", self.name));
         }
     }
 
@@ -631,10 +604,7 @@ impl Link {
     }
 
     fn set_connection(&self, connection: Option<Connection>) {
-        *self
-            .connection
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = connection;
+        *self.connection.lock().unwrap_or_else(PoisonError::into_inner) = connection;
     }
 }
 

@@ -244,24 +244,15 @@ mod tests {
     #[test]
     fn frames_coalesce_and_count_until_acknowledged() {
         let send_queue = SendQueue::new(BytePool::new(CHUNK_BYTES));
-        assert!(matches!(
-            push_bytes(&send_queue, b"ab"),
-            Err(PushError::Closed)
-        ));
+        assert!(matches!(push_bytes(&send_queue, b"ab"), Err(PushError::Closed)));
         send_queue.start_accepting_frames();
         push_bytes(&send_queue, b"ab").unwrap();
         push_bytes(&send_queue, b"cd").unwrap();
         assert_eq!(send_queue.pop_chunk().unwrap(), &b"abcd"[..]);
         push_bytes(&send_queue, &vec![0; CHUNK_BYTES]).unwrap();
-        assert!(matches!(
-            push_bytes(&send_queue, b"ef"),
-            Err(PushError::Full)
-        ));
+        assert!(matches!(push_bytes(&send_queue, b"ef"), Err(PushError::Full)));
         let unacknowledged = send_queue.pop_chunk();
-        assert!(matches!(
-            push_bytes(&send_queue, b"ef"),
-            Err(PushError::Full)
-        ));
+        assert!(matches!(push_bytes(&send_queue, b"ef"), Err(PushError::Full)));
         drop(unacknowledged);
         push_bytes(&send_queue, b"ef").unwrap();
     }
@@ -271,9 +262,7 @@ mod tests {
         let send_queue = SendQueue::new(BytePool::new(CHUNK_BYTES));
         send_queue.start_accepting_frames();
         let offer = |frame| {
-            send_queue
-                .try_push_large_unless_duplicate(Bytes::from_static(frame))
-                .unwrap();
+            send_queue.try_push_large_unless_duplicate(Bytes::from_static(frame)).unwrap();
         };
         offer(b"one");
         let unacknowledged = send_queue.pop_chunk();
@@ -312,9 +301,6 @@ mod tests {
         push_bytes(&send_queue, &vec![0; CHUNK_BYTES]).unwrap();
         send_queue.close();
         assert_eq!((send_queue.pop_chunk(), send_queue.pool.used()), (None, 0));
-        assert!(matches!(
-            push_bytes(&send_queue, b"cd"),
-            Err(PushError::Closed)
-        ));
+        assert!(matches!(push_bytes(&send_queue, b"cd"), Err(PushError::Closed)));
     }
 }

@@ -73,10 +73,7 @@ fn truncate(text: &str) -> &str {
 }
 
 /// Describes a request. Leaves out cursors and ids of records, because they contain keys.
-#[expect(
-    clippy::wildcard_enum_match_arm,
-    reason = "all other actions use their Debug output"
-)]
+#[expect(clippy::wildcard_enum_match_arm, reason = "all other actions use their Debug output")]
 fn describe_request(request: &Request) -> String {
     match request {
         Request::Bucket(request) => match &request.action {

@@ -19,11 +19,7 @@ pub(crate) fn report_event(event: &Event, name: &dyn Fn(NodeId) -> String, metri
             metrics.corrupt_records.inc();
             let bucket = key.bucket.0;
             let key = key_fingerprint(&key.key);
-            tracing::error!(
-                bucket,
-                key,
-                "a stored record is corrupt; it will be repaired"
-            );
+            tracing::error!(bucket, key, "a stored record is corrupt; it will be repaired");
         }
         Event::EqualDotsDiffer { key, from } => {
             let bucket = key.bucket.0;
@@ -68,13 +64,9 @@ pub(crate) fn report_event(event: &Event, name: &dyn Fn(NodeId) -> String, metri
             let key = key_fingerprint(&key.key);
             tracing::debug!(bucket, key, %timestamp, "a record has a timestamp in the future");
         }
-        Event::Queried {
-            examined,
-            point_reads,
-            returned,
-        } => metrics
-            .reads
-            .count_query_records([*examined, *point_reads, *returned]),
+        Event::Queried { examined, point_reads, returned } => {
+            metrics.reads.count_query_records([*examined, *point_reads, *returned])
+        }
         Event::Paxos { step } => metrics.count_paxos_step(step.as_str()),
         Event::FallbackUsed { .. } | Event::HintDelivered { .. } | Event::HintLost { .. } => {
             report_hint_event(event, name, metrics);
@@ -132,21 +124,11 @@ pub(crate) fn report_event(event: &Event, name: &dyn Fn(NodeId) -> String, metri
     }
 }
 
-#[expect(
-    clippy::wildcard_enum_match_arm,
-    reason = "the caller reports the other events"
-)]
+#[expect(clippy::wildcard_enum_match_arm, reason = "the caller reports the other events")]
 fn report_background_event(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
     match event {
-        Event::ReplicasCompared {
-            peer,
-            agreed,
-            moved_keys,
-            moved_bytes,
-        } => {
-            metrics
-                .background
-                .count_tree_comparison(*agreed, *moved_keys, *moved_bytes);
+        Event::ReplicasCompared { peer, agreed, moved_keys, moved_bytes } => {
+            metrics.background.count_tree_comparison(*agreed, *moved_keys, *moved_bytes);
             let peer = name(*peer);
             tracing::debug!(
                 peer,
@@ -185,11 +167,7 @@ fn report_background_event(event: &Event, name: &dyn Fn(NodeId) -> String, metri
                 );
             }
         }
-        Event::Scrubbed {
-            records,
-            bytes,
-            corrupt,
-        } => {
+        Event::Scrubbed { records, bytes, corrupt } => {
             metrics.background.count_scrub_pass(*records, *bytes);
             if *corrupt > 0 {
                 tracing::warn!(records, bytes, corrupt, "the scrub found corrupt data");
@@ -201,16 +179,10 @@ fn report_background_event(event: &Event, name: &dyn Fn(NodeId) -> String, metri
     }
 }
 
-#[expect(
-    clippy::wildcard_enum_match_arm,
-    reason = "the caller reports the other events"
-)]
+#[expect(clippy::wildcard_enum_match_arm, reason = "the caller reports the other events")]
 fn report_hint_event(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
     match event {
-        Event::FallbackUsed {
-            owner,
-            fallback: holder,
-        } => {
+        Event::FallbackUsed { owner, fallback: holder } => {
             metrics.hints.count_stored();
             let owner = name(*owner);
             let holder = name(*holder);
@@ -228,10 +200,7 @@ fn report_hint_event(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
     }
 }
 
-#[expect(
-    clippy::wildcard_enum_match_arm,
-    reason = "the caller reports the other events"
-)]
+#[expect(clippy::wildcard_enum_match_arm, reason = "the caller reports the other events")]
 fn report_rebuild_event(event: &Event, metrics: &Metrics) {
     match event {
         Event::DirectoryFenced { uuid, reason } => {
@@ -251,10 +220,7 @@ fn report_rebuild_event(event: &Event, metrics: &Metrics) {
             );
         }
         Event::Rebuilding { transfers } => {
-            tracing::warn!(
-                transfers,
-                "rebuilding: receiving the records of the other replicas"
-            );
+            tracing::warn!(transfers, "rebuilding: receiving the records of the other replicas");
         }
         Event::Rebuilt => tracing::info!("rebuilt: this node counts towards read quorums again"),
         _ => {}
@@ -262,17 +228,10 @@ fn report_rebuild_event(event: &Event, metrics: &Metrics) {
 }
 
 /// Logs and counts garbage collection events, including the reasons why tombstones cannot be purged yet.
-#[expect(
-    clippy::wildcard_enum_match_arm,
-    reason = "the caller reports the rest"
-)]
+#[expect(clippy::wildcard_enum_match_arm, reason = "the caller reports the rest")]
 fn report_gc_event(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
     match event {
-        Event::GarbageCollected {
-            is_purged: gone,
-            key,
-            ..
-        } => {
+        Event::GarbageCollected { is_purged: gone, key, .. } => {
             metrics.background.count_gc_result(*gone);
             tracing::debug!(
                 key = key_fingerprint(&key.key),
@@ -285,11 +244,7 @@ fn report_gc_event(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Met
             tracing::info!(records, "removed records of dropped buckets");
         }
         Event::GcBlocked { node, why } => {
-            tracing::info!(
-                node = name(*node),
-                why,
-                "tombstone garbage collection is blocked"
-            );
+            tracing::info!(node = name(*node), why, "tombstone garbage collection is blocked");
         }
         _ => {}
     }

@@ -82,10 +82,8 @@ impl RateWindow {
     /// Counts a log line. Returns true if the line is within this period's limit.
     fn admit_log_line(&mut self, now: Instant) -> bool {
         if self.began + RATE_LIMIT_PERIOD <= now {
-            DROPPED_LINES.fetch_add(
-                self.lines.saturating_sub(LINES_PER_CALLSITE_MAX),
-                Ordering::Relaxed,
-            );
+            DROPPED_LINES
+                .fetch_add(self.lines.saturating_sub(LINES_PER_CALLSITE_MAX), Ordering::Relaxed);
             self.began = now;
             self.lines = 0;
         }
@@ -105,12 +103,7 @@ impl<S: Subscriber> Layer<S> for RateLimiter {
         let now = Instant::now();
         let mut periods = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let period = periods.entry(event.metadata().callsite());
-        period
-            .or_insert(RateWindow {
-                began: now,
-                lines: 0,
-            })
-            .admit_log_line(now)
+        period.or_insert(RateWindow { began: now, lines: 0 }).admit_log_line(now)
     }
 }
 
@@ -124,12 +117,8 @@ pub fn init(default_filter: &str) {
     if started.is_err() || WRITER.set(writer).is_err() {
         return;
     }
-    let chosen = env::var(FILTER_ENV_VAR)
-        .ok()
-        .and_then(|text| text.parse::<Targets>().ok());
-    let mut filter = chosen
-        .or_else(|| default_filter.parse().ok())
-        .unwrap_or_default();
+    let chosen = env::var(FILTER_ENV_VAR).ok().and_then(|text| text.parse::<Targets>().ok());
+    let mut filter = chosen.or_else(|| default_filter.parse().ok()).unwrap_or_default();
     // Only a filter that names the audit log can switch it off.
     if filter.iter().all(|(target, _)| target != audit::LOG_TARGET) {
         filter = filter.with_target(audit::LOG_TARGET, Level::INFO);
@@ -146,9 +135,7 @@ pub fn init(default_filter: &str) {
     let _ = if env::var(FORMAT_ENV_VAR).is_ok_and(|format| format == "json") {
         registry.with(lines.json().flatten_event(true)).try_init()
     } else {
-        registry
-            .with(lines.with_ansi(io::stderr().is_terminal()))
-            .try_init()
+        registry.with(lines.with_ansi(io::stderr().is_terminal())).try_init()
     };
 }
 
@@ -232,9 +219,7 @@ mod tests {
     fn repeated_errors_are_rate_limited_per_call_site() {
         let log = tempfile::NamedTempFile::new().unwrap();
         let lines = fmt::layer().with_writer(log.reopen().unwrap());
-        let subscriber = tracing_subscriber::registry()
-            .with(RateLimiter::default())
-            .with(lines);
+        let subscriber = tracing_subscriber::registry().with(RateLimiter::default()).with(lines);
         tracing::subscriber::with_default(subscriber, || {
             (0..500).for_each(|_| tracing::error!("again"));
             (0..500).for_each(|_| tracing::info!("usual"));
@@ -245,10 +230,7 @@ mod tests {
         assert_eq!(counts, [100, 500, 1]);
 
         let began = Instant::now();
-        let mut full = RateWindow {
-            began,
-            lines: LINES_PER_CALLSITE_MAX,
-        };
+        let mut full = RateWindow { began, lines: LINES_PER_CALLSITE_MAX };
         assert!(!full.admit_log_line(began) && full.admit_log_line(began + RATE_LIMIT_PERIOD));
     }
 

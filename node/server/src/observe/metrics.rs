@@ -106,10 +106,7 @@ fn outcome_label_index(response: &Response) -> usize {
     let found = OUTCOMES.iter().position(|outcome| *outcome == label);
     found.unwrap_or_else(|| {
         let internal = ErrorCode::Internal.as_str();
-        OUTCOMES
-            .iter()
-            .position(|outcome| *outcome == internal)
-            .unwrap_or(0)
+        OUTCOMES.iter().position(|outcome| *outcome == internal).unwrap_or(0)
     })
 }
 
@@ -212,10 +209,7 @@ fn register_constant_gauges(registry: &mut Registry, name: &str, memory: usize) 
     let budget: Gauge =
         register_unlabelled(registry, "memory_budget_bytes", "The setting `memory`");
     budget.set(i64::try_from(memory).unwrap_or(i64::MAX));
-    let info = vec![
-        ("version", env!("CARGO_PKG_VERSION").to_owned()),
-        ("node", name.to_owned()),
-    ];
+    let info = vec![("version", env!("CARGO_PKG_VERSION").to_owned()), ("node", name.to_owned())];
     registry.register("build", "The release and the node's name", Info::new(info));
 }
 
@@ -287,10 +281,7 @@ impl Metrics {
                 "Records merged with a timestamp in the future",
             ),
             cancels: counter("requests_cancelled", "Requests cancelled by clients"),
-            messages_sent: counter(
-                "peer_messages_sent",
-                "Frames sent to peers, excluding gossip",
-            ),
+            messages_sent: counter("peer_messages_sent", "Frames sent to peers, excluding gossip"),
             undecodable_messages: counter(
                 "peer_messages_unknown",
                 "Messages that could not be decoded",
@@ -384,10 +375,7 @@ impl Metrics {
         let series = &self.requests[op as usize][outcome];
         series.total.inc();
         let duration = series.duration.get_or_init(|| {
-            let labels = RequestLabels {
-                op: OP_LABELS[op as usize].1,
-                outcome: OUTCOMES[outcome],
-            };
+            let labels = RequestLabels { op: OP_LABELS[op as usize].1, outcome: OUTCOMES[outcome] };
             self.request_durations.get_or_create(&labels).clone()
         });
         duration.observe(took.as_secs_f64());
@@ -406,15 +394,11 @@ impl Metrics {
     /// Counts that a limit was reached. [`count_served_request`](Self::count_served_request) counts any
     /// resulting error.
     pub(crate) fn count_limit_reached(&self, limit: Limit) {
-        self.rejections
-            .get_or_create(&[("limit", limit.as_str())])
-            .inc();
+        self.rejections.get_or_create(&[("limit", limit.as_str())]).inc();
     }
 
     pub(crate) fn count_dropped_message(&self, class: &'static str) {
-        self.messages_dropped
-            .get_or_create(&[("class", class)])
-            .inc();
+        self.messages_dropped.get_or_create(&[("class", class)]).inc();
     }
 
     pub(crate) fn count_paxos_step(&self, step: &'static str) {
@@ -433,11 +417,9 @@ impl Metrics {
 
     pub(crate) fn set_connection_gauges(&self, connections: &ConnectionRegistry) {
         let gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
-        for (port, name) in [
-            (PortKind::Http, "http"),
-            (PortKind::Redis, "redis"),
-            (PortKind::Quic, "quic"),
-        ] {
+        for (port, name) in
+            [(PortKind::Http, "http"), (PortKind::Redis, "redis"), (PortKind::Quic, "quic")]
+        {
             let label = [("port", name)];
             self.connections
                 .get_or_create(&label)
@@ -453,36 +435,25 @@ impl Metrics {
         let gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         self.in_flight.set(gauge(now.in_flight));
         self.epoch.set(i64::try_from(now.epoch).unwrap_or(i64::MAX));
-        for (state, count) in ["up", "suspect", "down"]
-            .into_iter()
-            .zip(now.members.unwrap_or_default())
+        for (state, count) in
+            ["up", "suspect", "down"].into_iter().zip(now.members.unwrap_or_default())
         {
-            self.members
-                .get_or_create(&[("state", state)])
-                .set(gauge(count));
+            self.members.get_or_create(&[("state", state)]).set(gauge(count));
         }
         self.unreachable.set(gauge(now.unreachable));
         self.background.set_time_share_gauge(now.background_share);
-        self.background
-            .set_repaired_records_gauge(now.repaired_records);
+        self.background.set_repaired_records_gauge(now.repaired_records);
         self.background.update_job_times(&now.job_times);
-        self.background
-            .set_tombstone_gauges(now.tombstones.0, now.tombstones.1);
+        self.background.set_tombstone_gauges(now.tombstones.0, now.tombstones.1);
         let (log_bytes, oldest_ms) = now.feed_logs;
-        self.background
-            .set_feed_gauges(log_bytes, oldest_ms, now.waiters);
+        self.background.set_feed_gauges(log_bytes, oldest_ms, now.waiters);
         self.reads.update_hedge_counters(&now.hedging);
-        self.busy_time
-            .inner()
-            .store(now.busy_time.as_secs_f64().to_bits(), Ordering::Relaxed);
+        self.busy_time.inner().store(now.busy_time.as_secs_f64().to_bits(), Ordering::Relaxed);
         self.reads_in_flight.set(gauge(now.reads_in_flight));
         self.uptime.set(now.uptime.as_secs_f64());
-        self.disk_bytes
-            .set(i64::try_from(now.disk_bytes).unwrap_or(i64::MAX));
-        self.disk_free
-            .set(i64::try_from(now.disk_free.unwrap_or(0)).unwrap_or(i64::MAX));
-        self.disk_free_min
-            .set(i64::try_from(now.disk_free_min).unwrap_or(i64::MAX));
+        self.disk_bytes.set(i64::try_from(now.disk_bytes).unwrap_or(i64::MAX));
+        self.disk_free.set(i64::try_from(now.disk_free.unwrap_or(0)).unwrap_or(i64::MAX));
+        self.disk_free_min.set(i64::try_from(now.disk_free_min).unwrap_or(i64::MAX));
         let mut unknown = Vec::new();
         if now.members.is_none() {
             unknown.extend(["quorate_members", "quorate_members_unreachable"]);
@@ -504,10 +475,7 @@ fn register_request_series(
     let totals = Family::<RequestLabels, Counter>::default();
     let series = array::from_fn(|op| {
         array::from_fn(|outcome| {
-            let labels = RequestLabels {
-                op: OP_LABELS[op].1,
-                outcome: OUTCOMES[outcome],
-            };
+            let labels = RequestLabels { op: OP_LABELS[op].1, outcome: OUTCOMES[outcome] };
             RequestSeries {
                 total: totals.get_or_create(&labels).clone(),
                 duration: OnceLock::new(),
@@ -567,21 +535,14 @@ mod tests {
             assert!(text.contains(line), "{line} is missing in\n{text}");
         }
         assert!(!text.contains("\nquorate_storage_free_bytes"), "{text}");
-        assert_eq!(
-            text.matches("quorate_request_duration_seconds_count")
-                .count(),
-            3
-        );
+        assert_eq!(text.matches("quorate_request_duration_seconds_count").count(), 3);
     }
 
     #[test]
     fn error_codes_map_to_outcome_labels() {
-        for code in [
-            ErrorCode::InvalidArgument,
-            ErrorCode::Stale,
-            ErrorCode::OpIdReused,
-            ErrorCode::Denied,
-        ] {
+        for code in
+            [ErrorCode::InvalidArgument, ErrorCode::Stale, ErrorCode::OpIdReused, ErrorCode::Denied]
+        {
             let response = Response::Error(ErrorBody::new(code, ""));
             assert_eq!(OUTCOMES[outcome_label_index(&response)], code.as_str());
         }

@@ -57,10 +57,7 @@ impl IdToNameLookup<'_> {
 
 impl Default for RecentEvents {
     fn default() -> Self {
-        Self {
-            entries: Mutex::new(LruCache::unbounded()),
-            newest_number: watch::Sender::default(),
-        }
+        Self { entries: Mutex::new(LruCache::unbounded()), newest_number: watch::Sender::default() }
     }
 }
 
@@ -95,11 +92,8 @@ impl RecentEvents {
     /// Returns all events whose sequence number is above `after`.
     pub(crate) fn events_after(&self, after: u64) -> Vec<RecentEvent> {
         let entries = self.entries.lock().expect("a panic ends the process");
-        let newer = entries
-            .iter()
-            .rev()
-            .map(|(_, entry)| entry)
-            .filter(|entry| after < entry.number);
+        let newer =
+            entries.iter().rev().map(|(_, entry)| entry).filter(|entry| after < entry.number);
         newer.cloned().collect()
     }
 
@@ -179,9 +173,7 @@ fn to_json(event: &Event, names: &IdToNameLookup<'_>) -> Option<Value> {
         Event::TreeCorrected { leaves } => {
             json!({ "kind": "tree_corrected", "leaves": leaves })
         }
-        Event::Scrubbed {
-            records, corrupt, ..
-        } if *corrupt > 0 => {
+        Event::Scrubbed { records, corrupt, .. } if *corrupt > 0 => {
             json!({ "kind": "scrubbed", "records": records, "damaged": corrupt })
         }
         Event::ClocksCorrected { ahead_ms } => {
@@ -199,19 +191,13 @@ mod tests {
     use quorate_ring::{Phase, RingEpoch};
 
     fn record(recent_events: &RecentEvents, event: &Event) {
-        let names = IdToNameLookup {
-            node: &|id| format!("node {id}"),
-            bucket: &|_| "carts".to_owned(),
-        };
+        let names =
+            IdToNameLookup { node: &|id| format!("node {id}"), bucket: &|_| "carts".to_owned() };
         recent_events.record(event, &names, "n1", || 0);
     }
 
     fn ring(epoch: u64) -> Event {
-        Event::RingChanged {
-            epoch: RingEpoch::new(epoch),
-            phase: Phase::Moving,
-            hash: 0,
-        }
+        Event::RingChanged { epoch: RingEpoch::new(epoch), phase: Phase::Moving, hash: 0 }
     }
 
     #[test]
@@ -249,17 +235,11 @@ mod tests {
             record(&recent_events, &siblings(b"busy", count));
         }
         let entries = recent_events.events_after(0);
-        let kinds: Vec<_> = entries
-            .iter()
-            .map(|entry| entry.json["kind"].clone())
-            .collect();
+        let kinds: Vec<_> = entries.iter().map(|entry| entry.json["kind"].clone()).collect();
         assert_eq!(kinds, ["ready", "many_siblings", "many_siblings"]);
         assert_eq!(entries[1].json["key_base64"], "/w==");
         let busy = &entries[2].json;
-        assert_eq!(
-            (&busy["bucket"], &busy["key"]),
-            (&json!("carts"), &json!("busy"))
-        );
+        assert_eq!((&busy["bucket"], &busy["key"]), (&json!("carts"), &json!("busy")));
         assert_eq!((&busy["count"], &busy["times"]), (&json!(100), &json!(76)));
     }
 
@@ -277,12 +257,7 @@ mod tests {
     #[test]
     fn per_request_events_are_not_recorded() {
         let recent_events = RecentEvents::default();
-        record(
-            &recent_events,
-            &Event::Rejected {
-                limit: quorate_wire::Limit::KeyQueue,
-            },
-        );
+        record(&recent_events, &Event::Rejected { limit: quorate_wire::Limit::KeyQueue });
         assert!(recent_events.events_after(0).is_empty());
     }
 }

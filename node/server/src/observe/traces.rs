@@ -33,12 +33,9 @@ pub(crate) fn current_parent_span() -> Option<TraceParent> {
 
 /// Returns the name of the environment variable that names a collector, if one is set.
 fn collector_env_var() -> Option<&'static str> {
-    [
-        "OTEL_EXPORTER_OTLP_ENDPOINT",
-        "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT",
-    ]
-    .into_iter()
-    .find(|name| env::var_os(name).is_some_and(|value| !value.is_empty()))
+    ["OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"]
+        .into_iter()
+        .find(|name| env::var_os(name).is_some_and(|value| !value.is_empty()))
 }
 
 /// Fails if the environment asks for traces that this build cannot export.

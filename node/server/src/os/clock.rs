@@ -28,9 +28,7 @@ fn round_to_tick(now_ms: u64, time: Duration) -> Duration {
 
 fn wall_ms() -> u64 {
     let wall = SystemTime::now().duration_since(UNIX_EPOCH);
-    wall.map_or(0, |wall| {
-        u64::try_from(wall.as_millis()).unwrap_or(u64::MAX)
-    })
+    wall.map_or(0, |wall| u64::try_from(wall.as_millis()).unwrap_or(u64::MAX))
 }
 
 /// A clock that counts from the start of the node.
@@ -41,17 +39,12 @@ pub(crate) struct Clock {
 
 impl Clock {
     pub(crate) fn start() -> Self {
-        Self {
-            start: StdInstant::now(),
-        }
+        Self { start: StdInstant::now() }
     }
 
     /// The monotonic time and the wall-clock time.
     pub(crate) fn now(self) -> ClockReading {
-        ClockReading {
-            wall_ms: wall_ms(),
-            mono: self.monotonic_now(),
-        }
+        ClockReading { wall_ms: wall_ms(), mono: self.monotonic_now() }
     }
 
     /// The monotonic time.

@@ -69,10 +69,7 @@ mod tests {
     async fn reset_timer_fires_only_at_latest_deadline() {
         let start = Instant::now();
         let mut timer = QuicRuntime.new_timer(start);
-        for delay in [
-            POSTPONE_WITHOUT_REARM_MAX / 2,
-            POSTPONE_WITHOUT_REARM_MAX * 2,
-        ] {
+        for delay in [POSTPONE_WITHOUT_REARM_MAX / 2, POSTPONE_WITHOUT_REARM_MAX * 2] {
             timer.as_mut().reset(start + delay);
             poll_fn(|context| timer.as_mut().poll(context)).await;
         }

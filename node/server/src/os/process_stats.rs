@@ -46,13 +46,7 @@ pub(crate) fn metrics_text() -> String {
     }
     if let Some(bytes) = resident_memory() {
         let value = bytes.to_string();
-        write_metric(
-            &mut out,
-            "process_resident_memory_bytes",
-            "gauge",
-            "Resident memory",
-            &value,
-        );
+        write_metric(&mut out, "process_resident_memory_bytes", "gauge", "Resident memory", &value);
     }
     if let Ok(files) = files {
         write_metric(
@@ -67,10 +61,7 @@ pub(crate) fn metrics_text() -> String {
 }
 
 fn write_metric(out: &mut String, name: &str, kind: &str, help: &str, value: &str) {
-    let _ = writeln!(
-        out,
-        "# HELP {name} {help}.\n# TYPE {name} {kind}\n{name} {value}"
-    );
+    let _ = writeln!(out, "# HELP {name} {help}.\n# TYPE {name} {kind}\n{name} {value}");
 }
 
 /// Returns this process's user and system CPU time.
@@ -110,9 +101,7 @@ pub(crate) fn resident_memory() -> Option<usize> {
 }
 
 fn parse_resident_bytes(status: &str) -> Option<usize> {
-    let line = status
-        .lines()
-        .find_map(|line| line.strip_prefix("VmRSS:"))?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     let kib: usize = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     Some(kib * 1024)
 }
@@ -126,10 +115,7 @@ mod tests {
         let stat = "7 (a) b) S 1 7 7 0 -1 4194304 900 0 0 0 12 30 0 0 20 0";
         assert_eq!(parse_cpu_ticks(stat), Some((12, 30)));
         assert_eq!(parse_cpu_ticks(""), None);
-        assert_eq!(
-            parse_resident_bytes("Name:\tx\nVmRSS:\t   12 kB\n"),
-            Some(12_288)
-        );
+        assert_eq!(parse_resident_bytes("Name:\tx\nVmRSS:\t   12 kB\n"), Some(12_288));
     }
 
     #[test]

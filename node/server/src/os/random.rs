@@ -6,9 +6,6 @@ use crate::config::error::ServeError;
 
 pub(crate) fn random<const N: usize>() -> Result<[u8; N], ServeError> {
     let mut bytes = [0; N];
-    default_provider()
-        .secure_random
-        .fill(&mut bytes)
-        .map_err(|_| ServeError::NoRandomness)?;
+    default_provider().secure_random.fill(&mut bytes).map_err(|_| ServeError::NoRandomness)?;
     Ok(bytes)
 }

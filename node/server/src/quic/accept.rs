@@ -133,23 +133,16 @@ impl QuicAcceptor {
             }
             let handle = connections.register_connection(PortKind::Quic, incoming.remote_address());
             let acceptor = self.clone();
-            self.tasks.spawn(audit::with_remote_address(
-                incoming.remote_address(),
-                async move {
-                    Box::pin(acceptor.on_incoming(incoming, &handle)).await;
-                },
-            ));
+            self.tasks.spawn(audit::with_remote_address(incoming.remote_address(), async move {
+                Box::pin(acceptor.on_incoming(incoming, &handle)).await;
+            }));
         }
     }
 
     async fn on_incoming(self, incoming: Incoming, handle: &ConnectionHandle) {
         let address = incoming.remote_address();
         let handshake = timeout(HANDSHAKE_TIMEOUT, self.handshake(incoming));
-        let Some(connected) = handle
-            .closing
-            .run_until_cancelled(Box::pin(handshake))
-            .await
-        else {
+        let Some(connected) = handle.closing.run_until_cancelled(Box::pin(handshake)).await else {
             return;
         };
         let (user, outcome) = match connected {
@@ -191,14 +184,9 @@ impl QuicAcceptor {
         handle: &ConnectionHandle,
     ) -> Result<(), AcceptError> {
         let check = || {
-            self.host
-                .check_expiry_and_revocation(user)
-                .inspect_err(|why| {
-                    connection.close(
-                        quic_close_code(close::ACCESS_ENDED),
-                        why.to_string().as_bytes(),
-                    );
-                })
+            self.host.check_expiry_and_revocation(user).inspect_err(|why| {
+                connection.close(quic_close_code(close::ACCESS_ENDED), why.to_string().as_bytes());
+            })
         };
         check()?;
         let served = async {
@@ -208,11 +196,7 @@ impl QuicAcceptor {
             }
         };
         let outcome = handle.closing.run_until_cancelled(Box::pin(served)).await;
-        if outcome.is_none()
-            && self
-                .host
-                .is_revoking_own_credential(connection.remote_address())
-        {
+        if outcome.is_none() && self.host.is_revoking_own_credential(connection.remote_address()) {
             let _ = timeout(SELF_REVOCATION_GRACE, connection.closed()).await;
         }
         if outcome.is_none() && check().is_ok() {
@@ -256,19 +240,14 @@ impl QuicAcceptor {
             if host.site != DEFAULT_SITE_NAME {
                 reply.site.clone_from(&host.site);
             }
-            let hello = frames
-                .receive_hello(&mut send, host.cluster, reply, oldest)
-                .await?;
+            let hello = frames.receive_hello(&mut send, host.cluster, reply, oldest).await?;
             Ok((hello, (send, frames)))
         };
         let exchange = timeout(HANDSHAKE_TIMEOUT, exchange)
             .await
             .unwrap_or(Err(AcceptError::HandshakeTimeout));
         if let Err(rejection) = &exchange {
-            connection.close(
-                quic_close_code(close::HELLO),
-                rejection.to_string().as_bytes(),
-            );
+            connection.close(quic_close_code(close::HELLO), rejection.to_string().as_bytes());
         }
         exchange
     }
@@ -280,9 +259,8 @@ impl QuicAcceptor {
         handle: &ConnectionHandle,
     ) -> Result<(), AcceptError> {
         let id = NodeId::from_name(&user.principal.name);
-        let (hello, (send, control)) = self
-            .accept_hello(connection, self.host.cluster_config().version)
-            .await?;
+        let (hello, (send, control)) =
+            self.accept_hello(connection, self.host.cluster_config().version).await?;
         if hello.is_join_request {
             let response = join::on_join_request(&self.host, &user.principal, send, control);
             let result = timeout(2 * HANDSHAKE_TIMEOUT, response).await;
@@ -314,10 +292,8 @@ impl QuicAcceptor {
             peer,
         );
         if let Err(rejection) = Box::pin(admit).await {
-            connection.close(
-                quic_close_code(rejection.close_code()),
-                rejection.to_string().as_bytes(),
-            );
+            connection
+                .close(quic_close_code(rejection.close_code()), rejection.to_string().as_bytes());
             return Err(rejection.into());
         }
         // Discard buffered messages: the peer may be a clone that another member has just stopped.
@@ -338,10 +314,7 @@ impl QuicAcceptor {
         link.reconnect_now(connection.remote_address());
         handle.set_authenticated_user(user.clone())?;
         let peers = self.host.connections.peer_connection_count();
-        set_receive_window(
-            connection,
-            self.host.buffers.budget.peer_receive_window(peers),
-        );
+        set_receive_window(connection, self.host.buffers.budget.peer_receive_window(peers));
         self.spawn_peer_stream(connection, id, control);
         let mut until_removed = std::pin::pin!(self.host.wait_until_peer_removed(id));
         loop {
@@ -414,12 +387,10 @@ impl QuicAcceptor {
         handle: &ConnectionHandle,
     ) -> Result<(), AcceptError> {
         let principal = Arc::new(user.principal.clone());
-        handle
-            .set_authenticated_user(user.clone())
-            .inspect_err(|full| {
-                self.host.metrics.count_rejected(Limit::Connections);
-                connection.close(quic_close_code(close::HELLO), full.to_string().as_bytes());
-            })?;
+        handle.set_authenticated_user(user.clone()).inspect_err(|full| {
+            self.host.metrics.count_rejected(Limit::Connections);
+            connection.close(quic_close_code(close::HELLO), full.to_string().as_bytes());
+        })?;
         let (hello, (send, frames)) = self.accept_hello(connection, ClusterVersion::V1).await?;
         connection.set_max_concurrent_bi_streams(VarInt::from_u32(CLIENT_STREAMS_MAX));
         connection.set_max_concurrent_uni_streams(VarInt::from_u32(0));
@@ -492,11 +463,7 @@ impl QuicAcceptor {
             connection: connection.clone(),
             principal: principal.clone(),
             send_queue: send_queue.clone(),
-            request_pool: self
-                .host
-                .buffers
-                .requests
-                .sub_pool_for_user(&principal.name),
+            request_pool: self.host.buffers.requests.sub_pool_for_user(&principal.name),
             partial_frames: partial_frames.clone(),
         };
         let budget = self.host.buffers.budget;
@@ -522,10 +489,7 @@ fn close_on_invalid_frames(connection: &Connection, ended: Option<ReceiveError>)
         ) => {
             let address = connection.remote_address();
             tracing::info!(%address, %error, "connection closed: invalid frames");
-            connection.close(
-                quic_close_code(close::PROTOCOL),
-                error.to_string().as_bytes(),
-            );
+            connection.close(quic_close_code(close::PROTOCOL), error.to_string().as_bytes());
         }
         Some(ReceiveError::Read(_)) | None => {}
     }

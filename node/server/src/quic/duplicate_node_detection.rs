@@ -67,10 +67,7 @@ pub(crate) struct DuplicatePeerDetector {
 
 impl DuplicatePeerDetector {
     pub(crate) fn new(endpoint: Endpoint) -> Self {
-        Self {
-            endpoint,
-            admitted: Mutex::default(),
-        }
+        Self { endpoint, admitted: Mutex::default() }
     }
 
     fn lock_peer_processes(&self) -> MutexGuard<'_, BTreeMap<NodeId, PeerProcess>> {
@@ -109,10 +106,8 @@ impl DuplicatePeerDetector {
                 has_moved && hello.is_some_and(|hello| host.gossip_reports_other_process(id, hello))
             };
             let may_respond = || is_contested() || (has_moved && host.is_peer_reachable(id));
-            let probe = timeout(
-                HANDSHAKE_TIMEOUT,
-                self.probe_for_running_peer(host, name, addresses),
-            );
+            let probe =
+                timeout(HANDSHAKE_TIMEOUT, self.probe_for_running_peer(host, name, addresses));
             let running = tokio::select! {
                 biased;
                 running = probe => running.ok().flatten(),
@@ -150,15 +145,9 @@ impl DuplicatePeerDetector {
         name: &str,
         addresses: Vec<SocketAddr>,
     ) -> Option<PeerProcess> {
-        let config = host
-            .credentials()
-            .client_config(Alpn::Peer, Some(name))
-            .ok()?;
-        let connection = connect_any(&self.endpoint, &config, addresses.into_iter())
-            .await?
-            .ok()?;
-        host.check_expiry_and_revocation(&User::from_connection(&connection).ok()?)
-            .ok()?;
+        let config = host.credentials().client_config(Alpn::Peer, Some(name)).ok()?;
+        let connection = connect_any(&self.endpoint, &config, addresses.into_iter()).await?.ok()?;
+        host.check_expiry_and_revocation(&User::from_connection(&connection).ok()?).ok()?;
         let (mut send, recv) = connection.open_bi().await.ok()?;
         // Pose as a join request, so that the peer neither treats this as a link nor probes in return.
         let hello = Hello {
@@ -166,14 +155,10 @@ impl DuplicatePeerDetector {
             peer: Some(host.build_peer_hello(name)),
             ..Hello::new(host.cluster, &host.name, 0)
         };
-        let reply = FrameStream::new(recv)
-            .send_hello(&mut send, &hello, host.cluster)
-            .await
-            .ok()?;
-        connection.close(
-            quic_close_code(close::SHUTDOWN),
-            b"only checking that this node still runs",
-        );
+        let reply =
+            FrameStream::new(recv).send_hello(&mut send, &hello, host.cluster).await.ok()?;
+        connection
+            .close(quic_close_code(close::SHUTDOWN), b"only checking that this node still runs");
         Some(PeerProcess {
             process: reply.process,
             address: canonical_address(connection.remote_address()),

@@ -144,9 +144,7 @@ impl Joiner {
         mut responded: impl FnMut(NodeId, JoinResponse),
     ) -> Result<(), ServeError> {
         let request = async |address: &String| {
-            let response = self
-                .request_join(&self.credentials, address, Some(unopenable))
-                .await;
+            let response = self.request_join(&self.credentials, address, Some(unopenable)).await;
             response.map_err(|error| (address.clone(), error))
         };
         let members = self.seed_addresses.iter();
@@ -264,9 +262,7 @@ impl Joiner {
         exchange?;
         let request = JoinRequest {
             member: MemberRecord::from(&self.me),
-            status: JoinerStatusReport {
-                unopenable: unopenable.map(str::to_owned),
-            },
+            status: JoinerStatusReport { unopenable: unopenable.map(str::to_owned) },
         };
         write_frame(&mut send, kind::JOIN, &request).await?;
         let response = frames.receive_one().await?;
@@ -314,8 +310,7 @@ impl Joiner {
         loop {
             let address = link.wait_for_removal_notice().await;
             if !host.is_unstaged_or_removed() {
-                self.resend_join(host, address, |name| link.leads_to_peer_named(name))
-                    .await;
+                self.resend_join(host, address, |name| link.leads_to_peer_named(name)).await;
             }
             sleep(REMOVAL_CONFIRM_RETRY_INTERVAL).await;
         }
@@ -325,20 +320,19 @@ impl Joiner {
     async fn resend_join(&self, host: &Host, address: &str, is_expected: impl Fn(&str) -> bool) {
         // The certificates may have been reloaded since the start.
         match self.request_join(&host.credentials(), address, None).await {
-            Ok((from, join_response)) => match (
-                host.check_expiry_and_revocation(&from),
-                &from.principal.name,
-            ) {
-                (Ok(()), name) if is_expected(name) => {
-                    host.on_join_response(NodeId::from_name(name), &join_response);
+            Ok((from, join_response)) => {
+                match (host.check_expiry_and_revocation(&from), &from.principal.name) {
+                    (Ok(()), name) if is_expected(name) => {
+                        host.on_join_response(NodeId::from_name(name), &join_response);
+                    }
+                    (Ok(()), name) => {
+                        tracing::warn!(%address, name, "an unexpected node responded to the join request");
+                    }
+                    (Err(error), _) => {
+                        tracing::warn!(%address, %error, "ignoring the response to a join request");
+                    }
                 }
-                (Ok(()), name) => {
-                    tracing::warn!(%address, name, "an unexpected node responded to the join request");
-                }
-                (Err(error), _) => {
-                    tracing::warn!(%address, %error, "ignoring the response to a join request");
-                }
-            },
+            }
             Err(error) => {
                 tracing::info!(%address, %error, "this node cannot be announced to the member");
             }
@@ -379,10 +373,7 @@ pub(crate) async fn on_join_request(
         Err(error) => {
             audit::log_rejection(Some(applicant), "ask to join", &error.message);
             let mut out = BytesMut::new();
-            if Response::Error(error)
-                .append_to(&mut out, request.id)
-                .is_ok()
-            {
+            if Response::Error(error).append_to(&mut out, request.id).is_ok() {
                 send.write_chunk(out.freeze()).await?;
             }
         }

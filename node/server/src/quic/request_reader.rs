@@ -59,9 +59,8 @@ impl RequestReader {
             if std::mem::replace(&mut granted, window) != window {
                 set_receive_window(&self.connection, window);
             }
-            let arrived = stream
-                .receive_frames_up_to_size(ALWAYS_GRANTED_LEASE_BYTES, &mut frames)
-                .await?;
+            let arrived =
+                stream.receive_frames_up_to_size(ALWAYS_GRANTED_LEASE_BYTES, &mut frames).await?;
             let mut large = None;
             let _turn = match arrived {
                 FrameReadOutcome::End => return Ok(()),
@@ -91,8 +90,7 @@ impl RequestReader {
                 if self.connection.close_reason() == Some(ConnectionError::LocallyClosed) {
                     return Ok(());
                 }
-                self.reserve_memory_and_start(&mut frames, large.take(), deadline)
-                    .await;
+                self.reserve_memory_and_start(&mut frames, large.take(), deadline).await;
             }
             // Release a large buffer, in case the connection now goes idle.
             frames.shrink_to(64);
@@ -160,8 +158,7 @@ impl RequestReader {
         }
         let send_queue = self.send_queue.clone();
         let batch = Arc::new(ClientRequestBatch { send_queue, leases });
-        self.host
-            .on_client_requests(requests, &cancelled, &batch, &self.principal);
+        self.host.on_client_requests(requests, &cancelled, &batch, &self.principal);
     }
 
     /// Receives a large frame. Returns its leases from the connection's pool and from the user's pool, or
@@ -180,12 +177,9 @@ impl RequestReader {
         // An estimate of the bytes that arrived together with the header.
         let mut arrived = ALWAYS_GRANTED_LEASE_BYTES;
         while frames.is_empty() {
-            if timeout(
-                MEMORY_WAIT_TIMEOUT,
-                lease.grow_to_at_least(arrived.min(length), length),
-            )
-            .await
-            .is_err()
+            if timeout(MEMORY_WAIT_TIMEOUT, lease.grow_to_at_least(arrived.min(length), length))
+                .await
+                .is_err()
             {
                 return Ok(None);
             }

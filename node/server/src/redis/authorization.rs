@@ -21,20 +21,13 @@ use quorate_wire::ErrorBody;
 
 fn required_role(command: &CommandSpec, argv: &[Bytes]) -> Role {
     let may_write_elsewhere = command.scope == PermissionScope::SourceDatabase && argv.len() > 3;
-    if command.may_write() && !may_write_elsewhere {
-        Role::Write
-    } else {
-        Role::Read
-    }
+    if command.may_write() && !may_write_elsewhere { Role::Write } else { Role::Read }
 }
 
 /// Returns the role that a command needs on the selected database, or `None` if it does not use it.
 pub(super) fn required_database_role(command: &CommandSpec, argv: &[Bytes]) -> Option<Role> {
-    matches!(
-        command.scope,
-        PermissionScope::Database | PermissionScope::SourceDatabase
-    )
-    .then(|| required_role(command, argv))
+    matches!(command.scope, PermissionScope::Database | PermissionScope::SourceDatabase)
+        .then(|| required_role(command, argv))
 }
 
 /// Rejects a command that the user may not run. `bucket` is that of the selected database.
@@ -47,11 +40,8 @@ pub(super) fn check_command(
 ) -> Result<(), Reply> {
     let role = required_role(command, argv);
     let check = |resource| access.authorize(user, AccessRight::new(role, resource));
-    let check_channels = |names: &[Bytes]| {
-        names
-            .iter()
-            .try_for_each(|name| check_channel(access, user, role, name))
-    };
+    let check_channels =
+        |names: &[Bytes]| names.iter().try_for_each(|name| check_channel(access, user, role, name));
     let is_subcommand = |name: &str| argv[1].eq_ignore_ascii_case(name.as_bytes());
     let checked = match command.scope {
         PermissionScope::Database | PermissionScope::SourceDatabase => {

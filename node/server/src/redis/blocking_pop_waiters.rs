@@ -88,11 +88,7 @@ impl WaitQueues {
         if !table.contains_key(&name) {
             table.insert(
                 name.clone(),
-                (
-                    FirstWaiterLock::default(),
-                    0,
-                    self.key_permits.try_acquire(user)?,
-                ),
+                (FirstWaiterLock::default(), 0, self.key_permits.try_acquire(user)?),
             );
         }
         let (head, length, _) = table.get_mut(&name)?;
@@ -129,16 +125,9 @@ impl Waiter<'_> {
         let mut unless = self.last_context.take().filter(|_| has_wrong_type);
         loop {
             let (bucket, key, _) = self.name.clone();
-            let get = GetRequest {
-                bucket,
-                key,
-                ..GetRequest::default()
-            };
+            let get = GetRequest { bucket, key, ..GetRequest::default() };
             let wait = Request::Wait(Box::new(WaitRequest {
-                watched: WatchedRead::Key {
-                    get,
-                    unless: unless.clone(),
-                },
+                watched: WatchedRead::Key { get, unless: unless.clone() },
                 wait_ms: LONG_POLL_MS,
                 timeout_ms: LONG_POLL_MS + NODE_REQUEST_TIMEOUT_MS,
             }));
@@ -163,10 +152,7 @@ impl Waiter<'_> {
 }
 
 const fn is_transient(code: ErrorCode) -> bool {
-    matches!(
-        code,
-        ErrorCode::Unavailable | ErrorCode::Stale | ErrorCode::UnknownOutcome
-    )
+    matches!(code, ErrorCode::Unavailable | ErrorCode::Stale | ErrorCode::UnknownOutcome)
 }
 
 impl Drop for Waiter<'_> {
@@ -191,11 +177,7 @@ mod tests {
         let join =
             |number: usize| wait_queues.enqueue_waiter("flood", "b", &number.to_le_bytes(), false);
         let mut waiters: Vec<_> = (0..QUEUES_MAX).map_while(join).collect();
-        assert!(
-            wait_queues
-                .enqueue_waiter("shop", "b", b"jobs", false)
-                .is_some()
-        );
+        assert!(wait_queues.enqueue_waiter("shop", "b", b"jobs", false).is_some());
         assert!(join(QUEUES_MAX).is_none() && join(0).is_some());
         waiters.pop();
         assert!(join(QUEUES_MAX).is_some());

@@ -123,10 +123,7 @@ impl RedisSession {
         let mut waiters = FuturesUnordered::new();
         for key in keys {
             let too_many = || {
-                error_reply(&count_and_build_overload_error(
-                    Limit::Waiters,
-                    &frontend.host.metrics,
-                ))
+                error_reply(&count_and_build_overload_error(Limit::Waiters, &frontend.host.metrics))
             };
             let waiter = frontend
                 .wait_queues

@@ -34,10 +34,7 @@ pub(super) fn start_receiving(frontend: &Arc<RedisFrontend>) {
                 drop(arrived.send((message, pool.reserve_without_waiting(size))));
             }
             Some(Broadcast::ClaimTurn { key, turn }) => {
-                frontend
-                    .key_queues
-                    .contention
-                    .on_peer_claim(from, key, turn);
+                frontend.key_queues.contention.on_peer_claim(from, key, turn);
             }
             Some(Broadcast::ReleaseTurn { key }) => {
                 frontend.key_queues.contention.on_peer_release(from, key);
@@ -52,7 +49,5 @@ pub(super) fn start_receiving(frontend: &Arc<RedisFrontend>) {
             channels.deliver_locally("", message).await;
         }
     };
-    frontend
-        .tasks
-        .spawn(frontend.stop.clone().run_until_cancelled_owned(delivering));
+    frontend.tasks.spawn(frontend.stop.clone().run_until_cancelled_owned(delivering));
 }

@@ -96,18 +96,14 @@ pub(super) fn on_cluster(frontend: &RedisFrontend, args: &[Bytes]) -> Result<Rep
     match (&args[0].to_ascii_lowercase()[..], &args[1..]) {
         (b"slots", []) => Ok(slots_reply(&serving_nodes(frontend)?)),
         (b"shards", []) => Ok(shards_reply(&serving_nodes(frontend)?)),
-        (b"nodes", []) => Ok(Reply::bulk_text(cluster_nodes_text(
-            &serving_nodes(frontend)?,
-            epoch,
-        ))),
+        (b"nodes", []) => {
+            Ok(Reply::bulk_text(cluster_nodes_text(&serving_nodes(frontend)?, epoch)))
+        }
         (b"info", []) => {
             let count = serving_nodes(frontend).map_or(0, |nodes| nodes.len());
             Ok(Reply::bulk_text(cluster_info(count, epoch)))
         }
-        (b"myid", []) => Ok(Reply::bulk_text(redis_node_id(
-            frontend,
-            &frontend.host.name,
-        ))),
+        (b"myid", []) => Ok(Reply::bulk_text(redis_node_id(frontend, &frontend.host.name))),
         (b"keyslot", [key]) => Ok(Reply::from_count(hash_slot(key))),
         _ => Err(Reply::error(
             "only CLUSTER INFO, KEYSLOT, MYID, NODES, SHARDS and SLOTS are supported; use the \
@@ -124,11 +120,7 @@ fn slots_reply(nodes: &[ServingNode]) -> Reply {
             Reply::bulk_text(&node.id),
             Reply::Map(Vec::new()),
         ]);
-        Reply::Array(vec![
-            Reply::from_count(first),
-            Reply::from_count(last),
-            master,
-        ])
+        Reply::Array(vec![Reply::from_count(first), Reply::from_count(last), master])
     };
     Reply::Array(slot_ranges(nodes).map(range).collect())
 }
@@ -154,25 +146,15 @@ fn cluster_nodes_text(nodes: &[ServingNode], epoch: u64) -> String {
     let mut lines = String::new();
     for (node, first, last) in slot_ranges(nodes) {
         let ServingNode { id, host, port, .. } = node;
-        let flags = if node.is_me {
-            "myself,master"
-        } else {
-            "master"
-        };
-        let _ = writeln!(
-            lines,
-            "{id} {host}:{port}@0 {flags} - 0 0 {epoch} connected {first}-{last}"
-        );
+        let flags = if node.is_me { "myself,master" } else { "master" };
+        let _ =
+            writeln!(lines, "{id} {host}:{port}@0 {flags} - 0 0 {epoch} connected {first}-{last}");
     }
     lines
 }
 
 fn cluster_info(nodes: usize, epoch: u64) -> String {
-    let (state, ok) = if nodes > 0 {
-        ("ok", HASH_SLOTS)
-    } else {
-        ("fail", 0)
-    };
+    let (state, ok) = if nodes > 0 { ("ok", HASH_SLOTS) } else { ("fail", 0) };
     format!(
         "cluster_state:{state}\r\ncluster_slots_assigned:{HASH_SLOTS}\r\ncluster_slots_ok:{ok}\r\n\
          cluster_slots_pfail:0\r\ncluster_slots_fail:{}\r\ncluster_known_nodes:{}\r\n\
@@ -200,10 +182,7 @@ pub(super) fn on_sentinel(frontend: &RedisFrontend, args: &[Bytes]) -> Result<Re
         fields_to_map_reply(fields(master, name, b"master").into_iter().chain([
             ("role-reported", Reply::bulk_text("master")),
             ("num-slaves", Reply::bulk_text("0")),
-            (
-                "num-other-sentinels",
-                Reply::bulk_text(others().count().to_string()),
-            ),
+            ("num-other-sentinels", Reply::bulk_text(others().count().to_string())),
         ]))
     };
     match (&args[0].to_ascii_lowercase()[..], &args[1..]) {
@@ -212,12 +191,9 @@ pub(super) fn on_sentinel(frontend: &RedisFrontend, args: &[Bytes]) -> Result<Re
             Ok(Reply::Array(address.map(Reply::bulk_text).into()))
         }
         (b"master", [name]) => Ok(described(Reply::Bulk(name.clone()))),
-        (b"masters", []) => Ok(Reply::Array(
-            SENTINEL_MASTER_NAMES
-                .map(Reply::bulk_text)
-                .map(described)
-                .into(),
-        )),
+        (b"masters", []) => {
+            Ok(Reply::Array(SENTINEL_MASTER_NAMES.map(Reply::bulk_text).map(described).into()))
+        }
         // List no replicas: clients verify a replica's role, and every node reports itself as a master.
         (b"replicas" | b"slaves", [_]) => Ok(Reply::Array(Vec::new())),
         (b"sentinels", [_]) => {
@@ -235,11 +211,7 @@ pub(super) fn on_sentinel(frontend: &RedisFrontend, args: &[Bytes]) -> Result<Re
 /// Handles `ROLE`: a master without replicas.
 pub(super) fn on_role() -> Reply {
     let replicas = Reply::Array(Vec::new());
-    Reply::Array(vec![
-        Reply::bulk_text("master"),
-        Reply::Integer(0),
-        replicas,
-    ])
+    Reply::Array(vec![Reply::bulk_text("master"), Reply::Integer(0), replicas])
 }
 
 /// Handles `WAIT` without waiting. Returns the number of copies, beyond the first, that every acknowledged
@@ -250,9 +222,7 @@ pub(super) fn on_wait(
     args: &[Bytes],
 ) -> Result<Reply, Reply> {
     let number = |word: &Bytes| {
-        let number = std::str::from_utf8(word)
-            .ok()
-            .and_then(|text| text.parse::<i64>().ok());
+        let number = std::str::from_utf8(word).ok().and_then(|text| text.parse::<i64>().ok());
         number.ok_or_else(|| Reply::error("value is not an integer or out of range"))
     };
     number(&args[0])?;
@@ -260,16 +230,13 @@ pub(super) fn on_wait(
         return Err(Reply::error("timeout is negative"));
     }
     let members = frontend.host.service_status().members;
-    let copies = frontend
-        .readiness
-        .database_bucket(database)
-        .map_or(0, |bucket| {
-            if bucket.mode == Mode::Strong {
-                usize::from(bucket.n).min(members) / 2 + 1
-            } else {
-                usize::from(bucket.w).min(members)
-            }
-        });
+    let copies = frontend.readiness.database_bucket(database).map_or(0, |bucket| {
+        if bucket.mode == Mode::Strong {
+            usize::from(bucket.n).min(members) / 2 + 1
+        } else {
+            usize::from(bucket.w).min(members)
+        }
+    });
     Ok(Reply::from_count(copies.saturating_sub(1)))
 }
 

@@ -10,11 +10,7 @@ use quorate_redis::{
 };
 
 fn fields_to_map_reply<const N: usize>(fields: [(&str, Reply); N]) -> Reply {
-    Reply::Map(
-        fields
-            .map(|(name, value)| (Reply::bulk_text(name), value))
-            .into(),
-    )
+    Reply::Map(fields.map(|(name, value)| (Reply::bulk_text(name), value)).into())
 }
 
 /// Returns the Redis key specification: at which argument the keys start, and how to find the others.
@@ -26,20 +22,12 @@ fn key_spec(command: &CommandSpec) -> Option<Reply> {
             // In a key specification, a non-negative `lastkey` is relative to the first key.
             let last = if last < 0 { last } else { last - 1 };
             let step = Reply::Integer(step.into());
-            let spec = [
-                ("lastkey", number(last)),
-                ("keystep", step),
-                ("limit", number(0)),
-            ];
+            let spec = [("lastkey", number(last)), ("keystep", step), ("limit", number(0))];
             (1, "range", spec)
         }
         KeyPositions::Counted(at) => {
             let spec = [("keynumidx", 0), ("firstkey", 1), ("keystep", 1)];
-            (
-                at,
-                "keynum",
-                spec.map(|(name, value)| (name, number(value))),
-            )
+            (at, "keynum", spec.map(|(name, value)| (name, number(value))))
         }
     };
     let typed =
@@ -95,9 +83,7 @@ fn on_getkeys(argv: &[Bytes]) -> Result<Reply, Reply> {
     if command.keys == KeyPositions::None {
         return Err(Reply::error("The command has no key arguments"));
     }
-    Ok(Reply::bulk_array(
-        command.extract_keys(argv).ok_or_else(invalid)?,
-    ))
+    Ok(Reply::bulk_array(command.extract_keys(argv).ok_or_else(invalid)?))
 }
 
 /// Handles `COMMAND`.
@@ -117,9 +103,7 @@ pub(super) fn on_command(args: &[Bytes]) -> Result<Reply, Reply> {
         (b"info", names) => Ok(Reply::Array(names.iter().map(describe).collect())),
         (b"getkeys", [_, ..]) => on_getkeys(operands),
         (b"list", []) => {
-            let names = COMMANDS
-                .iter()
-                .map(|command| Reply::bulk_text(command.name));
+            let names = COMMANDS.iter().map(|command| Reply::bulk_text(command.name));
             Ok(Reply::Array(names.collect()))
         }
         // The server has no help texts.
@@ -153,28 +137,15 @@ mod tests {
             let keys = Reply::bulk_array(&split_args(keys));
             assert_eq!(on_getkeys(&split_args(line)), Ok(keys), "{line}");
         }
-        for line in [
-            "PING",
-            "GET",
-            "NOTHING a",
-            "SINTERCARD 3 a b",
-            "SINTERCARD x a",
-        ] {
+        for line in ["PING", "GET", "NOTHING a", "SINTERCARD 3 a b", "SINTERCARD x a"] {
             on_getkeys(&split_args(line)).unwrap_err();
         }
     }
 
     #[test]
     fn command_getkeys_skips_timeouts_and_script_arguments() {
-        for (line, keys) in [
-            ("blpop a b 0", "a b"),
-            ("eval s 1 a b", "a"),
-            ("evalsha s 0 a", ""),
-        ] {
-            assert_eq!(
-                on_getkeys(&split_args(line)),
-                Ok(Reply::bulk_array(&split_args(keys)))
-            );
+        for (line, keys) in [("blpop a b 0", "a b"), ("eval s 1 a b", "a"), ("evalsha s 0 a", "")] {
+            assert_eq!(on_getkeys(&split_args(line)), Ok(Reply::bulk_array(&split_args(keys))));
         }
     }
 

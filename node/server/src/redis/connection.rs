@@ -64,13 +64,8 @@ pub(super) async fn serve_connection<S>(
     let (reader, writer) = split(stream);
     let (outbox, outgoing) = ReplyQueueSender::new();
     let stalls = BlockedOperationCounter::default();
-    let session = RedisSession::new(
-        frontend.clone(),
-        handle.clone(),
-        transport,
-        outbox,
-        stalls.clone(),
-    );
+    let session =
+        RedisSession::new(frontend.clone(), handle.clone(), transport, outbox, stalls.clone());
     let writer = ReplyWriter {
         stream: writer,
         pipeline: session.caller.pipeline.clone(),
@@ -119,9 +114,7 @@ pub(super) async fn serve_connection<S>(
     };
     input.discard_further_input();
     if let Some(error) = last_error {
-        let _ = input
-            .read_ahead_during(commands.session.queue_reply(error))
-            .await;
+        let _ = input.read_ahead_during(commands.session.queue_reply(error)).await;
     }
     drop(commands);
     // Let the writer task send the replies to the last commands.
@@ -163,9 +156,8 @@ impl CommandReader {
                     // No read-ahead before login, so that anonymous clients cannot fill the pipeline pool.
                     Ok(Some(argv)) if !self.has_authenticated => {
                         self.run_command(argv).await.ok()?;
-                        input.pool = frontend
-                            .read_ahead_pool
-                            .sub_pool_for_user(&self.session.caller.user);
+                        input.pool =
+                            frontend.read_ahead_pool.sub_pool_for_user(&self.session.caller.user);
                     }
                     Ok(Some(argv)) => input.read_ahead_during(self.run_command(argv)).await.ok()?,
                     Ok(None) => break,
@@ -221,8 +213,7 @@ impl CommandReader {
             self.pipelined_bytes = 0;
         }
         session.handle_command(argv).await?;
-        self.receiving_since
-            .take_if(|_| session.transaction_bytes().total == 0);
+        self.receiving_since.take_if(|_| session.transaction_bytes().total == 0);
         self.parser.authenticated = session.is_authenticated();
         self.has_authenticated |= self.parser.authenticated;
         Ok(())
@@ -245,12 +236,8 @@ fn charge_command_memory(frontend: &RedisFrontend, user: &str, argv: &mut Argv) 
     if ALWAYS_GRANTED_LEASE_BYTES < bytes
         && let Some(largest) = argv.iter_mut().max_by_key(|word| word.len())
     {
-        let lease = frontend
-            .host
-            .buffers
-            .requests
-            .sub_pool_for_user(user)
-            .reserve_without_waiting(bytes);
+        let lease =
+            frontend.host.buffers.requests.sub_pool_for_user(user).reserve_without_waiting(bytes);
         *largest = lease.attach_to_bytes(std::mem::take(largest));
     }
     bytes
@@ -270,9 +257,7 @@ async fn reserve_command_memory(
         return Ok(false);
     }
     if !parser.authenticated {
-        return Err(Reply::error(
-            "Protocol error: unauthenticated request is too big",
-        ));
+        return Err(Reply::error("Protocol error: unauthenticated request is too big"));
     }
     let pool = &frontend.host.buffers.requests.sub_pool_for_user(user);
     let missing = parser.bytes_to_finish_argument();
@@ -281,9 +266,7 @@ async fn reserve_command_memory(
     let bytes_max = bytes_max.saturating_sub(queued.total - queued.small_commands);
     let needed = parser.buffered_bytes() + missing + queued.small_commands;
     if bytes_max < needed {
-        return Err(Reply::error(
-            "the command or transaction is too large for the node's memory",
-        ));
+        return Err(Reply::error("the command or transaction is too large for the node's memory"));
     }
     if lease
         .get_or_insert_with(|| pool.reserve_without_waiting(0))
@@ -297,10 +280,7 @@ async fn reserve_command_memory(
     *lease =
         reserve_with_default_timeout(pool, bytes_max.min(needed + (needed - missing) / 2)).await;
     if lease.is_none() {
-        frontend
-            .host
-            .metrics
-            .count_rejected(Limit::RequestBytesInFlight);
+        frontend.host.metrics.count_rejected(Limit::RequestBytesInFlight);
         let message = "TRYAGAIN too many large commands are arriving at the same time";
         return Err(Reply::Error(message.to_owned()));
     }
@@ -327,10 +307,7 @@ async fn detect_stalled_large_command(
     };
     let max_wait = STALL_TIMEOUT.min(LARGE_FRAME_TIMEOUT.saturating_sub(since.elapsed()));
     timeout(max_wait, contended).await.ok()?;
-    frontend
-        .host
-        .metrics
-        .count_rejected(Limit::RequestBytesInFlight);
+    frontend.host.metrics.count_rejected(Limit::RequestBytesInFlight);
     let message = "TRYAGAIN a large command or transaction stalled while other clients needed \
          its memory; nothing of it was applied";
     Some(Reply::Error(message.to_owned()))
@@ -340,10 +317,7 @@ async fn detect_stalled_large_command(
 /// write.
 async fn write_replies<S: AsyncWrite>(
     mut writer: ReplyWriter<S>,
-    ReplyQueueReceiver {
-        replies: mut waiting,
-        completed,
-    }: ReplyQueueReceiver,
+    ReplyQueueReceiver { replies: mut waiting, completed }: ReplyQueueReceiver,
 ) {
     let reply_estimate = writer.reply_estimate.clone();
     let mut buffer = BytesMut::new();
@@ -442,9 +416,7 @@ impl<S: AsyncWrite> ReplyWriter<S> {
                 if is_large
                     && (uncontended_at.elapsed() > MEMORY_WAIT_TIMEOUT / 2
                         || (is_needed
-                            && timeout(MEMORY_WAIT_TIMEOUT / 2, share.reserve(0))
-                                .await
-                                .is_err()))
+                            && timeout(MEMORY_WAIT_TIMEOUT / 2, share.reserve(0)).await.is_err()))
                 {
                     break;
                 }

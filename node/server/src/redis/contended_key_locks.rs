@@ -48,9 +48,7 @@ impl KeyAccessKind {
         let (Request::Put(write) | Request::Delete(write)) = request else {
             return Self::Read { conflicts };
         };
-        write
-            .if_version
-            .map_or(Self::BlindWrite, |_| Self::ConditionalWrite)
+        write.if_version.map_or(Self::BlindWrite, |_| Self::ConditionalWrite)
     }
 }
 
@@ -80,16 +78,9 @@ struct PeerLockClaims {
 impl AdvisoryLocks {
     /// Returns a table without claims. `send` sends a broadcast to all other nodes.
     pub(super) fn new(send: impl Fn(Broadcast) + Send + Sync + 'static) -> Self {
-        let table = ClaimTable {
-            keys: HashMap::new(),
-            highest_turn: 0,
-            last_sweep: Instant::now(),
-        };
-        Self {
-            table: Mutex::new(table),
-            claim_ttl: CLAIM_TTL,
-            send: Box::new(send),
-        }
+        let table =
+            ClaimTable { keys: HashMap::new(), highest_turn: 0, last_sweep: Instant::now() };
+        Self { table: Mutex::new(table), claim_ttl: CLAIM_TTL, send: Box::new(send) }
     }
 
     fn lock_claim_table(&self) -> MutexGuard<'_, ClaimTable> {
@@ -176,10 +167,7 @@ impl KeyLockHandle<'_> {
             }
             KeyAccessKind::Read { .. } => {}
             _ if self.turn.is_some()
-                || self
-                    .contention
-                    .earlier_claims_expiry(self.key, None)
-                    .is_none() => {}
+                || self.contention.earlier_claims_expiry(self.key, None).is_none() => {}
             KeyAccessKind::ConditionalWrite => {
                 self.claim_and_await_lock().await;
                 return true;
@@ -244,9 +232,8 @@ mod tests {
 
     use super::*;
 
-    const CONFLICTED_READ: KeyAccessKind = KeyAccessKind::Read {
-        conflicts: CONFLICTS_BEFORE_LOCK_CLAIM,
-    };
+    const CONFLICTED_READ: KeyAccessKind =
+        KeyAccessKind::Read { conflicts: CONFLICTS_BEFORE_LOCK_CLAIM };
 
     /// The turns of one node, and the broadcasts that it has sent.
     struct TestNode(NodeId, AdvisoryLocks, mpsc::Receiver<Broadcast>);
@@ -290,10 +277,7 @@ mod tests {
             KeyAccessKind::ConditionalWrite,
             KeyAccessKind::BlindWrite,
         ] {
-            assert_eq!(
-                poll(pin!(winner.wait_for_lock_if_contended(attempt))),
-                Poll::Ready(false)
-            );
+            assert_eq!(poll(pin!(winner.wait_for_lock_if_contended(attempt))), Poll::Ready(false));
             winner.release_lock();
         }
         assert_eq!(a.deliver_to(&b), 0, "a single writer sends nothing");
@@ -304,32 +288,23 @@ mod tests {
         );
         b.deliver_to(&a);
         assert!(
-            poll(pin!(winner.wait_for_lock_if_contended(
-                KeyAccessKind::Read { conflicts: 0 }
-            )))
-            .is_ready()
+            poll(pin!(winner.wait_for_lock_if_contended(KeyAccessKind::Read { conflicts: 0 })))
+                .is_ready()
         );
         assert!(
-            poll(pin!(
-                winner.wait_for_lock_if_contended(KeyAccessKind::BlindWrite)
-            ))
-            .is_pending()
+            poll(pin!(winner.wait_for_lock_if_contended(KeyAccessKind::BlindWrite))).is_pending()
         );
         let mut waiting = pin!(winner.wait_for_lock_if_contended(KeyAccessKind::ConditionalWrite));
         assert!(poll(waiting.as_mut()).is_pending());
         assert_eq!(a.deliver_to(&b), 1);
         assert!(
-            poll(pin!(
-                loser.wait_for_lock_if_contended(KeyAccessKind::ConditionalWrite)
-            ))
-            .is_ready()
+            poll(pin!(loser.wait_for_lock_if_contended(KeyAccessKind::ConditionalWrite)))
+                .is_ready()
         );
         loser.release_lock();
         assert!(
-            poll(pin!(
-                loser.wait_for_lock_if_contended(KeyAccessKind::ConditionalWrite)
-            ))
-            .is_pending()
+            poll(pin!(loser.wait_for_lock_if_contended(KeyAccessKind::ConditionalWrite)))
+                .is_pending()
         );
         b.deliver_to(&a);
         assert_eq!(poll(waiting), Poll::Ready(true));
@@ -355,9 +330,7 @@ mod tests {
         let a = TestNode::new("a");
         let mut b = TestNode::new("b");
         b.1.claim_ttl = Duration::from_millis(20);
-        a.contender(1)
-            .wait_for_lock_if_contended(CONFLICTED_READ)
-            .await;
+        a.contender(1).wait_for_lock_if_contended(CONFLICTED_READ).await;
         a.deliver_to(&b);
         let mut contender = b.contender(2);
         contender.wait_for_lock_if_contended(CONFLICTED_READ).await;

@@ -43,8 +43,7 @@ impl RedisSession {
         if let CommandHandler::Exec = command.handler {
             return Box::pin(self.on_exec()).await;
         }
-        self.dispatch(command, argv, TransactionContext::TopLevel)
-            .await
+        self.dispatch(command, argv, TransactionContext::TopLevel).await
     }
 
     /// Starts a command. One that needs several requests has finished when this returns.
@@ -166,10 +165,7 @@ impl RedisSession {
             ServerCommand::Ping => self.on_ping(args),
             ServerCommand::Publish(topic) => {
                 self.reject_if_node_starting()?;
-                frontend
-                    .channels
-                    .publish(&frontend.host, user, topic, args)
-                    .await
+                frontend.channels.publish(&frontend.host, user, topic, args).await
             }
             ServerCommand::PubSub => self.on_pubsub_introspection(args).await,
             ServerCommand::Quit | ServerCommand::Routing => Ok(Reply::OK),
@@ -179,10 +175,7 @@ impl RedisSession {
             ServerCommand::Role => Ok(cluster_emulation::on_role()),
             ServerCommand::Script => {
                 let role = self.principal()?.role;
-                frontend
-                    .script_cache()?
-                    .on_script(&frontend.key_queues, user, role, args)
-                    .await
+                frontend.script_cache()?.on_script(&frontend.key_queues, user, role, args).await
             }
             ServerCommand::Select => self.on_select(&args[0]),
             ServerCommand::Sentinel => cluster_emulation::on_sentinel(frontend, args),
@@ -201,13 +194,7 @@ impl RedisSession {
         if self.client.resp_version == 2 && self.subscriber.is_subscribed() {
             return Subscriber::subscribed_ping_reply(args);
         }
-        let is_granted = self
-            .check_database_access(self.client.database, Role::Read)
-            .is_ok();
-        server_commands::on_ping(
-            &self.frontend,
-            is_granted.then_some(self.client.database),
-            args,
-        )
+        let is_granted = self.check_database_access(self.client.database, Role::Read).is_ok();
+        server_commands::on_ping(&self.frontend, is_granted.then_some(self.client.database), args)
     }
 }

@@ -110,27 +110,25 @@ impl RedisSession {
         };
         let reply = match command {
             SortedBucketRangeCommand::Del => self.delete_collection(database, key).await,
-            SortedBucketRangeCommand::Exists => Ok(Reply::from_bool(
-                self.first_sort_key(database, key).await?.is_some(),
-            )),
-            SortedBucketRangeCommand::Type => Ok(Reply::Simple(
-                match self.first_sort_key(database, key).await? {
+            SortedBucketRangeCommand::Exists => {
+                Ok(Reply::from_bool(self.first_sort_key(database, key).await?.is_some()))
+            }
+            SortedBucketRangeCommand::Type => {
+                Ok(Reply::Simple(match self.first_sort_key(database, key).await? {
                     None => "none",
                     Some(_) if database.kind.mode == Mode::Document => "hash",
                     Some(sort) if sort.starts_with(HASH_FIELD_SORT_KEY_PREFIX) => "hash",
                     Some(sort) if sort.starts_with(SET_MEMBER_SORT_KEY_PREFIX) => "set",
                     Some(_) => "string",
-                },
-            )),
+                }))
+            }
             SortedBucketRangeCommand::HLen => count_items(pages(HASH_FIELD_SORT_KEY_PREFIX)).await,
             SortedBucketRangeCommand::SCard => count_items(pages(SET_MEMBER_SORT_KEY_PREFIX)).await,
             SortedBucketRangeCommand::HScan => {
-                self.on_hscan_or_sscan(pages(HASH_FIELD_SORT_KEY_PREFIX), args, true)
-                    .await
+                self.on_hscan_or_sscan(pages(HASH_FIELD_SORT_KEY_PREFIX), args, true).await
             }
             SortedBucketRangeCommand::SScan => {
-                self.on_hscan_or_sscan(pages(SET_MEMBER_SORT_KEY_PREFIX), args, false)
-                    .await
+                self.on_hscan_or_sscan(pages(SET_MEMBER_SORT_KEY_PREFIX), args, false).await
             }
             SortedBucketRangeCommand::SMembers => {
                 collect_items(pages(SET_MEMBER_SORT_KEY_PREFIX), |item| {
@@ -185,21 +183,14 @@ impl RedisSession {
         let request = QueryRequest {
             bucket: database.bucket.clone(),
             source: QuerySource::Items(key.clone()),
-            range: QueryRange {
-                prefix: Some(Bytes::from_static(prefix)),
-                ..QueryRange::default()
-            },
+            range: QueryRange { prefix: Some(Bytes::from_static(prefix)), ..QueryRange::default() },
             reverse: false,
             cursor: Bytes::new(),
             limit,
             r: None,
             timeout_ms: NODE_REQUEST_TIMEOUT_MS,
         };
-        ItemPager {
-            session: self,
-            request,
-            is_finished: false,
-        }
+        ItemPager { session: self, request, is_finished: false }
     }
 
     /// Returns the lowest sort key of a collection.
@@ -222,15 +213,11 @@ impl RedisSession {
         let mut has_deleted = false;
         let error = loop {
             let items = match pages.next_item_page().await {
-                Ok(Some(items)) => items
-                    .into_iter()
-                    .map(|item| Name::new(key.clone(), item.sort)),
+                Ok(Some(items)) => items.into_iter().map(|item| Name::new(key.clone(), item.sort)),
                 Ok(None) => return Ok(Reply::from_bool(has_deleted)),
                 Err(error) => break error,
             };
-            let replies = self
-                .run_command_per_record(database, &DEL, items.collect())
-                .await;
+            let replies = self.run_command_per_record(database, &DEL, items.collect()).await;
             let joined = combine_replies(replies, ReplyCombiner::Sum, true);
             let Reply::Integer(count) = joined else {
                 break joined;
@@ -238,11 +225,7 @@ impl RedisSession {
             has_deleted |= count > 0;
         };
         let done = has_deleted.then_some(Reply::Integer(1));
-        Err(combine_replies(
-            done.into_iter().chain([error]).collect(),
-            ReplyCombiner::Sum,
-            true,
-        ))
+        Err(combine_replies(done.into_iter().chain([error]).collect(), ReplyCombiner::Sum, true))
     }
 
     /// `HSCAN` or `SSCAN`: one page.
@@ -253,14 +236,10 @@ impl RedisSession {
         has_values: bool,
     ) -> Result<Reply, Reply> {
         let options = ScanOptions::parse(args)?;
-        pages.request.limit = u32::try_from(options.count)
-            .unwrap_or(PAGE_ITEMS)
-            .clamp(PAGE_ITEMS / 10, PAGE_ITEMS);
+        pages.request.limit =
+            u32::try_from(options.count).unwrap_or(PAGE_ITEMS).clamp(PAGE_ITEMS / 10, PAGE_ITEMS);
         if options.cursor != 0 {
-            pages.request.cursor = self
-                .frontend
-                .cursors
-                .find(&self.caller.user, options.cursor)?;
+            pages.request.cursor = self.frontend.cursors.find(&self.caller.user, options.cursor)?;
         }
         let mut items = pages.next_item_page().await?.unwrap_or_default();
         if let Some(pattern) = options.pattern {
@@ -270,20 +249,13 @@ impl RedisSession {
                 items.retain(|item| pattern.matches(&member_name(item)));
                 items
             };
-            items = self
-                .frontend
-                .key_queues
-                .quotas
-                .run_blocking(&self.caller.user, matching)
-                .await;
+            items = self.frontend.key_queues.quotas.run_blocking(&self.caller.user, matching).await;
         }
         let mut found = Vec::new();
         for item in &items {
             found.push(Reply::Bulk(member_name(item)));
             found.extend(
-                (has_values && !options.names_only)
-                    .then(|| hash_value_reply(item))
-                    .transpose()?,
+                (has_values && !options.names_only).then(|| hash_value_reply(item)).transpose()?,
             );
         }
         let next = (!pages.is_finished).then(|| {
@@ -293,10 +265,7 @@ impl RedisSession {
                 pages.request.cursor,
             )
         });
-        Ok(Reply::Array(vec![
-            Reply::bulk_text(next.unwrap_or(0).to_string()),
-            Reply::Array(found),
-        ]))
+        Ok(Reply::Array(vec![Reply::bulk_text(next.unwrap_or(0).to_string()), Reply::Array(found)]))
     }
 }
 

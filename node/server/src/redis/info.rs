@@ -49,19 +49,12 @@ pub(super) fn info(frontend: &RedisFrontend, names: &[Bytes]) -> String {
         write(frontend, &mut text);
         text.0
     };
-    let selected = SECTIONS
-        .iter()
-        .filter(|(title, _)| is_all || is_named(title));
+    let selected = SECTIONS.iter().filter(|(title, _)| is_all || is_named(title));
     selected.map(section).collect::<Vec<_>>().join("\r\n")
 }
 
 fn server_section(frontend: &RedisFrontend, text: &mut InfoText) {
-    let uptime = frontend
-        .host
-        .clock
-        .monotonic_now()
-        .since(Instant::START)
-        .as_secs();
+    let uptime = frontend.host.clock.monotonic_now().since(Instant::START).as_secs();
     text.write_field("redis_version", REDIS_VERSION);
     text.write_field("redis_mode", "standalone");
     text.write_field("server_name", "quorate");
@@ -77,17 +70,10 @@ fn server_section(frontend: &RedisFrontend, text: &mut InfoText) {
 }
 
 fn clients_section(frontend: &RedisFrontend, text: &mut InfoText) {
-    let most = frontend
-        .host
-        .connections
-        .limits
-        .max_for_port(PortKind::Redis);
+    let most = frontend.host.connections.limits.max_for_port(PortKind::Redis);
     text.write_field(
         "connected_clients",
-        frontend
-            .host
-            .connections
-            .authenticated_count(PortKind::Redis),
+        frontend.host.connections.authenticated_count(PortKind::Redis),
     );
     text.write_field("maxclients", most);
     text.write_field("blocked_clients", frontend.stats.blocked.load(Relaxed));
@@ -117,10 +103,7 @@ fn persistence_section(frontend: &RedisFrontend, text: &mut InfoText) {
 
 fn stats_section(frontend: &RedisFrontend, text: &mut InfoText) {
     let stats = &frontend.stats;
-    text.write_field(
-        "total_connections_received",
-        stats.connections.load(Relaxed),
-    );
+    text.write_field("total_connections_received", stats.connections.load(Relaxed));
     text.write_field("total_commands_processed", stats.commands.load(Relaxed));
     text.write_field("rejected_connections", stats.rejected.load(Relaxed));
     text.write_field("evicted_keys", 0);

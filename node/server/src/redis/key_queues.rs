@@ -74,11 +74,7 @@ pub(super) struct Database {
 impl Database {
     /// Returns a database that is pinned to the bucket generation `id`, regardless of later swaps.
     pub(super) fn pinned_to_generation(&self, id: u64) -> Self {
-        Self {
-            bucket: generation_name(&self.bucket, id),
-            id,
-            ..*self
-        }
+        Self { bucket: generation_name(&self.bucket, id), id, ..*self }
     }
 
     /// Rejects a command that removes a key's expiry if the bucket has a default time to live.
@@ -194,11 +190,7 @@ impl KeyQueues {
         let relay = host.clone();
         Self {
             request_permits: FairSemaphore::new(
-                host.buffers
-                    .budget
-                    .state_machine_memory_limits()
-                    .requests_max
-                    / 3,
+                host.buffers.budget.state_machine_memory_limits().requests_max / 3,
             ),
             overdraw_permits: FairSemaphore::new(OVERDRAWING_READS_MAX),
             value_pool: BytePool::new(host.buffers.budget.redis_value_bytes()),
@@ -226,8 +218,7 @@ impl KeyQueues {
         request: Request,
     ) -> Result<Response, ErrorBody> {
         let _permit = self.acquire_request_permit(caller).await?;
-        self.send_request_as_user(&caller.principal(), request)
-            .await
+        self.send_request_as_user(&caller.principal(), request).await
     }
 
     async fn acquire_request_permit(&self, caller: &RedisCaller) -> Result<Permit, ErrorBody> {
@@ -268,19 +259,15 @@ impl KeyQueues {
         caller: &RedisCaller,
         request: Request,
     ) -> Result<Response, ErrorBody> {
-        self.send_request_as_user(&caller.principal(), request)
-            .await
+        self.send_request_as_user(&caller.principal(), request).await
     }
 
     /// True if the database is known to keep each key in one record.
     pub(super) fn is_known_one_record_per_key(&self, number: u32) -> bool {
         let inner = self.lock_queue_table();
-        inner
-            .databases
-            .get(&number)
-            .is_some_and(|(epoch, database)| {
-                *epoch == self.host.ring_epoch() && !database.kind.is_sorted
-            })
+        inner.databases.get(&number).is_some_and(|(epoch, database)| {
+            *epoch == self.host.ring_epoch() && !database.kind.is_sorted
+        })
     }
 
     async fn send_request_as_user(
@@ -288,12 +275,7 @@ impl KeyQueues {
         user: &Principal,
         request: Request,
     ) -> Result<Response, ErrorBody> {
-        node_response_to_result(
-            self.host
-                .reserve_memory_and_submit(request, user)
-                .await
-                .ok(),
-        )
+        node_response_to_result(self.host.reserve_memory_and_submit(request, user).await.ok())
     }
 
     /// Queues Redis commands that are applied to one key atomically. The submissions for a key run in
@@ -308,8 +290,7 @@ impl KeyQueues {
     ) -> oneshot::Receiver<RepliesWithMemoryLease> {
         let (receiver, opened) = self.enqueue(caller, database, name, steps, watched, None);
         if let Some(opened) = opened {
-            self.tasks
-                .spawn(self.clone().run_queue(opened, caller.clone()));
+            self.tasks.spawn(self.clone().run_queue(opened, caller.clone()));
         }
         receiver
     }
@@ -331,8 +312,7 @@ impl KeyQueues {
         let mut opened = opened.into_iter().flatten().peekable();
         while opened.peek().is_some() {
             let group = opened.by_ref().take(QUEUES_PER_TASK).collect();
-            self.tasks
-                .spawn(self.clone().run_queues(group, caller.clone()));
+            self.tasks.spawn(self.clone().run_queues(group, caller.clone()));
         }
         receivers
     }
@@ -352,10 +332,7 @@ impl KeyQueues {
         steps: Vec<KeyCommand>,
         watched: Option<u64>,
         memory_deadline: Option<Instant>,
-    ) -> (
-        oneshot::Receiver<RepliesWithMemoryLease>,
-        Option<NewKeyQueue>,
-    ) {
+    ) -> (oneshot::Receiver<RepliesWithMemoryLease>, Option<NewKeyQueue>) {
         let (sender, receiver) = oneshot::channel();
         let lease = caller.reply_pool.reserve_without_waiting(0);
         let job = AtomicCommandGroup {
@@ -374,10 +351,7 @@ impl KeyQueues {
             watched_version: watched,
         };
         // Copy the key, so that a long-lived queue does not keep this command's buffer alive.
-        let name = Name {
-            key: Bytes::copy_from_slice(&name.key),
-            ..name
-        };
+        let name = Name { key: Bytes::copy_from_slice(&name.key), ..name };
         let queue_key = (Arc::from(&*database.bucket), name, database.id);
         match self.lock_queue_table().submissions.entry(queue_key) {
             hash_map::Entry::Occupied(mut jobs) => jobs.get_mut().push(job),
@@ -411,20 +385,14 @@ impl KeyQueues {
             let run = move || {
                 env.deadline = Some(cpu_deadline(slow.as_ref()));
                 let reserve = |bytes| try_reserve_reply_memory(&mut lease, bytes);
-                (
-                    run_atomically(&steps, &mut KeyState::default(), &mut env, reserve),
-                    lease,
-                    slow,
-                )
+                (run_atomically(&steps, &mut KeyState::default(), &mut env, reserve), lease, slow)
             };
             let ran;
             (ran, lease, slow) = self.quotas.run_blocking(&caller.user, run).await;
             let supplied = match ran {
                 Ok(replies) => return Ok((into_single_reply(replies), lease)),
                 Err(shortage) => {
-                    self.quotas
-                        .wait_for_thread_or_memory(caller, shortage, &mut lease, slow)
-                        .await
+                    self.quotas.wait_for_thread_or_memory(caller, shortage, &mut lease, slow).await
                 }
             };
             slow = supplied.map_err(|error| error_reply(&error))?;
@@ -479,8 +447,7 @@ impl KeyQueues {
         let mut env = CommandEnv::new(self.random_u64());
         let mut response = None;
         let mut contender =
-            self.contention
-                .lock_handle_for_key(&queue_key.0, &queue_key.1, env.random());
+            self.contention.lock_handle_for_key(&queue_key.0, &queue_key.1, env.random());
         let mut slow: Option<SlowScriptPermit> = None;
         while let Some(jobs) = self.take_submitted_commands(&queue_key, response.is_none()) {
             for job in jobs {
@@ -499,10 +466,8 @@ impl KeyQueues {
             let keys = self.clone();
             // An expensive batch runs on a thread from the quota of the oldest submission's user.
             let is_heavy = !queue.can_advance_on_request_thread(response.as_ref());
-            let payer = queue
-                .oldest_waiter()
-                .filter(|_| is_heavy)
-                .map(|first| first.caller.clone());
+            let payer =
+                queue.oldest_waiter().filter(|_| is_heavy).map(|first| first.caller.clone());
             let advance = move || {
                 env.deadline = is_heavy.then(|| cpu_deadline(slow.as_ref()));
                 env.time_ms = keys.host.cluster_time_ms();
@@ -553,9 +518,8 @@ impl KeyQueues {
                     }
                     let first = queue.oldest_waiter();
                     let caller = first.map_or(&opener, |first| &first.caller);
-                    let is_shared = queue
-                        .waiters()
-                        .any(|waiter| !Arc::ptr_eq(&waiter.caller, caller));
+                    let is_shared =
+                        queue.waiters().any(|waiter| !Arc::ptr_eq(&waiter.caller, caller));
                     Some(
                         self.send_request_for_key_queue(
                             &queue_key, caller, first, is_shared, request,
@@ -636,10 +600,7 @@ impl KeyQueues {
         let database = Arc::new(Database {
             bucket: name,
             id: info.id.ok_or_else(unexpected_response)?,
-            kind: BucketKind {
-                mode: info.mode,
-                is_sorted: info.sorted,
-            },
+            kind: BucketKind { mode: info.mode, is_sorted: info.sorted },
             ttl_ms: Some(info.ttl_ms).filter(|ttl_ms| *ttl_ms > 0),
             value_bytes_max: info.value_bytes_max as usize,
         });
@@ -665,10 +626,8 @@ impl KeyQueues {
     ) -> Result<Vec<u64>, Reply> {
         let name = database.bucket.clone();
         let request = BucketRequest::Show { name }.with_timeout(NODE_REQUEST_TIMEOUT_MS);
-        let response = self
-            .send_request(caller, request)
-            .await
-            .map_err(|error| error_reply(&error))?;
+        let response =
+            self.send_request(caller, request).await.map_err(|error| error_reply(&error))?;
         let Response::Bucket(info) = response else {
             return Err(unexpected_response());
         };
@@ -682,17 +641,13 @@ impl KeyQueues {
     /// Returns the numbers of the databases whose buckets exist.
     pub(super) async fn existing_databases(&self, caller: &RedisCaller) -> Result<Vec<u32>, Reply> {
         let request = BucketRequest::List.with_timeout(NODE_REQUEST_TIMEOUT_MS);
-        let response = self
-            .send_request(caller, request)
-            .await
-            .map_err(|error| error_reply(&error))?;
+        let response =
+            self.send_request(caller, request).await.map_err(|error| error_reply(&error))?;
         let Response::Buckets(buckets) = response else {
             return Err(unexpected_response());
         };
         let exists = |name: &String| buckets.iter().any(|info| info.name == *name);
-        let used = (0..)
-            .zip(&self.bucket_names)
-            .filter(|(_, name)| exists(name));
+        let used = (0..).zip(&self.bucket_names).filter(|(_, name)| exists(name));
         Ok(used.map(|(number, _)| number).collect())
     }
 
@@ -705,14 +660,10 @@ impl KeyQueues {
         user: &Principal,
         request: BucketRequest,
     ) -> Result<BucketInfo, ErrorBody> {
-        let Response::Bucket(bucket) = self
-            .send_request_as_user(user, request.with_timeout(NODE_REQUEST_TIMEOUT_MS))
-            .await?
+        let Response::Bucket(bucket) =
+            self.send_request_as_user(user, request.with_timeout(NODE_REQUEST_TIMEOUT_MS)).await?
         else {
-            return Err(ErrorBody::new(
-                ErrorCode::Internal,
-                "the bucket cannot be read",
-            ));
+            return Err(ErrorBody::new(ErrorCode::Internal, "the bucket cannot be read"));
         };
         Ok(bucket)
     }

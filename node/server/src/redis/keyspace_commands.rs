@@ -87,9 +87,9 @@ impl RedisSession {
         let database = self.selected_database().await?;
         match command {
             KeyspaceCommand::DbSize => self.count_keys(&database).await,
-            KeyspaceCommand::Keys => Ok(Reply::bulk_array(
-                &self.list_matching_keys(&database, &args[0]).await?,
-            )),
+            KeyspaceCommand::Keys => {
+                Ok(Reply::bulk_array(&self.list_matching_keys(&database, &args[0]).await?))
+            }
             KeyspaceCommand::Scan => self.on_scan(&database, args).await,
             KeyspaceCommand::RandomKey => self.random_key(&database).await,
             KeyspaceCommand::FlushDb | KeyspaceCommand::FlushAll
@@ -99,12 +99,7 @@ impl RedisSession {
             }
             KeyspaceCommand::FlushDb => self.flush_database(&database).await,
             KeyspaceCommand::FlushAll => {
-                for number in self
-                    .frontend
-                    .key_queues
-                    .existing_databases(&self.caller)
-                    .await?
-                {
+                for number in self.frontend.key_queues.existing_databases(&self.caller).await? {
                     let database = self.database_by_number(number, Role::Write).await?;
                     self.flush_database(&database).await?;
                 }
@@ -112,8 +107,7 @@ impl RedisSession {
             }
             KeyspaceCommand::Copy => self.on_copy(&database, args).await,
             KeyspaceCommand::Combine(operation) => {
-                self.combine_sets(&database, operation, args, usize::MAX)
-                    .await
+                self.combine_sets(&database, operation, args, usize::MAX).await
             }
             KeyspaceCommand::SInterCard => self.on_sintercard(&database, args).await,
         }
@@ -126,24 +120,14 @@ impl RedisSession {
         database: &Database,
         cursor: u64,
     ) -> Result<(Database, u64), Reply> {
-        let ids = self
-            .frontend
-            .key_queues
-            .bucket_generation_ids(&self.caller, database)
-            .await?;
+        let ids = self.frontend.key_queues.bucket_generation_ids(&self.caller, database).await?;
         let matches = |id: &u64| {
             cursor == 0 || id % CURSOR_GENERATION_MODULUS == cursor % CURSOR_GENERATION_MODULUS
         };
         let message =
             "invalid cursor: it belongs to another or an earlier database; start again with 0";
-        let id = ids
-            .into_iter()
-            .find(matches)
-            .ok_or_else(|| Reply::error(message))?;
-        Ok((
-            database.pinned_to_generation(id),
-            id % CURSOR_GENERATION_MODULUS,
-        ))
+        let id = ids.into_iter().find(matches).ok_or_else(|| Reply::error(message))?;
+        Ok((database.pinned_to_generation(id), id % CURSOR_GENERATION_MODULUS))
     }
 
     async fn list_key_page(
@@ -167,11 +151,7 @@ impl RedisSession {
             timeout_ms: NODE_REQUEST_TIMEOUT_MS,
             ..KeysRequest::default()
         });
-        let response = self
-            .frontend
-            .key_queues
-            .send_request(&self.caller, request)
-            .await;
+        let response = self.frontend.key_queues.send_request(&self.caller, request).await;
         let Response::Keys(mut reply) = response.map_err(|error| error_reply(&error))? else {
             return Err(unexpected_response());
         };
@@ -179,37 +159,27 @@ impl RedisSession {
         // A listing resumes after the cursor's key, or at the cursor's ring token if it has no key.
         let next = |cursor: &Bytes| {
             let token = u64::from_be_bytes(*cursor.first_chunk()?);
-            Some(if cursor.len() == 8 {
-                token
-            } else {
-                token.wrapping_add(1)
-            })
+            Some(if cursor.len() == 8 { token } else { token.wrapping_add(1) })
         };
         // A sorted bucket lists individual items, and the next page skips the rest of the last collection.
         // That key would be missed if its first items are all deleted, so check it separately.
         let mut keys: Vec<Bytes> = reply.items.into_iter().map(|item| item.key).collect();
         if database.kind.is_sorted {
-            keys.extend(
-                self.nonempty_key_at_cursor(database, reply.cursor.as_ref())
-                    .await?,
-            );
+            keys.extend(self.nonempty_key_at_cursor(database, reply.cursor.as_ref()).await?);
         }
         keys.dedup();
         Ok(ScanPage {
             _lease: self.charge_response_memory(argv_memory_bytes(&keys)),
             next_token: reply.cursor.as_ref().and_then(next).unwrap_or(0),
             keys,
-            last_key: reply
-                .cursor
-                .filter(|cursor| cursor.len() > 8)
-                .map(|cursor| {
-                    let stored = cursor.slice(8..);
-                    if database.kind.is_sorted {
-                        record_name::split_key_and_sort(&stored).0
-                    } else {
-                        stored
-                    }
-                }),
+            last_key: reply.cursor.filter(|cursor| cursor.len() > 8).map(|cursor| {
+                let stored = cursor.slice(8..);
+                if database.kind.is_sorted {
+                    record_name::split_key_and_sort(&stored).0
+                } else {
+                    stored
+                }
+            }),
         })
     }
 
@@ -221,11 +191,7 @@ impl RedisSession {
             keys.retain(|key| pattern.matches(key));
             keys
         };
-        self.frontend
-            .key_queues
-            .quotas
-            .run_blocking(&self.caller.user, matching)
-            .await
+        self.frontend.key_queues.quotas.run_blocking(&self.caller.user, matching).await
     }
 
     /// Returns all keys of the database that match a glob pattern.
@@ -349,11 +315,7 @@ impl RedisSession {
             .into_iter()
             .map(|key| buffers.charge_bytes_to_response_pool(&self.caller.user, key))
             .collect();
-        let next = if next == 0 {
-            0
-        } else {
-            next * CURSOR_GENERATION_MODULUS + remainder
-        };
+        let next = if next == 0 { 0 } else { next * CURSOR_GENERATION_MODULUS + remainder };
         let next = Reply::bulk_text(next.to_string());
         Ok(Reply::Array(vec![next, Reply::bulk_array(&keys)]))
     }
@@ -376,10 +338,7 @@ impl RedisSession {
         }
         let mut replies = Vec::with_capacity(keys.len());
         for key in keys {
-            match self
-                .run_collection_command(database, command, key, &[])
-                .await
-            {
+            match self.run_collection_command(database, command, key, &[]).await {
                 Ok(reply) => replies.push(reply),
                 Err(error) => {
                     replies.push(error);
@@ -454,11 +413,7 @@ impl RedisSession {
             timeout_ms: NODE_REQUEST_TIMEOUT_MS,
             ..GetRequest::default()
         });
-        let response = self
-            .frontend
-            .key_queues
-            .send_request(&self.caller, get)
-            .await;
+        let response = self.frontend.key_queues.send_request(&self.caller, get).await;
         let Response::Got(reply) = response.map_err(|error| error_reply(&error))? else {
             return Err(unexpected_response());
         };
@@ -501,16 +456,14 @@ impl RedisSession {
         let stored = version.value.clone().unwrap_or_default();
         let step = KeyCommand::for_copy_destination(stored, version.expires_at_ms, replaces);
         let destination = Name::from_key(args[1].clone());
-        Ok(
-            await_single_reply(self.frontend.key_queues.submit_key_commands(
-                &self.caller,
-                &target,
-                destination,
-                vec![step],
-                None,
-            ))
-            .await,
-        )
+        Ok(await_single_reply(self.frontend.key_queues.submit_key_commands(
+            &self.caller,
+            &target,
+            destination,
+            vec![step],
+            None,
+        ))
+        .await)
     }
 
     /// `MEMORY USAGE KEY`: the bytes that each replica stores for a key.
@@ -534,9 +487,7 @@ impl RedisSession {
             let message = "only OBJECT ENCODING and OBJECT REFCOUNT are supported";
             return Err(Reply::error(message));
         }
-        let kind = self
-            .run_on_each_key(database, &TYPE, std::slice::from_ref(key))
-            .await;
+        let kind = self.run_on_each_key(database, &TYPE, std::slice::from_ref(key)).await;
         let encoding = match kind.first() {
             None | Some(Reply::Simple("none")) => return Ok(Reply::Nil),
             Some(Reply::Simple("string")) => "raw",
@@ -569,11 +520,7 @@ impl RedisSession {
             count += 1;
             self.check_command_may_continue()?;
             sets.extend(self.run_on_each_key(database, &SMEMBERS, key).await);
-            let members_max = if count == keys.len() {
-                members_max
-            } else {
-                usize::MAX
-            };
+            let members_max = if count == keys.len() { members_max } else { usize::MAX };
             let work = move || {
                 // Detach the new set's lease, which would otherwise stay in the result.
                 let _leased_member = sets.last_mut().and_then(detach_lease_from_reply);
@@ -589,9 +536,7 @@ impl RedisSession {
             if !try_reserve_reply_memory(&mut lease, bytes) {
                 // Start again, because operations that hold memory while waiting for more could deadlock.
                 // The lease at least doubles, which limits the number of attempts.
-                let needed = bytes
-                    .max(2 * lease.bytes())
-                    .min(self.frontend.reply_bytes_max());
+                let needed = bytes.max(2 * lease.bytes()).min(self.frontend.reply_bytes_max());
                 sets.clear();
                 count = 0;
                 drop(lease);
@@ -626,9 +571,8 @@ impl RedisSession {
             }
             _ => return Err(syntax_error()),
         };
-        let common = self
-            .combine_sets(database, SetOperation::Intersection, keys, members_max)
-            .await?;
+        let common =
+            self.combine_sets(database, SetOperation::Intersection, keys, members_max).await?;
         let Reply::Set(members) = common else {
             return Err(unexpected_response());
         };
@@ -640,15 +584,10 @@ impl RedisSession {
         let database = &self.selected_database().await?;
         let found = self.read_key(database, key.clone()).await?;
         let values: Vec<Bytes> = found.siblings.into_iter().filter_map(|v| v.value).collect();
-        let context = found
-            .context
-            .map(|context| Context::from_bytes(context).to_text());
+        let context = found.context.map(|context| Context::from_bytes(context).to_text());
         let context = context.map(Bytes::from);
         let context = context.as_ref();
-        Ok(Reply::Array(vec![
-            Reply::bulk_array(&values),
-            Reply::bulk_or_nil(context),
-        ]))
+        Ok(Reply::Array(vec![Reply::bulk_array(&values), Reply::bulk_or_nil(context)]))
     }
 
     /// `QUORATE.PUT KEY VALUE [CONTEXT]`: replaces the values that the context covers.
@@ -657,9 +596,8 @@ impl RedisSession {
         let (key, value, context) = match args {
             [key, value] => (key, value, None),
             [key, value, text] => {
-                let context = std::str::from_utf8(text)
-                    .ok()
-                    .and_then(|t| Context::from_text(t).ok());
+                let context =
+                    std::str::from_utf8(text).ok().and_then(|t| Context::from_text(t).ok());
                 let context = context.ok_or_else(|| Reply::error("invalid context"))?;
                 (key, value, Some(context.as_bytes().clone()))
             }
@@ -669,9 +607,7 @@ impl RedisSession {
         let name = Name::from_key(key.clone());
         let steps = vec![KeyCommand::put_with_causal_context(value.clone(), context)];
         let receiver =
-            self.frontend
-                .key_queues
-                .submit_key_commands(&self.caller, database, name, steps, None);
+            self.frontend.key_queues.submit_key_commands(&self.caller, database, name, steps, None);
         Ok(await_single_reply(receiver).await)
     }
 }

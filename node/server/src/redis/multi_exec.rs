@@ -66,20 +66,11 @@ impl RedisSession {
             WatchState::Unwatched => {
                 let bucket = self.selected_database().await?;
                 bucket.kind.check_plain_value_bucket("watch")?;
-                let bucket_id = self
-                    .frontend
-                    .key_queues
-                    .bucket_id(&self.caller, &bucket)
-                    .await?;
+                let bucket_id = self.frontend.key_queues.bucket_id(&self.caller, &bucket).await?;
                 let version = self.read_key(&bucket, key.clone()).await?.version;
                 let version =
                     version.ok_or_else(|| Reply::error("WATCH needs a bucket in strong mode"))?;
-                WatchState::Key {
-                    database,
-                    key,
-                    version,
-                    bucket_id,
-                }
+                WatchState::Key { database, key, version, bucket_id }
             }
         };
         Ok(Reply::OK)
@@ -94,42 +85,22 @@ impl RedisSession {
             _ if transaction.is_aborted => return Err(aborted("of previous errors")),
             WatchState::Failed => return Err(aborted("its WATCH failed")),
             WatchState::Key { database, .. } if database != self.client.database => {
-                return Err(cross_key_atomicity_error(
-                    "and WATCH was in another database",
-                ));
+                return Err(cross_key_atomicity_error("and WATCH was in another database"));
             }
-            WatchState::Key {
-                key,
-                version,
-                bucket_id,
-                ..
-            } => {
+            WatchState::Key { key, version, bucket_id, .. } => {
                 let database = self.selected_database().await?;
-                if self
-                    .frontend
-                    .key_queues
-                    .bucket_id(&self.caller, &database)
-                    .await?
-                    != bucket_id
-                {
+                if self.frontend.key_queues.bucket_id(&self.caller, &database).await? != bucket_id {
                     return Ok(PendingReply::Ready(Reply::NilArray));
                 }
                 (Some(key), Some(version))
             }
             WatchState::Unwatched => (None, None),
         };
-        let Transaction {
-            queued,
-            key,
-            is_multi_key,
-            ..
-        } = transaction;
+        let Transaction { queued, key, is_multi_key, .. } = transaction;
         // The grant may have been narrowed since the commands were queued.
         for QueuedCommand { command, argv, .. } in &queued {
             self.authorize_command(command, argv)?;
-            self.database_role = self
-                .database_role
-                .max(required_database_role(command, argv));
+            self.database_role = self.database_role.max(required_database_role(command, argv));
         }
         let Some(key) = key.or(watched).filter(|_| !is_multi_key) else {
             return self.run_non_atomic_batch(queued).await;
@@ -159,10 +130,7 @@ impl RedisSession {
         for one in queued {
             all.push(match one.key {
                 Some(_) => key_replies.next().unwrap_or(Reply::Nil),
-                None => {
-                    self.dispatch_queued_command(one, &mut bytes_left, &mut lease)
-                        .await
-                }
+                None => self.dispatch_queued_command(one, &mut bytes_left, &mut lease).await,
             });
         }
         Ok(PendingReply::Leased(Reply::Array(all), lease))
@@ -174,10 +142,7 @@ impl RedisSession {
         queued: Vec<QueuedCommand>,
     ) -> Result<PendingReply, Reply> {
         if queued.iter().any(|one| one.key.is_some()) {
-            self.selected_database()
-                .await?
-                .kind
-                .check_plain_value_bucket("multi")?;
+            self.selected_database().await?.kind.check_plain_value_bucket("multi")?;
         }
         let count = queued.len();
         let mut remaining = queued.into_iter().peekable();
@@ -191,27 +156,19 @@ impl RedisSession {
                 while let Some(next) = remaining.next_if(|next| next.key.as_ref() == Some(&key)) {
                     group.push(next);
                 }
-                let done = self
-                    .run_same_key_group(key, &group, bytes_left, &lease)
-                    .await;
+                let done = self.run_same_key_group(key, &group, bytes_left, &lease).await;
                 all.extend(done.unwrap_or_else(|error| vec![error; group.len()]));
                 let bytes = all[before..].iter().map(Reply::memory_bytes).sum();
                 lease.grow_without_waiting(bytes);
                 bytes_left = bytes_left.saturating_sub(bytes);
             } else {
-                all.push(
-                    self.dispatch_queued_command(first, &mut bytes_left, &mut lease)
-                        .await,
-                );
+                all.push(self.dispatch_queued_command(first, &mut bytes_left, &mut lease).await);
             }
             if all[before..].iter().any(is_cluster_error) {
                 break;
             }
         }
-        all.resize(
-            count,
-            Reply::error("not run, because an earlier command of the batch failed"),
-        );
+        all.resize(count, Reply::error("not run, because an earlier command of the batch failed"));
         Ok(PendingReply::Leased(Reply::Array(all), lease))
     }
 
@@ -244,16 +201,10 @@ impl RedisSession {
         lease: &mut ByteLease,
     ) -> Reply {
         let begun = match self.check_batch_may_continue(*bytes_left, lease).await {
-            Ok(()) => {
-                self.dispatch(command, &argv, TransactionContext::InTransaction)
-                    .await
-            }
+            Ok(()) => self.dispatch(command, &argv, TransactionContext::InTransaction).await,
             Err(error) => Err(error),
         };
-        let (mut reply, _) = begun
-            .unwrap_or_else(PendingReply::Ready)
-            .await_reply()
-            .await;
+        let (mut reply, _) = begun.unwrap_or_else(PendingReply::Ready).await_reply().await;
         drop(detach_lease_from_reply(&mut reply));
         lease.grow_without_waiting(reply.memory_bytes());
         *bytes_left = bytes_left.saturating_sub(reply.memory_bytes());
@@ -270,9 +221,7 @@ impl RedisSession {
                 "not run, because the earlier replies of the transaction are too large",
             ));
         }
-        self.frontend
-            .await_reply_memory(&self.caller, lease)
-            .await?;
+        self.frontend.await_reply_memory(&self.caller, lease).await?;
         self.check_command_may_continue()
     }
 
@@ -305,9 +254,7 @@ impl RedisSession {
             let (_, step) = self.prepare_script(command, source, args).await?;
             Ok(step)
         } else {
-            command
-                .to_key_command(&args[1..])
-                .ok_or_else(|| forbidden_in_multi_error(command))
+            command.to_key_command(&args[1..]).ok_or_else(|| forbidden_in_multi_error(command))
         }
     }
 }

@@ -49,11 +49,7 @@ impl Broadcast {
         match self {
             Self::Published(message) => {
                 out.reserve_exact(9 + message.channel.len() + message.payload.len());
-                out.put_u8(if message.is_sharded {
-                    SPUBLISH_TAG
-                } else {
-                    PUBLISH_TAG
-                });
+                out.put_u8(if message.is_sharded { SPUBLISH_TAG } else { PUBLISH_TAG });
                 out.put_u64(message.channel.len() as u64);
                 out.put_slice(&message.channel);
                 out.put_slice(&message.payload);
@@ -78,9 +74,7 @@ impl Broadcast {
         let first = bytes.try_get_u64().ok()?;
         match kind {
             PUBLISH_TAG | SPUBLISH_TAG => {
-                let length = usize::try_from(first)
-                    .ok()
-                    .filter(|length| *length <= bytes.len())?;
+                let length = usize::try_from(first).ok().filter(|length| *length <= bytes.len())?;
                 Some(Self::Published(PubSubMessage {
                     is_sharded: kind == SPUBLISH_TAG,
                     channel: bytes.split_to(length),
@@ -114,10 +108,7 @@ mod tests {
                 payload: payload.into(),
             })
         };
-        let turn = LockQueuePosition {
-            number: 2,
-            tiebreak: 3,
-        };
+        let turn = LockQueuePosition { number: 2, tiebreak: 3 };
         for (broadcast, hex) in [
             (published(false, "hi"), "01 0000000000000002 6368 6869"),
             (published(true, ""), "02 0000000000000002 6368"),

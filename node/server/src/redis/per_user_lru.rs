@@ -18,10 +18,7 @@ struct UserEntries<K, V> {
 
 impl<K: Hash + Eq, V: Clone> FairCache<K, V> {
     pub(super) const fn new(weight_max: usize) -> Self {
-        Self {
-            users: BTreeMap::new(),
-            weight_max,
-        }
+        Self { users: BTreeMap::new(), weight_max }
     }
 
     /// Looks up one of this user's entries. Other users' entries are invisible, as they may hold secrets.
@@ -34,15 +31,9 @@ impl<K: Hash + Eq, V: Clone> FairCache<K, V> {
         let own = self
             .users
             .entry(user.to_owned())
-            .or_insert_with(|| UserEntries {
-                entries: LruCache::unbounded(),
-                weight: 0,
-            });
+            .or_insert_with(|| UserEntries { entries: LruCache::unbounded(), weight: 0 });
         own.weight += weight;
-        own.weight -= own
-            .entries
-            .put(key, (value, weight))
-            .map_or(0, |(_, replaced)| replaced);
+        own.weight -= own.entries.put(key, (value, weight)).map_or(0, |(_, replaced)| replaced);
         while self.users.values().map(|one| one.weight).sum::<usize>() > self.weight_max
             && let Some(largest) = self.users.values_mut().max_by_key(|one| one.weight)
             && let Some((_, (_, freed))) = largest.entries.pop_lru()

@@ -28,25 +28,12 @@ mod tests {
 
     #[test]
     fn pipeline_overlaps_only_reads_or_same_key_commands() {
-        let on = |key: &'static str, writes| PipelinedKeyAccess {
-            key: Some((0, key.into())),
-            writes,
-        };
-        assert_eq!(
-            on("a", true).merge_unless_conflicting(&on("a", false)),
-            Some(on("a", true))
-        );
-        assert_eq!(
-            on("a", true).merge_unless_conflicting(&on("b", false)),
-            None
-        );
-        assert_eq!(
-            on("a", false).merge_unless_conflicting(&on("b", true)),
-            None
-        );
-        let reads = on("a", false)
-            .merge_unless_conflicting(&on("b", false))
-            .unwrap();
+        let on =
+            |key: &'static str, writes| PipelinedKeyAccess { key: Some((0, key.into())), writes };
+        assert_eq!(on("a", true).merge_unless_conflicting(&on("a", false)), Some(on("a", true)));
+        assert_eq!(on("a", true).merge_unless_conflicting(&on("b", false)), None);
+        assert_eq!(on("a", false).merge_unless_conflicting(&on("b", true)), None);
+        let reads = on("a", false).merge_unless_conflicting(&on("b", false)).unwrap();
         assert!(reads.merge_unless_conflicting(&on("c", false)).is_some());
         assert_eq!(reads.merge_unless_conflicting(&on("b", true)), None);
     }

@@ -140,14 +140,10 @@ impl Subscriber {
         let Some((mailbox, _receiver)) = self.mailbox.take() else {
             return;
         };
-        for topic in [
-            SubscriptionKind::Channel,
-            SubscriptionKind::Pattern,
-            SubscriptionKind::Shard,
-        ] {
+        for topic in [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard]
+        {
             for name in std::mem::take(&mut self.subscriptions[topic as usize]) {
-                self.channels
-                    .unsubscribe(&mailbox, &mut self.charged_bytes, topic, &name);
+                self.channels.unsubscribe(&mailbox, &mut self.charged_bytes, topic, &name);
             }
         }
     }
@@ -158,18 +154,13 @@ impl Subscriber {
         topic: SubscriptionKind,
         names: &[Bytes],
     ) -> Result<Vec<Reply>, Reply> {
-        names
-            .iter()
-            .try_for_each(|name| check_name_length(topic, name))?;
-        let new = names
-            .iter()
-            .filter(|name| !self.subscriptions[topic as usize].contains(*name));
+        names.iter().try_for_each(|name| check_name_length(topic, name))?;
+        let new = names.iter().filter(|name| !self.subscriptions[topic as usize].contains(*name));
         // Copy, because a slice would keep the connection's whole buffer alive.
         let mut new: BTreeSet<_> = new.map(|name| Bytes::copy_from_slice(name)).collect();
         let open = || self.channels.create_mailbox(self.overflowed.clone());
         let (mailbox, _) = self.mailbox.get_or_insert_with(open);
-        self.channels
-            .subscribe(&self.user, mailbox, &mut self.charged_bytes, topic, &new)?;
+        self.channels.subscribe(&self.user, mailbox, &mut self.charged_bytes, topic, &new)?;
         let confirm = |name: &Bytes| {
             self.subscriptions[topic as usize].extend(new.take(name));
             self.subscription_reply(command, topic, Some(name))
@@ -181,8 +172,7 @@ impl Subscriber {
         if let Some((mailbox, _)) = &self.mailbox
             && self.subscriptions[topic as usize].remove(name)
         {
-            self.channels
-                .unsubscribe(mailbox, &mut self.charged_bytes, topic, name);
+            self.channels.unsubscribe(mailbox, &mut self.charged_bytes, topic, name);
         }
     }
 

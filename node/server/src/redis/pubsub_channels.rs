@@ -110,9 +110,7 @@ pub(super) struct QueuedMessage {
 impl QueuedMessage {
     /// Returns the subscriber's reply. The message stays in the backlog until the reply has been written.
     pub(super) fn into_reply(self) -> Reply {
-        let SharedPubSubMessage {
-            message, pattern, ..
-        } = &*self.delivery;
+        let SharedPubSubMessage { message, pattern, .. } = &*self.delivery;
         let word = |word: &'static str| Reply::Bulk(word.into());
         let mut parts = match pattern {
             Some(pattern) => vec![word("pmessage"), Reply::Bulk(pattern.clone())],
@@ -135,12 +133,8 @@ impl Drop for QueuedMessage {
     fn drop(&mut self) {
         let backlog = &self.backlog;
         let delivery = &self.delivery;
-        backlog
-            .byte_offset
-            .fetch_max(delivery.byte_offset, Ordering::Relaxed);
-        backlog
-            .bytes
-            .fetch_sub(delivery.memory_bytes(), Ordering::Relaxed);
+        backlog.byte_offset.fetch_max(delivery.byte_offset, Ordering::Relaxed);
+        backlog.bytes.fetch_sub(delivery.memory_bytes(), Ordering::Relaxed);
     }
 }
 
@@ -235,14 +229,7 @@ impl SubscriptionRegistry {
         table.backlogs.push(Arc::downgrade(&backlog));
         table.last_mailbox_id += 1;
         let id = table.last_mailbox_id;
-        (
-            SubscriberMailbox {
-                id,
-                sender,
-                backlog,
-            },
-            receiver,
-        )
+        (SubscriberMailbox { id, sender, backlog }, receiver)
     }
 
     /// Subscribes a mailbox to all `names` atomically. It must not be subscribed to any of them yet. Adds the
@@ -255,10 +242,7 @@ impl SubscriptionRegistry {
         topic: SubscriptionKind,
         names: &BTreeSet<Bytes>,
     ) -> Result<(), Reply> {
-        let weight: usize = names
-            .iter()
-            .map(|name| subscription_cost_bytes(topic, name))
-            .sum();
+        let weight: usize = names.iter().map(|name| subscription_cost_bytes(topic, name)).sum();
         let table = &mut *self.lock_table();
         let of_user = self.subscription_pool.sub_pool_for_user(user);
         let exceeds_share =
@@ -266,11 +250,7 @@ impl SubscriptionRegistry {
         if exceeds_share || self.subscription_pool.used() + weight > self.subscription_pool.max() {
             let limit = Limit::RedisSubscriptions;
             (self.on_limit)(limit);
-            let scope = if exceeds_share {
-                "for this user"
-            } else {
-                "on this node"
-            };
+            let scope = if exceeds_share { "for this user" } else { "on this node" };
             return Err(Reply::error(&format!(
                 "limit {limit} is reached {scope}; nothing was applied. Unsubscribe from \
                  something, or use another node"
@@ -278,12 +258,7 @@ impl SubscriptionRegistry {
         }
         if topic == SubscriptionKind::Pattern {
             let compile = |name: &Bytes| Ok((name.clone(), Arc::new(Glob::new(name)?)));
-            table.globs.extend(
-                names
-                    .iter()
-                    .map(compile)
-                    .collect::<Result<Vec<_>, Reply>>()?,
-            );
+            table.globs.extend(names.iter().map(compile).collect::<Result<Vec<_>, Reply>>()?);
         }
         *charged_bytes += weight;
         for name in names {
@@ -355,8 +330,7 @@ impl SubscriptionRegistry {
             channel: channel.clone(),
             payload: payload.clone(),
         };
-        host.publish_to_peers(Broadcast::Published(message.clone()).encode())
-            .await;
+        host.publish_to_peers(Broadcast::Published(message.clone()).encode()).await;
         Ok(Reply::from_count(self.deliver_locally(user, message).await))
     }
 
@@ -410,11 +384,8 @@ impl SubscriptionRegistry {
     /// whether the message ends a burst.
     fn fan_out_to_mailboxes(&self, message: &PubSubMessage, patterns: Vec<Bytes>) -> (usize, bool) {
         let table = &mut *self.lock_table();
-        let direct = if message.is_sharded {
-            SubscriptionKind::Shard
-        } else {
-            SubscriptionKind::Channel
-        };
+        let direct =
+            if message.is_sharded { SubscriptionKind::Shard } else { SubscriptionKind::Channel };
         let mut receivers = 0;
         let before = table.byte_offset;
         let mut copy = None;
@@ -430,10 +401,8 @@ impl SubscriptionRegistry {
                 // Copy, because a slice would keep the publisher's whole buffer alive.
                 let whole = Bytes::from([&message.channel[..], &message.payload].concat());
                 table.byte_offset += whole.len() as u64;
-                let mut payload = self
-                    .backlog_pool
-                    .reserve_without_waiting(whole.len())
-                    .attach_to_bytes(whole);
+                let mut payload =
+                    self.backlog_pool.reserve_without_waiting(whole.len()).attach_to_bytes(whole);
                 PubSubMessage {
                     is_sharded: message.is_sharded,
                     channel: payload.split_to(message.channel.len()),
@@ -450,18 +419,14 @@ impl SubscriptionRegistry {
                 byte_offset: table.byte_offset,
                 _lease: lease,
             });
-            let sent = subscribers
-                .iter()
-                .filter(|(mailbox, _)| self.push_to_mailbox(mailbox, &delivery));
+            let sent =
+                subscribers.iter().filter(|(mailbox, _)| self.push_to_mailbox(mailbox, &delivery));
             receivers += sent.count();
         }
         if receivers > 0 && self.backlog_pool.is_full() {
             self.evict_slow_subscribers(table);
         }
-        (
-            receivers,
-            before / YIELD_AFTER_BYTES != table.byte_offset / YIELD_AFTER_BYTES,
-        )
+        (receivers, before / YIELD_AFTER_BYTES != table.byte_offset / YIELD_AFTER_BYTES)
     }
 
     /// Puts a message into a mailbox. Returns false if its connection is closing.
@@ -474,13 +439,9 @@ impl SubscriptionRegistry {
         if backlog.overflowed.is_cancelled() {
             return false;
         }
-        let unread = backlog
-            .bytes
-            .fetch_add(delivery.memory_bytes(), Ordering::Relaxed);
+        let unread = backlog.bytes.fetch_add(delivery.memory_bytes(), Ordering::Relaxed);
         if unread == 0 {
-            backlog
-                .byte_offset
-                .fetch_max(delivery.byte_offset, Ordering::Relaxed);
+            backlog.byte_offset.fetch_max(delivery.byte_offset, Ordering::Relaxed);
         }
         let delivery = delivery.clone();
         let queued = QueuedMessage { delivery, backlog };
@@ -494,9 +455,7 @@ impl SubscriptionRegistry {
     /// Frees half of the backlog pool by disconnecting the subscribers that hold a message older than the
     /// newest half. Evicting by backlog size instead would penalize a fast reader for one large message.
     fn evict_slow_subscribers(&self, table: &ChannelTable) {
-        let recent = table
-            .byte_offset
-            .saturating_sub(self.backlog_pool.max() as u64 / 2);
+        let recent = table.byte_offset.saturating_sub(self.backlog_pool.max() as u64 / 2);
         for backlog in table.backlogs.iter().filter_map(Weak::upgrade) {
             let is_behind = backlog.bytes.load(Ordering::Relaxed) > 0
                 && backlog.byte_offset.load(Ordering::Relaxed) < recent;
@@ -515,9 +474,7 @@ impl SubscriptionRegistry {
 
     /// Handles `PUBSUB`, which reports the subscriptions on this node.
     pub(super) async fn on_pubsub(&self, user: &str, args: &[Bytes]) -> Result<Reply, Reply> {
-        let (verb, names) = args
-            .split_first()
-            .ok_or_else(|| Reply::wrong_arity_error("pubsub"))?;
+        let (verb, names) = args.split_first().ok_or_else(|| Reply::wrong_arity_error("pubsub"))?;
         let verb = String::from_utf8_lossy(&verb[..verb.len().min(128)]).to_ascii_lowercase();
         let topic = if verb.starts_with("shard") {
             SubscriptionKind::Shard
@@ -536,22 +493,19 @@ impl SubscriptionRegistry {
                     names.retain(|name| glob.matches(name));
                     names
                 };
-                Ok(Reply::bulk_array(
-                    &self.filter_on_blocking_thread(user, copy, choose).await,
-                ))
+                Ok(Reply::bulk_array(&self.filter_on_blocking_thread(user, copy, choose).await))
             }
             ("numsub" | "shardnumsub", _) => {
                 let pair = |name: &Bytes| {
-                    let count = self.lock_table().subscribers[topic as usize]
-                        .get(name)
-                        .map_or(0, Vec::len);
+                    let count =
+                        self.lock_table().subscribers[topic as usize].get(name).map_or(0, Vec::len);
                     [Reply::Bulk(name.clone()), Reply::from_count(count)]
                 };
                 Ok(Reply::Array(names.iter().flat_map(pair).collect()))
             }
-            ("numpat", []) => Ok(Reply::from_count(
-                self.subscribed_name_count(SubscriptionKind::Pattern),
-            )),
+            ("numpat", []) => {
+                Ok(Reply::from_count(self.subscribed_name_count(SubscriptionKind::Pattern)))
+            }
             ("channels" | "shardchannels" | "numpat", _) => {
                 Err(Reply::wrong_arity_error(&format!("pubsub|{verb}")))
             }

@@ -151,11 +151,7 @@ mod tests {
 
     fn input(
         pool_bytes: usize,
-    ) -> (
-        DuplexStream,
-        ReadAheadInput<DuplexStream>,
-        BlockedOperationCounter,
-    ) {
+    ) -> (DuplexStream, ReadAheadInput<DuplexStream>, BlockedOperationCounter) {
         let (client, server) = duplex(1 << 10);
         let stalls = BlockedOperationCounter::default();
         let input = ReadAheadInput::new(
@@ -188,10 +184,7 @@ mod tests {
             disconnected.cancelled().await;
         };
         input.read_ahead_during(leave).await;
-        assert_eq!(
-            read_to_end(&mut input).await,
-            (sent[..].into(), InputEndReason::Closed)
-        );
+        assert_eq!(read_to_end(&mut input).await, (sent[..].into(), InputEndReason::Closed));
         assert_eq!(input.pool.used(), 0);
     }
 
@@ -200,10 +193,7 @@ mod tests {
         let (mut client, mut input, stalls) = input(50_000);
         let sent: Vec<u8> = (0..=250).cycle().take(200_000).collect();
         let _stall = stalls.begin_blocked_operation();
-        input
-            .read_ahead_during(client.write_all(&sent))
-            .await
-            .unwrap();
+        input.read_ahead_during(client.write_all(&sent)).await.unwrap();
         let (received, end) = read_to_end(&mut input).await;
         assert_eq!(end, InputEndReason::Overflowed);
         assert!(sent.starts_with(&received) && (40_000..60_000).contains(&received.len()));

@@ -124,15 +124,9 @@ impl Readiness {
 
     /// Fails if this node lacks the quorum in each of these buckets.
     pub(super) fn check_quorum(&self, buckets: &[String]) -> Result<(), Reply> {
-        let ServiceStatus {
-            members, reachable, ..
-        } = self.host.service_status();
+        let ServiceStatus { members, reachable, .. } = self.host.service_status();
         // The first command creates a missing bucket, which needs a majority of all members.
-        if self
-            .host
-            .has_quorum_in_any_bucket(buckets)
-            .unwrap_or(members < 2 * reachable)
-        {
+        if self.host.has_quorum_in_any_bucket(buckets).unwrap_or(members < 2 * reachable) {
             return Ok(());
         }
         let name = &self.host.name;
@@ -200,9 +194,7 @@ impl Readiness {
                 Ok(open) => *listener = Some(open),
                 Err(error) => {
                     tracing::warn!(%error, "the port for Redis clients cannot be opened again; retrying");
-                    self.stop
-                        .run_until_cancelled(sleep(LISTEN_RETRY_DELAY))
-                        .await?;
+                    self.stop.run_until_cancelled(sleep(LISTEN_RETRY_DELAY)).await?;
                 }
             }
         }

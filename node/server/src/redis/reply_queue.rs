@@ -30,10 +30,7 @@ pub(super) enum PendingReply {
     /// A complete reply, and its memory.
     Leased(Reply, ByteLease),
     /// The reply of a single-step command, and how to shape it if the command accepts several keys.
-    Single(
-        oneshot::Receiver<RepliesWithMemoryLease>,
-        Option<ReplyCombiner>,
-    ),
+    Single(oneshot::Receiver<RepliesWithMemoryLease>, Option<ReplyCombiner>),
     /// The replies of an `EXEC`.
     Transaction(oneshot::Receiver<RepliesWithMemoryLease>),
 }
@@ -78,9 +75,7 @@ pub(super) fn detach_lease_from_reply(reply: &mut Reply) -> Option<Bytes> {
 /// Returns the reply to a submission of one command.
 pub(super) fn into_single_reply(replies: CommandReplies) -> Reply {
     match replies {
-        Ok(replies) => replies
-            .and_then(|mut replies| replies.pop())
-            .unwrap_or(Reply::Nil),
+        Ok(replies) => replies.and_then(|mut replies| replies.pop()).unwrap_or(Reply::Nil),
         Err(error) => error,
     }
 }
@@ -94,10 +89,9 @@ impl PendingReply {
             Self::Single(receiver, joined) => {
                 let (replies, lease) = await_replies(receiver).await;
                 match joined {
-                    Some(joined) => (
-                        combine_replies(vec![into_single_reply(replies)], joined, false),
-                        lease,
-                    ),
+                    Some(joined) => {
+                        (combine_replies(vec![into_single_reply(replies)], joined, false), lease)
+                    }
                     None => (into_single_reply(replies), lease),
                 }
             }
@@ -158,19 +152,8 @@ impl ReplyQueueSender {
     pub(super) fn new() -> (Self, ReplyQueueReceiver) {
         let (sender, replies) = mpsc::channel(PIPELINE_MAX);
         let (counter, completed) = watch::channel(0);
-        let outgoing = ReplyQueueReceiver {
-            replies,
-            completed: counter,
-        };
-        (
-            Self {
-                sender,
-                sent: 0,
-                progress: Arc::default(),
-                completed,
-            },
-            outgoing,
-        )
+        let outgoing = ReplyQueueReceiver { replies, completed: counter };
+        (Self { sender, sent: 0, progress: Arc::default(), completed }, outgoing)
     }
 
     /// Queues a reply behind those of all earlier commands.
@@ -179,10 +162,7 @@ impl ReplyQueueSender {
         version: u8,
         reply: PendingReply,
     ) -> Result<(), Disconnect> {
-        self.sender
-            .send((version, reply))
-            .await
-            .map_err(|_| Disconnect)?;
+        self.sender.send((version, reply)).await.map_err(|_| Disconnect)?;
         self.sent += 1;
         self.progress.queued.store(self.sent, Ordering::Relaxed);
         Ok(())

@@ -127,10 +127,7 @@ impl CommandResourceLimiter {
             caller.aborted.cancel();
             return Err(client_gone_error());
         };
-        Ok(Some(SlowScriptPermit {
-            disconnected: caller.disconnected.clone(),
-            _permits: permits,
-        }))
+        Ok(Some(SlowScriptPermit { disconnected: caller.disconnected.clone(), _permits: permits }))
     }
 }
 
@@ -143,11 +140,7 @@ pub(super) fn try_reserve_reply_memory(lease: &mut ByteLease, bytes: usize) -> b
 /// Returns the deadline of a run on this thread, which gets only the first time slice unless it has the
 /// permit.
 pub(super) fn cpu_deadline(slow: Option<&SlowScriptPermit>) -> Arc<dyn ExecutionDeadline> {
-    let time = if slow.is_some() {
-        SLOW_SCRIPT_CPU_TIME_MAX
-    } else {
-        FIRST_ATTEMPT_CPU_TIME_MAX
-    };
+    let time = if slow.is_some() { SLOW_SCRIPT_CPU_TIME_MAX } else { FIRST_ATTEMPT_CPU_TIME_MAX };
     Arc::new(CpuTimeDeadline {
         disconnected: slow.map(|permit| permit.disconnected.clone()),
         cpu_time_limit: thread_cpu_time() + time,
@@ -171,11 +164,7 @@ impl ExecutionDeadline for CpuTimeDeadline {
     }
 
     fn has_passed(&self) -> bool {
-        if self
-            .disconnected
-            .as_ref()
-            .is_some_and(CancellationToken::is_cancelled)
-        {
+        if self.disconnected.as_ref().is_some_and(CancellationToken::is_cancelled) {
             return true;
         }
         let mut earliest = self.next_check.lock().expect("a panic ends the process");

@@ -70,10 +70,7 @@ impl SlowScriptTimeTracker {
                 env.deadline = Some(Arc::new(ExpiredDeadline));
                 return Reply::Nil;
             }
-            let first_slice = env
-                .deadline
-                .clone()
-                .filter(|deadline| !deadline.is_hard_deadline());
+            let first_slice = env.deadline.clone().filter(|deadline| !deadline.is_hard_deadline());
             let left = SCRIPT_RUN_TIME_MAX
                 .saturating_sub(Duration::from_millis(spent_ms.load(Ordering::Relaxed)));
             if left.is_zero() {
@@ -97,10 +94,7 @@ impl SlowScriptTimeTracker {
                 None => began.elapsed(),
             };
             if took >= FIRST_ATTEMPT_CPU_TIME_MAX {
-                spent_ms.fetch_add(
-                    u64::try_from(took.as_millis()).unwrap_or(0),
-                    Ordering::Relaxed,
-                );
+                spent_ms.fetch_add(u64::try_from(took.as_millis()).unwrap_or(0), Ordering::Relaxed);
             }
             reply
         })
@@ -155,8 +149,7 @@ impl CompiledScripts {
         let source = source.clone();
         let script = Arc::new(keys.quotas.run_blocking(user, || compile(source)).await?);
         let bytes = CACHE_ENTRY_OVERHEAD_BYTES + script.memory_bytes();
-        self.lock_cache()
-            .put(user, script.sha().to_owned(), script.clone(), bytes);
+        self.lock_cache().put(user, script.sha().to_owned(), script.clone(), bytes);
         Ok(script)
     }
 
@@ -169,9 +162,7 @@ impl CompiledScripts {
         source: ScriptSource,
         args: &[Bytes],
     ) -> Result<ScriptCall, Reply> {
-        let count = std::str::from_utf8(&args[1])
-            .ok()
-            .and_then(|text| text.parse::<i64>().ok());
+        let count = std::str::from_utf8(&args[1]).ok().and_then(|text| text.parse::<i64>().ok());
         let count = count.ok_or_else(|| Reply::error("value is not an integer or out of range"))?;
         let count =
             usize::try_from(count).map_err(|_| Reply::error("Number of keys can't be negative"))?;
@@ -203,13 +194,12 @@ impl CompiledScripts {
         let is_flush_mode =
             |word: &Bytes| matches!(&word.to_ascii_lowercase()[..], b"sync" | b"async");
         match (&args[0].to_ascii_lowercase()[..], &args[1..]) {
-            (b"load", [source]) => Ok(Reply::bulk_text(
-                self.get_or_compile(keys, user, source).await?.sha(),
-            )),
+            (b"load", [source]) => {
+                Ok(Reply::bulk_text(self.get_or_compile(keys, user, source).await?.sha()))
+            }
             (b"exists", shas @ [_, ..]) => {
-                let known = shas
-                    .iter()
-                    .map(|sha| Reply::from_bool(self.find_by_sha(user, sha).is_some()));
+                let known =
+                    shas.iter().map(|sha| Reply::from_bool(self.find_by_sha(user, sha).is_some()));
                 Ok(Reply::Array(known.collect()))
             }
             (b"flush", mode @ ([] | [_])) if mode.iter().all(is_flush_mode) => {
@@ -226,9 +216,9 @@ impl CompiledScripts {
                 Ok(Reply::OK)
             }
             // There is no need to kill a script: each has a time limit, and blocks only its own key.
-            (b"kill", []) => Err(Reply::Error(
-                "NOTBUSY No scripts in execution right now.".to_owned(),
-            )),
+            (b"kill", []) => {
+                Err(Reply::Error("NOTBUSY No scripts in execution right now.".to_owned()))
+            }
             _ => Err(Reply::error(
                 "SCRIPT takes LOAD SOURCE, EXISTS SHA1..., FLUSH [SYNC|ASYNC] or KILL",
             )),

@@ -21,12 +21,7 @@ pub(super) struct ClientState {
 
 impl ClientState {
     pub(super) const fn new(id: u64) -> Self {
-        Self {
-            id,
-            name: Bytes::new(),
-            resp_version: 2,
-            database: 0,
-        }
+        Self { id, name: Bytes::new(), resp_version: 2, database: 0 }
     }
 
     pub(super) fn set_name(&mut self, name: &[u8]) -> Result<(), Reply> {
@@ -59,13 +54,8 @@ const CONFIG_GET_SETTINGS: [(&str, &str); 8] = [
 
 /// Name fragments of the Redis settings that only tune in-memory encodings. `CONFIG SET` accepts and
 /// ignores these settings, since clients cannot observe their effect.
-const IGNORED_ENCODING_SETTINGS: [&str; 5] = [
-    "-listpack-",
-    "-ziplist-",
-    "-intset-",
-    "list-compress",
-    "lazyfree",
-];
+const IGNORED_ENCODING_SETTINGS: [&str; 5] =
+    ["-listpack-", "-ziplist-", "-intset-", "list-compress", "lazyfree"];
 
 /// Handles `PING`. `database` is `None` if the user has no access, so the reply reveals nothing about it.
 pub(super) fn on_ping(
@@ -78,22 +68,14 @@ pub(super) fn on_ping(
         [text] => Reply::Bulk(text.clone()),
         _ => return Err(Reply::wrong_arity_error("ping")),
     };
-    frontend
-        .readiness
-        .check_can_serve_database(database)
-        .map(|()| reply)
+    frontend.readiness.check_can_serve_database(database).map(|()| reply)
 }
 
 /// Handles `TIME` with the cluster's time: seconds and microseconds.
 pub(super) fn on_time(frontend: &RedisFrontend) -> Result<Reply, Reply> {
-    let now_ms = frontend
-        .host
-        .cluster_time_ms()
-        .ok_or_else(clock_unsynced_error)?;
+    let now_ms = frontend.host.cluster_time_ms().ok_or_else(clock_unsynced_error)?;
     let parts = [now_ms / 1_000, now_ms % 1_000 * 1_000];
-    Ok(Reply::Array(
-        parts.map(|part| Reply::bulk_text(part.to_string())).into(),
-    ))
+    Ok(Reply::Array(parts.map(|part| Reply::bulk_text(part.to_string())).into()))
 }
 
 /// Handles `FUNCTION`. No functions are stored, so flushing them succeeds.
@@ -160,9 +142,7 @@ pub(super) fn on_config(args: &[Bytes]) -> Result<Reply, Reply> {
             &format!("CONFIG GET takes at most {CONFIG_GET_PATTERNS_MAX} patterns"),
         )),
         (b"get", patterns @ [_, ..]) => {
-            let globs = patterns
-                .iter()
-                .map(|pattern| Glob::new(&pattern.to_ascii_lowercase()));
+            let globs = patterns.iter().map(|pattern| Glob::new(&pattern.to_ascii_lowercase()));
             let globs = globs.collect::<Result<Vec<_>, _>>()?;
             let matches = |name: &str| globs.iter().any(|glob| glob.matches(name.as_bytes()));
             let found = CONFIG_GET_SETTINGS.iter().filter(|(name, _)| matches(name));
@@ -174,9 +154,7 @@ pub(super) fn on_config(args: &[Bytes]) -> Result<Reply, Reply> {
             let name = truncate_arg(name).to_lowercase();
             let is_unchanged = |set: &(&str, &str)| set.0 == name && set.1.as_bytes() == value;
             if CONFIG_GET_SETTINGS.iter().any(is_unchanged)
-                || IGNORED_ENCODING_SETTINGS
-                    .iter()
-                    .any(|part| name.contains(part))
+                || IGNORED_ENCODING_SETTINGS.iter().any(|part| name.contains(part))
             {
                 return Ok(Reply::OK);
             }
@@ -185,8 +163,6 @@ pub(super) fn on_config(args: &[Bytes]) -> Result<Reply, Reply> {
             Err(Reply::error(&message))
         }
         (b"resetstat", []) => Ok(Reply::OK),
-        _ => Err(Reply::error(
-            "only CONFIG GET, RESETSTAT and SET are supported",
-        )),
+        _ => Err(Reply::error("only CONFIG GET, RESETSTAT and SET are supported")),
     }
 }

@@ -133,10 +133,7 @@ impl RedisSession {
 
     /// Returns the memory held by the commands queued since `MULTI`.
     pub(super) fn transaction_bytes(&self) -> QueuedBytes {
-        self.transaction
-            .as_ref()
-            .map(|open| open.bytes)
-            .unwrap_or_default()
+        self.transaction.as_ref().map(|open| open.bytes).unwrap_or_default()
     }
 
     /// Returns true if the client has authenticated.
@@ -146,9 +143,7 @@ impl RedisSession {
 
     /// Queues a reply behind those of all earlier commands.
     pub(super) async fn queue_reply(&mut self, reply: Reply) -> Result<(), Disconnect> {
-        self.outbox
-            .send(self.client.resp_version, PendingReply::Ready(reply))
-            .await
+        self.outbox.send(self.client.resp_version, PendingReply::Ready(reply)).await
     }
 
     /// Checks and runs one Redis command, and queues its reply.
@@ -170,21 +165,15 @@ impl RedisSession {
                 return self.queue_reply(rejection).await;
             }
         };
-        if let Some(open) = self
-            .transaction
-            .as_mut()
-            .filter(|_| !command.has_flag(CommandFlag::Immediate))
+        if let Some(open) =
+            self.transaction.as_mut().filter(|_| !command.has_flag(CommandFlag::Immediate))
         {
             let queued = open.queue_command(command, argv, &self.watch, self.frontend.multi);
             open.is_aborted |= queued.is_err();
-            return self
-                .queue_reply(queued.err().unwrap_or(Reply::Simple("QUEUED")))
-                .await;
+            return self.queue_reply(queued.err().unwrap_or(Reply::Simple("QUEUED"))).await;
         }
         if let CommandHandler::Subscription(change) = command.handler {
-            let replies = self
-                .subscriber
-                .change_subscriptions(command.name, change, &argv[1..]);
+            let replies = self.subscriber.change_subscriptions(command.name, change, &argv[1..]);
             for reply in replies.unwrap_or_else(|rejection| vec![rejection]) {
                 self.queue_reply(reply).await?;
             }
@@ -223,9 +212,7 @@ impl RedisSession {
         {
             return Ok(());
         }
-        self.subscriber
-            .subscribed_names()
-            .try_for_each(|name| self.check_channel_access(name))
+        self.subscriber.subscribed_names().try_for_each(|name| self.check_channel_access(name))
     }
 
     fn check_channel_access(&self, name: &[u8]) -> Result<(), Reply> {
@@ -254,24 +241,14 @@ impl RedisSession {
     /// Fails if the user may not act on this database with `role`.
     pub(super) fn check_database_access(&self, number: u32, role: Role) -> Result<(), Reply> {
         let user = self.principal()?;
-        let right = AccessRight::new(
-            role,
-            Resource::Bucket(self.frontend.key_queues.bucket_name(number)),
-        );
-        self.frontend
-            .host
-            .access_table()
-            .authorize(user, right)
-            .map_err(|why| error_reply(&why))
+        let right =
+            AccessRight::new(role, Resource::Bucket(self.frontend.key_queues.bucket_name(number)));
+        self.frontend.host.access_table().authorize(user, right).map_err(|why| error_reply(&why))
     }
 
     /// Runs `PUBSUB`, and leaves out the channels that the user may not read.
     pub(super) async fn on_pubsub_introspection(&self, args: &[Bytes]) -> Result<Reply, Reply> {
-        let mut reply = self
-            .frontend
-            .channels
-            .on_pubsub(&self.caller.user, args)
-            .await?;
+        let mut reply = self.frontend.channels.on_pubsub(&self.caller.user, args).await?;
         if let Reply::Array(parts) = &mut reply {
             parts.retain(
                 |part| !matches!(part, Reply::Bulk(name) if self.check_channel_access(name).is_err()),
@@ -349,10 +326,7 @@ impl RedisSession {
         // In a sorted bucket, each member has its own queue, so sharing a key does not order commands.
         let key = key.filter(|key| {
             check_key_length(key).is_ok()
-                && self
-                    .frontend
-                    .key_queues
-                    .is_known_one_record_per_key(database)
+                && self.frontend.key_queues.is_known_one_record_per_key(database)
         });
         let mut footprint = PipelinedKeyAccess {
             // Copy the key, so that an idle connection does not keep the command's buffer alive.
@@ -392,18 +366,11 @@ impl RedisSession {
         let call = self
             .frontend
             .script_cache()?
-            .parse_eval(
-                &self.frontend.key_queues,
-                &self.caller.user,
-                command,
-                source,
-                args,
-            )
+            .parse_eval(&self.frontend.key_queues, &self.caller.user, command, source, args)
             .await?;
         Ok((
             call.keys.first().cloned(),
-            self.slow_script_time
-                .script_to_key_command(self.caller.clone(), call),
+            self.slow_script_time.script_to_key_command(self.caller.clone(), call),
         ))
     }
 
@@ -431,8 +398,7 @@ impl RedisSession {
     /// Charges memory that is already in use to the user's response pool. Reads wait while that is full.
     pub(super) fn charge_response_memory(&self, bytes: usize) -> ByteLease {
         let pool = &self.frontend.host.buffers.responses;
-        pool.sub_pool_for_user(&self.caller.user)
-            .reserve_without_waiting(bytes)
+        pool.sub_pool_for_user(&self.caller.user).reserve_without_waiting(bytes)
     }
 
     /// Charges a reply to the user's response pool until it is sent or dropped.
@@ -469,10 +435,7 @@ impl RedisSession {
                 let count = target
                     .min(KEY_COMMANDS_IN_FLIGHT_MIN + permits.len())
                     .saturating_sub(receivers.len());
-                let group = steps
-                    .by_ref()
-                    .take(count)
-                    .inspect(|(_, step)| writes |= step.writes);
+                let group = steps.by_ref().take(count).inspect(|(_, step)| writes |= step.writes);
                 receivers.extend(self.frontend.key_queues.submit_for_many_keys(
                     &self.caller,
                     database,
@@ -482,9 +445,8 @@ impl RedisSession {
             }
             permits.truncate(receivers.len().saturating_sub(KEY_COMMANDS_IN_FLIGHT_MIN));
             let Some(oldest) = receivers.pop_front() else {
-                if let Some(Reply::Bulk(last)) = replies
-                    .iter_mut()
-                    .rfind(|reply| matches!(reply, Reply::Bulk(_)))
+                if let Some(Reply::Bulk(last)) =
+                    replies.iter_mut().rfind(|reply| matches!(reply, Reply::Bulk(_)))
                 {
                     *last = lease.attach_to_bytes(std::mem::take(last));
                 }
@@ -513,11 +475,7 @@ impl RedisSession {
                 status = status.and(self.frontend.await_reply_memory(&self.caller, &lease).await);
             }
             let status = status.and_then(|()| {
-                if steps.len() == 0 {
-                    Ok(())
-                } else {
-                    self.check_command_may_continue()
-                }
+                if steps.len() == 0 { Ok(()) } else { self.check_command_may_continue() }
             });
             replies.push(reply);
             if !has_failed && let Err(error) = status {
@@ -539,22 +497,15 @@ impl RedisSession {
         command: &CommandSpec,
         records: Vec<Name>,
     ) -> Vec<Reply> {
-        let step = command
-            .to_key_command(&[])
-            .expect("the command works on a key");
-        let steps = records
-            .into_iter()
-            .map(move |record| (record, step.clone()));
+        let step = command.to_key_command(&[]).expect("the command works on a key");
+        let steps = records.into_iter().map(move |record| (record, step.clone()));
         self.run_key_commands(database, Box::new(steps)).await
     }
 
     /// Returns the bucket of the selected database.
     pub(super) async fn selected_database(&self) -> Result<Arc<Database>, Reply> {
-        self.database_by_number(
-            self.client.database,
-            self.database_role.unwrap_or(Role::Read),
-        )
-        .await
+        self.database_by_number(self.client.database, self.database_role.unwrap_or(Role::Read))
+            .await
     }
 
     /// Returns the bucket of the database with this number, if the user may act on it with `role`.
@@ -566,10 +517,7 @@ impl RedisSession {
         self.check_database_access(number, role)?;
         self.reject_if_node_starting()?;
         let user = self.principal()?;
-        self.frontend
-            .key_queues
-            .get_or_create_database(user, number)
-            .await
+        self.frontend.key_queues.get_or_create_database(user, number).await
     }
 
     /// Rejects a command that needs the cluster while the node is starting. Commands that only change the
@@ -580,9 +528,7 @@ impl RedisSession {
         if host.is_ready() || host.is_draining() {
             return Ok(());
         }
-        Err(verbatim_error_reply(
-            "LOADING the node has just started and is not ready yet",
-        ))
+        Err(verbatim_error_reply("LOADING the node has just started and is not ready yet"))
     }
 
     /// Returns the authenticated user, or the error `NOAUTH`.
@@ -610,18 +556,10 @@ impl RedisSession {
             return Err(Reply::error("syntax error"));
         };
         let token = String::from_utf8_lossy(token);
-        let user = self
-            .frontend
-            .host
-            .authenticate_token(&token)
-            .map_err(|why| {
-                self.frontend
-                    .host
-                    .audit_rejection(&token, "AUTH", &why.to_string());
-                verbatim_error_reply(
-                    "WRONGPASS invalid username-password pair or user is disabled.",
-                )
-            })?;
+        let user = self.frontend.host.authenticate_token(&token).map_err(|why| {
+            self.frontend.host.audit_rejection(&token, "AUTH", &why.to_string());
+            verbatim_error_reply("WRONGPASS invalid username-password pair or user is disabled.")
+        })?;
         let principal = user.principal.clone();
         // Drop the previous user's subscriptions, which would otherwise survive that user's revocation.
         if self
@@ -632,10 +570,7 @@ impl RedisSession {
             self.subscriber.unsubscribe_all_silently();
         }
         if self.handle.set_authenticated_user(user).is_err() {
-            self.frontend
-                .host
-                .metrics
-                .count_rejected(quorate_wire::Limit::RedisConnections);
+            self.frontend.host.metrics.count_rejected(quorate_wire::Limit::RedisConnections);
             self.frontend.stats.count_rejected();
             self.caller.aborted.cancel();
             return Err(Reply::error("max number of clients reached"));
@@ -643,12 +578,8 @@ impl RedisSession {
         self.subscriber.user.clone_from(&principal.name);
         let caller = Arc::make_mut(&mut self.caller);
         caller.user.clone_from(&principal.name);
-        caller.reply_pool = self
-            .frontend
-            .key_queues
-            .quotas
-            .reply_pool
-            .sub_pool_for_user(&principal.name);
+        caller.reply_pool =
+            self.frontend.key_queues.quotas.reply_pool.sub_pool_for_user(&principal.name);
         self.user = Some(principal);
         Ok(Reply::OK)
     }
@@ -666,9 +597,7 @@ impl RedisSession {
         while let Some(option) = args.next() {
             match (&option.to_ascii_lowercase()[..], args.next()) {
                 (b"auth", Some(_)) => {
-                    let token = args
-                        .next()
-                        .ok_or_else(|| Reply::wrong_arity_error("hello"))?;
+                    let token = args.next().ok_or_else(|| Reply::wrong_arity_error("hello"))?;
                     self.authenticate(std::slice::from_ref(token))?;
                 }
                 (b"setname", Some(name)) => self.client.set_name(name)?,
@@ -687,9 +616,7 @@ impl RedisSession {
     }
 
     pub(super) fn on_select(&mut self, number: &Bytes) -> Result<Reply, Reply> {
-        let number = std::str::from_utf8(number)
-            .ok()
-            .and_then(|text| text.parse().ok());
+        let number = std::str::from_utf8(number).ok().and_then(|text| text.parse().ok());
         let number = number.ok_or_else(|| Reply::error("invalid DB index"))?;
         if number >= REDIS_DATABASES {
             return Err(Reply::error("DB index is out of range"));

@@ -168,14 +168,7 @@ impl RedisFrontend {
     ) {
         loop {
             sleep(MEMORY_WAIT_TIMEOUT / 4).await;
-            if self
-                .host
-                .buffers
-                .responses
-                .sub_pool_for_user(&caller.user)
-                .is_full()
-                && holds()
-            {
+            if self.host.buffers.responses.sub_pool_for_user(&caller.user).is_full() && holds() {
                 return;
             }
         }
@@ -183,10 +176,7 @@ impl RedisFrontend {
 
     /// Counts and returns the error for a reply that does not fit into memory.
     pub(super) fn no_memory_error(&self) -> Reply {
-        error_reply(&count_and_build_overload_error(
-            Limit::AnswerBytes,
-            &self.host.metrics,
-        ))
+        error_reply(&count_and_build_overload_error(Limit::AnswerBytes, &self.host.metrics))
     }
 
     /// Fails if a reply that is put together from many requests has become too large.

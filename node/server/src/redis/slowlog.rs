@@ -27,9 +27,7 @@ pub(super) async fn on_slowlog(
             .parse()
             .map_err(|_| Reply::error("count should be greater than or equal to -1"))?,
         (b"len", []) => {
-            return Ok(Reply::from_count(
-                fetch_slow_requests(frontend, user).await?.len(),
-            ));
+            return Ok(Reply::from_count(fetch_slow_requests(frontend, user).await?.len()));
         }
         (b"reset", []) => {
             let now_ms = frontend.host.clock.now().wall_ms;
@@ -37,15 +35,11 @@ pub(super) async fn on_slowlog(
             return Ok(Reply::OK);
         }
         _ => {
-            return Err(Reply::error(
-                "only SLOWLOG GET, LEN and RESET are supported",
-            ));
+            return Err(Reply::error("only SLOWLOG GET, LEN and RESET are supported"));
         }
     };
     let requests = fetch_slow_requests(frontend, user).await?;
-    Ok(Reply::Array(
-        requests.iter().take(count).map(entry_reply).collect(),
-    ))
+    Ok(Reply::Array(requests.iter().take(count).map(entry_reply).collect()))
 }
 
 async fn fetch_slow_requests(

@@ -25,10 +25,7 @@ pub(super) fn redis_hex_id(bytes: &[u8]) -> String {
 impl Stats {
     /// `seed` must differ in every process.
     pub(super) fn new(seed: u64) -> Self {
-        Self {
-            run_id: redis_hex_id(&seed.to_le_bytes()),
-            ..Self::default()
-        }
+        Self { run_id: redis_hex_id(&seed.to_le_bytes()), ..Self::default() }
     }
 
     pub(super) fn count_command(&self) {

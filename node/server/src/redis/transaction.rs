@@ -62,9 +62,7 @@ pub(super) struct Transaction {
 /// Returns the error for an operation that needs atomicity across keys. It avoids `CROSSSLOT`, which would
 /// wrongly suggest hash tags as a fix.
 pub(super) fn cross_key_atomicity_error(why: &str) -> Reply {
-    Reply::error(&format!(
-        "only one key changes at a time, {why}; nothing was applied"
-    ))
+    Reply::error(&format!("only one key changes at a time, {why}; nothing was applied"))
 }
 
 /// Returns the error for a command that changes several keys atomically in Redis.
@@ -73,10 +71,7 @@ pub(super) fn cross_key_command_error(command: &CommandSpec) -> Reply {
 }
 
 pub(super) fn forbidden_in_multi_error(command: &CommandSpec) -> Reply {
-    Reply::error(&format!(
-        "'{}' is not possible in a transaction",
-        command.name
-    ))
+    Reply::error(&format!("'{}' is not possible in a transaction", command.name))
 }
 
 impl Transaction {
@@ -95,11 +90,7 @@ impl Transaction {
             return Err(cross_key_command_error(command));
         }
         let bytes = argv_memory_bytes(&argv);
-        let argv = if bytes <= ALWAYS_GRANTED_LEASE_BYTES {
-            deep_copy_argv(&argv)
-        } else {
-            argv
-        };
+        let argv = if bytes <= ALWAYS_GRANTED_LEASE_BYTES { deep_copy_argv(&argv) } else { argv };
         let key = command.sole_key(&argv).cloned();
         if let WatchState::Key { key: watched, .. } = watch {
             self.key.get_or_insert_with(|| watched.clone());
@@ -123,12 +114,8 @@ impl Transaction {
             }
         }
         self.bytes.total += bytes + QUEUED_OVERHEAD_BYTES;
-        self.bytes.small_commands += QUEUED_OVERHEAD_BYTES
-            + if bytes <= ALWAYS_GRANTED_LEASE_BYTES {
-                bytes
-            } else {
-                0
-            };
+        self.bytes.small_commands +=
+            QUEUED_OVERHEAD_BYTES + if bytes <= ALWAYS_GRANTED_LEASE_BYTES { bytes } else { 0 };
         self.queued.push(QueuedCommand { command, argv, key });
         Ok(())
     }
@@ -148,10 +135,7 @@ mod tests {
     ) -> Result<bool, String> {
         let mut transaction = Transaction::default();
         for command in commands.split(", ") {
-            let argv: Argv = command
-                .split(' ')
-                .map(|word| word.to_owned().into())
-                .collect();
+            let argv: Argv = command.split(' ').map(|word| word.to_owned().into()).collect();
             let pushed = transaction.queue_command(
                 lookup_and_check_arity(&argv).unwrap(),
                 argv,
@@ -165,37 +149,17 @@ mod tests {
 
     #[test]
     fn multi_key_transaction_needs_in_order_setting_and_no_watch() {
-        let watch = WatchState::Key {
-            database: 0,
-            key: "a".into(),
-            version: 1,
-            bucket_id: 1,
-        };
+        let watch = WatchState::Key { database: 0, key: "a".into(), version: 1, bucket_id: 1 };
         let atomic = "set a 1, publish c m, eval x 1 a, blpop a 0, mget a, eval x 0";
-        assert_eq!(
-            queue(atomic, &watch, MultiKeyTransactionPolicy::Reject),
-            Ok(false)
-        );
-        for batch in [
-            "set a 1, set b 1",
-            "mset a 1 b 1",
-            "blpop a b 0",
-            "get a, dbsize",
-            "sunion a",
-        ] {
-            let rejection = queue(
-                batch,
-                &WatchState::Unwatched,
-                MultiKeyTransactionPolicy::Reject,
-            )
-            .unwrap_err();
+        assert_eq!(queue(atomic, &watch, MultiKeyTransactionPolicy::Reject), Ok(false));
+        for batch in
+            ["set a 1, set b 1", "mset a 1 b 1", "blpop a b 0", "get a, dbsize", "sunion a"]
+        {
+            let rejection = queue(batch, &WatchState::Unwatched, MultiKeyTransactionPolicy::Reject)
+                .unwrap_err();
             assert!(rejection.contains("redis_multi") && !rejection.contains("CROSSSLOT"));
             assert_eq!(
-                queue(
-                    batch,
-                    &WatchState::Unwatched,
-                    MultiKeyTransactionPolicy::InOrder
-                ),
+                queue(batch, &WatchState::Unwatched, MultiKeyTransactionPolicy::InOrder),
                 Ok(true)
             );
             assert!(
@@ -206,12 +170,8 @@ mod tests {
         }
         assert!(queue("set b 1", &watch, MultiKeyTransactionPolicy::InOrder).is_err());
         assert!(
-            queue(
-                "rename a b",
-                &WatchState::Unwatched,
-                MultiKeyTransactionPolicy::InOrder
-            )
-            .is_err()
+            queue("rename a b", &WatchState::Unwatched, MultiKeyTransactionPolicy::InOrder)
+                .is_err()
         );
     }
 }

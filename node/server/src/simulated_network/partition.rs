@@ -120,11 +120,7 @@ impl PartitionSimulator {
         socket: Arc<dyn AsyncUdpSocket>,
         on_crossing: impl Fn(&Transmit<'_>) + Send + Sync + 'static,
     ) -> Arc<dyn AsyncUdpSocket> {
-        Arc::new(PartitionedSocket {
-            socket,
-            partition: self,
-            on_crossing,
-        })
+        Arc::new(PartitionedSocket { socket, partition: self, on_crossing })
     }
 }
 

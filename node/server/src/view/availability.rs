@@ -35,9 +35,7 @@ impl<'a> UsableNodes<'a> {
         };
         let mut unavailable = names(&|node| {
             is_down_or_unresponsive(node)
-                || node_health_conditions(node)
-                    .iter()
-                    .any(condition_excludes_from_quorum)
+                || node_health_conditions(node).iter().any(condition_excludes_from_quorum)
         });
         unavailable.extend(down.iter().cloned());
         Self {
@@ -71,25 +69,17 @@ impl<'a> UsableNodes<'a> {
     /// Returns how many members would still be running, and how many there are in total.
     pub fn running_and_total_members(&self) -> (usize, usize) {
         let members = self.ring.members();
-        let left = members
-            .iter()
-            .filter(|member| self.node_is_available(member.id));
+        let left = members.iter().filter(|member| self.node_is_available(member.id));
         (left.count(), members.len())
     }
 
     /// Returns the sites that would still have a running node, or the ring's home site if none would.
     pub fn surviving_sites(&self) -> Vec<&str> {
         let is_left = |site: &&str| {
-            self.ring
-                .members_in_site(site)
-                .any(|member| self.node_is_available(member.id))
+            self.ring.members_in_site(site).any(|member| self.node_is_available(member.id))
         };
         let left: Vec<&str> = self.ring.sites().filter(is_left).collect();
-        if left.is_empty() {
-            vec![self.ring.default_bucket_site()]
-        } else {
-            left
-        }
+        if left.is_empty() { vec![self.ring.default_bucket_site()] } else { left }
     }
 
     /// Whether a majority of the members would be left, which changes to the ring and to buckets need.
@@ -137,22 +127,14 @@ impl PartitionsWithoutQuorum {
         // Any other member of the site can serve as a fallback, but does not count towards PR or PW.
         let serving = ring.owners_serving_site(Partition(0), bucket.placement(), site);
         let serving = serving.filter(|_| bucket.sloppy && !is_strong);
-        let members = serving
-            .iter()
-            .flat_map(|owners| ring.members_in_site(owners.site));
+        let members = serving.iter().flat_map(|owners| ring.members_in_site(owners.site));
         let members: Vec<NodeId> = members.map(|member| member.id).collect();
         let is_met_sloppily = |quorum: &Quorum, usable: &dyn Fn(NodeId) -> bool| {
-            let spare = members
-                .iter()
-                .copied()
-                .filter(|id| !quorum.has_voter(*id) && usable(*id));
+            let spare = members.iter().copied().filter(|id| !quorum.has_voter(*id) && usable(*id));
             let spare: Vec<NodeId> = spare.take(bucket.n.into()).collect();
             quorum.is_met_with_fallbacks(usable, SloppyFallbacks::Spare(&spare))
         };
-        let mut missing = Self {
-            min_replicas: usize::MAX,
-            ..Self::default()
-        };
+        let mut missing = Self { min_replicas: usize::MAX, ..Self::default() };
         for partition in (0..ring.partitions().count()).map(Partition) {
             let threshold = Threshold::default_for_writes(bucket);
             let write = Quorum::for_local_site(threshold, ring, partition, bucket, site);
@@ -160,9 +142,7 @@ impl PartitionsWithoutQuorum {
             let running = write.count_primary_votes(|id| nodes.node_is_available(id));
             let has_data = read.voters().any(reads);
             // A fallback does not coordinate a write that every replica has rejected.
-            let is_rejected = write
-                .voters()
-                .all(|id| nodes.node_is_available(id) && !writes(id));
+            let is_rejected = write.voters().all(|id| nodes.node_is_available(id) && !writes(id));
             missing.min_replicas = missing.min_replicas.min(running);
             missing.strict_reads += u32::from(!read.is_met(reads));
             missing.strict_writes += u32::from(!write.is_met(writes));
@@ -206,12 +186,8 @@ pub(super) fn unavailable_operations(
         let mut counted = BTreeMap::new();
         for bucket in buckets {
             let is_strong = bucket.mode == Mode::Strong;
-            let settings = (
-                bucket.placement(),
-                QuorumSettings::from_bucket(bucket),
-                bucket.sloppy,
-                is_strong,
-            );
+            let settings =
+                (bucket.placement(), QuorumSettings::from_bucket(bucket), bucket.sloppy, is_strong);
             let missing = *counted
                 .entry(settings)
                 .or_insert_with(|| PartitionsWithoutQuorum::count(bucket, site, nodes));
@@ -220,22 +196,16 @@ pub(super) fn unavailable_operations(
                 ("reads", true, missing.reads),
                 ("writes", true, missing.writes),
                 ("range_queries", bucket.sorted, missing.strict_reads),
-                (
-                    "index_queries",
-                    !bucket.indexes.is_empty(),
-                    entirely(missing.strict_reads),
-                ),
+                ("index_queries", !bucket.indexes.is_empty(), entirely(missing.strict_reads)),
                 ("key_listings", true, entirely(missing.listings)),
                 ("feeds", bucket.feed_ms != 0, missing.majority),
             ] {
-                failing.extend(
-                    (is_offered && partitions != 0).then(|| UnavailableOperation {
-                        bucket: bucket.name.clone(),
-                        site: nodes.ring.has_several_sites().then(|| site.to_owned()),
-                        operation,
-                        share: f64::from(partitions) / f64::from(all),
-                    }),
-                );
+                failing.extend((is_offered && partitions != 0).then(|| UnavailableOperation {
+                    bucket: bucket.name.clone(),
+                    site: nodes.ring.has_several_sites().then(|| site.to_owned()),
+                    operation,
+                    share: f64::from(partitions) / f64::from(all),
+                }));
             }
         }
     }

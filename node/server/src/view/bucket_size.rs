@@ -52,11 +52,7 @@ pub(crate) struct BucketSample<'a> {
 
 impl SizeView {
     pub(crate) fn new(sample: &BucketSample<'_>) -> Self {
-        let BucketSample {
-            listed,
-            last_token,
-            sizes,
-        } = *sample;
+        let BucketSample { listed, last_token, sizes } = *sample;
         let collections: Vec<_> = listed.chunk_by(|a, b| a.key == b.key).collect();
         let seen = [collections.len(), listed.len()].map(|count| count as u64);
         // The last collection may be cut off, so an estimate uses only what lies before it.
@@ -80,16 +76,9 @@ impl SizeView {
         let bytes = if accuracy == Accuracy::AtLeast || sizes.len() as u64 == items {
             amount(read, accuracy)
         } else {
-            amount(
-                extrapolate(read, items, sizes.len() as u64),
-                Accuracy::Estimate,
-            )
+            amount(extrapolate(read, items, sizes.len() as u64), Accuracy::Estimate)
         };
-        Self {
-            keys: amount(keys, accuracy),
-            items: amount(items, accuracy),
-            bytes,
-        }
+        Self { keys: amount(keys, accuracy), items: amount(items, accuracy), bytes }
     }
 }
 
@@ -129,14 +118,8 @@ mod tests {
     fn bucket_size_is_exact_only_if_fully_counted() {
         use Accuracy::{Estimate, Exact};
         assert_eq!(parts(&measure(0, 1, 0)), [(0, Exact); 3]);
-        assert_eq!(
-            parts(&measure(1, 2, 2)),
-            [(1, Exact), (2, Exact), (40, Exact)]
-        );
-        assert_eq!(
-            parts(&measure(5, 2, 10)),
-            [(5, Exact), (10, Exact), (200, Estimate)]
-        );
+        assert_eq!(parts(&measure(1, 2, 2)), [(1, Exact), (2, Exact), (40, Exact)]);
+        assert_eq!(parts(&measure(5, 2, 10)), [(5, Exact), (10, Exact), (200, Estimate)]);
     }
 
     #[test]

@@ -118,17 +118,12 @@ impl<'a> SiteView<'a> {
 /// side's reports are available.
 fn lag_between_sites(nodes: &[NodeStatus], site: &str, other: &str) -> Option<SiteLag> {
     let reports = |from: &str, about: &str| -> Vec<&SiteLag> {
-        let lags = nodes
-            .iter()
-            .filter(|node| node.site == from)
-            .flat_map(|node| &node.site_lags);
+        let lags = nodes.iter().filter(|node| node.site == from).flat_map(|node| &node.site_lags);
         lags.filter(|lag| lag.site == about).collect()
     };
     let sides = [reports(site, other), reports(other, site)];
     let ages = sides.iter().flatten().map(|lag| lag.agreed_seconds_ago);
-    let keys = sides
-        .iter()
-        .map(|side| side.iter().map(|lag| lag.behind_keys).sum());
+    let keys = sides.iter().map(|side| side.iter().map(|lag| lag.behind_keys).sum());
     Some(SiteLag {
         site: other.to_owned(),
         // The age is unknown if any pair of replicas has never been in sync.
@@ -234,9 +229,7 @@ impl<'a> NodeView<'a> {
             repaired: reported(node.repaired),
             gaps: reported(node.gaps),
             quarantine: reported(node.quarantine),
-            unreachable: unreachable
-                .map(|(peer, why)| (peer.as_str(), why.as_str()))
-                .collect(),
+            unreachable: unreachable.map(|(peer, why)| (peer.as_str(), why.as_str())).collect(),
             unreachable_causes: node
                 .connect_failures()
                 .map(|(peer, cause, _)| (peer, cause.as_str()))
@@ -245,10 +238,7 @@ impl<'a> NodeView<'a> {
             issuer: &node.issuer,
             trusted_issuers: &node.trusted_issuers,
             scrubbed_seconds_ago: node.scrubbed_seconds_ago,
-            oldest_pair: oldest_pair.map(|(peer, seconds)| OldestPair {
-                peer,
-                seconds: *seconds,
-            }),
+            oldest_pair: oldest_pair.map(|(peer, seconds)| OldestPair { peer, seconds: *seconds }),
         }
     }
 }
@@ -283,10 +273,7 @@ impl<'a> BucketView<'a> {
     pub fn new(bucket: &'a BucketInfo) -> Self {
         let rule = bucket.named_placement();
         Self {
-            settings: BucketInfo {
-                placed: None,
-                ..bucket.clone()
-            },
+            settings: BucketInfo { placed: None, ..bucket.clone() },
             placement: rule.map(|rule| rule.name.as_str()),
             sites: rule.map(|rule| &rule.counts),
         }

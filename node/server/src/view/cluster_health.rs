@@ -71,13 +71,7 @@ pub struct Condition {
 
 impl Condition {
     const fn new(kind: &'static str, severity: Severity, message: String) -> Self {
-        Self {
-            kind,
-            severity,
-            node: None,
-            message,
-            command: None,
-        }
+        Self { kind, severity, node: None, message, command: None }
     }
 
     fn with_node(mut self, node: &str) -> Self {
@@ -94,9 +88,7 @@ impl Condition {
 impl fmt::Display for Condition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)?;
-        self.command
-            .iter()
-            .try_for_each(|command| write!(f, ": {command}"))
+        self.command.iter().try_for_each(|command| write!(f, ": {command}"))
     }
 }
 
@@ -134,19 +126,13 @@ impl ClusterHealth {
         if unavailable.is_none() {
             let message =
                 "it is unknown which operations work: the ring or the buckets could not be read";
-            all.push(Condition::new(
-                "availability_unknown",
-                Warning,
-                message.to_owned(),
-            ));
+            all.push(Condition::new("availability_unknown", Warning, message.to_owned()));
         }
         let mut lost_sites: BTreeSet<&str> =
             members.iter().map(|node| node.site.as_str()).collect();
         lost_sites.retain(|site| {
             !site.is_empty()
-                && !members
-                    .iter()
-                    .any(|node| node.site == *site && node.state.is_alive())
+                && !members.iter().any(|node| node.site == *site && node.state.is_alive())
         });
         all.extend(lost_sites.iter().map(|site| {
             let message =
@@ -158,9 +144,7 @@ impl ClusterHealth {
             // Both sides of a network partition would otherwise be told to remove each other.
             let may_remove = has_majority && !lost_sites.contains(node.site.as_str());
             let liveness = liveness_condition(node, is_member(node), may_remove);
-            let found = liveness
-                .into_iter()
-                .chain(self_reported_conditions(node, has_majority));
+            let found = liveness.into_iter().chain(self_reported_conditions(node, has_majority));
             all.extend(found.map(|condition| condition.with_node(&node.name)));
         }
         if let Some(ring) = ring_change.filter(|ring| ring.state != Phase::Stable) {
@@ -177,39 +161,23 @@ impl ClusterHealth {
             );
         }
         all.extend(connection_conditions(nodes));
-        for GcBlocker {
-            node,
-            reason,
-            seconds,
-        } in nodes_blocking_tombstone_gc(nodes)
-        {
+        for GcBlocker { node, reason, seconds } in nodes_blocking_tombstone_gc(nodes) {
             let time = format_duration(*seconds);
             let message = format!("{node} has blocked tombstone GC for {time}: it {reason}");
             all.push(Condition::new("gc_blocked", Info, message).with_node(node));
         }
         let under_replicated = status.under_replicated.as_ref().map(ToString::to_string);
         for (kind, severity, message) in [
-            (
-                "majority_rebuilding",
-                Critical,
-                majority_rebuilding_warning(nodes),
-            ),
+            ("majority_rebuilding", Critical, majority_rebuilding_warning(nodes)),
             ("mixed_authorities", Warning, mixed_ca_warning(nodes)),
             ("under_replicated", Warning, under_replicated),
-            (
-                "upgrade_unfinished",
-                Info,
-                unfinished_upgrade_warning(status),
-            ),
+            ("upgrade_unfinished", Info, unfinished_upgrade_warning(status)),
         ] {
             all.extend(message.map(|message| Condition::new(kind, severity, message)));
         }
         // A node that is down is usually the cause of the other warnings.
         all.sort_by_key(|condition| (condition.severity, condition.kind != "node_down"));
-        Self {
-            conditions: all,
-            unavailable,
-        }
+        Self { conditions: all, unavailable }
     }
 }
 
@@ -268,10 +236,7 @@ fn availability_conditions(
     let describe = |failure: &UnavailableOperation| {
         let operation = failure.operation.replace('_', " ");
         if failure.share < 1.0 {
-            format!(
-                "{operation} ({:.0} % of keys)",
-                (failure.share * 100.0).ceil()
-            )
+            format!("{operation} ({:.0} % of keys)", (failure.share * 100.0).ceil())
         } else {
             operation
         }
@@ -279,21 +244,13 @@ fn availability_conditions(
     let mut groups: BTreeMap<_, Vec<&str>> = BTreeMap::new();
     for bucket in failing.chunk_by(|a, b| a.bucket == b.bucket && a.site == b.site) {
         let operations: Vec<String> = bucket.iter().map(describe).collect();
-        groups
-            .entry((&bucket[0].site, operations.join(", ")))
-            .or_default()
-            .push(&bucket[0].bucket);
+        groups.entry((&bucket[0].site, operations.join(", "))).or_default().push(&bucket[0].bucket);
     }
     // A node with a nearly full disk still stores the writes that others coordinate, for a while.
-    let verb = if usable.disk_full.is_empty() {
-        "fail"
-    } else {
-        "may fail"
-    };
+    let verb = if usable.disk_full.is_empty() { "fail" } else { "may fail" };
     let conditions = groups.into_iter().map(|((site, operations), buckets)| {
-        let clients = site
-            .as_ref()
-            .map_or_else(String::new, |site| format!(" for clients in {site}"));
+        let clients =
+            site.as_ref().map_or_else(String::new, |site| format!(" for clients in {site}"));
         let plural = if buckets.len() == 1 { "" } else { "s" };
         let buckets = format_truncated_name_list(&buckets);
         let message =
@@ -326,11 +283,9 @@ fn liveness_condition(node: &NodeStatus, is_member: bool, may_remove: bool) -> O
             );
             Condition::new("node_down", Warning, message).with_suggested_command(remove)
         }
-        NodeState::Down => Condition::new(
-            "node_down",
-            Warning,
-            format!("{name} is down or unreachable from here"),
-        ),
+        NodeState::Down => {
+            Condition::new("node_down", Warning, format!("{name} is down or unreachable from here"))
+        }
         NodeState::Suspect => unresponsive("is not responding; it may be down"),
         NodeState::Joining if node.applicant => {
             let message = format!(
@@ -351,25 +306,14 @@ fn liveness_condition(node: &NodeStatus, is_member: bool, may_remove: bool) -> O
 
 /// Returns the conditions that follow from a node's own report.
 fn self_reported_conditions(node: &NodeStatus, has_majority: bool) -> Vec<Condition> {
-    let NodeStatus {
-        name,
-        corrupt,
-        repaired,
-        quarantine,
-        ..
-    } = node;
+    let NodeStatus { name, corrupt, repaired, quarantine, .. } = node;
     let mut all = Vec::new();
     for found in node_health_conditions(node) {
-        let severity = if matches!(
-            found.kind,
-            ConditionKind::NotAdmitted | ConditionKind::LeftRing
-        ) {
+        let severity = if matches!(found.kind, ConditionKind::NotAdmitted | ConditionKind::LeftRing)
+        {
             Info
         } else if found.critical
-            || matches!(
-                found.kind,
-                ConditionKind::DiskFull | ConditionKind::DataLoss
-            )
+            || matches!(found.kind, ConditionKind::DiskFull | ConditionKind::DataLoss)
         {
             Critical
         } else {
@@ -433,11 +377,7 @@ fn self_reported_conditions(node: &NodeStatus, has_majority: bool) -> Vec<Condit
 /// Returns a condition for each failed connection between two live nodes. Also returns one for each node that
 /// may appear down only because of a certificate or network problem, which it cannot report itself.
 fn connection_conditions(nodes: &[NodeStatus]) -> Vec<Condition> {
-    let is_up = |name: &str| {
-        nodes
-            .iter()
-            .any(|node| node.name == name && node.state.is_alive())
-    };
+    let is_up = |name: &str| nodes.iter().any(|node| node.name == name && node.state.is_alive());
     let mut all = Vec::new();
     let mut explained = BTreeSet::new();
     for node in nodes {
@@ -509,8 +449,5 @@ fn unfinished_upgrade_warning(status: &ClusterStatus) -> Option<String> {
                 .to_owned()
         }
     };
-    Some(format!(
-        "the cluster is at version {}; {next}",
-        status.cluster_version
-    ))
+    Some(format!("the cluster is at version {}; {next}", status.cluster_version))
 }

@@ -64,10 +64,7 @@ impl<'a> NameView<'a> {
 
     /// Creates the view from the parts of a name.
     pub fn from_key_and_sort(key: &'a [u8], sort: &'a [u8]) -> Self {
-        Self {
-            key: KeyView::new(key),
-            sort: (!sort.is_empty()).then(|| SortView::new(sort)),
-        }
+        Self { key: KeyView::new(key), sort: (!sort.is_empty()).then(|| SortView::new(sort)) }
     }
 }
 
@@ -103,10 +100,7 @@ pub struct BucketKeyView<'a> {
 impl<'a> BucketKeyView<'a> {
     /// Creates the view of `key` in `bucket`.
     pub fn new(bucket: &'a str, key: &'a Name) -> Self {
-        Self {
-            bucket,
-            key: NameView::new(key),
-        }
+        Self { bucket, key: NameView::new(key) }
     }
 }
 
@@ -159,9 +153,7 @@ impl<'a> ConflictsView<'a> {
     /// Returns `None` if there are no conflicts.
     pub fn new(conflicts: &'a Conflicts) -> Option<Self> {
         let fields = conflicts.iter().map(|(pointer, values)| {
-            let values = values
-                .iter()
-                .filter_map(|text| serde_json::from_slice(text).ok());
+            let values = values.iter().filter_map(|text| serde_json::from_slice(text).ok());
             (pointer.as_str(), values.collect())
         });
         (!conflicts.is_empty()).then(|| Self(fields.collect()))
@@ -218,10 +210,7 @@ impl<'a> ReadView<'a> {
                 fallbacks: got.fallbacks,
             },
             version: got.version,
-            context: got
-                .context
-                .clone()
-                .map(|bytes| Context::from_bytes(bytes).to_text()),
+            context: got.context.clone().map(|bytes| Context::from_bytes(bytes).to_text()),
         }
     }
 }
@@ -290,10 +279,7 @@ impl<'a> WriteView<'a> {
     /// Creates the view of an acknowledged write of `key` in `bucket`.
     pub fn new(bucket: &'a str, key: &'a Name, reply: &'a WriteReply) -> Self {
         // For a document patch, `number` is a field count for Redis, so do not show it as a counter value.
-        let first_value = reply
-            .siblings
-            .first()
-            .and_then(|first| first.value.as_ref());
+        let first_value = reply.siblings.first().and_then(|first| first.value.as_ref());
         let is_document = first_value.is_some_and(|value| value.starts_with(b"{"));
         Self {
             key: BucketKeyView::new(bucket, key),
@@ -402,10 +388,7 @@ mod tests {
         };
         let got = GetReply {
             siblings: vec![
-                Version {
-                    expires_at_ms: Some(1_000),
-                    ..version(Some(b"v"))
-                },
+                Version { expires_at_ms: Some(1_000), ..version(Some(b"v")) },
                 version(Some(b"\xff")),
                 version(None),
             ],

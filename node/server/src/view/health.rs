@@ -56,10 +56,7 @@ pub(crate) fn certificate_expiry_warning(
     let (kind, when) = match end.checked_sub(now + 1).map(|left| left / 86_400) {
         None => (ConditionKind::CertificateExpired, "has expired".to_owned()),
         Some(EXPIRY_WARNING_DAYS..) => return None,
-        Some(days) => (
-            ConditionKind::CertificateExpiring,
-            format!("expires in {days} days"),
-        ),
+        Some(days) => (ConditionKind::CertificateExpiring, format!("expires in {days} days")),
     };
     let message = format!("{subject} {when}: {remedy}, then send the node SIGHUP");
     Some(NodeCondition::warning(kind, message))
@@ -82,10 +79,7 @@ fn node_finished_ring_change(ring: &RingStatus, row: &TransferRow) -> bool {
 /// True if the ring is stable, and all members have adopted it and removed their old copies.
 pub fn is_ring_change_complete(ring: &RingStatus) -> bool {
     ring.state == Phase::Stable
-        && ring
-            .transfers
-            .iter()
-            .all(|row| node_finished_ring_change(ring, row))
+        && ring.transfers.iter().all(|row| node_finished_ring_change(ring, row))
 }
 
 /// Describes each fault that stalls a ring change or its cleanup, with its remedy.
@@ -118,11 +112,7 @@ pub fn ring_change_stall_reasons(ring: &RingStatus) -> Vec<String> {
              for example with quorate bucket drop"
         ));
     }
-    let is_up = |name: &&String| {
-        ring.transfers
-            .iter()
-            .any(|row| row.up && row.node == **name)
-    };
+    let is_up = |name: &&String| ring.transfers.iter().any(|row| row.up && row.node == **name);
     for row in ring.transfers.iter().filter(|row| row.up) {
         let node = &row.node;
         if let Some(blocker) = row.obstacle.filter(|_| !is_full(row)) {

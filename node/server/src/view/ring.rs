@@ -63,14 +63,9 @@ impl<'a> RingView<'a> {
             zone: &member.zone,
             weight: member.weight,
         });
-        let named = ring
-            .placement_rules()
-            .values()
-            .filter(|rule| !rule.name.is_empty());
+        let named = ring.placement_rules().values().filter(|rule| !rule.name.is_empty());
         Self {
-            placements: named
-                .map(|rule| (rule.name.as_str(), &rule.counts))
-                .collect(),
+            placements: named.map(|rule| (rule.name.as_str(), &rule.counts)).collect(),
             epoch: ring.epoch().get(),
             state,
             partitions: partitions.collect(),
@@ -121,8 +116,7 @@ fn owner_names(ring: &Ring, partition: Partition, placement: Placement) -> Vec<S
 }
 
 fn node_name(ring: &Ring, node: NodeId) -> String {
-    ring.member(node)
-        .map_or_else(|| node.to_string(), |member| member.name.clone())
+    ring.member(node).map_or_else(|| node.to_string(), |member| member.name.clone())
 }
 
 /// A partition whose owners change, with the nodes that lose it and the nodes that receive it.
@@ -257,9 +251,7 @@ impl<'a> PlanView<'a> {
 /// Returns the estimated size of a plan's moves. `None` if the size of any move is unknown.
 pub fn bytes_to_move(plan: &RingPlan) -> Option<u64> {
     let moves = plan.moves.iter();
-    moves
-        .map(|step| (step.bytes != 0).then_some(step.bytes))
-        .sum()
+    moves.map(|step| (step.bytes != 0).then_some(step.bytes)).sum()
 }
 
 /// Converts millionths to a fraction.
@@ -300,9 +292,7 @@ mod tests {
     use super::*;
 
     fn ring(names: &[&str], partitions: u32) -> Ring {
-        let members = names
-            .iter()
-            .map(|name| Member::new(name, "127.0.0.1:1", "z", 1).unwrap());
+        let members = names.iter().map(|name| Member::new(name, "127.0.0.1:1", "z", 1).unwrap());
         let partitions = PartitionCount::new(partitions).unwrap();
         Ring::initial(members.collect(), partitions, 1, 1).unwrap()
     }
@@ -318,11 +308,7 @@ mod tests {
         assert_eq!(before.len(), 64);
         assert_eq!(
             before[0],
-            MovingView {
-                partition: 0,
-                from: vec!["n1".to_owned()],
-                to: vec!["n2".to_owned()],
-            }
+            MovingView { partition: 0, from: vec!["n1".to_owned()], to: vec!["n2".to_owned()] }
         );
         let switched = under_way.switch_reads_to_new_ring(uuid);
         assert_eq!(moving_partitions(&switched, &[Placement::new(1)]), before);
@@ -341,10 +327,7 @@ mod tests {
             let both =
                 halves.map(|half| owners_of_token_range(&fine, half, 128, Placement::new(1)));
             let both: BTreeSet<NodeId> = both.into_iter().flatten().collect();
-            assert_eq!(
-                owners_of_token_range(&fine, partition, 64, Placement::new(1)),
-                both
-            );
+            assert_eq!(owners_of_token_range(&fine, partition, 64, Placement::new(1)), both);
             assert_eq!(
                 owners_of_token_range(&coarse, 2 * partition + 1, 128, Placement::new(1)),
                 owners_of_token_range(&coarse, partition, 64, Placement::new(1))

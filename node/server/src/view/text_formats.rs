@@ -44,9 +44,8 @@ pub fn parse_timeout(text: &str) -> Result<Duration, String> {
 
 /// Parses a size such as `100`, `64KiB` or `1MiB`.
 pub fn parse_size(text: &str) -> Result<u32, String> {
-    let size: ByteSize = text
-        .parse()
-        .map_err(|_| format!("{text:?} is not a size like 100, 64KiB or 1MiB"))?;
+    let size: ByteSize =
+        text.parse().map_err(|_| format!("{text:?} is not a size like 100, 64KiB or 1MiB"))?;
     u32::try_from(size.as_u64()).map_err(|_| format!("{text:?} is too large"))
 }
 
@@ -114,10 +113,7 @@ pub fn parse_cors_origin(text: &str) -> Result<String, String> {
     };
     let is_origin = text.split_once("://").is_some_and(|(scheme, host)| {
         let port = host.rsplit_once(':').map(|(_, port)| port);
-        let is_default = matches!(
-            (scheme, port),
-            ("http", Some("80")) | ("https", Some("443"))
-        );
+        let is_default = matches!((scheme, port), ("http", Some("80")) | ("https", Some("443")));
         is_plain(scheme) && is_plain(host) && !is_default
     });
     if is_origin || text == "*" {
@@ -141,10 +137,7 @@ mod tests {
         assert_eq!(parse_duration("1h30m"), Ok(Duration::from_mins(90)));
         assert_eq!(parse_duration("7d"), Ok(Duration::from_hours(7 * 24)));
         let overflows = ["18446744073709551615", "18446744073709551615s1000ms"];
-        for bad in ["soon", "5x", "", "-1s", "500us"]
-            .into_iter()
-            .chain(overflows)
-        {
+        for bad in ["soon", "5x", "", "-1s", "500us"].into_iter().chain(overflows) {
             assert!(parse_duration(bad).is_err(), "{bad}");
         }
         assert!(parse_timeout("0s").is_err());
@@ -156,15 +149,10 @@ mod tests {
     #[test]
     fn sizes_and_durations_format_compactly() {
         let sizes = [0, 1023, 1024, 65536 << 10, (1 << 30) + (1 << 29), u64::MAX];
-        let expected = [
-            "0 B", "1023 B", "1.0 KiB", "64.0 MiB", "1.5 GiB", "16.0 EiB",
-        ];
+        let expected = ["0 B", "1023 B", "1.0 KiB", "64.0 MiB", "1.5 GiB", "16.0 EiB"];
         assert_eq!(sizes.map(format_size), expected);
         let times = [59, 61, 3_660, 90_000];
-        assert_eq!(
-            times.map(format_duration),
-            ["59s", "1m01s", "1h01m", "1d01h"]
-        );
+        assert_eq!(times.map(format_duration), ["59s", "1m01s", "1h01m", "1d01h"]);
     }
 
     #[test]

@@ -125,10 +125,7 @@ struct SlowRequestView<'a> {
 
 impl<'a> SlowView<'a> {
     /// Creates the view, with times in RFC 3339.
-    #[expect(
-        clippy::cast_precision_loss,
-        reason = "a request takes minutes at most"
-    )]
+    #[expect(clippy::cast_precision_loss, reason = "a request takes minutes at most")]
     pub fn new(report: &'a SlowReport) -> Self {
         let view = |request: &'a SlowRequest| SlowRequestView {
             op: &request.op,
@@ -143,9 +140,6 @@ impl<'a> SlowView<'a> {
             error: request.error.as_deref(),
             message: request.message.as_deref(),
         };
-        Self {
-            requests: report.requests.iter().map(view).collect(),
-            unresponsive: &report.silent,
-        }
+        Self { requests: report.requests.iter().map(view).collect(), unresponsive: &report.silent }
     }
 }

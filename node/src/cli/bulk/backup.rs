@@ -153,10 +153,9 @@ impl BackupArgs {
         out: &mut CommandOutput,
     ) -> Result<u8, Failure> {
         match &self.subcommand {
-            Some(BackupCommand::Verify { target, chain }) => verify(
-                &chain.open(target, BackupChoice::NewestFinished, timeout)?,
-                out,
-            ),
+            Some(BackupCommand::Verify { target, chain }) => {
+                verify(&chain.open(target, BackupChoice::NewestFinished, timeout)?, out)
+            }
             Some(BackupCommand::Show { target, chain }) => {
                 let folder = chain.keys.locate_folder(target, timeout)?.open()?;
                 let choice = BackupChoice::NewestComplete { before_ms: None };
@@ -181,10 +180,8 @@ impl BackupArgs {
             return self.run_subcommand(retry_for, out);
         };
         let began = Instant::now();
-        let keys = Arc::new(EncryptionKeys::from_args(
-            &self.recipients,
-            &self.chain.keys.identity,
-        )?);
+        let keys =
+            Arc::new(EncryptionKeys::from_args(&self.recipients, &self.chain.keys.identity)?);
         if keys.has_decryption_keys() && !keys.has_encryption_keys() {
             return Err(Failure::usage(
                 "--identity only decrypts; add --recipient, so that this backup is encrypted too",
@@ -212,10 +209,8 @@ impl BackupArgs {
                 } else {
                     "choose a new directory"
                 };
-                let message = format!(
-                    "{} already contains a finished backup; {advice}",
-                    folder.name()
-                );
+                let message =
+                    format!("{} already contains a finished backup; {advice}", folder.name());
                 return Err(Failure::usage(message));
             }
             Some(manifest) => self.check_resumable(client, &folder, manifest)?,
@@ -258,11 +253,7 @@ impl BackupArgs {
             failure.advice = (failure.code != ErrorCode::NotFound).then(|| advice.to_owned());
             failure
         })?;
-        if let Some(name) = self
-            .bucket
-            .iter()
-            .find(|name| manifest.bucket(name).is_none())
-        {
+        if let Some(name) = self.bucket.iter().find(|name| manifest.bucket(name).is_none()) {
             let message =
                 format!("the backup is finished without bucket {name}, which was dropped");
             return Err(Failure::new(ErrorCode::UnknownBucket, message));
@@ -288,12 +279,8 @@ impl BackupArgs {
         chosen.sort_unstable();
         let seed = raw::ring(client).await?.ring.seed();
         let id = client.op_id().to_string();
-        let mut manifest = Manifest::new(
-            id,
-            Manifest::cluster_id_text(client),
-            seed,
-            rfc3339(now_ms()),
-        );
+        let mut manifest =
+            Manifest::new(id, Manifest::cluster_id_text(client), seed, rfc3339(now_ms()));
         manifest.selected_buckets = chosen;
         manifest.recipients = folder.keys.recipients();
         if let Some(since) = since {
@@ -331,20 +318,11 @@ impl BackupArgs {
         let other = if manifest.cluster != Manifest::cluster_id_text(client) {
             "belongs to another cluster".to_owned()
         } else if !buckets.is_empty() && buckets != manifest.selected_buckets {
-            format!(
-                "was started with other buckets: {}",
-                manifest.selected_buckets.join(", ")
-            )
-        } else if since
-            .transpose()?
-            .is_some_and(|since| manifest.since != Some(since))
-        {
+            format!("was started with other buckets: {}", manifest.selected_buckets.join(", "))
+        } else if since.transpose()?.is_some_and(|since| manifest.since != Some(since)) {
             "was started with a different --since, or without that option".to_owned()
         } else {
-            print_to_stderr(&format!(
-                "resuming the backup that started at {}",
-                manifest.began
-            ));
+            print_to_stderr(&format!("resuming the backup that started at {}", manifest.began));
             return Ok(manifest);
         };
         Err(Failure::usage(format!(
@@ -437,23 +415,13 @@ impl BucketBackupTask {
         position: &AtomicU64,
     ) -> Result<Manifest, Failure> {
         loop {
-            match self
-                .clone()
-                .run(client, &mut manifest, tally, position)
-                .await
-            {
+            match self.clone().run(client, &mut manifest, tally, position).await {
                 Err(failure) if failure.code == ErrorCode::UnknownBucket => {}
                 ended => return ended.map(|()| manifest),
             }
             let name = &self.name;
             manifest.remove_bucket(&self.folder, name)?;
-            if !client
-                .admin()
-                .buckets()
-                .await?
-                .iter()
-                .any(|bucket| bucket.name == *name)
-            {
+            if !client.admin().buckets().await?.iter().any(|bucket| bucket.name == *name) {
                 print_to_stderr(&format!(
                     "bucket {name} was dropped during the backup and is left out"
                 ));
@@ -498,15 +466,10 @@ impl BucketBackupTask {
                 settings
             }
         };
-        let next = manifest
-            .bucket(&name)
-            .and_then(|part| part.resume_at.as_ref());
+        let next = manifest.bucket(&name).and_then(|part| part.resume_at.as_ref());
         let cursor = next.map_or_else(Bytes::new, ResumePoint::cursor);
         let seed = manifest.seed;
-        let base = self
-            .base_chain
-            .iter()
-            .find_map(|chain| chain.backups_of_bucket(&name).next());
+        let base = self.base_chain.iter().find_map(|chain| chain.backups_of_bucket(&name).next());
         if base.is_some_and(|(_, base, _)| {
             base.key_order_settings(&name) != manifest.key_order_settings(&name)
         }) {
@@ -557,10 +520,7 @@ impl BucketBackupTask {
         let written = writing.await;
         *manifest =
             written.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))??;
-        if read
-            .as_ref()
-            .is_err_and(|failure| failure.code == ErrorCode::InvalidArgument)
-        {
+        if read.as_ref().is_err_and(|failure| failure.code == ErrorCode::InvalidArgument) {
             // The listing cursor may have been rejected because the bucket was dropped and recreated.
             check_bucket_not_dropped(client, &settings).await?;
         }
@@ -573,10 +533,7 @@ impl BucketBackupTask {
         mut pages: mpsc::Receiver<ValuePage>,
     ) -> Result<Manifest, Failure> {
         let name = &self.name;
-        let base_entries = self
-            .base_chain
-            .iter()
-            .flat_map(|chain| chain.index_entries(name));
+        let base_entries = self.base_chain.iter().flat_map(|chain| chain.index_entries(name));
         let mut writer = BucketWriter::new(
             &self.folder,
             &mut manifest,
@@ -613,15 +570,12 @@ fn exit_on_interrupt(advice: &'static str) -> Result<oneshot::Sender<()>, Failur
 fn check_not_backup_series_root(folder: &BackupFolder) -> Result<(), Failure> {
     // A single backup does not otherwise need a listing, so ignore its failure.
     let names = folder.list().unwrap_or_default();
-    if names.keys().any(|name| {
-        name.strip_suffix('/')
-            .and_then(parse_time_from_backup_name)
-            .is_some()
-    }) {
-        let message = format!(
-            "{} contains a series of backups; add --auto to continue it",
-            folder.name()
-        );
+    if names
+        .keys()
+        .any(|name| name.strip_suffix('/').and_then(parse_time_from_backup_name).is_some())
+    {
+        let message =
+            format!("{} contains a series of backups; add --auto to continue it", folder.name());
         return Err(Failure::usage(message));
     }
     Ok(())
@@ -669,15 +623,8 @@ fn print_summary(
             began.elapsed().as_secs_f64()
         )];
         lines.extend(totals.corruption_report_lines());
-        lines.push(format!(
-            "the backup started at {}, and may lack later writes",
-            manifest.began
-        ));
-        let identity = if manifest.recipients.is_empty() {
-            ""
-        } else {
-            " --identity FILE"
-        };
+        lines.push(format!("the backup started at {}, and may lack later writes", manifest.began));
+        let identity = if manifest.recipients.is_empty() { "" } else { " --identity FILE" };
         lines.push(format!(
             "run `{} backup verify {}{identity}` to check the entire backup",
             program_path(),
@@ -730,12 +677,8 @@ fn show_manifest(folder: &BackupFolder, out: &mut CommandOutput) -> Result<(), F
     let json = serde_json::to_value(&manifest).unwrap_or_default();
     out.print(json, || {
         let since = manifest.since.as_ref();
-        let since = since.map(|since| {
-            format!(
-                ", incremental since {}",
-                format_key(since.target.as_bytes())
-            )
-        });
+        let since = since
+            .map(|since| format!(", incremental since {}", format_key(since.target.as_bytes())));
         let mut lines = vec![format!(
             "{} to {}, cluster {}{}",
             manifest.began,
@@ -743,12 +686,7 @@ fn show_manifest(folder: &BackupFolder, out: &mut CommandOutput) -> Result<(), F
             manifest.cluster,
             since.unwrap_or_default()
         )];
-        lines.extend(
-            manifest
-                .recipients
-                .iter()
-                .map(|key| format!("encrypted to {key}")),
-        );
+        lines.extend(manifest.recipients.iter().map(|key| format!("encrypted to {key}")));
         lines.push(manifest.access.as_ref().map_or_else(
             || "no access rules".to_owned(),
             |rules| {

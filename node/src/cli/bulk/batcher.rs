@@ -85,11 +85,7 @@ impl<O: Send + 'static, R: Send + 'static> Batcher<O, R> {
                 if batches.len() >= batches_max
                     && let Some(Ok(took)) = batches.join_next().await
                 {
-                    keys = if took > BATCH_TIME_TARGET {
-                        keys / 2
-                    } else {
-                        keys + keys / 4
-                    };
+                    keys = if took > BATCH_TIME_TARGET { keys / 2 } else { keys + keys / 4 };
                     keys = keys.min(keys_max).max(BATCH_KEYS_MIN);
                 }
             }
@@ -102,12 +98,8 @@ impl<O: Send + 'static, R: Send + 'static> Batcher<O, R> {
         let (caller, result) = oneshot::channel();
         // If the queue is closed, `caller` is dropped, which is reported below.
         let _ = self.queue.send((operation, caller)).await;
-        let stopped = |_| {
-            Failure::new(
-                ErrorCode::Internal,
-                "a batch of requests ended without a response",
-            )
-        };
+        let stopped =
+            |_| Failure::new(ErrorCode::Internal, "a batch of requests ended without a response");
         Ok(result.await.map_err(stopped)??)
     }
 }

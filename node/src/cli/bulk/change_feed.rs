@@ -60,9 +60,7 @@ impl FeedArgs {
         if out.is_captured() && !self.until_current {
             return Err(Failure::usage("in the shell, a feed needs --until-current"));
         }
-        let mut feed = client
-            .feed(&self.bucket)
-            .cursor(self.saved_cursor()?.as_ref());
+        let mut feed = client.feed(&self.bucket).cursor(self.saved_cursor()?.as_ref());
         if self.from_now {
             feed = feed.from_now();
         }
@@ -121,9 +119,7 @@ impl FeedArgs {
             |why: &dyn std::fmt::Display| Failure::usage(format!("{}: {why}", path.display()));
         match fs::read_to_string(path) {
             Ok(text) if text.trim().is_empty() => Ok(None),
-            Ok(text) => Cursor::from_text(text.trim())
-                .map(Some)
-                .map_err(|error| bad(&error)),
+            Ok(text) => Cursor::from_text(text.trim()).map(Some).map_err(|error| bad(&error)),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(bad(&error)),
         }
@@ -163,9 +159,7 @@ fn stall_reason(page: &FeedReply) -> String {
 
 /// Replaces the file atomically, so that a crash leaves either the old or the new cursor.
 fn save_cursor(path: &Path, cursor: &str) -> std::io::Result<()> {
-    let folder = path
-        .parent()
-        .filter(|folder| !folder.as_os_str().is_empty());
+    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
     let mut file = tempfile::NamedTempFile::new_in(folder.unwrap_or_else(|| Path::new(".")))?;
     writeln!(file, "{cursor}")?;
     file.as_file().sync_data()?;

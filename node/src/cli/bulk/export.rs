@@ -121,12 +121,8 @@ impl ExportArgs {
         let key = &record.key.key;
         losses.siblings += u64::from(record.siblings.len() > 1);
         losses.conflicts += u64::from(record.has_conflicts());
-        losses.expiring += u64::from(
-            record
-                .siblings
-                .iter()
-                .any(|sibling| sibling.expires_at_ms.is_some()),
-        );
+        losses.expiring +=
+            u64::from(record.siblings.iter().any(|sibling| sibling.expires_at_ms.is_some()));
         for value in record.siblings.iter().map(|sibling| &sibling.value) {
             if key.contains(&b'\t') || key.contains(&b'\n') {
                 losses.count_skipped_key(key, "a tab or newline in its key");

@@ -173,9 +173,7 @@ impl ImportArgs {
         }
         let bucket = client.admin().bucket(&self.bucket).await;
         let bucket = bucket.map_err(|error| self.suggest_strong_bucket(error.into()))?;
-        self.import_into_bucket(bucket, client, retry_for)
-            .await?
-            .print(out)
+        self.import_into_bucket(bucket, client, retry_for).await?.print(out)
     }
 
     async fn import_into_bucket(
@@ -375,9 +373,7 @@ impl ImportRun<'_> {
             ClusterTimeAtStart::fetch_from_cluster(self.client, Instant::now(), self.retry_for)
                 .await?;
         let database = self.args.db.unwrap_or(0);
-        let (lines, skipped) = file
-            .clone()
-            .start_reading_database(database, &self.bucket, start);
+        let (lines, skipped) = file.clone().start_reading_database(database, &self.bucket, start);
         self.write_with_progress(lines, ImportInputKind::Snapshot, move || {
             file.position_and_file_size()
         })
@@ -419,12 +415,7 @@ impl ImportRun<'_> {
             client.clone(),
             &self.bucket,
             source,
-            self.args
-                .key
-                .iter()
-                .chain(&self.args.sort)
-                .cloned()
-                .collect(),
+            self.args.key.iter().chain(&self.args.sort).cloned().collect(),
             self.retry_for,
             tally.clone(),
         ));
@@ -451,11 +442,8 @@ impl ImportRun<'_> {
         skipped.add_expired(tally.expired_count());
         let imported = tally.done_count() - tally.expired_count();
         let failed = tally.failed_count();
-        let failures: Vec<Failure> = tally
-            .failures()
-            .into_iter()
-            .map(|(_, failure)| failure)
-            .collect();
+        let failures: Vec<Failure> =
+            tally.failures().into_iter().map(|(_, failure)| failure).collect();
         let errors = failures
             .iter()
             .map(|failure| json!({ "code": failure.code.as_str(), "message": failure.message }));
@@ -465,24 +453,17 @@ impl ImportRun<'_> {
             "left_out": skipped.to_json(&self.bucket),
         });
         let unit = self.progress_unit(ImportInputKind::Snapshot);
-        let mut text = vec![format!(
-            "imported {imported} {unit} in {seconds:.1} s, {failed} failed"
-        )];
+        let mut text =
+            vec![format!("imported {imported} {unit} in {seconds:.1} s, {failed} failed")];
         text.extend(failures.iter().map(|failure| format!("  {failure}")));
         if (failures.len() as u64) < failed {
             text.push(format!("  and {} more", failed - failures.len() as u64));
         }
         text.extend(skipped.to_text(&self.bucket));
-        let incomplete = skipped
-            .skipped_any_live_key()
-            .then_some(ErrorCode::InvalidArgument);
+        let incomplete = skipped.skipped_any_live_key().then_some(ErrorCode::InvalidArgument);
         let code = failures.first().map(|failure| failure.code).or(incomplete);
         let exit_code = code.map_or(0, ErrorCode::exit_code);
-        ImportReport {
-            json,
-            text,
-            exit_code,
-        }
+        ImportReport { json, text, exit_code }
     }
 
     fn line_import_report(&self) -> ImportReport {
@@ -493,9 +474,7 @@ impl ImportRun<'_> {
         let replaced = tally.replaced_count();
         let expired = tally.expired_count();
         let failures = tally.failures();
-        let exit_code = failures
-            .first()
-            .map_or(0, |(_, failure)| failure.code.exit_code());
+        let exit_code = failures.first().map_or(0, |(_, failure)| failure.code.exit_code());
         let errors: Vec<Value> = failures
             .iter()
             .map(|(line, failure)| {
@@ -513,32 +492,19 @@ impl ImportRun<'_> {
             took.as_secs_f64()
         )];
         if replaced != 0 {
-            let at_least = if imported > DUPLICATE_CHECK_KEYS_MAX as u64 {
-                "at least "
-            } else {
-                ""
-            };
+            let at_least =
+                if imported > DUPLICATE_CHECK_KEYS_MAX as u64 { "at least " } else { "" };
             text.push(format!(
                 "  {at_least}{replaced} of them replaced an earlier line with the same key"
             ));
         }
         if expired != 0 {
-            text.push(format!(
-                "  {expired} of them had expired, and changed nothing"
-            ));
+            text.push(format!("  {expired} of them had expired, and changed nothing"));
         }
-        text.extend(
-            failures
-                .iter()
-                .map(|(line, failure)| format!("  line {line}: {failure}")),
-        );
+        text.extend(failures.iter().map(|(line, failure)| format!("  line {line}: {failure}")));
         if (failures.len() as u64) < failed {
             text.push(format!("  and {} more", failed - failures.len() as u64));
         }
-        ImportReport {
-            json,
-            text,
-            exit_code,
-        }
+        ImportReport { json, text, exit_code }
     }
 }

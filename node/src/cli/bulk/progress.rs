@@ -69,9 +69,8 @@ async fn run_display_loop(
             done = now;
             advanced_at = Instant::now();
         }
-        let last_error = tally
-            .last_error()
-            .filter(|_| advanced_at.elapsed() >= SHOW_LAST_ERROR_AFTER);
+        let last_error =
+            tally.last_error().filter(|_| advanced_at.elapsed() >= SHOW_LAST_ERROR_AFTER);
         let text = progress_text(done, unit, began.elapsed(), last_error.as_deref());
         if !bar.is_hidden() {
             if let Some((position, length)) = completion() {
@@ -148,14 +147,9 @@ mod tests {
 
     #[test]
     fn full_disk_failure_names_node() {
-        let row = |name: &str| NodeStatus {
-            name: name.to_owned(),
-            ..NodeStatus::default()
-        };
-        let mut status = ClusterStatus {
-            nodes: vec![row("n1"), row("n2")],
-            ..ClusterStatus::default()
-        };
+        let row = |name: &str| NodeStatus { name: name.to_owned(), ..NodeStatus::default() };
+        let mut status =
+            ClusterStatus { nodes: vec![row("n1"), row("n2")], ..ClusterStatus::default() };
         assert!(full_disk_failure(&status, "rejected", "repeat it").is_none());
         status.nodes[1].disk_low = Some(0);
         let failure = full_disk_failure(&status, "rejected", "repeat it").unwrap();
@@ -167,9 +161,6 @@ mod tests {
     fn progress_shows_count_rate_and_last_error() {
         let took = Duration::from_secs(2);
         assert_eq!(progress_text(10, "lines", took, None), "10 lines  5/s");
-        assert_eq!(
-            progress_text(4, "keys", took, Some("why")),
-            "4 keys  2/s  still trying: why"
-        );
+        assert_eq!(progress_text(4, "keys", took, Some("why")), "4 keys  2/s  still trying: why");
     }
 }

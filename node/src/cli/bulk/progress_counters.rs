@@ -55,10 +55,7 @@ impl ProgressCounters {
     }
 
     pub(super) fn set_last_error(&self, why: Option<String>) {
-        *self
-            .last_error
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = why;
+        *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = why;
     }
 
     pub(crate) fn add_done(&self, count: u64) {

@@ -42,10 +42,7 @@ impl UnfinishedRestoreMarker {
             fs::write(&path, hash_input_id(input)).ok()?;
             Some((path, file))
         });
-        Self {
-            file,
-            ..Self::default()
-        }
+        Self { file, ..Self::default() }
     }
 
     /// True if a restore of `input` into the bucket was started, did not finish, and is no longer running.
@@ -72,10 +69,7 @@ impl UnfinishedRestoreMarker {
 
     /// Deletes the markers of a finished restore, unless a transient failure makes a repeat worthwhile.
     pub(super) fn remove_finished_markers<'a>(all: impl Iterator<Item = &'a Self> + Clone) {
-        if !all
-            .clone()
-            .any(|one| one.had_transient_failure.load(Ordering::Relaxed))
-        {
+        if !all.clone().any(|one| one.had_transient_failure.load(Ordering::Relaxed)) {
             for (path, _) in all.filter_map(|one| one.file.as_ref()) {
                 let _ = fs::remove_file(path);
             }

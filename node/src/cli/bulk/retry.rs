@@ -27,13 +27,7 @@ impl<'a> Backoff<'a> {
     /// Starts retries that end after `retry_for`. If it is `None`, only a permanent error ends
     /// them.
     pub(crate) fn new(tally: &'a ProgressCounters, retry_for: Option<Duration>) -> Self {
-        Self {
-            tally,
-            retry_for,
-            began: Instant::now(),
-            pause: PAUSE_MIN,
-            internal_errors: 0,
-        }
+        Self { tally, retry_for, began: Instant::now(), pause: PAUSE_MIN, internal_errors: 0 }
     }
 
     /// Waits before the next attempt, or returns the failure if another attempt is pointless.
@@ -45,11 +39,7 @@ impl<'a> Backoff<'a> {
             ErrorCode::Unavailable | ErrorCode::Overloaded | ErrorCode::UnknownOutcome
         ) || (code == ErrorCode::Internal
             && self.internal_errors < INTERNAL_ERRORS_MAX);
-        if is_retryable {
-            self.wait_before_retry(failure).await
-        } else {
-            Err(failure)
-        }
+        if is_retryable { self.wait_before_retry(failure).await } else { Err(failure) }
     }
 
     /// Waits before the next attempt, whatever the error code. Returns the failure if the time is
@@ -63,8 +53,7 @@ impl<'a> Backoff<'a> {
             }
             return Err(failure);
         }
-        self.tally
-            .set_last_error(Some(strip_retry_advice(&failure).to_owned()));
+        self.tally.set_last_error(Some(strip_retry_advice(&failure).to_owned()));
         sleep(self.pause).await;
         self.pause = (self.pause * 2).min(PAUSE_MAX);
         Ok(())
@@ -76,10 +65,7 @@ impl<'a> Backoff<'a> {
 fn strip_retry_advice(failure: &Failure) -> &str {
     let is_for_single_requests = failure.code == ErrorCode::UnknownOutcome
         || matches!(failure.cause, Some(Cause::ReadQuorum | Cause::Quorum));
-    let problem = failure
-        .problem
-        .as_deref()
-        .filter(|_| is_for_single_requests);
+    let problem = failure.problem.as_deref().filter(|_| is_for_single_requests);
     problem.unwrap_or(&failure.message)
 }
 
@@ -91,10 +77,7 @@ mod tests {
     fn bulk_error_keeps_cause_and_drops_retry_advice() {
         let error = |code| quorate_wire::ErrorBody::new(code, "n2 is down").with_advice("Wait");
         for (error, shown) in [
-            (
-                error(ErrorCode::Unavailable).with_cause(Cause::Quorum),
-                "n2 is down",
-            ),
+            (error(ErrorCode::Unavailable).with_cause(Cause::Quorum), "n2 is down"),
             (error(ErrorCode::UnknownOutcome), "n2 is down"),
             (error(ErrorCode::Unavailable), "n2 is down. Wait"),
         ] {

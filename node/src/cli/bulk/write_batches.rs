@@ -80,10 +80,7 @@ impl BatchWriter<'_> {
                     .filter_map(|position| put(position).map(|(put, id)| (put, (position, id))))
                     .unzip();
                 running.push(async {
-                    (
-                        raw::write_batch(self.client, &self.bucket.name, puts).await,
-                        sent,
-                    )
+                    (raw::write_batch(self.client, &self.bucket.name, puts).await, sent)
                 });
             }
             let Some((reply, sent)) = running.next().await else {

@@ -107,11 +107,8 @@ impl RevocationTargetArgs {
 fn read_certificate_id(file: &Path) -> Result<CredentialId, Failure> {
     let bad = |why: &str| Failure::usage(format!("{}: {why}; nothing was changed", file.display()));
     let mut ids = BTreeSet::new();
-    let unreadable = |error: pem::Error| {
-        bad(&format!(
-            "cannot read a certificate from the file ({error})"
-        ))
-    };
+    let unreadable =
+        |error: pem::Error| bad(&format!("cannot read a certificate from the file ({error})"));
     for certificate in CertificateDer::pem_file_iter(file).map_err(unreadable)? {
         let certificate = certificate.map_err(unreadable)?;
         // Skip CA certificates: revoking one by mistake would succeed, but lock nobody out.
@@ -126,8 +123,7 @@ fn read_certificate_id(file: &Path) -> Result<CredentialId, Failure> {
             "the file contains several certificates; revoke each one with --id: {all}"
         )));
     }
-    ids.pop_first()
-        .ok_or_else(|| bad("this is not the certificate of a user or a node"))
+    ids.pop_first().ok_or_else(|| bad("this is not the certificate of a user or a node"))
 }
 
 /// Returns a warning if `name` may not be a user. Rejects a credential id, unless `is_confirmed`.
@@ -138,11 +134,7 @@ async fn unknown_user_warning(
     name: &str,
     is_confirmed: bool,
 ) -> Result<Option<String>, Failure> {
-    if !is_confirmed
-        && name
-            .parse::<CredentialId>()
-            .is_ok_and(|id| id != CredentialId::None)
-    {
+    if !is_confirmed && name.parse::<CredentialId>().is_ok_and(|id| id != CredentialId::None) {
         return Err(Failure::usage(format!(
             "{name} looks like an id; nothing was changed: use --id {name}, or --yes if it is a user's name"
         )));
@@ -235,33 +227,26 @@ impl AccessCommand {
             Self::List => return print_access_rules(&client.admin().access().await?, out),
             Self::Grant { name, read, write } => AccessChange::Grant {
                 user: name.clone(),
-                grant: Grant {
-                    read: read.clone(),
-                    write: write.clone(),
-                },
+                grant: Grant { read: read.clone(), write: write.clone() },
             },
-            Self::Revoke { subject, yes } => AccessChange::Revoke {
-                subject: subject.revocation_target()?,
-                even_own: *yes,
-            },
+            Self::Revoke { subject, yes } => {
+                AccessChange::Revoke { subject: subject.revocation_target()?, even_own: *yes }
+            }
             Self::Reinstate(subject) => AccessChange::Reinstate(subject.revocation_target()?),
         };
-        let warning = if let AccessChange::Revoke {
-            subject: Subject::User(name),
-            even_own,
-        } = &change
-        {
-            Box::pin(unknown_user_warning(client, name, *even_own)).await?
-        } else if let Self::Revoke { subject, .. } = self
-            && subject.cert.is_none()
-            && let Subject::Credential(id) = subject.revocation_target()?
-        {
-            Box::pin(unknown_credential_warning(client, id)).await
-        } else if let AccessChange::Reinstate(subject) = &change {
-            Box::pin(not_revoked_warning(client, subject)).await
-        } else {
-            None
-        };
+        let warning =
+            if let AccessChange::Revoke { subject: Subject::User(name), even_own } = &change {
+                Box::pin(unknown_user_warning(client, name, *even_own)).await?
+            } else if let Self::Revoke { subject, .. } = self
+                && subject.cert.is_none()
+                && let Subject::Credential(id) = subject.revocation_target()?
+            {
+                Box::pin(unknown_credential_warning(client, id)).await
+            } else if let AccessChange::Reinstate(subject) = &change {
+                Box::pin(not_revoked_warning(client, subject)).await
+            } else {
+                None
+            };
         let unconfirmed = client
             .admin()
             .change_access(change.clone())
@@ -269,10 +254,7 @@ impl AccessCommand {
             .map_err(|error| with_revocation_advice(error.into(), &change))?
             .unconfirmed;
         let (mut json, done) = match change {
-            AccessChange::Grant {
-                user,
-                grant: Grant { read, write },
-            } => (
+            AccessChange::Grant { user, grant: Grant { read, write } } => (
                 json!({ "user": user, "read": read, "write": write }),
                 format!(
                     "granted to {user}: write {}; read {}",
@@ -327,20 +309,13 @@ fn print_access_rules(reply: &AccessReply, out: &mut CommandOutput) -> Result<()
     json["in_use"] = json!(reply.in_use);
     json["silent"] = json!(reply.unconfirmed);
     out.print(json, || {
-        let grants = rules.grants.iter().map(|(user, grant)| {
-            [
-                user.clone(),
-                comma_list(&grant.write),
-                comma_list(&grant.read),
-            ]
-        });
+        let grants = rules
+            .grants
+            .iter()
+            .map(|(user, grant)| [user.clone(), comma_list(&grant.write), comma_list(&grant.read)]);
         let mut lines = format_table(["GRANTED TO", "WRITE", "READ"].map(Left), grants);
         let users: Vec<_> = rules.revoked_users.iter().cloned().collect();
-        let ids: Vec<_> = rules
-            .revoked_credentials
-            .iter()
-            .map(ToString::to_string)
-            .collect();
+        let ids: Vec<_> = rules.revoked_credentials.iter().map(ToString::to_string).collect();
         lines.extend([
             String::new(),
             format!("revoked users: {}", comma_list(&users)),
@@ -353,29 +328,16 @@ fn print_access_rules(reply: &AccessReply, out: &mut CommandOutput) -> Result<()
                 used.id.to_string(),
                 used.role.clone(),
                 if used.scoped { "granted" } else { "all" }.to_owned(),
-                used.expires.map_or_else(
-                    || "never".to_owned(),
-                    |at| rfc3339(at.saturating_mul(1_000)),
-                ),
+                used.expires
+                    .map_or_else(|| "never".to_owned(), |at| rfc3339(at.saturating_mul(1_000))),
                 used.node.clone(),
                 used.connections.to_string(),
             ]
         });
-        let columns = [
-            "IN USE BY",
-            "ID",
-            "ROLE",
-            "BUCKETS",
-            "EXPIRES",
-            "NODE",
-            "CONNECTIONS",
-        ];
+        let columns = ["IN USE BY", "ID", "ROLE", "BUCKETS", "EXPIRES", "NODE", "CONNECTIONS"];
         lines.extend(format_table(columns.map(Left), in_use));
         if !reply.unconfirmed.is_empty() {
-            lines.push(format!(
-                "no response from {}",
-                comma_list(&reply.unconfirmed)
-            ));
+            lines.push(format!("no response from {}", comma_list(&reply.unconfirmed)));
         }
         lines
     })

@@ -152,9 +152,7 @@ pub(crate) struct BucketSettingsArgs {
 
 impl From<&BucketSettingsArgs> for BucketOptions {
     fn from(settings: &BucketSettingsArgs) -> Self {
-        let ttl = settings
-            .ttl
-            .map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
+        let ttl = settings.ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
         Self {
             n: settings.n,
             placement: settings.placement.clone(),
@@ -178,11 +176,7 @@ impl From<&BucketSettingsArgs> for BucketOptions {
 }
 
 fn bucket_summary_line(bucket: &BucketInfo) -> String {
-    let names: Vec<&str> = bucket
-        .indexes
-        .iter()
-        .map(|index| index.name.as_str())
-        .collect();
+    let names: Vec<&str> = bucket.indexes.iter().map(|index| index.name.as_str()).collect();
     let indexes = (!names.is_empty()).then(|| format!(" indexes={}", names.join(",")));
     let sorted = if bucket.sorted { " sorted" } else { "" };
     let feed = (bucket.feed_ms > 0)
@@ -200,20 +194,13 @@ fn bucket_detail_lines(bucket: &BucketInfo) -> Vec<String> {
         ));
     }
     for retained in bucket.kept() {
-        let purpose = if retained.previous {
-            " for a rollback"
-        } else {
-            ""
-        };
+        let purpose = if retained.previous { " for a rollback" } else { "" };
         let end = if retained.may_have_late_writes {
             "you run `bucket free`, because it may contain late writes"
         } else {
             "the next swap"
         };
-        lines.push(format!(
-            "  {}: kept{purpose} until {end}",
-            retained.contents
-        ));
+        lines.push(format!("  {}: kept{purpose} until {end}", retained.contents));
     }
     lines
 }
@@ -230,11 +217,7 @@ async fn delete_old_generations(client: &Client, name: &str) -> Result<BucketInf
         return Ok(admin.free_contents(bucket, generation).await?);
     }
     let before = admin.bucket(name).await?;
-    let mut after = BucketInfo {
-        id: None,
-        version_bound: None,
-        ..before.clone()
-    };
+    let mut after = BucketInfo { id: None, version_bound: None, ..before.clone() };
     for retained in before.kept() {
         after = admin.free_contents(name, &retained.contents).await?;
     }
@@ -253,10 +236,7 @@ fn settings_line(bucket: &BucketInfo) -> String {
     );
     if bucket.mode == Mode::Strong {
         let size = format_size(bucket.value_bytes_max.into()).replace(' ', "");
-        return format!(
-            "{:<20} {replicas} mode=strong ttl={ttl} value-max={size}",
-            bucket.name
-        );
+        return format!("{:<20} {replicas} mode=strong ttl={ttl} value-max={size}", bucket.name);
     }
     format!(
         "{:<20} {replicas} r={} w={} pr={} pw={} sloppy={} mode={} ttl={ttl} value-max={} siblings={}/{}",
@@ -290,17 +270,12 @@ async fn update_settings(
     };
     let present = info
         .named_placement()
-        .map_or(Target::Replicas(info.n), |rule| {
-            Target::Placement(rule.name.clone())
-        });
+        .map_or(Target::Replicas(info.n), |rule| Target::Placement(rule.name.clone()));
     let Some(target) = target.filter(|target| *target != present) else {
         return out.print(BucketView::new(&info), || vec![bucket_summary_line(&info)]);
     };
     let name = name.to_owned();
-    let staged = client
-        .admin()
-        .stage(StagedChange::Bucket { name, target })
-        .await;
+    let staged = client.admin().stage(StagedChange::Bucket { name, target }).await;
     let response = staged.map_err(|error| {
         let mut failure = Failure::from(error);
         if has_settings {
@@ -314,13 +289,7 @@ async fn update_settings(
     })?;
     let mut json = view::to_json_value(BucketView::new(&info));
     json["staged"] = json!(response.staged);
-    out.print(json, || {
-        [
-            vec![bucket_summary_line(&info)],
-            staged_change_lines(&response),
-        ]
-        .concat()
-    })
+    out.print(json, || [vec![bucket_summary_line(&info)], staged_change_lines(&response)].concat())
 }
 
 impl BucketCommand {
@@ -336,9 +305,7 @@ impl BucketCommand {
                     .create_bucket(name, BucketOptions::from(settings).into())
                     .await?;
                 // The bucket exists now, so a failure to get the ring must not fail the command.
-                let nodes = raw::ring(client)
-                    .await
-                    .map(|about| about.ring.members().len());
+                let nodes = raw::ring(client).await.map(|about| about.ring.members().len());
                 let nodes = nodes.ok().and_then(|nodes| u8::try_from(nodes).ok());
                 if let Some(nodes) = nodes.filter(|nodes| *nodes < info.n && info.placed.is_none())
                 {
@@ -350,11 +317,9 @@ impl BucketCommand {
             Self::Set { name, settings } => {
                 return update_settings(client, name, settings.into(), out).await;
             }
-            Self::Show { name } => BucketInfo {
-                id: None,
-                version_bound: None,
-                ..client.admin().bucket(name).await?
-            },
+            Self::Show { name } => {
+                BucketInfo { id: None, version_bound: None, ..client.admin().bucket(name).await? }
+            }
             Self::List => {
                 let buckets = &client.admin().buckets().await?;
                 return out.print(BucketsView { buckets }, || {
@@ -364,11 +329,7 @@ impl BucketCommand {
             Self::Rollback { name } => {
                 let (bucket, generation) = parse_bucket_and_generation(name);
                 let info = client.admin().roll_back(bucket, generation).await?;
-                if info
-                    .kept()
-                    .first()
-                    .is_some_and(|retained| retained.may_have_late_writes)
-                {
+                if info.kept().first().is_some_and(|retained| retained.may_have_late_writes) {
                     print_to_stderr(
                         "an unreachable node keeps serving the version from before the rollback \
                          until it reconnects",
@@ -384,10 +345,7 @@ impl BucketCommand {
                         format!("bucket {name:?} has no bulk load in progress"),
                     )
                 };
-                client
-                    .admin()
-                    .cancel_load(name, info.open_load().ok_or_else(none)?)
-                    .await?
+                client.admin().cancel_load(name, info.open_load().ok_or_else(none)?).await?
             }
             Self::Free { yes: false, .. } => {
                 return Err(Failure::usage(

@@ -31,8 +31,6 @@ pub(super) async fn run(
     }
     let version = client.admin().finalize_upgrade().await?;
     out.print(json!({ "cluster_version": version }), || {
-        vec![format!(
-            "the upgrade is finalized; the cluster is at version {version}"
-        )]
+        vec![format!("the upgrade is finalized; the cluster is at version {version}")]
     })
 }

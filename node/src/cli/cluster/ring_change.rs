@@ -114,15 +114,7 @@ pub(crate) enum StageCommand {
 impl StageCommand {
     fn to_staged_change(&self) -> StagedChange {
         match self.clone() {
-            Self::Join {
-                nodes,
-                zone,
-                weight,
-            } => StagedChange::Join {
-                nodes,
-                zone,
-                weight,
-            },
+            Self::Join { nodes, zone, weight } => StagedChange::Join { nodes, zone, weight },
             Self::Leave { node } => StagedChange::Leave { node },
             Self::Remove { node, .. } => StagedChange::Remove { node },
             Self::Replace { old, new } => StagedChange::Replace { old, new },
@@ -177,9 +169,7 @@ fn plan_lines(plan: &RingPlan) -> Vec<String> {
     let staged = plan.staged.join(", ");
     let digest = &plan.digest;
     let epoch = plan.epoch;
-    let mut lines = vec![format!(
-        "plan {digest} on ring {epoch}   (staged: {staged})"
-    )];
+    let mut lines = vec![format!("plan {digest} on ring {epoch}   (staged: {staged})")];
     let columns = [
         Left("NODE"),
         LeftIfUsed("SITE"),
@@ -219,10 +209,7 @@ fn plan_lines(plan: &RingPlan) -> Vec<String> {
     lines.extend(plan.quorums.iter().cloned());
     lines.extend(plan.site_losses.iter().cloned());
     lines.extend(plan.warnings.iter().map(|text| format!("warning  {text}")));
-    lines.push(format!(
-        "apply    {}          discard   quorate ring unstage",
-        plan.commit
-    ));
+    lines.push(format!("apply    {}          discard   quorate ring unstage", plan.commit));
     lines
 }
 
@@ -322,22 +309,13 @@ fn transfer_progress_lines(status: &RingStatus) -> Vec<String> {
             if row.adopted { "adopted" } else { "pending" }.to_owned(),
             reported(format!("{} of {}", row.done, row.total)),
             reported(format_size(row.bytes)),
-            if row.clean {
-                "nothing"
-            } else {
-                "not known yet"
-            }
-            .to_owned(),
+            if row.clean { "nothing" } else { "not known yet" }.to_owned(),
             row.progress.map(format_progress).unwrap_or_default(),
         ]
     });
     let mut lines = vec![ring_state_line(status)];
     lines.extend(format_table(columns, rows));
-    lines.extend(
-        ring_change_stall_reasons(status)
-            .iter()
-            .map(|text| format!("! {text}")),
-    );
+    lines.extend(ring_change_stall_reasons(status).iter().map(|text| format!("! {text}")));
     lines
 }
 
@@ -401,9 +379,7 @@ pub(crate) async fn wait_until_stable(
     loop {
         let status = client.admin().transfers().await?;
         if is_ring_change_complete(&status) {
-            return out.print(TransfersView::new(&status), || {
-                vec![ring_state_line(&status)]
-            });
+            return out.print(TransfersView::new(&status), || vec![ring_state_line(&status)]);
         }
         let delay = ring_change_wait_reason(&status);
         if tokio::time::Instant::now() >= until {

@@ -40,11 +40,7 @@ impl RingShowArgs {
                 );
                 return Err(Failure::usage(message));
             }
-            PartitionView::new(
-                ring,
-                Partition(partition),
-                quorate_ring::Placement::ALL_REPLICAS,
-            )
+            PartitionView::new(ring, Partition(partition), quorate_ring::Placement::ALL_REPLICAS)
         } else {
             let view = RingView::new(ring, info.state);
             return out.print(&view, || ring_lines(ring, &view));
@@ -60,21 +56,11 @@ fn ring_lines(ring: &Ring, view: &RingView<'_>) -> Vec<String> {
     let list = |site: &str, partition| {
         let nodes = ring.preference_list(site, partition, u8::MAX).iter();
         let members = nodes.filter_map(|node| ring.member(*node));
-        let names = members
-            .map(|member| member.name.as_str())
-            .collect::<Vec<_>>()
-            .join(" ");
-        if ring.has_several_sites() {
-            format!("{site}: {names}")
-        } else {
-            names
-        }
+        let names = members.map(|member| member.name.as_str()).collect::<Vec<_>>().join(" ");
+        if ring.has_several_sites() { format!("{site}: {names}") } else { names }
     };
     lines.extend((0..ring.partitions().count()).map(|number| {
-        let lists: Vec<_> = ring
-            .sites()
-            .map(|site| list(site, Partition(number)))
-            .collect();
+        let lists: Vec<_> = ring.sites().map(|site| list(site, Partition(number))).collect();
         format!("{number:>6}  {}", lists.join("   "))
     }));
     lines

@@ -43,11 +43,7 @@ pub(crate) struct SafeToStopArgs {
 /// Describes the problems of the nodes that are meant to keep running.
 fn unhealthy_node_notes(status: &ClusterStatus, down: &[String]) -> Vec<String> {
     let mut all = Vec::new();
-    for node in status
-        .nodes
-        .iter()
-        .filter(|node| !down.contains(&node.name))
-    {
+    for node in status.nodes.iter().filter(|node| !down.contains(&node.name)) {
         if is_down_or_unresponsive(node) {
             all.push(format!("{} is down or not responding", node.name));
         }
@@ -79,9 +75,7 @@ struct BucketAvailability {
 
 impl BucketAvailability {
     fn assess_bucket(bucket: BucketInfo, site: &str, after: &UsableNodes<'_>) -> Self {
-        let serving = after
-            .ring
-            .owners_serving_site(Partition(0), bucket.placement(), site);
+        let serving = after.ring.owners_serving_site(Partition(0), bucket.placement(), site);
         let serving = serving.filter(|_| bucket.mode != Mode::Strong);
         let missing = PartitionsWithoutQuorum::count(&bucket, site, after);
         Self {
@@ -113,9 +107,7 @@ impl BucketAvailability {
     /// Names the bucket, and the site of the clients if there are several.
     fn bucket_label(&self) -> String {
         let name = &self.bucket.name;
-        self.site
-            .as_ref()
-            .map_or_else(|| name.clone(), |site| format!("{name} in {site}"))
+        self.site.as_ref().map_or_else(|| name.clone(), |site| format!("{name} in {site}"))
     }
 
     fn availability_line(&self) -> String {
@@ -157,9 +149,7 @@ fn reasons_not_to_stop(
         for (what, failing) in [("reads", left.unreadable), ("writes", left.unwritable)] {
             if failing > 0 {
                 let name = left.bucket_label();
-                reasons.push(format!(
-                    "{what} of bucket {name} would fail in {failing} partitions"
-                ));
+                reasons.push(format!("{what} of bucket {name} would fail in {failing} partitions"));
             }
         }
     }
@@ -205,15 +195,11 @@ fn non_blocking_warnings(
     for node in nodes {
         let name = &node.name;
         if node.rebuilding {
-            warnings.push(format!(
-                "{name} is being rebuilt and does not count towards read quorums"
-            ));
+            warnings
+                .push(format!("{name} is being rebuilt and does not count towards read quorums"));
         }
-        warnings.extend(
-            node_health_conditions(node)
-                .into_iter()
-                .map(|condition| condition.message),
-        );
+        warnings
+            .extend(node_health_conditions(node).into_iter().map(|condition| condition.message));
         if node.behind_keys > 0 {
             let keys = node.behind_keys;
             warnings.push(format!("{name} is behind other replicas by {keys} keys"));
@@ -249,20 +235,14 @@ fn site_loss_warnings(
     let is_lost = |site: &str| sites.iter().any(|lost| lost == site);
     let mut losses = Vec::new();
     for bucket in buckets {
-        if ring
-            .replicas_per_site(bucket.placement())
-            .all(|(site, _)| is_lost(site))
-        {
+        if ring.replicas_per_site(bucket.placement()).all(|(site, _)| is_lost(site)) {
             losses.push(format!(
                 "no other site has bucket {}: all its keys would be lost",
                 bucket.name
             ));
         }
     }
-    for site in SiteView::from_nodes(&status.nodes)
-        .iter()
-        .filter(|site| is_lost(site.name))
-    {
+    for site in SiteView::from_nodes(&status.nodes).iter().filter(|site| is_lost(site.name)) {
         for lag in site.lags.iter().filter(|lag| !is_lost(&lag.site)) {
             let time = lag.agreed_seconds_ago.map_or_else(
                 || "an unknown time".to_owned(),
@@ -300,11 +280,7 @@ impl SafeToStopArgs {
                 )));
             }
             let names = ring.members_in_site(site).map(|member| member.name.clone());
-            down.extend(
-                names
-                    .filter(|name| !self.down.contains(name))
-                    .collect::<BTreeSet<_>>(),
-            );
+            down.extend(names.filter(|name| !self.down.contains(name)).collect::<BTreeSet<_>>());
         }
         Ok(down)
     }
@@ -330,21 +306,15 @@ impl SafeToStopArgs {
         }
         let reasons = reasons_not_to_stop(&status, &left, &after, &down);
         let losses = site_loss_warnings(&status, &ring, &buckets, &self.down_site);
-        let warnings = [
-            non_blocking_warnings(&status, &after, &buckets, &down),
-            losses.clone(),
-        ]
-        .concat();
+        let warnings =
+            [non_blocking_warnings(&status, &after, &buckets, &down), losses.clone()].concat();
         let json = json!({
             "down": down, "gone": after.unavailable, "ok": reasons.is_empty(), "reasons": reasons,
             "remarks": warnings, "ring_changes": after.has_majority(),
             "buckets": left.iter().map(BucketAvailability::to_json).collect::<Vec<_>>(),
         });
         let sites = self.down_site.iter().map(|site| format!("site {site}"));
-        let names = sites
-            .chain(self.down.clone())
-            .collect::<Vec<_>>()
-            .join(", ");
+        let names = sites.chain(self.down.clone()).collect::<Vec<_>>().join(", ");
         if reasons.is_empty() {
             return out.print(json, || {
                 let mut lines = vec![format!("{names} may stop now")];
@@ -383,15 +353,7 @@ mod tests {
     }
 
     fn bucket(sloppy: bool, pw: u8) -> BucketInfo {
-        BucketInfo {
-            name: "b".to_owned(),
-            n: 3,
-            r: 2,
-            w: 2,
-            pw,
-            sloppy,
-            ..BucketInfo::default()
-        }
+        BucketInfo { name: "b".to_owned(), n: 3, r: 2, w: 2, pw, sloppy, ..BucketInfo::default() }
     }
 
     fn after_stop<'a>(
@@ -417,12 +379,7 @@ mod tests {
             &after_stop(&ring, &["n1"], &[]),
         );
         assert_eq!(
-            (
-                left.min_replicas,
-                left.unreadable,
-                left.unwritable,
-                left.unwritable_sloppy
-            ),
+            (left.min_replicas, left.unreadable, left.unwritable, left.unwritable_sloppy),
             (2, 0, 0, 0)
         );
         let left = BucketAvailability::assess_bucket(
@@ -431,12 +388,7 @@ mod tests {
             &after_stop(&ring, &["n1", "n2"], &[]),
         );
         assert_eq!(
-            (
-                left.min_replicas,
-                left.unreadable,
-                left.unwritable,
-                left.unwritable_sloppy
-            ),
+            (left.min_replicas, left.unreadable, left.unwritable, left.unwritable_sloppy),
             (1, 16, 16, 16)
         );
     }
@@ -484,11 +436,7 @@ mod tests {
                 nodes: vec![NodeStatus {
                     name: "n3".to_owned(),
                     version: Some(String::new()),
-                    conditions: vec![NodeCondition {
-                        kind,
-                        critical,
-                        message,
-                    }],
+                    conditions: vec![NodeCondition { kind, critical, message }],
                     ..NodeStatus::default()
                 }],
                 ..ClusterStatus::default()

@@ -81,16 +81,11 @@ fn running_index_builds<'a>(
     bucket: &str,
     index: &str,
 ) -> Vec<NodeBuildProgress<'a>> {
-    let builds = status
-        .nodes
-        .iter()
-        .flat_map(|node| node.building.iter().map(move |build| (node, build)));
+    let builds =
+        status.nodes.iter().flat_map(|node| node.building.iter().map(move |build| (node, build)));
     let builds = builds.filter(|(_, build)| build.bucket == bucket && build.index == index);
     builds
-        .map(|(node, build)| NodeBuildProgress {
-            node: &node.name,
-            progress: build.progress,
-        })
+        .map(|(node, build)| NodeBuildProgress { node: &node.name, progress: build.progress })
         .collect()
 }
 
@@ -156,21 +151,9 @@ impl IndexCommand {
         out: &mut CommandOutput,
     ) -> Result<(), Failure> {
         match self {
-            Self::Create {
-                bucket,
-                name,
-                pointer,
-                number,
-            } => {
-                let kind = if *number {
-                    TermKind::Number
-                } else {
-                    TermKind::Text
-                };
-                client
-                    .admin()
-                    .create_index(bucket, name, pointer, kind)
-                    .await?;
+            Self::Create { bucket, name, pointer, number } => {
+                let kind = if *number { TermKind::Number } else { TermKind::Text };
+                client.admin().create_index(bucket, name, pointer, kind).await?;
                 let json =
                     json!({ "bucket": bucket, "name": name, "pointer": pointer, "kind": kind });
                 out.print(json, || {
@@ -195,10 +178,9 @@ impl IndexCommand {
             }
             Self::Drop { bucket, name } => {
                 client.admin().drop_index(bucket, name).await?;
-                out.print(
-                    json!({ "bucket": bucket, "name": name, "dropped": true }),
-                    || vec![format!("dropped {name}")],
-                )
+                out.print(json!({ "bucket": bucket, "name": name, "dropped": true }), || {
+                    vec![format!("dropped {name}")]
+                })
             }
         }
     }
@@ -229,10 +211,8 @@ async fn list(client: &Client, bucket: &str, out: &mut CommandOutput) -> Result<
                 format_build_progress(&running_index_builds(&status, bucket, &index.name)),
             ]
         });
-        let mut lines = format_table(
-            ["INDEX", "FIELD", "KIND", "SKIPPED", "STATE"].map(Left),
-            rows,
-        );
+        let mut lines =
+            format_table(["INDEX", "FIELD", "KIND", "SKIPPED", "STATE"].map(Left), rows);
         lines.extend(
             counted
                 .iter()
@@ -268,10 +248,7 @@ async fn wait_for_build(
                 format!("index {name} is not built yet: {reason}"),
             ));
         }
-        notes.print_job_progress(
-            &reason,
-            builds.iter().map(|build| (build.node, build.progress)),
-        );
+        notes.print_job_progress(&reason, builds.iter().map(|build| (build.node, build.progress)));
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -93,11 +93,7 @@ fn node_table(nodes: &[NodeStatus]) -> Vec<String> {
     let rows = nodes.iter().map(|node| {
         // Formats a value that only the node itself can report, or "-" if the node has not responded.
         let own = |text: String| {
-            if node.has_answered() {
-                text
-            } else {
-                "-".to_owned()
-            }
+            if node.has_answered() { text } else { "-".to_owned() }
         };
         [
             node.name.clone(),
@@ -135,11 +131,7 @@ fn site_lag_table(sites: &[SiteView<'_>]) -> Vec<String> {
         }
     };
     let rows = sites.iter().map(|site| {
-        let lags = site
-            .lags
-            .iter()
-            .map(behind)
-            .reduce(|all, next| format!("{all}, {next}"));
+        let lags = site.lags.iter().map(behind).reduce(|all, next| format!("{all}, {next}"));
         [
             site.name.to_owned(),
             format!("{} of {}", site.up, site.nodes),
@@ -179,11 +171,7 @@ fn status_lines(status: &ClusterStatus, health: &ClusterHealth, lists_all: bool)
         status.ring_state,
         nodes.len()
     )];
-    lines.extend(if is_summary {
-        summary_tables(nodes)
-    } else {
-        node_table(nodes)
-    });
+    lines.extend(if is_summary { summary_tables(nodes) } else { node_table(nodes) });
     let sites = SiteView::from_nodes(nodes);
     lines.extend(site_lag_table(&sites));
     let jobs = nodes
@@ -191,12 +179,10 @@ fn status_lines(status: &ClusterStatus, health: &ClusterHealth, lists_all: bool)
         .chain(&status.departed)
         .flat_map(|node| background_job_lines(node).map(|line| (node.name.as_str(), line)));
     lines.extend(shorten(jobs.collect()));
-    let conditions = health.conditions.iter().map(|condition| {
-        (
-            condition.node.as_deref().unwrap_or_default(),
-            format!("! {condition}"),
-        )
-    });
+    let conditions = health
+        .conditions
+        .iter()
+        .map(|condition| (condition.node.as_deref().unwrap_or_default(), format!("! {condition}")));
     lines.extend(shorten(conditions.collect()));
     let lines = lines.iter().flat_map(|text| text.lines());
     lines.map(str::to_owned).collect()
@@ -204,10 +190,7 @@ fn status_lines(status: &ClusterStatus, health: &ClusterHealth, lists_all: bool)
 
 /// Returns a progress line for each background job and index build of a node.
 fn background_job_lines(node: &NodeStatus) -> impl Iterator<Item = String> {
-    let jobs = node
-        .jobs
-        .iter()
-        .map(|job| (job.kind.to_string(), job.progress));
+    let jobs = node.jobs.iter().map(|job| (job.kind.to_string(), job.progress));
     let builds = node.building.iter().map(|build| {
         let what = format!("build of index {} of bucket {}", build.index, build.bucket);
         (what, build.progress)
@@ -263,11 +246,7 @@ mod tests {
             ..NodeStatus::default()
         };
         let status = ClusterStatus {
-            nodes: vec![
-                row("n1", Some("0.2.0")),
-                row("n2", None),
-                row("n3", Some("0.2.0")),
-            ],
+            nodes: vec![row("n1", Some("0.2.0")), row("n2", None), row("n3", Some("0.2.0"))],
             cluster_version: quorate_ring::ClusterVersion::NEWEST,
             ..ClusterStatus::default()
         };
@@ -285,11 +264,7 @@ mod tests {
                 name: format!("n{number}"),
                 address: format!("10.0.0.{number}:7400"),
                 zone: format!("z{}", number % 3),
-                state: if is_up {
-                    NodeState::Up
-                } else {
-                    NodeState::Down
-                },
+                state: if is_up { NodeState::Up } else { NodeState::Down },
                 version: is_up.then(|| "0.2.0".to_owned()),
                 owned_millionths: 10_000,
                 disk_bytes: u64::from(is_up) * (number << 30),

@@ -30,10 +30,7 @@ impl ExplainArgs {
         out: &mut CommandOutput,
     ) -> Result<(), Failure> {
         let key = self.target.decode_key_and_sort(&self.encoding)?;
-        let reply = client
-            .admin()
-            .explain_item(&self.target.bucket, &key.key, &key.sort)
-            .await?;
+        let reply = client.admin().explain_item(&self.target.bucket, &key.key, &key.sort).await?;
         out.print(ExplainView::new(&self.target.bucket, &key, &reply), || {
             format_explanation(&key, &reply)
         })
@@ -44,9 +41,7 @@ fn format_explanation(key: &Name, reply: &Explanation) -> Vec<String> {
     let key = format_key_and_sort(key);
     let token = reply.token;
     let partition = reply.partition;
-    let mut lines = vec![format!(
-        "key {key}   token 0x{token:016x}   partition {partition}"
-    )];
+    let mut lines = vec![format!("key {key}   token 0x{token:016x}   partition {partition}")];
     for (number, replica) in (1..).zip(&reply.replicas) {
         let versions = match (replica.versions.len(), &replica.agreement) {
             (_, Some(agreement)) => paxos_state_text(agreement),
@@ -64,24 +59,13 @@ fn format_explanation(key: &Name, reply: &Explanation) -> Vec<String> {
         );
         lines.push(line.trim_end().to_owned());
         // The response includes values only for documents and counters.
-        let values = replica
-            .versions
-            .iter()
-            .filter_map(|version| version.value.as_deref());
+        let values = replica.versions.iter().filter_map(|version| version.value.as_deref());
         let conflicts = replica.versions.iter().flat_map(format_field_conflicts);
-        lines.extend(
-            values
-                .map(format_value)
-                .chain(conflicts)
-                .map(|text| format!("      {text}")),
-        );
+        lines.extend(values.map(format_value).chain(conflicts).map(|text| format!("      {text}")));
     }
     for hint in &reply.hints {
         let clock = version_vector_text(&hint.clock);
-        lines.push(format!(
-            "  hint on {} for {} {clock}",
-            hint.holder, hint.owner
-        ));
+        lines.push(format!("  hint on {} for {} {clock}", hint.holder, hint.owner));
     }
     if !reply.fallbacks.is_empty() {
         lines.push(format!("  fallbacks {}", reply.fallbacks.join(", ")));
@@ -92,11 +76,7 @@ fn format_explanation(key: &Name, reply: &Explanation) -> Vec<String> {
 fn paxos_state_text(agreement: &AgreementReport) -> String {
     let round =
         |round: &RoundReport| format!("round {}.{} of {}", round.epoch, round.number, round.node);
-    let mut text = format!(
-        "version {} from {}",
-        agreement.version,
-        round(&agreement.round)
-    );
+    let mut text = format!("version {} from {}", agreement.version, round(&agreement.round));
     if !agreement.accepted {
         text.push_str(", a copy that does not count towards a majority");
     }
@@ -108,12 +88,10 @@ fn paxos_state_text(agreement: &AgreementReport) -> String {
 
 /// Formats a version vector. The first characters of an actor's id suffice to tell actors apart.
 fn version_vector_text(clock: &[(String, u64)]) -> String {
-    let entries = clock
-        .iter()
-        .map(|(actor, count)| match actor.split_once(':') {
-            Some((id, epoch)) => format!("{}:{epoch}:{count}", id.get(..8).unwrap_or(id)),
-            None => format!("{actor}:{count}"),
-        });
+    let entries = clock.iter().map(|(actor, count)| match actor.split_once(':') {
+        Some((id, epoch)) => format!("{}:{epoch}:{count}", id.get(..8).unwrap_or(id)),
+        None => format!("{actor}:{count}"),
+    });
     let entries: Vec<String> = entries.collect();
     match entries.as_slice() {
         [] => String::new(),

@@ -30,9 +30,6 @@ pub(crate) struct KeyArgs {
 
 impl KeyArgs {
     pub(super) fn decode_key_and_sort(&self, encoding: &ArgumentEncoding) -> Result<Name, Failure> {
-        Ok(Name::new(
-            encoding.decode_argument(&self.key)?,
-            encoding.decode_argument(&self.sort)?,
-        ))
+        Ok(Name::new(encoding.decode_argument(&self.key)?, encoding.decode_argument(&self.sort)?))
     }
 }

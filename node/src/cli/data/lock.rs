@@ -67,25 +67,13 @@ impl LockArgs {
     }
 
     async fn acquire(&self, client: &Client) -> Result<LockGuard, Failure> {
-        let holder = format!(
-            "process {}: {}",
-            std::process::id(),
-            self.command[0].display()
-        );
-        let lock = client
-            .lock(&self.bucket, self.key.as_bytes())
-            .holder(holder)
-            .lease(self.lease);
+        let holder = format!("process {}: {}", std::process::id(), self.command[0].display());
+        let lock = client.lock(&self.bucket, self.key.as_bytes()).holder(holder).lease(self.lease);
         let time_out = async {
             sleep(WAITING_MESSAGE_DELAY).await;
             print_to_stderr("waiting for the lock");
             // Acquiring even a free lock takes time, so a shorter `--wait` is rounded up to the delay above.
-            sleep(
-                self.wait
-                    .unwrap_or(Duration::MAX)
-                    .saturating_sub(WAITING_MESSAGE_DELAY),
-            )
-            .await;
+            sleep(self.wait.unwrap_or(Duration::MAX).saturating_sub(WAITING_MESSAGE_DELAY)).await;
         };
         let message = "timed out waiting for the lock; the command has not run";
         tokio::select! {
@@ -122,10 +110,9 @@ impl LockArgs {
         }
         match watchdog.stop_and_wait() {
             CommandExitReport::Ended(code) => Ok(code),
-            CommandExitReport::NotStarted(why) => Err(Failure::usage(format!(
-                "{}: {why}",
-                self.command[0].display()
-            ))),
+            CommandExitReport::NotStarted(why) => {
+                Err(Failure::usage(format!("{}: {why}", self.command[0].display())))
+            }
             CommandExitReport::Stopped => Err(Failure::new(
                 ErrorCode::Conflict,
                 "the lock may be lost, so the command was stopped",

@@ -105,31 +105,19 @@ impl CollectionItemsArgs {
                 .await;
         }
         self.query.reject_empty_bounds()?;
-        if self
-            .query
-            .cursor
-            .as_ref()
-            .is_some_and(|cursor| cursor.as_bytes().is_empty())
-        {
+        if self.query.cursor.as_ref().is_some_and(|cursor| cursor.as_bytes().is_empty()) {
             return Err(empty_option_error("cursor"));
         }
         let mut progress = QueryProgressPrinter::new("deleted");
-        let deleted = query
-            .delete_with(|count| progress.update_progress(count))
-            .await
-            .map_err(|error| {
+        let deleted =
+            query.delete_with(|count| progress.update_progress(count)).await.map_err(|error| {
                 let advice = format!(
                     "at least {} items were deleted; repeat the command to delete the rest",
                     progress.count
                 );
-                Failure {
-                    advice: Some(advice),
-                    ..error.into()
-                }
+                Failure { advice: Some(advice), ..error.into() }
             })?;
-        out.print(json!({ "deleted": deleted }), || {
-            vec![format!("deleted {deleted} items")]
-        })
+        out.print(json!({ "deleted": deleted }), || vec![format!("deleted {deleted} items")])
     }
 }
 
@@ -140,9 +128,7 @@ impl FindByIndexArgs {
         out: &mut CommandOutput,
     ) -> Result<(), Failure> {
         self.query.reject_empty_bounds()?;
-        let mut query = self
-            .query
-            .apply_options(client.find(&self.bucket, &self.index))?;
+        let mut query = self.query.apply_options(client.find(&self.bucket, &self.index))?;
         if let Some(value) = &self.value {
             query = query.eq(self.query.encoding.decode_argument(value)?);
         }
@@ -182,11 +168,7 @@ fn empty_option_error(name: &str) -> Failure {
 impl QueryArgs {
     /// An empty bound usually comes from a shell variable that is not set, and could select everything.
     fn reject_empty_bounds(&self) -> Result<(), Failure> {
-        for (name, bound) in [
-            ("prefix", &self.prefix),
-            ("from", &self.from),
-            ("to", &self.to),
-        ] {
+        for (name, bound) in [("prefix", &self.prefix), ("from", &self.from), ("to", &self.to)] {
             if bound.as_ref().is_some_and(|bound| bound.is_empty()) {
                 return Err(empty_option_error(name));
             }
@@ -231,10 +213,7 @@ impl QueryArgs {
             let page = raw::query(&query).await?;
             count += page.items.len() as u64;
             let next = page.cursor.map(Cursor::from_bytes);
-            let resume = next
-                .as_ref()
-                .filter(|_| count >= limit)
-                .map(Cursor::to_text);
+            let resume = next.as_ref().filter(|_| count >= limit).map(Cursor::to_text);
             if self.count {
                 progress.update_progress(count);
             } else {
@@ -246,9 +225,7 @@ impl QueryArgs {
             }
         };
         if self.count {
-            out.print(json!({ "count": count, "cursor": resume }), || {
-                vec![count.to_string()]
-            })?;
+            out.print(json!({ "count": count, "cursor": resume }), || vec![count.to_string()])?;
         }
         if let Some(cursor) = resume.filter(|_| out.format() == OutputFormat::Table) {
             print_to_stderr(&format!("more may follow: --cursor {cursor}"));
@@ -290,10 +267,7 @@ fn format_item(source: &QuerySource, item: &QueryItem) -> String {
             format_key_and_sort(&Name::new(item.key.clone(), item.sort.clone()))
         }
     };
-    let values = item
-        .siblings
-        .iter()
-        .filter_map(|version| version.value.as_deref());
+    let values = item.siblings.iter().filter_map(|version| version.value.as_deref());
     let values = values.filter(|value| !value.is_empty()).map(format_value);
     [name]
         .into_iter()
@@ -312,11 +286,7 @@ struct QueryProgressPrinter {
 
 impl QueryProgressPrinter {
     fn new(verb: &'static str) -> Self {
-        Self {
-            verb,
-            count: 0,
-            printed_at: Instant::now(),
-        }
+        Self { verb, count: 0, printed_at: Instant::now() }
     }
 
     fn update_progress(&mut self, count: u64) {

@@ -59,9 +59,7 @@ pub(crate) struct GetArgs {
 
 impl GetArgs {
     async fn read(&self, client: &Client, key: &Name) -> Result<GetReply, Failure> {
-        let mut get = client
-            .get(self.target.bucket.as_str(), &key.key)
-            .sort(&key.sort);
+        let mut get = client.get(self.target.bucket.as_str(), &key.key).sort(&key.sort);
         if let Some(r) = self.r {
             get = get.r(r);
         }
@@ -139,12 +137,7 @@ impl GetArgs {
         }
         out.print(ReadView::new(bucket, &key, &got), || {
             let mut lines = format_get_reply(bucket, &key, &got);
-            lines.extend(
-                got.context
-                    .iter()
-                    .filter(|_| self.show_context)
-                    .map(context_line),
-            );
+            lines.extend(got.context.iter().filter(|_| self.show_context).map(context_line));
             lines
         })?;
         Ok(if got.siblings.is_empty() { 3 } else { 0 })

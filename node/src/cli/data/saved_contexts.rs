@@ -76,10 +76,7 @@ pub(crate) fn read_saved_context(
         (!key.sort.is_empty()).then(|| format!(" --sort {}", quote_shell_argument(&key.sort)));
     let bucket = quote_shell_argument(bucket.as_bytes());
     let key = quote_shell_argument(&key.key) + &sort.unwrap_or_default();
-    let message = format!(
-        "{why}: read it first, with {} get {bucket} {key}",
-        program_path()
-    );
+    let message = format!("{why}: read it first, with {} get {bucket} {key}", program_path());
     Err(Failure {
         advice: Some(
             "you can also print a context with get --show-context, and pass it to --context \
@@ -101,9 +98,7 @@ fn key_hash(bucket: &str, key: &Name) -> String {
     let mut hasher = blake3::Hasher::new_derive_key("quorate 2026 last context");
     hasher.update(&(bucket.len() as u64).to_le_bytes());
     hasher.update(bucket.as_bytes());
-    hasher.update(&quorate_wire::record_name::encode_key_and_sort(
-        &key.key, &key.sort,
-    ));
+    hasher.update(&quorate_wire::record_name::encode_key_and_sort(&key.key, &key.sort));
     hex(&hasher.finalize().as_bytes()[..16])
 }
 
@@ -132,9 +127,7 @@ fn find_saved_context(
             Some("part") => Ok(SavedContext::UnseenSiblings),
             text => {
                 let context = text.and_then(|text| Context::from_text(text).ok());
-                context
-                    .map(SavedContext::Complete)
-                    .ok_or(MissingContextReason::NotSaved)
+                context.map(SavedContext::Complete).ok_or(MissingContextReason::NotSaved)
             }
         };
     }
@@ -193,9 +186,7 @@ pub(super) fn parse_context(
         return read_saved_context(client, bucket, key);
     }
     let context = Context::from_text(text);
-    context
-        .map(Some)
-        .map_err(|error| Failure::new(ErrorCode::BadContext, error.to_string()))
+    context.map(Some).map_err(|error| Failure::new(ErrorCode::BadContext, error.to_string()))
 }
 
 #[cfg(test)]
@@ -223,18 +214,9 @@ mod tests {
         }
         let text = fs::read_to_string(&path).unwrap();
         assert_eq!(find_saved_context(&text, 1, &k), Ok(complete("BBBB")));
-        assert_eq!(
-            find_saved_context(&text, 1, &l),
-            Ok(SavedContext::UnseenSiblings)
-        );
-        assert_eq!(
-            find_saved_context(&text, 2, &k),
-            Ok(SavedContext::KeyAbsent)
-        );
-        assert_eq!(
-            find_saved_context(&text, 3, &k),
-            Err(MissingContextReason::OtherCluster)
-        );
+        assert_eq!(find_saved_context(&text, 1, &l), Ok(SavedContext::UnseenSiblings));
+        assert_eq!(find_saved_context(&text, 2, &k), Ok(SavedContext::KeyAbsent));
+        assert_eq!(find_saved_context(&text, 3, &k), Err(MissingContextReason::OtherCluster));
         assert_eq!(
             find_saved_context(&text, 1, &key_hash("b", &"m".into())),
             Err(MissingContextReason::NotSaved)

@@ -15,11 +15,7 @@ fn sibling_resolution_commands(bucket: &str, name: &Name) -> [String; 2] {
     // before a key that begins with a dash.
     let is_hex = name.key.contains(&0) || name.sort.contains(&0);
     let shown = |bytes: &[u8]| {
-        if is_hex {
-            hex(bytes)
-        } else {
-            quote_shell_argument(bytes)
-        }
+        if is_hex { hex(bytes) } else { quote_shell_argument(bytes) }
     };
     let (before, merged) = match name.key.first() {
         _ if is_hex => ("--hex ", "'<merged value in hex>'"),
@@ -53,21 +49,14 @@ pub(super) fn format_write_reply(bucket: &str, key: &Name, written: &WriteReply)
         [] => format!("in the memory of {}", written.stored_on.join(", ")),
         nodes => format!("durable on {}", nodes.join(", ")),
     };
-    let version = written
-        .version
-        .map(|version| format!("version {version}  "));
+    let version = written.version.map(|version| format!("version {version}  "));
     let mut lines = vec![format!("ok  {}{durable}", version.unwrap_or_default())];
     if written.unread_context.is_some() {
         lines.push(
             "    the response had no room for the key's values; use get to read them".to_owned(),
         );
     }
-    let values = || {
-        written
-            .siblings
-            .iter()
-            .filter_map(|version| version.value.as_ref())
-    };
+    let values = || written.siblings.iter().filter_map(|version| version.value.as_ref());
     let count = written.siblings.iter().filter(|v| !v.tombstone).count();
     // Concurrent adds of the same set member create empty siblings, which the user need not resolve.
     let is_member = !key.sort.is_empty() && count > 1 && values().all(Bytes::is_empty);
@@ -75,11 +64,7 @@ pub(super) fn format_write_reply(bucket: &str, key: &Name, written: &WriteReply)
         return lines;
     }
     let is_own = |v: &&Version| v.op_id == written.op_id;
-    let deletes = written
-        .siblings
-        .iter()
-        .find(is_own)
-        .is_some_and(|own| own.tombstone);
+    let deletes = written.siblings.iter().find(is_own).is_some_and(|own| own.tombstone);
     if count > 1 || (deletes && count > 0) {
         lines.push(if deletes {
             format!("    the key still has values ({count}): this delete had not seen them")
@@ -112,15 +97,8 @@ pub(super) fn format_get_reply(bucket: &str, key: &Name, got: &GetReply) -> Vec<
         return lines;
     }
     if got.siblings.len() > 1 {
-        lines.push(format!(
-            "to resolve:  {}",
-            sibling_resolution_commands(bucket, key)[1]
-        ));
-    } else if got
-        .siblings
-        .iter()
-        .any(|version| !version.conflicts.is_empty())
-    {
+        lines.push(format!("to resolve:  {}", sibling_resolution_commands(bucket, key)[1]));
+    } else if got.siblings.iter().any(|version| !version.conflicts.is_empty()) {
         lines.push(
             "to resolve:  patch each conflicting field with the value that it should have"
                 .to_owned(),

@@ -69,20 +69,11 @@ impl PutArgs {
     ) -> Result<(), Failure> {
         let bucket = self.target.bucket.as_str();
         let key = &self.target.decode_key_and_sort(&self.source.encoding)?;
-        let put = client.put(
-            bucket,
-            &key.key,
-            self.source.read_value(self.value.as_deref())?,
-        );
-        let put = self
-            .expiry
-            .apply_ttl(put.content_type(self.content_type.clone()));
-        let (put, seen) = self
-            .options
-            .apply_to_write(put, |text| parse_context(text, client, bucket, key))?;
-        self.options
-            .send_and_print(client, bucket, key, put, seen, out)
-            .await
+        let put = client.put(bucket, &key.key, self.source.read_value(self.value.as_deref())?);
+        let put = self.expiry.apply_ttl(put.content_type(self.content_type.clone()));
+        let (put, seen) =
+            self.options.apply_to_write(put, |text| parse_context(text, client, bucket, key))?;
+        self.options.send_and_print(client, bucket, key, put, seen, out).await
     }
 }
 
@@ -115,18 +106,10 @@ impl PatchArgs {
     ) -> Result<(), Failure> {
         let bucket = self.target.bucket.as_str();
         let key = &self.target.decode_key_and_sort(&self.source.encoding)?;
-        let patch = client.patch(
-            bucket,
-            &key.key,
-            self.source.read_value(self.value.as_deref())?,
-        );
+        let patch = client.patch(bucket, &key.key, self.source.read_value(self.value.as_deref())?);
         let parse = |text: &str| parse_context(text, client, bucket, key);
-        let (patch, seen) = self
-            .options
-            .apply_to_write(self.expiry.apply_ttl(patch), parse)?;
-        self.options
-            .send_and_print(client, bucket, key, patch, seen, out)
-            .await
+        let (patch, seen) = self.options.apply_to_write(self.expiry.apply_ttl(patch), parse)?;
+        self.options.send_and_print(client, bucket, key, patch, seen, out).await
     }
 }
 
@@ -164,16 +147,9 @@ impl RenewTtlArgs {
         saved_contexts::save_context(client, bucket, key, &seen);
         out.print(WriteView::new(bucket, key, &written), || {
             let mut lines = format_write_reply(bucket, key, &written);
-            let values = written
-                .siblings
-                .iter()
-                .filter(|version| version.value.is_some());
+            let values = written.siblings.iter().filter(|version| version.value.is_some());
             lines.splice(1..1, format_sibling_values(values));
-            lines.extend(
-                self.options
-                    .show_context
-                    .then(|| context_line(&written.context)),
-            );
+            lines.extend(self.options.show_context.then(|| context_line(&written.context)));
             lines
         })
     }
@@ -202,9 +178,7 @@ impl DeleteArgs {
         out: &mut CommandOutput,
     ) -> Result<(), Failure> {
         let key = self.target.decode_key_and_sort(&self.encoding)?;
-        self.options
-            .delete(client, &self.target.bucket, &key, self.blind, out)
-            .await?;
+        self.options.delete(client, &self.target.bucket, &key, self.blind, out).await?;
         // The user may have meant the whole collection. Unsorted buckets reject this query, so get no note.
         let mut items = client.items(&self.target.bucket, &key.key).limit(1);
         if key.sort.is_empty()
@@ -254,10 +228,7 @@ impl IncrementArgs {
     ) -> Result<(), Failure> {
         let bucket = &self.target.bucket;
         let key = &self.target.decode_key_and_sort(&self.encoding)?;
-        let mut write = client
-            .bucket(bucket)
-            .increment(&key.key, self.by)
-            .sort(&key.sort);
+        let mut write = client.bucket(bucket).increment(&key.key, self.by).sort(&key.sort);
         if let Some(w) = self.w {
             write = write.w(w);
         }
@@ -270,8 +241,7 @@ impl IncrementArgs {
         let written = send_with_op_id(write, self.op_id, " --retry").await?;
         out.print(WriteView::new(bucket, key, &written), || {
             let sum = written.number.iter().map(i64::to_string);
-            sum.chain(format_write_reply(bucket, key, &written))
-                .collect()
+            sum.chain(format_write_reply(bucket, key, &written)).collect()
         })
     }
 }
@@ -306,10 +276,7 @@ impl AppendArgs {
         let bucket = &self.target.bucket;
         let key = &self.target.decode_key_and_sort(&self.source.encoding)?;
         let value = self.source.read_value(self.value.as_deref())?;
-        let write = client
-            .bucket(bucket)
-            .append(&key.key, value)
-            .sort(&key.sort);
+        let write = client.bucket(bucket).append(&key.key, value).sort(&key.sort);
         let written = send_with_op_id(write, self.op_id, "").await?;
         out.print(WriteView::new(bucket, key, &written), || {
             format_write_reply(bucket, key, &written)
@@ -350,12 +317,9 @@ impl SetMemberArgs {
         let bucket = self.bucket.as_str();
         let key = &self.decode_key_and_member()?;
         let add = client.add(bucket, &key.key, &key.sort);
-        let (add, seen) = self
-            .options
-            .apply_to_write(add, |text| parse_context(text, client, bucket, key))?;
-        self.options
-            .send_and_print(client, bucket, key, add, seen, out)
-            .await
+        let (add, seen) =
+            self.options.apply_to_write(add, |text| parse_context(text, client, bucket, key))?;
+        self.options.send_and_print(client, bucket, key, add, seen, out).await
     }
 
     pub(super) async fn remove_set_member(
@@ -363,14 +327,6 @@ impl SetMemberArgs {
         client: &Client,
         out: &mut CommandOutput,
     ) -> Result<(), Failure> {
-        self.options
-            .delete(
-                client,
-                &self.bucket,
-                &self.decode_key_and_member()?,
-                false,
-                out,
-            )
-            .await
+        self.options.delete(client, &self.bucket, &self.decode_key_and_member()?, false, out).await
     }
 }

@@ -112,18 +112,13 @@ impl WriteOptions {
             write = write.again(id);
         }
         let context = seen.map(|seen| format!(" --context {}", seen.to_text()));
-        let written = send_with_op_id(
-            write.sort(&key.sort),
-            self.op_id,
-            &context.unwrap_or_default(),
-        )
-        .await?;
+        let written =
+            send_with_op_id(write.sort(&key.sort), self.op_id, &context.unwrap_or_default())
+                .await?;
         saved_contexts::save_context(client, bucket, key, &context_to_save(&written));
         out.print(WriteView::new(bucket, key, &written), || {
             let mut lines = format_write_reply(bucket, key, &written);
-            lines.extend(format_sibling_values(
-                merged_document_of_reply(&written).into_iter(),
-            ));
+            lines.extend(format_sibling_values(merged_document_of_reply(&written).into_iter()));
             lines.extend(self.show_context.then(|| context_line(&written.context)));
             lines
         })
@@ -138,14 +133,8 @@ impl WriteOptions {
         blind: bool,
         out: &mut CommandOutput,
     ) -> Result<(), Failure> {
-        let info = if blind {
-            Some(client.admin().bucket(bucket).await?)
-        } else {
-            None
-        };
-        let planned = info
-            .as_ref()
-            .map(|info| raw::with_bucket_guard(client, info));
+        let info = if blind { Some(client.admin().bucket(bucket).await?) } else { None };
+        let planned = info.as_ref().map(|info| raw::with_bucket_guard(client, info));
         let client = planned.as_ref().unwrap_or(client);
         // Read the key here instead of in the client library, so that an error can show the context.
         let delete = raw::without_implicit_context(client.delete(bucket, &key.key));
@@ -186,8 +175,7 @@ impl WriteOptions {
                 seen = Some(context);
             }
         }
-        self.send_and_print(client, bucket, key, delete, seen, out)
-            .await
+        self.send_and_print(client, bucket, key, delete, seen, out).await
     }
 }
 
@@ -201,9 +189,7 @@ pub(super) async fn send_with_op_id<Kind>(
     if let Some(id) = op_id {
         write = write.op_id(id);
     }
-    raw::write(write)
-        .await
-        .map_err(|error| failure_with_retry_advice(error, retry_flags))
+    raw::write(write).await.map_err(|error| failure_with_retry_advice(error, retry_flags))
 }
 
 /// Converts the error of a write. If the write may have been applied, the message shows how to repeat

@@ -51,9 +51,8 @@ struct NodePorts {
 
 /// Returns how many nodes each site has. `None` if no node has a site.
 fn node_counts_by_site(nodes: &[DevNode]) -> Option<SiteCounts> {
-    let counts = group_by_site(nodes)
-        .into_iter()
-        .map(|(site, own)| format!("{site}={}", own.len()));
+    let counts =
+        group_by_site(nodes).into_iter().map(|(site, own)| format!("{site}={}", own.len()));
     let counts = counts.collect::<Vec<_>>().join(",").parse().ok();
     counts.filter(|_| nodes.iter().any(|node| node.site != DEFAULT_SITE_NAME))
 }
@@ -99,20 +98,12 @@ impl DevTopology {
             }
         }
         for (flag, differs) in [
-            (
-                "--sites",
-                self.sites.is_some() && self.sites != node_counts_by_site(nodes),
-            ),
-            (
-                "--engine",
-                self.engine.is_some() && self.engine != first.engine,
-            ),
+            ("--sites", self.sites.is_some() && self.sites != node_counts_by_site(nodes)),
+            ("--engine", self.engine.is_some() && self.engine != first.engine),
             ("--delay", self.delay.is_some() && self.delay != first.delay),
             (
                 "--http-origins",
-                self.http_origins
-                    .as_ref()
-                    .is_some_and(|given| *given != first.http_origins),
+                self.http_origins.as_ref().is_some_and(|given| *given != first.http_origins),
             ),
         ] {
             if differs {
@@ -123,11 +114,7 @@ impl DevTopology {
             }
         }
         let actual = &first.redis_multi;
-        if self
-            .redis_multi
-            .as_ref()
-            .is_some_and(|given| given != actual)
-        {
+        if self.redis_multi.as_ref().is_some_and(|given| given != actual) {
             return Err(Failure::usage(format!(
                 "the cluster in this directory has redis_multi = \"{actual}\": change the setting in \
                  each node.toml, use another --dir, or delete its data and start again with \
@@ -157,33 +144,21 @@ impl DevTopology {
             base_http: Some(self.base_http.unwrap_or(http)),
             base_redis: Some(self.base_redis.unwrap_or(redis)),
             zones: self.zones.or_else(|| zones.ok()),
-            http_origins: self
-                .http_origins
-                .clone()
-                .or_else(|| Some(first.http_origins.clone())),
-            redis_multi: self
-                .redis_multi
-                .clone()
-                .or_else(|| Some(first.redis_multi.clone())),
+            http_origins: self.http_origins.clone().or_else(|| Some(first.http_origins.clone())),
+            redis_multi: self.redis_multi.clone().or_else(|| Some(first.redis_multi.clone())),
         }
     }
 
     fn node_count(&self) -> u16 {
         let in_sites = |sites: &SiteCounts| sites.iter().map(|(_, count)| u16::from(count)).sum();
-        self.sites
-            .as_ref()
-            .map(in_sites)
-            .or(self.nodes)
-            .unwrap_or(3)
+        self.sites.as_ref().map(in_sites).or(self.nodes).unwrap_or(3)
     }
 
     fn site_of_node(&self, number: u16) -> &str {
         let sites = self.sites.iter().flat_map(SiteCounts::iter);
         let mut node_sites =
             sites.flat_map(|(site, count)| std::iter::repeat_n(site, count.into()));
-        node_sites
-            .nth(usize::from(number) - 1)
-            .unwrap_or(DEFAULT_SITE_NAME)
+        node_sites.nth(usize::from(number) - 1).unwrap_or(DEFAULT_SITE_NAME)
     }
 
     fn zone_of_node(&self, number: u16) -> String {
@@ -202,11 +177,7 @@ impl DevTopology {
             port.ok_or_else(|| Failure::usage(message()))
         };
         let base = self.base_port.unwrap_or(7400);
-        let below = if base > REDIS_PORT_OFFSET {
-            base - REDIS_PORT_OFFSET
-        } else {
-            6400
-        };
+        let below = if base > REDIS_PORT_OFFSET { base - REDIS_PORT_OFFSET } else { 6400 };
         Ok(NodePorts {
             quic: port(base)?,
             http: port(self.base_http.unwrap_or(8400))?,
@@ -250,9 +221,7 @@ impl DevDirectory {
 
     pub(super) fn open(dir: &Path) -> Result<Self, Failure> {
         DevNode::read_all_nodes(dir)?;
-        Ok(Self {
-            dir: dir.to_owned(),
-        })
+        Ok(Self { dir: dir.to_owned() })
     }
 
     /// The bearer token for HTTP, created on first use.
@@ -298,9 +267,7 @@ impl DevDirectory {
         topology.ports_of_node(topology.node_count())?;
         File::create(&marker)?;
         pki::write_gitignore(dir, "*")?;
-        let directory = Self {
-            dir: dir.to_owned(),
-        };
+        let directory = Self { dir: dir.to_owned() };
         match directory.write_files(topology) {
             Ok(()) => {
                 fs::remove_file(&marker)?;
@@ -391,28 +358,17 @@ impl DevDirectory {
         if nodes[0].delay.is_some() {
             let mut groups = BTreeMap::<_, Vec<_>>::new();
             for node in &nodes {
-                let group = if sites.len() > 1 {
-                    &node.site
-                } else {
-                    &node.zone
-                };
+                let group = if sites.len() > 1 { &node.site } else { &node.zone };
                 groups.entry(group).or_default().push(node.quic);
             }
             let text = PartitionSides(groups.into_values().collect()).to_string();
-            replace_file(
-                &self.dir.join(network_partition::SITES_FILE),
-                text.as_bytes(),
-                0o644,
-            )?;
+            replace_file(&self.dir.join(network_partition::SITES_FILE), text.as_bytes(), 0o644)?;
         }
         for (site, own) in sites.iter().filter(|_| sites.len() > 1) {
             let text = format!("{}site = \"{site}\"\n", profile(own));
             fs::write(self.dir.join(Self::site_profile_file_name(site)), text)?;
         }
-        Ok(fs::write(
-            self.dir.join(PROFILE_FILE),
-            profile(&sites[0].1),
-        )?)
+        Ok(fs::write(self.dir.join(PROFILE_FILE), profile(&sites[0].1))?)
     }
 
     /// Returns the file name of the profile for the clients of a site.
@@ -443,10 +399,7 @@ impl DevDirectory {
         let zone = format!("z{}", usize::from(count) % zones.len() + 1);
         let mut through: Vec<&DevNode> = nodes.iter().collect();
         through.sort_by_key(|node| node.site != site);
-        let addresses: Vec<_> = through
-            .iter()
-            .map(|node| format!("\"{}\"", node.quic))
-            .collect();
+        let addresses: Vec<_> = through.iter().map(|node| format!("\"{}\"", node.quic)).collect();
         let join = format!(
             "{}{}{}{}join = [{}]\nredis_multi = \"{}\"\n",
             engine_toml_line(first.engine),

@@ -38,19 +38,10 @@ impl DevNetwork {
         }
         sides.retain(|side| !side.is_empty());
         let placed = sides.concat();
-        for node in network
-            .nodes
-            .iter()
-            .filter(|node| !placed.contains(&node.quic))
-        {
+        for node in network.nodes.iter().filter(|node| !placed.contains(&node.quic)) {
             let near = network.nodes.iter().filter(|other| other.site == node.site);
             let rank = |side: &&mut Vec<SocketAddr>| {
-                (
-                    near.clone()
-                        .filter(|other| side.contains(&other.quic))
-                        .count(),
-                    side.len(),
-                )
+                (near.clone().filter(|other| side.contains(&other.quic)).count(), side.len())
             };
             if let Some(side) = sides.iter_mut().max_by_key(rank) {
                 side.push(node.quic);
@@ -84,10 +75,7 @@ impl DevNetwork {
             )));
         }
         let address = |number: &u16| Ok(DevNode::by_number(dir, *number)?.quic);
-        let named: Vec<_> = numbers
-            .iter()
-            .map(address)
-            .collect::<Result<_, Failure>>()?;
+        let named: Vec<_> = numbers.iter().map(address).collect::<Result<_, Failure>>()?;
         if network.nodes.iter().all(|node| named.contains(&node.quic)) {
             let message = "you selected all nodes, so nothing was cut: list only the nodes on one \
                 side of the network partition";
@@ -104,15 +92,11 @@ impl DevNetwork {
     /// As [`isolate_nodes`](Self::isolate_nodes), for all nodes of a site.
     pub(super) fn isolate_site(dir: &Path, site: &str) -> Result<Self, Failure> {
         let nodes = DevNode::read_all_nodes(dir)?;
-        let own = (1..=u16::MAX)
-            .zip(&nodes)
-            .filter(|(_, node)| node.site == site);
+        let own = (1..=u16::MAX).zip(&nodes).filter(|(_, node)| node.site == site);
         let numbers: Vec<u16> = own.map(|(number, _)| number).collect();
         if numbers.is_empty() {
-            let known: Vec<&str> = group_by_site(&nodes)
-                .into_iter()
-                .map(|(site, _)| site)
-                .collect();
+            let known: Vec<&str> =
+                group_by_site(&nodes).into_iter().map(|(site, _)| site).collect();
             let known = known.join(", ");
             return Err(Failure::usage(format!(
                 "there is no site {site:?}, so nothing was cut; the sites are {known}"
@@ -149,11 +133,8 @@ impl DevNetwork {
         if !self.is_partitioned() {
             return "the network is whole".to_owned();
         }
-        let sides: Vec<String> = self
-            .node_names_by_partition_side()
-            .iter()
-            .map(|side| side.join(" "))
-            .collect();
+        let sides: Vec<String> =
+            self.node_names_by_partition_side().iter().map(|side| side.join(" ")).collect();
         let mut lines = vec![format!("the network is cut: {}", sides.join(" | "))];
         for (names, side) in sides.iter().zip(&self.sides) {
             lines.push(format!("  to ask {names}:  --pin --node {}", side[0]));

@@ -113,23 +113,16 @@ impl DevNode {
             text.ok_or_else(|| problem(&format!("there is no {name}")))
         };
         let address = |name: &str| field(name)?.parse().map_err(|error| problem(&error));
-        let delay = table
-            .get("dev_delay")
-            .and_then(|delay| delay.get("each_way")?.as_str());
+        let delay = table.get("dev_delay").and_then(|delay| delay.get("each_way")?.as_str());
         Ok(Self {
             name: field("name")?.to_owned(),
             quic: address("listen")?,
             http: address("http")?,
             redis: address("redis")?,
             site: field("site").unwrap_or(DEFAULT_SITE_NAME).to_owned(),
-            delay: delay
-                .map(parse_duration)
-                .transpose()
-                .map_err(|error| problem(&error))?,
+            delay: delay.map(parse_duration).transpose().map_err(|error| problem(&error))?,
             zone: field("zone")?.to_owned(),
-            engine: table
-                .get("engine")
-                .and_then(|name| name.clone().try_into().ok()),
+            engine: table.get("engine").and_then(|name| name.clone().try_into().ok()),
             redis_multi: table
                 .get("redis_multi")
                 .and_then(toml::Value::as_str)
@@ -217,10 +210,7 @@ impl DevNode {
 
     pub(super) fn spawn(&self) -> Result<(), Failure> {
         let mut log = OpenOptions::new();
-        let log = log
-            .create(true)
-            .append(true)
-            .open(self.dir.join("node.log"))?;
+        let log = log.create(true).append(true).open(self.dir.join("node.log"))?;
         let mut serve = Command::new(std::env::current_exe()?);
         for option in CONFIG_ENV_VARS {
             serve.env_remove(option);
@@ -263,10 +253,7 @@ impl DevNode {
         }
         // If the node is waiting for operator action, its last log line has the reason.
         let text = fs::read_to_string(self.log_path()).unwrap_or_default();
-        let error = text
-            .lines()
-            .next_back()
-            .filter(|line| line.contains("ERROR"));
+        let error = text.lines().next_back().filter(|line| line.contains("ERROR"));
         let message = format!(
             "{} is not ready after {} s{}; see {}",
             self.name,
@@ -345,9 +332,7 @@ impl DevNode {
         let Some(pid) = self.pid() else {
             return false;
         };
-        send_signal(pid, "CONT")
-            .and_then(|()| send_signal(pid, "TERM"))
-            .is_ok()
+        send_signal(pid, "CONT").and_then(|()| send_signal(pid, "TERM")).is_ok()
     }
 
     /// Ends the process with the signal `signal_name`, and waits until it is gone. Kills it after a
@@ -379,9 +364,7 @@ fn has_process_exited(pid: u32) -> bool {
     let Ok(stat) = fs::read_to_string(format!("/proc/{pid}/stat")) else {
         return true;
     };
-    let state = stat
-        .rsplit_once(") ")
-        .and_then(|(_, rest)| rest.chars().next());
+    let state = stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next());
     // The process state describes only the main thread. The ports stay open until all threads have ended.
     let threads = fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count);
     matches!(state, Some('Z' | 'X')) && threads <= 1
@@ -390,10 +373,7 @@ fn has_process_exited(pid: u32) -> bool {
 /// Sends a signal, such as `KILL`. Succeeds if the process has already exited.
 fn send_signal(pid: u32, name: &str) -> Result<(), Failure> {
     let send = |signal: Signal| kill(Pid::from_raw(pid.cast_signed()), signal);
-    if matches!(
-        format!("SIG{name}").parse().and_then(send),
-        Ok(()) | Err(Errno::ESRCH)
-    ) {
+    if matches!(format!("SIG{name}").parse().and_then(send), Ok(()) | Err(Errno::ESRCH)) {
         return Ok(());
     }
     let message = format!("cannot send signal {name} to process {pid}");

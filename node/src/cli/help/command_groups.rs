@@ -30,15 +30,8 @@ pub(super) fn with_grouped_help(grammar: Grammar) -> Grammar {
     let styles = grammar.get_styles();
     let header = styles.get_header();
     let literal = styles.get_literal();
-    let visible = || {
-        grammar
-            .get_subcommands()
-            .filter(|command| !command.is_hide_set())
-    };
-    let width = visible()
-        .map(|command| command.get_name().len())
-        .max()
-        .unwrap_or(0);
+    let visible = || grammar.get_subcommands().filter(|command| !command.is_hide_set());
+    let width = visible().map(|command| command.get_name().len()).max().unwrap_or(0);
     let mut text = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
     for (title, declares) in GROUPS {
         let _ = writeln!(text, "\n{header}{title}:{header:#}");
@@ -69,15 +62,8 @@ mod tests {
             let groups = GROUPS.iter().filter(|(_, declares)| declares(name));
             assert_eq!(groups.count(), 1, "{name}");
             let listed = help.matches(&format!("\n  {name} ")).count();
-            assert_eq!(
-                listed,
-                usize::from(!command.is_hide_set()),
-                "{name}: {help}"
-            );
+            assert_eq!(listed, usize::from(!command.is_hide_set()), "{name}: {help}");
         }
-        assert!(
-            help.contains("\nData:\n  put ") && help.contains("--profile"),
-            "{help}"
-        );
+        assert!(help.contains("\nData:\n  put ") && help.contains("--profile"), "{help}");
     }
 }

@@ -37,9 +37,7 @@ pub(crate) fn unknown_command_error(command: &Command) -> Option<Failure> {
         Some(suggestion) => format!("; did you mean `{group}{suggestion}`?"),
         None => format!("; see quorate {group}--help"),
     };
-    Some(Failure::usage(format!(
-        "there is no command `{group}{word}`{suggestion}"
-    )))
+    Some(Failure::usage(format!("there is no command `{group}{word}`{suggestion}")))
 }
 
 /// Returns the command in or below `group` whose name is closest to `word`, if one is close enough.
@@ -49,12 +47,10 @@ fn closest_command(group: &str, word: &str) -> Option<String> {
         "" => &grammar,
         group => grammar.find_subcommand(group)?,
     };
-    let near = visible_subcommands(outer, "")
-        .into_iter()
-        .map(|(path, command)| {
-            let depth = path.matches(' ').count();
-            (strsim::osa_distance(command.get_name(), word), depth, path)
-        });
+    let near = visible_subcommands(outer, "").into_iter().map(|(path, command)| {
+        let depth = path.matches(' ').count();
+        (strsim::osa_distance(command.get_name(), word), depth, path)
+    });
     // Suggest the command with the smallest edit distance; among equals, the one with the shortest full name.
     let (change, _, path) = near.min()?;
     // Suggest it only if at most a third of the letters differ.
@@ -107,11 +103,7 @@ fn print_cheat_sheet(out: &mut CommandOutput) -> Result<(), Failure> {
         let about = command.get_about();
         let about = about.map(ToString::to_string).unwrap_or_default();
         for (at, text) in extract_examples(command).iter().enumerate() {
-            let title = if at == 0 {
-                format!("{about}\n")
-            } else {
-                String::new()
-            };
+            let title = if at == 0 { format!("{about}\n") } else { String::new() };
             out.print_item(
                 || json!({ "command": name, "example": text, "about": about }),
                 || format!("{title}    {text}"),
@@ -177,10 +169,7 @@ mod tests {
         assert_eq!(closest_command("", "dlete").as_deref(), Some("delete"));
         assert_eq!(closest_command("ring", "comit").as_deref(), Some("commit"));
         assert_eq!(closest_command("", "plan").as_deref(), Some("ring plan"));
-        assert_eq!(
-            closest_command("", "jion").as_deref(),
-            Some("ring stage join")
-        );
+        assert_eq!(closest_command("", "jion").as_deref(), Some("ring stage join"));
         assert_eq!(closest_command("", "frobnicate"), None);
         assert_eq!(closest_command("", ""), None);
     }

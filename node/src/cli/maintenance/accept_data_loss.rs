@@ -57,10 +57,7 @@ impl AcceptLossArgs {
         let status = client.admin().status().await?;
         let mut pending = vec![node];
         if LOST_RANGE_REPORTS_GATE.is_enabled_at_version(status.cluster_version) {
-            let others = status
-                .nodes
-                .iter()
-                .filter(|other| other.gaps > 0 && other.name != *node);
+            let others = status.nodes.iter().filter(|other| other.gaps > 0 && other.name != *node);
             pending.extend(others.map(|other| &other.name));
         }
         accept_on_all_nodes(client, pending, &lost, timeout.unwrap_or(DEFAULT_TIMEOUT)).await?;
@@ -109,10 +106,7 @@ async fn send_accept_loss(
     node: &str,
     ranges: &[LostRange],
 ) -> Result<LossReport, Failure> {
-    let request = MaintenanceRequest::AcceptLoss {
-        node: node.to_owned(),
-        ranges: ranges.to_vec(),
-    };
+    let request = MaintenanceRequest::AcceptLoss { node: node.to_owned(), ranges: ranges.to_vec() };
     let MaintenanceReply::AcceptLoss(report) = raw::maintenance(client, request).await? else {
         return Err(Failure::unexpected_response());
     };

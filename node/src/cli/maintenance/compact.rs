@@ -50,9 +50,7 @@ impl NodeCompactionProgress {
         }
         // If the node's request counter (`wished`) is below the awaited number, the node has restarted and
         // lost the request.
-        self.awaited_request = self
-            .awaited_request
-            .filter(|awaited| status.wished >= *awaited);
+        self.awaited_request = self.awaited_request.filter(|awaited| status.wished >= *awaited);
         if started {
             self.awaited_request.get_or_insert(status.wished);
         }
@@ -62,8 +60,7 @@ impl NodeCompactionProgress {
     }
 
     fn has_ended(&self) -> bool {
-        self.awaited_request
-            .is_some_and(|awaited| self.status.fulfilled >= awaited)
+        self.awaited_request.is_some_and(|awaited| self.status.fulfilled >= awaited)
     }
 
     /// Returns why the compaction has failed on this node. `None` if it has succeeded or is still
@@ -104,15 +101,9 @@ impl NodeCompactionProgress {
 
 fn progress_table(nodes: &BTreeMap<String, NodeCompactionProgress>) -> Vec<String> {
     let columns = [Left("NODE"), Left("STEP"), Right("BEFORE"), Right("NOW")];
-    let mut lines = format_table(
-        columns,
-        nodes.values().map(NodeCompactionProgress::table_row),
-    );
+    let mut lines = format_table(columns, nodes.values().map(NodeCompactionProgress::table_row));
     for (name, node) in nodes {
-        lines.extend(
-            node.failure_reason()
-                .map(|why| format!("{name} is not compacted: {why}")),
-        );
+        lines.extend(node.failure_reason().map(|why| format!("{name} is not compacted: {why}")));
     }
     lines
 }
@@ -137,29 +128,21 @@ impl CompactArgs {
             let mut needs_request = false;
             for status in rows {
                 let node =
-                    nodes
-                        .entry(status.node.clone())
-                        .or_insert_with(|| NodeCompactionProgress {
-                            status: status.clone(),
-                            responded_at: Instant::now(),
-                            awaited_request: None,
-                            bytes_before: None,
-                        });
+                    nodes.entry(status.node.clone()).or_insert_with(|| NodeCompactionProgress {
+                        status: status.clone(),
+                        responded_at: Instant::now(),
+                        awaited_request: None,
+                        bytes_before: None,
+                    });
                 let responds = !status.silent;
                 node.update_from_status(status, start);
                 needs_request |= responds && node.awaited_request.is_none();
             }
             start = needs_request;
-            let progress: Vec<_> = nodes
-                .values()
-                .map(NodeCompactionProgress::to_json)
-                .collect();
+            let progress: Vec<_> = nodes.values().map(NodeCompactionProgress::to_json).collect();
             let json = json!({ "nodes": progress });
             let has_failed = |node: &NodeCompactionProgress| node.failure_reason().is_some();
-            if nodes
-                .values()
-                .all(|node| node.has_ended() || has_failed(node))
-            {
+            if nodes.values().all(|node| node.has_ended() || has_failed(node)) {
                 out.print(json, || progress_table(&nodes))?;
                 return Ok(u8::from(nodes.values().any(has_failed)));
             }

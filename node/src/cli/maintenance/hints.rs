@@ -33,10 +33,7 @@ impl HintsArgs {
     ) -> Result<(), Failure> {
         let fetch = async || {
             let reply = client.admin().hints().await?;
-            Ok(RenderedOutput {
-                json: hints_json(&reply),
-                lines: hints_table(&reply),
-            })
+            Ok(RenderedOutput { json: hints_json(&reply), lines: hints_table(&reply) })
         };
         if self.watch {
             return watch::poll_and_redraw(out, fetch).await;

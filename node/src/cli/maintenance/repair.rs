@@ -78,21 +78,13 @@ fn replica_sync_table(reply: &RepairReport) -> Vec<String> {
 }
 
 fn unresponsive_node_lines(reply: &RepairReport) -> impl Iterator<Item = String> {
-    reply
-        .silent
-        .iter()
-        .map(|node| format!("{node} is not responding"))
+    reply.silent.iter().map(|node| format!("{node} is not responding"))
 }
 
 /// Describes the replica pairs that have not been compared yet, and the unresponsive nodes.
 fn unfinished_repair_reasons(reply: &RepairReport) -> Vec<String> {
     let unfinished = reply.pairs.iter().filter(|pair| !pair.done).map(|pair| {
-        let PairStatus {
-            node,
-            peer,
-            trouble: last_error,
-            ..
-        } = pair;
+        let PairStatus { node, peer, trouble: last_error, .. } = pair;
         let last_error = last_error.as_deref().unwrap_or("not compared yet");
         format!("{node} and {peer}: {last_error}")
     });
@@ -104,10 +96,7 @@ fn unfinished_repair_reasons(reply: &RepairReport) -> Vec<String> {
 fn mark_stale_comparisons_pending(reply: &mut RepairReport, age: Duration) -> bool {
     let mut found = false;
     for pair in &mut reply.pairs {
-        if pair
-            .agreed_ms_ago
-            .is_none_or(|ms| Duration::from_millis(ms) > age)
-        {
+        if pair.agreed_ms_ago.is_none_or(|ms| Duration::from_millis(ms) > age) {
             found |= std::mem::take(&mut pair.done);
         }
     }
@@ -219,15 +208,8 @@ mod tests {
     #[test]
     fn repair_wait_ignores_comparisons_before_its_start() {
         for (agreed_ms_ago, counts) in [(None, false), (Some(1_001), false), (Some(999), true)] {
-            let pair = PairStatus {
-                done: true,
-                agreed_ms_ago,
-                ..PairStatus::default()
-            };
-            let mut reply = RepairReport {
-                pairs: vec![pair],
-                ..RepairReport::default()
-            };
+            let pair = PairStatus { done: true, agreed_ms_ago, ..PairStatus::default() };
+            let mut reply = RepairReport { pairs: vec![pair], ..RepairReport::default() };
             let asks_again = mark_stale_comparisons_pending(&mut reply, Duration::from_secs(1));
             assert_eq!(
                 (unfinished_repair_reasons(&reply).is_empty(), asks_again),

@@ -112,29 +112,19 @@ impl QuarantineTotals {
     fn count_record(&mut self, row: &QuarantineRow) {
         self.records += 1;
         self.bytes += row.bytes;
-        *self
-            .by_reason
-            .entry(quarantine_reason(row).to_owned())
-            .or_default() += 1;
+        *self.by_reason.entry(quarantine_reason(row).to_owned()).or_default() += 1;
         let oldest = self.oldest_ms.unwrap_or(row.since_ms);
         self.oldest_ms = Some(oldest.min(row.since_ms));
     }
 
     fn totals_line(&self, node: &str) -> String {
         if is_directory_argument(node) {
-            return format!(
-                "{node} has {} records, {}",
-                self.records,
-                format_size(self.bytes)
-            );
+            return format!("{node} has {} records, {}", self.records, format_size(self.bytes));
         }
         let Some(oldest) = self.oldest_ms else {
             return format!("{node} has no records in quarantine");
         };
-        let why = self
-            .by_reason
-            .iter()
-            .map(|(why, count)| format!("{count} {why}"));
+        let why = self.by_reason.iter().map(|(why, count)| format!("{count} {why}"));
         format!(
             "{node} has {} records in quarantine, {}, the oldest since {}: {}",
             self.records,
@@ -207,11 +197,7 @@ impl SalvageArgs {
             None => None,
         };
         if (self.restore || self.discard) && key.is_none() && !self.all {
-            let what = if self.restore {
-                "--restore"
-            } else {
-                "--discard"
-            };
+            let what = if self.restore { "--restore" } else { "--discard" };
             let message = format!("{what} needs a BUCKET and a KEY, or --all");
             return Err(Failure::usage(message));
         }
@@ -220,12 +206,9 @@ impl SalvageArgs {
         }
         let pages = self.open_record_source(client).await?;
         if self.restore || self.discard {
-            self.restore_or_discard(client, pages, key.as_ref(), out)
-                .await
+            self.restore_or_discard(client, pages, key.as_ref(), out).await
         } else {
-            self.list_quarantined(client, pages, key.as_ref(), out)
-                .await
-                .map(|()| 0)
+            self.list_quarantined(client, pages, key.as_ref(), out).await.map(|()| 0)
         }
     }
 
@@ -271,9 +254,9 @@ impl SalvageArgs {
         let MaintenanceReply::Quarantine(page) = raw::maintenance(client, request).await? else {
             return Err(Failure::unexpected_response());
         };
-        *pages = page.next.map_or(SalvageRecordSource::Ended, |next| {
-            SalvageRecordSource::Node(Some(next))
-        });
+        *pages = page
+            .next
+            .map_or(SalvageRecordSource::Ended, |next| SalvageRecordSource::Node(Some(next)));
         Ok(Some(page.rows))
     }
 
@@ -290,10 +273,7 @@ impl SalvageArgs {
     }
 
     fn matches_bucket_and_key(&self, row: &QuarantineRow, key: Option<&Bytes>) -> bool {
-        let bucket = self
-            .bucket
-            .as_ref()
-            .is_none_or(|name| name == bucket_name(row));
+        let bucket = self.bucket.as_ref().is_none_or(|name| name == bucket_name(row));
         bucket && key.is_none_or(|key| *key == row.key)
     }
 
@@ -309,10 +289,7 @@ impl SalvageArgs {
         let mut lines = Vec::new();
         let mut by_status = BTreeMap::<_, u64>::new();
         while let Some(rows) = self.next_page(client, &mut pages).await? {
-            for row in rows
-                .iter()
-                .filter(|row| self.matches_bucket_and_key(row, key))
-            {
+            for row in rows.iter().filter(|row| self.matches_bucket_and_key(row, key)) {
                 totals.count_record(row);
                 if listed.len() < self.limit {
                     let states = compare_versions_to_replicas(client, row).await?;
@@ -366,18 +343,12 @@ impl SalvageArgs {
         let mut has_match = false;
         while let Some(rows) = self.next_page(client, &mut pages).await? {
             let mut to_discard = Vec::new();
-            let rows: Vec<_> = rows
-                .iter()
-                .filter(|row| self.matches_bucket_and_key(row, key))
-                .collect();
+            let rows: Vec<_> =
+                rows.iter().filter(|row| self.matches_bucket_and_key(row, key)).collect();
             has_match |= !rows.is_empty();
             // A quarantine may hold several records of one key, which must be restored in order.
             // A directory returns each key once.
-            for rows in rows.chunks(if is_directory_argument(&self.node) {
-                PAGE_ROWS
-            } else {
-                1
-            }) {
+            for rows in rows.chunks(if is_directory_argument(&self.node) { PAGE_ROWS } else { 1 }) {
                 let handled = rows.iter().map(|row| async move {
                     let mut counts = RestoreAndDiscardCounts::default();
                     let can_discard =
@@ -423,11 +394,8 @@ impl SalvageArgs {
         counts: &mut RestoreAndDiscardCounts,
     ) -> Result<bool, Failure> {
         if row.corrupt || row.bucket.is_none() {
-            let why = if row.corrupt {
-                "the record cannot be read"
-            } else {
-                "its bucket was dropped"
-            };
+            let why =
+                if row.corrupt { "the record cannot be read" } else { "its bucket was dropped" };
             counts.add_failure(row, &ErrorBody::new(ErrorCode::NotFound, why));
             return Ok(false);
         }
@@ -490,10 +458,7 @@ async fn compare_versions_to_replicas(
     if row.bucket.is_none() || row.versions.is_empty() {
         return Ok(vec![QuarantinedVersionStatus::Missing; row.versions.len()]);
     }
-    let explained = client
-        .admin()
-        .explain_item(bucket_name(row), &row.key, &row.sort)
-        .await;
+    let explained = client.admin().explain_item(bucket_name(row), &row.key, &row.sort).await;
     let explained = match explained.map_err(Failure::from) {
         // The records of a directory may belong to a bucket that no longer exists.
         Err(failure) if failure.code == ErrorCode::UnknownBucket => {
@@ -528,15 +493,11 @@ async fn compare_versions_to_replicas(
         let named = version.dot.rsplit_once(':');
         let covered = named.is_some_and(|(actor, n)| {
             let known = clock.get(actor).copied();
-            n.parse()
-                .is_ok_and(|n: u64| known.is_some_and(|known| n <= known))
+            n.parse().is_ok_and(|n: u64| known.is_some_and(|known| n <= known))
         });
         if covered || is_strong || is_recounted {
             QuarantinedVersionStatus::Replaced
-        } else if replicas
-            .iter()
-            .any(|replica| replica.state == CopyState::Silent)
-        {
+        } else if replicas.iter().any(|replica| replica.state == CopyState::Silent) {
             QuarantinedVersionStatus::Unconfirmed
         } else {
             QuarantinedVersionStatus::Missing
@@ -573,10 +534,8 @@ fn quarantined_record_json(
     row: &QuarantineRow,
     states: &[QuarantinedVersionStatus],
 ) -> Box<RawValue> {
-    let mut json = view::to_json_value(BucketKeyView::new(
-        bucket_name(row),
-        &record_key_and_sort(row),
-    ));
+    let mut json =
+        view::to_json_value(BucketKeyView::new(bucket_name(row), &record_key_and_sort(row)));
     json["since"] = json!(rfc3339(row.since_ms));
     json["why"] = json!(quarantine_reason(row));
     json["bytes"] = json!(row.bytes);
@@ -628,10 +587,8 @@ fn quarantined_record_lines(
 
 impl RestoreAndDiscardCounts {
     fn add_failure(&mut self, row: &QuarantineRow, error: &ErrorBody) {
-        let mut json = view::to_json_value(BucketKeyView::new(
-            bucket_name(row),
-            &record_key_and_sort(row),
-        ));
+        let mut json =
+            view::to_json_value(BucketKeyView::new(bucket_name(row), &record_key_and_sort(row)));
         json["code"] = json!(error.code.as_str());
         json["message"] = json!(error.message);
         if error.code == ErrorCode::UnknownBucket && bucket_name(row).contains('@') {

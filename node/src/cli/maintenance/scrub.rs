@@ -36,9 +36,7 @@ pub(crate) struct ScrubArgs {
 
 fn scrubs_json(rows: &[ScrubStatus], awaited: &BTreeMap<String, u64>) -> Value {
     let rows = rows.iter().map(|row| {
-        let done = awaited
-            .get(&row.node)
-            .is_some_and(|number| *number <= row.fulfilled);
+        let done = awaited.get(&row.node).is_some_and(|number| *number <= row.fulfilled);
         json!({
             "node": row.node, "silent": row.silent, "done": done, "running": row.running,
             "reached": f64::from(row.reached_millionths) / 1e6, "passes": row.passes,
@@ -50,13 +48,8 @@ fn scrubs_json(rows: &[ScrubStatus], awaited: &BTreeMap<String, u64>) -> Value {
 }
 
 fn scrub_status_table(rows: &[ScrubStatus]) -> Vec<String> {
-    let columns = [
-        Left("NODE"),
-        Right("COVERED"),
-        Right("RECORDS"),
-        Right("BYTES"),
-        Right("CORRUPT"),
-    ];
+    let columns =
+        [Left("NODE"), Right("COVERED"), Right("RECORDS"), Right("BYTES"), Right("CORRUPT")];
     let responded = rows.iter().filter(|row| !row.silent).map(|row| {
         let covered = if row.running {
             format!("{}%", row.reached_millionths / 10_000)
@@ -128,18 +121,13 @@ impl ScrubArgs {
                 failure.details = scrubs_json(&rows, &awaited);
                 return Err(failure);
             }
-            let jobs = rows
-                .iter()
-                .filter_map(|row| Some((row.node.as_str(), row.progress?)));
+            let jobs = rows.iter().filter_map(|row| Some((row.node.as_str(), row.progress?)));
             wait_notes.print_job_progress(&message, jobs);
             tokio::time::sleep(POLL_INTERVAL).await;
             // Request the scrub again if a node does not know of it, because it has restarted or
             // missed the request.
             let lost = |row: &ScrubStatus| {
-                !row.silent
-                    && awaited
-                        .get(&row.node)
-                        .is_none_or(|number| row.wished < *number)
+                !row.silent && awaited.get(&row.node).is_none_or(|number| row.wished < *number)
             };
             let again = rows.iter().any(lost);
             rows = fetch_scrub_statuses(client, again).await?;
@@ -165,9 +153,7 @@ fn node_condition_messages(
     kind: ConditionKind,
 ) -> impl Iterator<Item = String> {
     let conditions = nodes.iter().flat_map(|node| &node.conditions);
-    conditions
-        .filter(move |found| found.kind == kind)
-        .map(|found| found.message.clone())
+    conditions.filter(move |found| found.kind == kind).map(|found| found.message.clone())
 }
 
 /// Records for each node the sequence number of the scrub that the node must finish.
@@ -198,11 +184,7 @@ fn unfinished_nodes(rows: &[ScrubStatus], awaited: &BTreeMap<String, u64>) -> Ve
 
 /// Asks all nodes for the progress of their scrubs. With `start`, each also begins a new one.
 async fn fetch_scrub_statuses(client: &Client, start: bool) -> Result<Vec<ScrubStatus>, Failure> {
-    Ok(if start {
-        client.admin().start_scrub().await?
-    } else {
-        client.admin().scrubs().await?
-    })
+    Ok(if start { client.admin().start_scrub().await? } else { client.admin().scrubs().await? })
 }
 
 #[cfg(test)]
@@ -222,16 +204,10 @@ mod tests {
     fn scrub_wait_tracks_new_request_after_node_restart() {
         let mut awaited = BTreeMap::new();
         record_scrub_request_ids(&mut awaited, &[row("n1", 5, 3), row("n2", 2, 1)]);
-        assert_eq!(
-            unfinished_nodes(&[row("n1", 5, 5), row("n2", 2, 1)], &awaited),
-            ["n2"]
-        );
+        assert_eq!(unfinished_nodes(&[row("n1", 5, 5), row("n2", 2, 1)], &awaited), ["n2"]);
         // n2 has restarted, so the scrub was requested again from both nodes.
         record_scrub_request_ids(&mut awaited, &[row("n1", 6, 5), row("n2", 1, 0)]);
-        assert_eq!(
-            unfinished_nodes(&[row("n1", 6, 5), row("n2", 1, 0)], &awaited),
-            ["n2"]
-        );
+        assert_eq!(unfinished_nodes(&[row("n1", 6, 5), row("n2", 1, 0)], &awaited), ["n2"]);
         assert!(unfinished_nodes(&[row("n1", 6, 5), row("n2", 1, 1)], &awaited).is_empty());
     }
 }

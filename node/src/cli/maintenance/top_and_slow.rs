@@ -118,10 +118,7 @@ fn format_top_report(report: &TopReport) -> Vec<String> {
                 escape_and_shorten_name(&entry.key),
             ]
         });
-        parts.push(format_table(
-            [Right("PER SECOND"), Left("BUCKET"), Left("KEY")],
-            rows,
-        ));
+        parts.push(format_table([Right("PER SECOND"), Left("BUCKET"), Left("KEY")], rows));
         parts.push(names("BUCKET", &report.buckets));
         parts.push(names("USER", &report.users));
     }
@@ -134,10 +131,7 @@ fn format_top_report(report: &TopReport) -> Vec<String> {
                 escape_and_shorten_name(&entry.key),
             ]
         });
-        parts.push(format_table(
-            [Right("   LARGEST"), Left("BUCKET"), Left("KEY")],
-            rows,
-        ));
+        parts.push(format_table([Right("   LARGEST"), Left("BUCKET"), Left("KEY")], rows));
     }
     let mut lines = parts.join(&String::new());
     lines.extend(unresponsive_nodes_line(&report.silent));
@@ -192,10 +186,7 @@ fn latest_error_message_lines(requests: &[SlowRequest]) -> Vec<String> {
     for request in requests {
         if let (Some(code), Some(message)) = (&request.error, &request.message) {
             let message = format_value(message.as_bytes());
-            latest.insert(
-                code,
-                format!("latest {code}, on {}: {message}", request.node),
-            );
+            latest.insert(code, format!("latest {code}, on {}: {message}", request.node));
         }
     }
     let note = (!latest.is_empty()).then(|| PER_ATTEMPT_ERROR_NOTE.to_owned());
@@ -216,11 +207,7 @@ fn wait_time_by_cause_line(requests: &[SlowRequest]) -> Option<String> {
                     && other.waited_for.contains(cause)
             })
         };
-        for cause in request
-            .waited_for
-            .iter()
-            .filter(|it| !is_counted_by_coordinator(it))
-        {
+        for cause in request.waited_for.iter().filter(|it| !is_counted_by_coordinator(it)) {
             *totals.entry(cause).or_default() += Duration::from_micros(request.micros);
         }
     }
@@ -231,10 +218,7 @@ fn wait_time_by_cause_line(requests: &[SlowRequest]) -> Option<String> {
     let describe =
         |(cause, total): (&str, Duration)| format!("{cause} ({:.2} s)", total.as_secs_f64());
     let causes: Vec<_> = totals.into_iter().map(describe).collect();
-    Some(format!(
-        "waited longest for {}",
-        abridged_name_list(&causes, 3)
-    ))
+    Some(format!("waited longest for {}", abridged_name_list(&causes, 3)))
 }
 
 #[cfg(test)]
@@ -252,19 +236,10 @@ mod tests {
 
     #[test]
     fn slow_summary_counts_forwarded_write_once() {
-        let coordinated = SlowRequest {
-            forwarded_by: Some("n1".to_owned()),
-            ..slow_request("n2", "n3", 2_000)
-        };
-        let requests = [
-            slow_request("n1", "n3", 2_000),
-            coordinated,
-            slow_request("n4", "n1", 12),
-        ];
-        assert_eq!(
-            wait_time_by_cause_line(&requests).unwrap(),
-            "waited longest for n3 (2.00 s)"
-        );
+        let coordinated =
+            SlowRequest { forwarded_by: Some("n1".to_owned()), ..slow_request("n2", "n3", 2_000) };
+        let requests = [slow_request("n1", "n3", 2_000), coordinated, slow_request("n4", "n1", 12)];
+        assert_eq!(wait_time_by_cause_line(&requests).unwrap(), "waited longest for n3 (2.00 s)");
     }
 
     #[test]
@@ -277,17 +252,8 @@ mod tests {
             ..SlowRequest::default()
         };
         let lines = latest_error_message_lines(&[rejected(2, "n3\nis down"), rejected(1, "older")]);
-        assert_eq!(
-            lines,
-            [
-                r"latest unavailable, on n1: n3\nis down",
-                PER_ATTEMPT_ERROR_NOTE
-            ]
-        );
-        assert_eq!(
-            latest_error_message_lines(&[slow_request("n1", "n3", 20)]).len(),
-            0
-        );
+        assert_eq!(lines, [r"latest unavailable, on n1: n3\nis down", PER_ATTEMPT_ERROR_NOTE]);
+        assert_eq!(latest_error_message_lines(&[slow_request("n1", "n3", 20)]).len(), 0);
     }
 
     #[test]
@@ -296,9 +262,6 @@ mod tests {
             escape_and_shorten_name("€".repeat(99) + "1"),
             escape_and_shorten_name("€".repeat(99) + "2")
         );
-        assert_ne!(
-            escape_and_shorten_name("a\n"),
-            escape_and_shorten_name(r"a\n")
-        );
+        assert_ne!(escape_and_shorten_name("a\n"), escape_and_shorten_name(r"a\n"));
     }
 }

@@ -52,8 +52,7 @@ impl VerifyTotals {
         self.changing_keys += page.changing_keys;
         self.differences += page.differences.len() as u64;
         self.unresponsive.extend(page.unresponsive.iter().cloned());
-        self.unlistable_nodes
-            .extend(page.unlistable_nodes.iter().cloned());
+        self.unlistable_nodes.extend(page.unlistable_nodes.iter().cloned());
     }
 
     fn is_clean(&self) -> bool {
@@ -78,9 +77,7 @@ impl VerifyTotals {
         lines.extend(self.under_replicated.iter().map(ToString::to_string));
         if self.changing_keys > 0 {
             let count = self.changing_keys;
-            lines.push(format!(
-                "{count} keys changed during every attempt, and were not compared"
-            ));
+            lines.push(format!("{count} keys changed during every attempt, and were not compared"));
         }
         for node in &self.unresponsive {
             lines.push(format!(
@@ -88,9 +85,7 @@ impl VerifyTotals {
             ));
         }
         for node in &self.unlistable_nodes {
-            lines.push(format!(
-                "{node} has a corrupt block, so some keys cannot be listed"
-            ));
+            lines.push(format!("{node} has a corrupt block, so some keys cannot be listed"));
         }
         if !self.unlistable_nodes.is_empty() {
             let next = "next   quorate cluster status, which says what the repair waits for";
@@ -108,10 +103,8 @@ fn differing_key(difference: &ReplicaDifference) -> Name {
 }
 
 fn difference_json(difference: &ReplicaDifference) -> Value {
-    let mut json = view::to_json_value(BucketKeyView::new(
-        &difference.bucket,
-        &differing_key(difference),
-    ));
+    let mut json =
+        view::to_json_value(BucketKeyView::new(&difference.bucket, &differing_key(difference)));
     json["node"] = json!(difference.node);
     json["what"] = json!(difference.defect);
     json
@@ -129,9 +122,7 @@ fn difference_line(difference: &ReplicaDifference) -> String {
 
 /// Returns the progress in percent, from the ring token in the first bytes of the cursor.
 fn progress_percent(after: &[u8]) -> u64 {
-    let token = after
-        .first_chunk()
-        .map_or(0, |head| u64::from_be_bytes(*head));
+    let token = after.first_chunk().map_or(0, |head| u64::from_be_bytes(*head));
     u64::try_from((u128::from(token) * 100) >> 64).unwrap_or(100)
 }
 
@@ -174,10 +165,7 @@ impl VerifyArgs {
         }
         let seconds = begun.elapsed().as_secs();
         totals.under_replicated = client.admin().status().await?.under_replicated;
-        let short = totals
-            .under_replicated
-            .iter()
-            .flat_map(|short| &short.buckets);
+        let short = totals.under_replicated.iter().flat_map(|short| &short.buckets);
         let json = json!({
             "ok": totals.is_clean(), "records": totals.records, "bytes": totals.bytes,
             "differences": listed, "differences_total": totals.differences,

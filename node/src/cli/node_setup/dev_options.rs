@@ -122,7 +122,5 @@ fn parse_engine(name: &str) -> Result<EngineSetting, String> {
 /// Parses the number of a node: `n2` or `2`.
 pub(crate) fn parse_node_number(text: &str) -> Result<u16, String> {
     let digits = text.strip_prefix('n').unwrap_or(text);
-    digits
-        .parse()
-        .map_err(|_| format!("{text:?} is not a valid node name; expected n1, n2, ..."))
+    digits.parse().map_err(|_| format!("{text:?} is not a valid node name; expected n1, n2, ..."))
 }

@@ -91,9 +91,8 @@ impl InitialMember {
                 Some(("zone", zone)) => zone.clone_into(&mut member.zone),
                 Some(("site", site)) => site.clone_into(&mut member.site),
                 Some(("weight", weight)) => {
-                    member.weight = weight
-                        .parse()
-                        .map_err(|_| format!("{weight:?} is not a valid weight"))?;
+                    member.weight =
+                        weight.parse().map_err(|_| format!("{weight:?} is not a valid weight"))?;
                 }
                 Some(("http", port)) => http_port = Some(parse_port(port)?),
                 _ => {
@@ -109,10 +108,7 @@ impl InitialMember {
         let name = Path::new(&member.name);
         let is_profile = name.extension().is_some_and(|end| end == "toml");
         if is_profile || member.name.starts_with('.') || ["ca", "client"].contains(&&*member.name) {
-            return Err(format!(
-                "a node cannot be named {:?}: add ,name=NAME",
-                member.name
-            ));
+            return Err(format!("a node cannot be named {:?}: add ,name=NAME", member.name));
         }
         Ok(Self {
             member,
@@ -154,12 +150,11 @@ impl InitArgs {
         let initial_members = self.validate_and_parse_members();
         let initial_members =
             initial_members.map_err(|why| Failure::usage(format!("{why}. Nothing was written")))?;
-        self.write_cluster_files(&initial_members)
-            .map_err(|mut failure| {
-                let out = self.out.display();
-                failure.advice = Some(format!("{out} is incomplete: remove it, and try again"));
-                failure
-            })?;
+        self.write_cluster_files(&initial_members).map_err(|mut failure| {
+            let out = self.out.display();
+            failure.advice = Some(format!("{out} is incomplete: remove it, and try again"));
+            failure
+        })?;
         self.print_summary(&initial_members, format)
     }
 
@@ -171,10 +166,7 @@ impl InitArgs {
         for (number, text) in (1..).zip(&self.initial_members) {
             let new = InitialMember::parse(text, number).map_err(|why| format!("{text}: {why}"))?;
             let MemberConfig { name, address, .. } = &new.member;
-            if initial_members
-                .iter()
-                .any(|old| old.member.address == *address)
-            {
+            if initial_members.iter().any(|old| old.member.address == *address) {
                 return Err(format!("two nodes have the address {address}"));
             }
             if initial_members.iter().any(|old| old.member.name == *name) {
@@ -187,9 +179,7 @@ impl InitArgs {
                     && (is_same_ip || old.host.eq_ignore_ascii_case(&new.host))
             };
             if initial_members.iter().any(shares_port) {
-                let InitialMember {
-                    host, http_port, ..
-                } = new;
+                let InitialMember { host, http_port, .. } = new;
                 return Err(format!(
                     "two nodes on {host} have the HTTP port {http_port}: add ,http=PORT"
                 ));
@@ -200,9 +190,7 @@ impl InitArgs {
         if let Some(text) = self.initial_members.iter().find(|text| !has_site(text))
             && self.initial_members.iter().any(has_site)
         {
-            return Err(format!(
-                "{text} has no site, but other nodes have one: add ,site=SITE"
-            ));
+            return Err(format!("{text} has no site, but other nodes have one: add ,site=SITE"));
         }
         for node in &initial_members {
             let config =
@@ -222,11 +210,7 @@ impl InitArgs {
 
     /// Returns the host names and addresses under which a node is reached.
     fn node_host_names(&self, node: &InitialMember) -> Vec<String> {
-        [&node.host]
-            .into_iter()
-            .chain(&self.alias)
-            .cloned()
-            .collect()
+        [&node.host].into_iter().chain(&self.alias).cloned().collect()
     }
 
     /// Returns the `node.toml` of one node.
@@ -238,10 +222,8 @@ impl InitArgs {
         let names =
             toml_snippets::string_array(hosts.filter(|host| host.parse::<IpAddr>().is_err()));
         let data_dir = toml::Value::from(self.data_dir.as_str());
-        let members: String = all
-            .iter()
-            .map(|other| toml_snippets::member_entry(&other.member))
-            .collect();
+        let members: String =
+            all.iter().map(|other| toml_snippets::member_entry(&other.member)).collect();
         format!(
             "name = \"{name}\"\nlisten = \"{listen}\"\nhttp = \"{http}\"\nhttp_allowed_hosts = {names}\n\
              data_dir = {data_dir}\n{}\n\
@@ -281,15 +263,10 @@ impl InitArgs {
         )?;
         // The nodes of a profile must be in one site.
         let profile = |site: &str| {
-            let own = initial_members
-                .iter()
-                .filter(|node| node.member.site == site);
+            let own = initial_members.iter().filter(|node| node.member.site == site);
             toml_snippets::client_profile(own.map(|node| &node.member.address))
         };
-        let sites: BTreeSet<_> = initial_members
-            .iter()
-            .map(|node| &node.member.site)
-            .collect();
+        let sites: BTreeSet<_> = initial_members.iter().map(|node| &node.member.site).collect();
         for site in sites.iter().filter(|_| sites.len() > 1) {
             let text = format!("{}site = \"{site}\"\n", profile(site));
             pki::write_new_file(&self.out.join(format!("client-{site}.toml")), &text, 0o644)?;
@@ -330,10 +307,7 @@ impl InitArgs {
             let home = self.out.join(&member.name);
             print_line(&format!("  {}  {}", home.display(), member.address))?;
         }
-        print_line(&format!(
-            "Then try `quorate --profile {} status`.",
-            profile.display()
-        ))?;
+        print_line(&format!("Then try `quorate --profile {} status`.", profile.display()))?;
         print_line(&format!(
             "{} contains the keys that sign certificates and tokens: keep it safe, and do not \
              copy it to any node.",
@@ -351,28 +325,13 @@ mod tests {
         for (text, name, address, listen, http_port) in [
             ("10.0.0.1", "n2", "10.0.0.1:7400", "10.0.0.1:7400", 8400),
             ("fd00::1", "n2", "[fd00::1]:7400", "[fd00::1]:7400", 8400),
-            (
-                "[fd00::1]:70,http=80",
-                "n2",
-                "[fd00::1]:70",
-                "[fd00::1]:70",
-                80,
-            ),
-            (
-                "db.example:7500",
-                "db",
-                "db.example:7500",
-                "[::]:7500",
-                8500,
-            ),
+            ("[fd00::1]:70,http=80", "n2", "[fd00::1]:70", "[fd00::1]:70", 80),
+            ("db.example:7500", "db", "db.example:7500", "[::]:7500", 8500),
             ("db,zone=a,name=x", "x", "db:7400", "[::]:7400", 8400),
         ] {
             let node = InitialMember::parse(text, 2).unwrap();
             assert_eq!((&*node.member.name, &*node.member.address), (name, address));
-            assert_eq!(
-                (&*node.listen.to_string(), node.http_port),
-                (listen, http_port)
-            );
+            assert_eq!((&*node.listen.to_string(), node.http_port), (listen, http_port));
         }
         for text in [
             "",

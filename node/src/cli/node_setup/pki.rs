@@ -57,11 +57,7 @@ pub(crate) struct CredentialUserArgs {
 
 impl CredentialUserArgs {
     pub(crate) fn admin_user(name: &str) -> Self {
-        Self {
-            role: "admin".to_owned(),
-            name: Some(name.to_owned()),
-            scoped: false,
-        }
+        Self { role: "admin".to_owned(), name: Some(name.to_owned()), scoped: false }
     }
 
     pub(super) fn user_name(&self) -> &str {
@@ -214,24 +210,14 @@ pub(crate) fn create_ca(
     let key = KeyPair::generate().map_err(internal_error)?;
     let (certificate, expires) =
         create_self_signed_ca(&format!("Quorate cluster {name}"), &key, expires)?;
-    let files = vec![
-        "cluster.toml",
-        "ca.pem",
-        "ca.key",
-        TOKEN_SIGNING_KEY_FILE,
-        "cluster.key",
-    ];
+    let files = vec!["cluster.toml", "ca.pem", "ca.key", TOKEN_SIGNING_KEY_FILE, "cluster.key"];
     create_key_dir(out, &files)?;
     let toml = format!("id = \"{}\"\nname = {:?}\n", hex(id), name);
     write_new_file(&out.join("cluster.toml"), &toml, 0o644)?;
     write_new_file(&out.join("ca.pem"), &certificate, 0o644)?;
     write_new_file(&out.join("ca.key"), &key.serialize_pem(), 0o600)?;
     let signing = SigningKey::generate()?;
-    write_new_file(
-        &out.join(TOKEN_SIGNING_KEY_FILE),
-        &signing.to_key_file_text(),
-        0o600,
-    )?;
+    write_new_file(&out.join(TOKEN_SIGNING_KEY_FILE), &signing.to_key_file_text(), 0o600)?;
     let shared = format!("{}\n{}\n", hex(secret), hex(&signing.public_key()));
     write_new_file(&out.join("cluster.key"), &shared, 0o600)?;
     Ok(IssuedFiles { files, expires })
@@ -274,9 +260,7 @@ impl CertificateAuthority {
             let text = fs::read_to_string(&path);
             text.map_err(|error| {
                 let path = path.display();
-                Failure::usage(format!(
-                    "{path}: {error}; to create a CA, run `quorate tls ca`"
-                ))
+                Failure::usage(format!("{path}: {error}; to create a CA, run `quorate tls ca`"))
             })
         };
         let bad = |what: &str| Failure::usage(format!("{}: {what}", dir.display()));
@@ -313,10 +297,7 @@ impl CertificateAuthority {
         let cert = IssuedCert::read(dir)?;
         if cert.identity.cluster != self.cluster {
             let path = dir.join(cert.file);
-            let message = format!(
-                "{}: the certificate belongs to another cluster",
-                path.display()
-            );
+            let message = format!("{}: the certificate belongs to another cluster", path.display());
             return Err(Failure::usage(message));
         }
         Ok(cert)
@@ -350,21 +331,15 @@ impl CertificateAuthority {
         params.not_after = date_time_ymd(1970, 1, 1) + Duration::from_secs(expires);
         let uri = identity.to_uri().try_into().map_err(usage_error)?;
         params.subject_alt_names.push(SanType::URI(uri));
-        params
-            .distinguished_name
-            .push(DnType::CommonName, identity.name.clone());
+        params.distinguished_name.push(DnType::CommonName, identity.name.clone());
         // RFC 5280 requires this extension, and Python's TLS library rejects a certificate without it.
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         if identity.role == Role::Node {
-            params
-                .extended_key_usages
-                .push(ExtendedKeyUsagePurpose::ServerAuth);
+            params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
-        let certificate = params
-            .signed_by(key, &self.issuer)
-            .map_err(internal_error)?;
+        let certificate = params.signed_by(key, &self.issuer).map_err(internal_error)?;
         Ok((certificate.pem(), expires))
     }
 }
@@ -429,11 +404,7 @@ pub(super) fn renew_certificates(
         let (certificate, expires) =
             create_self_signed_ca(&authority.signer.subject, authority.issuer.key(), expires)?;
         authority.signer.pem = certificate;
-        replace_file(
-            &ca.join("ca.pem"),
-            authority.trusted_ca_pem().as_bytes(),
-            0o644,
-        )?;
+        replace_file(&ca.join("ca.pem"), authority.trusted_ca_pem().as_bytes(), 0o644)?;
         print_to_stderr(
             "nodes and clients keep using the old CA certificate until you run `quorate tls \
              renew` on their directories",
@@ -445,11 +416,7 @@ pub(super) fn renew_certificates(
         let cert = authority.read_issued_certificate(dir)?;
         let (certificate, expires) =
             authority.issue_certificate(&cert.identity, &cert.hosts, &cert.key, expires)?;
-        replace_file(
-            &dir.join("ca.pem"),
-            authority.trusted_ca_pem().as_bytes(),
-            0o644,
-        )?;
+        replace_file(&dir.join("ca.pem"), authority.trusted_ca_pem().as_bytes(), 0o644)?;
         replace_file(&dir.join(cert.file), certificate.as_bytes(), 0o644)?;
         let mut files = vec!["ca.pem", cert.file];
         let secret = dir.join("cluster.key");
@@ -487,12 +454,8 @@ pub(crate) fn issue_token(
     expires: Option<u64>,
 ) -> Result<IssuedToken, Failure> {
     check_identity_name(user.user_name())?;
-    let claims = Claims {
-        name: user.user_name(),
-        role: user.parse_role()?,
-        scoped: user.scoped,
-        expires,
-    };
+    let claims =
+        Claims { name: user.user_name(), role: user.parse_role()?, scoped: user.scoped, expires };
     let key = SigningKey::read(&ca.join(TOKEN_SIGNING_KEY_FILE)).map_err(|error| {
         Failure::usage(format!(
             "{error}; to create tokens, --ca must be the directory that `quorate tls ca` wrote"
@@ -503,12 +466,7 @@ pub(crate) fn issue_token(
 
 fn validated_identity(cluster: u128, role: Role, name: &str) -> Result<Identity, Failure> {
     check_identity_name(name)?;
-    Ok(Identity {
-        cluster,
-        role,
-        name: name.to_owned(),
-        scoped: false,
-    })
+    Ok(Identity { cluster, role, name: name.to_owned(), scoped: false })
 }
 
 pub(super) fn check_identity_name(name: &str) -> Result<(), Failure> {
@@ -534,10 +492,7 @@ fn create_key_dir(dir: &Path, files: &[&str]) -> Result<(), Failure> {
     }
     let fresh = !dir.exists();
     fs::create_dir_all(dir).map_err(|error| {
-        Failure::usage(format!(
-            "cannot create the directory {}: {error}",
-            dir.display()
-        ))
+        Failure::usage(format!("cannot create the directory {}: {error}", dir.display()))
     })?;
     write_gitignore(dir, if fresh { "*" } else { "/*.key\n/*.pem" })
 }

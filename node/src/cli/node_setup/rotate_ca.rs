@@ -130,11 +130,7 @@ impl RotationArgs {
         // Write the key first: two certificates without `next.key` would mean that the `sign` step is done.
         replace_file(&next, key.serialize_pem().as_bytes(), 0o600)?;
         let both = format!("{}{certificate}", authority.signer.pem);
-        Ok(replace_file(
-            &self.ca.join("ca.pem"),
-            both.as_bytes(),
-            0o644,
-        )?)
+        Ok(replace_file(&self.ca.join("ca.pem"), both.as_bytes(), 0o644)?)
     }
 
     fn switch_to_new_ca_key(&self, authority: &CertificateAuthority) -> Result<(), Failure> {
@@ -181,27 +177,18 @@ impl RotationArgs {
 
     fn retire_old_ca(&self, authority: &CertificateAuthority) -> Result<(), Failure> {
         if self.ca.join(NEXT_CA_KEY_FILE).exists() {
-            return Err(missing_step_error(
-                "the old CA still signs certificates",
-                "sign",
-            ));
+            return Err(missing_step_error("the old CA still signs certificates", "sign"));
         }
         self.check_signed_by_current_ca(authority)?;
         if let [first, _old, new] = cluster_key_lines(authority)[..] {
             write_cluster_key_file(&self.ca, &[first, new])?;
         }
-        Ok(replace_file(
-            &self.ca.join("ca.pem"),
-            authority.signer.pem.as_bytes(),
-            0o644,
-        )?)
+        Ok(replace_file(&self.ca.join("ca.pem"), authority.signer.pem.as_bytes(), 0o644)?)
     }
 }
 
 fn missing_step_error(why: &str, step: &str) -> Failure {
-    Failure::usage(format!(
-        "{why}, so nothing was changed: run `quorate tls rotate {step}` first"
-    ))
+    Failure::usage(format!("{why}, so nothing was changed: run `quorate tls rotate {step}` first"))
 }
 
 /// Returns the lines of `cluster.key`. The first is the secret that authenticates causal contexts, and never
@@ -212,11 +199,7 @@ fn cluster_key_lines(authority: &CertificateAuthority) -> Vec<&str> {
 
 fn write_cluster_key_file(ca: &Path, lines: &[&str]) -> Result<(), Failure> {
     let text = lines.join("\n") + "\n";
-    Ok(replace_file(
-        &ca.join("cluster.key"),
-        text.as_bytes(),
-        0o600,
-    )?)
+    Ok(replace_file(&ca.join("cluster.key"), text.as_bytes(), 0o600)?)
 }
 
 /// Replaces the token signing key, but keeps accepting the old one. Does nothing if both are already listed.

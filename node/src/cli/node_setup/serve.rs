@@ -107,10 +107,9 @@ impl ServeArgs {
 fn re_exec_process() -> io::Error {
     let mut args = env::args_os();
     match env::current_exe() {
-        Ok(program) => Command::new(program)
-            .arg0(args.next().unwrap_or_default())
-            .args(args)
-            .exec(),
+        Ok(program) => {
+            Command::new(program).arg0(args.next().unwrap_or_default()).args(args).exec()
+        }
         Err(error) => error,
     }
 }

@@ -117,31 +117,16 @@ pub(crate) enum TlsCommand {
 impl TlsCommand {
     pub(crate) fn run(self, format: OutputFormat) -> Result<(), Failure> {
         let (out, issued) = match self {
-            Self::Ca {
-                out,
-                cluster_name,
-                expires,
-            } => {
+            Self::Ca { out, cluster_name, expires } => {
                 let issued = create_ca(&out, &cluster_name, expires)?;
                 (out, issued)
             }
-            Self::Node {
-                ca,
-                host,
-                out,
-                name,
-                expires,
-            } => {
+            Self::Node { ca, host, out, name, expires } => {
                 let name = name.map_or_else(|| name_from_dir(&out), Ok)?;
                 let issued = issue_node_certificate(&ca, &host, &out, &name, expires)?;
                 (out, issued)
             }
-            Self::Client {
-                ca,
-                user,
-                out,
-                expires,
-            } => {
+            Self::Client { ca, user, out, expires } => {
                 let issued = issue_client_certificate(&ca, &user, &out, expires)?;
                 (out, issued)
             }

@@ -13,22 +13,12 @@ pub(crate) const TLS_SECTION: &str = "\n[tls]\nca = \"tls/ca.pem\"\ncert = \"tls
 
 /// Returns the `site` setting, or an empty string for the default site.
 pub(crate) fn site_setting(site: &str) -> String {
-    if site == DEFAULT_SITE_NAME {
-        String::new()
-    } else {
-        format!("site = \"{site}\"\n")
-    }
+    if site == DEFAULT_SITE_NAME { String::new() } else { format!("site = \"{site}\"\n") }
 }
 
 /// Returns the `[[members]]` entry of one initial member.
 pub(crate) fn member_entry(member: &MemberConfig) -> String {
-    let MemberConfig {
-        name,
-        address,
-        site,
-        zone,
-        weight,
-    } = member;
+    let MemberConfig { name, address, site, zone, weight } = member;
     let site = site_setting(site);
     format!(
         "\n[[members]]\nname = \"{name}\"\naddress = \"{address}\"\n{site}zone = \"{zone}\"\n\

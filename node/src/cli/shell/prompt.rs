@@ -50,12 +50,7 @@ impl PromptLineReader {
                 read_plain_lines(&requests, &sender);
             }
         });
-        Self {
-            line_requests,
-            lines,
-            is_line_pending: false,
-            terminal,
-        }
+        Self { line_requests, lines, is_line_pending: false, terminal }
     }
 
     pub(crate) const fn is_terminal(&self) -> bool {

@@ -50,11 +50,7 @@ impl LineCompleter {
         prompt_commands: &'static [(&'static str, &'static [&'static str])],
     ) -> Self {
         grammar.build();
-        Self {
-            grammar,
-            prompt_commands,
-            hinter: HistoryHinter::new(),
-        }
+        Self { grammar, prompt_commands, hinter: HistoryHinter::new() }
     }
 
     /// Returns the offset of the last word of `line`, and its possible completions.
@@ -67,16 +63,11 @@ impl LineCompleter {
         }
         let mut found: BTreeSet<String> = BTreeSet::new();
         match before.as_slice() {
-            [] => found.extend(
-                self.prompt_commands
-                    .iter()
-                    .map(|(verb, _)| (*verb).to_owned()),
-            ),
+            [] => found.extend(self.prompt_commands.iter().map(|(verb, _)| (*verb).to_owned())),
             [verb] => {
                 let own = self.prompt_commands.iter().find(|(own, _)| own == verb);
                 found.extend(
-                    own.into_iter()
-                        .flat_map(|(_, rest)| rest.iter().map(ToString::to_string)),
+                    own.into_iter().flat_map(|(_, rest)| rest.iter().map(ToString::to_string)),
                 );
             }
             _ => {}
@@ -113,10 +104,7 @@ impl LineCompleter {
             let words: Vec<&str> = line.split_whitespace().collect();
             let words = words.strip_prefix(&["quorate"]).unwrap_or(&words);
             let given = words.iter().enumerate().filter(|(at, word)| {
-                let awaited = self
-                    .parse_prefix(&words[..*at])
-                    .next_positional()
-                    .map(Arg::get_id);
+                let awaited = self.parse_prefix(&words[..*at]).next_positional().map(Arg::get_id);
                 !word.starts_with('-') && awaited == Some(argument.get_id())
             });
             used.extend(given.map(|(_, word)| (*word).to_owned()));
@@ -125,11 +113,7 @@ impl LineCompleter {
     }
 
     fn parse_prefix(&self, before: &[&str]) -> ParsedLinePrefix<'_> {
-        let mut parsed = ParsedLinePrefix {
-            command: &self.grammar,
-            positionals: 0,
-            option: None,
-        };
+        let mut parsed = ParsedLinePrefix { command: &self.grammar, positionals: 0, option: None };
         for word in before {
             if parsed.option.take().is_some() {
                 continue;
@@ -155,16 +139,11 @@ fn takes_value(option: &Arg) -> bool {
 
 fn possible_values(argument: &Arg) -> Vec<String> {
     let values = argument.get_possible_values();
-    values
-        .iter()
-        .map(|value| value.get_name().to_owned())
-        .collect()
+    values.iter().map(|value| value.get_name().to_owned()).collect()
 }
 
 fn visible_option_names(command: &Grammar) -> impl Iterator<Item = String> {
-    let shown = command
-        .get_arguments()
-        .filter(|argument| !argument.is_hide_set());
+    let shown = command.get_arguments().filter(|argument| !argument.is_hide_set());
     shown.filter_map(|argument| Some(format!("--{}", argument.get_long()?)))
 }
 
@@ -228,10 +207,7 @@ mod tests {
     #[test]
     fn completion_offers_commands_options_and_values() {
         assert_eq!(candidates("expl"), ["explain"]);
-        assert_eq!(
-            candidates("quorate ring stage re"),
-            ["remove", "replace", "resize"]
-        );
+        assert_eq!(candidates("quorate ring stage re"), ["remove", "replace", "resize"]);
         assert_eq!(candidates("put b k v --slo"), ["--sloppy"]);
         assert_eq!(candidates("put b k v --sloppy "), ["false", "true"]);
         assert_eq!(candidates("--pin --output j"), ["json"]);

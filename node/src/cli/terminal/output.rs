@@ -54,10 +54,7 @@ impl CommandOutput {
 
     /// Captures the result as JSON for [`into_captured`](Self::into_captured), instead of printing it.
     pub(crate) fn capturing() -> Self {
-        Self {
-            format: OutputFormat::Json,
-            sink: OutputSink::Captured(view::json_text(json!({}))),
-        }
+        Self { format: OutputFormat::Json, sink: OutputSink::Captured(view::json_text(json!({}))) }
     }
 
     pub(crate) const fn format(&self) -> OutputFormat {

@@ -155,11 +155,7 @@ pub(crate) fn program_path() -> String {
     let typed = env::args_os().next().map(PathBuf::from);
     let typed = typed.unwrap_or_else(|| PathBuf::from("quorate"));
     let here = env::current_dir().unwrap_or_default();
-    quote_shell_argument(
-        relative_program_path(&typed, &here)
-            .as_os_str()
-            .as_encoded_bytes(),
-    )
+    quote_shell_argument(relative_program_path(&typed, &here).as_os_str().as_encoded_bytes())
 }
 
 fn relative_program_path(typed: &Path, here: &Path) -> PathBuf {
@@ -184,11 +180,7 @@ pub(crate) fn format_field_conflicts(version: &Version) -> impl Iterator<Item = 
         (omitted > 0).then(|| format!("conflicts in {omitted} more fields; use get to list them"));
     let listed = version.conflicts.iter().map(|(pointer, values)| {
         let values: Vec<_> = values.iter().map(|value| format_value(value)).collect();
-        format!(
-            "conflict in {}: also {}",
-            format_value(pointer.as_bytes()),
-            values.join(", ")
-        )
+        format!("conflict in {}: also {}", format_value(pointer.as_bytes()), values.join(", "))
     });
     listed.chain(more)
 }
@@ -233,10 +225,7 @@ mod tests {
             b"a\0b",
         ];
         for key in keys {
-            assert_eq!(
-                words(quote_shell_argument(key).as_bytes()),
-                Some(vec![key.to_vec()])
-            );
+            assert_eq!(words(quote_shell_argument(key).as_bytes()), Some(vec![key.to_vec()]));
             let shown = format_key(key);
             let typed = match shown.strip_prefix("--hex ") {
                 Some(hex) => quorate_server::view::text_formats::unhex(hex).unwrap(),
@@ -255,17 +244,11 @@ mod tests {
         for (typed, shown) in [
             ("quorate", "quorate"),
             ("target/release/quorate", "target/release/quorate"),
-            (
-                "/home/anna/quorate/target/release/quorate",
-                "target/release/quorate",
-            ),
+            ("/home/anna/quorate/target/release/quorate", "target/release/quorate"),
             ("/home/anna/quorate/quorate", "./quorate"),
             ("/usr/bin/quorate", "/usr/bin/quorate"),
         ] {
-            assert_eq!(
-                relative_program_path(Path::new(typed), here),
-                Path::new(shown)
-            );
+            assert_eq!(relative_program_path(Path::new(typed), here), Path::new(shown));
         }
     }
 }

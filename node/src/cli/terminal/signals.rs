@@ -32,9 +32,7 @@ impl SignalListener {
     pub(crate) fn install_handlers() -> io::Result<Self> {
         let status = fs::read_to_string("/proc/self/status")?;
         let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-        let ignored = mask
-            .and_then(|mask| u128::from_str_radix(mask.trim(), 16).ok())
-            .unwrap_or(0);
+        let ignored = mask.and_then(|mask| u128::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
         let named = TERMINATING_SIGNALS.into_iter().map(|signal| signal as i32);
         let mut caught = Vec::new();
         for number in named.chain(libc::SIGRTMIN()..=libc::SIGRTMAX()) {

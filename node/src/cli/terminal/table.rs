@@ -24,10 +24,7 @@ pub(crate) fn format_table<const N: usize>(
     let rows: Vec<_> = rows.into_iter().collect();
     let is_unused: [bool; N] = std::array::from_fn(|at| rows.iter().all(|row| row[at].is_empty()));
     let mut table = Table::new();
-    table
-        .load_style(NOTHING)
-        .set_header(headings)
-        .add_rows(rows);
+    table.load_style(NOTHING).set_header(headings).add_rows(rows);
     for ((drawn, column), is_unused) in table.column_iter_mut().zip(columns).zip(is_unused) {
         if is_unused && matches!(column, Column::LeftIfUsed(_)) {
             drawn.set_constraint(ColumnConstraint::Hidden);
@@ -37,10 +34,7 @@ pub(crate) fn format_table<const N: usize>(
             drawn.set_cell_alignment(CellAlignment::Right);
         }
     }
-    table
-        .lines()
-        .map(|line| line.trim_end().to_owned())
-        .collect()
+    table.lines().map(|line| line.trim_end().to_owned()).collect()
 }
 
 /// Lists the first `shown` names, and counts the others.
@@ -63,16 +57,10 @@ mod tests {
             Column::Right("KEYS"),
             Column::Left(""),
         ];
-        let rows = [
-            ["a-long-name", "", "7", ""],
-            ["n2", "", "123456", "is down"],
-        ];
+        let rows = [["a-long-name", "", "7", ""], ["n2", "", "123456", "is down"]];
         let lines = format_table(columns, rows.map(|row| row.map(str::to_owned)));
-        let expected = [
-            "NODE           KEYS",
-            "a-long-name       7",
-            "n2           123456  is down",
-        ];
+        let expected =
+            ["NODE           KEYS", "a-long-name       7", "n2           123456  is down"];
         assert_eq!(lines, expected);
     }
 }

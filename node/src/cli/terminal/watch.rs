@@ -43,10 +43,9 @@ pub(crate) async fn poll_and_redraw(
     loop {
         let poll = match poll().await {
             Ok(poll) => poll,
-            Err(failure) if failure.code == ErrorCode::Unavailable => RenderedOutput {
-                json: failure.to_json(),
-                lines: vec![format!("error: {failure}")],
-            },
+            Err(failure) if failure.code == ErrorCode::Unavailable => {
+                RenderedOutput { json: failure.to_json(), lines: vec![format!("error: {failure}")] }
+            }
             Err(failure) => return Err(failure),
         };
         if poll.json != printed {
@@ -80,9 +79,7 @@ impl WaitReasonPrinter {
         jobs: impl IntoIterator<Item = (&'a str, JobProgress)>,
     ) {
         let mut jobs = jobs.into_iter().peekable();
-        let is_due = self
-            .printed_at
-            .is_none_or(|at| at.elapsed() >= PROGRESS_PRINT_INTERVAL);
+        let is_due = self.printed_at.is_none_or(|at| at.elapsed() >= PROGRESS_PRINT_INTERVAL);
         if reason != self.last_reason || (is_due && jobs.peek().is_some()) {
             print_to_stderr(&format!("waiting: {reason}"));
             for (node, job) in jobs {

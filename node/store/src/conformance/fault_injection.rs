@@ -51,10 +51,7 @@ impl FaultyStore {
             return Self::Simulated(Box::default(), None);
         }
         let dir = TempDir::new().unwrap();
-        Self::Real(
-            Some(DiskEngine::open(dir.path(), options(kind)).unwrap().0),
-            dir,
-        )
+        Self::Real(Some(DiskEngine::open(dir.path(), options(kind)).unwrap().0), dir)
     }
 
     /// Returns the engine, unless the store is simulated or stopped.
@@ -158,12 +155,8 @@ impl FaultyStore {
         };
         let folders =
             ["engine", "engine/keyspaces/1/tables"].map(|name| fs::read_dir(dir.path().join(name)));
-        let mut files: Vec<_> = folders
-            .into_iter()
-            .flatten()
-            .flatten()
-            .map(|file| file.unwrap().path())
-            .collect();
+        let mut files: Vec<_> =
+            folders.into_iter().flatten().flatten().map(|file| file.unwrap().path()).collect();
         files.sort();
         files
     }
@@ -233,9 +226,7 @@ impl FaultyStore {
             // The store may have taken some of the space meanwhile.
             fs::write(file(0), vec![0; bytes]).ok();
         } else {
-            (0..u64::MAX)
-                .try_for_each(|number| fs::write(file(number), ""))
-                .unwrap_err();
+            (0..u64::MAX).try_for_each(|number| fs::write(file(number), "")).unwrap_err();
             (0..left).for_each(|number| fs::remove_file(file(number)).unwrap());
         }
     }

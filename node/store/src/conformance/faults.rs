@@ -59,10 +59,7 @@ struct FaultFixture {
 impl FaultFixture {
     /// Puts old values in the last level. At `level`, a third of them is overwritten and a third deleted.
     fn new(kind: Option<EngineKind>, level: LsmLevel) -> Self {
-        let mut case = Self {
-            store: FaultyStore::new(kind),
-            model: BTreeMap::new(),
-        };
+        let mut case = Self { store: FaultyStore::new(kind), model: BTreeMap::new() };
         for (version, level) in [(1, LsmLevel::Last), (2, level)] {
             let state = Write::Put {
                 table: Table::Meta,
@@ -75,8 +72,7 @@ impl FaultFixture {
                 (version == 1 || number.is_multiple_of(3))
                     .then(|| incompressible_value(number, version))
             };
-            case.commit_changes(changed.map(|number| (number, new(number))).collect())
-                .unwrap();
+            case.commit_changes(changed.map(|number| (number, new(number))).collect()).unwrap();
             case.store.flush_to_level(level);
         }
         case
@@ -126,17 +122,9 @@ impl FaultFixture {
     fn scan(&mut self, table: Table) -> Result<Vec<(Bytes, Bytes)>, UnreadableError> {
         let mut items: Vec<(Bytes, Bytes)> = Vec::new();
         loop {
-            let start = items
-                .last()
-                .map(|(key, _)| store_key_successor(key))
-                .unwrap_or_default();
-            let page = self.store.scan(
-                table,
-                &ScanBounds {
-                    start,
-                    ..ScanBounds::whole_table()
-                },
-            )?;
+            let start = items.last().map(|(key, _)| store_key_successor(key)).unwrap_or_default();
+            let page =
+                self.store.scan(table, &ScanBounds { start, ..ScanBounds::whole_table() })?;
             items.extend(page.items);
             if !page.more {
                 return Ok(items);
@@ -151,22 +139,13 @@ impl FaultFixture {
         let mut lost = self.verify_and_list_unreadable();
         let gaps = self.store.lost_token_ranges();
         for number in 0..KEY_COUNT {
-            let is_in_gap = gaps
-                .iter()
-                .any(|gap| gap.check_key_not_lost(&numbered_key(number)).is_err());
-            let is_absent = scanned
-                .binary_search_by_key(&&numbered_key(number), |(key, _)| key)
-                .is_err();
-            assert_eq!(
-                lost.contains(&number),
-                is_in_gap && is_absent,
-                "key {number}"
-            );
+            let is_in_gap =
+                gaps.iter().any(|gap| gap.check_key_not_lost(&numbered_key(number)).is_err());
+            let is_absent =
+                scanned.binary_search_by_key(&&numbered_key(number), |(key, _)| key).is_err();
+            assert_eq!(lost.contains(&number), is_in_gap && is_absent, "key {number}");
         }
-        let surviving = self
-            .model
-            .iter()
-            .filter(|(number, _)| !lost.contains(number));
+        let surviving = self.model.iter().filter(|(number, _)| !lost.contains(number));
         assert!(
             surviving
                 .filter_map(|(number, value)| Some((numbered_key(*number), value.clone()?)))
@@ -177,10 +156,7 @@ impl FaultFixture {
         assert_eq!(self.store.disk_engine().and_then(compact), None);
         self.store.restart();
         assert_eq!(
-            (
-                &self.verify_and_list_unreadable(),
-                &self.store.lost_token_ranges()
-            ),
+            (&self.verify_and_list_unreadable(), &self.store.lost_token_ranges()),
             (&lost, &gaps)
         );
         assert!(
@@ -189,9 +165,7 @@ impl FaultFixture {
 
         lost.retain(|number| self.model[number].is_some());
         self.commit_changes(
-            lost.iter()
-                .map(|number| (*number, self.model[number].clone()))
-                .collect(),
+            lost.iter().map(|number| (*number, self.model[number].clone())).collect(),
         )
         .unwrap();
         let closes: Vec<_> = gaps.iter().map(|gap| gap.delete_marker()).collect();
@@ -202,16 +176,11 @@ impl FaultFixture {
 
     fn check_loss_of_one_block(&mut self) {
         let lost = self.check_lost_ranges_and_refill();
-        assert!(
-            lost.contains(&CORRUPT_KEY) && lost.len() <= KEYS_PER_BLOCK_MAX,
-            "{lost:?}"
-        );
+        assert!(lost.contains(&CORRUPT_KEY) && lost.len() <= KEYS_PER_BLOCK_MAX, "{lost:?}");
     }
 
     fn dir(&self) -> &Path {
-        let FaultyStore::Real(_, dir) = &self.store else {
-            panic!("the store is simulated")
-        };
+        let FaultyStore::Real(_, dir) = &self.store else { panic!("the store is simulated") };
         dir.path()
     }
 }
@@ -223,16 +192,11 @@ fn corrupt_data_block_becomes_lost_range_and_keeps_newer_writes(kind: Option<Eng
         let mut case = FaultFixture::with_corrupt_block(kind, level, SstableBlockKind::Data);
         let neighbours = [CORRUPT_KEY - 1, CORRUPT_KEY + 2];
         case.commit_changes(
-            neighbours
-                .map(|number| (number, Some(incompressible_value(number, 3))))
-                .into(),
+            neighbours.map(|number| (number, Some(incompressible_value(number, 3)))).into(),
         )
         .unwrap();
         let lost = case.verify_and_list_unreadable();
-        assert!(
-            !neighbours.iter().any(|number| lost.contains(number)),
-            "{level:?}"
-        );
+        assert!(!neighbours.iter().any(|number| lost.contains(number)), "{level:?}");
         case.check_loss_of_one_block();
     }
 }
@@ -252,10 +216,7 @@ fn corrupt_filter_block_loses_nothing(kind: Option<EngineKind>) {
     for level in TESTED_LSM_LEVELS {
         let mut case = FaultFixture::with_corrupt_block(kind, level, SstableBlockKind::Filter);
         assert_eq!(
-            (
-                case.verify_and_list_unreadable(),
-                case.store.lost_token_ranges()
-            ),
+            (case.verify_and_list_unreadable(), case.store.lost_token_ranges()),
             (vec![], vec![]),
             "{level:?}"
         );
@@ -278,10 +239,7 @@ fn full_disk_rejects_commits_serves_reads_and_recovers(kind: Option<EngineKind>)
                     .map(|number| (number, Some(incompressible_value(number, version))))
                     .collect(),
             );
-            assert!(
-                matches!(outcome, Ok(()) | Err(CommitError::Full)),
-                "{outcome:?}"
-            );
+            assert!(matches!(outcome, Ok(()) | Err(CommitError::Full)), "{outcome:?}");
             outcome.is_ok()
         };
         wait_until("a commit is rejected", || !overwrite(&mut case));
@@ -297,27 +255,21 @@ fn full_disk_during_repair_causes_no_further_loss(kind: Option<EngineKind>) {
     let Some(_) = rerun_on_small_disk() else {
         return;
     };
-    for (resource, step) in [
-        (ExhaustedDiskResource::Bytes, 128 << 10),
-        (ExhaustedDiskResource::Inodes, 1),
-    ] {
+    for (resource, step) in
+        [(ExhaustedDiskResource::Bytes, 128 << 10), (ExhaustedDiskResource::Inodes, 1)]
+    {
         let mut case =
             FaultFixture::with_corrupt_block(kind, LsmLevel::First, SstableBlockKind::Data);
         for left in (0..).step_by(step) {
             case.store.fill_disk(resource, left);
             let is_repaired = case.scan(Table::Objects).is_ok();
-            assert!(
-                !is_repaired || left > 0,
-                "a scan has passed the corrupt block"
-            );
+            assert!(!is_repaired || left > 0, "a scan has passed the corrupt block");
             assert!(
                 (1..=KEYS_PER_BLOCK_MAX + 2).contains(&case.verify_and_list_unreadable().len()),
                 "{resource:?}: {left}"
             );
             assert_eq!(
-                case.store
-                    .disk_engine()
-                    .and_then(|engine| engine.reader.fatal_error()),
+                case.store.disk_engine().and_then(|engine| engine.reader.fatal_error()),
                 None
             );
             if is_repaired {
@@ -342,9 +294,7 @@ fn repair_resumes_after_full_disk_is_freed(kind: Option<EngineKind>) {
     assert!(case.scan(Table::Objects).is_err());
     assert_eq!(case.store.lost_token_ranges(), []);
     case.store.free_disk_space();
-    wait_until("the block is repaired", || {
-        case.scan(Table::Objects).is_ok()
-    });
+    wait_until("the block is repaired", || case.scan(Table::Objects).is_ok());
     wait_until("commits resume", || case.commit_changes(Vec::new()).is_ok());
     case.check_loss_of_one_block();
 }
@@ -358,12 +308,8 @@ fn repair_sets_aside_possibly_superseded_records(kind: Option<EngineKind>) {
             stale_record_quarantine::decode_reason_and_record(&value)?.1,
         ))
     };
-    let quarantined: BTreeMap<_, _> = case
-        .scan(Table::Meta)
-        .unwrap()
-        .into_iter()
-        .filter_map(parse)
-        .collect();
+    let quarantined: BTreeMap<_, _> =
+        case.scan(Table::Meta).unwrap().into_iter().filter_map(parse).collect();
     assert!(!lost.is_empty() && quarantined.len() <= KEYS_PER_BLOCK_MAX);
     assert!(
         lost.iter()
@@ -386,14 +332,9 @@ fn multiple_corrupt_blocks_lose_only_their_ranges(kind: Option<EngineKind>) {
     case.store.restart();
     let lost = case.check_lost_ranges_and_refill();
     let is_near_victim = |number: &u64| {
-        victims
-            .iter()
-            .any(|(at, _)| at.abs_diff(*number) < KEYS_PER_BLOCK_MAX as u64)
+        victims.iter().any(|(at, _)| at.abs_diff(*number) < KEYS_PER_BLOCK_MAX as u64)
     };
-    assert!(
-        lost.len() >= victims.len() && lost.iter().all(is_near_victim),
-        "{lost:?}"
-    );
+    assert!(lost.len() >= victims.len() && lost.iter().all(is_near_victim), "{lost:?}");
 }
 
 fn corrupt_index_below_corrupt_block_resurrects_no_value(kind: Option<EngineKind>) {
@@ -423,11 +364,7 @@ fn node_metadata_is_restored_only_from_current_copy(kind: Option<EngineKind>) {
     let mut case = FaultFixture::new(kind, LsmLevel::First);
     let copy = case.dir().join("engine.meta");
     let outdated = fs::read(&copy).unwrap();
-    let other = Write::Put {
-        table: Table::Meta,
-        key: "other".into(),
-        value: Bytes::new(),
-    };
+    let other = Write::Put { table: Table::Meta, key: "other".into(), value: Bytes::new() };
     case.store.engine().commit(&[other], SyncMode::Now).unwrap();
     case.store.flush_to_level(LsmLevel::First);
     case.store.corrupt_sstable_block(
@@ -468,19 +405,12 @@ fn node_metadata_survives_corruption_in_multiple_files(kind: Option<EngineKind>)
 
 fn lost_merkle_hashes_cannot_be_marked_valid(kind: Option<EngineKind>) {
     let mut case = FaultFixture::new(kind, LsmLevel::Last);
-    let put = |key, value| Write::Put {
-        table: Table::Trees,
-        key,
-        value,
-    };
+    let put = |key, value| Write::Put { table: Table::Trees, key, value };
     let seal = [put(MERKLE_VALID_MARKER_KEY.into(), Bytes::new())];
     let hashes = (1..100).map(|number| put(numbered_key(number), incompressible_value(number, 3)));
     case.store
         .engine()
-        .commit(
-            &hashes.chain(seal.clone()).collect::<Vec<_>>(),
-            SyncMode::Now,
-        )
+        .commit(&hashes.chain(seal.clone()).collect::<Vec<_>>(), SyncMode::Now)
         .unwrap();
     case.store.flush_to_level(LsmLevel::First);
     case.store.corrupt_sstable_block(
@@ -493,10 +423,7 @@ fn lost_merkle_hashes_cannot_be_marked_valid(kind: Option<EngineKind>) {
     wait_until("the block is repaired", || case.scan(Table::Trees).is_ok());
     case.store.engine().commit(&seal, SyncMode::Now).unwrap();
     assert_eq!(
-        (
-            case.store.get(Table::Trees, MERKLE_VALID_MARKER_KEY),
-            case.store.lost_token_ranges()
-        ),
+        (case.store.get(Table::Trees, MERKLE_VALID_MARKER_KEY), case.store.lost_token_ranges()),
         (Ok(None), vec![])
     );
 }
@@ -505,23 +432,13 @@ fn deleted_wal_is_replaced_at_runtime_or_shutdown(kind: Option<EngineKind>) {
     let mut case = FaultFixture::new(kind, LsmLevel::First);
     let wals = |case: &FaultFixture| {
         let files = case.store.engine_file_paths().into_iter();
-        files.filter(|path| {
-            path.extension()
-                .is_some_and(|kind| kind == "log" || kind == "jnl")
-        })
+        files.filter(|path| path.extension().is_some_and(|kind| kind == "log" || kind == "jnl"))
     };
     for (version, keeps_running) in [(3, true), (4, false)] {
         case.store.restart();
-        case.commit_changes(vec![(1, Some(incompressible_value(1, version)))])
-            .unwrap();
-        assert_ne!(
-            wals(&case)
-                .filter(|wal| fs::remove_file(wal).is_ok())
-                .count(),
-            0
-        );
-        case.commit_changes(vec![(2, Some(incompressible_value(2, version)))])
-            .unwrap();
+        case.commit_changes(vec![(1, Some(incompressible_value(1, version)))]).unwrap();
+        assert_ne!(wals(&case).filter(|wal| fs::remove_file(wal).is_ok()).count(), 0);
+        case.commit_changes(vec![(2, Some(incompressible_value(2, version)))]).unwrap();
         if keeps_running {
             wait_until("there is a WAL again", || wals(&case).count() > 0);
             case.commit_changes(vec![(3, None)]).unwrap();
@@ -536,10 +453,7 @@ fn kill_during_repair_causes_no_further_loss(kind: Option<EngineKind>) {
     if let Some(dir) = env::var_os("STORE_TO_REPAIR") {
         writeln!(std::io::stderr(), "opening").unwrap();
         let (engine, _) = DiskEngine::open(dir.as_ref(), options(kind)).unwrap();
-        engine
-            .reader()
-            .get(Table::Objects, &numbered_key(CORRUPT_KEY))
-            .unwrap_err();
+        engine.reader().get(Table::Objects, &numbered_key(CORRUPT_KEY)).unwrap_err();
         return;
     }
     let mut case = FaultFixture::with_corrupt_block(kind, LsmLevel::First, SstableBlockKind::Data);
@@ -551,14 +465,8 @@ fn kill_during_repair_causes_no_further_loss(kind: Option<EngineKind>) {
     let mut delay = Duration::from_millis(1);
     loop {
         let mut command = Command::new(env::current_exe().unwrap());
-        command
-            .args(current_test_args())
-            .env("STORE_TO_REPAIR", case.dir());
-        let mut child = command
-            .stdout(Stdio::null())
-            .stderr(Stdio::piped())
-            .spawn()
-            .unwrap();
+        command.args(current_test_args()).env("STORE_TO_REPAIR", case.dir());
+        let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(child.stderr.take().unwrap()).lines();
         assert_eq!(lines.next().unwrap().unwrap(), "opening");
         thread::sleep(delay);

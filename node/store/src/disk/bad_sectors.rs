@@ -1,8 +1,5 @@
 //! Distinguishes a bad sector from an outage of the disk. Both cause `EIO`, but only one has destroyed data.
-#![expect(
-    clippy::disallowed_types,
-    reason = "adapters of the real disk may touch files"
-)]
+#![expect(clippy::disallowed_types, reason = "adapters of the real disk may touch files")]
 
 use std::{
     fs::File,
@@ -64,10 +61,7 @@ impl BadSectors {
         if !fails_on_every_retry(attempts, || read_fails_at(&handle, offsets[0]), check_disk)? {
             return Ok(None);
         }
-        let found = Self {
-            file: file.to_owned(),
-            offsets,
-        };
+        let found = Self { file: file.to_owned(), offsets };
         found.check_still_unreadable()?;
         Ok(Some(found))
     }
@@ -75,9 +69,7 @@ impl BadSectors {
     /// Fails unless exactly these sectors are still unreadable. Call it before discarding their data.
     pub(crate) fn check_still_unreadable(&self) -> io::Result<()> {
         let is_unchanged = unreadable_sector_offsets(&self.file)? == self.offsets;
-        is_unchanged
-            .then_some(())
-            .ok_or_else(|| io::Error::other("the disk fails intermittently"))
+        is_unchanged.then_some(()).ok_or_else(|| io::Error::other("the disk fails intermittently"))
     }
 }
 
@@ -99,17 +91,10 @@ fn unreadable_sector_offsets(path: &Path) -> io::Result<Vec<u64>> {
 
 /// Returns whether a file of the same kind, in the same folder, is readable.
 fn is_similar_file_readable(file: &Path) -> io::Result<bool> {
-    let paths = file
-        .with_file_name("")
-        .read_dir()?
-        .flatten()
-        .map(|entry| entry.path());
+    let paths = file.with_file_name("").read_dir()?.flatten().map(|entry| entry.path());
     let mut same_kind = paths.filter(|path| path.extension() == file.extension());
     Ok(same_kind.any(|path| {
-        matches!(
-            File::open(path).and_then(|other| read_fails_at(&other, 0)),
-            Ok(false)
-        )
+        matches!(File::open(path).and_then(|other| read_fails_at(&other, 0)), Ok(false))
     }))
 }
 

@@ -11,10 +11,7 @@
 //! | the node's metadata | it is restored from the writer's copy |
 //! | Merkle hashes | their seal is deleted |
 //! | other derived rows | a gap without records is opened, because any gap makes the node rebuild them |
-#![expect(
-    clippy::disallowed_methods,
-    reason = "a quarantined record has a timestamp"
-)]
+#![expect(clippy::disallowed_methods, reason = "a quarantined record has a timestamp")]
 
 use std::{collections::BTreeSet, path::Path, time::SystemTime};
 
@@ -36,10 +33,8 @@ use super::{
 };
 
 /// A placeholder gap that makes the node rebuild its derived tables. No bucket has this id.
-const REBUILD_TRIGGER_LOST_RANGE: LostTokenRange = LostTokenRange {
-    bucket: Some(BucketId(u64::MAX)),
-    ..LostTokenRange::new(0, 0)
-};
+const REBUILD_TRIGGER_LOST_RANGE: LostTokenRange =
+    LostTokenRange { bucket: Some(BucketId(u64::MAX)), ..LostTokenRange::new(0, 0) };
 
 /// Returns the writes that invalidate an older row, which a corrupt block may have overwritten or deleted.
 /// `view` supplies the chunks of a record.
@@ -55,11 +50,7 @@ pub(crate) fn stale_row_cleanup_writes(
     match table {
         Table::Objects => record_quarantine_writes(view, &key, value)
             .unwrap_or_else(|| vec![Write::Delete { table, key }]),
-        Table::Hints => vec![Write::Put {
-            table,
-            key,
-            value: Bytes::new(),
-        }],
+        Table::Hints => vec![Write::Put { table, key, value: Bytes::new() }],
         // Chunks and quarantined records are never overwritten, so they cannot be outdated.
         Table::Chunks => Vec::new(),
         Table::Meta if key.starts_with(QUARANTINE_PREFIX) => Vec::new(),
@@ -116,30 +107,25 @@ pub(crate) fn data_loss_marker_writes(
                 continue;
             };
             match table {
-                Table::Objects => gaps.extend(key_layout::lost_record_token_ranges(
-                    &range,
-                    buckets.as_deref(),
-                )),
-                Table::Chunks => gaps.extend(lost_ranges_for_chunks(
-                    surviving,
-                    &range,
-                    buckets.as_deref(),
-                )),
+                Table::Objects => {
+                    gaps.extend(key_layout::lost_record_token_ranges(&range, buckets.as_deref()))
+                }
+                Table::Chunks => {
+                    gaps.extend(lost_ranges_for_chunks(surviving, &range, buckets.as_deref()))
+                }
                 Table::Meta => batch.extend(meta_table_restore_writes(writer, corrupt, &range)?),
                 Table::Hints => {}
-                Table::Trees => batch.push(Write::Delete {
-                    table,
-                    key: MERKLE_VALID_MARKER_KEY.into(),
-                }),
+                Table::Trees => {
+                    batch.push(Write::Delete { table, key: MERKLE_VALID_MARKER_KEY.into() })
+                }
                 Table::Index | Table::Feed | Table::DueWork => {
                     gaps.extend([REBUILD_TRIGGER_LOST_RANGE]);
                 }
             }
         }
     }
-    let gaps = gaps
-        .into_iter()
-        .flat_map(|gap| gap.cover_with_unrecorded_ranges(&writer.earlier_gaps));
+    let gaps =
+        gaps.into_iter().flat_map(|gap| gap.cover_with_unrecorded_ranges(&writer.earlier_gaps));
     batch.extend(gaps.map(LostTokenRange::put_marker));
     Ok(batch)
 }
@@ -159,10 +145,7 @@ fn lost_ranges_for_chunks(
         lost.contains(&key) && !matches!(surviving.get(&key), Ok(Some(_)))
     };
     let gap_in = |bucket: BucketId| {
-        let widest = LostTokenRange {
-            bucket: Some(bucket),
-            ..tokens
-        };
+        let widest = LostTokenRange { bucket: Some(bucket), ..tokens };
         let mut gap = None;
         for entry in surviving.range(key_layout::engine_range_for_tokens(bucket, tokens), false) {
             let Ok((key, head)) = entry else {
@@ -199,14 +182,8 @@ fn meta_table_restore_writes(
     let restore = |(key, copy): (&Bytes, &Bytes)| {
         let full_key = Some(engine_key(table, key)).filter(|key| lost.contains(key))?;
         // At startup, a readable row may be newer than the copy.
-        let value = corrupt
-            .get(&full_key)
-            .unwrap_or_else(|_| Some(copy.clone()))?;
-        Some(Write::Put {
-            table,
-            key: key.clone(),
-            value,
-        })
+        let value = corrupt.get(&full_key).unwrap_or_else(|_| Some(copy.clone()))?;
+        Some(Write::Put { table, key: key.clone(), value })
     };
     Ok(meta.iter().filter_map(restore).collect())
 }

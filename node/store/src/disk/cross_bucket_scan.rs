@@ -43,13 +43,10 @@ pub(crate) struct KeyDensityEstimate {
 impl KeyDensityEstimate {
     /// Returns a store key within the bounds, a little beyond the likely end of the page.
     pub(crate) fn estimate_page_end_key(self, bounds: &ScanBounds) -> Option<Bytes> {
-        let by_records = self
-            .tokens_per_record
-            .saturating_mul(bounds.items_max as u64);
+        let by_records = self.tokens_per_record.saturating_mul(bounds.items_max as u64);
         let tokens = by_records.min(self.tokens_per_byte.saturating_mul(bounds.bytes_max as u64));
-        let token = token_of_store_key(&bounds.start)
-            .checked_add(tokens)?
-            .checked_add(tokens / 4 + 1)?;
+        let token =
+            token_of_store_key(&bounds.start).checked_add(tokens)?.checked_add(tokens / 4 + 1)?;
         let end = RecordKey::token_lower_bound(token).store_key();
         (!bounds.reverse && (bounds.end.is_empty() || end < bounds.end)).then_some(end)
     }
@@ -61,12 +58,7 @@ impl BucketsWithRecords {
         let count_before = self.last_put.len();
         self.commits += 1;
         for write in writes {
-            if let Write::Put {
-                table: Table::Objects,
-                key,
-                ..
-            } = write
-            {
+            if let Write::Put { table: Table::Objects, key, .. } = write {
                 self.last_put.insert(bucket_of_store_key(key), self.commits);
             }
         }
@@ -97,8 +89,7 @@ impl BucketsWithRecords {
     pub(crate) fn buckets_densest_first(&self) -> Option<Vec<BucketId>> {
         let mut buckets: Vec<_> = self.last_put.keys().copied().collect();
         buckets.sort_by_key(|bucket| {
-            self.density
-                .is_none_or(|density| density.densest_bucket != *bucket)
+            self.density.is_none_or(|density| density.densest_bucket != *bucket)
         });
         self.is_complete.then_some(buckets)
     }
@@ -118,12 +109,7 @@ pub(crate) struct MergedScanPage {
 
 impl MergedScanPage {
     pub(crate) const fn new(bounds: ScanBounds) -> Self {
-        Self {
-            bounds,
-            entries: Vec::new(),
-            bytes: 0,
-            more: false,
-        }
+        Self { bounds, entries: Vec::new(), bytes: 0, more: false }
     }
 
     /// Adds the first records that a bucket has within `bounds`. `more` is true if it may have others.
@@ -148,17 +134,13 @@ impl MergedScanPage {
             if reverse { order.reverse() } else { order }
         });
         let mut bytes = 0;
-        let end = self
-            .entries
-            .iter()
-            .enumerate()
-            .position(|(at, (key, value))| {
-                bytes += engine_key_to_store_key(key).len() + value.len();
-                let is_full = at + 1 >= self.bounds.items_max || bytes >= self.bounds.bytes_max;
-                // This bucket was read only up to `cut_off`, so the page must end there.
-                let is_cut_off = cut_off == Some(key);
-                is_cut_off || (is_full && at + 1 < self.entries.len())
-            });
+        let end = self.entries.iter().enumerate().position(|(at, (key, value))| {
+            bytes += engine_key_to_store_key(key).len() + value.len();
+            let is_full = at + 1 >= self.bounds.items_max || bytes >= self.bounds.bytes_max;
+            // This bucket was read only up to `cut_off`, so the page must end there.
+            let is_cut_off = cut_off == Some(key);
+            is_cut_off || (is_full && at + 1 < self.entries.len())
+        });
         let Some(end) = end else { return };
         self.entries.truncate(end + 1);
         self.bytes = bytes;
@@ -175,9 +157,7 @@ impl MergedScanPage {
     pub(crate) fn page_density(&self) -> Option<KeyDensityEstimate> {
         let mut counts = BTreeMap::<BucketId, usize>::new();
         for (key, _) in self.entries.iter().filter(|_| self.more) {
-            *counts
-                .entry(bucket_of_store_key(engine_key_to_store_key(key)))
-                .or_default() += 1;
+            *counts.entry(bucket_of_store_key(engine_key_to_store_key(key))).or_default() += 1;
         }
         let (densest_bucket, _) = counts.into_iter().max_by_key(|(_, count)| *count)?;
         let token = |(key, _): &Entry| token_of_store_key(engine_key_to_store_key(key));

@@ -1,10 +1,7 @@
 //! Notices that another program, such as a job that cleans up `*.log`, has deleted the write-ahead log (WAL).
 //!
 //! The engine would keep writing to the deleted file, and the next start would lack those commits.
-#![expect(
-    clippy::disallowed_types,
-    reason = "adapters of the real disk may touch files"
-)]
+#![expect(clippy::disallowed_types, reason = "adapters of the real disk may touch files")]
 
 use std::{
     fs::{self, File},
@@ -20,9 +17,7 @@ pub(crate) fn numbered_files(dir: &Path, extension: &str) -> io::Result<Vec<(u64
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         if path.extension().is_some_and(|found| found == extension)
-            && let Some(number) = path
-                .file_stem()
-                .and_then(|stem| stem.to_str()?.parse().ok())
+            && let Some(number) = path.file_stem().and_then(|stem| stem.to_str()?.parse().ok())
         {
             files.push((number, path));
         }
@@ -43,12 +38,7 @@ pub(crate) struct DeletedWalDetector {
 
 impl DeletedWalDetector {
     pub(crate) fn new(engine_dir: PathBuf, extension: &'static str) -> Self {
-        let mut watch = Self {
-            engine_dir,
-            extension,
-            newest: None,
-            listed_mtime: None,
-        };
+        let mut watch = Self { engine_dir, extension, newest: None, listed_mtime: None };
         watch.is_deleted();
         watch
     }
@@ -56,15 +46,9 @@ impl DeletedWalDetector {
     /// Returns whether the newest WAL is gone, and logs that.
     pub(crate) fn is_deleted(&mut self) -> bool {
         // Check this first: if the engine itself has deleted the file, the listing then has its successor.
-        let is_gone = self
-            .newest
-            .as_ref()
-            .is_some_and(|(_, path, _)| matches!(path.try_exists(), Ok(false)));
-        let modified = self
-            .engine_dir
-            .metadata()
-            .and_then(|folder| folder.modified())
-            .ok();
+        let is_gone =
+            self.newest.as_ref().is_some_and(|(_, path, _)| matches!(path.try_exists(), Ok(false)));
+        let modified = self.engine_dir.metadata().and_then(|folder| folder.modified()).ok();
         if mem::replace(&mut self.listed_mtime, modified) == modified && !is_gone {
             return false;
         }
@@ -72,10 +56,7 @@ impl DeletedWalDetector {
             return false;
         };
         if let Some((number, path)) = files.pop()
-            && self
-                .newest
-                .as_ref()
-                .is_none_or(|(known, ..)| *known < number)
+            && self.newest.as_ref().is_none_or(|(known, ..)| *known < number)
         {
             if let Ok(file) = File::open(&path) {
                 self.newest = Some((number, path, file));

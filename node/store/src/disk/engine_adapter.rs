@@ -98,8 +98,5 @@ pub(crate) fn read_commit_number(view: &dyn EngineReadView, key: &[u8]) -> Resul
         return Ok(0);
     };
     let invalid = |_| ReadError::Corrupt("the last commit number has an invalid length".into());
-    value[..]
-        .try_into()
-        .map(u64::from_le_bytes)
-        .map_err(invalid)
+    value[..].try_into().map(u64::from_le_bytes).map_err(invalid)
 }

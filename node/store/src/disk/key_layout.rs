@@ -27,9 +27,7 @@ pub(crate) type KeyRange = Range<Vec<u8>>;
 
 /// Returns the table of an engine's key, or `None` for the keys that count commits.
 pub(crate) fn table_of_engine_key(engine_key: &[u8]) -> Option<Table> {
-    Table::ALL
-        .into_iter()
-        .find(|table| engine_key.starts_with(&[*table as u8]))
+    Table::ALL.into_iter().find(|table| engine_key.starts_with(&[*table as u8]))
 }
 
 /// Returns the engine's key for a store key.
@@ -86,10 +84,7 @@ pub(crate) fn clamp_range_to_prefix(range: &KeyRange, prefix: &[u8]) -> Option<K
 /// Returns the range of the 64-bit numbers that follow `prefix` in `range`. Its bounds may be partial keys.
 pub(crate) fn u64_range_after_prefix(range: &KeyRange, prefix: &[u8]) -> LostTokenRange {
     let token = |key: &[u8]| key.strip_prefix(prefix).map(token_of_store_key);
-    LostTokenRange::new(
-        token(&range.start).unwrap_or(0),
-        token(&range.end).unwrap_or(u64::MAX),
-    )
+    LostTokenRange::new(token(&range.start).unwrap_or(0), token(&range.end).unwrap_or(u64::MAX))
 }
 
 /// Returns the token ranges of the records in `lost`. `buckets` lists all non-empty buckets, if known.
@@ -100,10 +95,7 @@ pub(crate) fn lost_record_token_ranges(
     let gap_in = |bucket: BucketId| {
         let prefix = engine_key_in_bucket(Table::Objects, bucket, &[]);
         let tokens = u64_range_after_prefix(&clamp_range_to_prefix(lost, &prefix)?, &prefix);
-        Some(LostTokenRange {
-            bucket: Some(bucket),
-            ..tokens
-        })
+        Some(LostTokenRange { bucket: Some(bucket), ..tokens })
     };
     let ids = u64_range_after_prefix(lost, &[Table::Objects as u8]);
     match buckets {
@@ -141,19 +133,9 @@ mod tests {
             (key(1, 4), key(1, 7), None, vec![(4, 7)]),
             (key(1, 9), key(3, 2), None, vec![(0, END)]),
             (key(1, 9), key(3, 2), known, vec![(9, END), (0, 2)]),
-            (
-                key(1, 9),
-                key(5, 2),
-                known,
-                vec![(9, END), (0, END), (0, 2)],
-            ),
+            (key(1, 9), key(5, 2), known, vec![(9, END), (0, END), (0, 2)]),
             (vec![0], key(1, 2), known, vec![(0, 2)]),
-            (
-                key(5, 9),
-                engine_key(Table::Meta, b"a"),
-                known,
-                vec![(9, END)],
-            ),
+            (key(5, 9), engine_key(Table::Meta, b"a"), known, vec![(9, END)]),
         ] {
             let found = lost_record_token_ranges(&(low..high), buckets);
             let found: Vec<_> = found.iter().map(|gap| (gap.first, gap.last)).collect();

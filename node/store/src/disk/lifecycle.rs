@@ -35,10 +35,7 @@ pub(crate) enum EngineOpenError {
 impl EngineOpenError {
     pub(crate) fn corrupt(reason: &(impl fmt::Display + ?Sized), has_commits: bool) -> Self {
         let reason = reason.to_string();
-        Self::Corrupt {
-            reason,
-            has_commits,
-        }
+        Self::Corrupt { reason, has_commits }
     }
 }
 
@@ -55,19 +52,13 @@ impl MaintenanceThread {
         let shared = writer.clone();
         let thread = thread::Builder::new().name("maintenance".to_owned());
         let thread = Some(thread.spawn(move || maintain(&shared))?);
-        Ok(Self {
-            writer,
-            adapter,
-            thread,
-        })
+        Ok(Self { writer, adapter, thread })
     }
 }
 
 impl Drop for MaintenanceThread {
     fn drop(&mut self) {
-        self.adapter
-            .maintenance_state()
-            .update_and_notify(|state| state.stop = true);
+        self.adapter.maintenance_state().update_and_notify(|state| state.stop = true);
         // Hold the writer's lock, so that the engine does not close in the middle of a repair.
         let writer = self.writer.lock();
         self.adapter.close();

@@ -1,8 +1,5 @@
 //! The requests that readers and the writer make of the maintenance thread, and the failure of the store.
-#![expect(
-    clippy::disallowed_methods,
-    reason = "the pause after a failed repair needs a clock"
-)]
+#![expect(clippy::disallowed_methods, reason = "the pause after a failed repair needs a clock")]
 
 use std::{
     fmt, fs, io,
@@ -47,10 +44,7 @@ pub(crate) enum RepairError {
 
 impl From<io::Error> for RepairError {
     fn from(error: io::Error) -> Self {
-        if matches!(
-            error.kind(),
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
-        ) {
+        if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
             Self::NoSpace
         } else {
             Self::Io(error.to_string())
@@ -155,9 +149,7 @@ impl SharedMaintenanceState {
         error: &impl fmt::Display,
     ) -> WriteError {
         let mut state = self.lock_state();
-        let reason = state
-            .failure
-            .get_or_insert_with(|| format!("{operation} failed: {error}"));
+        let reason = state.failure.get_or_insert_with(|| format!("{operation} failed: {error}"));
         WriteError::Error(CommitError::Failed(reason.clone()))
     }
 
@@ -184,9 +176,7 @@ impl SharedMaintenanceState {
     ) -> WriteError {
         let (key, error) = (key.to_vec(), error.to_string());
         self.update_and_notify(|state| {
-            _ = state
-                .repair_request
-                .get_or_insert(RepairRequest { key, error });
+            _ = state.repair_request.get_or_insert(RepairRequest { key, error });
         });
         WriteError::NeedsRepair
     }
@@ -199,10 +189,7 @@ impl SharedMaintenanceState {
             (state.must_interrupt_compaction() || is_paused && state.failure.is_none())
                 && !state.stop
         });
-        let failed = waited
-            .unwrap_or_else(PoisonError::into_inner)
-            .failed_repair
-            .clone();
+        let failed = waited.unwrap_or_else(PoisonError::into_inner).failed_repair.clone();
         failed.map_or_else(|| self.check_store_running(), |(error, _)| Err(error))
     }
 
@@ -223,9 +210,8 @@ impl SharedMaintenanceState {
             return;
         };
         let was_failing = state.failed_repair.is_some();
-        let was_noop = state
-            .noop_repair_at
-            .is_some_and(|since| began < since + REPEATED_NOOP_REPAIR_WINDOW);
+        let was_noop =
+            state.noop_repair_at.is_some_and(|since| began < since + REPEATED_NOOP_REPAIR_WINDOW);
         drop(state);
         let error = match self.check_store_running().and_then(|()| repair(&request)) {
             Ok(false) if was_noop && !was_failing => RepairError::NothingFound,
@@ -255,18 +241,12 @@ impl SharedMaintenanceState {
             !state.must_interrupt_compaction()
                 && state.requested_compaction <= state.compaction.completed_request
         };
-        drop(
-            self.changed
-                .wait_timeout_while(self.lock_state(), time, is_idle),
-        );
+        drop(self.changed.wait_timeout_while(self.lock_state(), time, is_idle));
     }
 
     /// Puts the maintenance thread to sleep for `time`, or until the engine closes or needs a repair.
     pub(crate) fn sleep(&self, time: Duration) {
         let is_idle = |state: &mut MaintenanceState| !state.must_interrupt_compaction();
-        drop(
-            self.changed
-                .wait_timeout_while(self.lock_state(), time, is_idle),
-        );
+        drop(self.changed.wait_timeout_while(self.lock_state(), time, is_idle));
     }
 }

@@ -17,12 +17,8 @@ pub(super) type MetaRows = BTreeMap<Bytes, Bytes>;
 pub(super) fn save(path: &Path, rows: &MetaRows, buckets: &[BucketId]) -> Option<u64> {
     let bytes = rmp_serde::to_vec(&(rows, buckets)).ok()?;
     // Truncating the file first would make ext4 flush it, and delay the next sync of the WAL.
-    let mut file = fs::OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .open(path)
-        .ok()?;
+    let mut file =
+        fs::OpenOptions::new().write(true).create(true).truncate(false).open(path).ok()?;
     file.write_all(&bytes).ok()?;
     file.set_len(bytes.len() as u64).ok()?;
     Some(xxh3_64(&bytes))

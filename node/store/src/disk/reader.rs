@@ -87,8 +87,7 @@ impl DiskReader {
         let value = self.read_or_request_repair(full_key, |view| view.get(full_key))?;
         if value.is_none() && table == Table::Objects {
             let gaps = self.gaps.read().unwrap_or_else(PoisonError::into_inner);
-            gaps.iter()
-                .try_for_each(|gap| gap.check_key_not_lost(key))?;
+            gaps.iter().try_for_each(|gap| gap.check_key_not_lost(key))?;
         }
         Ok(value)
     }
@@ -158,12 +157,8 @@ impl DiskReader {
             })
         })?;
         let is_whole = table == Table::Objects && bounds.start.is_empty() && bounds.end.is_empty();
-        if let Some(bucket) = bounds
-            .only_bucket
-            .filter(|_| is_whole && page.items.is_empty())
-        {
-            self.lock_known_buckets()
-                .remove_bucket_if_still_empty(bucket, commits);
+        if let Some(bucket) = bounds.only_bucket.filter(|_| is_whole && page.items.is_empty()) {
+            self.lock_known_buckets().remove_bucket_if_still_empty(bucket, commits);
         }
         Ok(page)
     }
@@ -262,11 +257,7 @@ impl DiskReader {
         read: impl Fn(&dyn EngineReadView, Entries<'_>) -> Result<T, ReadError>,
     ) -> Result<T, UnreadableError> {
         let range = engine_range_for_scan(table, bounds);
-        let first = if bounds.reverse {
-            &range.end
-        } else {
-            &range.start
-        };
+        let first = if bounds.reverse { &range.end } else { &range.start };
         self.read_or_request_repair(first, |view| {
             read(view, view.range(range.clone(), bounds.reverse))
         })
@@ -310,18 +301,12 @@ impl DiskReader {
 
     /// While `is_deferred`, the store pauses to reclaim space only on request, or on a nearly full disk.
     pub fn defer_space_reclaim(&self, is_deferred: bool) {
-        self.maintenance_state()
-            .lock_state()
-            .reclaim_policy
-            .only_on_request = is_deferred;
+        self.maintenance_state().lock_state().reclaim_policy.only_on_request = is_deferred;
     }
 
     /// Sets whether the store may reopen (pausing requests) to reclaim space. Ignored on a nearly full disk.
     pub fn allow_reopen_for_reclaim(&self, is_allowed: bool) {
-        self.maintenance_state()
-            .lock_state()
-            .reclaim_policy
-            .defers_reopen = !is_allowed;
+        self.maintenance_state().lock_state().reclaim_policy.defers_reopen = !is_allowed;
     }
 
     /// Returns the free bytes that the engine needs for its next compaction.

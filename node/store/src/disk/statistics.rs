@@ -1,8 +1,5 @@
 //! The figures that an engine reports for metrics, and the stopwatch for write stalls.
-#![expect(
-    clippy::disallowed_methods,
-    reason = "stalls are measured with a clock"
-)]
+#![expect(clippy::disallowed_methods, reason = "stalls are measured with a clock")]
 
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},

@@ -121,9 +121,7 @@ impl Writer {
             self.write_commit_marker()?;
         }
         self.marker.sync().map_err(|error| {
-            self.reader
-                .maintenance_state()
-                .mark_store_failed("sync of the commit marker", &error)
+            self.reader.maintenance_state().mark_store_failed("sync of the commit marker", &error)
         })
     }
 
@@ -211,10 +209,7 @@ impl Writer {
     /// Reads the `Meta` table, except quarantined records, and the list of buckets.
     pub(crate) fn cache_meta_table(&mut self) -> Result<(), UnreadableError> {
         let mut meta = BTreeMap::new();
-        for (start, end) in [
-            (&b""[..], QUARANTINE_PREFIX),
-            (QUARANTINE_KEY_RANGE_END, b""),
-        ] {
+        for (start, end) in [(&b""[..], QUARANTINE_PREFIX), (QUARANTINE_KEY_RANGE_END, b"")] {
             let mut bounds = ScanBounds {
                 start: Bytes::from_static(start),
                 end: Bytes::from_static(end),
@@ -255,16 +250,10 @@ impl Writer {
         changes.sort_by(|(a, _), (b, _)| a.cmp(b));
         changes.dedup_by(|(a, _), (b, _)| a == b);
         changes.push((LAST_COMMIT_NUMBER_KEY.to_vec(), Some(&number)));
-        if self
-            .reader
-            .lock_known_buckets()
-            .add_buckets_of_commit(writes)
-        {
+        if self.reader.lock_known_buckets().add_buckets_of_commit(writes) {
             self.marker.meta_hash = None;
         }
-        self.reader
-            .adapter
-            .write(&CommitBatch { sequence, changes }, persist)?;
+        self.reader.adapter.write(&CommitBatch { sequence, changes }, persist)?;
         self.sequence = sequence;
         self.update_meta_cache(writes);
         Ok(())
@@ -298,15 +287,10 @@ impl Writer {
 
     fn publish_lost_ranges(&mut self) {
         let keys = self.meta.iter().flat_map(BTreeMap::keys);
-        let gaps: Vec<LostTokenRange> = keys
-            .filter_map(|key| LostTokenRange::parse_marker_key(key))
-            .collect();
+        let gaps: Vec<LostTokenRange> =
+            keys.filter_map(|key| LostTokenRange::parse_marker_key(key)).collect();
         self.earlier_gaps.extend(&gaps);
-        *self
-            .reader
-            .gaps
-            .write()
-            .unwrap_or_else(PoisonError::into_inner) = gaps;
+        *self.reader.gaps.write().unwrap_or_else(PoisonError::into_inner) = gaps;
     }
 
     fn write_commit_marker(&mut self) -> Result<(), WriteError> {
@@ -318,11 +302,9 @@ impl Writer {
             self.marker.meta_hash =
                 metadata_backup::save(&self.directory.metadata_backup_path(), rows, &buckets);
         }
-        self.marker.write(self.sequence).map_err(|error| {
-            self.reader
-                .maintenance_state()
-                .mark_store_failed("mark", &error)
-        })
+        self.marker
+            .write(self.sequence)
+            .map_err(|error| self.reader.maintenance_state().mark_store_failed("mark", &error))
     }
 }
 

@@ -93,9 +93,7 @@ impl FjallAdapter {
     }
 
     fn lock_write_handles(&self) -> MutexGuard<'_, Option<(Database, Keyspace)>> {
-        self.write_handles
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.write_handles.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Only the writer and the maintenance thread may call this: a handle keeps the database from reopening.
@@ -107,10 +105,7 @@ impl FjallAdapter {
     fn begin_read(&self) -> ReadGuard<'_> {
         let batch = self.lock_reads_in_progress().current.clone();
         ReadGuard {
-            keyspace: self
-                .read_handle
-                .read()
-                .unwrap_or_else(PoisonError::into_inner),
+            keyspace: self.read_handle.read().unwrap_or_else(PoisonError::into_inner),
             _batch: batch,
         }
     }
@@ -138,8 +133,7 @@ impl FjallAdapter {
 
     /// True if a compaction or a flush has failed.
     pub(super) fn has_background_error(&self) -> bool {
-        self.database_and_keyspace()
-            .is_ok_and(|(db, _)| db.persist(PersistMode::Buffer).is_err())
+        self.database_and_keyspace().is_ok_and(|(db, _)| db.persist(PersistMode::Buffer).is_err())
     }
 
     /// Fails, and requests a repair, if a compaction or a flush has failed.
@@ -154,9 +148,7 @@ impl FjallAdapter {
     /// Returns whether the disk has space to journal this many bytes, and to flush the memtables. fjall
     /// cannot recover from a failed write to its journal.
     pub(super) fn has_disk_space(&self, bytes: usize) -> bool {
-        let buffered = self
-            .database_and_keyspace()
-            .map_or(0, |(db, _)| db.write_buffer_size());
+        let buffered = self.database_and_keyspace().map_or(0, |(db, _)| db.write_buffer_size());
         !free_bytes(&self.path).is_ok_and(|free| free < 2 * bytes as u64 + buffered + MIB)
     }
 
@@ -199,10 +191,7 @@ impl FjallAdapter {
         {
             return Err(io::Error::other("a journal is corrupt"));
         }
-        let mut read_handle = self
-            .read_handle
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut read_handle = self.read_handle.write().unwrap_or_else(PoisonError::into_inner);
         *read_handle = None;
         change()?;
         let opened = rebuild_sstable_index::open_and_rebuild_bad_indexes(
@@ -271,10 +260,7 @@ impl EngineAdapter for FjallAdapter {
             return Err(WriteError::Error(CommitError::Full));
         }
         // Slow commits down gradually as level 0 grows, to avoid one long write stall.
-        let excess = keyspace
-            .tree
-            .l0_run_count()
-            .saturating_sub(L0_WRITE_SLOWDOWN_TRIGGER);
+        let excess = keyspace.tree.l0_run_count().saturating_sub(L0_WRITE_SLOWDOWN_TRIGGER);
         if excess > 0 {
             let nanos = bytes.saturating_mul(excess * excess * THROTTLE_NANOS_PER_BYTE);
             self.stalls.time_write_stall(|| {
@@ -287,8 +273,7 @@ impl EngineAdapter for FjallAdapter {
         }
         // Wait for the previous memtable, so that memtables do not pile up in memory.
         if keyspace.sealed_memtable_count() > 0 {
-            self.stalls
-                .time_write_stall(|| self.await_flush(&keyspace))?;
+            self.stalls.time_write_stall(|| self.await_flush(&keyspace))?;
         }
         let replaced = keyspace.rotate_memtable().map(drop);
         replaced.map_err(|error| self.on_write_error("replacing a memtable", &error))
@@ -308,18 +293,13 @@ impl EngineAdapter for FjallAdapter {
                 None => native.remove(&keyspace, &key[..]),
             }
         }
-        native
-            .commit()
-            .map_err(|error| self.on_write_error("commit", &error))?;
+        native.commit().map_err(|error| self.on_write_error("commit", &error))?;
         self.last_commit.store(batch.sequence, Ordering::Relaxed);
         Ok(())
     }
 
     fn sync(&self) -> Result<(), WriteError> {
-        let synced = self
-            .database_and_keyspace()?
-            .0
-            .persist(PersistMode::SyncData);
+        let synced = self.database_and_keyspace()?.0.persist(PersistMode::SyncData);
         synced.map_err(|error| self.on_write_error("sync", &error))
     }
 
@@ -333,9 +313,8 @@ impl EngineAdapter for FjallAdapter {
         let mut statistics = self.stalls.statistics();
         if let Some((db, keyspace)) = &*self.lock_write_handles() {
             let tree = &keyspace.tree;
-            statistics.tables_by_level = (0..)
-                .map_while(|level| tree.level_table_count(level))
-                .collect();
+            statistics.tables_by_level =
+                (0..).map_while(|level| tree.level_table_count(level)).collect();
             statistics.memory_bytes = db.write_buffer_size() + tree.tree_config().cache.size();
         }
         statistics
@@ -351,16 +330,14 @@ impl EngineAdapter for FjallAdapter {
         if is_wal_deleted && let Ok((_, keyspace)) = self.database_and_keyspace() {
             // Older journals may be gone too, and only the newest one can be restored.
             if let Err(error) = keyspace.tree.flush_active_memtable(0) {
-                self.queue
-                    .mark_store_failed("saving the deleted write-ahead log", &error);
+                self.queue.mark_store_failed("saving the deleted write-ahead log", &error);
             }
         }
         // Release the lock before the wait for compactions.
         let handles = self.lock_write_handles().take();
         drop(handles);
         if is_wal_deleted && let Err(error) = wal.restore_deleted_wal() {
-            self.queue
-                .mark_store_failed("saving the deleted write-ahead log", &error);
+            self.queue.mark_store_failed("saving the deleted write-ahead log", &error);
         }
     }
 }

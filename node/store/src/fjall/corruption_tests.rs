@@ -32,11 +32,7 @@ use crate::{
 type AckedVersions = BTreeMap<u32, u32>;
 
 fn options() -> DiskOptions {
-    DiskOptions {
-        disk_reserve_bytes: 0,
-        may_quarantine: true,
-        ..DiskOptions::default()
-    }
+    DiskOptions { disk_reserve_bytes: 0, may_quarantine: true, ..DiskOptions::default() }
 }
 
 fn checksummed_value(key: u32, version: u32) -> Bytes {
@@ -70,10 +66,7 @@ fn populated_engine(tables: bool) -> (TempDir, DiskEngine, AckedVersions) {
     let (mut engine, opened) = DiskEngine::open(dir.path(), options()).unwrap();
     assert_eq!(opened, OpenReport::default());
     // Stop the maintenance thread, which would delete outdated files while a test copies them.
-    engine
-        .reader
-        .maintenance_state()
-        .update_and_notify(|state| state.stop = true);
+    engine.reader.maintenance_state().update_and_notify(|state| state.stop = true);
     let mut acknowledged = AckedVersions::new();
     for version in 1..=60 {
         commit_batch(&mut engine, &mut acknowledged, version);
@@ -118,10 +111,7 @@ fn used_len(mut bytes: &[u8]) -> usize {
     while let Some(rest) = bytes.strip_suffix(&[0; 4096]) {
         bytes = rest;
     }
-    bytes
-        .iter()
-        .rposition(|byte| *byte != 0)
-        .map_or(0, |last| last + 1)
+    bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)
 }
 
 fn files(dir: &Path, filter: &dyn Fn(&Path) -> bool) -> Vec<PathBuf> {
@@ -161,14 +151,12 @@ fn inject(rng: &mut Pcg64Mcg, path: &Path, corruption: Corruption) -> String {
     let file = OpenOptions::new().write(true).open(path).unwrap();
     match corruption {
         Corruption::BitFlip => {
-            file.write_all_at(&[bytes[at] ^ (1 << random_below(rng, 8))], at as u64)
-                .unwrap();
+            file.write_all_at(&[bytes[at] ^ (1 << random_below(rng, 8))], at as u64).unwrap();
         }
         Corruption::ZeroPage => {
             let start = at / 512 * 512;
             let end = (start + 512).min(bytes.len());
-            file.write_all_at(&vec![0; end - start], start as u64)
-                .unwrap();
+            file.write_all_at(&vec![0; end - start], start as u64).unwrap();
         }
         Corruption::Truncate => file.set_len(at as u64).unwrap(),
         Corruption::Garbage => {
@@ -206,25 +194,16 @@ fn reopen_and_check(dir: &Path, acknowledged: &AckedVersions, scenario: &str) ->
             Err(_) => report.unreadable += 1,
         }
     }
-    assert!(
-        report.lost == 0 || report.lost_writes,
-        "{scenario}: {report:?}"
-    );
+    assert!(report.lost == 0 || report.lost_writes, "{scenario}: {report:?}");
     drop(engine);
     let (_, again) = DiskEngine::open(dir, options()).expect(scenario);
-    assert_eq!(
-        again.lost_writes, opened.lost_writes,
-        "{scenario}: reported at every start"
-    );
+    assert_eq!(again.lost_writes, opened.lost_writes, "{scenario}: reported at every start");
     report
 }
 
 /// Whether the checksum of a real record would accept the value.
 fn is_intact(key: u32, value: &[u8]) -> bool {
-    let version = value
-        .get(4..8)
-        .and_then(|bytes| bytes.try_into().ok())
-        .map(u32::from_le_bytes);
+    let version = value.get(4..8).and_then(|bytes| bytes.try_into().ok()).map(u32::from_le_bytes);
     version.is_some_and(|version| value == checksummed_value(key, version))
 }
 
@@ -234,10 +213,7 @@ fn killed_engine_recovers_all_acknowledged_writes() {
         let (dir, engine, acknowledged) = populated_engine(tables);
         let copy = copy_as_if_killed(dir.path());
         drop(engine);
-        assert_eq!(
-            reopen_and_check(copy.path(), &acknowledged, "kill"),
-            RecoveryReport::default()
-        );
+        assert_eq!(reopen_and_check(copy.path(), &acknowledged, "kill"), RecoveryReport::default());
     }
 }
 
@@ -261,12 +237,9 @@ fn journal_corruption_causes_no_silent_loss() {
     let mut rng = Pcg64Mcg::new(7);
     for round in 0..48 {
         let copy = copy_as_if_killed(dir.path());
-        let corruption = [
-            Corruption::BitFlip,
-            Corruption::ZeroPage,
-            Corruption::Truncate,
-            Corruption::Garbage,
-        ][round % 4];
+        let corruption =
+            [Corruption::BitFlip, Corruption::ZeroPage, Corruption::Truncate, Corruption::Garbage]
+                [round % 4];
         let journals = files(copy.path(), &is_journal);
         let scenario = inject(&mut rng, journals.last().unwrap(), corruption);
         let report = reopen_and_check(copy.path(), &acknowledged, &scenario);
@@ -275,10 +248,7 @@ fn journal_corruption_causes_no_silent_loss() {
             !report.quarantined || report.lost == everything,
             "{scenario}: needlessly quarantined"
         );
-        assert!(
-            report.lost_writes,
-            "{scenario}: every group in the journal was acknowledged"
-        );
+        assert!(report.lost_writes, "{scenario}: every group in the journal was acknowledged");
     }
     drop(engine);
 }
@@ -290,16 +260,11 @@ fn sstable_corruption_causes_no_silent_loss() {
     let mut rng = Pcg64Mcg::new(11);
     for round in 0..48 {
         let copy = copy_as_if_killed(dir.path());
-        let corruption = [
-            Corruption::BitFlip,
-            Corruption::ZeroPage,
-            Corruption::Truncate,
-            Corruption::Garbage,
-        ][round % 4];
+        let corruption =
+            [Corruption::BitFlip, Corruption::ZeroPage, Corruption::Truncate, Corruption::Garbage]
+                [round % 4];
         let engine = copy.path().join("engine");
-        let candidates = files(&engine, &|path| {
-            !is_journal(path) && !path.ends_with("lock")
-        });
+        let candidates = files(&engine, &|path| !is_journal(path) && !path.ends_with("lock"));
         let victim = &candidates[random_below(&mut rng, candidates.len())];
         let scenario = inject(&mut rng, victim, corruption);
         reopen_and_check(copy.path(), &acknowledged, &scenario);
@@ -316,11 +281,7 @@ fn missing_file_causes_no_silent_loss() {
         let name = victim.strip_prefix(dir.path()).unwrap();
         let copy = copy_as_if_killed(dir.path());
         fs::remove_file(copy.path().join(name)).unwrap();
-        reopen_and_check(
-            copy.path(),
-            &acknowledged,
-            &format!("without {}", name.display()),
-        );
+        reopen_and_check(copy.path(), &acknowledged, &format!("without {}", name.display()));
     }
     let copy = copy_as_if_killed(dir.path());
     fs::remove_dir_all(copy.path().join("engine")).unwrap();
@@ -355,11 +316,7 @@ fn torn_unacknowledged_batch_reports_no_loss() {
         let file = OpenOptions::new().write(true).open(&torn).unwrap();
         file.write_all_at(&page, start as u64).unwrap();
         let report = reopen_and_check(copy.path(), &acknowledged, &format!("hole at {at}"));
-        assert_eq!(
-            (report.lost_writes, report.quarantined),
-            (false, false),
-            "hole at {at}"
-        );
+        assert_eq!((report.lost_writes, report.quarantined), (false, false), "hole at {at}");
         trimmed_count += usize::from(report.trimmed);
         // A torn end without a hole: only the beginning was written.
         let copy = copy_as_if_killed(before.path());
@@ -376,15 +333,9 @@ fn torn_unacknowledged_batch_reports_no_loss() {
 fn journal_audit_parses_real_engine_output() {
     let (dir, engine, _) = populated_engine(true);
     let skip = engine_key(Table::Meta, DATA_LOSS_MARKER_KEY);
-    let keys = CommitMetadataKeys {
-        sequence: &LAST_COMMIT_NUMBER_KEY,
-        data_loss: &skip,
-    };
+    let keys = CommitMetadataKeys { sequence: &LAST_COMMIT_NUMBER_KEY, data_loss: &skip };
     let audit = journal_audit::audit(&dir.path().join("engine"), keys).unwrap();
-    assert!(
-        audit.missing_commits.is_none() && audit.torn_tail.is_none(),
-        "{audit:?}"
-    );
+    assert!(audit.missing_commits.is_none() && audit.torn_tail.is_none(), "{audit:?}");
     drop(engine);
 }
 
@@ -394,23 +345,12 @@ fn lost_writes_are_reported_until_cleared() {
     drop(engine);
     let journal = files(dir.path(), &is_journal).pop().unwrap();
     let bytes = fs::read(&journal).unwrap();
-    File::create(&journal)
-        .unwrap()
-        .write_all(&bytes[..used_len(&bytes) / 2])
-        .unwrap();
+    File::create(&journal).unwrap().write_all(&bytes[..used_len(&bytes) / 2]).unwrap();
     assert!(reopen_and_check(dir.path(), &acknowledged, "half a journal").lost_writes);
     let (mut engine, opened) = DiskEngine::open(dir.path(), options()).unwrap();
     assert!(opened.lost_writes.is_some());
     let key = Bytes::from_static(DATA_LOSS_MARKER_KEY);
-    engine
-        .commit(
-            &[Write::Delete {
-                table: Table::Meta,
-                key,
-            }],
-            SyncMode::Now,
-        )
-        .unwrap();
+    engine.commit(&[Write::Delete { table: Table::Meta, key }], SyncMode::Now).unwrap();
     drop(engine);
     let (_, opened) = DiskEngine::open(dir.path(), options()).unwrap();
     assert_eq!(opened.lost_writes, None);
@@ -422,10 +362,7 @@ fn readers_see_commits_from_other_threads() {
     let reader = engine.reader();
     let key = 7u32 * 61 % 50;
     thread::scope(|scope| {
-        scope
-            .spawn(|| commit_batch(&mut engine, &mut acknowledged, 61))
-            .join()
-            .unwrap();
+        scope.spawn(|| commit_batch(&mut engine, &mut acknowledged, 61)).join().unwrap();
         let value = reader.get(Table::Objects, &key.to_be_bytes()).unwrap();
         assert_eq!(value, Some(checksummed_value(key, 61)));
     });
@@ -434,28 +371,13 @@ fn readers_see_commits_from_other_threads() {
 #[test]
 fn full_disk_rejects_records_but_accepts_metadata_and_deletes() {
     let dir = tempfile::tempdir().unwrap();
-    let options = DiskOptions {
-        disk_reserve_bytes: u64::MAX,
-        ..DiskOptions::default()
-    };
+    let options = DiskOptions { disk_reserve_bytes: u64::MAX, ..DiskOptions::default() };
     let (mut engine, _) = DiskEngine::open(dir.path(), options).unwrap();
     let key = Bytes::from_static(b"key");
-    let put = |table| Write::Put {
-        table,
-        key: key.clone(),
-        value: Bytes::new(),
-    };
-    let delete = Write::Delete {
-        table: Table::Objects,
-        key: key.clone(),
-    };
-    assert_eq!(
-        engine.commit(&[put(Table::Objects)], SyncMode::Now),
-        Err(CommitError::Full)
-    );
-    engine
-        .commit(&[put(Table::Meta), delete], SyncMode::Now)
-        .unwrap();
+    let put = |table| Write::Put { table, key: key.clone(), value: Bytes::new() };
+    let delete = Write::Delete { table: Table::Objects, key: key.clone() };
+    assert_eq!(engine.commit(&[put(Table::Objects)], SyncMode::Now), Err(CommitError::Full));
+    engine.commit(&[put(Table::Meta), delete], SyncMode::Now).unwrap();
     assert_eq!(engine.get(Table::Objects, &key), Ok(None));
 }
 
@@ -465,37 +387,21 @@ fn audit_detects_commits_missing_between_journals() {
     let path = files(dir.path(), &is_journal).pop().unwrap();
     let bytes = fs::read(path).unwrap();
     drop(engine);
-    let ends: Vec<usize> = (4..=bytes.len())
-        .filter(|end| bytes[..*end].ends_with(b"FJL\x03"))
-        .collect();
+    let ends: Vec<usize> =
+        (4..=bytes.len()).filter(|end| bytes[..*end].ends_with(b"FJL\x03")).collect();
     let hole = |sealed: &[u8], newest: &[u8]| {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("9.jnl"), sealed).unwrap();
         fs::write(dir.path().join("10.jnl"), newest).unwrap();
-        let keys = CommitMetadataKeys {
-            sequence: &LAST_COMMIT_NUMBER_KEY,
-            data_loss: b"",
-        };
-        journal_audit::audit(dir.path(), keys)
-            .unwrap()
-            .missing_commits
-            .is_some()
+        let keys = CommitMetadataKeys { sequence: &LAST_COMMIT_NUMBER_KEY, data_loss: b"" };
+        journal_audit::audit(dir.path(), keys).unwrap().missing_commits.is_some()
     };
     let before = ends[20];
     let at = ends[21];
     let after = ends[22];
     assert!(!hole(&bytes[..at], &bytes[at..]));
     assert!(!hole(&bytes[..0], &bytes[at..]));
-    assert!(
-        hole(&bytes[..before], &bytes[at..]),
-        "a sealed journal is short"
-    );
-    assert!(
-        hole(&bytes[..at], &bytes[after..]),
-        "the newest journal begins late"
-    );
-    assert!(
-        hole(&bytes[..at - 1], &bytes[before..]),
-        "a sealed journal is torn"
-    );
+    assert!(hole(&bytes[..before], &bytes[at..]), "a sealed journal is short");
+    assert!(hole(&bytes[..at], &bytes[after..]), "the newest journal begins late");
+    assert!(hole(&bytes[..at - 1], &bytes[before..]), "a sealed journal is torn");
 }

@@ -80,10 +80,7 @@ pub(super) fn compact_once(db: &Database, keyspace: &Keyspace) -> lsm_tree::Resu
 /// Checks fjall's journals for lost commits and a torn end. Changes nothing.
 pub(super) fn audit_journals(engine: &Path) -> io::Result<JournalAuditResult> {
     let data_loss_key = engine_key(Table::Meta, DATA_LOSS_MARKER_KEY);
-    let keys = CommitMetadataKeys {
-        sequence: &LAST_COMMIT_NUMBER_KEY,
-        data_loss: &data_loss_key,
-    };
+    let keys = CommitMetadataKeys { sequence: &LAST_COMMIT_NUMBER_KEY, data_loss: &data_loss_key };
     journal_audit::audit(engine, keys)
 }
 

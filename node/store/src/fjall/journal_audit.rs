@@ -13,10 +13,7 @@
 //!
 //! The format is that of the pinned version of the engine. A test reads what the engine really
 //! writes.
-#![expect(
-    clippy::disallowed_types,
-    reason = "adapters of the real disk may touch files"
-)]
+#![expect(clippy::disallowed_types, reason = "adapters of the real disk may touch files")]
 
 use std::{
     fs::{File, OpenOptions},
@@ -89,12 +86,8 @@ pub(super) fn audit(engine: &Path, keys: CommitMetadataKeys<'_>) -> io::Result<J
         } else {
             let has_later_batch = has_batch_end_after(path, summary.intact_bytes)?;
             let intact_bytes = summary.intact_bytes;
-            audit.torn_tail = Some(TornTail {
-                path: path.clone(),
-                intact_bytes,
-                has_later_batch,
-                reason,
-            });
+            audit.torn_tail =
+                Some(TornTail { path: path.clone(), intact_bytes, has_later_batch, reason });
         }
     }
     Ok(audit)
@@ -120,10 +113,7 @@ impl TornTail {
 
 /// The journals, oldest first.
 fn list_journal_files(engine: &Path) -> io::Result<Vec<PathBuf>> {
-    Ok(numbered_files(engine, "jnl")?
-        .into_iter()
-        .map(|(_, path)| path)
-        .collect())
+    Ok(numbered_files(engine, "jnl")?.into_iter().map(|(_, path)| path).collect())
 }
 
 /// One pass over one journal.
@@ -154,20 +144,11 @@ impl<'a> JournalReader<'a> {
         let file = File::open(path)?;
         let len = file.metadata()?.len();
         let reader = BufReader::with_capacity(256 * 1024, file);
-        Ok(Self {
-            reader,
-            keys,
-            offset: 0,
-            len,
-            item: Vec::new(),
-        })
+        Ok(Self { reader, keys, offset: 0, len, item: Vec::new() })
     }
 
     fn scan_journal(mut self, last: Option<u64>) -> io::Result<JournalSummary> {
-        let mut summary = JournalSummary {
-            last_commit: last,
-            ..JournalSummary::default()
-        };
+        let mut summary = JournalSummary { last_commit: last, ..JournalSummary::default() };
         while self.offset < self.len {
             match self.read_batch()? {
                 Ok(batch) => {

@@ -3,10 +3,7 @@
 //!
 //! Corruption comes first, because the writer may be waiting. Space is measured after writes, on a sample
 //! of the tables. Nothing here needs a further write to happen, so it also works on a full disk.
-#![expect(
-    clippy::disallowed_methods,
-    reason = "the pauses of the maintenance thread need a clock"
-)]
+#![expect(clippy::disallowed_methods, reason = "the pauses of the maintenance thread need a clock")]
 
 use std::{
     error::Error,
@@ -85,13 +82,9 @@ impl MaintenanceWorker<'_> {
             // If the statistics are unchanged, the store is idle, so sleep until the next space check.
             let statistics = Some(self.fjall.statistics());
             if statistics == previous {
-                let pause = self
-                    .low_disk_sample_at
-                    .saturating_duration_since(Instant::now());
+                let pause = self.low_disk_sample_at.saturating_duration_since(Instant::now());
                 self.queue.sleep_until_work_requested(
-                    pause
-                        .min(LOW_DISK_GARBAGE_SAMPLE_PAUSE)
-                        .saturating_sub(POLL_INTERVAL),
+                    pause.min(LOW_DISK_GARBAGE_SAMPLE_PAUSE).saturating_sub(POLL_INTERVAL),
                 );
             }
             previous = statistics;
@@ -138,9 +131,7 @@ impl MaintenanceWorker<'_> {
         let is_deleted = self.fjall.lock_wal_detector().is_deleted();
         if is_deleted && self.fjall.has_disk_space(JOURNAL_FILE_BYTES) {
             // The result can be ignored: `reopen` marks the store as failed on an error.
-            let _ = self
-                .fjall
-                .reopen(&self.writer.lock(), BACKGROUND_THREADS, || Ok(()));
+            let _ = self.fjall.reopen(&self.writer.lock(), BACKGROUND_THREADS, || Ok(()));
         }
     }
 
@@ -161,13 +152,9 @@ impl MaintenanceWorker<'_> {
         }
         if self.queue.lock_state().failed_repair.is_none() {
             let error = "no file is corrupt; the log has the engine's error";
-            return Err(self
-                .queue
-                .mark_store_failed("a compaction or a flush", &error)
-                .into());
+            return Err(self.queue.mark_store_failed("a compaction or a flush", &error).into());
         }
-        self.fjall
-            .reopen(&self.writer.lock(), BACKGROUND_THREADS, || Ok(()))?;
+        self.fjall.reopen(&self.writer.lock(), BACKGROUND_THREADS, || Ok(()))?;
         Ok(false)
     }
 
@@ -175,10 +162,7 @@ impl MaintenanceWorker<'_> {
     fn run_requested_compaction(&self, request_seq: u64) {
         let usages = self.reclaimer().estimate_reclaimable_space(usize::MAX, 0);
         let failure = usages
-            .and_then(|usages| {
-                self.reclaimer()
-                    .reclaim(usages, MANUAL_GARBAGE_RATIO_DIVISOR)
-            })
+            .and_then(|usages| self.reclaimer().reclaim(usages, MANUAL_GARBAGE_RATIO_DIVISOR))
             .err();
         if let Some(error) = &failure {
             self.on_reclaim_error(error.as_ref());
@@ -231,9 +215,7 @@ impl MaintenanceWorker<'_> {
         let bytes: u64 = usages.iter().map(|usage| usage.bytes).sum();
         let dead: u64 = usages.iter().map(|usage| usage.dead_bytes).sum();
         // A dropped bucket fills whole SSTables, however small a part of the store it is.
-        let mostly_dead = usages
-            .iter()
-            .filter(|usage| usage.dead_bytes > usage.bytes / 2);
+        let mostly_dead = usages.iter().filter(|usage| usage.dead_bytes > usage.bytes / 2);
         let cheap: u64 = mostly_dead.map(|usage| usage.dead_bytes).sum();
         if cheap >= bytes_min || (dead >= bytes_min && dead >= bytes / divisor) {
             if !is_low {
@@ -262,10 +244,7 @@ impl MaintenanceWorker<'_> {
     }
 
     fn on_reclaim_error(&self, error: &(dyn Error + 'static)) {
-        if error
-            .downcast_ref()
-            .is_some_and(|error| is_data_loss_error(error, true))
-        {
+        if error.downcast_ref().is_some_and(|error| is_data_loss_error(error, true)) {
             self.queue.request_repair(&[], error);
         }
         if !self.queue.lock_state().must_interrupt_compaction() {
@@ -274,9 +253,6 @@ impl MaintenanceWorker<'_> {
     }
 
     fn reclaimer(&self) -> SpaceReclaimer<'_> {
-        SpaceReclaimer {
-            writer: self.writer,
-            fjall: self.fjall,
-        }
+        SpaceReclaimer { writer: self.writer, fjall: self.fjall }
     }
 }

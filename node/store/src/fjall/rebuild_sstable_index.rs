@@ -28,13 +28,7 @@ pub(super) fn open_and_rebuild_bad_indexes(
         Err(error) if is_corruption(&error) => error,
         opened => return Some(opened),
     };
-    let entries = |dir| {
-        fs::read_dir(dir)
-            .into_iter()
-            .flatten()
-            .flatten()
-            .map(|entry| entry.path())
-    };
+    let entries = |dir| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     let tables =
         entries(engine.join("keyspaces")).flat_map(|keyspace| entries(keyspace.join("tables")));
     let mut has_repaired = false;
@@ -46,37 +40,20 @@ pub(super) fn open_and_rebuild_bad_indexes(
             Err(error) => return Some(Err(error)),
         }
     }
-    if has_repaired {
-        database::open(&engine, options, workers)
-    } else {
-        Some(Err(error))
-    }
+    if has_repaired { database::open(&engine, options, workers) } else { Some(Err(error)) }
 }
 
 fn can_open(table: &Path) -> bool {
     let cache = Arc::new(Cache::with_capacity_bytes(0));
-    Table::recover(
-        table.to_owned(),
-        Checksum::from_raw(0),
-        0,
-        0,
-        cache,
-        None,
-        true,
-        true,
-    )
-    .is_ok()
+    Table::recover(table.to_owned(), Checksum::from_raw(0), 0, 0, cache, None, true, true).is_ok()
 }
 
 /// Replaces an SSTable by one that is built from its data blocks. Fails unless all of those are readable.
 fn rebuild_from_data_blocks(directory: &DataDirectory, table: &Path) -> lsm_tree::Result<()> {
-    let id = table
-        .file_name()
-        .and_then(|name| name.to_str()?.parse().ok());
+    let id = table.file_name().and_then(|name| name.to_str()?.parse().ok());
     let sections = sfa::Reader::new(table)?;
-    let (id, data) = id
-        .zip(sections.toc().section(b"data"))
-        .ok_or(lsm_tree::Error::Unrecoverable)?;
+    let (id, data) =
+        id.zip(sections.toc().section(b"data")).ok_or(lsm_tree::Error::Unrecoverable)?;
     let count_blocks = |compression| {
         let mut reader = data.buf_reader(table)?;
         let mut blocks = 0;
@@ -91,11 +68,7 @@ fn rebuild_from_data_blocks(directory: &DataDirectory, table: &Path) -> lsm_tree
         counted => counted?,
     };
     let is_partitioned = sections.toc().section(b"index").is_some();
-    let format = SstableFormat {
-        id,
-        compression,
-        is_partitioned,
-    };
+    let format = SstableFormat { id, compression, is_partitioned };
     let entries = Scanner::new(table, blocks, compression, 0)?;
     let draft = RewrittenSstable::write_with_format(
         &directory.repair_staging_path(),

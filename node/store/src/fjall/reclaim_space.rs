@@ -9,10 +9,7 @@
 //!   them. Reopening pauses requests, so the nodes take turns unless the disk is nearly full.
 //!
 //! Not decided here: when that happens (`maintenance`).
-#![expect(
-    clippy::disallowed_methods,
-    reason = "a failed flush is detected by a timeout"
-)]
+#![expect(clippy::disallowed_methods, reason = "a failed flush is detected by a timeout")]
 
 use std::{
     error::Error,
@@ -76,11 +73,7 @@ impl SpaceReclaimer<'_> {
         let keyspace = self.keyspace()?;
         let version = keyspace.tree.current_version();
         let step = version.table_count().div_ceil(tables_max).max(1);
-        let tables: Vec<&Table> = version
-            .iter_tables()
-            .skip(round % step)
-            .step_by(step)
-            .collect();
+        let tables: Vec<&Table> = version.iter_tables().skip(round % step).step_by(step).collect();
         let mut usages = Vec::new();
         for table in &tables {
             self.report_progress(0, usages.len(), tables.len())?;
@@ -121,11 +114,8 @@ impl SpaceReclaimer<'_> {
             // Sync first: once the old values are gone, a power cut must not lose the entries that
             // replaced them.
             writer.flush()?;
-            let install = || {
-                drafts
-                    .into_iter()
-                    .try_for_each(RewrittenSstable::replace_original_sstable)
-            };
+            let install =
+                || drafts.into_iter().try_for_each(RewrittenSstable::replace_original_sstable);
             self.fjall.reopen(&writer, BACKGROUND_THREADS, install)?;
         }
         Ok(())
@@ -151,9 +141,7 @@ impl SpaceReclaimer<'_> {
             self.report_progress(50, 0, 1)?;
             thread::sleep(Duration::from_millis(10));
         }
-        keyspace
-            .tree
-            .major_compact(table_bytes, self.oldest_visible_sequence()?)?;
+        keyspace.tree.major_compact(table_bytes, self.oldest_visible_sequence()?)?;
         self.delete_obsolete_files()
     }
 
@@ -189,9 +177,7 @@ impl SpaceReclaimer<'_> {
                 let live = |entry: InternalValue| {
                     Ok((!is_overwritten_or_deleted(&keyspace, &entry)?).then_some(entry))
                 };
-                let entries = table
-                    .scan()?
-                    .filter_map(|entry| entry.and_then(live).transpose());
+                let entries = table.scan()?.filter_map(|entry| entry.and_then(live).transpose());
                 drafts.push(RewrittenSstable::write(&folder, table, entries)?);
             }
             *done += 1;
@@ -260,8 +246,6 @@ fn is_overwritten_or_deleted(keyspace: &Keyspace, entry: &InternalValue) -> lsm_
     if entry.is_tombstone() {
         return Ok(false);
     }
-    let newest = keyspace
-        .tree
-        .get_internal_entry(&entry.key.user_key, SeqNo::MAX)?;
+    let newest = keyspace.tree.get_internal_entry(&entry.key.user_key, SeqNo::MAX)?;
     Ok(newest.is_none_or(|newest| newest.key.seqno > entry.key.seqno))
 }

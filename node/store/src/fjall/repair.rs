@@ -49,21 +49,14 @@ pub(super) fn repair(
     };
     // A deleted file may still be readable through an open descriptor, but cannot be replaced.
     if !file.path.try_exists()? {
-        return Err(RepairError::Unrepairable(format!(
-            "{} is missing",
-            file.path.display()
-        )));
+        return Err(RepairError::Unrepairable(format!("{} is missing", file.path.display())));
     }
     let bad_sectors = BadSectors::find(&dir, &file.path)?;
     if verify_sstable(&file, suspect).is_ok() {
         return Ok(false);
     }
     let (draft, lost) = copy_readable_entries(&drafts, &file, bad_sectors.is_some())?;
-    let corruption = SstableCorruption {
-        file: draft.original.clone(),
-        lost,
-        bad_sectors,
-    };
+    let corruption = SstableCorruption { file: draft.original.clone(), lost, bad_sectors };
     drop(file);
 
     let mut writer = writer.lock();
@@ -73,17 +66,10 @@ pub(super) fn repair(
     // Reopen without compaction threads: a compaction could hit the corrupt block, and fjall would then
     // reject the commit.
     fjall.reopen(&writer, 0, || Ok(()))?;
-    let saved_as = record_data_loss(fjall, &mut writer, &corruption).and_then(|()| {
-        Ok(writer
-            .directory
-            .preserve_corrupt_sstable(&corruption.file)?)
-    });
+    let saved_as = record_data_loss(fjall, &mut writer, &corruption)
+        .and_then(|()| Ok(writer.directory.preserve_corrupt_sstable(&corruption.file)?));
     fjall.reopen(&writer, BACKGROUND_THREADS, || {
-        if saved_as.is_ok() {
-            draft.replace_original_sstable()
-        } else {
-            Ok(())
-        }
+        if saved_as.is_ok() { draft.replace_original_sstable() } else { Ok(()) }
     })?;
     block_loss::log_repair(&corruption.file, &saved_as?, corruption.lost.len());
     writer.save_metadata_backup()?;
@@ -114,8 +100,7 @@ fn verify_sstable(file: &File, suspect: &[u8]) -> lsm_tree::Result<()> {
     // A scan reads neither the index nor the Bloom filter, so also look keys up. A large filter has
     // many blocks, and each lookup reads only one of them.
     let get = |key: &[u8]| file.get(key, SeqNo::MAX, Builder::get_hash(key)).map(drop);
-    file.iter()
-        .try_for_each(|entry| get(&entry?.key.user_key))?;
+    file.iter().try_for_each(|entry| get(&entry?.key.user_key))?;
     get(suspect)
 }
 
@@ -134,20 +119,14 @@ fn copy_readable_entries(
     has_bad_sectors: bool,
 ) -> Result<(RewrittenSstable, Vec<KeyRange>), RepairError> {
     // If only the index or the filter is corrupt, nothing is lost.
-    match file
-        .scan()
-        .and_then(|entries| RewrittenSstable::write(drafts, file, entries))
-    {
+    match file.scan().and_then(|entries| RewrittenSstable::write(drafts, file, entries)) {
         Ok(draft) => return Ok((draft, Vec::new())),
         Err(error) if is_data_loss_error(&error, has_bad_sectors) => {}
         Err(error) => return Err(error.into()),
     }
     let mut lost = Vec::new();
-    let draft = RewrittenSstable::write(
-        drafts,
-        file,
-        readable_entries(file, has_bad_sectors, &mut lost),
-    )?;
+    let draft =
+        RewrittenSstable::write(drafts, file, readable_entries(file, has_bad_sectors, &mut lost))?;
     Ok((draft, lost))
 }
 
@@ -160,26 +139,24 @@ fn readable_entries(
     let keys = &file.metadata.key_range;
     let mut previous = keys.min().clone();
     let mut is_in_loss = false;
-    file.iter()
-        .take(sstable_iteration_limit(file))
-        .filter(move |entry| match entry {
-            Ok(entry) => {
-                previous = entry.key.user_key.clone();
-                // The lost block may have had a newer version of this key.
-                if mem::take(&mut is_in_loss)
-                    && let Some(range) = lost.last_mut()
-                {
-                    range.end = store_key_successor(&previous).into();
-                }
-                true
+    file.iter().take(sstable_iteration_limit(file)).filter(move |entry| match entry {
+        Ok(entry) => {
+            previous = entry.key.user_key.clone();
+            // The lost block may have had a newer version of this key.
+            if mem::take(&mut is_in_loss)
+                && let Some(range) = lost.last_mut()
+            {
+                range.end = store_key_successor(&previous).into();
             }
-            Err(error) => {
-                if !mem::replace(&mut is_in_loss, true) {
-                    lost.push(previous.to_vec()..store_key_successor(keys.max()).into());
-                }
-                !is_data_loss_error(error, has_bad_sectors)
+            true
+        }
+        Err(error) => {
+            if !mem::replace(&mut is_in_loss, true) {
+                lost.push(previous.to_vec()..store_key_successor(keys.max()).into());
             }
-        })
+            !is_data_loss_error(error, has_bad_sectors)
+        }
+    })
 }
 
 /// Bounds an iteration. fjall skips a corrupt data block, but repeats a corrupt index's error indefinitely.
@@ -197,17 +174,12 @@ impl SstableCorruption {
                 .try_for_each(|entry| entry.map(drop))?;
         }
         // Additional failures are harmless: those blocks were cached in the first pass, and are in the copy.
-        let still_fails = |old: &KeyRange| {
-            lost.iter()
-                .any(|new| new.start <= old.start && old.end <= new.end)
-        };
+        let still_fails =
+            |old: &KeyRange| lost.iter().any(|new| new.start <= old.start && old.end <= new.end);
         if !self.lost.iter().all(still_fails) {
             return Err(RepairError::Io("the disk fails intermittently".to_owned()));
         }
-        Ok(self
-            .bad_sectors
-            .iter()
-            .try_for_each(BadSectors::check_still_unreadable)?)
+        Ok(self.bad_sectors.iter().try_for_each(BadSectors::check_still_unreadable)?)
     }
 }
 
@@ -222,16 +194,10 @@ fn record_data_loss(
     for range in lost {
         for entry in possibly_overwritten_values(&keyspace, writer.directory.path(), file, range)? {
             let value = Bytes::copy_from_slice(&entry.value);
-            batch.extend(block_loss::stale_row_cleanup_writes(
-                &*view,
-                &entry.key.user_key,
-                &value,
-            ));
+            batch.extend(block_loss::stale_row_cleanup_writes(&*view, &entry.key.user_key, &value));
         }
     }
-    batch.extend(block_loss::data_loss_marker_writes(
-        writer, &*view, &*view, lost,
-    )?);
+    batch.extend(block_loss::data_loss_marker_writes(writer, &*view, &*view, lost)?);
     drop(view);
     corruption.check_still_unreadable(&keyspace)?;
     if !fjall.has_disk_space(batch.iter().map(Write::size_bytes).sum()) {
@@ -253,9 +219,8 @@ fn possibly_overwritten_values(
         let range = fjall::Slice::from(&lost.start[..])..lost.end[..].into();
         let mut failure = None;
         let listed = file.range(range).take(sstable_iteration_limit(file));
-        let mut entries: Vec<_> = listed
-            .filter_map(|entry| entry.map_err(|error| failure = Some(error)).ok())
-            .collect();
+        let mut entries: Vec<_> =
+            listed.filter_map(|entry| entry.map_err(|error| failure = Some(error)).ok()).collect();
         if let Some(error) = failure.filter(|_| *file.path != corrupt) {
             if !is_data_loss_error(&error, BadSectors::find(dir, &file.path)?.is_some()) {
                 return Err(error.into());

@@ -61,17 +61,13 @@ fn delete(number: u64) -> Write {
 }
 
 fn versioned_puts(numbers: Range<u64>, version: u64) -> Vec<Write> {
-    numbers
-        .map(|number| put(number, value(number, version)))
-        .collect()
+    numbers.map(|number| put(number, value(number, version))).collect()
 }
 
 /// Commits the writes, and flushes them into a new SSTable. Returns the path of its file.
 fn write_sstable(engine: &mut DiskEngine, writes: &[Write]) -> PathBuf {
     engine.commit(writes, SyncMode::Now).unwrap();
-    let keyspace = downcast_to_fjall_adapter(engine)
-        .read_with_keyspace(Keyspace::clone)
-        .unwrap();
+    let keyspace = downcast_to_fjall_adapter(engine).read_with_keyspace(Keyspace::clone).unwrap();
     keyspace.rotate_memtable_and_wait().unwrap();
     let version = keyspace.tree.current_version();
     let newest = version.iter_tables().max_by_key(|table| table.id());
@@ -88,9 +84,7 @@ fn populated_engine(options: DiskOptions) -> (TempDir, DiskEngine, PathBuf) {
 /// Returns the total size in bytes of all files in the folder that holds this SSTable.
 fn sstable_dir_bytes(table: &Path) -> u64 {
     let files = fs::read_dir(table.parent().unwrap()).unwrap();
-    files
-        .filter_map(|file| Some(file.ok()?.metadata().ok()?.len()))
-        .sum()
+    files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum()
 }
 
 /// Corrupts the file: inverts one byte where the pattern `at` first occurs.
@@ -103,9 +97,7 @@ fn corrupt(file: &Path, at: &[u8]) {
 
 /// Moves the memtable into SSTables at `level`.
 pub(crate) fn flush_to(engine: &DiskEngine, level: LsmLevel) {
-    let keyspace = downcast_to_fjall_adapter(engine)
-        .read_with_keyspace(Keyspace::clone)
-        .unwrap();
+    let keyspace = downcast_to_fjall_adapter(engine).read_with_keyspace(Keyspace::clone).unwrap();
     keyspace.rotate_memtable_and_wait().unwrap();
     match level {
         LsmLevel::First => {}
@@ -117,15 +109,9 @@ pub(crate) fn flush_to(engine: &DiskEngine, level: LsmLevel) {
 /// Returns an offset within the first index or filter block of an SSTable.
 pub(crate) fn block_offset(table: &Path, block: SstableBlockKind) -> usize {
     let sections = sfa::Reader::new(table).unwrap();
-    let names: &[&[u8]] = if block == SstableBlockKind::Index {
-        &[b"index", b"tli"]
-    } else {
-        &[b"filter"]
-    };
-    let section = names
-        .iter()
-        .find_map(|name| sections.toc().section(name))
-        .unwrap();
+    let names: &[&[u8]] =
+        if block == SstableBlockKind::Index { &[b"index", b"tli"] } else { &[b"filter"] };
+    let section = names.iter().find_map(|name| sections.toc().section(name)).unwrap();
     usize::try_from(section.pos()).unwrap() + 40
 }
 
@@ -144,19 +130,14 @@ fn reopened(dir: &TempDir, engine: DiskEngine) -> DiskEngine {
 fn memtable_size_can_change_between_restarts() {
     let dir = tempfile::tempdir().unwrap();
     for (memtable_bytes_max, holds_all) in [(1 << 30, true), (50_000, false), (1 << 30, true)] {
-        let options = DiskOptions {
-            memtable_bytes_max,
-            ..options()
-        };
+        let options = DiskOptions { memtable_bytes_max, ..options() };
         let (mut engine, _) = DiskEngine::open(dir.path(), options).unwrap();
         for number in 0..20 {
             let writes = versioned_puts(number..number + 1, 1);
             engine.commit(&writes, SyncMode::Later).unwrap();
         }
         let size = |keyspace: &Keyspace| keyspace.tree.active_memtable().size();
-        let size = downcast_to_fjall_adapter(&engine)
-            .read_with_keyspace(size)
-            .unwrap();
+        let size = downcast_to_fjall_adapter(&engine).read_with_keyspace(size).unwrap();
         assert_eq!(size > 10 * VALUE_BYTES as u64, holds_all, "{size}");
     }
 }
@@ -181,15 +162,11 @@ fn large_store_reclaims_space_only_when_reopen_is_allowed() {
     let before = sstable_dir_bytes(&table);
     let deletes: Vec<Write> = (50..KEYS).map(delete).collect();
     engine.commit(&deletes, SyncMode::Now).unwrap();
-    wait_until("the copying begins", || {
-        engine.reader.compaction_progress().percent >= 50
-    });
+    wait_until("the copying begins", || engine.reader.compaction_progress().percent >= 50);
     thread::sleep(4 * crate::disk::maintenance::POLL_INTERVAL);
     assert!(sstable_dir_bytes(&table) >= before);
     engine.reader.allow_reopen_for_reclaim(true);
-    wait_until("the files shrink", || {
-        sstable_dir_bytes(&table) < before / 2
-    });
+    wait_until("the files shrink", || sstable_dir_bytes(&table) < before / 2);
 }
 
 #[test]
@@ -226,10 +203,7 @@ fn sampling_reclaims_space_across_many_sstables() {
 #[ignore = "second tier"]
 fn full_and_per_table_compaction_keep_exactly_live_values() {
     for whole_compaction_bytes_max in [u64::MAX, 0] {
-        let options = DiskOptions {
-            whole_compaction_bytes_max,
-            ..options()
-        };
+        let options = DiskOptions { whole_compaction_bytes_max, ..options() };
         let (dir, mut engine, table) = populated_engine(options);
         // Overwrite and delete keys, until the second SSTable has no live value, and a third of the
         // first is live.
@@ -244,9 +218,7 @@ fn full_and_per_table_compaction_keep_exactly_live_values() {
         assert_eq!(engine.reader.compaction_progress().failure, None);
         let bytes = sstable_dir_bytes(&table);
         assert!(bytes < 310 * VALUE_BYTES as u64, "{bytes}");
-        engine
-            .commit(&versioned_puts(0..1, 4), SyncMode::Now)
-            .unwrap();
+        engine.commit(&versioned_puts(0..1, 4), SyncMode::Now).unwrap();
         for _ in 0..2 {
             for number in 0..KEYS {
                 let version = match number {
@@ -268,20 +240,12 @@ fn full_disk_accepts_deletes_grouped_with_rejected_puts() {
     let (dir, engine, _) = populated_engine(options());
     engine.writer.lock().options.disk_reserve_bytes = free_bytes(dir.path()).unwrap() / 2 * 3;
     let tombstone = Bytes::from_static(b"tombstone");
-    let writes = [
-        put(KEYS, tombstone.clone()),
-        put(0, tombstone.clone()),
-        delete(1),
-    ];
-    let group = writes.into_iter().map(|write| Command::Write {
-        io_id: IoId(0),
-        writes: vec![write],
-    });
+    let writes = [put(KEYS, tombstone.clone()), put(0, tombstone.clone()), delete(1)];
+    let group =
+        writes.into_iter().map(|write| Command::Write { io_id: IoId(0), writes: vec![write] });
     let mut worker = CommitWorker::new(engine, Durability::Sync);
     let done = worker.execute_command_group(group);
-    let is_written = done
-        .iter()
-        .map(|done| matches!(done, Completion::Written { .. }));
+    let is_written = done.iter().map(|done| matches!(done, Completion::Written { .. }));
     assert!(is_written.eq([false, true, true]), "{done:?}");
     let stored = [KEYS, 0, 1].map(|number| get(worker.engine(), number));
     assert_eq!(stored, [Ok(None), Ok(Some(tombstone)), Ok(None)]);
@@ -299,9 +263,7 @@ fn clearing_lost_range_marker_does_not_hide_second_loss_of_same_range() {
         engine.flush().unwrap();
         engine.reader.lost_token_ranges()[0]
     });
-    engine
-        .commit(&[first.delete_marker()], SyncMode::Now)
-        .unwrap();
+    engine.commit(&[first.delete_marker()], SyncMode::Now).unwrap();
     assert!(get(&engine, 650).is_err(), "it is not absent");
 }
 
@@ -322,10 +284,7 @@ fn manual_compaction_repairs_last_block_of_large_filter() {
         .read_with_keyspace(|keyspace| keyspace.tree.current_version())
         .unwrap();
     let table = version.iter_tables().next().unwrap();
-    assert!(
-        table.regions.filter_tli.is_some(),
-        "the filter has several blocks"
-    );
+    assert!(table.regions.filter_tli.is_some(), "the filter has several blocks");
     let filter = table.regions.filter.unwrap();
     let file = OpenOptions::new().write(true).open(&*table.path).unwrap();
     let end = *filter.offset() + u64::from(filter.size());
@@ -334,10 +293,7 @@ fn manual_compaction_repairs_last_block_of_large_filter() {
     compact(&engine, 2);
     assert!(dir.path().join("engine.damaged-1").exists());
     assert_eq!(get(&engine, 19_999), Ok(Some(Bytes::from_static(&[7; 50]))));
-    assert!(
-        engine.reader.lost_token_ranges().is_empty(),
-        "no record was lost"
-    );
+    assert!(engine.reader.lost_token_ranges().is_empty(), "no record was lost");
 }
 
 #[test]
@@ -346,27 +302,20 @@ fn commits_continue_after_compaction_hits_corrupt_block() {
     corrupt(&table, &value(300, 1)[..32]);
     // No read touches the corrupt block. Write more SSTables, until a compaction runs into it.
     for version in 2..=10 {
-        engine
-            .commit(&versioned_puts(0..1, version), SyncMode::Now)
-            .unwrap();
+        engine.commit(&versioned_puts(0..1, version), SyncMode::Now).unwrap();
         drop(
             downcast_to_fjall_adapter(&engine)
                 .read_with_keyspace(Keyspace::rotate_memtable_and_wait),
         );
     }
     wait_until("a commit has waited for the repair", || {
-        engine
-            .commit(&versioned_puts(1..2, 2), SyncMode::Now)
-            .unwrap();
+        engine.commit(&versioned_puts(1..2, 2), SyncMode::Now).unwrap();
         !engine.reader.lost_token_ranges().is_empty()
     });
     let engine = reopened(&dir, engine);
     assert!(get(&engine, 300).is_err());
     for (number, version) in [(0, 10), (1, 2), (299, 1), (301, 1)] {
-        assert!(
-            get(&engine, number) == Ok(Some(value(number, version))),
-            "{number}"
-        );
+        assert!(get(&engine, number) == Ok(Some(value(number, version))), "{number}");
     }
 }
 
@@ -378,9 +327,7 @@ fn waiting_for_hung_read_blocks_no_commits_or_reads() {
     let fjall = downcast_to_fjall_adapter(&engine);
     let waits = fjall.read_with_keyspace(|_| {
         let waits = [fjall.active_reads_barrier(), fjall.active_reads_barrier()];
-        engine
-            .commit(&[put(1, "new".into())], SyncMode::Now)
-            .unwrap();
+        engine.commit(&[put(1, "new".into())], SyncMode::Now).unwrap();
         assert_eq!(reader.get(Table::Objects, &key(1)), Ok(Some("new".into())));
         assert!(waits.iter().all(|have_ended| !have_ended()));
         waits
@@ -400,59 +347,32 @@ fn put_in_bucket(bucket: u64, token: u64) -> Write {
 fn scan_skips_other_buckets_and_stops_before_corruption() {
     let dir = tempfile::tempdir().unwrap();
     let (mut engine, _) = DiskEngine::open(dir.path(), options()).unwrap();
-    engine
-        .reader
-        .maintenance_state()
-        .update_and_notify(|state| state.stop = true);
-    let writes: Vec<_> = (0..30)
-        .map(|token| put_in_bucket(1 + token % 3, token))
-        .collect();
+    engine.reader.maintenance_state().update_and_notify(|state| state.stop = true);
+    let writes: Vec<_> = (0..30).map(|token| put_in_bucket(1 + token % 3, token)).collect();
     let table = write_sstable(&mut engine, &writes);
     corrupt(&table, &value(16, 2)[..32]);
     for (only, reverse) in [(1, false), (1, true), (3, false), (3, true)] {
-        let bounds = ScanBounds {
-            only_bucket: Some(BucketId(only)),
-            reverse,
-            ..ScanBounds::whole_table()
-        };
+        let bounds =
+            ScanBounds { only_bucket: Some(BucketId(only)), reverse, ..ScanBounds::whole_table() };
         let page = engine.scan(Table::Objects, &bounds).unwrap();
         assert_eq!((page.items.len(), page.more), (10, false));
     }
-    let page = engine
-        .scan(Table::Objects, &ScanBounds::whole_table())
-        .unwrap();
+    let page = engine.scan(Table::Objects, &ScanBounds::whole_table()).unwrap();
     assert!(page.more && page.items.len() <= 16);
-    assert!(
-        page.items
-            .iter()
-            .zip(&writes)
-            .all(|((key, _), write)| key == write.key())
-    );
+    assert!(page.items.iter().zip(&writes).all(|((key, _), write)| key == write.key()));
 }
 
 #[test]
 fn commits_continue_when_engine_starts_no_compaction() {
     let dir = tempfile::tempdir().unwrap();
     let (mut engine, _) = DiskEngine::open(dir.path(), options()).unwrap();
-    engine
-        .reader
-        .maintenance_state()
-        .update_and_notify(|state| state.stop = true);
-    downcast_to_fjall_adapter(&engine)
-        .reopen(&engine.writer.lock(), 0, || Ok(()))
-        .unwrap();
-    let keyspace = downcast_to_fjall_adapter(&engine)
-        .read_with_keyspace(Keyspace::clone)
-        .unwrap();
+    engine.reader.maintenance_state().update_and_notify(|state| state.stop = true);
+    downcast_to_fjall_adapter(&engine).reopen(&engine.writer.lock(), 0, || Ok(())).unwrap();
+    let keyspace = downcast_to_fjall_adapter(&engine).read_with_keyspace(Keyspace::clone).unwrap();
     for version in 0..40 {
-        engine
-            .commit(&versioned_puts(0..1, version), SyncMode::Later)
-            .unwrap();
+        engine.commit(&versioned_puts(0..1, version), SyncMode::Later).unwrap();
         keyspace.tree.flush_active_memtable(0).unwrap();
-        assert!(
-            keyspace.tree.l0_run_count() < 30,
-            "the next commit would never end"
-        );
+        assert!(keyspace.tree.l0_run_count() < 30, "the next commit would never end");
     }
     assert!(get(&engine, 0) == Ok(Some(value(0, 39))));
 }
@@ -465,33 +385,19 @@ fn multi_bucket_scan_matches_sorted_map() {
     let mut random = Pcg64Mcg::new(1);
     // Buckets and token ranges are uneven, so that the guesses of the merge are often wrong.
     let write = |number: u64| {
-        put_in_bucket(
-            random.next_u64() % (1 + number % 9),
-            random.next_u64() >> (number % 5),
-        )
+        put_in_bucket(random.next_u64() % (1 + number % 9), random.next_u64() >> (number % 5))
     };
     let writes: Vec<_> = (0..300).map(write).collect();
     engine.commit(&writes, SyncMode::Later).unwrap();
     model.commit(&writes, SyncMode::Later).unwrap();
-    for (items_max, bytes_max) in [
-        (1, usize::MAX),
-        (3, usize::MAX),
-        (40, usize::MAX),
-        (99, 55_000),
-    ] {
+    for (items_max, bytes_max) in [(1, usize::MAX), (3, usize::MAX), (40, usize::MAX), (99, 55_000)]
+    {
         for reverse in [false, true] {
-            let mut bounds = ScanBounds {
-                items_max,
-                bytes_max,
-                reverse,
-                ..ScanBounds::whole_table()
-            };
+            let mut bounds =
+                ScanBounds { items_max, bytes_max, reverse, ..ScanBounds::whole_table() };
             loop {
                 let page = engine.scan(Table::Objects, &bounds).unwrap();
-                assert!(
-                    page == model.scan(Table::Objects, &bounds).unwrap(),
-                    "{bounds:?}"
-                );
+                assert!(page == model.scan(Table::Objects, &bounds).unwrap(), "{bounds:?}");
                 match page.items.last() {
                     Some((last, _)) if reverse => bounds.end = last.clone(),
                     Some((last, _)) => {

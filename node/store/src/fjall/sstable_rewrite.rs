@@ -3,10 +3,7 @@
 //! fjall can only compact tables that it chooses itself, or all of them, and no corrupt ones. A draft
 //! has the id of its table and no keys outside of its range, so it fits the same place in the tree.
 //! Renaming it while the database is closed is atomic. After a crash, either file is there.
-#![expect(
-    clippy::disallowed_types,
-    reason = "adapters of the real disk may touch files"
-)]
+#![expect(clippy::disallowed_types, reason = "adapters of the real disk may touch files")]
 
 use std::{
     fs::{self, File},
@@ -50,10 +47,7 @@ impl RewrittenSstable {
         // An SSTable cannot be empty, so write a tombstone for its first key. That hides nothing: the key has
         // a newer entry, or is reported as lost.
         let first = table.metadata.key_range.min().clone();
-        let filler = entries
-            .peek()
-            .is_none()
-            .then(|| Ok(InternalValue::new_tombstone(first, 0)));
+        let filler = entries.peek().is_none().then(|| Ok(InternalValue::new_tombstone(first, 0)));
         Self::write_with_format(drafts, &table.path, format, entries.chain(filler))
     }
 
@@ -86,9 +80,7 @@ impl RewrittenSstable {
     pub(super) fn replace_original_sstable(self) -> io::Result<()> {
         if self.original.try_exists()? {
             self.path.persist(&self.original)?;
-            self.original
-                .parent()
-                .map_or(Ok(()), |tables| File::open(tables)?.sync_all())?;
+            self.original.parent().map_or(Ok(()), |tables| File::open(tables)?.sync_all())?;
         }
         Ok(())
     }

@@ -48,16 +48,10 @@ pub(super) fn scan_stop_key(
         if low >= high || !overlaps(file, low, high) {
             continue;
         }
-        let mut within = file.range((
-            Bound::Included(UserKey::from(low)),
-            Bound::Excluded(UserKey::from(high)),
-        ));
+        let mut within =
+            file.range((Bound::Included(UserKey::from(low)), Bound::Excluded(UserKey::from(high))));
         let next = || {
-            if reverse {
-                within.next_back()
-            } else {
-                within.next()
-            }
+            if reverse { within.next_back() } else { within.next() }
         };
         // A corrupt block ends the count. The scan itself stops there too, and reports it.
         let mut intact = std::iter::from_fn(next).map_while(Result::ok);
@@ -145,11 +139,8 @@ mod tests {
         }
         // A key that has a marker in a file is live again in the memtable.
         keyspace.insert(stored(KEYS - 1), "again").unwrap();
-        let fjall = FjallAdapter::new(
-            (db, keyspace),
-            directory.path().into(),
-            DiskOptions::default(),
-        );
+        let fjall =
+            FjallAdapter::new((db, keyspace), directory.path().into(), DiskOptions::default());
         let reader = DiskReader::new(std::sync::Arc::new(fjall), EngineKind::Fjall);
         let live: Vec<u32> = (0..KEYS).filter(is_kept).chain([KEYS - 1]).collect();
         for (reverse, items_max) in [(false, 1), (false, 60), (true, 1), (true, 60)] {

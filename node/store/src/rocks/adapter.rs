@@ -74,20 +74,11 @@ impl RocksAdapter {
     }
 
     pub(super) fn database(&self) -> Database {
-        self.database
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.database.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     fn replace_database(&self, new: Database) -> Database {
-        mem::replace(
-            &mut self
-                .database
-                .write()
-                .unwrap_or_else(PoisonError::into_inner),
-            new,
-        )
+        mem::replace(&mut self.database.write().unwrap_or_else(PoisonError::into_inner), new)
     }
 
     /// Returns the database if it is writable.
@@ -103,10 +94,7 @@ impl RocksAdapter {
     pub(super) fn close_database(&self) {
         self.replace_deleted_wal();
         let old = self.replace_database(Database::Closed);
-        while old
-            .rocksdb_handle()
-            .is_ok_and(|db| Arc::strong_count(db) > 1)
-        {
+        while old.rocksdb_handle().is_ok_and(|db| Arc::strong_count(db) > 1) {
             thread::sleep(WRITE_STALL_POLL_INTERVAL);
         }
     }
@@ -126,9 +114,7 @@ impl RocksAdapter {
     /// Opens the database for writing, which clears a background error. If that fails, opens it read-only.
     /// The caller must prevent concurrent commits.
     pub(super) fn reopen(&self) -> Result<(), ReadError> {
-        self.queue
-            .check_store_running()
-            .map_err(|error| ReadError::Io(error.to_string()))?;
+        self.queue.check_store_running().map_err(|error| ReadError::Io(error.to_string()))?;
         self.close_database();
         let opened = Database::open(&self.engine_dir, self.options).and_then(|database| {
             for key in [&LAST_COMMIT_NUMBER_KEY[..], &COMMIT_COUNT_KEY] {
@@ -150,9 +136,8 @@ impl RocksAdapter {
 
     /// Fails the store, so that the next start reports the loss.
     fn fail_on_lost_commits(&self) -> ReadError {
-        let failure = self
-            .queue
-            .mark_store_failed("reopening", &"the WAL does not end at the last commit");
+        let failure =
+            self.queue.mark_store_failed("reopening", &"the WAL does not end at the last commit");
         ReadError::Io(failure.to_string())
     }
 
@@ -163,11 +148,8 @@ impl RocksAdapter {
             return;
         }
         // Write a no-op first, because RocksDB does not flush an empty memtable.
-        let flush = |db: Arc<DB>| {
-            db.merge(COMMIT_COUNT_KEY, [0; 8])
-                .and_then(|()| db.flush())
-                .is_ok()
-        };
+        let flush =
+            |db: Arc<DB>| db.merge(COMMIT_COUNT_KEY, [0; 8]).and_then(|()| db.flush()).is_ok();
         // A database that cannot flush accepts no commits either, so a copy of its WAL stays complete.
         if !self.writable_db().is_ok_and(flush)
             && let Err(error) = wal.restore_deleted_wal()
@@ -231,17 +213,11 @@ impl RocksAdapter {
     }
 
     fn property(&self, name: &str) -> Option<String> {
-        self.database()
-            .rocksdb_handle()
-            .ok()?
-            .property_value(&format!("rocksdb.{name}"))
-            .ok()?
+        self.database().rocksdb_handle().ok()?.property_value(&format!("rocksdb.{name}")).ok()?
     }
 
     pub(super) fn int_property(&self, name: &str) -> u64 {
-        self.property(name)
-            .and_then(|text| text.parse().ok())
-            .unwrap_or(0)
+        self.property(name).and_then(|text| text.parse().ok()).unwrap_or(0)
     }
 
     /// Returns the number of SSTables and their bytes, rounded to MiB, for each level.
@@ -249,16 +225,9 @@ impl RocksAdapter {
         let table = self.property("levelstats");
         let level = |row: &str| {
             let mut cells = row.split_whitespace().skip(1);
-            Some((
-                cells.next()?.parse().ok()?,
-                cells.next()?.parse::<u64>().ok()? * MIB,
-            ))
+            Some((cells.next()?.parse().ok()?, cells.next()?.parse::<u64>().ok()? * MIB))
         };
-        table
-            .unwrap_or_default()
-            .lines()
-            .filter_map(level)
-            .collect()
+        table.unwrap_or_default().lines().filter_map(level).collect()
     }
 
     pub(super) fn lock_garbage_estimate(&self) -> MutexGuard<'_, GarbageEstimate> {
@@ -278,10 +247,8 @@ impl EngineAdapter for RocksAdapter {
     fn write(&self, batch: &CommitBatch<'_>, persist: SyncMode) -> Result<(), WriteError> {
         // The commit number rises by one, except that a commit recording a loss skips the lost numbers.
         let step = batch.sequence.wrapping_sub(self.last_commit_number());
-        let sizes = batch
-            .changes
-            .iter()
-            .map(|(key, value)| key.len() + value.map_or(0, <[u8]>::len) + 16);
+        let sizes =
+            batch.changes.iter().map(|(key, value)| key.len() + value.map_or(0, <[u8]>::len) + 16);
         let bytes = sizes.sum();
         let build = || {
             let mut native = WriteBatch::with_capacity_bytes(bytes);
@@ -294,13 +261,10 @@ impl EngineAdapter for RocksAdapter {
             native.merge(COMMIT_COUNT_KEY, step.to_le_bytes());
             native
         };
-        let freed = self
-            .lock_garbage_estimate()
-            .estimate_freed_bytes(&*self.writable_db()?, batch);
+        let freed = self.lock_garbage_estimate().estimate_freed_bytes(&*self.writable_db()?, batch);
         self.write_batch_blocking(build, persist)?;
         self.last_commit.store(batch.sequence, Ordering::Relaxed);
-        self.lock_garbage_estimate()
-            .record_batch_garbage(freed, bytes);
+        self.lock_garbage_estimate().record_batch_garbage(freed, bytes);
         Ok(())
     }
 
@@ -312,9 +276,7 @@ impl EngineAdapter for RocksAdapter {
     fn compaction_headroom(&self) -> u64 {
         // Deletes free nothing until they leave level 0, which is merged with the whole base level.
         let base = self.int_property("base-level");
-        let merged = (0..)
-            .zip(self.lsm_level_sizes())
-            .take_while(|(level, _)| *level <= base);
+        let merged = (0..).zip(self.lsm_level_sizes()).take_while(|(level, _)| *level <= base);
         merged.map(|(_, (_, bytes))| bytes).sum()
     }
 
@@ -324,11 +286,7 @@ impl EngineAdapter for RocksAdapter {
 
     fn statistics(&self) -> Statistics {
         Statistics {
-            tables_by_level: self
-                .lsm_level_sizes()
-                .into_iter()
-                .map(|(tables, _)| tables)
-                .collect(),
+            tables_by_level: self.lsm_level_sizes().into_iter().map(|(tables, _)| tables).collect(),
             pending_compaction_bytes: self.int_property("estimate-pending-compaction-bytes"),
             // The memtables are charged to the cache.
             memory_bytes: self.int_property("block-cache-usage"),

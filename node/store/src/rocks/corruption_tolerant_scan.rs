@@ -29,10 +29,7 @@ pub(super) fn scan_skipping_corrupt_blocks(
     iter::from_fn(move || {
         loop {
             let is_seek = open.is_none();
-            match open
-                .get_or_insert_with(|| view.range(remaining.clone(), false))
-                .next()?
-            {
+            match open.get_or_insert_with(|| view.range(remaining.clone(), false)).next()? {
                 Ok(entry) => {
                     remaining.start = store_key_successor(&entry.0).into();
                     return Some(RowOrUnreadableRange::Row(entry));

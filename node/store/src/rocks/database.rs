@@ -31,17 +31,13 @@ pub(super) enum Database {
 impl Database {
     /// Opens or creates the database.
     pub(super) fn open(engine: &Path, options: DiskOptions) -> Result<Self, ReadError> {
-        Ok(Self::Writable(
-            DB::open(&settings::db_options(options)?, engine)?.into(),
-        ))
+        Ok(Self::Writable(DB::open(&settings::db_options(options)?, engine)?.into()))
     }
 
     /// Opens the database without changing any file, even if SSTables are corrupt or missing.
     pub(super) fn open_read_only(engine: &Path, options: DiskOptions) -> Result<Self, ReadError> {
         let settings = settings::corruption_tolerant_options(options)?;
-        Ok(Self::ReadOnly(
-            DB::open_for_read_only(&settings, engine, false)?.into(),
-        ))
+        Ok(Self::ReadOnly(DB::open_for_read_only(&settings, engine, false)?.into()))
     }
 
     pub(super) fn rocksdb_handle(&self) -> Result<&Arc<DB>, ReadError> {
@@ -79,11 +75,7 @@ pub(super) fn file_number(file: &LiveFile) -> u64 {
 
 impl EngineReadView for Database {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
-        Ok(self
-            .rocksdb_handle()?
-            .get_pinned(key)?
-            .as_deref()
-            .map(Bytes::copy_from_slice))
+        Ok(self.rocksdb_handle()?.get_pinned(key)?.as_deref().map(Bytes::copy_from_slice))
     }
 
     fn range(&self, range: KeyRange, reverse: bool) -> Entries<'_> {
@@ -109,10 +101,7 @@ impl EngineReadView for Database {
                 return Some(Err(error.into()));
             }
             let (key, value) = cursor.item()?;
-            Some(Ok((
-                Bytes::copy_from_slice(key),
-                Bytes::copy_from_slice(value),
-            )))
+            Some(Ok((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value))))
         }))
     }
 }

@@ -20,11 +20,7 @@ impl ErrorClass {
         let has = |text| message.contains(text);
         // RocksDB also reports a file that it may not open as corrupt, and then quotes the IO error.
         if !has("IO error") {
-            return if message.starts_with("Corruption") {
-                Self::Corrupt
-            } else {
-                Self::Other
-            };
+            return if message.starts_with("Corruption") { Self::Corrupt } else { Self::Other };
         }
         // After a failed sync of the WAL or its directory, the batch may be on disk.
         let is_wal_sync = has("sync: ") && !has(".sst: ") && !has("/MANIFEST-");
@@ -76,18 +72,13 @@ pub(super) fn sstable_named_in_error(message: &str) -> Option<&str> {
 
 /// Returns the SSTable and the offset that a message mentions. Together, they identify a block.
 pub(super) fn block_named_in_error(message: &str) -> (Option<&str>, Option<&str>) {
-    let offset = message
-        .rsplit_once(" offset ")
-        .and_then(|(_, rest)| rest.split(' ').next());
+    let offset = message.rsplit_once(" offset ").and_then(|(_, rest)| rest.split(' ').next());
     (sstable_named_in_error(message), offset)
 }
 
 /// Returns the name of the engine's file for which RocksDB reports `EIO`.
 pub(super) fn file_named_in_eio_error(message: &str) -> Option<&str> {
-    let (_, rest) = message
-        .split_once("IO error: ")?
-        .1
-        .rsplit_once("/engine/")?;
+    let (_, rest) = message.split_once("IO error: ")?.1.rsplit_once("/engine/")?;
     rest.split([':', ' ']).next().filter(|_| is_eio(rest))
 }
 
@@ -108,42 +99,21 @@ mod tests {
                 ErrorClass::Other,
                 "IO error: No such file or directory: While open a file for appending: /d/000009.sst",
             ),
-            (
-                ErrorClass::Other,
-                "IO error: While appending to file: /d/000009.sst: I/O error",
-            ),
+            (ErrorClass::Other, "IO error: While appending to file: /d/000009.sst: I/O error"),
             (
                 ErrorClass::NoSpace,
                 "IO error: While appending to file: /d/000008.log: Disk quota exceeded",
             ),
-            (
-                ErrorClass::Corrupt,
-                "Corruption: block checksum mismatch in /d/000009.sst",
-            ),
-            (
-                ErrorClass::Other,
-                "Corruption: IO error: /d/000009.sst: Too many open files",
-            ),
-            (
-                ErrorClass::Other,
-                "Not implemented: Unsupported compression method",
-            ),
-            (
-                ErrorClass::BadSector,
-                "IO error: While pread: /d/000009.sst: I/O error",
-            ),
-            (
-                ErrorClass::Other,
-                "IO error: While fdatasync: /d/000008.log: I/O error",
-            ),
+            (ErrorClass::Corrupt, "Corruption: block checksum mismatch in /d/000009.sst"),
+            (ErrorClass::Other, "Corruption: IO error: /d/000009.sst: Too many open files"),
+            (ErrorClass::Other, "Not implemented: Unsupported compression method"),
+            (ErrorClass::BadSector, "IO error: While pread: /d/000009.sst: I/O error"),
+            (ErrorClass::Other, "IO error: While fdatasync: /d/000008.log: I/O error"),
             (
                 ErrorClass::Other,
                 "IO error: No space left on device: While fdatasync: /d/000008.log: ",
             ),
-            (
-                ErrorClass::Other,
-                "IO error: No space left on device: While fsync: a directory: ",
-            ),
+            (ErrorClass::Other, "IO error: No space left on device: While fsync: a directory: "),
             (
                 ErrorClass::NoSpace,
                 "IO error: No space left on device: While fdatasync: /d/000009.sst: ",

@@ -36,16 +36,9 @@ fn value(number: u64) -> Bytes {
 
 /// Returns false if the disk is full.
 fn put(engine: &mut DiskEngine, number: u64, value: Bytes) -> bool {
-    let write = Write::Put {
-        table: Table::Objects,
-        key: key(number),
-        value,
-    };
+    let write = Write::Put { table: Table::Objects, key: key(number), value };
     let outcome = engine.commit(&[write], SyncMode::Later);
-    assert!(
-        matches!(outcome, Ok(()) | Err(CommitError::Full)),
-        "{outcome:?}"
-    );
+    assert!(matches!(outcome, Ok(()) | Err(CommitError::Full)), "{outcome:?}");
     outcome.is_ok()
 }
 
@@ -70,9 +63,7 @@ fn deletes_free_space_on_full_disk() {
             && engine.reader().statistics().pending_compaction_bytes == 0
     });
     for number in 0..count {
-        wait_until("a delete is accepted", || {
-            put(&mut engine, number, "tombstone".into())
-        });
+        wait_until("a delete is accepted", || put(&mut engine, number, "tombstone".into()));
     }
     wait_until("the space is back", || engine.disk_bytes() < 8 << 20);
     wait_until("puts resume", || put(&mut engine, count, value(count)));
@@ -116,9 +107,7 @@ fn commits_resume_after_enospc_in_wal_flush_or_compaction() {
         assert!(matches!(engine.flush(), Ok(()) | Err(CommitError::Full)));
         assert!(engine.get(Table::Objects, &key(0)) == Ok(Some(value(0))));
         fs::remove_file(&ballast).unwrap();
-        wait_until(victim, || {
-            put(&mut engine, 0, value(0)) && compact(&engine).is_none()
-        });
+        wait_until(victim, || put(&mut engine, 0, value(0)) && compact(&engine).is_none());
         engine.flush().unwrap();
     }
     drop(engine);

@@ -45,11 +45,7 @@ pub(super) struct KeyRangeGarbage {
 
 impl KeyRangeGarbage {
     pub(super) fn whole_keyspace(dead_bytes: u64) -> Self {
-        Self {
-            first: Vec::new(),
-            last: vec![u8::MAX],
-            dead_bytes,
-        }
+        Self { first: Vec::new(), last: vec![u8::MAX], dead_bytes }
     }
 
     pub(super) fn contains(&self, key: &[u8]) -> bool {
@@ -59,10 +55,8 @@ impl KeyRangeGarbage {
 
 /// Saves the spans of an estimate in the folder `engine`. Returns false after an error.
 pub(super) fn save(engine: &Path, spans: &[KeyRangeGarbage]) -> bool {
-    let spans: Vec<_> = spans
-        .iter()
-        .map(|span| (&span.first, &span.last, span.dead_bytes))
-        .collect();
+    let spans: Vec<_> =
+        spans.iter().map(|span| (&span.first, &span.last, span.dead_bytes)).collect();
     rmp_serde::to_vec(&spans)
         .is_ok_and(|bytes| fs::write(engine.join(ESTIMATE_FILE), bytes).is_ok())
 }
@@ -79,11 +73,7 @@ impl GarbageEstimate {
         let bytes = fs::read(engine.join(ESTIMATE_FILE)).unwrap_or_default();
         let spans: Vec<(Vec<u8>, Vec<u8>, u64)> = rmp_serde::from_slice(&bytes).unwrap_or_default();
         for (first, last, dead_bytes) in spans {
-            garbage.add_garbage_range(&KeyRangeGarbage {
-                first,
-                last,
-                dead_bytes,
-            });
+            garbage.add_garbage_range(&KeyRangeGarbage { first, last, dead_bytes });
         }
         garbage
     }
@@ -109,18 +99,13 @@ impl GarbageEstimate {
                 continue;
             }
             self.changes += 1;
-            let step = if self.changes <= CHANGES_BEFORE_SAMPLING {
-                1
-            } else {
-                CHANGES_PER_SAMPLE
-            };
+            let step = if self.changes <= CHANGES_BEFORE_SAMPLING { 1 } else { CHANGES_PER_SAMPLE };
             // An error only makes the estimate too low.
             if self.random.next_u64().is_multiple_of(step)
                 && let Ok(Some(old)) = db.get_pinned(key)
             {
-                let bytes = value.map_or(key.len() + old.len(), |new| {
-                    old.len().saturating_sub(new.len())
-                });
+                let bytes =
+                    value.map_or(key.len() + old.len(), |new| old.len().saturating_sub(new.len()));
                 freed.push((&key[..], bytes as u64 * step));
             }
         }
@@ -138,14 +123,11 @@ impl GarbageEstimate {
 
     fn add_dead_bytes(&mut self, key: &[u8], dead_bytes: u64) {
         let prefix = key[..key.len() - engine_key_to_store_key(key).len()].to_vec();
-        let span = self
-            .by_prefix
-            .entry(prefix)
-            .or_insert_with(|| KeyRangeGarbage {
-                first: key.to_vec(),
-                last: key.to_vec(),
-                dead_bytes: 0,
-            });
+        let span = self.by_prefix.entry(prefix).or_insert_with(|| KeyRangeGarbage {
+            first: key.to_vec(),
+            last: key.to_vec(),
+            dead_bytes: 0,
+        });
         span.dead_bytes += dead_bytes;
         if *key < *span.first {
             key.clone_into(&mut span.first);

@@ -36,9 +36,7 @@ pub(super) fn run(rocks: &RocksAdapter, writer: &SharedWriter) {
     for tick in 1..u64::MAX {
         rocks.queue.sleep_until_work_requested(POLL_INTERVAL);
         rocks.replace_deleted_wal();
-        rocks
-            .queue
-            .run_repair(&rocks.dir, |request| repair(rocks, writer, &request.error));
+        rocks.queue.run_repair(&rocks.dir, |request| repair(rocks, writer, &request.error));
         // No commit follows a request to stop, so the estimate is then final.
         let must_stop = rocks.queue.lock_state().stop;
         let spans = rocks.lock_garbage_estimate().garbage_ranges();
@@ -74,11 +72,7 @@ pub(super) fn run(rocks: &RocksAdapter, writer: &SharedWriter) {
             let mut state = rocks.queue.lock_state();
             // A compaction that a repair has interrupted begins again.
             if !state.must_interrupt_compaction() {
-                state.compaction = CompactionProgress {
-                    completed_request,
-                    percent: 0,
-                    failure,
-                };
+                state.compaction = CompactionProgress { completed_request, percent: 0, failure };
             }
         } else if is_writable
             && tick.is_multiple_of(GARBAGE_CHECK_TICKS)
@@ -100,10 +94,7 @@ pub(super) fn run(rocks: &RocksAdapter, writer: &SharedWriter) {
 
 fn is_disk_low(rocks: &RocksAdapter) -> bool {
     free_bytes(&rocks.dir).is_ok_and(|free| {
-        free < rocks
-            .options
-            .disk_low_bytes
-            .saturating_add(rocks.compaction_headroom())
+        free < rocks.options.disk_low_bytes.saturating_add(rocks.compaction_headroom())
     })
 }
 
@@ -116,9 +107,8 @@ fn choose_range_to_compact(rocks: &RocksAdapter) -> Option<KeyRangeGarbage> {
     drop(garbage);
     candidates.sort_by_key(|span| std::cmp::Reverse(span.dead_bytes));
     // Also consider the whole store: many small buckets may be worth compacting only together.
-    candidates.push(KeyRangeGarbage::whole_keyspace(
-        candidates.iter().map(|span| span.dead_bytes).sum(),
-    ));
+    candidates
+        .push(KeyRangeGarbage::whole_keyspace(candidates.iter().map(|span| span.dead_bytes).sum()));
     let ReclaimThreshold { bytes_min, divisor } =
         ReclaimThreshold::new(is_disk_low(rocks), is_busy);
     let db = rocks.writable_db().ok()?;
@@ -139,11 +129,7 @@ fn compact_and_clear_estimate(
     let overlaps = |_: &Vec<u8>, other: &mut KeyRangeGarbage| {
         span.first <= other.last && other.first <= span.last
     };
-    let taken: Vec<_> = rocks
-        .lock_garbage_estimate()
-        .by_prefix
-        .extract_if(.., overlaps)
-        .collect();
+    let taken: Vec<_> = rocks.lock_garbage_estimate().by_prefix.extract_if(.., overlaps).collect();
     // The span may have grown since it was chosen.
     for (_, grown) in &taken {
         span.first = span.first.min(grown.first.clone());
@@ -160,10 +146,7 @@ fn compact_and_clear_estimate(
 /// Compacts a span down to the last level. Writes and other compactions continue.
 fn compact_key_range(rocks: &RocksAdapter, span: KeyRangeGarbage) -> Result<(), Box<dyn Error>> {
     let db = rocks.writable_db()?;
-    let starts = db
-        .live_files()?
-        .into_iter()
-        .filter_map(|file| file.start_key);
+    let starts = db.live_files()?.into_iter().filter_map(|file| file.start_key);
     let mut starts: Vec<_> = starts.filter(|key| span.contains(key)).collect();
     starts.sort();
     let step = SSTABLES_PER_COMPACTION_STEP.max(starts.len() / 100);

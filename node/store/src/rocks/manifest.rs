@@ -30,11 +30,7 @@ pub(super) fn remove_sstables(engine: &Path, files: &[LiveFile]) -> io::Result<(
     log.truncate(intact_log_len(&log));
     for file in files {
         let mut body = vec![RECORD_TYPE_FULL];
-        for number in [
-            TAG_DELETED_FILE,
-            file.level.unsigned_abs().into(),
-            file_number(file),
-        ] {
+        for number in [TAG_DELETED_FILE, file.level.unsigned_abs().into(), file_number(file)] {
             put_varint(&mut body, number);
         }
         // Readers skip zeros up to the end of a block, so the edit never has to be split.
@@ -73,15 +69,8 @@ pub(super) fn create_for_single_sstable(engine: &Path, number: u64, bytes: u64) 
 
 /// Returns the record for a kind and its data.
 fn encode_record(body: &[u8]) -> Vec<u8> {
-    let crc = crc32c::crc32c(body)
-        .rotate_right(15)
-        .wrapping_add(CRC_MASK_DELTA);
-    [
-        &crc.to_le_bytes(),
-        &(body.len() - 1).to_le_bytes()[..2],
-        body,
-    ]
-    .concat()
+    let crc = crc32c::crc32c(body).rotate_right(15).wrapping_add(CRC_MASK_DELTA);
+    [&crc.to_le_bytes(), &(body.len() - 1).to_le_bytes()[..2], body].concat()
 }
 
 /// Returns the length of the log without an edit that a crash has left incomplete.

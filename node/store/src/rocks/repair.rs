@@ -67,20 +67,14 @@ pub(super) fn repair(
     {
         return Ok(false);
     }
-    let needed: u64 = repair
-        .corrupt_files
-        .iter()
-        .map(|file| file.size as u64)
-        .sum();
+    let needed: u64 = repair.corrupt_files.iter().map(|file| file.size as u64).sum();
     if free_bytes(&rocks.dir)? < needed + MIB {
         return Err(RepairError::NoSpace);
     }
     tracing::warn!(error, "repairing the store; its writes wait meanwhile");
     let mut writer = writer.lock();
     rocks.queue.check_store_running()?;
-    let outcome = rocks
-        .stalls
-        .time_write_stall(|| repair.run(&mut writer, error));
+    let outcome = rocks.stalls.time_write_stall(|| repair.run(&mut writer, error));
     // A draft that is left over only wastes space until the next repair or start.
     let _ = writer.directory.remove_repair_staging();
     if outcome.is_err() {
@@ -146,10 +140,7 @@ impl SstableRepairJob<'_> {
     ) -> Result<(), RepairAttemptError> {
         if must_search {
             let all = Vec::new()..vec![u8::MAX];
-            self.rocks
-                .database()
-                .range(all, false)
-                .try_for_each(|entry| entry.map(drop))?;
+            self.rocks.database().range(all, false).try_for_each(|entry| entry.map(drop))?;
         }
         if !self.corrupt_files.is_empty() {
             let (changes, lost_ranges) = self.write_repaired_copy(writer)?;
@@ -213,9 +204,7 @@ impl SstableRepairJob<'_> {
     }
 
     fn has_bad_sectors(&self, name: &str) -> bool {
-        self.bad_sectors
-            .iter()
-            .any(|found| found.file.ends_with(name))
+        self.bad_sectors.iter().any(|found| found.file.ends_with(name))
     }
 
     fn is_known_corrupt_file(&self, name: &str) -> bool {
@@ -225,10 +214,7 @@ impl SstableRepairJob<'_> {
     /// Passes `error` on, unless it means that a block of the corrupt files is unreadable.
     fn ignore_known_corruption(&self, error: ReadError) -> Result<(), ReadError> {
         let message = error.to_string();
-        let is_loss = match (
-            ErrorClass::from_message(&message),
-            sstable_named_in_error(&message),
-        ) {
+        let is_loss = match (ErrorClass::from_message(&message), sstable_named_in_error(&message)) {
             (ErrorClass::Corrupt, Some(name)) => self.is_known_corrupt_file(name),
             (ErrorClass::Corrupt, None) => self.errors_without_file.contains(&message),
             (ErrorClass::BadSector, Some(name)) => self.has_bad_sectors(name),
@@ -244,17 +230,11 @@ impl SstableRepairJob<'_> {
             file.start_key.clone().unwrap_or_default()..store_key_successor(last).into()
         };
         let ranges: Vec<KeyRange> = self.corrupt_files.iter().map(range_of).collect();
-        let mut bounds: Vec<_> = ranges
-            .iter()
-            .flat_map(|range| [&range.start, &range.end])
-            .collect();
+        let mut bounds: Vec<_> =
+            ranges.iter().flat_map(|range| [&range.start, &range.end]).collect();
         bounds.sort();
-        let parts = bounds
-            .windows(2)
-            .map(|pair| pair[0].clone()..pair[1].clone());
-        parts
-            .filter(|part| ranges.iter().any(|range| range.contains(&part.start)))
-            .collect()
+        let parts = bounds.windows(2).map(|pair| pair[0].clone()..pair[1].clone());
+        parts.filter(|part| ranges.iter().any(|range| range.contains(&part.start))).collect()
     }
 
     /// Writes a complete and durable draft. Returns the writes that record the loss, and the number of lost
@@ -264,10 +244,8 @@ impl SstableRepairJob<'_> {
         writer: &Writer,
     ) -> Result<(Vec<Write>, usize), RepairAttemptError> {
         let path = writer.directory.repair_staging_path();
-        let linked = writer
-            .directory
-            .remove_repair_staging()
-            .and_then(|()| self.link_intact_files(&path));
+        let linked =
+            writer.directory.remove_repair_staging().and_then(|()| self.link_intact_files(&path));
         linked.map_err(RepairError::from)?;
         let corrupt = self.rocks.database();
         let database = self.open_repaired_copy(&path)?;
@@ -278,19 +256,14 @@ impl SstableRepairJob<'_> {
         };
         // Create all iterators before writing, so that they do not see the rows added to the quarantine.
         let with_rows = |range: KeyRange| (range.clone(), database.range(range, false));
-        let ranges: Vec<_> = self
-            .corrupt_key_ranges()
-            .into_iter()
-            .map(with_rows)
-            .collect();
+        let ranges: Vec<_> = self.corrupt_key_ranges().into_iter().map(with_rows).collect();
         let mut blocks = Vec::new();
         for (range, remaining) in ranges {
             self.copy_readable_rows(&corrupt, range, remaining, &mut draft, &mut blocks)?;
         }
         let adjacent = blocks.chunk_by(|first, second| first.end == second.start);
-        let lost: Vec<_> = adjacent
-            .map(|run| run[0].start.clone()..run[run.len() - 1].end.clone())
-            .collect();
+        let lost: Vec<_> =
+            adjacent.map(|run| run[0].start.clone()..run[run.len() - 1].end.clone()).collect();
         draft.write_batch()?;
         let changes = block_loss::data_loss_marker_writes(writer, &corrupt, &database, &lost)?;
         self.check_still_unreadable(&corrupt, blocks)?;
@@ -347,9 +320,9 @@ impl SstableRepairJob<'_> {
                 .next_if(|entry| !entry.as_ref().is_ok_and(|(key, _)| &key[..] >= end))
                 .transpose()
         };
-        for (rows, part) in (1..u64::MAX).zip(
-            corruption_tolerant_scan::scan_skipping_corrupt_blocks(corrupt, range.clone()),
-        ) {
+        for (rows, part) in (1..u64::MAX)
+            .zip(corruption_tolerant_scan::scan_skipping_corrupt_blocks(corrupt, range.clone()))
+        {
             self.rocks.queue.check_store_running()?;
             if rows.is_multiple_of(ROWS_PER_PROGRESS_LOG) {
                 tracing::info!(rows, "still repairing the store");
@@ -422,10 +395,7 @@ impl SstableRepairJob<'_> {
                 corruption_tolerant_scan::seek_error(corrupt, block).ok_or_else(transient)?,
             )?;
         }
-        let checked = self
-            .bad_sectors
-            .iter()
-            .try_for_each(BadSectors::check_still_unreadable);
+        let checked = self.bad_sectors.iter().try_for_each(BadSectors::check_still_unreadable);
         Ok(checked.map_err(RepairError::from)?)
     }
 
@@ -477,10 +447,7 @@ impl RepairedCopyWriter<'_> {
     }
 
     fn write_batch(&mut self) -> Result<(), ReadError> {
-        Ok(self
-            .database
-            .rocksdb_handle()?
-            .write_without_wal(mem::take(&mut self.batch))?)
+        Ok(self.database.rocksdb_handle()?.write_without_wal(mem::take(&mut self.batch))?)
     }
 
     fn apply(&mut self, changes: &[Write]) -> Result<(), ReadError> {

@@ -37,10 +37,7 @@ pub(crate) fn open(
     if let Err(error) = DB::open_for_read_only(&options, original.path(), false) {
         let named = error.as_ref().split([' ', ':', ',']).map(Path::new);
         let tables = named.filter(|path| path.extension() == Some("sst".as_ref()));
-        for file in tables
-            .map(|path| engine.join(file_name(path)))
-            .filter(|file| !file.exists())
-        {
+        for file in tables.map(|path| engine.join(file_name(path))).filter(|file| !file.exists()) {
             errors.record_file_error(&file, "it is missing".into());
         }
     }
@@ -81,19 +78,16 @@ fn options(engine: &Path, errors: &FirstErrorPerFile) -> io::Result<Options> {
     options.set_max_open_files(OPEN_FILES_MAX);
     let (engine, errors) = (engine.to_owned(), errors.clone());
     // `RepairDB` reports the skipped parts of a write-ahead log only here, as "Log #7: dropping 9 bytes".
-    options.set_info_logger(InfoLogger::new_callback_logger(
-        LogLevel::Warn,
-        move |_, text| {
-            if let Some((_, rest)) = text.split_once("Log #")
-                && let Some((number, reason)) = rest.split_once(": ")
-            {
-                errors.record_file_error(
-                    &engine.join(format!("{number:0>6}.log")),
-                    reason.trim_end().into(),
-                );
-            }
-        },
-    ));
+    options.set_info_logger(InfoLogger::new_callback_logger(LogLevel::Warn, move |_, text| {
+        if let Some((_, rest)) = text.split_once("Log #")
+            && let Some((number, reason)) = rest.split_once(": ")
+        {
+            errors.record_file_error(
+                &engine.join(format!("{number:0>6}.log")),
+                reason.trim_end().into(),
+            );
+        }
+    }));
     Ok(options)
 }
 
@@ -107,9 +101,8 @@ fn symlink_into_temp_dir(engine: &Path, files: &[PathBuf]) -> io::Result<TempDir
     let mut builder = tempfile::Builder::new();
     builder.prefix("quorate-salvage").permissions(private);
     // In the container image, only the data volume is writable.
-    let links = builder
-        .tempdir()
-        .or_else(|error| builder.tempdir_in(engine.parent().ok_or(error)?))?;
+    let links =
+        builder.tempdir().or_else(|error| builder.tempdir_in(engine.parent().ok_or(error)?))?;
     for file in files {
         symlink(file, links.path().join(file_name(file)))?;
     }
@@ -137,14 +130,11 @@ impl SalvageSource for SymlinkedDb {
     fn scan(&self, table: u8) -> Box<dyn Iterator<Item = SalvagedEntry> + '_> {
         let parts = scan_skipping_corrupt_blocks(&self.db, vec![table]..vec![table + 1]);
         Box::new(parts.filter_map(|part| match part {
-            RowOrUnreadableRange::Row((key, value)) => Some(SalvagedEntry {
-                key,
-                sequence: 0,
-                value: Some(value),
-            }),
+            RowOrUnreadableRange::Row((key, value)) => {
+                Some(SalvagedEntry { key, sequence: 0, value: Some(value) })
+            }
             RowOrUnreadableRange::Unreadable(_, error) => {
-                self.errors
-                    .record_file_error(&self.origin, error.to_string());
+                self.errors.record_file_error(&self.origin, error.to_string());
                 None
             }
         }))
@@ -155,9 +145,7 @@ impl SalvageSource for SymlinkedDb {
             return Some((0, value));
         }
         // A point read relies on the filters, and on an order of the files that `RepairDB` has only guessed.
-        let mut entries = self
-            .db
-            .range(key.to_vec()..store_key_successor(key).into(), false);
+        let mut entries = self.db.range(key.to_vec()..store_key_successor(key).into(), false);
         Some((0, entries.next()?.ok()?.1))
     }
 }

@@ -50,14 +50,11 @@ fn db_options_with_overrides(store: DiskOptions, extra: &str) -> Result<Options,
     options.set_avoid_unnecessary_blocking_io(true);
     options.set_stats_dump_period_sec(0);
     // RocksDB's own log file would fail on a full disk.
-    options.set_info_logger(InfoLogger::new_callback_logger(
-        LogLevel::Error,
-        |level, text| {
-            if matches!(level, LogLevel::Error | LogLevel::Fatal) {
-                tracing::warn!(error = text.trim_end(), "RocksDB reports an error");
-            }
-        },
-    ));
+    options.set_info_logger(InfoLogger::new_callback_logger(LogLevel::Error, |level, text| {
+        if matches!(level, LogLevel::Error | LogLevel::Fatal) {
+            tracing::warn!(error = text.trim_end(), "RocksDB reports an error");
+        }
+    }));
     limit_memory(&mut options, store);
     configure_levels(&mut options, store);
     Ok(options)
@@ -146,10 +143,7 @@ fn configure_levels(options: &mut Options, store: DiskOptions) {
 }
 
 /// Starts the compaction threads, which all databases of the process share, with a lower CPU priority.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the simulator does not use RocksDB"
-)]
+#[expect(clippy::disallowed_methods, reason = "the simulator does not use RocksDB")]
 fn start_compaction_threads(count: i32) {
     static STARTED: Once = Once::new();
     // New threads inherit the priority. A temporary thread starts them, because lowering it cannot be undone.

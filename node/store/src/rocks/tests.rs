@@ -83,9 +83,7 @@ fn set(
             None => Write::Delete { table, key },
         }
     };
-    engine
-        .commit(&numbers.map(write).collect::<Vec<_>>(), SyncMode::Now)
-        .unwrap();
+    engine.commit(&numbers.map(write).collect::<Vec<_>>(), SyncMode::Now).unwrap();
 }
 
 fn put(engine: &mut DiskEngine, numbers: Range<u64>) {
@@ -121,20 +119,14 @@ fn copy(dir: &TempDir) -> TempDir {
         .into_iter()
         .chain(["FORMAT", "mark", "engine.meta"].map(|name| dir.path().join(name)))
     {
-        fs::copy(
-            &file,
-            copy.path().join(file.strip_prefix(dir.path()).unwrap()),
-        )
-        .unwrap();
+        fs::copy(&file, copy.path().join(file.strip_prefix(dir.path()).unwrap())).unwrap();
     }
     copy
 }
 
 /// Returns the engine's files whose names contain `part`, oldest first.
 fn files(dir: &TempDir, part: &str) -> Vec<PathBuf> {
-    let all = fs::read_dir(dir.path().join("engine"))
-        .unwrap()
-        .map(Result::unwrap);
+    let all = fs::read_dir(dir.path().join("engine")).unwrap().map(Result::unwrap);
     let named = all.filter(|file| file.file_name().to_string_lossy().contains(part));
     let mut files: Vec<_> = named.map(|file| file.path()).collect();
     files.sort();
@@ -142,10 +134,7 @@ fn files(dir: &TempDir, part: &str) -> Vec<PathBuf> {
 }
 
 fn file_bytes(dir: &TempDir, part: &str) -> u64 {
-    files(dir, part)
-        .iter()
-        .filter_map(|file| Some(file.metadata().ok()?.len()))
-        .sum()
+    files(dir, part).iter().filter_map(|file| Some(file.metadata().ok()?.len())).sum()
 }
 
 fn edit(file: &Path, change: impl FnOnce(&mut Vec<u8>)) {
@@ -157,10 +146,7 @@ fn edit(file: &Path, change: impl FnOnce(&mut Vec<u8>)) {
 /// Inverts a byte of this value in the SSTable that has it.
 fn corrupt(dir: &TempDir, value: &[u8]) {
     let find = |file: PathBuf| {
-        let at = fs::read(&file)
-            .unwrap()
-            .windows(32)
-            .position(|some| *some == value[100..132])?;
+        let at = fs::read(&file).unwrap().windows(32).position(|some| *some == value[100..132])?;
         Some((file, at))
     };
     let (file, at) = files(dir, ".sst").into_iter().find_map(find).unwrap();
@@ -174,11 +160,8 @@ pub(crate) fn flush_to(engine: &DiskEngine, level: LsmLevel) {
     match level {
         LsmLevel::First => {}
         LsmLevel::Middle => {
-            db.set_options(&[("level0_file_num_compaction_trigger", "1")])
-                .unwrap();
-            wait_until("level 0 is empty", || {
-                engine.reader.statistics().tables_by_level[0] == 0
-            });
+            db.set_options(&[("level0_file_num_compaction_trigger", "1")]).unwrap();
+            wait_until("level 0 is empty", || engine.reader.statistics().tables_by_level[0] == 0);
             assert_ne!(engine.reader.statistics().tables_by_level[5], 0);
         }
         LsmLevel::Last => assert_eq!(compact(engine), None),
@@ -196,9 +179,7 @@ pub(crate) fn block_offset(table: &[u8], block: SstableBlockKind) -> usize {
     let properties = &table[find_bytes(table, b"data.block.restart").unwrap()..];
     let varint = &properties[find_bytes(properties, b"size").unwrap() + 4..];
     let last = varint.iter().position(|byte| *byte < 0x80).unwrap();
-    5 + varint[..=last]
-        .iter()
-        .rfold(0, |sum, byte| sum << 7 | usize::from(byte & 0x7f))
+    5 + varint[..=last].iter().rfold(0, |sum, byte| sum << 7 | usize::from(byte & 0x7f))
 }
 
 /// Checks a [`populated_dir`] store after corruption, and that it works again once the loss is cleared.
@@ -211,20 +192,13 @@ fn reopen_and_check(dir: &TempDir, scenario: &str) -> OpenReport {
                 opened.lost_writes.is_some() && found.is_none_or(|found| found == "outdated"),
                 "{scenario}: {number}"
             ),
-            Err(_) => assert_ne!(
-                engine.reader.lost_token_ranges(),
-                [],
-                "{scenario}: {number}"
-            ),
+            Err(_) => assert_ne!(engine.reader.lost_token_ranges(), [], "{scenario}: {number}"),
         }
     }
     drop(engine);
     let (mut engine, again) = start(dir);
     assert_eq!(again.lost_writes, opened.lost_writes, "{scenario}");
-    let clear_loss = Write::Delete {
-        table: Table::Meta,
-        key: DATA_LOSS_MARKER_KEY.into(),
-    };
+    let clear_loss = Write::Delete { table: Table::Meta, key: DATA_LOSS_MARKER_KEY.into() };
     engine.commit(&[clear_loss], SyncMode::Now).unwrap();
     drop(engine);
     assert_eq!(start(dir).1.lost_writes, None, "{scenario}");
@@ -234,10 +208,7 @@ fn reopen_and_check(dir: &TempDir, scenario: &str) -> OpenReport {
 #[test]
 fn corrupt_or_missing_file_causes_no_silent_loss() {
     let original = populated_dir();
-    assert_eq!(
-        reopen_and_check(&copy(&original), "intact").lost_writes,
-        None
-    );
+    assert_eq!(reopen_and_check(&copy(&original), "intact").lost_writes, None);
     let mut random = Pcg64Mcg::new(3);
     for (nth, file) in files(&original, "").iter().enumerate() {
         let length = file.metadata().unwrap().len();
@@ -289,10 +260,7 @@ fn lost_wal_tail_is_reported_only_if_synced() {
     for persist in [SyncMode::Now, SyncMode::Later] {
         let dir = populated_dir();
         let (mut engine, _) = start(&dir);
-        let write = Write::Delete {
-            table: Table::Objects,
-            key: key(0),
-        };
+        let write = Write::Delete { table: Table::Objects, key: key(0) };
         engine.commit(&[write], persist).unwrap();
         drop(engine);
         edit(&files(&dir, ".log").pop().unwrap(), |bytes| {
@@ -330,10 +298,7 @@ fn crash_with_multiple_wals_keeps_prefix_of_commits() {
             edit(&files(&dir, ".log")[0], |bytes| bytes.truncate(synced));
         }
         let opened = reopen_and_check(&dir, "several WALs");
-        assert_eq!(
-            (opened.lost_writes, opened.sequence),
-            (None, if is_power_cut { 1 } else { 4 })
-        );
+        assert_eq!((opened.lost_writes, opened.sequence), (None, if is_power_cut { 1 } else { 4 }));
     }
 }
 
@@ -342,12 +307,7 @@ fn flush_syncs_wal() {
     let (_dir, mut engine) = new_engine(options());
     let rocks = adapter(&engine);
     let has_syncs = |count: u32| {
-        let text = rocks
-            .writable_db()
-            .unwrap()
-            .property_value("rocksdb.dbstats")
-            .unwrap()
-            .unwrap();
+        let text = rocks.writable_db().unwrap().property_value("rocksdb.dbstats").unwrap().unwrap();
         text.lines().any(|line| {
             line.starts_with("Cumulative WAL") && line.contains(&format!(" {count} syncs"))
         })
@@ -362,25 +322,15 @@ fn flush_syncs_wal() {
 
 #[test]
 fn scan_stops_at_corrupt_block() {
-    for (reverse, only) in [
-        (false, None),
-        (true, None),
-        (false, Some(BucketId(0))),
-        (true, Some(BucketId(0))),
-    ] {
+    for (reverse, only) in
+        [(false, None), (true, None), (false, Some(BucketId(0))), (true, Some(BucketId(0)))]
+    {
         let dir = populated_dir();
         corrupt(&dir, &value(75));
         let (engine, _) = start(&dir);
         // Prevent the repair.
-        engine
-            .reader
-            .maintenance_state()
-            .update_and_notify(|state| state.stop = true);
-        let mut bounds = ScanBounds {
-            reverse,
-            only_bucket: only,
-            ..ScanBounds::whole_table()
-        };
+        engine.reader.maintenance_state().update_and_notify(|state| state.stop = true);
+        let mut bounds = ScanBounds { reverse, only_bucket: only, ..ScanBounds::whole_table() };
         let mut expected = crate::engine::reverse_if_descending_scan(0..KEYS, reverse);
         while let Ok(page) = engine.scan(Table::Objects, &bounds) {
             assert!(page.more && !page.items.is_empty());
@@ -402,14 +352,8 @@ fn idle_store_repairs_corruption_found_by_compaction() {
     corrupt(&dir, &value(75));
     let (mut engine, _) = start(&dir);
     let trigger = [("level0_file_num_compaction_trigger", "2")];
-    adapter(&engine)
-        .writable_db()
-        .unwrap()
-        .set_options(&trigger)
-        .unwrap();
-    wait_until("there is a gap", || {
-        !engine.reader.lost_token_ranges().is_empty()
-    });
+    adapter(&engine).writable_db().unwrap().set_options(&trigger).unwrap();
+    wait_until("there is a gap", || !engine.reader.lost_token_ranges().is_empty());
     put(&mut engine, 0..1);
     drop(engine);
     assert_eq!(reopen_and_check(&dir, "repaired").lost_writes, None);
@@ -417,10 +361,7 @@ fn idle_store_repairs_corruption_found_by_compaction() {
 
 #[test]
 fn last_level_repair_keeps_other_sstables() {
-    let (dir, mut engine) = new_engine(DiskOptions {
-        table_bytes: 64 << 10,
-        ..options()
-    });
+    let (dir, mut engine) = new_engine(DiskOptions { table_bytes: 64 << 10, ..options() });
     put(&mut engine, 0..2_000);
     assert_eq!(compact(&engine), None);
     drop(engine);
@@ -432,10 +373,7 @@ fn last_level_repair_keeps_other_sstables() {
     let (mut before, bytes) = (files(&dir, ".sst"), file_bytes(&dir, ".sst"));
     edit(&before.remove(10), |bytes| bytes.truncate(100));
     let (engine, opened) = start(&dir);
-    assert_eq!(
-        (opened.lost_writes, engine.reader.lost_token_ranges().len()),
-        (None, 1)
-    );
+    assert_eq!((opened.lost_writes, engine.reader.lost_token_ranges().len()), (None, 1));
     assert!(before.iter().all(|file| file.exists()) && file_bytes(&dir, ".sst") < bytes);
     let lost = (0..2_000)
         .filter(|number| engine.get(Table::Objects, &key(*number)) != Ok(Some(value(*number))));
@@ -447,11 +385,7 @@ fn open_fails_and_keeps_files_if_missing_sstable_overlaps_too_many_older_rows() 
     let dir = populated_dir();
     fs::remove_file(files(&dir, ".sst").pop().unwrap()).unwrap();
     let before = files(&dir, ".sst");
-    let tiny = DiskOptions {
-        table_bytes: 1 << 10,
-        may_quarantine: false,
-        ..options()
-    };
+    let tiny = DiskOptions { table_bytes: 1 << 10, may_quarantine: false, ..options() };
     let error = DiskEngine::open(dir.path(), tiny).unwrap_err();
     assert!(matches!(error, OpenError::Corrupt { .. }), "{error}");
     assert!(before.iter().all(|file| file.exists()));
@@ -460,11 +394,7 @@ fn open_fails_and_keeps_files_if_missing_sstable_overlaps_too_many_older_rows() 
 #[test]
 fn open_completes_interrupted_engine_replacement() {
     let (dir, other) = (populated_dir(), populated_dir());
-    fs::rename(
-        other.path().join("engine"),
-        dir.path().join("engine.repaired"),
-    )
-    .unwrap();
+    fs::rename(other.path().join("engine"), dir.path().join("engine.repaired")).unwrap();
     fs::remove_file(dir.path().join("engine/CURRENT")).unwrap();
     assert_eq!(reopen_and_check(&dir, "half deleted").lost_writes, None);
 }
@@ -479,10 +409,7 @@ fn idle_store_reclaims_deleted_space() {
         (10_000..20_000, 1, None),
     ];
     let stores = cases.map(|(numbers, step, replacement)| {
-        let (dir, mut engine) = new_engine(DiskOptions {
-            table_bytes: 128 << 10,
-            ..options()
-        });
+        let (dir, mut engine) = new_engine(DiskOptions { table_bytes: 128 << 10, ..options() });
         put(&mut engine, 0..20_000);
         assert_eq!(compact(&engine), None);
         let numbers = numbers.step_by(step);
@@ -513,13 +440,7 @@ fn scan_over_deletion_markers_triggers_their_compaction() {
         cursor.status().is_ok()
     };
     assert!(!passes_few());
-    assert_eq!(
-        engine
-            .scan(Table::Objects, &ScanBounds::whole_table())
-            .unwrap()
-            .items,
-        []
-    );
+    assert_eq!(engine.scan(Table::Objects, &ScanBounds::whole_table()).unwrap().items, []);
     // The scan has asked for a flush, which the next commit schedules.
     engine.commit(&[], SyncMode::Later).unwrap();
     wait_until("the markers are gone", passes_few);
@@ -527,10 +448,7 @@ fn scan_over_deletion_markers_triggers_their_compaction() {
 
 #[test]
 fn write_stall_delays_commits_and_is_counted() {
-    let (_dir, mut engine) = new_engine(DiskOptions {
-        table_bytes: 32 << 10,
-        ..options()
-    });
+    let (_dir, mut engine) = new_engine(DiskOptions { table_bytes: 32 << 10, ..options() });
     // Any backlog stops writes.
     adapter(&engine)
         .writable_db()
@@ -565,23 +483,16 @@ fn memory_open_files_and_wal_stay_within_limits() {
     for first in (0..20_000).step_by(200) {
         put(&mut engine, first..first + 200);
     }
-    wait_until("old WALs are deleted", || {
-        file_bytes(&dir, ".log") < 3 * MIB
-    });
+    wait_until("old WALs are deleted", || file_bytes(&dir, ".log") < 3 * MIB);
     assert_eq!(compact(&engine), None);
     assert!((0..20_000).all(|number| engine.get(Table::Objects, &key(number)).unwrap().is_some()));
     let statistics = engine.reader.statistics();
     assert!(statistics.tables_by_level.iter().sum::<usize>() > 100);
-    assert!(
-        (MIB..=5 * MIB).contains(&statistics.memory_bytes),
-        "{statistics:?}"
-    );
+    assert!((MIB..=5 * MIB).contains(&statistics.memory_bytes), "{statistics:?}");
     let open = fs::read_dir("/proc/self/fd")
         .unwrap()
         .filter_map(|file| fs::read_link(file.ok()?.path()).ok());
-    let open = open
-        .filter(|path| path.starts_with(dir.path().join("engine")))
-        .count();
+    let open = open.filter(|path| path.starts_with(dir.path().join("engine"))).count();
     assert!((1..=40).contains(&open), "{open}");
 }
 
@@ -621,10 +532,7 @@ fn low_disk_reclaims_space_without_saved_estimate() {
     set(&mut engine, 0..1_900, |_| None);
     drop(engine);
     fs::remove_file(dir.path().join("engine/GARBAGE")).unwrap();
-    let low = DiskOptions {
-        disk_low_bytes: u64::MAX,
-        ..options()
-    };
+    let low = DiskOptions { disk_low_bytes: u64::MAX, ..options() };
     let _open = DiskEngine::open(dir.path(), low).unwrap();
     wait_until("the files shrink", || file_bytes(&dir, ".sst") < 500_000);
 }

@@ -33,16 +33,7 @@ pub(super) fn open(
     for path in files_with_extensions(&engine.join("keyspaces/1/tables"), &[""])? {
         let recover = || {
             let (checksum, descriptors) = (Checksum::from_raw(0), Some(descriptors.clone()));
-            Table::recover(
-                path.clone(),
-                checksum,
-                0,
-                0,
-                cache.clone(),
-                descriptors,
-                false,
-                true,
-            )
+            Table::recover(path.clone(), checksum, 0, 0, cache.clone(), descriptors, false, true)
         };
         // The leading entries that the index can reach need not be kept in memory.
         let mut indexed = 0;
@@ -63,12 +54,7 @@ pub(super) fn open(
         // The data blocks come first, and can be read in order without the index or the footer.
         let scanner = Scanner::new(&path, usize::MAX, CompressionType::Lz4, 0);
         buffered.extend(
-            scanner
-                .into_iter()
-                .flatten()
-                .map_while(Result::ok)
-                .skip(indexed)
-                .map(to_entry),
+            scanner.into_iter().flatten().map_while(Result::ok).skip(indexed).map(to_entry),
         );
     }
     for path in files_with_extensions(engine, &["jnl"])? {
@@ -127,11 +113,7 @@ struct InMemorySalvagedEntries(BTreeMap<Bytes, SalvagedEntry>);
 impl InMemorySalvagedEntries {
     fn extend(&mut self, entries: impl IntoIterator<Item = SalvagedEntry>) {
         for entry in entries {
-            if self
-                .0
-                .get(&entry.key)
-                .is_none_or(|known| known.sequence <= entry.sequence)
-            {
+            if self.0.get(&entry.key).is_none_or(|known| known.sequence <= entry.sequence) {
                 self.0.insert(entry.key.clone(), entry);
             }
         }
@@ -140,11 +122,7 @@ impl InMemorySalvagedEntries {
 
 impl SalvageSource for InMemorySalvagedEntries {
     fn scan(&self, table: u8) -> Box<dyn Iterator<Item = SalvagedEntry> + '_> {
-        Box::new(
-            self.0
-                .range(Bytes::from(vec![table])..)
-                .map(|(_, entry)| entry.clone()),
-        )
+        Box::new(self.0.range(Bytes::from(vec![table])..).map(|(_, entry)| entry.clone()))
     }
 
     fn get(&self, key: &[u8]) -> Option<(u64, Bytes)> {
@@ -158,10 +136,7 @@ fn read_journal(mut journal: &[u8], buffered: &mut InMemorySalvagedEntries) -> u
     const ZEROS: [u8; 4096] = [0; 4096];
     let mut skipped = 0;
     // fjall allocates journals ahead, so they end with zeros.
-    while !journal
-        .chunks(ZEROS.len())
-        .all(|chunk| ZEROS.starts_with(chunk))
-    {
+    while !journal.chunks(ZEROS.len()).all(|chunk| ZEROS.starts_with(chunk)) {
         if let Some((entries, rest)) = read_batch(journal) {
             buffered.extend(entries);
             journal = rest;
@@ -200,18 +175,16 @@ fn read_batch(journal: &[u8]) -> Option<(Vec<SalvagedEntry>, &[u8])> {
         .strip_prefix(TAG_BATCH_END)?
         .strip_prefix(&checksum)?
         .strip_prefix(JOURNAL_BATCH_TRAILER)?;
-    let entries = items
-        .into_iter()
-        .map(|(key, value, is_deleted, full_bytes)| {
-            let value = match full_bytes {
-                Some(bytes) => lz4_flex::decompress(value, bytes).ok()?,
-                None => value.to_vec(),
-            };
-            Some(SalvagedEntry {
-                key: Bytes::copy_from_slice(key),
-                sequence,
-                value: (!is_deleted).then(|| value.into()),
-            })
-        });
+    let entries = items.into_iter().map(|(key, value, is_deleted, full_bytes)| {
+        let value = match full_bytes {
+            Some(bytes) => lz4_flex::decompress(value, bytes).ok()?,
+            None => value.to_vec(),
+        };
+        Some(SalvagedEntry {
+            key: Bytes::copy_from_slice(key),
+            sequence,
+            value: (!is_deleted).then(|| value.into()),
+        })
+    });
     Some((entries.collect::<Option<_>>()?, rest))
 }

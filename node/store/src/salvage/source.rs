@@ -39,10 +39,7 @@ impl FirstErrorPerFile {
     }
 
     pub(crate) fn errors_by_file(&self) -> BTreeMap<String, String> {
-        self.0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 

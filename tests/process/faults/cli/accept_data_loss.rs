@@ -40,33 +40,19 @@ fn lost_keys_fail_until_accept_loss_and_then_read_as_absent(engine: &str) {
         dev.ok(&["put", "default", &key.to_string(), &value(key)]);
     }
     dev.ok(&["compact"]);
-    assert_eq!(
-        dev.ok(&["accept-loss", "n1"]).json["accepted"].to_string(),
-        "{}"
-    );
+    assert_eq!(dev.ok(&["accept-loss", "n1"]).json["accepted"].to_string(), "{}");
     corrupt_largest_table(&dev);
-    let is_reported = || {
-        dev.run(&["cluster", "status"])
-            .json
-            .to_string()
-            .contains("quorate accept-loss n1")
-    };
+    let is_reported =
+        || dev.run(&["cluster", "status"]).json.to_string().contains("quorate accept-loss n1");
     let scrubbed = dev.run(&["scrub", "--wait"]);
     assert_eq!(scrubbed.exit, 1, "{}", scrubbed.json);
-    assert!(
-        scrubbed.json["data_loss"]
-            .to_string()
-            .contains("quorate accept-loss n1")
-    );
+    assert!(scrubbed.json["data_loss"].to_string().contains("quorate accept-loss n1"));
 
     let get = |key: usize| dev.run(&["get", "default", &key.to_string()]);
     let lost: Vec<usize> = (0..KEYS).filter(|key| get(*key).exit != 0).collect();
     assert!(!lost.is_empty() && lost.len() < KEYS / 2, "{lost:?}");
     let error = get(lost[0]).json.to_string();
-    assert!(
-        error.contains("unavailable") && error.contains("accept-loss"),
-        "{error}"
-    );
+    assert!(error.contains("unavailable") && error.contains("accept-loss"), "{error}");
     assert_ne!(dev.run(&["verify"]).exit, 0);
     assert_eq!(dev.run(&["accept-loss", "n1"]).exit, 2);
     assert!(is_reported());
@@ -111,21 +97,10 @@ fn strong_and_query_errors_in_lost_range_suggest_accept_loss() {
     let file = fs::OpenOptions::new().write(true).open(path).unwrap();
     file.write_all_at(b"corrupt", bytes - 7).unwrap();
     dev.node("start", 1);
-    for line in [
-        "get strong k",
-        "put strong k v",
-        "items sorted k",
-        "find default name x",
-    ] {
+    for line in ["get strong k", "put strong k v", "items sorted k", "find default name x"] {
         wait_until(line, || {
-            let error = dev
-                .run(&words(&format!("{line} --timeout 1s")))
-                .json
-                .to_string();
-            error
-                .contains("quorate accept-loss")
-                .then_some(())
-                .ok_or(error)
+            let error = dev.run(&words(&format!("{line} --timeout 1s"))).json.to_string();
+            error.contains("quorate accept-loss").then_some(()).ok_or(error)
         });
     }
 }

@@ -13,9 +13,7 @@ fn write_file(dev: &DevCluster, day: &str, count: usize, tail: &str) {
 }
 
 fn swap_args(file: &str) -> [&str; 8] {
-    [
-        "import", "default", file, "--swap", "--format", "jsonl", "--key", "id",
-    ]
+    ["import", "default", file, "--swap", "--format", "jsonl", "--key", "id"]
 }
 
 fn bulk_loads(dev: &DevCluster) -> Value {
@@ -43,14 +41,7 @@ async fn indexes_and_feeds_follow_bulk_load_and_its_rollback() {
     let cursor = bucket.feed().next().await.unwrap().cursor;
     let session = client.session().bucket("default");
     session.get("k0").send().await.unwrap();
-    let rest = bucket
-        .find("by-day")
-        .limit(1)
-        .page()
-        .await
-        .unwrap()
-        .next
-        .unwrap();
+    let rest = bucket.find("by-day").limit(1).page().await.unwrap().next.unwrap();
 
     dev.ok(&swap_args("tuesday"));
     let rest = bucket.find("by-day").after(&rest).page().await.unwrap();
@@ -60,21 +51,10 @@ async fn indexes_and_feeds_follow_bulk_load_and_its_rollback() {
     session.put("k0", "{}").send().await.unwrap();
     dev.ok(&words("bucket rollback default"));
     assert_eq!([indexed().await, key_count(&dev, "default")], [5, 5]);
-    let error = bucket
-        .feed()
-        .cursor(Some(&cursor))
-        .next()
-        .await
-        .unwrap_err();
+    let error = bucket.feed().cursor(Some(&cursor)).next().await.unwrap_err();
     assert_eq!(error.code().as_str(), "resync");
 
-    assert_eq!(
-        key_count(
-            &dev,
-            bulk_loads(&dev)["kept"][0]["contents"].as_str().unwrap()
-        ),
-        3
-    );
+    assert_eq!(key_count(&dev, bulk_loads(&dev)["kept"][0]["contents"].as_str().unwrap()), 3);
     dev.fails(2, "invalid_argument", &words("bucket free default"));
     dev.ok(&words("bucket free default --yes"));
     assert_eq!(bulk_loads(&dev), Value::Null);
@@ -91,45 +71,19 @@ fn bulk_load_rejects_bad_input_and_can_be_rerun_after_kill() {
     dev.fails(2, "invalid_argument", &swap_args("empty"));
     let expired = json!({ "key": "k", "siblings": [{ "value": "v", "expires_at_ms": 1 }] });
     write_file(&dev, "expired", 0, &format!("{expired}\n"));
-    dev.fails(
-        2,
-        "invalid_argument",
-        &words("import default expired --swap"),
-    );
-    fs::write(
-        dev.dir.path().join("cut"),
-        [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 3],
-    )
-    .unwrap();
+    dev.fails(2, "invalid_argument", &words("import default expired --swap"));
+    fs::write(dev.dir.path().join("cut"), [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 3]).unwrap();
     assert!(!dev.output(&swap_args("cut")).status.success());
-    assert_eq!(
-        (bulk_loads(&dev), key_count(&dev, "default")),
-        (Value::Null, 1)
-    );
+    assert_eq!((bulk_loads(&dev), key_count(&dev, "default")), (Value::Null, 1));
     dev.ok(&words("bucket create locks --mode strong"));
-    dev.fails(
-        2,
-        "invalid_argument",
-        &words("import locks long --key id --swap"),
-    );
+    dev.fails(2, "invalid_argument", &words("import locks long --key id --swap"));
 
-    let mut piped = dev
-        .command(&swap_args("-"))
-        .stdin(Stdio::piped())
-        .spawn()
-        .unwrap();
+    let mut piped = dev.command(&swap_args("-")).stdin(Stdio::piped()).spawn().unwrap();
     let _open_stdin = piped.stdin.take();
-    wait_until("the bulk load is open", || {
-        bulk_loads(&dev)["open"].is_object()
-    });
+    wait_until("the bulk load is open", || bulk_loads(&dev)["open"].is_object());
     let rejection = wait_until("writes are rejected", || {
-        let put = dev
-            .text_command(&words("delete default absent --timeout 1s"))
-            .output()
-            .unwrap();
-        String::from_utf8(put.stderr)
-            .ok()
-            .filter(|stderr| stderr.contains("bulk load"))
+        let put = dev.text_command(&words("delete default absent --timeout 1s")).output().unwrap();
+        String::from_utf8(put.stderr).ok().filter(|stderr| stderr.contains("bulk load"))
     });
     assert!(!rejection.contains("cluster status"), "{rejection}");
     signal(piped.id(), "TERM");
@@ -144,22 +98,13 @@ fn bulk_load_rejects_bad_input_and_can_be_rerun_after_kill() {
             dev.run_on(node, &["cluster", "status"]).json["nodes"][2]["state"] == "down"
         });
     }
-    let mut import = dev
-        .command(&swap_args("long"))
-        .stderr(Stdio::null())
-        .spawn()
-        .unwrap();
-    wait_until("the bulk load is open", || {
-        bulk_loads(&dev)["open"].is_object()
-    });
+    let mut import = dev.command(&swap_args("long")).stderr(Stdio::null()).spawn().unwrap();
+    wait_until("the bulk load is open", || bulk_loads(&dev)["open"].is_object());
     import.kill().unwrap();
     import.wait().unwrap();
     dev.fails(5, "unavailable", &words("put default new 1"));
     dev.node("start", 3);
-    assert_eq!(
-        dev.ok(&swap_args("long")).json["kept"][0]["may_have_late_writes"],
-        true
-    );
+    assert_eq!(dev.ok(&swap_args("long")).json["kept"][0]["may_have_late_writes"], true);
     assert_eq!(key_count(&dev, "default"), 1_500);
     dev.fails(6, "conflict", &words("bucket cancel-load default"));
 }

@@ -14,9 +14,7 @@ use serde_json::json;
 fn corrupt_file(file: &Path) {
     let mut bytes = fs::read(file).unwrap();
     let middle = bytes.len() / 2;
-    bytes[middle..middle + 30]
-        .iter_mut()
-        .for_each(|byte| *byte ^= 4);
+    bytes[middle..middle + 30].iter_mut().for_each(|byte| *byte ^= 4);
     fs::write(file, bytes).unwrap();
 }
 
@@ -29,18 +27,13 @@ fn full_and_incremental_backups_round_trip() {
     assert!(imported.status.success());
     dev.ok(&["put", "default", "k1", "sibling"]);
     dev.ok(&["put", "default", "6279", "ff00", "--hex", "--ttl", "1h"]);
-    dev.ok(&[
-        "bucket", "create", "counters", "--mode", "strong", "--ttl", "1h",
-    ]);
+    dev.ok(&["bucket", "create", "counters", "--mode", "strong", "--ttl", "1h"]);
     dev.ok(&["increment", "counters", "visits", "7"]);
     dev.ok(&["bucket", "create", "last", "--mode", "lww"]);
     dev.ok(&["put", "last", "k", "v"]);
 
     let backup = dev.ok(&["backup", "monday"]).json;
-    assert_eq!(
-        (&backup["keys"], &backup["siblings"]),
-        (&json!(3_003), &json!(3_004))
-    );
+    assert_eq!((&backup["keys"], &backup["siblings"]), (&json!(3_003), &json!(3_004)));
     dev.fails(2, "invalid_argument", &["backup", "monday"]);
     let verified = dev.ok(&["backup", "verify", "monday"]).json;
     for field in ["keys", "siblings", "bytes", "damaged"] {
@@ -77,9 +70,7 @@ fn full_and_incremental_backups_round_trip() {
     dev.ok(&["delete", "counters", "visits"]);
     let before = export(&dev, "default");
     dev.fails(6, "conflict", &["restore", "tuesday"]);
-    let dry = dev
-        .ok(&["restore", "tuesday", "--replace", "--dry-run"])
-        .json;
+    let dry = dev.ok(&["restore", "tuesday", "--replace", "--dry-run"]).json;
     let row = |json: &serde_json::Value, at: usize| {
         let row = &json["buckets"][at];
         ["added", "replaced", "same", "kept"].map(|field| row[field].as_u64().unwrap())
@@ -89,10 +80,7 @@ fn full_and_incremental_backups_round_trip() {
     let merged = dev.ok(&["restore", "tuesday", "--merge"]).json;
     assert_eq!(row(&merged, 0), [1, 0, 0, 0], "a deleted counter is back");
     assert_eq!(row(&merged, 1), [1, 0, 2_998, 1], "the newer value stays");
-    assert_eq!(
-        dev.ok(&["get", "default", "k4"]).values(),
-        ["newer", "value 4"]
-    );
+    assert_eq!(dev.ok(&["get", "default", "k4"]).values(), ["newer", "value 4"]);
     dev.ok(&["restore", "tuesday", "--replace"]);
     assert!(export(&dev, "default") == expected);
     assert_eq!(dev.ok(&["get", "counters", "visits"]).values(), ["7"]);
@@ -103,9 +91,7 @@ fn full_and_incremental_backups_round_trip() {
     assert_eq!(dev.ok(&["get", "again", "visits"]).values(), ["7"]);
 
     // Siblings cannot be restored into a last-write-wins bucket.
-    let other = [
-        "restore", "monday", "--bucket", "default", "--as", "last", "--merge",
-    ];
+    let other = ["restore", "monday", "--bucket", "default", "--as", "last", "--merge"];
     dev.fails(2, "invalid_argument", &other);
 }
 
@@ -176,13 +162,8 @@ fn backup_to_failing_target_never_appears_complete() {
     // The backups wait for the stopped third node, while the test breaks their target directories.
     dev.node("stop", 3);
     let running = ["gone", "blocked"].map(|name| {
-        let backup = dev
-            .command(&["backup", name])
-            .stdout(Stdio::piped())
-            .spawn();
-        wait_until("the backup has begun", || {
-            path(name).join("unfinished.json").exists()
-        });
+        let backup = dev.command(&["backup", name]).stdout(Stdio::piped()).spawn();
+        wait_until("the backup has begun", || path(name).join("unfinished.json").exists());
         (name, backup)
     });
     fs::remove_dir_all(path("gone")).unwrap();
@@ -191,12 +172,7 @@ fn backup_to_failing_target_never_appears_complete() {
     for (name, backup) in running {
         let failed = parse_output(&backup.unwrap().wait_with_output().unwrap());
         assert_ne!(failed.exit, 0);
-        assert!(
-            failed.json["error"]["message"]
-                .as_str()
-                .unwrap()
-                .contains(name)
-        );
+        assert!(failed.json["error"]["message"].as_str().unwrap().contains(name));
         assert_ne!(dev.run(&["backup", "verify", name]).exit, 0);
     }
     fs::remove_dir(path("blocked/all.1.jsonl.gz")).unwrap();
@@ -208,18 +184,9 @@ fn backup_to_failing_target_never_appears_complete() {
 fn corrupt_backup_reports_lost_keys_and_restores_intact_ones() {
     let dev = DevCluster::start();
     // Lines that compress badly, so that there are several blocks.
-    let line = |n: u32| {
-        format!(
-            "k{n}\t{}\n",
-            blake3::hash(&n.to_le_bytes()).to_hex().repeat(20)
-        )
-    };
+    let line = |n: u32| format!("k{n}\t{}\n", blake3::hash(&n.to_le_bytes()).to_hex().repeat(20));
     let lines: String = (0..1_000).map(line).collect();
-    assert!(
-        dev.run_with_stdin(&["import", "default", "-"], lines.as_bytes())
-            .status
-            .success()
-    );
+    assert!(dev.run_with_stdin(&["import", "default", "-"], lines.as_bytes()).status.success());
     dev.ok(&["backup", "b"]);
     let expected = export(&dev, "default");
     let file = |name: &str| dev.dir.path().join("b").join(name);
@@ -232,10 +199,7 @@ fn corrupt_backup_reports_lost_keys_and_restores_intact_ones() {
     assert!((1..500).contains(&corrupt), "{corrupt}");
     assert_eq!(verified.json["keys"], 1_000 - corrupt);
     let restored = dev.run(&[&copy[..], &["most"]].concat());
-    assert_eq!(
-        (restored.exit, &restored.json["damaged"]),
-        (1, &verified.json["damaged"])
-    );
+    assert_eq!((restored.exit, &restored.json["damaged"]), (1, &verified.json["damaged"]));
     let most = export(&dev, "most");
     assert_eq!(most.len(), 1_000 - corrupt);
     assert!(most.iter().all(|line| expected.binary_search(line).is_ok()));
@@ -249,25 +213,13 @@ fn corrupt_backup_reports_lost_keys_and_restores_intact_ones() {
     dev.fails(1, "internal", &["backup", "next", "--since", "b"]);
 
     fs::remove_file(file("default.1.jsonl.gz")).unwrap();
-    assert_eq!(
-        dev.run(&["backup", "verify", "b"]).json["damaged_unnamed"],
-        1_000
-    );
+    assert_eq!(dev.run(&["backup", "verify", "b"]).json["damaged_unnamed"], 1_000);
     let manifest = fs::read_to_string(file("backup.json")).unwrap();
-    fs::write(
-        file("backup.json"),
-        manifest.replace(r#""n": 3"#, r#""n": 2"#),
-    )
-    .unwrap();
+    fs::write(file("backup.json"), manifest.replace(r#""n": 3"#, r#""n": 2"#)).unwrap();
     dev.fails(1, "internal", &["restore", "b", "--merge"]);
     fs::write(file("backup.json"), r#"{"format":99}"#).unwrap();
     let newer = dev.fails(2, "invalid_argument", &["restore", "b"]);
-    assert!(
-        newer.json["error"]["message"]
-            .as_str()
-            .unwrap()
-            .contains("newer release")
-    );
+    assert!(newer.json["error"]["message"].as_str().unwrap().contains("newer release"));
     dev.fails(3, "not_found", &["restore", "nowhere"]);
 }
 
@@ -277,27 +229,16 @@ fn interrupted_backup_resumes() {
     let value = dev.dir.path().join("value");
     for n in 0..40_u32 {
         let mut bytes = vec![0; 1 << 20];
-        blake3::Hasher::new()
-            .update(&n.to_le_bytes())
-            .finalize_xof()
-            .fill(&mut bytes);
+        blake3::Hasher::new().update(&n.to_le_bytes()).finalize_xof().fill(&mut bytes);
         fs::write(&value, bytes).unwrap();
-        dev.ok(&[
-            "put",
-            "default",
-            &format!("k{n}"),
-            "--file",
-            value.to_str().unwrap(),
-        ]);
+        dev.ok(&["put", "default", &format!("k{n}"), "--file", value.to_str().unwrap()]);
     }
     let folder = dev.dir.path().join("b");
     wait_until("a backup is killed before it ends", || {
         let _ = fs::remove_dir_all(&folder);
         let mut first = dev.command(&["backup", "b"]);
         let mut first = first.stdout(Stdio::null()).spawn().unwrap();
-        wait_until("the backup has begun", || {
-            folder.join("default.1.keys.gz").exists()
-        });
+        wait_until("the backup has begun", || folder.join("default.1.keys.gz").exists());
         signal(first.id(), "STOP");
         // A second backup to the same directory is rejected, because it would write the same files.
         dev.fails(2, "invalid_argument", &["backup", "b"]);
@@ -317,10 +258,7 @@ fn interrupted_backup_resumes() {
     let ring = small.ok(&["ring", "show"]).json;
     assert_eq!(ring["partitions"].as_array().unwrap().len(), 128);
     let backup = dev.dir.path().join("b");
-    assert_eq!(
-        small.ok(&["restore", backup.to_str().unwrap()]).json["keys"],
-        40
-    );
+    assert_eq!(small.ok(&["restore", backup.to_str().unwrap()]).json["keys"], 40);
     assert!(export(&small, "default") == export(&dev, "default"));
     let since = ["backup", "next", "--since", backup.to_str().unwrap()];
     small.fails(2, "invalid_argument", &since);
@@ -331,10 +269,7 @@ fn interrupted_backup_resumes() {
     // The files of a backup can be imported as well.
     small.ok(&["bucket", "create", "import"]);
     let file = backup.join("default.1.jsonl.gz");
-    assert_eq!(
-        small.ok(&["import", "import", file.to_str().unwrap()]).json["failed"],
-        0
-    );
+    assert_eq!(small.ok(&["import", "import", file.to_str().unwrap()]).json["failed"], 0);
 }
 
 #[test]
@@ -378,13 +313,7 @@ fn fencing_tokens_increase_across_restore() {
     let take = |dev: &DevCluster, lock: &str| {
         let taken = dev.ok(&["put", "locks", lock, "holder", "--if-absent"]);
         let version = taken.json["version"].as_u64().unwrap();
-        dev.ok(&[
-            "delete",
-            "locks",
-            lock,
-            "--if-version",
-            &version.to_string(),
-        ]);
+        dev.ok(&["delete", "locks", lock, "--if-version", &version.to_string()]);
         version
     };
     let create = ["bucket", "create", "locks", "--mode", "strong"];
@@ -409,10 +338,7 @@ fn fencing_tokens_increase_across_restore() {
         assert!(held.json["version"].as_u64().unwrap() > highest);
         new.ok(&["delete", "locks", "held", "--if-match", held.context()]);
         let token = take(&new, "free");
-        assert!(
-            token > highest && token < 1 << 53,
-            "{token} after {highest}"
-        );
+        assert!(token > highest && token < 1 << 53, "{token} after {highest}");
         highest = token;
     }
 }

@@ -79,13 +79,7 @@ fn randomly_merged_data_survives_backup_and_restore() {
     let rng = &mut Pcg64Mcg::seed_from_u64(1);
     create_buckets(&dev);
     for mode in ["siblings", "document"] {
-        dev.ok(&[
-            "bucket",
-            "set",
-            mode,
-            "--siblings-max=2",
-            "--siblings-warn=2",
-        ]);
+        dev.ok(&["bucket", "set", mode, "--siblings-max=2", "--siblings-warn=2"]);
     }
     dev.ok(&words("bucket set counter --ttl 1h"));
     dev.ok(&words("bucket set document --r 1"));
@@ -107,16 +101,8 @@ fn randomly_merged_data_survives_backup_and_restore() {
     let expected = export_all(&dev);
     assert!(expected.iter().all(|lines| lines.len() == 8));
     assert!(expected[1].iter().any(|line| line.len() > 2_000_000));
-    assert!(
-        expected[1]
-            .iter()
-            .any(|line| line.matches(":0").count() > 1_024)
-    );
-    assert!(
-        expected[3]
-            .iter()
-            .any(|line| line.matches("image/png").count() > 2)
-    );
+    assert!(expected[1].iter().any(|line| line.matches(":0").count() > 1_024));
+    assert!(expected[3].iter().any(|line| line.matches("image/png").count() > 2));
     dev.ok(&words("backup b"));
     dev.ok(&words("backup verify b"));
     let other = DevCluster::with_nodes(1);
@@ -128,21 +114,13 @@ fn randomly_merged_data_survives_backup_and_restore() {
 fn keys_over_bucket_limits_survive_backup_and_restore() {
     let dev = DevCluster::with_nodes(1);
     create_buckets(&dev);
-    let siblings: Vec<_> = (0..1_500)
-        .map(|n| json!({"value": n.to_string()}))
-        .collect();
-    import(
-        &dev,
-        "siblings",
-        [json!({"key": "many", "siblings": siblings})],
-    );
+    let siblings: Vec<_> = (0..1_500).map(|n| json!({"value": n.to_string()})).collect();
+    import(&dev, "siblings", [json!({"key": "many", "siblings": siblings})]);
     // Each conflict's path repeats the long field name, so the exported line exceeds 2 MB.
     let name = "\u{1}".repeat(64);
     let fields: Map<_, _> = (0..5_000).map(|n| (n.to_string(), json!(1))).collect();
-    let conflicts: Map<_, _> = fields
-        .keys()
-        .map(|field| (format!("/{name}/{field}"), json!([2])))
-        .collect();
+    let conflicts: Map<_, _> =
+        fields.keys().map(|field| (format!("/{name}/{field}"), json!([2]))).collect();
     let value = json!({name: fields}).to_string();
     let wide = json!({"key": "wide", "siblings": [{"value": value}], "conflicts": conflicts});
     let others = (0..20).map(|n| json!({"key": n.to_string(), "siblings": [{"value": "{}"}]}));
@@ -165,18 +143,13 @@ fn keys_over_bucket_limits_survive_backup_and_restore() {
 fn overwrite_keys(dev: &DevCluster, rng: &mut Pcg64Mcg, share: f64) {
     for mode in MODES {
         let lines = (0..100).filter_map(|key| {
-            let count = if mode == "siblings" {
-                rng.random_range(1..4)
-            } else {
-                1
-            };
+            let count = if mode == "siblings" { rng.random_range(1..4) } else { 1 };
             let values = (0..count).map(|_| match mode {
                 "document" => Value::from(random_object(rng, 1)).to_string(),
                 _ => rng.random::<i32>().to_string(),
             });
             let siblings: Vec<_> = values.map(|value| json!({"value": value})).collect();
-            rng.random_bool(share)
-                .then(|| json!({"key": key.to_string(), "siblings": siblings}))
+            rng.random_bool(share).then(|| json!({"key": key.to_string(), "siblings": siblings}))
         });
         import(dev, mode, lines);
     }
@@ -186,12 +159,7 @@ fn overwrite_keys(dev: &DevCluster, rng: &mut Pcg64Mcg, share: f64) {
 fn killed_or_concurrent_backups_and_restores_stay_correct() {
     let dev = DevCluster::start();
     let rng = &mut Pcg64Mcg::seed_from_u64(2);
-    let spawn = |line: &str| {
-        dev.command(&words(line))
-            .stdout(Stdio::null())
-            .spawn()
-            .unwrap()
-    };
+    let spawn = |line: &str| dev.command(&words(line)).stdout(Stdio::null()).spawn().unwrap();
     let kill_within = |line: &str, time: Duration, rng: &mut Pcg64Mcg| {
         let mut child = spawn(line);
         sleep(time.mul_f64(rng.random()));
@@ -214,10 +182,7 @@ fn killed_or_concurrent_backups_and_restores_stay_correct() {
         for mut child in [spawn(&backup), spawn(&backup)] {
             assert!(matches!(child.wait().unwrap().code(), Some(0 | 2)));
         }
-        assert_eq!(
-            dev.ok(&["backup", "verify", &format!("b{round}")]).json["keys"],
-            500
-        );
+        assert_eq!(dev.ok(&["backup", "verify", &format!("b{round}")]).json["keys"], 500);
 
         let restore = format!("restore b{round} --replace");
         overwrite_keys(&dev, rng, 0.5);

@@ -21,21 +21,14 @@ fn tsv_lines(keys: usize) -> String {
 
 /// Checks that the bucket's TSV export has exactly these lines, which also rules out siblings.
 fn assert_exports(dev: &DevCluster, bucket: &str, lines: &str) {
-    let exported = dev
-        .text_command(&["export", bucket, "--format", "tsv"])
-        .output();
+    let exported = dev.text_command(&["export", bucket, "--format", "tsv"]).output();
     let exported = String::from_utf8(exported.unwrap().stdout).unwrap();
     let [found, expected] = [exported.as_str(), lines].map(|text| {
         let mut lines: Vec<&str> = text.lines().collect();
         lines.sort_unstable();
         lines
     });
-    assert!(
-        found == expected,
-        "{} of {} lines",
-        found.len(),
-        expected.len()
-    );
+    assert!(found == expected, "{} of {} lines", found.len(), expected.len());
 }
 
 /// Starts an import into `default`, and waits until it has written its first line.
@@ -56,10 +49,7 @@ fn import_fails_if_input_file_changes() {
     let child = start_import(&dev, &words("import default in --concurrency 1"));
     fs::write(dev.dir.path().join("in"), tsv_lines(1)).unwrap();
     let failed = parse_output(&child.wait_with_output().unwrap());
-    assert!(
-        failed.json.to_string().contains("has changed"),
-        "{failed:?}"
-    );
+    assert!(failed.json.to_string().contains("has changed"), "{failed:?}");
 }
 
 #[test]
@@ -71,15 +61,9 @@ fn killed_restore_rechecks_every_key() {
     dev.ok(&words("backup saved"));
     let mut restored = String::new();
     wait_until("a restore is killed before its end", || {
-        let mut restore = dev
-            .command(&words("restore saved --as copy"))
-            .spawn()
-            .unwrap();
+        let mut restore = dev.command(&words("restore saved --as copy")).spawn().unwrap();
         wait_until("a part is restored", || {
-            let listed = dev
-                .text_command(&words("keys copy --limit 1"))
-                .output()
-                .unwrap();
+            let listed = dev.text_command(&words("keys copy --limit 1")).output().unwrap();
             restored = String::from_utf8(listed.stdout).unwrap();
             !restored.trim().is_empty()
         });
@@ -94,10 +78,7 @@ fn killed_restore_rechecks_every_key() {
     });
     dev.fails(6, "conflict", &words("restore saved")); // Another bucket is not partly restored.
     dev.ok(&["delete", "copy", restored.trim()]);
-    assert_eq!(
-        dev.ok(&words("restore saved --as copy")).json["keys"],
-        8 * KEYS
-    );
+    assert_eq!(dev.ok(&words("restore saved --as copy")).json["keys"], 8 * KEYS);
     assert_exports(&dev, "copy", &text);
     dev.fails(6, "conflict", &words("restore saved --as copy"));
 }
@@ -155,10 +136,8 @@ fn swap_import_stays_hidden_and_resumes_after_kill_and_full_disk() {
 fn cancelled_or_failed_bulk_load_is_cleaned_up_despite_full_disk() {
     let dev = DevCluster::with_nodes(1);
     fs::write(dev.dir.path().join("in"), tsv_lines(KEYS)).unwrap();
-    let mut child = start_import(
-        &dev,
-        &words("import default in --format tsv --swap --concurrency 1"),
-    );
+    let mut child =
+        start_import(&dev, &words("import default in --format tsv --swap --concurrency 1"));
     child.kill().unwrap();
     child.wait().unwrap();
     with_full_disk(&dev, || {
@@ -197,11 +176,7 @@ fn export_lists_each_key_once_despite_stale_replica() {
 fn import_memory_stays_below_input_size() {
     let dev = DevCluster::with_nodes(1);
     let mut import = dev.command(&words("import default - --format tsv"));
-    let mut child = import
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
+    let mut child = import.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let mut input = child.stdin.take().unwrap();
     let value = "v".repeat(1 << 20);
     for number in 0..300 {
@@ -209,10 +184,7 @@ fn import_memory_stays_below_input_size() {
     }
     let status = fs::read_to_string(format!("/proc/{}/status", child.id())).unwrap();
     drop(input);
-    assert_eq!(
-        parse_output(&child.wait_with_output().unwrap()).json["imported"],
-        300
-    );
+    assert_eq!(parse_output(&child.wait_with_output().unwrap()).json["imported"], 300);
     let peak = status.split_once("VmHWM:").unwrap().1;
     let kib: usize = peak.split_whitespace().next().unwrap().parse().unwrap();
     assert!(kib < 256 << 10, "{kib} KiB");

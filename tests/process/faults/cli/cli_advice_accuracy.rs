@@ -56,10 +56,7 @@ fn blocked_ring_change_names_dead_node_and_advice_unblocks_it() {
     let n1 = dev.address(1);
     let wait = ["ring", "wait", "--timeout", "2s", "--pin", "--node", &n1];
     let late = dev.fails(4, "unknown_outcome", &wait).json.to_string();
-    assert!(
-        late.contains("down: n3. ") && !late.contains("n2"),
-        "{late}"
-    );
+    assert!(late.contains("down: n3. ") && !late.contains("n2"), "{late}");
 
     for stage in [&["remove", "n3", "--dead"][..], &["join", "n4"]] {
         dev.ok(&[&["ring", "stage"], stage].concat());
@@ -67,10 +64,7 @@ fn blocked_ring_change_names_dead_node_and_advice_unblocks_it() {
         dev.ok(&["ring", "wait"]);
     }
     assert_eq!(dev.ok(&["get", "default", "k", "--r", "3"]).values(), ["v"]);
-    assert!(
-        transferred_bytes(&dev, 4) > 0,
-        "transfers before the first scrape are counted"
-    );
+    assert!(transferred_bytes(&dev, 4) > 0, "transfers before the first scrape are counted");
 }
 
 #[test]

@@ -23,20 +23,15 @@ fn fill(dev: &DevCluster, bucket: &str) {
     for key in 0..KEYS {
         let mut bytes = [0; 10_000];
         let mut hasher = blake3::Hasher::new();
-        hasher
-            .update(&key.to_le_bytes())
-            .finalize_xof()
-            .fill(&mut bytes);
+        hasher.update(&key.to_le_bytes()).finalize_xof().fill(&mut bytes);
         write!(lines, "{key}\t").unwrap();
         for byte in bytes {
             write!(lines, "{byte:02x}").unwrap();
         }
         lines.push('\n');
     }
-    let imported = dev.run_with_stdin(
-        &["import", bucket, "-", "--format", "tsv"],
-        lines.as_bytes(),
-    );
+    let imported =
+        dev.run_with_stdin(&["import", bucket, "-", "--format", "tsv"], lines.as_bytes());
     assert!(imported.status.success(), "{imported:?}");
     dev.ok(&["cluster", "wait-converged"]);
 }
@@ -58,9 +53,7 @@ fn wait_until_intact(dev: &DevCluster) {
     wait_until("all copies are intact", || {
         dev.run(&["scrub", "--wait"]).result()?;
         let verified = dev.run(&["verify"]).result()?;
-        (verified["records"] == 3 * KEYS)
-            .then_some(())
-            .ok_or(verified)
+        (verified["records"] == 3 * KEYS).then_some(()).ok_or(verified)
     });
 }
 
@@ -107,13 +100,10 @@ fn corrupt_blocks_are_refetched_once_other_replicas_are_up(engine: &str) {
         corrupt_block(&dev, number);
     }
     dev.ok(&["scrub"]);
-    wait_until("both nodes report a gap", || {
-        gap_count(&dev, 1) > 0 && gap_count(&dev, 2) > 0
-    });
+    wait_until("both nodes report a gap", || gap_count(&dev, 1) > 0 && gap_count(&dev, 2) > 0);
     wait_until("the log names the missing replica", || {
         let log = fs::read_to_string(dev.path("node1/node.log")).unwrap();
-        log.lines()
-            .any(|line| line.contains("cannot be rebuilt") && line.contains("n3"))
+        log.lines().any(|line| line.contains("cannot be rebuilt") && line.contains("n3"))
     });
     wait_until("the status names the missing replica", || {
         stdout_of(&dev, "cluster status")
@@ -124,12 +114,7 @@ fn corrupt_blocks_are_refetched_once_other_replicas_are_up(engine: &str) {
     let outside = (0..KEYS)
         .map(|number| format!("meanwhile{number}"))
         .find(|key| dev.run(&["get", "default", key]).exit == 3);
-    dev.ok(&[
-        "put",
-        "default",
-        &outside.expect("most keys are available"),
-        "v",
-    ]);
+    dev.ok(&["put", "default", &outside.expect("most keys are available"), "v"]);
 
     dev.node("start", 3);
     wait_until("all copies are intact", || {
@@ -167,10 +152,7 @@ fn single_node_rejects_reads_of_lost_keys_until_accept_loss(engine: &str) {
     let get = |key: &usize| dev.run(&["get", "default", &key.to_string()]).exit;
     let lost: Vec<_> = (0..KEYS).filter(|key| get(key) != 0).collect();
     assert!((1..10).contains(&lost.len()), "{lost:?}");
-    assert!(
-        lost.iter().all(|key| get(key) != 3),
-        "a lost key counts as absent"
-    );
+    assert!(lost.iter().all(|key| get(key) != 3), "a lost key counts as absent");
     dev.ok(&words("accept-loss n1 --yes"));
     wait_until("the lost keys are absent", || {
         gap_count(&dev, 1) == 0 && lost.iter().all(|key| get(key) == 3)
@@ -184,15 +166,12 @@ fn truncated_wal_is_detected_and_rebuilt(engine: &str) {
     let before = export(&dev, "default");
     dev.node("kill", 1);
     let mut logs = list_files(&dev, 1, |path| {
-        path.extension()
-            .is_some_and(|kind| kind == "jnl" || kind == "log")
+        path.extension().is_some_and(|kind| kind == "jnl" || kind == "log")
     });
     let log = OpenOptions::new().write(true).open(logs.pop().unwrap().1);
     log.unwrap().set_len(500_000).unwrap();
     dev.node("start", 1);
-    wait_until("n1 logs the loss", || {
-        dev.log(1).contains("has lost acknowledged writes")
-    });
+    wait_until("n1 logs the loss", || dev.log(1).contains("has lost acknowledged writes"));
     wait_until_intact(&dev);
     assert!(export(&dev, "default") == before, "the data has changed");
 }
@@ -212,9 +191,7 @@ fn full_file_system_accepts_deletes_and_recovers_without_restart(engine: &str) {
     let script = "cd quorate-dev/node1 && mkdir small && mount -t tmpfs -o size=650m none small && \
         cp -r data small && \"$0\" dev node start 1 --dir ..";
     let mut start = dev.program(Path::new("unshare"));
-    start
-        .args(["--map-root-user", "--mount", "sh", "-c", script])
-        .arg(quorate());
+    start.args(["--map-root-user", "--mount", "sh", "-c", script]).arg(quorate());
     assert!(start.status().unwrap().success());
 
     // The tmpfs is mounted only in the node's namespace, so access it through /proc.

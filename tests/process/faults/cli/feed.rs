@@ -8,11 +8,8 @@ use quorate_harness::{DevCluster, http::metrics, parse_output, signal, wait_unti
 fn lines(dev: &DevCluster, line: &str) -> Vec<String> {
     let output = dev.output(&words(line));
     assert!(output.status.success(), "{line}: {output:?}");
-    let mut lines: Vec<_> = String::from_utf8(output.stdout)
-        .unwrap()
-        .lines()
-        .map(str::to_owned)
-        .collect();
+    let mut lines: Vec<_> =
+        String::from_utf8(output.stdout).unwrap().lines().map(str::to_owned).collect();
     lines.sort_unstable();
     lines.dedup();
     lines
@@ -42,25 +39,14 @@ fn feed_prints_snapshot_and_resumes_from_cursor_file() {
     dev.node("kill", 2);
     dev.ok(&words("delete default 7"));
     dev.ok(&words("put default new value"));
-    let changes = [
-        r#"{"key":"7","siblings":[]}"#,
-        r#"{"key":"new","siblings":[{"value":"value"}]}"#,
-    ];
+    let changes =
+        [r#"{"key":"7","siblings":[]}"#, r#"{"key":"new","siblings":[{"value":"value"}]}"#];
     let printed = lines(&dev, follow);
-    assert!(
-        changes
-            .iter()
-            .all(|change| printed.contains(&(*change).to_owned())),
-        "{printed:?}"
-    );
+    assert!(changes.iter().all(|change| printed.contains(&(*change).to_owned())), "{printed:?}");
     dev.node("start", 2);
 
     dev.ok(&words("bucket create other --feed 1h"));
-    dev.fails(
-        2,
-        "invalid_argument",
-        &words("feed other --cursor-file cursor"),
-    );
+    dev.fails(2, "invalid_argument", &words("feed other --cursor-file cursor"));
     dev.ok(&words("bucket set default --feed 0s"));
     dev.ok(&words("bucket set default --feed 1h"));
     dev.fails(6, "resync", &words(follow));
@@ -91,11 +77,7 @@ fn incremental_backup_uses_feed_instead_of_listing() {
     fill(&dev, 500);
     dev.ok(&words("repair --wait"));
     dev.ok(&words("backup full"));
-    for line in [
-        "delete default 7",
-        "put default 8 sibling",
-        "put default new value",
-    ] {
+    for line in ["delete default 7", "put default 8 sibling", "put default new value"] {
         dev.ok(&words(line));
     }
     let listings = || -> usize {
@@ -137,10 +119,7 @@ fn lock_serializes_commands_and_stops_holder_on_lease_loss() {
     };
     let turn = "for _ in 1 2; do echo $QUORATE_FENCING_TOKEN >> turns; sleep 0.1; done; exit 9";
     let workers = [(); 4].map(|()| under_lock(turn).spawn().unwrap());
-    assert_eq!(
-        workers.map(|mut worker| worker.wait().unwrap().code()),
-        [Some(9); 4]
-    );
+    assert_eq!(workers.map(|mut worker| worker.wait().unwrap().code()), [Some(9); 4]);
     let turns = fs::read_to_string(dev.dir.path().join("turns")).unwrap();
     let tokens: Vec<u64> = turns.lines().map(|token| token.parse().unwrap()).collect();
     assert!(
@@ -148,32 +127,20 @@ fn lock_serializes_commands_and_stops_holder_on_lease_loss() {
         "{turns}"
     );
 
-    let left_behind = under_lock("(sleep 0.3; touch late) & true")
-        .stdin(Stdio::null())
-        .status();
+    let left_behind = under_lock("(sleep 0.3; touch late) & true").stdin(Stdio::null()).status();
     assert!(left_behind.unwrap().success() && dev.dir.path().join("late").exists());
 
     // `sleep` inherits stdout, so waiting for the output below also checks that it was killed.
-    let holder = under_lock("sleep 600; true")
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
+    let holder =
+        under_lock("sleep 600; true").stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
     // The version rises with each renewal.
     let first = dev.retry(&words("get locks job"))["version"].as_u64();
     wait_until("the lock is renewed", || {
         dev.ok(&words("get locks job")).json["version"].as_u64() > first
     });
-    dev.fails(
-        4,
-        "unknown_outcome",
-        &words("lock locks job --wait 1s -- true"),
-    );
+    dev.fails(4, "unknown_outcome", &words("lock locks job --wait 1s -- true"));
     signal(holder.id(), "STOP");
-    assert!(
-        under_lock("true").status().unwrap().success(),
-        "the lease ends"
-    );
+    assert!(under_lock("true").status().unwrap().success(), "the lease ends");
     signal(holder.id(), "CONT");
     let stopped = parse_output(&holder.wait_with_output().unwrap());
     assert_eq!((stopped.exit, stopped.code()), (6, "conflict"));

@@ -72,9 +72,7 @@ fn top_finds_hot_key_and_slow_finds_paused_replica() {
     // Retry, because a write stops waiting for the paused replica once that replica is marked down.
     let slow = wait_until("a write has waited for the paused replica", || {
         dev.node("resume", 3);
-        wait_until("all replicas respond", || {
-            nodes[0].put(&put, b"v", &[]).status < 300
-        });
+        wait_until("all replicas respond", || nodes[0].put(&put, b"v", &[]).status < 300);
         dev.node("pause", 3);
         nodes[0].put(&put, b"v", &[]);
         let slow = dev.retry(&words("slow --limit 100"));
@@ -98,10 +96,7 @@ fn top_finds_hot_key_and_slow_finds_paused_replica() {
     wait_until("SLOWLOG has the write", || {
         let log = redis.call("SLOWLOG GET -1");
         let words = json!(["put", "carts", key, "waited for n3", "unknown_outcome"]);
-        log.as_array()
-            .unwrap()
-            .iter()
-            .any(|entry| entry[3] == words)
+        log.as_array().unwrap().iter().any(|entry| entry[3] == words)
     });
     assert_eq!(redis.call("SLOWLOG GET 1").as_array().unwrap().len(), 1);
     // Retry, because a second coordinator's attempt at the write may be logged after the reset.

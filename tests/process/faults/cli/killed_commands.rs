@@ -22,12 +22,7 @@ type ValuesByKey = BTreeMap<String, Vec<Value>>;
 
 /// Writes the file `in` in export or TSV format. Returns the values expected after importing it.
 fn write_input(dev: &DevCluster, mode: &str, number: u8, is_export: bool) -> ValuesByKey {
-    let value = if mode == "document" {
-        json!({ "n": number })
-    } else {
-        json!(number)
-    }
-    .to_string();
+    let value = if mode == "document" { json!({ "n": number }) } else { json!(number) }.to_string();
     let keys = (0..KEYS).map(|key| key.to_string());
     let text = keys.clone().map(|key| {
         if is_export {
@@ -36,11 +31,7 @@ fn write_input(dev: &DevCluster, mode: &str, number: u8, is_export: bool) -> Val
             format!("{key}\t{value}")
         }
     });
-    fs::write(
-        dev.dir.path().join("in"),
-        text.collect::<Vec<_>>().join("\n"),
-    )
-    .unwrap();
+    fs::write(dev.dir.path().join("in"), text.collect::<Vec<_>>().join("\n")).unwrap();
     keys.map(|key| (key, vec![json!(value)])).collect()
 }
 
@@ -92,10 +83,7 @@ fn killed_import_completes_when_rerun() {
             kill_after(&dev, &line, took.mul_f64(rng.random_range(0.2..1.5)));
             // These writes may fail: an open bulk load rejects them, and each mode supports only some.
             for change in ["delete B 1", r#"put B 2 {"x":1}"#, "increment B 3"] {
-                dev.run(&words(&format!(
-                    "{} --timeout 500ms",
-                    change.replace('B', mode)
-                )));
+                dev.run(&words(&format!("{} --timeout 500ms", change.replace('B', mode))));
             }
             if rng.random_ratio(1, 3) {
                 expected = write_input(&dev, mode, round + 10, rng.random());
@@ -110,17 +98,12 @@ fn killed_import_completes_when_rerun() {
 fn concurrent_imports_of_same_file_apply_once() {
     let dev = DevCluster::start();
     let mut wrong = Vec::new();
-    for (bucket, mode) in [
-        ("plain", "siblings"),
-        ("expiring", "siblings --ttl 1h"),
-        ("counts", "counter"),
-    ] {
+    for (bucket, mode) in
+        [("plain", "siblings"), ("expiring", "siblings --ttl 1h"), ("counts", "counter")]
+    {
         dev.ok(&words(&format!("bucket create {bucket} --mode {mode}")));
         for round in 1..=4 {
-            let line = format!(
-                "import {bucket} in{}",
-                if round == 4 { " --swap" } else { "" }
-            );
+            let line = format!("import {bucket} in{}", if round == 4 { " --swap" } else { "" });
             let expected = write_input(&dev, mode, round, round > 2);
             let both = [(); 2].map(|()| spawn(&mut dev.command(&words(&line))));
             let both = both.map(|child| child.wait_with_output().unwrap());
@@ -154,13 +137,7 @@ fn killed_export_feed_and_maintenance_commands_can_be_rerun() {
     let took = time_command(&dev, "export default");
     let feed = "feed default --cursor-file cursor --until-current";
     let mut mirror = ValuesByKey::new();
-    for line in [
-        "export default",
-        "repair --wait",
-        "scrub --wait",
-        "compact",
-        "verify",
-    ] {
+    for line in ["export default", "repair --wait", "scrub --wait", "compact", "verify"] {
         kill_after(&dev, line, took.mul_f64(rng.random_range(0.2..1.5)));
         let delay = took.mul_f64(rng.random_range(0.2..1.5));
         apply_records(&mut mirror, kill_after(&dev, feed, delay));
@@ -179,26 +156,17 @@ fn concurrent_counter_imports_never_add_up_silently() {
     let counts = [5, 7];
     for count in counts {
         write_input(&dev, "counter", count, false);
-        fs::rename(
-            dev.dir.path().join("in"),
-            dev.dir.path().join(format!("in{count}")),
-        )
-        .unwrap();
+        fs::rename(dev.dir.path().join("in"), dev.dir.path().join(format!("in{count}"))).unwrap();
     }
     write_input(&dev, "counter", 1, false);
     for _ in 0..3 {
         dev.ok(&words("import counts in"));
         let both = counts.map(|count| {
             let mut import = dev.command(&["import", "counts", &format!("in{count}")]);
-            spawn(import.env(
-                "XDG_STATE_HOME",
-                dev.dir.path().join(format!("state{count}")),
-            ))
+            spawn(import.env("XDG_STATE_HOME", dev.dir.path().join(format!("state{count}"))))
         });
         let both = both.map(|child| child.wait_with_output().unwrap());
-        let has_sum = exported(&dev, "counts")
-            .values()
-            .any(|values| *values == ["12"]);
+        let has_sum = exported(&dev, "counts").values().any(|values| *values == ["12"]);
         assert!(!has_sum || both.iter().any(|one| !one.status.success()));
     }
 }
@@ -231,11 +199,7 @@ fn killed_range_delete_completes_when_rerun() {
     let mut rng = Pcg64Mcg::seed_from_u64(4);
     dev.ok(&words("bucket create orders --sorted"));
     let items = (0..KEYS).map(|n| json!({ "user": "anna", "id": format!("a{n}") }).to_string());
-    fs::write(
-        dev.dir.path().join("in"),
-        items.collect::<Vec<_>>().join("\n"),
-    )
-    .unwrap();
+    fs::write(dev.dir.path().join("in"), items.collect::<Vec<_>>().join("\n")).unwrap();
     dev.ok(&words("put orders anna --sort b kept"));
     let expected = export(&dev, "orders");
     let delete = "items orders anna --prefix a --delete";

@@ -36,12 +36,7 @@ fn command_never_outlives_its_lock_under_any_signal() {
     }
 
     // Signal 40 is a real-time signal.
-    for (sent, received) in [
-        ("USR1", "USR1"),
-        ("ALRM", "ALRM"),
-        ("TERM", "TERM"),
-        ("40", "TERM"),
-    ] {
+    for (sent, received) in [("USR1", "USR1"), ("ALRM", "ALRM"), ("TERM", "TERM"), ("40", "TERM")] {
         let script = format!("trap 'exit 9' {received}; echo 0; while :; do sleep 0.1; done");
         let mut holder = JsonRepl::start(&mut under_lock(&dev, "caught", &script));
         holder.read_response();
@@ -56,9 +51,5 @@ fn command_never_outlives_its_lock_under_any_signal() {
     signal(holder.pid(), "HUP");
     assert_eq!(holder.call("2"), 2);
     assert_eq!(holder.wait_for_exit(), Some(0));
-    dev.fails(
-        2,
-        "invalid_argument",
-        &words("lock locks missing -- ./missing"),
-    );
+    dev.fails(2, "invalid_argument", &words("lock locks missing -- ./missing"));
 }

@@ -32,9 +32,7 @@ fn unwritable_log_does_not_block_node() {
     // The pipe of n2's log is closed. The pipe of n3's log stays open, but nobody reads it.
     drop(nodes[1].stderr.take());
     for number in 1..=3 {
-        wait_until("the node listens", || {
-            TcpStream::connect(dev.ports.http(number))
-        });
+        wait_until("the node listens", || TcpStream::connect(dev.ports.http(number)));
         // The node is running already, so this only waits until it is ready.
         dev.node("start", number);
     }
@@ -71,9 +69,7 @@ fn low_open_file_limit_is_raised_or_reported() {
 
     let mut raised = serve("-Sn").stdout(Stdio::null()).spawn().unwrap();
     // Wait until the shell has executed the node, or `dev node start` would start a second one.
-    wait_until("the node listens", || {
-        TcpStream::connect(dev.ports.http(1)).is_ok()
-    });
+    wait_until("the node listens", || TcpStream::connect(dev.ports.http(1)).is_ok());
     dev.node("start", 1);
     dev.ok(&["put", "default", "k", "v", "--w", "3"]);
     signal(raised.id(), "TERM");
@@ -94,16 +90,9 @@ fn missing_data_volume_does_not_bootstrap_new_cluster() {
     fs::remove_dir_all(dev.path("node1/data")).unwrap();
     // If a corrupt store was moved aside, the volume is mounted, so the error must not blame it.
     quorate_harness::copy_dir(&dev.path("volume"), &dev.path("node1/data"));
-    fs::rename(
-        dev.path("node1/data/engine"),
-        dev.path("node1/data/engine.refused-1"),
-    )
-    .unwrap();
+    fs::rename(dev.path("node1/data/engine"), dev.path("node1/data/engine.refused-1")).unwrap();
     let error = dev.fails(1, "internal", &serve).json["error"].to_string();
-    assert!(
-        error.contains("corrupt store was moved") && !error.contains("the volume"),
-        "{error}"
-    );
+    assert!(error.contains("corrupt store was moved") && !error.contains("the volume"), "{error}");
 
     fs::remove_dir_all(dev.path("node1/data")).unwrap();
     fs::rename(dev.path("volume"), dev.path("node1/data")).unwrap();
@@ -178,15 +167,10 @@ fn expiring_certificates_trigger_warning_and_can_be_renewed() {
     assert_eq!(renewed.exit, 0, "{}", renewed.json);
     let end = renewed.json["expires"].as_str().unwrap().to_owned();
     signal(dev.pid(1).unwrap(), "HUP");
-    wait_until("the new expiry is reported", || {
-        expires(&row()).as_ref() == Some(&end)
-    });
+    wait_until("the new expiry is reported", || expires(&row()).as_ref() == Some(&end));
     let table = dev.text_command(&["cluster", "status"]).output().unwrap();
     let table = String::from_utf8(table.stdout).unwrap();
-    assert!(
-        table.contains("a certificate of n1 expires in 4 days"),
-        "{table}"
-    );
+    assert!(table.contains("a certificate of n1 expires in 4 days"), "{table}");
 
     // A certificate cannot outlive its CA, so renew the CA first.
     let authority = run_in(&at, &["tls", "renew", "--ca", "ca", "--expires", "90d"]);
@@ -221,9 +205,7 @@ fn status_omits_node_that_left_ring() {
     // Without its data the node asks to join again.
     fs::remove_dir_all(dev.path("node4/data")).unwrap();
     dev.node("start", 4);
-    wait_until("n4 is a pending member", || {
-        names().get(3).is_some_and(|row| row == "n4 joining")
-    });
+    wait_until("n4 is a pending member", || names().get(3).is_some_and(|row| row == "n4 joining"));
 }
 
 #[test]
@@ -256,9 +238,7 @@ fn forced_commit_lets_last_node_serve_and_others_rejoin() {
 
     dev.node("start", 2);
     dev.retry(&["ring", "stage", "join", "n2"]);
-    wait_until("n2 has handed off its records", || {
-        dev.commit_ring().result()
-    });
+    wait_until("n2 has handed off its records", || dev.commit_ring().result());
     dev.ok(&["ring", "wait"]);
     assert_eq!(dev.ok(&["get", "default", "k"]).values(), ["v"]);
 }

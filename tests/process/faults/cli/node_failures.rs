@@ -25,10 +25,7 @@ fn import_survives_node_kill_and_keeps_last_line_per_key() {
     let result = import.wait_with_output().unwrap();
     let json: Value = serde_json::from_slice(&result.stdout).unwrap();
     assert_eq!(result.status.code(), Some(0), "{json}");
-    assert_eq!(
-        (&json["imported"], &json["failed"]),
-        (&lines.len().into(), &0.into())
-    );
+    assert_eq!((&json["imported"], &json["failed"]), (&lines.len().into(), &0.into()));
     assert!(json["seconds"].is_f64());
     dev.node("start", 2);
 
@@ -38,21 +35,13 @@ fn import_survives_node_kill_and_keeps_last_line_per_key() {
         let exported = dev.output(&["export", "default", "--format", "tsv"]);
         let mut exported: Vec<_> = exported.stdout.split_inclusive(|b| *b == b'\n').collect();
         exported.sort_unstable();
-        let mut expected_lines: Vec<_> = expected
-            .as_bytes()
-            .split_inclusive(|b| *b == b'\n')
-            .collect();
+        let mut expected_lines: Vec<_> =
+            expected.as_bytes().split_inclusive(|b| *b == b'\n').collect();
         expected_lines.sort_unstable();
-        assert!(
-            exported == expected_lines,
-            "{} of {KEYS} values",
-            exported.len()
-        );
+        assert!(exported == expected_lines, "{} of {KEYS} values", exported.len());
         let again = lines.concat();
-        let again = dev.run_with_stdin(
-            &["import", "default", "-", "--format", "tsv"],
-            again.as_bytes(),
-        );
+        let again =
+            dev.run_with_stdin(&["import", "default", "-", "--format", "tsv"], again.as_bytes());
         assert_eq!(again.status.code(), Some(0));
     }
 
@@ -87,13 +76,8 @@ fn shell_reconnects_after_node_restart() {
     dev.node("kill", 1);
     dev.node("start", 1);
     let began = Instant::now();
-    wait_until("the shell reconnects", || {
-        shell.call("get default k --r 1")["exit"] == 0
-    });
-    eprintln!(
-        "reconnected after {waited:?}, and after {:?} when idle",
-        began.elapsed()
-    );
+    wait_until("the shell reconnects", || shell.call("get default k --r 1")["exit"] == 0);
+    eprintln!("reconnected after {waited:?}, and after {:?} when idle", began.elapsed());
     assert_eq!(shell.wait_for_exit(), Some(0));
 }
 

@@ -16,17 +16,11 @@ fn count(dev: &DevCluster, line: &str) -> Value {
 fn import_orders(dev: &DevCluster) {
     dev.ok(&words("bucket create orders --sorted"));
     let order = |n: usize| {
-        format!(
-            r#"{{"user":"{}","id":"{n:04}","total":{n}}}"#,
-            ["anna", "bo"][n % 2]
-        ) + "\n"
+        format!(r#"{{"user":"{}","id":"{n:04}","total":{n}}}"#, ["anna", "bo"][n % 2]) + "\n"
     };
     let text: String = (0..2_500).map(order).collect();
     let import = words("import orders - --format jsonl --key user --sort id");
-    assert_eq!(
-        parse_output(&dev.run_with_stdin(&import, text.as_bytes())).json["imported"],
-        2_500
-    );
+    assert_eq!(parse_output(&dev.run_with_stdin(&import, text.as_bytes())).json["imported"], 2_500);
 }
 
 #[test]
@@ -66,10 +60,7 @@ fn collection_supports_ranges_paging_and_range_delete() {
     assert_eq!(dev.run(&words("get default k")).exit, 3);
 
     dev.node("kill", 3);
-    assert_eq!(
-        dev.ok(&words("items orders anna --to 2400 --delete")).json["deleted"],
-        1_200
-    );
+    assert_eq!(dev.ok(&words("items orders anna --to 2400 --delete")).json["deleted"], 1_200);
     dev.node("start", 3);
     dev.node("kill", 1);
     assert_eq!(dev.retry(&words("items orders anna --count"))["count"], 50);
@@ -81,26 +72,14 @@ fn index_stays_correct_after_ring_change_and_disk_loss() {
     let dev = DevCluster::start();
     import_orders(&dev);
     dev.ok(&words("put orders anna --sort broken {"));
-    dev.fails(
-        2,
-        "invalid_argument",
-        &words("index create orders bad total"),
-    );
+    dev.fails(2, "invalid_argument", &words("index create orders bad total"));
     dev.ok(&words("index create orders by-total /total --number"));
     dev.ok(&words("index wait orders by-total"));
-    assert_eq!(
-        sort_keys(&dev, "find orders by-total --from 9 --to 12"),
-        ["0009", "0010", "0011"]
-    );
+    assert_eq!(sort_keys(&dev, "find orders by-total --from 9 --to 12"), ["0009", "0010", "0011"]);
     dev.fails(2, "invalid_argument", &words("find orders by-total nine"));
     dev.ok(&words("get orders bo --sort 0009"));
-    dev.ok(&words(
-        r#"put orders bo --sort 0009 --context last {"total":[-1.5,7]}"#,
-    ));
-    assert_eq!(
-        sort_keys(&dev, "find orders by-total --to 1"),
-        ["0009", "0000"]
-    );
+    dev.ok(&words(r#"put orders bo --sort 0009 --context last {"total":[-1.5,7]}"#));
+    assert_eq!(sort_keys(&dev, "find orders by-total --to 1"), ["0009", "0000"]);
     assert_eq!(count(&dev, "find orders by-total 9"), 0);
 
     dev.ok(&words("dev add"));
@@ -109,10 +88,7 @@ fn index_stays_correct_after_ring_change_and_disk_loss() {
     dev.node("kill", 2);
     std::fs::remove_dir_all(dev.path("node2/data")).unwrap();
     dev.node("start", 2);
-    assert_eq!(
-        dev.retry(&words("find orders by-total --count --r 3"))["count"],
-        2_500
-    );
+    assert_eq!(dev.retry(&words("find orders by-total --count --r 3"))["count"], 2_500);
 
     dev.ok(&words("index drop orders by-total"));
     dev.fails(2, "unknown_index", &words("find orders by-total 1"));
@@ -133,11 +109,7 @@ fn backup_restores_collections_indexes_and_counters() {
         dev.ok(&words(line));
     }
     dev.fails(2, "invalid_argument", &words("put likes post 7"));
-    dev.fails(
-        2,
-        "invalid_argument",
-        &words("index create likes by-nothing /n"),
-    );
+    dev.fails(2, "invalid_argument", &words("index create likes by-nothing /n"));
     let other = DevCluster::start();
     let saved = dev.dir.path().join("saved");
     for _ in 0..2 {

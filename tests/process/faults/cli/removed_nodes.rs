@@ -14,19 +14,14 @@ fn change_ring(dev: &DevCluster, change: &str) {
     run_on_n1(dev, &format!("ring stage {change}"));
     wait_until("the plan is committed", || {
         let plan = run_on_n1(dev, "ring plan");
-        dev.run_on(1, &["ring", "commit", plan["digest"].as_str().unwrap()])
-            .result()
+        dev.run_on(1, &["ring", "commit", plan["digest"].as_str().unwrap()]).result()
     });
     run_on_n1(dev, "ring wait");
 }
 
 /// Asserts that n3 can neither read nor change anything.
 fn assert_locked_out(dev: &DevCluster) {
-    for line in [
-        "get accounts anna",
-        "put accounts anna 0",
-        "bucket create loot",
-    ] {
+    for line in ["get accounts anna", "put accounts anna 0", "bucket create loot"] {
         let tried = dev.run_on(3, &words(&format!("{line} --timeout 1s")));
         // The command must fail, but not with exit code 2, which indicates a usage error.
         assert!(![0, 2].contains(&tried.exit), "{line}: {}", tried.json);

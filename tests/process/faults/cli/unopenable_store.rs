@@ -27,10 +27,8 @@ fn fill(dev: &DevCluster, bucket: &str) {
     for key in 0..KEYS {
         writeln!(lines, "{key}\t{}", value(key)).unwrap();
     }
-    let imported = dev.run_with_stdin(
-        &["import", bucket, "-", "--format", "tsv"],
-        lines.as_bytes(),
-    );
+    let imported =
+        dev.run_with_stdin(&["import", bucket, "-", "--format", "tsv"], lines.as_bytes());
     assert!(imported.status.success(), "{imported:?}");
     dev.wait_until_settled();
 }
@@ -38,19 +36,13 @@ fn fill(dev: &DevCluster, bucket: &str) {
 /// Returns the number of values in a bucket, and checks that they are those of [`fill`].
 fn verify_and_count(dev: &DevCluster, bucket: &str) -> u64 {
     let exported = wait_until("the export succeeds", || {
-        let output = dev
-            .text_command(&["export", bucket, "--format", "tsv"])
-            .output()
-            .unwrap();
+        let output = dev.text_command(&["export", bucket, "--format", "tsv"]).output().unwrap();
         output.status.success().then_some(output.stdout)
     });
     let text = String::from_utf8(exported).unwrap();
     for line in text.lines() {
         let (key, found) = line.split_once('\t').unwrap();
-        assert!(
-            found == value(key.parse().unwrap()),
-            "key {key} has changed"
-        );
+        assert!(found == value(key.parse().unwrap()), "key {key} has changed");
     }
     text.lines().count() as u64
 }
@@ -58,21 +50,13 @@ fn verify_and_count(dev: &DevCluster, bucket: &str) -> u64 {
 /// Stops a node, and empties the file that its engine reads first.
 fn break_store(dev: &DevCluster, number: u16, engine: &str) {
     dev.node("stop", number);
-    let file = if engine == "fjall" {
-        "version"
-    } else {
-        "CURRENT"
-    };
+    let file = if engine == "fjall" { "version" } else { "CURRENT" };
     fs::write(dev.path(&format!("node{number}/data/engine/{file}")), "").unwrap();
 }
 
 /// Starts n1, and waits until it logs `reason`. Returns the `dev node start` process, which is still running.
 fn start_blocked(dev: &DevCluster, reason: &str) -> Child {
-    let starting = dev
-        .command(&words("dev node start 1"))
-        .stdout(Stdio::null())
-        .spawn()
-        .unwrap();
+    let starting = dev.command(&words("dev node start 1")).stdout(Stdio::null()).spawn().unwrap();
     wait_until("n1 logs the reason", || dev.log(1).contains(reason));
     assert!(!dev.path("node1/data/engine.refused-1").exists());
     starting
@@ -106,10 +90,7 @@ fn wait_until_rebuilt(dev: &DevCluster) {
 /// Returns the contents of all files below `dir`.
 fn read_all_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut all = BTreeMap::new();
-    for path in fs::read_dir(dir)
-        .unwrap()
-        .map(|entry| entry.unwrap().path())
-    {
+    for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
         if path.is_dir() {
             all.extend(read_all_files(&path));
         } else {
@@ -184,11 +165,7 @@ fn salvage_restores_every_mode_into_new_single_node_cluster(engine: &str) {
     let value = |mode| if mode == "counter" { "5" } else { r#"{"a":1}"# };
     for mode in modes {
         dev.ok(&["bucket", "create", mode, "--mode", mode]);
-        let write = if mode == "counter" {
-            "increment"
-        } else {
-            "put"
-        };
+        let write = if mode == "counter" { "increment" } else { "put" };
         for key in ["kept", "deleted"] {
             dev.ok(&[write, mode, key, value(mode)]);
         }
@@ -242,11 +219,7 @@ fn assert_deleted_value_is_restored_only_by_key(dev: &DevCluster, mode: &str, va
     assert_eq!(dev.run(&words(&by_key)).json[outcome], 1, "{mode}");
     assert_eq!(dev.ok(&["get", mode, "kept"]).values(), [value]);
     let listing = stdout_of(dev, &by_key.replace(" --restore", ""));
-    assert_eq!(
-        listing.contains("versions shown: 1 held"),
-        outcome == "held",
-        "{listing}"
-    );
+    assert_eq!(listing.contains("versions shown: 1 held"), outcome == "held", "{listing}");
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -260,17 +233,8 @@ enum FileFault {
 /// Applies a fault to the largest file whose path contains `pattern`.
 fn inject(dir: &Path, pattern: &str, fault: FileFault) {
     let mut files = read_all_files(dir);
-    files.retain(|path, _| {
-        path.strip_prefix(dir)
-            .unwrap()
-            .to_str()
-            .unwrap()
-            .contains(pattern)
-    });
-    let (path, mut bytes) = files
-        .into_iter()
-        .max_by_key(|(_, bytes)| bytes.len())
-        .unwrap();
+    files.retain(|path, _| path.strip_prefix(dir).unwrap().to_str().unwrap().contains(pattern));
+    let (path, mut bytes) = files.into_iter().max_by_key(|(_, bytes)| bytes.len()).unwrap();
     let length = bytes.len();
     match fault {
         FileFault::Missing => return fs::remove_file(path).unwrap(),
@@ -312,16 +276,8 @@ fn salvage_reads_intact_records_without_changing_directory(engine: &str) {
         (&[(log, FlippedBits)], KEYS, true),
         (&[(table, Missing)], 1, !is_fjall),
         (&[(table, Truncated)], 1, true),
-        (
-            &[(table, Truncated), (log, Missing)],
-            if is_fjall { 30 } else { 0 },
-            true,
-        ),
-        (
-            &[(table, FlippedBits), (log, Missing), (manifest, Missing)],
-            75,
-            true,
-        ),
+        (&[(table, Truncated), (log, Missing)], if is_fjall { 30 } else { 0 }, true),
+        (&[(table, FlippedBits), (log, Missing), (manifest, Missing)], 75, true),
     ] {
         let dir = dev.path("broken");
         copy_dir(&dev.path("intact"), &dir);
@@ -329,36 +285,17 @@ fn salvage_reads_intact_records_without_changing_directory(engine: &str) {
             inject(&dir, pattern, *fault);
         }
         let before = read_all_files(&dir);
-        let found = dev
-            .ok(&words("salvage quorate-dev/broken --limit 1000"))
-            .json;
-        assert!(
-            read_all_files(&dir) == before,
-            "{faults:?}: the directory has changed"
-        );
+        let found = dev.ok(&words("salvage quorate-dev/broken --limit 1000")).json;
+        assert!(read_all_files(&dir) == before, "{faults:?}: the directory has changed");
         let mut intact = 0;
-        for row in found["listed"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .filter(|row| row["damaged"] == false)
+        for row in found["listed"].as_array().unwrap().iter().filter(|row| row["damaged"] == false)
         {
             let key = row["key"].as_str().unwrap().parse().unwrap();
-            assert!(
-                row["versions"][0]["value"] == value(key),
-                "{faults:?}: key {key}"
-            );
+            assert!(row["versions"][0]["value"] == value(key), "{faults:?}: key {key}");
             intact += 1;
         }
         let unreadable = found["unreadable"].as_object().unwrap();
-        assert!(
-            (fewest..=all).contains(&intact),
-            "{faults:?}: {intact} records, {unreadable:?}"
-        );
-        assert_eq!(
-            !unreadable.is_empty(),
-            is_reported,
-            "{faults:?}: {unreadable:?}"
-        );
+        assert!((fewest..=all).contains(&intact), "{faults:?}: {intact} records, {unreadable:?}");
+        assert_eq!(!unreadable.is_empty(), is_reported, "{faults:?}: {unreadable:?}");
     }
 }

@@ -10,12 +10,10 @@ fn change_port(dev: &DevCluster, number: u16) -> String {
     let address = dev.address(9);
     let file = dev.path(&format!("node{number}/node.toml"));
     let text = fs::read_to_string(&file).expect("dev wrote it");
-    let lines = text
-        .lines()
-        .map(|line| match line.strip_prefix("listen = ") {
-            Some(_) => format!("listen = \"{address}\"\n"),
-            None => format!("{line}\n"),
-        });
+    let lines = text.lines().map(|line| match line.strip_prefix("listen = ") {
+        Some(_) => format!("listen = \"{address}\"\n"),
+        None => format!("{line}\n"),
+    });
     fs::write(file, lines.collect::<String>()).expect("it can be changed");
     address
 }
@@ -24,13 +22,9 @@ async fn wait_until_up_at(client: &Client, name: &str, address: &str) {
     wait_until_async(&format!("{name} is up at {address}"), async || {
         let status = client.admin().status().await.expect("it responds");
         let node = status.nodes.iter().find(|node| node.name == name);
-        let (at, state) = node
-            .map(|node| (&*node.address, node.state.as_str()))
-            .expect("a member");
+        let (at, state) = node.map(|node| (&*node.address, node.state.as_str())).expect("a member");
         let is_there = (at, state) == (address, "up");
-        is_there
-            .then_some(())
-            .ok_or_else(|| format!("{state} at {at}"))
+        is_there.then_some(()).ok_or_else(|| format!("{state} at {at}"))
     })
     .await;
 }
@@ -71,10 +65,7 @@ fn member_on_new_port_is_found_by_nodes_and_clients() {
         let got = runtime.block_on(client.get("default", format!("after{key}")).send());
         assert_eq!(got.expect("two of three are there").siblings.len(), 1);
     }
-    let ring = runtime
-        .block_on(raw::ring(&client))
-        .expect("it responds")
-        .ring;
+    let ring = runtime.block_on(raw::ring(&client)).expect("it responds").ring;
     let n2 = ring.members().iter().find(|member| member.name == "n2");
     assert_eq!(n2.expect("a member").address, address);
     dev.node("start", 1);

@@ -4,11 +4,7 @@ use quorate_harness::{DevCluster, example};
 
 /// Runs a program of `client/examples`, and returns the lines that it prints.
 fn run(dev: &DevCluster, name: &str, arguments: &[&str]) -> Vec<String> {
-    let output = dev
-        .program(example(name))
-        .args(arguments)
-        .output()
-        .expect("it starts");
+    let output = dev.program(example(name)).args(arguments).output().expect("it starts");
     assert!(output.status.success(), "{output:?}");
     let text = String::from_utf8(output.stdout).expect("text");
     text.lines().map(str::to_owned).collect()
@@ -18,10 +14,7 @@ fn run(dev: &DevCluster, name: &str, arguments: &[&str]) -> Vec<String> {
 fn client_examples_print_expected_output() {
     let dev = DevCluster::start();
     dev.retry(&["bucket", "create", "carts", "--mode", "document"]);
-    assert_eq!(
-        run(&dev, "cart", &["anna", "milk", "eggs"]),
-        ["eggs", "milk"]
-    );
+    assert_eq!(run(&dev, "cart", &["anna", "milk", "eggs"]), ["eggs", "milk"]);
     assert_eq!(run(&dev, "cart", &["anna", "tea"]), ["eggs", "milk", "tea"]);
     assert_eq!(run(&dev, "listing", &[]).len(), 1_500);
     let lines = run(&dev, "lock", &[]);
@@ -31,8 +24,5 @@ fn client_examples_print_expected_output() {
         token.parse::<u64>().expect("a token")
     });
     let tokens: Vec<_> = turns.collect();
-    assert!(
-        tokens.len() == 3 && tokens.is_sorted_by(|a, b| a < b),
-        "{lines:?}"
-    );
+    assert!(tokens.len() == 3 && tokens.is_sorted_by(|a, b| a < b), "{lines:?}");
 }

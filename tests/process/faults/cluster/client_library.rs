@@ -16,20 +16,14 @@ async fn ten_thousand_concurrent_puts_wake_their_waiters() {
     let builder = Client::builder(&dev.profile()).timeout(Duration::from_mins(5));
     let bucket = builder.connect().await.unwrap().bucket("burst");
     let keys = || (0..10_000_u32).map(|key| key.to_string());
-    let waiters: Vec<_> = keys()
-        .map(|key| tokio::spawn(bucket.get(key).unless(&None).wait(HOUR).send()))
-        .collect();
-    let puts: JoinSet<_> = keys()
-        .map(|key| bucket.put(&key, key.clone()).send())
-        .collect();
+    let waiters: Vec<_> =
+        keys().map(|key| tokio::spawn(bucket.get(key).unless(&None).wait(HOUR).send())).collect();
+    let puts: JoinSet<_> = keys().map(|key| bucket.put(&key, key.clone()).send()).collect();
     for result in puts.join_all().await {
         result.unwrap();
     }
     for (key, waiter) in keys().zip(waiters) {
-        assert_eq!(
-            waiter.await.unwrap().unwrap().unwrap().siblings[0].value,
-            key
-        );
+        assert_eq!(waiter.await.unwrap().unwrap().unwrap().siblings[0].value, key);
     }
 }
 
@@ -53,11 +47,7 @@ async fn lock_renews_while_caller_blocks_and_is_released_on_cancel() {
             poll_fn(|context| {
                 left -= 1;
                 let is_over = acquire.as_mut().poll(context).is_ready() || left == 0;
-                if is_over {
-                    Poll::Ready(())
-                } else {
-                    Poll::Pending
-                }
+                if is_over { Poll::Ready(()) } else { Poll::Pending }
             })
             .await;
         };
@@ -82,18 +72,13 @@ async fn batch_shares_messages_and_fsyncs_with_per_key_results() {
         value.unwrap().trim().parse().unwrap()
     };
     let costs = || {
-        [
-            "quorate_peer_messages_sent_total",
-            "quorate_storage_fsync_duration_seconds_count",
-        ]
-        .map(count)
+        ["quorate_peer_messages_sent_total", "quorate_storage_fsync_duration_seconds_count"]
+            .map(count)
     };
     let keys = || (0..KEYS).map(|key| key.to_string());
     bucket.put("7", "7").w(3).send().await.unwrap();
     let before = costs();
-    let puts: Batch<_> = keys()
-        .map(|key| bucket.put(&key, key.clone()).if_absent())
-        .collect();
+    let puts: Batch<_> = keys().map(|key| bucket.put(&key, key.clone()).if_absent()).collect();
     for (key, result) in puts.send().await.into_iter().enumerate() {
         assert_eq!(
             result.err().map(|error| error.code()),
@@ -102,10 +87,7 @@ async fn batch_shares_messages_and_fsyncs_with_per_key_results() {
     }
     // Without batching, each key would cost this node two messages and an fsync.
     let after = costs();
-    assert!(
-        after[0] - before[0] < KEYS && after[1] - before[1] < KEYS / 2,
-        "{before:?} {after:?}"
-    );
+    assert!(after[0] - before[0] < KEYS && after[1] - before[1] < KEYS / 2, "{before:?} {after:?}");
     for (key, got) in keys().zip(bucket.get_many(keys()).send().await) {
         assert_eq!(got.unwrap().siblings[0].value, key);
     }

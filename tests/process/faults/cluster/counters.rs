@@ -28,10 +28,7 @@ struct IncrementTally {
 /// Returns an operation id containing the current time, from which a counter determines a retry's age.
 fn op_id_for(number: u64) -> OpId {
     let now_ms = UNIX_EPOCH.elapsed().unwrap().as_millis();
-    OpId::from_parts(
-        now_ms.try_into().unwrap(),
-        (u128::from(number) << 48).to_be_bytes(),
-    )
+    OpId::from_parts(now_ms.try_into().unwrap(), (u128::from(number) << 48).to_be_bytes())
 }
 
 /// Sends increments until `INCREMENTS` have been started. Each retry goes to the next node, so retries cross
@@ -46,18 +43,11 @@ async fn run_increments(nodes: Vec<Client>, tally: Arc<IncrementTally>) {
         let key = (number % COUNTERS).to_string();
         let mut may_count = false;
         let mut outcome_count = &tally.unknown_outcomes;
-        for (node, _) in nodes
-            .iter()
-            .cycle()
-            .skip((number / COUNTERS % 3) as usize)
-            .zip(0..ATTEMPTS)
+        for (node, _) in
+            nodes.iter().cycle().skip((number / COUNTERS % 3) as usize).zip(0..ATTEMPTS)
         {
             let increment = node.bucket("likes").increment(&key, 1).w(1);
-            let increment = if may_count {
-                increment.again(id)
-            } else {
-                increment.op_id(id)
-            };
+            let increment = if may_count { increment.again(id) } else { increment.op_id(id) };
             tally.retried.fetch_add(may_count.into(), Ordering::Relaxed);
             match increment.timeout(Duration::from_millis(500)).send().await {
                 // Simulate a lost response for about 1 % of the increments, which forces a retry.
@@ -78,11 +68,8 @@ async fn retried_increments_count_once_under_kills_and_partitions() {
     let dev = DevCluster::start();
     dev.ok(&["bucket", "create", "likes", "--mode", "counter"]);
     dev.wait_until_settled();
-    let nodes = vec![
-        dev.pinned_client(1).await,
-        dev.pinned_client(2).await,
-        dev.pinned_client(3).await,
-    ];
+    let nodes =
+        vec![dev.pinned_client(1).await, dev.pinned_client(2).await, dev.pinned_client(3).await];
     let tally = Arc::new(IncrementTally::default());
     let clients: Vec<_> = (0..CLIENTS)
         .map(|_| tokio::spawn(run_increments(nodes.clone(), Arc::clone(&tally))))
@@ -112,12 +99,7 @@ async fn retried_increments_count_once_under_kills_and_partitions() {
             .map(|count| count.load(Ordering::Relaxed));
     let mut sum = 0;
     for key in 0..COUNTERS {
-        let got = nodes[1]
-            .get("likes", key.to_string())
-            .r(3)
-            .send()
-            .await
-            .unwrap();
+        let got = nodes[1].get("likes", key.to_string()).r(3).send().await.unwrap();
         sum += got.siblings[0].json::<u64>().unwrap();
     }
     eprintln!("sum {sum}, acknowledged {acknowledged}, retried {retried}, unknown {unknown}");

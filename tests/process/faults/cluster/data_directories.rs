@@ -10,11 +10,7 @@ use serde_json::Value;
 pub(super) fn get_value(dev: &DevCluster, key: &str, r: &str) -> Option<String> {
     let response = wait_until(&format!("{r} replicas respond for {key}"), || {
         let response = dev.run(&["get", "default", key, "--r", r]).json;
-        if response["error"].is_null() {
-            Ok(response)
-        } else {
-            Err(response)
-        }
+        if response["error"].is_null() { Ok(response) } else { Err(response) }
     });
     response["siblings"][0]["value"].as_str().map(str::to_owned)
 }
@@ -27,9 +23,7 @@ pub(super) fn put(dev: &DevCluster, key: &str, value: &str) -> Value {
 pub(super) fn status_row(dev: &DevCluster, name: &str) -> Value {
     let status = dev.run(&["cluster", "status"]).json;
     let rows = status["nodes"].as_array().cloned().unwrap_or_default();
-    rows.into_iter()
-        .find(|row| row["name"] == name)
-        .unwrap_or_default()
+    rows.into_iter().find(|row| row["name"] == name).unwrap_or_default()
 }
 
 pub(super) fn wait_until_rebuilt(dev: &DevCluster, name: &str, before: &str) {
@@ -80,11 +74,7 @@ fn wiped_node_is_rebuilt_without_stale_reads() {
     dev.node("start", 2);
     for number in 0..50 {
         let key = format!("k{number}");
-        assert_eq!(
-            get_value(&dev, &key, "2").as_deref(),
-            Some("before"),
-            "{key}"
-        );
+        assert_eq!(get_value(&dev, &key, "2").as_deref(), Some("before"), "{key}");
     }
     wait_until_rebuilt(&dev, "n2", &before);
     dev.ok(&["cluster", "wait-converged"]);
@@ -92,19 +82,13 @@ fn wiped_node_is_rebuilt_without_stale_reads() {
     dev.node("kill", 3);
     for number in 0..50 {
         let key = format!("k{number}");
-        assert_eq!(
-            get_value(&dev, &key, "2").as_deref(),
-            Some("before"),
-            "{key}"
-        );
+        assert_eq!(get_value(&dev, &key, "2").as_deref(), Some("before"), "{key}");
     }
     // n2 also votes on ring changes again: with n3 down, the majority needs it.
     dev.ok(&["ring", "stage", "weight", "n1", "2"]);
     dev.commit_ring().result().unwrap();
     dev.node("start", 3);
-    wait_until("the change is over", || {
-        dev.run(&["ring", "show"]).json["state"] == "stable"
-    });
+    wait_until("the change is over", || dev.run(&["ring", "show"]).json["state"] == "stable");
     dev.ok(&["cluster", "wait-converged"]);
 }
 

@@ -21,10 +21,7 @@ impl Sink for TableSink<'_> {
     async fn begin(&mut self) -> Result<(), Error> {
         let mut table = self.0.lock().unwrap();
         table.snapshots += 1;
-        table
-            .rows
-            .values_mut()
-            .for_each(|(_, is_old)| *is_old = true);
+        table.rows.values_mut().for_each(|(_, is_old)| *is_old = true);
         Ok(())
     }
 
@@ -43,11 +40,7 @@ impl Sink for TableSink<'_> {
     }
 
     async fn sweep(&mut self) -> Result<(), Error> {
-        self.0
-            .lock()
-            .unwrap()
-            .rows
-            .retain(|_, (_, is_old)| !*is_old);
+        self.0.lock().unwrap().rows.retain(|_, (_, is_old)| !*is_old);
         Ok(())
     }
 
@@ -80,36 +73,18 @@ async fn feed_mirror_converges_after_kills_disk_loss_and_resync() {
         for number in (0..100).filter(|number| number % (round + 1) == 0) {
             let key = Bytes::from(number.to_string());
             let value = Bytes::from(round.to_string());
-            let got = bucket
-                .get(&key)
-                .timeout(Duration::from_mins(1))
-                .send()
-                .await
-                .unwrap();
+            let got = bucket.get(&key).timeout(Duration::from_mins(1)).send().await.unwrap();
             if (number + round) % 7 == 0 {
-                bucket
-                    .delete(&key)
-                    .context(&got.context)
-                    .send()
-                    .await
-                    .unwrap();
+                bucket.delete(&key).context(&got.context).send().await.unwrap();
                 expected.remove(&key);
             } else {
-                bucket
-                    .put(&key, value.clone())
-                    .context(&got.context)
-                    .send()
-                    .await
-                    .unwrap();
+                bucket.put(&key, value.clone()).context(&got.context).send().await.unwrap();
                 expected.insert(key, (value, false));
             }
         }
         dev.retry(&words("bucket set rows --feed 1h"));
         // Each round cancels the mirror at an arbitrary point, and the next resumes from the saved cursor.
-        let feed = bucket
-            .feed()
-            .limit(30)
-            .cursor(table.lock().unwrap().cursor.as_ref());
+        let feed = bucket.feed().limit(30).cursor(table.lock().unwrap().cursor.as_ref());
         let mut sink = TableSink(&table);
         let is_equal = async || table.lock().unwrap().rows == expected;
         tokio::select! {

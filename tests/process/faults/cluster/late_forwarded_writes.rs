@@ -55,8 +55,5 @@ async fn delayed_write_on_resumed_node_does_not_undo_delete() {
         }
         checked += deleted.len();
     }
-    assert!(
-        checked > 0,
-        "no write was acknowledged while a node was paused"
-    );
+    assert!(checked > 0, "no write was acknowledged while a node was paused");
 }

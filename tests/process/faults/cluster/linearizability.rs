@@ -50,10 +50,7 @@ struct Register {
 
 impl Register {
     fn new(key: &str) -> Self {
-        Self {
-            key: key.to_owned(),
-            ..Self::default()
-        }
+        Self { key: key.to_owned(), ..Self::default() }
     }
 
     fn tick(&self) -> u32 {
@@ -61,11 +58,7 @@ impl Register {
     }
 
     fn record(&self, began_at: u32, ended_at: u32, operation: EtcdOperation) {
-        self.history.lock().unwrap().push(TimedOperation {
-            began_at,
-            ended_at,
-            operation,
-        });
+        self.history.lock().unwrap().push(TimedOperation { began_at, ended_at, operation });
     }
 
     /// Returns the value and its version, unless the read fails or the key is absent.
@@ -115,17 +108,13 @@ impl Register {
 
     fn wait_for_writes(&self, count: u32) {
         let goal = self.acknowledged.load(SeqCst) + count;
-        wait_until("writes are acknowledged", || {
-            self.acknowledged.load(SeqCst) >= goal
-        });
+        wait_until("writes are acknowledged", || self.acknowledged.load(SeqCst) >= goal);
     }
 }
 
 fn is_linearizable(history: &[TimedOperation]) -> bool {
     let was_read = |value| {
-        history
-            .iter()
-            .any(|one| matches!(one.operation, Read(_, read) if read == Some(value)))
+        history.iter().any(|one| matches!(one.operation, Read(_, read) if read == Some(value)))
     };
     let mut actions = Vec::new();
     for (id, one) in history.iter().enumerate() {
@@ -142,18 +131,12 @@ fn is_linearizable(history: &[TimedOperation]) -> bool {
 
 /// Makes one read return a value that had been overwritten before the read began.
 fn make_one_read_stale(history: &mut [TimedOperation]) {
-    let mut writes = history
-        .iter()
-        .filter(|one| matches!(one.operation, Write(Okay, _)));
+    let mut writes = history.iter().filter(|one| matches!(one.operation, Write(Okay, _)));
     let old = *writes.next().unwrap();
     let new = *writes.find(|one| one.began_at > old.ended_at).unwrap();
-    let mut reads = history
-        .iter_mut()
-        .filter(|one| matches!(one.operation, Read(..)));
-    reads
-        .find(|one| one.began_at > new.ended_at)
-        .unwrap()
-        .operation = Read(Okay, Some(old.began_at));
+    let mut reads = history.iter_mut().filter(|one| matches!(one.operation, Read(..)));
+    reads.find(|one| one.began_at > new.ended_at).unwrap().operation =
+        Read(Okay, Some(old.began_at));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -192,10 +175,7 @@ async fn strong_keys_are_linearizable_under_kills_and_partitions() {
         }
         let mut history = register.history.lock().unwrap();
         let unknown = history.iter().filter(|one| one.ended_at == NEVER).count();
-        eprintln!(
-            "{schedule}: {} operations, {unknown} unknown",
-            history.len()
-        );
+        eprintln!("{schedule}: {} operations, {unknown} unknown", history.len());
         assert!(is_linearizable(&history), "{schedule}: {history:?}");
         make_one_read_stale(&mut history);
         assert!(!is_linearizable(&history), "{schedule}: {history:?}");

@@ -83,10 +83,7 @@ fn node_that_bootstrapped_second_cluster_stops_and_can_rejoin_with_writes_set_as
     dev.node("start", 2);
     wait_until("n1 stops", || !dev.is_running(1));
     dev.node("start", 3);
-    let rejection = dev
-        .run(&words("serve --config quorate-dev/node1/node.toml"))
-        .json
-        .to_string();
+    let rejection = dev.run(&words("serve --config quorate-dev/node1/node.toml")).json.to_string();
     assert!(
         rejection.contains("(certificate ") && rejection.contains(&dev.address(2)),
         "{rejection}"
@@ -112,10 +109,7 @@ fn keep_cluster_flag_only_warns_about_second_cluster() {
     for arguments in ["node1/node.toml --keep-cluster", "node1/node.toml"] {
         let _n1 = ServeProcess::start(&dev, arguments);
         wait_until("n1 warns", || {
-            dev.run_on(1, &["status"])
-                .json
-                .to_string()
-                .contains("second_cluster")
+            dev.run_on(1, &["status"]).json.to_string().contains("second_cluster")
         });
         assert_eq!(dev.run_on(1, &words("get default new")).values(), ["milk"]);
     }
@@ -132,10 +126,7 @@ fn rebootstrapped_node_rejoins_automatically_only_if_recent() {
     dev.node("start", 2);
     dev.node("start", 3);
     wait_until("n2 stops", || !dev.is_running(2));
-    assert_eq!(
-        ServeProcess::start(&dev, "node2/node.toml").exit_code(),
-        Some(2)
-    );
+    assert_eq!(ServeProcess::start(&dev, "node2/node.toml").exit_code(), Some(2));
     wait_until_rejoined(&dev, 1);
     let _n2 = ServeProcess::start(&dev, &format!("node2/node.toml --join {}", dev.address(3)));
     wait_until_rejoined(&dev, 2);
@@ -178,18 +169,10 @@ fn cloned_node_exits_while_original_runs_and_needs_manual_takeover() {
 
     // The clone reaches only n3, which can observe the original n1 only indirectly, through n2.
     fs::write(&cut, format!("{}\n{}", dev.address(1), dev.address(3))).unwrap();
-    fs::write(
-        &clone_cut,
-        format!("{}\n{}", dev.address(4), dev.address(2)),
-    )
-    .unwrap();
-    wait_until("n3 is cut off", || {
-        dev.log(3).contains("changed the simulated")
-    });
+    fs::write(&clone_cut, format!("{}\n{}", dev.address(4), dev.address(2))).unwrap();
+    wait_until("n3 is cut off", || dev.log(3).contains("changed the simulated"));
     let waiting = clone();
-    wait_until("n3 defers the clone", || {
-        dev.log(3).contains("still seems to be running")
-    });
+    wait_until("n3 defers the clone", || dev.log(3).contains("still seems to be running"));
     fs::remove_file(cut).unwrap();
     fs::remove_file(clone_cut).unwrap();
     assert_eq!(waiting.exit_code(), Some(2));
@@ -230,10 +213,7 @@ fn cluster_restores_from_snapshots_taken_seconds_apart() {
     }
     for number in 1..=4 {
         dev.node("kill", number);
-        copy_dir(
-            &dev.path(&format!("snapshot{number}/data")),
-            &data_dir(&dev, number),
-        );
+        copy_dir(&dev.path(&format!("snapshot{number}/data")), &data_dir(&dev, number));
     }
     let nodes = [1, 2, 3, 4]
         .map(|n| ServeProcess::start(&dev, &format!("node{n}/node.toml --from-snapshot")));
@@ -246,10 +226,7 @@ fn cluster_restores_from_snapshots_taken_seconds_apart() {
     drop(nodes);
     dev.start_nodes().result().unwrap();
     for key in 0..10 {
-        assert_eq!(
-            get_value(&dev, &format!("k{key}"), "3").as_deref(),
-            Some("before")
-        );
+        assert_eq!(get_value(&dev, &format!("k{key}"), "3").as_deref(), Some("before"));
     }
     assert_eq!(run("get locks k").values(), ["after"]);
     assert_eq!(run("get hits k").values(), ["2"]);

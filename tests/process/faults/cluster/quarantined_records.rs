@@ -16,9 +16,7 @@ fn quarantined(dev: &DevCluster, key: &str) -> Vec<(String, String)> {
     let versions = listed.iter().filter_map(|row| row["versions"].as_array());
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let versions = versions.flatten();
-    versions
-        .map(|version| (text(&version["value"]), text(&version["state"])))
-        .collect()
+    versions.map(|version| (text(&version["value"]), text(&version["state"]))).collect()
 }
 
 #[test]
@@ -56,17 +54,9 @@ fn records_of_rolled_back_data_dir_are_set_aside_for_salvage_command() {
     // `--restore --all` restores only versions that no other node knows.
     let all = dev.run(&["salvage", "n2", "--restore", "--all"]).json;
     assert_eq!((&all["held"], &all["replaced"]), (&0.into(), &2.into()));
-    assert_eq!(
-        (&all["restored"], &all["discarded"]),
-        (&0.into(), &0.into())
-    );
-    let one = dev
-        .run(&["salvage", "n2", "default", "k", "--restore"])
-        .json;
-    assert_eq!(
-        (&one["restored"], &one["discarded"]),
-        (&1.into(), &1.into())
-    );
+    assert_eq!((&all["restored"], &all["discarded"]), (&0.into(), &0.into()));
+    let one = dev.run(&["salvage", "n2", "default", "k", "--restore"]).json;
+    assert_eq!((&one["restored"], &one["discarded"]), (&1.into(), &1.into()));
     let both = dev.run(&["get", "default", "k"]).json;
     assert_eq!(both["siblings"].as_array().map(Vec::len), Some(2), "{both}");
     let rest = dev.run(&["salvage", "n2", "--discard", "--all"]).json;
@@ -80,9 +70,7 @@ fn records_of_rolled_back_data_dir_are_set_aside_for_salvage_command() {
     assert_eq!(dev.run(&["salvage", "n2", "--restore"]).exit, 2);
     assert_eq!(dev.run(&["salvage", "n2", "--all"]).exit, 2);
     dev.node("kill", 2);
-    wait_until("it is seen to be down", || {
-        status_row(&dev, "n2")["state"] == "down"
-    });
+    wait_until("it is seen to be down", || status_row(&dev, "n2")["state"] == "down");
     assert_eq!(dev.run(&["salvage", "n2", "--timeout", "1s"]).exit, 5);
     dev.node("start", 2);
 }
@@ -160,23 +148,15 @@ fn rerun_of_killed_salvage_neither_duplicates_nor_undeletes() {
     let first = first["listed"][0]["key"].as_str().expect("a key");
     let salvage = words("salvage n2 --restore --all");
     let mut killed = spawn(&mut dev.command(&salvage));
-    wait_until("a key is restored", || {
-        get_value(&dev, first, "3").is_some()
-    });
+    wait_until("a key is restored", || get_value(&dev, first, "3").is_some());
     killed.kill().expect("it is a child");
     killed.wait().expect("it is a child");
     dev.ok(&["delete", "default", first]);
     let repeated = dev.ok(&salvage).json;
     assert_eq!(get_value(&dev, first, "3"), None);
     let all = export(&dev, "default");
-    assert_eq!(
-        (all.len(), all.concat().matches("precious").count()),
-        (40, 39)
-    );
+    assert_eq!((all.len(), all.concat().matches("precious").count()), (40, 39));
     // The deleted value stays in quarantine, unless the killed command had already discarded it.
     assert!(repeated["replaced"].as_u64() <= Some(1), "{repeated}");
-    assert_eq!(
-        dev.ok(&words("salvage n2")).json["records"],
-        repeated["replaced"]
-    );
+    assert_eq!(dev.ok(&words("salvage n2")).json["records"], repeated["replaced"]);
 }

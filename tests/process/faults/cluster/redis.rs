@@ -57,13 +57,9 @@ fn run_client(
         let sum = open.try_call("INCR visits");
         let pushed = open.try_call(&format!("RPUSH log {element}"));
         let is_unknown = |response: &Option<Value>| {
-            response
-                .as_ref()
-                .is_none_or(|response| has_prefix(response, "-UNKNOWN"))
+            response.as_ref().is_none_or(|response| has_prefix(response, "-UNKNOWN"))
         };
-        history
-            .incr_results
-            .extend(sum.as_ref().and_then(Value::as_u64));
+        history.incr_results.extend(sum.as_ref().and_then(Value::as_u64));
         history.unknown_incrs += u64::from(is_unknown(&sum));
         if pushed.as_ref().is_some_and(Value::is_u64) {
             history.pushed.push((element, true));
@@ -94,33 +90,20 @@ fn acked_redis_commands_apply_exactly_once_under_faults() {
             thread::spawn(move || run_client(&addresses, &token, client, &stop))
         })
         .collect();
-    for (fault, end, node) in [
-        ("kill", "start", 1),
-        ("pause", "resume", 2),
-        ("kill", "start", 3),
-    ] {
+    for (fault, end, node) in [("kill", "start", 1), ("pause", "resume", 2), ("kill", "start", 3)] {
         thread::sleep(Duration::from_millis(700));
         dev.node(fault, node);
         thread::sleep(Duration::from_millis(700));
         dev.node(end, node);
     }
     stop.store(true, Ordering::Relaxed);
-    let history: Vec<RedisHistory> = threads
-        .into_iter()
-        .map(|t| t.join().expect("it ends"))
-        .collect();
+    let history: Vec<RedisHistory> =
+        threads.into_iter().map(|t| t.join().expect("it ends")).collect();
 
     let mut connection = RedisClient::open_ready(&dev, 1);
-    let sum: u64 = connection
-        .call("GET visits")
-        .as_str()
-        .unwrap()
-        .parse()
-        .expect("a number");
-    let mut sums: Vec<u64> = history
-        .iter()
-        .flat_map(|history| history.incr_results.clone())
-        .collect();
+    let sum: u64 = connection.call("GET visits").as_str().unwrap().parse().expect("a number");
+    let mut sums: Vec<u64> =
+        history.iter().flat_map(|history| history.incr_results.clone()).collect();
     let acked = sums.len();
     let unknown = history.iter().map(|t| t.unknown_incrs).sum::<u64>();
     sums.sort_unstable();
@@ -136,10 +119,7 @@ fn acked_redis_commands_apply_exactly_once_under_faults() {
     }
     for (element, certain) in history.into_iter().flat_map(|history| history.pushed) {
         let count = occurrences.remove(&element).unwrap_or(0);
-        assert!(
-            count == 1 || (count == 0 && !certain),
-            "{element}: {count} times"
-        );
+        assert!(count == 1 || (count == 0 && !certain), "{element}: {count} times");
     }
     assert!(occurrences.is_empty(), "nobody pushed {occurrences:?}");
     assert!(acked > 100, "only {acked} increments were acknowledged");
@@ -174,9 +154,7 @@ fn unread_replies_cannot_exhaust_memory() {
     let mut clients = Vec::new();
     for _ in 0..CLIENTS {
         let mut client = RedisClient::open(&dev, 1);
-        client
-            .write(&"GET k\r\n".repeat(200))
-            .expect("the node reads");
+        client.write(&"GET k\r\n".repeat(200)).expect("the node reads");
         clients.push(client);
     }
     // The clients do not read their replies. Without backpressure, the node would buffer them all meanwhile.

@@ -58,10 +58,6 @@ fn contending_list_writers_make_progress_on_all_nodes() {
             });
         }
     });
-    assert!(
-        counts().iter().all(|count| *count >= PUSHES_PER_NODE),
-        "{:?}",
-        counts()
-    );
+    assert!(counts().iter().all(|count| *count >= PUSHES_PER_NODE), "{:?}", counts());
     assert_eq!(checker.call("LLEN jobs"), counts().iter().sum::<usize>());
 }

@@ -36,11 +36,7 @@ fn wait_for_slots(dev: &DevCluster, via_node: u16, serving: &[u16]) -> Value {
             ports.insert(range[2][1].as_u64().unwrap());
         }
         assert_eq!(next, 16_384);
-        if ports == expected {
-            Ok(slots)
-        } else {
-            Err(slots)
-        }
+        if ports == expected { Ok(slots) } else { Err(slots) }
     })
 }
 
@@ -105,26 +101,19 @@ fn node_without_quorum_rejects_only_databases_it_cannot_serve() {
 
     dev.ok(&words("dev heal"));
     dev.retry(&words("bucket create redis-1 --mode lww --r 1 --w 1"));
-    wait_until("n3 knows the bucket", || {
-        dev.run_on(3, &words("bucket show redis-1")).exit == 0
-    });
+    wait_until("n3 knows the bucket", || dev.run_on(3, &words("bucket show redis-1")).exit == 0);
     wait_for_slots(&dev, 1, &[1, 2, 3]);
     let mut kept = RedisClient::open(&dev, 3);
     let mut blocked = RedisClient::open(&dev, 3);
     blocked.send("BLPOP jobs 0");
     dev.ok(&words("dev cut n3"));
     wait_until("database 0 is strong", || is_down(kept.call("PING")));
-    assert!(
-        has_prefix(&blocked.read(), "-"),
-        "the pop ends with an error"
-    );
+    assert!(has_prefix(&blocked.read(), "-"), "the pop ends with an error");
     assert_eq!(kept.call("SELECT 1"), "+OK");
     assert_eq!(kept.call("PING"), "+PONG");
     assert_eq!(kept.call("SET k v"), "+OK");
     // For a user without a grant, the reply must not reveal that the bucket exists.
-    let made = dev.ok(&words(
-        "tls token --ca quorate-dev/ca --role read --name other --scoped",
-    ));
+    let made = dev.ok(&words("tls token --ca quorate-dev/ca --role read --name other --scoped"));
     kept.call(&format!("AUTH {}", made.json["token"].as_str().unwrap()));
     assert!(is_down(kept.call("PING")));
 }
@@ -146,10 +135,7 @@ fn info_counts_clients_and_commands() {
     assert!(number("used_memory") > 1 << 20);
     assert_eq!(number("process_id"), u64::from(dev.pid(1).unwrap()));
     assert_eq!(redis.info_field("maxmemory_policy"), "noeviction");
-    assert_eq!(
-        redis.call("INFO cluster"),
-        "# Cluster\r\ncluster_enabled:0\r\n"
-    );
+    assert_eq!(redis.call("INFO cluster"), "# Cluster\r\ncluster_enabled:0\r\n");
 }
 
 #[test]

@@ -19,13 +19,8 @@ fn sorted_buckets_serve_large_sets_hashes_and_counters() {
     let mut expect = |lines: &[(&str, &str)]| {
         for (command, response) in lines {
             let line = redis.call(command);
-            let is_number = line
-                .as_i64()
-                .is_some_and(|number| *response == format!(":{number}"));
-            assert!(
-                is_number || has_prefix(&line, response),
-                "{command}: {line}"
-            );
+            let is_number = line.as_i64().is_some_and(|number| *response == format!(":{number}"));
+            assert!(is_number || has_prefix(&line, response), "{command}: {line}");
         }
     };
     expect(&[
@@ -60,9 +55,7 @@ fn scan_returns_each_key_once_with_cursors_below_2_pow_53() {
     let keys: BTreeSet<_> = (0..250).map(|number| format!("k{number}")).collect();
     for database in [3, 4] {
         redis.call(&format!("SELECT {database}"));
-        wait_until("the node knows the bucket", || {
-            redis.call("GET k").is_null()
-        });
+        wait_until("the node knows the bucket", || redis.call("GET k").is_null());
         for key in &keys {
             assert_eq!(redis.call(&format!("SADD {key} a b c")), 3);
         }

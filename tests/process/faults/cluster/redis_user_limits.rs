@@ -14,16 +14,8 @@ const ENDLESS_SCRIPT: &str = "local s = ('1'):rep(4e6) while s + 1 do end";
 
 fn token(dev: &DevCluster, name: &str) -> String {
     let ca = dev.path("ca");
-    let made = dev.ok(&[
-        "tls",
-        "token",
-        "--ca",
-        ca.to_str().unwrap(),
-        "--role",
-        "write",
-        "--name",
-        name,
-    ]);
+    let made =
+        dev.ok(&["tls", "token", "--ca", ca.to_str().unwrap(), "--role", "write", "--name", name]);
     made.json["token"].as_str().unwrap().to_owned()
 }
 
@@ -35,11 +27,7 @@ fn call(redis: &mut RedisClient, words: &[&str]) -> Value {
 #[track_caller]
 fn assert_error(redis: &mut RedisClient, words: &[&str], why: &str) {
     let reply = call(redis, words).to_string();
-    assert!(
-        reply.starts_with("\"-") && reply.contains(why),
-        "{}: {reply:.200}",
-        words[0]
-    );
+    assert!(reply.starts_with("\"-") && reply.contains(why), "{}: {reply:.200}", words[0]);
 }
 
 #[test]
@@ -56,24 +44,12 @@ fn redis_memory_and_script_time_are_bounded_per_user() {
     let straight = format!("local s, x = ('1'):rep(8e6) {}", "x=s+1 ".repeat(10_000));
     assert_error(attacker, &["EVAL_RO", &straight, "0"], "limit of time");
     assert_eq!(call(attacker, &["SADD", "set", &"m".repeat(100_000)]), 1);
-    assert_error(
-        attacker,
-        &["SRANDMEMBER", "set", "-100000"],
-        "exceed 16 MiB",
-    );
+    assert_error(attacker, &["SRANDMEMBER", "set", "-100000"], "exceed 16 MiB");
 
     let lock = call(other, &["SCRIPT", "LOAD", "return 1"]);
-    let load = |number| {
-        call(
-            attacker,
-            &["SCRIPT", "LOAD", &format!("return '{number:060000}'")],
-        )
-    };
+    let load = |number| call(attacker, &["SCRIPT", "LOAD", &format!("return '{number:060000}'")]);
     let flood: Vec<_> = (0..150).map(load).collect();
-    assert_eq!(
-        call(attacker, &["SCRIPT", "EXISTS", flood[0].as_str().unwrap()]),
-        json!([0])
-    );
+    assert_eq!(call(attacker, &["SCRIPT", "EXISTS", flood[0].as_str().unwrap()]), json!([0]));
     assert_eq!(attacker.call("SCRIPT FLUSH"), "+OK");
     assert_eq!(call(other, &["EVALSHA", lock.as_str().unwrap(), "0"]), 1);
 
@@ -107,11 +83,7 @@ fn check_idle_connections_free_arguments(connect: &impl Fn() -> RedisClient) {
 fn check_disconnect_stops_scripts(mut leaving: RedisClient, other: &mut RedisClient) {
     // These scripts would run for minutes if the disconnect did not stop them.
     let slow = encode(["EVAL", ENDLESS_SCRIPT, "0"]).repeat(100);
-    let pipeline = [
-        encode(["SET", "k", "before"]),
-        slow,
-        encode(["SET", "k", "after"]),
-    ];
+    let pipeline = [encode(["SET", "k", "before"]), slow, encode(["SET", "k", "after"])];
     leaving.write(&pipeline.concat()).unwrap();
     assert_eq!(leaving.read(), "+OK");
     drop(leaving);

@@ -115,10 +115,7 @@ fn fixture(name: &str) -> (&'static str, &'static str) {
         "number" => ("INCRBY @ 5", "GET @"),
         "pair" => ("INCRBY @2 7; INCRBY @ 5", "MGET @ @2"),
         "gone" => ("INCRBY @2 7; INCR @; DEL @", "GET @"),
-        "script" => (
-            "SCRIPT LOAD return(redis.call('incr',KEYS[1])); INCRBY @ 5",
-            "GET @",
-        ),
+        "script" => ("SCRIPT LOAD return(redis.call('incr',KEYS[1])); INCRBY @ 5", "GET @"),
         "expiry" => ("SET @ 5 EXAT 4000000000", "EXPIRETIME @"),
         "hash" => ("HINCRBY @ f 5; HSET @ f 5", "HGETALL @"),
         "set" => ("SADD @ a", "SMEMBERS @"),
@@ -144,12 +141,7 @@ impl Database {
     /// Runs the commands one by one, and as a pipeline on other keys. Both must give the same replies.
     fn run_single_and_pipelined(&mut self, commands: &str) -> Vec<String> {
         let single = self.run(commands, 1);
-        assert_eq!(
-            self.run(commands, usize::MAX),
-            single,
-            "{}: {commands}",
-            self.bucket_kind
-        );
+        assert_eq!(self.run(commands, usize::MAX), single, "{}: {commands}", self.bucket_kind);
         single
     }
 
@@ -157,10 +149,7 @@ impl Database {
         self.case_count += 1;
         let key = format!("key{}.", self.case_count);
         let commands = commands.replace('@', &key);
-        let frames: Vec<_> = commands
-            .split("; ")
-            .map(|one| encode(one.split(' ')))
-            .collect();
+        let frames: Vec<_> = commands.split("; ").map(|one| encode(one.split(' '))).collect();
         let mut replies = Vec::new();
         for pipeline in frames.chunks(pipeline_length) {
             self.redis.write(&pipeline.concat()).unwrap();
@@ -201,11 +190,7 @@ impl Database {
             // Member commands may succeed in a sorted bucket, where each member is a separate record.
             _ => is_kept && (reply.starts_with('-') || self.bucket_kind == 'S'),
         };
-        assert!(
-            is_right && last == "new",
-            "{}: {command}: {replies:?}",
-            self.bucket_kind
-        );
+        assert!(is_right && last == "new", "{}: {command}: {replies:?}", self.bucket_kind);
     }
 }
 
@@ -219,30 +204,16 @@ fn write_commands_apply_or_are_rejected_in_every_bucket_mode() {
         .filter(|command| command[2].as_array().unwrap().contains(&json!("+write")))
         .map(|command| command[0].as_str().unwrap().to_uppercase())
         .collect();
-    let listed = rows()
-        .chain([FLUSHALL_CASE])
-        .map(|row| words(columns(row)[2])[0].to_owned());
-    assert_eq!(
-        writing,
-        listed.collect(),
-        "each command that writes needs a row"
-    );
+    let listed = rows().chain([FLUSHALL_CASE]).map(|row| words(columns(row)[2])[0].to_owned());
+    assert_eq!(writing, listed.collect(), "each command that writes needs a row");
 
     let mut databases = Vec::new();
     for (number, (bucket_kind, mode)) in (1..).zip(BUCKET_KINDS) {
-        dev.retry(&words(&format!(
-            "bucket create redis-{number} --mode {mode}"
-        )));
+        dev.retry(&words(&format!("bucket create redis-{number} --mode {mode}")));
         let mut redis = RedisClient::open_ready(&dev, 1);
-        wait_until("the node knows the time", || {
-            !has_prefix(&redis.call("TTL k"), "-")
-        });
+        wait_until("the node knows the time", || !has_prefix(&redis.call("TTL k"), "-"));
         redis.call(&format!("SELECT {number}"));
-        databases.push(Database {
-            redis,
-            bucket_kind,
-            case_count: 0,
-        });
+        databases.push(Database { redis, bucket_kind, case_count: 0 });
     }
     for database in &mut databases {
         database.check(FLUSHALL_CASE);

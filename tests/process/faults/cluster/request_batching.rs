@@ -30,10 +30,7 @@ fn multi_key_requests_send_fewer_messages_than_keys() {
 
     // `k0` appears twice in the `MSET`, and its later value must win.
     let pairs: Vec<String> = keys.iter().map(|key| format!("{key} {key}")).collect();
-    assert_eq!(
-        redis.call(&format!("MSET k0 first {}", pairs.join(" "))),
-        "+OK"
-    );
+    assert_eq!(redis.call(&format!("MSET k0 first {}", pairs.join(" "))), "+OK");
     count_messages("MSET");
     assert_eq!(redis.call(&format!("MGET {}", keys.join(" "))), json!(keys));
     count_messages("MGET");
@@ -51,34 +48,29 @@ fn requests_on_separate_connections_share_peer_messages() {
     let dev = DevCluster::start();
     let web = HttpClient::new(&dev, 1);
     // Connect over HTTP last, because the node closes connections that do not send a request promptly.
-    let redis: Vec<_> = (0..PAIRS)
-        .map(|_| RedisClient::open_ready(&dev, 1))
-        .collect();
+    let redis: Vec<_> = (0..PAIRS).map(|_| RedisClient::open_ready(&dev, 1)).collect();
     let with_http = |redis| (redis, BufReader::new(web.connect()));
     let mut clients: Vec<_> = redis.into_iter().map(with_http).collect();
     let sent = || web.metrics()["quorate_peer_messages_sent_total"];
     // Retry, because background messages can inflate the count. Without batching, every round would fail.
-    wait_until(
-        "a round takes fewer messages than either protocol has requests",
-        || {
-            let before = sent();
-            // The pause makes all requests arrive together.
-            dev.node("pause", 1);
-            for (number, (redis, http)) in clients.iter_mut().enumerate() {
-                redis.send(&format!("GET k{number}"));
-                let get = web.request_head("GET", &format!("/kv/default/k{number}"), &[], None);
-                http.get_mut().write_all(get.as_bytes()).unwrap();
-            }
-            dev.node("resume", 1);
-            for (redis, http) in &mut clients {
-                assert_eq!(redis.read(), Value::Null);
-                assert_eq!(read_response(http).status, 404);
-            }
-            let messages = sent() - before;
-            eprintln!("{messages} messages");
-            messages < f64::from(PAIRS)
-        },
-    );
+    wait_until("a round takes fewer messages than either protocol has requests", || {
+        let before = sent();
+        // The pause makes all requests arrive together.
+        dev.node("pause", 1);
+        for (number, (redis, http)) in clients.iter_mut().enumerate() {
+            redis.send(&format!("GET k{number}"));
+            let get = web.request_head("GET", &format!("/kv/default/k{number}"), &[], None);
+            http.get_mut().write_all(get.as_bytes()).unwrap();
+        }
+        dev.node("resume", 1);
+        for (redis, http) in &mut clients {
+            assert_eq!(redis.read(), Value::Null);
+            assert_eq!(read_response(http).status, 404);
+        }
+        let messages = sent() - before;
+        eprintln!("{messages} messages");
+        messages < f64::from(PAIRS)
+    });
 }
 
 #[test]

@@ -14,10 +14,7 @@ fn try_run_on(dev: &DevCluster, node: u16, args: &[&str]) -> Option<Value> {
 /// Waits until these nodes agree on a stable ring. Returns its epoch.
 fn wait_for_stable_ring(dev: &DevCluster, nodes: &[u16]) -> u64 {
     wait_until("the nodes agree on a stable ring", || {
-        let seen: Vec<_> = nodes
-            .iter()
-            .map(|node| ring_epoch_and_state(dev, *node))
-            .collect();
+        let seen: Vec<_> = nodes.iter().map(|node| ring_epoch_and_state(dev, *node)).collect();
         let agree = seen.windows(2).all(|pair| pair[0] == pair[1]);
         match &seen[0] {
             Some((epoch, state)) if agree && state == "stable" => Ok(*epoch),

@@ -27,9 +27,7 @@ impl LoadCounts {
 
     fn wait_for(&self, more: u64) {
         let goal = self.succeeded.load(Ordering::Relaxed) + more;
-        wait_until("more operations succeed", || {
-            self.succeeded.load(Ordering::Relaxed) >= goal
-        });
+        wait_until("more operations succeed", || self.succeeded.load(Ordering::Relaxed) >= goal);
     }
 }
 
@@ -68,11 +66,7 @@ fn on_each_node_under_load(work: impl Fn(&DevCluster, u16)) {
     }
     let failed = counts.failed.lock().expect("nobody panics");
     let succeeded = counts.succeeded.load(Ordering::Relaxed);
-    assert!(
-        failed.is_empty(),
-        "{} of {succeeded} failed: {failed:?}",
-        failed.len()
-    );
+    assert!(failed.is_empty(), "{} of {succeeded} failed: {failed:?}", failed.len());
     eprintln!("{succeeded} operations, none failed");
 }
 

@@ -18,11 +18,7 @@ const SITE_NODES: [(u16, &str); 2] = [(1, "eu"), (4, "us")];
 
 fn start(options: &str) -> DevCluster {
     let dev = DevCluster::unstarted();
-    let output = dev
-        .dev_command(&words(options))
-        .arg("--detach")
-        .output()
-        .unwrap();
+    let output = dev.dev_command(&words(options)).arg("--detach").output().unwrap();
     assert!(output.status.success(), "the cluster starts: {output:?}");
     dev.wait_until_settled();
     dev
@@ -46,10 +42,7 @@ fn commit(dev: &DevCluster) {
 /// Runs a command that must fail with `invalid_argument`, and with `message` in its error.
 #[track_caller]
 fn assert_invalid(dev: &DevCluster, line: &str, message: &str) {
-    let error = dev
-        .fails(2, "invalid_argument", &words(line))
-        .json
-        .to_string();
+    let error = dev.fails(2, "invalid_argument", &words(line)).json.to_string();
     assert!(error.contains(message), "{line}: {error}");
 }
 
@@ -65,16 +58,9 @@ fn partitioned_sites_serve_all_modes_and_converge_after_heal() {
     ] {
         dev.ok(&words(&format!("bucket create {bucket} --timeout 1m")));
     }
-    run_in_site(
-        &dev,
-        "eu",
-        r#"put users k {"eu":0,"us":0,"at":{"old":1}} --sites all"#,
-    );
+    run_in_site(&dev, "eu", r#"put users k {"eu":0,"us":0,"at":{"old":1}} --sites all"#);
     run_in_site(&dev, "eu", "put default before v --sites all");
-    assert_eq!(
-        run_in_site(&dev, "us", "get default before --value").trim(),
-        "v"
-    );
+    assert_eq!(run_in_site(&dev, "us", "get default before --value").trim(), "v");
     let check = dev.ok(&words("cluster check --down-site us")).json;
     assert_eq!(
         (&check["down"], &check["ring_changes"]),
@@ -95,51 +81,33 @@ fn partitioned_sites_serve_all_modes_and_converge_after_heal() {
         let patch = json!({ site: null, "at": { site: 1 }, "by": site });
         run_in_site(&dev, site, &format!("patch users k {patch}"));
         for (bucket, value) in [("default", site), ("last", site), ("likes", "1")] {
-            assert_eq!(
-                run_in_site(&dev, site, &format!("get {bucket} k --value")).trim(),
-                value
-            );
+            assert_eq!(run_in_site(&dev, site, &format!("get {bucket} k --value")).trim(), value);
         }
         assert!(run_in_site(&dev, site, "feed fed --until-current").contains(site));
         let http = HttpClient::new(&dev, number);
-        wait_until("the node reports a quorum", || {
-            http.get("/health/quorum", &[]).status == 200
-        });
+        wait_until("the node reports a quorum", || http.get("/health/quorum", &[]).status == 200);
         wait_until("PING fails in a database that needs both sites", || {
             let mut redis = RedisClient::open(&dev, number);
             redis.try_call("SELECT 1")?;
-            redis
-                .try_call("PING")
-                .filter(|reply| has_prefix(reply, "-CLUSTERDOWN"))
+            redis.try_call("PING").filter(|reply| has_prefix(reply, "-CLUSTERDOWN"))
         });
         // Once the node detects the network partition, it rejects the write without applying it.
         wait_until("a write to all sites is rejected", || {
-            http.put("/kv/default/far?sites=all&timeout=1s", b"v", &[])
-                .code()
-                == "unavailable"
+            http.put("/kv/default/far?sites=all&timeout=1s", b"v", &[]).code() == "unavailable"
         });
     }
 
     dev.ok(&["dev", "heal"]);
     dev.retry(&words("cluster wait-converged --timeout 2m"));
     for (number, site) in SITE_NODES {
-        assert_eq!(
-            dev.run_on(number, &words("get default k")).values(),
-            ["eu", "us"]
-        );
+        assert_eq!(dev.run_on(number, &words("get default k")).values(), ["eu", "us"]);
         assert_eq!(run_in_site(&dev, site, "get likes k --value").trim(), "2");
         let user = dev.run_on(number, &words("get users k"));
-        assert_eq!(
-            user.values(),
-            [r#"{"at":{"eu":1,"old":1,"us":1},"by":"us"}"#]
-        );
+        assert_eq!(user.values(), [r#"{"at":{"eu":1,"old":1,"us":1},"by":"us"}"#]);
         assert_eq!(user.json["conflicts"], json!({ "/by": ["eu"] }));
         for read in ["items sets s", "feed fed --until-current"] {
             let printed = run_in_site(&dev, site, read);
-            assert!(
-                printed.contains("eu") && printed.contains("us"),
-                "{printed}"
-            );
+            assert!(printed.contains("eu") && printed.contains("us"), "{printed}");
         }
     }
     let [eu, us] = SITE_NODES.map(|(_, site)| run_in_site(&dev, site, "get last k --value"));
@@ -151,9 +119,7 @@ fn partitioned_sites_serve_all_modes_and_converge_after_heal() {
             site["up"] == 3 && lag["behind_keys"] == 0 && lag["agreed_seconds_ago"].is_u64()
         };
         let sites = &status["sites"];
-        (agrees(&sites[0]) && agrees(&sites[1]))
-            .then_some(())
-            .ok_or_else(|| sites.clone())
+        (agrees(&sites[0]) && agrees(&sites[1])).then_some(()).ok_or_else(|| sites.clone())
     });
     assert!(metrics(&dev, 1).contains("quorate_site_lag_seconds{site=\"us\"}"));
 }
@@ -164,22 +130,13 @@ fn bucket_data_stays_in_sites_of_its_placement() {
     // The compression of RocksDB would hide the marker.
     let dev = start("--sites eu=3,us=2 --engine fjall");
     dev.change_ring(&words("placement europe eu=3"));
-    let bucket = dev
-        .ok(&words("bucket create people --placement europe --feed 1h"))
-        .json;
-    assert_eq!(
-        (&bucket["placement"], &bucket["sites"]),
-        (&json!("europe"), &json!("eu=3"))
-    );
+    let bucket = dev.ok(&words("bucket create people --placement europe --feed 1h")).json;
+    assert_eq!((&bucket["placement"], &bucket["sites"]), (&json!("europe"), &json!("eu=3")));
     dev.ok(&words("index create people by-name /name"));
     // Kill an owner, to check that hints for it are not stored in the other site.
     dev.node("kill", 3);
     for key in 0..10 {
-        run_in_site(
-            &dev,
-            "us",
-            &format!("put people k{key} {{\"name\":\"{MARKER}\"}}"),
-        );
+        run_in_site(&dev, "us", &format!("put people k{key} {{\"name\":\"{MARKER}\"}}"));
     }
     dev.node("start", 3);
     dev.retry(&words("cluster wait-converged --timeout 2m"));
@@ -188,32 +145,16 @@ fn bucket_data_stays_in_sites_of_its_placement() {
         .map(|number| !files_containing(&dev.path(&format!("node{number}")), MARKER).is_empty());
     assert_eq!(found, [true, false, false]);
     let check = dev.fails(6, "conflict", &words("cluster check --down-site eu"));
-    assert!(
-        check
-            .json
-            .to_string()
-            .contains("no other site has bucket people"),
-        "{}",
-        check.json
-    );
+    assert!(check.json.to_string().contains("no other site has bucket people"), "{}", check.json);
 
     dev.ok(&words("backup copy --bucket people"));
     dev.ok(&words("restore copy --as again"));
-    assert_eq!(
-        dev.ok(&words("bucket show again")).json["placement"],
-        "europe"
-    );
+    assert_eq!(dev.ok(&words("bucket show again")).json["placement"], "europe");
     let other = DevCluster::start();
     let copy = dev.dir.path().join("copy");
-    let restored = other
-        .text_command(&["restore", copy.to_str().unwrap()])
-        .output()
-        .unwrap();
+    let restored = other.text_command(&["restore", copy.to_str().unwrap()]).output().unwrap();
     let message = String::from_utf8_lossy(&restored.stderr);
-    assert!(
-        restored.status.success() && message.contains("has no placement europe"),
-        "{message}"
-    );
+    assert!(restored.status.success() && message.contains("has no placement europe"), "{message}");
 }
 
 #[test]
@@ -254,23 +195,12 @@ fn replication_factor_grows_and_shrinks_under_load() {
             progress(100);
         }
     });
-    for line in [
-        "cluster status",
-        "ring show",
-        "bucket list",
-        "cluster check --down n1",
-    ] {
+    for line in ["cluster status", "ring show", "bucket list", "cluster check --down n1"] {
         for format in ["table", "json"] {
-            let output = dev
-                .text_command(&words(line))
-                .args(["--output", format])
-                .output()
-                .unwrap();
+            let output =
+                dev.text_command(&words(line)).args(["--output", format]).output().unwrap();
             let message = String::from_utf8_lossy(&output.stdout).to_lowercase();
-            assert!(
-                !message.contains("site") && !message.contains("place"),
-                "{message}"
-            );
+            assert!(!message.contains("site") && !message.contains("place"), "{message}");
         }
     }
 }
@@ -279,16 +209,9 @@ fn replication_factor_grows_and_shrinks_under_load() {
 fn invalid_site_options_are_rejected_without_ring_change() {
     let dev = start("--sites eu=2,us=1");
     let before = dev.ok(&words("ring show")).json["partitions"].clone();
-    for (counts, message) in [
-        ("eu=2,mars=1", "no member is in site"),
-        ("eu=3", "too few for 3"),
-    ] {
+    for (counts, message) in [("eu=2,mars=1", "no member is in site"), ("eu=3", "too few for 3")] {
         let staged = dev.run(&["ring", "stage", "placement", "bad", counts]);
-        let rejected = if staged.exit == 0 {
-            dev.run(&["ring", "plan"])
-        } else {
-            staged
-        };
+        let rejected = if staged.exit == 0 { dev.run(&["ring", "plan"]) } else { staged };
         assert!(
             rejected.exit != 0 && rejected.json.to_string().contains(message),
             "{}",
@@ -300,19 +223,11 @@ fn invalid_site_options_are_rejected_without_ring_change() {
     assert_invalid(&dev, "get default k --sites 3", "sites must be 1 to 2");
     assert_invalid(&dev, "bucket create b --n 2", "placement");
     assert_invalid(&dev, "bucket create b --placement none", "no placement");
-    assert_invalid(
-        &dev,
-        "cluster check --down-site mars",
-        "the sites are eu, us",
-    );
+    assert_invalid(&dev, "cluster check --down-site mars", "the sites are eu, us");
     assert_invalid(&dev, "dev cut --site mars", "the sites are eu, us");
     let eu = dev.address(1);
     let us = dev.address(3);
-    assert_invalid(
-        &dev,
-        &format!("--node {eu} --node {us} ring show"),
-        "several sites",
-    );
+    assert_invalid(&dev, &format!("--node {eu} --node {us} ring show"), "several sites");
     assert_invalid(
         &dev,
         &format!("--profile quorate-dev/client-us.toml --node {eu} ring show"),
@@ -326,11 +241,7 @@ fn invalid_site_options_are_rejected_without_ring_change() {
     let file = dev.path("node3/node.toml");
     let text = fs::read_to_string(&file).unwrap();
     fs::write(&file, text.replace("site = \"us\"", "site = \"eu\"")).unwrap();
-    assert_invalid(
-        &dev,
-        "serve --config quorate-dev/node3/node.toml",
-        "belongs to site us",
-    );
+    assert_invalid(&dev, "serve --config quorate-dev/node3/node.toml", "belongs to site us");
     fs::write(&file, text).unwrap();
     dev.node("start", 3);
     assert_eq!(dev.ok(&words("ring show")).json["partitions"], before);

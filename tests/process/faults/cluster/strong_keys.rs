@@ -31,11 +31,9 @@ struct StrongHistory {
 impl StrongHistory {
     fn add(&mut self, began_at: Instant, position: Option<u64>) {
         match position {
-            Some(position) => self.acked.push(AckedOperation {
-                began_at,
-                ended_at: Instant::now(),
-                position,
-            }),
+            Some(position) => {
+                self.acked.push(AckedOperation { began_at, ended_at: Instant::now(), position })
+            }
             None => self.unknown_outcomes += 1,
         }
     }
@@ -74,10 +72,7 @@ async fn append_by_cas(client: &Client, word: &str) -> Option<u64> {
         let Ok(got) = client.get("agreed", "words").send().await else {
             continue;
         };
-        let current = got
-            .value()
-            .unwrap()
-            .map(|value| String::from_utf8_lossy(value).into_owned());
+        let current = got.value().unwrap().map(|value| String::from_utf8_lossy(value).into_owned());
         let text = current.unwrap_or_default() + word + " ";
         let put = client.put("agreed", "words", text);
         match put.if_version(got.version.unwrap_or(0)).send().await {
@@ -116,19 +111,13 @@ async fn strong_increments_and_cas_are_linearizable_under_faults() {
             (sums, words, own)
         }));
     }
-    for (fault, end, node) in [
-        ("kill", "start", 1),
-        ("pause", "resume", 2),
-        ("kill", "start", 3),
-    ] {
+    for (fault, end, node) in [("kill", "start", 1), ("pause", "resume", 2), ("kill", "start", 3)] {
         tokio::time::sleep(Duration::from_millis(700)).await;
         dev.node(fault, node);
         tokio::time::sleep(Duration::from_millis(700)).await;
         dev.node(end, node);
     }
-    wait_until("the history is long enough", || {
-        rounds.load(Ordering::Relaxed) > 50
-    });
+    wait_until("the history is long enough", || rounds.load(Ordering::Relaxed) > 50);
     stop.store(true, Ordering::Relaxed);
     let mut sums = StrongHistory::default();
     let mut words = StrongHistory::default();
@@ -144,11 +133,7 @@ async fn strong_increments_and_cas_are_linearizable_under_faults() {
     words.check();
     let client = dev.client().await;
     let value = async |key| {
-        let got = client
-            .get("agreed", key)
-            .send()
-            .await
-            .expect("all nodes are up");
+        let got = client.get("agreed", key).send().await.expect("all nodes are up");
         String::from_utf8_lossy(got.value().unwrap().expect("it was written")).into_owned()
     };
     let sum: u64 = value("sum").await.parse().expect("a number");
@@ -162,15 +147,8 @@ async fn strong_increments_and_cas_are_linearizable_under_faults() {
     let found: Vec<&str> = text.split_whitespace().collect();
     for (word, version) in &own {
         let times = found.iter().filter(|one| *one == word).count();
-        let fits = if version.is_some() {
-            times == 1
-        } else {
-            times <= 1
-        };
-        assert!(
-            fits,
-            "{word}, with version {version:?}, is there {times} times"
-        );
+        let fits = if version.is_some() { times == 1 } else { times <= 1 };
+        assert!(fits, "{word}, with version {version:?}, is there {times} times");
     }
     assert!(acked > 50, "only {acked} increments were acknowledged");
 }

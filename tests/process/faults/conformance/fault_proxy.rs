@@ -56,10 +56,7 @@ impl FaultProxy {
         );
         let mut endpoint =
             Endpoint::server(node.unwrap().server_config().unwrap(), any_port).unwrap();
-        let client = profile
-            .credentials()
-            .unwrap()
-            .client_config(Alpn::Client, None);
+        let client = profile.credentials().unwrap().client_config(Alpn::Client, None);
         endpoint.set_default_client_config(client.unwrap());
         let listener = TcpListener::bind(any_port).await.unwrap();
         let proxy = Self {
@@ -88,10 +85,7 @@ impl FaultProxy {
     /// Sets the space-separated faults for the next attempts, and resets the counts.
     pub(super) fn set_faults(&self, faults: &str) {
         let faults = faults.split_whitespace().map(str::to_owned).collect();
-        *self.script.lock().unwrap() = FaultScript {
-            faults,
-            ..FaultScript::default()
-        };
+        *self.script.lock().unwrap() = FaultScript { faults, ..FaultScript::default() };
     }
 
     pub(super) fn attempt_counts(&self) -> Value {
@@ -182,10 +176,7 @@ impl FaultProxy {
         let target = request.head[0].split(' ').nth(1)?;
         let response = if target == "/kv/_batch" {
             self.relay_batch(request, node).await?
-        } else if ["/kv/", "/items/", "/index/"]
-            .iter()
-            .any(|root| target.starts_with(root))
-        {
+        } else if ["/kv/", "/items/", "/index/"].iter().any(|root| target.starts_with(root)) {
             let op_id = request.header("x-quorate-op-id").map(str::as_bytes);
             match self.next_action(op_id, target.contains("retry=true")).await {
                 ProxyAction::Forward => request.send_to(node).await?,
@@ -244,12 +235,7 @@ async fn next_frame(stream: &mut RecvStream, reader: &mut FrameReader) -> Option
 
 fn encode(frame: &Frame) -> Vec<u8> {
     let length = frame.body.len().try_into().unwrap();
-    let header = Header {
-        length,
-        kind: frame.kind,
-        flags: frame.flags,
-        id: frame.id,
-    };
+    let header = Header { length, kind: frame.kind, flags: frame.flags, id: frame.id };
     [&header.encode()[..], &frame.body[..]].concat()
 }
 
@@ -272,24 +258,16 @@ struct HttpMessage {
 
 impl HttpMessage {
     fn response(status: u16, content_type: &str, body: String) -> Self {
-        let mut head = vec![
-            format!("HTTP/1.1 {status} Scripted"),
-            format!("content-type: {content_type}"),
-        ];
+        let mut head =
+            vec![format!("HTTP/1.1 {status} Scripted"), format!("content-type: {content_type}")];
         if body.contains("overloaded") {
             head.push("retry-after: 1".to_owned());
         }
-        Self {
-            head,
-            body: body.into_bytes(),
-        }
+        Self { head, body: body.into_bytes() }
     }
 
     async fn read(stream: &mut BufReader<TcpStream>) -> Option<Self> {
-        let mut message = Self {
-            head: Vec::new(),
-            body: Vec::new(),
-        };
+        let mut message = Self { head: Vec::new(), body: Vec::new() };
         loop {
             let line = (&mut *stream).lines().next_line().await.ok()??;
             match line.to_lowercase().split_once(": ") {

@@ -38,10 +38,7 @@ struct ClientState {
 
 impl RustDriver {
     pub(super) fn new(profile: Profile) -> Self {
-        Self {
-            state: ClientState::new(profile, StepArgs::default()),
-            background_call: None,
-        }
+        Self { state: ClientState::new(profile, StepArgs::default()), background_call: None }
     }
 
     pub(super) async fn execute(&mut self, verb: &str, mut args: StepArgs) -> Value {
@@ -97,10 +94,7 @@ impl ClientState {
         match verb {
             "lock" => {
                 let lock = client.lock(string_arg(&args, 0), string_arg(&args, 1));
-                let guard = lock
-                    .lease(seconds(&args.options["lease"]))
-                    .acquire()
-                    .await?;
+                let guard = lock.lease(seconds(&args.options["lease"])).acquire().await?;
                 return Ok(json!({ "token": self.lock.lock().await.insert(guard).token() }));
             }
             "lost" => self.lock.lock().await.as_ref().unwrap().lost().await,
@@ -109,13 +103,7 @@ impl ClientState {
                 let key = string_arg(&args, 1);
                 let mut feed = self.feed.lock().await;
                 let feed = feed.get_or_insert_with(|| client.feed(string_arg(&args, 0)));
-                while !feed
-                    .next()
-                    .await?
-                    .changes
-                    .iter()
-                    .any(|change| change.key == key)
-                {}
+                while !feed.next().await?.changes.iter().any(|change| change.key == key) {}
             }
             _ => {
                 let bucket = client.bucket(text(&args.positional.remove(0)));
@@ -131,10 +119,7 @@ async fn call_on_bucket(bucket: &Bucket, verb: &str, args: &StepArgs) -> Result<
     let write = match verb {
         "get" => return get(bucket, args).send().await.map(read_to_json),
         "wait" => {
-            let waiting = bucket
-                .get(word(0))
-                .unless(&None)
-                .wait(Duration::from_mins(1));
+            let waiting = bucket.get(word(0)).unless(&None).wait(Duration::from_mins(1));
             return Ok(read_to_json(waiting.send().await?.unwrap()));
         }
         "update" => return update(bucket, args).await.map(write_to_json),
@@ -143,23 +128,13 @@ async fn call_on_bucket(bucket: &Bucket, verb: &str, args: &StepArgs) -> Result<
             let edit = move |document: &mut BTreeMap<String, Box<RawValue>>| {
                 document.insert(name.clone(), to_raw_value(&value).unwrap());
             };
-            return bucket
-                .edit_json(word(0), edit)
-                .send()
-                .await
-                .map(write_to_json);
+            return bucket.edit_json(word(0), edit).send().await.map(write_to_json);
         }
         "delete" => {
-            return with_options(bucket.delete(word(0)), args)
-                .send()
-                .await
-                .map(write_to_json);
+            return with_options(bucket.delete(word(0)), args).send().await.map(write_to_json);
         }
         "get_many" => {
-            return Ok(batch_to_json(
-                batch(args, |it| get(bucket, it)).send().await,
-                read_to_json,
-            ));
+            return Ok(batch_to_json(batch(args, |it| get(bucket, it)).send().await, read_to_json));
         }
         "put_many" | "patch_many" => {
             return Ok(batch_to_json(
@@ -168,18 +143,14 @@ async fn call_on_bucket(bucket: &Bucket, verb: &str, args: &StepArgs) -> Result<
             ));
         }
         "delete_many" => {
-            let deletes = batch(args, |it| {
-                with_options(bucket.delete(text(&it.positional[0])), it)
-            });
+            let deletes =
+                batch(args, |it| with_options(bucket.delete(text(&it.positional[0])), it));
             return Ok(batch_to_json(deletes.send().await, write_to_json));
         }
         "put" | "patch" => put(bucket, verb, args),
         "add" => with_options(bucket.add(word(0), word(1)), args),
         "increment" => with_options(bucket.increment(word(0), 1), args),
-        "renew" => with_options(
-            bucket.renew(word(0)).ttl(seconds(&args.positional[1])),
-            args,
-        ),
+        "renew" => with_options(bucket.renew(word(0)).ttl(seconds(&args.positional[1])), args),
         _ => panic!("there is no call {verb}"),
     };
     write.send().await.map(write_to_json)
@@ -193,14 +164,13 @@ fn batch<O: quorate_client::Operation>(
 }
 
 fn get(bucket: &Bucket, args: &StepArgs) -> Get {
-    args.options.iter().fold(
-        bucket.get(string_arg(args, 0)),
-        |get, (name, value)| match name.as_str() {
+    args.options.iter().fold(bucket.get(string_arg(args, 0)), |get, (name, value)| {
+        match name.as_str() {
             "sort" => get.sort(text(value)),
             "timeout" => get.timeout(seconds(value)),
             _ => panic!("a get has no option {name}"),
-        },
-    )
+        }
+    })
 }
 
 fn put(bucket: &Bucket, verb: &str, args: &StepArgs) -> Put {
@@ -224,17 +194,15 @@ fn with_options<Kind>(write: Write<Kind>, args: &StepArgs) -> Write<Kind> {
         let text = value.as_str().filter(|text| !text.is_empty());
         text.map(|text| Context::from_text(text).unwrap())
     };
-    args.options
-        .iter()
-        .fold(write, |write, (name, value)| match name.as_str() {
-            "again" => write.again(text(value).parse().unwrap()),
-            "context" => write.context(&context(value)),
-            "if_absent" => write.if_absent(),
-            "if_match" => write.if_match(&context(value)),
-            "sort" => write.sort(text(value)),
-            "timeout" => write.timeout(seconds(value)),
-            _ => panic!("a write has no option {name}"),
-        })
+    args.options.iter().fold(write, |write, (name, value)| match name.as_str() {
+        "again" => write.again(text(value).parse().unwrap()),
+        "context" => write.context(&context(value)),
+        "if_absent" => write.if_absent(),
+        "if_match" => write.if_match(&context(value)),
+        "sort" => write.sort(text(value)),
+        "timeout" => write.timeout(seconds(value)),
+        _ => panic!("a write has no option {name}"),
+    })
 }
 
 async fn update(bucket: &Bucket, args: &StepArgs) -> Result<Written> {
@@ -269,10 +237,8 @@ fn result_to_json(result: Result<Value>) -> Value {
 }
 
 fn batch_to_json<T>(results: Vec<Result<T>>, to_json: fn(T) -> Value) -> Value {
-    let entries: Vec<Value> = results
-        .into_iter()
-        .map(|result| result_to_json(result.map(to_json)))
-        .collect();
+    let entries: Vec<Value> =
+        results.into_iter().map(|result| result_to_json(result.map(to_json))).collect();
     json!({ "entries": entries })
 }
 
@@ -281,12 +247,7 @@ fn read_to_json(got: Got) -> Value {
     let end = first.and_then(|sibling| sibling.expires_at);
     let parse = |text: &[u8]| serde_json::from_slice::<Value>(text).ok();
     let conflicts: BTreeMap<String, Vec<_>> = (got.conflicts().iter())
-        .map(|(pointer, texts)| {
-            (
-                pointer.clone(),
-                texts.iter().map(|text| parse(text)).collect(),
-            )
-        })
+        .map(|(pointer, texts)| (pointer.clone(), texts.iter().map(|text| parse(text)).collect()))
         .collect();
     json!({
         "values": values(&got.siblings),
@@ -298,18 +259,14 @@ fn read_to_json(got: Got) -> Value {
     })
 }
 
-#[expect(
-    clippy::needless_pass_by_value,
-    reason = "it is the argument of `Result::map`"
-)]
+#[expect(clippy::needless_pass_by_value, reason = "it is the argument of `Result::map`")]
 fn write_to_json(written: Written) -> Value {
     json!({ "context": written.context().ok().map(Context::to_text), "number": written.sum })
 }
 
 fn values(siblings: &[Sibling]) -> Vec<String> {
-    let values = siblings
-        .iter()
-        .map(|sibling| String::from_utf8_lossy(&sibling.value).into_owned());
+    let values =
+        siblings.iter().map(|sibling| String::from_utf8_lossy(&sibling.value).into_owned());
     let mut values: Vec<String> = values.collect();
     values.sort();
     values

@@ -12,10 +12,7 @@ fn start_endless_put(web: &HttpClient, number: usize, length: &str) -> TcpStream
     let head = web.request_head("PUT", &path, &[("Transfer-Encoding", "chunked")], None);
     let head = match length {
         "" => head + "1\r\nx\r\n",
-        _ => head.replace(
-            "Transfer-Encoding: chunked",
-            &format!("Content-Length: {length}"),
-        ),
+        _ => head.replace("Transfer-Encoding: chunked", &format!("Content-Length: {length}")),
     };
     let mut stream = web.connect();
     stream.write_all(head.as_bytes()).unwrap();
@@ -27,9 +24,7 @@ fn unfinished_uploads_do_not_block_other_clients() {
     let dev = start_with_low_fd_limit();
     let web = HttpClient::new(&dev, 1);
     let many = |count: usize, length: &str| -> Vec<TcpStream> {
-        (0..count)
-            .map(|number| start_endless_put(&web, number, length))
-            .collect()
+        (0..count).map(|number| start_endless_put(&web, number, length)).collect()
     };
     let streamed = many(40, "");
     let announced = many(40, "4194304");
@@ -70,25 +65,14 @@ fn write_is_not_executed_if_client_already_disconnected() {
         leave("PUT", "/kv/default/p", &[("Content-Length", "1")], "x");
         let chunked = [("Transfer-Encoding", "chunked")];
         leave("PUT", "/kv/default/c", &chunked, "1\r\nx\r\n0\r\n\r\n");
-        leave(
-            "DELETE",
-            "/kv/default/kept",
-            &[("X-Quorate-Context", seen)],
-            "",
-        );
+        leave("DELETE", "/kv/default/kept", &[("X-Quorate-Context", seen)], "");
         leave("POST", "/kv/_batch", &[("Content-Length", &length)], batch);
     }
     dev.node("resume", 1);
     // The node serves connections in order of arrival, so after this put it has handled the abandoned
     // requests.
     assert_eq!(web.put("/kv/default/after", b"v", &[]).status, 200);
-    for (key, status) in [
-        ("p", 404),
-        ("c", 404),
-        ("b", 404),
-        ("kept", 200),
-        ("after", 200),
-    ] {
+    for (key, status) in [("p", 404), ("c", 404), ("b", 404), ("kept", 200), ("after", 200)] {
         let response = other.get(&format!("/kv/default/{key}?r=3"), &[]);
         assert_eq!(response.status, status, "{key}");
     }

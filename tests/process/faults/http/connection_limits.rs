@@ -57,33 +57,21 @@ impl KeepAlive {
     }
 
     pub(super) fn skip_to(&mut self, expected: &str) {
-        assert!(
-            (&mut self.0).lines().any(|line| line.unwrap() == expected),
-            "the stream ended"
-        );
+        assert!((&mut self.0).lines().any(|line| line.unwrap() == expected), "the stream ended");
     }
 }
 
 #[track_caller]
 pub(super) fn assert_rejected(response: &HttpResponse, limit: &str) {
-    assert_eq!(
-        (response.status, response.header("retry-after")),
-        (503, Some("1")),
-        "{response:?}"
-    );
+    assert_eq!((response.status, response.header("retry-after")), (503, Some("1")), "{response:?}");
     assert_eq!(response.code(), "overloaded");
     let message = response.json()["error"]["message"].to_string();
-    assert!(
-        message.contains(limit) && message.contains("nothing was applied"),
-        "{message}"
-    );
+    assert!(message.contains(limit) && message.contains("nothing was applied"), "{message}");
 }
 
 pub(super) fn wait_for_waiters(web: &HttpClient, count: usize) {
     let count = f64::from(u32::try_from(count).unwrap());
-    wait_until("all requests wait", || {
-        web.metrics()["quorate_waiters"] >= count
-    });
+    wait_until("all requests wait", || web.metrics()["quorate_waiters"] >= count);
 }
 
 #[test]
@@ -97,16 +85,11 @@ fn ten_thousand_long_polls_wake_together() {
     dev.ok(&["bucket", "set", "default", "--feed", "1h"]);
     let web = HttpClient::new(&dev, 1);
     let open = |count, path: &str, headers: &[(&str, &str)]| -> Vec<KeepAlive> {
-        (0..count)
-            .map(|_| KeepAlive::send_get(&web, path, headers))
-            .collect()
+        (0..count).map(|_| KeepAlive::send_get(&web, path, headers)).collect()
     };
     let mut waiters = open(count, "/kv/default/flag?wait=10m&timeout=1m", &[]);
     wait_for_waiters(&web, count);
-    assert_eq!(
-        web.put("/kv/default/flag?timeout=1m", b"on", &[]).status,
-        200
-    );
+    assert_eq!(web.put("/kv/default/flag?timeout=1m", b"on", &[]).status, 200);
     for waiter in &mut waiters {
         assert_eq!(waiter.receive().body, b"on");
     }
@@ -131,9 +114,7 @@ fn excess_waiter_is_rejected_and_shutdown_responds_to_others() {
     let dev = start_with_low_fd_limit();
     let web = HttpClient::new(&dev, 1);
     let path = "/kv/default/never?wait=10m";
-    let mut open: Vec<_> = (0..WAITERS_MAX)
-        .map(|_| KeepAlive::send_get(&web, path, &[]))
-        .collect();
+    let mut open: Vec<_> = (0..WAITERS_MAX).map(|_| KeepAlive::send_get(&web, path, &[])).collect();
     wait_for_waiters(&web, WAITERS_MAX);
     assert_rejected(&web.get(path, &[]), "waiters");
     assert_eq!(web.without_token().get(path, &[]).status, 401);
@@ -177,7 +158,5 @@ fn idle_connection_is_evicted_and_racing_request_is_rejected() {
     }
     oldest.send(&web.request_head("PUT", "/kv/default/late", &[], Some(0)));
     assert_rejected(&oldest.receive(), "http_connections");
-    wait_until("a new connection is served", || {
-        web.get("/kv/default/late", &[]).status == 404
-    });
+    wait_until("a new connection is served", || web.get("/kv/default/late", &[]).status == 404);
 }

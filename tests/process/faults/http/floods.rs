@@ -22,14 +22,9 @@ fn attacker(dev: &DevCluster) -> HttpClient {
 fn log_in(dev: &DevCluster, token: &str) -> Option<TcpStream> {
     let mut stream = TcpStream::connect(dev.ports.redis(1)).unwrap();
     stream.set_read_timeout(Some(WAIT_MAX)).unwrap();
-    stream
-        .write_all(format!("AUTH {token}\r\n").as_bytes())
-        .unwrap();
+    stream.write_all(format!("AUTH {token}\r\n").as_bytes()).unwrap();
     let reply = BufReader::new(&stream).lines().next().unwrap().unwrap();
-    assert!(
-        reply == "+OK" || reply == "-ERR max number of clients reached",
-        "{reply}"
-    );
+    assert!(reply == "+OK" || reply == "-ERR max number of clients reached", "{reply}");
     (reply == "+OK").then_some(stream)
 }
 
@@ -37,16 +32,12 @@ fn log_in(dev: &DevCluster, token: &str) -> Option<TcpStream> {
 fn unauthenticated_flood_is_evicted_and_times_out() {
     let dev = start_with_low_fd_limit();
     let web = HttpClient::new(&dev, 1);
-    let probe = web
-        .without_token()
-        .request_head("GET", "/health/live", &[], None);
+    let probe = web.without_token().request_head("GET", "/health/live", &[], None);
     let mut outsiders = Vec::new();
     for _ in 0..600 {
-        for (address, bytes) in [
-            (dev.ports.redis(1), ""),
-            (dev.ports.http(1), &probe),
-            (dev.ports.http(1), "\x16"),
-        ] {
+        for (address, bytes) in
+            [(dev.ports.redis(1), ""), (dev.ports.http(1), &probe), (dev.ports.http(1), "\x16")]
+        {
             let mut stream = TcpStream::connect(address).unwrap();
             stream.write_all(bytes.as_bytes()).unwrap();
             outsiders.push(stream);
@@ -79,9 +70,7 @@ fn one_user_cannot_monopolize_connections_waiters_or_streams() {
     });
 
     let open = |web: &HttpClient, count, path| {
-        (0..count)
-            .map(|_| KeepAlive::send_get(web, path, &[]))
-            .collect::<Vec<_>>()
+        (0..count).map(|_| KeepAlive::send_get(web, path, &[])).collect::<Vec<_>>()
     };
     let mut streams = open(&attacker, 32, "/events");
     for stream in &mut streams {
@@ -103,10 +92,7 @@ fn one_user_cannot_monopolize_connections_waiters_or_streams() {
         waiter.send(&victim.request_head("GET", "/kv/default/flag?wait=10m&timeout=1m", &[], None));
         waiters.push(waiter);
     }
-    assert_eq!(
-        victim.put("/kv/default/flag?timeout=1m", b"on", &[]).status,
-        200
-    );
+    assert_eq!(victim.put("/kv/default/flag?timeout=1m", b"on", &[]).status, 200);
     for mut waiter in waiters {
         assert_eq!(waiter.receive().body, b"on");
     }
@@ -126,13 +112,8 @@ fn slow_senders_and_readers_block_only_their_own_user() {
         let _ = stream.write_all(request);
         slow.push(stream);
     };
-    let upload = [
-        attacker
-            .request_head("PUT", path, &[], Some(4 << 20))
-            .as_bytes(),
-        &value,
-    ]
-    .concat();
+    let upload =
+        [attacker.request_head("PUT", path, &[], Some(4 << 20)).as_bytes(), &value].concat();
     wait_until("the attacker has filled the memory for requests", || {
         begin(&upload);
         attacker.put("/kv/missing/k", &value[..20_000], &[]).status == 503

@@ -17,15 +17,11 @@ fn restart_with_faulty_disk(dev: &DevCluster) {
     let library = dev.path("disk.so");
     fs::write(&source, include_str!("hanging_reads.c")).unwrap();
     let mut cc = Command::new("cc");
-    cc.args(["-shared", "-fPIC", "-o"])
-        .args([&library, &source])
-        .arg("-ldl");
+    cc.args(["-shared", "-fPIC", "-o"]).args([&library, &source]).arg("-ldl");
     assert!(cc.status().expect("a C compiler").success());
     let mut start = dev.command(&["dev", "node", "start", "1"]);
     start.env("LD_PRELOAD", &library);
-    start
-        .env("HANGS_WHILE", dev.path("hangs"))
-        .env("FAILS_WHILE", dev.path("fails"));
+    start.env("HANGS_WHILE", dev.path("hangs")).env("FAILS_WHILE", dev.path("fails"));
     assert!(start.output().unwrap().status.success());
     // Compaction writes new files, whose blocks are not cached yet.
     dev.ok(&["compact"]);
@@ -113,8 +109,6 @@ fn transient_read_error_is_retried_and_not_counted_as_corruption(engine: &str) {
     wait_until("the node is not ready", || readiness() == 503);
     fs::remove_file(dev.path("fails")).unwrap();
     wait_until("the node is ready again", || readiness() == 200);
-    wait_until("the key is read", || {
-        http.get("/kv/default/k", &[]).body == b"the only copy"
-    });
+    wait_until("the key is read", || http.get("/kv/default/k", &[]).body == b"the only copy");
     assert!(http.metrics()["quorate_storage_corrupt_records_total"] < 1.0);
 }

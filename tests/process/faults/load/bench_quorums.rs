@@ -24,19 +24,15 @@ fn is_positive(count: &Value) -> bool {
 
 fn wait_until_bucket_is_dropped(dev: &DevCluster) {
     wait_until("no scratch bucket is left", || {
-        !dev.retry(&["bucket", "list"])
-            .to_string()
-            .contains("bench-quorums")
+        !dev.retry(&["bucket", "list"]).to_string().contains("bench-quorums")
     });
 }
 
 #[test]
 fn replication_delay_causes_stale_reads_unless_quorums_overlap() {
     let dev = DevCluster::unstarted();
-    let up = dev
-        .dev_command(&words("--detach --nodes 2 --zones 2 --delay 150ms"))
-        .output()
-        .unwrap();
+    let up =
+        dev.dev_command(&words("--detach --nodes 2 --zones 2 --delay 150ms")).output().unwrap();
     assert!(up.status.success(), "{up:?}");
     dev.wait_until_settled();
     // A machine stall can hide or lengthen the delay, so the two conditions may be met in different runs.
@@ -48,9 +44,7 @@ fn replication_delay_causes_stale_reads_unless_quorums_overlap() {
         let oldest = rows[0]["by_age"].as_array().unwrap().last().unwrap();
         was_stale |= rows[0]["oldest_stale_us"].as_u64() >= Some(30_000);
         was_fresh |= is_positive(&oldest["reads"]) && oldest["stale_reads"] == 0;
-        (was_stale && was_fresh)
-            .then_some(())
-            .ok_or_else(|| format!("{rows:?}"))
+        (was_stale && was_fresh).then_some(()).ok_or_else(|| format!("{rows:?}"))
     });
     let page = fs::read_to_string(dev.dir.path().join("q.html")).unwrap();
     assert_eq!(page.matches("<polyline").count(), 4);
@@ -101,11 +95,7 @@ fn signal_reverts_faults_and_drops_scratch_bucket() {
             let mut bench = dev.program(quorate_bench());
             bench.args(words("quorums --duration 1h --rate 10 --fault"));
             bench.arg("kill n1 @0s, start n1 @50m");
-            let mut child = bench
-                .stdout(Stdio::piped())
-                .stderr(Stdio::null())
-                .spawn()
-                .unwrap();
+            let mut child = bench.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
             wait_until("the node or the measurement has ended", || {
                 !dev.is_running(1) || child.try_wait().unwrap().is_some()
             });
@@ -113,10 +103,7 @@ fn signal_reverts_faults_and_drops_scratch_bucket() {
         });
         signal(child.id(), name);
         let output = child.wait_with_output().unwrap();
-        assert!(
-            String::from_utf8_lossy(&output.stdout).contains("interrupted"),
-            "{output:?}"
-        );
+        assert!(String::from_utf8_lossy(&output.stdout).contains("interrupted"), "{output:?}");
         wait_until_bucket_is_dropped(&dev);
     }
 }
@@ -124,9 +111,7 @@ fn signal_reverts_faults_and_drops_scratch_bucket() {
 #[test]
 fn bench_quorums_reports_missing_admin_role() {
     let dev = DevCluster::with_nodes(1);
-    dev.ok(&words(
-        "tls client --ca quorate-dev/ca --role write --out app",
-    ));
+    dev.ok(&words("tls client --ca quorate-dev/ca --role write --out app"));
     let profile = format!(
         "nodes = [\"{}\"]\nca = \"ca.pem\"\ncert = \"client.pem\"\nkey = \"client.key\"\n",
         dev.address(1)
@@ -134,15 +119,8 @@ fn bench_quorums_reports_missing_admin_role() {
     fs::write(dev.dir.path().join("app/client.toml"), profile).unwrap();
     let output = wait_until("the measurement is denied", || {
         let output = dev.bench(&words("quorums --profile app/client.toml"));
-        if output.status.code() == Some(7) {
-            Ok(output)
-        } else {
-            Err(output)
-        }
+        if output.status.code() == Some(7) { Ok(output) } else { Err(output) }
     });
     let text = String::from_utf8_lossy(&output.stderr);
-    assert!(
-        text.contains("nothing was measured") && text.contains("admin role"),
-        "{text}"
-    );
+    assert!(text.contains("nothing was measured") && text.contains("admin role"), "{text}");
 }

@@ -22,30 +22,22 @@ fn bench_peers(dev: &DevCluster, line: &str) -> Command {
 #[track_caller]
 fn assert_cleaned_up(dev: &DevCluster) {
     assert!((1..=9).all(|number| TcpStream::connect(dev.ports.http(number)).is_err()));
-    let names = fs::read_dir(dev.dir.path())
-        .unwrap()
-        .map(|entry| entry.unwrap().file_name());
+    let names = fs::read_dir(dev.dir.path()).unwrap().map(|entry| entry.unwrap().file_name());
     assert_eq!(names.filter(|name| name != "state").count(), 0);
 }
 
 #[test]
 fn bench_peers_reports_ycsb_and_plots_latency_for_every_interface() {
     let dev = DevCluster::unstarted();
-    let output = bench_peers(
-        &dev,
-        "--without etcd,valkey --rounds 1 --duration 1s --report load.html",
-    )
-    .output()
-    .unwrap();
+    let output =
+        bench_peers(&dev, "--without etcd,valkey --rounds 1 --duration 1s --report load.html")
+            .output()
+            .unwrap();
     assert!(output.status.success(), "{output:?}");
     let table = String::from_utf8(output.stdout).unwrap();
     for op in ["a", "b", "c"] {
-        for interface in [
-            "QUIC, siblings",
-            "QUIC, strong",
-            "HTTP, siblings",
-            "Redis port, strong",
-        ] {
+        for interface in ["QUIC, siblings", "QUIC, strong", "HTTP, siblings", "Redis port, strong"]
+        {
             let start = format!("| {op} | Quorate, {interface} | ");
             let row = table.lines().find_map(|line| line.strip_prefix(&start));
             let cells: Vec<_> = row.expect(&table).split(" | ").collect();
@@ -54,10 +46,7 @@ fn bench_peers_reports_ycsb_and_plots_latency_for_every_interface() {
             assert!(cells[9].ends_with("iB"), "the memory: {table}");
         }
     }
-    assert!(
-        table.contains(concat!("Quorate ", env!("CARGO_PKG_VERSION"))),
-        "{table}"
-    );
+    assert!(table.contains(concat!("Quorate ", env!("CARGO_PKG_VERSION"))), "{table}");
     let report = dev.dir.path().join("load.html");
     let page = fs::read_to_string(&report).unwrap();
     assert_eq!(page.matches("<polyline").count(), 2 * 4, "{page}");
@@ -93,15 +82,9 @@ fn bench_peers_failover_reports_and_plots_killed_and_paused_nodes() {
 fn bench_peers_stops_servers_and_deletes_data_on_sigint() {
     let dev = DevCluster::unstarted();
     let mut command = bench_peers(&dev, "--without etcd,valkey --duration 1h");
-    let mut child = command
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
+    let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
     let mut progress = BufReader::new(child.stderr.take().unwrap());
-    let is_measuring = (&mut progress)
-        .lines()
-        .any(|line| line.unwrap().contains("op/s"));
+    let is_measuring = (&mut progress).lines().any(|line| line.unwrap().contains("op/s"));
     assert!(is_measuring);
     signal(child.id(), "INT");
     let mut rest = String::new();
@@ -120,14 +103,8 @@ fn bench_peers_reports_missing_program_and_busy_port() {
         ("--without valkey", "--without etcd"),
         ("--without etcd,valkey", "--base-port"),
     ] {
-        let output = bench_peers(&dev, line)
-            .env("PATH", "/nowhere")
-            .output()
-            .unwrap();
+        let output = bench_peers(&dev, line).env("PATH", "/nowhere").output().unwrap();
         assert_eq!(output.status.code(), Some(2), "{output:?}");
-        assert!(
-            String::from_utf8_lossy(&output.stderr).contains(advice),
-            "{output:?}"
-        );
+        assert!(String::from_utf8_lossy(&output.stderr).contains(advice), "{output:?}");
     }
 }

@@ -101,9 +101,7 @@ fn assert_converged(dev: &DevCluster) {
 
 #[test]
 fn membership_churn_under_load_causes_no_errors_or_data_loss() {
-    let _guard = SERIAL_TEST_LOCK
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner);
+    let _guard = SERIAL_TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     let dev = cluster();
     let runs = under_load(&dev, || {
         for round in 0..rounds() {
@@ -116,25 +114,14 @@ fn membership_churn_under_load_causes_no_errors_or_data_loss() {
         assert_eq!(sum_field(&runs, wrong), 0, "{wrong}");
     }
     let failed: Vec<&Value> = runs.iter().map(|run| &run["errors"]).collect();
-    assert!(
-        failed
-            .iter()
-            .all(|errors| **errors == serde_json::json!({})),
-        "{failed:?}"
-    );
+    assert!(failed.iter().all(|errors| **errors == serde_json::json!({})), "{failed:?}");
     assert_converged(&dev);
-    eprintln!(
-        "{} operations, {} rounds",
-        sum_field(&runs, "ops"),
-        rounds()
-    );
+    eprintln!("{} operations, {} rounds", sum_field(&runs, "ops"), rounds());
 }
 
 #[test]
 fn kills_during_membership_churn_lose_no_writes() {
-    let _guard = SERIAL_TEST_LOCK
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner);
+    let _guard = SERIAL_TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     let dev = cluster();
     let runs = under_load(&dev, || {
         for round in 0..rounds() {
@@ -158,11 +145,7 @@ fn kills_during_membership_churn_lose_no_writes() {
         assert_eq!(sum_field(&runs, wrong), 0, "{wrong}");
     }
     assert_converged(&dev);
-    eprintln!(
-        "{} operations, {} rounds",
-        sum_field(&runs, "ops"),
-        rounds()
-    );
+    eprintln!("{} operations, {} rounds", sum_field(&runs, "ops"), rounds());
 }
 
 /// Sleeps for a random time, to vary the moment of a fault or its length.

@@ -36,41 +36,22 @@ async fn large_value_burst_stays_within_memory_budget() {
     let client = dev.pinned_client(1).await;
     let value = Bytes::from(vec![7; 1_000_000]);
     for key in 0..KEYS {
-        let put = async || {
-            client
-                .put("default", key.to_string(), value.clone())
-                .send()
-                .await
-                .ok()
-        };
+        let put = async || client.put("default", key.to_string(), value.clone()).send().await.ok();
         wait_until_async("a value is stored", put).await;
     }
     // Read absent keys first, so that the node underestimates the response sizes when 2 GB are requested
     // concurrently. The node may reject any of these requests.
-    for (prefix, count, writes) in [
-        ("absent", 300, false),
-        ("", 2_000, false),
-        ("new", 120, true),
-    ] {
+    for (prefix, count, writes) in [("absent", 300, false), ("", 2_000, false), ("new", 120, true)]
+    {
         let mut requests = JoinSet::new();
         for number in 0..count {
             let client = client.clone();
             let value = value.clone();
             requests.spawn(async move {
                 if writes {
-                    drop(
-                        client
-                            .put("default", format!("{prefix}{number}"), value)
-                            .send()
-                            .await,
-                    );
+                    drop(client.put("default", format!("{prefix}{number}"), value).send().await);
                 } else {
-                    drop(
-                        client
-                            .get("default", format!("{prefix}{}", number % KEYS))
-                            .send()
-                            .await,
-                    );
+                    drop(client.get("default", format!("{prefix}{}", number % KEYS)).send().await);
                 }
             });
         }
@@ -173,10 +154,7 @@ async fn slow_sender_leaves_memory_for_other_connections() {
     assert_serves_large_values(&dev, "redis").await;
     slow.write_all(&set.as_bytes()[..1_000]).unwrap();
     let rejection = BufReader::new(slow).lines().next().unwrap().unwrap();
-    assert!(
-        rejection.contains("too large for the node's memory"),
-        "{rejection}"
-    );
+    assert!(rejection.contains("too large for the node's memory"), "{rejection}");
 }
 
 #[tokio::test]
@@ -223,14 +201,10 @@ fn expanded_redis_values_stay_within_memory_budget() {
         ("SETRANGE string@ 60000000 x", 20, 1),
         ("LRANGE copy@ 0 -1", 24, 8),
     ] {
-        let mut clients: Vec<_> = (0..connections)
-            .map(|_| RedisClient::open(&dev, 1))
-            .collect();
+        let mut clients: Vec<_> = (0..connections).map(|_| RedisClient::open(&dev, 1)).collect();
         for (number, client) in clients.iter_mut().enumerate() {
             let words = command.replace('@', &number.to_string());
-            client
-                .write(&encode(words.split(' ')).repeat(repeats))
-                .unwrap();
+            client.write(&encode(words.split(' ')).repeat(repeats)).unwrap();
         }
         // Each client reads only its first reply. The node may reject the command, or disconnect the client.
         for client in &mut clients {
@@ -253,10 +227,7 @@ fn concurrent_intersections_of_large_sets_all_succeed() {
     let mut redis = RedisClient::open_ready(&dev, 1);
     let members: Vec<_> = (0..MEMBERS).map(|number| number.to_string()).collect();
     for part in members.chunks(MEMBERS / 4) {
-        assert_eq!(
-            redis.call(&format!("SADD a {}", part.join(" "))),
-            part.len()
-        );
+        assert_eq!(redis.call(&format!("SADD a {}", part.join(" "))), part.len());
     }
     assert_eq!(redis.call("COPY a b"), 1);
     // Together, the partial results are several times larger than the response pool.
@@ -279,10 +250,7 @@ fn pipeline_succeeds_when_its_later_replies_fill_response_pool() {
     let mut redis = RedisClient::open_ready(&dev, 1);
     let keys = ["a", "b", "c", "d"];
     for key in keys {
-        assert_eq!(
-            redis.call(&format!("RPUSH {key}{}", " x".repeat(ELEMENTS))),
-            ELEMENTS
-        );
+        assert_eq!(redis.call(&format!("RPUSH {key}{}", " x".repeat(ELEMENTS))), ELEMENTS);
     }
     // Small replies lower the connection's estimate, so that it starts the whole pipeline at once.
     for _ in 0..50 {
@@ -293,11 +261,7 @@ fn pipeline_succeeds_when_its_later_replies_fill_response_pool() {
     redis.write(&pipeline.concat()).unwrap();
     for number in 0..keys.len() * REPEATS {
         let reply = redis.read();
-        assert_eq!(
-            reply.as_array().map(Vec::len),
-            Some(ELEMENTS),
-            "reply {number}: {reply}"
-        );
+        assert_eq!(reply.as_array().map(Vec::len), Some(ELEMENTS), "reply {number}: {reply}");
     }
     let peak = dev.peak_memory(1);
     assert!(peak <= BUDGET, "{} MiB", peak >> 20);

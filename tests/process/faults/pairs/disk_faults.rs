@@ -41,18 +41,11 @@ pub(super) struct FaultyDisk<'a> {
 impl<'a> FaultyDisk<'a> {
     /// Restarts the node, which makes `rocksdb` flush the latest writes into a file in level 0.
     pub(super) fn prepare(dev: &'a DevCluster, number: u16, fault: Fault) -> Self {
-        let mut disk = Self {
-            dev,
-            number,
-            fault,
-            namespace: None,
-        };
+        let mut disk = Self { dev, number, fault, namespace: None };
         dev.node("stop", number);
         if fault.is_exhaustion() {
             let mut shell = dev.program(Path::new("unshare"));
-            shell
-                .args(["--map-root-user", "--mount", "sh"])
-                .env("QUORATE", quorate());
+            shell.args(["--map-root-user", "--mount", "sh"]).env("QUORATE", quorate());
             shell.current_dir(dev.path(&format!("node{number}")));
             disk.namespace = Some(JsonRepl::start(&mut shell));
             disk.shell(&format!(
@@ -105,8 +98,7 @@ impl<'a> FaultyDisk<'a> {
                 fs::hard_link(table(), self.path("bad-file")).unwrap();
                 fs::write(self.path("bad_sector.c"), include_str!("bad_sector.c")).unwrap();
                 let mut cc = Command::new("cc");
-                cc.args(["-o", "bad_sector", "bad_sector.c"])
-                    .current_dir(self.path(""));
+                cc.args(["-o", "bad_sector", "bad_sector.c"]).current_dir(self.path(""));
                 assert!(cc.status().expect("a C compiler").success());
             }
             Fault::NoSpace => {
@@ -149,9 +141,7 @@ impl<'a> FaultyDisk<'a> {
     /// Returns the message of one of the node's conditions in `cluster status`.
     fn condition(&self, status: &serde_json::Value, kind: &str) -> Option<String> {
         let conditions = status["nodes"][usize::from(self.number) - 1]["conditions"].as_array()?;
-        let found = conditions
-            .iter()
-            .find(|condition| condition["kind"] == kind)?;
+        let found = conditions.iter().find(|condition| condition["kind"] == kind)?;
         found["message"].as_str().map(str::to_owned)
     }
 
@@ -168,9 +158,7 @@ impl<'a> FaultyDisk<'a> {
     }
 
     pub(super) fn free_space(&mut self) {
-        self.shell(&format!(
-            "rm data/ballast* && mount -o remount,{LARGE_TMPFS_OPTIONS} data"
-        ));
+        self.shell(&format!("rm data/ballast* && mount -o remount,{LARGE_TMPFS_OPTIONS} data"));
     }
 
     /// Abandons an unopenable store, if `cluster status` advises that.

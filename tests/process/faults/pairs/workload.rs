@@ -35,14 +35,7 @@ impl TrackedKey {
 
     /// Returns incompressible bytes. Every 23rd key has a value large enough to be stored in chunks.
     fn value(&self, round: usize) -> Vec<u8> {
-        let mut value = vec![
-            0;
-            if self.number.is_multiple_of(23) {
-                34_000
-            } else {
-                400
-            }
-        ];
+        let mut value = vec![0; if self.number.is_multiple_of(23) { 34_000 } else { 400 }];
         let mut hasher = blake3::Hasher::new();
         hasher.update(format!("{} {round}", self.number).as_bytes());
         hasher.finalize_xof().fill(&mut value);
@@ -50,30 +43,21 @@ impl TrackedKey {
     }
 
     async fn read(&self, client: &Client, replicas: u8) -> Result<quorate_client::Got, Error> {
-        let mut get = client
-            .get(self.bucket(), self.number.to_string())
-            .timeout(self.timeout);
+        let mut get = client.get(self.bucket(), self.number.to_string()).timeout(self.timeout);
         if !self.is_strong() {
             get = get.r(replicas).pr(replicas);
         }
         let got = get.send().await?;
         let round_of = |value: &[u8]| {
-            (0..4)
-                .find(|round| self.value(*round) == value)
-                .expect("a written value")
+            (0..4).find(|round| self.value(*round) == value).expect("a written value")
         };
-        let mut found: Vec<_> = got
-            .siblings
-            .iter()
-            .map(|sibling| Some(round_of(&sibling.value)))
-            .collect();
+        let mut found: Vec<_> =
+            got.siblings.iter().map(|sibling| Some(round_of(&sibling.value))).collect();
         if found.is_empty() {
             found.push(None);
         }
         assert!(
-            found
-                .iter()
-                .all(|round| self.allowed_rounds.contains(round)),
+            found.iter().all(|round| self.allowed_rounds.contains(round)),
             "key {} of {} with r={replicas} has the rounds {found:?} instead of {:?}",
             self.number,
             self.bucket(),
@@ -91,11 +75,7 @@ impl TrackedKey {
             let put = client.put(self.bucket(), name, self.value(round));
             put.context(&context).timeout(self.timeout).send().await?;
         } else {
-            client
-                .delete(self.bucket(), name)
-                .timeout(self.timeout)
-                .send()
-                .await?;
+            client.delete(self.bucket(), name).timeout(self.timeout).send().await?;
         }
         self.allowed_rounds = vec![round];
         Ok(())
@@ -113,16 +93,9 @@ impl Workload {
         dev.ok(&words("bucket create strong --mode strong"));
         dev.ok(&words("bucket create plain --sloppy false"));
         let runtime = Runtime::new().unwrap();
-        let key = |number| TrackedKey {
-            number,
-            timeout: Duration::ZERO,
-            allowed_rounds: vec![None],
-        };
-        Self {
-            client: runtime.block_on(dev.client()),
-            keys: (0..KEYS).map(key).collect(),
-            runtime,
-        }
+        let key =
+            |number| TrackedKey { number, timeout: Duration::ZERO, allowed_rounds: vec![None] };
+        Self { client: runtime.block_on(dev.client()), keys: (0..KEYS).map(key).collect(), runtime }
     }
 
     /// Round 0 writes all keys. Each later round overwrites or deletes another two thirds of them.
@@ -176,8 +149,7 @@ impl Workload {
             let mut pending: Vec<_> = keys.by_ref().take(CONCURRENCY).collect();
             wait_until("every key is available", || {
                 let start = |key| {
-                    self.runtime
-                        .spawn(request(client.clone(), TrackedKey { timeout, ..key }))
+                    self.runtime.spawn(request(client.clone(), TrackedKey { timeout, ..key }))
                 };
                 let tasks: Vec<_> = pending.drain(..).map(start).collect();
                 let mut outcome = Ok(());

@@ -22,9 +22,7 @@ impl World {
                 ..BucketOptions::default()
             };
             self.send_admin(
-                BucketChange::Set(options)
-                    .for_bucket(COUNTER_BUCKET)
-                    .with_timeout(2_000),
+                BucketChange::Set(options).for_bucket(COUNTER_BUCKET).with_timeout(2_000),
             );
         }
     }
@@ -39,12 +37,7 @@ impl World {
         if matches!(event, Event::RingChanged { .. }) {
             self.counters.adopted_at.insert(node, self.now);
         }
-        let Event::DotAllocated {
-            op,
-            window_end: Some(end),
-            ..
-        } = event
-        else {
+        let Event::DotAllocated { op, window_end: Some(end), .. } = event else {
             return;
         };
         let Some(operation) = self.counters.operation(op.id) else {
@@ -57,12 +50,10 @@ impl World {
         // If the node's configuration changed during the operation, it may have used any earlier TTL.
         let has_learnt = self.counters.adopted_at.get(&node) >= Some(&began);
         let earlier = self.rings.since(0).filter(|_| has_learnt);
-        let ttls_ms = earlier
-            .chain([machine.state_view().config()])
-            .filter_map(|config| {
-                let catalogue = Catalogue::from_bytes(&config.buckets).ok()?;
-                Some(catalogue.find(COUNTER_BUCKET).ok()?.info.ttl_ms)
-            });
+        let ttls_ms = earlier.chain([machine.state_view().config()]).filter_map(|config| {
+            let catalogue = Catalogue::from_bytes(&config.buckets).ok()?;
+            Some(catalogue.find(COUNTER_BUCKET).ok()?.info.ttl_ms)
+        });
         let has_its_records = self.tampered_dirs.is_empty()
             && !self.strong.corrupt_nodes.contains(&node)
             && self.options.ring_interval.is_none()

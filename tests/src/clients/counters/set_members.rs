@@ -71,11 +71,7 @@ impl SetMembers {
 
     /// Records that a node has applied an operation. Ignores records that are not set members.
     pub(crate) fn record_applied(&mut self, key: &RecordKey, op_id: u128) {
-        for added in self
-            .member_for(key)
-            .into_iter()
-            .flat_map(|member| &mut member.writes)
-        {
+        for added in self.member_for(key).into_iter().flat_map(|member| &mut member.writes) {
             added.times_applied += u32::from(added.op_id[..] == op_id.to_be_bytes());
         }
     }
@@ -96,9 +92,7 @@ impl SetMembers {
     ) {
         if let CounterAction::Remove(read) = action {
             for number in &read.seen_writes {
-                self.all[read.member].writes[*number]
-                    .deleted_since
-                    .get_or_insert(now);
+                self.all[read.member].writes[*number].deleted_since.get_or_insert(now);
             }
         }
         let CounterAction::Add(member, number) = *action else {
@@ -165,10 +159,7 @@ impl World {
         } else {
             clients.members.in_use[position]
         };
-        (
-            CounterAction::ReadMember(member),
-            self.counter_get(false, member),
-        )
+        (CounterAction::ReadMember(member), self.counter_get(false, member))
     }
 
     /// Returns a remove with the context of one of the last reads.
@@ -221,10 +212,8 @@ impl World {
             let mut reads = Vec::new();
             for member in unread {
                 let read = self.counter_get(false, member);
-                reads.push((
-                    member,
-                    self.begin_counter_op(CounterAction::ReadMember(member), read),
-                ));
+                reads
+                    .push((member, self.begin_counter_op(CounterAction::ReadMember(member), read)));
             }
             self.run_until(self.now + SECOND);
             reads.retain(|(_, op)| !self.counters.operations[*op].has_response);

@@ -34,11 +34,7 @@ impl DocumentClients {
         reader: ReadInfo,
     ) -> Result<Rc<CheckedRead>, Violation> {
         let violation = |problem: String| {
-            Violation::new(
-                GUARANTEE,
-                reader.at,
-                format!("document {document}: {problem}"),
-            )
+            Violation::new(GUARANTEE, reader.at, format!("document {document}: {problem}"))
         };
         let fields =
             Fields::of(siblings).ok_or_else(|| violation(format!("{siblings:?} is malformed")))?;
@@ -132,9 +128,7 @@ impl DocumentClients {
     }
 
     fn check_error(&mut self, op: usize, error: &ErrorBody, now: u64) -> CheckResult {
-        let Operation {
-            document, action, ..
-        } = self.operations[op];
+        let Operation { document, action, .. } = self.operations[op];
         let mut has_context = false;
         if let DocumentAction::Write(number) = action {
             let write = &mut self.all[document].writes[number];
@@ -142,37 +136,23 @@ impl DocumentClients {
             has_context = write.context.is_some();
         }
         let is_expected = if matches!(error.code, ErrorCode::Stale | ErrorCode::Conflict) {
-            exempt_if(
-                has_context,
-                GUARANTEE,
-                "a coordinator lacks what a context has seen",
-            )
+            exempt_if(has_context, GUARANTEE, "a coordinator lacks what a context has seen")
         } else {
             // The availability and timestamp oracles have already validated these errors.
             matches!(error.code.exit_code(), 4 | 5) || error.limit == Some(Limit::FutureDate)
         };
         let detail = || format!("document {document}: {action:?} returned {error}");
-        is_expected
-            .then_some(())
-            .ok_or_else(|| Violation::new(GUARANTEE, now, detail()))
+        is_expected.then_some(()).ok_or_else(|| Violation::new(GUARANTEE, now, detail()))
     }
 
     /// Describes a document whose final state, including conflicts, differs from a feed consumer's copy.
     pub(crate) fn mirror_difference(&self, consumer: &Consumer) -> Option<String> {
-        self.final_states
-            .iter()
-            .flatten()
-            .find_map(|(document, fields)| {
-                let name = self.name(*document);
-                let copy = Fields::of(
-                    consumer
-                        .rows
-                        .get(&name)
-                        .map_or(&[][..], |row| &row.versions),
-                );
-                (consumer.follows(&name.key) && copy.as_ref() != Some(fields))
-                    .then(|| format!("{name:?} is {fields:?}, and its copy {copy:?}"))
-            })
+        self.final_states.iter().flatten().find_map(|(document, fields)| {
+            let name = self.name(*document);
+            let copy = Fields::of(consumer.rows.get(&name).map_or(&[][..], |row| &row.versions));
+            (consumer.follows(&name.key) && copy.as_ref() != Some(fields))
+                .then(|| format!("{name:?} is {fields:?}, and its copy {copy:?}"))
+        })
     }
 }
 
@@ -191,12 +171,7 @@ impl World {
             document.orphaned_sites = self.read_oracle.orphaned_sites;
         }
         self.documents.operations[op].has_response = true;
-        let Operation {
-            document,
-            action,
-            began,
-            ..
-        } = self.documents.operations[op];
+        let Operation { document, action, began, .. } = self.documents.operations[op];
         let mut reader = ReadInfo {
             quorum: TimedQuorum { at: began, sites },
             write: None,
@@ -208,8 +183,7 @@ impl World {
                 if got.fallbacks > 0 {
                     reader.quorum.sites = 0;
                 }
-                self.documents
-                    .check(document, &got.siblings, got.context.as_ref(), reader)?;
+                self.documents.check(document, &got.siblings, got.context.as_ref(), reader)?;
             }
             (DocumentAction::Write(number), Response::Written(reply)) => {
                 let has_majority = self.effective_primaries(reply) >= 2
@@ -217,15 +191,11 @@ impl World {
                 let write = &mut self.documents.all[document].writes[number];
                 write.acked_sites |= sites;
                 if has_majority && write.quorum_ack.sites == 0 {
-                    write.quorum_ack = TimedQuorum {
-                        at: self.now,
-                        sites,
-                    };
+                    write.quorum_ack = TimedQuorum { at: self.now, sites };
                 }
                 reader.quorum.sites = write.read_sites;
                 reader.write = Some(number);
-                self.documents
-                    .check(document, &reply.siblings, Some(&reply.context), reader)?;
+                self.documents.check(document, &reply.siblings, Some(&reply.context), reader)?;
             }
             (DocumentAction::Query, Response::Query(page)) => {
                 self.documents.check_collection(document, page, reader)?;
@@ -243,31 +213,17 @@ impl World {
 
     /// Checks the documents in a page of the feed.
     pub(crate) fn check_changed_documents(&mut self, changes: &[QueryItem]) -> CheckResult {
-        let reader = ReadInfo {
-            at: self.now,
-            ..ReadInfo::default()
-        };
-        changes
-            .iter()
-            .try_for_each(|item| self.documents.check_item(item, reader).map(drop))
+        let reader = ReadInfo { at: self.now, ..ReadInfo::default() };
+        changes.iter().try_for_each(|item| self.documents.check_item(item, reader).map(drop))
     }
 
     /// After the faults: waits for all TTLs to expire, and reads each document from all replicas.
     pub(crate) fn read_documents(&mut self) -> CheckResult {
-        if let Some(end) = self
-            .documents
-            .all
-            .iter()
-            .filter_map(DocumentHistory::expired_by)
-            .max()
-        {
+        if let Some(end) = self.documents.all.iter().filter_map(DocumentHistory::expired_by).max() {
             self.run_until(end + 1);
         }
         let all = 0..self.documents.count();
-        self.finish_document_reads(
-            all.map(|document| (document, DocumentAction::Get))
-                .collect(),
-        )
+        self.finish_document_reads(all.map(|document| (document, DocumentAction::Get)).collect())
     }
 
     /// Checks after convergence that every acknowledged write is reflected, that two reads of each document
@@ -278,14 +234,9 @@ impl World {
         self.read_documents()?;
         let path = format!("/{DOCUMENT_INDEX}");
         let settled = self.documents.final_states.iter().flatten();
-        let terms: BTreeSet<_> = settled
-            .filter_map(|(_, fields)| fields.winner(&path))
-            .collect();
+        let terms: BTreeSet<_> = settled.filter_map(|(_, fields)| fields.winner(&path)).collect();
         self.finish_document_reads(
-            terms
-                .into_iter()
-                .map(|term| (0, DocumentAction::QueryIndex(term)))
-                .collect(),
+            terms.into_iter().map(|term| (0, DocumentAction::QueryIndex(term))).collect(),
         )
     }
 
@@ -296,9 +247,7 @@ impl World {
             let began = self.now;
             let mut next = began;
             while self.violation.is_none()
-                && !self.documents.operations[first..]
-                    .iter()
-                    .any(|read| read.has_response)
+                && !self.documents.operations[first..].iter().any(|read| read.has_response)
             {
                 if began + 30 * SECOND < self.now {
                     let detail = format!("document {document}: {action:?} fails after all faults");

@@ -43,8 +43,7 @@ fn walk(value: &Value) -> Vec<(String, &Value)> {
 
 /// True if `path` is at or below `outer`.
 fn is_within(path: &str, outer: &str) -> bool {
-    path.strip_prefix(outer)
-        .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    path.strip_prefix(outer).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 /// Returns the index of the write that set a leaf, which has the form `index` or `[index]`.
@@ -68,14 +67,8 @@ impl Fields {
         let mut fields = Self::default();
         for (path, value) in walk(&shown) {
             match value.as_object() {
-                Some(object) => fields
-                    .empty_objects
-                    .extend(object.is_empty().then_some(path)),
-                None => fields
-                    .leaves
-                    .entry(path)
-                    .or_default()
-                    .push(write_of(value)?),
+                Some(object) => fields.empty_objects.extend(object.is_empty().then_some(path)),
+                None => fields.leaves.entry(path).or_default().push(write_of(value)?),
             }
         }
         for (path, hidden) in conflicts {
@@ -89,10 +82,7 @@ impl Fields {
                 writes.push(write);
             }
         }
-        Some(Self {
-            json: shown,
-            ..fields
-        })
+        Some(Self { json: shown, ..fields })
     }
 
     /// Returns the write whose leaf is shown at `path`.
@@ -107,20 +97,15 @@ impl Fields {
     }
 
     pub(super) fn has(&self, path: &str, write: usize) -> bool {
-        self.leaves
-            .get(path)
-            .is_some_and(|writes| writes.contains(&write))
+        self.leaves.get(path).is_some_and(|writes| writes.contains(&write))
     }
 
     /// Finds two writes that each win a conflict against the other.
     pub(super) fn mixed_winners(&self) -> Option<String> {
-        let pairs: BTreeSet<_> = self
-            .values()
-            .map(|(path, write)| (self.leaves[path][0], write))
-            .collect();
-        let (one, other) = pairs
-            .iter()
-            .find(|(one, other)| one < other && pairs.contains(&(*other, *one)))?;
+        let pairs: BTreeSet<_> =
+            self.values().map(|(path, write)| (self.leaves[path][0], write)).collect();
+        let (one, other) =
+            pairs.iter().find(|(one, other)| one < other && pairs.contains(&(*other, *one)))?;
         Some(format!("the writes {one} and {other} each win a field"))
     }
 }
@@ -133,9 +118,7 @@ impl FieldChanges {
             if value.is_object() {
                 change.objects.push(path);
             } else {
-                change
-                    .leaves
-                    .extend((!value.is_null()).then(|| path.clone()));
+                change.leaves.extend((!value.is_null()).then(|| path.clone()));
                 change.cleared.push(path);
             }
         }
@@ -144,21 +127,13 @@ impl FieldChanges {
 
     /// Returns the changes of a put without a context.
     pub(crate) fn put(document: &Value) -> Self {
-        Self {
-            cleared: vec![String::new()],
-            ..Self::patch(document)
-        }
+        Self { cleared: vec![String::new()], ..Self::patch(document) }
     }
 
     /// Returns the changes of a read-modify-write that applies `patch` to the document `read`.
     pub(crate) fn edit(read: &Value, patch: &Value) -> Self {
-        let objects = walk(read)
-            .into_iter()
-            .filter(|(_, value)| value.is_object());
-        Self {
-            unchanged: objects.map(|(path, _)| path).collect(),
-            ..Self::patch(patch)
-        }
+        let objects = walk(read).into_iter().filter(|(_, value)| value.is_object());
+        Self { unchanged: objects.map(|(path, _)| path).collect(), ..Self::patch(patch) }
     }
 
     pub(super) fn sets(&self, path: &str) -> bool {
@@ -172,9 +147,7 @@ impl FieldChanges {
     /// Returns the leaves that the write sets at, above or below `path`.
     pub(super) fn replacements_at(&self, path: &str) -> Vec<&str> {
         let leaves = self.leaves.iter().map(String::as_str);
-        leaves
-            .filter(|leaf| is_within(path, leaf) || is_within(leaf, path))
-            .collect()
+        leaves.filter(|leaf| is_within(path, leaf) || is_within(leaf, path)).collect()
     }
 
     pub(super) fn may_replace(&self, path: &str) -> bool {

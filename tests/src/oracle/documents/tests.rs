@@ -4,12 +4,8 @@ use serde_json::{Value, json};
 
 use super::*;
 
-const READER: ReadInfo = ReadInfo {
-    quorum: TimedQuorum { at: 100, sites: 1 },
-    write: None,
-    is_final: false,
-    at: 101,
-};
+const READER: ReadInfo =
+    ReadInfo { quorum: TimedQuorum { at: 100, sites: 1 }, write: None, is_final: false, at: 101 };
 
 /// Returns a history of patches with strict quorums, each acknowledged before the next begins.
 fn sequential_patches(patches: &[Value]) -> DocumentHistory {
@@ -21,10 +17,7 @@ fn sequential_patches(patches: &[Value]) -> DocumentHistory {
         applied: vec![10 * turn + 1],
         unrejected_attempts: 1,
         acked_sites: 1,
-        quorum_ack: TimedQuorum {
-            at: 10 * turn + 2,
-            sites: 1,
-        },
+        quorum_ack: TimedQuorum { at: 10 * turn + 2, sites: 1 },
     };
     DocumentHistory {
         writes: patches.iter().zip(0..).map(write).collect(),
@@ -41,9 +34,8 @@ fn concurrent_patches(patches: &[Value]) -> DocumentHistory {
 }
 
 fn fields(shown: Value, conflicts: &[(&str, usize)]) -> Fields {
-    let conflicts = conflicts
-        .iter()
-        .map(|(path, write)| ((*path).to_owned(), vec![write.to_string().into()]));
+    let conflicts =
+        conflicts.iter().map(|(path, write)| ((*path).to_owned(), vec![write.to_string().into()]));
     Fields::parse(shown.to_string().as_bytes(), &conflicts.collect()).unwrap()
 }
 
@@ -54,9 +46,7 @@ fn accepts(document: &DocumentHistory, shown: Value, conflicts: &[(&str, usize)]
 
 #[track_caller]
 fn rejects(document: &DocumentHistory, shown: Value, conflicts: &[(&str, usize)], why: &str) {
-    let violation = document
-        .check(fields(shown, conflicts), READER)
-        .unwrap_err();
+    let violation = document.check(fields(shown, conflicts), READER).unwrap_err();
     assert!(violation.detail.contains(why), "{violation}");
 }
 
@@ -65,12 +55,7 @@ fn concurrent_patches_to_different_fields_must_all_survive() {
     let document = concurrent_patches(&[json!({"b": {"x": 0}}), json!({"b": {"y": 1}})]);
     accepts(&document, json!({"b": {"x": 0, "y": 1}}), &[]);
     rejects(&document, json!({"b": {"y": 1}}), &[], "/b/x = 0 is lost");
-    rejects(
-        &document,
-        json!({"b": {"x": 1, "y": 1}}),
-        &[],
-        "never written",
-    );
+    rejects(&document, json!({"b": {"x": 1, "y": 1}}), &[], "never written");
 }
 
 #[test]
@@ -109,12 +94,7 @@ fn unacknowledged_patch_must_be_atomic() {
 fn conflicts_must_have_one_winner_and_keep_losing_scalar() {
     let document = concurrent_patches(&[json!({"a": 0, "b": 0}), json!({"a": 1, "b": 1})]);
     accepts(&document, json!({"a": 0, "b": 0}), &[("/a", 1), ("/b", 1)]);
-    rejects(
-        &document,
-        json!({"a": 0, "b": 1}),
-        &[("/a", 1), ("/b", 0)],
-        "each win",
-    );
+    rejects(&document, json!({"a": 0, "b": 1}), &[("/a", 1), ("/b", 0)], "each win");
     let document = concurrent_patches(&[json!({"b": {"x": 0}}), json!({"b": 1})]);
     accepts(&document, json!({"b": {"x": 0}}), &[("/b", 1)]);
     rejects(&document, json!({"b": {"x": 0}}), &[], "/b = 1 is lost");
@@ -138,15 +118,9 @@ fn document_must_be_visible_only_until_ttl_expires() {
     document.ttl = Some(2 * CLOCK_ERROR);
     document.check(Fields::default(), READER).unwrap_err();
     let at = 4 * CLOCK_ERROR;
-    let late = ReadInfo {
-        quorum: TimedQuorum { at, sites: 1 },
-        at,
-        ..READER
-    };
+    let late = ReadInfo { quorum: TimedQuorum { at, sites: 1 }, at, ..READER };
     document.check(Fields::default(), late).unwrap();
-    document
-        .check(fields(json!({"a": 0}), &[]), late)
-        .unwrap_err();
+    document.check(fields(json!({"a": 0}), &[]), late).unwrap_err();
 }
 
 #[test]

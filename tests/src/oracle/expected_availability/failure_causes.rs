@@ -95,28 +95,21 @@ impl World {
         let is_short = |other: usize| {
             !options.has_default_limits() && self.health.overloaded_at[other] >= Some(since)
         };
-        Some(
-            if let Some(cause) = self.persistent_network_cause(node, owners, &nodes, waiting) {
-                cause
-            } else if is_changing
-                && nodes
-                    .iter()
-                    .any(|other| !serves(other) && self.may_have_owned(*other, waiting))
-            {
-                Persistent("the ring changes while an owner is away")
-            } else if is_changing {
-                Transient("the ring changes, and success follows soon")
-            } else if nodes
-                .iter()
-                .any(|other| is_busy(*other) || is_short(*other))
-            {
-                Transient("a node of the request is at a limit, and success follows soon")
-            } else if self.has_unreliable_link(&nodes, since) || attempt.timeout < TIMEOUT_MIN {
-                Transient("a message is lost or late, and success follows soon")
-            } else {
-                return None;
-            },
-        )
+        Some(if let Some(cause) = self.persistent_network_cause(node, owners, &nodes, waiting) {
+            cause
+        } else if is_changing
+            && nodes.iter().any(|other| !serves(other) && self.may_have_owned(*other, waiting))
+        {
+            Persistent("the ring changes while an owner is away")
+        } else if is_changing {
+            Transient("the ring changes, and success follows soon")
+        } else if nodes.iter().any(|other| is_busy(*other) || is_short(*other)) {
+            Transient("a node of the request is at a limit, and success follows soon")
+        } else if self.has_unreliable_link(&nodes, since) || attempt.timeout < TIMEOUT_MIN {
+            Transient("a message is lost or late, and success follows soon")
+        } else {
+            return None;
+        })
     }
 
     /// Returns whether a node has ever owned the key of a request. Only plain keys have such a history.
@@ -177,9 +170,7 @@ impl World {
         });
         let is_majority_blocked = blocks(owners) || pairs.any(|pair| blocks(&pair));
         // Nodes avoid a congested link until they notice that it has recovered.
-        let since = waiting
-            .deadline
-            .saturating_sub(attempt.timeout + DETECTION_TIME);
+        let since = waiting.deadline.saturating_sub(attempt.timeout + DETECTION_TIME);
         let is_short =
             attempt.timeout < VIABLE_TIMEOUT_MIN || is_far && attempt.timeout < TIMEOUT_MIN;
         // A short timeout does not explain a rejection that comes long before the deadline.
@@ -213,10 +204,7 @@ impl World {
             }
             FailureCause::Transient(reason) => reason,
         };
-        let first = RejectionStreak {
-            since: self.now,
-            count: 0,
-        };
+        let first = RejectionStreak { since: self.now, count: 0 };
         let streak = self.health.streaks.entry(route).or_insert(first);
         streak.count += 1;
         if streak.count < REJECTIONS_MAX || self.now < streak.since + SETTLE_TIME {
@@ -269,25 +257,18 @@ impl World {
             };
             (healthy.contains(&node) && needed <= copies + fallbacks).then_some(healthy)
         };
-        let Some(healthy) = began
-            .checked_sub(SETTLE_TIME)
-            .and_then(|since| healthy_quorum(since, needed))
+        let Some(healthy) =
+            began.checked_sub(SETTLE_TIME).and_then(|since| healthy_quorum(since, needed))
         else {
             if healthy_quorum(began, owners.len() / 2 + 1).is_some() {
-                exempt(
-                    GUARANTEE,
-                    "an owner of a set, counter or document was recently away",
-                );
+                exempt(GUARANTEE, "an owner of a set, counter or document was recently away");
             }
             return;
         };
         // This delete failed because of counter compaction, not because nodes were unavailable.
         let is_delete = matches!(waiting.attempt.request, Request::Delete(_));
         if is_counter && is_delete && error.cause == Some(Cause::CounterCompacted) {
-            return exempt(
-                GUARANTEE,
-                "compaction has outdated the context of a repeated delete",
-            );
+            return exempt(GUARANTEE, "compaction has outdated the context of a repeated delete");
         }
         // The quorum rejected the write, but an unresponsive owner may still apply it: the outcome is
         // unknown.

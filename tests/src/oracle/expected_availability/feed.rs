@@ -40,9 +40,7 @@ impl World {
             return;
         }
         let all = 0..self.processes.len();
-        let present: Vec<usize> = all
-            .filter(|other| !self.is_unreachable(node, *other))
-            .collect();
+        let present: Vec<usize> = all.filter(|other| !self.is_unreachable(node, *other)).collect();
         let is_healthy = |one: &usize| {
             let is_connected = |other: &usize| self.are_connected(*one, *other, since);
             self.is_healthy(*one, HealthLevel::HasSpace, since) && present.iter().all(is_connected)
@@ -63,10 +61,7 @@ impl World {
                 "a fault, a limit or a ring change has affected a log",
             )
         {
-            let detail = format!(
-                "{} has a majority, and says: {error}",
-                self.processes[node].name
-            );
+            let detail = format!("{} has a majority, and says: {error}", self.processes[node].name);
             self.record_check(Err(Violation::new(PROGRESS_GUARANTEE, self.now, detail)));
         }
     }

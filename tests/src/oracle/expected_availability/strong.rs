@@ -47,11 +47,8 @@ impl World {
             return;
         };
         let began = waiting.deadline.saturating_sub(attempt.timeout);
-        let route = RequestRoute::of(
-            node,
-            Token::for_key(TOKEN_SEED, STRONG_BUCKET, key).get(),
-            waiting,
-        );
+        let route =
+            RequestRoute::of(node, Token::for_key(TOKEN_SEED, STRONG_BUCKET, key).get(), waiting);
         let Response::Error(error) = response else {
             self.health.streaks.remove(&route);
             self.strong.required_in_changes +=
@@ -63,11 +60,7 @@ impl World {
             return;
         }
         if !self.must_serve_strong(node, key, began) {
-            exempt_if(
-                self.has_healthy_majority(node, key, began),
-                GUARANTEE,
-                JUST_RECOVERED,
-            );
+            exempt_if(self.has_healthy_majority(node, key, began), GUARANTEE, JUST_RECOVERED);
         } else if let Some(cause) = self.strong_failure_cause(node, key, waiting) {
             self.exempt_rejection(GUARANTEE, route, cause, error);
         } else {
@@ -98,39 +91,28 @@ impl World {
         // A retransmission overcomes a delay, unless it waits behind the late message or is delayed too.
         let net = &self.options.net;
         let delay_max = self.options.strong.vote_delay_max
-            + if net.reorder || net.tail_chance == 0 {
-                0
-            } else {
-                net.tail_max
-            };
+            + if net.reorder || net.tail_chance == 0 { 0 } else { net.tail_max };
         let is_late = |fault| self.network.had_fault(fault, &nodes, since);
         let is_prompt = net.loss <= LOSS_TOLERATED
             && !self.options.sites.is_on()
             && !self.options.has_high_latency()
             && !is_late(LinkFault::Delay)
             && !is_late(LinkFault::Congestion);
-        Some(
-            if nodes
-                .iter()
-                .any(|other| self.health.overloaded_at[*other] >= Some(began))
-            {
-                Persistent("the asked node or an owner is at a limit")
-            } else if self.is_cut_off_in_an_older_ring(node, key, began) {
-                Persistent(OLDER_RING)
-            } else if let Some(cause) =
-                self.persistent_network_cause(node, &owners, &nodes, waiting)
-            {
-                cause
-            } else if budget < WRITE_HOPS * delay_max && is_late(LinkFault::Delay) {
-                Persistent("late votes can outlast the timeout")
-            } else if !is_prompt && self.has_unreliable_link(&nodes, since) {
-                Transient("a message is lost or late, and success follows soon")
-            } else if budget < TIMEOUT_MIN {
-                Transient("the timeout is short, and success follows soon")
-            } else {
-                return None;
-            },
-        )
+        Some(if nodes.iter().any(|other| self.health.overloaded_at[*other] >= Some(began)) {
+            Persistent("the asked node or an owner is at a limit")
+        } else if self.is_cut_off_in_an_older_ring(node, key, began) {
+            Persistent(OLDER_RING)
+        } else if let Some(cause) = self.persistent_network_cause(node, &owners, &nodes, waiting) {
+            cause
+        } else if budget < WRITE_HOPS * delay_max && is_late(LinkFault::Delay) {
+            Persistent("late votes can outlast the timeout")
+        } else if !is_prompt && self.has_unreliable_link(&nodes, since) {
+            Transient("a message is lost or late, and success follows soon")
+        } else if budget < TIMEOUT_MIN {
+            Transient("the timeout is short, and success follows soon")
+        } else {
+            return None;
+        })
     }
 
     /// Returns whether `node` lacks a majority in the newest configuration known to any node that it can
@@ -158,25 +140,16 @@ impl World {
             let configs = self.rings.since(since);
             let mut rings = configs.flat_map(|config| config.old_ring.iter().chain([&config.ring]));
             let id = self.processes[other].id;
-            rings.any(|ring| {
-                ring.owners(token, self.layout.strong_placement)
-                    .contains(&id)
-            })
+            rings.any(|ring| ring.owners(token, self.layout.strong_placement).contains(&id))
         };
-        (0..self.processes.len())
-            .filter(|other| owns(*other))
-            .collect()
+        (0..self.processes.len()).filter(|other| owns(*other)).collect()
     }
 
     /// Returns whether the key had a healthy majority of owners in each ring, under every configuration
     /// that a node may have followed since the request `began`.
     fn must_serve_strong(&self, node: usize, key: &Bytes, began: u64) -> bool {
         // Peers learn of a non-member through the member list, which is sent to one peer per second.
-        let is_member = self
-            .rings
-            .newest()
-            .voter_data_dir_id(self.processes[node].id)
-            .is_some();
+        let is_member = self.rings.newest().voter_data_dir_id(self.processes[node].id).is_some();
         let unknown = u64::from(!is_member) * self.processes.len() as u64 * 1_000_000_000;
         let since = began.checked_sub(SETTLE_TIME.max(unknown));
         since.is_some_and(|since| self.has_healthy_majority(node, key, since))
@@ -223,14 +196,9 @@ impl World {
             let stores = self.health.nodes[*other].since(HealthLevel::Writable);
             stores.is_some_and(|at| at <= since) && self.are_connected(node, *other, since)
         };
-        let numbers = voters
-            .iter()
-            .filter_map(|voter| self.node_indexes.get(&voter.node));
-        let is_bootstrapping = self
-            .rings
-            .newest()
-            .voter_data_dir_id(self.processes[node].id)
-            == Some(NodeUuid::ANY);
+        let numbers = voters.iter().filter_map(|voter| self.node_indexes.get(&voter.node));
+        let is_bootstrapping =
+            self.rings.newest().voter_data_dir_id(self.processes[node].id) == Some(NodeUuid::ANY);
         let lacks_registration =
             self.processes[node].is_site_only || self.health.was_unregistered(node, since);
         2 * numbers.copied().filter(responds).count() <= voters.len()

@@ -28,10 +28,7 @@ impl DeltaCounts {
         self.bulk_records += bulk_records(message);
         self.base_missing += u64::from(matches!(message, Message::BaseMissing { .. }));
         if let Message::Replicate { record, .. }
-        | Message::Strong {
-            request: StrongRequest::Accept { record, .. },
-            ..
-        } = message
+        | Message::Strong { request: StrongRequest::Accept { record, .. }, .. } = message
         {
             let is_delta = format::is_delta(record);
             self.delta += u64::from(is_delta);
@@ -41,10 +38,7 @@ impl DeltaCounts {
     }
 }
 
-#[expect(
-    clippy::wildcard_enum_match_arm,
-    reason = "the rest moves no records in bulk"
-)]
+#[expect(clippy::wildcard_enum_match_arm, reason = "the rest moves no records in bulk")]
 fn bulk_records(message: &Message) -> usize {
     match message {
         Message::RangePage { page, .. } => page
@@ -53,14 +47,8 @@ fn bulk_records(message: &Message) -> usize {
             .map(|page| page.rows.len())
             .sum(),
         Message::Handoff { request, .. } => request.records.len(),
-        Message::Tree {
-            body: TreeMessage::Push { records },
-            ..
-        } => records.len(),
-        Message::Tree {
-            body: TreeMessage::Pulled { records },
-            ..
-        } => records.len(),
+        Message::Tree { body: TreeMessage::Push { records }, .. } => records.len(),
+        Message::Tree { body: TreeMessage::Pulled { records }, .. } => records.len(),
         _ => 0,
     }
 }

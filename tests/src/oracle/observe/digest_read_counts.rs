@@ -20,11 +20,7 @@ pub struct DigestCounts {
 impl DigestCounts {
     /// Counts a message if it is a replica's response to a read.
     pub fn record(&mut self, message: &Message) {
-        if let Message::Fetched {
-            reply: FetchReply { state, digest, .. },
-            ..
-        } = message
-        {
+        if let Message::Fetched { reply: FetchReply { state, digest, .. }, .. } = message {
             let present = matches!(state, ReplicaKeyState::Present(_));
             self.full_records += u64::from(present && !digest);
             self.digest += u64::from(*digest);

@@ -17,13 +17,7 @@ use crate::{
 impl World {
     /// Checks that a node may delete a tombstone, or compact a version vector.
     pub(crate) fn check_gc(&mut self, node: usize, event: &NodeEvent) {
-        let NodeEvent::GarbageCollected {
-            key,
-            gc_epoch,
-            is_purged,
-            state,
-        } = event
-        else {
+        let NodeEvent::GarbageCollected { key, gc_epoch, is_purged, state } = event else {
             return;
         };
         self.purged_at = self.now;
@@ -38,23 +32,14 @@ impl World {
         }
         let gc_epoch = *gc_epoch;
         let is_purged = *is_purged;
-        let number = self
-            .layout
-            .record_keys
-            .iter()
-            .position(|known| known == key);
+        let number = self.layout.record_keys.iter().position(|known| known == key);
         let Some(number) = number.and_then(|number| u32::try_from(number).ok()) else {
             let detail = format!("{key:?} was purged, which nobody wrote");
             return self.record_check(Err(Violation::new("no phantom (P8)", self.now, detail)));
         };
         self.causality.allow_shrink(node, number);
         *self.gc_counts.entry(is_purged).or_default() += 1;
-        let purge = GcEvent {
-            key: number,
-            state,
-            is_purge: is_purged,
-            at: self.now,
-        };
+        let purge = GcEvent { key: number, state, is_purge: is_purged, at: self.now };
         let first = self.checked_gc_rounds.insert((number, gc_epoch, is_purged));
         let result = purge.check_no_live_value().and_then(|()| {
             self.check_tombstone_age(&purge)?;
@@ -81,15 +66,13 @@ impl World {
         let dead = self.purged_vectors.entry(number).or_default();
         dead.join(state.version_vector());
         for index in self.covered_tombstones(number, state.version_vector()) {
-            self.read_oracle
-                .record_purge(&mut self.history, index, None);
+            self.read_oracle.record_purge(&mut self.history, index, None);
             self.history.purged_ops.insert(index);
         }
         for (_, version) in state.siblings() {
             if let Some(index) = self.history.find_by_id(version.op.id) {
                 let history = &mut self.history;
-                self.read_oracle
-                    .record_purge(history, index, state.ordering_timestamp());
+                self.read_oracle.record_purge(history, index, state.ordering_timestamp());
                 self.history.purged_ops.insert(index);
             }
         }
@@ -125,10 +108,7 @@ impl World {
             && let Some(young) =
                 writes.find(|write| self.now - self.history.op(*write).started < age)
         {
-            let detail = format!(
-                "{young:?} of key {} is purged before tombstone_age",
-                purge.key
-            );
+            let detail = format!("{young:?} of key {} is purged before tombstone_age", purge.key);
             return Err(Violation::new(gc::GUARANTEE, self.now, detail));
         }
         Ok(())
@@ -137,14 +117,11 @@ impl World {
     fn check_disks(&self, purge: &GcEvent<'_>) -> CheckResult {
         let ring = &self.rings.newest().ring;
         for node in 0..self.processes.len() {
-            let hints = self
-                .hints_of(node, purge.key)
-                .filter_map(|hint| self.decode(purge.key, &hint));
-            let result = hints
-                .chain(self.record(node, purge.key))
-                .try_for_each(|record| {
-                    purge.check_not_live_in(&record.version_set, &self.processes[node].name)
-                });
+            let hints =
+                self.hints_of(node, purge.key).filter_map(|hint| self.decode(purge.key, &hint));
+            let result = hints.chain(self.record(node, purge.key)).try_for_each(|record| {
+                purge.check_not_live_in(&record.version_set, &self.processes[node].name)
+            });
             // Old versions do no harm on a node outside the ring, or in a restored data directory that is
             // about to be set aside: other nodes reject their records.
             let outside = ring.member(self.processes[node].id).is_none();
@@ -201,17 +178,9 @@ fn records(message: &Message, name: &RecordKey, least: GcEpoch) -> Vec<Bytes> {
             found.push(record.clone());
         }
     };
-    #[expect(
-        clippy::wildcard_enum_match_arm,
-        reason = "nothing else carries records"
-    )]
+    #[expect(clippy::wildcard_enum_match_arm, reason = "nothing else carries records")]
     match message {
-        Message::Replicate {
-            key,
-            record,
-            gc_epoch,
-            ..
-        } => look(key, record, *gc_epoch),
+        Message::Replicate { key, record, gc_epoch, .. } => look(key, record, *gc_epoch),
         Message::Handoff { request, .. } => {
             for sent in &request.records {
                 look(&sent.key, &sent.record, sent.gc_epoch);

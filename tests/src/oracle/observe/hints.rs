@@ -95,11 +95,7 @@ impl World {
 
     /// Records that a replica reported overload. `DiskFull` and `Unregistered` do not count as overload.
     pub(crate) fn record_overload_reply(&mut self, node: usize, from: NodeId, message: &Message) {
-        if let Message::Replicated {
-            id,
-            verdict: WriteAck::Overloaded(limit),
-        } = message
-        {
+        if let Message::Replicated { id, verdict: WriteAck::Overloaded(limit) } = message {
             if matches!(limit, Limit::DiskFull | Limit::Unregistered) {
                 self.fallbacks.overloaded.remove(&(node, *id, from));
             } else {
@@ -117,11 +113,7 @@ impl World {
                 sent.get_or_insert(self.now);
             }
         }
-        let Message::Hint {
-            id,
-            body: HintMessage::Store { owner, .. },
-        } = message
-        else {
+        let Message::Hint { id, body: HintMessage::Store { owner, .. } } = message else {
             return;
         };
         let requested = (node, *id, *owner);
@@ -134,11 +126,7 @@ impl World {
         let overloaded = self.fallbacks.overloaded.get(&requested);
         if first
             && overloaded.is_some_and(|sent| !is_unresponsive(sent))
-            && !exempt_if(
-                moves,
-                hints::GUARANTEE,
-                "the ring changes while a replica is overloaded",
-            )
+            && !exempt_if(moves, hints::GUARANTEE, "the ring changes while a replica is overloaded")
         {
             let name = &self.processes[node].name;
             let violation = hints::hinted_despite_overload(name, self.now);
@@ -153,11 +141,7 @@ impl World {
                 continue;
             };
 
-            let number = self
-                .layout
-                .record_keys
-                .iter()
-                .position(|key| *key == hinted);
+            let number = self.layout.record_keys.iter().position(|key| *key == hinted);
             let Some(key) = number.and_then(|number| u32::try_from(number).ok()) else {
                 continue;
             };
@@ -185,10 +169,8 @@ impl World {
             if self.rings.newest().removed.contains(&owner) {
                 // A hint for a member that was removed as dead must reach all current owners.
                 let ring = &self.rings.newest().ring;
-                let owners = ring.owners(
-                    quorate_ring::Token::new(hinted.token),
-                    self.layout.placement,
-                );
+                let owners =
+                    ring.owners(quorate_ring::Token::new(hinted.token), self.layout.placement);
                 let mut successors = owners.iter().filter_map(|id| self.node_index(*id));
                 is_delivered |= successors.all(|other| other == node || covers(other));
             }

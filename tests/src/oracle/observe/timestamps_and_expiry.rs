@@ -28,9 +28,7 @@ impl World {
             timestamp,
             time_ms: (!self.clocks_were_wrong).then_some(time_ms),
         };
-        let result = self
-            .timestamps
-            .check_timestamp(&self.history, &write, self.now);
+        let result = self.timestamps.check_timestamp(&self.history, &write, self.now);
         self.record_check(result);
         self.history.ops[index.index()].timestamps.push(timestamp);
     }
@@ -56,11 +54,7 @@ impl World {
             return Ok(());
         };
         for write in writes {
-            if let Write::Put {
-                table: Table::Objects,
-                key,
-                value,
-            } = write
+            if let Write::Put { table: Table::Objects, key, value } = write
                 && let Some(old) = self.processes[node].disk.synced(Table::Objects, key)
                 && let Some(key) = RecordKey::parse_store_key(key)
                 && let (Ok(old), Ok(new)) =

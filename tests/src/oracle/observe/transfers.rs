@@ -26,9 +26,8 @@ impl World {
         };
         let began = self.rings.moving_since();
         let keys = 0..self.layout.owners.len();
-        let owners: Vec<_> = keys
-            .map(|key| (self.owners_in(old, key), self.owners_in(&config.ring, key)))
-            .collect();
+        let owners: Vec<_> =
+            keys.map(|key| (self.owners_in(old, key), self.owners_in(&config.ring, key))).collect();
         let mut stored: BTreeMap<(usize, u32), Option<VersionVector>> = BTreeMap::new();
         for (number, op) in (0_u32..).zip(&self.history.ops) {
             let early = matches!(op.outcome, OpStatus::Acknowledged { at } if at < began);
@@ -54,14 +53,8 @@ impl World {
                 };
                 if let Some(other) = before.iter().find(|other| self.holds_write(**other, index))
                     && !lost(node, began)
-                    && !before
-                        .iter()
-                        .any(|source| op.w == 1 && lost(*source, op.started))
-                    && !exempt_if(
-                        op.may_be_lost(),
-                        ring_change_transfers::GUARANTEE,
-                        SITE_LOST,
-                    )
+                    && !before.iter().any(|source| op.w == 1 && lost(*source, op.started))
+                    && !exempt_if(op.may_be_lost(), ring_change_transfers::GUARANTEE, SITE_LOST)
                 {
                     let name = &self.processes[node].name;
                     let other = &self.processes[*other].name;

@@ -17,36 +17,22 @@ fn confirm_digest_after(meanwhile: fn(&mut TestCluster, usize)) -> Option<&'stat
     let owner = cluster.owner(0, 0);
     let holder = cluster.world.processes[cluster.owner(0, 1)].id;
     let id = RpcId(u64::MAX);
-    let kind = RangeReadPurpose::Digest {
-        expected: 0,
-        only_bucket: None,
-    };
+    let kind = RangeReadPurpose::Digest { expected: 0, only_bucket: None };
     let keys = StoreRange {
         start: cluster.world.layout.record_keys[0].store_key(),
         ..StoreRange::default()
     };
     let request = Box::new(ReadRange::new(kind, keys, 1));
     let epoch = cluster.config().epoch;
-    cluster
-        .world
-        .record_received(owner, holder, &Message::ReadRange { id, epoch, request });
+    cluster.world.record_received(owner, holder, &Message::ReadRange { id, epoch, request });
     meanwhile(&mut cluster, owner);
     let page = Box::new(Ok(RangePage {
-        extra: Some(PageExtra::Digest {
-            hashes: vec![0],
-            time_share: 0,
-        }),
+        extra: Some(PageExtra::Digest { hashes: vec![0], time_share: 0 }),
         ..RangePage::default()
     }));
     let machine = cluster.world.processes[owner].machine.take().unwrap();
-    cluster
-        .world
-        .check_sent_message(owner, &machine, holder, &Message::RangePage { id, page });
-    cluster
-        .world
-        .violation
-        .as_ref()
-        .map(|violation| violation.guarantee)
+    cluster.world.check_sent_message(owner, &machine, holder, &Message::RangePage { id, page });
+    cluster.world.violation.as_ref().map(|violation| violation.guarantee)
 }
 
 #[test]

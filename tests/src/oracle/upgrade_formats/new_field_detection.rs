@@ -56,17 +56,11 @@ struct NameChecker {
 
 impl NameChecker {
     fn knows(self, word: &str) -> bool {
-        RELEASED_NAMES
-            .get(self.type_name)
-            .is_some_and(|names| names.contains(word))
+        RELEASED_NAMES.get(self.type_name).is_some_and(|names| names.contains(word))
     }
 
     fn enter(self, type_name: &'static str, variant: &'static str) -> Result<Self, UnknownName> {
-        let walk = Self {
-            type_name,
-            variant: Some(variant),
-            ..self
-        };
+        let walk = Self { type_name, variant: Some(variant), ..self };
         walk.knows(variant)
             .then_some(walk)
             .ok_or_else(|| UnknownName(format!("{type_name}::{variant}")))
@@ -77,9 +71,8 @@ impl NameChecker {
         field: &'static str,
         value: &(impl Serialize + ?Sized),
     ) -> Result<(), UnknownName> {
-        let word = self
-            .variant
-            .map_or_else(|| field.to_owned(), |variant| format!("{variant}.{field}"));
+        let word =
+            self.variant.map_or_else(|| field.to_owned(), |variant| format!("{variant}.{field}"));
         if self.knows(&word) {
             value.serialize(Self { field, ..self })
         } else if self.knows("*") {
@@ -118,10 +111,7 @@ impl Serializer for NameChecker {
 
     fn serialize_bytes(self, bytes: &[u8]) -> Result<(), UnknownName> {
         if self.field.starts_with("record") && is_new_record(bytes) {
-            return Err(UnknownName(format!(
-                "a new record format in {}",
-                self.type_name
-            )));
+            return Err(UnknownName(format!("a new record format in {}", self.type_name)));
         }
         Ok(())
     }
@@ -178,10 +168,7 @@ impl Serializer for NameChecker {
     }
 
     fn serialize_struct(self, type_name: &'static str, _: usize) -> Result<Self, UnknownName> {
-        Ok(Self {
-            type_name,
-            ..Self::default()
-        })
+        Ok(Self { type_name, ..Self::default() })
     }
 
     fn serialize_seq(self, _: Option<usize>) -> Result<Self, UnknownName> {

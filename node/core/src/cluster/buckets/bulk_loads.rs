@@ -37,10 +37,7 @@ impl BulkLoadState {
 }
 
 fn conflict_error(problem: &str) -> ErrorBody {
-    ErrorBody::new(
-        ErrorCode::Conflict,
-        format!("{problem}; nothing was changed"),
-    )
+    ErrorBody::new(ErrorCode::Conflict, format!("{problem}; nothing was changed"))
 }
 
 fn parse_generation_id(generation: &str) -> u64 {
@@ -71,28 +68,16 @@ impl CatalogueEntry {
     fn activate_generation(&mut self, generation: &str) -> String {
         let info = Arc::make_mut(&mut self.info);
         let old = std::mem::replace(&mut self.id, parse_generation_id(generation));
-        let ids = info
-            .indexes
-            .iter()
-            .map(|index| (index.name.clone(), index.id));
+        let ids = info.indexes.iter().map(|index| (index.name.clone(), index.id));
         self.bulk_state.generations.insert(old, ids.collect());
-        set_index_ids(
-            info,
-            &self
-                .bulk_state
-                .generations
-                .remove(&self.id)
-                .unwrap_or_default(),
-        );
+        set_index_ids(info, &self.bulk_state.generations.remove(&self.id).unwrap_or_default());
         // Invalidate old feed cursors: a rollback restores their bucket id, but the log has a gap.
         info.feed_starts = info.feed_starts.saturating_add(1);
         generation_name(&info.name, old)
     }
 
     fn swap_in_loaded_generation(&mut self, bulk_loads: &mut BulkLoads, bulk_load: &BulkLoad) {
-        bulk_loads
-            .kept
-            .retain(|retained| retained.may_have_late_writes);
+        bulk_loads.kept.retain(|retained| retained.may_have_late_writes);
         let retained = KeptContents {
             contents: self.activate_generation(&bulk_load.contents),
             previous: true,
@@ -144,26 +129,18 @@ fn take_retained_generation(
 ) -> Result<KeptContents, ErrorBody> {
     let is_requested =
         |retained: &KeptContents| requested.map_or(retained.previous, |it| it == retained.contents);
-    let position = bulk_loads
-        .kept
-        .iter()
-        .position(is_requested)
-        .ok_or_else(|| {
-            let which = requested.map_or(
-                "from before a swap, or was already rolled back",
-                |_| "with that name",
-            );
-            conflict_error(&format!(
-                "bucket {name:?} has no retained version {which} (see `quorate bucket show {name}`)"
-            ))
-        })?;
+    let position = bulk_loads.kept.iter().position(is_requested).ok_or_else(|| {
+        let which = requested
+            .map_or("from before a swap, or was already rolled back", |_| "with that name");
+        conflict_error(&format!(
+            "bucket {name:?} has no retained version {which} (see `quorate bucket show {name}`)"
+        ))
+    })?;
     Ok(bulk_loads.kept.remove(position))
 }
 
 fn take_open_bulk_load(bulk_loads: &mut BulkLoads, ticket: u64) -> Result<BulkLoad, ErrorBody> {
-    let own = bulk_loads
-        .open
-        .take_if(|bulk_load| bulk_load.ticket == ticket);
+    let own = bulk_loads.open.take_if(|bulk_load| bulk_load.ticket == ticket);
     own.ok_or_else(|| {
         conflict_error("the bulk load was cancelled, or replaced by another bulk load")
     })
@@ -209,10 +186,7 @@ impl Catalogue {
     /// Checks that `bucket`, addressed as `name`, accepts writes. Returns true for the target of a bulk load.
     pub(crate) fn check_writable(&self, name: &str, bucket: &Bucket) -> Result<bool, ErrorBody> {
         if let Some((of, id)) = split_generation_name(name) {
-            let bulk_load = self
-                .entries
-                .get(of)
-                .and_then(|entry| entry.info.open_load());
+            let bulk_load = self.entries.get(of).and_then(|entry| entry.info.open_load());
             if bulk_load.is_some_and(|bulk_load| parse_generation_id(&bulk_load.contents) == id) {
                 return Ok(true);
             }
@@ -248,10 +222,9 @@ impl Catalogue {
             Some(WriteGuard::BucketId(id)) if id != bucket.id.0 => {
                 (id, "was recreated or swapped after this write was planned")
             }
-            Some(WriteGuard::BulkLoadTicket(own)) if ticket() != Some(own) => (
-                own,
-                "was taken over by another bulk load, or its bulk load has ended",
-            ),
+            Some(WriteGuard::BulkLoadTicket(own)) if ticket() != Some(own) => {
+                (own, "was taken over by another bulk load, or its bulk load has ended")
+            }
             Some(_) | None => return Ok(()),
         };
         Err(if self.was_ever_created(expected) {
@@ -262,19 +235,15 @@ impl Catalogue {
         } else {
             let message =
                 format!("this node does not know the latest change to bucket {name:?} yet");
-            ErrorBody::new(ErrorCode::Unavailable, message)
-                .not_applied()
-                .with_advice("Try again")
+            ErrorBody::new(ErrorCode::Unavailable, message).not_applied().with_advice("Try again")
         })
     }
 
     /// Preserves `writes_stopped_in` when a bulk load is taken over, so that it can still be confirmed.
     pub(crate) fn carry_over_writes_stopped_epoch(&mut self, name: &str, before: &Self) {
         if let (Some(entry), Some(old)) = (self.entries.get_mut(name), before.entries.get(name)) {
-            entry.bulk_state.writes_stopped_in = entry
-                .bulk_state
-                .writes_stopped_in
-                .or(old.bulk_state.writes_stopped_in);
+            entry.bulk_state.writes_stopped_in =
+                entry.bulk_state.writes_stopped_in.or(old.bulk_state.writes_stopped_in);
         }
     }
 
@@ -309,11 +278,7 @@ impl Catalogue {
                 entry.bulk_state.writes_stopped_in = Some(epoch);
             }
             BulkLoadChange::Free(generation) => {
-                drop(take_retained_generation(
-                    &mut bulk_loads,
-                    name,
-                    Some(generation),
-                )?);
+                drop(take_retained_generation(&mut bulk_loads, name, Some(generation))?);
             }
         }
         let mut info = BucketInfo::clone(&entry.info);
@@ -344,11 +309,7 @@ impl Catalogue {
                  {LEASE_MS_MAX}"
             )));
         }
-        if info
-            .kept()
-            .iter()
-            .filter(|retained| retained.may_have_late_writes)
-            .count()
+        if info.kept().iter().filter(|retained| retained.may_have_late_writes).count()
             >= RETAINED_GENERATIONS_MAX
         {
             return Err(conflict_error(&format!(
@@ -385,17 +346,12 @@ impl Catalogue {
         let mut before = std::mem::take(&mut entry.bulk_state.generations);
         let retained = info.kept().iter().map(|retained| &retained.contents);
         for generation in retained.chain(info.open_load().map(|bulk_load| &bulk_load.contents)) {
-            let mut ids = before
-                .remove(&parse_generation_id(generation))
-                .unwrap_or_default();
+            let mut ids = before.remove(&parse_generation_id(generation)).unwrap_or_default();
             for index in &info.indexes {
                 ids.entry(index.name.clone())
                     .or_insert_with(|| self.new_bucket_or_index_id(author));
             }
-            entry
-                .bulk_state
-                .generations
-                .insert(parse_generation_id(generation), ids);
+            entry.bulk_state.generations.insert(parse_generation_id(generation), ids);
         }
         self.entries.insert(info.name.clone(), entry);
     }

@@ -13,8 +13,7 @@ impl Catalogue {
     /// Sets the random number that identifies this cluster, unless it is already set.
     pub fn ensure_cluster_incarnation(&mut self, random: u64) {
         // The bucket id counters start at this value, so leave them at least half of their range.
-        self.incarnation
-            .get_or_insert(random % (1 << (ID_COUNTER_BITS - 1)));
+        self.incarnation.get_or_insert(random % (1 << (ID_COUNTER_BITS - 1)));
     }
 
     /// Returns the random number that identifies this cluster; zero until a bucket is changed.
@@ -62,9 +61,7 @@ impl Catalogue {
         history.advance_epoch_and_time(next, now_ms);
         VersionBound {
             incarnation: self.cluster_incarnation(),
-            lead: history
-                .version_upper_bound()
-                .saturating_sub(now_ms.saturating_mul(1_000)),
+            lead: history.version_upper_bound().saturating_sub(now_ms.saturating_mul(1_000)),
         }
     }
 }

@@ -57,9 +57,7 @@ pub(super) fn check_index(bucket: &BucketInfo, index: &IndexInfo) -> Result<(), 
             truncate_name(pointer)
         )));
     }
-    mode::bucket_rules(bucket)
-        .supports_indexes
-        .map_err(invalid_argument_error)?;
+    mode::bucket_rules(bucket).supports_indexes.map_err(invalid_argument_error)?;
     if bucket.indexes.len() >= INDEXES_MAX {
         return Err(invalid_argument_error(format!(
             "a bucket can have at most {INDEXES_MAX} indexes"

@@ -1,9 +1,6 @@
 //! Tests of membership and address tracking.
 
-#![allow(
-    clippy::wildcard_enum_match_arm,
-    reason = "a test looks for one kind of output"
-)]
+#![allow(clippy::wildcard_enum_match_arm, reason = "a test looks for one kind of output")]
 
 use quorate_gossip::{MemberUpdate, MessageKind};
 use quorate_ring::ClusterVersion;
@@ -21,10 +18,7 @@ fn moved_member(number: usize) -> Member {
 
 /// Returns an encoded member list that describes only `member`, with this record version.
 fn record(member: &Member, version: u64) -> Vec<u8> {
-    let record = MemberRecord {
-        version,
-        ..MemberRecord::from(member)
-    };
+    let record = MemberRecord { version, ..MemberRecord::from(member) };
     records_to_bytes(&[record]).to_vec()
 }
 
@@ -40,9 +34,7 @@ fn mark_up(cluster: &mut Cluster, number: usize) {
     let kind = MessageKind::Nack(0);
     let updates = Vec::new();
     let message = quorate_gossip::Message { kind, me, updates };
-    cluster
-        .gossip
-        .handle_message(cluster.now.mono, node_id(number), message);
+    cluster.gossip.handle_message(cluster.now.mono, node_id(number), message);
 }
 
 /// Drains the outbox. Returns the members that the node wants to connect to, and the member lists it sent.
@@ -52,10 +44,9 @@ fn take_outputs(out: &mut Outbox) -> (Vec<Member>, Vec<Vec<MemberRecord>>) {
     while let Some(output) = out.poll_output() {
         match output {
             NodeOutput::Connect(member) => connected.push(member),
-            NodeOutput::Send {
-                message: Message::Members { members, .. },
-                ..
-            } => sent_lists.push(records_from_bytes(&members).unwrap()),
+            NodeOutput::Send { message: Message::Members { members, .. }, .. } => {
+                sent_lists.push(records_from_bytes(&members).unwrap())
+            }
             _ => {}
         }
     }
@@ -70,10 +61,7 @@ fn member_is_dialled_at_newest_address() {
     assert_eq!(take_outputs(out).0, [moved_member(2)]);
     cluster.merge_members(out, &record(&member(2), 1));
     assert_eq!(take_outputs(out).0, [], "the older address is ignored");
-    assert_eq!(
-        cluster.ring_for_client_routing().member(node_id(2)),
-        Some(&moved_member(2))
-    );
+    assert_eq!(cluster.ring_for_client_routing().member(node_id(2)), Some(&moved_member(2)));
 }
 
 #[test]
@@ -98,11 +86,7 @@ fn join_with_name_of_live_member_is_rejected() {
     cluster.on_join_request(out, &moved_member(3)).unwrap();
     let known = cluster.ring_for_client_routing();
     assert_eq!(known.member(node_id(2)), Some(&member(2)));
-    assert_eq!(
-        known.member(node_id(3)),
-        Some(&moved_member(3)),
-        "n3 is not known to be up"
-    );
+    assert_eq!(known.member(node_id(3)), Some(&moved_member(3)), "n3 is not known to be up");
 }
 
 #[test]
@@ -111,10 +95,7 @@ fn node_that_asks_to_join_is_announced_to_all_peers() {
     let SharedState { cluster, out, .. } = &mut shared;
     let response = cluster.on_join_request(out, &member(9)).unwrap();
     assert!(cluster.is_known_node(node_id(9)));
-    assert!(
-        cluster.config.member(node_id(9)).is_none(),
-        "it owns nothing"
-    );
+    assert!(cluster.config.member(node_id(9)).is_none(), "it owns nothing");
     let (_, sent_lists) = take_outputs(out);
     assert_eq!(sent_lists.len(), 3);
     assert_eq!(records_from_bytes(&response.members).unwrap()[0].name, "n9");
@@ -127,10 +108,7 @@ fn forgotten_node_returns_by_join_request_not_gossip() {
     cluster.on_join_request(out, &member(9)).unwrap();
     cluster.forget_node(out, "n9").unwrap();
     cluster.merge_members(out, &record(&member(9), 1));
-    assert!(
-        !cluster.is_known_node(node_id(9)),
-        "gossip from before the removal is ignored"
-    );
+    assert!(!cluster.is_known_node(node_id(9)), "gossip from before the removal is ignored");
     cluster.on_join_request(out, &member(9)).unwrap();
     assert!(cluster.is_known_node(node_id(9)));
 }

@@ -1,9 +1,6 @@
 //! Tests the order of a node's outputs, and which outputs wait for a disk write.
 
-#![allow(
-    clippy::wildcard_enum_match_arm,
-    reason = "a test looks for one kind of output"
-)]
+#![allow(clippy::wildcard_enum_match_arm, reason = "a test looks for one kind of output")]
 
 use std::sync::Arc;
 
@@ -30,19 +27,12 @@ fn config_request() -> Message {
 /// Asks the node to vote, and counts the votes that it has sent.
 fn request_votes(fixture: &mut Fixture) -> usize {
     let epoch = RingEpoch::new(fixture.config().epoch.get() + 1);
-    let ballot = Ballot {
-        round: 9,
-        uuid: 2,
-        boot: 1,
-    };
+    let ballot = Ballot { round: 9, uuid: 2, boot: 1 };
     let id = RpcId(0);
     let message = RingMessage::Prepare { epoch, ballot };
     fixture.receive(2, Message::Ring { id, message });
     let votes = fixture.take_sent_messages(|message| match message {
-        Message::Ring {
-            message: RingMessage::Voted { .. },
-            ..
-        } => Some(()),
+        Message::Ring { message: RingMessage::Voted { .. }, .. } => Some(()),
         _ => None,
     });
     votes.len()
@@ -82,10 +72,7 @@ fn action_to_run_after_disk_write_is_returned_only_once() {
         out.take_after_persist_action(io_id),
         Some(AfterPersistAction::TimestampLease)
     ));
-    assert!(
-        out.take_after_persist_action(io_id).is_none(),
-        "returned twice"
-    );
+    assert!(out.take_after_persist_action(io_id).is_none(), "returned twice");
 }
 
 #[test]
@@ -95,10 +82,7 @@ fn outbox_reports_newest_of_configs_being_written_to_disk() {
     let second =
         first.switch_reads_to_new_ring(|node| first.voter_data_dir_id(node).expect("it votes"));
     let out = &mut shared.out;
-    out.persist_node_state(
-        Vec::new(),
-        AfterPersistAction::AdoptConfig(Arc::new(second)),
-    );
+    out.persist_node_state(Vec::new(), AfterPersistAction::AdoptConfig(Arc::new(second)));
     out.persist_node_state(Vec::new(), AfterPersistAction::AdoptConfig(Arc::new(first)));
     let newest = out.config_being_stored().expect("two are being written");
     assert_eq!(newest.phase, Phase::Switched);
@@ -114,10 +98,7 @@ fn withheld_write_ack_is_delivered_only_when_released() {
     let notice = out.poll_local_work_result();
     assert!(matches!(
         notice,
-        Some((
-            OpHandle(1),
-            LocalWorkResult::JobDone(JobResult::Stored { .. })
-        ))
+        Some((OpHandle(1), LocalWorkResult::JobDone(JobResult::Stored { .. })))
     ));
 }
 
@@ -130,16 +111,10 @@ fn withheld_write_ack_becomes_rejection_when_node_sets_records_aside() {
     let notice = out.poll_local_work_result();
     assert!(matches!(
         notice,
-        Some((
-            OpHandle(1),
-            LocalWorkResult::JobDone(JobResult::Rejected(_))
-        ))
+        Some((OpHandle(1), LocalWorkResult::JobDone(JobResult::Rejected(_))))
     ));
     out.release_delayed_acks();
-    assert!(
-        out.poll_local_work_result().is_none(),
-        "it is reported once"
-    );
+    assert!(out.poll_local_work_result().is_none(), "it is reported once");
 }
 
 #[test]
@@ -156,15 +131,9 @@ fn store_failure_stops_acknowledgements() {
     let mut fixture = Fixture::new(3);
     fixture.hold_disk_completions();
     assert_eq!(request_votes(&mut fixture), 0);
-    let failed = Completion::Failed {
-        io_id: IoId(0),
-        reason: "fsync".to_owned(),
-    };
+    let failed = Completion::Failed { io_id: IoId(0), reason: "fsync".to_owned() };
     fixture.node.handle_store_completion(fixture.now, failed);
     fixture.release_disk_completions();
     assert_eq!(request_votes(&mut fixture), 0);
-    assert!(
-        fixture.node.poll_timeout().is_none(),
-        "the process has to end"
-    );
+    assert!(fixture.node.poll_timeout().is_none(), "the process has to end");
 }

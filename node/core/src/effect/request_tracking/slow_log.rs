@@ -17,11 +17,8 @@ use quorate_wire::SlowRequest;
 use super::timeline::{Timeline, truncated_name_text};
 
 /// The lower bounds of the latency classes. The class below the first bound holds only failed requests.
-const LATENCY_CLASS_BOUNDS: [Duration; 3] = [
-    Duration::from_millis(10),
-    Duration::from_millis(100),
-    Duration::from_secs(1),
-];
+const LATENCY_CLASS_BOUNDS: [Duration; 3] =
+    [Duration::from_millis(10), Duration::from_millis(100), Duration::from_secs(1)];
 const LATENCY_CLASSES: usize = LATENCY_CLASS_BOUNDS.len() + 1;
 /// Maximum number of logged requests per latency class.
 pub(super) const ENTRIES_PER_LATENCY_CLASS: usize = 32;
@@ -57,11 +54,7 @@ impl SlowLog {
         name: impl Fn(NodeId) -> String,
     ) -> Vec<SlowRequest> {
         let cause = |node| {
-            if node == me {
-                format!("disk of {}", name(node))
-            } else {
-                name(node)
-            }
+            if node == me { format!("disk of {}", name(node)) } else { name(node) }
         };
         let describe = |timeline: &Timeline| {
             let summary = &timeline.summary;
@@ -75,11 +68,7 @@ impl SlowLog {
                 forwarded_by: timeline.forwarded_by.map(&name),
                 ended_ms: timeline.began.wall_ms.saturating_add(micros / 1_000),
                 micros,
-                waited_for: timeline
-                    .slowest_awaited_nodes()
-                    .into_iter()
-                    .map(&cause)
-                    .collect(),
+                waited_for: timeline.slowest_awaited_nodes().into_iter().map(&cause).collect(),
                 error: timeline.error().map(str::to_owned),
                 message: timeline.error_message.clone(),
             }

@@ -13,10 +13,7 @@ use crate::{message::Role, node::fixture::node_id};
 const ID: RequestId = RequestId(1);
 
 fn at(time: Duration) -> ClockReading {
-    ClockReading {
-        mono: Instant::START + time,
-        wall_ms: time.as_millis().try_into().unwrap(),
-    }
+    ClockReading { mono: Instant::START + time, wall_ms: time.as_millis().try_into().unwrap() }
 }
 
 fn user() -> Principal {
@@ -87,13 +84,7 @@ fn top_reports_largest_value() {
     let largest = activity.top.report(at(LARGEST_KEYS_PERIOD).mono).largest;
     assert_eq!(largest[0].key, "3000");
     assert_eq!([largest[0].bytes, largest[1].bytes], [9_000, 4_999]);
-    assert_eq!(
-        activity
-            .top
-            .report(at(2 * LARGEST_KEYS_PERIOD).mono)
-            .largest,
-        []
-    );
+    assert_eq!(activity.top.report(at(2 * LARGEST_KEYS_PERIOD).mono).largest, []);
 }
 
 #[test]
@@ -118,33 +109,17 @@ fn slow_log_keeps_slowest_request_despite_flood() {
     assert_eq!(keys, ["very", "slightly", "failed"]);
     let all = slow_requests(&activity, now, u32::MAX);
     assert_eq!(all.len(), 1 + 2 * ENTRIES_PER_LATENCY_CLASS);
-    assert_eq!(
-        slow_requests(&activity, now + slow_log::REPORTED_ENTRY_AGE_MAX, 9),
-        []
-    );
+    assert_eq!(slow_requests(&activity, now + slow_log::REPORTED_ENTRY_AGE_MAX, 9), []);
 }
 
 #[test]
 fn tracking_data_of_request_that_never_finishes_is_freed() {
     let mut activity = RequestTracker::new(node_id(1));
     let write = WriteRequest::default();
-    activity.begin_forwarded_write(
-        at(Duration::ZERO),
-        node_id(2),
-        RpcId(7),
-        &user(),
-        &write,
-        None,
-    );
+    activity.begin_forwarded_write(at(Duration::ZERO), node_id(2), RpcId(7), &user(), &write, None);
     activity.attach_op_to_request(OpHandle(9));
     let got = Response::Got(GetReply::default());
-    serve(
-        &mut activity,
-        TIMELINE_AGE_MAX + LEAKED_TIMELINE_SWEEP_INTERVAL,
-        0,
-        "k",
-        &got,
-    );
+    serve(&mut activity, TIMELINE_AGE_MAX + LEAKED_TIMELINE_SWEEP_INTERVAL, 0, "k", &got);
     assert!(activity.open.is_empty() && activity.by_operation.is_empty());
 }
 
@@ -152,14 +127,8 @@ fn tracking_data_of_request_that_never_finishes_is_freed() {
 fn long_key_label_is_truncated_at_char_boundary_with_hash() {
     let expected = "€".repeat(85) + "…";
     assert!(truncate_for_report("€".repeat(99).as_bytes()).starts_with(expected.as_bytes()));
-    assert_eq!(
-        truncate_for_report(&[0x80; 999]).len(),
-        256 + "…01234567".len()
-    );
-    assert_ne!(
-        truncate_for_report(&[b'k'; 300]),
-        truncate_for_report(&[b'k'; 301])
-    );
+    assert_eq!(truncate_for_report(&[0x80; 999]).len(), 256 + "…01234567".len());
+    assert_ne!(truncate_for_report(&[b'k'; 300]), truncate_for_report(&[b'k'; 301]));
     assert_eq!(&truncate_for_report(b"short")[..], b"short");
 }
 
@@ -189,8 +158,5 @@ fn forwarded_slow_write_reports_coordinator_wait_causes() {
     let merged = slow_log::merge_node_logs(&[&forwarded, &attempt], 1);
     assert_eq!(merged, [waited("n1", &["n3"], 2_000_000)]);
     attempt.ended_ms = 60_000;
-    assert_eq!(
-        slow_log::merge_node_logs(&[&forwarded, &attempt], 2)[0],
-        forwarded
-    );
+    assert_eq!(slow_log::merge_node_logs(&[&forwarded, &attempt], 2)[0], forwarded);
 }

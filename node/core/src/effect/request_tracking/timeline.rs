@@ -32,12 +32,7 @@ pub(super) fn truncate_for_report(bytes: &[u8]) -> TruncatedName {
     let is_boundary = |at: &usize| bytes.get(*at).is_none_or(|byte| byte & 0xc0 != 0x80);
     let end = (REPORT_FIELD_BYTES_MAX - 3..=REPORT_FIELD_BYTES_MAX).rfind(is_boundary);
     let rest = format!("…{:08x}", xxh3_64(bytes) >> 32);
-    [
-        &bytes[..end.unwrap_or(REPORT_FIELD_BYTES_MAX)],
-        rest.as_bytes(),
-    ]
-    .concat()
-    .into()
+    [&bytes[..end.unwrap_or(REPORT_FIELD_BYTES_MAX)], rest.as_bytes()].concat().into()
 }
 
 pub(super) fn truncated_name_text(label: &[u8]) -> String {
@@ -126,24 +121,16 @@ pub enum CallKind {
     RangeRead,
 }
 
-#[expect(
-    clippy::wildcard_enum_match_arm,
-    reason = "no client waits for the other messages"
-)]
+#[expect(clippy::wildcard_enum_match_arm, reason = "no client waits for the other messages")]
 impl CallKind {
     /// Returns the id and kind of a request message, or `None` if timelines do not record it.
     pub(super) const fn from_request_message(message: &Message) -> Option<(RpcId, Self)> {
         Some(match message {
-            Message::Fetch { id, .. }
-            | Message::Hint {
-                id,
-                body: HintMessage::Fetch(_),
-            } => (*id, Self::Read),
+            Message::Fetch { id, .. } | Message::Hint { id, body: HintMessage::Fetch(_) } => {
+                (*id, Self::Read)
+            }
             Message::Replicate { id, .. }
-            | Message::Hint {
-                id,
-                body: HintMessage::Store { .. },
-            } => (*id, Self::Write),
+            | Message::Hint { id, body: HintMessage::Store { .. } } => (*id, Self::Write),
             Message::Forward(request) => (request.id, Self::Forward),
             Message::Strong { id, .. } => (*id, Self::Vote),
             Message::ReadRange { id, .. } => (*id, Self::RangeRead),
@@ -155,10 +142,7 @@ impl CallKind {
     pub(crate) const fn from_reply_message(message: &Message) -> Option<Self> {
         Some(match message {
             // The call stays pending, because the write keeps waiting for an overloaded replica.
-            Message::Replicated {
-                verdict: WriteAck::Overloaded(_),
-                ..
-            } => return None,
+            Message::Replicated { verdict: WriteAck::Overloaded(_), .. } => return None,
             Message::Fetched { .. } | Message::Hint { .. } => Self::Read,
             Message::Replicated { .. } => Self::Write,
             Message::Forwarded { .. } => Self::Forward,
@@ -238,15 +222,9 @@ impl Timeline {
         if self.pending_call(node, kind).is_some() {
             return;
         }
-        let call = CallTiming {
-            node,
-            kind,
-            sent_at: now,
-            responded_at: None,
-        };
+        let call = CallTiming { node, kind, sent_at: now, responded_at: None };
         let wait = |call: &&mut CallTiming| {
-            call.responded_at
-                .map_or(Duration::MAX, |at| at - call.sent_at)
+            call.responded_at.map_or(Duration::MAX, |at| at - call.sent_at)
         };
         if self.calls.len() < CALLS_PER_TIMELINE_MAX {
             self.calls.push(call);

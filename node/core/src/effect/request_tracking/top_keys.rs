@@ -152,12 +152,8 @@ impl TopKeysTracker {
             (1 + counts.requests / REQUESTS_PER_SAMPLING_SLOWDOWN).min(SAMPLE_INTERVAL_MAX);
         counts.last_sample = counts.requests;
         counts.next_sample = counts.requests + self.rng.random_range(1..2 * distance);
-        *counts
-            .buckets
-            .score_mut(request.bucket.clone(), REQUEST_COUNT_ENTRIES_MAX) += weight;
-        *counts
-            .users
-            .score_mut(request.user.clone(), REQUEST_COUNT_ENTRIES_MAX) += weight;
+        *counts.buckets.score_mut(request.bucket.clone(), REQUEST_COUNT_ENTRIES_MAX) += weight;
+        *counts.users.score_mut(request.user.clone(), REQUEST_COUNT_ENTRIES_MAX) += weight;
         if !request.key.is_empty() {
             let name = (request.bucket.clone(), request.key.clone());
             *counts.keys.score_mut(name, REQUEST_COUNT_ENTRIES_MAX) += weight;
@@ -175,16 +171,13 @@ impl TopKeysTracker {
         } else {
             0
         } as u64;
-        self.sizes
-            .rotate_if_period_ended(timeline.ended, LARGEST_KEYS_PERIOD);
+        self.sizes.rotate_if_period_ended(timeline.ended, LARGEST_KEYS_PERIOD);
         let sizes = &mut self.sizes.current;
         if bytes > sizes.score_min
             && (timeline.is_sampled || bytes >= ALWAYS_MEASURED_VALUE_BYTES_MIN)
         {
-            let stored = sizes.score_mut(
-                (request.bucket.clone(), request.key.clone()),
-                LARGEST_KEYS_MAX,
-            );
+            let stored =
+                sizes.score_mut((request.bucket.clone(), request.key.clone()), LARGEST_KEYS_MAX);
             *stored = bytes.max(*stored);
         }
     }
@@ -203,14 +196,13 @@ impl TopKeysTracker {
             });
             rates.collect()
         };
-        let keys = self
-            .counts
-            .top_entries(|counts| &counts.keys, u64::saturating_add)
-            .map(|((bucket, key), count)| BusyKey {
+        let keys = self.counts.top_entries(|counts| &counts.keys, u64::saturating_add).map(
+            |((bucket, key), count)| BusyKey {
                 bucket: truncated_name_text(bucket),
                 key: Bytes::copy_from_slice(key),
                 per_minute: per_minute(count),
-            });
+            },
+        );
         let largest = self.sizes.top_entries(|sizes| sizes, u64::max);
         let largest = largest.map(|((bucket, key), bytes)| LargeKey {
             bucket: truncated_name_text(bucket),
@@ -233,10 +225,7 @@ pub(crate) fn merge_node_reports(reports: &[&TopReport], unresponsive: Vec<Strin
         let entries = reports.iter().flat_map(|report| list(report));
         let entries = entries.map(|entry| (&entry.name, entry.per_minute));
         let sums = merged_top_entries(entries, u64::saturating_add, CLUSTER_REPORT_ROWS);
-        let rates = sums.map(|(name, per_minute)| BusyName {
-            name: name.clone(),
-            per_minute,
-        });
+        let rates = sums.map(|(name, per_minute)| BusyName { name: name.clone(), per_minute });
         rates.collect()
     };
     let keys = reports.iter().flat_map(|report| &report.keys);
@@ -249,14 +238,8 @@ pub(crate) fn merge_node_reports(reports: &[&TopReport], unresponsive: Vec<Strin
     });
     let largest = reports.iter().flat_map(|report| &report.largest);
     let largest = largest.map(|entry| ((&entry.bucket, &entry.key), entry.bytes));
-    let largest =
-        merged_top_entries(largest, u64::max, CLUSTER_REPORT_ROWS).map(|((bucket, key), bytes)| {
-            LargeKey {
-                bucket: bucket.clone(),
-                key: key.clone(),
-                bytes,
-            }
-        });
+    let largest = merged_top_entries(largest, u64::max, CLUSTER_REPORT_ROWS)
+        .map(|((bucket, key), bytes)| LargeKey { bucket: bucket.clone(), key: key.clone(), bytes });
     TopReport {
         keys: keys.collect(),
         buckets: names(|report| &report.buckets),

@@ -29,14 +29,7 @@ pub(crate) fn on_request(
         AccessRequest::List => {
             let until = deadline.min(cx.now.mono + cx.limits.status_wait);
             let nodes = serving_nodes(cx);
-            poll_nodes(
-                cx,
-                origin,
-                nodes,
-                &ListCredentials,
-                until,
-                access_list_response,
-            );
+            poll_nodes(cx, origin, nodes, &ListCredentials, until, access_list_response);
             Ok(None)
         }
         AccessRequest::Change(change) => {

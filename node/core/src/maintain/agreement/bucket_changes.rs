@@ -157,11 +157,7 @@ fn plan_bucket_change(
     majority?;
     // Another node may propose the same change. Put the request's id into the configuration's
     // note, to tell afterwards whose proposal was chosen.
-    let note = format!(
-        "bucket {name}: {} (request {:x})",
-        change.cli_command(),
-        handle.0
-    );
+    let note = format!("bucket {name}: {} (request {:x})", change.cli_command(), handle.0);
     let config = config_with_catalogue(cx, &next, note);
     Ok((config, ConfigChangeReply::Bucket(Box::new(info))))
 }
@@ -174,10 +170,7 @@ fn plan_access_change(
 ) -> Result<(ClusterConfig, ConfigChangeReply), ErrorBody> {
     let next = cx.cluster.access.with_change(change)?;
     check_voter_majority_up(voters, "access")?;
-    Ok((
-        cx.cluster.config.with_access_rules(next.to_bytes()),
-        ConfigChangeReply::Access,
-    ))
+    Ok((cx.cluster.config.with_access_rules(next.to_bytes()), ConfigChangeReply::Access))
 }
 
 /// The configuration that records that all nodes have stopped the writes to a bucket in `epoch`.

@@ -102,11 +102,7 @@ fn affects_replication(cx: &Cx<'_>, name: &str, options: &BucketOptions) -> bool
     let limit = cx.cluster.ring.configured_replicas_max();
     let before = catalogue.find_active_generation(name);
     before.is_ok_and(|before| {
-        catalogue
-            .update_settings(name, &others, limit)
-            .ok()
-            .as_ref()
-            != Some(&*before.info)
+        catalogue.update_settings(name, &others, limit).ok().as_ref() != Some(&*before.info)
     })
 }
 
@@ -139,10 +135,7 @@ enum ChangeState {
     /// Not proposed yet, or another configuration was chosen instead.
     Waiting,
     /// This node has proposed `config`, which contains the change.
-    Proposed {
-        config: Box<ClusterConfig>,
-        outcome: ConfigChangeReply,
-    },
+    Proposed { config: Box<ClusterConfig>, outcome: ConfigChangeReply },
     /// Paxos has chosen the change, and the nodes are adopting it.
     Propagating {
         outcome: ConfigChangeReply,
@@ -168,13 +161,7 @@ impl ConfigChangeOp {
         deadline: Instant,
     ) -> Self {
         let state = ChangeState::Waiting;
-        Self {
-            origin,
-            change,
-            deadline,
-            state,
-            confirmations: ScatterGather::new(handle),
-        }
+        Self { origin, change, deadline, state, confirmations: ScatterGather::new(handle) }
     }
 
     /// Returns the change and its deadline, if the change is not proposed yet.
@@ -224,8 +211,7 @@ impl ConfigChangeOp {
             let outcome = outcome.clone();
             self.state = ChangeState::Propagating { outcome, epoch };
             let nodes = self.unconfirmed_nodes(cx);
-            self.confirmations
-                .call_all(cx, nodes, &ConfirmEpoch { epoch });
+            self.confirmations.call_all(cx, nodes, &ConfirmEpoch { epoch });
             self.confirmations.start_resend_timer(
                 cx,
                 ResendTimer::fixed_interval(cx.limits.replica_timeout_max / 2),
@@ -254,24 +240,16 @@ impl ConfigChangeOp {
             return self.wait_for_next_timeout();
         };
         if let ConfigChangeReply::Bucket(bucket) = outcome
-            && cx
-                .cluster
-                .catalogue
-                .were_writes_stopped_in_epoch(&bucket.name, *epoch)
+            && cx.cluster.catalogue.were_writes_stopped_in_epoch(&bucket.name, *epoch)
             && self.unconfirmed_nodes(cx).is_empty()
         {
-            self.change = ConfigChange::WritesStopped {
-                bucket: bucket.clone(),
-                epoch: *epoch,
-            };
+            self.change = ConfigChange::WritesStopped { bucket: bucket.clone(), epoch: *epoch };
             self.state = ChangeState::Waiting;
             self.confirmations.begin_next_round();
             return self.wait_for_next_timeout();
         }
         let members = cx.cluster.ring.members();
-        let confirmed = members
-            .iter()
-            .filter(|member| self.confirmations.has_responded(member.id));
+        let confirmed = members.iter().filter(|member| self.confirmations.has_responded(member.id));
         let is_majority = 2 * confirmed.count() > members.len();
         let is_up = |node| cx.cluster.is_up(node);
         let is_confirmed = is_majority && !self.unconfirmed_nodes(cx).into_iter().any(is_up);
@@ -307,18 +285,9 @@ impl ConfigChangeOp {
         };
         let needs_stable = self.change.needs_stable_ring(cx);
         // A bulk load's client would take `conflict` to mean that it no longer owns the bulk load.
-        let is_bulk_load = matches!(
-            self.change,
-            ConfigChange::Bucket {
-                change: BucketChange::Load(_),
-                ..
-            }
-        );
-        let busy = if is_bulk_load {
-            ErrorCode::Unavailable
-        } else {
-            ErrorCode::Conflict
-        };
+        let is_bulk_load =
+            matches!(self.change, ConfigChange::Bucket { change: BucketChange::Load(_), .. });
+        let busy = if is_bulk_load { ErrorCode::Unavailable } else { ErrorCode::Conflict };
         match &self.state {
             ChangeState::Waiting if needs_stable && cx.cluster.config.phase != Phase::Stable => {
                 let message = format!(
@@ -343,9 +312,7 @@ impl ConfigChangeOp {
                 ErrorBody::new(ErrorCode::UnknownOutcome, message)
             }
             ChangeState::Propagating { .. } => {
-                let unconfirmed = cx
-                    .cluster
-                    .format_nodes_with_health(self.unconfirmed_nodes(cx));
+                let unconfirmed = cx.cluster.format_nodes_with_health(self.unconfirmed_nodes(cx));
                 let message = format!(
                     "the change to {subject} is committed, but not confirmed by {unconfirmed}; those nodes \
                      will apply it when they are reachable again"
@@ -357,10 +324,7 @@ impl ConfigChangeOp {
 
     fn on_timeout(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         if self.deadline <= cx.now.mono {
-            if let ChangeState::Propagating {
-                outcome: ConfigChangeReply::Access,
-                ..
-            } = self.state
+            if let ChangeState::Propagating { outcome: ConfigChangeReply::Access, .. } = self.state
             {
                 return self.reply_if_confirmed(cx);
             }
@@ -384,10 +348,8 @@ impl ConfigChangeOp {
 /// Returns the nodes that may serve clients: those in the old or the new ring, and those outside.
 pub(super) fn serving_nodes(cx: &Cx<'_>) -> BTreeSet<NodeId> {
     let config = &cx.cluster.config;
-    let members = config
-        .members_of_either_ring()
-        .into_iter()
-        .filter(|node| is_ring_member(config, *node));
+    let members =
+        config.members_of_either_ring().into_iter().filter(|node| is_ring_member(config, *node));
     members
         .chain(cx.cluster.pending_members.keys().copied())
         .filter(|node| !cx.cluster.is_unadmitted(*node))

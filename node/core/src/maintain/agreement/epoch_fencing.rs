@@ -55,20 +55,15 @@ impl EpochFencing {
         }
         let (id, epoch, fence) = match message {
             Message::Replicate { id, epoch, key, .. }
-            | Message::Fetch {
-                id,
-                epoch,
-                request: Fetch { key, .. },
-            }
+            | Message::Fetch { id, epoch, request: Fetch { key, .. } }
             | Message::Strong {
                 id,
                 epoch,
                 request: StrongRequest::Prepare { key, .. } | StrongRequest::Accept { key, .. },
             }
-            | Message::Hint {
-                id,
-                body: HintMessage::Store { epoch, key, .. },
-            } => (*id, *epoch, EpochFence::Token(key.token)),
+            | Message::Hint { id, body: HintMessage::Store { epoch, key, .. } } => {
+                (*id, *epoch, EpochFence::Token(key.token))
+            }
             Message::Handoff { id, epoch, .. } | Message::FindAbsent { id, epoch, .. } => {
                 (*id, *epoch, EpochFence::Ring)
             }
@@ -88,10 +83,9 @@ impl EpochFencing {
                 }
                 return true;
             }
-            Message::Ring {
-                message: RingMessage::Confirm(ConfirmEpoch { epoch }),
-                ..
-            } if *epoch > cx.cluster.config.epoch => {
+            Message::Ring { message: RingMessage::Confirm(ConfirmEpoch { epoch }), .. }
+                if *epoch > cx.cluster.config.epoch =>
+            {
                 self.postpone_message(cx, from, message);
                 return false;
             }
@@ -128,19 +122,12 @@ impl EpochFencing {
         };
         let config = &cx.cluster.config;
         if config.epoch < epoch {
-            cx.out
-                .emit_event(Event::Covered(CoveragePoint::RequestPostponed));
+            cx.out.emit_event(Event::Covered(CoveragePoint::RequestPostponed));
             self.postpone_message(cx, from, message);
             return false;
         }
         // A node outside the ring rejects new hints, because it reports to the members that it holds no data.
-        let is_fallback = matches!(
-            message,
-            Message::Hint {
-                body: HintMessage::Store { .. },
-                ..
-            }
-        );
+        let is_fallback = matches!(message, Message::Hint { body: HintMessage::Store { .. }, .. });
         let is_admitted = fence.allows_request_epoch(config, epoch)
             && (!is_fallback || is_ring_member(config, cx.cluster.me));
         if !is_admitted {
@@ -215,10 +202,7 @@ impl EpochFencing {
     ) -> bool {
         !self.fenced_writes.is_empty()
             && self.take_fenced_write(node, id)
-            && cx
-                .cluster
-                .config
-                .fences_older_epochs(Token::new(record_key.token))
+            && cx.cluster.config.fences_older_epochs(Token::new(record_key.token))
     }
 
     /// True if a peer's write was in progress when this node adopted the current configuration. Call
@@ -248,10 +232,7 @@ fn stale_dropped_bucket_read_id(cx: &Cx<'_>, message: &Message) -> Option<RpcId>
     } else if let Message::ReadRange { id, epoch, request } = message
         && let RangeReadPurpose::Keys { bucket, .. }
         | RangeReadPurpose::Records { bucket, .. }
-        | RangeReadPurpose::Items {
-            collection: RecordKey { bucket, .. },
-            ..
-        } = &request.kind
+        | RangeReadPurpose::Items { collection: RecordKey { bucket, .. }, .. } = &request.kind
     {
         (id, epoch, *bucket)
     } else {

@@ -53,10 +53,8 @@ pub(crate) fn begin(cx: &mut Cx<'_>, origin: Origin, timeout_ms: u32) {
         raise_calls: ScatterGather::new_with_separate_rpc_ids(handle),
     };
     op.releases.call_all(cx, required_nodes(cx), &AskStatus);
-    op.releases.start_resend_timer(
-        cx,
-        ResendTimer::fixed_interval(cx.limits.replica_timeout_max / 2),
-    );
+    op.releases
+        .start_resend_timer(cx, ResendTimer::fixed_interval(cx.limits.replica_timeout_max / 2));
     cx.spawn(handle, op);
 }
 
@@ -74,9 +72,7 @@ pub(super) fn plan_finalized_config(
     cx: &Cx<'_>,
     raised: &BTreeSet<NodeId>,
 ) -> Result<(ClusterConfig, ConfigChangeReply), ErrorBody> {
-    let missing = cx
-        .cluster
-        .node_names(required_nodes(cx).difference(raised).copied());
+    let missing = cx.cluster.node_names(required_nodes(cx).difference(raised).copied());
     if !missing.is_empty() {
         let message = format!(
             "finalizing has begun, but {} joined meanwhile. {RETRY_ADVICE}",
@@ -84,20 +80,14 @@ pub(super) fn plan_finalized_config(
         );
         return Err(ErrorBody::new(ErrorCode::UnknownOutcome, message));
     }
-    let config = cx
-        .cluster
-        .config
-        .with_cluster_version(ClusterVersion::NEWEST);
+    let config = cx.cluster.config.with_cluster_version(ClusterVersion::NEWEST);
     Ok((config, ConfigChangeReply::Version))
 }
 
 impl FinalizeOp {
     fn check_node_releases(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         if cx.now.mono < self.deadline
-            && self
-                .releases
-                .pending_nodes()
-                .any(|node| cx.cluster.is_up(node))
+            && self.releases.pending_nodes().any(|node| cx.cluster.is_up(node))
         {
             return self.wait_for_next_timeout();
         }
@@ -110,9 +100,7 @@ impl FinalizeOp {
             let message = format!(
                 "cannot finalize the upgrade: no response from {}; nothing was changed. Start every node \
                  with the new release, or remove those that are lost (quorate ring stage remove NODE --dead)",
-                cx.cluster
-                    .node_names(self.releases.pending_nodes())
-                    .join(", ")
+                cx.cluster.node_names(self.releases.pending_nodes()).join(", ")
             );
             return cx
                 .finish_with_error(self.origin, ErrorBody::new(ErrorCode::Unavailable, message));
@@ -141,16 +129,10 @@ impl FinalizeOp {
         if cx.now.mono < self.deadline {
             return self.wait_for_next_timeout();
         }
-        let unconfirmed = cx
-            .cluster
-            .node_names(self.raise_calls.pending_nodes())
-            .join(", ");
+        let unconfirmed = cx.cluster.node_names(self.raise_calls.pending_nodes()).join(", ");
         let message =
             format!("finalizing has begun, but was not confirmed by {unconfirmed}. {RETRY_ADVICE}");
-        cx.finish_with_error(
-            self.origin,
-            ErrorBody::new(ErrorCode::UnknownOutcome, message),
-        )
+        cx.finish_with_error(self.origin, ErrorBody::new(ErrorCode::UnknownOutcome, message))
     }
 }
 
@@ -172,11 +154,7 @@ impl Operation for FinalizeOp {
                 return self.wait_for_next_timeout();
             }
         }
-        if is_raising {
-            self.check_data_dirs_upgraded(cx)
-        } else {
-            self.check_node_releases(cx)
-        }
+        if is_raising { self.check_data_dirs_upgraded(cx) } else { self.check_node_releases(cx) }
     }
 
     fn wait_for_next_timeout(&self) -> StepOutcome {

@@ -72,13 +72,7 @@ impl PaxosDriver {
             Some(Ok(acceptor)) => Some(acceptor),
             Some(Err(_)) => None,
         };
-        Self {
-            acceptor,
-            accepted_since: Some(now),
-            proposal: None,
-            round: 0,
-            waiting_since: None,
-        }
+        Self { acceptor, accepted_since: Some(now), proposal: None, round: 0, waiting_since: None }
     }
 
     /// Proposes a value until `deadline`. A proposal without a deadline is background work: it has a default
@@ -141,10 +135,7 @@ impl PaxosDriver {
         let Some(acceptor) = &mut self.acceptor else {
             return;
         };
-        assert!(
-            epoch.get() <= acceptor.epoch(),
-            "votes do not carry over to a later epoch"
-        );
+        assert!(epoch.get() <= acceptor.epoch(), "votes do not carry over to a later epoch");
         let promised = acceptor.promised_ballot();
         let vote = if let Some(value) = value {
             self.accepted_since.get_or_insert(cx.now.mono);
@@ -153,23 +144,12 @@ impl PaxosDriver {
             self.round = self.round.max(promised.max(ballot).round_to_beat());
             acceptor.prepare(ballot)
         };
-        assert_eq!(
-            acceptor.promised_ballot(),
-            promised.max(ballot),
-            "a promise never decreases"
-        );
+        assert_eq!(acceptor.promised_ballot(), promised.max(ballot), "a promise never decreases");
         assert!(
             promised <= ballot || vote == Vote::Rejected(promised),
             "a ballot below the promise is rejected"
         );
-        let (id, message) = (
-            RpcId(0),
-            RingMessage::Voted {
-                epoch,
-                ballot,
-                vote,
-            },
-        );
+        let (id, message) = (RpcId(0), RingMessage::Voted { epoch, ballot, vote });
         let respond = AfterPersistAction::Send(from, Box::new(Message::Ring { id, message }));
         let write = Write::put_meta(META_PAXOS_ACCEPTOR_KEY, acceptor.to_bytes());
         cx.out.persist_node_state(vec![write], respond);
@@ -212,10 +192,7 @@ impl PaxosDriver {
         self.waiting_since = None;
         let is_over = |proposal: &mut Proposal| proposal.proposer.epoch() <= decided.get();
         let ended = self.proposal.take_if(is_over)?;
-        Some((
-            ended.proposer.initial_proposed_value().clone(),
-            ended.deadline,
-        ))
+        Some((ended.proposer.initial_proposed_value().clone(), ended.deadline))
     }
 
     pub(super) const fn is_proposing(&self) -> bool {
@@ -241,10 +218,7 @@ impl PaxosDriver {
 
     /// Returns the value that this node has accepted for the next epoch.
     pub(super) fn accepted_value(&self) -> Option<&Bytes> {
-        self.acceptor
-            .as_ref()?
-            .accepted_proposal()
-            .map(|(_, value)| value)
+        self.acceptor.as_ref()?.accepted_proposal().map(|(_, value)| value)
     }
 
     /// Returns the accepted value, if it was not chosen in time and this node should propose it.
@@ -295,11 +269,7 @@ fn send_ballot(cx: &mut Cx<'_>, proposer: &Proposer) {
     for node in pending {
         let message = match &value {
             None => RingMessage::Prepare { epoch, ballot },
-            Some(value) => RingMessage::Propose {
-                epoch,
-                ballot,
-                value: value.clone(),
-            },
+            Some(value) => RingMessage::Propose { epoch, ballot, value: value.clone() },
         };
         cx.send_ring_message(node, RpcId(0), message);
     }
@@ -322,15 +292,9 @@ fn votes_needed(cx: &Cx<'_>, voters: usize) -> usize {
 /// Scales a Paxos timeout by the cluster's size. A ballot costs every voter a connection and a disk write, so
 /// in a large, busy cluster, rivals would otherwise start ballots faster than one can finish.
 fn timeout_for_cluster_size(cx: &Cx<'_>, time: Duration) -> Duration {
-    let slowdown = cx
-        .cluster
-        .config
-        .voters
-        .len()
-        .div_ceil(VOTERS_PER_BASE_TIMEOUT);
-    time * u32::try_from(slowdown).map_or(TIMEOUT_FACTOR_MAX, |times| {
-        times.clamp(1, TIMEOUT_FACTOR_MAX)
-    })
+    let slowdown = cx.cluster.config.voters.len().div_ceil(VOTERS_PER_BASE_TIMEOUT);
+    time * u32::try_from(slowdown)
+        .map_or(TIMEOUT_FACTOR_MAX, |times| times.clamp(1, TIMEOUT_FACTOR_MAX))
 }
 
 /// Returns a delay proportional to this node's rank among the live voters, to stagger their proposals.
@@ -347,8 +311,6 @@ fn proposal_stagger_delay(cx: &Cx<'_>) -> Duration {
 fn max_backoff_after_preemption(cx: &Cx<'_>) -> Duration {
     let voters = cx.cluster.config.voters.iter().map(|voter| voter.node);
     let remote = voters.filter(|node| cx.cluster.is_in_remote_site(*node));
-    let round_trips: Duration = remote
-        .map(|node| cx.cluster.gossip.round_trip_time(node))
-        .sum();
+    let round_trips: Duration = remote.map(|node| cx.cluster.gossip.round_trip_time(node)).sum();
     timeout_for_cluster_size(cx, (RESEND_INTERVAL + round_trips * 3).min(BACKOFF_MAX))
 }

@@ -104,9 +104,7 @@ impl RingChangeStaging {
         bytes: &Bytes,
     ) {
         let Ok(theirs) = StagedChanges::from_bytes(bytes) else {
-            return cx
-                .out
-                .emit_event(Event::UnreadableMetadata("a peer's staged ring changes"));
+            return cx.out.emit_event(Event::UnreadableMetadata("a peer's staged ring changes"));
         };
         let changed = self.staged.merge(&theirs);
         if id != RpcId(0) {
@@ -118,8 +116,7 @@ impl RingChangeStaging {
 
     pub(super) fn persist_staged_changes(&self, cx: &mut Cx<'_>, waiter: StagedChangesAckTarget) {
         let write = Write::put_meta(META_STAGED_CHANGES_KEY, self.staged.to_bytes().into());
-        cx.out
-            .persist_node_state(vec![write], AfterPersistAction::ChangesStaged(waiter));
+        cx.out.persist_node_state(vec![write], AfterPersistAction::ChangesStaged(waiter));
     }
 
     /// Confirms to the waiting node, if any, that the staged changes are on disk.
@@ -162,30 +159,18 @@ fn plan_staged_changes(cx: &Cx<'_>, staged: &StagedChanges) -> Result<ChangePlan
     if staged.base_epoch() != cx.cluster.config.epoch {
         return Err(PlanError::NothingStaged);
     }
-    let stable = cx
-        .cluster
-        .config
-        .abort_or_complete_change(|_| NodeUuid::ANY);
+    let stable = cx.cluster.config.abort_or_complete_change(|_| NodeUuid::ANY);
     let staged = staged.clone().rebased_to_epoch(stable.epoch);
-    ChangePlan::new(
-        &stable,
-        &staged,
-        cx.cluster.catalogue.placements_by_bucket(),
-    )
+    ChangePlan::new(&stable, &staged, cx.cluster.catalogue.placements_by_bucket())
 }
 
 /// True if a change may be part of removing lost nodes, which is allowed during another ring change. The
 /// last member of a site can be removed only after the buckets have left that site.
 fn is_part_of_dead_node_removal(cx: &Cx<'_>, change: &StagedChange) -> bool {
     let ring = &cx.cluster.ring;
-    let is_down = |site| {
-        ring.members_in_site(site)
-            .all(|member| !cx.cluster.is_up(member.id))
-    };
-    let is_placement = matches!(
-        change,
-        StagedChange::Placement { .. } | StagedChange::Bucket { .. }
-    );
+    let is_down = |site| ring.members_in_site(site).all(|member| !cx.cluster.is_up(member.id));
+    let is_placement =
+        matches!(change, StagedChange::Placement { .. } | StagedChange::Bucket { .. });
     matches!(change, StagedChange::Remove { .. }) || (is_placement && ring.sites().any(is_down))
 }
 
@@ -196,14 +181,11 @@ fn expand_into_ring_changes(cx: &Cx<'_>, change: &StagedChange) -> Result<Vec<Ch
         // A node that has just left the ring is still listed in the configuration's old ring.
         let left = cx.cluster.config.member(id);
         let known = cx.cluster.pending_members.get(&id);
-        let known = known
-            .map(|pending| &pending.member)
-            .or(left)
-            .ok_or_else(|| {
-                invalid_argument_error(format!(
-                    "no node {name:?} has joined the cluster; start it with --join first"
-                ))
-            })?;
+        let known = known.map(|pending| &pending.member).or(left).ok_or_else(|| {
+            invalid_argument_error(format!(
+                "no node {name:?} has joined the cluster; start it with --join first"
+            ))
+        })?;
         let known = cx.cluster.member_with_current_address(known);
         let zone = zone.unwrap_or(&known.zone);
         let weight = weight.unwrap_or(known.weight);
@@ -212,11 +194,7 @@ fn expand_into_ring_changes(cx: &Cx<'_>, change: &StagedChange) -> Result<Vec<Ch
             .map_err(|error| invalid_argument_error(error.to_string()))
     };
     Ok(vec![match change.clone() {
-        StagedChange::Join {
-            nodes,
-            zone,
-            weight,
-        } => {
+        StagedChange::Join { nodes, zone, weight } => {
             if nodes.is_empty() {
                 return Err(invalid_argument_error("specify at least one node to join"));
             }
@@ -239,9 +217,7 @@ fn expand_into_ring_changes(cx: &Cx<'_>, change: &StagedChange) -> Result<Vec<Ch
 
 fn change_in_progress_error(cx: &Cx<'_>) -> ErrorBody {
     let state = cx.cluster.config.phase.as_str();
-    conflict_error(format!(
-        "a ring change is in progress ({state}); see quorate ring transfers"
-    ))
+    conflict_error(format!("a ring change is in progress ({state}); see quorate ring transfers"))
 }
 
 pub(super) fn invalid_argument_error(message: impl Into<String>) -> ErrorBody {

@@ -66,9 +66,7 @@ impl RingCommandHandler<'_> {
             }
             RingRequest::Plan => {
                 let plan = self.staging.plan_ring(cx)?;
-                let reports = self
-                    .reports
-                    .reports_including_own(cx.cluster.me, self.own_progress);
+                let reports = self.reports.reports_including_own(cx.cluster.me, self.own_progress);
                 let reply =
                     build_ring_plan_reply(cx, self.staging.staged_changes(), &reports, &plan);
                 cx.reply(self.origin, Response::Plan(Box::new(reply)));
@@ -85,12 +83,7 @@ impl RingCommandHandler<'_> {
     }
 
     fn status(&self, cx: &Cx<'_>) -> RingStatus {
-        ring_status(
-            cx.cluster,
-            self.staging.staged_changes(),
-            self.reports,
-            self.own_progress,
-        )
+        ring_status(cx.cluster, self.staging.staged_changes(), self.reports, self.own_progress)
     }
 
     fn broadcast_staged_changes(&self, cx: &mut Cx<'_>, operations: &mut Operations) {
@@ -108,8 +101,7 @@ impl RingCommandHandler<'_> {
         operations.register(handle, op);
         // A member stores the changes when it receives its own broadcast. A non-member receives none.
         if cx.cluster.ring.member(cx.cluster.me).is_none() {
-            self.staging
-                .persist_staged_changes(cx, StagedChangesAckTarget::Nobody);
+            self.staging.persist_staged_changes(cx, StagedChangesAckTarget::Nobody);
         }
     }
 
@@ -130,11 +122,7 @@ impl RingCommandHandler<'_> {
         }
         self.check_new_nodes_empty(cx, &plan)?;
         self.check_all_on_new_ring(cx, &plan)?;
-        let changes = self
-            .staging
-            .staged_changes()
-            .changes()
-            .map(Change::to_cli_arguments);
+        let changes = self.staging.staged_changes().changes().map(Change::to_cli_arguments);
         let mut note = changes.collect::<Vec<_>>().join(", ");
         if force.is_some() {
             note = format!("FORCED by {}: {note}", self.principal.name);
@@ -161,8 +149,7 @@ impl RingCommandHandler<'_> {
         let voters = self.reports.voters_up(cx, self.directory, &stable);
         if let Some(cluster) = force {
             check_may_force_commit(cx, cluster, voters)?;
-            self.agreement
-                .force_config_without_vote(cx, self.directory, self.origin, config);
+            self.agreement.force_config_without_vote(cx, self.directory, self.origin, config);
             return Ok(());
         }
         self.check_may_propose(cx, voters)?;
@@ -213,9 +200,7 @@ impl RingCommandHandler<'_> {
     /// Fails if completing the running ring change is unsafe: a node may still read from the old owners,
     /// which would no longer receive writes.
     fn check_all_on_new_ring(&self, cx: &Cx<'_>, plan: &ChangePlan) -> Result<(), ErrorBody> {
-        let reports = self
-            .reports
-            .reports_including_own(cx.cluster.me, self.own_progress);
+        let reports = self.reports.reports_including_own(cx.cluster.me, self.own_progress);
         let mut behind = self.reports.participants().clone();
         behind.retain(|node| !plan.dead.contains(node) && !reports.contains_key(node));
         if cx.cluster.config.phase != Phase::Switched || behind.is_empty() {
@@ -232,9 +217,7 @@ impl RingCommandHandler<'_> {
     /// quarantines the records that it has not handed off yet, and they may be the only copies.
     fn check_new_nodes_empty(&self, cx: &Cx<'_>, plan: &ChangePlan) -> Result<(), ErrorBody> {
         let old = &cx.cluster.ring;
-        let reports = self
-            .reports
-            .reports_including_own(cx.cluster.me, self.own_progress);
+        let reports = self.reports.reports_including_own(cx.cluster.me, self.own_progress);
         let is_empty = |node| match reports.get(&node) {
             Some(report) => report.is_cleaned_up,
             None => cx.cluster.is_empty_nonmember(node),

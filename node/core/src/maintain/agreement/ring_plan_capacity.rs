@@ -38,9 +38,7 @@ pub(super) fn nodes_stay_full_warnings(
     is_disk_full: &dyn Fn(NodeId) -> bool,
 ) -> Vec<String> {
     let sites = plan.old.sites();
-    sites
-        .filter_map(|site| site_nodes_stay_full_warning(plan, site, is_disk_full))
-        .collect()
+    sites.filter_map(|site| site_nodes_stay_full_warning(plan, site, is_disk_full)).collect()
 }
 
 fn site_nodes_stay_full_warning(
@@ -50,19 +48,12 @@ fn site_nodes_stay_full_warning(
 ) -> Option<String> {
     let old = || plan.old.members_in_site(site);
     let new = || plan.ring.members_in_site(site);
-    let replicas = |member: &Member| {
-        plan.replicas_per_node
-            .get(&member.id)
-            .copied()
-            .unwrap_or_default()
-    };
+    let replicas =
+        |member: &Member| plan.replicas_per_node.get(&member.id).copied().unwrap_or_default();
     let before = |member: &Member| replicas(member).0;
     let after = |member: &Member| replicas(member).1;
-    let new_weight = |member: &Member| {
-        plan.ring
-            .member(member.id)
-            .map_or(member.weight, |new| new.weight)
-    };
+    let new_weight =
+        |member: &Member| plan.ring.member(member.id).map_or(member.weight, |new| new.weight);
     if new().count() <= old().count() && old().all(|member| new_weight(member) == member.weight) {
         return None;
     }
@@ -142,12 +133,7 @@ mod tests {
             |zones, zone| nodes_stay_full_warnings(&plan_join(zones, zone), &|_| false).concat();
         assert!(warning("a a b b c", "a").contains("fullest node: n5."));
         assert!(warning("a b c", "a").contains("add a node to zone b and to zone c"));
-        for (zones, zone) in [
-            ("a a b b c", "c"),
-            ("a a a", "a"),
-            ("a b", "c"),
-            ("a b c", "d"),
-        ] {
+        for (zones, zone) in [("a a b b c", "c"), ("a a a", "a"), ("a b", "c"), ("a b c", "d")] {
             assert_eq!(warning(zones, zone), "", "{zones} + {zone}");
         }
     }

@@ -53,11 +53,7 @@ pub(super) fn estimate_partition_bytes(
 
 /// Names the kinds of request that fail in this bucket without a write quorum.
 fn requests_needing_write_quorum(bucket: &BucketInfo) -> &'static str {
-    if mode::bucket_rules(bucket).uses_consensus() {
-        "reads and writes"
-    } else {
-        "writes"
-    }
+    if mode::bucket_rules(bucket).uses_consensus() { "reads and writes" } else { "writes" }
 }
 
 /// Describes the quorums of each bucket for which a plan changes them. Both lists have the same order.
@@ -92,10 +88,8 @@ pub(super) fn describe_site_loss_impact(ring: &Ring, buckets: &[BucketInfo]) -> 
         let has_the_majority = 2 * ring.members_in_site(site).count() >= ring.members().len();
         for bucket in buckets {
             let owners = ring.partition_owners(Partition(0), bucket.placement());
-            let is_there = |node: &&NodeId| {
-                ring.member(**node)
-                    .is_some_and(|member| member.site == site)
-            };
+            let is_there =
+                |node: &&NodeId| ring.member(**node).is_some_and(|member| member.site == site);
             let there = owners.iter().filter(is_there).count();
             match mode::bucket_rules(bucket).protocol {
                 _ if there == 0 => {}
@@ -117,23 +111,15 @@ pub(super) fn describe_site_loss_impact(ring: &Ring, buckets: &[BucketInfo]) -> 
             ("its newest writes to", newest),
         ];
         let kinds = kinds.iter().filter(|(_, names)| !names.is_empty());
-        let mut lost: Vec<_> = kinds
-            .map(|(affected, names)| format!("{affected} {}", names.join(", ")))
-            .collect();
+        let mut lost: Vec<_> =
+            kinds.map(|(affected, names)| format!("{affected} {}", names.join(", "))).collect();
         if has_the_majority {
             lost.push("the quorum for ring and bucket changes".to_owned());
         }
-        let lost = if lost.is_empty() {
-            "nothing".to_owned()
-        } else {
-            lost.join("; ")
-        };
+        let lost = if lost.is_empty() { "nothing".to_owned() } else { lost.join("; ") };
         format!("losing {site} takes away {lost}")
     };
-    ring.sites()
-        .filter(|_| ring.has_several_sites())
-        .map(loss)
-        .collect()
+    ring.sites().filter(|_| ring.has_several_sites()).map(loss).collect()
 }
 
 impl PlanWarningInputs<'_> {
@@ -156,10 +142,7 @@ impl PlanWarningInputs<'_> {
         };
         let mut names: LiteMap<Placement, Vec<&str>> = LiteMap::new();
         for bucket in self.buckets {
-            names
-                .entry(bucket.placement())
-                .or_default()
-                .push(&bucket.name);
+            names.entry(bucket.placement()).or_default().push(&bucket.name);
         }
         let counted = names.into_iter().map(|(placement, names)| {
             let count = (0..all).filter(|at| is_lost(at, placement)).count();
@@ -178,9 +161,7 @@ impl PlanWarningInputs<'_> {
     /// Warns about sites whose members are all declared dead.
     fn lost_site_warnings(&self) -> Vec<String> {
         let is_dead = |site: &&str| {
-            self.old
-                .members_in_site(site)
-                .all(|member| self.plan.dead.contains(&member.id))
+            self.old.members_in_site(site).all(|member| self.plan.dead.contains(&member.id))
         };
         let lost = |site| {
             format!(
@@ -350,12 +331,7 @@ mod tests {
             (NodeId::from_name(name), progress)
         };
         let reports = ["n1", "n2", "n3", "n4"].map(report).into_iter().collect();
-        let bucket = BucketInfo {
-            name: "b".to_owned(),
-            n,
-            w,
-            ..BucketInfo::default()
-        };
+        let bucket = BucketInfo { name: "b".to_owned(), n, w, ..BucketInfo::default() };
         let plan_warnings = PlanWarningInputs {
             old: &config.ring,
             plan: &plan,
@@ -414,9 +390,6 @@ mod tests {
         assert_eq!(lines.len(), 1, "{lines:?}");
         assert!(lines[0].starts_with("n2 is down"));
         let lines = warnings(&["n2"], 1 << 40, 3);
-        assert!(
-            lines[1].contains("bucket b fail in 12 partitions"),
-            "{lines:?}"
-        );
+        assert!(lines[1].contains("bucket b fail in 12 partitions"), "{lines:?}");
     }
 }

@@ -50,9 +50,7 @@ pub(crate) fn ring_status(
             clean: report.is_cleaned_up,
             progress: report.job,
             obstacle: cluster.ring_change_blocker(node),
-            unreachable_source: report
-                .unreachable_source
-                .map(|source| cluster.node_name(source)),
+            unreachable_source: report.unreachable_source.map(|source| cluster.node_name(source)),
             waits_for: report
                 .stall
                 .map(|cause| stall_reports::describe_stall_cause(cluster, cause)),
@@ -95,24 +93,19 @@ pub(super) fn build_ring_plan_reply(
         .sites()
         .chain(plan.ring.sites())
         .any(|site| site != plan.old.default_bucket_site());
-    let nodes = plan
-        .replicas_per_node
-        .iter()
-        .map(|(node, (before, after))| PlanNode {
-            name: name(*node),
-            site: Some(cx.cluster.site_of(*node).to_owned())
-                .filter(|_| has_sites)
-                .unwrap_or_default(),
-            zone: plan
-                .ring
-                .member(*node)
-                .or_else(|| config.member(*node))
-                .map_or_else(String::new, |member| member.zone.clone()),
-            before: *before,
-            after: *after,
-            moves_in: count(&|step| step.to == *node),
-            moves_out: count(&|step| step.from == *node),
-        });
+    let nodes = plan.replicas_per_node.iter().map(|(node, (before, after))| PlanNode {
+        name: name(*node),
+        site: Some(cx.cluster.site_of(*node).to_owned()).filter(|_| has_sites).unwrap_or_default(),
+        zone: plan
+            .ring
+            .member(*node)
+            .or_else(|| config.member(*node))
+            .map_or_else(String::new, |member| member.zone.clone()),
+        before: *before,
+        after: *after,
+        moves_in: count(&|step| step.to == *node),
+        moves_out: count(&|step| step.from == *node),
+    });
     let digest = &plan.digest;
     let commit = if plan.declares_majority_dead(&cx.cluster.ring) {
         format!("quorate ring commit --force {} {digest}", cx.cluster.name)
@@ -148,10 +141,7 @@ fn plan_warnings(
     let placements = cx.cluster.catalogue.distinct_placements();
     let mut members = ring_change_participants(&plan.old, &plan.ring, &placements);
     members.retain(|node| !plan.dead.contains(node));
-    let down = members
-        .iter()
-        .copied()
-        .filter(|node| !cx.cluster.is_up(*node));
+    let down = members.iter().copied().filter(|node| !cx.cluster.is_up(*node));
     let plan_warnings = PlanWarningInputs {
         old: &plan.old,
         plan,

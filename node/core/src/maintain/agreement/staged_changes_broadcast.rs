@@ -40,44 +40,26 @@ impl StagedChangesBroadcastOp {
         let members = cx.cluster.ring.members().iter().map(|member| member.id);
         let mut store_calls = ScatterGather::new(handle);
         store_calls.call_all(cx, members, &StoreStagedRingChanges(staged));
-        store_calls.start_resend_timer(
-            cx,
-            ResendTimer::fixed_interval(cx.limits.replica_timeout_max / 2),
-        );
-        Self {
-            origin,
-            response,
-            store_calls,
-            deadline,
-        }
+        store_calls
+            .start_resend_timer(cx, ResendTimer::fixed_interval(cx.limits.replica_timeout_max / 2));
+        Self { origin, response, store_calls, deadline }
     }
 
     fn is_complete(&self, cx: &Cx<'_>) -> bool {
         let is_majority = |count| 2 * count > self.store_calls.called_nodes().count();
-        let up = self
-            .store_calls
-            .called_nodes()
-            .filter(|node| cx.cluster.is_up(*node));
+        let up = self.store_calls.called_nodes().filter(|node| cx.cluster.is_up(*node));
         let is_enough =
             is_majority(self.store_calls.responses().count()) || !is_majority(up.count());
-        is_enough
-            && !self
-                .store_calls
-                .pending_nodes()
-                .any(|node| cx.cluster.is_up(node))
+        is_enough && !self.store_calls.pending_nodes().any(|node| cx.cluster.is_up(node))
     }
 
     fn fail_with_timeout(&self, cx: &mut Cx<'_>) -> StepOutcome {
         let message = format!(
             "the staged changes were not confirmed by {}, but may still propagate. Run the same \
              command again",
-            cx.cluster
-                .format_nodes_with_health(self.store_calls.pending_nodes()),
+            cx.cluster.format_nodes_with_health(self.store_calls.pending_nodes()),
         );
-        cx.finish_with_error(
-            self.origin,
-            ErrorBody::new(ErrorCode::UnknownOutcome, message),
-        )
+        cx.finish_with_error(self.origin, ErrorBody::new(ErrorCode::UnknownOutcome, message))
     }
 }
 
@@ -92,10 +74,7 @@ impl Operation for StagedChangesBroadcastOp {
         if !self.is_complete(cx) {
             return self.wait_for_next_timeout();
         }
-        cx.finish_with_response(
-            self.origin,
-            Response::RingChange(Box::new(self.response.clone())),
-        )
+        cx.finish_with_response(self.origin, Response::RingChange(Box::new(self.response.clone())))
     }
 
     fn wait_for_next_timeout(&self) -> StepOutcome {

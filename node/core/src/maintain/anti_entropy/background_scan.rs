@@ -46,9 +46,7 @@ impl AntiEntropy {
     ) {
         let replica = &cx.replica;
         let catalogue = &cx.cluster.catalogue;
-        let findings = self
-            .forest
-            .on_page_scanned(io_id, items, more, replica, catalogue);
+        let findings = self.forest.on_page_scanned(io_id, items, more, replica, catalogue);
         for (store_key, _) in items.iter().flatten() {
             if let Some(key) = RecordKey::parse_store_key(store_key)
                 .filter(|key| !catalogue.is_dropped(key.bucket))
@@ -56,21 +54,16 @@ impl AntiEntropy {
                 self.scrub.count_collection_item(cx, &key);
             }
         }
-        let sizes = items
-            .iter()
-            .flatten()
-            .map(|(key, value)| key.len() + value.len());
+        let sizes = items.iter().flatten().map(|(key, value)| key.len() + value.len());
         let bytes = sizes.sum();
         let records = items.as_ref().map_or(0, Vec::len);
-        self.scrub
-            .tally_scanned_page(records, bytes, findings.corrupt_keys);
+        self.scrub.tally_scanned_page(records, bytes, findings.corrupt_keys);
         self.scrub.reread_corrupt_records(cx, recovering);
         for (key, local_state) in &findings.records {
             expiry.queue_schedule_check_if_overdue(cx, key, local_state);
         }
         if let Some(span) = findings.suspect_span {
-            self.sections
-                .invalidate_range(self.forest.depth().token_range_of_leaves(span));
+            self.sections.invalidate_range(self.forest.depth().token_range_of_leaves(span));
         }
         if findings.corrected_leaves > 0 {
             let leaves = findings.corrected_leaves;
@@ -81,13 +74,10 @@ impl AntiEntropy {
             return;
         }
         let now = cx.now.mono;
-        let took = now
-            .since(self.scan_started_at)
-            .max(Duration::from_millis(1));
+        let took = now.since(self.scan_started_at).max(Duration::from_millis(1));
         let pause = cx.governor.pause_after_step(BackgroundJob::Scrub, took);
         self.scan_paused_until = now + pause;
-        self.scrub
-            .advance(cx, self.forest.scan_resume_token(), bytes);
+        self.scrub.advance(cx, self.forest.scan_resume_token(), bytes);
         if findings.is_pass_complete {
             self.scrub.on_scan_complete(cx);
             expiry.on_scrub_ended(now);
@@ -97,8 +87,7 @@ impl AntiEntropy {
     /// Schedules a rescan of the Merkle leaf that holds this token, because a record in the leaf is
     /// unreadable or suspect.
     pub(crate) fn schedule_leaf_rescan(&mut self, token: u64) {
-        self.forest
-            .mark_for_rescan(self.forest.depth().leaf_of_token(token));
+        self.forest.mark_for_rescan(self.forest.depth().leaf_of_token(token));
     }
 
     /// Returns the progress of the scrub, the scan of all records for corruption. With `begin`, first

@@ -94,14 +94,7 @@ impl BucketDeleter {
             )
         };
         let table = Table::Objects;
-        cx.out.queue_store_scan(
-            ScanPurpose::Trees,
-            Command::Scan {
-                io_id,
-                table,
-                bounds,
-            },
-        );
+        cx.out.queue_store_scan(ScanPurpose::Trees, Command::Scan { io_id, table, bounds });
     }
 
     /// True if the scan with this I/O id reads a dropped bucket.
@@ -126,18 +119,11 @@ impl BucketDeleter {
         // Retry after the backoff: the store repairs a corrupt file automatically.
         let Ok(page) = page else { return };
         let last = page.last().filter(|_| more);
-        deletion.next_key = last
-            .map(|(key, _)| store_key_successor(key))
-            .unwrap_or_default();
-        let keys: Vec<_> = page
-            .iter()
-            .filter_map(|(key, _)| RecordKey::parse_store_key(key))
-            .collect();
+        deletion.next_key = last.map(|(key, _)| store_key_successor(key)).unwrap_or_default();
+        let keys: Vec<_> =
+            page.iter().filter_map(|(key, _)| RecordKey::parse_store_key(key)).collect();
         if !keys.is_empty() {
-            deletion.phase = DeletionPhase::Deleting {
-                pending: keys.len(),
-                is_rejected: false,
-            };
+            deletion.phase = DeletionPhase::Deleting { pending: keys.len(), is_rejected: false };
             cx.batch_replica_jobs(|cx| {
                 for key in &keys {
                     cx.submit_job_for_requester(
@@ -153,12 +139,9 @@ impl BucketDeleter {
             && !cx.replica.has_jobs_in_bucket(deletion.bucket)
         {
             forest.forget_dropped_bucket(deletion.bucket);
-            cx.replica
-                .forget_unowned_corruption(|key| key.bucket != deletion.bucket);
+            cx.replica.forget_unowned_corruption(|key| key.bucket != deletion.bucket);
             if deletion.deleted > 0 {
-                cx.out.emit_event(Event::DroppedBucketsPurged {
-                    records: deletion.deleted,
-                });
+                cx.out.emit_event(Event::DroppedBucketsPurged { records: deletion.deleted });
             }
             self.0 = None;
             self.on_timeout(cx, forest);
@@ -168,11 +151,7 @@ impl BucketDeleter {
     /// Handles the end of one delete. The next pass finds a record whose delete was rejected.
     pub(crate) fn on_record_delete_done(&mut self, cx: &mut Cx<'_>, done: &JobResult) {
         let Some(deletion) = &mut self.0 else { return };
-        let DeletionPhase::Deleting {
-            pending,
-            is_rejected,
-        } = &mut deletion.phase
-        else {
+        let DeletionPhase::Deleting { pending, is_rejected } = &mut deletion.phase else {
             return;
         };
         if matches!(done, JobResult::Stored { .. }) {

@@ -29,18 +29,12 @@ impl AntiEntropy {
         id: RpcId,
         request: TreeMessage,
     ) {
-        if self
-            .responses
-            .values()
-            .any(|response| (response.from, response.rpc) == (from, id))
-        {
+        if self.responses.values().any(|response| (response.from, response.rpc) == (from, id)) {
             // Ignore a retransmission of a request that is still waiting for the disk.
             return;
         }
         if self.responses.len() >= PENDING_RESPONSES_MAX {
-            cx.out.emit_event(Event::Rejected {
-                limit: Limit::TreeAnswers,
-            });
+            cx.out.emit_event(Event::Rejected { limit: Limit::TreeAnswers });
             return;
         }
         let task = self.new_task_id();
@@ -50,12 +44,7 @@ impl AntiEntropy {
             shared_ranges: &self.shared_ranges,
         };
         let response = match request {
-            TreeMessage::AskLeaves {
-                placement,
-                leaves,
-                range,
-                ..
-            } => {
+            TreeMessage::AskLeaves { placement, leaves, range, .. } => {
                 let mode = LeafScanMode::Keys(
                     cx.limits.subrange_records
                         * shared_ranges::batch_limits(cx.cluster, from).subranges_listed,
@@ -70,12 +59,7 @@ impl AntiEntropy {
                     mode,
                 )
             }
-            TreeMessage::AskSubranges {
-                placement,
-                leaves,
-                after,
-                ends,
-            } => {
+            TreeMessage::AskSubranges { placement, leaves, after, ends } => {
                 let until = ends.last().cloned().flatten();
                 let range = KeyRange { after, until };
                 let mode = LeafScanMode::PeerSubranges(ends, cx.limits.subrange_records);
@@ -89,12 +73,9 @@ impl AntiEntropy {
                     mode,
                 )
             }
-            TreeMessage::Pull { record_keys } => Some(PendingResponse::start_pull_response(
-                cx,
-                from,
-                id,
-                record_keys,
-            )),
+            TreeMessage::Pull { record_keys } => {
+                Some(PendingResponse::start_pull_response(cx, from, id, record_keys))
+            }
             TreeMessage::Push { records } => {
                 Some(PendingResponse::start_push_response(from, id, records))
             }
@@ -115,10 +96,7 @@ impl AntiEntropy {
     }
 
     pub(super) fn advance_response(&mut self, cx: &mut Cx<'_>, task: u64) {
-        if self
-            .responses
-            .get_mut(&task)
-            .is_some_and(|response| response.advance(cx, task))
+        if self.responses.get_mut(&task).is_some_and(|response| response.advance(cx, task))
             && let Some(response) = self.responses.remove(&task)
         {
             let to = response.from;
@@ -134,21 +112,12 @@ impl AntiEntropy {
         id: RpcId,
         request: &TreeMessage,
     ) {
-        let TreeMessage::CompareHashes {
-            epoch,
-            placement,
-            branches,
-            suspect_leaves,
-        } = request
+        let TreeMessage::CompareHashes { epoch, placement, branches, suspect_leaves } = request
         else {
             return;
         };
-        for leaf in suspect_leaves
-            .iter()
-            .take(BatchLimits::SAME_SITE_LIMITS.leaves)
-        {
-            self.forest
-                .mark_for_rescan((*leaf).min(self.forest.depth().leaf_count() - 1));
+        for leaf in suspect_leaves.iter().take(BatchLimits::SAME_SITE_LIMITS.leaves) {
+            self.forest.mark_for_rescan((*leaf).min(self.forest.depth().leaf_count() - 1));
         }
         let readiness = if *epoch != cx.cluster.ring.epoch() {
             TreeReadiness::EpochMismatch
@@ -168,10 +137,7 @@ impl AntiEntropy {
             responses::differing_subtrees(&trees, from, *placement, branches)
         } else {
             let differing = Vec::new();
-            TreeMessage::Hashes {
-                readiness,
-                differing,
-            }
+            TreeMessage::Hashes { readiness, differing }
         };
         responses::send(cx, from, id, body);
     }

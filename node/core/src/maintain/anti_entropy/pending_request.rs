@@ -44,14 +44,7 @@ impl PendingRequest {
     ) -> Self {
         let now = cx.now.mono;
         let rpc = cx.out.new_op_handle().first_rpc_id();
-        let mut request = Self {
-            peer,
-            rpc,
-            message,
-            sent_at: now,
-            resend_at: now,
-            tries: 0,
-        };
+        let mut request = Self { peer, rpc, message, sent_at: now, resend_at: now, tries: 0 };
         request.send(cx, stats);
         request
     }

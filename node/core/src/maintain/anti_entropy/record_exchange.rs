@@ -134,10 +134,7 @@ impl RecordExchange {
 
     /// Removes and returns the request with this id, when its response arrives.
     pub(super) fn remove_in_flight_request(&mut self, id: RpcId) -> Option<PendingRequest> {
-        let at = self
-            .in_flight
-            .iter()
-            .position(|request| request.rpc == id)?;
+        let at = self.in_flight.iter().position(|request| request.rpc == id)?;
         Some(self.in_flight.remove(at))
     }
 
@@ -150,21 +147,14 @@ impl RecordExchange {
         self.merger.submit_next_batch(cx, self.peer, self.task);
         if self.pulls.is_empty() && self.in_flight.is_empty() && self.merger.is_idle() {
             // These keys' pulled records were rejected before merging, so no job result queued their push.
-            self.pushes
-                .extend(std::mem::take(&mut self.push_after_pull));
+            self.pushes.extend(std::mem::take(&mut self.push_after_pull));
         }
-        self.in_flight
-            .iter_mut()
-            .try_for_each(|request| request.resend_if_due(cx, stats))
+        self.in_flight.iter_mut().try_for_each(|request| request.resend_if_due(cx, stats))
     }
 
     /// Sends as many batches as the window allows, and reads the next batch ahead.
     pub(super) fn send_batches(&mut self, cx: &mut Cx<'_>, stats: &mut SessionStats) {
-        let BatchLimits {
-            batch_keys,
-            batch_bytes,
-            ..
-        } = self.limits;
+        let BatchLimits { batch_keys, batch_bytes, .. } = self.limits;
         while self.in_flight.len() < self.window {
             let is_complete =
                 self.is_batch_full() || (self.pushes.is_empty() && !self.push_batch.is_empty());
@@ -173,28 +163,20 @@ impl RecordExchange {
                 let records = std::mem::take(&mut self.push_batch);
                 TreeMessage::Push { records }
             } else if !self.pulls.is_empty() && self.merger.waiting.is_empty() {
-                let fitting = self
-                    .sizes
-                    .records_that_fit(batch_bytes)
-                    .unwrap_or(KEYS_IN_FIRST_PULL);
+                let fitting =
+                    self.sizes.records_that_fit(batch_bytes).unwrap_or(KEYS_IN_FIRST_PULL);
                 let count = fitting.min(batch_keys).min(self.pulls.len());
                 let record_keys = self.pulls.drain(..count).collect();
                 TreeMessage::Pull { record_keys }
             } else {
                 break;
             };
-            self.in_flight
-                .push(PendingRequest::start(cx, self.peer, message, stats));
+            self.in_flight.push(PendingRequest::start(cx, self.peer, message, stats));
         }
         if self.reading.is_empty() && !self.is_batch_full() {
-            let fitting = self
-                .sizes
-                .records_that_fit(batch_bytes - self.push_bytes)
-                .unwrap_or(1);
+            let fitting = self.sizes.records_that_fit(batch_bytes - self.push_bytes).unwrap_or(1);
             let limit = fitting.min(batch_keys - self.push_batch.len());
-            let count = limit
-                .min(cx.limits.keys_per_replica_job_group())
-                .min(self.pushes.len());
+            let count = limit.min(cx.limits.keys_per_replica_job_group()).min(self.pushes.len());
             self.reading.extend(self.pushes.drain(..count));
             cx.batch_replica_jobs(|cx| {
                 for key in &self.reading {
@@ -223,11 +205,7 @@ impl RecordExchange {
     ) -> Result<(), &'static str> {
         let is_quick =
             cx.now.mono.since(request.sent_at) < first_attempt_timeout(cx, self.peer) / 2;
-        self.window = if is_quick {
-            BATCHES_IN_FLIGHT_MAX.min(self.window + 1)
-        } else {
-            1
-        };
+        self.window = if is_quick { BATCHES_IN_FLIGHT_MAX.min(self.window + 1) } else { 1 };
         match (request.message, response) {
             (TreeMessage::Pull { record_keys }, TreeMessage::Pulled { records }) => {
                 self.on_pull_response(record_keys, records, stats)
@@ -294,8 +272,7 @@ impl RecordExchange {
                 return self.pushes.push_front(key.clone());
             }
             self.push_bytes += stored.bytes.len();
-            self.push_batch
-                .push((key.clone(), stored.bytes.clone(), gc_epoch));
+            self.push_batch.push((key.clone(), stored.bytes.clone(), gc_epoch));
         } else if let JobResult::Read(_) = done {
             stats.behind_keys = stats.behind_keys.saturating_sub(1);
         } else {

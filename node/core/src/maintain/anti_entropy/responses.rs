@@ -59,9 +59,7 @@ pub(super) fn differing_subtrees(
     let trie = trees.forest.trie(placement);
     let depth = trees.forest.depth();
     let hash = |prefix| {
-        trie.map_or(0, |trie| {
-            trie.hash_of_intersection(depth.leaves_under_prefix(prefix), shared)
-        })
+        trie.map_or(0, |trie| trie.hash_of_intersection(depth.leaves_under_prefix(prefix), shared))
     };
     let differing = branches
         .iter()
@@ -71,15 +69,11 @@ pub(super) fn differing_subtrees(
             prefix: branch.prefix,
             hashes: depth.child_prefixes(branch.prefix).map(hash).collect(),
         });
-    TreeMessage::Hashes {
-        readiness: TreeReadiness::Ready,
-        differing: differing.collect(),
-    }
+    TreeMessage::Hashes { readiness: TreeReadiness::Ready, differing: differing.collect() }
 }
 
 pub(super) fn send(cx: &mut Cx<'_>, to: NodeId, id: RpcId, body: TreeMessage) {
-    cx.out
-        .send(to, TrafficClass::Bulk, Message::Tree { id, body });
+    cx.out.send(to, TrafficClass::Bulk, Message::Tree { id, body });
 }
 
 impl PendingResponse {
@@ -114,14 +108,7 @@ impl PendingResponse {
             return None;
         };
         cx.out.queue_store_scan(ScanPurpose::Trees, command);
-        Some(Self {
-            from,
-            rpc,
-            work: PendingResponseState::Leaves {
-                io_id,
-                scan: Box::new(scan),
-            },
-        })
+        Some(Self { from, rpc, work: PendingResponseState::Leaves { io_id, scan: Box::new(scan) } })
     }
 
     /// Starts the response to a peer's request for these records.
@@ -157,12 +144,7 @@ impl PendingResponse {
         gc_epoch: GcEpoch,
     ) {
         match &mut self.work {
-            PendingResponseState::Pull {
-                pending_reads,
-                bytes_left,
-                records,
-                ..
-            } => {
+            PendingResponseState::Pull { pending_reads, bytes_left, records, .. } => {
                 *pending_reads = pending_reads.saturating_sub(1);
                 let state = match done {
                     JobResult::Read(LocalRecord::Present(stored)) => {
@@ -215,14 +197,9 @@ impl PendingResponse {
             return None;
         }
         let hasher = trees.forest.hasher();
-        let Some(command) = scan.on_page_scanned(
-            io_id,
-            items,
-            more,
-            trees.sections,
-            hasher,
-            &cx.cluster.catalogue,
-        ) else {
+        let Some(command) =
+            scan.on_page_scanned(io_id, items, more, trees.sections, hasher, &cx.cluster.catalogue)
+        else {
             for record_key in std::mem::take(&mut scan.corrupt_keys) {
                 cx.submit_job_for_requester(JobRequester::Nobody, &record_key, Job::Read);
             }
@@ -236,12 +213,7 @@ impl PendingResponse {
     pub(super) fn advance(&mut self, cx: &mut Cx<'_>, task: u64) -> bool {
         match &mut self.work {
             PendingResponseState::Leaves { .. } => false,
-            PendingResponseState::Pull {
-                unread,
-                pending_reads,
-                bytes_left,
-                ..
-            } => {
+            PendingResponseState::Pull { unread, pending_reads, bytes_left, .. } => {
                 if *pending_reads == 0 && *bytes_left > 0 {
                     cx.batch_replica_jobs(|cx| {
                         for record_key in

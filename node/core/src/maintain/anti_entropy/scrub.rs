@@ -37,10 +37,7 @@ pub(crate) const REREAD_TASK_ID: u64 = 0;
 const PAGE_PAUSE_MIN: Duration = Duration::from_millis(50);
 /// The progress is stored this often, if it has changed.
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
-const CHECKPOINT_FORMAT: MetadataFormat = MetadataFormat {
-    magic: *b"QSCR",
-    version: 1,
-};
+const CHECKPOINT_FORMAT: MetadataFormat = MetadataFormat { magic: *b"QSCR", version: 1 };
 /// Maximum number of corrupt records that the scrub rereads at a time.
 const CONCURRENT_REREADS_MAX: usize = 16;
 /// Pause before the next corrupt records are read, while recoveries run.
@@ -104,9 +101,7 @@ impl Scrub {
         let parse =
             |value: &Bytes| rmp_serde::from_slice(CHECKPOINT_FORMAT.decode(value).ok()?).ok();
         let checkpoint: ScrubCheckpoint = stored.and_then(parse).unwrap_or_default();
-        let ScrubPass {
-            bytes, next_token, ..
-        } = checkpoint.pass.unwrap_or_default();
+        let ScrubPass { bytes, next_token, .. } = checkpoint.pass.unwrap_or_default();
         Self {
             requested_seq: checkpoint.requested_seq,
             completed_seq: checkpoint.completed_seq,
@@ -160,12 +155,9 @@ impl Scrub {
         };
         if std::mem::replace(&mut self.checkpoint, checkpoint) != checkpoint {
             let bytes = rmp_serde::to_vec(&checkpoint).expect("numbers can be encoded");
-            let write = Write::put_meta(
-                META_SCRUB_KEY,
-                CHECKPOINT_FORMAT.encode(|out| out.extend(bytes)),
-            );
-            cx.out
-                .persist_node_state(vec![write], AfterPersistAction::Nothing);
+            let write =
+                Write::put_meta(META_SCRUB_KEY, CHECKPOINT_FORMAT.encode(|out| out.extend(bytes)));
+            cx.out.persist_node_state(vec![write], AfterPersistAction::Nothing);
         }
     }
 
@@ -197,10 +189,7 @@ impl Scrub {
             self.meter = ProgressMeter::new(now, 0, 0);
         }
         let request_seq = self.requested_seq;
-        self.pass.get_or_insert_with(|| ScrubPass {
-            request_seq,
-            ..ScrubPass::default()
-        });
+        self.pass.get_or_insert_with(|| ScrubPass { request_seq, ..ScrubPass::default() });
     }
 
     /// Counts a scanned page, and queues its corrupt records for a second read.
@@ -220,23 +209,13 @@ impl Scrub {
 
     /// Counts an item, and warns if its collection is too large. A collection's items are scanned in a row.
     pub(crate) fn count_collection_item(&mut self, cx: &mut Cx<'_>, key: &RecordKey) {
-        let Some(ScrubPass {
-            collection: (last, count),
-            ..
-        }) = &mut self.pass
-        else {
+        let Some(ScrubPass { collection: (last, count), .. }) = &mut self.pass else {
             return;
         };
         let this = (key.token, key.bucket);
-        *count = if last.replace(this) == Some(this) {
-            *count + 1
-        } else {
-            1
-        };
+        *count = if last.replace(this) == Some(this) { *count + 1 } else { 1 };
         if *count == LARGE_COLLECTION_ITEMS {
-            cx.out.emit_event(Event::ManyItems {
-                key: key.deep_copy(),
-            });
+            cx.out.emit_event(Event::ManyItems { key: key.deep_copy() });
         }
     }
 
@@ -247,12 +226,9 @@ impl Scrub {
         };
         let now = cx.now.mono;
         let tokens = next_token.saturating_sub(std::mem::replace(&mut pass.next_token, next_token));
-        self.meter
-            .record_progress(now, bytes as u64, token_to_millionths(next_token));
+        self.meter.record_progress(now, bytes as u64, token_to_millionths(next_token));
         if !self.is_operator_pass_running() {
-            self.next_page_at = self
-                .next_page_at
-                .max(now + pause_after_page(cx, tokens, bytes));
+            self.next_page_at = self.next_page_at.max(now + pause_after_page(cx, tokens, bytes));
         }
     }
 
@@ -361,25 +337,15 @@ impl Scrub {
 fn pause_after_page(cx: &Cx<'_>, tokens: u64, bytes: usize) -> Duration {
     let (ring, limits) = (&cx.cluster.ring, cx.limits);
     let copies_of = |placement| {
-        ring.replicas_per_site(placement)
-            .map(|(_, count)| u128::from(count))
-            .sum::<u128>()
+        ring.replicas_per_site(placement).map(|(_, count)| u128::from(count)).sum::<u128>()
     };
-    let copies = cx
-        .cluster
-        .catalogue
-        .distinct_placements()
-        .into_iter()
-        .map(copies_of)
-        .max();
+    let copies = cx.cluster.catalogue.distinct_placements().into_iter().map(copies_of).max();
     // Pace by the tokens that this node owns. A page that skips other nodes' tokens gets the maximum pause.
     let owned = (copies.unwrap_or(1) << u64::BITS) / ring.members().len().max(1) as u128;
     let ms = limits.scrub_period.as_millis() * u128::from(tokens) / owned.max(1);
     let spread = Duration::from_millis(ms.try_into().unwrap_or(u64::MAX)).min(limits.scrub_pause);
     let micros = (bytes as u64).saturating_mul(1_000_000) / limits.scrub_bytes_per_second.max(1);
-    spread
-        .max(Duration::from_micros(micros))
-        .max(PAGE_PAUSE_MIN)
+    spread.max(Duration::from_micros(micros)).max(PAGE_PAUSE_MIN)
 }
 
 #[cfg(test)]
@@ -402,11 +368,8 @@ mod tests {
     fn scrub_spans_30_days_regardless_of_ring_share() {
         for (members, owned) in [(3, u64::MAX), (6, u64::MAX / 2)] {
             let pages = 10_000;
-            let pause = pause_after_page(
-                &shared_state(members).cx(),
-                owned / u64::from(pages),
-                50_000,
-            );
+            let pause =
+                pause_after_page(&shared_state(members).cx(), owned / u64::from(pages), 50_000);
             assert_eq!((pause * pages).as_secs().div_ceil(86_400), 30);
         }
     }
@@ -425,18 +388,12 @@ mod tests {
             fixture.restart();
             fixture.advance_ms(12_000);
             let progress = fixture.node.start_or_poll_scrub(false);
-            assert!(
-                progress.running && reached < progress.progress_ppm,
-                "{progress:?}"
-            );
+            assert!(progress.running && reached < progress.progress_ppm, "{progress:?}");
             reached = progress.progress_ppm;
         }
         let requested_seq = fixture.node.start_or_poll_scrub(true).requested;
         fixture.advance_ms(50);
-        assert_eq!(
-            fixture.node.start_or_poll_scrub(false).fulfilled,
-            requested_seq
-        );
+        assert_eq!(fixture.node.start_or_poll_scrub(false).fulfilled, requested_seq);
     }
 
     #[test]

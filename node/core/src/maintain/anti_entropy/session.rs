@@ -178,23 +178,15 @@ impl Session {
             });
             return SessionStatus::InProgress;
         }
-        let from = self
-            .pending_subtrees
-            .len()
-            .saturating_sub(batch_limits.branches);
+        let from = self.pending_subtrees.len().saturating_sub(batch_limits.branches);
         let trie = trees.forest.trie(self.placement);
-        let shared = trees
-            .shared_ranges
-            .shared_leaves((self.peer, self.placement));
-        let branches = self
-            .pending_subtrees
-            .drain(from..)
-            .map(|prefix| SubtreeHash {
-                prefix,
-                hash: trie.map_or(0, |trie| {
-                    trie.hash_of_intersection(self.depth.leaves_under_prefix(prefix), shared)
-                }),
-            });
+        let shared = trees.shared_ranges.shared_leaves((self.peer, self.placement));
+        let branches = self.pending_subtrees.drain(from..).map(|prefix| SubtreeHash {
+            prefix,
+            hash: trie.map_or(0, |trie| {
+                trie.hash_of_intersection(self.depth.leaves_under_prefix(prefix), shared)
+            }),
+        });
         let message = TreeMessage::CompareHashes {
             epoch: cx.cluster.ring.epoch(),
             placement: self.placement,
@@ -213,9 +205,7 @@ impl Session {
     ) -> SessionStatus {
         let empty = MerkleTrie::default();
         let trie = trees.forest.trie(self.placement).unwrap_or(&empty);
-        let shared = trees
-            .shared_ranges
-            .shared_leaves((self.peer, self.placement));
+        let shared = trees.shared_ranges.shared_leaves((self.peer, self.placement));
         let mut wrong = Vec::new();
         for part in differing {
             for (child, hash) in self.depth.child_prefixes(part.prefix).zip(&part.hashes) {
@@ -258,10 +248,7 @@ impl Session {
         let Some(batch) = &mut self.batch else {
             return;
         };
-        let stops = lists
-            .iter()
-            .filter(|list| list.more)
-            .filter_map(|list| list.entries.last());
+        let stops = lists.iter().filter(|list| list.more).filter_map(|list| list.entries.last());
         let stop = stops.map(|entry| &entry.record_key).min().cloned();
         let [own, theirs] = lists.each_ref().map(|list| {
             let counts =
@@ -269,9 +256,7 @@ impl Session {
             &list.entries[..list.entries.partition_point(counts)]
         });
         let mut diff = diff_key_lists(self.depth, own, theirs);
-        batch
-            .equal_leaves
-            .retain(|leaf| diff.leaves.binary_search(leaf).is_err());
+        batch.equal_leaves.retain(|leaf| diff.leaves.binary_search(leaf).is_err());
         if lists.iter().any(|list| list.is_incomplete) {
             // Corruption has left one node's key list incomplete. That node may hold a newer state of an
             // unlisted key, so exchange the differing keys in both directions.
@@ -342,10 +327,7 @@ impl Session {
     /// Returns the session's next timeout. `None` while the session waits for the local store.
     pub(super) fn next_timeout(&self) -> Option<Instant> {
         let request = self.request.as_ref().map(|request| request.resend_at);
-        [request, self.exchange.next_timeout(), self.paused_until]
-            .into_iter()
-            .flatten()
-            .min()
+        [request, self.exchange.next_timeout(), self.paused_until].into_iter().flatten().min()
     }
 
     /// True while the search for differences waits for the peer, for the local store, or for records to move.
@@ -379,8 +361,7 @@ impl Session {
                 );
             }
             if self.has_skipped {
-                cx.out
-                    .emit_event(Event::Covered(CoveragePoint::WideLeafSkipped));
+                cx.out.emit_event(Event::Covered(CoveragePoint::WideLeafSkipped));
                 return SessionStatus::Failed(
                     "a large collection differs, but was skipped because it was compared recently",
                 );
@@ -420,16 +401,14 @@ impl Session {
                 self.suspect_leaves.push(*leaf);
             }
         }
-        self.suspect_leaves
-            .truncate(BatchLimits::SAME_SITE_LIMITS.leaves);
+        self.suspect_leaves.truncate(BatchLimits::SAME_SITE_LIMITS.leaves);
         // Remember the large leaves so as to skip them, unless corruption left a listing incomplete.
         let ends = batch
             .subrange_leaves
             .iter()
             .flat_map(|subrange_leaves| subrange_leaves.chunk_by(u32::eq));
         self.large_leaves.extend(
-            ends.filter(|ends| ends.len() > 1 && !self.has_incomplete_scan)
-                .map(|ends| ends[0]),
+            ends.filter(|ends| ends.len() > 1 && !self.has_incomplete_scan).map(|ends| ends[0]),
         );
         self.batch = None;
         false
@@ -447,61 +426,30 @@ impl Session {
         let records = cx.limits.subrange_records;
         let epoch = cx.cluster.ring.epoch();
         let (range, mode) = match &self.phase {
-            SessionPhase::ListKeys {
-                range,
-                theirs: None,
-            } => {
+            SessionPhase::ListKeys { range, theirs: None } => {
                 let range = range.clone();
-                self.send_request(
-                    cx,
-                    TreeMessage::AskLeaves {
-                        epoch,
-                        placement,
-                        leaves,
-                        range,
-                    },
-                );
+                self.send_request(cx, TreeMessage::AskLeaves { epoch, placement, leaves, range });
                 return SessionStatus::InProgress;
             }
-            SessionPhase::ListKeys { range, .. } => (
-                range.clone(),
-                LeafScanMode::Keys(records * self.batch_limits.subranges_listed),
-            ),
+            SessionPhase::ListKeys { range, .. } => {
+                (range.clone(), LeafScanMode::Keys(records * self.batch_limits.subranges_listed))
+            }
             SessionPhase::CompareSubranges { after, own } if own.is_empty() => {
                 let after = after.clone();
                 let until = None;
-                (
-                    KeyRange { after, until },
-                    LeafScanMode::OwnSubranges(records),
-                )
+                (KeyRange { after, until }, LeafScanMode::OwnSubranges(records))
             }
             SessionPhase::CompareSubranges { after, own } => {
                 let after = after.clone();
                 let ends = own.iter().map(|(end, _)| end.clone()).collect();
-                cx.out
-                    .emit_event(Event::Covered(CoveragePoint::WideLeafCompared));
-                self.send_request(
-                    cx,
-                    TreeMessage::AskSubranges {
-                        placement,
-                        leaves,
-                        after,
-                        ends,
-                    },
-                );
+                cx.out.emit_event(Event::Covered(CoveragePoint::WideLeafCompared));
+                self.send_request(cx, TreeMessage::AskSubranges { placement, leaves, after, ends });
                 return SessionStatus::InProgress;
             }
             SessionPhase::CompareHashes => return SessionStatus::InProgress,
         };
         let io_id = cx.out.new_io_id();
-        match LeafScan::start(
-            io_id,
-            (self.depth, placement),
-            leaves,
-            range,
-            mode,
-            trees.sections,
-        ) {
+        match LeafScan::start(io_id, (self.depth, placement), leaves, range, mode, trees.sections) {
             (scan, Some(command)) => {
                 self.own_scan = Some((io_id, cx.now.mono, scan));
                 cx.out.queue_store_scan(ScanPurpose::Trees, command);
@@ -523,14 +471,7 @@ impl Session {
                     let until = range.until.take();
                     self.compare_keys(
                         until,
-                        [
-                            ListedKeysPage {
-                                entries,
-                                more,
-                                is_incomplete,
-                            },
-                            theirs,
-                        ],
+                        [ListedKeysPage { entries, more, is_incomplete }, theirs],
                     );
                 }
             }
@@ -549,9 +490,7 @@ impl Session {
         // Each listed range costs a round trip, so coalesce differing subranges that lie close together.
         let mut joins_before = 0;
         for (at, (until, hash)) in own.into_iter().enumerate() {
-            let leaf = until
-                .as_ref()
-                .map(|end| self.depth.leaf_of_token(end.token));
+            let leaf = until.as_ref().map(|end| self.depth.leaf_of_token(end.token));
             batch.subrange_leaves.get_or_insert_default().extend(leaf);
             let after = std::mem::replace(&mut after, until.clone());
             if theirs.get(at) != Some(&hash) {
@@ -567,20 +506,12 @@ impl Session {
     }
 
     fn send_request(&mut self, cx: &mut Cx<'_>, message: TreeMessage) {
-        self.request = Some(PendingRequest::start(
-            cx,
-            self.peer,
-            message,
-            &mut self.stats,
-        ));
+        self.request = Some(PendingRequest::start(cx, self.peer, message, &mut self.stats));
     }
 
     /// Returns true if the session waits for the response with this sender and id.
     pub(super) fn expects_reply(&self, from: NodeId, id: RpcId) -> bool {
-        let is_pending = self
-            .request
-            .as_ref()
-            .is_some_and(|request| request.rpc == id);
+        let is_pending = self.request.as_ref().is_some_and(|request| request.rpc == id);
         self.peer == from && (is_pending || self.exchange.expects_reply(id))
     }
 
@@ -601,8 +532,7 @@ impl Session {
         let pause = if has_subrange_hashes
             || self.stats.behind_keys + self.stats.moved_keys < CATCH_UP_THRESHOLD_KEYS
         {
-            cx.governor
-                .pause_after_step(BackgroundJob::AntiEntropy, took)
+            cx.governor.pause_after_step(BackgroundJob::AntiEntropy, took)
         } else {
             let bytes = request.message.estimated_size() + received;
             let records = (bytes / BYTES_COUNTED_AS_ONE_RECORD).min(self.batch_limits.batch_keys);
@@ -627,9 +557,7 @@ impl Session {
     ) -> SessionStatus {
         if let Some(request) = self.exchange.remove_in_flight_request(id) {
             self.throttle_after_response(cx, &request, &response);
-            let handled = self
-                .exchange
-                .on_reply(cx, request, response, &mut self.stats);
+            let handled = self.exchange.on_reply(cx, request, response, &mut self.stats);
             return handled.map_or_else(SessionStatus::Failed, |()| SessionStatus::InProgress);
         }
         let Some(request) = self.request.take() else {
@@ -640,10 +568,9 @@ impl Session {
             self.adapt_leaf_batch_size(took, first_attempt_timeout(cx, self.peer));
         }
         match response {
-            TreeMessage::Hashes {
-                readiness: TreeReadiness::Ready,
-                differing,
-            } => self.queue_differing_children(trees, &differing),
+            TreeMessage::Hashes { readiness: TreeReadiness::Ready, differing } => {
+                self.queue_differing_children(trees, &differing)
+            }
             TreeMessage::Hashes { readiness, .. } => SessionStatus::Failed(match readiness {
                 TreeReadiness::EpochMismatch => "the rings differ",
                 TreeReadiness::Building | TreeReadiness::Ready => {
@@ -653,17 +580,9 @@ impl Session {
             TreeMessage::Leaves { entries, more, .. } if more && entries.is_empty() => {
                 SessionStatus::Failed("the peer cannot scan its records")
             }
-            TreeMessage::Leaves {
-                entries,
-                more,
-                is_incomplete,
-            } => {
+            TreeMessage::Leaves { entries, more, is_incomplete } => {
                 if let SessionPhase::ListKeys { theirs, .. } = &mut self.phase {
-                    *theirs = Some(ListedKeysPage {
-                        entries,
-                        more,
-                        is_incomplete,
-                    });
+                    *theirs = Some(ListedKeysPage { entries, more, is_incomplete });
                 }
                 SessionStatus::InProgress
             }
@@ -711,8 +630,7 @@ impl Session {
         done: &JobResult,
         gc_epoch: GcEpoch,
     ) {
-        self.exchange
-            .on_job_done(record_key, done, gc_epoch, &mut self.stats);
+        self.exchange.on_job_done(record_key, done, gc_epoch, &mut self.stats);
     }
 
     /// Handles a page of local keys. Returns false if this session did not request the page.
@@ -729,14 +647,9 @@ impl Session {
         };
         self.read_time += cx.now.mono.since(since).min(READ_TIME_CAP_FOR_BACKOFF);
         let hasher = trees.forest.hasher();
-        if let Some(command) = scan.on_page_scanned(
-            io_id,
-            items,
-            more,
-            trees.sections,
-            hasher,
-            &cx.cluster.catalogue,
-        ) {
+        if let Some(command) =
+            scan.on_page_scanned(io_id, items, more, trees.sections, hasher, &cx.cluster.catalogue)
+        {
             self.own_scan = Some((io_id, cx.now.mono, scan));
             cx.out.queue_store_scan(ScanPurpose::Trees, command);
             return true;

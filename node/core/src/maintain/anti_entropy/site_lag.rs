@@ -17,10 +17,7 @@ use crate::{
     storage::{Write, cluster_state::META_SITE_SYNC_TIMES_KEY, metadata_framing::MetadataFormat},
 };
 
-const STORAGE_FORMAT: MetadataFormat = MetadataFormat {
-    magic: *b"QAGR",
-    version: 1,
-};
+const STORAGE_FORMAT: MetadataFormat = MetadataFormat { magic: *b"QAGR", version: 1 };
 /// The pause between two writes.
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -35,10 +32,7 @@ impl SiteLags {
     /// `stored` is the value on disk, if there is one. If it is corrupt, the lags are unknown.
     pub(crate) fn new(stored: Option<&Bytes>, now: Instant) -> Self {
         let parse = |value: &Bytes| rmp_serde::from_slice(STORAGE_FORMAT.decode(value).ok()?).ok();
-        Self {
-            in_sync_at_ms: stored.and_then(parse).unwrap_or_default(),
-            next_save_at: now,
-        }
+        Self { in_sync_at_ms: stored.and_then(parse).unwrap_or_default(), next_save_at: now }
     }
 
     /// Returns each site's lag from this process's comparisons, or else the stored one. `now_ms` is the
@@ -67,9 +61,8 @@ impl SiteLags {
         };
         let mut in_sync_at_ms = BTreeMap::new();
         for lag in anti_entropy.site_lags(cx.cluster) {
-            let measured = lag
-                .agreed_seconds_ago
-                .map(|age| now_ms.saturating_sub((age + 1) * 1_000));
+            let measured =
+                lag.agreed_seconds_ago.map(|age| now_ms.saturating_sub((age + 1) * 1_000));
             let at_ms = measured.max(self.in_sync_at_ms.get(&lag.site).copied());
             in_sync_at_ms.extend(at_ms.map(|at_ms| (lag.site, at_ms)));
         }

@@ -40,8 +40,7 @@ impl AntiEntropy {
             repair_seq: self.repair_seq,
             pairs: self.peer_sync_reports(cx.cluster.me, now),
         });
-        cx.out
-            .send(from, TrafficClass::Control, Message::Tree { id, body });
+        cx.out.send(from, TrafficClass::Control, Message::Tree { id, body });
     }
 
     /// The state of synchronisation with each peer.
@@ -76,19 +75,15 @@ impl AntiEntropy {
         if let (Some(pair), Some(after_start)) =
             (self.pairs.get_mut(&pair), uptime.checked_sub(age))
         {
-            pair.in_sync_at = pair
-                .in_sync_at
-                .max(Some(cx.cluster.started_at + after_start));
+            pair.in_sync_at = pair.in_sync_at.max(Some(cx.cluster.started_at + after_start));
         }
     }
 
     /// Returns the replication lag between this node and its peers in each remote site.
     pub(crate) fn site_lags(&self, cluster: &Cluster) -> Vec<SiteLag> {
         let mut sites: LiteMap<&str, Vec<&PeerSyncState>> = LiteMap::new();
-        for ((peer, _), pair) in self
-            .pairs
-            .iter()
-            .filter(|((peer, _), _)| cluster.is_in_remote_site(*peer))
+        for ((peer, _), pair) in
+            self.pairs.iter().filter(|((peer, _), _)| cluster.is_in_remote_site(*peer))
         {
             sites.entry(cluster.site_of(*peer)).or_default().push(pair);
         }

@@ -1,9 +1,6 @@
 //! How differences between replicas are found and repaired without any client.
 
-#![allow(
-    clippy::wildcard_enum_match_arm,
-    reason = "a test looks for one kind of message"
-)]
+#![allow(clippy::wildcard_enum_match_arm, reason = "a test looks for one kind of message")]
 
 mod io_cost;
 
@@ -56,10 +53,7 @@ fn peer_response(
                 .filter(|branch| hash(branch.prefix) != branch.hash)
                 .map(|branch| DifferingSubtree {
                     prefix: branch.prefix,
-                    hashes: MerkleDepth::MIN
-                        .child_prefixes(branch.prefix)
-                        .map(hash)
-                        .collect(),
+                    hashes: MerkleDepth::MIN.child_prefixes(branch.prefix).map(hash).collect(),
                 })
                 .collect(),
         },
@@ -131,10 +125,7 @@ fn session_fails_when_peer_cannot_list_keys() {
         fixture.receive_from(node_id(2), Message::Tree { id, body });
         let pairs = fixture.node.state_view().peer_sync_reports();
         assert!(pairs.iter().all(|pair| pair.agreed_ms_ago.is_none()));
-        if pairs
-            .iter()
-            .any(|pair| pair.last_error.contains("cannot be scanned"))
-        {
+        if pairs.iter().any(|pair| pair.last_error.contains("cannot be scanned")) {
             return;
         }
     }
@@ -144,20 +135,15 @@ fn session_fails_when_peer_cannot_list_keys() {
 #[test]
 fn pull_returns_record_larger_than_batch_limit() {
     let mut fixture = Fixture::new(3);
-    let record = fixture.record_written_by_peer(
-        "cart",
-        &"x".repeat(BatchLimits::SAME_SITE_LIMITS.batch_bytes),
-    );
+    let record = fixture
+        .record_written_by_peer("cart", &"x".repeat(BatchLimits::SAME_SITE_LIMITS.batch_bytes));
     fixture.store_raw_record("cart", record.clone());
     let record_keys = vec![fixture.record_key("cart")];
     let id = RpcId(7);
     let body = TreeMessage::Pull { record_keys };
     fixture.receive(2, Message::Tree { id, body });
-    let records = vec![(
-        fixture.record_key("cart"),
-        ReplicaKeyState::Present(record),
-        GcEpoch::ZERO,
-    )];
+    let records =
+        vec![(fixture.record_key("cart"), ReplicaKeyState::Present(record), GcEpoch::ZERO)];
     let response = (node_id(2), (id, TreeMessage::Pulled { records }));
     assert!(take_tree_messages(&mut fixture).contains(&response));
 }
@@ -194,14 +180,7 @@ fn scrub_detects_corruption_and_starts_recovery() {
     let is_reported = |event: &Event| matches!(event, Event::Scrubbed { corrupt: 1, .. });
     assert!(fixture.events.iter().any(is_reported));
     let recovery = fixture.take_sent_messages(|message| match message {
-        Message::Fetch {
-            request:
-                Fetch {
-                    digest_threshold: None,
-                    ..
-                },
-            ..
-        } => Some(()),
+        Message::Fetch { request: Fetch { digest_threshold: None, .. }, .. } => Some(()),
         _ => None,
     });
     assert!(!recovery.is_empty(), "other replicas may still have it");
@@ -219,9 +198,7 @@ fn expired_value_becomes_tombstone_after_clock_skew_margin() {
         fixture.advance_ms(ms);
         fixture.node.start_or_poll_scrub(true);
         fixture.advance_ms(2_000);
-        let record = fixture
-            .stored_record("session")
-            .expect("its dot is still needed");
+        let record = fixture.stored_record("session").expect("its dot is still needed");
         assert_eq!(record.version_set.is_all_tombstones(), expected);
     }
 }

@@ -1,9 +1,6 @@
 //! How a corrupt record is replaced by what the other replicas have.
 
-#![allow(
-    clippy::wildcard_enum_match_arm,
-    reason = "a test looks for one kind of message"
-)]
+#![allow(clippy::wildcard_enum_match_arm, reason = "a test looks for one kind of message")]
 
 use bytes::Bytes;
 use quorate_ring::{NodeId, NodeUuid};
@@ -24,15 +21,7 @@ const CORRUPT_BYTES: Bytes = Bytes::from_static(b"rotten");
 /// Takes the requests for full records that the node's recovery has sent.
 fn take_fetches(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
     fixture.take_sent_messages(|message| match message {
-        Message::Fetch {
-            id,
-            request:
-                Fetch {
-                    digest_threshold: None,
-                    ..
-                },
-            ..
-        } => Some(*id),
+        Message::Fetch { id, request: Fetch { digest_threshold: None, .. }, .. } => Some(*id),
         _ => None,
     })
 }
@@ -54,11 +43,7 @@ fn read(fixture: &mut Fixture, key: &str) {
         Message::Fetch {
             id: RpcId(1),
             epoch: fixture.config().epoch,
-            request: Fetch {
-                key: record_key,
-                digest_threshold: Some(4_096),
-                cached_hash: None,
-            },
+            request: Fetch { key: record_key, digest_threshold: Some(4_096), cached_hash: None },
         },
     );
 }
@@ -66,16 +51,12 @@ fn read(fixture: &mut Fixture, key: &str) {
 /// Takes the node's responses to reads: each record's state, and whether it is marked as suspect.
 fn take_responses(fixture: &mut Fixture) -> Vec<(ReplicaKeyState, bool)> {
     let responses = fixture.take_sent_messages(|message| match message {
-        Message::Fetched {
-            reply: FetchReply { state, suspect, .. },
-            ..
-        } => Some((state.clone(), *suspect)),
+        Message::Fetched { reply: FetchReply { state, suspect, .. }, .. } => {
+            Some((state.clone(), *suspect))
+        }
         _ => None,
     });
-    responses
-        .into_iter()
-        .map(|(_, response)| response)
-        .collect()
+    responses.into_iter().map(|(_, response)| response).collect()
 }
 
 fn respond(fixture: &mut Fixture, (from, id): (NodeId, RpcId), state: ReplicaKeyState) {
@@ -95,15 +76,9 @@ fn respond(fixture: &mut Fixture, (from, id): (NodeId, RpcId), state: ReplicaKey
 #[test]
 fn corrupt_record_is_reported_as_unreadable() {
     let (mut fixture, _) = with_corrupt_record();
-    assert_eq!(
-        take_responses(&mut fixture),
-        [(ReplicaKeyState::Unreadable, true)]
-    );
+    assert_eq!(take_responses(&mut fixture), [(ReplicaKeyState::Unreadable, true)]);
     let is_reported = |event: &Event| matches!(event, Event::CorruptRecord { .. });
-    assert!(
-        fixture.events.iter().any(is_reported),
-        "an operator can see it"
-    );
+    assert!(fixture.events.iter().any(is_reported), "an operator can see it");
 }
 
 #[test]
@@ -113,11 +88,7 @@ fn corrupt_record_is_recovered_from_all_other_replicas() {
     assert_eq!(fetches.len(), 2);
     let record = fixture.record_written_by_peer(&key, "kept");
     respond(&mut fixture, fetches[0], ReplicaKeyState::Present(record));
-    assert_eq!(
-        fixture.read_raw_record(&key),
-        Some(CORRUPT_BYTES),
-        "the other may have more"
-    );
+    assert_eq!(fixture.read_raw_record(&key), Some(CORRUPT_BYTES), "the other may have more");
     respond(&mut fixture, fetches[1], ReplicaKeyState::Absent);
     let recovered = fixture.stored_record(&key).expect("it is readable again");
     assert!(!recovered.suspect);
@@ -185,11 +156,7 @@ fn recovery_stores_nothing_on_former_owner_after_cleanup() {
     assert!(fixture.node.components.rebalance.holds_only_owned_records());
     let record = fixture.record_written_by_peer(&key, "kept");
     for fetch in fetches {
-        respond(
-            &mut fixture,
-            fetch,
-            ReplicaKeyState::Present(record.clone()),
-        );
+        respond(&mut fixture, fetch, ReplicaKeyState::Present(record.clone()));
     }
     assert_eq!(fixture.read_raw_record(&key), None);
 }
@@ -219,9 +186,7 @@ fn is_refetched_record_stored(is_being_read: bool) -> bool {
         table: Table::Objects,
         key: fixture.record_key(&key).store_key(),
     }]);
-    fixture
-        .node
-        .handle_lost_token_ranges(vec![LostTokenRange::new(0, u64::MAX)]);
+    fixture.node.handle_lost_token_ranges(vec![LostTokenRange::new(0, u64::MAX)]);
     fixture.receive(3, copy(&fixture));
     fixture.release_disk_completions();
     fixture.read_raw_record(&key).is_some()

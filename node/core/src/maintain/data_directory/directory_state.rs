@@ -52,9 +52,7 @@ impl DirectoryTrustState {
 
     /// The uuid of the data directory that a member last announced.
     pub(crate) fn last_announced_uuid(&self, node: NodeId) -> Option<NodeUuid> {
-        self.registration
-            .incarnation_table
-            .latest_data_dir_uuid(node)
+        self.registration.incarnation_table.latest_data_dir_uuid(node)
     }
 
     /// Returns the uuid of a member's data directory, if the member has never announced another
@@ -75,15 +73,8 @@ impl DirectoryTrustState {
 
     /// Returns the next timeout of the registration or the quarantine.
     pub(crate) fn next_timeout(&self, replica: &Replica, now: Instant) -> Instant {
-        let next_timeout = self
-            .registration
-            .next_timeout()
-            .min(self.quarantine.next_timeout());
-        if self.is_recount_due(replica) {
-            now.min(next_timeout)
-        } else {
-            next_timeout
-        }
+        let next_timeout = self.registration.next_timeout().min(self.quarantine.next_timeout());
+        if self.is_recount_due(replica) { now.min(next_timeout) } else { next_timeout }
     }
 }
 
@@ -168,10 +159,7 @@ impl PeerRegistration {
     }
 
     pub(crate) const fn is_accepted_by_members(&self) -> bool {
-        matches!(
-            self.state,
-            RegistrationState::Accepted | RegistrationState::Complete
-        )
+        matches!(self.state, RegistrationState::Accepted | RegistrationState::Complete)
     }
 
     pub(crate) const fn is_changing_uuid(&self) -> bool {
@@ -233,11 +221,7 @@ pub(crate) struct QuarantineProgress {
 
 impl QuarantineProgress {
     pub(crate) fn new(now: Instant) -> Self {
-        Self {
-            active: None,
-            records: 0,
-            retry_at: now + NO_TIMEOUT_DELAY,
-        }
+        Self { active: None, records: 0, retry_at: now + NO_TIMEOUT_DELAY }
     }
 
     /// When to retry a quarantine write that the full disk has rejected; otherwise far in the future.
@@ -301,10 +285,7 @@ pub(crate) struct QuarantineCounter {
 impl QuarantineCounter {
     /// Returns a state in which a first count of the quarantined records is due.
     pub(crate) fn new() -> Self {
-        Self {
-            needs_recount: true,
-            ..Self::default()
-        }
+        Self { needs_recount: true, ..Self::default() }
     }
 
     /// The number and total bytes of quarantined records, as of the last count.

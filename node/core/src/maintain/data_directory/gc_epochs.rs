@@ -47,14 +47,7 @@ impl DirectoryTrustState {
         if cx.out.is_storing_gc_epoch(slot, gc_epoch) {
             return;
         }
-        store_gc_epoch(
-            cx,
-            PendingGcEpochRaise {
-                slot,
-                gc_epoch,
-                fence: None,
-            },
-        );
+        store_gc_epoch(cx, PendingGcEpochRaise { slot, gc_epoch, fence: None });
     }
 
     /// Returns the writes to store together with a configuration that suspends a member, that is,
@@ -109,8 +102,7 @@ pub(crate) fn store_gc_epoch(cx: &mut Cx<'_>, raise: PendingGcEpochRaise) {
     let gc_epochs = &mut cx.replica.gc_epochs;
     let record = gc_epochs.prepare_epoch_raise(raise.slot, raise.gc_epoch);
     let write = Write::put_meta(META_GC_EPOCHS_KEY, record);
-    cx.out
-        .persist_node_state(vec![write], AfterPersistAction::GcEpochRaised(raise));
+    cx.out.persist_node_state(vec![write], AfterPersistAction::GcEpochRaised(raise));
 }
 
 /// Puts a stored GC epoch into force: records read under older ones are rejected from now on. Returns true if
@@ -129,10 +121,7 @@ pub(crate) fn mark_left_ring_if_leaving(cx: &mut Cx<'_>, after: &ClusterConfig) 
     // This node has missed the end of a ring change, and was out of the ring when the next one began.
     let missed = after.phase == Phase::Moving
         && before.epoch < after.base_epoch
-        && after
-            .old_ring
-            .as_ref()
-            .is_some_and(|old| old.member(me).is_none());
+        && after.old_ring.as_ref().is_some_and(|old| old.member(me).is_none());
     let leaves = is_ring_member(before, me) && (missed || !is_ring_member(after, me));
     let since = RingEpoch::new(before.epoch.get() + 1);
     leaves.then(|| {
@@ -148,8 +137,7 @@ pub(crate) fn clear_left_ring_flag(cx: &mut Cx<'_>) {
     let left = gc_epochs.left_ring_at_epoch();
     gc_epochs.clear_left_ring();
     let write = Write::put_meta(META_GC_EPOCHS_KEY, gc_epochs.to_bytes());
-    cx.out
-        .persist_node_state(vec![write], AfterPersistAction::LeftRingCleared(left));
+    cx.out.persist_node_state(vec![write], AfterPersistAction::LeftRingCleared(left));
 }
 
 /// Marks this node again as holding records from its previous ring membership, because the disk was

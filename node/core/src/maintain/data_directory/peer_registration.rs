@@ -58,12 +58,8 @@ impl PeerRegistration {
     /// write, so when a large cluster starts, announcements are sent only as fast as responses arrive.
     fn limit_announcements_in_flight(&mut self, cx: &mut Cx<'_>, missing: &mut Vec<NodeId>) {
         let now = cx.now.mono;
-        self.announced_at
-            .retain(|_, at| now < *at + ANNOUNCE_INTERVAL);
-        let awaited = self
-            .announced_at
-            .keys()
-            .filter(|node| !self.confirmed_by.contains(node));
+        self.announced_at.retain(|_, at| now < *at + ANNOUNCE_INTERVAL);
+        let awaited = self.announced_at.keys().filter(|node| !self.confirmed_by.contains(node));
         let awaited = awaited.count();
         let cluster = cx.cluster;
         missing.retain(|node| !self.announced_at.contains_key(node));
@@ -71,17 +67,12 @@ impl PeerRegistration {
         // The neighbours come first, because they know the directory's newest checkpoint.
         missing.sort_by_key(|node| {
             let has_responded = self.confirmed_by.contains(node);
-            (
-                !cluster.can_reach(*node),
-                has_responded,
-                !cluster.gossip.is_neighbour(*node),
-            )
+            (!cluster.can_reach(*node), has_responded, !cluster.gossip.is_neighbour(*node))
         });
         let awaited_max = ANNOUNCEMENTS_IN_FLIGHT_FLOOR
             .max(cluster.config.voters.len() / MEMBERS_PER_PENDING_ANNOUNCE);
         missing.truncate(awaited_max.saturating_sub(awaited));
-        self.announced_at
-            .extend(missing.iter().map(|node| (*node, now)));
+        self.announced_at.extend(missing.iter().map(|node| (*node, now)));
     }
 }
 
@@ -104,9 +95,7 @@ impl DirectoryTrustState {
         {
             self.store_new_identity(cx, *identity);
         }
-        self.registration
-            .incarnation_table
-            .retain(|node| cx.cluster.is_known_node(node));
+        self.registration.incarnation_table.retain(|node| cx.cluster.is_known_node(node));
         self.update_registration_state(cx);
         let mut others = Self::other_members(cx);
         let missing = others.iter().filter(|node| {
@@ -125,8 +114,7 @@ impl DirectoryTrustState {
             }
         } else {
             if cx.cluster.is_too_large_for_all_to_all() {
-                self.registration
-                    .limit_announcements_in_flight(cx, &mut missing);
+                self.registration.limit_announcements_in_flight(cx, &mut missing);
             }
             for node in missing {
                 self.announce_directory(cx, node);
@@ -181,26 +169,16 @@ impl DirectoryTrustState {
 
     pub(crate) fn announce_directory(&mut self, cx: &mut Cx<'_>, to: NodeId) {
         let registration = &mut self.registration;
-        let known = registration
-            .incarnation_table
-            .iter_wrapping_after_member(registration.gossip_cursor);
+        let known =
+            registration.incarnation_table.iter_wrapping_after_member(registration.gossip_cursor);
         let entries: Vec<KnownIncarnation> = known.take(GOSSIPED_ENTRIES_MAX).copied().collect();
         // The next announcement repeats this one's last member, whose entries may not all have fitted.
         if let Some(whole) = entries.chunk_by(|a, b| a.node == b.node).nth_back(1) {
             registration.gossip_cursor = whole[0].node;
         }
-        let Identity {
-            uuid,
-            boot_count: boot,
-            incarnations,
-            ..
-        } = registration.stored_identity;
+        let Identity { uuid, boot_count: boot, incarnations, .. } = registration.stored_identity;
         let message = Message::Announce {
-            announcement: DataDirAnnouncement {
-                uuid,
-                boot,
-                incarnations,
-            },
+            announcement: DataDirAnnouncement { uuid, boot, incarnations },
             abandoned_uuid: registration.previous_uuid,
             peer_incarnations: entries,
         };
@@ -369,9 +347,7 @@ impl DirectoryTrustState {
         let now = cx.now.mono;
         let waited = registration.started_at + cx.limits.registration_wait <= now;
         let up = others.iter().filter(|node| cx.cluster.is_up(**node));
-        let all = up
-            .clone()
-            .all(|node| registration.confirmed_by.contains(node));
+        let all = up.clone().all(|node| registration.confirmed_by.contains(node));
         let current = registration.newest_epoch <= cx.cluster.config.epoch;
         let accepts =
             registration.is_accepted_by_members() || (majority && current && (all || waited));
@@ -445,10 +421,7 @@ impl DirectoryTrustState {
             return;
         }
         let before = *cx.replica.data_dir_identity();
-        cx.out.emit_event(Event::DirectoryFenced {
-            uuid: before.uuid,
-            reason,
-        });
+        cx.out.emit_event(Event::DirectoryFenced { uuid: before.uuid, reason });
         let temporary = cx.rng.random();
         let uuid = cx.rng.random();
         // No dot may be created under the old uuid any more, and the new one is not on disk yet.
@@ -458,8 +431,7 @@ impl DirectoryTrustState {
         registration.confirmed_by.clear();
         registration.previous_uuid = Some(before.uuid);
         let identity = before.with_new_uuid(NodeUuid::new(uuid));
-        cx.out
-            .emit_urgent_internal_event(InternalEvent::DirectoryRejected);
+        cx.out.emit_urgent_internal_event(InternalEvent::DirectoryRejected);
         self.begin_quarantine(cx, QuarantineReason::RolledBack);
         self.store_new_identity(cx, identity);
         self.update_node_lifecycle_state(cx);
@@ -468,8 +440,7 @@ impl DirectoryTrustState {
     fn store_new_identity(&self, cx: &mut Cx<'_>, identity: Identity) {
         let mut writes = vec![identity.to_store_write()];
         writes.extend(self.quarantine.quarantine_marker_write());
-        cx.out
-            .persist_node_state(writes, AfterPersistAction::Identity(identity));
+        cx.out.persist_node_state(writes, AfterPersistAction::Identity(identity));
     }
 
     /// Starts using the data directory's identity that was just stored, and announces it to the members.

@@ -35,22 +35,16 @@ impl DirectoryTrustState {
         id: RpcId,
         keys: Vec<Bytes>,
     ) {
-        let ours = keys
-            .into_iter()
-            .filter(|key| QuarantineKey::parse(key).is_some());
+        let ours = keys.into_iter().filter(|key| QuarantineKey::parse(key).is_some());
         let writes: Vec<Write> = ours
             .take(QUARANTINE_ITEMS_MAX)
-            .map(|key| Write::Delete {
-                table: Table::Meta,
-                key,
-            })
+            .map(|key| Write::Delete { table: Table::Meta, key })
             .collect();
         if writes.is_empty() {
             return self.on_quarantined_dropped(cx, from, id, 0);
         }
         let count = writes.len() as u64;
-        cx.out
-            .persist_node_state(writes, AfterPersistAction::Discarded(from, id, count));
+        cx.out.persist_node_state(writes, AfterPersistAction::Discarded(from, id, count));
     }
 
     /// Tells the requesting peer how many quarantined records this node has deleted.
@@ -63,8 +57,7 @@ impl DirectoryTrustState {
     ) {
         self.quarantine_count.needs_recount = true;
         let body = MaintenanceMessage::Discarded { count };
-        cx.out
-            .send(to, TrafficClass::Control, Message::Maintenance { id, body });
+        cx.out.send(to, TrafficClass::Control, Message::Maintenance { id, body });
     }
 
     /// Schedules a pass that deletes the quarantined records whose versions are all in this node's
@@ -148,10 +141,8 @@ impl DirectoryTrustState {
         page: Result<Vec<(Bytes, Bytes)>, UnreadableError>,
         more: bool,
     ) {
-        let Some((_, purpose)) = self
-            .quarantine_count
-            .scan
-            .take_if(|(expected, _)| *expected == io_id)
+        let Some((_, purpose)) =
+            self.quarantine_count.scan.take_if(|(expected, _)| *expected == io_id)
         else {
             return;
         };
@@ -223,15 +214,10 @@ impl DirectoryTrustState {
             comparison.records.pop();
         }
         let redundant = comparison.redundant.into_iter();
-        let writes: Vec<Write> = redundant
-            .map(|key| Write::Delete {
-                table: Table::Meta,
-                key,
-            })
-            .collect();
+        let writes: Vec<Write> =
+            redundant.map(|key| Write::Delete { table: Table::Meta, key }).collect();
         if !writes.is_empty() {
-            cx.out
-                .persist_node_state(writes, AfterPersistAction::Nothing);
+            cx.out.persist_node_state(writes, AfterPersistAction::Nothing);
         }
         self.count_next_page_or_finish(cx, comparison.count, comparison.bytes, comparison.next_key);
     }

@@ -46,11 +46,7 @@ impl DirectoryTrustState {
     ) -> bool {
         let members = cx.cluster.config.ring.members();
         let counts = |node| {
-            if node == cx.cluster.me {
-                counts_self
-            } else {
-                counts_peer(&node)
-            }
+            if node == cx.cluster.me { counts_self } else { counts_peer(&node) }
         };
         let counted = members.iter().filter(|member| counts(member.id));
         members.len() < 2 * counted.count() || cx.cluster.has_local_site_majority(counts)

@@ -62,10 +62,8 @@ impl DirectoryTrustState {
             self.quarantine.active = Some((reason, QuarantineStep::StoringMarker));
             self.quarantine.records = 0;
         }
-        cx.replica
-            .set_lifecycle(ProcessLifecycleState::Quarantining);
-        cx.out
-            .emit_urgent_internal_event(InternalEvent::QuarantineBegan);
+        cx.replica.set_lifecycle(ProcessLifecycleState::Quarantining);
+        cx.out.emit_urgent_internal_event(InternalEvent::QuarantineBegan);
         self.quarantine.quarantine_marker_write()
     }
 
@@ -96,8 +94,7 @@ impl DirectoryTrustState {
             gc_epochs.has_left_ring() && gc_epochs.left_ring_at_epoch() <= cx.cluster.config.epoch;
         if is_joining && had_left && !cx.replica.is_quarantining_records() {
             let writes = self.begin_quarantine(cx, QuarantineReason::OutOfRing);
-            cx.out
-                .persist_node_state(writes.into_iter().collect(), AfterPersistAction::Quarantine);
+            cx.out.persist_node_state(writes.into_iter().collect(), AfterPersistAction::Quarantine);
             self.update_node_lifecycle_state(cx);
         }
     }
@@ -108,8 +105,7 @@ impl DirectoryTrustState {
             self.quarantine.retry_at = cx.now.mono + NO_TIMEOUT_DELAY;
             if let Some((reason, QuarantineStep::StoringMarker)) = &self.quarantine.active {
                 let begin = stale_record_quarantine::put_in_progress_marker(*reason);
-                cx.out
-                    .persist_node_state(vec![begin], AfterPersistAction::Quarantine);
+                cx.out.persist_node_state(vec![begin], AfterPersistAction::Quarantine);
             }
             self.scan_records_to_quarantine(cx);
         }
@@ -134,21 +130,10 @@ impl DirectoryTrustState {
         };
         let io_id = cx.out.new_io_id();
         let table = position.table;
-        let bounds = ScanBounds::new(
-            position.start.clone(),
-            Bytes::new(),
-            BATCH_ITEMS,
-            BATCH_BYTES,
-        );
+        let bounds =
+            ScanBounds::new(position.start.clone(), Bytes::new(), BATCH_ITEMS, BATCH_BYTES);
         *step = QuarantineStep::Reading(position.clone(), io_id);
-        cx.out.queue_store_scan(
-            ScanPurpose::Quarantine,
-            Command::Scan {
-                io_id,
-                table,
-                bounds,
-            },
-        );
+        cx.out.queue_store_scan(ScanPurpose::Quarantine, Command::Scan { io_id, table, bounds });
     }
 
     /// Moves a page of records that the store has read into the quarantine.
@@ -179,9 +164,7 @@ impl DirectoryTrustState {
             .or(hints);
         let mut writes = Vec::new();
         for (store_key, record) in page {
-            writes.extend(writes_to_quarantine_record(
-                cx, reason, table, &store_key, &record,
-            ));
+            writes.extend(writes_to_quarantine_record(cx, reason, table, &store_key, &record));
         }
         let moved = writes.iter().filter(|write| write.table() == Table::Meta);
         self.quarantine.records += moved.count() as u64;
@@ -208,16 +191,14 @@ impl DirectoryTrustState {
             *step = QuarantineStep::Writing(next);
         }
         if is_last {
-            cx.out
-                .emit_urgent_internal_event(InternalEvent::ClearLossMarker(
-                    RecordLossEvent::Quarantine,
-                    writes,
-                ));
+            cx.out.emit_urgent_internal_event(InternalEvent::ClearLossMarker(
+                RecordLossEvent::Quarantine,
+                writes,
+            ));
         } else if writes.is_empty() {
             self.on_quarantine_written(cx);
         } else {
-            cx.out
-                .persist_node_state(writes, AfterPersistAction::Quarantine);
+            cx.out.persist_node_state(writes, AfterPersistAction::Quarantine);
         }
     }
 
@@ -256,18 +237,13 @@ impl DirectoryTrustState {
         let Some((reason, _)) = self.quarantine.active.take() else {
             return;
         };
-        cx.out.emit_event(Event::Quarantined {
-            records: self.quarantine.records,
-            why: reason,
-        });
+        cx.out.emit_event(Event::Quarantined { records: self.quarantine.records, why: reason });
         // Fail the writes that were in progress when the quarantine began: their records were moved too.
         cx.out.fail_delayed_acks(Limit::Quarantining);
-        cx.replica
-            .set_lifecycle(ProcessLifecycleState::Unregistered);
+        cx.replica.set_lifecycle(ProcessLifecycleState::Unregistered);
         cx.replica.clear_caches_and_indexes(cx.limits);
         self.quarantine_count.schedule_quarantine_recount();
-        cx.out
-            .emit_urgent_internal_event(InternalEvent::QuarantineEnded);
+        cx.out.emit_urgent_internal_event(InternalEvent::QuarantineEnded);
     }
 }
 
@@ -301,9 +277,6 @@ pub(crate) const fn message_reads_store(message: &Message) -> bool {
         message,
         Message::Tree { .. }
             | Message::FindAbsent { .. }
-            | Message::Hint {
-                body: HintMessage::Fetch(_),
-                ..
-            }
+            | Message::Hint { body: HintMessage::Fetch(_), .. }
     )
 }

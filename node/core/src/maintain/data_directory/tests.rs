@@ -1,9 +1,6 @@
 //! Tests of how a starting process registers its data directory with the members.
 
-#![allow(
-    clippy::wildcard_enum_match_arm,
-    reason = "a test looks for one kind of message"
-)]
+#![allow(clippy::wildcard_enum_match_arm, reason = "a test looks for one kind of message")]
 
 use quorate_ring::{ClusterConfig, ConfigVoter, NodeUuid, RingEpoch};
 
@@ -57,20 +54,14 @@ fn newest_incarnation(fixture: &Fixture) -> (u64, u64) {
 
 /// Returns the configuration after `config` that names `uuid` as the node's data directory.
 fn config_with_uuid(config: &ClusterConfig, uuid: NodeUuid) -> ClusterConfig {
-    let voter = ConfigVoter {
-        node: node_id(1),
-        uuid,
-    };
+    let voter = ConfigVoter { node: node_id(1), uuid };
     config.with_data_dir_ids(&[voter], "named".to_owned())
 }
 
 #[test]
 fn node_serves_once_majority_accepts_its_data_dir() {
     let fixture = Fixture::new(3);
-    assert_eq!(
-        fixture.node.shared.replica.lifecycle(),
-        ProcessLifecycleState::Serving
-    );
+    assert_eq!(fixture.node.shared.replica.lifecycle(), ProcessLifecycleState::Serving);
     assert!(fixture.counts_toward_quorums());
 }
 
@@ -80,29 +71,16 @@ fn node_acknowledges_no_writes_until_peers_accept_its_data_dir() {
     assert!(!fixture.counts_toward_quorums());
     let key = fixture.find_owned_or_unowned_key(true);
     let put = fixture.put(&key, |write| write.w = Some(1));
-    assert!(
-        fixture.reply_for(put).is_none(),
-        "it is on this disk, which may be an old copy"
-    );
+    assert!(fixture.reply_for(put).is_none(), "it is on this disk, which may be an old copy");
 }
 
 #[test]
 fn node_does_not_vote_on_config_until_peers_accept_its_data_dir() {
     let mut fixture = Fixture::with_data_dir_announce_verdict(3, None);
     let epoch = RingEpoch::new(fixture.node.state_view().config().epoch.get() + 1);
-    let ballot = crate::message::config_paxos::Ballot {
-        round: 9,
-        uuid: 2,
-        boot: 1,
-    };
+    let ballot = crate::message::config_paxos::Ballot { round: 9, uuid: 2, boot: 1 };
     let message = RingMessage::Prepare { epoch, ballot };
-    fixture.receive(
-        2,
-        Message::Ring {
-            id: RpcId(0),
-            message,
-        },
-    );
+    fixture.receive(2, Message::Ring { id: RpcId(0), message });
     let votes = fixture.take_sent_messages(|message| {
         let Message::Ring { message, .. } = message else {
             return None;
@@ -131,17 +109,10 @@ fn node_blocks_gc_until_peers_accept_its_data_dir() {
     };
     fixture.receive(2, Message::Gc { id: RpcId(1), body });
     let ready = fixture.take_sent_messages(|message| match message {
-        Message::Gc {
-            body: GcMessage::Voted { readiness, .. },
-            ..
-        } => Some(*readiness),
+        Message::Gc { body: GcMessage::Voted { readiness, .. }, .. } => Some(*readiness),
         _ => None,
     });
-    assert!(
-        ready
-            .iter()
-            .all(|(_, readiness)| *readiness != GcReadiness::Ready)
-    );
+    assert!(ready.iter().all(|(_, readiness)| *readiness != GcReadiness::Ready));
     assert_eq!(ready.len(), 1);
 }
 
@@ -151,15 +122,8 @@ fn node_sets_its_records_aside_when_peers_reject_its_data_dir() {
     fixture.directory_verdict = Some(DataDirCheckResult::Rejected);
     fixture.advance_ms(2_500);
     assert_ne!(uuid(&fixture), OWN_UUID);
-    assert!(
-        fixture.stored_record(&key).is_none(),
-        "it may be deleted elsewhere"
-    );
-    assert_eq!(
-        fixture.quarantined_count(),
-        1,
-        "an operator can still find it"
-    );
+    assert!(fixture.stored_record(&key).is_none(), "it may be deleted elsewhere");
+    assert_eq!(fixture.quarantined_count(), 1, "an operator can still find it");
 }
 
 #[test]
@@ -175,11 +139,7 @@ fn cloned_directory_is_detected_and_gets_new_uuid() {
         counts_for_reads: true,
     });
     fixture.receive(2, other);
-    assert_ne!(
-        uuid(&fixture),
-        OWN_UUID,
-        "two processes would create equal dots"
-    );
+    assert_ne!(uuid(&fixture), OWN_UUID, "two processes would create equal dots");
 }
 
 #[test]
@@ -188,10 +148,7 @@ fn setting_stale_records_aside_resumes_after_restart() {
     fixture.directory_verdict = Some(DataDirCheckResult::Rejected);
     fixture.hold_disk_completions();
     fixture.advance_ms(2_500);
-    assert!(
-        fixture.stored_record(&key).is_some(),
-        "its beginning is not on disk"
-    );
+    assert!(fixture.stored_record(&key).is_some(), "its beginning is not on disk");
     fixture.restart();
     assert!(fixture.stored_record(&key).is_none());
     assert_eq!(fixture.quarantined_count(), 1);
@@ -225,11 +182,7 @@ fn peer_read_is_rejected_while_node_sets_stale_records_aside() {
     let fetch = Message::Fetch {
         id: RpcId(1),
         epoch: fixture.config().epoch,
-        request: Fetch {
-            key: record_key,
-            digest_threshold: None,
-            cached_hash: None,
-        },
+        request: Fetch { key: record_key, digest_threshold: None, cached_hash: None },
     };
     fixture.receive(2, fetch);
     let verdicts = fixture.take_sent_messages(|message| match message {
@@ -259,10 +212,7 @@ fn node_is_ready_once_majority_serves_reads() {
     register(&mut fixture, 3, false);
     assert!(fixture.counts_toward_quorums());
     fixture.advance_ms(1_000);
-    assert!(
-        !fixture.node.state_view().is_ready(),
-        "its own copy is one of three"
-    );
+    assert!(!fixture.node.state_view().is_ready(), "its own copy is one of three");
     register(&mut fixture, 2, true);
     assert!(fixture.node.state_view().is_ready());
 }
@@ -273,10 +223,7 @@ fn isolated_node_serves_only_r1_reads() {
     fixture.register_data_directories();
     let key = fixture.find_owned_or_unowned_key(true);
     let early = fixture.get(&key, 1);
-    assert!(
-        fixture.reply_for(early).is_none(),
-        "its directory may be old"
-    );
+    assert!(fixture.reply_for(early).is_none(), "its directory may be old");
     fixture.advance_ms(1_000);
     let one = fixture.get(&key, 1);
     let two = fixture.get(&key, 2);
@@ -291,9 +238,7 @@ fn lost_directory_is_rebuilt_before_serving() {
     let record_key = fixture.record_key(&key);
     let item = row(&record_key, fixture.record_written_by_peer(&key, "kept"));
     fixture.adopt_config(&config_with_uuid(&fixture.config(), NodeUuid::new(99)));
-    let suspending = fixture
-        .config()
-        .with_suspended_members(&[node_id(1)], "lost".to_owned());
+    let suspending = fixture.config().with_suspended_members(&[node_id(1)], "lost".to_owned());
     fixture.adopt_config(&suspending);
     // The second source of a range is asked only after the pause that ends the first transfer.
     let mut from = Vec::new();
@@ -317,18 +262,11 @@ fn lost_directory_is_rebuilt_before_serving() {
 #[test]
 fn data_dir_rejected_by_one_peer_keeps_new_uuid_if_another_accepts_old_one() {
     let mut fixture = Fixture::with_data_dir_announce_verdict(3, None);
-    let (number, nonce) = fixture
-        .node
-        .shared
-        .replica
-        .data_dir_identity()
-        .incarnations
-        .newest();
+    let (number, nonce) = fixture.node.shared.replica.data_dir_identity().incarnations.newest();
     fixture.hold_disk_completions();
-    for (from, verdict) in [
-        (2, DataDirCheckResult::Rejected),
-        (3, DataDirCheckResult::AcceptedReplacement),
-    ] {
+    for (from, verdict) in
+        [(2, DataDirCheckResult::Rejected), (3, DataDirCheckResult::AcceptedReplacement)]
+    {
         fixture.receive(
             from,
             Message::Announced(DataDirAnnounceResponse {
@@ -342,10 +280,7 @@ fn data_dir_rejected_by_one_peer_keeps_new_uuid_if_another_accepts_old_one() {
         );
     }
     fixture.release_disk_completions();
-    assert_ne!(
-        fixture.node.shared.replica.data_dir_identity().uuid,
-        OWN_UUID
-    );
+    assert_ne!(fixture.node.shared.replica.data_dir_identity().uuid, OWN_UUID);
 }
 
 #[test]
@@ -354,16 +289,10 @@ fn uuid_change_is_retried_after_full_disk() {
     fixture.is_disk_full = true;
     fixture.directory_verdict = Some(DataDirCheckResult::Rejected);
     fixture.advance_ms(2_500);
-    assert_eq!(
-        fixture.node.shared.replica.data_dir_identity().uuid,
-        OWN_UUID
-    );
+    assert_eq!(fixture.node.shared.replica.data_dir_identity().uuid, OWN_UUID);
     fixture.is_disk_full = false;
     fixture.advance_ms(2_500);
-    assert_ne!(
-        fixture.node.shared.replica.data_dir_identity().uuid,
-        OWN_UUID
-    );
+    assert_ne!(fixture.node.shared.replica.data_dir_identity().uuid, OWN_UUID);
 }
 
 #[test]

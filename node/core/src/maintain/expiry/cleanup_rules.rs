@@ -25,10 +25,7 @@ pub(super) fn cleanup_tasks_for_record(
         return pending;
     };
     let mut add = |kind, second| {
-        pending.push(ScheduledTask {
-            kind,
-            unix_second: second,
-        });
+        pending.push(ScheduledTask { kind, unix_second: second });
     };
     if let Some(at_ms) = state.expires_at_ms() {
         add(ScheduledTaskKind::Expiry, at_ms.div_ceil(1_000));

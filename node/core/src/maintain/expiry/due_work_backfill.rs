@@ -54,11 +54,8 @@ pub(super) struct Backfill {
 
 impl Backfill {
     pub(super) fn new(stored: Option<&Bytes>) -> Self {
-        let parse = |value: &Bytes| {
-            value[..]
-                .try_into()
-                .map_or(STATE_BACKFILL_NEEDED, u64::from_le_bytes)
-        };
+        let parse =
+            |value: &Bytes| value[..].try_into().map_or(STATE_BACKFILL_NEEDED, u64::from_le_bytes);
         Self {
             current: stored.map_or(STATE_DONE_NO_COUNTER_BUCKETS, parse),
             target: STATE_DONE_NO_COUNTER_BUCKETS,
@@ -122,13 +119,7 @@ impl Backfill {
             PAGE_BYTES,
         );
         let only = *remaining.buckets.last()?;
-        Some(NextMaintenanceStep::Scan(
-            Table::Objects,
-            ScanBounds {
-                only_bucket: only,
-                ..page
-            },
-        ))
+        Some(NextMaintenanceStep::Scan(Table::Objects, ScanBounds { only_bucket: only, ..page }))
     }
 
     /// Returns the write that adds the due-work rows for a page of records.
@@ -177,10 +168,8 @@ impl Backfill {
     /// Handles a completed write. Returns true if the backfill is now complete.
     pub(super) fn on_written(&mut self) -> bool {
         self.remaining = self.after_batch.take();
-        let is_complete = self
-            .remaining
-            .take_if(|remaining| remaining.buckets.is_empty())
-            .is_some();
+        let is_complete =
+            self.remaining.take_if(|remaining| remaining.buckets.is_empty()).is_some();
         if is_complete {
             self.current = self.target;
         }

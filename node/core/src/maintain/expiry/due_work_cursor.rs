@@ -49,19 +49,10 @@ impl DueCursor {
             self.rewind_to(second);
         }
         if self.remaining.is_none() && self.start_second < horizon {
-            let key = |second| {
-                ScheduledTask {
-                    kind,
-                    unix_second: second,
-                }
-                .row_key_prefix()
-            };
+            let key = |second| ScheduledTask { kind, unix_second: second }.row_key_prefix();
             let start = key(self.start_second);
             self.start_second = horizon + LOOKAHEAD_SECONDS;
-            self.remaining = Some(StoreRange {
-                start,
-                end: key(self.start_second),
-            });
+            self.remaining = Some(StoreRange { start, end: key(self.start_second) });
         }
         self.remaining.clone()
     }

@@ -15,19 +15,12 @@ fn with_expiring_key() -> Fixture {
 }
 
 fn is_removed(fixture: &Fixture) -> bool {
-    fixture
-        .stored_record("session")
-        .unwrap()
-        .version_set
-        .is_all_tombstones()
+    fixture.stored_record("session").unwrap().version_set.is_all_tombstones()
 }
 
 fn delete_due_rows(fixture: &mut Fixture) {
     let rows = fixture.table_contents(Table::DueWork).into_iter();
-    fixture.write_to_disk(
-        rows.map(|(row, _)| expiry_gc_schedule::delete_row(row))
-            .collect(),
-    );
+    fixture.write_to_disk(rows.map(|(row, _)| expiry_gc_schedule::delete_row(row)).collect());
 }
 
 #[test]
@@ -37,11 +30,7 @@ fn value_expires_although_scheduled_behind_position_of_expiry_scan() {
     assert!(!is_removed(&fixture), "a slow clock may still show it");
     fixture.advance_ms(4_000);
     assert!(is_removed(&fixture));
-    assert_eq!(
-        fixture.table_contents(Table::DueWork).len(),
-        1,
-        "the tombstone's"
-    );
+    assert_eq!(fixture.table_contents(Table::DueWork).len(), 1, "the tombstone's");
 }
 
 #[test]
@@ -79,14 +68,7 @@ fn stale_expiry_schedule_row_is_deleted_without_expiring_value() {
     fixture.write_to_disk(
         ScheduledTaskKind::ALL
             .map(|kind| {
-                expiry_gc_schedule::put_row(
-                    ScheduledTask {
-                        kind,
-                        unix_second: 0,
-                    }
-                    .row_key(&key),
-                    1,
-                )
+                expiry_gc_schedule::put_row(ScheduledTask { kind, unix_second: 0 }.row_key(&key), 1)
             })
             .into(),
     );
@@ -99,11 +81,7 @@ fn stale_expiry_schedule_row_is_deleted_without_expiring_value() {
 fn expiry_schedule_is_rebuilt_after_disk_block_loss() {
     let mut fixture = with_expiring_key();
     delete_due_rows(&mut fixture);
-    fixture.node.handle_lost_token_ranges(vec![LostTokenRange {
-        bucket: None,
-        first: 0,
-        last: 0,
-    }]);
+    fixture.node.handle_lost_token_ranges(vec![LostTokenRange { bucket: None, first: 0, last: 0 }]);
     fixture.advance_ms(14_000);
     assert!(is_removed(&fixture));
 }
@@ -126,16 +104,10 @@ fn tombstone_count_tracks_deletes_and_survives_restart() {
     for key in 0..600 {
         fixture.delete(&key.to_string(), None);
     }
-    assert_eq!(
-        fixture.node.state_view().tombstone_and_gc_queue_counts().0,
-        600
-    );
+    assert_eq!(fixture.node.state_view().tombstone_and_gc_queue_counts().0, 600);
     fixture.restart();
     fixture.advance_ms(3_000);
-    assert_eq!(
-        fixture.node.state_view().tombstone_and_gc_queue_counts().0,
-        600
-    );
+    assert_eq!(fixture.node.state_view().tombstone_and_gc_queue_counts().0, 600);
 }
 
 #[test]
@@ -159,8 +131,6 @@ fn mass_expiry_is_purged_in_batches_with_bounded_queue() {
             && fixture.table_contents(Table::DueWork).is_empty()
     );
     let commands = fixture.store_log.iter().flatten();
-    let writes = commands
-        .filter(|command| matches!(command, Command::Write { .. }))
-        .count();
+    let writes = commands.filter(|command| matches!(command, Command::Write { .. })).count();
     assert!(writes < keys / 10, "{writes} writes");
 }

@@ -16,8 +16,7 @@ use crate::{
 /// True if this node holds a hint for any key in this slot.
 pub(crate) fn holds_hint_in_slot(cx: &Cx<'_>, slot: u8) -> bool {
     let first = u64::from(slot) << 56;
-    cx.replica
-        .has_hint_in_token_range(&(first..=first | u64::MAX >> 8))
+    cx.replica.has_hint_in_token_range(&(first..=first | u64::MAX >> 8))
 }
 
 /// Returns the newest time, in unix milliseconds, that is at least `tombstone_age` ago.
@@ -39,9 +38,7 @@ pub(crate) fn has_prunable_version_vector(limits: &Limits, state: &VersionSet) -
 /// Returns the data directories of a key's owners.
 pub(crate) fn owner_data_directories(cluster: &Cluster, key: &RecordKey) -> Vec<NodeUuid> {
     let owners = cluster.owners(key).into_iter();
-    owners
-        .filter_map(|owner| cluster.config.voter_data_dir_id(owner))
-        .collect()
+    owners.filter_map(|owner| cluster.config.voter_data_dir_id(owner)).collect()
 }
 
 /// Returns the record digest and the GC action that a key's first owner should propose now, if any.
@@ -59,10 +56,7 @@ pub(crate) fn gc_action_to_propose(
             // A counter's cutoff time can never be lowered again, so it must not come from a wrong clock.
             cx.cluster_time_ms()?;
             let base = counter.propose_compaction(&directories, tombstone_cutoff_ms(cx)?)?;
-            Some((
-                counter.compaction_input_hash(&base)?,
-                GcAction::CompactCounter(Box::new(base)),
-            ))
+            Some((counter.compaction_input_hash(&base)?, GcAction::CompactCounter(Box::new(base))))
         }
         RecordCompactionKind::PruneVector => has_prunable_version_vector(cx.limits, state)
             .then(|| (digest(state), GcAction::PruneVector)),

@@ -50,23 +50,12 @@ impl TombstoneGcInitiator {
                 let readiness = local_gc_readiness(cx, epoch, clean);
                 self.voter.on_vote_or_commit(cx, from, id, body, readiness);
             }
-            GcMessage::Fence {
-                epoch,
-                slot,
-                gc_epoch,
-            } => {
+            GcMessage::Fence { epoch, slot, gc_epoch } => {
                 let readiness = local_gc_readiness(cx, epoch, clean);
-                match self
-                    .voter
-                    .check_gc_epoch_raise(cx, from, slot, gc_epoch, readiness)
-                {
+                match self.voter.check_gc_epoch_raise(cx, from, slot, gc_epoch, readiness) {
                     Ok(true) => {
                         let fence = Some((from, id, epoch));
-                        return Some(PendingGcEpochRaise {
-                            slot,
-                            gc_epoch,
-                            fence,
-                        });
+                        return Some(PendingGcEpochRaise { slot, gc_epoch, fence });
                     }
                     Ok(false) => respond_to_fence(cx, from, id, GcReadiness::Ready),
                     Err(readiness) => respond_to_fence(cx, from, id, readiness),

@@ -61,11 +61,7 @@ impl GcQueue {
             && let Some((record_key, (digest, action))) = keys.pop_first()
         {
             bytes += record_key.key.len();
-            taken.push(Candidate {
-                record_key,
-                digest,
-                action,
-            });
+            taken.push(Candidate { record_key, digest, action });
         }
         if keys.is_empty() {
             self.waiting.remove(&slot);
@@ -108,11 +104,7 @@ mod tests {
             bucket: BucketId(1),
             key: Bytes::copy_from_slice(&[key]),
         };
-        Candidate {
-            record_key,
-            digest: 1,
-            action: GcAction::Purge,
-        }
+        Candidate { record_key, digest: 1, action: GcAction::Purge }
     }
 
     #[test]

@@ -104,9 +104,9 @@ impl TombstoneGcInitiator {
     }
 
     pub(crate) fn next_timeout(&self) -> Instant {
-        self.round.as_ref().map_or(self.next_round_at, |round| {
-            round.calls.next_timeout(round.deadline)
-        })
+        self.round
+            .as_ref()
+            .map_or(self.next_round_at, |round| round.calls.next_timeout(round.deadline))
     }
 
     /// Starts a GC round or resends its current request, if that is due; early calls change nothing.
@@ -135,13 +135,8 @@ impl TombstoneGcInitiator {
 
     fn begin_round(&mut self, cx: &mut Cx<'_>, departed: Option<NodeId>) {
         self.next_round_at = cx.now.mono + IDLE_INTERVAL;
-        let members: Vec<NodeId> = cx
-            .cluster
-            .ring
-            .members()
-            .iter()
-            .map(|member| member.id)
-            .collect();
+        let members: Vec<NodeId> =
+            cx.cluster.ring.members().iter().map(|member| member.id).collect();
         if self.candidates.waiting_count() == 0 || cx.cluster.config.phase != Phase::Stable {
             self.blocker = None;
             return;
@@ -160,9 +155,8 @@ impl TombstoneGcInitiator {
             self.next_round_at = cx.now.mono + BLOCKED_BACKOFF;
             return self.report_blocked(cx, node, HANDOFF_PENDING_REASON);
         }
-        let Some((slot, candidates)) = self
-            .candidates
-            .take_next_batch(self.last_slot, cx.limits.replica_keys_max / 4)
+        let Some((slot, candidates)) =
+            self.candidates.take_next_batch(self.last_slot, cx.limits.replica_keys_max / 4)
         else {
             return;
         };
@@ -211,12 +205,7 @@ impl TombstoneGcInitiator {
         let readiness = match (&round.step, response) {
             (
                 GcRoundPhase::Vote | GcRoundPhase::VoteAgain,
-                GcMessage::Voted {
-                    readiness,
-                    gc_epoch,
-                    agreed,
-                    ..
-                },
+                GcMessage::Voted { readiness, gc_epoch, agreed, .. },
             ) => {
                 if matches!(round.step, GcRoundPhase::Vote) {
                     round.gc_epoch = round.gc_epoch.max(gc_epoch);
@@ -228,14 +217,10 @@ impl TombstoneGcInitiator {
                     let record_key = round.keys[key].candidate.record_key.clone();
                     // An owner of a strongly consistent key may object because of a Paxos promise to a
                     // proposer that has died. Run Paxos for the key again, or that promise blocks GC.
-                    let has_promises = cx
-                        .cluster
-                        .catalogue
-                        .find_strong_bucket(record_key.bucket)
-                        .is_some();
+                    let has_promises =
+                        cx.cluster.catalogue.find_strong_bucket(record_key.bucket).is_some();
                     if round.rejected_keys.insert(key) && has_promises {
-                        cx.out
-                            .emit_internal_event(InternalEvent::NeedsPaxosRound(record_key));
+                        cx.out.emit_internal_event(InternalEvent::NeedsPaxosRound(record_key));
                     }
                 }
                 readiness
@@ -267,9 +252,7 @@ impl TombstoneGcInitiator {
         };
         let rejected = std::mem::take(&mut round.rejected_keys);
         let mut at = 0..;
-        round
-            .keys
-            .retain(|_| at.next().is_some_and(|at| !rejected.contains(&at)));
+        round.keys.retain(|_| at.next().is_some_and(|at| !rejected.contains(&at)));
         if round.keys.is_empty() {
             return self.end_round(cx);
         }
@@ -292,8 +275,7 @@ impl TombstoneGcInitiator {
                 // All members now reject older copies of these records, so the owners may delete
                 // the tombstones.
                 if round.keys.iter().any(is_counter_compaction) {
-                    cx.out
-                        .emit_event(Event::Covered(CoveragePoint::CounterCompactionAgreed));
+                    cx.out.emit_event(Event::Covered(CoveragePoint::CounterCompactionAgreed));
                 }
                 round.begin_step(cx, GcRoundPhase::Commit, round.owners_of_keys(|_| true));
             }
@@ -309,9 +291,7 @@ impl TombstoneGcInitiator {
             // Vote, fence and commit each take a round trip. The governor, which paces background
             // work, does not count that time as work.
             let network_time = cx.cluster.gossip.longest_member_rtt() * 3;
-            let mut pause = cx
-                .governor
-                .pause_for_step_duration(took.saturating_sub(network_time));
+            let mut pause = cx.governor.pause_for_step_duration(took.saturating_sub(network_time));
             // Throttle less during a backlog: clients are deleting faster than tombstones are purged.
             if self.candidates.is_over_half_full() {
                 pause = pause.min(took * 3);
@@ -326,20 +306,12 @@ impl TombstoneGcInitiator {
             cx.out.emit_event(Event::GcBlocked { node, why: reason });
         }
         let since = same.map_or(cx.now.mono, |blocker| blocker.since);
-        self.blocker = Some(BlockingNode {
-            node,
-            reason,
-            since,
-        });
+        self.blocker = Some(BlockingNode { node, reason, since });
     }
 
     /// Returns the node that is blocking garbage collection, if any, and why.
     pub(crate) fn blocking_node_and_reason(&self, cluster: &Cluster) -> Option<GcBlocker> {
-        let BlockingNode {
-            node,
-            reason,
-            since,
-        } = self.blocker?;
+        let BlockingNode { node, reason, since } = self.blocker?;
         Some(GcBlocker {
             node: cluster.node_name(node),
             reason: reason.to_owned(),
@@ -377,9 +349,7 @@ impl GcRound {
         let is_included = |key: &CandidateWithOwners| {
             key.owners.contains(&member) && (is_counter_compaction(key) || !only_counters)
         };
-        (0..self.keys.len())
-            .filter(|at| is_included(&self.keys[*at]))
-            .collect()
+        (0..self.keys.len()).filter(|at| is_included(&self.keys[*at])).collect()
     }
 
     /// Sends the requests of a step. Each of the `members` must respond within four attempts.
@@ -398,11 +368,7 @@ impl GcRound {
                 self.request_for_current_step(&self.key_indexes_for_member(member)),
             );
         }
-        let slowest = self
-            .calls
-            .called_nodes()
-            .map(|node| cx.rpc_timeout(node))
-            .max();
+        let slowest = self.calls.called_nodes().map(|node| cx.rpc_timeout(node)).max();
         // Allow extra time, because a member reads or writes many records before it responds.
         let pause = RESEND_DELAY_MIN.max(slowest.unwrap_or(IDLE_INTERVAL) * 4);
         self.calls.start_resend_timer(cx, ResendTimer::new(pause));
@@ -421,17 +387,10 @@ impl GcRound {
                 candidates: candidates.collect(),
                 is_second_vote: matches!(self.step, GcRoundPhase::VoteAgain),
             },
-            GcRoundPhase::Fence => GcMessage::Fence {
-                epoch,
-                slot,
-                gc_epoch,
-            },
-            GcRoundPhase::Commit => GcMessage::Commit {
-                epoch,
-                slot,
-                gc_epoch,
-                candidates: candidates.collect(),
-            },
+            GcRoundPhase::Fence => GcMessage::Fence { epoch, slot, gc_epoch },
+            GcRoundPhase::Commit => {
+                GcMessage::Commit { epoch, slot, gc_epoch, candidates: candidates.collect() }
+            }
         }
     }
 }

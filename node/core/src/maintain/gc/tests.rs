@@ -1,9 +1,6 @@
 //! Tests of tombstone GC (vote, fence, commit), with the node as initiator and as responding member.
 
-#![allow(
-    clippy::wildcard_enum_match_arm,
-    reason = "a test looks for one kind of message"
-)]
+#![allow(clippy::wildcard_enum_match_arm, reason = "a test looks for one kind of message")]
 
 use std::time::Duration;
 
@@ -47,12 +44,7 @@ fn enqueue_tombstone(fixture: &mut Fixture, key: &str) {
     let record_key = fixture.record_key(key);
     let record = fixture.stored_record(key).expect("it has a tombstone");
     let proposed = (digest(&record.version_set), GcAction::Purge);
-    fixture
-        .node
-        .components
-        .gc
-        .candidates
-        .enqueue(record_key, proposed);
+    fixture.node.components.gc.candidates.enqueue(record_key, proposed);
     fixture.advance_ms(1_100);
 }
 
@@ -83,10 +75,7 @@ fn accept_request(fixture: &mut Fixture, (from, (id, request)): (NodeId, (RpcId,
 fn send_request(fixture: &mut Fixture, from: usize, body: GcMessage) -> Option<GcMessage> {
     let id = RpcId(1);
     fixture.receive(from, Message::Gc { id, body });
-    take_gc_messages(fixture)
-        .into_iter()
-        .map(|(_, (_, body))| body)
-        .next()
+    take_gc_messages(fixture).into_iter().map(|(_, (_, body))| body).next()
 }
 
 fn fence(fixture: &Fixture, key: &str) -> GcMessage {
@@ -138,10 +127,7 @@ fn gc_purges_tombstone_once_all_nodes_agree_and_block_older_writes() {
     let mut fences = take_gc_messages(&mut fixture);
     assert_eq!(fences.len(), 2);
     accept_request(&mut fixture, fences.remove(0));
-    assert!(
-        fixture.stored_record(&key).is_some(),
-        "n3 may merge older records"
-    );
+    assert!(fixture.stored_record(&key).is_some(), "n3 may merge older records");
     accept_request(&mut fixture, fences.remove(0));
     assert!(fixture.stored_record(&key).is_none());
 }
@@ -159,11 +145,7 @@ fn gc_keeps_tombstone_when_owner_votes_no() {
         agreed: vec![false],
     };
     fixture.receive_from(from, Message::Gc { id, body });
-    assert_eq!(
-        take_gc_messages(&mut fixture),
-        [],
-        "there is nothing to fence"
-    );
+    assert_eq!(take_gc_messages(&mut fixture), [], "there is nothing to fence");
     assert!(fixture.stored_record(&key).is_some());
 }
 
@@ -175,29 +157,16 @@ fn with_fenced_compaction() -> (Fixture, String) {
     let key = fixture.find_key(|_, owners| owners[0] == node_id(1));
     let record_key = fixture.record_key(&key);
     let mut counter = Counter::default();
-    let actor = Actor {
-        uuid: NodeUuid::new(77),
-        epoch: 1,
-    };
-    let increment = IncrementIdentity {
-        op: OpHash::new(1),
-        amount: 5,
-    };
+    let actor = Actor { uuid: NodeUuid::new(77), epoch: 1 };
+    let increment = IncrementIdentity { op: OpHash::new(1), amount: 5 };
     counter.assign_shard_to_ttl_window(actor, TtlWindowEnd::NEVER_EXPIRES);
     counter
-        .apply_increment(actor, increment, 1, true, 1, |_| {
-            IncrementAckState::Acknowledged
-        })
+        .apply_increment(actor, increment, 1, true, 1, |_| IncrementAckState::Acknowledged)
         .unwrap();
     let state = VersionSet::from_counter(counter);
     fixture.store_raw_record(&key, encoded_record(&record_key, state.clone()));
     let proposed = gc_action_to_propose(&fixture.node.shared.cx(), &record_key, &state).unwrap();
-    fixture
-        .node
-        .components
-        .gc
-        .candidates
-        .enqueue(record_key, proposed);
+    fixture.node.components.gc.candidates.enqueue(record_key, proposed);
     fixture.advance_ms(1_100);
     for _ in ["vote", "fence"] {
         let mut requests = take_gc_messages(&mut fixture);
@@ -215,13 +184,11 @@ fn counter_compaction_needs_second_vote_after_older_writes_are_blocked() {
     for agrees in [true, false] {
         let (mut fixture, key) = with_fenced_compaction();
         let mut votes = take_gc_messages(&mut fixture);
-        assert!(votes.iter().all(|(_, (_, vote))| matches!(
-            vote,
-            GcMessage::Vote {
-                is_second_vote: true,
-                ..
-            }
-        )));
+        assert!(
+            votes
+                .iter()
+                .all(|(_, (_, vote))| matches!(vote, GcMessage::Vote { is_second_vote: true, .. }))
+        );
         accept_request(&mut fixture, votes.remove(0));
         let (from, (id, _)) = votes.remove(0);
         let body = GcMessage::Voted {
@@ -232,10 +199,7 @@ fn counter_compaction_needs_second_vote_after_older_writes_are_blocked() {
         fixture.receive_from(from, Message::Gc { id, body });
         let state = fixture.stored_record(&key).unwrap().version_set;
         let counter = state.counter().unwrap();
-        assert_eq!(
-            (counter.value(), counter.shards.is_empty()),
-            (Some(5), agrees)
-        );
+        assert_eq!((counter.value(), counter.shards.is_empty()), (Some(5), agrees));
     }
 }
 
@@ -248,19 +212,13 @@ fn down_member_blocks_gc() {
     assert_eq!(blocking_nodes(&fixture), [node_id(3)]);
     fixture.restart_peers();
     fixture.advance_ms(5_000);
-    assert!(
-        !take_gc_messages(&mut fixture).is_empty(),
-        "the key has waited"
-    );
+    assert!(!take_gc_messages(&mut fixture).is_empty(), "the key has waited");
 }
 
 #[test]
 fn node_that_only_asked_to_join_does_not_block_gc() {
     let (mut fixture, key) = with_tombstone();
-    fixture
-        .node
-        .handle_join_request(fixture.now, &member(9))
-        .unwrap();
+    fixture.node.handle_join_request(fixture.now, &member(9)).unwrap();
     enqueue_tombstone(&mut fixture, &key);
     assert!(!take_gc_messages(&mut fixture).is_empty());
 }
@@ -268,10 +226,7 @@ fn node_that_only_asked_to_join_does_not_block_gc() {
 #[test]
 fn node_in_planned_join_blocks_gc_until_it_reports_holding_no_data() {
     let (mut fixture, key) = with_tombstone();
-    fixture
-        .node
-        .handle_join_request(fixture.now, &member(9))
-        .unwrap();
+    fixture.node.handle_join_request(fixture.now, &member(9)).unwrap();
     fixture.ring_request(RingRequest::Stage(StagedChange::Join {
         nodes: vec![member(9).name],
         zone: None,
@@ -279,10 +234,7 @@ fn node_in_planned_join_blocks_gc_until_it_reports_holding_no_data() {
     }));
     enqueue_tombstone(&mut fixture, &key);
     assert_eq!(
-        (
-            take_gc_messages(&mut fixture).len(),
-            blocking_nodes(&fixture)
-        ),
+        (take_gc_messages(&mut fixture).len(), blocking_nodes(&fixture)),
         (0, vec![node_id(9)])
     );
     let empty = RingChangeProgress {
@@ -304,15 +256,8 @@ fn gc_round_without_responses_is_abandoned_and_retried() {
     let first = take_gc_messages(&mut fixture).remove(0).1.0;
     // The node abandons the GC round, and pauses up to 10 s before the next one.
     fixture.advance_ms(20_000);
-    assert!(
-        !blocking_nodes(&fixture).is_empty(),
-        "an operator can see it"
-    );
-    let last = take_gc_messages(&mut fixture)
-        .pop()
-        .expect("another round has begun")
-        .1
-        .0;
+    assert!(!blocking_nodes(&fixture).is_empty(), "an operator can see it");
+    let last = take_gc_messages(&mut fixture).pop().expect("another round has begun").1.0;
     assert_ne!(first, last);
     assert!(fixture.stored_record(&key).is_some());
 }
@@ -320,23 +265,13 @@ fn gc_round_without_responses_is_abandoned_and_retried() {
 #[test]
 fn voter_rejects_tombstone_below_minimum_age() {
     let (mut fixture, key) = with_tombstone();
-    let GcMessage::Commit {
-        epoch,
-        slot,
-        candidates,
-        ..
-    } = commit(&fixture, &key)
-    else {
+    let GcMessage::Commit { epoch, slot, candidates, .. } = commit(&fixture, &key) else {
         unreachable!("the helper returns a commit message");
     };
     for (age, expected) in [(Duration::from_hours(1), false), (Duration::ZERO, true)] {
         fixture.node.shared.cluster.limits.tombstone_age = age;
-        let vote = GcMessage::Vote {
-            is_second_vote: false,
-            epoch,
-            slot,
-            candidates: candidates.clone(),
-        };
+        let vote =
+            GcMessage::Vote { is_second_vote: false, epoch, slot, candidates: candidates.clone() };
         let Some(GcMessage::Voted { agreed, .. }) = send_request(&mut fixture, 2, vote) else {
             panic!("it votes");
         };
@@ -359,16 +294,9 @@ fn node_with_hints_in_key_range_does_not_raise_its_gc_epoch() {
     let id = RpcId(1);
     fixture.receive(2, Message::Hint { id, body });
     let request = fence(&fixture, &key);
-    assert_eq!(
-        send_request(&mut fixture, 2, request),
-        Some(fenced(GcReadiness::HasHints))
-    );
+    assert_eq!(send_request(&mut fixture, 2, request), Some(fenced(GcReadiness::HasHints)));
     let gc_epoch = fixture.node.shared.replica.gc_epoch(record_key.token);
-    assert_eq!(
-        gc_epoch,
-        GcEpoch::ZERO,
-        "the hint would be too old to be delivered"
-    );
+    assert_eq!(gc_epoch, GcEpoch::ZERO, "the hint would be too old to be delivered");
 }
 
 #[test]
@@ -418,11 +346,7 @@ fn request_to_raise_gc_epoch_may_be_repeated_only_by_same_node() {
     let request = fence(&fixture, &key);
     let mut send = |from| send_request(&mut fixture, from, request.clone());
     assert_eq!(send(2), Some(fenced(GcReadiness::Ready)));
-    assert_eq!(
-        send(2),
-        Some(fenced(GcReadiness::Ready)),
-        "its response was lost"
-    );
+    assert_eq!(send(2), Some(fenced(GcReadiness::Ready)), "its response was lost");
     assert_eq!(send(3), Some(fenced(GcReadiness::StaleGcEpoch)));
 }
 
@@ -454,15 +378,8 @@ fn gc_requests_from_stale_epoch_are_rejected() {
 #[test]
 fn member_raises_gc_epoch_although_config_lacks_its_data_dir_id() {
     let (mut fixture, key) = with_tombstone();
-    let unnamed = ConfigVoter {
-        node: node_id(1),
-        uuid: NodeUuid::ANY,
-    };
-    fixture.adopt_config(
-        &fixture
-            .config()
-            .with_data_dir_ids(&[unnamed], String::new()),
-    );
+    let unnamed = ConfigVoter { node: node_id(1), uuid: NodeUuid::ANY };
+    fixture.adopt_config(&fixture.config().with_data_dir_ids(&[unnamed], String::new()));
     let request = fence(&fixture, &key);
     let response = send_request(&mut fixture, 2, request);
     assert_eq!(response, Some(fenced(GcReadiness::Ready)));
@@ -489,10 +406,7 @@ fn gc_voter_limits_concurrent_requests() {
         }
         send_request(&mut fixture, 2, commit_request);
     }
-    assert_eq!(
-        fixture.node.components.gc.voter.request_count_and_limit(),
-        (most, most)
-    );
+    assert_eq!(fixture.node.components.gc.voter.request_count_and_limit(), (most, most));
 }
 
 #[test]

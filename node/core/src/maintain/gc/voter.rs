@@ -94,12 +94,7 @@ impl GcVoter {
         }
         let is_ready = readiness == GcReadiness::Ready;
         match body {
-            GcMessage::Vote {
-                slot,
-                candidates,
-                is_second_vote,
-                ..
-            } => {
+            GcMessage::Vote { slot, candidates, is_second_vote, .. } => {
                 // A record corrupted between the two votes may have been replicated without the first vote.
                 let corruption = cx.replica.last_corruption_id();
                 let is_invalidated = is_second_vote
@@ -124,12 +119,7 @@ impl GcVoter {
                 };
                 self.submit_key_jobs(cx, from, id, work, candidates);
             }
-            GcMessage::Commit {
-                slot,
-                gc_epoch,
-                candidates,
-                ..
-            } => {
+            GcMessage::Commit { slot, gc_epoch, candidates, .. } => {
                 // Delete only if this node has raised its GC epoch for these keys. Otherwise it could merge
                 // an old copy, and bring a deleted value back.
                 if !is_ready || cx.replica.gc_epochs.epoch_of_slot(slot) < gc_epoch {
@@ -160,19 +150,8 @@ impl GcVoter {
         self.last_task_id += 1;
         let task = self.last_task_id;
         let commits = matches!(work, VoteOrCommitProgress::Commit { .. });
-        let is_first = matches!(
-            work,
-            VoteOrCommitProgress::Vote {
-                is_second_vote: false,
-                ..
-            }
-        );
-        let pending = PendingGcRequest {
-            from,
-            rpc,
-            pending_jobs: candidates.len(),
-            work,
-        };
+        let is_first = matches!(work, VoteOrCommitProgress::Vote { is_second_vote: false, .. });
+        let pending = PendingGcRequest { from, rpc, pending_jobs: candidates.len(), work };
         self.tasks.insert(task, pending);
         let jobs = candidates.into_iter().map(|candidate| {
             let record_key = candidate.record_key;
@@ -232,12 +211,7 @@ impl GcVoter {
                 agreed.insert(record_key.clone());
             }
             (
-                VoteOrCommitProgress::Vote {
-                    proposed,
-                    agreed,
-                    min_gc_epoch,
-                    ..
-                },
+                VoteOrCommitProgress::Vote { proposed, agreed, min_gc_epoch, .. },
                 JobResult::Read(local_state),
             ) => {
                 let at = proposed.binary_search_by(|proposed| proposed.record_key.cmp(record_key));
@@ -255,35 +229,27 @@ impl GcVoter {
     }
 
     fn reply_if_complete(&mut self, cx: &mut Cx<'_>, task: u64) {
-        if self
-            .tasks
-            .get(&task)
-            .is_none_or(|task| task.pending_jobs > 0)
-        {
+        if self.tasks.get(&task).is_none_or(|task| task.pending_jobs > 0) {
             return;
         }
         let Some(task) = self.tasks.remove(&task) else {
             return;
         };
         let body = match task.work {
-            VoteOrCommitProgress::Vote {
-                slot,
-                proposed,
-                agreed,
-                min_gc_epoch,
-                ..
-            } => GcMessage::Voted {
-                readiness: GcReadiness::Ready,
-                gc_epoch: cx
-                    .replica
-                    .gc_epochs
-                    .epoch_of_slot(slot)
-                    .max(GcEpoch::new(min_gc_epoch)),
-                agreed: proposed
-                    .iter()
-                    .map(|candidate| agreed.contains(&candidate.record_key))
-                    .collect(),
-            },
+            VoteOrCommitProgress::Vote { slot, proposed, agreed, min_gc_epoch, .. } => {
+                GcMessage::Voted {
+                    readiness: GcReadiness::Ready,
+                    gc_epoch: cx
+                        .replica
+                        .gc_epochs
+                        .epoch_of_slot(slot)
+                        .max(GcEpoch::new(min_gc_epoch)),
+                    agreed: proposed
+                        .iter()
+                        .map(|candidate| agreed.contains(&candidate.record_key))
+                        .collect(),
+                }
+            }
             VoteOrCommitProgress::Commit { done, .. } => GcMessage::Committed { done },
         };
         send_gc_message(cx, task.from, task.rpc, body);
@@ -348,22 +314,17 @@ fn agrees_to_gc(cx: &Cx<'_>, local_state: &LocalRecord, candidate: &Candidate) -
 /// floor, because a recreated key starts at floor plus GC epoch.
 fn min_gc_epoch_to_purge(cx: &Cx<'_>, record_key: &RecordKey, version_set: &VersionSet) -> u64 {
     let floor = cx.cluster.catalogue.version_floor(record_key.bucket);
-    let paxos_round = version_set
-        .ballot()
-        .map_or(0, |ballot| ballot.round.sequence.get());
-    version_set.version_number().map_or(0, |version| {
-        floor.min_gc_epoch_for_version(version).max(paxos_round)
-    })
+    let paxos_round = version_set.ballot().map_or(0, |ballot| ballot.round.sequence.get());
+    version_set
+        .version_number()
+        .map_or(0, |version| floor.min_gc_epoch_for_version(version).max(paxos_round))
 }
 
 /// Whether this node can take part in garbage collection for an initiator with this ring epoch.
 pub(crate) fn local_gc_readiness(cx: &Cx<'_>, epoch: RingEpoch, clean: bool) -> GcReadiness {
     let config = &cx.cluster.config;
     let identity = cx.replica.data_dir_identity();
-    let named = config
-        .voters
-        .iter()
-        .find(|voter| voter.node == cx.cluster.me);
+    let named = config.voters.iter().find(|voter| voter.node == cx.cluster.me);
     let named =
         named.is_none_or(|voter| voter.uuid == NodeUuid::new(0) || voter.uuid == identity.uuid);
     if cx.cluster.ring.epoch() != epoch || config.phase != Phase::Stable || !clean {
@@ -378,6 +339,5 @@ pub(crate) fn local_gc_readiness(cx: &Cx<'_>, epoch: RingEpoch, clean: bool) -> 
 }
 
 pub(crate) fn send_gc_message(cx: &mut Cx<'_>, to: NodeId, id: RpcId, body: GcMessage) {
-    cx.out
-        .send(to, TrafficClass::Bulk, Message::Gc { id, body });
+    cx.out.send(to, TrafficClass::Bulk, Message::Gc { id, body });
 }

@@ -54,10 +54,7 @@ pub(super) struct DigestComparison {
 
 impl DigestComparison {
     pub(super) fn new(handle: OpHandle) -> Self {
-        Self {
-            calls: ScatterGather::new_with_separate_rpc_ids(handle),
-            records: LiteMap::new(),
-        }
+        Self { calls: ScatterGather::new_with_separate_rpc_ids(handle), records: LiteMap::new() }
     }
 
     /// Sends the digests. `batch` has each record with its recipients.
@@ -71,11 +68,7 @@ impl DigestComparison {
         for (position, (copy, owners)) in batch.enumerate() {
             let store_key = copy.key.store_key();
             let hash = hasher.hash_without_paxos_vote(&store_key, &copy.record);
-            let record = HashedRecord {
-                store_key,
-                hash,
-                position,
-            };
+            let record = HashedRecord { store_key, hash, position };
             for owner in owners {
                 by_owner.entry(*owner).or_default().push(record.clone());
             }
@@ -84,8 +77,7 @@ impl DigestComparison {
             records.sort_by(|left, right| left.store_key.cmp(&right.store_key));
             self.send_digest(cx, owner, records);
         }
-        self.calls
-            .start_resend_timer(cx, ResendTimer::new(cx.limits.replica_timeout_max / 2));
+        self.calls.start_resend_timer(cx, ResendTimer::new(cx.limits.replica_timeout_max / 2));
     }
 
     fn send_digest(&mut self, cx: &mut Cx<'_>, owner: NodeId, records: Vec<HashedRecord>) {
@@ -93,9 +85,8 @@ impl DigestComparison {
             return;
         };
         let bucket = bucket_of_store_key(&first.store_key);
-        let has_one_bucket = records
-            .iter()
-            .all(|record| bucket_of_store_key(&record.store_key) == bucket);
+        let has_one_bucket =
+            records.iter().all(|record| bucket_of_store_key(&record.store_key) == bucket);
         let kind = RangeReadPurpose::Digest {
             expected: digest(&records),
             only_bucket: has_one_bucket.then_some(bucket),
@@ -104,8 +95,7 @@ impl DigestComparison {
             start: first.store_key.clone(),
             end: store_key_successor(&last.store_key),
         };
-        self.calls
-            .call(cx, owner, ReadRange::new(kind, keys, SCANNED_RECORDS_MAX));
+        self.calls.call(cx, owner, ReadRange::new(kind, keys, SCANNED_RECORDS_MAX));
         self.records.insert(owner, records);
     }
 
@@ -114,14 +104,8 @@ impl DigestComparison {
         let (owner, page) = self.calls.unpack_awaited_reply(cx, reply)?;
         self.calls.record_response(owner, ());
         let mut records = self.records.remove(&owner)?;
-        let RangePage {
-            last_key, extra, ..
-        } = page.ok()?;
-        let PageExtra::Digest {
-            mut hashes,
-            time_share,
-        } = extra?
-        else {
+        let RangePage { last_key, extra, .. } = page.ok()?;
+        let PageExtra::Digest { mut hashes, time_share } = extra? else {
             return None;
         };
         if hashes != [digest(&records)] {
@@ -130,9 +114,7 @@ impl DigestComparison {
             if let Some(last_key) = last_key {
                 let partitions = cx.cluster.ring.partitions();
                 let partition = |key: &Bytes| {
-                    partitions
-                        .partition_of_token(Token::new(token_of_store_key(key)))
-                        .0
+                    partitions.partition_of_token(Token::new(token_of_store_key(key))).0
                 };
                 let first = partition(&records.first()?.store_key);
                 let reached = records.partition_point(|record| {

@@ -21,18 +21,13 @@ pub(crate) struct CongestionWindow {
 
 impl CongestionWindow {
     pub(crate) const fn new() -> Self {
-        Self {
-            records: HANDOFF_RECORDS_MAX,
-        }
+        Self { records: HANDOFF_RECORDS_MAX }
     }
 
     /// Adjusts the window to the outcomes of a batch.
     pub(crate) fn adjust_after_batch(&mut self, outcomes: &[HandoffOutcome]) {
         let is_congested = |outcome: &HandoffOutcome| {
-            matches!(
-                outcome,
-                HandoffOutcome::Overloaded(..) | HandoffOutcome::TimedOut(_)
-            )
+            matches!(outcome, HandoffOutcome::Overloaded(..) | HandoffOutcome::TimedOut(_))
         };
         self.records = if outcomes.iter().any(is_congested) {
             outcomes.len().div_ceil(2)
@@ -48,10 +43,6 @@ impl CongestionWindow {
 
     /// How many batches may be in flight. Only full-size batches are pipelined.
     pub(crate) const fn batches_in_flight_max(&self) -> usize {
-        if self.records == HANDOFF_RECORDS_MAX {
-            BATCHES_IN_FLIGHT_MAX
-        } else {
-            1
-        }
+        if self.records == HANDOFF_RECORDS_MAX { BATCHES_IN_FLIGHT_MAX } else { 1 }
     }
 }

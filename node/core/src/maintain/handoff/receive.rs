@@ -44,11 +44,7 @@ pub(crate) fn begin(
     }
     let running = operations.handles_of_type::<ReceiveHandoffOp>();
     let is_same = |op: &mut ReceiveHandoffOp| op.sender == sender && op.id == id;
-    if running.iter().any(|other| {
-        operations
-            .get::<ReceiveHandoffOp>(*other)
-            .is_some_and(is_same)
-    }) {
+    if running.iter().any(|other| operations.get::<ReceiveHandoffOp>(*other).is_some_and(is_same)) {
         return;
     }
     let mut op = ReceiveHandoffOp {
@@ -117,17 +113,12 @@ impl ReceiveHandoffOp {
             verdicts: std::mem::take(&mut self.verdicts),
             time_share: cx.governor.grant_time_share_to_peer_job(),
         };
-        cx.out.send(
-            self.sender,
-            TrafficClass::Data,
-            Message::Receipt { id: self.id, reply },
-        );
+        cx.out.send(self.sender, TrafficClass::Data, Message::Receipt { id: self.id, reply });
         StepOutcome::Finished
     }
 
     fn reject_all(&mut self, limit: Limit) {
-        self.verdicts
-            .fill((WriteAck::Overloaded(limit), VersionVector::new()));
+        self.verdicts.fill((WriteAck::Overloaded(limit), VersionVector::new()));
     }
 
     fn merge_received_records(&mut self, cx: &mut Cx<'_>) {
@@ -138,8 +129,7 @@ impl ReceiveHandoffOp {
             let record = std::mem::take(&mut sent.record);
             match format::decode(&sent.key, &record) {
                 Err(_) => {
-                    cx.out
-                        .emit_event(Event::CorruptMessage { from: self.sender });
+                    cx.out.emit_event(Event::CorruptMessage { from: self.sender });
                     *verdict = failure_ack("the record was corrupt on arrival");
                 }
                 Ok(_) if !cx.cluster.is_owned_here(&sent.key) => {

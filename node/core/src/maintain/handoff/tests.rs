@@ -1,9 +1,6 @@
 //! Tests of sending and receiving handoff batches, and of when a cleanup runs.
 
-#![expect(
-    clippy::wildcard_enum_match_arm,
-    reason = "a test looks for one kind of message"
-)]
+#![expect(clippy::wildcard_enum_match_arm, reason = "a test looks for one kind of message")]
 
 use bytes::Bytes;
 use quorate_ring::{ClusterConfig, NodeId, Placement, Token};
@@ -36,10 +33,7 @@ fn with_unowned_keys() -> (Fixture, ClusterConfig, Vec<String>) {
     let config = stable_config(&fixture.config(), &[1, 2, 3, 4]);
     let is_unowned = |key: &String| {
         let token = Token::new(fixture.record_key(key).token);
-        !config
-            .ring
-            .owners(token, Placement::new(3))
-            .contains(&node_id(1))
+        !config.ring.owners(token, Placement::new(3)).contains(&node_id(1))
     };
     let keys = (0..10_000).map(|number| format!("key-{number}"));
     let keys = keys.filter(is_unowned).take(200).collect();
@@ -56,14 +50,9 @@ fn take_batches(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, Vec<HandoffRecord
 
 fn send_receipt(fixture: &mut Fixture, owner: NodeId, id: RpcId, verdicts: Vec<WriteAck>) {
     let written = put(None, &mut dot_allocator(9), 9, &[], Some("value"));
-    let verdicts = verdicts
-        .into_iter()
-        .map(|verdict| (verdict, written.version_vector().clone()))
-        .collect();
-    let reply = HandoffReceipt {
-        verdicts,
-        time_share: 1_000,
-    };
+    let verdicts =
+        verdicts.into_iter().map(|verdict| (verdict, written.version_vector().clone())).collect();
+    let reply = HandoffReceipt { verdicts, time_share: 1_000 };
     fixture.receive_from(owner, Message::Receipt { id, reply });
 }
 
@@ -107,18 +96,9 @@ fn hand_off(
         change(fixture, &mut sent);
         sent
     });
-    let request = Handoff {
-        records: records.collect(),
-    };
+    let request = Handoff { records: records.collect() };
     let epoch = fixture.config().epoch;
-    fixture.receive(
-        2,
-        Message::Handoff {
-            id: RpcId(1),
-            epoch,
-            request,
-        },
-    );
+    fixture.receive(2, Message::Handoff { id: RpcId(1), epoch, request });
 }
 
 /// Takes the node's receipts, and returns for each record whether it is confirmed.
@@ -166,11 +146,7 @@ fn owner_confirms_hash_only_for_identical_record() {
     fixture.store_raw_record("0", fixture.record_written_by_peer("0", "value"));
     fixture.store_raw_record("1", fixture.record_written_by_peer("1", "other"));
     hand_off(&mut fixture, 0..3, |fixture, sent| {
-        sent.hash = Some(record_hash(
-            &fixture.node.shared.cluster,
-            &sent.key,
-            &sent.record,
-        ));
+        sent.hash = Some(record_hash(&fixture.node.shared.cluster, &sent.key, &sent.record));
         sent.record = Bytes::new();
     });
     assert_eq!(take_confirmations(&mut fixture), [true, false, false]);
@@ -210,12 +186,8 @@ fn transfer_throttle_setting_spreads_and_persists_without_config_change() {
     fixture.advance_ms(5_000);
     let config = fixture.config();
     let mut set = |percent| {
-        fixture.request(
-            MaintenanceRequest::TransferShare {
-                percent: Some(percent),
-            }
-            .with_timeout(0),
-        )
+        fixture
+            .request(MaintenanceRequest::TransferShare { percent: Some(percent) }.with_timeout(0))
     };
     let [_, good, bad] = [set(70), set(60), set(0)];
     assert_eq!(
@@ -229,10 +201,7 @@ fn transfer_throttle_setting_spreads_and_persists_without_config_change() {
     for report in [fixture.node.state_view().ring_change_progress(), older] {
         peer.receive(
             2,
-            Message::Ring {
-                id: RpcId(0),
-                message: RingMessage::ProgressReport(report),
-            },
+            Message::Ring { id: RpcId(0), message: RingMessage::ProgressReport(report) },
         );
     }
     peer.restart();

@@ -31,21 +31,8 @@ impl HintedHandoff {
         body: HintMessage,
     ) {
         match body {
-            HintMessage::Store {
-                key,
-                owner,
-                record,
-                gc_epoch,
-                ..
-            } => {
-                store_hint(
-                    cx,
-                    from,
-                    id,
-                    Location::hint_for_owner(key, owner),
-                    &record,
-                    gc_epoch,
-                );
+            HintMessage::Store { key, owner, record, gc_epoch, .. } => {
+                store_hint(cx, from, id, Location::hint_for_owner(key, owner), &record, gc_epoch);
             }
             HintMessage::Fetch(FetchHints { key }) => {
                 self.on_fetch_hints(cx, from, id, &key);
@@ -149,20 +136,13 @@ fn store_hint(
             WriteAck::Overloaded(limit)
         }
         Ok(decoded) => {
-            let job = Job::Merge(IncomingMerge::from_peer_record(
-                decoded,
-                record.clone(),
-                gc_epoch,
-            ));
+            let job =
+                Job::Merge(IncomingMerge::from_peer_record(decoded, record.clone(), gc_epoch));
             cx.submit_job_for_requester(JobRequester::Peer(from, id), hint, job);
             return;
         }
     };
-    cx.out.send(
-        from,
-        TrafficClass::Data,
-        Message::Replicated { id, verdict },
-    );
+    cx.out.send(from, TrafficClass::Data, Message::Replicated { id, verdict });
 }
 
 fn send_lookup_response(cx: &mut Cx<'_>, lookup: HintLookup) {
@@ -172,16 +152,10 @@ fn send_lookup_response(cx: &mut Cx<'_>, lookup: HintLookup) {
         gc_epoch: lookup.gc_epoch,
     });
     let id = lookup.id;
-    cx.out.send(
-        lookup.requester,
-        TrafficClass::Data,
-        Message::Hint { id, body },
-    );
+    cx.out.send(lookup.requester, TrafficClass::Data, Message::Hint { id, body });
 }
 
 /// True if no version has a value.
 fn has_only_tombstones(version_set: &VersionSet) -> bool {
-    version_set
-        .siblings()
-        .all(|(_, version)| version.value.is_none())
+    version_set.siblings().all(|(_, version)| version.value.is_none())
 }

@@ -1,9 +1,6 @@
 //! How a hint is kept and delivered.
 
-#![allow(
-    clippy::wildcard_enum_match_arm,
-    reason = "a test looks for one kind of message"
-)]
+#![allow(clippy::wildcard_enum_match_arm, reason = "a test looks for one kind of message")]
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -70,12 +67,7 @@ fn hint_vector() -> VersionVector {
 }
 
 fn hint_count(fixture: &Fixture) -> usize {
-    fixture
-        .node
-        .state_view()
-        .stored_hint_totals()
-        .expect("the index is complete")
-        .0
+    fixture.node.state_view().stored_hint_totals().expect("the index is complete").0
 }
 
 #[test]
@@ -94,23 +86,11 @@ fn departed_node_finishes_cleanup_only_after_delivering_hints() {
     let (mut fixture, _) = hint_holder(&key);
     fixture.adopt_config(&stable_config(&fixture.config(), &[2, 3, 4, 5]));
     fixture.advance_ms(5_000);
-    assert!(
-        !fixture
-            .node
-            .state_view()
-            .ring_change_progress()
-            .is_cleaned_up
-    );
+    assert!(!fixture.node.state_view().ring_change_progress().is_cleaned_up);
     fixture.take_handoffs();
     deliver(&mut fixture, &hint_vector());
     fixture.advance_ms(5_000);
-    assert!(
-        fixture
-            .node
-            .state_view()
-            .ring_change_progress()
-            .is_cleaned_up
-    );
+    assert!(fixture.node.state_view().ring_change_progress().is_cleaned_up);
 }
 
 #[test]
@@ -197,12 +177,7 @@ fn hints_are_delivered_after_restart_without_traffic() {
 fn hint_for_departed_node_goes_to_all_owners() {
     let mut fixture = Fixture::new(5);
     let after = stable_config(&fixture.config(), &[1, 2, 3, 4]);
-    let owners = |token| {
-        after
-            .ring
-            .owners(Token::new(token), Placement::new(3))
-            .to_vec()
-    };
+    let owners = |token| after.ring.owners(Token::new(token), Placement::new(3)).to_vec();
     let key = fixture.find_key(|record_key, before| {
         before[0] == node_id(5) && !owners(record_key.token).contains(&node_id(1))
     });
@@ -244,20 +219,10 @@ fn handoff_receipt_is_sent_once_durable() {
         })
     };
     fixture.hold_disk_completions();
-    fixture.receive(
-        2,
-        Message::Handoff {
-            id: RpcId(1),
-            epoch,
-            request,
-        },
-    );
+    fixture.receive(2, Message::Handoff { id: RpcId(1), epoch, request });
     assert_eq!(receipts(&mut fixture), []);
     fixture.release_disk_completions();
-    assert_eq!(
-        receipts(&mut fixture),
-        [(node_id(2), (WriteAck::Durable, hint_vector()))]
-    );
+    assert_eq!(receipts(&mut fixture), [(node_id(2), (WriteAck::Durable, hint_vector()))]);
 }
 
 #[test]
@@ -269,11 +234,7 @@ fn hint_lookup_returns_all_hints_of_key() {
     fixture.receive(3, Message::Hint { id: RpcId(1), body });
     let responses = fixture.take_sent_messages(|message| match message {
         Message::Hint {
-            body:
-                HintMessage::Fetched(StoredHints {
-                    complete, hints, ..
-                }),
-            ..
+            body: HintMessage::Fetched(StoredHints { complete, hints, .. }), ..
         } => Some((*complete, hints.clone())),
         _ => None,
     });
@@ -285,10 +246,7 @@ fn hint_lookup_returns_all_hints_of_key() {
 fn low_disk_accepts_only_delete_hints() {
     let mut fixture = Fixture::new(5);
     let key = fixture.find_owned_or_unowned_key(false);
-    fixture.node.update_host_status(HostStatus {
-        disk_low: true,
-        ..HostStatus::default()
-    });
+    fixture.node.update_host_status(HostStatus { disk_low: true, ..HostStatus::default() });
     for (value, expected) in [(Some("value"), 0), (None, 1)] {
         let record_key = fixture.record_key(&key);
         let version = put(None, &mut dot_allocator(9), 9, &[], value);
@@ -311,16 +269,13 @@ fn departed_node_with_hint_does_not_tell_peers_that_cleanup_is_done() {
         fixture.take_sent_messages(|_| Some(()));
         fixture.advance_ms(10_000);
         let reports = fixture.take_sent_messages(|message| match message {
-            Message::Ring {
-                message: RingMessage::ProgressReport(progress),
-                ..
-            } => Some(progress.is_cleaned_up),
+            Message::Ring { message: RingMessage::ProgressReport(progress), .. } => {
+                Some(progress.is_cleaned_up)
+            }
             _ => None,
         });
         reports.iter().any(|(_, clean)| *clean)
     };
     assert!(reports_clean(Fixture::new(5)));
-    assert!(!reports_clean(
-        hint_holder(&Fixture::new(5).find_owned_or_unowned_key(false)).0
-    ));
+    assert!(!reports_clean(hint_holder(&Fixture::new(5).find_owned_or_unowned_key(false)).0));
 }

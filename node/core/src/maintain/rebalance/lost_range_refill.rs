@@ -128,11 +128,7 @@ impl LostRangeRefill {
         }
         let is_probe = matches!(self.step, RefillPhase::WaitingUntil(due) if due <= cx.now.mono);
         if is_probe || self.step == RefillPhase::Planning {
-            self.step = if is_probe {
-                RefillPhase::Probing
-            } else {
-                RefillPhase::Pulling
-            };
+            self.step = if is_probe { RefillPhase::Probing } else { RefillPhase::Pulling };
             queue.replace_plan(
                 cx,
                 operations,
@@ -198,10 +194,8 @@ impl LostRangeRefill {
         self.repeated_pulls = 0;
         self.restart(operations);
         queue.cancel_plan(operations, TransferReason::Refill);
-        let (old, new): (Vec<LostTokenRange>, Vec<LostTokenRange>) = cluster
-            .gaps
-            .iter()
-            .partition(|gap| self.is_known_lost_range(**gap));
+        let (old, new): (Vec<LostTokenRange>, Vec<LostTokenRange>) =
+            cluster.gaps.iter().partition(|gap| self.is_known_lost_range(**gap));
         self.known_gaps = cluster.gaps.iter().copied().collect();
         queue.repeat_ring_change_transfers(operations, &union(cluster, &new, &[]));
         // Findings about an earlier loss, and an operator's acceptance of it, do not apply to a new loss.
@@ -217,8 +211,7 @@ impl LostRangeRefill {
 
     /// Lets the replica accept writes in `unrecoverable`, and vote in the gaps that are known to be covered.
     fn push_lost_ranges_to_replica(&self, cx: &mut Cx<'_>, unrecoverable: &[LostTokenRange]) {
-        cx.replica
-            .set_unrecoverable_ranges(without_strong_buckets(cx.cluster, unrecoverable));
+        cx.replica.set_unrecoverable_ranges(without_strong_buckets(cx.cluster, unrecoverable));
         let uncertain = self.uncovered.as_ref().unwrap_or(&cx.cluster.gaps);
         cx.replica.non_voting_gaps.clone_from(uncertain);
     }
@@ -242,17 +235,14 @@ impl LostRangeRefill {
             return;
         }
         let is_pulled = |bucket, token| {
-            cluster
-                .catalogue
-                .placement(bucket)
-                .is_some_and(|placement| {
-                    reason.needs_records_at_token(
-                        &cluster.config,
-                        cluster.me,
-                        Token::new(token),
-                        placement,
-                    )
-                })
+            cluster.catalogue.placement(bucket).is_some_and(|placement| {
+                reason.needs_records_at_token(
+                    &cluster.config,
+                    cluster.me,
+                    Token::new(token),
+                    placement,
+                )
+            })
         };
         let coverage = LostRangesByReplica::new(cx, reports);
         let uncovered = coverage.unrecoverable_ranges(is_pulled);
@@ -269,14 +259,9 @@ impl LostRangeRefill {
         }
         if !inherited.is_empty() {
             self.known_gaps.extend(&inherited);
-            let batch: Vec<_> = inherited
-                .into_iter()
-                .map(LostTokenRange::put_marker)
-                .collect();
+            let batch: Vec<_> = inherited.into_iter().map(LostTokenRange::put_marker).collect();
             let change = LostRangeChanges::from_write_batch(&batch);
-            return cx
-                .out
-                .persist_node_state(batch, AfterPersistAction::Gaps(change));
+            return cx.out.persist_node_state(batch, AfterPersistAction::Gaps(change));
         }
         if is_moving {
             // An aborted change may have refilled a range that has been lost since.
@@ -336,11 +321,7 @@ impl LostRangeRefill {
     ) {
         let cluster = cx.cluster;
         // A strong key may vote again only after an accepted loss or ring change has ended old Paxos rounds.
-        let alone = intersection(
-            cluster,
-            &self.refilled,
-            &lost_ranges_with_no_peer_copy(cluster),
-        );
+        let alone = intersection(cluster, &self.refilled, &lost_ranges_with_no_peer_copy(cluster));
         let fenced = union(cluster, &self.accepted_loss, &alone);
         let lost = without_strong_buckets(cluster, &[&self.lost, formerly_lost].concat());
         let ranges = union(cluster, &lost, &fenced);
@@ -368,9 +349,7 @@ impl LostRangeRefill {
     fn clear_resolved_lost_ranges(&mut self, cx: &mut Cx<'_>) {
         let before: BTreeSet<LostTokenRange> = cx.cluster.gaps.iter().copied().collect();
         let after: BTreeSet<LostTokenRange> =
-            difference(cx.cluster, &self.lost, &self.accepted_loss)
-                .into_iter()
-                .collect();
+            difference(cx.cluster, &self.lost, &self.accepted_loss).into_iter().collect();
         let Some(&closed) = before.difference(&after).next() else {
             self.step = RefillPhase::WaitingUntil(cx.now.mono + SOURCE_PROBE_INTERVAL);
             return;
@@ -378,11 +357,10 @@ impl LostRangeRefill {
         let removals = before.difference(&after).map(|gap| gap.delete_marker());
         let opens = after.difference(&before).map(|gap| gap.put_marker());
         let batch = removals.chain(opens).collect();
-        cx.out
-            .emit_urgent_internal_event(InternalEvent::ClearLossMarker(
-                RecordLossEvent::Gap(closed),
-                batch,
-            ));
+        cx.out.emit_urgent_internal_event(InternalEvent::ClearLossMarker(
+            RecordLossEvent::Gap(closed),
+            batch,
+        ));
         self.known_gaps.extend(after);
     }
 
@@ -396,17 +374,11 @@ impl LostRangeRefill {
         let catalogue = &cluster.catalogue;
         let to_gap = |range: &LostRange| {
             let bucket = Some(BucketId(range.bucket_id));
-            LostTokenRange {
-                bucket,
-                ..LostTokenRange::new(range.first, range.last)
-            }
+            LostTokenRange { bucket, ..LostTokenRange::new(range.first, range.last) }
         };
         let named: Vec<LostTokenRange> = ranges.iter().take(LOST_RANGES_MAX).map(to_gap).collect();
-        let accepted = union(
-            cluster,
-            &self.accepted_loss,
-            &intersection(cluster, &self.lost, &named),
-        );
+        let accepted =
+            union(cluster, &self.accepted_loss, &intersection(cluster, &self.lost, &named));
         if accepted != self.accepted_loss {
             self.accepted_loss = accepted;
             self.accepted_epoch = cluster.config.epoch;
@@ -466,16 +438,11 @@ impl LostRangeRefill {
 }
 
 fn is_lost_range_write_pending(cx: &Cx<'_>) -> bool {
-    cx.out
-        .has_pending_store_write(|then| matches!(then, AfterPersistAction::Gaps(_)))
+    cx.out.has_pending_store_write(|then| matches!(then, AfterPersistAction::Gaps(_)))
 }
 
 fn without_strong_buckets(cluster: &Cluster, ranges: &[LostTokenRange]) -> Vec<LostTokenRange> {
-    ranges
-        .iter()
-        .copied()
-        .filter(|range| !is_strong_bucket(cluster, range.bucket))
-        .collect()
+    ranges.iter().copied().filter(|range| !is_strong_bucket(cluster, range.bucket)).collect()
 }
 
 /// Plans the transfers of each gap from the other replicas of its bucket.

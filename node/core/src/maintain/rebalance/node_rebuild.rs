@@ -51,10 +51,7 @@ pub(crate) fn drive_rebuild(
         return;
     };
     let identity = *cx.replica.data_dir_identity();
-    let own = [ConfigVoter {
-        node: me,
-        uuid: identity.uuid,
-    }];
+    let own = [ConfigVoter { node: me, uuid: identity.uuid }];
     if configured == identity.uuid {
         // A new directory has no flag: only the configuration says that it must be rebuilt.
         if identity.rebuilding || rebalancer.rebuild_planned_for.is_some() {
@@ -78,10 +75,7 @@ pub(crate) fn drive_rebuild(
         Some(next)
     } else if cx.must_rebuild_local_data() {
         let note = format!("{} is being rebuilt", cx.cluster.node_name(me));
-        Some(raise_version_floors(
-            cx,
-            config.with_suspended_members(&[me], note),
-        ))
+        Some(raise_version_floors(cx, config.with_suspended_members(&[me], note)))
     } else {
         config_with_data_dir_uuids(cx, agreement, directory)
     };

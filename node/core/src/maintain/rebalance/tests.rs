@@ -1,9 +1,6 @@
 //! How the ring changes, as one member sees it.
 
-#![allow(
-    clippy::wildcard_enum_match_arm,
-    reason = "a test looks for one kind of message"
-)]
+#![allow(clippy::wildcard_enum_match_arm, reason = "a test looks for one kind of message")]
 
 mod buckets;
 mod cluster_version;
@@ -42,10 +39,7 @@ fn deliver(fixture: &mut Fixture, from: usize, message: RingMessage) {
 /// Takes the node's requests to other members to store the staged changes.
 fn take_stage_requests(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
     fixture.take_sent_messages(|message| match message {
-        Message::Ring {
-            id,
-            message: RingMessage::Staged(_),
-        } => Some(*id),
+        Message::Ring { id, message: RingMessage::Staged(_) } => Some(*id),
         _ => None,
     })
 }
@@ -109,10 +103,7 @@ fn plan(fixture: &mut Fixture) -> String {
 
 fn commit(fixture: &mut Fixture, digest: &str) -> u64 {
     let digest = digest.to_owned();
-    fixture.ring_request(RingRequest::Commit {
-        digest,
-        force: None,
-    })
+    fixture.ring_request(RingRequest::Commit { digest, force: None })
 }
 
 /// The last Paxos ballot that the node has sent in a `Prepare` message.
@@ -161,18 +152,11 @@ fn ring_change_commits_after_majority_accepts() {
     let request = commit(&mut fixture, &digest);
     let ballot = last_ballot(&mut fixture);
     let epoch = next_epoch(&fixture);
-    let voted = |vote| RingMessage::Voted {
-        epoch,
-        ballot,
-        vote,
-    };
+    let voted = |vote| RingMessage::Voted { epoch, ballot, vote };
     deliver(&mut fixture, 2, voted(Vote::Promise(None)));
     let config = proposed_config(&mut fixture);
     assert_eq!((config.epoch, config.phase), (epoch, Phase::Moving));
-    assert!(
-        fixture.reply_for(request).is_none(),
-        "nothing is agreed on yet"
-    );
+    assert!(fixture.reply_for(request).is_none(), "nothing is agreed on yet");
     deliver(&mut fixture, 2, voted(Vote::Accepted));
     assert_eq!(fixture.expect_ring_status(request).state, Phase::Moving);
     assert_eq!(fixture.node.state_view().config().epoch, epoch);
@@ -181,23 +165,14 @@ fn ring_change_commits_after_majority_accepts() {
 #[test]
 fn ring_change_proposal_records_data_dir_id_of_leaving_member() {
     let mut fixture = Fixture::new(4);
-    stage_one(
-        &mut fixture,
-        StagedChange::Leave {
-            node: "n4".to_owned(),
-        },
-    );
+    stage_one(&mut fixture, StagedChange::Leave { node: "n4".to_owned() });
     let digest = plan(&mut fixture);
     commit(&mut fixture, &digest);
     let epoch = next_epoch(&fixture);
     let ballot = last_ballot(&mut fixture);
     for from in [2, 3] {
         let vote = Vote::Promise(None);
-        let voted = RingMessage::Voted {
-            epoch,
-            ballot,
-            vote,
-        };
+        let voted = RingMessage::Voted { epoch, ballot, vote };
         deliver(&mut fixture, from, voted);
     }
     assert_eq!(proposed_config(&mut fixture).joining_or_leaving.len(), 1);
@@ -217,20 +192,14 @@ fn ring_commit_without_majority_returns_unknown_outcome() {
 fn paxos_vote_is_sent_once_durable() {
     let mut fixture = Fixture::new(3);
     let epoch = next_epoch(&fixture);
-    let ballot = Ballot {
-        round: 99,
-        uuid: 2,
-        boot: 1,
-    };
+    let ballot = Ballot { round: 99, uuid: 2, boot: 1 };
     fixture.hold_disk_completions();
     take_ring_messages(&mut fixture);
     deliver(&mut fixture, 2, RingMessage::Prepare { epoch, ballot });
     let votes = |fixture: &mut Fixture| {
         let sent = take_ring_messages(fixture);
         let votes = sent.iter();
-        votes
-            .filter(|(_, message)| matches!(message, RingMessage::Voted { .. }))
-            .count()
+        votes.filter(|(_, message)| matches!(message, RingMessage::Voted { .. })).count()
     };
     assert_eq!(votes(&mut fixture), 0);
     fixture.release_disk_completions();
@@ -257,18 +226,10 @@ fn plan_includes_changes_staged_on_other_nodes() {
     let before = plan(&mut fixture);
     let mut theirs = StagedChanges::new(fixture.config().epoch);
     theirs.stage(node_id(2), Change::Weight("n3".to_owned(), 4));
-    deliver(
-        &mut fixture,
-        2,
-        RingMessage::Staged(theirs.to_bytes().into()),
-    );
+    deliver(&mut fixture, 2, RingMessage::Staged(theirs.to_bytes().into()));
     assert_ne!(plan(&mut fixture), before);
     let late = commit(&mut fixture, &before);
-    assert_eq!(
-        fixture.error_code(late),
-        "conflict",
-        "nobody has seen this plan"
-    );
+    assert_eq!(fixture.error_code(late), "conflict", "nobody has seen this plan");
 }
 
 #[test]
@@ -288,16 +249,9 @@ fn multi_node_join_is_staged_atomically() {
     fixture.restart();
     for nodes in [&["n4", "unknown"][..], &["n4", "n2"], &[]] {
         let rejected = stage_one(&mut fixture, join(nodes));
-        assert_eq!(
-            fixture.error_code(rejected),
-            "invalid_argument",
-            "{nodes:?}"
-        );
+        assert_eq!(fixture.error_code(rejected), "invalid_argument", "{nodes:?}");
         let state = fixture.ring_request(RingRequest::Transfers);
-        assert!(
-            fixture.expect_ring_status(state).staged.is_empty(),
-            "{nodes:?}"
-        );
+        assert!(fixture.expect_ring_status(state).staged.is_empty(), "{nodes:?}");
     }
     let staged = stage_one(&mut fixture, join(&["n4", "n5"]));
     let staged = &fixture.expect_ring_status(staged).staged;
@@ -318,10 +272,7 @@ fn departed_node_cannot_rejoin_before_handoff_completes() {
     assert_eq!(fixture.error_code(early), "conflict");
     send_progress(&mut fixture, 4, |_| {});
     let request = commit(&mut fixture, &digest);
-    assert!(
-        fixture.reply_for(request).is_none(),
-        "it is being agreed on"
-    );
+    assert!(fixture.reply_for(request).is_none(), "it is being agreed on");
 }
 
 #[test]
@@ -360,10 +311,7 @@ fn second_rebuild_of_member_raises_gc_epoch_despite_missed_config() {
         |config: &ClusterConfig| config.with_suspended_members(&[node_id(2)], "lost".to_owned());
     let first = lost(&fixture.config());
     fixture.adopt_config(&first);
-    let rebuilt = ConfigVoter {
-        node: node_id(2),
-        uuid: NodeUuid::new(7),
-    };
+    let rebuilt = ConfigVoter { node: node_id(2), uuid: NodeUuid::new(7) };
     let second = lost(&first.with_data_dir_ids(&[rebuilt], "rebuilt".to_owned()));
     fixture.adopt_config(&second);
     // The member lost its data again, so the node must raise its GC epoch to the new epoch.
@@ -385,10 +333,8 @@ fn idle_node_sends_progress_report_to_every_member_in_turn() {
     };
     reports(&mut fixture);
     fixture.advance_ms(4_500);
-    let recipients: std::collections::BTreeSet<NodeId> = reports(&mut fixture)
-        .into_iter()
-        .map(|(node, ())| node)
-        .collect();
+    let recipients: std::collections::BTreeSet<NodeId> =
+        reports(&mut fixture).into_iter().map(|(node, ())| node).collect();
     assert_eq!(recipients.len(), 4, "{recipients:?}");
 }
 

@@ -118,10 +118,7 @@ impl UnownedCleanupPass {
             return false;
         }
         if self.table == Table::Objects {
-            self.cursor = self
-                .cursor
-                .take()
-                .and_then(|cursor| skip_owned_partitions(cx, cursor));
+            self.cursor = self.cursor.take().and_then(|cursor| skip_owned_partitions(cx, cursor));
         }
         self.must_repeat = self.must_repeat || has_pending_unowned_write(cx, operations);
         let has_no_records = self.cursor.is_none() && !self.must_repeat;
@@ -134,20 +131,13 @@ impl UnownedCleanupPass {
         }
         if let Some(start) = self.cursor.take() {
             let io_id = cx.out.new_io_id();
-            let keys = StoreRange {
-                start: start.clone(),
-                end: Bytes::new(),
-            };
+            let keys = StoreRange { start: start.clone(), end: Bytes::new() };
             self.range_tracker =
                 (self.table == Table::Objects).then(|| cx.replica.track_writes_in_range(keys));
             let bounds = ScanBounds::new(start, Bytes::new(), HANDOFF_RECORDS_MAX, BATCH_BYTES);
             cx.out.queue_store_scan(
                 ScanPurpose::Cleanup,
-                Command::Scan {
-                    io_id,
-                    table: self.table,
-                    bounds,
-                },
+                Command::Scan { io_id, table: self.table, bounds },
             );
             self.scan = Some(PageScanInFlight {
                 io_id,
@@ -169,8 +159,7 @@ impl UnownedCleanupPass {
             "only a pass that has found no record to hand over proves the node clean"
         );
         let cluster = cx.cluster;
-        cx.replica
-            .forget_unowned_corruption(|key| cluster.is_owned_here(key));
+        cx.replica.forget_unowned_corruption(|key| cluster.is_owned_here(key));
         persist_cleanup_done(cx);
         true
     }
@@ -215,10 +204,7 @@ impl UnownedCleanupPass {
             self.must_repeat = true;
             return;
         };
-        self.cursor = page
-            .last()
-            .filter(|_| more)
-            .map(|(key, _)| store_key_successor(key));
+        self.cursor = page.last().filter(|_| more).map(|(key, _)| store_key_successor(key));
         let now = cx.now.mono;
         let bytes: usize = page.iter().map(|(_, value)| value.len()).sum();
         let work = TransferBatchStats {
@@ -236,9 +222,7 @@ impl UnownedCleanupPass {
                 end: self.cursor.clone().unwrap_or_default(),
                 ..StoreRange::default()
             };
-            cx.replica
-                .range_trackers
-                .on_range_scanned(tracker, &covered, &page);
+            cx.replica.range_trackers.on_range_scanned(tracker, &covered, &page);
         }
         let has_left = cx.cluster.ring.member(cx.cluster.me).is_none();
         for (store_key, record) in page {
@@ -250,17 +234,10 @@ impl UnownedCleanupPass {
             self.must_repeat |= has_left && cx.cluster.catalogue.is_dropped(key.bucket);
             if is_unowned(cx, &key) {
                 let reached = token_to_millionths(key.token);
-                let meter = self
-                    .meter
-                    .get_or_insert_with(|| ProgressMeter::new(now, 0, reached));
+                let meter = self.meter.get_or_insert_with(|| ProgressMeter::new(now, 0, reached));
                 meter.record_progress(now, record.len() as u64, reached);
                 let gc_epoch = scan.gc_epochs.epoch_of_slot(slot_of_token(key.token));
-                self.backlog.push_back(HandoffRecord {
-                    key,
-                    record,
-                    hash: None,
-                    gc_epoch,
-                });
+                self.backlog.push_back(HandoffRecord { key, record, hash: None, gc_epoch });
                 self.must_repeat = true;
             }
         }
@@ -318,16 +295,13 @@ fn skip_owned_partitions(cx: &Cx<'_>, cursor: Bytes) -> Option<Bytes> {
     let ring = &cx.cluster.ring;
     let placements = cx.cluster.catalogue.distinct_placements();
     let is_foreign = |partition: &Partition| {
-        let mut owners = placements
-            .iter()
-            .map(|placement| ring.partition_owners(*partition, *placement));
+        let mut owners =
+            placements.iter().map(|placement| ring.partition_owners(*partition, *placement));
         owners.any(|owners| !owners.contains(&cx.cluster.me))
     };
     let partitions = ring.partitions();
     let current = partitions.partition_of_token(Token::new(token_of_store_key(&cursor)));
-    let next = (current.0..partitions.count())
-        .map(Partition)
-        .find(is_foreign)?;
+    let next = (current.0..partitions.count()).map(Partition).find(is_foreign)?;
     Some(
         cursor.max(RecordKey::token_lower_bound(*partitions.token_range(next).start()).store_key()),
     )

@@ -56,9 +56,7 @@ impl ProgressPoller {
         let cluster = cx.cluster;
         let now = cx.now.mono;
         let voters = cluster.config.voters.iter().map(|voter| voter.node);
-        let mut first = voters
-            .filter(|node| cluster.is_up(*node))
-            .take(POLLING_VOTER_COUNT);
+        let mut first = voters.filter(|node| cluster.is_up(*node)).take(POLLING_VOTER_COUNT);
         let proposes =
             cluster.config.phase != Phase::Stable && first.any(|node| node == cluster.me);
         let is_for_operator = self.is_polling_for_operator(now);
@@ -155,7 +153,5 @@ fn polled_members(cx: &Cx<'_>) -> Vec<NodeId> {
 }
 
 fn lacks_reports(cx: &Cx<'_>, reports: &ProgressReports) -> bool {
-    polled_members(cx)
-        .iter()
-        .any(|node| reports.latest_report_from(*node).is_none())
+    polled_members(cx).iter().any(|node| reports.latest_report_from(*node).is_none())
 }

@@ -83,10 +83,8 @@ impl PageApplier {
     /// Handles the end of one record's merge. Returns true if it was the last of its slice.
     pub(super) fn on_job_done(&mut self, done: &JobResult) -> bool {
         // Only these rejections are temporary. A record that can never be merged is left out.
-        self.is_rejected |= matches!(
-            done,
-            JobResult::Rejected(Rejection::Limit(_) | Rejection::StaleGcEpoch)
-        );
+        self.is_rejected |=
+            matches!(done, JobResult::Rejected(Rejection::Limit(_) | Rejection::StaleGcEpoch));
         self.accepted += usize::from(!matches!(done, JobResult::Rejected(Rejection::Limit(_))));
         if let JobResult::Rejected(Rejection::Limit(limit)) = done {
             self.failure = Some(StallCause::Limit(*limit));
@@ -116,8 +114,7 @@ impl PageApplier {
                 return PageApplyStatus::Complete;
             }
             if page.rows.len() > self.slice_keys {
-                cx.out
-                    .emit_event(Event::Covered(CoveragePoint::PageMergedInParts));
+                cx.out.emit_event(Event::Covered(CoveragePoint::PageMergedInParts));
             }
             self.accepted = 0;
             cx.batch_replica_jobs(|cx| {
@@ -139,17 +136,12 @@ impl PageApplier {
             return;
         };
         let Ok(decoded) = format::decode(&key, &row.record) else {
-            cx.out
-                .emit_event(Event::CorruptMessage { from: self.source });
+            cx.out.emit_event(Event::CorruptMessage { from: self.source });
             // Retry only after a checksum failure. Otherwise the source's own copy is malformed.
             self.is_rejected |= !format::has_valid_checksums(&key, &row.record);
             return;
         };
-        let gc_epoch = page
-            .gc_epochs
-            .get(&slot_of_token(key.token))
-            .copied()
-            .unwrap_or_default();
+        let gc_epoch = page.gc_epochs.get(&slot_of_token(key.token)).copied().unwrap_or_default();
         if gc_epoch < cx.replica.gc_epoch(key.token) {
             cx.reject_stale_gc_epoch(self.source, key.token);
         }

@@ -165,20 +165,11 @@ impl PageFetcher {
         };
         let may_send_hashes = !cx.replica.has_pending_removal_in(keys.token_range());
         let tracker = cx.replica.track_writes_in_range(keys.clone());
-        self.window = Some(LocallyScannedRange {
-            keys,
-            tracker,
-            may_send_hashes,
-            local_records: Vec::new(),
-        });
+        self.window =
+            Some(LocallyScannedRange { keys, tracker, may_send_hashes, local_records: Vec::new() });
         let io_id = cx.out.new_io_id();
-        let scan = Command::Scan {
-            io_id,
-            table: Table::Objects,
-            bounds,
-        };
-        cx.out
-            .queue_store_scan(ScanPurpose::ExistingRecords(self.handle), scan);
+        let scan = Command::Scan { io_id, table: Table::Objects, bounds };
+        cx.out.queue_store_scan(ScanPurpose::ExistingRecords(self.handle), scan);
         self.step = PageFetchState::Scanning(io_id);
         self.due_at = cx.now.mono + cx.limits.timeout_max;
     }
@@ -202,20 +193,12 @@ impl PageFetcher {
             if let Some((last, _)) = records.last().filter(|_| more) {
                 window.keys.truncate_before_key(store_key_successor(last));
             }
-            cx.replica
-                .range_trackers
-                .on_range_scanned(&window.tracker, &window.keys, records);
+            cx.replica.range_trackers.on_range_scanned(&window.tracker, &window.keys, records);
             if window.may_send_hashes {
                 let mut hasher = RecordHasher::new(&cx.cluster.context_key, cx.cluster.me);
-                window
-                    .local_records
-                    .extend(records.iter().map(|(key, record)| {
-                        (
-                            key.clone(),
-                            hasher.hash_without_paxos_vote(key, record),
-                            record.len(),
-                        )
-                    }));
+                window.local_records.extend(records.iter().map(|(key, record)| {
+                    (key.clone(), hasher.hash_without_paxos_vote(key, record), record.len())
+                }));
             }
         }
         self.request_page(cx);
@@ -227,11 +210,7 @@ impl PageFetcher {
         };
         window.keys.start = self.unfetched.start.clone();
         let kind = RangeReadPurpose::Transfer {
-            existing_hashes: window
-                .local_records
-                .iter()
-                .map(|(_, hash, _)| *hash)
-                .collect(),
+            existing_hashes: window.local_records.iter().map(|(_, hash, _)| *hash).collect(),
             skipped_placements: self.excluded.clone(),
             only_bucket: self.bucket,
             bytes_max: self.page_bytes,
@@ -256,17 +235,10 @@ impl PageFetcher {
 
     fn on_page(&mut self, cx: &mut Cx<'_>, mut page: RangePage) -> Option<TransferPage> {
         // The local scan skipped other buckets, so their keys would wrongly count as absent.
-        page.rows.retain(|row| {
-            self.bucket
-                .is_none_or(|only| only == bucket_of_store_key(&row.key))
-        });
+        page.rows
+            .retain(|row| self.bucket.is_none_or(|only| only == bucket_of_store_key(&row.key)));
         let bytes = page.size_bytes();
-        let PageExtra::Transfer {
-            gc_epochs,
-            time_share,
-            missing,
-        } = page.extra?
-        else {
+        let PageExtra::Transfer { gc_epochs, time_share, missing } = page.extra? else {
             return None;
         };
         let window = self.window.as_mut()?;
@@ -275,20 +247,11 @@ impl PageFetcher {
         if let Some(stop) = &page.last_key {
             covered.truncate_before_key(store_key_successor(stop).max(covered.start.clone()));
         }
-        let compared = window
-            .local_records
-            .partition_point(|(key, ..)| covered.contains(key));
-        let compared_bytes: usize = window
-            .local_records
-            .drain(..compared)
-            .map(|(_, _, size)| size)
-            .sum();
+        let compared = window.local_records.partition_point(|(key, ..)| covered.contains(key));
+        let compared_bytes: usize =
+            window.local_records.drain(..compared).map(|(_, _, size)| size).sum();
         // A source that stopped at its limit has read a whole page, however few records it sent.
-        let read_bytes = if page.last_key.is_some() {
-            self.page_bytes
-        } else {
-            compared_bytes
-        };
+        let read_bytes = if page.last_key.is_some() { self.page_bytes } else { compared_bytes };
         let work = TransferBatchStats {
             records: page.rows.len() + compared / MERGE_COST_IN_COMPARISONS,
             bytes: bytes.max(read_bytes / MERGE_COST_IN_COMPARISONS),
@@ -316,20 +279,12 @@ impl PageFetcher {
 
     fn adapt_page_size(&mut self, cx: &Cx<'_>, source_share: u32) {
         let round_trip = cx.cluster.gossip.round_trip_time(self.source);
-        let took = cx
-            .now
-            .mono
-            .since(self.started_at)
-            .saturating_sub(round_trip);
+        let took = cx.now.mono.since(self.started_at).saturating_sub(round_trip);
         let largest = cx.limits.transfer_page_bytes;
         self.page_bytes = if took < cx.limits.replica_timeout_max / 4 {
             let has_clients =
                 source_share.min(cx.governor.background_share()) < TIME_SHARE_FULL_PERMILLE;
-            let shrink = if has_clients {
-                PAGE_SIZE_DIVISOR_UNDER_LOAD
-            } else {
-                1
-            };
+            let shrink = if has_clients { PAGE_SIZE_DIVISOR_UNDER_LOAD } else { 1 };
             (self.page_bytes * 2).min(largest.div_ceil(shrink))
         } else {
             (self.page_bytes / 2).max(largest.div_ceil(PAGE_SIZE_DIVISOR_MAX))

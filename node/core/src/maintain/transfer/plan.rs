@@ -83,13 +83,10 @@ pub(crate) fn plan_ring_change_transfers(
             }
         }
         sources.sort_by_key(|source| {
-            let is_remote = old
-                .member(*source)
-                .is_none_or(|source| source.site != member.site);
+            let is_remote = old.member(*source).is_none_or(|source| source.site != member.site);
             // Pull from non-owners first, while this node has no local records to hash for each pull.
-            let is_owner = placements
-                .iter()
-                .any(|placement| old.owners(token, *placement).contains(source));
+            let is_owner =
+                placements.iter().any(|placement| old.owners(token, *placement).contains(source));
             (is_remote, is_owner)
         });
         transfers.extend(sources.into_iter().map(|source| TokenRangePull {
@@ -162,13 +159,8 @@ fn ring_change_requires_pull(
             sites.map(|site| site.nodes.len()).collect()
         };
         old.owners(token, placement).contains(&me)
-            && old
-                .replicas_per_site(placement)
-                .eq(ring.replicas_per_site(placement))
-            && sizes(old)
-                .into_iter()
-                .zip(sizes(ring))
-                .all(|(before, after)| before <= after)
+            && old.replicas_per_site(placement).eq(ring.replicas_per_site(placement))
+            && sizes(old).into_iter().zip(sizes(ring)).all(|(before, after)| before <= after)
     });
     ring.owners(token, placement).contains(&me) && !is_unaffected
 }
@@ -192,9 +184,8 @@ pub(crate) fn plan_rebuild_transfers(
         let mut joined = 0;
         for partition in (0..count).map(Partition) {
             let (first, last) = ring.partitions().token_range(partition).into_inner();
-            let mut owners = placements
-                .iter()
-                .map(|placement| ring.partition_owners(partition, *placement));
+            let mut owners =
+                placements.iter().map(|placement| ring.partition_owners(partition, *placement));
             if !owners.any(|owners| owners.contains(&me) && owners.contains(&source)) {
                 continue;
             }
@@ -207,12 +198,7 @@ pub(crate) fn plan_rebuild_transfers(
                 previous.last = last;
                 joined += 1;
             } else {
-                transfers.push(TokenRangePull {
-                    first,
-                    last,
-                    source,
-                    bucket: None,
-                });
+                transfers.push(TokenRangePull { first, last, source, bucket: None });
                 joined = 1;
             }
         }
@@ -245,9 +231,7 @@ pub(crate) fn plan_lost_range_transfers(
     });
     let mut transfers = Vec::new();
     for whole in plan_rebuild_transfers(ring, me, placements) {
-        let within = gaps
-            .iter()
-            .filter(|gap| gap.overlaps(whole.first, whole.last));
+        let within = gaps.iter().filter(|gap| gap.overlaps(whole.first, whole.last));
         transfers.extend(within.map(|gap| TokenRangePull {
             first: whole.first.max(gap.first),
             last: whole.last.min(gap.last),
@@ -272,11 +256,8 @@ mod tests {
         let plan = |gaps: &[LostTokenRange]| {
             plan_lost_range_transfers(&ring, NodeId::from_name("n1"), &[Placement::new(3)], gaps)
         };
-        let overlapping = [
-            LostTokenRange::new(5, 20),
-            LostTokenRange::new(1, 9),
-            LostTokenRange::new(6, 7),
-        ];
+        let overlapping =
+            [LostTokenRange::new(5, 20), LostTokenRange::new(1, 9), LostTokenRange::new(6, 7)];
         assert_eq!(plan(&overlapping), plan(&[LostTokenRange::new(1, 20)]));
         assert_eq!(plan(&overlapping).len(), 2);
     }
@@ -291,9 +272,7 @@ mod tests {
         for name in ["n2", "n3"] {
             staged.stage(NodeId::from_name(name), Change::Leave(name.to_owned()));
         }
-        let ring = ChangePlan::new(&config, &staged, Placement::new(3))
-            .unwrap()
-            .ring;
+        let ring = ChangePlan::new(&config, &staged, Placement::new(3)).unwrap().ring;
         let moving = config.begin_ring_change(ring, Vec::new(), String::new(), |_| NodeUuid::ANY);
         assert_eq!(
             plan_ring_change_transfers(&moving, NodeId::from_name("n1"), &[Placement::new(3)])

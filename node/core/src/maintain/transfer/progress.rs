@@ -60,12 +60,8 @@ impl TransferPlan {
         reason: TransferReason,
         transfers: Vec<TokenRangePull>,
     ) -> Self {
-        let directory = |node| {
-            cluster
-                .config
-                .paxos_acceptor_data_dir_id(node)
-                .unwrap_or(NodeUuid::NONE)
-        };
+        let directory =
+            |node| cluster.config.paxos_acceptor_data_dir_id(node).unwrap_or(NodeUuid::NONE);
         let placements = cluster.catalogue.distinct_placements();
         Self {
             hash: hash_plan(cluster, reason, &placements, &transfers),
@@ -99,11 +95,7 @@ impl TransferPlan {
         };
         let tokens_before =
             |cursor: &Bytes| u128::from(token_of_store_key(cursor).clamp(first, last) - first);
-        self.tokens_done -= self
-            .cursors
-            .remove(&number)
-            .as_ref()
-            .map_or(0, tokens_before);
+        self.tokens_done -= self.cursors.remove(&number).as_ref().map_or(0, tokens_before);
         if let Some(next) = next {
             self.tokens_done += tokens_before(&next);
             self.cursors.insert(number, next);
@@ -119,29 +111,21 @@ impl TransferPlan {
         if self.unfinished.insert(number, transfer).is_none() {
             self.tokens_done -= u128::from(transfer.last - transfer.first) + 1;
         }
-        self.advance_cursor(
-            number,
-            Some(RecordKey::token_lower_bound(transfer.first).store_key()),
-        );
+        self.advance_cursor(number, Some(RecordKey::token_lower_bound(transfer.first).store_key()));
         self.has_inherited_gaps = false;
     }
 
     /// Returns the number of incomplete transfers; at least 1 until the sources' lost ranges are recorded.
     pub(super) fn remaining_transfer_count(&self) -> usize {
         let may_inherit = !self.has_inherited_gaps
-            && self
-                .missing
-                .values()
-                .any(|missing| !missing.gaps.is_empty());
+            && self.missing.values().any(|missing| !missing.gaps.is_empty());
         self.unfinished.len().max(may_inherit.into())
     }
 
     /// Returns the part of the plan's tokens that is done, in millionths.
     pub(super) fn millionths_done(&self) -> u32 {
         let millionths = (self.tokens_done * 1_000_000).checked_div(self.tokens);
-        millionths
-            .and_then(|part| part.try_into().ok())
-            .unwrap_or(1_000_000)
+        millionths.and_then(|part| part.try_into().ok()).unwrap_or(1_000_000)
     }
 
     /// Returns the checkpoint of the node `me`, which has this data directory.
@@ -166,10 +150,7 @@ impl TransferPlan {
     /// are matched by source and token, because their numbers and ranges may differ.
     pub(super) fn carry_over_progress_from(&mut self, cluster: &Cluster, old: &Self) {
         let is_narrower = self.placements.len() < old.placements.len()
-            && self
-                .placements
-                .iter()
-                .all(|placement| old.placements.contains(placement));
+            && self.placements.iter().all(|placement| old.placements.contains(placement));
         if self.base_hash != old.base_hash || !is_narrower {
             return;
         }
@@ -177,16 +158,7 @@ impl TransferPlan {
             .zip(&old.transfers)
             .map(|(number, transfer)| ((transfer.source, transfer.last), (number, transfer.first)))
             .collect();
-        for (
-            number,
-            TokenRangePull {
-                first,
-                last,
-                source,
-                ..
-            },
-        ) in self.unfinished.clone()
-        {
+        for (number, TokenRangePull { first, last, source, .. }) in self.unfinished.clone() {
             if old.sources.get(&source) != self.sources.get(&source) {
                 continue;
             }
@@ -198,10 +170,8 @@ impl TransferPlan {
                     break;
                 }
                 if old.unfinished.contains_key(&earlier) {
-                    if let Some(cursor) = old
-                        .cursors
-                        .get(&earlier)
-                        .filter(|at| first <= token_of_store_key(at))
+                    if let Some(cursor) =
+                        old.cursors.get(&earlier).filter(|at| first <= token_of_store_key(at))
                     {
                         self.advance_cursor(
                             number,
@@ -222,11 +192,8 @@ impl TransferPlan {
             }
         }
         self.lacks_checkpoint = self.tokens_done > 0;
-        self.meter = ProgressMeter::new(
-            cluster.now.mono,
-            old.meter.bytes_done(),
-            self.millionths_done(),
-        );
+        self.meter =
+            ProgressMeter::new(cluster.now.mono, old.meter.bytes_done(), self.millionths_done());
     }
 
     /// Restores the checkpoint's cursors that are still valid.
@@ -247,11 +214,8 @@ impl TransferPlan {
                 self.advance_cursor(*number, (!cursor.is_empty()).then(|| cursor.clone()));
             }
         }
-        self.meter = ProgressMeter::new(
-            cluster.now.mono,
-            checkpoint.received_bytes,
-            self.millionths_done(),
-        );
+        self.meter =
+            ProgressMeter::new(cluster.now.mono, checkpoint.received_bytes, self.millionths_done());
     }
 }
 

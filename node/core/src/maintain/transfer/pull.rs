@@ -82,8 +82,7 @@ impl PullOp {
         cursor: Option<Bytes>,
     ) -> Self {
         if cursor.is_some() {
-            cx.out
-                .emit_event(Event::Covered(CoveragePoint::TransferResumed));
+            cx.out.emit_event(Event::Covered(CoveragePoint::TransferResumed));
         }
         let start = cursor.unwrap_or_else(|| RecordKey::token_lower_bound(range.first).store_key());
         let remaining = StoreRange::up_to_token_inclusive(start, range.last);
@@ -115,11 +114,8 @@ impl PullOp {
 
     /// Returns why the last attempt failed, or else the step that is in progress.
     pub(super) fn stall_cause(&self) -> StallCause {
-        let step = if self.pages.is_empty() {
-            self.fetcher.stall_cause()
-        } else {
-            StallCause::OwnDisk
-        };
+        let step =
+            if self.pages.is_empty() { self.fetcher.stall_cause() } else { StallCause::OwnDisk };
         self.fetcher.failure.or(self.merger.failure).unwrap_or(step)
     }
 
@@ -127,9 +123,7 @@ impl PullOp {
     fn advance(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         let now = cx.now.mono;
         self.apply_fetched_pages(cx);
-        self.next_timeout = self
-            .gc_epoch_retry_at
-            .unwrap_or(now + cx.limits.timeout_max);
+        self.next_timeout = self.gc_epoch_retry_at.unwrap_or(now + cx.limits.timeout_max);
         let is_fetched = self.fetcher.is_complete();
         if self.pages.len() >= BUFFERED_PAGES_MAX || is_fetched && !self.pages.is_empty() {
             return self.wait_for_next_timeout();
@@ -137,8 +131,7 @@ impl PullOp {
         if self.fetcher.due_at <= now {
             // Finish only after the last page's pause, so that throttling also delays the next transfer.
             if is_fetched {
-                cx.out
-                    .emit_internal_event(InternalEvent::TransferDone(self.handle));
+                cx.out.emit_internal_event(InternalEvent::TransferDone(self.handle));
                 return StepOutcome::Finished;
             }
             self.fetcher.fetch(cx);
@@ -160,10 +153,7 @@ impl PullOp {
             page.gc_epochs
                 .retain(|slot, theirs| cx.replica.gc_epochs.epoch_of_slot(*slot) < *theirs);
             if !page.gc_epochs.is_empty() {
-                if self
-                    .gc_epoch_retry_at
-                    .is_none_or(|until| until <= cx.now.mono)
-                {
+                if self.gc_epoch_retry_at.is_none_or(|until| until <= cx.now.mono) {
                     self.gc_epoch_retry_at = Some(cx.now.mono + RETRY_DELAY);
                     adopt_gc_epochs(cx, page);
                 }
@@ -188,11 +178,7 @@ impl PullOp {
 fn adopt_gc_epochs(cx: &mut Cx<'_>, page: &TransferPage) {
     for (&slot, &gc_epoch) in &page.gc_epochs {
         let body = GcMessage::StaleGcEpoch { slot, gc_epoch };
-        cx.out.send(
-            cx.cluster.me,
-            TrafficClass::Bulk,
-            Message::Gc { id: RpcId(0), body },
-        );
+        cx.out.send(cx.cluster.me, TrafficClass::Bulk, Message::Gc { id: RpcId(0), body });
     }
 }
 
@@ -200,13 +186,9 @@ impl Operation for PullOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> StepOutcome {
         match input {
             Input::Reply(reply) => self.pages.extend(self.fetcher.on_reply(cx, reply)),
-            Input::Notice(LocalWorkResult::ScanPage {
-                io_id,
-                records,
-                more,
-            }) => self
-                .fetcher
-                .on_local_page_scanned(cx, io_id, &records, more),
+            Input::Notice(LocalWorkResult::ScanPage { io_id, records, more }) => {
+                self.fetcher.on_local_page_scanned(cx, io_id, &records, more)
+            }
             Input::Notice(LocalWorkResult::BulkItemDone(_, done)) => {
                 if !self.merger.on_job_done(&done) {
                     return self.wait_for_next_timeout();
@@ -227,9 +209,6 @@ impl Operation for PullOp {
     }
 
     fn operation_flags(&self) -> OperationFlags {
-        OperationFlags {
-            gc_slots: WatchedGcSlots::All,
-            ..OperationFlags::default()
-        }
+        OperationFlags { gc_slots: WatchedGcSlots::All, ..OperationFlags::default() }
     }
 }

@@ -124,10 +124,7 @@ impl TransferQueue {
     ) {
         let directory = cx.replica.data_dir_identity().uuid;
         let mut plan = TransferPlan::new(cx.cluster, reason, transfers);
-        let latest = self
-            .plans
-            .get(&reason)
-            .map(|old| old.checkpoint(cx.cluster.me, directory));
+        let latest = self.plans.get(&reason).map(|old| old.checkpoint(cx.cluster.me, directory));
         if let Some(checkpoint) = latest.as_ref().or(self.stored_checkpoint.as_ref())
             && reason != TransferReason::Refill
         {
@@ -151,10 +148,7 @@ impl TransferQueue {
     /// Forgets the plan for `reason`, and cancels its transfers. Merged records stay.
     pub(crate) fn cancel_plan(&mut self, operations: &mut Operations, reason: TransferReason) {
         self.plans.remove(&reason);
-        for (handle, _) in self
-            .running
-            .extract_if(.., |_, running| running.reason == reason)
-        {
+        for (handle, _) in self.running.extract_if(.., |_, running| running.reason == reason) {
             operations.reschedule_or_remove(handle, StepOutcome::Finished);
         }
     }
@@ -179,17 +173,12 @@ impl TransferQueue {
         {
             store_checkpoint(cx, plan);
         }
-        let Some(plan) = self
-            .plans
-            .get(&reason)
-            .filter(|plan| !plan.unfinished.is_empty())
-        else {
+        let Some(plan) = self.plans.get(&reason).filter(|plan| !plan.unfinished.is_empty()) else {
             return;
         };
         let running = self.running.values().map(|running| running.transfer);
-        let mut active: Vec<_> = running
-            .filter(|transfer| cx.cluster.can_reach(transfer.source))
-            .collect();
+        let mut active: Vec<_> =
+            running.filter(|transfer| cx.cluster.can_reach(transfer.source)).collect();
         let active_max = concurrent_pulls_max(cx);
         for (&number, &transfer) in &plan.unfinished {
             if active.len() >= active_max {
@@ -203,14 +192,7 @@ impl TransferQueue {
             let handle = cx.out.new_op_handle();
             let cursor = plan.cursors.get(&number).cloned();
             operations.register(handle, PullOp::start(cx, handle, reason, transfer, cursor));
-            self.running.insert(
-                handle,
-                ActiveTransfer {
-                    reason,
-                    number,
-                    transfer,
-                },
-            );
+            self.running.insert(handle, ActiveTransfer { reason, number, transfer });
             active.push(transfer);
         }
     }
@@ -247,8 +229,7 @@ impl TransferQueue {
             self.checkpoint_at = now;
             store_checkpoint(cx, plan);
             if !plan.cursors.is_empty() {
-                cx.out
-                    .emit_event(Event::Covered(CoveragePoint::TransferCursorStored));
+                cx.out.emit_event(Event::Covered(CoveragePoint::TransferCursorStored));
             }
         }
     }
@@ -261,9 +242,7 @@ impl TransferQueue {
 
     /// True if there is a plan for `reason`, and all its transfers are complete.
     pub(crate) fn is_complete(&self, reason: TransferReason) -> bool {
-        self.plans
-            .get(&reason)
-            .is_some_and(|plan| plan.remaining_transfer_count() == 0)
+        self.plans.get(&reason).is_some_and(|plan| plan.remaining_transfer_count() == 0)
     }
 
     /// Returns the ranges that a plan's sources reported missing. Available from when all pages are stored
@@ -298,9 +277,7 @@ impl TransferQueue {
         };
         for (number, transfer) in (0..).zip(plan.transfers.clone()) {
             if let Some(missing) = plan.missing.get_mut(&number)
-                && gaps
-                    .iter()
-                    .any(|gap| gap.overlaps(transfer.first, transfer.last))
+                && gaps.iter().any(|gap| gap.overlaps(transfer.first, transfer.last))
                 && std::mem::take(&mut missing.is_incomplete)
             {
                 plan.restart_transfer(number);
@@ -318,8 +295,7 @@ impl TransferQueue {
             return;
         };
         let is_affected = |transfer: TokenRangePull| {
-            gaps.iter()
-                .any(|gap| gap.overlaps(transfer.first, transfer.last))
+            gaps.iter().any(|gap| gap.overlaps(transfer.first, transfer.last))
         };
         for (number, transfer) in (0..).zip(plan.transfers.clone()) {
             if is_affected(transfer) {
@@ -335,21 +311,16 @@ impl TransferQueue {
 
     /// Returns the progress of the plan for `reason`; zeros if there is none.
     pub(crate) fn progress(&self, reason: TransferReason) -> PlanProgress {
-        self.plans
-            .get(&reason)
-            .map_or_else(PlanProgress::default, |plan| PlanProgress {
-                done: plan.transfers.len() - plan.remaining_transfer_count(),
-                total: plan.transfers.len(),
-                bytes: plan.meter.bytes_done(),
-            })
+        self.plans.get(&reason).map_or_else(PlanProgress::default, |plan| PlanProgress {
+            done: plan.transfers.len() - plan.remaining_transfer_count(),
+            total: plan.transfers.len(),
+            bytes: plan.meter.bytes_done(),
+        })
     }
 
     /// Returns bytes done, rate and time left of the plan for `reason`; `None` if it has no transfers.
     pub(crate) fn job_progress(&self, reason: TransferReason, now: Instant) -> Option<JobProgress> {
-        let plan = self
-            .plans
-            .get(&reason)
-            .filter(|plan| !plan.transfers.is_empty())?;
+        let plan = self.plans.get(&reason).filter(|plan| !plan.transfers.is_empty())?;
         Some(plan.meter.progress(now))
     }
 
@@ -403,9 +374,7 @@ impl TransferQueue {
     /// Returns the sources from which the plan for `reason` still has to pull.
     pub(crate) fn remaining_sources(&self, reason: TransferReason) -> BTreeSet<NodeId> {
         let plan = self.plans.get(&reason).into_iter();
-        plan.flat_map(|plan| plan.unfinished.values())
-            .map(|transfer| transfer.source)
-            .collect()
+        plan.flat_map(|plan| plan.unfinished.values()).map(|transfer| transfer.source).collect()
     }
 }
 
@@ -414,8 +383,5 @@ impl TransferQueue {
 fn store_checkpoint(cx: &mut Cx<'_>, plan: &mut TransferPlan) {
     plan.lacks_checkpoint = false;
     let checkpoint = plan.checkpoint(cx.cluster.me, cx.replica.data_dir_identity().uuid);
-    cx.out.persist_node_state(
-        vec![checkpoint.to_store_write()],
-        AfterPersistAction::Nothing,
-    );
+    cx.out.persist_node_state(vec![checkpoint.to_store_write()], AfterPersistAction::Nothing);
 }

@@ -67,10 +67,7 @@ pub(crate) fn describe_stalled_plans(
         } else {
             return None;
         };
-        Some(format!(
-            "the {job} on {} waits for {awaited}",
-            cluster.node_name(cluster.me)
-        ))
+        Some(format!("the {job} on {} waits for {awaited}", cluster.node_name(cluster.me)))
     });
     sentences.collect()
 }

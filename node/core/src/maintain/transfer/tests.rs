@@ -38,11 +38,7 @@ const SOURCE_WRITER: u8 = 9;
 const MID_TOKEN: u64 = 1 << 59;
 
 fn key(fixture: &Fixture, token: u64) -> RecordKey {
-    RecordKey::new(
-        token,
-        fixture.record_key("").bucket,
-        token.to_string().into(),
-    )
+    RecordKey::new(token, fixture.record_key("").bucket, token.to_string().into())
 }
 
 fn row_by_writer(fixture: &Fixture, token: u64, writer: u8, value: &str) -> Row {
@@ -51,13 +47,7 @@ fn row_by_writer(fixture: &Fixture, token: u64, writer: u8, value: &str) -> Row 
         &key,
         encoded_record(
             &key,
-            put(
-                None,
-                &mut dot_allocator(writer),
-                writer.into(),
-                &[],
-                Some(value),
-            ),
+            put(None, &mut dot_allocator(writer), writer.into(), &[], Some(value)),
         ),
     )
 }
@@ -67,18 +57,8 @@ fn set_directory(fixture: &mut Fixture, voter: ConfigVoter) {
 }
 
 fn suspend(fixture: &mut Fixture) {
-    set_directory(
-        fixture,
-        ConfigVoter {
-            node: node_id(1),
-            uuid: NodeUuid::new(99),
-        },
-    );
-    fixture.adopt_config(
-        &fixture
-            .config()
-            .with_suspended_members(&[node_id(1)], String::new()),
-    );
+    set_directory(fixture, ConfigVoter { node: node_id(1), uuid: NodeUuid::new(99) });
+    fixture.adopt_config(&fixture.config().with_suspended_members(&[node_id(1)], String::new()));
 }
 
 /// Returns a node that is rebuilt, and its first request for the first range.
@@ -140,11 +120,7 @@ fn sibling_counts(fixture: &Fixture) -> Vec<usize> {
         let record = format::decode(&RecordKey::parse_store_key(&key).unwrap(), &bytes).unwrap();
         record.version_set.siblings().count()
     };
-    fixture
-        .table_contents(Table::Objects)
-        .into_iter()
-        .map(count)
-        .collect()
+    fixture.table_contents(Table::Objects).into_iter().map(count).collect()
 }
 
 /// Calls [`respond`], and returns the number of point reads and record writes that this causes.
@@ -182,18 +158,11 @@ fn transfer_batch_stores_merkle_leaf_hash() {
     fixture.advance_ms(10_000);
     respond(&mut fixture, &pull, 3..5);
     let stored = fixture.table_contents(Table::Trees);
-    let mut items = stored
-        .iter()
-        .filter_map(|(key, value)| merkle_format::parse_tree_row(key, value));
+    let mut items =
+        stored.iter().filter_map(|(key, value)| merkle_format::parse_tree_row(key, value));
     assert!(items.any(|item| matches!(item, TreeRow::Leaf(0, hashes) if !hashes.is_empty())));
     let records = fixture.table_contents(Table::Objects);
-    assert_eq!(
-        fixture
-            .node
-            .state_view()
-            .audit_stored_merkle_tree(&records, stored),
-        None
-    );
+    assert_eq!(fixture.node.state_view().audit_stored_merkle_tree(&records, stored), None);
 }
 
 #[test]
@@ -223,10 +192,7 @@ fn transfer_prefetches_one_page() {
     fixture.advance_ms(500);
     assert!(sent_pull(&mut fixture).is_none());
     fixture.release_disk_completions();
-    assert_eq!(
-        *next_pull(&mut fixture).request.keys.token_range().start(),
-        4
-    );
+    assert_eq!(*next_pull(&mut fixture).request.keys.token_range().start(), 4);
 }
 
 /// The source must throttle too, because the receiver may have no clients whose latency it could measure.
@@ -239,10 +205,7 @@ fn receiver_pauses_transfer_when_source_asks_it_to_slow_down() {
         let row = row_by_writer(&fixture, 2, SOURCE_WRITER, "theirs");
         let mut page = fixture.page_with_current_gc_epochs(vec![row.clone()]);
         page.last_key = Some(row.key);
-        if let Some(PageExtra::Transfer {
-            time_share: share, ..
-        }) = &mut page.extra
-        {
+        if let Some(PageExtra::Transfer { time_share: share, .. }) = &mut page.extra {
             *share = granted;
         }
         fixture.receive_peer_page(&pull, Ok(page));
@@ -259,17 +222,8 @@ fn transfer_source_under_client_load_asks_receiver_to_slow_down() {
     }
     let (_, mut pull) = start_rebuild();
     pull.request.keys = StoreRange::default();
-    let extra = fixture
-        .serve_range_read_locally(&pull.request)
-        .unwrap()
-        .extra;
-    assert!(matches!(
-        extra,
-        Some(PageExtra::Transfer {
-            time_share: ..=500,
-            ..
-        })
-    ));
+    let extra = fixture.serve_range_read_locally(&pull.request).unwrap().extra;
+    assert!(matches!(extra, Some(PageExtra::Transfer { time_share: ..=500, .. })));
 }
 
 #[test]
@@ -288,9 +242,7 @@ fn key_written_during_scan_is_not_assumed_absent() {
     let keys = [1, 2].map(|token| key(&fixture, token));
     let replica = &mut fixture.node.shared.replica;
     let tracker = replica.track_writes_in_range(StoreRange::default());
-    replica
-        .range_trackers
-        .on_range_scanned(&tracker, &StoreRange::default(), &[]);
+    replica.range_trackers.on_range_scanned(&tracker, &StoreRange::default(), &[]);
     assert_eq!(
         keys.map(|key| replica.range_trackers.is_certainly_absent(
             &tracker,
@@ -334,11 +286,7 @@ fn transfer_keeps_concurrent_writes_when_there_are_too_many_to_track() {
 #[test]
 fn keys_in_lost_range_are_not_assumed_absent() {
     let (mut fixture, pull) = start_rebuild();
-    fixture.node.handle_lost_token_ranges(vec![LostTokenRange {
-        first: 2,
-        last: 2,
-        bucket: None,
-    }]);
+    fixture.node.handle_lost_token_ranges(vec![LostTokenRange { first: 2, last: 2, bucket: None }]);
     assert_eq!(count_store_io(&mut fixture, &pull, 1..4).0, 1);
 }
 
@@ -370,11 +318,8 @@ fn transfer_plan_skips_placements_without_buckets() {
 
 fn progress(fixture: &Fixture) -> (u64, u32) {
     let transfers = &fixture.node.components.rebalance.transfers;
-    let JobProgress {
-        bytes, millionths, ..
-    } = transfers
-        .job_progress(TransferReason::Rebuild, fixture.now.mono)
-        .unwrap();
+    let JobProgress { bytes, millionths, .. } =
+        transfers.job_progress(TransferReason::Rebuild, fixture.now.mono).unwrap();
     (bytes, millionths)
 }
 
@@ -392,11 +337,8 @@ fn stall_report(fixture: &mut Fixture, respond: impl Fn(&mut Fixture, &SentRange
 #[test]
 fn stalled_rebuild_reports_cause_and_no_eta() {
     let (mut fixture, _) = start_partial_rebuild();
-    let time_left = |fixture: &Fixture| {
-        fixture.node.state_view().status().jobs[0]
-            .progress
-            .seconds_left
-    };
+    let time_left =
+        |fixture: &Fixture| fixture.node.state_view().status().jobs[0].progress.seconds_left;
     assert!(time_left(&fixture).is_some());
     for (rejection, expected) in [
         (Some(PageRejection::Busy), "too many concurrent"),
@@ -423,10 +365,7 @@ fn stalled_rebuild_reports_cause_and_no_eta() {
     assert!(report.contains("n3, which is unreachable"), "{report}");
     fixture.adopt_config(&ring_change_config(&fixture.config(), &[1, 2, 3, 4]));
     let report = stall_report(&mut fixture, |_, _| {});
-    assert!(
-        report.contains("waits for the ring change to end"),
-        "{report}"
-    );
+    assert!(report.contains("waits for the ring change to end"), "{report}");
 }
 
 /// Returns a node that has stored half of the first range and a checkpoint, and its next request.
@@ -435,10 +374,7 @@ fn start_partial_rebuild() -> (Fixture, SentRangeRead) {
     fixture.advance_ms(1_000);
     respond(&mut fixture, &pull, MID_TOKEN..MID_TOKEN + 1);
     let pull = next_pull(&mut fixture);
-    assert_eq!(
-        pull.request.keys.start,
-        store_key_successor(&key(&fixture, MID_TOKEN).store_key())
-    );
+    assert_eq!(pull.request.keys.start, store_key_successor(&key(&fixture, MID_TOKEN).store_key()));
     (fixture, pull)
 }
 
@@ -479,13 +415,7 @@ fn transfer_cursor_stays_before_page_rejected_by_full_disk() {
 #[test]
 fn transfer_restarts_when_source_directory_changes() {
     let (mut fixture, pull) = start_partial_rebuild();
-    set_directory(
-        &mut fixture,
-        ConfigVoter {
-            node: pull.to,
-            uuid: NodeUuid::new(77),
-        },
-    );
+    set_directory(&mut fixture, ConfigVoter { node: pull.to, uuid: NodeUuid::new(77) });
     assert_eq!(restart(&mut fixture), 0);
 }
 
@@ -509,13 +439,8 @@ fn toggle_bucket(fixture: &mut Fixture) {
     let config = fixture.config();
     let mut catalogue = fixture.node.shared.cluster.catalogue.clone();
     if catalogue.drop_bucket("junk").is_err() {
-        let options = BucketOptions {
-            n: Some(1),
-            ..BucketOptions::default()
-        };
-        catalogue
-            .create(node_id(2), "junk", &options, &config.ring)
-            .unwrap();
+        let options = BucketOptions { n: Some(1), ..BucketOptions::default() };
+        catalogue.create(node_id(2), "junk", &options, &config.ring).unwrap();
     }
     fixture.adopt_config(&config.with_buckets(catalogue.to_bytes().into(), config.note.clone()));
 }
@@ -547,18 +472,12 @@ fn rebuild_resumes_without_gaps_after_placement_is_dropped() {
     fixture.restart();
     fixture.advance_ms(300);
     let pulled = fixture.reply_to_transfer_requests(&[]);
-    assert!(
-        pulled.contains(&(slow.unwrap(), 7..=2 * MID_TOKEN - 1)),
-        "{pulled:?}"
-    );
+    assert!(pulled.contains(&(slow.unwrap(), 7..=2 * MID_TOKEN - 1)), "{pulled:?}");
     assert!(pulled.len() < 2 * 16);
     done.extend(pulled);
     for source in [node_id(2), node_id(3)] {
         for token in (0..64).map(|partition| (partition << 58) + 8) {
-            assert!(
-                done.iter()
-                    .any(|(from, range)| *from == source && range.contains(&token))
-            );
+            assert!(done.iter().any(|(from, range)| *from == source && range.contains(&token)));
         }
     }
 }
@@ -570,10 +489,8 @@ fn ring_change_resumes_exactly_after_bucket_drop_and_restart() {
     fixture.adopt_config(&ring_change_config(&fixture.config(), &[1, 2]));
     let planned =
         plan::plan_ring_change_transfers(&fixture.config(), node_id(1), &[Placement::new(3)]);
-    let mut missing: Vec<_> = planned
-        .iter()
-        .map(|one| (one.source, one.first..=one.last))
-        .collect();
+    let mut missing: Vec<_> =
+        planned.iter().map(|one| (one.source, one.first..=one.last)).collect();
     for _ in 0..3 {
         for pull in fixture.take_range_reads() {
             missing.retain(|range| *range != (pull.to, pull.request.keys.token_range()));

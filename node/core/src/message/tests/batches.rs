@@ -39,10 +39,7 @@ fn write_of(bytes: usize) -> Message {
 
 #[test]
 fn batched_messages_round_trip_in_order() {
-    let sent: Vec<_> = samples()
-        .into_iter()
-        .flat_map(|sample| [write_of(1), sample])
-        .collect();
+    let sent: Vec<_> = samples().into_iter().flat_map(|sample| [write_of(1), sample]).collect();
     let frames = frames(sent.clone());
     let arrived = frames.iter().flat_map(|frame| decode_frame(frame).unwrap());
     assert_eq!(arrived.collect::<Vec<_>>(), sent);
@@ -56,21 +53,14 @@ fn batches_match_golden_bytes() {
             bodies.extend_from_slice(&frame.body);
         }
     }
-    assert_eq!(
-        crc32c::crc32c(&bodies),
-        0xb8a9_ee55,
-        "the protocol has changed"
-    );
+    assert_eq!(crc32c::crc32c(&bodies), 0xb8a9_ee55, "the protocol has changed");
 }
 
 #[test]
 fn batch_frame_respects_message_and_byte_limits() {
     let counts = |sizes: &[usize]| -> Vec<usize> {
         let frames = frames(sizes.iter().copied().map(write_of));
-        frames
-            .iter()
-            .map(|frame| decode_frame(frame).unwrap().len())
-            .collect()
+        frames.iter().map(|frame| decode_frame(frame).unwrap().len()).collect()
     };
     assert_eq!(counts(&[200; MESSAGES_MAX + 2]), [MESSAGES_MAX, 2]);
     assert_eq!(counts(&[30_000; 5]), [2, 2, 1]);

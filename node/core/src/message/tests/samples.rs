@@ -56,15 +56,8 @@ const RECORD: Bytes = Bytes::from_static(b"\x00record");
 /// Returns all samples, in the order of `golden.txt`.
 pub(super) fn samples() -> Vec<Message> {
     let heartbeats = vec![
-        Message::Heartbeat {
-            id: ID,
-            addresses: [].into(),
-        },
-        Message::HeartbeatResponse {
-            id: ID,
-            wall_ms: 7,
-            addresses: [].into(),
-        },
+        Message::Heartbeat { id: ID, addresses: [].into() },
+        Message::HeartbeatResponse { id: ID, wall_ms: 7, addresses: [].into() },
     ];
     [
         replication(),
@@ -84,9 +77,7 @@ pub(super) fn samples() -> Vec<Message> {
         wide_leaves_and_compaction(),
         range_read::requests(),
         range_read::pages(),
-        vec![Message::Redis {
-            note: Bytes::from_static(b"note"),
-        }],
+        vec![Message::Redis { note: Bytes::from_static(b"note") }],
         vec![Message::Load(Box::new(ClientTrafficReport {
             second: 1,
             reads: 2,
@@ -119,17 +110,9 @@ fn wide_leaves_and_compaction() -> Vec<Message> {
         digest: 6,
         action: GcAction::CompactCounter(Box::new(base)),
     }];
-    let body = GcMessage::Vote {
-        epoch,
-        slot: 1,
-        candidates,
-        is_second_vote: true,
-    };
+    let body = GcMessage::Vote { epoch, slot: 1, candidates, is_second_vote: true };
     let walks = walks.map(|body| Message::Tree { id: ID, body });
-    walks
-        .into_iter()
-        .chain([Message::Gc { id: ID, body }])
-        .collect()
+    walks.into_iter().chain([Message::Gc { id: ID, body }]).collect()
 }
 
 fn key(token: u64) -> RecordKey {
@@ -169,11 +152,7 @@ fn digest_reads() -> [Message; 2] {
     let ask = Message::Fetch {
         id: ID,
         epoch: RingEpoch::FIRST,
-        request: Fetch {
-            key: key(3),
-            digest_threshold: Some(4_096),
-            cached_hash: None,
-        },
+        request: Fetch { key: key(3), digest_threshold: Some(4_096), cached_hash: None },
     };
     let response = Message::Fetched {
         id: ID,
@@ -195,11 +174,8 @@ fn replication() -> Vec<Message> {
         WriteAck::Overloaded(Limit::StoreQueueBytes),
         WriteAck::Failed("poisoned".to_owned()),
     ];
-    let states = [
-        ReplicaKeyState::Absent,
-        ReplicaKeyState::Present(RECORD),
-        ReplicaKeyState::Unreadable,
-    ];
+    let states =
+        [ReplicaKeyState::Absent, ReplicaKeyState::Present(RECORD), ReplicaKeyState::Unreadable];
     let mut all = vec![
         Message::Relay(Box::new(RelayedReplicate {
             coordinator: NodeId::new(1),
@@ -220,11 +196,7 @@ fn replication() -> Vec<Message> {
         Message::Fetch {
             id: ID,
             epoch: RingEpoch::FIRST,
-            request: Fetch {
-                key: key(3),
-                digest_threshold: None,
-                cached_hash: None,
-            },
+            request: Fetch { key: key(3), digest_threshold: None, cached_hash: None },
         },
     ];
     all.extend(verdicts.map(|verdict| Message::Replicated { id: ID, verdict }));
@@ -243,18 +215,11 @@ fn replication() -> Vec<Message> {
 
 fn deltas_and_cached_reads() -> [Message; 3] {
     [
-        Message::BaseMissing {
-            id: ID,
-            key: key(3),
-        },
+        Message::BaseMissing { id: ID, key: key(3) },
         Message::Fetch {
             id: ID,
             epoch: RingEpoch::FIRST,
-            request: Fetch {
-                key: key(3),
-                digest_threshold: None,
-                cached_hash: Some(7),
-            },
+            request: Fetch { key: key(3), digest_threshold: None, cached_hash: Some(7) },
         },
         Message::Fetched {
             id: ID,
@@ -273,11 +238,7 @@ fn forwarding_and_status() -> Vec<Message> {
     let error = ErrorBody::new(ErrorCode::Conflict, "no");
     let report = Message::StatusReport {
         id: ID,
-        status: Box::new(NodeStatus {
-            name: "n1".to_owned(),
-            weight: 4,
-            ..NodeStatus::default()
-        }),
+        status: Box::new(NodeStatus { name: "n1".to_owned(), weight: 4, ..NodeStatus::default() }),
     };
     vec![
         Message::Forward(ForwardRequest {
@@ -290,34 +251,18 @@ fn forwarding_and_status() -> Vec<Message> {
             gc_epoch: GcEpoch::ZERO,
             trace: None,
         }),
-        Message::Forwarded {
-            id: ID,
-            response: Response::Error(error),
-        },
-        Message::Members {
-            members: Bytes::from_static(b"members"),
-        },
+        Message::Forwarded { id: ID, response: Response::Error(error) },
+        Message::Members { members: Bytes::from_static(b"members") },
         Message::Status { id: ID },
         report,
     ]
 }
 
 fn gossip() -> Vec<Message> {
-    let message = |kind, updates| {
-        Message::Gossip(Gossip {
-            kind,
-            me: update(1, MemberState::Up),
-            updates,
-        })
-    };
-    let request = MessageKind::PingRequest {
-        number: 8,
-        target: NodeId::new(2),
-    };
-    let page = MessageKind::Push {
-        first: NodeId::new(1),
-        last: NodeId::new(9),
-    };
+    let message =
+        |kind, updates| Message::Gossip(Gossip { kind, me: update(1, MemberState::Up), updates });
+    let request = MessageKind::PingRequest { number: 8, target: NodeId::new(2) };
+    let page = MessageKind::Push { first: NodeId::new(1), last: NodeId::new(9) };
     vec![
         message(MessageKind::Ping(8), Vec::new()),
         message(MessageKind::Ack(8), vec![update(2, MemberState::Suspect)]),
@@ -329,16 +274,11 @@ fn gossip() -> Vec<Message> {
 }
 
 fn announcements() -> Vec<Message> {
-    let incarnations = IncarnationHistory::default()
-        .with_next_incarnation(0x11)
-        .with_next_incarnation(0x22);
+    let incarnations =
+        IncarnationHistory::default().with_next_incarnation(0x11).with_next_incarnation(0x22);
     let uuid = NodeUuid::new(0xabcd);
     let boot = 2;
-    let announcement = DataDirAnnouncement {
-        uuid,
-        boot,
-        incarnations,
-    };
+    let announcement = DataDirAnnouncement { uuid, boot, incarnations };
     let known = KnownIncarnation {
         node: NodeId::new(3),
         uuid: NodeUuid::new(0xef),
@@ -374,11 +314,7 @@ fn announcements() -> Vec<Message> {
 }
 
 pub(super) fn record_key() -> RecordKey {
-    RecordKey {
-        token: u64::MAX,
-        bucket: BucketId(1),
-        key: KEY,
-    }
+    RecordKey { token: u64::MAX, bucket: BucketId(1), key: KEY }
 }
 
 fn report() -> PeerSyncReport {
@@ -398,16 +334,10 @@ fn report() -> PeerSyncReport {
 
 fn gc() -> Vec<Message> {
     let epoch = RingEpoch::FIRST;
-    let record_key = RecordKey {
-        token: u64::MAX,
-        bucket: BucketId(1),
-        key: Bytes::from_static(b"key"),
-    };
-    let candidate = |action| Candidate {
-        record_key: record_key.clone(),
-        digest: 1 << 64 | 2,
-        action,
-    };
+    let record_key =
+        RecordKey { token: u64::MAX, bucket: BucketId(1), key: Bytes::from_static(b"key") };
+    let candidate =
+        |action| Candidate { record_key: record_key.clone(), digest: 1 << 64 | 2, action };
     let slot = 255;
     let gc_epoch = GcEpoch::new(1 << 32);
     let bodies = [
@@ -417,25 +347,10 @@ fn gc() -> Vec<Message> {
             slot,
             candidates: vec![candidate(GcAction::Purge), candidate(GcAction::PruneVector)],
         },
-        GcMessage::Voted {
-            readiness: GcReadiness::Ready,
-            gc_epoch,
-            agreed: vec![true, false],
-        },
-        GcMessage::Fence {
-            epoch,
-            slot,
-            gc_epoch,
-        },
-        GcMessage::Fenced {
-            readiness: GcReadiness::HasHints,
-        },
-        GcMessage::Commit {
-            epoch,
-            slot,
-            gc_epoch,
-            candidates: vec![candidate(GcAction::Purge)],
-        },
+        GcMessage::Voted { readiness: GcReadiness::Ready, gc_epoch, agreed: vec![true, false] },
+        GcMessage::Fence { epoch, slot, gc_epoch },
+        GcMessage::Fenced { readiness: GcReadiness::HasHints },
+        GcMessage::Commit { epoch, slot, gc_epoch, candidates: vec![candidate(GcAction::Purge)] },
         GcMessage::Committed { done: 1 },
         GcMessage::StaleGcEpoch { slot, gc_epoch },
     ];
@@ -457,29 +372,18 @@ fn handoff() -> Vec<Message> {
     let mut vector = VersionVector::new();
     vector.insert(Dot { actor, n: 5 });
     let verdict = WriteAck::Durable;
-    let reply = HandoffReceipt {
-        verdicts: vec![(verdict, vector)],
-        time_share: 250,
-    };
+    let reply = HandoffReceipt { verdicts: vec![(verdict, vector)], time_share: 250 };
     let epoch = RingEpoch::new(1);
     let id = ID;
-    vec![
-        Message::Handoff { id, epoch, request },
-        Message::Receipt { id, reply },
-    ]
+    vec![Message::Handoff { id, epoch, request }, Message::Receipt { id, reply }]
 }
 
 fn hint() -> Vec<Message> {
     let key = RecordKey::new(u64::MAX, BucketId(1), "key".into());
     let epoch = RingEpoch::new(1);
     let owner = NodeId::new(2);
-    let totals = HintTotals {
-        count: 3,
-        bytes: 4,
-        oldest_ms: 5,
-        per_minute: 6,
-        last_error: "t".to_owned(),
-    };
+    let totals =
+        HintTotals { count: 3, bytes: 4, oldest_ms: 5, per_minute: 6, last_error: "t".to_owned() };
     let bodies = vec![
         HintMessage::Store {
             epoch,
@@ -495,10 +399,7 @@ fn hint() -> Vec<Message> {
             gc_epoch: GcEpoch::new(9),
         }),
         HintMessage::Count,
-        HintMessage::Counted(HintCounts {
-            complete: false,
-            by_owner: vec![(owner, totals)],
-        }),
+        HintMessage::Counted(HintCounts { complete: false, by_owner: vec![(owner, totals)] }),
     ];
     let id = ID;
     let message = |body| Message::Hint { id, body };
@@ -560,23 +461,13 @@ fn maintenance() -> Vec<Message> {
         MaintenanceMessage::Losses(<_>::default()),
     ];
     let id = ID;
-    bodies
-        .map(|body| Message::Maintenance { id, body })
-        .to_vec()
+    bodies.map(|body| Message::Maintenance { id, body }).to_vec()
 }
 
 fn ring() -> Vec<Message> {
     let epoch = RingEpoch::new(7);
-    let ballot = |round| Ballot {
-        round,
-        uuid: 1 << 64 | 2,
-        boot: 3,
-    };
-    let voted = |vote| RingMessage::Voted {
-        epoch,
-        ballot: ballot(4),
-        vote,
-    };
+    let ballot = |round| Ballot { round, uuid: 1 << 64 | 2, boot: 3 };
+    let voted = |vote| RingMessage::Voted { epoch, ballot: ballot(4), vote };
     let progress = RingChangeProgress {
         epoch: 7,
         uuid: 1 << 64 | 2,
@@ -595,15 +486,8 @@ fn ring() -> Vec<Message> {
         stall: None,
     };
     let messages = [
-        RingMessage::Prepare {
-            epoch,
-            ballot: ballot(4),
-        },
-        RingMessage::Propose {
-            epoch,
-            ballot: ballot(4),
-            value: VALUE,
-        },
+        RingMessage::Prepare { epoch, ballot: ballot(4) },
+        RingMessage::Propose { epoch, ballot: ballot(4), value: VALUE },
         voted(Vote::Promise(None)),
         voted(Vote::Promise(Some((ballot(3), VALUE)))),
         voted(Vote::Accepted),
@@ -619,9 +503,7 @@ fn ring() -> Vec<Message> {
         RingMessage::StagedAck(9),
     ];
     let id = ID;
-    messages
-        .map(|message| Message::Ring { id, message })
-        .to_vec()
+    messages.map(|message| Message::Ring { id, message }).to_vec()
 }
 
 fn strong() -> Vec<Message> {
@@ -631,34 +513,19 @@ fn strong() -> Vec<Message> {
 
     let round = Round {
         sequence: HlcTimestamp::new(7 << 32 | 1),
-        actor: Actor {
-            uuid: NodeUuid::new(1 << 64 | 2),
-            epoch: 3,
-        },
+        actor: Actor { uuid: NodeUuid::new(1 << 64 | 2), epoch: 3 },
     };
     let requests = [
-        StrongRequest::Prepare {
-            key: key.clone(),
-            round,
-        },
-        StrongRequest::Accept {
-            key,
-            record: record.clone(),
-            gc_epoch: GcEpoch::new(1 << 32),
-        },
+        StrongRequest::Prepare { key: key.clone(), round },
+        StrongRequest::Accept { key, record: record.clone(), gc_epoch: GcEpoch::new(1 << 32) },
     ];
     let votes = [
-        StrongVote::Promised {
-            record,
-            gc_epoch: GcEpoch::ZERO,
-        },
+        StrongVote::Promised { record, gc_epoch: GcEpoch::ZERO },
         StrongVote::Accepted { round, n: 4 },
         StrongVote::Rejected { promised: round },
     ];
     let id = ID;
-    let mut messages = requests
-        .map(|request| Message::Strong { id, epoch, request })
-        .to_vec();
+    let mut messages = requests.map(|request| Message::Strong { id, epoch, request }).to_vec();
     messages.extend(votes.map(|vote| Message::StrongVoted { id, vote }));
     messages
 }

@@ -53,9 +53,7 @@ pub fn parse_with_field_limit(
 ) -> Result<Object, DocumentParseError> {
     let unicode = str::from_utf8(text).map_err(|error| {
         let byte = error.valid_up_to() + 1;
-        DocumentParseError(format!(
-            "the value is not JSON: invalid UTF-8 at byte {byte}"
-        ))
+        DocumentParseError(format!("the value is not JSON: invalid UTF-8 at byte {byte}"))
     })?;
     let mut reader = Reader {
         text,
@@ -78,9 +76,7 @@ pub fn parse_with_field_limit(
                 Some(b'n') => "null",
                 _ => "a number",
             };
-            Err(DocumentParseError(format!(
-                "the value is {kind}, not a JSON object"
-            )))
+            Err(DocumentParseError(format!("the value is {kind}, not a JSON object")))
         }
         Err(error) => Err(reader.describe_error(&error)),
     }
@@ -137,20 +133,13 @@ impl Reader<'_> {
     }
 
     fn describe_error(&self, error: &serde_json::Error) -> DocumentParseError {
-        let prefix = if error.is_data() {
-            ""
-        } else {
-            "the value is not JSON: "
-        };
+        let prefix = if error.is_data() { "" } else { "the value is not JSON: " };
         let place = json_pointer(self.error_path.iter().rev());
         DocumentParseError(if place.is_empty() {
             format!("{prefix}{error}")
         } else {
             // Truncate the path, so that long field names cannot bloat the message.
-            format!(
-                "{prefix}{error}, in {:?}",
-                &place[..place.floor_char_boundary(256)]
-            )
+            format!("{prefix}{error}, in {:?}", &place[..place.floor_char_boundary(256)])
         })
     }
 }
@@ -220,9 +209,7 @@ impl<'a> Visitor<'a> for TreeBuilder<'_, 'a> {
 
     fn visit_seq<A: SeqAccess<'a>>(self, elements: A) -> Result<Json, A::Error> {
         ArrayTextCopier(self.0).visit_seq(elements)?;
-        Ok(Json::Leaf(
-            mem::take(&mut self.0.array_text).into_boxed_slice().into(),
-        ))
+        Ok(Json::Leaf(mem::take(&mut self.0.array_text).into_boxed_slice().into()))
     }
 }
 

@@ -17,11 +17,7 @@ use super::{
 pub fn conflicts_to_documents(conflicts: &Conflicts) -> Result<Vec<Bytes>, ErrorBody> {
     let mut layers: Vec<Object> = Vec::new();
     for (pointer, values) in conflicts {
-        let path: Vec<_> = pointer
-            .split('/')
-            .skip(1)
-            .map(unescape_pointer_segment)
-            .collect();
+        let path: Vec<_> = pointer.split('/').skip(1).map(unescape_pointer_segment).collect();
         if !pointer.starts_with('/')
             || path.len() > reader::DEPTH_MAX
             || values.iter().any(|value| value.starts_with(b"{"))
@@ -79,10 +75,7 @@ mod tests {
 
     fn layers(fields: &[(&str, &'static str)]) -> Result<Vec<Bytes>, ErrorBody> {
         let fields = fields.iter().map(|&(pointer, values)| {
-            (
-                pointer.to_owned(),
-                values.split(' ').map(Bytes::from).collect(),
-            )
+            (pointer.to_owned(), values.split(' ').map(Bytes::from).collect())
         });
         conflicts_to_documents(&fields.collect())
     }
@@ -90,22 +83,13 @@ mod tests {
     #[test]
     fn conflict_layers_separate_values_of_overlapping_paths() {
         let found = layers(&[("/a", "1.10"), ("/a/b", "2 null"), ("/c~1~01", "[]")]);
-        let expected = [
-            r#"{"a":1.10,"c/~1":[]}"#,
-            r#"{"a":{"b":2}}"#,
-            r#"{"a":{"b":null}}"#,
-        ];
+        let expected = [r#"{"a":1.10,"c/~1":[]}"#, r#"{"a":{"b":2}}"#, r#"{"a":{"b":null}}"#];
         assert_eq!(found.unwrap(), expected);
     }
 
     #[test]
     fn conflict_layers_reject_bad_pointers_and_objects() {
-        for field in [
-            ("", "1"),
-            ("a/b", "1"),
-            ("/a", "{}"),
-            (&"/a".repeat(99), "1"),
-        ] {
+        for field in [("", "1"), ("a/b", "1"), ("/a", "{}"), (&"/a".repeat(99), "1")] {
             assert!(layers(&[field]).is_err(), "{field:?}");
         }
     }

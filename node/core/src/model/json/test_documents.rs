@@ -26,31 +26,17 @@ pub(crate) const RFC_EXAMPLES: &[[&str; 3]] = &[
     [r#"{"a":"b","b":"c"}"#, r#"{"a":null}"#, r#"{"b":"c"}"#],
     [r#"{"a":["b"]}"#, r#"{"a":"c"}"#, r#"{"a":"c"}"#],
     [r#"{"a":"c"}"#, r#"{"a":["b"]}"#, r#"{"a":["b"]}"#],
-    [
-        r#"{"a":{"b":"c"}}"#,
-        r#"{"a":{"b":"d","c":null}}"#,
-        r#"{"a":{"b":"d"}}"#,
-    ],
+    [r#"{"a":{"b":"c"}}"#, r#"{"a":{"b":"d","c":null}}"#, r#"{"a":{"b":"d"}}"#],
     [r#"{"a":[{"b":"c"}]}"#, r#"{"a":[1]}"#, r#"{"a":[1]}"#],
     [r#"{"e":null}"#, r#"{"a":1}"#, r#"{"a":1,"e":null}"#],
     ["{}", r#"{"a":{"bb":{"ccc":null}}}"#, r#"{"a":{"bb":{}}}"#],
     // In the RFC, this target is the array itself. A document can have one only as a field.
-    [
-        r#"{"x":[1,2]}"#,
-        r#"{"x":{"a":"b","c":null}}"#,
-        r#"{"x":{"a":"b"}}"#,
-    ],
+    [r#"{"x":[1,2]}"#, r#"{"x":{"a":"b","c":null}}"#, r#"{"x":{"a":"b"}}"#],
 ];
 
 /// Generates small objects from few field names, so that patches often hit an existing field.
 pub(crate) fn arbitrary_object() -> impl Strategy<Value = Value> {
-    let scalar = select(vec![
-        json!(null),
-        json!(null),
-        json!(1),
-        json!(true),
-        json!("]}, {[\""),
-    ]);
+    let scalar = select(vec![json!(null), json!(null), json!(1), json!(true), json!("]}, {[\"")]);
     arbitrary_object_of(scalar.prop_recursive(4, 24, 3, |inner| {
         prop_oneof![
             1 => vec(inner.clone(), 0..3).prop_map(Value::Array),

@@ -25,13 +25,7 @@ fn merge_patch_matches_rfc_7396_examples() {
 
 #[test]
 fn parse_preserves_scalar_text() {
-    for scalar in [
-        "1.10",
-        "-0",
-        "1E+999",
-        "123456789012345678901234567890",
-        r#"" \u0061\ud800""#,
-    ] {
+    for scalar in ["1.10", "-0", "1E+999", "123456789012345678901234567890", r#"" \u0061\ud800""#] {
         let text =
             format!(r#" {{ "b" : [ {scalar} , {{ "z" : [ ] , "y" : 1 }} ] , "a" : {scalar} }} "#);
         let compact = format!(r#"{{"a":{scalar},"b":[{scalar},{{"z":[],"y":1}}]}}"#);
@@ -45,27 +39,16 @@ fn parse_error_reports_reason_and_position() {
         ("", "not JSON", "line 1 column 0"),
         ("{} x", "not JSON", "line 1 column 4"),
         ("{1:2}", "not JSON", "line 1 column 2"),
-        (
-            "{\"a\":\n{\"b\":x}}",
-            "not JSON",
-            r#"line 2 column 6, in "/a/b""#,
-        ),
+        ("{\"a\":\n{\"b\":x}}", "not JSON", r#"line 2 column 6, in "/a/b""#),
         (r#"{"a":]{}}"#, "not JSON", r#""/a""#),
         ("[{}]", "an array", "not a JSON object"),
         ("null", "null", "not a JSON object"),
         (r#"{"a":1,"\u0061":1}"#, "repeated", r#"column 15, in "/a""#),
-        (
-            r#"{"/~":[0,{"b":1,"\u0062":2}]}"#,
-            "repeated",
-            r#""/~1~0/1/b""#,
-        ),
+        (r#"{"/~":[0,{"b":1,"\u0062":2}]}"#, "repeated", r#""/~1~0/1/b""#),
         (r#"{"a":{"\ud800":1}}"#, "surrogate", r#""/a""#),
     ] {
         let message = parse_error(text);
-        assert!(
-            message.contains(why) && message.ends_with(place),
-            "{text}: {message}"
-        );
+        assert!(message.contains(why) && message.ends_with(place), "{text}: {message}");
     }
     let error = parse(&Bytes::from_static(b"{\"\xff\":1}")).unwrap_err();
     assert!(error.to_string().ends_with("UTF-8 at byte 3"));
@@ -82,19 +65,11 @@ fn parse_enforces_depth_name_and_field_limits() {
     };
     let objects = |n: usize| format!("{}1{}", r#"{"a":"#.repeat(n), "}".repeat(n));
     check(DEPTH_MAX, "deep", &objects);
-    check(DEPTH_MAX - 2, "deep", &|n| {
-        format!(r#"{{"a":[{}]}}"#, objects(n))
-    });
-    check(DEPTH_MAX - 1, "deep", &|n| {
-        format!(r#"{{"a":{}{}}}"#, "[".repeat(n), "]".repeat(n))
-    });
-    check(NAME_BYTES_MAX, "bytes", &|n| {
-        format!(r#"{{"{}":1}}"#, "n".repeat(n))
-    });
+    check(DEPTH_MAX - 2, "deep", &|n| format!(r#"{{"a":[{}]}}"#, objects(n)));
+    check(DEPTH_MAX - 1, "deep", &|n| format!(r#"{{"a":{}{}}}"#, "[".repeat(n), "]".repeat(n)));
+    check(NAME_BYTES_MAX, "bytes", &|n| format!(r#"{{"{}":1}}"#, "n".repeat(n)));
     check(FIELDS_MAX, "fields", &|n| {
-        let inner: Value = (1..n)
-            .map(|name| (name.to_string(), json!([{"a": 1}])))
-            .collect();
+        let inner: Value = (1..n).map(|name| (name.to_string(), json!([{"a": 1}]))).collect();
         json!({"a": inner}).to_string()
     });
 }

@@ -39,11 +39,7 @@ fn overlap(a: &Quorum, b: &Quorum) -> bool {
 #[test]
 fn change_of_n_scales_w_of_bucket_but_not_w_of_request() {
     let nodes: Nodes = (0..8).map(NodeId::new).collect();
-    let bucket = BucketInfo {
-        n: 3,
-        w: 2,
-        ..BucketInfo::default()
-    };
+    let bucket = BucketInfo { n: 3, w: 2, ..BucketInfo::default() };
     for (request_w, needed) in [(None, 3), (Some(2), 2)] {
         let threshold = Threshold::for_write(&bucket, request_w, None);
         let old = Quorum::from_voter_groups(threshold, [(&nodes[..3], 3)]);
@@ -141,10 +137,7 @@ proptest! {
 #[test]
 fn fallbacks_count_towards_w_but_not_pw() {
     let two = nodes(0b110);
-    for usable_fallbacks in [
-        SloppyFallbacks::Replacing(&two),
-        SloppyFallbacks::Spare(&two),
-    ] {
+    for usable_fallbacks in [SloppyFallbacks::Replacing(&two), SloppyFallbacks::Spare(&two)] {
         let short = |threshold| {
             let quorum = quorum(threshold, 0b111, 0);
             let shortfall = quorum.shortfall(in_set(0b001), usable_fallbacks);
@@ -159,9 +152,7 @@ fn fallbacks_count_towards_w_but_not_pw() {
 #[test]
 fn quorum_during_ring_change_is_capped_at_replica_count_of_each_ring() {
     let growing = quorum(Threshold::from_counts(2, 0), 0b001, 0b111);
-    let shortfall = growing
-        .shortfall(in_set(0b001), SloppyFallbacks::NONE)
-        .unwrap();
+    let shortfall = growing.shortfall(in_set(0b001), SloppyFallbacks::NONE).unwrap();
     assert_eq!((shortfall.owners.len(), shortfall.needed), (3, 2));
     assert!(growing.is_met(in_set(0b011)) && !growing.is_met(in_set(0b110)));
     assert_eq!(growing.count_primary_votes(in_set(0b011)), 2);
@@ -170,11 +161,7 @@ fn quorum_during_ring_change_is_capped_at_replica_count_of_each_ring() {
 
 #[test]
 fn quorum_without_owners_is_never_met() {
-    for threshold in [
-        Threshold::from_counts(2, 0),
-        Threshold::Half,
-        Threshold::All,
-    ] {
+    for threshold in [Threshold::from_counts(2, 0), Threshold::Half, Threshold::All] {
         assert!(!quorum(threshold, 0, 0).is_met(in_set(u8::MAX)));
     }
 }

@@ -64,13 +64,7 @@ impl QuorumSettings {
     /// Returns the settings of a bucket.
     #[must_use]
     pub const fn from_bucket(bucket: &BucketInfo) -> Self {
-        Self {
-            n: bucket.n,
-            r: bucket.r,
-            w: bucket.w,
-            pr: bucket.pr,
-            pw: bucket.pw,
-        }
+        Self { n: bucket.n, r: bucket.r, w: bucket.w, pr: bucket.pr, pw: bucket.pw }
     }
 
     /// Gives a bucket these settings.
@@ -133,11 +127,7 @@ impl Threshold {
     /// Returns the threshold for R and PR, or for W and PW.
     #[must_use]
     pub const fn from_counts(total: u8, primaries: u8) -> Self {
-        Self::Count {
-            total,
-            primaries,
-            inherited: None,
-        }
+        Self::Count { total, primaries, inherited: None }
     }
 
     /// Returns the threshold of a read. The bucket supplies the numbers that the request leaves out.
@@ -175,26 +165,13 @@ impl Threshold {
     /// Replaces the numbers inherited from the bucket with `settings`. Numbers set by the request are kept.
     #[must_use]
     pub const fn with_bucket_defaults(mut self, settings: QuorumSettings) -> Self {
-        if let Self::Count {
-            total,
-            primaries,
-            inherited: Some(inherited),
-        } = &mut self
-        {
+        if let Self::Count { total, primaries, inherited: Some(inherited) } = &mut self {
             inherited.settings = settings;
             if inherited.inherits_total {
-                *total = if inherited.is_read {
-                    settings.r
-                } else {
-                    settings.w
-                };
+                *total = if inherited.is_read { settings.r } else { settings.w };
             }
             if inherited.inherits_primaries {
-                *primaries = if inherited.is_read {
-                    settings.pr
-                } else {
-                    settings.pw
-                };
+                *primaries = if inherited.is_read { settings.pr } else { settings.pw };
             }
         }
         self
@@ -213,19 +190,13 @@ impl Threshold {
     }
 
     fn configured_or_majority(bucket: &BucketInfo, configured: Self) -> Self {
-        if mode::bucket_rules(bucket).has_tunable_quorums() {
-            configured
-        } else {
-            Self::Majority
-        }
+        if mode::bucket_rules(bucket).has_tunable_quorums() { configured } else { Self::Majority }
     }
 
     /// Returns this threshold without PR or PW.
     pub(super) fn without_required_primaries(self) -> Self {
         match self {
-            Self::Count {
-                total, inherited, ..
-            } => Self::Count {
+            Self::Count { total, inherited, .. } => Self::Count {
                 total,
                 primaries: 0,
                 inherited: inherited.map(|inherited| InheritedFromBucketFlags {
@@ -241,9 +212,7 @@ impl Threshold {
     #[must_use]
     pub fn overlapping_read_threshold(self) -> Self {
         match self {
-            Self::Count {
-                total, inherited, ..
-            } => {
+            Self::Count { total, inherited, .. } => {
                 let inherited = inherited.filter(|inherited| inherited.inherits_total);
                 Self::Overlapping {
                     w: total,
@@ -257,10 +226,9 @@ impl Threshold {
     /// Resolves the threshold for a site or ring with the given number of `replicas`.
     pub(super) fn for_replica_count(self, replicas: u8) -> Self {
         match self {
-            Self::Count {
-                inherited: Some(inherited),
-                ..
-            } => self.with_bucket_defaults(inherited.settings.scaled_to_replicas(replicas)),
+            Self::Count { inherited: Some(inherited), .. } => {
+                self.with_bucket_defaults(inherited.settings.scaled_to_replicas(replicas))
+            }
             Self::Overlapping { w, bucket_n } => {
                 let unwritten =
                     replicas.saturating_sub(scale_quorum_to_replicas(w, bucket_n, replicas));
@@ -278,9 +246,7 @@ impl Threshold {
     /// no quorum.
     pub(super) fn votes_needed(self, owners: usize) -> usize {
         let requested = match self {
-            Self::Count {
-                total, primaries, ..
-            } => total.max(primaries).into(),
+            Self::Count { total, primaries, .. } => total.max(primaries).into(),
             Self::Majority | Self::Overlapping { .. } => owners / 2 + 1,
             Self::Half => owners.div_ceil(2),
             Self::All => owners,

@@ -77,11 +77,7 @@ impl Context {
         seen_ops.sort_unstable();
         seen_ops.dedup();
         seen_ops.truncate(CONTEXT_OP_IDS_MAX);
-        Self {
-            vector,
-            seen_ops,
-            ..Self::default()
-        }
+        Self { vector, seen_ops, ..Self::default() }
     }
 
     /// Sets the highest last-write-wins timestamp that the writer has read.
@@ -174,9 +170,8 @@ impl ContextMacKey {
         key: &RecordKey,
         sealed: &[u8],
     ) -> Result<Context, InvalidContextError> {
-        let (body, mac) = sealed
-            .split_last_chunk::<MAC_BYTES>()
-            .ok_or(InvalidContextError::NotAuthentic)?;
+        let (body, mac) =
+            sealed.split_last_chunk::<MAC_BYTES>().ok_or(InvalidContextError::NotAuthentic)?;
         let mut reader = Reader::new(body);
         match reader.read_byte() {
             Ok(FORMAT_VERSION) => {}
@@ -205,18 +200,13 @@ impl ContextMacKey {
         });
         hasher.update(body);
         let hash = hasher.finalize();
-        *hash
-            .as_bytes()
-            .first_chunk()
-            .expect("a hash is longer than a MAC")
+        *hash.as_bytes().first_chunk().expect("a hash is longer than a MAC")
     }
 }
 
 /// Returns a hash of 32 bits that is never zero.
 pub(super) fn nonzero_hash32(bytes: &[u8], seed: u64) -> u32 {
-    u32::try_from(xxh3_64_with_seed(bytes, seed) >> 32)
-        .unwrap_or_default()
-        .max(1)
+    u32::try_from(xxh3_64_with_seed(bytes, seed) >> 32).unwrap_or_default().max(1)
 }
 
 fn decode_context_body(mut reader: Reader<'_>) -> Result<Context, Malformed> {
@@ -234,19 +224,11 @@ fn decode_context_body(mut reader: Reader<'_>) -> Result<Context, Malformed> {
     // The optional trailer has no tag. Its length and the version vector determine whether it holds a
     // document's field hashes, a timestamp, or a counter's state.
     let has_fields = reader.remaining() > 8 && !vector.has_placeholder_actor();
-    let fields = has_fields
-        .then(|| FieldHashes::decode_from(&mut reader))
-        .transpose()?;
+    let fields = has_fields.then(|| FieldHashes::decode_from(&mut reader)).transpose()?;
     let (timestamp, counter) = match reader.remaining() {
         0 => (None, None),
-        8 => (
-            Some(HlcTimestamp::new(u64::from_le_bytes(reader.read_array()?))),
-            None,
-        ),
-        _ => (
-            None,
-            Some(Box::new(read_counter_context(&mut reader, &vector)?)),
-        ),
+        8 => (Some(HlcTimestamp::new(u64::from_le_bytes(reader.read_array()?))), None),
+        _ => (None, Some(Box::new(read_counter_context(&mut reader, &vector)?))),
     };
     reader.expect_end()?;
     Ok(Context {
@@ -275,11 +257,7 @@ fn read_counter_context(
         let total = reader.read_signed_varint()?;
         Ok((actor, ShardTotal { n, total }))
     });
-    Ok(CounterCausalContext {
-        shards: shards.collect::<Result<_, _>>()?,
-        voted_round,
-        base_round,
-    })
+    Ok(CounterCausalContext { shards: shards.collect::<Result<_, _>>()?, voted_round, base_round })
 }
 
 /// Compares in constant time, so that the duration does not reveal the first difference.

@@ -20,10 +20,7 @@ pub(crate) struct Malformed;
 /// Appends a varint.
 pub(crate) fn put_varint(out: &mut BytesMut, mut value: u64) {
     while 0x80 <= value {
-        #[expect(
-            clippy::cast_possible_truncation,
-            reason = "the low seven bits are wanted"
-        )]
+        #[expect(clippy::cast_possible_truncation, reason = "the low seven bits are wanted")]
         out.put_u8(value as u8 | 0x80);
         value >>= 7;
     }
@@ -208,10 +205,7 @@ impl<'a> Reader<'a> {
         }
         // Reject a version vector that lists one node UUID in two groups: then either its actors are out of
         // order, or there are fewer distinct UUIDs than groups.
-        let split = entries
-            .windows(2)
-            .filter(|pair| pair[0].0.uuid != pair[1].0.uuid)
-            .count();
+        let split = entries.windows(2).filter(|pair| pair[0].0.uuid != pair[1].0.uuid).count();
         if split + 1 != groups.max(1) {
             return Err(Malformed);
         }
@@ -225,11 +219,7 @@ impl<'a> Reader<'a> {
 
     /// Succeeds if the whole input was read.
     pub(crate) const fn expect_end(&self) -> Result<(), Malformed> {
-        if self.unread.is_empty() {
-            Ok(())
-        } else {
-            Err(Malformed)
-        }
+        if self.unread.is_empty() { Ok(()) } else { Err(Malformed) }
     }
 }
 

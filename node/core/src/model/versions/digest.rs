@@ -29,13 +29,8 @@ pub(crate) fn digest(version_set: &VersionSet) -> u128 {
 /// A client can compute the same digest from the response to a read.
 pub fn key_listing_digest(values: impl IntoIterator<Item: Borrow<Version>>) -> u64 {
     values.into_iter().fold(0, |hash, value| {
-        let Version {
-            dot, expires_at_ms, ..
-        } = value.borrow();
-        hash.wrapping_add(xxh3_64_with_seed(
-            dot.as_bytes(),
-            expires_at_ms.unwrap_or(0),
-        ))
+        let Version { dot, expires_at_ms, .. } = value.borrow();
+        hash.wrapping_add(xxh3_64_with_seed(dot.as_bytes(), expires_at_ms.unwrap_or(0)))
     })
 }
 

@@ -70,10 +70,7 @@ impl OpHash {
     #[cfg(test)]
     pub(crate) const fn new(number: u64) -> Self {
         let writer_and_seq = number.rotate_left(u16::BITS);
-        Self {
-            writer_and_seq,
-            id_hash: 0,
-        }
+        Self { writer_and_seq, id_hash: 0 }
     }
 
     /// Decodes what [`to_bytes`](Self::to_bytes) returned.
@@ -123,10 +120,7 @@ impl OpId {
 
     /// Returns the hash under which a key remembers this id.
     #[must_use]
-    #[expect(
-        clippy::cast_possible_truncation,
-        reason = "any bits of a hash will do"
-    )]
+    #[expect(clippy::cast_possible_truncation, reason = "any bits of a hash will do")]
     pub fn hash(self) -> OpHash {
         let mut out = [0; 24];
         out[..8].copy_from_slice(&self.principal.to_le_bytes());
@@ -140,10 +134,7 @@ impl OpId {
             OpIdParts::UuidV7 { .. } | OpIdParts::Opaque => (whole >> 64) as u64,
         };
         let id_hash = whole as u32;
-        OpHash {
-            writer_and_seq,
-            id_hash,
-        }
+        OpHash { writer_and_seq, id_hash }
     }
 }
 

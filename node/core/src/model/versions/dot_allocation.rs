@@ -52,12 +52,7 @@ impl DotAllocator {
     #[must_use]
     pub fn new(uuid: NodeUuid, lease_start: u64, lease_end: u64) -> Self {
         assert!(lease_start > 0, "epoch zero means none");
-        Self {
-            uuid,
-            boot_epoch: lease_start,
-            next_epoch: lease_start,
-            lease_end,
-        }
+        Self { uuid, boot_epoch: lease_start, next_epoch: lease_start, lease_end }
     }
 
     /// The UUID of the data directory for which this allocator hands out actor epochs.
@@ -147,10 +142,7 @@ impl DotAllocator {
 
     fn allocate_dot_with_new_actor(&mut self) -> Result<Dot, ActorEpochsExhausted> {
         let epoch = self.allocate_actor_epoch()?;
-        let actor = Actor {
-            uuid: self.uuid,
-            epoch,
-        };
+        let actor = Actor { uuid: self.uuid, epoch };
         Ok(Dot { actor, n: 1 })
     }
 }
@@ -194,10 +186,7 @@ impl ClientPutOrDelete {
 
 /// The result of a coordinated write.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "a box would cost each request an allocation"
-)]
+#[expect(clippy::large_enum_variant, reason = "a box would cost each request an allocation")]
 pub enum ClientWriteOutcome {
     /// A new version was created.
     NewVersion {
@@ -260,10 +249,7 @@ pub fn apply_write_given_actor_reason(
     if !write.is_safe_to_reapply() && local.is_some_and(|local| write.op_id_may_be_evicted(local)) {
         return ClientWriteOutcome::TooOld;
     }
-    let fresh = match rule
-        .map(|_| allocator.allocate_dot_with_new_actor())
-        .transpose()
-    {
+    let fresh = match rule.map(|_| allocator.allocate_dot_with_new_actor()).transpose() {
         Ok(fresh) => fresh,
         Err(ActorEpochsExhausted) => return ClientWriteOutcome::LeaseExhausted,
     };
@@ -285,11 +271,7 @@ pub fn apply_write_given_actor_reason(
     } else {
         version_set.add(dot, sibling);
     }
-    ClientWriteOutcome::NewVersion {
-        dot,
-        version_set,
-        rule,
-    }
+    ClientWriteOutcome::NewVersion { dot, version_set, rule }
 }
 
 /// Returns the next dot of the node's current actor. The version vector must cover all dots that this
@@ -375,9 +357,7 @@ pub fn merge_given_actor_reason(
         && !version_set.mode_behavior().has_derived_version_vector()
     {
         assert!(
-            version_set
-                .version_vector()
-                .dominates(local.version_vector()),
+            version_set.version_vector().dominates(local.version_vector()),
             "a merge never lowers a version vector"
         );
     }

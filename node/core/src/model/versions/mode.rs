@@ -100,11 +100,7 @@ impl VersionSet {
 
     /// Returns the state to dispatch on: `self`, unless it has the default mode, as every empty state does.
     pub(super) fn self_or_other_with_known_mode<'a>(&'a self, other: &'a Self) -> &'a Self {
-        if self.mode == ModeState::default() {
-            other
-        } else {
-            self
-        }
+        if self.mode == ModeState::default() { other } else { self }
     }
 
     /// Finishes a state that was just decoded. Returns `None` if it violates an invariant of its mode.
@@ -124,10 +120,9 @@ impl VersionSet {
     pub const fn ordering_timestamp(&self) -> Option<HlcTimestamp> {
         match self.mode {
             ModeState::Siblings | ModeState::Counter(_) | ModeState::Document(_) => None,
-            ModeState::Lww { timestamp }
-            | ModeState::Strong {
-                round: timestamp, ..
-            } => Some(timestamp),
+            ModeState::Lww { timestamp } | ModeState::Strong { round: timestamp, .. } => {
+                Some(timestamp)
+            }
         }
     }
 
@@ -194,15 +189,12 @@ impl VersionSet {
     #[must_use]
     pub fn prunable_actors(&self) -> Vec<Actor> {
         let is_live = |actor: &Actor| {
-            self.mode_behavior()
-                .any_live_dot_matches(self, &|dot| dot.actor == *actor)
+            self.mode_behavior().any_live_dot_matches(self, &|dot| dot.actor == *actor)
         };
         match self.mode_behavior().compaction_kind() {
-            RecordCompactionKind::PruneVector => self
-                .vector
-                .retired_actors()
-                .filter(|actor| !is_live(actor))
-                .collect(),
+            RecordCompactionKind::PruneVector => {
+                self.vector.retired_actors().filter(|actor| !is_live(actor)).collect()
+            }
             RecordCompactionKind::CompactCounter(_) => Vec::new(),
         }
     }

@@ -97,10 +97,7 @@ mod tests {
     fn only_version_vector_entries_of_earlier_processes_count_as_predating_restart() {
         assert!(!actor_predates_restart((7, 3), 7));
         assert!(actor_predates_restart((6, 3), 7));
-        assert!(
-            !actor_predates_restart((0, 0), 7),
-            "`lost_own_writes` handles a missing epoch"
-        );
+        assert!(!actor_predates_restart((0, 0), 7), "`lost_own_writes` handles a missing epoch");
     }
 
     #[test]

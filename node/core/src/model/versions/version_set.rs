@@ -160,15 +160,8 @@ impl VersionSet {
         let covered = siblings.iter().all(|(dot, live)| {
             dot.n > 0 && vector.covers(*dot) && !recent_ops.contains(live.op.hash())
         });
-        let version_set = Self {
-            siblings,
-            vector,
-            recent_ops,
-            mode,
-        };
-        (sorted && covered)
-            .then_some(version_set)?
-            .finish_decoding()
+        let version_set = Self { siblings, vector, recent_ops, mode };
+        (sorted && covered).then_some(version_set)?.finish_decoding()
     }
 
     /// Returns how this record resolves concurrent writes, with the state that only this mode has.
@@ -191,8 +184,7 @@ impl VersionSet {
 
     /// Returns the versions whose values a reader sees at `now_ms`: neither deleted nor expired.
     pub fn live_values(&self, now_ms: u64) -> impl Iterator<Item = (Dot, &Sibling)> + Clone {
-        self.siblings()
-            .filter(move |(_, sibling)| sibling.is_live_value(now_ms))
+        self.siblings().filter(move |(_, sibling)| sibling.is_live_value(now_ms))
     }
 
     /// True if the key has versions, but a reader sees none: all are deleted or expired.
@@ -252,8 +244,7 @@ impl VersionSet {
     #[must_use]
     pub fn may_have_evicted_op(&self, op: OpId, sent_ms: u64) -> bool {
         let op = op.hash();
-        self.mode_behavior()
-            .may_have_evicted_op(self, TimestampedOp { at_ms: sent_ms, op })
+        self.mode_behavior().may_have_evicted_op(self, TimestampedOp { at_ms: sent_ms, op })
     }
 
     /// Looks up an operation that was applied to this key. Returns 32 bits of its request hash, or zero
@@ -261,18 +252,13 @@ impl VersionSet {
     #[must_use]
     pub fn find_applied_op(&self, op: OpId) -> Option<u32> {
         let retried = || Some(self.recent_ops.retried.find(op.hash())?.request_hash);
-        self.mode_behavior()
-            .find_applied_op(self, op)
-            .or_else(retried)
+        self.mode_behavior().find_applied_op(self, op).or_else(retried)
     }
 
     /// Records that the write which has just made this state was a retry. See [`RetriedOps`].
     pub(crate) fn record_write_as_retry(&mut self, op: OpId, request_hash: u64, at_ms: u64) {
-        let entry = RecentOp {
-            op: op.hash(),
-            request_hash: short_request_hash(request_hash),
-            at_ms,
-        };
+        let entry =
+            RecentOp { op: op.hash(), request_hash: short_request_hash(request_hash), at_ms };
         let horizon_ms = self.dedup_horizon_ms();
         self.recent_ops.retried.push(entry, horizon_ms);
     }
@@ -323,9 +309,7 @@ impl VersionSet {
         let has_expired = |one: &Sibling| one.expires_at_ms.is_some() && !one.is_live_value(now_ms);
         // A renewal changes the hash too, but leaves earlier contexts valid.
         let may_be_renewed = !context.vector.dominates(&self.vector)
-            && self
-                .live_values(now_ms)
-                .any(|(_, live)| live.renewed_at_ms > 0);
+            && self.live_values(now_ms).any(|(_, live)| live.renewed_at_ms > 0);
         let is_same = if self.siblings().any(|(_, one)| has_expired(one)) && !may_be_renewed {
             hash == context.values_hash
         } else {
@@ -390,9 +374,7 @@ impl VersionSet {
     /// True if merging the other state would add nothing to this one, apart from operation ids.
     #[must_use]
     pub fn subsumes_state(&self, other: &Self) -> bool {
-        self.self_or_other_with_known_mode(other)
-            .mode_behavior()
-            .subsumes_state(self, other)
+        self.self_or_other_with_known_mode(other).mode_behavior().subsumes_state(self, other)
     }
 
     /// True if this state [includes](Self::subsumes_state) `other`, and has replaced none of its versions.
@@ -403,8 +385,7 @@ impl VersionSet {
     /// True if a replica that reports the version vector `merged` after merging this state has kept all
     /// of it.
     pub(crate) fn is_confirmed_by_replica_ack(&self, merged: &VersionVector) -> bool {
-        self.mode_behavior()
-            .is_confirmed_by_replica_ack(self, merged)
+        self.mode_behavior().is_confirmed_by_replica_ack(self, merged)
     }
 
     /// Returns the state to show a client at `now_ms`, with the expired parts of a counter or document
@@ -459,8 +440,7 @@ impl VersionSet {
         self.recent_ops.dedup_horizon_ms = horizon_ms;
         // Write times may come from a wrong clock, so age out only the ids that a coordinator already has.
         let proven_ms = horizon_ms.saturating_add(WRITER_RETENTION_MS + 1);
-        self.recent_ops
-            .flush_tail_and_evict_if_due(self.last_write_ms().min(proven_ms));
+        self.recent_ops.flush_tail_and_evict_if_due(self.last_write_ms().min(proven_ms));
         changed
     }
 
@@ -474,10 +454,7 @@ impl VersionSet {
     /// [`prunable_actors`](Self::prunable_actors).
     #[must_use]
     pub fn with_pruned_vector(&self) -> Self {
-        Self {
-            vector: self.vector.without_actors(&self.prunable_actors()),
-            ..self.clone()
-        }
+        Self { vector: self.vector.without_actors(&self.prunable_actors()), ..self.clone() }
     }
 
     /// Returns the latest of all times in this state, in Unix milliseconds: the write and expiry times
@@ -489,11 +466,7 @@ impl VersionSet {
             sibling.written_at_ms.max(expires)
         });
         let recent = self.superseded_ops().map(|entry| entry.at_ms);
-        written
-            .chain(recent)
-            .chain(self.mode_behavior().modified_at_ms())
-            .max()
-            .unwrap_or(0)
+        written.chain(recent).chain(self.mode_behavior().modified_at_ms()).max().unwrap_or(0)
     }
 
     /// True if there are versions, and none has a value: all are tombstones or expired.
@@ -546,9 +519,7 @@ impl VersionSet {
         now_ms: u64,
     ) {
         self.recent_ops.evict_expired(now_ms);
-        let at_ms = self
-            .recent_ops
-            .timestamp_for_superseded_ops(issued_ms, now_ms);
+        let at_ms = self.recent_ops.timestamp_for_superseded_ops(issued_ms, now_ms);
         let seen = |(dot, sibling): &mut (Dot, Sibling)| {
             context.vector.covers(*dot) || context.seen_ops.contains(&sibling.op)
         };
@@ -559,11 +530,7 @@ impl VersionSet {
             }
         }
         for op in &context.seen_ops {
-            self.recent_ops.insert(RecentOp {
-                op: op.hash(),
-                request_hash: 0,
-                at_ms,
-            });
+            self.recent_ops.insert(RecentOp { op: op.hash(), request_hash: 0, at_ms });
         }
         self.vector.join(&context.vector);
         self.recent_ops.flush_tail_and_evict_if_due(now_ms);
@@ -571,9 +538,8 @@ impl VersionSet {
 
     /// Returns when the newest version was written or renewed, in Unix milliseconds.
     pub(super) fn last_write_ms(&self) -> u64 {
-        let versions = self
-            .siblings()
-            .map(|(_, version)| version.written_at_ms.max(version.renewed_at_ms));
+        let versions =
+            self.siblings().map(|(_, version)| version.written_at_ms.max(version.renewed_at_ms));
         versions.max().unwrap_or(0)
     }
 }

@@ -78,9 +78,7 @@ impl VersionVector {
     /// it has none. An actor is a node UUID plus an epoch.
     #[must_use]
     pub fn newest_entry_of_node(&self, uuid: NodeUuid) -> (u64, u64) {
-        let end = self
-            .entries
-            .partition_point(|(actor, _)| actor.uuid <= uuid);
+        let end = self.entries.partition_point(|(actor, _)| actor.uuid <= uuid);
         match self.entries[..end].last() {
             Some((actor, n)) if actor.uuid == uuid => (actor.epoch, *n),
             Some(_) | None => (0, 0),
@@ -96,10 +94,7 @@ impl VersionVector {
     /// True if this version vector covers everything the other one covers.
     #[must_use]
     pub fn dominates(&self, other: &Self) -> bool {
-        other
-            .entries
-            .iter()
-            .all(|(actor, n)| *n <= self.get(*actor))
+        other.entries.iter().all(|(actor, n)| *n <= self.get(*actor))
     }
 
     /// Merges the other version vector into this one. True if this version vector changed.
@@ -157,9 +152,7 @@ impl VersionVector {
     /// Returns a copy of the version vector without the entries of `actors`, which must be sorted.
     pub(crate) fn without_actors(&self, actors: &[Actor]) -> Self {
         let kept = |(actor, _): &&(Actor, u64)| actors.binary_search(actor).is_err();
-        Self {
-            entries: self.entries.iter().filter(kept).copied().collect(),
-        }
+        Self { entries: self.entries.iter().filter(kept).copied().collect() }
     }
 
     /// Binary search for the actor's entry: `Ok` with its index, or `Err` with the place to insert it.

@@ -42,10 +42,7 @@ struct Histogram {
 }
 
 impl Histogram {
-    const EMPTY: Self = Self {
-        buckets: [0; HISTOGRAM_BUCKETS],
-        total: 0,
-    };
+    const EMPTY: Self = Self { buckets: [0; HISTOGRAM_BUCKETS], total: 0 };
 
     fn add(&mut self, us: u64) {
         self.buckets[histogram_bucket(us)] += 1;
@@ -120,10 +117,8 @@ impl RequestLatencyTracker {
     /// longest time that a request may spend on the network.
     pub(super) fn end_measurement_window(&mut self, paused: bool, network_time: Duration) -> bool {
         let network_us = u64::try_from(network_time.as_micros()).unwrap_or(u64::MAX);
-        let slow = u64::from(
-            self.window
-                .count_at_or_above_latency(self.slow_threshold_us(network_us)),
-        );
+        let slow =
+            u64::from(self.window.count_at_or_above_latency(self.slow_threshold_us(network_us)));
         let count = u64::from(self.window.total);
         self.recent_total = self.recent_total * (REQUEST_COUNT_DECAY_WINDOWS - 1)
             / REQUEST_COUNT_DECAY_WINDOWS
@@ -188,9 +183,8 @@ fn histogram_bucket(us: u64) -> usize {
     let part = (us >> octave) / (FIRST_BUCKET_START_US / BUCKETS_PER_OCTAVE as u64)
         - BUCKETS_PER_OCTAVE as u64;
     let bucket = BUCKETS_PER_OCTAVE as u64 * u64::from(octave) + part + 1;
-    usize::try_from(bucket).map_or(HISTOGRAM_BUCKETS - 1, |bucket| {
-        bucket.min(HISTOGRAM_BUCKETS - 1)
-    })
+    usize::try_from(bucket)
+        .map_or(HISTOGRAM_BUCKETS - 1, |bucket| bucket.min(HISTOGRAM_BUCKETS - 1))
 }
 
 /// Returns the lowest latency in a histogram bucket, in microseconds.
@@ -226,10 +220,7 @@ mod tests {
     fn histogram_bucket_bounds_contain_latency() {
         for us in (0..5_000).chain([9_999, 100_000, 1_000_000, 10_000_000]) {
             let at = histogram_bucket(us);
-            assert!(
-                bucket_start_us(at) <= us && us < bucket_start_us(at + 1),
-                "{us} in {at}"
-            );
+            assert!(bucket_start_us(at) <= us && us < bucket_start_us(at + 1), "{us} in {at}");
         }
         assert_eq!(histogram_bucket(u64::MAX), HISTOGRAM_BUCKETS - 1);
     }

@@ -26,10 +26,7 @@ impl Cx<'_> {
     pub(crate) fn record_peer_clock(&mut self, from: NodeId, id: RpcId, wall_ms: u64) {
         // The clocks of known nodes outside the ring count too: they help a small cluster outvote a
         // wrong clock.
-        if self
-            .cluster
-            .heartbeats
-            .is_recent_heartbeat_id(id, self.now.mono)
+        if self.cluster.heartbeats.is_recent_heartbeat_id(id, self.now.mono)
             && self.cluster.is_known_node(from)
         {
             self.clock.record_peer_clock(from, wall_ms, self.now);
@@ -40,8 +37,7 @@ impl Cx<'_> {
     /// Forgets the clocks of nodes that have left the cluster.
     pub(crate) fn forget_departed_clocks(&mut self) {
         let cluster = self.cluster;
-        self.clock
-            .retain_peer_clocks(|peer| cluster.is_known_node(peer));
+        self.clock.retain_peer_clocks(|peer| cluster.is_known_node(peer));
     }
 
     /// Tells the hybrid clock the ring's current members, whose wall clocks it compares.
@@ -95,12 +91,10 @@ impl Cx<'_> {
                 key: META_TIMESTAMP_BOUND_KEY.into(),
                 background: false,
             }));
-        } else if let Some(write) = self
-            .clock
-            .extend_timestamp_bound(self.now, self.out.peek_io_id())
+        } else if let Some(write) =
+            self.clock.extend_timestamp_bound(self.now, self.out.peek_io_id())
         {
-            self.out
-                .persist_node_state(vec![write], AfterPersistAction::TimestampLease);
+            self.out.persist_node_state(vec![write], AfterPersistAction::TimestampLease);
         }
     }
 }

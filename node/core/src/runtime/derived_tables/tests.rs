@@ -42,20 +42,13 @@ fn put_row(record: &[u8]) -> Write {
 }
 
 fn delete(key: &[u8]) -> Write {
-    Write::Delete {
-        table: Table::Meta,
-        key: Bytes::copy_from_slice(key),
-    }
+    Write::Delete { table: Table::Meta, key: Bytes::copy_from_slice(key) }
 }
 
 impl DerivedTable for ToyTable {
     fn stage_rows(&mut self, _cx: &Cx<'_>, write: PendingRecordWrite<'_>, batch: &mut Vec<Write>) {
         let row = put_row(&write.key.store_key());
-        batch.push(if write.new.encoded_bytes().is_some() {
-            row
-        } else {
-            delete(row.key())
-        });
+        batch.push(if write.new.encoded_bytes().is_some() { row } else { delete(row.key()) });
     }
 
     fn on_write_finished(&mut self, _cx: &Cx<'_>, change: Option<&CompletedRecordWrite>) {
@@ -84,11 +77,9 @@ impl DerivedTable for ToyTable {
                 _ if !cx.cluster.gaps.is_empty() => {
                     NextMaintenanceStep::Wait(BLOCKED_MAINTENANCE_BACKOFF)
                 }
-                Rebuild::Clearing => scan_one(
-                    Table::Meta,
-                    ROW_PREFIX.into(),
-                    prefix_upper_bound(ROW_PREFIX),
-                ),
+                Rebuild::Clearing => {
+                    scan_one(Table::Meta, ROW_PREFIX.into(), prefix_upper_bound(ROW_PREFIX))
+                }
                 Rebuild::Filling { from } => scan_one(Table::Objects, from.clone(), Bytes::new()),
                 Rebuild::Done => NextMaintenanceStep::Idle,
             },
@@ -96,16 +87,12 @@ impl DerivedTable for ToyTable {
                 let (rebuild, batch) = match (&self.rebuild, page.first()) {
                     (Rebuild::Clearing, Some((row, _))) => (Rebuild::Clearing, vec![delete(row)]),
                     (Rebuild::Clearing, None) => (Rebuild::Filling { from: Bytes::new() }, vec![]),
-                    (_, Some((key, _))) => (
-                        Rebuild::Filling {
-                            from: store_key_successor(key),
-                        },
-                        vec![put_row(key)],
-                    ),
-                    (_, None) => (
-                        Rebuild::Done,
-                        vec![Write::put_meta(COMPLETE_MARKER, Bytes::new())],
-                    ),
+                    (_, Some((key, _))) => {
+                        (Rebuild::Filling { from: store_key_successor(key) }, vec![put_row(key)])
+                    }
+                    (_, None) => {
+                        (Rebuild::Done, vec![Write::put_meta(COMPLETE_MARKER, Bytes::new())])
+                    }
                 };
                 self.rebuild = rebuild;
                 NextMaintenanceStep::Write(batch)
@@ -126,11 +113,7 @@ fn node_with_table(members: usize) -> (Fixture, Receiver<bool>) {
     let (outcomes, received) = sync_channel(100);
     let rebuild = Rebuild::Clearing;
     fixture.node.components.test_table = Some(Box::new(ToyTable { rebuild, outcomes }));
-    fixture
-        .node
-        .components
-        .derived_tables()
-        .configure(&fixture.node.shared.cx());
+    fixture.node.components.derived_tables().configure(&fixture.node.shared.cx());
     (fixture, received)
 }
 
@@ -142,19 +125,15 @@ fn put(fixture: &mut Fixture, key: &str) {
 fn checked_row_count(fixture: &Fixture) -> Option<usize> {
     let meta = fixture.table_contents(Table::Meta);
     meta.iter().find(|(key, _)| key == COMPLETE_MARKER)?;
-    let rows = meta
-        .iter()
-        .filter_map(|(key, _)| key.strip_prefix(ROW_PREFIX));
+    let rows = meta.iter().filter_map(|(key, _)| key.strip_prefix(ROW_PREFIX));
     let records = fixture.table_contents(Table::Objects);
     assert!(rows.eq(records.iter().map(|(key, _)| key)));
     Some(records.len())
 }
 
 /// A gap (lost range) that affects only derived tables, so a node can close it without other replicas.
-const DERIVED_GAP: LostTokenRange = LostTokenRange {
-    bucket: Some(BucketId(u64::MAX)),
-    ..LostTokenRange::new(0, 0)
-};
+const DERIVED_GAP: LostTokenRange =
+    LostTokenRange { bucket: Some(BucketId(u64::MAX)), ..LostTokenRange::new(0, 0) };
 
 #[test]
 fn derived_table_tracks_records_despite_disk_full_errors() {
@@ -173,10 +152,7 @@ fn derived_table_tracks_records_despite_disk_full_errors() {
     }
     assert_eq!(outcomes.try_iter().count(), 0);
     fixture.release_disk_completions();
-    assert_eq!(
-        outcomes.try_iter().collect::<Vec<_>>(),
-        [false, true, false]
-    );
+    assert_eq!(outcomes.try_iter().collect::<Vec<_>>(), [false, true, false]);
 }
 
 #[test]

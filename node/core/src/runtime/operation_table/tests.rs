@@ -40,12 +40,7 @@ impl Operation for CountingOp {
 
 /// Returns an operation that times out after 10 ms.
 fn counter(request: u64, slots: WatchedGcSlots) -> CountingOp {
-    CountingOp {
-        wake: Instant::START + 10 * MS,
-        request: RequestId(request),
-        slots,
-        inputs: 0,
-    }
+    CountingOp { wake: Instant::START + 10 * MS, request: RequestId(request), slots, inputs: 0 }
 }
 
 const HANDLE: OpHandle = OpHandle(5);
@@ -59,10 +54,7 @@ fn one_operation() -> (SharedState, Operations) {
 fn inputs_at(shared: &mut SharedState, operations: &mut Operations, time: Duration) -> u32 {
     shared.cluster.now.mono = Instant::START + time;
     operations.wake_timed_out_operations(&mut shared.cx());
-    operations
-        .get::<CountingOp>(HANDLE)
-        .expect("it runs")
-        .inputs
+    operations.get::<CountingOp>(HANDLE).expect("it runs").inputs
 }
 
 #[test]
@@ -96,12 +88,8 @@ fn only_affected_operations_are_notified_of_gc_or_cancellation() {
     }
     operations.on_gc_epoch_raised(cx, 2);
     operations.cancel(cx, &[RequestId(3)].into());
-    let inputs = [0, 1, 2, 3].map(|number| {
-        operations
-            .get::<CountingOp>(OpHandle(number))
-            .unwrap()
-            .inputs
-    });
+    let inputs =
+        [0, 1, 2, 3].map(|number| operations.get::<CountingOp>(OpHandle(number)).unwrap().inputs);
     assert_eq!(inputs, [0, 0, 1, 2]);
 }
 
@@ -115,12 +103,7 @@ fn config_change_and_timeouts_wake_waiters_in_batches() {
     }
     let inputs = |operations: &mut Operations| -> usize {
         (0..count)
-            .map(|number| {
-                operations
-                    .get::<CountingOp>(OpHandle(number))
-                    .unwrap()
-                    .inputs as usize
-            })
+            .map(|number| operations.get::<CountingOp>(OpHandle(number)).unwrap().inputs as usize)
             .sum()
     };
     operations.on_config_changed(&mut shared.cx());
@@ -157,10 +140,7 @@ fn write_cancelled_after_apply_is_still_replicated() {
     let key = fixture.find_owned_or_unowned_key(true);
     let put = fixture.put(&key, |write| write.w = Some(3));
     fixture.cancel(put);
-    assert!(
-        fixture.reply_for(put).is_none(),
-        "it may be on a disk already"
-    );
+    assert!(fixture.reply_for(put).is_none(), "it may be on a disk already");
     for (to, id) in fixture.take_replicate_messages() {
         fixture.ack_durable(to, id);
     }

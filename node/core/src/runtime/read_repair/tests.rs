@@ -1,9 +1,6 @@
 //! Tests read repair: how stale replicas are brought up to date.
 
-#![allow(
-    clippy::wildcard_enum_match_arm,
-    reason = "a test looks for one kind of message"
-)]
+#![allow(clippy::wildcard_enum_match_arm, reason = "a test looks for one kind of message")]
 
 use std::sync::Arc;
 
@@ -32,13 +29,7 @@ use crate::{
 
 /// Returns a key's state with one version, which the replica with the number `by` has coordinated.
 fn version(by: u8) -> VersionSet {
-    put(
-        None,
-        &mut dot_allocator(by),
-        u128::from(by),
-        &[],
-        Some("value"),
-    )
+    put(None, &mut dot_allocator(by), u128::from(by), &[], Some("value"))
 }
 
 /// Starts a read repair that sends `version_set` to node `n2`, for the waiting read `waiter`.
@@ -56,9 +47,7 @@ fn repair(shared: &mut SharedState, version_set: &VersionSet, waiter: u64) -> Re
     let rpc_timeout = shared.cx().rpc_timeout(node_id(2));
     let cluster = &shared.cluster;
     let out = &mut shared.out;
-    shared
-        .repairs
-        .start_replica_repair(cluster, out, node_id(2), record, waiter, rpc_timeout);
+    shared.repairs.start_replica_repair(cluster, out, node_id(2), record, waiter, rpc_timeout);
     record_key
 }
 
@@ -66,9 +55,7 @@ fn repair(shared: &mut SharedState, version_set: &VersionSet, waiter: u64) -> Re
 fn sent_repairs(shared: &mut SharedState) -> Vec<(RpcId, usize)> {
     let sent = sent_messages(&mut shared.out).into_iter();
     let repairs = sent.filter_map(|(to, message)| match message {
-        Message::Replicate {
-            id, key, record, ..
-        } => {
+        Message::Replicate { id, key, record, .. } => {
             assert_eq!(to, node_id(2));
             let record = format::decode(&key, &record).expect("it is intact");
             Some((id, record.version_set.siblings().len()))
@@ -108,10 +95,7 @@ fn identical_read_repairs_share_one_message() {
     let sent = sent_repairs(&mut shared);
     assert_eq!(sent.len(), 1);
     assert!(respond(&mut shared, sent[0].0, &WriteAck::Durable));
-    assert_eq!(
-        notified_readers(&mut shared),
-        [(1, true), (2, true), (3, true)]
-    );
+    assert_eq!(notified_readers(&mut shared), [(1, true), (2, true), (3, true)]);
 }
 
 #[test]
@@ -122,11 +106,7 @@ fn superseding_read_repair_includes_earlier_versions() {
     let sent = sent_repairs(&mut shared);
     assert_eq!((sent[0].1, sent[1].1), (1, 2));
     assert!(!respond(&mut shared, sent[0].0, &WriteAck::Durable));
-    assert_eq!(
-        notified_readers(&mut shared),
-        [],
-        "the second version may be missing"
-    );
+    assert_eq!(notified_readers(&mut shared), [], "the second version may be missing");
     assert!(respond(&mut shared, sent[1].0, &WriteAck::Durable));
     assert_eq!(notified_readers(&mut shared), [(1, true), (2, true)]);
 }
@@ -184,19 +164,10 @@ fn read_repair_is_not_resent_to_former_owner() {
     shared.cluster.adopt_config(&Arc::new(without));
     advance_timeouts(&mut shared, 1);
     let rpc_timeout = shared.cx().rpc_timeout(node_id(2));
-    let known = shared.repairs.resend(
-        &shared.cluster,
-        &mut shared.out,
-        node_id(2),
-        sent[0].0,
-        rpc_timeout,
-    );
+    let known =
+        shared.repairs.resend(&shared.cluster, &mut shared.out, node_id(2), sent[0].0, rpc_timeout);
     assert!(known);
-    assert_eq!(
-        sent_repairs(&mut shared),
-        [],
-        "nothing would move it to an owner"
-    );
+    assert_eq!(sent_repairs(&mut shared), [], "nothing would move it to an owner");
     assert_eq!(notified_readers(&mut shared), [(1, false)]);
 }
 
@@ -205,9 +176,7 @@ fn read_repair_stops_after_tombstone_gc() {
     let mut shared = shared_state(3);
     let record_key = repair(&mut shared, &version(8), 1);
     let old = sent_repairs(&mut shared);
-    shared
-        .repairs
-        .cancel_in_gc_slot(slot_of_token(record_key.token));
+    shared.repairs.cancel_in_gc_slot(slot_of_token(record_key.token));
     repair(&mut shared, &version(8), 2);
     let new = sent_repairs(&mut shared);
     assert_ne!(new[0].0, old[0].0, "its reader has read it again");
@@ -239,8 +208,5 @@ fn unmergeable_read_repairs_notify_every_reader() {
             repairs.on_repair_ack(out, from, id, &WriteAck::Durable);
         }
     }
-    assert_eq!(
-        std::iter::from_fn(|| shared.out.poll_local_work_result()).count(),
-        2
-    );
+    assert_eq!(std::iter::from_fn(|| shared.out.poll_local_work_result()).count(), 2);
 }

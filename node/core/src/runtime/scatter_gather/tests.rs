@@ -25,19 +25,12 @@ fn pending_round() -> (SharedState, ScatterGather<DiscardQuarantined>) {
 }
 
 fn recipients(shared: &mut SharedState) -> Vec<NodeId> {
-    sent_messages(&mut shared.out)
-        .into_iter()
-        .map(|(to, _)| to)
-        .collect()
+    sent_messages(&mut shared.out).into_iter().map(|(to, _)| to).collect()
 }
 
 fn reply(from: usize, id: RpcId, count: u64) -> Reply {
     let body = MaintenanceMessage::Discarded { count };
-    Reply {
-        from: node_id(from),
-        id,
-        body: ReplyBody::Message(Message::Maintenance { id, body }),
-    }
+    Reply { from: node_id(from), id, body: ReplyBody::Message(Message::Maintenance { id, body }) }
 }
 
 #[test]
@@ -47,10 +40,7 @@ fn gather_ignores_duplicate_and_unrequested_replies() {
         gather.unpack_and_record_reply(&mut shared.cx(), reply(from, gather.id, count));
     }
     assert!(gather.pending_nodes().eq([node_id(3)]));
-    assert_eq!(
-        gather.take_responses(),
-        LiteMap::from_iter([(node_id(2), 7)])
-    );
+    assert_eq!(gather.take_responses(), LiteMap::from_iter([(node_id(2), 7)]));
 }
 
 #[test]
@@ -83,11 +73,7 @@ fn gather_ignores_replies_from_earlier_rounds() {
 fn gather_resends_with_backoff_until_response_is_recorded() {
     let (mut shared, mut gather) = pending_round();
     gather.unpack_and_record_reply(&mut shared.cx(), reply(2, gather.id, 0));
-    assert!(
-        gather
-            .unpack_awaited_reply(&mut shared.cx(), reply(3, gather.id, 0))
-            .is_some()
-    );
+    assert!(gather.unpack_awaited_reply(&mut shared.cx(), reply(3, gather.id, 0)).is_some());
     let mut resent = Vec::new();
     for pauses in 1..10 {
         shared.cluster.now.mono = shared.cluster.now.mono + PAUSE;
@@ -115,15 +101,9 @@ fn gather_restart_cancels_calls_and_timer() {
     let (mut shared, mut gather) = pending_round();
     let now = shared.cluster.now.mono;
     let deadline = now + 5 * PAUSE;
-    assert_eq!(
-        gather.wait_for_next_timeout(deadline),
-        StepOutcome::WaitUntil(now + PAUSE)
-    );
+    assert_eq!(gather.wait_for_next_timeout(deadline), StepOutcome::WaitUntil(now + PAUSE));
     gather.begin_next_round();
     gather.resend(&mut shared.cx());
     assert_eq!(recipients(&mut shared), []);
-    assert_eq!(
-        gather.wait_for_next_timeout(deadline),
-        StepOutcome::WaitUntil(deadline)
-    );
+    assert_eq!(gather.wait_for_next_timeout(deadline), StepOutcome::WaitUntil(deadline));
 }

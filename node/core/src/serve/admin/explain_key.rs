@@ -53,11 +53,7 @@ impl ExplainOp {
             deadline: deadline.min(cx.now.mono + cx.limits.status_wait),
         };
         // Ask for no values: the report shows only the versions.
-        let fetch = Fetch {
-            key: key.clone(),
-            digest_threshold: Some(0),
-            cached_hash: None,
-        };
+        let fetch = Fetch { key: key.clone(), digest_threshold: Some(0), cached_hash: None };
         op.records.call_all(cx, op.owners.iter().copied(), &fetch);
         let members = cx.cluster.ring.members().iter().map(|member| member.id);
         op.hints.call_all(cx, members, &FetchHints { key });
@@ -66,18 +62,11 @@ impl ExplainOp {
 
     fn build_explanation(&self, cx: &Cx<'_>) -> Explanation {
         let token = self.record_key.token;
-        let partition = cx
-            .cluster
-            .ring
-            .partitions()
-            .partition_of_token(Token::new(token));
+        let partition = cx.cluster.ring.partitions().partition_of_token(Token::new(token));
         let placement = cx.cluster.catalogue.placement(self.record_key.bucket);
         let placement = placement.unwrap_or(Placement::ALL_REPLICAS);
         let fallbacks = cx.cluster.ring.fallbacks(partition, placement);
-        let replicas = self
-            .owners
-            .iter()
-            .map(|node| self.replica_report(cx, *node));
+        let replicas = self.owners.iter().map(|node| self.replica_report(cx, *node));
         Explanation {
             token,
             partition: partition.0,
@@ -139,10 +128,7 @@ impl Operation for ExplainOp {
             | Input::GcEpochRaised => {}
         }
         let expects_more = !self.records.is_complete()
-            || self
-                .hints
-                .pending_nodes()
-                .any(|node| cx.cluster.can_reach(node));
+            || self.hints.pending_nodes().any(|node| cx.cluster.can_reach(node));
         if expects_more && cx.now.mono < self.deadline {
             return self.wait_for_next_timeout();
         }
@@ -188,10 +174,8 @@ fn paxos_round_report(cx: &Cx<'_>, round: Round) -> RoundReport {
     RoundReport {
         epoch: round.epoch().get(),
         number: round.round_number(),
-        node: voter.map_or_else(
-            || round.actor.uuid.to_string(),
-            |voter| cx.cluster.node_name(voter.node),
-        ),
+        node: voter
+            .map_or_else(|| round.actor.uuid.to_string(), |voter| cx.cluster.node_name(voter.node)),
     }
 }
 
@@ -207,9 +191,7 @@ fn client_versions(version_set: Option<&VersionSet>) -> Vec<Version> {
 }
 
 fn version_vector_entries(version_set: Option<&VersionSet>) -> Vec<(String, u64)> {
-    let vector = version_set
-        .into_iter()
-        .flat_map(|c| c.version_vector().iter());
+    let vector = version_set.into_iter().flat_map(|c| c.version_vector().iter());
     let vector = vector.filter(|(actor, _)| !actor.is_placeholder());
     vector.map(|(actor, n)| (actor.to_string(), n)).collect()
 }

@@ -70,20 +70,14 @@ pub(crate) fn start_maintenance_request(
             let bucket = bucket.map(|name| cx.cluster.catalogue.find(&name));
             let placement = bucket.transpose()?.map(|bucket| bucket.info.placement());
             let call = AskRoots { compare: start };
-            poll_nodes(
-                cx,
-                origin,
-                ring,
-                &call,
-                short_deadline,
-                move |cx, responses| repair_status::build_sync_report(cx, responses, placement),
-            );
+            poll_nodes(cx, origin, ring, &call, short_deadline, move |cx, responses| {
+                repair_status::build_sync_report(cx, responses, placement)
+            });
         }
         MaintenanceRequest::Quarantine { node, after } => {
             let node = find_node_by_name(cx, &node)?;
             // The listing shows each value's remaining time to live, which needs the cluster's time.
-            cx.cluster_time_ms()
-                .ok_or_else(cluster_time_unknown_error)?;
+            cx.cluster_time_ms().ok_or_else(cluster_time_unknown_error)?;
             let call = quarantine_listing::page_request(after.unwrap_or_default());
             let report = quarantine_listing::build_listing_response;
             call_node(cx, origin, node, &call, deadline, report);
@@ -110,13 +104,7 @@ pub(crate) fn start_maintenance_request(
             });
         }
         MaintenanceRequest::AcceptLoss { node, ranges } => {
-            accept_data_loss(
-                cx,
-                origin,
-                &node,
-                &AcceptDataLoss { ranges },
-                short_deadline,
-            )?;
+            accept_data_loss(cx, origin, &node, &AcceptDataLoss { ranges }, short_deadline)?;
         }
         MaintenanceRequest::Finalize => unreachable!("the node routes this request to the ring"),
         MaintenanceRequest::Top => {
@@ -132,16 +120,9 @@ pub(crate) fn start_maintenance_request(
             }
             let nodes = status::admitted_members(cx.cluster);
             let call = AskSlowLog { limit };
-            poll_nodes(
-                cx,
-                origin,
-                nodes,
-                &call,
-                short_deadline,
-                move |cx, responses| {
-                    top_and_slow_reports::report_slow_requests(cx, responses, limit)
-                },
-            );
+            poll_nodes(cx, origin, nodes, &call, short_deadline, move |cx, responses| {
+                top_and_slow_reports::report_slow_requests(cx, responses, limit)
+            });
         }
     }
     Ok(())
@@ -156,15 +137,15 @@ fn accept_data_loss(
 ) -> Result<(), ErrorBody> {
     let node = find_node_by_name(cx, name)?;
     if node != cx.cluster.me {
-        LOST_RANGE_REPORTS_GATE
-            .require_enabled(cx.cluster.cluster_format_version())
-            .map_err(|error| {
+        LOST_RANGE_REPORTS_GATE.require_enabled(cx.cluster.cluster_format_version()).map_err(
+            |error| {
                 let message = error.message;
                 invalid_argument_error(format!(
                     "{message}, or connect to {name} itself: \
                  `quorate accept-loss {name} --node HOST:PORT --pin`"
                 ))
-            })?;
+            },
+        )?;
     }
     if call.ranges.len() > LOST_RANGES_MAX {
         return Err(invalid_argument_error(format!(
@@ -202,14 +183,8 @@ fn call_node<C: RpcRequest + Clone>(
     report: fn(&Cx<'_>, &C::Reply) -> Option<MaintenanceReply>,
 ) {
     poll_nodes(cx, origin, [node], call, deadline, move |cx, responses| {
-        let Some(reply) = responses
-            .response(node)
-            .and_then(|response| report(cx, response))
-        else {
-            let message = format!(
-                "{} is not responding; try again",
-                cx.cluster.node_name(node)
-            );
+        let Some(reply) = responses.response(node).and_then(|response| report(cx, response)) else {
+            let message = format!("{} is not responding; try again", cx.cluster.node_name(node));
             return Response::Error(ErrorBody::new(ErrorCode::Unavailable, message));
         };
         Response::Maintenance(reply)

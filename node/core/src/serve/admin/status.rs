@@ -23,14 +23,7 @@ pub(crate) fn start_status_poll(cx: &mut Cx<'_>, origin: Origin) {
         former.filter(|node| !cx.cluster.is_unadmitted(*node) && cx.cluster.can_reach(*node)),
     );
     let deadline = cx.now.mono + cx.limits.status_wait;
-    poll_nodes(
-        cx,
-        origin,
-        members,
-        &AskStatus,
-        deadline,
-        respond_with_status,
-    );
+    poll_nodes(cx, origin, members, &AskStatus, deadline, respond_with_status);
 }
 
 fn respond_with_status(cx: &Cx<'_>, responses: &ScatterGather<AskStatus>) -> Response {
@@ -80,17 +73,13 @@ fn build_cluster_status(
     for member in members {
         let mut row = report_of(member.id).unwrap_or_default();
         if !row.has_answered() {
-            row.conditions
-                .extend(cluster.unopenable_store_condition(member.id));
+            row.conditions.extend(cluster.unopenable_store_condition(member.id));
         }
         row.draining |= cluster.draining.contains(&member.id);
         let is_unadmitted = cluster.is_unadmitted(member.id);
         row.applicant = is_unadmitted && cluster.is_pending_member(&member.name);
         let state = if !is_unadmitted {
-            cluster
-                .gossip
-                .member_state(member.id)
-                .unwrap_or(MemberState::Up)
+            cluster.gossip.member_state(member.id).unwrap_or(MemberState::Up)
         } else if cluster.recently_asked_to_join(member.id) {
             MemberState::Up
         } else {
@@ -122,10 +111,7 @@ fn build_cluster_status(
         nodes.push(row);
     }
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
-    let hint_counts: Vec<_> = nodes
-        .iter()
-        .flat_map(|node| node.hints_for.clone())
-        .collect();
+    let hint_counts: Vec<_> = nodes.iter().flat_map(|node| node.hints_for.clone()).collect();
     for node in &mut nodes {
         let for_it = hint_counts.iter().filter(|(name, _)| *name == node.name);
         node.hints_owed = for_it.map(|(_, count)| count).sum();
@@ -154,10 +140,7 @@ fn running_former_members(
     report_of: &dyn Fn(NodeId) -> Option<NodeStatus>,
     listed: &[NodeStatus],
 ) -> Vec<NodeStatus> {
-    let pending = cluster
-        .pending_members
-        .values()
-        .map(|pending| &pending.member);
+    let pending = cluster.pending_members.values().map(|pending| &pending.member);
     let mut rows = Vec::new();
     for member in recently_departed(cluster).chain(pending) {
         let response = report_of(member.id);
@@ -182,24 +165,16 @@ fn running_former_members(
 pub(crate) fn members(cluster: &Cluster) -> Vec<Member> {
     let ring = cluster.ring.members().iter();
     let other = cluster.second_ring.iter().flat_map(|ring| ring.members());
-    let waiting = cluster
-        .pending_members
-        .values()
-        .map(|pending| &pending.member);
+    let waiting = cluster.pending_members.values().map(|pending| &pending.member);
     let all = ring.chain(other).chain(waiting);
     let all: LiteMap<NodeId, &Member> = all.map(|member| (member.id, member)).collect();
-    all.values()
-        .copied()
-        .map(|member| cluster.member_with_current_address(member))
-        .collect()
+    all.values().copied().map(|member| cluster.member_with_current_address(member)).collect()
 }
 
 /// Returns all members that may be contacted, which excludes unadmitted nodes.
 pub(crate) fn admitted_members(cluster: &Cluster) -> Vec<NodeId> {
     let members = members(cluster).into_iter().map(|member| member.id);
-    members
-        .filter(|node| !cluster.is_unadmitted(*node))
-        .collect()
+    members.filter(|node| !cluster.is_unadmitted(*node)).collect()
 }
 
 /// True if the node has left the ring in an orderly way.
@@ -226,11 +201,8 @@ fn ring_membership_state(cluster: &Cluster, node: NodeId) -> NodeState {
 /// of each partition.
 fn ownership_ppm(cluster: &Cluster, node: NodeId) -> u32 {
     let count = cluster.ring.partitions().count();
-    let list = |p| {
-        cluster
-            .ring
-            .preference_list(cluster.site_of(node), quorate_ring::Partition(p), 3)
-    };
+    let list =
+        |p| cluster.ring.preference_list(cluster.site_of(node), quorate_ring::Partition(p), 3);
     let total = u64::from(count) * list(0).len().max(1) as u64;
     let owned = (0..count).filter(|p| list(*p).contains(&node)).count() as u64;
     u32::try_from(owned * 1_000_000 / total).unwrap_or(1_000_000)

@@ -35,10 +35,7 @@ impl ChangesFromMember {
 
 /// Converts a row of the initial snapshot to a log entry, so that both are handled alike.
 fn row_as_log_entry(row: &Row) -> Option<LoggedChange> {
-    Some(LoggedChange(
-        RecordKey::parse_store_key(&row.key)?,
-        row.digest?,
-    ))
+    Some(LoggedChange(RecordKey::parse_store_key(&row.key)?, row.digest?))
 }
 
 /// A changed record that must be read for the feed.
@@ -71,17 +68,10 @@ impl ChangedKeys {
             let entries = response.log.entries.iter();
             queues.push(entries.map(|(_, change)| (node, change.clone())).collect());
         }
-        let listings = members
-            .responses()
-            .map(|(node, response)| (node, &response.listing));
-        let listed = MergedPages::from_pages(listings, ScanOrder::Ascending)
-            .rows
-            .into_iter();
-        queues.push(
-            listed
-                .filter_map(|(node, row)| Some((node, row_as_log_entry(row)?)))
-                .collect(),
-        );
+        let listings = members.responses().map(|(node, response)| (node, &response.listing));
+        let listed = MergedPages::from_pages(listings, ScanOrder::Ascending).rows.into_iter();
+        queues
+            .push(listed.filter_map(|(node, row)| Some((node, row_as_log_entry(row)?))).collect());
         let mut changed = Self::default();
         for at in 0..queues.iter().map(Vec::len).max().unwrap_or(0) {
             let next = queues.iter().filter_map(|queue| queue.get(at));
@@ -121,10 +111,7 @@ impl ChangedKeys {
                     .is_some_and(|changed| changed.is_read && changed.notifiers.contains(&log.node))
         };
         let entries = &response.log.entries;
-        let passed = entries
-            .iter()
-            .take_while(|(_, change)| is_passed(change))
-            .count();
+        let passed = entries.iter().take_while(|(_, change)| is_passed(change)).count();
         let is_all_passed = passed == entries.len();
         if is_all_passed {
             log.after = Some(response.log.read_up_to);
@@ -134,11 +121,7 @@ impl ChangedKeys {
         let mut listed = response.listing.rows.iter().filter_map(row_as_log_entry);
         log.snapshot_key = match listed.find(|change| !is_passed(change)) {
             Some(LoggedChange(key, _)) => Some(key.store_key()),
-            None => response
-                .listing
-                .last_key
-                .as_deref()
-                .map(store_key_successor),
+            None => response.listing.last_key.as_deref().map(store_key_successor),
         };
         log.directory = Some(response.log.directory);
         let is_at_head = is_all_passed && response.log.is_head && log.snapshot_key.is_none();

@@ -106,19 +106,13 @@ impl FeedCursor {
             .transpose()?;
         if request.cursor.is_empty() {
             let (first, last) = part.unwrap_or((0, u64::MAX));
-            let interest = WatchScope {
-                bucket: bucket.id,
-                first,
-                last,
-                item: None,
-            };
+            let interest = WatchScope { bucket: bucket.id, first, last, item: None };
             return Ok(Self::new(cluster, bucket, interest, request.from_now));
         }
         let scope = CursorScope::Feed(&request.bucket);
         let cursor = decode_body::<Self>(&scope.decode_cursor(&request.cursor)?).ok();
-        let mut cursor = cursor
-            .filter(Self::is_well_formed)
-            .ok_or_else(|| scope.invalid_cursor_error())?;
+        let mut cursor =
+            cursor.filter(Self::is_well_formed).ok_or_else(|| scope.invalid_cursor_error())?;
         if let Some((first, last)) = part {
             if !cursor.interest.covers_token(first) || !cursor.interest.covers_token(last) {
                 return Err(invalid_argument_error(
@@ -129,11 +123,7 @@ impl FeedCursor {
             cursor.interest.first = first;
             cursor.interest.last = last;
             let start = RecordKey::token_lower_bound(first).store_key();
-            for listing in cursor
-                .logs
-                .iter_mut()
-                .filter_map(|log| log.snapshot_key.as_mut())
-            {
+            for listing in cursor.logs.iter_mut().filter_map(|log| log.snapshot_key.as_mut()) {
                 *listing = start.clone().max(listing.clone());
             }
         }
@@ -144,17 +134,12 @@ impl FeedCursor {
     fn is_well_formed(&self) -> bool {
         let mut nodes = BTreeSet::new();
         let fits = |log: &LogCursor| {
-            log.snapshot_key
-                .as_ref()
-                .is_none_or(|key| key.len() <= KEY_BYTES_MAX)
+            log.snapshot_key.as_ref().is_none_or(|key| key.len() <= KEY_BYTES_MAX)
         };
         self.interest.first <= self.interest.last
             && self.digests.len() <= RECENT_DIGESTS_MAX
             && self.logs.len() <= MEMBERS_MAX
-            && self
-                .logs
-                .iter()
-                .all(|log| fits(log) && nodes.insert(log.node))
+            && self.logs.iter().all(|log| fits(log) && nodes.insert(log.node))
     }
 
     /// Creates a cursor that starts at the head of every log, with an initial snapshot unless `from_now`.
@@ -166,16 +151,10 @@ impl FeedCursor {
             feed_starts: bucket.info.feed_starts,
             has_unlogged_copies: bucket.info.feed_starts > 0
                 && cluster.config.phase == Phase::Moving,
-            site: cluster
-                .site_serving_local_clients(&bucket.info)
-                .map(str::to_owned),
+            site: cluster.site_serving_local_clients(&bucket.info).map(str::to_owned),
             epoch: cluster.config.epoch,
             retired_dirs_max: retired_dirs_resync_threshold(cluster, bucket),
-            stage: if from_now {
-                FeedStage::Behind
-            } else {
-                FeedStage::Snapshot
-            },
+            stage: if from_now { FeedStage::Behind } else { FeedStage::Snapshot },
             logs: Vec::new(),
             digests: Vec::new(),
         };
@@ -207,9 +186,7 @@ impl FeedCursor {
         let config = &cluster.config;
         // Do these two checks first: this node may never reach such a cursor's epoch, so retries are futile.
         if self.incarnation != cluster.catalogue.cluster_incarnation() {
-            return Err(resync_required_error(
-                "the cursor belongs to another cluster",
-            ));
+            return Err(resync_required_error("the cursor belongs to another cluster"));
         }
         let last_forced_epoch = cluster.catalogue.last_forced_ring_change_epoch();
         if self.last_forced_epoch < last_forced_epoch && last_forced_epoch <= self.epoch {
@@ -223,9 +200,7 @@ impl FeedCursor {
             return Err(ErrorBody::new(ErrorCode::Unavailable, message));
         }
         if bucket.id != self.interest.bucket {
-            return Err(resync_required_error(
-                "the bucket was dropped and recreated, or swapped",
-            ));
+            return Err(resync_required_error("the bucket was dropped and recreated, or swapped"));
         }
         if bucket.info.feed_starts != self.feed_starts {
             return Err(resync_required_error(
@@ -250,9 +225,8 @@ impl FeedCursor {
         }
         self.last_forced_epoch = last_forced_epoch;
         // The bucket may have fewer replicas now.
-        self.retired_dirs_max = self
-            .retired_dirs_max
-            .min(retired_dirs_resync_threshold(cluster, bucket));
+        self.retired_dirs_max =
+            self.retired_dirs_max.min(retired_dirs_resync_threshold(cluster, bucket));
         if config.retired_data_dir_count(site) >= self.retired_dirs_max {
             return Err(resync_required_error(
                 "too many nodes have left or lost their disks since the cursor was last up to date",
@@ -292,10 +266,7 @@ impl FeedCursor {
         let is_same_epoch = std::mem::replace(&mut self.epoch, epoch) == epoch;
         let is_covered = !self.has_unlogged_copies || self.stage != FeedStage::Snapshot;
         let voters: Vec<_> = self.members_with_followed_logs(cluster).collect();
-        for voter in voters
-            .into_iter()
-            .filter(|voter| voter.uuid != NodeUuid::NONE)
-        {
+        for voter in voters.into_iter().filter(|voter| voter.uuid != NodeUuid::NONE) {
             let named = (voter.uuid != NodeUuid::ANY).then(|| data_directory_hash(voter.uuid));
             let is_same = |log: &&LogCursor| {
                 log.node == voter.node && log.directory.zip(named).is_none_or(|(a, b)| a == b)
@@ -324,8 +295,7 @@ impl FeedCursor {
     /// Encodes the cursor for the consumer, including the most recent `digests`.
     pub(super) fn encode(&mut self, bucket: &str, digests: &[u64]) -> Bytes {
         self.digests.extend(digests);
-        self.digests
-            .drain(..self.digests.len().saturating_sub(RECENT_DIGESTS_MAX));
+        self.digests.drain(..self.digests.len().saturating_sub(RECENT_DIGESTS_MAX));
         let position = rmp_serde::to_vec(self).expect("writing to memory cannot fail");
         CursorScope::Feed(bucket).encode_cursor(&position)
     }
@@ -335,8 +305,6 @@ impl FeedCursor {
 /// the owners, so losing that many unread logs could hide it.
 fn retired_dirs_resync_threshold(cluster: &Cluster, bucket: &Bucket) -> u64 {
     let half = cluster.partition_quorum(&bucket.info, Partition(0), Threshold::Half);
-    cluster
-        .config
-        .retired_data_dir_count(cluster.site_serving_local_clients(&bucket.info))
+    cluster.config.retired_data_dir_count(cluster.site_serving_local_clients(&bucket.info))
         + half.votes_needed() as u64
 }

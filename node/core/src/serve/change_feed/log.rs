@@ -53,16 +53,9 @@ enum LogMaintenanceTask {
     /// A scan that measures the entries of earlier processes.
     Counting,
     /// A scan of a log's oldest entries. `newest` was its last entry when the scan began.
-    Reading {
-        bucket: BucketId,
-        newest: LogPosition,
-    },
+    Reading { bucket: BucketId, newest: LogPosition },
     /// A batch that deletes `bytes` of entries, up to `last`.
-    Trimming {
-        bucket: BucketId,
-        last: LogPosition,
-        bytes: usize,
-    },
+    Trimming { bucket: BucketId, last: LogPosition, bytes: usize },
 }
 
 /// This node's feed logs.
@@ -96,15 +89,11 @@ fn local_feed_retentions(cluster: &Cluster) -> BTreeMap<BucketId, u64> {
 impl DerivedTable for FeedLogs {
     fn configure(&mut self, cx: &Cx<'_>) {
         let retention_ms = local_feed_retentions(cx.cluster);
-        if retention_ms
-            .keys()
-            .any(|bucket| !self.retention_ms.contains_key(bucket))
-        {
+        if retention_ms.keys().any(|bucket| !self.retention_ms.contains_key(bucket)) {
             self.last_unlogged = self.last_staged;
         }
         self.retention_ms = retention_ms;
-        self.floors
-            .retain(|bucket, _| !cx.cluster.catalogue.is_dropped(*bucket));
+        self.floors.retain(|bucket, _| !cx.cluster.catalogue.is_dropped(*bucket));
     }
 
     fn stage_rows(&mut self, cx: &Cx<'_>, write: PendingRecordWrite<'_>, batch: &mut Vec<Write>) {
@@ -159,30 +148,19 @@ impl DerivedTable for FeedLogs {
         match (trigger, self.work.take()) {
             (MaintenanceTrigger::Due, _) => self.next_count_or_trim_step(cx),
             (
-                MaintenanceTrigger::Scanned {
-                    page: Ok(page),
-                    more,
-                },
+                MaintenanceTrigger::Scanned { page: Ok(page), more },
                 Some(LogMaintenanceTask::Counting),
             ) => self.count_existing_entries(page, more),
             (
-                MaintenanceTrigger::Scanned {
-                    page: Ok(page),
-                    more,
-                },
+                MaintenanceTrigger::Scanned { page: Ok(page), more },
                 Some(LogMaintenanceTask::Reading { bucket, newest }),
             ) => {
                 let is_all = !more && newest <= self.head;
-                self.trim(cx, bucket, page, is_all.then_some(newest))
-                    .unwrap_or(pause)
+                self.trim(cx, bucket, page, is_all.then_some(newest)).unwrap_or(pause)
             }
             (
                 MaintenanceTrigger::Written,
-                Some(LogMaintenanceTask::Trimming {
-                    bucket,
-                    last,
-                    bytes,
-                }),
+                Some(LogMaintenanceTask::Trimming { bucket, last, bytes }),
             ) => {
                 let stats = self.stats.entry(bucket).or_default();
                 stats.bytes = stats.bytes.saturating_sub(bytes);
@@ -242,11 +220,7 @@ impl FeedLogs {
 
     /// False if a log certainly has no entry after this position.
     pub(crate) fn may_have_entries_after(&self, bucket: BucketId, after: LogPosition) -> bool {
-        after.0 < self.head.0
-            || self
-                .stats
-                .get(&bucket)
-                .is_some_and(|stats| after < stats.newest)
+        after.0 < self.head.0 || self.stats.get(&bucket).is_some_and(|stats| after < stats.newest)
     }
 
     /// True if no entry after this position has been trimmed or lost.
@@ -256,8 +230,7 @@ impl FeedLogs {
 
     /// Raises every log's floor to the head, so that consumers at earlier positions must resync.
     fn force_consumer_resync(&mut self) {
-        self.floors
-            .extend(self.retention_ms.keys().map(|bucket| (*bucket, self.head)));
+        self.floors.extend(self.retention_ms.keys().map(|bucket| (*bucket, self.head)));
         self.has_unstored_floors |= !self.retention_ms.is_empty();
     }
 
@@ -287,16 +260,10 @@ impl FeedLogs {
         // Trim the most overdue log first. A busy log always has an expired entry, and could starve others.
         let old = all_stats
             .filter(|(bucket, stats)| {
-                stats
-                    .oldest_ms
-                    .is_some_and(|at| self.is_past_retention(cx, **bucket, at))
+                stats.oldest_ms.is_some_and(|at| self.is_past_retention(cx, **bucket, at))
             })
             .min_by_key(|(bucket, stats)| {
-                Some(
-                    stats
-                        .oldest_ms?
-                        .saturating_add(*self.retention_ms.get(bucket)?),
-                )
+                Some(stats.oldest_ms?.saturating_add(*self.retention_ms.get(bucket)?))
             });
         let Some((&bucket, &LogStats { newest, .. })) = largest.or(old) else {
             return NextMaintenanceStep::Wait(TRIM_INTERVAL);
@@ -312,9 +279,7 @@ impl FeedLogs {
 
     /// Returns by how many bytes the logs are too large.
     fn bytes_over_size_limit(&self, cx: &Cx<'_>) -> usize {
-        self.size_and_oldest_time()
-            .0
-            .saturating_sub(cx.limits.feed_bytes_max)
+        self.size_and_oldest_time().0.saturating_sub(cx.limits.feed_bytes_max)
     }
 
     fn is_past_retention(&self, cx: &Cx<'_>, bucket: BucketId, at_ms: u64) -> bool {
@@ -332,12 +297,7 @@ impl FeedLogs {
         self.work = Some(work);
         NextMaintenanceStep::Scan(
             Table::Feed,
-            ScanBounds::new(
-                from,
-                end,
-                MAINTENANCE_SCAN_ENTRIES_MAX,
-                MAINTENANCE_SCAN_BYTES_MAX,
-            ),
+            ScanBounds::new(from, end, MAINTENANCE_SCAN_ENTRIES_MAX, MAINTENANCE_SCAN_BYTES_MAX),
         )
     }
 
@@ -362,10 +322,7 @@ impl FeedLogs {
                 stats.count_log_entry(key.len() + value.len(), entry.at_ms);
             }
         }
-        self.count_from = page
-            .last()
-            .filter(|_| more)
-            .map(|(last, _)| store_key_successor(last));
+        self.count_from = page.last().filter(|_| more).map(|(last, _)| store_key_successor(last));
         NextMaintenanceStep::Wait(TRIM_INTERVAL / 100)
     }
 
@@ -394,10 +351,7 @@ impl FeedLogs {
             }
             bytes += key.len() + value.len();
             last = position.or(last);
-            writes.push(Write::Delete {
-                table: Table::Feed,
-                key: key.clone(),
-            });
+            writes.push(Write::Delete { table: Table::Feed, key: key.clone() });
         }
         let stats = self.stats.entry(bucket).or_default();
         stats.oldest_ms = first_kept_ms.or(stats.oldest_ms);
@@ -410,11 +364,7 @@ impl FeedLogs {
             let floor = self.floors.entry(bucket).or_default();
             *floor = last.max(*floor);
         }
-        self.work = Some(LogMaintenanceTask::Trimming {
-            bucket,
-            last,
-            bytes,
-        });
+        self.work = Some(LogMaintenanceTask::Trimming { bucket, last, bytes });
         Some(self.write_with_trim_positions(writes))
     }
 }

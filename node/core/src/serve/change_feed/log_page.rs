@@ -37,19 +37,13 @@ pub(crate) fn scan_bounds(
 ) -> Result<Option<ScanBounds>, PageRejection> {
     check_not_trimmed(logs, request)?;
     let bucket = request.interest.bucket;
-    let head = logs
-        .readable_head_position(bucket)
-        .ok_or(PageRejection::NoLog)?;
-    let after = request
-        .after
-        .filter(|after| *after < head && logs.may_have_entries_after(bucket, *after));
+    let head = logs.readable_head_position(bucket).ok_or(PageRejection::NoLog)?;
+    let after =
+        request.after.filter(|after| *after < head && logs.may_have_entries_after(bucket, *after));
     Ok(after.map(|after| {
         let start = store_key_successor(&after.store_key(bucket));
         let end = store_key_successor(&head.store_key(bucket));
-        ScanBounds {
-            is_urgent: true,
-            ..ScanBounds::new(start, end, limit, PAGE_BYTES)
-        }
+        ScanBounds { is_urgent: true, ..ScanBounds::new(start, end, limit, PAGE_BYTES) }
     }))
 }
 
@@ -106,21 +100,10 @@ mod tests {
         };
         let logs = FeedLogs::new(&shared_state(3).cluster, 2, Some(&value));
         for (after, outcome) in [(4, Err(PageRejection::LogTrimmed)), (5, Ok(()))] {
-            let interest = WatchScope {
-                bucket,
-                first: 0,
-                last: u64::MAX,
-                item: None,
-            };
-            let request = LogRequest {
-                interest,
-                after: Some(LogPosition(1, after)),
-                starts_watch: false,
-            };
-            assert_eq!(
-                add_entries(&mut LogPage::default(), &logs, &request, &[], false),
-                outcome
-            );
+            let interest = WatchScope { bucket, first: 0, last: u64::MAX, item: None };
+            let request =
+                LogRequest { interest, after: Some(LogPosition(1, after)), starts_watch: false };
+            assert_eq!(add_entries(&mut LogPage::default(), &logs, &request, &[], false), outcome);
         }
     }
 }

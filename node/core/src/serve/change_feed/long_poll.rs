@@ -130,10 +130,9 @@ impl LongPollOp {
         request: WaitRequest,
     ) -> Result<Self, ErrorBody> {
         let (record_key, unless) = match &request.watched {
-            WatchedRead::Key { get, unless } => (
-                resolve_bucket_and_key(cx, &get.bucket, &get.key, &get.sort)?.1,
-                unless.as_ref(),
-            ),
+            WatchedRead::Key { get, unless } => {
+                (resolve_bucket_and_key(cx, &get.bucket, &get.key, &get.sort)?.1, unless.as_ref())
+            }
             WatchedRead::Items { query, .. } => match &query.source {
                 QuerySource::Items(key) => {
                     (resolve_bucket_and_key(cx, &query.bucket, key, &[])?.1, None)
@@ -147,9 +146,7 @@ impl LongPollOp {
         };
         let cluster = cx.cluster;
         let is_foreign = |sealed| {
-            cluster
-                .context_key
-                .verify_and_decode(cluster.id, &record_key, sealed)
+            cluster.context_key.verify_and_decode(cluster.id, &record_key, sealed)
                 == Err(InvalidContextError::NotAuthentic)
         };
         let known = match unless {
@@ -162,10 +159,8 @@ impl LongPollOp {
         let until = long_poll_deadline(cx, request.wait_ms.min(POLL_WAIT_MS_MAX), deadline);
         // Exclude the waiting time, so that a long poll's reads do not wait long for unresponsive replicas.
         let waiting = Duration::from_millis(request.wait_ms.into());
-        let read_timeout = deadline
-            .since(cx.now.mono)
-            .saturating_sub(waiting)
-            .max(RENEWAL_INTERVAL);
+        let read_timeout =
+            deadline.since(cx.now.mono).saturating_sub(waiting).max(RENEWAL_INTERVAL);
         let mut op = Self {
             handle,
             origin,
@@ -208,11 +203,7 @@ impl LongPollOp {
                 .min(Duration::from_millis(self.rounds.saturating_sub(4).into()) * 10);
         let owners =
             cx.reachable_by_latency(&cx.cluster.owners_serving_this_site(&self.record_key));
-        let rpc_timeout = owners
-            .iter()
-            .map(|node| cx.rpc_timeout(*node))
-            .max()
-            .unwrap_or_default();
+        let rpc_timeout = owners.iter().map(|node| cx.rpc_timeout(*node)).max().unwrap_or_default();
         self.phase = LongPollPhase::Watching(now + rpc_timeout.min(self.deadline.since(now) / 4));
         self.send_watch_requests(cx, owners, WatchRequest::Begin);
     }
@@ -220,19 +211,13 @@ impl LongPollOp {
     /// Renews the watches without a read, unless a change could go unnotified; then reads again or ends.
     fn renew_watches(&mut self, cx: &mut Cx<'_>, wake: Instant) -> StepOutcome {
         let now = cx.now.mono;
-        if cx
-            .cluster
-            .drained_since
-            .or(cx.cluster.stopping_since)
-            .is_some()
+        if cx.cluster.drained_since.or(cx.cluster.stopping_since).is_some()
             || self.is_in_minority_partition(cx)
         {
             self.wait_until = now;
             return self.sleep_or_reply_at_deadline(cx, now);
         }
-        let majority = cx
-            .cluster
-            .quorum_for_local_clients(&self.record_key, Threshold::Majority);
+        let majority = cx.cluster.quorum_for_local_clients(&self.record_key, Threshold::Majority);
         let is_watched = self.watches.meets_quorum(&majority);
         // Poll instead if a remote site is read or a value may expire: neither causes a notification.
         let is_remote =
@@ -276,15 +261,11 @@ impl LongPollOp {
     fn watched_prefix(&self) -> Option<KeyPrefixHash> {
         let name = &self.record_key.key[..];
         let WatchedRead::Items { query, .. } = &self.watched else {
-            return Some(KeyPrefixHash::hash_prefix(
-                name,
-                KeyPrefixHash::MATCH_WHOLE_KEY,
-            ));
+            return Some(KeyPrefixHash::hash_prefix(name, KeyPrefixHash::MATCH_WHOLE_KEY));
         };
         let prefix = [name, common_prefix(&query.range)?].concat();
-        let length = u8::try_from(prefix.len())
-            .unwrap_or(u8::MAX)
-            .min(KeyPrefixHash::MATCH_WHOLE_KEY - 1);
+        let length =
+            u8::try_from(prefix.len()).unwrap_or(u8::MAX).min(KeyPrefixHash::MATCH_WHOLE_KEY - 1);
         Some(KeyPrefixHash::hash_prefix(&prefix, length))
     }
 
@@ -296,19 +277,11 @@ impl LongPollOp {
         if !matches!(self.phase, LongPollPhase::Watching(_)) {
             return self.wait_for_next_timeout();
         }
-        let majority = cx
-            .cluster
-            .quorum_for_local_clients(&self.record_key, Threshold::Majority);
+        let majority = cx.cluster.quorum_for_local_clients(&self.record_key, Threshold::Majority);
         let has_confirmed = |node| self.watches.has_responded(node);
         let is_enough = majority.is_met(has_confirmed)
-            || majority
-                .missing_voters(has_confirmed)
-                .all(|node| !cx.cluster.can_reach(node));
-        if is_enough {
-            self.begin_read(cx)
-        } else {
-            self.wait_for_next_timeout()
-        }
+            || majority.missing_voters(has_confirmed).all(|node| !cx.cluster.can_reach(node));
+        if is_enough { self.begin_read(cx) } else { self.wait_for_next_timeout() }
     }
 
     fn begin_read(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
@@ -320,11 +293,7 @@ impl LongPollOp {
 
     /// Starts the read, or continues it after the incomplete page `short`.
     fn spawn_read(&self, cx: &mut Cx<'_>, short: Option<QueryReply>) -> StepOutcome {
-        let origin = Origin::Query {
-            query: self.handle,
-            number: 0,
-            bytes: 0,
-        };
+        let origin = Origin::Query { query: self.handle, number: 0, bytes: 0 };
         let read = match &self.watched {
             WatchedRead::Key { get, .. } => get::validate_and_start(cx, origin, get, self.deadline),
             WatchedRead::Items { query, .. } => {
@@ -362,14 +331,12 @@ impl LongPollOp {
         let known = self.seen_context.as_ref()?;
         let is_same = match got.version {
             // For a caller without a context, a deleted or purged key counts as unchanged.
-            Some(version) => known.timestamp.map_or(got.siblings.is_empty(), |known| {
-                known == HlcTimestamp::new(version)
-            }),
+            Some(version) => known
+                .timestamp
+                .map_or(got.siblings.is_empty(), |known| known == HlcTimestamp::new(version)),
             None => {
-                let context = got
-                    .context
-                    .as_ref()
-                    .map(|sealed| decode_context(cx, &self.record_key, sealed));
+                let context =
+                    got.context.as_ref().map(|sealed| decode_context(cx, &self.record_key, sealed));
                 context.transpose().ok()?.unwrap_or_default().values_hash == known.values_hash
             }
         };
@@ -395,15 +362,9 @@ impl LongPollOp {
         let Some(values) = self.values_if_unchanged(cx, &response) else {
             return self.release_permit_and_reply(cx, response);
         };
-        let expires_at_ms = values
-            .iter()
-            .filter_map(|version| version.expires_at_ms)
-            .min();
-        let left_ms = expires_at_ms.map(|at_ms| {
-            at_ms
-                .saturating_sub(cx.estimated_time_ms())
-                .saturating_add(1)
-        });
+        let expires_at_ms = values.iter().filter_map(|version| version.expires_at_ms).min();
+        let left_ms = expires_at_ms
+            .map(|at_ms| at_ms.saturating_sub(cx.estimated_time_ms()).saturating_add(1));
         let left = Duration::from_millis(left_ms.unwrap_or(u64::MAX))
             .min(self.wait_until.since(cx.now.mono));
         let wake = if self.is_notified {
@@ -439,14 +400,9 @@ impl LongPollOp {
 
     /// True if most owners are unreachable. In a tie, true unless a majority of the members is reachable.
     fn is_in_minority_partition(&self, cx: &Cx<'_>) -> bool {
-        let needed = if cx.cluster.can_reach_majority() {
-            Threshold::Half
-        } else {
-            Threshold::Majority
-        };
-        let quorum = cx
-            .cluster
-            .quorum_for_local_clients(&self.record_key, needed);
+        let needed =
+            if cx.cluster.can_reach_majority() { Threshold::Half } else { Threshold::Majority };
+        let quorum = cx.cluster.quorum_for_local_clients(&self.record_key, needed);
         !quorum.is_met(|node| cx.cluster.can_reach(node))
     }
 
@@ -483,22 +439,11 @@ impl LongPollOp {
 
 /// Returns a prefix that all sort keys in the range share.
 fn common_prefix(range: &QueryRange) -> Option<&[u8]> {
-    let between = range
-        .from
-        .as_deref()
-        .zip(range.to.as_deref())
-        .map(|(from, to)| {
-            &from[..from
-                .iter()
-                .zip(to)
-                .take_while(|(low, high)| low == high)
-                .count()]
-        });
+    let between = range.from.as_deref().zip(range.to.as_deref()).map(|(from, to)| {
+        &from[..from.iter().zip(to).take_while(|(low, high)| low == high).count()]
+    });
     let prefixes = [range.eq.as_deref(), range.prefix.as_deref(), between];
-    prefixes
-        .into_iter()
-        .flatten()
-        .max_by_key(|prefix| prefix.len())
+    prefixes.into_iter().flatten().max_by_key(|prefix| prefix.len())
 }
 
 impl Operation for LongPollOp {
@@ -546,10 +491,7 @@ impl Operation for LongPollOp {
     }
 
     fn operation_flags(&self) -> OperationFlags {
-        OperationFlags {
-            is_waiter: true,
-            ..OperationFlags::cancellable_by_origin(self.origin)
-        }
+        OperationFlags { is_waiter: true, ..OperationFlags::cancellable_by_origin(self.origin) }
     }
 }
 

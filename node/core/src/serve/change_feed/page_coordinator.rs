@@ -55,11 +55,7 @@ enum FeedPhase {
     /// The round waits for the logs, until this instant.
     FetchingLogs(Instant),
     /// The round is reading the changed keys, and starts no more reads after `until`.
-    ReadingKeys {
-        started: usize,
-        in_flight: usize,
-        until: Instant,
-    },
+    ReadingKeys { started: usize, in_flight: usize, until: Instant },
     /// The operation waits for a notification, until this instant.
     Paused(Instant),
 }
@@ -106,10 +102,7 @@ pub(super) fn acquire_read_permit(
     deadline: Instant,
 ) -> Result<(), Instant> {
     let now = cx.now.mono;
-    if cx
-        .wake_permits
-        .acquire(handle, now, cx.limits.waiter_reads_max)
-    {
+    if cx.wake_permits.acquire(handle, now, cx.limits.waiter_reads_max) {
         return Ok(());
     }
     Err(now + deadline.since(now) / 2)
@@ -184,15 +177,12 @@ impl FeedPageOp {
         if self.is_first_round {
             self.cursor = FeedCursor::from_request(cx.cluster, &self.bucket, &self.request)?;
         }
-        self.cursor
-            .update_to_config_epoch(cx.cluster, &self.bucket)?;
+        self.cursor.update_to_config_epoch(cx.cluster, &self.bucket)?;
         let ring = &cx.cluster.ring;
         let interest = self.cursor.interest;
         let [first, last] = [interest.first, interest.last]
             .map(|token| ring.partitions().partition_of_token(Token::new(token)).0);
-        self.quorums = cx
-            .majorities
-            .quorums_for_partitions(cx.cluster, &self.bucket, first, last);
+        self.quorums = cx.majorities.quorums_for_partitions(cx.cluster, &self.bucket, first, last);
         self.begin_round(cx);
         Ok(())
     }
@@ -208,8 +198,7 @@ impl FeedPageOp {
         let now = cx.now.mono;
         self.round_began = now;
         self.phase = FeedPhase::FetchingLogs(now + self.phase_timeout(cx));
-        self.members
-            .start_resend_timer(cx, ResendTimer::new(self.rpc_timeout(cx)));
+        self.members.start_resend_timer(cx, ResendTimer::new(self.rpc_timeout(cx)));
         self.request_changed_keys(cx);
     }
 
@@ -246,12 +235,8 @@ impl FeedPageOp {
                     starts_watch,
                 });
                 let unlisted = |start| StoreRange::up_to_token_inclusive(start, interest.last);
-                let keys = log
-                    .snapshot_key
-                    .clone()
-                    .map_or_else(StoreRange::empty, unlisted);
-                self.members
-                    .call(cx, log.node, ReadRange::new(kind, keys, limit));
+                let keys = log.snapshot_key.clone().map_or_else(StoreRange::empty, unlisted);
+                self.members.call(cx, log.node, ReadRange::new(kind, keys, limit));
             }
         }
     }
@@ -301,10 +286,8 @@ impl FeedPageOp {
             };
         };
         // Ignore the response if the member's data directory has changed: positions are per directory.
-        let is_same = |log: &&LogCursor| {
-            log.directory
-                .is_none_or(|known| known == response.log.directory)
-        };
+        let is_same =
+            |log: &&LogCursor| log.directory.is_none_or(|known| known == response.log.directory);
         let Some(log) = self.cursor.log_cursor_for_node(from).filter(is_same) else {
             return self.wait_for_next_timeout();
         };
@@ -342,12 +325,7 @@ impl FeedPageOp {
 
     /// Starts reads until the page is full. Ends the round when no read is in flight.
     fn read_changed_keys(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
-        let FeedPhase::ReadingKeys {
-            started,
-            in_flight,
-            until,
-        } = &mut self.phase
-        else {
+        let FeedPhase::ReadingKeys { started, in_flight, until } = &mut self.phase else {
             return self.wait_for_next_timeout();
         };
         let deadline =
@@ -397,9 +375,7 @@ impl FeedPageOp {
             };
             // The first key is exempt from the page size limit, so that each page makes progress.
             changed.is_read = (at == 0 || self.page_bytes < PAGE_BYTES_MAX)
-                && cx
-                    .reserve_read_result_memory(&mut self.origin, change.estimated_size())
-                    .is_ok();
+                && cx.reserve_read_result_memory(&mut self.origin, change.estimated_size()).is_ok();
             if changed.is_read && digest.is_none_or(|digest| self.delivered.insert(digest)) {
                 self.page_bytes += change.estimated_size();
                 self.page.changes.push(change);
@@ -418,10 +394,7 @@ impl FeedPageOp {
                 continue;
             };
             let before = (log.after, log.snapshot_key.clone());
-            if self
-                .changed
-                .advance_log_position(log, response, &self.delivered)
-            {
+            if self.changed.advance_log_position(log, response, &self.delivered) {
                 at_head.insert(log.node);
             } else {
                 has_moved |= before != (log.after, log.snapshot_key.clone());
@@ -430,13 +403,9 @@ impl FeedPageOp {
         if std::mem::take(&mut self.is_first_round) {
             self.cursor.end_first_round();
         }
-        self.cursor
-            .reset_retired_directory_limit(cx.cluster, &self.bucket);
-        let is_caught_up = |node| {
-            self.cursor
-                .log_cursor_for_node(node)
-                .is_some_and(|log| log.is_caught_up)
-        };
+        self.cursor.reset_retired_directory_limit(cx.cluster, &self.bucket);
+        let is_caught_up =
+            |node| self.cursor.log_cursor_for_node(node).is_some_and(|log| log.is_caught_up);
         let before = self.cursor.stage;
         self.page.current = self.meets_all_quorums(|node| at_head.contains(&node));
         self.page.snapshot_ends =
@@ -495,12 +464,8 @@ impl FeedPageOp {
     }
 
     fn unresponsive_members(&self, cx: &Cx<'_>) -> Vec<String> {
-        let members = self
-            .cursor
-            .members_with_followed_logs(cx.cluster)
-            .map(|voter| voter.node);
-        cx.cluster
-            .node_names(members.filter(|node| !self.members.has_responded(*node)))
+        let members = self.cursor.members_with_followed_logs(cx.cluster).map(|voter| voter.node);
+        cx.cluster.node_names(members.filter(|node| !self.members.has_responded(*node)))
     }
 
     fn reply_with_page(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
@@ -599,9 +564,6 @@ impl Operation for FeedPageOp {
     }
 
     fn operation_flags(&self) -> OperationFlags {
-        OperationFlags {
-            is_waiter: true,
-            ..OperationFlags::cancellable_by_origin(self.origin)
-        }
+        OperationFlags { is_waiter: true, ..OperationFlags::cancellable_by_origin(self.origin) }
     }
 }

@@ -161,36 +161,33 @@ impl Watchers {
         for key in watchers.collect::<Vec<_>>() {
             if let Some(Watcher { id, expires_at }) = self.all.remove(&key) {
                 self.by_expiry.remove(&(expires_at, key));
-                cx.out
-                    .send(key.node, TrafficClass::Data, Message::Notify { id });
+                cx.out.send(key.node, TrafficClass::Data, Message::Notify { id });
             }
         }
     }
 
     /// Returns the watchers of a record. Widths are rounded up, so the lookup's results must be filtered.
     fn watchers_of_record(&self, record: &RecordKey) -> impl Iterator<Item = WatcherKey> {
-        let ranges = self
-            .watched_token_range_widths(record.bucket)
-            .flat_map(move |width| {
-                let lengths = self.watched_prefix_lengths(record.bucket, width);
-                let prefixes =
-                    lengths.map(|length| Some(KeyPrefixHash::hash_prefix(&record.key, length)));
-                iter::once(None).chain(prefixes).map(move |item| {
-                    let start = WatcherKey {
-                        item,
-                        first: record.token.saturating_sub(width),
-                        ..WatcherKey::lowest_watcher_key(record.bucket, width)
-                    };
-                    let end = WatcherKey {
-                        first: record.token,
-                        last: u64::MAX,
-                        node: NodeId::new(u64::MAX),
-                        operation: OpHandle(u64::MAX),
-                        ..start
-                    };
-                    start..=end
-                })
-            });
+        let ranges = self.watched_token_range_widths(record.bucket).flat_map(move |width| {
+            let lengths = self.watched_prefix_lengths(record.bucket, width);
+            let prefixes =
+                lengths.map(|length| Some(KeyPrefixHash::hash_prefix(&record.key, length)));
+            iter::once(None).chain(prefixes).map(move |item| {
+                let start = WatcherKey {
+                    item,
+                    first: record.token.saturating_sub(width),
+                    ..WatcherKey::lowest_watcher_key(record.bucket, width)
+                };
+                let end = WatcherKey {
+                    first: record.token,
+                    last: u64::MAX,
+                    node: NodeId::new(u64::MAX),
+                    operation: OpHandle(u64::MAX),
+                    ..start
+                };
+                start..=end
+            })
+        });
         ranges
             .flat_map(|range| self.all.range(range))
             .map(|(key, _)| *key)
@@ -200,10 +197,8 @@ impl Watchers {
     /// Returns the distinct token range widths of a bucket's watchers.
     fn watched_token_range_widths(&self, bucket: BucketId) -> impl Iterator<Item = u64> {
         let at_least = move |width| {
-            let (key, _) = self
-                .all
-                .range(WatcherKey::lowest_watcher_key(bucket, width)..)
-                .next()?;
+            let (key, _) =
+                self.all.range(WatcherKey::lowest_watcher_key(bucket, width)..).next()?;
             (key.bucket == bucket).then_some(key.width)
         };
         iter::successors(at_least(0), move |width| at_least(width.checked_add(1)?))
@@ -244,12 +239,7 @@ mod tests {
     }
 
     fn key(operation: u64, first: u64, last: u64, item: Option<KeyPrefixHash>) -> WatcherKey {
-        let interest = WatchScope {
-            bucket: BUCKET,
-            first,
-            last,
-            item,
-        };
+        let interest = WatchScope { bucket: BUCKET, first, last, item };
         WatcherKey::new(NodeId::new(1), RpcId(operation), interest)
     }
 
@@ -257,11 +247,7 @@ mod tests {
     fn watched_range_widths_are_rounded_so_that_writes_need_few_lookups() {
         let mut watchers = Watchers::default();
         for last in 0..4_096 {
-            watchers.insert(
-                Instant::from_nanos(0),
-                key(last, 0, last, None),
-                RpcId(last),
-            );
+            watchers.insert(Instant::from_nanos(0), key(last, 0, last, None), RpcId(last));
         }
         assert_eq!(watchers.watched_token_range_widths(BUCKET).count(), 13);
         assert_eq!(watchers.watchers_of_record(&record(4_090, 0)).count(), 6);
@@ -291,11 +277,7 @@ mod tests {
         }
         assert_eq!(watchers.watched_token_range_widths(BUCKET).count(), 3);
         assert_eq!(watchers.watched_token_range_widths(BucketId(0)).count(), 0);
-        let visited = |token| {
-            watchers
-                .watchers_of_record(&record(token, 7))
-                .collect::<Vec<_>>()
-        };
+        let visited = |token| watchers.watchers_of_record(&record(token, 7)).collect::<Vec<_>>();
         assert_eq!(visited(50), [collection(50), item(7), part(5), feed]);
         assert_eq!(visited(59), [collection(59), part(5), feed]);
         assert_eq!(visited(u64::MAX), [feed]);
@@ -309,10 +291,7 @@ mod tests {
                 number,
                 50,
                 50,
-                Some(KeyPrefixHash::hash_prefix(
-                    name.as_bytes(),
-                    name.len().try_into().unwrap(),
-                )),
+                Some(KeyPrefixHash::hash_prefix(name.as_bytes(), name.len().try_into().unwrap())),
             )
         };
         let mut watchers = Watchers::default();
@@ -320,11 +299,7 @@ mod tests {
             watchers.insert(Instant::START, page(number), RpcId(0));
         }
         assert_eq!(watchers.watched_prefix_lengths(BUCKET, 0).count(), 4);
-        assert!(
-            watchers
-                .watchers_of_record(&record(50, 123))
-                .eq([1, 12, 123].map(page))
-        );
+        assert!(watchers.watchers_of_record(&record(50, 123)).eq([1, 12, 123].map(page)));
     }
 
     #[test]

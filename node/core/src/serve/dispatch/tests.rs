@@ -1,9 +1,6 @@
 //! Tests which requests a node admits, and which operation it starts for them.
 
-#![allow(
-    clippy::wildcard_enum_match_arm,
-    reason = "a test looks for one kind of message"
-)]
+#![allow(clippy::wildcard_enum_match_arm, reason = "a test looks for one kind of message")]
 
 use std::time::Duration;
 
@@ -31,12 +28,11 @@ use crate::{
 /// Counts the `Fetch` messages that the node has sent to find out whether a write was applied.
 fn fetch_count(fixture: &mut Fixture) -> usize {
     let fetches = fixture.take_sent_messages(|message| match message {
-        Message::Fetch {
-            request: Fetch {
-                digest_threshold, ..
-            },
-            ..
-        } if *digest_threshold != Some(0) => Some(()),
+        Message::Fetch { request: Fetch { digest_threshold, .. }, .. }
+            if *digest_threshold != Some(0) =>
+        {
+            Some(())
+        }
         _ => None,
     });
     fetches.len()
@@ -58,14 +54,7 @@ fn forward_to_replica(fixture: &mut Fixture, key: &str, gc_epoch: GcEpoch) {
         ..WriteRequest::default()
     };
     let principal = Principal::for_internal_request("test", Role::Write);
-    let bucket = fixture
-        .node
-        .shared
-        .cluster
-        .catalogue
-        .find(&write.bucket)
-        .unwrap()
-        .id;
+    let bucket = fixture.node.shared.cluster.catalogue.find(&write.bucket).unwrap().id;
     fixture.receive(
         2,
         Message::Forward(ForwardRequest {
@@ -84,10 +73,7 @@ fn forward_to_replica(fixture: &mut Fixture, key: &str, gc_epoch: GcEpoch) {
 /// Counts the node's `StaleEpoch` rejections, sent to peers that missed a ring change or a tombstone GC.
 fn stale_epoch_count(fixture: &mut Fixture) -> usize {
     let stale = fixture.take_sent_messages(|message| match message {
-        Message::Ring {
-            message: RingMessage::StaleEpoch(_),
-            ..
-        } => Some(()),
+        Message::Ring { message: RingMessage::StaleEpoch(_), .. } => Some(()),
         _ => None,
     });
     stale.len()
@@ -97,18 +83,11 @@ fn stale_epoch_count(fixture: &mut Fixture) -> usize {
 fn request_without_required_role_is_denied() {
     let mut fixture = Fixture::new(3);
     let write = Request::Put(WriteRequest::default());
-    let commit = RingRequest::Commit {
-        digest: String::new(),
-        force: None,
-    }
-    .with_timeout(0);
+    let commit = RingRequest::Commit { digest: String::new(), force: None }.with_timeout(0);
     let drop = BucketChange::Drop.for_bucket("b").with_timeout(0);
     // Quarantined records may hold deleted data, so the right to read is not enough to list them.
-    let salvage = MaintenanceRequest::Quarantine {
-        node: "n1".to_owned(),
-        after: None,
-    }
-    .with_timeout(0);
+    let salvage =
+        MaintenanceRequest::Quarantine { node: "n1".to_owned(), after: None }.with_timeout(0);
     for (role, request) in [
         (Role::Read, write),
         (
@@ -127,11 +106,7 @@ fn request_without_required_role_is_denied() {
     }
     let get = GetRequest::default();
     let get = fixture.request_as(Role::Read, Request::Get(get));
-    assert_eq!(
-        fixture.error_code(get),
-        "invalid_argument",
-        "access is allowed"
-    );
+    assert_eq!(fixture.error_code(get), "invalid_argument", "access is allowed");
 }
 
 #[test]
@@ -144,10 +119,7 @@ fn write_delayed_in_transit_reads_replicas_before_applying() {
     assert_eq!(fixture.take_replicate_messages().len(), 2);
     fixture.put(&key, |write| write.issued_ms = now - 1_000);
     assert_eq!(fetch_count(&mut fixture), 1, "the second read is local");
-    assert!(
-        fixture.take_replicate_messages().is_empty(),
-        "no version is created yet"
-    );
+    assert!(fixture.take_replicate_messages().is_empty(), "no version is created yet");
 }
 
 #[test]
@@ -223,26 +195,11 @@ fn retry_dated_by_slow_clock_stays_retryable_if_cluster_time_arrives_meanwhile()
 fn low_disk_forwards_puts_but_coordinates_deletes() {
     let mut fixture = Fixture::new(3);
     let key = fixture.find_owned_or_unowned_key(true);
-    fixture.node.update_host_status(HostStatus {
-        disk_low: true,
-        ..HostStatus::default()
-    });
+    fixture.node.update_host_status(HostStatus { disk_low: true, ..HostStatus::default() });
     fixture.put(&key, |_| {});
-    assert_eq!(
-        (
-            forward_count(&mut fixture),
-            fixture.take_replicate_messages().len()
-        ),
-        (1, 0)
-    );
+    assert_eq!((forward_count(&mut fixture), fixture.take_replicate_messages().len()), (1, 0));
     fixture.delete(&key, None);
-    assert_eq!(
-        (
-            forward_count(&mut fixture),
-            fixture.take_replicate_messages().len()
-        ),
-        (0, 2)
-    );
+    assert_eq!((forward_count(&mut fixture), fixture.take_replicate_messages().len()), (0, 2));
 }
 
 #[test]
@@ -270,11 +227,7 @@ fn drained_node_serves_peers_but_rejects_clients() {
     let get = fixture.get(&key, 1);
     assert_eq!(fixture.error_code(get), "overloaded");
     forward_to_replica(&mut fixture, &key, GcEpoch::ZERO);
-    assert_eq!(
-        fixture.take_replicate_messages().len(),
-        2,
-        "it coordinates for another node"
-    );
+    assert_eq!(fixture.take_replicate_messages().len(), 2, "it coordinates for another node");
     let status = fixture.request(Request::Ring);
     assert!(matches!(fixture.reply_for(status), Some(Response::Ring(_))));
 }
@@ -293,18 +246,8 @@ fn non_replica_rejects_forwarded_write() {
     let mut fixture = Fixture::new(5);
     let key = fixture.find_owned_or_unowned_key(false);
     forward_to_replica(&mut fixture, &key, GcEpoch::ZERO);
-    assert_eq!(
-        stale_epoch_count(&mut fixture),
-        1,
-        "the two nodes have different rings"
-    );
-    assert_eq!(
-        (
-            forward_count(&mut fixture),
-            fixture.take_replicate_messages().len()
-        ),
-        (0, 0)
-    );
+    assert_eq!(stale_epoch_count(&mut fixture), 1, "the two nodes have different rings");
+    assert_eq!((forward_count(&mut fixture), fixture.take_replicate_messages().len()), (0, 0));
 }
 
 #[test]
@@ -312,25 +255,11 @@ fn forwarded_write_with_stale_gc_epoch_is_rejected() {
     let mut fixture = Fixture::new(3);
     let key = fixture.find_owned_or_unowned_key(true);
     let slot = slot_of_token(record_key(&fixture.node.shared.cluster, &key).token);
-    fixture
-        .node
-        .shared
-        .replica
-        .gc_epochs
-        .commit_epoch_raise(slot, GcEpoch::new(5));
+    fixture.node.shared.replica.gc_epochs.commit_epoch_raise(slot, GcEpoch::new(5));
     forward_to_replica(&mut fixture, &key, GcEpoch::new(4));
-    assert_eq!(
-        (
-            stale_epoch_count(&mut fixture),
-            fixture.take_replicate_messages().len()
-        ),
-        (1, 0)
-    );
+    assert_eq!((stale_epoch_count(&mut fixture), fixture.take_replicate_messages().len()), (1, 0));
     let sent_epochs = fixture.take_sent_messages(|message| match message {
-        Message::Gc {
-            body: GcMessage::StaleGcEpoch { gc_epoch, .. },
-            ..
-        } => Some(*gc_epoch),
+        Message::Gc { body: GcMessage::StaleGcEpoch { gc_epoch, .. }, .. } => Some(*gc_epoch),
         _ => None,
     });
     assert_eq!(sent_epochs.len(), 1, "its sender learns the GC epoch");
@@ -352,11 +281,7 @@ fn write_with_old_op_id_date_reads_replicas_first() {
         fixture.put("k", |write| {
             write.op_id = Bytes::copy_from_slice(&id.to_be_bytes());
         });
-        assert_eq!(
-            fixture.take_replicate_messages().len(),
-            copies,
-            "{age_ms} ms"
-        );
+        assert_eq!(fixture.take_replicate_messages().len(), copies, "{age_ms} ms");
     }
 }
 
@@ -382,32 +307,15 @@ fn reads_of_bucket_contents_deleted_after_bulk_load_are_rejected() {
     let config = fixture.config();
     let epoch = config.epoch;
     let mut catalogue = Catalogue::with_default_bucket(3);
-    let mut change = |change| {
-        catalogue
-            .apply_bulk_load_change(node_id(1), "default", &change, epoch)
-            .unwrap()
-    };
-    let begun = change(BulkLoadChange::Begin {
-        source: String::new(),
-        lease_ms: 1,
-    });
+    let mut change =
+        |change| catalogue.apply_bulk_load_change(node_id(1), "default", &change, epoch).unwrap();
+    let begun = change(BulkLoadChange::Begin { source: String::new(), lease_ms: 1 });
     let swapped = change(BulkLoadChange::Swap(begun.open_load().unwrap().ticket));
     change(BulkLoadChange::Free(swapped.kept()[0].contents.clone()));
     fixture.adopt_config(&config.with_buckets(catalogue.to_bytes().into(), String::new()));
     assert_eq!(fixture.error_code(get), "unavailable");
 
-    let request = Fetch {
-        key,
-        digest_threshold: None,
-        cached_hash: None,
-    };
-    fixture.receive(
-        2,
-        Message::Fetch {
-            id: RpcId(1),
-            epoch,
-            request,
-        },
-    );
+    let request = Fetch { key, digest_threshold: None, cached_hash: None };
+    fixture.receive(2, Message::Fetch { id: RpcId(1), epoch, request });
     assert_eq!(stale_epoch_count(&mut fixture), 1);
 }

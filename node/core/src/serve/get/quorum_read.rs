@@ -105,10 +105,7 @@ impl ReadRules {
 }
 
 #[derive(Debug)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "a box would cost each request an allocation"
-)]
+#[expect(clippy::large_enum_variant, reason = "a box would cost each request an allocation")]
 enum ReadPhase {
     Gathering,
     /// The read waits until enough replicas have stored its result.
@@ -185,23 +182,12 @@ impl ReadOp {
         }
         let rules = ReadRules {
             threshold: Threshold::All,
-            scope: QuorumSiteScope {
-                entry_node: cx.cluster.me,
-                count: u8::MAX,
-            },
+            scope: QuorumSiteScope { entry_node: cx.cluster.me, count: u8::MAX },
             sloppy: false,
             must_prove_absence: true,
             all_conflicts: false,
         };
-        Self::start(
-            cx,
-            handle,
-            ReadRequester::Recovery,
-            record_key,
-            rules,
-            deadline,
-        )
-        .ok()
+        Self::start(cx, handle, ReadRequester::Recovery, record_key, rules, deadline).ok()
     }
 
     /// Starts a read. Fails if too few nodes are reachable.
@@ -217,9 +203,7 @@ impl ReadOp {
         let mut op = Self {
             handle,
             reader,
-            quorum: cx
-                .cluster
-                .quorum_for_sites(&record_key, rules.threshold, rules.scope),
+            quorum: cx.cluster.quorum_for_sites(&record_key, rules.threshold, rules.scope),
             repair_quorum: Quorum::requiring_all([]),
             record_key,
             rules,
@@ -269,9 +253,7 @@ impl ReadOp {
             let mut fallbacks = self.reachable_fallbacks(cx);
             fallbacks.truncate(lacking);
             if !self.rules.sloppy
-                || !self
-                    .quorum
-                    .is_met_with_fallbacks(reaches, SloppyFallbacks::Spare(&fallbacks))
+                || !self.quorum.is_met_with_fallbacks(reaches, SloppyFallbacks::Spare(&fallbacks))
             {
                 return false;
             }
@@ -341,11 +323,7 @@ impl ReadOp {
             && (!self.rules.sloppy
                 || !joint.is_joint()
                 || joint.is_met(|node| cx.cluster.can_reach(node)));
-        if needs_both_rings {
-            joint
-        } else {
-            joint.for_read_ring_only()
-        }
+        if needs_both_rings { joint } else { joint.for_read_ring_only() }
     }
 
     const fn is_corruption_recovery(&self) -> bool {
@@ -358,9 +336,7 @@ impl ReadOp {
         let sent = cx.now.mono;
         let hedge_at = self.hedge_deadline(cx, node);
         self.retry_at = sent + cx.rpc_timeout(node);
-        self.wake_at = hedge_at
-            .map_or(self.retry_at, |at| at.min(self.retry_at))
-            .min(self.wake_at);
+        self.wake_at = hedge_at.map_or(self.retry_at, |at| at.min(self.retry_at)).min(self.wake_at);
         let mut call = ReadCall {
             fetch: Fetch {
                 key: self.record_key.clone(),
@@ -404,8 +380,7 @@ impl ReadOp {
             }
         }
         let counts = counts || self.count_untrusted_copy_in_minority(cx, node);
-        self.calls
-            .record_response(node, FetchResult::Copy { copy, counts });
+        self.calls.record_response(node, FetchResult::Copy { copy, counts });
         match self.phase {
             ReadPhase::Gathering => self.advance_toward_quorum(cx),
             ReadPhase::Repairing { .. } => self.on_copy_while_repairing(cx, node),
@@ -426,10 +401,7 @@ impl ReadOp {
 
     /// True if `node` has sent a response that counts towards the quorum.
     fn counts_for_quorum(&self, node: NodeId) -> bool {
-        matches!(
-            self.calls.response(node),
-            Some(FetchResult::Copy { counts: true, .. })
-        )
+        matches!(self.calls.response(node), Some(FetchResult::Copy { counts: true, .. }))
     }
 
     /// True if `node` has responded, and counts towards the quorum as an owner rather than a fallback.
@@ -439,18 +411,12 @@ impl ReadOp {
 
     /// Returns the number of responses that count towards the quorum.
     fn quorum_response_count(&self) -> usize {
-        self.calls
-            .called_nodes()
-            .filter(|node| self.counts_for_quorum(*node))
-            .count()
+        self.calls.called_nodes().filter(|node| self.counts_for_quorum(*node)).count()
     }
 
     /// Returns the number of responses from fallbacks that count towards the quorum.
     fn fallback_response_count(&self) -> usize {
-        self.fallbacks
-            .iter()
-            .filter(|node| self.counts_for_quorum(**node))
-            .count()
+        self.fallbacks.iter().filter(|node| self.counts_for_quorum(**node)).count()
     }
 
     /// Returns the number of responses from replicas that count towards the quorum.
@@ -466,8 +432,7 @@ impl ReadOp {
 
     /// Returns the version sets of the copies received so far.
     fn fetched_version_sets(&self) -> impl Iterator<Item = &VersionSet> {
-        self.fetched_copies()
-            .filter_map(|(_, copy)| copy.version_set())
+        self.fetched_copies().filter_map(|(_, copy)| copy.version_set())
     }
 
     fn has_node_failed(&self, node: NodeId) -> bool {
@@ -496,19 +461,14 @@ impl ReadOp {
         if cfg!(debug_assertions) && !self.is_corruption_recovery() {
             let responded = |node| self.counts_as_replica(node);
             if !self.rules.sloppy {
-                assert!(
-                    self.quorum.is_met(responded),
-                    "a strict read has R replicas"
-                );
+                assert!(self.quorum.is_met(responded), "a strict read has R replicas");
             } else if self.rules.scope.count == 1 {
                 let has_pr = self.quorum.has_enough_primaries(responded);
                 assert!(has_pr, "a fallback never satisfies PR");
             }
         }
-        if let Some(notifier) = self
-            .nodes_that_reported_change()
-            .iter()
-            .find(|node| !self.has_responded(**node))
+        if let Some(notifier) =
+            self.nodes_that_reported_change().iter().find(|node| !self.has_responded(**node))
         {
             return if self.has_node_failed(*notifier) || !cx.cluster.can_reach(*notifier) {
                 self.fail_without_quorum(cx)
@@ -519,10 +479,7 @@ impl ReadOp {
         if let Some(flow) = self.ensure_not_older_than_session(cx) {
             return flow;
         }
-        if let Some(agreed) = self
-            .unanimous_record()
-            .filter(|_| !self.repair_quorum.is_joint())
-        {
+        if let Some(agreed) = self.unanimous_record().filter(|_| !self.repair_quorum.is_joint()) {
             return self.finish_read(cx, Ok(&agreed.record.version_set));
         }
         match self.merge_responses(cx) {
@@ -568,10 +525,7 @@ impl ReadOp {
         }
         if self.responses_still_needed(cx) == 0 {
             // A quorum responded, but lacks versions that the client has seen, or sent only digests.
-            if self
-                .session_version_vector()
-                .is_some_and(|seen| !seen.is_empty())
-            {
+            if self.session_version_vector().is_some_and(|seen| !seen.is_empty()) {
                 return self.fail_older_than_session(cx);
             }
             let key = &self.record_key;
@@ -582,17 +536,11 @@ impl ReadOp {
             return self.finish_read(cx, Err(self.no_value_on_fallbacks_error(cx)));
         }
         let failed = |node: &NodeId| self.calls.was_called(*node) || !cx.cluster.can_reach(*node);
-        let others = self
-            .quorum
-            .missing_voters(|node| self.counts_for_quorum(node))
-            .filter(failed);
+        let others = self.quorum.missing_voters(|node| self.counts_for_quorum(node)).filter(failed);
         let (cause, advice) = if self.saw_corruption {
             (None, CORRUPTION_ADVICE)
         } else {
-            (
-                Some(Cause::ReadQuorum),
-                "Try again, or ask for fewer with a lower r",
-            )
+            (Some(Cause::ReadQuorum), "Try again, or ask for fewer with a lower r")
         };
         let message = format!(
             "{} of {} replicas of key {} responded in time, r={} needed (no usable response from \
@@ -626,8 +574,7 @@ impl ReadOp {
                     Ok(version_set) => ReadOutcome::Quorum(version_set.clone(), self.gc_epoch),
                     Err(error) => ReadOutcome::Failed(error),
                 };
-                cx.out
-                    .notify_operation(*parent, LocalWorkResult::Read(outcome));
+                cx.out.notify_operation(*parent, LocalWorkResult::Read(outcome));
             }
             ReadRequester::Client { origin, .. } => {
                 let reply = result.and_then(|merged| self.build_reply(cx, merged));
@@ -640,8 +587,7 @@ impl ReadOp {
     fn build_reply(&self, cx: &Cx<'_>, merged: &VersionSet) -> Result<GetReply, ErrorBody> {
         // A feed still shows expired values, and reports their later removal as a separate change.
         let now_ms = if self.nodes_that_reported_change().is_empty() {
-            cx.now_for_expiry_check(merged)
-                .ok_or_else(cluster_time_unknown_error)?
+            cx.now_for_expiry_check(merged).ok_or_else(cluster_time_unknown_error)?
         } else {
             0
         };
@@ -654,9 +600,7 @@ impl ReadOp {
             contacted: u8::try_from(self.calls.called_nodes().count()).unwrap_or(u8::MAX),
             responded: u8::try_from(self.quorum_response_count()).unwrap_or(u8::MAX),
             fallbacks: u8::try_from(self.fallback_response_count()).unwrap_or(u8::MAX),
-            replicas: cx
-                .cluster
-                .site_replicas_if_above_default(self.record_key.bucket),
+            replicas: cx.cluster.site_replicas_if_above_default(self.record_key.bucket),
             ..reply
         })
     }
@@ -726,8 +670,7 @@ impl ReadOp {
             return self.finish_read(cx, Err(error));
         }
         let quorum =
-            cx.cluster
-                .quorum_for_sites(&self.record_key, self.rules.threshold, self.rules.scope);
+            cx.cluster.quorum_for_sites(&self.record_key, self.rules.threshold, self.rules.scope);
         if quorum == self.quorum && matches!(self.phase, ReadPhase::Gathering) {
             self.repair_quorum = self.current_repair_quorum(cx);
             return self.wait_for_next_timeout();
@@ -747,8 +690,7 @@ pub(crate) fn to_get_reply(
         cx,
         key,
         state,
-        cx.now_for_expiry_check(state)
-            .ok_or_else(cluster_time_unknown_error)?,
+        cx.now_for_expiry_check(state).ok_or_else(cluster_time_unknown_error)?,
     ))
 }
 
@@ -758,21 +700,15 @@ pub(crate) fn feed_dedup_digest(
     key: &RecordKey,
     state: &VersionSet,
 ) -> Option<u64> {
-    notifiers
-        .first()
-        .map(|_| state_digest(key, Some(state)))
-        .filter(|digest| *digest != 0)
+    notifiers.first().map(|_| state_digest(key, Some(state))).filter(|digest| *digest != 0)
 }
 
 fn to_get_reply_at_time(cx: &Cx<'_>, key: &RecordKey, state: &VersionSet, now_ms: u64) -> GetReply {
     let state = state.state_visible_at(now_ms);
     let live = state.visible_values(now_ms);
     let cluster = cx.cluster;
-    let seal = || {
-        cluster
-            .context_key
-            .encode_with_mac(cluster.id, key, &state.context_at_time(now_ms))
-    };
+    let seal =
+        || cluster.context_key.encode_with_mac(cluster.id, key, &state.context_at_time(now_ms));
     GetReply {
         siblings: live
             .map(|(dot, sibling)| to_version_with_conflicts(&state, dot, sibling, true))

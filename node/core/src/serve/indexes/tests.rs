@@ -20,16 +20,10 @@ fn define_indexes(fixture: &mut Fixture, fields: &str) {
     // Simulate low disk space to delay the build, so that one scan builds all the indexes.
     fixture.node.shared.cluster.host_status.disk_low = true;
     for field in fields.chars() {
-        let index = IndexInfo {
-            name: field.into(),
-            pointer: format!("/{field}"),
-            ..IndexInfo::default()
-        };
-        let request = fixture.request(
-            BucketChange::CreateIndex(index)
-                .for_bucket("default")
-                .with_timeout(0),
-        );
+        let index =
+            IndexInfo { name: field.into(), pointer: format!("/{field}"), ..IndexInfo::default() };
+        let request =
+            fixture.request(BucketChange::CreateIndex(index).for_bucket("default").with_timeout(0));
         fixture.advance_ms(1_000);
         let reply = fixture.reply_for(request);
         assert!(matches!(reply, Some(Response::Bucket(_))), "{reply:?}");
@@ -39,9 +33,7 @@ fn define_indexes(fixture: &mut Fixture, fields: &str) {
 
 /// Writes a document in which the fields `a` to `h` have this term.
 fn put(fixture: &mut Fixture, term: &str, context: Option<Bytes>) -> u64 {
-    let fields: Vec<_> = ('a'..='h')
-        .map(|field| format!(r#""{field}":"{term}""#))
-        .collect();
+    let fields: Vec<_> = ('a'..='h').map(|field| format!(r#""{field}":"{term}""#)).collect();
     let document = format!("{{{:DOCUMENT_BYTES$}}}", fields.join(","));
     fixture.put("key", |write| {
         write.value = Some(document.into());
@@ -58,10 +50,7 @@ fn replace(fixture: &mut Fixture, term: &str) {
 
 /// Returns how many documents were parsed since the last call, and how many entries the disk has.
 fn parses_and_entries(fixture: &Fixture) -> (usize, usize) {
-    (
-        PARSED_BYTES.take() / DOCUMENT_BYTES,
-        fixture.table_contents(Table::Index).len(),
-    )
+    (PARSED_BYTES.take() / DOCUMENT_BYTES, fixture.table_contents(Table::Index).len())
 }
 
 fn node_with_document() -> Fixture {
@@ -78,11 +67,7 @@ fn value_is_parsed_once_for_all_indexes() {
     create_indexes(&mut fixture, "abcdefgh");
     assert_eq!(parses_and_entries(&fixture), (1, 8), "the build");
     replace(&mut fixture, "second");
-    assert_eq!(
-        parses_and_entries(&fixture),
-        (2, 8),
-        "the old value's entries were not in memory"
-    );
+    assert_eq!(parses_and_entries(&fixture), (2, 8), "the old value's entries were not in memory");
     replace(&mut fixture, "third");
     assert_eq!(parses_and_entries(&fixture), (1, 8));
     replace(&mut fixture, "third");
@@ -92,11 +77,7 @@ fn value_is_parsed_once_for_all_indexes() {
         put(&mut fixture, &sibling.to_string(), None);
     }
     fixture.release_disk_completions();
-    assert_eq!(
-        parses_and_entries(&fixture),
-        (10, 88),
-        "siblings, with writes in progress"
-    );
+    assert_eq!(parses_and_entries(&fixture), (10, 88), "siblings, with writes in progress");
     replace(&mut fixture, "7");
     assert_eq!(parses_and_entries(&fixture), (0, 8), "one of the siblings");
 }
@@ -116,16 +97,10 @@ fn cached_entries_do_not_hide_new_index() {
 
 #[test]
 fn index_term_extraction_parses_value_once() {
-    let index = IndexInfo {
-        pointer: "/a".into(),
-        ..IndexInfo::default()
-    };
+    let index = IndexInfo { pointer: "/a".into(), ..IndexInfo::default() };
     let document = format!("{{{:DOCUMENT_BYTES$}}}", r#""a":"x""#);
     PARSED_BYTES.set(0);
-    assert_eq!(
-        secondary_index::extract_terms(&index, document.as_bytes()),
-        [b"x"]
-    );
+    assert_eq!(secondary_index::extract_terms(&index, document.as_bytes()), [b"x"]);
     assert_eq!(PARSED_BYTES.take() / DOCUMENT_BYTES, 1);
 }
 

@@ -1,9 +1,6 @@
 //! Tests a replica's responses to other nodes.
 
-#![allow(
-    clippy::wildcard_enum_match_arm,
-    reason = "a test looks for one kind of message"
-)]
+#![allow(clippy::wildcard_enum_match_arm, reason = "a test looks for one kind of message")]
 
 use bytes::Bytes;
 use quorate_wire::{BucketOptions, Limit};
@@ -37,10 +34,7 @@ fn replicate(
     let copy = Message::Replicate {
         id: RpcId(1),
         epoch: fixture.config().epoch,
-        key: RecordKey {
-            bucket: bucket.unwrap_or(record_key.bucket),
-            ..record_key
-        },
+        key: RecordKey { bucket: bucket.unwrap_or(record_key.bucket), ..record_key },
         record,
         gc_epoch: GcEpoch::ZERO,
     };
@@ -67,31 +61,16 @@ fn fetch(
     let fetch = Message::Fetch {
         id: RpcId(1),
         epoch: fixture.config().epoch,
-        request: Fetch {
-            key: record_key,
-            digest_threshold,
-            cached_hash: None,
-        },
+        request: Fetch { key: record_key, digest_threshold, cached_hash: None },
     };
     fixture.receive(2, fetch);
     let responses = fixture.take_sent_messages(|message| match message {
-        Message::Fetched {
-            reply:
-                FetchReply {
-                    state,
-                    suspect,
-                    digest,
-                    ..
-                },
-            ..
-        } => Some((state.clone(), *suspect, *digest)),
+        Message::Fetched { reply: FetchReply { state, suspect, digest, .. }, .. } => {
+            Some((state.clone(), *suspect, *digest))
+        }
         _ => None,
     });
-    responses
-        .into_iter()
-        .next()
-        .expect("the replica responds")
-        .1
+    responses.into_iter().next().expect("the replica responds").1
 }
 
 #[test]
@@ -127,11 +106,7 @@ fn replica_rejects_different_value_with_same_dot() {
     replicate(&mut fixture, &key, one.clone(), None);
     let verdict = replicate(&mut fixture, &key, other, None);
     assert!(matches!(verdict, Some(WriteAck::Failed(_))));
-    assert_eq!(
-        fixture.read_raw_record(&key),
-        Some(one),
-        "neither of them is chosen"
-    );
+    assert_eq!(fixture.read_raw_record(&key), Some(one), "neither of them is chosen");
     let seen = |event: &Event| matches!(event, Event::EqualDotsDiffer { .. });
     assert!(fixture.events.iter().any(seen));
 }
@@ -151,33 +126,15 @@ fn replica_rejects_record_with_stale_gc_epoch() {
     let key = fixture.find_owned_or_unowned_key(true);
     let record = fixture.record_written_by_peer(&key, "collected");
     let slot = slot_of_token(fixture.record_key(&key).token);
-    fixture
-        .node
-        .shared
-        .replica
-        .gc_epochs
-        .commit_epoch_raise(slot, GcEpoch::new(5));
+    fixture.node.shared.replica.gc_epochs.commit_epoch_raise(slot, GcEpoch::new(5));
     let verdict = replicate(&mut fixture, &key, record, None);
-    assert!(
-        matches!(verdict, Some(WriteAck::Overloaded(_))),
-        "{verdict:?}"
-    );
-    assert!(
-        fixture.stored_record(&key).is_none(),
-        "it would bring a deleted key back"
-    );
+    assert!(matches!(verdict, Some(WriteAck::Overloaded(_))), "{verdict:?}");
+    assert!(fixture.stored_record(&key).is_none(), "it would bring a deleted key back");
     let sent_epochs = fixture.take_sent_messages(|message| match message {
-        Message::Gc {
-            body: GcMessage::StaleGcEpoch { gc_epoch, .. },
-            ..
-        } => Some(*gc_epoch),
+        Message::Gc { body: GcMessage::StaleGcEpoch { gc_epoch, .. }, .. } => Some(*gc_epoch),
         _ => None,
     });
-    assert_eq!(
-        sent_epochs,
-        [(node_id(2), GcEpoch::new(5))],
-        "the sender reads its record again"
-    );
+    assert_eq!(sent_epochs, [(node_id(2), GcEpoch::new(5))], "the sender reads its record again");
 }
 
 #[test]
@@ -186,19 +143,11 @@ fn late_replication_does_not_resurrect_dropped_bucket() {
     let key = fixture.find_owned_or_unowned_key(true);
     let catalogue = &mut fixture.node.shared.cluster.catalogue;
     let options = BucketOptions::default();
-    catalogue
-        .create(node_id(1), "carts", &options, &ring_for(3))
-        .unwrap();
+    catalogue.create(node_id(1), "carts", &options, &ring_for(3)).unwrap();
     let bucket = catalogue.find("carts").unwrap().id;
     catalogue.drop_bucket("carts").unwrap();
     let version = put(None, &mut dot_allocator(9), 9, &[], Some("value"));
-    let record = encoded_record(
-        &RecordKey {
-            bucket,
-            ..fixture.record_key(&key)
-        },
-        version,
-    );
+    let record = encoded_record(&RecordKey { bucket, ..fixture.record_key(&key) }, version);
     let verdict = replicate(&mut fixture, &key, record, Some(bucket));
     let rejected = WriteAck::Overloaded(Limit::BucketDropped);
     assert_eq!(verdict, Some(rejected));
@@ -240,14 +189,7 @@ fn writes_queued_behind_hung_read_do_not_starve_other_keys() {
     fixture.holds_reads = true;
     fixture.hold_disk_completions();
     let verdicts = [(); 3].map(|()| deliver(&mut fixture, "hangs"));
-    assert_eq!(
-        verdicts,
-        [
-            None,
-            None,
-            Some(WriteAck::Overloaded(Limit::StoreQueueBytes))
-        ]
-    );
+    assert_eq!(verdicts, [None, None, Some(WriteAck::Overloaded(Limit::StoreQueueBytes))]);
     assert_eq!(fixture.drop_held_completions(), 1);
     assert_eq!(deliver(&mut fixture, "other"), Some(WriteAck::Durable));
 }

@@ -46,16 +46,11 @@ impl LocalApplyPhase {
             Err(Limit::StampLease) if cx.is_renewing_timestamp_lease() => return None,
             Err(limit) => {
                 let rejected = JobResult::Rejected(Rejection::Limit(limit));
-                cx.out
-                    .notify_operation(coordinator.handle, LocalWorkResult::JobDone(rejected));
+                cx.out.notify_operation(coordinator.handle, LocalWorkResult::JobDone(rejected));
             }
         }
         let can_forward = coordinator.request.is_some();
-        let timeout = if can_forward {
-            SLOW_DISK_FAILOVER_TIMEOUT
-        } else {
-            PRE_READ_AGE_MAX
-        };
+        let timeout = if can_forward { SLOW_DISK_FAILOVER_TIMEOUT } else { PRE_READ_AGE_MAX };
         let cancel_at = Some(cx.now.mono + timeout);
         Some(Self { cancel_at })
     }
@@ -79,8 +74,7 @@ impl LocalApplyPhase {
 
 /// Cancels the job that creates the version. Returns false if it has already run.
 pub(super) fn try_cancel(cx: &mut Cx<'_>, coordinator: &Coordinator) -> bool {
-    cx.replica
-        .cancel_queued_jobs(coordinator.local_copy_location(), coordinator.handle)
+    cx.replica.cancel_queued_jobs(coordinator.local_copy_location(), coordinator.handle)
 }
 
 /// Decides how a write continues after the local replica has rejected it.

@@ -18,10 +18,7 @@ use crate::{
 
 impl EventualWrite {
     const fn pre_reads_like_get(&self) -> bool {
-        matches!(
-            self.effect.coordination_rules().pre_read,
-            ReadBeforeWriteRule::LikeGet { .. }
-        )
+        matches!(self.effect.coordination_rules().pre_read, ReadBeforeWriteRule::LikeGet { .. })
     }
 
     /// True if a read of R replicas sees every attempt of this write that was acknowledged in this site. If a
@@ -46,10 +43,7 @@ impl EventualWrite {
         if self.timing.lacks_cluster_time || lacks_time {
             return Err(Limit::ClocksCompared);
         }
-        let timestamp = rules
-            .uses_timestamps
-            .then(|| cx.next_timestamp())
-            .transpose()?;
+        let timestamp = rules.uses_timestamps.then(|| cx.next_timestamp()).transpose()?;
         // Cap the timestamp at the time of the first attempt. Every coordinator of a retried
         // write then picks the same timestamp, so a later write replaces all its duplicates.
         let timestamp = timestamp

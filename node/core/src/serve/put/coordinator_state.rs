@@ -50,10 +50,7 @@ pub(crate) enum CoordinatorRole {
 }
 
 /// The next step of a write that has no version yet.
-#[allow(
-    clippy::large_enum_variant,
-    reason = "it is only returned, never stored"
-)]
+#[allow(clippy::large_enum_variant, reason = "it is only returned, never stored")]
 pub(super) enum NextWriteStep {
     Wait,
     /// Start or repeat the preliminary read.
@@ -86,13 +83,9 @@ impl Coordinator {
             Origin::Peer { node, .. } => node,
             Origin::Client { .. } | Origin::Query { .. } => cx.cluster.me,
         };
-        let scope = QuorumSiteScope {
-            entry_node,
-            count: write.sites,
-        };
+        let scope = QuorumSiteScope { entry_node, count: write.sites };
         let quorum =
-            cx.cluster
-                .write_quorum_in_both_rings(&write.record_key, write.threshold, scope);
+            cx.cluster.write_quorum_in_both_rings(&write.record_key, write.threshold, scope);
         check_quorum_reachable(cx, &write, &quorum)?;
         Ok(Self {
             handle,
@@ -137,9 +130,7 @@ impl Coordinator {
     /// that takes over a bulk load starts writing as soon as the nodes have the new configuration.
     pub(super) fn check_bucket_id_and_load_ticket(&self, cx: &Cx<'_>) -> Result<(), ErrorBody> {
         let write = &self.write;
-        cx.cluster
-            .catalogue
-            .check_write_target_is_current(&write.bucket, write.guard)
+        cx.cluster.catalogue.check_write_target_is_current(&write.bucket, write.guard)
     }
 
     pub(super) fn on_config_changed(&mut self, cx: &Cx<'_>) {
@@ -173,23 +164,16 @@ pub(super) fn check_quorum_given_reachability(
     let mut fallbacks: LiteMap<&str, Vec<NodeId>> = LiteMap::new();
     if write.sloppy && !quorum.is_met(reaches) {
         for node in cx.cluster.reachable_fallbacks(&write.record_key, &voters) {
-            fallbacks
-                .entry(cx.cluster.site_of(node))
-                .or_default()
-                .push(node);
+            fallbacks.entry(cx.cluster.site_of(node)).or_default().push(node);
         }
     }
     let usable_fallbacks = |owners: &[NodeId]| {
-        let spare = owners
-            .first()
-            .and_then(|owner| fallbacks.get(cx.cluster.site_of(*owner)));
+        let spare = owners.first().and_then(|owner| fallbacks.get(cx.cluster.site_of(*owner)));
         spare.map_or(SloppyFallbacks::NONE, |spare| SloppyFallbacks::Spare(spare))
     };
     let Some(short) = quorum.shortfall_with_fallbacks(reaches, usable_fallbacks) else {
         return Ok(());
     };
     let option = if short.of_primaries { "pw" } else { "w" };
-    Err(cx
-        .cluster
-        .unavailable_error(write.record_key.bucket, option, short.needed, short.owners))
+    Err(cx.cluster.unavailable_error(write.record_key.bucket, option, short.needed, short.owners))
 }

@@ -10,9 +10,7 @@ use crate::{
 fn limit_error(limit: Limit) -> ErrorBody {
     let message = hybrid_clock::explain_clock_rejection(limit)
         .map_or_else(|| format!("limit {limit} is reached"), Into::into);
-    ErrorBody::overloaded(limit, message)
-        .not_applied()
-        .with_advice("Try again later")
+    ErrorBody::overloaded(limit, message).not_applied().with_advice("Try again later")
 }
 
 /// Returns the error for a deadline that passed after the version was created.
@@ -22,19 +20,13 @@ pub(super) fn unknown_outcome_error(
     replication: Option<&ReplicationPhase>,
 ) -> ErrorBody {
     let key = &write.record_key;
-    let pending = replication
-        .into_iter()
-        .flat_map(ReplicationPhase::unacknowledged_nodes);
+    let pending = replication.into_iter().flat_map(ReplicationPhase::unacknowledged_nodes);
     let errors = pending.map(|(node, limit)| {
         let why = limit.map_or("no response", Limit::as_str);
         format!("{}: {why}", cx.cluster.node_name(node))
     });
     let errors = errors.collect::<Vec<_>>().join(", ");
-    let stored_on = || {
-        replication
-            .into_iter()
-            .flat_map(|sent| sent.acks().acknowledging_nodes())
-    };
+    let stored_on = || replication.into_iter().flat_map(|sent| sent.acks().acknowledging_nodes());
     let count = stored_on().count();
     let w = quorum.votes_needed();
     let shortfall = if count < w {
@@ -69,9 +61,7 @@ pub(super) fn pre_read_timeout_error(coordinator: &Coordinator) -> ErrorBody {
 /// Returns the error for a deadline that passed while the write waited for the local disk.
 pub(super) fn local_disk_timeout_error(coordinator: &Coordinator) -> ErrorBody {
     let key = &coordinator.write.record_key;
-    not_applied_error(&format!(
-        "the request timed out before this node could process key {key}"
-    ))
+    not_applied_error(&format!("the request timed out before this node could process key {key}"))
 }
 
 pub(super) fn write_cancelled_error() -> ErrorBody {
@@ -99,22 +89,16 @@ fn too_large_error(write: &EventualWrite, bytes: usize, bytes_max: usize) -> Err
     let key = &write.record_key;
     let (code, advice) = match write.bucket.info.mode {
         Mode::Siblings => (ErrorCode::TooManySiblings, "Merge its siblings first"),
-        Mode::Counter => (
-            ErrorCode::CounterFull,
-            "It is compacted after tombstone_age",
-        ),
-        Mode::Document | Mode::Lww | Mode::Strong => (
-            ErrorCode::InvalidArgument,
-            "Resolve conflicts or remove data first",
-        ),
+        Mode::Counter => (ErrorCode::CounterFull, "It is compacted after tombstone_age"),
+        Mode::Document | Mode::Lww | Mode::Strong => {
+            (ErrorCode::InvalidArgument, "Resolve conflicts or remove data first")
+        }
     };
     let message = format!(
         "key {key} would have {bytes} bytes including conflicts and metadata, and the limit \
          record_bytes is {bytes_max}"
     );
-    ErrorBody::new(code, message)
-        .not_applied()
-        .with_advice(advice)
+    ErrorBody::new(code, message).not_applied().with_advice(advice)
 }
 
 /// Returns the error for a write that the local replica rejected.
@@ -138,11 +122,7 @@ pub(super) fn local_rejection_error(write: &EventualWrite, rejection: &Rejection
                  write the result with the returned context"
             ),
         ),
-        Rejection::SiblingsTooLarge {
-            held,
-            bytes,
-            bytes_max,
-        } => ErrorBody::new(
+        Rejection::SiblingsTooLarge { held, bytes, bytes_max } => ErrorBody::new(
             ErrorCode::TooManySiblings,
             format!(
                 "key {key} has siblings totalling {held} bytes, and {bytes} more would \
@@ -162,19 +142,17 @@ pub(super) fn local_rejection_error(write: &EventualWrite, rejection: &Rejection
         Rejection::Invalid(why) => {
             ErrorBody::new(ErrorCode::InvalidArgument, format!("key {key}: {why}")).not_applied()
         }
-        Rejection::NoValue => ErrorBody::new(
-            ErrorCode::NotFound,
-            format!("key {key} has no value to renew"),
-        )
-        .not_applied()
-        .with_cause(Cause::NothingToRenew),
-        Rejection::ValuesDiffer => ErrorBody::new(
-            ErrorCode::TooManySiblings,
-            format!("key {key} has siblings"),
-        )
-        .with_outcome_text("; nothing was renewed")
-        .with_advice("Merge them first")
-        .with_cause(Cause::RenewalOfSiblings),
+        Rejection::NoValue => {
+            ErrorBody::new(ErrorCode::NotFound, format!("key {key} has no value to renew"))
+                .not_applied()
+                .with_cause(Cause::NothingToRenew)
+        }
+        Rejection::ValuesDiffer => {
+            ErrorBody::new(ErrorCode::TooManySiblings, format!("key {key} has siblings"))
+                .with_outcome_text("; nothing was renewed")
+                .with_advice("Merge them first")
+                .with_cause(Cause::RenewalOfSiblings)
+        }
         Rejection::CounterFull => ErrorBody::new(
             ErrorCode::CounterFull,
             format!(

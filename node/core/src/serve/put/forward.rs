@@ -112,10 +112,7 @@ impl CoordinatorCandidates {
 
     /// Returns the owners of a strong key.
     pub(crate) fn for_strong_key(cx: &Cx<'_>, record_key: RecordKey) -> Self {
-        Self {
-            is_strong: true,
-            ..Self::for_eventual_key(cx, record_key, false)
-        }
+        Self { is_strong: true, ..Self::for_eventual_key(cx, record_key, false) }
     }
 
     /// Makes this node the last choice among the owners.
@@ -201,12 +198,8 @@ impl ForwardOp {
             let message = "the disk of the only replica is full";
             return Err(ErrorBody::overloaded(Limit::DiskFull, message).not_applied());
         }
-        let CoordinatorCandidates {
-            record_key, owners, ..
-        } = &self.coordinators;
-        Err(cx
-            .cluster
-            .unavailable_error(record_key.bucket, "w", 1, owners))
+        let CoordinatorCandidates { record_key, owners, .. } = &self.coordinators;
+        Err(cx.cluster.unavailable_error(record_key.bucket, "w", 1, owners))
     }
 
     /// Ends the calling operation, and forwards `write` in its place. The result goes to `origin`.
@@ -228,9 +221,7 @@ impl ForwardOp {
     /// If this node is the best coordinator, records an attempt here, and returns the origin to which the
     /// attempt's result must be sent, and its deadline. The caller then executes the write itself.
     pub(crate) fn try_coordinate_locally(&mut self, cx: &Cx<'_>) -> Option<(Origin, Instant)> {
-        let node = self
-            .choose_coordinator(cx)
-            .filter(|node| *node == cx.cluster.me)?;
+        let node = self.choose_coordinator(cx).filter(|node| *node == cx.cluster.me)?;
         let rpc = self.record_attempt(cx, node);
         Some((Origin::Peer { node, rpc }, self.coordinator_deadline))
     }
@@ -302,23 +293,16 @@ impl ForwardOp {
         // Use fallbacks only after every owner was tried, and only if some owner has not responded.
         let is_unresponsive = |node: &NodeId| !self.rejected_by.contains(node);
         if self.coordinators.fallbacks == FallbackCoordinatorPolicy::Reachable
-            && order
-                .iter()
-                .all(|node| self.attempt_count_at_node(*node) > 0)
+            && order.iter().all(|node| self.attempt_count_at_node(*node) > 0)
             && replicas.iter().any(is_unresponsive)
         {
-            order.extend(
-                cx.cluster
-                    .reachable_fallbacks(&self.coordinators.record_key, replicas),
-            );
+            order.extend(cx.cluster.reachable_fallbacks(&self.coordinators.record_key, replicas));
             order.retain(|node| is_eligible(node));
         }
         if self.was_received_as_fallback() && is_eligible(&cx.cluster.me) {
             order.push(cx.cluster.me);
         }
-        order
-            .into_iter()
-            .min_by_key(|node| self.attempt_count_at_node(*node))
+        order.into_iter().min_by_key(|node| self.attempt_count_at_node(*node))
     }
 
     /// Returns the sort key that orders the owners of a strong key. Concurrent proposers make each
@@ -332,25 +316,14 @@ impl ForwardOp {
         let last = cx.replica.last_proposer(&self.coordinators.record_key);
         let was_last =
             last.is_some_and(|last| cx.cluster.config.voter_data_dir_id(node) == Some(last.uuid));
-        let position = self
-            .coordinators
-            .owners
-            .iter()
-            .position(|owner| *owner == node);
-        (
-            !was_last,
-            node != cx.cluster.me,
-            cx.cluster.is_in_remote_site(node),
-            position,
-        )
+        let position = self.coordinators.owners.iter().position(|owner| *owner == node);
+        (!was_last, node != cx.cluster.me, cx.cluster.is_in_remote_site(node), position)
     }
 
     /// True if an owner of a strong key may have rejected the write because it has switched to a ring in
     /// which it is no longer an owner. This node will then soon learn the new owners.
     fn owner_may_have_newer_ring(&self, cx: &Cx<'_>, node: NodeId) -> bool {
-        let next_owners = cx
-            .cluster
-            .extra_write_ring_owners(&self.coordinators.record_key);
+        let next_owners = cx.cluster.extra_write_ring_owners(&self.coordinators.record_key);
         self.coordinators.is_strong
             && self.rejected_by.last() == Some(&node)
             && cx.cluster.config.phase == Phase::Moving
@@ -360,10 +333,7 @@ impl ForwardOp {
 
     /// Returns how many attempts at a node may have applied the write.
     fn attempt_count_at_node(&self, node: NodeId) -> usize {
-        self.attempts
-            .iter()
-            .filter(|(_, tried)| *tried == node)
-            .count()
+        self.attempts.iter().filter(|(_, tried)| *tried == node).count()
     }
 
     /// Returns how long to wait for a coordinator before also trying another. Several nodes may be
@@ -610,9 +580,7 @@ impl ForwardOp {
     /// Looks up the owners again after a ring change.
     fn on_config_changed(&mut self, cx: &Cx<'_>) -> StepOutcome {
         if let Ok(bucket) = cx.cluster.catalogue.find(&self.write.bucket) {
-            let record_key = cx
-                .cluster
-                .record_key(&bucket, &self.write.key, &self.write.sort);
+            let record_key = cx.cluster.record_key(&bucket, &self.write.key, &self.write.sort);
             self.coordinators.owners = cx.cluster.owners_serving_this_site(&record_key).into_vec();
         }
         self.stale_epoch_backoff.reset();
@@ -625,10 +593,7 @@ impl ForwardOp {
 
 /// True for the errors with which a strong write is rejected because of the key's current value.
 const fn is_value_dependent_error(code: ErrorCode) -> bool {
-    matches!(
-        code,
-        ErrorCode::Conflict | ErrorCode::NotFound | ErrorCode::InvalidArgument
-    )
+    matches!(code, ErrorCode::Conflict | ErrorCode::NotFound | ErrorCode::InvalidArgument)
 }
 
 impl Operation for ForwardOp {

@@ -58,10 +58,7 @@ impl WritePreparation {
         }
         .with_site_count(plan.sites, &write.bucket.info);
         let handle = cx.out.new_op_handle();
-        let (key, reader) = (
-            &write.record_key,
-            ReadRequester::ParentOp(coordinator.handle),
-        );
+        let (key, reader) = (&write.record_key, ReadRequester::ParentOp(coordinator.handle));
         match ReadOp::start(cx, handle, reader, key.clone(), rules, now + timeout) {
             Ok(read) => cx.spawn(handle, read),
             Err(_) if is_restart => {
@@ -75,8 +72,7 @@ impl WritePreparation {
                 let failed = ReadOutcome::Failed(
                     ErrorBody::new(ErrorCode::Unavailable, message).not_applied(),
                 );
-                cx.out
-                    .notify_operation(coordinator.handle, LocalWorkResult::Read(failed));
+                cx.out.notify_operation(coordinator.handle, LocalWorkResult::Read(failed));
             }
         }
         let valid_until = now + plan.age_max;
@@ -99,10 +95,9 @@ impl WritePreparation {
             }
             ReadOutcome::Failed(error) => {
                 let write = &coordinator.write;
-                let is_optional = matches!(
-                    plan_pre_read(coordinator),
-                    PreReadRequirement::BestEffort(_)
-                ) || may_overwrite_lost_key(cx, write);
+                let is_optional =
+                    matches!(plan_pre_read(coordinator), PreReadRequirement::BestEffort(_))
+                        || may_overwrite_lost_key(cx, write);
                 if !is_optional || error.code != ErrorCode::Unavailable {
                     return NextWriteStep::Fail(error);
                 }
@@ -149,9 +144,6 @@ impl WritePreparation {
 /// True if the key's state is lost on all replicas, and this write does not depend on it.
 fn may_overwrite_lost_key(cx: &Cx<'_>, write: &EventualWrite) -> bool {
     write.precondition == Precondition::None
-        && !matches!(
-            write.effect.coordination_rules().pre_read,
-            ReadBeforeWriteRule::Always
-        )
+        && !matches!(write.effect.coordination_rules().pre_read, ReadBeforeWriteRule::Always)
         && cx.replica.is_key_unrecoverable(&write.record_key)
 }

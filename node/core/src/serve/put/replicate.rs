@@ -103,9 +103,7 @@ impl ReplicationPhase {
         }
         // Send the record even to a replica that seems unreachable, because it may have recovered. Also use
         // its fallback immediately, so that the write is not delayed.
-        let remote = self
-            .routes
-            .send_to_local_site_replicas(cx, &replicas, &self.quorum, delta);
+        let remote = self.routes.send_to_local_site_replicas(cx, &replicas, &self.quorum, delta);
         for &node in &replicas {
             if self.sloppy && !cx.cluster.can_reach(node) && self.quorum.has_voter(node) {
                 self.ensure_owner_has_fallback(cx, node);
@@ -151,8 +149,7 @@ impl ReplicationPhase {
                 if let Some(copy) = self.pending.get_mut(from) {
                     copy.fallback_at.take_if(|_| is_transient_rejection(limit));
                     copy.limit = Some(limit);
-                    copy.resend
-                        .set_due(cx.now.mono + copy.rejection_backoff.double_pause());
+                    copy.resend.set_due(cx.now.mono + copy.rejection_backoff.double_pause());
                 }
             }
             WriteAck::Failed(_) => {

@@ -56,12 +56,7 @@ impl AppliedWrite {
             let key = write.record_key.clone();
             cx.out.emit_event(Event::ManySiblings { key, count });
         }
-        Self {
-            stored,
-            op: write.op,
-            dot,
-            changes,
-        }
+        Self { stored, op: write.op, dot, changes }
     }
 
     /// Records that the write has met its quorum, and returns the response.
@@ -85,9 +80,7 @@ impl AppliedWrite {
         let primaries = quorum.count_primary_votes(|node| acks.has_replica_ack(node));
         let number = version_set.mode_behavior().numeric_value().or(self.changes);
         WriteReply {
-            context: cluster
-                .context_key
-                .encode_with_mac(cluster.id, &write.record_key, &context),
+            context: cluster.context_key.encode_with_mac(cluster.id, &write.record_key, &context),
             siblings: siblings
                 .map(|(dot, s)| {
                     to_version_with_conflicts(&version_set, dot, s, Some(dot) != self.dot)

@@ -182,12 +182,10 @@ fn future_date_error(date_ms: u64, time_ms: u64) -> ErrorBody {
     );
     ErrorBody {
         limit: Some(Limit::FutureDate),
-        ..ErrorBody::new(ErrorCode::InvalidArgument, message)
-            .not_applied()
-            .with_advice(
-                "Generate operation ids from that time, or \
+        ..ErrorBody::new(ErrorCode::InvalidArgument, message).not_applied().with_advice(
+            "Generate operation ids from that time, or \
          correct the client's clock. If this is a retry, read the key first: an earlier attempt \
          may have been applied",
-            )
+        )
     }
 }

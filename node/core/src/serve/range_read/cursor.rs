@@ -83,10 +83,7 @@ mod tests {
 
     #[test]
     fn cursor_decodes_only_intact_and_in_own_scope() {
-        let listing = |seed, id| CursorScope::Listing {
-            seed,
-            bucket: BucketId(id),
-        };
+        let listing = |seed, id| CursorScope::Listing { seed, bucket: BucketId(id) };
         let all = StoreRange::default();
         let none = StoreRange::empty();
         let scopes = [
@@ -103,13 +100,7 @@ mod tests {
         for scope in scopes {
             let cursor = scope.encode_cursor(b"position");
             assert_eq!(scope.decode_cursor(&cursor).unwrap(), "position");
-            assert_eq!(
-                scopes
-                    .iter()
-                    .filter(|any| any.decode_cursor(&cursor).is_ok())
-                    .count(),
-                1
-            );
+            assert_eq!(scopes.iter().filter(|any| any.decode_cursor(&cursor).is_ok()).count(), 1);
             for at in 0..cursor.len() {
                 let mut corrupt = cursor.to_vec();
                 corrupt[at] ^= 1;

@@ -55,10 +55,7 @@ const NODES_PER_ROUND_MAX: usize = 8;
 /// Returns the cursor of a listing that has ended at `position`, in a ring with this seed.
 #[must_use]
 pub fn encode_listing_cursor(seed: u32, position: &RecordKey) -> Bytes {
-    let scope = CursorScope::Listing {
-        seed,
-        bucket: position.bucket,
-    };
+    let scope = CursorScope::Listing { seed, bucket: position.bucket };
     scope.encode_cursor(&[&position.token.to_be_bytes(), &position.key[..]].concat())
 }
 
@@ -68,12 +65,9 @@ fn decode_cursor(seed: u32, bucket: BucketId, cursor: &Bytes) -> Result<RecordKe
         return Ok(RecordKey::new(0, bucket, Bytes::new()));
     }
     let scope = CursorScope::Listing { seed, bucket };
-    let mut position = scope
-        .decode_cursor(cursor)
-        .or_else(|_| CursorScope::AnyListing.decode_cursor(cursor))?;
-    let token = position
-        .try_get_u64()
-        .map_err(|_| scope.invalid_cursor_error())?;
+    let mut position =
+        scope.decode_cursor(cursor).or_else(|_| CursorScope::AnyListing.decode_cursor(cursor))?;
+    let token = position.try_get_u64().map_err(|_| scope.invalid_cursor_error())?;
     Ok(RecordKey::new(token, bucket, position))
 }
 
@@ -142,8 +136,7 @@ impl ListingOp {
 
     fn partition_read_quorum(&self, cx: &Cx<'_>, partition: Partition) -> Quorum {
         let threshold = Threshold::for_read(&self.bucket.info, self.request.r, Some(0));
-        cx.cluster
-            .partition_quorum(&self.bucket.info, partition, threshold)
+        cx.cluster.partition_quorum(&self.bucket.info, partition, threshold)
     }
 
     /// Requests the next partitions, as many as fit within `NODES_PER_ROUND_MAX` distinct owners.
@@ -160,9 +153,8 @@ impl ListingOp {
             }
             owners.extend(quorum.voters());
             self.quorums.insert(quorum);
-            self.round_last_token = self
-                .last_token_to_list()
-                .min(*partitions.token_range(partition).end());
+            self.round_last_token =
+                self.last_token_to_list().min(*partitions.token_range(partition).end());
             if self.round_last_token == self.last_token_to_list() {
                 break;
             }
@@ -172,12 +164,10 @@ impl ListingOp {
         let pause = cx.limits.replica_timeout_max;
         if self.request.values {
             self.request_rows_from_quorums(cx);
-            self.pages
-                .start_resend_timer(cx, ResendTimer::new(pause / 4).with_max_pause(pause));
+            self.pages.start_resend_timer(cx, ResendTimer::new(pause / 4).with_max_pause(pause));
         } else {
             self.call_remaining_owners(cx);
-            self.pages
-                .start_resend_timer(cx, ResendTimer::fixed_interval(pause));
+            self.pages.start_resend_timer(cx, ResendTimer::fixed_interval(pause));
         }
     }
 
@@ -190,11 +180,7 @@ impl ListingOp {
         let bucket = self.bucket.id;
         let prefix = self.request.prefix.clone();
         let kind = if self.request.values {
-            RangeReadPurpose::Records {
-                bucket,
-                prefix,
-                values: is_source,
-            }
+            RangeReadPurpose::Records { bucket, prefix, values: is_source }
         } else {
             RangeReadPurpose::Keys { bucket, prefix }
         };
@@ -225,9 +211,8 @@ impl ListingOp {
     /// Sends the request to the remaining owners, including values in case the first source has failed.
     fn call_remaining_owners(&mut self, cx: &mut Cx<'_>) {
         let owners = self.quorums.iter().flat_map(Quorum::voters);
-        let owners: BTreeSet<NodeId> = owners
-            .filter(|node| !self.pages.was_called(*node))
-            .collect();
+        let owners: BTreeSet<NodeId> =
+            owners.filter(|node| !self.pages.was_called(*node)).collect();
         let request = self.rows_request(true);
         self.pages.call_all(cx, owners, &request);
         self.has_called_all = true;
@@ -235,10 +220,7 @@ impl ListingOp {
 
     fn is_round_over(&self) -> bool {
         (self.has_called_all || self.pages.is_complete())
-            && self
-                .quorums
-                .iter()
-                .all(|quorum| self.pages.meets_quorum(quorum))
+            && self.quorums.iter().all(|quorum| self.pages.meets_quorum(quorum))
     }
 
     /// Adds the keys of this round to the page. Then ends the page, or begins the next round.
@@ -299,10 +281,7 @@ impl ListingOp {
     ) {
         let quorum = self.partition_read_quorum(
             cx,
-            cx.cluster
-                .ring
-                .partitions()
-                .partition_of_token(Token::new(key.token)),
+            cx.cluster.ring.partitions().partition_of_token(Token::new(key.token)),
         );
         let mut merged = VersionSet::default();
         let mut corrupt = Nodes::new();
@@ -327,12 +306,7 @@ impl ListingOp {
             let digest = is_sure.then(|| {
                 key_listing_digest(live.map(|(dot, value)| to_client_version(dot, value, false)))
             });
-            self.items.push(KeyItem {
-                key,
-                sort,
-                digest,
-                values: None,
-            });
+            self.items.push(KeyItem { key, sort, digest, values: None });
         } else {
             self.dead_keys += 1;
         }
@@ -349,45 +323,33 @@ impl ListingOp {
     ) {
         let quorum = self.partition_read_quorum(
             cx,
-            cx.cluster
-                .ring
-                .partitions()
-                .partition_of_token(Token::new(record.token)),
+            cx.cluster.ring.partitions().partition_of_token(Token::new(record.token)),
         );
         // Ignore copies on non-owners, which are left over from an earlier ring.
         let copies = copies.iter().filter(|(node, _)| quorum.has_voter(*node));
         let copies: Vec<_> = copies.copied().collect();
         let has_copy = |node| copies.iter().any(|(holder, _)| *holder == node);
-        let is_everywhere = !quorum
-            .missing_voters(has_copy)
-            .any(|node| pages.contains_key(&node));
+        let is_everywhere = !quorum.missing_voters(has_copy).any(|node| pages.contains_key(&node));
         let is_strong = self.bucket.mode_rules().uses_consensus();
         let is_decided = !is_strong || strong::paxos_quorum(cx, &record).is_met(has_copy);
         let got = (is_everywhere && is_decided)
             .then(|| result_if_copies_agree(cx, &self.bucket, &record, &copies))
             .flatten()
             // Omit a document whose conflicts were truncated, so that a backup fetches it whole with a get.
-            .filter(|got| {
-                got.siblings
-                    .iter()
-                    .all(|version| version.omitted_conflicts == 0)
-            });
+            .filter(|got| got.siblings.iter().all(|version| version.omitted_conflicts == 0));
         let (key, sort) = record.key_and_sort_key();
         self.position = record;
         if copies.is_empty() || got.as_ref().is_some_and(|got| got.siblings.is_empty()) {
             self.dead_keys += 1;
             return;
         }
-        let is_corrupt = |node| {
-            copies
-                .iter()
-                .any(|(holder, row)| *holder == node && row.is_suspect)
-        };
+        let is_corrupt =
+            |node| copies.iter().any(|(holder, row)| *holder == node && row.is_suspect);
         let digest = match &got {
             Some(got) => Some(key_listing_digest(&got.siblings)),
-            None => quorum
-                .is_met(|node| pages.contains_key(&node) && !is_corrupt(node))
-                .then_some(0),
+            None => {
+                quorum.is_met(|node| pages.contains_key(&node) && !is_corrupt(node)).then_some(0)
+            }
         };
         let found = got.map(|got| QueryItem {
             siblings: got.siblings,
@@ -395,12 +357,7 @@ impl ListingOp {
             version: got.version,
             ..QueryItem::default()
         });
-        let item = KeyItem {
-            key,
-            sort,
-            digest,
-            values: found,
-        };
+        let item = KeyItem { key, sort, digest, values: found };
         self.item_bytes += item.estimated_size();
         self.items.push(item);
     }
@@ -411,17 +368,10 @@ impl ListingOp {
 
     fn reply_with_page(&mut self, cx: &mut Cx<'_>, cursor: Option<Bytes>) -> StepOutcome {
         let items = std::mem::take(&mut self.items);
-        let share = self
-            .request
-            .background
-            .then(|| cx.governor.grant_time_share_to_peer_job());
+        let share = self.request.background.then(|| cx.governor.grant_time_share_to_peer_job());
         cx.finish_with_response(
             self.origin,
-            Response::Keys(KeysReply {
-                items,
-                cursor,
-                background_share: share,
-            }),
+            Response::Keys(KeysReply { items, cursor, background_share: share }),
         )
     }
 
@@ -432,10 +382,8 @@ impl ListingOp {
 
     fn no_quorum_error(&self, cx: &Cx<'_>) -> ErrorBody {
         let has_responded = |node| self.pages.has_responded(node);
-        let unresponsive = self
-            .quorums
-            .iter()
-            .flat_map(|quorum| quorum.missing_voters(has_responded));
+        let unresponsive =
+            self.quorums.iter().flat_map(|quorum| quorum.missing_voters(has_responded));
         let unresponsive: BTreeSet<NodeId> = unresponsive.collect();
         let mut message = format!(
             "too few replicas of bucket {:?} responded in time, r={} needed (no usable response \

@@ -149,10 +149,7 @@ impl PageRead {
 
     /// Skips an unreadable range in doubling steps, for an inspection. Other kinds of read are rejected.
     fn skip_unreadable_range(&mut self, cx: &Cx<'_>, unreadable: &UnreadableError) -> NextScan {
-        let Some(PageExtra::Inspection {
-            unreadable_range, ..
-        }) = &mut self.page.extra
-        else {
+        let Some(PageExtra::Inspection { unreadable_range, .. }) = &mut self.page.extra else {
             return Err(PageRejection::Unreadable(unreadable.reason.clone()));
         };
         let unreadable_range = unreadable_range.insert(self.request.keys.clone());
@@ -173,10 +170,7 @@ impl PageRead {
     /// Returns the page, after filling in the metadata that depends on the scan.
     pub(super) fn finish(mut self, cx: &mut Cx<'_>) -> RangePage {
         match &mut self.page.extra {
-            Some(PageExtra::Inspection {
-                bytes,
-                unreadable_range,
-            }) => {
+            Some(PageExtra::Inspection { bytes, unreadable_range }) => {
                 *bytes = self.scanned_bytes as u64;
                 let mut covered = self.request.keys;
                 if let Some(stop) = &self.page.last_key {
@@ -186,11 +180,7 @@ impl PageRead {
                     *unreadable_range = Some(covered);
                 }
             }
-            Some(PageExtra::Transfer {
-                time_share,
-                missing,
-                ..
-            }) => {
+            Some(PageExtra::Transfer { time_share, missing, .. }) => {
                 *time_share = cx.governor.grant_time_share_to_peer_job();
                 // The scan itself may have met a corrupt block.
                 missing.merge(scan_rules::ranges_missing_records(cx, &self.request));

@@ -44,10 +44,7 @@ impl<'a> MergedPages<'a> {
             rows.retain(|(_, row)| order.compare(&row.key, stop).is_le());
         }
         rows.sort_by(|(_, a), (_, b)| order.compare(&a.key, &b.key));
-        Self {
-            last_key: stop,
-            rows,
-        }
+        Self { last_key: stop, rows }
     }
 
     /// Returns each store key once, in order, with its copies.
@@ -72,9 +69,7 @@ pub(super) fn result_if_copies_agree(
     // During a ring change, the result must be in both rings, or a later read could miss it.
     if cx.cluster.second_ring.is_some() {
         let scope = QuorumSiteScope::client_site_only(cx.cluster.me);
-        let holders = cx
-            .cluster
-            .write_quorum_in_both_rings(key, Threshold::Half, scope);
+        let holders = cx.cluster.write_quorum_in_both_rings(key, Threshold::Half, scope);
         let has_copy = |node| copies.iter().any(|(holder, _)| *holder == node);
         if holders.is_joint() && !holders.is_met(has_copy) {
             return None;

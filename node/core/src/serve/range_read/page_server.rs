@@ -62,11 +62,7 @@ impl RangeReadServer {
         }
         let is_busy = callers.len() >= rules.pool.max_concurrent_reads(cx.limits);
         let mut read = PageRead::new(caller.from, request, rules);
-        let next = if is_busy {
-            Err(PageRejection::Busy)
-        } else {
-            read.begin(cx, sources)
-        };
+        let next = if is_busy { Err(PageRejection::Busy) } else { read.begin(cx, sources) };
         // The watch begins together with the read, so no change falls between the two.
         if let RangeReadPurpose::Changes(log) = &read.request.kind
             && log.starts_watch
@@ -89,15 +85,8 @@ impl RangeReadServer {
         let Some((caller, mut read)) = self.reads.remove(&io_id) else {
             return;
         };
-        self.pools
-            .entry(read.rules.pool)
-            .or_default()
-            .remove(&caller);
-        if !read
-            .request
-            .fence
-            .allows_request_epoch(&cx.cluster.config, caller.epoch)
-        {
+        self.pools.entry(read.rules.pool).or_default().remove(&caller);
+        if !read.request.fence.allows_request_epoch(&cx.cluster.config, caller.epoch) {
             return cx.reject_stale_config_epoch(caller.from, caller.id);
         }
         let next = read.add_scan_result(cx, sources, scanned, more);
@@ -114,18 +103,8 @@ impl RangeReadServer {
     ) {
         if let Ok(Some((table, bounds))) = next {
             let io_id = cx.out.new_io_id();
-            cx.out.queue_store_scan(
-                ScanPurpose::RangeRead,
-                Command::Scan {
-                    io_id,
-                    table,
-                    bounds,
-                },
-            );
-            self.pools
-                .entry(read.rules.pool)
-                .or_default()
-                .insert(caller);
+            cx.out.queue_store_scan(ScanPurpose::RangeRead, Command::Scan { io_id, table, bounds });
+            self.pools.entry(read.rules.pool).or_default().insert(caller);
             self.reads.insert(io_id, (caller, read));
         } else if next.is_ok() && matches!(read.request.kind, RangeReadPurpose::Digest { .. }) {
             // The caller deletes the records that a digest confirms, so they must be durable here first.
@@ -148,10 +127,7 @@ impl RangeReadServer {
         } else {
             let class = read.request.kind.traffic_class();
             let page = Box::new(next.map(|_| read.finish(cx)));
-            let reply = Message::RangePage {
-                id: caller.id,
-                page,
-            };
+            let reply = Message::RangePage { id: caller.id, page };
             cx.out.send(caller.from, class, reply);
         }
     }
@@ -160,10 +136,7 @@ impl RangeReadServer {
 /// Sends a digest, or a rejection if the ring has changed or this node's copies no longer count.
 pub(crate) fn send_digest(cx: &mut Cx<'_>, receipt: DigestReplyAwaitingFsync) {
     let DigestReplyAwaitingFsync { to, id, .. } = receipt;
-    if !receipt
-        .fence
-        .allows_request_epoch(&cx.cluster.config, receipt.epoch)
-    {
+    if !receipt.fence.allows_request_epoch(&cx.cluster.config, receipt.epoch) {
         return cx.reject_stale_config_epoch(to, id);
     }
     let page = Box::new(if cx.local_copies_count_for_quorum() {
@@ -171,6 +144,5 @@ pub(crate) fn send_digest(cx: &mut Cx<'_>, receipt: DigestReplyAwaitingFsync) {
     } else {
         Err(PageRejection::Incomplete)
     });
-    cx.out
-        .send(to, TrafficClass::Bulk, Message::RangePage { id, page });
+    cx.out.send(to, TrafficClass::Bulk, Message::RangePage { id, page });
 }

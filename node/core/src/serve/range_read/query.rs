@@ -138,10 +138,7 @@ impl QueryOp {
         short: QueryReply,
         deadline: Instant,
     ) -> Result<Self, ErrorBody> {
-        let rest = QueryRequest {
-            cursor: short.cursor.unwrap_or_default(),
-            ..request.clone()
-        };
+        let rest = QueryRequest { cursor: short.cursor.unwrap_or_default(), ..request.clone() };
         let mut op = Self::start(cx, handle, origin, &rest, deadline)?;
         op.page_bytes = short.items.iter().map(QueryItem::estimated_size).sum();
         op.page.items = short.items;
@@ -164,11 +161,7 @@ impl QueryOp {
         let pause = rpc_timeout.unwrap_or(cx.limits.replica_timeout_min);
         self.pages.start_resend_timer(cx, ResendTimer::new(pause));
         for (at, node) in first.into_iter().enumerate() {
-            self.pages.call(
-                cx,
-                node,
-                self.plan.next_rows_request(self.rows_max, at == 0),
-            );
+            self.pages.call(cx, node, self.plan.next_rows_request(self.rows_max, at == 0));
         }
         Ok(())
     }
@@ -184,8 +177,7 @@ impl QueryOp {
             RowSource::Index(_) => {
                 let bucket = &self.plan.bucket.info;
                 let quorum = |partition| {
-                    cx.cluster
-                        .partition_quorum(bucket, Partition(partition), threshold)
+                    cx.cluster.partition_quorum(bucket, Partition(partition), threshold)
                 };
                 (0..ring.partitions().count()).map(quorum).collect()
             }
@@ -215,16 +207,13 @@ impl QueryOp {
     /// Returns the reachable owners not yet contacted in this round, in order of preference.
     fn uncalled_owners(&self, cx: &Cx<'_>) -> Nodes {
         let voters = self.quorum_members().into_iter();
-        let uncalled: Nodes = voters
-            .filter(|node| !self.pages.was_called(*node))
-            .collect();
+        let uncalled: Nodes = voters.filter(|node| !self.pages.was_called(*node)).collect();
         cx.reachable_by_latency(&uncalled)
     }
 
     /// Contacts more owners after a timeout or rejection. Requests values too, in case their source failed.
     fn call_additional_owners(&mut self, cx: &mut Cx<'_>, nodes: impl IntoIterator<Item = NodeId>) {
-        self.pages
-            .call_all(cx, nodes, &self.plan.next_rows_request(self.rows_max, true));
+        self.pages.call_all(cx, nodes, &self.plan.next_rows_request(self.rows_max, true));
     }
 
     fn on_page(
@@ -236,11 +225,7 @@ impl QueryOp {
         cx.reserve_read_result_memory(&mut self.origin, page.size_bytes())?;
         self.rejections.remove(&from);
         self.pages.record_response(from, page);
-        if !self
-            .quorums
-            .iter()
-            .all(|quorum| self.pages.meets_quorum(quorum))
-        {
+        if !self.quorums.iter().all(|quorum| self.pages.meets_quorum(quorum)) {
             return Ok(self.wait_for_next_timeout());
         }
         self.merge_rows_into_candidates(cx);
@@ -291,11 +276,7 @@ impl QueryOp {
 
     /// Returns the deadline, which is earlier once there is a partial page to return.
     const fn effective_deadline(&self) -> Instant {
-        if self.last_examined.is_some() {
-            self.soft_deadline
-        } else {
-            self.deadline
-        }
+        if self.last_examined.is_some() { self.soft_deadline } else { self.deadline }
     }
 
     /// Makes the union of the owners' rows the candidates.
@@ -311,9 +292,8 @@ impl QueryOp {
             };
             // Ignore entries on non-owners, which are left over from an earlier ring.
             let holders = copies.iter().map(|(node, _)| *node);
-            let holders: Nodes = holders
-                .filter(|node| cx.cluster.is_owned_by(*node, &record))
-                .collect();
+            let holders: Nodes =
+                holders.filter(|node| cx.cluster.is_owned_by(*node, &record)).collect();
             if !holders.is_empty() {
                 let is_everywhere = copies.len() == pages.len();
                 let got = is_everywhere
@@ -332,9 +312,8 @@ impl QueryOp {
 
     /// Moves the candidates that have been read into the page, in order. Then replies, or fetches more.
     fn fill_page(&mut self, cx: &mut Cx<'_>) -> Result<StepOutcome, ErrorBody> {
-        while let Some(candidate) = self
-            .candidates
-            .pop_front_if(|first| first.read_result.is_some())
+        while let Some(candidate) =
+            self.candidates.pop_front_if(|first| first.read_result.is_some())
         {
             self.add_if_matching(candidate)?;
             if self.is_page_full(cx) && !self.candidates.is_empty() {
@@ -346,11 +325,7 @@ impl QueryOp {
             return Ok(self.wait_for_next_timeout());
         }
         self.last_examined = self.round_last_key.take();
-        let Some(stop) = self
-            .last_examined
-            .as_ref()
-            .filter(|_| !self.is_page_full(cx))
-        else {
+        let Some(stop) = self.last_examined.as_ref().filter(|_| !self.is_page_full(cx)) else {
             return Ok(self.reply_with_page(cx));
         };
         self.plan.remaining.advance_past(stop, self.plan.order);
@@ -362,12 +337,7 @@ impl QueryOp {
     }
 
     fn add_if_matching(&mut self, candidate: CandidateRow) -> Result<(), ErrorBody> {
-        let CandidateRow {
-            store_key,
-            record,
-            holders,
-            read_result: got,
-        } = candidate;
+        let CandidateRow { store_key, record, holders, read_result: got } = candidate;
         let got = got.transpose()?.unwrap_or_default();
         self.examined_bytes += reply_size(&got);
         match self.plan.match_record(&store_key, &record, &got) {
@@ -383,19 +353,13 @@ impl QueryOp {
                     version: got.version,
                 };
                 self.page_bytes += item.estimated_size();
-                self.page.digest = self
-                    .page
-                    .digest
-                    .wrapping_add(hash_item_state(&item, &record));
+                self.page.digest = self.page.digest.wrapping_add(hash_item_state(&item, &record));
                 self.page.items.push(item);
             }
             RowMatchOutcome::Skip => {}
             RowMatchOutcome::Stale => {
                 for node in holders {
-                    self.stale_entries
-                        .entry(node)
-                        .or_default()
-                        .push(store_key.clone());
+                    self.stale_entries.entry(node).or_default().push(store_key.clone());
                 }
             }
         }
@@ -416,22 +380,14 @@ impl QueryOp {
     fn read_candidates(&mut self, cx: &mut Cx<'_>) {
         let first = self.page.examined as usize;
         // Limit the read-ahead, because results are buffered until all earlier ones have arrived.
-        let window = self
-            .candidates
-            .iter()
-            .zip(first..)
-            .take(CONCURRENT_GETS_MAX);
+        let window = self.candidates.iter().zip(first..).take(CONCURRENT_GETS_MAX);
         for (candidate, number) in window.skip(self.next_to_read.saturating_sub(first)) {
             self.next_to_read = number + 1;
             if candidate.read_result.is_some() {
                 continue;
             }
             self.read_count += 1;
-            let origin = Origin::Query {
-                query: self.handle,
-                number,
-                bytes: 0,
-            };
+            let origin = Origin::Query { query: self.handle, number, bytes: 0 };
             let record = candidate.record.clone();
             if let Err(error) = get::start(cx, origin, record, self.plan.rules, self.deadline) {
                 cx.reply(origin, Response::Error(error));
@@ -451,10 +407,7 @@ impl QueryOp {
         } else if let Response::Error(error) = response {
             Err(error)
         } else {
-            Err(ErrorBody::new(
-                ErrorCode::Internal,
-                "unexpected response type for a get",
-            ))
+            Err(ErrorBody::new(ErrorCode::Internal, "unexpected response type for a get"))
         };
         let at = number.checked_sub(self.page.examined as usize);
         if let Some(candidate) = at.and_then(|at| self.candidates.get_mut(at)) {
@@ -466,17 +419,10 @@ impl QueryOp {
     /// Returns the page, with a cursor unless `last_examined` is `None`.
     fn reply_with_page(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         for (node, entries) in std::mem::take(&mut self.stale_entries) {
-            cx.out.send(
-                node,
-                TrafficClass::Bulk,
-                Message::StaleIndexEntries { entries },
-            );
+            cx.out.send(node, TrafficClass::Bulk, Message::StaleIndexEntries { entries });
         }
         let mut page = std::mem::take(&mut self.page);
-        page.cursor = self
-            .last_examined
-            .as_ref()
-            .map(|key| self.plan.cursor_after(key));
+        page.cursor = self.last_examined.as_ref().map(|key| self.plan.cursor_after(key));
         cx.out.emit_event(Event::Queried {
             examined: page.examined.into(),
             point_reads: self.read_count,
@@ -497,10 +443,8 @@ impl QueryOp {
             return ErrorBody::new(ErrorCode::Unavailable, message);
         }
         let mut errors = Vec::new();
-        for node in self
-            .quorum_members()
-            .into_iter()
-            .filter(|node| !self.pages.has_responded(*node))
+        for node in
+            self.quorum_members().into_iter().filter(|node| !self.pages.has_responded(*node))
         {
             let name = cx.cluster.node_name(node);
             errors.push(match self.rejections.get(&node) {
@@ -512,35 +456,20 @@ impl QueryOp {
         }
         let errors = errors.join(", ");
         if let Some(IndexInfo { name, .. }) = self.plan.queried_index()
-            && self
-                .pages
-                .pending_nodes()
-                .any(|node| self.is_building_index(node))
+            && self.pages.pending_nodes().any(|node| self.is_building_index(node))
         {
             let mut message = format!(
                 "index {name:?} of bucket {bucket:?} is not built yet ({errors}). Wait for it with \
                  `quorate index wait {bucket} {name}`"
             );
             // The build may be blocked by a gap: a range of the bucket that was lost to corruption.
-            if cx
-                .cluster
-                .gaps
-                .iter()
-                .any(|gap| gap.affects_bucket(self.plan.bucket.id))
-            {
+            if cx.cluster.gaps.iter().any(|gap| gap.affects_bucket(self.plan.bucket.id)) {
                 message.extend([". ", CORRUPTION_ADVICE]);
             }
             return ErrorBody::new(ErrorCode::IndexBuilding, message);
         }
-        let saw_gap = self
-            .rejections
-            .values()
-            .any(|rejection| *rejection == PageRejection::Gap);
-        let advice = if saw_gap {
-            CORRUPTION_ADVICE
-        } else {
-            "Try again"
-        };
+        let saw_gap = self.rejections.values().any(|rejection| *rejection == PageRejection::Gap);
+        let advice = if saw_gap { CORRUPTION_ADVICE } else { "Try again" };
         let message = format!(
             "too few replicas in bucket {bucket:?} responded to the query ({errors}). {advice}"
         );
@@ -599,10 +528,7 @@ impl Operation for QueryOp {
 /// Deletes the index entries that a query has found stale, unless this node's own records have their terms.
 pub(crate) fn delete_stale_index_entries(cx: &mut Cx<'_>, entries: Vec<Bytes>) {
     // Handle only a few, to spare the replica's job queue. The next query reports the remainder again.
-    for entry in entries
-        .into_iter()
-        .take(cx.limits.replica_keys_max / 64 + 1)
-    {
+    for entry in entries.into_iter().take(cx.limits.replica_keys_max / 64 + 1) {
         if let Some(record) = secondary_index::record_key_of_entry(&entry) {
             cx.delete_stale_index_entry(&record, entry);
         }
@@ -621,19 +547,11 @@ fn hash_item_state(item: &QueryItem, record: &RecordKey) -> u64 {
 pub(crate) fn is_page_underfilled(request: &QueryRequest, page: &QueryReply) -> bool {
     page.cursor.is_some()
         && page.items.len() < request.limit as usize
-        && page
-            .items
-            .iter()
-            .map(QueryItem::estimated_size)
-            .sum::<usize>()
-            < PAGE_BYTES
+        && page.items.iter().map(QueryItem::estimated_size).sum::<usize>() < PAGE_BYTES
 }
 
 fn reply_size(got: &GetReply) -> usize {
     let values = got.siblings.iter().map(quorate_wire::Version::value_bytes);
-    let types = got
-        .siblings
-        .iter()
-        .filter_map(|version| version.content_type.as_ref());
+    let types = got.siblings.iter().filter_map(|version| version.content_type.as_ref());
     values.chain(types.map(|text| text.as_str().len())).sum()
 }

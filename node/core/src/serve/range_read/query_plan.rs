@@ -50,15 +50,9 @@ impl QueryInterval {
                 "from is greater than to; from is the lower bound even in reverse order",
             ));
         }
-        let past = prefix
-            .as_deref()
-            .map(prefix_upper_bound)
-            .filter(|past| !past.is_empty());
+        let past = prefix.as_deref().map(prefix_upper_bound).filter(|past| !past.is_empty());
         Ok(Self {
-            high: [eq.as_deref().map(store_key_successor), past, to]
-                .into_iter()
-                .flatten()
-                .min(),
+            high: [eq.as_deref().map(store_key_successor), past, to].into_iter().flatten().min(),
             low: eq.max(prefix).max(from).unwrap_or_default(),
         })
     }
@@ -137,19 +131,12 @@ impl QueryPlan {
         let mut rules = get::build_read_rules(cx, &bucket, request.r, None)?;
         // Fallbacks hold only recent writes, so they cannot serve a range.
         rules.sloppy = false;
-        let order = if request.reverse {
-            ScanOrder::Descending
-        } else {
-            ScanOrder::Ascending
-        };
+        let order = if request.reverse { ScanOrder::Descending } else { ScanOrder::Ascending };
         let full_range = store_key_range(&source, &interval);
         let mut remaining = full_range.clone();
         if !request.cursor.is_empty() {
             let position = CursorScope::Query(&full_range, order).decode_cursor(&request.cursor)?;
-            remaining.advance_past(
-                &[source.store_key_prefix(), position].concat().into(),
-                order,
-            );
+            remaining.advance_past(&[source.store_key_prefix(), position].concat().into(), order);
         }
         Ok(Self {
             bucket,
@@ -176,35 +163,20 @@ impl QueryPlan {
         let (kind, fence) = match &self.source {
             RowSource::Items(key) => {
                 let collection = key.clone();
-                (
-                    RangeReadPurpose::Items { collection, values },
-                    EpochFence::Token(key.token),
-                )
+                (RangeReadPurpose::Items { collection, values }, EpochFence::Token(key.token))
             }
             RowSource::Index(index) => (RangeReadPurpose::Index(index.id), EpochFence::Ring),
         };
-        ReadRange {
-            kind,
-            keys: self.remaining.clone(),
-            order: self.order,
-            limit,
-            fence,
-        }
+        ReadRange { kind, keys: self.remaining.clone(), order: self.order, limit, fence }
     }
 
     /// Fails if the bucket or the index has been dropped since the query began.
     pub(super) fn check_bucket_and_index_exist(&self, cx: &Cx<'_>) -> Result<(), ErrorBody> {
         // After a bulk load's swap, the query continues in the bucket generation in which it began.
         let catalogue = &cx.cluster.catalogue;
-        let now = catalogue.find(
-            catalogue
-                .name(self.bucket.id)
-                .unwrap_or(&self.bucket.info.name),
-        )?;
-        let index = self
-            .queried_index()
-            .map(|index| now.find_index(&index.name))
-            .transpose()?;
+        let now =
+            catalogue.find(catalogue.name(self.bucket.id).unwrap_or(&self.bucket.info.name))?;
+        let index = self.queried_index().map(|index| now.find_index(&index.name)).transpose()?;
         if now.id != self.bucket.id || index != self.queried_index() {
             let message = "the bucket or the index was dropped and recreated during the query";
             return Err(ErrorBody::new(ErrorCode::Unavailable, message));
@@ -214,9 +186,7 @@ impl QueryPlan {
 
     /// Returns the cursor that resumes after a row.
     pub(super) fn cursor_after(&self, store_key: &[u8]) -> Bytes {
-        let position = store_key
-            .get(self.source.store_key_prefix().len()..)
-            .unwrap_or_default();
+        let position = store_key.get(self.source.store_key_prefix().len()..).unwrap_or_default();
         CursorScope::Query(&self.full_range, self.order).encode_cursor(position)
     }
 
@@ -243,15 +213,9 @@ impl QueryPlan {
                 RowMatchOutcome::Hit
             };
         };
-        let values = got
-            .siblings
-            .iter()
-            .filter_map(|version| version.value.as_ref());
+        let values = got.siblings.iter().filter_map(|version| version.value.as_ref());
         let entry_of = |term: Vec<u8>| {
-            (
-                secondary_index::entry_key(index.id, &term, record),
-                self.interval.contains(&term),
-            )
+            (secondary_index::entry_key(index.id, &term, record), self.interval.contains(&term))
         };
         let entries: Vec<_> = values
             .flat_map(|value| secondary_index::extract_terms(index, value))
@@ -261,12 +225,8 @@ impl QueryPlan {
             return RowMatchOutcome::Stale;
         }
         // A record with several terms in the range is a hit only in the first page that has one of them.
-        let mut matching = entries
-            .iter()
-            .filter_map(|(entry, is_match)| is_match.then_some(entry));
-        let is_new = matching
-            .clone()
-            .all(|entry| self.page_range.contains(entry));
+        let mut matching = entries.iter().filter_map(|(entry, is_match)| is_match.then_some(entry));
+        let is_new = matching.clone().all(|entry| self.page_range.contains(entry));
         if is_new && matching.any(|entry| entry == store_key) {
             RowMatchOutcome::Hit
         } else {
@@ -289,18 +249,12 @@ fn index_term_range(index: &IndexInfo, range: &QueryRange) -> Result<QueryInterv
     let name = &index.name;
     let skipped = Bytes::from_static(secondary_index::UNINDEXABLE_MARKER_TERM);
     if range.skipped {
-        if [&range.eq, &range.prefix, &range.from, &range.to]
-            .into_iter()
-            .any(Option::is_some)
-        {
+        if [&range.eq, &range.prefix, &range.from, &range.to].into_iter().any(Option::is_some) {
             return Err(invalid_argument_error(
                 "skipped values have no term; leave out eq, prefix, from and to",
             ));
         }
-        return Ok(QueryInterval {
-            low: skipped,
-            high: None,
-        });
+        return Ok(QueryInterval { low: skipped, high: None });
     }
     if index.kind == TermKind::Number && range.prefix.is_some() {
         return Err(invalid_argument_error(format!(
@@ -337,8 +291,5 @@ fn store_key_range(source: &RowSource, QueryInterval { low, high }: &QueryInterv
         Some(high) if is_cut(high) => prefix_upper_bound(&key_of(high)),
         Some(high) => key_of(high),
     };
-    StoreRange {
-        start: key_of(low),
-        end,
-    }
+    StoreRange { start: key_of(low), end }
 }

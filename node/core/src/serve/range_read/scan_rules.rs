@@ -114,11 +114,7 @@ impl ScanRules {
             is_urgent: true,
             ..one_scan(RangeReadConcurrencyPool::Queries, query_rows, PAGE_BYTES)
         };
-        let inspection = one_scan(
-            RangeReadConcurrencyPool::Inspections,
-            rows,
-            ADMIN_SCAN_BYTES,
-        );
+        let inspection = one_scan(RangeReadConcurrencyPool::Inspections, rows, ADMIN_SCAN_BYTES);
         match &request.kind {
             RangeReadPurpose::Keys { bucket, .. } => Self {
                 bucket: Some(*bucket),
@@ -126,32 +122,23 @@ impl ScanRules {
                 scans_until_full: true,
                 ..one_scan(RangeReadConcurrencyPool::Listings, rows, LISTING_SCAN_BYTES)
             },
-            RangeReadPurpose::Items { collection, .. } => Self {
-                bucket: Some(collection.bucket),
-                ..query
-            },
+            RangeReadPurpose::Items { collection, .. } => {
+                Self { bucket: Some(collection.bucket), ..query }
+            }
             RangeReadPurpose::Records { bucket, .. } => {
-                let rows = rows
-                    .min(LISTING_WITH_VALUES_ROWS_MAX)
-                    .min(cx.limits.listing_records_max);
+                let rows =
+                    rows.min(LISTING_WITH_VALUES_ROWS_MAX).min(cx.limits.listing_records_max);
                 Self {
                     bucket: Some(*bucket),
                     ..one_scan(RangeReadConcurrencyPool::Listings, rows, PAGE_BYTES)
                 }
             }
-            RangeReadPurpose::Index(_) => Self {
-                table: Table::Index,
-                ..query
-            },
+            RangeReadPurpose::Index(_) => Self { table: Table::Index, ..query },
             RangeReadPurpose::Changes(log) => Self {
                 bucket: Some(log.interest.bucket),
                 ..one_scan(RangeReadConcurrencyPool::Feeds, rows, PAGE_BYTES)
             },
-            RangeReadPurpose::Transfer {
-                bytes_max,
-                only_bucket,
-                ..
-            } => Self {
+            RangeReadPurpose::Transfer { bytes_max, only_bucket, .. } => Self {
                 bucket: *only_bucket,
                 ..one_scan(
                     RangeReadConcurrencyPool::Transfers,
@@ -164,10 +151,7 @@ impl ScanRules {
                 ..one_scan(RangeReadConcurrencyPool::Transfers, rows, PAGE_BYTES)
             },
             RangeReadPurpose::Inspection => inspection,
-            RangeReadPurpose::Quarantine => Self {
-                table: Table::Meta,
-                ..inspection
-            },
+            RangeReadPurpose::Quarantine => Self { table: Table::Meta, ..inspection },
         }
     }
 }
@@ -216,9 +200,7 @@ pub(super) fn check_no_rows_missing(
         RangeReadPurpose::Changes(log) => {
             // A consumer that starts or must resync needs a snapshot of the records, not just the log.
             let follows = log.after.is_some_and(|after| {
-                sources
-                    .logs
-                    .has_all_entries_after(log.interest.bucket, after)
+                sources.logs.has_all_entries_after(log.interest.bucket, after)
             });
             let needs_records = !follows || !request.keys.is_empty();
             let tokens = log.interest.first..=log.interest.last;
@@ -256,10 +238,7 @@ pub(super) fn ranges_missing_records(cx: &Cx<'_>, request: &ReadRange) -> Missin
 }
 
 fn is_strong_key(cx: &Cx<'_>, key: &RecordKey) -> bool {
-    cx.cluster
-        .catalogue
-        .find_strong_bucket(key.bucket)
-        .is_some()
+    cx.cluster.catalogue.find_strong_bucket(key.bucket).is_some()
 }
 
 /// Returns the page's extra metadata, with the fields that must be captured before the rows are scanned.
@@ -275,19 +254,15 @@ pub(super) fn initial_page_metadata(
         | RangeReadPurpose::Index(_)
         | RangeReadPurpose::Quarantine => None,
         // Capture the log head first, so that any change that the scan misses comes after it in the log.
-        RangeReadPurpose::Changes(log) => Some(PageExtra::Log(log_page::empty_page_at_head(
-            cx,
-            sources.logs,
-            log,
-        )?)),
-        RangeReadPurpose::Digest { .. } => Some(PageExtra::Digest {
-            hashes: Vec::new(),
-            time_share: 0,
-        }),
-        RangeReadPurpose::Inspection => Some(PageExtra::Inspection {
-            bytes: 0,
-            unreadable_range: None,
-        }),
+        RangeReadPurpose::Changes(log) => {
+            Some(PageExtra::Log(log_page::empty_page_at_head(cx, sources.logs, log)?))
+        }
+        RangeReadPurpose::Digest { .. } => {
+            Some(PageExtra::Digest { hashes: Vec::new(), time_share: 0 })
+        }
+        RangeReadPurpose::Inspection => {
+            Some(PageExtra::Inspection { bytes: 0, unreadable_range: None })
+        }
         // Capture the GC epochs first, or a row could resurrect a value whose tombstone is purged mid-scan.
         RangeReadPurpose::Transfer { .. } => {
             let tokens = request.keys.token_range();
@@ -315,11 +290,7 @@ pub(super) struct RowBuilder<'a> {
 
 impl<'a> RowBuilder<'a> {
     pub(super) const fn new(kind: &'a RangeReadPurpose, receiver: NodeId) -> Self {
-        Self {
-            kind,
-            receiver,
-            hasher: None,
-        }
+        Self { kind, receiver, hasher: None }
     }
 
     /// Returns the row for a key-value pair; `None` if the page excludes it.
@@ -340,11 +311,7 @@ impl<'a> RowBuilder<'a> {
                     row.record = format::encode(&key, &record);
                 }
             }
-            RangeReadPurpose::Records {
-                bucket,
-                prefix,
-                values,
-            } => {
+            RangeReadPurpose::Records { bucket, prefix, values } => {
                 let key = key_if_in_listing(store_key, *bucket, prefix)?;
                 row = row_for_replica_comparison(cx, &key, value, *values);
             }
@@ -363,15 +330,10 @@ impl<'a> RowBuilder<'a> {
                 let held = LocalRecord::decode(&key, value);
                 row.is_suspect =
                     matches!(&held, LocalRecord::Present(stored) if stored.record.suspect);
-                row.digest = held
-                    .version_set()
-                    .map(|state| self.hasher(cx).hash_version_set(&key, state));
+                row.digest =
+                    held.version_set().map(|state| self.hasher(cx).hash_version_set(&key, state));
             }
-            RangeReadPurpose::Transfer {
-                existing_hashes: held,
-                skipped_placements,
-                ..
-            } => {
+            RangeReadPurpose::Transfer { existing_hashes: held, skipped_placements, .. } => {
                 let receiver_has = !held.is_empty()
                     && held.contains(&self.hasher(cx).hash_without_paxos_vote(store_key, value));
                 if receiver_has
@@ -421,8 +383,7 @@ impl<'a> RowBuilder<'a> {
     }
 
     fn hasher(&mut self, cx: &Cx<'_>) -> &mut RecordHasher {
-        self.hasher
-            .get_or_insert_with(|| RecordHasher::new(&cx.cluster.context_key, cx.cluster.me))
+        self.hasher.get_or_insert_with(|| RecordHasher::new(&cx.cluster.context_key, cx.cluster.me))
     }
 }
 
@@ -440,15 +401,11 @@ fn row_for_replica_comparison(
     with_record: bool,
 ) -> Row {
     match digest_row_if_trusted(cx, key, value) {
-        Some(row) if with_record && !row.is_deleted => Row {
-            record: value.clone(),
-            ..row
-        },
+        Some(row) if with_record && !row.is_deleted => Row { record: value.clone(), ..row },
         Some(row) => row,
-        None => Row {
-            is_suspect: LocalRecord::decode(key, value).may_lack_writes(),
-            ..Row::default()
-        },
+        None => {
+            Row { is_suspect: LocalRecord::decode(key, value).may_lack_writes(), ..Row::default() }
+        }
     }
 }
 

@@ -19,18 +19,16 @@ use crate::{
 pub(crate) fn on_paxos_request(cx: &mut Cx<'_>, from: NodeId, id: RpcId, request: StrongRequest) {
     let (record_key, round, job) = match request {
         StrongRequest::Prepare { key, round } => (key, Some(round), Job::Promise(round)),
-        StrongRequest::Accept {
-            key,
-            record,
-            gc_epoch,
-        } => match format::decode_record_or_delta(&key, &record) {
-            Ok((decoded, base)) => {
-                let round = decoded.version_set.ballot().map(|ballot| ballot.round);
-                let job = Job::Accept(decoded.version_set, base, gc_epoch);
-                (key, round, job)
+        StrongRequest::Accept { key, record, gc_epoch } => {
+            match format::decode_record_or_delta(&key, &record) {
+                Ok((decoded, base)) => {
+                    let round = decoded.version_set.ballot().map(|ballot| ballot.round);
+                    let job = Job::Accept(decoded.version_set, base, gc_epoch);
+                    (key, round, job)
+                }
+                Err(_) => return cx.out.emit_event(Event::CorruptMessage { from }),
             }
-            Err(_) => return cx.out.emit_event(Event::CorruptMessage { from }),
-        },
+        }
     };
 
     let Some(round) = round.filter(|_| cx.may_vote_in_paxos(&record_key)) else {
@@ -47,9 +45,7 @@ pub(crate) fn on_paxos_request(cx: &mut Cx<'_>, from: NodeId, id: RpcId, request
     if matches!(job, Job::Accept(..))
         && cx.cluster.config.voter_data_dir_id(from) == Some(round.actor.uuid)
     {
-        cx.latencies
-            .health
-            .record_paxos_proposer(from, record_key.token, cx.now.mono);
+        cx.latencies.health.record_paxos_proposer(from, record_key.token, cx.now.mono);
     }
     cx.submit_job_for_requester(JobRequester::Proposer(from, id), &record_key, job);
 }
@@ -71,8 +67,7 @@ pub(crate) fn on_vote_stored(
         }
         JobResult::Rejected(Rejection::BaseMissing) => {
             let key = record_key.clone();
-            cx.out
-                .send(to, TrafficClass::Data, Message::BaseMissing { id, key });
+            cx.out.send(to, TrafficClass::Data, Message::BaseMissing { id, key });
         }
         JobResult::Rejected(Rejection::Limit(limit)) => {
             cx.out.emit_event(Event::Rejected { limit });
@@ -95,6 +90,5 @@ fn send_vote(cx: &mut Cx<'_>, to: NodeId, id: RpcId, voted: AcceptorVote, record
         AcceptorVote::Accepted(ballot) => StrongVote::accepted(ballot),
         AcceptorVote::Rejected(promised) => StrongVote::Rejected { promised },
     };
-    cx.out
-        .send(to, TrafficClass::Data, Message::StrongVoted { id, vote });
+    cx.out.send(to, TrafficClass::Data, Message::StrongVoted { id, vote });
 }

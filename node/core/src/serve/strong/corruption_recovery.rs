@@ -63,20 +63,13 @@ impl RecoveryOp {
 
     /// Asks all other owners to promise a Paxos round higher than `above`.
     fn send_paxos_prepare(&mut self, cx: &mut Cx<'_>, above: Round) {
-        if let Ok(round) = cx
-            .replica
-            .allocate_paxos_round(above, cx.cluster.ring.epoch())
-        {
+        if let Ok(round) = cx.replica.allocate_paxos_round(above, cx.cluster.ring.epoch()) {
             self.round = round;
         }
-        let prepare = StrongRequest::Prepare {
-            key: self.record_key.clone(),
-            round: self.round,
-        };
+        let prepare = StrongRequest::Prepare { key: self.record_key.clone(), round: self.round };
         let others = self.other_owners.iter().copied();
         self.promises.begin_next_round();
-        self.promises
-            .start_resend_timer(cx, resend_timer(cx, others.clone(), 0));
+        self.promises.start_resend_timer(cx, resend_timer(cx, others.clone(), 0));
         self.promises.call_all(cx, others, &prepare);
     }
 
@@ -157,10 +150,7 @@ mod tests {
             RecoveryOp::start(cx, handle, record_key).expect("the corruption is known");
         for (owner, is_over) in [(2, false), (2, false), (3, true)] {
             let id = handle.first_rpc_id().next_round_id();
-            let vote = StrongVote::Promised {
-                record: record.clone(),
-                gc_epoch: GcEpoch::ZERO,
-            };
+            let vote = StrongVote::Promised { record: record.clone(), gc_epoch: GcEpoch::ZERO };
             let body = ReplyBody::Message(Message::StrongVoted { id, vote });
             let from = node_id(owner);
             let flow = recover.on_vote(cx, Reply { from, id, body });

@@ -72,12 +72,7 @@ pub(crate) struct PendingWrite {
 
 impl PendingWrite {
     pub(crate) const fn new(origin: Origin, command: StrongCommand, deadline: Instant) -> Self {
-        Self {
-            origin,
-            command,
-            deadline,
-            was_proposed: false,
-        }
+        Self { origin, command, deadline, was_proposed: false }
     }
 
     /// Notes the operation ids that the record held when this write arrived. Ids are evicted oldest first, so
@@ -93,10 +88,7 @@ impl PendingWrite {
 enum ProposalPhase {
     /// The local replica is computing the key's new state from these writes. `until` is their first
     /// deadline.
-    Applying {
-        writes: Vec<PendingWrite>,
-        until: Instant,
-    },
+    Applying { writes: Vec<PendingWrite>, until: Instant },
     /// Phase 1 of Paxos: the proposer waits for promises.
     Preparing {
         round: Round,
@@ -115,9 +107,7 @@ enum ProposalPhase {
 
 impl ProposalPhase {
     /// The phase between two proposals, in which the next may begin immediately.
-    const IDLE: Self = Self::Backoff {
-        until: Instant::START,
-    };
+    const IDLE: Self = Self::Backoff { until: Instant::START };
 
     const fn is_proposing_writes(&self) -> bool {
         matches!(self, Self::Applying { .. } | Self::Accepting { .. })
@@ -197,10 +187,7 @@ impl ProposeOp {
         cx: &mut Cx<'_>,
         prepared: Option<(Round, VersionSet, GcEpoch)>,
     ) {
-        assert!(
-            !self.phase.is_proposing_writes(),
-            "a key has one proposal at a time"
-        );
+        assert!(!self.phase.is_proposing_writes(), "a key has one proposal at a time");
         let is_in_remote_site = |node| cx.cluster.is_in_remote_site(node);
         self.has_remote_promises =
             prepared.is_some() && self.quorum.voters().any(is_in_remote_site);
@@ -208,10 +195,7 @@ impl ProposeOp {
         let proposal = Proposal {
             commands: writes.iter().map(|write| write.command.clone()).collect(),
             prepared,
-            epoch_min: cx
-                .cluster
-                .config
-                .oldest_valid_epoch(Token::new(self.record_key.token)),
+            epoch_min: cx.cluster.config.oldest_valid_epoch(Token::new(self.record_key.token)),
             highest_round: self.highest_rival_round,
             version_floor: cx.cluster.catalogue.version_floor(self.record_key.bucket),
             now_ms: cx.estimated_time_ms(),
@@ -222,23 +206,13 @@ impl ProposeOp {
         let until = deadlines.fold(cx.now.mono + cx.limits.timeout_max, Instant::min);
         self.phase = ProposalPhase::Applying { writes, until };
         self.votes.begin_next_round();
-        cx.submit_replica_job(
-            self.handle,
-            &self.record_key,
-            Job::Propose(Box::new(proposal)),
-        );
+        cx.submit_replica_job(self.handle, &self.record_key, Job::Propose(Box::new(proposal)));
     }
 
     /// Starts phase 1: asks all owners to promise a Paxos round higher than `above`.
     fn send_paxos_prepares(&mut self, cx: &mut Cx<'_>, above: Round) -> StepOutcome {
-        assert!(
-            !self.phase.is_proposing_writes(),
-            "a new round drops no write"
-        );
-        let Ok(round) = cx
-            .replica
-            .allocate_paxos_round(above, cx.cluster.ring.epoch())
-        else {
+        assert!(!self.phase.is_proposing_writes(), "a new round drops no write");
+        let Ok(round) = cx.replica.allocate_paxos_round(above, cx.cluster.ring.epoch()) else {
             return self.start_backoff(cx);
         };
         self.gc_epoch = cx.replica.gc_epoch(self.record_key.token);
@@ -249,8 +223,7 @@ impl ProposeOp {
         let me = cx.cluster.me;
         let others = self.quorum.owners().iter().filter(|node| **node != me);
         let key = self.record_key.clone();
-        self.votes
-            .call_all(cx, others.copied(), &StrongRequest::Prepare { key, round });
+        self.votes.call_all(cx, others.copied(), &StrongRequest::Prepare { key, round });
         self.wait_for_next_timeout()
     }
 
@@ -276,9 +249,7 @@ impl ProposeOp {
             gc_epoch: self.gc_epoch,
         };
         let me = cx.cluster.me;
-        cx.latencies
-            .health
-            .record_paxos_proposer(me, self.record_key.token, cx.now.mono);
+        cx.latencies.health.record_paxos_proposer(me, self.record_key.token, cx.now.mono);
         for node in self.quorum.voters().filter(|node| *node != me) {
             self.votes.call(cx, node, accept(delta.unwrap_or(state)));
             self.votes.mark_pending(cx, node, accept(state));
@@ -356,10 +327,7 @@ impl ProposeOp {
     /// Responds to the writes of a state that a quorum has accepted, and proposes the waiting writes.
     fn on_quorum_accepted(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         let phase = std::mem::replace(&mut self.phase, ProposalPhase::IDLE);
-        if let ProposalPhase::Accepting {
-            mut writes, stored, ..
-        } = phase
-        {
+        if let ProposalPhase::Accepting { mut writes, stored, .. } = phase {
             let accepted = self.owners_with_vote(Vote::Granted);
             debug_assert!(
                 self.quorum.is_met(|node| accepted.contains(&node)),
@@ -430,10 +398,7 @@ impl ProposeOp {
             | ProposalPhase::Backoff { .. } => {}
             ProposalPhase::Accepting { writes, .. } => {
                 let over = writes.remove(Instant::START..=now).into_iter();
-                late.extend(over.map(|(write, _)| PendingWrite {
-                    was_proposed: true,
-                    ..write
-                }));
+                late.extend(over.map(|(write, _)| PendingWrite { was_proposed: true, ..write }));
             }
         }
         for write in late {
@@ -517,9 +482,7 @@ impl ProposeOp {
         Response::Written(WriteReply {
             unread_context: None,
             context: sign_causal_context(cx, &self.record_key, number),
-            siblings: live
-                .map(|(dot, s)| to_client_version(dot, s, false))
-                .collect(),
+            siblings: live.map(|(dot, s)| to_client_version(dot, s, false)).collect(),
             durable_on: cx.cluster.node_names(accepted.iter().copied()),
             stored_on: cx.cluster.node_names(accepted.iter().copied()),
             primaries: u8::try_from(accepted.len()).unwrap_or(u8::MAX),
@@ -583,18 +546,13 @@ impl ProposeOp {
                 }
                 self.recent_ops = Some(known);
                 let with_results = writes.into_iter().zip(results);
-                let writes = with_results
-                    .map(|(write, result)| (write.deadline, (write, result)))
-                    .collect();
+                let writes =
+                    with_results.map(|(write, result)| (write.deadline, (write, result))).collect();
                 let Some(ballot) = stored.record.version_set.ballot() else {
                     return self.wait_for_next_timeout();
                 };
                 let state = stored.bytes.clone();
-                let phase = ProposalPhase::Accepting {
-                    writes,
-                    ballot,
-                    stored,
-                };
+                let phase = ProposalPhase::Accepting { writes, ballot, stored };
                 self.begin_paxos_phase(cx, phase);
                 self.send_accepts(cx, &state, delta.as_ref());
                 self.wait_for_next_timeout()
@@ -618,10 +576,7 @@ impl ProposeOp {
             JobResult::Strong(PaxosResult::Voted(voted)) => {
                 let is_current = match (&voted, &self.phase) {
                     (AcceptorVote::Promised(stored), ProposalPhase::Preparing { round, .. }) => {
-                        stored
-                            .record
-                            .vote
-                            .is_some_and(|vote| vote.promised == *round)
+                        stored.record.vote.is_some_and(|vote| vote.promised == *round)
                     }
                     (AcceptorVote::Accepted(_) | AcceptorVote::Rejected(_), _) => true,
                     (AcceptorVote::Promised(_), _) => false,
@@ -751,14 +706,12 @@ fn rejection_error(why: OpRejection, condition: Condition, key: &str) -> ErrorBo
                 .not_applied()
                 .with_advice("Read it again");
         }
-        OpRejection::NotInteger => (
-            ErrorCode::Conflict,
-            format!("the value of key {key} is not an integer"),
-        ),
-        OpRejection::Overflow => (
-            ErrorCode::Conflict,
-            format!("incrementing key {key} would overflow 64 bits"),
-        ),
+        OpRejection::NotInteger => {
+            (ErrorCode::Conflict, format!("the value of key {key} is not an integer"))
+        }
+        OpRejection::Overflow => {
+            (ErrorCode::Conflict, format!("incrementing key {key} would overflow 64 bits"))
+        }
         OpRejection::NoValue => {
             let message = format!("key {key} has no value to renew");
             return ErrorBody::new(ErrorCode::NotFound, message)
@@ -812,9 +765,8 @@ impl Operation for ProposeOp {
             ProposalPhase::Accepting { writes, .. } => waiting.chain(writes.min_key()).min(),
         };
         // A proposer without writes has nothing to wait for.
-        deadline.map_or(StepOutcome::Finished, |deadline| {
-            self.votes.wait_for_next_timeout(deadline)
-        })
+        deadline
+            .map_or(StepOutcome::Finished, |deadline| self.votes.wait_for_next_timeout(deadline))
     }
 
     fn operation_flags(&self) -> OperationFlags {

@@ -59,15 +59,8 @@ struct OwnerPaxosState {
 
 impl OwnerPaxosState {
     fn new(stored: Option<Arc<StoredRecord>>, accepted: bool, is_digest: bool) -> Self {
-        let ballot = stored
-            .as_ref()
-            .and_then(|stored| stored.record.version_set.ballot());
-        Self {
-            ballot,
-            accepted,
-            stored,
-            is_digest,
-        }
+        let ballot = stored.as_ref().and_then(|stored| stored.record.version_set.ballot());
+        Self { ballot, accepted, stored, is_digest }
     }
 
     fn has_accepted(&self, ballot: Option<Ballot>) -> bool {
@@ -144,19 +137,15 @@ impl StrongReadOp {
         let mut first = if self.quorum.is_joint() {
             self.uncalled_owners(cx)
         } else {
-            self.quorum
-                .shortest_prefix_with_quorum(cx.reachable_by_latency(self.quorum.owners()))
+            self.quorum.shortest_prefix_with_quorum(cx.reachable_by_latency(self.quorum.owners()))
         };
         first.retain(|node| !self.notifiers.contains(node));
         first.extend_from_slice(&self.notifiers);
         self.is_before_hedge = true;
         let peers = first.iter().filter(|node| **node != cx.cluster.me);
         // Every slow read raises the tail estimate, so a failed owner would soon be awaited for seconds.
-        let latencies = peers.map(|node| {
-            cx.latencies
-                .tail_latency(*node, cx.limits)
-                .min(cx.rpc_timeout(*node))
-        });
+        let latencies = peers
+            .map(|node| cx.latencies.tail_latency(*node, cx.limits).min(cx.rpc_timeout(*node)));
         let pause = latencies.max().unwrap_or(cx.limits.replica_timeout_min);
         let timer = ResendTimer::new(pause).with_min_pause(cx.limits.replica_timeout_min);
         self.states.start_resend_timer(cx, timer);
@@ -183,12 +172,8 @@ impl StrongReadOp {
 
     /// Returns the reachable owners that have not been contacted.
     fn uncalled_owners(&self, cx: &Cx<'_>) -> Nodes {
-        let uncalled = self
-            .quorum
-            .missing_voters(|node| self.states.was_called(node));
-        uncalled
-            .filter(|node| cx.cluster.can_reach(*node))
-            .collect()
+        let uncalled = self.quorum.missing_voters(|node| self.states.was_called(node));
+        uncalled.filter(|node| cx.cluster.can_reach(*node)).collect()
     }
 
     /// Sends the request to the remaining reachable owners. False if there are none.
@@ -204,9 +189,7 @@ impl StrongReadOp {
     fn send_hedged_fetches(&mut self, cx: &mut Cx<'_>) {
         let pending = self.states.pending_nodes();
         let slow: Nodes = pending.filter(|node| *node != cx.cluster.me).collect();
-        let mut others = cx
-            .reachable_by_latency(&self.uncalled_owners(cx))
-            .into_iter();
+        let mut others = cx.reachable_by_latency(&self.uncalled_owners(cx)).into_iter();
         for node in slow {
             cx.latencies.raise_tail_after_slow_read(node, cx.limits);
             if let Some(another) = others.next()
@@ -225,12 +208,10 @@ impl StrongReadOp {
             return self.wait_for_next_timeout();
         }
         if let Some(request) = self.states.pending_request(from) {
-            cx.latencies
-                .record_reply(from, request.sent_at, cx.now.mono);
+            cx.latencies.record_reply(from, request.sent_at, cx.now.mono);
             if self.is_before_hedge {
                 let elapsed = cx.now.mono.since(request.sent_at);
-                cx.latencies
-                    .lower_tail_after_fast_read(from, elapsed, cx.limits);
+                cx.latencies.lower_tail_after_fast_read(from, elapsed, cx.limits);
             }
         }
         let stored = match fetched.state {
@@ -264,11 +245,7 @@ impl StrongReadOp {
                 return self.wait_for_next_timeout();
             }
         };
-        self.record_owner_state(
-            cx,
-            cx.cluster.me,
-            OwnerPaxosState::new(stored, accepted, false),
-        )
+        self.record_owner_state(cx, cx.cluster.me, OwnerPaxosState::new(stored, accepted, false))
     }
 
     fn record_owner_state(
@@ -298,10 +275,7 @@ impl StrongReadOp {
         // The result need not have the highest ballot. A higher one had no quorum when the read began, so
         // the read need not show it.
         let ballots = self.reported_ballots().filter(|ballot| least <= *ballot);
-        if let Some(ballot) = ballots
-            .filter(|ballot| self.is_accepted_by_quorum(*ballot))
-            .max()
-        {
+        if let Some(ballot) = ballots.filter(|ballot| self.is_accepted_by_quorum(*ballot)).max() {
             return self.respond(cx, ballot);
         }
         let expects_more = self
@@ -341,10 +315,7 @@ impl StrongReadOp {
 
     /// Asks an owner that has this ballot for the full record.
     fn fetch_value(&mut self, cx: &mut Cx<'_>, ballot: Option<Ballot>) -> StepOutcome {
-        let holder = self
-            .states
-            .responses()
-            .find(|(_, state)| state.ballot == ballot);
+        let holder = self.states.responses().find(|(_, state)| state.ballot == ballot);
         if let Some((node, _)) = holder {
             self.fetch_from(cx, node, true);
         }
@@ -402,8 +373,7 @@ impl StrongReadOp {
         }
         emit_paxos_event(cx, PaxosStep::ReadWroteBack);
         self.repair_ballot = ballot;
-        self.repairs
-            .start_resend_timer(cx, ResendTimer::new(self.states.resend_interval() * 4));
+        self.repairs.start_resend_timer(cx, ResendTimer::new(self.states.resend_interval() * 4));
         self.wait_for_next_timeout()
     }
 
@@ -435,11 +405,7 @@ impl StrongReadOp {
     fn on_timeout(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         if self.deadline <= cx.now.mono {
             let responded = self.states.responses().map(|(node, _)| node);
-            let advice = if self.saw_corruption {
-                CORRUPTION_ADVICE
-            } else {
-                "Try again"
-            };
+            let advice = if self.saw_corruption { CORRUPTION_ADVICE } else { "Try again" };
             let message = format!(
                 "a majority of the replicas of key {} did not reach consensus in time \
                  (responded: {}). {advice}",
@@ -467,16 +433,13 @@ impl StrongReadOp {
             return self.wait_for_next_timeout();
         }
         for (node, request) in self.states.pending_requests() {
-            cx.latencies
-                .record_timeout(node, cx.now.mono.since(request.sent_at));
+            cx.latencies.record_timeout(node, cx.now.mono.since(request.sent_at));
         }
         if !self.fetch_from_uncalled_owners(cx) {
             if self.states.meets_quorum(&self.quorum) {
                 return self.write_back_newest(cx);
             }
-            let unresponsive = self
-                .quorum
-                .missing_voters(|node| self.states.has_responded(node));
+            let unresponsive = self.quorum.missing_voters(|node| self.states.has_responded(node));
             for node in unresponsive.collect::<Nodes>() {
                 self.fetch_from(cx, node, false);
             }

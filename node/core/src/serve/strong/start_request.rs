@@ -67,10 +67,7 @@ pub(crate) fn write(
     deadline: Instant,
 ) -> Result<(), ErrorBody> {
     if let Origin::Peer { node, rpc } = origin
-        && !cx
-            .cluster
-            .owners(&write.record_key)
-            .contains(&cx.cluster.me)
+        && !cx.cluster.owners(&write.record_key).contains(&cx.cluster.me)
     {
         // The two nodes have different rings. The rejection makes the node with the older ring learn
         // the newer ring.
@@ -125,10 +122,7 @@ fn propose(
     if !cx.may_vote_in_paxos(&write.record_key) {
         let (name, key) = (cx.cluster.node_name(cx.cluster.me), &write.record_key);
         let (message, advice) = if is_in_lost_range(&cx.cluster.gaps, key.bucket, key.token) {
-            (
-                format!("{name} cannot vote on key {key}"),
-                CORRUPTION_ADVICE,
-            )
+            (format!("{name} cannot vote on key {key}"), CORRUPTION_ADVICE)
         } else {
             let message = format!(
                 "{name} cannot vote on strong keys yet: a node must register with a majority of all \
@@ -177,10 +171,7 @@ pub(crate) fn repropose_state(
     let mut write = reproposal_request(&bucket, record_key, UpdateKind::Read, None);
     write.request.issued_ms = cx.cluster_time_ms().unwrap_or(0);
     // The reply goes to RPC id 0, which no operation has, so it is dropped.
-    let origin = Origin::Peer {
-        node: cx.cluster.me,
-        rpc: RpcId(0),
-    };
+    let origin = Origin::Peer { node: cx.cluster.me, rpc: RpcId(0) };
     let handle = cx.out.new_op_handle();
     let deadline = cx.now.mono + REPROPOSE_TIMEOUT;
     let owners = CoordinatorCandidates::for_strong_key(cx, record_key.clone());

@@ -57,17 +57,10 @@ fn listing_contacts_all_replicas_of_partition_with_large_n() {
     let members = (1..=9).map(member).collect();
     let ring = Ring::initial(members, config.ring.partitions(), 7, 9).unwrap();
     let config = config.begin_ring_change(ring, Vec::new(), String::new(), uuid);
-    let config = config
-        .switch_reads_to_new_ring(uuid)
-        .complete_ring_change(uuid);
+    let config = config.switch_reads_to_new_ring(uuid).complete_ring_change(uuid);
     let mut catalogue = fixture.node.shared.cluster.catalogue.clone();
-    let options = BucketOptions {
-        n: Some(9),
-        ..BucketOptions::default()
-    };
-    catalogue
-        .create(node_id(2), "wide", &options, &ring_for(9))
-        .unwrap();
+    let options = BucketOptions { n: Some(9), ..BucketOptions::default() };
+    catalogue.create(node_id(2), "wide", &options, &ring_for(9)).unwrap();
     fixture.adopt_config(&config.with_buckets(catalogue.to_bytes().into(), String::new()));
     fixture.request(Request::Keys(KeysRequest {
         bucket: "wide".to_owned(),
@@ -157,13 +150,8 @@ fn request_to_discard_set_aside_records_rejects_too_many_ids() {
 fn single_node_reports_converged_after_scan() {
     let mut fixture = Fixture::new(1);
     fixture.advance_ms(5_000);
-    let request = fixture.request(
-        MaintenanceRequest::Repair {
-            bucket: None,
-            start: false,
-        }
-        .with_timeout(8_000),
-    );
+    let request = fixture
+        .request(MaintenanceRequest::Repair { bucket: None, start: false }.with_timeout(8_000));
     assert!(
         matches!(maintenance_reply(&fixture, request), MaintenanceReply::Repair(report) if report.converged)
     );
@@ -175,17 +163,11 @@ fn verify(fixture: &mut Fixture, key: &str, stop: fn(u32) -> Option<Bytes>) -> V
     let request = fixture.request(MaintenanceRequest::Verify { after: None }.with_timeout(8_000));
     for round in 1..=3 {
         for read in fixture.take_range_reads() {
-            let row = Row {
-                digest: Some(7),
-                ..row(&fixture.record_key(key), Bytes::new())
-            };
+            let row = Row { digest: Some(7), ..row(&fixture.record_key(key), Bytes::new()) };
             let page = RangePage {
                 rows: vec![row],
                 last_key: stop(round),
-                extra: Some(PageExtra::Inspection {
-                    bytes: 1,
-                    unreadable_range: None,
-                }),
+                extra: Some(PageExtra::Inspection { bytes: 1, unreadable_range: None }),
             };
             fixture.receive_peer_page(&read, Ok(page));
         }
@@ -203,10 +185,7 @@ fn verify_finds_missing_copies_and_misplaced_ones_if_ring_is_stable() {
     let key = fixture.find_owned_or_unowned_key(true);
     let found = |fixture: &mut Fixture| {
         let differences = verify(fixture, &key, |_| None).differences;
-        differences
-            .into_iter()
-            .map(|it| it.defect)
-            .collect::<Vec<_>>()
+        differences.into_iter().map(|it| it.defect).collect::<Vec<_>>()
     };
     assert_eq!(found(&mut fixture), [Defect::Misplaced, Defect::Missing]);
     fixture.adopt_config(&ring_change_config(&fixture.config(), &[1, 2, 3, 4]));
@@ -218,8 +197,5 @@ fn verify_page_ends_at_shortest_response() {
     let mut fixture = Fixture::new(3);
     let key = fixture.find_key(|record_key, _| record_key.token < 1 << 60);
     let stop = |round: u32| Some(RecordKey::token_lower_bound(u64::MAX >> round).store_key());
-    assert_eq!(
-        verify(&mut fixture, &key, stop).next,
-        stop(3).as_deref().map(store_key_successor)
-    );
+    assert_eq!(verify(&mut fixture, &key, stop).next, stop(3).as_deref().map(store_key_successor));
 }

@@ -34,11 +34,7 @@ fn patch_proceeds_after_failed_pre_read_unless_required() {
                 fixture.receive_from(from, fetch_reply(id, ReplicaKeyState::Unreadable));
             }
         }
-        assert_eq!(
-            fixture.take_replicate_messages().is_empty(),
-            !proceeds,
-            "{text} {w} {sloppy}"
-        );
+        assert_eq!(fixture.take_replicate_messages().is_empty(), !proceeds, "{text} {w} {sloppy}");
         assert!(proceeds || fixture.error_code(patch) == "unavailable");
     }
 }
@@ -57,10 +53,7 @@ fn patch_response_has_document_conflicts_and_new_field_count() {
     let patch = write(&mut fixture, r#"{"c":1,"b":1}"#, |_| {});
     respond_to_fetches(&mut fixture);
     let reply = fixture.expect_written(patch);
-    assert_eq!(
-        reply.siblings[0].value,
-        Some(r#"{"a":2,"b":1,"c":1}"#.into())
-    );
+    assert_eq!(reply.siblings[0].value, Some(r#"{"a":2,"b":1,"c":1}"#.into()));
     assert_eq!(reply.siblings[0].conflicts["/a"], ["1"]);
     assert_eq!(reply.number, Some(2));
 }
@@ -114,9 +107,6 @@ fn a_patch_sends_only_its_fields() {
             Some(record.len())
         });
         assert_eq!(sizes.len(), 2);
-        assert!(
-            sizes.iter().all(|(_, size)| (1..250).contains(size)),
-            "{sizes:?}"
-        );
+        assert!(sizes.iter().all(|(_, size)| (1..250).contains(size)), "{sizes:?}");
     }
 }

@@ -15,28 +15,14 @@ use crate::{
 const BUCKET: &str = "siblings";
 
 pub(super) fn with_feed() -> Fixture {
-    with_options(
-        BUCKET,
-        BucketOptions {
-            feed_ms: Some(3_600_000),
-            ..BucketOptions::default()
-        },
-    )
+    with_options(BUCKET, BucketOptions { feed_ms: Some(3_600_000), ..BucketOptions::default() })
 }
 
 /// Returns the page of a peer with an empty log and these records.
 pub(super) fn peer_page(peer: NodeId, rows: Vec<Row>) -> RangePage {
     let uuid = NodeUuid::new(if peer == node_id(2) { 2 } else { 3 });
-    let log = LogPage {
-        directory: data_directory_hash(uuid),
-        is_head: true,
-        ..LogPage::default()
-    };
-    RangePage {
-        rows,
-        last_key: None,
-        extra: Some(PageExtra::Log(log)),
-    }
+    let log = LogPage { directory: data_directory_hash(uuid), is_head: true, ..LogPage::default() };
+    RangePage { rows, last_key: None, extra: Some(PageExtra::Log(log)) }
 }
 
 fn write(fixture: &mut Fixture, key: &str) {
@@ -83,10 +69,7 @@ fn next_page(fixture: &mut Fixture, cursor: &Bytes) -> FeedReply {
 }
 
 fn keys(page: &FeedReply) -> Vec<Bytes> {
-    page.changes
-        .iter()
-        .map(|change| change.key.clone())
-        .collect()
+    page.changes.iter().map(|change| change.key.clone()).collect()
 }
 
 /// Returns a node, and a cursor at the end of the snapshot of its empty bucket.
@@ -181,11 +164,7 @@ fn take_watches(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, WatchRequest))> {
 
 fn start_waiter() -> (Fixture, u64) {
     let mut fixture = with_feed();
-    let get = GetRequest {
-        bucket: BUCKET.to_owned(),
-        key: "a".into(),
-        ..GetRequest::default()
-    };
+    let get = GetRequest { bucket: BUCKET.to_owned(), key: "a".into(), ..GetRequest::default() };
     let request = fixture.request(Request::Wait(Box::new(WaitRequest {
         watched: WatchedRead::Key { get, unless: None },
         wait_ms: 20_000,
@@ -202,35 +181,22 @@ fn long_poll_resubscribes_after_replica_rebuild_but_not_unrelated_bucket_change(
     assert_eq!(respond_to_fetches(&mut fixture), 1);
 
     let mut catalogue = fixture.node.shared.cluster.catalogue.clone();
-    catalogue
-        .create(node_id(2), "other", &BucketOptions::default(), &ring_for(3))
-        .unwrap();
+    catalogue.create(node_id(2), "other", &BucketOptions::default(), &ring_for(3)).unwrap();
     let buckets = catalogue.to_bytes().into();
     fixture.adopt_config(&fixture.config().with_buckets(buckets, String::new()));
     fixture.advance_ms(200);
     assert_eq!(take_watches(&mut fixture).len(), 0);
     assert_eq!(respond_to_fetches(&mut fixture), 0);
 
-    fixture.adopt_config(
-        &fixture
-            .config()
-            .with_suspended_members(&[peer], String::new()),
-    );
+    fixture.adopt_config(&fixture.config().with_suspended_members(&[peer], String::new()));
     fixture.advance_ms(200);
-    assert!(matches!(
-        take_watches(&mut fixture)[0].1,
-        (_, WatchRequest::Begin(_))
-    ));
+    assert!(matches!(take_watches(&mut fixture)[0].1, (_, WatchRequest::Begin(_))));
 }
 
 #[test]
 fn waiter_watches_before_reading_and_rereads_only_when_notified() {
     let (mut fixture, request) = start_waiter();
-    assert_eq!(
-        respond_to_fetches(&mut fixture),
-        0,
-        "no majority watches yet"
-    );
+    assert_eq!(respond_to_fetches(&mut fixture), 0, "no majority watches yet");
     let (peer, (first, _)) = take_watches(&mut fixture)[0];
     fixture.receive_from(peer, Message::Watching { id: first });
     assert_eq!(respond_to_fetches(&mut fixture), 1);

@@ -13,26 +13,14 @@ const BUCKET: &str = "siblings";
 
 /// Returns a node that has an item for each letter. The value of `a` is `{"t":"a"}`, and `/t` is indexed.
 fn with_items(letters: &str) -> Fixture {
-    let mut fixture = with_options(
-        BUCKET,
-        BucketOptions {
-            sorted: Some(true),
-            ..BucketOptions::default()
-        },
-    );
-    let index = IndexInfo {
-        name: "t".to_owned(),
-        pointer: "/t".to_owned(),
-        kind: TermKind::Text,
-        id: 0,
-    };
+    let mut fixture =
+        with_options(BUCKET, BucketOptions { sorted: Some(true), ..BucketOptions::default() });
+    let index =
+        IndexInfo { name: "t".to_owned(), pointer: "/t".to_owned(), kind: TermKind::Text, id: 0 };
     let mut catalogue = fixture.node.shared.cluster.catalogue.clone();
     catalogue.create_index(node_id(2), BUCKET, &index).unwrap();
-    fixture.adopt_config(
-        &fixture
-            .config()
-            .with_buckets(catalogue.to_bytes().into(), String::new()),
-    );
+    fixture
+        .adopt_config(&fixture.config().with_buckets(catalogue.to_bytes().into(), String::new()));
     fixture.advance_ms(5_000);
     for letter in letters.chars() {
         let put = fixture.put("key", |write| {
@@ -89,11 +77,7 @@ fn query_reply(fixture: &Fixture, request: u64) -> &QueryReply {
 }
 
 fn sort_keys(fixture: &Fixture, request: u64) -> String {
-    query_reply(fixture, request)
-        .items
-        .iter()
-        .map(|item| char::from(item.sort[0]))
-        .collect()
+    query_reply(fixture, request).items.iter().map(|item| char::from(item.sort[0])).collect()
 }
 
 /// The two owners that agree may be the only ones that have a write which was never acknowledged.
@@ -177,9 +161,7 @@ fn query_returns_partial_page_on_timeout() {
 fn query_tries_another_owner_after_rejection() {
     let mut fixture = with_items("");
     let page = query(&mut fixture, |_| {});
-    let [first] = &fixture.take_range_reads()[..] else {
-        panic!("r is 2")
-    };
+    let [first] = &fixture.take_range_reads()[..] else { panic!("r is 2") };
     fixture.receive_peer_page(first, Err(PageRejection::Incomplete));
     assert!(fixture.reply_for(page).is_none());
     let second = fixture.take_range_reads().remove(0);
@@ -216,15 +198,10 @@ fn index_query_finds_item_indexed_on_one_replica_and_reports_stale_entries() {
     let mut fixture = with_items("a");
     let page = query(&mut fixture, use_index);
     let read = fixture.take_range_reads().remove(0);
-    let RangeReadPurpose::Index(id) = read.request.kind else {
-        panic!("{read:?}")
-    };
+    let RangeReadPurpose::Index(id) = read.request.kind else { panic!("{read:?}") };
     let record = RecordKey::parse_store_key(&fixture.table_contents(Table::Objects)[0].0).unwrap();
     let stale = secondary_index::entry_key(id, b"z", &record);
-    let row = Row {
-        key: stale.clone(),
-        ..Row::default()
-    };
+    let row = Row { key: stale.clone(), ..Row::default() };
     fixture.receive_peer_page(&read, Ok(last_page(vec![row])));
     respond_to_fetches(&mut fixture);
     assert_eq!(sort_keys(&fixture, page), "a");

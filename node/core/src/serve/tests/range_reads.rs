@@ -38,20 +38,8 @@ fn transfer() -> ReadRange {
 /// Returns a node, and a read of each kind whose caller assumes that a missing record was never written.
 fn quorum_reads() -> (Fixture, [ReadRange; 3]) {
     let fixture = feeds::with_feed();
-    let bucket = fixture
-        .node
-        .shared
-        .cluster
-        .catalogue
-        .find("siblings")
-        .unwrap()
-        .id;
-    let interest = WatchScope {
-        bucket,
-        first: 0,
-        last: u64::MAX,
-        item: None,
-    };
+    let bucket = fixture.node.shared.cluster.catalogue.find("siblings").unwrap().id;
+    let interest = WatchScope { bucket, first: 0, last: u64::MAX, item: None };
     let reads = [
         listing(&fixture),
         full_range_read(RangeReadPurpose::Items {
@@ -76,14 +64,7 @@ fn is_fenced(fixture: &mut Fixture, request: &ReadRange) -> bool {
     fixture.release_disk_completions();
     assert_eq!(fixture.config().epoch, config.epoch);
     let rejections = fixture.take_sent_messages(|message| {
-        matches!(
-            message,
-            Message::Ring {
-                message: RingMessage::StaleEpoch(_),
-                ..
-            }
-        )
-        .then_some(())
+        matches!(message, Message::Ring { message: RingMessage::StaleEpoch(_), .. }).then_some(())
     });
     assert_eq!(rejections.len() + fixture.take_sent_pages().len(), 1);
     !rejections.is_empty()
@@ -100,9 +81,8 @@ fn listing_scan_across_epoch_change_is_rejected() {
 #[test]
 fn config_change_rejects_range_read_only_if_it_asks_for_epoch_check() {
     let (mut fixture, reads) = quorum_reads();
-    for mut read in reads
-        .into_iter()
-        .chain([transfer(), full_range_read(RangeReadPurpose::Inspection)])
+    for mut read in
+        reads.into_iter().chain([transfer(), full_range_read(RangeReadPurpose::Inspection)])
     {
         assert!(is_fenced(&mut fixture, &read), "{read:?}");
         read.fence = EpochFence::Off;
@@ -117,33 +97,18 @@ fn range_read_reports_records_lost_during_its_scan() {
         fixture.node.shared.cluster.gaps.clear();
         fixture.hold_disk_completions();
         fixture.receive_range_read(2, read);
-        fixture
-            .node
-            .shared
-            .cluster
-            .gaps
-            .push(LostTokenRange::new(7, 9));
+        fixture.node.shared.cluster.gaps.push(LostTokenRange::new(7, 9));
         fixture.release_disk_completions();
         fixture.take_sent_pages().remove(0)
     };
     for read in &reads {
         assert_eq!(read_with_loss(read), Err(PageRejection::Gap));
     }
-    let before_gap = ReadRange {
-        keys: StoreRange::up_to_token_inclusive(Bytes::new(), 6),
-        ..reads[0].clone()
-    };
+    let before_gap =
+        ReadRange { keys: StoreRange::up_to_token_inclusive(Bytes::new(), 6), ..reads[0].clone() };
     assert!(read_with_loss(&before_gap).is_ok());
-    let extra = read_with_loss(&full_range_read(RangeReadPurpose::Inspection))
-        .unwrap()
-        .extra;
-    assert!(matches!(
-        extra,
-        Some(PageExtra::Inspection {
-            unreadable_range: Some(_),
-            ..
-        })
-    ));
+    let extra = read_with_loss(&full_range_read(RangeReadPurpose::Inspection)).unwrap().extra;
+    assert!(matches!(extra, Some(PageExtra::Inspection { unreadable_range: Some(_), .. })));
 }
 
 #[test]
@@ -157,8 +122,7 @@ fn listing_scan_stops_at_byte_limit() {
     let mut read = listing(&fixture);
     let first = fixture.serve_range_read_locally(&read).unwrap();
     assert!(first.rows.len() < 6);
-    read.keys
-        .advance_past(&first.last_key.unwrap(), ScanOrder::Ascending);
+    read.keys.advance_past(&first.last_key.unwrap(), ScanOrder::Ascending);
     let second = fixture.serve_range_read_locally(&read).unwrap();
     assert_eq!(first.rows.len() + second.rows.len(), 6);
     assert_eq!(second.last_key, None);
@@ -184,10 +148,7 @@ fn duplicate_range_read_starts_no_second_scan() {
     }
     fixture.release_disk_completions();
     assert_eq!(fixture.take_sent_pages().len(), 2);
-    assert!(
-        fixture.serve_range_read_locally(&read).is_ok(),
-        "the response may have been lost"
-    );
+    assert!(fixture.serve_range_read_locally(&read).is_ok(), "the response may have been lost");
 }
 
 #[test]
@@ -197,19 +158,12 @@ fn listing_concurrency_limit_does_not_block_transfers() {
     let read = listing(&fixture);
     fixture.hold_disk_completions();
     fixture.receive_range_read(3, &read);
-    assert_eq!(
-        fixture.serve_range_read_locally(&read),
-        Err(PageRejection::Busy)
-    );
+    assert_eq!(fixture.serve_range_read_locally(&read), Err(PageRejection::Busy));
     fixture.receive_range_read(2, &transfer());
     fixture.release_disk_completions();
     assert!(matches!(fixture.take_sent_pages()[..], [Ok(_), Ok(_)]));
     assert_eq!(
-        fixture
-            .node
-            .components
-            .range_server
-            .reads_in_progress(RangeReadConcurrencyPool::Listings),
+        fixture.node.components.range_server.reads_in_progress(RangeReadConcurrencyPool::Listings),
         0
     );
 }

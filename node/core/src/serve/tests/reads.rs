@@ -19,21 +19,12 @@ fn fetch_reply_with_flags(
 ) -> Message {
     Message::Fetched {
         id,
-        reply: FetchReply {
-            state,
-            suspect,
-            digest,
-            gc_epoch: GcEpoch::ZERO,
-            accepted: false,
-        },
+        reply: FetchReply { state, suspect, digest, gc_epoch: GcEpoch::ZERO, accepted: false },
     }
 }
 
 fn present(fixture: &Fixture, key: &str, version_set: &VersionSet) -> ReplicaKeyState {
-    ReplicaKeyState::Present(encoded_record(
-        &fixture.record_key(key),
-        version_set.clone(),
-    ))
+    ReplicaKeyState::Present(encoded_record(&fixture.record_key(key), version_set.clone()))
 }
 
 /// Starts a read whose session has seen a version vector entry that compaction has since removed from the
@@ -42,18 +33,10 @@ fn read_after_compaction(is_corrupt: bool) -> (Fixture, u64) {
     let mut fixture = Fixture::new(3);
     let record_key = fixture.record_key("cart");
     let seen = put(None, &mut dot_allocator(9), 1, &[], Some("old")).context();
-    let stored = put(
-        None,
-        &mut DotAllocator::new(uuid(9), 20_001, 30_001),
-        2,
-        &[],
-        Some("new"),
-    );
+    let stored = put(None, &mut DotAllocator::new(uuid(9), 20_001, 30_001), 2, &[], Some("new"));
     fixture.store_raw_record("cart", encoded_record(&record_key, stored.clone()));
     let cluster = &fixture.node.shared.cluster;
-    let seen = cluster
-        .context_key
-        .encode_with_mac(cluster.id, &record_key, &seen);
+    let seen = cluster.context_key.encode_with_mac(cluster.id, &record_key, &seen);
     let get = fixture.request(Request::Get(GetRequest {
         bucket: "default".to_owned(),
         key: "cart".into(),
@@ -85,18 +68,12 @@ fn session_read_after_vector_compaction_needs_all_replicas() {
 fn matching_digest_counts_towards_read_quorum() {
     let mut fixture = Fixture::new(3);
     let stored = put(None, &mut dot_allocator(9), 1, &[], Some("milk"));
-    fixture.store_raw_record(
-        "cart",
-        encoded_record(&fixture.record_key("cart"), stored.clone()),
-    );
+    fixture.store_raw_record("cart", encoded_record(&fixture.record_key("cart"), stored.clone()));
     let get = fixture.get("cart", 2);
     let (from, id) = take_fetches(&mut fixture)[0];
     let state = present(&fixture, "cart", &stored.without_values());
     fixture.receive_from(from, fetch_reply_with_flags(id, state, false, true));
-    assert_eq!(
-        fixture.expect_get_reply(get).siblings[0].value.as_deref(),
-        Some(&b"milk"[..])
-    );
+    assert_eq!(fixture.expect_get_reply(get).siblings[0].value.as_deref(), Some(&b"milk"[..]));
 }
 
 #[test]
@@ -104,10 +81,7 @@ fn get_is_rejected_while_large_records_exhaust_memory_limit() {
     let mut fixture = Fixture::new(3);
     let large = "x".repeat(10_000).leak();
     let stored = put(None, &mut dot_allocator(9), 1, &[], Some(large));
-    fixture.store_raw_record(
-        "cart",
-        encoded_record(&fixture.record_key("cart"), stored.clone()),
-    );
+    fixture.store_raw_record("cart", encoded_record(&fixture.record_key("cart"), stored.clone()));
     fixture.node.shared.cluster.limits.request_bytes_max = 1;
     // Both gets are admitted before the size of the record is known.
     fixture.holds_reads = true;
@@ -132,10 +106,7 @@ fn large_get_flood_does_not_block_small_requests() {
     let [.., rejected] = [(); 20].map(|()| fixture.get("cart", 2));
     assert_eq!(fixture.error_code(rejected), "overloaded");
     for admitted in [fixture.get("small", 2), fixture.put("small", |_| {})] {
-        assert!(
-            fixture.reply_for(admitted).is_none(),
-            "it waits for replicas"
-        );
+        assert!(fixture.reply_for(admitted).is_none(), "it waits for replicas");
     }
 }
 
@@ -157,21 +128,11 @@ fn replicate_or_fetch(fixture: &mut Fixture, record: Option<Bytes>) {
     let id = RpcId(1);
     let key = record_key;
     let message = match record {
-        Some(record) => Message::Replicate {
-            id,
-            epoch,
-            key,
-            record,
-            gc_epoch: GcEpoch::ZERO,
-        },
+        Some(record) => Message::Replicate { id, epoch, key, record, gc_epoch: GcEpoch::ZERO },
         None => Message::Fetch {
             id,
             epoch,
-            request: Fetch {
-                key,
-                digest_threshold: None,
-                cached_hash: None,
-            },
+            request: Fetch { key, digest_threshold: None, cached_hash: None },
         },
     };
     fixture.receive(2, message);
@@ -206,10 +167,7 @@ fn recovery_does_not_count_empty_rebuilding_replica() {
         sent[1].0,
         fetch_reply_with_flags(sent[1].1, ReplicaKeyState::Absent, true, false),
     );
-    assert_eq!(
-        fixture.read_raw_record("cart"),
-        Some(Bytes::from_static(b"rotten"))
-    );
+    assert_eq!(fixture.read_raw_record("cart"), Some(Bytes::from_static(b"rotten")));
 }
 
 #[test]
@@ -218,16 +176,10 @@ fn possibly_incomplete_record_is_flagged_and_never_sent_as_digest() {
     let key = fixture.record_key("cart");
     let stored =
         crate::replica::LocalRecord::decode(&key, &fixture.read_raw_record("cart").unwrap());
-    let omissions = crate::replica::ReadReplyOptions {
-        digest_threshold: Some(0),
-        cached_hash: None,
-    };
+    let omissions =
+        crate::replica::ReadReplyOptions { digest_threshold: Some(0), cached_hash: None };
     let response =
-        fixture
-            .node
-            .shared
-            .replica
-            .build_read_reply(RpcId(1), &key, &stored, omissions, false);
+        fixture.node.shared.replica.build_read_reply(RpcId(1), &key, &stored, omissions, false);
     assert!(matches!(response, Message::Fetched { reply, .. } if reply.suspect && !reply.digest));
 }
 
@@ -292,19 +244,13 @@ fn read_with_full_replica(fixture: &mut Fixture, pr: u8) -> u64 {
 fn replica_out_of_space_counts_as_fallback_only_as_last_resort() {
     let mut fixture = Fixture::new(3);
     let get = read_with_full_replica(&mut fixture, 0);
-    assert!(
-        fixture.reply_for(get).is_none(),
-        "the third replica may have room"
-    );
+    assert!(fixture.reply_for(get).is_none(), "the third replica may have room");
 
     let mut fixture = Fixture::new(3);
     fixture.stop_peer(node_id(3));
     let get = read_with_full_replica(&mut fixture, 1);
     let got = fixture.expect_get_reply(get);
-    assert_eq!(
-        (got.siblings.len(), got.responded, got.fallbacks),
-        (1, 2, 1)
-    );
+    assert_eq!((got.siblings.len(), got.responded, got.fallbacks), (1, 2, 1));
 
     let get = read_with_full_replica(&mut fixture, 2);
     fixture.advance_ms(5_000);
@@ -325,10 +271,7 @@ fn replica_with_overdue_repair_counts_as_fallback_only_while_another_is_unreacha
     assert!(fixture.reply_for(get).is_none(), "the repair may succeed");
     fixture.advance_ms(200);
     let got = fixture.expect_get_reply(get);
-    assert_eq!(
-        (got.siblings.len(), got.responded, got.fallbacks),
-        (1, 2, 1)
-    );
+    assert_eq!((got.siblings.len(), got.responded, got.fallbacks), (1, 2, 1));
 
     let get = read_with_stale_replica(&mut fixture, 2);
     fixture.advance_ms(5_000);
@@ -368,11 +311,7 @@ fn read_before_write_stops_waiting_for_repair_before_it_is_too_old() {
 #[test]
 fn rebuilding_node_does_not_serve_r1_read_alone() {
     let mut fixture = Fixture::new(3);
-    fixture.adopt_config(
-        &fixture
-            .config()
-            .with_suspended_members(&[node_id(1)], String::new()),
-    );
+    fixture.adopt_config(&fixture.config().with_suspended_members(&[node_id(1)], String::new()));
     fixture.advance_ms(1_000);
     assert!(fixture.counts_toward_quorums(), "it takes new writes");
     let get = fixture.get("cart", 1);
@@ -387,10 +326,7 @@ fn read_is_not_resubmitted_to_slow_local_disk() {
     fixture.hold_disk_completions();
     let get = fixture.get("cart", 1);
     fixture.advance_ms(3_000);
-    assert!(
-        fixture.reply_for(get).is_none(),
-        "a second job would be rejected"
-    );
+    assert!(fixture.reply_for(get).is_none(), "a second job would be rejected");
     fixture.release_disk_completions();
     fixture.expect_get_reply(get);
 }
@@ -404,17 +340,12 @@ fn slow_fallback_read_does_not_change_hedge_delay() {
     stop_other_owners(&mut fixture, &key);
     let tail_latency = |fixture: &Fixture| {
         let shared = &fixture.node.shared;
-        shared
-            .latencies
-            .tail_latency(fallback, &shared.cluster.limits)
+        shared.latencies.tail_latency(fallback, &shared.cluster.limits)
     };
     let before = tail_latency(&fixture);
     let get = fixture.get(&key, 2);
     fixture.advance_ms(500);
-    assert!(
-        fixture.reply_for(get).is_none(),
-        "it waits for the fallback"
-    );
+    assert!(fixture.reply_for(get).is_none(), "it waits for the fallback");
     assert_eq!(tail_latency(&fixture), before);
 }
 

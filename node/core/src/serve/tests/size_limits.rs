@@ -7,9 +7,7 @@ use super::*;
 /// Sets `count` fields whose pointers have about 30 kB each.
 fn nested_document(count: usize, value: &str) -> String {
     let opening = format!(r#"{{"{}":"#, "a".repeat(1_000)).repeat(30);
-    let fields: Vec<_> = (0..count)
-        .map(|field| format!(r#""{field}":{value}"#))
-        .collect();
+    let fields: Vec<_> = (0..count).map(|field| format!(r#""{field}":{value}"#)).collect();
     format!("{opening}{{{}}}{}", fields.join(","), "}".repeat(30))
 }
 
@@ -66,20 +64,13 @@ fn oversized_record_can_be_read_and_shrunk_but_not_grown() {
 
     patch(fixture, nested_document(1, "null"), false);
     let complete = read(fixture, true);
-    assert_eq!(
-        (complete.conflicts.len(), complete.omitted_conflicts),
-        (79, 0)
-    );
+    assert_eq!((complete.conflicts.len(), complete.omitted_conflicts), (79, 0));
 }
 
 #[test]
 fn patch_pre_read_counts_towards_memory_limit() {
     let fixture = &mut with_bucket("document");
-    patch(
-        fixture,
-        format!(r#"{{"a":"{}"}}"#, "x".repeat(100_000)),
-        false,
-    );
+    patch(fixture, format!(r#"{{"a":"{}"}}"#, "x".repeat(100_000)), false);
     fixture.node.shared.cluster.limits.request_bytes_max = 110_000;
     let [first, second] = [1, 2].map(|n| begin_patch(fixture, format!(r#"{{"n":{n}}}"#), false));
     assert_eq!(fixture.error_code(second), "overloaded");

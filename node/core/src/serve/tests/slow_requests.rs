@@ -54,10 +54,7 @@ fn slow_log_blames_late_disk() {
     fixture.advance_ms(50);
     fixture.release_disk_completions();
     fixture.expect_written(request);
-    assert_eq!(
-        slow_report(&mut fixture).requests[0].waited_for,
-        ["disk of n1"]
-    );
+    assert_eq!(slow_report(&mut fixture).requests[0].waited_for, ["disk of n1"]);
 }
 
 #[test]
@@ -85,18 +82,11 @@ fn slow_log_ignores_reply_after_read_quorum() {
     }
     let (peer, id) = fixture.take_replicate_messages()[0];
     fixture.ack_durable(peer, id);
-    let other = if peer == node_id(2) {
-        node_id(3)
-    } else {
-        node_id(2)
-    };
+    let other = if peer == node_id(2) { node_id(3) } else { node_id(2) };
     let verdict = WriteAck::Failed(String::new());
     fixture.receive_from(other, Message::Replicated { id, verdict });
     fixture.advance_ms(3_000);
     fixture.release_disk_completions();
     fixture.expect_written(request);
-    assert_eq!(
-        slow_report(&mut fixture).requests[0].waited_for,
-        ["disk of n1"]
-    );
+    assert_eq!(slow_report(&mut fixture).requests[0].waited_for, ["disk of n1"]);
 }

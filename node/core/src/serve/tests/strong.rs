@@ -38,9 +38,7 @@ fn first_owner() -> (Fixture, String) {
 }
 
 fn decode(fixture: &Fixture, key: &str, record: &Bytes) -> VersionSet {
-    format::decode(&locate(fixture, key).0, record)
-        .unwrap()
-        .version_set
+    format::decode(&locate(fixture, key).0, record).unwrap().version_set
 }
 
 fn paxos_requests(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, StrongRequest))> {
@@ -104,16 +102,7 @@ fn respond_to_fetch(
     let gc_epoch = GcEpoch::ZERO;
     fixture.receive_from(
         from,
-        Message::Fetched {
-            id,
-            reply: FetchReply {
-                state,
-                suspect,
-                digest,
-                gc_epoch,
-                accepted,
-            },
-        },
+        Message::Fetched { id, reply: FetchReply { state, suspect, digest, gc_epoch, accepted } },
     );
     from
 }
@@ -127,10 +116,7 @@ fn proposer_rejected_by_majority_soon_starts_higher_round() {
             panic!("promises come first");
         };
         let timestamp = HlcTimestamp::next(round.sequence);
-        let promised = Round {
-            sequence: timestamp,
-            ..round
-        };
+        let promised = Round { sequence: timestamp, ..round };
         let vote = StrongVote::Rejected { promised };
         fixture.receive_from(from, Message::StrongVoted { id, vote });
     }
@@ -153,18 +139,13 @@ fn slow_local_proposal_is_retried_at_another_owner() {
     assert!(write.retry, "the first proposal may still win");
     let response = Response::Written(WriteReply::default());
     fixture.receive_from(to, Message::Forwarded { id, response });
-    assert!(
-        fixture.expect_written(put).resent,
-        "so the client's writer retires"
-    );
+    assert!(fixture.expect_written(put).resent, "so the client's writer retires");
 }
 
 #[test]
 fn rebuilding_replica_forwards_strong_write_immediately() {
     let (mut fixture, key) = first_owner();
-    let suspended = fixture
-        .config()
-        .with_suspended_members(&[node_id(1)], String::new());
+    let suspended = fixture.config().with_suspended_members(&[node_id(1)], String::new());
     fixture.adopt_config(&suspended);
     strong_put(&mut fixture, &key);
     assert_eq!(paxos_requests(&mut fixture), []);
@@ -188,11 +169,7 @@ fn strong_read_contacts_all_owners_before_write_back() {
     write(&mut fixture, &key, None);
     let get = get(&mut fixture, &key);
     respond_to_fetch(&mut fixture, ReplicaKeyState::Absent, true, false);
-    assert_eq!(
-        paxos_requests(&mut fixture),
-        [],
-        "the third owner may have it"
-    );
+    assert_eq!(paxos_requests(&mut fixture), [], "the third owner may have it");
     respond_to_fetch(&mut fixture, ReplicaKeyState::Absent, false, false);
     let contacted: Vec<NodeId> = fixture.sent.iter().map(|(to, _)| *to).collect();
     assert!(contacted.contains(&node_id(2)) && contacted.contains(&node_id(3)));
@@ -226,18 +203,10 @@ fn strong_read_fetches_value_after_digests_agree() {
     let metadata = encoded_record(&locate(&fixture, &key).0, metadata);
     let get = get(&mut fixture, &key);
     for _ in 0..2 {
-        respond_to_fetch(
-            &mut fixture,
-            ReplicaKeyState::Present(metadata.clone()),
-            true,
-            true,
-        );
+        respond_to_fetch(&mut fixture, ReplicaKeyState::Present(metadata.clone()), true, true);
     }
     respond_to_fetch(&mut fixture, ReplicaKeyState::Present(whole), true, false);
-    assert_eq!(
-        fixture.expect_get_reply(get).siblings[0].value.as_deref(),
-        Some(&b"value"[..])
-    );
+    assert_eq!(fixture.expect_get_reply(get).siblings[0].value.as_deref(), Some(&b"value"[..]));
 }
 
 #[test]
@@ -269,12 +238,7 @@ fn strong_tombstone_is_reproposed_once_after_failed_gc_vote() {
     let tombstone = grant_all_votes(&mut fixture, &key).remove(0);
     let record_key = locate(&fixture, &key).0;
     let proposed = (digest(&decode(&fixture, &key, &tombstone)), GcAction::Purge);
-    fixture
-        .node
-        .components
-        .gc
-        .candidates
-        .enqueue(record_key, proposed);
+    fixture.node.components.gc.candidates.enqueue(record_key, proposed);
     fixture.advance_ms(1_100);
     for (from, (id, _)) in gc_messages(&mut fixture) {
         let body = GcMessage::Voted {
@@ -330,23 +294,9 @@ fn proposal_behind_hung_disk_read_ends_at_deadline() {
     });
     assert_eq!(fixture.drop_held_completions(), 1);
     let record_key = locate(&fixture, &key).0;
-    assert!(
-        fixture
-            .node
-            .components
-            .operations
-            .strong_key_proposer(&record_key)
-            .is_some()
-    );
+    assert!(fixture.node.components.operations.strong_key_proposer(&record_key).is_some());
     fixture.advance_ms(1_100);
-    assert!(
-        fixture
-            .node
-            .components
-            .operations
-            .strong_key_proposer(&record_key)
-            .is_none()
-    );
+    assert!(fixture.node.components.operations.strong_key_proposer(&record_key).is_none());
 }
 
 #[test]
@@ -373,19 +323,13 @@ fn repaired_acceptors() -> ([Fixture; 2], RecordKey) {
     let (mut writer, key) = first_owner();
     let record = write(&mut writer, &key, None);
     let round = decode(&writer, &key, &record).ballot().unwrap().round;
-    let higher = Round {
-        sequence: HlcTimestamp::next(round.sequence),
-        ..round
-    };
+    let higher = Round { sequence: HlcTimestamp::next(round.sequence), ..round };
     let (record_key, _) = locate(&writer, &key);
     let fixtures = [round, higher].map(|round| {
         let (mut fixture, _) = first_owner();
         let id = RpcId(1);
         let epoch = fixture.config().epoch;
-        let request = StrongRequest::Prepare {
-            key: record_key.clone(),
-            round,
-        };
+        let request = StrongRequest::Prepare { key: record_key.clone(), round };
         fixture.receive(2, Message::Strong { id, epoch, request });
         let copy = fixture.node.shared.cluster.build_replicate_message(
             &record_key,
@@ -416,10 +360,7 @@ fn repaired_strong_record_counts_as_accepted_unless_higher_ballot_was_promised()
 fn strong_query_row_has_digest_only_if_accepted() {
     let (fixtures, record_key) = repaired_acceptors();
     let has_digest = fixtures.map(|mut fixture| {
-        let kind = RangeReadPurpose::Items {
-            collection: record_key.clone(),
-            values: true,
-        };
+        let kind = RangeReadPurpose::Items { collection: record_key.clone(), values: true };
         let page =
             fixture.serve_range_read_locally(&ReadRange::new(kind, StoreRange::default(), 1));
         page.unwrap().rows[0].digest.is_some()
@@ -432,16 +373,9 @@ fn strong_query_row_has_digest_only_if_accepted() {
 fn strong_feed_returns_write_that_only_one_replica_has_accepted() {
     let (mut writer, key) = first_owner();
     let record = write(&mut writer, &key, None);
-    let options = BucketOptions {
-        feed_ms: Some(3_600_000),
-        ..BucketOptions::default()
-    };
+    let options = BucketOptions { feed_ms: Some(3_600_000), ..BucketOptions::default() };
     let mut fixture = with_options("strong", options);
-    let name = Row {
-        key: locate(&fixture, &key).0.store_key(),
-        digest: Some(1),
-        ..Row::default()
-    };
+    let name = Row { key: locate(&fixture, &key).0.store_key(), digest: Some(1), ..Row::default() };
     let page = fixture.request(Request::Feed(FeedRequest {
         bucket: "strong".to_owned(),
         limit: 10,
@@ -487,18 +421,13 @@ fn strong_write_needs_majority_in_both_rings() {
     let put = strong_put(&mut fixture, &key);
     // Only n3 promises and accepts. With n1, that is a majority of the old owners alone.
     for _ in 0..2 {
-        let (_, (id, request)) = paxos_requests(&mut fixture)
-            .into_iter()
-            .find(|(to, _)| *to == node_id(3))
-            .unwrap();
+        let (_, (id, request)) =
+            paxos_requests(&mut fixture).into_iter().find(|(to, _)| *to == node_id(3)).unwrap();
         let vote = if let StrongRequest::Accept { record, .. } = request {
             StrongVote::accepted(decode(&fixture, &key, &record).ballot().unwrap())
         } else {
             let record = encoded_record(&locate(&fixture, &key).0, VersionSet::new());
-            StrongVote::Promised {
-                record,
-                gc_epoch: GcEpoch::ZERO,
-            }
+            StrongVote::Promised { record, gc_epoch: GcEpoch::ZERO }
         };
         fixture.receive(3, Message::StrongVoted { id, vote });
     }

@@ -18,10 +18,7 @@ fn put_with_two_of_three_acks() -> (Fixture, NodeId) {
 }
 
 fn is_sent_to(fixture: &mut Fixture, replica: NodeId) -> bool {
-    fixture
-        .take_replicate_messages()
-        .iter()
-        .any(|(to, _)| *to == replica)
+    fixture.take_replicate_messages().iter().any(|(to, _)| *to == replica)
 }
 
 #[test]
@@ -30,11 +27,7 @@ fn ack_still_counts_after_config_change_unless_replica_is_being_rebuilt() {
     fixture.adopt_config(&fixture.config().with_data_dir_ids(&[], String::new()));
     assert!(!is_sent_to(&mut fixture, holder));
     let (mut fixture, holder) = put_with_two_of_three_acks();
-    fixture.adopt_config(
-        &fixture
-            .config()
-            .with_suspended_members(&[holder], String::new()),
-    );
+    fixture.adopt_config(&fixture.config().with_suspended_members(&[holder], String::new()));
     assert!(is_sent_to(&mut fixture, holder));
 }
 
@@ -157,10 +150,7 @@ fn strict_write_on_full_disk_is_overloaded_if_peers_are_down() {
     let mut fixture = Fixture::new(5);
     let key = fixture.find_owned_or_unowned_key(true);
     stop_other_owners(&mut fixture, &key);
-    fixture.node.update_host_status(HostStatus {
-        disk_low: true,
-        ..HostStatus::default()
-    });
+    fixture.node.update_host_status(HostStatus { disk_low: true, ..HostStatus::default() });
     let put = fixture.put(&key, |write| {
         write.w = Some(1);
         write.sloppy = Some(false);
@@ -196,10 +186,7 @@ fn new_version_events_have_distinct_timestamps() {
         _ => None,
     });
     let timestamps: Vec<_> = timestamps.collect();
-    assert!(
-        timestamps[0] < timestamps[1],
-        "both were written in one millisecond"
-    );
+    assert!(timestamps[0] < timestamps[1], "both were written in one millisecond");
 }
 
 /// Another coordinator may have applied the write meanwhile, and a later write may have replaced it.

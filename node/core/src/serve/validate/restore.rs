@@ -35,9 +35,7 @@ pub(super) fn validate_restore_request(
     }
     let bucket = cx.cluster.catalogue.find(&request.bucket)?;
     if request.guard.is_none() {
-        return Err(invalid_argument_error(
-            "a restore needs a guard with the id of its bucket",
-        ));
+        return Err(invalid_argument_error("a restore needs a guard with the id of its bucket"));
     }
     let is_conditional = request.condition != Condition::None || request.if_version.is_some();
     if request.value.is_none()
@@ -63,13 +61,8 @@ pub(super) fn to_validated_write(
 ) -> Result<ValidWrite, ErrorBody> {
     let issued_ms = parts.timing.issued_ms;
     let restore = request.restore.as_ref().expect("the request is a restore");
-    let restoration = RestorePayload::new(
-        &parts.bucket.info,
-        request,
-        restore,
-        issued_ms,
-        parts.timing.retry,
-    )?;
+    let restoration =
+        RestorePayload::new(&parts.bucket.info, request, restore, issued_ms, parts.timing.retry)?;
     if parts.bucket.mode_rules().uses_consensus() {
         let mut write = validate_strong(parts, request, source)?;
         write.command.value_bytes_max = VALUE_BYTES_MAX;

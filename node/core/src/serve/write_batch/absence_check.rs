@@ -52,9 +52,7 @@ impl LocalAbsenceScan {
     ) -> Option<Self> {
         let is_valid = keys.len() <= BATCH_WRITES_MAX
             && keys.is_sorted_by(|left, right| left < right && left.bucket == right.bucket);
-        let first = keys
-            .first()
-            .filter(|_| is_valid && cx.replica.counts_for_read_quorum())?;
+        let first = keys.first().filter(|_| is_valid && cx.replica.counts_for_read_quorum())?;
         let range = StoreRange {
             start: first.store_key(),
             end: store_key_successor(&keys.last()?.store_key()),
@@ -71,13 +69,8 @@ impl LocalAbsenceScan {
             )
         };
         let tracker = cx.replica.track_writes_in_range(range.clone());
-        let scan = Command::Scan {
-            io_id: cx.out.new_io_id(),
-            table: Table::Objects,
-            bounds,
-        };
-        cx.out
-            .queue_store_scan(ScanPurpose::ExistingRecords(handle), scan);
+        let scan = Command::Scan { io_id: cx.out.new_io_id(), table: Table::Objects, bounds };
+        cx.out.queue_store_scan(ScanPurpose::ExistingRecords(handle), scan);
         let keys = keys.into_iter().map(|key| {
             let store_key = key.store_key();
             (key, store_key)
@@ -100,23 +93,17 @@ impl LocalAbsenceScan {
                 && cx.cluster.gaps.is_empty()
             {
                 let last = records.last().map(|(key, _)| key);
-                self.scanned = self
-                    .keys
-                    .partition_point(|(_, key)| !more || Some(key) <= last);
+                self.scanned = self.keys.partition_point(|(_, key)| !more || Some(key) <= last);
                 self.present_keys = records;
             }
             let unscanned = &self.keys[self.scanned..];
             if !unscanned.is_empty() {
                 let read = Command::ReadMany {
                     io_id: cx.out.new_io_id(),
-                    keys: unscanned
-                        .iter()
-                        .map(|(_, key)| (Table::Objects, key.clone()))
-                        .collect(),
+                    keys: unscanned.iter().map(|(_, key)| (Table::Objects, key.clone())).collect(),
                     background: false,
                 };
-                cx.out
-                    .queue_store_scan(ScanPurpose::ExistingRecords(self.handle), read);
+                cx.out.queue_store_scan(ScanPurpose::ExistingRecords(self.handle), read);
                 return false;
             }
         } else if let LocalWorkResult::Records(values) = notice {
@@ -129,9 +116,7 @@ impl LocalAbsenceScan {
             return false;
         }
         let found = std::mem::take(&mut self.present_keys);
-        cx.replica
-            .range_trackers
-            .on_range_scanned(&self.tracker, &self.range, &found);
+        cx.replica.range_trackers.on_range_scanned(&self.tracker, &self.range, &found);
         true
     }
 
@@ -164,22 +149,10 @@ pub(crate) fn serve_peer_request(
     {
         // Outlive the batch's deadline, so that scans on a hung disk stay counted and cannot pile up.
         let deadline = cx.now.mono + cx.limits.timeout_max;
-        operations.register(
-            handle,
-            PeerAbsenceCheckOp {
-                coordinator,
-                id,
-                lookup,
-                deadline,
-            },
-        );
+        operations.register(handle, PeerAbsenceCheckOp { coordinator, id, lookup, deadline });
     } else {
         let absent = Vec::new();
-        cx.out.send(
-            coordinator,
-            TrafficClass::Data,
-            Message::FoundAbsent { id, absent },
-        );
+        cx.out.send(coordinator, TrafficClass::Data, Message::FoundAbsent { id, absent });
     }
 }
 
@@ -215,10 +188,7 @@ impl Operation for PeerAbsenceCheckOp {
         cx.out.send(
             self.coordinator,
             TrafficClass::Data,
-            Message::FoundAbsent {
-                id: self.id,
-                absent,
-            },
+            Message::FoundAbsent { id: self.id, absent },
         );
         StepOutcome::Finished
     }

@@ -1,9 +1,6 @@
 //! Tests write batches on one node, whose peers and disk the tests simulate.
 
-#![allow(
-    clippy::wildcard_enum_match_arm,
-    reason = "a test looks for one kind of message"
-)]
+#![allow(clippy::wildcard_enum_match_arm, reason = "a test looks for one kind of message")]
 
 use quorate_ring::ClusterVersion;
 use quorate_wire::{
@@ -51,10 +48,7 @@ fn respond_to_lookups(fixture: &mut Fixture, present_key: &str) {
     });
     assert_eq!(lookups.len(), 2);
     for (peer, (id, keys)) in lookups {
-        let absent = keys
-            .iter()
-            .map(|key| peer != node_id(3) || key.key != present_key)
-            .collect();
+        let absent = keys.iter().map(|key| peer != node_id(3) || key.key != present_key).collect();
         fixture.receive_from(peer, Message::FoundAbsent { id, absent });
     }
 }
@@ -70,18 +64,11 @@ fn respond_to_copies(fixture: &mut Fixture, rejected: &str) {
         let verdicts = records.iter().map(|sent| {
             let fails = peer == node_id(3) && sent.key.key == rejected;
             (
-                if fails {
-                    WriteAck::Failed(String::new())
-                } else {
-                    WriteAck::Durable
-                },
+                if fails { WriteAck::Failed(String::new()) } else { WriteAck::Durable },
                 VersionVector::new(),
             )
         });
-        let reply = HandoffReceipt {
-            verdicts: verdicts.collect(),
-            time_share: 0,
-        };
+        let reply = HandoffReceipt { verdicts: verdicts.collect(), time_share: 0 };
         fixture.receive_from(peer, Message::Receipt { id, reply });
     }
 }
@@ -121,45 +108,21 @@ fn batch_costs_one_scan_one_write_and_two_calls_per_peer() {
 #[test]
 fn replica_stores_batch_without_reads_and_keeps_concurrent_write() {
     let mut fixture = cluster();
-    let records = (0..256)
-        .map(|number| number.to_string())
-        .map(|key| HandoffRecord {
-            key: fixture.record_key(&key),
-            record: fixture.record_written_by_peer(&key, "paged"),
-            hash: None,
-            gc_epoch: GcEpoch::ZERO,
-        });
+    let records = (0..256).map(|number| number.to_string()).map(|key| HandoffRecord {
+        key: fixture.record_key(&key),
+        record: fixture.record_written_by_peer(&key, "paged"),
+        hash: None,
+        gc_epoch: GcEpoch::ZERO,
+    });
     let mut records: Vec<_> = records.collect();
     records.sort_by_key(|sent| sent.key.clone());
     let keys = records.iter().map(|sent| sent.key.clone()).collect();
     let (id, epoch) = (RpcId(1), fixture.config().epoch);
-    fixture.receive(
-        2,
-        Message::FindAbsent {
-            id,
-            epoch,
-            request: FindAbsentKeys { keys },
-        },
-    );
+    fixture.receive(2, Message::FindAbsent { id, epoch, request: FindAbsentKeys { keys } });
     fixture.put("7", |_| {});
-    fixture.receive(
-        2,
-        Message::Handoff {
-            id,
-            epoch,
-            request: Handoff { records },
-        },
-    );
+    fixture.receive(2, Message::Handoff { id, epoch, request: Handoff { records } });
     assert_eq!(commands(&fixture), ["scan", "write", "write"]);
-    assert_eq!(
-        fixture
-            .stored_record("7")
-            .unwrap()
-            .version_set
-            .siblings()
-            .count(),
-        2
-    );
+    assert_eq!(fixture.stored_record("7").unwrap().version_set.siblings().count(), 2);
 }
 
 #[test]
@@ -232,10 +195,7 @@ fn batch_ends_with_unknown_outcome_once_its_replicas_are_unreachable() {
     for peer in peers {
         fixture.stop_peer_unreported(peer);
     }
-    while peers
-        .iter()
-        .any(|peer| fixture.node.shared.cluster.can_reach(*peer))
-    {
+    while peers.iter().any(|peer| fixture.node.shared.cluster.can_reach(*peer)) {
         assert!(fixture.reply_for(request).is_none());
         fixture.advance_ms(10);
     }

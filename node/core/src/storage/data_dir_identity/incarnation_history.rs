@@ -28,9 +28,7 @@ impl IncarnationHistory {
     #[must_use]
     pub fn from_nonces(number: u64, newest_first: &[u64]) -> Option<Self> {
         let mut nonces = [0; INCARNATIONS_MAX];
-        nonces
-            .get_mut(..newest_first.len())?
-            .copy_from_slice(newest_first);
+        nonces.get_mut(..newest_first.len())?.copy_from_slice(newest_first);
         let incarnations = Self { number, nonces };
         (incarnations.nonces().len() == newest_first.len()).then_some(incarnations)
     }
@@ -40,10 +38,7 @@ impl IncarnationHistory {
     pub fn with_next_incarnation(self, nonce: u64) -> Self {
         let mut nonces = [nonce; INCARNATIONS_MAX];
         nonces[1..].copy_from_slice(&self.nonces[..INCARNATIONS_MAX - 1]);
-        Self {
-            number: self.number + 1,
-            nonces,
-        }
+        Self { number: self.number + 1, nonces }
     }
 
     /// Returns the number and random id of the data directory's newest checkpoint; zeros if there is none.
@@ -86,9 +81,7 @@ impl IncarnationHistory {
             Some(u64::from_le_bytes(*head))
         };
         let number = word()?;
-        let count = usize::try_from(number)
-            .unwrap_or(INCARNATIONS_MAX)
-            .min(INCARNATIONS_MAX);
+        let count = usize::try_from(number).unwrap_or(INCARNATIONS_MAX).min(INCARNATIONS_MAX);
         let nonces: Option<Vec<u64>> = (0..count).map(|_| word()).collect();
         Self::from_nonces(number, &nonces?)
     }
@@ -100,10 +93,8 @@ mod tests {
 
     #[test]
     fn cloned_data_dirs_share_only_history_from_before_cloning() {
-        let common = (1..=20).fold(
-            IncarnationHistory::default(),
-            IncarnationHistory::with_next_incarnation,
-        );
+        let common =
+            (1..=20).fold(IncarnationHistory::default(), IncarnationHistory::with_next_incarnation);
         let one = common.with_next_incarnation(100).with_next_incarnation(101);
         let two = common.with_next_incarnation(200);
         assert_eq!(one.contains(20, 20), Some(true));
@@ -121,15 +112,9 @@ mod tests {
             let mut out = BytesMut::new();
             incarnations.encode_into(&mut out);
             let mut rest = &out[..];
-            assert_eq!(
-                IncarnationHistory::decode_from(&mut rest),
-                Some(incarnations)
-            );
+            assert_eq!(IncarnationHistory::decode_from(&mut rest), Some(incarnations));
             assert!(rest.is_empty());
-            assert_eq!(
-                IncarnationHistory::decode_from(&mut &out[..out.len() - 1]),
-                None
-            );
+            assert_eq!(IncarnationHistory::decode_from(&mut &out[..out.len() - 1]), None);
             incarnations = incarnations.with_next_incarnation(nonce);
         }
     }

@@ -29,10 +29,7 @@ pub const META_INCARNATIONS_KEY: &[u8] = b"register";
 /// How many data directories the table remembers for one member. Once there were more, a member that was
 /// down may reject a new directory, because it could be an old one that was forgotten.
 pub const DATA_DIRS_PER_MEMBER_MAX: usize = 16;
-const FORMAT: MetadataFormat = MetadataFormat {
-    magic: *b"QREG",
-    version: 1,
-};
+const FORMAT: MetadataFormat = MetadataFormat { magic: *b"QREG", version: 1 };
 
 /// What a process tells other members about its data directory, so that they can detect a rollback or a
 /// copy.
@@ -105,9 +102,7 @@ impl IncarnationTable {
         }
         let known_incarnations = self.known_incarnations.entry(node).or_default();
         let (number, nonce) = announcement.incarnations.newest();
-        let Some(at) = known_incarnations
-            .iter()
-            .position(|known| known.uuid == announcement.uuid)
+        let Some(at) = known_incarnations.iter().position(|known| known.uuid == announcement.uuid)
         else {
             if known_incarnations.len() == DATA_DIRS_PER_MEMBER_MAX {
                 // The member's list of data directories is full, so this unknown one could be an old one that
@@ -120,24 +115,14 @@ impl IncarnationTable {
             let uuid = announcement.uuid;
             self.uuids.insert(uuid);
             let cloned = false;
-            known_incarnations.push(KnownIncarnation {
-                node,
-                uuid,
-                number,
-                nonce,
-                cloned,
-            });
+            known_incarnations.push(KnownIncarnation { node, uuid, number, nonce, cloned });
             return (accepted_data_dir_result(known_incarnations), true);
         };
         let known = &mut known_incarnations[at];
         if known.cloned {
             return (DataDirCheckResult::Rejected, false);
         }
-        if announcement
-            .incarnations
-            .contains(known.number, known.nonce)
-            == Some(false)
-        {
+        if announcement.incarnations.contains(known.number, known.nonce) == Some(false) {
             // The data directory lacks the checkpoint that we know. If it has another checkpoint
             // with that number, two copies of it were in use. Otherwise it was only rolled back.
             known.cloned = known.number <= number;
@@ -157,10 +142,7 @@ impl IncarnationTable {
             return false;
         }
         let known_incarnations = self.known_incarnations.entry(reported.node).or_default();
-        match known_incarnations
-            .iter()
-            .position(|known| known.uuid == reported.uuid)
-        {
+        match known_incarnations.iter().position(|known| known.uuid == reported.uuid) {
             Some(at) => {
                 let known = &mut known_incarnations[at];
                 let before = *known;
@@ -223,10 +205,7 @@ impl IncarnationTable {
 
     /// Drops nodes that are no longer in the cluster.
     pub(crate) fn retain(&mut self, keep: impl Fn(NodeId) -> bool) {
-        for (_, dropped) in self
-            .known_incarnations
-            .extract_if(.., |node, _| !keep(*node))
-        {
+        for (_, dropped) in self.known_incarnations.extract_if(.., |node, _| !keep(*node)) {
             for known in dropped {
                 self.uuids.remove(&known.uuid);
             }
@@ -275,11 +254,7 @@ impl IncarnationTable {
                 cloned: incarnation[40] != 0,
             };
             incarnation_table.uuids.insert(incarnation.uuid);
-            incarnation_table
-                .known_incarnations
-                .entry(node)
-                .or_default()
-                .push(incarnation);
+            incarnation_table.known_incarnations.entry(node).or_default().push(incarnation);
         }
         incarnation_table
     }
@@ -295,10 +270,7 @@ pub fn knows_later_incarnation(incarnation_table: &[u8], identity: &[u8]) -> boo
     };
     let later = |incarnation: &KnownIncarnation| {
         incarnation.uuid == identity.uuid
-            && identity
-                .incarnations
-                .contains(incarnation.number, incarnation.nonce)
-                == Some(false)
+            && identity.incarnations.contains(incarnation.number, incarnation.nonce) == Some(false)
     };
     incarnation_table.known_incarnations().any(later)
 }
@@ -323,15 +295,11 @@ mod tests {
     const UUID: NodeUuid = NodeUuid::new(7);
 
     fn announcement(uuid: NodeUuid, boot: u64, nonces: &[u64]) -> DataDirAnnouncement {
-        let incarnations = nonces.iter().copied().fold(
-            IncarnationHistory::default(),
-            IncarnationHistory::with_next_incarnation,
-        );
-        DataDirAnnouncement {
-            uuid,
-            boot,
-            incarnations,
-        }
+        let incarnations = nonces
+            .iter()
+            .copied()
+            .fold(IncarnationHistory::default(), IncarnationHistory::with_next_incarnation);
+        DataDirAnnouncement { uuid, boot, incarnations }
     }
 
     #[test]
@@ -363,9 +331,7 @@ mod tests {
         incarnation_table.check_rollback_or_clone(NODE, &announcement(UUID, 2, &[1, 2, 3]));
         // The data directory was rolled back to its second checkpoint, and then started twice.
         assert_eq!(
-            incarnation_table
-                .check_rollback_or_clone(NODE, &announcement(UUID, 2, &[1, 2]))
-                .0,
+            incarnation_table.check_rollback_or_clone(NODE, &announcement(UUID, 2, &[1, 2])).0,
             DataDirCheckResult::Rejected
         );
         assert_eq!(
@@ -421,10 +387,7 @@ mod tests {
                 .check_rollback_or_clone(NODE, &announcement(NodeUuid::new(uuid), boot, &nonces))
                 .0
         };
-        assert_eq!(
-            announce(&mut incarnation_table, 1, 1),
-            DataDirCheckResult::Accepted
-        );
+        assert_eq!(announce(&mut incarnation_table, 1, 1), DataDirCheckResult::Accepted);
         let many = DATA_DIRS_PER_MEMBER_MAX as u128;
         for uuid in 2..=many {
             assert_eq!(
@@ -438,10 +401,7 @@ mod tests {
             announce(&mut incarnation_table, many + 1, 1),
             DataDirCheckResult::AcceptedReplacement
         );
-        assert_eq!(
-            announce(&mut incarnation_table, 1, 2),
-            DataDirCheckResult::Rejected
-        );
+        assert_eq!(announce(&mut incarnation_table, 1, 2), DataDirCheckResult::Rejected);
         assert_eq!(
             announce(&mut incarnation_table, many + 1, 2),
             DataDirCheckResult::AcceptedReplacement
@@ -460,8 +420,7 @@ mod tests {
         }
         assert_eq!(two, one);
         assert_eq!(
-            two.check_rollback_or_clone(NODE, &announcement(UUID, 2, &[1, 2, 9]))
-                .0,
+            two.check_rollback_or_clone(NODE, &announcement(UUID, 2, &[1, 2, 9])).0,
             DataDirCheckResult::Rejected
         );
     }
@@ -480,14 +439,8 @@ mod tests {
         for at in 0..bytes.len() {
             let mut bad = bytes.to_vec();
             bad[at] ^= 4;
-            assert_eq!(
-                IncarnationTable::from_bytes(&bad),
-                IncarnationTable::default()
-            );
-            assert_eq!(
-                IncarnationTable::from_bytes(&bytes[..at]),
-                IncarnationTable::default()
-            );
+            assert_eq!(IncarnationTable::from_bytes(&bad), IncarnationTable::default());
+            assert_eq!(IncarnationTable::from_bytes(&bytes[..at]), IncarnationTable::default());
         }
     }
 

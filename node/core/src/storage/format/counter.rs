@@ -55,9 +55,8 @@ pub(super) fn put_counter(out: &mut BytesMut, counter: &Counter) {
 }
 
 pub(super) fn read_counter(reader: &mut Reader<'_>) -> Result<Counter, Malformed> {
-    let shards = read_list(reader, ACTOR_BYTES, |reader| {
-        Ok((reader.read_actor()?, read_shard(reader)?))
-    })?;
+    let shards =
+        read_list(reader, ACTOR_BYTES, |reader| Ok((reader.read_actor()?, read_shard(reader)?)))?;
     let count = reader.read_count(ENCODED_INCREMENT_BYTES)?;
     let duplicates = DuplicateIncrements::decode(reader, count)?;
     let sums = read_list(reader, 2, |reader| {
@@ -118,19 +117,9 @@ fn read_shard(reader: &mut Reader<'_>) -> Result<Shard, Malformed> {
         n = n.checked_add(reader.read_varint()?).ok_or(Malformed)?;
         let increment = IncrementIdentity::decode(reader)?;
         at_ms = at_ms.wrapping_add_signed(reader.read_signed_varint()?);
-        Ok(RecentIncrement {
-            n,
-            increment,
-            at_ms,
-        })
+        Ok(RecentIncrement { n, increment, at_ms })
     })?;
-    let shard = Shard {
-        current,
-        deleted,
-        window_end,
-        recent: recent.into(),
-        dedup_horizon_ms,
-    };
+    let shard = Shard { current, deleted, window_end, recent: recent.into(), dedup_horizon_ms };
     (current.n > 0).then_some(shard).ok_or(Malformed)
 }
 

@@ -79,16 +79,9 @@ pub(super) fn read_document(
         None
     };
     let deleted_at_ms = reader.read_varint()?;
-    let mut coder = FieldEntryCodec {
-        is_partial,
-        ..FieldEntryCodec::new(vector)
-    };
+    let mut coder = FieldEntryCodec { is_partial, ..FieldEntryCodec::new(vector) };
     let root = coder.read_field(reader, record, 0)?;
-    Ok(Document {
-        root,
-        deleted_at_ms,
-        omitted,
-    })
+    Ok(Document { root, deleted_at_ms, omitted })
 }
 
 fn put_expiry(out: &mut BytesMut, expiry: Expiry) {
@@ -98,10 +91,7 @@ fn put_expiry(out: &mut BytesMut, expiry: Expiry) {
 }
 
 fn read_expiry(reader: &mut Reader<'_>) -> Result<Expiry, Malformed> {
-    Ok(Expiry {
-        set_at_ms: reader.read_varint()?,
-        end_ms: reader.read_varint()?.wrapping_sub(1),
-    })
+    Ok(Expiry { set_at_ms: reader.read_varint()?, end_ms: reader.read_varint()?.wrapping_sub(1) })
 }
 
 fn put_text(out: &mut BytesMut, text: &[u8]) {
@@ -125,12 +115,7 @@ struct FieldEntryCodec<'a> {
 
 impl<'a> FieldEntryCodec<'a> {
     const fn new(vector: &'a VersionVector) -> Self {
-        Self {
-            vector,
-            last_origin: None,
-            last_expiry: Expiry::NO_EXPIRY,
-            is_partial: false,
-        }
+        Self { vector, last_origin: None, last_expiry: Expiry::NO_EXPIRY, is_partial: false }
     }
 
     fn previous_entry_time_ms(&self) -> u64 {
@@ -177,10 +162,7 @@ impl<'a> FieldEntryCodec<'a> {
         }
         if flags & HAS_SUPERSEDED_TAGS != 0 {
             codec::put_count(out, entry.supersedes.len());
-            entry
-                .supersedes
-                .iter()
-                .for_each(|tag| out.put_u64_le(tag.0));
+            entry.supersedes.iter().for_each(|tag| out.put_u64_le(tag.0));
         }
     }
 
@@ -190,10 +172,7 @@ impl<'a> FieldEntryCodec<'a> {
         record: &Bytes,
         depth: usize,
     ) -> Result<Field, Malformed> {
-        let mut field = Field {
-            name: read_text(reader, record)?,
-            ..Field::default()
-        };
+        let mut field = Field { name: read_text(reader, record)?, ..Field::default() };
         let shape = reader.read_varint()?;
         for _ in 0..shape / 2 {
             field.entries.push(self.read_entry(reader, record)?);
@@ -205,16 +184,12 @@ impl<'a> FieldEntryCodec<'a> {
             }
             field.children.reserve_exact(count.min(FIELDS_MAX));
             for _ in 0..count {
-                field
-                    .children
-                    .push(self.read_field(reader, record, depth + 1)?);
+                field.children.push(self.read_field(reader, record, depth + 1)?);
             }
         }
         let is_valid = str::from_utf8(&field.name).is_ok()
             && (depth == 0 || self.is_partial || !field.is_empty())
-            && field
-                .entries
-                .is_sorted_by(|a, b| a.origin.dot < b.origin.dot)
+            && field.entries.is_sorted_by(|a, b| a.origin.dot < b.origin.dot)
             && field.children.is_sorted_by(|a, b| a.name < b.name);
         is_valid.then_some(field).ok_or(Malformed)
     }
@@ -245,12 +220,8 @@ impl<'a> FieldEntryCodec<'a> {
             0 => 0,
             _ => reader.read_count(8)?,
         };
-        let hides = (0..hidden).map(|_| {
-            reader
-                .read_array()
-                .map(u64::from_le_bytes)
-                .map(RequestDedupTag)
-        });
+        let hides =
+            (0..hidden).map(|_| reader.read_array().map(u64::from_le_bytes).map(RequestDedupTag));
         let entry = FieldEntry {
             origin,
             content,
@@ -258,9 +229,7 @@ impl<'a> FieldEntryCodec<'a> {
             is_superseded: flags & IS_SUPERSEDED != 0,
             supersedes: hides.collect::<Result<_, _>>()?,
         };
-        (self.next_entry_flags(&entry) == flags)
-            .then_some(entry)
-            .ok_or(Malformed)
+        (self.next_entry_flags(&entry) == flags).then_some(entry).ok_or(Malformed)
     }
 
     fn read_originating_write(
@@ -269,10 +238,7 @@ impl<'a> FieldEntryCodec<'a> {
     ) -> Result<OriginatingWrite, Malformed> {
         let index = usize::try_from(reader.read_varint()?).map_err(|_| Malformed)?;
         let (actor, counter) = *self.vector.entries().get(index).ok_or(Malformed)?;
-        let n = counter
-            .checked_sub(reader.read_varint()?)
-            .filter(|n| *n > 0)
-            .ok_or(Malformed)?;
+        let n = counter.checked_sub(reader.read_varint()?).filter(|n| *n > 0).ok_or(Malformed)?;
         Ok(OriginatingWrite {
             dot: Dot { actor, n },
             tag: RequestDedupTag(u64::from_le_bytes(reader.read_array()?)),

@@ -42,11 +42,7 @@ pub(super) fn estimated_size(strong: &StrongState) -> usize {
 /// Returns how many of a key's oldest operations go into its separately stored segment. The segment changes
 /// only every [`OPS_PER_EVICTION`] operations.
 const fn older_ops_segment_len(ops: usize) -> usize {
-    if ops < 2 * OPS_PER_EVICTION {
-        0
-    } else {
-        ops / OPS_PER_EVICTION * OPS_PER_EVICTION
-    }
+    if ops < 2 * OPS_PER_EVICTION { 0 } else { ops / OPS_PER_EVICTION * OPS_PER_EVICTION }
 }
 
 /// Encodes a strong key's older operations and writer table, preceded by the version and time to which they
@@ -56,25 +52,17 @@ pub(super) fn encode_older_ops_segment(strong: &StrongState) -> Bytes {
     let Some(sent_ms) = ops.iter().map(|recorded| recorded.sent_ms).max() else {
         return Bytes::new();
     };
-    let version = ops
-        .iter()
-        .rev()
-        .find_map(|recorded| match recorded.outcome {
-            OpOutcome::Applied { version, .. } => Some(version),
-            OpOutcome::Rejected(_) => None,
-        });
+    let version = ops.iter().rev().find_map(|recorded| match recorded.outcome {
+        OpOutcome::Applied { version, .. } => Some(version),
+        OpOutcome::Rejected(_) => None,
+    });
     let mut out = BytesMut::with_capacity(
         16 + RECORDED_OP_BYTES_TYPICAL * (ops.len() + strong.writer_table.len()),
     );
     codec::put_varint(&mut out, version.unwrap_or(0));
     codec::put_varint(&mut out, sent_ms);
     put_recorded_ops(&mut out, ops, version.unwrap_or(0), sent_ms);
-    put_recorded_ops(
-        &mut out,
-        &strong.writer_table,
-        version.unwrap_or(0),
-        sent_ms,
-    );
+    put_recorded_ops(&mut out, &strong.writer_table, version.unwrap_or(0), sent_ms);
     out.freeze()
 }
 
@@ -97,14 +85,7 @@ fn put_recorded_ops(out: &mut BytesMut, ops: &[RecordedOp], newest_version: u64,
             OpOutcome::Applied { .. } => OUTCOME_INCREMENTED,
         };
         let same = before.replace(recorded.ballot_hash) == Some(recorded.ballot_hash);
-        out.put_u8(
-            outcome
-                | if same {
-                    FLAG_SAME_BALLOT_AS_PREVIOUS
-                } else {
-                    0
-                },
-        );
+        out.put_u8(outcome | if same { FLAG_SAME_BALLOT_AS_PREVIOUS } else { 0 });
         if !same {
             out.put_u64_le(recorded.ballot_hash);
         }
@@ -144,13 +125,7 @@ pub(super) fn read_strong_state(
     if older != older_ops_segment_len(ops.len()) {
         return Err(Malformed);
     }
-    Ok(StrongState {
-        version,
-        ops,
-        writer_table,
-        dedup_horizon_ms,
-        modified_ms,
-    })
+    Ok(StrongState { version, ops, writer_table, dedup_horizon_ms, modified_ms })
 }
 
 fn read_recorded_ops(
@@ -167,9 +142,7 @@ fn read_recorded_ops(
             before.ok_or(Malformed)?
         } else {
             let ballot_hash = u64::from_le_bytes(reader.read_array()?);
-            (before != Some(ballot_hash))
-                .then_some(ballot_hash)
-                .ok_or(Malformed)?
+            (before != Some(ballot_hash)).then_some(ballot_hash).ok_or(Malformed)?
         };
         let op = OpHash::from_bytes(reader.read_array()?);
         let request_hash = u32::from_le_bytes(reader.read_array()?);
@@ -188,13 +161,7 @@ fn read_recorded_ops(
                 OpOutcome::Rejected(reasons.find(|why| *why as u8 == code).ok_or(Malformed)?)
             }
         };
-        ops.push(RecordedOp {
-            op,
-            request_hash,
-            outcome,
-            ballot_hash,
-            sent_ms,
-        });
+        ops.push(RecordedOp { op, request_hash, outcome, ballot_hash, sent_ms });
     }
     Ok(ops)
 }

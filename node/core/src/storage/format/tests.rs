@@ -57,21 +57,9 @@ fn golden_chunks() -> Record {
     let large = "l".repeat(CHUNK_BYTES_MIN_WITH_SIBLINGS);
     let mut state = fixtures::put(None, &mut dot_allocator, 1, &[], Some("small"));
     for id in 2..36 {
-        state = fixtures::put(
-            Some(&state),
-            &mut dot_allocator,
-            id,
-            &[&state],
-            Some("small"),
-        );
+        state = fixtures::put(Some(&state), &mut dot_allocator, id, &[&state], Some("small"));
     }
-    Record::from_version_set(fixtures::put(
-        Some(&state),
-        &mut dot_allocator,
-        36,
-        &[],
-        Some(&large),
-    ))
+    Record::from_version_set(fixtures::put(Some(&state), &mut dot_allocator, 36, &[], Some(&large)))
 }
 
 /// A key whose second write has won over the first.
@@ -90,10 +78,7 @@ fn golden_lww() -> Record {
 fn golden_strong() -> Record {
     let round = Round {
         sequence: HlcTimestamp::new(3 << 32 | 4),
-        actor: Actor {
-            uuid: NodeUuid::new(1 << 64 | 5),
-            epoch: 6,
-        },
+        actor: Actor { uuid: NodeUuid::new(1 << 64 | 5), epoch: 6 },
     };
     let command = |id, update, condition| StrongCommand {
         op: OpId { principal: 8, id },
@@ -114,18 +99,12 @@ fn golden_strong() -> Record {
     ];
     let now_ms = 1_700_000_000_001;
     let ballot = Ballot { round, n: 2 };
-    let floor = VersionNumberFloor {
-        bucket: 0,
-        gc_epoch: 10,
-    };
+    let floor = VersionNumberFloor { bucket: 0, gc_epoch: 10 };
     let (version_set, _) = apply(&VersionSet::new(), ballot, floor, &commands, now_ms);
     Record {
         version_set: version_set.expect("the increment changes the key"),
         suspect: false,
-        vote: Some(AcceptorState {
-            promised: round,
-            accepted: true,
-        }),
+        vote: Some(AcceptorState { promised: round, accepted: true }),
     }
 }
 
@@ -170,20 +149,13 @@ fn delta_matches_golden_bytes_and_is_not_decoded_as_record() {
     assert_eq!(hex(&bytes), GOLDEN_DELTA.trim_end());
     assert!(is_delta(&bytes) && !is_delta(&whole));
     assert_eq!(decode(&KEY, &bytes), Err(CorruptRecord::Malformed));
-    assert_eq!(
-        encode_delta(&KEY, delta.clone(), bytes.len() + 100),
-        None,
-        "it saves too little"
-    );
+    assert_eq!(encode_delta(&KEY, delta.clone(), bytes.len() + 100), None, "it saves too little");
     assert_eq!(
         decode_record_or_delta(&KEY, &bytes),
         Ok((Record::from_version_set(delta.partial), delta.base))
     );
     let no_base = with_header(FLAG_DELTA, &[0; 4]);
-    assert_eq!(
-        decode_record_or_delta(&KEY, &no_base),
-        Err(CorruptRecord::Malformed)
-    );
+    assert_eq!(decode_record_or_delta(&KEY, &no_base), Err(CorruptRecord::Malformed));
 }
 
 #[test]
@@ -213,10 +185,7 @@ fn decode_reports_unknown_format_version() {
 fn decode_does_not_copy_values() {
     let bytes = encode(&KEY, &golden());
     let record = decode(&KEY, &bytes).unwrap();
-    let mut values = record
-        .version_set
-        .siblings()
-        .filter_map(|(_, s)| s.value.as_ref());
+    let mut values = record.version_set.siblings().filter_map(|(_, s)| s.value.as_ref());
     let inside = bytes.as_ptr_range();
     assert!(values.all(|value| inside.contains(&value.as_ptr())));
 }
@@ -225,10 +194,7 @@ fn decode_does_not_copy_values() {
 fn decode_rejects_non_canonical_encodings() {
     // The body of an empty record is three zeros: the counts of version vector entries, versions and
     // operations.
-    assert_eq!(
-        decode(&KEY, &with_header(0, &[0, 0, 0])),
-        Ok(Record::default())
-    );
+    assert_eq!(decode(&KEY, &with_header(0, &[0, 0, 0])), Ok(Record::default()));
     let uuid = [7; 16];
     let vector = |entries: &[u8]| [&[1][..], &uuid, entries, &[0, 0]].concat();
     let malformed = Err(CorruptRecord::Malformed);
@@ -238,14 +204,8 @@ fn decode_rejects_non_canonical_encodings() {
         (vector(&[0]), "a node without epochs"),
         (vector(&[1, 5, 0]), "a counter of zero"),
         (vector(&[2, 5, 1, 0, 1]), "one epoch twice"),
-        (
-            [&[2][..], &uuid, &[1, 5, 1], &uuid, &[1, 6, 1], &[0, 0]].concat(),
-            "split node",
-        ),
-        (
-            vec![0xff, 0xff, 0xff, 0xff, 0x0f, 0, 0],
-            "more entries than bytes",
-        ),
+        ([&[2][..], &uuid, &[1, 5, 1], &uuid, &[1, 6, 1], &[0, 0]].concat(), "split node"),
+        (vec![0xff, 0xff, 0xff, 0xff, 0x0f, 0, 0], "more entries than bytes"),
     ] {
         assert_eq!(decode(&KEY, &with_header(0, &body)), malformed, "{why}");
     }
@@ -258,15 +218,8 @@ fn decode_rejects_non_canonical_encodings() {
 fn decode_rejects_incomplete_mode_state() {
     let timestamped = [&[0, 0, 0][..], &[9; 8]].concat();
     let strong = [&timestamped[..], &[0; 4]].concat();
-    for (mode, body) in [
-        (MODE_LWW, timestamped),
-        (MODE_STRONG, strong),
-        (0x30, vec![0; 3]),
-    ] {
-        assert_eq!(
-            decode(&KEY, &with_header(mode, &body)),
-            Err(CorruptRecord::Malformed)
-        );
+    for (mode, body) in [(MODE_LWW, timestamped), (MODE_STRONG, strong), (0x30, vec![0; 3])] {
+        assert_eq!(decode(&KEY, &with_header(mode, &body)), Err(CorruptRecord::Malformed));
     }
 }
 

@@ -64,9 +64,7 @@ fn replace(old: &[u8], new: &Bytes) -> Vec<Write> {
 }
 
 fn stored_bytes(records: &[Bytes]) -> usize {
-    let all = records
-        .windows(2)
-        .flat_map(|pair| replace(&pair[0], &pair[1]));
+    let all = records.windows(2).flat_map(|pair| replace(&pair[0], &pair[1]));
     all.map(|write| write.size_bytes()).sum::<usize>() / (records.len() - 1)
 }
 
@@ -93,13 +91,7 @@ fn missing_or_altered_chunk_fails_checksum() {
     let table = Table::Chunks;
     let value = vec![0; 100_000].into();
     let key_again = key.clone();
-    for write in [
-        Write::Put { table, key, value },
-        Write::Delete {
-            table,
-            key: key_again,
-        },
-    ] {
+    for write in [Write::Put { table, key, value }, Write::Delete { table, key: key_again }] {
         disk.apply(vec![write]);
         let decoded = format::decode(&KEY, &disk.record().unwrap());
         assert_eq!(decoded, Err(CorruptRecord::Checksum));
@@ -115,19 +107,12 @@ fn chunk_read_racing_with_write_returns_newer_record() {
     for new in [Some(&records[1]), None] {
         let mut disk = disk.clone();
         let reads = Cell::new(0);
-        disk.apply(store_writes_for_record(
-            KEY.store_key(),
-            new,
-            [&records[0][..]].into_iter(),
-        ));
+        disk.apply(store_writes_for_record(KEY.store_key(), new, [&records[0][..]].into_iter()));
         let get = |table, key: &[u8]| {
             reads.set(reads.get() + 1);
             Ok::<_, Infallible>(disk.get(table, key))
         };
-        assert_eq!(
-            reassemble(&KEY.store_key(), head.clone(), get),
-            Ok(new.cloned())
-        );
+        assert_eq!(reassemble(&KEY.store_key(), head.clone(), get), Ok(new.cloned()));
         assert!(reads.get() <= 3);
     }
 }

@@ -3,10 +3,7 @@
 use super::*;
 use crate::{command::COMMANDS, command_plan::BucketKind};
 
-const DOCUMENTS: BucketKind = BucketKind {
-    mode: Mode::Document,
-    is_sorted: false,
-};
+const DOCUMENTS: BucketKind = BucketKind { mode: Mode::Document, is_sorted: false };
 
 fn read_response(json: &'static str) -> Response {
     Response::Got(GetReply {
@@ -54,39 +51,19 @@ fn batched_hsets_become_one_patch_of_named_fields() {
     assert_eq!(replies, [1, 3, 0].map(Reply::Integer));
     assert_eq!(writes.len(), 1);
     assert_eq!(writes[0].value, Some(r#"{"a":"x","b":"\""}"#.into()));
-    assert_eq!(
-        (writes[0].update, writes[0].expires_at_ms),
-        (UpdateKind::Patch, None)
-    );
+    assert_eq!((writes[0].update, writes[0].expires_at_ms), (UpdateKind::Patch, None));
 }
 
 #[test]
 fn hdel_and_expire_are_not_batched() {
     let read = read_response(r#"{"a":1,"b":2}"#);
-    let commands = [
-        "hdel k c",
-        "hdel k a",
-        "expire k 5",
-        "hset k a 1",
-        "hdel k a b",
-    ];
+    let commands = ["hdel k c", "hdel k a", "expire k 5", "hset k a 1", "hdel k a b"];
     let (writes, replies) = run_commands(&read, &commands);
     assert_eq!(replies, [0, 1, 1, 0, 2].map(Reply::Integer));
     let updates: Vec<_> = writes.iter().map(|write| write.update).collect();
-    assert_eq!(
-        updates,
-        [
-            UpdateKind::Patch,
-            UpdateKind::Renew,
-            UpdateKind::Patch,
-            UpdateKind::Set
-        ]
-    );
+    assert_eq!(updates, [UpdateKind::Patch, UpdateKind::Renew, UpdateKind::Patch, UpdateKind::Set]);
     assert_eq!(writes[0].value, Some(r#"{"a":null}"#.into()));
-    assert_eq!(
-        (&writes[3].value, &writes[3].context),
-        (&None, &Some("seen".into()))
-    );
+    assert_eq!((&writes[3].value, &writes[3].context), (&None, &Some("seen".into())));
 }
 
 #[test]
@@ -109,14 +86,7 @@ fn document_bucket_rejects_unsupported_and_binary_writes() {
         "del expire expireat getex hdel hmset hset persist pexpire pexpireat unlink"
     );
     for line in [&b"hset k a \xff"[..], b"hset k \xff a", b"hset k a 1 b"] {
-        let words: Vec<_> = line
-            .split(|byte| *byte == b' ')
-            .map(Bytes::copy_from_slice)
-            .collect();
-        assert!(
-            DOCUMENTS
-                .plan_command(lookup_and_check_arity(&words).unwrap(), &words)
-                .is_err()
-        );
+        let words: Vec<_> = line.split(|byte| *byte == b' ').map(Bytes::copy_from_slice).collect();
+        assert!(DOCUMENTS.plan_command(lookup_and_check_arity(&words).unwrap(), &words).is_err());
     }
 }

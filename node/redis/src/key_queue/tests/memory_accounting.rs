@@ -26,10 +26,7 @@ fn queue_of(commands: &[&str]) -> KeyQueue<usize> {
 
 fn key_with_list(length: usize) -> FakeStrongKey {
     let list = Value::List(vec![Bytes::from_static(b"x"); length].into());
-    FakeStrongKey {
-        value: Some(list.encode()),
-        ..FakeStrongKey::default()
-    }
+    FakeStrongKey { value: Some(list.encode()), ..FakeStrongKey::default() }
 }
 
 #[test]
@@ -68,11 +65,9 @@ fn string_is_charged_again_only_if_copied() {
 
 #[test]
 fn decoded_list_is_counted_for_as_long_as_it_is_kept() {
-    for (length, is_dropped, is_cached) in [
-        (100, false, true),
-        (100, true, false),
-        (100_000, false, false),
-    ] {
+    for (length, is_dropped, is_cached) in
+        [(100, false, true), (100, true, false), (100_000, false, false)]
+    {
         let decoded = length * size_of::<Bytes>();
         let mut queue = queue_of(&["rpush k a"]);
         let mut env = CommandEnv::new(1);
@@ -101,14 +96,10 @@ fn offset_beyond_largest_value_is_rejected_before_allocation() {
 
 #[test]
 fn transaction_is_rolled_back_when_script_oversizes_value() {
-    let mut steps = vec![KeyCommand::from_closure(
-        true,
-        ARGUMENT_BYTES_MAX,
-        |entry, _| {
-            entry.replace_value_keep_expiry(Value::String(vec![0_u8; VALUE_BYTES_MAX + 1].into()));
-            Reply::OK
-        },
-    )];
+    let mut steps = vec![KeyCommand::from_closure(true, ARGUMENT_BYTES_MAX, |entry, _| {
+        entry.replace_value_keep_expiry(Value::String(vec![0_u8; VALUE_BYTES_MAX + 1].into()));
+        Reply::OK
+    })];
     steps.extend(job(0, "set k small").steps);
     let mut entry = KeyState::default();
     let ran = run_atomically(&steps, &mut entry, &mut CommandEnv::new(1), |_| true);

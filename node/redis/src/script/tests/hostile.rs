@@ -59,10 +59,7 @@ fn optimize_comment_does_not_enable_optimizer() {
 fn deadline_aborts_script_and_rolls_back() {
     let polls = Cell::new(0);
     let is_late = move || polls.replace(polls.get() + 1) > 100;
-    let endless = call(
-        "redis.call('incr', 'k') while true do pcall(type, 1) end",
-        "",
-    );
+    let endless = call("redis.call('incr', 'k') while true do pcall(type, 1) end", "");
     let mut key = TestKey::new();
     let error = show(&endless.run_with_deadline(&mut key.state, &mut key.env, is_late));
     assert!(error.contains("limit of time"), "{error}");
@@ -111,13 +108,9 @@ fn interrupt_checks_preserve_jumps_and_line_numbers() {
 #[test]
 fn string_to_number_coercion_counts_towards_step_limit() {
     let many = "local s, t = ('0'):rep(4e6), {} for i = 1, 7000 do t[i] = s end";
-    for start in [
-        "math.max(0",
-        "math.min(0",
-        "string.char(0",
-        "bit.bor(0",
-        "string.format(('%d'):rep(7000)",
-    ] {
+    for start in
+        ["math.max(0", "math.min(0", "string.char(0", "bit.bor(0", "string.format(('%d'):rep(7000)"]
+    {
         assert_errors(&format!("{many} {start}, unpack(t)) => steps"));
     }
 }
@@ -276,22 +269,8 @@ fn deep_recursion_fails_without_crash() {
         ('a'):rep(300):find(('a?'):rep(300)) => too complex
         ",
     );
-    for fragment in [
-        "(",
-        "{",
-        "- ",
-        "a..",
-        "a+",
-        "a.",
-        "f(",
-        "function() return ",
-        "`{",
-        "a::{",
-    ] {
-        let source = format!(
-            "return {}",
-            fragment.repeat(SOURCE_BYTES_MAX / fragment.len() - 10)
-        );
+    for fragment in ["(", "{", "- ", "a..", "a+", "a.", "f(", "function() return ", "`{", "a::{"] {
+        let source = format!("return {}", fragment.repeat(SOURCE_BYTES_MAX / fragment.len() - 10));
         assert!(compile(&source).is_err(), "{fragment}");
     }
     // The deepest nesting that the parser accepts must not overflow the thread's stack.

@@ -65,10 +65,7 @@ struct LatencyView {
 
 impl LatencyView {
     fn new(times: &LatencyHistogram) -> Option<Self> {
-        Some(Self {
-            p50: times.percentile(50)?,
-            p99: times.percentile(99)?,
-        })
+        Some(Self { p50: times.percentile(50)?, p99: times.percentile(99)? })
     }
 }
 
@@ -99,18 +96,14 @@ impl LoadView {
         });
         #[expect(clippy::cast_precision_loss, reason = "the counts are small")]
         let rate = |node| {
-            let counts: Vec<u64> = window(until)
-                .filter_map(|sum| sum.nodes.get(&node).copied())
-                .collect();
+            let counts: Vec<u64> =
+                window(until).filter_map(|sum| sum.nodes.get(&node).copied()).collect();
             (!counts.is_empty()).then(|| counts.iter().sum::<u64>() as f64 / counts.len() as f64)
         };
         Self {
             until,
             seconds: seconds.collect(),
-            nodes: members
-                .into_iter()
-                .map(|(id, name)| (name, rate(id)))
-                .collect(),
+            nodes: members.into_iter().map(|(id, name)| (name, rate(id))).collect(),
         }
     }
 }

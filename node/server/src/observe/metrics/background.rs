@@ -142,8 +142,7 @@ impl BackgroundMetrics {
     }
 
     pub(super) fn set_repaired_records_gauge(&self, records: u64) {
-        self.repaired_records
-            .set(i64::try_from(records).unwrap_or(i64::MAX));
+        self.repaired_records.set(i64::try_from(records).unwrap_or(i64::MAX));
     }
 
     /// Updates the time that each background job has used since the node started.
@@ -175,10 +174,8 @@ impl BackgroundMetrics {
     }
 
     pub(super) fn set_feed_gauges(&self, bytes: usize, oldest_ms: Option<u64>, waiters: usize) {
-        self.feed_log_bytes
-            .set(i64::try_from(bytes).unwrap_or(i64::MAX));
-        self.feed_log_oldest
-            .set(i64::try_from(oldest_ms.unwrap_or(0) / 1_000).unwrap_or(i64::MAX));
+        self.feed_log_bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
+        self.feed_log_oldest.set(i64::try_from(oldest_ms.unwrap_or(0) / 1_000).unwrap_or(i64::MAX));
         self.waiters.set(i64::try_from(waiters).unwrap_or(i64::MAX));
     }
 

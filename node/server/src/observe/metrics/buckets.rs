@@ -169,15 +169,11 @@ mod tests {
         let mut registry = Registry::default();
         let mut labels = SeriesByBucket::new(BucketMetricFamilies::new(&mut registry));
         let read = |labels: &mut SeriesByBucket, bucket: &str| {
-            let request = Request::Get(GetRequest {
-                bucket: bucket.to_owned(),
-                ..GetRequest::default()
-            });
+            let request =
+                Request::Get(GetRequest { bucket: bucket.to_owned(), ..GetRequest::default() });
             let series = labels.series_for(&request, |name| name != "unknown");
             let response = Response::Got(GetReply::default());
-            series
-                .unwrap()
-                .count_request(Op::Get, &response, Duration::ZERO);
+            series.unwrap().count_request(Op::Get, &response, Duration::ZERO);
         };
         read(&mut labels, "unknown");
         for number in 0..LABELS_MAX + 5 {

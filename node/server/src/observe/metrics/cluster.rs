@@ -183,17 +183,12 @@ impl ClusterMetrics {
 
     pub(crate) fn update_gauges(&self, now: &ClusterGaugeSnapshot<'_>) {
         let ring = (now.config.epoch.get(), now.placements.to_vec());
-        let mut counted = self
-            .last_counted_ring
-            .lock()
-            .expect("a panic ends the process");
+        let mut counted = self.last_counted_ring.lock().expect("a panic ends the process");
         if *counted != ring {
             *counted = ring;
             let owned = count_partitions(now.config, now.me, now.placements);
             for (state, count) in ["stable", "incoming", "outgoing"].into_iter().zip(owned) {
-                self.owned_partitions
-                    .get_or_create(&[("state", state)])
-                    .set(count);
+                self.owned_partitions.get_or_create(&[("state", state)]).set(count);
             }
         }
         drop(counted);
@@ -202,8 +197,7 @@ impl ClusterMetrics {
         self.upgrade_ready.set(is_ready.into());
         let (rebuilding, left) = now.rebuilding;
         self.rebuilding.set(i64::from(rebuilding));
-        self.rebuild_transfers_left
-            .set(i64::try_from(left).unwrap_or(i64::MAX));
+        self.rebuild_transfers_left.set(i64::try_from(left).unwrap_or(i64::MAX));
         let (records, bytes) = now.quarantine;
         for (gauge, value) in self.quarantine.iter().zip([records, bytes]) {
             gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
@@ -222,15 +216,11 @@ impl ClusterMetrics {
         let CertificateExpiry { own, ca } = now.certificate_expiry;
         for (certificate, end) in [("node", own), ("ca", ca)] {
             let end = i64::try_from(end).unwrap_or(i64::MAX);
-            self.certificate_expiry
-                .get_or_create(&[("certificate", certificate)])
-                .set(end);
+            self.certificate_expiry.get_or_create(&[("certificate", certificate)]).set(end);
         }
         self.rtt.clear();
         for (peer, seconds) in &now.rtt {
-            self.rtt
-                .get_or_create(&[("peer", peer.clone())])
-                .set(*seconds);
+            self.rtt.get_or_create(&[("peer", peer.clone())]).set(*seconds);
         }
     }
 
@@ -243,10 +233,9 @@ impl ClusterMetrics {
         self.site_keys_behind.clear();
         for lag in now.site_lags {
             let seconds = lag.agreed_seconds_ago.unwrap_or(now.uptime.as_secs());
-            for (family, value) in [
-                (&self.site_lag, seconds),
-                (&self.site_keys_behind, lag.behind_keys),
-            ] {
+            for (family, value) in
+                [(&self.site_lag, seconds), (&self.site_keys_behind, lag.behind_keys)]
+            {
                 let series = family.get_or_create(&[("site", lag.site.clone())]);
                 series.set(i64::try_from(value).unwrap_or(i64::MAX));
             }
@@ -260,18 +249,13 @@ impl ClusterMetrics {
             let series = self.replica_pairs.get_or_create(&[("state", state)]);
             series.set(gauge(pairs as u64));
         };
-        count("agreed", |pair| {
-            pair.behind_keys == 0 && pair.last_error.is_empty()
-        });
+        count("agreed", |pair| pair.behind_keys == 0 && pair.last_error.is_empty());
         count("behind", |pair| pair.behind_keys != 0);
-        count("failed", |pair| {
-            pair.behind_keys == 0 && !pair.last_error.is_empty()
-        });
+        count("failed", |pair| pair.behind_keys == 0 && !pair.last_error.is_empty());
         let behind = now.replica_pairs.iter().map(|pair| pair.behind_keys).sum();
         self.behind_keys.set(gauge(behind));
         let agreed = |pair: &PeerSyncReport| {
-            pair.agreed_ms_ago
-                .map_or(0, |ago| now.wall_ms.saturating_sub(ago))
+            pair.agreed_ms_ago.map_or(0, |ago| now.wall_ms.saturating_sub(ago))
         };
         // Only the node that initiates the exchanges of a pair knows their results.
         let initiated = now.replica_pairs.iter().filter(|pair| pair.is_initiator);
@@ -290,22 +274,14 @@ fn count_partitions(config: &ClusterConfig, me: NodeId, placements: &[Placement]
         Phase::Switched => (&other, &reading),
         Phase::Stable | Phase::Moving => (&reading, &other),
     };
-    let finer = if before.partitions().count() < after.partitions().count() {
-        after
-    } else {
-        before
-    };
+    let finer =
+        if before.partitions().count() < after.partitions().count() { after } else { before };
     let mut counts = [0; 3];
     for partition in 0..finer.partitions().count() {
-        let first = *finer
-            .partitions()
-            .token_range(quorate_ring::Partition(partition))
-            .start();
+        let first = *finer.partitions().token_range(quorate_ring::Partition(partition)).start();
         let owns = |ring: &Ring| {
             let token = quorate_ring::Token::new(first);
-            placements
-                .iter()
-                .any(|placement| ring.owners(token, *placement).contains(&me))
+            placements.iter().any(|placement| ring.owners(token, *placement).contains(&me))
         };
         match (owns(before), owns(after)) {
             (true, true) => counts[0] += 1,
@@ -325,9 +301,7 @@ mod tests {
     use super::*;
 
     fn ring(names: &[&str], partitions: u32) -> Ring {
-        let members = names
-            .iter()
-            .map(|name| Member::new(name, "127.0.0.1:1", "z", 1).unwrap());
+        let members = names.iter().map(|name| Member::new(name, "127.0.0.1:1", "z", 1).unwrap());
         let partitions = PartitionCount::new(partitions).unwrap();
         Ring::initial(members.collect(), partitions, 1, 1).unwrap()
     }
@@ -338,20 +312,11 @@ mod tests {
         let new = NodeId::from_name("n2");
         let uuid = |_| NodeUuid::new(1);
         let stable = ClusterConfig::initial(ring(&["n1"], 64));
-        assert_eq!(
-            count_partitions(&stable, old, &[Placement::new(1)]),
-            [64, 0, 0]
-        );
+        assert_eq!(count_partitions(&stable, old, &[Placement::new(1)]), [64, 0, 0]);
         let moving = stable.begin_ring_change(ring(&["n2"], 128), Vec::new(), String::new(), uuid);
         for config in [&moving, &moving.switch_reads_to_new_ring(uuid)] {
-            assert_eq!(
-                count_partitions(config, old, &[Placement::new(1)]),
-                [0, 0, 128]
-            );
-            assert_eq!(
-                count_partitions(config, new, &[Placement::new(1)]),
-                [0, 128, 0]
-            );
+            assert_eq!(count_partitions(config, old, &[Placement::new(1)]), [0, 0, 128]);
+            assert_eq!(count_partitions(config, new, &[Placement::new(1)]), [0, 128, 0]);
         }
     }
 

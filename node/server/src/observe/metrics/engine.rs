@@ -51,17 +51,12 @@ impl EngineMetrics {
     }
 
     pub(crate) fn update(&self, now: &Statistics) {
-        self.tables
-            .set(now.tables_by_level.iter().sum::<usize>() as u64);
+        self.tables.set(now.tables_by_level.iter().sum::<usize>() as u64);
         self.memory.set(now.memory_bytes);
         self.pending_compaction.set(now.pending_compaction_bytes);
         // The store reports running totals, so overwrite the counters instead of adding.
-        self.stalls
-            .inner()
-            .store(now.write_stalls, Ordering::Relaxed);
+        self.stalls.inner().store(now.write_stalls, Ordering::Relaxed);
         let seconds = now.write_stall_time.as_secs_f64();
-        self.stall_time
-            .inner()
-            .store(seconds.to_bits(), Ordering::Relaxed);
+        self.stall_time.inner().store(seconds.to_bits(), Ordering::Relaxed);
     }
 }

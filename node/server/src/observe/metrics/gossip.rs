@@ -33,15 +33,8 @@ impl GossipMetrics {
                 all.get_or_create(&GossipLabels { kind, direction }).clone()
             })
         };
-        let gossip = Self {
-            sent: series("out"),
-            received: series("in"),
-        };
-        registry.register(
-            "gossip_messages",
-            "Gossip messages, by kind and direction",
-            all,
-        );
+        let gossip = Self { sent: series("out"), received: series("in") };
+        registry.register("gossip_messages", "Gossip messages, by kind and direction", all);
         gossip
     }
 

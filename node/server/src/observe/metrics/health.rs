@@ -19,13 +19,7 @@ type Labels<const N: usize> = [(&'static str, String); N];
 /// The encoder does not escape label values.
 fn escaped_labels<const N: usize>(labels: [(&'static str, &str); N]) -> Labels<N> {
     labels.map(|(name, value)| {
-        (
-            name,
-            value
-                .replace('\\', r"\\")
-                .replace('"', "\\\"")
-                .replace('\n', r"\n"),
-        )
+        (name, value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n"))
     })
 }
 
@@ -58,12 +52,7 @@ pub(crate) fn health_metrics_text(
         conditions,
     );
     let unavailable = Family::<Labels<3>, Gauge<f64, AtomicU64>>::default();
-    for failure in health
-        .unavailable
-        .iter()
-        .flatten()
-        .take(UNAVAILABLE_BUCKET_SERIES_MAX)
-    {
+    for failure in health.unavailable.iter().flatten().take(UNAVAILABLE_BUCKET_SERIES_MAX) {
         let labels = escaped_labels([
             ("bucket", &failure.bucket),
             ("operation", failure.operation),

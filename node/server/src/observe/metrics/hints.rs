@@ -33,10 +33,7 @@ impl HintMetrics {
             gauges
         };
         let pending = gauges("hints_pending", "Stored hints, by target node");
-        let bytes = gauges(
-            "hints_pending_bytes",
-            "Size of stored hints, by target node",
-        );
+        let bytes = gauges("hints_pending_bytes", "Size of stored hints, by target node");
         let oldest_age = Family::<OwnerLabel, Gauge>::default();
         registry.register_with_unit(
             "hint_oldest_age",
@@ -89,7 +86,6 @@ impl HintMetrics {
             let seconds = value(totals.oldest_ms / 1_000);
             self.oldest_age.get_or_create(&target).set(seconds);
         }
-        self.bytes_max
-            .set(i64::try_from(bytes_max).unwrap_or(i64::MAX));
+        self.bytes_max.set(i64::try_from(bytes_max).unwrap_or(i64::MAX));
     }
 }

@@ -108,11 +108,7 @@ impl LoadHistory {
 
     /// Counts an error that was returned to a client.
     pub(crate) fn count_error(&self, code: ErrorCode) {
-        let errors = if code.is_failure() {
-            &self.failed
-        } else {
-            &self.rejected
-        };
+        let errors = if code.is_failure() { &self.failed } else { &self.rejected };
         errors.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -301,18 +297,9 @@ mod tests {
         for report in busy.add_load_subscriber(102, to) {
             watcher.record_report(102, from, &report);
         }
-        assert!(
-            watcher
-                .snapshot_and_subscribe(102)
-                .values()
-                .map(|sum| sum.reads)
-                .eq([1, 1])
-        );
+        assert!(watcher.snapshot_and_subscribe(102).values().map(|sum| sum.reads).eq([1, 1]));
         assert_eq!(busy.add_load_subscriber(103, to), []);
-        assert_eq!(
-            busy.save_report_and_list_subscribers(&busy.take_report(103)),
-            [to]
-        );
+        assert_eq!(busy.save_report_and_list_subscribers(&busy.take_report(103)), [to]);
         assert_eq!(
             busy.save_report_and_list_subscribers(&busy.take_report(104 + SUBSCRIPTION_SECONDS)),
             []

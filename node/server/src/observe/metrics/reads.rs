@@ -39,10 +39,9 @@ impl ReadMetrics {
     }
 
     pub(super) fn update_hedge_counters(&self, hedging: &HedgeBudget) {
-        for (counter, now) in [
-            (&self.hedged, hedging.hedged_count()),
-            (&self.hedges_denied, hedging.denied_count()),
-        ] {
+        for (counter, now) in
+            [(&self.hedged, hedging.hedged_count()), (&self.hedges_denied, hedging.denied_count())]
+        {
             counter.inc_by(now.saturating_sub(counter.get()));
         }
     }

@@ -23,10 +23,7 @@ pub(super) fn encode_registry(registry: &Registry, unknown: &[&str]) -> String {
                 "info" => ("_info", "gauge"),
                 _ => ("", kind),
             };
-            let _ = writeln!(
-                out,
-                "# HELP {name}{suffix} {help}\n# TYPE {name}{suffix} {kind}"
-            );
+            let _ = writeln!(out, "# HELP {name}{suffix} {help}\n# TYPE {name}{suffix} {kind}");
         } else if let Some((name, _)) = line.split_once(['{', ' '])
             && name != "#"
             && !unknown.contains(&name)

@@ -82,10 +82,7 @@ impl Tracer {
             .build();
         let mut processor = BatchSpanProcessor::builder(exporter).build();
         processor.set_resource(&resource);
-        Some(Self {
-            processor,
-            scope: InstrumentationScope::builder("quorate").build(),
-        })
+        Some(Self { processor, scope: InstrumentationScope::builder("quorate").build() })
     }
 
     /// Queues the spans of a traced request. `names` has the name of the node of each call. Never waits.
@@ -97,13 +94,7 @@ impl Tracer {
         let time = |instant: Instant| started + instant.since(Instant::START);
         let context = |span_id: u64| {
             let trace_id = trace.parent.trace_id.into();
-            SpanContext::new(
-                trace_id,
-                span_id.into(),
-                TraceFlags::SAMPLED,
-                false,
-                TraceState::NONE,
-            )
+            SpanContext::new(trace_id, span_id.into(), TraceFlags::SAMPLED, false, TraceState::NONE)
         };
         let mut attributes = vec![
             KeyValue::new("db.system.name", "quorate"),
@@ -111,11 +102,7 @@ impl Tracer {
             KeyValue::new("db.collection.name", timeline.bucket()),
             KeyValue::new("user.name", timeline.user()),
         ];
-        attributes.extend(
-            timeline
-                .error()
-                .map(|code| KeyValue::new("error.type", code)),
-        );
+        attributes.extend(timeline.error().map(|code| KeyValue::new("error.type", code)));
         let failure = timeline.error().filter(|_| timeline.has_failed());
         let request = SpanData {
             span_context: context(trace.span_id),
@@ -189,10 +176,7 @@ impl CollectorClient {
             .timeout_global(Some(EXPORT_TIMEOUT))
             .http_status_as_error(false)
             .proxy(None);
-        Self {
-            agent: config.build().into(),
-            is_failing: AtomicBool::new(false),
-        }
+        Self { agent: config.build().into(), is_failing: AtomicBool::new(false) }
     }
 
     fn post(&self, request: Request<Bytes>) -> Result<Response<Bytes>, ureq::Error> {
@@ -236,15 +220,9 @@ mod tests {
     fn traceparent_is_used_only_if_valid_and_sampled() {
         let trace = format!("{:032x}", 10);
         let span = format!("{:016x}", 11);
-        let expected = TraceParent {
-            trace_id: 10,
-            span_id: 11,
-        };
+        let expected = TraceParent { trace_id: 10, span_id: 11 };
         assert_eq!(parent(&format!("00-{trace}-{span}-01")), Some(expected));
-        assert_eq!(
-            parent(&format!("01-{trace}-{span}-03-later")),
-            Some(expected)
-        );
+        assert_eq!(parent(&format!("01-{trace}-{span}-03-later")), Some(expected));
         for broken in [
             String::new(),
             "00-a-b-01".to_owned(),

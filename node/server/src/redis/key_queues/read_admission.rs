@@ -25,9 +25,7 @@ impl ReplySender {
     }
 
     fn is_behind_other_replies(&self) -> bool {
-        self.caller
-            .pipeline
-            .has_unwritten_replies_before(self.position)
+        self.caller.pipeline.has_unwritten_replies_before(self.position)
     }
 
     /// Waits until the connection writes a reply, but at most for [`MEMORY_RETRY_BACKOFF`].
@@ -47,9 +45,8 @@ impl KeyQueues {
         is_shared: bool,
         request: &Request,
     ) -> Result<Response, ErrorBody> {
-        let deadline = first
-            .memory_deadline
-            .unwrap_or_else(|| Instant::now() + MULTI_KEY_MEMORY_WAIT);
+        let deadline =
+            first.memory_deadline.unwrap_or_else(|| Instant::now() + MULTI_KEY_MEMORY_WAIT);
         let may_wait = || {
             Instant::now() < deadline
                 && !first.sender.is_closed()
@@ -133,25 +130,16 @@ impl KeyQueues {
             permit = permission => permit,
             response = ordinary_read => return response,
         };
-        let pending = self
-            .host
-            .submit_request(request.clone(), &caller.principal());
+        let pending = self.host.submit_request(request.clone(), &caller.principal());
         let mut response = node_response_to_result(pending.await.ok())?;
         if let Response::Got(reply) = &mut response {
             let buffers = &self.host.buffers;
-            for value in reply
-                .siblings
-                .iter_mut()
-                .filter_map(|sibling| sibling.value.as_mut())
-            {
+            for value in reply.siblings.iter_mut().filter_map(|sibling| sibling.value.as_mut()) {
                 *value = buffers.charge_bytes_to_response_pool(&caller.user, std::mem::take(value));
             }
         }
         if !first.may_overdraw() {
-            return Err(count_and_build_overload_error(
-                Limit::AnswerBytes,
-                &self.host.metrics,
-            ));
+            return Err(count_and_build_overload_error(Limit::AnswerBytes, &self.host.metrics));
         }
         Ok(response)
     }

@@ -13,10 +13,7 @@ use crate::{memory::budget::MemoryBudget, redis::peer_broadcast::PubSubMessage};
 const MIB: usize = 1 << 20;
 
 fn channels() -> Arc<SubscriptionRegistry> {
-    Arc::new(SubscriptionRegistry::new(
-        MemoryBudget::new(None, None).unwrap(),
-        |_| {},
-    ))
+    Arc::new(SubscriptionRegistry::new(MemoryBudget::new(None, None).unwrap(), |_| {}))
 }
 
 fn split_args(text: &str) -> Vec<Bytes> {
@@ -43,11 +40,7 @@ fn run(subscriber: &mut Subscriber, command: &str) -> Vec<String> {
         panic!("{command} changes no subscription");
     };
     let replies = subscriber.change_subscriptions(spec.name, change, &argv[1..]);
-    replies
-        .unwrap_or_else(|error| vec![error])
-        .iter()
-        .map(format_reply)
-        .collect()
+    replies.unwrap_or_else(|error| vec![error]).iter().map(format_reply).collect()
 }
 
 fn subscribed(channels: &Arc<SubscriptionRegistry>, command: &str) -> Subscriber {
@@ -57,11 +50,7 @@ fn subscribed(channels: &Arc<SubscriptionRegistry>, command: &str) -> Subscriber
 }
 
 fn message(channel: &str, payload: impl Into<Bytes>) -> PubSubMessage {
-    PubSubMessage {
-        is_sharded: false,
-        channel: channel.to_owned().into(),
-        payload: payload.into(),
-    }
+    PubSubMessage { is_sharded: false, channel: channel.to_owned().into(), payload: payload.into() }
 }
 
 #[tokio::test]
@@ -75,9 +64,7 @@ async fn message_reaches_each_active_subscription_once() {
     assert_eq!(run(&mut one, "ssubscribe a"), ["ssubscribe a 1"]);
     assert!(
         one.subscribed_mode_error(lookup(b"get").unwrap()).is_some()
-            && one
-                .subscribed_mode_error(lookup(b"ping").unwrap())
-                .is_none()
+            && one.subscribed_mode_error(lookup(b"ping").unwrap()).is_none()
     );
     let other = subscribed(&channels, "subscribe a");
     for (query, expected) in [
@@ -95,18 +82,10 @@ async fn message_reaches_each_active_subscription_once() {
     drop(other);
 
     assert_eq!(channels.deliver_locally("app", message("a", "1")).await, 2);
-    let sharded = PubSubMessage {
-        is_sharded: true,
-        ..message("a", "2")
-    };
+    let sharded = PubSubMessage { is_sharded: true, ..message("a", "2") };
     assert_eq!(channels.deliver_locally("app", sharded).await, 1);
     assert_eq!(format_reply(&one.next_message().await), "message a 1");
-    let last = [
-        "pmessage [ac]* a 1",
-        "smessage a 2",
-        "unsubscribe a 2",
-        "unsubscribe b 1",
-    ];
+    let last = ["pmessage [ac]* a 1", "smessage a 2", "unsubscribe a 2", "unsubscribe b 1"];
     assert_eq!(run(&mut one, "unsubscribe"), last);
     assert_eq!(channels.deliver_locally("app", message("b", "3")).await, 0);
     one.unsubscribe_all_silently();
@@ -147,11 +126,7 @@ async fn unwritten_replies_count_towards_subscriber_backlog() {
     let channels = channels();
     let [mut reader, mut stuck] = [(); 2].map(|()| subscribed(&channels, "subscribe a"));
     let mut unwritten = Vec::new();
-    while channels
-        .deliver_locally("app", message("a", vec![0; MIB]))
-        .await
-        == 2
-    {
+    while channels.deliver_locally("app", message("a", vec![0; MIB])).await == 2 {
         reader.next_message().await;
         unwritten.push(stuck.next_message().await);
         assert!(unwritten.len() <= 8);
@@ -166,24 +141,15 @@ async fn unwritten_replies_count_towards_subscriber_backlog() {
 async fn full_backlog_disconnects_subscribers_with_oldest_messages() {
     let channels = channels();
     // One message for many subscribers counts once.
-    let readers: Vec<_> = (0..100)
-        .map(|_| subscribed(&channels, "subscribe all"))
-        .collect();
+    let readers: Vec<_> = (0..100).map(|_| subscribed(&channels, "subscribe all")).collect();
     let mut stuck = Vec::new();
     for number in 0..60 {
         stuck.push(subscribed(&channels, &format!("subscribe {number}")));
-        channels
-            .deliver_locally("app", message(&number.to_string(), vec![0; MIB / 4]))
-            .await;
+        channels.deliver_locally("app", message(&number.to_string(), vec![0; MIB / 4])).await;
     }
     let is_open = |subscriber: &Subscriber| !subscriber.backlog_overflow_signal().is_cancelled();
     assert!(stuck.iter().all(is_open));
-    assert_eq!(
-        channels
-            .deliver_locally("app", message("all", vec![0; MIB]))
-            .await,
-        100
-    );
+    assert_eq!(channels.deliver_locally("app", message("all", vec![0; MIB])).await, 100);
     assert!(readers.iter().all(is_open) && !stuck[..30].iter().any(is_open));
 }
 
@@ -199,9 +165,7 @@ fn expensive_patterns_are_matched_on_blocking_thread() {
         runtime.spawn_blocking(move || blocker.recv());
         assert_eq!(channels.deliver_locally("app", message("a", "")).await, 1);
         let mut costly = pin!(channels.deliver_locally("app", message(&"a".repeat(1_000), "")));
-        let polled = costly
-            .as_mut()
-            .poll(&mut Context::from_waker(Waker::noop()));
+        let polled = costly.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         assert_eq!(polled, Poll::Pending);
         drop(release);
         assert_eq!(costly.await, 1);

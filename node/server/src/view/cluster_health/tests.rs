@@ -14,11 +14,7 @@ fn assess(members: u8, up: u8) -> ClusterHealth {
 fn assess_with(members: u8, up: u8, change: impl FnOnce(&mut ClusterStatus)) -> ClusterHealth {
     let row = |at: u8| NodeStatus {
         name: format!("n{at}"),
-        state: if at <= up {
-            NodeState::Up
-        } else {
-            NodeState::Down
-        },
+        state: if at <= up { NodeState::Up } else { NodeState::Down },
         version: (at <= up).then(String::new),
         ..NodeStatus::default()
     };
@@ -40,10 +36,7 @@ fn assess_with(members: u8, up: u8, change: impl FnOnce(&mut ClusterStatus)) -> 
         sorted,
         ..BucketInfo::default()
     };
-    let buckets = [
-        bucket("carts", Mode::Siblings, true),
-        bucket("locks", Mode::Strong, false),
-    ];
+    let buckets = [bucket("carts", Mode::Siblings, true), bucket("locks", Mode::Strong, false)];
     change(&mut status);
     ClusterHealth::assess(&status, Some((&ring, buckets.as_slice())), None)
 }
@@ -67,18 +60,14 @@ fn removal_is_advised_only_with_a_majority() {
             ..NodeStatus::default()
         });
     }));
-    assert!(
-        split.contains("network partition") && !split.contains("remove"),
-        "{split}"
-    );
+    assert!(split.contains("network partition") && !split.contains("remove"), "{split}");
 }
 
 #[test]
 fn fallbacks_help_neither_queries_nor_listings_nor_strong_keys() {
     let failing = |members, up| -> Vec<String> {
         let all = assess(members, up).unavailable.unwrap().into_iter();
-        all.map(|failure| format!("{} {}", failure.bucket, failure.operation))
-            .collect()
+        all.map(|failure| format!("{} {}", failure.bucket, failure.operation)).collect()
     };
     assert!(failing(4, 3).is_empty());
     assert_eq!(

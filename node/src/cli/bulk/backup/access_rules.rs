@@ -59,13 +59,7 @@ pub(super) async fn fetch_access_rules(
 
 pub(super) fn revoked_subjects(rules: &AccessRules) -> impl Iterator<Item = Subject> {
     let users = rules.revoked_users.iter().cloned().map(Subject::User);
-    users.chain(
-        rules
-            .revoked_credentials
-            .iter()
-            .copied()
-            .map(Subject::Credential),
-    )
+    users.chain(rules.revoked_credentials.iter().copied().map(Subject::Credential))
 }
 
 /// True if a grant names the bucket or has a wildcard.
@@ -87,14 +81,10 @@ impl AccessRestorePlan {
         };
         for subject in revoked_subjects(saved).filter(is_missing) {
             if scope == RulesToRestore::Nothing {
-                plan.warnings.push(format!(
-                    "{subject} is revoked in the backup, but not in this cluster"
-                ));
+                plan.warnings
+                    .push(format!("{subject} is revoked in the backup, but not in this cluster"));
             } else {
-                plan.changes.push(AccessChange::Revoke {
-                    subject,
-                    even_own: false,
-                });
+                plan.changes.push(AccessChange::Revoke { subject, even_own: false });
             }
         }
         let grants = saved.grants.iter().filter(|(user, grant)| {
@@ -102,10 +92,7 @@ impl AccessRestorePlan {
         });
         for (user, grant) in grants {
             if scope == RulesToRestore::Everything {
-                plan.changes.push(AccessChange::Grant {
-                    user: user.clone(),
-                    grant: grant.clone(),
-                });
+                plan.changes.push(AccessChange::Grant { user: user.clone(), grant: grant.clone() });
             } else {
                 plan.warnings.push(format!(
                     "the grant of {user} differs from the backup; use --grants to restore it"

@@ -40,18 +40,9 @@ pub(super) async fn next_backup_target_and_base(
     series.warn_of_unusable_manifests();
     check_same_cluster(client, &series).await?;
     check_no_bucket_omitted(client, &series, buckets).await?;
-    let corrupt = series
-        .corrupt
-        .iter()
-        .filter_map(|(name, _)| parse_time_from_backup_name(name));
-    let used = series
-        .backups
-        .iter()
-        .map(BackupInSeries::sort_timestamp_ms)
-        .chain(corrupt);
-    let target = path.join(backup_name_for_time(
-        used.map(|ms| ms + 1).fold(now_ms(), u64::max),
-    ));
+    let corrupt = series.corrupt.iter().filter_map(|(name, _)| parse_time_from_backup_name(name));
+    let used = series.backups.iter().map(BackupInSeries::sort_timestamp_ms).chain(corrupt);
+    let target = path.join(backup_name_for_time(used.map(|ms| ms + 1).fold(now_ms(), u64::max)));
     let Some(newest) = series.backups.last() else {
         return Ok((target, None));
     };
@@ -60,24 +51,16 @@ pub(super) async fn next_backup_target_and_base(
     let resumes = newest.state == BackupState::Unfinished;
     let selected = &newest.manifest.selected_buckets;
     let same_buckets = if !buckets.is_empty() {
-        buckets
-            .iter()
-            .chain(selected)
-            .all(|name| buckets.contains(name) && selected.contains(name))
+        buckets.iter().chain(selected).all(|name| buckets.contains(name) && selected.contains(name))
     } else if newest.has_generated_name() {
         true
     } else {
         // A manual backup of some buckets must not take the place of this one.
         let existing = client.admin().buckets().await?;
-        existing
-            .iter()
-            .all(|bucket| selected.contains(&bucket.name))
+        existing.iter().all(|bucket| selected.contains(&bucket.name))
     };
     let reason = if full.since.is_some()
-        || !chain
-            .iter()
-            .skip(resumes.into())
-            .all(|backup| backup.is_complete())
+        || !chain.iter().skip(resumes.into()).all(|backup| backup.is_complete())
     {
         "a file or a base of the newest backup is missing".to_owned()
     } else if newest.manifest.recipients != root.keys.recipients() || !same_buckets {
@@ -154,10 +137,7 @@ async fn check_same_cluster(client: &Client, series: &BackupSeries) -> Result<()
     // Until its first configuration change, a cluster has only the default bucket, and no instance id.
     if let Some(newest) = series.backups.iter().rfind(|backup| backup.is_complete())
         && newest.manifest.cluster_instance_id().is_none()
-        && newest
-            .manifest
-            .bucket(DEFAULT_BUCKET)
-            .is_some_and(|part| part.keys > 0)
+        && newest.manifest.bucket(DEFAULT_BUCKET).is_some_and(|part| part.keys > 0)
         && !bucket_has_keys(client, DEFAULT_BUCKET).await?
     {
         return reject(

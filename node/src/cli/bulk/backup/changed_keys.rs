@@ -41,9 +41,8 @@ pub(super) async fn keys_changed_since_backup(
     }
     let manifest = chain.newest_manifest();
     let name = &bucket.name;
-    let earlier = manifest
-        .bucket(name)
-        .filter(|part| part.unreadable.is_empty() && bucket.feed_ms > 0)?;
+    let earlier =
+        manifest.bucket(name).filter(|part| part.unreadable.is_empty() && bucket.feed_ms > 0)?;
     let cursor = Cursor::from_text(earlier.feed_cursor.as_ref()?).ok()?;
     let mut feed = client.feed(name).cursor(Some(&cursor)).wait(Duration::ZERO);
     let mut changed = BTreeSet::new();
@@ -59,10 +58,8 @@ pub(super) async fn keys_changed_since_backup(
         }
         stalled = if page.stalled { stalled + 1 } else { 0 };
         let copy = |bytes: &Bytes| Bytes::copy_from_slice(bytes);
-        let names = page
-            .changes
-            .iter()
-            .map(|change| Name::new(copy(&change.key), copy(&change.sort)));
+        let names =
+            page.changes.iter().map(|change| Name::new(copy(&change.key), copy(&change.sort)));
         changed.extend(names.map(|key| manifest.key_sort_position(name, key)));
         if page.current {
             return Some((changed, Cursor::from_bytes(page.cursor)));
@@ -100,26 +97,13 @@ pub(super) fn merge_with_base_backup_keys<'a>(
             Some((position, Some(0)))
         })
     });
-    listed.map(
-        move |(((token, _), Name { key, sort }), digest): (((Token, _), _), _)| {
-            let stored = if bucket.sorted {
-                record_name::encode_key_and_sort(&key, &sort)
-            } else {
-                key.clone()
-            };
-            let cursor = encode_listing_cursor(
-                chain.newest_manifest().seed,
-                &RecordKey::new(token.get(), id, stored),
-            );
-            (
-                KeyItem {
-                    key,
-                    sort,
-                    digest,
-                    values: None,
-                },
-                cursor,
-            )
-        },
-    )
+    listed.map(move |(((token, _), Name { key, sort }), digest): (((Token, _), _), _)| {
+        let stored =
+            if bucket.sorted { record_name::encode_key_and_sort(&key, &sort) } else { key.clone() };
+        let cursor = encode_listing_cursor(
+            chain.newest_manifest().seed,
+            &RecordKey::new(token.get(), id, stored),
+        );
+        (KeyItem { key, sort, digest, values: None }, cursor)
+    })
 }

@@ -117,11 +117,7 @@ impl BackupFolder {
     /// Opens a backup for writing, and locks it. The backup is encrypted exactly if the keys have recipients.
     pub(super) fn create(self) -> Result<(Self, BackupLock), Failure> {
         let (suffix, other, kind) = if self.keys.has_encryption_keys() {
-            (
-                ENCRYPTED_SUFFIX,
-                "",
-                "is not encrypted; choose a new directory",
-            )
+            (ENCRYPTED_SUFFIX, "", "is not encrypted; choose a new directory")
         } else {
             (
                 "",
@@ -130,10 +126,7 @@ impl BackupFolder {
                  directory",
             )
         };
-        let folder = Self {
-            suffix: other,
-            ..self
-        };
+        let folder = Self { suffix: other, ..self };
         let lock = folder.lock()?;
         if folder.has_manifest()? {
             return Err(Failure::usage(format!(
@@ -154,11 +147,9 @@ impl BackupFolder {
         // A mistyped URL such as `s3:/bucket`, or a target of restic, must not become a local directory.
         let text = target.to_string_lossy().to_lowercase();
         let is_url = text.contains("://")
-            || [
-                "s3:", "gs:", "az:", "azure:", "b2:", "rclone:", "sftp:", "swift:",
-            ]
-            .iter()
-            .any(|scheme| text.starts_with(scheme));
+            || ["s3:", "gs:", "az:", "azure:", "b2:", "rclone:", "sftp:", "swift:"]
+                .iter()
+                .any(|scheme| text.starts_with(scheme));
         let files = if is_url {
             open_object_store(target.to_str().unwrap_or_default(), timeout)
                 .map_err(|error| Failure::usage(format!("{name}: {error}")))?
@@ -166,14 +157,7 @@ impl BackupFolder {
             StorageBackend::Directory(target.to_owned())
         };
         let target = target.to_owned();
-        Ok(Self {
-            target,
-            name,
-            files,
-            keys,
-            timeout,
-            suffix: "",
-        })
+        Ok(Self { target, name, files, keys, timeout, suffix: "" })
     }
 
     /// Opens another backup with the same keys and timeout.
@@ -193,13 +177,7 @@ impl BackupFolder {
 
     fn with_location(&self, target: PathBuf, files: StorageBackend) -> Self {
         let name = format_key(target.as_os_str().as_encoded_bytes());
-        Self {
-            target,
-            name,
-            files,
-            keys: self.keys.clone(),
-            ..*self
-        }
+        Self { target, name, files, keys: self.keys.clone(), ..*self }
     }
 
     /// Returns the names in this folder. Those of subfolders, but not of links to them, end in a slash.
@@ -249,10 +227,7 @@ impl BackupFolder {
     }
 
     fn name_with_encryption_suffix(&self, file: &str) -> String {
-        assert!(
-            !file.contains('/'),
-            "a manifest with such a name is rejected"
-        );
+        assert!(!file.contains('/'), "a manifest with such a name is rejected");
         format!("{file}{}", self.suffix)
     }
 
@@ -287,10 +262,7 @@ impl BackupFolder {
 
     /// Creates the directory if necessary, but not its parent, whose absence may mean an unmounted volume.
     pub(super) fn create_directory(&self) -> Result<(), Failure> {
-        match self
-            .local_directory()
-            .map(|path| DirBuilder::new().mode(0o700).create(path))
-        {
+        match self.local_directory().map(|path| DirBuilder::new().mode(0o700).create(path)) {
             Some(Err(error)) if error.kind() == io::ErrorKind::NotFound => {
                 Err(Failure::usage(format!(
                     "the parent directory of {} does not exist; create it, or mount its volume",
@@ -323,10 +295,9 @@ impl BackupFolder {
                 remove_temp_files(path).map_err(|error| self.io_failure("", &error))?;
                 Ok(BackupLock(Some(lock)))
             }
-            Err(TryLockError::WouldBlock) => Err(Failure::usage(format!(
-                "another backup is being written to {}",
-                self.name
-            ))),
+            Err(TryLockError::WouldBlock) => {
+                Err(Failure::usage(format!("another backup is being written to {}", self.name)))
+            }
             Err(TryLockError::Error(error)) => Err(self.io_failure("lock", &error)),
         }
     }
@@ -384,10 +355,7 @@ impl BackupFolder {
         };
         match read {
             Ok(Some(bytes)) if self.is_encrypted() => {
-                match self
-                    .keys
-                    .decrypt(&self.display_path_of_stored_name(file), &bytes)
-                {
+                match self.keys.decrypt(&self.display_path_of_stored_name(file), &bytes) {
                     // The key is missing or wrong. A key that decrypts the manifest fits all other files.
                     Err(failure) if is_manifest && failure.code == ErrorCode::InvalidArgument => {
                         Err(failure.into())
@@ -406,9 +374,8 @@ impl BackupFolder {
     /// Writes a file atomically and durably. Returns the number of bytes stored.
     pub(super) fn write(&self, file: &str, bytes: &[u8]) -> Result<u64, Failure> {
         let file = &self.name_with_encryption_suffix(file);
-        let encrypted = (self.suffix == ENCRYPTED_SUFFIX)
-            .then(|| self.keys.encrypt(bytes))
-            .transpose()?;
+        let encrypted =
+            (self.suffix == ENCRYPTED_SUFFIX).then(|| self.keys.encrypt(bytes)).transpose()?;
         let bytes = encrypted.as_deref().unwrap_or(bytes);
         let written = match &self.files {
             // Only the owner may read the file, because a backup contains all the data.
@@ -479,9 +446,7 @@ impl BackupFolder {
         let here = self.canonical_path()?;
         let there = base.canonical_path()?;
         let (parent, last) = there.rsplit_once('/').unwrap_or_default();
-        let beside = here
-            .rsplit_once('/')
-            .is_some_and(|(other, _)| other == parent);
+        let beside = here.rsplit_once('/').is_some_and(|(other, _)| other == parent);
         Ok(if beside { last.to_owned() } else { there })
     }
 
@@ -496,9 +461,9 @@ impl BackupFolder {
                 (!path.is_symlink()).then(|| StorageBackend::Directory(path.clone()))
             }
             #[cfg(feature = "object-store")]
-            StorageBackend::Objects(objects) => objects
-                .parent()
-                .map(|parent| StorageBackend::Objects(parent.subfolder(name))),
+            StorageBackend::Objects(objects) => {
+                objects.parent().map(|parent| StorageBackend::Objects(parent.subfolder(name)))
+            }
         };
         let escapes = name.contains('/') || matches!(name, "" | "." | "..");
         let Some(files) = files.filter(|_| !escapes) else {
@@ -511,11 +476,7 @@ impl BackupFolder {
 
     fn canonical_path(&self) -> Result<String, Failure> {
         let Some(path) = self.local_directory() else {
-            return Ok(self
-                .target
-                .to_string_lossy()
-                .trim_end_matches('/')
-                .to_owned());
+            return Ok(self.target.to_string_lossy().trim_end_matches('/').to_owned());
         };
         let whole = path.canonicalize().map_err(|e| self.io_failure("", &e))?;
         Ok(whole.display().to_string())
@@ -570,11 +531,7 @@ fn list_directory(path: &Path) -> io::Result<FolderListing> {
 fn remove_temp_files(dir: &Path) -> io::Result<()> {
     for file in fs::read_dir(dir)? {
         let file = file?;
-        if file
-            .file_name()
-            .to_string_lossy()
-            .starts_with(TEMP_FILE_PREFIX)
-        {
+        if file.file_name().to_string_lossy().starts_with(TEMP_FILE_PREFIX) {
             fs::remove_file(file.path())?;
         }
     }
@@ -610,9 +567,6 @@ mod tests {
         assert!(!draft.exists());
         folder.write("file", b"whole").unwrap();
         let about = fs::metadata(dir.path().join("file")).unwrap();
-        assert_eq!(
-            (about.len(), about.permissions().mode() & 0o777),
-            (5, 0o600)
-        );
+        assert_eq!((about.len(), about.permissions().mode() & 0o777), (5, 0o600));
     }
 }

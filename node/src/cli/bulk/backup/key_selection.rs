@@ -52,8 +52,6 @@ impl RestoreKeyFilter {
     /// Returns the keys, or the prefix, that matched nothing.
     pub(super) fn unmatched_keys(self) -> Vec<Name> {
         let missing = self.matched.into_iter().filter(|(_, found)| !found);
-        missing
-            .map(|(key, _)| Name::new(key, Bytes::new()))
-            .collect()
+        missing.map(|(key, _)| Name::new(key, Bytes::new())).collect()
     }
 }

@@ -128,10 +128,7 @@ impl RecordAndIndexFiles {
 
 impl ResumePoint {
     pub(super) fn new(cursor: &[u8], key: &Name) -> Self {
-        Self {
-            cursor: encode_base64(cursor),
-            key: encode_key_and_sort(key),
-        }
+        Self { cursor: encode_base64(cursor), key: encode_key_and_sort(key) }
     }
 
     pub(super) fn cursor(&self) -> Bytes {
@@ -150,10 +147,7 @@ pub fn files_of_backup(manifest: &[u8]) -> Option<Vec<String>> {
 
 /// Returns the id of this instance of the bucket's cluster. `None` before the first configuration change.
 pub(super) fn cluster_instance_id(bucket: &BucketInfo) -> Option<u64> {
-    bucket
-        .version_bound
-        .map(|bound| bound.incarnation)
-        .filter(|id| *id != 0)
+    bucket.version_bound.map(|bound| bound.incarnation).filter(|id| *id != 0)
 }
 
 /// Encodes a name as `KEY` or `KEY:SORT_KEY`, with both parts in base64.
@@ -205,10 +199,7 @@ impl Manifest {
             None if Self::read_unfinished(folder)?.is_some() => Err(Failure::usage(format!(
                 "the backup in {at} is not finished; run `quorate backup {at}` again to finish it"
             ))),
-            None => Err(Failure::new(
-                ErrorCode::NotFound,
-                format!("there is no backup in {at}"),
-            )),
+            None => Err(Failure::new(ErrorCode::NotFound, format!("there is no backup in {at}"))),
         }
     }
 
@@ -247,19 +238,13 @@ impl Manifest {
             ))
             .into());
         }
-        let rest = bytes
-            .splitn(3, |byte| *byte == b'\n')
-            .last()
-            .unwrap_or_default();
+        let rest = bytes.splitn(3, |byte| *byte == b'\n').last().unwrap_or_default();
         if checksum.is_some_and(|checksum| checksum != blake3::hash(rest).to_string()) {
             let message = format!(
                 "{at} is corrupt: its checksum does not match. If you can repair the file by \
                  hand, also delete the line with the checksum"
             );
-            return Err(ReadError::Corrupt(Failure::new(
-                ErrorCode::Internal,
-                message,
-            )));
+            return Err(ReadError::Corrupt(Failure::new(ErrorCode::Internal, message)));
         }
         Self::parse(&bytes).map_err(corrupt).map(Some)
     }
@@ -302,9 +287,7 @@ impl Manifest {
 
     /// Writes the manifest as `unfinished.json`.
     pub(super) fn save_unfinished(&self, folder: &BackupFolder) -> Result<(), Failure> {
-        folder
-            .write(UNFINISHED_MANIFEST, &self.to_json()?)
-            .map(drop)
+        folder.write(UNFINISHED_MANIFEST, &self.to_json()?).map(drop)
     }
 
     /// Writes the manifest as `backup.json`, which marks the backup as finished.
@@ -320,9 +303,7 @@ impl Manifest {
         folder: &BackupFolder,
         bucket: &str,
     ) -> Result<(), Failure> {
-        let parts = self
-            .buckets
-            .extract_if(.., |part| part.settings.name == bucket);
+        let parts = self.buckets.extract_if(.., |part| part.settings.name == bucket);
         let files: Vec<RecordAndIndexFiles> = parts.flat_map(|part| part.files).collect();
         self.save_unfinished(folder)?;
         for pair in files {
@@ -358,17 +339,12 @@ impl Manifest {
 
     /// Returns the id that distinguishes the cluster from another one with the same certificates.
     pub(super) fn cluster_instance_id(&self) -> Option<u64> {
-        self.buckets
-            .iter()
-            .find_map(|part| cluster_instance_id(&part.settings))
+        self.buckets.iter().find_map(|part| cluster_instance_id(&part.settings))
     }
 
     /// Whether the backup may have been taken from a cluster with these ids.
     pub(super) fn may_be_from_cluster(&self, cluster: &str, instance: Option<u64>) -> bool {
-        self.cluster == cluster
-            && self
-                .cluster_instance_id()
-                .is_none_or(|id| Some(id) == instance)
+        self.cluster == cluster && self.cluster_instance_id().is_none_or(|id| Some(id) == instance)
     }
 
     pub(super) fn bucket(&self, bucket: &str) -> Option<&BucketBackup> {
@@ -378,10 +354,7 @@ impl Manifest {
 
     /// Returns the settings that determine key order: the ring's seed, and whether the bucket is sorted.
     pub(super) fn key_order_settings(&self, bucket: &str) -> (u32, bool) {
-        (
-            self.seed,
-            self.bucket(bucket).is_some_and(|part| part.settings.sorted),
-        )
+        (self.seed, self.bucket(bucket).is_some_and(|part| part.settings.sorted))
     }
 
     pub(super) fn key_sort_position(&self, bucket: &str, name: Name) -> KeySortPosition {
@@ -416,10 +389,7 @@ fn check_printable(text: &str) -> Result<(), String> {
 impl BaseBackupRef {
     /// Creates the reference from the backup in `folder` to the finished backup in `base`.
     pub(super) fn new(folder: &BackupFolder, base: &BackupFolder) -> Result<Self, Failure> {
-        Ok(Self {
-            target: folder.base_backup_reference(base)?,
-            id: Manifest::open(base)?.id,
-        })
+        Ok(Self { target: folder.base_backup_reference(base)?, id: Manifest::open(base)?.id })
     }
 
     /// Opens the base backup beside `folder`, and checks by its id that no other backup has replaced it.

@@ -66,22 +66,16 @@ impl PruneArgs {
         let (count, kept) = (expired.len(), series.backups.len() - expired.len());
         if self.yes && !self.dry_run {
             for (done, backup) in expired.iter().enumerate() {
-                backup
-                    .folder
-                    .delete_backup(backup.manifest.file_names())
-                    .map_err(|failure| {
-                        let progress = format!("{done} of {count} backups were deleted");
-                        Failure::new(
-                            failure.code,
-                            format!("{failure}. {progress}; repeat the command to continue"),
-                        )
-                    })?;
+                backup.folder.delete_backup(backup.manifest.file_names()).map_err(|failure| {
+                    let progress = format!("{done} of {count} backups were deleted");
+                    Failure::new(
+                        failure.code,
+                        format!("{failure}. {progress}; repeat the command to continue"),
+                    )
+                })?;
             }
             // A killed run may have left an empty directory. A new one belongs to a starting backup.
-            let oldest_ms = series
-                .backups
-                .first()
-                .map(BackupInSeries::sort_timestamp_ms);
+            let oldest_ms = series.backups.first().map(BackupInSeries::sort_timestamp_ms);
             for name in &series.unrecognized {
                 if parse_time_from_backup_name(name).is_some_and(|ms| Some(ms) < oldest_ms) {
                     root.child(name).remove_directory_if_empty();
@@ -96,22 +90,11 @@ impl PruneArgs {
             )));
         }
         let names: Vec<_> = expired.iter().map(|backup| &backup.name).collect();
-        out.print(
-            json!({"deleted": names, "kept": kept, "dry_run": self.dry_run}),
-            || {
-                let deleted = if self.dry_run {
-                    "would be deleted"
-                } else {
-                    "deleted"
-                };
-                let lines = expired
-                    .iter()
-                    .map(|backup| format!("{} {deleted}", backup.folder.name()));
-                lines
-                    .chain([format!("ok  {count} backups {deleted}, {kept} kept")])
-                    .collect()
-            },
-        )?;
+        out.print(json!({"deleted": names, "kept": kept, "dry_run": self.dry_run}), || {
+            let deleted = if self.dry_run { "would be deleted" } else { "deleted" };
+            let lines = expired.iter().map(|backup| format!("{} {deleted}", backup.folder.name()));
+            lines.chain([format!("ok  {count} backups {deleted}, {kept} kept")]).collect()
+        })?;
         Ok(0)
     }
 }
@@ -153,9 +136,7 @@ fn expired_backups(series: &BackupSeries, keep: Duration) -> Result<Vec<&BackupI
         .backups
         .iter()
         .rfind(|backup| {
-            backup
-                .base_backup_name()
-                .is_some_and(|name| name.contains('/'))
+            backup.base_backup_name().is_some_and(|name| name.contains('/'))
                 && series.backup_and_its_bases(backup).len() == 1
         })
         .map(BackupInSeries::sort_timestamp_ms);
@@ -170,10 +151,7 @@ fn expired_backups(series: &BackupSeries, keep: Duration) -> Result<Vec<&BackupI
             {
                 intact.extend(is_intact(series, newer)?.then_some(newer));
             }
-            let reason = if chain
-                .iter()
-                .any(|backup| backup.state == BackupState::Unfinished)
-            {
+            let reason = if chain.iter().any(|backup| backup.state == BackupState::Unfinished) {
                 "it has an unfinished backup"
             } else if chain.iter().all(|backup| backup.manifest.since.is_some()) {
                 "its full backup is not in the series"
@@ -191,11 +169,7 @@ fn expired_backups(series: &BackupSeries, keep: Duration) -> Result<Vec<&BackupI
                 chain[0].folder.name()
             ));
         }
-        unchecked.extend(
-            chain
-                .into_iter()
-                .rfind(|backup| backup.state != BackupState::Unfinished),
-        );
+        unchecked.extend(chain.into_iter().rfind(|backup| backup.state != BackupState::Unfinished));
     }
     Ok(expired)
 }
@@ -212,11 +186,7 @@ fn covers_buckets(newer: &BackupInSeries, chain: &[&BackupInSeries]) -> bool {
 
 /// Whether a backup lacks no key, and its files and those of its bases pass [`check_backup_files_intact`].
 fn is_intact(series: &BackupSeries, backup: &BackupInSeries) -> Result<bool, Failure> {
-    let lacks_keys = backup
-        .manifest
-        .buckets
-        .iter()
-        .any(|part| !part.unreadable.is_empty());
+    let lacks_keys = backup.manifest.buckets.iter().any(|part| !part.unreadable.is_empty());
     if lacks_keys || !backup.is_complete() {
         return Ok(false);
     }

@@ -148,10 +148,7 @@ pub(super) struct BackupCorruption {
 
 impl BackupChain {
     const fn new(layers: Vec<(BackupFolder, Manifest)>) -> Self {
-        Self {
-            layers,
-            read_failure: OnceLock::new(),
-        }
+        Self { layers, read_failure: OnceLock::new() }
     }
 
     /// Opens the chain of base backups of `manifest`, if any. Each base is looked up among the user's `bases`
@@ -170,9 +167,8 @@ impl BackupChain {
         let mut seen = BTreeSet::from([manifest.id.clone()]);
         let mut layers: Vec<(BackupFolder, Manifest)> = Vec::new();
         loop {
-            let (folder, manifest) = layers
-                .last()
-                .map_or((folder, manifest), |last| (&last.0, &last.1));
+            let (folder, manifest) =
+                layers.last().map_or((folder, manifest), |last| (&last.0, &last.1));
             let Some(since) = &manifest.since else {
                 return Ok((!layers.is_empty()).then(|| Self::new(layers)));
             };
@@ -183,9 +179,7 @@ impl BackupChain {
                 );
                 return Err(Failure::new(ErrorCode::Internal, message));
             }
-            let earlier = named
-                .remove(&since.id)
-                .map_or_else(|| since.open(folder), Ok)?;
+            let earlier = named.remove(&since.id).map_or_else(|| since.open(folder), Ok)?;
             layers.push(earlier);
         }
     }
@@ -219,19 +213,17 @@ impl BackupChain {
         &'a self,
         bucket: &'a str,
     ) -> impl Iterator<Item = (KeySortPosition, IndexEntry)> {
-        let layers = self
-            .backups_of_bucket(bucket)
-            .map(|(folder, manifest, part)| {
-                let files = &part.files;
-                let blocks = files
-                    .iter()
-                    .map_while(move |pair| {
-                        self.read_unless_earlier_failure(|| Ok(read_index_file(folder, pair)?))
-                    })
-                    .flat_map(parse_index_blocks);
-                let keys = blocks.flat_map(|(_, keys)| keys);
-                keys.map(move |(key, entry)| Some((manifest.key_sort_position(bucket, key), entry)))
-            });
+        let layers = self.backups_of_bucket(bucket).map(|(folder, manifest, part)| {
+            let files = &part.files;
+            let blocks = files
+                .iter()
+                .map_while(move |pair| {
+                    self.read_unless_earlier_failure(|| Ok(read_index_file(folder, pair)?))
+                })
+                .flat_map(parse_index_blocks);
+            let keys = blocks.flat_map(|(_, keys)| keys);
+            keys.map(move |(key, entry)| Some((manifest.key_sort_position(bucket, key), entry)))
+        });
         merge_newest_wins(layers.collect(), |entry| entry)
     }
 
@@ -241,18 +233,13 @@ impl BackupChain {
         read: impl FnOnce() -> Result<T, Failure>,
     ) -> Option<T> {
         let result = self.read_failure.get().is_none().then(read)?;
-        result
-            .map_err(|failure| self.read_failure.get_or_init(|| failure))
-            .ok()
+        result.map_err(|failure| self.read_failure.get_or_init(|| failure)).ok()
     }
 
     /// Fails if an iterator has ended early because it could not read a file. `outcome` begins the message.
     pub(super) fn fail_if_unreadable(&self, outcome: &str) -> Result<(), Failure> {
         self.read_failure.get().map_or(Ok(()), |failure| {
-            Err(Failure::new(
-                ErrorCode::Internal,
-                format!("{outcome}: {failure}"),
-            ))
+            Err(Failure::new(ErrorCode::Internal, format!("{outcome}: {failure}")))
         })
     }
 
@@ -264,9 +251,7 @@ impl BackupChain {
     ) -> impl FnMut(&Name) -> Option<ValueSummary> {
         let mut entries = self.index_entries(bucket).peekable();
         move |key| {
-            let position = self
-                .newest_manifest()
-                .key_sort_position(bucket, key.clone());
+            let position = self.newest_manifest().key_sort_position(bucket, key.clone());
             while entries.next_if(|(there, _)| *there < position).is_some() {}
             entries.next_if(|(there, _)| *there == position)?.1.summary
         }
@@ -279,28 +264,23 @@ impl BackupChain {
         bucket: &'a str,
         corruption: &'a RefCell<BackupCorruption>,
     ) -> impl Iterator<Item = (KeySortPosition, RecordReadResult)> {
-        let layers = self
-            .backups_of_bucket(bucket)
-            .map(|(folder, manifest, part)| {
-                let files = &part.files;
-                let records = files
-                    .iter()
-                    .map_while(move |pair| {
-                        self.read_unless_earlier_failure(|| {
-                            read_or_salvage_records(folder, pair, corruption)
-                        })
+        let layers = self.backups_of_bucket(bucket).map(|(folder, manifest, part)| {
+            let files = &part.files;
+            let records = files
+                .iter()
+                .map_while(move |pair| {
+                    self.read_unless_earlier_failure(|| {
+                        read_or_salvage_records(folder, pair, corruption)
                     })
-                    .flatten();
-                records.map(move |entry| {
-                    entry.map(|(key, found)| (manifest.key_sort_position(bucket, key), found))
                 })
-            });
+                .flatten();
+            records.map(move |entry| {
+                entry.map(|(key, found)| (manifest.key_sort_position(bucket, key), found))
+            })
+        });
         // Omit the keys that the newest backup could not read, because their base values may be stale.
-        let unreadable = self
-            .newest_manifest()
-            .bucket(bucket)
-            .into_iter()
-            .flat_map(|part| &part.unreadable);
+        let unreadable =
+            self.newest_manifest().bucket(bucket).into_iter().flat_map(|part| &part.unreadable);
         let unreadable: BTreeSet<Name> = unreadable.map(|key| decode_key_and_sort(key)).collect();
         merge_newest_wins(layers.collect(), |_| RecordReadResult::Corrupt)
             // The unreadable file may hold newer values for the remaining keys of the other backups.
@@ -330,14 +310,8 @@ pub(super) fn check_backup_files_intact(
         } else {
             continue;
         };
-        let message = format!(
-            "{} is corrupt or missing; {advice}",
-            folder.display_path(&corrupt)
-        );
-        return Err(ReadError::Corrupt(Failure::new(
-            ErrorCode::Internal,
-            message,
-        )));
+        let message = format!("{} is corrupt or missing; {advice}", folder.display_path(&corrupt));
+        return Err(ReadError::Corrupt(Failure::new(ErrorCode::Internal, message)));
     }
     Ok(())
 }
@@ -350,19 +324,14 @@ fn merge_newest_wins<T>(
     layers: Vec<impl Iterator<Item = Option<(KeySortPosition, T)>>>,
     mark_stale: fn(T) -> T,
 ) -> impl Iterator<Item = (KeySortPosition, T)> {
-    let mut layers: Vec<_> = layers
-        .into_iter()
-        .map(|layer| (layer.peekable(), false))
-        .collect();
+    let mut layers: Vec<_> = layers.into_iter().map(|layer| (layer.peekable(), false)).collect();
     iter::from_fn(move || {
         for (layer, is_in_gap) in &mut layers {
             while layer.next_if(Option::is_none).is_some() {
                 *is_in_gap = true;
             }
         }
-        let heads = layers
-            .iter_mut()
-            .filter_map(|(layer, _)| layer.peek()?.as_ref());
+        let heads = layers.iter_mut().filter_map(|(layer, _)| layer.peek()?.as_ref());
         let first = heads.map(|(position, _)| position).min()?.clone();
         let mut found = None;
         let mut may_be_stale = false;
@@ -370,13 +339,7 @@ fn merge_newest_wins<T>(
             let here = layer.next_if(|head| head.as_ref().is_some_and(|(at, _)| *at == first));
             if let Some((_, entry)) = here.flatten() {
                 *is_in_gap = false;
-                found.get_or_insert_with(|| {
-                    if may_be_stale {
-                        mark_stale(entry)
-                    } else {
-                        entry
-                    }
-                });
+                found.get_or_insert_with(|| if may_be_stale { mark_stale(entry) } else { entry });
             }
             may_be_stale |= *is_in_gap;
         }
@@ -429,8 +392,7 @@ fn read_validated_index(
     };
     let mut last = None;
     let left = parse_index_blocks(index.clone()).try_fold(pair.records, |left, (at, keys)| {
-        left.checked_sub(keys.len() as u64)
-            .filter(|_| last.replace(at) < Some(at))
+        left.checked_sub(keys.len() as u64).filter(|_| last.replace(at) < Some(at))
     });
     Ok((left == Some(0)).then_some(index))
 }
@@ -446,10 +408,7 @@ fn parse_index_blocks(index: Bytes) -> impl Iterator<Item = IndexedBlock> {
                     [entry.sort, entry.sort_base64],
                 );
                 let IndexEntryLine { hash, summary, .. } = entry;
-                Some((
-                    key.ok().filter(has_valid_key_length)?,
-                    IndexEntry { hash, summary },
-                ))
+                Some((key.ok().filter(has_valid_key_length)?, IndexEntry { hash, summary }))
             });
             Some((block.offset, keys.collect::<Option<Vec<_>>>()?))
         },
@@ -467,10 +426,7 @@ fn read_or_salvage_records<'a>(
     let data = read_record_file(folder, pair)?;
     let is_intact = matches_hash(&data, &pair.blake3);
     if !is_intact {
-        corruption
-            .borrow_mut()
-            .files
-            .push(folder.display_path(&pair.records_file_name()));
+        corruption.borrow_mut().files.push(folder.display_path(&pair.records_file_name()));
     }
     match read_validated_index(folder, pair)? {
         Some(index) if !is_intact => {
@@ -485,36 +441,25 @@ fn read_or_salvage_records<'a>(
             let keys = parse_index_blocks(index).flat_map(|(_, keys)| keys);
             return Ok(Box::new(keys.map(move |(key, _)| {
                 let record = records.next().flatten().filter(|record| record.key == key);
-                Some((
-                    key,
-                    record.map_or(RecordReadResult::Corrupt, RecordReadResult::Intact),
-                ))
+                Some((key, record.map_or(RecordReadResult::Corrupt, RecordReadResult::Intact)))
             })));
         }
-        None => corruption
-            .borrow_mut()
-            .files
-            .push(folder.display_path(&pair.index_file_name())),
+        None => corruption.borrow_mut().files.push(folder.display_path(&pair.index_file_name())),
     }
     // The index is unusable. Count all records as lost, and subtract each one that can be read.
     corruption.borrow_mut().unknown_keys += pair.records;
     let records = parse_compressed_records(bytes_before_corrupt_block(&data)).chain([None]);
-    Ok(Box::new((0..pair.records).zip(records).map(
-        move |(_, record)| {
-            let record = record.filter(|record| has_valid_key_length(&record.key))?;
-            corruption.borrow_mut().unknown_keys -= 1;
-            Some((record.key.clone(), RecordReadResult::Intact(record)))
-        },
-    )))
+    Ok(Box::new((0..pair.records).zip(records).map(move |(_, record)| {
+        let record = record.filter(|record| has_valid_key_length(&record.key))?;
+        corruption.borrow_mut().unknown_keys -= 1;
+        Some((record.key.clone(), RecordReadResult::Intact(record)))
+    })))
 }
 
 /// Returns the record in each line of a compressed file, or `None` for an invalid line.
 fn parse_compressed_records(data: Bytes) -> impl Iterator<Item = Option<BulkRecord>> {
-    length_limited_lines(
-        MultiGzDecoder::new(Cursor::new(data)),
-        RECORD_LINE_BYTES_MAX,
-    )
-    .map(|line| BulkRecord::parse(&line).ok())
+    length_limited_lines(MultiGzDecoder::new(Cursor::new(data)), RECORD_LINE_BYTES_MAX)
+        .map(|line| BulkRecord::parse(&line).ok())
 }
 
 /// Returns a compressed file up to the first block whose checksum is wrong.
@@ -552,10 +497,7 @@ fn salvage_block(data: &[u8], (at, keys): IndexedBlock) -> Vec<(Name, RecordRead
             DELETION_MARKER_HASH => record.siblings.is_empty(),
             hash => xxh3_64(&record.to_line()) == hash,
         });
-        (
-            key,
-            record.map_or(RecordReadResult::Corrupt, RecordReadResult::Intact),
-        )
+        (key, record.map_or(RecordReadResult::Corrupt, RecordReadResult::Intact))
     });
     found.collect()
 }
@@ -572,9 +514,7 @@ fn length_limited_lines(text: impl Read, bytes_max: usize) -> impl Iterator<Item
         let mut line = Vec::new();
         loop {
             let mut step = text.by_ref().take(BLOCK_BYTES_MAX as u64);
-            step.read_until(b'\n', &mut line)
-                .ok()
-                .filter(|bytes| *bytes > 0)?;
+            step.read_until(b'\n', &mut line).ok().filter(|bytes| *bytes > 0)?;
             if line.ends_with(b"\n") {
                 return Some(line);
             }
@@ -598,10 +538,7 @@ mod tests {
     fn corrupt_part_of_incremental_backup_hides_only_same_range_of_base_backup() {
         let layers = [("b?d", '2'), ("c?", '1'), ("abcde", '0')].map(|(keys, age)| {
             keys.bytes().map(move |key| {
-                let position = (
-                    (Token::for_key(0, "b", b"k"), usize::from(key)),
-                    Name::from("k"),
-                );
+                let position = ((Token::for_key(0, "b", b"k"), usize::from(key)), Name::from("k"));
                 (key != b'?').then_some((position, age))
             })
         });
@@ -614,9 +551,7 @@ mod tests {
         let long = [&vec![b'x'; 3 * BLOCK_BYTES_MAX][..], b"\n"].concat();
         let text = [&long[..], RECORD_LINE_PREFIX, &long[..], b"last\n"].concat();
         let kept = |bytes_max| -> Vec<bool> {
-            length_limited_lines(&text[..], bytes_max)
-                .map(|line| !line.is_empty())
-                .collect()
+            length_limited_lines(&text[..], bytes_max).map(|line| !line.is_empty()).collect()
         };
         assert_eq!(kept(RECORD_LINE_BYTES_MAX), [false, true, true]);
         assert_eq!(kept(2 * BLOCK_BYTES_MAX), [false, false, true]);

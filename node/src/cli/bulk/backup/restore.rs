@@ -119,20 +119,15 @@ impl RestoreArgs {
         let began = Instant::now();
         let chain = self.chain.open(
             &self.target,
-            BackupChoice::NewestComplete {
-                before_ms: self.before,
-            },
+            BackupChoice::NewestComplete { before_ms: self.before },
             retry_for,
         )?;
         let dests = self.select_destination_buckets(client, &chain).await?;
-        self.warn_of_decreasing_fencing_tokens(client, &dests)
-            .await?;
+        self.warn_of_decreasing_fencing_tokens(client, &dests).await?;
         // Fetch the cluster time only if the restore needs its start time: `--replace` keeps newer values,
         // last-write-wins writes are backdated to before the start, strong buckets derive version numbers
         // from it, and a dry run uses it to find expired keys.
-        let is_timed = dests
-            .iter()
-            .any(|dest| dest.backup.settings.mode != Mode::Siblings);
+        let is_timed = dests.iter().any(|dest| dest.backup.settings.mode != Mode::Siblings);
         let start = if self.replace || self.dry_run || is_timed {
             Some(ClusterTimeAtStart::fetch_from_cluster(client, began, retry_for).await?)
         } else {
@@ -161,11 +156,9 @@ impl RestoreArgs {
         for dest in &dests {
             let input = self.restore_marker_id(&chain, dest.backup);
             let restoring = async {
-                let writer = self
-                    .prepare_bucket_and_writer(client, retry_for, start, dest)
-                    .await?;
-                let checkpoint = Arc::new(
-                    match writer.as_ref().filter(|_| self.restores_whole_buckets()) {
+                let writer = self.prepare_bucket_and_writer(client, retry_for, start, dest).await?;
+                let checkpoint =
+                    Arc::new(match writer.as_ref().filter(|_| self.restores_whole_buckets()) {
                         Some(writer) => {
                             UnfinishedRestoreMarker::write_or_delete_marker(
                                 client,
@@ -175,19 +168,10 @@ impl RestoreArgs {
                             .await
                         }
                         None => UnfinishedRestoreMarker::default(),
-                    },
-                );
+                    });
                 checkpoints.push(checkpoint.clone());
-                Self::restore_bucket(
-                    &chain,
-                    dest,
-                    writer,
-                    start,
-                    &checkpoint,
-                    &tally,
-                    &mut totals,
-                )
-                .await
+                Self::restore_bucket(&chain, dest, writer, start, &checkpoint, &tally, &mut totals)
+                    .await
             };
             let restored = tokio::select! {
                 biased;
@@ -265,10 +249,7 @@ impl RestoreArgs {
         let is_whole = self.bucket.is_empty() && self.name.is_none();
         let input = format!("grants of {}", manifest.id);
         let has_no_own_grants = current.grants.is_empty()
-            || current
-                .grants
-                .iter()
-                .all(|(user, grant)| saved.grants.get(user) == Some(grant))
+            || current.grants.iter().all(|(user, grant)| saved.grants.get(user) == Some(grant))
                 && UnfinishedRestoreMarker::was_restore_interrupted(client, &default, &input).await;
         // Never restore a base backup's grants automatically: they may have been removed since.
         let has_grants = source.id == manifest.id && !saved.grants.is_empty();
@@ -310,12 +291,7 @@ impl RestoreArgs {
     fn restore_marker_id(&self, chain: &BackupChain, part: &BucketBackup) -> String {
         format!(
             "{:?}",
-            (
-                &chain.newest_manifest().id,
-                &part.settings.name,
-                self.merge,
-                self.replace
-            )
+            (&chain.newest_manifest().id, &part.settings.name, self.merge, self.replace)
         )
     }
 
@@ -479,27 +455,15 @@ impl RestoreArgs {
                 let here = client.admin().bucket(DEFAULT_BUCKET).await?.version_bound;
                 let estimate =
                     version_floor_after_restore(settings, here.unwrap_or_default(), began.now_ms());
-                Some(choose_version_floor(
-                    dest.name,
-                    estimate,
-                    self.version_floor,
-                )?)
+                Some(choose_version_floor(dest.name, estimate, self.version_floor)?)
             }
             None => None,
         };
         let mut bucket = match &dest.bucket {
             None if self.dry_run => return Ok(None),
             None => {
-                let settings = BucketInfo {
-                    version_floor,
-                    ..settings.clone()
-                };
-                create_bucket(
-                    client,
-                    dest.name,
-                    dest.replicas.to_bucket_options(&settings),
-                )
-                .await?
+                let settings = BucketInfo { version_floor, ..settings.clone() };
+                create_bucket(client, dest.name, dest.replicas.to_bucket_options(&settings)).await?
             }
             Some(_) if version_floor.is_some() && !self.dry_run => {
                 raise_version_floor(client, dest.name, version_floor).await?
@@ -510,11 +474,7 @@ impl RestoreArgs {
                 print_to_stderr(&format!(
                     "applying the settings from the backup to bucket {DEFAULT_BUCKET}"
                 ));
-                let changes = BucketOptions {
-                    n: None,
-                    mode: None,
-                    ..to_bucket_options(settings)
-                };
+                let changes = BucketOptions { n: None, mode: None, ..to_bucket_options(settings) };
                 client.admin().set_bucket(dest.name, changes.into()).await?
             }
             Some(bucket) => bucket.clone(),
@@ -532,10 +492,7 @@ impl RestoreArgs {
             .filter(is_missing)
             .filter(|_| self.restores_whole_buckets() || dest.bucket.is_none())
         {
-            client
-                .admin()
-                .create_index(dest.name, &index.name, &index.pointer, index.kind)
-                .await?;
+            client.admin().create_index(dest.name, &index.name, &index.pointer, index.kind).await?;
             if dest.bucket.is_some() {
                 print_to_stderr(&format!(
                     "created index {} of bucket {}, as in the backup; if it is no longer needed, remove it \
@@ -544,11 +501,7 @@ impl RestoreArgs {
                 ));
             }
         }
-        let purpose = if self.replace {
-            WritePurpose::Replace
-        } else {
-            WritePurpose::Merge
-        };
+        let purpose = if self.replace { WritePurpose::Replace } else { WritePurpose::Merge };
         Ok(Some(Arc::new(RecordWriter {
             client: client.clone(),
             batchers: BucketBatchers::spawn_batching(&bucket),
@@ -574,14 +527,11 @@ impl RestoreArgs {
         let settings = &dest.backup.settings;
         let mut selection = dest.keys.to_key_filter();
         let corruption = RefCell::new(BackupCorruption::default());
-        let mut pending = writer
-            .clone()
-            .map(|writer| PendingRestoreWrites::new(writer, checkpoint, tally));
+        let mut pending =
+            writer.clone().map(|writer| PendingRestoreWrites::new(writer, checkpoint, tally));
         for ((_, key), found) in chain.newest_records(&settings.name, &corruption) {
             if let Some(pending) = &mut pending {
-                pending
-                    .poll_writes_periodically(&mut counts, totals)
-                    .await?;
+                pending.poll_writes_periodically(&mut counts, totals).await?;
             }
             let record = match found {
                 // A record without siblings marks a key that was deleted before the backup, so there

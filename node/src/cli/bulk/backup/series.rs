@@ -85,24 +85,15 @@ impl BackupInSeries {
                     && let Some(manifest) = Manifest::read(&folder, file)?
                 {
                     let has_all_files =
-                        manifest
-                            .buckets
-                            .iter()
-                            .flat_map(|part| &part.files)
-                            .all(|pair| {
-                                files.get(&pair.records_file_name()) == Some(&pair.bytes)
-                                    && files.get(&pair.index_file_name()) > Some(&0)
-                            });
+                        manifest.buckets.iter().flat_map(|part| &part.files).all(|pair| {
+                            files.get(&pair.records_file_name()) == Some(&pair.bytes)
+                                && files.get(&pair.index_file_name()) > Some(&0)
+                        });
                     if state == BackupState::Complete && !has_all_files {
                         state = BackupState::Broken;
                     }
                     let name = name.to_owned();
-                    return Ok(Some(Self {
-                        name,
-                        folder,
-                        manifest,
-                        state,
-                    }));
+                    return Ok(Some(Self { name, folder, manifest, state }));
                 }
             }
             if previous
@@ -144,10 +135,7 @@ impl BackupSeries {
     /// Reads all manifests below `root`. Fails if one cannot be fetched or decrypted.
     pub(super) fn read(root: &BackupFolder) -> Result<Self, Failure> {
         let names = root.list()?;
-        if names
-            .keys()
-            .any(|name| BackupFolder::is_manifest_name(name))
-        {
+        if names.keys().any(|name| BackupFolder::is_manifest_name(name)) {
             return Err(Failure::usage(format!(
                 "{} is a single backup; specify the directory that contains the series",
                 root.name()
@@ -175,9 +163,7 @@ impl BackupSeries {
                 Err(error) => return Err(error.into()),
             }
         }
-        series
-            .backups
-            .sort_by_cached_key(BackupInSeries::sort_timestamp_ms);
+        series.backups.sort_by_cached_key(BackupInSeries::sort_timestamp_ms);
         for at in 0..series.backups.len() {
             let chain = series.backup_and_its_bases(&series.backups[at]);
             let mut expected = Some(chain[0].name.as_str());
@@ -191,18 +177,13 @@ impl BackupSeries {
             }
         }
         // Older folders hold what `prune` did not recognise.
-        let oldest_ms = series
-            .backups
-            .first()
-            .map(BackupInSeries::sort_timestamp_ms);
+        let oldest_ms = series.backups.first().map(BackupInSeries::sort_timestamp_ms);
         for name in &series.unrecognized {
             let began_ms = parse_time_from_backup_name(name);
             if began_ms > oldest_ms {
                 let files = root.child(name).list_backup_files()?;
                 if files.keys().any(|file| file.contains(".jsonl.gz"))
-                    && !files
-                        .keys()
-                        .any(|file| BackupFolder::is_manifest_name(file))
+                    && !files.keys().any(|file| BackupFolder::is_manifest_name(file))
                 {
                     series.lost_manifest_times_ms.extend(began_ms);
                 }
@@ -218,10 +199,7 @@ impl BackupSeries {
     ) -> Vec<&'a BackupInSeries> {
         let chain = std::iter::successors(Some(backup), |backup| {
             let since = backup.manifest.since.as_ref()?;
-            let copies = self
-                .backups
-                .iter()
-                .filter(|base| base.manifest.id == since.id);
+            let copies = self.backups.iter().filter(|base| base.manifest.id == since.id);
             copies.max_by_key(|base| base.name == since.target)
         });
         // Forged manifests can form a cycle.
@@ -251,34 +229,22 @@ impl BackupSeries {
             })
         });
         let corrupt: Vec<_> = self.corrupt.iter().map(|(name, _)| name).collect();
-        out.print(
-            json!({"backups": backups.collect::<Vec<_>>(), "damaged": corrupt}),
-            || {
-                let rows = self.backups.iter().map(|backup| {
-                    [
-                        format_key(backup.name.as_bytes()),
-                        backup.state_name(),
-                        backup.manifest.ended.clone().unwrap_or_default(),
-                        backup.manifest.key_count().to_string(),
-                        format_key(backup.base_backup_name().unwrap_or("(full)").as_bytes()),
-                    ]
-                });
-                format_table(
-                    [
-                        Left("NAME"),
-                        Left("STATE"),
-                        Left("ENDED"),
-                        Right("KEYS"),
-                        Left("BASE"),
-                    ],
-                    rows,
-                )
-            },
-        )?;
-        let has_broken = self
-            .backups
-            .iter()
-            .any(|backup| backup.state == BackupState::Broken);
+        out.print(json!({"backups": backups.collect::<Vec<_>>(), "damaged": corrupt}), || {
+            let rows = self.backups.iter().map(|backup| {
+                [
+                    format_key(backup.name.as_bytes()),
+                    backup.state_name(),
+                    backup.manifest.ended.clone().unwrap_or_default(),
+                    backup.manifest.key_count().to_string(),
+                    format_key(backup.base_backup_name().unwrap_or("(full)").as_bytes()),
+                ]
+            });
+            format_table(
+                [Left("NAME"), Left("STATE"), Left("ENDED"), Right("KEYS"), Left("BASE")],
+                rows,
+            )
+        })?;
+        let has_broken = self.backups.iter().any(|backup| backup.state == BackupState::Broken);
         let is_mixed = check_single_cluster(&self.backups, "Move it out of the series")
             .inspect_err(|failure| print_to_stderr(&format!("warning: {failure}")))
             .is_err();
@@ -292,10 +258,7 @@ pub(super) fn check_single_cluster(
     advice: &str,
 ) -> Result<(), Failure> {
     let mut instance = None;
-    for BackupInSeries {
-        folder, manifest, ..
-    } in backups
-    {
+    for BackupInSeries { folder, manifest, .. } in backups {
         // A backup that has only just begun has no buckets, from which its instance id comes.
         let is_other_instance = !manifest.buckets.is_empty()
             && std::mem::replace(&mut instance, manifest.cluster_instance_id())
@@ -352,10 +315,7 @@ pub(super) fn select_backup(
         let is_usable =
             backup.is_complete() || (accepts_broken && backup.state == BackupState::Broken);
         if !is_usable {
-            print_to_stderr(&format!(
-                "warning: skipping {name}, which is {}",
-                backup.state_name()
-            ));
+            print_to_stderr(&format!("warning: skipping {name}, which is {}", backup.state_name()));
         } else if parse_time(ended).is_ok_and(|ended_ms| ended_ms < limit_ms) {
             let newer = backup.sort_timestamp_ms()..limit_ms;
             let mut corrupt = series.corrupt.iter();
@@ -402,9 +362,7 @@ pub(super) fn parse_time(text: &str) -> Result<u64, &'static str> {
 
 /// Returns how long ago a manifest's time was, or `None` if it is invalid or in the future.
 pub(super) fn elapsed_since_timestamp(time: &str) -> Option<Duration> {
-    now_ms()
-        .checked_sub(parse_time(time).ok()?)
-        .map(Duration::from_millis)
+    now_ms().checked_sub(parse_time(time).ok()?).map(Duration::from_millis)
 }
 
 pub(super) fn now_ms() -> u64 {

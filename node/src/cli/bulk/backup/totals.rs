@@ -61,12 +61,7 @@ impl BackupTotals {
         part: &BucketBackup,
         is_selected: impl FnMut(&Name) -> bool,
     ) {
-        for key in part
-            .unreadable
-            .iter()
-            .map(|key| decode_key_and_sort(key))
-            .filter(is_selected)
-        {
+        for key in part.unreadable.iter().map(|key| decode_key_and_sort(key)).filter(is_selected) {
             self.count_corrupt_key(&part.settings.name, key);
         }
     }
@@ -94,20 +89,14 @@ impl BackupTotals {
     /// Returns the lines that list the corrupt files and keys.
     pub(super) fn corruption_report_lines(&self) -> Vec<String> {
         let mut lines: Vec<String> = Vec::new();
-        lines.extend(
-            self.corrupt_files
-                .iter()
-                .map(|file| format!("corrupt file: {file}")),
-        );
+        lines.extend(self.corrupt_files.iter().map(|file| format!("corrupt file: {file}")));
         let keys = self.corrupt.iter().take(CORRUPT_KEYS_SHOWN);
         lines.extend(
             keys.map(|(bucket, key)| format!("corrupt: {bucket} {}", format_key_and_sort(key))),
         );
         if self.corrupt.len() > CORRUPT_KEYS_SHOWN {
             let more = self.corrupt.len() - CORRUPT_KEYS_SHOWN;
-            lines.push(format!(
-                "{more} more keys are corrupt; use --output json to list them"
-            ));
+            lines.push(format!("{more} more keys are corrupt; use --output json to list them"));
         }
         if self.corrupt_unlisted != 0 {
             lines.push(format!(

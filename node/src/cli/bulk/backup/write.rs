@@ -99,11 +99,7 @@ impl<'a, I: Iterator<Item = (KeySortPosition, IndexEntry)>> BucketWriter<'a, I> 
         {
             writer.last_key = next.key();
             let last = writer.key_sort_position(next.key());
-            while writer
-                .base_entries
-                .next_if(|(position, _)| *position <= last)
-                .is_some()
-            {}
+            while writer.base_entries.next_if(|(position, _)| *position <= last).is_some() {}
         }
         writer
     }
@@ -177,15 +173,10 @@ impl<'a, I: Iterator<Item = (KeySortPosition, IndexEntry)>> BucketWriter<'a, I> 
     ) -> Result<(), Failure> {
         let before = |there: &KeySortPosition| position.is_none_or(|position| there < position);
         while let Some(((_, key), entry)) = self.base_entries.next_if(|(there, _)| before(there)) {
-            let is_unreadable = self
-                .current_bucket_entry()
-                .unreadable
-                .contains(&encode_key_and_sort(&key));
+            let is_unreadable =
+                self.current_bucket_entry().unreadable.contains(&encode_key_and_sort(&key));
             if entry.hash != DELETION_MARKER_HASH && !is_unreadable {
-                let record = BulkRecord {
-                    key,
-                    siblings: Vec::new(),
-                };
+                let record = BulkRecord { key, siblings: Vec::new() };
                 let line = record.to_line();
                 let hash = DELETION_MARKER_HASH;
                 let summary = None;
@@ -215,14 +206,11 @@ impl<'a, I: Iterator<Item = (KeySortPosition, IndexEntry)>> BucketWriter<'a, I> 
         if self.keys.is_empty() {
             return Ok(());
         }
-        let keys = self.keys.iter().map(|(key, entry)| IndexEntryJsonView {
-            key: NameView::new(key),
-            entry: *entry,
-        });
-        let block = IndexBlockJsonView {
-            offset: self.data.len(),
-            keys: keys.collect(),
-        };
+        let keys = self
+            .keys
+            .iter()
+            .map(|(key, entry)| IndexEntryJsonView { key: NameView::new(key), entry: *entry });
+        let block = IndexBlockJsonView { offset: self.data.len(), keys: keys.collect() };
         let json = serde_json::to_vec(&block).map_err(|e| Failure::usage(e.to_string()))?;
         self.index.extend_from_slice(&json);
         self.index.push(b'\n');

@@ -12,9 +12,7 @@ pub(super) fn extract_count(value: &Bytes, key_fields: &[String]) -> Result<Byte
     let mut fields: Map<String, Value> =
         serde_json::from_slice(value).map_err(|error| error.to_string())?;
     for field in key_fields {
-        let outermost = field
-            .strip_prefix('/')
-            .and_then(|path| path.split('/').next());
+        let outermost = field.strip_prefix('/').and_then(|path| path.split('/').next());
         fields.remove(outermost.unwrap_or(field));
     }
     match fields.values().collect::<Vec<_>>()[..] {

@@ -21,10 +21,7 @@ pub(super) fn can_detect_format(head: &[u8]) -> bool {
 
 /// Whether the file begins with a JSON value that spans several lines.
 pub(super) fn is_pretty_json(head: &[u8]) -> bool {
-    let head = head
-        .strip_prefix(BYTE_ORDER_MARK)
-        .unwrap_or(head)
-        .trim_ascii();
+    let head = head.strip_prefix(BYTE_ORDER_MARK).unwrap_or(head).trim_ascii();
     let mut values = serde_json::Deserializer::from_slice(head).into_iter::<IgnoredAny>();
     match values.next() {
         Some(Ok(_)) => head[..values.byte_offset()].contains(&b'\n'),
@@ -44,10 +41,8 @@ pub(super) fn is_redis_aof(head: &[u8]) -> bool {
     let text = String::from_utf8_lossy(head);
     let mut lines = text.lines().filter(|line| !line.starts_with("#TS:"));
     let first = lines.next().unwrap_or_default();
-    let is_length = |line: &str, mark| {
-        line.strip_prefix(mark)
-            .is_some_and(|rest| rest.parse::<u32>().is_ok())
-    };
+    let is_length =
+        |line: &str, mark| line.strip_prefix(mark).is_some_and(|rest| rest.parse::<u32>().is_ok());
     let words: Vec<_> = first.split(' ').collect();
     matches!(words[..], ["file", _, "seq", _, "type", ..])
         || is_length(first, '*') && lines.next().is_some_and(|line| is_length(line, '$'))

@@ -156,9 +156,7 @@ impl LineDispatcher<'_> {
             keys_max: self.queues.len(),
         };
         let put = |position: usize| self.worker.build_batched_put(&lines[position]);
-        let results = batch_writer
-            .write(lines.len(), candidates.collect(), put)
-            .await;
+        let results = batch_writer.write(lines.len(), candidates.collect(), put).await;
         let mut left: Vec<_> = lines
             .into_iter()
             .zip(repeats)
@@ -183,12 +181,7 @@ impl LineDispatcher<'_> {
                 self.workers.spawn(self.worker.clone().run(jobs));
                 queue
             });
-            let queued = QueuedLine {
-                line,
-                repeats_key,
-                retry_id,
-                _permit: permit,
-            };
+            let queued = QueuedLine { line, repeats_key, retry_id, _permit: permit };
             if queue.send(queued).await.is_err() {
                 // The worker has stopped at a fatal error.
                 return self.wait_for_workers().await;
@@ -207,11 +200,7 @@ impl LineDispatcher<'_> {
                 self.seen_keys.contains(&hash) || !in_chunk.insert(hash)
             }
         };
-        lines
-            .iter()
-            .map(ImportLine::key_hash)
-            .map(is_repeat)
-            .collect()
+        lines.iter().map(ImportLine::key_hash).map(is_repeat).collect()
     }
 
     /// Waits until the workers have written their lines, or one has failed.

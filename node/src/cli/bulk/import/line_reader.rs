@@ -96,28 +96,16 @@ pub(crate) struct ImportLine {
 
 impl ImportLine {
     pub(super) const fn from_value(number: u64, key: Name, value: Bytes) -> Self {
-        Self {
-            number,
-            key,
-            value,
-            siblings: Vec::new(),
-        }
+        Self { number, key, value, siblings: Vec::new() }
     }
 
     pub(super) fn from_record(number: u64, record: BulkRecord) -> Self {
-        Self {
-            number,
-            key: record.key,
-            value: Bytes::new(),
-            siblings: record.siblings,
-        }
+        Self { number, key: record.key, value: Bytes::new(), siblings: record.siblings }
     }
 
     pub(super) fn size_bytes(&self) -> usize {
-        let siblings = self
-            .siblings
-            .iter()
-            .map(|sibling| size_of::<BulkSibling>() + sibling.size_bytes());
+        let siblings =
+            self.siblings.iter().map(|sibling| size_of::<BulkSibling>() + sibling.size_bytes());
         self.key.byte_len() + self.value.len() + siblings.sum::<usize>()
     }
 
@@ -251,17 +239,8 @@ impl LineReader {
                  imported. To convert it: tr '\\r' '\\n' < FILE",
             ));
         }
-        let newline = if has_only_cr && is_table {
-            b'\r'
-        } else {
-            b'\n'
-        };
-        let text = TextLineReader {
-            input,
-            newline,
-            bytes_max: self.bytes_max,
-            line_number: 0,
-        };
+        let newline = if has_only_cr && is_table { b'\r' } else { b'\n' };
+        let text = TextLineReader { input, newline, bytes_max: self.bytes_max, line_number: 0 };
         if is_table {
             self.parse_and_queue_rows(text, sender)
         } else {
@@ -299,14 +278,8 @@ impl LineReader {
         mut text: TextLineReader,
         sender: &mut LineSender,
     ) -> Result<(), Failure> {
-        let separator = if self.format == LineFormat::Csv {
-            b','
-        } else {
-            b'\t'
-        };
-        let names = text
-            .next_row(separator)?
-            .map_or_else(|| Ok(Vec::new()), |row| row.fields);
+        let separator = if self.format == LineFormat::Csv { b',' } else { b'\t' };
+        let names = text.next_row(separator)?.map_or_else(|| Ok(Vec::new()), |row| row.fields);
         let names = names.map_err(|problem| {
             Failure::usage(format!(
                 "nothing was imported, because the header is invalid: {problem}"
@@ -445,11 +418,7 @@ fn json_pointer_to(name: &str) -> String {
 
 /// Returns the text or the digits of a field, which is given by its name or by a JSON pointer.
 fn extract_json_field(field: &str, line: &[u8]) -> Result<Bytes, String> {
-    let pointer = if field.starts_with('/') {
-        field.to_owned()
-    } else {
-        json_pointer_to(field)
-    };
+    let pointer = if field.starts_with('/') { field.to_owned() } else { json_pointer_to(field) };
     let value = json_pointer::extract_field(line, &pointer);
     let value = value.map_err(|error| format!("the line is not a JSON object: {error}"))?;
     let value = value.ok_or_else(|| format!("there is no field {field:?}"))?;
@@ -483,9 +452,7 @@ fn check_distinct_columns(names: &[String]) -> Result<(), Failure> {
 
 /// Returns the index of a column, which is given by its name or by a JSON pointer.
 fn column_index(names: &[String], field: &str) -> Result<usize, Failure> {
-    let at = names
-        .iter()
-        .position(|name| name == field || json_pointer_to(name) == field);
+    let at = names.iter().position(|name| name == field || json_pointer_to(name) == field);
     at.ok_or_else(|| {
         let names = names.join(", ");
         Failure::usage(format!("there is no column {field:?} among {names}"))
@@ -501,13 +468,9 @@ fn check_row_against_header(
     let (found, expected) = (row.len(), names.len());
     let unmarked = row.iter().map(|field| field.trim_start_matches('\u{feff}'));
     if found > expected {
-        Err(format!(
-            "the row has {found} columns, but the header has only {expected}"
-        ))
+        Err(format!("the row has {found} columns, but the header has only {expected}"))
     } else if found < expected && !is_terminated {
-        Err(format!(
-            "the file is truncated after {found} of this row's {expected} columns"
-        ))
+        Err(format!("the file is truncated after {found} of this row's {expected} columns"))
     } else if expected > 1 && unmarked.eq(names) {
         Err("the row repeats the header; import concatenated files separately".to_owned())
     } else {
@@ -526,10 +489,7 @@ fn row_key(
         let text = row.get(at).filter(|text| !text.is_empty()).cloned();
         text.ok_or_else(|| format!("column {:?} is empty", &names[at]))
     };
-    Ok(Name::new(
-        cell(key)?,
-        sort.map(cell).transpose()?.unwrap_or_default(),
-    ))
+    Ok(Name::new(cell(key)?, sort.map(cell).transpose()?.unwrap_or_default()))
 }
 
 /// Converts a row to a JSON object, in column order. `numbers` holds the indices of the numeric columns.
@@ -624,9 +584,7 @@ mod tests {
         let text = b"{\"id\":18446744073709551616}\n{\"id\":18446744073709551617}\n\
             {\"id\":-1.50}\n{\"id\":1e3}\n{\"id\":true}\n{\"id\":[1]}";
         let found = parse_all(LineFormat::Jsonl, text);
-        let keys = found
-            .iter()
-            .map(|line| line.as_ref().map(|(key, _)| &key[..]));
+        let keys = found.iter().map(|line| line.as_ref().map(|(key, _)| &key[..]));
         let expected = [
             Ok(&b"18446744073709551616"[..]),
             Ok(b"18446744073709551617"),
@@ -643,11 +601,7 @@ mod tests {
         let mongodb = br#"{"_id":{"$oid":"65a1"},"a/b":7}"#;
         assert_eq!(extract_json_field("/_id/$oid", mongodb).unwrap(), "65a1");
         assert_eq!(extract_json_field("a/b", mongodb).unwrap(), "7");
-        assert!(
-            extract_json_field("_id", mongodb)
-                .unwrap_err()
-                .contains("/_id/NAME")
-        );
+        assert!(extract_json_field("_id", mongodb).unwrap_err().contains("/_id/NAME"));
         let dynamodb = br#"{"Item":{"id":{"N":"17"}}}"#;
         assert_eq!(extract_json_field("/Item/id/N", dynamodb).unwrap(), "17");
         assert!(extract_json_field("/Item/id/S", dynamodb).is_err());
@@ -674,10 +628,7 @@ mod tests {
     #[test]
     fn oversized_csv_row_ends_input() {
         let long = "x".repeat(100);
-        for rest in [
-            format!("{long},\"\nc,3\n\""),
-            format!("d,\"4\ne,{long}\nf,6\"\ng,7\n"),
-        ] {
+        for rest in [format!("{long},\"\nc,3\n\""), format!("d,\"4\ne,{long}\nf,6\"\ng,7\n")] {
             let text = format!("id,n\na,1\n{rest}").leak();
             assert_eq!(parse_all(LineFormat::Csv, text.as_bytes())[1..], [Err(3)]);
         }
@@ -704,30 +655,20 @@ mod tests {
         ] {
             let rows = parse_all(LineFormat::Csv, text.as_bytes()).into_iter();
             let rows = rows.map(|row| row.map_or_else(|line| line.to_string().into(), |row| row.0));
-            assert_eq!(
-                rows.collect::<Vec<_>>().join(&b' '),
-                expected.as_bytes(),
-                "{text:?}"
-            );
+            assert_eq!(rows.collect::<Vec<_>>().join(&b' '), expected.as_bytes(), "{text:?}");
         }
     }
 
     #[test]
     fn valid_csv_preserves_field_bytes() {
         for (text, value) in [
-            (
-                "\u{feff}\"id\",v\r\na,\"x,\"\"y\"\"\r\n\r\n\"\r\n",
-                "x,\"y\"\r\n\r\n",
-            ),
+            ("\u{feff}\"id\",v\r\na,\"x,\"\"y\"\"\r\n\r\n\"\r\n", "x,\"y\"\r\n\r\n"),
             ("id,v\r\r\n\"a\", x \r\r\n", " x "),
             ("id,v\ra,\"x\ry\"\r", "x\ry"),
             ("id,v\na,\"\"", ""),
             ("id,v\na,", ""),
         ] {
-            let row = (
-                "a".into(),
-                json!({ "id": "a", "v": value }).to_string().into(),
-            );
+            let row = ("a".into(), json!({ "id": "a", "v": value }).to_string().into());
             assert_eq!(parse_all(LineFormat::Csv, text.as_bytes()), [Ok(row)]);
         }
     }
@@ -736,10 +677,7 @@ mod tests {
     fn format_is_detected_for_slow_pipe_and_gz_name() {
         let pipe = BufReader::with_capacity(1, &b"id\tcity\n7\tOslo\n"[..]);
         assert!(detect_format::has_header_row(
-            decompress_if_gzip(Box::new(pipe))
-                .unwrap()
-                .fill_buf()
-                .unwrap()
+            decompress_if_gzip(Box::new(pipe)).unwrap().fill_buf().unwrap()
         ));
         let format = LineFormat::guess_format(b"id,v\n", Path::new("a.CSV.gz"));
         assert_eq!(format.unwrap(), LineFormat::Csv);
@@ -751,34 +689,21 @@ mod tests {
         let mut found = parse_all(LineFormat::Tsv, text);
         let bytes = found.pop().unwrap().unwrap();
         assert_eq!((&bytes.0[..], &bytes.1[..]), (&b"\xff"[..], &b"\xfe"[..]));
-        let expected = [
-            Ok(pair("k", b"v\tw")),
-            Err(2),
-            Err(3),
-            Ok(pair("k", b"")),
-            Err(5),
-        ];
+        let expected = [Ok(pair("k", b"v\tw")), Err(2), Err(3), Ok(pair("k", b"")), Err(5)];
         assert_eq!(found, expected);
     }
 
     #[test]
     fn byte_order_mark_and_line_endings_are_stripped() {
         let text = b"\xef\xbb\xbfk\tv\r\n\r\nl\ta\rb\tc\r\nm\tw\r";
-        let expected = [
-            Ok(pair("k", b"v")),
-            Ok(pair("l", b"a\rb\tc")),
-            Ok(pair("m", b"w")),
-        ];
+        let expected = [Ok(pair("k", b"v")), Ok(pair("l", b"a\rb\tc")), Ok(pair("m", b"w"))];
         assert_eq!(parse_all(LineFormat::Tsv, text), expected);
         let text = b"\xef\xbb\xbf{\"id\":1}\r\n{\"id\":2}\r\n";
         let expected = [Ok(pair("1", b"{\"id\":1}")), Ok(pair("2", b"{\"id\":2}"))];
         assert_eq!(parse_all(LineFormat::Jsonl, text), expected);
         // A CR inside a line that ends with LF is part of the value, not a line break.
         let text = b"k\ta\rb\tc\n";
-        assert_eq!(
-            parse_all(LineFormat::Tsv, text),
-            [Ok(pair("k", b"a\rb\tc"))]
-        );
+        assert_eq!(parse_all(LineFormat::Tsv, text), [Ok(pair("k", b"a\rb\tc"))]);
     }
 
     #[test]

@@ -17,12 +17,7 @@ pub(super) struct ValidatingRowReader {
 
 impl ValidatingRowReader {
     pub(super) const fn new(text: TextLineReader, separator: u8, columns: usize) -> Self {
-        Self {
-            text,
-            separator,
-            columns,
-            lookahead: VecDeque::new(),
-        }
+        Self { text, separator, columns, lookahead: VecDeque::new() }
     }
 
     pub(super) fn next_checked_row(&mut self) -> io::Result<Option<TableRow>> {
@@ -54,20 +49,13 @@ impl ValidatingRowReader {
     fn reject_split_row(&mut self) {
         let widths = self.lookahead.iter().rev().map_while(field_count);
         let mut joined = 1;
-        let earlier = widths
-            .take_while(|width| *width < self.columns)
-            .position(|width| {
-                joined += width - 1;
-                joined == self.columns
-            });
+        let earlier = widths.take_while(|width| *width < self.columns).position(|width| {
+            joined += width - 1;
+            joined == self.columns
+        });
         let problem = "this line and an adjacent one look like parts of one row; quote the field with the \
             line break, or add the missing separators";
-        for row in self
-            .lookahead
-            .iter_mut()
-            .rev()
-            .take(earlier.map_or(0, |count| count + 1))
-        {
+        for row in self.lookahead.iter_mut().rev().take(earlier.map_or(0, |count| count + 1)) {
             row.fields = Err(problem.to_owned());
         }
     }

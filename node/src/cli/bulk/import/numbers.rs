@@ -10,9 +10,7 @@ pub(super) fn cell_to_json_number(cell: &str) -> Option<String> {
     }
     cell.parse::<f64>().ok()?;
     let sign = if cell.starts_with('-') { "-" } else { "" };
-    let digits = cell
-        .trim_start_matches(['+', '-', '0'])
-        .trim_end_matches('.');
+    let digits = cell.trim_start_matches(['+', '-', '0']).trim_end_matches('.');
     let has_whole_part = digits.starts_with(|first: char| first.is_ascii_digit());
     let json = [sign, if has_whole_part { "" } else { "0" }, digits].concat();
     secondary_index::encode_term(TermKind::Number, json.as_bytes()).map(|_| json)
@@ -33,17 +31,8 @@ pub(super) fn padded_sort_key(text: &[u8], width: usize) -> Option<String> {
         return Some(key.to_owned());
     }
     // For negative numbers, the nines' complement reverses the order, and a final `~` sorts -1 after -1.5.
-    let complement = |byte| {
-        char::from(if byte == b'.' {
-            byte
-        } else {
-            b'9' - byte + b'0'
-        })
-    };
-    Some(format!(
-        "-{}~",
-        key.bytes().map(complement).collect::<String>()
-    ))
+    let complement = |byte| char::from(if byte == b'.' { byte } else { b'9' - byte + b'0' });
+    Some(format!("-{}~", key.bytes().map(complement).collect::<String>()))
 }
 
 /// Detects numeric sort keys whose bytewise order may differ from their numeric order.

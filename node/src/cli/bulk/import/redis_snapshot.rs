@@ -37,10 +37,7 @@ pub(super) struct SnapshotFile {
 
 impl SnapshotFile {
     pub(super) fn new(file: File) -> io::Result<Self> {
-        Ok(Self {
-            size: file.metadata()?.len(),
-            file: Arc::new(file),
-        })
+        Ok(Self { size: file.metadata()?.len(), file: Arc::new(file) })
     }
 
     /// Copies input that can be read only once into a temporary file.
@@ -81,11 +78,7 @@ impl SnapshotFile {
             });
         let checked = run_on_new_thread(move || {
             let mut reader = file.reader_from_start()?;
-            while reader
-                .next_entry()
-                .map_err(unreadable_snapshot_error)?
-                .is_some()
-            {
+            while reader.next_entry().map_err(unreadable_snapshot_error)?.is_some() {
                 tally.add_done(1);
             }
             Ok::<_, Failure>(reader)
@@ -115,10 +108,8 @@ impl SnapshotFile {
         database: u16,
         bucket: &BucketInfo,
         start: ClusterTimeAtStart,
-    ) -> (
-        mpsc::Receiver<LineResult>,
-        impl Future<Output = Result<SkippedEntries, Failure>> + use<>,
-    ) {
+    ) -> (mpsc::Receiver<LineResult>, impl Future<Output = Result<SkippedEntries, Failure>> + use<>)
+    {
         let (mut sender, lines) = LineSender::channel();
         let is_document = bucket.mode == Mode::Document;
         // A document keeps its fields in one record, even in a sorted bucket.
@@ -132,11 +123,10 @@ impl SnapshotFile {
             now_ms: start.now_ms(),
         };
         let skipped = run_on_new_thread(move || {
-            self.queue_keys_as_import_lines(target, &mut sender)
-                .unwrap_or_else(|failure| {
-                    sender.send(Err(failure));
-                    SkippedEntries::default()
-                })
+            self.queue_keys_as_import_lines(target, &mut sender).unwrap_or_else(|failure| {
+                sender.send(Err(failure));
+                SkippedEntries::default()
+            })
         });
         (lines, skipped)
     }

@@ -35,11 +35,7 @@ impl ImportArgs {
         retry_for: Option<Duration>,
         out: &mut CommandOutput,
     ) -> Result<u8, Failure> {
-        let run = BucketReplacingImport {
-            args: self,
-            client,
-            retry_for,
-        };
+        let run = BucketReplacingImport { args: self, client, retry_for };
         run.run(out).await
     }
 }
@@ -58,11 +54,7 @@ impl BucketReplacingImport<'_> {
         let admin = self.client.admin();
         // Check the file first, so that a mistyped path does not displace a running bulk load.
         if !self.args.reads_stdin()
-            && self
-                .args
-                .file
-                .metadata()
-                .map_or(true, |about| about.is_dir())
+            && self.args.file.metadata().map_or(true, |about| about.is_dir())
         {
             open_input(&self.args.file)?;
         }
@@ -129,9 +121,7 @@ impl BucketReplacingImport<'_> {
         bulk_load: &BulkLoad,
     ) -> Result<(ImportReport, Option<BucketInfo>), Failure> {
         let admin = self.client.admin();
-        let hidden = self
-            .retry_transient_errors(|| admin.bucket(&bulk_load.contents))
-            .await?;
+        let hidden = self.retry_transient_errors(|| admin.bucket(&bulk_load.contents)).await?;
         let report = self
             .args
             .import_into_bucket(
@@ -149,9 +139,8 @@ impl BucketReplacingImport<'_> {
                  bucket; check the job that produced it",
             ));
         }
-        let swapped = self
-            .retry_transient_errors(|| admin.swap(&self.args.bucket, bulk_load))
-            .await?;
+        let swapped =
+            self.retry_transient_errors(|| admin.swap(&self.args.bucket, bulk_load)).await?;
         Ok((report, Some(swapped)))
     }
 
@@ -164,9 +153,7 @@ impl BucketReplacingImport<'_> {
             if let Err(error) = admin.renew_load(&self.args.bucket, bulk_load).await
                 && error.code() == ErrorCode::Conflict
                 && let Ok(info) = admin.bucket(&self.args.bucket).await
-                && info
-                    .open_load()
-                    .is_some_and(|open| open.ticket != bulk_load.ticket)
+                && info.open_load().is_some_and(|open| open.ticket != bulk_load.ticket)
             {
                 return error.into();
             }
@@ -185,10 +172,7 @@ impl BucketReplacingImport<'_> {
                 Ok(response) => return Ok(response),
                 Err(error) => Failure::from(error),
             };
-            let notice = tally
-                .last_error()
-                .is_none()
-                .then(|| format!("waiting: {failure}"));
+            let notice = tally.last_error().is_none().then(|| format!("waiting: {failure}"));
             backoff.on_error(failure).await?;
             if let Some(notice) = notice {
                 print_to_stderr(&notice);
@@ -211,17 +195,11 @@ impl BucketReplacingImport<'_> {
             );
             return (text, None);
         };
-        if info
-            .id
-            .is_some_and(|id| generation_name(bucket, id) == bulk_load.contents)
-        {
+        if info.id.is_some_and(|id| generation_name(bucket, id) == bulk_load.contents) {
             let text =
                 format!("the swap completed anyway: {bucket} now has the contents of the file");
             (text, None)
-        } else if info
-            .open_load()
-            .is_some_and(|open| open.ticket == bulk_load.ticket)
-        {
+        } else if info.open_load().is_some_and(|open| open.ticket == bulk_load.ticket) {
             let text = format!(
                 "{bucket} is not swapped yet, and rejects writes for up to {LEASE_MINUTES} \
                  minutes. Run the same command to restart the bulk load, or `{program} bucket \
@@ -238,14 +216,10 @@ impl BucketReplacingImport<'_> {
 fn report_old_generations(report: &mut ImportReport, info: &BucketInfo) {
     let (name, program) = (&info.name, program_path());
     report.json["kept"] = serde_json::to_value(info.kept()).unwrap_or(Value::Null);
-    report.text.push(format!(
-        "swapped {name}; to undo this, run `{program} bucket rollback {name}`"
-    ));
-    for retained in info
-        .kept()
-        .iter()
-        .filter(|retained| retained.may_have_late_writes)
-    {
+    report
+        .text
+        .push(format!("swapped {name}; to undo this, run `{program} bucket rollback {name}`"));
+    for retained in info.kept().iter().filter(|retained| retained.may_have_late_writes) {
         let generation = &retained.contents;
         print_to_stderr(&format!(
             "a node was unreachable during the swap and may have acknowledged late writes to the \

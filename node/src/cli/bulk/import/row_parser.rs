@@ -109,11 +109,7 @@ impl TextLineReader {
         }
         let fields: Result<_, _> = fields.into_iter().map(String::from_utf8).collect();
         let fields = fields.map_err(|error| format!("the row is not valid UTF-8: {error}"));
-        Ok(Some(TableRow {
-            line_number: number,
-            text,
-            fields: problem.map_or(fields, Err),
-        }))
+        Ok(Some(TableRow { line_number: number, text, fields: problem.map_or(fields, Err) }))
     }
 }
 
@@ -145,17 +141,16 @@ impl FieldParseState {
 
 /// True if a malformed line of CSV seems to open a quoted field that continues in the next line.
 fn may_end_in_quotes(line: &[u8]) -> bool {
-    let end = line
-        .iter()
-        .fold(FieldParseState::Start, |state, byte| match (state, byte) {
-            (FieldParseState::Quoted, b'"') => FieldParseState::Closed,
-            (FieldParseState::Quoted, _)
-            | (FieldParseState::Start | FieldParseState::Closed, b'"') => FieldParseState::Quoted,
-            (FieldParseState::Start, b' ' | b'\t') | (_, b',' | b'\r' | b'\n') => {
-                FieldParseState::Start
-            }
-            _ => FieldParseState::Unquoted,
-        });
+    let end = line.iter().fold(FieldParseState::Start, |state, byte| match (state, byte) {
+        (FieldParseState::Quoted, b'"') => FieldParseState::Closed,
+        (FieldParseState::Quoted, _) | (FieldParseState::Start | FieldParseState::Closed, b'"') => {
+            FieldParseState::Quoted
+        }
+        (FieldParseState::Start, b' ' | b'\t') | (_, b',' | b'\r' | b'\n') => {
+            FieldParseState::Start
+        }
+        _ => FieldParseState::Unquoted,
+    });
     end == FieldParseState::Quoted
 }
 

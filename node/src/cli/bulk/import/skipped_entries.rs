@@ -34,14 +34,12 @@ impl EntrySkipReason {
             Self::Key(SkipReason::Module) => {
                 ("module", "keys whose type is defined by a Redis module")
             }
-            Self::Key(SkipReason::FieldExpiry) => (
-                "field_expiry",
-                "hashes with per-field expiry, which need a sorted bucket",
-            ),
-            Self::Key(SkipReason::ListOrZset) => (
-                "ordered",
-                "lists and sorted sets, which need a bucket that is not sorted",
-            ),
+            Self::Key(SkipReason::FieldExpiry) => {
+                ("field_expiry", "hashes with per-field expiry, which need a sorted bucket")
+            }
+            Self::Key(SkipReason::ListOrZset) => {
+                ("ordered", "lists and sorted sets, which need a bucket that is not sorted")
+            }
             Self::Key(SkipReason::NotDocument) => (
                 "not_document",
                 "keys that a document bucket cannot store (it accepts only JSON objects, and \
@@ -137,11 +135,8 @@ impl SkippedEntries {
 
     pub(super) fn to_text(&self, bucket: &BucketInfo) -> Vec<String> {
         let rows = self.0.iter().map(|(omission, row)| {
-            let mut names: Vec<String> = row
-                .examples
-                .iter()
-                .map(|name| quote_shell_argument(name))
-                .collect();
+            let mut names: Vec<String> =
+                row.examples.iter().map(|name| quote_shell_argument(name)).collect();
             if row.count > names.len() as u64 {
                 names.push("...".to_owned());
             }

@@ -136,13 +136,7 @@ impl ImportWorker {
         mut jobs: mpsc::Receiver<QueuedLine>,
     ) -> Result<(), Failure> {
         let mut postponed: BTreeMap<Name, (ImportLine, _)> = BTreeMap::new();
-        while let Some(QueuedLine {
-            line,
-            repeats_key,
-            retry_id,
-            _permit,
-        }) = jobs.recv().await
-        {
+        while let Some(QueuedLine { line, repeats_key, retry_id, _permit }) = jobs.recv().await {
             if let Some((superseded, _)) = postponed.remove(&line.key) {
                 self.count_line_result(&superseded, Ok(()))?;
             }
@@ -190,10 +184,7 @@ impl ImportWorker {
             })
         } else if self.mode == Mode::Document {
             let op = self.client.op_id();
-            Some((
-                raw::with_fresh_op_id(self.build_put(line), op).sloppy(false),
-                op,
-            ))
+            Some((raw::with_fresh_op_id(self.build_put(line), op).sloppy(false), op))
         } else {
             let op = derive_op_id(&self.op_id_seed, line, None);
             Some((self.build_put(line).op_id(op).if_absent(), op))
@@ -228,16 +219,10 @@ impl ImportWorker {
         retry_id: Option<OpId>,
     ) -> Result<LineWriteOutcome, Failure> {
         if let (Some(writer), ImportInputKind::Values) = (&self.writer, self.source) {
-            return self
-                .set_counter(writer, line)
-                .await
-                .map(|_| LineWriteOutcome::Written);
+            return self.set_counter(writer, line).await.map(|_| LineWriteOutcome::Written);
         }
         if let Some(writer) = &self.writer {
-            let record = BulkRecord {
-                key: line.key.clone(),
-                siblings: line.siblings.clone(),
-            };
+            let record = BulkRecord { key: line.key.clone(), siblings: line.siblings.clone() };
             if matches!(
                 writer.write_record(&record, retry_id, &self.tally).await?,
                 RecordWriteOutcome::Expired
@@ -248,10 +233,7 @@ impl ImportWorker {
             return Ok(LineWriteOutcome::Written);
         }
         if self.mode == Mode::Document {
-            return self
-                .put_document(line, retry_id)
-                .await
-                .map(|()| LineWriteOutcome::Written);
+            return self.put_document(line, retry_id).await.map(|()| LineWriteOutcome::Written);
         }
         if repeats_key {
             return Ok(LineWriteOutcome::KeyExists);
@@ -265,18 +247,10 @@ impl ImportWorker {
         line: &ImportLine,
     ) -> Result<RecordWriteOutcome, Failure> {
         let count = extract_count(&line.value, &self.key_fields).map_err(Failure::usage)?;
-        let record = BulkRecord {
-            key: line.key.clone(),
-            siblings: Vec::new(),
-        };
+        let record = BulkRecord { key: line.key.clone(), siblings: Vec::new() };
         let mut backoff = Backoff::new(&self.tally, self.retry_for);
         writer
-            .set_counter(
-                &record,
-                count.trim_ascii(),
-                CounterExpiry::BucketTtl,
-                &mut backoff,
-            )
+            .set_counter(&record, count.trim_ascii(), CounterExpiry::BucketTtl, &mut backoff)
             .await
     }
 
@@ -287,17 +261,11 @@ impl ImportWorker {
         let expected = match &line.siblings[..] {
             // The value may have expired since it was written.
             [only] if !only.has_expired(raw::cluster_time_ms(&self.client)) => parse(&only.value),
-            _ => extract_count(&line.value, &self.key_fields)
-                .ok()
-                .and_then(|text| parse(&text)),
+            _ => extract_count(&line.value, &self.key_fields).ok().and_then(|text| parse(&text)),
         };
-        let got = self
-            .get_with_retries(line, &mut Backoff::new(&self.tally, self.retry_for))
-            .await?;
-        let found = got
-            .siblings
-            .first()
-            .and_then(|live| parse(live.value.as_ref()?));
+        let got =
+            self.get_with_retries(line, &mut Backoff::new(&self.tally, self.retry_for)).await?;
+        let found = got.siblings.first().and_then(|live| parse(live.value.as_ref()?));
         if let Some((found, expected)) = found.zip(expected)
             && found != expected
         {
@@ -352,10 +320,7 @@ impl ImportWorker {
                     });
                 }
                 Err(failure) => {
-                    if matches!(
-                        failure.code,
-                        ErrorCode::Conflict | ErrorCode::TooManySiblings
-                    ) {
+                    if matches!(failure.code, ErrorCode::Conflict | ErrorCode::TooManySiblings) {
                         return Ok(LineWriteOutcome::KeyExists);
                     }
                     backoff.on_error(failure).await?;
@@ -371,25 +336,13 @@ impl ImportWorker {
         loop {
             // A context changes with every write, so the id is new even without the random seed, and a TTL is
             // renewed. Omitting that seed also deduplicates concurrent imports, which avoids siblings.
-            let seed = if context.is_some() {
-                self.bucket.as_bytes()
-            } else {
-                &self.op_id_seed
-            };
+            let seed = if context.is_some() { self.bucket.as_bytes() } else { &self.op_id_seed };
             let op = derive_op_id(seed, line, context.as_ref());
             let put = self.build_put(line);
-            match self
-                .batchers
-                .puts
-                .send(put.context(&context).op_id(op))
-                .await
-            {
+            match self.batchers.puts.send(put.context(&context).op_id(op)).await {
                 Ok(_) => return Ok(()),
                 Err(failure) => {
-                    if matches!(
-                        failure.code,
-                        ErrorCode::TooManySiblings | ErrorCode::OpIdReused
-                    ) {
+                    if matches!(failure.code, ErrorCode::TooManySiblings | ErrorCode::OpIdReused) {
                         // Another client has written the key meanwhile, so read it again before the retry.
                         backoff.wait_before_retry(failure).await?;
                         context = self.read_causal_context(line, &mut backoff).await?;
@@ -406,11 +359,7 @@ impl ImportWorker {
         line: &ImportLine,
         backoff: &mut Backoff<'_>,
     ) -> Result<Option<Context>, Failure> {
-        Ok(self
-            .get_with_retries(line, backoff)
-            .await?
-            .context
-            .map(Context::from_bytes))
+        Ok(self.get_with_retries(line, backoff).await?.context.map(Context::from_bytes))
     }
 
     async fn get_with_retries(
@@ -457,10 +406,7 @@ mod tests {
             siblings: Vec::new(),
         };
         let id = derive_op_id(b"b", &line("k", "v"), None);
-        let again = ImportLine {
-            number: 9,
-            ..line("k", "v")
-        };
+        let again = ImportLine { number: 9, ..line("k", "v") };
         assert_eq!(derive_op_id(b"b", &again, None), id);
         let seen = Context::from_bytes(Bytes::from_static(b"c"));
         for other in [

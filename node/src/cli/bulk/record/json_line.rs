@@ -150,10 +150,7 @@ impl BulkRecord {
         let view = RecordJsonView {
             key: NameView::new(&self.key),
             siblings: siblings.collect(),
-            conflicts: self
-                .siblings
-                .first()
-                .and_then(|first| ConflictsView::new(&first.conflicts)),
+            conflicts: self.siblings.first().and_then(|first| ConflictsView::new(&first.conflicts)),
         };
         // Serialising cannot fail, because all map keys are strings.
         serde_json::to_vec(&view).unwrap_or_default()
@@ -163,22 +160,17 @@ impl BulkRecord {
     pub(crate) fn parse(line: &[u8]) -> Result<Self, String> {
         let parsed: RecordJsonInput =
             serde_json::from_slice(line).map_err(|error| error.to_string())?;
-        let key = decode_key(
-            [parsed.key, parsed.key_base64],
-            [parsed.sort, parsed.sort_base64],
-        )?;
+        let key = decode_key([parsed.key, parsed.key_base64], [parsed.sort, parsed.sort_base64])?;
         if key.key.is_empty() {
             return Err("the key is empty".to_owned());
         }
         if !parsed.conflicts.is_empty() && parsed.siblings.len() != 1 {
             return Err(
-                "a record with conflicts must have exactly one sibling, the document".to_owned(),
+                "a record with conflicts must have exactly one sibling, the document".to_owned()
             );
         }
         let conflicts = parsed.conflicts.iter().map(|(pointer, values)| {
-            let texts = values
-                .iter()
-                .map(|value| Bytes::from(value.get().to_owned()));
+            let texts = values.iter().map(|value| Bytes::from(value.get().to_owned()));
             (pointer.clone(), texts.collect())
         });
         let siblings = parsed.siblings.into_iter().map(|sibling| {
@@ -189,16 +181,11 @@ impl BulkRecord {
                 expires_at_ms: sibling.expires_at_ms,
             })
         });
-        Ok(Self {
-            key,
-            siblings: siblings.collect::<Result<_, String>>()?,
-        })
+        Ok(Self { key, siblings: siblings.collect::<Result<_, String>>()? })
     }
 
     pub(crate) fn has_conflicts(&self) -> bool {
-        self.siblings
-            .iter()
-            .any(|value| !value.conflicts.is_empty())
+        self.siblings.iter().any(|value| !value.conflicts.is_empty())
     }
 
     /// True for a document that is too large for an ordinary put. Merging concurrent writes can produce one.
@@ -225,10 +212,8 @@ impl BulkRecord {
 
     /// Returns the record's approximate memory use, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
-        let values = self
-            .siblings
-            .iter()
-            .map(|value| size_of::<BulkSibling>() + value.size_bytes());
+        let values =
+            self.siblings.iter().map(|value| size_of::<BulkSibling>() + value.size_bytes());
         size_of::<Self>() + self.key.byte_len() + values.sum::<usize>()
     }
 }
@@ -242,10 +227,7 @@ pub(crate) fn decode_key(
         [None, None] => Bytes::new(),
         [text, base64] => decode_text_or_base64("sort", text, base64)?,
     };
-    Ok(Name::new(
-        decode_text_or_base64("key", key, key_base64)?,
-        sort,
-    ))
+    Ok(Name::new(decode_text_or_base64("key", key, key_base64)?, sort))
 }
 
 /// Decodes a field that is given either as text or as base64.
@@ -260,9 +242,9 @@ fn decode_text_or_base64(
             Ok(bytes) => Ok(bytes.into()),
             Err(error) => Err(format!("{field}_base64: {error}")),
         },
-        (Some(_), Some(_)) | (None, None) => Err(format!(
-            "a record must have exactly one of {field} and {field}_base64"
-        )),
+        (Some(_), Some(_)) | (None, None) => {
+            Err(format!("a record must have exactly one of {field} and {field}_base64"))
+        }
     }
 }
 
@@ -288,17 +270,10 @@ mod tests {
                     r#"{"value_base64":"/w==","expires_at_ms":7,"content_type":"image/png"}]}"#
                 )),
             ),
-            (
-                b"\xff",
-                vec![],
-                Some(r#"{"key_base64":"/w==","siblings":[]}"#),
-            ),
+            (b"\xff", vec![], Some(r#"{"key_base64":"/w==","siblings":[]}"#)),
             (&all_bytes, vec![sibling(b"", None)], None),
         ] {
-            let record = BulkRecord {
-                key: Name::new(key.to_vec(), key[1..].to_vec()),
-                siblings,
-            };
+            let record = BulkRecord { key: Name::new(key.to_vec(), key[1..].to_vec()), siblings };
             let written = record.to_line();
             if let Some(line) = line {
                 assert_eq!(std::str::from_utf8(&written).unwrap(), line);

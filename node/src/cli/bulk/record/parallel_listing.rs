@@ -64,14 +64,12 @@ impl ParallelKeyListing {
     ) -> Result<Option<KeysReply>, Failure> {
         loop {
             if let Some(range) = self.unfinished.take() {
-                self.requests
-                    .push_front(spawn_range_request(keys, limit, range));
+                self.requests.push_front(spawn_range_request(keys, limit, range));
             }
             while self.requests.len() < concurrency
                 && let Some(range) = self.next_token_range()
             {
-                self.requests
-                    .push_back(spawn_range_request(keys, limit, range));
+                self.requests.push_back(spawn_range_request(keys, limit, range));
             }
             // Let the spawned requests start now, or the nodes would idle while ready pages are processed.
             yield_now().await;
@@ -93,11 +91,7 @@ impl ParallelKeyListing {
         let cursor = self.next_range_start.take()?;
         let last_token = ring_token_of_cursor(&cursor).saturating_add(self.range_width);
         self.next_range_start = self.cursor_after_token(last_token);
-        Some(TokenRange {
-            cursor,
-            last_token,
-            is_whole: true,
-        })
+        Some(TokenRange { cursor, last_token, is_whole: true })
     }
 
     fn cursor_after_token(&self, token: u64) -> Option<Bytes> {
@@ -115,10 +109,7 @@ impl ParallelKeyListing {
         let last_token = range.last_token;
         // Estimate the key density, but not from the first page, which is only a small probe of value sizes.
         if std::mem::replace(&mut self.has_begun, true) && range.is_whole {
-            let reached = page
-                .cursor
-                .as_ref()
-                .map_or(last_token, ring_token_of_cursor);
+            let reached = page.cursor.as_ref().map_or(last_token, ring_token_of_cursor);
             let covered = reached.saturating_sub(ring_token_of_cursor(&range.cursor));
             // Ranges aim at three quarters of a page, so that few overflow by chance.
             let percent = match page.cursor {
@@ -131,11 +122,7 @@ impl ParallelKeyListing {
             None => page.cursor = self.cursor_after_token(last_token),
             Some(cursor) if last_token == u64::MAX => self.next_range_start = Some(cursor),
             Some(cursor) => {
-                self.unfinished = Some(TokenRange {
-                    cursor,
-                    last_token,
-                    is_whole: false,
-                });
+                self.unfinished = Some(TokenRange { cursor, last_token, is_whole: false });
             }
         }
         page
@@ -152,7 +139,5 @@ fn spawn_range_request(keys: &Keys, limit: u32, range: TokenRange) -> JoinHandle
 /// Returns the ring token of a listing cursor, or zero for an empty cursor.
 fn ring_token_of_cursor(cursor: &Bytes) -> u64 {
     let position = unverified_cursor_position(cursor);
-    position
-        .first_chunk()
-        .map_or(0, |token| u64::from_be_bytes(*token))
+    position.first_chunk().map_or(0, |token| u64::from_be_bytes(*token))
 }

@@ -148,17 +148,10 @@ impl<'a> BucketScan<'a> {
 
     /// Returns the next page of the known keys. The last one is empty.
     fn next_prelisted_page(&mut self) -> Option<KeysReply> {
-        let (items, mut cursors): (Vec<_>, Vec<_>) = self
-            .known_keys
-            .as_mut()?
-            .take(self.page_size as usize)
-            .unzip();
+        let (items, mut cursors): (Vec<_>, Vec<_>) =
+            self.known_keys.as_mut()?.take(self.page_size as usize).unzip();
         self.known_keys.take_if(|_| items.is_empty());
-        Some(KeysReply {
-            items,
-            cursor: cursors.pop(),
-            background_share: None,
-        })
+        Some(KeysReply { items, cursor: cursors.pop(), background_share: None })
     }
 
     async fn next_key_page(&mut self) -> Result<Option<KeysReply>, Failure> {
@@ -176,14 +169,8 @@ impl<'a> BucketScan<'a> {
         if self.lists_values {
             keys = raw::with_values(keys);
         }
-        let concurrency = if self.is_throttled {
-            1
-        } else {
-            CONCURRENT_RANGES
-        };
-        listing
-            .next(&keys, self.page_size, concurrency, reader.backoff())
-            .await
+        let concurrency = if self.is_throttled { 1 } else { CONCURRENT_RANGES };
+        listing.next(&keys, self.page_size, concurrency, reader.backoff()).await
     }
 
     /// Returns the next page, or `None` at the end.
@@ -198,11 +185,7 @@ impl<'a> BucketScan<'a> {
         let unchanged = unchanged.collect();
         let read = self.reader.read_page_values(page, unchanged).await?;
         self.is_throttled = read.time_share < DUTY_CYCLE_FULL_PERMILLE;
-        let bytes: u64 = read
-            .summaries
-            .iter()
-            .map(|(_, summary)| summary.bytes)
-            .sum();
+        let bytes: u64 = read.summaries.iter().map(|(_, summary)| summary.bytes).sum();
         if let Some(each) = bytes.checked_div(read.summaries.len() as u64) {
             self.lists_values =
                 read.records.len() * INLINE_VALUES_KEYS_PER_CHANGE > read.summaries.len();
@@ -253,13 +236,7 @@ impl<'a> ValueReader<'a> {
                 let gets = batch.iter().map(|at| self.build_get(items[*at].name()));
                 // A very large key can need more than the usual timeout.
                 let gets = gets
-                    .map(|get| {
-                        if is_retry {
-                            get.timeout(self.retry_for)
-                        } else {
-                            get
-                        }
-                    })
+                    .map(|get| if is_retry { get.timeout(self.retry_for) } else { get })
                     .collect();
                 let responses = raw::get_many(gets).await;
                 for (&at, result) in batch.iter().zip(responses) {
@@ -294,10 +271,7 @@ impl<'a> ValueReader<'a> {
             .filter(|at| unchanged[*at].is_none() && page.items[*at].values.is_none())
             .collect();
         let mut results = self.fetch_missing_values(&page.items, pending).await?;
-        let shares = results
-            .values()
-            .flatten()
-            .filter_map(|got| got.background_share);
+        let shares = results.values().flatten().filter_map(|got| got.background_share);
         let mut read = ValuePage {
             time_share: shares
                 .chain(page.background_share)
@@ -353,10 +327,7 @@ impl<'a> ValueReader<'a> {
 
 /// Returns the id of a bucket. Fails if the settings lack it, since any default would name another bucket.
 pub(crate) fn bucket_id(bucket: &BucketInfo) -> Result<BucketId, Failure> {
-    bucket
-        .id
-        .map(BucketId)
-        .ok_or_else(Failure::unexpected_response)
+    bucket.id.map(BucketId).ok_or_else(Failure::unexpected_response)
 }
 
 /// Fails with `unknown_bucket` if the bucket was dropped, even if a new bucket has its name now.

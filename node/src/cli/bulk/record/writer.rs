@@ -74,10 +74,7 @@ impl ClusterTimeAtStart {
                 backoff.on_error(error.into()).await?;
             } else if let now_ms @ 1.. = raw::cluster_time_ms(client) {
                 let ms = now_ms.saturating_sub(elapsed_ms(instant));
-                return Ok(Self {
-                    cluster_ms: ms,
-                    instant,
-                });
+                return Ok(Self { cluster_ms: ms, instant });
             } else {
                 let message = "the nodes have not synchronized with cluster time yet; nothing was \
                     written. A majority of the nodes must be up: check quorate cluster status, \
@@ -104,11 +101,7 @@ async fn cluster_time_ms(client: &Client, retry_for: Option<Duration>) -> Result
         return Ok(known_ms);
     }
     let retry_for = retry_for.or(Some(Duration::MAX));
-    Ok(
-        ClusterTimeAtStart::fetch_from_cluster(client, Instant::now(), retry_for)
-            .await?
-            .now_ms(),
-    )
+    Ok(ClusterTimeAtStart::fetch_from_cluster(client, Instant::now(), retry_for).await?.now_ms())
 }
 
 fn elapsed_ms(since: Instant) -> u64 {
@@ -167,10 +160,7 @@ impl RecordWriter {
                 .is_some_and(|at_ms| !(1..at_ms).contains(&raw::cluster_time_ms(&self.client)))
         };
         // An importing user may lack the right to restore, and one such request would fail the whole batch.
-        let is_import = matches!(
-            self.purpose,
-            WritePurpose::Import | WritePurpose::ImportExport
-        );
+        let is_import = matches!(self.purpose, WritePurpose::Import | WritePurpose::ImportExport);
         if is_import && self.uses_restore_request(record)
             || record.siblings.iter().any(may_have_expired)
         {
@@ -178,9 +168,7 @@ impl RecordWriter {
         }
         let mut record = record.clone();
         record.siblings.sort_unstable();
-        let put = self
-            .build_record_put(&record, record.siblings.first()?, None)
-            .ok()?;
+        let put = self.build_record_put(&record, record.siblings.first()?, None).ok()?;
         let id = self.client.op_id();
         Some((raw::with_fresh_op_id(put, id), id))
     }
@@ -194,11 +182,7 @@ impl RecordWriter {
         tally: &ProgressCounters,
     ) -> Result<RecordWriteOutcome, Failure> {
         let mut record = record.clone();
-        if record
-            .siblings
-            .iter()
-            .any(|value| value.expires_at_ms.is_some())
-        {
+        if record.siblings.iter().any(|value| value.expires_at_ms.is_some()) {
             let now_ms = cluster_time_ms(&self.client, self.retry_for).await?;
             record.siblings.retain(|value| !value.has_expired(now_ms));
             if record.siblings.is_empty() {
@@ -211,9 +195,7 @@ impl RecordWriter {
             && !self.uses_restore_request(&record)
         {
             let expiry = counter::CounterExpiry::At(value.expires_at_ms);
-            return self
-                .set_counter(&record, &value.value, expiry, &mut backoff)
-                .await;
+            return self.set_counter(&record, &value.value, expiry, &mut backoff).await;
         }
         let mut reads = self.dry_run
             || record.siblings.is_empty()
@@ -235,9 +217,8 @@ impl RecordWriter {
             {
                 return Ok(outcome);
             }
-            let Err(failure) = self
-                .replace_values(&record, seen, retry_id.take(), &mut backoff)
-                .await
+            let Err(failure) =
+                self.replace_values(&record, seen, retry_id.take(), &mut backoff).await
             else {
                 return Ok(outcome);
             };
@@ -274,9 +255,7 @@ impl RecordWriter {
         let keeps = self.purpose == WritePurpose::Merge || self.was_written_since_start(&got);
         let current = BulkRecord::new(record.key.clone(), got.siblings);
         // A strong key has a context even if it is absent.
-        let seen = got
-            .context
-            .filter(|_| !(self.is_strong() && current.siblings.is_empty()));
+        let seen = got.context.filter(|_| !(self.is_strong() && current.siblings.is_empty()));
         self.reads_first.store(seen.is_some(), Ordering::Relaxed);
         let outcome = if current == *record {
             RecordWriteOutcome::Identical
@@ -298,9 +277,7 @@ impl RecordWriter {
             // Ignore timestamps that lie far in the future. They come from a wrong clock, and would
             // otherwise keep every restore from replacing the value.
             let meanwhile = began.cluster_ms..=now_ms + RESTORE_BACKDATE_MS;
-            got.siblings
-                .iter()
-                .any(|live| meanwhile.contains(&live.written_at_ms))
+            got.siblings.iter().any(|live| meanwhile.contains(&live.written_at_ms))
         })
     }
 
@@ -314,20 +291,10 @@ impl RecordWriter {
         backoff: &mut Backoff<'_>,
     ) -> Result<GetReply, Failure> {
         loop {
-            let get = self
-                .client
-                .get(self.bucket.name.as_str(), &record.key.key)
-                .sort(&record.key.sort);
-            let get = if self.is_strong() {
-                get
-            } else {
-                get.pr(self.bucket.r)
-            };
-            let get = if is_large_record(record) {
-                get.timeout(LARGE_RECORD_TIMEOUT)
-            } else {
-                get
-            };
+            let get =
+                self.client.get(self.bucket.name.as_str(), &record.key.key).sort(&record.key.sort);
+            let get = if self.is_strong() { get } else { get.pr(self.bucket.r) };
+            let get = if is_large_record(record) { get.timeout(LARGE_RECORD_TIMEOUT) } else { get };
             match self.batchers.gets.send(get).await {
                 Ok(got) => return Ok(got),
                 Err(failure) => backoff.on_error(failure).await?,
@@ -350,11 +317,7 @@ impl RecordWriter {
             build_sibling_put(client, bucket, &record.key, first).if_absent()
         };
         // Use a strict quorum, because a fallback node cannot see the key's existing values.
-        Ok(if self.is_strong() {
-            put
-        } else {
-            put.sloppy(false)
-        })
+        Ok(if self.is_strong() { put } else { put.sloppy(false) })
     }
 
     /// Replaces the values that were `seen` with those of the record. Without a context, the key must be new.
@@ -371,21 +334,12 @@ impl RecordWriter {
                 .delete(bucket.name.as_str(), &record.key.key)
                 .sort(&record.key.sort)
                 .context(&seen);
-            return send!(
-                self.batchers.deletes,
-                client.op_id(),
-                backoff,
-                delete.clone()
-            );
+            return send!(self.batchers.deletes, client.op_id(), backoff, delete.clone());
         };
         let restores = self.uses_restore_request(record);
         let put = self.build_record_put(record, first, seen.as_ref())?;
         let id = retry_id.unwrap_or_else(|| client.op_id());
-        let begin = if retry_id.is_some() {
-            Put::again
-        } else {
-            raw::with_fresh_op_id
-        };
+        let begin = if retry_id.is_some() { Put::again } else { raw::with_fresh_op_id };
         send!(self.batchers.puts, id, backoff, put.clone(), begin).map_err(|failure| {
             if restores && self.purpose == WritePurpose::ImportExport && failure.code == ErrorCode::Denied {
                 return Failure::usage(format!(
@@ -439,22 +393,13 @@ pub(crate) fn build_restore_request(
         conflicts: first.conflicts.clone(),
     };
     let client = raw::with_bucket_guard(client, bucket);
-    let request = raw::restore(
-        build_sibling_put(&client, bucket, &record.key, first),
-        restore,
-    );
-    Ok(if is_large_record(record) {
-        request.timeout(LARGE_RECORD_TIMEOUT)
-    } else {
-        request
-    })
+    let request = raw::restore(build_sibling_put(&client, bucket, &record.key, first), restore);
+    Ok(if is_large_record(record) { request.timeout(LARGE_RECORD_TIMEOUT) } else { request })
 }
 
 /// Parses the value of a counter.
 pub(crate) fn parse_counter(value: &[u8]) -> Result<i64, ErrorBody> {
-    let number = str::from_utf8(value)
-        .ok()
-        .and_then(|text| text.parse().ok());
+    let number = str::from_utf8(value).ok().and_then(|text| text.parse().ok());
     number.ok_or_else(|| {
         ErrorBody::new(
             ErrorCode::InvalidArgument,

@@ -20,10 +20,7 @@ const NODE_NAMES_PER_LINE_MAX: usize = 12;
 pub(super) fn zone_table(nodes: &[NodeStatus]) -> Vec<String> {
     let mut zones = BTreeMap::<_, Vec<_>>::new();
     for node in nodes {
-        zones
-            .entry((&node.site, &node.zone))
-            .or_default()
-            .push(node);
+        zones.entry((&node.site, &node.zone)).or_default().push(node);
     }
     let columns = [
         LeftIfUsed("SITE"),
@@ -41,37 +38,29 @@ pub(super) fn zone_table(nodes: &[NodeStatus]) -> Vec<String> {
     if zone_count > NODE_ROWS_MAX {
         zones.sort_by_key(|(_, nodes)| nodes.iter().all(|node| node.state.is_alive()));
     }
-    let rows = zones
-        .iter()
-        .take(NODE_ROWS_MAX)
-        .map(|((site, zone), nodes)| {
-            let sum =
-                |figure: fn(&NodeStatus) -> u64| nodes.iter().copied().map(figure).sum::<u64>();
-            let up = sum(|node| node.state.is_alive().into());
-            let responded = nodes.iter().filter(|node| node.has_answered());
-            let fullest = responded.max_by_key(|node| node.disk_bytes);
-            let reported = |text| {
-                if fullest.is_some() {
-                    text
-                } else {
-                    "-".to_owned()
-                }
-            };
-            [
-                (*site).clone(),
-                (*zone).clone(),
-                format!("{up} of {}", nodes.len()),
-                reported(format_size(sum(|node| node.disk_bytes))),
-                fullest.map_or_else(
-                    || "-".to_owned(),
-                    |node| format!("{} ({})", node.name, format_size(node.disk_bytes)),
-                ),
-                reported(sum(|node| node.hints_held).to_string()),
-                sum(|node| node.hints_owed).to_string(),
-                reported(sum(|node| node.corrupt).to_string()),
-                reported(sum(|node| node.behind_keys).to_string()),
-            ]
-        });
+    let rows = zones.iter().take(NODE_ROWS_MAX).map(|((site, zone), nodes)| {
+        let sum = |figure: fn(&NodeStatus) -> u64| nodes.iter().copied().map(figure).sum::<u64>();
+        let up = sum(|node| node.state.is_alive().into());
+        let responded = nodes.iter().filter(|node| node.has_answered());
+        let fullest = responded.max_by_key(|node| node.disk_bytes);
+        let reported = |text| {
+            if fullest.is_some() { text } else { "-".to_owned() }
+        };
+        [
+            (*site).clone(),
+            (*zone).clone(),
+            format!("{up} of {}", nodes.len()),
+            reported(format_size(sum(|node| node.disk_bytes))),
+            fullest.map_or_else(
+                || "-".to_owned(),
+                |node| format!("{} ({})", node.name, format_size(node.disk_bytes)),
+            ),
+            reported(sum(|node| node.hints_held).to_string()),
+            sum(|node| node.hints_owed).to_string(),
+            reported(sum(|node| node.corrupt).to_string()),
+            reported(sum(|node| node.behind_keys).to_string()),
+        ]
+    });
     let mut lines = format_table(columns, rows);
     if zone_count > NODE_ROWS_MAX {
         lines.push(format!("and {} more zones", zone_count - NODE_ROWS_MAX));
@@ -106,10 +95,7 @@ pub(super) fn merge_similar_lines(lines: Vec<(&str, String)>) -> Vec<String> {
             .filter(|word| *word != node && !word.ends_with('B'))
             .filter(|word| !word.contains(|letter: char| letter.is_ascii_digit()))
             .collect();
-        match kinds
-            .iter_mut()
-            .find(|(known, ..)| *known == kind && !node.is_empty())
-        {
+        match kinds.iter_mut().find(|(known, ..)| *known == kind && !node.is_empty()) {
             Some((.., nodes)) if nodes.contains(&node) => {}
             Some((.., nodes)) => nodes.push(node),
             None => kinds.push((kind, line, vec![node])),

@@ -69,10 +69,7 @@ impl Deadline {
     }
 
     fn monotonic_now() -> Duration {
-        ClockId::CLOCK_MONOTONIC
-            .now()
-            .expect("Linux has this clock")
-            .into()
+        ClockId::CLOCK_MONOTONIC.now().expect("Linux has this clock").into()
     }
 }
 
@@ -128,12 +125,7 @@ impl Watchdog {
             .env("QUORATE_FENCING_TOKEN", job.token.to_string())
             .process_group(0)
             .spawn()?;
-        Ok(Self {
-            child,
-            events,
-            report,
-            unrelated_pids,
-        })
+        Ok(Self { child, events, report, unrelated_pids })
     }
 
     pub(super) fn has_ended(&mut self) -> io::Result<bool> {
@@ -148,10 +140,7 @@ impl Watchdog {
     /// Forwards a signal to the command, unless the terminal has already delivered it: many programs skip
     /// their cleanup on a second Ctrl-C.
     pub(super) fn forward_signal(&mut self, signal: i32) -> io::Result<()> {
-        let is_keyboard = matches!(
-            Signal::try_from(signal),
-            Ok(Signal::SIGINT | Signal::SIGQUIT)
-        );
+        let is_keyboard = matches!(Signal::try_from(signal), Ok(Signal::SIGINT | Signal::SIGQUIT));
         let this = ProcStat::read_proc_stat(Pid::this());
         if is_keyboard && this.is_some_and(|this| this.foreground == Some(this.group)) {
             return Ok(());
@@ -163,9 +152,7 @@ impl Watchdog {
     pub(super) fn stop_and_wait(self) -> CommandExitReport {
         let report = self.report.0.try_clone();
         drop(self);
-        let report = report
-            .ok()
-            .and_then(|pipe| serde_json::from_reader(pipe).ok());
+        let report = report.ok().and_then(|pipe| serde_json::from_reader(pipe).ok());
         report.unwrap_or(CommandExitReport::Stopped)
     }
 
@@ -196,16 +183,13 @@ pub(crate) fn run_if_watchdog() -> Option<u8> {
     let mut command = Command::new(args.next()?);
     command.args(args).process_group(config.group);
     // Open the report pipe first: its path contains the holder's pid, which may be reused if the holder dies.
-    let reported = fs::OpenOptions::new()
-        .write(true)
-        .open(&config.report)
-        .and_then(|pipe| {
-            let report = supervise_command(&config, &mut command).unwrap_or_else(|error| {
-                kill_descendants(&[]);
-                CommandExitReport::NotStarted(error.to_string())
-            });
-            Ok(serde_json::to_writer(pipe, &report)?)
+    let reported = fs::OpenOptions::new().write(true).open(&config.report).and_then(|pipe| {
+        let report = supervise_command(&config, &mut command).unwrap_or_else(|error| {
+            kill_descendants(&[]);
+            CommandExitReport::NotStarted(error.to_string())
         });
+        Ok(serde_json::to_writer(pipe, &report)?)
+    });
     Some(u8::from(reported.is_err()))
 }
 
@@ -260,9 +244,7 @@ fn spawn_event_threads(pipe: File, command: Pid) -> io::Result<Receiver<Watchdog
         let lines = BufReader::new(pipe).lines();
         let received =
             lines.map_while(|line| serde_json::from_str::<WatchdogEvent>(&line.ok()?).ok());
-        received
-            .chain([WatchdogEvent::Stop])
-            .try_for_each(|event| sender.send(event))
+        received.chain([WatchdogEvent::Stop]).try_for_each(|event| sender.send(event))
     })?;
     Ok(events)
 }
@@ -286,14 +268,7 @@ fn reap_all_children(command: Pid) -> u8 {
 /// command, because it would kill subprocesses that do not handle it.
 fn deliver_signal(command: Pid, signal: Signal) {
     let mut targets = descendants(&[]);
-    if ![
-        Signal::SIGTERM,
-        Signal::SIGINT,
-        Signal::SIGHUP,
-        Signal::SIGQUIT,
-    ]
-    .contains(&signal)
-    {
+    if ![Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGQUIT].contains(&signal) {
         targets.retain(|process| process.id == command);
     } else if targets.iter().any(|process| process.group == command) {
         // Signalling the group also reaches processes that were forked after the scan of `/proc`.

@@ -77,10 +77,7 @@ impl SalvageReport {
     }
 
     pub(super) fn report_lines(&self) -> impl Iterator<Item = String> {
-        let files = self
-            .unreadable
-            .iter()
-            .map(|(file, why)| format!("unreadable: {file}: {why}"));
+        let files = self.unreadable.iter().map(|(file, why)| format!("unreadable: {file}: {why}"));
         let skipped = self
             .skipped_buckets
             .iter()
@@ -91,14 +88,13 @@ impl SalvageReport {
                  the old records into it, run `quorate salvage PATH {name} --restore --all`"
             )
         });
-        files
-            .chain(skipped)
-            .chain(unconfirmed)
-            .chain(self.missing_buckets.iter().map(|(name, create)| {
+        files.chain(skipped).chain(unconfirmed).chain(self.missing_buckets.iter().map(
+            |(name, create)| {
                 format!(
                     "the records of {name} cannot be restored without a matching bucket: {create}"
                 )
-            }))
+            },
+        ))
     }
 }
 
@@ -121,12 +117,7 @@ impl OfflineStoreReader {
             .map_err(|error| Failure::usage(unreadable_store_message(path, &error)))?;
         let mut set_aside: Vec<_> = entries
             .flatten()
-            .filter(|entry| {
-                entry
-                    .file_name()
-                    .to_string_lossy()
-                    .starts_with("engine.refused-")
-            })
+            .filter(|entry| entry.file_name().to_string_lossy().starts_with("engine.refused-"))
             .map(|entry| entry.path().display().to_string())
             .collect();
         if !set_aside.is_empty() {
@@ -137,11 +128,7 @@ impl OfflineStoreReader {
                 set_aside.join(", ")
             )));
         }
-        let path = if path.join("engine").is_dir() {
-            path.join("engine")
-        } else {
-            path.to_owned()
-        };
+        let path = if path.join("engine").is_dir() { path.join("engine") } else { path.to_owned() };
         // Raise the open file limit, because RocksDB keeps all SSTables open during a scan.
         let _ = getrlimit(Resource::RLIMIT_NOFILE)
             .and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
@@ -181,10 +168,7 @@ impl OfflineStoreReader {
         self.progress.stop_display().await;
         let report = self.thread.await.map_err(io::Error::other).flatten();
         report.map_err(|error| {
-            Failure::new(
-                ErrorCode::Internal,
-                unreadable_store_message(&self.path, &error),
-            )
+            Failure::new(ErrorCode::Internal, unreadable_store_message(&self.path, &error))
         })?
     }
 }
@@ -209,10 +193,7 @@ fn read_store_records(
     let modified = path.metadata()?.modified()?.duration_since(UNIX_EPOCH);
     let since_ms = modified.unwrap_or_default().as_secs() * 1_000;
     let mut buckets = BTreeMap::new();
-    let mut report = SalvageReport {
-        warning: STALE_DATA_WARNING,
-        ..SalvageReport::default()
-    };
+    let mut report = SalvageReport { warning: STALE_DATA_WARNING, ..SalvageReport::default() };
     let mut page = Vec::new();
     for (key, own, others) in record_copies_by_key(store) {
         let select = || {
@@ -222,11 +203,7 @@ fn read_store_records(
             DestinationBucket::Bucket(name, mode) => {
                 // For a strong key, use only the replica's own (newest) copy: version vectors give no order.
                 let is_final = *mode == Some(Mode::Strong) && !own.is_empty();
-                let copies = if is_final {
-                    own
-                } else {
-                    [own, others].concat()
-                };
+                let copies = if is_final { own } else { [own, others].concat() };
                 page.push(to_quarantine_row(name, &key, &copies, since_ms));
             }
             DestinationBucket::Skipped(name) => {
@@ -257,18 +234,14 @@ fn record_copies_by_key(
                 QuarantineKey::parse(&store_key).map(|quarantined| quarantined.key)
             };
             if let Some(key) = key {
-                locations
-                    .entry(key.store_key())
-                    .or_default()
-                    .push((table, store_key));
+                locations.entry(key.store_key()).or_default().push((table, store_key));
             }
         }
     }
     let mut objects = store.readable_rows(Table::Objects).fuse();
     let rows = iter::from_fn(move || {
-        let (key, own) = objects
-            .next()
-            .or_else(|| Some((locations.keys().next()?.clone(), Vec::new())))?;
+        let (key, own) =
+            objects.next().or_else(|| Some((locations.keys().next()?.clone(), Vec::new())))?;
         let mut others = Vec::new();
         for (table, store_key) in locations.remove(&key).unwrap_or_default() {
             let values = store.newest_values_of_key(table, &store_key);
@@ -287,12 +260,8 @@ fn record_copies_by_key(
 
 /// Returns the buckets in the newest readable configuration of the store.
 fn read_bucket_catalogue(store: &SalvageReader) -> Option<Catalogue> {
-    let (_, values) = store
-        .readable_rows(Table::Meta)
-        .find(|(key, _)| key == META_CONFIG_KEY)?;
-    let configs = values
-        .iter()
-        .filter_map(|bytes| ClusterConfig::from_bytes(bytes).ok());
+    let (_, values) = store.readable_rows(Table::Meta).find(|(key, _)| key == META_CONFIG_KEY)?;
+    let configs = values.iter().filter_map(|bytes| ClusterConfig::from_bytes(bytes).ok());
     let config = configs.max_by_key(|config| config.epoch)?;
     Catalogue::from_config(&config, config.ring.configured_replicas_max()).ok()
 }
@@ -308,13 +277,9 @@ enum DestinationBucket {
 impl BucketSelection {
     /// Rejects a store of another cluster. Returns false if the store has lost its identity.
     fn check_same_cluster(&self, store: &SalvageReader) -> Result<bool, Failure> {
-        let row = store
-            .readable_rows(Table::Meta)
-            .find(|(key, _)| key == META_IDENTITY_KEY);
+        let row = store.readable_rows(Table::Meta).find(|(key, _)| key == META_IDENTITY_KEY);
         let identity = row.and_then(|(_, values)| {
-            values
-                .iter()
-                .find_map(|bytes| Identity::from_bytes(bytes).ok())
+            values.iter().find_map(|bytes| Identity::from_bytes(bytes).ok())
         });
         match identity.map(|identity| format!("{:032x}", identity.cluster)) {
             Some(found) if found != self.cluster_id => Err(Failure::usage(format!(
@@ -336,13 +301,8 @@ impl BucketSelection {
     ) -> DestinationBucket {
         // The default bucket has the same id in every cluster, so trust that id only in an identified store.
         let is_unique = is_identified || Catalogue::with_default_bucket(1).name(id).is_none();
-        let same = self
-            .cluster_buckets
-            .iter()
-            .find(|info| is_unique && info.id == Some(id.0));
-        let name = same
-            .map(|info| info.name.as_str())
-            .or_else(|| catalogue.name(id));
+        let same = self.cluster_buckets.iter().find(|info| is_unique && info.id == Some(id.0));
+        let name = same.map(|info| info.name.as_str()).or_else(|| catalogue.name(id));
         let name = name.map_or_else(|| format!("unknown-{:x}", id.0), str::to_owned);
         if self.bucket.as_ref().is_some_and(|only| *only != name) {
             return DestinationBucket::Unselected;
@@ -367,9 +327,8 @@ impl BucketSelection {
             }
             Some(_) => report.unconfirmed_buckets.push(name.clone()),
             None => {
-                let options = stored
-                    .as_deref()
-                    .map_or_else(|| "--mode MODE".to_owned(), bucket_create_flags);
+                let options =
+                    stored.as_deref().map_or_else(|| "--mode MODE".to_owned(), bucket_create_flags);
                 let sorted = if is_sorted { " --sorted" } else { "" };
                 let command = format!("quorate bucket create {name} {options}{sorted}");
                 report.missing_buckets.insert(name.clone(), command);
@@ -388,11 +347,7 @@ fn bucket_create_flags(info: &BucketInfo) -> String {
         Some(placed) if !placed.rule.name.is_empty() => format!("--placement {}", placed.rule.name),
         _ => format!("--n {}", info.n),
     };
-    format!(
-        "--mode {} {replicas} --value-bytes-max {}",
-        info.mode.as_str(),
-        info.value_bytes_max
-    )
+    format!("--mode {} {replicas} --value-bytes-max {}", info.mode.as_str(), info.value_bytes_max)
 }
 
 fn to_quarantine_row(
@@ -409,18 +364,13 @@ fn to_quarantine_row(
         sort,
         since_ms,
         reason: Some(QuarantineReason::LostWrites),
-        bytes: copies
-            .iter()
-            .map(|copy| copy.len() as u64)
-            .max()
-            .unwrap_or(0),
+        bytes: copies.iter().map(|copy| copy.len() as u64).max().unwrap_or(0),
         corrupt: true,
         ..QuarantineRow::default()
     };
     // Merge the copies that the engine could not order, by version vector. A failed merge changes nothing.
-    let states = copies
-        .iter()
-        .filter_map(|copy| Some(format::decode(record_key, copy).ok()?.version_set));
+    let states =
+        copies.iter().filter_map(|copy| Some(format::decode(record_key, copy).ok()?.version_set));
     let merged = states.reduce(|mut merged, other| {
         let _ = merged.merge(&other);
         merged

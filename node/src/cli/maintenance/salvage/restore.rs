@@ -24,10 +24,7 @@ fn derive_restore_op_id(row: &QuarantineRow, version: &Version, salt: u64) -> Op
 /// True if `stored` is a value that an earlier restore of `version` has written.
 pub(super) fn is_restored_copy(stored: &Version, row: &QuarantineRow, version: &Version) -> bool {
     let id = derive_restore_op_id(row, version, 0);
-    !stored.tombstone
-        && stored
-            .op_id
-            .starts_with(&id.as_bytes()[..OP_ID_PREFIX_BYTES])
+    !stored.tombstone && stored.op_id.starts_with(&id.as_bytes()[..OP_ID_PREFIX_BYTES])
 }
 
 /// The restore of one salvaged version that no replica holds.
@@ -48,11 +45,7 @@ impl SalvagedVersionWriter<'_> {
     /// has since been replaced or deleted.
     pub(super) async fn run(&self, client: &Client) -> Result<bool, ErrorBody> {
         let row = self.row;
-        let info = client
-            .admin()
-            .bucket(self.bucket)
-            .await
-            .map_err(raw::error_body)?;
+        let info = client.admin().bucket(self.bucket).await.map_err(raw::error_body)?;
         let (client, mode) = (&raw::with_bucket_guard(client, &info), info.mode);
         if mode == Mode::Document {
             return merge_salvaged_document(client, self.bucket, &info, row, self.version)
@@ -70,10 +63,7 @@ impl SalvagedVersionWriter<'_> {
         // Salt the id with the context: it is new after each change of the key, but stable across retries.
         let get = client.get(self.bucket, &row.key).sort(&row.sort);
         let context = raw::get(get).await.map_err(raw::error_body)?.context;
-        if self
-            .write(client, mode, xxh3_64(&context.unwrap_or_default()))
-            .await?
-        {
+        if self.write(client, mode, xxh3_64(&context.unwrap_or_default())).await? {
             return Ok(true);
         }
         let message = "another write has replaced or deleted the value; repeat the command";
@@ -82,24 +72,15 @@ impl SalvagedVersionWriter<'_> {
 
     /// Sends one write, and returns whether the key holds the restored value afterwards.
     async fn write(&self, client: &Client, mode: Mode, salt: u64) -> Result<bool, ErrorBody> {
-        let Self {
-            row,
-            version,
-            value,
-            ..
-        } = *self;
+        let Self { row, version, value, .. } = *self;
         let put = if mode == Mode::Counter {
-            client
-                .bucket(self.bucket)
-                .increment(&row.key, parse_counter(value)?)
+            client.bucket(self.bucket).increment(&row.key, parse_counter(value)?)
         } else {
             client
                 .put(self.bucket, &row.key, value.clone())
                 .content_type(version.content_type.clone())
         };
-        let mut put = put
-            .sort(&row.sort)
-            .op_id(derive_restore_op_id(row, version, salt));
+        let mut put = put.sort(&row.sort).op_id(derive_restore_op_id(row, version, salt));
         if let Some(ttl) = self.ttl_ms {
             put = put.ttl(Duration::from_millis(ttl.max(1)));
         }
@@ -129,13 +110,10 @@ async fn merge_salvaged_document(
 ) -> Result<(), ErrorBody> {
     let layers = conflicts_to_documents(&version.conflicts)?;
     let documents: Vec<_> = version.value.iter().cloned().chain(layers).collect();
-    let present = raw::get(client.get(bucket, &row.key).sort(&row.sort))
-        .await
-        .map_err(raw::error_body)?;
-    let record = BulkRecord::new(
-        Name::new(row.key.clone(), row.sort.clone()),
-        vec![version.clone()],
-    );
+    let present =
+        raw::get(client.get(bucket, &row.key).sort(&row.sort)).await.map_err(raw::error_body)?;
+    let record =
+        BulkRecord::new(Name::new(row.key.clone(), row.sort.clone()), vec![version.clone()]);
     if present.siblings.is_empty()
         && record.is_oversized_document(info)
         && let Ok(restore) = build_restore_request(client, info, &record, None)
@@ -146,10 +124,7 @@ async fn merge_salvaged_document(
     // An existing document keeps its expiry. Use the lowest timestamps, so that its own values win conflicts.
     let (expires_at_ms, mut at_ms) = match present.siblings.first() {
         Some(present) => (present.expires_at_ms, documents.len() as u64),
-        None => (
-            version.expires_at_ms,
-            version.written_at_ms.max(documents.len() as u64),
-        ),
+        None => (version.expires_at_ms, version.written_at_ms.max(documents.len() as u64)),
     };
     let put = |document: Bytes| {
         let put = raw::blind(client.put(bucket, &row.key, document)).sort(&row.sort);
@@ -159,14 +134,10 @@ async fn merge_salvaged_document(
         }
     };
     for document in documents {
-        raw::write(raw::backdated(put(document), at_ms))
-            .await
-            .map_err(raw::error_body)?;
+        raw::write(raw::backdated(put(document), at_ms)).await.map_err(raw::error_body)?;
         at_ms -= 1;
     }
     // Finish with an empty write, so that readers see a real modification time instead of a backdated one.
-    raw::write(put("{}".into()))
-        .await
-        .map_err(raw::error_body)?;
+    raw::write(put("{}".into())).await.map_err(raw::error_body)?;
     Ok(())
 }

@@ -9,10 +9,7 @@ use crate::{
     storage::metadata_framing::MetadataFormat,
 };
 
-const STATE_FORMAT: MetadataFormat = MetadataFormat {
-    magic: *b"QACC",
-    version: 1,
-};
+const STATE_FORMAT: MetadataFormat = MetadataFormat { magic: *b"QACC", version: 1 };
 const BALLOT_BYTES: usize = 8 + 16 + 8;
 const STATE_HEADER_BYTES: usize = 8 + BALLOT_BYTES + BALLOT_BYTES + 1;
 
@@ -32,11 +29,7 @@ pub(crate) struct Acceptor {
 impl Acceptor {
     /// A voter that has promised nothing.
     pub(crate) fn new(epoch: u64) -> Self {
-        Self {
-            epoch,
-            promised: Ballot::default(),
-            accepted: None,
-        }
+        Self { epoch, promised: Ballot::default(), accepted: None }
     }
 
     /// The ring epoch whose configuration this acceptor votes on.
@@ -89,9 +82,7 @@ impl Acceptor {
 
     /// Decodes an acceptor's state that [`to_bytes`](Self::to_bytes) has encoded.
     pub(crate) fn from_bytes(bytes: &Bytes) -> Result<Self, CorruptAcceptorState> {
-        let body = STATE_FORMAT
-            .decode(bytes)
-            .map_err(|_| CorruptAcceptorState)?;
+        let body = STATE_FORMAT.decode(bytes).map_err(|_| CorruptAcceptorState)?;
         if body.len() < STATE_HEADER_BYTES {
             return Err(CorruptAcceptorState);
         }
@@ -100,11 +91,7 @@ impl Acceptor {
         let promised = decode_ballot(&mut rest);
         let ballot = decode_ballot(&mut rest);
         let has_accepted = rest.get_u8() != 0;
-        Ok(Self {
-            epoch,
-            promised,
-            accepted: has_accepted.then_some((ballot, rest)),
-        })
+        Ok(Self { epoch, promised, accepted: has_accepted.then_some((ballot, rest)) })
     }
 }
 
@@ -115,9 +102,5 @@ fn encode_ballot(out: &mut BytesMut, ballot: Ballot) {
 }
 
 fn decode_ballot(rest: &mut Bytes) -> Ballot {
-    Ballot {
-        round: rest.get_u64_le(),
-        uuid: rest.get_u128_le(),
-        boot: rest.get_u64_le(),
-    }
+    Ballot { round: rest.get_u64_le(), uuid: rest.get_u128_le(), boot: rest.get_u64_le() }
 }

@@ -54,10 +54,7 @@ impl Proposer {
         own_value: Bytes,
         own: Ballot,
     ) -> Self {
-        assert!(
-            quorum > 0 && 2 * quorum >= voters.len(),
-            "a quorum intersects every majority"
-        );
+        assert!(quorum > 0 && 2 * quorum >= voters.len(), "a quorum intersects every majority");
         Self {
             epoch,
             voters,

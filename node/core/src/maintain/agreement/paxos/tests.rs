@@ -70,19 +70,14 @@ impl PaxosModel {
     fn begin(&mut self, at: usize) {
         let proposer = self.proposers[at].get_or_insert_with(|| {
             self.boots[at] += 1;
-            let own = Ballot {
-                round: 0,
-                uuid: at as u128 + 1,
-                boot: self.boots[at],
-            };
+            let own = Ballot { round: 0, uuid: at as u128 + 1, boot: self.boots[at] };
             let value = format!("value {at}.{}", self.boots[at]);
             let voters = (0..3).map(NodeId::new).collect();
             Proposer::new(2, voters, 2, value.into(), own)
         });
         let ballot = proposer.begin_ballot();
         for voter in 0..3 {
-            self.network
-                .push((voter, PaxosMessage::Prepare(at, ballot)));
+            self.network.push((voter, PaxosMessage::Prepare(at, ballot)));
         }
     }
 
@@ -145,16 +140,12 @@ impl PaxosModel {
             PaxosMessage::Prepare(from, ballot) => {
                 let voter = &mut self.voters[to];
                 let vote = voter.in_memory.prepare(ballot);
-                voter
-                    .unsent
-                    .push(PaxosMessage::Vote(from, voter.id, ballot, vote));
+                voter.unsent.push(PaxosMessage::Vote(from, voter.id, ballot, vote));
             }
             PaxosMessage::Propose(from, ballot, value) => {
                 let voter = &mut self.voters[to];
                 let vote = voter.in_memory.accept(ballot, value);
-                voter
-                    .unsent
-                    .push(PaxosMessage::Vote(from, voter.id, ballot, vote));
+                voter.unsent.push(PaxosMessage::Vote(from, voter.id, ballot, vote));
             }
             PaxosMessage::Vote(_, from, ballot, vote) => {
                 let Some(proposer) = &mut self.proposers[to] else {
@@ -197,10 +188,7 @@ fn run_histories(count: u64, storage: VoterStorage) -> (u64, u64) {
 fn paxos_chooses_at_most_one_value_per_epoch() {
     let (decided, forked) = run_histories(20_000, VoterStorage::Durable);
     assert_eq!(forked, 0);
-    assert!(
-        decided > 1_000,
-        "only {decided} histories came to a decision"
-    );
+    assert!(decided > 1_000, "only {decided} histories came to a decision");
 }
 
 #[test]
@@ -212,11 +200,7 @@ fn model_detects_fork_when_voters_lose_promises() {
 #[test]
 fn acceptor_decoding_detects_bit_flips_and_truncation() {
     let mut acceptor = Acceptor::new(7);
-    let ballot = Ballot {
-        round: 3,
-        uuid: 4,
-        boot: 5,
-    };
+    let ballot = Ballot { round: 3, uuid: 4, boot: 5 };
     acceptor.accept(ballot, Bytes::from_static(b"value"));
     let good = acceptor.to_bytes();
     assert_eq!(Acceptor::from_bytes(&good), Ok(acceptor));

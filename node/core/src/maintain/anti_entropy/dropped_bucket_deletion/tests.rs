@@ -23,9 +23,7 @@ const SMALL_BUCKET_KEYS: usize = 600;
 fn change_buckets(fixture: &mut Fixture, change: impl FnOnce(&mut Catalogue)) {
     let mut catalogue = Catalogue::clone(&fixture.node.shared.cluster.catalogue);
     change(&mut catalogue);
-    let config = fixture
-        .config()
-        .with_buckets(catalogue.to_bytes().into(), "change".to_owned());
+    let config = fixture.config().with_buckets(catalogue.to_bytes().into(), "change".to_owned());
     fixture.adopt_config(&config);
 }
 
@@ -39,9 +37,7 @@ fn put_small(fixture: &mut Fixture, key: &str) -> u64 {
 fn with_two_buckets() -> (Fixture, BucketId) {
     let mut fixture = Fixture::new(3);
     change_buckets(&mut fixture, |catalogue| {
-        catalogue
-            .create(node_id(2), "small", &BucketOptions::default(), &ring_for(3))
-            .unwrap();
+        catalogue.create(node_id(2), "small", &BucketOptions::default(), &ring_for(3)).unwrap();
     });
     for number in 0..LARGE_BUCKET_KEYS {
         fixture.put(&number.to_string(), |write| write.w = Some(1));
@@ -50,14 +46,7 @@ fn with_two_buckets() -> (Fixture, BucketId) {
         put_small(&mut fixture, &number.to_string());
     }
     fixture.advance_ms(20_000);
-    let small = fixture
-        .node
-        .shared
-        .cluster
-        .catalogue
-        .find("small")
-        .unwrap()
-        .id;
+    let small = fixture.node.shared.cluster.catalogue.find("small").unwrap().id;
     assert_eq!(count_records(&fixture, small), SMALL_BUCKET_KEYS);
     fixture.scanned.clear();
     (fixture, small)
@@ -71,9 +60,7 @@ fn drop_small(fixture: &mut Fixture) {
 
 fn count_records(fixture: &Fixture, bucket: BucketId) -> usize {
     let all = fixture.table_contents(Table::Objects);
-    all.iter()
-        .filter(|(key, _)| bucket_of_store_key(key) == bucket)
-        .count()
+    all.iter().filter(|(key, _)| bucket_of_store_key(key) == bucket).count()
 }
 
 fn assert_trees_match_records(fixture: &Fixture) {
@@ -81,26 +68,13 @@ fn assert_trees_match_records(fixture: &Fixture) {
     let view = fixture.node.state_view();
     assert!(view.is_merkle_tree_ready());
     assert_eq!(view.audit_merkle_tree(&objects), None);
-    assert_eq!(
-        view.audit_stored_merkle_tree(&objects, fixture.table_contents(Table::Trees)),
-        None
-    );
-    assert!(
-        !fixture
-            .events
-            .iter()
-            .any(|event| matches!(event, Event::TreeCorrected { .. }))
-    );
+    assert_eq!(view.audit_stored_merkle_tree(&objects, fixture.table_contents(Table::Trees)), None);
+    assert!(!fixture.events.iter().any(|event| matches!(event, Event::TreeCorrected { .. })));
 }
 
 fn is_comparable(fixture: &Fixture) -> bool {
     let placements = fixture.node.shared.cluster.catalogue.distinct_placements();
-    fixture
-        .node
-        .components
-        .anti_entropy
-        .forest
-        .is_trie_comparable(placements[0])
+    fixture.node.components.anti_entropy.forest.is_trie_comparable(placements[0])
 }
 
 #[test]
@@ -111,10 +85,7 @@ fn bucket_drop_scans_only_its_bucket_and_keeps_merkle_trees() {
     assert!(!is_comparable(&fixture));
     fixture.advance_ms(10_000);
     assert_eq!(fixture.scanned, [(small, SMALL_BUCKET_KEYS)].into());
-    assert_eq!(
-        fixture.table_contents(Table::Objects).len(),
-        LARGE_BUCKET_KEYS
-    );
+    assert_eq!(fixture.table_contents(Table::Objects).len(), LARGE_BUCKET_KEYS);
     assert_trees_match_records(&fixture);
     assert!(is_comparable(&fixture));
 }
@@ -134,10 +105,7 @@ fn bucket_drop_resumes_after_restart() {
     fixture.scanned.clear();
     fixture.advance_ms(10_000);
     assert_eq!(fixture.scanned.remove(&small), Some(left));
-    assert!(
-        fixture.scanned.values().sum::<usize>() <= 256,
-        "one page of the scrub"
-    );
+    assert!(fixture.scanned.values().sum::<usize>() <= 256, "one page of the scrub");
     assert_eq!(count_records(&fixture, small), 0);
     assert_trees_match_records(&fixture);
 }
@@ -146,9 +114,7 @@ fn bucket_drop_resumes_after_restart() {
 fn merkle_trees_match_records_after_new_bucket_is_dropped_just_before_restart() {
     let mut fixture = Fixture::new(3);
     change_buckets(&mut fixture, |catalogue| {
-        catalogue
-            .create(node_id(2), "small", &BucketOptions::default(), &ring_for(3))
-            .unwrap();
+        catalogue.create(node_id(2), "small", &BucketOptions::default(), &ring_for(3)).unwrap();
     });
     let cluster = &fixture.node.shared.cluster;
     let small = cluster.catalogue.find("small").unwrap();
@@ -188,18 +154,12 @@ fn bucket_drop_retries_deletes_after_full_disk() {
 #[test]
 fn listing_and_index_build_scan_only_their_bucket() {
     let (mut fixture, bucket) = with_two_buckets();
-    let kind = RangeReadPurpose::Keys {
-        bucket,
-        prefix: Bytes::new(),
-    };
+    let kind = RangeReadPurpose::Keys { bucket, prefix: Bytes::new() };
     fixture.receive_range_read(2, &ReadRange::new(kind, StoreRange::default(), 1_000));
     assert_eq!(fixture.scanned, [(bucket, SMALL_BUCKET_KEYS)].into());
     change_buckets(&mut fixture, |catalogue| {
-        let index = IndexInfo {
-            name: "t".to_owned(),
-            pointer: "/t".to_owned(),
-            ..IndexInfo::default()
-        };
+        let index =
+            IndexInfo { name: "t".to_owned(), pointer: "/t".to_owned(), ..IndexInfo::default() };
         catalogue.create_index(node_id(2), "small", &index).unwrap();
     });
     fixture.advance_ms(10_000);

@@ -104,13 +104,7 @@ fn scan_to_section_end(first: Bytes, end: &RecordKey) -> NextMaintenanceStep {
         SCAN_PAGE_BYTES_MAX,
     );
     let only = Some(end.bucket);
-    NextMaintenanceStep::Scan(
-        Table::Objects,
-        ScanBounds {
-            only_bucket: only,
-            ..bounds
-        },
-    )
+    NextMaintenanceStep::Scan(Table::Objects, ScanBounds { only_bucket: only, ..bounds })
 }
 
 impl SectionHashIndex {
@@ -136,9 +130,7 @@ impl SectionHashIndex {
     pub(crate) fn next_section_end_and_hash(&self, start: &RecordKey) -> Option<(&RecordKey, u64)> {
         let mut later = self.by_end.range(start..);
         later.next().filter(|(first, _)| *first == start)?;
-        let (end, section) = later
-            .next()
-            .filter(|(end, _)| is_same_collection(start, end))?;
+        let (end, section) = later.next().filter(|(end, _)| is_same_collection(start, end))?;
         Some((end, section.hash?))
     }
 
@@ -147,12 +139,8 @@ impl SectionHashIndex {
         &self,
         tokens: RangeInclusive<u64>,
     ) -> impl Iterator<Item = &RecordKey> {
-        let later = self
-            .by_end
-            .range(RecordKey::token_lower_bound(*tokens.start())..);
-        later
-            .map(|(end, _)| end)
-            .take_while(move |end| tokens.contains(&end.token))
+        let later = self.by_end.range(RecordKey::token_lower_bound(*tokens.start())..);
+        later.map(|(end, _)| end).take_while(move |end| tokens.contains(&end.token))
     }
 
     /// Schedules the sections in this range for rehashing, because records may be lost or corrupt.
@@ -194,10 +182,7 @@ impl SectionHashIndex {
         let bytes = &mut self.bytes;
         let section = self.by_end.entry(end).or_insert_with_key(|end| {
             *bytes += SECTION_MEMORY_BYTES + end.key.len();
-            SectionHashState {
-                hash: None,
-                last_write: 0,
-            }
+            SectionHashState { hash: None, last_write: 0 }
         });
         section.last_write = self.writes_staged;
         section
@@ -243,20 +228,15 @@ impl SectionHashIndex {
             return;
         };
         let key = &location.key;
-        let Some(end) = key
-            .bucket
-            .is_sorted_bucket()
-            .then(|| self.section_end_for_key(key))
-            .flatten()
+        let Some(end) =
+            key.bucket.is_sorted_bucket().then(|| self.section_end_for_key(key)).flatten()
         else {
             return;
         };
         if matches!(old, LocalRecord::Unreadable) {
             self.invalidate_hash(end);
-        } else if let Some(SectionHashState {
-            hash: Some(section_hash),
-            ..
-        }) = self.by_end.get_mut(&end)
+        } else if let Some(SectionHashState { hash: Some(section_hash), .. }) =
+            self.by_end.get_mut(&end)
         {
             let [old, new] =
                 [old, new].map(|local_state| self.hasher.hash_record(key, local_state));
@@ -337,10 +317,7 @@ impl SectionHashIndex {
     /// Saves the hashes of the next idle sections, or starts to compute a missing hash.
     fn save_or_hash_next_sections(&mut self) -> NextMaintenanceStep {
         let from = self.cursor.take().map_or(Unbounded, Excluded);
-        let next = self
-            .unsaved
-            .range((from, Unbounded))
-            .take(SCAN_PAGE_ITEMS_MAX);
+        let next = self.unsaved.range((from, Unbounded)).take(SCAN_PAGE_ITEMS_MAX);
         let next: Vec<RecordKey> = next.cloned().collect();
         if next.is_empty() {
             self.idle_through_write = self.writes_ended;
@@ -391,10 +368,8 @@ impl SectionHashIndex {
         };
         for (store_key, value) in items {
             if let Some(key) = RecordKey::parse_store_key(store_key) {
-                section_hash = section_hash.wrapping_add(
-                    self.hasher
-                        .hash_record(&key, &LocalRecord::decode(&key, value)),
-                );
+                section_hash = section_hash
+                    .wrapping_add(self.hasher.hash_record(&key, &LocalRecord::decode(&key, value)));
             }
         }
         let end_key = end.store_key();
@@ -449,8 +424,7 @@ impl DerivedTable for SectionHashIndex {
     ) -> NextMaintenanceStep {
         self.next_maintenance_step(trigger).unwrap_or_else(|| {
             NextMaintenanceStep::Wait(
-                cx.governor
-                    .pause_after_step(BackgroundJob::AntiEntropy, busy),
+                cx.governor.pause_after_step(BackgroundJob::AntiEntropy, busy),
             )
         })
     }

@@ -88,10 +88,7 @@ enum ScanProgress {
     /// The scan is locating corruption by binary search. This store command reads the next page.
     Bisecting(Command),
     /// The scan has read all leaves below `end`, except `unreadable_leaf`.
-    Finished {
-        end: u32,
-        unreadable_leaf: Option<u32>,
-    },
+    Finished { end: u32, unreadable_leaf: Option<u32> },
 }
 
 impl TreeScan {
@@ -132,32 +129,22 @@ impl TreeScan {
                     |key| self.depth.leaf_of_token(key.token),
                 );
                 let Some(key) = key.filter(|_| end == self.span.first) else {
-                    return ScanProgress::Finished {
-                        end,
-                        unreadable_leaf: None,
-                    };
+                    return ScanProgress::Finished { end, unreadable_leaf: None };
                 };
                 self.start = store_key_successor(last);
                 return ScanProgress::Paused(key);
             }
-            (None, Some(search)) if items.is_ok() => LeafRange {
-                first: middle_leaf(search),
-                ..search
-            },
+            (None, Some(search)) if items.is_ok() => {
+                LeafRange { first: middle_leaf(search), ..search }
+            }
             (Some(_) | None, None) if items.is_ok() && !more => {
                 let end = self.span.end;
                 let unreadable_leaf = None;
-                return ScanProgress::Finished {
-                    end,
-                    unreadable_leaf,
-                };
+                return ScanProgress::Finished { end, unreadable_leaf };
             }
             // The page contains corruption at an unknown place. Find the corrupt leaf by binary search:
             // list the first half of the span, and see whether that fails too.
-            (_, Some(search)) => LeafRange {
-                end: middle_leaf(search),
-                ..search
-            },
+            (_, Some(search)) => LeafRange { end: middle_leaf(search), ..search },
             (_, None) => LeafRange {
                 first: RecordKey::parse_store_key(&self.start)
                     .map_or(0, |key| self.depth.leaf_of_token(key.token)),
@@ -168,15 +155,9 @@ impl TreeScan {
         if search.end - search.first == 1 {
             let end = search.end;
             let unreadable_leaf = Some(search.first);
-            return ScanProgress::Finished {
-                end,
-                unreadable_leaf,
-            };
+            return ScanProgress::Finished { end, unreadable_leaf };
         }
-        let before = LeafRange {
-            end: middle_leaf(search),
-            ..search
-        };
+        let before = LeafRange { end: middle_leaf(search), ..search };
         ScanProgress::Bisecting(scan_page_command(
             self.io_id,
             self.start.clone(),
@@ -333,11 +314,7 @@ impl MerkleForest {
 
     /// Returns the token at which the current pass over all records continues.
     pub(crate) fn scan_resume_token(&self) -> u64 {
-        let leaf = if self.is_built() {
-            self.audit_cursor
-        } else {
-            self.built_until
-        };
+        let leaf = if self.is_built() { self.audit_cursor } else { self.built_until };
         self.depth.first_token_of_leaf(leaf).unwrap_or(0)
     }
 
@@ -359,11 +336,9 @@ impl MerkleForest {
     /// Notes the dropped buckets. Begins to rebuild the tries if a bucket has another placement now.
     fn sync_bucket_placements(&mut self, catalogue: &Catalogue) {
         let included = self.placements.keys().copied();
-        self.dropped
-            .extend(included.filter(|id| catalogue.is_dropped(*id)));
+        self.dropped.extend(included.filter(|id| catalogue.is_dropped(*id)));
         let before = self.placements.len();
-        self.placements
-            .retain(|id, placement| bucket_stays_in_trie(catalogue, *id, *placement));
+        self.placements.retain(|id, placement| bucket_stays_in_trie(catalogue, *id, *placement));
         if self.placements.len() < before {
             // Delete the stored hashes' seal, which would look valid again if the bucket were dropped.
             self.persisted.distrust_stored_hashes();
@@ -394,10 +369,7 @@ impl MerkleForest {
         }
         let Some(placement) = catalogue.placement(bucket) else {
             let unknown = || (catalogue.catalogue_hash(), LeafSet::default());
-            self.unknown_buckets
-                .get_or_insert_with(unknown)
-                .1
-                .insert(leaf);
+            self.unknown_buckets.get_or_insert_with(unknown).1.insert(leaf);
             self.persisted.outdated.insert(leaf);
             return None;
         };
@@ -450,28 +422,19 @@ impl MerkleForest {
                 self.depth.leaf_start_key(scan.span.end),
             ));
         }
-        let all = |first| LeafRange {
-            first,
-            end: self.depth.leaf_count(),
-        };
-        let unhashed_leaves = self
-            .unhashed_leaves
-            .first_at_or_after(0)
-            .map(|leaf| (ScanReason::MissingHash, leaf));
-        let again = || {
-            self.suspect_leaves
-                .first_at_or_after(0)
-                .map(|leaf| (ScanReason::SuspectHash, leaf))
-        };
+        let all = |first| LeafRange { first, end: self.depth.leaf_count() };
+        let unhashed_leaves =
+            self.unhashed_leaves.first_at_or_after(0).map(|leaf| (ScanReason::MissingHash, leaf));
+        let again =
+            || self.suspect_leaves.first_at_or_after(0).map(|leaf| (ScanReason::SuspectHash, leaf));
         let (reason, span) = match unhashed_leaves.or_else(again) {
             Some((reason, first)) => {
                 let end = first + 1;
                 (reason, LeafRange { first, end })
             }
-            None if !self.is_built() => (
-                ScanReason::InitialBuild,
-                self.limit_scan_span(all(self.built_until)),
-            ),
+            None if !self.is_built() => {
+                (ScanReason::InitialBuild, self.limit_scan_span(all(self.built_until)))
+            }
             None if audit => (ScanReason::Audit, all(self.audit_cursor)),
             None => return None,
         };
@@ -537,15 +500,9 @@ impl MerkleForest {
                 self.scan = Some(active);
                 return findings;
             }
-            ScanProgress::Finished {
-                end,
-                unreadable_leaf,
-            } => (end, unreadable_leaf),
+            ScanProgress::Finished { end, unreadable_leaf } => (end, unreadable_leaf),
         };
-        let span = LeafRange {
-            first: active.span.first,
-            end,
-        };
+        let span = LeafRange { first: active.span.first, end };
         let reason = active.reason;
         let corrected = self.replace_leaf_hashes(active, span, unreadable_leaf, replica, catalogue);
         match reason {
@@ -587,14 +544,9 @@ impl MerkleForest {
             scan.scanned_hashes.insert(record_key, hash);
             return;
         }
-        let is_single = matches!(
-            scan.reason,
-            ScanReason::MissingHash | ScanReason::SuspectHash
-        );
+        let is_single = matches!(scan.reason, ScanReason::MissingHash | ScanReason::SuspectHash);
         if !is_single {
-            findings
-                .records
-                .push((record_key.clone(), local_state.clone()));
+            findings.records.push((record_key.clone(), local_state.clone()));
         }
         if !is_single && local_state.may_lack_writes() {
             findings.corrupt_keys.push(record_key.clone());
@@ -619,15 +571,10 @@ impl MerkleForest {
         for (record_key, local_state) in
             replica.durable_states_of_active_keys(self.depth.token_range_of_leaves(span))
         {
-            let is_passed = active
-                .partial_leaf
-                .as_ref()
-                .is_some_and(|(last, _)| record_key <= last);
+            let is_passed =
+                active.partial_leaf.as_ref().is_some_and(|(last, _)| record_key <= last);
             if !is_passed || states.contains_key(record_key) {
-                states.insert(
-                    record_key.clone(),
-                    self.hasher.hash_record(record_key, local_state),
-                );
+                states.insert(record_key.clone(), self.hasher.hash_record(record_key, local_state));
             }
         }
         states
@@ -637,23 +584,9 @@ impl MerkleForest {
     /// memory use does not grow with a collection's size. Later pages pick up writes to later keys.
     fn pause_scan_within_leaf(&mut self, scan: &mut TreeScan, last: RecordKey, replica: &Replica) {
         let first = scan.span.first;
-        let states = self.take_record_hashes(
-            scan,
-            LeafRange {
-                first,
-                end: first + 1,
-            },
-            replica,
-        );
-        let mut hashes = scan
-            .partial_leaf
-            .take()
-            .map(|(_, hashes)| hashes)
-            .unwrap_or_default();
-        for (record_key, hash) in states
-            .into_iter()
-            .filter(|(record_key, _)| *record_key <= last)
-        {
+        let states = self.take_record_hashes(scan, LeafRange { first, end: first + 1 }, replica);
+        let mut hashes = scan.partial_leaf.take().map(|(_, hashes)| hashes).unwrap_or_default();
+        for (record_key, hash) in states.into_iter().filter(|(record_key, _)| *record_key <= last) {
             // Keep a corrupt record separate: the write that repairs it may not know the hash to subtract.
             if hash == self.hasher.hash_corrupt_record(&record_key) {
                 scan.scanned_hashes.insert(record_key, hash);
@@ -676,21 +609,12 @@ impl MerkleForest {
         replica: &Replica,
         catalogue: &Catalogue,
     ) -> u64 {
-        let states = self
-            .take_record_hashes(&mut active, span, replica)
-            .into_iter();
+        let states = self.take_record_hashes(&mut active, span, replica).into_iter();
         let depth = self.depth;
         let states = states.map(|(record_key, hash)| {
-            (
-                depth.leaf_of_token(record_key.token),
-                record_key.bucket,
-                hash,
-            )
+            (depth.leaf_of_token(record_key.token), record_key.bucket, hash)
         });
-        let partial_leaf = active
-            .partial_leaf
-            .into_iter()
-            .flat_map(|(_, hashes)| hashes);
+        let partial_leaf = active.partial_leaf.into_iter().flat_map(|(_, hashes)| hashes);
         let partial_leaf = partial_leaf.map(|(bucket, leaf_hash)| (span.first, bucket, leaf_hash));
         let mut hashes: LiteMap<Placement, BTreeMap<u32, u64>> = LiteMap::new();
         for (leaf, bucket, hash) in states.chain(partial_leaf) {
@@ -723,10 +647,8 @@ impl MerkleForest {
                 .filter(|leaf| !expected.contains_key(leaf))
                 .collect();
             let gone = gone.into_iter().map(|leaf| (leaf, 0));
-            for (leaf, leaf_hash) in expected
-                .iter()
-                .map(|(leaf, leaf_hash)| (*leaf, *leaf_hash))
-                .chain(gone)
+            for (leaf, leaf_hash) in
+                expected.iter().map(|(leaf, leaf_hash)| (*leaf, *leaf_hash)).chain(gone)
             {
                 if trie.leaf_hash(leaf) != leaf_hash {
                     wrong += 1;
@@ -776,9 +698,7 @@ impl MerkleForest {
             let (leaf, _) = leaves.find(|(leaf, _)| is_wrong(*leaf))?;
             let actual = ours.leaf_hash(leaf);
             let correct = expected.leaf_hash(leaf);
-            Some(format!(
-                "leaf {leaf} of {placement} is {actual:x}, stored is {correct:x}"
-            ))
+            Some(format!("leaf {leaf} of {placement} is {actual:x}, stored is {correct:x}"))
         })
     }
 }

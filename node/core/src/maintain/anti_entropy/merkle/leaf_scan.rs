@@ -78,12 +78,9 @@ impl LeafScan {
         mode: LeafScanMode,
         sections: &SectionHashIndex,
     ) -> (Self, Option<Command>) {
-        let first = after
-            .as_ref()
-            .map_or(0, |record_key| depth.leaf_of_token(record_key.token));
-        let last = until
-            .as_ref()
-            .map_or(u32::MAX, |record_key| depth.leaf_of_token(record_key.token));
+        let first = after.as_ref().map_or(0, |record_key| depth.leaf_of_token(record_key.token));
+        let last =
+            until.as_ref().map_or(u32::MAX, |record_key| depth.leaf_of_token(record_key.token));
         leaves.retain(|leaf| (first..=last).contains(leaf));
         let resumed = after.filter(|_| leaves.first() == Some(&first));
         let mut scan = Self {
@@ -105,9 +102,7 @@ impl LeafScan {
             corrupt_keys: Vec::new(),
         };
         if let Some(after) = &resumed {
-            let passed = scan
-                .add_cached_section_hashes(sections, after)
-                .unwrap_or(after);
+            let passed = scan.add_cached_section_hashes(sections, after).unwrap_or(after);
             scan.resume_key = Some(store_key_successor(&passed.store_key()));
         }
         let command = scan.next_page_command(io_id);
@@ -133,20 +128,17 @@ impl LeafScan {
 
     /// Returns the command for the next page. At the end of the range, closes the remaining subranges.
     fn next_page_command(&mut self, io_id: IoId) -> Option<Command> {
-        let (Some(&first), Some(&last)) = (
-            self.leaves_in_current_page().first(),
-            self.leaves_in_current_page().last(),
-        ) else {
+        let (Some(&first), Some(&last)) =
+            (self.leaves_in_current_page().first(), self.leaves_in_current_page().last())
+        else {
             if let LeafScanMode::OwnSubranges(_) = self.mode {
                 self.close_subrange(None);
             }
             self.close_subranges_before(None);
             return None;
         };
-        let until = self
-            .until
-            .as_ref()
-            .filter(|until| self.depth.leaf_of_token(until.token) == last);
+        let until =
+            self.until.as_ref().filter(|until| self.depth.leaf_of_token(until.token) == last);
         let end = until.map_or_else(
             || self.depth.leaf_start_key(last + 1),
             |until| store_key_successor(&until.store_key()),
@@ -163,9 +155,7 @@ impl LeafScan {
             io_id,
             table: Table::Objects,
             bounds: ScanBounds::new(
-                self.resume_key
-                    .clone()
-                    .unwrap_or_else(|| self.depth.leaf_start_key(first)),
+                self.resume_key.clone().unwrap_or_else(|| self.depth.leaf_start_key(first)),
                 end,
                 PAGE_ITEMS,
                 PAGE_BYTES,
@@ -302,10 +292,7 @@ impl LeafScan {
             LocalRecord::Absent => return,
             LocalRecord::Unreadable => RecordSummary::Unreadable,
         };
-        self.entries.push(LeafKey {
-            record_key,
-            summary,
-        });
+        self.entries.push(LeafKey { record_key, summary });
     }
 
     fn add_to_subrange(&mut self, record_key: RecordKey, hash: u64, bytes: usize) {
@@ -330,8 +317,7 @@ impl LeafScan {
     }
 
     fn close_subrange(&mut self, end: Option<RecordKey>) {
-        self.subranges
-            .push((end, std::mem::take(&mut self.subrange_hash)));
+        self.subranges.push((end, std::mem::take(&mut self.subrange_hash)));
     }
 }
 
@@ -405,10 +391,7 @@ fn key_needs_pull_and_push(our: Option<&LeafKey>, their: Option<&LeafKey>) -> (b
             // Transfer from the node whose version vector is ahead. If the version vectors are
             // concurrent, or equal although the versions differ, transfer in both directions.
             let is_unordered = ours.has_placeholder_actor();
-            (
-                !above || below || is_unordered,
-                !below || above || is_unordered,
-            )
+            (!above || below || is_unordered, !below || above || is_unordered)
         }
     }
 }
@@ -442,17 +425,11 @@ mod tests {
 
     fn unreadable(key: u8) -> LeafKey {
         let summary = RecordSummary::Unreadable;
-        LeafKey {
-            summary,
-            ..entry(key, &[], 0)
-        }
+        LeafKey { summary, ..entry(key, &[], 0) }
     }
 
     fn keys(record_keys: &[RecordKey]) -> Vec<u8> {
-        record_keys
-            .iter()
-            .map(|record_key| record_key.key[0])
-            .collect()
+        record_keys.iter().map(|record_key| record_key.key[0]).collect()
     }
 
     #[test]
@@ -499,9 +476,8 @@ mod tests {
         let tokens = (0..2_000).flat_map(|leaf| {
             (0..each).map(move |at| MerkleDepth::MIN.first_token_of_leaf(leaf).unwrap() + at)
         });
-        let store: Vec<Bytes> = tokens
-            .map(|token| RecordKey::new(token, bucket, Bytes::new()).store_key())
-            .collect();
+        let store: Vec<Bytes> =
+            tokens.map(|token| RecordKey::new(token, bucket, Bytes::new()).store_key()).collect();
         let sections = SectionHashIndex::new(
             RecordHasher::new(&ContextMacKey::new([1; 32]), NodeId::new(1)),
             1,
@@ -529,13 +505,8 @@ mod tests {
             let has_more = start + page.len() < end;
             let is_corrupt =
                 (bounds.start..bounds.end).contains(&MerkleDepth::MIN.leaf_start_key(corrupt));
-            let items = if is_corrupt {
-                Err(UnreadableError {
-                    reason: String::new(),
-                })
-            } else {
-                Ok(page)
-            };
+            let items =
+                if is_corrupt { Err(UnreadableError { reason: String::new() }) } else { Ok(page) };
             next =
                 scan.on_page_scanned(io_id, &items, has_more, &sections, &mut hasher, &catalogue);
         }

@@ -42,10 +42,7 @@ impl LeafSet {
     }
 
     pub(crate) fn remove_span(&mut self, span: LeafRange) {
-        while let Some(leaf) = self
-            .first_at_or_after(span.first)
-            .filter(|leaf| *leaf < span.end)
-        {
+        while let Some(leaf) = self.first_at_or_after(span.first).filter(|leaf| *leaf < span.end) {
             self.remove(leaf);
         }
     }
@@ -54,11 +51,7 @@ impl LeafSet {
     pub(crate) fn first_at_or_after(&self, from: u32) -> Option<u32> {
         let mut groups = self.groups.range(from / 64..);
         groups.find_map(|(group, bits)| {
-            let below = if *group == from / 64 {
-                leaf_bit_mask(from) - 1
-            } else {
-                0
-            };
+            let below = if *group == from / 64 { leaf_bit_mask(from) - 1 } else { 0 };
             let bits = bits & !below;
             (bits != 0).then(|| group * 64 + bits.trailing_zeros())
         })

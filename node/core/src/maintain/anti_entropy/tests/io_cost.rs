@@ -14,17 +14,12 @@ fn push(fixture: &mut Fixture, tokens: impl Iterator<Item = u64>) {
     let sample = fixture.record_key("cart");
     let state = put(None, &mut dot_allocator(9), 9, &[], Some("theirs"));
     let records = tokens.map(|token| {
-        let key = RecordKey {
-            token,
-            ..sample.clone()
-        };
+        let key = RecordKey { token, ..sample.clone() };
         let bytes = encoded_record(&key, state.clone());
         (key, bytes, GcEpoch::ZERO)
     });
     let id = RpcId(7);
-    let body = TreeMessage::Push {
-        records: records.collect(),
-    };
+    let body = TreeMessage::Push { records: records.collect() };
     fixture.receive(2, Message::Tree { id, body });
     assert!(
         take_tree_messages(fixture)
@@ -38,9 +33,7 @@ fn pushed_records_are_read_and_written_in_batches() {
     fixture.store_log = Some(Vec::new());
     push(&mut fixture, (0..1_024).map(|number| number << 50));
     let log = fixture.store_log.take().expect("it was begun");
-    let writes = log
-        .iter()
-        .filter(|command| matches!(command, Command::Write { .. }));
+    let writes = log.iter().filter(|command| matches!(command, Command::Write { .. }));
     assert_eq!((writes.count(), log.len()), (4, 8));
 }
 
@@ -54,9 +47,7 @@ fn pushes_to_fast_peer_are_pipelined() {
     let mut pushed = 0;
     // The peer responds to pushes last, as if its disk were the bottleneck.
     for _ in 0..200 {
-        let sent = take_tree_messages(&mut fixture)
-            .into_iter()
-            .filter(|(to, _)| *to == node_id(2));
+        let sent = take_tree_messages(&mut fixture).into_iter().filter(|(to, _)| *to == node_id(2));
         pending.extend(sent.map(|(_, request)| request));
         let (id, body) = match pending.pop() {
             Some((id, TreeMessage::Push { records })) => {
@@ -65,10 +56,9 @@ fn pushes_to_fast_peer_are_pipelined() {
                 most_batches = most_batches.max(batches.len());
                 continue;
             }
-            Some((id, request)) => (
-                id,
-                peer_response(request, None, false).expect("nothing is pulled"),
-            ),
+            Some((id, request)) => {
+                (id, peer_response(request, None, false).expect("nothing is pulled"))
+            }
             None if batches.is_empty() => break,
             None => (batches.remove(0), TreeMessage::Pushed { failed: 0 }),
         };

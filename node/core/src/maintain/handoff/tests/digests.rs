@@ -9,18 +9,8 @@ use crate::{
 };
 
 fn send_hashes(fixture: &mut Fixture, read: &SentRangeRead, hashes: Vec<u64>, stop: Option<Bytes>) {
-    let extra = Some(PageExtra::Digest {
-        hashes,
-        time_share: 1_000,
-    });
-    fixture.receive_peer_page(
-        read,
-        Ok(RangePage {
-            rows: Vec::new(),
-            last_key: stop,
-            extra,
-        }),
-    );
+    let extra = Some(PageExtra::Digest { hashes, time_share: 1_000 });
+    fixture.receive_peer_page(read, Ok(RangePage { rows: Vec::new(), last_key: stop, extra }));
 }
 
 fn confirm_digests(fixture: &mut Fixture, reads: &[SentRangeRead]) {
@@ -37,11 +27,7 @@ fn stored_hashes(fixture: &Fixture) -> Vec<u64> {
     let hash = |(key, record): (Bytes, Bytes)| {
         record_hash(cluster, &RecordKey::parse_store_key(&key).unwrap(), &record)
     };
-    fixture
-        .table_contents(Table::Objects)
-        .into_iter()
-        .map(hash)
-        .collect()
+    fixture.table_contents(Table::Objects).into_iter().map(hash).collect()
 }
 
 #[test]
@@ -55,10 +41,7 @@ fn matching_digests_delete_batch_without_sending_or_rereading() {
     confirm_digests(&mut fixture, &reads[2..]);
     assert_eq!(fixture.table_contents(Table::Objects), []);
     assert_eq!(fixture.take_handoffs(), []);
-    assert!(matches!(
-        fixture.store_log.unwrap()[..],
-        [Command::Write { .. }]
-    ));
+    assert!(matches!(fixture.store_log.unwrap()[..], [Command::Write { .. }]));
 }
 
 #[test]
@@ -156,10 +139,7 @@ fn owner_digest_covers_only_moved_and_synced_records() {
     let hashes = stored_hashes(&fixture);
     let foreign = fixture.find_owned_or_unowned_key(false);
     fixture.store_raw_record(&foreign, fixture.record_written_by_peer(&foreign, "value"));
-    let kind = RangeReadPurpose::Digest {
-        expected: 0,
-        only_bucket: None,
-    };
+    let kind = RangeReadPurpose::Digest { expected: 0, only_bucket: None };
     // The scan overtakes the write.
     let held = fixture.held_completions.replace(<_>::default()).unwrap();
     fixture.receive_range_read(2, &ReadRange::new(kind, StoreRange::default(), 10));
@@ -168,11 +148,5 @@ fn owner_digest_covers_only_moved_and_synced_records() {
     assert_eq!(fixture.take_sent_pages(), []);
     fixture.release_disk_completions();
     let extra = fixture.take_sent_pages().remove(0).unwrap().extra;
-    assert_eq!(
-        extra,
-        Some(PageExtra::Digest {
-            hashes,
-            time_share: 1_000
-        })
-    );
+    assert_eq!(extra, Some(PageExtra::Digest { hashes, time_share: 1_000 }));
 }

@@ -33,9 +33,8 @@ pub(super) fn filter_lost_ranges(
     let mut parts: Vec<LostTokenRange> = Vec::new();
     for bucket in cluster.catalogue.ids() {
         let boundaries = boundaries.iter().filter(|edge| edge.affects_bucket(bucket));
-        let ends: BTreeSet<u64> = boundaries
-            .flat_map(|edge| [edge.first.wrapping_sub(1), edge.last])
-            .collect();
+        let ends: BTreeSet<u64> =
+            boundaries.flat_map(|edge| [edge.first.wrapping_sub(1), edge.last]).collect();
         let mut next = Some(0);
         for gap in gaps.iter().filter(|gap| gap.affects_bucket(bucket)) {
             while let Some(first) = next.map(|next| gap.first.max(next))
@@ -43,10 +42,7 @@ pub(super) fn filter_lost_ranges(
             {
                 let last = rings()
                     .map(|ring| ring.partitions())
-                    .map(|all| {
-                        *all.token_range(all.partition_of_token(Token::new(first)))
-                            .end()
-                    })
+                    .map(|all| *all.token_range(all.partition_of_token(Token::new(first))).end())
                     .chain(ends.range(first..).next().copied())
                     .fold(gap.last, u64::min);
                 next = last.checked_add(1);
@@ -58,11 +54,7 @@ pub(super) fn filter_lost_ranges(
                     Some(part) if part.bucket == bucket && part.last + 1 == first => {
                         part.last = last;
                     }
-                    Some(_) | None => parts.push(LostTokenRange {
-                        first,
-                        last,
-                        bucket,
-                    }),
+                    Some(_) | None => parts.push(LostTokenRange { first, last, bucket }),
                 }
             }
         }
@@ -134,12 +126,7 @@ impl<'a> LostRangesByReplica<'a> {
         let mut gaps = BTreeMap::from([(cluster.me, cluster.gaps.clone())]);
         let mut incomplete: BTreeMap<_, Vec<_>> = BTreeMap::new();
         // `config.dead` outlasts its ring change, but those nodes are replicas only during the change.
-        let dead = cluster
-            .config
-            .dead
-            .iter()
-            .copied()
-            .filter(|_| cluster.second_ring.is_some());
+        let dead = cluster.config.dead.iter().copied().filter(|_| cluster.second_ring.is_some());
         for node in dead.chain(cx.must_rebuild_local_data().then_some(cluster.me)) {
             incomplete.insert(node, vec![LostTokenRange::new(0, u64::MAX)]);
         }
@@ -153,11 +140,7 @@ impl<'a> LostRangesByReplica<'a> {
             source_gaps.sort_unstable();
             source_gaps.dedup();
         }
-        Self {
-            cluster,
-            gaps,
-            incomplete,
-        }
+        Self { cluster, gaps, incomplete }
     }
 
     /// Returns the lost ranges that no replica can restore, among the tokens that were pulled.
@@ -192,34 +175,22 @@ impl<'a> LostRangesByReplica<'a> {
     }
 
     fn all_reported_lost_ranges(&self) -> Vec<LostTokenRange> {
-        self.gaps
-            .values()
-            .chain(self.incomplete.values())
-            .flatten()
-            .copied()
-            .collect()
+        self.gaps.values().chain(self.incomplete.values()).flatten().copied().collect()
     }
 
     /// Returns how many replicas of a token have a gap there.
     fn count_replicas_that_lost_token(&self, bucket: BucketId, token: u64) -> usize {
         let replicas = replicas_serving_reads(self.cluster, bucket, token);
         let gaps = replicas.iter().filter_map(|node| self.gaps.get(node));
-        gaps.filter(|gaps| is_in_lost_range(gaps, bucket, token))
-            .count()
+        gaps.filter(|gaps| is_in_lost_range(gaps, bucket, token)).count()
     }
 
     fn is_token_recoverable(&self, bucket: BucketId, token: u64) -> bool {
         let is_complete = |node| {
-            let mut missing = self
-                .gaps
-                .get(&node)
-                .into_iter()
-                .chain(self.incomplete.get(&node));
+            let mut missing = self.gaps.get(&node).into_iter().chain(self.incomplete.get(&node));
             !missing.any(|ranges| is_in_lost_range(ranges, bucket, token))
         };
-        replicas_serving_reads(self.cluster, bucket, token)
-            .into_iter()
-            .any(is_complete)
+        replicas_serving_reads(self.cluster, bucket, token).into_iter().any(is_complete)
             && (self.count_replicas_that_lost_token(bucket, token) < 2
                 || !is_strong_bucket(self.cluster, Some(bucket)))
     }

@@ -94,8 +94,7 @@ impl SuspectRecordSweepOp {
                 )
             },
         };
-        cx.out
-            .queue_store_scan(ScanPurpose::ExistingRecords(self.handle), scan);
+        cx.out.queue_store_scan(ScanPurpose::ExistingRecords(self.handle), scan);
         self.pending = 1;
         self.has_failed = false;
         self.is_recovering = false;
@@ -133,10 +132,8 @@ impl Operation for SuspectRecordSweepOp {
             Input::Notice(LocalWorkResult::ScanPage { records, more, .. }) => {
                 self.has_failed = records.is_err();
                 let records = records.unwrap_or_default();
-                self.next_cursor = records
-                    .last()
-                    .filter(|_| more)
-                    .map(|(key, _)| store_key_successor(key));
+                self.next_cursor =
+                    records.last().filter(|_| more).map(|(key, _)| store_key_successor(key));
                 cx.batch_replica_jobs(|cx| self.submit_jobs(cx, &records));
             }
             Input::Notice(LocalWorkResult::BulkItemDone(_, done)) => {

@@ -16,9 +16,7 @@ fn race_bucket_drop(later: usize) -> &'static str {
     let config = fixture.config();
     let mut catalogue = Catalogue::with_default_bucket(3);
     let options = BucketOptions::default();
-    catalogue
-        .create(node_id(2), "carts", &options, &ring_for(3))
-        .unwrap();
+    catalogue.create(node_id(2), "carts", &options, &ring_for(3)).unwrap();
     let created = config.with_buckets(catalogue.to_bytes().into(), "created".to_owned());
     fixture.adopt_config(&created);
     let drop = fixture.request(BucketChange::Drop.for_bucket("carts").with_timeout(0));
@@ -49,12 +47,9 @@ fn bucket_drop_that_loses_race_to_identical_drop_does_not_report_success() {
 fn new_bucket_replicas(nodes: usize, n: Option<u8>) -> Result<u8, &'static str> {
     let mut fixture = Fixture::new(nodes);
     let create = fixture.request(
-        BucketChange::Create(BucketOptions {
-            n,
-            ..BucketOptions::default()
-        })
-        .for_bucket("carts")
-        .with_timeout(0),
+        BucketChange::Create(BucketOptions { n, ..BucketOptions::default() })
+            .for_bucket("carts")
+            .with_timeout(0),
     );
     match fixture.reply_for(create) {
         Some(Response::Bucket(bucket)) => Ok(bucket.n),
@@ -75,19 +70,12 @@ fn replication_factor_may_exceed_node_count() {
 fn bucket_change_waits_for_confirmation_from_live_node_outside_ring() {
     let mut fixture = Fixture::new(1);
     let shared = &mut fixture.node.shared;
-    shared
-        .cluster
-        .add_pending_member(&mut shared.out, member(2));
+    shared.cluster.add_pending_member(&mut shared.out, member(2));
     let create = fixture.request(
-        BucketChange::Create(BucketOptions::default())
-            .for_bucket("carts")
-            .with_timeout(0),
+        BucketChange::Create(BucketOptions::default()).for_bucket("carts").with_timeout(0),
     );
     let confirms = fixture.take_sent_messages(|message| {
-        let Message::Ring {
-            id,
-            message: RingMessage::Confirm(ConfirmEpoch { epoch }),
-        } = message
+        let Message::Ring { id, message: RingMessage::Confirm(ConfirmEpoch { epoch }) } = message
         else {
             return None;
         };
@@ -97,36 +85,21 @@ fn bucket_change_waits_for_confirmation_from_live_node_outside_ring() {
         panic!("{confirms:?}");
     };
     assert_eq!((to, epoch), (node_id(2), fixture.config().epoch));
-    assert!(
-        fixture.reply_for(create).is_none(),
-        "n2 does not know the bucket"
-    );
+    assert!(fixture.reply_for(create).is_none(), "n2 does not know the bucket");
     let message = RingMessage::Confirmed;
     fixture.receive(2, Message::Ring { id, message });
-    assert!(matches!(
-        fixture.reply_for(create),
-        Some(Response::Bucket(_))
-    ));
+    assert!(matches!(fixture.reply_for(create), Some(Response::Bucket(_))));
 }
 
 #[test]
 fn bucket_change_is_confirmed_once_config_is_durable() {
     let mut fixture = Fixture::new(3);
     let mut catalogue = Catalogue::with_default_bucket(3);
-    catalogue
-        .create(node_id(2), "carts", &BucketOptions::default(), &ring_for(3))
-        .unwrap();
-    let config = fixture
-        .config()
-        .with_buckets(catalogue.to_bytes().into(), String::new());
+    catalogue.create(node_id(2), "carts", &BucketOptions::default(), &ring_for(3)).unwrap();
+    let config = fixture.config().with_buckets(catalogue.to_bytes().into(), String::new());
     let id = RpcId(7);
     let ring = |message| Message::Ring { id, message };
-    fixture.receive(
-        2,
-        ring(RingMessage::Confirm(ConfirmEpoch {
-            epoch: config.epoch,
-        })),
-    );
+    fixture.receive(2, ring(RingMessage::Confirm(ConfirmEpoch { epoch: config.epoch })));
     fixture.hold_disk_completions();
     fixture.adopt_config(&config);
     let confirmed = (node_id(2), ring(RingMessage::Confirmed));

@@ -18,11 +18,7 @@ use crate::{
 fn new_cluster_starts_at_newest_version() {
     let fixture = Fixture::new(3);
     assert_eq!(fixture.config().version, ClusterVersion::NEWEST);
-    assert!(
-        fixture
-            .read_from_disk(Table::Meta, META_DATA_DIR_VERSION_KEY)
-            .is_some()
-    );
+    assert!(fixture.read_from_disk(Table::Meta, META_DATA_DIR_VERSION_KEY).is_some());
 }
 
 #[test]
@@ -36,17 +32,8 @@ fn node_stops_serving_on_unreadable_config() {
         let mut fixture = Fixture::new(3);
         let before = fixture.config();
         let message = RingMessage::ClusterConfig(change(&before).to_bytes().into());
-        fixture.receive(
-            2,
-            Message::Ring {
-                id: RpcId(0),
-                message,
-            },
-        );
-        assert!(matches!(
-            fixture.events.last(),
-            Some(Event::UnreadableConfig { .. })
-        ));
+        fixture.receive(2, Message::Ring { id: RpcId(0), message });
+        assert!(matches!(fixture.events.last(), Some(Event::UnreadableConfig { .. })));
         assert!(!fixture.node.state_view().is_ready());
         let get = fixture.get("key", 1);
         assert_eq!(fixture.reply_for(get), None);
@@ -58,16 +45,9 @@ fn node_stops_serving_on_unreadable_config() {
 #[test]
 fn corrupt_scrub_checkpoint_is_reported() {
     let mut fixture = Fixture::new(3);
-    fixture.write_to_disk(vec![Write::put_meta(
-        META_SCRUB_KEY,
-        Bytes::from_static(b"corrupt"),
-    )]);
+    fixture.write_to_disk(vec![Write::put_meta(META_SCRUB_KEY, Bytes::from_static(b"corrupt"))]);
     fixture.restart();
-    assert!(
-        fixture
-            .events
-            .contains(&Event::UnreadableMetadata("the progress of the scrub"))
-    );
+    assert!(fixture.events.contains(&Event::UnreadableMetadata("the progress of the scrub")));
 }
 
 #[test]
@@ -84,19 +64,14 @@ fn lone_initial_member_reports_no_unfinished_upgrade() {
 #[test]
 fn config_of_unfinalized_upgrade_stops_only_bootstrapping_node() {
     let mut initial_member = Fixture::with_data_dir_announce_verdict(3, None);
-    let mut old = initial_member
-        .config()
-        .with_data_dir_ids(&[], String::new());
+    let mut old = initial_member.config().with_data_dir_ids(&[], String::new());
     old.version = ClusterVersion::V1;
     for (fixture, stops) in [(&mut initial_member, true), (&mut Fixture::new(3), false)] {
         let before = fixture.read_from_disk(Table::Meta, META_CONFIG_KEY);
         let (id, message) = (RpcId(0), RingMessage::ClusterConfig(old.to_bytes().into()));
         fixture.receive(2, Message::Ring { id, message });
         let reason = UpgradeNotFinalized.to_string();
-        assert_eq!(
-            fixture.events.contains(&Event::UnreadableConfig { reason }),
-            stops
-        );
+        assert_eq!(fixture.events.contains(&Event::UnreadableConfig { reason }), stops);
         assert_eq!(fixture.read_from_disk(Table::Meta, META_CONFIG_KEY), before);
     }
 }

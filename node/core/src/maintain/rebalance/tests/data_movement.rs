@@ -35,14 +35,8 @@ fn replicate(fixture: &mut Fixture, key: &str, epoch: RingEpoch) {
 /// True if the node acknowledged the replicated record, false if it rejected its epoch; else `None`.
 fn acknowledged(fixture: &mut Fixture) -> Option<bool> {
     let responses = fixture.take_sent_messages(|message| match message {
-        Message::Replicated {
-            verdict: WriteAck::Durable,
-            ..
-        } => Some(true),
-        Message::Ring {
-            message: RingMessage::StaleEpoch(_),
-            ..
-        } => Some(false),
+        Message::Replicated { verdict: WriteAck::Durable, .. } => Some(true),
+        Message::Ring { message: RingMessage::StaleEpoch(_), .. } => Some(false),
         _ => None,
     });
     responses.first().map(|(_, acknowledged)| *acknowledged)
@@ -96,11 +90,7 @@ fn down_source_does_not_block_other_transfers() {
 
 /// Returns how many records a transfer request lists as already present.
 fn claimed_count(pull: &SentRangeRead) -> usize {
-    let RangeReadPurpose::Transfer {
-        existing_hashes: hashes,
-        ..
-    } = &pull.request.kind
-    else {
+    let RangeReadPurpose::Transfer { existing_hashes: hashes, .. } = &pull.request.kind else {
         panic!("no transfer: {pull:?}")
     };
     hashes.len()
@@ -113,10 +103,7 @@ fn later_sources_skip_already_transferred_records() {
     let key = fixture.find_key(|record_key, owners| {
         let token = Token::new(record_key.token);
         !owners.contains(&node_id(1))
-            && config
-                .ring
-                .owners(token, Placement::new(3))
-                .contains(&node_id(1))
+            && config.ring.owners(token, Placement::new(3)).contains(&node_id(1))
     });
     let record_key = fixture.record_key(&key);
     let row = row(&record_key, fixture.record_written_by_peer(&key, "value"));
@@ -165,10 +152,7 @@ fn transfer_sends_no_unowned_records_to_remote_site() {
     fixture.put(&key, |write| write.w = Some(1));
     let config = fixture.config();
     let members = (1..=3).map(member).chain(member(4).with_site("us"));
-    let ring = config
-        .ring
-        .next_ring_for_members(members.collect())
-        .unwrap();
+    let ring = config.ring.next_ring_for_members(members.collect()).unwrap();
     fixture.adopt_config(
         &config.begin_ring_change(ring, Vec::new(), "test".to_owned(), |_| NodeUuid::ANY),
     );
@@ -201,15 +185,9 @@ fn reads_switch_to_new_ring_only_after_all_transfers_finish() {
     let ballots = |fixture: &mut Fixture| {
         let sent = take_ring_messages(fixture);
         let ballots = sent.iter();
-        ballots
-            .filter(|(_, message)| matches!(message, RingMessage::Prepare { .. }))
-            .count()
+        ballots.filter(|(_, message)| matches!(message, RingMessage::Prepare { .. })).count()
     };
-    assert_eq!(
-        ballots(&mut fixture),
-        0,
-        "n4 would serve reads without the data"
-    );
+    assert_eq!(ballots(&mut fixture), 0, "n4 would serve reads without the data");
     send_progress(&mut fixture, 4, |_| {});
     fixture.advance_ms(5_000);
     assert_ne!(ballots(&mut fixture), 0);
@@ -248,10 +226,7 @@ fn newer_epoch_message_waits_for_config() {
     let key = fixture.find_owned_or_unowned_key(true);
     replicate(&mut fixture, &key, config.epoch);
     assert_eq!(acknowledged(&mut fixture), None);
-    assert_eq!(
-        take_ring_messages(&mut fixture),
-        [(node_id(2), RingMessage::FetchConfig)]
-    );
+    assert_eq!(take_ring_messages(&mut fixture), [(node_id(2), RingMessage::FetchConfig)]);
     fixture.adopt_config(&config);
     assert_eq!(acknowledged(&mut fixture), Some(true));
 }
@@ -266,9 +241,7 @@ fn former_owner() -> (Fixture, String) {
     let mut fixture = Fixture::new(3);
     let config = stable_config(&fixture.config(), &[1, 2, 3, 4]);
     let key = fixture.find_key(|record_key, _| {
-        let owners = config
-            .ring
-            .owners(Token::new(record_key.token), Placement::new(3));
+        let owners = config.ring.owners(Token::new(record_key.token), Placement::new(3));
         !owners.contains(&node_id(1))
     });
     let put = fixture.put(&key, |write| write.w = Some(1));
@@ -285,10 +258,7 @@ fn cleanup_rereads_record_rejected_for_stale_gc_epoch() {
     let verdict = WriteAck::Overloaded(Limit::GcEpoch);
     fixture.ack_handoff(owner, id, verdict, &VersionVector::new());
     fixture.advance_ms(3_000);
-    assert!(
-        fixture.take_handoffs().iter().any(|(_, new)| *new != id),
-        "it is read again"
-    );
+    assert!(fixture.take_handoffs().iter().any(|(_, new)| *new != id), "it is read again");
 }
 
 #[test]
@@ -301,10 +271,7 @@ fn former_owner_deletes_record_after_all_owners_confirm() {
     for (to, id) in sent {
         fixture.ack_handoff(to, id, WriteAck::Durable, &vector);
     }
-    assert!(
-        fixture.stored_record(&key).is_some(),
-        "one owner may lack it"
-    );
+    assert!(fixture.stored_record(&key).is_some(), "one owner may lack it");
     fixture.ack_handoff(last.0, last.1, WriteAck::Durable, &vector);
     assert!(fixture.stored_record(&key).is_none());
 }
@@ -326,12 +293,7 @@ fn returning_owner_refetches_record_with_pending_delete() {
     let mut claimed = Vec::new();
     for _ in 0..20 {
         for pull in fixture.take_range_reads() {
-            claimed.extend(
-                pull.request
-                    .keys
-                    .contains(&store_key)
-                    .then(|| claimed_count(&pull)),
-            );
+            claimed.extend(pull.request.keys.contains(&store_key).then(|| claimed_count(&pull)));
             fixture.receive_peer_page(&pull, Ok(last_transfer_page(Vec::new())));
         }
         fixture.advance_ms(300);
@@ -346,10 +308,7 @@ fn ring_change_can_be_aborted_until_reads_switch() {
     fixture.adopt_config(&config);
     let abort = |fixture: &mut Fixture| fixture.ring_request(RingRequest::Abort);
     let aborted = abort(&mut fixture);
-    assert!(
-        fixture.reply_for(aborted).is_none(),
-        "it is being agreed on"
-    );
+    assert!(fixture.reply_for(aborted).is_none(), "it is being agreed on");
     fixture.adopt_config(&config.switch_reads_to_new_ring(|_| NodeUuid::ANY));
     let late = abort(&mut fixture);
     assert_eq!(fixture.error_code(late), "conflict");
@@ -388,11 +347,7 @@ fn ring_status_shows_health_condition_of_stuck_member() {
     fixture.adopt_config(&ring_change_config(&fixture.config(), &[1, 2, 3, 4]));
     let condition = |fixture: &mut Fixture| {
         let request = fixture.ring_request(RingRequest::Transfers);
-        fixture
-            .expect_ring_status(request)
-            .transfers
-            .iter()
-            .find_map(|row| row.obstacle)
+        fixture.expect_ring_status(request).transfers.iter().find_map(|row| row.obstacle)
     };
     assert_eq!(condition(&mut fixture), hanging);
     send_progress(&mut fixture, 3, |_| {});
@@ -408,11 +363,8 @@ fn unknown_condition_kind_decodes_as_other() {
 #[test]
 fn connection_error_is_reported_only_while_peer_is_unreachable() {
     let mut fixture = Fixture::new(3);
-    fixture.node.shared.cluster.host_status.unreachable = vec![(
-        "n2".to_owned(),
-        quorate_wire::ConnectCause::Other,
-        "refused".to_owned(),
-    )];
+    fixture.node.shared.cluster.host_status.unreachable =
+        vec![("n2".to_owned(), quorate_wire::ConnectCause::Other, "refused".to_owned())];
     assert_eq!(fixture.node.state_view().status().unreachable, []);
     fixture.stop_peer(node_id(2));
     assert_eq!(fixture.node.state_view().status().unreachable.len(), 1);

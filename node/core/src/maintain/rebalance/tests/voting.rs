@@ -6,11 +6,7 @@ use super::*;
 use crate::{effect::observability_event::Event, node::fixture::ring_change_config};
 
 fn ballot(round: u64) -> Ballot {
-    Ballot {
-        round,
-        uuid: 2,
-        boot: 1,
-    }
+    Ballot { round, uuid: 2, boot: 1 }
 }
 
 /// Delivers another member's Paxos message to the node, and returns the node's vote, if any.
@@ -29,10 +25,7 @@ fn config_without_n3(fixture: &Fixture) -> ClusterConfig {
 }
 
 fn prepare(fixture: &Fixture, round: u64) -> RingMessage {
-    RingMessage::Prepare {
-        epoch: next_epoch(fixture),
-        ballot: ballot(round),
-    }
+    RingMessage::Prepare { epoch: next_epoch(fixture), ballot: ballot(round) }
 }
 
 fn propose(fixture: &Fixture, round: u64, config: &ClusterConfig) -> RingMessage {
@@ -51,21 +44,11 @@ fn proposed_after_promise(
     let epoch = next_epoch(fixture);
     let ballot = last_ballot(fixture);
     let vote = Vote::Promise(promise);
-    deliver(
-        fixture,
-        2,
-        RingMessage::Voted {
-            epoch,
-            ballot,
-            vote,
-        },
-    );
-    let value = take_ring_messages(fixture)
-        .into_iter()
-        .find_map(|(_, message)| match message {
-            RingMessage::Propose { value, .. } => Some(value),
-            _ => None,
-        });
+    deliver(fixture, 2, RingMessage::Voted { epoch, ballot, vote });
+    let value = take_ring_messages(fixture).into_iter().find_map(|(_, message)| match message {
+        RingMessage::Propose { value, .. } => Some(value),
+        _ => None,
+    });
     let value = value.expect("a majority has promised");
     ClusterConfig::from_bytes(&value).expect("it is well formed")
 }
@@ -98,10 +81,7 @@ fn paxos_promise_survives_restart() {
 #[test]
 fn voter_ignores_config_with_wrong_predecessor() {
     let mut fixture = Fixture::new(3);
-    let other = ClusterConfig {
-        previous_hash: 1,
-        ..config_without_n3(&fixture)
-    };
+    let other = ClusterConfig { previous_hash: 1, ..config_without_n3(&fixture) };
     let forked = propose(&fixture, 5, &other);
     assert_eq!(vote(&mut fixture, 2, forked), None);
 }
@@ -116,11 +96,7 @@ fn proposer_adopts_previously_accepted_value() {
     let accepted = Some((ballot(1), leave.to_bytes().into()));
     assert_eq!(proposed_after_promise(&mut fixture, accepted), leave);
     fixture.adopt_config(&leave);
-    assert_eq!(
-        fixture.error_code(request),
-        "conflict",
-        "another change has won"
-    );
+    assert_eq!(fixture.error_code(request), "conflict", "another change has won");
 }
 
 #[test]
@@ -131,11 +107,8 @@ fn preempted_proposer_retries_with_higher_ballot() {
     commit(&mut fixture, &digest);
     let epoch = next_epoch(&fixture);
     let preempted = last_ballot(&mut fixture);
-    let rejected = RingMessage::Voted {
-        epoch,
-        ballot: preempted,
-        vote: Vote::Rejected(ballot(50)),
-    };
+    let rejected =
+        RingMessage::Voted { epoch, ballot: preempted, vote: Vote::Rejected(ballot(50)) };
     deliver(&mut fixture, 2, rejected);
     fixture.advance_ms(500);
     assert!(ballot(50) < last_ballot(&mut fixture));
@@ -148,10 +121,7 @@ fn voter_reproposes_accepted_value_after_timeout() {
     let accept = propose(&fixture, 5, &leave);
     assert_eq!(vote(&mut fixture, 2, accept), Some(Vote::Accepted));
     fixture.advance_ms(2_500);
-    assert!(
-        take_ring_messages(&mut fixture).is_empty(),
-        "its proposer may still do it"
-    );
+    assert!(take_ring_messages(&mut fixture).is_empty(), "its proposer may still do it");
     fixture.advance_ms(2_500);
     assert_eq!(proposed_after_promise(&mut fixture, None), leave);
 }
@@ -172,10 +142,7 @@ fn config_takes_effect_once_durable() {
 #[test]
 fn forked_config_is_reported_and_not_adopted() {
     let mut fixture = Fixture::new(3);
-    let other = ClusterConfig {
-        previous_hash: 1,
-        ..config_without_n3(&fixture)
-    };
+    let other = ClusterConfig { previous_hash: 1, ..config_without_n3(&fixture) };
     fixture.adopt_config(&other);
     assert_ne!(fixture.config(), other);
     let fork = |event: &Event| matches!(event, Event::RingFork { .. });

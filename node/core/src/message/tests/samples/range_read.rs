@@ -4,21 +4,10 @@ use super::*;
 
 pub(super) fn requests() -> Vec<Message> {
     let bucket = BucketId(1);
-    let interest = WatchScope {
-        bucket,
-        first: 2,
-        last: 3,
-        item: None,
-    };
+    let interest = WatchScope { bucket, first: 2, last: 3, item: None };
     let kinds = [
-        RangeReadPurpose::Keys {
-            bucket,
-            prefix: KEY,
-        },
-        RangeReadPurpose::Items {
-            collection: record_key(),
-            values: true,
-        },
+        RangeReadPurpose::Keys { bucket, prefix: KEY },
+        RangeReadPurpose::Items { collection: record_key(), values: true },
         RangeReadPurpose::Index(7),
         RangeReadPurpose::Changes(LogRequest {
             interest,
@@ -33,26 +22,11 @@ pub(super) fn requests() -> Vec<Message> {
             bytes_max: 100,
         },
         RangeReadPurpose::Quarantine,
-        RangeReadPurpose::Records {
-            bucket,
-            prefix: KEY,
-            values: true,
-        },
-        RangeReadPurpose::Digest {
-            expected: 7,
-            only_bucket: Some(bucket),
-        },
+        RangeReadPurpose::Records { bucket, prefix: KEY, values: true },
+        RangeReadPurpose::Digest { expected: 7, only_bucket: Some(bucket) },
     ];
-    let mut reads = kinds.map(|kind| {
-        ReadRange::new(
-            kind,
-            StoreRange {
-                start: KEY,
-                end: VALUE,
-            },
-            9,
-        )
-    });
+    let mut reads =
+        kinds.map(|kind| ReadRange::new(kind, StoreRange { start: KEY, end: VALUE }, 9));
     reads[1].order = ScanOrder::Descending;
     reads[1].fence = EpochFence::Token(8);
     reads[4].fence = EpochFence::Off;
@@ -69,14 +43,9 @@ pub(super) fn requests() -> Vec<Message> {
         Message::FindAbsent {
             id: ID,
             epoch: RingEpoch::FIRST,
-            request: FindAbsentKeys {
-                keys: vec![record_key()],
-            },
+            request: FindAbsentKeys { keys: vec![record_key()] },
         },
-        Message::FoundAbsent {
-            id: ID,
-            absent: vec![true],
-        },
+        Message::FoundAbsent { id: ID, absent: vec![true] },
         Message::Notify { id: ID },
         Message::StaleIndexEntries { entries: vec![KEY] },
     ];
@@ -84,13 +53,7 @@ pub(super) fn requests() -> Vec<Message> {
 }
 
 pub(super) fn pages() -> Vec<Message> {
-    let row = Row {
-        key: KEY,
-        record: RECORD,
-        digest: Some(5),
-        is_deleted: true,
-        is_suspect: true,
-    };
+    let row = Row { key: KEY, record: RECORD, digest: Some(5), is_deleted: true, is_suspect: true };
     let page = |extra| {
         Ok(RangePage {
             rows: vec![row.clone(), Row::default()],
@@ -107,29 +70,20 @@ pub(super) fn pages() -> Vec<Message> {
             read_up_to: position,
             is_head: true,
         })),
-        page(PageExtra::Inspection {
-            bytes: 10,
-            unreadable_range: Some(StoreRange::default()),
-        }),
+        page(PageExtra::Inspection { bytes: 10, unreadable_range: Some(StoreRange::default()) }),
         page(PageExtra::Transfer {
             gc_epochs: vec![(3, GcEpoch::new(9))],
             time_share: 500,
             missing: <_>::default(),
         }),
-        page(PageExtra::Digest {
-            hashes: vec![7],
-            time_share: 500,
-        }),
+        page(PageExtra::Digest { hashes: vec![7], time_share: 500 }),
         Err(PageRejection::Busy),
         Err(PageRejection::Incomplete),
         Err(PageRejection::Gap),
         page(PageExtra::Transfer {
             gc_epochs: Vec::new(),
             time_share: 1,
-            missing: MissingRanges {
-                gaps: vec![LostTokenRange::new(2, 3)],
-                is_incomplete: true,
-            },
+            missing: MissingRanges { gaps: vec![LostTokenRange::new(2, 3)], is_incomplete: true },
         }),
         Err(PageRejection::NotVoting),
         Err(PageRejection::IndexBuilding),
@@ -137,10 +91,5 @@ pub(super) fn pages() -> Vec<Message> {
         Err(PageRejection::LogTrimmed),
         Err(PageRejection::Unreadable("why".to_owned())),
     ];
-    pages
-        .map(|page| Message::RangePage {
-            id: ID,
-            page: Box::new(page),
-        })
-        .to_vec()
+    pages.map(|page| Message::RangePage { id: ID, page: Box::new(page) }).to_vec()
 }

@@ -82,9 +82,7 @@ impl RestorePayload {
             Mode::Counter => RestoreMethod::Counter(IncrementArgs {
                 amount: parse_increment_amount(request)?,
                 lifetime: TtlWindowLifetime::Until(
-                    request
-                        .expires_at_ms
-                        .map_or(TtlWindowEnd::NEVER_EXPIRES, TtlWindowEnd),
+                    request.expires_at_ms.map_or(TtlWindowEnd::NEVER_EXPIRES, TtlWindowEnd),
                 ),
             }),
             Mode::Document => {
@@ -108,19 +106,12 @@ impl RestorePayload {
         expires_at_ms: Option<u64>,
         issued_ms: u64,
     ) -> OpId {
-        let parts = (
-            expires_at_ms,
-            issued_ms / RESTORE_OP_ID_WINDOW_MS,
-            &self.siblings,
-            &self.conflicts,
-        );
+        let parts =
+            (expires_at_ms, issued_ms / RESTORE_OP_ID_WINDOW_MS, &self.siblings, &self.conflicts);
         let mut hash = Xxh3::with_seed(request_hash);
         hash.update(&rmp_serde::to_vec(&parts).expect("writing to memory cannot fail"));
         // Clear the UUID version bits, so that the id is never parsed as containing a time.
-        OpId {
-            principal: 0,
-            id: hash.digest128() & !(0xf << 76),
-        }
+        OpId { principal: 0, id: hash.digest128() & !(0xf << 76) }
     }
 
     /// True if an earlier attempt has been applied, and `local` still has exactly its values.
@@ -132,17 +123,12 @@ impl RestorePayload {
         if !self.retry.is_resent() || local.find_applied_op(write.op).is_none() {
             return false;
         }
-        let others = self
-            .siblings
-            .iter()
-            .map(|other| (Some(&other.value), other.expires_at_ms));
-        let mut expected: Vec<_> = others
-            .chain([(write.value.as_ref(), write.expires_at_ms)])
-            .collect();
+        let others = self.siblings.iter().map(|other| (Some(&other.value), other.expires_at_ms));
+        let mut expected: Vec<_> =
+            others.chain([(write.value.as_ref(), write.expires_at_ms)]).collect();
         let live = local.live_values(write.now_ms);
-        let mut stored: Vec<_> = live
-            .map(|(_, stored)| (stored.value.as_ref(), stored.expires_at_ms))
-            .collect();
+        let mut stored: Vec<_> =
+            live.map(|(_, stored)| (stored.value.as_ref(), stored.expires_at_ms)).collect();
         expected.sort_unstable();
         stored.sort_unstable();
         stored == expected && local.conflicts() == self.conflicts
@@ -163,15 +149,9 @@ impl RestorePayload {
         let is_changed = if seen.is_empty() || local.mode_behavior().has_derived_version_vector() {
             !seen.dominates(&local.vector)
         } else {
-            local
-                .mode_behavior()
-                .any_live_dot_matches(local, &|dot| !seen.covers(dot))
+            local.mode_behavior().any_live_dot_matches(local, &|dot| !seen.covers(dot))
         };
-        let is_superseded = |n| {
-            local
-                .recent_ops
-                .contains(nth_value_op_id(write.op, n).hash())
-        };
+        let is_superseded = |n| local.recent_ops.contains(nth_value_op_id(write.op, n).hash());
         if is_changed
             || local.find_applied_op(write.op).is_some()
             || (1..=self.siblings.len() as u64).any(is_superseded)
@@ -193,10 +173,7 @@ impl RestorePayload {
             .map(|timestamp| timestamp.min(HlcTimestamp::from_unix_ms(self.write_time_ms)));
         write.written_at_ms = write.written_at_ms.max(write.now_ms);
         let mut coordinated = apply_client_write(local, allocator, write.clone());
-        if let ClientWriteOutcome::NewVersion {
-            dot, version_set, ..
-        } = &mut coordinated
-        {
+        if let ClientWriteOutcome::NewVersion { dot, version_set, .. } = &mut coordinated {
             for (n, other) in (1..).zip(&self.siblings) {
                 let sibling = Sibling {
                     value: Some(other.value.clone()),
@@ -207,13 +184,7 @@ impl RestorePayload {
                     expires_at_ms: other.expires_at_ms,
                     renewed_at_ms: 0,
                 };
-                version_set.add(
-                    Dot {
-                        n: dot.n + n,
-                        ..*dot
-                    },
-                    sibling,
-                );
+                version_set.add(Dot { n: dot.n + n, ..*dot }, sibling);
             }
         }
         coordinated
@@ -227,40 +198,32 @@ impl RestorePayload {
         write: &ClientPutOrDelete,
         layers: &[Bytes],
     ) -> Result<ClientWriteOutcome, Rejection> {
-        let mut put =
-            |state: Option<&VersionSet>, n: u64, value: Option<Bytes>, context: Context| {
-                let edit = EditOptions {
-                    kind: if context.is_empty() {
-                        EditKind::BlindPut
-                    } else {
-                        EditKind::PutAllFields
-                    },
-                    sets_expiry: true,
-                    removes_without_context: false,
-                    bytes_max: u32::MAX,
-                    fields_max: usize::MAX,
-                };
-                let layer = ClientPutOrDelete {
-                    op: nth_value_op_id(write.op, n),
-                    context,
-                    value,
-                    written_at_ms: self.write_time_ms.saturating_sub(n),
-                    retry: RetryStatus::No,
-                    ..write.clone()
-                };
-                document::write::apply(state, allocator, layer, &NO_WRITE_CHECKS, edit)
+        let mut put = |state: Option<&VersionSet>,
+                       n: u64,
+                       value: Option<Bytes>,
+                       context: Context| {
+            let edit = EditOptions {
+                kind: if context.is_empty() { EditKind::BlindPut } else { EditKind::PutAllFields },
+                sets_expiry: true,
+                removes_without_context: false,
+                bytes_max: u32::MAX,
+                fields_max: usize::MAX,
             };
+            let layer = ClientPutOrDelete {
+                op: nth_value_op_id(write.op, n),
+                context,
+                value,
+                written_at_ms: self.write_time_ms.saturating_sub(n),
+                retry: RetryStatus::No,
+                ..write.clone()
+            };
+            document::write::apply(state, allocator, layer, &NO_WRITE_CHECKS, edit)
+        };
         let mut coordinated = put(local, 0, write.value.clone(), write.context.clone())?;
         if let ClientWriteOutcome::NewVersion { version_set, .. } = &mut coordinated {
             for (n, layer) in (1..).zip(layers) {
-                let ClientWriteOutcome::NewVersion {
-                    version_set: next, ..
-                } = put(
-                    Some(version_set),
-                    n,
-                    Some(layer.clone()),
-                    Context::default(),
-                )?
+                let ClientWriteOutcome::NewVersion { version_set: next, .. } =
+                    put(Some(version_set), n, Some(layer.clone()), Context::default())?
                 else {
                     return Err(Rejection::PreconditionFailed);
                 };
@@ -278,17 +241,12 @@ pub(crate) fn without_seen_increments(
 ) -> Result<VersionSet, Rejection> {
     let mut counter = local.counter().cloned().unwrap_or_default();
     if let Some(seen) = &context.counter {
-        counter
-            .delete(seen)
-            .map_err(|_| Rejection::PreconditionFailed)?;
+        counter.delete(seen).map_err(|_| Rejection::PreconditionFailed)?;
     }
     Ok(VersionSet::from_counter(counter))
 }
 
 /// Returns the operation id of a restore's value with this index.
 fn nth_value_op_id(first: OpId, n: u64) -> OpId {
-    OpId {
-        id: first.id ^ u128::from(n),
-        ..first
-    }
+    OpId { id: first.id ^ u128::from(n), ..first }
 }

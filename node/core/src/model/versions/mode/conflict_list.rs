@@ -16,10 +16,7 @@ pub(crate) struct ConflictList {
 
 impl ConflictList {
     pub(super) fn with_limit(pointer_bytes_max: usize) -> Self {
-        Self {
-            pointer_bytes_left: pointer_bytes_max,
-            ..Self::default()
-        }
+        Self { pointer_bytes_left: pointer_bytes_max, ..Self::default() }
     }
 
     pub(super) fn add(&mut self, pointer: &str, values: Vec<Bytes>) {

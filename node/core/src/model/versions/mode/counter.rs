@@ -61,10 +61,7 @@ pub(super) const INCREMENT_RULES: WriteCoordinationRules = WriteCoordinationRule
     ..WriteCoordinationRules::PUT
 };
 
-#[expect(
-    clippy::wildcard_enum_match_arm,
-    reason = "all other updates are rejected"
-)]
+#[expect(clippy::wildcard_enum_match_arm, reason = "all other updates are rejected")]
 fn write_effect_for_request(
     bucket: &BucketInfo,
     request: &WriteRequest,
@@ -169,10 +166,7 @@ impl RecordModeBehavior for Counter {
     fn delta_since(&self, _: &VersionSet, before: &VersionSet, _: &[OpId]) -> Delta {
         let mut counter = self.clone();
         let mut base = VersionVector::new();
-        if before
-            .counter()
-            .is_some_and(|old| old.duplicates == self.duplicates)
-        {
+        if before.counter().is_some_and(|old| old.duplicates == self.duplicates) {
             base = delta_base_from_duplicates(&std::mem::take(&mut counter.duplicates));
         }
         let partial = VersionSet::from_counter(counter);
@@ -204,10 +198,7 @@ impl RecordModeBehavior for Counter {
 /// Returns the base of a delta that omits these entries. A counter's version vector does not determine its
 /// entries, so the base holds their hash instead.
 fn delta_base_from_duplicates(omitted: &DuplicateIncrements) -> VersionVector {
-    let actor = Actor {
-        uuid: NodeUuid::ANY,
-        epoch: 0,
-    };
+    let actor = Actor { uuid: NodeUuid::ANY, epoch: 0 };
     let n = omitted.bytes_hash().max(1);
     let mut base = VersionVector::new();
     base.insert(Dot { actor, n });
@@ -221,10 +212,7 @@ impl VersionSet {
         // The compacted base gets its own version vector entry, under a UUID that no node has. The vector is
         // thus never empty, and a compacted state does not look older than one that still has the shards.
         let round = counter.base.round;
-        let actor = Actor {
-            uuid: NodeUuid::ANY,
-            epoch: round.epoch,
-        };
+        let actor = Actor { uuid: NodeUuid::ANY, epoch: round.epoch };
         let mut state = Self::new();
         let n = round.number.saturating_add(1);
         state.vector.insert(Dot { actor, n });
@@ -236,10 +224,7 @@ impl VersionSet {
         let last_end = counter.live_sums_by_ttl_window().into_keys().next_back();
         let version = Sibling {
             value: counter.value().map(|value| value.to_string().into()),
-            op: OpId {
-                principal: 0,
-                id: 0,
-            },
+            op: OpId { principal: 0, id: 0 },
             request_hash: 0,
             renewed_at_ms: 0,
             written_at_ms: counter.modified_ms(),
@@ -295,9 +280,8 @@ impl VersionSet {
         base: &VersionVector,
         local: &Self,
     ) -> bool {
-        let Some(local) = local
-            .counter()
-            .filter(|local| delta_base_from_duplicates(&local.duplicates) == *base)
+        let Some(local) =
+            local.counter().filter(|local| delta_base_from_duplicates(&local.duplicates) == *base)
         else {
             return false;
         };

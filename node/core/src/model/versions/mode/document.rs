@@ -64,9 +64,7 @@ pub(super) const fn write_rules(edit: EditOptions) -> WriteCoordinationRules {
         pre_read: if is_renewal {
             ReadBeforeWriteRule::Always
         } else {
-            ReadBeforeWriteRule::LikeGet {
-                is_removal: edit.removes_without_context,
-            }
+            ReadBeforeWriteRule::LikeGet { is_removal: edit.removes_without_context }
         },
         needs_cluster_time: is_renewal,
         replaces_context: !is_renewal,
@@ -92,11 +90,7 @@ fn write_effect_for_request(
         (UpdateKind::Set, Some(value)) => {
             json::parse_with_field_limit(
                 value,
-                if lacks_context {
-                    FIELDS_MAX
-                } else {
-                    MERGED_DOCUMENT_FIELDS_MAX
-                },
+                if lacks_context { FIELDS_MAX } else { MERGED_DOCUMENT_FIELDS_MAX },
             )?;
             let kind = match (request.blind, lacks_context) {
                 (false, _) => EditKind::Put,
@@ -140,9 +134,7 @@ impl RecordModeBehavior for Document {
     }
 
     fn find_applied_op(&self, set: &VersionSet, op: OpId) -> Option<u32> {
-        set.recent_ops
-            .find(op.hash())
-            .map(|known| known.request_hash)
+        set.recent_ops.find(op.hash()).map(|known| known.request_hash)
     }
 
     fn context(&self, set: &VersionSet) -> Context {
@@ -174,13 +166,8 @@ impl RecordModeBehavior for Document {
     /// Counts the top-level fields that have appeared or disappeared.
     fn count_changed_fields(&self, before: Option<&VersionSet>, now_ms: u64) -> Option<i64> {
         let live = before.filter(|before| before.live_values(now_ms).next().is_some());
-        let old = live
-            .and_then(VersionSet::document)
-            .map(ResolvedDocument::from_document);
-        let mut old = old
-            .into_iter()
-            .flat_map(ResolvedDocument::top_level_names)
-            .peekable();
+        let old = live.and_then(VersionSet::document).map(ResolvedDocument::from_document);
+        let mut old = old.into_iter().flat_map(ResolvedDocument::top_level_names).peekable();
         let mut count = 0;
         for name in ResolvedDocument::from_document(self).top_level_names() {
             while old.next_if(|gone| *gone < name).is_some() {
@@ -201,24 +188,16 @@ impl RecordModeBehavior for Document {
 impl Document {
     /// True if some entry's dot passes `test`. Ignores TTL renewals, which do not invalidate contexts.
     fn any_edit_dot_matches(&self, test: impl Fn(Dot) -> bool) -> bool {
-        self.root
-            .any_entry_matches(|entry| !entry.is_ttl_renewal() && test(entry.origin.dot))
+        self.root.any_entry_matches(|entry| !entry.is_ttl_renewal() && test(entry.origin.dot))
     }
 
     /// Renders the document as the single version that the rest of the node works with.
     fn render_as_sibling(&self) -> (Dot, Sibling) {
         let view = ResolvedDocument::from_document(self);
         let value = view.render();
-        let writes = self
-            .root
-            .entries
-            .iter()
-            .filter(|entry| !entry.is_superseded);
+        let writes = self.root.entries.iter().filter(|entry| !entry.is_superseded);
         let dot = Dot {
-            actor: Actor {
-                uuid: NodeUuid::ANY,
-                epoch: 0,
-            },
+            actor: Actor { uuid: NodeUuid::ANY, epoch: 0 },
             // Replicas remove an expired document at different times, so that removal must not change the
             // dot.
             n: self.hash(|content| value.is_some() && *content == FieldContent::Expired),
@@ -226,19 +205,13 @@ impl Document {
         let version = Sibling {
             value,
             content_type: Some(json::json_content_type()),
-            op: OpId {
-                principal: 0,
-                id: 0,
-            },
+            op: OpId { principal: 0, id: 0 },
             request_hash: 0,
             written_at_ms: writes
                 .map(|entry| entry.origin.date_ms)
                 .max()
                 .unwrap_or(self.deleted_at_ms),
-            expires_at_ms: view
-                .expiry()
-                .map(|expiry| expiry.end_ms)
-                .filter(|ms| *ms != u64::MAX),
+            expires_at_ms: view.expiry().map(|expiry| expiry.end_ms).filter(|ms| *ms != u64::MAX),
             renewed_at_ms: 0,
         };
         (dot, version)
@@ -292,10 +265,7 @@ impl VersionSet {
 
     /// Derives the version of a decoded document. `None` if the record wrongly stored a version of its own.
     pub(super) fn finish_document_decoding(mut self) -> Option<Self> {
-        let version = self
-            .document()
-            .filter(|_| self.siblings.is_empty())?
-            .render_as_sibling();
+        let version = self.document().filter(|_| self.siblings.is_empty())?.render_as_sibling();
         self.siblings = vec![version];
         Some(self)
     }
@@ -312,9 +282,7 @@ impl VersionSet {
             .map(|known| RequestDedupTag::from_op_and_request(known.op, known.request_hash))
             .collect();
         if let Some(document) = self.document() {
-            document
-                .root
-                .for_each_entry(|entry| tags.push(entry.origin.tag));
+            document.root.for_each_entry(|entry| tags.push(entry.origin.tag));
         }
         tags.sort_unstable();
         tags
@@ -337,28 +305,16 @@ impl VersionSet {
 
     fn merge_fields(&mut self, other: &Self, their_document: &Document) -> bool {
         assert!(
-            self.document()
-                .into_iter()
-                .chain([their_document])
-                .all(|one| one.omitted.is_none()),
+            self.document().into_iter().chain([their_document]).all(|one| one.omitted.is_none()),
             "a partial document is completed before it is merged"
         );
-        let theirs = WritesSeenByMergeSide {
-            vector: &other.vector,
-            tags: other.dedup_tags_for_merge(self),
-        };
+        let theirs =
+            WritesSeenByMergeSide { vector: &other.vector, tags: other.dedup_tags_for_merge(self) };
         let tags = self.dedup_tags_for_merge(other);
         let mut changed = self.document().is_none();
         let mut document = self.take_document();
-        let ours = WritesSeenByMergeSide {
-            vector: &self.vector,
-            tags,
-        };
-        let Document {
-            root,
-            deleted_at_ms,
-            ..
-        } = Arc::make_mut(&mut document);
+        let ours = WritesSeenByMergeSide { vector: &self.vector, tags };
+        let Document { root, deleted_at_ms, .. } = Arc::make_mut(&mut document);
         changed |= root.merge(&ours, &their_document.root, &theirs);
         changed |= *deleted_at_ms < their_document.deleted_at_ms;
         *deleted_at_ms = their_document.deleted_at_ms.max(*deleted_at_ms);
@@ -374,13 +330,11 @@ impl VersionSet {
         let is_due = self.expires_at_ms().is_some_and(|at_ms| at_ms <= before_ms);
         if is_due {
             let mut document = self.take_document();
-            Arc::make_mut(&mut document)
-                .root
-                .update_entries_recursively(&|entries| {
-                    for entry in entries {
-                        entry.content = FieldContent::Expired;
-                    }
-                });
+            Arc::make_mut(&mut document).root.update_entries_recursively(&|entries| {
+                for entry in entries {
+                    entry.content = FieldContent::Expired;
+                }
+            });
             self.set_document(document);
         }
         is_due

@@ -212,9 +212,7 @@ pub(crate) trait RecordModeBehavior {
         if let Some((_, live)) = set.siblings().find(|(_, sibling)| sibling.op == op) {
             return Some(short_request_hash(live.request_hash));
         }
-        set.recent_ops
-            .find(op.hash())
-            .map(|known| known.request_hash)
+        set.recent_ops.find(op.hash()).map(|known| known.request_hash)
     }
 
     fn may_have_evicted_op(&self, set: &VersionSet, op: TimestampedOp) -> bool {
@@ -244,12 +242,8 @@ pub(crate) trait RecordModeBehavior {
     }
 
     fn expires_at_ms(&self, set: &VersionSet) -> Option<u64> {
-        let values = set
-            .siblings()
-            .filter(|(_, sibling)| sibling.value.is_some());
-        values
-            .filter_map(|(_, sibling)| sibling.expires_at_ms)
-            .min()
+        let values = set.siblings().filter(|(_, sibling)| sibling.value.is_some());
+        values.filter_map(|(_, sibling)| sibling.expires_at_ms).min()
     }
 
     /// Returns when the increment with this dot expires. `None` for modes other than counters.
@@ -268,9 +262,7 @@ pub(crate) trait RecordModeBehavior {
 
     fn has_all_versions_of(&self, set: &VersionSet, other: &VersionSet) -> bool {
         set.vector.dominates(&other.vector)
-            && other
-                .siblings()
-                .all(|(dot, _)| set.index_of_dot(dot).is_some())
+            && other.siblings().all(|(dot, _)| set.index_of_dot(dot).is_some())
     }
 
     fn is_confirmed_by_replica_ack(&self, set: &VersionSet, merged: &VersionVector) -> bool {
@@ -317,10 +309,7 @@ pub(super) fn unsupported_update_error(bucket: &BucketInfo, update: UpdateKind) 
 
 /// Parses the decimal operand of an increment.
 pub(super) fn parse_increment_amount(request: &WriteRequest) -> Result<i64, ErrorBody> {
-    let text = request
-        .value
-        .as_deref()
-        .and_then(|value| str::from_utf8(value).ok());
+    let text = request.value.as_deref().and_then(|value| str::from_utf8(value).ok());
     let amount = text.and_then(|text| text.parse().ok());
     amount.ok_or_else(|| invalid_argument_error("increment needs a 64-bit integer"))
 }

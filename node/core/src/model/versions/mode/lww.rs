@@ -46,10 +46,7 @@ pub(super) struct Lww;
 
 impl RecordModeBehavior for Lww {}
 
-#[expect(
-    clippy::wildcard_enum_match_arm,
-    reason = "all other updates are rejected"
-)]
+#[expect(clippy::wildcard_enum_match_arm, reason = "all other updates are rejected")]
 fn write_effect_for_request(
     bucket: &BucketInfo,
     request: &WriteRequest,
@@ -78,8 +75,7 @@ pub(crate) fn put(
 impl ClientPutOrDelete {
     /// True if reapplying this write is harmless, because its timestamp is no later than its first attempt's.
     pub(in crate::model::versions) fn is_safe_to_reapply(&self) -> bool {
-        self.timestamp
-            .is_some_and(|at| Some(at.unix_ms()) <= self.sent_ms)
+        self.timestamp.is_some_and(|at| Some(at.unix_ms()) <= self.sent_ms)
     }
 
     /// Returns the last-write-wins timestamp to store for this write; `None` in other modes.
@@ -129,12 +125,10 @@ impl VersionSet {
             mem::swap(&mut self.siblings, &mut losers);
         }
         for (_, loser) in &losers {
-            self.recent_ops
-                .insert(superseded_op_entry(loser, issued_ms));
+            self.recent_ops.insert(superseded_op_entry(loser, issued_ms));
         }
         self.remove_winner_from_superseded();
-        self.recent_ops
-            .flush_tail_and_evict_if_due(self.last_write_ms());
+        self.recent_ops.flush_tail_and_evict_if_due(self.last_write_ms());
     }
 
     pub(super) fn merge_lww(&mut self, other: &Self) -> Result<bool, DotCollision> {
@@ -157,14 +151,8 @@ impl VersionSet {
             }
             Ordering::Equal => {
                 // Both replicas have the same version. Drop its value if the other replica has expired it.
-                let is_expired = other
-                    .siblings()
-                    .any(|(_, theirs)| theirs.is_expiry_tombstone());
-                is_expired
-                    && self
-                        .siblings
-                        .iter_mut()
-                        .any(|(_, ours)| ours.value.take().is_some())
+                let is_expired = other.siblings().any(|(_, theirs)| theirs.is_expiry_tombstone());
+                is_expired && self.siblings.iter_mut().any(|(_, ours)| ours.value.take().is_some())
             }
             Ordering::Greater => {
                 superseded.extend(other.siblings.iter().map(lost));

@@ -32,12 +32,7 @@ pub(crate) fn add(
         check_sibling_limits(local, &write, checks, 0)
     })?;
     let pruned = local.and_then(|local| local.without_old_adds(&write));
-    Ok(apply_validated_write(
-        pruned.as_ref().or(local),
-        allocator,
-        write,
-        checks,
-    ))
+    Ok(apply_validated_write(pruned.as_ref().or(local), allocator, write, checks))
 }
 
 impl Sibling {
@@ -56,9 +51,7 @@ impl VersionSet {
     /// Returns the values visible at `now_ms`. Of a set member's adds, only the last to expire is included.
     pub fn visible_values(&self, now_ms: u64) -> impl Iterator<Item = (Dot, &Sibling)> + Clone {
         let live = self.live_values(now_ms);
-        let members = live
-            .clone()
-            .filter(|(_, sibling)| sibling.is_set_membership_marker());
+        let members = live.clone().filter(|(_, sibling)| sibling.is_set_membership_marker());
         let last = members.max_by_key(|(_, sibling)| {
             (sibling.expiry_or_max_ms(), sibling.sort_key_by_time_added())
         });
@@ -103,9 +96,7 @@ impl VersionSet {
             let is_earlier = existing.sort_key_by_time_added()
                 < (add.op.first_sent_ms(add.written_at_ms), add.op);
             is_earlier
-                && add
-                    .expires_at_ms
-                    .is_some_and(|end_ms| end_ms < existing.expiry_or_max_ms())
+                && add.expires_at_ms.is_some_and(|end_ms| end_ms < existing.expiry_or_max_ms())
         }));
         self.without_versions(&replaced)
     }

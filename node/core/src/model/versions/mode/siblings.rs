@@ -107,9 +107,7 @@ impl VersionSet {
     pub(in crate::model::versions) fn add(&mut self, dot: Dot, sibling: Sibling) {
         self.mode = ModeState::Siblings;
         self.vector.insert(dot);
-        let index = self
-            .siblings
-            .partition_point(|(existing, _)| *existing < dot);
+        let index = self.siblings.partition_point(|(existing, _)| *existing < dot);
         self.siblings.insert(index, (dot, sibling));
     }
 
@@ -126,19 +124,13 @@ impl VersionSet {
         issued_ms: u64,
         now_ms: u64,
     ) -> bool {
-        let Context {
-            vector, seen_ops, ..
-        } = context;
+        let Context { vector, seen_ops, .. } = context;
         let is_new = self.find_applied_op(op) == Some(0)
             && self.mode == ModeState::Siblings
-            && seen_ops
-                .iter()
-                .any(|op| !self.recent_ops.contains(op.hash()))
+            && seen_ops.iter().any(|op| !self.recent_ops.contains(op.hash()))
             && self.vector.dominates(vector)
             && self.siblings().all(|(dot, _)| !vector.covers(dot))
-            && self
-                .siblings()
-                .any(|(_, live)| !seen_ops.contains(&live.op));
+            && self.siblings().any(|(_, live)| !seen_ops.contains(&live.op));
         if is_new {
             self.discard_versions_in_context(context, issued_ms, now_ms);
         }
@@ -182,18 +174,10 @@ impl VersionSet {
             return None;
         }
         let mut pruned = self.clone();
-        pruned
-            .siblings
-            .retain(|(dot, _)| superseded.iter().all(|(dropped, _)| dropped != dot));
+        pruned.siblings.retain(|(dot, _)| superseded.iter().all(|(dropped, _)| dropped != dot));
         for (_, sibling) in superseded {
-            if pruned
-                .siblings
-                .iter()
-                .all(|(_, live)| live.op != sibling.op)
-            {
-                pruned
-                    .recent_ops
-                    .insert(superseded_op_entry(sibling, sibling.written_at_ms));
+            if pruned.siblings.iter().all(|(_, live)| live.op != sibling.op) {
+                pruned.recent_ops.insert(superseded_op_entry(sibling, sibling.written_at_ms));
             }
         }
         Some(pruned)
@@ -250,10 +234,7 @@ pub(crate) struct ExpiredValueLimits {
     pub(crate) bytes: usize,
 }
 
-#[expect(
-    clippy::wildcard_enum_match_arm,
-    reason = "all other updates are rejected"
-)]
+#[expect(clippy::wildcard_enum_match_arm, reason = "all other updates are rejected")]
 fn write_effect_for_request(
     bucket: &BucketInfo,
     request: &WriteRequest,
@@ -292,10 +273,8 @@ pub(super) fn apply_validated_write(
     write: ClientPutOrDelete,
     checks: &WriteConstraints,
 ) -> ClientWriteOutcome {
-    let limits = ExpiredValueLimits {
-        count: checks.siblings_max,
-        bytes: checks.siblings_bytes_max,
-    };
+    let limits =
+        ExpiredValueLimits { count: checks.siblings_max, bytes: checks.siblings_bytes_max };
     let pruned = local.and_then(|local| local.without_tombstones_and_expired(write.now_ms, limits));
     apply_client_write(pruned.as_ref().or(local), allocator, write)
 }

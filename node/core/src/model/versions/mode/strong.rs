@@ -102,9 +102,7 @@ pub(crate) fn condition_from_request(
         (Condition::None | Condition::IfMatch, Some(version), None)
         | (Condition::None, None, Some(version)) => apply::Condition::Version(version),
         _ => {
-            return Err(invalid_argument_error(
-                "a write can have only one condition",
-            ));
+            return Err(invalid_argument_error("a write can have only one condition"));
         }
     })
 }
@@ -169,16 +167,11 @@ impl StrongState {
 impl VersionSet {
     /// Makes the state of a strong key that was proposed under `ballot`.
     pub(crate) fn from_strong_state(ballot: Ballot, sibling: Sibling, state: StrongState) -> Self {
-        let dot = Dot {
-            actor: ballot.round.actor,
-            n: ballot.n,
-        };
+        let dot = Dot { actor: ballot.round.actor, n: ballot.n };
         let mut version_set = Self::new();
         version_set.add(dot, sibling);
-        version_set.mode = ModeState::Strong {
-            round: ballot.round.sequence,
-            state: Box::new(state),
-        };
+        version_set.mode =
+            ModeState::Strong { round: ballot.round.sequence, state: Box::new(state) };
         version_set
     }
 
@@ -209,17 +202,11 @@ impl VersionSet {
     /// Returns the Paxos ballot under which this state was proposed; `None` unless the key is strong.
     #[must_use]
     pub fn ballot(&self) -> Option<Ballot> {
-        let ModeState::Strong {
-            round: sequence, ..
-        } = self.mode
-        else {
+        let ModeState::Strong { round: sequence, .. } = self.mode else {
             return None;
         };
         let (dot, _) = self.siblings().next()?;
-        let round = Round {
-            sequence,
-            actor: dot.actor,
-        };
+        let round = Round { sequence, actor: dot.actor };
         Some(Ballot { round, n: dot.n })
     }
 

@@ -7,10 +7,7 @@ fn version_vector_decoding_rejects_repeated_uuid() {
     let group = |uuid, epoch| [&[uuid; 16][..], &[1, epoch, 1]].concat();
     let vector = |second| [vec![2], group(1, 1), group(second, 2)].concat();
     assert!(Reader::new(&vector(2)).read_version_vector().is_ok());
-    assert_eq!(
-        Reader::new(&vector(1)).read_version_vector(),
-        Err(Malformed)
-    );
+    assert_eq!(Reader::new(&vector(1)).read_version_vector(), Err(Malformed));
 }
 
 #[test]

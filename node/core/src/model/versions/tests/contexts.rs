@@ -51,9 +51,7 @@ fn context_caps_op_ids() {
 
 #[test]
 fn context_with_unknown_format_reports_version() {
-    let mut token = secret()
-        .encode_with_mac(CLUSTER, &KEY, &Context::default())
-        .to_vec();
+    let mut token = secret().encode_with_mac(CLUSTER, &KEY, &Context::default()).to_vec();
     token[0] = 3;
     let rejected = secret().verify_and_decode(CLUSTER, &KEY, &token);
     assert_eq!(rejected, Err(InvalidContextError::UnknownFormat(3)));

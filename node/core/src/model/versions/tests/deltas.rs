@@ -28,10 +28,7 @@ fn delta_omits_old_values_and_op_ids() {
     let three = put(Some(&two), &mut a, 3, &[], Some("three"));
     let four = put(Some(&three), &mut a, 4, &[&two], Some("four"));
     let delta = four.delta_since(&three, &[op(2), op(4)]);
-    let values = delta
-        .partial
-        .siblings()
-        .filter_map(|(_, s)| s.value.clone());
+    let values = delta.partial.siblings().filter_map(|(_, s)| s.value.clone());
     assert_eq!(values.collect::<Vec<_>>(), ["", "four"]);
     assert!(
         delta.partial.find_applied_op(op(1)).is_none()

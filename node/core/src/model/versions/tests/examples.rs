@@ -45,10 +45,7 @@ fn write_replaces_only_versions_in_context() {
     let elsewhere = put(None, &mut b, 2, &[], Some("elsewhere"));
     let replaced = put(Some(&one), &mut a, 3, &[&one], Some("three"));
     assert_eq!(values(&replaced), ["three"]);
-    assert_eq!(
-        values(&merge_of(&replaced, &elsewhere)),
-        ["three", "elsewhere"]
-    );
+    assert_eq!(values(&merge_of(&replaced, &elsewhere)), ["three", "elsewhere"]);
 }
 
 #[test]
@@ -100,11 +97,7 @@ fn retry_at_same_coordinator_is_applied_once() {
     assert_eq!(retry, ClientWriteOutcome::AlreadyApplied);
     let two = put(Some(&one), &mut a, 2, &[&one], Some("two"));
     let late = apply_client_write(Some(&two), &mut a, write(1, Some("one")));
-    assert_eq!(
-        late,
-        ClientWriteOutcome::AlreadyApplied,
-        "also when superseded"
-    );
+    assert_eq!(late, ClientWriteOutcome::AlreadyApplied, "also when superseded");
 }
 
 #[test]
@@ -116,11 +109,7 @@ fn reused_op_id_is_rejected() {
     let mut based = write(1, Some("one"));
     based.context = one.context();
     let elsewhere = apply_client_write(None, &mut dot_allocator(2), based);
-    assert_eq!(
-        elsewhere,
-        ClientWriteOutcome::OpIdReused,
-        "the context already contains this id"
-    );
+    assert_eq!(elsewhere, ClientWriteOutcome::OpIdReused, "the context already contains this id");
 }
 
 #[test]
@@ -170,10 +159,7 @@ fn overwrite_keeps_unseen_value_with_same_op_id() {
     assert_eq!(values(&current), ["one", "new"]);
     let record = Record::from_version_set(current);
     let stored = format::encode(&RecordKey::token_lower_bound(1), &record);
-    assert_eq!(
-        format::decode(&RecordKey::token_lower_bound(1), &stored),
-        Ok(record)
-    );
+    assert_eq!(format::decode(&RecordKey::token_lower_bound(1), &stored), Ok(record));
 }
 
 #[test]
@@ -185,10 +171,7 @@ fn merge_rejects_different_values_with_same_dot() {
     assert!(current.merge(&two).is_err());
     assert_eq!(current, before);
     let rejected = merge_remote_state(Some(&one), two.clone(), &mut dot_allocator(1));
-    assert!(matches!(
-        rejected,
-        Err(RemoteMergeError::EqualDotsDiffer(_))
-    ));
+    assert!(matches!(rejected, Err(RemoteMergeError::EqualDotsDiffer(_))));
 }
 
 #[test]
@@ -208,14 +191,8 @@ fn absent_key_lost_writes_or_restart_start_new_version_vector_entry() {
     };
     let none = VersionSet::new();
     assert_eq!(rule(Some(&two), &mut first, &two), (None, 1, 3));
-    assert_eq!(
-        rule(None, &mut first, &none),
-        (Some(NewActorReason::Absent), 2, 1)
-    );
-    assert_eq!(
-        rule(Some(&one), &mut first, &two),
-        (Some(NewActorReason::LostWrites), 3, 1)
-    );
+    assert_eq!(rule(None, &mut first, &none), (Some(NewActorReason::Absent), 2, 1));
+    assert_eq!(rule(Some(&one), &mut first, &two), (Some(NewActorReason::LostWrites), 3, 1));
     let mut second = DotAllocator::new(uuid(1), 10_001, 20_001);
     let restarted = rule(Some(&two), &mut second, &two);
     assert_eq!(restarted, (Some(NewActorReason::Restart), 10_001, 1));
@@ -227,10 +204,7 @@ fn receiving_own_lost_write_starts_new_version_vector_entry() {
     let one = put(None, &mut a, 1, &[], Some("one"));
     let received = merge_remote_state(None, one.clone(), &mut a).expect("nothing conflicts");
     assert!(received.took_new_actor && received.changed);
-    let actor = Actor {
-        uuid: uuid(1),
-        epoch: 2,
-    };
+    let actor = Actor { uuid: uuid(1), epoch: 2 };
     assert_eq!(received.version_set.version_vector().get(actor), 1);
     assert_eq!(received.version_set.siblings().len(), 1);
     let next = put(Some(&received.version_set), &mut a, 2, &[], Some("two"));
@@ -275,11 +249,7 @@ fn recent_op_ids_are_bounded_by_count_and_age() {
             .contains(&slow.superseded_ops().count())
     );
     let burst = overwritten(200, 10);
-    assert_eq!(
-        burst.superseded_ops().count(),
-        199,
-        "all within ten seconds"
-    );
+    assert_eq!(burst.superseded_ops().count(), 199, "all within ten seconds");
     let flood = overwritten(5_700, 1);
     let most = RETAINED_OP_IDS_MAX + crate::model::versions::WRITERS_MAX;
     assert!((most..most + 512).contains(&flood.superseded_ops().count()));
@@ -321,18 +291,11 @@ fn lagging_replica_converges_to_same_stored_op_ids() {
         let before = std::mem::take(&mut current);
         current = apply_write(Some(&before), &mut dot_allocator, next);
         let mut delta = current.delta_since(&before, &named);
-        assert!(
-            delta
-                .partial
-                .fill_delta_from_local(&delta.base, Some(&behind))
-        );
+        assert!(delta.partial.fill_delta_from_local(&delta.base, Some(&behind)));
         delta.partial.merge(&behind).expect("no dot is reused");
         behind = delta.partial;
     }
-    assert_eq!(
-        behind.recent_ops().segment_and_tail(),
-        current.recent_ops().segment_and_tail()
-    );
+    assert_eq!(behind.recent_ops().segment_and_tail(), current.recent_ops().segment_and_tail());
 }
 
 #[test]

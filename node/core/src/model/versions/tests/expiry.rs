@@ -31,10 +31,7 @@ fn expiry_leaves_tombstone_with_same_dot() {
     let mut expired = whole.clone();
     assert!(!expired.expire(EXPIRY_MS - 1), "not yet");
     assert!(expired.expire(EXPIRY_MS) && !expired.expire(EXPIRY_MS));
-    assert!(
-        expired.reads_as_deleted(0),
-        "expiry is permanent, even if the clock goes back"
-    );
+    assert!(expired.reads_as_deleted(0), "expiry is permanent, even if the clock goes back");
     assert_eq!(expired.version_vector(), whole.version_vector());
     assert_eq!(expired.context(), whole.context());
     assert_eq!(expired.expires_at_ms(), None);

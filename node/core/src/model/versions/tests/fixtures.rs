@@ -24,18 +24,13 @@ pub(crate) fn dot_allocator(node: u8) -> DotAllocator {
 }
 
 pub(crate) fn op(id: u128) -> OpId {
-    OpId {
-        principal: 0x5eed,
-        id,
-    }
+    OpId { principal: 0x5eed, id }
 }
 
 /// The id of a writer's operation with this number.
 pub(crate) fn numbered_op(writer: u64, number: u16) -> OpId {
-    op(
-        quorate_wire::OpIdAllocator::default().allocate_op_id(NOW_MS, || writer)
-            + u128::from(number),
-    )
+    op(quorate_wire::OpIdAllocator::default().allocate_op_id(NOW_MS, || writer)
+        + u128::from(number))
 }
 
 /// A blind write whose request hash depends on its value.
@@ -99,10 +94,7 @@ pub(crate) fn version_vector() -> impl Strategy<Value = VersionVector> {
     let number = || prop_oneof![1..10_u64, 1..=u64::MAX];
     let entries = prop::collection::btree_map((0..4_u8, number()), number(), 0..8);
     entries.prop_map(|entries| {
-        let actor = |(node, epoch)| Actor {
-            uuid: uuid(node),
-            epoch,
-        };
+        let actor = |(node, epoch)| Actor { uuid: uuid(node), epoch };
         let entries = entries.into_iter().map(|(key, n)| (actor(key), n));
         VersionVector::from_sorted(entries.collect()).expect("a map is sorted")
     })
@@ -131,10 +123,7 @@ fn op_hash() -> impl Strategy<Value = OpHash> {
 
 /// Any valid version set, even if no history leads to it.
 pub(crate) fn version_set() -> impl Strategy<Value = VersionSet> {
-    let live = prop::collection::vec(
-        (any::<prop::sample::Index>(), any::<u64>(), sibling()),
-        0..5,
-    );
+    let live = prop::collection::vec((any::<prop::sample::Index>(), any::<u64>(), sibling()), 0..5);
     let recent = prop::collection::btree_map(op_hash(), (any::<u32>(), any::<u64>()), 0..5);
     let horizon_ms = prop_oneof![Just(0), any::<u64>()];
     (version_vector(), live, recent, horizon_ms).prop_map(|(vector, live, recent, horizon_ms)| {
@@ -147,13 +136,11 @@ pub(crate) fn version_set() -> impl Strategy<Value = VersionSet> {
                 siblings.insert(Dot { actor, n }, sibling);
             }
         }
-        let recent = recent
-            .into_iter()
-            .map(|(op, (request_hash, at_ms))| RecentOp {
-                op,
-                request_hash,
-                at_ms,
-            });
+        let recent = recent.into_iter().map(|(op, (request_hash, at_ms))| RecentOp {
+            op,
+            request_hash,
+            at_ms,
+        });
         let alive: BTreeSet<_> = siblings.values().map(|live| live.op.hash()).collect();
         let recent = recent.filter(|known| !alive.contains(&known.op)).collect();
         VersionSet::from_parts(

@@ -17,31 +17,17 @@ const REPLICAS: usize = 3;
 
 #[derive(Clone, Copy, Debug)]
 enum HistoryStep {
-    Put {
-        replica: usize,
-        wall_ms: u64,
-        delete: bool,
-    },
-    Read {
-        replica: usize,
-    },
-    Send {
-        from: usize,
-        to: usize,
-    },
-    LoseRecord {
-        replica: usize,
-    },
+    Put { replica: usize, wall_ms: u64, delete: bool },
+    Read { replica: usize },
+    Send { from: usize, to: usize },
+    LoseRecord { replica: usize },
 }
 
 fn history() -> impl Strategy<Value = Vec<HistoryStep>> {
     let replica = || 0..REPLICAS;
     let put = (replica(), 0..20_u64, prop::bool::weighted(0.2));
-    let put = put.prop_map(|(replica, wall_ms, delete)| HistoryStep::Put {
-        replica,
-        wall_ms,
-        delete,
-    });
+    let put =
+        put.prop_map(|(replica, wall_ms, delete)| HistoryStep::Put { replica, wall_ms, delete });
     let step = prop_oneof![
         4 => put,
         2 => replica().prop_map(|replica| HistoryStep::Read { replica }),
@@ -85,11 +71,7 @@ impl LwwModel {
 
     fn step(&mut self, step: HistoryStep) {
         match step {
-            HistoryStep::Put {
-                replica,
-                wall_ms,
-                delete,
-            } => self.put(replica, wall_ms, delete),
+            HistoryStep::Put { replica, wall_ms, delete } => self.put(replica, wall_ms, delete),
             HistoryStep::Read { replica } => {
                 if let Some(stored) = &self.states[replica] {
                     self.last_read = (stored.context(), self.seen_writes[replica].clone());
@@ -120,9 +102,7 @@ impl LwwModel {
         let local = self.states[replica].as_ref();
         let version_set = fixtures::apply_write(local, &mut self.allocators[replica], write);
         let (dot, _) = version_set.siblings().next().expect("just written");
-        let timestamp = version_set
-            .ordering_timestamp()
-            .expect("every version has one");
+        let timestamp = version_set.ordering_timestamp().expect("every version has one");
         let read = self.last_read.1.clone();
         let seen_writes = &mut self.seen_writes[replica];
         seen_writes.extend(read);
@@ -157,11 +137,7 @@ fn lww_late_retry_loses_to_newer_write() {
     let old = |repeated| {
         let mut write = fixtures::write(1, Some("old"));
         write.timestamp = Some(HlcTimestamp::from_unix_ms(10));
-        write.retry = if repeated {
-            RetryStatus::Resent
-        } else {
-            RetryStatus::No
-        };
+        write.retry = if repeated { RetryStatus::Resent } else { RetryStatus::No };
         write
     };
     let first = fixtures::apply_write(None, &mut fixtures::dot_allocator(1), old(false));
@@ -176,10 +152,7 @@ fn lww_late_retry_loses_to_newer_write() {
     let stored = fixtures::apply_write(None, &mut fixtures::dot_allocator(2), another);
     let late = fixtures::apply_write(Some(&stored), &mut fixtures::dot_allocator(2), old(true));
     let merged = merge_of(&late, &deleted);
-    let live: Vec<_> = merged
-        .live_values(0)
-        .map(|(_, s)| s.value.clone())
-        .collect();
+    let live: Vec<_> = merged.live_values(0).map(|(_, s)| s.value.clone()).collect();
     assert_eq!(live, [Some("another".into())]);
 }
 
@@ -250,18 +223,12 @@ fn lww_retried_write_merges_to_one_valid_version() {
     let again = fixtures::apply_write(None, &mut two, timestamped(1, 30));
     for merged in [merge_of(&replaced, &again), merge_of(&again, &replaced)] {
         assert_eq!(merged.siblings().len(), 1);
-        assert_eq!(
-            merged.ordering_timestamp(),
-            Some(HlcTimestamp::from_unix_ms(30))
-        );
+        assert_eq!(merged.ordering_timestamp(), Some(HlcTimestamp::from_unix_ms(30)));
         let parts: Vec<_> = merged.siblings().map(|(dot, s)| (dot, s.clone())).collect();
         let vector = merged.version_vector().clone();
         let recent = merged.recent_ops().clone();
         assert!(VersionSet::from_parts(merged.mode().clone(), parts, vector, recent).is_some());
     }
     let outcome = apply_client_write(Some(&replaced), &mut one, timestamped(1, 40));
-    assert_eq!(
-        outcome,
-        crate::model::versions::ClientWriteOutcome::AlreadyApplied
-    );
+    assert_eq!(outcome, crate::model::versions::ClientWriteOutcome::AlreadyApplied);
 }

@@ -135,19 +135,13 @@ impl CausalModel {
                 self.allocators[replica] =
                     DotAllocator::new(uuid, start, start + ACTOR_EPOCHS_PER_RESERVATION);
             }
-            HistoryStep::Retry {
-                replica,
-                writes_ago,
-            } => {
+            HistoryStep::Retry { replica, writes_ago } => {
                 if let Some(first) = self.writes.iter().nth_back(writes_ago) {
                     let (op, context, past) = first.clone();
                     self.apply(replica, op, context, &past);
                 }
             }
-            HistoryStep::ReuseOpId {
-                replica,
-                writes_ago,
-            } => {
+            HistoryStep::ReuseOpId { replica, writes_ago } => {
                 if let Some((op, ..)) = self.writes.iter().nth_back(writes_ago) {
                     self.reuse_op_id(replica, *op);
                 }
@@ -178,9 +172,7 @@ impl CausalModel {
                 self.states[replica] = Some(version_set);
             }
             ClientWriteOutcome::AlreadyApplied => {
-                let stored = self.states[replica]
-                    .as_mut()
-                    .expect("it knows the operation");
+                let stored = self.states[replica].as_mut().expect("it knows the operation");
                 stored.record_replaced_ops(op, &context, fixtures::NOW_MS, fixtures::NOW_MS);
             }
             ClientWriteOutcome::OpIdReused
@@ -234,24 +226,16 @@ impl CausalModel {
     /// The writes that are live at a replica according to the model.
     pub(super) fn expected_live_ops(&self, replica: usize) -> OpIdSet {
         let seen_ops = &self.seen_ops[replica];
-        let replaced = |op: &OpId| {
-            seen_ops
-                .iter()
-                .any(|later| self.causal_past[later].contains(op))
-        };
-        seen_ops
-            .iter()
-            .copied()
-            .filter(|op| !replaced(op))
-            .collect()
+        let replaced =
+            |op: &OpId| seen_ops.iter().any(|later| self.causal_past[later].contains(op));
+        seen_ops.iter().copied().filter(|op| !replaced(op)).collect()
     }
 
     /// The writes that are live at a replica according to its version set, once for each version.
     pub(super) fn actual_live_ops(&self, replica: usize) -> Vec<OpId> {
         let stored = self.states[replica].iter();
-        let mut ops: Vec<OpId> = stored
-            .flat_map(|stored| stored.siblings().map(|(_, sibling)| sibling.op))
-            .collect();
+        let mut ops: Vec<OpId> =
+            stored.flat_map(|stored| stored.siblings().map(|(_, sibling)| sibling.op)).collect();
         ops.sort_unstable();
         ops
     }

@@ -12,9 +12,7 @@ fn merge_of(a: &VersionSet, b: &VersionSet) -> VersionSet {
     let [merged, reversed] = [(a, b), (b, a)].map(|(ours, theirs)| {
         let mut merged = ours.clone();
         merged.merge(theirs).unwrap();
-        if let Some(by_digest) = ours
-            .merged_with_valueless_state(&theirs.without_values())
-            .unwrap()
+        if let Some(by_digest) = ours.merged_with_valueless_state(&theirs.without_values()).unwrap()
         {
             assert_eq!(by_digest, merged);
         }
@@ -26,10 +24,7 @@ fn merge_of(a: &VersionSet, b: &VersionSet) -> VersionSet {
 
 /// Returns the expiries of the values that a reader is shown.
 fn expiries(state: &VersionSet) -> Vec<Option<u64>> {
-    state
-        .visible_values(NOW_MS)
-        .map(|(_, visible)| visible.expires_at_ms)
-        .collect()
+    state.visible_values(NOW_MS).map(|(_, visible)| visible.expires_at_ms).collect()
 }
 
 /// Applies a set add. Adds with a greater `id` count as later.
@@ -59,11 +54,8 @@ fn renew(
 ) -> VersionSet {
     let mut write = fixtures::write(id, None);
     write.expires_at_ms = Some(end_ms);
-    let ClientWriteOutcome::NewVersion {
-        dot,
-        mut version_set,
-        ..
-    } = apply_client_write(Some(local), dot_allocator, write)
+    let ClientWriteOutcome::NewVersion { dot, mut version_set, .. } =
+        apply_client_write(Some(local), dot_allocator, write)
     else {
         panic!("the renewal is new");
     };
@@ -77,9 +69,8 @@ fn set_remove_deletes_retried_adds_but_not_unseen_add() {
         (0..20).flat_map(|n| [(n, 1, false), (n, 20, false), (n, 7, true)])
     {
         let [mut one, mut other] = [1, 2].map(dot_allocator);
-        let mut near = (0..earlier).fold(VersionSet::new(), |state, id| {
-            add(&state, &mut one, id, None)
-        });
+        let mut near =
+            (0..earlier).fold(VersionSet::new(), |state, id| add(&state, &mut one, id, None));
         let mut far = near.clone();
         if is_unseen {
             far = add(&far, &mut other, 50, None);
@@ -91,10 +82,7 @@ fn set_remove_deletes_retried_adds_but_not_unseen_add() {
         assert!(far.siblings().len() <= 8);
         assert_eq!(expiries(&far), [None]);
         let removed = put(Some(&near), &mut one, 200, &[&near], None);
-        assert_eq!(
-            expiries(&merge_of(&removed, &far)).len(),
-            usize::from(is_unseen)
-        );
+        assert_eq!(expiries(&merge_of(&removed, &far)).len(), usize::from(is_unseen));
     }
 }
 
@@ -112,19 +100,16 @@ fn set_member_ttl_follows_latest_add() {
 fn set_add_keeps_existing_value() {
     let mut dot_allocator = dot_allocator(1);
     let value = put(None, &mut dot_allocator, 1, &[], Some("kept"));
-    let state = (2..20).fold(value, |state, id| {
-        add(&state, &mut dot_allocator, id, Some(NOW_MS + 5))
-    });
+    let state =
+        (2..20).fold(value, |state, id| add(&state, &mut dot_allocator, id, Some(NOW_MS + 5)));
     assert_eq!(expiries(&state), [None, Some(NOW_MS + 5)]);
 }
 
 #[test]
 fn reused_op_id_is_detected_by_request_hash() {
     let mut dot_allocator = dot_allocator(1);
-    let write = |request_hash| ClientPutOrDelete {
-        request_hash,
-        ..fixtures::write(1, Some("open"))
-    };
+    let write =
+        |request_hash| ClientPutOrDelete { request_hash, ..fixtures::write(1, Some("open")) };
     let state = apply_write(None, &mut dot_allocator, write(7));
     assert!(matches!(
         apply_client_write(Some(&state), &mut dot_allocator, write(7)),
@@ -177,17 +162,10 @@ fn renewal_applies_to_duplicate_and_expired_copies() {
         assert!(behind.expire(NOW_MS + 1));
         assert_eq!(expiries(&merge_of(&behind, &renewed)), [Some(NOW_MS + 9)]);
         let mut delta = renewed.delta_since(&read, &[]);
-        assert!(
-            !delta
-                .partial
-                .fill_delta_from_local(&delta.base, Some(&behind))
-        );
+        assert!(!delta.partial.fill_delta_from_local(&delta.base, Some(&behind)));
     }
     let shortened = renew(&renewed, &mut second, 3, NOW_MS + 4);
-    assert_eq!(
-        expiries(&merge_of(&renewed, &shortened)),
-        [Some(NOW_MS + 4)]
-    );
+    assert_eq!(expiries(&merge_of(&renewed, &shortened)), [Some(NOW_MS + 4)]);
 }
 
 proptest! {

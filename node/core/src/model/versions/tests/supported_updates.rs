@@ -15,22 +15,10 @@ fn bucket_modes_reject_unsupported_updates_with_reason() {
     });
     for (mode, update, expected) in [
         (Mode::Siblings, UpdateKind::Set, Ok(WriteEffect::AddSibling)),
-        (
-            Mode::Siblings,
-            UpdateKind::Add,
-            Ok(WriteEffect::AddSetMember),
-        ),
+        (Mode::Siblings, UpdateKind::Add, Ok(WriteEffect::AddSetMember)),
         (Mode::Siblings, UpdateKind::Renew, Ok(WriteEffect::Renew)),
-        (
-            Mode::Siblings,
-            UpdateKind::Increment,
-            Err("counter or strong"),
-        ),
-        (
-            Mode::Siblings,
-            UpdateKind::Append,
-            Err("not support append"),
-        ),
+        (Mode::Siblings, UpdateKind::Increment, Err("counter or strong")),
+        (Mode::Siblings, UpdateKind::Append, Err("not support append")),
         (Mode::Siblings, UpdateKind::Patch, Err("document or strong")),
         (Mode::Counter, UpdateKind::Patch, Err("document or strong")),
         (Mode::Lww, UpdateKind::Patch, Err("document or strong")),
@@ -40,22 +28,11 @@ fn bucket_modes_reject_unsupported_updates_with_reason() {
         (Mode::Lww, UpdateKind::Increment, Err("counter or strong")),
         (Mode::Counter, UpdateKind::Increment, Ok(add_five)),
         (Mode::Counter, UpdateKind::Set, Err("only be incremented")),
-        (
-            Mode::Counter,
-            UpdateKind::Renew,
-            Err("only by an increment"),
-        ),
+        (Mode::Counter, UpdateKind::Renew, Err("only by an increment")),
         (Mode::Counter, UpdateKind::Append, Err("not support append")),
     ] {
-        let bucket = BucketInfo {
-            mode,
-            ..BucketInfo::default()
-        };
-        let request = WriteRequest {
-            update,
-            value: Some("5".into()),
-            ..WriteRequest::default()
-        };
+        let bucket = BucketInfo { mode, ..BucketInfo::default() };
+        let request = WriteRequest { update, value: Some("5".into()), ..WriteRequest::default() };
         let ReplicationProtocol::Eventual(effect_of) = mode::bucket_rules(&bucket).protocol else {
             panic!("{mode} needs no majority");
         };

@@ -7,27 +7,15 @@ use crate::model::versions::{
     Context, DotAllocator, VersionSet, merge_remote_state, mode::siblings::ExpiredValueLimits,
 };
 
-const EXPIRED_LIMITS: ExpiredValueLimits = ExpiredValueLimits {
-    count: 2,
-    bytes: 10,
-};
+const EXPIRED_LIMITS: ExpiredValueLimits = ExpiredValueLimits { count: 2, bytes: 10 };
 
 /// A step of a test history: a write at a replica, blind or with the context of the last read there, or
 /// a merge between replicas.
 #[derive(Clone, Copy, Debug)]
 enum HistoryStep {
-    Write {
-        at: usize,
-        kind: WriteKind,
-        blind: bool,
-    },
-    Read {
-        at: usize,
-    },
-    Send {
-        from: usize,
-        to: usize,
-    },
+    Write { at: usize, kind: WriteKind, blind: bool },
+    Read { at: usize },
+    Send { from: usize, to: usize },
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -38,11 +26,8 @@ enum WriteKind {
 }
 
 fn history() -> impl Strategy<Value = Vec<HistoryStep>> {
-    let kind = prop_oneof![
-        Just(WriteKind::Value),
-        Just(WriteKind::Expired),
-        Just(WriteKind::Delete)
-    ];
+    let kind =
+        prop_oneof![Just(WriteKind::Value), Just(WriteKind::Expired), Just(WriteKind::Delete)];
     let write = (0..3_usize, kind, any::<bool>());
     let step = prop_oneof![
         4 => write.prop_map(|(at, kind, blind)| HistoryStep::Write { at, kind, blind }),
@@ -133,9 +118,8 @@ fn repeated_blind_deletes_leave_one_tombstone() {
     let mut dot_allocator = dot_allocator(1);
     let mut state = put(None, &mut dot_allocator, 0, &[], None);
     for id in 1..200 {
-        let pruned = state
-            .without_tombstones_and_expired(NOW_MS, EXPIRED_LIMITS)
-            .expect("a tombstone");
+        let pruned =
+            state.without_tombstones_and_expired(NOW_MS, EXPIRED_LIMITS).expect("a tombstone");
         state = put(Some(&pruned), &mut dot_allocator, id, &[], None);
         assert_eq!(state.siblings().len(), 1);
         assert!(state.find_applied_op(super::fixtures::op(id - 1)).is_some());
@@ -154,14 +138,11 @@ fn pruning_keeps_most_recently_expired_values() {
     let ids = |state: &VersionSet| -> Vec<u128> {
         state.siblings().map(|(_, sibling)| sibling.op.id).collect()
     };
-    let pruned = state
-        .without_tombstones_and_expired(NOW_MS, EXPIRED_LIMITS)
-        .expect("three are dropped");
+    let pruned =
+        state.without_tombstones_and_expired(NOW_MS, EXPIRED_LIMITS).expect("three are dropped");
     assert_eq!(ids(&pruned), [4, 5]);
     let few = ExpiredValueLimits { count: 5, bytes: 7 };
-    let pruned = state
-        .without_tombstones_and_expired(NOW_MS, few)
-        .expect("four are dropped");
+    let pruned = state.without_tombstones_and_expired(NOW_MS, few).expect("four are dropped");
     assert_eq!(ids(&pruned), [5]);
     assert!(pruned.without_tombstones_and_expired(NOW_MS, few).is_none());
 }
@@ -172,9 +153,7 @@ fn op_id_of_pruned_tombstone_is_remembered_unless_live_value_has_it() {
     for (id, remembered) in [(1, 0), (2, 1)] {
         let mut both = put(None, &mut dot_allocator(2), id, &[], None);
         both.merge(&value).unwrap();
-        let pruned = both
-            .without_tombstones_and_expired(NOW_MS, EXPIRED_LIMITS)
-            .unwrap();
+        let pruned = both.without_tombstones_and_expired(NOW_MS, EXPIRED_LIMITS).unwrap();
         assert_eq!(pruned.superseded_ops().count(), remembered);
     }
 }

@@ -36,13 +36,7 @@ fn test_write(id: u128, value: Option<&str>, disk_low: bool, siblings_max: usize
 }
 
 fn check(local: Option<&VersionSet>, intent: &TestWrite) -> Result<(), Rejection> {
-    (intent.apply)(
-        local,
-        &mut dot_allocator(2),
-        intent.write.clone(),
-        &intent.checks,
-    )
-    .map(drop)
+    (intent.apply)(local, &mut dot_allocator(2), intent.write.clone(), &intent.checks).map(drop)
 }
 
 #[test]
@@ -85,13 +79,7 @@ fn sibling_bytes_limit_rejects_growth() {
     let mut dot_allocator = dot_allocator(1);
     let one = put(None, &mut dot_allocator, 1, &[], Some("milk"));
     let two = put(Some(&one), &mut dot_allocator, 2, &[], Some("eggs"));
-    let too_large = |held, bytes| {
-        Err(Rejection::SiblingsTooLarge {
-            held,
-            bytes,
-            bytes_max: 10,
-        })
-    };
+    let too_large = |held, bytes| Err(Rejection::SiblingsTooLarge { held, bytes, bytes_max: 10 });
     let mut third = test_write(3, Some("tea"), false, 100);
     assert_eq!(check(Some(&two), &third), too_large(8, 3));
     check(Some(&one), &third).unwrap();
@@ -111,10 +99,7 @@ fn set_adds_count_as_one_sibling() {
     let two = put(Some(&one), &mut dot_allocator, 2, &[], Some(""));
     check(Some(&two), &test_write(3, Some("tea"), false, 2)).unwrap();
     let mut third = test_write(3, Some(""), false, 1);
-    assert_eq!(
-        check(Some(&two), &third),
-        Err(Rejection::TooManySiblings(2))
-    );
+    assert_eq!(check(Some(&two), &third), Err(Rejection::TooManySiblings(2)));
     third.apply = or_set::add;
     check(Some(&two), &third).unwrap();
 }
@@ -136,10 +121,8 @@ fn sibling_limit_counts_only_live_values() {
 #[test]
 fn renewal_is_rejected_if_siblings_differ() {
     let milk = put(None, &mut dot_allocator(1), 1, &[], Some("milk"));
-    let renewal = TestWrite {
-        apply: siblings::ttl_renewal::renew,
-        ..test_write(3, None, false, 100)
-    };
+    let renewal =
+        TestWrite { apply: siblings::ttl_renewal::renew, ..test_write(3, None, false, 100) };
     for (other, outcome) in [("milk", Ok(())), ("eggs", Err(Rejection::ValuesDiffer))] {
         let both = put(Some(&milk), &mut dot_allocator(3), 2, &[], Some(other));
         assert_eq!(check(Some(&both), &renewal), outcome);
@@ -179,12 +162,7 @@ fn update_keeps_latest_renewal_even_on_stale_replica() {
         let mut next = test_write(id.into(), Some("tea"), false, 100);
         next.write.context = read.context_at_time(next.write.now_ms);
         next.write.expires_at_ms = Some(end_ms);
-        let result = apply(
-            Some(local),
-            &mut dot_allocator(id),
-            next.write,
-            &next.checks,
-        );
+        let result = apply(Some(local), &mut dot_allocator(id), next.write, &next.checks);
         let Ok(ClientWriteOutcome::NewVersion { version_set, .. }) = result else {
             panic!("{result:?}");
         };
@@ -195,13 +173,7 @@ fn update_keeps_latest_renewal_even_on_stale_replica() {
     let once = apply(siblings::ttl_renewal::renew, &milk, &milk, 2, early);
     let twice = apply(siblings::ttl_renewal::renew, &once, &once, 3, late);
     for (local, read, copied) in [(&twice, &once, early), (&once, &twice, late)] {
-        let updated = apply(
-            siblings::ttl_renewal::put_keeping_expiry,
-            local,
-            read,
-            4,
-            copied,
-        );
+        let updated = apply(siblings::ttl_renewal::put_keeping_expiry, local, read, 4, copied);
         assert_eq!(updated.expires_at_ms(), Some(late));
     }
 }

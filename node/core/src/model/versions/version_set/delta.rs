@@ -53,12 +53,7 @@ impl VersionSet {
         if needs_retried {
             recent_ops.retried.clone_from(retried);
         }
-        let partial = Self {
-            siblings,
-            vector: self.vector.clone(),
-            recent_ops,
-            mode,
-        };
+        let partial = Self { siblings, vector: self.vector.clone(), recent_ops, mode };
         let base = before.vector.clone();
         Delta { base, partial }
     }
@@ -85,10 +80,7 @@ impl VersionSet {
             if sibling.value.is_none() || !base.covers(*dot) {
                 continue;
             }
-            match local
-                .index_of_dot(*dot)
-                .map(|at| &local.siblings[at].1.value)
-            {
+            match local.index_of_dot(*dot).map(|at| &local.siblings[at].1.value) {
                 Some(Some(value)) => sibling.value = Some(value.clone()),
                 // The value has expired here, so the merge removes it.
                 Some(None) => {}

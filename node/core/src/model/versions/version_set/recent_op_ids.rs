@@ -84,10 +84,7 @@ impl RecentOps {
 
     /// Returns an empty list with the same deduplication horizon.
     pub(crate) fn empty_with_same_dedup_horizon(&self) -> Self {
-        Self {
-            dedup_horizon_ms: self.dedup_horizon_ms,
-            ..Self::default()
-        }
+        Self { dedup_horizon_ms: self.dedup_horizon_ms, ..Self::default() }
     }
 
     /// Returns the encoded segment, which is empty if there is none, and the tail.
@@ -188,11 +185,7 @@ impl RecentOps {
             return true;
         }
         let segment = (self.segment != theirs.segment).then(|| theirs.segment.iter());
-        for entry in segment
-            .into_iter()
-            .flatten()
-            .chain(theirs.tail.iter().copied())
-        {
+        for entry in segment.into_iter().flatten().chain(theirs.tail.iter().copied()) {
             changed |= !self.is_past_retention(entry) && self.insert(entry);
         }
         changed
@@ -200,10 +193,7 @@ impl RecentOps {
 
     /// Adds one id. Returns true if the list changed.
     pub(crate) fn insert(&mut self, entry: RecentOp) -> bool {
-        match self
-            .tail
-            .binary_search_by(|existing| existing.op.cmp(&entry.op))
-        {
+        match self.tail.binary_search_by(|existing| existing.op.cmp(&entry.op)) {
             Ok(index) => {
                 let existing = &mut self.tail[index];
                 let merged = existing.merged_with(entry);
@@ -235,9 +225,8 @@ impl RecentOps {
         let newest = ops.iter().map(|entry| entry.at_ms).max().unwrap_or(0);
         let since = newest.saturating_sub(IDS_ABOVE_MIN_RETENTION_MS);
         let young = ops.iter().filter(|entry| since <= entry.at_ms).count();
-        let excess = ops
-            .len()
-            .saturating_sub(young.clamp(RETAINED_OP_IDS_MIN, RETAINED_OP_IDS_MAX));
+        let excess =
+            ops.len().saturating_sub(young.clamp(RETAINED_OP_IDS_MIN, RETAINED_OP_IDS_MAX));
         let mut evicted_ms = 0;
         if excess > 0 {
             let mut ages: Vec<_> = ops.iter().map(RecentOp::timestamped_op).collect();

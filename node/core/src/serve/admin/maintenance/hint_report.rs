@@ -11,11 +11,7 @@ pub(super) fn build_hints_report(cx: &Cx<'_>, responses: &ScatterGather<CountHin
     let mut reply = HintsReport::default();
     for node in responses.called_nodes() {
         let holder = cx.cluster.node_name(node);
-        let Some(HintCounts {
-            complete,
-            by_owner: totals,
-        }) = responses.response(node)
-        else {
+        let Some(HintCounts { complete, by_owner: totals }) = responses.response(node) else {
             reply.reasons.push(format!("{holder} is not responding"));
             reply.silent.push(holder);
             continue;
@@ -36,8 +32,6 @@ pub(super) fn build_hints_report(cx: &Cx<'_>, responses: &ScatterGather<CountHin
             });
         }
     }
-    reply
-        .kept
-        .sort_by(|a, b| (&a.holder, &a.owner).cmp(&(&b.holder, &b.owner)));
+    reply.kept.sort_by(|a, b| (&a.holder, &a.owner).cmp(&(&b.holder, &b.owner)));
     Response::Maintenance(MaintenanceReply::Hints(reply))
 }

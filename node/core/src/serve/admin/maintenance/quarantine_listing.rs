@@ -23,10 +23,7 @@ use crate::{
 
 /// Returns the request for the page of quarantined records that begins at `start`.
 pub(super) fn page_request(start: Bytes) -> ReadRange {
-    let keys = StoreRange {
-        start,
-        end: Bytes::new(),
-    };
+    let keys = StoreRange { start, end: Bytes::new() };
     ReadRange {
         fence: EpochFence::Off,
         ..ReadRange::new(RangeReadPurpose::Quarantine, keys, QUARANTINE_ITEMS_MAX)
@@ -45,9 +42,7 @@ pub(super) fn build_listing_response(
     };
     let stored = page.rows.iter();
     Some(MaintenanceReply::Quarantine(QuarantinePage {
-        rows: stored
-            .filter_map(|stored| quarantine_row(cx, &stored.key, &stored.record))
-            .collect(),
+        rows: stored.filter_map(|stored| quarantine_row(cx, &stored.key, &stored.record)).collect(),
         next: page.last_key.as_deref().map(store_key_successor),
     }))
 }
@@ -65,9 +60,7 @@ fn quarantine_row(cx: &Cx<'_>, store_key: &Bytes, value: &Bytes) -> Option<Quara
         sort,
         since_ms: quarantined.since_ms,
         bytes: value.len() as u64,
-        hint_for: quarantined
-            .hint_for
-            .map(|owner| cx.cluster.node_name(owner)),
+        hint_for: quarantined.hint_for.map(|owner| cx.cluster.node_name(owner)),
         corrupt: true,
         ..QuarantineRow::default()
     };

@@ -22,10 +22,7 @@ pub(super) fn report_slow_requests(
     responses: &ScatterGather<AskSlowLog>,
     limit: u32,
 ) -> Response {
-    let requests: Vec<_> = responses
-        .responses()
-        .flat_map(|(_, requests)| requests)
-        .collect();
+    let requests: Vec<_> = responses.responses().flat_map(|(_, requests)| requests).collect();
     Response::Maintenance(MaintenanceReply::Slow(SlowReport {
         requests: slow_log::merge_node_logs(&requests, limit),
         silent: unresponsive_nodes(cx, responses),

@@ -45,10 +45,7 @@ pub(super) fn show_or_set_share(
                 Some(stored) => stored.percent != percent,
                 None => cx.cluster.is_up(*node),
             };
-            let lacking = cx
-                .cluster
-                .node_names(responses.called_nodes().filter(lacks))
-                .join(", ");
+            let lacking = cx.cluster.node_names(responses.called_nodes().filter(lacks)).join(", ");
             if lacking.is_empty() {
                 return reply(percent);
             }
@@ -69,6 +66,5 @@ pub(crate) fn apply_and_persist_share(
     continuation: AfterPersistAction,
 ) {
     cx.governor.transfer_share = share;
-    cx.out
-        .persist_node_state(vec![store_transfer_share(share)], continuation);
+    cx.out.persist_node_state(vec![store_transfer_share(share)], continuation);
 }

@@ -77,18 +77,13 @@ impl VerifyOp {
         start: Bytes,
         deadline: Instant,
     ) -> Self {
-        let members = status::members(cx.cluster)
-            .into_iter()
-            .map(|member| member.id);
+        let members = status::members(cx.cluster).into_iter().map(|member| member.id);
         let (nodes, mut down): (Vec<_>, Vec<_>) = members.partition(|node| cx.cluster.is_up(*node));
         // A node outside the ring that is down is not expected to respond.
         down.retain(|node| !cx.cluster.pending_members.contains_key(node));
         let mut op = Self {
             origin,
-            keys: StoreRange {
-                start,
-                end: Bytes::new(),
-            },
+            keys: StoreRange { start, end: Bytes::new() },
             nodes,
             down,
             pages: ScatterGather::new(handle),
@@ -110,17 +105,13 @@ impl VerifyOp {
             fence: EpochFence::Off,
             ..ReadRange::new(RangeReadPurpose::Inspection, self.keys.clone(), PAGE_ROWS)
         };
-        self.pages
-            .call_all(cx, self.nodes.iter().copied(), &request);
-        self.pages
-            .start_resend_timer(cx, ResendTimer::fixed_interval(cx.limits.status_wait));
+        self.pages.call_all(cx, self.nodes.iter().copied(), &request);
+        self.pages.start_resend_timer(cx, ResendTimer::fixed_interval(cx.limits.status_wait));
     }
 
     /// Compares the pages that have arrived. Replies if nothing is wrong or this was the last round.
     fn compare_replica_pages(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
-        let unresponsive = self
-            .nodes
-            .extract_if(.., |node| !self.pages.has_responded(*node));
+        let unresponsive = self.nodes.extract_if(.., |node| !self.pages.has_responded(*node));
         self.down.extend(unresponsive);
         let merged = MergedPages::from_pages(self.pages.responses(), ScanOrder::Ascending);
         if let Some(stop) = &merged.last_key {
@@ -152,10 +143,7 @@ impl VerifyOp {
         let findings = merged.copies_by_key().filter_map(|(store_key, copies)| {
             let key = RecordKey::parse_store_key(store_key)?;
             let defects = self.find_replica_defects(cx, &key, copies);
-            let copies = copies
-                .iter()
-                .map(|&(node, row)| (node, row.clone()))
-                .collect();
+            let copies = copies.iter().map(|&(node, row)| (node, row.clone())).collect();
             (!defects.is_empty()).then_some((key, KeyDefects { defects, copies }))
         });
         findings.collect()
@@ -163,19 +151,11 @@ impl VerifyOp {
 
     /// True if the node's scan covered this key, so that a missing row means that it has no such record.
     fn page_covers_key(&self, node: NodeId, key: &RecordKey) -> bool {
-        let extra = self
-            .pages
-            .response(node)
-            .and_then(|page| page.extra.as_ref());
-        let Some(PageExtra::Inspection {
-            unreadable_range, ..
-        }) = extra
-        else {
+        let extra = self.pages.response(node).and_then(|page| page.extra.as_ref());
+        let Some(PageExtra::Inspection { unreadable_range, .. }) = extra else {
             return false;
         };
-        unreadable_range
-            .as_ref()
-            .is_none_or(|keys| !keys.contains(&key.store_key()))
+        unreadable_range.as_ref().is_none_or(|keys| !keys.contains(&key.store_key()))
     }
 
     fn find_replica_defects(
@@ -192,10 +172,7 @@ impl VerifyOp {
         let settled = cx.cluster.config.phase == Phase::Stable;
         for (node, row) in copies {
             let owns = owners.contains(node)
-                || cx
-                    .cluster
-                    .extra_write_ring_owners(record_key)
-                    .contains(node);
+                || cx.cluster.extra_write_ring_owners(record_key).contains(node);
             if row.digest.is_none() {
                 defects.push((*node, Defect::Corrupt));
             } else if row.is_suspect {
@@ -205,9 +182,7 @@ impl VerifyOp {
             }
         }
         let find = |owner: &NodeId| copies.iter().find(|(node, ..)| node == owner);
-        let checked = owners
-            .iter()
-            .filter(|owner| self.page_covers_key(**owner, record_key));
+        let checked = owners.iter().filter(|owner| self.page_covers_key(**owner, record_key));
         // An owner without a record gets hash 0, like a record without versions and version vector.
         let states = checked.map(|owner| match find(owner) {
             None => (*owner, Some(0)),
@@ -233,25 +208,15 @@ impl VerifyOp {
             ..VerifyPage::default()
         };
         for (node, page) in self.pages.responses() {
-            if let Some(PageExtra::Inspection {
-                bytes,
-                unreadable_range,
-            }) = &page.extra
-            {
+            if let Some(PageExtra::Inspection { bytes, unreadable_range }) = &page.extra {
                 verified.bytes = verified.bytes.saturating_add(*bytes);
-                verified.unlistable_nodes.extend(
-                    unreadable_range
-                        .is_some()
-                        .then(|| cx.cluster.node_name(node)),
-                );
+                verified
+                    .unlistable_nodes
+                    .extend(unreadable_range.is_some().then(|| cx.cluster.node_name(node)));
             }
         }
         for (record_key, finding) in &self.stable_findings {
-            let name = cx
-                .cluster
-                .catalogue
-                .name(record_key.bucket)
-                .unwrap_or_default();
+            let name = cx.cluster.catalogue.name(record_key.bucket).unwrap_or_default();
             for (node, defect) in &finding.defects {
                 let (key, sort) = record_key.key_and_sort_key();
                 verified.differences.push(ReplicaDifference {
@@ -290,8 +255,7 @@ impl Operation for VerifyOp {
     }
 
     fn wait_for_next_timeout(&self) -> StepOutcome {
-        self.pages
-            .wait_for_next_timeout(self.phase_end.min(self.deadline))
+        self.pages.wait_for_next_timeout(self.phase_end.min(self.deadline))
     }
 }
 

@@ -14,15 +14,8 @@ const BUCKET: &str = "followed";
 fn mid_snapshot_cursor() -> (Fixture, FeedCursor) {
     let mut fixture = Fixture::new(1);
     fixture.advance_ms(5_000);
-    let options = BucketOptions {
-        feed_ms: Some(3_600_000),
-        ..BucketOptions::default()
-    };
-    let create = fixture.request(
-        BucketChange::Create(options)
-            .for_bucket(BUCKET)
-            .with_timeout(0),
-    );
+    let options = BucketOptions { feed_ms: Some(3_600_000), ..BucketOptions::default() };
+    let create = fixture.request(BucketChange::Create(options).for_bucket(BUCKET).with_timeout(0));
     fixture.advance_ms(1_000);
     let created = fixture.reply_for(create);
     assert!(matches!(created, Some(Response::Bucket(_))), "{created:?}");
@@ -64,38 +57,23 @@ fn forged_cursor_field_returns_error_or_current_page() {
     type Forgery = fn(&mut FeedCursor);
     fn add_unknown_logs(cursor: &mut FeedCursor, count: usize) {
         let log = cursor.logs[0].clone();
-        cursor
-            .logs
-            .extend((2..).take(count).map(|number| LogCursor {
-                node: node_id(number),
-                ..log.clone()
-            }));
+        cursor.logs.extend(
+            (2..).take(count).map(|number| LogCursor { node: node_id(number), ..log.clone() }),
+        );
     }
     let forgeries: [(Forgery, _); 16] = [
         (|_| {}, Ok(true)),
         (|it| it.incarnation += 1, Err(Resync)),
         (|it| it.logs.clear(), Ok(true)),
         (|it| it.logs[0].directory = Some(7), Ok(true)),
-        (
-            |it| it.logs[0].snapshot_key = Some("no key".into()),
-            Ok(true),
-        ),
+        (|it| it.logs[0].snapshot_key = Some("no key".into()), Ok(true)),
         (|it| add_unknown_logs(it, 5), Ok(true)),
         (|it| add_unknown_logs(it, MEMBERS_MAX), Err(InvalidArgument)),
         (|it| it.logs.push(it.logs[0].clone()), Err(InvalidArgument)),
         (|it| it.digests = vec![1; 100_000], Err(InvalidArgument)),
-        (
-            |it| (it.interest.first, it.interest.last) = (1, 0),
-            Err(InvalidArgument),
-        ),
-        (
-            |it| it.logs[0].snapshot_key = Some(vec![0; 1 << 20].into()),
-            Err(InvalidArgument),
-        ),
-        (
-            |it| it.logs[0].after = Some(LogPosition(u64::MAX, u64::MAX)),
-            Err(Resync),
-        ),
+        (|it| (it.interest.first, it.interest.last) = (1, 0), Err(InvalidArgument)),
+        (|it| it.logs[0].snapshot_key = Some(vec![0; 1 << 20].into()), Err(InvalidArgument)),
+        (|it| it.logs[0].after = Some(LogPosition(u64::MAX, u64::MAX)), Err(Resync)),
         (|it| it.logs[0].after = None, Err(Resync)),
         (|it| it.interest.bucket = BucketId(u64::MAX), Err(Resync)),
         (|it| it.retired_dirs_max = 0, Err(Resync)),
@@ -107,11 +85,7 @@ fn forged_cursor_field_returns_error_or_current_page() {
         let mut cursor = cursor.clone();
         forge(&mut cursor);
         let body = rmp_serde::to_vec(&cursor).unwrap();
-        assert_eq!(
-            request_with_forged_cursor(&mut fixture, &body),
-            expected,
-            "forgery {at}"
-        );
+        assert_eq!(request_with_forged_cursor(&mut fixture, &body), expected, "forgery {at}");
     }
 }
 
@@ -135,18 +109,13 @@ fn mutated_or_truncated_cursor_returns_page_or_error() {
     let (mut fixture, cursor) = mid_snapshot_cursor();
     let body = rmp_serde::to_vec(&cursor).unwrap();
     for at in 0..body.len() {
-        assert_eq!(
-            request_with_forged_cursor(&mut fixture, &body[..at]),
-            Err(InvalidArgument)
-        );
+        assert_eq!(request_with_forged_cursor(&mut fixture, &body[..at]), Err(InvalidArgument));
         for byte in [0, 1, 0x7f, 0x90, 0x9f, 0xc0, 0xc3, 0xc6, 0xcf, 0xdd, 0xff] {
             let mut body = body.clone();
             body[at] = byte;
             let response = request_with_forged_cursor(&mut fixture, &body);
-            let is_clear = matches!(
-                response,
-                Ok(true) | Err(InvalidArgument | Resync | Unavailable)
-            );
+            let is_clear =
+                matches!(response, Ok(true) | Err(InvalidArgument | Resync | Unavailable));
             assert!(is_clear, "{byte:#x} at {at}: {response:?}");
         }
     }
@@ -156,12 +125,7 @@ fn mutated_or_truncated_cursor_returns_page_or_error() {
 fn forced_ring_change_invalidates_only_cursors_from_configs_it_may_have_lost() {
     let (mut fixture, mut cursor) = mid_snapshot_cursor();
     let forced = RingEpoch::new(cursor.epoch.get() + 1);
-    fixture
-        .node
-        .shared
-        .cluster
-        .catalogue
-        .record_forced_ring_change(forced);
+    fixture.node.shared.cluster.catalogue.record_forced_ring_change(forced);
     assert_eq!(
         request_with_forged_cursor(&mut fixture, &rmp_serde::to_vec(&cursor).unwrap()),
         Ok(true)

@@ -39,10 +39,7 @@ impl ReadOp {
     /// Returns the record on which all responses agree. None if they differ, or if the local record
     /// is suspect (may lack versions).
     pub(super) fn unanimous_record(&self) -> Option<Arc<StoredRecord>> {
-        let first = self
-            .full_records()
-            .next()
-            .filter(|_| !self.is_local_suspect)?;
+        let first = self.full_records().next().filter(|_| !self.is_local_suspect)?;
         let mut metadata = None;
         let mut same = |copy: &FetchedCopy| match copy {
             FetchedCopy::Absent => false,
@@ -58,9 +55,7 @@ impl ReadOp {
                 **record == *metadata
             }
         };
-        self.fetched_copies()
-            .all(|(_, copy)| same(copy))
-            .then(|| Arc::clone(first))
+        self.fetched_copies().all(|(_, copy)| same(copy)).then(|| Arc::clone(first))
     }
 
     /// Merges all responses. If a digest has versions whose values are missing, asks its replica for

@@ -71,12 +71,7 @@ impl ReadOp {
     /// that a later read may return older data. Returns `None` if enough other replicas may still store the
     /// result, or if the read needs a blocked replica for PR or to report "not found".
     pub(super) fn finish_if_repair_is_blocked(&mut self, cx: &mut Cx<'_>) -> Option<StepOutcome> {
-        let ReadPhase::Repairing {
-            merged,
-            holders,
-            rejections,
-        } = &self.phase
-        else {
+        let ReadPhase::Repairing { merged, holders, rejections } = &self.phase else {
             return None;
         };
         let is_full = |node| {
@@ -101,9 +96,7 @@ impl ReadOp {
             || needs_primary && !self.quorum.voters().any(is_primary)
             || self.repair_quorum.is_met(may_hold)
             || self.quorum.is_met(is_primary)
-            || !self
-                .quorum
-                .is_met_with_fallbacks(is_primary, SloppyFallbacks::Replacing(&blocked))
+            || !self.quorum.is_met_with_fallbacks(is_primary, SloppyFallbacks::Replacing(&blocked))
         {
             return None;
         }
@@ -119,15 +112,11 @@ impl ReadOp {
             return Quorum::requiring_all(everybody)
                 .votes_missing(|node| node == cx.cluster.me || self.counts_for_quorum(node));
         }
-        let lacking = self
-            .quorum
-            .votes_missing(|node| self.counts_as_replica(node));
+        let lacking = self.quorum.votes_missing(|node| self.counts_as_replica(node));
         if self.fallbacks.is_empty() {
             return lacking;
         }
-        let usable_fallbacks = self
-            .fallback_response_count()
-            .min(self.usable_fallback_count(cx));
+        let usable_fallbacks = self.fallback_response_count().min(self.usable_fallback_count(cx));
         lacking
             .saturating_sub(usable_fallbacks)
             .max(usize::from(self.only_fallbacks_and_no_value()))
@@ -147,8 +136,7 @@ impl ReadOp {
 
     /// Returns the reachable fallbacks in the sites that this read covers.
     pub(super) fn reachable_fallbacks(&self, cx: &Cx<'_>) -> Vec<NodeId> {
-        cx.cluster
-            .reachable_fallbacks(&self.record_key, self.quorum.owners())
+        cx.cluster.reachable_fallbacks(&self.record_key, self.quorum.owners())
     }
 
     /// Returns the next fallback to contact, if another fallback response could count.
@@ -174,9 +162,7 @@ impl ReadOp {
              is still possible",
             &self.record_key,
             cx.cluster.node_name(cx.cluster.me),
-            cx.cluster
-                .node_names(self.quorum.owners().iter().copied())
-                .join(", "),
+            cx.cluster.node_names(self.quorum.owners().iter().copied()).join(", "),
         );
         ErrorBody::new(ErrorCode::Unavailable, message)
     }

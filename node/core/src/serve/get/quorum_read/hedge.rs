@@ -34,11 +34,7 @@ impl ReadOp {
 
     /// Returns when the read must next repeat a request, or stop waiting for the replicas.
     pub(super) fn next_retry_or_fallback_at(&self, now: Instant) -> Instant {
-        if now < self.fallback_at {
-            self.retry_at.min(self.fallback_at)
-        } else {
-            self.retry_at
-        }
+        if now < self.fallback_at { self.retry_at.min(self.fallback_at) } else { self.retry_at }
     }
 
     pub(super) fn on_timeout(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
@@ -77,10 +73,7 @@ impl ReadOp {
     /// allows it.
     fn send_hedged_fetches(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
-        let slow: Vec<_> = self
-            .hedge_deadlines()
-            .filter(|(_, at)| *at <= now)
-            .collect();
+        let slow: Vec<_> = self.hedge_deadlines().filter(|(_, at)| *at <= now).collect();
         self.hedged_until = Some(now);
         for (node, _) in slow {
             if node != cx.cluster.me {
@@ -97,8 +90,7 @@ impl ReadOp {
     fn retry_timed_out_fetches(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         for (node, request) in self.calls.pending_requests() {
-            cx.latencies
-                .record_timeout(node, now.since(request.sent_at));
+            cx.latencies.record_timeout(node, now.since(request.sent_at));
         }
         if !self.fetch_from_uncalled_node(cx) {
             self.resend_to_unresponsive(cx);
@@ -143,13 +135,9 @@ impl ReadOp {
     /// Repeats the request to every unresponsive node, since messages may have been lost.
     pub(super) fn resend_to_unresponsive(&mut self, cx: &mut Cx<'_>) {
         let requests = self.calls.pending_requests();
-        let unresponsive: Vec<_> = requests
-            .map(|(node, request)| (node, request.call.wants_full_record()))
-            .collect();
-        let rpc_timeout = unresponsive
-            .iter()
-            .map(|(node, _)| cx.rpc_timeout(*node))
-            .max();
+        let unresponsive: Vec<_> =
+            requests.map(|(node, request)| (node, request.call.wants_full_record())).collect();
+        let rpc_timeout = unresponsive.iter().map(|(node, _)| cx.rpc_timeout(*node)).max();
         for (node, full) in unresponsive {
             if node != cx.cluster.me {
                 self.fetch_from(cx, node, full);
@@ -177,11 +165,9 @@ impl ReadOp {
     pub(super) fn record_latency(&self, cx: &mut Cx<'_>, node: NodeId) {
         if let Some(request) = self.calls.pending_request(node) {
             let elapsed = cx.now.mono.since(request.sent_at);
-            cx.latencies
-                .record_reply(node, request.sent_at, cx.now.mono);
+            cx.latencies.record_reply(node, request.sent_at, cx.now.mono);
             if self.hedge_deadlines().any(|(unhedged, _)| unhedged == node) {
-                cx.latencies
-                    .lower_tail_after_fast_read(node, elapsed, cx.limits);
+                cx.latencies.lower_tail_after_fast_read(node, elapsed, cx.limits);
             }
         }
     }

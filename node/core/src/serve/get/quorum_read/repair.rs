@@ -77,10 +77,8 @@ impl ReadOp {
     /// Repairs the replicas whose responses lack part of `merged`. The read waits for these repairs
     /// if a later majority read might otherwise miss its result.
     pub(super) fn repair_and_reply(&mut self, cx: &mut Cx<'_>, merged: VersionSet) -> StepOutcome {
-        let RepairPlan {
-            mut holders,
-            mut stale,
-        } = plan_repair(self.replica_responses(&merged), &merged);
+        let RepairPlan { mut holders, mut stale } =
+            plan_repair(self.replica_responses(&merged), &merged);
         let recovery = self.can_recover_local_record(cx);
         if recovery && !stale.contains(&cx.cluster.me) {
             holders.remove(&cx.cluster.me);
@@ -118,22 +116,16 @@ impl ReadOp {
         };
         let rpc_timeout = stale.iter().map(wait_for).max();
         let rpc_timeout = rpc_timeout.unwrap_or(cx.limits.replica_timeout_max);
-        let is_enough = self
-            .repair_quorum
-            .is_met(|node| holders.contains(&node) || stale.contains(&node));
+        let is_enough =
+            self.repair_quorum.is_met(|node| holders.contains(&node) || stale.contains(&node));
         for node in stale {
             self.repair_one_replica(cx, node, &merged, &bytes, blocking, recovery);
         }
         if blocking {
             if !self.fallbacks.is_empty() {
-                cx.out
-                    .emit_event(Event::Covered(CoveragePoint::ReadOutranFallback));
+                cx.out.emit_event(Event::Covered(CoveragePoint::ReadOutranFallback));
             }
-            self.phase = ReadPhase::Repairing {
-                merged,
-                holders,
-                rejections: LiteMap::new(),
-            };
+            self.phase = ReadPhase::Repairing { merged, holders, rejections: LiteMap::new() };
             self.retry_at = cx.now.mono + rpc_timeout;
             self.wake_at = self.next_retry_or_fallback_at(cx.now.mono);
             // During a ring change, the second ring's quorum may need a replica that was not read.
@@ -165,8 +157,7 @@ impl ReadOp {
             };
             let waiter = blocking.then_some(self.handle);
             let rpc_timeout = cx.rpc_timeout(node);
-            cx.repairs
-                .start_replica_repair(cx.cluster, cx.out, node, record, waiter, rpc_timeout);
+            cx.repairs.start_replica_repair(cx.cluster, cx.out, node, record, waiter, rpc_timeout);
             return;
         }
         let job = Job::Merge(IncomingMerge {
@@ -178,10 +169,7 @@ impl ReadOp {
             may_vote: false,
             is_known_absent: false,
         });
-        cx.out.emit_event(Event::ReadRepair {
-            replica: node,
-            blocking,
-        });
+        cx.out.emit_event(Event::ReadRepair { replica: node, blocking });
         let caller = if blocking {
             self.local_repairs += 1;
             JobRequester::Op(self.handle)
@@ -204,9 +192,8 @@ impl ReadOp {
         &self,
         merged: &VersionSet,
     ) -> impl Iterator<Item = (NodeId, Option<&VersionSet>)> {
-        let of_replicas = self
-            .fetched_copies()
-            .filter(|(node, _)| self.is_repairable_replica(*node));
+        let of_replicas =
+            self.fetched_copies().filter(|(node, _)| self.is_repairable_replica(*node));
         of_replicas.map(move |(node, copy)| {
             let is_usable = |found: &&VersionSet| !self.replica_has_expired_value(found, merged);
             (node, copy.version_set().filter(is_usable))
@@ -220,15 +207,10 @@ impl ReadOp {
     /// True if the read is for a feed, and a replica still has an expired value that `merged` has removed.
     /// A feed shows such values, so a later page could bring it back.
     fn replica_has_expired_value(&self, versions: &VersionSet, merged: &VersionSet) -> bool {
-        let is_removed = |dot| {
-            merged
-                .siblings()
-                .any(|(of, sibling)| of == dot && sibling.value.is_none())
-        };
+        let is_removed =
+            |dot| merged.siblings().any(|(of, sibling)| of == dot && sibling.value.is_none());
         !self.nodes_that_reported_change().is_empty()
-            && versions
-                .siblings()
-                .any(|(dot, sibling)| sibling.value.is_some() && is_removed(dot))
+            && versions.siblings().any(|(dot, sibling)| sibling.value.is_some() && is_removed(dot))
     }
 
     /// True if the local record is corrupt, and every other replica, in every site, has responded since.
@@ -257,10 +239,7 @@ impl ReadOp {
 
     /// Records that a replica holds the result, and replies if enough replicas do.
     pub(super) fn on_repair_done(&mut self, cx: &mut Cx<'_>, node: NodeId) -> StepOutcome {
-        let ReadPhase::Repairing {
-            merged, holders, ..
-        } = &mut self.phase
-        else {
+        let ReadPhase::Repairing { merged, holders, .. } = &mut self.phase else {
             return self.wait_for_next_timeout();
         };
         holders.insert(node);
@@ -284,8 +263,7 @@ impl ReadOp {
             rejections.insert(node, why);
             self.fetch_from_next_replica(cx);
         }
-        self.finish_if_repair_is_blocked(cx)
-            .unwrap_or_else(|| self.wait_for_next_timeout())
+        self.finish_if_repair_is_blocked(cx).unwrap_or_else(|| self.wait_for_next_timeout())
     }
 
     /// Asks the best replica that has not been asked yet. False if there is none.
@@ -306,10 +284,7 @@ impl ReadOp {
         if !self.is_repairable_replica(node) {
             return self.wait_for_next_timeout();
         }
-        let copy = self
-            .calls
-            .response(node)
-            .and_then(FetchResult::fetched_copy);
+        let copy = self.calls.response(node).and_then(FetchResult::fetched_copy);
         let versions = copy.and_then(FetchedCopy::version_set);
         let holds = |versions: &VersionSet| {
             versions.subsumes_state(merged) && !self.replica_has_expired_value(versions, merged)
@@ -330,10 +305,8 @@ impl ReadOp {
         };
         let lacks = |node: &&NodeId| self.has_responded(**node) && !holders.contains(node);
         let mut lacking: Vec<NodeId> = self.quorum.owners().iter().filter(lacks).copied().collect();
-        lacking.extend(
-            self.replicas_only_in_second_ring(cx)
-                .filter(|node| !holders.contains(node)),
-        );
+        lacking
+            .extend(self.replicas_only_in_second_ring(cx).filter(|node| !holders.contains(node)));
         let pause = lacking.iter().map(|node| cx.rpc_timeout(*node) * 2).max();
         if let Some(pause) = pause {
             self.retry_at = cx.now.mono + pause + cx.jitter(pause);
@@ -359,13 +332,10 @@ impl ReadOp {
         cx: &Cx<'_>,
         rejections: &LiteMap<NodeId, RepairFailure>,
     ) -> ErrorBody {
-        let rejected = rejections
-            .iter()
-            .map(|(node, why)| format!("{}: {why}", cx.cluster.node_name(*node)));
+        let rejected =
+            rejections.iter().map(|(node, why)| format!("{}: {why}", cx.cluster.node_name(*node)));
         let mut errors: Vec<String> = rejected.collect();
-        let down = self
-            .repair_quorum
-            .missing_voters(|node| cx.cluster.can_reach(node));
+        let down = self.repair_quorum.missing_voters(|node| cx.cluster.can_reach(node));
         errors.extend(down.map(|node| format!("{}: unreachable", cx.cluster.node_name(node))));
         let message = format!(
             "replicas of key {} differ, and fewer than {} of {} could be brought up to date in time \
@@ -402,10 +372,7 @@ mod tests {
         let old = put(None, &mut dot_allocator(1), 1, &[], Some("old"));
         for value in [Some("new"), None] {
             let new = put(Some(&old), &mut dot_allocator(2), 2, &[&old], value);
-            assert_eq!(
-                repaired([Some(&old), Some(&new), None]),
-                [true, false, true]
-            );
+            assert_eq!(repaired([Some(&old), Some(&new), None]), [true, false, true]);
         }
     }
 

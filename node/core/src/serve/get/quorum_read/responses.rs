@@ -48,12 +48,7 @@ impl ReadOp {
         from: NodeId,
         fetched: FetchReply,
     ) -> StepOutcome {
-        let FetchReply {
-            state,
-            suspect,
-            digest,
-            ..
-        } = fetched;
+        let FetchReply { state, suspect, digest, .. } = fetched;
         let request = self.calls.pending_request(from);
         let full = request.is_some_and(|request| request.call.wants_full_record());
         if digest && full {
@@ -120,10 +115,7 @@ impl ReadOp {
     fn counts_for_corruption_recovery(&self, cx: &Cx<'_>, state: &ReplicaKeyState) -> bool {
         self.is_corruption_recovery()
             && matches!(state, ReplicaKeyState::Present(_))
-            && cx
-                .cluster
-                .extra_write_ring_owners(&self.record_key)
-                .is_empty()
+            && cx.cluster.extra_write_ring_owners(&self.record_key).is_empty()
     }
 
     /// Handles a fallback's response, which holds its hints for the key.
@@ -155,8 +147,6 @@ impl ReadOp {
 
     /// Returns the decoded record of an earlier response with exactly these bytes, to avoid decoding twice.
     fn find_decoded_record(&self, bytes: &Bytes) -> Option<Arc<StoredRecord>> {
-        self.full_records()
-            .find(|stored| stored.has_same_encoding(bytes))
-            .cloned()
+        self.full_records().find(|stored| stored.has_same_encoding(bytes)).cloned()
     }
 }

@@ -30,10 +30,7 @@ impl ReadOp {
     /// Once all replicas have responded, missing versions are acceptable in two cases: no replica has the
     /// key, because its tombstone was purged; or compaction has removed their version vector entries.
     pub(super) fn ensure_not_older_than_session(&mut self, cx: &mut Cx<'_>) -> Option<StepOutcome> {
-        let seen = self
-            .session_version_vector()
-            .filter(|seen| !seen.is_empty())?
-            .clone();
+        let seen = self.session_version_vector().filter(|seen| !seen.is_empty())?.clone();
         let mut found = VersionVector::new();
         let mut is_compacted = false;
         for versions in self.fetched_version_sets() {

@@ -1,9 +1,6 @@
 //! Tests the forwarding of writes to a replica of their key.
 
-#![allow(
-    clippy::wildcard_enum_match_arm,
-    reason = "a test looks for one kind of message"
-)]
+#![allow(clippy::wildcard_enum_match_arm, reason = "a test looks for one kind of message")]
 
 use std::time::Duration;
 
@@ -36,13 +33,9 @@ struct SentForward {
 
 fn take_forwards(fixture: &mut Fixture) -> Vec<SentForward> {
     let taken = fixture.take_sent_messages(|message| match message {
-        Message::Forward(ForwardRequest {
-            id,
-            write,
-            is_fallback,
-            time_left,
-            ..
-        }) => Some((*id, write.clone(), *is_fallback, *time_left)),
+        Message::Forward(ForwardRequest { id, write, is_fallback, time_left, .. }) => {
+            Some((*id, write.clone(), *is_fallback, *time_left))
+        }
         _ => None,
     });
     let taken = taken.into_iter();
@@ -73,11 +66,7 @@ fn respond(fixture: &mut Fixture, forwarded: &SentForward, response: Response) {
 }
 
 fn reject(fixture: &mut Fixture, forwarded: &SentForward, code: ErrorCode) {
-    respond(
-        fixture,
-        forwarded,
-        Response::Error(ErrorBody::new(code, "no")),
-    );
+    respond(fixture, forwarded, Response::Error(ErrorBody::new(code, "no")));
 }
 
 /// Responds to a forwarded write with `StaleEpoch`: the receiver has another ring, and did not execute it.
@@ -94,11 +83,7 @@ fn rejected_forward_tries_next_replica_without_retry_flag() {
     let next = take_forwards(&mut fixture).remove(0);
     assert_ne!(next.to, first.to, "another replica is tried immediately");
     assert!(!next.write.retry);
-    respond(
-        &mut fixture,
-        &next,
-        Response::Written(WriteReply::default()),
-    );
+    respond(&mut fixture, &next, Response::Written(WriteReply::default()));
     fixture.expect_written(put);
 }
 
@@ -106,19 +91,11 @@ fn rejected_forward_tries_next_replica_without_retry_flag() {
 fn with_strong(n: u8) -> Fixture {
     let mut fixture = Fixture::new(5);
     let mut catalogue = fixture.node.shared.cluster.catalogue.clone();
-    let options = BucketOptions {
-        mode: Some(Mode::Strong),
-        n: Some(n),
-        ..BucketOptions::default()
-    };
-    catalogue
-        .create(node_id(2), "strong", &options, &ring_for(3))
-        .unwrap();
-    fixture.adopt_config(
-        &fixture
-            .config()
-            .with_buckets(catalogue.to_bytes().into(), String::new()),
-    );
+    let options =
+        BucketOptions { mode: Some(Mode::Strong), n: Some(n), ..BucketOptions::default() };
+    catalogue.create(node_id(2), "strong", &options, &ring_for(3)).unwrap();
+    fixture
+        .adopt_config(&fixture.config().with_buckets(catalogue.to_bytes().into(), String::new()));
     fixture
 }
 
@@ -130,10 +107,7 @@ fn strong_key(fixture: &Fixture, meets: impl Fn(&[NodeId]) -> bool) -> String {
         let record_key = cluster.record_key(&bucket, &key.clone().into(), &[]);
         !cluster.is_owned_here(&record_key) && meets(&cluster.owners_in_both_rings(&record_key))
     };
-    (0..1_000)
-        .map(|number| number.to_string())
-        .find(is_match)
-        .unwrap()
+    (0..1_000).map(|number| number.to_string()).find(is_match).unwrap()
 }
 
 #[test]
@@ -168,11 +142,7 @@ fn strong_write_abandoned_by_proposer_retries_at_another_owner() {
     reject(&mut fixture, &first, ErrorCode::UnknownOutcome);
     let next = take_forwards(&mut fixture).remove(0);
     assert!(next.to != first.to && next.write.retry);
-    respond(
-        &mut fixture,
-        &next,
-        Response::Written(WriteReply::default()),
-    );
+    respond(&mut fixture, &next, Response::Written(WriteReply::default()));
     fixture.expect_written(put);
 }
 
@@ -203,20 +173,14 @@ fn forward_rejected_by_all_replicas_is_not_applied() {
     }
     reject(&mut fixture, &next, ErrorCode::Overloaded);
     assert_eq!(fixture.error_code(put), "overloaded");
-    assert!(
-        take_forwards(&mut fixture).is_empty(),
-        "replicas that respond need no fallback"
-    );
+    assert!(take_forwards(&mut fixture).is_empty(), "replicas that respond need no fallback");
 }
 
 #[test]
 fn rejection_with_outstanding_attempt_becomes_unknown_outcome() {
-    for code in [
-        ErrorCode::Conflict,
-        ErrorCode::InvalidArgument,
-        ErrorCode::BadContext,
-        ErrorCode::Denied,
-    ] {
+    for code in
+        [ErrorCode::Conflict, ErrorCode::InvalidArgument, ErrorCode::BadContext, ErrorCode::Denied]
+    {
         let (mut fixture, put, first) = start_forwarded_put();
         fixture.advance_ms(2_000);
         let second = take_forwards(&mut fixture).remove(0);
@@ -228,11 +192,7 @@ fn rejection_with_outstanding_attempt_becomes_unknown_outcome() {
 
 #[test]
 fn rejection_of_resent_strong_write_is_unknown_outcome_unless_marked_definite() {
-    for code in [
-        ErrorCode::Conflict,
-        ErrorCode::NotFound,
-        ErrorCode::InvalidArgument,
-    ] {
+    for code in [ErrorCode::Conflict, ErrorCode::NotFound, ErrorCode::InvalidArgument] {
         for (definite, expected) in [(true, code), (false, ErrorCode::UnknownOutcome)] {
             let mut fixture = with_strong(3);
             let key = strong_key(&fixture, |_| true);
@@ -242,10 +202,7 @@ fn rejection_of_resent_strong_write_is_unknown_outcome_unless_marked_definite() 
             let last = take_forwards(&mut fixture).pop().unwrap();
             reject(&mut fixture, &first, code);
             assert_eq!(fixture.reply_for(put), None, "a later attempt may succeed");
-            let error = ErrorBody {
-                definite,
-                ..ErrorBody::new(code, "no")
-            };
+            let error = ErrorBody { definite, ..ErrorBody::new(code, "no") };
             respond(&mut fixture, &last, Response::Error(error));
             assert_eq!(fixture.error_code(put), expected.as_str());
         }
@@ -255,9 +212,7 @@ fn rejection_of_resent_strong_write_is_unknown_outcome_unless_marked_definite() 
 #[test]
 fn rejection_turned_into_unknown_outcome_keeps_cause_but_drops_not_applied_claim() {
     let error = |text| ErrorBody::new(ErrorCode::NotFound, text);
-    let typed = error("reworded")
-        .not_applied()
-        .with_cause(Cause::NothingToRenew);
+    let typed = error("reworded").not_applied().with_cause(Cause::NothingToRenew);
     let of_release_0_4 = error("key k has no value to renew; nothing was applied");
     for rejection in [typed, of_release_0_4] {
         let mut fixture = with_strong(3);
@@ -271,10 +226,7 @@ fn rejection_turned_into_unknown_outcome_keeps_cause_but_drops_not_applied_claim
         };
         assert_eq!(error.code, ErrorCode::UnknownOutcome);
         assert_eq!(error.cause, Some(Cause::NothingToRenew));
-        assert!(
-            !error.problem().contains("nothing was applied"),
-            "{error:?}"
-        );
+        assert!(!error.problem().contains("nothing was applied"), "{error:?}");
     }
 }
 

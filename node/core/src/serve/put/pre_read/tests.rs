@@ -50,17 +50,10 @@ fn plan(effect: WriteEffect, w: u8, change: impl FnOnce(&mut Coordinator)) -> Pr
             guard: None,
         },
         role: CoordinatorRole::Owner,
-        scope: QuorumSiteScope {
-            entry_node: node,
-            count: 2,
-        },
+        scope: QuorumSiteScope { entry_node: node, count: 2 },
         quorum: Quorum::required_in_each_site(
             threshold,
-            [KeyOwnersInSite {
-                site: "a",
-                nodes,
-                replicas: 3,
-            }],
+            [KeyOwnersInSite { site: "a", nodes, replicas: 3 }],
         ),
         deadline: Instant::START,
         needs_read: false,
@@ -73,11 +66,7 @@ fn plan(effect: WriteEffect, w: u8, change: impl FnOnce(&mut Coordinator)) -> Pr
 }
 
 fn bucket() -> BucketInfo {
-    BucketInfo {
-        n: 3,
-        r: 2,
-        ..BucketInfo::default()
-    }
+    BucketInfo { n: 3, r: 2, ..BucketInfo::default() }
 }
 
 fn overlapping(sites: u8) -> PreReadQuorumPlan {
@@ -97,13 +86,7 @@ fn patch(removes_without_context: bool) -> (WriteEffect, PreReadQuorumPlan) {
         fields_max: 1,
     };
     let threshold = Threshold::for_read(&bucket(), None, Some(removes_without_context.into()));
-    (
-        WriteEffect::EditDocument(edit),
-        PreReadQuorumPlan {
-            threshold,
-            ..overlapping(2)
-        },
-    )
+    (WriteEffect::EditDocument(edit), PreReadQuorumPlan { threshold, ..overlapping(2) })
 }
 
 fn strict(coordinator: &mut Coordinator) {
@@ -112,34 +95,17 @@ fn strict(coordinator: &mut Coordinator) {
 
 #[test]
 fn ordinary_put_skips_pre_read() {
-    assert_eq!(
-        plan(WriteEffect::AddSibling, 2, |_| ()),
-        PreReadRequirement::Skip
-    );
-    assert_eq!(
-        plan(WriteEffect::AddSibling, 2, strict),
-        PreReadRequirement::Skip
-    );
+    assert_eq!(plan(WriteEffect::AddSibling, 2, |_| ()), PreReadRequirement::Skip);
+    assert_eq!(plan(WriteEffect::AddSibling, 2, strict), PreReadRequirement::Skip);
 }
 
 #[test]
 fn retried_or_restarted_put_first_tries_to_read_replicas_in_one_site() {
     let read = PreReadRequirement::BestEffort(overlapping(1));
-    for retry in [
-        RetryStatus::Possible,
-        RetryStatus::SameDate,
-        RetryStatus::Resent,
-    ] {
-        assert_eq!(
-            plan(WriteEffect::AddSibling, 2, |it| it.write.timing.retry =
-                retry),
-            read
-        );
+    for retry in [RetryStatus::Possible, RetryStatus::SameDate, RetryStatus::Resent] {
+        assert_eq!(plan(WriteEffect::AddSibling, 2, |it| it.write.timing.retry = retry), read);
     }
-    assert_eq!(
-        plan(WriteEffect::AddSibling, 2, |it| it.needs_read = true),
-        read
-    );
+    assert_eq!(plan(WriteEffect::AddSibling, 2, |it| it.needs_read = true), read);
 }
 
 #[test]
@@ -155,47 +121,23 @@ fn conditional_write_and_renewal_require_pre_read_in_all_sites() {
 fn lww_put_pre_reads_only_with_strict_majority() {
     let read = PreReadRequirement::Required(overlapping(1));
     assert_eq!(plan(WriteEffect::Overwrite, 2, strict), read);
-    assert_eq!(
-        plan(WriteEffect::Overwrite, 1, strict),
-        PreReadRequirement::Skip
-    );
-    assert_eq!(
-        plan(WriteEffect::Overwrite, 2, |_| ()),
-        PreReadRequirement::Skip
-    );
+    assert_eq!(plan(WriteEffect::Overwrite, 1, strict), PreReadRequirement::Skip);
+    assert_eq!(plan(WriteEffect::Overwrite, 2, |_| ()), PreReadRequirement::Skip);
 }
 
 #[test]
 fn patch_must_read_replicas_first_only_if_not_sloppy_and_r_is_at_most_w() {
     let (effect, read) = patch(false);
-    assert_eq!(
-        plan(effect.clone(), 2, strict),
-        PreReadRequirement::Required(read)
-    );
-    assert_eq!(
-        plan(effect.clone(), 1, strict),
-        PreReadRequirement::BestEffort(read)
-    );
-    assert_eq!(
-        plan(effect, 2, |_| ()),
-        PreReadRequirement::BestEffort(read)
-    );
+    assert_eq!(plan(effect.clone(), 2, strict), PreReadRequirement::Required(read));
+    assert_eq!(plan(effect.clone(), 1, strict), PreReadRequirement::BestEffort(read));
+    assert_eq!(plan(effect, 2, |_| ()), PreReadRequirement::BestEffort(read));
 }
 
 #[test]
 fn field_removal_must_read_first_unless_replica_coordinates_with_w_1() {
     let (effect, read) = patch(true);
     let fallback = |it: &mut Coordinator| it.role = CoordinatorRole::FallbackFor(NodeId::new(2));
-    assert_eq!(
-        plan(effect.clone(), 2, |_| ()),
-        PreReadRequirement::Required(read)
-    );
-    assert_eq!(
-        plan(effect.clone(), 1, |_| ()),
-        PreReadRequirement::BestEffort(read)
-    );
-    assert_eq!(
-        plan(effect, 1, fallback),
-        PreReadRequirement::Required(read)
-    );
+    assert_eq!(plan(effect.clone(), 2, |_| ()), PreReadRequirement::Required(read));
+    assert_eq!(plan(effect.clone(), 1, |_| ()), PreReadRequirement::BestEffort(read));
+    assert_eq!(plan(effect, 1, fallback), PreReadRequirement::Required(read));
 }

@@ -29,10 +29,7 @@ impl Acks {
         let stored = |node| self.has_replica_ack(node);
         let hinted: Nodes = self.hint_holders().map(|(_, owner)| owner).collect();
         let is_met = quorum.is_met_with_fallbacks(stored, SloppyFallbacks::Replacing(&hinted));
-        debug_assert!(
-            !is_met || quorum.has_enough_primaries(stored),
-            "a hint never satisfies PW"
-        );
+        debug_assert!(!is_met || quorum.has_enough_primaries(stored), "a hint never satisfies PW");
         is_met
     }
 

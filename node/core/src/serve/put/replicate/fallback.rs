@@ -33,10 +33,7 @@ impl ReplicationPhase {
     }
 
     fn send_to_fallback(&mut self, cx: &mut Cx<'_>, holder: NodeId, owner: NodeId) {
-        cx.out.emit_event(Event::FallbackUsed {
-            owner,
-            fallback: holder,
-        });
+        cx.out.emit_event(Event::FallbackUsed { owner, fallback: holder });
         self.assign_fallback(holder, owner);
         self.start_ack_timers(cx, holder);
         self.send_record(cx, holder);
@@ -65,9 +62,7 @@ impl ReplicationPhase {
             }
         }
         // Once W is reached, only PW can be lacking, and no fallback helps with that.
-        if self
-            .acks
-            .satisfy_quorum(&self.quorum.without_required_primaries())
+        if self.acks.satisfy_quorum(&self.quorum.without_required_primaries())
             && self.zone_deadline.is_none()
         {
             return;
@@ -139,10 +134,7 @@ impl ReplicationPhase {
         let awaited = self.pending.iter().filter_map(|(&node, copy)| {
             (copy.fallback_at.is_some() && cx.cluster.can_reach(node)).then_some(node)
         });
-        let stored = self
-            .acks
-            .acknowledging_nodes()
-            .filter(|node| *node != cx.cluster.me);
+        let stored = self.acks.acknowledging_nodes().filter(|node| *node != cx.cluster.me);
         awaited.chain(stored).chain([cx.cluster.me]).collect()
     }
 

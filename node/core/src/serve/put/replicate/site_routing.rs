@@ -39,12 +39,7 @@ pub(crate) struct RecordSender {
 
 impl RecordSender {
     pub(crate) fn new(cx: &Cx<'_>, rpc: RpcId, key: RecordKey, record: Bytes) -> Self {
-        Self {
-            rpc,
-            gc_epoch: cx.replica.gc_epoch(key.token),
-            key,
-            record,
-        }
+        Self { rpc, gc_epoch: cx.replica.gc_epoch(key.token), key, record }
     }
 
     pub(super) fn set_outgoing_record(&mut self, cx: &Cx<'_>, record: &Bytes) {
@@ -75,9 +70,7 @@ impl RecordSender {
                 // Add the call to the request's timeline explicitly, since the relay message hides it.
                 if quorum.has_voter(node) {
                     let handle = OpHandle::from_rpc_id(self.rpc);
-                    cx.out
-                        .activity
-                        .on_call_started(handle, node, CallKind::Write);
+                    cx.out.activity.on_call_started(handle, node, CallKind::Write);
                 }
                 remote.entry(cluster.site_of(node)).or_default().push(node);
             } else {
@@ -113,9 +106,7 @@ impl RecordSender {
 
     pub(super) fn send(&self, cx: &mut Cx<'_>, replica: NodeId, delta: Option<&Bytes>) {
         let bytes = delta.unwrap_or(&self.record);
-        let message = cx
-            .cluster
-            .build_replicate_message(&self.key, self.rpc, bytes, self.gc_epoch);
+        let message = cx.cluster.build_replicate_message(&self.key, self.rpc, bytes, self.gc_epoch);
         cx.out.send(replica, TrafficClass::Data, message);
     }
 
@@ -157,16 +148,10 @@ pub(super) fn may_get_ack_from_new_zone(
     w: usize,
     awaited: impl Iterator<Item = NodeId>,
 ) -> bool {
-    let mut zones: Vec<_> = acks
-        .acknowledging_nodes()
-        .map(|node| cluster.zone_of(node))
-        .collect();
+    let mut zones: Vec<_> = acks.acknowledging_nodes().map(|node| cluster.zone_of(node)).collect();
     zones.sort_unstable();
     zones.dedup();
-    let has_hint = |site| {
-        acks.hint_holders()
-            .any(|(node, _)| cluster.site_of(node) == site)
-    };
+    let has_hint = |site| acks.hint_holders().any(|(node, _)| cluster.site_of(node) == site);
     let mut awaited = awaited.map(|node| cluster.zone_of(node));
     zones.len() < w && awaited.any(|zone| has_hint(zone.site) && !zones.contains(&zone))
 }

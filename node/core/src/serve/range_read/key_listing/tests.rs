@@ -53,9 +53,7 @@ fn listing_is_complete_with_one_record_per_response() {
     let mut fixture = Fixture::new(1);
     fixture.node.shared.cluster.limits.listing_records_max = 1;
     fixture.request(
-        BucketChange::Create(BucketOptions::default())
-            .for_bucket("other")
-            .with_timeout(0),
+        BucketChange::Create(BucketOptions::default()).for_bucket("other").with_timeout(0),
     );
     // Write records of another bucket. Their tokens lie before, between and after those of the listed bucket.
     for number in 0..20 {
@@ -129,10 +127,7 @@ fn listing_ignores_late_response_for_previous_range() {
     for sent in first {
         fixture.receive_peer_page(&sent, Ok(last_page(Vec::new())));
     }
-    assert!(
-        fixture.take_range_reads().is_empty(),
-        "the next range has no responses yet"
-    );
+    assert!(fixture.take_range_reads().is_empty(), "the next range has no responses yet");
 }
 
 #[test]
@@ -188,22 +183,12 @@ fn listing_waits_for_requested_read_quorum() {
 fn listing_quorum_excludes_rebuilding_replica() {
     let mut fixture = Fixture::new(3);
     fixture.register_data_directories();
-    let lost = ConfigVoter {
-        node: node_id(1),
-        uuid: NodeUuid::NONE,
-    };
-    fixture.adopt_config(
-        &fixture
-            .config()
-            .with_data_dir_ids(&[lost], "lost".to_owned()),
-    );
+    let lost = ConfigVoter { node: node_id(1), uuid: NodeUuid::NONE };
+    fixture.adopt_config(&fixture.config().with_data_dir_ids(&[lost], "lost".to_owned()));
     let request = list(&mut fixture, Bytes::new());
     let sent = fixture.take_range_reads();
     fixture.receive_peer_page(&sent[0], Ok(last_page(Vec::new())));
-    assert!(
-        fixture.reply_for(request).is_none(),
-        "the third replica may have the only copy"
-    );
+    assert!(fixture.reply_for(request).is_none(), "the third replica may have the only copy");
     fixture.receive_peer_page(&sent[1], Ok(last_page(Vec::new())));
     assert_eq!(page(&fixture, request).items, []);
 }
@@ -219,12 +204,7 @@ fn listing_omits_digest_with_too_few_intact_copies() {
     let digest = None;
     assert_eq!(
         page(&fixture, request).items,
-        [KeyItem {
-            sort: Bytes::new(),
-            key,
-            digest,
-            ..KeyItem::default()
-        }]
+        [KeyItem { sort: Bytes::new(), key, digest, ..KeyItem::default() }]
     );
 }
 
@@ -282,16 +262,10 @@ fn listing_returns_values_only_where_replicas_agree() {
     assert_eq!(siblings[0].value.as_ref().unwrap(), "milk");
     assert!(items[1..].iter().all(|item| item.values.is_none()));
     let digests: Vec<_> = items.iter().map(|item| item.digest).collect();
-    assert_eq!(
-        digests,
-        [Some(key_listing_digest(siblings)), Some(0), None, Some(0)]
-    );
+    assert_eq!(digests, [Some(key_listing_digest(siblings)), Some(0), None, Some(0)]);
     // An owner flags its own corrupt copy as suspect.
     fixture.store_raw_record("e", "damaged".into());
-    let rows = fixture
-        .serve_range_read_locally(&sent[0].request)
-        .unwrap()
-        .rows;
+    let rows = fixture.serve_range_read_locally(&sent[0].request).unwrap().rows;
     assert_eq!(rows.iter().filter(|row| row.is_suspect).count(), 1);
 }
 

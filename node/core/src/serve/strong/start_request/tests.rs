@@ -10,16 +10,10 @@ use crate::node::fixture::Fixture;
 
 fn with_strong_bucket() -> Fixture {
     let mut fixture = Fixture::new(1);
-    let options = BucketOptions {
-        mode: Some(Mode::Strong),
-        n: Some(1),
-        ..BucketOptions::default()
-    };
-    let created = fixture.request(
-        BucketChange::Create(options)
-            .for_bucket("strong")
-            .with_timeout(5_000),
-    );
+    let options =
+        BucketOptions { mode: Some(Mode::Strong), n: Some(1), ..BucketOptions::default() };
+    let created =
+        fixture.request(BucketChange::Create(options).for_bucket("strong").with_timeout(5_000));
     fixture.advance_ms(3_000);
     let reply = fixture.reply_for(created);
     assert!(matches!(reply, Some(Response::Bucket(_))), "{reply:?}");

@@ -11,20 +11,14 @@ use crate::cli::failure::Failure;
 #[derive(Debug, Default)]
 pub(crate) struct EncryptionKeys;
 
-#[expect(
-    clippy::unused_self,
-    reason = "the methods mirror those of a build with the feature"
-)]
+#[expect(clippy::unused_self, reason = "the methods mirror those of a build with the feature")]
 impl EncryptionKeys {
     /// Fails if any key is given, so that a request for encryption never produces a plaintext backup.
     pub(crate) fn from_args(to: &RecipientArgs, identities: &[PathBuf]) -> Result<Self, Failure> {
         if to.recipient.is_empty() && to.recipients_file.is_empty() && identities.is_empty() {
             return Ok(Self);
         }
-        Err(Failure::usage(format!(
-            "nothing was read or written: {}",
-            unsupported_message()
-        )))
+        Err(Failure::usage(format!("nothing was read or written: {}", unsupported_message())))
     }
 
     pub(crate) fn has_encryption_keys(&self) -> bool {
@@ -44,10 +38,7 @@ impl EncryptionKeys {
     }
 
     pub(crate) fn decrypt(&self, at: &str, _: &[u8]) -> Result<Vec<u8>, Failure> {
-        Err(Failure::usage(format!(
-            "{at} is encrypted, but {}",
-            unsupported_message()
-        )))
+        Err(Failure::usage(format!("{at} is encrypted, but {}", unsupported_message())))
     }
 }
 

@@ -36,12 +36,10 @@ impl EncryptionKeys {
         let bad =
             |path: &Path, error: io::Error| Failure::usage(format!("{}: {error}", path.display()));
         for path in &to.recipients_file {
-            keys.add_recipients_from_file(path)
-                .map_err(|error| bad(path, error))?;
+            keys.add_recipients_from_file(path).map_err(|error| bad(path, error))?;
         }
         for path in identities {
-            keys.add_private_keys_from_file(path)
-                .map_err(|error| bad(path, error))?;
+            keys.add_private_keys_from_file(path).map_err(|error| bad(path, error))?;
         }
         if keys.recipients.len() > RECIPIENTS_MAX {
             return Err(Failure::usage(format!(
@@ -50,8 +48,7 @@ impl EncryptionKeys {
         }
         if keys.has_encryption_keys() {
             // Fail early with a trial encryption: `age` cannot mix post-quantum and other recipients.
-            keys.encrypt(&[])
-                .map_err(|error| Failure::usage(error.to_string()))?;
+            keys.encrypt(&[]).map_err(|error| Failure::usage(error.to_string()))?;
         }
         Ok(keys)
     }
@@ -76,9 +73,7 @@ impl EncryptionKeys {
     fn add_recipients_from_file(&mut self, path: &Path) -> io::Result<()> {
         let text = fs::read_to_string(path)?;
         let lines = text.lines().map(str::trim);
-        let mut keys = lines
-            .filter(|line| !line.is_empty() && !line.starts_with('#'))
-            .peekable();
+        let mut keys = lines.filter(|line| !line.is_empty() && !line.starts_with('#')).peekable();
         if keys.peek().is_none() {
             return Err(io::Error::other("the file has no public key"));
         }
@@ -109,10 +104,7 @@ impl EncryptionKeys {
     }
 
     pub(crate) fn encrypt(&self, bytes: &[u8]) -> io::Result<Vec<u8>> {
-        let recipients = self
-            .recipients
-            .values()
-            .map(|key| key.as_ref() as &dyn Recipient);
+        let recipients = self.recipients.values().map(|key| key.as_ref() as &dyn Recipient);
         let encryptor = Encryptor::with_recipients(recipients).map_err(io::Error::other)?;
         let mut writer = encryptor.wrap_output(Vec::new())?;
         writer.write_all(bytes)?;
@@ -148,10 +140,7 @@ impl EncryptionKeys {
         {
             return Err(DecryptError::InvalidHeader);
         }
-        let identities = self
-            .identities
-            .iter()
-            .map(|key| key.as_ref() as &dyn Identity);
+        let identities = self.identities.iter().map(|key| key.as_ref() as &dyn Identity);
         let mut reader = Decryptor::new_buffered(bytes)?.decrypt(identities)?;
         let mut content = Vec::new();
         let _ = reader.read_to_end(&mut content);
@@ -174,8 +163,7 @@ mod tests {
         let mut keys = EncryptionKeys::default();
         for _ in 0..RECIPIENTS_MAX {
             let identity = age::pq::Identity::generate();
-            keys.add_recipient(&identity.to_public().to_string())
-                .unwrap();
+            keys.add_recipient(&identity.to_public().to_string()).unwrap();
             keys.identities = vec![Box::new(identity)];
         }
         let content = vec![7; 100 << 10];

@@ -25,10 +25,7 @@ pub(super) fn build_client(text: &str) -> ConfigResult<(Arc<dyn ObjectStore>, Pa
     let (scheme, prefix) = parse_url(text).ok_or(URL_SYNTAX_HELP)?;
     // `cloud_retry` replaces the library's retries, and its limit on the duration of a transfer.
     let mut options = ClientOptions::new().with_timeout_disabled();
-    let no_retries = RetryConfig {
-        max_retries: 0,
-        ..RetryConfig::default()
-    };
+    let no_retries = RetryConfig { max_retries: 0, ..RetryConfig::default() };
     // The builders have the same methods, but no common trait.
     macro_rules! build {
         ($builder:expr, $variables:expr) => {{
@@ -38,10 +35,7 @@ pub(super) fn build_client(text: &str) -> ConfigResult<(Arc<dyn ObjectStore>, Pa
                 for (name, value) in &variables {
                     builder = builder.with_config(name.to_lowercase().parse()?, value);
                 }
-                builder
-                    .with_url(text)
-                    .with_retry(no_retries.clone())
-                    .build()
+                builder.with_url(text).with_retry(no_retries.clone()).build()
             };
             // A container may have no system certificates, which plain HTTP does not need.
             let store = build(options.clone())
@@ -55,25 +49,14 @@ pub(super) fn build_client(text: &str) -> ConfigResult<(Arc<dyn ObjectStore>, Pa
         if let Some(path) = non_empty_env_var("AWS_CA_BUNDLE") {
             let bundle =
                 read_ca_bundle(&path).map_err(|error| format!("AWS_CA_BUNDLE: {path}: {error}"))?;
-            options = bundle
-                .into_iter()
-                .fold(options, ClientOptions::with_root_certificate);
+            options = bundle.into_iter().fold(options, ClientOptions::with_root_certificate);
         }
         let builder = s3_builder(Url::parse(text)?.host_str().unwrap_or_default())?;
-        build!(
-            builder.clone(),
-            provider_env_vars::<AmazonS3ConfigKey>("AWS_")?
-        )
+        build!(builder.clone(), provider_env_vars::<AmazonS3ConfigKey>("AWS_")?)
     } else if scheme == ObjectStoreScheme::GoogleCloudStorage {
-        build!(
-            GoogleCloudStorageBuilder::new(),
-            provider_env_vars::<GoogleConfigKey>("GOOGLE_")?
-        )
+        build!(GoogleCloudStorageBuilder::new(), provider_env_vars::<GoogleConfigKey>("GOOGLE_")?)
     } else if scheme == ObjectStoreScheme::MicrosoftAzure {
-        build!(
-            MicrosoftAzureBuilder::new(),
-            provider_env_vars::<AzureConfigKey>("AZURE_")?
-        )
+        build!(MicrosoftAzureBuilder::new(), provider_env_vars::<AzureConfigKey>("AZURE_")?)
     } else {
         return Err(URL_SYNTAX_HELP.into());
     };
@@ -86,10 +69,7 @@ fn parse_url(text: &str) -> Option<(ObjectStoreScheme, Path)> {
     let (scheme, prefix) = ObjectStoreScheme::parse(&url).ok()?;
     let mut segments = text.split_once("://")?.1.trim_end_matches('/').split('/');
     let is_azure = scheme == ObjectStoreScheme::MicrosoftAzure;
-    let is_literal = segments
-        .next()?
-        .split(|c| is_azure && c == '@')
-        .all(is_host_name)
+    let is_literal = segments.next()?.split(|c| is_azure && c == '@').all(is_host_name)
         && segments.all(|segment| !matches!(segment, "" | "." | ".."))
         && !text.contains(|c: char| c.is_control() || "?#%\\".contains(c))
         && text.trim() == text;
@@ -97,21 +77,16 @@ fn parse_url(text: &str) -> Option<(ObjectStoreScheme, Path)> {
 }
 
 fn is_host_name(text: &str) -> bool {
-    !text.starts_with('.')
-        && text
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
+    !text.starts_with('.') && text.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
 }
 
 fn s3_builder(bucket: &str) -> ConfigResult<AmazonS3Builder> {
     if non_empty_env_var("AWS_PROFILE").is_some()
         && non_empty_env_var("AWS_ACCESS_KEY_ID").is_none()
     {
-        return Err(
-            "AWS_PROFILE is not supported; unset it, or set the variables that \
+        return Err("AWS_PROFILE is not supported; unset it, or set the variables that \
             `aws configure export-credentials --format env` prints"
-                .into(),
-        );
+            .into());
     }
     if non_empty_env_var("AWS_ENDPOINT")
         .zip(non_empty_env_var("AWS_ENDPOINT_URL"))
@@ -132,13 +107,11 @@ fn s3_builder(bucket: &str) -> ConfigResult<AmazonS3Builder> {
     }
     // Not every S3-compatible store has bulk deletes.
     let builder = AmazonS3Builder::new().with_disable_bulk_delete(true);
-    Ok(
-        match non_empty_env_var("AWS_REQUEST_CHECKSUM_CALCULATION") {
-            Some(when) if when.eq_ignore_ascii_case("when_required") => builder,
-            // Object Lock rejects uploads without a checksum.
-            _ => builder.with_checksum_algorithm(Checksum::SHA256),
-        },
-    )
+    Ok(match non_empty_env_var("AWS_REQUEST_CHECKSUM_CALCULATION") {
+        Some(when) if when.eq_ignore_ascii_case("when_required") => builder,
+        // Object Lock rejects uploads without a checksum.
+        _ => builder.with_checksum_algorithm(Checksum::SHA256),
+    })
 }
 
 fn read_ca_bundle(path: &str) -> ConfigResult<Vec<Certificate>> {
@@ -166,9 +139,7 @@ fn provider_env_vars<Key: FromStr>(prefix: &str) -> ConfigResult<BTreeMap<String
         {
             continue;
         }
-        let value = value
-            .into_string()
-            .map_err(|_| format!("{name} is not valid UTF-8"))?;
+        let value = value.into_string().map_err(|_| format!("{name} is not valid UTF-8"))?;
         let is_json_or_pem =
             name.ends_with("SERVICE_ACCOUNT_KEY") || name.ends_with("_CERTIFICATE");
         let problem =
@@ -192,19 +163,14 @@ fn provider_env_vars<Key: FromStr>(prefix: &str) -> ConfigResult<BTreeMap<String
 
 fn is_valid_endpoint_url(text: &str) -> bool {
     (text.starts_with("http://") || text.starts_with("https://"))
-        && text
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || "._-~:/[]".contains(c))
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || "._-~:/[]".contains(c))
         && !text.contains(":///")
         && Url::parse(text).is_ok()
 }
 
 /// Adds the variable's name to an error of the library, which only quotes the value.
 fn add_env_var_name_to_error(error: String, variables: &BTreeMap<String, String>) -> String {
-    match variables
-        .iter()
-        .find(|(_, value)| error.contains(&format!("{value:?}")))
-    {
+    match variables.iter().find(|(_, value)| error.contains(&format!("{value:?}"))) {
         Some((name, _)) => format!("{name}: {error}"),
         None => format!("{error}; check the provider's variables, such as AWS_SECRET_ACCESS_KEY"),
     }

@@ -26,27 +26,15 @@ const RETRYABLE_ERROR_KIND: ErrorKind = ErrorKind::TimedOut;
 
 /// The likely remedy for a permanent error whose cause contains one of these words. The first match counts.
 const ADVICE_BY_ERROR_KEYWORD: &[(&[&str], &str)] = &[
-    (
-        &["Expired", "InvalidToken"],
-        "Renew the credentials, including AWS_SESSION_TOKEN",
-    ),
+    (&["Expired", "InvalidToken"], "Renew the credentials, including AWS_SESSION_TOKEN"),
     (&["TimeTooSkewed"], "Correct the clock of this machine"),
     (
         &["InvalidAccessKeyId", "SignatureDoesNotMatch"],
         "Check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
     ),
-    (
-        &["NoSuchBucket", "ContainerNotFound"],
-        "Create the bucket, or correct its name",
-    ),
-    (
-        &["InvalidObjectState"],
-        "Restore the object from its archive storage class first",
-    ),
-    (
-        &["HeaderMalformed", "redirect", "Redirect"],
-        "Set AWS_REGION to the region of the bucket",
-    ),
+    (&["NoSuchBucket", "ContainerNotFound"], "Create the bucket, or correct its name"),
+    (&["InvalidObjectState"], "Restore the object from its archive storage class first"),
+    (&["HeaderMalformed", "redirect", "Redirect"], "Set AWS_REGION to the region of the bucket"),
     (
         &["illegal character sequence", "empty path segment"],
         "This object is not part of a backup; move it elsewhere",
@@ -56,10 +44,7 @@ const ADVICE_BY_ERROR_KEYWORD: &[(&[&str], &str)] = &[
         &["x-amz-checksum", "501 Not"],
         "If the store does not support checksums, set AWS_REQUEST_CHECKSUM_CALCULATION=when_required",
     ),
-    (
-        &["Quota", "507 Insufficient"],
-        "Free some space in the store, or raise its quota",
-    ),
+    (&["Quota", "507 Insufficient"], "Free some space in the store, or raise its quota"),
     (
         &["401 Unauthorized", "403 Forbidden"],
         "Check the credentials and their permissions: s3:ListBucket, s3:GetObject, s3:PutObject and, \
@@ -109,11 +94,8 @@ impl RetryPolicy<'_> {
                 if position > furthest {
                     (furthest, furthest_at) = (position, moved_at);
                 }
-                let limit = stall_limit.min(
-                    self.timeout
-                        .saturating_sub(moved_at - furthest_at)
-                        .max(BACKOFF_MAX),
-                );
+                let limit = stall_limit
+                    .min(self.timeout.saturating_sub(moved_at - furthest_at).max(BACKOFF_MAX));
                 match result {
                     Ok(Ok(value)) => return Ok(value),
                     Ok(Err(error)) => {
@@ -165,9 +147,8 @@ fn classify_object_store_error(
 ) -> io::Error {
     let causes = || iter::successors(Some(error as &dyn Error), |&error| error.source());
     let message = error.to_string();
-    let http_request = message
-        .split_once("Error performing ")
-        .and_then(|(_, rest)| rest.split_once(" in "));
+    let http_request =
+        message.split_once("Error performing ").and_then(|(_, rest)| rest.split_once(" in "));
     let request = http_request.map_or(request, |(request, _)| request);
     let cause = causes().last().map(ToString::to_string).unwrap_or_default();
     let response = cause.strip_prefix("Server returned non-2xx status code: ");
@@ -176,10 +157,7 @@ fn classify_object_store_error(
     let code = element("Code").unwrap_or_default();
     let cause = match response.and_then(|text| text.split(':').next()) {
         Some(status) if !code.is_empty() => {
-            format!(
-                "{status}: {code} {}",
-                element("Message").unwrap_or_default()
-            )
+            format!("{status}: {code} {}", element("Message").unwrap_or_default())
         }
         _ => response.unwrap_or(&cause).to_owned(),
     };
@@ -187,13 +165,7 @@ fn classify_object_store_error(
         .trim()
         .chars()
         .take(400)
-        .map(|c| {
-            if c.is_control() {
-                c.escape_default().to_string()
-            } else {
-                c.to_string()
-            }
-        })
+        .map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() })
         .collect();
     let remedy = ADVICE_BY_ERROR_KEYWORD
         .iter()
@@ -218,10 +190,7 @@ fn classify_object_store_error(
         }
         _ => ErrorKind::Other,
     };
-    let problem = format!(
-        "{request} failed: {}",
-        cause.trim_end_matches([' ', '.', ':'])
-    );
+    let problem = format!("{request} failed: {}", cause.trim_end_matches([' ', '.', ':']));
     if kind == RETRYABLE_ERROR_KIND {
         return io::Error::new(kind, problem);
     }

@@ -71,17 +71,11 @@ impl ObjectStoreFolder {
     }
 
     pub(super) fn parent(&self) -> Option<Self> {
-        Some(Self::new(
-            self.store.clone(),
-            self.prefix.parent()?,
-            self.timeout,
-        ))
+        Some(Self::new(self.store.clone(), self.prefix.parent()?, self.timeout))
     }
 
     fn object_path(&self, name: &str) -> Path {
-        self.prefix
-            .clone()
-            .join(PathPart::parse(name).unwrap_or_else(|_| name.into()))
+        self.prefix.clone().join(PathPart::parse(name).unwrap_or_else(|_| name.into()))
     }
 
     /// Returns the names and sizes directly below the prefix. The names of further prefixes end in a slash.
@@ -93,10 +87,7 @@ impl ObjectStoreFolder {
             .objects
             .iter()
             .filter_map(|object| Some((object.location.filename()?.to_owned(), object.size)));
-        Ok(folders
-            .map(|name| (format!("{name}/"), 0))
-            .chain(files)
-            .collect())
+        Ok(folders.map(|name| (format!("{name}/"), 0)).chain(files).collect())
     }
 
     /// Reads up to `bytes_max` bytes of an object. An interrupted download continues where it stopped.
@@ -105,10 +96,7 @@ impl ObjectStoreFolder {
         let bytes_max = usize::try_from(bytes_max).unwrap_or(usize::MAX);
         let (bytes, e_tag) = (Mutex::new(Vec::new()), Mutex::new(None));
         let position = || lock(&bytes).len();
-        let policy = RetryPolicy {
-            position: &position,
-            ..self.retry_policy("GET", &path)
-        };
+        let policy = RetryPolicy { position: &position, ..self.retry_policy("GET", &path) };
         let read = block_on(policy.run(|| async {
             let options = GetOptions {
                 range: (position() > 0).then(|| GetRange::Offset(position() as u64)),
@@ -124,10 +112,7 @@ impl ObjectStoreFolder {
             {
                 lock(&bytes).extend_from_slice(&chunk);
             }
-            Ok(UpdateVersion {
-                e_tag: meta.e_tag,
-                version: meta.version,
-            })
+            Ok(UpdateVersion { e_tag: meta.e_tag, version: meta.version })
         }));
         Ok(self.none_if_missing(file, read)?.map(|version| {
             lock(&self.preconditions).insert(file.to_owned(), PutMode::Update(version));
@@ -199,10 +184,7 @@ impl ObjectStoreFolder {
         // attempt has its own chunks, because an abandoned connection may keep some.
         let sending = Mutex::new(PutPayload::new());
         let position = || {
-            let shared = lock(&sending)
-                .as_ref()
-                .iter()
-                .position(|chunk| !chunk.is_unique());
+            let shared = lock(&sending).as_ref().iter().position(|chunk| !chunk.is_unique());
             shared.unwrap_or(0) * UPLOAD_CHUNK_BYTES
         };
         let buffered_chunks = (bytes.len() / UPLOAD_CHUNK_BYTES).min(BUFFERED_CHUNKS_MAX);
@@ -212,10 +194,8 @@ impl ObjectStoreFolder {
             ..self.retry_policy("PUT", &path)
         };
         let put = block_on(policy.run(|| {
-            let payload: PutPayload = bytes
-                .chunks(UPLOAD_CHUNK_BYTES)
-                .map(Bytes::copy_from_slice)
-                .collect();
+            let payload: PutPayload =
+                bytes.chunks(UPLOAD_CHUNK_BYTES).map(Bytes::copy_from_slice).collect();
             lock(&sending).clone_from(&payload);
             self.store.put_opts(&path, payload, mode.clone().into())
         }))?;
@@ -226,17 +206,13 @@ impl ObjectStoreFolder {
     pub(super) fn remove(&self, file: &str) -> io::Result<()> {
         let path = self.object_path(file);
         lock(&self.preconditions).remove(file);
-        block_on(
-            self.retry_policy("DELETE", &path)
-                .run(|| self.store.delete(&path)),
-        )
+        block_on(self.retry_policy("DELETE", &path).run(|| self.store.delete(&path)))
     }
 
     /// Renames a small object. An interruption can leave it under both names.
     pub(super) fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let bytes = self.read(from, u64::MAX)?.ok_or(ErrorKind::NotFound)?;
-        self.upload_object(to, &bytes, &PutMode::Overwrite)
-            .map_err(io::Error::other)?;
+        self.upload_object(to, &bytes, &PutMode::Overwrite).map_err(io::Error::other)?;
         self.remove(from)
     }
 

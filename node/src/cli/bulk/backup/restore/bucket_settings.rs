@@ -38,31 +38,22 @@ impl ReplicationSettings {
         let default = default.and_then(BucketInfo::named_placement);
         let (rule, reason) = match backup.named_placement() {
             None if !ring.has_several_sites() => {
-                return Self {
-                    placement: None,
-                    n: backup.n,
-                    substitute_note: None,
-                };
+                return Self { placement: None, n: backup.n, substitute_note: None };
             }
             None => (default, Some("this cluster has several sites".to_owned())),
-            Some(saved) => match ring
-                .placement_rules()
-                .values()
-                .find(|rule| rule.name == saved.name)
-            {
-                Some(rule) if rule == saved => (Some(rule), None),
-                Some(rule) => (
-                    Some(rule),
-                    Some(format!("the backup used {}", saved.counts)),
-                ),
-                None => (
-                    default,
-                    Some(format!(
-                        "this cluster has no placement {} ({})",
-                        saved.name, saved.counts
-                    )),
-                ),
-            },
+            Some(saved) => {
+                match ring.placement_rules().values().find(|rule| rule.name == saved.name) {
+                    Some(rule) if rule == saved => (Some(rule), None),
+                    Some(rule) => (Some(rule), Some(format!("the backup used {}", saved.counts))),
+                    None => (
+                        default,
+                        Some(format!(
+                            "this cluster has no placement {} ({})",
+                            saved.name, saved.counts
+                        )),
+                    ),
+                }
+            }
         };
         let (n, gets) = rule.map_or_else(
             || {
@@ -88,9 +79,7 @@ impl ReplicationSettings {
     /// Returns the options for creating the bucket, with quorums scaled to the new replication factor.
     pub(super) fn to_bucket_options(&self, backup: &BucketInfo) -> BucketOptions {
         let mut scaled = backup.clone();
-        QuorumSettings::from_bucket(backup)
-            .scaled_to_replicas(self.n)
-            .apply_to_bucket(&mut scaled);
+        QuorumSettings::from_bucket(backup).scaled_to_replicas(self.n).apply_to_bucket(&mut scaled);
         let options = to_bucket_options(&scaled);
         BucketOptions {
             n: Some(self.n).filter(|_| self.placement.is_none() && self.substitute_note.is_none()),
@@ -106,15 +95,11 @@ pub(super) async fn create_bucket(
     name: &str,
     options: BucketOptions,
 ) -> Result<BucketInfo, Failure> {
-    client
-        .admin()
-        .create_bucket(name, options.into())
-        .await
-        .map_err(|error| {
-            let mut failure = Failure::from(error);
-            failure.message = format!("bucket {name} cannot be created: {}", failure.message);
-            failure
-        })
+    client.admin().create_bucket(name, options.into()).await.map_err(|error| {
+        let mut failure = Failure::from(error);
+        failure.message = format!("bucket {name} cannot be created: {}", failure.message);
+        failure
+    })
 }
 
 /// Returns a number above every strong version that the original cluster has issued, even after the backup.
@@ -134,17 +119,12 @@ pub(super) fn version_floor_after_restore(
         None => 0,
     };
     // The backup's own floor is the higher one if this cluster's clocks are behind.
-    let known = micros
-        .saturating_add(lead)
-        .max(backup.version_floor.unwrap_or(0));
+    let known = micros.saturating_add(lead).max(backup.version_floor.unwrap_or(0));
     known.saturating_add(EPOCHS_SINCE_BACKUP_MAX << 32)
 }
 
 pub(super) fn parse_version_floor(text: &str) -> Result<u64, &'static str> {
-    let floor = text
-        .parse()
-        .ok()
-        .filter(|floor| *floor <= REQUESTED_VERSION_FLOOR_MAX);
+    let floor = text.parse().ok().filter(|floor| *floor <= REQUESTED_VERSION_FLOOR_MAX);
     floor.ok_or("expected the highest fencing token ever seen; omit this option if it is unknown")
 }
 
@@ -170,22 +150,15 @@ pub(super) async fn raise_version_floor(
     name: &str,
     version_floor: Option<u64>,
 ) -> Result<BucketInfo, Failure> {
-    let changes = BucketOptions {
-        version_floor,
-        ..BucketOptions::default()
-    };
-    client
-        .admin()
-        .set_bucket(name, changes.into())
-        .await
-        .map_err(|error| {
-            let mut failure = Failure::from(error);
-            failure.message = format!(
-                "bucket {name} was not restored, because its version numbers could not be \
+    let changes = BucketOptions { version_floor, ..BucketOptions::default() };
+    client.admin().set_bucket(name, changes.into()).await.map_err(|error| {
+        let mut failure = Failure::from(error);
+        failure.message = format!(
+            "bucket {name} was not restored, because its version numbers could not be \
                  advanced past those in the backup: {failure}"
-            );
-            failure
-        })
+        );
+        failure
+    })
 }
 
 /// Returns the options that create a bucket with these settings. Strong buckets take no quorum or
@@ -222,21 +195,9 @@ mod tests {
 
     #[test]
     fn restore_adds_safety_margin_to_strong_versions_only_in_other_cluster() {
-        let bound = |incarnation, epoch: u64| VersionBound {
-            incarnation,
-            lead: epoch << 32,
-        };
-        let backup = BucketInfo {
-            version_bound: Some(bound(1, 1_000)),
-            ..BucketInfo::default()
-        };
-        assert_eq!(
-            version_floor_after_restore(&backup, bound(2, 3), 7),
-            (1_256 << 32) + 7_000
-        );
-        assert_eq!(
-            version_floor_after_restore(&backup, bound(1, 5_000), 7),
-            (5_000 << 32) + 7_000
-        );
+        let bound = |incarnation, epoch: u64| VersionBound { incarnation, lead: epoch << 32 };
+        let backup = BucketInfo { version_bound: Some(bound(1, 1_000)), ..BucketInfo::default() };
+        assert_eq!(version_floor_after_restore(&backup, bound(2, 3), 7), (1_256 << 32) + 7_000);
+        assert_eq!(version_floor_after_restore(&backup, bound(1, 5_000), 7), (5_000 << 32) + 7_000);
     }
 }

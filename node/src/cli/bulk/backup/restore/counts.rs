@@ -70,10 +70,8 @@ impl RestoreCounts {
             json["message"] = json!(failure.message);
             json
         });
-        let missing = self
-            .missing
-            .iter()
-            .map(|key| view::to_json_value(BucketKeyView::new(name, key)));
+        let missing =
+            self.missing.iter().map(|key| view::to_json_value(BucketKeyView::new(name, key)));
         json!({
             "bucket": name, "added": self.added, "replaced": self.replaced, "same": self.identical,
             "kept": self.kept_existing, "expired": self.expired, "failed": failed.collect::<Vec<_>>(),

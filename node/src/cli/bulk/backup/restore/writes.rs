@@ -165,11 +165,8 @@ impl<'a> PendingRestoreWrites<'a> {
                 continue;
             };
             self.single_bytes += record.size_bytes();
-            let (writer, checkpoint, tally) = (
-                self.writer.clone(),
-                self.checkpoint.clone(),
-                self.tally.clone(),
-            );
+            let (writer, checkpoint, tally) =
+                (self.writer.clone(), self.checkpoint.clone(), self.tally.clone());
             self.single_writes.spawn(async move {
                 let outcome = writer.write_record(&record, retry_id, &tally).await;
                 if let Err(failure) = &outcome {

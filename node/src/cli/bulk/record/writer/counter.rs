@@ -43,10 +43,7 @@ impl RecordWriter {
     ) -> Result<RecordWriteOutcome, Failure> {
         let sum = parse_counter(value)?;
         let bucket = self.client.bucket(&self.bucket.name);
-        let add = bucket
-            .increment(&record.key.key, sum)
-            .sort(&record.key.sort)
-            .sloppy(false);
+        let add = bucket.increment(&record.key.key, sum).sort(&record.key.sort).sloppy(false);
         let create = expiry.set_expiry_on(add.clone().if_absent());
         let mut result = RecordWriteOutcome::Added;
         loop {
@@ -70,12 +67,7 @@ impl RecordWriter {
                 return Ok(result);
             }
             if result == RecordWriteOutcome::Replaced {
-                send!(
-                    self.batchers.puts,
-                    self.client.op_id(),
-                    backoff,
-                    add.clone()
-                )?;
+                send!(self.batchers.puts, self.client.op_id(), backoff, add.clone())?;
                 return Ok(result);
             }
         }

@@ -26,11 +26,7 @@ fn hasher() -> RecordHasher {
 }
 
 fn item(number: u8) -> RecordKey {
-    RecordKey::new(
-        7,
-        BucketId(BucketId::SORTED_BUCKET_FLAG),
-        vec![number].into(),
-    )
+    RecordKey::new(7, BucketId(BucketId::SORTED_BUCKET_FLAG), vec![number].into())
 }
 
 /// A write in progress: its rows, and the item with its new record unless it is background work.
@@ -59,18 +55,11 @@ impl SectionsModel {
     fn stage(&mut self, number: u8, value: Option<u8>) {
         let key = item(number);
         let record = value.map(|value| {
-            let state = put(
-                None,
-                &mut dot_allocator(9),
-                9,
-                &[],
-                Some(&value.to_string()),
-            );
+            let state = put(None, &mut dot_allocator(9), 9, &[], Some(&value.to_string()));
             format::encode(&key, &Record::from_version_set(state))
         });
         let row = self.sections.on_write_staged(&key, record.is_none());
-        self.writes
-            .push_back((Vec::from_iter(row), Some((key, record))));
+        self.writes.push_back((Vec::from_iter(row), Some((key, record))));
     }
 
     fn end_write(&mut self, is_applied: bool) {
@@ -89,20 +78,16 @@ impl SectionsModel {
             (Some(_), false) => self.sections.on_oldest_staged_write_done(None),
             (Some((key, new)), true) => {
                 let old = self.records.remove(&key.store_key());
-                self.records
-                    .extend(new.clone().map(|new| (key.store_key(), new)));
+                self.records.extend(new.clone().map(|new| (key.store_key(), new)));
                 let [old, new] = [old, new].map(|bytes| {
-                    bytes.map_or(LocalRecord::Absent, |bytes| {
-                        LocalRecord::decode(&key, &bytes)
-                    })
+                    bytes.map_or(LocalRecord::Absent, |bytes| LocalRecord::decode(&key, &bytes))
                 });
                 let location = (&key).into();
-                self.sections
-                    .on_oldest_staged_write_done(Some(&CompletedRecordWrite {
-                        location,
-                        old,
-                        new,
-                    }));
+                self.sections.on_oldest_staged_write_done(Some(&CompletedRecordWrite {
+                    location,
+                    old,
+                    new,
+                }));
             }
         }
     }
@@ -110,14 +95,8 @@ impl SectionsModel {
     fn advance(&mut self, trigger: MaintenanceTrigger<'_>) {
         match self.sections.next_maintenance_step(trigger) {
             Some(NextMaintenanceStep::Scan(table, ScanBounds { start, end, .. })) => {
-                let table = if table == Table::Trees {
-                    &self.rows
-                } else {
-                    &self.records
-                };
-                let all = table
-                    .range(start..)
-                    .take_while(|(key, _)| end.is_empty() || **key < end);
+                let table = if table == Table::Trees { &self.rows } else { &self.records };
+                let all = table.range(start..).take_while(|(key, _)| end.is_empty() || **key < end);
                 let mut all = all.map(|(key, value)| (key.clone(), value.clone()));
                 self.page = Some((all.by_ref().take(3).collect(), all.next().is_some()));
             }
@@ -131,10 +110,7 @@ impl SectionsModel {
 
     fn run_background_step(&mut self) {
         if let Some((page, more)) = self.page.take() {
-            self.advance(MaintenanceTrigger::Scanned {
-                page: &Ok(page),
-                more,
-            });
+            self.advance(MaintenanceTrigger::Scanned { page: &Ok(page), more });
         } else if self.writes.iter().all(|(_, record)| record.is_some()) {
             self.advance(MaintenanceTrigger::Due);
         }
@@ -154,14 +130,11 @@ impl SectionsModel {
             let Some((end, hash)) = self.sections.next_section_end_and_hash(&start) else {
                 continue;
             };
-            let records = self
-                .records
-                .range(store_key_successor(&start.store_key())..=end.store_key());
+            let records =
+                self.records.range(store_key_successor(&start.store_key())..=end.store_key());
             let hashes = records.map(|(key, value)| {
                 let key = RecordKey::parse_store_key(key).unwrap();
-                self.sections
-                    .hasher
-                    .hash_record(&key, &LocalRecord::decode(&key, value))
+                self.sections.hasher.hash_record(&key, &LocalRecord::decode(&key, value))
             });
             assert_eq!(hash, hashes.fold(0, u64::wrapping_add));
             known += 1;

@@ -57,9 +57,7 @@ impl DerivedTable for MerkleForest {
         if self.placements.len() < buckets {
             // In-flight writes update the old placement's hash on disk, but the new placement's in memory.
             for token in cx.replica.tokens_being_written() {
-                self.persisted
-                    .outdated
-                    .insert(self.depth.leaf_of_token(token));
+                self.persisted.outdated.insert(self.depth.leaf_of_token(token));
             }
         }
     }
@@ -85,13 +83,9 @@ impl DerivedTable for MerkleForest {
         }
         let hashes = is_certain.then(|| {
             self.tries.iter().map(|(&placement, trie)| {
-                let of_trie = changes
-                    .iter()
-                    .flatten()
-                    .filter(|(changed, _)| *changed == placement);
-                let hash = of_trie.fold(trie.leaf_hash(leaf), |hash, (_, change)| {
-                    hash.wrapping_add(*change)
-                });
+                let of_trie = changes.iter().flatten().filter(|(changed, _)| *changed == placement);
+                let hash = of_trie
+                    .fold(trie.leaf_hash(leaf), |hash, (_, change)| hash.wrapping_add(*change));
                 (placement, hash)
             })
         });
@@ -160,13 +154,7 @@ impl DerivedTable for MerkleForest {
             }
             MaintenanceTrigger::Written => NextMaintenanceStep::Wait(self.on_hashes_saved()),
             MaintenanceTrigger::Rejected => {
-                for leaf in self
-                    .persisted
-                    .pending_save
-                    .take()
-                    .unwrap_or_default()
-                    .leaves
-                {
+                for leaf in self.persisted.pending_save.take().unwrap_or_default().leaves {
                     self.persisted.outdated.insert(leaf);
                 }
                 NextMaintenanceStep::Wait(BLOCKED_MAINTENANCE_BACKOFF)
@@ -183,9 +171,7 @@ impl MerkleForest {
         }
         // In-flight writes update their old leaves on disk, but their new leaves in memory.
         for token in replica.tokens_being_written() {
-            self.persisted
-                .outdated
-                .insert(self.depth.leaf_of_token(token));
+            self.persisted.outdated.insert(self.depth.leaf_of_token(token));
             self.persisted.outdated.insert(depth.leaf_of_token(token));
         }
         self.persisted.distrust_stored_hashes();
@@ -205,10 +191,7 @@ impl MerkleForest {
             first: self.depth.leaf_of_token(first),
             end: self.depth.leaf_of_token(last.max(first)) + 1,
         };
-        let used = self
-            .tries
-            .values()
-            .flat_map(|trie| trie.nonzero_leaves(span));
+        let used = self.tries.values().flat_map(|trie| trie.nonzero_leaves(span));
         let leaves: Vec<u32> = used.map(|(leaf, _)| leaf).collect();
         for leaf in leaves {
             self.mark_for_rescan(leaf);
@@ -217,23 +200,16 @@ impl MerkleForest {
 
     /// Takes a batch of leaves left over from an earlier, deeper tree. They must be deleted on disk.
     fn take_leaves_of_old_depth(&mut self) -> Vec<u32> {
-        let surplus = LeafRange {
-            first: self.depth.leaf_count(),
-            end: MerkleDepth::MAX.leaf_count(),
-        };
+        let surplus =
+            LeafRange { first: self.depth.leaf_count(), end: MerkleDepth::MAX.leaf_count() };
         let outdated = &mut self.persisted.outdated;
         let outdated_leaves =
             std::iter::successors(outdated.first_at_or_after(surplus.first), |leaf| {
                 outdated.first_at_or_after(leaf + 1)
             });
-        let used = self
-            .tries
-            .values()
-            .flat_map(|trie| trie.nonzero_leaves(surplus));
-        let leaves: Vec<u32> = outdated_leaves
-            .chain(used.map(|(leaf, _)| leaf))
-            .take(BATCH_LEAVES / 2)
-            .collect();
+        let used = self.tries.values().flat_map(|trie| trie.nonzero_leaves(surplus));
+        let leaves: Vec<u32> =
+            outdated_leaves.chain(used.map(|(leaf, _)| leaf)).take(BATCH_LEAVES / 2).collect();
         for leaf in &leaves {
             outdated.remove(*leaf);
             for (_, trie) in &mut self.tries {
@@ -272,10 +248,7 @@ impl MerkleForest {
                         self.persisted.outdated.insert(leaf);
                     }
                     for (placement, hash) in hashes {
-                        self.tries
-                            .entry(placement)
-                            .or_default()
-                            .set_leaf_hash(leaf, hash);
+                        self.tries.entry(placement).or_default().set_leaf_hash(leaf, hash);
                     }
                 }
                 Some(TreeRow::Seal(..) | TreeRow::Leaf(..)) | None => {}
@@ -312,10 +285,7 @@ impl MerkleForest {
         while let Some(leaf) = next {
             let hash = self.hasher.hash_unreadable_leaf(leaf);
             for placement in catalogue.distinct_placements() {
-                self.tries
-                    .entry(placement)
-                    .or_default()
-                    .set_leaf_hash(leaf, hash);
+                self.tries.entry(placement).or_default().set_leaf_hash(leaf, hash);
             }
             next = self.unhashed_leaves.first_at_or_after(leaf + 1);
         }
@@ -373,10 +343,7 @@ impl MerkleForest {
     /// Returns the store writes for outdated leaf hashes and, if due, for the seal that marks them
     /// valid.
     fn build_leaf_hash_writes(&mut self, replica: &Replica) -> Vec<Write> {
-        assert!(
-            self.persisted.pending_save.is_none(),
-            "one batch of hashes is written at a time"
-        );
+        assert!(self.persisted.pending_save.is_none(), "one batch of hashes is written at a time");
         if self.persisted.is_seal_invalid {
             self.persisted.pending_save = Some(LeafHashWriteInFlight {
                 deletes_seal: true,
@@ -401,10 +368,8 @@ impl MerkleForest {
                 break;
             }
             if self.is_leaf_up_to_date(leaf) && !replica.has_write_in_merkle_leaf(leaf) {
-                let hashes = self
-                    .tries
-                    .iter()
-                    .map(|(placement, trie)| (*placement, trie.leaf_hash(leaf)));
+                let hashes =
+                    self.tries.iter().map(|(placement, trie)| (*placement, trie.leaf_hash(leaf)));
                 writes.push(merkle_format::put_leaf_hashes(leaf, Some(hashes)));
                 leaves.push(leaf);
             } else if writes_seal && !has_valid_seal {
@@ -414,36 +379,26 @@ impl MerkleForest {
             next = self.persisted.outdated.first_at_or_after(leaf + 1);
         }
         if writes_seal {
-            let check = self
-                .hasher
-                .stored_tree_check_value(self.process_id, self.depth);
+            let check = self.hasher.stored_tree_check_value(self.process_id, self.depth);
             writes.push(merkle_format::mark_trees_valid(
                 check,
-                self.placements
-                    .iter()
-                    .map(|(id, placement)| (id.0, *placement)),
+                self.placements.iter().map(|(id, placement)| (id.0, *placement)),
             ));
         }
         for leaf in &leaves {
             self.persisted.outdated.remove(*leaf);
         }
         let seal = writes_seal.then(|| self.placements.clone());
-        self.persisted.pending_save = Some(LeafHashWriteInFlight {
-            leaves,
-            deletes_seal: false,
-            seal,
-        });
+        self.persisted.pending_save =
+            Some(LeafHashWriteInFlight { leaves, deletes_seal: false, seal });
         writes
     }
 
     /// Handles the completion of the batch from [`build_leaf_hash_writes`](Self::build_leaf_hash_writes).
     /// Returns the pause before the next one.
     fn on_hashes_saved(&mut self) -> Duration {
-        let LeafHashWriteInFlight {
-            leaves,
-            deletes_seal,
-            seal,
-        } = self.persisted.pending_save.take().unwrap_or_default();
+        let LeafHashWriteInFlight { leaves, deletes_seal, seal } =
+            self.persisted.pending_save.take().unwrap_or_default();
         self.persisted.is_seal_invalid &= !deletes_seal;
         if seal.is_some() {
             self.persisted.is_seal_renewed = true;
@@ -454,11 +409,7 @@ impl MerkleForest {
                 .unsealed_buckets
                 .retain(|id| self.placements.contains_key(id) && !sealed.contains_key(id));
         }
-        if leaves.len() < BATCH_LEAVES {
-            SAVE_INTERVAL
-        } else {
-            SAVE_INTERVAL / 4
-        }
+        if leaves.len() < BATCH_LEAVES { SAVE_INTERVAL } else { SAVE_INTERVAL / 4 }
     }
 }
 

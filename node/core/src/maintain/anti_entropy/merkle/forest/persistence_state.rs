@@ -75,10 +75,7 @@ impl PersistedHashes {
     /// True if a write to this bucket may store the hash of its leaf. The seal must list that bucket, and any
     /// other that may have records in the leaf. Otherwise a restart would not notice that one was dropped.
     pub(super) fn may_persist_leaf_hash(&self, bucket: BucketId) -> bool {
-        let next = self
-            .pending_save
-            .as_ref()
-            .and_then(|pending_save| pending_save.seal.as_ref());
+        let next = self.pending_save.as_ref().and_then(|pending_save| pending_save.seal.as_ref());
         let mut seals = self.sealed_buckets.iter().chain(next);
         seals.all(|seal| self.unsealed_buckets.is_empty() && seal.contains_key(&bucket))
     }

@@ -69,16 +69,10 @@ struct ForestFixture {
 
 fn record(n: u64) -> Record {
     let uuid = NodeUuid::new(7);
-    let dot = Dot {
-        actor: Actor { uuid, epoch: 1 },
-        n,
-    };
+    let dot = Dot { actor: Actor { uuid, epoch: 1 }, n };
     let sibling = Sibling {
         value: Some(Bytes::from(format!("{n:0>100}"))),
-        op: OpId {
-            principal: 1,
-            id: u128::from(n),
-        },
+        op: OpId { principal: 1, id: u128::from(n) },
         request_hash: 1,
         renewed_at_ms: 0,
         written_at_ms: 1,
@@ -87,12 +81,8 @@ fn record(n: u64) -> Record {
     };
     let mut vector = VersionVector::new();
     vector.insert(dot);
-    let parts = VersionSet::from_parts(
-        ModeState::Siblings,
-        vec![(dot, sibling)],
-        vector,
-        <_>::default(),
-    );
+    let parts =
+        VersionSet::from_parts(ModeState::Siblings, vec![(dot, sibling)], vector, <_>::default());
     let version_set = parts.expect("the version vector covers the version");
     Record::from_version_set(version_set)
 }
@@ -114,15 +104,9 @@ impl ForestFixture {
         let mut catalogue = Catalogue::with_default_bucket(3);
         let me = identity.node;
         let options = BucketOptions::default();
-        catalogue
-            .create(me, BUCKET, &options, &ring_for(3))
-            .unwrap();
-        let mut forest = MerkleForest::new(
-            &secret,
-            NodeId::new(1),
-            (NodeUuid::new(7), 1),
-            MerkleDepth::MIN,
-        );
+        catalogue.create(me, BUCKET, &options, &ring_for(3)).unwrap();
+        let mut forest =
+            MerkleForest::new(&secret, NodeId::new(1), (NodeUuid::new(7), 1), MerkleDepth::MIN);
         forest.restore_hash_page(&Ok(Vec::new()), false, &catalogue);
         Self {
             disk: FakeDisk::default(),
@@ -155,11 +139,7 @@ impl ForestFixture {
             Some(old) => LocalRecord::decode(&record_key, &old),
         };
         if notify {
-            let change = CompletedRecordWrite {
-                location: (&record_key).into(),
-                old,
-                new,
-            };
+            let change = CompletedRecordWrite { location: (&record_key).into(), old, new };
             self.forest.on_record_changed(&change, &self.catalogue);
         }
     }
@@ -182,8 +162,7 @@ impl ForestFixture {
         between(self);
         let more = page.as_ref().is_ok_and(|(_, more)| *more);
         let items = page.map(|(items, _)| items);
-        self.forest
-            .on_page_scanned(io_id, &items, more, &self.replica, &self.catalogue)
+        self.forest.on_page_scanned(io_id, &items, more, &self.replica, &self.catalogue)
     }
 
     /// Scans to the end of the token space. Returns the numbers of pages read and of leaf hashes corrected.
@@ -208,10 +187,7 @@ impl ForestFixture {
     }
 
     fn assert_matches_disk(&self) {
-        let (items, _) = self
-            .disk
-            .scan(&Bytes::new(), &Bytes::new(), usize::MAX)
-            .unwrap();
+        let (items, _) = self.disk.scan(&Bytes::new(), &Bytes::new(), usize::MAX).unwrap();
         let differs = self.forest.verify_trees_against_records(
             &self.secret,
             NodeId::new(1),
@@ -241,11 +217,7 @@ fn merkle_tree_is_built_from_store_and_tracks_writes() {
         fixture.put(token, n, true);
     }
     fixture.assert_matches_disk();
-    assert_eq!(
-        fixture.scan_all().1,
-        0,
-        "the audit finds nothing to correct"
-    );
+    assert_eq!(fixture.scan_all().1, 0, "the audit finds nothing to correct");
 }
 
 #[test]
@@ -275,10 +247,7 @@ fn writes_during_scan_are_hashed_once() {
                 let progress = fixture.scan_page(command, |fixture| {
                     fixture.put(between.0, between.1, true);
                 });
-                assert!(
-                    !built || progress.corrected_leaves == 0,
-                    "no leaf hash needs correction"
-                );
+                assert!(!built || progress.corrected_leaves == 0, "no leaf hash needs correction");
                 next = progress.next;
             }
         }
@@ -330,18 +299,12 @@ fn unreadable_leaf_is_bisected_and_gets_distinct_hash() {
     }
     fixture.scan_all();
     let leaf = MerkleDepth::MIN.leaf_of_token(200 << 55);
-    let intact = fixture
-        .forest
-        .trie(Placement::new(3))
-        .map(|trie| trie.leaf_hash(leaf));
+    let intact = fixture.forest.trie(Placement::new(3)).map(|trie| trie.leaf_hash(leaf));
     fixture.disk.unreadable = Some(fixture.record_key(200 << 55).store_key());
     let (pages, corrected) = fixture.scan_all();
     assert_eq!(corrected, 1);
     assert!(pages < 60, "{pages}");
-    let unreadable = fixture
-        .forest
-        .trie(Placement::new(3))
-        .map(|trie| trie.leaf_hash(leaf));
+    let unreadable = fixture.forest.trie(Placement::new(3)).map(|trie| trie.leaf_hash(leaf));
     assert!(unreadable != intact && unreadable != Some(0));
     fixture.put(200 << 55, 7_000, true);
     let suspect_leaves = &fixture.forest.suspect_leaves;

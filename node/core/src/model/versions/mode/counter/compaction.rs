@@ -22,19 +22,14 @@ impl Counter {
     /// enough.
     pub(crate) fn has_compaction_work(&self, owners: &[NodeUuid]) -> bool {
         // Each owner's newest shard is still in use, and cannot be compacted.
-        let open = owners
-            .iter()
-            .filter_map(|owner| self.newest_actor_of_data_dir(*owner));
+        let open = owners.iter().filter_map(|owner| self.newest_actor_of_data_dir(*owner));
         !self.duplicates.is_empty() || open.count() < self.shards.len()
     }
 
     /// Returns the newest actor of the data directory `uuid` that has a shard in this counter.
     #[must_use]
     pub fn newest_actor_of_data_dir(&self, uuid: NodeUuid) -> Option<Actor> {
-        self.shards
-            .keys()
-            .rfind(|actor| actor.uuid == uuid)
-            .copied()
+        self.shards.keys().rfind(|actor| actor.uuid == uuid).copied()
     }
 
     /// Proposes a base that compacts all entries up to `upto_ms` (Unix ms); the caller sets its round.
@@ -47,11 +42,7 @@ impl Counter {
         };
         let mut actors: Vec<Actor> = self.shards.keys().copied().collect();
         actors.retain(|actor| !is_open(*actor) && self.is_shard_idle(*actor, upto_ms));
-        let mut base = CompactedBase {
-            actors,
-            upto_ms,
-            ..CompactedBase::default()
-        };
+        let mut base = CompactedBase { actors, upto_ms, ..CompactedBase::default() };
         base.sums = self.sums_by_ttl_window(self.shards_to_compact(&base), upto_ms);
         let is_new = !base.actors.is_empty() || self.duplicates_to_compact(&base).next().is_some();
         is_new.then_some(base)
@@ -70,9 +61,7 @@ impl Counter {
     }
 
     fn shards_to_compact<'a>(&'a self, base: &'a CompactedBase) -> impl Iterator<Item = &'a Shard> {
-        base.actors
-            .iter()
-            .filter_map(|actor| self.shards.get(actor))
+        base.actors.iter().filter_map(|actor| self.shards.get(actor))
     }
 
     fn duplicates_to_compact(&self, base: &CompactedBase) -> impl Iterator<Item = DuplicateEntry> {
@@ -90,8 +79,7 @@ impl Counter {
         }
         let mut hash = Xxh3::new();
         hash_compaction_round(&mut hash, self.base.round);
-        self.shards_to_compact(base)
-            .for_each(|shard| hash_shard(&mut hash, shard));
+        self.shards_to_compact(base).for_each(|shard| hash_shard(&mut hash, shard));
         self.duplicates_to_compact(base)
             .for_each(|entry| feed_entry_to_hasher(&entry, |part| hash.update(part)));
         Some(hash.digest128())
@@ -101,10 +89,7 @@ impl Counter {
     pub fn commit_compaction(&mut self, base: CompactedBase) -> bool {
         let is_promised = self.voted_round == base.round;
         if is_promised {
-            self.merge(&Self {
-                base,
-                ..Self::default()
-            });
+            self.merge(&Self { base, ..Self::default() });
         }
         is_promised
     }

@@ -130,8 +130,7 @@ impl DuplicateIncrements {
 
     /// Decodes all entries, in ascending order.
     pub(super) fn iter(&self) -> impl Iterator<Item = DuplicateEntry> {
-        self.encoded_entries()
-            .map(|(_, bytes)| decode_valid_entry(bytes))
+        self.encoded_entries().map(|(_, bytes)| decode_valid_entry(bytes))
     }
 
     pub(super) fn contains(&self, increment: IncrementIdentity) -> bool {
@@ -182,10 +181,7 @@ impl DuplicateIncrements {
     /// Removes the entries that are no newer than `upto_ms`.
     pub(super) fn remove_entries_up_to_ms(&mut self, upto_ms: u64) {
         if self.0.oldest_ms.is_some_and(|ms| ms <= upto_ms) {
-            let kept = self
-                .iter()
-                .filter(|(_, entry)| upto_ms < entry.at_ms)
-                .collect();
+            let kept = self.iter().filter(|(_, entry)| upto_ms < entry.at_ms).collect();
             *self = Self::default();
             self.add(kept);
         }

@@ -114,8 +114,7 @@ impl Counter {
     /// next increment then needs a new shard.
     #[must_use]
     pub fn shard_expires_after(&self, actor: Actor, new_end: TtlWindowEnd) -> bool {
-        self.live_shard_expiry(actor)
-            .is_some_and(|end| new_end < end)
+        self.live_shard_expiry(actor).is_some_and(|end| new_end < end)
     }
 
     /// Assigns the actor's shard to a TTL window; an increment must follow. A shard without live increments
@@ -124,10 +123,7 @@ impl Counter {
         if self.live_shard_expiry(actor).is_some() {
             return;
         }
-        let end = self
-            .live_sums_by_ttl_window()
-            .into_keys()
-            .fold(new_end, TtlWindowEnd::min);
+        let end = self.live_sums_by_ttl_window().into_keys().fold(new_end, TtlWindowEnd::min);
         let shard = self.shards.entry(actor).or_default();
         // Mark the shard's expired increments as deleted, so that the new window does not revive them.
         shard.deleted = shard.current;

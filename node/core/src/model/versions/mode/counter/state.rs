@@ -100,10 +100,7 @@ pub struct RecentIncrement {
 
 impl RecentIncrement {
     const fn timestamped_op(&self) -> TimestampedOp {
-        TimestampedOp {
-            at_ms: self.at_ms,
-            op: self.increment.op,
-        }
+        TimestampedOp { at_ms: self.at_ms, op: self.increment.op }
     }
 }
 
@@ -134,9 +131,7 @@ pub struct Shard {
 impl Shard {
     /// True if some increment of this shard is not deleted.
     pub(super) fn is_live(&self) -> bool {
-        self.recent
-            .last()
-            .is_some_and(|last| self.deleted.n < last.n)
+        self.recent.last().is_some_and(|last| self.deleted.n < last.n)
     }
 
     pub(super) fn total_minus_deleted(&self) -> i64 {
@@ -162,9 +157,9 @@ impl Shard {
         let mut kept = Vec::with_capacity(self.recent.len() + 1);
         let mut unacknowledged = Vec::new();
         let mut pending = 0;
-        for (old, retention) in old.iter().zip(last_op_per_writer::decide_retention(
-            &dates, since_ms, capacity,
-        )) {
+        for (old, retention) in
+            old.iter().zip(last_op_per_writer::decide_retention(&dates, since_ms, capacity))
+        {
             let ack_state = ack_state(old.n);
             pending += usize::from(ack_state == IncrementAckState::Pending);
             if ack_state == IncrementAckState::Pending || retention == RetentionDecision::InTable {
@@ -264,9 +259,7 @@ impl Counter {
     /// Returns the value, or `None` if every increment is deleted or has [expired](Self::expire).
     #[must_use]
     pub fn value(&self) -> Option<i64> {
-        self.live_sums_by_ttl_window()
-            .into_values()
-            .reduce(i64::wrapping_add)
+        self.live_sums_by_ttl_window().into_values().reduce(i64::wrapping_add)
     }
 
     /// True if `actor` already has a shard, or its data directory has fewer than `shards_max`. The limit is
@@ -291,10 +284,7 @@ impl Counter {
         ack_state: impl Fn(Dot) -> IncrementAckState,
     ) -> bool {
         let capacity = DUPLICATE_INCREMENTS_MAX.saturating_sub(self.duplicates.len());
-        let shard = self
-            .shards
-            .get(&actor)
-            .filter(|shard| capacity < shard.recent.len());
+        let shard = self.shards.get(&actor).filter(|shard| capacity < shard.recent.len());
         let is_unacknowledged = |listed: &&RecentIncrement| {
             ack_state(Dot { actor, n: listed.n }) == IncrementAckState::Unacknowledged
         };
@@ -309,10 +299,7 @@ impl Counter {
             let ours = self.shards.entry(*actor).or_default();
             let deleted = ours.deleted.max(theirs.deleted);
             if ours.current.n < theirs.current.n {
-                let listed = theirs
-                    .recent
-                    .iter()
-                    .filter(|listed| ours.current.n < listed.n);
+                let listed = theirs.recent.iter().filter(|listed| ours.current.n < listed.n);
                 added.extend(listed.map(|listed| listed.increment));
                 *ours = theirs.clone();
             }
@@ -340,10 +327,7 @@ impl Counter {
         let mut copies = Vec::new();
         for (actor, shard) in self.shards.iter().filter(|_| !increments.is_empty()) {
             // Skip copies that compaction has already corrected for, or they would be subtracted twice.
-            let listed = shard
-                .recent
-                .iter()
-                .filter(|listed| self.base.upto_ms < listed.at_ms);
+            let listed = shard.recent.iter().filter(|listed| self.base.upto_ms < listed.at_ms);
             let listed = listed.filter(|listed| increments.contains(&listed.increment));
             copies.extend(listed.map(|listed| (listed, *actor)));
         }
@@ -354,9 +338,7 @@ impl Counter {
             if copies.len() > 1 || self.duplicates.contains(increment) {
                 let duplicate = found.entry(increment).or_default();
                 for (listed, actor) in copies {
-                    duplicate.merge(&DuplicateIncrementDots::from_recent_increment(
-                        *actor, listed,
-                    ));
+                    duplicate.merge(&DuplicateIncrementDots::from_recent_increment(*actor, listed));
                 }
             }
         }
@@ -367,9 +349,7 @@ impl Counter {
     #[must_use]
     pub fn remembered_amount_of_op(&self, op: OpHash) -> Option<i64> {
         let listed = self.shards.values().flat_map(|shard| shard.recent.iter());
-        let mut known = listed
-            .map(|listed| listed.increment)
-            .chain(self.duplicates.find_op(op));
+        let mut known = listed.map(|listed| listed.increment).chain(self.duplicates.find_op(op));
         known.find(|known| known.op == op).map(|known| known.amount)
     }
 
@@ -381,9 +361,7 @@ impl Counter {
         let mut listed = self.shards.values().flat_map(|shard| shard.recent.iter());
         at_ms <= forgotten.fold(self.base.upto_ms, u64::max)
             || listed.any(|listed| {
-                listed
-                    .timestamped_op()
-                    .displaces_earlier_op(TimestampedOp { at_ms, op })
+                listed.timestamped_op().displaces_earlier_op(TimestampedOp { at_ms, op })
             })
     }
 
@@ -430,29 +408,19 @@ impl Counter {
         let shard = self.shards.entry(actor).or_default();
         shard.current.total = shard.current.total.wrapping_add(increment.amount);
         let n = dot.n;
-        let new = RecentIncrement {
-            n,
-            increment,
-            at_ms,
-        };
+        let new = RecentIncrement { n, increment, at_ms };
         let mut repeatable = Vec::from_iter(is_resent.then_some(new));
         repeatable.extend(
             shard.remember_increment(new, recent_max, capacity, |n| ack_state(Dot { actor, n }))?,
         );
         let mut entries = NewDuplicates::new();
-        for recent in repeatable
-            .iter()
-            .filter(|recent| self.base.upto_ms < recent.at_ms)
-        {
+        for recent in repeatable.iter().filter(|recent| self.base.upto_ms < recent.at_ms) {
             let duplicate = entries.entry(recent.increment).or_default();
-            duplicate.merge(&DuplicateIncrementDots::from_recent_increment(
-                actor, recent,
-            ));
+            duplicate.merge(&DuplicateIncrementDots::from_recent_increment(actor, recent));
         }
         self.duplicates.add(entries);
         let fits = self.duplicates.len() <= DUPLICATE_INCREMENTS_MAX.max(duplicates_before);
-        fits.then_some(dot)
-            .ok_or(CounterRejection::TooManyDuplicates)
+        fits.then_some(dot).ok_or(CounterRejection::TooManyDuplicates)
     }
 
     /// Allocates the actor's next dot without changing the counter's value.
@@ -468,9 +436,7 @@ impl Counter {
     pub fn causal_context(&self) -> CounterCausalContext {
         let shards = self.shards.iter();
         CounterCausalContext {
-            shards: shards
-                .map(|(actor, shard)| (*actor, shard.current))
-                .collect(),
+            shards: shards.map(|(actor, shard)| (*actor, shard.current)).collect(),
             voted_round: self.voted_round,
             base_round: self.base.round,
         }

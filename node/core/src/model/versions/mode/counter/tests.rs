@@ -30,20 +30,13 @@ struct ModelReplica {
 
 impl ModelReplica {
     fn counter(&self) -> Counter {
-        self.state
-            .as_ref()
-            .and_then(VersionSet::counter)
-            .cloned()
-            .unwrap_or_default()
+        self.state.as_ref().and_then(VersionSet::counter).cloned().unwrap_or_default()
     }
 
     fn read(&self, now_ms: u64) -> Option<i64> {
         let state = self.state.as_ref()?.state_visible_at(now_ms);
         let (_, version) = state.live_values(now_ms).next()?;
-        str::from_utf8(version.value.as_ref()?)
-            .unwrap()
-            .parse()
-            .ok()
+        str::from_utf8(version.value.as_ref()?).unwrap().parse().ok()
     }
 
     fn store(&mut self, counter: Counter) {
@@ -51,10 +44,7 @@ impl ModelReplica {
     }
 
     fn lose_record(&mut self) {
-        *self = Self {
-            gc_epoch: self.gc_epoch,
-            ..Self::default()
-        };
+        *self = Self { gc_epoch: self.gc_epoch, ..Self::default() };
     }
 }
 
@@ -87,10 +77,7 @@ impl CounterModel {
     fn run(history: &str, recent_max: usize) -> Self {
         let mut world = Self {
             nodes: std::array::from_fn(|node| {
-                (
-                    DotAllocator::new(uuid(node), 1, u64::MAX),
-                    ModelReplica::default(),
-                )
+                (DotAllocator::new(uuid(node), 1, u64::MAX), ModelReplica::default())
             }),
             unacknowledged: BTreeSet::new(),
             message: ModelReplica::default(),
@@ -102,16 +89,10 @@ impl CounterModel {
             now_ms: 1,
             lifetime: TtlWindowLifetime::Until(TtlWindowEnd::NEVER_EXPIRES),
         };
-        for step in history
-            .split("; ")
-            .chain(["handoff F A", "handoff G A", "settle"])
-        {
+        for step in history.split("; ").chain(["handoff F A", "handoff G A", "settle"]) {
             world.step(&step.split(' ').collect::<Vec<_>>());
             for (_, replica) in &world.nodes {
-                let ended = replica
-                    .expiries
-                    .iter()
-                    .filter(|(end, _)| end.0 <= world.now_ms);
+                let ended = replica.expiries.iter().filter(|(end, _)| end.0 <= world.now_ms);
                 let expired: BTreeSet<u32> = ended.map(|(_, op)| *op).collect();
                 let sum = replica
                     .seen_ops
@@ -127,15 +108,8 @@ impl CounterModel {
                 );
             }
         }
-        let owners = world.nodes[..OWNERS]
-            .iter()
-            .map(|(_, replica)| replica.counter());
-        assert!(
-            owners
-                .clone()
-                .all(|counter| counter == world.nodes[0].1.counter()),
-            "{history:?}"
-        );
+        let owners = world.nodes[..OWNERS].iter().map(|(_, replica)| replica.counter());
+        assert!(owners.clone().all(|counter| counter == world.nodes[0].1.counter()), "{history:?}");
         world
     }
 
@@ -166,9 +140,9 @@ impl CounterModel {
             "age" => self.last_retired_op = self.sent_ops.keys().last().copied().unwrap_or(0),
             "compact" => _ = self.compact(),
             "commit" => self.commit(node(1)),
-            "collect" => self.nodes[..OWNERS]
-                .iter_mut()
-                .for_each(|(_, replica)| replica.lose_record()),
+            "collect" => {
+                self.nodes[..OWNERS].iter_mut().for_each(|(_, replica)| replica.lose_record())
+            }
             "tick" => self.now_ms += 1,
             "ttl" => {
                 self.lifetime = words[1].parse().map_or(
@@ -193,17 +167,12 @@ impl CounterModel {
             .sent_ops
             .get(&op)
             .is_some_and(|is_acknowledged| !is_retry || *is_acknowledged && self.recent_max == 1);
-        let increment = IncrementIdentity {
-            op: OpHash::new(op.into()),
-            amount: amount(op),
-        };
+        let increment = IncrementIdentity { op: OpHash::new(op.into()), amount: amount(op) };
         let (dot_allocator, replica) = &mut self.nodes[node];
         let mut counter = replica.counter();
         if op <= self.last_retired_op
             || is_beyond
-            || counter
-                .check_retry_is_safe(increment, op.into(), is_retry)
-                .is_err()
+            || counter.check_retry_is_safe(increment, op.into(), is_retry).is_err()
         {
             return;
         }
@@ -213,9 +182,7 @@ impl CounterModel {
         let newest = counter.newest_actor_of_data_dir(dot_allocator.uuid());
         let reuses_actor = newest.is_none_or(|actor| !counter.shard_expires_after(actor, fresh));
         let vector = replica.state.as_ref().map(VersionSet::version_vector);
-        let (actor, _) = dot_allocator
-            .actor_for_write(vector.filter(|_| reuses_actor))
-            .unwrap();
+        let (actor, _) = dot_allocator.actor_for_write(vector.filter(|_| reuses_actor)).unwrap();
         counter.assign_shard_to_ttl_window(actor, fresh);
         let end = counter.shards[&actor].window_end;
         assert!(self.now_ms < end.0 && end <= fresh, "{counter:?}");
@@ -227,14 +194,7 @@ impl CounterModel {
             }
         };
         let dot = counter
-            .apply_increment(
-                actor,
-                increment,
-                op.into(),
-                is_retry,
-                self.recent_max,
-                ack_state,
-            )
+            .apply_increment(actor, increment, op.into(), is_retry, self.recent_max, ack_state)
             .unwrap();
         let mut new = replica.clone();
         new.store(counter);
@@ -251,20 +211,15 @@ impl CounterModel {
 
     fn restart(&mut self, node: usize) {
         let dot_allocator = &mut self.nodes[node].0;
-        *dot_allocator = DotAllocator::new(
-            uuid(node),
-            dot_allocator.allocate_actor_epoch().unwrap(),
-            u64::MAX,
-        );
+        *dot_allocator =
+            DotAllocator::new(uuid(node), dot_allocator.allocate_actor_epoch().unwrap(), u64::MAX);
     }
 
     fn delete(&mut self, node: usize) {
         let replica = &mut self.nodes[node].1;
         let mut counter = replica.counter();
         if replica.state.is_some()
-            && counter
-                .delete(&self.context.counter().causal_context())
-                .is_ok()
+            && counter.delete(&self.context.counter().causal_context()).is_ok()
         {
             replica.store(counter);
             replica.deleted_ops.extend(&self.context.seen_ops);
@@ -274,21 +229,13 @@ impl CounterModel {
     fn repair(&mut self, from: usize, to: usize) {
         // Use the receiver's GC epoch, because a real sender would reread its state after a rejection.
         let gc_epoch = self.nodes[to].1.gc_epoch;
-        self.deliver(
-            to,
-            &ModelReplica {
-                gc_epoch,
-                ..self.nodes[from].1.clone()
-            },
-        );
+        self.deliver(to, &ModelReplica { gc_epoch, ..self.nodes[from].1.clone() });
     }
 
     fn deliver(&mut self, node: usize, message: &ModelReplica) {
         let (dot_allocator, replica) = &mut self.nodes[node];
-        let Some(version_set) = message
-            .state
-            .clone()
-            .filter(|_| replica.gc_epoch <= message.gc_epoch)
+        let Some(version_set) =
+            message.state.clone().filter(|_| replica.gc_epoch <= message.gc_epoch)
         else {
             return;
         };
@@ -329,13 +276,8 @@ impl CounterModel {
             counter.voted_round = base.round;
             replica.store(counter);
         }
-        self.nodes[OWNERS..]
-            .iter()
-            .all(|(_, hint)| hint.state.is_none())
-            .then_some(())?;
-        self.nodes
-            .iter_mut()
-            .for_each(|(_, replica)| replica.gc_epoch += 1);
+        self.nodes[OWNERS..].iter().all(|(_, hint)| hint.state.is_none()).then_some(())?;
+        self.nodes.iter_mut().for_each(|(_, replica)| replica.gc_epoch += 1);
         self.agreed_bases.push(base);
         Some(())
     }
@@ -343,11 +285,7 @@ impl CounterModel {
     fn commit(&mut self, node: usize) {
         let replica = &mut self.nodes[node].1;
         let mut counter = replica.counter();
-        if self
-            .agreed_bases
-            .last()
-            .is_some_and(|base| counter.commit_compaction(base.clone()))
-        {
+        if self.agreed_bases.last().is_some_and(|base| counter.commit_compaction(base.clone())) {
             replica.store(counter);
         }
     }
@@ -398,57 +336,21 @@ histories! {
 
 #[test]
 fn increment_id_is_evicted_only_if_old_and_acknowledged() {
-    let actor = Actor {
-        uuid: NodeUuid::new(1),
-        epoch: 1,
-    };
-    let increment = |op| IncrementIdentity {
-        op: OpHash::new(op),
-        amount: 1,
-    };
+    let actor = Actor { uuid: NodeUuid::new(1), epoch: 1 };
+    let increment = |op| IncrementIdentity { op: OpHash::new(op), amount: 1 };
     let kept_ms = crate::model::versions::WRITER_RETENTION_MS;
     for (age_ms, ack_state, is_resent, retry) in [
-        (
-            kept_ms,
-            IncrementAckState::Acknowledged,
-            false,
-            CounterRejection::AlreadyApplied,
-        ),
-        (
-            kept_ms + 1,
-            IncrementAckState::Acknowledged,
-            false,
-            CounterRejection::TooOld,
-        ),
-        (
-            kept_ms + 1,
-            IncrementAckState::Acknowledged,
-            true,
-            CounterRejection::AlreadyApplied,
-        ),
-        (
-            kept_ms + 1,
-            IncrementAckState::Unacknowledged,
-            false,
-            CounterRejection::AlreadyApplied,
-        ),
-        (
-            kept_ms + 1,
-            IncrementAckState::Pending,
-            false,
-            CounterRejection::AlreadyApplied,
-        ),
+        (kept_ms, IncrementAckState::Acknowledged, false, CounterRejection::AlreadyApplied),
+        (kept_ms + 1, IncrementAckState::Acknowledged, false, CounterRejection::TooOld),
+        (kept_ms + 1, IncrementAckState::Acknowledged, true, CounterRejection::AlreadyApplied),
+        (kept_ms + 1, IncrementAckState::Unacknowledged, false, CounterRejection::AlreadyApplied),
+        (kept_ms + 1, IncrementAckState::Pending, false, CounterRejection::AlreadyApplied),
     ] {
         let mut counter = Counter::default();
         for (new, at_ms) in [(increment(1), 1), (increment(2), 1 + age_ms)] {
-            counter
-                .apply_increment(actor, new, at_ms, is_resent, 1, |_| ack_state)
-                .unwrap();
+            counter.apply_increment(actor, new, at_ms, is_resent, 1, |_| ack_state).unwrap();
         }
-        assert_eq!(
-            counter.check_retry_is_safe(increment(1), 1, true),
-            Err(retry)
-        );
+        assert_eq!(counter.check_retry_is_safe(increment(1), 1, true), Err(retry));
     }
 }
 
@@ -470,10 +372,7 @@ fn counter_compaction_skips_shard_that_replica_is_still_incrementing() {
 
 #[test]
 fn deleted_counter_restarts_from_zero() {
-    assert_eq!(
-        CounterModel::run("add A 1; read A; delete A", 9).value(),
-        None
-    );
+    assert_eq!(CounterModel::run("add A 1; read A; delete A", 9).value(), None);
     assert_eq!(
         CounterModel::run("add A 1; read A; delete A; delete A; add A 2", 9).value(),
         Some(amount(2))
@@ -484,14 +383,8 @@ fn deleted_counter_restarts_from_zero() {
 fn ttl_starts_at_first_increment_and_resets_on_delete() {
     let value = |history| CounterModel::run(history, 9).value();
     assert_eq!(value("ttl 2; add A 1; settle; tick; add B 2; tick"), None);
-    assert_eq!(
-        value("add A 1; ttl 1; read A; delete A; add A 2; tick"),
-        None
-    );
-    assert_eq!(
-        value("ttl 2; add A 1; tick; read A; delete A; add A 2; tick"),
-        Some(amount(2))
-    );
+    assert_eq!(value("add A 1; ttl 1; read A; delete A; add A 2; tick"), None);
+    assert_eq!(value("ttl 2; add A 1; tick; read A; delete A; add A 2; tick"), Some(amount(2)));
 }
 
 #[test]
@@ -499,12 +392,7 @@ fn slow_clock_does_not_revive_expired_increments() {
     let world = CounterModel::run("ttl 2; add A 1; settle; tick; tick; expire A", 9);
     let (_, replica) = &world.nodes[1];
     assert_eq!(replica.read(1), None);
-    assert_eq!(
-        replica
-            .counter()
-            .new_ttl_window_end(1, TtlWindowLifetime::Ttl(2)),
-        TtlWindowEnd(5)
-    );
+    assert_eq!(replica.counter().new_ttl_window_end(1, TtlWindowLifetime::Ttl(2)), TtlWindowEnd(5));
 }
 
 fn steps() -> impl Strategy<Value = String> {
@@ -536,20 +424,13 @@ fn steps() -> impl Strategy<Value = String> {
         "commit Y",
         "commit Y",
     ];
-    let step = (
-        select(phrases.to_vec()),
-        0..NODES.len(),
-        0..OWNERS,
-        0..3_u32,
-    );
+    let step = (select(phrases.to_vec()), 0..NODES.len(), 0..OWNERS, 0..3_u32);
     vec(step, 5..50).prop_map(|steps| {
         let mut op = 0;
         let steps = steps.into_iter().map(|(phrase, node, owner, back)| {
             op = 18.min(op + u32::from(phrase.contains('N')));
             let phrase = phrase.replace('X', NODES[node]).replace('Y', NODES[owner]);
-            phrase
-                .replace('N', &op.to_string())
-                .replace('M', &op.saturating_sub(back).to_string())
+            phrase.replace('N', &op.to_string()).replace('M', &op.saturating_sub(back).to_string())
         });
         steps.collect::<Vec<_>>().join("; ")
     })

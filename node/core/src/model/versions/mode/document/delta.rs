@@ -14,15 +14,12 @@ impl VersionSet {
     /// Reduces this delta to the fields that differ from `before`. Does nothing unless both states are
     /// documents with a value.
     pub(crate) fn omit_unchanged_fields(&mut self, before: &Self) {
-        let (Some((new, hash)), Some((old, _))) = (
-            self.live_document_and_hash(),
-            before.live_document_and_hash(),
-        ) else {
+        let (Some((new, hash)), Some((old, _))) =
+            (self.live_document_and_hash(), before.live_document_and_hash())
+        else {
             return;
         };
-        let expiry = ResolvedDocument::from_document(new)
-            .expiry()
-            .unwrap_or(Expiry::NO_EXPIRY);
+        let expiry = ResolvedDocument::from_document(new).expiry().unwrap_or(Expiry::NO_EXPIRY);
         let Some(root) = diff_fields(&old.root, &new.root, expiry) else {
             return;
         };
@@ -44,19 +41,11 @@ impl VersionSet {
         // that.
         let is_unseen = |dot| !self.vector.covers(dot);
         if !local.vector.dominates(base)
-            || local
-                .mode_behavior()
-                .any_live_dot_matches(local, &is_unseen)
+            || local.mode_behavior().any_live_dot_matches(local, &is_unseen)
         {
             return false;
         }
-        let Some(
-            partial @ &Document {
-                omitted: Some(omitted),
-                ..
-            },
-        ) = self.document()
-        else {
+        let Some(partial @ &Document { omitted: Some(omitted), .. }) = self.document() else {
             return true;
         };
         let mut whole = local.document().cloned().unwrap_or_default();
@@ -68,15 +57,12 @@ impl VersionSet {
         });
         apply_changes(&mut whole.root, &partial.root);
         self.set_document(whole.into());
-        self.live_document_and_hash()
-            .is_some_and(|(_, hash)| hash == omitted.hash)
+        self.live_document_and_hash().is_some_and(|(_, hash)| hash == omitted.hash)
     }
 
     /// Returns the document and its hash if it has a value; only then does the hash reflect expired entries.
     fn live_document_and_hash(&self) -> Option<(&Document, u64)> {
-        let (dot, _) = self
-            .siblings()
-            .find(|(_, version)| version.value.is_some())?;
+        let (dot, _) = self.siblings().find(|(_, version)| version.value.is_some())?;
         Some((self.document()?, dot.n))
     }
 }
@@ -85,10 +71,7 @@ impl VersionSet {
 /// equal.
 fn diff_fields(old: &Field, new: &Field, expiry: Expiry) -> Option<Field> {
     let removal = |gone: &Field| {
-        let empty = Field {
-            name: gone.name.clone(),
-            ..Field::default()
-        };
+        let empty = Field { name: gone.name.clone(), ..Field::default() };
         diff_fields(gone, &empty, expiry)
     };
     let mut children = Vec::new();
@@ -110,11 +93,7 @@ fn diff_fields(old: &Field, new: &Field, expiry: Expiry) -> Option<Field> {
     let is_same = children.is_empty()
         && old.entries.len() == new.entries.len()
         && old.entries.iter().zip(&new.entries).all(is_kept);
-    (!is_same).then(|| Field {
-        name: new.name.clone(),
-        entries: new.entries.clone(),
-        children,
-    })
+    (!is_same).then(|| Field { name: new.name.clone(), entries: new.entries.clone(), children })
 }
 
 fn apply_changes(field: &mut Field, changes: &Field) {

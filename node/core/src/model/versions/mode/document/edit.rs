@@ -213,10 +213,7 @@ impl Editor<'_> {
             content == FieldContent::Object
                 && entry.content == content
                 && !matches!(self.scope, ReplaceableEntries::Earlier)
-                && !entry
-                    .supersedes
-                    .iter()
-                    .any(|tag| unseen_leaves.contains(tag))
+                && !entry.supersedes.iter().any(|tag| unseen_leaves.contains(tag))
         };
         let seen = dedup_tags_of_entries(entries, |entry| {
             self.may_replace_entry(entry) || is_redundant(entry)
@@ -232,20 +229,11 @@ impl Editor<'_> {
         };
         let mut superseded = dedup_tags_of_entries(entries, may_outrank);
         superseded.retain(|tag| seen.contains(tag));
-        superseded.extend(
-            highest
-                .filter(|_| !self.has_stable_rank)
-                .map(|(_, tag)| tag),
-        );
+        superseded.extend(highest.filter(|_| !self.has_stable_rank).map(|(_, tag)| tag));
         // Inherit the `supersedes` lists of the replaced entries, so that hidden values stay hidden.
-        let replaced = entries
-            .iter()
-            .filter(|entry| seen.contains(&entry.origin.tag));
-        let mut hides: Vec<RequestDedupTag> = replaced
-            .flat_map(|entry| &entry.supersedes)
-            .chain(&superseded)
-            .copied()
-            .collect();
+        let replaced = entries.iter().filter(|entry| seen.contains(&entry.origin.tag));
+        let mut hides: Vec<RequestDedupTag> =
+            replaced.flat_map(|entry| &entry.supersedes).chain(&superseded).copied().collect();
         entries.retain(|entry| {
             let is_superseded = superseded.contains(&entry.origin.tag);
             entry.is_superseded |= is_superseded;
@@ -270,9 +258,5 @@ fn dedup_tags_of_entries(
     entries: &[FieldEntry],
     is_chosen: impl Fn(&FieldEntry) -> bool,
 ) -> SmallVec<[RequestDedupTag; 4]> {
-    entries
-        .iter()
-        .filter(|entry| is_chosen(entry))
-        .map(|entry| entry.origin.tag)
-        .collect()
+    entries.iter().filter(|entry| is_chosen(entry)).map(|entry| entry.origin.tag).collect()
 }

@@ -42,10 +42,8 @@ impl FieldHashes {
         if fields.len() >= HASHES_MAX {
             return Self::xor_into_groups(fields);
         }
-        let mut hashes: Vec<_> = fields
-            .iter()
-            .map(|(path, text)| path.hash_with_value(text))
-            .collect();
+        let mut hashes: Vec<_> =
+            fields.iter().map(|(path, text)| path.hash_with_value(text)).collect();
         hashes.sort_unstable();
         Self(hashes)
     }

@@ -30,21 +30,12 @@ pub(super) struct ResolvedDocument<'a> {
 impl<'a> ResolvedDocument<'a> {
     pub(super) fn from_document(document: &'a Document) -> Self {
         let root = &document.root;
-        let times = root
-            .entries
-            .iter()
-            .filter(|entry| !entry.is_superseded)
-            .flat_map(|entry| {
-                let times = [entry.origin.date_ms, entry.expiry.set_at_ms];
-                times
-                    .into_iter()
-                    .filter(move |ms| *ms < entry.expiry.end_ms)
-            });
+        let times = root.entries.iter().filter(|entry| !entry.is_superseded).flat_map(|entry| {
+            let times = [entry.origin.date_ms, entry.expiry.set_at_ms];
+            times.into_iter().filter(move |ms| *ms < entry.expiry.end_ms)
+        });
         let last_write_ms = times.max().unwrap_or(0);
-        Self {
-            root,
-            last_write_ms,
-        }
+        Self { root, last_write_ms }
     }
 
     /// Returns the expiry that was set last. `None` if the document is deleted.
@@ -72,15 +63,9 @@ impl<'a> ResolvedDocument<'a> {
     /// Superseded entries can hide each other in a cycle. To leave one value visible, an entry that is itself
     /// hidden can hide only entries of lower rank.
     fn concurrent_entries(self, field: &'a Field) -> impl Iterator<Item = &'a FieldEntry> {
-        let live = field
-            .entries
-            .iter()
-            .filter(move |entry| self.is_live(entry));
+        let live = field.entries.iter().filter(move |entry| self.is_live(entry));
         let all = live.clone();
-        let hiders = move |tag| {
-            all.clone()
-                .filter(move |other| other.supersedes.contains(&tag))
-        };
+        let hiders = move |tag| all.clone().filter(move |other| other.supersedes.contains(&tag));
         live.filter(move |entry| {
             if !entry.is_superseded {
                 return true;
@@ -98,38 +83,25 @@ impl<'a> ResolvedDocument<'a> {
 
     /// Returns a field's winning value. An object wins over any other value, so no nested edit is hidden.
     pub(super) fn visible_value(self, field: &'a Field) -> Option<VisibleValue<'a>> {
-        if field
-            .children
-            .iter()
-            .any(|child| self.visible_value(child).is_some())
-        {
+        if field.children.iter().any(|child| self.visible_value(child).is_some()) {
             return Some(VisibleValue::Object);
         }
         let order = |entry: &&FieldEntry| {
-            (
-                entry.content == FieldContent::Object,
-                entry.origin.conflict_rank(),
-            )
+            (entry.content == FieldContent::Object, entry.origin.conflict_rank())
         };
-        self.concurrent_entries(field)
-            .max_by_key(order)
-            .and_then(FieldEntry::visible_value)
+        self.concurrent_entries(field).max_by_key(order).and_then(FieldEntry::visible_value)
     }
 
     fn visible_children(
         self,
         field: &'a Field,
     ) -> impl Iterator<Item = (&'a Field, VisibleValue<'a>)> {
-        field
-            .children
-            .iter()
-            .filter_map(move |child| Some((child, self.visible_value(child)?)))
+        field.children.iter().filter_map(move |child| Some((child, self.visible_value(child)?)))
     }
 
     /// Returns the names of the top-level fields.
     pub(super) fn top_level_names(self) -> impl Iterator<Item = &'a Bytes> {
-        self.visible_children(self.root)
-            .map(|(child, _)| &child.name)
+        self.visible_children(self.root).map(|(child, _)| &child.name)
     }
 
     /// Returns the compact JSON text, with sorted names. `None` if the document is deleted or has expired.
@@ -250,12 +222,8 @@ impl DocumentSize {
     pub(crate) fn measure(root: &Field) -> Self {
         let mut size = Self::default();
         root.for_each_field(&mut |field| {
-            let has_content = |child: &&Field| {
-                child
-                    .entries
-                    .iter()
-                    .any(|entry| entry.visible_value().is_some())
-            };
+            let has_content =
+                |child: &&Field| child.entries.iter().any(|entry| entry.visible_value().is_some());
             for child in field.children.iter().filter(has_content) {
                 size.fields += 1;
                 size.bytes += child.name.len();

@@ -54,10 +54,7 @@ pub(crate) struct Expiry {
 
 impl Expiry {
     /// The default of never expiring. Any explicitly set expiry wins over it in a merge.
-    pub(crate) const NO_EXPIRY: Self = Self {
-        set_at_ms: 0,
-        end_ms: u64::MAX,
-    };
+    pub(crate) const NO_EXPIRY: Self = Self { set_at_ms: 0, end_ms: u64::MAX };
 }
 
 /// The value that a write has assigned to a field.
@@ -91,10 +88,7 @@ impl FieldEntry {
     /// all other entries. It is marked superseded and has no content, so it cannot undo a concurrent delete.
     pub(super) fn for_ttl_renewal(origin: OriginatingWrite, expiry: Expiry) -> Self {
         Self {
-            origin: OriginatingWrite {
-                tag: RequestDedupTag::TTL_RENEWAL,
-                ..origin
-            },
+            origin: OriginatingWrite { tag: RequestDedupTag::TTL_RENEWAL, ..origin },
             content: FieldContent::Expired,
             expiry,
             is_superseded: true,
@@ -166,8 +160,7 @@ impl Field {
     }
 
     pub(super) fn child_index(&self, name: &[u8]) -> Result<usize, usize> {
-        self.children
-            .binary_search_by(|child| child.name[..].cmp(name))
+        self.children.binary_search_by(|child| child.name[..].cmp(name))
     }
 
     /// Adds an entry whose dot this field does not have.
@@ -179,15 +172,13 @@ impl Field {
 
     /// Adds an empty child for each of the distinct `names` that has none.
     pub(super) fn add_missing_children<'a>(&mut self, names: impl Iterator<Item = &'a [u8]>) {
-        let new: Vec<_> = names
-            .filter(|name| self.child_index(name).is_err())
-            .collect();
+        let new: Vec<_> = names.filter(|name| self.child_index(name).is_err()).collect();
         if !new.is_empty() {
             self.children.reserve_exact(new.len());
-            self.children.extend(new.into_iter().map(|name| Self {
-                name: Bytes::copy_from_slice(name),
-                ..Self::default()
-            }));
+            self.children.extend(
+                new.into_iter()
+                    .map(|name| Self { name: Bytes::copy_from_slice(name), ..Self::default() }),
+            );
             self.children.sort_by(|a, b| a.name.cmp(&b.name));
         }
     }
@@ -232,10 +223,7 @@ impl Field {
         let mut changed =
             self.entries != other.entries && self.merge_entries(ours, &other.entries, theirs);
         let names = other.children.iter().map(|child| &child.name[..]);
-        if !names
-            .clone()
-            .eq(self.children.iter().map(|child| &child.name[..]))
-        {
+        if !names.clone().eq(self.children.iter().map(|child| &child.name[..])) {
             self.add_missing_children(names);
         }
         let mut others = other.children.iter().peekable();
@@ -254,13 +242,8 @@ impl Field {
         other: &[FieldEntry],
         theirs: &WritesSeenByMergeSide<'_>,
     ) -> bool {
-        let kept = self
-            .entries
-            .iter()
-            .filter(|entry| !theirs.has_replaced_entry(entry, other));
-        let taken = other
-            .iter()
-            .filter(|entry| !ours.has_replaced_entry(entry, &self.entries));
+        let kept = self.entries.iter().filter(|entry| !theirs.has_replaced_entry(entry, other));
+        let taken = other.iter().filter(|entry| !ours.has_replaced_entry(entry, &self.entries));
         let mut both: SmallVec<[&FieldEntry; 4]> = kept.chain(taken).collect();
         // For equal dots, the last-set expiry wins, so a late renewal restores content that had expired.
         both.sort_by_key(|&entry| (entry.origin.dot, entry.expiry, &entry.content));

@@ -63,10 +63,7 @@ pub(crate) fn apply(
     // Do not merge the context into the version vector: it covers all fields, but only some are replaced.
     let context = mem::take(&mut write.context);
     let mut coordinated = allocate_dot(local, allocator, write.clone());
-    let ClientWriteOutcome::NewVersion {
-        dot, version_set, ..
-    } = &mut coordinated
-    else {
+    let ClientWriteOutcome::NewVersion { dot, version_set, .. } = &mut coordinated else {
         return Ok(coordinated);
     };
     let is_live = before.live_values(write.now_ms).next().is_some();
@@ -95,11 +92,7 @@ pub(crate) fn apply(
     }
     let editor = Editor {
         kind: edit.kind,
-        origin: OriginatingWrite {
-            dot: *dot,
-            tag,
-            date_ms: entry_timestamp_ms(&write),
-        },
+        origin: OriginatingWrite { dot: *dot, tag, date_ms: entry_timestamp_ms(&write) },
         expiry,
         scope: replaceable_entries(&write, &context, edit),
         replaces_expired: replaces_expired_entries(&context, &new, edit),
@@ -108,9 +101,7 @@ pub(crate) fn apply(
     };
     editor.apply(&mut new.root, &object);
     if let Some(renewal) = ttl_renewal_entry(old, &editor)
-        && ResolvedDocument::from_document(&new)
-            .visible_value(&new.root)
-            .is_some()
+        && ResolvedDocument::from_document(&new).visible_value(&new.root).is_some()
     {
         new.root.insert(renewal);
     }
@@ -193,9 +184,7 @@ fn check_write_applicable(
     let is_unseen = |dot| !write.context.vector.covers(dot);
     if checks.precondition == Precondition::Match
         && (!is_live
-            || before
-                .document()
-                .is_some_and(|current| current.any_edit_dot_matches(is_unseen)))
+            || before.document().is_some_and(|current| current.any_edit_dot_matches(is_unseen)))
     {
         return Ok(());
     }
@@ -277,19 +266,15 @@ fn expiry_after_write(
     // A retry must not undo a later renewal. `PutAllFields` is exempt, as restores use it with old times.
     let yields = write.retry.must_keep_timestamp() && edit.kind != EditKind::PutAllFields;
     let has_no_ttl = !edit.sets_expiry && write.expires_at_ms.is_none();
-    let never = |set_at_ms| Expiry {
-        set_at_ms,
-        ..Expiry::NO_EXPIRY
-    };
+    let never = |set_at_ms| Expiry { set_at_ms, ..Expiry::NO_EXPIRY };
     let least_ms = match ResolvedDocument::from_document(old).expiry() {
         // Override only the expiry that has passed, so that a concurrent renewal on another replica wins.
         Some(current) if !is_live && has_no_ttl && current.end_ms <= date_ms => {
             return never(current.set_at_ms.saturating_add(1));
         }
-        Some(current) if !is_live => current
-            .end_ms
-            .min(write.now_ms)
-            .max(current.set_at_ms.saturating_add(1)),
+        Some(current) if !is_live => {
+            current.end_ms.min(write.now_ms).max(current.set_at_ms.saturating_add(1))
+        }
         Some(current) if !edit.sets_expiry || yields && date_ms < current.set_at_ms => {
             return current;
         }
@@ -299,10 +284,7 @@ fn expiry_after_write(
         None if has_no_ttl => return never(old.deleted_at_ms.min(date_ms)),
         None => 0,
     };
-    Expiry {
-        set_at_ms: date_ms.max(least_ms),
-        end_ms: write.expires_at_ms.unwrap_or(u64::MAX),
-    }
+    Expiry { set_at_ms: date_ms.max(least_ms), end_ms: write.expires_at_ms.unwrap_or(u64::MAX) }
 }
 
 /// Rejects a write that grows a document beyond a limit. Merges can leave a document above its limits, so a
@@ -314,23 +296,13 @@ fn check_document_size_limits(
     edit: EditOptions,
 ) -> Result<(), Rejection> {
     let [(old, old_text), (new, new_text)] = [before, after].map(|state| {
-        let size = state
-            .document()
-            .map(|document| DocumentSize::measure(&document.root));
-        let text = state
-            .siblings()
-            .find_map(|(_, version)| version.value.as_ref());
+        let size = state.document().map(|document| DocumentSize::measure(&document.root));
+        let text = state.siblings().find_map(|(_, version)| version.value.as_ref());
         (size.unwrap_or_default(), text.map_or(0, Bytes::len))
     });
     let text_max = edit.bytes_max as usize;
     for (had, has, max, unit, limit) in [
-        (
-            old.fields,
-            new.fields,
-            edit.fields_max,
-            "fields",
-            "document_fields",
-        ),
+        (old.fields, new.fields, edit.fields_max, "fields", "document_fields"),
         (old_text, new_text, text_max, "bytes", "value_bytes_max"),
     ] {
         if has > max.max(had) {

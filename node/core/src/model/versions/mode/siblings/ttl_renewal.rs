@@ -49,10 +49,7 @@ pub(crate) fn renew(
     }
     // A renewal adds no version, so unlike a put it must keep the tombstones, which represent other writes.
     let mut coordinated = apply_client_write(Some(local), allocator, write);
-    if let ClientWriteOutcome::NewVersion {
-        dot, version_set, ..
-    } = &mut coordinated
-    {
+    if let ClientWriteOutcome::NewVersion { dot, version_set, .. } = &mut coordinated {
         version_set.apply_as_ttl_renewal(*dot, now_ms);
     }
     Ok(coordinated)
@@ -106,8 +103,7 @@ impl VersionSet {
             return;
         };
         let (_, renewal) = self.siblings.remove(at);
-        self.recent_ops
-            .insert(superseded_op_entry(&renewal, renewal.written_at_ms));
+        self.recent_ops.insert(superseded_op_entry(&renewal, renewal.written_at_ms));
         self.recent_ops.flush_tail_and_evict_if_due(now_ms);
         let date_ms = renewal.op.first_sent_ms(renewal.written_at_ms);
         for (_, sibling) in &mut self.siblings {
@@ -122,13 +118,8 @@ impl VersionSet {
 
     /// Returns the renewed versions of both states. Call it before a merge drops duplicates.
     pub(super) fn collect_ttl_renewals(&self, other: &Self) -> Vec<Sibling> {
-        let both = self
-            .siblings()
-            .chain(other.siblings())
-            .map(|(_, sibling)| sibling);
-        both.filter(|sibling| sibling.renewed_at_ms > 0)
-            .cloned()
-            .collect()
+        let both = self.siblings().chain(other.siblings()).map(|(_, sibling)| sibling);
+        both.filter(|sibling| sibling.renewed_at_ms > 0).cloned().collect()
     }
 
     /// Gives each version the latest of its `renewals`. Returns true if one changed.
@@ -136,9 +127,8 @@ impl VersionSet {
         let rank = |sibling: &Sibling| (sibling.expiry_merge_priority(), sibling.value.is_none());
         let mut changed = false;
         for (_, ours) in &mut self.siblings {
-            let newer = renewals
-                .iter()
-                .filter(|copy| copy.is_renewal_of(ours) && rank(ours) < rank(copy));
+            let newer =
+                renewals.iter().filter(|copy| copy.is_renewal_of(ours) && rank(ours) < rank(copy));
             let Some(latest) = newer.max_by_key(|copy| rank(copy)) else {
                 continue;
             };
@@ -157,9 +147,7 @@ impl VersionSet {
     /// True if this state has removed a value as expired which `other` has renewed. A digest or a delta of
     /// `other` cannot bring that value back.
     pub(in crate::model::versions) fn lacks_renewed_value(&self, other: &Self) -> bool {
-        let mut expired = self
-            .siblings()
-            .filter(|(_, ours)| ours.is_expiry_tombstone());
+        let mut expired = self.siblings().filter(|(_, ours)| ours.is_expiry_tombstone());
         expired.any(|(_, ours)| {
             other.live_values(0).any(|(_, theirs)| {
                 theirs.is_renewal_of(ours)

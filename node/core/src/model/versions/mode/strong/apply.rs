@@ -68,9 +68,7 @@ impl BucketVersionFloor {
 
     /// Returns the lowest GC epoch at which a newly created key numbers its versions from `version` or above.
     pub(crate) const fn min_gc_epoch_for_version(self, version: u64) -> u64 {
-        version
-            .saturating_sub(self.version)
-            .saturating_add(self.gc_epoch)
+        version.saturating_sub(self.version).saturating_add(self.gc_epoch)
     }
 }
 
@@ -161,23 +159,15 @@ impl StrongState {
     /// True if the key remembers enough to recognise `command` as a retry. If the command is not
     /// found, it is then certainly new.
     fn can_detect_retry(&self, command: &StrongCommand, now_ms: u64) -> bool {
-        let dated = TimestampedOp {
-            at_ms: command.sent_ms,
-            op: command.op.hash(),
-        };
-        if self
-            .writer_table
-            .iter()
-            .any(|last| last.timestamped_op().displaces_earlier_op(dated))
-        {
+        let dated = TimestampedOp { at_ms: command.sent_ms, op: command.op.hash() };
+        if self.writer_table.iter().any(|last| last.timestamped_op().displaces_earlier_op(dated)) {
             return false;
         }
         let known = match &command.dedup_proof {
             NotARetryEvidence::StateUnchanged => true,
-            NotARetryEvidence::OpsAtArrival(ballot_hashes) => self
-                .ops
-                .iter()
-                .any(|known| ballot_hashes.contains(&known.ballot_hash)),
+            NotARetryEvidence::OpsAtArrival(ballot_hashes) => {
+                self.ops.iter().any(|known| ballot_hashes.contains(&known.ballot_hash))
+            }
             NotARetryEvidence::SendTimeOnly => false,
         };
         // Every other operation that was dropped was sent no later than `dedup_horizon_ms`, so a command that
@@ -224,10 +214,7 @@ impl NextStateBuilder {
         });
         let last = last.unwrap_or_else(|| Sibling {
             value: None,
-            op: OpId {
-                principal: 0,
-                id: 0,
-            },
+            op: OpId { principal: 0, id: 0 },
             request_hash: 0,
             renewed_at_ms: 0,
             written_at_ms: 0,
@@ -298,12 +285,8 @@ impl NextStateBuilder {
         }
         let op = command.op.hash();
         let request_hash = short_request_hash(command.request_hash);
-        let mut known = self
-            .strong
-            .ops
-            .iter()
-            .chain(self.strong.writer_table.iter())
-            .chain(&self.applied);
+        let mut known =
+            self.strong.ops.iter().chain(self.strong.writer_table.iter()).chain(&self.applied);
         if let Some(known) = known.find(|known| known.op == op) {
             return if known.request_hash == request_hash {
                 OpResult::Done(known.outcome)
@@ -315,11 +298,7 @@ impl NextStateBuilder {
             return OpResult::Unknown;
         }
         let outcome = match self.evaluate_command(command) {
-            Ok(UpdateResult {
-                value,
-                number,
-                json_tree,
-            }) => {
+            Ok(UpdateResult { value, number, json_tree }) => {
                 self.op = command.op;
                 self.request_hash = command.request_hash;
                 let expires = if command.keeps_expiry && self.value.is_some() {
@@ -333,8 +312,7 @@ impl NextStateBuilder {
                 let version = self.write_new_version(value, expires, now_ms);
                 if json_tree.is_some() {
                     self.json_tree = OnceCell::from(json_tree);
-                    self.content_type
-                        .get_or_insert_with(json::json_content_type);
+                    self.content_type.get_or_insert_with(json::json_content_type);
                 }
                 OpOutcome::Applied { version, number }
             }
@@ -398,11 +376,7 @@ impl NextStateBuilder {
         if value.as_ref().map_or(0, Bytes::len) > command.value_bytes_max {
             return Err(OpRejection::TooLarge);
         }
-        Ok(UpdateResult {
-            value,
-            number,
-            json_tree,
-        })
+        Ok(UpdateResult { value, number, json_tree })
     }
 
     fn patched_document(&self, patch: &Object) -> Result<Object, OpRejection> {
@@ -423,11 +397,7 @@ impl NextStateBuilder {
 fn parse_number(value: &[u8]) -> Result<i64, OpRejection> {
     let text = std::str::from_utf8(value).map_err(|_| OpRejection::NotInteger)?;
     let number: i64 = text.parse().map_err(|_| OpRejection::NotInteger)?;
-    if text == number.to_string() {
-        Ok(number)
-    } else {
-        Err(OpRejection::NotInteger)
-    }
+    if text == number.to_string() { Ok(number) } else { Err(OpRejection::NotInteger) }
 }
 
 /// Applies operations to a strong key's state, in order. The resulting state has `ballot`, and is `None`
@@ -443,9 +413,8 @@ pub fn apply(
     let mut draft = NextStateBuilder::new(base, floor);
     let ballot_hash = ballot.short_hash();
     let results = commands.iter().map(|command| {
-        let is_new = base
-            .strong_state()
-            .is_none_or(|strong| strong.can_detect_retry(command, now_ms));
+        let is_new =
+            base.strong_state().is_none_or(|strong| strong.can_detect_retry(command, now_ms));
         draft.apply(command, is_new, ballot_hash, now_ms)
     });
     let results = results.collect();

@@ -50,10 +50,7 @@ impl Round {
     pub const fn lowest_with_sequence(sequence: u64) -> Self {
         Self {
             sequence: HlcTimestamp::new(sequence),
-            actor: Actor {
-                uuid: quorate_ring::NodeUuid::new(0),
-                epoch: 0,
-            },
+            actor: Actor { uuid: quorate_ring::NodeUuid::new(0), epoch: 0 },
         }
     }
 }
@@ -109,10 +106,8 @@ impl StrongState {
         }
         // The writer table skips operations, so it cannot support a `NotARetryEvidence` and needs no ballot
         // hashes.
-        let leaving = self.ops.drain(..excess).map(|recorded| RecordedOp {
-            ballot_hash: 0,
-            ..recorded
-        });
+        let leaving =
+            self.ops.drain(..excess).map(|recorded| RecordedOp { ballot_hash: 0, ..recorded });
         let unlisted = self.writer_table.iter().copied().chain(leaving).collect();
         let since_ms = self.ops.iter().map(|recorded| recorded.sent_ms).min();
         let since_ms = since_ms.unwrap_or(0);
@@ -128,10 +123,7 @@ impl StrongState {
     /// Returns the suffix of `ops` that the proposal with this ballot added.
     pub(super) fn ops_added_by_ballot(&self, ballot: Ballot) -> &[RecordedOp] {
         let ballot_hash = ballot.short_hash();
-        let older = self
-            .ops
-            .iter()
-            .rposition(|recorded| recorded.ballot_hash != ballot_hash);
+        let older = self.ops.iter().rposition(|recorded| recorded.ballot_hash != ballot_hash);
         &self.ops[older.map_or(0, |at| at + 1)..]
     }
 }
@@ -154,10 +146,7 @@ pub struct RecordedOp {
 
 impl RecordedOp {
     pub(super) const fn timestamped_op(&self) -> TimestampedOp {
-        TimestampedOp {
-            at_ms: self.sent_ms,
-            op: self.op,
-        }
+        TimestampedOp { at_ms: self.sent_ms, op: self.op }
     }
 }
 

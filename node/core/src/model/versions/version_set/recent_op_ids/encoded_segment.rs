@@ -28,10 +28,7 @@ pub struct RecentOp {
 
 impl RecentOp {
     pub(super) const fn timestamped_op(&self) -> TimestampedOp {
-        TimestampedOp {
-            at_ms: self.at_ms,
-            op: self.op,
-        }
+        TimestampedOp { at_ms: self.at_ms, op: self.op }
     }
 
     /// Combines what two replicas remember of one operation.
@@ -81,9 +78,7 @@ impl OpIdSegment {
             return Some(Self::default());
         }
         let segment = Self { bytes };
-        segment
-            .time_range_ms()
-            .filter(|(oldest, newest)| oldest <= newest)?;
+        segment.time_range_ms().filter(|(oldest, newest)| oldest <= newest)?;
         let is_whole = segment.entries().len().is_multiple_of(segment.entry_size());
         let hashes = segment.entries().chunks_exact(segment.entry_size());
         let is_sorted = hashes.map(entry_op_hash).is_sorted_by(|a, b| a < b);
@@ -145,24 +140,16 @@ impl OpIdSegment {
     }
 
     pub(super) fn find(&self, op: OpHash) -> Option<RecentOp> {
-        self.iter_from_hash(op)
-            .next()
-            .filter(|recent| recent.op == op)
+        self.iter_from_hash(op).next().filter(|recent| recent.op == op)
     }
 
     fn decode_entry(&self, mut entry: &[u8]) -> RecentOp {
         let op = entry_op_hash(entry);
         entry.advance(OpHash::BYTES);
         let request_hash = entry.get_u32_le();
-        let after = entry
-            .iter()
-            .rfold(0, |after, byte| after << 8 | u64::from(*byte));
+        let after = entry.iter().rfold(0, |after, byte| after << 8 | u64::from(*byte));
         let (oldest, newest) = self.time_range_ms().unwrap_or_default();
-        RecentOp {
-            op,
-            request_hash,
-            at_ms: oldest.saturating_add(after).min(newest),
-        }
+        RecentOp { op, request_hash, at_ms: oldest.saturating_add(after).min(newest) }
     }
 
     fn entries(&self) -> &[u8] {

@@ -24,13 +24,8 @@ impl Fixture {
     pub(crate) fn deepen_trees_at(&mut self, sizes: [u32; 2]) {
         let shared = &mut self.node.shared;
         shared.cluster.limits.tree_depth_thresholds = sizes;
-        shared
-            .replica
-            .set_merkle_tree_depth(shared.cluster.merkle_tree_depth());
-        self.node
-            .components
-            .derived_tables()
-            .configure(&shared.cx());
+        shared.replica.set_merkle_tree_depth(shared.cluster.merkle_tree_depth());
+        self.node.components.derived_tables().configure(&shared.cx());
     }
 }
 
@@ -55,19 +50,14 @@ fn check_stored_hashes(fixture: &Fixture) -> bool {
     let objects = fixture.table_contents(Table::Objects);
     let stored = fixture.table_contents(Table::Trees);
     let is_sealed = stored.iter().any(|(key, _)| key.len() == 1);
-    let differs = fixture
-        .node
-        .state_view()
-        .audit_stored_merkle_tree(&objects, stored);
+    let differs = fixture.node.state_view().audit_stored_merkle_tree(&objects, stored);
     assert_eq!(differs, None);
     is_sealed
 }
 
 fn is_ready(fixture: &Fixture) -> bool {
-    let differs = fixture
-        .node
-        .state_view()
-        .audit_merkle_tree(&fixture.table_contents(Table::Objects));
+    let differs =
+        fixture.node.state_view().audit_merkle_tree(&fixture.table_contents(Table::Objects));
     assert_eq!(differs, None);
     fixture.node.state_view().is_merkle_tree_ready()
 }
@@ -202,10 +192,7 @@ fn stored_merkle_hashes_are_ignored_if_last_process_did_not_maintain_them() {
     fixture.restart();
     fixture.advance_ms(2_000);
     let is_correction = |event: &Event| matches!(event, Event::TreeCorrected { .. });
-    assert!(
-        !fixture.events.iter().any(is_correction),
-        "it was built from the records"
-    );
+    assert!(!fixture.events.iter().any(is_correction), "it was built from the records");
     assert!(is_ready(&fixture) && check_stored_hashes(&fixture));
 }
 
@@ -254,9 +241,7 @@ fn handoff_after_tree_depth_change_stores_merkle_hashes_at_new_depth() {
     let handoff = Message::Handoff {
         id: RpcId(1),
         epoch: fixture.config().epoch,
-        request: Handoff {
-            records: records.collect(),
-        },
+        request: Handoff { records: records.collect() },
     };
     fixture.receive(2, handoff);
     assert!(keys.iter().all(|key| fixture.stored_record(key).is_some()));

@@ -50,10 +50,8 @@ fn numbered_fields(numbers: Range<u32>) -> Value {
 
 #[test]
 fn concurrent_patches_of_different_fields_both_survive() {
-    let merged = merge_of(
-        &[patch(1, r#"{"a":{"y":1.10}}"#)],
-        &[patch(2, r#"{"a":{"x":null,"z":2}}"#)],
-    );
+    let merged =
+        merge_of(&[patch(1, r#"{"a":{"y":1.10}}"#)], &[patch(2, r#"{"a":{"x":null,"z":2}}"#)]);
     assert_eq!(merged, r#"{"a":{"y":1.10,"z":2},"b":0}"#);
 }
 
@@ -64,50 +62,32 @@ fn field_conflict_persists_until_field_is_rewritten() {
     replicas.write(1, &patch(2, r#"{"a":9,"b":1}"#));
     assert_eq!(replicas.converge(), r#"{"a":1,"b":9} /a=9 /b=1"#);
     replicas.write(2, &patch(1, r#"{"a":5}"#));
-    replicas.write(
-        2,
-        &put(4, r#"{"a":5,"b":9,"c":null}"#).with_context(&replicas.context(2)),
-    );
+    replicas.write(2, &put(4, r#"{"a":5,"b":9,"c":null}"#).with_context(&replicas.context(2)));
     assert_eq!(replicas.converge(), r#"{"a":5,"b":9,"c":null} /b=1"#);
 }
 
 #[test]
 fn nested_edit_wins_over_concurrent_scalar_or_delete() {
     let edit = [patch(1, r#"{"a":{"y":1}}"#)];
-    assert_eq!(
-        merge_of(&edit, &[patch(2, r#"{"a":2}"#)]),
-        r#"{"a":{"y":1},"b":0} /a=2"#
-    );
-    assert_eq!(
-        merge_of(&edit, &[patch(2, r#"{"a":null}"#)]),
-        r#"{"a":{"y":1},"b":0}"#
-    );
+    assert_eq!(merge_of(&edit, &[patch(2, r#"{"a":2}"#)]), r#"{"a":{"y":1},"b":0} /a=2"#);
+    assert_eq!(merge_of(&edit, &[patch(2, r#"{"a":null}"#)]), r#"{"a":{"y":1},"b":0}"#);
     assert_eq!(merge_of(&edit, &[delete(2)]), r#"{"a":{"y":1}}"#);
     assert_eq!(merge_of(&[], &[delete(2)]), "");
-    assert_eq!(
-        merge_of(&[], &[patch(1, r#"{"a":{"x":null},"b":null}"#)]),
-        r#"{"a":{}}"#
-    );
+    assert_eq!(merge_of(&[], &[patch(1, r#"{"a":{"x":null},"b":null}"#)]), r#"{"a":{}}"#);
 }
 
 #[test]
 fn retried_patch_does_not_resurrect_replaced_fields() {
     let first = patch(1, r#"{"a":1,"b":1,"c":1}"#);
     let retry = first.resent();
-    assert_eq!(
-        merge_of(&[first, patch(2, r#"{"a":2,"b":null}"#)], &[retry]),
-        r#"{"a":2,"c":1}"#
-    );
+    assert_eq!(merge_of(&[first, patch(2, r#"{"a":2,"b":null}"#)], &[retry]), r#"{"a":2,"c":1}"#);
 }
 
 #[test]
 fn retried_patch_keeps_later_writes() {
     let first = patch(1, r#"{"a":1,"b":null}"#);
     let retry = first.resent();
-    assert_eq!(
-        merge_of(&[first], &[patch(2, r#"{"a":2,"b":2}"#), retry]),
-        r#"{"a":2,"b":2} /a=1"#
-    );
+    assert_eq!(merge_of(&[first], &[patch(2, r#"{"a":2,"b":2}"#), retry]), r#"{"a":2,"b":2} /a=1"#);
 }
 
 #[test]
@@ -133,10 +113,7 @@ fn mutually_replacing_retries_survive_concurrent_write() {
 #[test]
 fn mutually_replacing_retries_keep_later_value() {
     let [one, two] = [patch(1, r#"{"a":1}"#), patch(2, r#"{"a":2}"#)];
-    assert_eq!(
-        merge_of(&[one.clone(), two.clone()], &[two, one]),
-        r#"{"a":2,"b":0}"#
-    );
+    assert_eq!(merge_of(&[one.clone(), two.clone()], &[two, one]), r#"{"a":2,"b":0}"#);
 }
 
 #[test]
@@ -243,9 +220,7 @@ fn put_is_rejected_if_changed_fields_cannot_be_determined() {
         let context = replicas.context(0);
         replicas.write(0, &patch(1, r#"{"f0":1,"f1":null}"#));
         document["f0"] = json!(2);
-        let late = put(11, &document.to_string())
-            .with_context(&context)
-            .expiring_at(50);
+        let late = put(11, &document.to_string()).with_context(&context).expiring_at(50);
         assert_eq!(replicas.try_write(0, &late), Err(Rejection::Overtaken));
     }
 }
@@ -287,10 +262,7 @@ fn concurrent_renewal_does_not_revive_replaced_fields() {
         if is_created_again {
             replicas.write(1, &patch(11, "{}"));
         }
-        replicas.write(
-            1,
-            &put(12, r#"{"a":1}"#).with_context(&read).expiring_at(50),
-        );
+        replicas.write(1, &put(12, r#"{"a":1}"#).with_context(&read).expiring_at(50));
         assert_eq!(replicas.converge(), r#"{"a":1}"#);
     }
 }
@@ -300,10 +272,7 @@ fn write_is_rejected_if_coordinator_is_behind_context() {
     let mut replicas = Replicas::new();
     replicas.write(0, &put(0, r#"{"a":0,"b":0}"#));
     let removal = patch(1, r#"{"a":null}"#).with_context(&replicas.context(0));
-    assert_eq!(
-        replicas.try_write(1, &removal),
-        Err(Rejection::BehindContext)
-    );
+    assert_eq!(replicas.try_write(1, &removal), Err(Rejection::BehindContext));
 }
 
 #[test]
@@ -313,10 +282,7 @@ fn if_match_fails_after_patch_removal_or_delete() {
         let mut request = patch(2, "{}").with_context(&replicas.context(0));
         request.precondition = Precondition::Match;
         replicas.write(0, &change);
-        assert_eq!(
-            replicas.try_write(0, &request),
-            Err(Rejection::PreconditionFailed)
-        );
+        assert_eq!(replicas.try_write(0, &request), Err(Rejection::PreconditionFailed));
         replicas.write(1, &request);
     }
 }
@@ -324,15 +290,9 @@ fn if_match_fails_after_patch_removal_or_delete() {
 #[test]
 fn blind_puts_add_conflicts_and_full_put_resolves_them() {
     let mut replicas = starting_with(&put(5, r#"{"a":{"x":1},"b":1}"#));
-    replicas.write(
-        0,
-        &Request::new(EditKind::BlindPut, 4, r#"{"a":2,"b":null}"#),
-    );
+    replicas.write(0, &Request::new(EditKind::BlindPut, 4, r#"{"a":2,"b":null}"#));
     replicas.write(0, &Request::new(EditKind::BlindPut, 3, r#"{"a":{"x":3}}"#));
-    assert_eq!(
-        replicas.converge(),
-        r#"{"a":{"x":1},"b":1} /a=2 /a/x=3 /b=null"#
-    );
+    assert_eq!(replicas.converge(), r#"{"a":{"x":1},"b":1} /a=2 /a/x=3 /b=null"#);
     replicas.write(
         0,
         &Request::new(EditKind::PutAllFields, 2, r#"{"b":1}"#).with_context(&replicas.context(0)),
@@ -381,11 +341,7 @@ fn renew(at: u64, end: u64) -> Request {
 #[test]
 fn write_without_ttl_keeps_concurrent_renewal() {
     let first = put(0, r#"{"a":0}"#);
-    for first in [
-        first.clone().expiring_at(10),
-        first.clone().expiring_at(90),
-        first,
-    ] {
+    for first in [first.clone().expiring_at(10), first.clone().expiring_at(90), first] {
         for write in [
             patch(4, r#"{"a":1}"#),
             patch(6, r#"{"a":null}"#),
@@ -396,11 +352,7 @@ fn write_without_ttl_keeps_concurrent_renewal() {
             replicas.write(0, &renew(5, 50));
             replicas.write(1, &write);
             replicas.converge();
-            assert_eq!(
-                replicas.states[0].expires_at_ms(),
-                Some(NOW_MS + 50),
-                "{write:?}"
-            );
+            assert_eq!(replicas.states[0].expires_at_ms(), Some(NOW_MS + 50), "{write:?}");
         }
     }
 }
@@ -449,10 +401,7 @@ fn if_match_fails_after_expiry_or_gc_but_not_renewal() {
     request.precondition = Precondition::Match;
     replicas.states[1] = <_>::default();
     for at in [0, 1] {
-        assert_eq!(
-            replicas.try_write(at, &request),
-            Err(Rejection::PreconditionFailed)
-        );
+        assert_eq!(replicas.try_write(at, &request), Err(Rejection::PreconditionFailed));
     }
     replicas.write(2, &renew(5, 50));
     replicas.write(2, &request);
@@ -491,17 +440,9 @@ fn oversized_document_can_shrink_but_not_grow() {
 #[test]
 fn patch_counts_added_and_removed_top_level_fields() {
     let mut replicas = starting_with(&put(0, r#"{"a":0,"c":0,"z":0}"#));
-    replicas.write(
-        0,
-        &patch(1, r#"{"a":null,"b":{"x":1},"c":1,"d":null,"z":null}"#),
-    );
+    replicas.write(0, &patch(1, r#"{"a":null,"b":{"x":1},"c":1,"d":null,"z":null}"#));
     let [after, before, _] = &replicas.states;
-    assert_eq!(
-        after
-            .mode_behavior()
-            .count_changed_fields(Some(before), NOW_MS),
-        Some(3)
-    );
+    assert_eq!(after.mode_behavior().count_changed_fields(Some(before), NOW_MS), Some(3));
 }
 
 #[test]
@@ -542,15 +483,9 @@ fn record_size_does_not_grow_with_patch_count() {
     for patches in [20, 5_000] {
         for number in 0..=patches {
             // The pause before the last patch lets the key forget its operation ids.
-            now += if number == patches {
-                2 * OP_ID_RETENTION_MS
-            } else {
-                1_000
-            };
-            let text = format!(
-                r#"{{"field_{:02}":"{number:024}","gone_{number}":null}}"#,
-                number % 20
-            );
+            now += if number == patches { 2 * OP_ID_RETENTION_MS } else { 1_000 };
+            let text =
+                format!(r#"{{"field_{:02}":"{number:024}","gone_{number}":null}}"#, number % 20);
             let at = number % 3;
             replicas.write(at, &patch(now, &text));
             replicas.states[(at + 1) % 3] = replicas.states[at].clone();

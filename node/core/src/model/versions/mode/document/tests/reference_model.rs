@@ -36,14 +36,7 @@ fn is_within(path: &str, parent: &str) -> bool {
 }
 
 fn flatten(path: &str, value: &Value, out: &mut BTreeMap<String, String>) {
-    out.insert(
-        path.into(),
-        if value.is_object() {
-            OBJECT.into()
-        } else {
-            value.to_string()
-        },
-    );
+    out.insert(path.into(), if value.is_object() { OBJECT.into() } else { value.to_string() });
     for (name, inner) in value.as_object().into_iter().flatten() {
         flatten(&format!("{path}/{name}"), inner, out);
     }
@@ -63,10 +56,8 @@ impl ReferenceDocument {
     }
 
     fn visible_fields(&self) -> BTreeMap<String, String> {
-        let mut visible: BTreeMap<_, _> = self
-            .live()
-            .map(|(path, _, text)| (path.clone(), text.clone()))
-            .collect();
+        let mut visible: BTreeMap<_, _> =
+            self.live().map(|(path, _, text)| (path.clone(), text.clone())).collect();
         for (path, _, text) in self.live() {
             let ends = path
                 .match_indices('/')
@@ -80,10 +71,8 @@ impl ReferenceDocument {
     fn document(&self) -> Value {
         let mut document = Value::Null;
         for (path, text) in self.visible_fields() {
-            let field = path
-                .split('/')
-                .skip(1)
-                .fold(&mut document, |parent, name| &mut parent[name]);
+            let field =
+                path.split('/').skip(1).fold(&mut document, |parent, name| &mut parent[name]);
             *field = text.parse().unwrap();
         }
         document
@@ -94,11 +83,7 @@ impl ReferenceDocument {
         let mut parts: Vec<_> = document.iter().map(Value::to_string).collect();
         let live: Vec<_> = self.live().collect();
         for (path, visible) in self.visible_fields() {
-            for (_, _, text) in live
-                .iter()
-                .rev()
-                .filter(|one| one.0 == path && one.2 != visible)
-            {
+            for (_, _, text) in live.iter().rev().filter(|one| one.0 == path && one.2 != visible) {
                 let conflict = format!("{path}={text}");
                 if !parts.contains(&conflict) {
                     parts.push(conflict);
@@ -115,14 +100,9 @@ impl ReferenceDocument {
             flatten("", &serde_json::from_slice(text).unwrap(), &mut fields);
         }
         let is_patch = request.kind == EditKind::Patch;
-        let old = read
-            .filter(|_| !is_patch)
-            .map(Self::visible_fields)
-            .unwrap_or_default();
+        let old = read.filter(|_| !is_patch).map(Self::visible_fields).unwrap_or_default();
         let has_change = |parent: &str| {
-            fields
-                .iter()
-                .any(|(path, text)| is_within(path, parent) && old.get(path) != Some(text))
+            fields.iter().any(|(path, text)| is_within(path, parent) && old.get(path) != Some(text))
         };
         let mut written = fields.clone();
         written.retain(|path, _| path.is_empty() || has_change(path));
@@ -139,37 +119,26 @@ impl ReferenceDocument {
         };
         let is_touched = |path: &String| {
             written.contains_key(path)
-                || written
-                    .iter()
-                    .any(|(parent, text)| text != OBJECT && is_within(path, parent))
+                || written.iter().any(|(parent, text)| text != OBJECT && is_within(path, parent))
                 || !is_patch && !fields.contains_key(path)
         };
         let kept = self.assignments.difference(&self.replaced);
-        let mut replaced: BTreeSet<_> = kept
-            .filter(|one| is_seen(one) && is_touched(&one.0))
-            .cloned()
-            .collect();
+        let mut replaced: BTreeSet<_> =
+            kept.filter(|one| is_seen(one) && is_touched(&one.0)).cloned().collect();
         written.retain(|_, text| !is_patch || text != "null");
         for (superseded, by) in self.hidden.clone() {
-            if replaced
-                .iter()
-                .any(|one| one.0 == superseded.0 && one.1 == by)
-            {
+            if replaced.iter().any(|one| one.0 == superseded.0 && one.1 == by) {
                 self.hidden.insert((superseded, date));
             }
         }
-        for path in written
-            .keys()
-            .filter(|_| request.write.retry.must_keep_timestamp())
-        {
+        for path in written.keys().filter(|_| request.write.retry.must_keep_timestamp()) {
             for later in replaced.extract_if(.., |one| one.0 == *path && date < one.1) {
                 self.hidden.insert((later.clone(), date));
                 self.superseded.insert(later);
             }
         }
         self.replaced.extend(replaced);
-        self.assignments
-            .extend(written.into_iter().map(|(path, text)| (path, date, text)));
+        self.assignments.extend(written.into_iter().map(|(path, text)| (path, date, text)));
     }
 }
 
@@ -206,11 +175,7 @@ impl DocumentModel {
                 let mut fields = history.document().as_object().cloned().unwrap_or_default();
                 fields.extend(value.as_object().unwrap().clone());
                 fields.retain(|_, field| !field.is_null());
-                let value = if *kind == EditKind::Put {
-                    &Value::Object(fields)
-                } else {
-                    value
-                };
+                let value = if *kind == EditKind::Put { &Value::Object(fields) } else { value };
                 self.write(
                     at,
                     Request::new(*kind, date, &value.to_string()).with_context(&context),
@@ -232,13 +197,8 @@ impl DocumentModel {
             }
             (HistoryStep::SendTo(to), _) => {
                 self.replicas.send(at, *to);
-                let ReferenceDocument {
-                    requests,
-                    assignments,
-                    replaced,
-                    superseded,
-                    hidden,
-                } = self.histories[at].clone();
+                let ReferenceDocument { requests, assignments, replaced, superseded, hidden } =
+                    self.histories[at].clone();
                 self.histories[*to].requests.extend(requests);
                 self.histories[*to].assignments.extend(assignments);
                 self.histories[*to].replaced.extend(replaced);
@@ -250,13 +210,8 @@ impl DocumentModel {
 
     fn write(&mut self, at: usize, request: Request, read: Option<ReferenceDocument>) {
         let outcome = self.replicas.try_write(at, &request);
-        if !matches!(
-            outcome,
-            Err(Rejection::BehindContext | Rejection::Overtaken)
-        ) {
-            let is_new = self.histories[at]
-                .requests
-                .insert(request.write.written_at_ms);
+        if !matches!(outcome, Err(Rejection::BehindContext | Rejection::Overtaken)) {
+            let is_new = self.histories[at].requests.insert(request.write.written_at_ms);
             assert_eq!(outcome, Ok(is_new));
             if is_new {
                 self.histories[at].write(&request, read.as_ref());
@@ -285,11 +240,7 @@ fn check_history(steps: &[(usize, HistoryStep)], date_of: fn(u64) -> u64) {
     let healing = [(1, HistoryStep::SendTo(0)), (2, HistoryStep::SendTo(0))];
     for ((at, step), number) in steps.iter().chain(&healing).zip(1..) {
         world.step(*at, date_of(number), step);
-        let changed = if let HistoryStep::SendTo(to) = step {
-            *to
-        } else {
-            *at
-        };
+        let changed = if let HistoryStep::SendTo(to) = step { *to } else { *at };
         assert_eq!(
             world.replicas.read(changed),
             world.histories[changed].read(),
@@ -304,13 +255,7 @@ fn object() -> impl Strategy<Value = Value> {
         prop::collection::btree_map(prop::sample::select(vec!["a", "b"]), field, 0..=2)
             .prop_map(|map| json!(map))
     };
-    let leaf = prop::sample::select(vec![
-        Value::Null,
-        json!(1),
-        json!(2),
-        json!(3),
-        json!([null]),
-    ]);
+    let leaf = prop::sample::select(vec![Value::Null, json!(1), json!(2), json!(3), json!([null])]);
     object_of(leaf.prop_recursive(2, 6, 2, object_of).boxed())
 }
 
@@ -337,16 +282,9 @@ fn steps() -> impl Strategy<Value = Vec<(usize, HistoryStep)>> {
 fn all_four_step_histories_match_model() {
     let mut choices = Vec::new();
     for at in 0..2 {
-        let patches = [
-            json!({"a": at, "b": at}),
-            json!({"a": {"b": at}}),
-            json!({"a": null}),
-        ];
+        let patches = [json!({"a": at, "b": at}), json!({"a": {"b": at}}), json!({"a": null})];
         choices.extend(patches.map(|patch| (at, HistoryStep::Write(EditKind::Patch, patch))));
-        choices.extend([
-            (at, HistoryStep::Retry(1)),
-            (at, HistoryStep::SendTo(1 - at)),
-        ]);
+        choices.extend([(at, HistoryStep::Retry(1)), (at, HistoryStep::SendTo(1 - at))]);
     }
     let count = choices.len();
     // By symmetry, it suffices to test the histories that begin with a write on the first replica.

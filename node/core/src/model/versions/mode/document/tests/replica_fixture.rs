@@ -42,11 +42,7 @@ impl Request {
             now_ms: NOW_MS + at,
             ..fixtures::write(at.into(), Some(text).filter(|_| kind != EditKind::Delete))
         };
-        Self {
-            kind,
-            write,
-            precondition: Precondition::None,
-        }
+        Self { kind, write, precondition: Precondition::None }
     }
 
     pub(super) fn with_context(mut self, context: &Context) -> Self {
@@ -73,10 +69,7 @@ pub(super) struct Replicas {
 
 impl Replicas {
     pub(super) fn new() -> Self {
-        Self {
-            states: <_>::default(),
-            allocators: [1, 2, 3].map(fixtures::dot_allocator),
-        }
+        Self { states: <_>::default(), allocators: [1, 2, 3].map(fixtures::dot_allocator) }
     }
 
     /// Returns false if the request is a known retry.
@@ -96,13 +89,7 @@ impl Replicas {
             fields_max: FIELDS_MAX,
         };
         let local = Some(&self.states[at]).filter(|state| !state.version_vector().is_empty());
-        let outcome = apply(
-            local,
-            &mut self.allocators[at],
-            request.write.clone(),
-            &checks,
-            edit,
-        )?;
+        let outcome = apply(local, &mut self.allocators[at], request.write.clone(), &checks, edit)?;
         let ClientWriteOutcome::NewVersion { version_set, .. } = outcome else {
             assert_eq!(outcome, ClientWriteOutcome::AlreadyApplied);
             return Ok(false);
@@ -136,9 +123,7 @@ impl Replicas {
     }
 
     pub(super) fn send(&mut self, from: usize, to: usize) {
-        let sent = format::decode(&key(), &encode(&self.states[from]))
-            .unwrap()
-            .version_set;
+        let sent = format::decode(&key(), &encode(&self.states[from])).unwrap().version_set;
         assert_eq!(sent, self.states[from]);
         self.states[to].merge(&sent).unwrap();
     }
@@ -154,17 +139,10 @@ impl Replicas {
     pub(super) fn read(&self, at: usize) -> String {
         let state = &self.states[at];
         let text = |bytes: &Bytes| String::from_utf8(bytes.to_vec()).unwrap();
-        let mut parts: Vec<_> = state
-            .siblings()
-            .filter_map(|(_, one)| one.value.as_ref())
-            .map(text)
-            .collect();
+        let mut parts: Vec<_> =
+            state.siblings().filter_map(|(_, one)| one.value.as_ref()).map(text).collect();
         for (pointer, values) in state.conflicts() {
-            parts.extend(
-                values
-                    .iter()
-                    .map(|value| format!("{pointer}={}", text(value))),
-            );
+            parts.extend(values.iter().map(|value| format!("{pointer}={}", text(value))));
         }
         parts.join(" ")
     }
@@ -174,11 +152,7 @@ impl Replicas {
         for (from, to) in [(1, 0), (2, 0), (0, 1), (0, 2)] {
             self.send(from, to);
         }
-        assert!(
-            self.states
-                .iter()
-                .all(|state| state.siblings == self.states[0].siblings)
-        );
+        assert!(self.states.iter().all(|state| state.siblings == self.states[0].siblings));
         self.read(0)
     }
 }

@@ -7,10 +7,7 @@ use crate::model::versions::{WRITER_RETENTION_MS, strong::Round};
 const NOW_MS: u64 = 1_000;
 
 fn ballot(n: u64) -> Ballot {
-    Ballot {
-        round: Round::lowest_with_sequence(1 << 32),
-        n,
-    }
+    Ballot { round: Round::lowest_with_sequence(1 << 32), n }
 }
 
 fn command(id: u128, update: Update) -> StrongCommand {
@@ -41,13 +38,8 @@ impl StrongKey {
     fn run(&mut self, command: &StrongCommand, now_ms: u64) -> OpResult {
         self.1 += 1;
         let commands = std::slice::from_ref(command);
-        let (next, results) = apply(
-            &self.0,
-            ballot(self.1),
-            VersionNumberFloor::default(),
-            commands,
-            now_ms,
-        );
+        let (next, results) =
+            apply(&self.0, ballot(self.1), VersionNumberFloor::default(), commands, now_ms);
         self.0 = next.unwrap_or_else(|| self.0.clone());
         results[0]
     }
@@ -87,29 +79,11 @@ const fn rejected(why: OpRejection) -> OpResult {
 fn increment_rejects_overflow_and_non_canonical_numbers() {
     let mut key = StrongKey::default();
     assert_eq!(key.new_op(Update::Increment(-3)), incremented(1, -3));
-    assert_eq!(
-        key.new_op(Update::Increment(i64::MAX)),
-        incremented(2, i64::MAX - 3)
-    );
-    assert_eq!(
-        key.new_op(Update::Increment(4)),
-        rejected(OpRejection::Overflow)
-    );
-    for text in [
-        "",
-        "a",
-        "+1",
-        "01",
-        "-0",
-        "1.0",
-        " 1",
-        "9223372036854775808",
-    ] {
+    assert_eq!(key.new_op(Update::Increment(i64::MAX)), incremented(2, i64::MAX - 3));
+    assert_eq!(key.new_op(Update::Increment(4)), rejected(OpRejection::Overflow));
+    for text in ["", "a", "+1", "01", "-0", "1.0", " 1", "9223372036854775808"] {
         key.new_op(set(text));
-        assert_eq!(
-            key.new_op(Update::Increment(1)),
-            rejected(OpRejection::NotInteger)
-        );
+        assert_eq!(key.new_op(Update::Increment(1)), rejected(OpRejection::NotInteger));
     }
 }
 
@@ -130,26 +104,14 @@ fn conditional_write_checks_version_or_absence() {
     let mut id = 0;
     let mut put = |key: &mut StrongKey, condition| {
         id += 1;
-        let write = StrongCommand {
-            condition,
-            ..command(id, set("v"))
-        };
+        let write = StrongCommand { condition, ..command(id, set("v")) };
         key.run(&write, NOW_MS)
     };
-    assert_eq!(
-        put(&mut key, Condition::Version(1)),
-        rejected(OpRejection::ConditionFailed)
-    );
+    assert_eq!(put(&mut key, Condition::Version(1)), rejected(OpRejection::ConditionFailed));
     assert_eq!(put(&mut key, Condition::Absent), applied(1));
-    assert_eq!(
-        put(&mut key, Condition::Absent),
-        rejected(OpRejection::ConditionFailed)
-    );
+    assert_eq!(put(&mut key, Condition::Absent), rejected(OpRejection::ConditionFailed));
     assert_eq!(put(&mut key, Condition::Version(1)), applied(2));
-    assert_eq!(
-        put(&mut key, Condition::Version(1)),
-        rejected(OpRejection::ConditionFailed)
-    );
+    assert_eq!(put(&mut key, Condition::Version(1)), rejected(OpRejection::ConditionFailed));
     assert_eq!(key.new_op(Update::Set(None)), applied(3));
     assert_eq!(put(&mut key, Condition::Version(3)), applied(4));
 }
@@ -160,15 +122,9 @@ fn retry_returns_original_outcome() {
     let add = command(7, Update::Increment(1));
     assert_eq!(key.run(&add, NOW_MS), incremented(1, 1));
     assert_eq!(key.new_op(Update::Increment(5)), incremented(2, 6));
-    let retry = StrongCommand {
-        dedup_proof: NotARetryEvidence::SendTimeOnly,
-        ..add.clone()
-    };
+    let retry = StrongCommand { dedup_proof: NotARetryEvidence::SendTimeOnly, ..add.clone() };
     assert_eq!(key.run(&retry, NOW_MS), incremented(1, 1));
-    let other = StrongCommand {
-        request_hash: 2,
-        ..add
-    };
+    let other = StrongCommand { request_hash: 2, ..add };
     assert_eq!(key.run(&other, NOW_MS), OpResult::OpIdReused);
     assert_eq!(key.value(NOW_MS), Some(&b"6"[..]));
 }
@@ -183,16 +139,10 @@ fn failed_condition_is_remembered_only_if_write_may_also_run_on_other_node() {
             may_run_elsewhere,
             ..command(7, set("w"))
         };
-        assert_eq!(
-            key.run(&create, NOW_MS),
-            rejected(OpRejection::ConditionFailed)
-        );
+        assert_eq!(key.run(&create, NOW_MS), rejected(OpRejection::ConditionFailed));
         key.new_op(Update::Set(None));
         let second = key.run(&create, NOW_MS);
-        assert_eq!(
-            second == rejected(OpRejection::ConditionFailed),
-            may_run_elsewhere
-        );
+        assert_eq!(second == rejected(OpRejection::ConditionFailed), may_run_elsewhere);
     }
 }
 
@@ -207,18 +157,9 @@ fn retry_of_evicted_op_returns_unknown_outcome() {
         known = recent_op_ballot_hashes(&key.0);
         key.increment_much_later();
     }
-    let retry = |dedup_proof| StrongCommand {
-        dedup_proof,
-        ..add.clone()
-    };
-    assert_eq!(
-        key.run(&retry(NotARetryEvidence::SendTimeOnly), NOW_MS),
-        OpResult::Unknown
-    );
-    let sent = |sent_ms| StrongCommand {
-        sent_ms,
-        ..retry(NotARetryEvidence::SendTimeOnly)
-    };
+    let retry = |dedup_proof| StrongCommand { dedup_proof, ..add.clone() };
+    assert_eq!(key.run(&retry(NotARetryEvidence::SendTimeOnly), NOW_MS), OpResult::Unknown);
+    let sent = |sent_ms| StrongCommand { sent_ms, ..retry(NotARetryEvidence::SendTimeOnly) };
     assert_eq!(key.run(&sent(NOW_MS), NOW_MS), OpResult::Unknown);
     let arrived = NotARetryEvidence::OpsAtArrival(known);
     assert_eq!(key.run(&retry(arrived), NOW_MS), incremented(81, 81));
@@ -239,10 +180,7 @@ fn retry_sent_after_newest_forgotten_op_id_is_applied() {
         sent_ms,
         ..command(7, Update::Increment(1))
     };
-    assert_eq!(
-        forgot().run(&retry(NOW_MS + 1), NOW_MS),
-        incremented(81, 81)
-    );
+    assert_eq!(forgot().run(&retry(NOW_MS + 1), NOW_MS), incremented(81, 81));
     assert_eq!(forgot().run(&retry(0), NOW_MS), OpResult::Unknown);
     let later = NOW_MS + OP_ID_RETENTION_MS + 1;
     assert_eq!(forgot().run(&retry(0), later), incremented(81, 81));
@@ -251,28 +189,16 @@ fn retry_sent_after_newest_forgotten_op_id_is_applied() {
 #[test]
 fn read_deletes_expired_value() {
     let mut key = StrongKey::default();
-    let short = StrongCommand {
-        expires_at_ms: Some(NOW_MS + 5),
-        ..command(1, Update::Increment(1))
-    };
+    let short =
+        StrongCommand { expires_at_ms: Some(NOW_MS + 5), ..command(1, Update::Increment(1)) };
     assert_eq!(key.run(&short, NOW_MS), incremented(1, 1));
-    let keeps = StrongCommand {
-        keeps_expiry: true,
-        ..command(2, Update::Increment(1))
-    };
+    let keeps = StrongCommand { keeps_expiry: true, ..command(2, Update::Increment(1)) };
     assert_eq!(key.run(&keeps, NOW_MS + 4), incremented(2, 2));
     assert_eq!(key.value(NOW_MS + 5), None);
     let read = command(3, Update::Read);
     assert_eq!(key.run(&read, NOW_MS + 5), OpResult::Read);
-    assert_eq!(
-        key.value(NOW_MS),
-        None,
-        "a slow clock must not revive the value"
-    );
-    assert_eq!(
-        key.run(&command(4, Update::Increment(1)), NOW_MS),
-        incremented(4, 1)
-    );
+    assert_eq!(key.value(NOW_MS), None, "a slow clock must not revive the value");
+    assert_eq!(key.run(&command(4, Update::Increment(1)), NOW_MS), incremented(4, 1));
 }
 
 #[test]
@@ -282,17 +208,9 @@ fn commands_of_one_proposal_apply_in_order() {
         command(2, Update::Increment(1)),
         command(1, Update::Increment(1)),
     ];
-    let (next, results) = apply(
-        &VersionSet::new(),
-        ballot(1),
-        VersionNumberFloor::default(),
-        &commands,
-        NOW_MS,
-    );
-    assert_eq!(
-        results,
-        [incremented(1, 1), incremented(2, 2), incremented(1, 1)]
-    );
+    let (next, results) =
+        apply(&VersionSet::new(), ballot(1), VersionNumberFloor::default(), &commands, NOW_MS);
+    assert_eq!(results, [incremented(1, 1), incremented(2, 2), incremented(1, 1)]);
     assert_eq!(next.unwrap().ballot(), Some(ballot(1)));
 }
 
@@ -301,13 +219,7 @@ fn renewal_extends_expiry() {
     let mut key = StrongKey::default();
     for (id, update, ms) in [(1, set("open"), 5), (2, Update::Renew, 50)] {
         let expires_at_ms = Some(NOW_MS + ms);
-        key.run(
-            &StrongCommand {
-                expires_at_ms,
-                ..command(id, update)
-            },
-            NOW_MS,
-        );
+        key.run(&StrongCommand { expires_at_ms, ..command(id, update) }, NOW_MS);
     }
     assert_eq!(key.value(NOW_MS + 10), Some(&b"open"[..]));
     assert_eq!(key.value(NOW_MS + 51), None);
@@ -333,18 +245,10 @@ fn patches_of_one_proposal_see_earlier_writes() {
     .into_iter()
     .map(|(id, update, result)| (command(id, update), result))
     .unzip();
-    let (next, results) = apply(
-        &VersionSet::new(),
-        ballot(1),
-        VersionNumberFloor::default(),
-        &commands,
-        NOW_MS,
-    );
+    let (next, results) =
+        apply(&VersionSet::new(), ballot(1), VersionNumberFloor::default(), &commands, NOW_MS);
     assert_eq!(results, expected);
-    assert_eq!(
-        next.unwrap().live_strong_value(NOW_MS).unwrap(),
-        r#"{"b":1.10,"d":1}"#
-    );
+    assert_eq!(next.unwrap().live_strong_value(NOW_MS).unwrap(), r#"{"b":1.10,"d":1}"#);
 }
 
 #[test]
