@@ -3,7 +3,7 @@
 #![allow(missing_docs, reason = "criterion generates the entry point")]
 
 use criterion::{BatchSize, Criterion, criterion_group, criterion_main};
-use quorate_core::message::Role;
+use quorate_runtime::message::Role;
 use quorate_server::access::bearer_token::{Claims, SigningKey, TokenVerifier};
 
 fn check(c: &mut Criterion) {

@@ -7,7 +7,7 @@
 use std::{env, error::Error, path::Path};
 
 use bytes::Bytes;
-use quorate_core::storage::{BucketId, MERKLE_VALID_MARKER_KEY, RecordKey, Table, Write, format};
+use quorate_model::storage::{BucketId, MERKLE_VALID_MARKER_KEY, RecordKey, Table, Write, format};
 use quorate_ring::{Ring, Token};
 use quorate_store::{DiskEngine, DiskOptions, Engine as _, ScanBounds, SyncMode};
 

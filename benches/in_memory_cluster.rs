@@ -3,15 +3,18 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use quorate_core::{
+use quorate_core::node::{Node, Options, StoredClusterState};
+use quorate_gossip::Instant;
+use quorate_model::{
+    limits::Limits,
+    storage::data_dir_identity::{Identity, IncarnationHistory},
+    versions::ContextMacKey,
+};
+use quorate_ring::{Member, NodeId, NodeUuid, PartitionCount, Ring};
+use quorate_runtime::{
     effect::node_io::{ClockReading, NodeOutput, RequestId},
     message::{Principal, Role},
-    model::{limits::Limits, versions::ContextMacKey},
-    node::{Node, Options, StoredClusterState},
-    storage::data_dir_identity::{Identity, IncarnationHistory},
 };
-use quorate_gossip::Instant;
-use quorate_ring::{Member, NodeId, NodeUuid, PartitionCount, Ring};
 use quorate_store::{CommitWorker, Durability, MemoryEngine};
 use quorate_wire::{GetRequest, OpIdAllocator, Request, Response, WriteRequest};
 

@@ -11,22 +11,20 @@ use std::{env, hint::black_box};
 
 use bytes::BytesMut;
 use criterion::{Criterion, criterion_group, criterion_main};
-use quorate_core::{
-    message::{Message, RpcId, batch, wire},
-    model::{
-        gc_epoch::GcEpoch,
-        versions::{
-            ClientPutOrDelete, ClientWriteOutcome, DotAllocator, OpId, RetryStatus, VersionSet,
-            apply_client_write,
-        },
-    },
+use quorate_model::{
+    gc_epoch::GcEpoch,
     storage::{
         BucketId, RecordKey,
         format::{self, Record},
         merkle_trie::{MerkleDepth, MerkleTrie},
     },
+    versions::{
+        ClientPutOrDelete, ClientWriteOutcome, DotAllocator, OpId, RetryStatus, VersionSet,
+        apply_client_write,
+    },
 };
 use quorate_ring::{NodeUuid, RingEpoch};
+use quorate_runtime::message::{Message, RpcId, batch, wire};
 
 use in_memory_cluster::{Cluster, VALUE};
 

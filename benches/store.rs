@@ -7,7 +7,7 @@ use std::{hint::black_box, time::Duration};
 
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use quorate_core::storage::{Command, IoId, Table, Write};
+use quorate_model::storage::{Command, IoId, Table, Write};
 use quorate_store::{
     CommitWorker, DiskEngine, DiskOptions, Durability, Engine, MemoryEngine, ScanBounds, SyncMode,
     median_fdatasync_latency,

@@ -14,8 +14,8 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use quorate_core::message::wire;
 use quorate_ring::{Member, NodeId, Partition, PartitionCount, Placement, Ring, Token};
+use quorate_runtime::message::wire;
 use quorate_wire::{
     Frame, FrameReader, Hello, HelloReply, Request, Response, decode_body, frame, frame::kind,
 };
@@ -36,7 +36,7 @@ const REFERENCE_DOCS: &str = concat!(
 const GOLDEN: [&str; 3] = [
     include_str!("../../client/wire/tests/wire/main.rs"),
     include_str!("../../client/wire/tests/feed.rs"),
-    include_str!("../core/src/message/tests/golden.txt"),
+    include_str!("../runtime/src/message/tests/golden.txt"),
 ];
 
 /// The contents of all code blocks of one kind.

@@ -1,10 +1,10 @@
 //! Revocations while nodes are down, cut off or joining, and across a forced commit.
 
-use quorate_core::{
-    cluster::authorization::{AccessTable, GRANT_PATTERNS_MAX, TOTAL_BUCKET_PATTERNS_MAX},
-    storage::Table,
-};
+use quorate_model::storage::Table;
 use quorate_ring::Phase;
+use quorate_runtime::cluster::authorization::{
+    AccessTable, GRANT_PATTERNS_MAX, TOTAL_BUCKET_PATTERNS_MAX,
+};
 use quorate_sim::test_cluster::{
     TestCluster,
     admin::{NodeChange, commit},

@@ -3,7 +3,7 @@
 use std::{ops::Range, time::Duration};
 
 use bytes::Bytes;
-use quorate_core::storage::{RecordKey, Table, format};
+use quorate_model::storage::{RecordKey, Table, format};
 use quorate_sim::{
     Options,
     test_cluster::{

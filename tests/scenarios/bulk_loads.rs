@@ -3,7 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "anything unexpected fails the test")]
 
 use bytes::Bytes;
-use quorate_core::storage::Table;
+use quorate_model::storage::Table;
 use quorate_ring::Phase;
 use quorate_sim::test_cluster::{
     TestCluster,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_core::effect::observability_event::CoveragePoint;
+use quorate_runtime::effect::observability_event::CoveragePoint;
 use quorate_sim::{Options, oracle::merkle, test_cluster::TestCluster};
 use quorate_wire::{
     QueryRange, QueryReply, QueryRequest, QuerySource, Request, Response, WaitRequest, WatchedRead,

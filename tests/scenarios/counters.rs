@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use quorate_core::{
-    model::versions::counter::Counter,
+use quorate_model::{
     storage::{RecordKey, Table, format},
+    versions::counter::Counter,
 };
 use quorate_sim::{
     Options,

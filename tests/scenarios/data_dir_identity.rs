@@ -1,6 +1,6 @@
 //! The identity that a node assumes when its data directory is lost, rolled back or cloned.
 
-use quorate_core::storage::{
+use quorate_model::storage::{
     Table,
     data_dir_identity::{Identity, META_IDENTITY_KEY},
 };

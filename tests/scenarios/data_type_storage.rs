@@ -1,8 +1,8 @@
 //! The stored state that results from set, counter, renewal and index updates.
 
-use quorate_core::{
-    model::versions::{VersionSet, key_listing_digest},
+use quorate_model::{
     storage::{RecordKey, Table, format},
+    versions::{VersionSet, key_listing_digest},
 };
 use quorate_sim::{test_cluster::TestCluster, world::clock::unix_ms};
 use quorate_wire::{

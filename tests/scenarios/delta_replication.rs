@@ -1,7 +1,7 @@
 //! Writes are replicated as deltas. A replica that lacks a delta's base version gets the full record.
 
 use bytes::Bytes;
-use quorate_core::storage::{Table, format};
+use quorate_model::storage::{Table, format};
 use quorate_sim::{
     Options,
     clients::history::ReadContext,

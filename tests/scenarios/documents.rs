@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_core::storage::Table;
+use quorate_model::storage::Table;
 use quorate_sim::{
     Options, options::SiteOptions, test_cluster::TestCluster, world::clock::unix_ms,
 };

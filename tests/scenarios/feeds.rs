@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_core::storage::Table;
+use quorate_model::storage::Table;
 use quorate_ring::NodeUuid;
 use quorate_sim::{Options, clients::workload::CallOutcome, test_cluster::TestCluster};
 use quorate_store::memory::DiskImage;

@@ -1,8 +1,8 @@
 //! After data loss or bucket recreation, fencing tokens still increase, and old tags and cursors are invalid.
 
 use bytes::Bytes;
-use quorate_core::cluster::buckets::Catalogue;
 use quorate_ring::{Phase, Placement, Token};
+use quorate_runtime::cluster::buckets::Catalogue;
 use quorate_sim::{
     Options,
     options::SiteOptions,

@@ -3,11 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_core::{
-    message::{Message, RpcId},
-    model::gc_epoch::GcEpoch,
-};
+use quorate_model::gc_epoch::GcEpoch;
 use quorate_ring::{Phase, RingEpoch};
+use quorate_runtime::message::{Message, RpcId};
 use quorate_sim::{
     Options,
     test_cluster::{

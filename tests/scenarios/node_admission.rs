@@ -1,11 +1,11 @@
 //! Members ignore everything except join requests from nodes that are not staged or were removed.
 
-use quorate_core::{
+use quorate_ring::{NodeId, Ring};
+use quorate_runtime::{
     cluster::pending_members::JoinResponse,
     effect::node_io::NodeOutput,
     message::{Message, RpcId, ring_change::RingMessage},
 };
-use quorate_ring::{NodeId, Ring};
 use quorate_sim::{
     test_cluster::{
         TestCluster,

@@ -3,8 +3,8 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use quorate_core::effect::observability_event::{Event, PaxosStep};
 use quorate_ring::{Placement, Token};
+use quorate_runtime::effect::observability_event::{Event, PaxosStep};
 use quorate_sim::{
     Options,
     options::{SiteOptions, sites::PLACEMENT},

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use quorate_core::effect::observability_event::{CoveragePoint, Event};
+use quorate_runtime::effect::observability_event::{CoveragePoint, Event};
 use quorate_sim::{
     Options,
     faults::nemesis::Fault,

@@ -1,6 +1,6 @@
 //! Once a node has been rebuilt, the oracles no longer exempt it from any guarantee.
 
-use quorate_core::effect::observability_event::Event;
+use quorate_runtime::effect::observability_event::Event;
 use quorate_sim::{
     Options,
     oracle::ExemptionCounts,

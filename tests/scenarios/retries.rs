@@ -1,9 +1,9 @@
 //! Retries on busy keys, and clients with wrong clocks, in every mode of bucket.
 
 use bytes::Bytes;
-use quorate_core::{
-    model::versions::{RETAINED_OP_IDS_MAX, RETRIED_OPS_MAX, VersionSet, WRITER_RETENTION_MS},
+use quorate_model::{
     storage::{RecordKey, format},
+    versions::{RETAINED_OP_IDS_MAX, RETRIED_OPS_MAX, VersionSet, WRITER_RETENTION_MS},
 };
 use quorate_sim::{test_cluster::TestCluster, world::clock::unix_ms};
 use quorate_wire::{

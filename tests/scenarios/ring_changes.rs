@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_core::storage::Table;
+use quorate_model::storage::Table;
 use quorate_ring::Phase;
 use quorate_sim::{
     Options,

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_core::effect::observability_event::Event;
 use quorate_ring::{ClusterConfig, NodeId, Phase, Placement, Token};
+use quorate_runtime::effect::observability_event::Event;
 use quorate_sim::{
     Options,
     simulated_node::Process,

@@ -2,14 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::{
-    cluster::{
-        pending_members::JoinResponse,
-        unopenable_store::{RebuildBlocker, check_rebuild_is_safe},
-    },
-    storage::{BucketId, Table, lost_range::LostTokenRange},
-};
+use quorate_model::storage::{BucketId, Table, lost_range::LostTokenRange};
 use quorate_ring::NodeId;
+use quorate_runtime::cluster::{
+    pending_members::JoinResponse,
+    unopenable_store::{RebuildBlocker, check_rebuild_is_safe},
+};
 use quorate_sim::{
     Options,
     test_cluster::{

@@ -2,14 +2,12 @@
 #![cfg(test)]
 
 use bytes::Bytes;
-use quorate_core::{
-    effect::observability_event::Event,
-    storage::{
-        BucketId, Command, IoId, RecordKey, Table, format, lost_range::LostTokenRange,
-        stale_record_quarantine,
-    },
+use quorate_model::storage::{
+    BucketId, Command, IoId, RecordKey, Table, format, lost_range::LostTokenRange,
+    stale_record_quarantine,
 };
 use quorate_ring::Target;
+use quorate_runtime::effect::observability_event::Event;
 use quorate_sim::{
     Options,
     test_cluster::{

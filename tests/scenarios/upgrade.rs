@@ -1,6 +1,6 @@
 //! Finalizing a rolling upgrade.
 
-use quorate_core::storage::{Table, cluster_state::META_DATA_DIR_VERSION_KEY};
+use quorate_model::storage::{Table, cluster_state::META_DATA_DIR_VERSION_KEY};
 use quorate_ring::ClusterVersion;
 use quorate_sim::{
     Options,

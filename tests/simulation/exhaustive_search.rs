@@ -3,7 +3,7 @@
 //! Without any one of the four rules that keep dots unique, the search finds a shortest history that loses an
 //! acknowledged write. With all rules, it finds none.
 
-use quorate_core::model::versions::NewActorReason;
+use quorate_model::versions::NewActorReason;
 use quorate_sim::model_check::{
     self, Reports, gc,
     ring_change::{OwnerChange, TransitionRule},

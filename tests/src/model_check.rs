@@ -24,7 +24,7 @@ mod version_set_pool;
 
 use std::{fmt, thread};
 
-use quorate_core::model::versions::NewActorReason;
+use quorate_model::versions::NewActorReason;
 
 pub use explore::{Counterexample, SearchReport};
 pub use parameters::{FaultFamily, ModelStep, TimestampChoice};

@@ -15,8 +15,9 @@ mod swarm_testing;
 
 use std::time::Duration;
 
-use quorate_core::{cluster::buckets::DEFAULT_BUCKET, model::limits::Limits};
+use quorate_model::limits::Limits;
 use quorate_ring::Phase;
+use quorate_runtime::cluster::buckets::DEFAULT_BUCKET;
 use xxhash_rust::xxh3::xxh3_64;
 
 pub(crate) use self::swarm_testing::OperationMix;

@@ -8,18 +8,23 @@ use std::{
     sync::Arc,
 };
 
-use quorate_core::{
-    effect::node_io::{HostStatus, MembersKnownAtStartup},
-    message::Message,
-    model::{limits::Limits, versions::ContextMacKey},
-    node::{META_CONFIG_KEY, META_MEMBERS_KEY, Node, Options as NodeOptions, StoredClusterState},
+use quorate_core::node::{
+    META_CONFIG_KEY, META_MEMBERS_KEY, Node, Options as NodeOptions, StoredClusterState,
+};
+use quorate_gossip::Config as GossipConfig;
+use quorate_model::{
+    limits::Limits,
     storage::{
         Command, Completion, IoId, Table,
         data_dir_identity::{self, META_IDENTITY_KEY, member_incarnations::META_INCARNATIONS_KEY},
     },
+    versions::ContextMacKey,
 };
-use quorate_gossip::Config as GossipConfig;
 use quorate_ring::{Member, NodeId, NodeUuid, Ring, RingDecodeError};
+use quorate_runtime::{
+    effect::node_io::{HostStatus, MembersKnownAtStartup},
+    message::Message,
+};
 
 use crate::{
     clients::workload::Attempt,

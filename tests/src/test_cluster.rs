@@ -6,7 +6,7 @@
 pub mod admin;
 pub mod large_clusters;
 
-use quorate_core::effect::observability_event::{CoveragePoint, Event};
+use quorate_runtime::effect::observability_event::{CoveragePoint, Event};
 use quorate_wire::{Condition, ErrorCode, Response};
 
 use crate::{

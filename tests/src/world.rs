@@ -22,12 +22,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::{
+use quorate_model::gc_epoch::GcEpoch;
+use quorate_ring::{Member, NodeId, Ring};
+use quorate_runtime::{
     effect::{node_io::NodeOutput, observability_event::Event as NodeEvent},
     message::{Message, Principal, Role, TrafficClass},
-    model::gc_epoch::GcEpoch,
 };
-use quorate_ring::{Member, NodeId, Ring};
 use quorate_store::memory::DiskImage;
 use quorate_wire::{KeysReply, VerifyPage};
 
@@ -59,7 +59,6 @@ use crate::{
         node_loss::NodeLoss,
     },
     options::Options,
-    oracle::sites::SiteOracle,
     oracle::{
         Violation,
         causality::CausalityOracle,
@@ -75,6 +74,7 @@ use crate::{
         read_consistency::ReadOracle,
         resource_limits,
         ring::RingHistory,
+        sites::SiteOracle,
         timestamps::TimestampOracle,
     },
     run::final_scrub_check::DrainOperator,
@@ -138,7 +138,7 @@ pub struct World {
     pub purged_at: u64,
     /// For each garbage-collected key: a version vector that covers the discarded versions, which must never
     /// come back.
-    pub purged_vectors: BTreeMap<u32, quorate_core::model::versions::VersionVector>,
+    pub purged_vectors: BTreeMap<u32, quorate_model::versions::VersionVector>,
     /// Nodes whose data directory was restored, copied or truncated, and that have not yet set its outdated
     /// records aside.
     pub stale_dirs: BTreeSet<usize>,
@@ -147,10 +147,10 @@ pub struct World {
     pub tampered_dirs: BTreeSet<usize>,
     /// For each key: the merged version vectors of its garbage-collected states. All replicas had held these
     /// states.
-    pub gc_vectors: BTreeMap<u32, quorate_core::model::versions::VersionVector>,
+    pub gc_vectors: BTreeMap<u32, quorate_model::versions::VersionVector>,
     /// For each key, the versions that were live at its last version vector compaction, and so kept their
     /// entries.
-    pub surviving_dots: BTreeMap<u32, BTreeSet<quorate_core::model::versions::Dot>>,
+    pub surviving_dots: BTreeMap<u32, BTreeSet<quorate_model::versions::Dot>>,
     /// The garbage collections for which the messages in flight have been checked already, as (key, GC epoch,
     /// whether the record was deleted).
     pub checked_gc_rounds: BTreeSet<(u32, GcEpoch, bool)>,
@@ -493,7 +493,7 @@ impl World {
                 process.open_requests.insert(id, OpenRequest { attempt, deadline });
                 machine.handle_request(
                     moment,
-                    quorate_core::effect::node_io::RequestId(id),
+                    quorate_runtime::effect::node_io::RequestId(id),
                     principal,
                     request,
                 );

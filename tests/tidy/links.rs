@@ -128,7 +128,8 @@ fn heading_anchors_and_link_targets_parse_like_github() {
 fn architecture_doc_mentions_only_existing_paths() {
     let map = fs::read_to_string(root().join("node/docs/internals/architecture.md")).unwrap();
     let is_path = |word: &&str| word.contains('/') && !word.contains([' ', '\n']);
-    let bases = [root(), root().join("node/core/src")];
+    let bases = ["", "node/model/src", "node/runtime/src", "node/dynamo/src", "node/core/src"]
+        .map(|base| root().join(base));
     let exists = |path: &str| bases.iter().any(|base| base.join(path).exists());
     let missing = map.split('`').filter(is_path).filter(|path| !exists(path));
     assert_no_problems(&missing.map(str::to_owned).collect::<Vec<_>>());

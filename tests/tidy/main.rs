@@ -34,17 +34,28 @@ const IO_APIS: [&str; 7] = [
 ];
 
 /// Crates, or parts of crates, that do no IO.
-const SANS_IO_CRATES: [&str; 5] =
-    ["ring/src/", "gossip/src/", "node/core/src/", "node/redis/src/", "client/wire/src/"];
+const SANS_IO_CRATES: [&str; 8] = [
+    "ring/src/",
+    "gossip/src/",
+    "node/model/src/",
+    "node/runtime/src/",
+    "node/dynamo/src/",
+    "node/core/src/",
+    "node/redis/src/",
+    "client/wire/src/",
+];
 
 /// The crates whose files must have no circular imports.
-const ACYCLIC_CRATES: [&str; 10] = [
+const ACYCLIC_CRATES: [&str; 13] = [
     "client/wire/src",
     "node/server/src",
     "benches/src",
     "ring/src",
     "gossip/src",
     "client/src",
+    "node/model/src",
+    "node/runtime/src",
+    "node/dynamo/src",
     "node/core/src",
     "node/redis/src",
     "node/store/src",
@@ -52,6 +63,7 @@ const ACYCLIC_CRATES: [&str; 10] = [
 ];
 
 /// A crate, a module in it, and that module's layers, lowest first. A layer imports only from earlier ones.
+/// Modules that are joined by `+` form one layer.
 const LAYERS: &[(&str, &[&str], &str)] = &[
     (
         "client/src",
@@ -59,9 +71,17 @@ const LAYERS: &[(&str, &[&str], &str)] = &[
         "transport tls profile contexts_and_ids error policy connection routing api raw admin blocking",
     ),
     (
+        "node/runtime/src",
+        &[],
+        "message replica effect cluster background_throttle long_poll_permits progress_meter resend_timer \
+         request_origin operation_inputs read_repair scatter_gather context derived_tables operation_table \
+         poll_nodes fixtures",
+    ),
+    (
         "node/core/src",
         &[],
-        "model storage message replica effect cluster runtime serve maintain node",
+        "strong write_batch admin+dispatch+feeds+queries corrupt_record_recovery gc expiry data_directory \
+         agreement+ring_changes node",
     ),
     (
         "node/server/src",
@@ -119,11 +139,19 @@ fn assert_no_problems(problems: &[String]) {
 /// Ring changes are exempt, because only the command line can ask for them.
 #[test]
 fn client_errors_mention_cli_flags_only_in_full_commands() {
-    let parts =
-        ["node/core/src/", "node/redis/src/", "node/server/src/http", "node/server/src/redis"];
+    let parts = [
+        "node/model/src/",
+        "node/runtime/src/",
+        "node/dynamo/src/",
+        "node/core/src/",
+        "node/redis/src/",
+        "node/server/src/http",
+        "node/server/src/redis",
+    ];
     let mut problems = Vec::new();
     for SourceFile { path, text } in sources() {
-        if !parts.iter().any(|part| path.starts_with(part)) || path.contains("/agreement/") {
+        let is_exempt = path.contains("/agreement/") || path.contains("/src/ring_changes/");
+        if !parts.iter().any(|part| path.starts_with(part)) || is_exempt {
             continue;
         }
         let code = text.lines().filter(|line| !line.trim_start().starts_with("//"));
@@ -236,7 +264,7 @@ fn sources_have_no_mod_rs_files() {
 
 #[test]
 fn sans_io_crates_have_no_io_dependencies() {
-    for part in ["ring", "gossip", "node/core"] {
+    for part in ["ring", "gossip", "node/model", "node/runtime", "node/dynamo", "node/core"] {
         let manifest = fs::read_to_string(root().join(part).join("Cargo.toml")).unwrap();
         for outside in ["tokio", "quinn", "fjall", "mio"] {
             assert!(!manifest.contains(outside), "{part} depends on {outside}");

@@ -1,60 +1,30 @@
-//! Quorate's replication protocols, implemented as state machines without IO.
+//! A Quorate node as one state machine without IO, and the protocols that extend Dynamo.
 //!
 //! A [`node::Node`] consumes client requests, peer messages, storage completions and the current time.
 //! It produces responses, messages, storage commands and events. The server connects it to real sockets
 //! and disks, and the simulator runs the same code against simulated ones.
 //!
-//! The design follows "Dynamo: Amazon's Highly Available Key-value Store" (2007):
+//! `node` routes each input, and `dispatch` chooses the protocol for each request. Quorum reads and writes,
+//! hinted handoff and anti-entropy are in [`quorate_dynamo`], which is the place to start reading. This crate
+//! has one module for each of the other features:
 //!
-//! | mechanism | source | module |
-//! |---|---|---|
-//! | version vectors and siblings | Dynamo 4.4; Preguiça et al., 2010 | [`model::versions`] |
-//! | quorum reads and writes | Dynamo 4.5 | `serve::get`, `serve::put` |
-//! | sloppy quorums, hinted handoff | Dynamo 4.6 | `serve::put::replicate`, `maintain::hints` |
-//! | Merkle tree anti-entropy | Dynamo 4.7 | [`maintain::anti_entropy`] |
-//! | read repair | Dynamo 5 | `serve::get::quorum_read::repair` |
-//! | strong buckets, ring changes | Paxos (Lamport, 1998) | `serve::strong`, `maintain::rebalance` |
-//!
-//! # Example
-//!
-//! Two replicas accept concurrent writes to one key. Merging keeps both values as siblings, until a
-//! write whose context covers both replaces them.
-//!
-//! ```
-//! use quorate_core::model::versions::{
-//!     ClientWriteOutcome, DotAllocator, OpId, VersionSet, ClientPutOrDelete, apply_client_write,
-//! };
-//! use quorate_ring::NodeUuid;
-//!
-//! /// Writes `value` on behalf of a client that has read `state`.
-//! fn put(node: &mut DotAllocator, state: &VersionSet, id: u128, value: &'static str) -> VersionSet {
-//!     let write = ClientPutOrDelete {
-//!         op: OpId { principal: 1, id },
-//!         context: state.context(),
-//!         value: Some(value.into()),
-//!         // ...
-//! #       request_hash: 1, content_type: None, written_at_ms: 1, sent_ms: None,
-//! #       expires_at_ms: None, timestamp: None, retry: Default::default(), now_ms: 1,
-//!     };
-//!     match apply_client_write(Some(state), node, write) {
-//!         ClientWriteOutcome::NewVersion { version_set, .. } => version_set,
-//!         other => panic!("no version was created: {other:?}"),
-//!     }
-//! }
-//!
-//! let [mut a, mut b] = [1, 2].map(|uuid| DotAllocator::new(NodeUuid::new(uuid), 1, 100));
-//! let mut on_a = put(&mut a, &VersionSet::new(), 1, "milk");
-//! let mut on_b = put(&mut b, &VersionSet::new(), 2, "eggs");
-//! on_a.merge(&on_b)?;
-//! assert_eq!(on_a.siblings().len(), 2);
-//!
-//! let resolved = put(&mut a, &on_a, 3, "milk, eggs");
-//! on_b.merge(&resolved)?;
-//! assert_eq!(on_b.siblings().len(), 1);
-//! # Ok::<(), Box<dyn std::error::Error>>(())
-//! ```
+//! | module | feature |
+//! |---|---|
+//! | `agreement` | agreement on the cluster configuration, by Paxos (Lamport, 1998) |
+//! | `ring_changes` | joins, leaves and rebuilds: planning them, and moving the data |
+//! | `strong` | linearizable keys, each with a Paxos of its own (Rystsov, 2018) |
+//! | `queries` | listings, range queries and secondary indexes |
+//! | `feeds` | change feeds, and waiting for a change |
+//! | `write_batch` | batches of new keys, for bulk loads |
+//! | `expiry` | removal of expired values, and the schedule of other cleanup |
+//! | `gc` | garbage collection of tombstones |
+//! | `data_directory` | detection of a data directory that was lost, copied or rolled back |
+//! | `corrupt_record_recovery` | recovery of an unreadable record from the other replicas |
+//! | `admin` | status, verification and other requests of operators |
 //!
 //! # Invariants
+//!
+//! These also hold for `quorate-model`, `quorate-runtime` and `quorate-dynamo`.
 //!
 //! 1. Nothing here does IO, reads a clock, starts a thread or awaits.
 //! 2. The behaviour of a node is a function of its inputs and its seed.
@@ -67,19 +37,23 @@
 //!    They check only the node's own state: bad input from a client, a peer or the disk returns an error.
 //!    Expensive checks use `debug_assert!`.
 
-pub mod cluster;
-pub mod effect;
-pub mod maintain;
-pub mod message;
-pub mod model;
+mod admin;
+mod agreement;
+mod corrupt_record_recovery;
+mod data_directory;
+mod dispatch;
+mod expiry;
+mod feeds;
+mod gc;
 pub mod node;
-mod replica;
-pub mod runtime;
-pub mod serve;
-pub mod storage;
+mod queries;
+mod ring_changes;
+mod strong;
+#[cfg(test)]
+mod tests;
+mod write_batch;
 
-pub use serve::put::timestamp_and_expiry::send_time_in_op_id;
-pub use serve::range_read::{
+pub use queries::{
     cursor::{CursorScope, unverified_cursor_position},
     key_listing::encode_listing_cursor,
 };

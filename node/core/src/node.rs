@@ -28,27 +28,25 @@ mod timer_table;
 use std::collections::BTreeSet;
 
 use quorate_gossip::Instant;
+use quorate_model::storage::{Command, Completion, lost_range::LostTokenRange};
 use quorate_ring::{Member, NodeId};
-use quorate_wire::{ErrorBody, ErrorCode, NodeCondition, Request, Response};
-
-use crate::{
+use quorate_runtime::{
     cluster::{buckets::CatalogueDecodeError, pending_members::JoinResponse},
+    context::SharedState,
     effect::{
         node_io::{ClockReading, HostStatus, MembersKnownAtStartup, NodeOutput, RequestId},
         observability_event::Event,
         request_tracking::timeline::Timeline,
     },
     message::{ClientProtocol, Message, Principal, TraceParent, maintenance::ScrubProgress},
-    node::components::Components,
-    runtime::context::SharedState,
-    storage::{Command, Completion, lost_range::LostTokenRange},
 };
+use quorate_wire::{ErrorBody, ErrorCode, NodeCondition, Request, Response};
 
-pub use crate::{
-    cluster::{node_options::Options, pending_members::META_MEMBERS_KEY},
-    node::state_view::StateView,
-    storage::cluster_state::{META_CONFIG_KEY, StoredClusterState},
-};
+use crate::node::components::Components;
+
+pub use crate::node::state_view::StateView;
+pub use quorate_model::storage::cluster_state::{META_CONFIG_KEY, StoredClusterState};
+pub use quorate_runtime::cluster::{node_options::Options, pending_members::META_MEMBERS_KEY};
 
 /// A node of the cluster.
 ///
@@ -324,7 +322,7 @@ impl Node {
         Ok(response)
     }
 
-    /// Responds to a node whose store [cannot be opened](crate::cluster::unopenable_store), with a report on
+    /// Responds to a node whose store [cannot be opened](quorate_runtime::cluster::unopenable_store), with a report on
     /// this node's data. The cluster status will show `message` for that node.
     ///
     /// # Errors

@@ -21,11 +21,12 @@ use std::{
     time::Duration,
 };
 
-use quorate_core::{cluster::buckets, model::versions::OP_ID_RETENTION_MS};
+use quorate_model::versions::OP_ID_RETENTION_MS;
 use quorate_ring::{
     DEFAULT_SITE_NAME, Member, MemberError, NodeId, PARTITIONS_MAX, PARTITIONS_MIN, PartitionCount,
     Placement,
 };
+use quorate_runtime::cluster::buckets;
 use quorate_store::Durability;
 use serde::{Deserialize, Serialize};
 

@@ -40,19 +40,19 @@ use std::{
 
 use arc_swap::ArcSwap;
 use quorate_client::tls::{Alpn, CertificateExpiry, Credentials, TlsError};
-use quorate_core::{
+use quorate_core::node::Node;
+use quorate_gossip::Instant;
+use quorate_model::storage::{Command, CompactionProgress, Completion};
+use quorate_ring::{ClusterConfig, Member, NodeId, Phase};
+use quorate_runtime::{
     cluster::authorization::AccessTable,
     effect::{
-        node_io::{ClockReading, CompactionProgress, HostStatus, NodeOutput},
+        node_io::{ClockReading, HostStatus, NodeOutput},
         observability_event::Event,
         request_tracking::timeline::Timeline,
     },
     message::{Message, Principal, TrafficClass},
-    node::Node,
-    storage::{Command, Completion},
 };
-use quorate_gossip::Instant;
-use quorate_ring::{ClusterConfig, Member, NodeId, Phase};
 use quorate_wire::{CredentialId, Hello, Request, Response};
 use tokio::{
     sync::{Notify, mpsc, oneshot, watch},

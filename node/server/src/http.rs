@@ -47,7 +47,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{any, get, post, put},
 };
-use quorate_core::{cluster::authorization::AccessRight, message::ClientProtocol};
+use quorate_runtime::{cluster::authorization::AccessRight, message::ClientProtocol};
 use quorate_wire::{ConditionKind, ErrorCode};
 use tokio::{net::TcpListener, sync::watch};
 

@@ -24,8 +24,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_core::{
-    model::key::store_key_successor,
+use quorate_model::{
+    key::store_key_successor,
     storage::{BucketId, RecordKey, Table, Write},
 };
 use quorate_store::{DiskEngine, DiskOptions, DiskReader, Engine as _, ScanBounds, SyncMode};

@@ -4,7 +4,7 @@
 //! timer, but checks the clock between groups to flush at the configured interval.
 #![expect(clippy::disallowed_methods, reason = "sync intervals need a clock")]
 
-use quorate_core::storage::{Command, Completion};
+use quorate_model::storage::{Command, Completion};
 use std::{
     collections::VecDeque,
     sync::mpsc::{Receiver, RecvTimeoutError},
@@ -85,10 +85,10 @@ mod tests {
     use std::sync::mpsc::sync_channel;
 
     use bytes::Bytes;
+    use quorate_model::storage::{IoId, Table, Write};
 
     use super::*;
     use crate::MemoryEngine;
-    use quorate_core::storage::{IoId, Table, Write};
 
     fn put(io_id: u64) -> Command {
         let key = Bytes::copy_from_slice(&io_id.to_be_bytes());

@@ -7,15 +7,15 @@ pub(crate) mod support;
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use quorate_core::{
-    model::versions::{
-        ClientPutOrDelete, ClientWriteOutcome, Context, DotAllocator, OpId, RetryStatus,
-        apply_client_write,
-    },
+use quorate_model::{
     storage::{
         BucketId, Command, Completion, IoId, RecordKey, Table, UnreadableError, Write,
         format::{self, Record},
         record_chunks,
+    },
+    versions::{
+        ClientPutOrDelete, ClientWriteOutcome, Context, DotAllocator, OpId, RetryStatus,
+        apply_client_write,
     },
 };
 

@@ -25,7 +25,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use quorate_core::storage::{Write as StoreWrite, cluster_state::data_dir_version_in_write};
+use quorate_model::storage::{Write as StoreWrite, cluster_state::data_dir_version_in_write};
 use quorate_ring::UpgradeNotFinalized;
 
 use crate::{

@@ -29,7 +29,7 @@ pub(crate) mod writer;
 use std::{error::Error, fmt, fs, io, path::Path, thread};
 
 use bytes::Bytes;
-use quorate_core::storage::{DATA_LOSS_MARKER_KEY, Table, UnreadableError, Write};
+use quorate_model::storage::{DATA_LOSS_MARKER_KEY, Table, UnreadableError, Write};
 
 use self::{
     lifecycle::{EngineOpenError, MaintenanceFn, MaintenanceThread, OpenedEngine},

@@ -5,14 +5,14 @@
 //! acknowledged writes.
 
 use bytes::Bytes;
-pub use quorate_core::storage::ScanBounds;
-use quorate_core::storage::{Table, UnreadableError, Write};
+pub use quorate_model::storage::ScanBounds;
+use quorate_model::storage::{Table, UnreadableError, Write};
 
 /// An ordered map of bytes per table.
 pub trait Engine {
     /// Reads one key. A missing record is reported as unreadable if it lies in a token range that the
-    /// store has lost (a [gap](quorate_core::storage::lost_range)). Reads and scans return a record with its
-    /// [chunks](quorate_core::storage::record_chunks).
+    /// store has lost (a [gap](quorate_model::storage::lost_range)). Reads and scans return a record with its
+    /// [chunks](quorate_model::storage::record_chunks).
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, UnreadableError>;
 
     /// Reads keys in order. A scan stops before the first corrupt item; it fails only if
@@ -110,7 +110,7 @@ pub struct OpenReport {
     pub sequence: u64,
     /// Set if acknowledged writes are lost. The node then needs a new identity, and the data of its
     /// peers. Reported at every start until the node deletes
-    /// [`DATA_LOSS_MARKER_KEY`](quorate_core::storage::DATA_LOSS_MARKER_KEY).
+    /// [`DATA_LOSS_MARKER_KEY`](quorate_model::storage::DATA_LOSS_MARKER_KEY).
     pub lost_writes: Option<LostWritesReport>,
     /// Set if the engine's files did not open. They were moved aside, and an empty engine was created.
     pub quarantined: Option<EngineQuarantineReport>,

@@ -12,7 +12,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use quorate_core::storage::{Command, Completion, IoId, KEY_BYTES_MAX, Table, Write};
+use quorate_model::storage::{Command, Completion, IoId, KEY_BYTES_MAX, Table, Write};
 
 use crate::engine::{CommitError, Engine, ScanBounds, SyncMode};
 

@@ -1,4 +1,4 @@
-//! A node's local storage: the engines that execute [`quorate_core::storage::Command`]s.
+//! A node's local storage: the engines that execute [`quorate_model::storage::Command`]s.
 //!
 //! An [`Engine`] is an ordered map with atomic batches. [`DiskEngine`] stores data on disk in a
 //! log-structured merge-tree (O'Neil et al., 1996), either fjall or RocksDB. [`MemoryEngine`] is the
@@ -9,7 +9,7 @@
 //! - a batch is applied completely or not at all;
 //! - a completion is marked `durable` only after a successful sync;
 //! - corrupt data is reported as an error, never as an absent key;
-//! - a corrupt block costs only its key range, which becomes a [gap](quorate_core::storage::lost_range);
+//! - a corrupt block costs only its key range, which becomes a [gap](quorate_model::storage::lost_range);
 //! - nothing is acknowledged after a failed sync.
 //!
 //! `quorate-core` defines the record format and verifies each record's checksum.
@@ -17,7 +17,7 @@
 //! # Example
 //!
 //! ```
-//! use quorate_core::storage::{Table, Write};
+//! use quorate_model::storage::{Table, Write};
 //! use quorate_store::{Engine, MemoryEngine, SyncMode};
 //!
 //! let mut engine = MemoryEngine::new();

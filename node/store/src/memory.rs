@@ -14,7 +14,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::storage::{
+use quorate_model::storage::{
     DATA_LOSS_MARKER_KEY, Table, UnreadableError, Write,
     lost_range::{LostTokenRange, MARKER_KEY_PREFIX},
     record_chunks,

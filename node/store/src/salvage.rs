@@ -10,7 +10,7 @@ pub(crate) mod source;
 use std::{collections::BTreeMap, convert::Infallible, io, iter, path::Path};
 
 use bytes::Bytes;
-use quorate_core::storage::{Table, record_chunks};
+use quorate_model::storage::{Table, record_chunks};
 
 use self::source::{FirstErrorPerFile, SalvageSource, SalvagedEntry, files_with_extensions};
 use crate::disk::key_layout::{engine_key, engine_key_to_store_key};

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::{Bytes, BytesMut};
 use data_encoding::HEXLOWER;
-use quorate_core::message::{
+use quorate_runtime::message::{
     Message, anti_entropy::TreeMessage, hint::HintMessage, strong_paxos::StrongRequest, wire,
 };
 use quorate_wire::{
@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// A frame of each kind of message.
-const GOLDEN_FRAMES: &str = include_str!("../../../node/core/src/message/tests/golden.txt");
+const GOLDEN_FRAMES: &str = include_str!("../../../node/runtime/src/message/tests/golden.txt");
 
 /// Checks that framing is independent of read boundaries, and that decoded frames round-trip.
 pub(crate) fn fuzz_stream(input: &[u8]) -> Option<()> {

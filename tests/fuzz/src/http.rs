@@ -6,12 +6,12 @@ use std::{
     time::Duration,
 };
 
-use quorate_core::message::Role;
 use quorate_harness::{
     WAIT_MAX,
     embedded_cluster::{EmbeddedCluster, EmbeddedNode},
     wait_until,
 };
+use quorate_runtime::message::Role;
 use quorate_server::access::bearer_token::Claims;
 
 /// The response timeout. It is short while fuzzing, because a long poll could block for minutes.

@@ -7,20 +7,19 @@ use std::{
     sync::{Arc, LazyLock},
 };
 
-use quorate_core::{
+use quorate_core::node::{META_CONFIG_KEY, Node, Options, StoredClusterState};
+use quorate_gossip::{Config, Instant};
+use quorate_model::{limits::Limits, storage::data_dir_identity, versions::ContextMacKey};
+use quorate_ring::{
+    ClusterConfig, Member, NodeId, NodeUuid, PartitionCount, Ring, RingDecodeError,
+};
+use quorate_runtime::{
     cluster::buckets::Catalogue,
     effect::{
         node_io::{ClockReading, NodeOutput, RequestId},
         observability_event::Event,
     },
     message::{Message, Principal, ReplicaKeyState, Role, TrafficClass},
-    model::{limits::Limits, versions::ContextMacKey},
-    node::{META_CONFIG_KEY, Node, Options, StoredClusterState},
-    storage::data_dir_identity,
-};
-use quorate_gossip::{Config, Instant};
-use quorate_ring::{
-    ClusterConfig, Member, NodeId, NodeUuid, PartitionCount, Ring, RingDecodeError,
 };
 use quorate_store::{CommitWorker, Durability, MemoryEngine};
 use quorate_wire::{BucketOptions, IndexInfo, Mode, Request, Response};

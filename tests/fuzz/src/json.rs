@@ -1,7 +1,7 @@
 //! JSON documents and merge patches. An input is a document, a zero byte, and a patch.
 
 use bytes::Bytes;
-use quorate_core::model::json::{count_fields, merge_patch, parse, parse_with_field_limit, render};
+use quorate_model::json::{count_fields, merge_patch, parse, parse_with_field_limit, render};
 
 /// Checks that a patched document round-trips through JSON, and that the patch is idempotent.
 pub(crate) fn run(input: &[u8]) -> Option<()> {

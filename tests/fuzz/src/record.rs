@@ -4,13 +4,10 @@ use std::fs;
 
 use bytes::{Buf as _, Bytes};
 use data_encoding::HEXLOWER;
-use quorate_core::{
-    cluster::buckets::Catalogue,
-    message::Message,
-    storage::{BucketId, RecordKey, format, record_chunks},
-};
 use quorate_harness::workspace;
+use quorate_model::storage::{BucketId, RecordKey, format, record_chunks};
 use quorate_ring::ClusterConfig;
+use quorate_runtime::{cluster::buckets::Catalogue, message::Message};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{

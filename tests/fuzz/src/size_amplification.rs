@@ -4,10 +4,8 @@
 //! same key, so that one mutation changes the depth, width or length of a whole document.
 
 use bytes::{Bytes, BytesMut};
-use quorate_core::{
-    message::Message,
-    model::limits::{Limits, RECORD_METADATA_BYTES},
-};
+use quorate_model::limits::{Limits, RECORD_METADATA_BYTES};
+use quorate_runtime::message::Message;
 use quorate_wire::{
     ExplainRequest, GetReply, GetRequest, Mode, Request, Response, UpdateKind, WriteRequest,
     value_version::CONFLICT_JSON_POINTER_BYTES_MAX,

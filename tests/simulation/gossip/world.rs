@@ -5,9 +5,9 @@ use std::{
     time::Duration,
 };
 
-use quorate_core::message::{Message as Carrier, wire};
 use quorate_gossip::{Config, Event, Gossip, Instant, MemberState, Message, Output};
 use quorate_ring::{NodeId, NodeUuid};
+use quorate_runtime::message::{Message as Carrier, wire};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
 

@@ -7,12 +7,10 @@ pub(crate) mod set_members;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_core::{
-    effect::node_io::ClockReading,
-    node::Node,
-    storage::{RecordKey, Table, format},
-};
+use quorate_core::node::Node;
+use quorate_model::storage::{RecordKey, Table, format};
 use quorate_ring::Token;
+use quorate_runtime::effect::node_io::ClockReading;
 use quorate_wire::{
     ErrorCode, GetReply, GetRequest, Limit, Request, Response, UpdateKind, WriteRequest,
 };
@@ -429,7 +427,7 @@ impl World {
     fn counter_key(&self, counter: usize) -> Option<(RecordKey, Vec<usize>)> {
         let config = self.rings.newest();
         let catalogue =
-            quorate_core::cluster::buckets::Catalogue::from_bytes(&config.buckets).ok()?;
+            quorate_runtime::cluster::buckets::Catalogue::from_bytes(&config.buckets).ok()?;
         let token = Token::for_key(TOKEN_SEED, COUNTER_BUCKET, key_name(counter).as_bytes());
         let owners =
             config.ring.owners(token, catalogue.find(COUNTER_BUCKET).ok()?.info.placement());

@@ -6,7 +6,7 @@ mod responses;
 use std::{collections::BTreeMap, rc::Rc};
 
 use bytes::Bytes;
-use quorate_core::storage::RecordKey;
+use quorate_model::storage::RecordKey;
 use quorate_ring::Token;
 use quorate_wire::{
     GetRequest, Name, QueryRange, QueryRequest, QuerySource, Request, Response, UpdateKind,

@@ -9,8 +9,9 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::{cluster::buckets::Catalogue, storage::RecordKey};
+use quorate_model::storage::RecordKey;
 use quorate_ring::{NodeId, Ring};
+use quorate_runtime::cluster::buckets::Catalogue;
 use quorate_wire::{
     BucketOptions, Condition, ErrorCode, GetReply, GetRequest, Mode, Request, Response, UpdateKind,
     WriteRequest,

@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::model::versions::{CONTEXT_OP_IDS_MAX, Dot, HlcTimestamp, RETAINED_OP_IDS_MIN};
+use quorate_model::versions::{CONTEXT_OP_IDS_MAX, Dot, HlcTimestamp, RETAINED_OP_IDS_MIN};
 use quorate_wire::{Condition, TermKind};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 

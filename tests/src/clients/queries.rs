@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, rc::Rc};
 
 use bytes::Bytes;
-use quorate_core::message::RpcId;
+use quorate_runtime::message::RpcId;
 use quorate_wire::{
     BucketChange, IndexInfo, QueryRange, QueryReply, QueryRequest, QuerySource, Request, Response,
     TermKind, WaitRequest, WatchedRead,

@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_core::storage::RecordKey;
+use quorate_model::storage::RecordKey;
 use quorate_wire::{
     Condition, Conflicts, ErrorCode, GetReply, GetRequest, Mode, Request, Response, Restore,
     RestoredSibling, UpdateKind, WriteGuard, WriteRequest,

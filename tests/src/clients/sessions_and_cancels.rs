@@ -6,10 +6,8 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_core::{
-    effect::node_io::RequestId,
-    model::versions::{ContextMacKey, VersionVector},
-};
+use quorate_model::versions::{ContextMacKey, VersionVector};
+use quorate_runtime::effect::node_io::RequestId;
 use quorate_wire::{GetReply, Request};
 
 use crate::{

@@ -4,17 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use quorate_core::CursorScope;
+use quorate_model::storage::{Table, format};
 use quorate_ring::{ClusterConfig, Token};
+use quorate_runtime::{
+    cluster::buckets::Catalogue,
+    message::{BucketId, Message, fetch_record::Fetch},
+};
 use quorate_wire::{
     Condition, ErrorCode, FeedPart, FeedRequest, GetRequest, KeysRequest, Limit, QueryRange,
     QueryRequest, QuerySource, Request, Response, UpdateKind, WriteRequest,
-};
-
-use quorate_core::{
-    CursorScope,
-    cluster::buckets::Catalogue,
-    message::{BucketId, Message, fetch_record::Fetch},
-    storage::{Table, format},
 };
 
 use crate::{

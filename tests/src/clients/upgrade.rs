@@ -6,13 +6,13 @@
 
 use std::collections::BTreeSet;
 
-use quorate_core::{
+use quorate_core::node::Node;
+use quorate_model::storage::{Command, Table, cluster_state::META_DATA_DIR_VERSION_KEY};
+use quorate_ring::{ClusterConfig, ClusterVersion, NodeId};
+use quorate_runtime::{
     effect::{node_io::NodeOutput, observability_event::Event as NodeEvent},
     message::{Message, RpcId, ring_change::RingMessage},
-    node::Node,
-    storage::{Command, Table, cluster_state::META_DATA_DIR_VERSION_KEY},
 };
-use quorate_ring::{ClusterConfig, ClusterVersion, NodeId};
 use quorate_wire::{MaintenanceReply, MaintenanceRequest, Response};
 
 use crate::{

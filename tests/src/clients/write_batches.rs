@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::model::versions::{Context, ContextMacKey};
+use quorate_model::versions::{Context, ContextMacKey};
 use quorate_ring::{ClusterConfig, Phase};
 use quorate_wire::{
     BatchWriteOutcome, ErrorBody, ErrorCode, Request, Response, WriteBatchReply, WriteBatchRequest,

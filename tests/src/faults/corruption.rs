@@ -5,9 +5,9 @@
 //! the simulator inspects the disks before each fault, and skips a fault that could destroy such a copy.
 //! The exception is the single-replica buckets of the fencing-token clients, whose values may be lost.
 
-use quorate_core::{
-    model::versions::VersionSet,
+use quorate_model::{
     storage::{BucketId, RecordKey, Table, format, lost_range::LostTokenRange},
+    versions::VersionSet,
 };
 use quorate_ring::{ClusterConfig, NodeId, Phase};
 use quorate_store::memory::ValueCorruptionKind;

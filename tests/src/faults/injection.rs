@@ -4,7 +4,7 @@
 //! copies.
 
 use bytes::Bytes;
-use quorate_core::storage::{
+use quorate_model::storage::{
     RecordKey, Table,
     data_dir_identity::{
         META_IDENTITY_KEY,

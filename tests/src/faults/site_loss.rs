@@ -7,8 +7,8 @@
 //!
 //! The buckets of `oracle::fencing_tokens` are an exception: they may lose their home site or all replicas.
 
-use quorate_core::cluster::buckets::Catalogue;
 use quorate_ring::{Change, Partition, Placement, Ring, SiteCounts};
+use quorate_runtime::cluster::buckets::Catalogue;
 use quorate_wire::{BucketInfo, Mode, StagedChange};
 
 use crate::{

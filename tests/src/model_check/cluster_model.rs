@@ -1,7 +1,7 @@
 //! The model of a four-node cluster: its states, transitions and invariants.
 
 use bytes::Bytes;
-use quorate_core::model::versions::{
+use quorate_model::versions::{
     ClientPutOrDelete, ClientWriteOutcome, Context, DotAllocator, HlcTimestamp, MergeOutcome,
     NewActorReason, OpId, RetryStatus, VersionSet, VersionVector, apply_client_write,
     apply_write_given_actor_reason, merge_given_actor_reason, merge_remote_state, new_actor_rules,

@@ -19,7 +19,7 @@ use std::{
     time::Instant,
 };
 
-use quorate_core::model::versions::{
+use quorate_model::versions::{
     ClientPutOrDelete, ClientWriteOutcome, DotAllocator, OpId, RetryStatus, VersionSet,
     apply_client_write, merge_remote_state,
 };

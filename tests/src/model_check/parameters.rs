@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use quorate_core::model::versions::NewActorReason;
+use quorate_model::versions::NewActorReason;
 
 /// Which last-write-wins timestamp a version gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

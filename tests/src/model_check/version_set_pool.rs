@@ -8,12 +8,12 @@ use std::{
     hash::{BuildHasherDefault, Hasher},
 };
 
-use quorate_core::{
-    model::versions::VersionSet,
+use quorate_model::{
     storage::{
         RecordKey,
         format::{self, Record},
     },
+    versions::VersionSet,
 };
 use xxhash_rust::xxh3::xxh3_128;
 

@@ -3,7 +3,7 @@
 //! ```text
 //! # Breaks: a node reuses an actor epoch of an earlier process
 //! # Promise: P1
-//! FILE node/core/src/model/versions/new_actor_rules.rs
+//! FILE node/model/src/versions/new_actor_rules.rs
 //! FIND in fn restart
 //! local.0 > 0 && local.0 < boot_epoch
 //! REPLACE

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_core::model::limits::Limits;
+use quorate_model::limits::Limits;
 use quorate_ring::Phase;
 
 use super::{AntiEntropyOptions, DirFaults, FaultClasses, LossTiming, MB, MS, Options, US};

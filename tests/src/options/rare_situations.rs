@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use quorate_core::model::limits::Limits;
+use quorate_model::limits::Limits;
 
 use super::{DirFaults, FaultClasses, MS, Options, StrongOptions, US};
 use crate::world::rng::Rng;

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use quorate_core::model::limits::Limits;
+use quorate_model::limits::Limits;
 use quorate_ring::Phase;
 use quorate_wire::Mode;
 

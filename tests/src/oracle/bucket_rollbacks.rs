@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::cluster::buckets::Bucket;
+use quorate_runtime::cluster::buckets::Bucket;
 use quorate_wire::{
     BucketChange, BucketRequest, ErrorCode, Request, Response,
     bulk_load::{BulkLoadChange, KeptContents},

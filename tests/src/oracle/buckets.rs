@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::cluster::buckets::Catalogue;
 use quorate_ring::ClusterConfig;
+use quorate_runtime::cluster::buckets::Catalogue;
 use quorate_wire::{BucketChange, BucketInfo, ErrorCode};
 
 use super::{CheckResult, Violation};

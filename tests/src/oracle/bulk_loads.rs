@@ -7,12 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_core::{
-    cluster::buckets::{Bucket, Catalogue},
-    model::versions::ContextMacKey,
-    storage::RecordKey,
-};
+use quorate_model::{storage::RecordKey, versions::ContextMacKey};
 use quorate_ring::{ClusterConfig, Token};
+use quorate_runtime::cluster::buckets::{Bucket, Catalogue};
 use quorate_wire::{
     BucketInfo, ErrorCode, KeyItem, Limit, Mode, Request, Response,
     bulk_load::{KeptContents, generation_name},

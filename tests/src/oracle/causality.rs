@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::model::versions::{Dot, VersionVector};
+use quorate_model::versions::{Dot, VersionVector};
 
 use super::{CheckResult, SiblingList, Violation, exempt_if, idempotence::OP_ID_FORGOTTEN};
 use crate::clients::history::{History, OpIndex, index_of};

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_core::storage::{Table, record_chunks};
+use quorate_model::storage::{Table, record_chunks};
 
 use super::{CheckResult, Violation};
 use crate::simulated_node::Process;

@@ -3,8 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use quorate_core::{message::Message, node::Node};
+use quorate_core::node::Node;
 use quorate_ring::{NodeId, Ring};
+use quorate_runtime::message::Message;
 use quorate_wire::{GetReply, WriteReply};
 
 use super::{CheckResult, Violation, timestamps};

@@ -8,12 +8,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_core::{
-    model::versions::VersionVector,
+use quorate_model::{
     storage::{
         BucketId, RecordKey, Table, format, lost_range::LostTokenRange,
         stale_record_quarantine::META_IN_PROGRESS_KEY,
     },
+    versions::VersionVector,
 };
 use quorate_wire::Request;
 

@@ -8,7 +8,7 @@ use std::{
     ops::RangeInclusive,
 };
 
-use quorate_core::model::versions::counter::TtlWindowEnd;
+use quorate_model::versions::counter::TtlWindowEnd;
 
 use super::{CheckResult, Violation, exempt_if, retries::RETRY_WINDOW};
 

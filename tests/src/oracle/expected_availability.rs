@@ -11,8 +11,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::{message::Message, node::Node};
+use quorate_core::node::Node;
 use quorate_ring::ClusterConfig;
+use quorate_runtime::message::Message;
 use quorate_wire::{Cause, Condition, ErrorBody, ErrorCode, Limit, Request, Response};
 
 use self::failure_causes::{FailureCause, RejectionStreak, RequestRoute, crdt_key};

@@ -5,7 +5,7 @@
 //! Other oracles check that an expired write does not bring back what it replaced: its version remains
 //! and covers the replaced versions.
 
-use quorate_core::model::versions::{CONTEXT_OP_IDS_MAX, VersionSet};
+use quorate_model::versions::{CONTEXT_OP_IDS_MAX, VersionSet};
 
 use super::{CheckResult, SiblingList, Violation, exempt_if};
 use crate::clients::history::{History, IdReuse, Op, OpIndex};

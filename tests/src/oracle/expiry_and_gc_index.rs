@@ -3,7 +3,7 @@
 //! The scrub cannot mask a wrong cursor, because it only adds missing rows. For values and tombstones it does
 //! so only once they are overdue, long after this oracle has checked.
 
-use quorate_core::storage::{
+use quorate_model::storage::{
     RecordKey, Table,
     expiry_gc_schedule::{ScheduledTask, ScheduledTaskKind},
     format,

@@ -6,11 +6,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_core::{
-    cluster::buckets::Catalogue,
-    storage::{RecordKey, Table, change_log::META_TRIM_POSITIONS_KEY, format},
-};
+use quorate_model::storage::{RecordKey, Table, change_log::META_TRIM_POSITIONS_KEY, format};
 use quorate_ring::Phase;
+use quorate_runtime::cluster::buckets::Catalogue;
 use quorate_wire::{FeedReply, GetReply, Name, Response};
 
 use super::{CheckResult, Violation, exempt_if, read_consistency::LOST_DURING_READ};

@@ -7,13 +7,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_core::{
-    cluster::buckets::Catalogue,
-    message::BucketId,
-    model::versions::ContextMacKey,
+use quorate_model::{
     storage::{RecordKey, Table},
+    versions::ContextMacKey,
 };
 use quorate_ring::{ClusterConfig, RingEpoch, Token};
+use quorate_runtime::{cluster::buckets::Catalogue, message::BucketId};
 use quorate_wire::{Request, Response};
 
 use super::{CheckResult, Violation, sites::bucket_of};

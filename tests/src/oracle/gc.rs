@@ -10,17 +10,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::{
-    message::{
-        Message, RpcId,
-        gc::{GcMessage, GcReadiness},
-    },
-    model::{
-        gc_epoch::GcEpoch,
-        versions::{Dot, VersionSet, VersionVector},
-    },
+use quorate_model::{
+    gc_epoch::GcEpoch,
+    versions::{Dot, VersionSet, VersionVector},
 };
 use quorate_ring::{ClusterConfig, NodeId, Phase};
+use quorate_runtime::message::{
+    Message, RpcId,
+    gc::{GcMessage, GcReadiness},
+};
 
 use super::{CheckResult, Violation};
 

@@ -5,10 +5,8 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_core::{
-    cluster::buckets::Catalogue,
-    storage::{Table, secondary_index},
-};
+use quorate_model::storage::{Table, secondary_index};
+use quorate_runtime::cluster::buckets::Catalogue;
 use quorate_wire::{Name, QueryReply};
 
 use super::{

@@ -6,7 +6,7 @@
 //!
 //! Nodes report a timestamp with each dot. For a write that was applied twice, the lower one counts.
 
-use quorate_core::model::versions::HlcTimestamp;
+use quorate_model::versions::HlcTimestamp;
 
 use super::{
     CheckResult, SiblingList, Violation,

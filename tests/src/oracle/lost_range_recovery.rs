@@ -7,16 +7,16 @@
 
 use std::{collections::BTreeSet, mem, sync::Arc};
 
-use quorate_core::{
-    cluster::buckets::Catalogue,
-    model::versions::Dot,
+use quorate_model::{
     storage::{
         BucketId, RecordKey, Table,
         format::{self, Record},
         lost_range::LostTokenRange,
     },
+    versions::Dot,
 };
 use quorate_ring::{ClusterConfig, Placement, Ring, Token};
+use quorate_runtime::cluster::buckets::Catalogue;
 use quorate_wire::{LostRange, MaintenanceRequest};
 
 use super::{CheckResult, Violation, bulk_loads, convergence::RECOVERY_MAX, fencing_tokens};

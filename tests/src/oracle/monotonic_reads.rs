@@ -4,7 +4,7 @@
 //! `read_consistency` checks the later reads, but those seldom come before the replicas have converged
 //! anyway.
 
-use quorate_core::model::versions::{ContextMacKey, VersionVector};
+use quorate_model::versions::{ContextMacKey, VersionVector};
 use quorate_ring::NodeId;
 use quorate_wire::GetReply;
 

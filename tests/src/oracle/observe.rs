@@ -14,14 +14,14 @@ mod transfers;
 use std::{rc::Rc, sync::Arc};
 
 use bytes::Bytes;
-use quorate_core::{
-    effect::observability_event::{CoveragePoint, Event as NodeEvent},
-    model::versions::{CONTEXT_OP_IDS_MAX, ContextMacKey, Dot, OpId},
+use quorate_model::{
     storage::{
         Table,
         format::{self, Record},
     },
+    versions::{CONTEXT_OP_IDS_MAX, ContextMacKey, Dot, OpId},
 };
+use quorate_runtime::effect::observability_event::{CoveragePoint, Event as NodeEvent};
 use quorate_wire::{
     ErrorCode, GetReply, Limit, MaintenanceReply, QuarantineReason, Response, VerifyPage,
     WriteReply,

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::message::config_paxos::{Ballot, Vote};
+use quorate_runtime::message::config_paxos::{Ballot, Vote};
 
 use super::{CheckResult, Violation};
 

@@ -8,7 +8,13 @@ use std::{
     sync::Arc,
 };
 
-use quorate_core::{
+use quorate_core::node::Node;
+use quorate_model::{
+    gc_epoch::GcEpoch,
+    storage::{RecordKey, Table, format, stale_record_quarantine::META_IN_PROGRESS_KEY},
+};
+use quorate_ring::{ClusterConfig, NodeId, Phase, Ring, RingEpoch, Token};
+use quorate_runtime::{
     effect::observability_event::Event as NodeEvent,
     message::{
         Message, ReplicaKeyState, RpcId, TrafficClass, WriteAck,
@@ -18,11 +24,7 @@ use quorate_core::{
         range_read::{PageExtra, RangeReadPurpose},
         ring_change::{RingChangeProgress, RingMessage},
     },
-    model::gc_epoch::GcEpoch,
-    node::Node,
-    storage::{RecordKey, Table, format, stale_record_quarantine::META_IN_PROGRESS_KEY},
 };
-use quorate_ring::{ClusterConfig, NodeId, Phase, Ring, RingEpoch, Token};
 use quorate_wire::Response;
 
 use crate::{

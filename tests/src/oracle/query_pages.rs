@@ -6,7 +6,7 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use quorate_core::message::{
+use quorate_runtime::message::{
     Message,
     anti_entropy::{BatchLimits, TreeMessage},
     range_read::RangeReadPurpose,

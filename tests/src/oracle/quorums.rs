@@ -15,12 +15,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_core::{
+use quorate_core::node::Node;
+use quorate_ring::{ClusterConfig, KeyOwnersInSite, NodeId, Phase, Ring, RingEpoch, Token};
+use quorate_runtime::{
     cluster::buckets::Bucket,
     message::{Message, ReplicaKeyState, RpcId, hint::HintMessage},
-    node::Node,
 };
-use quorate_ring::{ClusterConfig, KeyOwnersInSite, NodeId, Phase, Ring, RingEpoch, Token};
 use quorate_wire::{Condition, GetReply, Mode, Request, Response, Sites, WriteReply, WriteRequest};
 
 use super::{CheckResult, Violation, exempt_if};

@@ -8,7 +8,7 @@
 //! For every key, the oracle keeps a *frontier*: the writes that were acknowledged or read by a quorum, and
 //! are not known to be replaced. Each read takes a copy of the frontier when it starts.
 
-use quorate_core::model::versions::{CONTEXT_OP_IDS_MAX, HlcTimestamp};
+use quorate_model::versions::{CONTEXT_OP_IDS_MAX, HlcTimestamp};
 
 use super::{
     CheckResult, SiblingList, Violation, exempt_if, idempotence::OP_ID_FORGOTTEN,

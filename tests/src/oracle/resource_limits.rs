@@ -3,7 +3,7 @@
 //!
 //! A paused process may respond late, by as long as it was paused.
 
-use quorate_core::cluster::hedged_read_budget::HedgeBudget;
+use quorate_runtime::cluster::hedged_read_budget::HedgeBudget;
 
 use super::{CheckResult, Violation};
 

@@ -3,11 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::{
-    effect::observability_event::Event,
-    model::versions::{Actor, RETRIED_OPS_MAX},
-    node::Node,
-};
+use quorate_core::node::Node;
+use quorate_model::versions::{Actor, RETRIED_OPS_MAX};
+use quorate_runtime::effect::observability_event::Event;
 use quorate_wire::{Limit, OpIdParts, Request, Response};
 
 use super::{CheckResult, Violation, bulk_loads, exempt_if};

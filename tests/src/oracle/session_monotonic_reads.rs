@@ -6,7 +6,7 @@
 //! newest entries. Nodes cannot distinguish that from a write that no replica currently holds. This known bug
 //! is counted as an exemption.
 
-use quorate_core::model::versions::{Actor, VersionVector};
+use quorate_model::versions::{Actor, VersionVector};
 
 use super::{CheckResult, Violation, exempt_if};
 

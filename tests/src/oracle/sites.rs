@@ -13,7 +13,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_core::{
+use quorate_core::node::Node;
+use quorate_model::{
+    gc_epoch::GcEpoch,
+    storage::{Command, RecordKey, Table, Write, change_log::LogPosition, secondary_index},
+};
+use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, RingEpoch};
+use quorate_runtime::{
     cluster::buckets::Catalogue,
     message::{
         BucketId, Message, RpcId,
@@ -23,11 +29,7 @@ use quorate_core::{
         range_read::RangePage,
         ring_change::RingMessage,
     },
-    model::gc_epoch::GcEpoch,
-    node::Node,
-    storage::{Command, RecordKey, Table, Write, change_log::LogPosition, secondary_index},
 };
-use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, RingEpoch};
 use quorate_wire::{Request, WriteReply};
 
 use super::{CheckResult, Violation, exempt_if};
@@ -68,7 +70,7 @@ pub(super) fn bucket_of(table: Table, key: &Bytes) -> Option<BucketId> {
         Table::Hints => RecordKey::parse_hint_store_key(key).map(|(_, key)| key.bucket),
         Table::Index => secondary_index::record_key_of_entry(key).map(|key| key.bucket),
         Table::DueWork => {
-            quorate_core::storage::expiry_gc_schedule::ScheduledTask::parse_row_key(key)
+            quorate_model::storage::expiry_gc_schedule::ScheduledTask::parse_row_key(key)
                 .map(|(_, key)| key.bucket)
         }
         Table::Feed => LogPosition::parse(key).map(|(bucket, _)| bucket),

@@ -5,7 +5,7 @@
 //! sent again under a later GC epoch was read again, so it includes everything on its sender's disk. A
 //! directory that is being quarantined accepts nothing and returns nothing, even after a restart.
 
-use quorate_core::model::gc_epoch::GcEpoch;
+use quorate_model::gc_epoch::GcEpoch;
 
 use super::Violation;
 

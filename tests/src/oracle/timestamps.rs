@@ -14,11 +14,9 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::{
-    message::Message,
-    model::versions::{ContextMacKey, HlcTimestamp},
-    node::Node,
-};
+use quorate_core::node::Node;
+use quorate_model::versions::{ContextMacKey, HlcTimestamp};
+use quorate_runtime::message::Message;
 use quorate_wire::{OpIdParts, Request};
 
 use super::{CheckResult, SiblingList, Violation};

@@ -5,10 +5,8 @@
 
 mod new_field_detection;
 
-use quorate_core::{
-    node::{META_CONFIG_KEY, Node},
-    storage::{Table, Write, cluster_state::META_DATA_DIR_VERSION_KEY},
-};
+use quorate_core::node::{META_CONFIG_KEY, Node};
+use quorate_model::storage::{Table, Write, cluster_state::META_DATA_DIR_VERSION_KEY};
 
 pub(crate) use self::new_field_detection::check_value;
 

@@ -56,7 +56,7 @@ const FAULT_SWITCHES: &[FaultSwitch] = &[
     ("bandwidth", |o| o.net.bandwidth = 0),
     ("disk_tail", |o| o.disk.tail_chance = 0),
     ("small_limits", |o| {
-        o.limits = quorate_core::model::limits::Limits::default();
+        o.limits = quorate_model::limits::Limits::default();
     }),
     ("huge", |o| o.workload.huge_values = 0),
     ("batches", |o| o.workload.batch_max = 0),

@@ -5,12 +5,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_core::{
-    node::META_CONFIG_KEY,
-    storage::{
-        Table, format,
-        stale_record_quarantine::{self, QuarantineKey},
-    },
+use quorate_core::node::META_CONFIG_KEY;
+use quorate_model::storage::{
+    Table, format,
+    stale_record_quarantine::{self, QuarantineKey},
 };
 use quorate_wire::{MaintenanceReply, MaintenanceRequest, QuarantineRow, Response};
 

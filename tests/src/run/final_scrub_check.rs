@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_core::storage::{Table, merkle_trie::MerkleDepth};
+use quorate_model::storage::{Table, merkle_trie::MerkleDepth};
 use quorate_wire::{Defect, MaintenanceRequest, Request, VerifyPage};
 
 use crate::{

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::model::versions::ContextMacKey;
+use quorate_model::versions::ContextMacKey;
 use quorate_wire::{Request, Response, UpdateKind, WriteRequest};
 
 use super::SECOND;

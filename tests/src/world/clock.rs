@@ -4,8 +4,8 @@
 //! runs a little fast. Its wall clock has an offset that can jump. Neither may affect the data, and
 //! the oracles never read them.
 
-use quorate_core::effect::node_io::ClockReading;
 use quorate_gossip::Instant;
+use quorate_runtime::effect::node_io::ClockReading;
 
 /// Unix milliseconds at the start of every run.
 const WALL_START_MS: u64 = 1_700_000_000_000;

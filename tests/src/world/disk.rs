@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::storage::{
+use quorate_model::storage::{
     Command, Completion, Table, Write,
     lost_range::LostTokenRange,
     record_chunks,

@@ -4,7 +4,7 @@
 //! pending. A read accesses the data at some time between its command and its completion. Reads can therefore
 //! overtake each other and commits, and their results may be outdated.
 
-use quorate_core::storage::{Command, Completion};
+use quorate_model::storage::{Command, Completion};
 
 use crate::{
     simulated_node::{Input, PlannedCrash},

@@ -1,10 +1,8 @@
 //! The events in the simulation's queue.
 
 use bytes::Bytes;
-use quorate_core::{
-    message::{Message, batch, wire},
-    storage::{Command, Completion},
-};
+use quorate_model::storage::{Command, Completion};
+use quorate_runtime::message::{Message, batch, wire};
 use quorate_wire::Response;
 
 use super::codec::MUST_ROUND_TRIP;

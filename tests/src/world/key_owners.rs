@@ -2,25 +2,25 @@
 
 use std::sync::Arc;
 
-use crate::options::{
-    SiteOptions,
-    sites::{OVERLAP_BUCKET, PLACEMENT, SITES, STRONG_PLACEMENT},
+use crate::{
+    clients::expiring_keys,
+    options::{
+        LWW_BUCKET, Options, SORTED_BUCKET, STRONG_BUCKET, SiteOptions,
+        sites::{OVERLAP_BUCKET, PLACEMENT, SITES, STRONG_PLACEMENT},
+    },
+    oracle::fencing_tokens,
 };
 use bytes::Bytes;
-use quorate_core::{
-    cluster::buckets::{Catalogue, DEFAULT_BUCKET},
-    message::BucketId,
-    storage::RecordKey,
-};
+use quorate_model::storage::RecordKey;
 use quorate_ring::{
     BucketPlacements, Change, ChangePlan, ClusterConfig, ClusterVersion, Member, NodeId,
     PartitionCount, Placement, Ring, StagedChanges, Token,
 };
+use quorate_runtime::{
+    cluster::buckets::{Catalogue, DEFAULT_BUCKET},
+    message::BucketId,
+};
 use quorate_wire::{BucketOptions, IndexInfo, Mode, TermKind, record_name};
-
-use crate::clients::expiring_keys;
-use crate::options::{LWW_BUCKET, Options, SORTED_BUCKET, STRONG_BUCKET};
-use crate::oracle::fencing_tokens;
 
 /// The name of the bucket of counters.
 pub const COUNTER_BUCKET: &str = "counters";

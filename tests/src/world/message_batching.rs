@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::BytesMut;
-use quorate_core::message::{
+use quorate_runtime::message::{
     Message, TrafficClass,
     batch::{self, FramePacker},
 };

@@ -8,12 +8,10 @@
 use std::{fmt, io::Write as _};
 
 use bytes::Bytes;
-use quorate_core::message::ForwardRequest;
-use quorate_core::message::{
-    DataDirAnnounceResponse,
+use quorate_runtime::message::{
+    DataDirAnnounceResponse, ForwardRequest, Message, ReplicaKeyState, RpcId,
     fetch_record::{Fetch, FetchReply},
 };
-use quorate_core::message::{Message, ReplicaKeyState, RpcId};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// The running hash of all events of a run, and whether they are printed.

@@ -5,33 +5,30 @@
 
 use std::time::Duration;
 
+use quorate_dynamo::{
+    anti_entropy::{AntiEntropy, site_lag::SiteLags},
+    hinted_handoff::HintedHandoff,
+    put::forward::ForwardDedup,
+};
 use quorate_gossip::Instant;
+use quorate_runtime::{
+    cluster::{Cluster, node_options::Options},
+    derived_tables::{DerivedTable, DerivedTables, MaintenanceSchedule},
+    operation_table::Operations,
+};
 
 use crate::{
-    cluster::{Cluster, node_options::Options},
-    maintain::{
-        agreement::{
-            ConfigAgreement, bulk_load_leases::BulkLoadLeases, epoch_fencing::EpochFencing,
-            ring_change_staging::RingChangeStaging,
-        },
-        anti_entropy::{AntiEntropy, site_lag::SiteLags},
-        corrupt_record_recovery::CorruptionTotals,
-        data_directory::directory_state::DirectoryTrustState,
-        expiry::ExpiryScheduler,
-        gc::TombstoneGcInitiator,
-        hints::HintedHandoff,
+    agreement::{ConfigAgreement, bulk_load_leases::BulkLoadLeases, epoch_fencing::EpochFencing},
+    corrupt_record_recovery::CorruptionTotals,
+    data_directory::directory_state::DirectoryTrustState,
+    expiry::ExpiryScheduler,
+    feeds::{log::FeedLogs, watchers::Watchers},
+    gc::TombstoneGcInitiator,
+    queries::{indexes::IndexBuildState, page_server::RangeReadServer},
+    ring_changes::{
         rebalance::Rebalancer,
-        ring_change_reports::{ProgressReports, polling::ProgressPoller},
-    },
-    runtime::{
-        derived_tables::{DerivedTable, DerivedTables, MaintenanceSchedule},
-        operation_table::Operations,
-    },
-    serve::{
-        change_feed::{log::FeedLogs, watchers::Watchers},
-        indexes::IndexBuildState,
-        put::forward::ForwardDedup,
-        range_read::page_server::RangeReadServer,
+        reports::{ProgressReports, polling::ProgressPoller},
+        staging::RingChangeStaging,
     },
 };
 

@@ -4,14 +4,13 @@
 
 use std::sync::Arc;
 
+use quorate_dynamo::peer_requests::resend_after_stale_epoch;
 use quorate_ring::ClusterConfig;
+use quorate_runtime::{context::SharedState, effect::observability_event::Event};
 
 use crate::{
-    effect::observability_event::Event,
-    maintain::agreement::{bucket_changes::notify_ops_of_adopted_config, ring_status::ring_status},
-    node::components::Components,
-    runtime::context::SharedState,
-    serve::peer_requests::resend_after_stale_epoch,
+    agreement::bucket_changes::notify_ops_of_adopted_config, node::components::Components,
+    ring_changes::status::ring_status,
 };
 
 impl Components {

@@ -1,7 +1,7 @@
 //! A single node for unit tests, with its peers, disk and clock controlled by the test.
 //!
 //! The peers are up and accept the node's registration; the test must supply their other responses. The disk
-//! completes each write unless the test delays it. Use [`shared_state`] to test a component without a node.
+//! completes each write unless the test delays it.
 
 #![allow(clippy::wildcard_enum_match_arm, reason = "a test looks for one kind of message")]
 
@@ -11,45 +11,16 @@ pub(crate) mod range_reads;
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     ops::RangeInclusive,
-    sync::Arc,
     time::Duration,
 };
 
 use bytes::Bytes;
-use quorate_gossip::{Config as GossipConfig, Instant, MemberState, MemberUpdate, MessageKind};
-use quorate_ring::{
-    ClusterConfig, ConfigVoter, Member, NodeId, NodeUuid, PartitionCount, Ring, RingDecodeError,
-    RingEpoch,
-};
-use quorate_wire::{
-    GetReply, GetRequest, NodeStatus, Request, Response, RingRequest, RingStatus, WriteReply,
-    WriteRequest,
-};
-
-use crate::{
-    cluster::{Cluster, pending_members::META_MEMBERS_KEY},
-    effect::{
-        node_io::{ClockReading, MembersKnownAtStartup, NodeOutput, RequestId},
-        observability_event::Event,
-        outbox::Outbox,
-    },
-    message::{
-        DataDirAnnounceResponse, Message, Principal, Role, RpcId, WriteAck,
-        handoff::HandoffReceipt, range_read::Row, ring_change::RingMessage,
-    },
-    model::{
-        limits::Limits,
-        versions::{
-            ContextMacKey, VersionSet, VersionVector,
-            tests::fixtures::{dot_allocator, put},
-        },
-    },
-    node::{Node, Options, StoredClusterState},
-    runtime::context::SharedState,
+use quorate_gossip::{Instant, MemberState, MemberUpdate, MessageKind};
+use quorate_model::{
     storage::{
         BucketId, Command, Completion, RecordKey, Table, UnreadableError, Write,
         data_dir_identity::{
-            self, Identity, IncarnationHistory, META_IDENTITY_KEY,
+            self, META_IDENTITY_KEY,
             member_incarnations::{DataDirCheckResult, META_INCARNATIONS_KEY},
         },
         format::{self, Record},
@@ -57,12 +28,32 @@ use crate::{
         scan::bucket_of_store_key,
         stale_record_quarantine::QUARANTINE_PREFIX,
     },
+    versions::{
+        VersionVector,
+        fixtures::{dot_allocator, put},
+    },
+};
+use quorate_ring::{ClusterConfig, ConfigVoter, NodeId, NodeUuid, RingDecodeError, RingEpoch};
+use quorate_runtime::{
+    cluster::pending_members::META_MEMBERS_KEY,
+    effect::{
+        node_io::{ClockReading, MembersKnownAtStartup, NodeOutput, RequestId},
+        observability_event::Event,
+    },
+    fixtures::{
+        OWN_UUID, START_MS, START_TIME, encoded_record, member, node_id, node_options, record_key,
+    },
+    message::{
+        DataDirAnnounceResponse, Message, Principal, Role, RpcId, WriteAck,
+        handoff::HandoffReceipt, range_read::Row, ring_change::RingMessage,
+    },
+};
+use quorate_wire::{
+    GetReply, GetRequest, NodeStatus, Request, Response, RingRequest, RingStatus, WriteReply,
+    WriteRequest,
 };
 
-/// The UUID of the tested node's data directory at its first start.
-pub(crate) const OWN_UUID: NodeUuid = NodeUuid::new(1);
-const START_MS: u64 = 1_750_000_000_000;
-const START_TIME: ClockReading = ClockReading { mono: Instant::START, wall_ms: START_MS };
+use crate::node::{Node, Options, StoredClusterState};
 
 /// The node under test, `n1`, with simulated peers, disk and clock.
 pub(crate) struct Fixture {
@@ -95,85 +86,6 @@ pub(crate) struct Fixture {
     pub(crate) directory_verdict: Option<DataDirCheckResult>,
     /// The epoch that the peers report when they respond to an announcement.
     pub(crate) peers_epoch: RingEpoch,
-}
-
-pub(crate) fn node_id(number: usize) -> NodeId {
-    NodeId::from_name(&format!("n{number}"))
-}
-
-pub(crate) fn member(number: usize) -> Member {
-    let address = format!("127.0.0.1:{}", 7_400 + number);
-    Member::new(&format!("n{number}"), &address, "a", 1).expect("it is well formed")
-}
-
-/// Returns the options for the first start of node `n1`, in a ring of `members` nodes.
-fn node_options(members: usize) -> Options {
-    let partitions = PartitionCount::new(64).expect("a power of two");
-    let members = (1..=members).map(member).collect();
-    let ring = Ring::initial(members, partitions, 7, 3).expect("there are members");
-    Options {
-        me: node_id(1),
-        initial_ring: Arc::new(ring),
-        stored_ring: StoredClusterState::default(),
-        cluster_id: 1,
-        cluster_name: "test".to_owned(),
-        context_key: ContextMacKey::new([1; 32]),
-        identity: Identity {
-            cluster: 1,
-            node: node_id(1),
-            uuid: OWN_UUID,
-            boot_count: 1,
-            total_starts: 1,
-            lease_start: 1,
-            lease_end: 1 << 20,
-            rebuilding: false,
-            incarnations: IncarnationHistory::default().with_next_incarnation(1),
-        },
-        durable_writes: true,
-        limits: Limits::default(),
-        gossip: GossipConfig::for_localhost(),
-        seed: 1,
-    }
-}
-
-/// Builds the shared state of node `n1`, to test one component without the others.
-pub(crate) fn shared_state(members: usize) -> SharedState {
-    SharedState::new(&node_options(members), START_TIME).expect("there is no stored catalogue")
-}
-
-/// Returns the record key of `key` in the default bucket.
-pub(crate) fn record_key(cluster: &Cluster, key: &str) -> RecordKey {
-    let bucket = cluster.catalogue.find("default").expect("it always exists");
-    let key = Bytes::copy_from_slice(key.as_bytes());
-    cluster.record_key(&bucket, &key, &[])
-}
-
-/// Encodes a record that holds these versions of the key.
-pub(crate) fn encoded_record(key: &RecordKey, version_set: VersionSet) -> Bytes {
-    format::encode(key, &Record::from_version_set(version_set))
-}
-
-/// Drains the outbox and returns the messages in it. Drops all other outputs.
-pub(crate) fn sent_messages(out: &mut Outbox) -> Vec<(NodeId, Message)> {
-    let outputs = std::iter::from_fn(|| out.poll_output());
-    let messages = outputs.filter_map(|output| match output {
-        NodeOutput::Send { to, message, .. } => Some((to, message)),
-        _ => None,
-    });
-    messages.collect()
-}
-
-/// Returns the configuration that results from a completed ring change to these members.
-pub(crate) fn stable_config(config: &ClusterConfig, members: &[usize]) -> ClusterConfig {
-    let uuid = |_| NodeUuid::ANY;
-    ring_change_config(config, members).switch_reads_to_new_ring(uuid).complete_ring_change(uuid)
-}
-
-/// The configuration after `config`, in which data moves to a ring with these members.
-pub(crate) fn ring_change_config(config: &ClusterConfig, members: &[usize]) -> ClusterConfig {
-    let members = members.iter().copied().map(member).collect();
-    let ring = config.ring.next_ring_for_members(members).expect("there are members");
-    config.begin_ring_change(ring, Vec::new(), "test".to_owned(), |_| NodeUuid::ANY)
 }
 
 impl Fixture {

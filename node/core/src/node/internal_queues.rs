@@ -2,26 +2,28 @@
 //!
 //! Queues replace callbacks, so a component always finishes its step before it sees the step's effects.
 
+use quorate_dynamo::{anti_entropy::AntiEntropy, peer_requests, put};
 use quorate_gossip::{Event as MemberEvent, MemberState};
-use quorate_wire::Limit;
-
-use crate::{
+use quorate_model::storage::{
+    Command,
+    lost_range::{LostRangeChanges, RecordLossEvent},
+};
+use quorate_runtime::{
+    context::SharedState,
     effect::{
         internal_message::{InternalEvent, LocalWorkResult},
         node_io::NodeOutput,
         observability_event::Event,
         outbox::AfterPersistAction,
     },
-    maintain::{anti_entropy::AntiEntropy, corrupt_record_recovery::recover, gc::queue::GcQueue},
     message::{Message, TrafficClass},
-    node::components::Components,
     replica::{CompletedRecordWrite, JobRequester, JobResult, Location},
-    runtime::context::SharedState,
-    serve::{peer_requests, put, range_read::page_server::RangeReadServer, strong, write_batch},
-    storage::{
-        Command,
-        lost_range::{LostRangeChanges, RecordLossEvent},
-    },
+};
+use quorate_wire::Limit;
+
+use crate::{
+    corrupt_record_recovery::recover, gc::queue::GcQueue, node::components::Components,
+    queries::page_server::RangeReadServer, strong, write_batch,
 };
 
 impl Components {

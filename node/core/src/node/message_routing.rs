@@ -2,15 +2,11 @@
 //!
 //! A new kind of message needs one arm in `route`. A reply goes to the operation that its id names.
 
+use quorate_dynamo::{hinted_handoff::handoff, peer_requests};
 use quorate_ring::NodeId;
-use quorate_wire::CompactionStatus;
-
-use crate::{
+use quorate_runtime::{
+    context::{Cx, SharedState},
     effect::{outbox::AfterPersistAction, request_tracking::timeline::CallKind},
-    maintain::{
-        data_directory::{gc_epochs::store_gc_epoch, stale_data_quarantine::message_reads_store},
-        handoff,
-    },
     message::{
         Message, RpcId, TrafficClass, WriteAck,
         anti_entropy::TreeMessage,
@@ -20,20 +16,21 @@ use crate::{
         },
         ring_change::RingMessage,
     },
-    node::{components::Components, state_view::StateView},
     replica::OpHandle,
-    runtime::context::{Cx, SharedState},
-    serve::{
-        admin::maintenance::transfer_share,
-        dispatch::begin_forwarded_write,
-        peer_requests,
-        range_read::{
-            page_server::PageRequester, query::delete_stale_index_entries,
-            scan_rules::DerivedTableStates,
-        },
-        strong,
-        write_batch::absence_check,
+};
+use quorate_wire::CompactionStatus;
+
+use crate::{
+    admin::maintenance::transfer_share,
+    data_directory::{gc_epochs::store_gc_epoch, stale_data_quarantine::message_reads_store},
+    dispatch::begin_forwarded_write,
+    node::{components::Components, state_view::StateView},
+    queries::{
+        page_server::PageRequester, query::delete_stale_index_entries,
+        scan_rules::DerivedTableStates,
     },
+    strong,
+    write_batch::absence_check,
 };
 
 impl Components {

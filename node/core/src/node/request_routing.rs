@@ -1,23 +1,23 @@
 //! Admits and authorizes a client's request, and routes it to the component that serves it.
 //!
-//! Gets, puts and all other data requests are passed to `serve::dispatch`.
+//! Gets, puts and all other data requests are passed to `dispatch`.
 
-use quorate_wire::{ErrorBody, MaintenanceRequest, Request, Response, RingRequest, StagedChange};
-
-use crate::{
+use quorate_runtime::{
     cluster::authorization::AccessRight,
+    context::{Origin, SharedState},
     effect::{
         node_io::{NodeOutput, RequestId},
         observability_event::Event,
     },
-    maintain::agreement::{
-        access_rules, bucket_changes, config_change::ConfigChangeOp, finalize_upgrade,
-        ring_status::ring_status,
-    },
     message::Principal,
+};
+use quorate_wire::{ErrorBody, MaintenanceRequest, Request, Response, RingRequest, StagedChange};
+
+use crate::{
+    agreement::{access_rules, bucket_changes, config_change::ConfigChangeOp, finalize_upgrade},
+    dispatch::{check_admission_limits, classify_urgency, dispatch_request, overload_error},
     node::components::Components,
-    runtime::context::{Origin, SharedState},
-    serve::dispatch::{check_admission_limits, classify_urgency, dispatch_request, overload_error},
+    ring_changes::status::ring_status,
 };
 
 impl Components {

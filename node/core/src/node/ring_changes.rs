@@ -5,23 +5,26 @@
 
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
-use quorate_wire::{ErrorBody, Response, RingRequest, WithTimeout};
-
-use crate::{
+use quorate_runtime::{
+    context::{Cx, Origin},
     effect::outbox::AfterPersistAction,
-    maintain::{
-        agreement::{bucket_changes, ring_commands::RingCommandHandler},
-        rebalance::{node_rebuild, phases},
-        transfer::plan::TransferReason,
-    },
     message::{
         Message, Principal, RpcId,
         ring_change::{RingChangeProgress, RingMessage},
     },
-    node::components::Components,
     replica::OpHandle,
-    runtime::context::{Cx, Origin},
-    serve::admin::maintenance::transfer_share,
+};
+use quorate_wire::{ErrorBody, Response, RingRequest, WithTimeout};
+
+use crate::{
+    admin::maintenance::transfer_share,
+    agreement::bucket_changes,
+    node::components::Components,
+    ring_changes::{
+        commands::RingCommandHandler,
+        rebalance::{node_rebuild, phases},
+        transfer::plan::TransferReason,
+    },
 };
 
 impl Components {

@@ -5,8 +5,20 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_gossip::MemberState;
+use quorate_model::storage::data_dir_identity::process_state::ProcessLifecycleState;
 use quorate_ring::{
     ClusterConfig, ClusterVersion, ConfigVoter, Member, NodeId, Partition, Phase, Placement,
+};
+use quorate_runtime::{
+    cluster::{
+        authorization::AccessTable, hedged_read_budget::HedgeBudget,
+        pending_members::PeerDataHealthReport,
+    },
+    context::SharedState,
+    effect::node_io::{ClockReading, Gauges},
+    message::{
+        BucketId, anti_entropy::PeerSyncReport, hint::HintTotals, ring_change::RingChangeProgress,
+    },
 };
 use quorate_wire::{
     BucketInfo, ClusterStatus, GcBlocker, JobKind, NodeCondition, NodeJob, NodeStatus, RingReply,
@@ -14,22 +26,13 @@ use quorate_wire::{
 };
 
 use crate::{
-    cluster::{
-        authorization::AccessTable, hedged_read_budget::HedgeBudget,
-        pending_members::PeerDataHealthReport,
-    },
-    effect::node_io::{ClockReading, Gauges},
-    maintain::{
-        agreement::ring_status::ring_status,
+    admin::status,
+    node::components::Components,
+    queries::scan_rules::RangeReadConcurrencyPool,
+    ring_changes::{
+        status::ring_status,
         transfer::{plan::TransferReason, stall_reports},
     },
-    message::{
-        BucketId, anti_entropy::PeerSyncReport, hint::HintTotals, ring_change::RingChangeProgress,
-    },
-    node::components::Components,
-    runtime::context::SharedState,
-    serve::{admin::status, range_read::scan_rules::RangeReadConcurrencyPool},
-    storage::data_dir_identity::process_state::ProcessLifecycleState,
 };
 
 /// A read-only view of a node's state.
@@ -248,7 +251,7 @@ impl<'a> StateView<'a> {
 
     /// The id and the settings of a bucket, if this node knows it.
     #[must_use]
-    pub fn find_bucket(self, name: &str) -> Option<crate::cluster::buckets::Bucket> {
+    pub fn find_bucket(self, name: &str) -> Option<quorate_runtime::cluster::buckets::Bucket> {
         self.shared.cluster.catalogue.find(name).ok()
     }
 
@@ -415,7 +418,7 @@ impl<'a> StateView<'a> {
     /// difference. `trees` is the content of [`Table::Trees`]. Returns `None` if they agree, or if
     /// a restart would rebuild the tree.
     ///
-    /// [`Table::Trees`]: crate::storage::Table::Trees
+    /// [`Table::Trees`]: quorate_model::storage::Table::Trees
     #[must_use]
     pub fn audit_stored_merkle_tree(
         self,
@@ -539,7 +542,7 @@ impl<'a> StateView<'a> {
         let (tasks, tasks_max) = self.components.gc.voter.request_count_and_limit();
         gauges.push(("gc_tasks", tasks, tasks_max));
         let waiting = self.components.gc.candidates.waiting_count();
-        gauges.push(("gc_waiting", waiting, crate::maintain::gc::CANDIDATES_MAX));
+        gauges.push(("gc_waiting", waiting, crate::gc::CANDIDATES_MAX));
         for (pool, name) in RangeReadConcurrencyPool::ALL_POOLS {
             gauges.push((
                 name,

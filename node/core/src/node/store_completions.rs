@@ -4,23 +4,25 @@
 //! node's own state. All other writes belong to the replica.
 
 use bytes::Bytes;
-use quorate_wire::Limit;
-
-use crate::{
+use quorate_model::storage::{
+    Completion, IoId, UnreadableError,
+    lost_range::{LostRangeChanges, LostTokenRange, RecordLossEvent},
+};
+use quorate_runtime::{
+    context::SharedState,
     effect::{
         internal_message::LocalWorkResult,
         observability_event::Event,
         outbox::{AfterPersistAction, ScanPurpose},
     },
-    maintain::data_directory::gc_epochs::{apply_stored_gc_epoch, undo_clear_left_ring_flag},
     message::TrafficClass,
+};
+use quorate_wire::Limit;
+
+use crate::{
+    data_directory::gc_epochs::{apply_stored_gc_epoch, undo_clear_left_ring_flag},
     node::components::Components,
-    runtime::context::SharedState,
-    serve::range_read::{page_server::send_digest, scan_rules::DerivedTableStates},
-    storage::{
-        Completion, IoId, UnreadableError,
-        lost_range::{LostRangeChanges, LostTokenRange, RecordLossEvent},
-    },
+    queries::{page_server::send_digest, scan_rules::DerivedTableStates},
 };
 
 impl Components {

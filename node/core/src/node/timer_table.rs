@@ -7,11 +7,9 @@
 //! deadlines. It reads them from the components, so that none can forget to set or stop its timer.
 
 use quorate_gossip::Instant;
+use quorate_runtime::context::SharedState;
 
-use crate::{
-    node::components::{Components, HOUSEKEEPING_INTERVAL},
-    runtime::context::SharedState,
-};
+use crate::node::components::{Components, HOUSEKEEPING_INTERVAL};
 
 struct Timer {
     /// Returns when the timer is due, or `None` while it is stopped. It runs after every input, so its cost

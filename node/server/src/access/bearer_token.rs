@@ -20,7 +20,7 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use lru::LruCache;
-use quorate_core::message::{Principal, Role};
+use quorate_runtime::message::{Principal, Role};
 use quorate_wire::CredentialId;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
 

@@ -4,7 +4,7 @@ use std::fmt;
 
 use quinn::Connection;
 use quorate_client::tls::{Identity, Role as CertificateRole, TlsError};
-use quorate_core::message::{Principal, Role};
+use quorate_runtime::message::{Principal, Role};
 use quorate_wire::CredentialId;
 use rustls::{pki_types::CertificateDer, server::ParsedCertificate};
 

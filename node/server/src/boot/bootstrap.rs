@@ -7,12 +7,10 @@
 //! bootstraps a second cluster.
 
 use bytes::Bytes;
-use quorate_core::{
-    cluster::pending_members::JoinResponse,
-    node::{META_CONFIG_KEY, META_MEMBERS_KEY},
-    storage::{Table, Write, cluster_state::store_data_dir_version},
-};
+use quorate_core::node::{META_CONFIG_KEY, META_MEMBERS_KEY};
+use quorate_model::storage::{Table, Write, cluster_state::store_data_dir_version};
 use quorate_ring::{ClusterConfig, Member, PartitionCount, Ring};
+use quorate_runtime::cluster::pending_members::JoinResponse;
 use quorate_store::{DiskEngine, Engine as _, OpenError, SyncMode};
 
 use super::membership_file::MembershipFile;

@@ -8,18 +8,19 @@
 use std::{net::SocketAddr, path::Path, sync::Arc};
 
 use quorate_client::{tls::Credentials, transport::EndpointKeys};
-use quorate_core::{
-    effect::node_io::{HostStatus, MembersKnownAtStartup},
-    model::{limits::Limits, versions::ContextMacKey},
-    node::{META_MEMBERS_KEY, Node, Options, StoredClusterState},
+use quorate_core::node::{META_MEMBERS_KEY, Node, Options, StoredClusterState};
+use quorate_model::{
+    limits::Limits,
     storage::{
         Table, Write,
         data_dir_identity::{
             self, Identity, META_IDENTITY_KEY, member_incarnations::META_INCARNATIONS_KEY,
         },
     },
+    versions::ContextMacKey,
 };
 use quorate_ring::{Member, NodeId, NodeUuid, Ring, RingDecodeError};
+use quorate_runtime::effect::node_io::{HostStatus, MembersKnownAtStartup};
 use quorate_store::{
     DiskEngine, DiskOptions, Durability, Engine, EngineKind, OpenReport, SyncMode,
 };

@@ -10,11 +10,11 @@ use std::{
     time::Duration,
 };
 
-use quorate_core::cluster::{
+use quorate_ring::ClusterConfig;
+use quorate_runtime::cluster::{
     pending_members::{JoinResponse, records_from_bytes},
     unopenable_store::{RebuildBlocker, check_rebuild_is_safe},
 };
-use quorate_ring::ClusterConfig;
 use quorate_store::{DiskEngine, DiskOptions, OpenError, OpenReport};
 use tokio_util::sync::CancellationToken;
 

@@ -13,15 +13,15 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::{
-    cluster::pending_members::JoinResponse,
-    model::key::store_key_successor,
+use quorate_model::{
+    key::store_key_successor,
     storage::{
         ScanBounds, Table, Write,
         stale_record_quarantine::{self, QUARANTINE_PREFIX},
     },
 };
 use quorate_ring::{ClusterConfig, NodeId, NodeUuid, Ring};
+use quorate_runtime::cluster::pending_members::JoinResponse;
 use quorate_store::{DiskEngine, Engine as _, SyncMode};
 use quorate_wire::QuarantineReason;
 use serde::{Serialize, de::DeserializeOwned};

@@ -6,7 +6,7 @@ use std::{
 };
 
 use quorate_client::tls::{Role, TlsError};
-use quorate_core::storage::data_dir_identity::IdentityError;
+use quorate_model::storage::data_dir_identity::IdentityError;
 use quorate_store::{DiskEngine, OpenError};
 
 use super::ValidationErrors;

@@ -24,7 +24,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::storage::{Command, Completion};
+use quorate_model::storage::{Command, Completion};
 use tokio::{sync::mpsc, time::sleep};
 
 use crate::{
@@ -349,7 +349,7 @@ mod tests {
         atomic::{AtomicUsize, Ordering},
     };
 
-    use quorate_core::storage::{IoId, Table};
+    use quorate_model::storage::{IoId, Table};
 
     use super::*;
 

@@ -13,7 +13,7 @@ use std::{
 };
 
 use prometheus_client::metrics::histogram::Histogram;
-use quorate_core::storage::{Command, Completion, Table, UnreadableError, Write};
+use quorate_model::storage::{Command, Completion, Table, UnreadableError, Write};
 use quorate_store::{
     self, CommitError, CommitWorker, DiskEngine, DiskReader, Durability, Engine, ScanBounds,
     StoreScanPage, SyncMode,

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use arc_swap::Guard;
-use quorate_core::{
+use quorate_runtime::{
     cluster::authorization::AccessTable,
     effect::node_io::{ClockReading, RequestId},
 };

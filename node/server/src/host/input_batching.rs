@@ -10,15 +10,15 @@ use std::{
     sync::Arc,
 };
 
-use quorate_core::{
+use quorate_gossip::Instant;
+use quorate_ring::NodeId;
+use quorate_runtime::{
     effect::node_io::ClockReading,
     message::{
         Message, Principal, TrafficClass,
         batch::{self, FramePacker},
     },
 };
-use quorate_gossip::Instant;
-use quorate_ring::NodeId;
 use quorate_wire::{Frame, Request};
 
 use super::{Host, HostState, OutgoingMessage, ResponseRecipient};

@@ -3,8 +3,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_core::message::{ClientTrafficReport, Message, TrafficClass};
 use quorate_ring::NodeId;
+use quorate_runtime::message::{ClientTrafficReport, Message, TrafficClass};
 use tokio::time::sleep;
 
 use super::Host;

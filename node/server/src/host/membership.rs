@@ -6,8 +6,8 @@
 
 use std::sync::Arc;
 
-use quorate_core::cluster::pending_members::JoinResponse;
 use quorate_ring::{Member, NodeId};
+use quorate_runtime::cluster::pending_members::JoinResponse;
 use quorate_wire::ErrorBody;
 
 use super::Host;

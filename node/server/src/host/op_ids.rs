@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
-use quorate_core::send_time_in_op_id;
+use quorate_dynamo::put::timestamp_and_expiry::send_time_in_op_id;
 use quorate_wire::{OpIdAllocator, Request, Response};
 
 use crate::os::random::random;

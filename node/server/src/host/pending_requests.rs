@@ -5,8 +5,8 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, ops::RangeInclusive, ptr, sync::Arc};
 
-use quorate_core::effect::node_io::RequestId;
 use quorate_gossip::Instant;
+use quorate_runtime::effect::node_io::RequestId;
 use quorate_wire::{Limit, Response};
 use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;

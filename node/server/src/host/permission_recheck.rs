@@ -1,6 +1,6 @@
 //! Rechecks the permissions of a scoped user's pending request when grants change, and before responding.
 
-use quorate_core::{
+use quorate_runtime::{
     cluster::authorization::{AccessRight, AccessTable, Resource},
     message::Principal,
 };

@@ -8,8 +8,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::message::{Message, TrafficClass};
 use quorate_ring::NodeId;
+use quorate_runtime::message::{Message, TrafficClass};
 
 use super::Host;
 use crate::net::peer_link::Link;

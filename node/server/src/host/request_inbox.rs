@@ -9,7 +9,7 @@ use std::{
     sync::{Mutex, MutexGuard},
 };
 
-use quorate_core::message::{Principal, TraceParent};
+use quorate_runtime::message::{Principal, TraceParent};
 use quorate_wire::{Request, Response};
 use tokio::sync::{Notify, oneshot};
 

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use quorate_core::{cluster::buckets::Bucket, message::ClientProtocol};
 use quorate_ring::{Member, NodeId};
+use quorate_runtime::{cluster::buckets::Bucket, message::ClientProtocol};
 use quorate_wire::BucketInfo;
 
 use super::Host;

@@ -7,11 +7,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_core::{
+use quorate_ring::NodeId;
+use quorate_runtime::{
     cluster::double_bootstrap::{EarlierClusterReporterKind, detect_double_bootstrap},
     message::Principal,
 };
-use quorate_ring::NodeId;
 use quorate_wire::{ConditionKind, NodeCondition, PeerHello};
 use serde::{Deserialize, Serialize};
 

@@ -8,7 +8,7 @@ use std::{
     task::{Context, Poll},
 };
 
-use quorate_core::message::Principal;
+use quorate_runtime::message::Principal;
 use quorate_wire::{Request, Response};
 use tokio::{sync::oneshot, task::yield_now};
 

@@ -2,10 +2,10 @@
 //!
 //! The core limits only the totals. These quotas prevent a single user from exhausting those limits.
 
-use quorate_core::{
+use quorate_model::limits::Limits;
+use quorate_runtime::{
     effect::node_io::{ClockReading, RequestId},
     message::Principal,
-    model::limits::Limits,
 };
 use quorate_wire::{Limit, Request, Response};
 

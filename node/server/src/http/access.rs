@@ -7,7 +7,7 @@ use axum::{
     http::{HeaderMap, StatusCode, header, uri::Authority},
     response::{IntoResponse as _, Response},
 };
-use quorate_core::{cluster::authorization::AccessRight, message::Principal};
+use quorate_runtime::{cluster::authorization::AccessRight, message::Principal};
 use quorate_wire::{ErrorBody, ErrorCode, Limit};
 use tokio_util::sync::CancellationToken;
 

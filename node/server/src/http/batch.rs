@@ -15,7 +15,7 @@ use axum::{
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesOrdered};
-use quorate_core::{cluster::buckets::Bucket, message::Principal};
+use quorate_runtime::{cluster::buckets::Bucket, message::Principal};
 use quorate_wire::{ErrorBody, ErrorCode, GetRequest, Limit, Name};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{

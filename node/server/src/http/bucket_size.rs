@@ -8,8 +8,8 @@ use std::time::Duration;
 use axum::{Json, extract::State, http::HeaderMap};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use quorate_core::message::Principal;
 use quorate_ring::Token;
+use quorate_runtime::message::Principal;
 use quorate_wire::{GetRequest, KeyItem, KeysRequest, Request, Response, Version};
 use tokio::time::Instant;
 

@@ -8,7 +8,7 @@ use axum::{
     http::{HeaderMap, StatusCode},
     response::{IntoResponse as _, Response},
 };
-use quorate_core::{cluster::authorization::AccessRight, message::Principal};
+use quorate_runtime::{cluster::authorization::AccessRight, message::Principal};
 use quorate_wire::{BucketChange, BucketInfo, BucketOptions, BucketRequest, IndexInfo, TermKind};
 use schemars::JsonSchema;
 use serde::{Deserialize, de::DeserializeOwned};

@@ -14,7 +14,7 @@ use axum::{
 };
 use bytes::Bytes;
 use http_body_util::channel::{Channel, Sender};
-use quorate_core::{cluster::authorization::AccessRight, message::Principal};
+use quorate_runtime::{cluster::authorization::AccessRight, message::Principal};
 use quorate_wire::Limit;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_core::message::Principal;
+use quorate_runtime::message::Principal;
 use quorate_wire::{Limit, Request, Response, WaitRequest, WatchedRead};
 use tokio::time::{Instant, sleep, timeout};
 

@@ -11,7 +11,7 @@ use axum::{
 };
 use bytes::Bytes;
 use quorate_client::{Context, Cursor, TextError};
-use quorate_core::message::Principal;
+use quorate_runtime::message::Principal;
 use quorate_wire::{
     ContentType, ErrorBody, ErrorCode, GetRequest, KeysReply, KeysRequest, Version, WatchedRead,
 };

@@ -8,7 +8,7 @@ use axum::{
 };
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
-use quorate_core::message::Principal;
+use quorate_runtime::message::Principal;
 use quorate_wire::{Limit, frame};
 use tokio::{task::yield_now, time::timeout};
 

@@ -8,7 +8,7 @@ use axum::{
     response::Response,
 };
 use futures_util::FutureExt as _;
-use quorate_core::message::Principal;
+use quorate_runtime::message::Principal;
 use quorate_wire::{ErrorBody, Limit, Request};
 use serde::Serialize;
 use tokio::time::{Instant, timeout};

@@ -10,7 +10,7 @@ use axum::{
     response::Response,
 };
 use quorate_client::Context;
-use quorate_core::message::Principal;
+use quorate_runtime::message::Principal;
 use schemars::JsonSchema;
 use serde::{Deserialize, de::IgnoredAny};
 

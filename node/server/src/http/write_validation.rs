@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use quorate_client::{Context, OpId, raw};
-use quorate_core::{cluster::buckets::Bucket, message::Principal};
+use quorate_runtime::{cluster::buckets::Bucket, message::Principal};
 use quorate_wire::{
     Condition, ErrorBody, ErrorCode, GetRequest, Mode, Name, Request, Response, Sites, UpdateKind,
     WriteBasis, WriteGuard, WriteRequest,

@@ -5,7 +5,7 @@
 
 use std::{fs, path::Path};
 
-use quorate_core::model::limits::Limits;
+use quorate_model::limits::Limits;
 use quorate_store::{DiskOptions, EngineKind};
 
 use crate::view::text_formats::format_size;

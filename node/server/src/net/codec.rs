@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use quorate_core::message::{Message, batch};
+use quorate_runtime::message::{Message, batch};
 use quorate_wire::{ErrorBody, ErrorCode, Frame, Request, Response, Version, frame::kind};
 
 use super::{

@@ -26,8 +26,8 @@ use quorate_client::{
     tls::TlsError,
     transport::{ConnectFailure, Resolver, certificate_rejection, close, connect},
 };
-use quorate_core::message::{Message, TrafficClass, batch, wire};
 use quorate_ring::{ClusterVersion, Member};
+use quorate_runtime::message::{Message, TrafficClass, batch, wire};
 use quorate_wire::{ConnectCause, Hello, PeerHello};
 use tokio::{
     sync::{Notify, Semaphore, watch},

@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_core::{
+use quorate_runtime::{
     cluster::authorization::{AccessRight, AccessTable},
     message::{Principal, Role},
 };

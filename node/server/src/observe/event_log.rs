@@ -3,9 +3,9 @@
 //! Keys are never logged, only their length and hash. Values are not logged at all.
 
 use bytes::Bytes;
-use quorate_core::effect::observability_event::Event;
 use quorate_gossip::{Event as Membership, MemberState};
 use quorate_ring::NodeId;
+use quorate_runtime::effect::observability_event::Event;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::metrics::Metrics;

@@ -37,9 +37,8 @@ use prometheus_client::{
     },
     registry::{Registry, Unit},
 };
+use quorate_runtime::cluster::hedged_read_budget::HedgeBudget;
 use quorate_wire::{ErrorCode, Limit, Response};
-
-use quorate_core::cluster::hedged_read_budget::HedgeBudget;
 
 use self::{
     background::BackgroundMetrics,

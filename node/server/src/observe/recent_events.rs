@@ -10,9 +10,10 @@
 use std::sync::Mutex;
 
 use lru::LruCache;
-use quorate_core::{effect::observability_event::Event, message::BucketId, storage::RecordKey};
 use quorate_gossip::{Event as Membership, MemberState};
+use quorate_model::storage::RecordKey;
 use quorate_ring::NodeId;
+use quorate_runtime::{effect::observability_event::Event, message::BucketId};
 use quorate_wire::Name;
 use serde_json::{Value, json};
 use tokio::sync::watch;

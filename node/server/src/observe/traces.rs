@@ -7,7 +7,7 @@ mod otlp;
 
 use std::env;
 
-use quorate_core::message::TraceParent;
+use quorate_runtime::message::TraceParent;
 
 #[cfg(not(feature = "otlp"))]
 pub(crate) use self::disabled::{Tracer, parse_traceparent};

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant as StdInstant, SystemTime, UNIX_EPOCH};
 
-use quorate_core::effect::node_io::ClockReading;
 use quorate_gossip::Instant;
+use quorate_runtime::effect::node_io::ClockReading;
 
 /// Ticks are delayed by this much, so that a slow wall clock does not trigger twice for one period.
 const TICK_BOUNDARY_OFFSET_MS: u64 = 20;

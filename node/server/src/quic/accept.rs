@@ -13,8 +13,8 @@ use quorate_client::{
     tls::{Alpn, Credentials, TlsError, peer_identity},
     transport::{self, close},
 };
-use quorate_core::message::Principal;
 use quorate_ring::{ClusterVersion, DEFAULT_SITE_NAME, NodeId};
+use quorate_runtime::message::Principal;
 use quorate_wire::{FrameReader, Hello, HelloReply, Limit};
 use tokio::time::timeout;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};

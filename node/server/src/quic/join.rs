@@ -12,11 +12,11 @@ use quorate_client::{
     tls::{Alpn, Credentials},
     transport::{ConnectFailure, Resolver, certificate_rejection, client_endpoint, close, connect},
 };
-use quorate_core::{
+use quorate_ring::{Member, NodeId};
+use quorate_runtime::{
     cluster::pending_members::{JoinResponse, MemberRecord},
     message::{Principal, wire::kind},
 };
-use quorate_ring::{Member, NodeId};
 use quorate_wire::{ErrorBody, ErrorCode, Hello, Response, decode_body, frame};
 use serde::{Deserialize, Serialize};
 use tokio::{

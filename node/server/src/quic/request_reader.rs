@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use quinn::{Connection, ConnectionError, VarInt};
-use quorate_core::message::{Principal, Role};
+use quorate_runtime::message::{Principal, Role};
 use quorate_wire::{Frame, Limit, Response, frame::kind};
 use tokio::time::{Instant, timeout, timeout_at};
 

@@ -6,16 +6,16 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use quorate_core::{
+use quorate_redis::{
+    command::{CommandSpec, PermissionScope},
+    resp::Reply,
+};
+use quorate_runtime::{
     cluster::{
         authorization::{AccessRight, AccessTable, Resource},
         buckets::BUCKET_NAME_BYTES_MAX,
     },
     message::{Principal, Role},
-};
-use quorate_redis::{
-    command::{CommandSpec, PermissionScope},
-    resp::Reply,
 };
 use quorate_wire::ErrorBody;
 

@@ -9,13 +9,13 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use quorate_core::message::Role;
 use quorate_redis::{
     command::{BlockingPop, KeyCommand},
     command_plan::check_key_length,
     key_queue::error_reply,
     resp::{Reply, argv_memory_bytes},
 };
+use quorate_runtime::message::Role;
 use quorate_wire::{Limit, Name};
 use tokio::{task::yield_now, time::sleep};
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_core::message::{Principal, Role};
+use quorate_runtime::message::{Principal, Role};
 use quorate_wire::{ErrorBody, ErrorCode};
 use tokio_util::sync::CancellationToken;
 

@@ -4,7 +4,6 @@
 //! node: versions, siblings, and ranges of keys.
 
 use bytes::Bytes;
-use quorate_core::message::Role;
 use quorate_redis::{
     command::{
         CommandHandler, CommandSpec, ReplyCombiner, ScriptSource, ServerCommand, combine_replies,
@@ -12,6 +11,7 @@ use quorate_redis::{
     command_plan::{CommandPlan, check_key_length},
     resp::Reply,
 };
+use quorate_runtime::message::Role;
 use quorate_wire::Name;
 
 use super::{

@@ -13,7 +13,6 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use quorate_core::message::Principal;
 use quorate_redis::{
     CommandEnv,
     command::{CommandFlag, CommandSpec, KeyCommand},
@@ -25,6 +24,7 @@ use quorate_redis::{
     resp::Reply,
     value::KeyState,
 };
+use quorate_runtime::message::Principal;
 use quorate_wire::{
     BucketChange, BucketInfo, BucketOptions, BucketRequest, ErrorBody, ErrorCode, Limit, Mode,
     Name, Request, Response, WriteGuard,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_client::Context;
-use quorate_core::{CursorScope, message::Role, unverified_cursor_position};
+use quorate_core::{CursorScope, unverified_cursor_position};
 use quorate_redis::{
     command::{
         CommandSpec, DEL, KeyCommand, KeyspaceCommand, ReplyCombiner, SMEMBERS, SetOperation, TYPE,
@@ -15,6 +15,7 @@ use quorate_redis::{
     key_queue::{NODE_REQUEST_TIMEOUT_MS, error_reply, key_siblings_error},
     resp::{Reply, argv_memory_bytes},
 };
+use quorate_runtime::message::Role;
 use quorate_wire::{
     GetReply, GetRequest, KeysRequest, Name, Request, Response,
     record_name::{self, KEY_BYTES_MAX},

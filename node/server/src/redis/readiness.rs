@@ -18,8 +18,8 @@ use std::{
     time::Duration,
 };
 
-use quorate_core::message::ClientProtocol;
 use quorate_redis::resp::Reply;
+use quorate_runtime::message::ClientProtocol;
 use quorate_wire::BucketInfo;
 use tokio::{
     net::{TcpListener, TcpSocket, TcpStream},

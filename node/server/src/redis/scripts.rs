@@ -10,7 +10,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::message::Role;
 use quorate_redis::{
     ExecutionDeadline,
     command::{CommandSpec, KeyCommand, ScriptSource},
@@ -18,6 +17,7 @@ use quorate_redis::{
     resp::{ARGUMENT_BYTES_MAX, Reply},
     script::{Script, ScriptCall, script_sha1_hex},
 };
+use quorate_runtime::message::Role;
 
 use super::{
     caller_identity::{RedisCaller, client_gone_error},

@@ -4,10 +4,6 @@
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use quorate_core::{
-    cluster::authorization::{AccessRight, Resource},
-    message::{Principal, Role},
-};
 use quorate_redis::{
     command::{
         CommandFlag, CommandHandler, CommandSpec, KeyCommand, ScriptSource, ServerCommand,
@@ -16,6 +12,10 @@ use quorate_redis::{
     command_plan::{PerRecordSteps, check_key_length},
     key_queue::error_reply,
     resp::{Argv, Reply, argv_memory_bytes, deep_copy_argv},
+};
+use quorate_runtime::{
+    cluster::authorization::{AccessRight, Resource},
+    message::{Principal, Role},
 };
 use quorate_wire::Name;
 use tokio::{

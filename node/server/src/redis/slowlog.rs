@@ -3,8 +3,8 @@
 use std::{cmp::Reverse, sync::atomic::Ordering};
 
 use bytes::Bytes;
-use quorate_core::message::Principal;
 use quorate_redis::{key_queue::error_reply, resp::Reply};
+use quorate_runtime::message::Principal;
 use quorate_wire::{MaintenanceReply, MaintenanceRequest, Response, SlowRequest};
 
 use super::shared_state::RedisFrontend;

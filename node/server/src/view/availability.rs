@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::model::quorum::{Quorum, QuorumSettings, SloppyFallbacks, Threshold};
+use quorate_model::quorum::{Quorum, QuorumSettings, SloppyFallbacks, Threshold};
 use quorate_ring::{NodeId, Partition, Ring};
 use quorate_wire::{BucketInfo, ClusterStatus, ConditionKind, Mode, NodeCondition, NodeStatus};
 use schemars::JsonSchema;

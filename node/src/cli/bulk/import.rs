@@ -35,7 +35,7 @@ use std::{
 };
 
 use quorate_client::Client;
-use quorate_core::model::limits::Limits;
+use quorate_model::limits::Limits;
 use quorate_wire::{BucketInfo, ErrorCode, Mode};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;

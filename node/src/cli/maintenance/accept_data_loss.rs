@@ -6,7 +6,7 @@ use std::{
 };
 
 use quorate_client::{Client, raw};
-use quorate_core::model::format_gate::LOST_RANGE_REPORTS_GATE;
+use quorate_model::format_gate::LOST_RANGE_REPORTS_GATE;
 use quorate_wire::{ErrorCode, LossReport, LostRange, MaintenanceReply, MaintenanceRequest};
 use serde_json::json;
 

@@ -15,7 +15,7 @@ use std::{
 };
 
 use quorate_client::tls::{Identity, Role};
-use quorate_core::message;
+use quorate_runtime::message;
 use quorate_server::{
     access::bearer_token::{Claims, IssuedToken, SigningKey},
     view::text_formats::{hex, rfc3339},

@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::storage::{
+use quorate_model::storage::{
     Table, UnreadableError,
     lost_range::LostTokenRange,
     scan::{bucket_of_store_key, token_of_store_key},

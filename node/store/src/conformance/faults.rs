@@ -14,8 +14,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::{
-    model::key::store_key_successor,
+use quorate_model::{
+    key::store_key_successor,
     storage::{
         BucketId, MERKLE_VALID_MARKER_KEY, RecordKey, Table, UnreadableError, Write,
         stale_record_quarantine::{self, QuarantineKey},

@@ -16,7 +16,7 @@
 use std::{collections::BTreeSet, path::Path, time::SystemTime};
 
 use bytes::Bytes;
-use quorate_core::storage::{
+use quorate_model::storage::{
     BucketId, MERKLE_VALID_MARKER_KEY, Table, Write,
     lost_range::LostTokenRange,
     record_chunks,

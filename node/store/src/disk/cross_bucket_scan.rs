@@ -10,8 +10,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_core::{
-    model::key::store_key_successor,
+use quorate_model::{
+    key::store_key_successor,
     storage::{
         BucketId, RecordKey, ScanBounds, Table, Write,
         scan::{bucket_of_store_key, token_of_store_key},
@@ -177,7 +177,7 @@ pub(crate) fn entry_bytes((key, value): &Entry) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::storage::RecordKey;
+    use quorate_model::storage::RecordKey;
 
     use super::*;
 

@@ -10,8 +10,8 @@
 
 use std::ops::Range;
 
-use quorate_core::{
-    model::key::prefix_upper_bound,
+use quorate_model::{
+    key::prefix_upper_bound,
     storage::{
         BucketId, KEY_BYTES_MAX, ScanBounds, Table,
         lost_range::LostTokenRange,
@@ -108,7 +108,7 @@ pub(crate) fn lost_record_token_ranges(
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::storage::RecordKey;
+    use quorate_model::storage::RecordKey;
 
     use super::*;
 

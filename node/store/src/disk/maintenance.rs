@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_core::effect::node_io::CompactionProgress;
+use quorate_model::storage::CompactionProgress;
 
 use crate::{data_directory::corruption_report_path, engine::CommitError, options::MIB};
 

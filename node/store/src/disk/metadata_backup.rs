@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, fs, io::Write as _, path::Path};
 
 use bytes::Bytes;
-use quorate_core::storage::BucketId;
+use quorate_model::storage::BucketId;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The rows of the `Meta` table, without quarantined records.

@@ -8,12 +8,11 @@ use std::{
 };
 
 use bytes::{Buf as _, Bytes};
-use quorate_core::{
-    effect::node_io::CompactionProgress,
-    model::key::store_key_successor,
+use quorate_model::{
+    key::store_key_successor,
     storage::{
-        BucketId, Table, UnreadableError, lost_range::LostTokenRange, record_chunks,
-        scan::bucket_of_store_key,
+        BucketId, CompactionProgress, Table, UnreadableError, lost_range::LostTokenRange,
+        record_chunks, scan::bucket_of_store_key,
     },
 };
 

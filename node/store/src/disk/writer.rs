@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::storage::{
+use quorate_model::storage::{
     BucketId, MERKLE_VALID_MARKER_KEY, Table, UnreadableError, Write,
     lost_range::LostTokenRange,
     stale_record_quarantine::{QUARANTINE_KEY_RANGE_END, QUARANTINE_PREFIX},

@@ -19,7 +19,7 @@ use std::{
 
 use bytes::Bytes;
 use fjall::Keyspace;
-use quorate_core::storage::{DATA_LOSS_MARKER_KEY, Table, Write};
+use quorate_model::storage::{DATA_LOSS_MARKER_KEY, Table, Write};
 use rand::Rng;
 use rand_pcg::Pcg64Mcg;
 use tempfile::TempDir;

@@ -12,7 +12,7 @@ use fjall::{
     compaction::Leveled,
     config::{CompressionPolicy, PartitioningPolicy},
 };
-use quorate_core::storage::{DATA_LOSS_MARKER_KEY, Table};
+use quorate_model::storage::{DATA_LOSS_MARKER_KEY, Table};
 
 use super::journal_audit::{self, CommitMetadataKeys, JournalAuditResult};
 use crate::{

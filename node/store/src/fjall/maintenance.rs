@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_core::effect::node_io::CompactionProgress;
+use quorate_model::storage::CompactionProgress;
 
 use super::{
     adapter::FjallAdapter,

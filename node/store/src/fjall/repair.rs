@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use fjall::{AbstractTree as _, Keyspace};
 use lsm_tree::{InternalValue, SeqNo, Table as File, table::filter::standard_bloom::Builder};
-use quorate_core::{model::key::store_key_successor, storage::Write};
+use quorate_model::{key::store_key_successor, storage::Write};
 
 use super::{
     adapter::FjallAdapter,

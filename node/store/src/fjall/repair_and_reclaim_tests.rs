@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use fjall::{AbstractTree as _, Keyspace};
 use lsm_tree::compaction::MoveDown;
-use quorate_core::storage::{
+use quorate_model::storage::{
     BucketId, Command, Completion, IoId, RecordKey, Table, UnreadableError, Write,
 };
 use rand::Rng as _;
@@ -401,7 +401,7 @@ fn multi_bucket_scan_matches_sorted_map() {
                 match page.items.last() {
                     Some((last, _)) if reverse => bounds.end = last.clone(),
                     Some((last, _)) => {
-                        bounds.start = quorate_core::model::key::store_key_successor(last);
+                        bounds.start = quorate_model::key::store_key_successor(last);
                     }
                     None => break,
                 }

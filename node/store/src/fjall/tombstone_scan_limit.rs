@@ -65,8 +65,8 @@ pub(super) fn scan_stop_key(
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use quorate_core::{
-        model::key::store_key_successor,
+    use quorate_model::{
+        key::store_key_successor,
         storage::{ScanBounds, Table},
     };
 

@@ -5,7 +5,7 @@
 
 use std::{array, iter};
 
-use quorate_core::model::key::store_key_successor;
+use quorate_model::key::store_key_successor;
 
 use super::error_class::block_named_in_error;
 use crate::disk::{

@@ -3,7 +3,7 @@
 use std::fs;
 
 use bytes::Bytes;
-use quorate_core::storage::{BucketId, RecordKey, Table, Write};
+use quorate_model::storage::{BucketId, RecordKey, Table, Write};
 use rand::Rng as _;
 use rand_pcg::Pcg64Mcg;
 

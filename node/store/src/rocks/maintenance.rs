@@ -2,7 +2,7 @@
 
 use std::{error::Error, mem, time::Duration};
 
-use quorate_core::effect::node_io::CompactionProgress;
+use quorate_model::storage::CompactionProgress;
 use rocksdb::{BottommostLevelCompaction, CompactOptions};
 
 use super::{

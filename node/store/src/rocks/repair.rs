@@ -12,7 +12,7 @@
 
 use std::{fs, mem, path::Path};
 
-use quorate_core::{model::key::store_key_successor, storage::Write};
+use quorate_model::{key::store_key_successor, storage::Write};
 use rocksdb::{DB, LiveFile, WriteBatch};
 
 use super::{

@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::model::key::store_key_successor;
+use quorate_model::key::store_key_successor;
 use rocksdb::{DB, InfoLogger, LogLevel, Options};
 use tempfile::TempDir;
 

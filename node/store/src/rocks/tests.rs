@@ -11,8 +11,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::{
-    model::key::store_key_successor,
+use quorate_model::{
+    key::store_key_successor,
     storage::{BucketId, DATA_LOSS_MARKER_KEY, RecordKey, Table, Write},
 };
 use rand::Rng as _;

@@ -1,9 +1,8 @@
 //! Changes the TTL of the counter bucket, and tracks the expiry time assigned to each increment.
 
-use quorate_core::{
-    cluster::buckets::Catalogue, effect::observability_event::Event,
-    model::versions::counter::TtlWindowEnd, node::Node,
-};
+use quorate_core::node::Node;
+use quorate_model::versions::counter::TtlWindowEnd;
+use quorate_runtime::{cluster::buckets::Catalogue, effect::observability_event::Event};
 use quorate_wire::{BucketChange, BucketOptions};
 
 use super::{CounterAction, SECOND};

@@ -3,7 +3,7 @@
 //! Each member is used only briefly, because later adds would mask the resurrection of a removed member.
 
 use bytes::Bytes;
-use quorate_core::{model::versions::RETAINED_OP_IDS_MIN, storage::RecordKey};
+use quorate_model::{storage::RecordKey, versions::RETAINED_OP_IDS_MIN};
 use quorate_wire::{GetReply, Request, UpdateKind, WriteReply, WriteRequest};
 
 use super::{ACTIVE_KEYS, CounterAction, SECOND, remember_read};

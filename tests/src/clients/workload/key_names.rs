@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_core::storage::merkle_trie::MerkleDepth;
+use quorate_model::storage::merkle_trie::MerkleDepth;
 use quorate_ring::Token;
 use quorate_wire::record_name;
 

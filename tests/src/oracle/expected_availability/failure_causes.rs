@@ -3,8 +3,8 @@
 //! A lost message or a full queue explains one rejection, but not a long series of rejections for one key. A
 //! success must therefore follow soon.
 
-use quorate_core::cluster::buckets::Catalogue;
 use quorate_ring::{Phase, Token};
+use quorate_runtime::cluster::buckets::Catalogue;
 use quorate_wire::{Cause, ErrorBody, ErrorCode, Request};
 
 use super::{DETECTION_TIME, HealthLevel, SETTLE_TIME, TIMEOUT_MIN};

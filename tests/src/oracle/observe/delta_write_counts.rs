@@ -1,10 +1,8 @@
 //! Counts how many writes to replicas are whole records, and how many are deltas.
 
-use quorate_core::{
-    message::{
-        Message, anti_entropy::TreeMessage, range_read::PageExtra, strong_paxos::StrongRequest,
-    },
-    storage::format,
+use quorate_model::storage::format;
+use quorate_runtime::message::{
+    Message, anti_entropy::TreeMessage, range_read::PageExtra, strong_paxos::StrongRequest,
 };
 
 /// The records that nodes have sent in `Replicate` and `Accept` messages, and in bulk.

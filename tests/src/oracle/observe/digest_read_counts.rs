@@ -1,6 +1,6 @@
 //! Counts how many replica read responses carry full records, and how many only digests.
 
-use quorate_core::message::{Message, ReplicaKeyState, fetch_record::FetchReply};
+use quorate_runtime::message::{Message, ReplicaKeyState, fetch_record::FetchReply};
 
 use crate::world::trace::approx_bytes;
 

@@ -1,16 +1,24 @@
 //! Passes each tombstone GC to the oracles, with the record, every disk, and every message in flight.
 
 use bytes::Bytes;
-use quorate_core::{
+use quorate_model::{
+    gc_epoch::GcEpoch,
+    storage::{RecordKey, format},
+    versions::VersionVector,
+};
+use quorate_runtime::{
     effect::observability_event::Event as NodeEvent,
     message::{Message, ReplicaKeyState, anti_entropy::TreeMessage, range_read::RangePage},
-    model::{gc_epoch::GcEpoch, versions::VersionVector},
-    storage::{RecordKey, format},
 };
 
 use crate::{
     clients::history::{OpIndex, index_of},
-    oracle::{CheckResult, Violation, clocks::BEHIND_MAX_MS, exempt_if, gc, gc::GcEvent},
+    oracle::{
+        CheckResult, Violation,
+        clocks::BEHIND_MAX_MS,
+        exempt_if,
+        gc::{self, GcEvent},
+    },
     world::{Event, World, rng::nanos},
 };
 

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_core::{
+use quorate_model::storage::{RecordKey, Table, format};
+use quorate_ring::NodeId;
+use quorate_runtime::{
     effect::observability_event::Event,
     message::{Message, RpcId, WriteAck, hint::HintMessage},
-    storage::{RecordKey, Table, format},
 };
-use quorate_ring::NodeId;
 use quorate_wire::Limit;
 
 use crate::{

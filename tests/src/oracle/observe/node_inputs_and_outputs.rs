@@ -1,7 +1,8 @@
 //! Passes each process's inputs and outputs to the quorum, clock, timestamp and GC oracles.
 
-use quorate_core::{message::Message, node::Node};
+use quorate_core::node::Node;
 use quorate_ring::NodeId;
+use quorate_runtime::message::Message;
 use quorate_wire::Response;
 
 use crate::{

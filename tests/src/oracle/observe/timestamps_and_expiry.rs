@@ -1,8 +1,8 @@
 //! Passes timestamps and expiry times to the oracles.
 
-use quorate_core::{
-    model::versions::HlcTimestamp,
+use quorate_model::{
     storage::{Command, RecordKey, Table, Write, format},
+    versions::HlcTimestamp,
 };
 use quorate_wire::Condition;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::model::versions::VersionVector;
+use quorate_model::versions::VersionVector;
 use quorate_ring::{ClusterConfig, Phase};
 
 use crate::{

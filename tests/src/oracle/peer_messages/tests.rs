@@ -1,9 +1,7 @@
 //! Tests of the oracle for messages between nodes.
 
-use quorate_core::{
-    message::range_read::{RangePage, ReadRange},
-    storage::scan::StoreRange,
-};
+use quorate_model::storage::scan::StoreRange;
+use quorate_runtime::message::range_read::{RangePage, ReadRange};
 
 use super::*;
 use crate::test_cluster::{

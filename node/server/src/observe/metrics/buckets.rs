@@ -13,7 +13,7 @@ use prometheus_client::{
     },
     registry::{Registry, Unit},
 };
-use quorate_core::cluster::authorization::{AccessRight, Resource};
+use quorate_runtime::cluster::authorization::{AccessRight, Resource};
 use quorate_wire::{Request, Response};
 use rustc_hash::FxHashMap;
 

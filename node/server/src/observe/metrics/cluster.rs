@@ -16,8 +16,8 @@ use prometheus_client::{
     registry::{Metric, Registry, Unit},
 };
 use quorate_client::tls::CertificateExpiry;
-use quorate_core::message::{anti_entropy::PeerSyncReport, ring_change::RingChangeProgress};
 use quorate_ring::{ClusterConfig, ClusterVersion, NodeId, Phase, Placement, Ring};
+use quorate_runtime::message::{anti_entropy::PeerSyncReport, ring_change::RingChangeProgress};
 use quorate_wire::{GcBlocker, SiteLag};
 
 use super::register::{Label, register_family, register_unlabelled};

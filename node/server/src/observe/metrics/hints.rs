@@ -4,8 +4,8 @@ use prometheus_client::{
     metrics::{counter::Counter, family::Family, gauge::Gauge},
     registry::{Registry, Unit},
 };
-use quorate_core::message::hint::HintTotals;
 use quorate_ring::NodeId;
+use quorate_runtime::message::hint::HintTotals;
 
 use super::register::{register_family, register_unlabelled};
 

@@ -15,8 +15,8 @@ use std::{
     time::Duration,
 };
 
-use quorate_core::message::ClientTrafficReport;
 use quorate_ring::NodeId;
+use quorate_runtime::message::ClientTrafficReport;
 use quorate_wire::{ErrorCode, Response};
 
 use super::op_label::Op;

@@ -1,7 +1,7 @@
 //! Metrics of hedged reads and of queries.
 
 use prometheus_client::{metrics::counter::Counter, registry::Registry};
-use quorate_core::cluster::hedged_read_budget::HedgeBudget;
+use quorate_runtime::cluster::hedged_read_budget::HedgeBudget;
 
 use super::register::register_family;
 

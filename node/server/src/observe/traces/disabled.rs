@@ -1,7 +1,7 @@
 //! The tracer of a build without the feature `otlp`.
 
 use axum::http::HeaderMap;
-use quorate_core::{effect::request_tracking::timeline::Timeline, message::TraceParent};
+use quorate_runtime::{effect::request_tracking::timeline::Timeline, message::TraceParent};
 
 use crate::os::clock::Clock;
 

@@ -25,11 +25,11 @@ use opentelemetry_sdk::{
     propagation::TraceContextPropagator,
     trace::{BatchSpanProcessor, SpanData, SpanEvents, SpanLinks, SpanProcessor as _},
 };
-use quorate_core::{
+use quorate_gossip::Instant;
+use quorate_runtime::{
     effect::request_tracking::timeline::{CallKind, Timeline},
     message::TraceParent,
 };
-use quorate_gossip::Instant;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::os::clock::Clock;

@@ -8,7 +8,7 @@ use std::{
 };
 
 use quorate_client::Client;
-use quorate_core::cluster::buckets::DEFAULT_BUCKET;
+use quorate_runtime::cluster::buckets::DEFAULT_BUCKET;
 
 use super::{
     folder::{BackupFolder, ReadError},

@@ -4,8 +4,10 @@ use std::{collections::BTreeSet, iter, time::Duration};
 
 use bytes::Bytes;
 use quorate_client::{Client, Cursor, raw};
-use quorate_core::{encode_listing_cursor, message::BucketId, storage::RecordKey};
+use quorate_core::encode_listing_cursor;
+use quorate_model::storage::RecordKey;
 use quorate_ring::Token;
+use quorate_runtime::message::BucketId;
 use quorate_wire::{BucketInfo, KeyItem, Mode, Name, record_name};
 
 use super::{

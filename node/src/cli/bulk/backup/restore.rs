@@ -16,7 +16,7 @@ use std::{
 
 use futures_util::StreamExt as _;
 use quorate_client::{Client, raw};
-use quorate_core::cluster::buckets::{DEFAULT_BUCKET, DEFAULT_REPLICAS, check_bucket_name};
+use quorate_runtime::cluster::buckets::{DEFAULT_BUCKET, DEFAULT_REPLICAS, check_bucket_name};
 use quorate_wire::{BucketInfo, BucketOptions, ErrorCode, IndexInfo, Mode, Restore};
 use serde_json::json;
 

@@ -19,7 +19,7 @@ use std::{
 
 use bytes::Bytes;
 use flate2::bufread::MultiGzDecoder;
-use quorate_core::storage::json_pointer;
+use quorate_model::storage::json_pointer;
 use quorate_wire::Name;
 use serde_json::json;
 use tokio::sync::mpsc;

@@ -1,6 +1,6 @@
 //! Converts the numbers in a file to JSON, and to sort keys whose bytewise order is their numeric order.
 
-use quorate_core::storage::secondary_index;
+use quorate_model::storage::secondary_index;
 use quorate_wire::TermKind;
 
 /// Converts a cell to a JSON number without rounding. Normalises `+5`, `05` and `.5`, which JSON forbids.

@@ -13,7 +13,7 @@ use std::{collections::BTreeMap, fmt};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use quorate_core::model::json;
+use quorate_model::json;
 use quorate_server::view::data::{ConflictsView, NameView, ValueView};
 use quorate_wire::{
     BucketInfo, Conflicts, ContentType, Mode, Name, Version, frame::RESPONSE_BYTES_MAX,

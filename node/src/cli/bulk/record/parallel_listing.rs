@@ -6,9 +6,9 @@
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesOrdered};
 use quorate_client::{Cursor, Error, Keys, raw};
-use quorate_core::{
-    encode_listing_cursor, message::BucketId, storage::RecordKey, unverified_cursor_position,
-};
+use quorate_core::{encode_listing_cursor, unverified_cursor_position};
+use quorate_model::storage::RecordKey;
+use quorate_runtime::message::BucketId;
 use quorate_wire::{ErrorCode, KeysReply};
 use tokio::task::{JoinHandle, yield_now};
 

@@ -10,7 +10,8 @@ use std::{
 
 use bytes::Bytes;
 use quorate_client::{Client, Error, Get, raw};
-use quorate_core::{message::BucketId, model::versions::key_listing_digest};
+use quorate_model::versions::key_listing_digest;
+use quorate_runtime::message::BucketId;
 use quorate_wire::{BucketInfo, ErrorCode, GetReply, KeyItem, KeysReply, Name};
 use serde::{Deserialize, Serialize};
 

@@ -6,7 +6,7 @@ use std::{
 };
 
 use quorate_client::{Client, Context, OpId, Put, raw};
-use quorate_core::model::versions::mode::backup_restore::RESTORE_BACKDATE_MS;
+use quorate_model::versions::mode::backup_restore::RESTORE_BACKDATE_MS;
 use quorate_wire::{
     BucketInfo, ErrorBody, ErrorCode, GetReply, Mode, Name, Restore, RestoredSibling,
     frame::VALUE_BYTES_MAX,

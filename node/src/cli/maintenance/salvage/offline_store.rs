@@ -13,18 +13,16 @@ use std::{
 
 use bytes::Bytes;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use quorate_core::{
-    cluster::buckets::Catalogue,
-    node::META_CONFIG_KEY,
-    serve::fill_salvage_versions,
-    storage::{
-        BucketId, RecordKey, Table,
-        data_dir_identity::{Identity, META_IDENTITY_KEY},
-        format,
-        stale_record_quarantine::{self, QuarantineKey},
-    },
+use quorate_core::node::META_CONFIG_KEY;
+use quorate_dynamo::interface::client_version::fill_salvage_versions;
+use quorate_model::storage::{
+    BucketId, RecordKey, Table,
+    data_dir_identity::{Identity, META_IDENTITY_KEY},
+    format,
+    stale_record_quarantine::{self, QuarantineKey},
 };
 use quorate_ring::ClusterConfig;
+use quorate_runtime::cluster::buckets::Catalogue;
 use quorate_store::salvage::SalvageReader;
 use quorate_wire::{BucketInfo, ErrorCode, Mode, QuarantineReason, QuarantineRow};
 use serde::Serialize;

@@ -7,7 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use quorate_client::{Client, Context, OpId, raw};
-use quorate_core::model::json::conflicts_to_documents;
+use quorate_model::json::conflicts_to_documents;
 use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, Mode, Name, QuarantineRow, Version};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 

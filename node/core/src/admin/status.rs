@@ -1,0 +1,206 @@
+//! Polls all members, including this node, for `quorate cluster status`.
+
+use litemap::LiteMap;
+use quorate_gossip::MemberState;
+use quorate_ring::{Member, NodeId, Ring};
+use quorate_runtime::{
+    cluster::{Cluster, is_ring_member},
+    context::{Cx, Origin},
+    message::rpc::AskStatus,
+    poll_nodes::poll_nodes,
+    scatter_gather::ScatterGather,
+};
+use quorate_wire::{ClusterStatus, ConditionKind, NodeCondition, NodeState, NodeStatus, Response};
+
+/// Starts polling the members for their status.
+pub(crate) fn start_status_poll(cx: &mut Cx<'_>, origin: Origin) {
+    let mut members = admitted_members(cx.cluster);
+    let former = recently_departed(cx.cluster).map(|member| member.id);
+    members.extend(
+        former.filter(|node| !cx.cluster.is_unadmitted(*node) && cx.cluster.can_reach(*node)),
+    );
+    let deadline = cx.now.mono + cx.limits.status_wait;
+    poll_nodes(cx, origin, members, &AskStatus, deadline, respond_with_status);
+}
+
+fn respond_with_status(cx: &Cx<'_>, responses: &ScatterGather<AskStatus>) -> Response {
+    let mut status = build_cluster_status(cx.cluster, &|node| responses.response(node).cloned());
+    for node in &mut status.nodes {
+        node.owned_millionths = ownership_ppm(cx.cluster, NodeId::from_name(&node.name));
+    }
+    Response::Status(status)
+}
+
+/// Returns the status without polling. A reachable peer counts as having responded, but its row has only
+/// what gossip and progress reports have brought.
+pub(crate) fn locally_known_status(cluster: &Cluster, own: &NodeStatus) -> ClusterStatus {
+    // In a large cluster, `can_reach` alone would hide that this node is isolated.
+    let unreachable: Vec<NodeId> = cluster.unreachable_members().collect();
+    build_cluster_status(cluster, &|node| {
+        if node == cluster.me {
+            return Some(own.clone());
+        }
+        let is_reachable = cluster.is_up(node)
+            && cluster.can_reach(node)
+            && !unreachable.contains(&node)
+            && !cluster.is_former_member(node);
+        // In a large cluster, only the reports of gossip neighbours are current.
+        let blocker = cluster
+            .ring_change_blocker(node)
+            .filter(|_| cluster.should_push_state_changes_to(node));
+        is_reachable.then(|| NodeStatus {
+            version: Some(String::new()),
+            conditions: Vec::from_iter(blocker.map(|kind| NodeCondition {
+                kind,
+                critical: kind != ConditionKind::DiskFull,
+                message: kind.summary().to_owned(),
+            })),
+            ..NodeStatus::default()
+        })
+    })
+}
+
+fn build_cluster_status(
+    cluster: &Cluster,
+    report_of: &dyn Fn(NodeId) -> Option<NodeStatus>,
+) -> ClusterStatus {
+    let mut nodes: Vec<NodeStatus> = Vec::new();
+    let members = members(cluster);
+    let has_sites = members.iter().any(|member| member.site != members[0].site);
+    for member in members {
+        let mut row = report_of(member.id).unwrap_or_default();
+        if !row.has_answered() {
+            row.conditions.extend(cluster.unopenable_store_condition(member.id));
+        }
+        row.draining |= cluster.draining.contains(&member.id);
+        let is_unadmitted = cluster.is_unadmitted(member.id);
+        row.applicant = is_unadmitted && cluster.is_pending_member(&member.name);
+        let state = if !is_unadmitted {
+            cluster.gossip.member_state(member.id).unwrap_or(MemberState::Up)
+        } else if cluster.recently_asked_to_join(member.id) {
+            MemberState::Up
+        } else {
+            MemberState::Down
+        };
+        row.rebuilding |= cluster.config.is_suspended_for_rebuild(member.id);
+        row.name.clone_from(&member.name);
+        row.address.clone_from(&member.address);
+        row.zone.clone_from(&member.zone);
+        if has_sites {
+            row.site.clone_from(&member.site);
+        }
+        row.weight = member.weight;
+        if has_left_ring(cluster, member.id) && row.hints_held == 0 {
+            // Nothing depends on this node any more. It is listed as departed while it runs.
+            continue;
+        }
+        row.state = match state {
+            MemberState::Suspect => NodeState::Suspect,
+            MemberState::Down => NodeState::Down,
+            MemberState::Up => ring_membership_state(cluster, member.id),
+        };
+        if row.id.is_none()
+            && let Some((update, _)) = cluster.gossip.latest_member_update(member.id)
+            && update.uuid.get() != 0
+        {
+            row.id = Some(update.uuid.to_string());
+        }
+        nodes.push(row);
+    }
+    nodes.sort_by(|a, b| a.name.cmp(&b.name));
+    let hint_counts: Vec<_> = nodes.iter().flat_map(|node| node.hints_for.clone()).collect();
+    for node in &mut nodes {
+        let for_it = hint_counts.iter().filter(|(name, _)| *name == node.name);
+        node.hints_owed = for_it.map(|(_, count)| count).sum();
+    }
+    ClusterStatus {
+        cluster_version: cluster.cluster_format_version(),
+        cluster_name: cluster.name.clone(),
+        cluster_id: format!("{:032x}", cluster.id),
+        epoch: cluster.ring.epoch().get(),
+        ring_state: cluster.config.phase,
+        departed: running_former_members(cluster, report_of, &nodes),
+        nodes,
+        under_replicated: cluster.catalogue.under_replicated_buckets(&cluster.ring),
+    }
+}
+
+/// Returns the nodes removed by the last ring change. Nodes that left earlier are in `pending_members`.
+pub(crate) fn recently_departed(cluster: &Cluster) -> impl Iterator<Item = &Member> {
+    let old = cluster.config.old_ring.iter().flat_map(Ring::members);
+    old.filter(|member| !is_ring_member(&cluster.config, member.id))
+}
+
+/// Returns the former members that are known to be running, except those in `listed`.
+fn running_former_members(
+    cluster: &Cluster,
+    report_of: &dyn Fn(NodeId) -> Option<NodeStatus>,
+    listed: &[NodeStatus],
+) -> Vec<NodeStatus> {
+    let pending = cluster.pending_members.values().map(|pending| &pending.member);
+    let mut rows = Vec::new();
+    for member in recently_departed(cluster).chain(pending) {
+        let response = report_of(member.id);
+        let was_seen = |by: &NodeStatus| by.removed_but_running.contains(&member.name);
+        let is_running = response.is_some() || listed.iter().any(was_seen);
+        if is_running && listed.iter().all(|row| row.name != member.name) {
+            rows.push(NodeStatus {
+                name: member.name.clone(),
+                address: cluster.member_with_current_address(member).address,
+                zone: member.zone.clone(),
+                state: NodeState::Leaving,
+                conditions: Vec::from_iter(cluster.non_member_health_condition(member.id)),
+                ..response.unwrap_or_default()
+            });
+        }
+    }
+    rows.sort_by(|a, b| a.name.cmp(&b.name));
+    rows
+}
+
+/// All members: in the ring, joining or leaving it, and pending.
+pub(crate) fn members(cluster: &Cluster) -> Vec<Member> {
+    let ring = cluster.ring.members().iter();
+    let other = cluster.second_ring.iter().flat_map(|ring| ring.members());
+    let waiting = cluster.pending_members.values().map(|pending| &pending.member);
+    let all = ring.chain(other).chain(waiting);
+    let all: LiteMap<NodeId, &Member> = all.map(|member| (member.id, member)).collect();
+    all.values().copied().map(|member| cluster.member_with_current_address(member)).collect()
+}
+
+/// Returns all members that may be contacted, which excludes unadmitted nodes.
+pub(crate) fn admitted_members(cluster: &Cluster) -> Vec<NodeId> {
+    let members = members(cluster).into_iter().map(|member| member.id);
+    members.filter(|node| !cluster.is_unadmitted(*node)).collect()
+}
+
+/// True if the node has left the ring in an orderly way.
+pub(crate) fn has_left_ring(cluster: &Cluster, node: NodeId) -> bool {
+    let pending = cluster.pending_members.get(&node);
+    pending.is_some_and(|pending| pending.has_left)
+}
+
+/// Returns whether a live node is joining, leaving or staying, by comparing the ring that serves
+/// reads with the newest ring.
+fn ring_membership_state(cluster: &Cluster, node: NodeId) -> NodeState {
+    let is_in = |ring: &Ring| ring.member(node).is_some();
+    match (is_in(&cluster.ring), is_in(&cluster.config.ring)) {
+        (true, true) => NodeState::Up,
+        (true, false) => NodeState::Leaving,
+        // The node is no longer in the ring that serves reads, but still has data to hand over.
+        (false, false) if cluster.second_ring.as_deref().is_some_and(is_in) => NodeState::Leaving,
+        (false, false) if has_left_ring(cluster, node) => NodeState::Leaving,
+        (false, _) => NodeState::Joining,
+    }
+}
+
+/// Returns the node's share of its site's partition replicas, in millionths. Counts at most three replicas
+/// of each partition.
+fn ownership_ppm(cluster: &Cluster, node: NodeId) -> u32 {
+    let count = cluster.ring.partitions().count();
+    let list =
+        |p| cluster.ring.preference_list(cluster.site_of(node), quorate_ring::Partition(p), 3);
+    let total = u64::from(count) * list(0).len().max(1) as u64;
+    let owned = (0..count).filter(|p| list(*p).contains(&node)).count() as u64;
+    u32::try_from(owned * 1_000_000 / total).unwrap_or(1_000_000)
+}

@@ -1,0 +1,497 @@
+//! Decides whether this process may act for its node: it announces itself, and the members register
+//! or reject it.
+//!
+//! The process is accepted once a majority of the ring's members has registered it. For
+//! `registration_wait`, it also waits for every member that is up. Until it is accepted, its copies do not
+//! count towards read quorums, it does not vote, and it creates dots under a temporary uuid that is
+//! never stored. An isolated process serves reads with R = 1 after `registration_wait`.
+//!
+//! In a site of three or more members, a majority of the site suffices to serve requests, including strong
+//! keys stored only there. A site can thus work alone, even after restarts. Voting on the ring and on GC, and
+//! creating dots under the directory's uuid, still require a majority of all members.
+//!
+//! If even one member rejects, the data directory was restored, rolled back or copied. The directory
+//! then gets a new uuid, which the cluster configuration does not name, and the node is rebuilt.
+//!
+//! Not decided here: which directories are rejected (`member_incarnations`), and how a member is rebuilt
+//! (`rebalance::node_rebuild`).
+
+use std::time::Duration;
+
+use quorate_model::storage::{
+    Write,
+    data_dir_identity::{
+        Identity,
+        member_incarnations::{
+            DataDirAnnouncement, DataDirCheckResult, IncarnationTable, KnownIncarnation,
+            META_INCARNATIONS_KEY,
+        },
+        process_state::ProcessLifecycleState,
+    },
+};
+use quorate_ring::{NodeId, NodeUuid};
+use quorate_runtime::{
+    context::Cx,
+    effect::{
+        internal_message::InternalEvent, observability_event::Event, outbox::AfterPersistAction,
+    },
+    message::{DataDirAnnounceResponse, Message, RpcId, TrafficClass, ring_change::RingMessage},
+};
+use quorate_wire::QuarantineReason;
+use rand::{RngExt as _, seq::SliceRandom as _};
+
+use crate::data_directory::directory_state::{
+    ANNOUNCE_INTERVAL, DirectoryTrustState, PeerRegistration, RegistrationState as State,
+};
+
+/// How often the process announces itself to members that have not responded.
+const RESEND_INTERVAL: Duration = Duration::from_millis(150);
+/// Maximum number of entries about other nodes' data directories that one `Announce` message passes on.
+const GOSSIPED_ENTRIES_MAX: usize = 64;
+/// A large cluster allows one outstanding announcement per `MEMBERS_PER_PENDING_ANNOUNCE`, but at least this
+/// many.
+const ANNOUNCEMENTS_IN_FLIGHT_FLOOR: usize = 4;
+const MEMBERS_PER_PENDING_ANNOUNCE: usize = 25;
+
+impl PeerRegistration {
+    /// Reduces `missing` to the members to contact now. Each announcement costs two handshakes and a disk
+    /// write, so when a large cluster starts, announcements are sent only as fast as responses arrive.
+    fn limit_announcements_in_flight(&mut self, cx: &mut Cx<'_>, missing: &mut Vec<NodeId>) {
+        let now = cx.now.mono;
+        self.announced_at.retain(|_, at| now < *at + ANNOUNCE_INTERVAL);
+        let awaited = self.announced_at.keys().filter(|node| !self.confirmed_by.contains(node));
+        let awaited = awaited.count();
+        let cluster = cx.cluster;
+        missing.retain(|node| !self.announced_at.contains_key(node));
+        missing.shuffle(cx.rng);
+        // The neighbours come first, because they know the directory's newest checkpoint.
+        missing.sort_by_key(|node| {
+            let has_responded = self.confirmed_by.contains(node);
+            (!cluster.can_reach(*node), has_responded, !cluster.gossip.is_neighbour(*node))
+        });
+        let awaited_max = ANNOUNCEMENTS_IN_FLIGHT_FLOOR
+            .max(cluster.config.voters.len() / MEMBERS_PER_PENDING_ANNOUNCE);
+        missing.truncate(awaited_max.saturating_sub(awaited));
+        self.announced_at.extend(missing.iter().map(|node| (*node, now)));
+    }
+}
+
+impl DirectoryTrustState {
+    /// Decodes the stored table of the members' data directories, by which this node detects their rollbacks.
+    pub(crate) fn restore_peer_incarnations(&mut self, incarnation_table: &[u8]) {
+        self.registration.incarnation_table = IncarnationTable::from_bytes(incarnation_table);
+    }
+
+    /// Announces this node's data directory to the members that have not accepted it yet. Once all have,
+    /// announces it to one random neighbour at intervals. Returns false if no announcement is due.
+    pub(crate) fn announce_if_due(&mut self, cx: &mut Cx<'_>) -> bool {
+        let now = cx.now.mono;
+        if now < self.registration.next_announce_at {
+            return false;
+        }
+        self.registration.next_announce_at = now + RESEND_INTERVAL;
+        if let State::ChangingUuid { unstored } = &mut self.registration.state
+            && let Some(identity) = unstored.take()
+        {
+            self.store_new_identity(cx, *identity);
+        }
+        self.registration.incarnation_table.retain(|node| cx.cluster.is_known_node(node));
+        self.update_registration_state(cx);
+        let mut others = Self::other_members(cx);
+        let missing = others.iter().filter(|node| {
+            !self.registration.confirmed_by.contains(node)
+                || self.should_poll_peer_readiness(cx, **node)
+        });
+        let mut missing: Vec<NodeId> = missing.copied().collect();
+        let settled = self.registration.is_accepted_by_members()
+            && missing.iter().all(|node| !cx.cluster.is_up(*node));
+        if settled {
+            self.registration.next_announce_at = now + ANNOUNCE_INTERVAL;
+            others.retain(|node| cx.cluster.gossip.is_neighbour(*node));
+            if !others.is_empty() {
+                let one = cx.rng.random_range(0..others.len());
+                self.announce_directory(cx, others[one]);
+            }
+        } else {
+            if cx.cluster.is_too_large_for_all_to_all() {
+                self.registration.limit_announcements_in_flight(cx, &mut missing);
+            }
+            for node in missing {
+                self.announce_directory(cx, node);
+            }
+        }
+        self.add_incarnation_if_written(cx);
+        true
+    }
+
+    /// Schedules the next registration timeout soon, as long as the cluster configuration does not
+    /// list the UUID of this node's data directory.
+    pub(crate) fn announce_soon_if_not_in_config(&mut self, cx: &Cx<'_>) {
+        let named = cx.cluster.config.voter_data_dir_id(cx.cluster.me);
+        if cx.must_rebuild_local_data() || named == Some(NodeUuid::ANY) {
+            self.announce_soon(cx);
+        }
+    }
+
+    /// Brings the next registration timeout forward.
+    pub(crate) fn announce_soon(&mut self, cx: &Cx<'_>) {
+        let soon = cx.now.mono + RESEND_INTERVAL;
+        self.registration.next_announce_at = self.registration.next_announce_at.min(soon);
+    }
+
+    /// Adds a checkpoint (incarnation) to the data directory's history if the directory has been
+    /// written to. Members then recognise even a copy that is only a few seconds old as outdated.
+    fn add_incarnation_if_written(&mut self, cx: &mut Cx<'_>) {
+        let now = cx.now.mono;
+        let written = cx.replica.store_write_count();
+        let registration = &mut self.registration;
+        if now < registration.incarnation_due || !registration.may_serve() {
+            return;
+        }
+        registration.incarnation_due = now + ANNOUNCE_INTERVAL;
+        if registration.last_write_count != written {
+            registration.last_write_count = written;
+            let nonce = cx.rng.random();
+            let identity = cx.replica.start_next_incarnation(nonce);
+            cx.out.persist_node_state(
+                vec![identity.to_store_write()],
+                AfterPersistAction::Identity(identity),
+            );
+        }
+    }
+
+    /// All other members of the ring, including those that are joining or leaving it.
+    fn other_members(cx: &Cx<'_>) -> Vec<NodeId> {
+        let mut others = cx.cluster.config.members_of_either_ring();
+        others.retain(|node| *node != cx.cluster.me);
+        others
+    }
+
+    pub(crate) fn announce_directory(&mut self, cx: &mut Cx<'_>, to: NodeId) {
+        let registration = &mut self.registration;
+        let known =
+            registration.incarnation_table.iter_wrapping_after_member(registration.gossip_cursor);
+        let entries: Vec<KnownIncarnation> = known.take(GOSSIPED_ENTRIES_MAX).copied().collect();
+        // The next announcement repeats this one's last member, whose entries may not all have fitted.
+        if let Some(whole) = entries.chunk_by(|a, b| a.node == b.node).nth_back(1) {
+            registration.gossip_cursor = whole[0].node;
+        }
+        let Identity { uuid, boot_count: boot, incarnations, .. } = registration.stored_identity;
+        let message = Message::Announce {
+            announcement: DataDirAnnouncement { uuid, boot, incarnations },
+            abandoned_uuid: registration.previous_uuid,
+            peer_incarnations: entries,
+        };
+        cx.out.send(to, TrafficClass::Control, message);
+    }
+
+    /// Checks that a peer's announced data directory is no copy or rollback, and accepts or rejects
+    /// it. Responds once the announcement is on disk.
+    pub(crate) fn handle_announcement(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        announcement: &DataDirAnnouncement,
+        previous_uuid: Option<NodeUuid>,
+        entries: &[KnownIncarnation],
+    ) {
+        let incarnation_table = &mut self.registration.incarnation_table;
+        let (verdict, mut has_changed) =
+            incarnation_table.check_rollback_or_clone(from, announcement);
+        if let Some(previous_uuid) = previous_uuid {
+            has_changed |= incarnation_table.mark_cloned(from, previous_uuid);
+        }
+        let mut own = false;
+        for known in entries.iter().take(GOSSIPED_ENTRIES_MAX) {
+            if known.node == cx.cluster.me {
+                own |= self.is_rolled_back(known);
+            } else if cx.cluster.is_known_node(known.node) {
+                has_changed |= self.registration.incarnation_table.merge_entry(known);
+            }
+        }
+        let (number, nonce) = announcement.incarnations.newest();
+        let response = Message::Announced(DataDirAnnounceResponse {
+            uuid: announcement.uuid,
+            number,
+            nonce,
+            verdict,
+            epoch: cx.cluster.config.epoch,
+            counts_for_reads: cx.replica.counts_for_read_quorum(),
+        });
+        let (version, durable) = &mut self.registration.table_versions;
+        *version += u64::from(has_changed);
+        if durable < version {
+            let version = *version;
+            let write: Write = Write::put_meta(
+                META_INCARNATIONS_KEY,
+                self.registration.incarnation_table.to_bytes(),
+            );
+            let then = AfterPersistAction::IncarnationTable(version, from, Box::new(response));
+            cx.out.persist_node_state(vec![write], then);
+        } else {
+            cx.out.send(from, TrafficClass::Control, response);
+        }
+        if own {
+            self.on_directory_rejected(
+                cx,
+                "another member has seen a newer state of this data directory",
+            );
+        }
+    }
+
+    /// Responds to a peer that announced its data directory, now that this `version` of the table of
+    /// known data directories is on disk.
+    pub(crate) fn on_incarnations_stored(
+        &mut self,
+        cx: &mut Cx<'_>,
+        version: u64,
+        to: NodeId,
+        response: Message,
+    ) {
+        let durable = &mut self.registration.table_versions.1;
+        *durable = version.max(*durable);
+        cx.out.send(to, TrafficClass::Control, response);
+    }
+
+    /// True if another member knows a checkpoint (incarnation) of this node's data directory that
+    /// the directory does not remember: the directory was rolled back or copied.
+    fn is_rolled_back(&self, known: &KnownIncarnation) -> bool {
+        let durable = &self.registration.stored_identity;
+        known.uuid == durable.uuid
+            && (known.cloned
+                || durable.incarnations.contains(known.number, known.nonce) == Some(false))
+    }
+
+    /// Handles a member's verdict on whether this node's data directory was rolled back or copied.
+    pub(crate) fn on_announce_response(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        response: DataDirAnnounceResponse,
+    ) {
+        let DataDirAnnounceResponse {
+            uuid,
+            number,
+            nonce,
+            verdict,
+            epoch,
+            counts_for_reads: counts,
+        } = response;
+        let durable = self.registration.stored_identity;
+        if uuid != durable.uuid {
+            return;
+        }
+        match durable.incarnations.contains(number, nonce) {
+            // The response is about another process with the same uuid.
+            Some(false) if durable.incarnations.newest().0 <= number => {
+                return self.on_directory_rejected(
+                    cx,
+                    "another process uses a copy of this data directory",
+                );
+            }
+            Some(false) | None => return,
+            Some(true) => {}
+        }
+        if cx.cluster.config.epoch < epoch {
+            cx.send_ring_message(from, RpcId(0), RingMessage::FetchConfig);
+        }
+        self.registration.newest_epoch = self.registration.newest_epoch.max(epoch);
+        match verdict {
+            // The rejection refers to an outdated announcement of ours: the member already knew a newer
+            // state of our data directory. Ignore it.
+            DataDirCheckResult::Rejected if (number, nonce) != durable.incarnations.newest() => {
+                return;
+            }
+            DataDirCheckResult::Rejected => {
+                return self.on_directory_rejected(
+                    cx,
+                    "another member has seen a newer state of this data directory",
+                );
+            }
+            DataDirCheckResult::AcceptedReplacement => self.on_directory_mismatch(cx),
+            DataDirCheckResult::Accepted => {}
+        }
+        self.registration.confirmed_by.insert(from);
+        if counts {
+            self.registration.serving_reads.insert(from);
+        } else {
+            self.registration.serving_reads.remove(&from);
+        }
+        // The check iterates over all members, so a large cluster defers it to the next announcement round.
+        if !cx.cluster.is_too_large_for_all_to_all() {
+            self.update_registration_state(cx);
+        }
+    }
+
+    /// Handles a member's report that this node has had another data directory. If the cluster
+    /// configuration lists no directory UUID for this node yet, the current directory may be an
+    /// empty replacement, so the node is rebuilt.
+    fn on_directory_mismatch(&mut self, cx: &mut Cx<'_>) {
+        let named = cx.cluster.config.voter_data_dir_id(cx.cluster.me);
+        if named == Some(NodeUuid::ANY) && !cx.replica.data_dir_identity().rebuilding {
+            self.set_rebuilding(cx, true);
+        }
+    }
+
+    /// Decides whether enough members have confirmed that this node's data directory is no copy or rollback.
+    pub(crate) fn update_registration_state(&mut self, cx: &mut Cx<'_>) {
+        let others = Self::other_members(cx);
+        let registration = &self.registration;
+        let has_confirmed = |node: &&NodeId| registration.confirmed_by.contains(node);
+        let confirmed = others.iter().filter(has_confirmed).count();
+        // Count only the configuration's Paxos voters: nodes that have left the ring, or failed to
+        // join it, may be permanently gone.
+        let voters = cx.cluster.config.voters.iter().map(|voter| &voter.node);
+        let agree = voters.filter(|node| **node == cx.cluster.me || has_confirmed(node));
+        let majority = cx.cluster.config.voters.len() < 2 * agree.count();
+        let now = cx.now.mono;
+        let waited = registration.started_at + cx.limits.registration_wait <= now;
+        let up = others.iter().filter(|node| cx.cluster.is_up(**node));
+        let all = up.clone().all(|node| registration.confirmed_by.contains(node));
+        let current = registration.newest_epoch <= cx.cluster.config.epoch;
+        let accepts =
+            registration.is_accepted_by_members() || (majority && current && (all || waited));
+        // A directory that the configuration does not name may be an empty replacement.
+        let is_named = cx.cluster.config.voter_data_dir_id(cx.cluster.me)
+            == Some(cx.replica.data_dir_identity().uuid);
+        let in_site = cx
+            .cluster
+            .has_local_site_majority(|node| node == cx.cluster.me || has_confirmed(&&node));
+        let accepts_in_site = in_site && is_named && current && (all || waited);
+        let may_allocate_dots =
+            others.is_empty() || PeerRegistration::majority_size(others.len()) <= confirmed;
+        let state = &mut self.registration.state;
+        match state {
+            State::ChangingUuid { .. } | State::Complete => {}
+            _ if accepts && may_allocate_dots => {
+                *state = State::Complete;
+                cx.replica.use_stored_uuid();
+            }
+            _ if accepts => *state = State::Accepted,
+            State::Pending if accepts_in_site => *state = State::AcceptedInSite,
+            State::Pending | State::AcceptedInSite | State::Accepted => {}
+        }
+        self.update_node_lifecycle_state(cx);
+    }
+
+    /// Recomputes the node's `ProcessLifecycleState` state, and tells the replica whether its copies count
+    /// for quorums.
+    pub(crate) fn update_node_lifecycle_state(&mut self, cx: &mut Cx<'_>) {
+        let quarantined = cx.replica.is_quarantining_records();
+        let rebuilding =
+            cx.must_rebuild_local_data() || self.registration.is_changing_uuid() || quarantined;
+        let accepted = self.registration.is_accepted_by_members();
+        // If the configuration does not list this data directory's UUID, the directory may be an empty
+        // replacement for a lost one. The node must then not serve while it is cut off from the members.
+        let uuid = cx.replica.data_dir_identity().uuid;
+        let is_named = cx.cluster.config.voter_data_dir_id(cx.cluster.me) == Some(uuid);
+        let waited = self.registration.started_at + cx.limits.registration_wait <= cx.now.mono;
+        let lifecycle = if quarantined {
+            ProcessLifecycleState::Quarantining
+        } else if rebuilding && !accepted && !waited {
+            // Do not start a rebuild before the members respond: a newer configuration may show it
+            // as complete.
+            ProcessLifecycleState::Unregistered
+        } else if rebuilding {
+            ProcessLifecycleState::Rebuilding
+        } else if accepted {
+            ProcessLifecycleState::Serving
+        } else if self.registration.may_serve() {
+            ProcessLifecycleState::ServingSite
+        } else if waited && is_named {
+            ProcessLifecycleState::Isolated
+        } else {
+            ProcessLifecycleState::Unregistered
+        };
+        cx.replica.set_lifecycle(lifecycle);
+        let counts = self.registration.may_serve() && !rebuilding;
+        let begins = counts && !cx.replica.counts_for_read_quorum();
+        cx.replica.set_counts_for_read_quorum(counts);
+        if cx.local_copies_count_for_quorum() {
+            cx.out.release_delayed_acks();
+        }
+        if begins {
+            self.schedule_redundant_record_purge();
+        }
+    }
+
+    /// Handles a member's rejection of this data directory: gives it a new uuid and quarantines its records.
+    fn on_directory_rejected(&mut self, cx: &mut Cx<'_>, reason: &'static str) {
+        if self.registration.is_changing_uuid() {
+            return;
+        }
+        let before = *cx.replica.data_dir_identity();
+        cx.out.emit_event(Event::DirectoryFenced { uuid: before.uuid, reason });
+        let temporary = cx.rng.random();
+        let uuid = cx.rng.random();
+        // No dot may be created under the old uuid any more, and the new one is not on disk yet.
+        cx.replica.use_temporary_uuid(NodeUuid::new(temporary));
+        let registration = &mut self.registration;
+        registration.state = State::ChangingUuid { unstored: None };
+        registration.confirmed_by.clear();
+        registration.previous_uuid = Some(before.uuid);
+        let identity = before.with_new_uuid(NodeUuid::new(uuid));
+        cx.out.emit_urgent_internal_event(InternalEvent::DirectoryRejected);
+        self.begin_quarantine(cx, QuarantineReason::RolledBack);
+        self.store_new_identity(cx, identity);
+        self.update_node_lifecycle_state(cx);
+    }
+
+    fn store_new_identity(&self, cx: &mut Cx<'_>, identity: Identity) {
+        let mut writes = vec![identity.to_store_write()];
+        writes.extend(self.quarantine.quarantine_marker_write());
+        cx.out.persist_node_state(writes, AfterPersistAction::Identity(identity));
+    }
+
+    /// Starts using the data directory's identity that was just stored, and announces it to the members.
+    pub(crate) fn on_identity_stored(&mut self, cx: &mut Cx<'_>, identity: Identity) {
+        let has_new_uuid = identity.uuid != self.registration.stored_identity.uuid;
+        self.registration.stored_identity = identity;
+        if has_new_uuid {
+            cx.replica.replace_identity(identity);
+            self.registration.state = State::Pending;
+            self.registration.started_at = cx.now.mono;
+            self.quarantine.on_quarantine_start_stored();
+        }
+        self.registration.next_announce_at = cx.now.mono;
+        // A busy node stores a checkpoint every few seconds, and each announcement costs a write to a disk.
+        // So in a large cluster, announce only to the neighbours, which gossip the checkpoint further.
+        let mut others = Self::other_members(cx);
+        others.retain(|node| has_new_uuid || cx.cluster.should_push_state_changes_to(*node));
+        for node in others {
+            self.announce_directory(cx, node);
+        }
+        self.update_node_lifecycle_state(cx);
+    }
+
+    /// Handles a failed write of the data directory's identity (disk full). Retries after a pause if
+    /// the uuid has changed; other changes can wait.
+    pub(crate) fn on_identity_write_disk_full(&mut self, cx: &Cx<'_>, identity: Identity) {
+        if identity.uuid != self.registration.stored_identity.uuid
+            && let State::ChangingUuid { unstored } = &mut self.registration.state
+        {
+            *unstored = Some(Box::new(identity));
+            self.announce_soon(cx);
+        }
+    }
+
+    pub(crate) fn set_rebuilding(&mut self, cx: &mut Cx<'_>, rebuilding: bool) {
+        if self.registration.is_changing_uuid() {
+            // The data directory's new identity, which says that the node is being rebuilt, is being
+            // stored. Do not overwrite it with the old identity.
+            return;
+        }
+        let identity = cx.replica.set_rebuilding(rebuilding);
+        cx.out.persist_node_state(
+            vec![identity.to_store_write()],
+            AfterPersistAction::Identity(identity),
+        );
+        self.update_node_lifecycle_state(cx);
+    }
+
+    /// Checks the registration again, because a new cluster configuration may have other members.
+    pub(crate) fn on_config_adopted(&mut self, cx: &mut Cx<'_>) {
+        self.update_registration_state(cx);
+        self.announce_soon(cx);
+    }
+}

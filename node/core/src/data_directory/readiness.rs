@@ -1,0 +1,61 @@
+//! Decides when a node reports that it is ready after its start.
+//!
+//! A node is ready when it knows the buckets and quorum reads can succeed: its own copies and those of a
+//! majority of the ring count towards read quorums, and it has compared clocks with a majority. The node does
+//! not wait for members that are down. Without a majority, it reports ready after `registration_wait`.
+//!
+//! Not decided here: whether a process is registered (`registration`).
+
+use quorate_ring::{NodeId, NodeUuid};
+use quorate_runtime::context::Cx;
+
+use crate::data_directory::directory_state::DirectoryTrustState;
+
+/// If a majority is up but its copies do not count for reads yet, the node reports ready after this
+/// many times `registration_wait`. It cannot wait for rebuilds of members, which may take much longer.
+const READY_TIMEOUT_FACTOR: u32 = 5;
+
+impl DirectoryTrustState {
+    /// True if the starting node may report that it is ready: quorum reads can succeed, or its wait
+    /// has timed out.
+    pub(crate) fn may_report_ready(&self, cx: &Cx<'_>) -> bool {
+        let wait = cx.limits.registration_wait;
+        let waited = |wait| self.registration.started_at + wait <= cx.now.mono;
+        let is_bootstrapping =
+            cx.cluster.config.voter_data_dir_id(cx.cluster.me) == Some(NodeUuid::ANY);
+        let is_registered =
+            self.registration.may_serve() && (!is_bootstrapping || cx.must_rebuild_local_data());
+        let registration = &self.registration;
+        let counts = |node: &NodeId| registration.serving_reads.contains(node);
+        let has_quorum = is_registered
+            && cx.has_sampled_clock_majority()
+            && Self::is_ring_or_site_majority(cx, counts, cx.replica.counts_for_read_quorum());
+        let has_confirmed = |node: &NodeId| registration.confirmed_by.contains(node);
+        let lacks_majority =
+            waited(wait) && !Self::is_ring_or_site_majority(cx, has_confirmed, true);
+        // The buckets are part of the cluster configuration, so ours must be as new as any member's.
+        let knows_buckets = cx.cluster.config.epoch >= registration.newest_epoch;
+        (knows_buckets && (has_quorum || lacks_majority)) || waited(wait * READY_TIMEOUT_FACTOR)
+    }
+
+    /// True if the members that satisfy `counts_peer` are a majority of the ring, or of a site that can work
+    /// alone. `counts_self` says whether to count this node.
+    fn is_ring_or_site_majority(
+        cx: &Cx<'_>,
+        counts_peer: impl Fn(&NodeId) -> bool,
+        counts_self: bool,
+    ) -> bool {
+        let members = cx.cluster.config.ring.members();
+        let counts = |node| {
+            if node == cx.cluster.me { counts_self } else { counts_peer(&node) }
+        };
+        let counted = members.iter().filter(|member| counts(member.id));
+        members.len() < 2 * counted.count() || cx.cluster.has_local_site_majority(counts)
+    }
+
+    /// Returns true if this node should ask `node` again: this node is not ready, and `node` last
+    /// reported that its copies do not count towards quorums.
+    pub(crate) fn should_poll_peer_readiness(&self, cx: &Cx<'_>, node: NodeId) -> bool {
+        !cx.cluster.ready && !self.registration.serving_reads.contains(&node)
+    }
+}

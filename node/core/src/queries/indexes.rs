@@ -1,0 +1,404 @@
+//! This node's part of each secondary index, as a derived table.
+//!
+//! Once the node knows an index, each record write also writes its index entries. A *build* adds the entries
+//! of the records that were stored earlier:
+//!
+//! 1. It writes the list of built indexes, as a barrier: all earlier writes complete before this one.
+//! 2. It scans the bucket, and stores the entries for each page. It only adds entries. If a record has
+//!    changed since the scan, some of them are stale, which is harmless.
+//! 3. It marks the index as built. Only then do this node's responses count for queries.
+//!
+//! A cursor is stored with each page's entries, so a build resumes after a restart or a full disk. If the
+//! store loses records, all indexes are rebuilt, after a *sweep*. A sweep deletes the entries of indexes that
+//! are neither built nor being built, because queries never remove entries of records owned by other nodes.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use quorate_model::{
+    key::{prefix_upper_bound, store_key_successor},
+    storage::{
+        BucketId, RecordKey, ScanBounds, Table, Write,
+        lost_range::RecordLossEvent,
+        scan::token_of_store_key,
+        secondary_index::{self, BuildCursor},
+    },
+};
+use quorate_runtime::{
+    background_throttle::BackgroundJob,
+    cluster::Cluster,
+    context::Cx,
+    derived_tables::{
+        BLOCKED_MAINTENANCE_BACKOFF, DerivedTable, MaintenanceTrigger, NextMaintenanceStep,
+    },
+    effect::observability_event::Event,
+    progress_meter::{ProgressMeter, token_to_millionths},
+    replica::{Job, JobRequester, LocalRecord, PendingRecordWrite},
+};
+use quorate_wire::{IndexBuild, IndexInfo, JobProgress};
+
+const SCAN_PAGE_BYTES_MAX: usize = 256 << 10;
+
+/// The indexes of one bucket that one scan builds.
+#[derive(Clone, Debug)]
+struct BuildJob {
+    bucket: BucketId,
+    indexes: Arc<[IndexInfo]>,
+    meter: ProgressMeter,
+}
+
+impl BuildJob {
+    fn build_cursor_at(&self, next: &Bytes) -> BuildCursor {
+        BuildCursor {
+            indexes: self.indexes.iter().map(|index| index.id).collect(),
+            next_key: next.clone(),
+            bytes: self.meter.bytes_done(),
+        }
+    }
+}
+
+/// The next step of index maintenance.
+#[derive(Clone, Debug)]
+enum IndexTask {
+    /// Scan the bucket's records from this store key on.
+    Scan(BuildJob, Bytes),
+    /// The batch that marks the indexes as built is being written.
+    Finish(BuildJob),
+    /// Delete the entries of dropped or unbuilt indexes, starting at this store key.
+    Sweep(Bytes),
+}
+
+/// The build state of this node's secondary indexes.
+#[derive(Debug)]
+pub(crate) struct IndexBuildState {
+    /// The indexes of each bucket that has any.
+    defined: BTreeMap<BucketId, Arc<[IndexInfo]>>,
+    built: BTreeSet<u64>,
+    /// The persisted position of the unfinished build.
+    cursor: Option<BuildCursor>,
+    /// True if the store may have entries of dropped indexes, or of lost records.
+    must_sweep: bool,
+    step: Option<IndexTask>,
+}
+
+impl DerivedTable for IndexBuildState {
+    fn configure(&mut self, cx: &Cx<'_>) {
+        let before = self.defined_index_ids();
+        let buckets = cx.cluster.locally_indexed_buckets().into_iter();
+        self.defined = buckets.map(|(id, bucket)| (id, bucket.indexes.as_slice().into())).collect();
+        let ids = self.defined_index_ids();
+        self.must_sweep |= !before.is_subset(&ids);
+        self.built.retain(|id| ids.contains(id));
+        if let Some(cursor) = &mut self.cursor {
+            cursor.indexes.retain(|id| ids.contains(id));
+        }
+        self.cursor.take_if(|cursor| cursor.indexes.is_empty());
+        if let Some(IndexTask::Scan(build, _) | IndexTask::Finish(build)) = &self.step
+            && build.indexes.iter().any(|index| !ids.contains(&index.id))
+        {
+            self.step = None;
+        }
+    }
+
+    /// Writes the index entries of the record's new state, and deletes those of its possible prior states.
+    fn stage_rows(&mut self, _cx: &Cx<'_>, write: PendingRecordWrite<'_>, batch: &mut Vec<Write>) {
+        let Some(indexes) = self.defined.get(&write.key.bucket) else {
+            return;
+        };
+        // The old entries come first, so that the new state can reuse those of unchanged values.
+        let old = write
+            .possible_prior_states()
+            .flat_map(|state| state.index_entries(write.key, indexes, None));
+        let old: BTreeSet<Bytes> = old.collect();
+        let new = write.new.index_entries(write.key, indexes, write.possible_prior_states().last());
+        // Keep the old entries of a suspect record: they may belong to versions lost to corruption.
+        if !write.new.may_lack_writes() {
+            batch.extend(old.difference(&new).cloned().map(secondary_index::delete_entry));
+        }
+        batch.extend(new.into_iter().map(secondary_index::put_entry));
+    }
+
+    fn invalidate(&mut self, _cx: &Cx<'_>, _loss: RecordLossEvent) {
+        self.must_sweep = true;
+        self.built.clear();
+        self.cursor = None;
+        self.step = None;
+    }
+
+    fn invalidate_on_disk(&self, loss: RecordLossEvent) -> Option<Write> {
+        Some(match loss {
+            // Opening the gap cleared `built`, so every index listed now was rebuilt after the loss.
+            RecordLossEvent::Gap(_) => {
+                secondary_index::store_built_indexes(&self.built, self.cursor.as_ref())
+            }
+            RecordLossEvent::Quarantine => {
+                secondary_index::store_built_indexes(&BTreeSet::new(), None)
+            }
+        })
+    }
+
+    fn maintain(
+        &mut self,
+        cx: &mut Cx<'_>,
+        trigger: MaintenanceTrigger<'_>,
+        busy: Duration,
+    ) -> NextMaintenanceStep {
+        match trigger {
+            MaintenanceTrigger::Due => self.next_build_or_sweep_step(cx),
+            MaintenanceTrigger::Scanned { page: Ok(page), more } => {
+                self.on_page_scanned(cx, page, more)
+            }
+            // Retry later, since the store replaces a corrupt file automatically.
+            MaintenanceTrigger::Scanned { page: Err(_), .. } => {
+                NextMaintenanceStep::Wait(BLOCKED_MAINTENANCE_BACKOFF)
+            }
+            MaintenanceTrigger::Written => {
+                if let Some(IndexTask::Scan(build, next)) = &self.step {
+                    self.cursor = Some(build.build_cursor_at(next));
+                }
+                self.mark_built_if_last_batch(cx);
+                NextMaintenanceStep::Wait(cx.governor.pause_after_step(BackgroundJob::Index, busy))
+            }
+            // The disk is full. Later, restart the sweep or resume the build from its stored cursor.
+            MaintenanceTrigger::Rejected => {
+                self.must_sweep |= matches!(self.step.take(), Some(IndexTask::Sweep(_)) | None);
+                NextMaintenanceStep::Wait(BLOCKED_MAINTENANCE_BACKOFF)
+            }
+        }
+    }
+}
+
+impl IndexBuildState {
+    /// Restores the build state. `stored` is the list of built indexes on disk, if there is one.
+    pub(crate) fn new(stored: Option<&Bytes>) -> Self {
+        Self {
+            defined: BTreeMap::new(),
+            built: stored
+                .map_or_else(BTreeSet::new, |value| secondary_index::parse_built_indexes(value)),
+            cursor: stored.and_then(|value| secondary_index::parse_build_cursor(value)),
+            must_sweep: stored.is_some(),
+            step: None,
+        }
+    }
+
+    /// True if this node has the entries of all its records in this index.
+    pub(crate) fn is_built(&self, id: u64) -> bool {
+        self.built.contains(&id)
+    }
+
+    /// Returns the indexes that this node has not built, with its progress.
+    pub(crate) fn builds_in_progress(&self, cluster: &Cluster) -> Vec<IndexBuild> {
+        let progress = |index: &IndexInfo| match &self.step {
+            Some(IndexTask::Scan(build, _) | IndexTask::Finish(build))
+                if build.indexes.contains(index) =>
+            {
+                build.meter.progress(cluster.now.mono)
+            }
+            Some(_) | None => JobProgress::default(),
+        };
+        let mut building = Vec::new();
+        for bucket in cluster.locally_indexed_buckets().values() {
+            let unbuilt = bucket.indexes.iter().filter(|index| !self.is_built(index.id));
+            building.extend(unbuilt.map(|index| IndexBuild {
+                bucket: bucket.name.clone(),
+                index: index.name.clone(),
+                progress: progress(index),
+            }));
+        }
+        building
+    }
+
+    fn defined_index_ids(&self) -> BTreeSet<u64> {
+        let indexes = self.defined.values().flat_map(|indexes| indexes.iter());
+        indexes.map(|index| index.id).collect()
+    }
+
+    fn next_build_or_sweep_step(&mut self, cx: &Cx<'_>) -> NextMaintenanceStep {
+        // Pause builds while disk space is low.
+        let is_blocked = cx.cluster.host_status.disk_low;
+        match &self.step {
+            Some(IndexTask::Scan(..)) if is_blocked => {
+                NextMaintenanceStep::Wait(BLOCKED_MAINTENANCE_BACKOFF)
+            }
+            Some(IndexTask::Scan(build, from)) => {
+                let only = Some(build.bucket);
+                NextMaintenanceStep::Scan(
+                    Table::Objects,
+                    ScanBounds { only_bucket: only, ..page_bounds(cx, from.clone()) },
+                )
+            }
+            Some(IndexTask::Sweep(from)) => {
+                NextMaintenanceStep::Scan(Table::Index, page_bounds(cx, from.clone()))
+            }
+            Some(IndexTask::Finish(_)) | None => self.begin_sweep_or_build(cx, is_blocked),
+        }
+    }
+
+    /// Begins a sweep, or else resumes the unfinished build, or builds the next bucket's new indexes.
+    fn begin_sweep_or_build(&mut self, cx: &Cx<'_>, is_blocked: bool) -> NextMaintenanceStep {
+        let cursor = self.cursor.as_ref();
+        let (from, bytes) =
+            cursor.map_or((Bytes::new(), 0), |cursor| (cursor.next_key.clone(), cursor.bytes));
+        let meter =
+            ProgressMeter::new(cx.now.mono, bytes, token_to_millionths(token_of_store_key(&from)));
+        let is_next = |index: &&IndexInfo| match cursor {
+            Some(cursor) => cursor.indexes.contains(&index.id),
+            None => !self.is_built(index.id),
+        };
+        let builds = self.defined.iter().map(|(&bucket, indexes)| {
+            let indexes = indexes.iter().filter(is_next).cloned().collect();
+            BuildJob { bucket, indexes, meter }
+        });
+        // A build would miss the records in a gap (a range lost to corruption), so prefer other buckets.
+        let builds = builds.filter(|build| !build.indexes.is_empty());
+        let step = match builds.min_by_key(|build| bucket_has_lost_range(cx, build.bucket)) {
+            _ if self.must_sweep => IndexTask::Sweep(Bytes::new()),
+            Some(build) if is_blocked || bucket_has_lost_range(cx, build.bucket) => {
+                return NextMaintenanceStep::Wait(BLOCKED_MAINTENANCE_BACKOFF);
+            }
+            Some(build) => IndexTask::Scan(build, from),
+            None => return NextMaintenanceStep::Idle,
+        };
+        self.step = Some(step);
+        self.must_sweep = false;
+        NextMaintenanceStep::Write(vec![secondary_index::store_built_indexes(&self.built, cursor)])
+    }
+
+    /// Marks a build's indexes as ready for queries, if the batch just stored was its last.
+    fn mark_built_if_last_batch(&mut self, cx: &mut Cx<'_>) {
+        let Some(IndexTask::Finish(build)) =
+            self.step.take_if(|step| matches!(step, IndexTask::Finish(_)))
+        else {
+            return;
+        };
+        assert!(!bucket_has_lost_range(cx, build.bucket), "a gap ends the build of an index");
+        self.cursor = None;
+        let bucket = cx.cluster.catalogue.name(build.bucket).unwrap_or_default();
+        for index in build.indexes.iter() {
+            self.built.insert(index.id);
+            cx.out.emit_event(Event::IndexBuilt {
+                bucket: bucket.to_owned(),
+                index: index.name.clone(),
+            });
+        }
+    }
+
+    /// Handles a scanned page of records (in a build) or of index entries (in a sweep).
+    fn on_page_scanned(
+        &mut self,
+        cx: &mut Cx<'_>,
+        page: &[(Bytes, Bytes)],
+        more: bool,
+    ) -> NextMaintenanceStep {
+        let (writes, step) = match self.step.clone() {
+            Some(IndexTask::Scan(build, from)) => {
+                match self.build_entries_for_records(cx, build, page, more) {
+                    (_, IndexTask::Scan(_, next)) if next == from => {
+                        return NextMaintenanceStep::Wait(BLOCKED_MAINTENANCE_BACKOFF);
+                    }
+                    (mut writes, step) => {
+                        if let IndexTask::Scan(build, next) = &step {
+                            writes.push(secondary_index::store_built_indexes(
+                                &self.built,
+                                Some(&build.build_cursor_at(next)),
+                            ));
+                        }
+                        (writes, Some(step))
+                    }
+                }
+            }
+            Some(IndexTask::Sweep(_)) => {
+                let mut live = self.built.clone();
+                live.extend(self.cursor.iter().flat_map(|cursor| &cursor.indexes));
+                delete_dropped_index_entries(&live, page)
+            }
+            // An index of the build was dropped meanwhile.
+            Some(IndexTask::Finish(_)) | None => return self.next_build_or_sweep_step(cx),
+        };
+        self.step = step;
+        NextMaintenanceStep::Write(writes)
+    }
+
+    /// Returns the entries of a page of records, and the next step.
+    fn build_entries_for_records(
+        &self,
+        cx: &mut Cx<'_>,
+        mut build: BuildJob,
+        page: &[(Bytes, Bytes)],
+        more: bool,
+    ) -> (Vec<Write>, IndexTask) {
+        let mut writes = Vec::new();
+        let mut bytes = 0;
+        for (store_key, value) in page {
+            // Each entry repeats its record's key, so entries may be far larger than their records.
+            if bytes >= SCAN_PAGE_BYTES_MAX {
+                return (writes, IndexTask::Scan(build, store_key.clone()));
+            }
+            let Some(key) =
+                RecordKey::parse_store_key(store_key).filter(|key| key.bucket == build.bucket)
+            else {
+                continue;
+            };
+            let state = LocalRecord::decode(&key, value);
+            let is_shared = cx.cluster.is_owned_here(&key) && cx.cluster.owners(&key).len() > 1;
+            if state.may_lack_writes() && is_shared {
+                // The index would lack the entries of versions lost to corruption. Wait for their recovery.
+                cx.submit_job_for_requester(JobRequester::Nobody, &key, Job::ReadDurable);
+                return (writes, IndexTask::Scan(build, store_key.clone()));
+            }
+            build.meter.record_progress(
+                cx.now.mono,
+                value.len() as u64,
+                token_to_millionths(key.token),
+            );
+            let entries = state.index_entries(&key, &build.indexes, None);
+            bytes += entries.iter().map(Bytes::len).sum::<usize>();
+            writes.extend(entries.into_iter().map(secondary_index::put_entry));
+        }
+        if let Some((last, _)) = page.last().filter(|_| more) {
+            return (writes, IndexTask::Scan(build, store_key_successor(last)));
+        }
+        let new = build.indexes.iter().map(|index| index.id);
+        writes.push(secondary_index::store_built_indexes(
+            &self.built.iter().copied().chain(new).collect(),
+            None,
+        ));
+        (writes, IndexTask::Finish(build))
+    }
+}
+
+fn bucket_has_lost_range(cx: &Cx<'_>, bucket: BucketId) -> bool {
+    cx.cluster.gaps.iter().any(|gap| gap.affects_bucket(bucket))
+}
+
+fn page_bounds(cx: &Cx<'_>, from: Bytes) -> ScanBounds {
+    ScanBounds::new(
+        from,
+        Bytes::new(),
+        2 * cx.limits.keys_per_replica_job_group(),
+        SCAN_PAGE_BYTES_MAX,
+    )
+}
+
+/// Returns deletes for the scanned entries of indexes that are not in `live`, and the next step.
+fn delete_dropped_index_entries(
+    live: &BTreeSet<u64>,
+    page: &[(Bytes, Bytes)],
+) -> (Vec<Write>, Option<IndexTask>) {
+    let live_id =
+        |entry: &Bytes| secondary_index::index_id_of_entry(entry).filter(|id| live.contains(id));
+    let dropped = page.iter().filter(|(entry, _)| live_id(entry).is_none());
+    let writes = dropped.map(|(entry, _)| secondary_index::delete_entry(entry.clone())).collect();
+    let next = page.last().map(|(last, _)| match live_id(last) {
+        Some(id) => prefix_upper_bound(&id.to_be_bytes()),
+        None => store_key_successor(last),
+    });
+    (writes, next.map(IndexTask::Sweep))
+}
+
+#[cfg(all(test, debug_assertions))] // other builds do not count the parsed bytes
+mod tests;

@@ -1,0 +1,393 @@
+//! Warns operators about a plan before its commit: disks that are too small, quorums that cannot be
+//! reached while data moves, and members that are down and delay the change.
+//!
+//! The warnings are estimates from the nodes' latest reports, and never block a commit.
+
+use std::collections::BTreeSet;
+
+use litemap::LiteMap;
+use quorate_model::{
+    quorum::{Quorum, QuorumSettings, Threshold},
+    versions::mode::{self, ReplicationProtocol},
+};
+use quorate_ring::{ChangePlan, NodeId, Partition, Placement, Ring, Token};
+use quorate_runtime::{
+    cluster::buckets::DEFAULT_REPLICAS, message::ring_change::RingChangeProgress,
+};
+use quorate_wire::{BucketInfo, ConditionKind};
+
+/// The facts that the warnings are based on.
+pub(super) struct PlanWarningInputs<'a> {
+    pub(super) old: &'a Ring,
+    pub(super) plan: &'a ChangePlan,
+    pub(super) buckets: &'a [BucketInfo],
+    /// The participants of the change that are down and not declared dead.
+    pub(super) down: BTreeSet<NodeId>,
+    pub(super) reports: &'a LiteMap<NodeId, RingChangeProgress>,
+    pub(super) name: &'a dyn Fn(NodeId) -> String,
+}
+
+/// Estimates the bytes of one replica of a partition, from the disk usage that its holder reported. Zero
+/// means unknown.
+///
+/// Keys are hashed, so all partitions have about the same size. If the holder has not reported, for example
+/// because it is dead, another member of its site provides the estimate.
+pub(super) fn estimate_partition_bytes(
+    plan: &ChangePlan,
+    reports: &LiteMap<NodeId, RingChangeProgress>,
+    holder: NodeId,
+) -> u64 {
+    let reported_by = |node: NodeId| {
+        let disk = reports.get(&node)?.disk_bytes;
+        let (replicas, _) = *plan.replicas_per_node.get(&node)?;
+        (disk != 0 && replicas != 0).then(|| disk.div_ceil(replicas))
+    };
+    let from_peers = || {
+        let peers = plan.old.members_in_site(&plan.old.member(holder)?.site);
+        peers.filter_map(|peer| reported_by(peer.id)).max()
+    };
+    reported_by(holder).or_else(from_peers).unwrap_or(0)
+}
+
+/// Names the kinds of request that fail in this bucket without a write quorum.
+fn requests_needing_write_quorum(bucket: &BucketInfo) -> &'static str {
+    if mode::bucket_rules(bucket).uses_consensus() { "reads and writes" } else { "writes" }
+}
+
+/// Describes the quorums of each bucket for which a plan changes them. Both lists have the same order.
+pub(super) fn describe_quorum_changes(
+    before: &[BucketInfo],
+    after: &[BucketInfo],
+    plan: &ChangePlan,
+) -> Vec<String> {
+    let describe = |bucket: &BucketInfo, ring: &Ring| {
+        let settings = QuorumSettings::from_bucket(bucket);
+        let sites = ring.replicas_per_site(bucket.placement());
+        let smaller = sites
+            .filter(|(_, n)| *n < bucket.n && mode::bucket_rules(bucket).has_tunable_quorums());
+        let mut parts = vec![settings.to_string()];
+        parts.extend(
+            smaller.map(|(site, n)| format!("({site}: {})", settings.scaled_to_replicas(n))),
+        );
+        parts.join(" ")
+    };
+    let change = |(before, after): (&BucketInfo, &BucketInfo)| {
+        let old = describe(before, &plan.old);
+        let new = describe(after, &plan.ring);
+        (old != new).then(|| format!("bucket {}: {old} becomes {new}", after.name))
+    };
+    before.iter().zip(after).filter_map(change).collect()
+}
+
+/// Describes the consequences of losing each site. Empty if the ring has only one site.
+pub(super) fn describe_site_loss_impact(ring: &Ring, buckets: &[BucketInfo]) -> Vec<String> {
+    let loss = |site: &str| {
+        let [mut gone, mut stopped, mut fragile, mut newest] = [(); 4].map(|()| Vec::new());
+        let has_the_majority = 2 * ring.members_in_site(site).count() >= ring.members().len();
+        for bucket in buckets {
+            let owners = ring.partition_owners(Partition(0), bucket.placement());
+            let is_there =
+                |node: &&NodeId| ring.member(**node).is_some_and(|member| member.site == site);
+            let there = owners.iter().filter(is_there).count();
+            match mode::bucket_rules(bucket).protocol {
+                _ if there == 0 => {}
+                _ if there == owners.len() => gone.push(bucket.name.as_str()),
+                ReplicationProtocol::Consensus if 2 * there >= owners.len() => {
+                    stopped.push(bucket.name.as_str());
+                }
+                ReplicationProtocol::Consensus if has_the_majority => {
+                    fragile.push(bucket.name.as_str());
+                }
+                ReplicationProtocol::Consensus => {}
+                ReplicationProtocol::Eventual(_) => newest.push(bucket.name.as_str()),
+            }
+        }
+        let kinds = [
+            ("all keys of", gone),
+            ("the quorum for the strong keys of", stopped),
+            ("(once other nodes restart) the strong keys of", fragile),
+            ("its newest writes to", newest),
+        ];
+        let kinds = kinds.iter().filter(|(_, names)| !names.is_empty());
+        let mut lost: Vec<_> =
+            kinds.map(|(affected, names)| format!("{affected} {}", names.join(", "))).collect();
+        if has_the_majority {
+            lost.push("the quorum for ring and bucket changes".to_owned());
+        }
+        let lost = if lost.is_empty() { "nothing".to_owned() } else { lost.join("; ") };
+        format!("losing {site} takes away {lost}")
+    };
+    ring.sites().filter(|_| ring.has_several_sites()).map(loss).collect()
+}
+
+impl PlanWarningInputs<'_> {
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let mut warnings = self.lost_key_warnings();
+        warnings.extend(self.lost_site_warnings());
+        warnings.extend(self.disk_space_warnings());
+        warnings.extend(self.few_replicas_warning());
+        warnings.extend(self.down_nodes_warning());
+        warnings.extend(self.quorum_warnings());
+        warnings
+    }
+
+    /// Warns about buckets in which some keys have all their replicas on members that the plan declares dead.
+    fn lost_key_warnings(&self) -> Vec<String> {
+        let all = self.old.partitions().count();
+        let is_lost = |at: &u32, placement: Placement| {
+            let owners = self.old.partition_owners(Partition(*at), placement);
+            owners.iter().all(|owner| self.plan.dead.contains(owner))
+        };
+        let mut names: LiteMap<Placement, Vec<&str>> = LiteMap::new();
+        for bucket in self.buckets {
+            names.entry(bucket.placement()).or_default().push(&bucket.name);
+        }
+        let counted = names.into_iter().map(|(placement, names)| {
+            let count = (0..all).filter(|at| is_lost(at, placement)).count();
+            (count, placement, names.join(", "))
+        });
+        let lost = counted.filter(|(count, ..)| *count != 0);
+        lost.map(|(count, placement, names)| {
+            let placement = self.old.describe_placement(placement);
+            format!(
+                "all keys in {count} of {all} partitions are lost in these buckets with {placement}: {names}"
+            )
+        })
+        .collect()
+    }
+
+    /// Warns about sites whose members are all declared dead.
+    fn lost_site_warnings(&self) -> Vec<String> {
+        let is_dead = |site: &&str| {
+            self.old.members_in_site(site).all(|member| self.plan.dead.contains(&member.id))
+        };
+        let lost = |site| {
+            format!(
+                "site {site} is removed as dead: writes that it acknowledged with sites = 1 are \
+                 lost, unless they were replicated to another site"
+            )
+        };
+        self.old.sites().filter(is_dead).map(lost).collect()
+    }
+
+    /// Warns about nodes that would receive more data than their disks can hold.
+    fn disk_space_warnings(&self) -> Vec<String> {
+        let mut incoming: LiteMap<NodeId, u64> = LiteMap::new();
+        for step in &self.plan.moves {
+            *incoming.entry(step.to).or_default() +=
+                estimate_partition_bytes(self.plan, self.reports, step.from);
+        }
+        let free = |node: &NodeId| self.reports.get(node).map_or(0, |report| report.disk_free);
+        // Old copies are deleted only after the ring change, and the storage engine needs spare space.
+        let tight = incoming
+            .into_iter()
+            .filter(|(node, bytes)| free(node) != 0 && free(node) < bytes + bytes / 4);
+        tight
+            .map(|(node, bytes)| {
+                let name = (self.name)(node);
+                let free_mib = free(&node) >> 20;
+                let incoming = bytes >> 20;
+                format!(
+                    "{name} will receive about {incoming} MiB and has {free_mib} MiB free: lower its weight"
+                )
+            })
+            .collect()
+    }
+
+    /// Warns about a participant's health condition, if the condition could stall the change.
+    pub(super) fn health_warning(&self, node: NodeId, condition: ConditionKind) -> Option<String> {
+        let name = (self.name)(node);
+        if condition != ConditionKind::DiskFull {
+            return Some(format!(
+                "{name} is unhealthy ({}): the change waits until it recovers, unless it is removed \
+                 with --dead",
+                condition.summary()
+            ));
+        }
+        self.plan.moves.iter().any(|step| step.to == node).then(|| {
+            format!(
+                "{name} will receive data, but its disk is nearly full: free space first, or the \
+                 change may stall"
+            )
+        })
+    }
+
+    fn down_nodes_warning(&self) -> Option<String> {
+        let names: Vec<String> = self.down.iter().map(|node| (self.name)(*node)).collect();
+        (!names.is_empty()).then(|| {
+            format!(
+                "{} is down: the change waits until it is back, unless it is removed with --dead",
+                names.join(", ")
+            )
+        })
+    }
+
+    /// Warns about buckets with a low replication factor, which adding nodes does not raise.
+    fn few_replicas_warning(&self) -> Option<String> {
+        let count = |ring: &Ring| ring.members().len();
+        let old = count(self.old);
+        let new = count(&self.plan.ring);
+        let is_small =
+            |bucket: &&BucketInfo| usize::from(bucket.n) < new.min(DEFAULT_REPLICAS.into());
+        let small = self.buckets.iter().filter(is_small);
+        let named = small.map(|bucket| format!("{} (n={})", bucket.name, bucket.n));
+        let named: Vec<String> = named.collect();
+        (old < new && !named.is_empty() && !self.plan.ring.has_several_sites()).then(|| {
+            format!(
+                "adding nodes does not raise the replication factor of these buckets: {}. To \
+                 raise it: quorate bucket set BUCKET --n N",
+                named.join(", ")
+            )
+        })
+    }
+
+    /// Warns about buckets whose writes need more old or new owners than are up.
+    fn quorum_warnings(&self) -> Vec<String> {
+        let new = &self.plan.ring;
+        let moving: BTreeSet<Partition> = self.plan.moves.iter().map(|m| m.partition).collect();
+        let lacks = |ring: &Ring, partition: Partition, bucket: &BucketInfo| {
+            let token = Token::new(*new.partitions().token_range(partition).start());
+            let partition = ring.partitions().partition_of_token(token);
+            let quorum = |site| {
+                Quorum::for_local_site(
+                    Threshold::default_for_writes(bucket),
+                    ring,
+                    partition,
+                    bucket,
+                    site,
+                )
+            };
+            // Check only the sites of the new ring, because no client writes in a site declared lost.
+            let is_down = |node| self.down.contains(&node) || self.plan.dead.contains(&node);
+            new.sites().any(|site| !quorum(site).can_be_met(is_down))
+        };
+        let mut warnings = Vec::new();
+        for bucket in self.buckets {
+            let w = bucket.w.max(bucket.pw);
+            let short = moving.iter().filter(|partition| {
+                lacks(self.old, **partition, bucket) || lacks(new, **partition, bucket)
+            });
+            let short = short.count();
+            if short != 0 {
+                let affected = requests_needing_write_quorum(bucket);
+                let name = &bucket.name;
+                warnings.push(format!(
+                    "{affected} of bucket {name} fail in {short} partitions while data moves: they \
+                     need w={w} from both the old and the new owners"
+                ));
+            }
+        }
+        warnings
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_ring::{Change, ClusterConfig, Member, PartitionCount, StagedChanges};
+
+    use super::*;
+
+    fn member(name: &str) -> Member {
+        Member::new(name, "127.0.0.1:1", "z", 1).unwrap()
+    }
+
+    fn warnings(down: &[&str], free: u64, w: u8) -> Vec<String> {
+        let join = [("n1", Change::Join(member("n4")))];
+        warnings_for_changes(join, down, free, w)
+    }
+
+    fn warnings_for_changes<const CHANGES: usize>(
+        changes: [(&str, Change); CHANGES],
+        down: &[&str],
+        free: u64,
+        w: u8,
+    ) -> Vec<String> {
+        warnings_for_quorum((3, w), changes, down, free)
+    }
+
+    fn warnings_for_quorum<const CHANGES: usize>(
+        (n, w): (u8, u8),
+        changes: [(&str, Change); CHANGES],
+        down: &[&str],
+        free: u64,
+    ) -> Vec<String> {
+        let names = ["n1", "n2", "n3"];
+        let members = names.map(member).to_vec();
+        let ring = Ring::initial(members, PartitionCount::new(16).unwrap(), 1, 3).unwrap();
+        let config = ClusterConfig::initial(ring);
+        let mut staged = StagedChanges::new(config.epoch);
+        for (name, change) in changes {
+            staged.stage(NodeId::from_name(name), change);
+        }
+        let plan = ChangePlan::new(&config, &staged, Placement::new(3)).unwrap();
+        let report = |name: &str| {
+            let progress = RingChangeProgress {
+                disk_bytes: 160 << 20,
+                disk_free: free,
+                ..RingChangeProgress::default()
+            };
+            (NodeId::from_name(name), progress)
+        };
+        let reports = ["n1", "n2", "n3", "n4"].map(report).into_iter().collect();
+        let bucket = BucketInfo { name: "b".to_owned(), n, w, ..BucketInfo::default() };
+        let plan_warnings = PlanWarningInputs {
+            old: &config.ring,
+            plan: &plan,
+            buckets: &[bucket],
+            down: down.iter().map(|name| NodeId::from_name(name)).collect(),
+            reports: &reports,
+            name: &|node| {
+                let member = plan.ring.member(node);
+                member.map_or_else(String::new, |member| member.name.clone())
+            },
+        };
+        plan_warnings.warnings()
+    }
+
+    #[test]
+    fn healthy_plan_has_no_warnings() {
+        assert!(warnings(&[], 1 << 40, 2).is_empty());
+    }
+
+    #[test]
+    fn shrinking_ring_causes_no_quorum_warning() {
+        let leave = ["n2", "n3"].map(|name| (name, Change::Leave(name.to_owned())));
+        assert!(warnings_for_changes(leave, &[], 1 << 40, 3).is_empty());
+    }
+
+    #[test]
+    fn plan_warns_when_only_replica_is_removed() {
+        let remove = || [("n1", Change::Remove("n1".to_owned()))];
+        let lines = warnings_for_quorum((1, 1), remove(), &["n1"], 1 << 40);
+        assert!(
+            lines[0].starts_with("all keys in ") && lines[0].ends_with("with n=1: b"),
+            "{lines:?}"
+        );
+        let lines = warnings_for_quorum((3, 1), remove(), &["n1"], 1 << 40);
+        assert!(!lines.iter().any(|line| line.contains("lost")), "{lines:?}");
+    }
+
+    #[test]
+    fn plan_warns_about_low_replication_factor() {
+        let join = || [("n1", Change::Join(member("n4")))];
+        let lines = warnings_for_quorum((1, 1), join(), &[], 1 << 40);
+        assert!(lines[0].contains("b (n=1)"), "{lines:?}");
+        assert!(warnings_for_quorum((3, 1), join(), &[], 1 << 40).is_empty());
+    }
+
+    #[test]
+    fn plan_warns_about_insufficient_disk_space() {
+        let lines = warnings(&[], 130 << 20, 2);
+        assert_eq!(lines.len(), 1, "{lines:?}");
+        assert!(lines[0].starts_with("n4 will receive about 120 MiB and has 130 MiB free"));
+    }
+
+    #[test]
+    fn plan_warns_about_down_node_and_unmet_quorum() {
+        let lines = warnings(&["n2"], 1 << 40, 2);
+        assert_eq!(lines.len(), 1, "{lines:?}");
+        assert!(lines[0].starts_with("n2 is down"));
+        let lines = warnings(&["n2"], 1 << 40, 3);
+        assert!(lines[1].contains("bucket b fail in 12 partitions"), "{lines:?}");
+    }
+}

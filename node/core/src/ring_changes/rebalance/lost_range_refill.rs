@@ -1,0 +1,473 @@
+//! Fetches from other replicas the records lost in corrupt disk blocks. A lost token range is a *gap*.
+//!
+//! The node pulls the tokens of each gap from every other owner. A key that is absent within a gap counts as
+//! unreadable, so each lost record is recovered like any corrupt one. After the last transfer, the node
+//! closes the parts of its gaps that another replica covers (`recoverable_ranges`), or that it does not own.
+//!
+//! The remainder is *lost*. It stays open, so that absent keys give an error, but the node accepts writes in
+//! it and serves the records that it has (`suspect_records`). A lost range closes when an operator accepts
+//! the loss, or when another replica turns out to be complete. Only the gaps are stored: after a restart, the
+//! node determines again which parts are lost.
+//!
+//! Transfers start only in a stable ring. Ring changes and rebuilds do not wait for a gap. Instead, a node
+//! *inherits* the gaps that none of its sources covers, before it reports its transfers as complete.
+//!
+//! Not decided here: what a gap is (`storage::lost_range`), and how one record is recovered
+//! (`corrupt_record_recovery`).
+
+mod recoverable_ranges;
+mod suspect_records;
+
+use std::{collections::BTreeSet, time::Duration};
+
+use quorate_gossip::Instant;
+use quorate_model::storage::{
+    BucketId, IoId,
+    lost_range::{LostRangeChanges, LostTokenRange, RecordLossEvent},
+};
+use quorate_ring::{ClusterConfig, NodeId, Phase, RingEpoch, Token};
+use quorate_runtime::{
+    cluster::Cluster,
+    context::Cx,
+    effect::{
+        internal_message::InternalEvent, observability_event::Event, outbox::AfterPersistAction,
+    },
+    message::maintenance::LOST_RANGES_MAX,
+    operation_table::{Operations, StepOutcome},
+    replica::OpHandle,
+};
+use quorate_wire::{ConditionKind, LossReport, LostRange, NodeCondition};
+
+use self::{
+    recoverable_ranges::{
+        LostRangesByReplica, difference, filter_lost_ranges, intersection, is_strong_bucket,
+        lost_ranges_with_no_peer_copy, replicas_serving_reads, union,
+    },
+    suspect_records::{RECOVERY_POLL_INTERVAL, RECOVERY_POLLS_MAX, SuspectRecordSweepOp},
+};
+use crate::{
+    agreement::strong_version_floors::raise_version_floors,
+    ring_changes::transfer::{
+        plan::{self, TokenRangePull, TransferReason},
+        queue::TransferQueue,
+    },
+};
+
+/// How often a node with a lost range asks whether another replica has become complete.
+const SOURCE_PROBE_INTERVAL: Duration = Duration::from_secs(3);
+/// How many times a node repeats pulls from sources that are starting, before it inherits a gap. It cannot
+/// wait indefinitely: a source that has lost its disk stays incomplete until the ring change has ended.
+const STARTING_SOURCE_RETRIES_MAX: u32 = 10;
+/// A nonexistent bucket. Transferring it fetches no records, only the source's list of lost ranges.
+const NONEXISTENT_PROBE_BUCKET: BucketId = BucketId(u64::MAX);
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum RefillPhase {
+    #[default]
+    Planning,
+    Pulling,
+    /// Scans the gaps for suspect records, since the given time.
+    Sweeping(OpHandle, Instant),
+    /// Waits for scans older than this I/O id to end, because they may miss refetched records.
+    Closing(IoId),
+    WaitingUntil(Instant),
+    Probing,
+}
+
+/// Refetches the token ranges (gaps) that this node has lost to corruption.
+#[derive(Debug, Default)]
+pub(crate) struct LostRangeRefill {
+    step: RefillPhase,
+    /// The ring epoch and the gaps that `step` refers to. The refill restarts if either changes.
+    planned_for: Option<(RingEpoch, Vec<LostTokenRange>)>,
+    /// Whether the refill of these gaps has begun again after a slow sweep.
+    has_repeated: bool,
+    /// How many times pulls were repeated to avoid inheriting a gap, and when they may next be repeated.
+    repeated_pulls: u32,
+    next_pull_at: Option<Instant>,
+    /// Gaps that were seen before or opened by the refill itself, and so indicate no new data loss.
+    known_gaps: BTreeSet<LostTokenRange>,
+    /// The ranges that no source had completely in the last transfers; `None` until that is certain.
+    uncovered: Option<Vec<LostTokenRange>>,
+    /// The ranges that are known to be lost. Unlike `uncovered`, they outlast a new plan.
+    lost: Vec<LostTokenRange>,
+    /// The ranges that a ring change has refilled. Its sources may no longer be replicas.
+    refilled: Vec<LostTokenRange>,
+    /// The ranges whose loss an operator has accepted, and the epoch in which that happened.
+    accepted_loss: Vec<LostTokenRange>,
+    accepted_epoch: RingEpoch,
+    /// The unreachable owner that the last `GapRefillBlocked` event named.
+    blocking_node: Option<NodeId>,
+}
+
+impl LostRangeRefill {
+    /// Takes the next steps of the refill, and inherits the gaps of a ring change or a rebuild.
+    pub(super) fn drive(
+        &mut self,
+        cx: &mut Cx<'_>,
+        operations: &mut Operations,
+        queue: &mut TransferQueue,
+    ) {
+        if is_lost_range_write_pending(cx) {
+            return;
+        }
+        let cluster = cx.cluster;
+        self.restart_if_plan_outdated(cx, operations, queue);
+        self.adopt_ranges_lost_at_sources(cx, queue, TransferReason::RingChange);
+        self.adopt_ranges_lost_at_sources(cx, queue, TransferReason::Rebuild);
+        // A node that is not ready may not know all buckets yet, and would plan too few transfers.
+        if cluster.gaps.is_empty()
+            || cluster.config.phase != Phase::Stable
+            || !cluster.ready
+            || is_lost_range_write_pending(cx)
+            || self.strong_loss_needs_new_config(cluster)
+        {
+            return;
+        }
+        let is_probe = matches!(self.step, RefillPhase::WaitingUntil(due) if due <= cx.now.mono);
+        if is_probe || self.step == RefillPhase::Planning {
+            self.step = if is_probe { RefillPhase::Probing } else { RefillPhase::Pulling };
+            queue.replace_plan(
+                cx,
+                operations,
+                TransferReason::Refill,
+                plan_transfers(cluster, is_probe),
+            );
+        }
+        if matches!(self.step, RefillPhase::Pulling | RefillPhase::Probing) {
+            self.drive_transfers(cx, operations, queue);
+        }
+        if let RefillPhase::Sweeping(sweep, began) = self.step
+            && operations.get::<SuspectRecordSweepOp>(sweep).is_none()
+        {
+            self.step = RefillPhase::Closing(cx.out.peek_io_id());
+            // Recoveries may have timed out because another replica has lost the same keys meanwhile.
+            let may_have_timed_out =
+                began + RECOVERY_POLL_INTERVAL * RECOVERY_POLLS_MAX <= cx.now.mono;
+            if may_have_timed_out && !std::mem::replace(&mut self.has_repeated, true) {
+                self.restart(operations);
+            }
+        }
+        let RefillPhase::Closing(complete_from) = self.step else {
+            return;
+        };
+        // Keep the gaps until earlier scans end: only a gap shows that such a scan may lack records.
+        if !cx.out.has_scan_older_than(complete_from) {
+            self.clear_resolved_lost_ranges(cx);
+        }
+    }
+
+    /// Forgets all progress, because this node's records are no longer trusted.
+    pub(super) fn reset(&mut self, operations: &mut Operations) {
+        self.restart(operations);
+        *self = Self::default();
+    }
+
+    fn restart(&mut self, operations: &mut Operations) {
+        if let RefillPhase::Sweeping(sweep, _) = std::mem::take(&mut self.step) {
+            operations.reschedule_or_remove(sweep, StepOutcome::Finished);
+        }
+        self.uncovered = None;
+        self.blocking_node = None;
+    }
+
+    /// True unless the gap is a range that the store has newly lost.
+    pub(crate) fn is_known_lost_range(&self, gap: LostTokenRange) -> bool {
+        self.known_gaps.contains(&gap)
+    }
+
+    fn restart_if_plan_outdated(
+        &mut self,
+        cx: &mut Cx<'_>,
+        operations: &mut Operations,
+        queue: &mut TransferQueue,
+    ) {
+        let cluster = cx.cluster;
+        let epoch = cluster.config.epoch;
+        if matches!(&self.planned_for, Some((of, gaps)) if *of == epoch && *gaps == cluster.gaps) {
+            return;
+        }
+        self.planned_for = Some((epoch, cluster.gaps.clone()));
+        self.has_repeated = false;
+        self.repeated_pulls = 0;
+        self.restart(operations);
+        queue.cancel_plan(operations, TransferReason::Refill);
+        let (old, new): (Vec<LostTokenRange>, Vec<LostTokenRange>) =
+            cluster.gaps.iter().partition(|gap| self.is_known_lost_range(**gap));
+        self.known_gaps = cluster.gaps.iter().copied().collect();
+        queue.repeat_ring_change_transfers(operations, &union(cluster, &new, &[]));
+        // Findings about an earlier loss, and an operator's acceptance of it, do not apply to a new loss.
+        let unchanged = difference(cluster, &old, &new);
+        for ranges in [&mut self.lost, &mut self.refilled, &mut self.accepted_loss] {
+            *ranges = intersection(cluster, ranges, &unchanged);
+        }
+        // A range without another replica counts as lost immediately, even during a ring change.
+        let lost = union(cluster, &self.lost, &lost_ranges_with_no_peer_copy(cluster));
+        self.lost = difference(cluster, &lost, &self.refilled);
+        self.push_lost_ranges_to_replica(cx, &lost);
+    }
+
+    /// Lets the replica accept writes in `unrecoverable`, and vote in the gaps that are known to be covered.
+    fn push_lost_ranges_to_replica(&self, cx: &mut Cx<'_>, unrecoverable: &[LostTokenRange]) {
+        cx.replica.set_unrecoverable_ranges(without_strong_buckets(cx.cluster, unrecoverable));
+        let uncertain = self.uncovered.as_ref().unwrap_or(&cx.cluster.gaps);
+        cx.replica.non_voting_gaps.clone_from(uncertain);
+    }
+
+    /// Records as local gaps the ranges that no source had completely, and then lets the transfers complete.
+    fn adopt_ranges_lost_at_sources(
+        &mut self,
+        cx: &mut Cx<'_>,
+        queue: &mut TransferQueue,
+        reason: TransferReason,
+    ) {
+        let Some(reports) = queue.ranges_missing_at_sources(reason) else {
+            return;
+        };
+        let cluster = cx.cluster;
+        let is_moving =
+            reason == TransferReason::RingChange && cluster.config.phase == Phase::Moving;
+        if !is_moving
+            && (reason == TransferReason::RingChange || cluster.config.phase != Phase::Stable)
+        {
+            return;
+        }
+        let is_pulled = |bucket, token| {
+            cluster.catalogue.placement(bucket).is_some_and(|placement| {
+                reason.needs_records_at_token(
+                    &cluster.config,
+                    cluster.me,
+                    Token::new(token),
+                    placement,
+                )
+            })
+        };
+        let coverage = LostRangesByReplica::new(cx, reports);
+        let uncovered = coverage.unrecoverable_ranges(is_pulled);
+        let inherited = difference(cluster, &uncovered, &cluster.gaps);
+        // Avoid inheriting a gap needlessly: in a strong bucket, gaps on two replicas count as data loss.
+        let may_be_needless = !inherited.is_empty() && coverage.is_any_source_starting_up();
+        if may_be_needless && self.repeated_pulls < STARTING_SOURCE_RETRIES_MAX {
+            if self.next_pull_at <= Some(cx.now.mono) {
+                self.next_pull_at = Some(cx.now.mono + SOURCE_PROBE_INTERVAL);
+                self.repeated_pulls += 1;
+                queue.repull_from_incomplete_sources(reason, &inherited);
+            }
+            return;
+        }
+        if !inherited.is_empty() {
+            self.known_gaps.extend(&inherited);
+            let batch: Vec<_> = inherited.into_iter().map(LostTokenRange::put_marker).collect();
+            let change = LostRangeChanges::from_write_batch(&batch);
+            return cx.out.persist_node_state(batch, AfterPersistAction::Gaps(change));
+        }
+        if is_moving {
+            // An aborted change may have refilled a range that has been lost since.
+            let earlier = difference(cluster, &self.refilled, &uncovered);
+            self.refilled = union(cluster, &earlier, &coverage.recoverable_ranges(is_pulled));
+        }
+        if !uncovered.is_empty() && !coverage.is_any_source_starting_up() {
+            self.lost = union(cluster, &self.lost, &uncovered);
+            self.push_lost_ranges_to_replica(cx, &self.lost);
+        }
+        queue.on_source_losses_recorded(reason);
+    }
+
+    fn drive_transfers(
+        &mut self,
+        cx: &mut Cx<'_>,
+        operations: &mut Operations,
+        queue: &mut TransferQueue,
+    ) {
+        let cluster = cx.cluster;
+        let Some(reports) = queue.ranges_missing_at_sources(TransferReason::Refill) else {
+            queue.start_transfers(cx, operations, TransferReason::Refill);
+            let sources = queue.remaining_sources(TransferReason::Refill);
+            if let Some(&node) = sources.first()
+                && !sources.iter().any(|source| cluster.can_reach(*source))
+                && self.blocking_node.replace(node) != Some(node)
+            {
+                cx.out.emit_event(Event::GapRefillBlocked { node });
+            }
+            return;
+        };
+        queue.cancel_plan(operations, TransferReason::Refill);
+        let coverage = LostRangesByReplica::new(cx, reports);
+        let is_owned =
+            |bucket, token| replicas_serving_reads(cluster, bucket, token).contains(&cluster.me);
+        let open = difference(cluster, &cluster.gaps, &self.refilled);
+        let uncovered = intersection(cluster, &coverage.unrecoverable_ranges(is_owned), &open);
+        let is_provisional = !uncovered.is_empty() && coverage.is_any_source_starting_up();
+        if is_provisional || self.uncovered.as_ref() == Some(&uncovered) {
+            self.step = RefillPhase::WaitingUntil(cx.now.mono + SOURCE_PROBE_INTERVAL);
+        } else if self.step == RefillPhase::Probing {
+            self.restart(operations);
+        } else {
+            let formerly_lost = filter_lost_ranges(cluster, &self.lost, &[], is_owned);
+            self.lost.clone_from(&uncovered);
+            self.uncovered = Some(uncovered);
+            self.start_suspect_record_sweep(cx, operations, &formerly_lost);
+        }
+    }
+
+    /// Ends the recovery of the records that no other replica can confirm, and recovers refilled strong keys.
+    fn start_suspect_record_sweep(
+        &mut self,
+        cx: &mut Cx<'_>,
+        operations: &mut Operations,
+        formerly_lost: &[LostTokenRange],
+    ) {
+        let cluster = cx.cluster;
+        // A strong key may vote again only after an accepted loss or ring change has ended old Paxos rounds.
+        let alone = intersection(cluster, &self.refilled, &lost_ranges_with_no_peer_copy(cluster));
+        let fenced = union(cluster, &self.accepted_loss, &alone);
+        let lost = without_strong_buckets(cluster, &[&self.lost, formerly_lost].concat());
+        let ranges = union(cluster, &lost, &fenced);
+        self.push_lost_ranges_to_replica(cx, &ranges);
+        let covered = difference(cluster, &cluster.gaps, &[&self.lost[..], &ranges].concat());
+        let to_recover = filter_lost_ranges(cluster, &covered, &[], |bucket, token| {
+            is_strong_bucket(cluster, Some(bucket))
+                && replicas_serving_reads(cluster, bucket, token).contains(&cluster.me)
+        });
+        self.step = if ranges.is_empty() && to_recover.is_empty() {
+            RefillPhase::Closing(cx.out.peek_io_id())
+        } else {
+            let handle = cx.out.new_op_handle();
+            let stays_open = difference(cluster, &self.lost, &self.accepted_loss);
+            operations.register(
+                handle,
+                SuspectRecordSweepOp::new(handle, ranges, to_recover, stays_open, cx.now.mono),
+            );
+            RefillPhase::Sweeping(handle, cx.now.mono)
+        };
+    }
+
+    /// Replaces the stored gaps by the lost ranges that are not accepted. If the disk is full, the next call
+    /// of `drive` tries again.
+    fn clear_resolved_lost_ranges(&mut self, cx: &mut Cx<'_>) {
+        let before: BTreeSet<LostTokenRange> = cx.cluster.gaps.iter().copied().collect();
+        let after: BTreeSet<LostTokenRange> =
+            difference(cx.cluster, &self.lost, &self.accepted_loss).into_iter().collect();
+        let Some(&closed) = before.difference(&after).next() else {
+            self.step = RefillPhase::WaitingUntil(cx.now.mono + SOURCE_PROBE_INTERVAL);
+            return;
+        };
+        let removals = before.difference(&after).map(|gap| gap.delete_marker());
+        let opens = after.difference(&before).map(|gap| gap.put_marker());
+        let batch = removals.chain(opens).collect();
+        cx.out.emit_urgent_internal_event(InternalEvent::ClearLossMarker(
+            RecordLossEvent::Gap(closed),
+            batch,
+        ));
+        self.known_gaps.extend(after);
+    }
+
+    /// Begins to close the parts of `ranges` that are known to be lost. Repeating the call is harmless.
+    pub(crate) fn accept_loss(
+        &mut self,
+        cluster: &Cluster,
+        operations: &mut Operations,
+        ranges: &[LostRange],
+    ) -> LossReport {
+        let catalogue = &cluster.catalogue;
+        let to_gap = |range: &LostRange| {
+            let bucket = Some(BucketId(range.bucket_id));
+            LostTokenRange { bucket, ..LostTokenRange::new(range.first, range.last) }
+        };
+        let named: Vec<LostTokenRange> = ranges.iter().take(LOST_RANGES_MAX).map(to_gap).collect();
+        let accepted =
+            union(cluster, &self.accepted_loss, &intersection(cluster, &self.lost, &named));
+        if accepted != self.accepted_loss {
+            self.accepted_loss = accepted;
+            self.accepted_epoch = cluster.config.epoch;
+            self.restart(operations);
+        }
+        let lost = intersection(cluster, &self.lost, &cluster.gaps);
+        let lost = lost.into_iter().filter_map(|gap| {
+            Some(LostRange {
+                bucket: catalogue.name(gap.bucket?)?.to_owned(),
+                bucket_id: gap.bucket?.0,
+                first: gap.first,
+                last: gap.last,
+            })
+        });
+        LossReport {
+            lost: lost.take(LOST_RANGES_MAX).collect(),
+            is_pending: !intersection(cluster, &cluster.gaps, &named).is_empty(),
+        }
+    }
+
+    /// True if a loss of strong keys was accepted, and no later configuration has both ended all Paxos rounds
+    /// and raised the version floors. Both are needed because the keys' promises and versions are lost.
+    fn strong_loss_needs_new_config(&self, cluster: &Cluster) -> bool {
+        let base = cluster.config.base_epoch;
+        let is_fenced = |bucket| {
+            self.accepted_epoch < base
+                && cluster.catalogue.version_floor(bucket).gc_epoch == base.get() << 32
+        };
+        self.accepted_loss
+            .iter()
+            .any(|gap| is_strong_bucket(cluster, gap.bucket) && !gap.bucket.is_some_and(is_fenced))
+    }
+
+    /// Returns the configuration that must be chosen before an accepted loss of strong keys takes effect.
+    pub(crate) fn config_accepting_strong_loss(&self, cx: &Cx<'_>) -> Option<ClusterConfig> {
+        let cluster = cx.cluster;
+        (cluster.config.phase == Phase::Stable && self.strong_loss_needs_new_config(cluster)).then(
+            || {
+                let note = format!("a loss on {} is accepted", cluster.node_name(cluster.me));
+                raise_version_floors(cx, cluster.config.with_suspended_members(&[], note))
+            },
+        )
+    }
+
+    /// Returns the health condition of a node that has lost ranges.
+    pub(crate) fn health_condition(&self, cluster: &Cluster) -> Option<NodeCondition> {
+        (!self.lost.is_empty()).then(|| {
+            let name = cluster.node_name(cluster.me);
+            let message = format!(
+                "{name} has lost a key range to corruption, and too few replicas are intact to be sure of \
+                 its contents. Listings, strong keys and reads of absent keys in that range fail until you \
+                 run: quorate accept-loss {name}"
+            );
+            NodeCondition::warning(ConditionKind::DataLoss, message)
+        })
+    }
+}
+
+fn is_lost_range_write_pending(cx: &Cx<'_>) -> bool {
+    cx.out.has_pending_store_write(|then| matches!(then, AfterPersistAction::Gaps(_)))
+}
+
+fn without_strong_buckets(cluster: &Cluster, ranges: &[LostTokenRange]) -> Vec<LostTokenRange> {
+    ranges.iter().copied().filter(|range| !is_strong_bucket(cluster, range.bucket)).collect()
+}
+
+/// Plans the transfers of each gap from the other replicas of its bucket.
+fn plan_transfers(cluster: &Cluster, is_probe: bool) -> Vec<TokenRangePull> {
+    let catalogue = &cluster.catalogue;
+    let buckets: BTreeSet<_> = cluster.gaps.iter().map(|gap| gap.bucket).collect();
+    let mut transfers = Vec::new();
+    for bucket in buckets {
+        let placements = match bucket {
+            Some(bucket) => catalogue.placement(bucket).into_iter().collect(),
+            None => catalogue.distinct_placements(),
+        };
+        let mut gaps = cluster.gaps.clone();
+        gaps.retain(|gap| gap.bucket == bucket);
+        transfers.extend(plan::plan_lost_range_transfers(
+            &cluster.config.ring,
+            cluster.me,
+            &placements,
+            &gaps,
+        ));
+    }
+    if is_probe {
+        for transfer in &mut transfers {
+            transfer.bucket = Some(NONEXISTENT_PROBE_BUCKET);
+        }
+        transfers.sort_by_key(|transfer| (transfer.first, transfer.last, transfer.source));
+        transfers.dedup();
+    }
+    transfers
+}

@@ -1,0 +1,228 @@
+//! Keeps the ring changes that operators have staged, and plans them.
+//!
+//! Staging needs no consensus. The members merge each other's staged changes, and a commit names the digest
+//! of its plan (`ring_commands`).
+
+use bytes::Bytes;
+use quorate_model::storage::{Write, cluster_state::META_STAGED_CHANGES_KEY};
+use quorate_ring::{
+    Change, ChangePlan, ClusterConfig, Member, NodeId, NodeUuid, Phase, PlanError, RingEpoch,
+    StagedChanges,
+};
+use quorate_runtime::{
+    context::Cx,
+    effect::{
+        observability_event::Event,
+        outbox::{AfterPersistAction, StagedChangesAckTarget},
+    },
+    message::{RpcId, ring_change::RingMessage},
+};
+use quorate_wire::{ErrorBody, ErrorCode, StagedChange};
+use xxhash_rust::xxh3::xxh3_64;
+
+/// This node's copy of the staged ring changes.
+#[derive(Debug)]
+pub(crate) struct RingChangeStaging {
+    staged: StagedChanges,
+}
+
+impl RingChangeStaging {
+    pub(crate) fn new(stored: Option<StagedChanges>, epoch: RingEpoch) -> Self {
+        let current = stored.filter(|staged| epoch <= staged.base_epoch());
+        let staged = current.unwrap_or_else(|| StagedChanges::new(epoch));
+        Self { staged }
+    }
+
+    pub(crate) const fn staged_changes(&self) -> &StagedChanges {
+        &self.staged
+    }
+
+    /// Returns the hash by which members notice that their copies differ.
+    pub(crate) fn staged_changes_hash(&self) -> u64 {
+        xxh3_64(&self.staged.to_bytes())
+    }
+
+    /// Adds an operator's change to the staged ring changes. On an error, stages no part of it.
+    pub(super) fn stage(&mut self, cx: &Cx<'_>, change: &StagedChange) -> Result<(), ErrorBody> {
+        let changes = expand_into_ring_changes(cx, change)?;
+        if cx.cluster.config.phase != Phase::Stable && !is_part_of_dead_node_removal(cx, change) {
+            return Err(change_in_progress_error(cx));
+        }
+        let mut next = self.staged.clone();
+        let mut without_dead = self.staged.clone();
+        // Committing will abort a running ring change that is still moving data. Stage the removal
+        // of the members that it declared dead again, so that they stay removed.
+        let config = &cx.cluster.config;
+        let old = &cx.cluster.ring;
+        for member in config.dead.iter().filter_map(|node| old.member(*node)) {
+            next.stage(cx.cluster.me, Change::Remove(member.name.clone()));
+        }
+        for change in changes {
+            without_dead.stage(cx.cluster.me, change.clone());
+            if !next.stage(cx.cluster.me, change) {
+                return Err(invalid_argument_error("too many changes are staged"));
+            }
+        }
+        // A site can be removed only once no placement uses it, and placements are staged one at a time.
+        if matches!(change, StagedChange::Placement { .. })
+            && plan_staged_changes(cx, &next).is_err()
+        {
+            next = without_dead;
+        }
+        // Reject a change that yields an invalid plan now, rather than at the commit.
+        plan_staged_changes(cx, &next)
+            .map_err(|error| invalid_argument_error(error.to_string()))?;
+        self.staged = next;
+        Ok(())
+    }
+
+    pub(super) fn clear(&mut self, cx: &Cx<'_>) {
+        self.staged.clear(cx.cluster.me);
+    }
+
+    pub(super) fn plan_ring(&self, cx: &Cx<'_>) -> Result<ChangePlan, ErrorBody> {
+        if cx.cluster.config.phase != Phase::Stable && self.staged.changes().next().is_none() {
+            return Err(change_in_progress_error(cx));
+        }
+        plan_staged_changes(cx, &self.staged).map_err(|error| conflict_error(error.to_string()))
+    }
+
+    /// Sends the staged changes to a peer, if its copy has another `hash`.
+    pub(crate) fn send_to_peer_if_different(&self, cx: &mut Cx<'_>, peer: NodeId, hash: u64) {
+        if self.staged_changes_hash() != hash {
+            let message = RingMessage::Staged(self.staged.to_bytes().into());
+            cx.send_ring_message(peer, RpcId(0), message);
+        }
+    }
+
+    pub(crate) fn merge_peer_changes(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        id: RpcId,
+        bytes: &Bytes,
+    ) {
+        let Ok(theirs) = StagedChanges::from_bytes(bytes) else {
+            return cx.out.emit_event(Event::UnreadableMetadata("a peer's staged ring changes"));
+        };
+        let changed = self.staged.merge(&theirs);
+        if id != RpcId(0) {
+            self.persist_staged_changes(cx, StagedChangesAckTarget::Peer(from, id));
+        } else if changed {
+            self.persist_staged_changes(cx, StagedChangesAckTarget::Nobody);
+        }
+    }
+
+    pub(super) fn persist_staged_changes(&self, cx: &mut Cx<'_>, waiter: StagedChangesAckTarget) {
+        let write = Write::put_meta(META_STAGED_CHANGES_KEY, self.staged.to_bytes().into());
+        cx.out.persist_node_state(vec![write], AfterPersistAction::ChangesStaged(waiter));
+    }
+
+    /// Confirms to the waiting node, if any, that the staged changes are on disk.
+    pub(crate) fn ack_staged_changes(&self, cx: &mut Cx<'_>, waiter: StagedChangesAckTarget) {
+        if let StagedChangesAckTarget::Peer(node, id) = waiter {
+            cx.send_ring_message(node, id, RingMessage::StagedAck(self.staged_changes_hash()));
+        }
+    }
+
+    /// Carries the staged changes over to the configuration that has just replaced `before`, or drops them.
+    pub(crate) fn on_config_adopted(&mut self, before: &ClusterConfig, config: &ClusterConfig) {
+        if self.staged.base_epoch() < config.epoch {
+            let staged = std::mem::replace(&mut self.staged, StagedChanges::new(config.epoch));
+            // Keep the operator's staged ring changes if the ring itself is unchanged, or if they
+            // were staged during the ring change that has just ended.
+            let stays = match before.phase {
+                Phase::Stable => before.ring == config.ring,
+                // A revocation or bulk load must not undo the staged removal of a stolen or dead node.
+                Phase::Moving | Phase::Switched
+                    if *config == before.with_access_rules(config.access.clone())
+                        || *config == before.with_cluster_version(config.version)
+                        || *config
+                            == before.with_buckets(config.buckets.clone(), before.note.clone()) =>
+                {
+                    true
+                }
+                Phase::Moving | Phase::Switched => {
+                    config.phase == Phase::Stable && config.previous_hash == before.hash()
+                }
+            };
+            if stays {
+                self.staged = staged.rebased_to_epoch(config.epoch);
+            }
+        }
+    }
+}
+
+/// Plans the staged changes, starting from the ring that currently serves reads.
+fn plan_staged_changes(cx: &Cx<'_>, staged: &StagedChanges) -> Result<ChangePlan, PlanError> {
+    if staged.base_epoch() != cx.cluster.config.epoch {
+        return Err(PlanError::NothingStaged);
+    }
+    let stable = cx.cluster.config.abort_or_complete_change(|_| NodeUuid::ANY);
+    let staged = staged.clone().rebased_to_epoch(stable.epoch);
+    ChangePlan::new(&stable, &staged, cx.cluster.catalogue.placements_by_bucket())
+}
+
+/// True if a change may be part of removing lost nodes, which is allowed during another ring change. The
+/// last member of a site can be removed only after the buckets have left that site.
+fn is_part_of_dead_node_removal(cx: &Cx<'_>, change: &StagedChange) -> bool {
+    let ring = &cx.cluster.ring;
+    let is_down = |site| ring.members_in_site(site).all(|member| !cx.cluster.is_up(member.id));
+    let is_placement =
+        matches!(change, StagedChange::Placement { .. } | StagedChange::Bucket { .. });
+    matches!(change, StagedChange::Remove { .. }) || (is_placement && ring.sites().any(is_down))
+}
+
+/// Converts an operator's staged change into ring changes, filling in new nodes' address, zone and weight.
+fn expand_into_ring_changes(cx: &Cx<'_>, change: &StagedChange) -> Result<Vec<Change>, ErrorBody> {
+    let record = |name: &str, zone: Option<&str>, weight: Option<u32>| {
+        let id = NodeId::from_name(name);
+        // A node that has just left the ring is still listed in the configuration's old ring.
+        let left = cx.cluster.config.member(id);
+        let known = cx.cluster.pending_members.get(&id);
+        let known = known.map(|pending| &pending.member).or(left).ok_or_else(|| {
+            invalid_argument_error(format!(
+                "no node {name:?} has joined the cluster; start it with --join first"
+            ))
+        })?;
+        let known = cx.cluster.member_with_current_address(known);
+        let zone = zone.unwrap_or(&known.zone);
+        let weight = weight.unwrap_or(known.weight);
+        Member::new(&known.name, &known.address, zone, weight)
+            .and_then(|member| member.with_site(&known.site))
+            .map_err(|error| invalid_argument_error(error.to_string()))
+    };
+    Ok(vec![match change.clone() {
+        StagedChange::Join { nodes, zone, weight } => {
+            if nodes.is_empty() {
+                return Err(invalid_argument_error("specify at least one node to join"));
+            }
+            let join = |node: &String| record(node, zone.as_deref(), weight).map(Change::Join);
+            return nodes.iter().map(join).collect();
+        }
+        StagedChange::Replace { old, new } => Change::Replace(old, record(&new, None, None)?),
+        StagedChange::Leave { node } => Change::Leave(node),
+        StagedChange::Remove { node } => Change::Remove(node),
+        StagedChange::Weight { node, weight } => Change::Weight(node, weight),
+        StagedChange::Zone { node, zone } => Change::Zone(node, zone),
+        StagedChange::Resize { partitions } => Change::Resize(partitions),
+        StagedChange::Placement { name, counts } => Change::Placement(name, counts),
+        StagedChange::Bucket { name, target } => {
+            cx.cluster.catalogue.find_active_generation(&name)?;
+            Change::Bucket(name, target)
+        }
+    }])
+}
+
+fn change_in_progress_error(cx: &Cx<'_>) -> ErrorBody {
+    let state = cx.cluster.config.phase.as_str();
+    conflict_error(format!("a ring change is in progress ({state}); see quorate ring transfers"))
+}
+
+pub(super) fn invalid_argument_error(message: impl Into<String>) -> ErrorBody {
+    ErrorBody::new(ErrorCode::InvalidArgument, message)
+}
+
+pub(super) fn conflict_error(message: impl Into<String>) -> ErrorBody {
+    ErrorBody::new(ErrorCode::Conflict, message)
+}

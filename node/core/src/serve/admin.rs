@@ -1,5 +1,0 @@
-//! The requests of operators: the status of the cluster, the replicas of one key, and maintenance.
-
-pub(crate) mod explain_key;
-pub(crate) mod maintenance;
-pub(crate) mod status;

@@ -1,0 +1,126 @@
+//! The second phase of a write: waits while the local replica creates the version
+//! (`replica::run_client_write_job`).
+//!
+//! Another replica takes over as coordinator if the local record is slow to read, or if it is corrupt and
+//! cannot be recovered from a quorum.
+
+use std::time::Duration;
+
+use quorate_gossip::Instant;
+use quorate_ring::NodeId;
+use quorate_runtime::{
+    context::Cx,
+    effect::{internal_message::LocalWorkResult, observability_event::Event},
+    replica::{Job, JobResult, Rejection},
+};
+use quorate_wire::Limit;
+
+use super::{
+    coordinator_state::{Coordinator, NextWriteStep, PreReadResult},
+    errors,
+    forward::CoordinatorCandidates,
+};
+use crate::get::PRE_READ_AGE_MAX;
+
+/// If the disk takes this long to read the record, another replica is asked to coordinate the write.
+const SLOW_DISK_FAILOVER_TIMEOUT: Duration = Duration::from_millis(100);
+
+#[derive(Debug)]
+pub(super) struct LocalApplyPhase {
+    /// When to cancel the job if it is still waiting for the disk. `None` once that time has passed.
+    cancel_at: Option<Instant>,
+}
+
+impl LocalApplyPhase {
+    /// Submits the job that creates the version. Returns `None` if the timestamp lease is not ready.
+    pub(super) fn submit_write_job(
+        cx: &mut Cx<'_>,
+        coordinator: &Coordinator,
+        PreReadResult(base, gc_epoch): PreReadResult,
+    ) -> Option<Self> {
+        match coordinator.write.build_client_write_job(cx, base, gc_epoch) {
+            Ok(intent) => {
+                let job = Job::Coordinate(Box::new(intent));
+                cx.submit_replica_job(coordinator.handle, coordinator.local_copy_location(), job);
+            }
+            Err(Limit::StampLease) if cx.is_renewing_timestamp_lease() => return None,
+            Err(limit) => {
+                let rejected = JobResult::Rejected(Rejection::Limit(limit));
+                cx.out.notify_operation(coordinator.handle, LocalWorkResult::JobDone(rejected));
+            }
+        }
+        let can_forward = coordinator.request.is_some();
+        let timeout = if can_forward { SLOW_DISK_FAILOVER_TIMEOUT } else { PRE_READ_AGE_MAX };
+        let cancel_at = Some(cx.now.mono + timeout);
+        Some(Self { cancel_at })
+    }
+
+    pub(super) const fn next_timeout(&self) -> Option<Instant> {
+        self.cancel_at
+    }
+
+    pub(super) fn on_timeout(
+        &mut self,
+        cx: &mut Cx<'_>,
+        coordinator: &mut Coordinator,
+    ) -> NextWriteStep {
+        let is_due = self.cancel_at.take_if(|at| *at <= cx.now.mono).is_some();
+        if is_due && try_cancel(cx, coordinator) {
+            return on_slow_disk(cx, coordinator);
+        }
+        NextWriteStep::Wait
+    }
+}
+
+/// Cancels the job that creates the version. Returns false if it has already run.
+pub(super) fn try_cancel(cx: &mut Cx<'_>, coordinator: &Coordinator) -> bool {
+    cx.replica.cancel_queued_jobs(coordinator.local_copy_location(), coordinator.handle)
+}
+
+/// Decides how a write continues after the local replica has rejected it.
+pub(super) fn on_rejected(
+    cx: &mut Cx<'_>,
+    coordinator: &mut Coordinator,
+    why: &Rejection,
+) -> NextWriteStep {
+    // Read from a quorum if the local record lacks versions, or if tombstone GC has invalidated an earlier
+    // read, whose result may contain deleted values.
+    let lacks_versions = matches!(why, Rejection::Unreadable | Rejection::BehindContext);
+    if lacks_versions && !coordinator.needs_read || *why == Rejection::StaleGcEpoch {
+        return NextWriteStep::Read;
+    }
+    if let Rejection::Limit(limit) = *why {
+        if matches!(limit, Limit::ReplicaKeys | Limit::KeyQueue) && coordinator.request.is_some() {
+            return on_slow_disk(cx, coordinator);
+        }
+        cx.out.emit_event(Event::Rejected { limit });
+    }
+    let is_other = |node: &NodeId| *node != cx.cluster.me && cx.cluster.can_reach(*node);
+    let may_succeed_elsewhere = *why == Rejection::Unreadable
+        || *why == Rejection::CounterFull && coordinator.quorum.owners().iter().any(is_other);
+    if may_succeed_elsewhere && let Some(request) = coordinator.request.take() {
+        return NextWriteStep::Forward(
+            request,
+            alternative_coordinators(cx, coordinator).without_candidate(cx.cluster.me),
+        );
+    }
+    NextWriteStep::Fail(errors::local_rejection_error(&coordinator.write, why))
+}
+
+fn on_slow_disk(cx: &Cx<'_>, coordinator: &mut Coordinator) -> NextWriteStep {
+    match coordinator.request.take() {
+        Some(request) => NextWriteStep::Forward(
+            request,
+            alternative_coordinators(cx, coordinator).with_this_node_last(),
+        ),
+        // This write was forwarded, and its sender may have tried another coordinator by now.
+        None => coordinator.restart_as_retry(),
+    }
+}
+
+fn alternative_coordinators(
+    cx: &Cx<'_>,
+    Coordinator { write, .. }: &Coordinator,
+) -> CoordinatorCandidates {
+    CoordinatorCandidates::for_eventual_key(cx, write.record_key.clone(), write.sloppy)
+}

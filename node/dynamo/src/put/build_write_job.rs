@@ -1,0 +1,102 @@
+//! Turns a validated write into the job that creates its version, for single writes and for batches.
+
+use quorate_model::{
+    format_gate::{COUNTER_DELTAS_GATE, RETRIED_OPS_GATE},
+    gc_epoch::GcEpoch,
+    versions::{
+        ClientPutOrDelete, HlcTimestamp, RetryStatus, VersionSet, WriteConstraints,
+        mode::{ReadBeforeWriteRule, RetryHandling},
+    },
+};
+use quorate_runtime::{context::Cx, replica::ClientWriteJob};
+use quorate_wire::Limit;
+
+use crate::interface::validate::EventualWrite;
+
+impl EventualWrite {
+    const fn pre_reads_like_get(&self) -> bool {
+        matches!(self.effect.coordination_rules().pre_read, ReadBeforeWriteRule::LikeGet { .. })
+    }
+
+    /// True if a read of R replicas sees every attempt of this write that was acknowledged in this site. If a
+    /// later write has seen an attempt in another site, it carries that attempt's operation id along.
+    fn read_quorum_sees_prior_attempts(&self) -> bool {
+        let info = &self.bucket.info;
+        !self.sloppy && info.r.saturating_add(self.w) > info.n
+    }
+
+    /// Builds the local replica's job for this write. `base` is the result of the preceding quorum read, if
+    /// any, and `gc_epoch` is the GC epoch when that read began. Fails if the write needs the cluster time or
+    /// a timestamp, and none is available.
+    pub fn build_client_write_job(
+        &self,
+        cx: &mut Cx<'_>,
+        base: Option<VersionSet>,
+        gc_epoch: GcEpoch,
+    ) -> Result<ClientWriteJob, Limit> {
+        let rules = self.bucket.mode_rules();
+        let lacks_time =
+            self.effect.coordination_rules().needs_cluster_time && cx.cluster_time_ms().is_none();
+        if self.timing.lacks_cluster_time || lacks_time {
+            return Err(Limit::ClocksCompared);
+        }
+        let timestamp = rules.uses_timestamps.then(|| cx.next_timestamp()).transpose()?;
+        // Cap the timestamp at the time of the first attempt. Every coordinator of a retried
+        // write then picks the same timestamp, so a later write replaces all its duplicates.
+        let timestamp = timestamp
+            .map(|timestamp| timestamp.min(HlcTimestamp::from_unix_ms(self.timing.issued_ms)));
+        let sent_ms = self.timing.sent_ms.unwrap_or(1);
+        // If the cluster's time is unknown, use zero: no value then expires, and no operation id is
+        // forgotten.
+        let now_ms = cx.cluster_time_ms().unwrap_or(0);
+        let rules_of_write = self.effect.coordination_rules();
+        let least_ms = if rules_of_write.may_be_backdated && self.timing.retry.may_be_retry() {
+            0
+        } else if rules_of_write.uses_first_attempt_time {
+            sent_ms
+        } else {
+            sent_ms.max(now_ms)
+        };
+        // If an overlapping quorum read found no earlier attempt, none was acknowledged in this site, so the
+        // write may be ordered after everything that was read.
+        let is_as_new =
+            base.is_some() && self.pre_reads_like_get() && self.read_quorum_sees_prior_attempts();
+        let version = ClientPutOrDelete {
+            op: self.op,
+            request_hash: self.request_hash,
+            context: self.context.clone(),
+            value: self.value.clone(),
+            content_type: self.content_type.clone(),
+            written_at_ms: self.timing.issued_ms.max(least_ms),
+            sent_ms: self.timing.retry.may_be_retry().then_some(sent_ms),
+            expires_at_ms: self.timing.expires_at_ms,
+            timestamp,
+            retry: if is_as_new && rules.retries == RetryHandling::Merged {
+                self.timing.retry.min(RetryStatus::Possible)
+            } else {
+                self.timing.retry
+            },
+            now_ms,
+        };
+        Ok(ClientWriteJob {
+            is_known_absent: false,
+            remembers_retry: self.timing.retry.is_resent()
+                && self.effect.needs_op_id_for_dedup()
+                && RETRIED_OPS_GATE.is_enabled_at_version(cx.cluster.cluster_format_version()),
+            allows_counter_delta: COUNTER_DELTAS_GATE
+                .is_enabled_at_version(cx.cluster.cluster_format_version()),
+            write: version,
+            effect: self.effect.clone(),
+            base,
+            gc_epoch,
+            checks: WriteConstraints {
+                precondition: self.precondition.clone(),
+                disk_low: cx.cluster.host_status.disk_low,
+                siblings_max: self.bucket.info.siblings_max as usize,
+                siblings_bytes_max: cx
+                    .limits
+                    .total_sibling_bytes_max(self.bucket.info.siblings_max),
+            },
+        })
+    }
+}

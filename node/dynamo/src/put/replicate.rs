@@ -1,0 +1,304 @@
+//! The last phase of a write: sends a record to its replicas until W nodes have acknowledged it.
+//!
+//! Replication knows only the encoded record and its [`Quorum`], so it is the same for every bucket mode.
+//! `acks` counts the acknowledgements, `fallback` replaces unavailable replicas, and `site_routing` deals
+//! with sites and zones. Replicas receive the record in `peer_requests::merge_from_peer`, and
+//! fallbacks in `hinted_handoff::receive::store_hint`. Their responses arrive in `on_response`.
+//!
+//! Unlike most requests to several nodes, replication does not use `ScatterGather`: each destination has its
+//! own timers, a retransmission may contain a newer record, and acknowledgements remain valid across
+//! ring changes.
+
+mod acks;
+mod fallback;
+mod site_routing;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use litemap::LiteMap;
+use quorate_gossip::Instant;
+use quorate_model::{node_map::NodeMap, quorum::Quorum};
+use quorate_ring::NodeId;
+use quorate_runtime::{
+    cluster::peer_health::transfer_time_allowance,
+    context::Cx,
+    effect::internal_message::MissingDeltaBase,
+    message::{Message, WriteAck},
+    operation_table::{Reply, ReplyBody},
+    resend_timer::ResendTimer,
+};
+use quorate_wire::Limit;
+
+use self::acks::Ack;
+pub(super) use self::{acks::Acks, site_routing::RecordSender};
+use crate::peer_requests::repair_lagging_replica;
+
+/// The first pause before the coordinator resends a record that a replica has rejected. The pause
+/// doubles with each rejection, up to `RESEND_BACKOFF_MAX`.
+const RESEND_BACKOFF_MIN: Duration = Duration::from_millis(25);
+const RESEND_BACKOFF_MAX: Duration = Duration::from_millis(1_600);
+
+#[derive(Debug)]
+pub(super) struct ReplicationPhase {
+    routes: RecordSender,
+    quorum: Quorum,
+    /// Whether fallbacks may stand in for unavailable replicas.
+    sloppy: bool,
+    deadline: Instant,
+    pending: NodeMap<UnacknowledgedCopy>,
+    acks: Acks,
+    /// The fallbacks that were asked, each with the replica it replaces.
+    fallbacks: LiteMap<NodeId, NodeId>,
+    /// The fallbacks that have rejected their hints, each with the limit that it has reached.
+    rejected_hints: LiteMap<NodeId, Limit>,
+    /// Until when a write that has met its quorum waits for a copy in another zone.
+    zone_deadline: Option<Instant>,
+}
+
+/// A copy that was sent to a replica or fallback, and is not acknowledged yet.
+#[derive(Debug)]
+struct UnacknowledgedCopy {
+    sent_at: Instant,
+    resend: ResendTimer,
+    /// When to use a fallback instead, if the recipient has not responded.
+    fallback_at: Option<Instant>,
+    /// The backoff before resending after a rejection; shorter than the backoff after a timeout.
+    rejection_backoff: ResendTimer,
+    /// The resource limit that the recipient gave as the reason for its last rejection. None if it has
+    /// not rejected the copy.
+    limit: Option<Limit>,
+}
+
+impl ReplicationPhase {
+    pub(super) fn new(
+        routes: RecordSender,
+        quorum: Quorum,
+        sloppy: bool,
+        deadline: Instant,
+    ) -> Self {
+        Self {
+            routes,
+            quorum,
+            sloppy,
+            deadline,
+            pending: NodeMap::default(),
+            acks: Acks::default(),
+            fallbacks: LiteMap::new(),
+            rejected_hints: LiteMap::new(),
+            zone_deadline: None,
+        }
+    }
+
+    /// Sends the record, or its `delta` if there is one, to every replica that has not stored it yet.
+    pub(super) fn replicate(&mut self, cx: &mut Cx<'_>, delta: Option<&Bytes>) {
+        let mut replicas = self.routes.replicas_in_all_sites(cx.cluster, &self.quorum);
+        replicas.retain(|node| *node != cx.cluster.me && !self.acks.has_replica_ack(*node));
+        for &node in &replicas {
+            if self.quorum.has_voter(node) {
+                self.start_ack_timers(cx, node);
+            }
+        }
+        // Send the record even to a replica that seems unreachable, because it may have recovered. Also use
+        // its fallback immediately, so that the write is not delayed.
+        let remote = self.routes.send_to_local_site_replicas(cx, &replicas, &self.quorum, delta);
+        for &node in &replicas {
+            if self.sloppy && !cx.cluster.can_reach(node) && self.quorum.has_voter(node) {
+                self.ensure_owner_has_fallback(cx, node);
+            }
+        }
+        for (_, replicas) in remote {
+            self.routes.relay_to_remote_site(cx, replicas, delta);
+        }
+    }
+
+    /// Handles a node's response. Returns true if the node has acknowledged or rejected the record.
+    pub(super) fn on_response(&mut self, cx: &mut Cx<'_>, response: Reply) -> bool {
+        match response.body {
+            _ if response.id != self.routes.rpc => {}
+            ReplyBody::Message(Message::Replicated { verdict, .. }) => {
+                self.on_replicate_response(cx, response.from, &verdict);
+                return true;
+            }
+            ReplyBody::StaleEpoch if self.pending.contains_key(response.from) => {
+                self.send_record(cx, response.from);
+            }
+            ReplyBody::Message(_) | ReplyBody::StaleEpoch => {}
+        }
+        false
+    }
+
+    fn on_replicate_response(&mut self, cx: &mut Cx<'_>, from: NodeId, verdict: &WriteAck) {
+        match *verdict {
+            WriteAck::Durable | WriteAck::Stored => {
+                if let Some(copy) = self.pending.remove(from) {
+                    cx.latencies.record_reply(from, copy.sent_at, cx.now.mono);
+                    self.record_ack(from, *verdict == WriteAck::Durable);
+                }
+            }
+            WriteAck::Overloaded(limit) if self.fallbacks.contains_key(&from) => {
+                self.rejected_hints.insert(from, limit);
+                self.on_hint_rejected(cx, from);
+            }
+            WriteAck::Failed(_) if self.fallbacks.contains_key(&from) => {
+                self.on_hint_rejected(cx, from);
+            }
+            WriteAck::Overloaded(limit) => {
+                if let Some(copy) = self.pending.get_mut(from) {
+                    copy.fallback_at.take_if(|_| is_transient_rejection(limit));
+                    copy.limit = Some(limit);
+                    copy.resend.set_due(cx.now.mono + copy.rejection_backoff.double_pause());
+                }
+            }
+            WriteAck::Failed(_) => {
+                self.pending.remove(from);
+            }
+        }
+    }
+
+    /// Records that a node has stored the record. A hint counts only if it is durable, and a node that has
+    /// ceased to be a replica does not count.
+    pub(super) fn record_ack(&mut self, node: NodeId, durable: bool) {
+        match self.fallbacks.get(&node) {
+            Some(&owner) if durable => self.acks.insert(node, Ack::Hint { owner }),
+            None if self.quorum.has_voter(node) => self.acks.insert(node, Ack::Replica { durable }),
+            Some(_) | None => {}
+        }
+    }
+
+    /// Returns whether the write can be acknowledged. Starts or ends the wait for another zone.
+    pub(super) fn check_ready_to_acknowledge(&mut self, cx: &Cx<'_>) -> bool {
+        if !self.acks.satisfy_quorum(&self.quorum) {
+            self.zone_deadline = None;
+            return false;
+        }
+        !self.awaits_ack_from_another_zone(cx)
+    }
+
+    /// Starts to wait for one node's copy, with timers for resending and for a fallback.
+    fn start_ack_timers(&mut self, cx: &Cx<'_>, node: NodeId) {
+        let wait = cx.rpc_timeout(node) + transfer_time_allowance(self.routes.record.len());
+        let sent_at = cx.now.mono;
+        // Wait for this node for at most a quarter of the remaining time, to leave time for a fallback node.
+        let share = self.deadline.since(sent_at) / 4;
+        let mut resend = ResendTimer::new(wait * 2);
+        resend.start(sent_at);
+        let copy = UnacknowledgedCopy {
+            sent_at,
+            resend,
+            fallback_at: self.sloppy.then_some(sent_at + wait.min(share)),
+            rejection_backoff: ResendTimer::new(RESEND_BACKOFF_MIN)
+                .with_max_pause(RESEND_BACKOFF_MAX),
+            limit: None,
+        };
+        self.pending.insert(node, copy);
+    }
+
+    pub(super) fn next_timeout(&self) -> Option<Instant> {
+        let timers = self.pending.values().map(|copy| {
+            let due = copy.resend.due_at();
+            copy.fallback_at.map_or(due, |at| at.min(due))
+        });
+        timers.chain(self.zone_deadline).min()
+    }
+
+    /// Sends the record again to each node whose timer is due.
+    pub(super) fn resend_overdue_copies(&mut self, cx: &mut Cx<'_>) {
+        let now = cx.now.mono;
+        let due: Vec<NodeId> = self
+            .pending
+            .iter()
+            .filter(|(_, copy)| copy.resend.is_due(now))
+            .map(|(node, _)| *node)
+            .collect();
+        for node in due {
+            self.send_record(cx, node);
+            let rpc_timeout = cx.rpc_timeout(node);
+            if let Some(copy) = self.pending.get_mut(node) {
+                if copy.limit.is_none() {
+                    cx.latencies.record_timeout(node, now.since(copy.sent_at));
+                } else if self.sloppy {
+                    // The node rejected the last attempt. If it does not respond to this one, it may be down.
+                    copy.fallback_at.get_or_insert(now + rpc_timeout);
+                }
+                copy.resend.back_off(now);
+            }
+        }
+    }
+
+    /// Sends the whole record to a replica, or as a hint to a fallback.
+    fn send_record(&self, cx: &mut Cx<'_>, node: NodeId) {
+        match self.fallbacks.get(&node) {
+            None => self.routes.send(cx, node, None),
+            Some(owner) => self.routes.send_hint(cx, node, *owner),
+        }
+    }
+
+    /// Sends a newer record, which was read just now, to the nodes that have not acknowledged the write.
+    pub(super) fn resend_newer_record(&mut self, cx: &mut Cx<'_>, record: &Bytes) {
+        self.routes.set_outgoing_record(cx, record);
+        for node in self.pending.keys() {
+            self.send_record(cx, *node);
+        }
+    }
+
+    /// Sends the whole record, or a `newer` one, to a replica that could not apply the delta.
+    pub(super) fn on_missing_delta_base(
+        &mut self,
+        cx: &mut Cx<'_>,
+        missing: &MissingDeltaBase,
+        newer: Option<&Bytes>,
+    ) {
+        if missing.id != self.routes.rpc {
+            repair_lagging_replica(cx, &self.routes.key, missing);
+        } else if self.pending.contains_key(missing.replica) {
+            if let Some(record) = newer {
+                self.routes.set_outgoing_record(cx, record);
+            }
+            self.send_record(cx, missing.replica);
+        }
+    }
+
+    /// Sends the record to the new replicas after a ring change.
+    pub(super) fn retarget_after_ring_change(&mut self, cx: &mut Cx<'_>, quorum: Quorum) {
+        let me = cx.cluster.me;
+        // A node that is being rebuilt may have lost what it acknowledged, and a former replica may hand
+        // off and delete its copy at any time.
+        let is_intact = |node| node == me || !cx.cluster.config.is_suspended_for_rebuild(node);
+        self.acks.retain(|node, ack| match ack {
+            Ack::Replica { .. } => is_intact(node) && quorum.has_voter(node),
+            Ack::Hint { owner } => is_intact(node) && quorum.fallback_counts_for_owner(node, owner),
+        });
+        // Forget the fallbacks that have not responded, so that they can be asked with the new message id.
+        self.fallbacks.retain(|&node, &owner| {
+            (node == me || self.acks.is_hint_holder(node))
+                && quorum.fallback_counts_for_owner(node, owner)
+        });
+        self.quorum = quorum;
+        self.routes.rpc = self.routes.rpc.next_round_id();
+        self.pending.clear();
+        self.replicate(cx, None);
+    }
+
+    pub(super) fn forget_ack(&mut self, node: NodeId) {
+        self.acks.retain(|other, _| other != node);
+    }
+
+    pub(super) const fn acks(&self) -> &Acks {
+        &self.acks
+    }
+
+    /// Returns the replicas and fallbacks that have not acknowledged, each with the reason for its last
+    /// rejection.
+    pub(super) fn unacknowledged_nodes(&self) -> impl Iterator<Item = (NodeId, Option<Limit>)> {
+        let pending = self.pending.iter().map(|(node, copy)| (*node, copy.limit));
+        let rejected = self.rejected_hints.iter();
+        pending.chain(rejected.map(|(node, limit)| (*node, Some(*limit))))
+    }
+}
+
+/// Whether a rejection is transient, so that a fallback would only add load. A full disk is persistent, and a
+/// new data directory stays unregistered for the duration of a network partition.
+const fn is_transient_rejection(limit: Limit) -> bool {
+    !matches!(limit, Limit::DiskFull | Limit::Unregistered)
+}

@@ -1,0 +1,198 @@
+//! Stores the large, rarely changing parts of a record separately, so that a write need not rewrite them.
+//!
+//! A large value or a segment of operation ids is a *chunk*. Chunks are at the end of the encoded record. The
+//! bytes before them are the *head*, which lists them:
+//!
+//! ```text
+//! header | length of the head u32 | count | for each chunk: length, hash u64 | body | chunks
+//! ```
+//!
+//! [`Table::Objects`] has the head, and [`Table::Chunks`] each chunk, under the record's key and the chunk's
+//! hash. A write stores the head and the new chunks, and deletes those that are no longer listed, in one
+//! batch. Reads and scans return whole records, so chunks are invisible to other code.
+
+use std::ops::Range;
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use smallvec::SmallVec;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::command::{Table, Write};
+use crate::versions::codec::{self, Malformed, Reader};
+
+/// The length of a record's header: magic, version, flags and checksum.
+pub(super) const HEADER_BYTES: usize = 7;
+/// The first byte of a record.
+pub(super) const MAGIC: u8 = b'Q';
+/// The flag of a record that has chunks.
+pub(super) const FLAG_HAS_CHUNKS: u8 = 0x80;
+
+/// The byte range of a chunk in its record.
+#[derive(Clone, Debug)]
+pub(super) struct ChunkByteRange {
+    pub(super) range: Range<usize>,
+    hash: u64,
+}
+
+impl ChunkByteRange {
+    /// Returns the chunk's key in [`Table::Chunks`]. `record` is the key of its record.
+    fn chunk_store_key(&self, record: &[u8]) -> Bytes {
+        [record, &self.hash.to_be_bytes()].concat().into()
+    }
+}
+
+/// The byte ranges of an encoded record's body and chunks.
+#[derive(Clone, Debug)]
+pub(super) struct RecordLayout {
+    /// The byte range of the body. The head ends with it.
+    pub(super) body: Range<usize>,
+    pub(super) chunks: SmallVec<[ChunkByteRange; 2]>,
+}
+
+impl RecordLayout {
+    /// Parses the layout from a record or its head, without verifying the checksum.
+    pub(super) fn parse(bytes: &[u8]) -> Result<Self, Malformed> {
+        let mut reader = Reader::new(bytes);
+        let [magic, _, flags, ..] = reader.read_array::<HEADER_BYTES>()?;
+        let mut chunks = SmallVec::new();
+        if magic != MAGIC || flags & FLAG_HAS_CHUNKS == 0 {
+            let body = HEADER_BYTES..bytes.len();
+            return Ok(Self { body, chunks });
+        }
+        let head = u32::from_le_bytes(reader.read_array()?) as usize;
+        let mut start = head;
+        for _ in 0..reader.read_count(1 + 8)? {
+            let length = usize::try_from(reader.read_varint()?).map_err(|_| Malformed)?;
+            let end = start.checked_add(length).ok_or(Malformed)?;
+            let hash = u64::from_le_bytes(reader.read_array()?);
+            let range = start..end;
+            chunks.push(ChunkByteRange { range, hash });
+            start = end;
+        }
+        let body = bytes.len() - reader.remaining()..head;
+        let fits = body.start <= head && head <= bytes.len() && !chunks.is_empty();
+        fits.then_some(Self { body, chunks }).ok_or(Malformed)
+    }
+
+    /// Returns the layout of a record, or `None` if it is malformed or has no chunks.
+    fn parse_if_chunked(bytes: &[u8]) -> Option<Self> {
+        Self::parse(bytes).ok().filter(|layout| !layout.chunks.is_empty())
+    }
+
+    /// True if `bytes` end with exactly the listed chunks.
+    pub(super) fn has_intact_chunks(&self, bytes: &[u8]) -> bool {
+        let end = self.chunks.last().map_or(self.body.end, |last| last.range.end);
+        let is_intact = |chunk: &ChunkByteRange| xxh3_64(&bytes[chunk.range.clone()]) == chunk.hash;
+        end == bytes.len() && self.chunks.iter().all(is_intact)
+    }
+}
+
+/// Appends the list of chunks to a header. [`append_chunks`] must follow after the body.
+pub(super) fn put_chunk_list(out: &mut BytesMut, chunks: &[Bytes]) {
+    out.put_u32_le(0);
+    codec::put_count(out, chunks.len());
+    for chunk in chunks {
+        codec::put_count(out, chunk.len());
+        out.put_u64_le(xxh3_64(chunk));
+    }
+}
+
+/// Ends the head, and appends the chunks.
+pub(super) fn append_chunks(out: &mut BytesMut, chunks: &[Bytes]) {
+    let head = u32::try_from(out.len()).expect("a record is far smaller than 4 GiB");
+    out[HEADER_BYTES..][..4].copy_from_slice(&head.to_le_bytes());
+    for chunk in chunks {
+        out.put_slice(chunk);
+    }
+}
+
+/// True if a record has chunks.
+pub fn is_chunked(record: &[u8]) -> bool {
+    RecordLayout::parse_if_chunked(record).is_some()
+}
+
+/// Returns the keys in [`Table::Chunks`] that a record lists. `key` is its key in [`Table::Objects`].
+pub fn chunk_keys(key: &[u8], record: &[u8]) -> impl Iterator<Item = Bytes> {
+    listed_chunks(record).into_iter().map(|chunk| chunk.chunk_store_key(key))
+}
+
+fn listed_chunks(record: &[u8]) -> SmallVec<[ChunkByteRange; 2]> {
+    RecordLayout::parse(record).map_or_else(|_| SmallVec::new(), |layout| layout.chunks)
+}
+
+/// Returns the writes that store the record `new` under `key`, or delete the record if `new` is `None`.
+///
+/// `earlier` has every record that the disk may hold when these writes are applied: the durable one, and
+/// those of writes in progress, which a full disk may reject. Empty bytes stand for no record.
+pub fn store_writes_for_record<'a>(
+    key: Bytes,
+    new: Option<&Bytes>,
+    earlier: impl Iterator<Item = &'a [u8]>,
+) -> Vec<Write> {
+    let earlier: SmallVec<[_; 2]> = earlier.map(listed_chunks).collect();
+    let layout = new.and_then(|new| RecordLayout::parse_if_chunked(new));
+    let chunks = layout.as_ref().map_or(&[][..], |layout| &layout.chunks);
+    let lists = |chunks: &[ChunkByteRange], one: &ChunkByteRange| {
+        chunks.iter().any(|chunk| chunk.hash == one.hash)
+    };
+    // Reserve space for the update of the record's Merkle leaf, which `anti_entropy` adds to the batch.
+    let mut writes = Vec::with_capacity(2);
+    let table = Table::Chunks;
+    for chunk in earlier.iter().flatten().filter(|chunk| !lists(chunks, chunk)) {
+        let key = chunk.chunk_store_key(&key);
+        let write = Write::Delete { table, key };
+        if !writes.contains(&write) {
+            writes.push(write);
+        }
+    }
+    let Some(new) = new else {
+        let table = Table::Objects;
+        writes.push(Write::Delete { table, key });
+        return writes;
+    };
+    for chunk in chunks {
+        if !earlier.iter().all(|stored| lists(stored, chunk)) {
+            let key = chunk.chunk_store_key(&key);
+            let value = new.slice(chunk.range.clone());
+            writes.push(Write::Put { table, key, value });
+        }
+    }
+    let head = layout.as_ref().map_or(new.len(), |layout| layout.body.end);
+    let table = Table::Objects;
+    let value = new.slice(..head);
+    writes.push(Write::Put { table, key, value });
+    writes
+}
+
+/// Completes a value of [`Table::Objects`] with its chunks, which `get` reads from the store.
+///
+/// A write may replace the record between these reads. The result is then the newer record, or `None` if
+/// it was deleted. If a chunk is lost, the result is the head alone, which decodes as a corrupt record.
+///
+/// # Errors
+///
+/// If `get` fails.
+pub fn reassemble<E>(
+    key: &[u8],
+    mut head: Bytes,
+    get: impl Fn(Table, &[u8]) -> Result<Option<Bytes>, E>,
+) -> Result<Option<Bytes>, E> {
+    while let Some(layout) =
+        RecordLayout::parse_if_chunked(&head).filter(|parts| parts.body.end == head.len())
+    {
+        let found =
+            layout.chunks.iter().map(|chunk| get(Table::Chunks, &chunk.chunk_store_key(key)));
+        if let Some(mut parts) = found.collect::<Result<Option<Vec<Bytes>>, E>>()? {
+            parts.insert(0, head);
+            return Ok(Some(parts.concat().into()));
+        }
+        match get(Table::Objects, key)? {
+            Some(newer) if newer != head => head = newer,
+            same => return Ok(same),
+        }
+    }
+    Ok(Some(head))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,132 @@
+//! Counter expiry. Each increment gets an expiry time when it is applied, and that time never changes.
+//!
+//! The increments that expire together form a *window*. A counter usually has one. It has more if two nodes
+//! started counting concurrently, or if the TTL was shortened. A single expiry time per counter would be
+//! wrong: a merge would carry the counts of an expired window into the next one.
+
+use smallvec::SmallVec;
+
+use super::{
+    duplicates::DuplicateIncrementDots,
+    state::{Counter, Shard, TtlWindowEnd, TtlWindowSums},
+};
+use crate::versions::dot::{Actor, Dot};
+
+/// The arguments of an increment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IncrementArgs {
+    pub amount: i64,
+    /// The lifetime of the new TTL window, if this increment starts one.
+    pub lifetime: TtlWindowLifetime,
+}
+
+/// The lifetime of a counter's new TTL window: the group of increments that expire together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TtlWindowLifetime {
+    /// The window ends after this many milliseconds.
+    Ttl(u64),
+    /// The window ends at this fixed time.
+    Until(TtlWindowEnd),
+}
+
+impl Counter {
+    /// Returns the sum of each TTL window, excluding increments that are deleted or known to have expired.
+    #[must_use]
+    pub fn live_sums_by_ttl_window(&self) -> TtlWindowSums {
+        self.sums_by_ttl_window(self.shards.values(), u64::MAX)
+    }
+
+    /// Sums the compacted base and `shards` per TTL window, minus deleted or expired counts, and minus the
+    /// duplicates up to `upto_ms`.
+    pub(super) fn sums_by_ttl_window<'a>(
+        &self,
+        shards: impl Iterator<Item = &'a Shard>,
+        upto_ms: u64,
+    ) -> TtlWindowSums {
+        let mut sums = TtlWindowSums::new();
+        if self.base_deleted < self.base.round {
+            sums.clone_from(&self.base.sums);
+        }
+        let mut add = |end: TtlWindowEnd, amount: i64| {
+            let sum = sums.entry(end).or_default();
+            *sum = sum.wrapping_add(amount);
+        };
+        for shard in shards.filter(|shard| shard.is_live()) {
+            add(shard.window_end, shard.total_minus_deleted());
+        }
+        let duplicates = self.duplicates.entries_applied_repeatedly().iter();
+        for (increment, duplicate) in duplicates.filter(|(_, duplicate)| duplicate.at_ms <= upto_ms)
+        {
+            for end in self.duplicate_increment_expiries(duplicate) {
+                add(end, increment.amount.wrapping_neg());
+            }
+        }
+        sums.retain(|end, _| self.expired_until < *end);
+        sums
+    }
+
+    /// For an increment that was applied more than once, returns the expiry times of the copies to subtract.
+    /// Only the copy that expires first counts, and none does if any copy was deleted.
+    fn duplicate_increment_expiries(
+        &self,
+        duplicate: &DuplicateIncrementDots,
+    ) -> impl Iterator<Item = TtlWindowEnd> {
+        let end = |dot: &Dot| {
+            // A copy that was compacted cannot be subtracted, so it is the one that counts.
+            let Some(shard) = self.shards.get(&dot.actor) else {
+                return Some(TtlWindowEnd::default());
+            };
+            (shard.deleted.n < dot.n).then_some(shard.window_end)
+        };
+        let mut ends: SmallVec<[TtlWindowEnd; 2]> = duplicate.dots.iter().filter_map(end).collect();
+        ends.sort_unstable();
+        let counted = usize::from(ends.len() == duplicate.dots.len());
+        ends.into_iter().skip(counted)
+    }
+
+    /// Marks the TTL windows that end at or before `now_ms` (Unix ms) as expired.
+    pub fn expire(&mut self, now_ms: u64) {
+        let ends = self.shards.values().map(|shard| shard.window_end);
+        let ends = ends.chain(self.base.sums.keys().copied());
+        let passed = ends.filter(|end| end.0 <= now_ms);
+        self.expired_until = passed.fold(self.expired_until, TtlWindowEnd::max);
+    }
+
+    /// Returns the end of a TTL window that starts at `now_ms`: the latest expiry for a new increment.
+    #[must_use]
+    pub fn new_ttl_window_end(&self, now_ms: u64, lifetime: TtlWindowLifetime) -> TtlWindowEnd {
+        match lifetime {
+            // The previous window may have been expired by a node whose clock is ahead of this node's.
+            TtlWindowLifetime::Ttl(ttl_ms) => {
+                TtlWindowEnd(now_ms.max(self.expired_until.0).saturating_add(ttl_ms))
+            }
+            TtlWindowLifetime::Until(end) => end,
+        }
+    }
+
+    /// Returns when the actor's shard expires, or `None` if it has no live increments.
+    fn live_shard_expiry(&self, actor: Actor) -> Option<TtlWindowEnd> {
+        let shard = self.shards.get(&actor)?;
+        (shard.is_live() && self.expired_until < shard.window_end).then_some(shard.window_end)
+    }
+
+    /// True if the shard of `actor` ends after `new_end`, as it does when the TTL has become shorter. The
+    /// next increment then needs a new shard.
+    #[must_use]
+    pub fn shard_expires_after(&self, actor: Actor, new_end: TtlWindowEnd) -> bool {
+        self.live_shard_expiry(actor).is_some_and(|end| new_end < end)
+    }
+
+    /// Assigns the actor's shard to a TTL window; an increment must follow. A shard without live increments
+    /// joins the earliest window that ends by `new_end`, or else starts one that ends at `new_end`.
+    pub fn assign_shard_to_ttl_window(&mut self, actor: Actor, new_end: TtlWindowEnd) {
+        if self.live_shard_expiry(actor).is_some() {
+            return;
+        }
+        let end = self.live_sums_by_ttl_window().into_keys().fold(new_end, TtlWindowEnd::min);
+        let shard = self.shards.entry(actor).or_default();
+        // Mark the shard's expired increments as deleted, so that the new window does not revive them.
+        shard.deleted = shard.current;
+        shard.window_end = end;
+    }
+}

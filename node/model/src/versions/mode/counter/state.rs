@@ -1,0 +1,478 @@
+//! The state of a counter, and how it counts, merges and deletes.
+//!
+//! | part | content | merge |
+//! |---|---|---|
+//! | [`Shard`] of an actor | dot count `n`, total, [`TtlWindowEnd`] and last increments | higher `n` |
+//! | [`ShardTotal`] of a shard | the `n` and total that a delete saw | higher `n` |
+//! | [`DuplicateIncrementDots`] of an operation | the dots under which it was applied | union |
+//! | [`CompactedBase`] | for each window, the sum of the compacted shards and duplicates | higher round |
+//! | `voted_round`, `base_deleted`, `deleted_ms`, `expired_until` | two rounds and two times | maximum |
+//!
+//! ```text
+//! value   = (base if base_deleted < base.round) + Σ (current.total − deleted.total) − Σ surplus
+//! surplus = amount × (its dots above their shard's `deleted` − (1 if that is all of its dots))
+//! ```
+//!
+//! Compaction replaces old shards and duplicates with their sum, the *base*. Each term of the formula belongs
+//! to a TTL window, and counts only if that window ends after `expired_until`.
+//!
+//! Only its actor changes a shard, so this is a PN-counter (Shapiro, Preguiça, Baquero, Zawirski). An
+//! increment that was applied twice stays in both shards, and a *duplicate* entry
+//! ([`DuplicateIncrementDots`]) subtracts the surplus. Sums wrap at 64 bits. No rule assumes a quorum.
+//!
+//! `versions::new_actor_rules` retires actors, and `gc` gets the owners to agree on a compaction.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use serde::{Deserialize, Serialize};
+use smallvec::smallvec;
+
+use super::duplicates::{
+    DuplicateIncrementDots, DuplicateIncrements, IncrementIdentity, NewDuplicates,
+};
+use crate::versions::{
+    dot::{Actor, Dot, OpHash},
+    last_op_per_writer::{self, RetentionDecision, TimestampedOp, WRITERS_MAX},
+};
+
+/// Maximum number of duplicate entries in a counter. An increment that would add another is rejected.
+pub const DUPLICATE_INCREMENTS_MAX: usize = 2_048;
+/// Maximum number of recent and in-flight increments that a shard remembers, besides the last increment of
+/// each writer (the writer table). Further increments are rejected.
+const RECENT_INCREMENTS_MAX: usize = 1_024;
+/// Beyond this many shards, each shard remembers fewer writers, so that the record stays bounded.
+const SHARDS_WITH_FULL_DEDUP_MAX: usize = 4;
+
+/// The time at which a group of increments expires, in Unix milliseconds. The default is in the past.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct TtlWindowEnd(pub u64);
+
+impl TtlWindowEnd {
+    /// The expiry time of increments without a TTL.
+    pub const NEVER_EXPIRES: Self = Self(u64::MAX);
+
+    /// Returns the time in Unix milliseconds, or `None` for [`NEVER_EXPIRES`](Self::NEVER_EXPIRES).
+    #[must_use]
+    pub fn at_ms(self) -> Option<u64> {
+        (self != Self::NEVER_EXPIRES).then_some(self.0)
+    }
+}
+
+/// The sums of a counter's increments, grouped by expiry time.
+pub type TtlWindowSums = BTreeMap<TtlWindowEnd, i64>;
+
+/// The total of a counter's old shards and duplicate entries, which compaction has removed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CompactedBase {
+    /// The round of the last compaction; zero if there was none.
+    pub round: CompactionRound,
+    /// The sum for each expiry time. Empty if all compacted increments were deleted or had expired.
+    pub sums: TtlWindowSums,
+    /// The last compaction's shards, ascending, which merges drop. The GC epoch excludes older states.
+    #[serde(rename = "names")]
+    pub actors: Vec<Actor>,
+    /// Duplicate entries up to this time, in Unix milliseconds, are compacted and never recreated.
+    pub upto_ms: u64,
+}
+
+/// Uniquely identifies one attempt to compact a counter. Later attempts have higher rounds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct CompactionRound {
+    /// The epoch of the ring.
+    pub epoch: u64,
+    /// A unique number from a range that the initiating node has reserved on disk.
+    pub number: u64,
+}
+
+/// An increment that a shard remembers in order to recognise retries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RecentIncrement {
+    /// The sequence number of the increment's dot.
+    pub n: u64,
+    /// The increment's operation id and amount.
+    pub increment: IncrementIdentity,
+    /// When it was first sent, in Unix milliseconds.
+    pub at_ms: u64,
+}
+
+impl RecentIncrement {
+    const fn timestamped_op(&self) -> TimestampedOp {
+        TimestampedOp { at_ms: self.at_ms, op: self.increment.op }
+    }
+}
+
+/// A shard's running total as of one of its writes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ShardTotal {
+    /// The sequence number of that write's dot.
+    pub n: u64,
+    /// The sum of the increments up to that dot.
+    pub total: i64,
+}
+
+/// One actor's contribution to a counter.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Shard {
+    /// The current total. A delete also advances its sequence number, without changing the sum.
+    pub current: ShardTotal,
+    /// The earlier total to subtract from `current`, because it was deleted or has expired.
+    pub deleted: ShardTotal,
+    /// When the increments after `deleted` expire.
+    pub window_end: TtlWindowEnd,
+    /// The latest increments, and each writer's last one, ascending by dot. Empty only before the first.
+    pub recent: Arc<[RecentIncrement]>,
+    /// The time of the newest increment evicted from the writer table. Older retries may go unrecognised.
+    pub dedup_horizon_ms: u64,
+}
+
+impl Shard {
+    /// True if some increment of this shard is not deleted.
+    pub(super) fn is_live(&self) -> bool {
+        self.recent.last().is_some_and(|last| self.deleted.n < last.n)
+    }
+
+    pub(super) fn total_minus_deleted(&self) -> i64 {
+        self.current.total.wrapping_sub(self.deleted.total)
+    }
+
+    /// Adds `new` to `recent`, keeping the last `recent_max` increments, those in flight, and the last one of
+    /// up to `capacity` writers. Returns the evicted increments that were never acknowledged.
+    fn remember_increment(
+        &mut self,
+        new: RecentIncrement,
+        recent_max: usize,
+        capacity: usize,
+        ack_state: impl Fn(u64) -> IncrementAckState,
+    ) -> Result<Vec<RecentIncrement>, CounterRejection> {
+        // Eviction needs a sort, so it runs only once every few increments.
+        let is_due = new.n.is_multiple_of(recent_max as u64 / 8 + 1)
+            || RECENT_INCREMENTS_MAX <= self.recent.len();
+        let unlisted = (self.recent.len() + 1).saturating_sub(recent_max.max(1));
+        let (old, young) = self.recent.split_at(if is_due { unlisted } else { 0 });
+        let since_ms = young.iter().fold(new.at_ms, |ms, one| ms.min(one.at_ms));
+        let dates: Vec<_> = old.iter().map(RecentIncrement::timestamped_op).collect();
+        let mut kept = Vec::with_capacity(self.recent.len() + 1);
+        let mut unacknowledged = Vec::new();
+        let mut pending = 0;
+        for (old, retention) in
+            old.iter().zip(last_op_per_writer::decide_retention(&dates, since_ms, capacity))
+        {
+            let ack_state = ack_state(old.n);
+            pending += usize::from(ack_state == IncrementAckState::Pending);
+            if ack_state == IncrementAckState::Pending || retention == RetentionDecision::InTable {
+                kept.push(*old);
+                continue;
+            }
+            if retention == RetentionDecision::Evicted {
+                self.dedup_horizon_ms = self.dedup_horizon_ms.max(old.at_ms);
+            }
+            unacknowledged.extend((ack_state == IncrementAckState::Unacknowledged).then_some(old));
+        }
+        if pending + young.len() >= RECENT_INCREMENTS_MAX {
+            return Err(CounterRejection::TooManyInFlight);
+        }
+        kept.extend_from_slice(young);
+        kept.push(new);
+        self.recent = kept.into();
+        Ok(unacknowledged)
+    }
+
+    pub(super) fn last_increment_ms(&self) -> u64 {
+        let times = self.recent.iter().map(|listed| listed.at_ms);
+        times.fold(self.dedup_horizon_ms, u64::max)
+    }
+}
+
+impl DuplicateIncrementDots {
+    fn from_recent_increment(actor: Actor, listed: &RecentIncrement) -> Self {
+        let n = listed.n;
+        let at_ms = listed.at_ms;
+        let dots = smallvec![Dot { actor, n }];
+        Self { at_ms, dots }
+    }
+}
+
+/// The causal context of a counter read. A delete with this context removes exactly the increments read.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CounterCausalContext {
+    /// The state of each shard, ascending by actor.
+    pub shards: Vec<(Actor, ShardTotal)>,
+    /// The last compaction round that was voted on.
+    pub voted_round: CompactionRound,
+    /// The last compaction round that was applied.
+    pub base_round: CompactionRound,
+}
+
+/// Whether the coordinator has acknowledged an increment to its client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IncrementAckState {
+    /// The increment is still in progress.
+    Pending,
+    /// The coordinator has reported success to the client.
+    Acknowledged,
+    /// The request ended without success, so the client is likely to retry.
+    Unacknowledged,
+}
+
+/// Why an increment or delete was not applied to a counter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CounterRejection {
+    /// The increment was applied before.
+    AlreadyApplied,
+    /// The operation id was already used with a different amount.
+    OpIdReused,
+    /// The retry is so old that the first attempt may have been forgotten.
+    TooOld,
+    /// The counter already has [`DUPLICATE_INCREMENTS_MAX`] entries for retried increments.
+    TooManyDuplicates,
+    /// Too many increments of this shard are in progress.
+    TooManyInFlight,
+    /// The delete's context covers updates that this replica has not received.
+    BehindContext,
+    /// The owners have voted on a compaction since the delete's context was read.
+    OutdatedContext,
+}
+
+/// The state of a counter on one replica.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Counter {
+    /// Each actor's contribution to the value.
+    pub shards: BTreeMap<Actor, Shard>,
+    /// The increments that retries may have applied twice. All are newer than `base.upto_ms`.
+    pub duplicates: DuplicateIncrements,
+    /// The total of the shards and duplicate entries that were compacted.
+    pub base: CompactedBase,
+    /// The last compaction round on which an owner has voted.
+    pub voted_round: CompactionRound,
+    /// `base` counts as deleted unless its round is later than this one.
+    pub base_deleted: CompactionRound,
+    /// When the last delete was sent, in Unix milliseconds. The age of a tombstone counts from then.
+    pub deleted_ms: u64,
+    /// The end of the latest TTL window that some node has seen expire.
+    pub expired_until: TtlWindowEnd,
+}
+
+impl Counter {
+    /// Returns the value, or `None` if every increment is deleted or has [expired](Self::expire).
+    #[must_use]
+    pub fn value(&self) -> Option<i64> {
+        self.live_sums_by_ttl_window().into_values().reduce(i64::wrapping_add)
+    }
+
+    /// True if `actor` already has a shard, or its data directory has fewer than `shards_max`. The limit is
+    /// per node, so other nodes' shards never block this node's increments.
+    #[must_use]
+    pub fn within_shard_limit(&self, actor: Actor, shards_max: usize) -> bool {
+        let own = self.shards.keys().filter(|other| other.uuid == actor.uuid);
+        self.shards.contains_key(&actor) || own.count() < shards_max
+    }
+
+    /// Returns the newest time of an increment or delete, in Unix milliseconds.
+    #[must_use]
+    pub fn modified_ms(&self) -> u64 {
+        let times = self.shards.values().map(Shard::last_increment_ms);
+        times.fold(self.base.upto_ms.max(self.deleted_ms), u64::max)
+    }
+
+    /// True if tracking all unacknowledged increments of `actor` would exceed [`DUPLICATE_INCREMENTS_MAX`].
+    pub fn unacked_exceed_duplicate_limit(
+        &self,
+        actor: Actor,
+        ack_state: impl Fn(Dot) -> IncrementAckState,
+    ) -> bool {
+        let capacity = DUPLICATE_INCREMENTS_MAX.saturating_sub(self.duplicates.len());
+        let shard = self.shards.get(&actor).filter(|shard| capacity < shard.recent.len());
+        let is_unacknowledged = |listed: &&RecentIncrement| {
+            ack_state(Dot { actor, n: listed.n }) == IncrementAckState::Unacknowledged
+        };
+        shard.is_some_and(|shard| capacity < shard.recent.iter().filter(is_unacknowledged).count())
+    }
+
+    /// Merges the state of another replica into this one.
+    pub fn merge(&mut self, other: &Self) {
+        // Each side has already detected its own duplicates, so only newly received increments are checked.
+        let mut added = BTreeSet::new();
+        for (actor, theirs) in &other.shards {
+            let ours = self.shards.entry(*actor).or_default();
+            let deleted = ours.deleted.max(theirs.deleted);
+            if ours.current.n < theirs.current.n {
+                let listed = theirs.recent.iter().filter(|listed| ours.current.n < listed.n);
+                added.extend(listed.map(|listed| listed.increment));
+                *ours = theirs.clone();
+            }
+            ours.deleted = deleted;
+        }
+        let received = other.duplicates.difference(&self.duplicates);
+        added.extend(received.keys());
+        self.duplicates.add(received);
+        if self.base.round < other.base.round {
+            self.base = other.base.clone();
+        }
+        for actor in &self.base.actors {
+            self.shards.remove(actor);
+        }
+        self.record_duplicate_increments(&added);
+        self.duplicates.remove_entries_up_to_ms(self.base.upto_ms);
+        self.voted_round = self.voted_round.max(other.voted_round);
+        self.base_deleted = self.base_deleted.max(other.base_deleted);
+        self.deleted_ms = self.deleted_ms.max(other.deleted_ms);
+        self.expired_until = self.expired_until.max(other.expired_until);
+    }
+
+    /// Searches all shards for copies of `increments`, and records those found in `duplicates` as needed.
+    fn record_duplicate_increments(&mut self, increments: &BTreeSet<IncrementIdentity>) {
+        let mut copies = Vec::new();
+        for (actor, shard) in self.shards.iter().filter(|_| !increments.is_empty()) {
+            // Skip copies that compaction has already corrected for, or they would be subtracted twice.
+            let listed = shard.recent.iter().filter(|listed| self.base.upto_ms < listed.at_ms);
+            let listed = listed.filter(|listed| increments.contains(&listed.increment));
+            copies.extend(listed.map(|listed| (listed, *actor)));
+        }
+        copies.sort_unstable_by_key(|(listed, _)| listed.increment);
+        let mut found = NewDuplicates::new();
+        for copies in copies.chunk_by(|(a, _), (b, _)| a.increment == b.increment) {
+            let increment = copies[0].0.increment;
+            if copies.len() > 1 || self.duplicates.contains(increment) {
+                let duplicate = found.entry(increment).or_default();
+                for (listed, actor) in copies {
+                    duplicate.merge(&DuplicateIncrementDots::from_recent_increment(*actor, listed));
+                }
+            }
+        }
+        self.duplicates.add(found);
+    }
+
+    /// Returns the amount of the increment `op`, if the counter still remembers it.
+    #[must_use]
+    pub fn remembered_amount_of_op(&self, op: OpHash) -> Option<i64> {
+        let listed = self.shards.values().flat_map(|shard| shard.recent.iter());
+        let mut known = listed.map(|listed| listed.increment).chain(self.duplicates.find_op(op));
+        known.find(|known| known.op == op).map(|known| known.amount)
+    }
+
+    /// True if the increment `op`, first sent at or after `at_ms`, may have been applied and since forgotten.
+    /// Meaningful only if [`remembered_amount_of_op`](Self::remembered_amount_of_op) does not find it.
+    #[must_use]
+    pub fn may_have_evicted_increment(&self, op: OpHash, at_ms: u64) -> bool {
+        let forgotten = self.shards.values().map(|shard| shard.dedup_horizon_ms);
+        let mut listed = self.shards.values().flat_map(|shard| shard.recent.iter());
+        at_ms <= forgotten.fold(self.base.upto_ms, u64::max)
+            || listed.any(|listed| {
+                listed.timestamped_op().displaces_earlier_op(TimestampedOp { at_ms, op })
+            })
+    }
+
+    /// Checks that an increment from `at_ms` may be applied. `is_resent` is true if an earlier attempt may
+    /// have been applied.
+    ///
+    /// # Errors
+    ///
+    /// `AlreadyApplied` or `OpIdReused` if the id is remembered, and `TooOld` if it may have been forgotten.
+    pub fn check_retry_is_safe(
+        &self,
+        increment: IncrementIdentity,
+        at_ms: u64,
+        is_resent: bool,
+    ) -> Result<(), CounterRejection> {
+        let is_old = is_resent && self.may_have_evicted_increment(increment.op, at_ms);
+        match self.remembered_amount_of_op(increment.op) {
+            Some(amount) if amount == increment.amount => Err(CounterRejection::AlreadyApplied),
+            Some(_) => Err(CounterRejection::OpIdReused),
+            None if is_old => Err(CounterRejection::TooOld),
+            None => Ok(()),
+        }
+    }
+
+    /// Applies an increment under the next dot of `actor`, and returns that dot. The shard remembers its last
+    /// `recent_max` increments, each writer's last one, and those whose `ack_state` is pending.
+    ///
+    /// # Errors
+    ///
+    /// `TooManyInFlight` or `TooManyDuplicates`. The caller must then discard this partly updated state.
+    pub fn apply_increment(
+        &mut self,
+        actor: Actor,
+        increment: IncrementIdentity,
+        at_ms: u64,
+        is_resent: bool,
+        recent_max: usize,
+        ack_state: impl Fn(Dot) -> IncrementAckState,
+    ) -> Result<Dot, CounterRejection> {
+        let duplicates_before = self.duplicates.len();
+        let dot = self.next_dot(actor);
+        let capacity =
+            WRITERS_MAX.min(WRITERS_MAX * SHARDS_WITH_FULL_DEDUP_MAX / self.shards.len());
+        let shard = self.shards.entry(actor).or_default();
+        shard.current.total = shard.current.total.wrapping_add(increment.amount);
+        let n = dot.n;
+        let new = RecentIncrement { n, increment, at_ms };
+        let mut repeatable = Vec::from_iter(is_resent.then_some(new));
+        repeatable.extend(
+            shard.remember_increment(new, recent_max, capacity, |n| ack_state(Dot { actor, n }))?,
+        );
+        let mut entries = NewDuplicates::new();
+        for recent in repeatable.iter().filter(|recent| self.base.upto_ms < recent.at_ms) {
+            let duplicate = entries.entry(recent.increment).or_default();
+            duplicate.merge(&DuplicateIncrementDots::from_recent_increment(actor, recent));
+        }
+        self.duplicates.add(entries);
+        let fits = self.duplicates.len() <= DUPLICATE_INCREMENTS_MAX.max(duplicates_before);
+        fits.then_some(dot).ok_or(CounterRejection::TooManyDuplicates)
+    }
+
+    /// Allocates the actor's next dot without changing the counter's value.
+    pub fn next_dot(&mut self, actor: Actor) -> Dot {
+        let shard = self.shards.entry(actor).or_default();
+        shard.current.n += 1;
+        let n = shard.current.n;
+        Dot { actor, n }
+    }
+
+    /// Returns the context with which a later delete removes exactly the increments in this state.
+    #[must_use]
+    pub fn causal_context(&self) -> CounterCausalContext {
+        let shards = self.shards.iter();
+        CounterCausalContext {
+            shards: shards.map(|(actor, shard)| (*actor, shard.current)).collect(),
+            voted_round: self.voted_round,
+            base_round: self.base.round,
+        }
+    }
+
+    /// Deletes the increments that a reader has seen.
+    ///
+    /// # Errors
+    ///
+    /// `BehindContext` if this state lacks some of them; `OutdatedContext` if they may have been compacted.
+    pub fn delete(&mut self, seen: &CounterCausalContext) -> Result<(), CounterRejection> {
+        if seen.voted_round < self.voted_round {
+            return Err(CounterRejection::OutdatedContext);
+        }
+        let holds = |(actor, tally): &(Actor, ShardTotal)| {
+            let shard = self.shards.get(actor);
+            self.base.actors.contains(actor)
+                || shard.is_some_and(|shard| tally.n <= shard.current.n)
+        };
+        let covers = seen.voted_round == self.voted_round
+            && seen.base_round <= self.base.round
+            && seen.shards.iter().all(holds);
+        if !covers {
+            return Err(CounterRejection::BehindContext);
+        }
+        self.delete_seen_increments(seen);
+        Ok(())
+    }
+
+    fn delete_seen_increments(&mut self, seen: &CounterCausalContext) {
+        for (actor, tally) in &seen.shards {
+            if let Some(shard) = self.shards.get_mut(actor) {
+                shard.deleted = shard.deleted.max(*tally);
+            }
+        }
+        // A reader that saw a compaction vote also saw all increments of that round, even before its commit.
+        self.base_deleted = self.base_deleted.max(seen.voted_round);
+    }
+}

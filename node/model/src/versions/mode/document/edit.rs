@@ -1,0 +1,262 @@
+//! Applies a put, a patch or a delete to the fields of a document.
+
+use bytes::Bytes;
+use smallvec::SmallVec;
+
+use super::{
+    field_hashes::{FieldHashes, FieldsReadByClient, PathHash},
+    resolved_view::{ResolvedDocument, VisibleValue},
+    state::{Expiry, Field, FieldContent, FieldEntry, OriginatingWrite, RequestDedupTag},
+};
+use crate::{
+    json::{FIELDS_MAX, Json, MERGED_FIELD_LIMIT_FACTOR, Object},
+    versions::version_vector::VersionVector,
+};
+
+/// The field limit for writing back a document that merges have grown beyond the normal limit.
+pub(super) const MERGED_DOCUMENT_FIELDS_MAX: usize =
+    MERGED_FIELD_LIMIT_FACTOR as usize * FIELDS_MAX;
+
+/// The kind of a write to a document, with its options and size limits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EditOptions {
+    pub kind: EditKind,
+    /// True if the write gives an existing document a new expiry.
+    pub sets_expiry: bool,
+    /// True if the write removes fields or the document, and has no causal context.
+    pub removes_without_context: bool,
+    /// The JSON text must not grow beyond this many bytes.
+    pub bytes_max: u32,
+    pub fields_max: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EditKind {
+    /// Replaces the document, but does not rewrite the fields that the client left unchanged since its read.
+    Put,
+    /// A put with a context that rewrites every field, and so resolves all conflicts that were read.
+    PutAllFields,
+    /// Adds its field values alongside the existing ones, as a concurrent write would.
+    BlindPut,
+    /// Sets and removes fields as in RFC 7396.
+    Patch,
+    /// A patch whose writer has read the key, and found no record. It replaces and removes nothing.
+    BlindPatch,
+    Delete,
+    /// A delete whose writer has read the key, and found no record. It removes nothing.
+    NoOpDelete,
+    Renew,
+}
+
+impl EditKind {
+    pub(super) const fn is_patch(self) -> bool {
+        matches!(self, Self::Patch | Self::BlindPatch)
+    }
+}
+
+/// Which existing field values (entries) a write may replace.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum ReplaceableEntries<'a> {
+    Nothing,
+    /// The entries that the write's causal context covers.
+    InContext(&'a VersionVector),
+    /// For retries: the entries no newer than the write. Newer ones may have followed its first attempt.
+    Earlier,
+    All,
+}
+
+/// Recovers the fields that the client read before putting `new` from its context's hashes, if possible.
+pub(super) fn fields_read_by_client(
+    read: &FieldHashes,
+    stored: ResolvedDocument<'_>,
+    new: &Object,
+) -> Option<FieldsReadByClient> {
+    if !read.is_xor_compressed() {
+        return Some(read.to_fields_read_by_client());
+    }
+    let mut fields = Vec::new();
+    collect_fields(new, PathHash::ROOT, &mut fields);
+    read.recover_field_hashes(&fields, &stored.visible_fields())
+}
+
+fn collect_fields<'a>(object: &'a Object, path: PathHash, out: &mut Vec<(PathHash, &'a [u8])>) {
+    for (name, value) in object {
+        let path = path.child_path_hash(name.as_bytes());
+        match value {
+            Json::Leaf(text) => out.push((path, VisibleValue::Leaf(text).leaf_json_text())),
+            Json::Object(inner) => {
+                out.push((path, VisibleValue::Object.leaf_json_text()));
+                collect_fields(inner, path, out);
+            }
+        }
+    }
+}
+
+/// Applies one write recursively to the fields of a document.
+pub(super) struct Editor<'a> {
+    pub(super) kind: EditKind,
+    pub(super) origin: OriginatingWrite,
+    pub(super) expiry: Expiry,
+    pub(super) scope: ReplaceableEntries<'a>,
+    /// True if the write also replaces expired entries, which a renewal elsewhere could bring back.
+    pub(super) replaces_expired: bool,
+    pub(super) read_fields: Option<FieldsReadByClient>,
+    /// False if another attempt of the write may have an earlier time, and so rank lower in conflicts.
+    pub(super) has_stable_rank: bool,
+}
+
+impl Editor<'_> {
+    pub(super) fn apply(&self, root: &mut Field, object: &Object) {
+        match self.kind {
+            EditKind::Put
+            | EditKind::PutAllFields
+            | EditKind::BlindPut
+            | EditKind::Patch
+            | EditKind::BlindPatch => {
+                self.write_children(root, PathHash::ROOT, object);
+                self.set_field_content(root, FieldContent::Object);
+            }
+            EditKind::Delete => self.remove_replaceable_entries(root),
+            EditKind::NoOpDelete | EditKind::Renew => {}
+        }
+    }
+
+    /// Returns true if some field was set.
+    fn write_children(&self, field: &mut Field, path: PathHash, object: &Object) -> bool {
+        field.add_missing_children(object.keys().map(String::as_bytes));
+        let mut values = object.iter().peekable();
+        let mut is_set = false;
+        field.children.retain_mut(|child| {
+            match values.next_if(|(name, _)| child.name == name.as_bytes()) {
+                Some((_, value)) if self.kind.is_patch() && value.is_null() => {
+                    self.remove_replaceable_entries(child);
+                }
+                Some((name, value)) => {
+                    is_set |= self.write_field(child, path.child_path_hash(name.as_bytes()), value);
+                }
+                None if matches!(self.kind, EditKind::Put | EditKind::PutAllFields) => {
+                    self.remove_replaceable_entries(child);
+                }
+                None => {}
+            }
+            !child.is_empty()
+        });
+        is_set
+    }
+
+    /// Returns true if the field was set.
+    fn write_field(&self, field: &mut Field, path: PathHash, value: &Json) -> bool {
+        match value {
+            Json::Leaf(text) => {
+                if self.client_read_same_value(path, VisibleValue::Leaf(text)) {
+                    return false;
+                }
+                field.children.retain_mut(|child| {
+                    self.remove_replaceable_entries(child);
+                    !child.is_empty()
+                });
+                // Copy the value, because a slice would pin the whole request buffer.
+                self.set_field_content(field, FieldContent::Leaf(Bytes::copy_from_slice(text)));
+            }
+            Json::Object(object) => {
+                if !self.write_children(field, path, object)
+                    && self.client_read_same_value(path, VisibleValue::Object)
+                {
+                    return false;
+                }
+                self.set_field_content(field, FieldContent::Object);
+            }
+        }
+        true
+    }
+
+    /// True if the client read exactly this value at `path`, so that its put does not change the field.
+    fn client_read_same_value(&self, path: PathHash, value: VisibleValue<'_>) -> bool {
+        let Some(read) = &self.read_fields else {
+            return false;
+        };
+        read.contains(path, value.leaf_json_text())
+    }
+
+    fn may_replace_entry(&self, entry: &FieldEntry) -> bool {
+        if entry.content == FieldContent::Expired && !self.replaces_expired {
+            return false;
+        }
+        match self.scope {
+            ReplaceableEntries::Nothing => false,
+            ReplaceableEntries::InContext(vector) => vector.covers(entry.origin.dot),
+            ReplaceableEntries::Earlier => {
+                entry.is_superseded || entry.origin.date_ms <= self.origin.date_ms
+            }
+            ReplaceableEntries::All => true,
+        }
+    }
+
+    /// Removes the entries that the write may replace from a field and all its descendants.
+    fn remove_replaceable_entries(&self, field: &mut Field) {
+        field.update_entries_recursively(&|entries| {
+            let seen = dedup_tags_of_entries(entries, |entry| self.may_replace_entry(entry));
+            entries.retain(|entry| !seen.contains(&entry.origin.tag));
+        });
+    }
+
+    /// Writes `content` to this field, replacing the entries that the write has seen. Children are
+    /// unaffected.
+    fn set_field_content(&self, field: &mut Field, content: FieldContent) {
+        let entries = &mut field.entries;
+        let unseen_leaves = dedup_tags_of_entries(entries, |entry| {
+            entry.content != FieldContent::Object && !self.may_replace_entry(entry)
+        });
+        // One entry suffices to mark a field as an object, so the others are replaced even if unseen. Keep
+        // those that hide an unseen value, which would reappear if a retry of this write were replaced.
+        let is_redundant = |entry: &FieldEntry| {
+            content == FieldContent::Object
+                && entry.content == content
+                && !matches!(self.scope, ReplaceableEntries::Earlier)
+                && !entry.supersedes.iter().any(|tag| unseen_leaves.contains(tag))
+        };
+        let seen = dedup_tags_of_entries(entries, |entry| {
+            self.may_replace_entry(entry) || is_redundant(entry)
+        });
+        let ranks = entries.iter().map(|entry| entry.origin.conflict_rank());
+        let highest = ranks.filter(|(_, tag)| seen.contains(tag)).max();
+        // If this write's rank varies by attempt, a retry of any current value may replace it elsewhere.
+        let may_outrank = |entry: &FieldEntry| {
+            let is_current_leaf =
+                !entry.is_superseded && matches!(entry.content, FieldContent::Leaf(_));
+            self.origin.conflict_rank() < entry.origin.conflict_rank()
+                || !self.has_stable_rank && is_current_leaf
+        };
+        let mut superseded = dedup_tags_of_entries(entries, may_outrank);
+        superseded.retain(|tag| seen.contains(tag));
+        superseded.extend(highest.filter(|_| !self.has_stable_rank).map(|(_, tag)| tag));
+        // Inherit the `supersedes` lists of the replaced entries, so that hidden values stay hidden.
+        let replaced = entries.iter().filter(|entry| seen.contains(&entry.origin.tag));
+        let mut hides: Vec<RequestDedupTag> =
+            replaced.flat_map(|entry| &entry.supersedes).chain(&superseded).copied().collect();
+        entries.retain(|entry| {
+            let is_superseded = superseded.contains(&entry.origin.tag);
+            entry.is_superseded |= is_superseded;
+            is_superseded || !seen.contains(&entry.origin.tag)
+        });
+        hides.retain(|tag| entries.iter().any(|entry| entry.origin.tag == *tag));
+        hides.sort_unstable();
+        hides.dedup();
+        let entry = FieldEntry {
+            origin: self.origin,
+            content,
+            expiry: self.expiry,
+            is_superseded: false,
+            supersedes: hides.into(),
+        };
+        field.insert(entry);
+    }
+}
+
+/// Returns the request tags of the chosen entries. Replacing by tag also removes the copies made by retries.
+fn dedup_tags_of_entries(
+    entries: &[FieldEntry],
+    is_chosen: impl Fn(&FieldEntry) -> bool,
+) -> SmallVec<[RequestDedupTag; 4]> {
+    entries.iter().filter(|entry| is_chosen(entry)).map(|entry| entry.origin.tag).collect()
+}

@@ -1,0 +1,242 @@
+//! Resolves a document's concurrent entries into one JSON object, a list of conflicts, and an expiry time.
+//!
+//! The result does not depend on the current time, because a document expires as a whole.
+
+use std::cmp::Reverse;
+
+use bytes::Bytes;
+
+use super::{
+    field_hashes::{FieldHashes, PathHash},
+    state::{Document, Expiry, Field, FieldContent, FieldEntry},
+};
+use crate::{json, versions::mode::conflict_list::ConflictList};
+
+/// The winning value of a field, which readers see.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum VisibleValue<'a> {
+    Object,
+    Leaf(&'a Bytes),
+}
+
+/// A document as its readers see it.
+#[derive(Clone, Copy)]
+pub(super) struct ResolvedDocument<'a> {
+    root: &'a Field,
+    /// The time of the last write. Entries that had expired by then are not revived by that write's TTL.
+    last_write_ms: u64,
+}
+
+impl<'a> ResolvedDocument<'a> {
+    pub(super) fn from_document(document: &'a Document) -> Self {
+        let root = &document.root;
+        let times = root.entries.iter().filter(|entry| !entry.is_superseded).flat_map(|entry| {
+            let times = [entry.origin.date_ms, entry.expiry.set_at_ms];
+            times.into_iter().filter(move |ms| *ms < entry.expiry.end_ms)
+        });
+        let last_write_ms = times.max().unwrap_or(0);
+        Self { root, last_write_ms }
+    }
+
+    /// Returns the expiry that was set last. `None` if the document is deleted.
+    pub(super) fn expiry(self) -> Option<Expiry> {
+        let mut last = None;
+        self.root.for_each_entry(|entry| {
+            if self.was_unexpired_at_last_write(entry) {
+                last = last.max(Some(entry.expiry));
+            }
+        });
+        last
+    }
+
+    /// False if the entry had expired at the document's last write.
+    pub(super) const fn was_unexpired_at_last_write(self, entry: &FieldEntry) -> bool {
+        self.last_write_ms < entry.expiry.end_ms
+    }
+
+    pub(super) fn is_live(self, entry: &FieldEntry) -> bool {
+        entry.content != FieldContent::Expired && self.was_unexpired_at_last_write(entry)
+    }
+
+    /// Returns the concurrent values of a field.
+    ///
+    /// Superseded entries can hide each other in a cycle. To leave one value visible, an entry that is itself
+    /// hidden can hide only entries of lower rank.
+    fn concurrent_entries(self, field: &'a Field) -> impl Iterator<Item = &'a FieldEntry> {
+        let live = field.entries.iter().filter(move |entry| self.is_live(entry));
+        let all = live.clone();
+        let hiders = move |tag| all.clone().filter(move |other| other.supersedes.contains(&tag));
+        live.filter(move |entry| {
+            if !entry.is_superseded {
+                return true;
+            }
+            // Fast path: a superseded entry is nearly always hidden by a current one.
+            if hiders(entry.origin.tag).any(|hider| !hider.is_superseded) {
+                return false;
+            }
+            !hiders(entry.origin.tag).any(|hider| {
+                let outranks = entry.origin.conflict_rank() < hider.origin.conflict_rank();
+                outranks || hiders(hider.origin.tag).next().is_none()
+            })
+        })
+    }
+
+    /// Returns a field's winning value. An object wins over any other value, so no nested edit is hidden.
+    pub(super) fn visible_value(self, field: &'a Field) -> Option<VisibleValue<'a>> {
+        if field.children.iter().any(|child| self.visible_value(child).is_some()) {
+            return Some(VisibleValue::Object);
+        }
+        let order = |entry: &&FieldEntry| {
+            (entry.content == FieldContent::Object, entry.origin.conflict_rank())
+        };
+        self.concurrent_entries(field).max_by_key(order).and_then(FieldEntry::visible_value)
+    }
+
+    fn visible_children(
+        self,
+        field: &'a Field,
+    ) -> impl Iterator<Item = (&'a Field, VisibleValue<'a>)> {
+        field.children.iter().filter_map(move |child| Some((child, self.visible_value(child)?)))
+    }
+
+    /// Returns the names of the top-level fields.
+    pub(super) fn top_level_names(self) -> impl Iterator<Item = &'a Bytes> {
+        self.visible_children(self.root).map(|(child, _)| &child.name)
+    }
+
+    /// Returns the compact JSON text, with sorted names. `None` if the document is deleted or has expired.
+    pub(super) fn render(self) -> Option<Bytes> {
+        self.visible_value(self.root)?;
+        let size = DocumentSize::measure(self.root);
+        let mut out = Vec::with_capacity(size.bytes + 6 * size.fields + 2);
+        self.write_object(self.root, &mut out);
+        Some(out.into())
+    }
+
+    fn write_object(self, field: &'a Field, out: &mut Vec<u8>) {
+        out.push(b'{');
+        for (index, (child, visible)) in self.visible_children(field).enumerate() {
+            if index > 0 {
+                out.push(b',');
+            }
+            json::write_quoted_field_name(out, child.name());
+            out.push(b':');
+            match visible {
+                VisibleValue::Object => self.write_object(child, out),
+                VisibleValue::Leaf(text) => out.extend_from_slice(text),
+            }
+        }
+        out.push(b'}');
+    }
+
+    /// Returns each field's distinct losing values, highest rank first.
+    pub(super) fn conflicts(self, pointer_bytes_max: usize) -> ConflictList {
+        let mut conflicts = ConflictList::with_limit(pointer_bytes_max);
+        self.collect_conflicts(self.root, &mut String::new(), &mut conflicts);
+        conflicts
+    }
+
+    fn collect_conflicts(self, field: &'a Field, pointer: &mut String, out: &mut ConflictList) {
+        let parent_bytes = pointer.len();
+        let may_have_any = |child: &&Field| child.entries.len() > 1 || !child.children.is_empty();
+        for child in field.children.iter().filter(may_have_any) {
+            pointer.push_str(&json::json_pointer([child.name()]));
+            let visible = self.visible_value(child);
+            let mut losers: Vec<_> = self
+                .concurrent_entries(child)
+                .filter(|entry| entry.visible_value() != visible)
+                .collect();
+            losers.sort_by_key(|entry| Reverse(entry.origin.conflict_rank()));
+            let mut texts = Vec::new();
+            for loser in losers {
+                if let FieldContent::Leaf(text) = &loser.content
+                    && !texts.contains(text)
+                {
+                    texts.push(text.clone());
+                }
+            }
+            if !texts.is_empty() {
+                out.add(pointer, texts);
+            }
+            self.collect_conflicts(child, pointer, out);
+            pointer.truncate(parent_bytes);
+        }
+    }
+
+    pub(super) fn field_hashes(self) -> FieldHashes {
+        FieldHashes::from_fields(&self.visible_fields())
+    }
+
+    /// Returns the path hash and JSON text of each visible field.
+    pub(super) fn visible_fields(self) -> Vec<(PathHash, &'a [u8])> {
+        let mut fields = Vec::with_capacity(self.root.children.len());
+        self.collect_visible_fields(self.root, PathHash::ROOT, &mut fields);
+        fields
+    }
+
+    fn collect_visible_fields(
+        self,
+        field: &'a Field,
+        path: PathHash,
+        out: &mut Vec<(PathHash, &'a [u8])>,
+    ) {
+        for (child, visible) in self.visible_children(field) {
+            let path = path.child_path_hash(&child.name);
+            out.push((path, visible.leaf_json_text()));
+            self.collect_visible_fields(child, path, out);
+        }
+    }
+}
+
+impl<'a> VisibleValue<'a> {
+    /// Returns the text of a leaf, which is never empty, or nothing for an object.
+    pub(super) fn leaf_json_text(self) -> &'a [u8] {
+        match self {
+            Self::Object => &[],
+            Self::Leaf(text) => text,
+        }
+    }
+}
+
+impl FieldEntry {
+    pub(super) const fn visible_value(&self) -> Option<VisibleValue<'_>> {
+        match &self.content {
+            FieldContent::Object => Some(VisibleValue::Object),
+            FieldContent::Leaf(text) => Some(VisibleValue::Leaf(text)),
+            FieldContent::Expired => None,
+        }
+    }
+}
+
+/// The size of a document, including conflicting values but excluding superseded and expired ones.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct DocumentSize {
+    pub(crate) fields: usize,
+    /// The bytes of names and leaves.
+    pub(crate) bytes: usize,
+    /// The greatest number of concurrent leaves in one field.
+    pub(super) siblings_per_field: usize,
+}
+
+impl DocumentSize {
+    pub(crate) fn measure(root: &Field) -> Self {
+        let mut size = Self::default();
+        root.for_each_field(&mut |field| {
+            let has_content =
+                |child: &&Field| child.entries.iter().any(|entry| entry.visible_value().is_some());
+            for child in field.children.iter().filter(has_content) {
+                size.fields += 1;
+                size.bytes += child.name.len();
+            }
+            let mut values = 0;
+            for entry in field.entries.iter().filter(|entry| !entry.is_superseded) {
+                if let FieldContent::Leaf(text) = &entry.content {
+                    size.bytes += text.len();
+                    values += 1;
+                }
+            }
+            size.siblings_per_field = size.siblings_per_field.max(values);
+        });
+        size
+    }
+}

@@ -1,0 +1,78 @@
+//! Retried writes: one write counts once, even if several coordinators have applied it.
+//!
+//! An *operation* is one write of a client, including its retries. Each coordinator that applies the
+//! operation creates a version under a dot of its own, so version vectors alone would make these duplicates
+//! siblings. The operation id ties them together. A merge keeps only one of the duplicates, and a write that
+//! supersedes one of them supersedes them all.
+
+use crate::versions::{
+    causal_context::Context,
+    dot::OpId,
+    version_set::{ModeState, Sibling, VersionSet},
+};
+
+impl VersionSet {
+    /// True if this state has superseded a version of `op`, and thereby its duplicates under other dots.
+    pub(super) fn has_superseded_op(&self, op: OpId) -> bool {
+        self.recent_ops.contains(op.hash()) || self.is_retried_op_superseded(op)
+    }
+
+    /// True if `op` was applied as a retry, and none of its versions is left.
+    fn is_retried_op_superseded(&self, op: OpId) -> bool {
+        self.recent_ops.retried.find(op.hash()).is_some()
+            && self.siblings().all(|(_, live)| live.op != op)
+    }
+
+    /// Records which operations a retried write has replaced, from the write's `context`. This state
+    /// may not know them, if it has learnt the write's id only from the context of a later write.
+    /// Returns true if the state changed.
+    ///
+    /// No version is added here, so a reused id must not remove one. The context is therefore used only
+    /// if every version that it covers is already superseded.
+    pub fn record_replaced_ops(
+        &mut self,
+        op: OpId,
+        context: &Context,
+        issued_ms: u64,
+        now_ms: u64,
+    ) -> bool {
+        let Context { vector, seen_ops, .. } = context;
+        let is_new = self.find_applied_op(op) == Some(0)
+            && self.mode == ModeState::Siblings
+            && seen_ops.iter().any(|op| !self.recent_ops.contains(op.hash()))
+            && self.vector.dominates(vector)
+            && self.siblings().all(|(dot, _)| !vector.covers(dot))
+            && self.siblings().any(|(_, live)| !seen_ops.contains(&live.op));
+        if is_new {
+            self.discard_versions_in_context(context, issued_ms, now_ms);
+        }
+        is_new
+    }
+
+    /// Removes the duplicate versions of retried writes, and keeps the one with the lowest dot.
+    /// Different values under one operation id are a client's mistake, and all stay, so that no value
+    /// is lost. An expired version has no value left, so its request hash is compared instead.
+    pub(in crate::versions) fn dedup_retries(&mut self) {
+        let siblings = &mut self.siblings;
+        let mut index = 1;
+        while index < siblings.len() {
+            let (earlier, later) = siblings.split_at(index);
+            let (_, this) = &later[0];
+            let duplicate = earlier
+                .iter()
+                .any(|(_, other)| other.op == this.op && is_retry_duplicate(other, this));
+            if duplicate {
+                siblings.remove(index);
+            } else {
+                index += 1;
+            }
+        }
+    }
+}
+
+/// True if two versions with the same operation id are duplicates from a retry, not from a reused id.
+fn is_retry_duplicate(one: &Sibling, other: &Sibling) -> bool {
+    let expired = one.is_expiry_tombstone() || other.is_expiry_tombstone();
+    let is_equal = one.value == other.value && one.content_type == other.content_type;
+    is_equal || (expired && one.request_hash == other.request_hash)
+}

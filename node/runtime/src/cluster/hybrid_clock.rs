@@ -1,0 +1,732 @@
+//! Determines the cluster time, which is used for last-write-wins timestamps and for the expiry of values.
+//!
+//! A single clock may be hours off, so no node trusts only its own. The time is the median of its
+//! wall clock and the last known wall clocks of its peers, advanced by the monotonic clock. With an
+//! even number of clocks, the lower of the two middle ones counts.
+//!
+//! The median of a few clocks may still be wrong, so it is used only when *confirmed*: a majority of all
+//! clocks is at or above a lower bound, a majority is at or below an upper bound, and the bounds are close.
+//! Every majority includes a correct clock, so the true time is between them (after Marzullo, 1984). If
+//! clocks disagree later, the last confirmed time is extrapolated. A process that has never had a confirmed
+//! time rejects requests that depend on it.
+//!
+//! A new timestamp exceeds all that this node has issued or merged. It is also below a durable bound, and a
+//! restarted node continues above that bound, whatever its clock shows. A timestamp too far in the future is
+//! not merged, because it would win against every write of the coming hours.
+//!
+//! Even with correct clocks, last-write-wins loses acknowledged writes. This module only prevents one wrong
+//! clock from causing the loss of all writes for hours.
+//!
+//! Callers decide which buckets use timestamps, and how to handle a record whose timestamp is rejected.
+
+use std::cmp::Ordering;
+
+use bytes::{Bytes, BytesMut};
+use litemap::LiteMap;
+use quorate_model::{
+    storage::{IoId, Table, UnreadableError, Write, metadata_framing},
+    versions::HlcTimestamp,
+};
+use quorate_ring::NodeId;
+use quorate_wire::{ErrorBody, Limit};
+
+use crate::effect::node_io::ClockReading;
+
+/// The key in [`Table::Meta`] that stores an upper bound on all last-write-wins timestamps that
+/// this node has issued.
+pub(crate) const META_TIMESTAMP_BOUND_KEY: &[u8] = b"stamps";
+
+/// The cluster's time counts as known once a majority of the clocks agrees to within this many milliseconds.
+const CLOCK_AGREEMENT_TOLERANCE_MS: u64 = 1_000;
+/// The assumed maximum difference between two nodes' estimates of the cluster's time, in milliseconds.
+const SKEW_MAX_MS: u64 = 10_000;
+/// If a peer's clock seems to have gone back by less than this, assume that the network has delayed
+/// the peer's message.
+const NETWORK_DELAY_MAX_MS: i64 = 500;
+/// A last-write-wins timestamp further ahead of the cluster's time than this comes from a wrong
+/// clock. The limit allows for skew between correct clocks, and for `TIMESTAMP_BOUND_LEAD_MS`.
+const TIMESTAMP_AHEAD_MAX_MS: u64 = 20_000;
+/// The stored upper bound on this node's timestamps is set this many milliseconds ahead of the
+/// cluster's time.
+const TIMESTAMP_BOUND_LEAD_MS: u64 = 5_000;
+/// The stored upper bound on timestamps is raised once the cluster's time is within this many milliseconds.
+const BOUND_RENEWAL_MARGIN_MS: u64 = 3_000;
+/// If this node's timestamps are already ahead of the cluster's time, their stored upper bound is
+/// set only this many milliseconds above them. A restart continues from that bound, so a larger
+/// margin would push timestamps further ahead each time.
+const TIMESTAMP_BOUND_LEAD_MIN_MS: u64 = 200;
+
+#[derive(Debug)]
+enum TimestampBoundState {
+    /// The stored upper bound on the timestamps that earlier processes issued has not been read yet.
+    Unread(Option<IoId>),
+    /// The upper bound on timestamps is on disk: this node may issue timestamps below `ms`.
+    Known { ms: u64, writing: Option<PendingTimestampBoundWrite> },
+}
+
+#[derive(Debug)]
+struct PendingTimestampBoundWrite {
+    io_id: IoId,
+    ms: u64,
+}
+
+const NO_CLUSTER_TIME_MESSAGE: &str = "this request needs cluster time, but this node has not synchronized \
+     its clock with a majority of the nodes since it started: they are unreachable, or their \
+     clocks differ by more than a second";
+
+/// Returns the error for a request that needs the cluster's time while that is unknown.
+pub fn cluster_time_unknown_error() -> ErrorBody {
+    ErrorBody::overloaded(Limit::ClocksCompared, NO_CLUSTER_TIME_MESSAGE)
+        .not_applied()
+        .with_advice("Try another node, or correct the clocks")
+}
+
+/// Returns a message that explains why this node cannot issue a timestamp. `None` unless `limit` is an error
+/// of [`HybridClock::next_timestamp`].
+#[expect(clippy::wildcard_enum_match_arm, reason = "the other limits are not about time")]
+pub const fn explain_clock_rejection(limit: Limit) -> Option<&'static str> {
+    match limit {
+        Limit::ClocksCompared => Some(NO_CLUSTER_TIME_MESSAGE),
+        Limit::ClockSkew => Some(
+            "this last-write-wins bucket needs synchronized clocks, but no majority of the nodes \
+             agrees on the time",
+        ),
+        Limit::StampLease => {
+            Some("this node is still reserving its next range of timestamps on disk")
+        }
+        _ => None,
+    }
+}
+
+/// A node's estimate of the cluster's time, and its source of last-write-wins timestamps.
+#[derive(Debug)]
+pub struct HybridClock {
+    /// The last known wall clock of each peer, minus this node's monotonic clock, in milliseconds.
+    peer_offsets: LiteMap<NodeId, i64>,
+    /// When each peer's clock was last sampled, in milliseconds of this node's monotonic clock.
+    sampled_at: LiteMap<NodeId, i64>,
+    /// The values of `peer_offsets` in ascending order. Kept sorted, because every request needs the time.
+    offsets: Vec<i64>,
+    /// The other members of the ring.
+    members: Vec<NodeId>,
+    /// The other members of this node's site. Empty unless the site can operate alone.
+    site_members: Vec<NodeId>,
+    /// The values of `peer_offsets` for `site_members`, in ascending order.
+    site_offsets: Vec<i64>,
+    /// How many of `members` have not reported their clock.
+    unreported: usize,
+    /// The last time that a majority of clocks agreed on, minus this node's monotonic clock, in milliseconds.
+    confirmed_offset: Option<i64>,
+    last_timestamp: HlcTimestamp,
+    bound: TimestampBoundState,
+}
+
+/// The node's monotonic time in milliseconds.
+fn mono_ms(now: ClockReading) -> i64 {
+    i64::try_from(now.mono.as_nanos() / 1_000_000).unwrap_or(i64::MAX)
+}
+
+fn offset_from_monotonic(wall_ms: u64, now: ClockReading) -> i64 {
+    i64::try_from(wall_ms).unwrap_or(i64::MAX).saturating_sub(mono_ms(now))
+}
+
+fn wall_ms_from_offset(offset: i64, now: ClockReading) -> u64 {
+    u64::try_from(offset.saturating_add(mono_ms(now))).unwrap_or(0)
+}
+
+/// Puts `new` into the ascending `offsets`, in place of `old`.
+fn replace_in_sorted_offsets(offsets: &mut Vec<i64>, old: Option<i64>, new: i64) {
+    if let Some(at) = old.and_then(|old| offsets.binary_search(&old).ok()) {
+        offsets.remove(at);
+    }
+    offsets.insert(offsets.partition_point(|offset| *offset < new), new);
+}
+
+/// Returns the offset of rank `position` (from 0) among the peers' sorted `offsets` and this node's own.
+fn nth_clock_offset(offsets: &[i64], position: usize, now: ClockReading) -> i64 {
+    let own = offset_from_monotonic(now.wall_ms, now);
+    match position.cmp(&offsets.partition_point(|offset| *offset < own)) {
+        Ordering::Less => offsets[position],
+        Ordering::Equal => own,
+        Ordering::Greater => offsets[position - 1],
+    }
+}
+
+/// Returns the median of this node's clock offset and the peers' sorted `offsets`, if a majority agrees. The
+/// `unreported` clocks count as disagreeing.
+fn median_offset_if_agreed(offsets: &[i64], unreported: usize, now: ClockReading) -> Option<i64> {
+    let known = offsets.len() + 1;
+    let majority = usize::midpoint(known, unreported) + 1;
+    let earliest = nth_clock_offset(offsets, known.checked_sub(majority)?, now);
+    let latest = nth_clock_offset(offsets, majority - 1, now);
+    (latest.abs_diff(earliest) <= CLOCK_AGREEMENT_TOLERANCE_MS)
+        .then(|| nth_clock_offset(offsets, offsets.len() / 2, now))
+}
+
+impl HybridClock {
+    pub(crate) fn new() -> Self {
+        Self {
+            peer_offsets: LiteMap::new(),
+            sampled_at: LiteMap::new(),
+            offsets: Vec::new(),
+            members: Vec::new(),
+            site_members: Vec::new(),
+            site_offsets: Vec::new(),
+            unreported: 0,
+            confirmed_offset: None,
+            last_timestamp: HlcTimestamp::from_unix_ms(0),
+            bound: TimestampBoundState::Unread(None),
+        }
+    }
+
+    /// Records what a peer's clock showed when it sent its message.
+    ///
+    /// Network delay can make a clock seem behind, but never ahead, so the highest of similar samples is the
+    /// best. A lower sample reduces the estimate by at most 1 ms per second since the previous sample, which
+    /// covers any real clock drift.
+    pub fn record_peer_clock(&mut self, peer: NodeId, wall_ms: u64, now: ClockReading) {
+        let read = offset_from_monotonic(wall_ms, now);
+        let old = self.peer_offsets.get(&peer).copied();
+        let is_delayed = |known: &i64| read < *known && *known - read < NETWORK_DELAY_MAX_MS;
+        let since = self.sampled_at.insert(peer, mono_ms(now)).unwrap_or(0);
+        let drift = ((mono_ms(now) - since) / 1_000).max(1);
+        let new = old.filter(is_delayed).map_or(read, |known| read.max(known - drift));
+        self.peer_offsets.insert(peer, new);
+        replace_in_sorted_offsets(&mut self.offsets, old, new);
+        if self.site_members.contains(&peer) {
+            replace_in_sorted_offsets(&mut self.site_offsets, old, new);
+        }
+        self.unreported -= usize::from(old.is_none() && self.members.contains(&peer));
+        self.confirmed_offset = self.majority_confirmed_clock_offset(now).or(self.confirmed_offset);
+    }
+
+    fn rebuild_sorted_peer_offsets(&mut self) {
+        self.offsets.clear();
+        self.offsets.extend(self.peer_offsets.values());
+        self.offsets.sort_unstable();
+        self.site_offsets.clear();
+        self.site_offsets
+            .extend(self.site_members.iter().filter_map(|peer| self.peer_offsets.get(peer)));
+        self.site_offsets.sort_unstable();
+        let is_unreported = |member: &&NodeId| !self.peer_offsets.contains_key(member);
+        self.unreported = self.members.iter().filter(is_unreported).count();
+    }
+
+    /// Sets the other members of the ring. A majority of clocks is counted among all of them,
+    /// including those that have not reported their time yet.
+    pub(crate) fn set_ring_members(&mut self, members: Vec<NodeId>) {
+        self.members = members;
+        self.rebuild_sorted_peer_offsets();
+    }
+
+    /// Sets the other members of this node's site. A majority of the site's clocks confirms the time when no
+    /// cluster-wide majority agrees.
+    pub(crate) fn set_site_members(&mut self, members: Vec<NodeId>) {
+        self.site_members = members;
+        self.rebuild_sorted_peer_offsets();
+    }
+
+    /// Forgets the clocks of nodes that are no longer peers.
+    pub(crate) fn retain_peer_clocks(&mut self, is_peer: impl Fn(NodeId) -> bool) {
+        self.peer_offsets.retain(|peer, _| is_peer(*peer));
+        if self.peer_offsets.len() < self.offsets.len() {
+            self.sampled_at.retain(|peer, _| is_peer(*peer));
+            self.rebuild_sorted_peer_offsets();
+        }
+    }
+
+    fn median_clock_offset(&self, now: ClockReading) -> i64 {
+        nth_clock_offset(&self.offsets, self.offsets.len() / 2, now)
+    }
+
+    /// True if the clocks of a majority are known, our own included.
+    pub(crate) const fn knows_majority_of_clocks(&self) -> bool {
+        self.offsets.len() >= self.unreported
+            || (!self.site_members.is_empty()
+                && 2 * self.site_offsets.len() >= self.site_members.len())
+    }
+
+    /// Returns the median wall clock as an offset from the monotonic clock, if a majority of all clocks, or
+    /// else of this site's, confirms it now.
+    fn majority_confirmed_clock_offset(&self, now: ClockReading) -> Option<i64> {
+        let in_site = || {
+            let unreported = self.site_members.len() - self.site_offsets.len();
+            median_offset_if_agreed(&self.site_offsets, unreported, now)
+        };
+        median_offset_if_agreed(&self.offsets, self.unreported, now)
+            .or_else(|| (!self.site_members.is_empty()).then(in_site)?)
+    }
+
+    /// Returns the cluster's time in unix milliseconds. None if no majority has confirmed it since
+    /// the start.
+    pub fn majority_confirmed_time_ms(&self, now: ClockReading) -> Option<u64> {
+        let offset = self.majority_confirmed_clock_offset(now).or(self.confirmed_offset)?;
+        Some(wall_ms_from_offset(offset, now))
+    }
+
+    /// True if a majority of the clocks currently agrees. Otherwise each node extrapolates its last confirmed
+    /// time, and the nodes' times may be far apart.
+    pub(crate) fn majority_agrees_on_time(&self, now: ClockReading) -> bool {
+        self.majority_confirmed_clock_offset(now).is_some()
+    }
+
+    /// True if the known clocks also agree across sites. If only a majority of the local site agrees, other
+    /// sites may use a different time.
+    pub(crate) fn all_sites_agree_on_time(&self, now: ClockReading) -> bool {
+        self.majority_agrees_on_time(now)
+            && median_offset_if_agreed(&self.offsets, 0, now).is_some()
+    }
+
+    /// Returns the cluster's time in unix milliseconds, as confirmed by a majority of the clocks.
+    /// Without such a confirmation, returns the median of the known clocks.
+    pub fn estimated_time_ms(&self, now: ClockReading) -> u64 {
+        let median = || wall_ms_from_offset(self.median_clock_offset(now), now);
+        self.majority_confirmed_time_ms(now).unwrap_or_else(median)
+    }
+
+    /// Returns a unix time in milliseconds that has passed on every node. None until a majority of
+    /// the clocks has agreed on the time.
+    pub(crate) fn cluster_time_lower_bound_ms(&self, now: ClockReading) -> Option<u64> {
+        Some(self.majority_confirmed_time_ms(now)?.saturating_sub(SKEW_MAX_MS))
+    }
+
+    /// True if the timestamp is so far ahead of the cluster's time that it must come from a wrong clock.
+    fn is_too_far_ahead(&self, timestamp: HlcTimestamp, now: ClockReading) -> bool {
+        self.estimated_time_ms(now).saturating_add(TIMESTAMP_AHEAD_MAX_MS) < timestamp.unix_ms()
+    }
+
+    /// Advances the clock past the timestamp of a merged record. Returns false, and stays as it is,
+    /// if the timestamp is too far ahead of the time.
+    pub(crate) fn advance_past_timestamp(
+        &mut self,
+        timestamp: HlcTimestamp,
+        now: ClockReading,
+    ) -> bool {
+        let follows = !self.is_too_far_ahead(timestamp, now);
+        if follows {
+            self.last_timestamp = self.last_timestamp.max(timestamp);
+        }
+        follows
+    }
+
+    /// Moves this clock back if it ran ahead while most of the cluster's clocks were wrong, and
+    /// they now agree on an earlier time. Returns by how many milliseconds its timestamps were
+    /// ahead. None if there is nothing to correct, or if the clocks do not agree yet.
+    pub(crate) fn rewind_if_ahead(&mut self, now: ClockReading) -> Option<u64> {
+        let bound_ms = match self.bound {
+            TimestampBoundState::Unread(_) => 0,
+            TimestampBoundState::Known { ms, .. } => ms,
+        };
+        let latest_ms =
+            self.last_timestamp.unix_ms().max(bound_ms.saturating_sub(TIMESTAMP_BOUND_LEAD_MS));
+        if !self.is_too_far_ahead(HlcTimestamp::from_unix_ms(latest_ms), now)
+            || !self.majority_agrees_on_time(now)
+        {
+            return None;
+        }
+        let time_ms = self.estimated_time_ms(now);
+        // Stay above all timestamps that correct clocks may have issued.
+        self.last_timestamp = HlcTimestamp::from_unix_ms(time_ms.saturating_add(SKEW_MAX_MS));
+        if let TimestampBoundState::Known { ms, .. } = &mut self.bound {
+            let least = self.last_timestamp.unix_ms().saturating_add(TIMESTAMP_BOUND_LEAD_MIN_MS);
+            *ms = least.min(*ms);
+        }
+        Some(latest_ms - time_ms)
+    }
+
+    /// Returns the timestamp for a new write, above all earlier ones. `Err` says why none can be issued now.
+    pub(crate) fn next_timestamp(&mut self, now: ClockReading) -> Result<HlcTimestamp, Limit> {
+        let time_ms = self.majority_confirmed_time_ms(now).ok_or(Limit::ClocksCompared)?;
+        let timestamp = HlcTimestamp::from_unix_ms(time_ms).max(self.last_timestamp.next());
+        if self.is_too_far_ahead(timestamp, now) {
+            return Err(Limit::ClockSkew);
+        }
+        let TimestampBoundState::Known { ms, .. } = self.bound else {
+            return Err(Limit::StampLease);
+        };
+        if ms <= timestamp.unix_ms() {
+            return Err(Limit::StampLease);
+        }
+        self.last_timestamp = timestamp;
+        Ok(timestamp)
+    }
+
+    /// True if this node has not yet asked the store for the saved upper bound on its timestamps.
+    /// [`begin_timestamp_bound_read`](Self::begin_timestamp_bound_read) records that request.
+    pub(crate) const fn must_read_timestamp_bound(&self) -> bool {
+        matches!(self.bound, TimestampBoundState::Unread(None))
+    }
+
+    /// True while the store reads or raises the upper bound on timestamps.
+    pub(crate) const fn is_renewing_timestamp_bound(&self) -> bool {
+        match &self.bound {
+            TimestampBoundState::Unread(reading) => reading.is_some(),
+            TimestampBoundState::Known { writing, .. } => writing.is_some(),
+        }
+    }
+
+    /// Records the id of the store command that reads the saved upper bound on timestamps.
+    pub(crate) fn begin_timestamp_bound_read(&mut self, io_id: IoId) {
+        self.bound = TimestampBoundState::Unread(Some(io_id));
+    }
+
+    /// Takes the bound on timestamps that the store has read. False if `io_id` belongs to another
+    /// store command. An unreadable bound is assumed to be `TIMESTAMP_BOUND_LEAD_MS` ahead of the time.
+    pub fn on_timestamp_bound_read(
+        &mut self,
+        io_id: IoId,
+        value: &Result<Option<Bytes>, UnreadableError>,
+        now: ClockReading,
+    ) -> bool {
+        if !matches!(self.bound, TimestampBoundState::Unread(Some(reading)) if reading == io_id) {
+            return false;
+        }
+        let ms = match value {
+            Ok(None) => 0,
+            Ok(Some(bytes)) => decode_timestamp_bound(bytes)
+                .unwrap_or_else(|| self.estimated_time_ms(now) + TIMESTAMP_BOUND_LEAD_MS),
+            Err(_) => self.estimated_time_ms(now) + TIMESTAMP_BOUND_LEAD_MS,
+        };
+        self.last_timestamp = self.last_timestamp.max(HlcTimestamp::from_unix_ms(ms));
+        self.bound = TimestampBoundState::Known { ms, writing: None };
+        true
+    }
+
+    /// Returns the store write that raises the bound on timestamps, if the time is about to reach it.
+    pub(crate) fn extend_timestamp_bound(
+        &mut self,
+        now: ClockReading,
+        io_id: IoId,
+    ) -> Option<Write> {
+        let time = self.estimated_time_ms(now);
+        let issued_ms = self.last_timestamp.unix_ms();
+        let TimestampBoundState::Known { ms, writing } = &mut self.bound else {
+            return None;
+        };
+        let least = issued_ms.saturating_add(TIMESTAMP_BOUND_LEAD_MIN_MS / 2);
+        if writing.is_some() || time.saturating_add(BOUND_RENEWAL_MARGIN_MS).max(least) < *ms {
+            return None;
+        }
+        let least = issued_ms.saturating_add(TIMESTAMP_BOUND_LEAD_MIN_MS);
+        let ms = time.saturating_add(TIMESTAMP_BOUND_LEAD_MS).max(least);
+        *writing = Some(PendingTimestampBoundWrite { io_id, ms });
+        Some(Write::Put {
+            table: Table::Meta,
+            key: Bytes::from_static(META_TIMESTAMP_BOUND_KEY),
+            value: encode_timestamp_bound(ms),
+        })
+    }
+
+    /// Handles the store's result of writing a new bound on timestamps; `stored` is false if the
+    /// disk was full. Returns false if `io_id` belongs to another store command.
+    pub fn on_timestamp_bound_written(&mut self, io_id: IoId, stored: bool) -> bool {
+        let TimestampBoundState::Known { ms, writing } = &mut self.bound else {
+            return false;
+        };
+        let Some(done) = writing.take_if(|writing| writing.io_id == io_id) else {
+            return false;
+        };
+        if stored {
+            *ms = done.ms.max(*ms);
+        }
+        true
+    }
+}
+
+/// Encodes the bound on timestamps for the store: magic and version, milliseconds, checksum.
+fn encode_timestamp_bound(ms: u64) -> Bytes {
+    let mut out = BytesMut::from(&b"QSB\x01"[..]);
+    out.extend_from_slice(&ms.to_le_bytes());
+    metadata_framing::with_checksum(out)
+}
+
+fn decode_timestamp_bound(bytes: &[u8]) -> Option<u64> {
+    let ms = metadata_framing::verify_checksum(bytes)?.strip_prefix(b"QSB\x01")?;
+    ms.try_into().ok().map(u64::from_le_bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use quorate_gossip::Instant;
+
+    use super::*;
+
+    const HOUR_MS: u64 = 3_600_000;
+    const START_MS: u64 = 1_750_000_000_000;
+
+    fn at(mono_ms: u64, wall_ms: u64) -> ClockReading {
+        let mono = Instant::from_nanos(0) + Duration::from_millis(mono_ms);
+        ClockReading { mono, wall_ms }
+    }
+
+    fn peer(id: u64) -> NodeId {
+        NodeId::new(id)
+    }
+
+    #[test]
+    fn clock_skew_between_sites_is_detected_although_own_site_agrees() {
+        let now = at(0, START_MS);
+        let mut clock = HybridClock::new();
+        clock.set_ring_members((2..=6).map(peer).collect());
+        clock.set_site_members(vec![peer(2), peer(3)]);
+        clock.record_peer_clock(peer(2), START_MS, now);
+        assert!(clock.all_sites_agree_on_time(now), "the other site has not reported");
+        clock.record_peer_clock(peer(3), START_MS, now);
+        for far in 4..=6 {
+            clock.record_peer_clock(peer(far), START_MS + HOUR_MS, now);
+        }
+        assert_eq!(clock.majority_confirmed_time_ms(now), Some(START_MS));
+        assert!(!clock.all_sites_agree_on_time(now));
+    }
+
+    /// Returns a clock that may issue timestamps, with two peers whose clocks show `START_MS`.
+    fn clock() -> HybridClock {
+        let mut clock = HybridClock::new();
+        let now = at(0, START_MS);
+        clock.record_peer_clock(peer(2), START_MS, now);
+        clock.record_peer_clock(peer(3), START_MS, now);
+        clock.begin_timestamp_bound_read(IoId(1));
+        assert!(clock.on_timestamp_bound_read(IoId(1), &Ok(None), now));
+        assert!(clock.extend_timestamp_bound(now, IoId(2)).is_some());
+        assert!(clock.extend_timestamp_bound(now, IoId(3)).is_none(), "one at a time");
+        assert!(clock.on_timestamp_bound_written(IoId(2), true));
+        clock
+    }
+
+    #[test]
+    fn clock_skewed_by_hours_is_outvoted() {
+        let mut clock = clock();
+        for wall in [START_MS + HOUR_MS, START_MS - HOUR_MS] {
+            let timestamp = clock.next_timestamp(at(100, wall)).unwrap();
+            assert_eq!(timestamp.unix_ms(), START_MS + 100);
+        }
+        let ahead = HlcTimestamp::from_unix_ms(START_MS + HOUR_MS);
+        assert!(!clock.advance_past_timestamp(ahead, at(100, START_MS + HOUR_MS)));
+    }
+
+    #[test]
+    fn time_estimate_uses_earlier_of_two_clocks() {
+        let mut clock = HybridClock::new();
+        let now = at(0, START_MS + HOUR_MS);
+        clock.record_peer_clock(peer(2), START_MS, now);
+        assert_eq!(clock.estimated_time_ms(now), START_MS);
+    }
+
+    #[test]
+    fn message_delay_does_not_lower_time_estimate() {
+        let mut clock = clock();
+        for mono_ms in [1_000, 2_000] {
+            let now = at(mono_ms, START_MS + mono_ms - 5_000);
+            clock.record_peer_clock(peer(2), START_MS + mono_ms - 30, now);
+            clock.record_peer_clock(peer(3), START_MS + mono_ms - 20, now);
+            assert!(START_MS + mono_ms - 2 <= clock.estimated_time_ms(now));
+        }
+        let now = at(3_000, START_MS - 2_000);
+        clock.record_peer_clock(peer(2), START_MS + 1_000, now);
+        clock.record_peer_clock(peer(3), START_MS + 1_000, now);
+        assert_eq!(clock.estimated_time_ms(now), START_MS + 1_000, "clocks were put back");
+    }
+
+    #[test]
+    fn monotonic_clock_drift_does_not_skew_rare_samples() {
+        let mut clock = clock();
+        for minute in 1..=60 {
+            let wall_ms = START_MS + minute * 60_000;
+            let now = at(minute * 60_012, wall_ms);
+            clock.record_peer_clock(peer(2), wall_ms, now);
+            clock.record_peer_clock(peer(3), wall_ms, now);
+            assert_eq!(clock.majority_confirmed_time_ms(now), Some(wall_ms));
+        }
+    }
+
+    #[test]
+    fn timestamps_require_majority_of_clocks() {
+        let mut clock = clock();
+        clock.confirmed_offset = None;
+        clock.set_ring_members((2..=6).map(peer).collect());
+        assert_eq!(clock.next_timestamp(at(1, START_MS)), Err(Limit::ClocksCompared));
+        clock.set_ring_members((2..=5).map(peer).collect());
+        assert!(clock.next_timestamp(at(1, START_MS)).is_ok());
+    }
+
+    #[test]
+    fn cluster_time_is_unconfirmed_until_third_clock_breaks_tie() {
+        for wrong in [START_MS - 120_000, START_MS - 2_000, START_MS + 2_000] {
+            let mut clock = HybridClock::new();
+            let now = at(0, wrong);
+            clock.set_ring_members(vec![peer(2), peer(3)]);
+            assert_eq!(clock.majority_confirmed_time_ms(now), None);
+            clock.record_peer_clock(peer(2), START_MS, now);
+            assert!(clock.knows_majority_of_clocks());
+            assert_eq!(clock.majority_confirmed_time_ms(now), None);
+            clock.record_peer_clock(peer(3), START_MS, now);
+            assert_eq!(clock.majority_confirmed_time_ms(now), Some(START_MS));
+        }
+    }
+
+    #[test]
+    fn confirmed_time_advances_when_one_of_two_clocks_jumps() {
+        let mut clock = HybridClock::new();
+        clock.set_ring_members(vec![peer(2)]);
+        clock.record_peer_clock(peer(2), START_MS, at(0, START_MS));
+        let now = at(5_000, START_MS - HOUR_MS);
+        clock.record_peer_clock(peer(2), START_MS + 5_000, now);
+        assert_eq!(clock.majority_confirmed_time_ms(now), Some(START_MS + 5_000));
+    }
+
+    proptest::proptest! {
+        /// A time that a majority confirms is correct, whatever the other clocks show and whichever
+        /// have reported.
+        #[test]
+        fn confirmed_time_is_correct_despite_minority_of_wrong_clocks(
+            errors in proptest::collection::vec(-5_000_i64..5_000, 0..4),
+            more in 1_usize..3,
+            order in proptest::collection::vec(0_u32..100, 9),
+        ) {
+            let right = vec![0; errors.len() + more];
+            let mut clocks: Vec<_> = order.iter().zip([errors, right].concat()).collect();
+            clocks.sort_by_key(|(position, _)| **position);
+            let wall = |at: usize| START_MS.saturating_add_signed(clocks[at].1);
+            let mut clock = HybridClock::new();
+            let now = at(0, wall(0));
+            clock.set_ring_members((1..clocks.len() as u64).map(peer).collect());
+            for other in 1..clocks.len() {
+                clock.record_peer_clock(peer(other as u64), wall(other), now);
+                let error = clock.majority_confirmed_time_ms(now).map_or(0, |ms| ms.abs_diff(START_MS));
+                assert!(error <= CLOCK_AGREEMENT_TOLERANCE_MS);
+            }
+            assert_eq!(clock.majority_confirmed_time_ms(now), Some(START_MS));
+        }
+    }
+
+    #[test]
+    fn timestamps_increase_when_clocks_go_back() {
+        let mut clock = clock();
+        let mut before = clock.next_timestamp(at(500, START_MS + 500)).unwrap();
+        for wall in [START_MS + 500, START_MS, START_MS - 5_000] {
+            let now = at(500, wall);
+            clock.record_peer_clock(peer(2), wall, now);
+            let timestamp = clock.next_timestamp(now).unwrap();
+            assert!(before < timestamp);
+            before = timestamp;
+        }
+    }
+
+    #[test]
+    fn timestamps_increase_across_restart() {
+        let mut first = clock();
+        let timestamp = first.next_timestamp(at(900, START_MS + 900)).unwrap();
+        let write = first.extend_timestamp_bound(at(3_000, START_MS + 3_000), IoId(4)).unwrap();
+        let Write::Put { value, .. } = write else { unreachable!("a bound is put") };
+        let mut second = HybridClock::new();
+        let now = at(0, START_MS - 19_000);
+        assert_eq!(second.next_timestamp(now), Err(Limit::StampLease), "nothing is known yet");
+        second.begin_timestamp_bound_read(IoId(1));
+        second.on_timestamp_bound_read(IoId(1), &Ok(Some(value)), now);
+        assert_eq!(
+            second.next_timestamp(now),
+            Err(Limit::ClockSkew),
+            "the clock is too far behind"
+        );
+        let now = at(0, START_MS);
+        assert_eq!(
+            second.next_timestamp(now),
+            Err(Limit::StampLease),
+            "all timestamps below the bound may have been issued"
+        );
+        second.extend_timestamp_bound(now, IoId(2)).unwrap();
+        assert!(second.on_timestamp_bound_written(IoId(2), true));
+        assert!(timestamp < second.next_timestamp(now).unwrap());
+    }
+
+    /// Sets all clocks an hour ahead for a moment, in which `clock` issues a timestamp and raises
+    /// its bound.
+    fn jump_clocks_ahead(clock: &mut HybridClock) -> Write {
+        let now = at(1_000, START_MS + HOUR_MS);
+        for id in [2, 3] {
+            clock.record_peer_clock(peer(id), now.wall_ms, now);
+        }
+        let write = clock.extend_timestamp_bound(now, IoId(7)).unwrap();
+        assert!(clock.on_timestamp_bound_written(IoId(7), true));
+        assert!(START_MS + HOUR_MS <= clock.next_timestamp(now).unwrap().unix_ms());
+        write
+    }
+
+    #[test]
+    fn timestamps_rewind_after_fast_clocks_are_corrected() {
+        let mut clock = clock();
+        let before = clock.next_timestamp(at(900, START_MS + 900)).unwrap();
+        jump_clocks_ahead(&mut clock);
+        let now = at(5_000, START_MS + 5_000);
+        assert_eq!(clock.rewind_if_ahead(now), None, "the peers have not reported yet");
+        clock.record_peer_clock(peer(2), now.wall_ms, now);
+        assert_eq!(clock.next_timestamp(now), Err(Limit::ClockSkew));
+        assert_eq!(clock.rewind_if_ahead(now), Some(HOUR_MS - 5_000));
+        assert_eq!(clock.rewind_if_ahead(now), None, "once");
+        let timestamp = clock.next_timestamp(now).unwrap();
+        assert!(before < timestamp && timestamp.unix_ms() <= now.wall_ms + SKEW_MAX_MS);
+        let of_then = HlcTimestamp::from_unix_ms(START_MS + HOUR_MS);
+        assert!(!clock.advance_past_timestamp(of_then, now));
+        assert!(clock.next_timestamp(now).unwrap() < of_then);
+    }
+
+    #[test]
+    fn timestamps_rewind_after_restart_once_two_peers_confirm_earlier_time() {
+        let Write::Put { value, .. } = jump_clocks_ahead(&mut clock()) else {
+            unreachable!("a bound is put")
+        };
+        let mut second = HybridClock::new();
+        let now = at(0, START_MS + 9_000);
+        second.begin_timestamp_bound_read(IoId(1));
+        second.on_timestamp_bound_read(IoId(1), &Ok(Some(value)), now);
+        second.record_peer_clock(peer(2), START_MS - HOUR_MS, now);
+        assert_eq!(second.rewind_if_ahead(now), None, "two clocks that differ");
+        second.record_peer_clock(peer(3), now.wall_ms, now);
+        assert!(second.rewind_if_ahead(now).is_some());
+        assert!(second.next_timestamp(now).unwrap().unix_ms() <= now.wall_ms + SKEW_MAX_MS);
+    }
+
+    #[test]
+    fn repeated_restarts_do_not_push_timestamps_ahead() {
+        let mut stored = None;
+        for start in 0..100 {
+            let now = at(0, START_MS + start * 1_000);
+            let mut clock = HybridClock::new();
+            clock.begin_timestamp_bound_read(IoId(1));
+            assert!(clock.on_timestamp_bound_read(IoId(1), &Ok(stored), now));
+            let Some(Write::Put { value, .. }) = clock.extend_timestamp_bound(now, IoId(2)) else {
+                unreachable!("all timestamps up to the bound may have been issued")
+            };
+            assert!(clock.on_timestamp_bound_written(IoId(2), true));
+            let timestamp = clock.next_timestamp(now).unwrap();
+            assert!(timestamp.unix_ms() <= now.wall_ms + TIMESTAMP_BOUND_LEAD_MS);
+            stored = Some(value);
+        }
+    }
+
+    #[test]
+    fn timestamps_are_issued_only_below_upper_bound_stored_on_disk() {
+        let mut clock = clock();
+        let late = at(TIMESTAMP_BOUND_LEAD_MS, START_MS + TIMESTAMP_BOUND_LEAD_MS);
+        assert_eq!(clock.next_timestamp(late), Err(Limit::StampLease));
+        clock.extend_timestamp_bound(late, IoId(5)).unwrap();
+        assert!(clock.on_timestamp_bound_written(IoId(5), false), "rejected by the disk");
+        assert_eq!(clock.next_timestamp(late), Err(Limit::StampLease));
+        clock.extend_timestamp_bound(late, IoId(6)).unwrap();
+        assert!(clock.on_timestamp_bound_written(IoId(6), true));
+        assert!(clock.next_timestamp(late).is_ok());
+    }
+
+    #[test]
+    fn timestamp_bound_corruption_is_detected() {
+        let good = encode_timestamp_bound(START_MS);
+        assert_eq!(decode_timestamp_bound(&good), Some(START_MS));
+        for bit in 0..good.len() * 8 {
+            let mut bad = good.to_vec();
+            bad[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(decode_timestamp_bound(&bad), None);
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! Determines which nodes are *unadmitted*: their messages are ignored, and none are sent to them.
+//!
+//! A certificate proves only a name. So a node that has merely requested to join (an *applicant*) is
+//! unadmitted, as is one that the configuration lists as removed. Both are admitted while their join is
+//! staged. A node that left the ring gracefully stays admitted, because it may still hold records and hints.
+//!
+//! Certificate revocation is checked by the server, which alone sees certificates.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use quorate_ring::{NodeId, StagedChanges};
+use quorate_wire::{ErrorBody, Limit};
+
+use crate::{
+    cluster::Cluster,
+    effect::{node_io::NodeOutput, outbox::Outbox},
+};
+
+/// A node that awaits admission counts as down after this long without a join request. It sends one every ten
+/// seconds, but some of the recipients may be down.
+pub(super) const JOINING_NODE_DOWN_AFTER: Duration = Duration::from_mins(1);
+
+impl Cluster {
+    /// True if only join requests are accepted from `node`, which may be this node itself.
+    pub fn is_unadmitted(&self, node: NodeId) -> bool {
+        self.unadmitted.contains(&node)
+    }
+
+    /// True if a node outside the ring has recently sent a join request. Gossip does not probe such nodes.
+    pub fn recently_asked_to_join(&self, node: NodeId) -> bool {
+        let pending = self.pending_members.get(&node);
+        pending.is_some_and(|pending| {
+            pending.last_seen.elapsed(self.now.mono) < JOINING_NODE_DOWN_AFTER
+        })
+    }
+
+    /// Rejects a request if this node is unadmitted. The error makes client libraries try another node.
+    pub fn check_admitted(&self) -> Result<(), ErrorBody> {
+        if !self.is_unadmitted(self.me) {
+            return Ok(());
+        }
+        let name = self.node_name(self.me);
+        let message = format!("{name} has not been admitted to the cluster");
+        Err(ErrorBody::overloaded(Limit::Draining, message).not_applied().with_advice(&format!(
+            "Try another node, \
+             or run quorate ring stage join {name}"
+        )))
+    }
+
+    /// Admits the nodes whose join is staged, and revokes admission if a staged join was withdrawn.
+    pub fn admit_nodes_with_staged_join(&mut self, out: &mut Outbox, staged: &StagedChanges) {
+        self.staged_joins = staged.joining_members().collect();
+        self.recompute_unadmitted_nodes(out);
+    }
+
+    /// Recomputes the unadmitted nodes, and connects to or disconnects from each node whose status changed.
+    pub(super) fn recompute_unadmitted_nodes(&mut self, out: &mut Outbox) {
+        let mut unadmitted: BTreeSet<NodeId> = self.config.removed.iter().copied().collect();
+        for (&node, pending) in &self.pending_members {
+            if !pending.applicant || self.config.member(node).is_some() {
+                continue;
+            }
+            unadmitted.insert(node);
+            if self.staged_joins.contains(&node) {
+                self.gossip.add_member(self.now.mono, node);
+            } else {
+                self.gossip.remove_member(node);
+            }
+        }
+        // Resume probing a dead member of the old ring. Otherwise it would always count as up once admitted.
+        for &node in &self.staged_joins {
+            if self.config.member(node).is_some() {
+                self.gossip.add_member(self.now.mono, node);
+            }
+        }
+        unadmitted.retain(|node| !self.staged_joins.contains(node));
+        for &node in unadmitted.difference(&self.unadmitted) {
+            out.push(NodeOutput::Disconnect(node));
+        }
+        for &node in self.unadmitted.difference(&unadmitted) {
+            let pending = || Some(self.pending_members.get(&node)?.member.clone());
+            let in_ring =
+                self.config.member(node).map(|member| self.member_with_current_address(member));
+            if let Some(member) = in_ring.or_else(pending).filter(|_| node != self.me) {
+                out.push(NodeOutput::Connect(member));
+            }
+        }
+        self.unadmitted = unadmitted;
+    }
+
+    /// True if `output` is a message or connection to an unadmitted node.
+    pub fn targets_unadmitted_node(&self, output: &NodeOutput) -> bool {
+        match output {
+            NodeOutput::Send { to, .. } => self.is_unadmitted(*to),
+            NodeOutput::Connect(member) => self.is_unadmitted(member.id),
+            NodeOutput::Disconnect(_)
+            | NodeOutput::Reply { .. }
+            | NodeOutput::Store(_)
+            | NodeOutput::Event(_) => false,
+        }
+    }
+}

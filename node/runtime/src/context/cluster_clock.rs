@@ -1,0 +1,100 @@
+//! Keeps this node's time close to the cluster's.
+//!
+//! Peers report their clocks in heartbeat responses. While there is a last-write-wins bucket,
+//! the node also stores an upper bound for the timestamps that it issues. It checks that bound every
+//! few seconds, early enough that the time never reaches it.
+
+use quorate_model::storage::{Command, Table};
+use quorate_ring::NodeId;
+
+use crate::{
+    cluster::hybrid_clock::META_TIMESTAMP_BOUND_KEY,
+    context::Cx,
+    effect::{node_io::NodeOutput, observability_event::Event, outbox::AfterPersistAction},
+    message::{RpcId, TrafficClass},
+};
+
+impl Cx<'_> {
+    /// Responds to a peer's heartbeat with this node's wall clock.
+    pub fn respond_to_heartbeat(&mut self, to: NodeId, id: RpcId) {
+        let wall_ms = self.now.wall_ms;
+        let response = self.cluster.heartbeats.build_response(id, wall_ms);
+        self.out.send(to, TrafficClass::Gossip, response);
+    }
+
+    /// Records the wall clock in a peer's heartbeat response, unless the response was delayed.
+    pub fn record_peer_clock(&mut self, from: NodeId, id: RpcId, wall_ms: u64) {
+        // The clocks of known nodes outside the ring count too: they help a small cluster outvote a
+        // wrong clock.
+        if self.cluster.heartbeats.is_recent_heartbeat_id(id, self.now.mono)
+            && self.cluster.is_known_node(from)
+        {
+            self.clock.record_peer_clock(from, wall_ms, self.now);
+            self.rewind_clock_if_ahead();
+        }
+    }
+
+    /// Forgets the clocks of nodes that have left the cluster.
+    pub fn forget_departed_clocks(&mut self) {
+        let cluster = self.cluster;
+        self.clock.retain_peer_clocks(|peer| cluster.is_known_node(peer));
+    }
+
+    /// Tells the hybrid clock the ring's current members, whose wall clocks it compares.
+    pub fn update_clock_members(&mut self) {
+        self.forget_departed_clocks();
+        let members = self.cluster.ring.members().iter().map(|member| member.id);
+        let others = members.filter(|node| *node != self.cluster.me);
+        self.clock.set_ring_members(others.clone().collect());
+        let is_site_autonomous = self.cluster.has_local_site_majority(|_| true);
+        let in_site =
+            others.filter(|node| is_site_autonomous && !self.cluster.is_in_remote_site(*node));
+        self.clock.set_site_members(in_site.collect());
+    }
+
+    /// True if this process has sampled the clocks of a majority of the ring, its own included.
+    pub const fn has_sampled_clock_majority(&self) -> bool {
+        self.clock.knows_majority_of_clocks()
+    }
+
+    /// True if a majority of the clocks agrees now, and not only in this site.
+    pub fn do_clocks_agree(&self) -> bool {
+        self.clock.all_sites_agree_on_time(self.now)
+    }
+
+    /// True while the stored upper bound on this node's timestamps is being read or written.
+    pub const fn is_renewing_timestamp_lease(&self) -> bool {
+        self.clock.is_renewing_timestamp_bound()
+    }
+
+    /// Moves the hybrid clock back if it issued future timestamps while most of the cluster's clocks
+    /// were ahead.
+    fn rewind_clock_if_ahead(&mut self) {
+        if let Some(ahead_ms) = self.clock.rewind_if_ahead(self.now) {
+            self.out.emit_event(Event::ClocksCorrected { ahead_ms });
+        }
+    }
+
+    /// Keeps the stored upper bound on last-write-wins timestamps ahead of the time. First reads the
+    /// bound that an earlier process stored.
+    pub fn renew_timestamp_lease(&mut self) {
+        if !self.cluster.catalogue.needs_hybrid_clock() {
+            return;
+        }
+        self.rewind_clock_if_ahead();
+        if self.clock.must_read_timestamp_bound() {
+            let io_id = self.out.new_io_id();
+            self.clock.begin_timestamp_bound_read(io_id);
+            self.out.push(NodeOutput::Store(Command::Read {
+                io_id,
+                table: Table::Meta,
+                key: META_TIMESTAMP_BOUND_KEY.into(),
+                background: false,
+            }));
+        } else if let Some(write) =
+            self.clock.extend_timestamp_bound(self.now, self.out.peek_io_id())
+        {
+            self.out.persist_node_state(vec![write], AfterPersistAction::TimestampLease);
+        }
+    }
+}

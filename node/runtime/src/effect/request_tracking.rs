@@ -1,0 +1,297 @@
+//! Tracks client requests through this node, for `top`, `slow` and traces.
+//!
+//! Each open request has a [`Timeline`] of its calls to replicas and to the disk. The protocols need no
+//! instrumentation: an operation is attributed to the request that is *current* when it starts, and each
+//! call's id contains its operation. The outbox can therefore attribute each message to a request.
+//!
+//! Tracking never affects the node's behaviour, and does not use the node's random number generator.
+
+pub mod slow_log;
+#[cfg(test)]
+mod tests;
+pub mod timeline;
+pub mod top_keys;
+
+use std::{collections::VecDeque, time::Duration};
+
+use quorate_gossip::Instant;
+use quorate_ring::NodeId;
+use quorate_wire::{Request, Response, WriteRequest};
+use rustc_hash::FxHashMap;
+use smallvec::SmallVec;
+use xxhash_rust::xxh3::xxh3_64;
+
+use self::{
+    slow_log::SlowLog,
+    timeline::{CallKind, RequestSummary, Timeline, TraceSpanContext},
+    top_keys::TopKeysTracker,
+};
+use crate::{
+    effect::node_io::{ClockReading, RequestId},
+    message::{Message, Principal, RpcId, TraceParent, ring_change::RingMessage},
+    replica::OpHandle,
+};
+
+/// Maximum number of open timelines. Further requests are only counted.
+const TRACKED_REQUESTS_MAX: usize = 16_384;
+/// Maximum number of operations of one request whose calls are recorded. A query starts one for each record.
+const OPS_PER_REQUEST_MAX: usize = 256;
+/// Maximum requests that one operation is attributed to. All writes of a strong key share one proposer.
+const REQUESTS_PER_OP_MAX: usize = 64;
+/// Maximum number of finished requests whose allocations are kept for later ones.
+const REUSABLE_REQUESTS_MAX: usize = 128;
+/// Maximum finished traces queued for export by the server. Further traces are dropped.
+const FINISHED_TRACES_MAX: usize = 4_096;
+/// The age at which a leaked timeline is dropped: a forwarded request may end without a response.
+const TIMELINE_AGE_MAX: Duration = Duration::from_mins(11);
+const LEAKED_TIMELINE_SWEEP_INTERVAL: Duration = Duration::from_mins(1);
+
+/// Identifies a request among the open ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum InFlightRequestId {
+    Client(RequestId),
+    Peer(NodeId, RpcId),
+}
+
+#[derive(Debug)]
+struct InFlightRequest {
+    timeline: Timeline,
+    operations: SmallVec<[OpHandle; 2]>,
+}
+
+/// Tracks the requests in progress, and keeps statistics and traces of the finished ones.
+#[derive(Debug)]
+pub struct RequestTracker {
+    me: NodeId,
+    now: ClockReading,
+    /// The request that the node is processing right now. New operations are attributed to it.
+    current_request: Option<InFlightRequestId>,
+    open: FxHashMap<InFlightRequestId, Box<InFlightRequest>>,
+    /// Finished requests, which new ones overwrite to avoid an allocation.
+    reusable: VecDeque<Box<InFlightRequest>>,
+    by_operation: FxHashMap<OpHandle, SmallVec<[InFlightRequestId; 1]>>,
+    next_sweep: Instant,
+    /// The parent span for the client request that is submitted next.
+    pub next_trace_parent: Option<TraceParent>,
+    span_count: u64,
+    /// The traced requests that have ended.
+    pub finished_traces: VecDeque<Timeline>,
+    pub top: TopKeysTracker,
+    pub slow: SlowLog,
+}
+
+impl RequestTracker {
+    pub(crate) fn new(me: NodeId) -> Self {
+        Self {
+            me,
+            now: ClockReading { mono: Instant::START, wall_ms: 0 },
+            current_request: None,
+            open: FxHashMap::default(),
+            reusable: VecDeque::new(),
+            by_operation: FxHashMap::default(),
+            next_sweep: Instant::START,
+            next_trace_parent: None,
+            span_count: 0,
+            finished_traces: VecDeque::new(),
+            top: TopKeysTracker::default(),
+            slow: SlowLog::default(),
+        }
+    }
+
+    /// Counts a client's request, and makes it current until
+    /// [`clear_current_request`](Self::clear_current_request).
+    pub fn begin_client_request(
+        &mut self,
+        now: ClockReading,
+        id: RequestId,
+        principal: &Principal,
+        request: &Request,
+    ) {
+        self.now = now;
+        let parent = self.next_trace_parent.take();
+        let Some(summary) = RequestSummary::from_request(request, principal) else {
+            return;
+        };
+        let is_sampled = self.top.sample_request(now.mono, &summary);
+        // Long polls get no timeline, because the client chooses their duration.
+        if !matches!(request, Request::Wait(_) | Request::Feed(_)) {
+            let mut timeline = Timeline::new(summary, now);
+            timeline.is_sampled = is_sampled;
+            timeline.trace = parent.map(|parent| self.new_span(parent));
+            self.insert(InFlightRequestId::Client(id), timeline);
+        }
+    }
+
+    /// Like [`begin_client_request`](Self::begin_client_request) for a write that `from` has forwarded, and
+    /// has counted already.
+    pub fn begin_forwarded_write(
+        &mut self,
+        now: ClockReading,
+        from: NodeId,
+        id: RpcId,
+        principal: &Principal,
+        write: &WriteRequest,
+        parent: Option<TraceParent>,
+    ) {
+        if from == self.me {
+            return self.set_current_request(now, OpHandle::from_rpc_id(id));
+        }
+        self.now = now;
+        let mut timeline =
+            Timeline::new(RequestSummary::from_forwarded_write(write, principal), now);
+        timeline.forwarded_by = Some(from);
+        timeline.trace = parent.map(|parent| self.new_span(parent));
+        self.insert(InFlightRequestId::Peer(from, id), timeline);
+    }
+
+    fn new_span(&mut self, parent: TraceParent) -> TraceSpanContext {
+        self.span_count += 1;
+        let parts = [self.me.get(), self.now.wall_ms, self.span_count];
+        let span_id = xxh3_64(parts.map(u64::to_le_bytes).as_flattened()).max(1);
+        TraceSpanContext { parent, span_id }
+    }
+
+    /// Returns the span of the current request, if that is traced.
+    pub fn current_span(&self) -> Option<TraceParent> {
+        let trace = self.open.get(&self.current_request?)?.timeline.trace?;
+        Some(TraceParent { span_id: trace.span_id, ..trace.parent })
+    }
+
+    fn insert(&mut self, requester: InFlightRequestId, timeline: Timeline) {
+        let now = self.now.mono;
+        if self.next_sweep <= now {
+            self.next_sweep = now + LEAKED_TIMELINE_SWEEP_INTERVAL;
+            let is_old =
+                |open: &InFlightRequest| now.since(open.timeline.began.mono) > TIMELINE_AGE_MAX;
+            let old = self.open.iter().filter(|(_, open)| is_old(open));
+            for requester in old.map(|(requester, _)| *requester).collect::<Vec<_>>() {
+                self.remove(requester);
+            }
+        }
+        if self.open.len() < TRACKED_REQUESTS_MAX {
+            let request = InFlightRequest { timeline, operations: SmallVec::new() };
+            let open = match self.reusable.pop_back() {
+                Some(mut reused) => {
+                    *reused = request;
+                    reused
+                }
+                None => Box::new(request),
+            };
+            if let Some(replaced) = self.open.insert(requester, open) {
+                self.detach_operations(requester, &replaced);
+            }
+            self.current_request = Some(requester);
+        }
+    }
+
+    fn remove(&mut self, requester: InFlightRequestId) -> Option<Box<InFlightRequest>> {
+        let open = self.open.remove(&requester)?;
+        self.detach_operations(requester, &open);
+        Some(open)
+    }
+
+    fn detach_operations(&mut self, requester: InFlightRequestId, open: &InFlightRequest) {
+        for operation in &open.operations {
+            if let Some(mut requesters) = self.by_operation.remove(operation) {
+                requesters.retain(|other| *other != requester);
+                if !requesters.is_empty() {
+                    self.by_operation.insert(*operation, requesters);
+                }
+            }
+        }
+    }
+
+    /// Makes the request of an operation current, until
+    /// [`clear_current_request`](Self::clear_current_request).
+    pub(crate) fn set_current_request(&mut self, now: ClockReading, operation: OpHandle) {
+        self.now = now;
+        let requesters = self.by_operation.get(&operation);
+        self.current_request = requesters.and_then(|requesters| requesters.first().copied());
+    }
+
+    pub const fn clear_current_request(&mut self) {
+        self.current_request = None;
+    }
+
+    /// Records that an operation works for the current request, if there is one.
+    pub fn attach_op_to_request(&mut self, operation: OpHandle) {
+        if let Some(requester) = self.current_request
+            && let Some(open) = self.open.get_mut(&requester)
+            && open.operations.len() < OPS_PER_REQUEST_MAX
+        {
+            let requesters = self.by_operation.entry(operation).or_default();
+            if requesters.len() < REQUESTS_PER_OP_MAX {
+                requesters.push(requester);
+                open.operations.push(operation);
+            }
+        }
+    }
+
+    fn for_each_timeline_of_op(&mut self, operation: OpHandle, update: impl Fn(&mut Timeline)) {
+        for requester in self.by_operation.get(&operation).into_iter().flatten() {
+            if let Some(open) = self.open.get_mut(requester) {
+                update(&mut open.timeline);
+            }
+        }
+    }
+
+    /// Records that an operation has sent a request to a node, or to the local disk.
+    pub fn on_call_started(&mut self, operation: OpHandle, node: NodeId, kind: CallKind) {
+        let now = self.now.mono;
+        self.for_each_timeline_of_op(operation, |timeline| timeline.record_call(node, kind, now));
+    }
+
+    /// Records the response to a call.
+    pub fn on_call_response(
+        &mut self,
+        now: Instant,
+        operation: OpHandle,
+        node: NodeId,
+        kind: CallKind,
+    ) {
+        self.for_each_timeline_of_op(operation, |timeline| {
+            timeline.record_response(node, kind, now);
+        });
+    }
+
+    /// Inspects an outgoing message, which may start a call or finish a forwarded request.
+    pub(super) fn on_outgoing_message(&mut self, to: NodeId, message: &Message) {
+        if let Some((id, kind)) = CallKind::from_request_message(message) {
+            // Skip forwards to this node; their replica calls are traced instead.
+            if kind != CallKind::Forward || to != self.me {
+                self.on_call_started(OpHandle::from_rpc_id(id), to, kind);
+            }
+        } else if let Message::Forwarded { id, response } = message {
+            self.finish_request(InFlightRequestId::Peer(to, *id), response);
+        } else if let Message::Ring { id, message: RingMessage::StaleEpoch(_) } = message {
+            self.remove(InFlightRequestId::Peer(to, *id));
+        }
+    }
+
+    /// Marks a request as cancelled by its client, so that its error does not count as a failure.
+    pub fn mark_cancelled_by_client(&mut self, id: RequestId) {
+        if let Some(open) = self.open.get_mut(&InFlightRequestId::Client(id)) {
+            open.timeline.is_cancelled = true;
+        }
+    }
+
+    /// Ends the timeline of a client's request.
+    pub fn on_client_reply(&mut self, id: RequestId, response: &Response) {
+        self.finish_request(InFlightRequestId::Client(id), response);
+    }
+
+    fn finish_request(&mut self, requester: InFlightRequestId, response: &Response) {
+        let Some(mut open) = self.remove(requester) else {
+            return;
+        };
+        let timeline = &mut open.timeline;
+        timeline.end(self.now.mono, response);
+        self.top.record_value_size(timeline, response);
+        self.slow.record_if_slow_or_failed(timeline);
+        if timeline.trace.is_some() && self.finished_traces.len() < FINISHED_TRACES_MAX {
+            self.finished_traces.push_back(open.timeline);
+        } else if self.reusable.len() < REUSABLE_REQUESTS_MAX {
+            self.reusable.push_back(open);
+        }
+    }
+}

@@ -1,0 +1,769 @@
+//! The local replica: every read and modification of this node's records goes through this module.
+//!
+//! Callers submit *jobs*, which run in order for each key (see [`ActiveKey`]). The first job reads the
+//! record from the store. Jobs then merge or create versions in memory, and their changes share one
+//! store write. Each new version therefore builds on all earlier jobs without locking or waiting for
+//! the disk. Reads see only durable state, because a power failure could undo anything newer.
+//!
+//! A corrupt record must not be mistaken for an absent key. It does not count towards a quorum, and the
+//! node does not create versions on top of it. When a copy from another node replaces it, the record
+//! stays marked as *suspect* until all other replicas have been consulted.
+//!
+//! Access control, quorum sizes and key placement are the responsibility of the callers.
+
+pub mod absent_key_tracking;
+mod cache;
+mod coordinate_write;
+mod corruption;
+mod counter;
+mod counter_compaction;
+mod data_dir_identity;
+mod expiry;
+mod fallback_counter_shards;
+mod gc;
+mod hint_index;
+mod hint_queries;
+mod io_batch_state;
+mod io_batching;
+mod job_queue;
+mod key_job;
+mod local_record;
+pub mod merkle_hash;
+mod paxos_jobs;
+mod read_reply;
+mod record_location;
+mod secondary_index_entries;
+mod size_limit;
+mod store_writes;
+mod strong_paxos;
+mod unowned_record_removal;
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    ops::RangeInclusive,
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use quorate_model::{
+    gc_epoch::GcEpoch,
+    limits::Limits,
+    storage::{
+        Command, IoId, RecordKey, UnreadableError,
+        data_dir_identity::{Identity, process_state::ProcessLifecycleState},
+        format::Record,
+        gc_epochs::{GcEpochs, slot_of_token},
+        lost_range::LostTokenRange,
+        merkle_trie::MerkleDepth,
+        scan::StoreRange,
+    },
+    versions::DotAllocator,
+};
+use rustc_hash::FxBuildHasher;
+use smallvec::SmallVec;
+
+use quorate_wire::Limit;
+
+use self::{
+    absent_key_tracking::{RangeWriteTracker, RangeWriteTrackers},
+    cache::RecordCache,
+    corruption::CorruptionTracker,
+    counter::CounterWriteState,
+    expiry::expire,
+    hint_index::HintIndex,
+    io_batch_state::{BatchedRead, JobGroupIoBatches},
+    key_job::{ActiveKey, AwaitedStoreWrite, NextStoreWriteFlags, StoreWritePurpose},
+    local_record::encode_as_local_record,
+};
+
+pub use self::{
+    corruption::{Corruption, CorruptionId},
+    hint_index::OwnerHintTotals,
+    key_job::{
+        ClientWriteJob, CompactionVoteRequest, CompletedRecordWrite, GcRequest, IncomingMerge, Job,
+        JobRequester, JobResult, OpHandle, PendingRecordWrite, ReadReplyOptions, Rejection,
+    },
+    local_record::{LocalRecord, StoredRecord},
+    paxos_jobs::{AcceptorVote, PaxosResult, Proposal},
+    record_location::Location,
+};
+
+#[expect(clippy::disallowed_types, reason = "it is never iterated")]
+type ByIoId<T> = std::collections::HashMap<IoId, T, FxBuildHasher>;
+
+/// The keys that have jobs in progress, the cache of records, and the index of hints.
+#[derive(Debug)]
+pub struct Replica {
+    identity: Identity,
+    dot_allocator: DotAllocator,
+    /// The GC epoch of each slot. Incoming records with a lower value are rejected, because they could bring
+    /// back deleted data.
+    pub gc_epochs: GcEpochs,
+    lifecycle: ProcessLifecycleState,
+    /// How many records this process has quarantined: set aside, because they may hold deleted data.
+    quarantined_count: u64,
+    /// True if this node's data counts towards read quorums.
+    counts_for_reads: bool,
+    /// Number of writes sent to the store so far.
+    write_count: u64,
+    /// True while the store persists a new reservation of actor epochs.
+    is_extending_lease: bool,
+    /// True if completed writes survive a power cut (`durability = sync`).
+    durable_writes: bool,
+    active_keys: BTreeMap<Location, Box<ActiveKey>>,
+    cache: RecordCache,
+    hints: HintIndex,
+    pub counters: CounterWriteState,
+    /// The depth of the Merkle trees.
+    depth: MerkleDepth,
+    /// For each Merkle leaf, how many writes of its records are in progress.
+    writes_per_leaf: BTreeMap<u32, usize>,
+    /// The store's writes in progress.
+    pending_writes: ByIoId<StoreWritePurpose>,
+    /// The store's reads in progress.
+    pending_reads: ByIoId<BatchedRead>,
+    slice: JobGroupIoBatches,
+    pub range_trackers: RangeWriteTrackers,
+    /// The id of the last write that the store has completed or rejected.
+    last_completed_write: IoId,
+    /// The last I/O id issued before the store last lost records. Reads up to this id may be stale.
+    last_io_before_gap: IoId,
+    pending_write_bytes: usize,
+    /// Total bytes of the values from other nodes that wait in queues, over all keys.
+    /// Without a limit, a slow disk would fill the memory.
+    queued_bytes: usize,
+    commands: VecDeque<Command>,
+    job_results: VecDeque<(JobRequester, Location, JobResult)>,
+    corruption_reports: VecDeque<Corruption>,
+    corruptions: CorruptionTracker,
+    /// The token ranges lost to corruption whose recovery is unconfirmed. A strong key's record there may be
+    /// an outdated copy from a transfer, so this node must not vote on it.
+    pub non_voting_gaps: Vec<LostTokenRange>,
+    changes: VecDeque<CompletedRecordWrite>,
+}
+
+impl Replica {
+    pub fn new(
+        identity: Identity,
+        durable_writes: bool,
+        limits: &Limits,
+        gc_epochs: GcEpochs,
+    ) -> Self {
+        Self {
+            dot_allocator: DotAllocator::new(
+                identity.uuid,
+                identity.lease_start,
+                identity.lease_end,
+            ),
+            identity,
+            gc_epochs,
+            lifecycle: ProcessLifecycleState::Unregistered,
+            quarantined_count: 0,
+            counts_for_reads: false,
+            write_count: 0,
+            is_extending_lease: false,
+            durable_writes,
+            active_keys: BTreeMap::new(),
+            cache: RecordCache::new(limits.cache_bytes_max),
+            hints: HintIndex::new(limits),
+            counters: CounterWriteState::new(limits),
+            depth: MerkleDepth::MIN,
+            writes_per_leaf: BTreeMap::new(),
+            pending_writes: <_>::default(),
+            pending_reads: <_>::default(),
+            slice: JobGroupIoBatches::default(),
+            range_trackers: RangeWriteTrackers::default(),
+            last_completed_write: IoId(0),
+            last_io_before_gap: IoId(0),
+            pending_write_bytes: 0,
+            queued_bytes: 0,
+            commands: VecDeque::new(),
+            job_results: VecDeque::new(),
+            corruption_reports: VecDeque::new(),
+            corruptions: CorruptionTracker::new(limits.corrupt_records_max),
+            non_voting_gaps: Vec::new(),
+            changes: VecDeque::new(),
+        }
+    }
+
+    pub fn data_dir_identity(&self) -> &Identity {
+        &self.identity
+    }
+
+    /// Returns the current GC epoch of the token's slot. Records carry it, so that replicas can reject copies
+    /// that were read before a GC round.
+    pub fn gc_epoch(&self, token: u64) -> GcEpoch {
+        self.gc_epochs.epoch_of_slot(slot_of_token(token))
+    }
+
+    pub const fn lifecycle(&self) -> ProcessLifecycleState {
+        self.lifecycle
+    }
+
+    /// True while the node sets all its records aside (quarantines them), because they may hold deleted
+    /// data. It reads and merges no records meanwhile.
+    pub const fn is_quarantining_records(&self) -> bool {
+        matches!(self.lifecycle, ProcessLifecycleState::Quarantining)
+    }
+
+    /// How many records this process has quarantined: set aside, because they may hold deleted data.
+    pub const fn quarantined_count(&self) -> u64 {
+        self.quarantined_count
+    }
+
+    /// True if this node's data counts towards read quorums.
+    pub const fn counts_for_read_quorum(&self) -> bool {
+        self.counts_for_reads
+    }
+
+    pub fn poll_job_result(&mut self) -> Option<(JobRequester, Location, JobResult)> {
+        self.job_results.pop_front()
+    }
+
+    /// Takes the next corrupt record that has to be recovered from the other replicas.
+    pub fn poll_record_to_recover(&mut self) -> Option<Corruption> {
+        self.corruption_reports.pop_front()
+    }
+
+    /// Returns the id of the known corruption of this key's record, if any.
+    pub fn corruption_id(&self, key: &RecordKey) -> Option<CorruptionId> {
+        self.corruptions.corruption_id_at(&key.into())
+    }
+
+    /// Stops tracking the keys that were unreadable only because they lay in this lost token range.
+    pub fn on_lost_range_recovered(&mut self, gap: LostTokenRange) {
+        self.corruptions.on_lost_range_recovered(gap);
+    }
+
+    /// Sets the lost token ranges in which writes no longer wait for recovery. They must have no strong keys.
+    pub fn set_unrecoverable_ranges(&mut self, gaps: Vec<LostTokenRange>) {
+        self.corruptions.unrecoverable = gaps;
+    }
+
+    /// True if the key is unreadable or suspect, and no other replica can restore it.
+    pub fn is_key_unrecoverable(&self, key: &RecordKey) -> bool {
+        self.corruptions.is_unrecoverable(key) && self.corruption_id(key).is_some()
+    }
+
+    /// Stops tracking corruption of the keys that this node no longer owns.
+    pub fn forget_unowned_corruption(&mut self, is_owned: impl Fn(&RecordKey) -> bool) {
+        self.corruptions.retain(|key, _| is_owned(key));
+    }
+
+    /// Number of corrupt records being tracked.
+    pub fn corrupt_record_count(&self) -> usize {
+        self.corruptions.len()
+    }
+
+    /// Returns a number that changes whenever this node finds a corrupt record.
+    pub const fn last_corruption_id(&self) -> CorruptionId {
+        self.corruptions.newest_corruption_id()
+    }
+
+    /// Takes the next notification that the store has completed a write of a record.
+    pub fn poll_record_change(&mut self) -> Option<CompletedRecordWrite> {
+        self.changes.pop_front()
+    }
+
+    /// Returns the durable state of each key in the token range that has jobs or writes in progress.
+    /// Skips hints, and keys that are still being read.
+    pub fn durable_states_of_active_keys(
+        &self,
+        tokens: RangeInclusive<u64>,
+    ) -> impl Iterator<Item = (&RecordKey, &LocalRecord)> {
+        let first = Location::own_record(RecordKey::token_lower_bound(*tokens.start()));
+        let entries = self.active_keys.range(first..);
+        entries
+            .take_while(move |(location, _)| location.key.token <= *tokens.end())
+            .filter(|(location, entry)| !entry.is_reading && !location.is_hint())
+            .map(|(location, entry)| (&location.key, &entry.durable))
+    }
+
+    /// Starts tracking writes to a range of this node's records. Call this before scanning the range.
+    pub fn track_writes_in_range(&mut self, keys: StoreRange) -> RangeWriteTracker {
+        let active = self.durable_states_of_active_keys(keys.token_range());
+        let in_progress: Vec<Bytes> = active.map(|(key, _)| key.store_key()).collect();
+        self.range_trackers.start_tracking(keys, &in_progress)
+    }
+
+    /// True if the key has no job in progress, no cached record and no known corruption.
+    pub fn is_key_absent_from_memory(&self, key: &RecordKey) -> bool {
+        let location = key.into();
+        !self.active_keys.contains_key(&location)
+            && self.cache.peek(&location).is_none()
+            && self.corruptions.corruption_id_at(&location).is_none()
+    }
+
+    /// Caches a key's absence, just proved by a range tracker, so that its next write needs no read.
+    pub fn cache_key_as_absent(&mut self, key: &RecordKey) {
+        self.cache.insert_absence(&key.into());
+    }
+
+    /// True if the store may already show a state of this key that the node does not know to be durable.
+    pub fn has_write_in_flight(&self, key: &RecordKey) -> bool {
+        let entry = self.active_keys.get(&key.into());
+        entry.is_some_and(|entry| !entry.writes.is_empty())
+    }
+
+    /// Changes the depth of the Merkle trees, and recounts the writes in progress per leaf.
+    pub fn set_merkle_tree_depth(&mut self, depth: MerkleDepth) {
+        if self.depth != depth {
+            let mut writing = BTreeMap::new();
+            for token in self.tokens_being_written() {
+                *writing.entry(depth.leaf_of_token(token)).or_default() += 1;
+            }
+            self.writes_per_leaf = writing;
+            self.depth = depth;
+        }
+    }
+
+    /// Returns the token of each write in progress, except those of hints. This visits all active keys.
+    pub fn tokens_being_written(&self) -> impl Iterator<Item = u64> {
+        let own = self.active_keys.iter().filter(|(location, _)| !location.is_hint());
+        own.flat_map(|(location, entry)| {
+            std::iter::repeat_n(location.key.token, entry.writes.len())
+        })
+    }
+
+    /// True if a record of this Merkle leaf is being written.
+    pub fn has_write_in_merkle_leaf(&self, leaf: u32) -> bool {
+        self.writes_per_leaf.contains_key(&leaf)
+    }
+
+    /// Decodes bytes that were read from the store. Reuses the cached record if it has the same
+    /// bytes.
+    pub fn decode_with_cache(&self, location: &Location, bytes: &Bytes) -> LocalRecord {
+        match self.cache.peek_if_same_bytes(location, bytes) {
+            Some(stored) => LocalRecord::Present(Arc::clone(stored)),
+            None => LocalRecord::decode(&location.key, bytes),
+        }
+    }
+
+    /// Returns the number of keys with work in progress, and the bytes of uncompleted store writes.
+    pub fn active_key_and_write_byte_counts(&self) -> (usize, usize) {
+        (self.active_keys.len(), self.pending_write_bytes)
+    }
+
+    /// Queues a job; its [`JobResult`] comes out of [`poll_job_result`](Self::poll_job_result).
+    pub(crate) fn submit_job(
+        &mut self,
+        limits: &Limits,
+        io_ids: &mut u64,
+        location: Location,
+        caller: JobRequester,
+        job: Job,
+    ) {
+        self.quarantined_count += u64::from(matches!(job, Job::Quarantine(..)));
+        let writes = !matches!(job, Job::Read | Job::ReadDurable | Job::ReadLatest);
+        if writes && self.pending_write_bytes >= limits.store_bytes_max {
+            return self.reject_job_over_limit(caller, location, Limit::StoreQueueBytes);
+        }
+        if let Some(entry) = self.active_keys.remove(&location) {
+            return self.submit_to_busy_key(limits, io_ids, location, entry, caller, job);
+        }
+        let from_cache =
+            self.cache.get_and_mark_used(&location).map(LocalRecord::Present).or_else(|| {
+                if let Job::DeleteIfUnchanged(_, unchanged) = &job {
+                    return unchanged.clone().map(LocalRecord::Present);
+                }
+                let adds_versions =
+                    matches!(job, Job::Coordinate(_) | Job::Merge(_) | Job::MergeSynced(_));
+                (adds_versions && self.cache.is_known_absent(&location))
+                    .then_some(LocalRecord::Absent)
+            });
+        match from_cache {
+            // Serve a read of a cached record immediately, without creating an `ActiveKey`.
+            Some(record_state) if matches!(job, Job::Read) => {
+                self.reserve_more_actor_epochs(io_ids);
+                self.job_results.push_back((caller, location, JobResult::Read(record_state)));
+            }
+            _ if self.active_keys.len() >= limits.replica_keys_max => {
+                self.reject_job_over_limit(caller, location, Limit::ReplicaKeys);
+            }
+            Some(record_state) => self.run_jobs(
+                io_ids,
+                location,
+                Box::new(ActiveKey::from_cached_record(record_state)),
+                Some((caller, job)),
+            ),
+            None if matches!(&job, Job::Merge(merge) if merge.is_known_absent)
+                || matches!(&job, Job::Coordinate(intent) if intent.is_known_absent) =>
+            {
+                let entry =
+                    Box::new(ActiveKey { is_reading: false, ..ActiveKey::awaiting_store_read() });
+                self.run_jobs(io_ids, location, entry, Some((caller, job)));
+            }
+            None => {
+                let mut entry = Box::new(ActiveKey::awaiting_store_read());
+                if let Some(limit) = self.exceeded_queue_limit(limits, &entry, &job) {
+                    return self.reject_job_over_limit(caller, location, limit);
+                }
+                self.queue_store_read(io_ids, location.clone(), caller.is_background(&job));
+                self.enqueue(&mut entry, caller, job);
+                self.active_keys.insert(location, entry);
+            }
+        }
+    }
+
+    pub(crate) fn reject_job_over_limit(
+        &mut self,
+        caller: JobRequester,
+        location: Location,
+        limit: Limit,
+    ) {
+        self.reject_job(caller, location, Rejection::Limit(limit));
+    }
+
+    pub(crate) fn reject_job(&mut self, caller: JobRequester, location: Location, why: Rejection) {
+        self.job_results.push_back((caller, location, JobResult::Rejected(why)));
+    }
+
+    /// Empties the cache and invalidates all range trackers, because the store may have lost records.
+    pub fn clear_cache(&mut self) {
+        self.cache.clear();
+        self.range_trackers = RangeWriteTrackers::default();
+    }
+
+    /// Handles the loss of records in a corrupt block: clears the cache, and repeats the reads and writes in
+    /// progress. Otherwise a lost record could still appear to be stored, and would never be refetched.
+    pub fn on_range_lost(&mut self, io_ids: &mut u64) {
+        self.clear_cache();
+        // The lost records may have had the only trace of this node's latest dots.
+        self.dot_allocator.retire_actors();
+        self.last_io_before_gap = IoId(*io_ids);
+        let mut entries = std::mem::take(&mut self.active_keys);
+        for (location, entry) in &mut entries {
+            if !entry.writes.is_empty() && matches!(entry.latest, LocalRecord::Present(_)) {
+                entry.force_chunk_rewrite();
+                self.store_latest_state(io_ids, entry, location, None, <_>::default());
+            }
+        }
+        self.active_keys = entries;
+    }
+
+    /// Runs the jobs that have waited for the store to read their key.
+    fn on_key_read_from_store(
+        &mut self,
+        io_ids: &mut u64,
+        location: Location,
+        value: Result<Option<Bytes>, UnreadableError>,
+    ) {
+        let mut record_state = match &value {
+            Ok(None) => LocalRecord::Absent,
+            Ok(Some(bytes)) => self.decode_with_cache(&location, bytes),
+            Err(_) => LocalRecord::Unreadable,
+        };
+        if matches!(record_state, LocalRecord::Absent) {
+            // An earlier read may have reported the key as corrupt because it lay in a since-closed gap.
+            self.corruptions.on_record_repaired(&location);
+        }
+        if location.is_hint() && matches!(record_state, LocalRecord::Unreadable) {
+            // An unreadable hint holds nothing to recover, and nobody reads the key's state from a
+            // hint. So treat it as absent.
+            self.corruption_reports.push_back(Corruption::Unreadable(location.clone()));
+            record_state = LocalRecord::Absent;
+        }
+        if let Some(mut entry) = self.active_keys.remove(&location) {
+            if record_state.may_lack_writes() && !location.is_hint() {
+                let location = location.clone();
+                let corruption = match record_state {
+                    LocalRecord::Unreadable => Corruption::Unreadable(location),
+                    LocalRecord::Absent | LocalRecord::Present(_) => Corruption::Suspect(location),
+                };
+                self.corruptions.on_corruption_found(&corruption);
+                let id = self.corruptions.corruption_id_at(corruption.location());
+                // Report the corruption only if no merge that repairs it is queued already.
+                let recovery = |(_, job): &(_, Job)| {
+                    matches!(
+                        job,
+                        Job::Merge(merge) if merge.repairs_corruption == id
+                    )
+                };
+                if !entry.queue.iter().any(recovery) {
+                    self.corruption_reports.push_back(corruption);
+                }
+            }
+            assert!(
+                entry.writes.is_empty(),
+                "a read does not replace the state of a write in progress"
+            );
+            entry.is_reading = false;
+            entry.from_cache = false;
+            entry.corrupt_bytes =
+                value.ok().flatten().filter(|_| matches!(record_state, LocalRecord::Unreadable));
+            entry.latest = record_state.clone();
+            entry.durable = record_state;
+            self.run_jobs(io_ids, location, entry, None);
+        }
+    }
+
+    /// Puts `entry` back among the active keys if it still has jobs or writes in progress. Otherwise
+    /// moves its record to the cache, unless the record may lack writes (is suspect).
+    fn release_key_if_idle(&mut self, location: Location, entry: Box<ActiveKey>) {
+        if entry.is_reading || !entry.queue.is_empty() || !entry.writes.is_empty() {
+            self.active_keys.insert(location, entry);
+            return;
+        }
+        debug_assert!(
+            entry.latest.encoded_bytes() == entry.durable.encoded_bytes(),
+            "an idle key has no change that is not stored"
+        );
+        if let LocalRecord::Present(stored) = &entry.durable
+            && !stored.record.suspect
+            && !entry.skips_cache
+        {
+            self.cache.insert(&location, stored);
+        } else if entry.was_read
+            && matches!(entry.durable, LocalRecord::Absent)
+            && !entry.skips_cache
+            && !location.is_hint()
+        {
+            self.cache.insert_absence(&location);
+        } else {
+            self.cache.remove(&location);
+        }
+    }
+
+    /// Runs the queued jobs of a key whose record is in memory, and then the `new` job. Writes the record
+    /// once if any job changed it.
+    fn run_jobs(
+        &mut self,
+        io_ids: &mut u64,
+        location: Location,
+        mut entry: Box<ActiveKey>,
+        mut new: Option<(JobRequester, Job)>,
+    ) {
+        self.queued_bytes -= std::mem::take(&mut entry.queued_bytes);
+        let mut callers = SmallVec::new();
+        let mut next = NextStoreWriteFlags::default();
+        while let Some((caller, job)) = entry.queue.pop_front().or_else(|| new.take()) {
+            entry.skips_cache |= matches!(
+                caller,
+                JobRequester::BulkItem(..) | JobRequester::Expiry(_) | JobRequester::AntiEntropy(_)
+            );
+            if location.is_hint()
+                && let Some(limit) = self.hints.exceeded_limit(&job)
+            {
+                self.reject_job_over_limit(caller, location.clone(), limit);
+                continue;
+            }
+            // A cached state does not prove that the record is still on disk. Read it again first.
+            if !next.changed && entry.must_reread_from_disk(&job) {
+                self.queue_store_read(io_ids, location.clone(), caller.is_background(&job));
+                entry.queued_bytes = job.peer_value_bytes();
+                self.queued_bytes += entry.queued_bytes;
+                entry.queue.push_front(caller.op_handle(), (caller, job));
+                if let Some((caller, job)) = new {
+                    self.enqueue(&mut entry, caller, job);
+                }
+                entry.is_reading = true;
+                break;
+            }
+            let waits = self.run_job(io_ids, &mut entry, &location, caller, job, &mut next);
+            let (writes, vote) = match waits {
+                AwaitedStoreWrite::No => continue,
+                AwaitedStoreWrite::ForNextWrite => (true, None),
+                AwaitedStoreWrite::ForPendingWrites => (false, None),
+                AwaitedStoreWrite::ForVote(vote, writes) => (writes, Some(vote)),
+            };
+            next.changed |= writes;
+            // A job that changed nothing may have seen state that is not durable yet. Its caller then
+            // waits for the write that contains this state.
+            if next.changed {
+                callers.push((caller, vote));
+            } else if let Some(write) = entry.writes.last_mut() {
+                write.callers.push((caller, vote));
+            } else {
+                let durable = self.durable_writes || location.is_hint();
+                let result =
+                    vote.map_or(JobResult::Stored { durable }, JobResult::from_acceptor_vote);
+                self.job_results.push_back((caller, location.clone(), result));
+            }
+        }
+        if next.changed
+            && let LocalRecord::Present(stored) = &entry.latest
+        {
+            if stored.record.suspect {
+                self.corruptions.mark_record_overwritten(&location);
+            } else {
+                self.corruptions.on_record_repaired(&location);
+            }
+            // A Paxos vote is always synced: losing it could undo what a majority has agreed on.
+            let sync = next.must_sync || !self.durable_writes && stored.record.vote.is_some();
+            self.store_latest_state(
+                io_ids,
+                &mut entry,
+                &location,
+                sync.then(hint_index::fsync_barrier_write),
+                callers,
+            );
+        }
+        self.reserve_more_actor_epochs(io_ids);
+        self.release_key_if_idle(location, entry);
+    }
+
+    /// Runs one job on a record in memory, and returns which write its result has to wait for.
+    fn run_job(
+        &mut self,
+        io_ids: &mut u64,
+        entry: &mut ActiveKey,
+        location: &Location,
+        caller: JobRequester,
+        job: Job,
+        next: &mut NextStoreWriteFlags,
+    ) -> AwaitedStoreWrite {
+        let is_idle = !next.changed && entry.writes.is_empty();
+        match job {
+            // These jobs compare with the durable record, so they would miss a pending change. Reject them.
+            Job::DeleteIfUnchanged(..) | Job::Quarantine(..) | Job::Gc(_) if !is_idle => {
+                self.reject_job(caller, location.clone(), Rejection::PreconditionFailed);
+                AwaitedStoreWrite::No
+            }
+            Job::Read | Job::ReadDurable => {
+                entry.was_read = true;
+                next.changed |= matches!(job, Job::ReadDurable) && entry.force_chunk_rewrite();
+                let result = JobResult::Read(entry.durable.clone());
+                self.job_results.push_back((caller, location.clone(), result));
+                AwaitedStoreWrite::No
+            }
+            Job::ReadLatest => {
+                let result = JobResult::Read(entry.latest.clone());
+                self.job_results.push_back((caller, location.clone(), result));
+                AwaitedStoreWrite::No
+            }
+            Job::Merge(merge) => self.apply_merge(entry, location, caller, merge),
+            Job::MergeSynced(merge) => {
+                let waits = self.apply_merge(entry, location, caller, merge);
+                let present = entry.latest.version_set().is_some();
+                self.make_job_await_fsync(waits, present, &mut next.must_sync)
+            }
+            Job::Coordinate(intent) => self.run_client_write_job(entry, location, caller, *intent),
+            Job::Expire { before_ms } => expire(entry, location, before_ms),
+            Job::DeleteIfUnchanged(record, _) => {
+                self.drop_record_if_unchanged(io_ids, entry, location, caller, &record);
+                AwaitedStoreWrite::No
+            }
+            Job::Quarantine(record, now_ms) => {
+                self.quarantine_record(io_ids, entry, location, caller, &record, now_ms);
+                AwaitedStoreWrite::No
+            }
+            Job::Remove => {
+                if !next.changed {
+                    self.delete_unconditionally(io_ids, entry, location);
+                }
+                AwaitedStoreWrite::ForPendingWrites
+            }
+            Job::EndRecovery { deletes_unreadable } => {
+                self.finish_record_recovery(io_ids, entry, location, deletes_unreadable)
+            }
+            Job::Gc(agreed) => {
+                self.collect_garbage(io_ids, entry, location, caller, agreed);
+                AwaitedStoreWrite::No
+            }
+            Job::VoteOnCompaction(vote) => {
+                match self.vote_on_compaction(entry, location, caller, &vote) {
+                    AwaitedStoreWrite::No => AwaitedStoreWrite::No,
+                    waits @ (AwaitedStoreWrite::ForNextWrite
+                    | AwaitedStoreWrite::ForPendingWrites
+                    | AwaitedStoreWrite::ForVote(..)) => {
+                        self.make_job_await_fsync(waits, true, &mut next.must_sync)
+                    }
+                }
+            }
+            Job::CompactCounter(base) => self.commit_compaction(entry, location, caller, *base),
+            Job::DeleteIndexEntry(stale, indexes) => {
+                if is_idle {
+                    self.drop_stale_index_entry(io_ids, entry, location, stale, &indexes);
+                }
+                AwaitedStoreWrite::No
+            }
+            Job::Promise(round) => {
+                let voted = self.promise(entry, location, round);
+                self.reply_when_vote_durable(location, caller, voted)
+            }
+            Job::Accept(state, base, _) => {
+                let voted = self.accept(entry, location, state, &base);
+                self.reply_when_vote_durable(location, caller, voted)
+            }
+            Job::Propose(proposal) => match self.propose(entry, location, *proposal) {
+                Ok((result, waits)) => {
+                    self.job_results.push_back((caller, location.clone(), result));
+                    waits
+                }
+                Err(why) => {
+                    self.reject_job(caller, location.clone(), why);
+                    AwaitedStoreWrite::No
+                }
+            },
+            Job::Recover(corruption, round, state) => {
+                self.recover_strong_record(entry, location, corruption, round, state)
+            }
+        }
+    }
+
+    fn finish_record_recovery(
+        &mut self,
+        io_ids: &mut u64,
+        entry: &mut ActiveKey,
+        location: &Location,
+        deletes_unreadable: bool,
+    ) -> AwaitedStoreWrite {
+        match &entry.latest {
+            LocalRecord::Present(stored) if stored.record.suspect => {
+                entry.latest =
+                    encode_as_local_record(&location.key, stored.record.version_set.clone(), false);
+                return AwaitedStoreWrite::ForNextWrite;
+            }
+            LocalRecord::Unreadable if deletes_unreadable => {
+                self.delete_unconditionally(io_ids, entry, location);
+            }
+            LocalRecord::Present(_) | LocalRecord::Unreadable | LocalRecord::Absent => {}
+        }
+        AwaitedStoreWrite::ForPendingWrites
+    }
+
+    /// Merges a state from another node into the key's latest state.
+    fn apply_merge(
+        &mut self,
+        entry: &mut ActiveKey,
+        location: &Location,
+        caller: JobRequester,
+        mut merge: IncomingMerge,
+    ) -> AwaitedStoreWrite {
+        let local = entry.latest.version_set();
+        if !merge.incoming.fill_delta_from_local(&merge.base, local) {
+            self.reject_job(caller, location.clone(), Rejection::BaseMissing);
+            return AwaitedStoreWrite::No;
+        }
+        if merge.incoming.ballot().is_some()
+            || local.is_some_and(|record_state| record_state.ballot().is_some())
+        {
+            return self.store_strong_repair_copy(entry, location, merge);
+        }
+        let received = match self.merge_received_state(location, local, merge.incoming) {
+            Ok(received) => received,
+            Err(error) => {
+                self.reject_job(caller, location.clone(), error.into());
+                return AwaitedStoreWrite::No;
+            }
+        };
+        // After a merge over a corrupt record, the record stays suspect (it may lack writes), unless the
+        // merge brings the state of all other replicas.
+        let recovers = merge.repairs_corruption.is_some()
+            && merge.repairs_corruption == self.corruptions.corruption_id_at(location);
+        let replaces_loss = || received.changed && self.corruptions.is_unrecoverable(&location.key);
+        let suspect = entry.latest.may_lack_writes() && !recovers && !replaces_loss();
+        if !received.changed && suspect == entry.latest.may_lack_writes() {
+            return AwaitedStoreWrite::ForPendingWrites;
+        }
+        entry.latest = match merge.bytes {
+            Some(bytes) if !suspect && received.equals_incoming => {
+                let version_set = received.version_set;
+                let record = Record { version_set, suspect, vote: None };
+                LocalRecord::Present(Arc::new(StoredRecord::new(record, bytes)))
+            }
+            Some(_) | None => encode_as_local_record(&location.key, received.version_set, suspect),
+        };
+        AwaitedStoreWrite::ForNextWrite
+    }
+}

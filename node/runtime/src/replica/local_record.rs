@@ -1,0 +1,165 @@
+//! What a node knows of a key: that it is absent, its record, or that its record is unreadable.
+//!
+//! A record is decoded once, shared by all users, and kept together with its encoded bytes.
+
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use quorate_model::{
+    storage::{
+        RecordKey,
+        format::{self, AcceptorState, Record},
+    },
+    versions::VersionSet,
+};
+use quorate_wire::IndexInfo;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// A record with its encoded bytes.
+#[derive(Debug)]
+pub struct StoredRecord {
+    pub record: Record,
+    pub bytes: Bytes,
+    /// The hash that the record contributes to its Merkle leaf. Computed on first use and cached: it is
+    /// needed when the record is written, and again when it is replaced.
+    pub(crate) merkle_hash: OnceLock<u64>,
+    /// Cached like `merkle_hash`, in buckets with indexes.
+    pub(super) index_entries: OnceLock<CachedIndexEntries>,
+}
+
+/// A record's cached secondary index entries, with the index definitions that they were computed for.
+#[derive(Clone, Debug)]
+pub(super) struct CachedIndexEntries {
+    pub(super) indexes: Arc<[IndexInfo]>,
+    /// The entries of each value, in the order of the siblings.
+    pub(super) by_value: Vec<Vec<Bytes>>,
+}
+
+/// Approximate memory of a cached index entry, in addition to its bytes.
+const ENTRY_OVERHEAD_BYTES: usize = 96;
+
+impl StoredRecord {
+    pub const fn new(record: Record, bytes: Bytes) -> Self {
+        Self { record, bytes, merkle_hash: OnceLock::new(), index_entries: OnceLock::new() }
+    }
+
+    /// Returns the memory of the record, and of the index entries that it has cached so far.
+    pub(super) fn memory_bytes(&self) -> usize {
+        let entries = self.index_entries.get().into_iter().flat_map(|all| &all.by_value).flatten();
+        self.bytes.len()
+            + self.record.version_set.mode_behavior().decoded_memory_bytes()
+            + entries.map(|entry| ENTRY_OVERHEAD_BYTES + entry.len()).sum::<usize>()
+    }
+
+    /// Hashes the encoded record. A read sends this hash so that replicas can omit an identical record.
+    pub fn encoded_bytes_hash(&self) -> u64 {
+        xxh3_64(&self.bytes)
+    }
+
+    /// True if the record was decoded from the same bytes.
+    pub fn has_same_encoding(&self, bytes: &[u8]) -> bool {
+        // Compare in chunks: `==` on slices calls `memcmp`, which is bytewise in the static binary's libc.
+        let (ours, our_rest) = self.bytes.as_chunks::<16>();
+        let (theirs, their_rest) = bytes.as_chunks::<16>();
+        ours.iter().eq(theirs) && our_rest == their_rest
+    }
+}
+
+/// The local state of a key.
+#[derive(Clone, Debug)]
+pub enum LocalRecord {
+    Absent,
+    Present(Arc<StoredRecord>),
+    Unreadable,
+}
+
+impl LocalRecord {
+    /// Decodes bytes that were read from the store.
+    pub fn decode(key: &RecordKey, bytes: &Bytes) -> Self {
+        match format::decode(key, bytes) {
+            Ok(record) => Self::Present(Arc::new(StoredRecord::new(record, bytes.clone()))),
+            Err(_) => Self::Unreadable,
+        }
+    }
+
+    pub fn version_set(&self) -> Option<&VersionSet> {
+        match self {
+            Self::Present(stored) => Some(&stored.record.version_set),
+            Self::Absent | Self::Unreadable => None,
+        }
+    }
+
+    /// Returns the encoded record, if there is a readable one.
+    pub fn encoded_bytes(&self) -> Option<&Bytes> {
+        match self {
+            Self::Present(stored) => Some(&stored.bytes),
+            Self::Absent | Self::Unreadable => None,
+        }
+    }
+
+    pub fn may_lack_writes(&self) -> bool {
+        match self {
+            Self::Present(stored) => stored.record.suspect,
+            Self::Absent => false,
+            Self::Unreadable => true,
+        }
+    }
+}
+
+/// Encodes a key's versions and version vector (`version_set`) as its record, and returns that as its new
+/// state.
+pub(crate) fn encode_as_local_record(
+    key: &RecordKey,
+    version_set: VersionSet,
+    suspect: bool,
+) -> LocalRecord {
+    encode_with_paxos_vote(key, version_set, suspect, None)
+}
+
+/// Encodes a key's versions and version vector as its record, like [`encode_as_local_record`], but with this
+/// replica's Paxos vote.
+pub(crate) fn encode_with_paxos_vote(
+    key: &RecordKey,
+    version_set: VersionSet,
+    suspect: bool,
+    vote: Option<AcceptorState>,
+) -> LocalRecord {
+    let mut record = Record { version_set, suspect, vote };
+    let bytes = format::encode_and_share_buffer(key, &mut record);
+    LocalRecord::Present(Arc::new(StoredRecord::new(record, bytes)))
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_model::versions::fixtures;
+
+    use super::*;
+    use crate::message::BucketId;
+
+    #[test]
+    fn stored_value_shares_memory_with_encoded_record() {
+        let key = RecordKey::new(1, BucketId(2), "key".into());
+        let version_set =
+            fixtures::put(None, &mut fixtures::dot_allocator(1), 1, &[], Some("value"));
+        let LocalRecord::Present(stored) = encode_as_local_record(&key, version_set, false) else {
+            panic!("expected a present record");
+        };
+        let (_, sibling) = stored.record.version_set.siblings().next().unwrap();
+        let value = sibling.value.as_ref().unwrap();
+        assert!(stored.bytes.as_ptr_range().contains(&value.as_ptr()));
+    }
+
+    #[test]
+    fn has_bytes_compares_length_and_content() {
+        let stored =
+            StoredRecord::new(Record::from_version_set(VersionSet::new()), vec![0; 40].into());
+        for length in 0..60 {
+            assert_eq!(stored.has_same_encoding(&vec![0; length]), length == 40);
+        }
+        for at in 0..40 {
+            let mut other = [0; 40];
+            other[at] = 1;
+            assert!(!stored.has_same_encoding(&other));
+        }
+    }
+}
