@@ -14,14 +14,14 @@ use std::fmt;
 pub struct ClusterVersion(u16);
 
 impl ClusterVersion {
-    /// The formats of release 0.3, and the version of every cluster's initial configuration.
+    /// The version of every cluster's initial configuration, in which a node does not yet know the real one.
     pub const V1: Self = Self(1);
-    /// The formats of release 0.4.
+    /// The formats before release 0.5, which are no longer supported.
     pub const V2: Self = Self(2);
     /// The formats of release 0.5.
     pub const V3: Self = Self(3);
     /// The oldest version in which this release can run.
-    pub const OLDEST: Self = Self::V2;
+    pub const OLDEST: Self = Self::V3;
     /// The newest version that this release supports.
     pub const NEWEST: Self = Self::V3;
 
@@ -38,7 +38,7 @@ impl ClusterVersion {
     }
 }
 
-/// Release 0.3 does not state its version, so a missing version means [`ClusterVersion::V1`].
+/// A status omits the version of the initial configuration.
 impl Default for ClusterVersion {
     fn default() -> Self {
         Self::V1
@@ -54,8 +54,7 @@ impl fmt::Display for ClusterVersion {
 /// The cluster version is below [`ClusterVersion::OLDEST`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the upgrade from release 0.3 has not been finalized. Run release 0.4 on every node, run its `quorate \
-     cluster finalize`, and then install this release. Release 0.4 needs an empty data directory on a node \
-     that has only run this release"
+    "the cluster is older than a finalized release 0.5.0. Run 0.5.0 on every node, run its `quorate cluster \
+     finalize`, check that every node reports cluster version 3, and then install this release"
 )]
 pub struct UpgradeNotFinalized;

@@ -351,7 +351,7 @@ fn delta_carries_retried_id_to_replica_that_saw_only_its_context() {
 }
 
 #[test]
-fn counter_with_retry_entry_hashes_as_in_release_0_4() {
+fn counter_with_retry_entry_keeps_its_released_hash() {
     let mut key = RetryFixture::new(Mode::Counter, 0);
     let increment = key.uuid_v7_write(0, 1);
     key.resend(&increment).unwrap();

@@ -330,20 +330,6 @@ fn lost_strong_key_needs_accept_loss_and_keeps_version_monotonic() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn accept_loss_works_locally_before_upgrade_is_finalized() {
-    let mut cluster =
-        TestCluster::with_options(Options { upgrades: true, ..Options::fault_free(86) });
-    cluster.world.upgrade.old_nodes.clear();
-    let mut fixture = GapFixture::with_cluster(cluster, Mode::Siblings, 1);
-    fixture.lose_on_replicas(1);
-    let nodes = fixture.expect_loss(1);
-    fixture.gateway = fixture.replicas[0];
-    fixture.accept_loss(&nodes);
-    fixture.expect_no_loss(&[]);
-}
-
-#[test]
-#[cfg_attr(unoptimised, ignore = "second tier")]
 fn refetch_of_large_lost_range_restores_all_records_and_discards_superseded_copies() {
     for mode in [Mode::Lww, Mode::Strong] {
         let mut fixture = GapFixture::new(mode, 3);

@@ -86,7 +86,7 @@ fn interrupted_finalize_completes_through_another_node() {
     }
     cluster.wait(3_000);
     assert_eq!(upgrade_state(&mut cluster), UpgradeState::Interrupted);
-    assert_eq!(cluster.config().version, ClusterVersion::OLDEST);
+    assert!(cluster.config().version < ClusterVersion::NEWEST);
     finalize(&mut cluster, 2).unwrap();
     assert_eq!(cluster.config().version, ClusterVersion::NEWEST);
 }

@@ -11,7 +11,6 @@
 mod banned_terms;
 mod imports;
 mod links;
-mod stable_error_phrases;
 
 use std::{
     fs,

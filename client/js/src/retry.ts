@@ -84,14 +84,11 @@ export class RetryBudget {
   }
 }
 
-/** Compatibility with release 0.4.0, which sends no `problem`. No other code may interpret a message. */
-const problemOf04 = (message: string) => String(message).replace(/(;|, and) nothing was applied/g, "");
-
 /** Classifies a node's JSON error. Returns undefined if it has no known error code. */
 export function classifyError(json: ErrorJson | undefined): Failure | undefined {
   const known = json && CODES.get(json.code);
   if (!known) return undefined;
-  const { code, message, limit, definite, cause: causeCode, problem = problemOf04(message), advice } = json;
+  const { code, message, limit, definite, cause: causeCode, problem = message, advice } = json;
   const [ErrorClass, retry] = known;
   const maybeApplied = code === "unknown_outcome";
   const withoutOutcome = advice ? `${problem}. ${advice}` : problem;

@@ -6,16 +6,12 @@ import { UnknownOutcomeError } from "../dist/errors.js";
 import { classifyError, combineFailures } from "../dist/retry.js";
 
 it("UnknownOutcomeError quotes the last error without its outcome", () => {
-  for (const fields of [
-    { message: "reworded", problem: "n2 is down", advice: "Start it", cause: "of_a_later_release" },
-    { message: "n2 is down; nothing was applied. Start it" }, // Release 0.4.0.
-  ]) {
-    const failure = classifyError({ code: "unavailable", ...fields });
-    assert(failure);
-    for (const last of [failure.error, combineFailures(new Map([["n1", failure]]))]) {
-      const error = new UnknownOutcomeError(undefined, last);
-      assert.match(error.message, /: n2 is down\. Start it$/);
-      assert.equal(error.causeCode, fields.cause);
-    }
+  const fields = { message: "reworded", problem: "n2 is down", advice: "Start it" };
+  const failure = classifyError({ code: "unavailable", cause: "of_a_later_release", ...fields });
+  assert(failure);
+  for (const last of [failure.error, combineFailures(new Map([["n1", failure]]))]) {
+    const error = new UnknownOutcomeError(undefined, last);
+    assert.match(error.message, /: n2 is down\. Start it$/);
+    assert.equal(error.causeCode, "of_a_later_release");
   }
 });

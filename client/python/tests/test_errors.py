@@ -1,19 +1,11 @@
 """The parts of a node's error: cause, problem and advice."""
 
-import pytest
-
 from quorate_client._call import Request
 from quorate_client._responses import parse_error
 
 
-@pytest.mark.parametrize(
-    "fields",
-    [
-        {"message": "reworded", "problem": "n2 is down", "advice": "Start it", "cause": "of_a_later_release"},
-        {"message": "n2 is down; nothing was applied. Start it"},  # Release 0.4.0.
-    ],
-)
-def test_unknown_outcome_quotes_last_error_without_its_outcome(fields: dict[str, str]) -> None:
+def test_unknown_outcome_quotes_last_error_without_its_outcome() -> None:
+    fields = {"message": "reworded", "problem": "n2 is down", "advice": "Start it", "cause": "from_later"}
     error = Request("PUT", "/kv/b", maybe_applied=True).final_error(
         parse_error({"code": "unavailable", **fields})
     )

@@ -4,7 +4,7 @@ use std::error::Error;
 
 use bytes::BytesMut;
 use quinn::{Connection, ConnectionError, Endpoint, RecvStream, SendStream};
-use quorate_ring::DEFAULT_SITE_NAME;
+use quorate_ring::{ClusterVersion, DEFAULT_SITE_NAME, UpgradeNotFinalized};
 
 use crate::{
     connection::node_state::{DialError, DialErrorKind, NodeLink},
@@ -120,6 +120,9 @@ async fn exchange_hello(
         kind::HELLO_REPLY => {
             let reply: HelloReply = decode_body(&frame.body).map_err(transient_dial_error)?;
             reply.check_cluster_and_protocol(identity.cluster).map_err(access_denied_error)?;
+            if reply.proto < ClusterVersion::OLDEST.get() {
+                return Err(access_denied_error(UpgradeNotFinalized));
+            }
             Ok(((send, receive), reader, reply))
         }
         kind::ERROR => {

@@ -93,8 +93,6 @@ struct LivenessProbeState {
 pub(crate) struct NodeConnection {
     quic: Connection,
     node: String,
-    /// The protocol version of the connection.
-    protocol: u16,
     shared: Mutex<ConnectionState>,
     wake_writer: Notify,
     /// A permit for each long poll that may start.
@@ -119,7 +117,6 @@ impl NodeConnection {
         let connection = Arc::new(Self {
             quic,
             node: hello.node.clone(),
-            protocol: hello.proto,
             shared: Mutex::new(ConnectionState {
                 send_buffer: BytesMut::new(),
                 unsent: 0,
@@ -164,7 +161,6 @@ impl NodeConnection {
 
     /// Appends a request to the outgoing buffer. The writing task sends it unless the connection is lost.
     pub(crate) fn send(self: &Arc<Self>, request: &Request) -> Result<PendingResponse, SendError> {
-        let request = request.downgrade_for_protocol(self.protocol);
         let (sender, receiver) = oneshot::channel();
         let (id, was_empty) = {
             let mut shared = self.lock_state();

@@ -27,7 +27,7 @@ use crate::{
 };
 use quorate_wire::{
     ErrorBody, ErrorCode, Frame, Limit, QueryRequest, QuerySource, Request, Response, RingReply,
-    WatchedRead, WriteReply, compat,
+    WatchedRead, WriteReply,
 };
 
 /// An operation fails after this many errors that may be specific to the node that returned them.
@@ -175,7 +175,7 @@ impl RetryState<'_> {
     async fn run_with_retries(&mut self) -> Result<Response, ErrorBody> {
         let mut denial = None;
         loop {
-            let mut outcome = match (self.choose_next_node(), self.slow_attempt.take()) {
+            let outcome = match (self.choose_next_node(), self.slow_attempt.take()) {
                 (Some(link), slow) => {
                     self.slow_attempt = slow;
                     self.tried.push(link.clone());
@@ -201,9 +201,6 @@ impl RetryState<'_> {
                     continue;
                 }
             };
-            if let AttemptResult::Response(Response::Error(body)) = &mut outcome {
-                compat::upgrade_error_from_v0_4(body);
-            }
             match outcome {
                 AttemptResult::Response(Response::Error(body)) if self.avoid_if_draining(&body) => {
                     self.last_node_error = Some(body);

@@ -273,7 +273,12 @@ async fn serve(connection: Connection, state: ConnectionContext) -> Option<()> {
                 }
                 Reaction::Ignore => {
                     if frame.kind == kind::HELLO {
-                        let reply = HelloReply::new(1, CLUSTER_ID, format!("n{}", number + 1), 1);
+                        let reply = HelloReply::new(
+                            quorate_wire::hello::PROTOCOL_MAX,
+                            CLUSTER_ID,
+                            format!("n{}", number + 1),
+                            1,
+                        );
                         let mut out = BytesMut::new();
                         frame::append(&mut out, kind::HELLO_REPLY, 0, &reply).unwrap();
                         queue.send(out.freeze()).await.ok()?;

@@ -49,3 +49,14 @@ string_enum! {
         Other = "other",
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unknown_cause_decodes_as_other() {
+        let cause: Cause = crate::decode_body(b"\xa3new").unwrap();
+        assert_eq!(cause, Cause::Other);
+    }
+}

@@ -19,8 +19,6 @@ string_enum! {
         WriteStall = "write_stall",
         /// The node's data is near or above the size that its storage engine handles well.
         EngineLimit = "engine_limit",
-        /// A node of release 0.4.0 runs with a corrupt store. Later releases do not report this.
-        CorruptStore = "corrupt_store",
         /// The node does not serve, because its store cannot be opened and may hold the last copy of data.
         StoreUnopenable = "store_unopenable",
         /// The data directory holds evidence of earlier corruption, which no operator has deleted yet.
@@ -59,7 +57,6 @@ impl ConditionKind {
             Self::DiskLow => "disk space is running low",
             Self::HintsNearLimit => "hints are near their limit",
             Self::WriteStall => "writes wait for compactions",
-            Self::CorruptStore => "corrupt store",
             Self::StoreUnopenable => "the store cannot be opened",
             Self::CorruptionFound => "corruption was found",
             Self::EngineLimit => "near the size limit of the storage engine",

@@ -7,7 +7,8 @@ use bytes::Bytes;
 use quorate_ring::NodeUuid;
 use serde::{Deserialize, Serialize};
 
-/// The oldest version of the wire protocol that this release supports.
+/// The oldest version of the wire protocol in a handshake. Each side then rejects a version below the
+/// [oldest cluster version](quorate_ring::ClusterVersion::OLDEST) itself, so that it can say what to do.
 pub const PROTOCOL_MIN: u16 = 1;
 /// The newest version of the wire protocol that this release supports. Protocol versions have the numbers of
 /// the [cluster versions](quorate_ring::ClusterVersion) that introduced them.
@@ -30,7 +31,7 @@ pub struct Hello {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "joins")]
     pub is_join_request: bool,
-    /// Sent only by nodes, and not by those of release 0.3.0.
+    /// Sent only by nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer: Option<PeerHello>,
 }

@@ -34,7 +34,6 @@ pub mod access;
 pub mod bucket;
 pub mod bulk_load;
 pub mod codec;
-pub mod compat;
 mod content_type;
 mod convergence;
 pub mod error;

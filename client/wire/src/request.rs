@@ -6,8 +6,6 @@
 //! A node rejects a request with an unknown field, because that field might change which key is meant. A
 //! field that a later release adds must therefore be omitted when it has its default value.
 
-use std::borrow::Cow;
-
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -87,7 +85,7 @@ pub struct GetRequest {
     /// Milliseconds left until the request's deadline.
     pub timeout_ms: u32,
     /// True to list the conflicts that a response normally [omits](crate::Version::omitted_conflicts), as
-    /// far as they fit into a frame. A node runs only a few such reads at a time. Since protocol 2.
+    /// far as they fit into a frame. A node runs only a few such reads at a time.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub all_conflicts: bool,
 }
@@ -219,10 +217,10 @@ pub struct WriteRequest {
     /// Required in a [`Request::Restore`], and rejected in a put or a delete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<Box<crate::Restore>>,
-    /// How the write depends on an earlier read of the key. Since protocol 2.
+    /// How the write depends on an earlier read of the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub basis: Option<WriteBasis>,
-    /// Makes the write fail if the bucket was replaced or its bulk load has ended. Since protocol 2.
+    /// Makes the write fail if the bucket was replaced or its bulk load has ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guard: Option<WriteGuard>,
 }
@@ -247,24 +245,6 @@ pub enum WriteGuard {
     /// The write belongs to the open bulk load with this [ticket](crate::bulk_load::BulkLoad::ticket).
     #[serde(rename = "load_ticket")]
     BulkLoadTicket(u64),
-}
-
-impl Request {
-    /// Returns the request without the fields that a node with this protocol version would reject.
-    #[must_use]
-    pub fn downgrade_for_protocol(&self, protocol: u16) -> Cow<'_, Self> {
-        if protocol >= 2 {
-            return Cow::Borrowed(self);
-        }
-        let mut request = self.clone();
-        if let Self::Put(write) | Self::Delete(write) = &mut request {
-            write.guard = None;
-            write.basis = None;
-        } else if let Self::Get(get) = &mut request {
-            get.all_conflicts = false;
-        }
-        Cow::Owned(request)
-    }
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes references")]

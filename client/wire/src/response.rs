@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 use super::{
     access::AccessReply,
     bucket::BucketInfo,
-    compat,
     error::ErrorBody,
     error_cause::ConnectCause,
     feed::FeedReply,
@@ -440,7 +439,7 @@ pub struct NodeStatus {
     /// The member that prevents this node from purging tombstones that are due.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gc_blocker: Option<GcBlocker>,
-    /// The node's health. Empty if it is healthy, has not responded, or runs release 0.3.0.
+    /// The node's health. Empty if it is healthy or has not responded.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub conditions: Vec<NodeCondition>,
     /// The nodes that were removed as dead, but have contacted this node within the last minute.
@@ -453,7 +452,7 @@ impl NodeStatus {
     pub fn connect_failures(&self) -> impl Iterator<Item = (&str, ConnectCause, &str)> {
         self.unreachable.iter().map(|(peer, why)| {
             let typed = self.unreachable_causes.iter().find(|(name, _)| name == peer);
-            let cause = typed.map_or_else(|| compat::infer_connect_cause(why), |(_, cause)| *cause);
+            let cause = typed.map_or(ConnectCause::Other, |(_, cause)| *cause);
             (peer.as_str(), cause, why.as_str())
         })
     }
@@ -527,12 +526,7 @@ impl NodeStatus {
     /// Returns the node's storage engine, `fjall` or `rocksdb`; empty if the node has not responded.
     #[must_use]
     pub fn engine_name(&self) -> &str {
-        match &self.engine {
-            Some(engine) => engine,
-            // Release 0.3 does not report its only engine.
-            None if self.has_answered() => "fjall",
-            None => "",
-        }
+        self.engine.as_deref().unwrap_or_default()
     }
 }
 

@@ -28,12 +28,7 @@ impl NodeStatus {
     /// True if the node has responded, and does not support the cluster version of this release.
     #[must_use]
     pub fn is_older_release(&self) -> bool {
-        match (self.supported_version, &self.version) {
-            (Some(supported), _) => supported < ClusterVersion::NEWEST,
-            // The supported version is missing for all nodes if a node of release 0.3 collected the status.
-            (None, Some(release)) => release.starts_with("0.3."),
-            (None, None) => false,
-        }
+        self.supported_version.is_some_and(|supported| supported < ClusterVersion::NEWEST)
     }
 }
 

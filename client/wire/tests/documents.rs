@@ -1,8 +1,7 @@
 //! Golden-byte tests of document patches and conflicts, restores and write guards.
 
 use quorate_wire::{
-    Conflicts, Mode, Request, Restore, RestoredSibling, UpdateKind, Version, WriteGuard,
-    WriteRequest,
+    Conflicts, Mode, Restore, RestoredSibling, UpdateKind, Version, WriteGuard, WriteRequest,
 };
 
 #[test]
@@ -31,24 +30,19 @@ fn restore_matches_golden_bytes() {
 }
 
 #[test]
-fn write_guard_field_is_last_and_omitted_in_protocol_1() {
+fn write_guard_field_is_last() {
     let write =
         WriteRequest { guard: Some(WriteGuard::BulkLoadTicket(7)), ..WriteRequest::default() };
     let bytes = rmp_serde::to_vec_named(&write).unwrap();
     assert!(bytes.ends_with(b"\xa5guard\x81\xabload_ticket\x07"));
-    let put = Request::Put(write);
-    assert_eq!(*put.downgrade_for_protocol(2), put);
-    assert_eq!(*put.downgrade_for_protocol(1), Request::Put(WriteRequest::default()));
 }
 
 #[test]
-fn write_basis_field_is_omitted_in_protocol_1() {
+fn write_basis_field_matches_golden_bytes() {
     let write = WriteRequest {
         basis: Some(quorate_wire::WriteBasis::MissingKey),
         ..WriteRequest::default()
     };
     let bytes = rmp_serde::to_vec_named(&write).unwrap();
     assert!(bytes.ends_with(b"\xa5basis\xabmissing_key"));
-    let put = Request::Put(write);
-    assert_eq!(*put.downgrade_for_protocol(1), Request::Put(WriteRequest::default()));
 }

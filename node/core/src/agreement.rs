@@ -205,7 +205,11 @@ impl ConfigAgreement {
             cx.out.emit_event(Event::RingFork { epoch });
             return;
         }
-        if let Err(error) = config.check_upgrade_finalized() {
+        // A bootstrapping node learns only here that its cluster is too old. A real node never starts with
+        // such a configuration, but a simulated one does, so that it has an upgrade to finalize.
+        if let Err(error) = config.check_upgrade_finalized()
+            && ours.check_upgrade_finalized().is_ok()
+        {
             return halt_on_unreadable_config(cx, &error);
         }
         if let Err(error) = cx.cluster.check_config_decodable(&config) {

@@ -1,6 +1,7 @@
 //! Format gates: each gate disables a new wire or disk format until the cluster version supports it.
 //!
-//! This file lists all of them. `node/docs/internals/architecture.md` explains how to add and delete one.
+//! Every gate is a constant in this file. There are none while the formats are those of the last release.
+//! `node/docs/internals/architecture.md` explains how to add and delete one.
 
 use quorate_ring::ClusterVersion;
 use quorate_wire::{ErrorBody, ErrorCode};
@@ -14,8 +15,10 @@ pub struct FormatGate {
 }
 
 impl FormatGate {
-    const fn since_cluster_version_3(feature: &'static str) -> Self {
-        Self { min_version: ClusterVersion::V3, feature }
+    /// Returns the gate of a format that `min_version` introduces.
+    #[must_use]
+    pub const fn new(min_version: ClusterVersion, feature: &'static str) -> Self {
+        Self { min_version, feature }
     }
 
     /// True if a cluster at `version` may use this format.
@@ -43,26 +46,17 @@ impl FormatGate {
     }
 }
 
-/// Gates the field of a progress report that explains why transfers are stalled.
-pub const TRANSFER_STALLS_GATE: FormatGate =
-    FormatGate::since_cluster_version_3("reporting why a transfer is stalled");
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-/// Gates the reporting of lost token ranges in transfers, and the `AcceptLoss` message.
-pub const LOST_RANGE_REPORTS_GATE: FormatGate =
-    FormatGate::since_cluster_version_3("accepting a loss through another node");
-
-/// Gates the cause, problem and advice fields in the error response to a forwarded write.
-pub const ERROR_CAUSES_GATE: FormatGate =
-    FormatGate::since_cluster_version_3("reporting the cause of an error to another node");
-
-/// Gates record format 3, which lists the writes that were applied as retries.
-pub const RETRIED_OPS_GATE: FormatGate =
-    FormatGate::since_cluster_version_3("remembering retried writes");
-
-/// Gates the deltas of counters, which omit the entries of retried increments.
-pub const COUNTER_DELTAS_GATE: FormatGate =
-    FormatGate::since_cluster_version_3("sending the delta of a counter");
-
-/// Gates the field of a member record that says when a node outside the ring was empty.
-pub const EMPTY_NONMEMBERS_GATE: FormatGate =
-    FormatGate::since_cluster_version_3("remembering that a former member is empty");
+    #[test]
+    fn gate_opens_at_its_version_and_advises_finalizing_before() {
+        let next = ClusterVersion::new(ClusterVersion::NEWEST.get() + 1);
+        let gate = FormatGate::new(next, "a new request");
+        assert_eq!(gate.require_enabled(next), Ok(()));
+        let error = gate.require_enabled(ClusterVersion::NEWEST).unwrap_err();
+        assert!(error.message.starts_with("a new request needs cluster version"), "{error}");
+        assert!(error.message.contains("`quorate cluster finalize`"), "{error}");
+    }
+}

@@ -9,7 +9,6 @@ use std::{any::Any, fmt::Debug, time::Duration};
 use bytes::Bytes;
 use quorate_gossip::MemberState;
 use quorate_model::{
-    format_gate::ERROR_CAUSES_GATE,
     gc_epoch::GcEpoch,
     limits::Limits,
     quorum::Nodes,
@@ -20,7 +19,7 @@ use quorate_model::{
     versions::{HlcTimestamp, VersionSet, strong::Round},
 };
 use quorate_ring::{NodeId, NodeUuid, Token};
-use quorate_wire::{ErrorBody, Limit, Response, compat};
+use quorate_wire::{ErrorBody, Limit, Response};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
 
@@ -258,12 +257,6 @@ impl Cx<'_> {
                 self.out.push(NodeOutput::Reply { id, response });
             }
             Origin::Peer { node, rpc } => {
-                if let Response::Error(error) = &mut response
-                    && !ERROR_CAUSES_GATE
-                        .is_enabled_at_version(self.cluster.cluster_format_version())
-                {
-                    compat::downgrade_error_for_v0_4(error);
-                }
                 self.out.send(node, TrafficClass::Data, Message::Forwarded { id: rpc, response });
             }
             Origin::Query { query, number, bytes } => {

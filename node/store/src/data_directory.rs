@@ -39,7 +39,9 @@ pub const NEWEST_FORMAT: u32 = 5;
 const FORMAT_AT_CLUSTER_V1: u32 = 3;
 /// The format at the oldest supported cluster version. A new directory starts with it, because its node may
 /// be joining a cluster that can still be rolled back.
-const OLDEST_FORMAT: u32 = 4;
+const OLDEST_FORMAT: u32 = 5;
+/// The format with which release 0.5.0 creates a directory, and also that of unsupported cluster version 2.
+const UNVERSIONED_FORMAT: u32 = 4;
 
 const FORMAT_FILE_TEXT_PREFIX: &str = "quorate store ";
 const REPAIR_STAGING_DIR: &str = "engine.repaired";
@@ -168,7 +170,7 @@ impl DataDirectory {
     pub(super) fn open(path: &Path, options: DiskOptions) -> Result<Self, OpenError> {
         let io = |error: io::Error| OpenError::io(path, &error);
         // Check the format before creating the lock file, so that a rejected directory stays unchanged.
-        choose_engine(path, read_engine_from_format_file(path)?, options)?;
+        choose_engine(path, EngineKind::from_data_directory(path)?, options)?;
         fs::create_dir_all(path).map_err(io)?;
         if let Err(error) = restrict_permissions(path) {
             let dir = path.display();
@@ -185,7 +187,7 @@ impl DataDirectory {
             Err(TryLockError::Error(error)) => return Err(OpenError::io(&lock_path, &error)),
         }
         // Another process may have created the directory before this one got the lock.
-        let found = read_engine_from_format_file(path)?;
+        let found = EngineKind::from_data_directory(path)?;
         let directory =
             Self { path: path.to_owned(), kind: choose_engine(path, found, options)?, _lock: lock };
         if found.is_none() {
@@ -318,8 +320,17 @@ impl EngineKind {
     /// Returns the engine that a data directory records, or `None` if it holds no store yet. Only reads.
     /// Fails if this release does not support the directory's format.
     pub fn from_data_directory(dir: &Path) -> Result<Option<Self>, OpenError> {
-        read_engine_from_format_file(dir)
+        Ok(read_format_file(dir)?.map(|(_, engine)| engine))
     }
+}
+
+/// Returns the engine of a directory whose format does not tell whether its cluster version is supported.
+pub(super) fn engine_of_unversioned_directory(
+    dir: &Path,
+    options: DiskOptions,
+) -> Result<Option<EngineKind>, OpenError> {
+    let found = read_format_file(dir)?.filter(|(format, _)| *format == UNVERSIONED_FORMAT);
+    found.map(|(_, engine)| choose_engine(dir, Some(engine), options)).transpose()
 }
 
 /// The name of a quarantined engine, without its number.
@@ -368,7 +379,8 @@ fn choose_engine(
     }
 }
 
-fn read_engine_from_format_file(dir: &Path) -> Result<Option<EngineKind>, OpenError> {
+/// Returns the format and the engine of a directory, or `None` if it holds no store yet.
+fn read_format_file(dir: &Path) -> Result<Option<(u32, EngineKind)>, OpenError> {
     let path = dir.join("FORMAT");
     let foreign = |reason: &str| OpenError::NotDataDirectory {
         dir: dir.to_owned(),
@@ -391,8 +403,10 @@ fn read_engine_from_format_file(dir: &Path) -> Result<Option<EngineKind>, OpenEr
     let rest = text.strip_prefix(FORMAT_FILE_TEXT_PREFIX).unwrap_or_default().trim_end();
     let (number, engine) = rest.split_once(' ').unwrap_or((rest, EngineKind::Fjall.name()));
     match number.parse().ok() {
-        Some(OLDEST_FORMAT..=NEWEST_FORMAT) => {
-            engine.parse().map(Some).map_err(|_| foreign("its FORMAT file names an unknown engine"))
+        Some(format @ UNVERSIONED_FORMAT..=NEWEST_FORMAT) => {
+            let engine =
+                engine.parse().map_err(|_| foreign("its FORMAT file names an unknown engine"))?;
+            Ok(Some((format, engine)))
         }
         Some(found) if found > NEWEST_FORMAT => Err(OpenError::FormatTooNew { dir, found }),
         Some(FORMAT_AT_CLUSTER_V1) => Err(OpenError::NotFinalized { dir }),
@@ -488,7 +502,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         DataDirectory::open(dir.path(), DiskOptions::default()).unwrap();
         let marker = fs::read_to_string(dir.path().join("FORMAT")).unwrap();
-        assert_eq!(marker, "quorate store 4\n");
+        assert_eq!(marker, "quorate store 5\n");
     }
 
     #[test]

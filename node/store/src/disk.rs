@@ -22,6 +22,7 @@ pub(crate) mod key_layout;
 pub(crate) mod lifecycle;
 pub(crate) mod maintenance;
 mod metadata_backup;
+mod old_directory;
 mod reader;
 pub(crate) mod statistics;
 pub(crate) mod writer;
@@ -68,6 +69,7 @@ impl DiskEngine {
     /// [`OpenReport`] describes any data loss, which the caller must handle. An [`OpenError`] means that the
     /// directory is locked, incompatible, corrupt or inaccessible; no data has been discarded.
     pub fn open(dir: &Path, options: DiskOptions) -> Result<(Self, OpenReport), OpenError> {
+        old_directory::check(dir, options)?;
         let reason = match Self::try_open(dir, options) {
             Err(OpenError::Corrupt { reason, .. }) if options.may_quarantine => reason,
             opened => return opened,

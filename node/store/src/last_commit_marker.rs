@@ -35,7 +35,7 @@ pub(super) struct CommitMarker {
     /// The last commit number that this process has written.
     last_sequence: u64,
     /// The hash of the node metadata's backup file (`metadata_backup`), if that is current. It is stored XOR
-    /// the commit number, so that it becomes invalid if release 0.4.0 overwrites only the number.
+    /// the commit number, so that it is valid only together with that number.
     pub(super) meta_hash: Option<u64>,
 }
 

@@ -26,6 +26,8 @@ pub(crate) mod tests;
 
 use std::{path::Path, sync::Arc};
 
+use bytes::Bytes;
+
 use self::{
     adapter::RocksAdapter,
     database::{COMMIT_COUNT_KEY, Database, file_number},
@@ -35,12 +37,21 @@ use crate::{
     disk::{
         bad_sectors::BadSectors,
         deleted_wal_detector::numbered_files,
-        engine_adapter::{ReadError, read_commit_number},
+        engine_adapter::{EngineReadView as _, ReadError, read_commit_number},
         key_layout::LAST_COMMIT_NUMBER_KEY,
         lifecycle::{EngineOpenError, OpenedEngine},
     },
     options::DiskOptions,
 };
+
+/// Reads one key of a closed database, without changing any file.
+pub(crate) fn get_read_only(
+    engine: &Path,
+    options: DiskOptions,
+    key: &[u8],
+) -> Result<Option<Bytes>, ReadError> {
+    Database::open_read_only(engine, options)?.get(key)
+}
 
 /// Opens or creates the engine of a data directory. `marker_sequence` is the number in the commit marker.
 pub(crate) fn open(

@@ -239,9 +239,9 @@ class Faults:
                 if not Path(cluster.process(node), "exe").samefile(binary):
                     raise Failed(f"{node} does not run {binary}")
             after = cluster.retry("cluster", "finalize", "--yes")["cluster_version"]
-            if after <= before:
+            if after < before or cluster.retry("cluster", "status")["upgrade"] != "finalized":
                 raise Failed(f"the cluster version was {before} before the upgrade, and is {after} after it")
-            event.evidence = f"all nodes run the new binary, and the cluster version rose from {before} to {after}"
+            event.evidence = f"all nodes run the new binary; the cluster version was {before}, and is {after}"
 
     def lose_writes(self):
         """Returns every disk to an earlier state, which no guarantee covers."""

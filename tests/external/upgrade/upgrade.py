@@ -134,9 +134,11 @@ def check_old_binary_is_rejected():
 def upgrade(load):
     finalize = ["cluster", "finalize", "--yes"]
     original = formats()
+    # Without a new cluster version there is nothing to finalize, and the old release can always return.
+    has_new_version = new("cluster", "status")["upgrade"] != "finalized"
     use_cli(old, "before")
     roll(NEW, NODES[:2])
-    for port in (17400, 17403):
+    for port in (17400, 17403) if has_new_version else ():
         rejected(6, "n3 runs", *finalize, "--node", f"127.0.0.1:{port}", "--pin")
     assert metric("n1", "upgrade_ready") == 0
     revoked = [revoke(NEW, "mixed")]
@@ -157,18 +159,21 @@ def upgrade(load):
     old("scrub", "--wait")
     roll(NEW, NODES)
 
-    stop("n3")
-    rejected(5, "n3", *finalize)
-    assert formats() == original
-    start(NEW, "n3")
-    eventually("ready", lambda: new("cluster", "status")["upgrade"] == "ready" and metric("n1", "upgrade_ready"))
-    rejected(2, "--yes", "cluster", "finalize")
+    if has_new_version:
+        stop("n3")
+        rejected(5, "n3", *finalize)
+        assert formats() == original
+        start(NEW, "n3")
+        eventually("ready", lambda: new("cluster", "status")["upgrade"] == "ready")
+        eventually("the metric", lambda: metric("n1", "upgrade_ready"))
+        rejected(2, "--yes", "cluster", "finalize")
     version = new(*finalize)["cluster_version"]
     assert new(*finalize)["cluster_version"] == new("cluster", "status")["cluster_version"] == version
-    assert not formats() & original
+    assert not formats() & original if has_new_version else formats() == original
     print("finalized at cluster version", version, flush=True)
 
-    check_old_binary_is_rejected()
+    if has_new_version:
+        check_old_binary_is_rejected()
     use_cli(old, "after")
     new("restore", "before", "--bucket", "before", "--as", "by-new")
     for bucket in ("by-old", "by-new"):

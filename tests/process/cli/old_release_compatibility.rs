@@ -1,7 +1,8 @@
 //! Checks that this build reads data written by earlier releases. `old_release_compatibility/make` creates
 //! the fixtures.
 //!
-//! `0.3.0-finalized` is the cluster of `0.3.0` after release 0.4.0 has finalized it and stored new hints.
+//! The fixture `unsupported` comes from a release that cannot be upgraded any more. It has only the backup,
+//! and one data directory of each engine.
 
 use std::{fs, path::Path, process::Command};
 
@@ -13,13 +14,11 @@ use serde_json::{Value, json};
 const NODES: u16 = 4;
 
 /// Unpacks a fixture into the working directory of a cluster that has not started.
-fn unpack(release: &str) -> DevCluster {
-    let dev = DevCluster::unstarted();
+fn unpack(dev: &DevCluster, release: &str) {
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("cli/old_release_compatibility");
     let mut tar = Command::new("tar");
     tar.arg("-xzf").arg(fixtures.join(format!("{release}.tar.gz")));
     assert!(tar.current_dir(&dev.dir).status().unwrap().success());
-    dev
 }
 
 fn read(dev: &DevCluster, name: &str) -> String {
@@ -70,7 +69,8 @@ fn check_data(dev: &DevCluster) {
 
 /// Unpacks the cluster of a fixture, and makes it ready to start.
 fn prepare(release: &str) -> DevCluster {
-    let dev = unpack(release);
+    let dev = DevCluster::unstarted();
+    unpack(&dev, release);
     // Renew the fixture's certificates, which may have expired.
     let renew =
         |holder: &str| dev.ok(&words(format!("tls renew --ca quorate-dev/ca {holder}").trim()));
@@ -89,15 +89,6 @@ fn start(release: &str) -> DevCluster {
     dev.start_nodes().result().unwrap();
     dev.wait_until_settled();
     dev
-}
-
-#[test]
-#[ignore = "second tier"]
-fn finalized_0_3_0_cluster_keeps_data_tokens_and_contexts() {
-    let dev = start("0.3.0-finalized");
-    check_cluster(&dev);
-    finalize(&dev, "");
-    check_token(&dev);
 }
 
 /// Checks the data, hints, contexts and tokens of a fixture's cluster that has just started.
@@ -135,62 +126,35 @@ fn check_token(dev: &DevCluster) {
     assert_eq!(shop.get("/kv/default/cart", &[]).status, 403);
 }
 
-/// Checks that the directories keep the format of the previous release until the upgrade is finalized.
-fn finalize(dev: &DevCluster, engine_suffix: &str) {
-    let check = |upgrade: &str, version: u8| {
-        let format = format!("quorate store {}{engine_suffix}\n", version + 2);
-        wait_until("the status shows the state of the upgrade", || {
-            let status = dev.ok(&words("cluster status")).json;
-            status["upgrade"] == upgrade && status["cluster_version"] == version
-        });
-        for number in 1..=NODES {
-            let found = fs::read_to_string(dev.path(&format!("node{number}/data/FORMAT")));
-            assert_eq!(found.unwrap(), format);
-        }
-    };
-    check("ready", 2);
-    dev.ok(&words("cluster finalize --yes"));
-    check("finalized", 3);
-}
-
-#[test]
-fn unfinalized_data_directory_is_rejected_unchanged() {
-    let dev = prepare("0.3.0");
-    super::engines::assert_start_fails(&dev, "quorate cluster finalize");
+quorate_harness::on_each_engine!(unsupported_data_directory_is_rejected_unchanged);
+fn unsupported_data_directory_is_rejected_unchanged(engine: &str) {
+    let dev = prepare(&format!("0.5.0-{engine}"));
+    unpack(&dev, "unsupported");
+    fs::remove_dir_all(dev.path("node1/data")).unwrap();
+    fs::rename(dev.path(engine), dev.path("node1/data")).unwrap();
+    super::engines::assert_start_fails(&dev, "Run 0.5.0 on every node");
 
     // Simulate an interrupted finalization, which has raised the disk format but not the cluster version.
-    fs::write(dev.path("node1/data/FORMAT"), "quorate store 4\n").unwrap();
+    let format = dev.path("node1/data/FORMAT");
+    fs::write(&format, fs::read_to_string(&format).unwrap().replace('4', "5")).unwrap();
     let serve = words("serve --config quorate-dev/node1/node.toml");
     let error = dev.fails(2, "invalid_argument", &serve).json.to_string();
-    assert!(error.contains("quorate cluster finalize"), "{error}");
-}
-
-#[test]
-#[ignore = "second tier"]
-fn backup_from_0_3_0_restores_into_new_cluster() {
-    check_backup("0.3.0");
+    assert!(error.contains("Run 0.5.0 on every node"), "{error}");
 }
 
 fn check_backup(release: &str) {
-    let dev = unpack(release);
+    let dev = DevCluster::unstarted();
+    unpack(&dev, release);
     fs::remove_dir_all(dev.path("")).unwrap();
     dev.start_nodes().result().unwrap();
     dev.ok(&words("restore backup --merge"));
     check_data(&dev);
 }
 
-quorate_harness::on_each_engine!(cluster_from_0_4_0_starts_and_finalizes);
-fn cluster_from_0_4_0_starts_and_finalizes(engine: &str) {
-    let dev = start(&format!("0.4.0-{engine}"));
-    check_cluster(&dev);
-    assert_eq!(dev.engine(1), engine);
-    finalize(&dev, if engine == "fjall" { "" } else { " rocksdb" });
-}
-
 #[test]
 #[ignore = "second tier"]
-fn backup_from_0_4_0_restores_into_new_cluster() {
-    check_backup("0.4.0-rocksdb"); // a backup does not depend on the engine
+fn backup_from_unsupported_release_restores_into_new_cluster() {
+    check_backup("unsupported");
 }
 
 quorate_harness::on_each_engine!(cluster_from_0_5_0_starts);
@@ -198,10 +162,15 @@ fn cluster_from_0_5_0_starts(engine: &str) {
     let dev = start(&format!("0.5.0-{engine}"));
     check_cluster(&dev);
     assert_eq!(dev.engine(1), engine);
+    dev.ok(&words("cluster finalize --yes"));
+    wait_until("the status shows that the upgrade is finalized", || {
+        dev.ok(&words("cluster status")).json["upgrade"] == "finalized"
+    });
+    check_token(&dev);
 }
 
 #[test]
 #[ignore = "second tier"]
 fn backup_from_0_5_0_restores_into_new_cluster() {
-    check_backup("0.5.0-rocksdb");
+    check_backup("0.5.0-rocksdb"); // a backup does not depend on the engine
 }

@@ -19,7 +19,7 @@ use crate::{
     faults::nemesis::Fault,
     options::Options,
     oracle::{CheckResult, Violation, upgrade_formats},
-    world::{Event, World, rng::Rng},
+    world::{Event, World, key_owners::PREVIOUS_VERSION, rng::Rng},
 };
 
 const MS: u64 = 1_000_000;
@@ -140,7 +140,7 @@ impl World {
         let verdict = match &mut output {
             NodeOutput::Send { message: Message::StatusReport { status, .. }, .. } => {
                 if self.upgrade.old_nodes.contains(&node) {
-                    status.supported_version = Some(ClusterVersion::OLDEST);
+                    status.supported_version = Some(PREVIOUS_VERSION);
                 } else {
                     self.upgrade.reported_new.insert(node);
                 }

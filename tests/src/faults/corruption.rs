@@ -214,10 +214,10 @@ impl World {
         false
     }
 
-    /// Returns whether a gap that no replica can refill must survive ring changes. Neither the previous
-    /// release nor a dead node transfers gaps to the new owner.
+    /// Returns whether a gap that no replica can refill must survive ring changes. A dead node does
+    /// not transfer its gaps to the new owner.
     const fn keeps_uncovered_gaps(&self) -> bool {
-        !self.options.upgrades && self.options.node_loss.is_none()
+        self.options.node_loss.is_none()
     }
 
     /// Corrupts a node's copy of a record without making scans over it fail.

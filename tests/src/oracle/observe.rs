@@ -258,10 +258,7 @@ impl World {
         if op.reuse == IdReuse::Tried {
             op.reuse = IdReuse::Applied;
         }
-        // Records list their retries only after an upgrade is finalized.
-        if !self.options.upgrades {
-            self.history.retries.record_applied(node, dot.actor, index, op);
-        }
+        self.history.retries.record_applied(node, dot.actor, index, op);
         let result = causality::check_unique_dot(&mut self.history, number, dot, index, at);
         self.record_check(result);
     }

@@ -1,7 +1,7 @@
 //! Until an upgrade is finalized, nodes send and store only what the previous release understands.
 //!
 //! The oracle ignores the code's version gates, because a missing gate is the bug to find. It uses the frozen
-//! formats in `upgrade_formats/v2.txt` and in this file, which change only after a release.
+//! formats in `upgrade_formats/v3.txt` and in this file, which change only after a release.
 
 mod new_field_detection;
 
@@ -13,7 +13,7 @@ pub(crate) use self::new_field_detection::check_value;
 pub(crate) const GUARANTEE: &str = "rolling upgrade";
 
 /// The keys of the node's own state, each with the magic and format version that its value begins with. A key
-/// that ends with a slash is a prefix.
+/// that ends with a slash is a prefix. `decree` and `directory-version` include the `PREVIOUS_VERSION`.
 const META_FORMATS: [(&[u8], &[u8]); 21] = [
     (b"aside-run", b"\x01"),
     (b"aside/", b"\x01"),

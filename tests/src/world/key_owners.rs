@@ -186,6 +186,10 @@ impl KeyLayout {
     }
 }
 
+/// The cluster version at which an upgrade starts. If no version was added since the last release, this one
+/// stands in for that release's, so that there is still an upgrade to finalize.
+pub const PREVIOUS_VERSION: ClusterVersion = ClusterVersion::new(ClusterVersion::NEWEST.get() - 1);
+
 /// The first configuration of a run: its ring and its buckets.
 #[must_use]
 pub fn initial_config(ring: &Ring, run: &Options) -> ClusterConfig {
@@ -193,7 +197,7 @@ pub fn initial_config(ring: &Ring, run: &Options) -> ClusterConfig {
         buckets: catalogue(ring, run).to_bytes().into(),
         // A nonzero predecessor hash marks the cluster as bootstrapped by the previous release.
         previous_hash: run.upgrades.into(),
-        version: if run.upgrades { ClusterVersion::OLDEST } else { ClusterVersion::NEWEST },
+        version: if run.upgrades { PREVIOUS_VERSION } else { ClusterVersion::NEWEST },
         ..ClusterConfig::initial(ring.clone())
     }
 }

@@ -38,15 +38,10 @@ def parse_error(fields: Json) -> QuorateError:
     error = with_code(ERRORS_BY_CODE[fields["code"]](fields["message"]), fields["code"])
     error.limit = fields.get("limit")
     error.cause_code = fields.get("cause")
-    problem = fields.get("problem") or _problem_of_0_4(fields["message"])
+    problem = fields.get("problem") or fields["message"]
     error._without_outcome = f"{problem}. {fields['advice']}" if "advice" in fields else problem
     error._is_final = error._is_definite = fields.get("definite", False)
     return error
-
-
-def _problem_of_0_4(message: str) -> str:
-    """Compatibility with release 0.4.0, which sends no `problem`. No other code may interpret a message."""
-    return message.replace("; nothing was applied", "")
 
 
 def _proxy_error(address: Address, reply: Reply) -> QuorateError:

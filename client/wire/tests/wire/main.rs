@@ -462,12 +462,12 @@ fn hello_and_reply_match_golden_bytes() {
          00000000000000000000000007a46e616d65a26331aa72696e675f65706f636803"
     );
     assert_eq!(decode_body::<Hello>(&encoded[16..]).unwrap(), hello);
-    let reply = HelloReply::new(1, 7, "n1", 3);
+    let reply = HelloReply::new(3, 7, "n1", 3);
     let encoded = frame_of(|out| frame::append(out, kind::HELLO_REPLY, 0, &reply).unwrap());
     assert_eq!(
         hex(&encoded),
         "36000000e90300010000000000000000\
-     84a570726f746f01a7636c7573746572c41000000000000000000000000000000007a46e\
+     84a570726f746f03a7636c7573746572c41000000000000000000000000000000007a46e\
      6f6465a26e31aa72696e675f65706f636803"
     );
     assert_eq!(decode_body::<HelloReply>(&encoded[16..]).unwrap(), reply);

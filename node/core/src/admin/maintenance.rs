@@ -11,7 +11,6 @@ mod verify;
 
 use quorate_dynamo::interface::validate::invalid_argument_error;
 use quorate_gossip::Instant;
-use quorate_model::format_gate::LOST_RANGE_REPORTS_GATE;
 use quorate_ring::{NodeId, Phase};
 use quorate_runtime::{
     cluster::hybrid_clock::cluster_time_unknown_error,
@@ -135,17 +134,6 @@ fn accept_data_loss(
     deadline: Instant,
 ) -> Result<(), ErrorBody> {
     let node = find_node_by_name(cx, name)?;
-    if node != cx.cluster.me {
-        LOST_RANGE_REPORTS_GATE.require_enabled(cx.cluster.cluster_format_version()).map_err(
-            |error| {
-                let message = error.message;
-                invalid_argument_error(format!(
-                    "{message}, or connect to {name} itself: \
-                 `quorate accept-loss {name} --node HOST:PORT --pin`"
-                ))
-            },
-        )?;
-    }
     if call.ranges.len() > LOST_RANGES_MAX {
         return Err(invalid_argument_error(format!(
             "at most {LOST_RANGES_MAX} ranges can be accepted per request"

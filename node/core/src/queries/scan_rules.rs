@@ -4,7 +4,6 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use quorate_model::{
-    format_gate::LOST_RANGE_REPORTS_GATE,
     gc_epoch::GcEpoch,
     limits::Limits,
     storage::{
@@ -228,9 +227,6 @@ pub(super) fn overlaps_lost_range(
 
 /// Returns the parts of a transfer's range in which this node may be missing records.
 pub(super) fn ranges_missing_records(cx: &Cx<'_>, request: &ReadRange) -> MissingRanges {
-    if !LOST_RANGE_REPORTS_GATE.is_enabled_at_version(cx.cluster.cluster_format_version()) {
-        return MissingRanges::default();
-    }
     let (first, last) = request.keys.token_range().into_inner();
     let gaps = cx.cluster.gaps.iter().copied();
     MissingRanges {

@@ -16,11 +16,8 @@ mod unowned_cleanup;
 
 use bytes::Bytes;
 use quorate_gossip::Instant;
-use quorate_model::{
-    format_gate::TRANSFER_STALLS_GATE,
-    storage::{
-        IoId, UnreadableError, cluster_state::StoredClusterState, data_dir_identity::Identity,
-    },
+use quorate_model::storage::{
+    IoId, UnreadableError, cluster_state::StoredClusterState, data_dir_identity::Identity,
 };
 use quorate_ring::{ClusterConfig, Phase, RingEpoch};
 use quorate_runtime::{
@@ -253,12 +250,7 @@ impl Rebalancer {
             share: governor.transfer_share,
             blocking_condition: cluster.ring_change_blocker(cluster.me),
             unreachable_source: self.transfers.unreachable_source(cluster),
-            stall: self
-                .transfers
-                .current_stall(TransferReason::RingChange, cluster.now.mono)
-                .filter(|_| {
-                    TRANSFER_STALLS_GATE.is_enabled_at_version(cluster.cluster_format_version())
-                }),
+            stall: self.transfers.current_stall(TransferReason::RingChange, cluster.now.mono),
         }
     }
 

@@ -209,23 +209,20 @@ fn rejection_of_resent_strong_write_is_unknown_outcome_unless_marked_definite() 
 
 #[test]
 fn rejection_turned_into_unknown_outcome_keeps_cause_but_drops_not_applied_claim() {
-    let error = |text| ErrorBody::new(ErrorCode::NotFound, text);
-    let typed = error("reworded").not_applied().with_cause(Cause::NothingToRenew);
-    let of_release_0_4 = error("key k has no value to renew; nothing was applied");
-    for rejection in [typed, of_release_0_4] {
-        let mut fixture = with_strong(3);
-        let key = strong_key(&fixture, |_| true);
-        let put = fixture.put(&key, |write| "strong".clone_into(&mut write.bucket));
-        fixture.advance_ms(2_000);
-        let last = take_forwards(&mut fixture).pop().unwrap();
-        respond(&mut fixture, &last, Response::Error(rejection));
-        let Some(Response::Error(error)) = fixture.reply_for(put) else {
-            panic!("the write has not failed");
-        };
-        assert_eq!(error.code, ErrorCode::UnknownOutcome);
-        assert_eq!(error.cause, Some(Cause::NothingToRenew));
-        assert!(!error.problem().contains("nothing was applied"), "{error:?}");
-    }
+    let error = ErrorBody::new(ErrorCode::NotFound, "key k has no value to renew");
+    let rejection = error.not_applied().with_cause(Cause::NothingToRenew);
+    let mut fixture = with_strong(3);
+    let key = strong_key(&fixture, |_| true);
+    let put = fixture.put(&key, |write| "strong".clone_into(&mut write.bucket));
+    fixture.advance_ms(2_000);
+    let last = take_forwards(&mut fixture).pop().unwrap();
+    respond(&mut fixture, &last, Response::Error(rejection));
+    let Some(Response::Error(error)) = fixture.reply_for(put) else {
+        panic!("the write has not failed");
+    };
+    assert_eq!(error.code, ErrorCode::UnknownOutcome);
+    assert_eq!(error.cause, Some(Cause::NothingToRenew));
+    assert!(!error.problem().contains("nothing was applied"), "{error:?}");
 }
 
 #[test]

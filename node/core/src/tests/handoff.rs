@@ -8,7 +8,6 @@ use quorate_wire::{Limit, MaintenanceReply, MaintenanceRequest, Response};
 
 mod digests;
 
-use quorate_dynamo::hinted_handoff::handoff::record_hash;
 use quorate_model::{
     gc_epoch::GcEpoch,
     storage::Table,
@@ -82,21 +81,15 @@ fn former_owner(value: &str) -> Fixture {
 }
 
 /// Hands off records with these keys to the node.
-fn hand_off(
-    fixture: &mut Fixture,
-    keys: std::ops::Range<u32>,
-    change: fn(&Fixture, &mut HandoffRecord),
-) {
+fn hand_off(fixture: &mut Fixture, keys: std::ops::Range<u32>) {
     let records = keys.map(|key| {
         let key = key.to_string();
-        let mut sent = HandoffRecord {
+        HandoffRecord {
             key: fixture.record_key(&key),
             record: fixture.record_written_by_peer(&key, "value"),
             hash: None,
             gc_epoch: GcEpoch::ZERO,
-        };
-        change(fixture, &mut sent);
-        sent
+        }
     });
     let request = Handoff { records: records.collect() };
     let epoch = fixture.config().epoch;
@@ -136,22 +129,10 @@ fn handoff_batch_deletes_only_confirmed_records_in_one_write() {
 fn owner_stores_handoff_batch_in_one_write() {
     let mut fixture = Fixture::new(3);
     fixture.hold_disk_completions();
-    hand_off(&mut fixture, 0..200, |_, _| {});
+    hand_off(&mut fixture, 0..200);
     assert!(take_confirmations(&mut fixture).is_empty());
     fixture.release_one_completion();
     assert_eq!(take_confirmations(&mut fixture), [true; 200]);
-}
-
-#[test]
-fn owner_confirms_hash_only_for_identical_record() {
-    let mut fixture = Fixture::new(3);
-    fixture.store_raw_record("0", fixture.record_written_by_peer("0", "value"));
-    fixture.store_raw_record("1", fixture.record_written_by_peer("1", "other"));
-    hand_off(&mut fixture, 0..3, |fixture, sent| {
-        sent.hash = Some(record_hash(&fixture.node.shared.cluster, &sent.key, &sent.record));
-        sent.record = Bytes::new();
-    });
-    assert_eq!(take_confirmations(&mut fixture), [true, false, false]);
 }
 
 #[test]
@@ -159,7 +140,7 @@ fn handoff_is_not_confirmed_if_ring_changes_before_it_is_on_disk() {
     let mut fixture = Fixture::new(3);
     fixture.hold_disk_completions();
     fixture.adopt_config(&ring_change_config(&fixture.config(), &[2, 3, 4]));
-    hand_off(&mut fixture, 0..3, |_, _| {});
+    hand_off(&mut fixture, 0..3);
     fixture.release_disk_completions();
     assert!(take_confirmations(&mut fixture).is_empty());
 }

@@ -3,7 +3,6 @@
 #![allow(clippy::wildcard_enum_match_arm, reason = "a test looks for one kind of message")]
 
 use quorate_model::{storage::Command, versions::VersionVector};
-use quorate_ring::ClusterVersion;
 use quorate_runtime::{
     fixtures::{node_id, ring_change_config},
     message::{Message, RpcId, handoff::HandoffReceipt},
@@ -18,7 +17,6 @@ use crate::node::fixture::Fixture;
 
 fn cluster() -> Fixture {
     let mut fixture = Fixture::new(3);
-    fixture.adopt_config(&fixture.config().with_cluster_version(ClusterVersion::V2));
     fixture.sent.clear();
     fixture.store_log = Some(Vec::new());
     fixture

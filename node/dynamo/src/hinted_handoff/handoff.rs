@@ -39,7 +39,7 @@ use quorate_runtime::{
     operation_table::{Input, Operation, Reply, StepOutcome},
     replica::{
         Job, JobRequester, JobResult, LocalRecord, Location, OpHandle, Rejection, StoredRecord,
-        absent_key_tracking::RangeWriteTracker, merkle_hash::RecordHasher,
+        absent_key_tracking::RangeWriteTracker,
     },
     resend_timer::ResendTimer,
     scatter_gather::ScatterGather,
@@ -78,11 +78,6 @@ pub(crate) fn required_recipients(
     let mut owners = cluster.owners_in_both_rings(key);
     owners.retain(|node| !cluster.config.dead.contains(node));
     (!owners.is_empty()).then_some(owners)
-}
-
-/// Returns the hash by which an owner recognises a record that it has already.
-pub fn record_hash(cluster: &Cluster, key: &RecordKey, record: &[u8]) -> u64 {
-    RecordHasher::new(&cluster.context_key, cluster.me).hash_stored_bytes(&key.store_key(), record)
 }
 
 /// The handoff of one batch. It ends with [`InternalEvent::HandoffEnded`].

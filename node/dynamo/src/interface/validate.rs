@@ -206,7 +206,7 @@ fn infer_if_absent_condition(bucket: &Bucket, request: &mut WriteRequest) {
 
 /// Rejects a client's write to a generation being bulk-loaded, unless it carries a bulk load ticket.
 fn require_bulk_load_ticket(request: &WriteRequest, source: WriteSource) -> Result<(), ErrorBody> {
-    // A 0.4 node that has yet to learn the cluster version removes the ticket when it forwards a write.
+    // The node that has forwarded a write has already checked it.
     if matches!(source, WriteSource::Forwarded { .. })
         || matches!(request.guard, Some(WriteGuard::BulkLoadTicket(_)))
     {
@@ -217,7 +217,7 @@ fn require_bulk_load_ticket(request: &WriteRequest, source: WriteSource) -> Resu
         request.bucket
     ))
     .not_applied()
-    .with_advice("Use `quorate import --swap` or the Rust library, of release 0.4 or later"))
+    .with_advice("Use `quorate import --swap` or the Rust library"))
 }
 
 /// Returns the error for a context from another generation of the bucket: `conflict` for a conditional write.

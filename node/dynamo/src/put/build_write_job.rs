@@ -1,7 +1,6 @@
 //! Turns a validated write into the job that creates its version, for single writes and for batches.
 
 use quorate_model::{
-    format_gate::{COUNTER_DELTAS_GATE, RETRIED_OPS_GATE},
     gc_epoch::GcEpoch,
     versions::{
         ClientPutOrDelete, HlcTimestamp, RetryStatus, VersionSet, WriteConstraints,
@@ -80,11 +79,7 @@ impl EventualWrite {
         };
         Ok(ClientWriteJob {
             is_known_absent: false,
-            remembers_retry: self.timing.retry.is_resent()
-                && self.effect.needs_op_id_for_dedup()
-                && RETRIED_OPS_GATE.is_enabled_at_version(cx.cluster.cluster_format_version()),
-            allows_counter_delta: COUNTER_DELTAS_GATE
-                .is_enabled_at_version(cx.cluster.cluster_format_version()),
+            remembers_retry: self.timing.retry.is_resent() && self.effect.needs_op_id_for_dedup(),
             write: version,
             effect: self.effect.clone(),
             base,

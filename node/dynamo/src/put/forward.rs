@@ -31,7 +31,7 @@ use quorate_runtime::{
     replica::OpHandle,
     resend_timer::ResendTimer,
 };
-use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, UpdateKind, WriteRequest, compat};
+use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, UpdateKind, WriteRequest};
 
 use crate::put::timestamp_and_expiry::ASSUME_RETRY_AFTER_MS;
 
@@ -438,9 +438,6 @@ impl ForwardOp {
         id: RpcId,
         mut response: Response,
     ) -> StepOutcome {
-        if let Response::Error(error) = &mut response {
-            compat::upgrade_error_from_v0_4(error);
-        }
         let attempt = (id, from);
         let has_time = cx.now.mono < self.coordinator_deadline;
         if self.coordinators.is_strong

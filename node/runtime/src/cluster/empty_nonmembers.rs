@@ -7,7 +7,6 @@
 //! dated with an epoch, and holds for as long as the node cannot have been in the ring since. If its
 //! directory is restored from a backup, it holds only data that it has already handed off.
 
-use quorate_model::format_gate::EMPTY_NONMEMBERS_GATE;
 use quorate_ring::{ClusterConfig, NodeId, Ring, RingEpoch};
 
 use super::{Cluster, is_ring_member};
@@ -53,7 +52,7 @@ impl Cluster {
         } else {
             self.empty_nonmembers.remove(&node)
         };
-        if has_changed && EMPTY_NONMEMBERS_GATE.is_enabled_at_version(self.config.version) {
+        if has_changed {
             self.persist_member_list(out);
         }
     }

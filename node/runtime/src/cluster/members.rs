@@ -12,7 +12,7 @@ use std::{sync::Arc, time::Duration};
 
 use litemap::LiteMap;
 use quorate_gossip::MemberState;
-use quorate_model::{format_gate::EMPTY_NONMEMBERS_GATE, storage::Write};
+use quorate_model::storage::Write;
 use quorate_ring::{ClusterConfig, MEMBERS_MAX, Member, NodeId, Ring, RingEpoch};
 use quorate_wire::{ErrorBody, ErrorCode, Limit};
 
@@ -583,9 +583,7 @@ impl Cluster {
                 all.insert(node, record);
             }
         }
-        if EMPTY_NONMEMBERS_GATE.is_enabled_at_version(after.version) {
-            self.mark_empty_nonmembers(&mut all);
-        }
+        self.mark_empty_nonmembers(&mut all);
         all.into_iter().map(|(_, record)| record).collect()
     }
 

@@ -135,7 +135,7 @@ pub struct JoinResponse {
     pub config: Bytes,
     /// The nodes that have joined the cluster but are not in the ring, encoded by [`records_to_bytes`].
     pub members: Bytes,
-    /// The status of the member's data. It is sent only on request, so release 0.4.0 never receives it.
+    /// The status of the member's data. It is sent only on request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub report: Option<PeerDataHealthReport>,
 }

@@ -23,8 +23,7 @@ pub struct HandoffRecord {
     pub key: RecordKey,
     /// The record, in the format of `storage::format`.
     pub record: Bytes,
-    /// The hash of a record that the owner probably has. If it is set, `record` is sent empty. Only a
-    /// node of release 0.4 sets it, until it learns that its own upgrade has been finalized.
+    /// Always `None`, and ignored. The field keeps its place, because batched messages are positional.
     pub hash: Option<u64>,
     /// The sender's GC epoch when it read the record.
     pub gc_epoch: GcEpoch,

@@ -78,7 +78,7 @@ pub struct AskSlowLog {
     pub limit: u32,
 }
 
-/// A request to accept that records are permanently lost. Needs the format gate `LOST_RANGE_REPORTS_GATE`.
+/// A request to accept that records are permanently lost.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcceptDataLoss {
     /// The token ranges to stop recovering. If empty, the node only reports its losses.

@@ -237,8 +237,7 @@ pub enum PageExtra {
         /// The share of its time that the source grants to background work, in thousandths.
         #[serde(rename = "share")]
         time_share: u32,
-        /// The parts of the range in which the source may lack records. Needs the format gate
-        /// `LOST_RANGE_REPORTS_GATE`.
+        /// The parts of the range in which the source may lack records.
         #[serde(default, skip_serializing_if = "MissingRanges::is_empty")]
         missing: MissingRanges,
     },

@@ -46,7 +46,7 @@ pub struct RingChangeProgress {
     /// The unreachable source of an unfinished transfer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unreachable_source: Option<NodeId>,
-    /// Why the transfers make no progress. Needs the gate `TRANSFER_STALLS_GATE`.
+    /// Why the transfers make no progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stall: Option<TransferStall>,
 }

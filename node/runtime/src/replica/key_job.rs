@@ -169,8 +169,6 @@ pub struct ClientWriteJob {
     pub is_known_absent: bool,
     /// True if the record must list the write as a retry, because its first attempt may be stranded.
     pub remembers_retry: bool,
-    /// True if all nodes can apply the delta of a counter.
-    pub allows_counter_delta: bool,
 }
 
 impl ClientWriteJob {
@@ -178,9 +176,7 @@ impl ClientWriteJob {
     pub(super) fn may_replicate_as_delta_of(&self, before: &VersionSet) -> bool {
         // A delta would lack the operation ids of all but the first value of a restore.
         !matches!(self.effect, WriteEffect::Restore(_))
-            && before
-                .counter()
-                .is_none_or(|counter| self.allows_counter_delta && !counter.duplicates.is_empty())
+            && before.counter().is_none_or(|counter| !counter.duplicates.is_empty())
     }
 
     /// Returns the limit `record_bytes` for this write. Only ordinary writes that add data have one.

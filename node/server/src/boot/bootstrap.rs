@@ -71,7 +71,8 @@ pub(super) fn check_or_record_site(
     }
 }
 
-/// Rejects a data directory whose finalization was interrupted after its FORMAT file had been raised.
+/// Rejects a data directory whose finalization was interrupted after its FORMAT file had been raised. The
+/// store rejects all other old directories before it opens them.
 pub(super) fn check_data_dir_version(
     config: &NodeConfig,
     engine: &DiskEngine,

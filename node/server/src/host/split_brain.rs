@@ -39,7 +39,7 @@ pub(crate) struct ProcessIdentity {
 #[serde(default)]
 pub(crate) struct BootstrapInfo {
     /// When this directory bootstrapped the cluster, in Unix milliseconds. `None` if it joined a cluster, or
-    /// was created by release 0.3.0.
+    /// has no record of it.
     pub(crate) at_ms: Option<u64>,
     /// True if an operator has decided to keep this cluster, so that no [`EarlierClusterClaim`] stops the
     /// node.

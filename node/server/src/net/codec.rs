@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use quorate_runtime::message::{Message, batch};
-use quorate_wire::{ErrorBody, ErrorCode, Frame, Request, Response, Version, frame::kind};
+use quorate_wire::{ErrorBody, ErrorCode, Frame, Request, Response, frame::kind};
 
 use super::{
     buffer_pools::BufferPools,
@@ -26,16 +26,7 @@ pub(crate) struct ClientRequestBatch {
 
 impl ClientRequestBatch {
     /// Shortens a response that exceeds the connection's available memory.
-    ///
-    /// A client of protocol 1 cannot tell that something was omitted. It would lose its session's context, or
-    /// back up a document without all conflicts, so it gets a complete response or an error.
     pub(crate) fn fit_response_to_memory(&self, response: &mut Response, metrics: &Metrics) {
-        if self.send_queue.protocol == 1 {
-            if matches!(response, Response::Written(_)) {
-                return;
-            }
-            reject_if_conflicts_omitted(response);
-        }
         let count = |limit| metrics.count_limit_reached(limit);
         BufferPools::enforce_response_budget(
             &self.send_queue.pool,
@@ -55,18 +46,6 @@ impl ClientRequestBatch {
             used if used < pool.max() => usize::MAX,
             used => (CLIENT_POOL_OVERDRAFT_FACTOR * pool.max()).saturating_sub(used),
         }
-    }
-}
-
-/// Replaces the result of a get, a query or a feed with an error if it omits conflicts.
-fn reject_if_conflicts_omitted(response: &mut Response) {
-    let omits = |siblings: &[Version]| siblings.iter().any(|it| it.omitted_conflicts > 0);
-    if matches!(response, Response::Got(got) if omits(&got.siblings))
-        || matches!(response, Response::Query(page) if page.items.iter().any(|it| omits(&it.siblings)))
-        || matches!(response, Response::Feed(page) if page.changes.iter().any(|it| omits(&it.siblings)))
-    {
-        let text = "a document has too many conflicts for one response; use a client of release 0.4 or later";
-        *response = Response::Error(ErrorBody::new(ErrorCode::InvalidArgument, text));
     }
 }
 
@@ -119,33 +98,4 @@ pub(crate) fn decode_peer_messages(frame: &Frame, metrics: &Metrics) -> Vec<Mess
         }
         Vec::new()
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use quorate_wire::{FeedReply, GetReply, QueryItem, QueryReply};
-
-    use super::*;
-
-    fn reads(omitted_conflicts: u32) -> [Response; 3] {
-        let siblings = vec![Version { omitted_conflicts, ..Version::default() }];
-        let item = QueryItem { siblings: siblings.clone(), ..QueryItem::default() };
-        let items = vec![QueryItem::default(), item];
-        [
-            Response::Got(GetReply { siblings, ..GetReply::default() }),
-            Response::Feed(FeedReply { changes: items.clone(), ..FeedReply::default() }),
-            Response::Query(QueryReply { items, ..QueryReply::default() }),
-        ]
-    }
-
-    #[test]
-    fn omitted_conflicts_become_error_for_protocol_1_clients() {
-        let mut complete = reads(0);
-        complete.iter_mut().for_each(reject_if_conflicts_omitted);
-        assert_eq!(complete, reads(0));
-        for mut response in reads(1) {
-            reject_if_conflicts_omitted(&mut response);
-            assert!(matches!(response, Response::Error(_)), "{response:?}");
-        }
-    }
 }

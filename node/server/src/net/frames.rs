@@ -59,7 +59,7 @@ pub(crate) enum HandshakeError {
     #[error("{0}")]
     Incompatible(#[from] HelloError),
     #[error(
-        "{0} runs an older release, but the cluster is finalized at version {1}; upgrade that node"
+        "{0} runs an older release, but the cluster is finalized at version {1}; upgrade that node or client"
     )]
     OlderRelease(String, ClusterVersion),
     #[error("the first message is not a handshake")]

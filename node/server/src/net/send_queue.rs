@@ -29,8 +29,6 @@ pub(crate) struct SendQueue {
     state: Mutex<SendQueueState>,
     not_empty: Notify,
     pub(crate) pool: Arc<BytePool>,
-    /// The protocol version that was negotiated with the receiver.
-    pub(crate) protocol: u16,
 }
 
 #[derive(Debug, Default)]
@@ -77,12 +75,7 @@ pub(crate) enum QueueWriterError {
 impl SendQueue {
     /// Creates a send queue that is not attached to a QUIC stream yet.
     pub(crate) fn new(pool: Arc<BytePool>) -> Self {
-        Self {
-            state: Mutex::default(),
-            not_empty: Notify::new(),
-            pool,
-            protocol: quorate_wire::hello::PROTOCOL_MAX,
-        }
+        Self { state: Mutex::default(), not_empty: Notify::new(), pool }
     }
 
     fn lock_state(&self) -> MutexGuard<'_, SendQueueState> {

@@ -391,7 +391,7 @@ impl QuicAcceptor {
             self.host.metrics.count_rejected(Limit::Connections);
             connection.close(quic_close_code(close::HELLO), full.to_string().as_bytes());
         })?;
-        let (hello, (send, frames)) = self.accept_hello(connection, ClusterVersion::V1).await?;
+        let (_, (send, frames)) = self.accept_hello(connection, ClusterVersion::OLDEST).await?;
         connection.set_max_concurrent_bi_streams(VarInt::from_u32(CLIENT_STREAMS_MAX));
         connection.set_max_concurrent_uni_streams(VarInt::from_u32(0));
         let pool = self
@@ -403,8 +403,7 @@ impl QuicAcceptor {
         let partial_frames =
             BytePool::new(self.host.buffers.requests.max() / PARTIAL_FRAMES_POOL_DIVISOR);
         let spawn = |send, frames| {
-            let mut queue = SendQueue::new(pool.clone());
-            queue.protocol = queue.protocol.min(hello.proto_max);
+            let queue = SendQueue::new(pool.clone());
             self.spawn_client_stream(
                 connection,
                 &principal,

@@ -35,7 +35,7 @@ const DNS_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 /// The process that was last admitted for a peer.
 #[derive(Clone, Copy)]
 struct PeerProcess {
-    /// `None` for release 0.3.0.
+    /// `None` if the peer's hello did not identify its process.
     process: Option<u64>,
     address: SocketAddr,
 }

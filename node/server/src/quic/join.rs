@@ -65,7 +65,7 @@ struct JoinRequest {
     status: JoinerStatusReport,
 }
 
-/// The optional status report in a request to join. Release 0.4.0 ignores it.
+/// The optional status report in a request to join.
 #[derive(Serialize, Deserialize)]
 struct JoinerStatusReport {
     /// The error message, if the node's store cannot be opened. Also requests [`JoinResponse::report`].

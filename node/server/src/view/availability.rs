@@ -6,18 +6,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_model::quorum::{Quorum, QuorumSettings, SloppyFallbacks, Threshold};
 use quorate_ring::{NodeId, Partition, Ring};
-use quorate_wire::{BucketInfo, ClusterStatus, ConditionKind, Mode, NodeCondition, NodeStatus};
+use quorate_wire::{BucketInfo, ClusterStatus, ConditionKind, Mode, NodeStatus};
 use schemars::JsonSchema;
 use serde::Serialize;
-
-use super::health::node_health_conditions;
 
 /// Which members of a ring can take part in quorums.
 #[derive(Debug)]
 pub struct UsableNodes<'a> {
     /// The ring that serves reads.
     pub ring: &'a Ring,
-    /// The nodes to be stopped, plus those that are down, unresponsive, corrupt or in a critical condition.
+    /// The nodes to be stopped, plus those that are down, unresponsive or in a critical condition.
     pub unavailable: BTreeSet<String>,
     /// The nodes that are being refilled after losing their data. They count for write quorums, but
     /// not for reads.
@@ -34,8 +32,7 @@ impl<'a> UsableNodes<'a> {
             nodes.map(|node| node.name.clone()).collect()
         };
         let mut unavailable = names(&|node| {
-            is_down_or_unresponsive(node)
-                || node_health_conditions(node).iter().any(condition_excludes_from_quorum)
+            is_down_or_unresponsive(node) || node.conditions.iter().any(|found| found.critical)
         });
         unavailable.extend(down.iter().cloned());
         Self {
@@ -43,9 +40,7 @@ impl<'a> UsableNodes<'a> {
             unavailable,
             rebuilding: names(&|node| node.rebuilding),
             disk_full: names(&|node| {
-                node_health_conditions(node)
-                    .iter()
-                    .any(|found| found.kind == ConditionKind::DiskFull)
+                node.conditions.iter().any(|found| found.kind == ConditionKind::DiskFull)
             }),
         }
     }
@@ -93,11 +88,6 @@ impl<'a> UsableNodes<'a> {
 /// detect a crash, and the node may return without its data.
 pub const fn is_down_or_unresponsive(node: &NodeStatus) -> bool {
     !node.applicant && (!node.has_answered() || !node.state.is_alive())
-}
-
-/// True if this condition excludes a node from all quorums. On 0.4.0, a corrupt store may fail any read.
-pub fn condition_excludes_from_quorum(condition: &NodeCondition) -> bool {
-    condition.critical || condition.kind == ConditionKind::CorruptStore
 }
 
 /// For each kind of quorum, the number of partitions in which a bucket cannot reach it.

@@ -13,7 +13,6 @@ use serde_json::Value;
 
 use super::{
     cluster_health::{ClusterHealth, nodes_blocking_tombstone_gc},
-    health::node_health_conditions,
     text_formats::rfc3339,
 };
 
@@ -204,7 +203,7 @@ impl<'a> NodeView<'a> {
             id: node.id.as_deref().unwrap_or_default(),
             address: &node.address,
             state: node.state,
-            conditions: node_health_conditions(node),
+            conditions: node.conditions.clone(),
             site: &node.site,
             site_lags: &node.site_lags,
             zone: &node.zone,

@@ -26,7 +26,7 @@ use super::{
     availability::{
         UnavailableOperation, UsableNodes, is_down_or_unresponsive, unavailable_operations,
     },
-    health::{node_health_conditions, ring_change_stall_reasons},
+    health::ring_change_stall_reasons,
     text_formats::format_duration,
 };
 
@@ -308,7 +308,7 @@ fn liveness_condition(node: &NodeStatus, is_member: bool, may_remove: bool) -> O
 fn self_reported_conditions(node: &NodeStatus, has_majority: bool) -> Vec<Condition> {
     let NodeStatus { name, corrupt, repaired, quarantine, .. } = node;
     let mut all = Vec::new();
-    for found in node_health_conditions(node) {
+    for found in &node.conditions {
         let severity = if matches!(found.kind, ConditionKind::NotAdmitted | ConditionKind::LeftRing)
         {
             Info
@@ -319,7 +319,7 @@ fn self_reported_conditions(node: &NodeStatus, has_majority: bool) -> Vec<Condit
         } else {
             Warning
         };
-        all.push(Condition::new(found.kind.as_str(), severity, found.message));
+        all.push(Condition::new(found.kind.as_str(), severity, found.message.clone()));
     }
     if node.gaps > 0 && !node.has_data_loss() {
         let message = format!(

@@ -3,7 +3,7 @@
 use std::time::UNIX_EPOCH;
 
 use quorate_ring::Phase;
-use quorate_wire::{ConditionKind, NodeCondition, NodeStatus, RingStatus, TransferRow};
+use quorate_wire::{ConditionKind, NodeCondition, RingStatus, TransferRow};
 
 use super::text_formats::format_size;
 
@@ -14,24 +14,6 @@ pub(crate) const CERTIFICATE_RENEWAL_ADVICE: &str = "renew it (quorate tls renew
 /// The remedies for a lack of disk space. A node in another zone may not take any of the data.
 pub(crate) const DISK_SPACE_ADVICE: &str =
     "free space, enlarge the disk, delete data, or add a node to its zone";
-
-/// Returns the conditions of a node. A node of release 0.3.0 reports only the underlying figures.
-pub fn node_health_conditions(node: &NodeStatus) -> Vec<NodeCondition> {
-    if !node.conditions.is_empty() {
-        return node.conditions.clone();
-    }
-    let name = &node.name;
-    let mut all = Vec::from_iter(node.disk_low.map(|free| disk_full_condition(name, free)));
-    if node.certificate_expires != 0 {
-        let subject = format!("a certificate of {name}");
-        all.extend(certificate_expiry_warning(
-            &subject,
-            node.certificate_expires,
-            CERTIFICATE_RENEWAL_ADVICE,
-        ));
-    }
-    all
-}
 
 /// Returns the condition of a node whose `free` bytes are fewer than `disk_free_min`.
 pub(crate) fn disk_full_condition(name: &str, free: u64) -> NodeCondition {

@@ -10,12 +10,8 @@ use std::collections::BTreeSet;
 use quorate_client::{Client, raw};
 use quorate_ring::{Partition, Phase, Ring};
 use quorate_server::view::{
-    availability::{
-        PartitionsWithoutQuorum, UsableNodes, condition_excludes_from_quorum,
-        is_down_or_unresponsive,
-    },
+    availability::{PartitionsWithoutQuorum, UsableNodes, is_down_or_unresponsive},
     cluster::SiteView,
-    health::node_health_conditions,
     text_formats::format_duration,
 };
 use quorate_wire::{BucketInfo, ClusterStatus, ConditionKind, ErrorCode, Mode, NodeStatus};
@@ -47,11 +43,11 @@ fn unhealthy_node_notes(status: &ClusterStatus, down: &[String]) -> Vec<String> 
         if is_down_or_unresponsive(node) {
             all.push(format!("{} is down or not responding", node.name));
         }
-        let mut found = node_health_conditions(node);
-        found.retain(|found| {
-            condition_excludes_from_quorum(found) || found.kind == ConditionKind::DiskFull
-        });
-        all.extend(found.into_iter().map(|found| found.message));
+        let found = node
+            .conditions
+            .iter()
+            .filter(|found| found.critical || found.kind == ConditionKind::DiskFull);
+        all.extend(found.map(|found| found.message.clone()));
     }
     all
 }
@@ -198,8 +194,7 @@ fn non_blocking_warnings(
             warnings
                 .push(format!("{name} is being rebuilt and does not count towards read quorums"));
         }
-        warnings
-            .extend(node_health_conditions(node).into_iter().map(|condition| condition.message));
+        warnings.extend(node.conditions.iter().map(|condition| condition.message.clone()));
         if node.behind_keys > 0 {
             let keys = node.behind_keys;
             warnings.push(format!("{name} is behind other replicas by {keys} keys"));
@@ -427,7 +422,6 @@ mod tests {
         for (kind, critical, stops, failing) in [
             (ConditionKind::DiskHanging, true, "n1", (16, 16)),
             (ConditionKind::DiskHanging, true, "n3", (0, 0)),
-            (ConditionKind::CorruptStore, false, "n1", (16, 16)),
             (ConditionKind::DiskFull, false, "n1", (0, 16)),
             (ConditionKind::CertificateMismatch, false, "n1", (0, 0)),
         ] {

@@ -201,6 +201,8 @@ fn background_job_lines(node: &NodeStatus) -> impl Iterator<Item = String> {
 
 #[cfg(test)]
 mod tests {
+    use quorate_wire::{ConditionKind, NodeCondition};
+
     use quorate_ring::{Member, PartitionCount, Ring};
     use quorate_wire::{GcBlocker, NodeState};
 
@@ -260,6 +262,15 @@ mod tests {
     fn status_of_100_unhealthy_nodes_fits_one_screen() {
         let row = |number: u64| {
             let is_up = !number.is_multiple_of(10);
+            let full = NodeCondition::warning(
+                ConditionKind::DiskFull,
+                format!("n{number} has only 1.0 MiB free"),
+            );
+            let expired = NodeCondition::warning(
+                ConditionKind::CertificateExpired,
+                format!("a certificate of n{number} has expired"),
+            );
+            let conditions = [(number == 99).then_some(full), is_up.then_some(expired)];
             NodeStatus {
                 name: format!("n{number}"),
                 address: format!("10.0.0.{number}:7400"),
@@ -269,7 +280,7 @@ mod tests {
                 owned_millionths: 10_000,
                 disk_bytes: u64::from(is_up) * (number << 30),
                 disk_low: (number == 99).then_some(1 << 20),
-                certificate_expires: is_up.into(),
+                conditions: conditions.into_iter().flatten().collect(),
                 unreachable: vec![("n7".to_owned(), "10.0.0.7:7400: timed out".to_owned())],
                 ..NodeStatus::default()
             }

@@ -6,7 +6,6 @@ use std::{
 };
 
 use quorate_client::{Client, raw};
-use quorate_model::format_gate::LOST_RANGE_REPORTS_GATE;
 use quorate_wire::{ErrorCode, LossReport, LostRange, MaintenanceReply, MaintenanceRequest};
 use serde_json::json;
 
@@ -55,11 +54,8 @@ impl AcceptLossArgs {
         }
         // Include the other replicas with the same loss: each must discard its own state of strong keys.
         let status = client.admin().status().await?;
-        let mut pending = vec![node];
-        if LOST_RANGE_REPORTS_GATE.is_enabled_at_version(status.cluster_version) {
-            let others = status.nodes.iter().filter(|other| other.gaps > 0 && other.name != *node);
-            pending.extend(others.map(|other| &other.name));
-        }
+        let others = status.nodes.iter().filter(|other| other.gaps > 0 && other.name != *node);
+        let pending = [node].into_iter().chain(others.map(|other| &other.name)).collect();
         accept_on_all_nodes(client, pending, &lost, timeout.unwrap_or(DEFAULT_TIMEOUT)).await?;
         out.print(json, || {
             vec![

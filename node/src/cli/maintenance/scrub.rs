@@ -23,7 +23,6 @@ use crate::cli::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-const CORRUPT_STORE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const DEFAULT_TIMEOUT: Duration = Duration::from_hours(24);
 
 /// Make every node check all its stored records, and repair corrupt ones.
@@ -92,11 +91,10 @@ impl ScrubArgs {
             return Ok(0);
         }
         let mut wait_notes = WaitReasonPrinter::default();
-        let mut checked = Instant::now();
         loop {
             let unfinished = unfinished_nodes(&rows, &awaited);
             let message = if unfinished.is_empty() {
-                let nodes = fail_on_legacy_corrupt_store(client).await?;
+                let nodes = client.admin().status().await?.nodes;
                 // Wait until corrupt ranges (gaps) are refetched, because they may prove unrecoverable.
                 let is_refilling = |node: &&NodeStatus| node.gaps > 0 && !node.has_data_loss();
                 let Some(NodeStatus { name, .. }) = nodes.iter().find(is_refilling) else {
@@ -110,10 +108,6 @@ impl ScrubArgs {
                 };
                 format!("{name} has not refilled its gaps yet; see `quorate cluster status`")
             } else {
-                if checked.elapsed() >= CORRUPT_STORE_CHECK_INTERVAL {
-                    fail_on_legacy_corrupt_store(client).await?;
-                    checked = Instant::now();
-                }
                 format!("the scrub is not finished on {}", unfinished.join(", "))
             };
             if Instant::now() >= until {
@@ -136,16 +130,6 @@ impl ScrubArgs {
             }
         }
     }
-}
-
-/// Returns the status of all nodes. Fails if a node of release 0.4.0 runs with a corrupt store, on which a
-/// scrub never ends.
-async fn fail_on_legacy_corrupt_store(client: &Client) -> Result<Vec<NodeStatus>, Failure> {
-    let nodes = client.admin().status().await?.nodes;
-    if let Some(message) = node_condition_messages(&nodes, ConditionKind::CorruptStore).next() {
-        return Err(Failure::new(ErrorCode::Unavailable, message));
-    }
-    Ok(nodes)
 }
 
 fn node_condition_messages(

@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     fs, io,
     panic::{AssertUnwindSafe, catch_unwind},
-    path::Path,
+    path::{Path, PathBuf},
     sync::Arc,
 };
 
@@ -29,15 +29,10 @@ pub(super) fn open(
     let descriptors = Arc::new(DescriptorTable::new(OPEN_FILES_MAX));
     let mut sources: Vec<Box<dyn SalvageSource>> = Vec::new();
     let mut buffered = InMemorySalvagedEntries::default();
-    // Keyspace 0 holds fjall's own settings.
-    for path in files_with_extensions(&engine.join("keyspaces/1/tables"), &[""])? {
-        let recover = || {
-            let (checksum, descriptors) = (Checksum::from_raw(0), Some(descriptors.clone()));
-            Table::recover(path.clone(), checksum, 0, 0, cache.clone(), descriptors, false, true)
-        };
+    for path in sstable_paths(engine)? {
         // The leading entries that the index can reach need not be kept in memory.
         let mut indexed = 0;
-        if let Ok(Ok(table)) = catch_unwind(AssertUnwindSafe(recover)) {
+        if let Some(table) = open_sstable(&path, &cache, &descriptors) {
             let is_intact = table.iter().all(|entry| {
                 indexed += usize::from(entry.is_ok());
                 entry.is_ok()
@@ -69,6 +64,43 @@ pub(super) fn open(
     }
     sources.push(Box::new(buffered));
     Ok(sources)
+}
+
+/// Returns some value that `key` has or had. Unlike [`open`], this does not read whole SSTables.
+pub(crate) fn find_any_value(engine: &Path, key: &[u8]) -> io::Result<Option<Bytes>> {
+    let cache = Arc::new(Cache::with_capacity_bytes(CACHE_BYTES));
+    let descriptors = Arc::new(DescriptorTable::new(OPEN_FILES_MAX));
+    for path in sstable_paths(engine)? {
+        let table = open_sstable(&path, &cache, &descriptors).ok_or(io::ErrorKind::InvalidData)?;
+        if let Some(entry) = table.range(Slice::new(key)..=Slice::new(key)).next() {
+            return Ok(Some(Bytes::copy_from_slice(&entry.map_err(io::Error::other)?.value)));
+        }
+    }
+    for path in files_with_extensions(engine, &["jnl"])? {
+        let mut entries = InMemorySalvagedEntries::default();
+        read_journal(&fs::read(path)?, &mut entries);
+        if let Some((_, value)) = entries.get(key) {
+            return Ok(Some(value));
+        }
+    }
+    Ok(None)
+}
+
+fn sstable_paths(engine: &Path) -> io::Result<Vec<PathBuf>> {
+    // Keyspace 0 holds fjall's own settings.
+    files_with_extensions(&engine.join("keyspaces/1/tables"), &[""])
+}
+
+fn open_sstable(
+    path: &Path,
+    cache: &Arc<Cache>,
+    descriptors: &Arc<DescriptorTable>,
+) -> Option<Table> {
+    let recover = || {
+        let (checksum, descriptors) = (Checksum::from_raw(0), Some(descriptors.clone()));
+        Table::recover(path.to_owned(), checksum, 0, 0, cache.clone(), descriptors, false, true)
+    };
+    catch_unwind(AssertUnwindSafe(recover)).ok()?.ok()
 }
 
 fn to_entry(entry: InternalValue) -> SalvagedEntry {

@@ -14,6 +14,7 @@ MEMBER = re.compile(r'((?:#\[[^\n]*\]\s*)*)^( +)(?:pub\S* )?(\w+)(?: = "([\w-]+)
 
 command = ["git", "grep", "-hv", r"^\s*//", sys.argv[1], "--", *(f":/{crate}/*.rs" for crate in CRATES)]
 source = subprocess.run(command, check=True, capture_output=True, text=True).stdout
+source = re.sub(r"#\[serde\(\n.*?\)\]", lambda attribute: " ".join(attribute[0].split()), source, flags=re.S)
 types = {"Result": ["Ok", "Err"], "Duration": ["secs", "nanos"], "RangeInclusive": ["start", "end"]}
 for attributes, indent, kind, name, body in TYPE.findall(source):
     if not re.search("Serialize|string_enum!|words!", attributes):

@@ -12,7 +12,7 @@ use serde::{Serialize, Serializer, ser};
 type NamesByType = BTreeMap<&'static str, BTreeSet<&'static str>>;
 
 /// The names that the previous release knows.
-static RELEASED_NAMES: LazyLock<NamesByType> = LazyLock::new(|| parse(include_str!("v2.txt")));
+static RELEASED_NAMES: LazyLock<NamesByType> = LazyLock::new(|| parse(include_str!("v3.txt")));
 
 fn parse(text: &'static str) -> NamesByType {
     let mut known = NamesByType::new();
@@ -32,8 +32,8 @@ pub(crate) fn check_value(value: &impl Serialize) -> Result<(), String> {
 /// True if the bytes begin like a record of a later format than the previous release has.
 pub(super) fn is_new_record(bytes: &[u8]) -> bool {
     // The highest mode is 5, which occurs only in deltas (flag 8).
-    matches!(bytes, [b'Q', 3, ..])
-        || matches!(bytes, [b'Q', 2, flags, ..] if flags & 0x70 >= 0x60 && flags & 8 != 0)
+    matches!(bytes, [b'Q', 4, ..])
+        || matches!(bytes, [b'Q', 2 | 3, flags, ..] if flags & 0x70 >= 0x60 && flags & 8 != 0)
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -3,7 +3,7 @@
 use quorate_model::storage::{Command, RecordKey, scan::StoreRange};
 use quorate_runtime::{
     message::range_read::{PageExtra, RangePage, RangeReadPurpose, ReadRange},
-    replica::{Job, JobRequester, OpHandle},
+    replica::{Job, JobRequester, OpHandle, merkle_hash::RecordHasher},
 };
 
 use super::*;
@@ -26,7 +26,7 @@ fn confirm_digests(fixture: &mut Fixture, reads: &[SentRangeRead]) {
 fn stored_hashes(fixture: &Fixture) -> Vec<u64> {
     let cluster = &fixture.node.shared.cluster;
     let hash = |(key, record): (Bytes, Bytes)| {
-        record_hash(cluster, &RecordKey::parse_store_key(&key).unwrap(), &record)
+        RecordHasher::new(&cluster.context_key, cluster.me).hash_stored_bytes(&key, &record)
     };
     fixture.table_contents(Table::Objects).into_iter().map(hash).collect()
 }

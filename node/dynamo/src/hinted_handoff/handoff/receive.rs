@@ -1,9 +1,7 @@
 //! The receiving side of a handoff: merges a batch of records, syncs them to disk in one write, and
 //! returns a receipt.
 //!
-//! The sender may include a record's hash instead of its contents. If the local record has that hash,
-//! it is checked and synced as though it had been received. A receipt is valid only under the cluster
-//! configuration in which the handoff started.
+//! A receipt is valid only under the cluster configuration in which the handoff started.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +23,7 @@ use quorate_runtime::{
 };
 use quorate_wire::Limit;
 
-use super::{CLEANUP_STEP_TIMEOUT, record_hash};
+use super::CLEANUP_STEP_TIMEOUT;
 
 /// Maximum number of batches that a node receives concurrently.
 const CONCURRENT_BATCHES_MAX: usize = 32;
@@ -53,7 +51,6 @@ pub fn begin(
         id,
         records: batch.records,
         verdicts: vec![(WriteAck::Durable, VersionVector::new()); count],
-        is_merging: false,
         pending_jobs: 0,
         stale_slots: BTreeSet::new(),
         deadline: cx.now.mono + CLEANUP_STEP_TIMEOUT,
@@ -61,7 +58,7 @@ pub fn begin(
     if running.len() >= CONCURRENT_BATCHES_MAX {
         op.reject_all(Limit::StoreQueueBytes);
     } else {
-        cx.batch_replica_jobs(|cx| op.read_local_to_compare_hashes(cx));
+        cx.batch_replica_jobs(|cx| op.merge_received_records(cx));
     }
     if op.advance(cx) != StepOutcome::Finished {
         operations.register(op.handle, op);
@@ -76,8 +73,6 @@ struct ReceiveHandoffOp {
     records: Vec<HandoffRecord>,
     /// One verdict per record. Each starts as `Durable`, so they are valid only once all jobs have ended.
     verdicts: Vec<(WriteAck, VersionVector)>,
-    /// False while the node is reading its own copies of the records that were sent only as hashes.
-    is_merging: bool,
     pending_jobs: usize,
     /// The slots for which the sender has already been sent this node's newer GC epoch.
     stale_slots: BTreeSet<u8>,
@@ -85,24 +80,7 @@ struct ReceiveHandoffOp {
 }
 
 impl ReceiveHandoffOp {
-    fn read_local_to_compare_hashes(&mut self, cx: &mut Cx<'_>) {
-        for (number, sent) in (0..).zip(&self.records) {
-            if sent.hash.is_some() {
-                cx.submit_job_for_requester(
-                    JobRequester::BulkItem(self.handle, number),
-                    &sent.key,
-                    Job::Read,
-                );
-                self.pending_jobs += 1;
-            }
-        }
-    }
-
     fn advance(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
-        if self.pending_jobs == 0 && !self.is_merging {
-            self.is_merging = true;
-            cx.batch_replica_jobs(|cx| self.merge_received_records(cx));
-        }
         if self.pending_jobs > 0 {
             return self.next_wakeup();
         }
@@ -123,9 +101,6 @@ impl ReceiveHandoffOp {
 
     fn merge_received_records(&mut self, cx: &mut Cx<'_>) {
         for ((number, sent), (verdict, _)) in (0..).zip(&mut self.records).zip(&mut self.verdicts) {
-            if *verdict != WriteAck::Durable {
-                continue;
-            }
             let record = std::mem::take(&mut sent.record);
             match format::decode(&sent.key, &record) {
                 Err(_) => {
@@ -154,16 +129,11 @@ impl ReceiveHandoffOp {
 
     fn on_job_done(&mut self, cx: &mut Cx<'_>, number: usize, done: JobResult) {
         self.pending_jobs -= 1;
-        let sent = &mut self.records[number];
+        let sent = &self.records[number];
         let (verdict, vector) = &mut self.verdicts[number];
         let rejection = match done {
-            JobResult::Read(LocalRecord::Present(stored)) if self.is_merging => {
+            JobResult::Read(LocalRecord::Present(stored)) => {
                 return vector.clone_from(stored.record.version_set.version_vector());
-            }
-            JobResult::Read(LocalRecord::Present(stored))
-                if sent.hash == Some(record_hash(cx.cluster, &sent.key, &stored.bytes)) =>
-            {
-                return sent.record.clone_from(&stored.bytes);
             }
             JobResult::Read(_) => failure_ack("this node lacks the record"),
             JobResult::Stored { durable: true } => return,

@@ -3,7 +3,6 @@
 #![allow(clippy::wildcard_enum_match_arm, reason = "a test looks for one kind of output")]
 
 use quorate_gossip::{MemberUpdate, MessageKind};
-use quorate_ring::ClusterVersion;
 
 use super::*;
 use crate::{
@@ -214,15 +213,10 @@ fn member_list_from_before_a_rejoin_does_not_mark_node_as_empty() {
 }
 
 #[test]
-fn member_list_marks_empty_nodes_only_from_the_finalizing_configuration_on() {
+fn member_list_marks_empty_nodes() {
     let mut shared = shared_state(3);
     let SharedState { cluster, out, .. } = &mut shared;
     cluster.on_join_request(out, &member(4)).unwrap();
     assert!(cluster.merge_empty_nonmember(node_id(4), cluster.config.epoch));
-    for (version, is_marked) in [(ClusterVersion::V2, false), (ClusterVersion::V3, true)] {
-        let mut after = ClusterConfig::clone(&cluster.config);
-        after.version = version;
-        let records = cluster.member_records(&after);
-        assert_eq!(records[0].empty_at_epoch.is_some(), is_marked);
-    }
+    assert!(cluster.member_records(&cluster.config)[0].empty_at_epoch.is_some());
 }

@@ -65,7 +65,7 @@ fn lone_initial_member_reports_no_unfinished_upgrade() {
 fn config_of_unfinalized_upgrade_stops_only_bootstrapping_node() {
     let mut initial_member = Fixture::with_data_dir_announce_verdict(3, None);
     let mut old = initial_member.config().with_data_dir_ids(&[], String::new());
-    old.version = ClusterVersion::V1;
+    old.version = ClusterVersion::V2;
     for (fixture, stops) in [(&mut initial_member, true), (&mut Fixture::new(3), false)] {
         let before = fixture.read_from_disk(Table::Meta, META_CONFIG_KEY);
         let (id, message) = (RpcId(0), RingMessage::ClusterConfig(old.to_bytes().into()));
