@@ -14,14 +14,14 @@ permissions:
 jobs:
   check:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 60
     container:
       image: rust:1.95-bookworm # .ci/run installs Debian's packages
-      # The step `network` creates network namespaces. Stopped nodes need an init process to reap them.
+      # Some tests create namespaces. Stopped nodes need an init process to reap them.
       options: --privileged --init
     steps:
       - uses: actions/checkout@v4
-      - uses: actions/setup-node@v4 # Keyv's tests need a newer Node.js than Debian's
+      - uses: actions/setup-node@v4 # the same version as in the nightly workflow
         with:
           node-version: 22.18.0
       - uses: mamba-org/setup-micromamba@v2 # .ci/run installs a prebuilt RocksDB from conda-forge

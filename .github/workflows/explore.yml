@@ -10,6 +10,26 @@ permissions:
   contents: read
 
 jobs:
+  full:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    container:
+      image: rust:1.95-bookworm # .ci/run installs Debian's packages
+      # The step `network` creates network namespaces. Stopped nodes need an init process to reap them.
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-node@v4 # Keyv's tests need a newer Node.js than Debian's
+        with:
+          node-version: 22.18.0
+      - uses: mamba-org/setup-micromamba@v2 # .ci/run installs a prebuilt RocksDB from conda-forge
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: rustup component add clippy rustfmt
+      - run: .ci/run full
+
   seeds:
     runs-on: ubuntu-24.04
     container: rust:1.95-bookworm
@@ -47,5 +67,9 @@ jobs:
       - uses: actions/setup-node@v4
         with:
           node-version: 22.18.0
+      - uses: mamba-org/setup-micromamba@v2 # .ci/run installs a prebuilt RocksDB from conda-forge
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
       - run: .ci/run tools # some mutants are in the Python and JavaScript clients
       - run: .ci/explore mutants

@@ -132,7 +132,8 @@ enum SimCommand {
         /// Report a mutant as missed after this many seeds and tests.
         #[arg(long)]
         tries: Option<usize>,
-        /// Only write the copy with all mutants, to compile it or to try one by hand.
+        /// Only write the copy with all mutants, to compile it or to try one by hand. Mutants in Python and
+        /// JavaScript have no switch, so the copy has only those that are named.
         #[arg(long)]
         write_only: bool,
     },
@@ -208,7 +209,7 @@ fn main() -> ExitCode {
                 jobs: jobs.max(1),
             };
             let outcome = if write_only {
-                write_mutated_copy(&options, None).map(|_| true)
+                write_mutated_copy(&options, &options.only).map(|_| true)
             } else {
                 run_mutants(&options, print_line)
             };

@@ -13,6 +13,7 @@ use std::{
     fs, io,
     path::PathBuf,
     process::Output,
+    slice,
     sync::Mutex,
     thread,
     time::Duration,
@@ -91,23 +92,22 @@ pub fn run_mutants(
     if simulated.is_empty() {
         return Ok(all_failed);
     }
-    let programs = TestBinaries::build(&write_mutated_copy(options, None)?)?;
+    let programs = TestBinaries::build(&write_mutated_copy(options, &[])?)?;
     Ok(search_with(programs, table, &simulated, options, print)? && all_failed)
 }
 
 /// Writes the mutated copy of the sources. It includes all switchable mutants, so that selecting others needs
-/// no rebuild. `unswitched` adds one mutant that is always active.
+/// no rebuild. Of the others, which are always active, it includes those named in `unswitched`.
 ///
 /// # Errors
 ///
 /// If a mutant does not match its lines, or a file cannot be read or written.
 pub fn write_mutated_copy(
     options: &MutationOptions,
-    unswitched: Option<&Mutant>,
+    unswitched: &[String],
 ) -> Result<ScratchWorkspace, MutationError> {
     let mut mutants = mutant::all(&options.source)?;
-    mutants.retain(Mutant::has_switch);
-    mutants.extend(unswitched.cloned());
+    mutants.retain(|mutant| mutant.has_switch() || unswitched.contains(&mutant.name));
     let mutated = mutant::mutate(&mutants, &options.source)?;
     Ok(ScratchWorkspace::new(&options.source, &options.scratch, mutated)?)
 }
@@ -124,12 +124,11 @@ fn run_named_tests(
     for mutant in mutants {
         let Some(test) = &mutant.test else { continue };
         let mutant_name = &mutant.name;
-        if !write_mutated_copy(options, None)?.passes(test, "")? {
+        if !write_mutated_copy(options, &[])?.passes(test, "")? {
             return Err(MutationError::FailsWithoutMutant(test.clone()));
         }
-        let unswitched = (!mutant.has_switch()).then_some(mutant);
         let detector = format!("`{test}`");
-        if write_mutated_copy(options, unswitched)?.passes(test, mutant_name)? {
+        if write_mutated_copy(options, slice::from_ref(mutant_name))?.passes(test, mutant_name)? {
             print(&format!("{mutant_name}: MISSED"));
             table.record(mutant_name, &detector, "**missed**")?;
             all_failed = false;
