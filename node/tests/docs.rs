@@ -25,8 +25,8 @@ const PROTOCOL_DOCS: &str = concat!(
     include_str!("../docs/internals/formats.md"),
 );
 const OPERATIONS_DOCS: &str = concat!(
+    include_str!("../docs/how-to/clocks.md"),
     include_str!("../docs/how-to/monitor.md"),
-    include_str!("../docs/how-to/recover.md"),
     include_str!("../docs/how-to/size.md"),
 );
 const REFERENCE_DOCS: &str = concat!(

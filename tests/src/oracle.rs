@@ -4,8 +4,8 @@
 //! rely on a node's internal state, except for its adopted ring and its clock readings. Each oracle is
 //! incremental: the cost of an event does not grow with the length of the run.
 //!
-//! Labels such as P1 refer to the guarantees listed in `tests/README.md`. Labels such as W2 refer to the
-//! invariants behind them; each oracle states the invariants that it checks.
+//! Labels such as P1 refer to the guarantees listed in `node/docs/internals/oracles.md`. Labels such as W2
+//! refer to the invariants behind them; each oracle states the invariants that it checks.
 
 pub mod availability;
 mod bucket_rollbacks;

@@ -9,6 +9,7 @@
 )]
 
 mod banned_terms;
+mod document_lengths;
 mod imports;
 mod links;
 

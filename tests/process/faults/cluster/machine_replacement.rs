@@ -191,7 +191,7 @@ fn cloned_node_exits_while_original_runs_and_needs_manual_takeover() {
     assert_eq!(get_value(&dev, "k", "3").as_deref(), Some("tea"));
 }
 
-/// Follows "Restore all nodes from volume snapshots" in `node/docs/how-to/recover.md`.
+/// Follows `node/docs/how-to/volume-snapshots.md`.
 #[test]
 fn cluster_restores_from_snapshots_taken_seconds_apart() {
     let dev = DevCluster::with_nodes(4);
