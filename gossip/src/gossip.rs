@@ -117,7 +117,7 @@ impl Gossip {
             MessageKind::Ping(sequence) => self.send(from, MessageKind::Ack(sequence)),
             MessageKind::Ack(sequence) => self.on_ack(sequence),
             MessageKind::PingRequest { number: sequence, target } => {
-                self.on_indirect_ping_request(now, from, sequence, target)
+                self.on_indirect_ping_request(now, from, sequence, target);
             }
             MessageKind::Nack(sequence) => self.on_nack(sequence),
             MessageKind::Push { first, last } => {

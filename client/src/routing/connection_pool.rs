@@ -561,7 +561,7 @@ async fn refresh_ring(pool: Arc<Pool>, connection: Arc<NodeConnection>) {
     match fetched.unwrap_or_else(|late| Err(late.to_string())) {
         Ok(ring) => pool.install_ring(ring),
         Err(error) => {
-            tracing::debug!(node = connection.node_name(), error, "cannot fetch the newer ring")
+            tracing::debug!(node = connection.node_name(), error, "cannot fetch the newer ring");
         }
     }
 }

@@ -410,7 +410,7 @@ impl Host {
                 }
                 // Report new gaps: a write that waited for a store repair may refer to a chunk that was lost.
                 Completion::Written { .. } => {
-                    inner.node.handle_lost_token_ranges(inner.store.reader().lost_token_ranges())
+                    inner.node.handle_lost_token_ranges(inner.store.reader().lost_token_ranges());
                 }
                 Completion::DiskFull { .. } | Completion::Failed { .. } => {}
             }

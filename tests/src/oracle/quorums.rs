@@ -212,7 +212,7 @@ impl Coordinator {
                 self.record_response(from, *id, !reply.suspect);
             }
             Message::Hint { id, body: HintMessage::Fetched(_) } => {
-                self.record_response(from, *id, false)
+                self.record_response(from, *id, false);
             }
             _ => {}
         }

@@ -145,7 +145,7 @@ impl Components {
                 cx.out.delay_local_write_ack(handle, done);
             }
             JobRequester::Op(handle) => {
-                cx.out.notify_operation(handle, LocalWorkResult::JobDone(done))
+                cx.out.notify_operation(handle, LocalWorkResult::JobDone(done));
             }
             JobRequester::BulkItem(handle, number) => {
                 cx.out.notify_operation(handle, LocalWorkResult::BulkItemDone(number, done));

@@ -78,7 +78,7 @@ impl Components {
             | Message::Receipt { id, .. }
             | Message::StatusReport { id, .. } => operations.deliver_reply(cx, from, id, message),
             Message::Replicate { id, key, record, gc_epoch, .. } => {
-                peer_requests::merge_from_peer(cx, from, id, &key, record, gc_epoch)
+                peer_requests::merge_from_peer(cx, from, id, &key, record, gc_epoch);
             }
             Message::Replicated { id, verdict } => self.route_write_ack(shared, from, id, verdict),
             Message::BaseMissing { id, key } => {
@@ -109,7 +109,7 @@ impl Components {
             Message::Hint { id, body } => self.hints.on_message(cx, operations, from, id, body),
             Message::Maintenance { id, body } => self.route_maintenance(shared, from, id, body),
             Message::Gc { body: GcMessage::StaleGcEpoch { slot, gc_epoch }, .. } => {
-                self.directory.adopt_peer_gc_epoch(cx, slot, gc_epoch)
+                self.directory.adopt_peer_gc_epoch(cx, slot, gc_epoch);
             }
             Message::Gc { id, body } => {
                 let clean = self.rebalance.holds_only_owned_records();

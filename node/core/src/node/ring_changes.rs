@@ -168,10 +168,10 @@ impl Components {
                 agreement.on_prepare_or_accept(cx, directory, from, epoch, ballot, None);
             }
             RingMessage::Propose { epoch, ballot, value } => {
-                agreement.on_prepare_or_accept(cx, directory, from, epoch, ballot, Some(value))
+                agreement.on_prepare_or_accept(cx, directory, from, epoch, ballot, Some(value));
             }
             RingMessage::Voted { epoch, ballot, vote } => {
-                agreement.on_vote(cx, directory, from, epoch, ballot, vote)
+                agreement.on_vote(cx, directory, from, epoch, ballot, vote);
             }
             RingMessage::ClusterConfig(bytes) => {
                 agreement.decode_and_persist_config(cx, directory, &bytes);

@@ -183,7 +183,7 @@ impl Components {
                 self.range_server.on_scan_result(cx, sources, io_id, &page, more);
             }
             Some(ScanPurpose::DerivedTable) => {
-                self.derived_tables().on_page_scanned(cx, io_id, &page, more)
+                self.derived_tables().on_page_scanned(cx, io_id, &page, more);
             }
             Some(ScanPurpose::ExistingRecords(handle)) => {
                 self.operations.deliver_local_result(
@@ -200,7 +200,7 @@ impl Components {
                 self.directory.quarantine_scanned_page(cx, io_id, page, more);
             }
             Some(ScanPurpose::Salvage) => {
-                self.directory.on_quarantine_read_completed(cx, io_id, page, more)
+                self.directory.on_quarantine_read_completed(cx, io_id, page, more);
             }
             None => {}
         }

@@ -436,7 +436,7 @@ impl PortConnections {
         self.open_count += 1;
         match &admitted.account {
             ConnectionQuotaOwner::Address => {
-                self.addresses.insert(admitted.network, admitted.eviction_rank(id))
+                self.addresses.insert(admitted.network, admitted.eviction_rank(id));
             }
             ConnectionQuotaOwner::User(name) => {
                 self.users.insert(name.clone(), admitted.eviction_rank(id));
@@ -449,7 +449,7 @@ impl PortConnections {
         self.open_count -= 1;
         match &admitted.account {
             ConnectionQuotaOwner::Address => {
-                self.addresses.remove(&admitted.network, admitted.eviction_rank(id))
+                self.addresses.remove(&admitted.network, admitted.eviction_rank(id));
             }
             ConnectionQuotaOwner::User(name) => self.users.remove(name, admitted.eviction_rank(id)),
             ConnectionQuotaOwner::Exempt => {}

@@ -65,7 +65,7 @@ pub(crate) fn report_event(event: &Event, name: &dyn Fn(NodeId) -> String, metri
             tracing::debug!(bucket, key, %timestamp, "a record has a timestamp in the future");
         }
         Event::Queried { examined, point_reads, returned } => {
-            metrics.reads.count_query_records([*examined, *point_reads, *returned])
+            metrics.reads.count_query_records([*examined, *point_reads, *returned]);
         }
         Event::Paxos { step } => metrics.count_paxos_step(step.as_str()),
         Event::FallbackUsed { .. } | Event::HintDelivered { .. } | Event::HintLost { .. } => {

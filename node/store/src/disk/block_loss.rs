@@ -108,15 +108,15 @@ pub(crate) fn data_loss_marker_writes(
             };
             match table {
                 Table::Objects => {
-                    gaps.extend(key_layout::lost_record_token_ranges(&range, buckets.as_deref()))
+                    gaps.extend(key_layout::lost_record_token_ranges(&range, buckets.as_deref()));
                 }
                 Table::Chunks => {
-                    gaps.extend(lost_ranges_for_chunks(surviving, &range, buckets.as_deref()))
+                    gaps.extend(lost_ranges_for_chunks(surviving, &range, buckets.as_deref()));
                 }
                 Table::Meta => batch.extend(meta_table_restore_writes(writer, corrupt, &range)?),
                 Table::Hints => {}
                 Table::Trees => {
-                    batch.push(Write::Delete { table, key: MERKLE_VALID_MARKER_KEY.into() })
+                    batch.push(Write::Delete { table, key: MERKLE_VALID_MARKER_KEY.into() });
                 }
                 Table::Index | Table::Feed | Table::DueWork => {
                     gaps.extend([REBUILD_TRIGGER_LOST_RANGE]);

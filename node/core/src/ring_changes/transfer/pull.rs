@@ -185,7 +185,7 @@ impl Operation for PullOp {
         match input {
             Input::Reply(reply) => self.pages.extend(self.fetcher.on_reply(cx, reply)),
             Input::Notice(LocalWorkResult::ScanPage { io_id, records, more }) => {
-                self.fetcher.on_local_page_scanned(cx, io_id, &records, more)
+                self.fetcher.on_local_page_scanned(cx, io_id, &records, more);
             }
             Input::Notice(LocalWorkResult::BulkItemDone(_, done)) => {
                 if !self.merger.on_job_done(&done) {

@@ -44,7 +44,7 @@ fn take_outputs(out: &mut Outbox) -> (Vec<Member>, Vec<Vec<MemberRecord>>) {
         match output {
             NodeOutput::Connect(member) => connected.push(member),
             NodeOutput::Send { message: Message::Members { members, .. }, .. } => {
-                sent_lists.push(records_from_bytes(&members).unwrap())
+                sent_lists.push(records_from_bytes(&members).unwrap());
             }
             _ => {}
         }

@@ -141,7 +141,7 @@ impl CounterModel {
             "compact" => _ = self.compact(),
             "commit" => self.commit(node(1)),
             "collect" => {
-                self.nodes[..OWNERS].iter_mut().for_each(|(_, replica)| replica.lose_record())
+                self.nodes[..OWNERS].iter_mut().for_each(|(_, replica)| replica.lose_record());
             }
             "tick" => self.now_ms += 1,
             "ttl" => {
