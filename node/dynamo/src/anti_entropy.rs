@@ -96,8 +96,11 @@ struct PeerSyncState {
 /// Anti-entropy with Merkle trees.
 #[derive(Debug)]
 pub struct AntiEntropy {
+    /// This node's Merkle trees, one for each placement in use.
     pub forest: MerkleForest,
+    /// The hashes of the sections of all collections on this node.
     pub sections: SectionHashIndex,
+    /// Tracks the progress of a rebuild, during which comparisons pause.
     pub rebuild: RebuildMonitor,
     shared_ranges: SharedRanges,
     pairs: BTreeMap<PeerPlacement, PeerSyncState>,

@@ -169,6 +169,7 @@ impl HintedHandoff {
         self.next_tick = self.next_tick.min(self.paused_until);
     }
 
+    /// Creates the state of a node that has not yet scanned or delivered any hints.
     pub fn new(now: Instant) -> Self {
         Self {
             is_scanning: false,

@@ -20,31 +20,38 @@ pub struct IndexedQueue<K, T> {
 }
 
 impl<K: Copy + Ord, T> IndexedQueue<K, T> {
+    /// Creates an empty queue without allocating.
     pub const fn new() -> Self {
         Self { front: None, by_position: BTreeMap::new(), index: BTreeSet::new() }
     }
 
+    /// Returns the number of queued items.
     pub fn len(&self) -> usize {
         usize::from(self.front.is_some()) + self.by_position.len()
     }
 
+    /// True if no item is queued.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
+    /// Returns the items from front to back.
     pub fn iter(&self) -> impl Iterator<Item = &T> {
         self.front.iter().chain(self.by_position.values()).map(|(_, item)| item)
     }
 
+    /// Returns the items from front to back, for changing them in place.
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut T> {
         self.front.iter_mut().chain(self.by_position.values_mut()).map(|(_, item)| item)
     }
 
+    /// Returns the lowest key of any item, wherever it is in the queue. `None` if the queue is empty.
     pub fn min_key(&self) -> Option<K> {
         let front = self.front.iter().map(|(key, _)| *key);
         front.chain(self.index.first().map(|(key, _)| *key)).min()
     }
 
+    /// Queues an item behind all others. Several items may have the same key.
     pub fn push_back(&mut self, key: K, item: T) {
         if self.is_empty() {
             self.front = Some((key, item));
@@ -54,6 +61,7 @@ impl<K: Copy + Ord, T> IndexedQueue<K, T> {
         }
     }
 
+    /// Queues an item ahead of all others. Several items may have the same key.
     pub fn push_front(&mut self, key: K, item: T) {
         if let Some((key, item)) = self.front.replace((key, item)) {
             let position = self.by_position.first_key_value().map_or(0, |(first, _)| first - 1);
@@ -61,6 +69,7 @@ impl<K: Copy + Ord, T> IndexedQueue<K, T> {
         }
     }
 
+    /// Takes the item at the front, whatever its key.
     pub fn pop_front(&mut self) -> Option<T> {
         if let Some((_, item)) = self.front.take() {
             return Some(item);

@@ -18,14 +18,17 @@ impl<V> NodeMap<V> {
         self.0.binary_search_by_key(&node, |entry| entry.0)
     }
 
+    /// True if the node has a value.
     pub fn contains_key(&self, node: NodeId) -> bool {
         self.search(node).is_ok()
     }
 
+    /// Returns the node's value, if it has one.
     pub fn get(&self, node: NodeId) -> Option<&V> {
         self.search(node).ok().map(|at| &self.0[at].1)
     }
 
+    /// Returns the node's value for changing it, if it has one.
     pub fn get_mut(&mut self, node: NodeId) -> Option<&mut V> {
         self.search(node).ok().map(|at| &mut self.0[at].1)
     }
@@ -41,34 +44,42 @@ impl<V> NodeMap<V> {
         }
     }
 
+    /// Takes the node's value out of the map, if it has one.
     pub fn remove(&mut self, node: NodeId) -> Option<V> {
         self.search(node).ok().map(|at| self.0.remove(at).1)
     }
 
+    /// Removes the entries for which `keep` returns false.
     pub fn retain(&mut self, keep: impl Fn(&NodeId, &V) -> bool) {
         self.0.retain(|(node, value)| keep(node, value));
     }
 
+    /// Removes all entries, and keeps the allocated memory.
     pub fn clear(&mut self) {
         self.0.clear();
     }
 
+    /// Empties the map, and returns its entries in the order of node ids.
     pub fn drain(&mut self) -> impl Iterator<Item = (NodeId, V)> {
         self.0.drain(..)
     }
 
+    /// Returns the entries in the order of node ids.
     pub fn iter(&self) -> impl Iterator<Item = (&NodeId, &V)> + Clone {
         self.0.iter().map(|(node, value)| (node, value))
     }
 
+    /// Returns the entries in the order of node ids, with mutable values.
     pub fn iter_mut(&mut self) -> impl Iterator<Item = (&NodeId, &mut V)> {
         self.0.iter_mut().map(|(node, value)| (&*node, value))
     }
 
+    /// Returns the node ids in ascending order.
     pub fn keys(&self) -> impl Iterator<Item = &NodeId> {
         self.0.iter().map(|(node, _)| node)
     }
 
+    /// Returns the values in the order of their node ids.
     pub fn values(&self) -> impl Iterator<Item = &V> {
         self.0.iter().map(|(_, value)| value)
     }

@@ -57,7 +57,9 @@ const TRANSFER_TIME_PER_KIB: Duration = Duration::from_micros(6);
 /// One batch of records moved by a rebuild, a ring change or hinted handoff.
 #[derive(Clone, Copy, Debug)]
 pub struct TransferBatchStats {
+    /// The number of records in the batch.
     pub records: usize,
+    /// The total size of those records.
     pub bytes: usize,
     /// When the step began. The time since then is deducted from the pause.
     pub started_at: Instant,

@@ -82,13 +82,19 @@ pub struct HealthObservations {
 /// The cluster state that all components of a node read. Only the `node` module changes it.
 #[derive(Debug)]
 pub struct Cluster {
+    /// This node's id.
     pub me: NodeId,
     /// The time at which the node received the request, message or timeout that it is handling.
     pub now: ClockReading,
+    /// The sizes, counts and timeouts that bound this node's work.
     pub limits: Limits,
+    /// When this process started the node, on the monotonic clock.
     pub started_at: Instant,
+    /// The id that distinguishes this cluster from all others.
     pub id: u128,
+    /// The cluster's name, as operators know it.
     pub name: String,
+    /// The cluster's secret key, which protects causal contexts from forgery.
     pub context_key: ContextMacKey,
     /// The ring with which the cluster was bootstrapped.
     pub(crate) initial_ring: Arc<Ring>,
@@ -112,7 +118,9 @@ pub struct Cluster {
     unadmitted: BTreeSet<NodeId>,
     /// The changed addresses of members, and the nodes that an operator has removed.
     pub addresses: AddressBook,
+    /// The gossip protocol, which tells which members are up.
     pub gossip: Gossip,
+    /// The heartbeats to all peers.
     pub heartbeats: Heartbeats,
     /// Nodes that are draining. Requests go to them last.
     pub draining: BTreeSet<NodeId>,
@@ -122,7 +130,9 @@ pub struct Cluster {
     pub drained_since: Option<Instant>,
     /// When this process began to shut down.
     pub stopping_since: Option<Instant>,
+    /// The server's latest report on the host, such as free disk space.
     pub host_status: HostStatus,
+    /// The observations from which each node's health conditions are derived.
     pub health: HealthObservations,
     /// The key ranges in which the store may lack records because it dropped corrupt blocks. Sorted.
     pub gaps: Vec<LostTokenRange>,
@@ -288,6 +298,7 @@ impl Cluster {
         of(&self.ring).min(self.second_ring.as_deref().map_or(MerkleDepth::MAX, of))
     }
 
+    /// Passes a peer's message to the gossip protocol.
     pub fn handle_gossip(&mut self, from: NodeId, message: GossipMessage) {
         self.gossip.handle_message(self.now.mono, from, message);
     }
@@ -431,6 +442,7 @@ impl Cluster {
                 && !self.is_unadmitted(node))
     }
 
+    /// Returns the name of a member or pending member, or the node's id as text if it is unknown.
     pub fn node_name(&self, node: NodeId) -> String {
         let pending = || self.pending_members.get(&node).map(|pending| &pending.member);
         let member = self.config.member(node).or_else(pending);
@@ -462,6 +474,7 @@ impl Cluster {
         })
     }
 
+    /// Returns the names of the nodes, sorted for display.
     pub fn node_names(&self, nodes: impl IntoIterator<Item = NodeId>) -> Vec<String> {
         let mut names: Vec<_> = nodes.into_iter().map(|node| self.node_name(node)).collect();
         names.sort_unstable();

@@ -67,8 +67,11 @@ pub trait Operation: Any + Debug + Send {
 /// The context of a call into a component: everything it may use besides its own state.
 #[derive(Debug)]
 pub struct Cx<'a> {
+    /// The time at which the node received the request, message or timeout that it is handling.
     pub now: ClockReading,
+    /// The sizes, counts and timeouts that bound this node's work.
     pub limits: &'a Limits,
+    /// This node's view of the ring, the buckets and the members.
     pub cluster: &'a Cluster,
     /// This node's stored records. Submit jobs with [`Cx::submit_replica_job`], which checks each job first.
     pub replica: &'a mut Replica,
@@ -80,11 +83,15 @@ pub struct Cx<'a> {
     clock: &'a mut HybridClock,
     /// Paces background work.
     pub governor: &'a mut BackgroundThrottle,
+    /// Limits how many long polls read at the same time.
     pub wake_permits: &'a mut LongPollReadPermits,
+    /// The majority quorums of partition ranges, cached for the current configuration.
     pub majorities: &'a mut MajorityQuorumCache,
     /// The client requests in progress.
     load: &'a mut OpenRequestCounts,
+    /// The node's seeded source of randomness. It is not suitable for secrets.
     pub rng: &'a mut Pcg64Mcg,
+    /// Queues the effects of the call: messages, replies, store commands and events.
     pub out: &'a mut Outbox,
     /// Newly spawned operations that are not yet registered in the node's operation table.
     pub(super) spawned: &'a mut Vec<(OpHandle, Box<dyn Operation>)>,
@@ -93,16 +100,25 @@ pub struct Cx<'a> {
 /// The state that all components of a node share. [`cx`](Self::cx) lends it to one component at a time.
 #[derive(Debug)]
 pub struct SharedState {
+    /// This node's view of the time, the ring, the buckets and the members.
     pub cluster: Cluster,
+    /// This node's stored records.
     pub replica: Replica,
+    /// The read repairs in progress.
     pub repairs: ReadRepairs,
+    /// The estimated response times of peers.
     pub latencies: PeerLatencies,
+    /// Decides which values have expired, and creates last-write-wins timestamps.
     pub clock: HybridClock,
+    /// Paces background work.
     pub governor: BackgroundThrottle,
+    /// Limits how many long polls read at the same time.
     pub wake_permits: LongPollReadPermits,
     majorities: MajorityQuorumCache,
+    /// The client requests in progress.
     pub load: OpenRequestCounts,
     pub(crate) rng: Pcg64Mcg,
+    /// The queued effects: messages, replies, store commands and events.
     pub out: Outbox,
     spawned: Vec<(OpHandle, Box<dyn Operation>)>,
 }
@@ -141,6 +157,7 @@ impl SharedState {
         Ok(shared)
     }
 
+    /// Lends the state for one call into a component.
     pub fn cx(&mut self) -> Cx<'_> {
         Cx {
             now: self.cluster.now,
@@ -215,6 +232,7 @@ impl Cx<'_> {
         self.reserve_memory_within_limit(bytes_max, reserved, record.bytes.len())
     }
 
+    /// Returns `reserved` bytes, which the caller reserved earlier, to the memory budget for requests.
     pub const fn release_memory(&mut self, reserved: usize) {
         self.load.bytes -= reserved;
     }
@@ -294,10 +312,13 @@ impl Cx<'_> {
         result
     }
 
+    /// Submits a job on a record, like `submit_job_for_requester`. The operation `op` gets the result.
     pub fn submit_replica_job(&mut self, op: OpHandle, location: impl Into<Location>, job: Job) {
         self.submit_job_for_requester(JobRequester::Op(op), location, job);
     }
 
+    /// Submits a job on a record. `caller` gets the result, which is a rejection if the node is quarantining
+    /// its records, if the job would store data in a dropped bucket, or if its GC epoch is stale.
     pub fn submit_job_for_requester(
         &mut self,
         caller: JobRequester,
@@ -530,6 +551,7 @@ impl Cx<'_> {
         self.clock.next_timestamp(self.now)
     }
 
+    /// Sends a message about the ring or the configuration to a peer, as control traffic.
     pub fn send_ring_message(&mut self, to: NodeId, id: RpcId, message: RingMessage) {
         self.out.send(to, TrafficClass::Control, Message::Ring { id, message });
     }

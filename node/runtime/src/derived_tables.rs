@@ -67,7 +67,12 @@ pub enum MaintenanceTrigger<'a> {
     /// The table's wait is over, or it was configured or invalidated.
     Due,
     /// The store has read the requested page. `more` is true if the range may have further rows.
-    Scanned { page: ScanResult<'a>, more: bool },
+    Scanned {
+        /// The rows that were read, or the error if they are unreadable.
+        page: ScanResult<'a>,
+        /// True if the scan has stopped before the end of its range.
+        more: bool,
+    },
     /// The store has applied the requested batch.
     Written,
     /// The requested batch was rejected because the disk is full.
@@ -77,9 +82,11 @@ pub enum MaintenanceTrigger<'a> {
 /// The next action of a table's background work.
 #[derive(Debug)]
 pub enum NextMaintenanceStep {
+    /// Read one page of this table. `MaintenanceTrigger::Scanned` follows.
     Scan(Table, ScanBounds),
     /// Write a batch. Unless it is empty, it completes after all writes that were staged before it.
     Write(Vec<Write>),
+    /// Do nothing for this long. `MaintenanceTrigger::Due` follows.
     Wait(Duration),
     /// Do nothing until the table is configured or invalidated.
     Idle,
@@ -126,6 +133,7 @@ impl MaintenanceSchedule {
 pub struct DerivedTables<'a> {
     /// Must always be in the same order, because `schedule` identifies tables by position.
     pub tables: SmallVec<[&'a mut dyn DerivedTable; 8]>,
+    /// What the maintenance of each table waits for.
     pub schedule: &'a mut MaintenanceSchedule,
 }
 

@@ -66,9 +66,11 @@ impl Input {
 /// A node's reply. It may be late, or a duplicate: a `ScatterGather` drops those.
 #[derive(Debug)]
 pub struct Reply {
+    /// The node that has replied.
     pub from: NodeId,
     /// The id of the request.
     pub id: RpcId,
+    /// The node's response, or the notice that it rejected the request's epoch.
     pub body: ReplyBody,
 }
 
@@ -76,6 +78,7 @@ pub struct Reply {
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "a box would cost each reply an allocation")]
 pub enum ReplyBody {
+    /// The response as the node has sent it.
     Message(Message),
     /// The peer rejected the request because the configurations differed. This node now has the newer one,
     /// and the operation has already received any [`Input::ConfigChanged`].
@@ -97,6 +100,7 @@ impl Reply {
 pub enum StepOutcome {
     /// The operation continues, with a timeout at this instant.
     WaitUntil(Instant),
+    /// The operation has ended, and gets no more inputs.
     Finished,
 }
 
@@ -107,6 +111,7 @@ pub struct OperationFlags {
     pub request: Option<RequestId>,
     /// The slots whose GC epochs cause an [`Input::GcEpochRaised`].
     pub gc_slots: WatchedGcSlots,
+    /// The operation's role for a key, if it has one that no other operation on this node may share.
     pub role: Option<ExclusiveKeyRole>,
     /// True if the operation serves another node's client. A node that shuts down waits for it.
     pub is_forwarded: bool,
@@ -129,9 +134,12 @@ impl OperationFlags {
 /// The slots (256ths of the token space, each with its own GC epoch) from which an operation holds records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WatchedGcSlots {
+    /// No raised GC epoch concerns the operation.
     #[default]
     None,
+    /// Only this slot, which is the first byte of its tokens.
     One(u8),
+    /// The operation may hold records from any slot.
     All,
 }
 

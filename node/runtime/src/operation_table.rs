@@ -315,6 +315,7 @@ impl Operations {
         &self.recoveries
     }
 
+    /// True if the operation is registered and has not finished.
     pub fn contains(&self, handle: OpHandle) -> bool {
         self.running.contains_key(&handle)
     }

@@ -51,10 +51,12 @@ impl ProgressMeter {
         self.latest.bytes
     }
 
+    /// True if the job has made no step for so long that its rate no longer predicts the time left.
     pub fn is_stalled(&self, now: Instant) -> bool {
         now.since(self.latest.at) >= STALLED_AFTER
     }
 
+    /// Returns the work done, the rate and the time left. The time left is unknown while the job is stalled.
     pub fn progress(&self, now: Instant) -> JobProgress {
         let Self { latest, rate_start, .. } = self;
         let ms = now.since(rate_start.at).as_millis();

@@ -35,7 +35,9 @@ use crate::{
 /// The merged result of a read, to be sent to a stale replica.
 #[derive(Clone, Copy, Debug)]
 pub struct MergedRecordForRepair<'a> {
+    /// The record to repair.
     pub record_key: &'a RecordKey,
+    /// The versions that the read has merged from the responses.
     pub merged: &'a VersionSet,
     /// `merged`, encoded as a record.
     pub bytes: &'a Bytes,
@@ -65,6 +67,7 @@ pub struct ReadRepairs {
 }
 
 impl ReadRepairs {
+    /// Returns the number of repairs in progress, one for each pair of record and replica.
     pub fn len(&self) -> usize {
         self.running.len()
     }

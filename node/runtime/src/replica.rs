@@ -113,6 +113,7 @@ pub struct Replica {
     active_keys: BTreeMap<Location, Box<ActiveKey>>,
     cache: RecordCache,
     hints: HintIndex,
+    /// The state that counter writes need besides their records, such as unacknowledged increments.
     pub counters: CounterWriteState,
     /// The depth of the Merkle trees.
     depth: MerkleDepth,
@@ -123,6 +124,7 @@ pub struct Replica {
     /// The store's reads in progress.
     pending_reads: ByIoId<BatchedRead>,
     slice: JobGroupIoBatches,
+    /// Tracks the writes to the key ranges that transfers and write batches are filling.
     pub range_trackers: RangeWriteTrackers,
     /// The id of the last write that the store has completed or rejected.
     last_completed_write: IoId,
@@ -143,6 +145,8 @@ pub struct Replica {
 }
 
 impl Replica {
+    /// Creates the replica of a data directory. `durable_writes` is true if completed writes survive a power
+    /// cut.
     pub fn new(
         identity: Identity,
         durable_writes: bool,
@@ -186,6 +190,8 @@ impl Replica {
         }
     }
 
+    /// Returns the data directory's identity. Dots may be allocated under a temporary UUID instead of its
+    /// own.
     pub fn data_dir_identity(&self) -> &Identity {
         &self.identity
     }
@@ -196,6 +202,7 @@ impl Replica {
         self.gc_epochs.epoch_of_slot(slot_of_token(token))
     }
 
+    /// Returns how far this process may act for its node.
     pub const fn lifecycle(&self) -> ProcessLifecycleState {
         self.lifecycle
     }
@@ -216,6 +223,7 @@ impl Replica {
         self.counts_for_reads
     }
 
+    /// Takes the oldest result of a job, with its recipient and the record that it concerns.
     pub fn poll_job_result(&mut self) -> Option<(JobRequester, Location, JobResult)> {
         self.job_results.pop_front()
     }

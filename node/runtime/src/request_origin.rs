@@ -8,19 +8,29 @@ use crate::{effect::node_io::RequestId, message::RpcId, replica::OpHandle};
 /// The recipient of an operation's response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
+    /// A client that is connected to this node.
     Client {
+        /// The id under which the server expects the reply.
         id: RequestId,
+        /// The bytes of the memory budget for requests that are released with the reply.
         bytes: usize,
+        /// Whether the request counts as latency-sensitive.
         urgency: RequestUrgency,
     },
+    /// Another node, which has forwarded its client's request.
     Peer {
+        /// The forwarding node.
         node: NodeId,
+        /// The id of its request.
         rpc: RpcId,
     },
     /// A query, feed request or long poll on this node, which has issued the read as a subrequest.
     Query {
+        /// The operation that gets the response.
         query: OpHandle,
+        /// Tells the operation which of its reads the response belongs to.
         number: usize,
+        /// The bytes of the memory budget for requests that are released with the response.
         bytes: usize,
     },
 }

@@ -82,6 +82,7 @@ impl ResendTimer {
         self.due
     }
 
+    /// True if the instant of the next attempt has come.
     pub fn is_due(&self, now: Instant) -> bool {
         now >= self.due
     }

@@ -29,6 +29,7 @@ use crate::{
 /// A request that has no response yet.
 #[derive(Debug)]
 pub struct PendingCall<C> {
+    /// What the node was asked.
     pub call: C,
     /// When the request was first sent. Resending does not change it.
     pub sent_at: Instant,
@@ -177,6 +178,7 @@ impl<C: RpcRequest, A> ScatterGather<C, A> {
         self.nodes.contains_key(node)
     }
 
+    /// True if the node's response in this round has been recorded.
     pub fn has_responded(&self, node: NodeId) -> bool {
         self.response(node).is_some()
     }
@@ -217,6 +219,7 @@ impl<C: RpcRequest, A> ScatterGather<C, A> {
         })
     }
 
+    /// Returns the node's response. `None` if it is pending or was not called.
     pub fn response(&self, node: NodeId) -> Option<&A> {
         match self.nodes.get(node)? {
             CallState::Pending(_) => None,
@@ -224,6 +227,7 @@ impl<C: RpcRequest, A> ScatterGather<C, A> {
         }
     }
 
+    /// Returns the responses of this round so far, in the order of node ids.
     pub fn responses(&self) -> impl Iterator<Item = (NodeId, &A)> {
         self.nodes.iter().filter_map(|(node, progress)| match progress {
             CallState::Pending(_) => None,

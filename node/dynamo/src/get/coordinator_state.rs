@@ -54,7 +54,9 @@ pub(crate) enum ReadRequester {
 /// The quorum requirements and options of a read.
 #[derive(Clone, Copy, Debug)]
 pub struct ReadRules {
+    /// How many owners of the key must respond.
     pub threshold: Threshold,
+    /// The sites in which the read must meet its quorum.
     pub scope: QuorumSiteScope,
     /// True for a sloppy quorum: fallback nodes may substitute for replicas that do not respond.
     pub sloppy: bool,

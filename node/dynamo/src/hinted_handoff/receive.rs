@@ -26,6 +26,7 @@ use crate::hinted_handoff::pending_lookups::{HintLookup, LOOKUPS_MAX};
 const HINT_RESPONSE_BYTES_MAX: usize = RESPONSE_BYTES_MAX / 2;
 
 impl HintedHandoff {
+    /// Handles a peer's request about hints. The response is sent under the same `id`.
     pub fn on_message(
         &mut self,
         cx: &mut Cx<'_>,
@@ -84,6 +85,7 @@ impl HintedHandoff {
         }
     }
 
+    /// Adds a hint that was read from the store to the pending lookup `number`, unless that has ended.
     pub fn on_hint_read(&mut self, cx: &mut Cx<'_>, number: u64, hint: &Location, done: JobResult) {
         let Some(lookup) = self.lookups.pending.get_mut(&number) else {
             return;

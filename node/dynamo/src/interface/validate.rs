@@ -45,22 +45,30 @@ pub enum WriteSource {
     /// As a client's restore request.
     Restore,
     /// From another node, which may ask this one to coordinate as a fallback.
-    Forwarded { is_fallback: bool },
+    Forwarded {
+        /// True if this node is asked to coordinate as a fallback, not as an owner.
+        is_fallback: bool,
+    },
 }
 
 /// A write that has passed every check.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "a box would cost each request an allocation")]
 pub enum ValidWrite {
+    /// A write to an eventually consistent bucket.
     Eventual(EventualWrite),
+    /// A write to a strong bucket, which goes through Paxos.
     Strong(StrongWrite),
 }
 
 /// A validated write to an eventually consistent bucket.
 #[derive(Debug)]
 pub struct EventualWrite {
+    /// The bucket that the request names.
     pub bucket: Bucket,
+    /// The record to write.
     pub record_key: RecordKey,
+    /// The operation id, by which retries of this write are recognized.
     pub op: OpId,
     pub(crate) request_hash: u64,
     pub(crate) context: Context,
@@ -84,7 +92,9 @@ pub struct EventualWrite {
 /// An operation on a strong key.
 #[derive(Debug)]
 pub struct StrongWrite {
+    /// The record on which the operation acts.
     pub record_key: RecordKey,
+    /// The operation to propose.
     pub command: apply::StrongCommand,
     /// True if the value has a ttl, but this node does not know the cluster's time. This node can
     /// then forward the write, but not propose it.
@@ -405,6 +415,7 @@ pub fn resolve_bucket_and_key(
     Ok((bucket, record_key))
 }
 
+/// Fails with `InvalidArgument` if the sort key is longer than `SORT_KEY_BYTES_MAX`.
 pub fn check_sort_key(sort: &[u8]) -> Result<(), ErrorBody> {
     if sort.len() > SORT_KEY_BYTES_MAX {
         let length = sort.len();
@@ -468,6 +479,7 @@ pub(crate) fn strong_quorum_option_error(bucket: &Bucket) -> ErrorBody {
     ))
 }
 
+/// Returns an `InvalidArgument` error with this message for the client.
 pub fn invalid_argument_error(message: impl Into<String>) -> ErrorBody {
     ErrorBody::new(ErrorCode::InvalidArgument, message)
 }

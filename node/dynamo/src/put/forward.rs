@@ -59,7 +59,9 @@ type ForwardId = (NodeId, RpcId, Duration);
 /// A write request as its client has sent it, with that client's identity.
 #[derive(Clone, Debug)]
 pub struct ClientWrite {
+    /// The client on whose behalf the write is made.
     pub principal: Principal,
+    /// The request in its original form, which can be forwarded to another node.
     pub request: WriteRequest,
 }
 

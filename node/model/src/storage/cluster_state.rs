@@ -20,12 +20,16 @@ use crate::{
 /// Key of the configuration in force in [`Table::Meta`].
 pub const META_CONFIG_KEY: &[u8] = b"decree";
 
+/// The key of this node's Paxos acceptor state for the agreement on the next configuration.
 pub const META_PAXOS_ACCEPTOR_KEY: &[u8] = b"decree-vote";
 
+/// The key of the ring changes that an admin has staged.
 pub const META_STAGED_CHANGES_KEY: &[u8] = b"decree-staged";
 
+/// The key of the checkpoint from which transfers resume after a restart.
 pub const META_TRANSFER_CHECKPOINT_KEY: &[u8] = b"decree-pulled-by";
 
+/// The key of the ring epoch in which this node last finished removing the records that it does not own.
 pub const META_UNOWNED_CLEANUP_KEY: &[u8] = b"decree-clean";
 
 /// The key of the times at which anti-entropy last found this node in sync with each other site.
@@ -56,10 +60,15 @@ const TRANSFER_SHARE_FORMAT: MetadataFormat = MetadataFormat { magic: *b"QSHR", 
 #[derive(Clone, Debug, Default)]
 pub struct StoredClusterState {
     pub(crate) config: Option<ClusterConfig>,
+    /// The encoded Paxos acceptor state for the agreement on configurations, if any was stored.
     pub acceptor: Option<Bytes>,
+    /// The ring changes that an admin has staged, if any were stored.
     pub staged: Option<StagedChanges>,
+    /// The encoded progress of the transfers of a ring change or a rebuild, if any was stored.
     pub transfer_checkpoint: Option<Bytes>,
+    /// The ring epoch of the last finished cleanup of unowned records, as a little-endian `u64`.
     pub cleanup_state: Option<Bytes>,
+    /// The setting for the minimum share of a node's time that transfers get.
     pub transfer_share: TransferShare,
     pub(crate) gc_epochs: GcEpochs,
     /// The list of built indexes, if this node has ever had an index.
@@ -70,8 +79,10 @@ pub struct StoredClusterState {
     pub site_sync_times: Option<Bytes>,
     /// Which records may lack their rows in the table of due work.
     pub due_work_state: Option<Bytes>,
+    /// The encoded progress of the scrub, if any was stored.
     pub scrub_progress: Option<Bytes>,
     pub(crate) quarantine: Option<QuarantineReason>,
+    /// The format version of the data directory. Releases that do not know it cannot open the directory.
     pub directory_version: ClusterVersion,
     /// The names of the `RECOVERABLE_META_KEYS` that failed their checksum.
     pub unreadable: Vec<&'static str>,
@@ -176,6 +187,7 @@ fn parse_data_dir_version(bytes: &[u8]) -> Option<ClusterVersion> {
     Some(ClusterVersion::new(u16::from_le_bytes(bytes.try_into().ok()?)))
 }
 
+/// Returns the write that persists the setting for the transfers' share of time.
 pub fn store_transfer_share(share: TransferShare) -> Write {
     let value = TRANSFER_SHARE_FORMAT.encode(|out| {
         out.put_u64_le(share.timestamp);

@@ -61,6 +61,7 @@ impl ScheduledTask {
     }
 }
 
+/// Returns the write that adds a row. `row` is its key, and `record_bytes` the size of its record.
 pub fn put_row(row: Bytes, record_bytes: usize) -> Write {
     let size = u32::try_from(record_bytes).unwrap_or(u32::MAX);
     Write::Put {
@@ -70,6 +71,7 @@ pub fn put_row(row: Bytes, record_bytes: usize) -> Write {
     }
 }
 
+/// Returns the write that removes the row with this key.
 pub const fn delete_row(row: Bytes) -> Write {
     Write::Delete { table: Table::DueWork, key: row }
 }

@@ -57,10 +57,12 @@ impl Default for GcEpochs {
 }
 
 impl GcEpochs {
+    /// Returns the slot's durable GC epoch. A raise that is still being written does not count.
     pub fn epoch_of_slot(&self, slot: u8) -> GcEpoch {
         self.durable[usize::from(slot)]
     }
 
+    /// True if this node is recorded as having left the ring.
     pub const fn has_left_ring(&self) -> bool {
         self.left_ring_at != 0
     }
@@ -153,6 +155,7 @@ impl GcEpochs {
         higher
     }
 
+    /// Encodes the GC epochs for the store, including the raises that are not durable yet.
     pub fn to_bytes(&self) -> Bytes {
         FORMAT.encode(|out| {
             out.put_u64_le(self.left_ring_at);

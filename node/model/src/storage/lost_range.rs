@@ -50,11 +50,14 @@ pub enum RecordLossEvent {
 /// The lost token ranges (gaps) whose markers one write batch adds and removes.
 #[derive(Clone, Debug, Default)]
 pub struct LostRangeChanges {
+    /// The gaps whose markers the batch writes.
     pub opened: Vec<LostTokenRange>,
+    /// The gaps whose markers the batch deletes.
     pub closed: Vec<LostTokenRange>,
 }
 
 impl LostRangeChanges {
+    /// Collects the gap markers that a batch writes or deletes, and ignores its other writes.
     pub fn from_write_batch(batch: &[Write]) -> Self {
         let mut change = Self::default();
         for write in batch.iter().filter(|write| write.table() == Table::Meta) {

@@ -109,6 +109,7 @@ pub fn put_collection_section(end: &RecordKey, known: Option<(&RecordKey, u64)>)
     }
 }
 
+/// Returns the write that removes the stored entry of the section that ends at `end`.
 pub fn delete_collection_section(end: &RecordKey) -> Write {
     Write::Delete { table: Table::Trees, key: collection_section_key(end) }
 }

@@ -5,6 +5,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 /// The magic bytes and format version of one kind of metadata record that a node stores.
 #[derive(Debug)]
 pub struct MetadataFormat {
+    /// The first bytes of the record, which identify its kind.
     pub magic: [u8; 4],
     /// The version that this release reads and writes.
     pub version: u16,
@@ -13,6 +14,7 @@ pub struct MetadataFormat {
 /// Why a stored metadata record cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MetadataDecodeError {
+    /// The record is truncated, fails its checksum, or has the wrong magic bytes or an older version.
     Corrupt,
     /// A later release wrote the record, in this format version.
     NewerVersion(u16),

@@ -59,10 +59,12 @@ impl StoreRange {
         token_of_store_key(&self.start)..=last
     }
 
+    /// True if no key can lie in the range.
     pub fn is_empty(&self) -> bool {
         !self.contains(&self.start)
     }
 
+    /// True if the key is at or after `start`, and before `end`. An empty `end` means no upper bound.
     pub fn contains(&self, key: &[u8]) -> bool {
         self.start <= key && (self.end.is_empty() || self.end > key)
     }

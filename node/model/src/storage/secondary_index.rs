@@ -48,6 +48,7 @@ const BUILT_INDEXES_FORMAT: MetadataFormat = MetadataFormat { magic: *b"QIDX", v
 /// The progress of an unfinished index build.
 #[derive(Clone, Debug)]
 pub struct BuildCursor {
+    /// The ids of the indexes that are being built.
     pub indexes: BTreeSet<u64>,
     /// All records before this store key are indexed.
     pub next_key: Bytes,

@@ -14,6 +14,7 @@ use super::{
 
 const FORMAT: MetadataFormat = MetadataFormat { magic: *b"QTRF", version: 1 };
 
+/// The stored progress of all transfers of one plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Checkpoint {
     /// A hash of the plan, and of the parts of the configuration on which it relies.
@@ -28,6 +29,7 @@ pub struct Checkpoint {
 }
 
 impl Checkpoint {
+    /// Returns the write that stores this checkpoint in place of the previous one.
     pub fn to_store_write(&self) -> Write {
         Write::put_meta(META_TRANSFER_CHECKPOINT_KEY, self.encode())
     }

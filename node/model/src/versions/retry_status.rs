@@ -25,6 +25,7 @@ impl RetryStatus {
         self >= Self::SameDate
     }
 
+    /// True if the write is known to have been sent before, with an unknown outcome.
     pub fn is_resent(self) -> bool {
         self == Self::Resent
     }

@@ -13,6 +13,7 @@ use super::{
 /// The condition and the limits that a write must meet.
 #[derive(Debug)]
 pub struct WriteConstraints {
+    /// What must be true of the key's current state.
     pub precondition: Precondition,
     /// True if free disk space is too low to accept new values.
     pub disk_low: bool,
@@ -25,6 +26,7 @@ pub struct WriteConstraints {
 /// A condition for a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Precondition {
+    /// The write is unconditional.
     None,
     /// A read must show the same values as the one that returned the write's causal context.
     Match,
@@ -91,22 +93,30 @@ pub enum Rejection {
     /// The local record is unreadable. The caller should read the key from the other replicas, and
     /// retry with their state as `ClientWriteJob::base`.
     Unreadable,
+    /// The operation id was already used by a different request.
     OpIdReused,
     /// The write is so old that it may be a duplicate: the key's record no longer remembers the ids of
     /// operations from that time.
     TooOld,
+    /// The write would exceed the limit on siblings. Contains their number before the write.
     TooManySiblings(usize),
     /// A value of `bytes` would be added to live versions that already have `held` bytes.
     SiblingsTooLarge {
+        /// The total size of the existing live versions.
         held: usize,
+        /// The size of the new value.
         bytes: usize,
+        /// The limit on the total size of the live versions.
         bytes_max: usize,
     },
     /// The record would have `bytes`, which exceeds the limit `record_bytes`.
     RecordTooLarge {
+        /// The size that the record would have after the change.
         bytes: usize,
+        /// The limit on the size of a record.
         bytes_max: usize,
     },
+    /// The key's state does not meet the write's precondition.
     PreconditionFailed,
     /// The mode does not allow the result of the write. The text says why.
     Invalid(String),
@@ -122,11 +132,13 @@ pub enum Rejection {
     Overtaken,
     /// The context of a counter delete was read before the last vote on a counter compaction.
     OutdatedContext,
+    /// A merge found two different versions with the same dot. Keeping either one could lose a value.
     EqualDotsDiffer,
     /// The state to merge was read before tombstones in its token range were purged. Read it again.
     StaleGcEpoch,
     /// The local state does not include the base of a delta. Send the whole record.
     BaseMissing,
+    /// A limit or a condition of the node prevents the job.
     Limit(Limit),
 }
 

@@ -151,6 +151,7 @@ impl AccessTable {
         decode_body(&config.access).map(Self).map_err(|_| CatalogueDecodeError)
     }
 
+    /// Encodes the table as it is stored in the cluster configuration.
     pub fn to_bytes(&self) -> Vec<u8> {
         rmp_serde::to_vec_named(&self.0).expect("writing to memory cannot fail")
     }

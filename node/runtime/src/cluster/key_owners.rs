@@ -18,6 +18,7 @@ const FALLBACKS_MAX: usize = 16;
 /// A failure domain. Zones of different sites are different, even if they have the same name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Zone<'a> {
+    /// The name of the site that contains the zone.
     pub site: &'a str,
     /// `None` for a node that is in neither ring.
     name: Option<&'a str>,

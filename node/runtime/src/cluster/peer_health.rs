@@ -86,6 +86,7 @@ impl PeerHealth {
         (proposed == token && now < at + PAXOS_PROPOSER_ACTIVE_FOR).then_some(node)
     }
 
+    /// Starts timing a read, write or forwarded request, unless one of its kind to that node is being timed.
     #[expect(clippy::wildcard_enum_match_arm, reason = "other requests may take arbitrarily long")]
     pub fn on_message_sent(&mut self, to: NodeId, message: &Message, now: Instant) {
         self.allow_lag_if_large_record(message, now);
@@ -100,6 +101,7 @@ impl PeerHealth {
         self.timed.entry((work, to)).or_insert((OpHandle::from_rpc_id(id), now));
     }
 
+    /// Ends the timing that a response completes, and updates which nodes are lagging.
     #[expect(clippy::wildcard_enum_match_arm, reason = "other messages complete no timed request")]
     pub fn on_message_received(&mut self, from: NodeId, message: &Message, now: Instant) {
         // The size of a response is known only now, and may explain why it was late.
@@ -142,6 +144,7 @@ impl PeerHealth {
         self.timed.entry((TimedRequestKind::Write, me)).or_insert((OpHandle(0), now));
     }
 
+    /// Ends the timing that `on_local_write_started` began.
     pub fn on_local_write_finished(&mut self, me: NodeId) {
         self.timed.remove(&(TimedRequestKind::Write, me));
     }

@@ -17,6 +17,7 @@ use super::address_book::LastSeen;
 /// the highest version counts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PendingMember {
+    /// The node's description, including its name and address.
     pub member: Member,
     pub(crate) version: u64,
     /// When any node last had contact with this member.

@@ -22,6 +22,7 @@ use crate::{
 pub enum ReadOutcome {
     /// A quorum responded. Contains the merged versions, and the GC epoch under which they were read.
     Quorum(VersionSet, GcEpoch),
+    /// The read has failed, with this error for the client.
     Failed(ErrorBody),
 }
 
@@ -40,7 +41,9 @@ pub enum LocalWorkResult {
     Repaired(RepairOutcome),
     /// The result of a local store scan that the operation requested.
     ScanPage {
+        /// The id of the scan command.
         io_id: IoId,
+        /// The store keys and values that were read, or the error if they are unreadable.
         records: Result<Vec<(Bytes, Bytes)>, UnreadableError>,
         /// True if the scan has stopped before the end of its range.
         more: bool,
@@ -56,6 +59,7 @@ pub enum LocalWorkResult {
 /// A replica lacks the state on which a delta builds, and needs the whole record.
 #[derive(Debug)]
 pub struct MissingDeltaBase {
+    /// The node that could not apply the delta.
     pub replica: NodeId,
     /// The id of the request with the delta.
     pub id: RpcId,
@@ -66,6 +70,7 @@ pub struct MissingDeltaBase {
 /// How a repair of one replica ended.
 #[derive(Debug)]
 pub struct RepairOutcome {
+    /// The node to which the repair was sent.
     pub replica: NodeId,
     /// Why the replica rejected the repair; none if the replica stored it.
     pub rejection: Option<RepairFailure>,
@@ -74,6 +79,7 @@ pub struct RepairOutcome {
 /// Why a replica did not store a repair.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum RepairFailure {
+    /// A limit or a condition of the node prevented the repair.
     #[error("{0}")]
     Limit(Limit),
     /// The text is only for display.
@@ -86,10 +92,13 @@ pub enum RepairFailure {
 pub enum InternalEvent {
     /// A transfer has stored a page of records, as well as all earlier pages.
     PageStored {
+        /// The operation that runs the transfer.
         transfer: OpHandle,
+        /// The size of the page.
         bytes: u64,
         /// The store key at which the next page begins; `None` after the last page.
         next_key: Option<Bytes>,
+        /// The records that the source may have lacked when it read the page.
         missing: MissingRanges,
     },
     /// A transfer is complete.

@@ -44,6 +44,7 @@ pub enum ScanPurpose {
     ExistingRecords(OpHandle),
     /// To find records that this node no longer owns.
     Cleanup,
+    /// To find the records that a quarantine has to set aside.
     Quarantine,
     /// To count or compare quarantined records.
     Salvage,
@@ -58,11 +59,14 @@ pub enum AfterPersistAction {
     SendDigest(Box<DigestReplyAwaitingFsync>),
     /// Put this cluster configuration into force.
     AdoptConfig(Arc<ClusterConfig>),
+    /// Acknowledge the staged ring changes, if a peer waits for that.
     ChangesStaged(StagedChangesAckTarget),
+    /// Put this identity of the data directory into force.
     Identity(Identity),
     /// Record that this version of the table of known data directories is on disk, and respond to the peer
     /// that announced its directory.
     IncarnationTable(u64, NodeId, Box<Message>),
+    /// Put the raised GC epoch into force, and respond to the request for it, if any.
     GcEpochRaised(PendingGcEpochRaise),
     /// Report to the members soon: this node has recorded on disk that it holds no data. Contains
     /// the epoch in which it left the ring.
@@ -77,31 +81,40 @@ pub enum AfterPersistAction {
     TimestampLease,
     /// Continue maintaining a derived table, such as a secondary index.
     DerivedTable,
+    /// No action depends on the write.
     Nothing,
 }
 
 /// A digest that waits until the records that it confirms are durable.
 #[derive(Debug)]
 pub struct DigestReplyAwaitingFsync {
+    /// The peer that asked for the digest.
     pub to: NodeId,
+    /// The id of the request.
     pub id: RpcId,
     /// The ring epoch of the request.
     pub epoch: RingEpoch,
+    /// How closely this node's configuration must match `epoch`.
     pub fence: EpochFence,
+    /// The response to send, which contains the digest.
     pub page: RangePage,
 }
 
 /// The peer, if any, to acknowledge once the staged ring changes are durable on this node.
 #[derive(Clone, Copy, Debug)]
 pub enum StagedChangesAckTarget {
+    /// The peer that sent the changes, and the id of its request.
     Peer(NodeId, RpcId),
+    /// No peer waits for an acknowledgement.
     Nobody,
 }
 
 /// A new GC epoch for one slot of the key space, while the node writes it to disk.
 #[derive(Clone, Copy, Debug)]
 pub struct PendingGcEpochRaise {
+    /// The slot, which is the first byte of its tokens.
     pub slot: u8,
+    /// The epoch that takes effect once it is durable.
     pub gc_epoch: GcEpoch,
     /// The sender, id and ring epoch of the tombstone GC request that asked for the higher GC epoch. None if
     /// no such request waits for a response.
@@ -181,10 +194,12 @@ impl Outbox {
         std::mem::take(&mut self.peers_in_use)
     }
 
+    /// Queues an event for the server to log or count.
     pub fn emit_event(&mut self, event: Event) {
         self.push(NodeOutput::Event(event));
     }
 
+    /// Queues an output for the server. A reply to a client is also recorded in the request tracker.
     pub fn push(&mut self, output: NodeOutput) {
         if let NodeOutput::Reply { id, response } = &output {
             self.activity.on_client_reply(*id, response);
@@ -238,6 +253,7 @@ impl Outbox {
         IoId(self.last_io_id + 1)
     }
 
+    /// Allocates the id of a store command. Ids increase, and start at 1.
     pub const fn new_io_id(&mut self) -> IoId {
         self.last_io_id += 1;
         IoId(self.last_io_id)
@@ -300,6 +316,7 @@ impl Outbox {
         })
     }
 
+    /// Takes the oldest output that the server has to carry out.
     pub fn poll_output(&mut self) -> Option<NodeOutput> {
         let output = self.outputs.pop_front();
         if output.is_none() {
@@ -310,18 +327,22 @@ impl Outbox {
         output
     }
 
+    /// Takes the oldest result of local work, with the operation that it is addressed to.
     pub fn poll_local_work_result(&mut self) -> Option<(OpHandle, LocalWorkResult)> {
         self.notices.pop_front()
     }
 
+    /// Takes the oldest message that this node has sent to itself.
     pub fn poll_message_to_self(&mut self) -> Option<Message> {
         self.loopback.pop_front()
     }
 
+    /// Takes the oldest urgent event. The node handles these before all other queued work.
     pub fn poll_urgent_internal_event(&mut self) -> Option<InternalEvent> {
         self.urgent_events.pop_front()
     }
 
+    /// Takes the oldest internal event that is not urgent.
     pub fn poll_internal_event(&mut self) -> Option<InternalEvent> {
         self.internal_events.pop_front()
     }

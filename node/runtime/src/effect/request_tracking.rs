@@ -76,7 +76,9 @@ pub struct RequestTracker {
     span_count: u64,
     /// The traced requests that have ended.
     pub finished_traces: VecDeque<Timeline>,
+    /// The counts and sizes of client requests, for `top`.
     pub top: TopKeysTracker,
+    /// The latest slow or failed requests, for `slow`.
     pub slow: SlowLog,
 }
 
@@ -209,6 +211,7 @@ impl RequestTracker {
         self.current_request = requesters.and_then(|requesters| requesters.first().copied());
     }
 
+    /// Stops attributing the node's work to the current request.
     pub const fn clear_current_request(&mut self) {
         self.current_request = None;
     }

@@ -212,6 +212,7 @@ pub struct Row {
 }
 
 impl Row {
+    /// Returns the combined length of the key and the record.
     pub const fn size_bytes(&self) -> usize {
         self.key.len() + self.record.len()
     }
@@ -261,10 +262,12 @@ pub struct MissingRanges {
 }
 
 impl MissingRanges {
+    /// True if the source knows of no records that it may lack.
     pub const fn is_empty(&self) -> bool {
         self.gaps.is_empty() && !self.is_incomplete
     }
 
+    /// Adds what `other` may lack. The gaps end up sorted and without duplicates.
     pub fn merge(&mut self, other: Self) {
         self.is_incomplete |= other.is_incomplete;
         self.gaps.extend(other.gaps);

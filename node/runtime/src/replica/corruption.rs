@@ -36,6 +36,7 @@ pub enum Corruption {
 }
 
 impl Corruption {
+    /// Returns which copy of which record is corrupt.
     pub const fn location(&self) -> &Location {
         let (Self::Unreadable(location) | Self::Suspect(location)) = self;
         location

@@ -27,6 +27,7 @@ use super::{
 const TEMPORARY_UUID_EPOCH_LIMIT: u64 = u64::MAX / 2;
 
 impl Replica {
+    /// Records how far this process may act for its node. `peer_registration` decides that.
     pub const fn set_lifecycle(&mut self, lifecycle: ProcessLifecycleState) {
         self.lifecycle = lifecycle;
     }

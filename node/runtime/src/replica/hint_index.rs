@@ -58,9 +58,14 @@ pub struct HintIndex {
 /// Totals of the hints that this node keeps for one other replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OwnerHintTotals {
+    /// The replica that the hints are meant for.
     pub owner: NodeId,
+    /// The number of hints.
     pub count: usize,
+    /// The total size of the hints.
     pub bytes: usize,
+    /// The time of the oldest hint in Unix milliseconds, estimated from the first thousand. `None` if there
+    /// are no hints.
     pub oldest_ms: Option<u64>,
 }
 

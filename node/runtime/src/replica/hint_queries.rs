@@ -12,6 +12,7 @@ use super::{
 };
 
 impl Replica {
+    /// Returns the in-memory index of this node's hints. It is incomplete until the scan at startup ends.
     pub const fn hint_index(&self) -> &HintIndex {
         &self.hints
     }

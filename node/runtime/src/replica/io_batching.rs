@@ -51,6 +51,11 @@ impl Replica {
         self.pending_reads.insert(io_id, read);
     }
 
+    /// Takes the next command for the store.
+    ///
+    /// # Panics
+    ///
+    /// If a group of jobs is still open.
     pub fn poll_store_command(&mut self) -> Option<Command> {
         assert_eq!(self.slice.nesting_depth, 0, "commands are polled only outside a slice");
         let command = self.commands.pop_front()?;

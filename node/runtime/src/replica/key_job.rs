@@ -47,6 +47,7 @@ impl OpHandle {
 /// A write of one of this node's own records, on its way to the store.
 #[derive(Clone, Copy, Debug)]
 pub struct PendingRecordWrite<'a> {
+    /// The record that is written.
     pub key: &'a RecordKey,
     /// The state that is written; absent if the record is deleted.
     pub new: &'a LocalRecord,
@@ -71,17 +72,22 @@ impl<'a> PendingRecordWrite<'a> {
 /// A completed write of a record, with the state before and after.
 #[derive(Debug)]
 pub struct CompletedRecordWrite {
+    /// The record or hint that was written.
     pub location: Location,
+    /// The state that the write has replaced.
     pub old: LocalRecord,
+    /// The state that is now stored; absent if the record was deleted.
     pub new: LocalRecord,
 }
 
 /// The recipient of a job's result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JobRequester {
+    /// An operation of this node.
     Op(OpHandle),
     /// One of a background operation's many jobs, with its index. Its record bypasses the cache.
     BulkItem(OpHandle, u32),
+    /// A peer, with the id of the request that the result answers.
     Peer(NodeId, RpcId),
     /// A peer's read, with the conditions under which the response may omit data.
     PeerRead(NodeId, RpcId, ReadReplyOptions),
@@ -105,7 +111,9 @@ pub enum JobRequester {
 /// [`Fetch`](crate::message::fetch_record::Fetch) describes the fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadReplyOptions {
+    /// If the values exceed this many bytes, the response may leave them out. `None` asks for a full read.
     pub digest_threshold: Option<u32>,
+    /// The XXH3 hash of a record that the peer has. A record with the same bytes is not sent.
     pub cached_hash: Option<u64>,
 }
 
@@ -157,13 +165,16 @@ impl JobRequester {
 /// A client's write that this node coordinates, with the limits that it must respect.
 #[derive(Debug)]
 pub struct ClientWriteJob {
+    /// The value or deletion, with its causal context and operation id.
     pub write: ClientPutOrDelete,
+    /// What the write does to the key under the bucket's mode.
     pub effect: WriteEffect,
     /// The key's state, merged from a quorum of replicas. None if the caller has not read the key first.
     pub base: Option<VersionSet>,
     /// The GC epoch when `base` was read. Purging tombstones raises this counter, so an
     /// older value shows that `base` may hold deleted data.
     pub gc_epoch: GcEpoch,
+    /// The precondition and the limits that the write must meet.
     pub checks: WriteConstraints,
     /// True if the store is known to lack the key, so that the read is skipped.
     pub is_known_absent: bool,
@@ -206,6 +217,7 @@ impl ClientWriteJob {
 /// A request to vote on the compaction of a counter.
 #[derive(Debug)]
 pub struct CompactionVoteRequest {
+    /// The total that is to replace the compacted shards and duplicate entries.
     pub base: CompactedBase,
     /// The initiator's hash of the shards and duplicate entries to compact.
     pub part_hash: u128,
@@ -222,13 +234,16 @@ pub enum Job {
     ReadDurable,
     /// Reads the latest state, including changes that are not durable yet.
     ReadLatest,
+    /// Merges a state from another node into the local record.
     Merge(IncomingMerge),
     /// Merges a handed-off hint, and syncs the write whatever the node's durability setting, because the
     /// sender deletes its hint afterwards.
     MergeSynced(IncomingMerge),
+    /// Applies a client's write, for which this node creates the new version.
     Coordinate(Box<ClientWriteJob>),
     /// Replaces the values that expired at or before `before_ms` (Unix milliseconds) by tombstones.
     Expire {
+        /// The latest expiry time that counts as expired, in Unix milliseconds.
         before_ms: u64,
     },
     /// Deletes the record if it still has these bytes and no write is in progress. The caller has
@@ -245,6 +260,7 @@ pub enum Job {
     Remove,
     /// Makes a suspect record count for quorums again, because no other replica has more to recover.
     EndRecovery {
+        /// True to delete the record if it is unreadable. Otherwise such a record is left as it is.
         deletes_unreadable: bool,
     },
     /// Carries out garbage collection, if the record is still in the state that the owners agreed
@@ -271,6 +287,7 @@ pub enum Job {
 /// A key's state from another node, to be merged into the local record.
 #[derive(Debug)]
 pub struct IncomingMerge {
+    /// The versions to merge: a whole state, or a delta.
     pub incoming: VersionSet,
     /// If `incoming` is a delta, the version vector that the local state must include. Otherwise empty.
     pub base: VersionVector,
@@ -314,25 +331,32 @@ impl IncomingMerge {
 /// The result of a job.
 #[derive(Debug)]
 pub enum JobResult {
+    /// The state that a read job has found.
     Read(LocalRecord),
     /// The coordinator has created the new version `dot` in memory; `dot` is none if the write was a
     /// duplicate. [`JobResult::Stored`] follows once the version is durable.
     Coordinated {
+        /// The dot of the new version; `None` if the write was a duplicate.
         dot: Option<Dot>,
+        /// Why the node took a new actor for this write. `None` if it did not.
         rule: Option<NewActorReason>,
+        /// The key's record after the write.
         stored: Arc<StoredRecord>,
         /// The encoded delta, if it is worth sending instead of the record.
         delta: Option<Bytes>,
         /// For a document patch: the number of top-level fields added or removed.
         changes: Option<i64>,
     },
+    /// The store has completed the writes that the job depends on, if there were any.
     Stored {
+        /// True if the state is synced to disk, so that it survives a power cut.
         durable: bool,
     },
     /// Garbage collection of this record has begun. [`JobResult::Stored`] follows.
     GcStarted(Arc<StoredRecord>),
     /// The result of a Paxos job on a strong key.
     Strong(PaxosResult),
+    /// The job was refused, and has not changed the key.
     Rejected(Rejection),
 }
 
@@ -488,6 +512,7 @@ pub(crate) fn next_io_id(io_ids: &mut u64) -> IoId {
 /// and whether to delete the record or compact its version vector.
 #[derive(Clone, Copy, Debug)]
 pub struct GcRequest {
+    /// The digest of the state that the owners agreed on. A record in another state is left unchanged.
     pub digest: u128,
     /// True to delete the record, false to compact its version vector.
     pub deletes: bool,

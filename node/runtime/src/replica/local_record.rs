@@ -18,7 +18,9 @@ use xxhash_rust::xxh3::xxh3_64;
 /// A record with its encoded bytes.
 #[derive(Debug)]
 pub struct StoredRecord {
+    /// The decoded form of `bytes`.
     pub record: Record,
+    /// The record as it is stored and sent to peers.
     pub bytes: Bytes,
     /// The hash that the record contributes to its Merkle leaf. Computed on first use and cached: it is
     /// needed when the record is written, and again when it is replaced.
@@ -39,6 +41,7 @@ pub(super) struct CachedIndexEntries {
 const ENTRY_OVERHEAD_BYTES: usize = 96;
 
 impl StoredRecord {
+    /// Pairs a record with its encoding. The caller must ensure that the two match.
     pub const fn new(record: Record, bytes: Bytes) -> Self {
         Self { record, bytes, merkle_hash: OnceLock::new(), index_entries: OnceLock::new() }
     }
@@ -68,8 +71,11 @@ impl StoredRecord {
 /// The local state of a key.
 #[derive(Clone, Debug)]
 pub enum LocalRecord {
+    /// The store has no record of the key.
     Absent,
+    /// The store has a readable record, which may hold only tombstones.
     Present(Arc<StoredRecord>),
+    /// The record is corrupt, so the key's state is unknown.
     Unreadable,
 }
 
@@ -82,6 +88,7 @@ impl LocalRecord {
         }
     }
 
+    /// Returns the key's versions, if there is a readable record.
     pub fn version_set(&self) -> Option<&VersionSet> {
         match self {
             Self::Present(stored) => Some(&stored.record.version_set),
@@ -97,6 +104,7 @@ impl LocalRecord {
         }
     }
 
+    /// True if the record is unreadable or suspect, so that it may lack versions that this node once stored.
     pub fn may_lack_writes(&self) -> bool {
         match self {
             Self::Present(stored) => stored.record.suspect,

@@ -37,6 +37,7 @@ impl fmt::Debug for RecordHasher {
 }
 
 impl RecordHasher {
+    /// Derives the hash secret from the cluster's key, so that all nodes hash a sound record alike.
     pub fn new(cluster: &ContextMacKey, me: NodeId) -> Self {
         let mut secret = [0; HASH_SECRET_BYTES];
         cluster.derive_secret("leaf hashes", &mut secret);

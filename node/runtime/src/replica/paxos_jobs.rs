@@ -20,6 +20,7 @@ use super::local_record::StoredRecord;
 /// Operations that this node proposes for a strong key.
 #[derive(Debug)]
 pub struct Proposal {
+    /// The operations to apply, in order.
     pub commands: Vec<StrongCommand>,
     /// The result of Paxos phase 1: the round that a majority has promised, their newest state, and the GC
     /// epoch when they were asked. If `None`, the node tries to skip phase 1 and continue its previous round.
@@ -30,6 +31,7 @@ pub struct Proposal {
     pub highest_round: Option<Round>,
     /// The bucket's lower bound for version numbers.
     pub version_floor: BucketVersionFloor,
+    /// The time that the proposal uses for expiry, in Unix milliseconds.
     pub now_ms: u64,
     /// False if the node cannot trust its wall clock. The replica then rejects proposals that need
     /// `now_ms`.
@@ -56,12 +58,20 @@ pub enum PaxosResult {
     /// on that state follows separately. `ballot_hashes` identifies, by ballot hash, the earlier operations
     /// that the record remembered.
     Proposed {
+        /// The record with the proposed state.
         stored: Arc<StoredRecord>,
         /// The encoded delta, if it is worth sending instead of the record.
         delta: Option<Bytes>,
+        /// The result of each operation, in the order of the proposal's commands.
         results: Vec<OpResult>,
+        /// The ballot hashes of the earlier operations that the record remembered.
         ballot_hashes: Arc<[u64]>,
     },
     /// Nothing was applied: the proposer must first collect promises for a round higher than `highest_round`.
-    NeedsPrepare { highest_round: Round, ballot_hashes: Arc<[u64]> },
+    NeedsPrepare {
+        /// The highest Paxos round that is known to have been promised.
+        highest_round: Round,
+        /// The ballot hashes of the earlier operations that the record remembered.
+        ballot_hashes: Arc<[u64]>,
+    },
 }

@@ -11,6 +11,7 @@ use quorate_ring::NodeId;
 /// One copy of a record on this node. A plain [`RecordKey`] converts to the node's own copy.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Location {
+    /// The key of the record, which is the same for the node's own copy and for hints.
     pub key: RecordKey,
     /// The replica that a hint is meant for. None for this node's own record.
     pub hint_for: Option<NodeId>,
@@ -41,6 +42,7 @@ impl Location {
         }
     }
 
+    /// True if this copy is kept for another replica.
     pub const fn is_hint(&self) -> bool {
         self.hint_for.is_some()
     }

@@ -20,6 +20,7 @@ pub struct CongestionWindow {
 }
 
 impl CongestionWindow {
+    /// Starts with the largest batch size.
     pub const fn new() -> Self {
         Self { records: HANDOFF_RECORDS_MAX }
     }

@@ -27,5 +27,6 @@ pub enum ProcessLifecycleState {
     Rebuilding,
     /// A majority of the node's site has accepted the process, but a majority of the cluster has not yet.
     ServingSite,
+    /// The cluster has accepted the process, which acts for its node without restrictions.
     Serving,
 }

@@ -25,8 +25,11 @@ use crate::versions::{
 #[derive(Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct BucketRules {
+    /// The protocol by which the bucket's keys are read and written.
     pub protocol: ReplicationProtocol,
+    /// How a retry is handled whose first attempt was applied by another coordinator.
     pub retries: RetryHandling,
+    /// The moment from which a write's TTL is counted.
     pub ttl_start: TtlStartPoint,
     /// True if each write gets a timestamp from the hybrid clock.
     pub uses_timestamps: bool,
@@ -147,14 +150,17 @@ impl WriteCoordinationRules {
 /// Whether an unconditional first attempt of a write must be preceded by a quorum read.
 #[derive(Clone, Copy, Debug)]
 pub enum ReadBeforeWriteRule {
+    /// The mode needs no read.
     No,
     /// Read first only if the write quorum is a strict majority, so that the read sees all such writes.
     IfStrictMajority,
     /// Read R replicas first, and replace the values found. The write proceeds without them if it would
     /// otherwise be less available than a put, but a removal needs at least one owner's record.
     LikeGet {
+        /// True if the write removes data, and so needs an owner's record.
         is_removal: bool,
     },
+    /// The write depends on the current value, and cannot proceed without the read.
     Always,
 }
 

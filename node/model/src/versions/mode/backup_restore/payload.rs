@@ -8,6 +8,7 @@ use crate::versions::{mode::counter::expiry::IncrementArgs, retry_status::RetryS
 /// The validated parts of a restore request beyond its first value, such as siblings and conflicts.
 #[derive(Debug, PartialEq, Eq)]
 pub struct RestorePayload {
+    /// How the values are written, which depends on the bucket's mode.
     pub restore_as: RestoreMethod,
     pub(super) siblings: Vec<RestoredSibling>,
     pub(super) conflicts: Conflicts,

@@ -15,6 +15,7 @@ use crate::versions::dot::{Actor, Dot};
 /// The arguments of an increment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IncrementArgs {
+    /// The number to add to the counter. It is negative for a decrement.
     pub amount: i64,
     /// The lifetime of the new TTL window, if this increment starts one.
     pub lifetime: TtlWindowLifetime,

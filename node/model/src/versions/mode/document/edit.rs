@@ -20,6 +20,7 @@ pub(super) const MERGED_DOCUMENT_FIELDS_MAX: usize =
 /// The kind of a write to a document, with its options and size limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EditOptions {
+    /// What the write does to the document's fields.
     pub kind: EditKind,
     /// True if the write gives an existing document a new expiry.
     pub sets_expiry: bool,
@@ -27,9 +28,11 @@ pub struct EditOptions {
     pub removes_without_context: bool,
     /// The JSON text must not grow beyond this many bytes.
     pub bytes_max: u32,
+    /// The document must not grow beyond this many fields.
     pub fields_max: usize,
 }
 
+/// What a write does to the fields of a document.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EditKind {
     /// Replaces the document, but does not rewrite the fields that the client left unchanged since its read.
@@ -42,9 +45,11 @@ pub enum EditKind {
     Patch,
     /// A patch whose writer has read the key, and found no record. It replaces and removes nothing.
     BlindPatch,
+    /// Removes the document, as far as the writer has seen it.
     Delete,
     /// A delete whose writer has read the key, and found no record. It removes nothing.
     NoOpDelete,
+    /// Gives a live document a new expiry, and leaves its content unchanged.
     Renew,
 }
 

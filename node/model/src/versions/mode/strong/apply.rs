@@ -52,6 +52,7 @@ pub enum Condition {
 /// The number that all new versions in a strong bucket exceed, so that none is reused after data loss.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BucketVersionFloor {
+    /// New version numbers must be higher than this one.
     pub version: u64,
     /// The first GC epoch of the ring epoch that set the floor. `version` accounts for all earlier GC rounds.
     pub gc_epoch: u64,
