@@ -5,7 +5,7 @@ With --gigabytes, it takes large nodes through an import, overwrites, expiry, a 
 and checks every value. README.md explains the figures.
 
 Takes `quorate` from $QUORATE or PATH, `quorate-bench` from beside it, and Valkey's programs from PATH.
-Uses the ports of `quorate dev`, and a new directory in $TMPDIR."""
+Keeps its data in $TMPDIR."""
 
 import argparse
 import base64
@@ -20,11 +20,10 @@ import subprocess
 import sys
 import tempfile
 import time
-import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from local import BENCH, QUORATE, cluster, converge, run
+from local import Cluster, run
 
 VALKEY_PORTS = (7500, 7501, 7502)
 VALUE_BYTES = 10_000
@@ -43,53 +42,26 @@ def timed(label, work, *arguments):
     return took
 
 
-def node_file(node, name):
-    return Path(f"quorate-dev/node{node}/{name}")
-
-
-def token():
-    return Path("quorate-dev/http.token").read_text().strip()
-
-
-def metric(node, name):
-    url = f"http://127.0.0.1:{8399 + node}/metrics"
-    request = urllib.request.Request(url, headers={"Authorization": f"Bearer {token()}"})
-    with urllib.request.urlopen(request) as response:
-        return float(re.search(rf"^{name} (.*)", response.read().decode(), re.MULTILINE)[1])
-
-
 def peak_mib(pid):
     return int(re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[1]) >> 10
 
 
-def run_load(options):
-    line = f"run --profile quorate-dev/client.toml --key-dist uniform --json - {options}"
-    return json.loads(run(BENCH, line))
-
-
-def set_memory(node, size):
-    run(QUORATE, f"dev node stop n{node}")
-    settings = node_file(node, "node.toml")
-    settings.write_text(re.sub("(?m)^memory = .*", f'memory = "{size}"', settings.read_text()))
-    run(QUORATE, f"dev node start n{node}")
-
-
-def lose_disk():
-    run(QUORATE, "dev node kill n3")
-    shutil.rmtree(node_file(3, "data"))
-    run(QUORATE, "dev node start n3")
+def lose_disk(cluster):
+    cluster.dev("node kill n3")
+    shutil.rmtree(cluster.home(3) / "data")
+    cluster.dev("node start n3")
     time.sleep(1)  # Give the node time to learn from its peers that it has lost data.
 
 
-def rebuild():
-    lose_disk()
-    wait_until(lambda: not metric(3, "quorate_rebuilding"))
+def rebuild(cluster):
+    lose_disk(cluster)
+    wait_until(lambda: not cluster.metrics(3)["rebuilding"])
 
 
-def join():
-    run(QUORATE, "ring stage join n4")
-    run(QUORATE, "ring commit " + json.loads(run(QUORATE, "-o json ring plan"))["digest"])
-    run(QUORATE, "ring wait --timeout 24h")
+def join(cluster):
+    cluster.run("ring stage join n4")
+    cluster.run("ring commit", json.loads(cluster.run("-o json ring plan"))["digest"])
+    cluster.run("ring wait --timeout 24h")
 
 
 def write_documents(count):
@@ -111,23 +83,23 @@ def mset_keys_per_second(options):
 
 
 def measure_quorate(flags):
-    with cluster(flags):
-        puts = run_load("--workload put --duration 5s")["ops_per_second"]
+    with Cluster(flags) as cluster:
+        puts = cluster.load("--workload put --duration 5s")["ops_per_second"]
         half_load = f"--workload put --duration 5s --rate {puts / 2:.0f}"
-        baseline_p99 = run_load(half_load)["latency_us"]["put"]["p99"]
-        took = {"load": timed("load", run, QUORATE, "import default input.jsonl --key id")}
-        converge()
-        took["back up"] = timed("back up", run, QUORATE, "backup saved --bucket default")
-        took["rebuild a node"] = timed("rebuild", rebuild)
-        lose_disk()
-        rebuild_p99 = run_load(half_load)["latency_us"]["put"]["p99"]
-        wait_until(lambda: not metric(3, "quorate_rebuilding"))
-        run(QUORATE, "dev add")
-        took["add a node"] = timed("join", join)
-    with cluster(flags):
-        run(QUORATE, "bucket create redis --mode strong")
-        mset = mset_keys_per_second(f"-p 6400 -a {token()}")
-        took["restore"] = timed("restore", run, QUORATE, "restore saved")
+        baseline_p99 = cluster.load(half_load)["latency_us"]["put"]["p99"]
+        took = {"load": timed("load", cluster.run, "import default input.jsonl --key id")}
+        cluster.converge()
+        took["back up"] = timed("back up", cluster.run, "backup saved --bucket default")
+        took["rebuild a node"] = timed("rebuild", rebuild, cluster)
+        lose_disk(cluster)
+        rebuild_p99 = cluster.load(half_load)["latency_us"]["put"]["p99"]
+        wait_until(lambda: not cluster.metrics(3)["rebuilding"])
+        cluster.dev("add")
+        took["add a node"] = timed("join", join, cluster)
+    with Cluster(flags) as cluster:
+        cluster.run("bucket create redis --mode strong")
+        mset = mset_keys_per_second(f"-p {cluster.redis_port()} -a {cluster.token}")
+        took["restore"] = timed("restore", cluster.run, "restore saved")
     return took, puts, mset, rebuild_p99 / baseline_p99
 
 
@@ -204,12 +176,11 @@ class LargeClusterBenchmark:
         return self.noise[start : start + VALUE_BYTES]
 
     def raise_memory(self, node):
-        set_memory(node, "1GiB")
+        self.cluster.restart(node, memory="1GiB")
         self.nodes.append(node)
 
     def write(self, bucket, every, version):
-        line = [QUORATE, "import", bucket, "-", "--format", "tsv"]
-        with subprocess.Popen(line, stdin=subprocess.PIPE, stdout=sys.stderr) as loader:
+        with self.cluster.pipe(f"import {bucket} - --format tsv", stdin=subprocess.PIPE, stdout=sys.stderr) as loader:
             for number in range(0, self.count, every):
                 loader.stdin.write(b"%d\t%s\n" % (number, self.value(number, version)))
             print(f"the import has used {peak_mib(loader.pid)} MiB", file=sys.stderr)
@@ -218,13 +189,14 @@ class LargeClusterBenchmark:
 
     def expire(self):
         """Adds 50 % more data with a TTL, and waits until most of its space is reclaimed after expiry."""
-        goal = metric(1, "quorate_storage_bytes") + self.count * VALUE_BYTES / 4
+        goal = self.cluster.metrics(1)["storage_bytes"] + self.count * VALUE_BYTES / 4
 
         def is_done(node):
-            expired = sum(metric(node, f'quorate_tombstones{{state="{of}"}}') for of in ("live", "collected"))
-            return expired >= self.count // 2 and metric(node, "quorate_storage_bytes") <= goal
+            metrics = self.cluster.metrics(node)
+            expired = sum(metrics[f'tombstones{{state="{state}"}}'] for state in ("live", "collected"))
+            return expired >= self.count // 2 and metrics["storage_bytes"] <= goal
 
-        run(QUORATE, "bucket create brief --ttl 20s")
+        self.cluster.run("bucket create brief --ttl 20s")
         self.write("brief", 2, 0)
         deadline = time.monotonic() + 3600
         while not all(map(is_done, self.nodes)):
@@ -234,7 +206,7 @@ class LargeClusterBenchmark:
 
     def check(self):
         missing = set(range(self.count))
-        with subprocess.Popen([QUORATE, "export", "default"], stdout=subprocess.PIPE) as reader:
+        with self.cluster.pipe("export default", stdout=subprocess.PIPE) as reader:
             for record in map(json.loads, reader.stdout):
                 number = int(record["key"])
                 values = [sibling["value"].encode() for sibling in record["siblings"]]
@@ -249,9 +221,9 @@ class LargeClusterBenchmark:
         with ThreadPoolExecutor() as threads:
             job = threads.submit(timed, label, work, *arguments)
             while not runs or not job.done():
-                runs.append(run_load("--workload a --records 1000 --rate 100 --duration 10s --verify"))
-        memory = max(peak_mib(node_file(node, "node.pid").read_text().strip()) for node in self.nodes)
-        disks = ", ".join(f"{metric(node, 'quorate_storage_bytes') / 1e9:.1f}" for node in self.nodes)
+                runs.append(self.cluster.load("--workload a --records 1000 --rate 100 --duration 10s --verify"))
+        memory = max(peak_mib(self.cluster.process(node).name) for node in self.nodes)
+        disks = ", ".join(f"{self.cluster.metrics(node)['storage_bytes'] / 1e9:.1f}" for node in self.nodes)
         failed = sum(sum(one["errors"].values()) for one in runs)
         # A run reports no latency if all its puts failed.
         p99 = max(one["latency_us"].get("put", {}).get("p99", math.inf) for one in runs) / 1000
@@ -260,16 +232,16 @@ class LargeClusterBenchmark:
     def run(self, flags):
         print("| | time | peak memory | GB on the nodes | worst p99 of puts | failed requests |")
         print("|---|--:|--:|--:|--:|--:|")
-        with cluster(flags):
+        with Cluster(flags) as self.cluster:
             for node in (1, 2, 3):
                 self.raise_memory(node)
             self.phase("load", self.write, "default", 1, 0)
             self.phase("overwrite a tenth", self.write, "default", 10, 1)
             self.phase("add a half that expires, until its space is back", self.expire)
-            self.phase("rebuild a node", rebuild)
-            run(QUORATE, "dev add")
+            self.phase("rebuild a node", rebuild, self.cluster)
+            self.cluster.dev("add")
             self.raise_memory(4)
-            self.phase("add a node", join)
+            self.phase("add a node", join, self.cluster)
             self.phase("export, and check every value", self.check)
 
 
@@ -282,7 +254,6 @@ def main():
     options = parser.parse_args()
     flags = f"--engine {options.engine}" if options.engine else ""
     sys.stdout.reconfigure(line_buffering=True)
-    os.environ.pop("QUORATE_PROFILE", None)
     with tempfile.TemporaryDirectory(prefix="quorate-bulk-") as directory:
         os.chdir(directory)
         if options.gigabytes:

@@ -1,13 +1,11 @@
 #!/usr/bin/env python3
 """Measures the storage engines. README.md explains the figures.
 
-Takes `quorate` from $QUORATE or PATH, and `quorate-bench` and `examples/fill` from beside it. Uses the ports
-of `quorate dev`."""
+Takes `quorate` from $QUORATE or PATH, and `quorate-bench` and `examples/fill` from beside it."""
 
 import argparse
 import contextlib
 import http.client
-import json
 import math
 import os
 import random
@@ -20,8 +18,8 @@ import time
 from collections import Counter, defaultdict
 from pathlib import Path
 
-from bulk import metric, node_file, peak_mib, run_load, set_memory, timed, token, write_documents
-from local import QUORATE, cluster, run
+from bulk import peak_mib, timed, write_documents
+from local import QUORATE, Cluster, run
 
 FILL = os.path.join(os.path.dirname(QUORATE), "examples/fill")
 VALUE_BYTES = 1000
@@ -31,9 +29,9 @@ DROPPED_SHARE = 0.05
 WORKLOADS = {"put": "puts/s", "get": "gets/s", "a": "half of each, operations/s"}
 
 
-def table_megabytes():
+def table_megabytes(cluster):
     """Returns the size of the first node's SSTables. The write-ahead log does not grow with the data."""
-    files = node_file(1, "data/engine").rglob("*")
+    files = (cluster.home(1) / "data/engine").rglob("*")
     return sum(file.stat().st_size for file in files if file.suffix == ".sst" or file.parent.name == "tables") / 1e6
 
 
@@ -45,20 +43,20 @@ def compare(options):
     with tempfile.TemporaryDirectory(prefix="quorate-engines-") as directory, contextlib.chdir(directory):
         # Alternate between the engines, so that changes in machine speed affect them equally.
         for name, (flags, program) in [*contenders.items()] * options.rounds:
-            with cluster(flags, program):
+            with Cluster(flags, binary=program) as cluster:
                 for workload, label in WORKLOADS.items():
-                    figures = run_load(f"--workload {workload} --records {options.records} --duration {options.seconds}s")
+                    figures = cluster.load(f"--workload {workload} --records {options.records} --duration {options.seconds}s")
                     rows[label][name].append(figures["ops_per_second"])
         write_documents(options.documents)
         for name, (flags, program) in contenders.items():
-            with cluster(f"--nodes 1 {flags}", program):
-                took = timed(f"{name}, import", run, program, "import default input.jsonl --key id")
+            with Cluster(f"--nodes 1 {flags}", binary=program) as cluster:
+                took = timed(f"{name}, import", cluster.run, "import default input.jsonl --key id")
                 rows["import into one node, keys/s"][name].append(options.documents / took)
-                run(program, "compact")
+                cluster.run("compact")
                 # Restart, so that files made obsolete by compaction are deleted.
                 for action in ("stop", "start", "stop"):
-                    run(program, f"dev node {action} n1")
-                rows[f"MB for {options.documents:,} JSON documents, compacted"][name].append(table_megabytes())
+                    cluster.dev(f"node {action} n1")
+                rows[f"MB for {options.documents:,} JSON documents, compacted"][name].append(table_megabytes(cluster))
     print(f"| | {' | '.join(contenders)} | RocksDB ÷ fjall |\n|---|{'--:|' * (len(contenders) + 1)}")
     for label, runs in rows.items():
         medians = [statistics.median(runs[name]) for name in contenders]
@@ -69,9 +67,9 @@ def compare(options):
 class Client:
     """An HTTP connection that never retries. Key k must have the value VALUES[k % len(VALUES)]."""
 
-    def __init__(self):
-        self.connection = http.client.HTTPConnection("127.0.0.1", 8400, timeout=30)
-        self.headers = {"Authorization": f"Bearer {token()}"}
+    def __init__(self, cluster):
+        self.connection = cluster.connect(timeout=30)
+        self.headers = {"Authorization": f"Bearer {cluster.token}"}
 
     def request(self, method, path, body=None, context=None):
         self.connection.request(method, path, body, self.headers | ({"X-Quorate-Context": context} if context else {}))
@@ -94,8 +92,8 @@ class Client:
 class LargeNode:
     """One node whose values do not compress."""
 
-    def __init__(self, options):
-        self.options = options
+    def __init__(self, cluster, options):
+        self.cluster, self.options = cluster, options
         total = int(options.gigabytes * 1e9) // VALUE_BYTES
         self.dropped_keys = int(total * DROPPED_SHARE)
         self.keys = total - self.dropped_keys
@@ -104,32 +102,29 @@ class LargeNode:
         self.stopped = threading.Event()
 
     def fill(self, bucket, count):
-        client = Client()
+        client = Client(self.cluster)
         for key in range(len(VALUES)):
             client.put(bucket, key)
-        run(QUORATE, "dev node stop n1")
-        timed(f"write {count:,} records", run, FILL, f"{node_file(1, 'data')} {bucket} {count}")
-        timed("start", run, QUORATE, "dev node start n1")
+        self.cluster.dev("node stop n1")
+        timed(f"write {count:,} records", run, FILL, f"{self.cluster.home(1)}/data {bucket} {count}")
+        timed("start", self.cluster.dev, "node start n1")
 
     def prepare(self):
         """Writes the data unless an earlier run left it, and returns the name of the bucket to drop."""
         loaded = Path("loaded-keys")
-        if not loaded.exists() and Path("quorate-dev").exists():
-            sys.exit(f"{Path('quorate-dev').resolve()} is not a completely loaded trial: delete it, or use another directory")
-        run(QUORATE, f"dev --nodes 1 --engine {self.options.engine} --detach")
-        set_memory(1, self.options.memory)
+        self.cluster.restart(1, memory=self.options.memory)
         if not loaded.exists():
             self.fill("default", self.keys)
             loaded.write_text(str(self.keys))
         self.keys = int(loaded.read_text())
         bucket = f"dropped-{int(time.time())}"
-        run(QUORATE, f"bucket create {bucket}")
+        self.cluster.run(f"bucket create {bucket}")
         self.fill(bucket, self.dropped_keys)
         return bucket
 
     def send_requests(self):
         """Reads, updates and inserts keys on a fixed schedule, which avoids coordinated omission."""
-        client, pause = Client(), CLIENTS / self.options.rate
+        client, pause = Client(self.cluster), CLIENTS / self.options.rate
         due = time.monotonic() + random.uniform(0, pause)
         while not self.stopped.wait(max(0, due - time.monotonic())):
             key, kind = random.randrange(self.keys), random.choice(("read", "read", "update", "insert"))
@@ -146,14 +141,14 @@ class LargeNode:
                 if self.is_killed:
                     return
                 self.errors.append(str(error))
-                client = Client()
+                client = Client(self.cluster)
             self.latencies[int(due - self.began)].append((time.monotonic() - due) * 1000)
             due += pause
 
     def sample(self):
-        memory = peak_mib(node_file(1, "node.pid").read_text().strip())
-        stalled = metric(1, "quorate_storage_write_stall_seconds_total")
-        return f"{memory} MiB | {metric(1, 'quorate_storage_bytes') / 1e9:.2f} | {stalled:.1f} s"
+        memory = peak_mib(self.cluster.process(1).name)
+        stalled = self.cluster.metrics(1)["storage_write_stall_seconds_total"]
+        return f"{memory} MiB | {self.cluster.metrics(1)['storage_bytes'] / 1e9:.2f} | {stalled:.1f} s"
 
     def phase(self, label, work, *arguments, then_kill=False):
         """Runs `work` while clients send requests, and prints a row of the table."""
@@ -169,7 +164,7 @@ class LargeNode:
             node = self.sample()
             if then_kill:
                 self.is_killed = True
-                run(QUORATE, "dev node kill n1")
+                self.cluster.dev("node kill n1")
         finally:
             self.stopped.set()
             for thread in threads:
@@ -182,8 +177,7 @@ class LargeNode:
     def write_heavily(self):
         """Writes new keys as fast as the node accepts them."""
         deadline, count = time.monotonic() + self.options.seconds, 0
-        line = [QUORATE, "import", "default", "-", "--format", "tsv"]
-        with subprocess.Popen(line, stdin=subprocess.PIPE, stdout=sys.stderr) as loader:
+        with self.cluster.pipe("import default - --format tsv", stdin=subprocess.PIPE, stdout=sys.stderr) as loader:
             while time.monotonic() < deadline:
                 count += 1
                 loader.stdin.write(f"{deadline}-{count}\t{random.randbytes(VALUE_BYTES // 2).hex()}\n".encode())
@@ -192,12 +186,12 @@ class LargeNode:
 
     def drop(self, bucket):
         """Drops the bucket, and waits until three quarters of its space are reclaimed."""
-        goal = metric(1, "quorate_storage_bytes") - self.dropped_keys * VALUE_BYTES * 0.75
-        run(QUORATE, f"bucket drop {bucket} --yes")
+        goal = self.cluster.metrics(1)["storage_bytes"] - self.dropped_keys * VALUE_BYTES * 0.75
+        self.cluster.run(f"bucket drop {bucket} --yes")
         deadline = time.monotonic() + self.options.drop_seconds
         while not self.is_reclaimed and time.monotonic() < deadline:
             time.sleep(1)
-            self.is_reclaimed = metric(1, "quorate_storage_bytes") <= goal
+            self.is_reclaimed = self.cluster.metrics(1)["storage_bytes"] <= goal
 
     def run(self):
         bucket = self.prepare()
@@ -206,14 +200,14 @@ class LargeNode:
         print("|---|" + "--:|" * 9)
         self.phase("mixed load", time.sleep, self.options.seconds)
         self.phase("with an import", self.write_heavily, then_kill=True)
-        ready = timed("start after kill -9", run, QUORATE, "dev node start n1")
-        client, checked = Client(), len(self.inserted)
+        ready = timed("start after kill -9", self.cluster.dev, "node start n1")
+        client, checked = Client(self.cluster), len(self.inserted)
         for key in self.inserted:
             client.check(key)
         self.phase("after kill -9", time.sleep, self.options.seconds)
         self.phase("drop a bucket", self.drop, bucket)
         print(f"\nReady {ready:.1f} s after kill -9, with all {checked:,} acknowledged inserts.")
-        print(f"{metric(1, 'quorate_storage_tables'):,.0f} SSTables. The plot is {Path('latency.svg').resolve()}.")
+        print(f"{self.cluster.metrics(1)['storage_tables']:,.0f} SSTables. The plot is {Path('latency.svg').resolve()}.")
         if self.errors:
             print(f"Failed requests: {Counter(self.errors).most_common(5)}")
         if not self.is_reclaimed:
@@ -258,10 +252,12 @@ def plot(latencies, phases):
 def large(options):
     options.directory.mkdir(parents=True, exist_ok=True)
     os.chdir(options.directory)
-    try:
-        sys.exit(not LargeNode(options).run())
-    finally:
-        subprocess.run([QUORATE, "dev", "stop"], capture_output=True)
+    if Path("quorate-dev").exists() and not Path("loaded-keys").exists():
+        sys.exit(f"{Path('quorate-dev').resolve()} is not a completely loaded trial: delete it, or use another directory")
+    with Cluster(f"--nodes 1 --engine {options.engine}", work=Path.cwd()) as cluster:
+        passed = LargeNode(cluster, options).run()
+        cluster.dev("stop")  # so that the next run does not begin with a recovery
+    sys.exit(not passed)
 
 
 def main():
@@ -285,7 +281,6 @@ def main():
     command.add_argument("--drop-seconds", type=int, default=600, help="the longest wait for the dropped bucket's space")
     options = parser.parse_args()
     sys.stdout.reconfigure(line_buffering=True)
-    os.environ.pop("QUORATE_PROFILE", None)
     options.run(options)
 
 

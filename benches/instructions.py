@@ -7,57 +7,35 @@ the size of batches would depend on timing. Puts create keys. The work of idle n
 
 import argparse
 import contextlib
-import http.client
-import os
 import re
 import socket
 import subprocess
 import sys
-import tempfile
 import time
-from pathlib import Path
+
+from local import Cluster, launcher
 
 VALUE = "v" * 100
 
 
-class Cluster:
-    def __init__(self, binary, directory, port):
-        self.binary, self.directory, self.nodes = binary, directory, []
-        self.quic_port, self.http_port, self.redis_port = port, port + 3, port + 6
+class CountedCluster(Cluster):
+    def restart_under_valgrind(self):
+        self.redis("put", ["creates-the-bucket"])
+        self.dev("stop")
+        self.nodes = []
+        for node in (1, 2, 3):
+            self.configure(node, memory="4GiB", threads=1)  # Valgrind's own memory counts towards the budget.
+            valgrind = ["valgrind", "--tool=callgrind", f"--callgrind-out-file={self.home(node)}/counts"]
+            serve = [self.binary, "serve", "--config", self.home(node) / "node.toml"]
+            with open(self.work / "log", "a") as log:
+                self.nodes.append(subprocess.Popen(valgrind + serve, stdout=log, stderr=log, env=self.environment()))
+        launcher.eventually("the nodes have converged", self.has_converged, seconds=720)
 
-    def run(self, line, text=None, attempts=1):
-        env = dict(os.environ, QUORATE_PROFILE=str(self.directory / "client.toml"))
-        for _ in range(attempts):
-            done = subprocess.run([self.binary, *line.split()], input=text, env=env, capture_output=True, text=True)
-            if done.returncode == 0:
-                return done.stdout
-            if any(node.poll() is not None for node in self.nodes):
-                sys.exit(f"a node has stopped:\n{(self.directory / 'log').read_text()}")
-            time.sleep(1)
-        sys.exit(f"{self.binary} {line} has failed:\n{done.stdout}{done.stderr}")
-
-    def start(self):
-        """Lets `quorate dev` create the cluster, and then restarts the nodes under Valgrind."""
-        ports = f"--base-port {self.quic_port} --base-http {self.http_port} --base-redis {self.redis_port}"
-        try:
-            self.run(f"dev --detach --dir {self.directory} {ports}")
-            self.token = (self.directory / "http.token").read_text().strip()
-            self.redis("put", ["creates-the-bucket"])
-        finally:
-            self.run(f"dev stop --dir {self.directory}")
-        for config in self.directory.glob("node*/node.toml"):
-            # Valgrind's own memory counts towards the node's budget.
-            config.write_text(re.sub(r"(?m)^memory = .*", 'memory = "4GiB"\nthreads = 1', config.read_text()))
-            valgrind = ["valgrind", "--tool=callgrind", f"--callgrind-out-file={config.parent}/counts"]
-            serve = [self.binary, "serve", "--config", config]
-            with open(self.directory / "log", "a") as log:
-                self.nodes.append(subprocess.Popen(valgrind + serve, stdout=log, stderr=log))
-        self.run("cluster wait-converged --timeout 5s", attempts=120)
-
-    def close(self):
-        for node in self.nodes:
-            node.kill()
-            node.wait()
+    def has_converged(self):
+        if any(node.poll() is not None for node in self.nodes):
+            sys.exit(f"a node has stopped:\n{(self.work / 'log').read_text()}")
+        self.run("cluster wait-converged --timeout 5s")
+        return True
 
     def count(self, work, *arguments):
         """Returns the instructions of all nodes during `work`, and the mean seconds measured per node."""
@@ -80,11 +58,11 @@ class Cluster:
 
     def quic(self, op, keys):
         value = VALUE if op == "put" else ""
-        output = self.run("shell", "".join(f"{op} default {key} {value}\n" for key in keys))
+        output = self.run("shell", input="".join(f"{op} default {key} {value}\n" for key in keys))
         assert op == "put" or output.count(VALUE) == len(keys), output
 
     def http(self, op, keys):
-        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.http_port)) as connection:
+        with contextlib.closing(self.connect()) as connection:
             for key in keys:
                 body = VALUE.encode() if op == "put" else None
                 connection.request(op.upper(), f"/kv/default/{key}", body, {"Authorization": f"Bearer {self.token}"})
@@ -93,7 +71,7 @@ class Cluster:
                 assert response.status == 200, text
 
     def redis(self, op, keys):
-        with socket.create_connection(("127.0.0.1", self.redis_port)) as connection, connection.makefile() as replies:
+        with socket.create_connection(("127.0.0.1", self.redis_port())) as connection, connection.makefile() as replies:
 
             def request_reply(command, *expected):
                 connection.sendall(f"{command}\r\n".encode())
@@ -110,7 +88,7 @@ class Cluster:
 
 
 def measure(cluster, requests):
-    cluster.start()
+    cluster.restart_under_valgrind()
     clients = {"QUIC": cluster.quic, "HTTP": cluster.http, "Redis": cluster.redis}
     for name, client in clients.items():
         for op in ("put", "get"):
@@ -131,13 +109,11 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binaries", nargs="+", help="`quorate` binaries; ratios are relative to the first")
     parser.add_argument("--requests", type=int, default=1000, help="requests per row (default: 1000)")
-    parser.add_argument("--port", type=int, default=9500, help="the first of nine ports (default: 9500)")
     options = parser.parse_args()
     first = None
     for binary in options.binaries:
-        with tempfile.TemporaryDirectory() as directory:
-            with contextlib.closing(Cluster(binary, Path(directory) / "dev", options.port)) as cluster:
-                rows = measure(cluster, options.requests)
+        with CountedCluster(binary=binary) as cluster:
+            rows = measure(cluster, options.requests)
         first = first or rows
         print(binary)
         for name, count in rows.items():

@@ -1,13 +1,16 @@
-"""Runs `quorate dev` in the current directory, for the benchmarks beside this file."""
+"""What the benchmarks beside this file share. Their clusters come from tests/launcher."""
 
-import contextlib
+import json
 import os
-import shutil
 import subprocess
 import sys
 import time
+from pathlib import Path
 
-QUORATE = os.path.abspath(shutil.which(os.environ.get("QUORATE", "quorate")) or sys.exit("no quorate found"))
+sys.path.append(str(Path(__file__).resolve().parents[1] / "tests/launcher"))
+import launcher
+from launcher import QUORATE, Failed
+
 BENCH = os.path.join(os.path.dirname(QUORATE), "quorate-bench")
 UNKNOWN, UNAVAILABLE, CONFLICT = 4, 5, 6  # exit codes
 
@@ -19,28 +22,30 @@ def run(program, line, text=None):
     return done.stdout
 
 
-def run_retrying(line, tolerated=()):
-    """Runs an idempotent command, retrying while the cluster is busy. `tolerated` exit codes are success."""
-    for _ in range(60):
-        done = subprocess.run([QUORATE, *line.split()], capture_output=True, text=True)
-        if done.returncode in (0, *tolerated):
-            return done.stdout
-        if done.returncode not in (UNKNOWN, UNAVAILABLE):
-            break
-        time.sleep(1)
-    sys.exit(f"{QUORATE} {line} has failed:\n{done.stdout}{done.stderr}")
+class Cluster(launcher.Cluster):
+    def __enter__(self):
+        self.converge()
+        return self
 
+    def retry(self, line, tolerated=()):
+        """Runs an idempotent command, retrying while the cluster is busy. `tolerated` exit codes are success."""
+        for retries_left in reversed(range(60)):
+            try:
+                return self.run(line)
+            except Failed as error:
+                if error.exit_code in tolerated:
+                    return ""
+                if error.exit_code not in (UNKNOWN, UNAVAILABLE) or not retries_left:
+                    raise
+            time.sleep(1)
 
-@contextlib.contextmanager
-def cluster(options, program=QUORATE):
-    try:
-        run(program, f"dev {options} --detach")
-        converge()
-        yield
-    finally:
-        subprocess.run([QUORATE, "dev", "stop"], capture_output=True)
-        shutil.rmtree("quorate-dev", ignore_errors=True)
+    def converge(self):
+        self.retry("cluster wait-converged --timeout 1m")
 
+    def load(self, options):
+        """Runs the load generator, and returns its figures."""
+        return json.loads(run(BENCH, f"run --profile {self.profile} --key-dist uniform --json - {options}"))
 
-def converge():
-    run_retrying("cluster wait-converged --timeout 1m")
+    def pipe(self, line, **streams):
+        """Starts a command that reads or writes a stream."""
+        return subprocess.Popen([self.binary, *line.split()], env=self.environment(), **streams)

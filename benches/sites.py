@@ -9,46 +9,43 @@ import json
 import os
 import statistics
 import sys
-import tempfile
 import time
 
-from local import BENCH, QUORATE, cluster, converge, run
+from local import Cluster, run
 
 ROUND_TRIP_MS = 80
 TWO_SITES = f"--sites eu=3,us=3 --delay {ROUND_TRIP_MS // 2}ms"
 VALUE_BYTES = 10_000
-# `quorate dev` gives its nodes the ports from 7400 on.
 COUNTER = """table ip sites {
     chain out {
         type filter hook output priority 0
-        udp sport 7400-7402 udp dport 7403-7405 counter
+        udp sport %d-%d udp dport %d-%d counter
     }
 }"""
 
 
-def puts(options):
+def puts(cluster, options):
     """Runs puts through eu, and returns the figures of the load generator."""
-    line = f"run --profile quorate-dev/client.toml --workload put --key-dist uniform --json - {options}"
-    figures = json.loads(run(BENCH, line))
+    figures = cluster.load(f"--workload put {options}")
     if figures["errors"]:
         sys.exit(f"puts have failed, so the machine is too busy: {figures['errors']}")
     return figures
 
 
-def latency(args, more=""):
+def latency(cluster, args, more=""):
     """Returns p50 and p99 in milliseconds. They count from the start of each put, not from its schedule."""
-    figures = puts(f"--records 1000 --rate {args.rate} --warm-up 1s --duration {args.seconds}s {more}")
+    figures = puts(cluster, f"--records 1000 --rate {args.rate} --warm-up 1s --duration {args.seconds}s {more}")
     return [figures["service_us"][quantile] / 1000 for quantile in ("p50", "p99")]
 
 
 def latencies(args):
     one, local, everywhere = [], [], []
     for _ in range(args.rounds):
-        with cluster("--nodes 3"):
-            one.append(latency(args))
-        with cluster(TWO_SITES):
-            local.append(latency(args))
-            everywhere.append(latency(args, "--sites all"))
+        with Cluster("--nodes 3") as cluster:
+            one.append(latency(cluster, args))
+        with Cluster(TWO_SITES) as cluster:
+            local.append(latency(cluster, args))
+            everywhere.append(latency(cluster, args, "--sites all"))
     for name, rounds in ("one site", one), ("two sites, local", local), ("--sites all", everywhere):
         p50, p99 = map(statistics.median, zip(*rounds))
         print(f"put, {name}: p50 {p50:.1f} ms, p99 {p99:.1f} ms")
@@ -56,10 +53,10 @@ def latencies(args):
     print(f"local p99 / one site's: {statistics.median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})")
 
 
-def bulk_load(prefix, keys, size):
+def bulk_load(cluster, prefix, keys, size):
     """Writes new keys through eu, with random values."""
     lines = (f"{prefix}{key}\t{os.urandom(size // 2).hex()}\n" for key in range(keys))
-    run(QUORATE, "import default - --format tsv --timeout 1m", "".join(lines))
+    cluster.run("import default - --format tsv --timeout 1m", input="".join(lines))
 
 
 def cross_site_bytes():
@@ -68,26 +65,27 @@ def cross_site_bytes():
     return int(words[words.index("bytes") + 1])
 
 
-def traffic(args):
+def traffic(cluster, args):
+    run("nft", "-f -", COUNTER % tuple(map(cluster.quic_port, (1, 3, 4, 6))))
     before = cross_site_bytes()
-    bulk_load("large", args.values, VALUE_BYTES)
-    converge()
+    bulk_load(cluster, "large", args.values, VALUE_BYTES)
+    cluster.converge()
     ratio = (cross_site_bytes() - before) / (args.values * VALUE_BYTES)
     print(f"bytes to the other site for each byte written, in {args.values} values of 10 kB: {ratio:.2f}")
 
 
-def catch_up(args):
-    run(QUORATE, "dev cut --site us")
+def catch_up(cluster, args):
+    cluster.dev("cut --site us")
     # Wait for failure detection, or the first writes would stay buffered and bypass anti-entropy.
-    while run(QUORATE, "cluster status --output json").count('"state":"down"') < 3:
+    while cluster.run("cluster status --output json").count('"state":"down"') < 3:
         time.sleep(0.5)
-    bulk_load("small", args.keys, 100)
-    run(QUORATE, "dev heal")
+    bulk_load(cluster, "small", args.keys, 100)
+    cluster.dev("heal")
     began = time.monotonic()
-    converge()
+    cluster.converge()
     seconds = time.monotonic() - began
     print(f"catch-up of {args.keys} keys of 100 B: {seconds:.1f} s, {args.keys / seconds:.0f} keys/s")
-    records = json.loads(run(QUORATE, "verify --output json --timeout 10m"))["records"]
+    records = json.loads(cluster.run("verify --output json --timeout 10m"))["records"]
     if records < 6 * args.keys:
         sys.exit(f"the sites were not equal: all nodes together have only {records} records")
 
@@ -105,15 +103,11 @@ def main():
         unshare = ["unshare", "--map-root-user", "--net"]
         os.execvp("unshare", [*unshare, sys.executable, *sys.argv, "--inside"])
     sys.stdout.reconfigure(line_buffering=True)
-    os.environ.pop("QUORATE_PROFILE", None)
     run("ip", "link set lo mtu 1500 up")
-    run("nft", "-f -", COUNTER)
-    with tempfile.TemporaryDirectory() as directory:
-        os.chdir(directory)
-        latencies(args)
-        with cluster(TWO_SITES):
-            traffic(args)
-            catch_up(args)
+    latencies(args)
+    with Cluster(TWO_SITES) as cluster:
+        traffic(cluster, args)
+        catch_up(cluster, args)
 
 
 if __name__ == "__main__":

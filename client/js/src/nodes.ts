@@ -7,6 +7,7 @@
 import { bytes } from "./bytes.js";
 import { InvalidError, invalid } from "./errors.js";
 import { HedgeBudget, Latencies } from "./latency.js";
+import { Node, type TrafficClass } from "./node.js";
 import { OpIdAllocator } from "./op-ids.js";
 import { classifyException, type Failure, classifyReply, noResponseError } from "./retry.js";
 import { now, type Signals, SingleFlight, waitFor } from "./time.js";
@@ -21,11 +22,8 @@ import {
   type Transport,
 } from "./transport.js";
 import type { ClientOptions } from "./types.js";
-import { Watchdog } from "./watchdog.js";
+import { Watchdog, type WatchedNodes } from "./watchdog.js";
 import { parse } from "./wire.js";
-
-/** Each traffic class has its own pool, so that none can starve another. */
-export type TrafficClass = "plain" | "wait" | "lock";
 
 const NODE_LIST_TTL_MS = 60_000;
 /** How long after a node's failure other nodes are preferred. */
@@ -33,31 +31,7 @@ const AVOID_FOR_MS = 10_000;
 const SLOW_FOR_MAX_MS = 30_000;
 const PROBES_MAX = 8;
 
-export class Node {
-  /** Whether this discovered node has passed a probe, and has been reachable since. */
-  isProbed = false;
-  /** Undefined while the node is healthy. */
-  avoidUntil: number | undefined;
-  slowUntil = 0;
-  respondedAt = -Infinity;
-  wroteAt = -Infinity;
-  nextProbe = 0;
-  ignoredProbeAt = -Infinity;
-  /** `Retry-After` pauses by traffic class: a node at its limit of waiters may still serve plain calls. */
-  readonly pauses: { [L in TrafficClass]?: { until: number; failure: Failure } } = {};
-  readonly discovery = new SingleFlight<Reply | Failure>();
-
-  constructor(
-    readonly url: string,
-    readonly isSeed: boolean,
-  ) {}
-
-  pausedFor(traffic: TrafficClass): number {
-    return Math.max((this.pauses[traffic]?.until ?? 0) - performance.now(), 0);
-  }
-}
-
-export class Nodes {
+export class Nodes implements WatchedNodes {
   readonly opIds = new OpIdAllocator();
   readonly latencies = new Latencies();
   readonly hedges = new HedgeBudget();

@@ -5,7 +5,7 @@
 
 import { UnknownOutcomeError } from "./errors.js";
 import { timestampOf, type OpIdAllocator } from "./op-ids.js";
-import type { Node } from "./nodes.js";
+import type { Node } from "./node.js";
 import type { Failure } from "./retry.js";
 import type { Query } from "./wire.js";
 

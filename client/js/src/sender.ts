@@ -2,7 +2,8 @@
 
 import { InvalidError } from "./errors.js";
 import { encodeBatch, splitBatches, encodeSingle } from "./encoding.js";
-import { type TrafficClass, type Node, Nodes } from "./nodes.js";
+import type { Node, TrafficClass } from "./node.js";
+import { Nodes } from "./nodes.js";
 import { type NodeResponse, type Call, Operation, type CallOutcome } from "./operation.js";
 import { PermitPool } from "./pool.js";
 import { backoff, type Failure, RetryBudget, combineFailures } from "./retry.js";

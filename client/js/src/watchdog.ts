@@ -5,10 +5,12 @@
 // the usual retry rules then apply.
 
 import type { EncodedRequest } from "./encoding.js";
-import type { Node, Nodes } from "./nodes.js";
+import type { HedgeBudget, Latencies } from "./latency.js";
+import type { Node, TrafficClass } from "./node.js";
 import type { Call } from "./operation.js";
+import type { Failure } from "./retry.js";
 import { now, type Signals, sleep } from "./time.js";
-import { type Exchange, isLarge, type Reply } from "./transport.js";
+import { type Exchange, type HttpRequest, isLarge, type Reply } from "./transport.js";
 
 const TICK_MS = 50;
 const PROBE_AFTER_MS = 250;
@@ -27,6 +29,17 @@ function kindOf({ method, path, query }: Call): string | undefined {
   return isPredictable ? `${method === "GET"} ${path} ${query?.sites}` : undefined;
 }
 
+/** What a watchdog needs from the client's view of the cluster. */
+export interface WatchedNodes {
+  readonly latencies: Latencies;
+  readonly hedges: HedgeBudget;
+  alternativeTo(node: Node): Node | undefined;
+  markSlow(node: Node, delay: number): void;
+  recordFailure(node: Node, traffic: TrafficClass, failure: Failure): void;
+  probe(limit: number, signals: Signals, except: ReadonlySet<Node>): Promise<void>;
+  exchange(node: Node, request: HttpRequest, limit: number, signals: Signals): Promise<Reply | Failure>;
+}
+
 export class Watchdog {
   readonly #began = performance.now();
   /** Undefined if the duration is unpredictable. Such a request is never overdue. */
@@ -37,7 +50,7 @@ export class Watchdog {
 
   /** `call` is omitted for a batch, and `encoded` too for discovery. */
   constructor(
-    private readonly nodes: Nodes,
+    private readonly nodes: WatchedNodes,
     private readonly node: Node,
     private readonly encoded?: EncodedRequest,
     call?: Call,

@@ -2,6 +2,7 @@
 
 import { execFile } from "node:child_process";
 import { randomInt } from "node:crypto";
+import { createSocket } from "node:dgram";
 import { once } from "node:events";
 import { mkdtemp, readFile, rm } from "node:fs/promises";
 import { createServer, request, type ServerResponse } from "node:http";
@@ -24,11 +25,13 @@ export class Cluster {
   async start(...flags: string[]): Promise<void> {
     this.dir = await mkdtemp(join(tmpdir(), "quorate-js-"));
     for (let attempt = 1; this.urls.length === 0; attempt++) {
-      const port = randomInt(11_000, 32_000);
-      const ports = ["--base-port", port, "--base-http", port + 3, "--base-redis", port + 6].map(String);
+      // Reserve a block of 20 ports by binding its last UDP port, as tests/process/harness/ports.rs does.
+      const port = 11_000 + 20 * randomInt(1_000);
+      const ports = ["--base-port", port, "--base-http", port + 10, "--base-redis", port + 15].map(String);
       try {
+        await once(createSocket("udp4").unref().bind(port + 19, "127.0.0.1"), "listening");
         await this.dev("--fresh", "--detach", ...ports, ...flags);
-        this.urls = [3, 4, 5].map((offset) => `http://127.0.0.1:${port + offset}`);
+        this.urls = [10, 11, 12].map((offset) => `http://127.0.0.1:${port + offset}`);
       } catch (error) {
         if (attempt === 5) throw error; // Otherwise, assume a port conflict and retry.
       }

@@ -10,19 +10,16 @@ from quorate_client import Client
 
 
 @pytest.fixture(scope="session")
-def dev(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevCluster]:
+def dev() -> Iterator[DevCluster]:
     if "QUORATE" not in os.environ:
         pytest.exit("set QUORATE to the path of the program, for example target/ci/quorate")
-    dev = DevCluster(tmp_path_factory.mktemp("cluster"), nodes=3)
-    try:
+    with DevCluster(nodes=3) as dev:
         dev.run("bucket", "create", "strong", "--mode", "strong")
         dev.run("bucket", "create", "counters", "--mode", "counter")
         dev.run("bucket", "create", "latest", "--mode", "lww")
         dev.run("bucket", "create", "sorted", "--sorted")
         dev.run("bucket", "create", "documents", "--mode", "document")
         yield dev
-    finally:
-        dev.dev("stop")
 
 
 @pytest.fixture

@@ -1,61 +1,33 @@
 """Real nodes, started by `quorate dev`, and a proxy that drops or replaces their responses."""
 
-import os
-import random
-import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from pathlib import Path
 from typing import Literal
 
 import httpx
 
+from launcher import Cluster
 from quorate_client import Client
 
 # Long enough for a loaded machine. No test waits this long unless it fails.
 WAIT_MAX = 60
 
 
-class DevCluster:
-    """A cluster in a directory."""
-
-    def __init__(self, directory: Path, nodes: int, zones: int = 1) -> None:
-        self.directory = directory
-        for attempt in range(5):
-            # Other processes may use these ports, so try several.
-            self.directory, port = directory / str(attempt), random.randrange(10_000, 30_000)
-            start = f"--nodes {nodes} --base-port {port} --base-http {port + 10} --base-redis {port + 20}"
-            try:
-                self.dev(f"{start} --zones {zones} --detach")
-                break
-            except subprocess.CalledProcessError:
-                if attempt == 4:
-                    raise
-        self.nodes = [f"http://127.0.0.1:{port + 10 + number}" for number in range(nodes)]
-        self.token = (self.directory / "http.token").read_text()
+class DevCluster(Cluster):
+    def __init__(self, nodes: int, zones: int = 1) -> None:
+        super().__init__(f"--nodes {nodes} --zones {zones}")
+        self.nodes = [self.url(number + 1) for number in range(nodes)]
+        self.token = (self.directory / "http.token").read_text()  # with its newline, as users pass it
         self.ca = self.directory / "ca" / "ca.pem"
-
-    def run(self, *words: str | Path) -> str:
-        environment = os.environ | {"QUORATE_PROFILE": str(self.directory / "client.toml")}
-        command = [os.environ["QUORATE"], *words]
-        return subprocess.run(command, env=environment, check=True, text=True, stdout=subprocess.PIPE).stdout
-
-    def dev(self, line: str) -> None:
-        self.run("dev", *line.split(), "--dir", self.directory)
 
     def wait_until_settled(self) -> None:
         """Waits until all nodes see each other, and all replicas agree."""
-
-        def sees_all(node: str) -> bool:
-            return httpx.get(f"{node}/health/quorum", timeout=WAIT_MAX, trust_env=False).text.endswith(
-                "members\n"
-            )
-
-        wait_until(lambda: all(sees_all(node) for node in self.nodes))
+        numbers = range(1, len(self.nodes) + 1)
+        wait_until(lambda: all(self.page(node, "/health/quorum").endswith("members\n") for node in numbers))
         self.run("repair", "--wait")
 
     def client(self, *nodes: str, timeout: float = WAIT_MAX) -> Client:

@@ -106,10 +106,9 @@ def is_met(needs: str, side: set[int], replicas: frozenset[int], ring: list[froz
 
 
 @pytest.fixture(scope="module")
-def dev(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevCluster]:
-    dev = DevCluster(tmp_path_factory.mktemp("availability"), nodes=len(NODES), zones=3)
-    yield dev
-    dev.dev("stop")
+def dev() -> Iterator[DevCluster]:
+    with DevCluster(nodes=len(NODES), zones=3) as dev:
+        yield dev
 
 
 @pytest.fixture(scope="module")

@@ -11,10 +11,9 @@ from shop import Shop
 
 
 @pytest.fixture(scope="module")
-def dev(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevCluster]:
-    dev = DevCluster(tmp_path_factory.mktemp("shop"), nodes=3)
-    yield dev
-    dev.dev("stop")
+def dev() -> Iterator[DevCluster]:
+    with DevCluster(nodes=3) as dev:
+        yield dev
 
 
 def test_shop_orders_and_likes_survive_network_partition(dev: DevCluster) -> None:

@@ -40,7 +40,8 @@ class BulkLoad:
 
     def launch(self, *options):
         with self.log.open("w") as log:
-            self.process = subprocess.Popen([*self.command, *options], stdout=log, stderr=log)
+            environment = self.cluster.environment()
+            self.process = subprocess.Popen([*self.command, *options], stdout=log, stderr=log, env=environment)
 
     def start(self, seconds):
         """Returns once the load generator has read all records, and its load has begun."""

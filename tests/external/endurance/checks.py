@@ -93,10 +93,10 @@ def backup_restores(run):
     buckets = [bulk.BUCKET, *(writer.bucket for writer in run.load.writers)]
     run.faults.take_backup()
     original = contents(run.cluster, buckets)
-    target = Cluster(run.cluster.binary, run.cluster.directory.with_name("restored"), size=1)
-    target.cli("restore", run.faults.backups[-1], "--timeout", "60s")
-    restored = contents(target, buckets)
-    target.dev("stop")
+    logs, work = run.options.out / "restored-logs", run.cluster.work / "restored"
+    with Cluster(run.cluster.binary, size=1, logs=logs, work=work) as target:
+        target.cli("restore", run.faults.backups[-1], "--timeout", "60s")
+        restored = contents(target, buckets)
     # Values keep expiring between the two exports.
     expired = {key for key, (_, expiry) in [*original.items(), *restored.items()] if expiry < time.time() + 2}
     different = [key for key in (original.keys() | restored.keys()) - expired if original.get(key) != restored.get(key)]

@@ -1,15 +1,15 @@
-"""A `quorate dev` cluster: its commands, processes and metrics."""
+"""The cluster under test, and how an operator would use it while some of its nodes are impaired."""
 
-import http.client
 import json
 import random
 import re
-import socket
-import subprocess
 import time
 from collections import defaultdict
-from contextlib import closing, suppress
-from pathlib import Path
+from contextlib import suppress
+from functools import partial
+
+import launcher
+from launcher import Failed
 
 ZONES = 3
 REPLICAS = 3
@@ -18,46 +18,19 @@ TOMBSTONE_AGE = 15 * 60
 GC_SECONDS = 4 * 60
 # How long any state may take to arrive. It only bounds a hang, so it is far above the time that a slow machine needs.
 DEADLINE = 600
-PORTS = range(24000, 26000, 100)
 NODES_MAX = 30
 
-
-class Failed(Exception):
-    """A command has failed, or a state has not arrived."""
-
-
-def eventually(what, attempt):
-    """Repeats `attempt` until it returns a true value without failing, and returns that value."""
-    deadline, problem = time.monotonic() + DEADLINE, ""
-    while time.monotonic() < deadline:
-        try:
-            if result := attempt():
-                return result
-        except Failed as error:
-            problem = f" ({error})"
-        time.sleep(0.5)
-    raise TimeoutError(f"timed out waiting until {what}{problem}")
-
-
-def free_ports():
-    """Returns the first of 100 unused ports. They are below the range from which the kernel assigns ports."""
-    for base in random.sample(PORTS, len(PORTS)):
-        with suppress(OSError):
-            for port in range(base, base + PORTS.step):
-                for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
-                    with socket.socket(type=kind) as probe:
-                        probe.bind(("127.0.0.1", port))
-            return base
-    raise Failed(f"no ports are free between {PORTS.start} and {PORTS.stop}")
+eventually = partial(launcher.eventually, seconds=DEADLINE)
 
 
 def zone_of(node):
     return (int(node[1:]) - 1) % ZONES + 1
 
 
-class Cluster:
-    def __init__(self, binary, directory, size):
-        self.binary, self.directory, self.base_port = binary, directory, free_ports()
+class Cluster(launcher.Cluster):
+    def __init__(self, binary, size, logs, work=None):
+        options = f"--nodes {size} --zones {min(size, ZONES)} --engine rocksdb"
+        super().__init__(options, binary=binary, nodes_max=NODES_MAX, work=work, logs=logs)
         self.members = [f"n{number + 1}" for number in range(size)]
         self.nodes_created = size
         # The nodes that a fault affects at the moment. Commands avoid them, as an operator would.
@@ -66,28 +39,15 @@ class Cluster:
         self.converged_at = 0.0
         # True while the cluster is slow to converge. The writers wait meanwhile, but the bulk load continues.
         self.is_catching_up = False
-        layout = f"--nodes {size} --zones {min(size, ZONES)} --engine rocksdb --base-port {self.base_port}"
-        ports = f"--base-http {self.base_port + NODES_MAX} --base-redis {self.base_port + 2 * NODES_MAX}"
-        self.dev("--detach", *layout.split(), *ports.split())
-        self.token = (directory / "http.token").read_text().strip()
 
-    def run(self, *words, stdout=subprocess.PIPE):
-        """Runs a command, and returns its last line of JSON."""
-        command = [self.binary, "--output", "json", *map(str, words)]
-        done = subprocess.run(command, stdout=stdout, stderr=subprocess.PIPE, text=True, timeout=3 * DEADLINE)
-        if done.returncode != 0:
-            output = f"{done.stdout or ''} {done.stderr}".strip()[-1000:]
-            raise Failed(f"`quorate {' '.join(command[3:])}` exited with {done.returncode}: {output}")
-        return json.loads(done.stdout.splitlines()[-1]) if done.stdout else None
-
-    def dev(self, *words):
-        return self.run("dev", *words, "--dir", self.directory)
+    def run(self, *words, **options):
+        return super().run(*words, timeout=3 * DEADLINE, **options)
 
     def cli(self, *words, **options):
-        """Runs a command through a healthy member."""
+        """Runs a command through a healthy member, and returns its last line of JSON."""
         node = random.choice([node for node in self.members if node not in self.impaired])
-        address = f"127.0.0.1:{self.base_port + int(node[1:]) - 1}"
-        return self.run("--profile", self.directory / "client.toml", "--node", address, *words, **options)
+        output = self.run(f"--output json --node 127.0.0.1:{self.quic_port(node)}", *words, **options)
+        return json.loads(output.splitlines()[-1]) if output else None
 
     def retry(self, *words):
         """Repeats a command until it succeeds."""
@@ -127,16 +87,6 @@ class Cluster:
                 yield record["key"], record["siblings"]
         path.unlink()
 
-    def home(self, node):
-        return self.directory / f"node{node[1:]}"
-
-    def log(self, node):
-        return (self.home(node) / "node.log").read_text(errors="replace")
-
-    def process(self, node):
-        """Returns the node's directory in /proc."""
-        return Path("/proc", (self.home(node) / "node.pid").read_text().strip())
-
     def process_status(self, node):
         """Returns the fields of /proc/PID/status, or none if the node is not running."""
         with suppress(OSError):
@@ -155,38 +105,20 @@ class Cluster:
 
     def shorten_tombstone_age(self, node):
         self.dev("node", "stop", node)
-        config = self.home(node) / "node.toml"
-        config.write_text(f'tombstone_age = "{TOMBSTONE_AGE}s"\n{config.read_text()}')
+        self.configure(node, tombstone_age=f"{TOMBSTONE_AGE}s")
         self.start(node)
 
     def add_node(self):
         """Starts a node that is not in the ring yet."""
-        node = self.dev("add")["node"]
+        node = json.loads(self.dev("add --output json"))["node"]
         self.nodes_created += 1
         self.shorten_tombstone_age(node)
         return node
 
-    def connect(self, node, timeout):
-        return http.client.HTTPConnection("127.0.0.1", self.base_port + NODES_MAX + int(node[1:]) - 1, timeout=timeout)
-
-    def page(self, node, path, timeout=10):
-        try:
-            with closing(self.connect(node, timeout)) as connection:
-                connection.request("GET", path)
-                return connection.getresponse().read().decode()
-        except (OSError, http.client.HTTPException) as error:
-            raise Failed(f"{node} does not serve {path}: {error}") from error
-
     def unreachable_nodes(self):
         """Returns the members that a healthy member cannot reach."""
         witness = next(node for node in self.members if node not in self.impaired)
-        return set(re.findall(r"\bn\d+", self.page(witness, "/health/quorum").partition("unreachable:")[2]))
+        return set(re.findall(r"\bn\d+", self.page(witness, "/health/quorum", 10).partition("unreachable:")[2]))
 
     def metrics(self, node, timeout=10):
-        """Returns the node's metrics without their prefix: each series, and under its bare name the sum of all."""
-        text = self.page(node, "/metrics", timeout)
-        metrics = defaultdict(float)
-        for name, labels, value in re.findall(r"^quorate_(\w+)(\{.*\})? (\S+)$", text, re.M):
-            for series in {name, name + labels}:
-                metrics[series] += float(value)
-        return metrics
+        return defaultdict(float, super().metrics(node, timeout))

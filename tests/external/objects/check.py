@@ -8,16 +8,16 @@ import json
 import os
 import ssl
 import subprocess
-import tempfile
 import time
 import unittest
 from pathlib import Path
 from xml.etree import ElementTree
 
+from launcher import QUORATE, Cluster, reserve_ports
 from proxy import Proxy
 
 MANUAL = Path(__file__).resolve().parents[3] / "node/docs/how-to/object-stores.md"
-STORE_PORT, SECRET = 8790, os.urandom(12).hex()
+STORE_PORT, SECRET = reserve_ports(1), os.urandom(12).hex()
 PROXY = Proxy(STORE_PORT)
 THROTTLED, DENIED = (503, "SlowDown"), (403, "AccessDenied")
 # "expired" also rejects all later requests, and so leaves the same state as a killed command.
@@ -38,7 +38,7 @@ NAMES = (f"run{number}" for number in itertools.count())
 
 
 def run(line, stdin=None, **env):
-    command = [os.environ["QUORATE"], "-o", "json", *line.split()]
+    command = [QUORATE, "-o", "json", *line.split()]
     return subprocess.run(command, input=stdin, capture_output=True, text=True, env=ENV | env, timeout=900)
 
 
@@ -83,13 +83,12 @@ def objects(root):
 
 
 def setUpModule():
-    ENV["HOME"] = unittest.enterModuleContext(tempfile.TemporaryDirectory())
-    os.chdir(ENV["HOME"])
+    cluster = unittest.enterModuleContext(Cluster("--nodes 1"))
+    ENV.update(cluster.variables, HOME=str(cluster.work))
+    os.chdir(cluster.work)
     command = f"minio server store --quiet --address 127.0.0.1:{STORE_PORT}".split()
     store = unittest.enterModuleContext(subprocess.Popen(command, env=ENV, stdout=subprocess.DEVNULL))
     unittest.addModuleCleanup(store.kill)
-    unittest.addModuleCleanup(run, "dev stop")
-    assert run("dev --detach --nodes 1 --base-port 7800 --base-http 8800").returncode == 0
     tool("mc ready store")
     tool("mc mb store/public")
     tool("mc anonymous set public store/public")

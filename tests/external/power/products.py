@@ -8,13 +8,14 @@ raises an error otherwise; `get` returns the values of those keys that exist.
 import base64
 import http.client
 import json
-import os
 import re
 import shutil
 import socket
 import subprocess
 
-PORT = 29000
+from launcher import QUORATE, Cluster, reserve_ports
+
+PORT = reserve_ports(2)  # for the other stores
 TIMEOUT = 10  # seconds until a request fails
 
 
@@ -164,6 +165,7 @@ class Product:
     """A server with one data directory."""
 
     nodes = 1
+    environment = None
 
     def __init__(self, name, program, package, connection, command, repair=None):
         self.name, self.program, self.package = name, program, package
@@ -183,7 +185,7 @@ class Product:
     def connect(self, node):
         return self.connection(PORT)
 
-    def check_integrity(self, scratch):
+    def check_integrity(self):
         """Runs product-specific integrity checks after the last power cut."""
 
 
@@ -193,23 +195,18 @@ class Quorate(Product):
     nodes = 3
 
     def __init__(self, name, connect):
-        program = os.environ.get("QUORATE", "quorate")
-        super().__init__(name, program, "Quorate, or set QUORATE to its path", connect, None)
+        super().__init__(name, QUORATE, "Quorate, or set QUORATE to its path", connect, None)
         self.contexts = {}
 
     def install(self, homes, scratch):
-        dev = [self.program, "dev", "--dir", scratch / "dev"]
-        ports = ["--base-port", PORT, "--base-http", PORT + 10, "--base-redis", PORT + 20]
-        try:
-            subprocess.run(list(map(str, [*dev, "--detach", *ports])), check=True, stdout=subprocess.DEVNULL)
-        finally:
-            subprocess.run([*dev, "stop"], check=True, stdout=subprocess.DEVNULL)
+        self.cluster = Cluster(work=scratch)
+        self.cluster.dev("stop")
+        self.environment = self.cluster.environment()
         for number, home in enumerate(homes, 1):
-            made = scratch / "dev" / f"node{number}"
+            made = self.cluster.home(number)
             shutil.rmtree(made / "data")
             (made / "node.joined").unlink()
             shutil.copytree(made, home, dirs_exist_ok=True)
-        self.token = (scratch / "dev/http.token").read_text().strip()
 
     def commands(self, homes):
         return [[self.program, "serve", "--config", home / "node.toml"] for home in homes]
@@ -217,11 +214,16 @@ class Quorate(Product):
     def connect(self, node):
         return self.connection(self, node)
 
-    def check_integrity(self, scratch):
+    def check_integrity(self):
         """Checks that all replicas converge without manual repair."""
-        profile = os.environ | {"QUORATE_PROFILE": str(scratch / "dev/client.toml")}
-        for words in (["cluster", "wait-converged", "--timeout", "60s"], ["verify"], ["cluster", "status"]):
-            subprocess.run([self.program, *words], env=profile, check=True, stdout=2)
+        for line in ("cluster wait-converged --timeout 60s", "verify", "cluster status"):
+            self.cluster.run(line, stdout=2)
+
+    def over_http(self, node):
+        return QuorateHttp(self.cluster.http_port(node + 1), self.cluster.token, self.contexts)
+
+    def over_redis(self, node):
+        return Redis(self.cluster.redis_port(node + 1), self.cluster.token)
 
 
 def redis(name, *options):
@@ -246,8 +248,8 @@ def nats(home):
 
 
 PRODUCTS = {
-    "quorate": Quorate("Quorate", lambda self, n: QuorateHttp(PORT + 10 + n, self.token, self.contexts)),
-    "quorate-strong": Quorate("Quorate, strong bucket", lambda self, n: Redis(PORT + 20 + n, self.token)),
+    "quorate": Quorate("Quorate", Quorate.over_http),
+    "quorate-strong": Quorate("Quorate, strong bucket", Quorate.over_redis),
     "etcd": Product("etcd", "etcd", "etcd-server", Etcd, etcd),
     "redis-always": redis("`appendfsync always`", "--appendonly", "yes", "--appendfsync", "always"),
     "redis-everysec": redis("`appendfsync everysec`", "--appendonly", "yes", "--appendfsync", "everysec"),

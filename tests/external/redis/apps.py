@@ -11,8 +11,8 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
-import cluster
 import table
+from launcher import Cluster
 from programs import Program, version
 
 
@@ -72,12 +72,12 @@ def on_healthy_cluster(apps, url):
         return {app for app, passed in zip(apps, pool.map(works, apps)) if passed}
 
 
-def while_node_is_killed(apps, url):
+def while_node_is_killed(apps, cluster):
     """Returns the applications that work. The killed node is not the one in their URL."""
     with contextlib.ExitStack() as running, ThreadPoolExecutor(CONCURRENCY) as pool:
 
         def start(app):
-            program = running.enter_context(Program(f"apps/{app.file}", url))
+            program = running.enter_context(Program(f"apps/{app.file}", cluster.redis_url()))
             if not program.wait_for_output(lambda lines: "midway" in lines):
                 program.report_failure(f"{app.file}, before the node was killed")
                 return None
@@ -96,10 +96,11 @@ def main(word):
     if not apps:
         sys.exit(f'No application has "{word}" in the name of its file.')
     # The first cluster has the default settings, to prove that its applications need no others.
-    healthy = on_healthy_cluster([app for app in apps if not app.in_order], cluster.fresh())
-    url = cluster.fresh(multi="in-order")
-    healthy |= on_healthy_cluster([app for app in apps if app.in_order], url)
-    survivors = while_node_is_killed([app for app in apps if app in healthy], url)
+    with Cluster() as cluster:
+        healthy = on_healthy_cluster([app for app in apps if not app.in_order], cluster.redis_url())
+    with Cluster("--redis-multi in-order") as cluster:
+        healthy |= on_healthy_cluster([app for app in apps if app.in_order], cluster.redis_url())
+        survivors = while_node_is_killed([app for app in apps if app in healthy], cluster)
     for app in apps:
         setting = '`"in-order"`' if app.in_order else "any"
         verdicts = table.verdict(app in healthy), table.verdict(app in survivors)

@@ -17,8 +17,8 @@ from typing import NamedTuple
 
 import redis
 
-import cluster
 import table
+from launcher import Cluster
 from programs import Program, version
 
 OLD, WORD = sys.argv[1:]
@@ -99,8 +99,9 @@ class CounterClients(contextlib.ExitStack):
         return gaps
 
 
-def restart(clients, url):
+def restart(clients, cluster):
     """Returns the clients that still write to database 1 after restarts of their node."""
+    url = cluster.redis_url()
     with CounterClients(clients, f"{url}/1") as counting:
         counting.await_progress("at first")
         for action in ("kill", "stop"):
@@ -110,8 +111,9 @@ def restart(clients, url):
         return counting.finish(url, database=1).keys()
 
 
-def fail_over(clients, url):
+def fail_over(clients, cluster):
     """Kills each node in turn, so that every client fails over. Returns each survivor's longest pause."""
+    url = cluster.redis_url()
     with CounterClients(clients, url) as counting:
         counting.await_progress("at first")
         for node in ("n1", "n2", "n3"):
@@ -141,16 +143,16 @@ def main():
         sys.exit(f'No client has "{WORD}" in its title.')
     results = []
     if plain:
-        url = cluster.fresh()
-        with ThreadPoolExecutor(3) as pool:
-            bulks = list(pool.map(bulk, plain, itertools.repeat(url)))
-        restarted = restart(plain, url)
+        with Cluster() as cluster, ThreadPoolExecutor(3) as pool:
+            bulks = list(pool.map(bulk, plain, itertools.repeat(cluster.redis_url())))
+            restarted = restart(plain, cluster)
         for client, passed in zip(plain, bulks):
             trials = [client in restarted, *passed]
             table.add("clients", client.title, client.version(), *map(table.verdict, trials))
             results += trials
     if failover:
-        gaps = fail_over(failover, cluster.fresh())
+        with Cluster() as cluster:
+            gaps = fail_over(failover, cluster)
         for client in failover:
             gap = f"{gaps[client]:.1f} s" if client in gaps else ""
             table.add("failover", client.title, client.version(), table.verdict(client in gaps), gap)

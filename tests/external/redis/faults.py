@@ -1,14 +1,12 @@
 """Clients of redis-py increment, append and set, while nodes are killed and paused.
 
-usage: faults.py QUORATE DEV-DIRECTORY FIRST-PORT [ROUNDS]
+usage: faults.py [ROUNDS]
 
 The model: an acknowledged command has taken effect once, a rejected one never, any other at most once.
 """
 
 import collections
 import itertools
-import pathlib
-import subprocess
 import sys
 import threading
 import time
@@ -18,19 +16,18 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
+from launcher import Cluster
 from table import row
 
-QUORATE, DIRECTORY, PORT = sys.argv[1], sys.argv[2], int(sys.argv[3])
-ROUNDS = int(sys.argv[4]) if sys.argv[4:] else 4
+ROUNDS = int(sys.argv[1]) if sys.argv[1:] else 4
 CLIENTS = 6
 REJECTED, UNKNOWN = object(), object()
 REJECTIONS = (redis.exceptions.ClusterDownError, redis.exceptions.TryAgainError, redis.BusyLoadingError)
 
 
 def connect(node, timeout, retries):
-    token = pathlib.Path(DIRECTORY, "http.token").read_text().strip()
     options = {"socket_timeout": timeout, "retry": Retry(NoBackoff(), retries), "decode_responses": True}
-    return redis.Redis("127.0.0.1", PORT + node, db=5, password=token, **options)
+    return redis.Redis("127.0.0.1", cluster.redis_port(node + 1), db=5, password=cluster.token, **options)
 
 
 def work(client, stop):
@@ -67,8 +64,7 @@ def inject_faults():
     for turn in range(ROUNDS):
         for action in ("pause", "resume") if turn % 2 else ("kill", "start"):
             time.sleep(1)
-            words = [QUORATE, "dev", "node", action, f"n{turn % 3 + 1}", "--dir", DIRECTORY]
-            subprocess.run(words, check=True, stdout=subprocess.DEVNULL)
+            cluster.dev("node", action, turn % 3 + 1)
 
 
 def main():
@@ -98,4 +94,5 @@ def main():
     row("`INCR`, `APPEND` and `SET` of redis-py under faults", redis.__version__, 3)
 
 
-main()
+with Cluster() as cluster:
+    main()

@@ -4,6 +4,6 @@ import suite, { keyvIteratorTests } from "@keyv/test-suite";
 import Keyv from "keyv";
 import KeyvRedis from "@keyv/redis";
 
-const store = () => new KeyvRedis(process.env.QUORATE_REDIS);
+const store = () => new KeyvRedis(process.env.CLUSTER_REDIS_URL);
 suite(test, Keyv, store);
 keyvIteratorTests(test, Keyv, store);

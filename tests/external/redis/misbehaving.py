@@ -16,7 +16,7 @@ import time
 import urllib.parse
 from concurrent.futures import ThreadPoolExecutor
 
-import cluster
+from launcher import Cluster
 
 BRIEF = "--brief" in sys.argv
 MEMORY = 512 << 20  # the memory budget of a `quorate dev` node
@@ -342,9 +342,10 @@ TRIALS = [
 
 def passes(trial):
     global URL
-    URL, began = urllib.parse.urlsplit(cluster.fresh(nodes=1)), time.monotonic()
+    cluster = Cluster("--nodes 1")
+    URL, began = urllib.parse.urlsplit(cluster.redis_url()), time.monotonic()
     try:
-        with Redis() as normal:
+        with cluster, Redis() as normal:
             wait_until(lambda: normal("SET", "polite", 0) == "OK")
             trial(normal)
             expect(normal("SET", "polite", 0), "OK")

@@ -1,10 +1,8 @@
-"""Forwards connections to a node and authenticates them, because Redis's own tests send no password.
-
-usage: proxy.py LISTEN-PORT NODE-PORT TOKEN-FILE
-"""
+"""Forwards connections to a node and authenticates them, because Redis's own tests send no password."""
 
 import asyncio
-import sys
+import socket
+import threading
 
 
 async def pump(reader, writer):
@@ -20,7 +18,7 @@ async def pump(reader, writer):
         pass
 
 
-async def main(listen, node, token):
+async def forward(listener, node, token):
     tasks = set()  # asyncio garbage-collects unreferenced tasks
 
     async def serve(reader, writer):
@@ -28,7 +26,7 @@ async def main(listen, node, token):
         node_reader, node_writer = await asyncio.open_connection("127.0.0.1", node)
         node_writer.write(f"AUTH {token}\r\n".encode())
         if await node_reader.readline() != b"+OK\r\n":
-            sys.exit("the token was rejected")
+            raise PermissionError("the token was rejected")
         upstream = asyncio.create_task(pump(reader, node_writer))
         # The node may reject a client that is still sending. Forward its final error before closing.
         await pump(node_reader, writer)
@@ -36,11 +34,14 @@ async def main(listen, node, token):
         node_writer.close()
         writer.close()
 
-    server = await asyncio.start_server(serve, "127.0.0.1", listen)
+    server = await asyncio.start_server(serve, sock=listener)
     async with server:
         await server.serve_forever()
 
 
-if __name__ == "__main__":
-    with open(sys.argv[3], encoding="ascii") as file:
-        asyncio.run(main(int(sys.argv[1]), int(sys.argv[2]), file.read().strip()))
+def start(node, token):
+    """Serves in a background thread, and returns the port."""
+    listener = socket.create_server(("127.0.0.1", 0))
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # Accepted sockets inherit it.
+    threading.Thread(target=asyncio.run, args=[forward(listener, node, token)], daemon=True).start()
+    return listener.getsockname()[1]

@@ -8,9 +8,8 @@ import socket
 import statistics
 import subprocess
 import time
-import urllib.parse
 
-import cluster
+from launcher import Cluster
 
 ROUNDS = 3
 ROUND_SECONDS = 2
@@ -22,11 +21,10 @@ local count = redis.call('INCR', KEYS[1])
 if count == 1 then redis.call('PEXPIRE', KEYS[1], ARGV[1]) end
 return {count, redis.call('PTTL', KEYS[1])}
 """
-URL = urllib.parse.urlsplit(cluster.fresh())
 
 
 def output(program, *words):
-    words = [program, "-p", URL.port, "-a", URL.password, *words]
+    words = [program, "-p", cluster.redis_port(), "-a", cluster.token, *words]
     return subprocess.run(list(map(str, words)), capture_output=True, text=True, check=True).stdout
 
 
@@ -51,9 +49,9 @@ def measure_limiter(keys):
 
 
 def connect(node):
-    link = socket.create_connection((URL.hostname, URL.port + node - 1), 10)
+    link = socket.create_connection(("127.0.0.1", cluster.redis_port(node)), 10)
     link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    link.sendall(f"AUTH {URL.password}\r\n".encode())
+    link.sendall(f"AUTH {cluster.token}\r\n".encode())
     receive(link, b"+OK\r\n")
     return link
 
@@ -80,8 +78,9 @@ def measure_publish():
     print(f"{MESSAGES:,} messages of 100 B to another node: median {cuts[49]:.2f} ms, p99 {cuts[98]:.2f} ms")
 
 
-while output("redis-cli", "SET", "ready", 1).strip() != "OK":
-    time.sleep(0.1)
-measure_publish()
-measure_limiter(keys=1000)
-measure_limiter(keys=1)
+with Cluster() as cluster:
+    while output("redis-cli", "SET", "ready", 1).strip() != "OK":
+        time.sleep(0.1)
+    measure_publish()
+    measure_limiter(keys=1000)
+    measure_limiter(keys=1)

@@ -1,6 +1,6 @@
 """Runs Redis's own tests against a node, and counts what passes.
 
-usage: suite.py REDIS-SOURCES PORT WORD [--brief]      runs the units that have the word in their name
+usage: suite.py REDIS-SOURCES WORD [--brief]      runs the units that have the word in their name
 """
 
 import os
@@ -9,6 +9,8 @@ import re
 import subprocess
 import sys
 
+import proxy
+from launcher import Cluster
 from table import unsupported_reason, row
 
 UNITS = [f"type/{name}" for name in ("string", "incr", "hash", "set", "zset", "list")]
@@ -91,8 +93,10 @@ def run(sources, port, unit):
 
 
 if __name__ == "__main__":
-    sources, port, word = sys.argv[1:4]
+    sources, word = sys.argv[1:3]
     patch_scripting_tests(sources)
     tries = 2 if BRIEF else 1  # some tests expect a ttl to within 100 ms, which a busy machine can miss
-    passed = [any(run(sources, port, unit) for _ in range(tries)) for unit in UNITS if word in unit]
+    with Cluster() as cluster:
+        port = str(proxy.start(cluster.redis_port(), cluster.token))
+        passed = [any(run(sources, port, unit) for _ in range(tries)) for unit in UNITS if word in unit]
     sys.exit(not all(passed) if passed else f'No unit has "{word}" in its name.')

@@ -2,24 +2,22 @@
 
 import json
 import os
-import re
 import shutil
 import subprocess
 import sys
-import tempfile
-import time
-import urllib.request
 from functools import partial
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[2] / "launcher"))
+from launcher import Cluster, eventually
 from load import MODES, Load
 from quorate_client import Client, Denied
 
 OLD, NEW, OLD_SOURCES = sys.argv[1:]
 NODES = ["n1", "n2", "n3", "n4"]  # one more than the replication factor, so that there are hints
-HTTP = [f"http://127.0.0.1:{18400 + at}" for at in range(len(NODES))]
-WORK = Path(tempfile.mkdtemp(prefix="quorate-upgrade-"))
-DEV = WORK / "quorate-dev"
+CLUSTER = Cluster(f"--nodes {len(NODES)}", binary=OLD)
+HTTP = [CLUSTER.url(node) for node in NODES]
+WORK, DEV = CLUSTER.work, CLUSTER.directory
 
 
 def cli(binary, *words, code=0):
@@ -27,7 +25,7 @@ def cli(binary, *words, code=0):
     command = [binary, "--output", "json", *words]
     if words[0] in ("get", "put", "patch", "increment"):
         command += ["--timeout", "20s"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=300)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=300, env=CLUSTER.environment())
     assert done.returncode == code, done
     return json.loads((done.stdout.splitlines() or ["null"])[-1])
 
@@ -35,16 +33,8 @@ def cli(binary, *words, code=0):
 old, new = partial(cli, OLD), partial(cli, NEW)
 
 
-def eventually(what, holds):
-    deadline = time.monotonic() + 90
-    while not holds():
-        assert time.monotonic() < deadline, f"timed out: {what}"
-        time.sleep(0.5)
-
-
 def metric(node, name):
-    text = urllib.request.urlopen(f"{HTTP[NODES.index(node)]}/metrics").read().decode()
-    return float(re.search(rf"^quorate_{name} (\S+)$", text, re.M)[1])
+    return CLUSTER.metrics(node)[name]
 
 
 def rejected(code, expected, *words):
@@ -138,7 +128,7 @@ def upgrade(load):
     has_new_version = new("cluster", "status")["upgrade"] != "finalized"
     use_cli(old, "before")
     roll(NEW, NODES[:2])
-    for port in (17400, 17403) if has_new_version else ():
+    for port in map(CLUSTER.quic_port, ("n1", "n4")) if has_new_version else ():
         rejected(6, "n3 runs", *finalize, "--node", f"127.0.0.1:{port}", "--pin")
     assert metric("n1", "upgrade_ready") == 0
     revoked = [revoke(NEW, "mixed")]
@@ -183,8 +173,7 @@ def upgrade(load):
 
 
 def main():
-    old("dev", "--detach", "--nodes", "4", "--base-port", "17400", "--base-http", "18400", "--base-redis", "16400")
-    token = (DEV / "http.token").read_text().strip()
+    token = CLUSTER.token
 
     def javascript(program):
         command = ["node", "--input-type=module", "--eval", program, "--", token, *HTTP]
@@ -205,8 +194,7 @@ os.chdir(WORK)
 try:
     main()
 except BaseException:
+    CLUSTER.close(keep_data=True)
     print("the logs are in", DEV)
     raise
-finally:
-    subprocess.run([OLD, "dev", "stop"], capture_output=True)
-shutil.rmtree(WORK)
+CLUSTER.close()
