@@ -352,8 +352,7 @@ pub(crate) struct PeersOptions {
     #[arg(long, default_value = "1000")]
     #[arg(default_value_ifs = [("failover", "true", "100"), ("quick", "true", "100")])]
     pub(crate) value_bytes: SizeRange,
-    /// Quorate's storage engine; by default that of `quorate dev`. Omit it for release 0.3, which has
-    /// only fjall.
+    /// Quorate's storage engine; by default that of `quorate dev`.
     #[arg(long, value_parser = ["fjall", "rocksdb"])]
     pub(crate) engine: Option<String>,
     /// Stores to leave out, separated by commas.

@@ -2,9 +2,9 @@
 //! version vectors and counters to compact.
 //!
 //! To avoid scanning all records, each owner maintains a [table of due
-//! work](quorate_model::storage::expiry_gc_schedule), ordered by time and updated in the same batch as the record.
-//! Workers read the rows that are due and then check the record itself, so stale rows are harmless. A row is
-//! deleted by the write that does its work, so a restart loses nothing.
+//! work](quorate_model::storage::expiry_gc_schedule), ordered by time and updated in the same batch as the
+//! record. Workers read the rows that are due and then check the record itself, so stale rows are harmless. A
+//! row is deleted by the write that does its work, so a restart loses nothing.
 //!
 //! Each replica independently replaces an expired value with a tombstone that has the same dot. No
 //! coordination is needed: a lagging replica holds the same version, so repair cannot reintroduce the

@@ -17,9 +17,9 @@
 //!
 //! # GC epochs
 //!
-//! [`GcEpoch`](quorate_model::gc_epoch::GcEpoch) states the rules. An operation in progress keeps the GC epoch
-//! it began with, since it fetches everything later than that. A node never merges state that is older than
-//! its own GC epoch of the slot, whether a message brings it or one of its own operations fetched it. A
+//! [`GcEpoch`](quorate_model::gc_epoch::GcEpoch) states the rules. An operation in progress keeps the GC
+//! epoch it began with, since it fetches everything later than that. A node never merges state that is older
+//! than its own GC epoch of the slot, whether a message brings it or one of its own operations fetched it. A
 //! rejected sender reads its state again, and sends the result.
 //!
 //! So after the fence, no node can merge state that was read before the fence. State that is read

@@ -322,8 +322,8 @@ impl Node {
         Ok(response)
     }
 
-    /// Responds to a node whose store [cannot be opened](quorate_runtime::cluster::unopenable_store), with a report on
-    /// this node's data. The cluster status will show `message` for that node.
+    /// Responds to a node whose store [cannot be opened](quorate_runtime::cluster::unopenable_store), with a
+    /// report on this node's data. The cluster status will show `message` for that node.
     ///
     /// # Errors
     ///

@@ -1,9 +1,9 @@
 //! Listings, queries and secondary indexes. All are range reads: replicas serve pages, and a coordinator
 //! merges them.
 //!
-//! A coordinator sends [`ReadRange`](quorate_runtime::message::range_read::ReadRange) to some nodes. Each replies with
-//! its first *rows* of the range, and the key at which it stopped. The coordinator uses the rows up to the
-//! earliest of those keys, and continues from there. No node keeps state between pages.
+//! A coordinator sends [`ReadRange`](quorate_runtime::message::range_read::ReadRange) to some nodes. Each
+//! replies with its first *rows* of the range, and the key at which it stopped. The coordinator uses the rows
+//! up to the earliest of those keys, and continues from there. No node keeps state between pages.
 //!
 //! A *query* reads the items of one key, or the terms of a secondary index. An item is an ordinary record,
 //! and the items of a key lie together on disk, in order. An index is a table on each node, with an entry

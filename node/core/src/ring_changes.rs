@@ -5,8 +5,8 @@
 //!    (`agreement`).
 //! 3. Each node pulls the ranges that it gains (`rebalance`, `transfer`), and tells the others how far it has
 //!    got (`reports`).
-//! 4. When the data has arrived, the next configurations switch to the new ring (`rebalance::phases`), and the
-//!    former owners remove their copies.
+//! 4. When the data has arrived, the next configurations switch to the new ring (`rebalance::phases`), and
+//!    the former owners remove their copies.
 
 pub(crate) mod commands;
 mod plan_capacity;

@@ -1,19 +1,20 @@
 //! Hinted handoff: delivers writes to the replicas that missed them (Dynamo, section 4.6).
 //!
 //! While a replica is unavailable, a fallback node stores its writes as *hints* (see
-//! `put::replicate::fallback`). This module runs on the fallback. It builds the hint index at startup
+//! `put::replicate::fallback`). `fallback_side` stores them. This module builds the hint index at startup
 //! and schedules delivery to each replica that is up, independently of client traffic.
 //!
 //! Hints are sent in batches, rotating between destinations at a pace set by the governor, which throttles
-//! background work. `handoff` transfers each batch and deletes the delivered hints. If a replica is
-//! unresponsive or rejects a batch, delivery to that replica backs off.
+//! background work. `handoff` transfers each batch, `handoff::receive` stores it on the replica, and the
+//! fallback then deletes the delivered hints. If a replica is unresponsive or rejects a batch, delivery
+//! to that replica backs off.
 //!
 //! If the ring has changed and the intended replica no longer owns the key, the hint goes to the
 //! current owners instead.
 
+pub(crate) mod fallback_side;
 pub mod handoff;
 pub(crate) mod pending_lookups;
-pub(crate) mod receive;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -35,7 +35,7 @@ use quorate_runtime::{
 };
 use quorate_wire::{ErrorBody, Response};
 
-pub(crate) use self::coordinator_state::Coordinator;
+pub(crate) use self::coordinator_state::WriteCoordinator;
 use self::{
     apply_locally::LocalApplyPhase,
     coordinator_state::{NextWriteStep, PreReadResult, check_quorum_given_reachability},
@@ -48,7 +48,7 @@ use self::{
 /// A put or delete that this node coordinates.
 #[derive(Debug)]
 pub struct WriteOp {
-    coordinator: Coordinator,
+    coordinator: WriteCoordinator,
     phase: WritePhase,
 }
 
@@ -61,7 +61,10 @@ enum WritePhase {
 }
 
 /// Starts a write that this node coordinates. Its further inputs arrive in [`WriteOp::step`].
-pub(crate) fn start(cx: &mut Cx<'_>, mut coordinator: Coordinator) -> Result<WriteOp, ErrorBody> {
+pub(crate) fn start(
+    cx: &mut Cx<'_>,
+    mut coordinator: WriteCoordinator,
+) -> Result<WriteOp, ErrorBody> {
     let phase = pre_read_if_needed(cx, &mut coordinator)?;
     Ok(WriteOp { coordinator, phase })
 }
@@ -69,7 +72,7 @@ pub(crate) fn start(cx: &mut Cx<'_>, mut coordinator: Coordinator) -> Result<Wri
 /// Phase 1: reads the key from a quorum, if the write needs that.
 fn pre_read_if_needed(
     cx: &mut Cx<'_>,
-    coordinator: &mut Coordinator,
+    coordinator: &mut WriteCoordinator,
 ) -> Result<WritePhase, ErrorBody> {
     Ok(match WritePreparation::start_read(cx, coordinator)? {
         Some(reading) => WritePhase::Preparing(reading),
@@ -80,7 +83,7 @@ fn pre_read_if_needed(
 /// Phase 2: asks the local replica to create the new version. The result arrives in `on_applied_locally`.
 fn apply_on_local_replica(
     cx: &mut Cx<'_>,
-    coordinator: &Coordinator,
+    coordinator: &WriteCoordinator,
     read: PreReadResult,
 ) -> WritePhase {
     match LocalApplyPhase::submit_write_job(cx, coordinator, read) {
@@ -92,15 +95,15 @@ fn apply_on_local_replica(
 /// Phase 3: sends the record to the other replicas, without waiting for the local disk.
 fn replicate(
     cx: &mut Cx<'_>,
-    coordinator: &Coordinator,
+    coordinator: &WriteCoordinator,
     applied: AppliedWrite,
     delta: Option<&Bytes>,
 ) -> WritePhase {
     let write = &coordinator.write;
     let record = applied.stored.bytes.clone();
-    let routes = RecordSender::new(cx, coordinator.first_rpc, write.record_key.clone(), record);
+    let sender = RecordSender::new(cx, coordinator.first_rpc, write.record_key.clone(), record);
     let quorum = coordinator.quorum.clone();
-    let mut replication = ReplicationPhase::new(routes, quorum, write.sloppy, coordinator.deadline);
+    let mut replication = ReplicationPhase::new(sender, quorum, write.sloppy, coordinator.deadline);
     if let Some(owner) = coordinator.fallback_for {
         replication.assign_fallback(cx.cluster.me, owner);
     }
@@ -233,7 +236,7 @@ impl WriteOp {
 
     /// Ends the write if too few nodes remain reachable, so that its client can try another node.
     pub fn fail_if_quorum_lost(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
-        let Coordinator { origin, write, quorum, .. } = &self.coordinator;
+        let WriteCoordinator { origin, write, quorum, .. } = &self.coordinator;
         let may_count = |node| {
             cx.cluster.can_reach(node)
                 || match &self.phase {

@@ -65,6 +65,7 @@ impl GcEpoch {
     }
 
     /// Returns the GC epoch for the next GC round, which runs in ring epoch `ring`.
+    #[must_use]
     pub fn next(self, ring: RingEpoch) -> Self {
         Self(self.0.saturating_add(1).max(Self::first_in_ring_epoch(ring).0) | RAISED_BY_GC_FLAG)
     }

@@ -19,6 +19,12 @@ pub struct IndexedQueue<K, T> {
     index: BTreeSet<(K, i64)>,
 }
 
+impl<K: Copy + Ord, T> Default for IndexedQueue<K, T> {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl<K: Copy + Ord, T> IndexedQueue<K, T> {
     /// Creates an empty queue without allocating.
     pub const fn new() -> Self {

@@ -270,6 +270,10 @@ impl Cluster {
 
     /// Switches to `config`, which must be [readable](Self::check_config_decodable). Returns the previous
     /// one.
+    ///
+    /// # Panics
+    ///
+    /// If the epoch of `config` is not higher than the current one.
     pub fn adopt_config(&mut self, config: &Arc<ClusterConfig>) -> Arc<ClusterConfig> {
         assert!(self.config.epoch < config.epoch, "the epoch in force only rises");
         (self.ring, self.second_ring) = read_ring_and_extra_write_ring(config);

@@ -68,7 +68,7 @@ pub struct ReadRepairs {
 
 impl ReadRepairs {
     /// Returns the number of repairs in progress, one for each pair of record and replica.
-    pub fn len(&self) -> usize {
+    pub fn count(&self) -> usize {
         self.running.len()
     }
 

@@ -36,11 +36,13 @@ impl ResendTimer {
     }
 
     /// Sets the shortest pause after a retry. The first pause may be shorter.
+    #[must_use]
     pub const fn with_min_pause(self, pause_min: Duration) -> Self {
         Self { pause_min, ..self }
     }
 
     /// Sets the longest pause after a retry. An operation with a deadline needs no ceiling.
+    #[must_use]
     pub const fn with_max_pause(self, pause_max: Duration) -> Self {
         Self { pause_max, ..self }
     }

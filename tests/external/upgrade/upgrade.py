@@ -177,7 +177,7 @@ def main():
 
     def javascript(program):
         command = ["node", "--input-type=module", "--eval", program, "--", token, *HTTP]
-        return subprocess.check_output(command, cwd=f"{OLD_SOURCES}/client/js", text=True)
+        return subprocess.check_output(command, cwd=f"{OLD_SOURCES}/client/js", text=True, env=CLUSTER.environment())
 
     db = Client(HTTP, token=token)
     load = Load(db, old, javascript)

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use quorate_dynamo::peer_requests::resend_after_stale_epoch;
+use quorate_dynamo::replica_side::resend_after_stale_epoch;
 use quorate_model::storage::RecordKey;
 use quorate_ring::{ClusterConfig, NodeId, RingEpoch, Token};
 use quorate_runtime::{

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use quorate_dynamo::peer_requests::resend_after_stale_epoch;
+use quorate_dynamo::replica_side::resend_after_stale_epoch;
 use quorate_ring::ClusterConfig;
 use quorate_runtime::{context::SharedState, effect::observability_event::Event};
 

@@ -151,16 +151,16 @@ impl Components {
                 cx.out.notify_operation(handle, LocalWorkResult::BulkItemDone(number, done));
             }
             JobRequester::Peer(node, id) => {
-                peer_requests::send_write_ack(cx, node, id, record_key, done);
+                replica_side::send_write_ack(cx, node, id, record_key, done);
             }
             JobRequester::Proposer(node, id) => {
                 strong::acceptor::on_vote_stored(cx, node, id, record_key, done);
             }
             JobRequester::PeerRead(node, id, options) => {
-                peer_requests::respond_to_fetch(cx, node, id, options, record_key, done);
+                replica_side::respond_to_fetch(cx, node, id, options, record_key, done);
             }
             JobRequester::LaggingPeer(node, id) => {
-                peer_requests::send_whole_record(
+                replica_side::send_whole_record(
                     cx,
                     &mut self.operations,
                     node,

@@ -2,7 +2,7 @@
 //!
 //! A new kind of message needs one arm in `route`. A reply goes to the operation that its id names.
 
-use quorate_dynamo::{hinted_handoff::handoff, peer_requests};
+use quorate_dynamo::{hinted_handoff::handoff, replica_side};
 use quorate_ring::NodeId;
 use quorate_runtime::{
     context::{Cx, SharedState},
@@ -78,13 +78,13 @@ impl Components {
             | Message::Receipt { id, .. }
             | Message::StatusReport { id, .. } => operations.deliver_reply(cx, from, id, message),
             Message::Replicate { id, key, record, gc_epoch, .. } => {
-                peer_requests::merge_from_peer(cx, from, id, &key, record, gc_epoch);
+                replica_side::merge_from_peer(cx, from, id, &key, record, gc_epoch);
             }
             Message::Replicated { id, verdict } => self.route_write_ack(shared, from, id, verdict),
             Message::BaseMissing { id, key } => {
-                peer_requests::on_missing_delta_base(cx, from, id, &key);
+                replica_side::on_missing_delta_base(cx, from, id, &key);
             }
-            Message::Fetch { id, request, .. } => peer_requests::on_fetch(cx, from, id, &request),
+            Message::Fetch { id, request, .. } => replica_side::on_fetch(cx, from, id, &request),
             Message::FindAbsent { id, request, .. } => {
                 absence_check::serve_peer_request(cx, operations, from, id, request);
             }

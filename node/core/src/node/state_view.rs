@@ -521,7 +521,7 @@ impl<'a> StateView<'a> {
                 self.shared.cluster.limits.store_bytes_max
                     + 2 * self.shared.cluster.limits.siblings_bytes_max,
             ),
-            ("repairs", self.shared.repairs.len(), self.shared.cluster.limits.repairs_max),
+            ("repairs", self.shared.repairs.count(), self.shared.cluster.limits.repairs_max),
             ("waiters", self.shared.load.waiters, self.shared.cluster.limits.waiters_max),
             ("listeners", self.components.watchers.len(), self.shared.cluster.limits.watchers_max),
             ("ring_stash", postponed.0, postponed.1),

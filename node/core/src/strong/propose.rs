@@ -13,7 +13,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_dynamo::{
-    interface::client_version::to_client_version, peer_requests::repair_lagging_replica,
+    interface::client_version::to_client_version, replica_side::repair_lagging_replica,
 };
 use quorate_gossip::Instant;
 use quorate_model::{

@@ -9,7 +9,7 @@
 //! 3. Pull and merge the records for which the peer has changes that this node lacks.
 //! 4. Push the records for which this node has changes that the peer lacks.
 //!
-//! `Session::advance` drives these steps. The tree is in `storage::merkle_trie`.
+//! `Session::advance` drives these steps. The tree is in `quorate_model::storage::merkle_trie`.
 //!
 //! Steps 1 and 2 have one request outstanding at a time, while the `RecordExchange` runs steps 3 and 4
 //! concurrently. If a session fails, the records that it has merged remain, and the next session finds

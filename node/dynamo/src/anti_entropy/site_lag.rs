@@ -50,6 +50,7 @@ impl SiteLags {
     }
 
     /// Stores the lags from time to time. It needs no timer: the comparisons wake the node often enough.
+    #[expect(clippy::missing_panics_doc, reason = "encoding into memory cannot fail")]
     pub fn persist_if_due(&mut self, cx: &mut Cx<'_>, anti_entropy: &AntiEntropy) {
         if cx.now.mono < self.next_save_at {
             return;

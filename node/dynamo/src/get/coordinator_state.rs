@@ -91,7 +91,7 @@ pub(super) struct ReadCoordinator {
     pub(super) repair_quorum: Quorum,
     /// The nodes that count as fallbacks in a sloppy quorum: actual fallbacks whose hints were requested, and
     /// replicas that are not registered yet or whose disks are too full or too slow for a repair.
-    pub(super) fallbacks: Vec<NodeId>,
+    pub(super) counted_as_fallbacks: Vec<NodeId>,
     pub(super) calls: ScatterGather<ReadCall, FetchResult>,
     pub(super) timers: ReadTimers,
     /// The locally cached record. A replica with an identical record responds with `NotModified`.
@@ -118,7 +118,7 @@ impl ReadCoordinator {
             rules,
             quorum: cx.cluster.quorum_for_sites(&record_key, rules.threshold, rules.scope),
             repair_quorum: Quorum::requiring_all([]),
-            fallbacks: Vec::new(),
+            counted_as_fallbacks: Vec::new(),
             calls: ScatterGather::new(handle),
             timers: ReadTimers::new(deadline),
             cached: cached.filter(|_| !matches!(requester, ReadRequester::Recovery)),
@@ -184,7 +184,7 @@ impl ReadCoordinator {
 
     /// True if `node` has responded, and counts towards the quorum as an owner rather than a fallback.
     pub(super) fn counts_as_replica(&self, node: NodeId) -> bool {
-        self.counts_for_quorum(node) && !self.fallbacks.contains(&node)
+        self.counts_for_quorum(node) && !self.counted_as_fallbacks.contains(&node)
     }
 
     /// Returns the number of responses that count towards the quorum.
@@ -194,7 +194,7 @@ impl ReadCoordinator {
 
     /// Returns the number of responses from fallbacks that count towards the quorum.
     pub(super) fn fallback_response_count(&self) -> usize {
-        self.fallbacks.iter().filter(|node| self.counts_for_quorum(**node)).count()
+        self.counted_as_fallbacks.iter().filter(|node| self.counts_for_quorum(**node)).count()
     }
 
     /// Returns the number of responses from replicas that count towards the quorum.

@@ -56,16 +56,13 @@ impl ReadCoordinator {
         self.fetched_copies().all(|(_, copy)| same(copy)).then(|| Arc::clone(first))
     }
 
-    /// Merges all responses. If a digest has versions whose values are missing, asks its replica for
-    /// the full record and returns None.
-    pub(super) fn merge_responses(
+    /// Adds the digests to `merged`, the merge of the full records. If a digest has versions whose values are
+    /// missing, asks its replica for the full record and returns None.
+    pub(super) fn merge_digests(
         &mut self,
         cx: &mut Cx<'_>,
+        mut merged: VersionSet,
     ) -> Result<Option<VersionSet>, DotCollision> {
-        let mut merged = VersionSet::new();
-        for stored in self.full_records() {
-            merged.merge(&stored.record.version_set)?;
-        }
         let mut missing = Vec::new();
         for (node, copy) in self.fetched_copies() {
             if let FetchedCopy::Digest(record) = copy {

@@ -45,7 +45,7 @@ impl ReadCoordinator {
         // A replica listed in `fallbacks` has responded, but its data is not trusted. Treat it as
         // unavailable; its response counts as a fallback's.
         let is_replaceable =
-            |node| self.fallbacks.contains(&node) || self.is_node_unavailable(cx, node);
+            |node| self.counted_as_fallbacks.contains(&node) || self.is_node_unavailable(cx, node);
         let replaceable = self
             .quorum
             .voters()
@@ -61,10 +61,10 @@ impl ReadCoordinator {
     /// the replica cannot register its data directory until the partition heals.
     pub(super) fn count_untrusted_copy_in_minority(&mut self, cx: &Cx<'_>, node: NodeId) -> bool {
         let is_taken = self.rules.sloppy
-            && !self.fallbacks.contains(&node)
+            && !self.counted_as_fallbacks.contains(&node)
             && !cx.cluster.can_reach_majority();
         if is_taken {
-            self.fallbacks.push(node);
+            self.counted_as_fallbacks.push(node);
         }
         is_taken
     }
@@ -72,12 +72,12 @@ impl ReadCoordinator {
     /// Returns how many more responses the read needs.
     pub(super) fn responses_still_needed(&self, cx: &Cx<'_>) -> usize {
         if self.is_corruption_recovery() {
-            let everybody = self.quorum.voters().chain(self.fallbacks.iter().copied());
+            let everybody = self.quorum.voters().chain(self.counted_as_fallbacks.iter().copied());
             return Quorum::requiring_all(everybody)
                 .votes_missing(|node| node == cx.cluster.me || self.counts_for_quorum(node));
         }
         let lacking = self.quorum.votes_missing(|node| self.counts_as_replica(node));
-        if self.fallbacks.is_empty() {
+        if self.counted_as_fallbacks.is_empty() {
             return lacking;
         }
         let usable_fallbacks = self.fallback_response_count().min(self.usable_fallback_count(cx));

@@ -18,7 +18,7 @@ impl ReadCoordinator {
     pub(super) fn fetch_initial_quorum(&mut self, cx: &mut Cx<'_>) -> bool {
         let reaches = |node| cx.cluster.can_reach(node);
         let lacking = self.quorum.votes_missing(reaches);
-        self.fallbacks.clear();
+        self.counted_as_fallbacks.clear();
         if lacking > 0 {
             let mut fallbacks = self.reachable_fallbacks(cx);
             fallbacks.truncate(lacking);
@@ -27,7 +27,7 @@ impl ReadCoordinator {
             {
                 return false;
             }
-            self.fallbacks = fallbacks;
+            self.counted_as_fallbacks = fallbacks;
         }
         self.repair_quorum = self.current_repair_quorum(cx);
         let mut order = cx.reachable_by_latency(self.quorum.owners());
@@ -40,7 +40,7 @@ impl ReadCoordinator {
             .copied()
             .collect();
         order.extend(others);
-        order.extend_from_slice(&self.fallbacks);
+        order.extend_from_slice(&self.counted_as_fallbacks);
         let wait_max = match self.requester {
             // A write discards the result of a read that took too long, and would start all over again.
             ReadRequester::ParentOp { .. } => PRE_READ_AGE_MAX / 2,
@@ -63,9 +63,9 @@ impl ReadCoordinator {
     /// Asks the fallbacks for their hints. If this node and a fallback were the only nodes to
     /// acknowledge a write, no other replica has it, so recovery needs the hints as well.
     fn fetch_hints(&mut self, cx: &mut Cx<'_>) {
-        self.fallbacks = self.reachable_fallbacks(cx);
-        self.fallbacks.retain(|node| *node != cx.cluster.me);
-        for node in self.fallbacks.clone() {
+        self.counted_as_fallbacks = self.reachable_fallbacks(cx);
+        self.counted_as_fallbacks.retain(|node| *node != cx.cluster.me);
+        for node in self.counted_as_fallbacks.clone() {
             self.fetch_from(cx, node, true);
         }
     }
@@ -81,7 +81,7 @@ impl ReadCoordinator {
                 digest_threshold: (!full).then_some(cx.limits.digest_threshold),
                 cached_hash: None,
             },
-            is_fallback: self.fallbacks.contains(&node),
+            is_fallback: self.counted_as_fallbacks.contains(&node),
             hedge_at,
         };
         if call.is_fallback {
@@ -121,7 +121,7 @@ impl ReadCoordinator {
         let mut next = self.fastest_uncalled_replica(cx);
         if next.is_none() {
             next = self.next_fallback(cx);
-            self.fallbacks.extend(next);
+            self.counted_as_fallbacks.extend(next);
         }
         if let Some(node) = next {
             self.fetch_from(cx, node, !self.has_full_record());

@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use quorate_model::{quorum::Quorum, versions::VersionSet};
+use quorate_model::{
+    quorum::Quorum,
+    versions::{DotCollision, VersionSet},
+};
 use quorate_runtime::{
     context::Cx,
     effect::observability_event::Event,
@@ -61,7 +64,7 @@ impl GatherPhase {
         {
             return Ok(Gathered::Unanimous(agreed));
         }
-        let Ok(merged) = read.merge_responses(cx) else {
+        let Ok(merged) = merge_responses(cx, read) else {
             let key = read.record_key.clone();
             cx.out.emit_event(Event::EqualDotsDiffer { key, from: cx.cluster.me });
             let message = "replicas hold different values with the same version id (dot)";
@@ -106,6 +109,19 @@ impl GatherPhase {
                     .is_met(|node| node == cx.cluster.me || read.counts_as_replica(node))
         })
     }
+}
+
+/// Merges all responses: superseded versions disappear, and concurrent ones remain as siblings. Returns
+/// `None` if the read must first fetch values that a digest has omitted.
+fn merge_responses(
+    cx: &mut Cx<'_>,
+    read: &mut ReadCoordinator,
+) -> Result<Option<VersionSet>, DotCollision> {
+    let mut merged = VersionSet::new();
+    for stored in read.full_records() {
+        merged.merge(&stored.record.version_set)?;
+    }
+    read.merge_digests(cx, merged)
 }
 
 /// Returns true if R responses count. If the pending requests cannot supply the rest, asks one more node.

@@ -41,7 +41,7 @@ use super::{
 #[derive(Debug, Default)]
 pub(super) struct RepairPlan {
     /// The replicas that already have the merged record.
-    holders: BTreeSet<NodeId>,
+    up_to_date: BTreeSet<NodeId>,
     /// The replicas that need the merged record.
     stale: Vec<NodeId>,
     /// The corruption of the local record that the merged record replaces.
@@ -57,10 +57,10 @@ impl RepairPlan {
         merged: &VersionSet,
         corruption: Option<CorruptionId>,
     ) -> Self {
-        let Self { mut holders, mut stale, .. } =
+        let Self { mut up_to_date, mut stale, .. } =
             compare_responses(read.replica_responses(merged), merged);
         if corruption.is_some() && !stale.contains(&cx.cluster.me) {
-            holders.remove(&cx.cluster.me);
+            up_to_date.remove(&cx.cluster.me);
             stale.push(cx.cluster.me);
         }
         // Only a read served by a majority of the owners guarantees that later reads see its result. A read
@@ -69,18 +69,18 @@ impl RepairPlan {
             read.quorum.is_majority() && read.quorum.is_met(|node| read.counts_as_replica(node));
         let is_blocking = majority
             && !merged.version_vector().is_empty()
-            && !read.repair_quorum.is_met(|node| holders.contains(&node));
+            && !read.repair_quorum.is_met(|node| up_to_date.contains(&node));
         if is_blocking {
             stale.extend(
                 read.replicas_only_in_second_ring(cx)
-                    .filter(|node| !holders.contains(node) && !read.has_responded(*node)),
+                    .filter(|node| !up_to_date.contains(node) && !read.has_responded(*node)),
             );
         }
         debug_assert!(
-            stale.iter().all(|node| !holders.contains(node)),
+            stale.iter().all(|node| !up_to_date.contains(node)),
             "a replica that needs repair does not count as having the result"
         );
-        Self { holders, stale, corruption, is_blocking }
+        Self { up_to_date, stale, corruption, is_blocking }
     }
 
     /// Sends the merged record to the stale replicas.
@@ -106,7 +106,7 @@ fn compare_responses<'a>(
             None => merged.version_vector().is_empty(),
         };
         if is_current {
-            plan.holders.insert(node);
+            plan.up_to_date.insert(node);
         } else {
             plan.stale.push(node);
         }
@@ -181,7 +181,7 @@ impl Repair<'_> {
 pub(super) struct RepairPhase {
     merged: VersionSet,
     /// The replicas that are known to have `merged`.
-    holders: BTreeSet<NodeId>,
+    up_to_date: BTreeSet<NodeId>,
     /// Replicas that rejected the repair, and why.
     rejections: LiteMap<NodeId, RepairFailure>,
 }
@@ -194,7 +194,7 @@ impl RepairPhase {
         plan: RepairPlan,
         merged: VersionSet,
     ) -> Self {
-        let RepairPlan { holders, stale, .. } = &plan;
+        let RepairPlan { up_to_date, stale, .. } = &plan;
         // A replica is often stale because its disk is slow. Another one may already have the record.
         let wait_for = |node: &NodeId| {
             if cx.should_avoid_node(*node) && read.fastest_uncalled_replica(cx).is_some() {
@@ -206,9 +206,9 @@ impl RepairPhase {
         let rpc_timeout = stale.iter().map(wait_for).max();
         let rpc_timeout = rpc_timeout.unwrap_or(cx.limits.replica_timeout_max);
         let is_enough =
-            read.repair_quorum.is_met(|node| holders.contains(&node) || stale.contains(&node));
+            read.repair_quorum.is_met(|node| up_to_date.contains(&node) || stale.contains(&node));
         plan.send(cx, read, &merged);
-        if !read.fallbacks.is_empty() {
+        if !read.counted_as_fallbacks.is_empty() {
             cx.out.emit_event(Event::Covered(CoveragePoint::ReadOutranFallback));
         }
         read.timers.set_retry_at(cx.now.mono + rpc_timeout);
@@ -217,7 +217,7 @@ impl RepairPhase {
         if !is_enough {
             read.fetch_from_next_replica(cx);
         }
-        Self { merged, holders: plan.holders, rejections: LiteMap::new() }
+        Self { merged, up_to_date: plan.up_to_date, rejections: LiteMap::new() }
     }
 
     /// Records that a replica holds the result, and responds if enough replicas do.
@@ -227,8 +227,8 @@ impl RepairPhase {
         read: &mut ReadCoordinator,
         node: NodeId,
     ) -> StepOutcome {
-        self.holders.insert(node);
-        if read.repair_quorum.is_met(|node| self.holders.contains(&node)) {
+        self.up_to_date.insert(node);
+        if read.repair_quorum.is_met(|node| self.up_to_date.contains(&node)) {
             return read.finish(cx, Ok(&self.merged));
         }
         self.finish_if_blocked(cx, read).unwrap_or_else(|| read.next_wakeup())
@@ -287,10 +287,10 @@ impl RepairPhase {
     /// rejected a repair may now have capacity.
     fn resend_repairs(&self, cx: &mut Cx<'_>, read: &mut ReadCoordinator) {
         read.resend_to_unresponsive(cx);
-        let lacks = |node: &&NodeId| read.has_responded(**node) && !self.holders.contains(node);
+        let lacks = |node: &&NodeId| read.has_responded(**node) && !self.up_to_date.contains(node);
         let mut lacking: Vec<NodeId> = read.quorum.owners().iter().filter(lacks).copied().collect();
         lacking.extend(
-            read.replicas_only_in_second_ring(cx).filter(|node| !self.holders.contains(node)),
+            read.replicas_only_in_second_ring(cx).filter(|node| !self.up_to_date.contains(node)),
         );
         let pause = lacking.iter().map(|node| cx.rpc_timeout(*node) * 2).max();
         if let Some(pause) = pause {
@@ -313,7 +313,7 @@ impl RepairPhase {
         cx: &mut Cx<'_>,
         read: &mut ReadCoordinator,
     ) -> Option<StepOutcome> {
-        let Self { merged, holders, rejections } = self;
+        let Self { merged, up_to_date, rejections } = self;
         let is_full = |node| {
             let rejection = rejections.get(&node);
             matches!(rejection, Some(RepairFailure::Limit(Limit::DiskFull)))
@@ -323,11 +323,11 @@ impl RepairPhase {
         let blocked: Vec<NodeId> = read
             .fetched_copies()
             .map(|(node, _)| node)
-            .filter(|node| read.counts_as_replica(*node) && !holders.contains(node))
+            .filter(|node| read.counts_as_replica(*node) && !up_to_date.contains(node))
             .filter(|node| is_overdue || is_full(*node))
             .collect();
         let may_hold = |node| {
-            holders.contains(&node) || !blocked.contains(&node) && cx.cluster.can_reach(node)
+            up_to_date.contains(&node) || !blocked.contains(&node) && cx.cluster.can_reach(node)
         };
         let is_primary = |node| read.counts_as_replica(node) && !blocked.contains(&node);
         let needs_primary = read.rules.must_prove_absence && !has_live_value(cx, merged);
@@ -340,7 +340,7 @@ impl RepairPhase {
         {
             return None;
         }
-        read.fallbacks.extend(blocked);
+        read.counted_as_fallbacks.extend(blocked);
         Some(read.finish(cx, Ok(merged)))
     }
 
@@ -388,7 +388,7 @@ impl ReadCoordinator {
     }
 
     fn is_repairable_replica(&self, node: NodeId) -> bool {
-        !self.fallbacks.contains(&node) && self.repair_quorum.has_voter(node)
+        !self.counted_as_fallbacks.contains(&node) && self.repair_quorum.has_voter(node)
     }
 
     /// True if the read is for a feed, and a replica still has an expired value that `merged` has removed.
@@ -416,7 +416,7 @@ mod tests {
         let nodes: [_; N] = std::array::from_fn(|at| NodeId::new(at.try_into().unwrap()));
         let plan = compare_responses(nodes.into_iter().zip(responses), &merged);
         let stale = nodes.map(|node| plan.stale.contains(&node));
-        assert_eq!(stale, nodes.map(|node| !plan.holders.contains(&node)));
+        assert_eq!(stale, nodes.map(|node| !plan.up_to_date.contains(&node)));
         stale
     }
 

@@ -1,6 +1,6 @@
 //! Transfers a batch of records to their owners, and then deletes the local copies.
 //!
-//! Both hinted handoff (`hints`) and the cleanup after a ring change (`unowned_cleanup`) use this
+//! Both hinted handoff and the cleanup after a ring change (`unowned_cleanup` in `quorate-core`) use this
 //! protocol. They choose which records to transfer, and when.
 //!
 //! The sender sends one message to each recipient, which responds with a *receipt* (`receive`). A local
@@ -206,7 +206,7 @@ impl HandoffOp {
     /// Advances through the steps until one has to wait.
     fn advance(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         if self.step == HandoffPhase::Reading && self.pending_jobs == 0 {
-            self.begin_digest_comparison(cx);
+            self.choose_recipients(cx);
         }
         if self.step == HandoffPhase::Comparing && self.comparison.calls.is_complete() {
             self.send_records(cx);
@@ -246,8 +246,8 @@ impl HandoffOp {
         });
     }
 
-    /// Chooses the recipients of each record, and asks them which records they have.
-    fn begin_digest_comparison(&mut self, cx: &mut Cx<'_>) {
+    /// Chooses the recipients of each record. A cleanup then asks them which records they have.
+    fn choose_recipients(&mut self, cx: &mut Cx<'_>) {
         for copy in self.copies.iter_mut().filter(|copy| copy.disposition.is_none()) {
             // A strong key's record may hold only this node's Paxos promise, which no owner would store.
             let has_no_versions = copy.decoded.version_set() == Some(&VersionSet::new());

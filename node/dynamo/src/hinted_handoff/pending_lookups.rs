@@ -1,4 +1,4 @@
-//! The state of a peer's pending request for all hints of one key. `receive` sends the response.
+//! The state of a peer's pending request for all hints of one key. `fallback_side` sends the response.
 
 use std::collections::BTreeMap;
 

@@ -3,7 +3,7 @@
 //! Every write passes [`validate`] once on each node that handles it. The checks that all modes
 //! share come first. The bucket's [`mode`] then determines the write's effect, or rejects it.
 //!
-//! `dispatch` chooses the write's coordinator. Its condition is evaluated later, when it is applied.
+//! `put::start` chooses the write's coordinator. Its condition is evaluated later, when it is applied.
 
 mod restore;
 

@@ -1,5 +1,5 @@
 //! The second phase of a write: waits while the local replica creates the version
-//! (`replica::run_client_write_job`).
+//! (`replica/coordinate_write.rs` in `quorate-runtime`).
 //!
 //! Another replica takes over as coordinator if the local record is slow to read, or if it is corrupt and
 //! cannot be recovered from a quorum.
@@ -16,7 +16,7 @@ use quorate_runtime::{
 use quorate_wire::Limit;
 
 use super::{
-    coordinator_state::{Coordinator, NextWriteStep, PreReadResult},
+    coordinator_state::{NextWriteStep, PreReadResult, WriteCoordinator},
     errors,
     forward::CoordinatorCandidates,
 };
@@ -35,7 +35,7 @@ impl LocalApplyPhase {
     /// Submits the job that creates the version. Returns `None` if the timestamp lease is not ready.
     pub(super) fn submit_write_job(
         cx: &mut Cx<'_>,
-        coordinator: &Coordinator,
+        coordinator: &WriteCoordinator,
         PreReadResult(base, gc_epoch): PreReadResult,
     ) -> Option<Self> {
         match coordinator.write.build_client_write_job(cx, base, gc_epoch) {
@@ -62,7 +62,7 @@ impl LocalApplyPhase {
     pub(super) fn on_timeout(
         &mut self,
         cx: &mut Cx<'_>,
-        coordinator: &mut Coordinator,
+        coordinator: &mut WriteCoordinator,
     ) -> NextWriteStep {
         let is_due = self.cancel_at.take_if(|at| *at <= cx.now.mono).is_some();
         if is_due && try_cancel(cx, coordinator) {
@@ -73,14 +73,14 @@ impl LocalApplyPhase {
 }
 
 /// Cancels the job that creates the version. Returns false if it has already run.
-pub(super) fn try_cancel(cx: &mut Cx<'_>, coordinator: &Coordinator) -> bool {
+pub(super) fn try_cancel(cx: &mut Cx<'_>, coordinator: &WriteCoordinator) -> bool {
     cx.replica.cancel_queued_jobs(coordinator.local_copy_location(), coordinator.handle)
 }
 
 /// Decides how a write continues after the local replica has rejected it.
 pub(super) fn on_rejected(
     cx: &mut Cx<'_>,
-    coordinator: &mut Coordinator,
+    coordinator: &mut WriteCoordinator,
     why: &Rejection,
 ) -> NextWriteStep {
     // Read from a quorum if the local record lacks versions, or if tombstone GC has invalidated an earlier
@@ -107,7 +107,7 @@ pub(super) fn on_rejected(
     NextWriteStep::Fail(errors::local_rejection_error(&coordinator.write, why))
 }
 
-fn on_slow_disk(cx: &Cx<'_>, coordinator: &mut Coordinator) -> NextWriteStep {
+fn on_slow_disk(cx: &Cx<'_>, coordinator: &mut WriteCoordinator) -> NextWriteStep {
     match coordinator.request.take() {
         Some(request) => NextWriteStep::Forward(
             request,
@@ -120,7 +120,7 @@ fn on_slow_disk(cx: &Cx<'_>, coordinator: &mut Coordinator) -> NextWriteStep {
 
 fn alternative_coordinators(
     cx: &Cx<'_>,
-    Coordinator { write, .. }: &Coordinator,
+    WriteCoordinator { write, .. }: &WriteCoordinator,
 ) -> CoordinatorCandidates {
     CoordinatorCandidates::for_eventual_key(cx, write.record_key.clone(), write.sloppy)
 }

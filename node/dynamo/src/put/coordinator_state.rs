@@ -21,7 +21,7 @@ use crate::interface::validate::EventualWrite;
 
 /// The state of a write that this node coordinates, common to all phases.
 #[derive(Debug)]
-pub(crate) struct Coordinator {
+pub(crate) struct WriteCoordinator {
     pub(super) handle: OpHandle,
     pub(super) origin: Origin,
     pub(super) write: EventualWrite,
@@ -68,7 +68,7 @@ impl PreReadResult {
     pub(super) const NO_PRE_READ: Self = Self(None, GcEpoch::ZERO);
 }
 
-impl Coordinator {
+impl WriteCoordinator {
     /// Determines the write's quorum. Fails if too few nodes are reachable.
     pub(crate) fn new(
         cx: &Cx<'_>,

@@ -3,7 +3,7 @@
 use quorate_runtime::{cluster::hybrid_clock, context::Cx, replica::Rejection};
 use quorate_wire::{Cause, ErrorBody, ErrorCode, Limit, Mode};
 
-use super::{coordinator_state::Coordinator, replicate::ReplicationPhase};
+use super::{coordinator_state::WriteCoordinator, replicate::ReplicationPhase};
 use crate::interface::validate::EventualWrite;
 
 fn limit_error(limit: Limit) -> ErrorBody {
@@ -15,7 +15,7 @@ fn limit_error(limit: Limit) -> ErrorBody {
 /// Returns the error for a deadline that passed after the version was created.
 pub(super) fn unknown_outcome_error(
     cx: &Cx<'_>,
-    Coordinator { write, quorum, .. }: &Coordinator,
+    WriteCoordinator { write, quorum, .. }: &WriteCoordinator,
     replication: Option<&ReplicationPhase>,
 ) -> ErrorBody {
     let key = &write.record_key;
@@ -52,13 +52,13 @@ pub(super) fn unknown_outcome_error(
 }
 
 /// Returns the error for a deadline that passed during the preliminary read.
-pub(super) fn pre_read_timeout_error(coordinator: &Coordinator) -> ErrorBody {
+pub(super) fn pre_read_timeout_error(coordinator: &WriteCoordinator) -> ErrorBody {
     let key = &coordinator.write.record_key;
     not_applied_error(&format!("too few replicas of key {key} responded in time"))
 }
 
 /// Returns the error for a deadline that passed while the write waited for the local disk.
-pub(super) fn local_disk_timeout_error(coordinator: &Coordinator) -> ErrorBody {
+pub(super) fn local_disk_timeout_error(coordinator: &WriteCoordinator) -> ErrorBody {
     let key = &coordinator.write.record_key;
     not_applied_error(&format!("the request timed out before this node could process key {key}"))
 }

@@ -19,7 +19,7 @@ use quorate_model::{
     },
 };
 
-use super::coordinator_state::{Coordinator, CoordinatorRole};
+use super::coordinator_state::{CoordinatorRole, WriteCoordinator};
 use crate::get::PRE_READ_AGE_MAX;
 
 /// Maximum age of the read that precedes a restore, whose key may take over a second to read. Operation ids
@@ -44,7 +44,7 @@ pub(super) struct PreReadQuorumPlan {
 }
 
 /// Decides on the preliminary read. The result depends on the quorum, so a ring change can alter it.
-pub(super) fn plan_pre_read(coordinator: &Coordinator) -> PreReadRequirement {
+pub(super) fn plan_pre_read(coordinator: &WriteCoordinator) -> PreReadRequirement {
     let write = &coordinator.write;
     let bucket = &write.bucket.info;
     let rule = write.effect.coordination_rules().pre_read;
@@ -88,8 +88,8 @@ struct ModeReadNeeds {
     uses_value: bool,
 }
 
-fn mode_read_needs(rule: ReadBeforeWriteRule, coordinator: &Coordinator) -> ModeReadNeeds {
-    let Coordinator { write, quorum, role, .. } = coordinator;
+fn mode_read_needs(rule: ReadBeforeWriteRule, coordinator: &WriteCoordinator) -> ModeReadNeeds {
+    let WriteCoordinator { write, quorum, role, .. } = coordinator;
     match rule {
         ReadBeforeWriteRule::No => ModeReadNeeds { is_required: false, uses_value: false },
         ReadBeforeWriteRule::IfStrictMajority => ModeReadNeeds {

@@ -11,7 +11,7 @@ use quorate_runtime::{
 use quorate_wire::{ErrorBody, ErrorCode};
 
 use super::{
-    coordinator_state::{Coordinator, NextWriteStep, PreReadResult},
+    coordinator_state::{NextWriteStep, PreReadResult, WriteCoordinator},
     pre_read::{PreReadRequirement, plan_pre_read},
 };
 use crate::{
@@ -36,7 +36,7 @@ impl WritePreparation {
     /// Starts the preliminary read. Returns `None` if the write needs none.
     pub(super) fn start_read(
         cx: &mut Cx<'_>,
-        coordinator: &mut Coordinator,
+        coordinator: &mut WriteCoordinator,
     ) -> Result<Option<Self>, ErrorBody> {
         let now = cx.now.mono;
         let left = coordinator.deadline.since(now);
@@ -48,7 +48,7 @@ impl WritePreparation {
             PreReadRequirement::Required(plan) => (plan, left, true),
         };
         let is_restart = std::mem::replace(&mut coordinator.needs_read, true);
-        let Coordinator { write, quorum, .. } = &*coordinator;
+        let WriteCoordinator { write, quorum, .. } = &*coordinator;
         let rules = ReadRules {
             threshold: plan.threshold,
             scope: coordinator.scope,
@@ -83,7 +83,7 @@ impl WritePreparation {
     pub(super) fn on_pre_read_result(
         &self,
         cx: &Cx<'_>,
-        coordinator: &mut Coordinator,
+        coordinator: &mut WriteCoordinator,
         outcome: ReadOutcome,
     ) -> NextWriteStep {
         let Self::Reading { valid_until } = *self else {
@@ -124,7 +124,7 @@ impl WritePreparation {
     pub(super) fn on_timeout(
         &mut self,
         cx: &Cx<'_>,
-        coordinator: &mut Coordinator,
+        coordinator: &mut WriteCoordinator,
     ) -> NextWriteStep {
         if self.next_timeout().is_none_or(|at| cx.now.mono < at) {
             NextWriteStep::Wait

@@ -1,17 +1,17 @@
 //! The last phase of a write: sends a record to its replicas until W nodes have acknowledged it.
 //!
 //! Replication knows only the encoded record and its [`Quorum`], so it is the same for every bucket mode.
-//! `acks` counts the acknowledgements, `fallback` replaces unavailable replicas, and `site_routing` deals
-//! with sites and zones. Replicas receive the record in `peer_requests::merge_from_peer`, and
-//! fallbacks in `hinted_handoff::receive::store_hint`. Their responses arrive in `on_response`.
+//! `acks` counts the acknowledgements, `fallback` replaces unavailable replicas, and `send` builds
+//! the messages. Replicas receive the record in `replica_side::merge_from_peer`, and
+//! fallbacks in `hinted_handoff::fallback_side::store_hint`. Their responses arrive in `on_response`.
 //!
 //! Unlike most requests to several nodes, replication does not use `ScatterGather`: each destination has its
-//! own timers, a retransmission may contain a newer record, and acknowledgements remain valid across
+//! own timers, a retransmission may contain a newer record, and acknowledgements may remain valid across
 //! ring changes.
 
 mod acks;
 mod fallback;
-mod site_routing;
+mod send;
 
 use std::time::Duration;
 
@@ -31,8 +31,8 @@ use quorate_runtime::{
 use quorate_wire::Limit;
 
 use self::acks::Ack;
-pub(super) use self::{acks::Acks, site_routing::RecordSender};
-use crate::peer_requests::repair_lagging_replica;
+pub(super) use self::{acks::Acks, send::RecordSender};
+use crate::replica_side::repair_lagging_replica;
 
 /// The first pause before the coordinator resends a record that a replica has rejected. The pause
 /// doubles with each rejection, up to `RESEND_BACKOFF_MAX`.
@@ -41,7 +41,7 @@ const RESEND_BACKOFF_MAX: Duration = Duration::from_millis(1_600);
 
 #[derive(Debug)]
 pub(super) struct ReplicationPhase {
-    routes: RecordSender,
+    sender: RecordSender,
     quorum: Quorum,
     /// Whether fallbacks may stand in for unavailable replicas.
     sloppy: bool,
@@ -72,13 +72,13 @@ struct UnacknowledgedCopy {
 
 impl ReplicationPhase {
     pub(super) fn new(
-        routes: RecordSender,
+        sender: RecordSender,
         quorum: Quorum,
         sloppy: bool,
         deadline: Instant,
     ) -> Self {
         Self {
-            routes,
+            sender,
             quorum,
             sloppy,
             deadline,
@@ -92,7 +92,7 @@ impl ReplicationPhase {
 
     /// Sends the record, or its `delta` if there is one, to every replica that has not stored it yet.
     pub(super) fn replicate(&mut self, cx: &mut Cx<'_>, delta: Option<&Bytes>) {
-        let mut replicas = self.routes.replicas_in_all_sites(cx.cluster, &self.quorum);
+        let mut replicas = self.sender.replicas_in_all_sites(cx.cluster, &self.quorum);
         replicas.retain(|node| *node != cx.cluster.me && !self.acks.has_replica_ack(*node));
         for &node in &replicas {
             if self.quorum.has_voter(node) {
@@ -101,21 +101,21 @@ impl ReplicationPhase {
         }
         // Send the record even to a replica that seems unreachable, because it may have recovered. Also use
         // its fallback immediately, so that the write is not delayed.
-        let remote = self.routes.send_to_local_site_replicas(cx, &replicas, &self.quorum, delta);
+        let remote = self.sender.send_to_local_site_replicas(cx, &replicas, &self.quorum, delta);
         for &node in &replicas {
             if self.sloppy && !cx.cluster.can_reach(node) && self.quorum.has_voter(node) {
                 self.ensure_owner_has_fallback(cx, node);
             }
         }
         for (_, replicas) in remote {
-            self.routes.relay_to_remote_site(cx, replicas, delta);
+            self.sender.relay_to_remote_site(cx, replicas, delta);
         }
     }
 
     /// Handles a node's response. Returns true if the node has acknowledged or rejected the record.
     pub(super) fn on_response(&mut self, cx: &mut Cx<'_>, response: Reply) -> bool {
         match response.body {
-            _ if response.id != self.routes.rpc => {}
+            _ if response.id != self.sender.rpc => {}
             ReplyBody::Message(Message::Replicated { verdict, .. }) => {
                 self.on_replicate_response(cx, response.from, &verdict);
                 return true;
@@ -177,7 +177,7 @@ impl ReplicationPhase {
 
     /// Starts to wait for one node's copy, with timers for resending and for a fallback.
     fn start_ack_timers(&mut self, cx: &Cx<'_>, node: NodeId) {
-        let wait = cx.rpc_timeout(node) + transfer_time_allowance(self.routes.record.len());
+        let wait = cx.rpc_timeout(node) + transfer_time_allowance(self.sender.record.len());
         let sent_at = cx.now.mono;
         // Wait for this node for at most a quarter of the remaining time, to leave time for a fallback node.
         let share = self.deadline.since(sent_at) / 4;
@@ -229,14 +229,14 @@ impl ReplicationPhase {
     /// Sends the whole record to a replica, or as a hint to a fallback.
     fn send_record(&self, cx: &mut Cx<'_>, node: NodeId) {
         match self.fallbacks.get(&node) {
-            None => self.routes.send(cx, node, None),
-            Some(owner) => self.routes.send_hint(cx, node, *owner),
+            None => self.sender.send(cx, node, None),
+            Some(owner) => self.sender.send_hint(cx, node, *owner),
         }
     }
 
     /// Sends a newer record, which was read just now, to the nodes that have not acknowledged the write.
     pub(super) fn resend_newer_record(&mut self, cx: &mut Cx<'_>, record: &Bytes) {
-        self.routes.set_outgoing_record(cx, record);
+        self.sender.set_outgoing_record(cx, record);
         for node in self.pending.keys() {
             self.send_record(cx, *node);
         }
@@ -249,11 +249,11 @@ impl ReplicationPhase {
         missing: &MissingDeltaBase,
         newer: Option<&Bytes>,
     ) {
-        if missing.id != self.routes.rpc {
-            repair_lagging_replica(cx, &self.routes.key, missing);
+        if missing.id != self.sender.rpc {
+            repair_lagging_replica(cx, &self.sender.key, missing);
         } else if self.pending.contains_key(missing.replica) {
             if let Some(record) = newer {
-                self.routes.set_outgoing_record(cx, record);
+                self.sender.set_outgoing_record(cx, record);
             }
             self.send_record(cx, missing.replica);
         }
@@ -275,7 +275,7 @@ impl ReplicationPhase {
                 && quorum.fallback_counts_for_owner(node, owner)
         });
         self.quorum = quorum;
-        self.routes.rpc = self.routes.rpc.next_round_id();
+        self.sender.rpc = self.sender.rpc.next_round_id();
         self.pending.clear();
         self.replicate(cx, None);
     }

@@ -10,7 +10,7 @@ use quorate_model::versions::{
 use quorate_runtime::{context::Cx, effect::observability_event::Event, replica::StoredRecord};
 use quorate_wire::WriteReply;
 
-use super::{coordinator_state::Coordinator, replicate::Acks};
+use super::{coordinator_state::WriteCoordinator, replicate::Acks};
 use crate::interface::{client_version::to_version_with_conflicts, validate::EventualWrite};
 
 /// The result of applying a write to the local record.
@@ -59,7 +59,7 @@ impl AppliedWrite {
     pub(super) fn build_response(
         &self,
         cx: &Cx<'_>,
-        Coordinator { write, quorum, .. }: &Coordinator,
+        WriteCoordinator { write, quorum, .. }: &WriteCoordinator,
         acks: &Acks,
     ) -> WriteReply {
         let cluster = cx.cluster;

@@ -13,7 +13,7 @@ use crate::{
     interface::validate::{EventualWrite, WriteSource},
     put::{
         self,
-        coordinator_state::{Coordinator, CoordinatorRole},
+        coordinator_state::{CoordinatorRole, WriteCoordinator},
         forward::{ClientWrite, CoordinatorCandidates, ForwardOp},
     },
 };
@@ -55,7 +55,7 @@ pub fn coordinate_or_forward(
             return Ok(());
         }
     };
-    let coordinator = Coordinator::new(cx, handle, origin, write, original, role, deadline)?;
+    let coordinator = WriteCoordinator::new(cx, handle, origin, write, original, role, deadline)?;
     operations.register(handle, put::start(cx, coordinator)?);
     Ok(())
 }

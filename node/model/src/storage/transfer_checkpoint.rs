@@ -1,7 +1,7 @@
 //! Stores the progress of the transfers of a ring change or a rebuild, so that they resume after a restart.
 //!
-//! A node never runs both at the same time, so it has one checkpoint. `ring_changes::transfer::progress` decides
-//! whether a stored checkpoint is still valid.
+//! A node never runs both at the same time, so it has one checkpoint. `ring_changes::transfer::progress`
+//! decides whether a stored checkpoint is still valid.
 
 use std::collections::BTreeMap;
 

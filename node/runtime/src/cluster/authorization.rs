@@ -152,6 +152,7 @@ impl AccessTable {
     }
 
     /// Encodes the table as it is stored in the cluster configuration.
+    #[expect(clippy::missing_panics_doc, reason = "encoding into memory cannot fail")]
     pub fn to_bytes(&self) -> Vec<u8> {
         rmp_serde::to_vec_named(&self.0).expect("writing to memory cannot fail")
     }

@@ -286,6 +286,10 @@ impl Outbox {
 
     /// Removes and returns the action to run now that the store write `io_id` has completed. `None` if the
     /// local replica issued the write.
+    ///
+    /// # Panics
+    ///
+    /// If an earlier write has not completed yet.
     pub fn take_after_persist_action(&mut self, io_id: IoId) -> Option<AfterPersistAction> {
         let then = self.continuations.remove(&io_id)?;
         // If writes were reordered, an older identity, Paxos promise or configuration could end up on disk.

@@ -13,6 +13,7 @@ impl RpcId {
     pub(crate) const OPERATION_ID_BITS: u32 = 48;
 
     /// Returns the id for the same operation's next round of requests. Ids repeat after 65,536 rounds.
+    #[must_use]
     pub const fn next_round_id(self) -> Self {
         Self(self.0.wrapping_add(1 << Self::OPERATION_ID_BITS))
     }

@@ -70,6 +70,10 @@ impl Replica {
     }
 
     /// Clears all caches and indexes. No data may be left in the store, and no job in progress.
+    ///
+    /// # Panics
+    ///
+    /// If a job is still running.
     pub fn clear_caches_and_indexes(&mut self, limits: &Limits) {
         assert!(self.active_keys.is_empty(), "no record in memory outlives a quarantine");
         self.clear_cache();

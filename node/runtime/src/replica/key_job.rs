@@ -322,6 +322,7 @@ impl IncomingMerge {
     }
 
     /// Turns this into the merge of a delta, unless `base` is empty. The bytes of a delta are never stored.
+    #[must_use]
     pub fn with_delta_base(self, base: VersionVector) -> Self {
         let bytes = self.bytes.filter(|_| base.is_empty());
         Self { base, bytes, ..self }

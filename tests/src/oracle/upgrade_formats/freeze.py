@@ -6,7 +6,7 @@ import subprocess
 import sys
 import textwrap
 
-CRATES = ["ring/src", "gossip/src", "client/wire/src", "node/core/src"]
+CRATES = ["ring/src", "gossip/src", "client/wire/src", *(f"node/{name}/src" for name in ("model", "runtime", "dynamo", "core"))]
 # Reports for operators, in which the previous release skips unknown fields without harm.
 REPORTS = {"NodeStatus", "Version"}
 TYPE = re.compile(r"((?:(?:string_enum|words)! \{\s*)?(?:#\[[^\]]*\]\s*)*)^( *)(?:pub\S* )?(struct|enum) (\w+)[^\n]*\{\n(.*?)^\2\}", re.M | re.S)

@@ -3,7 +3,8 @@
 //! The node first scans a page of its own records. The scanned key range is a *window*, and no request
 //! extends beyond it. The scan has two uses. The source receives the records' hashes and omits matching
 //! records, so the second source of a range sends almost nothing. Keys that the scan did not find are [known
-//! absent](quorate_runtime::replica::absent_key_tracking). On an empty node, one window covers the whole transfer.
+//! absent](quorate_runtime::replica::absent_key_tracking). On an empty node, one window covers the whole
+//! transfer.
 //!
 //! Pages grow while they arrive quickly, and shrink otherwise, so that a slow link causes no timeouts.
 

@@ -19,6 +19,12 @@ pub struct CongestionWindow {
     records: usize,
 }
 
+impl Default for CongestionWindow {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl CongestionWindow {
     /// Starts with the largest batch size.
     pub const fn new() -> Self {

@@ -24,12 +24,16 @@ use super::*;
 use crate::{interface::validate::EventualWrite, put::timestamp_and_expiry::WriteTimestamps};
 
 /// Plans a sloppy write to two sites with N = 3 and R = 2, after `change` has modified it.
-fn plan(effect: WriteEffect, w: u8, change: impl FnOnce(&mut Coordinator)) -> PreReadRequirement {
+fn plan(
+    effect: WriteEffect,
+    w: u8,
+    change: impl FnOnce(&mut WriteCoordinator),
+) -> PreReadRequirement {
     let nodes = &[1, 2, 3].map(NodeId::new);
     let (id, handle, node) = (BucketId(1), OpHandle(1), nodes[0]);
     let (rpc, info) = (handle.first_rpc_id(), Arc::new(bucket()));
     let threshold = Threshold::from_counts(w, 0);
-    let mut coordinator = Coordinator {
+    let mut coordinator = WriteCoordinator {
         handle,
         origin: Origin::Peer { node, rpc },
         write: EventualWrite {
@@ -89,7 +93,7 @@ fn patch(removes_without_context: bool) -> (WriteEffect, PreReadQuorumPlan) {
     (WriteEffect::EditDocument(edit), PreReadQuorumPlan { threshold, ..overlapping(2) })
 }
 
-fn strict(coordinator: &mut Coordinator) {
+fn strict(coordinator: &mut WriteCoordinator) {
     coordinator.write.sloppy = false;
 }
 
@@ -111,7 +115,7 @@ fn retried_or_restarted_put_first_tries_to_read_replicas_in_one_site() {
 #[test]
 fn conditional_write_and_renewal_require_pre_read_in_all_sites() {
     let read = PreReadRequirement::Required(overlapping(2));
-    let conditional = |it: &mut Coordinator| it.write.precondition = Precondition::Absent;
+    let conditional = |it: &mut WriteCoordinator| it.write.precondition = Precondition::Absent;
     assert_eq!(plan(WriteEffect::AddSibling, 2, conditional), read);
     assert_eq!(plan(patch(false).0, 2, conditional), read);
     assert_eq!(plan(WriteEffect::Renew, 2, |_| ()), read);
@@ -136,7 +140,8 @@ fn patch_must_read_replicas_first_only_if_not_sloppy_and_r_is_at_most_w() {
 #[test]
 fn field_removal_must_read_first_unless_replica_coordinates_with_w_1() {
     let (effect, read) = patch(true);
-    let fallback = |it: &mut Coordinator| it.role = CoordinatorRole::FallbackFor(NodeId::new(2));
+    let fallback =
+        |it: &mut WriteCoordinator| it.role = CoordinatorRole::FallbackFor(NodeId::new(2));
     assert_eq!(plan(effect.clone(), 2, |_| ()), PreReadRequirement::Required(read));
     assert_eq!(plan(effect.clone(), 1, |_| ()), PreReadRequirement::BestEffort(read));
     assert_eq!(plan(effect, 1, fallback), PreReadRequirement::Required(read));

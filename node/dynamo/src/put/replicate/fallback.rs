@@ -18,14 +18,14 @@ use quorate_model::quorum::Nodes;
 use quorate_ring::NodeId;
 use quorate_runtime::{cluster::is_ring_member, context::Cx, effect::observability_event::Event};
 
-use super::{ReplicationPhase, is_transient_rejection, site_routing::may_get_ack_from_new_zone};
+use super::{ReplicationPhase, is_transient_rejection, send::may_get_ack_from_new_zone};
 
 impl ReplicationPhase {
     /// Sends a hint for the replica `owner` to an unused fallback, in the zone with the fewest copies.
     fn send_to_next_fallback(&mut self, cx: &mut Cx<'_>, owner: NodeId) {
         let free = |node: &NodeId| !self.fallbacks.contains_key(node) && *node != cx.cluster.me;
         let copies = self.nodes_expected_to_store(cx);
-        if let Some(holder) = self.routes.best_fallback(cx.cluster, owner, &copies, free) {
+        if let Some(holder) = self.sender.best_fallback(cx.cluster, owner, &copies, free) {
             self.send_to_fallback(cx, holder, owner);
         }
     }
@@ -118,7 +118,7 @@ impl ReplicationPhase {
         };
         // Change the message id, so that a duplicate acknowledgement of the fallback's first hint
         // does not count for the second. The pending copies are resent with the new id.
-        self.routes.rpc = self.routes.rpc.next_round_id();
+        self.sender.rpc = self.sender.rpc.next_round_id();
         for node in self.pending.keys() {
             self.send_record(cx, *node);
         }

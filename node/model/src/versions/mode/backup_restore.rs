@@ -100,6 +100,7 @@ impl RestorePayload {
     }
 
     /// Derives the operation id. `request_hash` covers the first value and the context.
+    #[expect(clippy::missing_panics_doc, reason = "encoding into memory cannot fail")]
     pub fn derive_op_id(
         &self,
         request_hash: u64,

@@ -1,5 +1,8 @@
-//! The replica's side of reads and writes: serves the requests of coordinators on other nodes, and
-//! passes their responses to this node's operations.
+//! The replica's side of reads and writes: serves the requests of coordinators on other nodes.
+//!
+//! Each request takes two calls. The first submits a job to the local replica ([`merge_from_peer`],
+//! [`on_fetch`]). When that job has ended, the node calls the second, which responds ([`send_write_ack`],
+//! [`respond_to_fetch`]). The other functions resend a record that a peer lacks or has rejected.
 
 use std::sync::Arc;
 
