@@ -7,8 +7,8 @@ use bytes::Bytes;
 use quorate_ring::NodeUuid;
 use serde::{Deserialize, Serialize};
 
-/// The oldest version of the wire protocol in a handshake. Each side then rejects a version below the
-/// [oldest cluster version](quorate_ring::ClusterVersion::OLDEST) itself, so that it can say what to do.
+/// The oldest version of the wire protocol in a handshake. A version that is too old is rejected only
+/// afterwards, so that the error can say what to do.
 pub const PROTOCOL_MIN: u16 = 1;
 /// The newest version of the wire protocol that this release supports. Protocol versions have the numbers of
 /// the [cluster versions](quorate_ring::ClusterVersion) that introduced them.

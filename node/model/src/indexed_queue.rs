@@ -87,7 +87,7 @@ impl<K: Copy + Ord, T> IndexedQueue<K, T> {
 
     /// Empties the queue, and returns its items in order.
     pub fn drain(&mut self) -> impl Iterator<Item = T> + use<K, T> {
-        let Self { front, by_position, .. } = std::mem::replace(self, Self::new());
+        let Self { front, by_position, .. } = std::mem::take(self);
         front.into_iter().chain(by_position.into_values()).map(|(_, item)| item)
     }
 

@@ -1,6 +1,6 @@
 //! The local replica: every read and modification of this node's records goes through this module.
 //!
-//! Callers submit *jobs*, which run in order for each key (see [`ActiveKey`]). The first job reads the
+//! Callers submit *jobs*, which run in order for each key (see `ActiveKey`). The first job reads the
 //! record from the store. Jobs then merge or create versions in memory, and their changes share one
 //! store write. Each new version therefore builds on all earlier jobs without locking or waiting for
 //! the disk. Reads see only durable state, because a power failure could undo anything newer.

@@ -117,7 +117,7 @@ def check_old_binary_is_rejected():
     done = subprocess.run([*serve, "--data-dir", WORK / "empty"], capture_output=True, text=True, timeout=60)
     assert done.returncode != 0 and "upgrade that node" in done.stderr, done
     logs = list(DEV.glob("node*/node.log"))
-    eventually("a log line", lambda: any("rejected a node of an older release" in log.read_text() for log in logs))
+    eventually("a log line", lambda: any("rejected a node or client of an older release" in log.read_text() for log in logs))
     start(NEW, "n4")
 
 

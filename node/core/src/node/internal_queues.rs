@@ -2,7 +2,7 @@
 //!
 //! Queues replace callbacks, so a component always finishes its step before it sees the step's effects.
 
-use quorate_dynamo::{anti_entropy::AntiEntropy, peer_requests, put};
+use quorate_dynamo::{anti_entropy::AntiEntropy, put, replica_side};
 use quorate_gossip::{Event as MemberEvent, MemberState};
 use quorate_model::storage::{
     Command,

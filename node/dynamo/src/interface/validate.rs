@@ -130,7 +130,7 @@ pub fn validate(
     let (bucket, record_key) =
         resolve_bucket_and_key(cx, &request.bucket, &request.key, &request.sort)?;
     if cx.cluster.catalogue.check_writable(&request.bucket, &bucket)? {
-        require_bulk_load_ticket(request, source)?;
+        require_bulk_load_ticket(request)?;
         if bucket.info.site_count() > 1 {
             // Write to all sites, because each serves the bulk-loaded generation right after the swap.
             request.sites = Some(Sites::All);
@@ -215,11 +215,8 @@ fn infer_if_absent_condition(bucket: &Bucket, request: &mut WriteRequest) {
 }
 
 /// Rejects a client's write to a generation being bulk-loaded, unless it carries a bulk load ticket.
-fn require_bulk_load_ticket(request: &WriteRequest, source: WriteSource) -> Result<(), ErrorBody> {
-    // The node that has forwarded a write has already checked it.
-    if matches!(source, WriteSource::Forwarded { .. })
-        || matches!(request.guard, Some(WriteGuard::BulkLoadTicket(_)))
-    {
+fn require_bulk_load_ticket(request: &WriteRequest) -> Result<(), ErrorBody> {
+    if matches!(request.guard, Some(WriteGuard::BulkLoadTicket(_))) {
         return Ok(());
     }
     Err(invalid_argument_error(format!(

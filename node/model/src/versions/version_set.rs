@@ -255,7 +255,7 @@ impl VersionSet {
         self.mode_behavior().find_applied_op(self, op).or_else(retried)
     }
 
-    /// Records that the write which has just made this state was a retry. See [`RetriedOps`].
+    /// Records that the write which has just made this state was a retry. See `RetriedOps`.
     pub fn record_write_as_retry(&mut self, op: OpId, request_hash: u64, at_ms: u64) {
         let entry =
             RecentOp { op: op.hash(), request_hash: short_request_hash(request_hash), at_ms };

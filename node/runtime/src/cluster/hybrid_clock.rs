@@ -82,7 +82,7 @@ pub fn cluster_time_unknown_error() -> ErrorBody {
 }
 
 /// Returns a message that explains why this node cannot issue a timestamp. `None` unless `limit` is an error
-/// of [`HybridClock::next_timestamp`].
+/// of `HybridClock::next_timestamp`.
 #[expect(clippy::wildcard_enum_match_arm, reason = "the other limits are not about time")]
 pub const fn explain_clock_rejection(limit: Limit) -> Option<&'static str> {
     match limit {

@@ -6,7 +6,7 @@
 //! separate because a node with a slow disk still responds to reads and heartbeats.
 //!
 //! An avoided node still receives replicated writes and latency probes. It is used again once it has kept up
-//! with these for [`AVOID_LAGGING_NODE_FOR`].
+//! with these for `AVOID_LAGGING_NODE_FOR`.
 
 use std::time::Duration;
 

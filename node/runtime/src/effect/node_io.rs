@@ -1,6 +1,6 @@
 //! The inputs and outputs of a node.
 //!
-//! A [`Node`](quorate_core::node::Node) receives requests, messages, completions and the time. It returns
+//! A node receives requests, messages, completions and the time. It returns
 //! [`NodeOutput`]s and the next instant at which it wants to be woken. It never awaits.
 
 use bytes::Bytes;
@@ -112,7 +112,7 @@ pub struct MembersKnownAtStartup {
     /// The members that the node's configuration file lists.
     pub configured: Vec<Member>,
     /// The nodes that an earlier process knew, from
-    /// [`META_MEMBERS_KEY`](quorate_core::node::META_MEMBERS_KEY).
+    /// `META_MEMBERS_KEY`.
     pub stored: Option<Bytes>,
     /// The table of the members' known data directories that an earlier process stored, to detect rollbacks.
     pub incarnations: Option<Bytes>,

@@ -216,7 +216,7 @@ impl FrameStream {
             Ok(proto) if proto < oldest.get() => {
                 tracing::warn!(
                     node = hello.name,
-                    "rejected a node of an older release; upgrade it"
+                    "rejected a node or client of an older release; upgrade it"
                 );
                 Err(HandshakeError::OlderRelease(hello.name.clone(), oldest))
             }

@@ -16,7 +16,7 @@ pub(super) async fn run(
     out: &mut CommandOutput,
 ) -> Result<(), Failure> {
     let status = client.admin().status().await?;
-    // The cluster checks this too, but a node of the older release would not understand the request.
+    // The cluster checks this too, but the operator should learn it before being asked to confirm.
     check_no_older_release(status.upgrade_blockers()).map_err(quorate_client::Error::from)?;
     if !is_confirmed
         && matches!(

@@ -44,7 +44,7 @@ impl SlowLog {
         entries.push_front(timeline.clone());
     }
 
-    /// Returns up to `limit` recent entries, chosen by [`select_across_latency_classes`]. `me` is the local
+    /// Returns up to `limit` recent entries, chosen by `select_across_latency_classes`. `me` is the local
     /// node.
     pub fn report(
         &self,
