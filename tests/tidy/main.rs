@@ -74,7 +74,7 @@ const LAYERS: &[(&str, &[&str], &str)] = &[
         "node/runtime/src",
         &[],
         "message replica effect cluster background_throttle long_poll_permits progress_meter resend_timer \
-         request_origin operation_inputs read_repair scatter_gather context derived_tables operation_table \
+         request_origin operation_inputs read_repair context scatter_gather derived_tables operation_table \
          poll_nodes fixtures",
     ),
     (

@@ -87,7 +87,7 @@ pub enum JobRequester {
     Op(OpHandle),
     /// One of a background operation's many jobs, with its index. Its record bypasses the cache.
     BulkItem(OpHandle, u32),
-    /// A peer, with the id of the request that the result answers.
+    /// A peer, with the id of the request to which the result belongs.
     Peer(NodeId, RpcId),
     /// A peer's read, with the conditions under which the response may omit data.
     PeerRead(NodeId, RpcId, ReadReplyOptions),
@@ -357,7 +357,7 @@ pub enum JobResult {
     GcStarted(Arc<StoredRecord>),
     /// The result of a Paxos job on a strong key.
     Strong(PaxosResult),
-    /// The job was refused, and has not changed the key.
+    /// The job was rejected, and has not changed the key.
     Rejected(Rejection),
 }
 
