@@ -32,7 +32,7 @@ impl StrongHistory {
     fn add(&mut self, began_at: Instant, position: Option<u64>) {
         match position {
             Some(position) => {
-                self.acked.push(AckedOperation { began_at, ended_at: Instant::now(), position })
+                self.acked.push(AckedOperation { began_at, ended_at: Instant::now(), position });
             }
             None => self.unknown_outcomes += 1,
         }
