@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_dynamo::interface::validate::invalid_argument_error;
 use quorate_model::{
     quorum::Threshold,
-    storage::{KEY_BYTES_MAX, RecordKey, change_log::LogPosition},
+    storage::{KEY_BYTES_MAX, RecordKey, change_log::LogPosition, data_dir_identity::Identity},
 };
 use quorate_ring::{ConfigVoter, MEMBERS_MAX, NodeId, NodeUuid, Partition, Phase, RingEpoch};
 use quorate_runtime::{
@@ -178,6 +178,19 @@ impl FeedCursor {
             log.after = is_covered.then(LogPosition::default);
             log.snapshot_key = None;
         }
+    }
+
+    /// Fails if this node was restored from a snapshot after it issued the cursor's position in its log.
+    pub(super) fn check_not_rolled_back(&self, identity: &Identity) -> Result<(), ErrorBody> {
+        let is_rolled_back = self
+            .log_cursor_for_node(identity.node)
+            .filter(|log| log.directory == Some(data_directory_hash(identity.uuid)))
+            .and_then(|log| log.after)
+            .is_some_and(|after| after.is_invalidated_by_restore(identity.total_starts));
+        if is_rolled_back {
+            return Err(resync_required_error("the cluster was restored from snapshots"));
+        }
+        Ok(())
     }
 
     /// Updates the cursor to this node's configuration epoch. Fails if the consumer must resync or retry.

@@ -222,8 +222,11 @@ impl FeedLogs {
         after.0 < self.head.0 || self.stats.get(&bucket).is_some_and(|stats| after < stats.newest)
     }
 
-    /// True if no entry after this position has been trimmed or lost.
+    /// True if no entry after this position has been trimmed or lost, and none before it was rolled back.
     pub(crate) fn has_all_entries_after(&self, bucket: BucketId, after: LogPosition) -> bool {
+        if after.is_invalidated_by_restore(self.head.0) {
+            return false;
+        }
         self.floors.get(&bucket).is_none_or(|floor| *floor <= after) && after <= self.head
     }
 

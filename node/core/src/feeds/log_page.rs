@@ -85,11 +85,22 @@ fn check_not_trimmed(logs: &FeedLogs, request: &LogRequest) -> Result<(), PageRe
 mod tests {
     use quorate_model::storage::{
         BucketId, Write,
-        change_log::{LogPosition, store_trim_positions},
+        change_log::{LogPosition, start_count_after_restore, store_trim_positions},
     };
     use quorate_runtime::{fixtures::shared_state, message::change_feed::WatchScope};
 
     use super::*;
+
+    #[test]
+    fn restore_from_snapshot_invalidates_all_earlier_positions() {
+        // The same snapshot is restored twice, and then the node restarts.
+        let [first, second] = [5_000, 9_000].map(|now_ms| start_count_after_restore(2, now_ms));
+        let logs = FeedLogs::new(&shared_state(3).cluster, second + 1, None);
+        let is_valid =
+            |starts, number| logs.has_all_entries_after(BucketId(1), LogPosition(starts, number));
+        assert!(!is_valid(1, 7) && !is_valid(3, 7) && !is_valid(first, 7));
+        assert!(is_valid(second, 7) && is_valid(0, 0));
+    }
 
     #[test]
     fn log_scan_overtaken_by_trim_is_rejected() {

@@ -175,6 +175,8 @@ impl FeedPageOp {
         if self.is_first_round {
             self.cursor = FeedCursor::from_request(cx.cluster, &self.bucket, &self.request)?;
         }
+        // This comes first, because a restored cluster may never reach the cursor's epoch again.
+        self.cursor.check_not_rolled_back(cx.replica.data_dir_identity())?;
         self.cursor.update_to_config_epoch(cx.cluster, &self.bucket)?;
         let ring = &cx.cluster.ring;
         let interest = self.cursor.interest;

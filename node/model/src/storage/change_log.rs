@@ -25,12 +25,30 @@ pub const META_TRIM_POSITIONS_KEY: &[u8] = b"feed";
 
 const TRIM_POSITIONS_FORMAT: MetadataFormat = MetadataFormat { magic: *b"QFED", version: 1 };
 
+/// The number of low bits of a start count that count starts. The high bits are the Unix time, in seconds, of
+/// the data directory's last restore from a snapshot, or zero.
+const START_COUNTER_BITS: u32 = 24;
+
+/// Returns the start count of a data directory that is restored from a snapshot at the Unix time `now_ms`.
+/// It invalidates all earlier positions, including those that the snapshot does not know.
+#[must_use]
+pub fn start_count_after_restore(starts: u64, now_ms: u64) -> u64 {
+    (now_ms / 1_000).max((starts >> START_COUNTER_BITS) + 1) << START_COUNTER_BITS
+}
+
 /// A position in a change log: the data directory's start count, and a write's sequence number. The start
 /// count ensures that no position is reused, even if a power failure has lost entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LogPosition(pub u64, pub u64);
 
 impl LogPosition {
+    /// True if a restore from a snapshot separates this position from the start count `starts`, so that a
+    /// consumer may have seen changes that were rolled back. The beginning of a log is always valid.
+    #[must_use]
+    pub fn is_invalidated_by_restore(self, starts: u64) -> bool {
+        self != Self::default() && self.0 >> START_COUNTER_BITS != starts >> START_COUNTER_BITS
+    }
+
     /// Returns the store key of a bucket's entry at this position.
     #[must_use]
     pub fn store_key(self, bucket: BucketId) -> Bytes {

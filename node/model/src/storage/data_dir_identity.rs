@@ -51,7 +51,8 @@ pub struct Identity {
     /// How many times a process has started on this data directory under its present UUID.
     pub boot_count: u64,
     /// How many times a process has started on these files, under any UUID. Change log positions begin with
-    /// this count, so that new entries sort after old ones even if the UUID changes.
+    /// this count, so that new entries sort after old ones even if the UUID changes. The count jumps at a
+    /// restore from a snapshot.
     pub total_starts: u64,
     /// The first epoch that this process may use for a new version vector actor. Earlier processes
     /// may have used lower ones.
@@ -198,6 +199,7 @@ impl Identity {
         // A node uses less than one epoch per microsecond, so this skips them, even in a repeated restore.
         self.lease_start = self.lease_start.max(now_ms * 1_000);
         self.lease_end = self.lease_start + ACTOR_EPOCHS_PER_RESERVATION;
+        self.total_starts = super::change_log::start_count_after_restore(self.total_starts, now_ms);
         let forget = Write::Delete {
             table: Table::Meta,
             key: Bytes::from_static(member_incarnations::META_INCARNATIONS_KEY),

@@ -198,6 +198,9 @@ fn cluster_restores_from_snapshots_taken_seconds_apart() {
     let run = |line: &str| dev.ok(&words(line));
     run("bucket create locks --mode strong");
     run("bucket create hits --mode counter");
+    run("bucket create followed --feed 1h");
+    let follow =
+        || dev.output(&words("feed followed --until-current --cursor-file cursor")).status.code();
     run("increment hits k");
     for key in 0..10 {
         put(&dev, &format!("k{key}"), "before");
@@ -211,6 +214,8 @@ fn cluster_restores_from_snapshots_taken_seconds_apart() {
         dev.sleep_until_copy_is_stale();
         snapshot(&dev, number, &format!("snapshot{number}"));
     }
+    run("put followed k lost");
+    assert_eq!(follow(), Some(0));
     for number in 1..=4 {
         dev.node("kill", number);
         copy_dir(&dev.path(&format!("snapshot{number}/data")), &data_dir(&dev, number));
@@ -231,6 +236,7 @@ fn cluster_restores_from_snapshots_taken_seconds_apart() {
     assert_eq!(run("get locks k").values(), ["after"]);
     assert_eq!(run("get hits k").values(), ["2"]);
     assert_eq!(run("get b4 k").values(), ["after"]);
+    assert_eq!(follow(), Some(6), "the consumer must resync");
     for number in 1..=4 {
         assert_eq!(run(&format!("salvage n{number}")).json["records"], 0);
     }

@@ -1,6 +1,6 @@
 //! Tests feed cursors that a client has forged with a valid checksum.
 
-use quorate_model::storage::BucketId;
+use quorate_model::storage::{BucketId, change_log::start_count_after_restore};
 use quorate_runtime::fixtures::node_id;
 use quorate_wire::{BucketChange, BucketOptions, FeedReply, Request, Response};
 
@@ -130,6 +130,17 @@ fn forced_ring_change_invalidates_only_cursors_from_configs_it_may_have_lost() {
         Ok(true)
     );
     cursor.epoch = forced;
+    assert_eq!(
+        request_with_forged_cursor(&mut fixture, &rmp_serde::to_vec(&cursor).unwrap()),
+        Err(ErrorCode::Resync)
+    );
+}
+
+#[test]
+fn cursor_from_rolled_back_epoch_must_resync() {
+    let (mut fixture, mut cursor) = mid_snapshot_cursor();
+    cursor.epoch = RingEpoch::new(cursor.epoch.get() + 1);
+    cursor.logs[0].after = Some(LogPosition(start_count_after_restore(1, 5_000), 0));
     assert_eq!(
         request_with_forged_cursor(&mut fixture, &rmp_serde::to_vec(&cursor).unwrap()),
         Err(ErrorCode::Resync)
