@@ -170,6 +170,54 @@ fn backups_of_fewer_buckets_replace_a_chain_only_after_a_drop() {
 }
 
 #[test]
+fn series_rejects_credential_that_hides_buckets() {
+    let dev = cluster_with_key();
+    for line in [
+        "bucket create more",
+        "access grant saver --read *",
+        "tls client --ca quorate-dev/ca --role read --name saver --scoped --out quorate-dev/saver",
+    ] {
+        dev.ok(&words(line));
+    }
+    let profile = fs::read_to_string(dev.path("client.toml")).unwrap();
+    fs::write(dev.path("saver.toml"), profile.replace("client/", "saver/")).unwrap();
+    back_up(&dev, "--profile quorate-dev/saver.toml");
+    dev.ok(&words("access grant saver --read default"));
+    for options in ["root", "root --bucket default", "other"] {
+        let line = format!("backup {options} --auto --profile quorate-dev/saver.toml");
+        dev.fails(2, "invalid_argument", &words(&line));
+    }
+    dev.ok(&words("backup other --auto --bucket default --profile quorate-dev/saver.toml"));
+}
+
+#[test]
+fn prune_keeps_last_backup_of_bucket_that_is_not_known_to_be_dropped() {
+    let dev = cluster_with_key();
+    dev.ok(&words("bucket create more"));
+    back_up(&dev, "");
+    // Release 0.5.0 wrote such manifests after the user had lost the grant for `more`.
+    for _ in 0..2 {
+        edit_manifest(back_up(&dev, FULL).join("backup.json"), |manifest| {
+            manifest["chosen"] = json!(["default"]);
+            manifest["buckets"].as_array_mut().unwrap().pop();
+        });
+    }
+    assert_eq!(dev.ok(&words(PRUNE)).json["deleted"], json!([]));
+}
+
+#[test]
+fn resumed_auto_backup_includes_new_bucket() {
+    let dev = cluster_with_key();
+    dev.ok(&words("bucket create early"));
+    let first = back_up(&dev, "");
+    fs::rename(first.join("backup.json"), first.join("unfinished.json")).unwrap();
+    dev.ok(&words("bucket create added"));
+    dev.ok(&words("put added k v"));
+    assert_eq!(back_up(&dev, ""), first);
+    assert_eq!(dev.ok(&words("backup verify root")).json["keys"], 2);
+}
+
+#[test]
 fn prune_keeps_base_that_is_needed_through_backup_outside_series() {
     let dev = cluster_with_key();
     fs::create_dir(dev.dir.path().join("root")).unwrap();

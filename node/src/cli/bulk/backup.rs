@@ -21,6 +21,7 @@ pub use self::manifest::files_of_backup;
 
 use std::{
     cell::RefCell,
+    collections::BTreeSet,
     fmt::Display,
     path::{Path, PathBuf},
     process::exit,
@@ -35,6 +36,7 @@ use std::{
 use bytes::Bytes;
 use quorate_client::{Client, raw};
 use quorate_ring::Token;
+use quorate_runtime::cluster::buckets::check_bucket_name;
 use quorate_server::view::text_formats::{format_size, rfc3339};
 use quorate_wire::{ErrorCode, Mode};
 use tokio::{
@@ -45,6 +47,7 @@ use tokio::{
 };
 
 use self::{
+    auto::BackupPlan,
     encryption::{EncryptionKeys, RecipientArgs},
     folder::BackupFolder,
     manifest::{BaseBackupRef, BucketBackup, Manifest, ResumePoint},
@@ -189,20 +192,18 @@ impl BackupArgs {
         }
         let locate =
             |target: &Path| BackupFolder::from_path_or_url(target, keys.clone(), retry_for);
-        let (target, since) = if self.auto {
-            auto::next_backup_target_and_base(
-                client,
-                &locate(target)?,
-                target,
-                &self.bucket,
-                self.full_every,
-            )
-            .await?
+        let BackupPlan { target, since, dropped_buckets } = if self.auto {
+            auto::plan_next_backup(client, &locate(target)?, target, &self.bucket, self.full_every)
+                .await?
         } else {
-            (target.clone(), self.since.clone())
+            BackupPlan {
+                target: target.clone(),
+                since: self.since.clone(),
+                dropped_buckets: Vec::new(),
+            }
         };
         let (folder, _lock) = locate(&target)?.create()?;
-        let manifest = match Manifest::read_unfinished(&folder)? {
+        let mut manifest = match Manifest::read_unfinished(&folder)? {
             _ if Manifest::finished_backup_exists(&folder)? => {
                 let advice = if self.auto {
                     "a concurrent run has just finished it"
@@ -216,24 +217,18 @@ impl BackupArgs {
             Some(manifest) => self.check_resumable(client, &folder, manifest)?,
             None => self.new_manifest(client, &folder, since.as_deref()).await?,
         };
+        if self.auto {
+            manifest.dropped_buckets = dropped_buckets;
+            // A resumed backup must also cover the buckets that it did not begin with.
+            let mut added = self.select_buckets(client).await?;
+            added.retain(|name| !manifest.selected_buckets.contains(name));
+            manifest.selected_buckets.extend(added);
+        }
         let bases = [self.since.as_slice(), self.chain.base.as_slice()].concat();
         let base_chain = BackupChain::open_base_backups(&folder, &manifest, &bases)?;
         // `--auto` has checked the files while choosing the base.
         if let Some(base_chain) = base_chain.as_ref().filter(|_| !self.auto) {
-            for (folder, manifest) in &base_chain.layers {
-                read::check_backup_files_intact(
-                    folder,
-                    manifest,
-                    "make a full backup, without --since",
-                )?;
-                if keys.has_encryption_keys() && !folder.is_encrypted() {
-                    print_to_stderr(&format!(
-                        "warning: the base backup {} is not encrypted, so all unchanged keys remain \
-                         readable there. To encrypt everything, make a full backup, without --since",
-                        folder.name()
-                    ));
-                }
-            }
+            check_base_backups(base_chain, &keys)?;
         }
         read::check_backup_files_intact(
             &folder,
@@ -261,6 +256,25 @@ impl BackupArgs {
         print_summary(&manifest, began, target.display(), out)
     }
 
+    /// Returns the sorted names of the buckets to copy.
+    async fn select_buckets(&self, client: &Client) -> Result<Vec<String>, Failure> {
+        let mut chosen = self.bucket.clone();
+        for name in &chosen {
+            check_bucket_name(name)?;
+            if auto::bucket_exists(client, name).await? == Some(false) {
+                let message = format!("there is no bucket {name}");
+                return Err(Failure::new(ErrorCode::UnknownBucket, message));
+            }
+        }
+        if chosen.is_empty() {
+            let existing = client.admin().buckets().await?;
+            chosen.extend(existing.into_iter().map(|bucket| bucket.name));
+        }
+        chosen.sort_unstable();
+        chosen.dedup();
+        Ok(chosen)
+    }
+
     /// Creates the manifest of a new backup.
     async fn new_manifest(
         &self,
@@ -269,14 +283,7 @@ impl BackupArgs {
         since: Option<&Path>,
     ) -> Result<Manifest, Failure> {
         check_not_backup_series_root(folder)?;
-        let existing = client.admin().buckets().await?;
-        let mut chosen: Vec<String> = existing.into_iter().map(|bucket| bucket.name).collect();
-        if let Some(name) = self.bucket.iter().find(|name| !chosen.contains(name)) {
-            let message = format!("there is no bucket {name}");
-            return Err(Failure::new(ErrorCode::UnknownBucket, message));
-        }
-        chosen.retain(|name| self.bucket.is_empty() || self.bucket.contains(name));
-        chosen.sort_unstable();
+        let chosen = self.select_buckets(client).await?;
         let seed = raw::ring(client).await?.ring.seed();
         let id = client.op_id().to_string();
         let mut manifest =
@@ -309,15 +316,14 @@ impl BackupArgs {
                 folder.name()
             )));
         }
-        let mut buckets = self.bucket.clone();
-        buckets.sort_unstable();
-        buckets.dedup();
+        let buckets: BTreeSet<&String> = self.bucket.iter().collect();
+        let started_with: BTreeSet<&String> = manifest.selected_buckets.iter().collect();
         let since = self.since.as_ref();
         let since =
             since.map(|since| BaseBackupRef::new(folder, &folder.open_with_same_settings(since)?));
         let other = if manifest.cluster != Manifest::cluster_id_text(client) {
             "belongs to another cluster".to_owned()
-        } else if !buckets.is_empty() && buckets != manifest.selected_buckets {
+        } else if !buckets.is_empty() && buckets != started_with {
             format!("was started with other buckets: {}", manifest.selected_buckets.join(", "))
         } else if since.transpose()?.is_some_and(|since| manifest.since != Some(since)) {
             "was started with a different --since, or without that option".to_owned()
@@ -332,6 +338,21 @@ impl BackupArgs {
             program_path()
         )))
     }
+}
+
+/// Fails if a file of a base backup is missing, and warns of bases that are not encrypted.
+fn check_base_backups(base_chain: &BackupChain, keys: &EncryptionKeys) -> Result<(), Failure> {
+    for (folder, manifest) in &base_chain.layers {
+        read::check_backup_files_intact(folder, manifest, "make a full backup, without --since")?;
+        if keys.has_encryption_keys() && !folder.is_encrypted() {
+            print_to_stderr(&format!(
+                "warning: the base backup {} is not encrypted, so all unchanged keys remain \
+                 readable there. To encrypt everything, make a full backup, without --since",
+                folder.name()
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Copies the chosen buckets, and finishes the backup.

@@ -3,12 +3,14 @@
 //! It resumes or builds on the newest backup only, whose chain `prune` always keeps.
 
 use std::{
+    collections::BTreeSet,
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use quorate_client::Client;
 use quorate_runtime::cluster::buckets::DEFAULT_BUCKET;
+use quorate_wire::ErrorCode;
 
 use super::{
     folder::{BackupFolder, ReadError},
@@ -22,14 +24,23 @@ use super::{
 };
 use crate::cli::{failure::Failure, terminal::output::print_to_stderr};
 
-/// Returns the target of the next backup below `root`, which is at `path`, and its base if it needs one.
-pub(super) async fn next_backup_target_and_base(
+/// The backup that a command takes or resumes.
+pub(super) struct BackupPlan {
+    pub(super) target: PathBuf,
+    /// The base of a new incremental backup.
+    pub(super) since: Option<PathBuf>,
+    /// The buckets of the series that no longer exist.
+    pub(super) dropped_buckets: Vec<String>,
+}
+
+/// Plans the next backup below `root`, which is at `path`.
+pub(super) async fn plan_next_backup(
     client: &Client,
     root: &BackupFolder,
     path: &Path,
     buckets: &[String],
     full_every: Duration,
-) -> Result<(PathBuf, Option<PathBuf>), Failure> {
+) -> Result<BackupPlan, Failure> {
     if root.keys.has_encryption_keys() && root.keys.decrypt("", &root.keys.encrypt(&[])?).is_err() {
         print_to_stderr(
             "warning: the next --auto will need --identity with a recipient's private key",
@@ -39,12 +50,13 @@ pub(super) async fn next_backup_target_and_base(
     let series = BackupSeries::read(root)?;
     series.warn_of_unusable_manifests();
     check_same_cluster(client, &series).await?;
-    check_no_bucket_omitted(client, &series, buckets).await?;
+    let dropped_buckets = confirm_omitted_buckets_dropped(client, &series, buckets).await?;
+    let plan = |target, since| BackupPlan { target, since, dropped_buckets };
     let corrupt = series.corrupt.iter().filter_map(|(name, _)| parse_time_from_backup_name(name));
     let used = series.backups.iter().map(BackupInSeries::sort_timestamp_ms).chain(corrupt);
     let target = path.join(backup_name_for_time(used.map(|ms| ms + 1).fold(now_ms(), u64::max)));
     let Some(newest) = series.backups.last() else {
-        return Ok((target, None));
+        return Ok(plan(target, None));
     };
     let chain = series.backup_and_its_bases(newest);
     let full = &chain[chain.len() - 1].manifest;
@@ -76,42 +88,66 @@ pub(super) async fn next_backup_target_and_base(
             )
         };
         match chain.iter().try_for_each(check) {
-            Ok(()) if resumes => return Ok((path.join(&newest.name), None)),
+            Ok(()) if resumes => return Ok(plan(path.join(&newest.name), None)),
             Ok(()) => {
                 let base = newest.folder.name();
                 print_to_stderr(&format!("taking an incremental backup since {base}"));
-                return Ok((target, Some(path.join(&newest.name))));
+                return Ok(plan(target, Some(path.join(&newest.name))));
             }
             Err(ReadError::Corrupt(failure)) => failure.message,
             Err(error) => return Err(error.into()),
         }
     };
     print_to_stderr(&format!("taking a full backup, because {reason}"));
-    Ok((target, None))
+    Ok(plan(target, None))
 }
 
-/// Rejects a narrower `--bucket` selection, whose backups would displace the only ones of the other buckets.
-async fn check_no_bucket_omitted(
+/// Returns the buckets of the series that were dropped. Fails if the backup would omit any other bucket.
+async fn confirm_omitted_buckets_dropped(
     client: &Client,
     series: &BackupSeries,
     buckets: &[String],
-) -> Result<(), Failure> {
-    if buckets.is_empty() {
-        return Ok(());
+) -> Result<Vec<String>, Failure> {
+    // The list of buckets hides those that the user may not read. Only the grant `*` matches this name.
+    if buckets.is_empty() && bucket_exists(client, "*").await?.is_none() {
+        return Err(Failure::usage(
+            "this credential cannot see all buckets, so the series could omit some. Nothing was \
+             written; name each bucket with --bucket, or use a credential that may read all buckets",
+        ));
     }
-    for bucket in client.admin().buckets().await? {
-        let name = &bucket.name;
-        let has_bucket = |backup: &BackupInSeries| {
-            backup.has_generated_name() && backup.manifest.selected_buckets.contains(name)
-        };
-        if !buckets.contains(name) && series.backups.iter().any(has_bucket) {
-            return Err(Failure::usage(format!(
-                "this series also covers bucket {name}. Nothing was written; add --bucket {name}, or \
-                 start a new series elsewhere"
-            )));
+    let automatic = series.backups.iter().filter(|backup| backup.has_generated_name());
+    let covered: BTreeSet<&String> =
+        automatic.flat_map(|backup| &backup.manifest.selected_buckets).collect();
+    let mut dropped = Vec::new();
+    for name in covered.into_iter().filter(|name| !buckets.contains(name)) {
+        match bucket_exists(client, name).await? {
+            Some(false) => dropped.push(name.clone()),
+            Some(true) if buckets.is_empty() => {}
+            Some(true) => {
+                return Err(Failure::usage(format!(
+                    "this series also covers bucket {name}. Nothing was written; add --bucket {name}, or \
+                     start a new series elsewhere"
+                )));
+            }
+            None => {
+                return Err(Failure::usage(format!(
+                    "this series also covers bucket {name}, which this credential may not read. Nothing was \
+                     written; grant access to it, even if it was dropped, or start a new series elsewhere"
+                )));
+            }
         }
     }
-    Ok(())
+    Ok(dropped)
+}
+
+/// Returns whether a bucket exists, or `None` if the user may not read a bucket of that name.
+pub(super) async fn bucket_exists(client: &Client, name: &str) -> Result<Option<bool>, Failure> {
+    match client.admin().bucket(name).await {
+        Ok(_) => Ok(Some(true)),
+        Err(error) if error.code() == ErrorCode::UnknownBucket => Ok(Some(false)),
+        Err(error) if error.code() == ErrorCode::Denied => Ok(None),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Rejects the series of another cluster, so that an empty replacement cannot become the newest backup.

@@ -54,6 +54,11 @@ pub(super) struct Manifest {
     #[serde(rename = "chosen")]
     pub(super) selected_buckets: Vec<String>,
     pub(super) buckets: Vec<BucketBackup>,
+    /// The buckets of earlier backups in the series that the cluster confirmed to be dropped. `prune` assumes
+    /// that any other bucket still exists.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(rename = "dropped")]
+    pub(super) dropped_buckets: Vec<String>,
     /// The grants and revocations when the backup ended. Absent up to release 0.3.0, and if the backup was
     /// taken without the role `admin`.
     #[serde(default, skip_serializing_if = "Option::is_none")]

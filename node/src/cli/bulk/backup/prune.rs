@@ -174,13 +174,11 @@ fn expired_backups(series: &BackupSeries, keep: Duration) -> Result<Vec<&BackupI
     Ok(expired)
 }
 
-/// Whether `newer` has every bucket of `chain`. Between two backups of `--auto`, which rejects a narrower
-/// selection, a bucket can be absent only because it was dropped.
+/// Whether `newer` has every bucket of `chain`, except for those that are known to be dropped.
 fn covers_buckets(newer: &BackupInSeries, chain: &[&BackupInSeries]) -> bool {
-    chain.iter().all(|old| {
-        let mut buckets = old.manifest.selected_buckets.iter();
-        (old.has_generated_name() && newer.has_generated_name())
-            || buckets.all(|name| newer.manifest.bucket(name).is_some())
+    let parts = chain.iter().flat_map(|old| &old.manifest.buckets);
+    parts.map(|part| &part.settings.name).all(|name| {
+        newer.manifest.bucket(name).is_some() || newer.manifest.dropped_buckets.contains(name)
     })
 }
 
