@@ -6,6 +6,7 @@
 mod access_rules;
 mod auto;
 mod changed_keys;
+mod copy;
 mod encryption;
 mod folder;
 mod key_selection;
@@ -25,42 +26,27 @@ use std::{
     fmt::Display,
     path::{Path, PathBuf},
     process::exit,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::Arc,
     thread,
     time::{Duration, Instant},
 };
 
-use bytes::Bytes;
 use quorate_client::{Client, raw};
-use quorate_ring::Token;
 use quorate_runtime::cluster::buckets::check_bucket_name;
 use quorate_server::view::text_formats::{format_size, rfc3339};
-use quorate_wire::{ErrorCode, Mode};
-use tokio::{
-    runtime,
-    signal::ctrl_c,
-    sync::{mpsc, oneshot},
-    task::spawn_blocking,
-};
+use quorate_wire::ErrorCode;
+use tokio::{runtime, signal::ctrl_c, sync::oneshot};
 
 use self::{
     auto::BackupPlan,
+    copy::back_up_buckets,
     encryption::{EncryptionKeys, RecipientArgs},
     folder::BackupFolder,
-    manifest::{BaseBackupRef, BucketBackup, Manifest, ResumePoint},
+    manifest::{BaseBackupRef, Manifest},
     prune::{PruneArgs, parse_period},
     read::{BackupChain, BackupCorruption, BackupReadArgs, DecryptionKeyArgs, RecordReadResult},
     series::{BackupChoice, BackupSeries, now_ms, parse_time_from_backup_name, select_backup},
     totals::BackupTotals,
-    write::BucketWriter,
-};
-use super::{
-    progress::ProgressDisplayTask,
-    progress_counters::ProgressCounters,
-    record::{BucketScan, ValuePage, bucket_id, check_bucket_not_dropped},
 };
 use crate::cli::{
     failure::Failure,
@@ -76,9 +62,6 @@ use crate::cli::{
 };
 
 pub(crate) use self::restore::RestoreArgs;
-
-/// The number of pages of records that may wait for the thread that writes the backup's files.
-const QUEUED_PAGES_MAX: usize = 4;
 
 /// Copy buckets into a new directory, with all siblings and settings.
 #[derive(Debug, clap::Args)]
@@ -244,10 +227,19 @@ impl BackupArgs {
         };
         let _interrupt = exit_on_interrupt(advice)?;
         let copied = back_up_buckets(client, manifest, folder, base_chain, retry_for).await;
-        let manifest = copied.map_err(|mut failure| {
+        let (manifest, unreadable) = copied.map_err(|mut failure| {
             failure.advice = (failure.code != ErrorCode::NotFound).then(|| advice.to_owned());
             failure
         })?;
+        if let Some(Failure { code, message, .. }) = unreadable {
+            let missing = manifest.missing_buckets().join(", ");
+            let message = format!(
+                "the backup in {} is finished, but lacks buckets that could not be read: {missing}. Fix \
+                 the cause, and take another backup. The first error was: {message}",
+                target.display()
+            );
+            return Err(Failure::new(code, message));
+        }
         if let Some(name) = self.bucket.iter().find(|name| manifest.bucket(name).is_none()) {
             let message =
                 format!("the backup is finished without bucket {name}, which was dropped");
@@ -355,220 +347,6 @@ fn check_base_backups(base_chain: &BackupChain, keys: &EncryptionKeys) -> Result
     Ok(())
 }
 
-/// Copies the chosen buckets, and finishes the backup.
-async fn back_up_buckets(
-    client: &Client,
-    mut manifest: Manifest,
-    folder: BackupFolder,
-    base_chain: Option<BackupChain>,
-    retry_for: Option<Duration>,
-) -> Result<Manifest, Failure> {
-    let tally = Arc::new(ProgressCounters::default());
-    let position = Arc::new(AtomicU64::new(0));
-    let count = manifest.selected_buckets.len() as u64;
-    let progress = ProgressDisplayTask::start_display(tally.clone(), "keys", {
-        let position = position.clone();
-        move || Some((position.load(Ordering::Relaxed), count << 32))
-    });
-    let folder = Arc::new(folder);
-    let base_chain = Arc::new(base_chain);
-    let mut copied = Ok(());
-    for (at, name) in manifest.selected_buckets.clone().into_iter().enumerate() {
-        let part = manifest.bucket(&name);
-        if part.is_some_and(|part| part.resume_at.is_none()) {
-            continue;
-        }
-        let job = BucketBackupTask {
-            folder: folder.clone(),
-            base_chain: base_chain.clone(),
-            name,
-            progress_start: (at as u64) << 32,
-            retry_for,
-        };
-        match Box::pin(job.copy_bucket_unless_dropped(client, manifest.clone(), &tally, &position))
-            .await
-        {
-            Ok(now) => manifest = now,
-            Err(failure) => {
-                copied = Err(failure);
-                break;
-            }
-        }
-    }
-    progress.stop_display().await;
-    copied?;
-    manifest.access = access_rules::fetch_access_rules(client, retry_for).await?;
-    // A `prune` that listed the series before this backup began does not know that the base is needed.
-    if let Some(chain) = &*base_chain
-        && let Some((base, _)) = chain.layers.first()
-        && !Manifest::finished_backup_exists(base)?
-    {
-        let message = format!(
-            "the base backup {} was deleted, so this backup is unfinished; take a full backup instead",
-            base.name()
-        );
-        return Err(Failure::new(ErrorCode::NotFound, message));
-    }
-    manifest.ended = Some(rfc3339(now_ms()));
-    manifest.save_finished(&folder)?;
-    Ok(manifest)
-}
-
-/// The task of copying one bucket.
-#[derive(Clone)]
-struct BucketBackupTask {
-    folder: Arc<BackupFolder>,
-    base_chain: Arc<Option<BackupChain>>,
-    name: String,
-    /// The position of the progress bar when the copy of this bucket begins. Each bucket takes 2^32 steps.
-    progress_start: u64,
-    retry_for: Option<Duration>,
-}
-
-impl BucketBackupTask {
-    /// Copies the bucket into the backup. If a user drops the bucket meanwhile, removes its files from
-    /// the backup. If the bucket was also created again, copies the new bucket from the beginning.
-    async fn copy_bucket_unless_dropped(
-        self,
-        client: &Client,
-        mut manifest: Manifest,
-        tally: &ProgressCounters,
-        position: &AtomicU64,
-    ) -> Result<Manifest, Failure> {
-        loop {
-            match self.clone().run(client, &mut manifest, tally, position).await {
-                Err(failure) if failure.code == ErrorCode::UnknownBucket => {}
-                ended => return ended.map(|()| manifest),
-            }
-            let name = &self.name;
-            manifest.remove_bucket(&self.folder, name)?;
-            if !client.admin().buckets().await?.iter().any(|bucket| bucket.name == *name) {
-                print_to_stderr(&format!(
-                    "bucket {name} was dropped during the backup and is left out"
-                ));
-                manifest.selected_buckets.retain(|chosen| chosen != name);
-                return Ok(manifest);
-            }
-            print_to_stderr(&format!(
-                "bucket {name} was swapped or recreated during the backup; copying it again"
-            ));
-        }
-    }
-
-    /// Copies the bucket. Afterwards `manifest` lists the files written, even if a read failed.
-    async fn run(
-        mut self,
-        client: &Client,
-        manifest: &mut Manifest,
-        tally: &ProgressCounters,
-        position: &AtomicU64,
-    ) -> Result<(), Failure> {
-        let name = self.name.clone();
-        let begins = self.progress_start;
-        let retry_for = self.retry_for;
-        let mut changed = None;
-        let bucket = match manifest.bucket(&name) {
-            Some(part) => part.settings.clone(),
-            None => {
-                let settings = client.admin().bucket(&name).await?;
-                if let Some(chain) = &*self.base_chain {
-                    changed =
-                        changed_keys::keys_changed_since_backup(client, chain, &settings).await;
-                }
-                let cursor = match &changed {
-                    Some((_, cursor)) => Some(cursor.clone()),
-                    None => changed_keys::current_feed_cursor(client, &settings).await,
-                };
-                manifest.buckets.push(BucketBackup {
-                    feed_cursor: cursor.map(|cursor| cursor.to_text()),
-                    settings: settings.clone(),
-                    ..BucketBackup::default()
-                });
-                settings
-            }
-        };
-        let next = manifest.bucket(&name).and_then(|part| part.resume_at.as_ref());
-        let cursor = next.map_or_else(Bytes::new, ResumePoint::cursor);
-        let seed = manifest.seed;
-        let base = self.base_chain.iter().find_map(|chain| chain.backups_of_bucket(&name).next());
-        if base.is_some_and(|(_, base, _)| {
-            base.key_order_settings(&name) != manifest.key_order_settings(&name)
-        }) {
-            self.base_chain = Arc::new(None);
-        }
-        let base_chain = self.base_chain.clone();
-        let (sender, pages) = mpsc::channel(QUEUED_PAGES_MAX);
-        let before = manifest.clone();
-        // Compress and write in another thread, so that the reads do not wait.
-        let writing = spawn_blocking(move || self.write_bucket_files(before, pages));
-        // The change feed reports each change only once, so read from a majority to avoid a stale value.
-        let r = (bucket.feed_ms > 0 && bucket.mode != Mode::Strong)
-            .then(|| bucket.r.max(bucket.n / 2 + 1));
-        let settings = bucket.clone();
-        let mut source = BucketScan::new(client, &settings, seed, r, retry_for, cursor, tally)?
-            .with_throttling();
-        if let Some(chain) = &*base_chain {
-            source = source.skip_unchanged(Box::new(chain.value_summary_lookup(&name)));
-            if let Some((changed, _)) = changed {
-                let listing = changed_keys::merge_with_base_backup_keys(
-                    chain,
-                    &settings,
-                    bucket_id(&settings)?,
-                    changed,
-                );
-                source = source.with_prelisted_keys(Box::new(listing));
-            }
-        }
-        let reading = async move {
-            while let Some(page) = source.next().await? {
-                if page.cursor.is_none() {
-                    check_bucket_not_dropped(client, &bucket).await?;
-                }
-                if let Some((key, _)) = page.summaries.last() {
-                    let token = Token::for_key(seed, &bucket.name, &key.key).get();
-                    position.store(begins + (token >> 32), Ordering::Relaxed);
-                }
-                if sender.send(page).await.is_err() {
-                    // The writing thread has failed. Its error is returned below.
-                    break;
-                }
-            }
-            Ok::<(), Failure>(())
-        };
-        // Wait for the writing thread even if reading failed, because the caller may then delete the
-        // files that this thread is writing.
-        let read = reading.await;
-        let written = writing.await;
-        *manifest =
-            written.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))??;
-        if read.as_ref().is_err_and(|failure| failure.code == ErrorCode::InvalidArgument) {
-            // The listing cursor may have been rejected because the bucket was dropped and recreated.
-            check_bucket_not_dropped(client, &settings).await?;
-        }
-        read
-    }
-
-    fn write_bucket_files(
-        self,
-        mut manifest: Manifest,
-        mut pages: mpsc::Receiver<ValuePage>,
-    ) -> Result<Manifest, Failure> {
-        let name = &self.name;
-        let base_entries = self.base_chain.iter().flat_map(|chain| chain.index_entries(name));
-        let mut writer = BucketWriter::new(
-            &self.folder,
-            &mut manifest,
-            (*self.base_chain).as_ref(),
-            base_entries,
-        );
-        while let Some(page) = pages.blocking_recv() {
-            writer.append_page(page)?;
-        }
-        drop(writer);
-        Ok(manifest)
-    }
-}
-
 /// Exits on Ctrl-C, until the result is dropped. This needs a thread, because waiting for an object store
 /// blocks the main one.
 fn exit_on_interrupt(advice: &'static str) -> Result<oneshot::Sender<()>, Failure> {
@@ -674,6 +452,11 @@ fn verify(chain: &BackupChain, out: &mut CommandOutput) -> Result<u8, Failure> {
         totals.add_unreadable_keys(part, |_| true);
     }
     let exit = totals.exit_code();
+    if exit == 0 {
+        chain
+            .newest_manifest()
+            .check_no_bucket_missing("The other buckets are intact; take a new backup")?;
+    }
     out.print(totals.to_json(began), || {
         let state = if exit == 0 { "ok" } else { "corrupt" };
         let mut lines = vec![format!(
@@ -738,6 +521,9 @@ fn show_manifest(folder: &BackupFolder, out: &mut CommandOutput) -> Result<(), F
             ]
         });
         lines.extend(format_table(columns, rows));
+        let missing = manifest.missing_buckets().into_iter();
+        lines
+            .extend(missing.map(|name| format!("bucket {name} could not be read, and is missing")));
         lines
     })
 }

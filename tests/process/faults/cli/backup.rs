@@ -392,3 +392,26 @@ fn incremental_backup_fails_on_unreadable_base_and_resumes() {
     dev.ok(&words("restore next --bucket last --as copy"));
     assert_eq!(export(&dev, "copy"), export(&dev, "last"));
 }
+
+#[test]
+fn unreadable_bucket_fails_backup_but_others_are_backed_up() {
+    let dev = DevCluster::start();
+    for line in ["bucket create all --r 3", "put all k v --w 3", "put default k v --w 3"] {
+        dev.ok(&words(line));
+    }
+    dev.node("stop", 3);
+    let failed = dev.fails(5, "unavailable", &words("backup root --auto --timeout 3s"));
+    assert!(failed.json.to_string().contains("could not be read: all"), "{}", failed.json);
+    let list = dev.ok(&words("backup list root")).json;
+    assert_eq!(list["backups"][0]["state"], "partial");
+    assert_eq!(list["backups"][0]["complete"], false);
+    dev.fails(1, "internal", &words("backup verify root"));
+
+    dev.node("start", 3);
+    dev.ok(&words("restore root --bucket default --as copy"));
+    assert_eq!(dev.ok(&words("get copy k")).values(), ["v"]);
+    let whole = dev.run(&words("restore root --merge"));
+    assert_eq!((whole.exit, &whole.json["missing_buckets"]), (1, &json!(["all"])));
+    dev.ok(&words("backup root --auto"));
+    assert_eq!(dev.ok(&words("backup verify root")).json["keys"], 3);
+}

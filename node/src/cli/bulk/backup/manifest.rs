@@ -357,6 +357,24 @@ impl Manifest {
         parts.find(|part| part.settings.name == bucket)
     }
 
+    /// Returns the buckets that a finished backup lacks, because they could not be read.
+    pub(super) fn missing_buckets(&self) -> Vec<&str> {
+        let selected = self.selected_buckets.iter().map(String::as_str);
+        selected.filter(|name| self.ended.is_some() && self.bucket(name).is_none()).collect()
+    }
+
+    /// Fails if the backup lacks a bucket that could not be read. `outcome` says what the command has done.
+    pub(super) fn check_no_bucket_missing(&self, outcome: &str) -> Result<(), Failure> {
+        let missing = self.missing_buckets().join(", ");
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let message = format!(
+            "the backup lacks buckets that could not be read when it was taken: {missing}. {outcome}"
+        );
+        Err(Failure::new(ErrorCode::Internal, message))
+    }
+
     /// Returns the settings that determine key order: the ring's seed, and whether the bucket is sorted.
     pub(super) fn key_order_settings(&self, bucket: &str) -> (u32, bool) {
         (self.seed, self.bucket(bucket).is_some_and(|part| part.settings.sorted))

@@ -191,7 +191,12 @@ impl RestoreArgs {
         progress.stop_display().await;
         ended?;
         UnfinishedRestoreMarker::remove_finished_markers(checkpoints.iter().map(Arc::as_ref));
-        self.print_summary(&totals, &rows, &access, began, out)
+        let missing = if self.bucket.is_empty() {
+            chain.newest_manifest().missing_buckets()
+        } else {
+            Vec::new()
+        };
+        self.print_summary(&totals, &rows, &missing, &access, began, out)
     }
 
     /// Only the cluster that was backed up knows how far its versions have advanced since.
@@ -317,6 +322,16 @@ impl RestoreArgs {
         chain: &'a BackupChain,
     ) -> Result<Vec<DestinationBucket<'a>>, Failure> {
         let parts = &chain.newest_manifest().buckets;
+        let missing = chain.newest_manifest().missing_buckets();
+        let is_single = self.name.is_some() || self.keys.selects_only_some_keys();
+        if (is_single && self.bucket.is_empty())
+            || self.bucket.iter().any(|name| missing.contains(&name.as_str()))
+        {
+            chain.newest_manifest().check_no_bucket_missing(
+                "Nothing was restored; select the other buckets with --bucket, and restore the missing \
+                 ones from an earlier backup",
+            )?;
+        }
         for name in &self.bucket {
             if chain.newest_manifest().bucket(name).is_none() {
                 let message = format!("the backup has no bucket {name}");
@@ -586,15 +601,20 @@ impl RestoreArgs {
         &self,
         totals: &BackupTotals,
         rows: &[(&str, RestoreCounts)],
+        missing_buckets: &[&str],
         access: &AccessRestorePlan,
         began: Instant,
         out: &mut CommandOutput,
     ) -> Result<u8, Failure> {
         let failed: usize = rows.iter().map(|(_, counts)| counts.failure_count).sum();
         let is_missing = rows.iter().any(|(_, counts)| !counts.missing.is_empty());
-        let exit = totals.exit_code() | u8::from(failed != 0 || is_missing);
+        let exit =
+            totals.exit_code() | u8::from(failed != 0 || is_missing || !missing_buckets.is_empty());
         let mut json = totals.to_json(began);
         json["access"] = json!(access);
+        if !missing_buckets.is_empty() {
+            json["missing_buckets"] = json!(missing_buckets);
+        }
         json["dry_run"] = json!(self.dry_run);
         let buckets = rows.iter().map(|(name, counts)| counts.to_json(name));
         json["buckets"] = buckets.collect();
@@ -630,6 +650,9 @@ impl RestoreArgs {
                 lines.push(format!("Fix the errors above, then repeat the restore with {option}"));
             }
             lines.extend(totals.corruption_report_lines());
+            lines.extend(missing_buckets.iter().map(|name| {
+                format!("bucket {name} could not be read for this backup; restore it from an earlier one")
+            }));
             if exit == 0 && !self.dry_run {
                 let whole = if self.keys.selects_only_some_keys() {
                     "the selection"

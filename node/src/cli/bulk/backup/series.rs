@@ -126,7 +126,15 @@ impl BackupInSeries {
         Some(&self.manifest.since.as_ref()?.target)
     }
 
+    /// Whether the backup is usable, but lacks a bucket that could not be read.
+    fn is_partial(&self) -> bool {
+        self.is_complete() && !self.manifest.missing_buckets().is_empty()
+    }
+
     fn state_name(&self) -> String {
+        if self.is_partial() {
+            return "partial".to_owned();
+        }
         format!("{:?}", self.state).to_lowercase()
     }
 }
@@ -222,7 +230,8 @@ impl BackupSeries {
         let backups = self.backups.iter().map(|backup| {
             let Manifest { began, ended, cluster, .. } = &backup.manifest;
             json!({
-                "name": backup.name, "base": backup.base_backup_name(), "complete": backup.is_complete(),
+                "name": backup.name, "base": backup.base_backup_name(),
+                "complete": backup.is_complete() && !backup.is_partial(),
                 "state": backup.state_name(), "began": began, "ended": ended, "cluster": cluster,
                 "age_seconds": elapsed_since_timestamp(began).map(|age| age.as_secs()),
                 "keys": backup.manifest.key_count(),
