@@ -138,6 +138,31 @@ fn prune_keeps_two_complete_chains_unfinished_backups_and_unknown_files() {
 }
 
 #[test]
+fn prune_keeps_backup_for_start_of_period_however_late_the_clock_is() {
+    let dev = cluster_with_key();
+    for day in ["01", "05", "20", "25", "30"] {
+        edit_manifest(back_up(&dev, FULL).join("backup.json"), |manifest| {
+            manifest["ended"] = json!(format!("2001-01-{day}T00:00:00Z"));
+        });
+    }
+    let names = listed(&dev, "name");
+    let pruned = dev.ok(&words("backup prune root --keep 20d --yes")).json;
+    assert_eq!(pruned["deleted"], json!([names[0]]));
+    dev.ok(&words("restore root --dry-run --before 2001-01-10T00:00:00Z"));
+}
+
+#[test]
+fn restore_chooses_newest_backup_however_early_the_clock_is() {
+    let dev = cluster_with_key();
+    back_up(&dev, "");
+    dev.ok(&words("put default later v"));
+    edit_manifest(back_up(&dev, "").join("backup.json"), |manifest| {
+        manifest["ended"] = json!("2999-01-01T00:00:00Z");
+    });
+    assert_eq!(dev.ok(&words("restore root --as copy")).json["keys"], 2);
+}
+
+#[test]
 fn prune_does_not_count_chains_that_lack_data() {
     let dev = cluster_with_key();
     let all = [FULL; 5].map(|options| back_up(&dev, options));

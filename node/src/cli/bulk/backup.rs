@@ -39,13 +39,13 @@ use tokio::{runtime, signal::ctrl_c, sync::oneshot};
 
 use self::{
     auto::BackupPlan,
-    copy::back_up_buckets,
+    copy::{back_up_buckets, fetch_cluster_time_ms},
     encryption::{EncryptionKeys, RecipientArgs},
     folder::BackupFolder,
     manifest::{BaseBackupRef, Manifest},
     prune::{PruneArgs, parse_period},
     read::{BackupChain, BackupCorruption, BackupReadArgs, DecryptionKeyArgs, RecordReadResult},
-    series::{BackupChoice, BackupSeries, now_ms, parse_time_from_backup_name, select_backup},
+    series::{BackupChoice, BackupSeries, parse_time_from_backup_name, select_backup},
     totals::BackupTotals,
 };
 use crate::cli::{
@@ -175,9 +175,17 @@ impl BackupArgs {
         }
         let locate =
             |target: &Path| BackupFolder::from_path_or_url(target, keys.clone(), retry_for);
+        let now_ms = fetch_cluster_time_ms(client, retry_for).await?;
         let BackupPlan { target, since, dropped_buckets } = if self.auto {
-            auto::plan_next_backup(client, &locate(target)?, target, &self.bucket, self.full_every)
-                .await?
+            auto::plan_next_backup(
+                client,
+                &locate(target)?,
+                target,
+                &self.bucket,
+                self.full_every,
+                now_ms,
+            )
+            .await?
         } else {
             BackupPlan {
                 target: target.clone(),
@@ -198,7 +206,7 @@ impl BackupArgs {
                 return Err(Failure::usage(message));
             }
             Some(manifest) => self.check_resumable(client, &folder, manifest)?,
-            None => self.new_manifest(client, &folder, since.as_deref()).await?,
+            None => self.new_manifest(client, &folder, since.as_deref(), now_ms).await?,
         };
         if self.auto {
             manifest.dropped_buckets = dropped_buckets;
@@ -273,13 +281,14 @@ impl BackupArgs {
         client: &Client,
         folder: &BackupFolder,
         since: Option<&Path>,
+        now_ms: u64,
     ) -> Result<Manifest, Failure> {
         check_not_backup_series_root(folder)?;
         let chosen = self.select_buckets(client).await?;
         let seed = raw::ring(client).await?.ring.seed();
         let id = client.op_id().to_string();
         let mut manifest =
-            Manifest::new(id, Manifest::cluster_id_text(client), seed, rfc3339(now_ms()));
+            Manifest::new(id, Manifest::cluster_id_text(client), seed, rfc3339(now_ms));
         manifest.selected_buckets = chosen;
         manifest.recipients = folder.keys.recipients();
         if let Some(since) = since {

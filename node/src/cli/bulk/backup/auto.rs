@@ -19,7 +19,7 @@ use super::{
     restore::bucket_has_keys,
     series::{
         BackupInSeries, BackupSeries, BackupState, backup_name_for_time, elapsed_since_timestamp,
-        now_ms, parse_time_from_backup_name,
+        parse_time_from_backup_name,
     },
 };
 use crate::cli::{failure::Failure, terminal::output::print_to_stderr};
@@ -33,13 +33,14 @@ pub(super) struct BackupPlan {
     pub(super) dropped_buckets: Vec<String>,
 }
 
-/// Plans the next backup below `root`, which is at `path`.
+/// Plans the next backup below `root`, which is at `path`. `now_ms` is the cluster time.
 pub(super) async fn plan_next_backup(
     client: &Client,
     root: &BackupFolder,
     path: &Path,
     buckets: &[String],
     full_every: Duration,
+    now_ms: u64,
 ) -> Result<BackupPlan, Failure> {
     if root.keys.has_encryption_keys() && root.keys.decrypt("", &root.keys.encrypt(&[])?).is_err() {
         print_to_stderr(
@@ -54,7 +55,7 @@ pub(super) async fn plan_next_backup(
     let plan = |target, since| BackupPlan { target, since, dropped_buckets };
     let corrupt = series.corrupt.iter().filter_map(|(name, _)| parse_time_from_backup_name(name));
     let used = series.backups.iter().map(BackupInSeries::sort_timestamp_ms).chain(corrupt);
-    let target = path.join(backup_name_for_time(used.map(|ms| ms + 1).fold(now_ms(), u64::max)));
+    let target = path.join(backup_name_for_time(used.map(|ms| ms + 1).fold(now_ms, u64::max)));
     let Some(newest) = series.backups.last() else {
         return Ok(plan(target, None));
     };
@@ -77,7 +78,9 @@ pub(super) async fn plan_next_backup(
         "a file or a base of the newest backup is missing".to_owned()
     } else if newest.manifest.recipients != root.keys.recipients() || !same_buckets {
         "the recipients or the buckets have changed".to_owned()
-    } else if !resumes && elapsed_since_timestamp(&full.began).is_none_or(|age| age >= full_every) {
+    } else if !resumes
+        && elapsed_since_timestamp(&full.began, now_ms).is_none_or(|age| age >= full_every)
+    {
         format!("the last one began at {}", full.began)
     } else {
         let check = |backup: &&BackupInSeries| {

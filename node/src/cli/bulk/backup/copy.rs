@@ -5,7 +5,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -21,14 +21,13 @@ use super::{
     manifest::{BucketBackup, Manifest, ResumePoint},
     read::BackupChain,
     restore::bucket_has_keys,
-    series::now_ms,
     write::BucketWriter,
 };
 use crate::cli::{
     bulk::{
         progress::ProgressDisplayTask,
         progress_counters::ProgressCounters,
-        record::{BucketScan, ValuePage, bucket_id, check_bucket_not_dropped},
+        record::{BucketScan, ClusterTimeAtStart, ValuePage, bucket_id, check_bucket_not_dropped},
     },
     failure::Failure,
     terminal::output::print_to_stderr,
@@ -104,9 +103,17 @@ pub(super) async fn back_up_buckets(
         );
         return Err(Failure::new(ErrorCode::NotFound, message));
     }
-    manifest.ended = Some(rfc3339(now_ms()));
+    manifest.ended = Some(rfc3339(fetch_cluster_time_ms(client, retry_for).await?));
     manifest.save_finished(&folder)?;
     Ok((manifest, first_failure))
+}
+
+/// Returns the cluster time. Backups use no other time, because the clock of this machine may be wrong.
+pub(super) async fn fetch_cluster_time_ms(
+    client: &Client,
+    retry_for: Option<Duration>,
+) -> Result<u64, Failure> {
+    Ok(ClusterTimeAtStart::fetch_from_cluster(client, Instant::now(), retry_for).await?.now_ms())
 }
 
 async fn is_any_bucket_readable(client: &Client, names: Vec<&String>) -> bool {

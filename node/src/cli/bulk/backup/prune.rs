@@ -14,8 +14,8 @@ use super::{
     folder::ReadError,
     read::{DecryptionKeyArgs, check_backup_files_intact},
     series::{
-        BackupInSeries, BackupSeries, BackupState, check_single_cluster, elapsed_since_timestamp,
-        now_ms, parse_time_from_backup_name,
+        BackupInSeries, BackupSeries, BackupState, check_single_cluster, now_ms, parse_time,
+        parse_time_from_backup_name,
     },
 };
 use crate::cli::{
@@ -30,7 +30,7 @@ const KEPT_BACKUP_CHAINS_MIN: usize = 2;
 pub(super) struct PruneArgs {
     /// The directory or object store URL of the series.
     root: PathBuf,
-    /// Keep every chain that has a backup younger than this, for example 30d.
+    /// Keep the backups that are needed to restore to any time in this period, for example 30d.
     #[arg(long, value_name = "TIME", value_parser = parse_period)]
     keep: Duration,
     /// Report what would be deleted, without deleting anything.
@@ -60,7 +60,8 @@ impl PruneArgs {
         let root = self.keys.locate_folder(&self.root, timeout)?;
         let series = BackupSeries::read(&root)?;
         check_prunable(&series)?;
-        let expired = expired_backups(&series, self.keep).map_err(|failure| {
+        let cutoff_ms = start_of_kept_period_ms(&series, self.keep);
+        let expired = expired_backups(&series, cutoff_ms).map_err(|failure| {
             Failure::new(failure.code, format!("{failure}. Nothing was deleted"))
         })?;
         let (count, kept) = (expired.len(), series.backups.len() - expired.len());
@@ -82,8 +83,7 @@ impl PruneArgs {
                 }
             }
         } else if !self.dry_run && count > 0 {
-            let keep_ms = u64::try_from(self.keep.as_millis()).unwrap_or(u64::MAX);
-            let cutoff = rfc3339(now_ms().saturating_sub(keep_ms));
+            let cutoff = rfc3339(cutoff_ms);
             return Err(Failure::usage(format!(
                 "this would delete {count} backups from before {cutoff}, and keep {kept}. Nothing was \
                  deleted; add --dry-run to list them, or --yes to confirm"
@@ -108,8 +108,21 @@ fn check_prunable(series: &BackupSeries) -> Result<(), Failure> {
     check_single_cluster(&series.backups, advice)
 }
 
+/// Returns when a backup ended, or when it began if it is unfinished.
+fn backup_time_ms(backup: &BackupInSeries) -> Option<u64> {
+    parse_time(backup.manifest.ended.as_ref().unwrap_or(&backup.manifest.began)).ok()
+}
+
+/// Returns the start of the period to keep. The period ends with the newest backup at the latest, so that a
+/// fast clock on this machine deletes nothing early.
+fn start_of_kept_period_ms(series: &BackupSeries, keep: Duration) -> u64 {
+    let newest_ms = series.backups.iter().filter_map(backup_time_ms).max().unwrap_or(0);
+    let keep_ms = u64::try_from(keep.as_millis()).unwrap_or(u64::MAX);
+    now_ms().min(newest_ms + 1).saturating_sub(keep_ms)
+}
+
 /// Returns the backups to delete. Each comes before its base, so that an interruption breaks no backup.
-fn expired_backups(series: &BackupSeries, keep: Duration) -> Result<Vec<&BackupInSeries>, Failure> {
+fn expired_backups(series: &BackupSeries, cutoff_ms: u64) -> Result<Vec<&BackupInSeries>, Failure> {
     let mut expired = Vec::new();
     let mut chains: BTreeMap<&str, Vec<&BackupInSeries>> = BTreeMap::new();
     for backup in &series.backups {
@@ -124,11 +137,10 @@ fn expired_backups(series: &BackupSeries, keep: Duration) -> Result<Vec<&BackupI
         let newest = chain.iter().max_by_key(|backup| backup.is_complete());
         Reverse(newest.map(|backup| backup.sort_timestamp_ms()))
     });
-    let is_old = |backup: &&BackupInSeries| {
-        let manifest = &backup.manifest;
-        elapsed_since_timestamp(manifest.ended.as_ref().unwrap_or(&manifest.began))
-            .is_some_and(|age| age > keep)
-    };
+    let is_old = |backup: &&BackupInSeries| backup_time_ms(backup).is_some_and(|ms| ms < cutoff_ms);
+    // The kept backups from before the period. A restore to the start of the period needs one of them.
+    let mut kept_old: Vec<&BackupInSeries> = Vec::new();
+    let mut checked = BTreeMap::new();
     // The last finished backups of the kept chains. Their files are checked only if a deletion depends on it.
     let mut unchecked: VecDeque<&BackupInSeries> = VecDeque::new();
     let mut intact: Vec<&BackupInSeries> = Vec::new();
@@ -141,7 +153,7 @@ fn expired_backups(series: &BackupSeries, keep: Duration) -> Result<Vec<&BackupI
         })
         .map(BackupInSeries::sort_timestamp_ms);
     for (rank, mut chain) in chains.into_iter().enumerate() {
-        if rank >= KEPT_BACKUP_CHAINS_MIN && chain.iter().all(is_old) {
+        if rank >= KEPT_BACKUP_CHAINS_MIN && chain.iter().all(is_old) && !kept_old.is_empty() {
             let is_replaced = |intact: &[&BackupInSeries]| {
                 let replacements = intact.iter().filter(|newer| covers_buckets(newer, &chain));
                 replacements.count() >= KEPT_BACKUP_CHAINS_MIN
@@ -149,7 +161,11 @@ fn expired_backups(series: &BackupSeries, keep: Duration) -> Result<Vec<&BackupI
             while !is_replaced(&intact)
                 && let Some(newer) = unchecked.pop_front()
             {
-                intact.extend(is_intact(series, newer)?.then_some(newer));
+                intact.extend(is_intact_cached(series, newer, &mut checked)?.then_some(newer));
+            }
+            let mut has_successor = false;
+            for newer in kept_old.iter().filter(|newer| covers_buckets(newer, &chain)) {
+                has_successor = has_successor || is_intact_cached(series, newer, &mut checked)?;
             }
             let reason = if chain.iter().any(|backup| backup.state == BackupState::Unfinished) {
                 "it has an unfinished backup"
@@ -157,6 +173,8 @@ fn expired_backups(series: &BackupSeries, keep: Duration) -> Result<Vec<&BackupI
                 "its full backup is not in the series"
             } else if outside_base_ms.is_some_and(|ms| chain[0].sort_timestamp_ms() <= ms) {
                 "a newer backup may depend on it through a base outside the series"
+            } else if !has_successor {
+                "no newer backup from before the kept period is intact and has all its buckets"
             } else if is_replaced(&intact) {
                 chain.sort_by_cached_key(|backup| series.backup_and_its_bases(backup).len());
                 expired.extend(chain.into_iter().rev());
@@ -169,6 +187,7 @@ fn expired_backups(series: &BackupSeries, keep: Duration) -> Result<Vec<&BackupI
                 chain[0].folder.name()
             ));
         }
+        kept_old.extend(chain.iter().copied().filter(is_old));
         unchecked.extend(chain.into_iter().rfind(|backup| backup.state != BackupState::Unfinished));
     }
     Ok(expired)
@@ -180,6 +199,20 @@ fn covers_buckets(newer: &BackupInSeries, chain: &[&BackupInSeries]) -> bool {
     parts.map(|part| &part.settings.name).all(|name| {
         newer.manifest.bucket(name).is_some() || newer.manifest.dropped_buckets.contains(name)
     })
+}
+
+/// Like [`is_intact`], but remembers the results in `checked`, by the backup's name.
+fn is_intact_cached(
+    series: &BackupSeries,
+    backup: &BackupInSeries,
+    checked: &mut BTreeMap<String, bool>,
+) -> Result<bool, Failure> {
+    if let Some(known) = checked.get(&backup.name) {
+        return Ok(*known);
+    }
+    let result = is_intact(series, backup)?;
+    checked.insert(backup.name.clone(), result);
+    Ok(result)
 }
 
 /// Whether a backup lacks no key, and its files and those of its bases pass [`check_backup_files_intact`].

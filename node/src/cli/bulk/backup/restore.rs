@@ -65,7 +65,7 @@ pub(crate) struct RestoreArgs {
     /// The directory or object store URL of a backup, or of a series of backups.
     target: PathBuf,
     /// From a series, restore the newest complete backup that ended before this time, for example
-    /// 2027-01-31T14:00:00Z. The default is now.
+    /// 2027-01-31T14:00:00Z. The default is the newest one.
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     before: Option<u64>,
     /// Start the versions in strong buckets above this number: the highest fencing token ever seen.

@@ -43,7 +43,7 @@ pub(super) enum BackupState {
 /// Which backup of a series a command uses.
 #[derive(Clone, Copy)]
 pub(super) enum BackupChoice {
-    /// The newest complete backup that ended before this time, or before now.
+    /// The newest complete backup that ended before this time, if one is given.
     NewestComplete { before_ms: Option<u64> },
     /// The newest finished backup, even if it is broken.
     NewestFinished,
@@ -233,7 +233,7 @@ impl BackupSeries {
                 "name": backup.name, "base": backup.base_backup_name(),
                 "complete": backup.is_complete() && !backup.is_partial(),
                 "state": backup.state_name(), "began": began, "ended": ended, "cluster": cluster,
-                "age_seconds": elapsed_since_timestamp(began).map(|age| age.as_secs()),
+                "age_seconds": elapsed_since_timestamp(began, now_ms()).map(|age| age.as_secs()),
                 "keys": backup.manifest.key_count(),
             })
         });
@@ -317,7 +317,7 @@ pub(super) fn select_backup(
     }
     let series = BackupSeries::read(&target)?;
     series.warn_of_unusable_manifests();
-    let limit_ms = before_ms.unwrap_or_else(now_ms);
+    let limit_ms = before_ms.unwrap_or(u64::MAX);
     for (position, backup) in series.backups.iter().enumerate().rev() {
         let name = backup.folder.name();
         let ended = backup.manifest.ended.as_deref().unwrap_or_default();
@@ -341,14 +341,10 @@ pub(super) fn select_backup(
             check_continues_series(&series.backups[..=position])?;
             print_to_stderr(&format!("using the backup {name}, which ended at {ended}"));
             return target.child(&backup.name).open();
-        } else if before_ms.is_none() {
-            print_to_stderr(&format!(
-                "warning: skipping {name}, which ended in the future; check the clock"
-            ));
         }
     }
-    let (root, limit) = (target.name(), rfc3339(limit_ms));
-    let message = format!("there is no backup in {root} that was complete before {limit}");
+    let limit = before_ms.map(|ms| format!(" before {}", rfc3339(ms))).unwrap_or_default();
+    let message = format!("there is no backup in {} that was complete{limit}", target.name());
     Err(Failure::new(ErrorCode::NotFound, message))
 }
 
@@ -369,11 +365,12 @@ pub(super) fn parse_time(text: &str) -> Result<u64, &'static str> {
     Ok(u64::try_from(time.unix_timestamp_nanos() / 1_000_000).unwrap_or(0))
 }
 
-/// Returns how long ago a manifest's time was, or `None` if it is invalid or in the future.
-pub(super) fn elapsed_since_timestamp(time: &str) -> Option<Duration> {
-    now_ms().checked_sub(parse_time(time).ok()?).map(Duration::from_millis)
+/// Returns how long before `now_ms` a manifest's time was, or `None` if it is invalid or in the future.
+pub(super) fn elapsed_since_timestamp(time: &str, now_ms: u64) -> Option<Duration> {
+    now_ms.checked_sub(parse_time(time).ok()?).map(Duration::from_millis)
 }
 
+/// Returns the time of this machine, for the commands that need no cluster.
 pub(super) fn now_ms() -> u64 {
     let since = SystemTime::UNIX_EPOCH.elapsed();
     since.map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(0))
