@@ -1,4 +1,4 @@
-//! The identity that a node assumes when its data directory is lost, rolled back or cloned.
+//! The identity that a node assumes when its data directory is lost or rolled back.
 
 use quorate_model::storage::{
     Table,
@@ -82,28 +82,6 @@ fn rolled_back_data_dir_reuses_no_dot() {
     assert_ne!(uuid(&cluster.world, a), before);
     assert!(is_uuid_in_ring(&cluster.world, a), "it has been rebuilt");
     assert_eq!(cluster.get(a, KEY, 1).ops(), [first, second, third]);
-    cluster.finish();
-}
-
-/// A node that starts on a copy of another member's data directory must take a new
-/// UUID for it.
-#[test]
-#[cfg_attr(unoptimised, ignore = "second tier")]
-fn cloned_data_dir_gets_new_uuid() {
-    let mut cluster = TestCluster::new(7);
-    let a = cluster.owner(KEY, 0);
-    let b = cluster.owner(KEY, 1);
-    let (first, _) = cluster.put(a, KEY, None);
-    cluster.wait(1_000);
-    let copy = cluster.world.processes[a].disk.snapshot();
-    cluster.world.replace_directory(b, None, copy);
-    cluster.world.start(b);
-    assert_ne!(uuid(&cluster.world, a), uuid(&cluster.world, b));
-    let (second, _) = cluster.put(a, KEY, None);
-    let (third, _) = cluster.put(b, KEY, None);
-    cluster.wait(10_000);
-    assert!(is_uuid_in_ring(&cluster.world, a) && is_uuid_in_ring(&cluster.world, b));
-    assert_eq!(cluster.get(b, KEY, 3).ops(), [first, second, third]);
     cluster.finish();
 }
 

@@ -13,13 +13,14 @@ use quorate_sim::{
 const REBUILT_NODE: usize = 0;
 const KEYS: u32 = 12;
 
-/// Returns a cluster in which `REBUILT_NODE` has been rebuilt after starting on a cloned data directory.
+/// Returns a cluster in which `REBUILT_NODE` has been rebuilt after starting on a corrupt copy of its store.
 fn with_rebuilt_node(mut options: Options) -> TestCluster {
     options.workload.keys = KEYS as usize;
     let mut cluster = TestCluster::with_options(options);
     cluster.wait(1_000);
-    let copy = cluster.world.processes[1].disk.snapshot();
+    let copy = cluster.world.processes[REBUILT_NODE].disk.snapshot();
     cluster.world.replace_directory(REBUILT_NODE, None, copy);
+    cluster.world.processes[REBUILT_NODE].disk.set_store_aside();
     cluster.world.start(REBUILT_NODE);
     cluster.wait(10_000);
     assert!(cluster.has_reported(REBUILT_NODE, |event| matches!(event, Event::Rebuilt)));

@@ -12,15 +12,14 @@ fn quarantined_count(cluster: &TestCluster, node: usize) -> u64 {
     machine.map_or(0, |node| node.state_view().quarantine_totals().0)
 }
 
-/// Puts a value, copies the data directory of the owner at `position`, deletes the value, and waits
-/// until its tombstone is purged. Returns the copy.
-fn snapshot_then_gc(cluster: &mut TestCluster, position: usize) -> DiskImage {
+/// Puts a value, copies the data directory of the first owner, deletes the value, and waits until its
+/// tombstone is purged. Returns the copy.
+fn snapshot_then_gc(cluster: &mut TestCluster) -> DiskImage {
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);
     cluster.put(a, KEY, None);
     cluster.wait(5_000);
-    let node = cluster.owner(KEY, position);
-    let copy = cluster.world.processes[node].disk.snapshot();
+    let copy = cluster.world.processes[a].disk.snapshot();
     let seen = cluster.get(b, KEY, 3).context();
     cluster.delete(b, KEY, seen);
     cluster.wait(20_000);
@@ -33,7 +32,7 @@ fn snapshot_then_gc(cluster: &mut TestCluster, position: usize) -> DiskImage {
 fn records_of_data_dir_restored_from_before_gc_are_set_aside() {
     let mut cluster = eager_gc_cluster(480);
     let a = cluster.owner(KEY, 0);
-    let backup = snapshot_then_gc(&mut cluster, 0);
+    let backup = snapshot_then_gc(&mut cluster);
     assert!(cluster.world.is_rollback_detectable(a, &backup));
     cluster.world.replace_directory(a, None, backup);
     cluster.world.start(a);
@@ -49,7 +48,7 @@ fn records_of_data_dir_restored_from_before_gc_are_set_aside() {
 fn stale_records_are_set_aside_despite_failed_scan() {
     let mut cluster = eager_gc_cluster(480);
     let a = cluster.owner(KEY, 0);
-    let backup = snapshot_then_gc(&mut cluster, 0);
+    let backup = snapshot_then_gc(&mut cluster);
     cluster.world.replace_directory(a, None, backup);
     let key = &cluster.world.layout.store_keys[0];
     assert!(cluster.world.processes[a].disk.corrupt_as(key, ValueCorruptionKind::Unreadable));
@@ -68,7 +67,7 @@ fn data_dir_from_before_gc_never_serves_purged_keys() {
         let mut cluster = eager_gc_cluster(481);
         let a = cluster.owner(KEY, 0);
         let b = cluster.owner(KEY, 1);
-        let backup = snapshot_then_gc(&mut cluster, 0);
+        let backup = snapshot_then_gc(&mut cluster);
         cluster.world.replace_directory(a, None, backup);
         cluster.world.start(a);
         cluster.wait(pause);
@@ -80,21 +79,6 @@ fn data_dir_from_before_gc_never_serves_purged_keys() {
     }
 }
 
-/// A node starts on a copy of another owner's data directory from before a garbage
-/// collection.
-#[test]
-#[cfg_attr(unoptimised, ignore = "second tier")]
-fn records_of_data_dir_cloned_before_gc_are_set_aside() {
-    let mut cluster = eager_gc_cluster(482);
-    let b = cluster.owner(KEY, 1);
-    let copy = snapshot_then_gc(&mut cluster, 2);
-    cluster.world.replace_directory(b, None, copy);
-    cluster.world.start(b);
-    cluster.wait(20_000);
-    assert_eq!((copy_count(&cluster), quarantined_count(&cluster, b)), (0, 1));
-    cluster.finish();
-}
-
 /// A node that dies while it quarantines its records continues where it stopped.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
@@ -102,7 +86,7 @@ fn crash_while_setting_stale_records_aside_resurrects_no_keys() {
     for pause in [1, 2, 5, 10, 20, 50, 100, 200, 500] {
         let mut cluster = eager_gc_cluster(483);
         let a = cluster.owner(KEY, 0);
-        let backup = snapshot_then_gc(&mut cluster, 0);
+        let backup = snapshot_then_gc(&mut cluster);
         cluster.world.replace_directory(a, None, backup);
         cluster.world.start(a);
         cluster.wait(pause);
@@ -123,7 +107,7 @@ fn write_survives_ack_from_data_dir_later_rejected_as_stale() {
     let a = cluster.owner(KEY, 0);
     let b = cluster.owner(KEY, 1);
     let c = cluster.owner(KEY, 2);
-    let backup = snapshot_then_gc(&mut cluster, 0);
+    let backup = snapshot_then_gc(&mut cluster);
     cluster.world.replace_directory(a, None, backup);
     cluster.world.start(a);
     let (op, _) = cluster.put(b, KEY, None);

@@ -1,6 +1,7 @@
 //! Starts and stops a node: opens its data directory, and connects the layers below.
 
 mod bootstrap;
+mod directory_owner;
 mod dns_cache;
 mod membership_file;
 mod open_node;

@@ -44,6 +44,8 @@ const OLDEST_FORMAT: u32 = 5;
 const UNVERSIONED_FORMAT: u32 = 4;
 
 const FORMAT_FILE_TEXT_PREFIX: &str = "quorate store ";
+pub(super) const COMMIT_MARKER_FILE: &str = "mark";
+pub(super) const METADATA_BACKUP_FILE: &str = "engine.meta";
 const REPAIR_STAGING_DIR: &str = "engine.repaired";
 /// The name prefixes of the files that belong in a data directory.
 const DATA_DIR_FILE_PREFIXES: &[&str] = &[
@@ -243,11 +245,11 @@ impl DataDirectory {
     }
 
     pub(super) fn metadata_backup_path(&self) -> PathBuf {
-        self.path.join("engine.meta")
+        self.path.join(METADATA_BACKUP_FILE)
     }
 
     pub(super) fn commit_marker_path(&self) -> PathBuf {
-        self.path.join("mark")
+        self.path.join(COMMIT_MARKER_FILE)
     }
 
     pub(super) fn path(&self) -> &Path {

@@ -27,7 +27,7 @@ mod reader;
 pub(crate) mod statistics;
 pub(crate) mod writer;
 
-use std::{error::Error, fmt, fs, io, path::Path, thread};
+use std::{collections::BTreeMap, error::Error, fmt, fs, io, path::Path, thread};
 
 use bytes::Bytes;
 use quorate_model::storage::{DATA_LOSS_MARKER_KEY, Table, UnreadableError, Write};
@@ -40,7 +40,9 @@ use self::{
 };
 pub use self::{reader::DiskReader, statistics::Statistics};
 use crate::{
-    data_directory::{DataDirectory, OpenError, corruption_report_path},
+    data_directory::{
+        COMMIT_MARKER_FILE, DataDirectory, METADATA_BACKUP_FILE, OpenError, corruption_report_path,
+    },
     engine::{
         CommitError, Engine, EngineQuarantineReport, LostWritesReport, OpenReport, ScanBounds,
         StoreScanPage, SyncMode,
@@ -85,6 +87,14 @@ impl DiskEngine {
     /// recurs, the next [`open`](Self::open) fails with [`OpenError::Corrupt`].
     pub fn is_marked_corrupt(dir: &Path) -> bool {
         corruption_report_path(dir).exists()
+    }
+
+    /// Returns the node's metadata (the `Meta` table) without opening the store in `dir`, or changing any
+    /// file. This works even if the store is corrupt. `None` if `dir` has no current copy of the metadata.
+    pub fn peek_metadata(dir: &Path) -> Option<BTreeMap<Bytes, Bytes>> {
+        let (marker, _) = CommitMarker::open(&dir.join(COMMIT_MARKER_FILE)).ok()?;
+        let (rows, _) = metadata_backup::read(&dir.join(METADATA_BACKUP_FILE), marker.meta_hash?)?;
+        Some(rows)
     }
 
     /// Returns whether `dir` contains a quarantined engine (`engine.refused-N`).

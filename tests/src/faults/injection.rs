@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate_model::storage::{
     RecordKey, Table,
     data_dir_identity::{
-        META_IDENTITY_KEY,
+        Identity, META_IDENTITY_KEY, identity_for_startup,
         member_incarnations::{
             DATA_DIRS_PER_MEMBER_MAX, META_INCARNATIONS_KEY, knows_later_incarnation,
         },
@@ -290,12 +290,22 @@ impl World {
             }
             Corruption::CloneDirectory(node, other, duration) => {
                 if self.may_lose_directory() {
-                    let image = self.processes[other].disk.snapshot();
-                    self.tampered_dirs.insert(other);
-                    self.replace_directory(node, Some(duration), image);
+                    self.assert_rejects_directory_of(node, other);
+                    self.replace_directory(node, Some(duration), DiskImage::default());
                 }
             }
         }
+    }
+
+    /// Checks that `node` would not start on the data directory of `owner`.
+    fn assert_rejects_directory_of(&self, node: usize, owner: usize) {
+        let Some(stored) = self.processes[owner].disk.synced(Table::Meta, META_IDENTITY_KEY) else {
+            return;
+        };
+        let cluster = Identity::from_bytes(&stored).expect("the identity is intact").cluster;
+        let id = self.processes[node].id;
+        let started = identity_for_startup(Some(&stored), cluster, id, false, NodeUuid::ANY);
+        assert!(started.is_err(), "a node rejects another member's data directory");
     }
 
     /// Backs up a node's data directory, or restores the backup if there is one. A restore happens only if

@@ -99,7 +99,7 @@ pub enum Corruption {
     /// This node loses power, and the last synced commits in its storage journal (write-ahead log) are lost
     /// too.
     CorruptJournal(usize, u64),
-    /// This node restarts on a copy of the other node's data directory.
+    /// This node rejects a copy of the other node's data directory, and restarts on an empty one.
     CloneDirectory(usize, usize, u64),
 }
 

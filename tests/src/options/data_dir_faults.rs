@@ -14,7 +14,7 @@ pub struct DirFaults {
     pub lying_disk: bool,
     /// The end of a journal is lost although it was synced.
     pub corrupt_journal: bool,
-    /// A node starts on a copy of another node's data directory.
+    /// A node is given a copy of another node's data directory. It rejects that, and then gets an empty one.
     pub cloned_directory: bool,
 }
 

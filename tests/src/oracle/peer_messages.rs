@@ -320,13 +320,7 @@ impl World {
                 self.now,
             ));
         }
-        let is_clone =
-            self.options.dir_faults.cloned_directory && self.tampered_dirs.contains(&node);
-        let reason = "a copied directory may not know of the loss";
-        match received.min_gc_epoch.filter(|_| {
-            received.acks_allowed == 0
-                && !exempt_if(is_clone, stale_merges_after_gc::GUARANTEE, reason)
-        }) {
+        match received.min_gc_epoch.filter(|_| received.acks_allowed == 0) {
             Some(least) => Err(stale_merges_after_gc::merged_stale_record(name, least, self.now)),
             None => Ok(()),
         }

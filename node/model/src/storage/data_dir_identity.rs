@@ -70,12 +70,24 @@ pub struct Identity {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IdentityError {
     /// The data directory was created by a node of another cluster.
-    #[error("this data directory belongs to cluster {found:032x}, not to {expected:032x}")]
+    #[error(
+        "this data directory belongs to cluster {found:032x}, not to {expected:032x}; no data was changed. \
+         Attach this node's own volume, or restore the certificates that belong to the directory. If its \
+         data is no longer needed, start on an empty directory"
+    )]
     ForeignCluster {
         /// The cluster id stored in the data directory.
         found: u128,
         /// The cluster id in the node's certificates.
         expected: u128,
+    },
+    /// The data directory was created by another member of the cluster.
+    #[error("this data directory belongs to node {found}, not to {expected}")]
+    ForeignMember {
+        /// The member stored in the data directory.
+        found: NodeId,
+        /// The member that starts.
+        expected: NodeId,
     },
     /// The stored identity is corrupt.
     #[error("the identity record of this data directory is corrupt")]
@@ -88,13 +100,13 @@ pub enum IdentityError {
 /// Returns the identity for a process that starts on a data directory, and the writes that store it.
 ///
 /// `stored` is the value under [`META_IDENTITY_KEY`], if any; `node` is the member that starts. A
-/// new directory gets `fresh_uuid`. So does a directory after `lost_data`, and one that was copied
-/// from another member; these have to be rebuilt. `fresh_uuid` must be random at every start. The
-/// returned writes must be durable, as one batch, before a node is created with the identity.
+/// new directory gets `fresh_uuid`. So does a directory after `lost_data`, which has to be rebuilt.
+/// `fresh_uuid` must be random at every start. The returned writes must be durable, as one batch,
+/// before a node is created with the identity.
 ///
 /// # Errors
 ///
-/// If the record is corrupt, newer than this release, or of another cluster.
+/// If the record is corrupt, newer than this release, or of another cluster or member.
 pub fn identity_for_startup(
     stored: Option<&[u8]>,
     cluster: u128,
@@ -103,17 +115,13 @@ pub fn identity_for_startup(
     fresh_uuid: NodeUuid,
 ) -> Result<(Identity, Vec<Write>), IdentityError> {
     let before = stored.map(decode).transpose()?;
-    if let Some(before) = before
-        && before.cluster != cluster
-    {
-        return Err(IdentityError::ForeignCluster { found: before.cluster, expected: cluster });
+    if let Some(before) = before {
+        before.check_owner(cluster, node)?;
     }
-    let copied = before.is_some_and(|before| before.node != node);
     let nonce = incarnation_nonce(fresh_uuid);
     let total_starts = before.map_or(1, |before| before.total_starts + 1);
     let identity = match before {
-        Some(before) if !lost_data && !copied => Identity {
-            node,
+        Some(before) if !lost_data => Identity {
             boot_count: before.boot_count + 1,
             total_starts,
             lease_start: before.lease_end,
@@ -122,23 +130,17 @@ pub fn identity_for_startup(
             ..before
         },
         _ => Identity {
-            rebuilding: lost_data || copied,
+            rebuilding: lost_data,
             total_starts,
             ..Identity::for_first_boot(cluster, node, fresh_uuid)
         },
     };
     let mut writes = vec![identity.to_store_write()];
-    if lost_data || copied {
-        // The stored records are outdated or another member's, so set them aside (quarantine) before serving.
-        writes.push(stale_record_quarantine::put_in_progress_marker(if copied {
-            QuarantineReason::RolledBack
-        } else {
-            QuarantineReason::LostWrites
-        }));
+    if lost_data {
+        // The stored records are outdated, so set them aside (quarantine) before serving.
+        writes.push(stale_record_quarantine::put_in_progress_marker(QuarantineReason::LostWrites));
         // Any write may be among the lost ones, so the stored Merkle trees may not match the records.
         writes.push(merkle_format::invalidate_trees());
-    }
-    if lost_data {
         // The store has lost data, but under the new UUID no dot can be issued twice. So delete the
         // store's data-loss marker; the identity's `rebuilding` flag now records the loss.
         writes.push(Write::Delete {
@@ -176,6 +178,21 @@ impl Identity {
     /// If the record is corrupt or newer than this release.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, IdentityError> {
         decode(bytes)
+    }
+
+    /// Checks that the data directory belongs to the member `node` of `cluster`.
+    ///
+    /// # Errors
+    ///
+    /// If it does not. The directory may be its owner's only one, so the caller must not change it.
+    pub fn check_owner(&self, cluster: u128, node: NodeId) -> Result<(), IdentityError> {
+        if self.cluster != cluster {
+            Err(IdentityError::ForeignCluster { found: self.cluster, expected: cluster })
+        } else if self.node != node {
+            Err(IdentityError::ForeignMember { found: self.node, expected: node })
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns this identity with a new UUID, for a data directory that must not continue under its old
@@ -316,23 +333,25 @@ mod tests {
     }
 
     #[test]
-    fn copied_directory_causes_new_uuid_and_rebuild() {
+    fn directory_of_other_member_is_rejected_even_after_data_loss() {
         let (_, write) = identity_for_startup(None, 1, ME, false, UUID).unwrap();
-        let (copy, _) =
-            identity_for_startup(Some(&stored(&write)), 1, NodeId::new(4), false, OTHER).unwrap();
-        assert_eq!((copy.uuid, copy.rebuilding), (OTHER, true));
+        let expected = NodeId::new(4);
+        for lost_data in [false, true] {
+            assert_eq!(
+                identity_for_startup(Some(&stored(&write)), 1, expected, lost_data, OTHER),
+                Err(IdentityError::ForeignMember { found: ME, expected })
+            );
+        }
     }
 
     #[test]
     fn start_count_survives_uuid_change() {
         let (_, write) = identity_for_startup(None, 1, ME, false, UUID).unwrap();
-        let (copy, _) =
-            identity_for_startup(Some(&stored(&write)), 1, NodeId::new(4), false, OTHER).unwrap();
-        let renamed = stored(&[copy.with_new_uuid(UUID).to_store_write()]);
-        let (next, _) =
-            identity_for_startup(Some(&renamed), 1, NodeId::new(4), false, OTHER).unwrap();
+        let (lost, _) = identity_for_startup(Some(&stored(&write)), 1, ME, true, OTHER).unwrap();
+        let renamed = stored(&[lost.with_new_uuid(UUID).to_store_write()]);
+        let (next, _) = identity_for_startup(Some(&renamed), 1, ME, false, OTHER).unwrap();
         assert_eq!(
-            [(copy.boot_count, copy.total_starts), (next.boot_count, next.total_starts)],
+            [(lost.boot_count, lost.total_starts), (next.boot_count, next.total_starts)],
             [(1, 2), (2, 3)]
         );
     }

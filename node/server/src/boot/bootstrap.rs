@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// The key in [`Table::Meta`] under which the cluster's first ring is stored.
-const META_INITIAL_RING_KEY: &[u8] = b"ring";
+pub(super) const META_INITIAL_RING_KEY: &[u8] = b"ring";
 /// The key in the store's metadata under which the cluster's name is kept. The configuration may omit
 /// the name.
 const META_CLUSTER_NAME_KEY: &[u8] = b"cluster-name";
@@ -108,11 +108,6 @@ pub(super) fn discover_cluster(
         return cluster_info_from_config(config, engine, cluster);
     }
     if let Some(ring) = stored {
-        if ring.seed() != ring_seed_from_cluster_id(cluster) {
-            // Only warn here: `data_dir_identity::identity_for_startup` rejects this data directory later,
-            // before anything is written.
-            tracing::warn!("the data directory belongs to another cluster");
-        }
         let name = read_meta(config, engine, META_CLUSTER_NAME_KEY)?;
         let name = name.map(|name| String::from_utf8_lossy(&name).into_owned());
         return Ok(InitialClusterInfo {
@@ -284,11 +279,6 @@ fn cluster_info_from_config(
     let Some(ring) = stored_ring(config, engine)?.filter(|_| !changed) else {
         return Ok(bootstrap(initial_ring, changed));
     };
-    if ring.seed() != initial_ring.seed() {
-        // The data directory belongs to another cluster, and `data_dir_identity::identity_for_startup` will
-        // reject it.
-        return Ok(bootstrap(initial_ring, true));
-    }
     let mut differences = Vec::new();
     if ring.partitions() != initial_ring.partitions() {
         differences.push("cluster.partitions".to_owned());

@@ -73,6 +73,22 @@ pub enum ServeError {
         /// The error.
         source: IdentityError,
     },
+    /// The data directory belongs to another member of the cluster.
+    #[error(
+        "{} is the data directory of node {owner}, but the configuration is for node {name}; no data was \
+         changed. If volumes were mixed up, attach the one of {name}. If this machine should run {owner}, \
+         use that node's configuration and certificates; a node cannot be renamed. If the directory is only \
+         a copy, start {name} on an empty one",
+        dir.display()
+    )]
+    ForeignDataDir {
+        /// The data directory.
+        dir: PathBuf,
+        /// The name of the member that owns the directory, or its id if the name is unknown.
+        owner: String,
+        /// The node name in the configuration file.
+        name: String,
+    },
     /// The stored ring differs from the configuration.
     #[error(
         "the ring in {} differs from the configuration in: {}. The members of a running cluster \
@@ -266,6 +282,7 @@ impl ServeError {
             | Self::InsecureKeyFile { .. }
             | Self::DuplicateNode { .. }
             | Self::SecondCluster(_)
+            | Self::ForeignDataDir { .. }
             | Self::SiteMismatch { .. }
             | Self::RingMismatch { .. } => 2,
             Self::Io { .. }

@@ -1,8 +1,8 @@
 //! Data directories that are lost, restored or copied, with real files.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, process::Command};
 
-use quorate_harness::{DevCluster, copy_dir, http::HttpClient, wait_until};
+use quorate_harness::{DevCluster, copy_dir, http::HttpClient, run_in, wait_until};
 use serde_json::Value;
 
 /// Reads a key from `r` replicas. Retries, because a node that was just rebuilt may not count towards the
@@ -128,20 +128,32 @@ fn rolled_back_data_dir_gets_new_id_without_data_loss() {
 }
 
 #[test]
-fn cloned_data_dir_gets_new_id_and_is_rebuilt() {
+fn data_dir_of_other_member_is_rejected_unchanged() {
     let dev = DevCluster::start();
     put(&dev, "k", "one");
     dev.wait_until_settled();
-    let one = data_dir_id(&dev, "n1");
-    let two = data_dir_id(&dev, "n2");
-    dev.node("kill", 2);
-    copy_dir(&data_dir(&dev, 1), &data_dir(&dev, 2));
+    let before = data_dir_id(&dev, "n3");
+    dev.node("stop", 2);
+    dev.node("stop", 3);
+    let (config, foreign) = (dev.path("node2/node.toml"), data_dir(&dev, 3));
+    let assert_rejected = || {
+        let (config, dir) = (config.to_str().unwrap(), foreign.to_str().unwrap());
+        let result = run_in(dev.dir.path(), &["serve", "--config", config, "--data-dir", dir]);
+        let message = result.json["error"]["message"].as_str().unwrap_or_default();
+        assert_eq!(result.exit, 2, "{}", result.json);
+        assert!(message.contains("of node n3, but the configuration is for node n2"), "{message}");
+    };
+    let saved = dev.path("saved");
+    copy_dir(&foreign, &saved);
+    assert_rejected();
+    let compared = Command::new("diff").arg("-rq").args([&saved, &foreign]).status();
+    assert!(compared.unwrap().success(), "no file has changed");
+    // Without the copy of its metadata, only the open store reveals the owner.
+    std::fs::remove_file(foreign.join("engine.meta")).unwrap();
+    assert_rejected();
     dev.node("start", 2);
-    wait_until_rebuilt(&dev, "n2", &two);
-    assert_eq!(data_dir_id(&dev, "n1"), one);
-    assert_ne!(data_dir_id(&dev, "n2"), one);
-    put(&dev, "l", "two");
+    dev.node("start", 3);
     assert_eq!(get_value(&dev, "k", "3").as_deref(), Some("one"));
-    assert_eq!(get_value(&dev, "l", "3").as_deref(), Some("two"));
-    dev.ok(&["cluster", "wait-converged"]);
+    dev.wait_until_settled();
+    assert_eq!(data_dir_id(&dev, "n3"), before);
 }

@@ -150,8 +150,6 @@ impl World {
             };
 
             let vector = record.version_set.version_vector();
-            // A node can hold a hint for itself only if it started on a copy of another node's data
-            // directory.
             let covers = |other: usize| {
                 (other != node
                     && self.record(other, key).is_some_and(|record| {
