@@ -47,7 +47,7 @@ use crate::{
         CommitError, Engine, EngineQuarantineReport, LostWritesReport, OpenReport, ScanBounds,
         StoreScanPage, SyncMode,
     },
-    last_commit_marker::{CommitMarker, MarkerReadResult},
+    last_commit_marker::{CommitMarker, MarkedCommit, MarkerReadResult},
     options::{DiskOptions, EngineKind},
 };
 
@@ -118,7 +118,8 @@ impl DiskEngine {
             created.and_then(|()| directory.sync()).map_err(marker_io)?;
         }
         let (mut marker, content) = CommitMarker::open(&marker_path).map_err(marker_io)?;
-        let started = open_engine(&directory, options, existed.then_some(content))?;
+        let started =
+            open_engine(&directory, options, existed.then_some(content), marker.engine_position)?;
         // The engine may have created its directory.
         directory.sync().map_err(|error| OpenError::io(dir, &error))?;
         let sequence = started.sequence;
@@ -134,6 +135,9 @@ impl DiskEngine {
             ),
             MarkerReadResult::Sequence(_) => (None, sequence),
         };
+        if content != MarkerReadResult::Sequence(sequence) {
+            marker.engine_position = None;
+        }
         if reason.is_none() {
             marker.write(sequence).map_err(marker_io)?;
         } else {
@@ -273,16 +277,17 @@ fn open_engine(
     directory: &DataDirectory,
     options: DiskOptions,
     marker: Option<MarkerReadResult>,
+    engine_position: Option<u64>,
 ) -> Result<OpenedEngine, OpenError> {
     let was_used = marker.is_some_and(|marker| marker != MarkerReadResult::Sequence(0));
-    let marker_sequence = match marker {
-        Some(MarkerReadResult::Sequence(sequence)) => sequence,
-        Some(MarkerReadResult::Corrupt) | None => 0,
+    let last_commit = match marker {
+        Some(MarkerReadResult::Sequence(sequence)) => MarkedCommit { sequence, engine_position },
+        Some(MarkerReadResult::Corrupt) | None => MarkedCommit::default(),
     };
     let open = || match directory.engine_kind() {
-        EngineKind::Fjall => crate::fjall::open(directory, options, marker_sequence),
+        EngineKind::Fjall => crate::fjall::open(directory, options, last_commit),
         #[cfg(feature = "rocksdb")]
-        EngineKind::RocksDb => crate::rocks::open(directory, options, marker_sequence),
+        EngineKind::RocksDb => crate::rocks::open(directory, options, last_commit),
         #[cfg(not(feature = "rocksdb"))]
         EngineKind::RocksDb => unreachable!("a directory opens only with an engine of this build"),
     };

@@ -40,14 +40,15 @@ use crate::{
         lifecycle::{EngineOpenError, OpenedEngine},
     },
     engine::JournalTrimReport,
+    last_commit_marker::MarkedCommit,
     options::DiskOptions,
 };
 
-/// Opens or creates the engine of a data directory. `marker_sequence` is the number in the commit marker.
+/// Opens or creates the engine of a data directory.
 pub(crate) fn open(
     directory: &DataDirectory,
     options: DiskOptions,
-    marker_sequence: u64,
+    marked: MarkedCommit,
 ) -> Result<OpenedEngine, EngineOpenError> {
     let path = directory.engine_path();
     let existed = path.exists();
@@ -78,7 +79,7 @@ pub(crate) fn open(
         // Assume a commit number for now. The repair's own commit stores a new one.
         Err(ReadError::Corrupt(reason)) => {
             fjall.queue.request_repair(&LAST_COMMIT_NUMBER_KEY, &reason);
-            audit.last_commit.unwrap_or(marker_sequence)
+            audit.last_commit.unwrap_or_else(|| marked.assume_commit_number(fjall.position()))
         }
         Err(ReadError::Io(reason)) => {
             return Err(EngineOpenError::Error(OpenError::io(&path, &reason)));

@@ -4,6 +4,10 @@
 //! everything that follows either. The marker reveals the loss: an engine behind its marker has lost
 //! acknowledged commits.
 //!
+//! The engine keeps its own commit number in a row, which a corrupt block can make unreadable. The marker
+//! therefore also records the engine's *position*: its internal sequence number, which is in no data block.
+//! Release 0.5.0 neither reads nor updates the position, so a checksum ties it to its commit number.
+//!
 //! The file has two slots of one block each, written alternately, so that a torn write leaves the
 //! other slot intact. The marker is written after its commit is durable and before the commit is
 //! acknowledged, so it is never ahead of a disk that honours syncs.
@@ -25,6 +29,8 @@ use std::{
 const MAGIC: [u8; 8] = *b"QRMARK\0\x01";
 const SLOT_BYTES: u64 = 4096;
 const RECORD_BYTES: usize = 28;
+/// The size of the engine's position and its checksum, which follow the record.
+const POSITION_BYTES: usize = 12;
 
 /// The open marker file, which stores the number of the last durable commit.
 #[derive(Debug)]
@@ -37,6 +43,27 @@ pub(super) struct CommitMarker {
     /// The hash of the node metadata's backup file (`metadata_backup`), if that is current. It is stored XOR
     /// the commit number, so that it is valid only together with that number.
     pub(super) meta_hash: Option<u64>,
+    /// The engine's position just after the last commit, if it is known.
+    pub(super) engine_position: Option<u64>,
+}
+
+/// The last commit that an engine must have, according to the marker.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct MarkedCommit {
+    pub(super) sequence: u64,
+    pub(super) engine_position: Option<u64>,
+}
+
+impl MarkedCommit {
+    /// Returns the commit number to assume for an engine at `position`, if its own number is unreadable.
+    /// Unless the position proves that the engine has this commit, the result is lower, which reports a loss.
+    pub(super) fn assume_commit_number(self, position: Option<u64>) -> u64 {
+        if self.engine_position.zip(position).is_some_and(|(marked, found)| marked <= found) {
+            return self.sequence;
+        }
+        tracing::error!("the number of the last commit is unreadable, so the log counts as lost");
+        self.sequence.saturating_sub(1)
+    }
 }
 
 /// What was read from an existing marker file.
@@ -54,7 +81,14 @@ impl CommitMarker {
         let file =
             OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path)?;
         file.set_len(2 * SLOT_BYTES)?;
-        let mut marker = Self { file, slot: 0, dirty: false, last_sequence: 0, meta_hash: None };
+        let mut marker = Self {
+            file,
+            slot: 0,
+            dirty: false,
+            last_sequence: 0,
+            meta_hash: None,
+            engine_position: None,
+        };
         marker.write(0)?;
         marker.write(0)?;
         marker.file.sync_all()?;
@@ -70,10 +104,13 @@ impl CommitMarker {
         // The file has two slots. The next write must not overwrite the one with the newest intact number.
         let slot = u64::from(slots[0].is_some() && slots[0] == found);
         let meta_hash = found.and_then(|(_, hash)| hash);
+        let engine_position = found.and_then(|(sequence, _)| {
+            (0..2).filter_map(|slot| read_position(&file, slot, sequence)).max()
+        });
         let found = found.map_or(MarkerReadResult::Corrupt, |(sequence, _)| {
             MarkerReadResult::Sequence(sequence)
         });
-        Ok((Self { file, slot, dirty: false, last_sequence: 0, meta_hash }, found))
+        Ok((Self { file, slot, dirty: false, last_sequence: 0, meta_hash, engine_position }, found))
     }
 
     /// Writes the number of a durable commit to the marker file, without syncing the file.
@@ -81,13 +118,16 @@ impl CommitMarker {
         // A lower marker would hide the loss of acknowledged writes.
         assert!(self.last_sequence <= sequence, "the commit marker never decreases");
         self.last_sequence = sequence;
-        let mut record = [0; RECORD_BYTES];
+        let mut record = [0; RECORD_BYTES + POSITION_BYTES];
         record[..8].copy_from_slice(&MAGIC);
         record[8..16].copy_from_slice(&sequence.to_le_bytes());
         let crc = crc32c::crc32c(&record[..16]);
         record[16..20].copy_from_slice(&crc.to_le_bytes());
         let hash = self.meta_hash.map_or(0, |hash| hash ^ sequence);
-        record[20..].copy_from_slice(&hash.to_le_bytes());
+        record[20..RECORD_BYTES].copy_from_slice(&hash.to_le_bytes());
+        if let Some(position) = self.engine_position {
+            record[RECORD_BYTES..].copy_from_slice(&encode_position(sequence, position));
+        }
         self.file.write_all_at(&record, self.slot * SLOT_BYTES)?;
         self.slot = 1 - self.slot;
         self.dirty = true;
@@ -115,6 +155,22 @@ fn read_slot(file: &File, slot: u64) -> Option<(u64, Option<u64>)> {
     intact.then_some((sequence, (hash != 0).then_some(hash ^ sequence)))
 }
 
+fn encode_position(sequence: u64, position: u64) -> [u8; POSITION_BYTES] {
+    let crc = crc32c::crc32c([sequence, position].map(u64::to_le_bytes).as_flattened());
+    let mut bytes = [0; POSITION_BYTES];
+    bytes[..8].copy_from_slice(&position.to_le_bytes());
+    bytes[8..].copy_from_slice(&crc.to_le_bytes());
+    bytes
+}
+
+/// Returns the engine's position in a slot, if it is intact and was written for the commit `sequence`.
+fn read_position(file: &File, slot: u64, sequence: u64) -> Option<u64> {
+    let mut bytes = [0; POSITION_BYTES];
+    file.read_exact_at(&mut bytes, slot * SLOT_BYTES + RECORD_BYTES as u64).ok()?;
+    let position = u64::from_le_bytes(*bytes.first_chunk()?);
+    (bytes == encode_position(sequence, position)).then_some(position)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -135,6 +191,23 @@ mod tests {
             assert_eq!(found, MarkerReadResult::Sequence(sequence));
             marker = reopened;
         }
+    }
+
+    #[test]
+    fn engine_position_counts_only_for_its_own_commit() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("mark");
+        let mut marker = CommitMarker::create(&path).unwrap();
+        marker.engine_position = Some(70);
+        marker.write(1).unwrap();
+        assert_eq!(CommitMarker::open(&path).unwrap().0.engine_position, Some(70));
+        // Release 0.5.0 overwrites the record, and leaves the position behind it.
+        marker.engine_position = None;
+        marker.write(2).unwrap();
+        let outdated = encode_position(1, 70);
+        marker.file.write_all_at(&outdated, SLOT_BYTES + RECORD_BYTES as u64).unwrap();
+        let (reopened, found) = CommitMarker::open(&path).unwrap();
+        assert_eq!((found, reopened.engine_position), (MarkerReadResult::Sequence(2), None));
     }
 
     #[test]

@@ -41,6 +41,7 @@ use crate::{
         key_layout::LAST_COMMIT_NUMBER_KEY,
         lifecycle::{EngineOpenError, OpenedEngine},
     },
+    last_commit_marker::MarkedCommit,
     options::DiskOptions,
 };
 
@@ -53,11 +54,11 @@ pub(crate) fn get_read_only(
     Database::open_read_only(engine, options)?.get(key)
 }
 
-/// Opens or creates the engine of a data directory. `marker_sequence` is the number in the commit marker.
+/// Opens or creates the engine of a data directory.
 pub(crate) fn open(
     directory: &DataDirectory,
     options: DiskOptions,
-    marker_sequence: u64,
+    marked: MarkedCommit,
 ) -> Result<OpenedEngine, EngineOpenError> {
     let path = directory.engine_path();
     let is_bad_sector = |reason: &str| {
@@ -74,7 +75,7 @@ pub(crate) fn open(
         }
     };
     let (sequence, table_error) =
-        inspect_before_open(&path, options, marker_sequence).map_err(open_error)?;
+        inspect_before_open(&path, options, marked).map_err(open_error)?;
     let rocks = Arc::new(RocksAdapter::new(directory, options, sequence));
     match table_error.map_or_else(|| rocks.reopen(), Err) {
         Ok(()) => {}
@@ -99,7 +100,7 @@ pub(crate) fn open(
 fn inspect_before_open(
     engine: &Path,
     options: DiskOptions,
-    marker_sequence: u64,
+    marked: MarkedCommit,
 ) -> Result<(u64, Option<ReadError>), ReadError> {
     let io = |error: std::io::Error| ReadError::Io(error.to_string());
     let corrupt = |reason: &str| Err(ReadError::Corrupt(reason.to_owned()));
@@ -114,22 +115,24 @@ fn inspect_before_open(
     let mut table_error = incomplete
         .first()
         .map(|file| ReadError::Corrupt(format!("Corruption: missing or truncated: {}", file.name)));
-    let mut read_or = |key: &[u8], assumed| match read_commit_number(&database, key) {
+    let mut read_if_intact = |key: &[u8]| match read_commit_number(&database, key) {
         Err(error) if error_class::needs_repair(&error) => {
             table_error.get_or_insert(error);
-            Ok(assumed)
+            Ok(None)
         }
-        number => number,
+        number => number.map(Some),
     };
-    let sequence = read_or(&LAST_COMMIT_NUMBER_KEY, marker_sequence)?;
-    let counted = read_or(&COMMIT_COUNT_KEY, sequence)?;
+    let position = Some(database.rocksdb_handle()?.latest_sequence_number());
+    let sequence = read_if_intact(&LAST_COMMIT_NUMBER_KEY)?
+        .unwrap_or_else(|| marked.assume_commit_number(position));
+    let counted = read_if_intact(&COMMIT_COUNT_KEY)?.unwrap_or(sequence);
     if counted != sequence {
         return corrupt(&format!("the engine holds {counted} of its {sequence} commits"));
     }
     let newest_listed = database.live_sstables()?.iter().map(file_number).max();
     let newest_present = numbered_files(engine, "sst").map_err(io)?.pop().map(|(number, _)| number);
     let lacks_table = incomplete.iter().any(|file| !engine.join(&file.name).exists());
-    if newest_listed < newest_present && (sequence < marker_sequence || lacks_table) {
+    if newest_listed < newest_present && (sequence < marked.sequence || lacks_table) {
         return corrupt("data is missing, and its MANIFEST does not list the newest SSTables");
     }
     Ok((sequence, table_error))

@@ -337,6 +337,27 @@ fn multiple_corrupt_blocks_lose_only_their_ranges(kind: Option<EngineKind>) {
     assert!(lost.len() >= victims.len() && lost.iter().all(is_near_victim), "{lost:?}");
 }
 
+fn unreadable_commit_number_is_a_loss_only_if_wal_is_lost(kind: Option<EngineKind>) {
+    for is_wal_lost in [false, true] {
+        let mut case = FaultFixture::new(kind, LsmLevel::First);
+        if is_wal_lost {
+            case.commit_changes(vec![(CORRUPT_KEY, None)]).unwrap();
+        }
+        // Key 0 shares a block with the commit number.
+        let value = incompressible_value(0, 2);
+        case.store.corrupt_sstable_block(&numbered_key(0), &value, SstableBlockKind::Data);
+        for path in case.store.engine_file_paths() {
+            if is_wal_lost && path.extension().is_some_and(|kind| kind == "log" || kind == "jnl") {
+                fs::write(path, "").unwrap();
+            }
+        }
+        for start in 0..2 {
+            let (_engine, opened) = DiskEngine::open(case.dir(), options(kind)).unwrap();
+            assert_eq!(opened.lost_writes.is_some(), is_wal_lost, "start {start}");
+        }
+    }
+}
+
 fn corrupt_index_below_corrupt_block_resurrects_no_value(kind: Option<EngineKind>) {
     let mut case = FaultFixture::new(kind, LsmLevel::First);
     case.store.corrupt_sstable_block(
@@ -506,6 +527,7 @@ macro_rules! real_engine {
         run_on!(Some(crate::EngineKind::$kind);
             repair_sets_aside_possibly_superseded_records
             multiple_corrupt_blocks_lose_only_their_ranges
+            unreadable_commit_number_is_a_loss_only_if_wal_is_lost
             corrupt_index_below_corrupt_block_resurrects_no_value
             compaction_repairs_unread_corrupt_block
             node_metadata_is_restored_only_from_current_copy

@@ -33,6 +33,10 @@ pub(crate) trait EngineAdapter: Any + Send + Sync {
     /// Applies the whole batch or nothing. Even with [`SyncMode::Later`], the batch survives `kill -9`.
     fn write(&self, batch: &CommitBatch<'_>, persist: SyncMode) -> Result<(), WriteError>;
 
+    /// Returns the engine's own sequence number for the newest entry. It rises with every batch, and survives
+    /// flushes and restarts. Only the holder of the writer may call this.
+    fn position(&self) -> Option<u64>;
+
     /// Makes every earlier batch durable.
     fn sync(&self) -> Result<(), WriteError>;
 

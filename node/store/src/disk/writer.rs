@@ -255,6 +255,7 @@ impl Writer {
         }
         self.reader.adapter.write(&CommitBatch { sequence, changes }, persist)?;
         self.sequence = sequence;
+        self.marker.engine_position = self.reader.adapter.position();
         self.update_meta_cache(writes);
         Ok(())
     }

@@ -298,6 +298,13 @@ impl EngineAdapter for FjallAdapter {
         Ok(())
     }
 
+    fn position(&self) -> Option<u64> {
+        let (_, keyspace) = self.database_and_keyspace().ok()?;
+        // The memtables have the newest entries, so a commit need not look at every SSTable.
+        let tree = &keyspace.tree;
+        tree.get_highest_memtable_seqno().or_else(|| tree.get_highest_persisted_seqno())
+    }
+
     fn sync(&self) -> Result<(), WriteError> {
         let synced = self.database_and_keyspace()?.0.persist(PersistMode::SyncData);
         synced.map_err(|error| self.on_write_error("sync", &error))

@@ -268,6 +268,10 @@ impl EngineAdapter for RocksAdapter {
         Ok(())
     }
 
+    fn position(&self) -> Option<u64> {
+        self.writable_db().ok().map(|db| db.latest_sequence_number())
+    }
+
     fn sync(&self) -> Result<(), WriteError> {
         // A synced write covers all earlier ones. `flush_wal` would turn a full disk into a fatal error.
         self.write_batch_blocking(WriteBatch::new, SyncMode::Now)
