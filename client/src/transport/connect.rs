@@ -42,7 +42,7 @@ pub async fn connect(
     address: &str,
 ) -> Result<Connection, ConnectFailure> {
     let resolver = Resolver::system();
-    let mut resolution = resolver.resolve(address).await;
+    let mut resolution = resolver.resolve_with_retries(address).await;
     loop {
         let addresses = resolution.addresses.clone().into_iter();
         // Start again if a slow DNS lookup finishes with addresses that differ from the cached ones.

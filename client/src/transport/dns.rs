@@ -20,7 +20,7 @@ use std::{
 use lru::LruCache;
 use tokio::{
     sync::watch,
-    time::{Instant, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 /// The capacity of the LRU cache of host names.
@@ -31,6 +31,9 @@ const ADDRESSES_PER_NAME_MAX: usize = 7;
 const LOOKUP_WAIT_IF_CACHED: Duration = Duration::from_millis(50);
 /// How long the result of a lookup is reused.
 const LOOKUP_TTL: Duration = Duration::from_secs(1);
+/// A lookup that fails after this long counts as timed out. The system's resolver waits for at least a
+/// second, and its errors do not tell a silent name server from an unreachable one.
+const LOOKUP_TIMEOUT_MIN: Duration = Duration::from_millis(900);
 
 /// Why DNS has not provided an address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -51,6 +54,8 @@ pub(super) struct DnsCacheEntry {
     pub(super) failure: Option<DnsFailure>,
     /// When a lookup last ended.
     last_lookup_at: Option<Instant>,
+    /// True if that lookup failed because no name server responded in time.
+    has_timed_out: bool,
 }
 
 impl DnsCacheEntry {
@@ -165,6 +170,18 @@ impl Resolver {
         self.cached_entry(name)
     }
 
+    /// Like [`resolve`](Self::resolve), but repeats a lookup that times out while no address is cached. The
+    /// caller's timeout thus applies instead of the system resolver's.
+    pub(super) async fn resolve_with_retries(&self, name: &str) -> DnsCacheEntry {
+        loop {
+            let resolution = self.resolve(name).await;
+            if !resolution.has_timed_out || !resolution.addresses.is_empty() {
+                return resolution;
+            }
+            sleep(LOOKUP_TTL).await;
+        }
+    }
+
     /// Returns the cache entry for `name`, without starting a lookup.
     pub(super) fn cached_entry(&self, name: &str) -> DnsCacheEntry {
         match self.get_or_create_entry(name) {
@@ -201,15 +218,16 @@ impl Resolver {
         if !is_due {
             return;
         }
+        let began = Instant::now();
         let lookup = {
             let name = name.to_owned();
             let entry = entry.clone();
             let changes = self.changes.clone();
             let look_up = self.look_up;
-            move || cache_lookup_result(look_up(&name), &entry, &changes)
+            move || cache_lookup_result(look_up(&name), began, &entry, &changes)
         };
         if let Err(error) = thread::Builder::new().name("dns".to_owned()).spawn(lookup) {
-            cache_lookup_result(Err(error), entry, &self.changes);
+            cache_lookup_result(Err(error), began, entry, &self.changes);
         }
     }
 
@@ -227,11 +245,13 @@ impl Resolver {
 
 fn cache_lookup_result(
     result: io::Result<Vec<SocketAddr>>,
+    began: Instant,
     entry: &watch::Sender<DnsCacheEntry>,
     changes: &watch::Sender<()>,
 ) {
     entry.send_modify(|cached| {
         cached.last_lookup_at = Some(Instant::now());
+        cached.has_timed_out = result.is_err() && LOOKUP_TIMEOUT_MIN <= began.elapsed();
         match result {
             Ok(addresses) => {
                 if cached.addresses_differ_from(&addresses) {
@@ -251,7 +271,10 @@ fn cache_lookup_result(
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Barrier;
+    use std::sync::{
+        Barrier,
+        atomic::{AtomicU32, Ordering},
+    };
 
     use futures_util::FutureExt as _;
 
@@ -283,6 +306,23 @@ mod tests {
         assert!(changes.has_changed().unwrap());
         resolver.add_fallback_address(NAME, address(3));
         assert_eq!(resolver.cached_addresses()[NAME], [address(2)]);
+    }
+
+    #[tokio::test]
+    async fn only_dns_lookup_that_times_out_is_repeated() {
+        static LOOKUPS: AtomicU32 = AtomicU32::new(0);
+        let slow = Resolver::new(|_| {
+            if LOOKUPS.fetch_add(1, Ordering::Relaxed) > 0 {
+                return Ok(vec![address(1)]);
+            }
+            thread::sleep(LOOKUP_TIMEOUT_MIN);
+            Err(io::Error::other("Try again"))
+        });
+        assert_eq!(slow.resolve_with_retries(NAME).await.addresses, [address(1)]);
+
+        let unknown = Resolver::new(|_| Err(io::Error::other("unknown")));
+        let failure = unknown.resolve_with_retries(NAME).await.failure;
+        assert_eq!(failure, Some(DnsFailure::Failed("unknown".to_owned())));
     }
 
     #[tokio::test]
