@@ -302,6 +302,9 @@ pub enum RemoteMergeError {
     /// Two replicas hold different versions under one dot.
     #[error(transparent)]
     EqualDotsDiffer(#[from] DotCollision),
+    /// The received state has only some fields of a document. Merging it would delete the others.
+    #[error("the document is partial")]
+    PartialDocument,
     /// The merge needs a new actor, but all reserved epochs are used. Retry after more are reserved.
     #[error(transparent)]
     LeaseExhausted(#[from] ActorEpochsExhausted),
@@ -312,8 +315,8 @@ pub enum RemoteMergeError {
 ///
 /// # Errors
 ///
-/// If one dot names two different versions, or if a new epoch is required and the lease is
-/// exhausted.
+/// If `incoming` is a partial document, if one dot names two different versions, or if a new epoch is
+/// required and the lease is exhausted.
 pub fn merge_remote_state(
     local: Option<&VersionSet>,
     incoming: VersionSet,
@@ -333,7 +336,7 @@ pub fn merge_remote_state(
 ///
 /// # Errors
 ///
-/// If one dot names two different versions, or if a new epoch is required and the lease is exhausted.
+/// As for [`merge_remote_state`].
 ///
 /// # Panics
 ///
@@ -345,6 +348,9 @@ pub fn merge_given_actor_reason(
     incoming: VersionSet,
     allocator: &mut DotAllocator,
 ) -> Result<MergeOutcome, RemoteMergeError> {
+    if incoming.is_partial_document() {
+        return Err(RemoteMergeError::PartialDocument);
+    }
     // Merge the local state into the received one, which is usually newer and then needs no change.
     let mut version_set = incoming;
     let equals_incoming = match local {

@@ -159,6 +159,8 @@ impl From<RemoteMergeError> for Rejection {
     fn from(error: RemoteMergeError) -> Self {
         match error {
             RemoteMergeError::EqualDotsDiffer(_) => Self::EqualDotsDiffer,
+            // The sender responds with the whole record.
+            RemoteMergeError::PartialDocument => Self::BaseMissing,
             RemoteMergeError::LeaseExhausted(_) => Self::Limit(Limit::EpochLease),
         }
     }

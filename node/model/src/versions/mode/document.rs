@@ -250,6 +250,11 @@ impl VersionSet {
         Some(document)
     }
 
+    /// True if this is a delta of a document whose omitted fields have not been filled in.
+    pub(in crate::versions) fn is_partial_document(&self) -> bool {
+        self.document().is_some_and(|document| document.omitted.is_some())
+    }
+
     /// Takes the document out of this state. It is empty if the key is absent.
     fn take_document(&mut self) -> Arc<Document> {
         let ModeState::Document(document) = mem::take(&mut self.mode) else {
@@ -304,9 +309,9 @@ impl VersionSet {
     }
 
     fn merge_fields(&mut self, other: &Self, their_document: &Document) -> bool {
-        assert!(
-            self.document().into_iter().chain([their_document]).all(|one| one.omitted.is_none()),
-            "a partial document is completed before it is merged"
+        debug_assert!(
+            !self.is_partial_document() && !other.is_partial_document(),
+            "decoding and `merge_remote_state` reject a partial document"
         );
         let theirs =
             WritesSeenByMergeSide { vector: &other.vector, tags: other.dedup_tags_for_merge(self) };

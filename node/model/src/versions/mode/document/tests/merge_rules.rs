@@ -8,8 +8,9 @@ use super::replica_fixture::{Replicas, Request, encode, key};
 use crate::{
     storage::format,
     versions::{
-        DotAllocator, OP_ID_RETENTION_MS, Precondition, Rejection,
+        DotAllocator, OP_ID_RETENTION_MS, Precondition, Rejection, RemoteMergeError,
         fixtures::{NOW_MS, uuid},
+        merge_remote_state,
         mode::document::edit::EditKind,
     },
 };
@@ -496,5 +497,18 @@ fn record_size_does_not_grow_with_patch_count() {
                 assert!(100 * sizes[0] <= percent_max * sizes[1], "{sizes:?}");
             }
         }
+    }
+}
+
+#[test]
+fn partial_document_from_peer_is_rejected() {
+    let mut replicas = starting_with(&put(0, r#"{"a":0,"b":0}"#));
+    replicas.write(0, &patch(1, r#"{"a":1}"#));
+    let before = replicas.states[1].clone();
+    let mut partial = replicas.states[0].clone();
+    partial.omit_unchanged_fields(&before);
+    for local in [Some(&before), None] {
+        let merged = merge_remote_state(local, partial.clone(), &mut replicas.allocators[1]);
+        assert_eq!(merged, Err(RemoteMergeError::PartialDocument));
     }
 }
