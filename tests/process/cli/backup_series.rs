@@ -140,14 +140,16 @@ fn prune_keeps_two_complete_chains_unfinished_backups_and_unknown_files() {
 #[test]
 fn prune_keeps_backup_for_start_of_period_however_late_the_clock_is() {
     let dev = cluster_with_key();
-    for day in ["01", "05", "20", "25", "30"] {
+    // Release 0.5.0 has dated the first backup by a clock that ran ahead.
+    for day in ["2999-01-01", "2001-01-01", "2001-01-05", "2001-01-20", "2001-01-25", "2001-01-30"]
+    {
         edit_manifest(back_up(&dev, FULL).join("backup.json"), |manifest| {
-            manifest["ended"] = json!(format!("2001-01-{day}T00:00:00Z"));
+            manifest["ended"] = json!(format!("{day}T00:00:00Z"));
         });
     }
     let names = listed(&dev, "name");
     let pruned = dev.ok(&words("backup prune root --keep 20d --yes")).json;
-    assert_eq!(pruned["deleted"], json!([names[0]]));
+    assert_eq!(pruned["deleted"], json!([names[1]]));
     dev.ok(&words("restore root --dry-run --before 2001-01-10T00:00:00Z"));
 }
 

@@ -115,7 +115,8 @@ async fn confirm_omitted_buckets_dropped(
     if buckets.is_empty() && bucket_exists(client, "*").await?.is_none() {
         return Err(Failure::usage(
             "this credential cannot see all buckets, so the series could omit some. Nothing was \
-             written; name each bucket with --bucket, or use a credential that may read all buckets",
+             written; use a credential that may read all buckets, or name each bucket with --bucket, which \
+             leaves out those that are created later",
         ));
     }
     let automatic = series.backups.iter().filter(|backup| backup.has_generated_name());

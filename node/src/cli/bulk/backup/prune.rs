@@ -116,7 +116,8 @@ fn backup_time_ms(backup: &BackupInSeries) -> Option<u64> {
 /// Returns the start of the period to keep. The period ends with the newest backup at the latest, so that a
 /// fast clock on this machine deletes nothing early.
 fn start_of_kept_period_ms(series: &BackupSeries, keep: Duration) -> u64 {
-    let newest_ms = series.backups.iter().filter_map(backup_time_ms).max().unwrap_or(0);
+    // Not the highest time: release 0.5.0 may have dated an earlier backup by a fast clock.
+    let newest_ms = series.backups.last().and_then(backup_time_ms).unwrap_or(0);
     let keep_ms = u64::try_from(keep.as_millis()).unwrap_or(u64::MAX);
     now_ms().min(newest_ms + 1).saturating_sub(keep_ms)
 }
