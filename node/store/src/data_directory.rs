@@ -34,7 +34,7 @@ use crate::{
 };
 
 /// The newest format of data directories that this release reads and writes.
-pub const NEWEST_FORMAT: u32 = 5;
+pub const NEWEST_FORMAT: u32 = 6;
 /// The format at cluster version 1; each further version adds one.
 const FORMAT_AT_CLUSTER_V1: u32 = 3;
 /// The format at the oldest supported cluster version. A new directory starts with it, because its node may
@@ -452,11 +452,11 @@ mod tests {
     #[test]
     fn newer_format_is_rejected_without_changes() {
         let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join("FORMAT"), "quorate store 6\n").unwrap();
+        fs::write(dir.path().join("FORMAT"), "quorate store 7\n").unwrap();
         let error = DataDirectory::open(dir.path(), DiskOptions::default()).unwrap_err();
-        assert!(matches!(error, OpenError::FormatTooNew { found: 6, .. }), "{error}");
+        assert!(matches!(error, OpenError::FormatTooNew { found: 7, .. }), "{error}");
         let left = fs::read_to_string(dir.path().join("FORMAT")).unwrap();
-        assert_eq!(left, "quorate store 6\n");
+        assert_eq!(left, "quorate store 7\n");
     }
 
     #[test]
