@@ -57,6 +57,7 @@ fn overwritten(state: &VersionSet, number: u128) -> VersionSet {
         timestamp: None,
         retry: RetryStatus::No,
         now_ms: 1,
+        watermark_ms: u64::MAX,
     };
     let mut dot_allocator = DotAllocator::new(NodeUuid::new(number), 1, 100);
     let ClientWriteOutcome::NewVersion { version_set, .. } =

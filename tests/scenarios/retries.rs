@@ -1,6 +1,7 @@
 //! Retries on busy keys, and clients with wrong clocks, in every mode of bucket.
 
 use bytes::Bytes;
+use quorate_core::node::StateView;
 use quorate_model::{
     storage::{RecordKey, format},
     versions::{RETAINED_OP_IDS_MAX, RETRIED_OPS_MAX, VersionSet, WRITER_RETENTION_MS},
@@ -13,22 +14,31 @@ use quorate_wire::{
 
 const MODES: [Mode; 4] = [Mode::Siblings, Mode::Lww, Mode::Strong, Mode::Counter];
 const BUCKET: &str = "retried";
+/// How long it takes a healthy cluster's watermark to pass the retry window of a write.
+const UNTIL_IDS_AGE_MS: u64 = WRITER_RETENTION_MS + 15_000;
+const HOUR_MS: i64 = 3_600_000;
 
-/// One key with five replicas, and the client-library state that generates its operation ids.
+/// One key in a cluster of five nodes, and the client-library state that generates its operation ids.
 struct RetryFixture {
     cluster: TestCluster,
     mode: Mode,
     writers: OpIdAllocator,
     id_counter: u64,
     context: Option<Bytes>,
+    /// How far all clocks were set ahead.
+    ahead_ms: i64,
 }
 
 impl RetryFixture {
     fn new(mode: Mode, ttl_ms: u64) -> Self {
+        Self::with_replicas(mode, ttl_ms, 5)
+    }
+
+    fn with_replicas(mode: Mode, ttl_ms: u64, n: u8) -> Self {
         let mut cluster = TestCluster::new(1);
         let options = BucketOptions {
             mode: Some(mode),
-            n: Some(5),
+            n: Some(n),
             ttl_ms: Some(ttl_ms),
             ..BucketOptions::default()
         };
@@ -37,7 +47,14 @@ impl RetryFixture {
             BucketChange::Create(options).for_bucket(BUCKET).with_timeout(5_000),
             5_000,
         );
-        Self { cluster, mode, writers: OpIdAllocator::default(), id_counter: 0, context: None }
+        Self {
+            cluster,
+            mode,
+            writers: OpIdAllocator::default(),
+            id_counter: 0,
+            context: None,
+            ahead_ms: 0,
+        }
     }
 
     const fn uses_increments(&self) -> bool {
@@ -47,7 +64,8 @@ impl RetryFixture {
     /// Returns an operation id as a client library would generate it with a clock `skew_ms` ahead.
     fn next_op_id(&mut self, skew_ms: i64) -> u128 {
         self.id_counter += 1;
-        let date_ms = unix_ms(self.cluster.world.now).saturating_add_signed(skew_ms);
+        let date_ms =
+            unix_ms(self.cluster.world.now).saturating_add_signed(skew_ms + self.ahead_ms);
         self.writers.allocate_op_id(date_ms, || self.id_counter)
     }
 
@@ -140,11 +158,57 @@ impl RetryFixture {
         siblings.filter_map(|version| version.value).collect()
     }
 
+    fn delete(&mut self) {
+        let id = self.next_op_id(0);
+        let delete = WriteRequest {
+            value: None,
+            update: UpdateKind::Set,
+            context: self.read().context,
+            ..self.write(id, 0)
+        };
+        let reply = self.cluster.request(0, Request::Delete(delete), 5_000);
+        assert!(matches!(reply, Some(Response::Written(_))), "{reply:?}");
+        self.cluster.wait(100);
+    }
+
+    /// Cuts a node off, writes the value 1,000 through node 0, and retries that write on the cut-off node.
+    fn strand_retry(&mut self, node: usize) {
+        self.write_many(1);
+        self.cluster.wait(UNTIL_IDS_AGE_MS);
+        self.cluster.world.isolate(node);
+        self.cluster.wait(10_000);
+        let id = self.next_op_id(0);
+        let first = self.write(id, 1_000);
+        let context = self.send(0, &first).unwrap().context;
+        let retry = WriteRequest { w: Some(1), retry: true, resent: true, ..first };
+        self.send(node, &retry).unwrap();
+        self.context = Some(context);
+    }
+
+    /// Writes 300 times: enough, and over a long enough time, for a healthy key to forget the earlier ids.
+    fn outlast_retry_window(&mut self) {
+        for _ in 0..2 {
+            self.write_many(150);
+            self.cluster.wait(UNTIL_IDS_AGE_MS);
+        }
+    }
+
+    fn set_clocks(&mut self, ahead_ms: i64) {
+        self.cluster.world.set_clocks(ahead_ms);
+        self.ahead_ms = ahead_ms;
+        self.cluster.wait(10_000);
+    }
+
+    fn node(&self, node: usize) -> StateView<'_> {
+        self.cluster.world.processes[node].machine.as_ref().expect("the node runs").state_view()
+    }
+
     /// Returns the key's record on a node, and its size in bytes.
     fn record(&self, node: usize) -> (VersionSet, usize) {
         let objects = self.cluster.world.processes[node].disk.objects().unwrap_or_default();
         let record = objects.iter().find_map(|(key, bytes)| {
-            let record = format::decode(&RecordKey::parse_store_key(key)?, bytes).ok()?;
+            let key = RecordKey::parse_store_key(key).filter(|key| key.key == "key")?;
+            let record = format::decode(&key, bytes).ok()?;
             Some((record.version_set, bytes.len()))
         });
         record.expect("the node has the key")
@@ -198,7 +262,7 @@ fn retry_of_possibly_forgotten_op_id_is_not_reapplied() {
         let foreign = key.uuid_v7_write(0, 1);
         key.send(0, &foreign).unwrap();
         key.write_many(1);
-        key.cluster.wait(WRITER_RETENTION_MS + 1_000);
+        key.cluster.wait(UNTIL_IDS_AGE_MS);
         key.write_many(198);
         assert_eq!(exceeded_limit(key.resend(&foreign)), Some(Limit::RememberedOperations));
         assert_eq!(
@@ -222,18 +286,9 @@ fn stranded_first_attempt_does_not_undo_delete_of_busy_key() {
         key.resend(&first).unwrap();
         key.cluster.wait(100);
         key.write_many(1);
-        key.cluster.wait(WRITER_RETENTION_MS + 1_000);
+        key.cluster.wait(UNTIL_IDS_AGE_MS);
         key.write_many(150);
-        let id = key.next_op_id(0);
-        let delete = WriteRequest {
-            value: None,
-            update: UpdateKind::Set,
-            context: key.read().context,
-            ..key.write(id, 0)
-        };
-        let reply = key.cluster.request(0, Request::Delete(delete), 5_000);
-        assert!(matches!(reply, Some(Response::Written(_))), "{reply:?}");
-        key.cluster.wait(100);
+        key.delete();
         assert!(key.record(0).0.is_all_tombstones(), "{mode}");
         assert!(!key.record(4).0.is_all_tombstones(), "{mode}");
 
@@ -245,6 +300,96 @@ fn stranded_first_attempt_does_not_undo_delete_of_busy_key() {
             assert!(record.is_all_tombstones() || is_zero, "{mode}: {record:?}");
         }
     }
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn retry_stranded_for_a_day_does_not_undo_delete() {
+    for mode in [Mode::Siblings, Mode::Document, Mode::Lww] {
+        let mut key = RetryFixture::new(mode, 0);
+        key.strand_retry(4);
+        key.outlast_retry_window();
+        key.set_clocks(24 * HOUR_MS);
+        key.write_many(100);
+        key.delete();
+        key.cluster.world.network.heal();
+        key.cluster.wait(30_000);
+        assert!((0..5).all(|node| key.record(node).0.is_all_tombstones()), "{mode}");
+        assert_eq!(key.node(0).retry_watermark().early_evictions, 0);
+    }
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn increment_stranded_on_any_node_counts_once_across_restarts() {
+    // With three replicas, two of the nodes keep the retry as a hint.
+    for stranded in 1..5 {
+        let mut key = RetryFixture::with_replicas(Mode::Counter, 0, 3);
+        key.strand_retry(stranded);
+        for node in 0..5 {
+            key.cluster.world.crash(node, None);
+            key.cluster.world.start(node);
+            key.cluster.wait(10_000);
+        }
+        key.outlast_retry_window();
+        key.write_many(150);
+        key.cluster.world.network.heal();
+        key.outlast_retry_window();
+        assert_eq!(key.values(), ["1751"], "stranded on node {stranded}");
+        assert!((0..5).all(|node| key.node(node).retry_watermark().lag.as_secs() < 10));
+    }
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn watermark_waits_for_node_that_is_reachable_but_stores_nothing() {
+    let mut key = RetryFixture::new(Mode::Counter, 0);
+    key.cluster.wait(UNTIL_IDS_AGE_MS);
+    // The links fail too briefly for anybody to notice.
+    key.cluster.world.isolate(4);
+    let first = WriteRequest { w: Some(1), ..key.uuid_v7_write(0, 1_000) };
+    key.send(0, &first).unwrap();
+    key.send(4, &WriteRequest { resent: true, timeout_ms: 200, ..first }).unwrap();
+    key.cluster.world.processes[4].disk.set_full(true);
+    key.cluster.world.network.heal();
+    key.outlast_retry_window();
+    key.write_many(150);
+    key.cluster.world.processes[4].disk.set_full(false);
+    key.cluster.wait(UNTIL_IDS_AGE_MS);
+    assert_eq!(key.values(), ["1450"]);
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn ids_dropped_after_longest_partition_are_counted() {
+    for mode in [Mode::Siblings, Mode::Counter] {
+        let mut key = RetryFixture::new(mode, 0);
+        key.strand_retry(4);
+        key.outlast_retry_window();
+        assert_eq!(key.node(0).retry_watermark().early_evictions, 0);
+        key.set_clocks(26 * HOUR_MS);
+        key.write_many(150);
+        let watermark = key.node(0).retry_watermark();
+        assert!(watermark.early_evictions > 0 && watermark.lag.as_secs() > 26 * 3_600, "{mode}");
+    }
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn counter_keeps_no_ids_of_writers_that_moved_to_other_keys_during_outage() {
+    let mut key = RetryFixture::new(Mode::Counter, 0);
+    key.cluster.world.crash(4, None);
+    for _ in 0..200 {
+        key.writers = OpIdAllocator::default();
+        key.write_many(1);
+        let id = key.next_op_id(0);
+        key.send(0, &WriteRequest { key: "other".into(), ..key.write(id, 1) }).unwrap();
+    }
+    key.outlast_retry_window();
+    key.write_many(150);
+    let (record, _) = key.record(0);
+    assert!(record.counter().unwrap().shards.values().all(|shard| shard.recent.len() < 150));
+    assert_eq!(key.node(0).retry_watermark().early_evictions, 0);
 }
 
 #[test]
@@ -285,7 +430,7 @@ fn retried_op_ids_are_bounded_by_count_and_age() {
     for (days, count) in [(1, RETRIED_OPS_MAX), (6, RETRIED_OPS_MAX), (8, RETRIED_OPS_MAX), (9, 0)]
     {
         key.cluster.world.set_clocks(days * 86_400_000);
-        key.cluster.wait(5_000);
+        key.cluster.wait(UNTIL_IDS_AGE_MS);
         let write = key.uuid_v7_write(days * 86_400_000, 1);
         key.send(0, &write).unwrap();
         key.cluster.wait(100);
@@ -382,6 +527,23 @@ fn slow_clock_does_not_evict_own_op_ids_early() {
 }
 
 #[test]
+fn own_op_id_dated_by_slow_clock_is_remembered_after_clocks_agree() {
+    let mut key = RetryFixture::new(Mode::Siblings, 0);
+    key.restart_with_skewed_clocks(-HOUR_MS);
+    let undated = |key: &RetryFixture, id| WriteRequest { retry: true, ..key.write(id, 7) };
+    let first = undated(&key, 1);
+    key.send_with_w_1(first.clone()).unwrap();
+    key.send_with_w_1(undated(&key, 2)).unwrap();
+    for node in 2..5 {
+        key.cluster.world.start(node);
+    }
+    key.cluster.wait(20_000);
+    key.write_many(1);
+    key.send(0, &first).unwrap();
+    assert_eq!(key.values(), ["1"]);
+}
+
+#[test]
 fn retry_is_deduplicated_after_clocks_are_set_back() {
     let mut key = RetryFixture::new(Mode::Siblings, 0);
     key.cluster.world.set_clocks(240_000);
@@ -402,7 +564,7 @@ fn slow_clock_does_not_report_new_op_id_as_forgotten() {
     let forgotten = key.uuid_v7_write(0, 1);
     key.send(0, &forgotten).unwrap();
     key.write_many(1);
-    key.cluster.wait(WRITER_RETENTION_MS + 1_000);
+    key.cluster.wait(UNTIL_IDS_AGE_MS);
     key.write_many(198);
     key.restart_with_skewed_clocks(-3_600_000);
     let undated = key.uuid_v7_write(600_000, 2);

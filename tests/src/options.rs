@@ -40,6 +40,8 @@ pub struct FaultClasses {
     pub partition: bool,
     /// Once per run, a node is partitioned for longer than any protocol timeout or grace period.
     pub long_outage: bool,
+    /// The long outage also outlasts the retry window, so that it strands attempts of retried writes.
+    pub stranded_retries: bool,
     /// Wall clocks jump.
     pub clock: bool,
     /// A disk becomes slow for a while.

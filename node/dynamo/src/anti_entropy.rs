@@ -319,16 +319,10 @@ impl AntiEntropy {
             pair.in_sync_at = Some(session.started_at);
             pair.repair_seq = session.repair_seq;
             pair.next_session_at = now + interval * 3 / 4 + jitter;
-            if cx.cluster.is_in_remote_site(session.peer) {
-                let ms_ago =
-                    u64::try_from(now.since(session.started_at).as_millis()).unwrap_or(u64::MAX);
-                responses::send(
-                    cx,
-                    session.peer,
-                    RpcId(0),
-                    TreeMessage::Agreed { placement: session.placement, ms_ago },
-                );
-            }
+            let ms_ago =
+                u64::try_from(now.since(session.started_at).as_millis()).unwrap_or(u64::MAX);
+            let agreed = TreeMessage::Agreed { placement: session.placement, ms_ago };
+            responses::send(cx, session.peer, RpcId(0), agreed);
         }
         if session.repair_seq < self.repair_seq {
             pair.next_session_at = now + SESSION_RETRY_DELAY_MIN / 4;

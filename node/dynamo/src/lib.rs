@@ -45,7 +45,7 @@
 //! - A node is *registered* once its peers have accepted its data directory. If that is outdated, its records
 //!   are *quarantined*.
 //! - The *governor* throttles background work.
-//! - Retries, deltas, strong keys, and the *notifiers* of feeds.
+//! - Retries and the [`retry_watermark`], deltas, strong keys, and the *notifiers* of feeds.
 //!
 //! # How the code runs
 //!
@@ -122,3 +122,4 @@ pub mod hinted_handoff;
 pub mod interface;
 pub mod put;
 pub mod replica_side;
+pub mod retry_watermark;

@@ -1,10 +1,13 @@
 //! Format gates: each gate disables a new wire or disk format until the cluster version supports it.
 //!
-//! Every gate is a constant in this file. There are none while the formats are those of the last release.
-//! `node/docs/internals/architecture.md` explains how to add and delete one.
+//! Every gate is a constant in this file. `node/docs/internals/architecture.md` explains how to add and
+//! delete one.
 
 use quorate_ring::ClusterVersion;
 use quorate_wire::{ErrorBody, ErrorCode};
+
+/// The messages by which nodes agree on the retry watermark.
+pub const RETRY_WATERMARK: FormatGate = FormatGate::new(ClusterVersion::V4, "the retry watermark");
 
 /// A change of a message or of a stored format that an older release does not understand.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

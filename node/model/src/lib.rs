@@ -24,6 +24,7 @@
 //!         // ...
 //! #       request_hash: 1, content_type: None, written_at_ms: 1, sent_ms: None,
 //! #       expires_at_ms: None, timestamp: None, retry: Default::default(), now_ms: 1,
+//! #       watermark_ms: 1,
 //!     };
 //!     match apply_client_write(Some(state), node, write) {
 //!         ClientWriteOutcome::NewVersion { version_set, .. } => version_set,

@@ -48,7 +48,7 @@ pub use dot_allocation::{
     apply_write_given_actor_reason, merge_given_actor_reason, merge_remote_state,
 };
 pub use hlc_timestamp::HlcTimestamp;
-pub use last_op_per_writer::{WRITER_RETENTION_MS, WRITERS_MAX};
+pub use last_op_per_writer::{StrandedOps, WRITER_RETENTION_MS, WRITERS_MAX, WriterProgress};
 pub use mode::{counter, strong};
 pub use new_actor_rules::NewActorReason;
 pub use retry_status::RetryStatus;

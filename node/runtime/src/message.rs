@@ -24,6 +24,7 @@ pub mod rpc;
 pub mod strong_paxos;
 #[cfg(test)]
 mod tests;
+pub mod watermark;
 pub mod wire;
 
 use std::{collections::BTreeMap, time::Duration};
@@ -58,6 +59,7 @@ use self::{
     range_read::{PageRejection, RangePage, ReadRange},
     ring_change::RingMessage,
     strong_paxos::{StrongRequest, StrongVote},
+    watermark::WatermarkMessage,
 };
 pub use quorate_model::storage::BucketId;
 
@@ -345,6 +347,8 @@ pub enum Message {
         /// For each key, true if it is certainly absent. Empty if the replica cannot take part in a read.
         absent: Vec<bool>,
     },
+    /// Spreads the retry watermark.
+    Watermark(WatermarkMessage),
 }
 
 /// Statistics of the client requests that one node completed in one second.

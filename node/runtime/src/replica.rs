@@ -32,6 +32,7 @@ pub mod merkle_hash;
 mod paxos_jobs;
 mod read_reply;
 mod record_location;
+mod retry_watermark;
 mod secondary_index_entries;
 mod size_limit;
 mod store_writes;
@@ -86,6 +87,7 @@ pub use self::{
     local_record::{LocalRecord, StoredRecord},
     paxos_jobs::{AcceptorVote, PaxosResult, Proposal},
     record_location::Location,
+    retry_watermark::RetryWatermark,
 };
 
 #[expect(clippy::disallowed_types, reason = "it is never iterated")]
@@ -115,6 +117,8 @@ pub struct Replica {
     hints: HintIndex,
     /// The state that counter writes need besides their records, such as unacknowledged increments.
     pub counters: CounterWriteState,
+    /// The time by which writes age the operation ids of their keys.
+    pub watermark: RetryWatermark,
     /// The depth of the Merkle trees.
     depth: MerkleDepth,
     /// For each Merkle leaf, how many writes of its records are in progress.
@@ -171,6 +175,7 @@ impl Replica {
             cache: RecordCache::new(limits.cache_bytes_max),
             hints: HintIndex::new(limits),
             counters: CounterWriteState::new(limits),
+            watermark: RetryWatermark::default(),
             depth: MerkleDepth::MIN,
             writes_per_leaf: BTreeMap::new(),
             pending_writes: <_>::default(),

@@ -262,6 +262,7 @@ fn get_and_scan_reassemble_chunked_records(subject: &mut dyn EngineUnderTest) {
         retry: RetryStatus::No,
         sent_ms: None,
         now_ms: 1,
+        watermark_ms: 1,
         content_type: None,
     };
     let mut dot_allocator = DotAllocator::new(quorate_ring::NodeUuid::new(1), 1, 9);

@@ -15,13 +15,10 @@ from client import Attempt
 
 # Cluster time is accurate to a second. A value's expiry may be early or late by that much.
 CLOCK_ERROR = 2
-# A key forgets an operation id after both of these, or after the retry window; see node/docs/concepts/retries.md.
-BUSY_SECONDS, BUSY_WRITES, RETRY_WINDOW = 30, 64, 15 * 60
 
 LOST = "an acknowledged write was lost"
 RETURNED = "a deleted, replaced or expired value returned"
 INVENTED = "a value appeared twice, or without a write that may have been applied"
-STRANDED_RETRY = "a retry on a cut-off node brought back a value after the key had forgotten its operation id"
 UNMERGED_RETRY = "a retried write appeared as two siblings before the replicas had synchronized"
 
 
@@ -38,7 +35,6 @@ class Write:
     settled_at: float = math.inf
     is_gone: bool = False
     """True once no strict read may return the value."""
-    is_exempt: bool = False
 
     @property
     def acknowledged_at(self):
@@ -122,7 +118,7 @@ class Key:
             self.findings.violation(INVENTED, self, f"read {values} in a mode without siblings")
         for write in seen:
             if write.is_gone or write.has_expired(began):
-                self.report_returned(write, ended, f"read {values} at {began:.3f}")
+                self.findings.violation(RETURNED, self, f"read {values} at {began:.3f}, with {write}")
             elif values.count(write.value) > 1:
                 self.report_duplicate(write, converged_at, f"read {values} at {began:.3f}")
         for write in self.open:
@@ -133,35 +129,11 @@ class Key:
                 write.is_gone = not write.may_have_expired(ended) or write.has_expired(began)
         self.open = [it for it in self.open if not it.is_settled or (it.value is not None and not it.is_gone)]
 
-    def report_returned(self, write, now, evidence):
-        if write.is_exempt:
-            return
-        if not write.has_expired(now) and self.is_stranded_retry(write, now):
-            write.is_exempt = True
-            self.findings.exemption(STRANDED_RETRY, self, write)
-        else:
-            self.findings.violation(RETURNED, self, f"{evidence}, with {write}")
-
     def report_duplicate(self, write, converged_at, evidence):
         if self.mode == "siblings" and write.retries() and converged_at < write.attempts[-1].ended:
             self.findings.exemption(UNMERGED_RETRY, self, write)
         else:
             self.findings.violation(INVENTED, self, f"{evidence}, with two copies of {write}")
-
-    def is_stranded_retry(self, write, now):
-        """Whether the write matches the exception in "Retries during a network partition".
-
-        A counter has a similar exception after 128 increments, but the load never sends that many to one key.
-        """
-        if self.mode not in ("siblings", "document"):
-            return False
-        sent = write.attempts[0].began
-        is_busy = now - sent >= BUSY_SECONDS and len(self.writes) - write.number > BUSY_WRITES
-        return any(
-            began <= retry.ended and retry.began <= ended and (is_busy or min(ended, now) - sent >= RETRY_WINDOW)
-            for retry in write.retries()
-            for began, ended in self.findings.outages
-        )
 
 
 class Findings:
@@ -171,9 +143,7 @@ class Findings:
         self.path = path
         path.write_text("")
         self.violations = {LOST: set(), RETURNED: set(), INVENTED: set()}
-        self.exemptions = {STRANDED_RETRY: set(), UNMERGED_RETRY: set()}
-        # The start and end of each period in which nodes were cut off from each other.
-        self.outages = []
+        self.exemptions = {UNMERGED_RETRY: set()}
 
     def violation(self, kind, key, evidence):
         keys = self.violations.setdefault(kind, set())

@@ -92,8 +92,6 @@ class Faults:
     @contextmanager
     def during(self, kind, nodes, command, undo):
         seconds = self.outage_seconds * self.rng.uniform(0.5, 1.5)
-        period = [time.time(), float("inf")]
-        self.findings.outages.append(period)
         with self.event(kind, *nodes) as event, self.impairing(*nodes):
             self.cluster.dev(*command)
             eventually(f"a member notices the {kind}", lambda: self.cluster.unreachable_nodes() >= set(nodes))
@@ -101,7 +99,6 @@ class Faults:
             yield
             time.sleep(max(event.began + seconds - time.time(), 0))
             undo()
-            period[1] = time.time()
             eventually(f"the {kind} has ended", lambda: self.cluster.unreachable_nodes().isdisjoint(nodes))
 
     def overlapping_outages(self, first, second):

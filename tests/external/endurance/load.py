@@ -281,11 +281,7 @@ class FeedConsumer:
     def apply(self, name, values):
         key, now = self.writer.keys[name], time.time()
         for value in values & self.dropped[name]:
-            write = key.by_value.get(value)
-            if write and (write.is_exempt or key.is_stranded_retry(write, now)):
-                key.report_returned(write, now, f"the feed delivered {values}")
-            else:
-                self.findings.violation(FEED_WRONG, key, f"the feed delivered {value} again at {now:.3f}")
+            self.findings.violation(FEED_WRONG, key, f"the feed delivered {value} again at {now:.3f}")
         self.dropped[name] |= self.copy.pop(name, set()) - values
         self.old_keys.discard(name)
         if values:

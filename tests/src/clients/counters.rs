@@ -164,12 +164,13 @@ impl CounterClients {
         }
     }
 
-    /// Records that a node has applied an operation.
-    pub(crate) fn record_applied(&mut self, op_id: u128, now: u64) {
+    /// Records that a node has applied an operation. The retry watermark covers writes from `covered_since`.
+    pub(crate) fn record_applied(&mut self, op_id: u128, now: u64, covered_since: u64) {
         let age = self.tombstone_age;
         if let Some((increment, began)) = self.increment(op_id) {
             increment.times_applied += 1;
             increment.began = began;
+            increment.is_unprotected |= began < covered_since;
             increment.is_late |= began + age / 10 * 9 <= now;
         }
     }

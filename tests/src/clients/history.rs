@@ -122,6 +122,8 @@ pub struct Op {
     pub ids_before: usize,
     /// Cluster time at the write's first dot, in Unix milliseconds. Set only if most clocks may be wrong.
     pub cluster_ms: Option<u64>,
+    /// True if an attempt was applied that the retry watermark does not cover.
+    pub is_unprotected: bool,
     /// True if one of the key's replicas acknowledged the write with a strict quorum, before the client
     /// retried.
     pub acked_first_try: bool,
@@ -277,7 +279,8 @@ impl History {
         let op = self.op(index);
         let since = self.op_id_counts[index_of(op.key)] - op.ids_before;
         let has_jumped = |ms| ms + RETRY_WINDOW / 1_000_000 < self.cluster_ms;
-        let old = op.started + RETRY_WINDOW < now || op.cluster_ms.is_some_and(has_jumped);
+        let old = op.is_unprotected && op.started + RETRY_WINDOW < now
+            || op.cluster_ms.is_some_and(has_jumped);
         let purged = op.started < self.purged_at[index_of(op.key)];
         // With wrong clocks, cluster time can jump beyond the retention of retries too.
         let is_kept = self.retries.must_be_remembered(index, op.key) && op.cluster_ms.is_none();

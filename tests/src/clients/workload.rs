@@ -725,6 +725,7 @@ impl Op {
 
             ids_before: 0,
             cluster_ms: None,
+            is_unprotected: false,
             acked_first_try: false,
             acked_with_hints: false,
             acked_sites: 0,

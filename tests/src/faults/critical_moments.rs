@@ -35,6 +35,8 @@ const PURGED_KEY_INTERVAL: u64 = 15 * MS;
 const PAXOS_DELAY_PERIOD: u64 = 500 * MS;
 /// Longer than a short TTL plus the ten seconds for which a replica keeps an expired value, in nanoseconds.
 const LONG_OUTAGE: u64 = 20_000 * MS;
+/// Long enough that the writes of its first half leave the retry window, in nanoseconds.
+const STRANDING_OUTAGE: u64 = 60_000 * MS;
 
 impl World {
     /// Sometimes injects a fault aimed at the ring-change phase that has just begun.
@@ -74,8 +76,10 @@ impl World {
             return;
         }
         let after = self.ring_fault_rng.between(2_000, 8_000) * MS;
-        self.cut_off(0, after, LONG_OUTAGE);
-        self.nemesis.long_outage = self.now + after..self.now + after + LONG_OUTAGE;
+        let length =
+            if self.options.classes.stranded_retries { STRANDING_OUTAGE } else { LONG_OUTAGE };
+        self.cut_off(0, after, length);
+        self.nemesis.long_outage = self.now + after..self.now + after + length;
     }
 
     /// Sometimes crashes a node just before or after its transfer cursor becomes durable.

@@ -420,6 +420,7 @@ fn request(write: usize, context: Context) -> ClientPutOrDelete {
         retry: RetryStatus::No,
         sent_ms: None,
         now_ms: 0,
+        watermark_ms: u64::MAX,
         content_type: None,
     }
 }

@@ -403,6 +403,7 @@ impl GcSearch {
                 retry: RetryStatus::No,
                 sent_ms: None,
                 now_ms: 0,
+                watermark_ms: u64::MAX,
                 content_type: None,
             };
             let ClientWriteOutcome::NewVersion { version_set, rule, .. } =

@@ -32,6 +32,8 @@ pub struct Increment {
     pub is_acknowledged: bool,
     /// Whether an attempt was applied so late that an earlier one may have been compacted or purged.
     pub is_late: bool,
+    /// Whether an attempt was applied that the retry watermark does not cover.
+    pub is_unprotected: bool,
     /// The time from which every read of two replicas must include the increment.
     pub visible_since: Option<u64>,
     /// Whether a client has sent a delete whose context covers the increment.
@@ -147,10 +149,11 @@ impl CounterRead<'_> {
                 exempt_if(known.is_late, GUARANTEE, "an attempt arrived after tombstone_age")
                     || exempt_if(
                         self.may_forget_ids
+                            && known.is_unprotected
                             && known.is_acknowledged
                             && known.began + RETRY_WINDOW < self.at,
                         GUARANTEE,
-                        "a shard forgot an acknowledged increment",
+                        "an increment was retried late, or before the upgrade was finalized",
                     )
             };
             if count < least

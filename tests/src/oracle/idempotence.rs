@@ -20,7 +20,7 @@ pub const OP_ID_WINDOW: usize = 32;
 /// The reason that oracles record when they tolerate a replaced value that has come back through a late
 /// retry.
 pub(super) const OP_ID_FORGOTTEN: &str =
-    "the id of a write that was applied twice may be forgotten";
+    "a write was retried late, with wrong clocks, or before the upgrade was finalized";
 
 /// Checks that a write is rejected for a reused operation id only if the id was reused.
 pub fn check_rejection(history: &History, index: OpIndex, code: ErrorCode, at: u64) -> CheckResult {

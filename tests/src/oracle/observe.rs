@@ -78,7 +78,8 @@ impl World {
         self.record_event(node, event);
         match event {
             NodeEvent::DotAllocated { key, op, .. } if key.bucket != self.layout.bucket => {
-                self.counters.record_applied(op.id, self.now);
+                let covered_since = self.watermark_covers_writes_since();
+                self.counters.record_applied(op.id, self.now, covered_since);
                 self.counters.members.record_applied(key, op.id);
                 self.documents.record_applied(op.id, self.now);
                 self.expiring_keys.record_applied(op.id);
@@ -254,7 +255,9 @@ impl World {
         self.record_check(result);
         let result = forged_contexts::check_not_forged(&self.history, index, at);
         self.record_check(result);
+        let covered_since = self.watermark_covers_writes_since();
         let op = &mut self.history.ops[index.index()];
+        op.is_unprotected |= op.started < covered_since;
         if op.reuse == IdReuse::Tried {
             op.reuse = IdReuse::Applied;
         }

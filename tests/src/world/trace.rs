@@ -121,6 +121,7 @@ pub fn fingerprint(message: &Message) -> u64 {
         }
         Message::Relay(relay) => hash_parts(39, relay.id, &relay.record),
         Message::Gossip(_) => 15,
+        Message::Watermark(_) => 43,
         Message::Redis { note } => hash_parts(38, RpcId(0), note),
         Message::Load(report) => hash_parts(40, RpcId(report.second), &[]),
         Message::Heartbeat { id, .. } => hash_parts(32, *id, &[]),

@@ -118,6 +118,7 @@ impl EpochFencing {
             | Message::Maintenance { .. }
             | Message::Redis { .. }
             | Message::Load(_)
+            | Message::Watermark(_)
             | Message::Relay(_)
             | Message::Gossip(_) => return true,
         };

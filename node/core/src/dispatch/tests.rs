@@ -166,6 +166,7 @@ fn retry_dated_by_slow_clock_stays_retryable_if_cluster_time_arrives_meanwhile()
     // The third write makes the key forget the id of the first.
     for pause_ms in [0, 0, OP_ID_RETENTION_MS + 1_000] {
         fixture.advance_ms(pause_ms);
+        fixture.receive(2, Message::Watermark(WatermarkMessage::Lowest(fixture.now.wall_ms)));
         let put = fixture.put(&key, |write| {
             write.w = Some(1);
             write.context = context.take();

@@ -9,7 +9,9 @@ use quorate_model::{
     storage::gc_epochs::slot_of_token,
     versions::{
         Actor, OpHash, VersionSet,
-        counter::{Counter, IncrementAckState, IncrementIdentity, TtlWindowEnd},
+        counter::{
+            Counter, IncrementAckState, IncrementIdentity, IncrementRetention, TtlWindowEnd,
+        },
         digest,
     },
 };
@@ -164,7 +166,9 @@ fn with_fenced_compaction() -> (Fixture, String) {
     let increment = IncrementIdentity { op: OpHash::new(1), amount: 5 };
     counter.assign_shard_to_ttl_window(actor, TtlWindowEnd::NEVER_EXPIRES);
     counter
-        .apply_increment(actor, increment, 1, true, 1, |_| IncrementAckState::Acknowledged)
+        .apply_increment(actor, increment, 1, true, IncrementRetention::with_recent_max(1), |_| {
+            IncrementAckState::Acknowledged
+        })
         .unwrap();
     let state = VersionSet::from_counter(counter);
     fixture.store_raw_record(&key, encoded_record(&record_key, state.clone()));

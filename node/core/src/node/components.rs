@@ -9,6 +9,7 @@ use quorate_dynamo::{
     anti_entropy::{AntiEntropy, site_lag::SiteLags},
     hinted_handoff::HintedHandoff,
     put::forward::ForwardDedup,
+    retry_watermark::WatermarkTracker,
 };
 use quorate_gossip::Instant;
 use quorate_runtime::{
@@ -55,6 +56,7 @@ pub(crate) struct Components {
     pub(crate) forward_dedup: ForwardDedup,
     pub(crate) hints: HintedHandoff,
     pub(crate) anti_entropy: AntiEntropy,
+    pub(crate) watermark: WatermarkTracker,
     /// The replication lag to each other site.
     pub(crate) site_lags: SiteLags,
     /// Removes expired values, and finds the candidates for tombstone GC.
@@ -104,6 +106,7 @@ impl Components {
             forward_dedup: ForwardDedup::default(),
             hints: HintedHandoff::new(now),
             anti_entropy: AntiEntropy::new(cluster, stored.scrub_progress.as_ref()),
+            watermark: WatermarkTracker::new(now),
             site_lags: SiteLags::new(stored.site_sync_times.as_ref(), now),
             expiry: ExpiryScheduler::new(stored.due_work_state.as_ref(), now),
             gc: TombstoneGcInitiator::new(now),

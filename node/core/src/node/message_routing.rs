@@ -137,6 +137,7 @@ impl Components {
             Message::HeartbeatResponse { id, wall_ms, .. } => {
                 cx.record_peer_clock(from, id, wall_ms);
             }
+            Message::Watermark(message) => self.watermark.on_message(cx, from, message),
             Message::Gossip(message) => shared.cluster.handle_gossip(from, message),
         }
     }

@@ -4,6 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use quorate_dynamo::retry_watermark::WatermarkStatus;
 use quorate_gossip::MemberState;
 use quorate_model::storage::data_dir_identity::process_state::ProcessLifecycleState;
 use quorate_ring::{
@@ -399,6 +400,13 @@ impl<'a> StateView<'a> {
     #[must_use]
     pub fn gc_blocker(self) -> Option<GcBlocker> {
         self.components.gc.blocking_node_and_reason(&self.shared.cluster)
+    }
+
+    /// Returns how far the retry watermark trails cluster time, and how often writes could not respect it.
+    #[must_use]
+    pub fn retry_watermark(self) -> WatermarkStatus {
+        let SharedState { cluster, replica, .. } = self.shared;
+        WatermarkStatus::new(&replica.watermark, cluster, self.cluster_time_ms(cluster.now))
     }
 
     /// True if this node's Merkle tree covers all its stored records.

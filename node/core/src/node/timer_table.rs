@@ -120,7 +120,8 @@ fn run_ring_coordination(components: &mut Components, shared: &mut SharedState) 
     components.on_ring_coordination_timeout(&mut shared.cx());
 }
 
-/// Drops expired entries from the node's tables, and renews its lease of last-write-wins timestamps.
+/// Drops expired entries from the node's tables, renews its lease of last-write-wins timestamps, and advances
+/// the retry watermark.
 fn run_periodic_housekeeping(components: &mut Components, shared: &mut SharedState) {
     let now = shared.cluster.now.mono;
     shared.repairs.fail_timed_out_repairs(&mut shared.out, now);
@@ -128,5 +129,16 @@ fn run_periodic_housekeeping(components: &mut Components, shared: &mut SharedSta
     components.watchers.expire(now);
     shared.cx().forget_departed_clocks();
     shared.cx().renew_timestamp_lease();
+    advance_retry_watermark(components, shared);
     components.next_upkeep = now + HOUSEKEEPING_INTERVAL;
+}
+
+fn advance_retry_watermark(components: &mut Components, shared: &mut SharedState) {
+    // Anti-entropy compares only the owners, and so misses the records that still have to move to them.
+    let has_settled = shared.cluster.second_ring.is_none()
+        && components.rebalance.holds_only_owned_records()
+        && shared.cluster.nonmember_with_data().is_none();
+    let cx = &mut shared.cx();
+    let compared_at = components.anti_entropy.compared_with_all_peers_at(cx);
+    components.watermark.update(cx, compared_at.filter(|_| has_settled));
 }

@@ -67,8 +67,15 @@ impl AntiEntropy {
         self.pairs.iter().map(report).collect()
     }
 
-    /// Records that a peer in another site has compared its Merkle tree with ours, and found them equal.
-    /// Both sites track this, so that each can report its lag during a network partition.
+    /// Returns the time before which all writes were exchanged with all peers. `None` if some peer has not
+    /// been compared yet.
+    pub fn compared_with_all_peers_at(&mut self, cx: &mut Cx<'_>) -> Option<Instant> {
+        self.refresh_sync_peers(cx);
+        self.pairs.values().map(|pair| pair.in_sync_at).fold(Some(cx.now.mono), Option::min)
+    }
+
+    /// Records that a peer has compared its Merkle tree with ours, and found them equal. Both nodes need to
+    /// know that, for the retry watermark and for the lag between sites.
     pub(super) fn record_peer_in_sync(&mut self, cx: &Cx<'_>, pair: PeerPlacement, ms_ago: u64) {
         let age = Duration::from_millis(ms_ago) + cx.cluster.gossip.round_trip_time(pair.0);
         let uptime = cx.now.mono.since(cx.cluster.started_at);

@@ -76,10 +76,20 @@ impl EventualWrite {
                 self.timing.retry
             },
             now_ms,
+            // With last-write-wins, a stranded attempt loses by its timestamp, and no id is needed.
+            watermark_ms: if rules.uses_timestamps {
+                now_ms
+            } else {
+                cx.replica.watermark.for_write_at(cx.cluster.cluster_format_version(), now_ms)
+            },
         };
+        let is_resent = self.timing.retry.is_resent();
         Ok(ClientWriteJob {
             is_known_absent: false,
-            remembers_retry: self.timing.retry.is_resent() && self.effect.needs_op_id_for_dedup(),
+            is_resent,
+            // An id that is dated by a slow clock would be forgotten within the retry window.
+            remembers_retry: (is_resent || self.timing.is_dated_by_own_clock())
+                && self.effect.needs_op_id_for_dedup(),
             write: version,
             effect: self.effect.clone(),
             base,

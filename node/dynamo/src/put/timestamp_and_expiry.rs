@@ -144,6 +144,11 @@ impl WriteTimestamps {
         }
     }
 
+    /// True if the write's only date is from this node's clock, which no other node has confirmed.
+    pub(crate) const fn is_dated_by_own_clock(&self) -> bool {
+        self.is_dated_here && self.is_estimated
+    }
+
     /// True if the write was first sent more than [`ASSUME_RETRY_AFTER_MS`] ago.
     pub(crate) fn is_presumed_retry(&self, cx: &Cx<'_>) -> bool {
         Some(self.issued_ms.saturating_add(ASSUME_RETRY_AFTER_MS)) < cx.cluster_time_ms()

@@ -91,10 +91,14 @@ impl OpHash {
         bytes
     }
 
+    /// Returns a hash of the operation's writer.
+    pub(super) const fn writer(self) -> u64 {
+        self.writer_and_seq >> u16::BITS
+    }
+
     /// True if both operations have the same writer, and this one has the higher sequence number.
     pub(super) const fn is_later_op_of_same_writer(self, earlier: Self) -> bool {
-        self.writer_and_seq >> u16::BITS == earlier.writer_and_seq >> u16::BITS
-            && earlier.writer_and_seq < self.writer_and_seq
+        self.writer() == earlier.writer() && earlier.writer_and_seq < self.writer_and_seq
     }
 
     /// Deterministic sampling: true for one in `count` ids, on average.

@@ -9,6 +9,7 @@
 use bytes::Bytes;
 use quorate_ring::NodeUuid;
 use quorate_wire::ContentType;
+use smallvec::SmallVec;
 
 use super::{
     causal_context::Context,
@@ -16,7 +17,7 @@ use super::{
     hlc_timestamp::HlcTimestamp,
     new_actor_rules::{self, NewActorReason},
     retry_status::RetryStatus,
-    version_set::{DotCollision, Sibling, VersionSet},
+    version_set::{DotCollision, RecentOp, Sibling, VersionSet, superseded_op_entry},
     version_vector::VersionVector,
 };
 
@@ -172,11 +173,18 @@ pub struct ClientPutOrDelete {
     pub timestamp: Option<HlcTimestamp>,
     /// Whether this may be a retry. A retry keeps its timestamp, and counters track it for deduplication.
     pub retry: RetryStatus,
-    /// Current time in Unix milliseconds. Used for expiry, and to forget old operation ids.
+    /// Current time in Unix milliseconds; zero if the node does not know the cluster's time.
     pub now_ms: u64,
+    /// The retry watermark in Unix milliseconds. Operation ids age only up to this time.
+    pub watermark_ms: u64,
 }
 
 impl ClientPutOrDelete {
+    /// Returns the time from which this write counts the ages of its key's operation ids.
+    pub(crate) fn op_id_clock_ms(&self) -> u64 {
+        self.now_ms.min(self.watermark_ms)
+    }
+
     /// True if `local` may have applied this write and since evicted its operation id.
     pub(crate) fn op_id_may_be_evicted(&self, local: &VersionSet) -> bool {
         let sent_ms = self.sent_ms;
@@ -255,7 +263,7 @@ pub fn apply_write_given_actor_reason(
     };
     let mut version_set = local.cloned().unwrap_or_default();
     let timestamp = write.effective_timestamp(&version_set);
-    version_set.discard_versions_in_context(&write.context, write.written_at_ms, write.now_ms);
+    version_set.discard_versions_in_context(&write);
     let dot = fresh.unwrap_or_else(|| next_dot(version_set.version_vector(), allocator.uuid));
     let sibling = Sibling {
         value: write.value,
@@ -272,6 +280,30 @@ pub fn apply_write_given_actor_reason(
         version_set.add(dot, sibling);
     }
     ClientWriteOutcome::NewVersion { dot, version_set, rule }
+}
+
+impl VersionSet {
+    /// Discards every version that the writer has seen, and remembers the ids of their operations to
+    /// recognise retries. A reused id that still has another live version is not remembered that way.
+    pub(super) fn discard_versions_in_context(&mut self, write: &ClientPutOrDelete) {
+        let context = &write.context;
+        self.recent_ops.evict_expired(write.op_id_clock_ms());
+        let at_ms = self.recent_ops.timestamp_for_superseded_ops(write.written_at_ms, write.now_ms);
+        let seen = |(dot, sibling): &mut (Dot, Sibling)| {
+            context.vector.covers(*dot) || context.seen_ops.contains(&sibling.op)
+        };
+        let replaced: SmallVec<[_; 1]> = self.siblings.extract_if(.., seen).collect();
+        for (_, gone) in replaced {
+            if !self.siblings.iter().any(|(_, live)| live.op == gone.op) {
+                self.recent_ops.insert(superseded_op_entry(&gone, at_ms));
+            }
+        }
+        for op in &context.seen_ops {
+            self.recent_ops.insert(RecentOp { op: op.hash(), request_hash: 0, at_ms });
+        }
+        self.vector.join(&context.vector);
+        self.recent_ops.flush_tail_and_evict_if_due(write.op_id_clock_ms());
+    }
 }
 
 /// Returns the next dot of the node's current actor. The version vector must cover all dots that this

@@ -51,6 +51,7 @@ pub fn write(id: u128, value: Option<&str>) -> ClientPutOrDelete {
         retry: RetryStatus::No,
         sent_ms: None,
         now_ms: NOW_MS,
+        watermark_ms: u64::MAX,
         content_type,
     }
 }

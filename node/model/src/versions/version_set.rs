@@ -31,7 +31,7 @@ use super::{
     causal_context::Context,
     dot::{Dot, OpId, short_request_hash},
     hlc_timestamp::HlcTimestamp,
-    last_op_per_writer::{TimestampedOp, WRITER_RETENTION_MS},
+    last_op_per_writer::{StrandedOps, TimestampedOp, WRITER_RETENTION_MS},
     mode::{counter::state::Counter, document::state::Document, strong::state::StrongState},
     version_vector::VersionVector,
 };
@@ -245,6 +245,18 @@ impl VersionSet {
     pub fn may_have_evicted_op(&self, op: OpId, sent_ms: u64) -> bool {
         let op = op.hash();
         self.mode_behavior().may_have_evicted_op(self, TimestampedOp { at_ms: sent_ms, op })
+    }
+
+    /// True if the write that made this state from `before` has dropped an id that may be `stranded`, so that
+    /// the other attempt of its operation would take effect again. In last-write-wins mode, none would.
+    #[must_use]
+    pub fn has_evicted_stranded_op(&self, before: &Self, stranded: StrandedOps<'_>) -> bool {
+        if let Some((counter, before)) = self.counter().zip(before.counter()) {
+            return counter.has_evicted_stranded_op(before, stranded);
+        }
+        before.dedup_horizon_ms() < self.dedup_horizon_ms()
+            && stranded.may_include_time(self.dedup_horizon_ms())
+            && self.ordering_timestamp().is_none()
     }
 
     /// Looks up an operation that was applied to this key. Returns 32 bits of its request hash, or zero
@@ -507,33 +519,6 @@ impl VersionSet {
             }
         }
         None
-    }
-
-    /// Discards every version that the writer has seen, and remembers the ids of their operations to
-    /// recognise retries. A reused id that still has another live version is not remembered that way.
-    /// `issued_ms` is the time of the write.
-    pub(super) fn discard_versions_in_context(
-        &mut self,
-        context: &Context,
-        issued_ms: u64,
-        now_ms: u64,
-    ) {
-        self.recent_ops.evict_expired(now_ms);
-        let at_ms = self.recent_ops.timestamp_for_superseded_ops(issued_ms, now_ms);
-        let seen = |(dot, sibling): &mut (Dot, Sibling)| {
-            context.vector.covers(*dot) || context.seen_ops.contains(&sibling.op)
-        };
-        let replaced: SmallVec<[_; 1]> = self.siblings.extract_if(.., seen).collect();
-        for (_, gone) in replaced {
-            if !self.siblings.iter().any(|(_, live)| live.op == gone.op) {
-                self.recent_ops.insert(superseded_op_entry(&gone, at_ms));
-            }
-        }
-        for op in &context.seen_ops {
-            self.recent_ops.insert(RecentOp { op: op.hash(), request_hash: 0, at_ms });
-        }
-        self.vector.join(&context.vector);
-        self.recent_ops.flush_tail_and_evict_if_due(now_ms);
     }
 
     /// Returns when the newest version was written or renewed, in Unix milliseconds.

@@ -182,7 +182,7 @@ pub enum TreeMessage {
         #[serde(rename = "doubtful")]
         suspect_leaves: Vec<u32>,
     },
-    /// Notifies a peer in another site that a comparison with it has left no differences.
+    /// Notifies a peer that a comparison with it has left no differences.
     Agreed {
         /// The placement of the compared buckets.
         placement: Placement,

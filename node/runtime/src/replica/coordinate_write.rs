@@ -15,7 +15,7 @@ use quorate_model::{
     storage::format,
     versions::{
         ClientPutOrDelete, ClientWriteOutcome, Dot, MergeOutcome, NewActorReason, OpId,
-        RemoteMergeError, VersionSet, WriteConstraints,
+        RemoteMergeError, StrandedOps, VersionSet, WriteConstraints,
         counter::{IncrementAckState, IncrementArgs},
         merge_given_actor_reason, merge_remote_state,
         mode::{
@@ -169,9 +169,18 @@ impl Replica {
             && before.is_some_and(|before| intent.may_replicate_as_delta_of(before));
         let delta_op_ids = allows_delta.then(|| op_ids_for_delta(write, rules.replaces_context));
         let (bytes_max, now_ms) = (intent.record_bytes_max(), write.now_ms);
+        let is_resent = intent.is_resent;
+        let watermark_ms = self.watermark.at_ms.unwrap_or(write.watermark_ms);
 
         match self.apply_write_by_mode(location, before, intent)? {
             ClientWriteOutcome::NewVersion { dot, version_set, rule } => {
+                self.watermark.has_applied_retry |= is_resent;
+                let stranded = StrandedOps { watermark_ms, writers: &self.counters.writers };
+                if before
+                    .is_some_and(|before| version_set.has_evicted_stranded_op(before, stranded))
+                {
+                    self.watermark.early_evictions += 1;
+                }
                 let changes = if rules.counts_changes {
                     version_set.mode_behavior().count_changed_fields(before, now_ms)
                 } else {
@@ -349,8 +358,7 @@ fn store_retry(
         (entry.latest.version_set().expect("the key knows the operation").clone(), false)
     };
     if let Some(write) = write {
-        changed |=
-            state.record_replaced_ops(write.op, &write.context, write.written_at_ms, write.now_ms);
+        changed |= state.record_replaced_ops(&write);
     }
     let waits = if changed {
         entry.latest = encode_as_local_record(&location.key, state, base.is_suspect);

@@ -7,10 +7,10 @@ use quorate_model::{
     limits::Limits,
     versions::{
         Actor, ClientPutOrDelete, ClientWriteOutcome, Dot, DotAllocator, NewActorReason,
-        VersionSet,
+        StrandedOps, VersionSet, WriterProgress,
         counter::{
             Counter, CounterRejection, IncrementAckState, IncrementArgs, IncrementIdentity,
-            TtlWindowEnd,
+            IncrementRetention, TtlWindowEnd,
         },
     },
 };
@@ -31,6 +31,8 @@ pub struct CounterWriteState {
     /// they are moved to `Counter::duplicates` when their shard evicts them.
     unacknowledged: BTreeMap<Dot, IncrementAckState>,
     pub fallback_shards: FallbackShards,
+    /// The writers of the increments that this process has coordinated.
+    pub(super) writers: WriterProgress,
     /// See [`Limits::recent_increments`].
     recent_increments: usize,
     /// See [`Limits::counter_shards_max`].
@@ -42,6 +44,7 @@ impl CounterWriteState {
         Self {
             unacknowledged: BTreeMap::new(),
             fallback_shards: FallbackShards::new(limits.hints_max),
+            writers: WriterProgress::default(),
             recent_increments: limits.recent_increments,
             shards_max: limits.counter_shards_max,
         }
@@ -95,12 +98,14 @@ impl CounterWriteState {
                 return Err(Rejection::CounterFull);
             }
             counter.assign_shard_to_ttl_window(actor, new_end);
+            self.writers.record(write.op);
+            let stranded = StrandedOps { watermark_ms: write.watermark_ms, writers: &self.writers };
             let dot = counter.apply_increment(
                 actor,
                 increment,
                 at_ms,
                 write.retry.is_resent(),
-                self.recent_increments,
+                IncrementRetention { recent_max: self.recent_increments, stranded },
                 |dot| self.increment_ack_state(dot),
             )?;
             self.unacknowledged.insert(dot, IncrementAckState::Pending);

@@ -26,6 +26,8 @@ use super::{
 
 /// Overhead of a hint, in bytes, counted in addition to its record and key.
 const HINT_OVERHEAD_BYTES: usize = 256;
+/// The hints are ordered by key, so the time of an owner's oldest hint is estimated from this many.
+const HINTS_SAMPLED_FOR_AGE: usize = 1_000;
 const FORCE_FSYNC_KEY: &[u8] = b"hint-sync_marker";
 
 /// The size and age of one stored hint.
@@ -123,9 +125,16 @@ impl HintIndex {
             owner: *owner,
             count: backlog.keys.len(),
             bytes: backlog.bytes,
-            // The hints are ordered by key, not by age. So estimate the oldest from the first thousand.
-            oldest_ms: backlog.keys.values().take(1_000).map(|k| k.since_ms).min(),
+            oldest_ms: backlog.keys.values().take(HINTS_SAMPLED_FOR_AGE).map(|k| k.since_ms).min(),
         })
+    }
+
+    /// Returns a Unix time in milliseconds that no hint precedes; `u64::MAX` if there are no hints.
+    pub fn oldest_hint_ms_at_least(&self) -> u64 {
+        let oldest = self.totals_by_owner().map(|totals| {
+            totals.oldest_ms.filter(|_| totals.count <= HINTS_SAMPLED_FOR_AGE).unwrap_or(0)
+        });
+        oldest.fold(if self.complete { u64::MAX } else { 0 }, u64::min)
     }
 
     /// Returns, in order, the keys above `after` and the sizes of the hints that this node keeps for `owner`.

@@ -178,7 +178,9 @@ pub struct ClientWriteJob {
     pub checks: WriteConstraints,
     /// True if the store is known to lack the key, so that the read is skipped.
     pub is_known_absent: bool,
-    /// True if the record must list the write as a retry, because its first attempt may be stranded.
+    /// True if the write was sent before, so that its first attempt may be stranded.
+    pub is_resent: bool,
+    /// True if the record must remember the write's id for much longer than usual.
     pub remembers_retry: bool,
 }
 

@@ -25,6 +25,7 @@ impl Host {
         let quarantine = node.state_view().quarantine_totals();
         let received_bytes = node.state_view().transfer_bytes_received();
         let site_lags = node.state_view().replication_lag_by_site();
+        let watermark = node.state_view().retry_watermark();
         let gc_blocker = node.state_view().gc_blocker();
         let mut peers =
             config.ring.members().iter().filter_map(|member| inner.links.get(&member.id));
@@ -45,6 +46,7 @@ impl Host {
             placements: &placements,
             site_lags: &site_lags,
             gc_blocker,
+            watermark,
             uptime: self.clock.monotonic_now().since(Instant::START),
             progress,
             received_bytes,

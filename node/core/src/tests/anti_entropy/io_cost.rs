@@ -53,6 +53,7 @@ fn pushes_to_fast_peer_are_pipelined() {
                 most_batches = most_batches.max(batches.len());
                 continue;
             }
+            Some((_, TreeMessage::Agreed { .. })) => continue,
             Some((id, request)) => {
                 (id, peer_response(request, None, false).expect("nothing is pulled"))
             }

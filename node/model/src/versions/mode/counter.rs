@@ -24,8 +24,8 @@ pub use self::{
     expiry::{IncrementArgs, TtlWindowLifetime},
     state::{
         CompactedBase, CompactionRound, Counter, CounterCausalContext, CounterRejection,
-        DUPLICATE_INCREMENTS_MAX, IncrementAckState, RecentIncrement, Shard, ShardTotal,
-        TtlWindowEnd, TtlWindowSums,
+        DUPLICATE_INCREMENTS_MAX, IncrementAckState, IncrementRetention, RecentIncrement, Shard,
+        ShardTotal, TtlWindowEnd, TtlWindowSums,
     },
 };
 use super::interface::{

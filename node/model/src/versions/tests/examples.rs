@@ -268,6 +268,15 @@ fn superseded_op_ids_expire_after_15_minutes() {
 }
 
 #[test]
+fn superseded_op_ids_do_not_expire_after_watermark() {
+    let mut late = write(100, Some("v"));
+    late.now_ms += 2 * OP_ID_RETENTION_MS;
+    late.watermark_ms = NOW_MS;
+    let current = apply_write(Some(&overwritten(3, 10)), &mut dot_allocator(1), late);
+    assert_eq!(current.superseded_ops().count(), 2);
+}
+
+#[test]
 fn all_old_op_ids_of_busy_key_expire_after_retry_window() {
     let mut late = write(1_000, Some("v"));
     late.now_ms += 2 * OP_ID_RETENTION_MS;
@@ -350,9 +359,11 @@ fn retry_of_superseded_write_records_replaced_op_ids() {
     // On the other side of a network partition, a client replaces the second write.
     let mut here = put(None, &mut dot_allocator(2), 3, &[&second], Some("third"));
     assert_eq!(here.find_applied_op(op(1)), None);
-    let reused = here.context();
-    assert!(!here.record_replaced_ops(op(2), &reused, NOW_MS, NOW_MS));
-    assert!(here.record_replaced_ops(op(2), &first.context(), NOW_MS, NOW_MS));
+    let mut retry = write(2, Some("second"));
+    retry.context = here.context();
+    assert!(!here.record_replaced_ops(&retry));
+    retry.context = first.context();
+    assert!(here.record_replaced_ops(&retry));
     let late = apply_client_write(Some(&here), &mut dot_allocator(2), write(1, Some("first")));
     assert_eq!(late, ClientWriteOutcome::AlreadyApplied);
 }

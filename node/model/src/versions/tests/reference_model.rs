@@ -159,7 +159,7 @@ impl CausalModel {
         let mut write = fixtures::write(op.id, Some("value"));
         write.context = context.clone();
         let local = self.states[replica].as_ref();
-        match apply_client_write(local, &mut self.allocators[replica], write) {
+        match apply_client_write(local, &mut self.allocators[replica], write.clone()) {
             ClientWriteOutcome::NewVersion { version_set, .. } => {
                 self.seen_ops[replica].extend(past);
                 self.seen_ops[replica].insert(op);
@@ -172,7 +172,7 @@ impl CausalModel {
             }
             ClientWriteOutcome::AlreadyApplied => {
                 let stored = self.states[replica].as_mut().expect("it knows the operation");
-                stored.record_replaced_ops(op, &context, fixtures::NOW_MS, fixtures::NOW_MS);
+                stored.record_replaced_ops(&write);
             }
             ClientWriteOutcome::OpIdReused
             | ClientWriteOutcome::TooOld

@@ -59,7 +59,7 @@ fn renew(
     else {
         panic!("the renewal is new");
     };
-    version_set.apply_as_ttl_renewal(dot, NOW_MS);
+    version_set.apply_as_ttl_renewal(dot, NOW_MS, NOW_MS);
     version_set
 }
 

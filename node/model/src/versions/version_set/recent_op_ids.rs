@@ -158,7 +158,7 @@ impl RecentOps {
         times.chain(in_segment).fold(issued_ms, u64::max)
     }
 
-    /// Forgets the ids that are older than [`OP_ID_RETENTION_MS`].
+    /// Forgets the ids that are more than [`OP_ID_RETENTION_MS`] older than `now_ms`.
     pub(crate) fn evict_expired(&mut self, now_ms: u64) {
         let since = now_ms.saturating_sub(OP_ID_RETENTION_MS);
         let times = self.segment.time_range_ms();
@@ -215,7 +215,7 @@ impl RecentOps {
     /// and records the time up to which ids were forgotten.
     ///
     /// Ids from around `now_ms` are kept even if the list has later times, which result from a wrong or
-    /// corrected clock. A node that does not know the cluster's time passes zero, so that no id ages out.
+    /// corrected clock. A coordinator passes the retry watermark, so that no later id ages out.
     pub(crate) fn flush_tail_and_evict_if_due(&mut self, now_ms: u64) {
         self.retried.evict_expired(self.dedup_horizon_ms);
         if !self.is_tail_flush_due() {

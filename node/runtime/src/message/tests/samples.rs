@@ -31,6 +31,7 @@ use quorate_wire::{
     CompactionStatus, Condition, ErrorBody, ErrorCode, Limit, NodeStatus, Response, WriteRequest,
 };
 
+use crate::message::watermark::WatermarkMessage;
 use crate::message::{
     anti_entropy::*,
     change_feed::*,
@@ -82,6 +83,7 @@ pub(super) fn samples() -> Vec<Message> {
             read_times: vec![(40, 2)],
             ..Default::default()
         }))],
+        [WatermarkMessage::Own(7), WatermarkMessage::Lowest(6)].map(Message::Watermark).to_vec(),
     ]
     .concat()
 }

@@ -16,6 +16,7 @@ use prometheus_client::{
     registry::{Metric, Registry, Unit},
 };
 use quorate_client::tls::CertificateExpiry;
+use quorate_dynamo::retry_watermark::WatermarkStatus;
 use quorate_ring::{ClusterConfig, ClusterVersion, NodeId, Phase, Placement, Ring};
 use quorate_runtime::message::{anti_entropy::PeerSyncReport, ring_change::RingChangeProgress};
 use quorate_wire::{GcBlocker, SiteLag};
@@ -44,6 +45,8 @@ pub(crate) struct ClusterMetrics {
     site_lag: Family<NodeOrSiteLabel, Gauge>,
     site_keys_behind: Family<NodeOrSiteLabel, Gauge>,
     gc_blocked: Family<NodeOrSiteLabel, Gauge>,
+    watermark_lag: Gauge<f64, AtomicU64>,
+    early_evictions: Counter,
     last_counted_ring: Mutex<(u64, Vec<Placement>)>,
 }
 
@@ -57,6 +60,7 @@ pub(crate) struct ClusterGaugeSnapshot<'a> {
     pub(crate) placements: &'a [Placement],
     pub(crate) site_lags: &'a [SiteLag],
     pub(crate) gc_blocker: Option<GcBlocker>,
+    pub(crate) watermark: WatermarkStatus,
     pub(crate) uptime: Duration,
     pub(crate) progress: RingChangeProgress,
     /// The bytes that this node has received in partition transfers since it started.
@@ -133,6 +137,16 @@ impl ClusterMetrics {
                 "1 while an upgrade can be finalized",
             ),
             gc_blocked,
+            watermark_lag: register_seconds_metric(
+                registry,
+                "retry_watermark_lag",
+                "For how long keys have kept operation ids because a retry may be stranded",
+            ),
+            early_evictions: register_unlabelled(
+                registry,
+                "retry_ids_evicted_early",
+                "Writes that had to drop operation ids which a stranded retry might still need",
+            ),
             owned_partitions: register_family(
                 registry,
                 "ring_partitions_owned",
@@ -208,6 +222,8 @@ impl ClusterMetrics {
         total_bytes.fetch_max(now.received_bytes, Ordering::Relaxed);
         self.set_replica_sync_gauges(now);
         self.set_site_gauges(now);
+        self.watermark_lag.set(now.watermark.lag.as_secs_f64());
+        self.early_evictions.inner().fetch_max(now.watermark.early_evictions, Ordering::Relaxed);
         self.gc_blocked.clear();
         if let Some(GcBlocker { node, seconds, .. }) = &now.gc_blocker {
             let series = self.gc_blocked.get_or_create(&[("blocker", node.clone())]);
@@ -257,7 +273,7 @@ impl ClusterMetrics {
         let agreed = |pair: &PeerSyncReport| {
             pair.agreed_ms_ago.map_or(0, |ago| now.wall_ms.saturating_sub(ago))
         };
-        // Only the node that initiates the exchanges of a pair knows their results.
+        // A peer of release 0.5 does not report the results of the exchanges that it initiates.
         let initiated = now.replica_pairs.iter().filter(|pair| pair.is_initiator);
         let oldest = initiated.map(agreed).min().unwrap_or(0);
         #[expect(clippy::cast_precision_loss, reason = "Unix milliseconds fit in f64")]
@@ -332,6 +348,7 @@ mod tests {
             placements: &[Placement::new(3)],
             site_lags: &[],
             gc_blocker: None,
+            watermark: WatermarkStatus::default(),
             uptime: Duration::ZERO,
             rebuilding: (false, 0),
             quarantine: (0, 0),

@@ -35,7 +35,7 @@ use super::duplicates::{
 };
 use crate::versions::{
     dot::{Actor, Dot, OpHash},
-    last_op_per_writer::{self, RetentionDecision, TimestampedOp, WRITERS_MAX},
+    last_op_per_writer::{self, RetentionDecision, StrandedOps, TimestampedOp, WRITERS_MAX},
 };
 
 /// Maximum number of duplicate entries in a counter. An increment that would add another is rejected.
@@ -104,6 +104,26 @@ impl RecentIncrement {
     }
 }
 
+/// Decides which increments a shard remembers, besides those in flight.
+#[derive(Clone, Copy, Debug)]
+pub struct IncrementRetention<'a> {
+    /// The shard remembers this many of its last increments, and each recent writer's last one.
+    pub recent_max: usize,
+    /// It also remembers the older ones that may be stranded.
+    ///
+    /// Every increment copies its whole shard. So, unlike other modes, a counter does not keep all ids after
+    /// the watermark, which would halve its throughput during a long outage.
+    pub stranded: StrandedOps<'a>,
+}
+
+impl IncrementRetention<'_> {
+    /// For tests: a retention under which no increment is stranded.
+    #[must_use]
+    pub const fn with_recent_max(recent_max: usize) -> Self {
+        Self { recent_max, stranded: StrandedOps::NONE }
+    }
+}
+
 /// A shard's running total as of one of its writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ShardTotal {
@@ -143,7 +163,7 @@ impl Shard {
     fn remember_increment(
         &mut self,
         new: RecentIncrement,
-        recent_max: usize,
+        IncrementRetention { recent_max, stranded }: IncrementRetention<'_>,
         capacity: usize,
         ack_state: impl Fn(u64) -> IncrementAckState,
     ) -> Result<Vec<RecentIncrement>, CounterRejection> {
@@ -157,8 +177,9 @@ impl Shard {
         let mut kept = Vec::with_capacity(self.recent.len() + 1);
         let mut unacknowledged = Vec::new();
         let mut pending = 0;
-        for (old, retention) in
-            old.iter().zip(last_op_per_writer::decide_retention(&dates, since_ms, capacity))
+        for (old, retention) in old
+            .iter()
+            .zip(last_op_per_writer::decide_retention(&dates, since_ms, stranded, capacity))
         {
             let ack_state = ack_state(old.n);
             pending += usize::from(ack_state == IncrementAckState::Pending);
@@ -178,6 +199,16 @@ impl Shard {
         kept.push(new);
         self.recent = kept.into();
         Ok(unacknowledged)
+    }
+
+    /// True if this shard has evicted an increment of `before` that may be `stranded`.
+    fn has_evicted_stranded_op(&self, before: &Self, stranded: StrandedOps<'_>) -> bool {
+        let is_lost = |old: &RecentIncrement| {
+            old.at_ms <= self.dedup_horizon_ms
+                && self.recent.binary_search_by_key(&old.n, |kept| kept.n).is_err()
+                && stranded.may_include(old.timestamped_op())
+        };
+        before.dedup_horizon_ms < self.dedup_horizon_ms && before.recent.iter().any(is_lost)
     }
 
     pub(super) fn last_increment_ms(&self) -> u64 {
@@ -365,6 +396,17 @@ impl Counter {
             })
     }
 
+    /// True if a shard has evicted an increment of `before` that may be `stranded`.
+    pub(in crate::versions) fn has_evicted_stranded_op(
+        &self,
+        before: &Self,
+        stranded: StrandedOps<'_>,
+    ) -> bool {
+        before.shards.iter().any(|(actor, old)| {
+            self.shards.get(actor).is_some_and(|new| new.has_evicted_stranded_op(old, stranded))
+        })
+    }
+
     /// Checks that an increment from `at_ms` may be applied. `is_resent` is true if an earlier attempt may
     /// have been applied.
     ///
@@ -386,8 +428,8 @@ impl Counter {
         }
     }
 
-    /// Applies an increment under the next dot of `actor`, and returns that dot. The shard remembers its last
-    /// `recent_max` increments, each writer's last one, and those whose `ack_state` is pending.
+    /// Applies an increment under the next dot of `actor`, and returns that dot. The shard remembers the
+    /// increments that `retention` names, and those whose `ack_state` is pending.
     ///
     /// # Errors
     ///
@@ -398,7 +440,7 @@ impl Counter {
         increment: IncrementIdentity,
         at_ms: u64,
         is_resent: bool,
-        recent_max: usize,
+        retention: IncrementRetention<'_>,
         ack_state: impl Fn(Dot) -> IncrementAckState,
     ) -> Result<Dot, CounterRejection> {
         let duplicates_before = self.duplicates.len();
@@ -411,7 +453,7 @@ impl Counter {
         let new = RecentIncrement { n, increment, at_ms };
         let mut repeatable = Vec::from_iter(is_resent.then_some(new));
         repeatable.extend(
-            shard.remember_increment(new, recent_max, capacity, |n| ack_state(Dot { actor, n }))?,
+            shard.remember_increment(new, retention, capacity, |n| ack_state(Dot { actor, n }))?,
         );
         let mut entries = NewDuplicates::new();
         for recent in repeatable.iter().filter(|recent| self.base.upto_ms < recent.at_ms) {

@@ -194,7 +194,14 @@ impl CounterModel {
             }
         };
         let dot = counter
-            .apply_increment(actor, increment, op.into(), is_retry, self.recent_max, ack_state)
+            .apply_increment(
+                actor,
+                increment,
+                op.into(),
+                is_retry,
+                IncrementRetention::with_recent_max(self.recent_max),
+                ack_state,
+            )
             .unwrap();
         let mut new = replica.clone();
         new.store(counter);
@@ -348,7 +355,16 @@ fn increment_id_is_evicted_only_if_old_and_acknowledged() {
     ] {
         let mut counter = Counter::default();
         for (new, at_ms) in [(increment(1), 1), (increment(2), 1 + age_ms)] {
-            counter.apply_increment(actor, new, at_ms, is_resent, 1, |_| ack_state).unwrap();
+            counter
+                .apply_increment(
+                    actor,
+                    new,
+                    at_ms,
+                    is_resent,
+                    IncrementRetention::with_recent_max(1),
+                    |_| ack_state,
+                )
+                .unwrap();
         }
         assert_eq!(counter.check_retry_is_safe(increment(1), 1, true), Err(retry));
     }

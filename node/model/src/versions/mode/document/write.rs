@@ -209,7 +209,7 @@ fn allocate_dot(
         recent_ops: local.recent_ops.clone(),
         ..VersionSet::new()
     });
-    let now_ms = write.now_ms;
+    let (now_ms, op_id_clock_ms) = (write.now_ms, write.op_id_clock_ms());
     let mut coordinated = apply_client_write(history.as_ref(), allocator, write);
     if let ClientWriteOutcome::NewVersion { version_set, .. } = &mut coordinated
         && let Some((_, version)) = version_set.siblings.pop()
@@ -217,7 +217,7 @@ fn allocate_dot(
         let recent = &mut version_set.recent_ops;
         let at_ms = recent.timestamp_for_superseded_ops(version.written_at_ms.max(now_ms), now_ms);
         recent.insert(superseded_op_entry(&version, at_ms));
-        recent.flush_tail_and_evict_if_due(now_ms);
+        recent.flush_tail_and_evict_if_due(op_id_clock_ms);
     }
     coordinated
 }

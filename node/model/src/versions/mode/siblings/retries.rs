@@ -8,6 +8,7 @@
 use crate::versions::{
     causal_context::Context,
     dot::OpId,
+    dot_allocation::ClientPutOrDelete,
     version_set::{ModeState, Sibling, VersionSet},
 };
 
@@ -23,28 +24,22 @@ impl VersionSet {
             && self.siblings().all(|(_, live)| live.op != op)
     }
 
-    /// Records which operations a retried write has replaced, from the write's `context`. This state
+    /// Records which operations a retried write has replaced, from the write's context. This state
     /// may not know them, if it has learnt the write's id only from the context of a later write.
     /// Returns true if the state changed.
     ///
     /// No version is added here, so a reused id must not remove one. The context is therefore used only
     /// if every version that it covers is already superseded.
-    pub fn record_replaced_ops(
-        &mut self,
-        op: OpId,
-        context: &Context,
-        issued_ms: u64,
-        now_ms: u64,
-    ) -> bool {
-        let Context { vector, seen_ops, .. } = context;
-        let is_new = self.find_applied_op(op) == Some(0)
+    pub fn record_replaced_ops(&mut self, write: &ClientPutOrDelete) -> bool {
+        let Context { vector, seen_ops, .. } = &write.context;
+        let is_new = self.find_applied_op(write.op) == Some(0)
             && self.mode == ModeState::Siblings
             && seen_ops.iter().any(|op| !self.recent_ops.contains(op.hash()))
             && self.vector.dominates(vector)
             && self.siblings().all(|(dot, _)| !vector.covers(dot))
             && self.siblings().any(|(_, live)| !seen_ops.contains(&live.op));
         if is_new {
-            self.discard_versions_in_context(context, issued_ms, now_ms);
+            self.discard_versions_in_context(write);
         }
         is_new
     }

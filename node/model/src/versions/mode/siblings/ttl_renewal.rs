@@ -32,7 +32,7 @@ pub fn renew(
     checks: &WriteConstraints,
 ) -> Result<ClientWriteOutcome, Rejection> {
     let local = local.ok_or(Rejection::NoValue)?;
-    let now_ms = write.now_ms;
+    let (now_ms, op_id_clock_ms) = (write.now_ms, write.op_id_clock_ms());
     // The write takes a dot, but has no value, and replaces none.
     let context = mem::take(&mut write.context);
     write.value = None;
@@ -50,7 +50,7 @@ pub fn renew(
     // A renewal adds no version, so unlike a put it must keep the tombstones, which represent other writes.
     let mut coordinated = apply_client_write(Some(local), allocator, write);
     if let ClientWriteOutcome::NewVersion { dot, version_set, .. } = &mut coordinated {
-        version_set.apply_as_ttl_renewal(*dot, now_ms);
+        version_set.apply_as_ttl_renewal(*dot, now_ms, op_id_clock_ms);
     }
     Ok(coordinated)
 }
@@ -98,13 +98,13 @@ impl Sibling {
 impl VersionSet {
     /// Turns the new version under `dot` into a renewal: values that are live at `now_ms` take its expiry.
     /// Its operation is remembered, so that a retry is not applied again.
-    pub(crate) fn apply_as_ttl_renewal(&mut self, dot: Dot, now_ms: u64) {
+    pub(crate) fn apply_as_ttl_renewal(&mut self, dot: Dot, now_ms: u64, op_id_clock_ms: u64) {
         let Some(at) = self.index_of_dot(dot) else {
             return;
         };
         let (_, renewal) = self.siblings.remove(at);
         self.recent_ops.insert(superseded_op_entry(&renewal, renewal.written_at_ms));
-        self.recent_ops.flush_tail_and_evict_if_due(now_ms);
+        self.recent_ops.flush_tail_and_evict_if_due(op_id_clock_ms);
         let date_ms = renewal.op.first_sent_ms(renewal.written_at_ms);
         for (_, sibling) in &mut self.siblings {
             if sibling.is_live_value(now_ms) {
