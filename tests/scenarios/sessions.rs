@@ -1,9 +1,12 @@
 //! Reads that carry a context, and requests that are cancelled.
 
-use quorate_sim::test_cluster::TestCluster;
+use quorate_sim::{Options, test_cluster::TestCluster};
 use quorate_wire::{Condition, ErrorCode};
 
-use super::KEY;
+use super::{
+    KEY,
+    gc::{copy_count, eager_gc_cluster},
+};
 
 /// With r = 1, a replica that missed a write responds from its stale copy. A reader whose context covers the
 /// write instead gets another replica's value, or an error.
@@ -52,6 +55,57 @@ fn session_read_never_returns_deleted_value() {
     // Wait for the next heartbeat, from which the nodes learn that they can reach each other again.
     cluster.wait(1_100);
     assert!(cluster.get_in_session(c, KEY, 1, &seen).ops().is_empty());
+    cluster.finish();
+}
+
+/// All replicas respond, and none has the key. The write is on the other side of a network partition.
+#[test]
+fn session_read_does_not_miss_write_that_exists_only_as_hints() {
+    let mut options = Options::fault_free(65);
+    options.sloppy = true;
+    let mut cluster = TestCluster::with_options(options);
+    let owners = [0, 1, 2].map(|position| cluster.owner(KEY, position));
+    let fallbacks: Vec<usize> = (0..5).filter(|node| !owners.contains(node)).collect();
+    for owner in owners {
+        for &fallback in &fallbacks {
+            cluster.world.network.set_cut(owner, fallback, true);
+            cluster.world.network.set_cut(fallback, owner, true);
+        }
+    }
+    cluster.wait(5_000);
+    let (op, written) = cluster.put(fallbacks[0], KEY, None);
+    let seen = written.context();
+    assert_eq!(cluster.get_in_session(owners[0], KEY, 2, &seen).code(), Some(ErrorCode::Stale));
+
+    // The fallbacks are reachable again, but the replicas cannot store the hints.
+    for owner in owners {
+        cluster.world.processes[owner].disk.set_full(true);
+    }
+    cluster.world.network.restore_links();
+    cluster.wait(3_000);
+    assert_eq!(copy_count(&cluster), 0);
+    assert_eq!(cluster.get_in_session(owners[0], KEY, 2, &seen).code(), Some(ErrorCode::Stale));
+
+    for owner in owners {
+        cluster.world.processes[owner].disk.set_full(false);
+    }
+    cluster.wait(15_000);
+    assert_eq!(cluster.get_in_session(owners[0], KEY, 2, &seen).ops(), [op]);
+    cluster.finish();
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn session_read_of_purged_key_finds_nothing() {
+    let mut cluster = eager_gc_cluster(66);
+    let a = cluster.owner(KEY, 0);
+    let seen = cluster.put(a, KEY, None).1.context();
+    let seen = cluster.delete(a, KEY, seen).1.context();
+    cluster.wait(15_000);
+    assert_eq!(copy_count(&cluster), 0);
+    for node in 0..5 {
+        assert_eq!(cluster.get_in_session(node, KEY, 2, &seen).ops(), []);
+    }
     cluster.finish();
 }
 

@@ -38,7 +38,7 @@ use quorate_runtime::{
     context::Cx,
     effect::internal_message::{LocalWorkResult, RepairFailure, RepairOutcome},
     operation_table::{
-        ExclusiveKeyRole, Input, Operation, OperationFlags, StepOutcome, WatchedGcSlots,
+        ExclusiveKeyRole, Input, Operation, OperationFlags, Reply, StepOutcome, WatchedGcSlots,
         cancelled_error,
     },
     replica::{CorruptionId, JobResult, OpHandle, Rejection},
@@ -51,6 +51,7 @@ use self::{
     gather::{GatherPhase, Gathered},
     repair::{RepairPhase, RepairPlan},
     replica_call::FetchResult,
+    session::HintSearch,
 };
 pub use self::{
     coordinator_state::{PRE_READ_AGE_MAX, ReadRules},
@@ -71,6 +72,8 @@ pub struct ReadOp {
 #[expect(clippy::large_enum_variant, reason = "a box would cost each request an allocation")]
 enum ReadPhase {
     Gathering(GatherPhase),
+    /// A detour of a session's read, after which it gathers again.
+    SearchingHints(HintSearch),
     Repairing(RepairPhase),
 }
 
@@ -103,8 +106,24 @@ impl ReadOp {
         }
         match &mut self.phase {
             ReadPhase::Gathering(_) => self.merge_if_quorum_met(cx),
+            ReadPhase::SearchingHints(_) => unreachable!("the search handles its own responses"),
             ReadPhase::Repairing(repairing) => repairing.on_late_response(cx, read, node),
         }
+    }
+
+    fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> StepOutcome {
+        let read = &mut self.coordinator;
+        let ReadPhase::SearchingHints(search) = &self.phase else {
+            return match read.decode_response(cx, reply) {
+                Some((node, result)) => self.on_response(cx, node, result),
+                None => read.next_wakeup(),
+            };
+        };
+        if let Err(error) = search.on_reply(cx, read, reply) {
+            return read.finish(cx, Err(error));
+        }
+        read.has_ruled_out_hints = read.calls.is_complete();
+        if read.has_ruled_out_hints { self.restart(cx) } else { read.next_wakeup() }
     }
 
     /// Ends phase 1, once R nodes have responded.
@@ -115,6 +134,15 @@ impl ReadOp {
         let read = &mut self.coordinator;
         match gathering.advance_toward_quorum(cx, read) {
             Ok(Gathered::Incomplete) => read.next_wakeup(),
+            Ok(Gathered::MissingOnReplicas(missing)) => {
+                match HintSearch::start(cx, read, missing) {
+                    Ok(search) => {
+                        self.phase = ReadPhase::SearchingHints(search);
+                        read.next_wakeup()
+                    }
+                    Err(error) => read.finish(cx, Err(error)),
+                }
+            }
             Ok(Gathered::Unanimous(agreed)) => read.finish(cx, Ok(&agreed.record.version_set)),
             Ok(Gathered::Merged(merged)) => {
                 let corruption = gathering.recoverable_corruption(cx, read);
@@ -158,6 +186,10 @@ impl ReadOp {
     fn on_local_result(&mut self, cx: &mut Cx<'_>, done: JobResult) -> StepOutcome {
         let me = cx.cluster.me;
         match done {
+            // The job is from an earlier round, and must not pass for this node's response about hints.
+            JobResult::Read(_) if matches!(self.phase, ReadPhase::SearchingHints(_)) => {
+                self.next_wakeup()
+            }
             // The cluster has not accepted this node's data directory yet, so ignore the local record.
             // It may hold a deleted value whose tombstone the other replicas have purged.
             JobResult::Read(_) if !cx.local_copies_count_for_quorum() => {
@@ -211,6 +243,12 @@ impl ReadOp {
                 // If a replica has now been unresponsive for too long, a fallback counts in its place.
                 self.merge_if_quorum_met(cx)
             }
+            ReadPhase::SearchingHints(_) => {
+                read.resend_to_unresponsive(cx);
+                read.resend_after_stale_gc_epoch(cx);
+                read.timers.schedule_check(cx.now.mono, None);
+                read.next_wakeup()
+            }
             ReadPhase::Repairing(repairing) => {
                 repairing.on_timeout(cx, read);
                 read.next_wakeup()
@@ -223,6 +261,9 @@ impl ReadOp {
         cx.replica.cancel_queued_jobs(&read.record_key, read.handle);
         let error = match &self.phase {
             ReadPhase::Gathering(_) => read.no_quorum_error(cx),
+            ReadPhase::SearchingHints(_) => {
+                read.undelivered_write_error(cx, read.calls.pending_nodes())
+            }
             ReadPhase::Repairing(repairing) => repairing.timeout_error(cx, read),
         };
         read.finish(cx, Err(error))
@@ -288,10 +329,7 @@ impl ReadOp {
 impl Operation for ReadOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> StepOutcome {
         match input {
-            Input::Reply(incoming) => match self.coordinator.decode_response(cx, incoming) {
-                Some((node, result)) => self.on_response(cx, node, result),
-                None => self.next_wakeup(),
-            },
+            Input::Reply(incoming) => self.on_reply(cx, incoming),
             Input::Notice(LocalWorkResult::JobDone(done)) => self.on_local_result(cx, done),
             Input::Notice(LocalWorkResult::Repaired(outcome)) => {
                 self.on_repair_outcome(cx, outcome)

@@ -68,11 +68,22 @@ impl World {
         let rings = newest.old_ring.iter().chain([&newest.ring]);
         let owners = rings.map(|ring| self.owners_in(ring, index_of(read.key)).len());
         let owners = owners.min().unwrap_or_default();
+        let is_member = |node: &usize| {
+            let id = self.processes[*node].id;
+            newest.member(id).is_some() && !newest.dead.contains(&id)
+        };
+        let members = (0..self.processes.len()).filter(is_member);
+        let hints = members.flat_map(|node| self.hints_of(node, read.key));
+        let mut hinted = VersionVector::new();
+        for hint in hints.filter_map(|bytes| self.decode(read.key, &bytes)) {
+            hinted.join(hint.version_set.version_vector());
+        }
         let response = session_monotonic_reads::SessionRead {
             key: read.key,
             seen: &seen,
             returned: shown.as_ref(),
             purged: self.gc_vectors.get(&read.key),
+            hinted: &hinted,
             responded: reply.responded,
             fallbacks: reply.fallbacks,
             replicas: u8::try_from(owners).unwrap_or(u8::MAX),

@@ -3,8 +3,8 @@
 //!
 //! The response's version vector must cover those of the contexts. There is one exception if every replica
 //! has responded: garbage collection may have purged the key, or compacted its version vector to each node's
-//! newest entries. Nodes cannot distinguish that from a write that no replica currently holds. This known bug
-//! is counted as an exemption.
+//! newest entries. This does not explain a missing write that a hint still holds. A write that has lost its
+//! last copy looks as if it was purged, which is counted as an exemption.
 
 use quorate_model::versions::{Actor, VersionVector};
 
@@ -23,6 +23,8 @@ pub struct SessionRead<'a> {
     pub returned: Option<&'a VersionVector>,
     /// The merged version vectors of the key's garbage-collected states.
     pub purged: Option<&'a VersionVector>,
+    /// The merged version vectors of the key's hints on the members' disks.
+    pub hinted: &'a VersionVector,
     /// The number of nodes that responded to the read.
     pub responded: u8,
     /// How many of the responding nodes were fallbacks.
@@ -47,9 +49,9 @@ pub fn check_read(response: &SessionRead<'_>, at: u64) -> CheckResult {
     };
     let known = [response.returned, response.purged];
     let is_known = |(actor, n)| known.iter().flatten().any(|known| n <= known.get(actor));
-    let reason = "no replica has a session's write, which is assumed to be purged";
-    if holds {
-        exempt_if(!response.seen.iter().all(is_known), GUARANTEE, reason);
+    let missing: Vec<_> = response.seen.iter().filter(|entry| !is_known(*entry)).collect();
+    if holds && missing.iter().all(|(actor, n)| response.hinted.get(*actor) < *n) {
+        exempt_if(!missing.is_empty(), GUARANTEE, "a session's write has lost its last copy");
         return Ok(());
     }
     let detail = format!(

@@ -6,7 +6,10 @@ use quorate_model::{
 };
 use quorate_runtime::{
     effect::observability_event::Event,
-    message::fetch_record::{Fetch, FetchReply},
+    message::{
+        fetch_record::{Fetch, FetchReply},
+        hint::{HintMessage, StoredHints},
+    },
 };
 
 use super::*;
@@ -28,6 +31,43 @@ fn present(fixture: &Fixture, key: &str, version_set: &VersionSet) -> ReplicaKey
     ReplicaKeyState::Present(encoded_record(&fixture.record_key(key), version_set.clone()))
 }
 
+/// Responds to the requests for hints that the node has sent.
+fn report_no_hints(fixture: &mut Fixture) {
+    let requests = fixture.take_sent_messages(|message| match message {
+        Message::Hint { id, body: HintMessage::Fetch(_) } => Some(*id),
+        _ => None,
+    });
+    for (from, id) in requests {
+        let none = StoredHints { complete: true, hints: Vec::new(), gc_epoch: GcEpoch::ZERO };
+        fixture.receive_from(from, Message::Hint { id, body: HintMessage::Fetched(none) });
+    }
+}
+
+#[test]
+fn session_read_finds_hint_that_is_delivered_during_the_search() {
+    let mut fixture = Fixture::new(3);
+    let written = put(None, &mut dot_allocator(9), 1, &[], Some("hinted"));
+    let cluster = &fixture.node.shared.cluster;
+    let key = fixture.record_key("cart");
+    let seen = cluster.context_key.encode_with_mac(cluster.id, &key, &written.context());
+    let get = fixture.request(Request::Get(GetRequest {
+        bucket: "default".to_owned(),
+        key: "cart".into(),
+        r: Some(1),
+        session_contexts: vec![seen],
+        timeout_ms: 5_000,
+        ..GetRequest::default()
+    }));
+    for (from, id) in take_fetches(&mut fixture) {
+        fixture.receive_from(from, fetch_reply(id, ReplicaKeyState::Absent));
+    }
+    report_no_hints(&mut fixture);
+    for (from, id) in take_fetches(&mut fixture) {
+        fixture.receive_from(from, fetch_reply(id, present(&fixture, "cart", &written)));
+    }
+    assert_eq!(fixture.expect_get_reply(get).siblings.len(), 1);
+}
+
 /// Starts a read whose session has seen a version vector entry that compaction has since removed from the
 /// key's version vector. With `is_corrupt`, the last replica's record is corrupt.
 fn read_after_compaction(is_corrupt: bool) -> (Fixture, u64) {
@@ -46,14 +86,19 @@ fn read_after_compaction(is_corrupt: bool) -> (Fixture, u64) {
         timeout_ms: 5_000,
         ..GetRequest::default()
     }));
-    for (from, id) in take_fetches(&mut fixture) {
-        let state = if is_corrupt && from == node_id(3) {
-            ReplicaKeyState::Unreadable
-        } else {
-            present(&fixture, "cart", &stored)
-        };
-        fixture.receive_from(from, fetch_reply(id, state));
-    }
+    let respond = |fixture: &mut Fixture| {
+        for (from, id) in take_fetches(fixture) {
+            let state = if is_corrupt && from == node_id(3) {
+                ReplicaKeyState::Unreadable
+            } else {
+                present(fixture, "cart", &stored)
+            };
+            fixture.receive_from(from, fetch_reply(id, state));
+        }
+    };
+    respond(&mut fixture);
+    report_no_hints(&mut fixture);
+    respond(&mut fixture);
     (fixture, get)
 }
 

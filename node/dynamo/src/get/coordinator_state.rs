@@ -98,6 +98,8 @@ pub(super) struct ReadCoordinator {
     pub(super) cached: Option<Arc<StoredRecord>>,
     /// True if a replica has reported an unreadable record. It changes the advice in an error.
     pub(super) saw_corruption: bool,
+    /// True once no hint holds the session's versions that the replicas lack.
+    pub(super) has_ruled_out_hints: bool,
     /// This node's GC epoch when the read began, or was last restarted.
     pub(super) gc_epoch: GcEpoch,
     pub(super) local_repairs: LocalRepairs,
@@ -123,6 +125,7 @@ impl ReadCoordinator {
             timers: ReadTimers::new(deadline),
             cached: cached.filter(|_| !matches!(requester, ReadRequester::Recovery)),
             saw_corruption: false,
+            has_ruled_out_hints: false,
             gc_epoch: cx.replica.gc_epoch(record_key.token),
             local_repairs: LocalRepairs::default(),
             requester,

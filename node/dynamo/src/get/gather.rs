@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use quorate_model::{
     quorum::Quorum,
-    versions::{DotCollision, VersionSet},
+    versions::{Actor, DotCollision, VersionSet},
 };
 use quorate_runtime::{
     context::Cx,
@@ -20,6 +20,8 @@ use super::coordinator_state::ReadCoordinator;
 pub(super) enum Gathered {
     /// The read needs more responses, and has requested them.
     Incomplete,
+    /// All replicas lack these entries of the session's version vector, which hints may hold.
+    MissingOnReplicas(Vec<(Actor, u64)>),
     /// All responses hold this record, so there is nothing to merge or to repair.
     Unanimous(Arc<StoredRecord>),
     /// The merge of all responses, which some replicas may lack.
@@ -51,11 +53,11 @@ impl GatherPhase {
         cx: &mut Cx<'_>,
         read: &mut ReadCoordinator,
     ) -> Result<Gathered, ErrorBody> {
-        if !(ensure_quorum(cx, read)?
-            && have_notifiers_responded(cx, read)?
-            && read.ensure_not_older_than_session(cx)?)
-        {
+        if !(ensure_quorum(cx, read)? && have_notifiers_responded(cx, read)?) {
             return Ok(Gathered::Incomplete);
+        }
+        if let Some(awaited) = read.ensure_not_older_than_session(cx)? {
+            return Ok(awaited);
         }
         // A suspect local record needs repair even if it equals the others, and so may a second ring.
         if !self.is_local_suspect

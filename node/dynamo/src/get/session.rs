@@ -1,13 +1,75 @@
 //! Ensures that a read returns nothing older than what the client's session has already seen.
+//!
+//! If all replicas lack a version, either garbage collection has removed it, or it exists only in hints. The
+//! replicas cannot tell which, and hints have no maximum age. So the read asks the nodes that may hold such a
+//! hint ([`HintSearch`]). If none does, it reads the replicas again, because a hint may have been delivered
+//! meanwhile.
 
 use quorate_model::{
     quorum::Quorum,
+    storage::format,
     versions::{Actor, VersionVector},
 };
-use quorate_runtime::context::Cx;
+use quorate_ring::NodeId;
+use quorate_runtime::{context::Cx, operation_table::Reply};
 use quorate_wire::{ErrorBody, ErrorCode};
 
-use super::coordinator_state::{ReadCoordinator, ReadRequester};
+use super::{
+    coordinator_state::{ReadCoordinator, ReadRequester},
+    gather::Gathered,
+    replica_call::{FetchResult, ReadResponse},
+};
+
+/// A read that checks whether any hint holds the session's versions that all replicas lack.
+#[derive(Debug)]
+pub(super) struct HintSearch {
+    missing: Vec<(Actor, u64)>,
+}
+
+impl HintSearch {
+    /// Asks the key's owners and fallbacks in all sites for their hints. Fails if one is unreachable.
+    pub(super) fn start(
+        cx: &mut Cx<'_>,
+        read: &mut ReadCoordinator,
+        missing: Vec<(Actor, u64)>,
+    ) -> Result<Self, ErrorBody> {
+        let nodes = cx.cluster.possible_hint_holders(&read.record_key);
+        let unreachable = nodes.iter().copied().find(|node| !cx.cluster.can_reach(*node));
+        if let Some(node) = unreachable.or_else(|| cx.cluster.nonmember_with_data()) {
+            return Err(read.undelivered_write_error(cx, [node]));
+        }
+        read.calls.begin_next_round();
+        read.counted_as_fallbacks.clone_from(&nodes);
+        for node in nodes {
+            read.fetch_from(cx, node, true);
+        }
+        Ok(Self { missing })
+    }
+
+    /// Records a node's response. Fails if the node may hold a missing version.
+    pub(super) fn on_reply(
+        &self,
+        cx: &mut Cx<'_>,
+        read: &mut ReadCoordinator,
+        reply: Reply,
+    ) -> Result<(), ErrorBody> {
+        let Some((node, ReadResponse::Hints(stored))) = read.calls.unpack_awaited_reply(cx, reply)
+        else {
+            return Ok(());
+        };
+        let lacks_all =
+            |vector: &VersionVector| self.missing.iter().all(|(actor, n)| vector.get(*actor) < *n);
+        let mut hints = stored.hints.iter().map(|(_, hint)| format::decode(&read.record_key, hint));
+        let is_ruled_out = stored.complete
+            && hints
+                .all(|hint| hint.is_ok_and(|hint| lacks_all(hint.version_set.version_vector())));
+        if !is_ruled_out {
+            return Err(read.undelivered_write_error(cx, [node]));
+        }
+        read.calls.record_response(node, FetchResult::Failed);
+        Ok(())
+    }
+}
 
 impl ReadCoordinator {
     /// Returns the versions of the key that the client's session has already seen.
@@ -19,18 +81,19 @@ impl ReadCoordinator {
     }
 
     /// Checks that the responses include every version that the session has seen. If not, reads all other
-    /// replicas in all sites, and fails with `stale` if they lack the versions too. Returns true if the
-    /// read can proceed, and false if it must wait for those replicas.
+    /// replicas in all sites, and fails with `stale` if they lack the versions too. Returns `None` if the
+    /// read can proceed, or else what it must wait for.
     ///
-    /// Once all replicas have responded, missing versions are acceptable in two cases: no replica has the
-    /// key, because its tombstone was purged; or compaction has removed their version vector entries.
+    /// Once all replicas have responded and hints are ruled out, missing versions are acceptable in two
+    /// cases: no replica has the key, because its tombstone was purged; or compaction has removed their
+    /// version vector entries.
     pub(super) fn ensure_not_older_than_session(
         &mut self,
         cx: &mut Cx<'_>,
-    ) -> Result<bool, ErrorBody> {
+    ) -> Result<Option<Gathered>, ErrorBody> {
         let Some(seen) = self.session_version_vector().filter(|seen| !seen.is_empty()).cloned()
         else {
-            return Ok(true);
+            return Ok(None);
         };
         let mut found = VersionVector::new();
         let mut is_compacted = false;
@@ -39,7 +102,7 @@ impl ReadCoordinator {
             is_compacted |= versions.mode_behavior().vector_may_omit_nodes();
         }
         if found.dominates(&seen) {
-            return Ok(true);
+            return Ok(None);
         }
         while self.fetch_from_uncalled_node(cx) {}
         let owners = cx.cluster.owners(&self.record_key);
@@ -49,7 +112,7 @@ impl ReadCoordinator {
             }
         }
         if !self.calls.is_complete() {
-            return Ok(false);
+            return Ok(Some(Gathered::Incomplete));
         }
         let is_covered = |(actor, n): (Actor, u64)| {
             let is_gone = is_compacted && found.get(actor) == 0 || actor.is_placeholder();
@@ -59,9 +122,25 @@ impl ReadCoordinator {
         };
         let all = Quorum::requiring_all(owners).is_met(|node| self.counts_as_replica(node));
         if all && (found.is_empty() || seen.iter().all(is_covered)) {
-            return Ok(true);
+            let missing = seen.iter().filter(|(actor, n)| found.get(*actor) < *n).collect();
+            return Ok((!self.has_ruled_out_hints).then_some(Gathered::MissingOnReplicas(missing)));
         }
         Err(self.older_than_session_error(cx))
+    }
+
+    /// Returns the error for a session's version that no replica has, but that one of `nodes` may hold.
+    pub(super) fn undelivered_write_error(
+        &self,
+        cx: &Cx<'_>,
+        nodes: impl IntoIterator<Item = NodeId>,
+    ) -> ErrorBody {
+        let message = format!(
+            "no replica of key {} has every version that this session has seen, and {} may still \
+             have to deliver one. Try again later, or read without the session",
+            &self.record_key,
+            cx.cluster.node_names(nodes).join(" or "),
+        );
+        ErrorBody::new(ErrorCode::Stale, message)
     }
 
     pub(super) fn older_than_session_error(&self, cx: &Cx<'_>) -> ErrorBody {

@@ -239,6 +239,15 @@ impl Cluster {
         fallbacks
     }
 
+    /// Returns the key's fallbacks in all sites, and its owners, which may have been fallbacks in an earlier
+    /// ring. Omits the members that were declared dead.
+    pub fn possible_hint_holders(&self, record_key: &RecordKey) -> Vec<NodeId> {
+        let mut nodes = self.fallbacks_in_sites(record_key, |_| true);
+        nodes.extend(self.owners_in_both_rings(record_key));
+        nodes.retain(|node| !self.config.dead.contains(node));
+        nodes
+    }
+
     /// Returns the key's fallbacks in the site of `owner`. A hint never leaves its owner's site.
     pub fn fallbacks_in_owner_site(&self, record_key: &RecordKey, owner: NodeId) -> Vec<NodeId> {
         self.fallbacks_in_sites(record_key, |site| site == self.site_of(owner))
