@@ -1,7 +1,8 @@
 //! Sends read repairs to stale replicas, and reports the outcome to the reads that are waiting.
 //!
 //! Identical repairs for the same replica are coalesced into one message, so that a frequently read key
-//! does not flood a stale replica.
+//! does not flood a stale replica. A read accepts the acknowledgement of any message that carried its result,
+//! even if that repair has since timed out, or was replaced with a newer one.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -52,7 +53,6 @@ struct PendingRepair {
     /// The GC epoch when `version_set` was read.
     gc_epoch: GcEpoch,
     rpc: RpcId,
-    waiters: BTreeSet<OpHandle>,
     /// After this instant the repair message may be lost, so the next read that needs this repair
     /// resends it.
     resend_at: Instant,
@@ -64,6 +64,26 @@ struct PendingRepair {
 pub struct ReadRepairs {
     running: BTreeMap<(RecordKey, NodeId), PendingRepair>,
     rpcs: BTreeMap<(NodeId, RpcId), RecordKey>,
+    waiters: RepairWaiters,
+}
+
+/// Which running reads wait for which repair messages. An entry lasts until its read ends or restarts.
+#[derive(Debug, Default)]
+struct RepairWaiters {
+    by_rpc: BTreeSet<(NodeId, RpcId, OpHandle)>,
+    by_read: BTreeSet<(OpHandle, NodeId, RpcId)>,
+}
+
+impl RepairWaiters {
+    fn insert(&mut self, read: Option<OpHandle>, replica: NodeId, rpc: RpcId) {
+        self.by_rpc.extend(read.map(|read| (replica, rpc, read)));
+        self.by_read.extend(read.map(|read| (read, replica, rpc)));
+    }
+
+    fn of_rpc(&self, replica: NodeId, rpc: RpcId) -> impl Iterator<Item = OpHandle> {
+        let all = (replica, rpc, OpHandle(0))..=(replica, rpc, OpHandle(u64::MAX));
+        self.by_rpc.range(all).map(|(.., read)| *read)
+    }
 }
 
 impl ReadRepairs {
@@ -73,7 +93,7 @@ impl ReadRepairs {
     }
 
     /// Brings one replica up to date. Operations that need the same repair share one message. The
-    /// waiting operation, if any, is notified of the outcome.
+    /// waiting operation, if any, is notified of each outcome, until [`remove_waiter`](Self::remove_waiter).
     pub fn start_replica_repair(
         &mut self,
         cluster: &Cluster,
@@ -83,13 +103,13 @@ impl ReadRepairs {
         waiter: Option<OpHandle>,
         rpc_timeout: Duration,
     ) {
-        let MergedRecordForRepair { record_key, merged, bytes, mut gc_epoch } = record;
+        let MergedRecordForRepair { record_key, merged, bytes, gc_epoch } = record;
         let slot = (record_key.clone(), replica);
-        if let Some(repair) = self.running.get_mut(&slot)
+        if let Some(repair) = self.running.get(&slot)
             && repair.version_set.subsumes_state(merged)
         {
-            repair.waiters.extend(waiter);
             let rpc = repair.rpc;
+            self.waiters.insert(waiter, replica, rpc);
             if repair.resend_at <= cluster.now.mono {
                 self.resend(cluster, out, replica, rpc, rpc_timeout);
             }
@@ -109,44 +129,25 @@ impl ReadRepairs {
             return;
         }
         let rpc = out.new_op_handle().first_rpc_id();
-        let mut waiting = BTreeSet::new();
-        let mut version_set = merged.clone();
-        let mut bytes = bytes.clone();
-        if let Some(old) = self.running.remove(&slot) {
-            self.rpcs.remove(&(replica, old.rpc));
-            // This repair replaces an earlier one that reads still wait for. Merge the earlier repair's
-            // data into it, so that it serves those reads too.
-            if version_set.merge(&old.version_set).is_ok() {
-                gc_epoch = gc_epoch.min(old.gc_epoch);
-                waiting = old.waiters;
-                let record = Record::from_version_set(version_set.clone());
-                bytes = format::encode(record_key, &record);
-            } else {
-                notify_waiters(
-                    out,
-                    replica,
-                    old.waiters,
-                    Some(&RepairFailure::Other("different versions have the same dot".to_owned())),
-                );
-            }
-        }
-        waiting.extend(waiter);
+        self.waiters.insert(waiter, replica, rpc);
         let repair = PendingRepair {
-            version_set,
+            version_set: merged.clone(),
             gc_epoch,
             rpc,
-            waiters: waiting,
             resend_at: cluster.now.mono + rpc_timeout,
             expires_at: cluster.now.mono + rpc_timeout * 8,
         };
-        self.running.insert(slot, repair);
+        if let Some(replaced) = self.running.insert(slot, repair) {
+            self.rpcs.remove(&(replica, replaced.rpc));
+        }
         self.rpcs.insert((replica, rpc), record_key.clone());
         out.emit_event(Event::ReadRepair { replica, blocking: waiter.is_some() });
-        let message = cluster.build_replicate_message(record_key, rpc, &bytes, gc_epoch);
+        let message = cluster.build_replicate_message(record_key, rpc, bytes, gc_epoch);
         out.send(replica, TrafficClass::Data, message);
     }
 
-    /// Handles a replica's acknowledgement of a repair. False if `rpc` belongs to no repair in progress.
+    /// Handles a replica's acknowledgement of a repair. False if `rpc` belongs to no repair that is in
+    /// progress or awaited.
     pub fn on_repair_ack(
         &mut self,
         out: &mut Outbox,
@@ -154,18 +155,17 @@ impl ReadRepairs {
         rpc: RpcId,
         verdict: &WriteAck,
     ) -> bool {
-        let Some(record_key) = self.rpcs.remove(&(from, rpc)) else {
+        if let Some(record_key) = self.rpcs.remove(&(from, rpc)) {
+            self.running.remove(&(record_key, from));
+        } else if self.waiters.of_rpc(from, rpc).next().is_none() {
             return false;
-        };
-        let Some(repair) = self.running.remove(&(record_key, from)) else {
-            return true;
-        };
+        }
         let rejection = match verdict {
             WriteAck::Durable | WriteAck::Stored => None,
             WriteAck::Overloaded(limit) => Some(RepairFailure::Limit(*limit)),
             WriteAck::Failed(reason) => Some(RepairFailure::Other(reason.clone())),
         };
-        notify_waiters(out, from, repair.waiters, rejection.as_ref());
+        notify_waiters(out, from, self.waiters.of_rpc(from, rpc), rejection.as_ref());
         true
     }
 
@@ -214,17 +214,20 @@ impl ReadRepairs {
             notify_waiters(
                 out,
                 node,
-                repair.waiters,
+                self.waiters.of_rpc(node, repair.rpc),
                 Some(&RepairFailure::Other("no response".to_owned())),
             );
         }
     }
 
-    /// Removes an operation from the waiters of all repairs of its key.
-    pub fn remove_waiter(&mut self, key: &RecordKey, op: OpHandle) {
-        let repairs = self.running.range_mut((key.clone(), NodeId::new(0))..);
-        for (_, repair) in repairs.take_while(|((other, _), _)| other == key) {
-            repair.waiters.remove(&op);
+    /// Stops notifying a read of its repairs. A read must call this when it ends or restarts.
+    pub fn remove_waiter(&mut self, read: OpHandle) {
+        let RepairWaiters { by_rpc, by_read } = &mut self.waiters;
+        let first = (read, NodeId::new(0), RpcId(0));
+        while let Some(&(_, replica, rpc)) = by_read.range(first..).next().filter(|of| of.0 == read)
+        {
+            by_read.remove(&(read, replica, rpc));
+            by_rpc.remove(&(replica, rpc, read));
         }
     }
 

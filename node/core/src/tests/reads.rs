@@ -279,6 +279,19 @@ fn read_with_stale_replica(fixture: &mut Fixture, pr: u8) -> u64 {
     get
 }
 
+#[test]
+fn read_accepts_long_overdue_acknowledgement_of_its_repair() {
+    let mut fixture = Fixture::new(3);
+    fixture.stop_peer(node_id(3));
+    let get = read_with_stale_replica(&mut fixture, 2);
+    let (from, id) = fixture.take_replicate_messages()[0];
+    fixture.advance_ms(4_500);
+    let resent = fixture.take_replicate_messages();
+    assert!(resent.iter().any(|(_, newer)| *newer != id), "the first repair has timed out");
+    fixture.receive_from(from, Message::Replicated { id, verdict: WriteAck::Durable });
+    assert_eq!(fixture.expect_get_reply(get).siblings.len(), 1);
+}
+
 /// Like [`read_with_stale_replica`], but the second replica rejects the repair because its disk is full.
 fn read_with_full_replica(fixture: &mut Fixture, pr: u8) -> u64 {
     let get = read_with_stale_replica(fixture, pr);

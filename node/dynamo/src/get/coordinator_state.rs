@@ -137,7 +137,7 @@ impl ReadCoordinator {
     pub(super) fn begin_next_round(&mut self, cx: &mut Cx<'_>) {
         self.gc_epoch = cx.replica.gc_epoch(self.record_key.token);
         // Repairs that are under way carry the old result, so they must not count for the restarted read.
-        cx.repairs.remove_waiter(&self.record_key, self.handle);
+        cx.repairs.remove_waiter(self.handle);
         self.local_repairs.mark_all_outdated();
         self.calls.begin_next_round();
     }

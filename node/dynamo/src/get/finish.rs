@@ -26,6 +26,7 @@ impl ReadCoordinator {
         cx: &mut Cx<'_>,
         mut result: Result<&VersionSet, ErrorBody>,
     ) -> StepOutcome {
+        cx.repairs.remove_waiter(self.handle);
         // Hints may have held values that are all deleted or expired after the merge. Fallbacks
         // alone cannot prove that the key has no value.
         let is_empty = |merged: &&VersionSet| !has_live_value(cx, merged);

@@ -99,25 +99,34 @@ fn identical_read_repairs_share_one_message() {
 }
 
 #[test]
-fn superseding_read_repair_includes_earlier_versions() {
+fn replaced_read_repair_still_counts_for_its_reader() {
     let mut shared = shared_state(3);
     repair(&mut shared, &version(8), 1);
     repair(&mut shared, &version(9), 2);
     let sent = sent_repairs(&mut shared);
-    assert_eq!((sent[0].1, sent[1].1), (1, 2));
-    assert!(!respond(&mut shared, sent[0].0, &WriteAck::Durable));
-    assert_eq!(notified_readers(&mut shared), [], "the second version may be missing");
+    assert!(respond(&mut shared, sent[0].0, &WriteAck::Durable));
+    assert_eq!(notified_readers(&mut shared), [(1, true)], "the second version may be missing");
     assert!(respond(&mut shared, sent[1].0, &WriteAck::Durable));
-    assert_eq!(notified_readers(&mut shared), [(1, true), (2, true)]);
+    assert_eq!(notified_readers(&mut shared), [(2, true)]);
+}
+
+#[test]
+fn read_repair_counts_although_its_duplicate_was_rejected() {
+    let mut shared = shared_state(3);
+    repair(&mut shared, &version(8), 1);
+    let id = sent_repairs(&mut shared)[0].0;
+    respond(&mut shared, id, &WriteAck::Overloaded(Limit::DiskFull));
+    respond(&mut shared, id, &WriteAck::Durable);
+    assert_eq!(notified_readers(&mut shared), [(1, false), (1, true)]);
 }
 
 #[test]
 fn restarted_read_is_not_notified_of_earlier_repair() {
     let mut shared = shared_state(3);
     repair(&mut shared, &version(8), 1);
-    let key = repair(&mut shared, &version(8), 2);
+    repair(&mut shared, &version(8), 2);
     let sent = sent_repairs(&mut shared);
-    shared.repairs.remove_waiter(&key, OpHandle(1));
+    shared.repairs.remove_waiter(OpHandle(1));
     assert!(respond(&mut shared, sent[0].0, &WriteAck::Durable));
     assert_eq!(notified_readers(&mut shared), [(2, true)]);
 }
@@ -177,6 +186,7 @@ fn read_repair_stops_after_tombstone_gc() {
     let record_key = repair(&mut shared, &version(8), 1);
     let old = sent_repairs(&mut shared);
     shared.repairs.cancel_in_gc_slot(slot_of_token(record_key.token));
+    shared.repairs.remove_waiter(OpHandle(1));
     repair(&mut shared, &version(8), 2);
     let new = sent_repairs(&mut shared);
     assert_ne!(new[0].0, old[0].0, "its reader has read it again");
