@@ -1,8 +1,9 @@
 //! Decides from a series of repair reports when all earlier writes are on all their replicas.
 //!
-//! Under load, the Merkle roots of all replica pairs are never equal at the same moment. The algorithm
-//! therefore waits for hint delivery, and then runs *rounds*. A round ends when every pair is equal, or has
-//! agreed in a comparison that began during the round. Each replica then has its peers' earlier writes.
+//! Under load, the Merkle roots of all replica pairs are never equal at the same moment. Nor need there be a
+//! moment without hints. The algorithm therefore waits for the delivery of the hints that predate the first
+//! report, and then runs *rounds*. A round ends when every pair is equal, or has agreed in a comparison that
+//! began during the round. Each replica then has its peers' earlier writes.
 
 use std::time::Duration;
 
@@ -21,6 +22,8 @@ struct RepairRound {
 /// Tracks whether all writes acknowledged before the first repair report have reached all their replicas.
 #[derive(Debug, Default)]
 pub struct ConvergenceTracker {
+    /// When the first report was requested.
+    began: Option<Duration>,
     round: Option<RepairRound>,
     needs_repair: bool,
     last_digest: u64,
@@ -44,7 +47,10 @@ impl ConvergenceTracker {
         self.needs_repair = false;
         let is_written_to =
             std::mem::replace(&mut self.last_digest, report.digest) != report.digest;
-        if report.converged || !report.settled {
+        let waited = sent.saturating_sub(*self.began.get_or_insert(sent));
+        let has_only_later_hints =
+            report.hint_lag_ms.is_some_and(|lag| Duration::from_millis(lag) < waited);
+        if report.converged || !(report.settled || has_only_later_hints) {
             return report.converged;
         }
         let mut number = 1;
@@ -97,6 +103,18 @@ mod tests {
         assert_eq!(converges_at(|_, _| {}), Some(2));
         assert_eq!(converges_at(|second, report| report.settled = second >= 5), Some(7));
         assert_eq!(converges_at(|second, report| report.epoch = second.min(5)), Some(7));
+    }
+
+    #[test]
+    fn convergence_waits_only_for_hints_that_predate_it() {
+        let with_lag = |lag: fn(u64) -> Option<u64>| {
+            converges_at(|second, report| {
+                (report.settled, report.hint_lag_ms) = (false, lag(second))
+            })
+        };
+        assert_eq!(with_lag(|_| Some(2_500)), Some(5));
+        assert_eq!(with_lag(|second| Some(second * 1_000 + 1)), None);
+        assert_eq!(with_lag(|_| None), None);
     }
 
     #[test]

@@ -207,6 +207,10 @@ pub struct RepairReport {
     pub epoch: u64,
     /// A hash of all Merkle roots, which changes whenever any replica's data changes.
     pub digest: u64,
+    /// Set if only hints keep the report from being `settled`, and those that were stored at least this many
+    /// milliseconds ago have been delivered.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hint_lag_ms: Option<u64>,
 }
 
 /// The hints that nodes keep for each other.

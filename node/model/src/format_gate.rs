@@ -14,6 +14,10 @@ pub struct FormatGate {
     feature: &'static str,
 }
 
+/// The field `hint_lag_ms` in a node's report of its Merkle roots.
+pub const HINT_LAG_REPORT: FormatGate =
+    FormatGate::new(ClusterVersion::V4, "reporting the lag of hints");
+
 impl FormatGate {
     /// Returns the gate of a format that `min_version` introduces.
     #[must_use]

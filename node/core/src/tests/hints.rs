@@ -17,6 +17,7 @@ use quorate_runtime::{
     fixtures::{encoded_record, node_id, stable_config},
     message::{
         Message, RpcId, WriteAck,
+        anti_entropy::{AskRoots, MerkleRoots, TreeMessage},
         handoff::{Handoff, HandoffRecord},
         hint::{FetchHints, HintMessage, StoredHints},
         ring_change::RingMessage,
@@ -118,6 +119,36 @@ fn node_rejects_hint_for_itself() {
     assert_eq!(hint_count(&fixture), 0);
 }
 
+/// Returns what the node reports to `cluster wait-converged`.
+fn merkle_roots(fixture: &mut Fixture) -> MerkleRoots {
+    let body = TreeMessage::AskRoots(AskRoots { compare: false });
+    fixture.receive(2, Message::Tree { id: RpcId(7), body });
+    let mut sent = fixture.take_sent_messages(|message| match message {
+        Message::Tree { body: TreeMessage::Roots(roots), .. } => Some(roots.clone()),
+        _ => None,
+    });
+    sent.remove(0).1
+}
+
+#[test]
+fn rescan_that_a_comparison_requests_does_not_delay_convergence() {
+    let mut fixture = Fixture::new(3);
+    fixture.advance_ms(5_000);
+    fixture.holds_reads = true;
+    fixture.hold_disk_completions();
+    let body = TreeMessage::CompareHashes {
+        epoch: fixture.config().epoch,
+        placement: Placement::new(3),
+        branches: Vec::new(),
+        suspect_leaves: vec![1, 2, 3],
+    };
+    fixture.receive(2, Message::Tree { id: RpcId(6), body });
+    assert!(!fixture.node.components.anti_entropy.are_trees_built(), "a rescan is pending");
+    assert!(merkle_roots(&mut fixture).ready);
+    fixture.node.components.anti_entropy.schedule_leaf_rescan(0);
+    assert!(!merkle_roots(&mut fixture).ready, "a record is corrupt");
+}
+
 #[test]
 fn hint_updated_during_delivery_is_kept() {
     let key = Fixture::new(5).find_owned_or_unowned_key(false);
@@ -134,8 +165,11 @@ fn hint_updated_during_delivery_is_kept() {
         gc_epoch: GcEpoch::ZERO,
     };
     fixture.receive(2, Message::Hint { id: RpcId(2), body });
+    assert_eq!(merkle_roots(&mut fixture).hint_lag_ms, None, "nothing was delivered yet");
     fixture.ack_handoff(to, id, WriteAck::Durable, &hint_vector());
     assert_eq!(hint_count(&fixture), 1, "its owner lacks the newer version");
+    let lag = merkle_roots(&mut fixture).hint_lag_ms;
+    assert!(lag.is_some_and(|lag| lag <= 501), "the earlier version was delivered: {lag:?}");
 }
 
 #[test]

@@ -117,7 +117,7 @@ impl AntiEntropy {
             return;
         };
         for leaf in suspect_leaves.iter().take(BatchLimits::SAME_SITE_LIMITS.leaves) {
-            self.forest.mark_for_rescan((*leaf).min(self.forest.depth().leaf_count() - 1));
+            self.forest.mark_for_check((*leaf).min(self.forest.depth().leaf_count() - 1));
         }
         let readiness = if *epoch != cx.cluster.ring.epoch() {
             TreeReadiness::EpochMismatch

@@ -544,7 +544,7 @@ impl Session {
 
     /// Makes both nodes rescan a leaf, because its hash may be wrong.
     fn rescan_leaf_on_both_nodes(&mut self, trees: &mut TreesAndSharedRanges<'_>, leaf: u32) {
-        trees.forest.mark_for_rescan(leaf);
+        trees.forest.mark_for_check(leaf);
         self.suspect_leaves.push(leaf);
     }
 

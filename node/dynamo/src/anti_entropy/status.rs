@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use litemap::LiteMap;
 use quorate_gossip::Instant;
+use quorate_model::format_gate::HINT_LAG_REPORT;
 use quorate_ring::NodeId;
 use quorate_runtime::{
     cluster::Cluster,
@@ -34,9 +35,17 @@ impl AntiEntropy {
             }
             self.next_tick = now;
         }
+        let hints = cx.replica.hint_index().count() as u64;
+        let has_lag =
+            hints > 0 && HINT_LAG_REPORT.is_enabled_at_version(cx.cluster.cluster_format_version());
+        let delivered_until = cx.replica.hints_delivered_until(now).filter(|_| has_lag);
         let body = TreeMessage::Roots(MerkleRoots {
-            ready: self.are_trees_built() && cx.replica.hint_index().has_indexed_all_hints(),
-            hints: cx.replica.hint_index().count() as u64,
+            ready: self.forest.has_no_known_wrong_leaf()
+                && cx.replica.hint_index().has_indexed_all_hints(),
+            hints,
+            // Round up, so that the lag is never understated.
+            hint_lag_ms: delivered_until
+                .and_then(|until| u64::try_from(now.since(until).as_millis() + 1).ok()),
             repair_seq: self.repair_seq,
             pairs: self.peer_sync_reports(cx.cluster.me, now),
         });

@@ -333,6 +333,11 @@ impl HandoffOp {
                 Some(node) => LocalCopyAction::Keep(HandoffOutcome::TimedOut(*node)),
                 None => LocalCopyAction::Delete(HandoffOutcome::Delivered),
             });
+            if let (Some(owner), Some(LocalCopyAction::Delete(HandoffOutcome::Delivered))) =
+                (self.hint_for, &copy.disposition)
+            {
+                cx.replica.mark_hint_delivered(owner, &copy.snapshot.key, self.started_at);
+            }
         }
         self.receipts.begin_next_round();
         self.begin_step(cx, HandoffPhase::Removing);

@@ -163,6 +163,10 @@ pub struct MerkleRoots {
     pub repair_seq: u64,
     /// One report for each peer and replication factor.
     pub pairs: Vec<PeerSyncReport>,
+    /// The hints that were stored at least this many milliseconds ago have been delivered. `None` if that is
+    /// unknown, or if there are no hints.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hint_lag_ms: Option<u64>,
 }
 
 /// Requests and responses about Merkle trees.

@@ -11,6 +11,7 @@ use std::{collections::BTreeMap, ops::Bound};
 
 use bytes::Bytes;
 use litemap::LiteMap;
+use quorate_gossip::Instant;
 use quorate_model::{
     limits::Limits,
     storage::{RecordKey, Table, Write, format::Record},
@@ -26,6 +27,8 @@ use super::{
 
 /// Overhead of a hint, in bytes, counted in addition to its record and key.
 const HINT_OVERHEAD_BYTES: usize = 256;
+/// With more hints than this, finding the oldest would hold the node's lock for too long.
+const HINTS_EXAMINED_MAX: usize = 65_536;
 const FORCE_FSYNC_KEY: &[u8] = b"hint-sync_marker";
 
 /// The size and age of one stored hint.
@@ -34,6 +37,8 @@ pub(super) struct IndexedHint {
     bytes: usize,
     /// The write time of the record's newest version when the hint was created, in Unix milliseconds.
     since_ms: u64,
+    /// Whatever the hint held before this instant has been delivered. `None` if no such instant is known.
+    delivered_until: Option<Instant>,
 }
 
 /// The hints that this node keeps for one other replica.
@@ -53,6 +58,8 @@ pub struct HintIndex {
     bytes_max: usize,
     count_max: usize,
     pub(super) complete: bool,
+    /// When the complete index was last examined. A hint that is added later holds nothing from before.
+    examined_at: Option<Instant>,
 }
 
 /// Totals of the hints that this node keeps for one other replica.
@@ -84,6 +91,7 @@ impl HintIndex {
             bytes_max: limits.hint_bytes_max,
             count_max: limits.hints_max,
             complete: false,
+            examined_at: None,
         }
     }
 
@@ -128,6 +136,21 @@ impl HintIndex {
         })
     }
 
+    /// Returns an instant such that all hints stored before it have been delivered, if one is known.
+    pub(super) fn delivered_until(&mut self, now: Instant) -> Option<Instant> {
+        self.examined_at = self.complete.then_some(now);
+        let start = self.examined_at.filter(|_| self.count() <= HINTS_EXAMINED_MAX)?;
+        let mut hints = self.by_owner.values().flat_map(|backlog| backlog.keys.values());
+        hints.try_fold(start, |oldest, hint| Some(oldest.min(hint.delivered_until?)))
+    }
+
+    pub(super) fn mark_delivered(&mut self, owner: NodeId, key: &RecordKey, read_at: Instant) {
+        let backlog = self.by_owner.get_mut(&owner);
+        if let Some(hint) = backlog.and_then(|backlog| backlog.keys.get_mut(key)) {
+            hint.delivered_until = hint.delivered_until.max(Some(read_at));
+        }
+    }
+
     /// Returns, in order, the keys above `after` and the sizes of the hints that this node keeps for `owner`.
     pub fn keys_after<'a>(
         &'a self,
@@ -165,8 +188,11 @@ impl HintIndex {
         let bytes = bytes + key.key.len() + HINT_OVERHEAD_BYTES;
         let backlog = self.by_owner.entry(owner).or_default();
 
-        let existing =
-            backlog.keys.entry(key.deep_copy()).or_insert(IndexedHint { bytes: 0, since_ms });
+        let existing = backlog.keys.entry(key.deep_copy()).or_insert(IndexedHint {
+            bytes: 0,
+            since_ms,
+            delivered_until: self.examined_at,
+        });
         let before = std::mem::replace(&mut existing.bytes, bytes);
         backlog.bytes = backlog.bytes - before + bytes;
         self.bytes = self.bytes - before + bytes;

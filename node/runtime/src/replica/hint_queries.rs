@@ -2,7 +2,9 @@
 
 use std::ops::RangeInclusive;
 
+use quorate_gossip::Instant;
 use quorate_model::storage::{RecordKey, ScanResult, format};
+use quorate_ring::NodeId;
 
 use super::{
     Replica,
@@ -15,6 +17,18 @@ impl Replica {
     /// Returns the in-memory index of this node's hints. It is incomplete until the scan at startup ends.
     pub const fn hint_index(&self) -> &HintIndex {
         &self.hints
+    }
+
+    /// Returns an instant such that all hints stored before it have been delivered. `None` if no such instant
+    /// is known. Repeated calls approach the present for as long as deliveries succeed.
+    pub fn hints_delivered_until(&mut self, now: Instant) -> Option<Instant> {
+        self.hints.delivered_until(now)
+    }
+
+    /// Records that a hint was delivered as it was at `read_at`. The hint of a busy key may have changed
+    /// since, and then stays.
+    pub fn mark_hint_delivered(&mut self, owner: NodeId, key: &RecordKey, read_at: Instant) {
+        self.hints.mark_delivered(owner, key, read_at);
     }
 
     /// Adds one page of a scan of the stored hints to the in-memory index. The last page completes the

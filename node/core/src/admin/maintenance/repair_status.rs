@@ -23,10 +23,18 @@ pub(super) fn build_sync_report(
     placement: Option<Placement>,
 ) -> Response {
     let is_settled = |(_, roots): (NodeId, &MerkleRoots)| roots.ready && roots.hints == 0;
+    let add_lag = |longest: u64, (_, roots): (NodeId, &MerkleRoots)| {
+        let lag = if roots.hints == 0 { Some(0) } else { roots.hint_lag_ms };
+        Some(longest.max(lag.filter(|_| roots.ready)?))
+    };
     let pairs = responses.responses().flat_map(|(_, roots)| &roots.pairs);
     let roots: Vec<u8> = pairs.flat_map(|pair| pair.root.to_le_bytes()).collect();
     let mut reply = RepairReport {
         settled: responses.is_complete() && responses.responses().all(is_settled),
+        hint_lag_ms: responses
+            .responses()
+            .try_fold(0, add_lag)
+            .filter(|lag| *lag > 0 && responses.is_complete()),
         epoch: cx.cluster.config.epoch.get(),
         digest: xxh3_64(&roots),
         ..RepairReport::default()

@@ -210,6 +210,8 @@ pub struct MerkleForest {
     built_until: u32,
     unhashed_leaves: LeafSet,
     suspect_leaves: LeafSet,
+    /// The suspect leaves whose hashes are known not to match their records.
+    wrong_leaves: LeafSet,
     /// The Merkle leaf at which the background check of hashes against records continues.
     audit_cursor: u32,
     scan: Option<TreeScan>,
@@ -234,6 +236,7 @@ impl MerkleForest {
             built_until: 0,
             unhashed_leaves: LeafSet::default(),
             suspect_leaves: LeafSet::default(),
+            wrong_leaves: LeafSet::default(),
             audit_cursor: 0,
             scan: None,
             persisted: PersistedHashes::default(),
@@ -279,6 +282,15 @@ impl MerkleForest {
         self.is_built() && !self.has_leaves_to_scan() && self.unknown_buckets.is_none()
     }
 
+    /// Like [`are_all_leaves_current`](Self::are_all_leaves_current), but ignores the leaves that are only
+    /// [checked](Self::mark_for_check). Under load, there are always some.
+    pub(crate) fn has_no_known_wrong_leaf(&self) -> bool {
+        self.is_built()
+            && self.unhashed_leaves.is_empty()
+            && self.wrong_leaves.is_empty()
+            && self.unknown_buckets.is_none()
+    }
+
     /// Returns true if the store command with this I/O id belongs to the current scan.
     pub(crate) fn is_current_scan_io(&self, io_id: IoId) -> bool {
         let scan = self.scan.as_ref();
@@ -299,8 +311,17 @@ impl MerkleForest {
         self.unhashed_leaves.len() + self.suspect_leaves.len()
     }
 
-    /// Marks a leaf to be scanned again.
+    /// Marks a leaf to be scanned again, because its hash does not match its records.
     pub(crate) fn mark_for_rescan(&mut self, leaf: u32) {
+        self.mark_for_check(leaf);
+        if !self.is_loading_stored_hashes() && leaf < self.built_until {
+            self.wrong_leaves.insert(leaf);
+        }
+    }
+
+    /// Marks a leaf to be scanned again, because its hash differed from a peer's although their keys agreed.
+    /// The usual cause is a concurrent write.
+    pub(crate) fn mark_for_check(&mut self, leaf: u32) {
         if self.is_loading_stored_hashes() {
             self.unhashed_leaves.insert(leaf);
         } else if leaf < self.built_until {
@@ -349,6 +370,7 @@ impl MerkleForest {
             // because they must equal the hashes on disk.
             self.unhashed_leaves = LeafSet::default();
             self.suspect_leaves = LeafSet::default();
+            self.wrong_leaves = LeafSet::default();
             self.built_until = 0;
             self.audit_cursor = 0;
             self.scan = None;
@@ -526,6 +548,7 @@ impl MerkleForest {
         findings.suspect_span = (was_suspect || findings.corrected_leaves > 0).then_some(span);
         self.unhashed_leaves.remove_span(span);
         self.suspect_leaves.remove_span(span);
+        self.wrong_leaves.remove_span(span);
         findings
     }
 

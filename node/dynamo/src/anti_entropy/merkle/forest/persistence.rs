@@ -179,6 +179,7 @@ impl MerkleForest {
         self.unknown_buckets = None;
         self.unhashed_leaves = LeafSet::default();
         self.suspect_leaves = LeafSet::default();
+        self.wrong_leaves = LeafSet::default();
         self.built_until = 0;
         self.audit_cursor = 0;
         self.scan = None;

@@ -52,6 +52,7 @@ pub(super) fn messages() -> Vec<Message> {
             hints: 1,
             repair_seq: 2,
             pairs: vec![report()],
+            hint_lag_ms: None,
         }),
         TreeMessage::Leaves { entries: Vec::new(), more: false, is_incomplete: true },
     ];
