@@ -473,3 +473,20 @@ fn node_too_full_to_store_gc_epoch_still_forwards_writes() {
     cluster.world.processes[full].disk.set_full(false);
     cluster.finish();
 }
+
+#[test]
+fn node_too_full_to_store_gc_epoch_still_counts_for_reads() {
+    let mut cluster = eager_gc_cluster(351);
+    let [first, full] = [0, 1].map(|position| cluster.owner(KEY, position));
+    put_and_delete(&mut cluster);
+    cluster.wait(20);
+    cluster.world.processes[full].disk.set_full(true);
+    cluster.wait(10_000);
+    let machine = cluster.world.processes[first].machine.as_ref();
+    let blocker = machine.unwrap().state_view().status().gc_blocker;
+    assert_eq!(blocker.unwrap().node, cluster.world.processes[full].name);
+
+    assert_eq!(cluster.get(first, KEY, 3).ops(), []);
+    cluster.world.processes[full].disk.set_full(false);
+    cluster.finish();
+}

@@ -53,6 +53,9 @@
 //!   with the record. Therefore no key is purged before its `tombstone_age` is over, which is
 //!   longer than ids are kept anyway. This is the only rule that depends on time. Its failure can
 //!   duplicate a write, never lose one.
+//! - *A member's disk is full*, so it cannot store the fence, and the round fails. The others have raised
+//!   their GC epochs all the same. The member serves reads under the GC epoch that they report, which is
+//!   harmless for the same reason as a read after the fence.
 //! - *A member was away.* Nothing is purged while a member is absent. A node that left the ring,
 //!   or was removed from it, keeps its old GC epochs. GC epochs begin with the ring's epoch, so
 //!   any fence that it missed is above all GC epochs it ever had. Its old records are therefore

@@ -8,6 +8,9 @@
 //! 2. Every member raises its GC epoch, durably, before a tombstone is purged.
 //! 3. A node rejects a record whose GC epoch is below its own. The sender then reads the record again.
 //!
+//! A node whose disk is full cannot raise its GC epoch. Its reads may carry a higher one that it has learned
+//! from a peer; see [`epoch_for_reads`](crate::storage::gc_epochs::GcEpochs::epoch_for_reads).
+//!
 //! A node has one GC epoch for each *slot*, a 256th of the token space, so that a GC round disturbs few
 //! requests. `storage::gc_epochs` stores them, and `gc` raises them.
 
@@ -56,7 +59,7 @@ impl GcEpoch {
 
     /// Returns the ring epoch of the last GC round. A node that has left the ring uses it to decide whether
     /// its records may still be merged.
-    pub(crate) const fn last_gc_ring_epoch(self) -> RingEpoch {
+    pub const fn last_gc_ring_epoch(self) -> RingEpoch {
         if self.0 & RAISED_BY_GC_FLAG == 0 {
             RingEpoch::new(self.0 & (RAISED_BY_GC_FLAG - 1))
         } else {

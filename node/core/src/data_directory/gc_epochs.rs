@@ -32,10 +32,14 @@ impl DirectoryTrustState {
         if !self.is_accepted_by_members() || cx.replica.is_quarantining_records() {
             return;
         }
+        // A full disk also keeps this node from adopting a configuration that suspends a member. It may
+        // still use that GC epoch, unless tombstones were purged in a ring that it does not know.
+        if gc_epoch.last_gc_ring_epoch() <= cx.cluster.config.epoch {
+            cx.replica.gc_epochs.record_peer_epoch(slot, gc_epoch);
+        }
         if cx.cluster.config.epoch < gc_epoch.ring_epoch() {
             return;
         }
-        cx.replica.gc_epochs.record_peer_epoch(slot, gc_epoch);
         let may_adopt = cx.replica.gc_epochs.may_adopt_peer_epoch(gc_epoch);
         // Tombstones in this key range may have been purged while this node was out of the ring.
         if !may_adopt {

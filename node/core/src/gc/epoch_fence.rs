@@ -36,7 +36,7 @@ impl TombstoneGcInitiator {
     ) -> Option<PendingGcEpochRaise> {
         match body {
             // The round would raise the GC epoch of all other members, and they would then reject this node's
-            // responses to reads in one more slot. The initiator repeats an outstanding vote.
+            // hints and transfers in one more slot. The initiator repeats an outstanding vote.
             GcMessage::Vote { slot, .. } if self.voter.is_disk_full => {
                 return Some(PendingGcEpochRaise {
                     slot,

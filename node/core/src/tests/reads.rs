@@ -2,12 +2,15 @@
 
 use quorate_model::{
     gc_epoch::GcEpoch,
+    storage::gc_epochs::slot_of_token,
     versions::{DotAllocator, VersionSet, fixtures::uuid},
 };
+use quorate_ring::RingEpoch;
 use quorate_runtime::{
     effect::observability_event::Event,
     message::{
         fetch_record::{Fetch, FetchReply},
+        gc::GcMessage,
         hint::{HintMessage, StoredHints},
     },
 };
@@ -428,4 +431,59 @@ fn read_soon_retries_replica_with_stale_gc_epoch() {
     }
     fixture.receive_from(outdated, response);
     assert!(matches!(fixture.reply_for(get), Some(Response::Got(_))));
+}
+
+/// Returns a node with a full disk and a record, whose peers report `gc_epoch` for that record.
+fn full_node_behind(gc_epoch: GcEpoch) -> (Fixture, Message) {
+    let mut fixture = Fixture::new(3);
+    fixture.store_raw_record("cart", fixture.record_written_by_peer("cart", "milk"));
+    fixture.is_disk_full = true;
+    let slot = slot_of_token(fixture.record_key("cart").token);
+    (fixture, Message::Gc { id: RpcId(0), body: GcMessage::StaleGcEpoch { slot, gc_epoch } })
+}
+
+#[test]
+fn full_replica_responds_under_reported_gc_epoch_unless_it_has_missed_a_purge() {
+    let epoch = Fixture::new(3).config().epoch;
+    let later = RingEpoch::new(epoch.get() + 1);
+    let after_suspension = GcEpoch::first_in_ring_epoch(later);
+    for (reported, expected) in [
+        (GcEpoch::ZERO.next(epoch), GcEpoch::ZERO.next(epoch)),
+        (after_suspension, after_suspension),
+        (GcEpoch::ZERO.next(later), GcEpoch::ZERO),
+    ] {
+        let (mut fixture, report) = full_node_behind(reported);
+        fixture.receive(2, report);
+        let key = fixture.record_key("cart");
+        let request = Fetch { key, digest_threshold: None, cached_hash: None };
+        fixture.receive(2, Message::Fetch { id: RpcId(1), epoch, request });
+        let sent = fixture.take_sent_messages(|message| {
+            if let Message::Fetched { reply, .. } = message { Some(reply.gc_epoch) } else { None }
+        });
+        assert_eq!(sent, [(node_id(2), expected)]);
+    }
+}
+
+#[test]
+fn full_coordinator_repairs_under_lowest_gc_epoch_of_the_responses() {
+    let raised = GcEpoch::ZERO.next(Fixture::new(3).config().epoch);
+    for of_response in [raised, GcEpoch::ZERO] {
+        let (mut fixture, report) = full_node_behind(raised);
+        read_with_stale_replica(&mut fixture, 2);
+        let (from, id) = fixture.take_replicate_messages()[0];
+        fixture.receive_from(from, report);
+        let verdict = WriteAck::Overloaded(Limit::GcEpoch);
+        fixture.receive_from(from, Message::Replicated { id, verdict });
+
+        let (from, id) = take_fetches(&mut fixture)[0];
+        let mut response = fetch_reply(id, ReplicaKeyState::Absent);
+        if let Message::Fetched { reply, .. } = &mut response {
+            reply.gc_epoch = of_response;
+        }
+        fixture.receive_from(from, response);
+        let repairs = fixture.take_sent_messages(|message| {
+            if let Message::Replicate { gc_epoch, .. } = message { Some(*gc_epoch) } else { None }
+        });
+        assert_eq!(repairs, [(from, of_response)]);
+    }
 }

@@ -101,6 +101,8 @@ pub(super) struct ReadCoordinator {
     /// True once no hint holds the session's versions that the replicas lack.
     pub(super) has_ruled_out_hints: bool,
     /// This node's GC epoch when the read began, or was last restarted.
+    pub(super) initial_gc_epoch: GcEpoch,
+    /// The GC epoch of the result: the lowest of the initial one and those of the responses.
     pub(super) gc_epoch: GcEpoch,
     pub(super) local_repairs: LocalRepairs,
 }
@@ -115,6 +117,7 @@ impl ReadCoordinator {
         deadline: Instant,
     ) -> Self {
         let cached = cx.replica.record_for_conditional_read(&record_key);
+        let gc_epoch = cx.replica.gc_epoch_for_reads(record_key.token);
         Self {
             handle,
             rules,
@@ -126,7 +129,8 @@ impl ReadCoordinator {
             cached: cached.filter(|_| !matches!(requester, ReadRequester::Recovery)),
             saw_corruption: false,
             has_ruled_out_hints: false,
-            gc_epoch: cx.replica.gc_epoch(record_key.token),
+            initial_gc_epoch: gc_epoch,
+            gc_epoch,
             local_repairs: LocalRepairs::default(),
             requester,
             record_key,
@@ -135,7 +139,8 @@ impl ReadCoordinator {
 
     /// Forgets all responses, so that the read can start again.
     pub(super) fn begin_next_round(&mut self, cx: &mut Cx<'_>) {
-        self.gc_epoch = cx.replica.gc_epoch(self.record_key.token);
+        self.initial_gc_epoch = cx.replica.gc_epoch_for_reads(self.record_key.token);
+        self.gc_epoch = self.initial_gc_epoch;
         // Repairs that are under way carry the old result, so they must not count for the restarted read.
         cx.repairs.remove_waiter(self.handle);
         self.local_repairs.mark_all_outdated();

@@ -67,7 +67,11 @@ impl HintedHandoff {
             bytes: 0,
             complete: index.has_indexed_all_hints() && !is_overloaded,
             hints: Vec::new(),
-            gc_epoch: cx.replica.gc_epoch(record_key.token),
+            gc_epoch: if owners.is_empty() {
+                cx.replica.gc_epoch_for_reads(record_key.token)
+            } else {
+                cx.replica.gc_epoch(record_key.token)
+            },
         };
         if owners.is_empty() || is_overloaded {
             return send_lookup_response(cx, lookup);

@@ -106,6 +106,18 @@ impl GcEpochs {
         self.epoch_of_slot(slot).max(reported)
     }
 
+    /// Returns the GC epoch of a record that is read now, in `slot`. It may be a reported value that this
+    /// node cannot store, because its disk is full.
+    ///
+    /// That is safe for an owner's record. A GC round chooses its GC epoch only after all owners have voted,
+    /// so the record already includes every tombstone that is purged under the reported value or a lower one.
+    /// It is not safe for a hint, which may be older than the tombstone. Nor does it replace a fence: the
+    /// node still merges records by its durable GC epoch.
+    pub fn epoch_for_reads(&self, slot: u8) -> GcEpoch {
+        let newest = self.epoch_for_forwarded_writes(slot);
+        if self.may_adopt_peer_epoch(newest) { newest } else { self.epoch_of_slot(slot) }
+    }
+
     /// True if other nodes reject this node's old records in `slot`, because they have purged tombstones
     /// there since this node left the ring.
     pub fn is_slot_data_stale(&self, slot: u8) -> bool {
@@ -264,7 +276,9 @@ mod tests {
             (gc_epochs.epoch_of_slot(7), gc_epochs.epoch_for_forwarded_writes(7)),
             (GcEpoch::ZERO, since)
         );
+        assert_eq!(gc_epochs.epoch_for_reads(7), GcEpoch::ZERO, "its records may be deleted ones");
         gc_epochs.clear_left_ring();
+        assert_eq!(gc_epochs.epoch_for_reads(7), since);
         assert!(gc_epochs.may_adopt_peer_epoch(since));
     }
 

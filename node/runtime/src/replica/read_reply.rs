@@ -69,7 +69,7 @@ impl Replica {
                 state,
                 suspect,
                 digest,
-                gc_epoch: self.gc_epoch(key.token),
+                gc_epoch: self.gc_epoch_for_reads(key.token),
                 accepted,
             },
         }
