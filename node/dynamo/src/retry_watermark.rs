@@ -57,8 +57,7 @@ impl WatermarkTracker {
             self.diverged_at = Some(now);
         }
         if let Some(now_ms) = cx.cluster_time_ms() {
-            let oldest_hint_ms = cx.replica.hint_index().oldest_hint_ms_at_least();
-            self.advance_own(now, now_ms, compared_at, oldest_hint_ms);
+            self.advance_own(now, now_ms, compared_at, cx.replica.hints_delivered_until(now));
             // No watermark may stay in the future after wrong clocks were corrected.
             cx.replica.watermark.at_ms = cx.replica.watermark.at_ms.min(Some(now_ms));
         }
@@ -91,16 +90,14 @@ impl WatermarkTracker {
         now: Instant,
         now_ms: u64,
         compared_at: Option<Instant>,
-        oldest_hint_ms: u64,
+        delivered_until: Option<Instant>,
     ) {
         self.diverged_at.take_if(|at| Some(*at) <= compared_at);
-        let replicated_ms = if self.diverged_at.is_none() {
-            now_ms
-        } else {
-            let age_ms = compared_at.and_then(|at| now.since(at).as_millis().try_into().ok());
-            now_ms.saturating_sub(age_ms.unwrap_or(u64::MAX))
-        };
-        self.own_ms = self.own_ms.max(replicated_ms.min(oldest_hint_ms)).min(now_ms);
+        let replicated_until = if self.diverged_at.is_none() { Some(now) } else { compared_at };
+        let until = replicated_until.min(delivered_until);
+        let age_ms = until.and_then(|until| now.since(until).as_millis().try_into().ok());
+        self.own_ms =
+            self.own_ms.max(now_ms.saturating_sub(age_ms.unwrap_or(u64::MAX))).min(now_ms);
     }
 
     /// Returns the lowest watermark of `members`, and forgets the reports of other nodes.
@@ -155,8 +152,7 @@ mod tests {
 
     /// Advances the watermark at a time in seconds, and returns it in seconds.
     fn own_at(watermark: &mut WatermarkTracker, now: u64, compared: Option<u64>, hint: u64) -> u64 {
-        let hint_ms = hint.saturating_mul(1_000);
-        watermark.advance_own(at(now), now * 1_000, compared.map(at), hint_ms);
+        watermark.advance_own(at(now), now * 1_000, compared.map(at), Some(at(hint.min(now))));
         watermark.own_ms / 1_000
     }
 

@@ -9,6 +9,10 @@ use quorate_wire::{ErrorBody, ErrorCode};
 /// The messages by which nodes agree on the retry watermark.
 pub const RETRY_WATERMARK: FormatGate = FormatGate::new(ClusterVersion::V4, "the retry watermark");
 
+/// The field `hint_lag_ms` in a node's report of its Merkle roots.
+pub const HINT_LAG_REPORT: FormatGate =
+    FormatGate::new(ClusterVersion::V4, "reporting the lag of hints");
+
 /// A change of a message or of a stored format that an older release does not understand.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FormatGate {

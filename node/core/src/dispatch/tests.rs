@@ -18,6 +18,7 @@ use quorate_runtime::{
         gc::GcMessage,
         maintenance::{Drain, MaintenanceMessage},
         ring_change::RingMessage,
+        watermark::WatermarkMessage,
     },
 };
 use quorate_wire::{

@@ -2,11 +2,17 @@
 
 use quorate_model::{
     gc_epoch::GcEpoch,
+    storage::gc_epochs::slot_of_token,
     versions::{DotAllocator, VersionSet, fixtures::uuid},
 };
+use quorate_ring::RingEpoch;
 use quorate_runtime::{
     effect::observability_event::Event,
-    message::fetch_record::{Fetch, FetchReply},
+    message::{
+        fetch_record::{Fetch, FetchReply},
+        gc::GcMessage,
+        hint::{HintMessage, StoredHints},
+    },
 };
 
 use super::*;
@@ -28,6 +34,43 @@ fn present(fixture: &Fixture, key: &str, version_set: &VersionSet) -> ReplicaKey
     ReplicaKeyState::Present(encoded_record(&fixture.record_key(key), version_set.clone()))
 }
 
+/// Responds to the requests for hints that the node has sent.
+fn report_no_hints(fixture: &mut Fixture) {
+    let requests = fixture.take_sent_messages(|message| match message {
+        Message::Hint { id, body: HintMessage::Fetch(_) } => Some(*id),
+        _ => None,
+    });
+    for (from, id) in requests {
+        let none = StoredHints { complete: true, hints: Vec::new(), gc_epoch: GcEpoch::ZERO };
+        fixture.receive_from(from, Message::Hint { id, body: HintMessage::Fetched(none) });
+    }
+}
+
+#[test]
+fn session_read_finds_hint_that_is_delivered_during_the_search() {
+    let mut fixture = Fixture::new(3);
+    let written = put(None, &mut dot_allocator(9), 1, &[], Some("hinted"));
+    let cluster = &fixture.node.shared.cluster;
+    let key = fixture.record_key("cart");
+    let seen = cluster.context_key.encode_with_mac(cluster.id, &key, &written.context());
+    let get = fixture.request(Request::Get(GetRequest {
+        bucket: "default".to_owned(),
+        key: "cart".into(),
+        r: Some(1),
+        session_contexts: vec![seen],
+        timeout_ms: 5_000,
+        ..GetRequest::default()
+    }));
+    for (from, id) in take_fetches(&mut fixture) {
+        fixture.receive_from(from, fetch_reply(id, ReplicaKeyState::Absent));
+    }
+    report_no_hints(&mut fixture);
+    for (from, id) in take_fetches(&mut fixture) {
+        fixture.receive_from(from, fetch_reply(id, present(&fixture, "cart", &written)));
+    }
+    assert_eq!(fixture.expect_get_reply(get).siblings.len(), 1);
+}
+
 /// Starts a read whose session has seen a version vector entry that compaction has since removed from the
 /// key's version vector. With `is_corrupt`, the last replica's record is corrupt.
 fn read_after_compaction(is_corrupt: bool) -> (Fixture, u64) {
@@ -46,14 +89,19 @@ fn read_after_compaction(is_corrupt: bool) -> (Fixture, u64) {
         timeout_ms: 5_000,
         ..GetRequest::default()
     }));
-    for (from, id) in take_fetches(&mut fixture) {
-        let state = if is_corrupt && from == node_id(3) {
-            ReplicaKeyState::Unreadable
-        } else {
-            present(&fixture, "cart", &stored)
-        };
-        fixture.receive_from(from, fetch_reply(id, state));
-    }
+    let respond = |fixture: &mut Fixture| {
+        for (from, id) in take_fetches(fixture) {
+            let state = if is_corrupt && from == node_id(3) {
+                ReplicaKeyState::Unreadable
+            } else {
+                present(fixture, "cart", &stored)
+            };
+            fixture.receive_from(from, fetch_reply(id, state));
+        }
+    };
+    respond(&mut fixture);
+    report_no_hints(&mut fixture);
+    respond(&mut fixture);
     (fixture, get)
 }
 
@@ -234,6 +282,19 @@ fn read_with_stale_replica(fixture: &mut Fixture, pr: u8) -> u64 {
     get
 }
 
+#[test]
+fn read_accepts_long_overdue_acknowledgement_of_its_repair() {
+    let mut fixture = Fixture::new(3);
+    fixture.stop_peer(node_id(3));
+    let get = read_with_stale_replica(&mut fixture, 2);
+    let (from, id) = fixture.take_replicate_messages()[0];
+    fixture.advance_ms(4_500);
+    let resent = fixture.take_replicate_messages();
+    assert!(resent.iter().any(|(_, newer)| *newer != id), "the first repair has timed out");
+    fixture.receive_from(from, Message::Replicated { id, verdict: WriteAck::Durable });
+    assert_eq!(fixture.expect_get_reply(get).siblings.len(), 1);
+}
+
 /// Like [`read_with_stale_replica`], but the second replica rejects the repair because its disk is full.
 fn read_with_full_replica(fixture: &mut Fixture, pr: u8) -> u64 {
     let get = read_with_stale_replica(fixture, pr);
@@ -370,4 +431,59 @@ fn read_soon_retries_replica_with_stale_gc_epoch() {
     }
     fixture.receive_from(outdated, response);
     assert!(matches!(fixture.reply_for(get), Some(Response::Got(_))));
+}
+
+/// Returns a node with a full disk and a record, whose peers report `gc_epoch` for that record.
+fn full_node_behind(gc_epoch: GcEpoch) -> (Fixture, Message) {
+    let mut fixture = Fixture::new(3);
+    fixture.store_raw_record("cart", fixture.record_written_by_peer("cart", "milk"));
+    fixture.is_disk_full = true;
+    let slot = slot_of_token(fixture.record_key("cart").token);
+    (fixture, Message::Gc { id: RpcId(0), body: GcMessage::StaleGcEpoch { slot, gc_epoch } })
+}
+
+#[test]
+fn full_replica_responds_under_reported_gc_epoch_unless_it_has_missed_a_purge() {
+    let epoch = Fixture::new(3).config().epoch;
+    let later = RingEpoch::new(epoch.get() + 1);
+    let after_suspension = GcEpoch::first_in_ring_epoch(later);
+    for (reported, expected) in [
+        (GcEpoch::ZERO.next(epoch), GcEpoch::ZERO.next(epoch)),
+        (after_suspension, after_suspension),
+        (GcEpoch::ZERO.next(later), GcEpoch::ZERO),
+    ] {
+        let (mut fixture, report) = full_node_behind(reported);
+        fixture.receive(2, report);
+        let key = fixture.record_key("cart");
+        let request = Fetch { key, digest_threshold: None, cached_hash: None };
+        fixture.receive(2, Message::Fetch { id: RpcId(1), epoch, request });
+        let sent = fixture.take_sent_messages(|message| {
+            if let Message::Fetched { reply, .. } = message { Some(reply.gc_epoch) } else { None }
+        });
+        assert_eq!(sent, [(node_id(2), expected)]);
+    }
+}
+
+#[test]
+fn full_coordinator_repairs_under_lowest_gc_epoch_of_the_responses() {
+    let raised = GcEpoch::ZERO.next(Fixture::new(3).config().epoch);
+    for of_response in [raised, GcEpoch::ZERO] {
+        let (mut fixture, report) = full_node_behind(raised);
+        read_with_stale_replica(&mut fixture, 2);
+        let (from, id) = fixture.take_replicate_messages()[0];
+        fixture.receive_from(from, report);
+        let verdict = WriteAck::Overloaded(Limit::GcEpoch);
+        fixture.receive_from(from, Message::Replicated { id, verdict });
+
+        let (from, id) = take_fetches(&mut fixture)[0];
+        let mut response = fetch_reply(id, ReplicaKeyState::Absent);
+        if let Message::Fetched { reply, .. } = &mut response {
+            reply.gc_epoch = of_response;
+        }
+        fixture.receive_from(from, response);
+        let repairs = fixture.take_sent_messages(|message| {
+            if let Message::Replicate { gc_epoch, .. } = message { Some(*gc_epoch) } else { None }
+        });
+        assert_eq!(repairs, [(from, of_response)]);
+    }
 }

@@ -98,7 +98,11 @@ pub(super) struct ReadCoordinator {
     pub(super) cached: Option<Arc<StoredRecord>>,
     /// True if a replica has reported an unreadable record. It changes the advice in an error.
     pub(super) saw_corruption: bool,
+    /// True once no hint holds the session's versions that the replicas lack.
+    pub(super) has_ruled_out_hints: bool,
     /// This node's GC epoch when the read began, or was last restarted.
+    pub(super) initial_gc_epoch: GcEpoch,
+    /// The GC epoch of the result: the lowest of the initial one and those of the responses.
     pub(super) gc_epoch: GcEpoch,
     pub(super) local_repairs: LocalRepairs,
 }
@@ -113,6 +117,7 @@ impl ReadCoordinator {
         deadline: Instant,
     ) -> Self {
         let cached = cx.replica.record_for_conditional_read(&record_key);
+        let gc_epoch = cx.replica.gc_epoch_for_reads(record_key.token);
         Self {
             handle,
             rules,
@@ -123,7 +128,9 @@ impl ReadCoordinator {
             timers: ReadTimers::new(deadline),
             cached: cached.filter(|_| !matches!(requester, ReadRequester::Recovery)),
             saw_corruption: false,
-            gc_epoch: cx.replica.gc_epoch(record_key.token),
+            has_ruled_out_hints: false,
+            initial_gc_epoch: gc_epoch,
+            gc_epoch,
             local_repairs: LocalRepairs::default(),
             requester,
             record_key,
@@ -132,9 +139,10 @@ impl ReadCoordinator {
 
     /// Forgets all responses, so that the read can start again.
     pub(super) fn begin_next_round(&mut self, cx: &mut Cx<'_>) {
-        self.gc_epoch = cx.replica.gc_epoch(self.record_key.token);
+        self.initial_gc_epoch = cx.replica.gc_epoch_for_reads(self.record_key.token);
+        self.gc_epoch = self.initial_gc_epoch;
         // Repairs that are under way carry the old result, so they must not count for the restarted read.
-        cx.repairs.remove_waiter(&self.record_key, self.handle);
+        cx.repairs.remove_waiter(self.handle);
         self.local_repairs.mark_all_outdated();
         self.calls.begin_next_round();
     }
