@@ -29,6 +29,7 @@ pub mod failed_writes_not_applied;
 pub mod feed;
 pub(crate) mod fencing_tokens;
 pub mod forged_contexts;
+mod forwarded_writes;
 pub mod gc;
 pub mod hints;
 pub mod idempotence;

@@ -1,4 +1,4 @@
-//! Passes each process's inputs and outputs to the quorum, clock, timestamp and GC oracles.
+//! Passes each process's inputs and outputs to the quorum, forwarding, clock, timestamp and GC oracles.
 
 use quorate_core::node::Node;
 use quorate_ring::NodeId;
@@ -8,8 +8,8 @@ use quorate_wire::Response;
 use crate::{
     clients::workload::{Attempt, Call},
     oracle::{
-        CheckResult, clocks::ClockReadings, gc::GcFences, quorums::Coordinator,
-        timestamps::WriteArrivals,
+        CheckResult, clocks::ClockReadings, forwarded_writes::Forwards, gc::GcFences,
+        quorums::Coordinator, timestamps::WriteArrivals,
     },
     simulated_node::Input,
     world::World,
@@ -21,6 +21,7 @@ pub(crate) struct Observer {
     pub(in crate::oracle) coordinator: Coordinator,
     pub(in crate::oracle) clocks: ClockReadings,
     pub(in crate::oracle) arrivals: WriteArrivals,
+    pub(in crate::oracle) forwards: Forwards,
     fences: GcFences,
 }
 
@@ -34,6 +35,7 @@ impl World {
         observer.coordinator.record_input(&machine, input, self.now);
         if let Input::Message(from, message) = input {
             observer.fences.record_received(*from, message);
+            observer.forwards.record_received(*from, message);
         }
         self.record_arrivals(node, &machine, input);
         let result = self.check_cluster_time(node, &machine, input);
@@ -56,6 +58,7 @@ impl World {
             message,
             self.now,
         )?;
+        self.check_forward(node, to, message)?;
         self.check_forwarded_quorum(node, machine, to, message)
     }
 
