@@ -98,7 +98,7 @@ pub fn run(options: Options, print: bool) -> Report {
     world.plan_drain();
     world.plan_upgrade();
     world.plan_bucket_change();
-    world.plan_only_copy_losses();
+    world.plan_total_losses();
     world.step_fencing_tokens();
     world.step_bulk_loads();
     world.plan_strong();

@@ -116,8 +116,9 @@ impl World {
         self.plan_bucket_change();
     }
 
-    pub(crate) fn create_single_replica_bucket(&mut self, target: usize) {
-        self.send_bucket_change(target, Some(1));
+    /// Requests the creation of a bucket with `n` replicas. Its name may be taken.
+    pub(crate) fn create_random_bucket(&mut self, target: usize, n: u8) {
+        self.send_bucket_change(target, Some(n));
     }
 
     fn send_bucket_change(&mut self, target: usize, n: Option<u8>) {

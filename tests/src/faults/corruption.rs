@@ -3,8 +3,9 @@
 //!
 //! These copies move around, so no fixed choice of victims can protect the last copy of a write. Instead,
 //! the simulator inspects the disks before each fault, and skips a fault that could destroy such a copy.
-//! The exception is the single-replica buckets of the fencing-token clients, whose values may be lost.
+//! The exception is the *expendable* buckets of the fencing-token clients, whose values may be lost.
 
+use bytes::Bytes;
 use quorate_model::{
     storage::{BucketId, RecordKey, Table, format, lost_range::LostTokenRange},
     versions::VersionSet,
@@ -14,7 +15,10 @@ use quorate_store::memory::ValueCorruptionKind;
 
 use crate::{
     faults::nemesis::{Corruption, Fault},
-    oracle::lost_range_recovery::{ReplicaLocator, contains, overlap},
+    oracle::{
+        fencing_tokens,
+        lost_range_recovery::{ReplicaLocator, contains, overlap},
+    },
     world::{Event, World, rng::Rng},
 };
 
@@ -118,65 +122,87 @@ impl World {
         if self.nemesis.disk_rng.chance(30_000) {
             self.accept_losses();
         }
-        if self.tokens.is_on
-            && self.nemesis.disk_rng.chance(200_000)
-            && self.lose_only_copy(&replicas, node)
-        {
+        if self.nemesis.disk_rng.chance(200_000) && self.lose_all_copies(&replicas) {
             return;
         }
         keys.retain(|key| replicas.writes_two_copies(key.bucket));
         self.corrupt_one_of(&replicas, node, &keys);
     }
 
-    /// In some runs with corruption, schedules the creation of single-replica buckets and the loss of their
-    /// blocks. Random bucket changes alone seldom lead to a gap that no replica covers.
-    pub(crate) fn plan_only_copy_losses(&mut self) {
+    /// In most runs with corruption, schedules the creation of expendable buckets and the loss of their
+    /// blocks. Random faults alone seldom lead to a gap that no replica covers.
+    pub(crate) fn plan_total_losses(&mut self) {
         let mut rng = Rng::new(self.options.seed, 0x1c09);
-        let changes_ring = self.options.ring_interval.is_some();
-        if !self.has_bit_rot()
-            || !self.keeps_uncovered_gaps()
-            || self.options.sites.is_on()
-            || !rng.chance(if changes_ring { 750_000 } else { 300_000 })
-        {
+        if !self.has_bit_rot() || !self.keeps_uncovered_gaps() || !rng.chance(750_000) {
             return;
         }
         self.tokens.is_on = true;
         let step = self.options.duration / 12;
         for number in 0..12 {
-            let fault = Event::Fault(Fault::Corruption(Corruption::OnlyCopy));
+            let fault = Event::Fault(Fault::Corruption(Corruption::AllCopies));
             self.queue.push(number * step + rng.between(1, step), fault);
         }
     }
 
-    /// Destroys a block of a single-replica bucket, or creates such a bucket. Sometimes accepts the earlier
-    /// losses instead.
-    pub(super) fn lose_any_only_copy(&mut self) {
+    /// Destroys all copies of some ranges of an expendable bucket, or creates such a bucket. Sometimes
+    /// accepts the earlier losses instead.
+    pub(super) fn step_total_losses(&mut self) {
         if self.nemesis.disk_rng.chance(100_000) {
             return self.accept_losses();
         }
-        let replicas = ReplicaLocator::new(self.rings.newest());
-        let count = self.processes.len();
-        let first = self.nemesis.disk_rng.index(count);
-        if !(first..first + count).any(|node| self.lose_only_copy(&replicas, node % count)) {
-            self.create_single_replica_bucket(first);
+        if !self.lose_all_copies(&ReplicaLocator::new(self.rings.newest())) {
+            let rng = &mut self.nemesis.disk_rng;
+            let (target, n) = (rng.index(self.processes.len()), *rng.pick(&[1, 1, 2, 3]));
+            self.create_random_bucket(target, n);
         }
     }
 
-    /// Destroys a node's block of a single-replica bucket. Returns false if the fault is skipped.
-    fn lose_only_copy(&mut self, replicas: &ReplicaLocator, node: usize) -> bool {
-        let keys = self.record_keys_on(node);
-        let found = keys.iter().find(|key| replicas.has_single_replica(key.bucket));
-        let Some(key) = found.filter(|_| self.keeps_uncovered_gaps()) else {
+    /// Destroys all copies of up to four tokens of a random expendable bucket, so that nodes have several
+    /// gaps at once. Returns false if that bucket does not exist.
+    fn lose_all_copies(&mut self, replicas: &ReplicaLocator) -> bool {
+        let name = *self.nemesis.disk_rng.pick(&fencing_tokens::BUCKETS);
+        let Some(bucket) = replicas.bucket_id(name).filter(|_| self.keeps_uncovered_gaps()) else {
             return false;
         };
-        let gap = self.block_around(key, &keys);
-        // During a ring change, the other owner may have a copy.
-        if self.rings.is_stable() && replicas.serving(self, key) == [node] {
-            self.tokens.losses.keys.insert(key.clone());
+        let stored = (0..self.processes.len()).flat_map(|node| self.record_keys_on(node));
+        let stored: Vec<RecordKey> = stored.filter(|key| key.bucket == bucket).collect();
+        for _ in 0..self.nemesis.disk_rng.between(1, 4) {
+            let rng = &mut self.nemesis.disk_rng;
+            // The bucket has few keys. A node cannot tell that a block elsewhere was empty.
+            let key = if stored.is_empty() || rng.chance(700_000) {
+                RecordKey::new(rng.next_u64(), bucket, Bytes::new())
+            } else {
+                rng.pick(&stored).clone()
+            };
+            self.lose_blocks_around(replicas, key);
         }
-        self.count_corruption(node, "uncovered_gaps");
-        self.lose_range(node, gap);
         true
+    }
+
+    /// Makes each replica of a key lose a block that contains the key. The blocks have different bounds, and
+    /// range from a few tokens to most partitions.
+    fn lose_blocks_around(&mut self, replicas: &ReplicaLocator, key: RecordKey) {
+        let serving = replicas.serving(self, &key);
+        // A node that does not know the bucket yet has no block of it.
+        let epoch = self.rings.newest().epoch.get();
+        if serving.iter().any(|node| self.health.epoch_at(*node, self.now) < epoch) {
+            return;
+        }
+        let shift = *self.nemesis.disk_rng.pick(&[62, 62, 10, 10, 10, 7, 7, 4, 1]);
+        for node in serving {
+            let [below, above] = [(); 2].map(|()| self.nemesis.disk_rng.next_u64() >> shift);
+            let gap = LostTokenRange {
+                first: key.token.saturating_sub(below),
+                last: key.token.saturating_add(above),
+                bucket: Some(key.bucket),
+            };
+            self.count_corruption(node, "uncovered_gaps");
+            self.lose_range(node, gap);
+        }
+        // During a ring change, another owner may have a copy.
+        if self.rings.is_stable() {
+            self.tokens.losses.keys.insert(key);
+        }
     }
 
     /// Corrupts a record or block in any generation of the bulk-loaded bucket.
@@ -215,9 +241,9 @@ impl World {
     }
 
     /// Returns whether a gap that no replica can refill must survive ring changes. A dead node does
-    /// not transfer its gaps to the new owner.
+    /// not transfer its gaps to the new owner, and runs with sites lose no blocks of expendable buckets.
     const fn keeps_uncovered_gaps(&self) -> bool {
-        self.options.node_loss.is_none()
+        self.options.node_loss.is_none() && !self.options.sites.is_on()
     }
 
     /// Corrupts a node's copy of a record without making scans over it fail.

@@ -245,7 +245,7 @@ impl World {
     fn apply_corruption(&mut self, corruption: Corruption) {
         match corruption {
             Corruption::AnyRecord => self.corrupt_any_record(),
-            Corruption::OnlyCopy => self.lose_any_only_copy(),
+            Corruption::AllCopies => self.step_total_losses(),
             Corruption::AnyHint => self.corrupt_any_hint(),
             Corruption::BulkLoadedRecord => self.corrupt_bulk_loaded_record(),
             Corruption::BitRot(key) => {

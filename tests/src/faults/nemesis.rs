@@ -78,8 +78,8 @@ pub enum Fault {
 pub enum Corruption {
     /// A record or block of any bucket is corrupted on any node.
     AnyRecord,
-    /// A block of a single-replica bucket is lost.
-    OnlyCopy,
+    /// All replicas of an expendable bucket lose the blocks around some tokens.
+    AllCopies,
     /// A hint is corrupted or lost on any node.
     AnyHint,
     /// A record or block of the bulk-loaded bucket is corrupted on any node.

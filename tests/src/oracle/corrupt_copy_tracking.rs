@@ -106,15 +106,15 @@ impl World {
         }
     }
 
-    /// Returns whether a node has an open gap in a single-replica bucket, within a block that a fault has
+    /// Returns whether a node has an open gap in an expendable bucket, within a block that a fault has
     /// destroyed on any node. Such a gap moves with its range, and makes absent keys hash as corrupt.
     fn has_uncovered_gap(&self, node: usize) -> bool {
         self.processes[node].disk.gaps().into_iter().any(|gap| {
             let mut lost = self.corruptions.iter().flat_map(|corruption| &corruption.gaps);
             lost.any(|(block, _)| overlap(gap, *block))
-                && gap.bucket.is_some_and(|id| {
-                    ReplicaLocator::new(self.rings.newest()).has_single_replica(id)
-                })
+                && gap
+                    .bucket
+                    .is_some_and(|id| ReplicaLocator::new(self.rings.newest()).is_expendable(id))
         })
     }
 

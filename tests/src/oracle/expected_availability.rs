@@ -167,7 +167,7 @@ impl Health {
     }
 
     /// Returns a node's configuration epoch at the given time; zero for the initial configuration.
-    pub(super) fn epoch_at(&self, node: usize, at: u64) -> u64 {
+    pub(crate) fn epoch_at(&self, node: usize, at: u64) -> u64 {
         let adopted = self.adoptions[node].range(..=at).next_back();
         adopted.map_or(0, |(_, config)| config.epoch.get())
     }

@@ -1,6 +1,6 @@
 //! P1, P8: a node closes a gap only after it has fetched the lost records that other replicas hold. Once
-//! faults stop, every such gap closes. A gap without another replica stays open, and moves with its range,
-//! until the operator accepts the loss.
+//! faults stop, every such gap closes. A gap that all replicas share stays open on each of them, and moves
+//! with its range, until the operator accepts the loss.
 //!
 //! A gap is the key range of a lost block. A node does not know which records it has lost, but the simulator
 //! does.
@@ -15,7 +15,7 @@ use quorate_model::{
     },
     versions::Dot,
 };
-use quorate_ring::{ClusterConfig, Placement, Ring, Token};
+use quorate_ring::{ClusterConfig, Ring, Token};
 use quorate_runtime::cluster::buckets::Catalogue;
 use quorate_wire::{LostRange, MaintenanceRequest};
 
@@ -33,13 +33,13 @@ pub(super) struct LostRecord {
     pub(super) copies: Vec<(usize, Dot)>,
 }
 
-/// The losses in buckets that have a single replica.
+/// The losses in expendable buckets.
 #[derive(Debug, Default)]
 pub(crate) struct UnrecoverableLosses {
-    /// The records whose only copy was destroyed.
+    /// The keys, present or absent, that all replicas have lost at the same moment.
     pub(crate) keys: BTreeSet<RecordKey>,
-    /// The buckets for which the operator has sent `accept-loss`. The request may arrive at any later time.
-    accepted: BTreeSet<BucketId>,
+    /// The ranges for which the operator has sent `accept-loss`. The request may arrive at any later time.
+    accepted: BTreeSet<LostTokenRange>,
 }
 
 /// Finds the replicas of any record under one configuration.
@@ -61,7 +61,7 @@ impl ReplicaLocator {
         }
     }
 
-    pub(super) fn bucket_id(&self, name: &str) -> Option<BucketId> {
+    pub(crate) fn bucket_id(&self, name: &str) -> Option<BucketId> {
         Some(self.catalogue.find(name).ok()?.id)
     }
 
@@ -82,8 +82,9 @@ impl ReplicaLocator {
         self.catalogue.find_strong_bucket(bucket).is_some()
     }
 
-    pub(crate) fn has_single_replica(&self, bucket: BucketId) -> bool {
-        self.catalogue.placement(bucket) == Some(Placement::new(1))
+    /// Returns whether faults may destroy all copies of the bucket's records.
+    pub(crate) fn is_expendable(&self, bucket: BucketId) -> bool {
+        self.catalogue.name(bucket).is_some_and(|name| fencing_tokens::BUCKETS.contains(&name))
     }
 
     /// Returns the replicas that serve reads.
@@ -199,29 +200,30 @@ impl World {
         })
     }
 
-    /// Checks that the current replica of each irrecoverable record has a gap for it.
+    /// Checks that every current replica of each irrecoverable key has a gap for it.
     pub(super) fn check_uncovered_gaps(&self) -> CheckResult {
         let UnrecoverableLosses { keys, accepted } = &self.tokens.losses;
-        for key in keys.iter().filter(|key| !accepted.contains(&key.bucket)) {
+        for key in keys.iter().filter(|key| !accepted.iter().any(|gap| contains(*gap, key))) {
             let serving = ReplicaLocator::new(self.rings.newest()).serving(self, key);
             if let Some(node) = serving.iter().find(|node| !self.is_in_gap(**node, key)) {
                 let name = &self.processes[*node].name;
-                let detail = format!("{name} has no gap for {key}, whose loss nobody has accepted");
+                let detail =
+                    format!("{name} has no gap for {key:?}, whose loss nobody has accepted");
                 return Err(Violation::new(GUARANTEE, self.now, detail));
             }
         }
         Ok(())
     }
 
-    /// Sends `accept-loss` for the gaps of single-replica buckets. All other gaps must close by themselves.
+    /// Sends `accept-loss` for the gaps of expendable buckets. All other gaps must close by themselves.
     pub(crate) fn accept_losses(&mut self) {
         self.record_check(self.check_uncovered_gaps());
         let replicas = ReplicaLocator::new(self.rings.newest());
         for target in 0..self.processes.len() {
             let mut ranges = Vec::new();
-            for LostTokenRange { first, last, bucket } in self.processes[target].disk.gaps() {
-                if let Some(id) = bucket.filter(|id| replicas.has_single_replica(*id)) {
-                    self.tokens.losses.accepted.insert(id);
+            for gap @ LostTokenRange { first, last, bucket } in self.processes[target].disk.gaps() {
+                if let Some(id) = bucket.filter(|id| replicas.is_expendable(*id)) {
+                    self.tokens.losses.accepted.insert(gap);
                     let bucket = replicas.catalogue.name(id).unwrap_or_default().to_owned();
                     ranges.push(LostRange { bucket, bucket_id: id.0, first, last });
                 }
