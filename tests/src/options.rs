@@ -56,6 +56,8 @@ pub struct FaultClasses {
     pub misdirected: bool,
     /// A disk rejects writes for a while.
     pub disk_full: bool,
+    /// Once per run, all replicas of a key but one have full disks, for longer than a request lasts.
+    pub full_replicas: bool,
     /// Disks are nearly full for a while, each at its own time. A node with such a disk does not act as the
     /// coordinator of puts.
     pub disk_low: bool,
@@ -428,6 +430,7 @@ impl Options {
             .with_sparse_gossip()
             .with_zones()
             .with_long_outages()
+            .with_full_replicas()
             .with_upgrade()
             .with_write_batches()
             .with_short_leases()

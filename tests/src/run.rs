@@ -105,6 +105,7 @@ pub fn run(options: Options, print: bool) -> Report {
     world.plan_node_loss();
     world.plan_site_partition();
     world.plan_long_outage();
+    world.plan_full_replicas();
     if let Some(pause) = world.nemesis.next_delay() {
         world.queue.push(pause, Event::RandomFault);
     }

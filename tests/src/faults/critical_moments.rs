@@ -6,6 +6,7 @@
 //! - A leaving member holds hints for an owner that only it cannot reach.
 //! - A member that has left is partitioned before it has handed off its records.
 //! - A joining member loses its data directory.
+//! - The disks of several replicas of one key are full at the same time.
 
 use std::sync::Arc;
 
@@ -35,6 +36,8 @@ const PURGED_KEY_INTERVAL: u64 = 15 * MS;
 const PAXOS_DELAY_PERIOD: u64 = 500 * MS;
 /// Longer than a short TTL plus the ten seconds for which a replica keeps an expired value, in nanoseconds.
 const LONG_OUTAGE: u64 = 20_000 * MS;
+/// How many client requests are sent for a key while the disks of its replicas are full.
+const FULL_REPLICA_REQUESTS: u64 = 60;
 
 impl World {
     /// Sometimes injects a fault aimed at the ring-change phase that has just begun.
@@ -76,6 +79,34 @@ impl World {
         let after = self.ring_fault_rng.between(2_000, 8_000) * MS;
         self.cut_off(0, after, LONG_OUTAGE);
         self.nemesis.long_outage = self.now + after..self.now + after + LONG_OUTAGE;
+    }
+
+    /// Schedules [`Fault::FullReplicas`], if the run enables it.
+    pub(crate) fn plan_full_replicas(&mut self) {
+        if self.options.classes.full_replicas {
+            let duration = self.options.duration;
+            let after = self.disk_space_rng.between(duration / 4, duration / 2);
+            self.queue.push(self.now + after, Event::Fault(Fault::FullReplicas));
+        }
+    }
+
+    /// Fills the disks of all replicas of a hot key but one, so that its writes need fallbacks. Independent
+    /// faults seldom overlap like that, but real disks hold similar amounts of data, and fill up together.
+    pub(super) fn fill_replicas(&mut self) {
+        let rng = &mut self.disk_space_rng;
+        let key = rng.index(self.options.workload.hot_keys);
+        let mut owners = self.layout.owners[key].clone();
+        owners.remove(rng.index(owners.len()));
+        let duration = rng.between(6_000, 12_000) * MS;
+        for node in owners {
+            self.inject(Fault::DiskFull(node, duration));
+        }
+        let request = Fault::RequestKey(u32::try_from(key).expect("a run has few keys"));
+        for number in 0..FULL_REPLICA_REQUESTS {
+            let at = self.now + number * (duration / FULL_REPLICA_REQUESTS);
+            self.queue.push(at, Event::Fault(request.clone()));
+        }
+        self.count_fault("full_replicas", true);
     }
 
     /// Sometimes crashes a node just before or after its transfer cursor becomes durable.

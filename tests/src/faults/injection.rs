@@ -148,6 +148,7 @@ impl World {
                 let end = Event::FaultEnd(FaultEnd::DiskFull(node));
                 self.queue.push(self.now + duration, end);
             }
+            Fault::FullReplicas => self.fill_replicas(),
             Fault::DiskLow(node, duration) => {
                 self.processes[node].set_disk_low(true);
                 let end = Event::FaultEnd(FaultEnd::DiskLow(node));

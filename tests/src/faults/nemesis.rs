@@ -46,6 +46,8 @@ pub enum Fault {
     Corruption(Corruption),
     /// This disk is full and rejects writes for the given time.
     DiskFull(usize, u64),
+    /// The disks of all replicas of a random key but one become full, and clients use that key.
+    FullReplicas,
     /// This disk is nearly full for the given time.
     DiskLow(usize, u64),
     /// These links, given as (sender, receiver), hold all messages back for the given time and then deliver

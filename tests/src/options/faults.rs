@@ -111,6 +111,16 @@ impl Options {
         self
     }
 
+    /// Fills the disks of several replicas in most runs whose links are reliable enough to show that
+    /// fallbacks take over, and in a few others. In a short run, that would leave too little time for other
+    /// faults.
+    pub(super) fn with_full_replicas(mut self) -> Self {
+        let chance = if self.sloppy && self.delivers_in_time() { 750_000 } else { 50_000 };
+        self.classes.full_replicas =
+            self.duration >= 30_000 * MS && Rng::new(self.seed, 0xf010).chance(chance);
+        self
+    }
+
     /// In some runs, processes exhaust their first reservation of actor epochs.
     pub(super) fn with_short_leases(mut self) -> Self {
         self.classes.short_epoch_lease =

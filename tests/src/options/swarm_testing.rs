@@ -216,6 +216,7 @@ impl Options {
             .with_upgrade()
             .with_zones()
             .with_long_outages()
+            .with_full_replicas()
     }
 
     /// Returns a cluster without faults whose clients only get and put a few keys.

@@ -1,7 +1,8 @@
 //! Availability: a read succeeds whenever the receiving node can reach R healthy replicas of the key, and a
 //! write whenever it can reach W. In a sloppy bucket, fallbacks substitute for dead or unreachable replicas,
-//! but a read still needs one replica. Three seconds after a fault, requests must no longer wait for an
-//! unreachable replica. Only a replica may report a key as absent.
+//! but a read still needs one replica. In a write, they also substitute for replicas with a full disk. Three
+//! seconds after a fault, requests must no longer wait for an unreachable replica. Only a replica may report
+//! a key as absent.
 //!
 //! A node is *healthy* if its process runs and its disk works and has free space. It is *reachable* if
 //! messages arrive in both directions. `expected_availability` tracks both. A rejection that names a limit

@@ -74,6 +74,8 @@ pub struct Health {
     links: Vec<Vec<Option<u64>>>,
     /// When each node last reached one of its resource limits.
     overloaded_at: Vec<Option<u64>>,
+    /// Like `overloaded_at`, but ignores a full disk.
+    busy_at: Vec<Option<u64>>,
     /// When the health of a node or a link last changed.
     changed_at: u64,
     /// When the ring last changed.
@@ -119,6 +121,7 @@ impl Health {
             nodes: vec![NodeHealth::default(); nodes],
             links: vec![vec![None; nodes]; nodes],
             overloaded_at: vec![None; nodes],
+            busy_at: vec![None; nodes],
             changed_at: 0,
             ring_changed_at: 0,
             adoptions: vec![BTreeMap::new(); nodes],
@@ -130,8 +133,11 @@ impl Health {
     }
 
     /// Records that a node has reached one of its limits.
-    pub fn record_overload(&mut self, node: usize, now: u64) {
+    pub fn record_overload(&mut self, node: usize, limit: Limit, now: u64) {
         self.overloaded_at[node] = Some(now);
+        if limit != Limit::DiskFull {
+            self.busy_at[node] = Some(now);
+        }
     }
 
     /// Records whether a node is registered. Call this before it handles an input.
@@ -665,13 +671,23 @@ impl World {
         if with_space == 0 && !stands_in && !op.delete {
             return None;
         }
-        // Fallbacks substitute only for unreachable replicas, not for replicas that reject the write.
+        // Fallbacks substitute for unreachable replicas. A slow one may report overload, and then gets none.
         let is_there = |owner: usize| {
             self.processes[owner].is_up() && began < self.health.nodes[owner].degraded_until
         };
         let absent = owners.iter().filter(|owner| !all.contains(owner));
         let away = absent.filter(|owner| !is_there(**owner)).count();
-        let healthy = NodeCount { nodes: stored + others.min(away), replicas: stored };
+        // They also substitute for replicas with a full disk, except for the coordinator's own copy.
+        let full = owners.iter().filter(|owner| {
+            all.contains(owner)
+                && self.is_healthy(**owner, HealthLevel::Readable, since)
+                && !self.is_healthy(**owner, HealthLevel::Writable, since)
+                && !self.is_corrupt(**owner, key, since)
+        });
+        let (own, full): (Vec<usize>, Vec<usize>) =
+            full.partition(|owner| self.message_oracle.may_be_coordinator(**owner, index));
+        let replaced = away + full.len() + own.len().saturating_sub(1);
+        let healthy = NodeCount { nodes: stored + others.min(replaced), replicas: stored };
         let needed = NodeCount { nodes: w, replicas: if op.sloppy { pw } else { w } };
         Some((healthy, needed))
     }

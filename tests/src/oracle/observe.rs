@@ -181,7 +181,7 @@ impl World {
             self.record_hint_rejection(node);
         }
         self.limit_hits += 1;
-        self.health.record_overload(node, self.now);
+        self.health.record_overload(node, limit, self.now);
     }
 
     /// Checks that the persisted Merkle tree that a starting node reads matches its store.

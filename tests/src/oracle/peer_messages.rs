@@ -107,6 +107,11 @@ impl MessageOracle {
         self.coordinators.get(&index) == Some(&Some(node))
     }
 
+    /// Returns whether `node` alone, or any several nodes, have created a version for an operation.
+    pub(crate) fn may_be_coordinator(&self, node: usize, index: OpIndex) -> bool {
+        self.coordinators.get(&index).is_some_and(|sole| sole.is_none_or(|sole| sole == node))
+    }
+
     /// Forgets old Paxos votes when the configuration of an epoch is decided.
     pub fn prune_votes(&mut self, epoch: u64) {
         self.votes.prune(epoch);

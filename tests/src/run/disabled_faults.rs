@@ -26,6 +26,7 @@ const FAULT_SWITCHES: &[FaultSwitch] = &[
     }),
     ("slow_disk", |o| o.disabled_faults.push("slow_disk")),
     ("disk_full", |o| o.disabled_faults.push("disk_full")),
+    ("full_replicas", |o| o.classes.full_replicas = false),
     ("disk_low", |o| o.classes.disk_low = false),
     ("fsync_error", |o| o.disabled_faults.push("fsync_error")),
     ("bit_rot", |o| o.disabled_faults.push("bit_rot")),

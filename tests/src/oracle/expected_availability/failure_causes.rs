@@ -9,7 +9,7 @@ use quorate_wire::{Cause, ErrorBody, ErrorCode, Request};
 
 use super::{DETECTION_TIME, HealthLevel, SETTLE_TIME, TIMEOUT_MIN};
 use crate::{
-    clients::history::index_of,
+    clients::{history::index_of, workload::Call},
     oracle::{Violation, availability::GUARANTEE, exempt, lost_range_recovery::ReplicaLocator},
     simulated_node::OpenRequest,
     world::{
@@ -81,10 +81,16 @@ impl World {
             healthy.contains(owner) && self.is_healthy(*owner, HealthLevel::HasSpace, since)
         };
         let needs_fallback = options.sloppy && !owners.iter().all(serves);
+        // For a put or delete, `healthy_and_needed` has already accounted for full disks.
+        let limited_at = if matches!(attempt.call, Call::Write(_)) {
+            &self.health.busy_at
+        } else {
+            &self.health.overloaded_at
+        };
         let is_busy = |other: usize| {
             (other == node || owners.contains(&other) || needs_fallback)
                 && self.are_connected(node, other, since)
-                && self.health.overloaded_at[other].is_some_and(|at| began <= at)
+                && limited_at[other].is_some_and(|at| began <= at)
         };
         let nodes: Vec<usize> = (0..self.processes.len())
             .filter(|other| {
@@ -92,9 +98,8 @@ impl World {
             })
             .collect();
         // With small limits, a node also fails to serve requests without reporting each one.
-        let is_short = |other: usize| {
-            !options.has_default_limits() && self.health.overloaded_at[other] >= Some(since)
-        };
+        let is_short =
+            |other: usize| !options.has_default_limits() && limited_at[other] >= Some(since);
         Some(if let Some(cause) = self.persistent_network_cause(node, owners, &nodes, waiting) {
             cause
         } else if is_changing
