@@ -98,13 +98,14 @@ pub fn run(options: Options, print: bool) -> Report {
     world.plan_drain();
     world.plan_upgrade();
     world.plan_bucket_change();
-    world.plan_only_copy_losses();
+    world.plan_total_losses();
     world.step_fencing_tokens();
     world.step_bulk_loads();
     world.plan_strong();
     world.plan_node_loss();
     world.plan_site_partition();
     world.plan_long_outage();
+    world.plan_full_replicas();
     if let Some(pause) = world.nemesis.next_delay() {
         world.queue.push(pause, Event::RandomFault);
     }

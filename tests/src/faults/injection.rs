@@ -148,6 +148,7 @@ impl World {
                 let end = Event::FaultEnd(FaultEnd::DiskFull(node));
                 self.queue.push(self.now + duration, end);
             }
+            Fault::FullReplicas => self.fill_replicas(),
             Fault::DiskLow(node, duration) => {
                 self.processes[node].set_disk_low(true);
                 let end = Event::FaultEnd(FaultEnd::DiskLow(node));
@@ -245,7 +246,7 @@ impl World {
     fn apply_corruption(&mut self, corruption: Corruption) {
         match corruption {
             Corruption::AnyRecord => self.corrupt_any_record(),
-            Corruption::OnlyCopy => self.lose_any_only_copy(),
+            Corruption::AllCopies => self.step_total_losses(),
             Corruption::AnyHint => self.corrupt_any_hint(),
             Corruption::BulkLoadedRecord => self.corrupt_bulk_loaded_record(),
             Corruption::BitRot(key) => {

@@ -46,6 +46,8 @@ pub enum Fault {
     Corruption(Corruption),
     /// This disk is full and rejects writes for the given time.
     DiskFull(usize, u64),
+    /// The disks of all replicas of a random key but one become full, and clients use that key.
+    FullReplicas,
     /// This disk is nearly full for the given time.
     DiskLow(usize, u64),
     /// These links, given as (sender, receiver), hold all messages back for the given time and then deliver
@@ -78,8 +80,8 @@ pub enum Fault {
 pub enum Corruption {
     /// A record or block of any bucket is corrupted on any node.
     AnyRecord,
-    /// A block of a single-replica bucket is lost.
-    OnlyCopy,
+    /// All replicas of an expendable bucket lose the blocks around some tokens.
+    AllCopies,
     /// A hint is corrupted or lost on any node.
     AnyHint,
     /// A record or block of the bulk-loaded bucket is corrupted on any node.

@@ -217,6 +217,7 @@ impl Options {
             .with_zones()
             .with_long_outages()
             .with_stranded_retries()
+            .with_full_replicas()
     }
 
     /// Returns a cluster without faults whose clients only get and put a few keys.
