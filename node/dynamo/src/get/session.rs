@@ -97,9 +97,12 @@ impl ReadCoordinator {
         };
         let mut found = VersionVector::new();
         let mut is_compacted = false;
+        let mut last_compacted = Vec::new();
         for versions in self.fetched_version_sets() {
             found.join(versions.version_vector());
             is_compacted |= versions.mode_behavior().vector_may_omit_nodes();
+            last_compacted
+                .extend(versions.counter().iter().flat_map(|it| it.base.actors.iter().copied()));
         }
         if found.dominates(&seen) {
             return Ok(None);
@@ -122,8 +125,13 @@ impl ReadCoordinator {
         };
         let all = Quorum::requiring_all(owners).is_met(|node| self.counts_as_replica(node));
         if all && (found.is_empty() || seen.iter().all(is_covered)) {
-            let missing = seen.iter().filter(|(actor, n)| found.get(*actor) < *n).collect();
-            return Ok((!self.has_ruled_out_hints).then_some(Gathered::MissingOnReplicas(missing)));
+            // The compaction of a counter has already ruled out hints for the shards that it names.
+            let may_be_hinted = |(actor, n): &(Actor, u64)| {
+                found.get(*actor) < *n && !actor.is_placeholder() && !last_compacted.contains(actor)
+            };
+            let missing: Vec<_> = seen.iter().filter(may_be_hinted).collect();
+            let must_search = !(self.has_ruled_out_hints || missing.is_empty());
+            return Ok(must_search.then_some(Gathered::MissingOnReplicas(missing)));
         }
         Err(self.older_than_session_error(cx))
     }

@@ -254,7 +254,18 @@ impl VersionSet {
         if let Some((counter, before)) = self.counter().zip(before.counter()) {
             return counter.has_evicted_stranded_op(before, stranded);
         }
-        before.dedup_horizon_ms() < self.dedup_horizon_ms()
+        self.has_raised_horizon_over_stranded_op(before.dedup_horizon_ms(), stranded)
+    }
+
+    /// Like [`has_evicted_stranded_op`](Self::has_evicted_stranded_op), for a merge of states whose highest
+    /// deduplication horizon was `before_ms`. A merge of counters evicts nothing.
+    #[must_use]
+    pub fn has_raised_horizon_over_stranded_op(
+        &self,
+        before_ms: u64,
+        stranded: StrandedOps<'_>,
+    ) -> bool {
+        before_ms < self.dedup_horizon_ms()
             && stranded.may_include_time(self.dedup_horizon_ms())
             && self.ordering_timestamp().is_none()
     }

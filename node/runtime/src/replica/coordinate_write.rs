@@ -304,7 +304,15 @@ impl Replica {
         if location.is_hint() && incoming.counter().is_some() {
             return merge_given_actor_reason(None, local, incoming, &mut self.dot_allocator);
         }
-        merge_remote_state(local, incoming, &mut self.dot_allocator)
+        let horizon_ms =
+            incoming.dedup_horizon_ms().max(local.map_or(0, VersionSet::dedup_horizon_ms));
+        let merged = merge_remote_state(local, incoming, &mut self.dot_allocator)?;
+        let watermark_ms = self.watermark.at_ms.unwrap_or(u64::MAX);
+        let stranded = StrandedOps { watermark_ms, ..StrandedOps::NONE };
+        if merged.version_set.has_raised_horizon_over_stranded_op(horizon_ms, stranded) {
+            self.watermark.early_evictions += 1;
+        }
+        Ok(merged)
     }
 
     /// Replaces all values of a key with those from a backup.

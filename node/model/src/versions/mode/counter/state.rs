@@ -40,8 +40,8 @@ use crate::versions::{
 
 /// Maximum number of duplicate entries in a counter. An increment that would add another is rejected.
 pub const DUPLICATE_INCREMENTS_MAX: usize = 2_048;
-/// Maximum number of recent and in-flight increments that a shard remembers, besides the last increment of
-/// each writer (the writer table). Further increments are rejected.
+/// The number of recent and in-flight increments, besides the last increment of each writer (the writer
+/// table), at which a shard rejects further ones. It is checked only once every few increments.
 const RECENT_INCREMENTS_MAX: usize = 1_024;
 /// Beyond this many shards, each shard remembers fewer writers, so that the record stays bounded.
 const SHARDS_WITH_FULL_DEDUP_MAX: usize = 4;
@@ -168,8 +168,7 @@ impl Shard {
         ack_state: impl Fn(u64) -> IncrementAckState,
     ) -> Result<Vec<RecentIncrement>, CounterRejection> {
         // Eviction needs a sort, so it runs only once every few increments.
-        let is_due = new.n.is_multiple_of(recent_max as u64 / 8 + 1)
-            || RECENT_INCREMENTS_MAX <= self.recent.len();
+        let is_due = new.n.is_multiple_of(recent_max as u64 / 8 + 1);
         let unlisted = (self.recent.len() + 1).saturating_sub(recent_max.max(1));
         let (old, young) = self.recent.split_at(if is_due { unlisted } else { 0 });
         let since_ms = young.iter().fold(new.at_ms, |ms, one| ms.min(one.at_ms));
@@ -192,7 +191,7 @@ impl Shard {
             }
             unacknowledged.extend((ack_state == IncrementAckState::Unacknowledged).then_some(old));
         }
-        if pending + young.len() >= RECENT_INCREMENTS_MAX {
+        if is_due && pending + young.len() >= RECENT_INCREMENTS_MAX {
             return Err(CounterRejection::TooManyInFlight);
         }
         kept.extend_from_slice(young);
