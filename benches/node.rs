@@ -78,7 +78,7 @@ fn bench_merges(c: &mut Criterion) {
         measure(c, name, || {
             || {
                 let mut merged = black_box(&ours).clone();
-                merged.merge(black_box(&theirs)).expect("the dots differ");
+                merged.merge(black_box(&theirs));
                 merged
             }
         });

@@ -305,7 +305,7 @@ fn increments_share_retry_entries_instead_of_copying_them() {
     key.write_many(1);
     assert_eq!(key.values(), ["21"]);
     let mut merged = before.clone();
-    assert_eq!(merged.merge(&key.record(0).0), Ok(true));
+    assert!(merged.merge(&key.record(0).0));
     let [old, new] = [&before, &merged].map(|state| &state.counter().unwrap().duplicates);
     assert_eq!(new.len(), 20);
     assert!(std::ptr::eq(old.bytes(), new.bytes()));

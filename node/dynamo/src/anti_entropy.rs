@@ -397,14 +397,6 @@ impl AntiEntropy {
         if task == REREAD_TASK_ID {
             return self.scrub.on_corrupt_record_reread(cx, record_key, &done);
         }
-        if matches!(done, JobResult::Rejected(Rejection::EqualDotsDiffer)) {
-            let session = self.sessions.get(&task).map(|session| session.peer);
-            let from = session.or_else(|| self.responses.get(&task).map(|response| response.from));
-            cx.out.emit_event(Event::EqualDotsDiffer {
-                key: record_key.clone(),
-                from: from.unwrap_or(cx.cluster.me),
-            });
-        }
         let gc_epoch = cx.replica.gc_epoch(record_key.token);
         if let Some(response) = self.responses.get_mut(&task) {
             response.on_job_done(record_key, done, gc_epoch);

@@ -90,9 +90,6 @@ pub fn send_write_ack(
             Message::BaseMissing { id, key: record_key.clone() }
         }
         JobResult::Rejected(rejection) => {
-            if rejection == Rejection::EqualDotsDiffer {
-                cx.out.emit_event(Event::EqualDotsDiffer { key: record_key.clone(), from: node });
-            }
             write_ack_message(id, WriteAck::Failed(rejection.wire_name()))
         }
         JobResult::Read(_)

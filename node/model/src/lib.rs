@@ -34,13 +34,12 @@
 //! let [mut a, mut b] = [1, 2].map(|uuid| DotAllocator::new(NodeUuid::new(uuid), 1, 100));
 //! let mut on_a = put(&mut a, &VersionSet::new(), 1, "milk");
 //! let mut on_b = put(&mut b, &VersionSet::new(), 2, "eggs");
-//! on_a.merge(&on_b)?;
+//! on_a.merge(&on_b);
 //! assert_eq!(on_a.siblings().len(), 2);
 //!
 //! let resolved = put(&mut a, &on_a, 3, "milk, eggs");
-//! on_b.merge(&resolved)?;
+//! on_b.merge(&resolved);
 //! assert_eq!(on_b.siblings().len(), 1);
-//! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
 pub mod format_gate;

@@ -30,6 +30,7 @@ mod last_op_per_writer;
 pub mod mode;
 pub mod new_actor_rules;
 mod retry_status;
+mod reused_dots;
 #[cfg(test)]
 pub(crate) mod tests;
 mod version_set;
@@ -53,7 +54,7 @@ pub use mode::{counter, strong};
 pub use new_actor_rules::NewActorReason;
 pub use retry_status::RetryStatus;
 pub use version_set::{
-    Delta, DotCollision, IDS_ABOVE_MIN_RETENTION_MS, ModeState, OP_ID_RETENTION_MS,
-    RETAINED_OP_IDS_MAX, RETAINED_OP_IDS_MIN, RETRIED_OPS_MAX, RecentOp, Sibling, VersionSet,
+    Delta, IDS_ABOVE_MIN_RETENTION_MS, ModeState, OP_ID_RETENTION_MS, RETAINED_OP_IDS_MAX,
+    RETAINED_OP_IDS_MIN, RETRIED_OPS_MAX, RecentOp, Sibling, VersionSet,
 };
 pub use version_vector::VersionVector;

@@ -116,19 +116,10 @@ impl ReadRepairs {
             self.rpcs.remove(&(replica, old.rpc));
             // This repair replaces an earlier one that reads still wait for. Merge the earlier repair's
             // data into it, so that it serves those reads too.
-            if version_set.merge(&old.version_set).is_ok() {
-                gc_epoch = gc_epoch.min(old.gc_epoch);
-                waiting = old.waiters;
-                let record = Record::from_version_set(version_set.clone());
-                bytes = format::encode(record_key, &record);
-            } else {
-                notify_waiters(
-                    out,
-                    replica,
-                    old.waiters,
-                    Some(&RepairFailure::Other("different versions have the same dot".to_owned())),
-                );
-            }
+            version_set.merge(&old.version_set);
+            gc_epoch = gc_epoch.min(old.gc_epoch);
+            waiting = old.waiters;
+            bytes = format::encode(record_key, &Record::from_version_set(version_set.clone()));
         }
         waiting.extend(waiter);
         let repair = PendingRepair {

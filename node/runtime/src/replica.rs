@@ -137,6 +137,8 @@ pub struct Replica {
     commands: VecDeque<Command>,
     job_results: VecDeque<(JobRequester, Location, JobResult)>,
     corruption_reports: VecDeque<Corruption>,
+    /// The keys whose merges have found a reused dot, until they are reported.
+    keys_with_reused_dot: VecDeque<RecordKey>,
     corruptions: CorruptionTracker,
     /// The token ranges lost to corruption whose recovery is unconfirmed. A strong key's record there may be
     /// an outdated copy from a transfer, so this node must not vote on it.
@@ -184,6 +186,7 @@ impl Replica {
             commands: VecDeque::new(),
             job_results: VecDeque::new(),
             corruption_reports: VecDeque::new(),
+            keys_with_reused_dot: VecDeque::new(),
             corruptions: CorruptionTracker::new(limits.corrupt_records_max),
             non_voting_gaps: Vec::new(),
             changes: VecDeque::new(),
@@ -231,6 +234,11 @@ impl Replica {
     /// Takes the next corrupt record that has to be recovered from the other replicas.
     pub fn poll_record_to_recover(&mut self) -> Option<Corruption> {
         self.corruption_reports.pop_front()
+    }
+
+    /// Takes the next key in which a merge has found different writes under one dot.
+    pub fn poll_key_with_reused_dot(&mut self) -> Option<RecordKey> {
+        self.keys_with_reused_dot.pop_front()
     }
 
     /// Returns the id of the known corruption of this key's record, if any.

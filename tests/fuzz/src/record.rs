@@ -35,7 +35,7 @@ pub(crate) fn run(input: &[u8]) -> Option<()> {
         assert_eq!(format::encode(&KEY, &record), bytes);
         let same = record.version_set.clone();
         let _ = (same.context_at_time(NOW_MS), same.without_values(), same.with_pruned_vector());
-        record.version_set.merge(&same).unwrap();
+        record.version_set.merge(&same);
         record.version_set.expire(u64::MAX);
         format::decode(&KEY, &format::encode(&KEY, &record)).unwrap();
     }

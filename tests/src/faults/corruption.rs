@@ -21,7 +21,7 @@ use crate::{
 const MS: u64 = 1_000_000;
 
 fn includes(copy: Option<VersionSet>, stored: &VersionSet) -> bool {
-    matches!(copy.unwrap_or_default().merge(stored), Ok(false))
+    !copy.unwrap_or_default().merge(stored)
 }
 
 impl World {

@@ -94,7 +94,11 @@ impl Pool {
         }
         let merged = self.memoize([one, other], [MERGE_TAG; 8], |pool| {
             let mut union = pool.version_set(one)?.clone();
-            union.merge(pool.version_set(other)?).ok()?;
+            let theirs = pool.version_set(other)?;
+            if !union.reused_dots(theirs).is_empty() {
+                return None;
+            }
+            union.merge(theirs);
             Some((union, pool.writes(one) | pool.writes(other), false))
         });
         merged.map(|(id, _)| id)

@@ -139,7 +139,7 @@ impl World {
                 let state = stored
                     .entry(Name::new(key.0, key.1))
                     .or_insert_with(|| record.version_set.clone());
-                state.merge(&record.version_set).ok()?;
+                state.merge(&record.version_set);
             }
         }
         let mut names =

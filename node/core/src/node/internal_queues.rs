@@ -67,6 +67,8 @@ impl Components {
                 self.receive(shared, me, message);
             } else if let Some(event) = shared.out.poll_internal_event() {
                 self.route_internal_event(shared, event);
+            } else if let Some(key) = shared.replica.poll_key_with_reused_dot() {
+                shared.out.emit_event(Event::EqualDotsDiffer { key });
             } else if let Some(corruption) = shared.replica.poll_record_to_recover() {
                 if !corruption.location().is_hint() {
                     self.anti_entropy.schedule_leaf_rescan(corruption.location().key.token);

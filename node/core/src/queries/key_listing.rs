@@ -288,8 +288,7 @@ impl ListingOp {
         for (node, row) in copies.iter().filter(|(node, _)| quorum.has_voter(*node)) {
             match format::decode(&key, &row.record) {
                 Ok(record) => {
-                    // A merge fails only if equal dots have different values, and rows have no values.
-                    let _ = merged.merge(&record.version_set);
+                    merged.merge(&record.version_set);
                     corrupt.extend(record.suspect.then_some(*node));
                 }
                 Err(_) => corrupt.push(*node),

@@ -90,7 +90,7 @@ impl RecoveryOp {
         }
         let mut newest = VersionSet::new();
         for (_, state) in self.promises.responses() {
-            newest.merge(state).ok();
+            newest.merge(state);
         }
         let job = Job::Recover(self.corruption_id, self.round, newest);
         cx.submit_job_for_requester(JobRequester::Nobody, &self.record_key, job);

@@ -267,7 +267,7 @@ impl ProposeOp {
         match (&mut self.phase, voted) {
             (ProposalPhase::Preparing { newest, .. }, AcceptorVote::Promised(stored)) => {
                 self.votes.record_response(from, Vote::Granted);
-                newest.merge(&stored.record.version_set).ok();
+                newest.merge(&stored.record.version_set);
             }
             (ProposalPhase::Accepting { ballot, .. }, AcceptorVote::Accepted(theirs))
                 if theirs.round == ballot.round && *ballot <= *theirs =>

@@ -99,15 +99,15 @@ fn replica_rejects_record_corrupted_in_transit() {
 }
 
 #[test]
-fn replica_rejects_different_value_with_same_dot() {
+fn replica_keeps_and_reports_different_values_with_same_dot() {
     let mut fixture = Fixture::new(3);
     let key = fixture.find_owned_or_unowned_key(true);
     let one = fixture.record_written_by_peer(&key, "one");
     let other = fixture.record_written_by_peer(&key, "other");
-    replicate(&mut fixture, &key, one.clone(), None);
+    replicate(&mut fixture, &key, one, None);
     let verdict = replicate(&mut fixture, &key, other, None);
-    assert!(matches!(verdict, Some(WriteAck::Failed(_))));
-    assert_eq!(fixture.read_raw_record(&key), Some(one), "neither of them is chosen");
+    assert_eq!(verdict, Some(WriteAck::Durable));
+    assert_eq!(fixture.stored_record(&key).unwrap().version_set.siblings().len(), 2);
     let seen = |event: &Event| matches!(event, Event::EqualDotsDiffer { .. });
     assert!(fixture.events.iter().any(seen));
 }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use quorate_model::{
     storage::format::Record,
-    versions::{DotCollision, VersionSet, VersionVector},
+    versions::{VersionSet, VersionVector},
 };
 use quorate_ring::NodeId;
 use quorate_runtime::{context::Cx, replica::StoredRecord};
@@ -62,18 +62,18 @@ impl ReadCoordinator {
         &mut self,
         cx: &mut Cx<'_>,
         mut merged: VersionSet,
-    ) -> Result<Option<VersionSet>, DotCollision> {
+    ) -> Option<VersionSet> {
         let mut missing = Vec::new();
         for (node, copy) in self.fetched_copies() {
             if let FetchedCopy::Digest(record) = copy {
-                match merged.merged_with_valueless_state(&record.version_set)? {
+                match merged.merged_with_valueless_state(&record.version_set) {
                     Some(more) => merged = more,
                     None => missing.push((node, record.version_set.version_vector())),
                 }
             }
         }
         if missing.is_empty() {
-            return Ok(Some(merged));
+            return Some(merged);
         }
         missing.sort_by_key(|(node, _)| {
             (
@@ -86,7 +86,7 @@ impl ReadCoordinator {
         for node in choose_full_record_sources(&missing) {
             self.fetch_from(cx, node, true);
         }
-        Ok(None)
+        None
     }
 }
 

@@ -2,16 +2,12 @@
 
 use std::sync::Arc;
 
-use quorate_model::{
-    quorum::Quorum,
-    versions::{DotCollision, VersionSet},
-};
+use quorate_model::{quorum::Quorum, versions::VersionSet};
 use quorate_runtime::{
     context::Cx,
-    effect::observability_event::Event,
     replica::{CorruptionId, LocalRecord, StoredRecord},
 };
-use quorate_wire::{ErrorBody, ErrorCode};
+use quorate_wire::ErrorBody;
 
 use super::coordinator_state::ReadCoordinator;
 
@@ -64,13 +60,7 @@ impl GatherPhase {
         {
             return Ok(Gathered::Unanimous(agreed));
         }
-        let Ok(merged) = merge_responses(cx, read) else {
-            let key = read.record_key.clone();
-            cx.out.emit_event(Event::EqualDotsDiffer { key, from: cx.cluster.me });
-            let message = "replicas hold different values with the same version id (dot)";
-            return Err(ErrorBody::new(ErrorCode::Internal, message));
-        };
-        Ok(merged.map_or(Gathered::Incomplete, Gathered::Merged))
+        Ok(merge_responses(cx, read).map_or(Gathered::Incomplete, Gathered::Merged))
     }
 
     /// Sends the hedges and retries that are due.
@@ -113,13 +103,10 @@ impl GatherPhase {
 
 /// Merges all responses: superseded versions disappear, and concurrent ones remain as siblings. Returns
 /// `None` if the read must first fetch values that a digest has omitted.
-fn merge_responses(
-    cx: &mut Cx<'_>,
-    read: &mut ReadCoordinator,
-) -> Result<Option<VersionSet>, DotCollision> {
+fn merge_responses(cx: &mut Cx<'_>, read: &mut ReadCoordinator) -> Option<VersionSet> {
     let mut merged = VersionSet::new();
     for stored in read.full_records() {
-        merged.merge(&stored.record.version_set)?;
+        merged.merge(&stored.record.version_set);
     }
     read.merge_digests(cx, merged)
 }

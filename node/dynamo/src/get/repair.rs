@@ -411,7 +411,7 @@ mod tests {
     fn repaired<const N: usize>(responses: [Option<&VersionSet>; N]) -> [bool; N] {
         let mut merged = VersionSet::new();
         for response in responses.into_iter().flatten() {
-            merged.merge(response).unwrap();
+            merged.merge(response);
         }
         let nodes: [_; N] = std::array::from_fn(|at| NodeId::new(at.try_into().unwrap()));
         let plan = compare_responses(nodes.into_iter().zip(responses), &merged);

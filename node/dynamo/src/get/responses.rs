@@ -123,14 +123,11 @@ impl ReadCoordinator {
     ) -> FetchResult {
         let mut merged = VersionSet::new();
         for (_, bytes) in &response.hints {
-            let decoded = format::decode(&self.record_key, bytes);
-            match decoded {
-                Ok(record) if merged.merge(&record.version_set).is_ok() => {}
-                Ok(_) | Err(_) => {
-                    cx.out.emit_event(Event::CorruptMessage { from });
-                    return FetchResult::Failed;
-                }
-            }
+            let Ok(record) = format::decode(&self.record_key, bytes) else {
+                cx.out.emit_event(Event::CorruptMessage { from });
+                return FetchResult::Failed;
+            };
+            merged.merge(&record.version_set);
         }
         if merged.version_vector().is_empty() {
             return FetchResult::Copy { copy: FetchedCopy::Absent, counts: response.complete };

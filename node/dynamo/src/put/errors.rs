@@ -182,10 +182,6 @@ pub(super) fn local_rejection_error(write: &EventualWrite, rejection: &Rejection
             ErrorCode::Unavailable,
             format!("the coordinator's copy of key {key} is corrupt and not repaired yet"),
         ),
-        Rejection::EqualDotsDiffer => ErrorBody::new(
-            ErrorCode::Internal,
-            format!("replicas of key {key} hold different values with the same version id"),
-        ),
     }
 }
 

@@ -1,7 +1,8 @@
 //! Identifiers for a node's sequence of writes to a key (actor), for one write (dot), and for a client's
 //! request (operation id).
 //!
-//! A dot is never reused, even if data is lost or restored; see [`super::new_actor_rules`].
+//! A dot is never reused, even if data is lost or restored; see [`super::new_actor_rules`]. If that
+//! fails, [`super::reused_dots`] separates the writes.
 
 use std::fmt;
 

@@ -16,7 +16,7 @@ use super::{
     hlc_timestamp::HlcTimestamp,
     new_actor_rules::{self, NewActorReason},
     retry_status::RetryStatus,
-    version_set::{DotCollision, Sibling, VersionSet},
+    version_set::{Sibling, VersionSet},
     version_vector::VersionVector,
 };
 
@@ -294,14 +294,13 @@ pub struct MergeOutcome {
     /// True if the node took a new actor for the key, because the received state had a dot of this node
     /// that the local state lacked (`NewActorReason::ReceivedOwnDot`).
     pub took_new_actor: bool,
+    /// A dot under which the two states had different writes. The merge has kept them as concurrent writes.
+    pub reused_dot: Option<Dot>,
 }
 
 /// Why a received state was not merged. The local state is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RemoteMergeError {
-    /// Two replicas hold different versions under one dot.
-    #[error(transparent)]
-    EqualDotsDiffer(#[from] DotCollision),
     /// The received state has only some fields of a document. Merging it would delete the others.
     #[error("the document is partial")]
     PartialDocument,
@@ -315,8 +314,7 @@ pub enum RemoteMergeError {
 ///
 /// # Errors
 ///
-/// If `incoming` is a partial document, if one dot names two different versions, or if a new epoch is
-/// required and the lease is exhausted.
+/// If `incoming` is a partial document, or if a new epoch is required and the lease is exhausted.
 pub fn merge_remote_state(
     local: Option<&VersionSet>,
     incoming: VersionSet,
@@ -353,8 +351,9 @@ pub fn merge_given_actor_reason(
     }
     // Merge the local state into the received one, which is usually newer and then needs no change.
     let mut version_set = incoming;
+    let reused = local.map(|local| version_set.reused_dots(local)).unwrap_or_default();
     let equals_incoming = match local {
-        Some(local) => !version_set.merge(local)?,
+        Some(local) => !version_set.merge_given_reused_dots(local, &reused),
         None => true,
     };
     // The vector can legitimately shrink for strong keys (on a higher ballot) and counters (on compaction).
@@ -382,5 +381,6 @@ pub fn merge_given_actor_reason(
         changed,
         equals_incoming: equals_incoming && rule.is_none(),
         took_new_actor: rule.is_some(),
+        reused_dot: reused.first().copied(),
     })
 }

@@ -80,7 +80,7 @@ pub fn put(
     let mut write = write(id, value);
     let mut read = VersionSet::new();
     for version_set in seen {
-        read.merge(version_set).expect("samples do not conflict");
+        read.merge(version_set);
     }
     write.context = read.context();
     apply_write(local, dot_allocator, write)

@@ -38,7 +38,7 @@ use self::interface::{RecordModeBehavior, WriteCoordinationRules};
 use super::{
     dot::{Actor, Dot},
     hlc_timestamp::HlcTimestamp,
-    version_set::{DotCollision, ModeState, VersionSet},
+    version_set::{ModeState, VersionSet},
     version_vector::VersionVector,
 };
 
@@ -127,17 +127,24 @@ impl VersionSet {
     }
 
     /// Merges the state of another replica into this one. Returns true if this version set changed.
-    ///
-    /// # Errors
-    ///
-    /// If one dot names two different versions. Then nothing has changed.
-    pub fn merge(&mut self, other: &Self) -> Result<bool, DotCollision> {
+    pub fn merge(&mut self, other: &Self) -> bool {
+        let reused = self.reused_dots(other);
+        self.merge_given_reused_dots(other, &reused)
+    }
+
+    /// Like [`merge`](Self::merge), for a caller that already has the [`reused_dots`](Self::reused_dots).
+    pub(super) fn merge_given_reused_dots(&mut self, other: &Self, reused: &[Dot]) -> bool {
+        if !reused.is_empty() {
+            let mut merged = self.with_substitute_dots(reused, other);
+            merged.merge_given_reused_dots(&other.with_substitute_dots(reused, self), &[]);
+            return std::mem::replace(self, merged) != *self;
+        }
         match self.self_or_other_with_known_mode(other).mode {
             ModeState::Siblings => self.merge_siblings(other),
             ModeState::Lww { .. } => self.merge_lww(other),
-            ModeState::Counter(_) => Ok(self.merge_counter(other)),
-            ModeState::Document(_) => Ok(self.merge_document(other)),
-            ModeState::Strong { .. } => Ok(self.merge_strong(other)),
+            ModeState::Counter(_) => self.merge_counter(other),
+            ModeState::Document(_) => self.merge_document(other),
+            ModeState::Strong { .. } => self.merge_strong(other),
         }
     }
 

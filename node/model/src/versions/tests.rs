@@ -10,6 +10,7 @@ mod expiry;
 mod lww;
 mod merge_properties;
 mod reference_model;
+mod reused_dots;
 mod set_and_ttl_retries;
 pub(crate) mod strategies;
 mod supported_updates;

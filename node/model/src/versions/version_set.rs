@@ -68,7 +68,7 @@ impl Sibling {
     }
 
     /// True if both are the same version, even if one of them was renewed, or has expired and lost its value.
-    fn is_same_version(&self, other: &Self) -> bool {
+    pub(super) fn is_same_version(&self, other: &Self) -> bool {
         let is_renewed = self.renewed_at_ms > 0 || other.renewed_at_ms > 0;
         let is_expired = self.is_expiry_tombstone() || other.is_expiry_tombstone();
         self.op == other.op
@@ -82,15 +82,6 @@ impl Sibling {
 
 /// The operations that wrote the versions which a merge discards. Usually there is one.
 pub(super) type SupersededOps = SmallVec<[RecentOp; 2]>;
-
-/// Merge error: one dot names two different versions, because a node allocated it twice or a version was
-/// silently corrupted. The merge fails, because keeping either version could lose a value.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("two different versions have the same dot {dot}")]
-pub struct DotCollision {
-    /// The dot that names two versions.
-    pub dot: Dot,
-}
 
 /// How a record resolves concurrent writes (its bucket's mode), with the state that only this mode has.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -336,18 +327,15 @@ impl VersionSet {
 
     /// Merges this state with a digest: a state without its values. None if the result needs a value
     /// that this state does not have.
-    ///
-    /// # Errors
-    ///
-    /// If one dot names two different versions.
-    pub fn merged_with_valueless_state(&self, digest: &Self) -> Result<Option<Self>, DotCollision> {
+    #[must_use]
+    pub fn merged_with_valueless_state(&self, digest: &Self) -> Option<Self> {
         let mut other = digest.clone();
         if other.mode_behavior().has_computed_value() {
-            other.merge(self)?;
-            return Ok(Some(other));
+            other.merge(self);
+            return Some(other);
         }
         if self.lacks_renewed_value(digest) {
-            return Ok(None);
+            return None;
         }
         for (dot, sibling) in &mut other.siblings {
             if sibling.value.is_none() {
@@ -359,16 +347,20 @@ impl VersionSet {
                 Some((_, ours)) if ours.value.is_none() => {}
                 Some((_, ours)) => sibling.value.clone_from(&ours.value),
                 None if self.vector.covers(*dot) => {}
-                None => return Ok(None),
+                None => return None,
             }
         }
+        // Under a reused dot, our value is not that of the digest's version.
+        if !self.reused_dots(&other).is_empty() {
+            return None;
+        }
         let mut merged = self.clone();
-        merged.merge(&other)?;
+        merged.merge_given_reused_dots(&other, &[]);
         // In last-write-wins mode, a version from the digest may win by its timestamp. So check that we
         // have the value of every version in the merged state.
         let has = |dot: &Dot| self.siblings.iter().any(|(own, _)| own == dot);
         let whole = |(dot, sibling): &(Dot, Sibling)| sibling.value.is_none() || has(dot);
-        Ok(merged.siblings.iter().all(whole).then_some(merged))
+        merged.siblings.iter().all(whole).then_some(merged)
     }
 
     /// True if merging the other state would add nothing to this one, apart from operation ids.
@@ -379,7 +371,7 @@ impl VersionSet {
 
     /// True if this state [includes](Self::subsumes_state) `other`, and has replaced none of its versions.
     pub fn has_all_versions_of(&self, other: &Self) -> bool {
-        self.mode_behavior().has_all_versions_of(self, other)
+        self.mode_behavior().has_all_versions_of(self, other) && self.reused_dots(other).is_empty()
     }
 
     /// True if a replica that reports the version vector `merged` after merging this state has kept all
@@ -413,10 +405,7 @@ impl VersionSet {
         &mut self,
         other: &Self,
         merge_versions: impl FnOnce(&mut Self, &Self, &mut SupersededOps) -> bool,
-    ) -> Result<bool, DotCollision> {
-        if let Some(dot) = self.find_dot_collision(other) {
-            return Err(DotCollision { dot });
-        }
+    ) -> bool {
         // Merge versions before version vectors and ids: whether a version stays depends on each side's
         // unmerged version vector and operation ids.
         let mut gone = SupersededOps::new();
@@ -430,7 +419,7 @@ impl VersionSet {
                 changed |= self.recent_ops.insert(entry);
             }
         }
-        Ok(changed)
+        changed
     }
 
     /// Adopts the later deduplication horizon, and evicts excess operation ids. True if the horizon advanced.
@@ -492,21 +481,6 @@ impl VersionSet {
             self.dedup_retries();
         }
         changed
-    }
-
-    /// Returns the first dot that names different versions in the two version sets.
-    fn find_dot_collision(&self, other: &Self) -> Option<Dot> {
-        let mut theirs = other.siblings.iter().peekable();
-        for (dot, ours) in &self.siblings {
-            while theirs.next_if(|(their, _)| their < dot).is_some() {}
-            if let Some((_, their)) = theirs.next_if(|(their, _)| their == dot)
-                && (!their.is_same_version(ours)
-                    || self.ordering_timestamp() != other.ordering_timestamp())
-            {
-                return Some(*dot);
-            }
-        }
-        None
     }
 
     /// Discards every version that the writer has seen, and remembers the ids of their operations to

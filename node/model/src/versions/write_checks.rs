@@ -132,8 +132,6 @@ pub enum Rejection {
     Overtaken,
     /// The context of a counter delete was read before the last vote on a counter compaction.
     OutdatedContext,
-    /// A merge found two different versions with the same dot. Keeping either one could lose a value.
-    EqualDotsDiffer,
     /// The state to merge was read before tombstones in its token range were purged. Read it again.
     StaleGcEpoch,
     /// The local state does not include the base of a delta. Send the whole record.
@@ -158,7 +156,6 @@ impl From<CounterRejection> for Rejection {
 impl From<RemoteMergeError> for Rejection {
     fn from(error: RemoteMergeError) -> Self {
         match error {
-            RemoteMergeError::EqualDotsDiffer(_) => Self::EqualDotsDiffer,
             // The sender responds with the whole record.
             RemoteMergeError::PartialDocument => Self::BaseMissing,
             RemoteMergeError::LeaseExhausted(_) => Self::Limit(Limit::EpochLease),

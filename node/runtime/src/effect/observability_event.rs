@@ -32,12 +32,10 @@ pub enum Event {
         /// The record's key.
         key: RecordKey,
     },
-    /// Two replicas hold different values under one dot; the merge was rejected.
+    /// This node has merged different writes that had the same dot, and has kept them as concurrent writes.
     EqualDotsDiffer {
         /// The record's key.
         key: RecordKey,
-        /// The node whose record was rejected.
-        from: NodeId,
     },
     /// A peer sent a record that failed its checksum, and this node dropped the record.
     CorruptMessage {

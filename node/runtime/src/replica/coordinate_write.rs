@@ -292,10 +292,13 @@ impl Replica {
         local: Option<&VersionSet>,
         incoming: VersionSet,
     ) -> Result<MergeOutcome, RemoteMergeError> {
-        if location.is_hint() && incoming.counter().is_some() {
-            return merge_given_actor_reason(None, local, incoming, &mut self.dot_allocator);
-        }
-        merge_remote_state(local, incoming, &mut self.dot_allocator)
+        let merged = if location.is_hint() && incoming.counter().is_some() {
+            merge_given_actor_reason(None, local, incoming, &mut self.dot_allocator)
+        } else {
+            merge_remote_state(local, incoming, &mut self.dot_allocator)
+        }?;
+        self.keys_with_reused_dot.extend(merged.reused_dot.map(|_| location.key.clone()));
+        Ok(merged)
     }
 
     /// Replaces all values of a key with those from a backup.

@@ -21,15 +21,14 @@ pub(crate) fn report_event(event: &Event, name: &dyn Fn(NodeId) -> String, metri
             let key = key_fingerprint(&key.key);
             tracing::error!(bucket, key, "a stored record is corrupt; it will be repaired");
         }
-        Event::EqualDotsDiffer { key, from } => {
+        Event::EqualDotsDiffer { key } => {
             let bucket = key.bucket.0;
             let key = key_fingerprint(&key.key);
-            let from = name(*from);
             tracing::error!(
                 bucket,
                 key,
-                from,
-                "different values have the same version id (dot); not merged"
+                "different writes had the same version id (dot), and now count as concurrent; was a node \
+                 restored from a snapshot?"
             );
         }
         Event::CorruptMessage { from } => {

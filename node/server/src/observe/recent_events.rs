@@ -127,11 +127,7 @@ fn to_json(event: &Event, names: &IdToNameLookup<'_>) -> Option<Value> {
             json!({ "kind": "membership", "node": name(update.node), "state": state })
         }
         Event::CorruptRecord { key } => names.key_event_json("corrupt_record", key),
-        Event::EqualDotsDiffer { key, from } => {
-            let mut json = names.key_event_json("equal_dots_differ", key);
-            json["node"] = json!(name(*from));
-            json
-        }
+        Event::EqualDotsDiffer { key } => names.key_event_json("equal_dots_differ", key),
         Event::CorruptMessage { from } => {
             json!({ "kind": "damaged_message", "node": name(*from) })
         }

@@ -151,15 +151,7 @@ impl ReceiveHandoffOp {
                 cx.out.emit_event(Event::Rejected { limit });
                 WriteAck::Overloaded(limit)
             }
-            JobResult::Rejected(rejection) => {
-                if rejection == Rejection::EqualDotsDiffer {
-                    cx.out.emit_event(Event::EqualDotsDiffer {
-                        key: sent.key.clone(),
-                        from: self.sender,
-                    });
-                }
-                WriteAck::Failed(rejection.wire_name())
-            }
+            JobResult::Rejected(rejection) => WriteAck::Failed(rejection.wire_name()),
         };
         if *verdict == WriteAck::Durable {
             *verdict = rejection;

@@ -36,7 +36,7 @@ fn golden() -> Record {
     let mut other = DotAllocator::new(fixtures::uuid(2), 300, 400);
     let second = fixtures::put(None, &mut other, 2, &[], None);
     let mut version_set = first.clone();
-    version_set.merge(&second).unwrap();
+    version_set.merge(&second);
     let mut next = fixtures::write(3, Some("replaces hello"));
     next.context = first.context();
     next.expires_at_ms = Some(1_800_000_000_000);

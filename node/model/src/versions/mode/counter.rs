@@ -12,6 +12,7 @@
 mod compaction;
 mod duplicates;
 pub(super) mod expiry;
+mod reused_dots;
 pub(in crate::versions) mod state;
 #[cfg(test)]
 mod tests;

@@ -30,7 +30,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use self::{
     edit::{EditKind, EditOptions, MERGED_DOCUMENT_FIELDS_MAX},
     resolved_view::{DocumentSize, ResolvedDocument},
-    state::{Field, FieldContent, RequestDedupTag, WritesSeenByMergeSide},
+    state::{Field, FieldContent, OriginatingWrite, RequestDedupTag, WritesSeenByMergeSide},
 };
 pub use self::{field_hashes::FieldHashes, state::Document};
 use super::conflict_list::ConflictList;
@@ -191,6 +191,20 @@ impl Document {
         self.root.any_entry_matches(|entry| !entry.is_ttl_renewal() && test(entry.origin.dot))
     }
 
+    /// Returns the writes that have entries, ascending by dot.
+    pub(in crate::versions) fn writes_by_dot(&self) -> Vec<(Dot, OriginatingWrite)> {
+        let mut writes: Vec<(Dot, OriginatingWrite)> = Vec::new();
+        self.root.for_each_entry(|entry| {
+            // Neighbouring fields usually come from one write.
+            if writes.last().is_none_or(|(dot, _)| *dot != entry.origin.dot) {
+                writes.push((entry.origin.dot, entry.origin));
+            }
+        });
+        writes.sort_by_key(|(dot, _)| *dot);
+        writes.dedup_by_key(|(dot, _)| *dot);
+        writes
+    }
+
     /// Renders the document as the single version that the rest of the node works with.
     fn render_as_sibling(&self) -> (Dot, Sibling) {
         let view = ResolvedDocument::from_document(self);
@@ -266,6 +280,24 @@ impl VersionSet {
     fn set_document(&mut self, document: Arc<Document>) {
         self.siblings = vec![document.render_as_sibling()];
         self.mode = ModeState::Document(document);
+    }
+
+    /// Gives the entries under the `reused` dots their [substitute dots](crate::versions::reused_dots).
+    pub(in crate::versions) fn substitute_document_dots(&mut self, reused: &[Dot]) {
+        let substitute = |OriginatingWrite { dot, tag, date_ms }| {
+            let write: [&[u8]; 2] = [&tag.0.to_le_bytes(), &date_ms.to_le_bytes()];
+            if reused.contains(&dot) { dot.substitute_for(&write) } else { dot }
+        };
+        let mut document = self.take_document();
+        let root = &mut Arc::make_mut(&mut document).root;
+        root.update_entries_recursively(&|entries| {
+            for entry in entries.iter_mut() {
+                entry.origin.dot = substitute(entry.origin);
+            }
+            entries.sort_by_key(|entry| entry.origin.dot);
+        });
+        root.for_each_entry(|entry| self.vector.insert(entry.origin.dot));
+        self.set_document(document);
     }
 
     /// Derives the version of a decoded document. `None` if the record wrongly stored a version of its own.

@@ -18,9 +18,7 @@ use crate::versions::{
     dot::Dot,
     dot_allocation::{ClientPutOrDelete, ClientWriteOutcome, DotAllocator, apply_client_write},
     hlc_timestamp::HlcTimestamp,
-    version_set::{
-        DotCollision, ModeState, Sibling, SupersededOps, VersionSet, superseded_op_entry,
-    },
+    version_set::{ModeState, Sibling, SupersededOps, VersionSet, superseded_op_entry},
     write_checks::{Rejection, WriteConstraints},
 };
 
@@ -131,11 +129,11 @@ impl VersionSet {
         self.recent_ops.flush_tail_and_evict_if_due(self.last_write_ms());
     }
 
-    pub(super) fn merge_lww(&mut self, other: &Self) -> Result<bool, DotCollision> {
-        let mut changed = self.merge_vectors_and_op_ids(other, Self::keep_latest)?;
+    pub(super) fn merge_lww(&mut self, other: &Self) -> bool {
+        let mut changed = self.merge_vectors_and_op_ids(other, Self::keep_latest);
         changed |= self.remove_winner_from_superseded();
         changed |= self.merge_dedup_horizon(other);
-        Ok(changed)
+        changed
     }
 
     /// Keeps the version with the greater rank, and adds the other one to `superseded`. Returns true if this

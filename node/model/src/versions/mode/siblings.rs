@@ -30,9 +30,7 @@ use super::interface::{
 use crate::versions::{
     dot::{Dot, OpId},
     dot_allocation::{ClientPutOrDelete, ClientWriteOutcome, DotAllocator, apply_client_write},
-    version_set::{
-        DotCollision, ModeState, Sibling, SupersededOps, VersionSet, superseded_op_entry,
-    },
+    version_set::{ModeState, Sibling, SupersededOps, VersionSet, superseded_op_entry},
     write_checks::{Rejection, WriteConstraints},
 };
 
@@ -83,10 +81,10 @@ impl VersionSet {
     }
 
     /// Merges another replica's state into this one. Returns true if this state changed.
-    pub(super) fn merge_siblings(&mut self, other: &Self) -> Result<bool, DotCollision> {
-        let mut changed = self.merge_vectors_and_op_ids(other, Self::merge_versions)?;
+    pub(super) fn merge_siblings(&mut self, other: &Self) -> bool {
+        let mut changed = self.merge_vectors_and_op_ids(other, Self::merge_versions);
         changed |= self.merge_dedup_horizon(other);
-        Ok(changed)
+        changed
     }
 
     /// Applies the rule for siblings, and then the rules for TTLs and retries to the surviving versions.

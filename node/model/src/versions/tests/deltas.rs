@@ -128,6 +128,6 @@ fn delta_is_rejected_by_replica_with_concurrent_version() {
     let delta = next.delta_since(&replaced, &[op(2), op(4)]);
     assert!(local.version_vector().dominates(&delta.base));
     assert_eq!(merged(Some(&local), &delta), None);
-    local.merge(&next).expect("no dot is reused");
+    local.merge(&next);
     assert!(local.siblings().all(|(_, version)| version.op != op(1)));
 }

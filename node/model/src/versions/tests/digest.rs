@@ -9,7 +9,7 @@ use crate::versions::{HlcTimestamp, VersionSet, fixtures};
 
 fn merge_of(a: &VersionSet, b: &VersionSet) -> VersionSet {
     let mut merged = a.clone();
-    merged.merge(b).expect("no dot is reused");
+    merged.merge(b);
     merged
 }
 
@@ -20,7 +20,7 @@ pub(super) fn assert_matches_full_merge(a: &VersionSet, b: &VersionSet) {
         let mut values = version_set.siblings().filter(|(_, s)| s.value.is_some());
         values.any(|(dot, _)| !a.version_vector().covers(dot))
     };
-    match a.merged_with_valueless_state(&b.without_values()).expect("no dot is reused") {
+    match a.merged_with_valueless_state(&b.without_values()) {
         Some(merged) => assert_eq!(merged, merge_of(a, b)),
         None => assert!(unseen(b), "{b:?} has no value that {a:?} lacks"),
     }
@@ -60,15 +60,15 @@ fn digest_merge_of_expired_value_needs_no_full_read() {
     expired.expire(fixtures::NOW_MS);
     for (one, other) in [(&whole, &expired), (&expired, &whole)] {
         let merged = one.merged_with_valueless_state(&other.without_values());
-        assert_eq!(merged, Ok(Some(expired.clone())));
+        assert_eq!(merged, Some(expired.clone()));
     }
 }
 
 #[test]
-fn digest_merge_detects_reused_dot() {
+fn digest_with_reused_dot_needs_full_read() {
     let one = fixtures::put(None, &mut fixtures::dot_allocator(1), 1, &[], Some("milk"));
     let other = fixtures::put(None, &mut fixtures::dot_allocator(1), 1, &[], Some("cream"));
-    assert!(one.merged_with_valueless_state(&other.without_values()).is_err());
+    assert!(one.merged_with_valueless_state(&other.without_values()).is_none());
 }
 
 #[test]
@@ -83,6 +83,6 @@ fn lww_digest_merge_of_winning_retry_needs_full_read() {
     let first = fixtures::apply_write(None, &mut one, timestamped(1, 10));
     let replaced = fixtures::apply_write(Some(&first), &mut one, timestamped(2, 20));
     let again = fixtures::apply_write(None, &mut two, timestamped(1, 30));
-    assert_eq!(replaced.merged_with_valueless_state(&again.without_values()), Ok(None));
+    assert_eq!(replaced.merged_with_valueless_state(&again.without_values()), None);
     assert_matches_full_merge(&again, &replaced);
 }

@@ -24,7 +24,7 @@ fn values(version_set: &VersionSet) -> Vec<&str> {
 
 fn merge_of(a: &VersionSet, b: &VersionSet) -> VersionSet {
     let mut merged = a.clone();
-    merged.merge(b).expect("no dot is reused");
+    merged.merge(b);
     merged
 }
 
@@ -163,18 +163,6 @@ fn overwrite_keeps_unseen_value_with_same_op_id() {
 }
 
 #[test]
-fn merge_rejects_different_values_with_same_dot() {
-    let one = put(None, &mut dot_allocator(1), 1, &[], Some("one"));
-    let two = put(None, &mut dot_allocator(1), 2, &[], Some("two"));
-    let before = one.clone();
-    let mut current = one.clone();
-    assert!(current.merge(&two).is_err());
-    assert_eq!(current, before);
-    let rejected = merge_remote_state(Some(&one), two.clone(), &mut dot_allocator(1));
-    assert!(matches!(rejected, Err(RemoteMergeError::EqualDotsDiffer(_))));
-}
-
-#[test]
 fn absent_key_lost_writes_or_restart_start_new_version_vector_entry() {
     let mut first = dot_allocator(1);
     let one = put(None, &mut first, 1, &[], Some("one"));
@@ -279,7 +267,7 @@ fn all_old_op_ids_of_busy_key_expire_after_retry_window() {
 fn lagging_replica_converges_to_same_stored_op_ids() {
     let mut behind = overwritten(100, 1_000);
     let mut current = overwritten(150, 1_000);
-    behind.merge(&current).expect("no dot is reused");
+    behind.merge(&current);
     assert!((86..149).all(|id| behind.find_applied_op(op(id)).is_some()));
     let mut dot_allocator = dot_allocator(2);
     for id in 150..200 {
@@ -292,7 +280,7 @@ fn lagging_replica_converges_to_same_stored_op_ids() {
         current = apply_write(Some(&before), &mut dot_allocator, next);
         let mut delta = current.delta_since(&before, &named);
         assert!(delta.partial.fill_delta_from_local(&delta.base, Some(&behind)));
-        delta.partial.merge(&behind).expect("no dot is reused");
+        delta.partial.merge(&behind);
         behind = delta.partial;
     }
     assert_eq!(behind.recent_ops().segment_and_tail(), current.recent_ops().segment_and_tail());
@@ -325,7 +313,7 @@ fn unconfirmed_fast_clock_evicts_no_op_ids() {
         next.written_at_ms += 3_600_000;
         next.now_ms = 0;
         current = apply_write(Some(&current), &mut dot_allocator, next);
-        other.merge(&current).expect("no dot is reused");
+        other.merge(&current);
     }
     for state in [current, other] {
         assert_eq!(state.dedup_horizon_ms(), 0);
@@ -337,9 +325,9 @@ fn unconfirmed_fast_clock_evicts_no_op_ids() {
 fn merge_propagates_time_up_to_which_op_ids_are_forgotten() {
     let mut other = put(None, &mut dot_allocator(2), 5_000, &[], Some("other"));
     let current = overwritten(200, 1_000);
-    assert!(other.merge(&current).expect("no dot is reused"));
+    assert!(other.merge(&current));
     assert_eq!(other.dedup_horizon_ms(), current.dedup_horizon_ms());
-    assert!(!other.clone().merge(&current).expect("no dot is reused"));
+    assert!(!other.clone().merge(&current));
 }
 
 #[test]

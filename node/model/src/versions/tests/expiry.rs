@@ -19,7 +19,7 @@ fn put_expiring(
 
 fn merge_of(a: &VersionSet, b: &VersionSet) -> VersionSet {
     let mut merged = a.clone();
-    let changed = merged.merge(b).expect("no dot is reused");
+    let changed = merged.merge(b);
     assert_eq!(changed, merged != *a);
     merged
 }
@@ -72,10 +72,11 @@ fn expiry_keeps_other_value_with_same_op_id() {
 }
 
 #[test]
-fn merge_rejects_value_and_tombstone_with_same_dot() {
+fn merge_keeps_value_and_tombstone_with_same_dot() {
     let one = fixtures::put(None, &mut fixtures::dot_allocator(1), 1, &[], Some("milk"));
     let mut other = fixtures::put(None, &mut fixtures::dot_allocator(1), 1, &[], None);
-    assert!(other.merge(&one).is_err());
+    assert!(other.merge(&one));
+    assert_eq!(other.siblings().len(), 2);
 }
 
 proptest! {

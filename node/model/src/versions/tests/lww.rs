@@ -120,7 +120,7 @@ impl LwwModel {
 
 fn merge_of(a: &VersionSet, b: &VersionSet) -> VersionSet {
     let mut merged = a.clone();
-    merged.merge(b).expect("no dot is reused");
+    merged.merge(b);
     merged
 }
 

@@ -15,7 +15,7 @@ use crate::{
 
 fn merge_of(a: &VersionSet, b: &VersionSet) -> VersionSet {
     let mut merged = a.clone();
-    let changed = merged.merge(b).expect("no dot is reused");
+    let changed = merged.merge(b);
     assert_eq!(changed, merged != *a, "merge says whether it changed anything");
     merged
 }

@@ -11,9 +11,8 @@ use crate::versions::{
 fn merge_of(a: &VersionSet, b: &VersionSet) -> VersionSet {
     let [merged, reversed] = [(a, b), (b, a)].map(|(ours, theirs)| {
         let mut merged = ours.clone();
-        merged.merge(theirs).unwrap();
-        if let Some(by_digest) = ours.merged_with_valueless_state(&theirs.without_values()).unwrap()
-        {
+        merged.merge(theirs);
+        if let Some(by_digest) = ours.merged_with_valueless_state(&theirs.without_values()) {
             assert_eq!(by_digest, merged);
         }
         merged

@@ -151,7 +151,7 @@ fn op_id_of_pruned_tombstone_is_remembered_unless_live_value_has_it() {
     let value = put(None, &mut dot_allocator(1), 1, &[], Some("milk"));
     for (id, remembered) in [(1, 0), (2, 1)] {
         let mut both = put(None, &mut dot_allocator(2), id, &[], None);
-        both.merge(&value).unwrap();
+        both.merge(&value);
         let pruned = both.without_dead_versions(NOW_MS, EXPIRED_LIMITS).unwrap();
         assert_eq!(pruned.superseded_ops().count(), remembered);
     }

@@ -90,7 +90,8 @@ impl VersionSet {
                 None => return false,
             }
         }
-        true
+        // Under a reused dot, the local value is not that of the sender's version.
+        self.reused_dots(local).is_empty()
     }
 
     /// Returns how many operations this state remembers, apart from those of its live siblings.

@@ -366,11 +366,11 @@ fn to_quarantine_row(
         corrupt: true,
         ..QuarantineRow::default()
     };
-    // Merge the copies that the engine could not order, by version vector. A failed merge changes nothing.
+    // Merge the copies that the engine could not order, by version vector.
     let states =
         copies.iter().filter_map(|copy| Some(format::decode(record_key, copy).ok()?.version_set));
     let merged = states.reduce(|mut merged, other| {
-        let _ = merged.merge(&other);
+        merged.merge(&other);
         merged
     });
     if let Some(state) = merged {

@@ -473,7 +473,7 @@ fn document_delta_merges_like_full_record() {
     let mut partial = record.version_set;
     assert!(!partial.fill_delta_from_local(&base, Some(concurrent)));
     assert!(partial.fill_delta_from_local(&base, Some(before)));
-    partial.merge(before).unwrap();
+    partial.merge(before);
     assert_eq!(partial, *after);
 }
 

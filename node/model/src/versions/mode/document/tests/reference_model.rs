@@ -224,7 +224,8 @@ impl DocumentModel {
 fn assert_merge_laws([a, b, c]: &[VersionSet; 3]) {
     let merge = |ours: &VersionSet, theirs: &VersionSet| {
         let mut merged = ours.clone();
-        assert_eq!(merged.merge(theirs), Ok(merged != *ours));
+        assert_eq!(ours.reused_dots(theirs), []);
+        assert_eq!(merged.merge(theirs), merged != *ours);
         merged
     };
     let ab = merge(a, b);
@@ -339,7 +340,7 @@ proptest! {
             let mut outside = Replicas::new();
             outside.allocators[0] = fixtures::dot_allocator(4);
             outside.write(0, &Request::new(EditKind::Patch, 9, r#"{"a":9}"#));
-            let is_merged = outside.states[0].merge(&replicas.states[at]).unwrap();
+            let is_merged = outside.states[0].merge(&replicas.states[at]);
             prop_assert_eq!(is_merged, outside.read(0).contains("/a="));
         }
     }

@@ -125,7 +125,7 @@ impl Replicas {
     pub(super) fn send(&mut self, from: usize, to: usize) {
         let sent = format::decode(&key(), &encode(&self.states[from])).unwrap().version_set;
         assert_eq!(sent, self.states[from]);
-        self.states[to].merge(&sent).unwrap();
+        self.states[to].merge(&sent);
     }
 
     pub(super) fn context(&self, at: usize) -> Context {

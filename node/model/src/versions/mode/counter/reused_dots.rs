@@ -1,0 +1,67 @@
+//! Separates two histories of one shard, whose actor has [reused its dots](crate::versions::reused_dots).
+//!
+//! The longer history keeps the shard. From the first difference on, each increment that the other history
+//! still remembers gets a shard of its own. Increments that it no longer remembers are lost.
+
+use super::{
+    duplicates::IncrementIdentity,
+    state::{Counter, RecentIncrement, Shard, ShardTotal},
+};
+use crate::versions::dot::Dot;
+
+impl Shard {
+    fn history_rank(&self) -> (ShardTotal, Option<IncrementIdentity>) {
+        (self.current, self.recent.last().map(|last| last.increment))
+    }
+
+    /// True if this shard has another increment under the dot of `theirs`.
+    fn contradicts(&self, theirs: &RecentIncrement) -> bool {
+        let found = self.recent.binary_search_by_key(&theirs.n, |ours| ours.n);
+        found.is_ok_and(|at| self.recent[at].increment != theirs.increment)
+    }
+
+    /// True if `other` ranks higher, although it does not continue this shard's history.
+    fn loses_to_other_history(&self, other: &Self) -> bool {
+        self.history_rank() < other.history_rank()
+            && (self.current.n == other.current.n
+                || self.recent.last().is_some_and(|last| other.contradicts(last)))
+    }
+}
+
+impl Counter {
+    /// Returns one reused dot of each shard that has different histories in the two states.
+    pub(in crate::versions) fn reused_dots(&self, other: &Self) -> Vec<Dot> {
+        let diverged = self.shards.iter().filter_map(|(&actor, ours)| {
+            let theirs = other.shards.get(&actor)?;
+            (ours.loses_to_other_history(theirs) || theirs.loses_to_other_history(ours))
+                .then(|| Dot { actor, n: ours.current.n.min(theirs.current.n) })
+        });
+        diverged.collect()
+    }
+
+    /// Replaces each shard that loses to its history in `other` by shards for its differing increments.
+    pub(in crate::versions) fn substitute_reused_dots(&mut self, other: &Self) {
+        let mut substitutes = Self::default();
+        self.shards.retain(|&actor, ours| {
+            let winner = other.shards.get(&actor);
+            let Some(winner) = winner.filter(|theirs| ours.loses_to_other_history(theirs)) else {
+                return true;
+            };
+            let differing = ours.recent.iter().skip_while(|listed| !winner.contradicts(listed));
+            for listed in differing.filter(|listed| ours.deleted.n < listed.n) {
+                let IncrementIdentity { op, amount } = listed.increment;
+                let dot = Dot { actor, n: listed.n }
+                    .substitute_for(&[&op.to_bytes(), &amount.to_le_bytes()]);
+                let shard = Shard {
+                    current: ShardTotal { n: dot.n, total: amount },
+                    window_end: ours.window_end,
+                    recent: [RecentIncrement { n: dot.n, ..*listed }].into(),
+                    ..Shard::default()
+                };
+                substitutes.shards.insert(dot.actor, shard);
+            }
+            false
+        });
+        self.merge(&substitutes);
+    }
+}
