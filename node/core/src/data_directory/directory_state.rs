@@ -89,8 +89,8 @@ pub(crate) enum RegistrationState {
     AcceptedInSite,
     /// A majority of the voters, counting this node, has confirmed the data directory. The process may vote.
     Accepted,
-    /// A majority of the *other* members has confirmed it too. The process now creates dots under the
-    /// directory's uuid instead of a temporary one.
+    /// A majority of the *other* members has confirmed it too, and of those in other zones. The process now
+    /// creates dots under the directory's uuid instead of a temporary one.
     Complete,
     /// A member has rejected the data directory, and its new uuid is being written to disk.
     ChangingUuid {

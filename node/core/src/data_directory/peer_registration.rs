@@ -10,13 +10,16 @@
 //! keys stored only there. A site can thus work alone, even after restarts. Voting on the ring and on GC, and
 //! creating dots under the directory's uuid, still require a majority of all members.
 //!
+//! A zone's nodes may have been restored together. So with three or more zones, creating dots under the
+//! directory's uuid also requires a majority of the members in the other zones.
+//!
 //! If even one member rejects, the data directory was restored, rolled back or copied. The directory
 //! then gets a new uuid, which the cluster configuration does not name, and the node is rebuilt.
 //!
 //! Not decided here: which directories are rejected (`member_incarnations`), and how a member is rebuilt
 //! (`rebalance::node_rebuild`).
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use quorate_model::storage::{
     Write,
@@ -52,8 +55,32 @@ const GOSSIPED_ENTRIES_MAX: usize = 64;
 /// many.
 const ANNOUNCEMENTS_IN_FLIGHT_FLOOR: usize = 4;
 const MEMBERS_PER_PENDING_ANNOUNCE: usize = 25;
+/// From this many zones on, a node's own zone does not vouch for its data directory.
+const INDEPENDENT_ZONES_MIN: usize = 3;
 
 impl PeerRegistration {
+    /// True if the members that have confirmed the data directory include one that knows its last registered
+    /// state, even if this node's whole zone was rolled back. `others` are all members but this node.
+    fn may_allocate_dots(&self, cx: &Cx<'_>, others: &[NodeId]) -> bool {
+        let has_majority = |nodes: &[NodeId]| {
+            let confirmed = nodes.iter().filter(|node| self.confirmed_by.contains(node));
+            nodes.is_empty() || Self::majority_size(nodes.len()) <= confirmed.count()
+        };
+        let config = &cx.cluster.config;
+        let zone_of = |node: &NodeId| {
+            let member =
+                config.ring.member(*node).or_else(|| config.old_ring.as_ref()?.member(*node));
+            member.map(|member| (&member.site, &member.zone))
+        };
+        has_majority(others) && {
+            let own = zone_of(&cx.cluster.me);
+            let outside: Vec<NodeId> =
+                others.iter().copied().filter(|node| zone_of(node) != own).collect();
+            let other_zones: BTreeSet<_> = outside.iter().map(zone_of).collect();
+            other_zones.len() + 1 < INDEPENDENT_ZONES_MIN || has_majority(&outside)
+        }
+    }
+
     /// Reduces `missing` to the members to contact now. Each announcement costs two handshakes and a disk
     /// write, so when a large cluster starts, announcements are sent only as fast as responses arrive.
     fn limit_announcements_in_flight(&mut self, cx: &mut Cx<'_>, missing: &mut Vec<NodeId>) {
@@ -338,7 +365,6 @@ impl DirectoryTrustState {
         let others = Self::other_members(cx);
         let registration = &self.registration;
         let has_confirmed = |node: &&NodeId| registration.confirmed_by.contains(node);
-        let confirmed = others.iter().filter(has_confirmed).count();
         // Count only the configuration's Paxos voters: nodes that have left the ring, or failed to
         // join it, may be permanently gone.
         let voters = cx.cluster.config.voters.iter().map(|voter| &voter.node);
@@ -358,8 +384,7 @@ impl DirectoryTrustState {
             .cluster
             .has_local_site_majority(|node| node == cx.cluster.me || has_confirmed(&&node));
         let accepts_in_site = in_site && is_named && current && (all || waited);
-        let may_allocate_dots =
-            others.is_empty() || PeerRegistration::majority_size(others.len()) <= confirmed;
+        let may_allocate_dots = registration.may_allocate_dots(cx, &others);
         let state = &mut self.registration.state;
         match state {
             State::ChangingUuid { .. } | State::Complete => {}

@@ -35,6 +35,11 @@ pub use self::incarnation_history::{INCARNATIONS_MAX, IncarnationHistory};
 /// The key in [`Table::Meta`] that stores the data directory's identity.
 pub const META_IDENTITY_KEY: &[u8] = b"identity";
 
+/// A restart skips a random number of actor epochs below this limit. Two processes that start on copies of
+/// one directory then use different dots, even if no member notices the copy. Each 128-fold increase would
+/// add a byte to the version vectors.
+const SKIPPED_EPOCHS_LIMIT: u32 = 1 << 27;
+
 const VERSION: u16 = 1;
 const FORMAT: MetadataFormat = MetadataFormat { magic: *b"QIDN", version: VERSION };
 
@@ -121,14 +126,17 @@ pub fn identity_for_startup(
     let nonce = incarnation_nonce(fresh_uuid);
     let total_starts = before.map_or(1, |before| before.total_starts + 1);
     let identity = match before {
-        Some(before) if !lost_data => Identity {
-            boot_count: before.boot_count + 1,
-            total_starts,
-            lease_start: before.lease_end,
-            lease_end: before.lease_end + ACTOR_EPOCHS_PER_RESERVATION,
-            incarnations: before.incarnations.with_next_incarnation(nonce),
-            ..before
-        },
+        Some(before) if !lost_data => {
+            let lease_start = before.lease_end + nonce % u64::from(SKIPPED_EPOCHS_LIMIT);
+            Identity {
+                boot_count: before.boot_count + 1,
+                total_starts,
+                lease_start,
+                lease_end: lease_start + ACTOR_EPOCHS_PER_RESERVATION,
+                incarnations: before.incarnations.with_next_incarnation(nonce),
+                ..before
+            }
+        }
         _ => Identity {
             rebuilding: lost_data,
             total_starts,
@@ -319,6 +327,16 @@ mod tests {
         assert_eq!(second.boot_count, first.boot_count + 1);
         assert_eq!(second.lease_start, first.lease_end);
         assert!(second.lease_start < second.lease_end);
+    }
+
+    #[test]
+    fn copies_of_directory_reserve_different_actor_ids() {
+        let (_, write) = identity_for_startup(None, 1, ME, false, UUID).unwrap();
+        let [one, other] = [0x1234_5678_9abc << 64, 0xcba9_8765_4321 << 64].map(|random| {
+            let random = NodeUuid::new(random);
+            identity_for_startup(Some(&stored(&write)), 1, ME, false, random).unwrap().0
+        });
+        assert!(one.lease_end <= other.lease_start || other.lease_end <= one.lease_start);
     }
 
     #[test]
