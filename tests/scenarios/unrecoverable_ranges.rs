@@ -513,3 +513,36 @@ fn new_replica_waits_for_restarting_intact_replicas_instead_of_reporting_loss() 
     fixture.cluster.wait_until_settled();
     fixture.expect_no_loss(&["old"]);
 }
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn lost_log_tails_need_accept_loss_only_if_too_few_replicas_are_intact() {
+    for (mode, lost, is_loss) in [
+        (Mode::Strong, 1, false),
+        (Mode::Strong, 2, true),
+        (Mode::Lww, 2, false),
+        (Mode::Lww, 3, true),
+    ] {
+        let mut fixture = GapFixture::new(mode, 3);
+        for _ in 0..140 {
+            fixture.put("k", "new").unwrap();
+        }
+        let nodes = fixture.replicas[..lost].to_vec();
+        let epoch = fixture.cluster.config().base_epoch;
+        for node in &nodes {
+            fixture.cluster.world.lose_log_tail(*node, None);
+        }
+        for node in nodes {
+            fixture.cluster.world.start(node);
+        }
+        fixture.cluster.wait(10_000);
+        let has_ended_rounds = epoch < fixture.cluster.config().base_epoch;
+        assert_eq!(has_ended_rounds, mode == Mode::Strong, "promises may be lost");
+        let reporting = fixture.nodes_with_loss();
+        assert_eq!(reporting.len(), if is_loss { lost } else { 0 }, "{mode:?} on {lost}");
+        if is_loss {
+            fixture.accept_loss(&reporting);
+        }
+        assert_eq!(fixture.get().unwrap().0, ["new"], "{mode:?} on {lost}");
+    }
+}

@@ -145,6 +145,8 @@ pub struct World {
     /// Nodes that the cluster may legitimately fence as outdated: their data directory was at some time
     /// restored, copied or truncated, or replaced more often than the other nodes remember.
     pub tampered_dirs: BTreeSet<usize>,
+    /// The keys under which a scenario has stored different writes with the same dot.
+    pub planted_collisions: BTreeSet<quorate_model::storage::RecordKey>,
     /// For each key: the merged version vectors of its garbage-collected states. All replicas had held these
     /// states.
     pub gc_vectors: BTreeMap<u32, quorate_model::versions::VersionVector>,
@@ -270,6 +272,7 @@ impl World {
             purged_vectors: BTreeMap::new(),
             stale_dirs: BTreeSet::new(),
             tampered_dirs: BTreeSet::new(),
+            planted_collisions: BTreeSet::new(),
             gc_vectors: BTreeMap::new(),
             surviving_dots: BTreeMap::new(),
             checked_gc_rounds: BTreeSet::new(),

@@ -51,7 +51,7 @@ use quorate_runtime::{
         RpcId,
         anti_entropy::{AskRoots, TreeMessage, TreeReadiness},
     },
-    replica::{JobResult, Rejection, merkle_hash::RecordHasher},
+    replica::{JobResult, merkle_hash::RecordHasher},
     resend_timer::ResendTimer,
 };
 

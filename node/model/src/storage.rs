@@ -12,6 +12,7 @@ pub mod expiry_gc_schedule;
 pub mod format;
 pub mod gc_epochs;
 pub mod json_pointer;
+pub mod lost_log_tail;
 pub mod lost_range;
 pub mod merkle_format;
 pub mod merkle_trie;

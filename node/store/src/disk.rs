@@ -30,11 +30,12 @@ pub(crate) mod writer;
 use std::{collections::BTreeMap, error::Error, fmt, fs, io, path::Path, thread};
 
 use bytes::Bytes;
-use quorate_model::storage::{DATA_LOSS_MARKER_KEY, Table, UnreadableError, Write};
+use quorate_model::storage::{DATA_LOSS_MARKER_KEY, Table, UnreadableError, Write, lost_log_tail};
 
 use self::{
     lifecycle::{EngineOpenError, MaintenanceFn, MaintenanceThread, OpenedEngine},
     maintenance::{RepairError, WriteError},
+    metadata_backup::MetaRows,
     reader::{REPAIRS_PER_READ_MAX, RETRY_PAUSE},
     writer::{SharedWriter, Writer},
 };
@@ -138,15 +139,23 @@ impl DiskEngine {
         if content != MarkerReadResult::Sequence(sequence) {
             marker.engine_position = None;
         }
+        let mut saved = None;
         if reason.is_none() {
             marker.write(sequence).map_err(marker_io)?;
-        } else {
-            marker.meta_hash = None;
+        } else if let Some(hash) = marker.meta_hash.take()
+            && started.missing_commits.is_none()
+        {
+            saved = metadata_backup::read(&directory.metadata_backup_path(), hash)
+                .map(|(rows, _)| rows);
         }
         let reader = DiskReader::new(started.adapter, directory.engine_kind());
         let writer = Writer::new(reader, marker, last, options, directory);
-        let (engine, lost_writes) =
-            Self::finish_open(writer, started.maintain, reason.or(started.missing_commits))?;
+        let (engine, lost_writes) = Self::finish_open(
+            writer,
+            started.maintain,
+            reason.or(started.missing_commits).as_deref(),
+            saved.as_ref(),
+        )?;
         let opened = OpenReport {
             sequence: engine.writer.lock().sequence,
             lost_writes,
@@ -164,10 +173,12 @@ impl DiskEngine {
 
     /// Starts the maintenance thread, and reads the `Meta` table. Stores `loss`, the reason for
     /// a loss of data, so that every start reports it until the node has dealt with it.
+    /// `saved` is the node's metadata as of the last commit, if the loss is only of the last commits.
     fn finish_open(
         writer: Writer,
         maintain: MaintenanceFn,
-        loss: Option<String>,
+        loss: Option<&str>,
+        saved: Option<&MetaRows>,
     ) -> Result<(Self, Option<LostWritesReport>), OpenError> {
         let path = writer.directory.engine_path();
         let dir = writer.directory.path().to_owned();
@@ -182,7 +193,7 @@ impl DiskEngine {
             reader,
             writer,
         };
-        let lost_writes = engine.init_meta_table(loss).map_err(|error| {
+        let lost_writes = engine.init_meta_table(loss, saved).map_err(|error| {
             match engine.reader.maintenance_state().await_repair() {
                 Err(RepairError::Unrepairable(reason)) => {
                     OpenError::Corrupt { dir: dir.clone(), reason }
@@ -195,16 +206,18 @@ impl DiskEngine {
         Ok((engine, lost_writes))
     }
 
-    /// Stores `loss`, and reads the `Meta` table after any necessary repairs. Returns the stored loss.
+    /// Stores `loss`, and reads the `Meta` table after any necessary repairs. Returns the stored loss, unless
+    /// the `saved` metadata reduces it to a gap.
     fn init_meta_table(
         &mut self,
-        loss: Option<String>,
+        loss: Option<&str>,
+        saved: Option<&MetaRows>,
     ) -> Result<Option<LostWritesReport>, Box<dyn Error>> {
         if let Some(reason) = loss {
             let write = Write::Put {
                 table: Table::Meta,
                 key: Bytes::from_static(DATA_LOSS_MARKER_KEY),
-                value: Bytes::from(reason),
+                value: Bytes::from(reason.to_owned()),
             };
             self.commit(&[write], SyncMode::Now)?;
         }
@@ -215,6 +228,17 @@ impl DiskEngine {
                 Err(error) if repairs == REPAIRS_PER_READ_MAX => return Err(error.into()),
                 Err(_) => {}
             }
+        }
+        let recovery = saved.and_then(|saved| {
+            lost_log_tail::recovery_writes(self.writer.lock().meta.as_ref()?, saved)
+        });
+        if let Some(writes) = recovery {
+            self.commit(&writes, SyncMode::Now)?;
+            tracing::error!(
+                reason = loss,
+                "the store has lost acknowledged writes: this node does not count towards read quorums \
+                 until it has fetched them from the other replicas. The disk may be failing"
+            );
         }
         self.writer.lock().save_metadata_backup()?;
         self.flush()?;

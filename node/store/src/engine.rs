@@ -108,8 +108,9 @@ pub enum CommitError {
 pub struct OpenReport {
     /// The number of the last commit.
     pub sequence: u64,
-    /// Set if acknowledged writes are lost. The node then needs a new identity, and the data of its
-    /// peers. Reported at every start until the node deletes
+    /// Set if acknowledged writes are lost, and the node's metadata could not be
+    /// [restored](quorate_model::storage::lost_log_tail). The node then needs a new identity, and the data of
+    /// its peers. Reported at every start until the node deletes
     /// [`DATA_LOSS_MARKER_KEY`](quorate_model::storage::DATA_LOSS_MARKER_KEY).
     pub lost_writes: Option<LostWritesReport>,
     /// Set if the engine's files did not open. They were moved aside, and an empty engine was created.

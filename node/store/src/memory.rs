@@ -15,7 +15,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_model::storage::{
-    DATA_LOSS_MARKER_KEY, Table, UnreadableError, Write,
+    DATA_LOSS_MARKER_KEY, Table, UnreadableError, Write, lost_log_tail,
     lost_range::{LostTokenRange, MARKER_KEY_PREFIX},
     record_chunks,
     scan::{bucket_of_store_key, token_of_store_key},
@@ -55,6 +55,8 @@ pub struct DiskImage {
     unreadable: BTreeSet<(Table, Bytes)>,
     sequence: u64,
     commit_marker: u64,
+    /// The copy of the `Meta` table that a real store keeps outside its log. Set only after a lost tail.
+    saved_metadata: Option<TableMap>,
     bytes: u64,
 }
 
@@ -144,6 +146,16 @@ impl MemoryEngine {
         any
     }
 
+    /// Like [`crash_losing_synced_commits`](Self::crash_losing_synced_commits), but the copy of the node's
+    /// metadata survives, so that the store reopens with a gap.
+    pub fn crash_losing_log_tail(&mut self, rng: &mut impl Rng) {
+        self.undo_commits_after(self.synced);
+        if self.image.commit_marker <= self.image.sequence {
+            self.image.saved_metadata = Some(self.image.table(Table::Meta).clone());
+        }
+        self.crash_losing_synced_commits(rng);
+    }
+
     /// Opens the engine again after a crash.
     pub fn reopen(&mut self) -> OpenReport {
         self.earlier_gaps = self.lost_token_ranges().collect();
@@ -156,6 +168,7 @@ impl MemoryEngine {
                 reason: "simulated corruption".into(),
             });
         }
+        let saved = self.image.saved_metadata.take();
         if self.image.sequence < self.image.commit_marker {
             let sequence = self.image.sequence;
             let commit_marker = self.image.commit_marker;
@@ -168,6 +181,12 @@ impl MemoryEngine {
                 Bytes::from(reason),
             );
             self.image.sequence = commit_marker;
+            let found = self.image.table(Table::Meta);
+            if let Some(writes) =
+                saved.and_then(|saved| lost_log_tail::recovery_writes(found, &saved))
+            {
+                self.apply(&writes);
+            }
         }
         self.image.commit_marker = self.image.sequence;
         self.reset_process_state();

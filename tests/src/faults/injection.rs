@@ -280,7 +280,13 @@ impl World {
                 self.processes[node].disk.lie_about_next_put();
             }
             Corruption::CorruptJournal(node, duration) => {
-                if self.may_lose_directory() {
+                // A gap of all buckets would stay open in those that have a single replica.
+                let has_fixed_buckets = self.options.ring_interval.is_none()
+                    && !self.tokens.is_on
+                    && !self.options.sites.is_on();
+                if self.may_lose_directory() && has_fixed_buckets {
+                    self.lose_log_tail(node, Some(duration));
+                } else if self.may_lose_directory() {
                     self.record_possible_loss(node);
                     self.stale_dirs.insert(node);
                     self.tampered_dirs.insert(node);
@@ -437,6 +443,18 @@ impl World {
         }
         self.crash(node, duration);
         self.processes[node].disk.restore(image);
+    }
+
+    /// Kills a node, whose store loses its last commits but keeps the copy of its metadata. The node restarts
+    /// after `duration` nanoseconds, if given.
+    pub fn lose_log_tail(&mut self, node: usize, duration: Option<u64>) {
+        let stored = self.record_keys_on(node);
+        self.processes[node].disk.lose_log_tail();
+        self.crash(node, duration);
+        self.record_gap(node, LostTokenRange::WHOLE_STORE, stored);
+        self.record_possible_loss(node);
+        self.stale_dirs.insert(node);
+        self.tampered_dirs.insert(node);
     }
 
     /// Starts a stopped node after setting its store aside.

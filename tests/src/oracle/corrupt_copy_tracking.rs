@@ -177,6 +177,7 @@ impl World {
                 && machine.state_view().config().epoch == self.rings.newest().epoch
                 && machine.state_view().is_data_directory_trusted()
                 && disk.synced(Table::Meta, META_IN_PROGRESS_KEY).is_none()
+                && !disk.gaps().contains(&LostTokenRange::WHOLE_STORE)
             {
                 corruption.rebuilt_at = Some(now);
             }

@@ -114,6 +114,7 @@ impl World {
                 self.reported_corrupt.insert((node, key.key.clone()));
                 false
             }
+            NodeEvent::EqualDotsDiffer { key } if self.planted_collisions.contains(key) => false,
             NodeEvent::EqualDotsDiffer { .. } => {
                 self.fail_on_event("causality (P2, W1, W4)", event)
             }

@@ -374,6 +374,13 @@ impl Disk {
         engine.crash_losing_synced_commits(&mut self.engine_rng);
     }
 
+    /// Like [`corrupt_journal`](Self::corrupt_journal), but the copy of the node's metadata survives.
+    pub fn lose_log_tail(&mut self) {
+        self.commit_group.clear();
+        self.waiting.clear();
+        self.worker.engine_mut().crash_losing_log_tail(&mut self.engine_rng);
+    }
+
     /// Corrupts one stored record, or one of its chunks. Returns false if it does not exist.
     pub fn corrupt(&mut self, key: &Bytes) -> bool {
         if self.rng.chance(500_000) && self.corrupt_chunk(key) {

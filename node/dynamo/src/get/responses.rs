@@ -146,7 +146,7 @@ impl ReadCoordinator {
         match local {
             LocalRecord::Absent => FetchResult::Copy { copy: FetchedCopy::Absent, counts },
             LocalRecord::Present(stored) => {
-                let counts = counts && !stored.record.suspect;
+                let counts = counts && !stored.record.suspect && !cx.replica.has_outdated_records();
                 FetchResult::Copy { copy: FetchedCopy::Full(stored), counts }
             }
             LocalRecord::Unreadable => {

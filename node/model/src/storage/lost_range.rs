@@ -80,6 +80,10 @@ pub fn is_in_lost_range(gaps: &[LostTokenRange], bucket: BucketId, token: u64) -
 }
 
 impl LostTokenRange {
+    /// The gap of a store that has [lost its last commits](super::lost_log_tail). Unlike in other gaps, the
+    /// records that are present may be outdated.
+    pub const WHOLE_STORE: Self = Self::new(0, u64::MAX);
+
     /// Returns the gap of all buckets in the token range `first..=last`.
     #[must_use]
     pub const fn new(first: u64, last: u64) -> Self {

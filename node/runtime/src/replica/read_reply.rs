@@ -6,6 +6,7 @@ use bytes::Bytes;
 use quorate_model::storage::{
     RecordKey,
     format::{self, Record},
+    lost_range::LostTokenRange,
 };
 
 use super::{
@@ -20,6 +21,12 @@ use crate::message::{Message, ReplicaKeyState, RpcId, fetch_record::FetchReply};
 const CONDITIONAL_READ_OP_IDS_MIN: usize = 8;
 
 impl Replica {
+    /// True if any record may lack acknowledged writes: the store has lost its last commits, and the other
+    /// replicas have not sent their records yet.
+    pub fn has_outdated_records(&self) -> bool {
+        self.non_voting_gaps.contains(&LostTokenRange::WHOLE_STORE)
+    }
+
     /// Returns a cached record whose hash a read should send, so that replicas with identical bytes can omit
     /// them. The record may be outdated, but it is used only if a replica confirms the hash.
     pub fn record_for_conditional_read(&self, key: &RecordKey) -> Option<Arc<StoredRecord>> {
@@ -40,7 +47,7 @@ impl Replica {
         ReadReplyOptions { digest_threshold, cached_hash }: ReadReplyOptions,
         accepted: bool,
     ) -> Message {
-        let is_incomplete = !self.counts_for_reads;
+        let is_incomplete = !self.counts_for_reads || self.has_outdated_records();
         let mut digest = false;
         let (state, suspect) = match local {
             LocalRecord::Absent => (ReplicaKeyState::Absent, is_incomplete),

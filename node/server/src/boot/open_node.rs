@@ -172,6 +172,7 @@ pub(super) fn boot(
     let mut node = Node::new(options, clock.now())
         .map_err(|error| ServeError::store_failure(&config.data_dir, &error))?;
     node.init_known_members(&known_members(config, &engine, &me)?);
+    node.handle_lost_token_ranges(engine.reader().lost_token_ranges());
     node.update_host_status(HostStatus { engine: Some(kind.name()), ..HostStatus::default() });
     let keys = read_quic_endpoint_keys(&config.data_dir.join("net.keys"))?;
     Ok(BootedNode {

@@ -159,8 +159,8 @@ fn single_node_rejects_reads_of_lost_keys_until_accept_loss(engine: &str) {
     });
 }
 
-on_each_engine!(truncated_wal_is_detected_and_rebuilt);
-fn truncated_wal_is_detected_and_rebuilt(engine: &str) {
+on_each_engine!(truncated_wal_is_detected_and_refilled);
+fn truncated_wal_is_detected_and_refilled(engine: &str) {
     let dev = DevCluster::with_engine(3, engine);
     fill(&dev, "default");
     let before = export(&dev, "default");

@@ -96,6 +96,8 @@ pub(crate) struct LostRangeRefill {
     /// The ranges whose loss an operator has accepted, and the epoch in which that happened.
     accepted_loss: Vec<LostTokenRange>,
     accepted_epoch: RingEpoch,
+    /// The epoch in which this process found that the store has lost its last commits.
+    lost_commits_epoch: Option<RingEpoch>,
     /// The unreachable owner that the last `GapRefillBlocked` event named.
     blocking_node: Option<NodeId>,
 }
@@ -194,6 +196,9 @@ impl LostRangeRefill {
         queue.cancel_plan(operations, TransferReason::Refill);
         let (old, new): (Vec<LostTokenRange>, Vec<LostTokenRange>) =
             cluster.gaps.iter().partition(|gap| self.is_known_lost_range(**gap));
+        if new.contains(&LostTokenRange::WHOLE_STORE) {
+            self.lost_commits_epoch = Some(epoch);
+        }
         self.known_gaps = cluster.gaps.iter().copied().collect();
         queue.repeat_ring_change_transfers(operations, &union(cluster, &new, &[]));
         // Findings about an earlier loss, and an operator's acceptance of it, do not apply to a new loss.
@@ -399,15 +404,21 @@ impl LostRangeRefill {
 
     /// True if a loss of strong keys was accepted, and no later configuration has both ended all Paxos rounds
     /// and raised the version floors. Both are needed because the keys' promises and versions are lost.
+    ///
+    /// Lost commits need such a configuration too: the strong keys stay readable, so no recovery restores
+    /// their promises.
     fn strong_loss_needs_new_config(&self, cluster: &Cluster) -> bool {
         let base = cluster.config.base_epoch;
         let is_fenced = |bucket| {
             self.accepted_epoch < base
                 && cluster.catalogue.version_floor(bucket).gc_epoch == base.get() << 32
         };
-        self.accepted_loss
-            .iter()
-            .any(|gap| is_strong_bucket(cluster, gap.bucket) && !gap.bucket.is_some_and(is_fenced))
+        let may_lack_promises = self.lost_commits_epoch.is_some_and(|epoch| base <= epoch)
+            && cluster.catalogue.ids().any(|bucket| is_strong_bucket(cluster, Some(bucket)));
+        may_lack_promises
+            || self.accepted_loss.iter().any(|gap| {
+                is_strong_bucket(cluster, gap.bucket) && !gap.bucket.is_some_and(is_fenced)
+            })
     }
 
     /// Returns the configuration that must be chosen before an accepted loss of strong keys takes effect.
@@ -415,7 +426,7 @@ impl LostRangeRefill {
         let cluster = cx.cluster;
         (cluster.config.phase == Phase::Stable && self.strong_loss_needs_new_config(cluster)).then(
             || {
-                let note = format!("a loss on {} is accepted", cluster.node_name(cluster.me));
+                let note = format!("{} has lost records", cluster.node_name(cluster.me));
                 raise_version_floors(cx, cluster.config.with_suspended_members(&[], note))
             },
         )
