@@ -414,6 +414,7 @@ impl LostRangeRefill {
                 && cluster.catalogue.version_floor(bucket).gc_epoch == base.get() << 32
         };
         let may_lack_promises = self.lost_commits_epoch.is_some_and(|epoch| base <= epoch)
+            && cluster.gaps.contains(&LostTokenRange::WHOLE_STORE)
             && cluster.catalogue.ids().any(|bucket| is_strong_bucket(cluster, Some(bucket)));
         may_lack_promises
             || self.accepted_loss.iter().any(|gap| {
