@@ -301,12 +301,14 @@ impl Replica {
         local: Option<&VersionSet>,
         incoming: VersionSet,
     ) -> Result<MergeOutcome, RemoteMergeError> {
-        if location.is_hint() && incoming.counter().is_some() {
-            return merge_given_actor_reason(None, local, incoming, &mut self.dot_allocator);
-        }
         let horizon_ms =
             incoming.dedup_horizon_ms().max(local.map_or(0, VersionSet::dedup_horizon_ms));
-        let merged = merge_remote_state(local, incoming, &mut self.dot_allocator)?;
+        let merged = if location.is_hint() && incoming.counter().is_some() {
+            merge_given_actor_reason(None, local, incoming, &mut self.dot_allocator)
+        } else {
+            merge_remote_state(local, incoming, &mut self.dot_allocator)
+        }?;
+        self.keys_with_reused_dot.extend(merged.reused_dot.map(|_| location.key.clone()));
         let watermark_ms = self.watermark.at_ms.unwrap_or(u64::MAX);
         let stranded = StrandedOps { watermark_ms, ..StrandedOps::NONE };
         if merged.version_set.has_raised_horizon_over_stranded_op(horizon_ms, stranded) {
