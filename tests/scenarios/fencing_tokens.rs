@@ -158,6 +158,23 @@ fn fencing_token_assigned_in_switched_phase_exceeds_lost_ones() {
     assert!(Some(before) < floor, "{floor:?}");
 }
 
+/// The node that proposes the switch cannot know whether an old owner has just lost its disk.
+#[test]
+fn switch_of_rings_raises_version_floor_without_known_loss() {
+    let (mut cluster, nodes) = with_replicas(1);
+    let before = next_token(&mut cluster, nodes[0]);
+    let digest = cluster.stage(nodes[1], &[(NodeChange::Leave, nodes[0])]);
+    cluster.world.crash(nodes[0], None);
+    cluster.ring_request(nodes[1], commit(&digest)).expect("a commit");
+    cluster.world.start(nodes[0]);
+    while cluster.config().phase == Phase::Moving {
+        cluster.world.step();
+    }
+    let catalogue = Catalogue::from_bytes(&cluster.config().buckets).ok();
+    let floor = catalogue.and_then(|all| all.find(BUCKET).ok()?.info.version_floor);
+    assert!(Some(before) < floor, "{floor:?}");
+}
+
 #[test]
 fn recreated_bucket_matches_no_old_cursor_context_or_version() {
     let mut cluster = TestCluster::new(57);

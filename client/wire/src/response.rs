@@ -84,7 +84,7 @@ pub struct GetReply {
     /// [`DEFAULT_REPLICAS`](Self::DEFAULT_REPLICAS).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replicas: Option<u8>,
-    /// In strong buckets: the key's version, which rises by one with each write. 0 if never written.
+    /// In strong buckets: the key's version, which rises with each write. 0 if never written.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
     /// Set for a read by a background job, such as a backup: the fraction of the time that the job

@@ -3,8 +3,9 @@
 //!
 //! A key's version can fall only if all owners that accepted it have lost their data. No node can tell
 //! whether that has happened: one owner may be rebuilt from another whose loss is not known yet. So each
-//! configuration that declares a data directory lost raises all floors. The floors are part of that
-//! configuration, so no node can run Paxos without the lost directory while still using an old floor.
+//! configuration that declares a data directory lost, or that switches to a new ring, raises all floors. The
+//! floors are part of that configuration, so no node can run Paxos without the lost directory while still
+//! using an old floor.
 
 use quorate_ring::{ClusterConfig, RingEpoch};
 use quorate_runtime::{cluster::buckets::Catalogue, context::Cx};
@@ -22,7 +23,7 @@ pub(crate) fn catalogue_for_epoch(cx: &Cx<'_>, epoch: RingEpoch) -> Catalogue {
     catalogue
 }
 
-/// Raises the version floors in `config`, which declares a data directory lost.
+/// Raises the version floors in `config`, from which on keys may have lost their latest versions.
 pub(crate) fn raise_version_floors(cx: &Cx<'_>, mut config: ClusterConfig) -> ClusterConfig {
     let mut catalogue = catalogue_for_epoch(cx, config.epoch);
     if catalogue.raise_strong_version_floors() {

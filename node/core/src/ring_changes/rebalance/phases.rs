@@ -37,23 +37,16 @@ pub(crate) fn propose_next_phase(
         return;
     }
     let uuid = |node| reports.directory_uuid_of(cx, directory, node);
-    // A member that loses its disk mid-change is not suspended, so new owners may lack its data.
-    let is_lost = |named: &ConfigVoter| {
-        reports.participants().contains(&named.node) && uuid(named.node) != named.uuid
-    };
-    let mut directories = config.voters.iter().chain(&config.joining_or_leaving);
-    let mut next = if !replaced.is_empty() {
+    // An old owner may have lost its disk without this node's knowledge, so that the new owners lack its
+    // versions. They assign versions from `Switched` on. The end of the change raises the floors again,
+    // because a node of release 0.5.0 may have proposed the switch.
+    let next = if !replaced.is_empty() {
         config.with_data_dir_ids(&replaced, config.note.clone())
     } else if config.phase == Phase::Moving {
-        config.switch_reads_to_new_ring(uuid)
+        raise_version_floors(cx, config.switch_reads_to_new_ring(uuid))
     } else {
-        config.complete_ring_change(uuid)
+        raise_version_floors(cx, config.complete_ring_change(uuid))
     };
-    // New owners assign versions from `Switched` on. A write that gets no quorum in that phase can be
-    // acknowledged later with the same version, so the floors must not wait for the end of the change.
-    if replaced.is_empty() && directories.any(is_lost) {
-        next = raise_version_floors(cx, next);
-    }
     agreement.propose(cx, &next, None);
 }
 
