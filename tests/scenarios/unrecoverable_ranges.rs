@@ -6,7 +6,7 @@ use quorate_model::storage::{
     BucketId, Command, IoId, RecordKey, Table, format, lost_range::LostTokenRange,
     stale_record_quarantine,
 };
-use quorate_ring::Target;
+use quorate_ring::{Phase, Target};
 use quorate_runtime::effect::observability_event::Event;
 use quorate_sim::{
     Options,
@@ -16,9 +16,10 @@ use quorate_sim::{
     },
 };
 use quorate_wire::{
-    BucketChange, BucketOptions, ErrorBody, ErrorCode, GetRequest, IndexInfo, KeysRequest,
-    LossReport, LostRange, MaintenanceReply, MaintenanceRequest, Mode, QuarantineReason, Request,
-    Response, RingRequest, StagedChange, WriteRequest,
+    BucketChange, BucketOptions, ErrorBody, ErrorCode, FeedRequest, GetRequest, IndexInfo,
+    KeysRequest, LossReport, LostRange, MaintenanceReply, MaintenanceRequest, Mode,
+    QuarantineReason, QueryRange, QueryRequest, QuerySource, Request, Response, RingRequest,
+    StagedChange, WriteRequest,
 };
 
 const BUCKET: &str = "fragile";
@@ -128,6 +129,77 @@ impl GapFixture {
         process.disk.lose_block(gap);
         process.machine.as_mut().unwrap().handle_lost_token_ranges(process.disk.gaps());
         self.cluster.world.record_corruption(node, self.key.clone());
+    }
+
+    /// Corrupts the record of "k" on a node, which must not cache records.
+    fn corrupt_record(&mut self, node: usize) {
+        let world = &mut self.cluster.world;
+        assert!(world.processes[node].disk.corrupt_scannable(&self.key.store_key()));
+        world.record_corruption(node, self.key.clone());
+    }
+
+    fn change_bucket(&mut self, name: &str, change: BucketChange) {
+        self.call(change.for_bucket(name).with_timeout(TIMEOUT_MS)).unwrap();
+    }
+
+    fn create_index(&mut self, bucket: &str) {
+        let index =
+            IndexInfo { name: "a".to_owned(), pointer: "/a".to_owned(), ..IndexInfo::default() };
+        self.change_bucket(bucket, BucketChange::CreateIndex(index));
+    }
+
+    /// Returns the number of keys in a bucket's index.
+    fn query_index(&mut self, bucket: &str) -> Result<usize, Box<ErrorBody>> {
+        let Response::Query(page) = self.call(Request::Query(QueryRequest {
+            bucket: bucket.to_owned(),
+            source: QuerySource::Index("a".to_owned()),
+            range: QueryRange::default(),
+            reverse: false,
+            cursor: Bytes::new(),
+            limit: 10,
+            r: None,
+            timeout_ms: TIMEOUT_MS,
+        }))?
+        else {
+            panic!("not a page");
+        };
+        Ok(page.items.len())
+    }
+
+    /// Returns the cursor after the next page of a bucket's feed.
+    fn follow_feed(&mut self, bucket: &str, cursor: Bytes) -> Result<Bytes, Box<ErrorBody>> {
+        let Response::Feed(page) = self.call(Request::Feed(FeedRequest {
+            bucket: bucket.to_owned(),
+            cursor,
+            limit: 10,
+            timeout_ms: TIMEOUT_MS,
+            ..FeedRequest::default()
+        }))?
+        else {
+            panic!("not a page");
+        };
+        Ok(page.cursor)
+    }
+
+    /// Returns the number of keys in a complete listing.
+    fn count_keys(&mut self, values: bool) -> usize {
+        let (mut count, mut next) = (0, Some(Bytes::new()));
+        while let Some(cursor) = next {
+            let request = KeysRequest {
+                bucket: BUCKET.to_owned(),
+                cursor,
+                limit: 1_000,
+                values,
+                timeout_ms: TIMEOUT_MS,
+                ..KeysRequest::default()
+            };
+            let Response::Keys(page) = self.call(Request::Keys(request)).unwrap() else {
+                panic!("not a page");
+            };
+            count += page.items.len();
+            next = page.cursor;
+        }
+        count
     }
 
     fn lose_on_replicas(&mut self, replicas: usize) {
@@ -411,11 +483,7 @@ fn lost_range_blocks_index_build_only_in_its_bucket() {
     fixture.lose_on_replicas(1);
     let buckets = [BUCKET, "default"];
     for bucket in buckets {
-        let index =
-            IndexInfo { name: "a".to_owned(), pointer: "/a".to_owned(), ..IndexInfo::default() };
-        fixture
-            .call(BucketChange::CreateIndex(index).for_bucket(bucket).with_timeout(TIMEOUT_MS))
-            .unwrap();
+        fixture.create_index(bucket);
     }
     let built = |fixture: &GapFixture| {
         buckets.map(|name| {
@@ -465,23 +533,150 @@ fn second_lost_block_during_strong_key_recovery_reports_loss() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn strong_key_with_two_corrupt_replicas_needs_rebuild() {
-    let mut options = Options::fault_free(86);
-    options.limits.cache_bytes_max = 0;
-    let mut fixture = GapFixture::with_cluster(TestCluster::with_options(options), Mode::Strong, 3);
-    let (first, second) = (fixture.replicas[0], fixture.replicas[1]);
-    let world = &mut fixture.cluster.world;
-    assert!(world.processes[first].disk.corrupt_scannable(&fixture.key.store_key()));
-    world.record_corruption(first, fixture.key.clone());
-    fixture.lose_block(second, fixture.gap_around(5, 5));
-    fixture.cluster.wait(25_000);
-    assert_eq!(fixture.get().unwrap_err().code, ErrorCode::Unavailable);
-    let world = &mut fixture.cluster.world;
-    world.replace_directory(first, None, <_>::default());
-    world.start(first);
-    fixture.cluster.wait(20_000);
-    fixture.expect_no_loss(&["old"]);
+fn strong_key_with_corrupt_majority_is_usable_after_accept_loss() {
+    for (n, records, blocks, left) in
+        [(3, 2, 0, &["old"][..]), (3, 1, 1, &["old"]), (3, 3, 0, &[]), (1, 1, 0, &[])]
+    {
+        let mut options = Options::fault_free(86);
+        options.limits.cache_bytes_max = 0;
+        let mut fixture =
+            GapFixture::with_cluster(TestCluster::with_options(options), Mode::Strong, n);
+        let (_, before) = fixture.get().unwrap();
+        fixture.lose_on_replicas(blocks);
+        for position in blocks..blocks + records {
+            fixture.corrupt_record(fixture.replicas[position]);
+        }
+        fixture.get().unwrap_err();
+        fixture.cluster.wait(8_000);
+        let nodes = fixture.expect_loss(blocks + records);
+        assert_eq!(fixture.gaps(), vec![fixture.gap_around(0, 0); nodes.len()]);
+        fixture.accept_loss(&nodes);
+        fixture.expect_no_loss(left);
+        fixture.put("k", "new").unwrap();
+        assert!(before < fixture.get().unwrap().1);
+    }
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn gaps_are_refilled_while_ring_change_is_stuck() {
+    for mode in [Mode::Siblings, Mode::Strong] {
+        let mut fixture = GapFixture::new(mode, 3);
+        let mut others = (0..5).filter(|node| !fixture.replicas.contains(node));
+        let stuck = others.find(|node| *node != fixture.gateway).unwrap();
+        fixture.change_ring(NodeChange::Leave, &[fixture.replicas[0]]);
+        fixture.cluster.world.crash(stuck, None);
+        fixture.cluster.wait(5_000);
+        for position in 0..3 {
+            fixture.lose_block(fixture.replicas[position], fixture.gap_around(5, 5));
+            fixture.cluster.wait(3_000);
+            assert_eq!(fixture.gaps(), []);
+        }
+        assert_eq!(fixture.cluster.config().phase, Phase::Moving);
+        fixture.cluster.world.start(stuck);
+        fixture.cluster.wait_until_settled();
+        fixture.expect_no_loss(&["old"]);
+    }
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn last_node_reports_no_loss_after_restarts_while_its_replicas_leave() {
+    for (mode, n) in [(Mode::Siblings, 3), (Mode::Siblings, 1), (Mode::Strong, 1)] {
+        let mut fixture = GapFixture::new(mode, n);
+        if n > 1 {
+            fixture.gateway = fixture.replicas[0];
+        }
+        let last = fixture.gateway;
+        let leaving: Vec<_> = (0..5).filter(|node| *node != last).collect();
+        fixture.change_ring(NodeChange::Leave, &leaving);
+        fixture.lose_block(last, fixture.gap_around(5, 5));
+        fixture.restart(fixture.replicas[usize::from(n) - 1]);
+        while fixture.cluster.config().phase == Phase::Moving {
+            fixture.cluster.world.step();
+        }
+        assert_eq!(fixture.gaps(), []);
+        fixture.restart(last);
+        fixture.cluster.wait_until_settled();
+        fixture.expect_no_loss(&["old"]);
+    }
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn listing_needs_intact_replicas_only_for_each_token() {
+    let mut fixture = GapFixture::new(Mode::Siblings, 3);
+    for key in 0..60 {
+        fixture.put(&key.to_string(), "v").unwrap();
+    }
+    fixture.cluster.wait(1_000);
+    // Each node loses another fifth of the tokens, and cannot refill it.
+    let width = u64::MAX / 5;
+    for (node, first) in (0..5).zip((0..5).map(|part| part * width)) {
+        let gap = LostTokenRange { first, last: first + width - 1, ..fixture.gap_around(0, 0) };
+        fixture.cluster.world.processes[node].disk.set_full(true);
+        fixture.lose_block(node, gap);
+    }
+    assert_eq!([false, true].map(|values| fixture.count_keys(values)), [61, 61]);
+    assert_eq!(fixture.gaps().len(), 5);
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn listing_uses_node_beyond_its_gap_while_another_is_down() {
+    let mut fixture = GapFixture::new(Mode::Siblings, 3);
+    let mut others = (0..5).filter(|node| !fixture.replicas.contains(node));
+    let down = others.find(|node| *node != fixture.gateway).unwrap();
+    fixture.cluster.world.crash(down, None);
+    fixture.cluster.world.processes[fixture.replicas[0]].disk.set_full(true);
+    fixture.lose_on_replicas(1);
+    assert_eq!(fixture.count_keys(false), 1);
+    fixture.cluster.wait(8_000);
+    assert_eq!(fixture.count_keys(true), 1);
+    assert_eq!(fixture.gaps().len(), 1);
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn gap_stops_no_index_and_no_feed_of_another_bucket() {
+    let mut fixture = GapFixture::new(Mode::Siblings, 3);
+    let feed = BucketOptions { feed_ms: Some(3_600_000), ..BucketOptions::default() };
+    fixture.change_bucket("other", BucketChange::Create(feed));
+    fixture.create_index("other");
+    fixture.create_index(BUCKET);
+    fixture.put("document", r#"{"a":"x"}"#).unwrap();
+    fixture.cluster.wait(3_000);
+    let cursor = fixture.follow_feed("other", Bytes::new()).unwrap();
+    // A write moves the head of each replica's logs past the cursor.
     fixture.put("k", "new").unwrap();
+    fixture.cluster.world.crash(fixture.replicas[1], None);
+    fixture.cluster.world.processes[fixture.replicas[0]].disk.set_full(true);
+    fixture.lose_on_replicas(1);
+    fixture.cluster.wait(5_000);
+    assert_eq!(["other", BUCKET].map(|bucket| fixture.query_index(bucket).unwrap()), [0, 1]);
+    fixture.follow_feed("other", cursor).unwrap();
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn index_query_fails_while_inherited_gap_may_hide_keys() {
+    let mut fixture = GapFixture::new(Mode::Siblings, 1);
+    fixture.create_index(BUCKET);
+    fixture.put("k", r#"{"a":"x"}"#).unwrap();
+    fixture.cluster.wait(3_000);
+    assert_eq!(fixture.query_index(BUCKET).unwrap(), 1);
+    fixture.lose_on_replicas(1);
+    fixture.query_index(BUCKET).unwrap_err();
+    fixture.change_ring(NodeChange::Leave, &[fixture.replicas[0]]);
+    fixture.cluster.wait_until_settled();
+    fixture.query_index(BUCKET).unwrap_err();
+    for node in 0..5 {
+        fixture.restart(node);
+    }
+    let nodes = fixture.expect_loss(1);
+    fixture.query_index(BUCKET).unwrap_err();
+    fixture.accept_loss(&nodes);
+    assert_eq!(fixture.query_index(BUCKET).unwrap(), 0);
 }
 
 #[test]

@@ -238,9 +238,13 @@ impl Node {
     }
 
     /// Reports the store's gaps: token ranges in which corrupt blocks were dropped. Call it before
-    /// the completion of any scan that may have met a new gap. The node refills the gaps from other
-    /// replicas, and then deletes their markers.
+    /// the completion of the first scan, and of any that may have met a new gap. The node refills the gaps
+    /// from other replicas, and then deletes their markers.
     pub fn handle_lost_token_ranges(&mut self, gaps: Vec<LostTokenRange>) {
+        // The store does not record which of the gaps of earlier processes were inherited.
+        if !std::mem::replace(&mut self.components.knows_stored_gaps, true) {
+            self.shared.replica.unindexed_gaps.extend(&gaps);
+        }
         self.components.record_lost_ranges(&mut self.shared, gaps);
     }
 

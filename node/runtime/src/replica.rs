@@ -141,6 +141,8 @@ pub struct Replica {
     /// The token ranges lost to corruption whose recovery is unconfirmed. A strong key's record there may be
     /// an outdated copy from a transfer, so this node must not vote on it.
     pub non_voting_gaps: Vec<LostTokenRange>,
+    /// The gaps that this node may have inherited. Its indexes lack the entries of their records.
+    pub unindexed_gaps: Vec<LostTokenRange>,
     changes: VecDeque<CompletedRecordWrite>,
 }
 
@@ -186,6 +188,7 @@ impl Replica {
             corruption_reports: VecDeque::new(),
             corruptions: CorruptionTracker::new(limits.corrupt_records_max),
             non_voting_gaps: Vec::new(),
+            unindexed_gaps: Vec::new(),
             changes: VecDeque::new(),
         }
     }

@@ -286,8 +286,8 @@ impl World {
     /// Returns whether all other replicas of a record are intact, and no write depends on this node's copy.
     fn may_corrupt(&self, replicas: &ReplicaLocator, node: usize, key: &RecordKey) -> bool {
         let dead = &self.node_loss.dead;
-        // Two corrupt replicas of a strong key cannot recover. Any node may become a replica before it has
-        // repaired its copy or closed its gap.
+        // Two corrupt replicas of a strong key are a loss of data. Any node may become a replica before it
+        // has repaired its copy or closed its gap.
         let mut others = if replicas.is_strong(key.bucket) {
             (0..self.processes.len()).collect()
         } else {

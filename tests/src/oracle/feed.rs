@@ -6,12 +6,19 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_model::storage::{RecordKey, Table, change_log::META_TRIM_POSITIONS_KEY, format};
+use quorate_model::storage::{
+    RecordKey, Table,
+    change_log::{META_TRIM_POSITIONS_KEY, parse_trim_positions},
+    format,
+};
 use quorate_ring::Phase;
 use quorate_runtime::cluster::buckets::Catalogue;
 use quorate_wire::{FeedReply, GetReply, Name, Response};
 
-use super::{CheckResult, Violation, exempt_if, read_consistency::LOST_DURING_READ};
+use super::{
+    CheckResult, Violation, exempt_if, lost_range_recovery::ReplicaLocator,
+    read_consistency::LOST_DURING_READ,
+};
 use crate::{
     clients::feeds::{Consumer, FeedPoll},
     world::{World, key_owners::DOCUMENT_BUCKET},
@@ -94,11 +101,16 @@ impl World {
         let (retired, starts) = consumer.snapshot_baseline;
         let mut disks = self.processes.iter().map(|process| &process.disk);
         let owners = self.rings.min_size_since(0).min(options.replicas);
+        let bucket = ReplicaLocator::new(self.rings.newest()).bucket_id(&consumer.request.bucket);
         let has_reason = options.data.feed_ms < 600_000
             || options.limits.feed_bytes_max < 1 << 20
-            || disks.any(|disk| {
-                disk.synced(Table::Meta, META_TRIM_POSITIONS_KEY).is_some()
-                    || !disk.gaps().is_empty()
+            || bucket.is_none_or(|bucket| {
+                disks.any(|disk| {
+                    let floors = disk.synced(Table::Meta, META_TRIM_POSITIONS_KEY);
+                    floors.is_some_and(|floors| {
+                        parse_trim_positions(&floors).is_none_or(|all| all.contains_key(&bucket))
+                    }) || disk.gaps().iter().any(|gap| gap.affects_bucket(bucket))
+                })
             })
             || self.rings.newest().retired_data_dir_count(None)
                 >= retired.saturating_sub(1) + u64::from(owners.div_ceil(2))

@@ -124,7 +124,10 @@ impl DerivedTable for FeedLogs {
 
     fn invalidate(&mut self, _cx: &Cx<'_>, loss: RecordLossEvent) {
         match loss {
-            RecordLossEvent::Gap(_) => self.force_consumer_resync(),
+            // A lost record may come back in an older state, or not at all, without an entry in the log.
+            RecordLossEvent::Gap(gap) => self.force_consumer_resync(|bucket| {
+                gap.affects_bucket(bucket) || gap.affects_derived_rows(Table::Feed, bucket.0)
+            }),
             // The node has no records any more, so each log is complete from its beginning.
             RecordLossEvent::Quarantine => self.floors.clear(),
         }
@@ -205,7 +208,7 @@ impl FeedLogs {
             work: None,
         };
         if floors.is_none() {
-            logs.force_consumer_resync();
+            logs.force_consumer_resync(|_| true);
         }
         logs
     }
@@ -230,10 +233,12 @@ impl FeedLogs {
         self.floors.get(&bucket).is_none_or(|floor| *floor <= after) && after <= self.head
     }
 
-    /// Raises every log's floor to the head, so that consumers at earlier positions must resync.
-    fn force_consumer_resync(&mut self) {
-        self.floors.extend(self.retention_ms.keys().map(|bucket| (*bucket, self.head)));
-        self.has_unstored_floors |= !self.retention_ms.is_empty();
+    /// Raises the affected logs' floors to the head, so that consumers at earlier positions must resync.
+    fn force_consumer_resync(&mut self, is_affected: impl Fn(BucketId) -> bool) {
+        for &bucket in self.retention_ms.keys().filter(|bucket| is_affected(**bucket)) {
+            self.floors.insert(bucket, self.head);
+            self.has_unstored_floors = true;
+        }
     }
 
     /// Returns the bytes of all logs, and the time of their oldest entry in unix milliseconds.

@@ -80,6 +80,8 @@ pub(crate) struct Components {
     pub(crate) next_upkeep: Instant,
     /// True once the store has failed.
     pub(crate) store_failed: bool,
+    /// True once the store has reported the gaps that it had at startup.
+    pub(crate) knows_stored_gaps: bool,
 }
 
 impl Components {
@@ -119,6 +121,7 @@ impl Components {
             compaction_requested: 0,
             next_upkeep: now + HOUSEKEEPING_INTERVAL,
             store_failed: false,
+            knows_stored_gaps: false,
         }
     }
 

@@ -47,7 +47,7 @@ impl Components {
             &mut self.agreement,
             &self.directory,
             &self.reports,
-            &self.rebalance.transfers,
+            &self.rebalance,
         );
         self.drive_transfers(cx);
     }

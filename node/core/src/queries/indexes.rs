@@ -8,9 +8,12 @@
 //!    changed since the scan, some of them are stale, which is harmless.
 //! 3. It marks the index as built. Only then do this node's responses count for queries.
 //!
-//! A cursor is stored with each page's entries, so a build resumes after a restart or a full disk. If the
-//! store loses records, all indexes are rebuilt, after a *sweep*. A sweep deletes the entries of indexes that
-//! are neither built nor being built, because queries never remove entries of records owned by other nodes.
+//! A cursor is stored with each page's entries, so a build resumes after a restart or a full disk. An index
+//! that has lost entries is rebuilt, after a *sweep*. A sweep deletes the entries of indexes that are neither
+//! built nor being built, because queries never remove entries of records owned by other nodes.
+//!
+//! A built index outlasts the loss of records. Their entries remain, so a query still reads those keys from
+//! other replicas, and the refill adds the entries of the records that it stores.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,7 +26,7 @@ use quorate_model::{
     key::{prefix_upper_bound, store_key_successor},
     storage::{
         BucketId, RecordKey, ScanBounds, Table, Write,
-        lost_range::RecordLossEvent,
+        lost_range::{LostTokenRange, RecordLossEvent},
         scan::token_of_store_key,
         secondary_index::{self, BuildCursor},
     },
@@ -122,16 +125,32 @@ impl DerivedTable for IndexBuildState {
         batch.extend(new.into_iter().map(secondary_index::put_entry));
     }
 
-    fn invalidate(&mut self, _cx: &Cx<'_>, _loss: RecordLossEvent) {
+    fn invalidate(&mut self, _cx: &Cx<'_>, loss: RecordLossEvent) {
+        let mut invalid = self.defined_index_ids();
+        if let RecordLossEvent::Gap(gap) = loss {
+            // A build would miss the records in the gap.
+            invalid.retain(|id| {
+                gap.affects_derived_rows(Table::Index, *id)
+                    || !self.is_built(*id) && self.is_bucket_affected(*id, gap)
+            });
+            if invalid.is_empty() {
+                return;
+            }
+        }
         self.must_sweep = true;
-        self.built.clear();
-        self.cursor = None;
-        self.step = None;
+        self.built.retain(|id| !invalid.contains(id));
+        self.cursor.take_if(|cursor| cursor.indexes.iter().any(|id| invalid.contains(id)));
+        self.step.take_if(|step| match step {
+            IndexTask::Scan(build, _) | IndexTask::Finish(build) => {
+                build.indexes.iter().any(|index| invalid.contains(&index.id))
+            }
+            IndexTask::Sweep(_) => true,
+        });
     }
 
     fn invalidate_on_disk(&self, loss: RecordLossEvent) -> Option<Write> {
         Some(match loss {
-            // Opening the gap cleared `built`, so every index listed now was rebuilt after the loss.
+            // Opening the gap took the affected indexes out of `built`, so those listed now are complete.
             RecordLossEvent::Gap(_) => {
                 secondary_index::store_built_indexes(&self.built, self.cursor.as_ref())
             }
@@ -188,6 +207,13 @@ impl IndexBuildState {
     /// True if this node has the entries of all its records in this index.
     pub(crate) fn is_built(&self, id: u64) -> bool {
         self.built.contains(&id)
+    }
+
+    /// True if the gap may contain records of the bucket that has the index `id`.
+    pub(crate) fn is_bucket_affected(&self, id: u64, gap: LostTokenRange) -> bool {
+        self.defined.iter().any(|(bucket, indexes)| {
+            gap.affects_bucket(*bucket) && indexes.iter().any(|index| index.id == id)
+        })
     }
 
     /// Returns the indexes that this node has not built, with its progress.

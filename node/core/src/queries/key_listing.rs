@@ -8,6 +8,9 @@
 //! A corrupt copy does not count towards the quorum. A key with too few intact copies is listed without a
 //! digest: only a read can tell whether it exists, and a backup must not miss it.
 //!
+//! A node ends its page before a gap, and rejects a request that begins in one. Each token thus needs only a
+//! quorum of the replicas that are intact at that token.
+//!
 //! A listing *with values* contacts only a quorum: one owner for records, the others for digests. It merges
 //! nothing. A key has values only if its copies agree; the client gets the other keys, which repairs them.
 
@@ -85,7 +88,8 @@ pub(crate) struct ListingOp {
     pages: ScatterGather<ReadRange, RangePage>,
     /// True once this round has asked all owners. Any quorum of them then ends it.
     has_called_all: bool,
-    saw_gap: bool,
+    /// The nodes that have a gap at `position`, and if there are any, also the nodes that have timed out.
+    unusable_nodes: BTreeSet<NodeId>,
     items: Vec<KeyItem>,
     /// The bytes of the items in `items`, in a listing with values.
     item_bytes: usize,
@@ -122,7 +126,7 @@ impl ListingOp {
             quorums: BTreeSet::new(),
             pages: ScatterGather::new(handle),
             has_called_all: false,
-            saw_gap: false,
+            unusable_nodes: BTreeSet::new(),
             items: Vec::new(),
             item_bytes: 0,
             dead_keys: 0,
@@ -138,26 +142,45 @@ impl ListingOp {
         cx.cluster.partition_quorum(&self.bucket.info, partition, threshold)
     }
 
-    /// Requests the next partitions, as many as fit within `NODES_PER_ROUND_MAX` distinct owners.
-    fn request_next_partitions(&mut self, cx: &mut Cx<'_>) {
+    /// Returns the quorums and the last token of the next partitions, as many as fit within
+    /// `NODES_PER_ROUND_MAX` distinct owners.
+    fn plan_round(&self, cx: &Cx<'_>) -> (BTreeSet<Quorum>, u64) {
         let partitions = cx.cluster.ring.partitions();
         let first = partitions.partition_of_token(Token::new(self.position.token));
         let mut owners = BTreeSet::new();
-        self.quorums.clear();
+        let mut quorums = BTreeSet::new();
+        let mut last_token = 0;
         for partition in (first.0..partitions.count()).map(Partition) {
             let quorum = self.partition_read_quorum(cx, partition);
             let new = quorum.missing_voters(|node| owners.contains(&node)).count();
-            if partition != first && owners.len() + new > NODES_PER_ROUND_MAX {
+            // A node with a gap at this position may serve a later partition in a round of its own.
+            let is_blocked = self.unusable_nodes.iter().any(|node| quorum.has_voter(*node))
+                && !quorum.is_met(|node| {
+                    cx.cluster.can_reach(node) && !self.unusable_nodes.contains(&node)
+                });
+            if partition != first && (owners.len() + new > NODES_PER_ROUND_MAX || is_blocked) {
                 break;
             }
             owners.extend(quorum.voters());
-            self.quorums.insert(quorum);
-            self.round_last_token =
-                self.last_token_to_list().min(*partitions.token_range(partition).end());
-            if self.round_last_token == self.last_token_to_list() {
+            quorums.insert(quorum);
+            last_token = self.last_token_to_list().min(*partitions.token_range(partition).end());
+            if last_token == self.last_token_to_list() {
                 break;
             }
         }
+        (quorums, last_token)
+    }
+
+    /// Begins the round again with fewer partitions, if it waits for a node that has a gap at its start.
+    fn shorten_round_if_blocked(&mut self, cx: &mut Cx<'_>) {
+        if !self.unusable_nodes.is_empty() && self.plan_round(cx).1 < self.round_last_token {
+            self.request_next_partitions(cx);
+        }
+    }
+
+    /// Begins a round.
+    fn request_next_partitions(&mut self, cx: &mut Cx<'_>) {
+        (self.quorums, self.round_last_token) = self.plan_round(cx);
         self.pages.begin_next_round();
         self.has_called_all = false;
         let pause = cx.limits.replica_timeout_max;
@@ -225,6 +248,7 @@ impl ListingOp {
     /// Adds the keys of this round to the page. Then ends the page, or begins the next round.
     fn add_round_keys_to_page(&mut self, cx: &mut Cx<'_>) -> StepOutcome {
         let pages = self.pages.take_responses();
+        self.unusable_nodes.clear();
         let merged = MergedPages::from_pages(
             pages.iter().map(|(node, page)| (*node, page)),
             ScanOrder::Ascending,
@@ -391,7 +415,7 @@ impl ListingOp {
             self.request.r.unwrap_or(self.bucket.info.r),
             cx.cluster.node_names(unresponsive).join(", "),
         );
-        if self.saw_gap {
+        if !self.unusable_nodes.is_empty() {
             message.extend([". ", CORRUPTION_ADVICE]);
         }
         ErrorBody::new(ErrorCode::Unavailable, message)
@@ -412,19 +436,26 @@ impl Operation for ListingOp {
                     self.pages.record_response(node, page);
                 }
                 // A rejection is treated as no response, so the request is resent later.
-                Some((_, Err(rejection))) => {
-                    self.saw_gap |= rejection == PageRejection::Gap;
+                Some((node, Err(rejection))) => {
+                    self.unusable_nodes.extend((rejection == PageRejection::Gap).then_some(node));
                     self.call_remaining_owners(cx);
+                    self.shorten_round_if_blocked(cx);
                 }
                 None => {}
             },
-            Input::Timeout if self.can_still_reach_quorum(cx) => {
+            Input::Timeout => {
+                if !self.unusable_nodes.is_empty() {
+                    self.unusable_nodes.extend(self.pages.pending_nodes());
+                }
+                self.shorten_round_if_blocked(cx);
+                if !self.can_still_reach_quorum(cx) {
+                    return cx.finish_with_error(self.origin, self.no_quorum_error(cx));
+                }
                 if self.pages.back_off_if_due(cx) {
                     self.pages.resend(cx);
                     self.call_remaining_owners(cx);
                 }
             }
-            Input::Timeout => return cx.finish_with_error(self.origin, self.no_quorum_error(cx)),
             Input::ConfigChanged => match check_bucket_not_dropped(cx, self.bucket.id) {
                 Ok(()) => self.request_next_partitions(cx),
                 Err(error) => return cx.finish_with_error(self.origin, error),

@@ -58,6 +58,13 @@ impl PageRead {
     }
 
     pub(super) fn begin(&mut self, cx: &Cx<'_>, sources: DerivedTableStates<'_>) -> NextScan {
+        if let Some(end) = scan_rules::position_before_gap(cx, &self.request) {
+            self.request
+                .keys
+                .truncate_before_key(RecordKey::token_lower_bound(end.token).store_key());
+            self.remaining = self.request.keys.clone();
+            self.page.last_key = Some(end.store_key());
+        }
         scan_rules::check_no_rows_missing(cx, sources, &self.request)?;
         self.page.extra = scan_rules::initial_page_metadata(cx, sources, &self.request)?;
         if let RangeReadPurpose::Changes(log) = &self.request.kind

@@ -167,6 +167,20 @@ pub(super) fn permitted_key_range(request: &ReadRange) -> StoreRange {
     keys
 }
 
+/// Returns the position before the first gap in the range of a listing, unless the range begins in that gap.
+/// The page ends there, so that this node still counts for the keys before the gap.
+pub(super) fn position_before_gap(cx: &Cx<'_>, request: &ReadRange) -> Option<RecordKey> {
+    let (RangeReadPurpose::Keys { bucket, .. } | RangeReadPurpose::Records { bucket, .. }) =
+        request.kind
+    else {
+        return None;
+    };
+    let (first, last) = request.keys.token_range().into_inner();
+    let gaps = cx.cluster.gaps.iter().filter(|gap| gap.affects_bucket(bucket));
+    let token = gaps.filter(|gap| gap.overlaps(first, last)).map(|gap| gap.first).min()?;
+    (first < token).then(|| RecordKey::new(token, bucket, Bytes::new()))
+}
+
 /// Fails if this node may be missing rows that the caller would assume were never written.
 pub(super) fn check_no_rows_missing(
     cx: &Cx<'_>,
@@ -195,8 +209,13 @@ pub(super) fn check_no_rows_missing(
         RangeReadPurpose::Items { collection, .. } => (is_strong_key(cx, collection)
             && !cx.may_vote_in_paxos(collection))
         .then_some(PageRejection::NotVoting),
+        RangeReadPurpose::Index(id) if !sources.indexes.is_built(*id) => {
+            Some(PageRejection::IndexBuilding)
+        }
         RangeReadPurpose::Index(id) => {
-            (!sources.indexes.is_built(*id)).then_some(PageRejection::IndexBuilding)
+            let mut gaps = cx.replica.unindexed_gaps.iter();
+            gaps.any(|gap| sources.indexes.is_bucket_affected(*id, *gap))
+                .then_some(PageRejection::Gap)
         }
         RangeReadPurpose::Changes(log) => {
             // A consumer that starts or must resync needs a snapshot of the records, not just the log.

@@ -43,7 +43,7 @@ use crate::{
     data_directory::gc_epochs,
     ring_changes::transfer::{
         plan::{self, TransferReason},
-        queue::TransferQueue,
+        queue::{PlanProgress, TransferQueue},
     },
 };
 
@@ -140,6 +140,7 @@ impl Rebalancer {
         if planned_for != Some(config.epoch) {
             let transfers = plan::plan_rebuild_transfers(
                 &config.ring,
+                None,
                 node,
                 &cx.cluster.catalogue.distinct_placements(),
             );
@@ -214,6 +215,16 @@ impl Rebalancer {
         self.cleanup.as_ref()?.next_timeout()
     }
 
+    /// Returns the progress of the ring change's transfers. The last one is not done while a refill needs the
+    /// old owners.
+    pub(crate) fn ring_change_progress(&self, cluster: &Cluster) -> PlanProgress {
+        let mut progress = self.transfers.progress(TransferReason::RingChange);
+        if progress.done == progress.total && self.refill.delays_ring_change(cluster) {
+            progress.done = progress.done.saturating_sub(1);
+        }
+        progress
+    }
+
     /// Returns this node's progress in the current ring change, as reported to the members.
     pub(crate) fn own_progress(
         &self,
@@ -231,7 +242,7 @@ impl Rebalancer {
         let has_left =
             replica.gc_epochs.has_left_ring() || out.has_pending_store_write(clears_flag);
         let waits = outside && (has_left || replica.has_hint_in_token_range(&(0..=u64::MAX)));
-        let pulled = self.transfers.progress(TransferReason::RingChange);
+        let pulled = self.ring_change_progress(cluster);
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
         RingChangeProgress {
             epoch: cluster.config.epoch.get(),

@@ -2,19 +2,31 @@
 //!
 //! The corrupt record has also lost this node's Paxos promise, on which a proposer may still rely.
 //! So all other owners first promise a new round, which ends every earlier round. Then the newest
-//! state among them replaces the record.
+//! state among them replaces the record. During a ring change, the owners that serve reads suffice, because
+//! every proposer is one of them, and promises and accepts locally first.
+//!
+//! The recovery is impossible if there is no other owner, or if another one has lost the record too. The node
+//! then opens a gap of one token, which `lost_range_refill` reports as a loss and lets an operator accept.
 
 use std::time::Duration;
 
 use quorate_gossip::Instant;
 use quorate_model::{
-    storage::{RecordKey, format},
+    storage::{
+        RecordKey, format,
+        lost_range::{LostRangeChanges, LostTokenRange, is_in_lost_range},
+    },
     versions::{VersionSet, strong::Round},
 };
-use quorate_ring::{NodeId, Phase};
+use quorate_ring::NodeId;
 use quorate_runtime::{
     context::Cx,
-    message::strong_paxos::{StrongRequest, StrongVote},
+    effect::outbox::AfterPersistAction,
+    message::{
+        ReplicaKeyState,
+        fetch_record::Fetch,
+        strong_paxos::{StrongRequest, StrongVote},
+    },
     operation_table::{
         ExclusiveKeyRole, Input, Operation, OperationFlags, Reply, StepOutcome, WatchedGcSlots,
     },
@@ -32,29 +44,38 @@ const RECOVERY_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct RecoveryOp {
     record_key: RecordKey,
     corruption_id: CorruptionId,
-    /// All owners except this node.
+    /// All owners that serve reads, except this node and those that were declared dead.
     other_owners: Vec<NodeId>,
     round: Round,
     /// The state that each owner held when it promised `round`.
     promises: ScatterGather<StrongRequest, VersionSet>,
+    /// The reads that find out whether the owners that do not promise have lost the record too.
+    checks: ScatterGather<Fetch, ()>,
     deadline: Instant,
 }
 
 impl RecoveryOp {
-    /// Starts a recovery. `None` if there is no other owner, if one is unreachable, or during a ring change.
+    /// Starts a recovery. `None` if this node may not vote, is the only owner, or cannot reach another.
     pub(crate) fn start(cx: &mut Cx<'_>, handle: OpHandle, record_key: RecordKey) -> Option<Self> {
+        let corruption_id = cx.replica.corruption_id(&record_key)?;
         let mut others = cx.cluster.owners(&record_key);
-        others.retain(|node| *node != cx.cluster.me);
-        let ready = cx.cluster.config.phase == Phase::Stable && cx.may_vote_in_paxos(&record_key);
-        if others.is_empty() || !ready || !others.iter().all(|node| cx.cluster.can_reach(*node)) {
+        others.retain(|node| *node != cx.cluster.me && !cx.cluster.config.dead.contains(node));
+        if !cx.may_vote_in_paxos(&record_key)
+            || !others.iter().all(|node| cx.cluster.can_reach(*node))
+        {
+            return None;
+        }
+        if others.is_empty() {
+            open_gap(cx, &record_key);
             return None;
         }
         let mut op = Self {
-            corruption_id: cx.replica.corruption_id(&record_key)?,
+            corruption_id,
             other_owners: others,
             round: Round::lowest_with_sequence(cx.replica.gc_epoch(record_key.token).get()),
             record_key,
             promises: ScatterGather::new(handle),
+            checks: ScatterGather::new_with_separate_rpc_ids(handle),
             deadline: cx.now.mono + RECOVERY_ATTEMPT_TIMEOUT,
         };
         op.send_paxos_prepare(cx, op.round);
@@ -96,14 +117,53 @@ impl RecoveryOp {
         cx.submit_job_for_requester(JobRequester::Nobody, &self.record_key, job);
         StepOutcome::Finished
     }
+
+    /// Opens a gap if the owner that has replied cannot promise, because it needs a recovery itself.
+    fn on_checked(&self, cx: &mut Cx<'_>, reply: Reply) -> StepOutcome {
+        let key = &self.record_key;
+        // The reply's own `suspect` is also set by a node that is only starting.
+        let is_corrupt = |state| match state {
+            ReplicaKeyState::Unreadable => true,
+            ReplicaKeyState::Present(bytes) => {
+                format::decode(key, &bytes).is_ok_and(|it| it.suspect)
+            }
+            ReplicaKeyState::Absent | ReplicaKeyState::NotModified => false,
+        };
+        if let Some((_, fetched)) = self.checks.unpack_awaited_reply(cx, reply)
+            && is_corrupt(fetched.state)
+            && cx.replica.corruption_id(key) == Some(self.corruption_id)
+        {
+            open_gap(cx, key);
+        }
+        self.next_wakeup()
+    }
+}
+
+/// Records the key's token as a gap, unless it lies in one already.
+fn open_gap(cx: &mut Cx<'_>, key: &RecordKey) {
+    if is_in_lost_range(&cx.cluster.gaps, key.bucket, key.token) {
+        return;
+    }
+    let gap = LostTokenRange { first: key.token, last: key.token, bucket: Some(key.bucket) };
+    let batch = vec![gap.put_marker()];
+    let change = LostRangeChanges::from_write_batch(&batch);
+    cx.out.persist_node_state(batch, AfterPersistAction::Gaps(change));
 }
 
 impl Operation for RecoveryOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> StepOutcome {
         match input {
+            Input::Reply(reply) if self.checks.is_current_rpc(reply.id) => {
+                self.on_checked(cx, reply)
+            }
             Input::Reply(reply) => self.on_vote(cx, reply),
             Input::Timeout if cx.now.mono < self.deadline => {
-                self.promises.resend_if_due(cx);
+                if self.promises.back_off_if_due(cx) {
+                    self.promises.resend(cx);
+                    let key = self.record_key.clone();
+                    let fetch = Fetch { key, digest_threshold: Some(0), cached_hash: None };
+                    self.checks.call_all(cx, self.promises.pending_nodes(), &fetch);
+                }
                 self.next_wakeup()
             }
             // Abandon the attempt: it timed out, or the promises may be from former owners or predate a GC.

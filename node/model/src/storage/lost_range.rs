@@ -5,6 +5,8 @@
 //! every store reports an absent key in it as unreadable. Records that are present are read as usual,
 //! and scans return them.
 //!
+//! A loss of derived rows is recorded as a gap in a bucket that cannot exist, so that it affects no record.
+//!
 //! The node tells losses apart by their gaps, so a store never opens the same gap twice in one process.
 //!
 //! `lost_range_refill` decides when the node deletes a gap's marker.
@@ -26,6 +28,9 @@ pub const MARKER_KEY_PREFIX: &[u8] = b"gap/";
 pub const CORRUPTION_ADVICE: &str = "A replica has corrupt data. Try again after the automatic \
     repair. If no replica can restore the data, `quorate cluster status` says so, and the error lasts \
     until you run `quorate accept-loss`";
+
+/// The bucket of a gap that stands for any rows of all derived tables. Release 0.5.0 records no other kind.
+const ALL_DERIVED_ROWS: BucketId = BucketId(u64::MAX);
 
 /// A range of tokens in which the store may have lost records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -84,6 +89,20 @@ impl LostTokenRange {
     #[must_use]
     pub const fn new(first: u64, last: u64) -> Self {
         Self { first, last, bucket: None }
+    }
+
+    /// Returns the gap that records the loss of the rows of a derived table whose keys begin with a 64-bit
+    /// number in `first..=last`, such as the id of an index.
+    #[must_use]
+    pub const fn of_derived_rows(table: Table, first: u64, last: u64) -> Self {
+        Self { first, last, bucket: Some(BucketId(ALL_DERIVED_ROWS.0 - table as u64)) }
+    }
+
+    /// True if a derived table may have lost rows whose keys begin with the number `id`.
+    #[must_use]
+    pub fn affects_derived_rows(self, table: Table, id: u64) -> bool {
+        self.bucket == Some(ALL_DERIVED_ROWS)
+            || self.bucket == Self::of_derived_rows(table, id, id).bucket && self.overlaps(id, id)
     }
 
     /// True if this bucket may have lost records.
@@ -206,6 +225,19 @@ mod tests {
                 assert!(gaps.into_iter().all(|gap| earlier.insert(gap)));
             }
         }
+    }
+
+    #[test]
+    fn loss_of_derived_rows_affects_only_its_table_and_ids() {
+        let affected = |gap: LostTokenRange| {
+            [(Table::Index, 2), (Table::Index, 5), (Table::Feed, 2)]
+                .map(|(table, id)| gap.affects_derived_rows(table, id))
+        };
+        let gap = LostTokenRange::of_derived_rows(Table::Index, 2, 4);
+        assert_eq!(affected(gap), [true, false, false]);
+        assert_eq!(affected(GAP), [false; 3]);
+        let of_old_release = LostTokenRange { first: 0, last: 0, bucket: Some(BucketId(u64::MAX)) };
+        assert_eq!(affected(of_old_release), [true; 3]);
     }
 
     #[test]

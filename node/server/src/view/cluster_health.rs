@@ -324,7 +324,7 @@ fn self_reported_conditions(node: &NodeStatus, has_majority: bool) -> Vec<Condit
     if node.gaps > 0 && !node.has_data_loss() {
         let message = format!(
             "{name} has lost the records in a corrupt block. It rebuilds them automatically once all their \
-             other replicas are up and the ring is stable"
+             other replicas are up"
         );
         all.push(Condition::new("refilling", Warning, message));
     }

@@ -88,8 +88,8 @@ async fn accept_on_all_nodes(
         if began.elapsed() >= timeout {
             let message = format!(
                 "{node} has not finished accepting the loss, and continues unless it restarts. It needs \
-                 free disk space, all other replicas, and for strong buckets a majority of the members. \
-                 See quorate cluster status"
+                 free disk space, all other replicas, and for strong buckets a majority of the members \
+                 and no running ring change. See quorate cluster status"
             );
             return Err(Failure::new(ErrorCode::UnknownOutcome, message));
         }

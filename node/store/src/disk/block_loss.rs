@@ -10,7 +10,7 @@
 //! | hints | possibly superseded hints are emptied, so that the node counts them as lost |
 //! | the node's metadata | it is restored from the writer's copy |
 //! | Merkle hashes | their seal is deleted |
-//! | other derived rows | a gap without records is opened, because any gap makes the node rebuild them |
+//! | other derived rows | a gap without records is opened, which makes the node rebuild them |
 #![expect(clippy::disallowed_methods, reason = "a quarantined record has a timestamp")]
 
 use std::{collections::BTreeSet, path::Path, time::SystemTime};
@@ -31,10 +31,6 @@ use super::{
     maintenance::RepairError,
     writer::Writer,
 };
-
-/// A placeholder gap that makes the node rebuild its derived tables. No bucket has this id.
-const REBUILD_TRIGGER_LOST_RANGE: LostTokenRange =
-    LostTokenRange { bucket: Some(BucketId(u64::MAX)), ..LostTokenRange::new(0, 0) };
 
 /// Returns the writes that invalidate an older row, which a corrupt block may have overwritten or deleted.
 /// `view` supplies the chunks of a record.
@@ -119,7 +115,8 @@ pub(crate) fn data_loss_marker_writes(
                     batch.push(Write::Delete { table, key: MERKLE_VALID_MARKER_KEY.into() });
                 }
                 Table::Index | Table::Feed | Table::DueWork => {
-                    gaps.extend([REBUILD_TRIGGER_LOST_RANGE]);
+                    let ids = key_layout::u64_range_after_prefix(&range, &[table as u8]);
+                    gaps.insert(LostTokenRange::of_derived_rows(table, ids.first, ids.last));
                 }
             }
         }

@@ -1,7 +1,9 @@
 //! Counts how often a node parses a document for its indexes.
 
 use bytes::Bytes;
-use quorate_model::storage::{Table, json_pointer::PARSED_BYTES, secondary_index};
+use quorate_model::storage::{
+    Table, json_pointer::PARSED_BYTES, lost_range::LostTokenRange, secondary_index,
+};
 use quorate_wire::{BucketChange, IndexInfo, Response};
 
 use crate::node::fixture::Fixture;
@@ -133,6 +135,22 @@ fn index_build_resumes_after_restart() {
     fixture.restart();
     fixture.advance_ms(5_000);
     assert_eq!(parses_and_entries(&fixture), (100 - done, 100));
+    assert_eq!(fixture.node.state_view().status().building, []);
+}
+
+#[test]
+fn only_index_that_has_lost_entries_is_rebuilt() {
+    let mut fixture = Fixture::new(1);
+    create_indexes(&mut fixture, "ab");
+    let bucket = fixture.node.shared.cluster.catalogue.find("default").unwrap();
+    let id = bucket.info.indexes[1].id;
+    fixture.node.handle_lost_token_ranges(vec![
+        LostTokenRange::of_derived_rows(Table::Index, id, id),
+        LostTokenRange::of_derived_rows(Table::Feed, 0, u64::MAX),
+    ]);
+    let building = fixture.node.state_view().status().building;
+    assert_eq!(building.iter().map(|build| &build.index).collect::<Vec<_>>(), ["b"]);
+    fixture.advance_ms(5_000);
     assert_eq!(fixture.node.state_view().status().building, []);
 }
 

@@ -9,8 +9,10 @@
 //! the loss, or when another replica turns out to be complete. Only the gaps are stored: after a restart, the
 //! node determines again which parts are lost.
 //!
-//! Transfers start only in a stable ring. Ring changes and rebuilds do not wait for a gap. Instead, a node
-//! *inherits* the gaps that none of its sources covers, before it reports its transfers as complete.
+//! During a ring change, the node refills its tokens in both rings, from the ring that serves
+//! reads. It briefly delays the change for a gap in its new ranges, whose only intact replica may be leaving.
+//! Ring changes and rebuilds do not wait for a lost range. Instead, a node *inherits* the gaps that none of
+//! its sources covers, before it reports its transfers as complete.
 //!
 //! Not decided here: what a gap is (`storage::lost_range`), and how one record is recovered
 //! (`corrupt_record_recovery`).
@@ -41,7 +43,7 @@ use quorate_wire::{ConditionKind, LossReport, LostRange, NodeCondition};
 use self::{
     recoverable_ranges::{
         LostRangesByReplica, difference, filter_lost_ranges, intersection, is_strong_bucket,
-        lost_ranges_with_no_peer_copy, replicas_serving_reads, union,
+        lost_ranges_with_no_peer_copy, union,
     },
     suspect_records::{RECOVERY_POLL_INTERVAL, RECOVERY_POLLS_MAX, SuspectRecordSweepOp},
 };
@@ -58,6 +60,9 @@ const SOURCE_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 /// How many times a node repeats pulls from sources that are starting, before it inherits a gap. It cannot
 /// wait indefinitely: a source that has lost its disk stays incomplete until the ring change has ended.
 const STARTING_SOURCE_RETRIES_MAX: u32 = 10;
+/// How long a refill that is not transferring records delays a ring change. It may be waiting for a replica
+/// that the change does not need, or that stays incomplete until the change has ended.
+const RING_CHANGE_DELAY_MAX: Duration = Duration::from_secs(30);
 /// A nonexistent bucket. Transferring it fetches no records, only the source's list of lost ranges.
 const NONEXISTENT_PROBE_BUCKET: BucketId = BucketId(u64::MAX);
 
@@ -91,8 +96,8 @@ pub(crate) struct LostRangeRefill {
     uncovered: Option<Vec<LostTokenRange>>,
     /// The ranges that are known to be lost. Unlike `uncovered`, they outlast a new plan.
     lost: Vec<LostTokenRange>,
-    /// The ranges that a ring change has refilled. Its sources may no longer be replicas.
-    refilled: Vec<LostTokenRange>,
+    /// When the refill stops delaying a ring change; `None` while transfers make progress.
+    delay_ends_at: Option<Instant>,
     /// The ranges whose loss an operator has accepted, and the epoch in which that happened.
     accepted_loss: Vec<LostTokenRange>,
     accepted_epoch: RingEpoch,
@@ -115,10 +120,16 @@ impl LostRangeRefill {
         self.restart_if_plan_outdated(cx, operations, queue);
         self.adopt_ranges_lost_at_sources(cx, queue, TransferReason::RingChange);
         self.adopt_ranges_lost_at_sources(cx, queue, TransferReason::Rebuild);
+        if cluster.gaps.is_empty() {
+            return;
+        }
+        let is_transferring = !queue.remaining_sources(TransferReason::RingChange).is_empty()
+            || self.step == RefillPhase::Pulling
+                && queue.current_stall(TransferReason::Refill, cx.now.mono).is_none();
+        let delay_ends_at = self.delay_ends_at.unwrap_or(cx.now.mono + RING_CHANGE_DELAY_MAX);
+        self.delay_ends_at = (!is_transferring).then_some(delay_ends_at);
         // A node that is not ready may not know all buckets yet, and would plan too few transfers.
-        if cluster.gaps.is_empty()
-            || cluster.config.phase != Phase::Stable
-            || !cluster.ready
+        if !cluster.ready
             || is_lost_range_write_pending(cx)
             || self.strong_loss_needs_new_config(cluster)
         {
@@ -157,6 +168,19 @@ impl LostRangeRefill {
         }
     }
 
+    /// True if reads must not switch to the new ring yet, because the old owners may still refill a gap in
+    /// the ranges that this node pulls.
+    pub(super) fn delays_ring_change(&self, cluster: &Cluster) -> bool {
+        cluster.config.phase == Phase::Moving
+            && !cluster.gaps.is_empty()
+            && self.delay_ends_at.is_none_or(|end| cluster.now.mono < end)
+            && {
+                let open = difference(cluster, &cluster.gaps, &self.lost);
+                let is_new = is_pulled(cluster, TransferReason::RingChange);
+                !filter_lost_ranges(cluster, &open, &[], is_new).is_empty()
+            }
+    }
+
     /// Forgets all progress, because this node's records are no longer trusted.
     pub(super) fn reset(&mut self, operations: &mut Operations) {
         self.restart(operations);
@@ -190,21 +214,23 @@ impl LostRangeRefill {
         self.planned_for = Some((epoch, cluster.gaps.clone()));
         self.has_repeated = false;
         self.repeated_pulls = 0;
+        self.delay_ends_at = None;
         self.restart(operations);
         queue.cancel_plan(operations, TransferReason::Refill);
         let (old, new): (Vec<LostTokenRange>, Vec<LostTokenRange>) =
             cluster.gaps.iter().partition(|gap| self.is_known_lost_range(**gap));
         self.known_gaps = cluster.gaps.iter().copied().collect();
+        cx.replica.unindexed_gaps =
+            intersection(cluster, &cx.replica.unindexed_gaps, &cluster.gaps);
         queue.repeat_ring_change_transfers(operations, &union(cluster, &new, &[]));
         // Findings about an earlier loss, and an operator's acceptance of it, do not apply to a new loss.
         let unchanged = difference(cluster, &old, &new);
-        for ranges in [&mut self.lost, &mut self.refilled, &mut self.accepted_loss] {
+        for ranges in [&mut self.lost, &mut self.accepted_loss] {
             *ranges = intersection(cluster, ranges, &unchanged);
         }
-        // A range without another replica counts as lost immediately, even during a ring change.
-        let lost = union(cluster, &self.lost, &lost_ranges_with_no_peer_copy(cluster));
-        self.lost = difference(cluster, &lost, &self.refilled);
-        self.push_lost_ranges_to_replica(cx, &lost);
+        // A range without another replica counts as lost immediately.
+        self.lost = union(cluster, &self.lost, &lost_ranges_with_no_peer_copy(cluster));
+        self.push_lost_ranges_to_replica(cx, &self.lost);
     }
 
     /// Lets the replica accept writes in `unrecoverable`, and vote in the gaps that are known to be covered.
@@ -225,25 +251,13 @@ impl LostRangeRefill {
             return;
         };
         let cluster = cx.cluster;
-        let is_moving =
-            reason == TransferReason::RingChange && cluster.config.phase == Phase::Moving;
-        if !is_moving
-            && (reason == TransferReason::RingChange || cluster.config.phase != Phase::Stable)
-        {
+        let phase =
+            if reason == TransferReason::RingChange { Phase::Moving } else { Phase::Stable };
+        if cluster.config.phase != phase {
             return;
         }
-        let is_pulled = |bucket, token| {
-            cluster.catalogue.placement(bucket).is_some_and(|placement| {
-                reason.needs_records_at_token(
-                    &cluster.config,
-                    cluster.me,
-                    Token::new(token),
-                    placement,
-                )
-            })
-        };
         let coverage = LostRangesByReplica::new(cx, reports);
-        let uncovered = coverage.unrecoverable_ranges(is_pulled);
+        let uncovered = coverage.unrecoverable_ranges(is_pulled(cluster, reason));
         let inherited = difference(cluster, &uncovered, &cluster.gaps);
         // Avoid inheriting a gap needlessly: in a strong bucket, gaps on two replicas count as data loss.
         let may_be_needless = !inherited.is_empty() && coverage.is_any_source_starting_up();
@@ -255,16 +269,12 @@ impl LostRangeRefill {
             }
             return;
         }
+        cx.replica.unindexed_gaps = union(cluster, &cx.replica.unindexed_gaps, &uncovered);
         if !inherited.is_empty() {
             self.known_gaps.extend(&inherited);
             let batch: Vec<_> = inherited.into_iter().map(LostTokenRange::put_marker).collect();
             let change = LostRangeChanges::from_write_batch(&batch);
             return cx.out.persist_node_state(batch, AfterPersistAction::Gaps(change));
-        }
-        if is_moving {
-            // An aborted change may have refilled a range that has been lost since.
-            let earlier = difference(cluster, &self.refilled, &uncovered);
-            self.refilled = union(cluster, &earlier, &coverage.recoverable_ranges(is_pulled));
         }
         if !uncovered.is_empty() && !coverage.is_any_source_starting_up() {
             self.lost = union(cluster, &self.lost, &uncovered);
@@ -293,10 +303,8 @@ impl LostRangeRefill {
         };
         queue.cancel_plan(operations, TransferReason::Refill);
         let coverage = LostRangesByReplica::new(cx, reports);
-        let is_owned =
-            |bucket, token| replicas_serving_reads(cluster, bucket, token).contains(&cluster.me);
-        let open = difference(cluster, &cluster.gaps, &self.refilled);
-        let uncovered = intersection(cluster, &coverage.unrecoverable_ranges(is_owned), &open);
+        let is_owned = is_pulled(cluster, TransferReason::Refill);
+        let uncovered = coverage.unrecoverable_local_gaps(is_owned);
         let is_provisional = !uncovered.is_empty() && coverage.is_any_source_starting_up();
         if is_provisional || self.uncovered.as_ref() == Some(&uncovered) {
             self.step = RefillPhase::WaitingUntil(cx.now.mono + SOURCE_PROBE_INTERVAL);
@@ -318,16 +326,20 @@ impl LostRangeRefill {
         formerly_lost: &[LostTokenRange],
     ) {
         let cluster = cx.cluster;
-        // A strong key may vote again only after an accepted loss or ring change has ended old Paxos rounds.
-        let alone = intersection(cluster, &self.refilled, &lost_ranges_with_no_peer_copy(cluster));
-        let fenced = union(cluster, &self.accepted_loss, &alone);
-        let lost = without_strong_buckets(cluster, &[&self.lost, formerly_lost].concat());
-        let ranges = union(cluster, &lost, &fenced);
+        // A node that becomes the only replica cannot recover records later. It has just merged all copies.
+        let alone = filter_lost_ranges(cluster, &cluster.gaps, &[], |bucket, token| {
+            cluster.catalogue.placement(bucket).is_some_and(|placement| {
+                cluster.config.ring.owners(Token::new(token), placement)[..] == [cluster.me]
+            })
+        });
+        let lost = without_strong_buckets(cluster, &[&self.lost, formerly_lost, &alone].concat());
+        // A strong key may vote without a recovery only after an accepted loss has ended old Paxos rounds.
+        let ranges = union(cluster, &lost, &self.accepted_loss);
         self.push_lost_ranges_to_replica(cx, &ranges);
         let covered = difference(cluster, &cluster.gaps, &[&self.lost[..], &ranges].concat());
+        let is_owned = is_pulled(cluster, TransferReason::Refill);
         let to_recover = filter_lost_ranges(cluster, &covered, &[], |bucket, token| {
-            is_strong_bucket(cluster, Some(bucket))
-                && replicas_serving_reads(cluster, bucket, token).contains(&cluster.me)
+            is_strong_bucket(cluster, Some(bucket)) && is_owned(bucket, token)
         });
         self.step = if ranges.is_empty() && to_recover.is_empty() {
             RefillPhase::Closing(cx.out.peek_io_id())
@@ -435,6 +447,15 @@ impl LostRangeRefill {
     }
 }
 
+/// Returns a predicate that is true if this node pulls a token of a bucket for `reason`.
+fn is_pulled(cluster: &Cluster, reason: TransferReason) -> impl Fn(BucketId, u64) -> bool + Copy {
+    move |bucket, token| {
+        cluster.catalogue.placement(bucket).is_some_and(|placement| {
+            reason.needs_records_at_token(&cluster.config, cluster.me, Token::new(token), placement)
+        })
+    }
+}
+
 fn is_lost_range_write_pending(cx: &Cx<'_>) -> bool {
     cx.out.has_pending_store_write(|then| matches!(then, AfterPersistAction::Gaps(_)))
 }
@@ -443,7 +464,7 @@ fn without_strong_buckets(cluster: &Cluster, ranges: &[LostTokenRange]) -> Vec<L
     ranges.iter().copied().filter(|range| !is_strong_bucket(cluster, range.bucket)).collect()
 }
 
-/// Plans the transfers of each gap from the other replicas of its bucket.
+/// Plans the transfers of each gap from the other replicas that serve reads of its bucket.
 fn plan_transfers(cluster: &Cluster, is_probe: bool) -> Vec<TokenRangePull> {
     let catalogue = &cluster.catalogue;
     let buckets: BTreeSet<_> = cluster.gaps.iter().map(|gap| gap.bucket).collect();
@@ -456,12 +477,14 @@ fn plan_transfers(cluster: &Cluster, is_probe: bool) -> Vec<TokenRangePull> {
         let mut gaps = cluster.gaps.clone();
         gaps.retain(|gap| gap.bucket == bucket);
         transfers.extend(plan::plan_lost_range_transfers(
-            &cluster.config.ring,
+            &cluster.ring,
+            cluster.second_ring.as_deref(),
             cluster.me,
             &placements,
             &gaps,
         ));
     }
+    transfers.retain(|transfer| !cluster.config.dead.contains(&transfer.source));
     if is_probe {
         for transfer in &mut transfers {
             transfer.bucket = Some(NONEXISTENT_PROBE_BUCKET);

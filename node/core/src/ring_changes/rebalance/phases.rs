@@ -11,10 +11,7 @@ use quorate_runtime::context::Cx;
 use crate::{
     agreement::{ConfigAgreement, strong_version_floors::raise_version_floors},
     data_directory::directory_state::DirectoryTrustState,
-    ring_changes::{
-        reports::ProgressReports,
-        transfer::{plan::TransferReason, queue::TransferQueue},
-    },
+    ring_changes::{rebalance::Rebalancer, reports::ProgressReports},
 };
 
 /// Proposes the next phase of the ring change once every participant has completed the current one.
@@ -23,14 +20,14 @@ pub(crate) fn propose_next_phase(
     agreement: &mut ConfigAgreement,
     directory: &DirectoryTrustState,
     reports: &ProgressReports,
-    transfers: &TransferQueue,
+    rebalancer: &Rebalancer,
 ) {
     let config = &cx.cluster.config;
     if config.phase == Phase::Stable || agreement.is_proposing() {
         return;
     }
     let replaced = joiners_with_replaced_data_dir(cx, reports);
-    if replaced.is_empty() && !is_phase_done(cx, reports, transfers) {
+    if replaced.is_empty() && !is_phase_done(cx, reports, rebalancer) {
         return agreement.reset_proposal_delay();
     }
     if !agreement.is_turn_to_propose(cx, Duration::ZERO) {
@@ -52,11 +49,11 @@ pub(crate) fn propose_next_phase(
 
 /// True if every participant has adopted the current phase, and has pulled its new ranges. A member that is
 /// being rebuilt must report like any other, but the change does not wait for its rebuild.
-fn is_phase_done(cx: &Cx<'_>, reports: &ProgressReports, transfers: &TransferQueue) -> bool {
+fn is_phase_done(cx: &Cx<'_>, reports: &ProgressReports, rebalancer: &Rebalancer) -> bool {
     let needs_no_data = cx.cluster.config.phase != Phase::Moving;
     reports.participants().iter().all(|node| {
         if *node == cx.cluster.me {
-            let own = transfers.progress(TransferReason::RingChange);
+            let own = rebalancer.ring_change_progress(cx.cluster);
             return needs_no_data || own.done == own.total;
         }
         let report = reports.latest_report_from(*node);

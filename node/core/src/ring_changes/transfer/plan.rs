@@ -10,7 +10,7 @@ use quorate_ring::{ClusterConfig, NodeId, Owners, Partition, Phase, Placement, R
 use xxhash_rust::xxh3::xxh3_64;
 
 /// A rebuild divides the token space into at least this many parts. A transfer covers at most one.
-const REBUILD_TOKEN_RANGES_MIN: u32 = 16;
+const REBUILD_TOKEN_RANGES_MIN: usize = 16;
 
 /// Why a node pulls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,7 +34,10 @@ impl TransferReason {
     ) -> bool {
         match self {
             Self::RingChange => ring_change_requires_pull(config, me, token, placement),
-            Self::Rebuild | Self::Refill => config.ring.owners(token, placement).contains(&me),
+            Self::Rebuild | Self::Refill => {
+                let old = config.old_ring.iter().filter(|_| config.phase != Phase::Stable);
+                old.chain([&config.ring]).any(|ring| ring.owners(token, placement).contains(&me))
+            }
         }
     }
 }
@@ -164,35 +167,37 @@ fn ring_change_requires_pull(
     ring.owners(token, placement).contains(&me) && !is_unaffected
 }
 
-/// Plans a rebuild: from each other member, all partitions that both own. Adjacent ones share a transfer.
+/// Plans a rebuild: from each owner in `ring`, all partitions that `me` owns too, in `ring` or in the
+/// `write_only` ring of a ring change. Adjacent ones share a transfer.
 pub(crate) fn plan_rebuild_transfers(
     ring: &Ring,
+    write_only: Option<&Ring>,
     me: NodeId,
     placements: &[Placement],
 ) -> Vec<TokenRangePull> {
-    let count = ring.partitions().count();
-    let joined_max = count.div_ceil(REBUILD_TOKEN_RANGES_MIN);
+    let rings = || write_only.into_iter().chain([ring]);
+    let ranges: Vec<_> = partition_intersections(ring, write_only.unwrap_or(ring)).collect();
+    let joined_max = ranges.len().div_ceil(REBUILD_TOKEN_RANGES_MIN);
     let mut transfers: Vec<TokenRangePull> = Vec::new();
-    let owned = |partition| {
-        placements
-            .iter()
-            .map(move |placement| ring.partition_owners(partition, *placement).contains(&me))
+    let is_owned = |token, placement| {
+        rings().any(|ring| ring.owners(Token::new(token), placement).contains(&me))
     };
     let sources = ring.members().iter().map(|member| member.id);
     for source in sources.filter(|source| *source != me) {
         let mut joined = 0;
-        for partition in (0..count).map(Partition) {
-            let (first, last) = ring.partitions().token_range(partition).into_inner();
-            let mut owners =
-                placements.iter().map(|placement| ring.partition_owners(partition, *placement));
-            if !owners.any(|owners| owners.contains(&me) && owners.contains(&source)) {
+        for &(first, last) in &ranges {
+            let is_shared = |placement: &Placement| {
+                ring.owners(Token::new(first), *placement).contains(&source)
+                    && is_owned(first, *placement)
+            };
+            if !placements.iter().any(is_shared) {
                 continue;
             }
             if let Some(previous) = transfers.last_mut()
                 && previous.source == source
                 && previous.last.checked_add(1) == Some(first)
                 && joined < joined_max
-                && owned(partition).eq(owned(Partition(partition.0 - 1)))
+                && placements.iter().all(|it| is_owned(first, *it) == is_owned(previous.last, *it))
             {
                 previous.last = last;
                 joined += 1;
@@ -203,7 +208,7 @@ pub(crate) fn plan_rebuild_transfers(
         }
     }
     // The first source of a range sends nearly all of it, so order the sources by a hash to spread the load.
-    let site = |node| ring.member(node).map(|member| &member.site);
+    let site = |node| rings().find_map(|ring| ring.member(node)).map(|member| &member.site);
     transfers.sort_by_cached_key(|&TokenRangePull { first, source, .. }| {
         let tiebreak = xxh3_64(&(first ^ source.get()).to_le_bytes());
         (site(source) != site(me), first, tiebreak)
@@ -214,6 +219,7 @@ pub(crate) fn plan_rebuild_transfers(
 /// Plans a refill: the parts of a rebuild that lie within the gaps.
 pub(crate) fn plan_lost_range_transfers(
     ring: &Ring,
+    write_only: Option<&Ring>,
     me: NodeId,
     placements: &[Placement],
     gaps: &[LostTokenRange],
@@ -229,7 +235,7 @@ pub(crate) fn plan_lost_range_transfers(
         overlaps
     });
     let mut transfers = Vec::new();
-    for whole in plan_rebuild_transfers(ring, me, placements) {
+    for whole in plan_rebuild_transfers(ring, write_only, me, placements) {
         let within = gaps.iter().filter(|gap| gap.overlaps(whole.first, whole.last));
         transfers.extend(within.map(|gap| TokenRangePull {
             first: whole.first.max(gap.first),
@@ -253,7 +259,13 @@ mod tests {
         let members = ["n1", "n2", "n3"].map(member).to_vec();
         let ring = Ring::initial(members, PartitionCount::new(16).unwrap(), 1, 3).unwrap();
         let plan = |gaps: &[LostTokenRange]| {
-            plan_lost_range_transfers(&ring, NodeId::from_name("n1"), &[Placement::new(3)], gaps)
+            plan_lost_range_transfers(
+                &ring,
+                None,
+                NodeId::from_name("n1"),
+                &[Placement::new(3)],
+                gaps,
+            )
         };
         let overlapping =
             [LostTokenRange::new(5, 20), LostTokenRange::new(1, 9), LostTokenRange::new(6, 7)];

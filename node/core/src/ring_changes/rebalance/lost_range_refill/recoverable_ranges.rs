@@ -88,11 +88,7 @@ pub(super) fn difference(
 }
 
 /// Returns the replicas that serve reads. While data moves, these are the old ones.
-pub(super) fn replicas_serving_reads(
-    cluster: &Cluster,
-    bucket: BucketId,
-    token: u64,
-) -> Vec<NodeId> {
+fn replicas_serving_reads(cluster: &Cluster, bucket: BucketId, token: u64) -> Vec<NodeId> {
     cluster.owners(&RecordKey::new(token, bucket, <_>::default()))
 }
 
@@ -157,8 +153,8 @@ impl<'a> LostRangesByReplica<'a> {
         )
     }
 
-    /// Returns this node's lost ranges that another replica can restore, among the tokens that were pulled.
-    pub(super) fn recoverable_ranges(
+    /// Returns this node's gaps that no other replica can restore, among the tokens that were pulled.
+    pub(super) fn unrecoverable_local_gaps(
         &self,
         is_pulled: impl Fn(BucketId, u64) -> bool,
     ) -> Vec<LostTokenRange> {
@@ -166,7 +162,7 @@ impl<'a> LostRangesByReplica<'a> {
             self.cluster,
             &self.cluster.gaps,
             &self.all_reported_lost_ranges(),
-            |bucket, token| is_pulled(bucket, token) && self.is_token_recoverable(bucket, token),
+            |bucket, token| is_pulled(bucket, token) && !self.is_token_recoverable(bucket, token),
         )
     }
 
