@@ -692,7 +692,7 @@ fn new_replica_waits_for_restarting_intact_replicas_instead_of_reporting_loss() 
     fixture.cluster.wait(500);
     fixture.lose_on_replicas(1);
     // Restart each intact source while it reaches only one node, too few to register its data directory.
-    for new in others {
+    for &new in &others {
         for source in &replicas[1..] {
             fixture.cluster.world.isolate(*source);
             fixture.cluster.world.network.set_cut(*source, new, false);
@@ -707,4 +707,9 @@ fn new_replica_waits_for_restarting_intact_replicas_instead_of_reporting_loss() 
     fixture.cluster.world.network.restore_links();
     fixture.cluster.wait_until_settled();
     fixture.expect_no_loss(&["old"]);
+    for new in others {
+        let had_gap =
+            fixture.cluster.has_reported(new, |event| matches!(event, Event::GapRefilled));
+        assert!(!had_gap, "an inherited gap would make the consumers of a feed resync");
+    }
 }
