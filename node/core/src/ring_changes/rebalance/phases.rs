@@ -11,10 +11,7 @@ use quorate_runtime::context::Cx;
 use crate::{
     agreement::{ConfigAgreement, strong_version_floors::raise_version_floors},
     data_directory::directory_state::DirectoryTrustState,
-    ring_changes::{
-        reports::ProgressReports,
-        transfer::{plan::TransferReason, queue::TransferQueue},
-    },
+    ring_changes::{rebalance::Rebalancer, reports::ProgressReports},
 };
 
 /// Proposes the next phase of the ring change once every participant has completed the current one.
@@ -23,47 +20,40 @@ pub(crate) fn propose_next_phase(
     agreement: &mut ConfigAgreement,
     directory: &DirectoryTrustState,
     reports: &ProgressReports,
-    transfers: &TransferQueue,
+    rebalancer: &Rebalancer,
 ) {
     let config = &cx.cluster.config;
     if config.phase == Phase::Stable || agreement.is_proposing() {
         return;
     }
     let replaced = joiners_with_replaced_data_dir(cx, reports);
-    if replaced.is_empty() && !is_phase_done(cx, reports, transfers) {
+    if replaced.is_empty() && !is_phase_done(cx, reports, rebalancer) {
         return agreement.reset_proposal_delay();
     }
     if !agreement.is_turn_to_propose(cx, Duration::ZERO) {
         return;
     }
     let uuid = |node| reports.directory_uuid_of(cx, directory, node);
-    // A member that loses its disk mid-change is not suspended, so new owners may lack its data.
-    let is_lost = |named: &ConfigVoter| {
-        reports.participants().contains(&named.node) && uuid(named.node) != named.uuid
-    };
-    let mut directories = config.voters.iter().chain(&config.joining_or_leaving);
-    let mut next = if !replaced.is_empty() {
+    // An old owner may have lost its disk without this node's knowledge, so that the new owners lack its
+    // versions. They assign versions from `Switched` on. The end of the change raises the floors again,
+    // because a node of release 0.5.0 may have proposed the switch.
+    let next = if !replaced.is_empty() {
         config.with_data_dir_ids(&replaced, config.note.clone())
     } else if config.phase == Phase::Moving {
-        config.switch_reads_to_new_ring(uuid)
+        raise_version_floors(cx, config.switch_reads_to_new_ring(uuid))
     } else {
-        config.complete_ring_change(uuid)
+        raise_version_floors(cx, config.complete_ring_change(uuid))
     };
-    // New owners assign versions from `Switched` on. A write that gets no quorum in that phase can be
-    // acknowledged later with the same version, so the floors must not wait for the end of the change.
-    if replaced.is_empty() && directories.any(is_lost) {
-        next = raise_version_floors(cx, next);
-    }
     agreement.propose(cx, &next, None);
 }
 
 /// True if every participant has adopted the current phase, and has pulled its new ranges. A member that is
 /// being rebuilt must report like any other, but the change does not wait for its rebuild.
-fn is_phase_done(cx: &Cx<'_>, reports: &ProgressReports, transfers: &TransferQueue) -> bool {
+fn is_phase_done(cx: &Cx<'_>, reports: &ProgressReports, rebalancer: &Rebalancer) -> bool {
     let needs_no_data = cx.cluster.config.phase != Phase::Moving;
     reports.participants().iter().all(|node| {
         if *node == cx.cluster.me {
-            let own = transfers.progress(TransferReason::RingChange);
+            let own = rebalancer.ring_change_progress(cx.cluster);
             return needs_no_data || own.done == own.total;
         }
         let report = reports.latest_report_from(*node);
