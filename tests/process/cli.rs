@@ -3,6 +3,7 @@
 mod backup;
 mod backup_security;
 mod backup_series;
+mod clocks;
 mod documents;
 mod engines;
 mod health;

@@ -1,9 +1,10 @@
-//! Last-write-wins under clock skew, and value expiry.
+//! Last-write-wins under clock skew, value expiry, and suspended machines.
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use quorate_sim::{Options, faults::nemesis::Fault, test_cluster::TestCluster};
-use quorate_wire::{Condition, ErrorCode};
+use quorate_wire::{Condition, ErrorCode, Request, Response, WriteRequest};
 
 const KEY: u32 = 0;
 const HOUR_MS: i64 = 3_600_000;
@@ -165,4 +166,102 @@ fn lww_write_delayed_by_node_startup_loses_to_later_write() {
     assert_eq!(cluster.await_result(serial).code(), None);
     assert_eq!(cluster.get(b, KEY, 3).ops(), [later]);
     cluster.finish();
+}
+
+const SUSPEND_MS: i64 = 12_000;
+
+/// Returns how far a node's cluster time is from the true time, in milliseconds. `None` if it has none.
+fn time_error_ms(cluster: &TestCluster, node: usize) -> Option<u64> {
+    let process = &cluster.world.processes[node];
+    let view = process.machine.as_ref().unwrap().state_view();
+    let time_ms = view.cluster_time_ms(process.clock.moment(cluster.world.now))?;
+    Some(time_ms.abs_diff(quorate_sim::world::clock::unix_ms(cluster.world.now)))
+}
+
+/// Asks a node for a lease that is shorter than the suspend. Returns whether it was granted.
+fn take_lease(cluster: &mut TestCluster, node: usize, number: u8) -> bool {
+    let request = Request::Put(WriteRequest {
+        bucket: "locks".to_owned(),
+        key: Bytes::from(format!("l{number}")),
+        value: Some(Bytes::from_static(b"mine")),
+        condition: Condition::IfAbsent,
+        ttl_ms: Some(10_000),
+        op_id: Bytes::from([[1; 14].as_slice(), &[number, u8::try_from(node).unwrap()]].concat()),
+        timeout_ms: 5_000,
+        ..WriteRequest::default()
+    });
+    matches!(cluster.request(node, request, 5_000), Some(Response::Written(_)))
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn suspended_nodes_grant_no_lease_twice() {
+    for (seed, suspended) in [(72, 1), (73, 2), (74, 3)] {
+        let mut cluster =
+            TestCluster::with_options(Options { nodes: 3, ..Options::fault_free(seed) });
+        cluster.fill_bucket(0, "locks", 3, 1);
+        (0..suspended).for_each(|node| cluster.world.suspend(node));
+        cluster.wait(SUSPEND_MS.unsigned_abs());
+        (0..suspended).for_each(|node| cluster.world.resume(node));
+        let mut holders = 0;
+        for number in 0..30 {
+            let granted = [0, 2].map(|node| take_lease(&mut cluster, node, number));
+            holders = granted.into_iter().filter(|is_granted| *is_granted).count();
+            assert!(holders <= 1, "lease {number} has two holders");
+            cluster.wait(50);
+        }
+        assert_eq!(holders, 1);
+        assert!((0..3).all(|node| time_error_ms(&cluster, node).unwrap() < 100));
+    }
+}
+
+/// The responses seem to have taken no time, but show the peers' clocks from before the suspend.
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn heartbeat_responses_that_waited_during_suspend_confirm_no_time() {
+    let mut cluster = TestCluster::with_options(Options { nodes: 3, ..Options::fault_free(75) });
+    // A node that is cut off repeats its heartbeats, so some are certainly under way.
+    cluster.world.inject(Fault::StallLinks(vec![(1, 0), (2, 0)], 3_000_000_000));
+    cluster.wait(1_500);
+    cluster.world.suspend(0);
+    cluster.wait(SUSPEND_MS.unsigned_abs());
+    cluster.world.resume(0);
+    assert_eq!(time_error_ms(&cluster, 0), None);
+    cluster.wait(2_000);
+    assert!(time_error_ms(&cluster, 0).unwrap() < 100);
+}
+
+/// In a paused virtual machine, the wall clock stands still too, and is only corrected later. Meanwhile it
+/// must not form a majority with the last sample of a peer that has stopped.
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn heartbeats_reveal_suspend_during_which_wall_clock_stood_still() {
+    let mut cluster = TestCluster::with_options(Options { nodes: 3, ..Options::fault_free(76) });
+    cluster.wait(3_000);
+    cluster.world.crash(2, None);
+    cluster.world.suspend(0);
+    cluster.wait(SUSPEND_MS.unsigned_abs());
+    // The oracle would object to the moment before the first heartbeat, unless most clocks may be wrong.
+    cluster.world.wrong_clocks.insert(2);
+    cluster.world.processes[0].clock.set_offset(-SUSPEND_MS);
+    cluster.world.resume(0);
+    assert_eq!(time_error_ms(&cluster, 0), None);
+    cluster.wait(2_000);
+    assert_eq!(time_error_ms(&cluster, 0), None);
+    cluster.world.processes[0].clock.set_offset(0);
+    cluster.wait(2_000);
+    assert!((0..2).all(|node| time_error_ms(&cluster, node).unwrap() < 100));
+}
+
+/// A step of the wall clock looks like a suspend, but must not leave a running node without a time.
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn running_nodes_keep_time_when_half_of_clocks_step() {
+    let mut cluster = TestCluster::with_options(Options { nodes: 4, ..Options::fault_free(77) });
+    cluster.wait(3_000);
+    for node in [2, 3] {
+        cluster.world.processes[node].clock.set_offset(5_000);
+    }
+    cluster.wait(3_000);
+    assert!((0..4).all(|node| time_error_ms(&cluster, node).unwrap() < 100));
 }

@@ -308,7 +308,7 @@ fn former_owner_shard_is_compacted_without_write_or_scrub() {
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn fast_clock_delays_counter_compaction_only_if_used_before_peers_correct_it() {
+fn fast_clock_delays_counter_compaction_if_used_before_peers_correct_it() {
     let mut options = Options::fault_free(1);
     options.limits.tombstone_age = Duration::from_secs(5);
     options.limits.gc_interval = Duration::from_secs(1);
@@ -318,11 +318,10 @@ fn fast_clock_delays_counter_compaction_only_if_used_before_peers_correct_it() {
         (hits.cluster.world.compaction_deadline() - hits.cluster.world.now) / 1_000_000
     };
     let usual_ms = wait_ms(&hits);
+    hits.cluster.world.crash(node, None);
     hits.cluster.world.processes[node].clock.set_offset(160_000);
-    hits.cluster.wait(2_000);
     assert_eq!(wait_ms(&hits), usual_ms);
 
-    hits.cluster.world.crash(node, None);
     hits.cluster.world.start(node);
     let retry = WriteRequest { retry: true, resent: true, ..hits.increment(1) };
     hits.write(node, Request::Put(retry));

@@ -34,7 +34,7 @@ pub struct FaultClasses {
     pub crash: bool,
     /// Several processes die at one instant.
     pub power_cut: bool,
-    /// Processes pause for a while.
+    /// Processes pause for a while, or their machines are suspended.
     pub pause: bool,
     /// Links are cut, in one or both directions.
     pub partition: bool,

@@ -175,7 +175,7 @@ pub struct World {
     /// For each node, what the oracles remember of its current process.
     pub(crate) observers: Vec<Observer>,
     /// The nodes that have ever run with a wrong wall clock.
-    pub(crate) wrong_clocks: BTreeSet<usize>,
+    pub wrong_clocks: BTreeSet<usize>,
     /// Backups of data directories, by node.
     pub backups: BTreeMap<usize, DiskImage>,
     /// The result of each attempt by its serial number, if the caller has switched this recording on.

@@ -445,6 +445,13 @@ pub struct NodeStatus {
     /// The nodes that were removed as dead, but have contacted this node within the last minute.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub removed_but_running: Vec<String>,
+    /// How many milliseconds the node's wall clock is ahead of the median of all clocks; negative if it is
+    /// behind. `None` if the node has not responded, or the node that was asked has no sample of that clock.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub clock_offset_ms: Option<i64>,
+    /// True if no majority has confirmed cluster time to the node, so that it rejects requests that need it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_cluster_time: bool,
 }
 
 impl NodeStatus {

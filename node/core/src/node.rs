@@ -99,7 +99,7 @@ impl Node {
         principal: &Principal,
         request: Request,
     ) {
-        self.shared.cluster.now = now;
+        self.shared.set_time(now);
         self.shared.out.activity.begin_client_request(now, id, principal, &request);
         self.components.handle_request(&mut self.shared, id, principal, request);
         self.shared.out.activity.clear_current_request();
@@ -134,7 +134,7 @@ impl Node {
 
     /// Cancels client requests. Each of them still gets exactly one reply, now or later.
     pub fn handle_cancel(&mut self, now: ClockReading, ids: &BTreeSet<RequestId>) {
-        self.shared.cluster.now = now;
+        self.shared.set_time(now);
         for id in ids {
             self.shared.out.activity.mark_cancelled_by_client(*id);
         }
@@ -144,7 +144,7 @@ impl Node {
 
     /// Handles a message from another node. Messages from unknown and unadmitted nodes are ignored.
     pub fn handle_message(&mut self, now: ClockReading, from: NodeId, message: Message) {
-        self.shared.cluster.now = now;
+        self.shared.set_time(now);
         if !self.shared.cluster.is_known_node(from)
             || self.shared.cluster.is_unadmitted(from)
             || self.components.store_failed
@@ -152,6 +152,9 @@ impl Node {
             return;
         }
         self.shared.cluster.addresses.mark_peer_aware_of_address(from);
+        if let Message::Heartbeat { id, .. } = &message {
+            self.shared.check_heartbeat_for_suspend(from, *id);
+        }
         let SharedState { cluster, out, .. } = &mut self.shared;
         cluster.heartbeats.on_message(out, now.mono, from, &message);
         // Heartbeats do not prove health: a node that receives nothing still sends them, yet is down.
@@ -165,7 +168,7 @@ impl Node {
 
     /// Handles the completion of a store command.
     pub fn handle_store_completion(&mut self, now: ClockReading, completion: Completion) {
-        self.shared.cluster.now = now;
+        self.shared.set_time(now);
         if self.components.store_failed {
             return;
         }
@@ -179,7 +182,7 @@ impl Node {
 
     /// Runs everything that is due. Early calls are harmless.
     pub fn handle_timeout(&mut self, now: ClockReading) {
-        self.shared.cluster.now = now;
+        self.shared.set_time(now);
         timer_table::fire_due(&mut self.components, &mut self.shared);
         self.components.drain_queues(&mut self.shared);
     }
@@ -228,8 +231,8 @@ impl Node {
     /// Replaces the health conditions that only the server can observe: those of the disk and the
     /// certificates.
     pub fn update_host_health(&mut self, now: ClockReading, conditions: Vec<NodeCondition>) {
+        self.shared.set_time(now);
         let cluster = &mut self.shared.cluster;
-        cluster.now = now;
         let before = cluster.ring_change_blocker(cluster.me);
         cluster.health.host_conditions = conditions;
         if cluster.ring_change_blocker(cluster.me) != before {
@@ -277,8 +280,8 @@ impl Node {
         from: NodeId,
         response: &JoinResponse,
     ) {
+        self.shared.set_time(now);
         let SharedState { cluster, out, .. } = &mut self.shared;
-        cluster.now = now;
         if cluster.config.removed.contains(&from) {
             return;
         }
@@ -293,8 +296,8 @@ impl Node {
 
     /// Records that a process at `address` has connected as `peer`, and no other process responds as `peer`.
     pub fn confirm_peer_address(&mut self, now: ClockReading, peer: NodeId, address: &str) {
+        self.shared.set_time(now);
         let SharedState { cluster, out, .. } = &mut self.shared;
-        cluster.now = now;
         cluster.override_cloned_node_address(out, peer, address);
         self.components.drain_queues(&mut self.shared);
     }
@@ -310,7 +313,7 @@ impl Node {
         now: ClockReading,
         member: &Member,
     ) -> Result<JoinResponse, ErrorBody> {
-        self.shared.cluster.now = now;
+        self.shared.set_time(now);
         if !self.state_view().is_ready()
             || self.state_view().awaits_join_approval(self.shared.cluster.me)
         {
@@ -345,7 +348,7 @@ impl Node {
     /// Starts the shutdown. Returns the end of the grace period, after which all client requests are rejected
     /// as `draining`. If the node was already draining, the period counts from the start of the drain.
     pub fn shut_down(&mut self, now: ClockReading) -> Instant {
-        self.shared.cluster.now = now;
+        self.shared.set_time(now);
         let rejects_at = self.shared.cluster.begin_shutdown();
         self.components.broadcast_progress(&mut self.shared.cx());
         rejects_at

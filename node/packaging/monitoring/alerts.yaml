@@ -164,6 +164,26 @@ groups:
             Cluster {{ $labels.cluster_name }}: {{ $labels.node }} reports {{ $labels.condition }}.
           runbook_url: node/docs/how-to/runbook.md#quoratenodeneedsattention
 
+      - alert: QuorateClockOffset
+        expr: quorate:condition{condition=~"clock_offset|clocks_disagree"}
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: >-
+            Cluster {{ $labels.cluster_name }}: {{ if $labels.node }}the clock of {{ $labels.node }} is at least half a
+            second from the others{{ else }}no majority of the clocks agrees, so restart no node{{ end }}.
+          runbook_url: node/docs/how-to/runbook.md#quorateclockoffset
+
+      - alert: QuorateNoClusterTime
+        expr: quorate:condition{condition="no_cluster_time"}
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: >-
+            Cluster {{ $labels.cluster_name }}: {{ $labels.node }} cannot confirm cluster time, and rejects requests that
+            involve a TTL.
+          runbook_url: node/docs/how-to/runbook.md#quoratenoclustertime
+
       - alert: QuorateDiskFull
         expr: quorate:condition{condition="disk_full"}
         for: 1m

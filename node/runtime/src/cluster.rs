@@ -61,7 +61,7 @@ pub mod unopenable_store;
 
 /// The minimum size of a site that can operate while cut off from the others. In a smaller site, no majority
 /// could outvote a node with a wrong clock or an outdated data directory.
-const AUTONOMOUS_SITE_MEMBERS_MIN: usize = 3;
+pub const AUTONOMOUS_SITE_MEMBERS_MIN: usize = 3;
 /// An unusable address, given to clients for a removed member that is still listed in the old ring.
 const REMOVED_MEMBER_DUMMY_ADDRESS: &str = "0.0.0.0:0";
 

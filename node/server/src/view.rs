@@ -6,6 +6,7 @@
 
 pub mod availability;
 pub(crate) mod bucket_size;
+pub mod clocks;
 pub mod cluster;
 pub mod cluster_health;
 pub mod data;

@@ -104,11 +104,10 @@ impl World {
                 self.processes[node].planned_crash =
                     Some(PlannedCrash::AfterInputs(inputs, duration));
             }
-            Fault::Pause(node, duration) => {
-                if self.processes[node].is_up() {
-                    self.pause(node);
-                    let fault_end = FaultEnd::Resume(node, self.processes[node].boot_count);
-                    self.queue.push(self.now + duration, Event::FaultEnd(fault_end));
+            Fault::Pause(node, duration) => self.stop_for(node, duration, Self::pause),
+            Fault::Suspend(nodes) => {
+                for (node, duration) in nodes {
+                    self.stop_for(node, duration, Self::suspend);
                 }
             }
             Fault::Partition(links, duration) => {
@@ -119,7 +118,9 @@ impl World {
                 self.queue.push(self.now + duration, Event::FaultEnd(fault_end));
             }
             Fault::ClockJump(node, offset_ms) => {
-                if self.options.may_skew_clock(node) {
+                // A step back could hide a suspend from the node; see `suspend`.
+                let is_awake = self.processes[node].clock.suspended_at.is_none();
+                if self.options.may_skew_clock(node) && is_awake {
                     self.processes[node].clock.set_offset(offset_ms);
                 }
             }
@@ -192,6 +193,15 @@ impl World {
         }
         self.crash(node, Some(duration / 20));
         self.cut_off(node, 0, duration);
+    }
+
+    /// Stops a running node with `stop`, and resumes it after `duration`.
+    fn stop_for(&mut self, node: usize, duration: u64, stop: fn(&mut Self, usize)) {
+        if self.processes[node].is_up() {
+            stop(self, node);
+            let fault_end = FaultEnd::Resume(node, self.processes[node].boot_count);
+            self.queue.push(self.now + duration, Event::FaultEnd(fault_end));
+        }
     }
 
     fn rolling_partition(&mut self, cuts: Vec<(usize, u64, u64)>) {
@@ -553,13 +563,28 @@ impl World {
         self.record_health();
     }
 
-    /// Lets a paused node continue.
+    /// Suspends a node's machine, which pauses the node and stops its monotonic clock.
+    ///
+    /// If the wall clock stood still as well, the node would use a wrong time until it hears from a peer. No
+    /// guarantee covers that moment, so only scenarios do it.
+    pub fn suspend(&mut self, node: usize) {
+        // Let the node read its wall clock, which may just have stepped back.
+        self.handle_input(node, Input::Timeout);
+        if self.processes[node].is_up() {
+            self.trace.log(self.now, format_args!("n{} is suspended", node + 1));
+            self.processes[node].clock.suspended_at = Some(self.now);
+            self.pause(node);
+        }
+    }
+
+    /// Lets a paused or suspended node continue.
     pub fn resume(&mut self, node: usize) {
         self.trace.log(self.now, format_args!("n{} resumes", node + 1));
         let process = &mut self.processes[node];
         process.paused = false;
+        let slept = process.clock.wake(self.now);
         for waiting in process.open_requests.values_mut() {
-            waiting.deadline = waiting.deadline.max(self.now);
+            waiting.deadline = (waiting.deadline + slept).max(self.now);
         }
         let backlog = std::mem::take(&mut process.backlog);
         self.record_health();

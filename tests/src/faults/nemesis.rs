@@ -29,6 +29,8 @@ pub enum Fault {
     CrashAfterInputs(usize, u32, u64),
     /// This process pauses for the given time.
     Pause(usize, u64),
+    /// The machines of these nodes are suspended, each for the given time. Their monotonic clocks stop.
+    Suspend(Vec<(usize, u64)>),
     /// These directed links are cut for the given time.
     Partition(Vec<(usize, usize)>, u64),
     /// The wall clock of this node jumps to this offset from the true time, in milliseconds.
@@ -201,7 +203,11 @@ impl Nemesis {
                 let requests = u32::try_from(self.rng.below(80)).expect("below 80");
                 ("brownout", Fault::Brownout(self.pick_crash_victims(), slow, requests))
             }
-            FaultClass::Pause => ("pause", Fault::Pause(node, duration)),
+            FaultClass::Pause => match self.rng.below(8) {
+                0 => ("suspend", Fault::Suspend(self.pick_crash_victims())),
+                1..4 => ("suspend", Fault::Suspend(vec![(node, duration)])),
+                _ => ("pause", Fault::Pause(node, duration)),
+            },
             FaultClass::Partition => {
                 ("partition", Fault::Partition(self.partition_links(node), duration))
             }

@@ -15,6 +15,7 @@ const FAULT_SWITCHES: &[FaultSwitch] = &[
     ("crash", |o| o.disabled_faults.push("crash")),
     ("power_cut", |o| o.disabled_faults.push("power_cut")),
     ("pause", |o| o.disabled_faults.push("pause")),
+    ("suspend", |o| o.disabled_faults.push("suspend")),
     ("partition", |o| o.disabled_faults.push("partition")),
     ("long_outage", |o| o.classes.long_outage = false),
     ("bridge", |o| o.disabled_faults.push("bridge")),

@@ -1,8 +1,8 @@
 //! The clocks of each node, which may be wrong.
 //!
 //! The world has one true time in nanoseconds. A node's monotonic clock starts with its process and
-//! runs a little fast. Its wall clock has an offset that can jump. Neither may affect the data, and
-//! the oracles never read them.
+//! runs a little fast, except that it stops during a suspend. Its wall clock has an offset that can jump.
+//! Neither may affect the data, and the oracles never read them.
 
 use quorate_gossip::Instant;
 use quorate_runtime::effect::node_io::ClockReading;
@@ -20,6 +20,8 @@ pub const fn unix_ms(now: u64) -> u64 {
 #[derive(Clone, Debug)]
 pub struct Clock {
     booted_at: u64,
+    /// When the machine was suspended, until it wakes.
+    pub(crate) suspended_at: Option<u64>,
     drift_ppm: u64,
     wall_offset_ms: u64,
     /// The lowest offset from the true time that the wall clock has had, in milliseconds.
@@ -36,6 +38,7 @@ impl Clock {
     pub fn new(drift_ppm: u64, wall_offset_ms: i64) -> Self {
         let mut clock = Self {
             booted_at: 0,
+            suspended_at: None,
             drift_ppm,
             wall_offset_ms: OFFSET_BIAS_MS,
             offset_min_ms: wall_offset_ms,
@@ -47,6 +50,14 @@ impl Clock {
     /// Resets the monotonic clock to zero, when the node's process starts.
     pub fn boot(&mut self, now: u64) {
         self.booted_at = now;
+        self.suspended_at = None;
+    }
+
+    /// Ends a suspend, and returns its length in nanoseconds. Zero if the machine was not suspended.
+    pub(crate) fn wake(&mut self, now: u64) -> u64 {
+        let slept = self.suspended_at.take().map_or(0, |at| now - at);
+        self.booted_at += slept;
+        slept
     }
 
     /// Sets how far the wall clock is ahead of the true time.
@@ -58,7 +69,7 @@ impl Clock {
     /// Returns the node's clock readings at the simulated time `now`.
     #[must_use]
     pub fn moment(&self, now: u64) -> ClockReading {
-        let elapsed = now.saturating_sub(self.booted_at);
+        let elapsed = self.suspended_at.unwrap_or(now).saturating_sub(self.booted_at);
         let mono = elapsed + elapsed / 1_000 * self.drift_ppm / 1_000;
         let wall = unix_ms(now) + self.wall_offset_ms;
         ClockReading {

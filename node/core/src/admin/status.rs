@@ -4,7 +4,7 @@ use litemap::LiteMap;
 use quorate_gossip::MemberState;
 use quorate_ring::{Member, NodeId, Ring};
 use quorate_runtime::{
-    cluster::{Cluster, is_ring_member},
+    cluster::{Cluster, hybrid_clock::HybridClock, is_ring_member},
     context::{Cx, Origin},
     message::rpc::AskStatus,
     poll_nodes::poll_nodes,
@@ -24,7 +24,8 @@ pub(crate) fn start_status_poll(cx: &mut Cx<'_>, origin: Origin) {
 }
 
 fn respond_with_status(cx: &Cx<'_>, responses: &ScatterGather<AskStatus>) -> Response {
-    let mut status = build_cluster_status(cx.cluster, &|node| responses.response(node).cloned());
+    let mut status =
+        build_cluster_status(cx.cluster, cx.clock(), &|node| responses.response(node).cloned());
     for node in &mut status.nodes {
         node.owned_millionths = ownership_ppm(cx.cluster, NodeId::from_name(&node.name));
     }
@@ -33,10 +34,14 @@ fn respond_with_status(cx: &Cx<'_>, responses: &ScatterGather<AskStatus>) -> Res
 
 /// Returns the status without polling. A reachable peer counts as having responded, but its row has only
 /// what gossip and progress reports have brought.
-pub(crate) fn locally_known_status(cluster: &Cluster, own: &NodeStatus) -> ClusterStatus {
+pub(crate) fn locally_known_status(
+    cluster: &Cluster,
+    clock: &HybridClock,
+    own: &NodeStatus,
+) -> ClusterStatus {
     // In a large cluster, `can_reach` alone would hide that this node is isolated.
     let unreachable: Vec<NodeId> = cluster.unreachable_members().collect();
-    build_cluster_status(cluster, &|node| {
+    build_cluster_status(cluster, clock, &|node| {
         if node == cluster.me {
             return Some(own.clone());
         }
@@ -60,8 +65,24 @@ pub(crate) fn locally_known_status(cluster: &Cluster, own: &NodeStatus) -> Clust
     })
 }
 
+/// Returns the offset of a running node's clock from the median. The node's own figure is the most recent,
+/// but nodes have the same median only while it is confirmed, and a node of release 0.5.0 reports no figure.
+fn clock_offset_ms(
+    cluster: &Cluster,
+    clock: &HybridClock,
+    node: NodeId,
+    reported: Option<i64>,
+) -> Option<i64> {
+    if node == cluster.me {
+        return Some(clock.own_clock_lead_ms(cluster.now));
+    }
+    let comparable = reported.filter(|_| clock.is_median_confirmed(cluster.now));
+    comparable.or_else(|| clock.peer_clock_lead_ms(node, cluster.now))
+}
+
 fn build_cluster_status(
     cluster: &Cluster,
+    clock: &HybridClock,
     report_of: &dyn Fn(NodeId) -> Option<NodeStatus>,
 ) -> ClusterStatus {
     let mut nodes: Vec<NodeStatus> = Vec::new();
@@ -69,7 +90,9 @@ fn build_cluster_status(
     let has_sites = members.iter().any(|member| member.site != members[0].site);
     for member in members {
         let mut row = report_of(member.id).unwrap_or_default();
-        if !row.has_answered() {
+        if row.has_answered() {
+            row.clock_offset_ms = clock_offset_ms(cluster, clock, member.id, row.clock_offset_ms);
+        } else {
             row.conditions.extend(cluster.unopenable_store_condition(member.id));
         }
         row.draining |= cluster.draining.contains(&member.id);

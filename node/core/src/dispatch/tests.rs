@@ -186,6 +186,9 @@ fn retry_dated_by_slow_clock_stays_retryable_if_cluster_time_arrives_meanwhile()
         write.retry = true;
     });
     fixture.now.wall_ms += 2 * OP_ID_RETENTION_MS;
+    // Only heartbeats from after the step of the clock give samples.
+    fixture.node.handle_timeout(fixture.now);
+    fixture.advance_ms(1);
     fixture.restart_peers();
     assert!(fixture.node.shared.cx().cluster_time_ms().is_some());
     assert_eq!(fixture.reply_for(retry), None);

@@ -17,7 +17,7 @@ pub(crate) fn holds_hint_in_slot(cx: &Cx<'_>, slot: u8) -> bool {
 /// Returns the newest time, in unix milliseconds, that is at least `tombstone_age` ago.
 pub(crate) fn tombstone_cutoff_ms(cx: &Cx<'_>) -> Option<u64> {
     let age = u64::try_from(cx.limits.tombstone_age.as_millis()).ok()?;
-    cx.estimated_time_ms().checked_sub(age)
+    cx.clock().earliest_estimate_ms(cx.now).checked_sub(age)
 }
 
 /// Returns true if the key was last written at least `tombstone_age` ago, by the cluster's time.

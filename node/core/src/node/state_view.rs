@@ -563,7 +563,7 @@ impl<'a> StateView<'a> {
     /// The status of the cluster as far as this node knows it without asking the others.
     #[must_use]
     pub fn locally_known_cluster_status(self) -> ClusterStatus {
-        status::locally_known_status(&self.shared.cluster, &self.status())
+        status::locally_known_status(&self.shared.cluster, &self.shared.clock, &self.status())
     }
 
     /// The progress of the ring change, for the members whose state this node knows without asking them.
@@ -597,6 +597,7 @@ impl<'a> StateView<'a> {
         let rebuilding =
             self.shared.cluster.must_rebuild_local_data(self.shared.replica.data_dir_identity())
                 || self.is_rebuilding();
+        let (clock, now) = (&self.shared.clock, self.shared.cluster.now);
         NodeStatus {
             name: self.shared.cluster.node_name(self.shared.cluster.me),
             id: Some(self.shared.replica.data_dir_identity().uuid.to_string()),
@@ -644,6 +645,8 @@ impl<'a> StateView<'a> {
             gc_blocker: self.gc_blocker(),
             conditions: self.health_conditions(),
             removed_but_running: self.shared.cluster.running_removed_node_names(),
+            clock_offset_ms: clock.is_median_confirmed(now).then(|| clock.own_clock_lead_ms(now)),
+            lacks_cluster_time: self.cluster_time_ms(now).is_none(),
             oldest_pair: oldest.map(|(peer, agreed)| {
                 let ago = self.shared.cluster.now.mono.since(agreed);
                 (self.shared.cluster.node_name(peer), ago.as_secs())

@@ -144,9 +144,11 @@ impl WriteTimestamps {
         }
     }
 
-    /// True if the write was first sent more than [`ASSUME_RETRY_AFTER_MS`] ago.
+    /// True if the write was first sent more than [`ASSUME_RETRY_AFTER_MS`] ago, or if the node has lost
+    /// the cluster's time since the write arrived, and so may have been suspended.
     pub(crate) fn is_presumed_retry(&self, cx: &Cx<'_>) -> bool {
-        Some(self.issued_ms.saturating_add(ASSUME_RETRY_AFTER_MS)) < cx.cluster_time_ms()
+        let late_ms = self.issued_ms.saturating_add(ASSUME_RETRY_AFTER_MS);
+        cx.cluster_time_ms().map_or(!self.is_estimated, |now_ms| late_ms < now_ms)
     }
 
     /// Records that the write has waited so long that another coordinator may have applied it.

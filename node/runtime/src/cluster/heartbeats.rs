@@ -19,6 +19,9 @@
 //! Each response carries the peer's wall clock for `hybrid_clock`, so unwatched peers also get heartbeats,
 //! round-robin. Heartbeats and responses also carry their sender's HTTP and Redis addresses, so that every
 //! node can list the other nodes for its clients.
+//!
+//! A heartbeat's id advances with its sender's monotonic clock. That reveals a suspend of the receiver even
+//! if all its own clocks have stood still, as in a paused virtual machine.
 
 use std::time::Duration;
 
@@ -42,6 +45,10 @@ const MISSED_HEARTBEATS_MAX: u32 = 10;
 const CLOCK_SAMPLE_RTT_MAX_MS: u64 = 1_000;
 /// A peer's clock has jumped if its offset changes by more than this, which network delay cannot explain.
 const CLOCK_JUMP_THRESHOLD_MS: u64 = 2 * CLOCK_SAMPLE_RTT_MAX_MS;
+/// If a peer's monotonic clock suddenly gains more than this on the local one, this node was suspended.
+const MONOTONIC_GAIN_MAX_MS: i64 = 500;
+/// Heartbeat ids that differ by more than this, 30 years in milliseconds, come from different processes.
+const IDS_OF_ONE_PROCESS_MAX: u64 = 1 << 40;
 /// A peer gets heartbeats for this many intervals after the last request that has used it.
 const HEARTBEATS_AFTER_LAST_REQUEST: u8 = 5;
 /// In a large cluster, a peer gets heartbeats for this many intervals after it becomes unreachable.
@@ -63,6 +70,8 @@ struct PeerHeartbeatState {
     rounds_left: u8,
     /// The peer's wall clock minus the heartbeat id (a send time) in its last response, in milliseconds.
     clock_offset: Option<u64>,
+    /// The id that an undelayed heartbeat from the peer would have had at a recent time, and that time.
+    expected_id: Option<(RpcId, Instant)>,
     /// True if the peer counts as unreachable only because gossip reports it down.
     is_presumed_down: bool,
     /// True once the peer has been sent a heartbeat, which carries this node's client addresses.
@@ -121,6 +130,8 @@ impl PeerHeartbeatState {
             // From now on, only a response makes the peer reachable again; gossip does not.
             self.missed = MISSED_HEARTBEATS_MAX;
         } else if self.missed == MISSED_HEARTBEATS_MAX {
+            // The peer itself may be suspended, and would then return with lower ids.
+            self.expected_id = None;
             out.emit_event(Event::PeerUnreachable { node });
         }
         self.missed = self.missed.saturating_add(1);
@@ -131,6 +142,27 @@ impl PeerHeartbeatState {
         let offset = wall_ms.wrapping_sub(id.0);
         let before = self.clock_offset.replace(offset).unwrap_or(offset);
         CLOCK_JUMP_THRESHOLD_MS < offset.wrapping_sub(before).cast_signed().unsigned_abs()
+    }
+
+    /// Records the id of a heartbeat from the peer. True if the id is further ahead than the local monotonic
+    /// clock explains.
+    fn record_heartbeat_id(&mut self, id: RpcId, now: Instant) -> bool {
+        let Some((expected, at)) = self.expected_id.take() else {
+            // Start on a link that responds promptly. After a delayed id, the next would seem to be ahead.
+            let is_prompt = self.clock_offset.is_some() && self.missed == 0;
+            self.expected_id = is_prompt.then_some((id, now));
+            return false;
+        };
+        let elapsed = (now.as_nanos() / 1_000_000 - at.as_nanos() / 1_000_000).cast_signed();
+        let expected = expected.0.wrapping_add_signed(elapsed);
+        let gain = id.0.wrapping_sub(expected).cast_signed();
+        if gain.unsigned_abs() > IDS_OF_ONE_PROCESS_MAX {
+            return false;
+        }
+        // NTP may speed a clock up by a twelfth. A low id is more likely a delayed message than a slow clock.
+        let drift = gain.clamp(-(elapsed + 500) / 1_000, elapsed / 8);
+        self.expected_id = Some((RpcId(expected.wrapping_add_signed(drift)), now));
+        gain - drift > MONOTONIC_GAIN_MAX_MS
     }
 }
 
@@ -144,6 +176,8 @@ pub struct Heartbeats {
     /// Counts intervals. Starts at a random value, so that nodes do not all sample the same peer's clock.
     rounds: u64,
     is_isolated: bool,
+    /// When this node last discarded its clock samples.
+    samples_discarded_at: Option<Instant>,
     next_round: Instant,
     next_timeout: Instant,
     /// This node's current HTTP and Redis addresses.
@@ -160,6 +194,7 @@ impl Heartbeats {
             first_id,
             rounds: first_id,
             is_isolated: false,
+            samples_discarded_at: None,
             next_round: now,
             next_timeout: now,
             own_addresses: ClientAddresses::new(),
@@ -198,10 +233,39 @@ impl Heartbeats {
         }
     }
 
+    /// Takes the id of a peer's heartbeat. Returns true if it shows that this node has been suspended.
+    pub(crate) fn detect_suspend(&mut self, from: NodeId, id: RpcId, now: Instant) -> bool {
+        self.peers.get_mut(&from).is_some_and(|peer| peer.record_heartbeat_id(id, now))
+    }
+
+    /// Samples all clocks anew. Responses to earlier heartbeats no longer count as recent, because they may
+    /// have waited during a suspend.
+    pub(crate) fn resample_clocks(&mut self, now: Instant) {
+        for (_, peer) in &mut self.peers {
+            peer.clock_offset = None;
+            peer.expected_id = None;
+        }
+        self.samples_discarded_at = Some(now);
+        self.schedule_heartbeat_to_all_peers();
+        // The new heartbeats need a higher id than all earlier ones.
+        self.next_round = now + Duration::from_millis(1);
+        self.next_timeout = self.next_round;
+    }
+
     /// Schedules heartbeats round-robin to refresh the peers' clock samples. Samples are extrapolated with
     /// the local monotonic clock, so old ones would all share its drift and outvote the fresh ones.
-    fn schedule_clock_sample(&mut self, gossip: &Gossip) {
+    /// Discarded samples are requested again until the peer responds.
+    fn schedule_clock_sample(&mut self, gossip: &Gossip, is_large: bool) {
         self.rounds = self.rounds.wrapping_add(1);
+        if self.samples_discarded_at.is_some()
+            && (!is_large || self.rounds.is_multiple_of(INTERVALS_PER_CLOCK_SAMPLE))
+        {
+            for (node, peer) in
+                self.peers.iter_mut().filter(|(_, peer)| peer.clock_offset.is_none())
+            {
+                peer.is_due |= gossip.member_state(*node) != Some(MemberState::Down);
+            }
+        }
         let turn = (self.rounds / INTERVALS_PER_CLOCK_SAMPLE).checked_rem(self.peers.len() as u64);
         if self.rounds.is_multiple_of(INTERVALS_PER_CLOCK_SAMPLE)
             && let Some(turn) = turn.and_then(|turn| usize::try_from(turn).ok())
@@ -247,7 +311,7 @@ impl Heartbeats {
         if is_round {
             self.next_round = now + HEARTBEAT_INTERVAL;
             self.update_peers(out, peers, is_large);
-            self.schedule_clock_sample(gossip);
+            self.schedule_clock_sample(gossip, is_large);
         }
         let id = self.heartbeat_id_at(now);
         let (mut has_lost_peer, mut has_lost_neighbour) = (false, false);
@@ -378,9 +442,17 @@ impl Heartbeats {
         }
     }
 
-    /// True if this process has sent the heartbeat with this id within the last `CLOCK_SAMPLE_RTT_MAX_MS`.
-    pub(crate) const fn is_recent_heartbeat_id(&self, id: RpcId, now: Instant) -> bool {
-        self.heartbeat_id_at(now).0.wrapping_sub(id.0) <= CLOCK_SAMPLE_RTT_MAX_MS
+    /// True if this process has sent the heartbeat with this id within the last `CLOCK_SAMPLE_RTT_MAX_MS`,
+    /// and after it last discarded its clock samples.
+    pub(crate) fn is_recent_heartbeat_id(&self, id: RpcId, now: Instant) -> bool {
+        let age_ms = self.heartbeat_age_ms(id, now);
+        let is_later = |at| age_ms < self.heartbeat_age_ms(self.heartbeat_id_at(at), now);
+        age_ms <= CLOCK_SAMPLE_RTT_MAX_MS && self.samples_discarded_at.is_none_or(is_later)
+    }
+
+    /// Returns how many milliseconds ago this process sent the heartbeat with this id.
+    pub(crate) const fn heartbeat_age_ms(&self, id: RpcId, now: Instant) -> u64 {
+        self.heartbeat_id_at(now).0.wrapping_sub(id.0)
     }
 
     const fn heartbeat_id_at(&self, now: Instant) -> RpcId {
@@ -503,6 +575,33 @@ mod tests {
         assert!(test.reaches());
         assert!(!test.heartbeats.is_recent_heartbeat_id(before, test.now));
         assert!(test.heartbeats.is_recent_heartbeat_id(after, test.now));
+    }
+
+    #[test]
+    fn response_to_heartbeat_from_before_suspend_is_not_recent() {
+        let mut test = Harness::new();
+        let before = test.run_timeout(0).unwrap();
+        test.heartbeats.resample_clocks(test.now);
+        let after = test.run_timeout(0).unwrap();
+        assert!(!test.heartbeats.is_recent_heartbeat_id(before, test.now));
+        assert!(test.heartbeats.is_recent_heartbeat_id(after, test.now));
+    }
+
+    #[test]
+    fn heartbeat_ids_reveal_suspend_but_not_delay_slewing_or_restart() {
+        let detects = |heartbeats: &[(u64, u64)]| {
+            let mut peer = PeerHeartbeatState { clock_offset: Some(0), ..Default::default() };
+            heartbeats.iter().any(|(id, at_ms)| {
+                peer.record_heartbeat_id(RpcId(*id), Instant::START + Duration::from_millis(*at_ms))
+            })
+        };
+        assert!(detects(&[(0, 0), (1_000, 1_000), (14_000, 2_000)]));
+        let queued: Vec<_> = (0..10).map(|resend| (resend * 125, 0)).collect();
+        assert!(detects(&queued));
+        assert!(!detects(&[(0, 0), (1_000, 9_000), (2_000, 9_000), (9_000, 9_000)]));
+        let slewing: Vec<_> = (0..99).map(|second| (second * 1_083, second * 1_000)).collect();
+        assert!(!detects(&slewing));
+        assert!(!detects(&[(0, 0), (1 << 50, 1_000), ((1 << 50) + 1_000, 2_000)]));
     }
 
     #[test]

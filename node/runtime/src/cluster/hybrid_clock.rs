@@ -10,6 +10,11 @@
 //! clocks disagree later, the last confirmed time is extrapolated. A process that has never had a confirmed
 //! time rejects requests that depend on it.
 //!
+//! The monotonic clock stops while the machine is suspended, so all samples are then behind by the same
+//! amount, and would outvote a correct wall clock. At any sign of a suspend, the node therefore discards them
+//! and confirms the time anew. A forward step of its wall clock is such a sign, although it may be only a
+//! step.
+//!
 //! A new timestamp exceeds all that this node has issued or merged. It is also below a durable bound, and a
 //! restarted node continues above that bound, whatever its clock shows. A timestamp too far in the future is
 //! not merged, because it would win against every write of the coming hours.
@@ -37,12 +42,14 @@ use crate::effect::node_io::ClockReading;
 pub(crate) const META_TIMESTAMP_BOUND_KEY: &[u8] = b"stamps";
 
 /// The cluster's time counts as known once a majority of the clocks agrees to within this many milliseconds.
-const CLOCK_AGREEMENT_TOLERANCE_MS: u64 = 1_000;
+pub const CLOCK_AGREEMENT_TOLERANCE_MS: u64 = 1_000;
 /// The assumed maximum difference between two nodes' estimates of the cluster's time, in milliseconds.
 const SKEW_MAX_MS: u64 = 10_000;
 /// If a peer's clock seems to have gone back by less than this, assume that the network has delayed
 /// the peer's message.
 const NETWORK_DELAY_MAX_MS: i64 = 500;
+/// A wall clock that gains more than this on the monotonic clock suggests a suspend.
+const WALL_CLOCK_GAIN_MAX_MS: i64 = 250;
 /// A last-write-wins timestamp further ahead of the cluster's time than this comes from a wrong
 /// clock. The limit allows for skew between correct clocks, and for `TIMESTAMP_BOUND_LEAD_MS`.
 const TIMESTAMP_AHEAD_MAX_MS: u64 = 20_000;
@@ -71,8 +78,8 @@ struct PendingTimestampBoundWrite {
 }
 
 const NO_CLUSTER_TIME_MESSAGE: &str = "this request needs cluster time, but this node has not synchronized \
-     its clock with a majority of the nodes since it started: they are unreachable, or their \
-     clocks differ by more than a second";
+     its clock with a majority of the nodes since it started, resumed or had its clock set: they are \
+     unreachable, or their clocks differ by more than a second";
 
 /// Returns the error for a request that needs the cluster's time while that is unknown.
 pub fn cluster_time_unknown_error() -> ErrorBody {
@@ -117,6 +124,11 @@ pub struct HybridClock {
     unreported: usize,
     /// The last time that a majority of clocks agreed on, minus this node's monotonic clock, in milliseconds.
     confirmed_offset: Option<i64>,
+    /// The `confirmed_offset` from before a suspected suspend, if there was one.
+    doubted_offset: Option<i64>,
+    /// The least that this node's wall clock, minus its monotonic clock, has been since the samples were last
+    /// discarded. Comparing with the minimum lets several short suspends add up.
+    own_offset_min: i64,
     last_timestamp: HlcTimestamp,
     bound: TimestampBoundState,
 }
@@ -155,12 +167,16 @@ fn nth_clock_offset(offsets: &[i64], position: usize, now: ClockReading) -> i64 
 /// Returns the median of this node's clock offset and the peers' sorted `offsets`, if a majority agrees. The
 /// `unreported` clocks count as disagreeing.
 fn median_offset_if_agreed(offsets: &[i64], unreported: usize, now: ClockReading) -> Option<i64> {
-    let known = offsets.len() + 1;
+    let nth = |position| nth_clock_offset(offsets, position, now);
+    clocks_confirm_time(offsets.len() + 1, unreported, nth).then(|| nth(offsets.len() / 2))
+}
+
+/// True if `known` clocks confirm a time, although `unreported` others may show anything. `nth` returns the
+/// known clocks in ascending order from position 0, in milliseconds from any common origin.
+pub fn clocks_confirm_time(known: usize, unreported: usize, nth: impl Fn(usize) -> i64) -> bool {
     let majority = usize::midpoint(known, unreported) + 1;
-    let earliest = nth_clock_offset(offsets, known.checked_sub(majority)?, now);
-    let latest = nth_clock_offset(offsets, majority - 1, now);
-    (latest.abs_diff(earliest) <= CLOCK_AGREEMENT_TOLERANCE_MS)
-        .then(|| nth_clock_offset(offsets, offsets.len() / 2, now))
+    known >= majority
+        && nth(majority - 1).abs_diff(nth(known - majority)) <= CLOCK_AGREEMENT_TOLERANCE_MS
 }
 
 impl HybridClock {
@@ -174,9 +190,39 @@ impl HybridClock {
             site_offsets: Vec::new(),
             unreported: 0,
             confirmed_offset: None,
+            doubted_offset: None,
+            own_offset_min: i64::MAX,
             last_timestamp: HlcTimestamp::from_unix_ms(0),
             bound: TimestampBoundState::Unread(None),
         }
+    }
+
+    /// Takes the time of a new input. Returns true if the machine may have been suspended before it.
+    pub(crate) fn detect_suspend(&mut self, now: ClockReading) -> bool {
+        self.own_offset_min = self.own_offset_min.min(offset_from_monotonic(now.wall_ms, now));
+        self.has_wall_clock_gained(now)
+    }
+
+    fn has_wall_clock_gained(&self, now: ClockReading) -> bool {
+        let gain = offset_from_monotonic(now.wall_ms, now).saturating_sub(self.own_offset_min);
+        gain > WALL_CLOCK_GAIN_MAX_MS
+    }
+
+    /// Forgets the peers' clocks and the cluster's time, because the monotonic clock may have stood still.
+    pub(crate) fn discard_samples(&mut self, now: ClockReading) {
+        self.own_offset_min = offset_from_monotonic(now.wall_ms, now);
+        self.doubted_offset = self.confirmed_offset.take().or(self.doubted_offset);
+        self.retain_peer_clocks(|_| false);
+    }
+
+    /// Returns the time from before a suspected suspend, if it has proved to be the best there is: the clocks
+    /// of all members are known again, and one of them still shows that time. So clocks that step apart do
+    /// not take the time from a running node. Fewer samples would not do, because they may come from machines
+    /// that were suspended together with this one.
+    fn corroborated_old_offset(&self) -> Option<i64> {
+        let doubted = self.doubted_offset.filter(|_| self.unreported == 0)?;
+        let agrees = |offset: &i64| offset.abs_diff(doubted) <= CLOCK_AGREEMENT_TOLERANCE_MS;
+        self.offsets.iter().any(agrees).then_some(doubted)
     }
 
     /// Records what a peer's clock showed when it sent its message.
@@ -197,7 +243,22 @@ impl HybridClock {
             replace_in_sorted_offsets(&mut self.site_offsets, old, new);
         }
         self.unreported -= usize::from(old.is_none() && self.members.contains(&peer));
-        self.confirmed_offset = self.majority_confirmed_clock_offset(now).or(self.confirmed_offset);
+        let confirmed = self.majority_confirmed_clock_offset(now).or(self.confirmed_offset);
+        self.confirmed_offset = confirmed.or_else(|| self.corroborated_old_offset());
+    }
+
+    /// True if a response that took `rtt_ms` is too slow to improve on the last sample, and does not
+    /// contradict it. Recording it would make a busy node's clock seem ahead of all its peers.
+    pub(crate) fn is_sample_merely_slow(
+        &self,
+        peer: NodeId,
+        wall_ms: u64,
+        rtt_ms: u64,
+        now: ClockReading,
+    ) -> bool {
+        let read = offset_from_monotonic(wall_ms, now);
+        let behind = self.peer_offsets.get(&peer).map_or(0, |known| known.saturating_sub(read));
+        (NETWORK_DELAY_MAX_MS..=rtt_ms.cast_signed()).contains(&behind)
     }
 
     fn rebuild_sorted_peer_offsets(&mut self) {
@@ -239,6 +300,23 @@ impl HybridClock {
         nth_clock_offset(&self.offsets, self.offsets.len() / 2, now)
     }
 
+    /// Returns how many milliseconds this node's wall clock is ahead of the median of the known clocks.
+    /// Unlike cluster time, that median is the same in all sites.
+    pub fn own_clock_lead_ms(&self, now: ClockReading) -> i64 {
+        offset_from_monotonic(now.wall_ms, now).saturating_sub(self.median_clock_offset(now))
+    }
+
+    /// Like [`own_clock_lead_ms`](Self::own_clock_lead_ms), for the last sample of a peer's clock, if any.
+    pub fn peer_clock_lead_ms(&self, peer: NodeId, now: ClockReading) -> Option<i64> {
+        Some(self.peer_offsets.get(&peer)?.saturating_sub(self.median_clock_offset(now)))
+    }
+
+    /// True if a majority of all members' clocks confirms their median now, so that all nodes for which this
+    /// holds have nearly the same median.
+    pub fn is_median_confirmed(&self, now: ClockReading) -> bool {
+        median_offset_if_agreed(&self.offsets, self.unreported, now).is_some()
+    }
+
     /// True if the clocks of a majority are known, our own included.
     pub(crate) const fn knows_majority_of_clocks(&self) -> bool {
         self.offsets.len() >= self.unreported
@@ -258,8 +336,12 @@ impl HybridClock {
     }
 
     /// Returns the cluster's time in unix milliseconds. None if no majority has confirmed it since
-    /// the start.
+    /// the start, or since the last sign of a suspend.
     pub fn majority_confirmed_time_ms(&self, now: ClockReading) -> Option<u64> {
+        // The server also asks between inputs, before the samples have been discarded.
+        if self.has_wall_clock_gained(now) {
+            return self.members.is_empty().then_some(now.wall_ms);
+        }
         let offset = self.majority_confirmed_clock_offset(now).or(self.confirmed_offset)?;
         Some(wall_ms_from_offset(offset, now))
     }
@@ -282,6 +364,15 @@ impl HybridClock {
     pub fn estimated_time_ms(&self, now: ClockReading) -> u64 {
         let median = || wall_ms_from_offset(self.median_clock_offset(now), now);
         self.majority_confirmed_time_ms(now).unwrap_or_else(median)
+    }
+
+    /// Like [`estimated_time_ms`](Self::estimated_time_ms), but until a time is confirmed anew, assumes that
+    /// the wall clock has stepped rather than that the machine was suspended.
+    pub fn earliest_estimate_ms(&self, now: ClockReading) -> u64 {
+        let estimate_ms = self.estimated_time_ms(now);
+        let doubted =
+            self.doubted_offset.filter(|_| self.majority_confirmed_time_ms(now).is_none());
+        doubted.map_or(estimate_ms, |offset| estimate_ms.min(wall_ms_from_offset(offset, now)))
     }
 
     /// Returns a unix time in milliseconds that has passed on every node. None until a majority of
@@ -398,7 +489,7 @@ impl HybridClock {
         now: ClockReading,
         io_id: IoId,
     ) -> Option<Write> {
-        let time = self.estimated_time_ms(now);
+        let time = self.earliest_estimate_ms(now);
         let issued_ms = self.last_timestamp.unix_ms();
         let TimestampBoundState::Known { ms, writing } = &mut self.bound else {
             return None;
@@ -446,287 +537,4 @@ fn decode_timestamp_bound(bytes: &[u8]) -> Option<u64> {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use quorate_gossip::Instant;
-
-    use super::*;
-
-    const HOUR_MS: u64 = 3_600_000;
-    const START_MS: u64 = 1_750_000_000_000;
-
-    fn at(mono_ms: u64, wall_ms: u64) -> ClockReading {
-        let mono = Instant::from_nanos(0) + Duration::from_millis(mono_ms);
-        ClockReading { mono, wall_ms }
-    }
-
-    fn peer(id: u64) -> NodeId {
-        NodeId::new(id)
-    }
-
-    #[test]
-    fn clock_skew_between_sites_is_detected_although_own_site_agrees() {
-        let now = at(0, START_MS);
-        let mut clock = HybridClock::new();
-        clock.set_ring_members((2..=6).map(peer).collect());
-        clock.set_site_members(vec![peer(2), peer(3)]);
-        clock.record_peer_clock(peer(2), START_MS, now);
-        assert!(clock.all_sites_agree_on_time(now), "the other site has not reported");
-        clock.record_peer_clock(peer(3), START_MS, now);
-        for far in 4..=6 {
-            clock.record_peer_clock(peer(far), START_MS + HOUR_MS, now);
-        }
-        assert_eq!(clock.majority_confirmed_time_ms(now), Some(START_MS));
-        assert!(!clock.all_sites_agree_on_time(now));
-    }
-
-    /// Returns a clock that may issue timestamps, with two peers whose clocks show `START_MS`.
-    fn clock() -> HybridClock {
-        let mut clock = HybridClock::new();
-        let now = at(0, START_MS);
-        clock.record_peer_clock(peer(2), START_MS, now);
-        clock.record_peer_clock(peer(3), START_MS, now);
-        clock.begin_timestamp_bound_read(IoId(1));
-        assert!(clock.on_timestamp_bound_read(IoId(1), &Ok(None), now));
-        assert!(clock.extend_timestamp_bound(now, IoId(2)).is_some());
-        assert!(clock.extend_timestamp_bound(now, IoId(3)).is_none(), "one at a time");
-        assert!(clock.on_timestamp_bound_written(IoId(2), true));
-        clock
-    }
-
-    #[test]
-    fn clock_skewed_by_hours_is_outvoted() {
-        let mut clock = clock();
-        for wall in [START_MS + HOUR_MS, START_MS - HOUR_MS] {
-            let timestamp = clock.next_timestamp(at(100, wall)).unwrap();
-            assert_eq!(timestamp.unix_ms(), START_MS + 100);
-        }
-        let ahead = HlcTimestamp::from_unix_ms(START_MS + HOUR_MS);
-        assert!(!clock.advance_past_timestamp(ahead, at(100, START_MS + HOUR_MS)));
-    }
-
-    #[test]
-    fn time_estimate_uses_earlier_of_two_clocks() {
-        let mut clock = HybridClock::new();
-        let now = at(0, START_MS + HOUR_MS);
-        clock.record_peer_clock(peer(2), START_MS, now);
-        assert_eq!(clock.estimated_time_ms(now), START_MS);
-    }
-
-    #[test]
-    fn message_delay_does_not_lower_time_estimate() {
-        let mut clock = clock();
-        for mono_ms in [1_000, 2_000] {
-            let now = at(mono_ms, START_MS + mono_ms - 5_000);
-            clock.record_peer_clock(peer(2), START_MS + mono_ms - 30, now);
-            clock.record_peer_clock(peer(3), START_MS + mono_ms - 20, now);
-            assert!(START_MS + mono_ms - 2 <= clock.estimated_time_ms(now));
-        }
-        let now = at(3_000, START_MS - 2_000);
-        clock.record_peer_clock(peer(2), START_MS + 1_000, now);
-        clock.record_peer_clock(peer(3), START_MS + 1_000, now);
-        assert_eq!(clock.estimated_time_ms(now), START_MS + 1_000, "clocks were put back");
-    }
-
-    #[test]
-    fn monotonic_clock_drift_does_not_skew_rare_samples() {
-        let mut clock = clock();
-        for minute in 1..=60 {
-            let wall_ms = START_MS + minute * 60_000;
-            let now = at(minute * 60_012, wall_ms);
-            clock.record_peer_clock(peer(2), wall_ms, now);
-            clock.record_peer_clock(peer(3), wall_ms, now);
-            assert_eq!(clock.majority_confirmed_time_ms(now), Some(wall_ms));
-        }
-    }
-
-    #[test]
-    fn timestamps_require_majority_of_clocks() {
-        let mut clock = clock();
-        clock.confirmed_offset = None;
-        clock.set_ring_members((2..=6).map(peer).collect());
-        assert_eq!(clock.next_timestamp(at(1, START_MS)), Err(Limit::ClocksCompared));
-        clock.set_ring_members((2..=5).map(peer).collect());
-        assert!(clock.next_timestamp(at(1, START_MS)).is_ok());
-    }
-
-    #[test]
-    fn cluster_time_is_unconfirmed_until_third_clock_breaks_tie() {
-        for wrong in [START_MS - 120_000, START_MS - 2_000, START_MS + 2_000] {
-            let mut clock = HybridClock::new();
-            let now = at(0, wrong);
-            clock.set_ring_members(vec![peer(2), peer(3)]);
-            assert_eq!(clock.majority_confirmed_time_ms(now), None);
-            clock.record_peer_clock(peer(2), START_MS, now);
-            assert!(clock.knows_majority_of_clocks());
-            assert_eq!(clock.majority_confirmed_time_ms(now), None);
-            clock.record_peer_clock(peer(3), START_MS, now);
-            assert_eq!(clock.majority_confirmed_time_ms(now), Some(START_MS));
-        }
-    }
-
-    #[test]
-    fn confirmed_time_advances_when_one_of_two_clocks_jumps() {
-        let mut clock = HybridClock::new();
-        clock.set_ring_members(vec![peer(2)]);
-        clock.record_peer_clock(peer(2), START_MS, at(0, START_MS));
-        let now = at(5_000, START_MS - HOUR_MS);
-        clock.record_peer_clock(peer(2), START_MS + 5_000, now);
-        assert_eq!(clock.majority_confirmed_time_ms(now), Some(START_MS + 5_000));
-    }
-
-    proptest::proptest! {
-        /// A time that a majority confirms is correct, whatever the other clocks show and whichever
-        /// have reported.
-        #[test]
-        fn confirmed_time_is_correct_despite_minority_of_wrong_clocks(
-            errors in proptest::collection::vec(-5_000_i64..5_000, 0..4),
-            more in 1_usize..3,
-            order in proptest::collection::vec(0_u32..100, 9),
-        ) {
-            let right = vec![0; errors.len() + more];
-            let mut clocks: Vec<_> = order.iter().zip([errors, right].concat()).collect();
-            clocks.sort_by_key(|(position, _)| **position);
-            let wall = |at: usize| START_MS.saturating_add_signed(clocks[at].1);
-            let mut clock = HybridClock::new();
-            let now = at(0, wall(0));
-            clock.set_ring_members((1..clocks.len() as u64).map(peer).collect());
-            for other in 1..clocks.len() {
-                clock.record_peer_clock(peer(other as u64), wall(other), now);
-                let error = clock.majority_confirmed_time_ms(now).map_or(0, |ms| ms.abs_diff(START_MS));
-                assert!(error <= CLOCK_AGREEMENT_TOLERANCE_MS);
-            }
-            assert_eq!(clock.majority_confirmed_time_ms(now), Some(START_MS));
-        }
-    }
-
-    #[test]
-    fn timestamps_increase_when_clocks_go_back() {
-        let mut clock = clock();
-        let mut before = clock.next_timestamp(at(500, START_MS + 500)).unwrap();
-        for wall in [START_MS + 500, START_MS, START_MS - 5_000] {
-            let now = at(500, wall);
-            clock.record_peer_clock(peer(2), wall, now);
-            let timestamp = clock.next_timestamp(now).unwrap();
-            assert!(before < timestamp);
-            before = timestamp;
-        }
-    }
-
-    #[test]
-    fn timestamps_increase_across_restart() {
-        let mut first = clock();
-        let timestamp = first.next_timestamp(at(900, START_MS + 900)).unwrap();
-        let write = first.extend_timestamp_bound(at(3_000, START_MS + 3_000), IoId(4)).unwrap();
-        let Write::Put { value, .. } = write else { unreachable!("a bound is put") };
-        let mut second = HybridClock::new();
-        let now = at(0, START_MS - 19_000);
-        assert_eq!(second.next_timestamp(now), Err(Limit::StampLease), "nothing is known yet");
-        second.begin_timestamp_bound_read(IoId(1));
-        second.on_timestamp_bound_read(IoId(1), &Ok(Some(value)), now);
-        assert_eq!(
-            second.next_timestamp(now),
-            Err(Limit::ClockSkew),
-            "the clock is too far behind"
-        );
-        let now = at(0, START_MS);
-        assert_eq!(
-            second.next_timestamp(now),
-            Err(Limit::StampLease),
-            "all timestamps below the bound may have been issued"
-        );
-        second.extend_timestamp_bound(now, IoId(2)).unwrap();
-        assert!(second.on_timestamp_bound_written(IoId(2), true));
-        assert!(timestamp < second.next_timestamp(now).unwrap());
-    }
-
-    /// Sets all clocks an hour ahead for a moment, in which `clock` issues a timestamp and raises
-    /// its bound.
-    fn jump_clocks_ahead(clock: &mut HybridClock) -> Write {
-        let now = at(1_000, START_MS + HOUR_MS);
-        for id in [2, 3] {
-            clock.record_peer_clock(peer(id), now.wall_ms, now);
-        }
-        let write = clock.extend_timestamp_bound(now, IoId(7)).unwrap();
-        assert!(clock.on_timestamp_bound_written(IoId(7), true));
-        assert!(START_MS + HOUR_MS <= clock.next_timestamp(now).unwrap().unix_ms());
-        write
-    }
-
-    #[test]
-    fn timestamps_rewind_after_fast_clocks_are_corrected() {
-        let mut clock = clock();
-        let before = clock.next_timestamp(at(900, START_MS + 900)).unwrap();
-        jump_clocks_ahead(&mut clock);
-        let now = at(5_000, START_MS + 5_000);
-        assert_eq!(clock.rewind_if_ahead(now), None, "the peers have not reported yet");
-        clock.record_peer_clock(peer(2), now.wall_ms, now);
-        assert_eq!(clock.next_timestamp(now), Err(Limit::ClockSkew));
-        assert_eq!(clock.rewind_if_ahead(now), Some(HOUR_MS - 5_000));
-        assert_eq!(clock.rewind_if_ahead(now), None, "once");
-        let timestamp = clock.next_timestamp(now).unwrap();
-        assert!(before < timestamp && timestamp.unix_ms() <= now.wall_ms + SKEW_MAX_MS);
-        let of_then = HlcTimestamp::from_unix_ms(START_MS + HOUR_MS);
-        assert!(!clock.advance_past_timestamp(of_then, now));
-        assert!(clock.next_timestamp(now).unwrap() < of_then);
-    }
-
-    #[test]
-    fn timestamps_rewind_after_restart_once_two_peers_confirm_earlier_time() {
-        let Write::Put { value, .. } = jump_clocks_ahead(&mut clock()) else {
-            unreachable!("a bound is put")
-        };
-        let mut second = HybridClock::new();
-        let now = at(0, START_MS + 9_000);
-        second.begin_timestamp_bound_read(IoId(1));
-        second.on_timestamp_bound_read(IoId(1), &Ok(Some(value)), now);
-        second.record_peer_clock(peer(2), START_MS - HOUR_MS, now);
-        assert_eq!(second.rewind_if_ahead(now), None, "two clocks that differ");
-        second.record_peer_clock(peer(3), now.wall_ms, now);
-        assert!(second.rewind_if_ahead(now).is_some());
-        assert!(second.next_timestamp(now).unwrap().unix_ms() <= now.wall_ms + SKEW_MAX_MS);
-    }
-
-    #[test]
-    fn repeated_restarts_do_not_push_timestamps_ahead() {
-        let mut stored = None;
-        for start in 0..100 {
-            let now = at(0, START_MS + start * 1_000);
-            let mut clock = HybridClock::new();
-            clock.begin_timestamp_bound_read(IoId(1));
-            assert!(clock.on_timestamp_bound_read(IoId(1), &Ok(stored), now));
-            let Some(Write::Put { value, .. }) = clock.extend_timestamp_bound(now, IoId(2)) else {
-                unreachable!("all timestamps up to the bound may have been issued")
-            };
-            assert!(clock.on_timestamp_bound_written(IoId(2), true));
-            let timestamp = clock.next_timestamp(now).unwrap();
-            assert!(timestamp.unix_ms() <= now.wall_ms + TIMESTAMP_BOUND_LEAD_MS);
-            stored = Some(value);
-        }
-    }
-
-    #[test]
-    fn timestamps_are_issued_only_below_upper_bound_stored_on_disk() {
-        let mut clock = clock();
-        let late = at(TIMESTAMP_BOUND_LEAD_MS, START_MS + TIMESTAMP_BOUND_LEAD_MS);
-        assert_eq!(clock.next_timestamp(late), Err(Limit::StampLease));
-        clock.extend_timestamp_bound(late, IoId(5)).unwrap();
-        assert!(clock.on_timestamp_bound_written(IoId(5), false), "rejected by the disk");
-        assert_eq!(clock.next_timestamp(late), Err(Limit::StampLease));
-        clock.extend_timestamp_bound(late, IoId(6)).unwrap();
-        assert!(clock.on_timestamp_bound_written(IoId(6), true));
-        assert!(clock.next_timestamp(late).is_ok());
-    }
-
-    #[test]
-    fn timestamp_bound_corruption_is_detected() {
-        let good = encode_timestamp_bound(START_MS);
-        assert_eq!(decode_timestamp_bound(&good), Some(START_MS));
-        for bit in 0..good.len() * 8 {
-            let mut bad = good.to_vec();
-            bad[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(decode_timestamp_bound(&bad), None);
-        }
-    }
-}
+mod tests;

@@ -8,11 +8,37 @@ use quorate_model::storage::{Command, Table};
 use quorate_ring::NodeId;
 
 use crate::{
-    cluster::hybrid_clock::META_TIMESTAMP_BOUND_KEY,
-    context::Cx,
-    effect::{node_io::NodeOutput, observability_event::Event, outbox::AfterPersistAction},
+    cluster::hybrid_clock::{HybridClock, META_TIMESTAMP_BOUND_KEY},
+    context::{Cx, SharedState},
+    effect::{
+        node_io::{ClockReading, NodeOutput},
+        observability_event::Event,
+        outbox::AfterPersistAction,
+    },
     message::{RpcId, TrafficClass},
 };
+
+impl SharedState {
+    /// Sets the time at which the node handles its next input.
+    pub fn set_time(&mut self, now: ClockReading) {
+        self.cluster.now = now;
+        if self.clock.detect_suspend(now) {
+            self.confirm_time_anew();
+        }
+    }
+
+    /// Compares this node's monotonic clock with a peer's, which the id of its heartbeat shows.
+    pub fn check_heartbeat_for_suspend(&mut self, from: NodeId, id: RpcId) {
+        if self.cluster.heartbeats.detect_suspend(from, id, self.cluster.now.mono) {
+            self.confirm_time_anew();
+        }
+    }
+
+    fn confirm_time_anew(&mut self) {
+        self.clock.discard_samples(self.cluster.now);
+        self.cluster.heartbeats.resample_clocks(self.cluster.now.mono);
+    }
+}
 
 impl Cx<'_> {
     /// Responds to a peer's heartbeat with this node's wall clock.
@@ -24,14 +50,21 @@ impl Cx<'_> {
 
     /// Records the wall clock in a peer's heartbeat response, unless the response was delayed.
     pub fn record_peer_clock(&mut self, from: NodeId, id: RpcId, wall_ms: u64) {
+        let rtt_ms = self.cluster.heartbeats.heartbeat_age_ms(id, self.now.mono);
         // The clocks of known nodes outside the ring count too: they help a small cluster outvote a
         // wrong clock.
         if self.cluster.heartbeats.is_recent_heartbeat_id(id, self.now.mono)
             && self.cluster.is_known_node(from)
+            && !self.clock.is_sample_merely_slow(from, wall_ms, rtt_ms, self.now)
         {
             self.clock.record_peer_clock(from, wall_ms, self.now);
             self.rewind_clock_if_ahead();
         }
+    }
+
+    /// What this node knows of the clocks.
+    pub const fn clock(&self) -> &HybridClock {
+        self.clock
     }
 
     /// Forgets the clocks of nodes that have left the cluster.

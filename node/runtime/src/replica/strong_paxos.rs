@@ -205,7 +205,9 @@ impl Replica {
         // is older than the operation ids that the key still remembers.
         let has_forgotten = base.strong_state().is_some_and(|strong| strong.dedup_horizon_ms > 0);
         let is_repeated = proposal.commands.iter().any(|command| command.may_run_elsewhere);
-        if !proposal.is_time_confirmed && (base.can_expire() || has_forgotten && is_repeated) {
+        let can_expire = base.can_expire()
+            || proposal.commands.iter().any(|command| command.expires_at_ms.is_some());
+        if !proposal.is_time_confirmed && (can_expire || has_forgotten && is_repeated) {
             return Err(Rejection::Limit(Limit::ClocksCompared));
         }
         let ballot = Ballot { round, n: n + 1 };

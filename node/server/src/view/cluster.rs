@@ -162,6 +162,8 @@ struct NodeView<'a> {
     /// The storage engine, `fjall` or `rocksdb`; empty if the node has not responded.
     engine: &'a str,
     uptime_seconds: Option<u64>,
+    /// How many milliseconds the node's clock is ahead of the median of all clocks; negative if it is behind.
+    clock_offset_ms: Option<i64>,
     rebuilding: bool,
     draining: bool,
     #[serde(rename = "building")]
@@ -220,6 +222,7 @@ impl<'a> NodeView<'a> {
             version: node.version.as_deref().unwrap_or_default(),
             engine: node.engine_name(),
             uptime_seconds: reported(node.uptime_seconds),
+            clock_offset_ms: node.clock_offset_ms,
             rebuilding: node.rebuilding,
             draining: node.draining,
             index_builds: &node.building,

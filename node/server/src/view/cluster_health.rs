@@ -26,6 +26,7 @@ use super::{
     availability::{
         UnavailableOperation, UsableNodes, is_down_or_unresponsive, unavailable_operations,
     },
+    clocks::{clocks_disagree, describe_clock_offset},
     health::ring_change_stall_reasons,
     text_formats::format_duration,
 };
@@ -121,6 +122,7 @@ impl ClusterHealth {
             let usable = UsableNodes::new(ring, status, &[]);
             let failing = unavailable_operations(&usable, buckets);
             all.extend(availability_conditions(status, &usable, &failing));
+            all.extend(clock_conditions(status, &usable, &members));
             failing
         });
         if unavailable.is_none() {
@@ -258,6 +260,37 @@ fn availability_conditions(
         Condition::new("operations_unavailable", Critical, message)
     });
     conditions.collect()
+}
+
+/// Returns the conditions of the clocks of running members.
+fn clock_conditions(
+    status: &ClusterStatus,
+    usable: &UsableNodes<'_>,
+    members: &[&NodeStatus],
+) -> Vec<Condition> {
+    let mut all = Vec::new();
+    if clocks_disagree(status, usable) {
+        let message = "no majority of the running members' clocks agrees to within a second, so nodes may \
+                       use different times, and a node that restarts may be unable to confirm cluster time. \
+                       Synchronize the clocks of all nodes with NTP before you restart any";
+        all.push(Condition::new("clocks_disagree", Warning, message.to_owned()));
+    }
+    for node in members.iter().filter(|node| !usable.unavailable.contains(&node.name)) {
+        let name = &node.name;
+        if node.lacks_cluster_time {
+            let message = format!(
+                "{name} cannot confirm cluster time, and rejects requests that involve a TTL or write to an \
+                 lww bucket. It recovers as soon as it reaches a majority of the members whose clocks agree \
+                 to within a second: start those that are down, and synchronize all clocks with NTP"
+            );
+            all.push(Condition::new("no_cluster_time", Critical, message).with_node(name));
+        }
+        all.extend(describe_clock_offset(node).map(|offset| {
+            let message = format!("{offset}: check that NTP works on all nodes");
+            Condition::new("clock_offset", Warning, message).with_node(name)
+        }));
+    }
+    all
 }
 
 /// Returns the condition of a node that does not respond, or is not admitted.

@@ -1,7 +1,7 @@
 //! `cluster check`: decides whether some nodes may stop now.
 //!
-//! The check considers the ring and its changes, the buckets, hints, and which nodes are up, healthy or being
-//! rebuilt. It uses each bucket's quorums without fallbacks, and reports fallbacks separately. A
+//! The check considers the ring and its changes, the buckets, hints, clocks, and which nodes are up, healthy
+//! or being rebuilt. It uses each bucket's quorums without fallbacks, and reports fallbacks separately. A
 //! request that demands a higher quorum than its bucket may still fail. With several sites, each bucket is
 //! checked separately for the clients of each surviving site.
 
@@ -11,6 +11,7 @@ use quorate_client::{Client, raw};
 use quorate_ring::{Partition, Phase, Ring};
 use quorate_server::view::{
     availability::{PartitionsWithoutQuorum, UsableNodes, is_down_or_unresponsive},
+    clocks::{clocks_prevent_confirmation, describe_clock_offset},
     cluster::SiteView,
     text_formats::format_duration,
 };
@@ -156,6 +157,16 @@ fn reasons_not_to_stop(
              are up"
         ));
     }
+    // The nodes that are to stop need a time when they return, even if too few are left meanwhile.
+    let returned = UsableNodes::new(after.ring, status, &[]);
+    if [after, &returned].iter().any(|nodes| clocks_prevent_confirmation(status, nodes)) {
+        let offsets: Vec<String> = status.nodes.iter().filter_map(describe_clock_offset).collect();
+        reasons.push(format!(
+            "the clocks differ too much to confirm cluster time, so a node that starts would reject requests \
+             that involve a TTL ({}). Synchronize all clocks with NTP first",
+            offsets.join(", ")
+        ));
+    }
     for node in &status.nodes {
         let name = &node.name;
         let stops = down.contains(&node.name);
@@ -199,6 +210,12 @@ fn non_blocking_warnings(
             let keys = node.behind_keys;
             warnings.push(format!("{name} is behind other replicas by {keys} keys"));
         }
+    }
+    warnings.extend(status.nodes.iter().filter_map(describe_clock_offset));
+    if status.nodes.iter().all(|node| node.clock_offset_ms.is_none()) {
+        let note =
+            "the clocks were not checked, because the node that responded runs an older release";
+        warnings.push(note.to_owned());
     }
     if !after.has_majority() {
         let (left, all) = after.running_and_total_members();

@@ -3,8 +3,12 @@
 use std::sync::atomic::AtomicU64;
 
 use prometheus_client::{
-    metrics::{family::Family, gauge::Gauge, info::Info},
-    registry::Registry,
+    metrics::{
+        family::Family,
+        gauge::{ConstGauge, Gauge},
+        info::Info,
+    },
+    registry::{Registry, Unit},
 };
 use quorate_wire::ClusterStatus;
 
@@ -65,5 +69,12 @@ pub(crate) fn health_metrics_text(
         "Fraction of a bucket's keys for which an operation lacks a quorum",
         unavailable,
     );
+    let own = status.nodes.iter().find(|node| node.name == name);
+    if let Some(offset_ms) = own.and_then(|node| node.clock_offset_ms) {
+        #[expect(clippy::cast_precision_loss, reason = "Unix milliseconds fit in f64")]
+        let seconds = ConstGauge::new(offset_ms as f64 / 1e3);
+        let help = "How far this node's clock is ahead of the median of all clocks";
+        registry.register_with_unit("clock_offset", help, Unit::Seconds, seconds);
+    }
     encode_registry(&registry, &[])
 }

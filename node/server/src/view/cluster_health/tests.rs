@@ -95,3 +95,21 @@ fn availability_is_unknown_with_node_down_during_ring_change_or_refill() {
         assert!(!shown.contains("still served"), "{shown}");
     }
 }
+
+#[test]
+fn clocks_are_reported_before_and_after_cluster_time_is_lost() {
+    let kinds = |offsets_ms: [i64; 3], up, lacks_time| -> Vec<&str> {
+        let health = assess_with(3, up, |status| {
+            for (node, offset_ms) in status.nodes.iter_mut().zip(offsets_ms) {
+                node.clock_offset_ms = Some(offset_ms);
+            }
+            status.nodes[0].lacks_cluster_time = lacks_time;
+        });
+        let kinds = health.conditions.iter().map(|condition| condition.kind);
+        kinds.filter(|kind| kind.contains("clock") || kind.contains("time")).collect()
+    };
+    assert!(kinds([-499, 0, 499], 3, false).is_empty());
+    assert_eq!(kinds([0, -600, 0], 3, false), ["clock_offset"]);
+    assert_eq!(kinds([0, 5_000, 0], 2, false), ["clocks_disagree", "clock_offset"]);
+    assert_eq!(kinds([0, 0, 0], 1, true), ["no_cluster_time"]);
+}
