@@ -163,7 +163,8 @@ fn newly_suspends_member(
     after: &ClusterConfig,
     node: Option<NodeId>,
 ) -> bool {
-    let has_missed_some = before.epoch < after.base_epoch;
+    let has_missed_some =
+        before.epoch < after.base_epoch && before.epoch.get() + 1 < after.epoch.get();
     let mut voters = after.voters.iter().map(|voter| voter.node);
     voters.any(|voter| {
         let is_selected = node.is_none_or(|node| node == voter);

@@ -186,7 +186,8 @@ impl LostRangeRefill {
     /// Forgets all progress, because this node's records are no longer trusted.
     pub(super) fn reset(&mut self, operations: &mut Operations) {
         self.restart(operations);
-        *self = Self::default();
+        // Otherwise the configuration that ends old Paxos rounds would be proposed again after each quarantine.
+        *self = Self { lost_commits_epoch: self.lost_commits_epoch, ..Self::default() };
     }
 
     fn restart(&mut self, operations: &mut Operations) {
@@ -222,7 +223,7 @@ impl LostRangeRefill {
         let (old, new): (Vec<LostTokenRange>, Vec<LostTokenRange>) =
             cluster.gaps.iter().partition(|gap| self.is_known_lost_range(**gap));
         if new.contains(&LostTokenRange::WHOLE_STORE) {
-            self.lost_commits_epoch = Some(epoch);
+            self.lost_commits_epoch.get_or_insert(epoch);
         }
         self.known_gaps = cluster.gaps.iter().copied().collect();
         cx.replica.unindexed_gaps =
