@@ -164,7 +164,7 @@ fn late_message_after_gc_does_not_resurrect_value() {
         };
         let payload = Payload::Plain(Box::new(message));
         let at = cluster.world.now;
-        let event = Event::Deliver { from: a, to, payload };
+        let event = Event::Deliver { from: a, to, only_boot: None, payload };
         cluster.world.queue.push(at, event);
         cluster.wait(1_000);
     };

@@ -366,7 +366,9 @@ impl World {
         self.now = at;
         self.record_check(resource_limits::check_event_count(self.queue.pending(), at));
         match event {
-            Event::Deliver { from, to, payload } => {
+            Event::Deliver { to, only_boot: Some(boot), .. }
+                if self.processes[to].boot_count != boot => {}
+            Event::Deliver { from, to, payload, .. } => {
                 for message in payload.into_messages() {
                     self.deliver(from, to, Box::new(message));
                 }

@@ -101,7 +101,8 @@ fn replicate(
 ) -> WritePhase {
     let write = &coordinator.write;
     let record = applied.stored.bytes.clone();
-    let sender = RecordSender::new(cx, coordinator.first_rpc, write.record_key.clone(), record);
+    let sender =
+        RecordSender::new(cx, coordinator.first_rpc, coordinator.local_copy_location(), record);
     let quorum = coordinator.quorum.clone();
     let mut replication = ReplicationPhase::new(sender, quorum, write.sloppy, coordinator.deadline);
     if let Some(owner) = coordinator.fallback_for {

@@ -73,15 +73,23 @@ impl World {
         }
     }
 
-    /// Schedules a long partition of node 0, if the run enables it.
+    /// Schedules a long partition of the first one or two nodes, if the run enables it.
     pub(crate) fn plan_long_outage(&mut self) {
         if !self.options.classes.long_outage {
             return;
         }
         let after = self.ring_fault_rng.between(2_000, 8_000) * MS;
-        let length =
-            if self.options.classes.stranded_retries { STRANDING_OUTAGE } else { LONG_OUTAGE };
-        self.cut_off(0, after, length);
+        // Two nodes can still write with a sloppy quorum.
+        let (minority, length) = if self.options.classes.stranded_retries {
+            (2, STRANDING_OUTAGE)
+        } else {
+            (1, LONG_OUTAGE)
+        };
+        let others = minority..self.processes.len();
+        let links = others
+            .flat_map(|other| (0..minority).flat_map(move |node| [(node, other), (other, node)]));
+        self.queue.push(self.now + after, Event::Fault(Fault::Partition(links.collect(), length)));
+        self.nemesis.long_outage_minority = minority;
         self.nemesis.long_outage = self.now + after..self.now + after + length;
     }
 

@@ -503,8 +503,9 @@ impl World {
             }
             FaultEnd::Heal(links) => {
                 let is_isolated = self.nemesis.long_outage.contains(&self.now);
+                let minority = self.nemesis.long_outage_minority;
                 for (from, to) in links {
-                    if !(is_isolated && (from == 0 || to == 0)) {
+                    if !is_isolated || (from < minority) == (to < minority) {
                         self.network.set_cut(from, to, false);
                     }
                 }

@@ -151,8 +151,10 @@ pub struct Nemesis {
     victim: usize,
     /// The chance per million that a fault strikes node 0 instead of a random node, so that faults overlap.
     same_node_chance: u32,
-    /// The period for which node 0 stays cut off, even if other partitions heal meanwhile.
+    /// The period for which the first nodes stay cut off, even if other partitions heal meanwhile.
     pub(super) long_outage: Range<u64>,
+    /// The number of those nodes.
+    pub(super) long_outage_minority: usize,
     /// Random choices for corruption in a run with ring changes.
     pub(super) disk_rng: Rng,
     disabled: Vec<&'static str>,
@@ -179,6 +181,7 @@ impl Nemesis {
             },
             same_node_chance: if options.focus.is_some() { 400_000 } else { 0 },
             long_outage: 0..0,
+            long_outage_minority: 0,
             disk_rng: Rng::new(options.seed, 0x0e36),
             disabled: options.disabled_faults.clone(),
             rng: Rng::new(options.seed, 0x0e31),

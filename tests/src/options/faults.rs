@@ -111,15 +111,18 @@ impl Options {
         self
     }
 
-    /// In most long runs with retries, a node is cut off until busy keys could have forgotten their ids.
+    /// In most long runs with retries, two nodes are cut off until busy keys could have forgotten their ids.
     pub(super) fn with_stranded_retries(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x57a4);
         let retries = self.workload.retry + self.workload.hedged_writes > 0;
         if retries
             && self.duration >= 100_000 * MS
             && self.strong.clients == 0
-            && rng.chance(700_000)
+            && !self.lww
+            && self.nodes >= 4
+            && rng.chance(850_000)
         {
+            self.sloppy = true;
             self.classes.partition = true;
             self.classes.long_outage = true;
             self.classes.stranded_retries = true;

@@ -25,6 +25,8 @@ pub enum Event {
         from: usize,
         /// The index of the receiving node.
         to: usize,
+        /// If set, only the receiver's process with this boot count gets the message.
+        only_boot: Option<u32>,
         /// The message.
         payload: Payload,
     },

@@ -103,11 +103,14 @@ impl World {
             messages.iter().map(approx_bytes).sum()
         };
         let arrivals = self.network.send(self.now, from, to, bytes);
-        let Some(first) = arrivals.first else {
+        let Some(mut first) = arrivals.first else {
             return;
         };
         if let Some(second) = arrivals.second {
-            self.plan_delivery(second, from, to, messages.clone());
+            // A duplicate belongs to a connection, and so cannot reach the receiver's next process.
+            let boot = Some(self.processes[to].boot_count);
+            self.plan_delivery(first.max(second), (from, to), boot, messages.clone());
+            first = first.min(second);
         }
         // Delay Paxos messages individually, so that the other messages in the frame are unaffected.
         let mut punctual = Vec::new();
@@ -116,14 +119,20 @@ impl World {
                 0 => punctual.push(message),
                 delay => {
                     self.network.record_delay(from, to, first + delay);
-                    self.plan_delivery(first + delay, from, to, vec![message]);
+                    self.plan_delivery(first + delay, (from, to), None, vec![message]);
                 }
             }
         }
-        self.plan_delivery(first, from, to, punctual);
+        self.plan_delivery(first, (from, to), None, punctual);
     }
 
-    fn plan_delivery(&mut self, at: u64, from: usize, to: usize, mut messages: Vec<Message>) {
+    fn plan_delivery(
+        &mut self,
+        at: u64,
+        (from, to): (usize, usize),
+        only_boot: Option<u32>,
+        mut messages: Vec<Message>,
+    ) {
         let payload = match messages.len() {
             0 => return,
             1 if !self.options.encode_messages => Payload::Plain(Box::new(messages.remove(0))),
@@ -133,6 +142,6 @@ impl World {
                 Payload::Encoded(frame.freeze())
             }
         };
-        self.queue.push(at, Event::Deliver { from, to, payload });
+        self.queue.push(at, Event::Deliver { from, to, only_boot, payload });
     }
 }

@@ -97,7 +97,8 @@ pub(super) fn on_rejected(
     }
     let is_other = |node: &NodeId| *node != cx.cluster.me && cx.cluster.can_reach(*node);
     let may_succeed_elsewhere = *why == Rejection::Unreadable
-        || *why == Rejection::CounterFull && coordinator.quorum.owners().iter().any(is_other);
+        || matches!(why, Rejection::CounterFull | Rejection::Limit(Limit::DiskFull))
+            && coordinator.quorum.owners().iter().any(is_other);
     if may_succeed_elsewhere && let Some(request) = coordinator.request.take() {
         return NextWriteStep::Forward(
             request,
