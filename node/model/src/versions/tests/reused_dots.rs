@@ -13,7 +13,7 @@ use crate::{
     versions::{
         Actor, ClientWriteOutcome, Context, HlcTimestamp, Precondition, VersionSet,
         WriteConstraints,
-        counter::{IncrementAckState, IncrementIdentity, TtlWindowEnd},
+        counter::{IncrementAckState, IncrementIdentity, IncrementRetention, TtlWindowEnd},
         fixtures::{self, NOW_MS},
         mode::document::{
             self,
@@ -69,7 +69,10 @@ fn write(kind: Kind, state: &VersionSet, node: u8, id: u8, context: Context) -> 
             let increment = IncrementIdentity { op: write.op.hash(), amount: 1 << id };
             let mut counter = state.counter().cloned().unwrap_or_default();
             let acknowledged = |_| IncrementAckState::Acknowledged;
-            counter.apply_increment(actor, increment, NOW_MS, false, 64, acknowledged).unwrap();
+            let retention = IncrementRetention::with_recent_max(64);
+            counter
+                .apply_increment(actor, increment, NOW_MS, false, retention, acknowledged)
+                .unwrap();
             counter.shards.get_mut(&actor).unwrap().window_end = TtlWindowEnd::NEVER_EXPIRES;
             VersionSet::from_counter(counter)
         }
@@ -105,6 +108,25 @@ fn forks(kind: Kind, common: u8, lengths: [u8; 3]) -> [VersionSet; 3] {
     };
     let base = extend(VersionSet::new(), common);
     lengths.map(|length| extend(base.clone(), length))
+}
+
+#[test]
+fn delete_in_shorter_counter_history_still_removes_what_it_saw() {
+    let kind = Kind::Counter;
+    let [shared, shorter, longer] = forks(kind, 2, [0, 2, 3]);
+    let half = write(kind, &shared, 1, 3, Context::default());
+    for (seen, left) in
+        [(&shared, &[3, 4, 5, 6, 7][..]), (&half, &[4, 5, 6, 7]), (&shorter, &[5, 6, 7])]
+    {
+        let mut deleted = shorter.clone();
+        let context = seen.counter().unwrap().causal_context();
+        deleted.change_counter(|counter| counter.delete(&context).unwrap());
+        let merged = merge_of(&deleted, &longer);
+        assert_eq!(Vec::from_iter(visible(kind, &merged)), left);
+        for (a, b) in [(&longer, &deleted), (&merged, &deleted), (&longer, &merged)] {
+            assert_eq!(merge_of(a, b), merged);
+        }
+    }
 }
 
 proptest! {

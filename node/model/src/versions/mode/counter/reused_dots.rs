@@ -1,7 +1,8 @@
 //! Separates two histories of one shard, whose actor has [reused its dots](crate::versions::reused_dots).
 //!
 //! The longer history keeps the shard. From the first difference on, each increment that the other history
-//! still remembers gets a shard of its own. Increments that it no longer remembers are lost.
+//! still remembers gets a shard of its own. Increments that it no longer remembers are lost. Its
+//! deletes still apply to the increments before that difference.
 
 use super::{
     duplicates::IncrementIdentity,
@@ -48,8 +49,18 @@ impl Counter {
                 return true;
             };
             let differing = ours.recent.iter().skip_while(|listed| !winner.contradicts(listed));
-            for listed in differing.filter(|listed| ours.deleted.n < listed.n) {
+            // The shard's dots mean the same in both histories only up to here.
+            let last_shared = match differing.clone().next() {
+                Some(first) => first.n - 1,
+                None => ours.recent.last().map_or(0, |last| last.n),
+            };
+            let mut deleted = ShardTotal { n: ours.deleted.n.min(last_shared), ..ours.deleted };
+            for listed in differing {
                 let IncrementIdentity { op, amount } = listed.increment;
+                if listed.n <= ours.deleted.n {
+                    deleted.total = deleted.total.wrapping_sub(amount);
+                    continue;
+                }
                 let dot = Dot { actor, n: listed.n }
                     .substitute_for(&[&op.to_bytes(), &amount.to_le_bytes()]);
                 let shard = Shard {
@@ -60,6 +71,9 @@ impl Counter {
                 };
                 substitutes.shards.insert(dot.actor, shard);
             }
+            substitutes
+                .shards
+                .insert(actor, Shard { deleted: deleted.max(winner.deleted), ..winner.clone() });
             false
         });
         self.merge(&substitutes);
