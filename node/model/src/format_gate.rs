@@ -13,6 +13,11 @@ pub const RETRY_WATERMARK: FormatGate = FormatGate::new(ClusterVersion::V4, "the
 pub const HINT_LAG_REPORT: FormatGate =
     FormatGate::new(ClusterVersion::V4, "reporting the lag of hints");
 
+/// The gap of a [lost log tail](crate::storage::lost_log_tail), in which release 0.5.0 would serve outdated
+/// records, and the configuration that ends Paxos rounds for it during a ring change.
+pub const LOST_LOG_TAIL_GAP: FormatGate =
+    FormatGate::new(ClusterVersion::V4, "refilling a lost log tail");
+
 /// A change of a message or of a stored format that an older release does not understand.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FormatGate {

@@ -4,8 +4,10 @@
 //! copies.
 
 use bytes::Bytes;
+use quorate_model::format_gate::LOST_LOG_TAIL_GAP;
 use quorate_model::storage::{
     RecordKey, Table,
+    cluster_state::META_CONFIG_KEY,
     data_dir_identity::{
         Identity, META_IDENTITY_KEY, identity_for_startup,
         member_incarnations::{
@@ -15,7 +17,7 @@ use quorate_model::storage::{
     lost_range::LostTokenRange,
     scan::{bucket_of_store_key, token_of_store_key},
 };
-use quorate_ring::{ConfigVoter, Member, NodeUuid, Phase};
+use quorate_ring::{ClusterConfig, ConfigVoter, Member, NodeUuid, Phase};
 use quorate_store::memory::{DiskImage, ValueCorruptionKind};
 
 use crate::{
@@ -292,10 +294,12 @@ impl World {
             }
             Corruption::CorruptJournal(node, duration) => {
                 // A gap of all buckets would stay open in those that have a single replica.
-                let has_fixed_buckets = self.options.ring_interval.is_none()
-                    && !self.tokens.is_on
-                    && !self.options.sites.is_on();
-                if self.may_lose_directory() && has_fixed_buckets {
+                let has_replicated_buckets = !self.tokens.is_on && !self.options.sites.is_on();
+                let stored = self.processes[node].disk.synced(Table::Meta, META_CONFIG_KEY);
+                let config = stored.and_then(|bytes| ClusterConfig::from_bytes(&bytes).ok());
+                let is_refilled =
+                    config.is_some_and(|it| LOST_LOG_TAIL_GAP.is_enabled_at_version(it.version));
+                if self.may_lose_directory() && has_replicated_buckets && is_refilled {
                     self.lose_log_tail(node, Some(duration));
                 } else if self.may_lose_directory() {
                     self.record_possible_loss(node);

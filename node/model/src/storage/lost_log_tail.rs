@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use quorate_ring::ClusterConfig;
 use quorate_wire::QuarantineReason;
 
 use super::{
@@ -17,11 +18,12 @@ use super::{
     data_dir_identity::{Identity, META_IDENTITY_KEY},
     expiry_gc_schedule::META_BUILD_STATE_KEY,
     gc_epochs::META_GC_EPOCHS_KEY,
-    lost_range::LostTokenRange,
+    lost_range::{self, LostTokenRange},
     merkle_format,
     secondary_index::META_BUILT_INDEXES_KEY,
     stale_record_quarantine::{self, META_IN_PROGRESS_KEY, QUARANTINE_PREFIX},
 };
+use crate::format_gate::LOST_LOG_TAIL_GAP;
 
 /// The metadata that describes the other tables. It must stay as old as they are.
 const KEYS_DESCRIBING_DATA: [&[u8]; 5] = [
@@ -40,7 +42,8 @@ const KEYS_OUTDATING_RECORDS: [&[u8]; 3] =
 /// Returns the batch that restores the node's metadata, and replaces the store's data-loss marker by a gap.
 ///
 /// `found` is the `Meta` table without the lost commits, and `saved` is its copy as of the last of them. No
-/// commit before the lost ones may be missing. Returns `None` if the node needs a new identity regardless.
+/// commit before the lost ones may be missing. Returns `None` if the node needs a new identity regardless,
+/// as it does until the upgrade is finalized.
 #[must_use]
 pub fn recovery_writes(
     found: &BTreeMap<Bytes, Bytes>,
@@ -49,11 +52,19 @@ pub fn recovery_writes(
     let uuid = |rows: &BTreeMap<Bytes, Bytes>| {
         Some(Identity::from_bytes(rows.get(META_IDENTITY_KEY)?).ok()?.uuid)
     };
-    if uuid(found)? != uuid(saved)? || saved.contains_key(DATA_LOSS_MARKER_KEY) {
+    let version = ClusterConfig::from_bytes(saved.get(META_CONFIG_KEY)?).ok()?.version;
+    if !LOST_LOG_TAIL_GAP.is_enabled_at_version(version)
+        || uuid(found)? != uuid(saved)?
+        || saved.contains_key(DATA_LOSS_MARKER_KEY)
+    {
         return None;
     }
     let differs = |key: &[u8]| found.get(key) != saved.get(key);
-    let keys = saved.keys().chain(found.keys().filter(|key| !saved.contains_key(*key)));
+    // A gap that the lost commits have closed is open again, because they also had its refill.
+    let deleted = found
+        .keys()
+        .filter(|key| !saved.contains_key(*key) && !key.starts_with(lost_range::MARKER_KEY_PREFIX));
+    let keys = saved.keys().chain(deleted);
     let restored = keys.filter(|key| {
         differs(key)
             && !key.starts_with(QUARANTINE_PREFIX)
@@ -76,7 +87,7 @@ pub fn recovery_writes(
 
 #[cfg(test)]
 mod tests {
-    use quorate_ring::{NodeId, NodeUuid};
+    use quorate_ring::{ClusterVersion, Member, NodeId, NodeUuid, PartitionCount, Ring};
 
     use super::*;
     use crate::storage::{
@@ -97,10 +108,31 @@ mod tests {
 
     fn metadata(uuid: u128, keys: &[&'static [u8]]) -> Rows {
         let started = identity_for_startup(None, 1, NodeId::new(1), false, NodeUuid::new(uuid));
-        apply(
-            keys.iter().map(|key| (Bytes::from_static(key), "x".into())).collect(),
-            started.unwrap().1,
-        )
+        let rows = keys.iter().map(|key| (Bytes::from_static(key), "x".into())).collect();
+        with_config(apply(rows, started.unwrap().1), ClusterVersion::V4, "")
+    }
+
+    fn with_config(rows: Rows, version: ClusterVersion, note: &str) -> Rows {
+        let member = Member::new("n1", "127.0.0.1:1", "z", 1).unwrap();
+        let ring = Ring::initial(vec![member], PartitionCount::new(8).unwrap(), 0, 3).unwrap();
+        let second = ClusterConfig::initial(ring).with_data_dir_ids(&[], note.to_owned());
+        let config = ClusterConfig { version, ..second };
+        apply(rows, vec![Write::put_meta(META_CONFIG_KEY, config.to_bytes().into())])
+    }
+
+    #[test]
+    fn node_is_rebuilt_while_it_can_be_rolled_back() {
+        let rows = with_config(metadata(1, &[]), ClusterVersion::V3, "");
+        assert_eq!(recovery_writes(&rows, &rows), None);
+    }
+
+    #[test]
+    fn gap_that_lost_commits_have_closed_is_open_again() {
+        let gap = LostTokenRange::of_derived_rows(Table::Index, 1, 1);
+        let found = apply(metadata(1, &[]), vec![gap.put_marker()]);
+        let writes = recovery_writes(&found, &metadata(1, &[])).unwrap();
+        let expected = apply(found.clone(), vec![LostTokenRange::WHOLE_STORE.put_marker()]);
+        assert_eq!(apply(found, writes), expected);
     }
 
     #[test]
@@ -114,8 +146,12 @@ mod tests {
 
     #[test]
     fn records_are_quarantined_if_lost_commits_may_have_removed_some() {
-        for key in [META_GC_EPOCHS_KEY, META_CONFIG_KEY, META_IN_PROGRESS_KEY] {
-            let (with, without) = (metadata(1, &[key]), metadata(1, &[]));
+        let without = metadata(1, &[]);
+        for with in [
+            metadata(1, &[META_GC_EPOCHS_KEY]),
+            metadata(1, &[META_IN_PROGRESS_KEY]),
+            with_config(without.clone(), ClusterVersion::V4, "later"),
+        ] {
             for (found, saved) in [(&with, &without), (&without, &with)] {
                 let writes = recovery_writes(found, saved).unwrap();
                 assert!(apply(found.clone(), writes).contains_key(META_IN_PROGRESS_KEY));
