@@ -12,7 +12,7 @@ use quorate_model::{
     storage::{
         BucketId, ScanBounds, Table, Write,
         change_log::{self, LogEntry, LogPosition, TrimPositions, state_digest},
-        lost_range::RecordLossEvent,
+        lost_range::{LostTokenRange, RecordLossEvent},
     },
 };
 use quorate_runtime::{
@@ -122,12 +122,19 @@ impl DerivedTable for FeedLogs {
         self.head.1 += 1;
     }
 
-    fn invalidate(&mut self, _cx: &Cx<'_>, loss: RecordLossEvent) {
+    fn invalidate(&mut self, cx: &Cx<'_>, loss: RecordLossEvent) {
         match loss {
             // A lost record may come back in an older state, or not at all, without an entry in the log.
             RecordLossEvent::Gap(gap) => self.force_consumer_resync(|bucket| {
                 gap.affects_bucket(bucket) || gap.affects_derived_rows(Table::Feed, bucket.0)
             }),
+            // The node has kept its identity, so consumers still have positions in logs that lack entries.
+            // The stored floors do not matter until the gap closes, because every start raises them again.
+            RecordLossEvent::Quarantine
+                if cx.cluster.gaps.contains(&LostTokenRange::WHOLE_STORE) =>
+            {
+                self.force_consumer_resync(|_| true);
+            }
             // The node has no records any more, so each log is complete from its beginning.
             RecordLossEvent::Quarantine => self.floors.clear(),
         }
