@@ -104,7 +104,7 @@ pub struct ClusterConfig {
     /// The phase of the current ring change.
     pub phase: Phase,
     /// Nodes reject requests that were routed with an older epoch than this. It is the stable epoch
-    /// from which the last ring change began, or the epoch that began the last rebuild of a member.
+    /// from which the last ring change began, or the last epoch that declared a member's data lost.
     pub base_epoch: RingEpoch,
     /// The current ring; during a ring change, the new ring.
     pub ring: Ring,

@@ -374,6 +374,17 @@ impl Disk {
         engine.crash_losing_synced_commits(&mut self.engine_rng);
     }
 
+    /// Commits `writes` durably, `count` times, without the node's knowledge.
+    ///
+    /// # Panics
+    ///
+    /// If the disk is full.
+    pub fn commit_synced(&mut self, writes: &[Write], count: usize) {
+        for _ in 0..count {
+            self.worker.engine_mut().commit(writes, SyncMode::Now).expect("the disk has space");
+        }
+    }
+
     /// Like [`corrupt_journal`](Self::corrupt_journal), but the copy of the node's metadata survives.
     pub fn lose_log_tail(&mut self) {
         self.commit_group.clear();

@@ -126,7 +126,7 @@ pub(crate) fn mark_left_ring_if_leaving(cx: &mut Cx<'_>, after: &ClusterConfig) 
     let before = cx.out.config_being_stored().unwrap_or(&cx.cluster.config);
     // This node has missed the end of a ring change, and was out of the ring when the next one began.
     let missed = after.phase == Phase::Moving
-        && before.epoch < after.base_epoch
+        && may_have_missed_change(before, after)
         && after.old_ring.as_ref().is_some_and(|old| old.member(me).is_none());
     let leaves = is_ring_member(before, me) && (missed || !is_ring_member(after, me));
     let since = RingEpoch::new(before.epoch.get() + 1);
@@ -155,6 +155,12 @@ pub(crate) fn undo_clear_left_ring_flag(cx: &mut Cx<'_>, left: RingEpoch) {
     }
 }
 
+/// True if a ring change or a rebuild may have begun or ended unseen between two configurations. The base
+/// epoch alone does not tell: it also rises, in any phase, when a node has lost the end of its log.
+fn may_have_missed_change(before: &ClusterConfig, after: &ClusterConfig) -> bool {
+    before.epoch < after.base_epoch && before.epoch.get() + 1 < after.epoch.get()
+}
+
 /// True if the configuration `after` newly suspends `node` (any member, if `None`), that is,
 /// declares its data lost. If this node has missed configurations, every suspension counts as new,
 /// because the member may have been rebuilt and suspended again meanwhile.
@@ -163,8 +169,7 @@ fn newly_suspends_member(
     after: &ClusterConfig,
     node: Option<NodeId>,
 ) -> bool {
-    let has_missed_some =
-        before.epoch < after.base_epoch && before.epoch.get() + 1 < after.epoch.get();
+    let has_missed_some = may_have_missed_change(before, after);
     let mut voters = after.voters.iter().map(|voter| voter.node);
     voters.any(|voter| {
         let is_selected = node.is_none_or(|node| node == voter);

@@ -23,9 +23,12 @@ mod suspect_records;
 use std::{collections::BTreeSet, time::Duration};
 
 use quorate_gossip::Instant;
-use quorate_model::storage::{
-    BucketId, IoId,
-    lost_range::{LostRangeChanges, LostTokenRange, RecordLossEvent},
+use quorate_model::{
+    format_gate::LOST_LOG_TAIL_GAP,
+    storage::{
+        BucketId, IoId,
+        lost_range::{LostRangeChanges, LostTokenRange, RecordLossEvent},
+    },
 };
 use quorate_ring::{ClusterConfig, NodeId, Phase, RingEpoch, Token};
 use quorate_runtime::{
@@ -186,7 +189,7 @@ impl LostRangeRefill {
     /// Forgets all progress, because this node's records are no longer trusted.
     pub(super) fn reset(&mut self, operations: &mut Operations) {
         self.restart(operations);
-        // Otherwise the configuration that ends old Paxos rounds would be proposed again after each quarantine.
+        // Otherwise each quarantine would cause another configuration that ends old Paxos rounds.
         *self = Self { lost_commits_epoch: self.lost_commits_epoch, ..Self::default() };
     }
 
@@ -438,12 +441,14 @@ impl LostRangeRefill {
     /// Returns the configuration that must be chosen before an accepted loss of strong keys takes effect.
     pub(crate) fn config_accepting_strong_loss(&self, cx: &Cx<'_>) -> Option<ClusterConfig> {
         let cluster = cx.cluster;
-        (cluster.config.phase == Phase::Stable && self.strong_loss_needs_new_config(cluster)).then(
-            || {
-                let note = format!("{} has lost records", cluster.node_name(cluster.me));
-                raise_version_floors(cx, cluster.config.with_suspended_members(&[], note))
-            },
-        )
+        // A lost log keeps the node out of all reads, so it cannot wait for the end of a ring change.
+        let may_propose = cluster.config.phase == Phase::Stable
+            || cluster.gaps.contains(&LostTokenRange::WHOLE_STORE)
+                && LOST_LOG_TAIL_GAP.is_enabled_at_version(cluster.cluster_format_version());
+        (may_propose && self.strong_loss_needs_new_config(cluster)).then(|| {
+            let note = format!("{} has lost records", cluster.node_name(cluster.me));
+            raise_version_floors(cx, cluster.config.with_suspended_members(&[], note))
+        })
     }
 
     /// Returns the health condition of a node that has lost ranges.
