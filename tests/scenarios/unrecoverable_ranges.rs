@@ -267,6 +267,17 @@ impl GapFixture {
         self.cluster.ring_request(self.gateway, commit(&digest)).unwrap();
     }
 
+    /// Restarts a node without its last commits, which are empty so that they cause no quarantine.
+    fn lose_log_tail(&mut self, node: usize) {
+        self.cluster.world.processes[node].disk.commit_synced(&[], 300);
+        self.cluster.world.lose_log_tail(node, None);
+        self.cluster.world.start(node);
+    }
+
+    fn has_quarantined(&self, node: usize) -> bool {
+        self.cluster.has_reported(node, |event| matches!(event, Event::Quarantined { .. }))
+    }
+
     fn restart(&mut self, node: usize) {
         self.cluster.world.crash(node, None);
         self.cluster.world.start(node);
@@ -747,19 +758,6 @@ fn lost_log_tails_need_accept_loss_only_if_too_few_replicas_are_intact() {
     }
 }
 
-impl GapFixture {
-    /// Restarts a node without its last commits, which are empty so that they cause no quarantine.
-    fn lose_log_tail(&mut self, node: usize) {
-        self.cluster.world.processes[node].disk.commit_synced(&[], 300);
-        self.cluster.world.lose_log_tail(node, None);
-        self.cluster.world.start(node);
-    }
-
-    fn has_quarantined(&self, node: usize) -> bool {
-        self.cluster.has_reported(node, |event| matches!(event, Event::Quarantined { .. }))
-    }
-}
-
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn lost_log_tails_are_refilled_during_stuck_ring_change() {
@@ -797,13 +795,13 @@ fn lost_log_tails_are_refilled_during_stuck_ring_change() {
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn epoch_settles_after_node_loses_log_tail_while_being_rebuilt() {
     let mut fixture = GapFixture::new(Mode::Strong, 3);
-    let (node, source) = (fixture.replicas[0], fixture.replicas[1]);
+    let [node, source, other] = fixture.replicas[..].try_into().unwrap();
     let is_suspended = |fixture: &GapFixture| {
         let config = fixture.cluster.config();
         config.voters.iter().any(|voter| config.is_suspended_for_rebuild(voter.node))
     };
     fixture.cluster.world.hang_reads(source);
-    fixture.cluster.world.hang_reads(fixture.replicas[2]);
+    fixture.cluster.world.hang_reads(other);
     fixture.cluster.world.replace_directory(node, None, <_>::default());
     fixture.cluster.world.start(node);
     fixture.cluster.wait(8_000);
@@ -813,15 +811,12 @@ fn epoch_settles_after_node_loses_log_tail_while_being_rebuilt() {
     assert_eq!(fixture.gaps(), [LostTokenRange::WHOLE_STORE]);
     fixture.cluster.wait(3_000);
     fixture.cluster.world.resume_reads(source);
-    fixture.cluster.world.resume_reads(fixture.replicas[2]);
+    fixture.cluster.world.resume_reads(other);
     fixture.cluster.wait(10_000);
     fixture.expect_no_loss(&["old"]);
     assert!(!is_suspended(&fixture));
-    assert_eq!(
-        fixture.cluster.config().epoch.get(),
-        before + 2,
-        "one fence, and the end of the rebuild"
-    );
+    let epochs = fixture.cluster.config().epoch.get() - before;
+    assert_eq!(epochs, 2, "one fence, and the end of the rebuild");
 }
 
 #[test]
@@ -829,19 +824,26 @@ fn epoch_settles_after_node_loses_log_tail_while_being_rebuilt() {
 fn feed_does_not_skip_write_after_lost_log_tail_with_quarantine() {
     let mut fixture = GapFixture::new(Mode::Siblings, 3);
     let feed = BucketOptions { feed_ms: Some(3_600_000), ..BucketOptions::default() };
-    fixture.change_bucket(BUCKET, BucketChange::Set(feed));
+    // The bucket must be empty: a refilled record would enter the log, and make the consumer wait.
+    fixture.change_bucket(BUCKET, BucketChange::Drop);
+    fixture
+        .change_bucket(BUCKET, BucketChange::Create(BucketOptions { sloppy: Some(false), ..feed }));
     fixture.cluster.wait(3_000);
-    let cursor = fixture.follow_feed(BUCKET, Bytes::new()).unwrap();
+    let cursor =
+        (0..5).fold(Bytes::new(), |cursor, _| fixture.follow_feed(BUCKET, cursor).unwrap());
     let [lost, down, outdated] = fixture.replicas[..].try_into().unwrap();
     fixture.cluster.world.crash(outdated, None);
-    fixture.put("k", "new").unwrap();
-    fixture.cluster.world.crash(down, None);
     // A quarantine marker has the same effect as a configuration among the lost commits.
     let marker = stale_record_quarantine::put_in_progress_marker(QuarantineReason::LostWrites);
-    fixture.cluster.world.processes[lost].disk.commit_synced(&[marker], 1);
-    fixture.lose_log_tail(lost);
+    fixture.cluster.world.processes[lost].disk.commit_synced(&[marker], 300);
+    fixture.put("k", "new").unwrap();
+    fixture.cluster.world.crash(down, None);
+    fixture.cluster.world.lose_log_tail(lost, None);
+    fixture.cluster.world.start(lost);
     fixture.cluster.world.start(outdated);
     fixture.cluster.wait(8_000);
     assert!(fixture.has_quarantined(lost));
+    let disk = &fixture.cluster.world.processes[lost].disk;
+    assert_eq!(disk.readable(Table::Feed), [], "the write's log entry is lost");
     fixture.follow_feed(BUCKET, cursor).unwrap_err();
 }
