@@ -253,6 +253,35 @@ fn heartbeats_reveal_suspend_during_which_wall_clock_stood_still() {
     assert!((0..2).all(|node| time_error_ms(&cluster, node).unwrap() < 100));
 }
 
+/// The network returns only after the node has marked its peer unreachable.
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn heartbeats_reveal_suspend_after_partition() {
+    let mut cluster = TestCluster::with_options(Options { nodes: 3, ..Options::fault_free(78) });
+    cluster.wait(3_000);
+    cluster.world.crash(2, None);
+    let cut_ns = (SUSPEND_MS.unsigned_abs() + 4_000) * 1_000_000;
+    cluster.world.inject(Fault::Partition(vec![(0, 1), (1, 0)], cut_ns));
+    cluster.world.suspend(0);
+    cluster.wait(SUSPEND_MS.unsigned_abs());
+    cluster.world.wrong_clocks.insert(2);
+    cluster.world.processes[0].clock.set_offset(-SUSPEND_MS);
+    cluster.world.resume(0);
+    cluster.wait(8_000);
+    assert_eq!(time_error_ms(&cluster, 0), None);
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn survivor_keeps_time_when_its_clock_steps_a_little() {
+    let mut cluster = TestCluster::with_options(Options { nodes: 2, ..Options::fault_free(79) });
+    cluster.wait(3_000);
+    cluster.world.crash(1, None);
+    cluster.world.processes[0].clock.set_offset(300);
+    cluster.wait(3_000);
+    assert!(time_error_ms(&cluster, 0).unwrap() < 100);
+}
+
 /// A step of the wall clock looks like a suspend, but must not leave a running node without a time.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]

@@ -21,7 +21,8 @@
 //! node can list the other nodes for its clients.
 //!
 //! A heartbeat's id advances with its sender's monotonic clock. That reveals a suspend of the receiver even
-//! if all its own clocks have stood still, as in a paused virtual machine.
+//! if all its own clocks have stood still, as in a paused virtual machine. Ids are compared with an
+//! upper bound that network delay can only loosen, so overload does not look like a suspend.
 
 use std::time::Duration;
 
@@ -45,8 +46,11 @@ const MISSED_HEARTBEATS_MAX: u32 = 10;
 const CLOCK_SAMPLE_RTT_MAX_MS: u64 = 1_000;
 /// A peer's clock has jumped if its offset changes by more than this, which network delay cannot explain.
 const CLOCK_JUMP_THRESHOLD_MS: u64 = 2 * CLOCK_SAMPLE_RTT_MAX_MS;
-/// If a peer's monotonic clock suddenly gains more than this on the local one, this node was suspended.
-const MONOTONIC_GAIN_MAX_MS: i64 = 500;
+/// If a peer's monotonic clock has provably gained more than this on the local one, this node may have been
+/// suspended. The margin is for messages that overtake each other.
+const MONOTONIC_GAIN_MAX_MS: u64 = 500;
+/// A peer whose monotonic clock gains twice within this time may simply have a fast clock.
+const REPEATED_GAIN_WINDOW: Duration = Duration::from_secs(300);
 /// Heartbeat ids that differ by more than this, 30 years in milliseconds, come from different processes.
 const IDS_OF_ONE_PROCESS_MAX: u64 = 1 << 40;
 /// A peer gets heartbeats for this many intervals after the last request that has used it.
@@ -57,6 +61,13 @@ const HEARTBEATS_TO_UNREACHABLE_PEER: u8 = 60;
 const INTERVALS_PER_CLOCK_SAMPLE: u64 = 5;
 /// The number of unreachable gossip neighbours that suggests a network partition rather than a dead node.
 const LOST_NEIGHBOURS_FOR_NETSPLIT: usize = 2;
+
+/// The id of a peer's heartbeat, and of a heartbeat of this node that was sent before it.
+#[derive(Clone, Copy, Debug)]
+struct IdBaseline {
+    peer: RpcId,
+    own: RpcId,
+}
 
 #[derive(Clone, Copy, Debug, Default)]
 struct PeerHeartbeatState {
@@ -70,8 +81,13 @@ struct PeerHeartbeatState {
     rounds_left: u8,
     /// The peer's wall clock minus the heartbeat id (a send time) in its last response, in milliseconds.
     clock_offset: Option<u64>,
-    /// The id that an undelayed heartbeat from the peer would have had at a recent time, and that time.
-    expected_id: Option<(RpcId, Instant)>,
+    /// The heartbeat to which the peer has responded since its own last heartbeat, if any.
+    responded_id: Option<RpcId>,
+    /// The two latest limits on the peer's ids, which stay valid while it is unreachable. One alone may be
+    /// wrong, because a response can overtake heartbeats that have waited for a handshake.
+    baselines: [Option<IdBaseline>; 2],
+    /// When the peer's ids last exceeded both limits.
+    gained_at: Option<Instant>,
     /// True if the peer counts as unreachable only because gossip reports it down.
     is_presumed_down: bool,
     /// True once the peer has been sent a heartbeat, which carries this node's client addresses.
@@ -130,8 +146,6 @@ impl PeerHeartbeatState {
             // From now on, only a response makes the peer reachable again; gossip does not.
             self.missed = MISSED_HEARTBEATS_MAX;
         } else if self.missed == MISSED_HEARTBEATS_MAX {
-            // The peer itself may be suspended, and would then return with lower ids.
-            self.expected_id = None;
             out.emit_event(Event::PeerUnreachable { node });
         }
         self.missed = self.missed.saturating_add(1);
@@ -139,30 +153,27 @@ impl PeerHeartbeatState {
 
     /// Records the wall clock in the response to heartbeat `id`. True if the peer's clock has jumped.
     fn record_peer_wall_clock(&mut self, id: RpcId, wall_ms: u64) -> bool {
+        self.responded_id = Some(id);
         let offset = wall_ms.wrapping_sub(id.0);
         let before = self.clock_offset.replace(offset).unwrap_or(offset);
         CLOCK_JUMP_THRESHOLD_MS < offset.wrapping_sub(before).cast_signed().unsigned_abs()
     }
 
     /// Records the id of a heartbeat from the peer. True if the id is further ahead than the local monotonic
-    /// clock explains.
-    fn record_heartbeat_id(&mut self, id: RpcId, now: Instant) -> bool {
-        let Some((expected, at)) = self.expected_id.take() else {
-            // Start on a link that responds promptly. After a delayed id, the next would seem to be ahead.
-            let is_prompt = self.clock_offset.is_some() && self.missed == 0;
-            self.expected_id = is_prompt.then_some((id, now));
-            return false;
+    /// clock explains. `own_id` is the id that a heartbeat of this node would have now.
+    fn record_heartbeat_id(&mut self, id: RpcId, own_id: RpcId) -> bool {
+        let is_exceeded = |baseline: IdBaseline| {
+            let elapsed_ms = own_id.0.wrapping_sub(baseline.own.0);
+            // NTP may speed a clock up by a twelfth.
+            let explained_ms = elapsed_ms + elapsed_ms / 8 + MONOTONIC_GAIN_MAX_MS;
+            (explained_ms..IDS_OF_ONE_PROCESS_MAX).contains(&id.0.wrapping_sub(baseline.peer.0))
         };
-        let elapsed = (now.as_nanos() / 1_000_000 - at.as_nanos() / 1_000_000).cast_signed();
-        let expected = expected.0.wrapping_add_signed(elapsed);
-        let gain = id.0.wrapping_sub(expected).cast_signed();
-        if gain.unsigned_abs() > IDS_OF_ONE_PROCESS_MAX {
-            return false;
+        let has_gained = self.baselines.iter().all(|baseline| baseline.is_some_and(is_exceeded));
+        // The peer sent this heartbeat after its response, however long both have been under way.
+        if let Some(own) = self.responded_id.take() {
+            self.baselines = [self.baselines[1], Some(IdBaseline { peer: id, own })];
         }
-        // NTP may speed a clock up by a twelfth. A low id is more likely a delayed message than a slow clock.
-        let drift = gain.clamp(-(elapsed + 500) / 1_000, elapsed / 8);
-        self.expected_id = Some((RpcId(expected.wrapping_add_signed(drift)), now));
-        gain - drift > MONOTONIC_GAIN_MAX_MS
+        has_gained
     }
 }
 
@@ -233,9 +244,25 @@ impl Heartbeats {
         }
     }
 
-    /// Takes the id of a peer's heartbeat. Returns true if it shows that this node has been suspended.
-    pub(crate) fn detect_suspend(&mut self, from: NodeId, id: RpcId, now: Instant) -> bool {
-        self.peers.get_mut(&from).is_some_and(|peer| peer.record_heartbeat_id(id, now))
+    /// Takes the id of a peer's heartbeat. Returns true if it suggests that this node has been suspended. If
+    /// the last such suspicion `was_refuted`, peers whose clocks keep gaining are ignored.
+    pub(crate) fn detect_suspend(
+        &mut self,
+        from: NodeId,
+        id: RpcId,
+        now: Instant,
+        was_refuted: bool,
+    ) -> bool {
+        let own_id = self.heartbeat_id_at(now);
+        let Some(peer) = self.peers.get_mut(&from) else {
+            return false;
+        };
+        if !peer.record_heartbeat_id(id, own_id) {
+            return false;
+        }
+        let is_repeated =
+            peer.gained_at.replace(now).is_some_and(|at| now < at + REPEATED_GAIN_WINDOW);
+        !(is_repeated && was_refuted)
     }
 
     /// Samples all clocks anew. Responses to earlier heartbeats no longer count as recent, because they may
@@ -243,7 +270,8 @@ impl Heartbeats {
     pub(crate) fn resample_clocks(&mut self, now: Instant) {
         for (_, peer) in &mut self.peers {
             peer.clock_offset = None;
-            peer.expected_id = None;
+            peer.responded_id = None;
+            peer.baselines = [None; 2];
         }
         self.samples_discarded_at = Some(now);
         self.schedule_heartbeat_to_all_peers();
@@ -587,21 +615,59 @@ mod tests {
         assert!(test.heartbeats.is_recent_heartbeat_id(after, test.now));
     }
 
-    #[test]
-    fn heartbeat_ids_reveal_suspend_but_not_delay_slewing_or_restart() {
-        let detects = |heartbeats: &[(u64, u64)]| {
-            let mut peer = PeerHeartbeatState { clock_offset: Some(0), ..Default::default() };
-            heartbeats.iter().any(|(id, at_ms)| {
-                peer.record_heartbeat_id(RpcId(*id), Instant::START + Duration::from_millis(*at_ms))
-            })
+    /// Delivers heartbeats of n2, given as id and arrival time in milliseconds. Each follows the response to
+    /// a heartbeat that took `rtt_ms`, if any. Returns how many of them suggest a suspend.
+    fn count_suspicions(heartbeats: &[(u64, u64, Option<u64>)], was_refuted: bool) -> usize {
+        let mut test = Harness::new();
+        test.run_timeout(0);
+        let suggests_suspend = |&&(id, at_ms, rtt_ms): &&(u64, u64, Option<u64>)| {
+            test.now = Instant::START + Duration::from_millis(at_ms);
+            if let Some(rtt_ms) = rtt_ms {
+                test.receive(&response(RpcId(test.heartbeats.first_id + at_ms - rtt_ms)));
+            }
+            test.heartbeats.detect_suspend(node_id(2), RpcId(id), test.now, was_refuted)
         };
-        assert!(detects(&[(0, 0), (1_000, 1_000), (14_000, 2_000)]));
-        let queued: Vec<_> = (0..10).map(|resend| (resend * 125, 0)).collect();
-        assert!(detects(&queued));
-        assert!(!detects(&[(0, 0), (1_000, 9_000), (2_000, 9_000), (9_000, 9_000)]));
-        let slewing: Vec<_> = (0..99).map(|second| (second * 1_083, second * 1_000)).collect();
-        assert!(!detects(&slewing));
-        assert!(!detects(&[(0, 0), (1 << 50, 1_000), ((1 << 50) + 1_000, 2_000)]));
+        heartbeats.iter().filter(suggests_suspend).count()
+    }
+
+    const PROMPT: Option<u64> = Some(0);
+
+    #[test]
+    fn heartbeat_ids_reveal_suspend() {
+        let detects = |heartbeats: &[_]| {
+            count_suspicions(&[&[(0, 0, PROMPT)], heartbeats].concat(), false) > 0
+        };
+        assert!(detects(&[(0, 0, PROMPT), (1_000, 1_000, PROMPT), (14_000, 2_000, PROMPT)]));
+        let queued = (0..10).map(|resend| (resend * 125, 0, PROMPT.filter(|_| resend == 0)));
+        assert!(detects(&queued.collect::<Vec<_>>()));
+        let stale_first = [(0, 0, PROMPT), (1_000, 9_000, None), (21_000, 9_000, None)];
+        assert!(detects(&stale_first));
+        let after_peer = [
+            (0, 0, PROMPT),
+            (1_000, 60_000, PROMPT),
+            (2_000, 61_000, PROMPT),
+            (15_000, 62_000, None),
+        ];
+        assert!(detects(&after_peer), "the peer was suspended for longer before");
+    }
+
+    #[test]
+    fn delay_slewing_and_restart_suggest_no_suspend() {
+        let handshake = [(5_000, 8_000, None), (6_000, 8_000, Some(3_000)), (8_000, 8_000, None)];
+        let overtaken = [(0, 0, PROMPT), (5_000, 8_000, PROMPT), (8_000, 8_000, None)];
+        let slow_link = [(0, 900, Some(900)), (1_000, 1_900, Some(900)), (2_000, 2_000, PROMPT)];
+        let restart = [(0, 0, PROMPT), (1 << 50, 1_000, PROMPT), ((1 << 50) + 1_000, 2_000, None)];
+        let slewing: Vec<_> = (0..99).map(|at| (at * 1_083, at * 1_000, PROMPT)).collect();
+        for heartbeats in [&handshake[..], &overtaken, &slow_link, &restart, &slewing] {
+            assert_eq!(count_suspicions(heartbeats, false), 0, "{heartbeats:?}");
+        }
+    }
+
+    #[test]
+    fn peer_with_fast_clock_is_ignored_once_refuted() {
+        let fast: Vec<_> = (0..1_000).map(|at| (at * 2_000, at * 1_000, PROMPT)).collect();
+        assert_eq!(count_suspicions(&fast, true), 1);
+        assert_eq!(count_suspicions(&fast, false), 998, "real suspends may repeat");
     }
 
     #[test]

@@ -13,7 +13,7 @@
 //! The monotonic clock stops while the machine is suspended, so all samples are then behind by the same
 //! amount, and would outvote a correct wall clock. At any sign of a suspend, the node therefore discards them
 //! and confirms the time anew. A forward step of its wall clock is such a sign, although it may be only a
-//! step.
+//! step. So the confirmed time stays in use meanwhile, unless such steps exceed the tolerance of a second.
 //!
 //! A new timestamp exceeds all that this node has issued or merged. It is also below a durable bound, and a
 //! restarted node continues above that bound, whatever its clock shows. A timestamp too far in the future is
@@ -129,6 +129,8 @@ pub struct HybridClock {
     /// The least that this node's wall clock, minus its monotonic clock, has been since the samples were last
     /// discarded. Comparing with the minimum lets several short suspends add up.
     own_offset_min: i64,
+    /// The sum of the wall clock's gains for which samples were discarded since the last confirmation.
+    unconfirmed_gain_ms: i64,
     last_timestamp: HlcTimestamp,
     bound: TimestampBoundState,
 }
@@ -192,6 +194,7 @@ impl HybridClock {
             confirmed_offset: None,
             doubted_offset: None,
             own_offset_min: i64::MAX,
+            unconfirmed_gain_ms: 0,
             last_timestamp: HlcTimestamp::from_unix_ms(0),
             bound: TimestampBoundState::Unread(None),
         }
@@ -200,19 +203,43 @@ impl HybridClock {
     /// Takes the time of a new input. Returns true if the machine may have been suspended before it.
     pub(crate) fn detect_suspend(&mut self, now: ClockReading) -> bool {
         self.own_offset_min = self.own_offset_min.min(offset_from_monotonic(now.wall_ms, now));
-        self.has_wall_clock_gained(now)
+        self.wall_clock_gain_ms(now) > WALL_CLOCK_GAIN_MAX_MS
+            || self.has_wall_clock_gained_too_much(now)
     }
 
-    fn has_wall_clock_gained(&self, now: ClockReading) -> bool {
-        let gain = offset_from_monotonic(now.wall_ms, now).saturating_sub(self.own_offset_min);
-        gain > WALL_CLOCK_GAIN_MAX_MS
+    fn wall_clock_gain_ms(&self, now: ClockReading) -> i64 {
+        offset_from_monotonic(now.wall_ms, now).saturating_sub(self.own_offset_min).max(0)
     }
 
-    /// Forgets the peers' clocks and the cluster's time, because the monotonic clock may have stood still.
+    /// True if the confirmed time is behind by more than the tolerance, should the wall clock's gains be
+    /// suspends.
+    fn has_wall_clock_gained_too_much(&self, now: ClockReading) -> bool {
+        let gain_ms = self.unconfirmed_gain_ms.saturating_add(self.wall_clock_gain_ms(now));
+        gain_ms.unsigned_abs() > CLOCK_AGREEMENT_TOLERANCE_MS
+    }
+
+    /// Forgets the peers' clocks, because the monotonic clock may have stood still. Also forgets the
+    /// cluster's time if it may be too far behind.
     pub(crate) fn discard_samples(&mut self, now: ClockReading) {
+        if self.has_wall_clock_gained_too_much(now) {
+            self.doubt_confirmed_time();
+        } else {
+            self.unconfirmed_gain_ms += self.wall_clock_gain_ms(now);
+        }
         self.own_offset_min = offset_from_monotonic(now.wall_ms, now);
-        self.doubted_offset = self.confirmed_offset.take().or(self.doubted_offset);
         self.retain_peer_clocks(|_| false);
+    }
+
+    /// Stops using the confirmed time. The caller must discard the samples too.
+    pub(crate) fn doubt_confirmed_time(&mut self) {
+        self.doubted_offset = self.confirmed_offset.take().or(self.doubted_offset);
+        self.unconfirmed_gain_ms = 0;
+    }
+
+    /// True if the time that was last doubted has been confirmed again, so there was no suspend.
+    pub(crate) fn is_doubt_refuted(&self) -> bool {
+        let offsets = self.confirmed_offset.zip(self.doubted_offset);
+        offsets.is_some_and(|(new, old)| new.abs_diff(old) < NETWORK_DELAY_MAX_MS.unsigned_abs())
     }
 
     /// Returns the time from before a suspected suspend, if it has proved to be the best there is: the clocks
@@ -243,8 +270,12 @@ impl HybridClock {
             replace_in_sorted_offsets(&mut self.site_offsets, old, new);
         }
         self.unreported -= usize::from(old.is_none() && self.members.contains(&peer));
-        let confirmed = self.majority_confirmed_clock_offset(now).or(self.confirmed_offset);
-        self.confirmed_offset = confirmed.or_else(|| self.corroborated_old_offset());
+        let confirmed = self.majority_confirmed_clock_offset(now);
+        if confirmed.is_some() {
+            self.unconfirmed_gain_ms = 0;
+        }
+        self.confirmed_offset =
+            confirmed.or(self.confirmed_offset).or_else(|| self.corroborated_old_offset());
     }
 
     /// True if a response that took `rtt_ms` is too slow to improve on the last sample, and does not
@@ -336,10 +367,10 @@ impl HybridClock {
     }
 
     /// Returns the cluster's time in unix milliseconds. None if no majority has confirmed it since
-    /// the start, or since the last sign of a suspend.
+    /// the start, or since the last sign of a suspend of over a second.
     pub fn majority_confirmed_time_ms(&self, now: ClockReading) -> Option<u64> {
         // The server also asks between inputs, before the samples have been discarded.
-        if self.has_wall_clock_gained(now) {
+        if self.has_wall_clock_gained_too_much(now) {
             return self.members.is_empty().then_some(now.wall_ms);
         }
         let offset = self.majority_confirmed_clock_offset(now).or(self.confirmed_offset)?;

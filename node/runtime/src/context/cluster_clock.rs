@@ -29,7 +29,10 @@ impl SharedState {
 
     /// Compares this node's monotonic clock with a peer's, which the id of its heartbeat shows.
     pub fn check_heartbeat_for_suspend(&mut self, from: NodeId, id: RpcId) {
-        if self.cluster.heartbeats.detect_suspend(from, id, self.cluster.now.mono) {
+        let was_refuted = self.clock.is_doubt_refuted();
+        if self.cluster.heartbeats.detect_suspend(from, id, self.cluster.now.mono, was_refuted) {
+            // The length of the suspend is unknown, because later heartbeats may still be queued.
+            self.clock.doubt_confirmed_time();
             self.confirm_time_anew();
         }
     }

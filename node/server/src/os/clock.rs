@@ -7,6 +7,8 @@ use quorate_runtime::effect::node_io::ClockReading;
 
 /// Ticks are delayed by this much, so that a slow wall clock does not trigger twice for one period.
 const TICK_BOUNDARY_OFFSET_MS: u64 = 20;
+/// The two clocks of one reading are read at most this far apart.
+const READING_SPAN_MAX: Duration = Duration::from_millis(10);
 
 /// Returns the time from `now_ms` until just after the next multiple of `period`, which is at least 1 ms.
 pub(crate) fn time_until_next_tick(now_ms: u64, period: Duration) -> Duration {
@@ -31,6 +33,18 @@ fn wall_ms() -> u64 {
     wall.map_or(0, |wall| u64::try_from(wall.as_millis()).unwrap_or(u64::MAX))
 }
 
+/// Reads both clocks, and again if the thread stalled in between, which would look like a step of the wall
+/// clock.
+fn read_together(mut mono: impl FnMut() -> Instant, wall_ms: impl Fn() -> u64) -> ClockReading {
+    loop {
+        let before = mono();
+        let reading = ClockReading { wall_ms: wall_ms(), mono: mono() };
+        if reading.mono.since(before) <= READING_SPAN_MAX {
+            return reading;
+        }
+    }
+}
+
 /// A clock that counts from the start of the node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
@@ -44,7 +58,7 @@ impl Clock {
 
     /// The monotonic time and the wall-clock time.
     pub(crate) fn now(self) -> ClockReading {
-        ClockReading { wall_ms: wall_ms(), mono: self.monotonic_now() }
+        read_together(|| self.monotonic_now(), wall_ms)
     }
 
     /// The monotonic time.
@@ -68,6 +82,16 @@ impl Clock {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn stall_between_clocks_does_not_distort_reading() {
+        for stalled_read in 0..3 {
+            let reads = std::cell::Cell::new(0);
+            let time_ms = || if reads.replace(reads.get() + 1) > stalled_read { 300 } else { 0 };
+            let now = read_together(|| Instant::from_nanos(time_ms() * 1_000_000), time_ms);
+            assert_eq!(now.mono.as_nanos(), now.wall_ms * 1_000_000);
+        }
+    }
 
     #[test]
     fn rounded_sleep_ends_at_nearby_tick() {

@@ -221,7 +221,8 @@ fn non_blocking_warnings(
         let (left, all) = after.running_and_total_members();
         warnings.push(format!(
             "{left} of {all} members are not a majority, so neither the ring nor buckets can be \
-             changed"
+             changed, and a node that restarts or is suspended may have no cluster time for requests with a \
+             TTL and last-write-wins writes"
         ));
         let spans_sites =
             |bucket: &&BucketInfo| after.ring.replicas_per_site(bucket.placement()).count() > 1;

@@ -170,6 +170,41 @@ fn old_time_returns_if_clocks_have_only_stepped_apart() {
 }
 
 #[test]
+fn small_steps_keep_time_until_they_add_up_to_second_without_confirmation() {
+    let mut clock = HybridClock::new();
+    clock.set_ring_members(vec![peer(2)]);
+    let mut step_to = |gain_ms, is_peer_up| {
+        let now = at(0, START_MS + gain_ms);
+        if clock.detect_suspend(now) {
+            clock.discard_samples(now);
+        }
+        if is_peer_up {
+            clock.record_peer_clock(peer(2), now.wall_ms, now);
+        }
+        clock.majority_confirmed_time_ms(now).map(|ms| ms - START_MS)
+    };
+    assert_eq!(step_to(0, true), Some(0));
+    assert_eq!(step_to(900, true), Some(900));
+    for gain_ms in [1_200, 1_500, 1_800] {
+        assert_eq!(step_to(gain_ms, false), Some(900));
+    }
+    assert_eq!(step_to(2_000, false), None);
+    assert_eq!(step_to(2_000, true), Some(2_000));
+}
+
+#[test]
+fn doubt_is_refuted_only_if_old_time_is_confirmed_again() {
+    for (peers_ms, is_refuted) in [(START_MS, true), (START_MS + 5_000, false)] {
+        let (mut clock, now) = after_wall_clock_gain(3, 5_000);
+        assert!(!clock.is_doubt_refuted());
+        for id in [2, 3] {
+            clock.record_peer_clock(peer(id), peers_ms, now);
+        }
+        assert_eq!(clock.is_doubt_refuted(), is_refuted);
+    }
+}
+
+#[test]
 fn slow_response_counts_only_if_its_delay_cannot_explain_it() {
     let now = at(900, START_MS + 900);
     let is_slow = |wall_ms, rtt_ms| clock().is_sample_merely_slow(peer(2), wall_ms, rtt_ms, now);
