@@ -112,17 +112,25 @@ impl Options {
     }
 
     /// In most long runs with retries, two nodes are cut off until busy keys could have forgotten their ids.
+    /// Documents get too few writes for that.
     pub(super) fn with_stranded_retries(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x57a4);
         let retries = self.workload.retry + self.workload.hedged_writes > 0;
         if retries
             && self.duration >= 100_000 * MS
             && self.strong.clients == 0
-            && !self.lww
+            && !(self.lww || self.data.documents)
             && self.nodes >= 4
             && rng.chance(850_000)
         {
             self.sloppy = true;
+            // A key ages its ids only while it gets more than 64 writes in 30 seconds.
+            self.duration = 75_000 * MS;
+            self.workload.interval /= 3;
+            self.workload.keys = 3;
+            self.workload.hot_keys = 1;
+            self.workload.retry = 900_000;
+            self.workload.retry_after_ack = 200_000;
             self.classes.partition = true;
             self.classes.long_outage = true;
             self.classes.stranded_retries = true;

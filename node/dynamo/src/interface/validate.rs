@@ -364,7 +364,7 @@ fn validate_strong(
     Ok(StrongWrite {
         record_key: parts.record_key,
         command,
-        lacks_cluster_time: timing.lacks_cluster_time,
+        lacks_cluster_time: timing.lacks_cluster_time(),
     })
 }
 

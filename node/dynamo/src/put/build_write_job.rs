@@ -34,9 +34,10 @@ impl EventualWrite {
         gc_epoch: GcEpoch,
     ) -> Result<ClientWriteJob, Limit> {
         let rules = self.bucket.mode_rules();
-        let lacks_time =
-            self.effect.coordination_rules().needs_cluster_time && cx.cluster_time_ms().is_none();
-        if self.timing.lacks_cluster_time || lacks_time {
+        // The node may also have lost the time since the write arrived.
+        let needs_time =
+            self.timing.needs_cluster_time || self.effect.coordination_rules().needs_cluster_time;
+        if self.timing.lacks_cluster_time() || needs_time && cx.cluster_time_ms().is_none() {
             return Err(Limit::ClocksCompared);
         }
         let timestamp = rules.uses_timestamps.then(|| cx.next_timestamp()).transpose()?;

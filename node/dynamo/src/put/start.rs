@@ -90,7 +90,7 @@ fn coordinator_role(
             // cluster's time and this node does not know it yet.
             let is_disk_low = cluster.host_status.disk_low && write.value.is_some();
             let is_other = |node: &NodeId| *node != me && cluster.can_reach(*node);
-            let forwards = (is_disk_low || write.timing.lacks_cluster_time)
+            let forwards = (is_disk_low || write.timing.lacks_cluster_time())
                 && (owners.iter().any(is_other) || fallbacks().iter().any(is_other));
             (owners.contains(&me) && !forwards).then_some(CoordinatorRole::Owner)
         }

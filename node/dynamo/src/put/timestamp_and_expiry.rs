@@ -55,8 +55,8 @@ pub(crate) struct WriteTimestamps {
     pub(crate) is_estimated: bool,
     pub(crate) retry: RetryStatus,
     pub(crate) expires_at_ms: Option<u64>,
-    /// True if the write needs the cluster's time, and this node does not know it.
-    pub(crate) lacks_cluster_time: bool,
+    /// True if the write cannot be applied without the cluster's time.
+    pub(crate) needs_cluster_time: bool,
 }
 
 impl WriteTimestamps {
@@ -127,8 +127,7 @@ impl WriteTimestamps {
             is_estimated: confirmed_ms.is_none(),
             retry,
             expires_at_ms,
-            lacks_cluster_time: begins_ms.is_none()
-                && (has_ttl || bucket.mode_rules().uses_timestamps || is_unreliable),
+            needs_cluster_time: has_ttl || bucket.mode_rules().uses_timestamps || is_unreliable,
         })
     }
 
@@ -142,6 +141,11 @@ impl WriteTimestamps {
             request.issued_ms = self.issued_ms;
             request.retry = self.retry.may_be_retry();
         }
+    }
+
+    /// True if the write needs the cluster's time, and this node did not know it when the write arrived.
+    pub(crate) const fn lacks_cluster_time(&self) -> bool {
+        self.needs_cluster_time && self.is_estimated
     }
 
     /// True if the write's only date is from this node's clock, which no other node has confirmed.
