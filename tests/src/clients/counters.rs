@@ -26,6 +26,7 @@ use crate::{
     oracle::{
         CheckResult, Violation,
         counter::{self, CounterRead, INCREMENTS_MAX, Increment},
+        retries::RETRY_WINDOW,
         sets,
     },
     world::{
@@ -220,8 +221,12 @@ impl World {
             15 | 16 if !clients.members.recent_reads.is_empty() => self.random_remove(),
             17..24 => self.random_add(position),
             _ => {
-                let is_late =
-                    clients.rng.chance(250_000) && clients.counters[any].len() < INCREMENTS_MAX;
+                // Save a counter's last increments until they can evict the ids of stranded ones.
+                let is_saved =
+                    self.options.classes.stranded_retries && self.now < 3 * RETRY_WINDOW / 2;
+                let is_late = clients.rng.chance(250_000)
+                    && clients.counters[any].len() < INCREMENTS_MAX
+                    && !is_saved;
                 let counter = if is_late { any } else { counter };
                 let k = clients.counters[counter].len();
                 clients.counters[counter].push(Increment::default());

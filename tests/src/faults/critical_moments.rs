@@ -7,8 +7,9 @@
 //! - A member that has left is partitioned before it has handed off its records.
 //! - A joining member loses its data directory.
 //! - The disks of several replicas of one key are full at the same time.
+//! - The cut-off side of a partition stops just after it has applied a retry.
 
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
 use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, Placement, Ring, Token};
 
@@ -91,6 +92,22 @@ impl World {
         self.queue.push(self.now + after, Event::Fault(Fault::Partition(links.collect(), length)));
         self.nemesis.long_outage_minority = minority;
         self.nemesis.long_outage = self.now + after..self.now + after + length;
+    }
+
+    /// Sometimes stops the nodes that are cut off until the partition ends, after one of them has applied the
+    /// second copy of a write. Otherwise their next writes would replace that copy.
+    pub(crate) fn strand_duplicate(&mut self, node: usize) {
+        let Range { start, end } = self.nemesis.long_outage;
+        let minority = self.nemesis.long_outage_minority;
+        let is_early = (start + 3_000 * MS..start + STRANDING_OUTAGE / 4).contains(&self.now);
+        if self.options.classes.stranded_retries
+            && node < minority
+            && is_early
+            && self.ring_fault_rng.chance(300_000)
+        {
+            let crash = Fault::Crash((0..minority).map(|node| (node, end - self.now)).collect());
+            self.queue.push(self.now + 50 * MS, Event::Fault(crash));
+        }
     }
 
     /// Schedules [`Fault::FullReplicas`], if the run enables it.

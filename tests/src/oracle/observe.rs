@@ -265,6 +265,9 @@ impl World {
         self.history.retries.record_applied(node, dot.actor, index, op);
         let result = causality::check_unique_dot(&mut self.history, number, dot, index, at);
         self.record_check(result);
+        if self.history.op(index).dots.len() > 1 {
+            self.strand_duplicate(node);
+        }
     }
 
     /// Checks a cluster configuration that a node has adopted.
