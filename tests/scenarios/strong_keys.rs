@@ -493,7 +493,8 @@ fn strong_read_is_hedged_when_preferred_replica_pauses() {
         assert!(matches!(got, Some(Response::Got(_))), "{got:?}");
         (cluster.world.now - began) / 1_000_000
     };
-    for paused in others {
+    // The preference between two equally fast replicas can change, so pause each of them several times.
+    for paused in others.repeat(3) {
         for _ in 0..100 {
             read_ms(&mut cluster);
         }

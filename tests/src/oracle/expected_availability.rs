@@ -513,8 +513,8 @@ impl World {
         NodeCount { nodes: replicas + fallbacks.count().min(away), replicas }
     }
 
-    /// Returns whether a write has failed for a GC epoch that its coordinator could not store. This is a known
-    /// bug.
+    /// Returns whether a write has failed for a GC epoch that its coordinator could not store. This is a
+    /// known bug.
     fn full_coordinator_lacks_gc_epoch(&self, waiting: &OpenRequest, error: &ErrorBody) -> bool {
         let Call::Write(index) = waiting.attempt.call else {
             return false;
