@@ -173,7 +173,7 @@ const SUSPEND_MS: i64 = 12_000;
 /// Returns how far a node's cluster time is from the true time, in milliseconds. `None` if it has none.
 fn time_error_ms(cluster: &TestCluster, node: usize) -> Option<u64> {
     let process = &cluster.world.processes[node];
-    let view = process.machine.as_ref().unwrap().state_view();
+    let view = process.machine.as_ref().expect("the node runs").state_view();
     let time_ms = view.cluster_time_ms(process.clock.moment(cluster.world.now))?;
     Some(time_ms.abs_diff(quorate_sim::world::clock::unix_ms(cluster.world.now)))
 }
@@ -186,7 +186,10 @@ fn take_lease(cluster: &mut TestCluster, node: usize, number: u8) -> bool {
         value: Some(Bytes::from_static(b"mine")),
         condition: Condition::IfAbsent,
         ttl_ms: Some(10_000),
-        op_id: Bytes::from([[1; 14].as_slice(), &[number, u8::try_from(node).unwrap()]].concat()),
+        op_id: Bytes::from(
+            [[1; 14].as_slice(), &[number, u8::try_from(node).expect("there are few nodes")]]
+                .concat(),
+        ),
         timeout_ms: 5_000,
         ..WriteRequest::default()
     });

@@ -179,9 +179,9 @@ impl RetryFixture {
         self.cluster.wait(10_000);
         let id = self.next_op_id(0);
         let first = self.write(id, 1_000);
-        let context = self.send(0, &first).unwrap().context;
+        let context = self.send(0, &first).expect("a majority is connected").context;
         let retry = WriteRequest { w: Some(1), retry: true, resent: true, ..first };
-        self.send(node, &retry).unwrap();
+        self.send(node, &retry).expect("one copy suffices");
         self.context = Some(context);
     }
 

@@ -109,7 +109,7 @@ mod tests {
     fn convergence_waits_only_for_hints_that_predate_it() {
         let with_lag = |lag: fn(u64) -> Option<u64>| {
             converges_at(|second, report| {
-                (report.settled, report.hint_lag_ms) = (false, lag(second))
+                (report.settled, report.hint_lag_ms) = (false, lag(second));
             })
         };
         assert_eq!(with_lag(|_| Some(2_500)), Some(5));

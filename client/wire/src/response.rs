@@ -334,6 +334,7 @@ impl NodeState {
 /// The state of one node, as the responding node knows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct NodeStatus {
     /// Name of the node.
     pub name: String,

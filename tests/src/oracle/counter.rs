@@ -21,6 +21,7 @@ const SKEW_MS: u64 = 2_000;
 
 /// The history of one increment. Times are in simulated nanoseconds.
 #[derive(Clone, Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct Increment {
     /// Attempts that are not known to have been rejected.
     pub unrejected_attempts: u32,

@@ -50,7 +50,7 @@ const CLOCK_JUMP_THRESHOLD_MS: u64 = 2 * CLOCK_SAMPLE_RTT_MAX_MS;
 /// suspended. The margin is for messages that overtake each other.
 const MONOTONIC_GAIN_MAX_MS: u64 = 500;
 /// A peer whose monotonic clock gains twice within this time may simply have a fast clock.
-const REPEATED_GAIN_WINDOW: Duration = Duration::from_secs(300);
+const REPEATED_GAIN_WINDOW: Duration = Duration::from_mins(5);
 /// Heartbeat ids that differ by more than this, 30 years in milliseconds, come from different processes.
 const IDS_OF_ONE_PROCESS_MAX: u64 = 1 << 40;
 /// A peer gets heartbeats for this many intervals after the last request that has used it.

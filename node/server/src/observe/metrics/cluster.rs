@@ -45,8 +45,7 @@ pub(crate) struct ClusterMetrics {
     site_lag: Family<NodeOrSiteLabel, Gauge>,
     site_keys_behind: Family<NodeOrSiteLabel, Gauge>,
     gc_blocked: Family<NodeOrSiteLabel, Gauge>,
-    watermark_lag: Gauge<f64, AtomicU64>,
-    early_evictions: Counter,
+    watermark: WatermarkMetrics,
     last_counted_ring: Mutex<(u64, Vec<Placement>)>,
 }
 
@@ -85,6 +84,34 @@ fn register_seconds_metric<M: Default + Clone + Metric>(
     let metric = M::default();
     registry.register_with_unit(name, help, Unit::Seconds, metric.clone());
     metric
+}
+
+#[derive(Debug)]
+struct WatermarkMetrics {
+    lag: Gauge<f64, AtomicU64>,
+    early_evictions: Counter,
+}
+
+impl WatermarkMetrics {
+    fn new(registry: &mut Registry) -> Self {
+        Self {
+            lag: register_seconds_metric(
+                registry,
+                "retry_watermark_lag",
+                "For how long keys have kept operation ids because a retry may be stranded",
+            ),
+            early_evictions: register_unlabelled(
+                registry,
+                "retry_ids_evicted_early",
+                "Writes that had to drop operation ids which a stranded retry might still need",
+            ),
+        }
+    }
+
+    fn update(&self, status: WatermarkStatus) {
+        self.lag.set(status.lag.as_secs_f64());
+        self.early_evictions.inner().fetch_max(status.early_evictions, Ordering::Relaxed);
+    }
 }
 
 impl ClusterMetrics {
@@ -137,16 +164,7 @@ impl ClusterMetrics {
                 "1 while an upgrade can be finalized",
             ),
             gc_blocked,
-            watermark_lag: register_seconds_metric(
-                registry,
-                "retry_watermark_lag",
-                "For how long keys have kept operation ids because a retry may be stranded",
-            ),
-            early_evictions: register_unlabelled(
-                registry,
-                "retry_ids_evicted_early",
-                "Writes that had to drop operation ids which a stranded retry might still need",
-            ),
+            watermark: WatermarkMetrics::new(registry),
             owned_partitions: register_family(
                 registry,
                 "ring_partitions_owned",
@@ -222,8 +240,7 @@ impl ClusterMetrics {
         total_bytes.fetch_max(now.received_bytes, Ordering::Relaxed);
         self.set_replica_sync_gauges(now);
         self.set_site_gauges(now);
-        self.watermark_lag.set(now.watermark.lag.as_secs_f64());
-        self.early_evictions.inner().fetch_max(now.watermark.early_evictions, Ordering::Relaxed);
+        self.watermark.update(now.watermark);
         self.gc_blocked.clear();
         if let Some(GcBlocker { node, seconds, .. }) = &now.gc_blocker {
             let series = self.gc_blocked.get_or_create(&[("blocker", node.clone())]);
