@@ -105,7 +105,11 @@ impl CounterWriteState {
                 increment,
                 at_ms,
                 write.retry.is_resent(),
-                IncrementRetention { recent_max: self.recent_increments, stranded },
+                IncrementRetention {
+                    recent_max: self.recent_increments,
+                    now_ms: write.now_ms,
+                    stranded,
+                },
                 |dot| self.increment_ack_state(dot),
             )?;
             self.unacknowledged.insert(dot, IncrementAckState::Pending);

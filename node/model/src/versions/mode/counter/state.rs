@@ -109,6 +109,8 @@ impl RecentIncrement {
 pub struct IncrementRetention<'a> {
     /// The shard remembers this many of its last increments, and each recent writer's last one.
     pub recent_max: usize,
+    /// The cluster's time in Unix milliseconds, or zero. No id ages by the later date of a wrong clock.
+    pub now_ms: u64,
     /// It also remembers the older ones that may be stranded.
     ///
     /// Every increment copies its whole shard. So, unlike other modes, a counter does not keep all ids after
@@ -120,7 +122,7 @@ impl IncrementRetention<'_> {
     /// For tests: a retention under which no increment is stranded.
     #[must_use]
     pub const fn with_recent_max(recent_max: usize) -> Self {
-        Self { recent_max, stranded: StrandedOps::NONE }
+        Self { recent_max, now_ms: u64::MAX, stranded: StrandedOps::NONE }
     }
 }
 
@@ -163,7 +165,7 @@ impl Shard {
     fn remember_increment(
         &mut self,
         new: RecentIncrement,
-        IncrementRetention { recent_max, stranded }: IncrementRetention<'_>,
+        IncrementRetention { recent_max, now_ms, stranded }: IncrementRetention<'_>,
         capacity: usize,
         ack_state: impl Fn(u64) -> IncrementAckState,
     ) -> Result<Vec<RecentIncrement>, CounterRejection> {
@@ -171,7 +173,7 @@ impl Shard {
         let is_due = new.n.is_multiple_of(recent_max as u64 / 8 + 1);
         let unlisted = (self.recent.len() + 1).saturating_sub(recent_max.max(1));
         let (old, young) = self.recent.split_at(if is_due { unlisted } else { 0 });
-        let since_ms = young.iter().fold(new.at_ms, |ms, one| ms.min(one.at_ms));
+        let since_ms = young.iter().fold(new.at_ms.min(now_ms), |ms, one| ms.min(one.at_ms));
         let dates: Vec<_> = old.iter().map(RecentIncrement::timestamped_op).collect();
         let mut kept = Vec::with_capacity(self.recent.len() + 1);
         let mut unacknowledged = Vec::new();

@@ -371,6 +371,19 @@ fn increment_id_is_evicted_only_if_old_and_acknowledged() {
 }
 
 #[test]
+fn increment_from_fast_clock_evicts_no_id_without_cluster_time() {
+    let actor = Actor { uuid: NodeUuid::new(1), epoch: 1 };
+    let retention = IncrementRetention { now_ms: 0, ..IncrementRetention::with_recent_max(1) };
+    let mut counter = Counter::default();
+    for (op, at_ms) in [(1, 1), (2, 3_600_000)] {
+        let increment = IncrementIdentity { op: OpHash::new(op), amount: 1 };
+        let acknowledged = |_| IncrementAckState::Acknowledged;
+        counter.apply_increment(actor, increment, at_ms, false, retention, acknowledged).unwrap();
+    }
+    assert_eq!(counter.remembered_amount_of_op(OpHash::new(1)), Some(1));
+}
+
+#[test]
 fn counter_compaction_skips_shard_that_replica_is_still_incrementing() {
     let world = CounterModel::run(
         "add B 1; add F 2; handoff F A; settle; age; compact; add B 3; commit C",
