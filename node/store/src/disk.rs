@@ -119,8 +119,14 @@ impl DiskEngine {
             created.and_then(|()| directory.sync()).map_err(marker_io)?;
         }
         let (mut marker, content) = CommitMarker::open(&marker_path).map_err(marker_io)?;
-        let started =
-            open_engine(&directory, options, existed.then_some(content), marker.engine_position)?;
+        // A missing engine may only have been moved, so it needs the same permission as a corrupt one.
+        let must_exist = existed || !options.may_quarantine && content != MarkerReadResult::Corrupt;
+        let started = open_engine(
+            &directory,
+            options,
+            must_exist.then_some(content),
+            marker.engine_position,
+        )?;
         // The engine may have created its directory.
         directory.sync().map_err(|error| OpenError::io(dir, &error))?;
         let sequence = started.sequence;
@@ -337,4 +343,33 @@ fn open_engine(
         EngineOpenError::Corrupt { reason, .. } => OpenError::io(&engine, &reason),
         EngineOpenError::Error(error) => error,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::options::EngineKind;
+
+    #[test]
+    fn store_is_intact_after_start_without_its_engine_directory() {
+        for kind in EngineKind::ALL.into_iter().filter(|kind| kind.is_compiled_in()) {
+            let dir = tempfile::tempdir().unwrap();
+            let options = DiskOptions { engine: Some(kind), ..DiskOptions::default() };
+            let (mut engine, _) = DiskEngine::open(dir.path(), options).unwrap();
+            engine.commit(&[Write::put_meta(b"key", "value".into())], SyncMode::Now).unwrap();
+            drop(engine);
+            let (path, moved) = (dir.path().join("engine"), dir.path().join("engine.moved"));
+            fs::rename(&path, &moved).unwrap();
+            let error = DiskEngine::open(dir.path(), options).unwrap_err();
+            assert!(matches!(error, OpenError::Corrupt { .. }), "{kind}: {error}");
+            // The operator needs the folder to abandon the store.
+            fs::remove_dir_all(&path).unwrap();
+            fs::rename(&moved, &path).unwrap();
+            let (engine, opened) = DiskEngine::open(dir.path(), options).unwrap();
+            assert!(
+                opened.lost_writes.is_none() && engine.reader().lost_token_ranges().is_empty(),
+                "{kind}"
+            );
+        }
+    }
 }
