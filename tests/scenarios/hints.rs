@@ -154,8 +154,9 @@ fn write_survives_hint_delivery_and_disk_loss_before_last_ack() {
     set_cut(&mut cluster, false);
     cluster.wait(100);
     set_cut(&mut cluster, true); // no other node may take over
+    cluster.wait(170); // the next forward is lost too
     cluster.world.network.set_cut(f, a, false);
-    cluster.wait(300);
+    cluster.wait(130);
     assert_eq!(hint_count(&cluster, f), 0, "the coordinator has delivered its hint");
     assert!(cluster.world.stored_record(b, KEY).is_some());
     cluster.world.replace_directory(b, None, DiskImage::default());

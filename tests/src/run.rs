@@ -471,6 +471,7 @@ impl World {
                 return Err(ring::stray_record(&self.processes[node].name, key, self.now));
             }
         }
+        self.check_no_quarantine_is_pending()?;
         self.check_chunks()?;
         self.check_vacated_sites()?;
         self.check_dropped_buckets()?;

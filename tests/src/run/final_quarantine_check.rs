@@ -8,7 +8,7 @@ use bytes::Bytes;
 use quorate_core::node::META_CONFIG_KEY;
 use quorate_model::storage::{
     Table, format,
-    stale_record_quarantine::{self, QuarantineKey},
+    stale_record_quarantine::{self, META_IN_PROGRESS_KEY, QuarantineKey},
 };
 use quorate_wire::{MaintenanceReply, MaintenanceRequest, QuarantineRow, Response};
 
@@ -20,6 +20,18 @@ use crate::{
 const GUARANTEE: &str = "salvage (P1)";
 
 impl World {
+    /// Checks that a restart would not make a serving node quarantine its records.
+    pub(super) fn check_no_quarantine_is_pending(&self) -> CheckResult {
+        let mut running = self.processes.iter().filter(|process| process.is_up());
+        match running.find(|node| node.disk.synced(Table::Meta, META_IN_PROGRESS_KEY).is_some()) {
+            Some(process) => {
+                let detail = format!("{} still has the marker of a quarantine", process.name);
+                Err(Violation::new(GUARANTEE, self.now, detail))
+            }
+            None => Ok(()),
+        }
+    }
+
     pub(super) fn salvage_quarantines(&mut self) -> CheckResult {
         for node in 0..self.processes.len() {
             if !self.node_loss.dead.contains(&node)

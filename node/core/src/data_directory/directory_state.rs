@@ -228,10 +228,13 @@ impl QuarantineProgress {
 
     /// Returns the write that marks the start of the quarantine on disk. It must be in one batch
     /// with the change that causes the quarantine.
+    ///
+    /// Returns `None` once the marker is stored. A second write could follow the marker's deletion, and the
+    /// next process would then quarantine records that the node has received since.
     pub(crate) fn quarantine_marker_write(&self) -> Option<Write> {
-        self.active
-            .as_ref()
-            .map(|(reason, _)| stale_record_quarantine::put_in_progress_marker(*reason))
+        let (reason, step) = self.active.as_ref()?;
+        matches!(step, QuarantineStep::StoringMarker)
+            .then(|| stale_record_quarantine::put_in_progress_marker(*reason))
     }
 
     /// Records that the start of the quarantine is on disk.

@@ -49,8 +49,8 @@ const STORE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl DirectoryTrustState {
     /// Starts a quarantine, which sets all stored records aside as outdated; none is served from
-    /// now on. Returns the write that must be durable before any record is moved. `None` if this
-    /// node is the cluster's only voting member, because no other copies exist.
+    /// now on. Returns the write that must be durable before any record is moved, unless it already is.
+    /// Does nothing if this node is the cluster's only voting member, because no other copies exist.
     pub(super) fn begin_quarantine(
         &mut self,
         cx: &mut Cx<'_>,
@@ -72,7 +72,8 @@ impl DirectoryTrustState {
     /// At startup, resumes the quarantine that an earlier process began, or begins one that the
     /// startup checks found necessary.
     pub(crate) fn resume_quarantine(&mut self, cx: &mut Cx<'_>, reason: QuarantineReason) {
-        if self.begin_quarantine(cx, reason).is_some() {
+        self.begin_quarantine(cx, reason);
+        if self.quarantine.active.is_some() {
             self.quarantine.on_quarantine_start_stored();
         } else {
             cx.out.persist_node_state(
