@@ -115,6 +115,7 @@ fn bench_codec(c: &mut Criterion) {
         key,
         record: stored,
         gc_epoch: GcEpoch::default(),
+        overwrite: None,
     };
     for (name, count) in [("message", 1), ("batch-of-64", 64)] {
         let messages = vec![message.clone(); count];

@@ -161,6 +161,7 @@ fn late_message_after_gc_does_not_resurrect_value() {
             key: cluster.world.layout.record_keys[0].clone(),
             record: old.clone(),
             gc_epoch: GcEpoch::ZERO,
+            overwrite: None,
         };
         let payload = Payload::Plain(Box::new(message));
         let at = cluster.world.now;

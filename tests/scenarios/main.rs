@@ -81,6 +81,7 @@ mod ring_changes;
 mod scrub_and_verify;
 mod sessions;
 mod sites;
+mod skipped_reads;
 mod stale_data_quarantine;
 mod strong_keys;
 mod unopenable_store;

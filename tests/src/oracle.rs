@@ -61,6 +61,7 @@ pub mod scrub_and_verify;
 pub mod session_monotonic_reads;
 pub mod sets;
 pub mod sites;
+pub mod skipped_reads;
 pub mod stale_data_dir_fencing;
 pub mod stale_merges_after_gc;
 pub mod strong_availability;

@@ -534,6 +534,8 @@ impl World {
             ("full_responses", self.digest_counts.full_records),
             ("digest_responses", self.digest_counts.digest),
             ("not_modified_responses", self.digest_counts.not_modified),
+            ("confirmed_unread", self.skipped_reads.confirmed),
+            ("overwritten_unread", self.skipped_reads.overwritten),
             ("deltas", self.delta_counts.delta),
             ("deltas_without_base", self.delta_counts.base_missing),
             ("slow_commits", self.processes.iter().map(|p| p.disk.slow_commits()).sum()),

@@ -75,6 +75,7 @@ use crate::{
         resource_limits,
         ring::RingHistory,
         sites::SiteOracle,
+        skipped_reads::SkippedReadCounts,
         timestamps::TimestampOracle,
     },
     run::final_scrub_check::DrainOperator,
@@ -176,6 +177,8 @@ pub struct World {
     pub message_oracle: MessageOracle,
     /// For each node, what the oracles remember of its current process.
     pub(crate) observers: Vec<Observer>,
+    /// How often replicas have done without a read of their disks.
+    pub skipped_reads: SkippedReadCounts,
     /// The nodes that have ever run with a wrong wall clock.
     pub wrong_clocks: BTreeSet<usize>,
     /// Backups of data directories, by node.
@@ -285,6 +288,7 @@ impl World {
             hint_counts: HintCounts::default(),
             fallbacks: FallbackTracker::default(),
             message_oracle: MessageOracle::default(),
+            skipped_reads: SkippedReadCounts::default(),
             observers: (0..count).map(|_| Observer::default()).collect(),
             wrong_clocks: BTreeSet::new(),
             backups: BTreeMap::new(),
@@ -532,6 +536,8 @@ impl World {
             let Some(output) = self.emulate_release(node, &machine, output) else {
                 continue;
             };
+            let result = self.check_skipped_read(node, &machine, &output);
+            self.record_check(result);
             match output {
                 NodeOutput::Send { to, class, message } => {
                     self.check_and_send(node, &machine, to, class, message);

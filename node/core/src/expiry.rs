@@ -51,8 +51,8 @@ use quorate_wire::Limit;
 
 use self::{
     cleanup_rules::{
-        cleanup_tasks_for_record, first_second_not_yet_due, is_responsible_for_cleanup,
-        is_strong_key,
+        cleanup_tasks_for_prior_state, cleanup_tasks_for_record, first_second_not_yet_due,
+        is_responsible_for_cleanup, is_strong_key,
     },
     due_work_backfill::{Backfill, PAGE_BYTES},
     due_work_cursor::DueCursor,
@@ -166,7 +166,7 @@ impl DerivedTable for ExpiryScheduler {
         let new = cleanup_tasks_for_record(cx.cluster, write.key, write.new);
         let mut deleted = BTreeSet::new();
         for state in write.possible_prior_states() {
-            for old in cleanup_tasks_for_record(cx.cluster, write.key, state) {
+            for old in cleanup_tasks_for_prior_state(cx.cluster, write.key, &state) {
                 if !new.contains(&old) && deleted.insert(old) {
                     batch.push(expiry_gc_schedule::delete_row(old.row_key(write.key)));
                 }
@@ -194,7 +194,7 @@ impl DerivedTable for ExpiryScheduler {
             self.due_work_cursor_mut(work.kind).rewind_to(work.unix_second);
             self.adjust_tombstone_count(work, key, 1);
         }
-        for work in cleanup_tasks_for_record(cx.cluster, key, old) {
+        for work in cleanup_tasks_for_prior_state(cx.cluster, key, old) {
             self.adjust_tombstone_count(work, key, -1);
         }
         if let Some(step) = &mut self.step

@@ -3,8 +3,9 @@
 //! A read passes through two phases:
 //!
 //! 1. **Gathering** (`gather`). The coordinator requests the record from just enough replicas to reach the
-//!    read quorum, R (`fetch`). It prefers its own copy, and asks only one replica to include large values
-//!    (`digest`). If a replica is slow (`hedge`), has a corrupt record or may have lost the key, the
+//!    read quorum, R (`fetch`). It prefers its own copy, which the others need only `confirm`, and asks
+//!    only one replica to include large values (`digest`).
+//!    If a replica is slow (`hedge`), has a corrupt record or may have lost the key, the
 //!    coordinator asks another one. With a sloppy quorum, fallback nodes substitute for replicas that are
 //!    down (`fallback`). Once R responses count (`responses`) and include what the client has already seen
 //!    (`session`), the coordinator merges them. Version vectors distinguish superseded versions from
@@ -15,6 +16,7 @@
 //!
 //! The client then receives the concurrent versions, and a context for its next write (`finish`).
 
+mod confirm;
 mod coordinator_state;
 mod digest;
 mod fallback;
@@ -161,6 +163,9 @@ impl ReadOp {
         corruption: Option<CorruptionId>,
     ) -> StepOutcome {
         let read = &mut self.coordinator;
+        if let Err(error) = read.stop_awaiting_local_record(cx) {
+            return read.finish(cx, Err(error));
+        }
         let plan = RepairPlan::new(cx, read, &merged, corruption);
         if !plan.is_blocking {
             plan.send(cx, read, &merged);

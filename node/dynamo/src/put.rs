@@ -30,6 +30,7 @@ use quorate_ring::NodeId;
 use quorate_runtime::{
     context::{Cx, Origin},
     effect::{internal_message::LocalWorkResult, observability_event::Event},
+    message::Overwrite,
     operation_table::{Input, Operation, OperationFlags, Operations, StepOutcome, WatchedGcSlots},
     replica::{Job, JobResult, LocalRecord, Rejection},
 };
@@ -98,11 +99,17 @@ fn replicate(
     coordinator: &WriteCoordinator,
     applied: AppliedWrite,
     delta: Option<&Bytes>,
+    overwrite: Option<Overwrite>,
 ) -> WritePhase {
     let write = &coordinator.write;
     let record = applied.stored.bytes.clone();
-    let sender =
-        RecordSender::new(cx, coordinator.first_rpc, coordinator.local_copy_location(), record);
+    let sender = RecordSender::new(
+        cx,
+        coordinator.first_rpc,
+        coordinator.local_copy_location(),
+        record,
+        overwrite,
+    );
     let quorum = coordinator.quorum.clone();
     let mut replication = ReplicationPhase::new(sender, quorum, write.sloppy, coordinator.deadline);
     if let Some(owner) = coordinator.fallback_for {
@@ -177,10 +184,10 @@ impl WriteOp {
 
     /// Starts replication if the local replica has created the version.
     fn on_applied_locally(&mut self, cx: &mut Cx<'_>, done: JobResult) -> StepOutcome {
-        if let JobResult::Coordinated { dot, rule, stored, delta, changes } = done {
+        if let JobResult::Coordinated { dot, rule, stored, delta, overwrite, changes } = done {
             let applied =
                 AppliedWrite::new(cx, &self.coordinator.write, stored, dot, rule, changes);
-            self.phase = replicate(cx, &self.coordinator, applied, delta.as_ref());
+            self.phase = replicate(cx, &self.coordinator, applied, delta.as_ref(), overwrite);
         } else if let JobResult::Rejected(rejection) = done {
             let next = apply_locally::on_rejected(cx, &mut self.coordinator, &rejection);
             return self.run_next_step(cx, next);

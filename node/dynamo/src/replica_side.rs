@@ -18,18 +18,26 @@ use quorate_runtime::{
         internal_message::{LocalWorkResult, MissingDeltaBase},
         observability_event::Event,
     },
-    message::{Message, RpcId, TrafficClass, WriteAck, fetch_record::Fetch},
+    message::{Message, Overwrite, RpcId, TrafficClass, WriteAck, fetch_record::Fetch},
     operation_table::Operations,
     read_repair::MergedRecordForRepair,
     replica::{
         IncomingMerge, Job, JobRequester, JobResult, LocalRecord, OpHandle, ReadReplyOptions,
-        Rejection,
+        Rejection, SkippedRead,
     },
 };
 use quorate_wire::Limit;
 
-/// Starts to read this node's record of a key for a coordinator on another node.
+/// Starts to read this node's record of a key for a coordinator on another node. Responds immediately if the
+/// coordinator has named a hash that this node remembers.
 pub fn on_fetch(cx: &mut Cx<'_>, from: NodeId, id: RpcId, request: &Fetch) {
+    if let Some(hash) = request.cached_hash
+        && let Some(message) = cx.replica.confirm_hash(id, &request.key, hash)
+    {
+        let read = SkippedRead::Confirmed(hash);
+        cx.out.emit_event(Event::ReadSkipped { key: request.key.clone(), read });
+        return cx.out.send(from, TrafficClass::Data, message);
+    }
     let options = ReadReplyOptions {
         digest_threshold: request.digest_threshold,
         cached_hash: request.cached_hash,
@@ -45,12 +53,12 @@ pub fn merge_from_peer(
     key: &RecordKey,
     record: Bytes,
     gc_epoch: GcEpoch,
+    overwrite: Option<Overwrite>,
 ) {
     match format::decode_record_or_delta(key, &record) {
         Ok((decoded, base)) => {
-            let job = Job::Merge(
-                IncomingMerge::from_peer_record(decoded, record, gc_epoch).with_delta_base(base),
-            );
+            let merge = IncomingMerge::from_peer_record(decoded, record, gc_epoch);
+            let job = Job::Merge(IncomingMerge { overwrite, ..merge.with_delta_base(base) });
             cx.submit_job_for_requester(JobRequester::Peer(from, id), key, job);
         }
         Err(_) => {

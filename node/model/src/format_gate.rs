@@ -18,6 +18,10 @@ pub const HINT_LAG_REPORT: FormatGate =
 pub const LOST_LOG_TAIL_GAP: FormatGate =
     FormatGate::new(ClusterVersion::V4, "refilling a lost log tail");
 
+/// The field `overwrite` of a replicated write.
+pub const OVERWRITE_WITHOUT_READ: FormatGate =
+    FormatGate::new(ClusterVersion::V4, "overwriting a record without reading it");
+
 /// A change of a message or of a stored format that an older release does not understand.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FormatGate {

@@ -28,6 +28,9 @@ pub struct Limits {
     /// Bytes of cached records; zero disables the cache. It should hold the records in frequent
     /// use. The store has its own cache for the rest.
     pub cache_bytes_max: usize,
+    /// Keys whose record's hash is remembered, so that a replica need not read the record to confirm or
+    /// overwrite it. Only these keys can be cached.
+    pub record_hashes_max: usize,
     /// Jobs that may wait for one key (`key_queue`), so that a hot key cannot occupy all memory.
     pub key_queue_max: usize,
     /// In-flight store writes per key; further puts wait and share one write. A full disk may reject any
@@ -151,6 +154,7 @@ impl Default for Limits {
             replica_keys_max: 65_536,
             store_bytes_max: 256 << 20,
             cache_bytes_max: 32 << 20,
+            record_hashes_max: 1 << 17,
             key_queue_max: 4_096,
             key_writes_max: 64,
             repairs_max: 1_024,

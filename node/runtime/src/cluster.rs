@@ -36,7 +36,7 @@ use crate::{
         observability_event::Event,
         outbox::Outbox,
     },
-    message::{Message, RpcId},
+    message::{Message, Overwrite, RpcId},
 };
 
 pub(crate) mod address_book;
@@ -500,6 +500,7 @@ impl Cluster {
         id: RpcId,
         record: &Bytes,
         gc_epoch: GcEpoch,
+        overwrite: Option<Overwrite>,
     ) -> Message {
         Message::Replicate {
             id,
@@ -507,6 +508,7 @@ impl Cluster {
             key: record_key.clone(),
             record: record.clone(),
             gc_epoch,
+            overwrite,
         }
     }
 

@@ -9,6 +9,7 @@ use std::{any::Any, fmt::Debug, time::Duration};
 use bytes::Bytes;
 use quorate_gossip::MemberState;
 use quorate_model::{
+    format_gate::OVERWRITE_WITHOUT_READ,
     gc_epoch::GcEpoch,
     limits::Limits,
     quorum::Nodes,
@@ -133,7 +134,8 @@ impl SharedState {
         let gc_epochs = options.stored_ring.gc_epochs();
         let identity = options.identity;
         let durable = options.durable_writes;
-        let mut replica = Replica::new(identity, durable, &options.limits, gc_epochs);
+        let mut replica =
+            Replica::new(identity, durable, &options.limits, gc_epochs, &options.context_key);
         replica.use_temporary_uuid(NodeUuid::new(rng.random()));
         let mut shared = Self {
             cluster,
@@ -365,8 +367,18 @@ impl Cx<'_> {
             // the replicas would differ until that time.
             self.out.emit_event(Event::TimestampAhead { key: record_key.clone(), timestamp });
         }
+        if let Job::Merge(merge) = &mut job {
+            merge.overwrite.take_if(|_| !self.allows_overwrite_without_read(record_key));
+        }
         let io_ids = self.out.io_id_counter();
         self.replica.submit_job(self.limits, io_ids, location, caller, job);
+    }
+
+    /// True if replicas may overwrite this key's record without reading it. In a bucket with indexes, they
+    /// need the old values to delete their entries.
+    pub fn allows_overwrite_without_read(&self, key: &RecordKey) -> bool {
+        OVERWRITE_WITHOUT_READ.is_enabled_at_version(self.cluster.cluster_format_version())
+            && self.cluster.catalogue.info(key.bucket).is_some_and(|info| info.indexes.is_empty())
     }
 
     /// Deletes an index entry of a record, unless this node's copy of the record has the entry's term.

@@ -19,6 +19,7 @@ pub mod handoff;
 pub mod hint;
 pub mod maintenance;
 pub mod range_read;
+mod record_hash;
 pub mod ring_change;
 pub mod rpc;
 pub mod strong_paxos;
@@ -48,6 +49,7 @@ pub use quorate_wire::CredentialId;
 pub use self::common::{
     Principal, ReplicaKeyState, Role, RpcId, TraceParent, TrafficClass, WriteAck,
 };
+pub use self::record_hash::{Overwrite, RecordHash};
 use self::{
     anti_entropy::TreeMessage,
     change_feed::WatchRequest,
@@ -93,14 +95,17 @@ pub struct RelayedReplicate {
     pub record: Bytes,
     /// The coordinator's GC epoch.
     pub gc_epoch: GcEpoch,
+    /// As in [`Message::Replicate`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub overwrite: Option<Overwrite>,
 }
 
 impl RelayedReplicate {
     /// Returns the message that the coordinator would have sent directly.
     #[must_use]
     pub fn into_replicate(self) -> Message {
-        let Self { id, epoch, key, record, gc_epoch, .. } = self;
-        Message::Replicate { id, epoch, key, record, gc_epoch }
+        let Self { id, epoch, key, record, gc_epoch, overwrite, .. } = self;
+        Message::Replicate { id, epoch, key, record, gc_epoch, overwrite }
     }
 }
 
@@ -128,6 +133,9 @@ pub enum Message {
         record: Bytes,
         /// The sender's GC epoch when it read or created the record.
         gc_epoch: GcEpoch,
+        /// Names a record that a replica may replace by this one without reading it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        overwrite: Option<Overwrite>,
     },
     /// A `Replicate` for the owners of another site.
     Relay(Box<RelayedReplicate>),

@@ -142,7 +142,7 @@ impl ReadRepairs {
         }
         self.rpcs.insert((replica, rpc), record_key.clone());
         out.emit_event(Event::ReadRepair { replica, blocking: waiter.is_some() });
-        let message = cluster.build_replicate_message(record_key, rpc, bytes, gc_epoch);
+        let message = cluster.build_replicate_message(record_key, rpc, bytes, gc_epoch, None);
         out.send(replica, TrafficClass::Data, message);
     }
 
@@ -199,7 +199,7 @@ impl ReadRepairs {
             let record = Record::from_version_set(repair.version_set.clone());
             let gc_epoch = repair.gc_epoch;
             let bytes = format::encode(&record_key, &record);
-            let message = cluster.build_replicate_message(&record_key, rpc, &bytes, gc_epoch);
+            let message = cluster.build_replicate_message(&record_key, rpc, &bytes, gc_epoch, None);
             out.send(to, TrafficClass::Data, message);
         }
         true

@@ -35,6 +35,7 @@ mod record_location;
 mod retry_watermark;
 mod secondary_index_entries;
 mod size_limit;
+mod skipped_reads;
 mod store_writes;
 mod strong_paxos;
 mod unowned_record_removal;
@@ -58,7 +59,7 @@ use quorate_model::{
         merkle_trie::MerkleDepth,
         scan::StoreRange,
     },
-    versions::DotAllocator,
+    versions::{ContextMacKey, DotAllocator},
 };
 use rustc_hash::FxBuildHasher;
 use smallvec::SmallVec;
@@ -75,16 +76,19 @@ use self::{
     io_batch_state::{BatchedRead, JobGroupIoBatches},
     key_job::{ActiveKey, AwaitedStoreWrite, NextStoreWriteFlags, StoreWritePurpose},
     local_record::encode_as_local_record,
+    merkle_hash::RecordHasher,
 };
 
 pub use self::{
+    cache::HASH_TABLE_SLOT_BYTES,
     corruption::{Corruption, CorruptionId},
     hint_index::OwnerHintTotals,
     key_job::{
-        ClientWriteJob, CompactionVoteRequest, CompletedRecordWrite, GcRequest, IncomingMerge, Job,
-        JobRequester, JobResult, OpHandle, PendingRecordWrite, ReadReplyOptions, Rejection,
+        ClientWriteJob, CompactionVoteRequest, CompletedRecordWrite, Finding, GcRequest,
+        IncomingMerge, Job, JobRequester, JobResult, OpHandle, PendingRecordWrite,
+        ReadReplyOptions, Rejection, SkippedRead,
     },
-    local_record::{LocalRecord, StoredRecord},
+    local_record::{LocalRecord, PriorState, StoredRecord, UnreadRecord},
     paxos_jobs::{AcceptorVote, PaxosResult, Proposal},
     record_location::Location,
     retry_watermark::RetryWatermark,
@@ -114,6 +118,9 @@ pub struct Replica {
     durable_writes: bool,
     active_keys: BTreeMap<Location, Box<ActiveKey>>,
     cache: RecordCache,
+    hasher: RecordHasher,
+    /// See [`Limits::prunable_actors_min`].
+    prunable_actors_min: usize,
     hints: HintIndex,
     /// The state that counter writes need besides their records, such as unacknowledged increments.
     pub counters: CounterWriteState,
@@ -141,8 +148,7 @@ pub struct Replica {
     commands: VecDeque<Command>,
     job_results: VecDeque<(JobRequester, Location, JobResult)>,
     corruption_reports: VecDeque<Corruption>,
-    /// The keys whose merges have found a reused dot, until they are reported.
-    keys_with_reused_dot: VecDeque<RecordKey>,
+    findings: VecDeque<(RecordKey, Finding)>,
     corruptions: CorruptionTracker,
     /// The token ranges lost to corruption whose recovery is unconfirmed. A strong key's record there may be
     /// an outdated copy from a transfer, so this node must not vote on it.
@@ -160,6 +166,7 @@ impl Replica {
         durable_writes: bool,
         limits: &Limits,
         gc_epochs: GcEpochs,
+        cluster_key: &ContextMacKey,
     ) -> Self {
         Self {
             dot_allocator: DotAllocator::new(
@@ -176,7 +183,9 @@ impl Replica {
             is_extending_lease: false,
             durable_writes,
             active_keys: BTreeMap::new(),
-            cache: RecordCache::new(limits.cache_bytes_max),
+            cache: RecordCache::new(limits, identity.node),
+            hasher: RecordHasher::new(cluster_key, identity.node),
+            prunable_actors_min: limits.prunable_actors_min,
             hints: HintIndex::new(limits),
             counters: CounterWriteState::new(limits),
             watermark: RetryWatermark::default(),
@@ -193,7 +202,7 @@ impl Replica {
             commands: VecDeque::new(),
             job_results: VecDeque::new(),
             corruption_reports: VecDeque::new(),
-            keys_with_reused_dot: VecDeque::new(),
+            findings: VecDeque::new(),
             corruptions: CorruptionTracker::new(limits.corrupt_records_max),
             non_voting_gaps: Vec::new(),
             unindexed_gaps: Vec::new(),
@@ -249,9 +258,9 @@ impl Replica {
         self.corruption_reports.pop_front()
     }
 
-    /// Takes the next key in which a merge has found different writes under one dot.
-    pub fn poll_key_with_reused_dot(&mut self) -> Option<RecordKey> {
-        self.keys_with_reused_dot.pop_front()
+    /// Takes the next finding of a job, with its key.
+    pub fn poll_finding(&mut self) -> Option<(RecordKey, Finding)> {
+        self.findings.pop_front()
     }
 
     /// Returns the id of the known corruption of this key's record, if any.
@@ -299,13 +308,14 @@ impl Replica {
     pub fn durable_states_of_active_keys(
         &self,
         tokens: RangeInclusive<u64>,
-    ) -> impl Iterator<Item = (&RecordKey, &LocalRecord)> {
+    ) -> impl Iterator<Item = (&RecordKey, PriorState)> {
         let first = Location::own_record(RecordKey::token_lower_bound(*tokens.start()));
         let entries = self.active_keys.range(first..);
         entries
             .take_while(move |(location, _)| location.key.token <= *tokens.end())
-            .filter(|(location, entry)| !entry.is_reading && !location.is_hint())
-            .map(|(location, entry)| (&location.key, &entry.durable))
+            .filter(|(_, entry)| !entry.is_reading || entry.unread.is_some())
+            .filter(|(location, _)| !location.is_hint())
+            .map(|(location, entry)| (&location.key, entry.durable_state()))
     }
 
     /// Starts tracking writes to a range of this node's records. Call this before scanning the range.
@@ -319,7 +329,7 @@ impl Replica {
     pub fn is_key_absent_from_memory(&self, key: &RecordKey) -> bool {
         let location = key.into();
         !self.active_keys.contains_key(&location)
-            && self.cache.peek(&location).is_none()
+            && !matches!(self.cache.peek(&location), Some(LocalRecord::Present(_)))
             && self.corruptions.corruption_id_at(&location).is_none()
     }
 
@@ -362,7 +372,7 @@ impl Replica {
     /// Decodes bytes that were read from the store. Reuses the cached record if it has the same
     /// bytes.
     pub fn decode_with_cache(&self, location: &Location, bytes: &Bytes) -> LocalRecord {
-        match self.cache.peek_if_same_bytes(location, bytes) {
+        match self.cache.peek_decoded(location).filter(|stored| stored.has_same_encoding(bytes)) {
             Some(stored) => LocalRecord::Present(Arc::clone(stored)),
             None => LocalRecord::decode(&location.key, bytes),
         }
@@ -380,7 +390,7 @@ impl Replica {
         io_ids: &mut u64,
         location: Location,
         caller: JobRequester,
-        job: Job,
+        mut job: Job,
     ) {
         self.quarantined_count += u64::from(matches!(job, Job::Quarantine(..)));
         let writes = !matches!(job, Job::Read | Job::ReadDurable | Job::ReadLatest);
@@ -390,16 +400,14 @@ impl Replica {
         if let Some(entry) = self.active_keys.remove(&location) {
             return self.submit_to_busy_key(limits, io_ids, location, entry, caller, job);
         }
-        let from_cache =
-            self.cache.get_and_mark_used(&location).map(LocalRecord::Present).or_else(|| {
-                if let Job::DeleteIfUnchanged(_, unchanged) = &job {
-                    return unchanged.clone().map(LocalRecord::Present);
-                }
-                let adds_versions =
-                    matches!(job, Job::Coordinate(_) | Job::Merge(_) | Job::MergeSynced(_));
-                (adds_versions && self.cache.is_known_absent(&location))
-                    .then_some(LocalRecord::Absent)
-            });
+        let adds_versions = matches!(job, Job::Coordinate(_) | Job::Merge(_) | Job::MergeSynced(_));
+        let from_cache = match (self.cache.get_and_mark_used(&location), &job) {
+            (Some(present @ LocalRecord::Present(_)), _) => Some(present),
+            (_, Job::DeleteIfUnchanged(_, unchanged)) => {
+                unchanged.clone().map(LocalRecord::Present)
+            }
+            (absent, _) => absent.filter(|_| adds_versions),
+        };
         match from_cache {
             // Serve a read of a cached record immediately, without creating an `ActiveKey`.
             Some(record_state) if matches!(job, Job::Read) => {
@@ -423,6 +431,12 @@ impl Replica {
                 self.run_jobs(io_ids, location, entry, Some((caller, job)));
             }
             None => {
+                if let Job::Merge(merge) = job {
+                    match self.try_overwrite_unread(io_ids, &location, caller, merge) {
+                        Ok(()) => return,
+                        Err(merge) => job = Job::Merge(merge),
+                    }
+                }
                 let mut entry = Box::new(ActiveKey::awaiting_store_read());
                 if let Some(limit) = self.exceeded_queue_limit(limits, &entry, &job) {
                     return self.reject_job_over_limit(caller, location, limit);
@@ -528,6 +542,9 @@ impl Replica {
 
     /// Puts `entry` back among the active keys if it still has jobs or writes in progress. Otherwise
     /// moves its record to the cache, unless the record may lack writes (is suspect).
+    ///
+    /// The cache and its hashes are used only for idle keys, and every change makes its key active. So they
+    /// stay current because each branch below replaces what they say about the key.
     fn release_key_if_idle(&mut self, location: Location, entry: Box<ActiveKey>) {
         if entry.is_reading || !entry.queue.is_empty() || !entry.writes.is_empty() {
             self.active_keys.insert(location, entry);
@@ -541,7 +558,12 @@ impl Replica {
             && !stored.record.suspect
             && !entry.skips_cache
         {
-            self.cache.insert(&location, stored);
+            let summary = self.summarize(&location, stored);
+            if entry.is_only_stored {
+                self.cache.insert_summary(&location, summary);
+            } else {
+                self.cache.insert(&location, stored, summary);
+            }
         } else if entry.was_read
             && matches!(entry.durable, LocalRecord::Absent)
             && !entry.skips_cache
@@ -563,6 +585,7 @@ impl Replica {
         mut new: Option<(JobRequester, Job)>,
     ) {
         self.queued_bytes -= std::mem::take(&mut entry.queued_bytes);
+        entry.is_only_stored = false;
         let mut callers = SmallVec::new();
         let mut next = NextStoreWriteFlags::default();
         while let Some((caller, job)) = entry.queue.pop_front().or_else(|| new.take()) {

@@ -446,6 +446,7 @@ impl Host {
                 }
                 NodeOutput::Store(write @ Command::Write { .. }) => inner.store.queue_write(write),
                 NodeOutput::Store(read) => {
+                    self.metrics.reads.store_reads.inc_by(read.point_read_count() as u64);
                     inner.reads_in_flight += 1;
                     inner.queued_reads.push(read);
                 }

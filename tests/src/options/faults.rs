@@ -201,6 +201,8 @@ fn limits(rng: &mut Rng) -> Limits {
     // The record cache hides disk corruption, so disable it in half of the runs.
     if rng.chance(500_000) {
         limits.cache_bytes_max = 0;
+        // So does the table of hashes. In a tiny one, keys keep displacing each other.
+        limits.record_hashes_max = *rng.pick(&[0, 8, 8, 32, limits.record_hashes_max]);
     }
     if !rng.chance(750_000) {
         lower_limits(&mut limits, rng);
@@ -218,5 +220,6 @@ pub(super) fn lower_limits(limits: &mut Limits, rng: &mut Rng) {
     limits.key_writes_max = 1 + limits.key_queue_max / 4;
     limits.repairs_max = small(32, 64);
     limits.cache_bytes_max = small(0, 65_536);
+    limits.record_hashes_max = small(8, 64);
     limits.listing_records_max = small(1, 32);
 }

@@ -60,7 +60,7 @@ impl World {
 
     /// Records an event for the trace, and for the oracles that consult it later.
     fn record_event(&mut self, node: usize, event: &NodeEvent) {
-        if self.trace.prints() {
+        if self.trace.prints() && !matches!(event, NodeEvent::ReadSkipped { .. }) {
             let name = &self.processes[node].name;
             self.trace.log(self.now, format_args!("{name}: {event:?}"));
         }
@@ -103,6 +103,10 @@ impl World {
                     self.check_timestamp(index, *timestamp);
                 }
                 self.check_allocated_dot(node, &key.key, *dot, *op);
+                false
+            }
+            NodeEvent::ReadSkipped { read, .. } => {
+                self.skipped_reads.count(read);
                 false
             }
             NodeEvent::StoreFailed { .. } => true,

@@ -85,11 +85,7 @@ impl Disk {
 
     /// Executes a read or a scan. It does not see writes that are not committed.
     pub fn read(&mut self, command: Command) -> Vec<Completion> {
-        self.values_read += if let Command::ReadMany { keys, .. } = &command {
-            keys.len()
-        } else {
-            usize::from(matches!(command, Command::Read { .. }))
-        };
+        self.values_read += command.point_read_count();
         let completions = self.worker.execute_command_group([command]);
         if let [Completion::Scanned { items: Ok(items), .. }] = &completions[..] {
             self.values_read += items.len();

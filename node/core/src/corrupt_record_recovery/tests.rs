@@ -130,6 +130,7 @@ fn record_written_over_corrupt_one_is_flagged_as_possibly_incomplete() {
         key: record_key,
         record,
         gc_epoch: GcEpoch::ZERO,
+        overwrite: None,
     };
     fixture.receive(3, copy);
     let verdicts = fixture.take_sent_messages(|message| match message {
@@ -175,6 +176,7 @@ fn is_refetched_record_stored(is_being_read: bool) -> bool {
         key: fixture.record_key(&key),
         record: record.clone(),
         gc_epoch: GcEpoch::ZERO,
+        overwrite: None,
     };
     fixture.hold_disk_completions();
     if is_being_read {

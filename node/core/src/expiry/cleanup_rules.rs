@@ -7,7 +7,11 @@ use quorate_model::{
     },
     versions::mode::RecordCompactionKind,
 };
-use quorate_runtime::{cluster::Cluster, context::Cx, replica::LocalRecord};
+use quorate_runtime::{
+    cluster::Cluster,
+    context::Cx,
+    replica::{LocalRecord, PriorState},
+};
 use smallvec::SmallVec;
 
 use crate::gc;
@@ -18,19 +22,10 @@ pub(super) fn cleanup_tasks_for_record(
     key: &RecordKey,
     local_state: &LocalRecord,
 ) -> SmallVec<[ScheduledTask; 3]> {
-    let mut pending = SmallVec::new();
     let Some(state) = local_state.version_set() else {
-        return pending;
+        return SmallVec::new();
     };
-    let mut add = |kind, second| {
-        pending.push(ScheduledTask { kind, unix_second: second });
-    };
-    if let Some(at_ms) = state.expires_at_ms() {
-        add(ScheduledTaskKind::Expiry, at_ms.div_ceil(1_000));
-    }
-    if state.is_all_tombstones() {
-        add(ScheduledTaskKind::Tombstone, state.modified_at_ms() / 1_000);
-    }
+    let mut pending: SmallVec<_> = ScheduledTask::timed_tasks_of(state).collect();
     let can_shrink = match state.mode_behavior().compaction_kind() {
         RecordCompactionKind::PruneVector => {
             gc::has_prunable_version_vector(&cluster.limits, state)
@@ -41,9 +36,21 @@ pub(super) fn cleanup_tasks_for_record(
         }
     };
     if can_shrink {
-        add(ScheduledTaskKind::Compaction, 0);
+        pending.push(ScheduledTask { kind: ScheduledTaskKind::Compaction, unix_second: 0 });
     }
     pending
+}
+
+/// Returns the cleanup that was scheduled for the state that a write replaces.
+pub(super) fn cleanup_tasks_for_prior_state(
+    cluster: &Cluster,
+    key: &RecordKey,
+    prior: &PriorState,
+) -> SmallVec<[ScheduledTask; 3]> {
+    match prior {
+        PriorState::Read(local_state) => cleanup_tasks_for_record(cluster, key, local_state),
+        PriorState::Unread(unread) => unread.cleanup.into_iter().collect(),
+    }
 }
 
 /// Returns the first second whose rows are not due yet.

@@ -102,9 +102,7 @@ impl DerivedTable for FeedLogs {
             return;
         }
         let digest = state_digest(key, write.new.version_set());
-        let is_unchanged = write
-            .possible_prior_states()
-            .all(|state| state_digest(key, state.version_set()) == digest);
+        let is_unchanged = write.possible_prior_states().all(|state| state.has_digest(key, digest));
         if digest == 0 || is_unchanged {
             return;
         }

@@ -150,8 +150,7 @@ impl Watchers {
         let record = &change.location.key;
         let mut watchers = self.watchers_of_record(record).peekable();
         if watchers.peek().is_none()
-            || state_digest(record, change.old.version_set())
-                == state_digest(record, change.new.version_set())
+            || change.old.has_digest(record, state_digest(record, change.new.version_set()))
         {
             return;
         }

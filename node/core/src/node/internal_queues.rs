@@ -17,7 +17,7 @@ use quorate_runtime::{
         outbox::AfterPersistAction,
     },
     message::{Message, TrafficClass},
-    replica::{CompletedRecordWrite, JobRequester, JobResult, Location},
+    replica::{CompletedRecordWrite, Finding, JobRequester, JobResult, Location},
 };
 use quorate_wire::Limit;
 
@@ -67,8 +67,11 @@ impl Components {
                 self.receive(shared, me, message);
             } else if let Some(event) = shared.out.poll_internal_event() {
                 self.route_internal_event(shared, event);
-            } else if let Some(key) = shared.replica.poll_key_with_reused_dot() {
-                shared.out.emit_event(Event::EqualDotsDiffer { key });
+            } else if let Some((key, finding)) = shared.replica.poll_finding() {
+                shared.out.emit_event(match finding {
+                    Finding::ReusedDot => Event::EqualDotsDiffer { key },
+                    Finding::ReadSkipped(read) => Event::ReadSkipped { key, read },
+                });
             } else if let Some(corruption) = shared.replica.poll_record_to_recover() {
                 if !corruption.location().is_hint() {
                     self.anti_entropy.schedule_leaf_rescan(corruption.location().key.token);

@@ -77,8 +77,8 @@ impl Components {
             | Message::StrongVoted { id, .. }
             | Message::Receipt { id, .. }
             | Message::StatusReport { id, .. } => operations.deliver_reply(cx, from, id, message),
-            Message::Replicate { id, key, record, gc_epoch, .. } => {
-                replica_side::merge_from_peer(cx, from, id, &key, record, gc_epoch);
+            Message::Replicate { id, key, record, gc_epoch, overwrite, .. } => {
+                replica_side::merge_from_peer(cx, from, id, &key, record, gc_epoch, overwrite);
             }
             Message::Replicated { id, verdict } => self.route_write_ack(shared, from, id, verdict),
             Message::BaseMissing { id, key } => {

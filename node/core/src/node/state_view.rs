@@ -6,9 +6,12 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use quorate_dynamo::retry_watermark::WatermarkStatus;
 use quorate_gossip::MemberState;
-use quorate_model::storage::data_dir_identity::process_state::ProcessLifecycleState;
+use quorate_model::storage::{
+    data_dir_identity::process_state::ProcessLifecycleState, lost_range::LostTokenRange,
+};
 use quorate_ring::{
-    ClusterConfig, ClusterVersion, ConfigVoter, Member, NodeId, Partition, Phase, Placement,
+    ClusterConfig, ClusterVersion, ConfigVoter, Member, NodeId, NodeUuid, Partition, Phase,
+    Placement,
 };
 use quorate_runtime::{
     cluster::{
@@ -146,6 +149,24 @@ impl<'a> StateView<'a> {
             && directory.is_none_or(|directory| directory == uuid)
     }
 
+    /// The token ranges in which the node knows that its store has lost records.
+    #[must_use]
+    pub fn gaps(self) -> &'a [LostTokenRange] {
+        &self.shared.cluster.gaps
+    }
+
+    /// The UUID under which the node allocates dots now.
+    #[must_use]
+    pub const fn dot_uuid(self) -> NodeUuid {
+        self.shared.replica.dot_uuid()
+    }
+
+    /// True if the bucket has a secondary index in the node's configuration.
+    #[must_use]
+    pub fn has_indexes(self, bucket: BucketId) -> bool {
+        self.shared.cluster.catalogue.info(bucket).is_some_and(|info| !info.indexes.is_empty())
+    }
+
     pub(super) fn fitness_as_rebuild_source(self) -> PeerDataHealthReport {
         PeerDataHealthReport {
             is_serving: self.shared.replica.lifecycle() == ProcessLifecycleState::Serving
@@ -276,14 +297,14 @@ impl<'a> StateView<'a> {
 
     /// Returns the data directory and boot counter by which gossip identifies this process.
     #[must_use]
-    pub const fn gossip_process_id(self) -> (quorate_ring::NodeUuid, u64) {
+    pub const fn gossip_process_id(self) -> (NodeUuid, u64) {
         self.shared.cluster.gossip.own_process_identity()
     }
 
     /// Returns the [`gossip_process_id`](Self::gossip_process_id) of the process that gossip sees running as
     /// `node`, directly or through other members.
     #[must_use]
-    pub fn peer_gossip_process_id(self, node: NodeId) -> Option<(quorate_ring::NodeUuid, u64)> {
+    pub fn peer_gossip_process_id(self, node: NodeId) -> Option<(NodeUuid, u64)> {
         let cluster = &self.shared.cluster;
         let (row, _) = cluster.gossip.latest_member_update(node)?;
         cluster.is_confirmed_alive_by_gossip(node).then_some((row.uuid, row.boot))

@@ -161,6 +161,7 @@ impl Components {
         more: bool,
     ) {
         let purpose = shared.out.take_scan_purpose(io_id);
+        shared.replica.forget_corrupt_records(page.as_deref().unwrap_or_default());
         let cx = &mut shared.cx();
         match purpose {
             Some(ScanPurpose::Hints) => {

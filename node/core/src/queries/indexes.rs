@@ -40,7 +40,7 @@ use quorate_runtime::{
     },
     effect::observability_event::Event,
     progress_meter::{ProgressMeter, token_to_millionths},
-    replica::{Job, JobRequester, LocalRecord, PendingRecordWrite},
+    replica::{Job, JobRequester, LocalRecord, PendingRecordWrite, PriorState},
 };
 use quorate_wire::{IndexBuild, IndexInfo, JobProgress};
 
@@ -113,11 +113,12 @@ impl DerivedTable for IndexBuildState {
             return;
         };
         // The old entries come first, so that the new state can reuse those of unchanged values.
-        let old = write
-            .possible_prior_states()
-            .flat_map(|state| state.index_entries(write.key, indexes, None));
+        // A record is unread only if the bucket had no index when its write began, so it has no entries.
+        let prior: Vec<PriorState> = write.possible_prior_states().collect();
+        let prior = prior.iter().filter_map(PriorState::if_read);
+        let old = prior.clone().flat_map(|state| state.index_entries(write.key, indexes, None));
         let old: BTreeSet<Bytes> = old.collect();
-        let new = write.new.index_entries(write.key, indexes, write.possible_prior_states().last());
+        let new = write.new.index_entries(write.key, indexes, prior.last());
         // Keep the old entries of a suspect record: they may belong to versions lost to corruption.
         if !write.new.may_lack_writes() {
             batch.extend(old.difference(&new).cloned().map(secondary_index::delete_entry));

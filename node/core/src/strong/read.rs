@@ -162,7 +162,8 @@ impl StrongReadOp {
             cx.submit_replica_job(self.handle, &self.record_key, Job::Read);
             return self.states.mark_pending(cx, node, fetch);
         }
-        fetch.cached_hash = self.cached.as_deref().map(StoredRecord::encoded_bytes_hash);
+        fetch.cached_hash =
+            self.cached.as_ref().map(|stored| cx.replica.hash_of_record(&self.record_key, stored));
         cx.latencies.record_request_sent(node, cx.now.mono);
         self.states.call(cx, node, fetch);
     }

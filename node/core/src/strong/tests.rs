@@ -346,6 +346,7 @@ fn repaired_acceptors() -> ([Fixture; 2], RecordKey) {
             id,
             &record,
             GcEpoch::ZERO,
+            None,
         );
         fixture.receive(3, copy);
         fixture

@@ -177,7 +177,9 @@ fn replicate_or_fetch(fixture: &mut Fixture, record: Option<Bytes>) {
     let id = RpcId(1);
     let key = record_key;
     let message = match record {
-        Some(record) => Message::Replicate { id, epoch, key, record, gc_epoch: GcEpoch::ZERO },
+        Some(record) => {
+            Message::Replicate { id, epoch, key, record, gc_epoch: GcEpoch::ZERO, overwrite: None }
+        }
         None => Message::Fetch {
             id,
             epoch,

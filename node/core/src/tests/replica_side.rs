@@ -38,6 +38,7 @@ fn replicate(
         key: RecordKey { bucket: bucket.unwrap_or(record_key.bucket), ..record_key },
         record,
         gc_epoch: GcEpoch::ZERO,
+        overwrite: None,
     };
     fixture.receive(2, copy);
     verdict(fixture)

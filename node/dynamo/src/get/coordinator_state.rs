@@ -1,6 +1,6 @@
 //! The state that both phases of a read share: what was requested, and which nodes have responded.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use quorate_gossip::Instant;
 use quorate_model::{
@@ -14,12 +14,13 @@ use quorate_runtime::{
     cluster::key_owners::QuorumSiteScope,
     context::{Cx, Origin},
     operation_table::StepOutcome,
-    replica::{OpHandle, StoredRecord},
+    replica::OpHandle,
     scatter_gather::ScatterGather,
 };
 use quorate_wire::BucketInfo;
 
 use super::{
+    confirm::ExpectedRecord,
     replica_call::{FetchResult, FetchedCopy, ReadCall},
     timers::ReadTimers,
 };
@@ -94,8 +95,8 @@ pub(super) struct ReadCoordinator {
     pub(super) counted_as_fallbacks: Vec<NodeId>,
     pub(super) calls: ScatterGather<ReadCall, FetchResult>,
     pub(super) timers: ReadTimers,
-    /// The locally cached record. A replica with an identical record responds with `NotModified`.
-    pub(super) cached: Option<Arc<StoredRecord>>,
+    /// The record that replicas may confirm instead of sending it.
+    pub(super) expected: Option<ExpectedRecord>,
     /// True if a replica has reported an unreadable record. It changes the advice in an error.
     pub(super) saw_corruption: bool,
     /// True once no hint holds the session's versions that the replicas lack.
@@ -116,7 +117,6 @@ impl ReadCoordinator {
         rules: ReadRules,
         deadline: Instant,
     ) -> Self {
-        let cached = cx.replica.record_for_conditional_read(&record_key);
         let gc_epoch = cx.replica.gc_epoch_for_reads(record_key.token);
         Self {
             handle,
@@ -126,7 +126,7 @@ impl ReadCoordinator {
             counted_as_fallbacks: Vec::new(),
             calls: ScatterGather::new(handle),
             timers: ReadTimers::new(deadline),
-            cached: cached.filter(|_| !matches!(requester, ReadRequester::Recovery)),
+            expected: None,
             saw_corruption: false,
             has_ruled_out_hints: false,
             initial_gc_epoch: gc_epoch,

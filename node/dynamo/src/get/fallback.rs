@@ -25,7 +25,7 @@ impl ReadCoordinator {
     /// True if a node is unreachable, has timed out, or sent a response that does not count for the quorum.
     pub(super) fn is_node_unavailable(&self, cx: &Cx<'_>, node: NodeId) -> bool {
         match self.calls.response(node) {
-            Some(FetchResult::Copy { counts, .. }) => !counts,
+            Some(FetchResult::Copy { counts, .. } | FetchResult::Confirmed { counts }) => !counts,
             Some(FetchResult::Failed) => false,
             None if self.calls.was_called(node)
                 && self.timers.are_replicas_overdue(cx.now.mono) =>

@@ -2,11 +2,7 @@
 
 use quorate_model::quorum::{Nodes, SloppyFallbacks};
 use quorate_ring::NodeId;
-use quorate_runtime::{
-    context::Cx,
-    message::fetch_record::Fetch,
-    replica::{Job, StoredRecord},
-};
+use quorate_runtime::{context::Cx, message::fetch_record::Fetch, replica::Job};
 
 use super::{
     coordinator_state::{PRE_READ_AGE_MAX, ReadCoordinator, ReadRequester},
@@ -47,6 +43,7 @@ impl ReadCoordinator {
             ReadRequester::Client { .. } | ReadRequester::Recovery => cx.limits.replica_timeout_max,
         };
         self.timers.begin_round(cx.now.mono, wait_max);
+        self.expect_local_record(cx, &order);
         let mut full = true;
         for node in order {
             if node != cx.cluster.me || !self.is_corruption_recovery() {
@@ -91,7 +88,7 @@ impl ReadCoordinator {
             cx.submit_replica_job(self.handle, &self.record_key, Job::Read);
             self.calls.mark_pending(cx, node, call);
         } else {
-            call.fetch.cached_hash = self.cached.as_deref().map(StoredRecord::encoded_bytes_hash);
+            call.fetch.cached_hash = self.hash_to_confirm(cx);
             cx.latencies.record_request_sent(node, sent);
             self.calls.call(cx, node, call);
         }

@@ -52,6 +52,7 @@ impl GatherPhase {
         cx: &mut Cx<'_>,
         read: &mut ReadCoordinator,
     ) -> Result<Gathered, ErrorBody> {
+        read.resolve_confirmations(cx)?;
         if !(ensure_quorum(cx, read)? && have_notifiers_responded(cx, read)?) {
             return Ok(Gathered::Incomplete);
         }
@@ -120,8 +121,8 @@ fn merge_responses(cx: &mut Cx<'_>, read: &mut ReadCoordinator) -> Option<Versio
 fn ensure_quorum(cx: &mut Cx<'_>, read: &mut ReadCoordinator) -> Result<bool, ErrorBody> {
     let lacking = read.responses_still_needed(cx);
     if lacking > 0 {
-        let expected =
-            read.calls.pending_nodes().filter(|node| !read.is_node_unavailable(cx, *node)).count();
+        let awaited = read.calls.pending_nodes().chain(read.nodes_with_waiting_confirmation());
+        let expected = awaited.filter(|node| !read.is_node_unavailable(cx, *node)).count();
         if expected < lacking && !read.fetch_from_uncalled_node(cx) && read.calls.is_complete() {
             return Err(read.no_quorum_error(cx));
         }

@@ -164,6 +164,7 @@ impl Repair<'_> {
             gc_epoch: read.gc_epoch,
             may_vote: false,
             is_known_absent: false,
+            overwrite: None,
         });
         cx.out.emit_event(Event::ReadRepair { replica: cx.cluster.me, blocking: self.is_blocking });
         let caller = if self.is_blocking {

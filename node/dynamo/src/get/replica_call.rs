@@ -67,6 +67,8 @@ impl RpcRequest for ReadCall {
 pub(super) enum FetchResult {
     /// The node's copy. It is merged even if it does not count towards the quorum.
     Copy { copy: FetchedCopy, counts: bool },
+    /// The node has the same record as the coordinator, which is still reading its own.
+    Confirmed { counts: bool },
     /// The node has no usable copy.
     Failed,
 }
@@ -75,7 +77,7 @@ impl FetchResult {
     pub(super) const fn fetched_copy(&self) -> Option<&FetchedCopy> {
         match self {
             Self::Copy { copy, .. } => Some(copy),
-            Self::Failed => None,
+            Self::Confirmed { .. } | Self::Failed => None,
         }
     }
 }

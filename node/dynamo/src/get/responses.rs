@@ -61,8 +61,9 @@ impl ReadCoordinator {
         let FetchReply { state, suspect, digest, .. } = fetched;
         let request = self.calls.pending_request(from);
         let full = request.is_some_and(|request| request.call.wants_full_record());
-        if digest && full {
-            // This digest is the response to an earlier request. The full record has since been requested.
+        let has_hash = request.is_some_and(|request| request.call.fetch.cached_hash.is_some());
+        if digest && full || state == ReplicaKeyState::NotModified && !has_hash {
+            // This is the response to an earlier request. More of the record has since been requested.
             return None;
         }
         self.record_latency(cx, from);
@@ -75,7 +76,7 @@ impl ReadCoordinator {
         let copy = match state {
             ReplicaKeyState::Absent => Some(FetchedCopy::Absent),
             ReplicaKeyState::Present(bytes) => self.decode_record(cx, from, bytes, digest),
-            ReplicaKeyState::NotModified => self.cached.clone().map(FetchedCopy::Full),
+            ReplicaKeyState::NotModified => return self.on_confirmed(cx, from, counts),
             ReplicaKeyState::Unreadable => {
                 self.saw_corruption = true;
                 None

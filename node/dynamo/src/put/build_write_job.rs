@@ -87,6 +87,7 @@ impl EventualWrite {
         let is_resent = self.timing.retry.is_resent();
         Ok(ClientWriteJob {
             is_known_absent: false,
+            allows_overwrite: cx.allows_overwrite_without_read(&self.record_key),
             is_resent,
             // An id that is dated by a slow clock would be forgotten within the retry window.
             remembers_retry: (is_resent || self.timing.is_dated_by_own_clock())

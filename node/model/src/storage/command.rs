@@ -174,6 +174,15 @@ pub enum Command {
 }
 
 impl Command {
+    /// Returns how many values this command reads by key. A scan reads none in that way.
+    pub fn point_read_count(&self) -> usize {
+        if let Self::ReadMany { keys, .. } = self {
+            keys.len()
+        } else {
+            usize::from(matches!(self, Self::Read { .. }))
+        }
+    }
+
     /// Returns the command's id, which the store returns in the completion.
     pub fn io_id(&self) -> IoId {
         match self {

@@ -6,6 +6,7 @@
 use bytes::Bytes;
 
 use super::{RecordKey, Table, Write};
+use crate::versions::VersionSet;
 
 /// Key in [`Table::Meta`] of the build state, which shows which records may still lack due-work rows.
 pub const META_BUILD_STATE_KEY: &[u8] = b"due-built";
@@ -37,6 +38,14 @@ pub struct ScheduledTask {
 }
 
 impl ScheduledTask {
+    /// Returns the tasks of a key's state that are due at a certain time: expiry, and purging.
+    pub fn timed_tasks_of(state: &VersionSet) -> impl Iterator<Item = Self> {
+        let task = |kind, unix_second| Self { kind, unix_second };
+        let expiry = |at_ms: u64| task(ScheduledTaskKind::Expiry, at_ms.div_ceil(1_000));
+        let purge = || task(ScheduledTaskKind::Tombstone, state.modified_at_ms() / 1_000);
+        state.expires_at_ms().map(expiry).into_iter().chain(state.is_all_tombstones().then(purge))
+    }
+
     /// Returns the key prefix shared by all rows of this kind and time.
     pub fn row_key_prefix(self) -> Bytes {
         [&[self.kind as u8][..], &self.unix_second.to_be_bytes()].concat().into()

@@ -18,6 +18,7 @@ mod recent_op_ids;
 use std::{borrow::Cow, sync::Arc};
 
 use bytes::Bytes;
+use quorate_ring::NodeUuid;
 use quorate_wire::{Conflicts, ContentType};
 use smallvec::SmallVec;
 
@@ -29,7 +30,7 @@ pub use self::recent_op_ids::{
 pub(crate) use self::recent_op_ids::{RecentOps, RetriedOps};
 use super::{
     causal_context::Context,
-    dot::{Dot, OpId, short_request_hash},
+    dot::{Actor, Dot, OpId, short_request_hash},
     hlc_timestamp::HlcTimestamp,
     last_op_per_writer::{StrandedOps, TimestampedOp, WRITER_RETENTION_MS},
     mode::{counter::state::Counter, document::state::Document, strong::state::StrongState},
@@ -390,6 +391,19 @@ impl VersionSet {
     #[must_use]
     pub fn subsumes_state(&self, other: &Self) -> bool {
         self.self_or_other_with_known_mode(other).mode_behavior().subsumes_state(self, other)
+    }
+
+    /// True if any node but `writer` that merges this state into `before` gets exactly this state.
+    ///
+    /// That rules out a version vector with new entries of other nodes, as from a client's context. Such a
+    /// node has lost its own writes, and must add a new actor when it learns of them.
+    #[must_use]
+    pub fn is_exact_successor_of(&self, before: &Self, writer: NodeUuid) -> bool {
+        let is_known =
+            |(actor, n): (Actor, u64)| actor.uuid == writer || n <= before.vector.get(actor);
+        self.vector.iter().all(is_known)
+            && self.vector != before.vector
+            && !self.clone().merge(before)
     }
 
     /// True if this state [includes](Self::subsumes_state) `other`, and has replaced none of its versions.

@@ -9,6 +9,8 @@ use quorate_model::{
 use quorate_ring::{NodeId, NodeUuid, Phase, RingEpoch};
 use quorate_wire::{Limit, QuarantineReason};
 
+use crate::replica::SkippedRead;
+
 /// Something that happened in a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
@@ -26,6 +28,13 @@ pub enum Event {
         window_end: Option<TtlWindowEnd>,
         /// Why the write needed a new actor (epoch) in the key's version vector; `None` if it did not.
         rule: Option<NewActorReason>,
+    },
+    /// This node has served a peer from the hash that it remembers of a record, without reading the record.
+    ReadSkipped {
+        /// The record's key.
+        key: RecordKey,
+        /// What the node did instead.
+        read: SkippedRead,
     },
     /// A stored record failed its checksum, or the engine could not read it.
     CorruptRecord {

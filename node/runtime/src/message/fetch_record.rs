@@ -3,7 +3,7 @@
 use quorate_model::{gc_epoch::GcEpoch, storage::RecordKey};
 use serde::{Deserialize, Serialize};
 
-use super::common::ReplicaKeyState;
+use super::{common::ReplicaKeyState, record_hash::RecordHash};
 
 /// Asks a replica for its record of a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -13,10 +13,11 @@ pub struct Fetch {
     /// If the values exceed this many bytes, the replica may leave them out. None asks for a full read.
     #[serde(rename = "full_max")]
     pub digest_threshold: Option<u32>,
-    /// The XXH3 hash of a record that the sender has. A replica with the same bytes does not send them.
+    /// The hash of a record that the sender has, or is reading. A replica with the same bytes does not send
+    /// them. Release 0.5.0 uses another hash function, so its records never match.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "known")]
-    pub cached_hash: Option<u64>,
+    pub cached_hash: Option<RecordHash>,
 }
 
 /// A replica's reply to a [`Fetch`].

@@ -62,6 +62,7 @@ fn record_is_encoded_as_msgpack_binary() {
         key: record_key(),
         record: Bytes::from(vec![200; 1_000]),
         gc_epoch: GcEpoch::ZERO,
+        overwrite: None,
     };
     assert!(encode(&message).unwrap().len() < 1_100);
 }
@@ -143,6 +144,7 @@ fn messages() -> impl Strategy<Value = Message> {
             key: RecordKey::new(token, BucketId(bucket), key),
             record,
             gc_epoch: GcEpoch::new(gc_epoch),
+            overwrite: None,
         },
     );
     let fetched = (any::<(u64, bool, u8, u64)>(), bytes());

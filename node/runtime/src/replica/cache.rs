@@ -1,291 +1,388 @@
-//! A cache of recently used records, so that a hot key is not read and decoded for every request.
+//! What a replica remembers of idle keys: the hashes of many records, and the contents of recently used ones.
 //!
-//! It keeps the last durable state of each record. If the disk is corrupted meanwhile, the cache
-//! still has the correct bytes, and the next write restores them. But the replica reads the disk
-//! before it confirms that a cached record is stored. The scrub and comparisons find such corruption,
-//! because they read the store itself.
+//! Both describe a key's last durable state, and share one slot of a `hash_table`, so they cannot disagree.
+//! If the disk is corrupted meanwhile, they still describe the correct bytes, and the next write restores
+//! those. The scrub and comparisons find such corruption, because they read the store itself.
 //!
 //! The cache also remembers absent keys. A conditional put of a new key therefore reads each replica's disk
 //! once to check the condition, and not again to write.
 //!
-//! The cache is limited by size. It evicts records with the CLOCK algorithm (Corbató, 1968), which
-//! is cheaper than strict LRU.
+//! The contents are in a queue of *blocks*. Most records are kept as encoded bytes, packed into large blocks
+//! without an allocation of their own. A record that is slow to decode stays decoded, and is a block by itself.
+//! Eviction takes the oldest block, and queues the records again that were used since they were last queued.
+//! That is the CLOCK algorithm (Corbató, 1968), which is cheaper than strict LRU.
+
+mod hash_table;
+#[cfg(test)]
+mod tests;
 
 use std::{collections::VecDeque, sync::Arc};
 
-use bytes::Bytes;
-use quorate_model::storage::RecordKey;
+use bytes::{Buf as _, BufMut as _, Bytes};
+use quorate_model::{limits::Limits, storage::record_chunks};
 use quorate_ring::NodeId;
-use rustc_hash::FxBuildHasher;
-use xxhash_rust::xxh3::xxh3_64;
 
-use super::{local_record::StoredRecord, record_location::Location};
+pub use self::hash_table::HASH_TABLE_SLOT_BYTES;
+pub(super) use self::hash_table::RecordSummary;
+use self::hash_table::{Cached, HashTable, Place, Slot, SlotId};
+use super::{
+    local_record::{LocalRecord, StoredRecord},
+    record_location::Location,
+};
 
-/// Approximate memory of a cached record, in addition to its key and its encoded bytes.
-const RECORD_OVERHEAD_BYTES: usize = 1_200;
-/// A record is not cached if it is larger than the cache's capacity divided by this number.
-const RECORD_SIZE_LIMIT_DIVISOR: usize = 16;
+/// Approximate memory of a decoded record, in addition to its key and its encoded bytes.
+const DECODED_OVERHEAD_BYTES: usize = 1_200;
+/// The memory of a block's entry in the queue, which is half empty on average.
+const QUEUE_ENTRY_BYTES: usize = 2 * size_of::<Block>();
+/// The size of a block of encoded records.
+const BLOCK_BYTES_MAX: usize = 64 << 10;
+/// A block takes at most the cache's capacity divided by this number, and so does an entry of its block.
+const SIZE_LIMIT_DIVISOR: usize = 16;
 
-/// The key of the cache's hash map: a hash of the record's key and, for a hint, the replica it is meant for.
-/// Unlike a `Location`, it needs no allocation. On a collision, the later record replaces the earlier.
-type CacheKey = (u64, Option<NodeId>);
+#[derive(Debug)]
+enum Block {
+    /// A sequence of [`EncodedEntry`]. Those that their slots no longer point to wait for eviction.
+    Encoded(Vec<u8>),
+    /// `None` if the record was removed from the cache.
+    Decoded(Option<Box<DecodedEntry>>),
+}
 
-fn cache_key(location: &Location) -> CacheKey {
-    let RecordKey { token, bucket, key } = &location.key;
-    // All items of a collection share one token, so mix in a hash of the item's key.
-    let item = bucket.is_sorted_bucket().then(|| xxh3_64(key));
-    (token ^ item.unwrap_or(0), location.hint_for)
+impl Block {
+    fn memory_bytes(&self) -> usize {
+        let contents = match self {
+            Self::Encoded(entries) => entries.capacity(),
+            Self::Decoded(entry) => entry.as_ref().map_or(0, |entry| entry.memory_bytes),
+        };
+        QUEUE_ENTRY_BYTES + contents
+    }
 }
 
 #[derive(Debug)]
-struct CachedRecord {
-    /// The record's key, in a buffer of its own: a `Location`'s key may keep a large network frame alive.
-    key: RecordKey,
-    /// None if the record was removed from the cache. The entry stays until CLOCK eviction reaches it.
-    stored: Option<Arc<StoredRecord>>,
-    /// The memory of `stored` when it was cached. A record grows when its index entries are computed.
-    stored_bytes: usize,
-    /// True if the store had no record at the last read, and the key was not changed since.
-    is_absent: bool,
-    recently_used: bool,
+struct DecodedEntry {
+    slot: SlotId,
+    /// The key has a buffer of its own, because a request's key may keep a large network frame alive.
+    location: Location,
+    stored: Arc<StoredRecord>,
+    /// The memory of the entry when it was cached. A record grows when its index entries are computed.
+    memory_bytes: usize,
 }
 
-impl CachedRecord {
-    fn empty(location: &Location) -> Self {
-        Self {
-            key: location.key.deep_copy(),
-            stored: None,
-            stored_bytes: 0,
-            is_absent: false,
-            recently_used: false,
-        }
+/// One of this node's own records, or the absence of one if `record` is empty.
+#[derive(Clone, Copy)]
+struct EncodedEntry<'a> {
+    slot: SlotId,
+    bucket: u64,
+    key: &'a [u8],
+    record: &'a [u8],
+}
+
+impl<'a> EncodedEntry<'a> {
+    /// The slot, the bucket and two lengths.
+    const HEADER_BYTES: usize = 4 + 8 + 2 + 2;
+
+    const fn len(self) -> usize {
+        Self::HEADER_BYTES + self.key.len() + self.record.len()
     }
 
-    /// Returns true if this is the record at `location`, and not another one with the same
-    /// [`CacheKey`].
-    fn matches_location(&self, location: &Location) -> bool {
-        self.key == location.key
+    fn parse(mut bytes: &'a [u8]) -> Self {
+        let (slot, bucket) = (SlotId(bytes.get_u32_le()), bytes.get_u64_le());
+        let (key, record) = (usize::from(bytes.get_u16_le()), usize::from(bytes.get_u16_le()));
+        Self { slot, bucket, key: &bytes[..key], record: &bytes[key..key + record] }
+    }
+
+    fn append_to(self, block: &mut Vec<u8>) {
+        block.put_u32_le(self.slot.0);
+        block.put_u64_le(self.bucket);
+        block.put_u16_le(offset_in_block(self.key.len()));
+        block.put_u16_le(offset_in_block(self.record.len()));
+        block.put_slice(self.key);
+        block.put_slice(self.record);
     }
 }
 
-/// A hash map, because a lookup in a tree would miss the CPU cache at every level.
-#[expect(clippy::disallowed_types, reason = "it is never iterated")]
-type Records = std::collections::HashMap<CacheKey, CachedRecord, FxBuildHasher>;
+fn offset_in_block(bytes: usize) -> u16 {
+    u16::try_from(bytes).expect("it lies within a block")
+}
 
-/// The cached records, within a limit of bytes.
+/// A cached state, in the form in which it is kept.
+enum Contents<'a> {
+    Absent,
+    Encoded(&'a [u8]),
+    Decoded(&'a Arc<StoredRecord>),
+}
+
+/// The hashes and the cached records, each within its limit.
 #[derive(Debug)]
 pub(super) struct RecordCache {
+    table: HashTable,
     bytes_max: usize,
+    /// The memory of `blocks`.
     bytes: usize,
-    records: Records,
-    /// The order in which CLOCK eviction visits the cached records. Contains each record's cache key once.
-    eviction_queue: VecDeque<CacheKey>,
+    blocks: VecDeque<Block>,
+    /// The number of the first block. Blocks are numbered consecutively, and the numbers wrap around.
+    first_block: u32,
+    /// The block that takes new encoded entries.
+    open_block: Option<u32>,
 }
 
 impl RecordCache {
-    pub(super) const fn new(bytes_max: usize) -> Self {
+    pub(super) fn new(limits: &Limits, me: NodeId) -> Self {
         Self {
-            bytes_max,
+            table: HashTable::new(limits.record_hashes_max, me),
+            bytes_max: limits.cache_bytes_max,
             bytes: 0,
-            records: Records::with_hasher(FxBuildHasher),
-            eviction_queue: VecDeque::new(),
+            blocks: VecDeque::new(),
+            first_block: 0,
+            open_block: None,
         }
     }
 
     pub(super) fn clear(&mut self) {
-        *self = Self::new(self.bytes_max);
+        self.table.clear();
+        (self.bytes, self.blocks, self.open_block) = (0, VecDeque::new(), None);
     }
 
-    /// Returns the cached record, and marks it as used.
-    pub(super) fn get_and_mark_used(&mut self, location: &Location) -> Option<Arc<StoredRecord>> {
-        let entry = self.entry_mut(location)?;
-        entry.recently_used = true;
-        entry.stored.clone()
+    /// Returns the summary of the record at this location, or in rare cases that of another key's record.
+    pub(super) fn summary(&self, location: &Location) -> Option<RecordSummary> {
+        self.table[self.table.find(location)?].summary()
     }
 
-    /// Returns the cached record. Does not mark it as used.
-    pub(super) fn peek(&self, location: &Location) -> Option<&Arc<StoredRecord>> {
-        let entry = self.records.get(&cache_key(location))?;
-        entry.stored.as_ref().filter(|_| entry.matches_location(location))
+    /// True if the table may have a slot for this location.
+    pub(super) fn may_know(&self, location: &Location) -> bool {
+        self.table.find(location).is_some()
     }
 
-    /// Returns the cached record if it was decoded from exactly these bytes. Does not mark it as
-    /// used.
-    pub(super) fn peek_if_same_bytes(
-        &self,
+    /// Returns the cached record or absence, and marks a record as used.
+    pub(super) fn get_and_mark_used(&mut self, location: &Location) -> Option<LocalRecord> {
+        let slot = self.table.find(location)?;
+        let local = self.decode(slot, location)?;
+        if matches!(local, LocalRecord::Present(_)) {
+            self.table[slot].cached = Cached::UsedRecord;
+        }
+        Some(local)
+    }
+
+    /// Returns the cached record or absence. Does not mark it as used.
+    pub(super) fn peek(&self, location: &Location) -> Option<LocalRecord> {
+        self.decode(self.table.find(location)?, location)
+    }
+
+    /// Returns the cached record if it is kept decoded. Does not mark it as used.
+    pub(super) fn peek_decoded(&self, location: &Location) -> Option<&Arc<StoredRecord>> {
+        match self.contents(self.table.find(location)?, location)? {
+            Contents::Decoded(stored) => Some(stored),
+            Contents::Absent | Contents::Encoded(_) => None,
+        }
+    }
+
+    fn decode(&self, slot: SlotId, location: &Location) -> Option<LocalRecord> {
+        let stored = match self.contents(slot, location)? {
+            Contents::Absent => return Some(LocalRecord::Absent),
+            Contents::Decoded(stored) => return Some(LocalRecord::Present(Arc::clone(stored))),
+            Contents::Encoded(record) => {
+                StoredRecord::decode(&location.key, Bytes::copy_from_slice(record))?
+            }
+        };
+        // The entry has the right key, so the slot's hashes are those of this record.
+        let summary = self.table[slot].summary();
+        let unread = summary.and_then(|summary| summary.overwritable);
+        Some(LocalRecord::Present(Arc::new(StoredRecord {
+            hash: summary.map(|summary| summary.hash.into()).unwrap_or_default(),
+            merkle_hash: unread.map(|unread| unread.merkle_hash.into()).unwrap_or_default(),
+            ..stored
+        })))
+    }
+
+    /// Returns what is cached for a slot, unless it belongs to another key than that of `location`.
+    fn contents(&self, slot: SlotId, location: &Location) -> Option<Contents<'_>> {
+        let Slot { cached, place, .. } = self.table[slot];
+        if cached == Cached::Nothing {
+            return None;
+        }
+        match &self.blocks[self.index_of_block(place.block)] {
+            Block::Encoded(entries) => {
+                let entry = EncodedEntry::parse(&entries[usize::from(place.offset)..]);
+                let is_same_key = !location.is_hint()
+                    && entry.bucket == location.key.bucket.0
+                    && entry.key == location.key.key;
+                is_same_key.then_some(match entry.record {
+                    [] => Contents::Absent,
+                    record => Contents::Encoded(record),
+                })
+            }
+            Block::Decoded(entry) => {
+                let entry = entry.as_ref().filter(|entry| entry.location == *location)?;
+                Some(Contents::Decoded(&entry.stored))
+            }
+        }
+    }
+
+    /// Remembers only the summary of a record.
+    pub(super) fn insert_summary(&mut self, location: &Location, summary: Option<RecordSummary>) {
+        self.replace(location, summary);
+    }
+
+    /// Caches a record together with its summary.
+    pub(super) fn insert(
+        &mut self,
         location: &Location,
-        bytes: &Bytes,
-    ) -> Option<&Arc<StoredRecord>> {
-        self.peek(location).filter(|stored| stored.has_same_encoding(bytes))
+        stored: &Arc<StoredRecord>,
+        summary: Option<RecordSummary>,
+    ) {
+        let Some(slot) = self.table.find_or_take(location) else { return };
+        let is_unchanged = match self.contents(slot, location) {
+            Some(Contents::Encoded(cached)) => stored.has_same_encoding(cached),
+            Some(Contents::Decoded(cached)) => Arc::ptr_eq(cached, stored),
+            Some(Contents::Absent) | None => false,
+        };
+        if is_unchanged {
+            return;
+        }
+        self.reset_slot(slot, summary);
+        if is_slow_to_decode(location, stored) || !self.try_encode(slot, location, &stored.bytes) {
+            let memory_bytes =
+                DECODED_OVERHEAD_BYTES + location.key.key.len() + stored.memory_bytes();
+            if memory_bytes <= self.bytes_max / SIZE_LIMIT_DIVISOR {
+                let location = Location { key: location.key.deep_copy(), ..*location };
+                let stored = Arc::clone(stored);
+                self.push_decoded(Box::new(DecodedEntry { slot, location, stored, memory_bytes }));
+            }
+        }
+        self.evict_while_full();
     }
 
-    fn entry_mut(&mut self, location: &Location) -> Option<&mut CachedRecord> {
-        let entry = self.records.get_mut(&cache_key(location))?;
-        entry.matches_location(location).then_some(entry)
-    }
-
-    /// Caches a record, and replaces the previous one at that location.
-    pub(super) fn insert(&mut self, location: &Location, stored: &Arc<StoredRecord>) {
-        self.replace(location, Some(stored));
-    }
-
-    /// Notes that the store has no record at this location.
+    /// Notes that the store has no record of this node's own at this location.
     pub(super) fn insert_absence(&mut self, location: &Location) {
-        self.replace(location, None);
-    }
-
-    /// True if the store is known to have no record at this location.
-    pub(super) fn is_known_absent(&self, location: &Location) -> bool {
-        let entry = self.records.get(&cache_key(location));
-        entry.is_some_and(|entry| entry.is_absent && entry.matches_location(location))
-    }
-
-    fn replace(&mut self, location: &Location, stored: Option<&Arc<StoredRecord>>) {
-        let stored_bytes = stored.map_or(0, |stored| stored.memory_bytes());
-        let size = entry_memory_bytes(&location.key, stored_bytes);
-        if size * RECORD_SIZE_LIMIT_DIVISOR > self.bytes_max {
-            return self.remove(location);
-        }
-        let cache_key = cache_key(location);
-        let entry = self
-            .records
-            .entry(cache_key)
-            .and_modify(|entry| self.bytes -= entry_memory_bytes(&entry.key, entry.stored_bytes))
-            .or_insert_with(|| {
-                self.eviction_queue.push_back(cache_key);
-                CachedRecord::empty(location)
-            });
-        if !entry.matches_location(location) {
-            *entry = CachedRecord::empty(location);
-        }
-        entry.stored = stored.cloned();
-        entry.is_absent = stored.is_none();
-        entry.stored_bytes = stored_bytes;
-        self.bytes += size;
-        while self.bytes > self.bytes_max {
-            self.run_clock_eviction_step();
+        if let Some(slot) = self.replace(location, None) {
+            self.try_encode(slot, location, &[]);
+            self.evict_while_full();
         }
     }
 
-    /// Removes a record from the cache.
+    /// Forgets all about a location.
     pub(super) fn remove(&mut self, location: &Location) {
-        if let Some(entry) = self.entry_mut(location) {
-            entry.stored = None;
-            entry.is_absent = false;
-            let gone = std::mem::take(&mut entry.stored_bytes);
-            self.bytes -= gone;
+        if let Some(slot) = self.table.find(location) {
+            self.reset_slot(slot, None);
+            self.table[slot] = Slot::FREE;
         }
     }
 
-    /// One step of CLOCK eviction: evicts the next record, unless it was used since the last visit.
-    fn run_clock_eviction_step(&mut self) {
-        let cache_key = self.eviction_queue.pop_front().expect("a full cache has entries");
-        let entry = self.records.get_mut(&cache_key).expect("queued keys exist");
-        if std::mem::take(&mut entry.recently_used) {
-            self.eviction_queue.push_back(cache_key);
-        } else if let Some(gone) = self.records.remove(&cache_key) {
-            self.bytes -= entry_memory_bytes(&gone.key, gone.stored_bytes);
+    fn replace(&mut self, location: &Location, summary: Option<RecordSummary>) -> Option<SlotId> {
+        let slot = self.table.find_or_take(location)?;
+        self.reset_slot(slot, summary);
+        Some(slot)
+    }
+
+    /// Drops what is cached for a slot, and gives the slot a new summary.
+    fn reset_slot(&mut self, slot: SlotId, summary: Option<RecordSummary>) {
+        self.table[slot].set_summary(summary);
+        if std::mem::take(&mut self.table[slot].cached) != Cached::Nothing {
+            let index = self.index_of_block(self.table[slot].place.block);
+            if let Block::Decoded(entry) = &mut self.blocks[index] {
+                self.bytes -= entry.take().map_or(0, |entry| entry.memory_bytes);
+            }
         }
+    }
+
+    fn block_bytes(&self) -> usize {
+        BLOCK_BYTES_MAX.min(self.bytes_max / SIZE_LIMIT_DIVISOR)
+    }
+
+    /// Caches encoded bytes. Returns false if they are so large that the end of a block might go to waste.
+    fn try_encode(&mut self, slot: SlotId, location: &Location, record: &[u8]) -> bool {
+        let key = &location.key;
+        let entry = EncodedEntry { slot, bucket: key.bucket.0, key: &key.key, record };
+        let fits = entry.len() <= self.block_bytes() / SIZE_LIMIT_DIVISOR;
+        if fits {
+            self.push_encoded(entry);
+        }
+        fits
+    }
+
+    fn push_encoded(&mut self, entry: EncodedEntry<'_>) {
+        loop {
+            let open = self.open_block.map(|block| (block, self.index_of_block(block)));
+            if let Some((block, index)) = open
+                && let Some(Block::Encoded(entries)) = self.blocks.get_mut(index)
+                && entry.len() <= entries.capacity() - entries.len()
+            {
+                let slot = &mut self.table[entry.slot];
+                slot.place = Place { block, offset: offset_in_block(entries.len()) };
+                slot.cached =
+                    if entry.record.is_empty() { Cached::Absence } else { Cached::Record };
+                return entry.append_to(entries);
+            }
+            let block = Block::Encoded(Vec::with_capacity(self.block_bytes()));
+            self.open_block = Some(self.push_block(block));
+        }
+    }
+
+    fn push_decoded(&mut self, entry: Box<DecodedEntry>) {
+        let slot = entry.slot;
+        let block = self.push_block(Block::Decoded(Some(entry)));
+        self.table[slot].place = Place { block, offset: 0 };
+        self.table[slot].cached = Cached::Record;
+    }
+
+    /// Appends a block to the queue, and returns its number.
+    fn push_block(&mut self, block: Block) -> u32 {
+        let index = u32::try_from(self.blocks.len()).expect("blocks take memory");
+        self.bytes += block.memory_bytes();
+        self.blocks.push_back(block);
+        self.first_block.wrapping_add(index)
+    }
+
+    const fn index_of_block(&self, block: u32) -> usize {
+        block.wrapping_sub(self.first_block) as usize
+    }
+
+    fn evict_while_full(&mut self) {
+        while self.bytes > self.bytes_max {
+            let number = self.first_block;
+            let block = self.blocks.pop_front().expect("a full cache has blocks");
+            self.first_block = number.wrapping_add(1);
+            self.open_block.take_if(|open| *open == number);
+            self.bytes -= block.memory_bytes();
+            match block {
+                Block::Encoded(entries) => self.evict_encoded_block(number, &entries),
+                Block::Decoded(Some(entry)) if self.evict(entry.slot) => self.push_decoded(entry),
+                Block::Decoded(_) => {}
+            }
+            if self.blocks.len() < self.blocks.capacity() / 4 {
+                self.blocks.shrink_to(2 * self.blocks.len());
+            }
+        }
+    }
+
+    /// Evicts the entries of a block, except for used records.
+    fn evict_encoded_block(&mut self, block: u32, entries: &[u8]) {
+        // If every record could stay, one insertion might copy the whole cache.
+        let mut kept_bytes_max = entries.len() / 8 * 7;
+        let mut offset = 0;
+        while offset < entries.len() {
+            let entry = EncodedEntry::parse(&entries[offset..]);
+            let place = Place { block, offset: offset_in_block(offset) };
+            offset += entry.len();
+            if self.table[entry.slot].place == place
+                && self.evict(entry.slot)
+                && let Some(left) = kept_bytes_max.checked_sub(entry.len())
+            {
+                kept_bytes_max = left;
+                self.push_encoded(entry);
+            }
+        }
+    }
+
+    /// Notes that nothing is cached for a slot any more. Returns true if its record deserves to stay.
+    fn evict(&mut self, slot: SlotId) -> bool {
+        std::mem::take(&mut self.table[slot].cached) == Cached::UsedRecord
     }
 }
 
-const fn entry_memory_bytes(key: &RecordKey, stored_bytes: usize) -> usize {
-    RECORD_OVERHEAD_BYTES + key.key.len() + stored_bytes
-}
-
-#[cfg(test)]
-mod tests {
-    use bytes::Bytes;
-    use quorate_model::storage::{BucketId, format::Record};
-
-    use super::*;
-
-    fn location(key: u8) -> Location {
-        Location::own_record(RecordKey::new(
-            key.into(),
-            BucketId(1),
-            Bytes::copy_from_slice(&[key]),
-        ))
-    }
-
-    fn stored(bytes: &'static [u8]) -> Arc<StoredRecord> {
-        Arc::new(StoredRecord::new(Record::default(), Bytes::from_static(bytes)))
-    }
-
-    #[test]
-    fn cached_absence_is_per_key_and_cleared_by_write() {
-        let mut cache = RecordCache::new(RECORD_OVERHEAD_BYTES * RECORD_SIZE_LIMIT_DIVISOR + 100);
-        let mut other = location(1);
-        other.key.key = Bytes::from_static(b"other");
-        for written in [stored(b"small"), stored(&[0; 100])] {
-            cache.insert_absence(&location(1));
-            assert!(cache.is_known_absent(&location(1)) && !cache.is_known_absent(&other));
-            cache.insert(&location(1), &written);
-            assert!(!cache.is_known_absent(&location(1)));
-        }
-    }
-
-    #[test]
-    fn cache_returns_latest_record_until_removed() {
-        let mut cache = RecordCache::new(1 << 20);
-        cache.insert(&location(1), &stored(b"old"));
-        cache.insert(&location(1), &stored(b"new"));
-        assert_eq!(cache.get_and_mark_used(&location(1)).unwrap().bytes, "new");
-        cache.remove(&location(1));
-        assert!(cache.get_and_mark_used(&location(1)).is_none());
-        assert_eq!((cache.bytes, cache.eviction_queue.len()), (RECORD_OVERHEAD_BYTES + 1, 1));
-        cache.insert(&location(1), &stored(b"again"));
-        assert_eq!(cache.get_and_mark_used(&location(1)).unwrap().bytes, "again");
-        assert_eq!(cache.eviction_queue.len(), 1);
-    }
-
-    #[test]
-    fn cached_record_is_reused_only_for_same_key_and_stored_bytes() {
-        let mut cache = RecordCache::new(1 << 20);
-        cache.insert(&location(1), &stored(b"value"));
-        let [value, other] = [b"value", b"other"].map(|bytes| Bytes::from_static(bytes));
-        assert!(cache.peek_if_same_bytes(&location(1), &value).is_some());
-        assert!(cache.peek_if_same_bytes(&location(1), &other).is_none());
-        assert!(cache.peek_if_same_bytes(&location(2), &value).is_none());
-        cache.remove(&location(1));
-        assert!(cache.peek_if_same_bytes(&location(1), &value).is_none());
-    }
-
-    #[test]
-    fn token_collision_evicts_earlier_record() {
-        let mut cache = RecordCache::new(1 << 20);
-        let mut other = location(1);
-        other.key.key = Bytes::from_static(b"other");
-        cache.insert(&location(1), &stored(b"value"));
-        cache.remove(&other);
-        assert!(cache.get_and_mark_used(&other).is_none());
-        assert_eq!(cache.get_and_mark_used(&location(1)).unwrap().bytes, "value");
-        cache.insert(&other, &stored(b"another"));
-        assert!(cache.get_and_mark_used(&location(1)).is_none());
-        assert_eq!(cache.get_and_mark_used(&other).unwrap().bytes, "another");
-        assert_eq!(cache.bytes, RECORD_OVERHEAD_BYTES + 5 + 7);
-        assert_eq!(cache.eviction_queue.len(), 1);
-    }
-
-    #[test]
-    fn oversized_record_invalidates_cached_version() {
-        let mut cache = RecordCache::new(RECORD_OVERHEAD_BYTES * RECORD_SIZE_LIMIT_DIVISOR + 100);
-        cache.insert(&location(1), &stored(b"small"));
-        assert!(cache.get_and_mark_used(&location(1)).is_some());
-        cache.insert(&location(1), &stored(&[0; 100]));
-        assert!(cache.get_and_mark_used(&location(1)).is_none());
-    }
-
-    #[test]
-    fn cache_respects_size_limit_and_keeps_hot_record() {
-        let mut cache = RecordCache::new(RECORD_OVERHEAD_BYTES * 20);
-        for key in 0..200 {
-            cache.insert(&location(key), &stored(b"value"));
-            assert!(cache.get_and_mark_used(&location(0)).is_some(), "{key}");
-            assert!(cache.bytes <= cache.bytes_max);
-            assert_eq!(cache.records.len(), cache.eviction_queue.len());
-        }
-        assert!(cache.get_and_mark_used(&location(199)).is_some());
-        assert!(cache.get_and_mark_used(&location(100)).is_none());
-    }
+/// True if a record is worth keeping decoded. A hint is, because only the node's own records have entries.
+fn is_slow_to_decode(location: &Location, stored: &StoredRecord) -> bool {
+    location.is_hint()
+        || stored.index_entries.get().is_some()
+        || stored.record.version_set.mode_behavior().has_computed_value()
+        || record_chunks::is_chunked(&stored.bytes)
 }

@@ -30,7 +30,9 @@ use smallvec::SmallVec;
 
 use super::{
     Replica,
-    key_job::{ActiveKey, AwaitedStoreWrite, ClientWriteJob, JobRequester, JobResult, Rejection},
+    key_job::{
+        ActiveKey, AwaitedStoreWrite, ClientWriteJob, Finding, JobRequester, JobResult, Rejection,
+    },
     local_record::{LocalRecord, StoredRecord, encode_as_local_record},
     record_location::Location,
     size_limit::check_record_size,
@@ -84,6 +86,8 @@ struct NewVersion {
     changes: Option<i64>,
     /// The operations that a delta must list. `None` if the write must be replicated as a full record.
     delta_op_ids: Option<SmallVec<[OpId; 2]>>,
+    /// True if the other replicas can use an `Overwrite`.
+    allows_overwrite: bool,
     /// The limit on the size of the record, in which values that have expired by `now_ms` do not count.
     bytes_max: usize,
     now_ms: u64,
@@ -170,6 +174,7 @@ impl Replica {
         let delta_op_ids = allows_delta.then(|| op_ids_for_delta(write, rules.replaces_context));
         let (bytes_max, now_ms) = (intent.record_bytes_max(), write.now_ms);
         let is_resent = intent.is_resent;
+        let allows_overwrite = intent.allows_overwrite && !location.is_hint();
         let watermark_ms = self.watermark.at_ms.unwrap_or(write.watermark_ms);
 
         match self.apply_write_by_mode(location, before, intent)? {
@@ -192,6 +197,7 @@ impl Replica {
                     rule,
                     changes,
                     delta_op_ids,
+                    allows_overwrite,
                     bytes_max,
                     now_ms,
                 }))
@@ -218,7 +224,11 @@ impl Replica {
         let untracked = IncrementAckState::Acknowledged;
         check_record_size(&location.key, before, stored, new.bytes_max, new.now_ms)
             .inspect_err(|_| self.counters.record_ack_state(new.dot, untracked))?;
+        let old = entry.latest.stored().filter(|_| new.allows_overwrite);
+        let overwrite = old.and_then(|old| self.overwrite_if_exact(&location.key, old, stored));
+        // A replica needs its record to apply a delta. That read costs more than sending a few operation ids.
         let delta = before
+            .filter(|before| overwrite.is_none() || keeps_value_of(stored, before))
             .zip(new.delta_op_ids.as_deref())
             .and_then(|(before, op_ids)| encode_delta_if_smaller(location, stored, before, op_ids));
         let result = JobResult::Coordinated {
@@ -226,6 +236,7 @@ impl Replica {
             changes: new.changes,
             rule: new.rule,
             stored: Arc::clone(stored),
+            overwrite: overwrite.filter(|_| delta.is_none()),
             delta,
         };
         entry.latest = record;
@@ -308,7 +319,7 @@ impl Replica {
         } else {
             merge_remote_state(local, incoming, &mut self.dot_allocator)
         }?;
-        self.keys_with_reused_dot.extend(merged.reused_dot.map(|_| location.key.clone()));
+        self.findings.extend(merged.reused_dot.map(|_| (location.key.clone(), Finding::ReusedDot)));
         let watermark_ms = self.watermark.at_ms.unwrap_or(u64::MAX);
         let stranded = StrandedOps { watermark_ms, ..StrandedOps::NONE };
         if merged.version_set.has_raised_horizon_over_stranded_op(horizon_ms, stranded) {
@@ -380,7 +391,11 @@ fn store_retry(
         unreachable!("the operation was found in it")
     };
     let stored = Arc::clone(stored);
-    (JobResult::Coordinated { dot: None, rule: None, stored, delta: None, changes: None }, waits)
+    let (delta, overwrite) = (None, None);
+    (
+        JobResult::Coordinated { dot: None, rule: None, stored, delta, overwrite, changes: None },
+        waits,
+    )
 }
 
 /// Returns the operations that a write adds to a record: those that it replaces, and its own.
@@ -391,6 +406,12 @@ fn op_ids_for_delta(write: &ClientPutOrDelete, replaces_context: bool) -> SmallV
     }
     op_ids.push(write.op);
     op_ids
+}
+
+/// True if `stored` still has a value that `before` had, and that a delta would omit.
+fn keeps_value_of(stored: &StoredRecord, before: &VersionSet) -> bool {
+    let mut siblings = stored.record.version_set.siblings();
+    siblings.any(|(dot, sibling)| sibling.value.is_some() && before.version_vector().covers(dot))
 }
 
 /// Encodes the change from `before` to `stored`. Returns `None` if the full record should be sent instead.

@@ -45,6 +45,11 @@ impl Replica {
         }
     }
 
+    /// Returns the UUID under which this replica allocates dots now.
+    pub const fn dot_uuid(&self) -> NodeUuid {
+        self.dot_allocator.uuid()
+    }
+
     /// Sets whether this node's data counts towards read quorums.
     pub fn set_counts_for_read_quorum(&mut self, counts: bool) {
         self.counts_for_reads = counts;

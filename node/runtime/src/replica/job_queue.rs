@@ -1,6 +1,6 @@
 //! Per-key job queues, and the cancellation of queued jobs.
 //!
-//! Jobs queue while their record is being read. Puts and merges also queue when the key already has
+//! Jobs queue while their record is being read, or overwritten without a read. Puts and merges also queue when the key already has
 //! [`key_writes_max`](Limits::key_writes_max) writes in flight, and are then combined into one write
 //! (group commit).
 //!
@@ -80,7 +80,7 @@ impl Replica {
         entry: Box<ActiveKey>,
     ) {
         // Cancelled jobs still count in `queued_bytes`, which only `run_jobs` resets.
-        if entry.queue.is_empty() && entry.queued_bytes == 0 {
+        if entry.is_reading || entry.queue.is_empty() && entry.queued_bytes == 0 {
             self.release_key_if_idle(location, entry);
         } else {
             self.run_jobs(io_ids, location, entry, None);

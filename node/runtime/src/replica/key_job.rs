@@ -21,11 +21,11 @@ use smallvec::SmallVec;
 
 use super::{
     corruption::CorruptionId,
-    local_record::{LocalRecord, StoredRecord},
+    local_record::{LocalRecord, PriorState, StoredRecord, UnreadRecord},
     paxos_jobs::{AcceptorVote, PaxosResult, Proposal},
     record_location::Location,
 };
-use crate::message::RpcId;
+use crate::message::{Overwrite, RecordHash, RpcId};
 pub use quorate_model::versions::Rejection;
 
 /// Identifies an operation that this node coordinates. Its requests to peers carry it in their [`RpcId`].
@@ -51,22 +51,45 @@ pub struct PendingRecordWrite<'a> {
     pub key: &'a RecordKey,
     /// The state that is written; absent if the record is deleted.
     pub new: &'a LocalRecord,
-    /// The state after the key's last completed write.
-    pub durable: &'a LocalRecord,
     /// True unless another record of the same Merkle leaf is being written outside this batch.
     pub is_alone_in_leaf: bool,
     /// False if the next write of this batch is in the same Merkle leaf.
     pub is_last_in_leaf: bool,
+    pub(super) entry: &'a ActiveKey,
     /// The key's earlier writes that have not completed.
     pub(super) pending: &'a [WriteInFlight],
 }
 
-impl<'a> PendingRecordWrite<'a> {
+impl PendingRecordWrite<'_> {
+    /// Returns the state after the key's last completed write.
+    pub fn durable(self) -> PriorState {
+        self.entry.durable_state()
+    }
+
     /// Returns each state that this write may replace on disk, oldest first. There are several, because a
     /// full disk may reject any write that has not completed.
-    pub fn possible_prior_states(self) -> impl Iterator<Item = &'a LocalRecord> {
-        std::iter::once(self.durable).chain(self.pending.iter().map(|write| &write.state))
+    pub fn possible_prior_states(self) -> impl Iterator<Item = PriorState> {
+        let pending = self.pending.iter().map(|write| PriorState::Read(write.state.clone()));
+        std::iter::once(self.durable()).chain(pending)
     }
+}
+
+/// Something that a job has come across, and that the node reports.
+#[derive(Debug)]
+pub enum Finding {
+    /// A merge has found different writes under one dot.
+    ReusedDot,
+    /// The job did not need to read the record.
+    ReadSkipped(SkippedRead),
+}
+
+/// A read of the store that a replica has done without.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SkippedRead {
+    /// The replica has confirmed that its record has this hash.
+    Confirmed(RecordHash),
+    /// The replica has replaced its record by this encoded one. Its derived tables have assumed the summary.
+    Overwritten(Bytes, UnreadRecord),
 }
 
 /// A completed write of a record, with the state before and after.
@@ -75,7 +98,7 @@ pub struct CompletedRecordWrite {
     /// The record or hint that was written.
     pub location: Location,
     /// The state that the write has replaced.
-    pub old: LocalRecord,
+    pub old: PriorState,
     /// The state that is now stored; absent if the record was deleted.
     pub new: LocalRecord,
 }
@@ -113,8 +136,8 @@ pub enum JobRequester {
 pub struct ReadReplyOptions {
     /// If the values exceed this many bytes, the response may leave them out. `None` asks for a full read.
     pub digest_threshold: Option<u32>,
-    /// The XXH3 hash of a record that the peer has. A record with the same bytes is not sent.
-    pub cached_hash: Option<u64>,
+    /// The hash of a record that the peer has. A record with the same bytes is not sent.
+    pub cached_hash: Option<RecordHash>,
 }
 
 impl JobRequester {
@@ -164,6 +187,7 @@ impl JobRequester {
 
 /// A client's write that this node coordinates, with the limits that it must respect.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct ClientWriteJob {
     /// The value or deletion, with its causal context and operation id.
     pub write: ClientPutOrDelete,
@@ -182,6 +206,8 @@ pub struct ClientWriteJob {
     pub is_resent: bool,
     /// True if the record must remember the write's id for much longer than usual.
     pub remembers_retry: bool,
+    /// True if the other replicas can use an [`Overwrite`].
+    pub allows_overwrite: bool,
 }
 
 impl ClientWriteJob {
@@ -306,6 +332,8 @@ pub struct IncomingMerge {
     /// True if a [range tracker](super::absent_key_tracking) has just proved the key absent, so the read is
     /// skipped.
     pub is_known_absent: bool,
+    /// Names a record that `bytes` may replace without a read.
+    pub overwrite: Option<Overwrite>,
 }
 
 impl IncomingMerge {
@@ -320,6 +348,7 @@ impl IncomingMerge {
             gc_epoch,
             may_vote: false,
             is_known_absent: false,
+            overwrite: None,
         }
     }
 
@@ -347,6 +376,8 @@ pub enum JobResult {
         stored: Arc<StoredRecord>,
         /// The encoded delta, if it is worth sending instead of the record.
         delta: Option<Bytes>,
+        /// Names the record that `stored` may replace without a read. Never set together with `delta`.
+        overwrite: Option<Overwrite>,
         /// For a document patch: the number of top-level fields added or removed.
         changes: Option<i64>,
     },
@@ -379,7 +410,12 @@ pub(crate) type WaitingCallers = SmallVec<[(JobRequester, Option<AcceptorVote>);
 #[derive(Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(crate) struct ActiveKey {
+    /// True while `durable` is unknown, so that jobs must wait: for a read, or for the write over `unread`.
     pub(crate) is_reading: bool,
+    /// The durable record, while it is overwritten without having been read.
+    pub(crate) unread: Option<UnreadRecord>,
+    /// True if the record was only stored for a peer. The next such write needs only its hash.
+    pub(crate) is_only_stored: bool,
     /// True if the state comes from the cache. The record on disk may have been corrupted since.
     pub(crate) from_cache: bool,
     /// True if a job has read the key. Only then is its absence worth caching.
@@ -402,17 +438,13 @@ pub(crate) struct ActiveKey {
 impl ActiveKey {
     /// Makes the `ActiveKey` for a key whose record is cached, so that jobs can run immediately.
     pub(crate) fn from_cached_record(local: LocalRecord) -> Self {
+        let unknown = Self::awaiting_store_read();
         Self {
             is_reading: false,
             from_cache: true,
-            skips_cache: false,
-            was_read: false,
-            queue: IndexedQueue::new(),
-            queued_bytes: 0,
             latest: local.clone(),
             durable: local,
-            writes: SmallVec::new(),
-            corrupt_bytes: None,
+            ..unknown
         }
     }
 
@@ -420,6 +452,8 @@ impl ActiveKey {
     pub(crate) fn awaiting_store_read() -> Self {
         Self {
             is_reading: true,
+            unread: None,
+            is_only_stored: false,
             from_cache: false,
             skips_cache: false,
             was_read: false,
@@ -430,6 +464,11 @@ impl ActiveKey {
             writes: SmallVec::new(),
             corrupt_bytes: None,
         }
+    }
+
+    /// Returns the state after the key's last completed write. The key must not be waiting for a read.
+    pub(crate) fn durable_state(&self) -> PriorState {
+        self.unread.map_or_else(|| PriorState::Read(self.durable.clone()), PriorState::Unread)
     }
 
     /// Returns every record that the disk may hold when the next write of this key is applied. A full disk
@@ -567,6 +606,6 @@ impl Job {
 impl CompletedRecordWrite {
     /// True if an unreadable record became readable.
     pub fn repairs_corruption(&self) -> bool {
-        matches!(self.old, LocalRecord::Unreadable) && !matches!(self.new, LocalRecord::Unreadable)
+        self.old.is_unreadable() && !matches!(self.new, LocalRecord::Unreadable)
     }
 }

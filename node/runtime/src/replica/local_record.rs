@@ -8,12 +8,15 @@ use bytes::Bytes;
 use quorate_model::{
     storage::{
         RecordKey,
+        change_log::state_digest,
+        expiry_gc_schedule::ScheduledTask,
         format::{self, AcceptorState, Record},
     },
     versions::VersionSet,
 };
 use quorate_wire::IndexInfo;
-use xxhash_rust::xxh3::xxh3_64;
+
+use crate::message::RecordHash;
 
 /// A record with its encoded bytes.
 #[derive(Debug)]
@@ -25,6 +28,8 @@ pub struct StoredRecord {
     /// The hash that the record contributes to its Merkle leaf. Computed on first use and cached: it is
     /// needed when the record is written, and again when it is replaced.
     pub(crate) merkle_hash: OnceLock<u64>,
+    /// The hash of `bytes`, cached like `merkle_hash`.
+    pub(super) hash: OnceLock<RecordHash>,
     /// Cached like `merkle_hash`, in buckets with indexes.
     pub(super) index_entries: OnceLock<CachedIndexEntries>,
 }
@@ -43,7 +48,18 @@ const ENTRY_OVERHEAD_BYTES: usize = 96;
 impl StoredRecord {
     /// Pairs a record with its encoding. The caller must ensure that the two match.
     pub const fn new(record: Record, bytes: Bytes) -> Self {
-        Self { record, bytes, merkle_hash: OnceLock::new(), index_entries: OnceLock::new() }
+        Self {
+            record,
+            bytes,
+            merkle_hash: OnceLock::new(),
+            hash: OnceLock::new(),
+            index_entries: OnceLock::new(),
+        }
+    }
+
+    /// Decodes a key's record. `None` if it is corrupt.
+    pub(super) fn decode(key: &RecordKey, bytes: Bytes) -> Option<Self> {
+        Some(Self::new(format::decode(key, &bytes).ok()?, bytes))
     }
 
     /// Returns the memory of the record, and of the index entries that it has cached so far.
@@ -52,11 +68,6 @@ impl StoredRecord {
         self.bytes.len()
             + self.record.version_set.mode_behavior().decoded_memory_bytes()
             + entries.map(|entry| ENTRY_OVERHEAD_BYTES + entry.len()).sum::<usize>()
-    }
-
-    /// Hashes the encoded record. A read sends this hash so that replicas can omit an identical record.
-    pub fn encoded_bytes_hash(&self) -> u64 {
-        xxh3_64(&self.bytes)
     }
 
     /// True if the record was decoded from the same bytes.
@@ -82,26 +93,26 @@ pub enum LocalRecord {
 impl LocalRecord {
     /// Decodes bytes that were read from the store.
     pub fn decode(key: &RecordKey, bytes: &Bytes) -> Self {
-        match format::decode(key, bytes) {
-            Ok(record) => Self::Present(Arc::new(StoredRecord::new(record, bytes.clone()))),
-            Err(_) => Self::Unreadable,
+        let stored = StoredRecord::decode(key, bytes.clone());
+        stored.map_or(Self::Unreadable, |stored| Self::Present(Arc::new(stored)))
+    }
+
+    /// Returns the record, if there is a readable one.
+    pub const fn stored(&self) -> Option<&Arc<StoredRecord>> {
+        match self {
+            Self::Present(stored) => Some(stored),
+            Self::Absent | Self::Unreadable => None,
         }
     }
 
     /// Returns the key's versions, if there is a readable record.
     pub fn version_set(&self) -> Option<&VersionSet> {
-        match self {
-            Self::Present(stored) => Some(&stored.record.version_set),
-            Self::Absent | Self::Unreadable => None,
-        }
+        self.stored().map(|stored| &stored.record.version_set)
     }
 
     /// Returns the encoded record, if there is a readable one.
     pub fn encoded_bytes(&self) -> Option<&Bytes> {
-        match self {
-            Self::Present(stored) => Some(&stored.bytes),
-            Self::Absent | Self::Unreadable => None,
-        }
+        self.stored().map(|stored| &stored.bytes)
     }
 
     /// True if the record is unreadable or suspect, so that it may lack versions that this node once stored.
@@ -111,6 +122,45 @@ impl LocalRecord {
             Self::Absent => false,
             Self::Unreadable => true,
         }
+    }
+}
+
+/// What the derived tables need to know of a record that is overwritten without being read. Such a record has
+/// no chunks and no index entries, and lacks a version of the record that replaces it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct UnreadRecord {
+    /// The record's contribution to its Merkle leaf.
+    pub merkle_hash: u64,
+    /// The record's only row in the schedule of expiry and GC.
+    pub cleanup: Option<ScheduledTask>,
+}
+
+/// The state of a key that a write replaces.
+#[derive(Clone, Debug)]
+pub enum PriorState {
+    /// The state is in memory.
+    Read(LocalRecord),
+    /// The key has an intact record, which was not read.
+    Unread(UnreadRecord),
+}
+
+impl PriorState {
+    /// Returns the state, if it is in memory.
+    pub const fn if_read(&self) -> Option<&LocalRecord> {
+        match self {
+            Self::Read(local) => Some(local),
+            Self::Unread(_) => None,
+        }
+    }
+
+    /// True if the state has the [`state_digest`] of the one that replaces it, so that no client sees a change.
+    pub fn has_digest(&self, key: &RecordKey, digest: u64) -> bool {
+        self.if_read().is_some_and(|local| state_digest(key, local.version_set()) == digest)
+    }
+
+    /// True if the record is corrupt.
+    pub const fn is_unreadable(&self) -> bool {
+        matches!(self, Self::Read(LocalRecord::Unreadable))
     }
 }
 

@@ -17,7 +17,10 @@ use quorate_model::{
 use quorate_ring::{NodeId, NodeUuid};
 use xxhash_rust::xxh3::xxh3_64_with_secret;
 
-use crate::replica::LocalRecord;
+use crate::{
+    message::RecordHash,
+    replica::{LocalRecord, PriorState, StoredRecord},
+};
 
 const HASH_SECRET_BYTES: usize = 192;
 /// Values longer than this many bytes are hashed separately, not copied into the record's hash input.
@@ -49,15 +52,38 @@ impl RecordHasher {
         match local {
             LocalRecord::Absent => 0,
             LocalRecord::Unreadable => self.hash_corrupt_record(key),
-            LocalRecord::Present(stored) => *stored.merkle_hash.get_or_init(|| {
-                let state = self.hash_version_set(key, &stored.record.version_set);
-                if stored.record.suspect {
-                    state.wrapping_add(self.hash_corrupt_record(key))
-                } else {
-                    state
-                }
-            }),
+            LocalRecord::Present(stored) => self.hash_stored_record(key, stored),
         }
+    }
+
+    /// The hash that a key's record added to its leaf before a write.
+    pub fn hash_prior_state(&mut self, key: &RecordKey, prior: &PriorState) -> u64 {
+        match prior {
+            PriorState::Read(local) => self.hash_record(key, local),
+            PriorState::Unread(unread) => unread.merkle_hash,
+        }
+    }
+
+    pub(super) fn hash_stored_record(&mut self, key: &RecordKey, stored: &StoredRecord) -> u64 {
+        *stored.merkle_hash.get_or_init(|| {
+            let state = self.hash_version_set(key, &stored.record.version_set);
+            if stored.record.suspect {
+                state.wrapping_add(self.hash_corrupt_record(key))
+            } else {
+                state
+            }
+        })
+    }
+
+    pub(super) fn hash_encoding(&self, key: &RecordKey, stored: &StoredRecord) -> RecordHash {
+        *stored.hash.get_or_init(|| self.hash_encoded_bytes(key, &stored.bytes))
+    }
+
+    /// Returns the hash by which nodes name an encoded record to each other.
+    pub fn hash_encoded_bytes(&self, key: &RecordKey, record: &[u8]) -> RecordHash {
+        let hash = |bytes| xxh3_64_with_secret(bytes, &self.secret);
+        let parts = [key.bucket.0, hash(&key.key), hash(record)].map(u64::to_le_bytes);
+        RecordHash(hash(parts.as_flattened()))
     }
 
     /// The hash of a key's versions and version vector. Zero if there are none.

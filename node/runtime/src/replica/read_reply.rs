@@ -1,7 +1,5 @@
 //! Builds the response to another node's read of a record.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use quorate_model::storage::{
     RecordKey,
@@ -14,11 +12,7 @@ use super::{
     key_job::ReadReplyOptions,
     local_record::{LocalRecord, StoredRecord},
 };
-use crate::message::{Message, ReplicaKeyState, RpcId, fetch_record::FetchReply};
-
-/// A read sends the hash of its cached record only if the record has this many recent operation ids. For
-/// smaller records, the bytes saved do not justify hashing on both nodes.
-const CONDITIONAL_READ_OP_IDS_MIN: usize = 8;
+use crate::message::{Message, RecordHash, ReplicaKeyState, RpcId, fetch_record::FetchReply};
 
 impl Replica {
     /// True if any record may lack acknowledged writes: the store has lost its last commits, and the other
@@ -27,12 +21,21 @@ impl Replica {
         self.non_voting_gaps.contains(&LostTokenRange::WHOLE_STORE)
     }
 
-    /// Returns a cached record whose hash a read should send, so that replicas with identical bytes can omit
-    /// them. The record may be outdated, but it is used only if a replica confirms the hash.
-    pub fn record_for_conditional_read(&self, key: &RecordKey) -> Option<Arc<StoredRecord>> {
-        let stored = self.cache.peek(&key.into())?;
-        (stored.record.version_set.recent_op_count() >= CONDITIONAL_READ_OP_IDS_MIN)
-            .then(|| Arc::clone(stored))
+    /// True if any of this replica's responses may lack writes, so that it does not count towards a quorum.
+    fn is_incomplete(&self) -> bool {
+        !self.counts_for_reads || self.has_outdated_records()
+    }
+
+    /// Builds the response to a peer's read without reading the record, if that is known to have this hash.
+    pub fn confirm_hash(&self, id: RpcId, key: &RecordKey, hash: RecordHash) -> Option<Message> {
+        let reply = self.remembers_hash(key, hash).then(|| FetchReply {
+            state: ReplicaKeyState::NotModified,
+            suspect: self.is_incomplete(),
+            digest: false,
+            gc_epoch: self.gc_epoch_for_reads(key.token),
+            accepted: false,
+        })?;
+        Some(Message::Fetched { id, reply })
     }
 
     /// Builds the response to a peer's read. The response omits the values (a digest) if they exceed
@@ -47,14 +50,13 @@ impl Replica {
         ReadReplyOptions { digest_threshold, cached_hash }: ReadReplyOptions,
         accepted: bool,
     ) -> Message {
-        let is_incomplete = !self.counts_for_reads || self.has_outdated_records();
+        let is_incomplete = self.is_incomplete();
         let mut digest = false;
         let (state, suspect) = match local {
             LocalRecord::Absent => (ReplicaKeyState::Absent, is_incomplete),
             LocalRecord::Unreadable => (ReplicaKeyState::Unreadable, true),
             LocalRecord::Present(stored)
-                if cached_hash
-                    .is_some_and(|cached_hash| cached_hash == stored.encoded_bytes_hash()) =>
+                if cached_hash.is_some_and(|hash| hash == self.hash_of_record(key, stored)) =>
             {
                 (ReplicaKeyState::NotModified, is_incomplete || stored.record.suspect)
             }

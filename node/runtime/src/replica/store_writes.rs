@@ -32,7 +32,7 @@ impl Replica {
         extra: Option<Write>,
         callers: WaitingCallers,
     ) {
-        assert!(!entry.is_reading, "a key is read before it is written");
+        assert!(!entry.is_reading || entry.unread.is_some(), "a write knows what it replaces");
         assert!(
             !matches!(entry.latest, LocalRecord::Unreadable),
             "an unreadable record is not stored as absent"
@@ -118,7 +118,7 @@ impl Replica {
             PendingRecordWrite {
                 key,
                 new: &entry.writes[at].state,
-                durable: &entry.durable,
+                entry,
                 is_alone_in_leaf,
                 is_last_in_leaf: number + 1 == count,
                 pending: &entry.writes[..at],
@@ -154,7 +154,8 @@ impl Replica {
             let (mut entry, write) = self.take_key_and_oldest_write(&location, io_id);
             let new = write.state;
             self.hints.update_after_store_write(&location, &new);
-            let old = std::mem::replace(&mut entry.durable, new.clone());
+            let old = entry.durable_state();
+            (entry.durable, entry.unread, entry.is_reading) = (new.clone(), None, false);
             self.changes.push_back(CompletedRecordWrite { location: location.clone(), old, new });
             for (caller, voted) in write.callers {
                 let result =
@@ -180,6 +181,9 @@ impl Replica {
             let (mut entry, rejected) = self.take_key_and_oldest_write(&location, io_id);
             if entry.writes.is_empty() {
                 entry.latest = entry.durable.clone();
+                if entry.unread.take().is_some() {
+                    self.queue_store_read(io_ids, location.clone(), false);
+                }
             }
             for (caller, _) in rejected.callers {
                 self.reject_job_over_limit(caller, location.clone(), Limit::DiskFull);

@@ -72,7 +72,7 @@ impl Replica {
         let latest = |entry: &ActiveKey| entry.latest.version_set().and_then(VersionSet::ballot);
         let ballot = match self.active_keys.get(location) {
             Some(entry) => latest(entry),
-            None => self.cache.peek(location)?.record.version_set.ballot(),
+            None => self.cache.peek(location)?.version_set()?.ballot(),
         };
         ballot.map(|ballot| ballot.round.actor)
     }

@@ -6,6 +6,7 @@
 use std::{fs, path::Path};
 
 use quorate_model::limits::Limits;
+use quorate_runtime::replica::HASH_TABLE_SLOT_BYTES;
 use quorate_store::{DiskOptions, EngineKind};
 
 use crate::view::text_formats::format_size;
@@ -151,7 +152,7 @@ impl MemoryBudget {
         self.capped_share_of_total(32, 64 * MIB)
     }
 
-    /// The combined size of the block cache and the record cache.
+    /// The combined size of the block cache, the record cache and the table of record hashes.
     fn cache_bytes(self) -> usize {
         // A quarter is for connections, reads, the index of hints, and memory that the allocator keeps.
         let reserve = FIXED_OVERHEAD_BYTES + self.total / 4;
@@ -162,13 +163,17 @@ impl MemoryBudget {
         self.total - reserve - queues - MEMTABLE_COUNT * self.memtable_bytes()
     }
 
+    fn record_hash_bytes(self) -> usize {
+        self.cache_bytes() / 8
+    }
+
     /// The store's part of the caches. The core's cache of records gets the rest.
     fn block_cache_bytes(self) -> usize {
         match self.engine {
             // Favour the record cache, because a hit there avoids the handoff to a reader thread.
             EngineKind::Fjall => self.cache_bytes() / 4,
             // This block cache also holds the indexes and filters, which grow with the data.
-            EngineKind::RocksDb => self.cache_bytes() / 2,
+            EngineKind::RocksDb => self.cache_bytes() / 8 * 3,
         }
     }
 
@@ -183,7 +188,10 @@ impl MemoryBudget {
             replica_keys_max: self.capped_share_of_total(32 * KIB, defaults.replica_keys_max),
             store_bytes_max: self.store_queue_bytes(),
             transfer_page_bytes: self.capped_share_of_total(KIB, defaults.transfer_page_bytes),
-            cache_bytes_max: self.cache_bytes() - self.block_cache_bytes(),
+            cache_bytes_max: self.cache_bytes()
+                - self.block_cache_bytes()
+                - self.record_hash_bytes(),
+            record_hashes_max: self.record_hash_bytes() / HASH_TABLE_SLOT_BYTES,
             waiters_max: self.capped_share_of_total(32 * KIB, 131_072),
             // A replica has watchers for the long polls of all nodes.
             watchers_max: self.capped_share_of_total(4 * KIB, 1 << 20),

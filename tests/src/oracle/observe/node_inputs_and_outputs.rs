@@ -9,7 +9,7 @@ use crate::{
     clients::workload::{Attempt, Call},
     oracle::{
         CheckResult, clocks::ClockReadings, forwarded_writes::Forwards, gc::GcFences,
-        quorums::Coordinator, timestamps::WriteArrivals,
+        quorums::Coordinator, skipped_reads::KnownRecords, timestamps::WriteArrivals,
     },
     simulated_node::Input,
     world::World,
@@ -23,6 +23,7 @@ pub(crate) struct Observer {
     pub(in crate::oracle) arrivals: WriteArrivals,
     pub(in crate::oracle) forwards: Forwards,
     fences: GcFences,
+    pub(in crate::oracle) known_records: KnownRecords,
 }
 
 impl World {
@@ -33,6 +34,7 @@ impl World {
         };
         let observer = &mut self.observers[node];
         observer.coordinator.record_input(&machine, input, self.now);
+        observer.known_records.record_input(input);
         if let Input::Message(from, message) = input {
             observer.fences.record_received(*from, message);
             observer.forwards.record_received(*from, message);

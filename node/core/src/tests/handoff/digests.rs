@@ -109,6 +109,7 @@ fn replicate(fixture: &mut Fixture, key: RecordKey) {
         record: quorate_runtime::fixtures::encoded_record(&key, versions),
         key,
         gc_epoch: GcEpoch::ZERO,
+        overwrite: None,
     };
     fixture.receive(3, message);
 }

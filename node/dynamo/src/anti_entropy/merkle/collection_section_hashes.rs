@@ -232,13 +232,13 @@ impl SectionHashIndex {
         else {
             return;
         };
-        if matches!(old, LocalRecord::Unreadable) {
+        if old.is_unreadable() {
             self.invalidate_hash(end);
         } else if let Some(SectionHashState { hash: Some(section_hash), .. }) =
             self.by_end.get_mut(&end)
         {
-            let [old, new] =
-                [old, new].map(|local_state| self.hasher.hash_record(key, local_state));
+            let (old, new) =
+                (self.hasher.hash_prior_state(key, old), self.hasher.hash_record(key, new));
             *section_hash = section_hash.wrapping_add(new).wrapping_sub(old);
         }
     }

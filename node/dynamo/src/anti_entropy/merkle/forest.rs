@@ -408,8 +408,8 @@ impl MerkleForest {
         let CompletedRecordWrite { location, old, new } = change;
         let record_key = &location.key;
         let leaf = self.depth.leaf_of_token(record_key.token);
-        let is_readable = !matches!(old, LocalRecord::Unreadable);
-        let old = self.hasher.hash_record(record_key, old);
+        let is_readable = !old.is_unreadable();
+        let old = self.hasher.hash_prior_state(record_key, old);
         let new = self.hasher.hash_record(record_key, new);
         // Abandon a scan that cannot account for this write. It restarts later.
         self.scan.take_if(|scan| {
@@ -600,7 +600,10 @@ impl MerkleForest {
             let is_passed =
                 active.partial_leaf.as_ref().is_some_and(|(last, _)| record_key <= last);
             if !is_passed || states.contains_key(record_key) {
-                states.insert(record_key.clone(), self.hasher.hash_record(record_key, local_state));
+                states.insert(
+                    record_key.clone(),
+                    self.hasher.hash_prior_state(record_key, &local_state),
+                );
             }
         }
         states

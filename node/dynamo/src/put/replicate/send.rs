@@ -20,7 +20,7 @@ use quorate_runtime::{
     cluster::Cluster,
     context::Cx,
     effect::request_tracking::timeline::CallKind,
-    message::{Message, RelayedReplicate, RpcId, TrafficClass, hint::HintMessage},
+    message::{Message, Overwrite, RelayedReplicate, RpcId, TrafficClass, hint::HintMessage},
     replica::{Location, OpHandle},
 };
 
@@ -33,6 +33,8 @@ pub(crate) struct RecordSender {
     pub(super) rpc: RpcId,
     pub(super) key: RecordKey,
     pub(super) record: Bytes,
+    /// Names the record that `record` may replace without a read.
+    overwrite: Option<Overwrite>,
     /// The GC epoch when `record` was read.
     gc_epoch: GcEpoch,
     /// True if the coordinator keeps its own copy as a hint.
@@ -40,13 +42,26 @@ pub(crate) struct RecordSender {
 }
 
 impl RecordSender {
-    pub(crate) fn new(cx: &Cx<'_>, rpc: RpcId, location: Location, record: Bytes) -> Self {
+    pub(crate) fn new(
+        cx: &Cx<'_>,
+        rpc: RpcId,
+        location: Location,
+        record: Bytes,
+        overwrite: Option<Overwrite>,
+    ) -> Self {
         let (is_hint, key) = (location.is_hint(), location.key);
-        Self { rpc, gc_epoch: gc_epoch_of_local_copy(cx, &key, is_hint), is_hint, key, record }
+        Self {
+            rpc,
+            gc_epoch: gc_epoch_of_local_copy(cx, &key, is_hint),
+            is_hint,
+            key,
+            record,
+            overwrite,
+        }
     }
 
     pub(super) fn set_outgoing_record(&mut self, cx: &Cx<'_>, record: &Bytes) {
-        self.record = record.clone();
+        (self.record, self.overwrite) = (record.clone(), None);
         self.gc_epoch = gc_epoch_of_local_copy(cx, &self.key, self.is_hint);
     }
 
@@ -103,13 +118,20 @@ impl RecordSender {
             key: self.key.clone(),
             record: delta.unwrap_or(&self.record).clone(),
             gc_epoch: self.gc_epoch,
+            overwrite: self.overwrite,
         }));
         cx.out.send(relay, TrafficClass::Data, message);
     }
 
     pub(super) fn send(&self, cx: &mut Cx<'_>, replica: NodeId, delta: Option<&Bytes>) {
         let bytes = delta.unwrap_or(&self.record);
-        let message = cx.cluster.build_replicate_message(&self.key, self.rpc, bytes, self.gc_epoch);
+        let message = cx.cluster.build_replicate_message(
+            &self.key,
+            self.rpc,
+            bytes,
+            self.gc_epoch,
+            self.overwrite,
+        );
         cx.out.send(replica, TrafficClass::Data, message);
     }
 

@@ -32,6 +32,7 @@ fn write_of(bytes: usize) -> Message {
         key: record_key(),
         record: Bytes::from(vec![0; bytes]),
         gc_epoch: GcEpoch::ZERO,
+        overwrite: None,
     }
 }
 

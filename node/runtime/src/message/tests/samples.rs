@@ -185,6 +185,7 @@ fn replication() -> Vec<Message> {
             key: key(1),
             record: RECORD,
             gc_epoch: GcEpoch::new(7),
+            overwrite: None,
         })),
         Message::Replicate {
             id: ID,
@@ -192,6 +193,7 @@ fn replication() -> Vec<Message> {
             key: key(u64::MAX),
             record: RECORD,
             gc_epoch: GcEpoch::ZERO,
+            overwrite: None,
         },
         Message::Fetch {
             id: ID,
@@ -219,7 +221,11 @@ fn deltas_and_cached_reads() -> [Message; 3] {
         Message::Fetch {
             id: ID,
             epoch: RingEpoch::FIRST,
-            request: Fetch { key: key(3), digest_threshold: None, cached_hash: Some(7) },
+            request: Fetch {
+                key: key(3),
+                digest_threshold: None,
+                cached_hash: Some(RecordHash(7)),
+            },
         },
         Message::Fetched {
             id: ID,

@@ -28,6 +28,7 @@ fn replicate(fixture: &mut Fixture, key: &str, epoch: RingEpoch) {
         key: record_key,
         record: fixture.record_written_by_peer(key, "value"),
         gc_epoch: GcEpoch::ZERO,
+        overwrite: None,
     };
     fixture.receive(2, copy);
 }

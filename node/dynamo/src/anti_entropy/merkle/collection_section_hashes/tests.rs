@@ -14,6 +14,7 @@ use quorate_model::{
     },
 };
 use quorate_ring::NodeId;
+use quorate_runtime::replica::PriorState;
 
 use super::*;
 
@@ -85,7 +86,7 @@ impl SectionsModel {
                 let location = (&key).into();
                 self.sections.on_oldest_staged_write_done(Some(&CompletedRecordWrite {
                     location,
-                    old,
+                    old: PriorState::Read(old),
                     new,
                 }));
             }

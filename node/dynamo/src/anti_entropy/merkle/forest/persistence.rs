@@ -36,7 +36,7 @@ use quorate_runtime::{
         BLOCKED_MAINTENANCE_BACKOFF, DerivedTable, MaintenanceTrigger, NextMaintenanceStep,
     },
     message::BucketId,
-    replica::{CompletedRecordWrite, LocalRecord, PendingRecordWrite, Replica},
+    replica::{CompletedRecordWrite, PendingRecordWrite, Replica},
 };
 
 use super::{
@@ -322,13 +322,14 @@ impl MerkleForest {
         let certain = write.is_alone_in_leaf
             && self.is_leaf_up_to_date(leaf)
             && self.persisted.may_persist_leaf_hash(write.key.bucket);
-        if !certain || matches!(write.durable, LocalRecord::Unreadable) {
+        let durable = write.durable();
+        if !certain || durable.is_unreadable() {
             return None;
         }
         let placement = self.tree_placement_for_bucket(write.key.bucket, leaf, catalogue)?;
         self.tries.entry(placement).or_default();
         let new = self.hasher.hash_record(write.key, write.new);
-        let old = self.hasher.hash_record(write.key, write.durable);
+        let old = self.hasher.hash_prior_state(write.key, &durable);
         Some((placement, new.wrapping_sub(old)))
     }
 

@@ -13,7 +13,7 @@ use quorate_model::{
     versions::{Actor, Dot, ModeState, OpId, Sibling, VersionSet, VersionVector},
 };
 use quorate_ring::{NodeUuid, Placement};
-use quorate_runtime::fixtures::ring_for;
+use quorate_runtime::{fixtures::ring_for, replica::PriorState};
 use quorate_wire::BucketOptions;
 
 use super::*;
@@ -109,7 +109,7 @@ impl ForestFixture {
         Self {
             disk: FakeDisk::default(),
             forest,
-            replica: Replica::new(identity, true, &Limits::default(), GcEpochs::default()),
+            replica: Replica::new(identity, true, &Limits::default(), GcEpochs::default(), &secret),
             catalogue,
             secret,
             last_io_id: 0,
@@ -137,7 +137,11 @@ impl ForestFixture {
             Some(old) => LocalRecord::decode(&record_key, &old),
         };
         if notify {
-            let change = CompletedRecordWrite { location: (&record_key).into(), old, new };
+            let change = CompletedRecordWrite {
+                location: (&record_key).into(),
+                old: PriorState::Read(old),
+                new,
+            };
             self.forest.on_record_changed(&change, &self.catalogue);
         }
     }

@@ -1,0 +1,172 @@
+//! A replica that confirms or overwrites a record without reading it acts exactly as if it had read it.
+//!
+//! At each such shortcut, the oracle reads the disk itself, and takes the long path: it hashes the record, merges
+//! the new one into it, and computes the rows of the derived tables.
+//!
+//! The only exemption is a record that was corrupted, and that the node has no reason to doubt: it has read or
+//! written the record, and has not since been shown corrupt bytes for it, or learned of any gap.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use quorate_core::node::Node;
+use quorate_model::{
+    storage::{
+        Command, Completion, RecordKey, Table, Write,
+        change_log::state_digest,
+        expiry_gc_schedule::{ScheduledTask, ScheduledTaskKind},
+        format,
+        lost_range::LostTokenRange,
+        record_chunks,
+    },
+    versions::{ContextMacKey, DotAllocator, merge_remote_state},
+};
+use quorate_runtime::{
+    effect::{node_io::NodeOutput, observability_event::Event},
+    replica::{LocalRecord, SkippedRead, UnreadRecord, merkle_hash::RecordHasher},
+};
+
+use super::{CheckResult, Violation, exempt_if};
+use crate::{
+    simulated_node::{CONTEXT_SECRET, Input},
+    world::World,
+};
+
+const GUARANTEE: &str = "skipped reads (P1, P5)";
+
+/// How often replicas have done without a read of their disks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SkippedReadCounts {
+    /// The records that were confirmed to the coordinator of a get.
+    pub confirmed: u64,
+    /// The records that were replaced by a write.
+    pub overwritten: u64,
+}
+
+impl SkippedReadCounts {
+    pub(crate) fn count(&mut self, read: &SkippedRead) {
+        match read {
+            SkippedRead::Confirmed(_) => self.confirmed += 1,
+            SkippedRead::Overwritten(..) => self.overwritten += 1,
+        }
+    }
+}
+
+/// The records of which a process may believe that it knows their contents.
+#[derive(Debug, Default)]
+pub(crate) struct KnownRecords {
+    store_keys: BTreeSet<Bytes>,
+    gaps: Vec<LostTokenRange>,
+}
+
+impl KnownRecords {
+    /// Forgets the records that a scan shows to be corrupt.
+    pub(crate) fn record_input(&mut self, input: &Input) {
+        let Input::Completion(Completion::Scanned { items: Ok(rows), .. }) = input else { return };
+        for (store_key, value) in rows {
+            if self.store_keys.contains(store_key)
+                && let Some(key) = RecordKey::parse_store_key(store_key)
+                && format::decode(&key, value).is_err()
+            {
+                self.store_keys.remove(store_key);
+            }
+        }
+    }
+
+    fn record_output(&mut self, machine: &Node, output: &NodeOutput) {
+        let gaps = machine.state_view().gaps();
+        if gaps != self.gaps {
+            if gaps.iter().any(|gap| !self.gaps.contains(gap)) {
+                self.store_keys.clear();
+            }
+            self.gaps = gaps.to_vec();
+        }
+        let mut insert = |table: &Table, key: &Bytes| {
+            if *table == Table::Objects {
+                self.store_keys.insert(key.clone());
+            }
+        };
+        if let NodeOutput::Store(Command::Read { table, key, .. }) = output {
+            insert(table, key);
+        } else if let NodeOutput::Store(Command::ReadMany { keys, .. }) = output {
+            keys.iter().for_each(|(table, key)| insert(table, key));
+        } else if let NodeOutput::Store(Command::Write { writes, .. }) = output {
+            for write in writes {
+                if let Write::Put { table, key, .. } = write {
+                    insert(table, key);
+                }
+            }
+        } else if let NodeOutput::Event(Event::CorruptRecord { key }) = output {
+            self.store_keys.remove(&key.store_key());
+        }
+    }
+}
+
+impl World {
+    /// Observes an output of a node, and checks it if it reports a skipped read.
+    pub(crate) fn check_skipped_read(
+        &mut self,
+        node: usize,
+        machine: &Node,
+        output: &NodeOutput,
+    ) -> CheckResult {
+        self.observers[node].known_records.record_output(machine, output);
+        let NodeOutput::Event(Event::ReadSkipped { key, read }) = output else { return Ok(()) };
+        let Err(difference) = self.take_long_path(node, machine, key, read) else { return Ok(()) };
+        let is_undetected =
+            self.observers[node].known_records.store_keys.contains(&key.store_key())
+                && self.corruptions[node].affects_token(Some(key.bucket), key.token, self.now);
+        if exempt_if(is_undetected, GUARANTEE, "nobody has detected the corruption yet") {
+            return Ok(());
+        }
+        let name = &self.processes[node].name;
+        let detail = format!("{name} has not read {key:?}, but {difference}: {read:?}");
+        Err(Violation::new(GUARANTEE, self.now, detail))
+    }
+
+    /// Returns how the result would have differed if the node had read its disk.
+    fn take_long_path(
+        &self,
+        node: usize,
+        machine: &Node,
+        key: &RecordKey,
+        read: &SkippedRead,
+    ) -> Result<(), &'static str> {
+        let require = |holds: bool, difference| holds.then_some(()).ok_or(difference);
+        let process = &self.processes[node];
+        let bytes = process.disk.synced(Table::Objects, &key.store_key());
+        let bytes = bytes.ok_or("the disk has no readable record")?;
+        let old = LocalRecord::decode(key, &bytes);
+        require(!old.may_lack_writes(), "the record is corrupt or suspect")?;
+        let before = old.version_set().ok_or("the record is corrupt")?;
+        require(before.ballot().is_none(), "the key is strong")?;
+        let mut hasher = RecordHasher::new(&ContextMacKey::new(CONTEXT_SECRET), process.id);
+        let (new, UnreadRecord { merkle_hash, cleanup }) = match read {
+            SkippedRead::Confirmed(hash) => {
+                return require(
+                    hasher.hash_encoded_bytes(key, &bytes) == *hash,
+                    "its hash differs",
+                );
+            }
+            SkippedRead::Overwritten(new, assumed) => (new, *assumed),
+        };
+
+        let new = format::decode(key, new).map_err(|_| "the new record is corrupt")?.version_set;
+        let mut allocator = DotAllocator::new(machine.state_view().dot_uuid(), 1, u64::MAX);
+        let merged = merge_remote_state(Some(before), new.clone(), &mut allocator);
+        let merged = merged.map_err(|_| "the merge fails")?;
+        require(merged.equals_incoming && merged.version_set == new, "a merge differs")?;
+        require(merged.changed, "a merge changes nothing")?;
+
+        require(hasher.hash_record(key, &old) == merkle_hash, "its Merkle hash differs")?;
+        let mut tasks: Vec<_> = ScheduledTask::timed_tasks_of(before).collect();
+        if self.options.limits.prunable_actors_min <= before.prunable_actors().len() {
+            tasks.push(ScheduledTask { kind: ScheduledTaskKind::Compaction, unix_second: 0 });
+        }
+        require(tasks == cleanup.as_slice(), "its cleanup tasks differ")?;
+        require(!record_chunks::is_chunked(&bytes), "it has chunks")?;
+        require(!machine.state_view().has_indexes(key.bucket), "it may have index entries")?;
+        let is_logged = state_digest(key, Some(before)) != state_digest(key, Some(&new));
+        require(is_logged, "a feed would not log the write")
+    }
+}
