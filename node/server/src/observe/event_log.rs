@@ -63,7 +63,9 @@ pub(crate) fn report_event(event: &Event, name: &dyn Fn(NodeId) -> String, metri
             let key = key_fingerprint(&key.key);
             tracing::debug!(bucket, key, %timestamp, "a record has a timestamp in the future");
         }
-        Event::ReadSkipped { .. } => drop(metrics.reads.store_reads_skipped.inc()),
+        Event::ReadSkipped { .. } => {
+            metrics.reads.store_reads_skipped.inc();
+        }
         Event::Queried { examined, point_reads, returned } => {
             metrics.reads.count_query_records([*examined, *point_reads, *returned]);
         }

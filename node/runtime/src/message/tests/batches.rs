@@ -52,7 +52,7 @@ fn batches_match_golden_bytes() {
             bodies.extend_from_slice(&frame.body);
         }
     }
-    assert_eq!(crc32c::crc32c(&bodies), 0xb8a9_ee55, "the protocol has changed");
+    assert_eq!(crc32c::crc32c(&bodies), 0xe823_c8d9, "the protocol has changed");
 }
 
 #[test]

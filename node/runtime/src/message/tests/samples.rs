@@ -84,6 +84,14 @@ pub(super) fn samples() -> Vec<Message> {
             ..Default::default()
         }))],
         [WatermarkMessage::Own(7), WatermarkMessage::Lowest(6)].map(Message::Watermark).to_vec(),
+        vec![Message::Replicate {
+            id: ID,
+            epoch: RingEpoch::FIRST,
+            key: key(3),
+            record: RECORD,
+            gc_epoch: GcEpoch::ZERO,
+            overwrite: Some(Overwrite(7)),
+        }],
     ]
     .concat()
 }
