@@ -14,31 +14,28 @@ use std::{
 use quorate_harness::{DevCluster, embedded_cluster::EmbeddedNode, http::HttpClient, wait_until};
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 
-use in_memory_cluster::{Cluster, VALUE};
+use in_memory_cluster::{Cluster, ROUND_REQUESTS, VALUE};
 
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
-/// Allocations and reallocations per [`BATCH_REQUESTS`] requests.
+/// Allocations and reallocations per [`ROUND_REQUESTS`] requests.
 const RECORDED: [(&str, usize); 4] =
     [("core put", 570), ("core get", 80), ("HTTP put", 1_101), ("HTTP get", 590)];
-const BATCH_REQUESTS: usize = 10;
-const BATCHES: usize = 100;
+const ROUNDS: usize = 50;
 
-/// Returns the allocations of a batch of requests. Timers add to some batches, depending on the speed of the
+/// Returns the allocations of a round of requests. Timers add to some rounds, depending on the speed of the
 /// machine, so this takes the tenth percentile.
-fn count_allocations(mut request: impl FnMut()) -> usize {
-    let mut counts = [0; BATCHES];
+fn count_allocations(mut round: impl FnMut()) -> usize {
+    let mut counts = [0; ROUNDS];
     for count in &mut counts {
         let region = Region::new(ALLOCATOR);
-        for _ in 0..BATCH_REQUESTS {
-            request();
-        }
+        round();
         let change = region.change();
         *count = change.allocations + change.reallocations;
     }
     counts.sort_unstable();
-    counts[BATCHES / 10]
+    counts[ROUNDS / 10]
 }
 
 /// Sends a request and reads its successful response, without allocating.
@@ -82,7 +79,7 @@ fn count_through_http() -> [usize; 2] {
     });
     let mut stream = client.connect();
     [("PUT", VALUE), ("GET", &VALUE[..0])].map(|(method, body)| {
-        let requests: Vec<Vec<u8>> = (0..BATCHES * BATCH_REQUESTS)
+        let requests: Vec<Vec<u8>> = (0..ROUNDS * ROUND_REQUESTS)
             .map(|key| {
                 let head = format!(
                     "{method} /kv/default/{key:04} HTTP/1.1\r\nHost: {address}\r\n\
@@ -92,18 +89,21 @@ fn count_through_http() -> [usize; 2] {
                 [head.as_bytes(), body].concat()
             })
             .collect();
-        let mut unsent = requests.iter();
-        count_allocations(|| send_request(&mut stream, unsent.next().unwrap()))
+        let mut rounds = requests.chunks(ROUND_REQUESTS);
+        count_allocations(|| {
+            rounds.next().unwrap().iter().for_each(|request| send_request(&mut stream, request));
+        })
     })
 }
 
 #[test]
 fn puts_and_gets_allocate_at_most_five_percent_more_than_recorded() {
     let mut cluster = Cluster::populated();
-    let core = [count_allocations(|| cluster.put()), count_allocations(|| cluster.get())];
+    let core =
+        [count_allocations(|| cluster.put_round()), count_allocations(|| cluster.get_round())];
     let counts = [core, count_through_http()].concat();
     let measured: Vec<_> = RECORDED.iter().map(|row| row.0).zip(counts).collect();
-    eprintln!("allocations per {BATCH_REQUESTS} requests: {measured:?}");
+    eprintln!("allocations per {ROUND_REQUESTS} requests: {measured:?}");
     assert!(
         measured.iter().zip(RECORDED).all(|(now, recorded)| now.1 * 100 <= recorded.1 * 105),
         "allocations have risen by more than 5 %.\nmeasured: {measured:?}\nrecorded: {RECORDED:?}\n\

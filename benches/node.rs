@@ -1,13 +1,10 @@
 //! Measures the core without IO: merges, Merkle updates, the codec, and requests through three nodes.
-//!
-//! With `ITERATIONS` set, each selected benchmark repeats its work that many times per iteration. Under
-//! `--test`, which runs one iteration, an instruction counter then sees a fixed amount of work.
 
 #![allow(missing_docs, reason = "criterion generates the entry point")]
 
 mod in_memory_cluster;
 
-use std::{env, hint::black_box};
+use std::hint::black_box;
 
 use bytes::BytesMut;
 use criterion::{Criterion, criterion_group, criterion_main};
@@ -26,20 +23,13 @@ use quorate_model::{
 use quorate_ring::{NodeUuid, RingEpoch};
 use quorate_runtime::message::{Message, RpcId, batch, wire};
 
-use in_memory_cluster::{Cluster, VALUE};
+use in_memory_cluster::{Cluster, ROUND_REQUESTS, VALUE};
 
 /// Benchmarks the work that `prepare` returns. Nothing is prepared unless the benchmark is selected.
 fn measure<T, F: FnMut() -> T>(c: &mut Criterion, name: &str, prepare: impl Fn() -> F) {
-    let repeats: u64 =
-        env::var("ITERATIONS").map_or(1, |text| text.parse().expect("ITERATIONS is a number"));
     let mut work = None;
     c.bench_function(name, |b| {
-        let work = work.get_or_insert_with(&prepare);
-        b.iter(|| {
-            for _ in 0..repeats {
-                black_box(work());
-            }
-        });
+        b.iter(work.get_or_insert_with(&prepare));
     });
 }
 
@@ -132,12 +122,12 @@ fn bench_codec(c: &mut Criterion) {
 }
 
 fn bench_requests(c: &mut Criterion) {
-    for (name, request) in
-        [("cluster/put", Cluster::put as fn(&mut Cluster)), ("cluster/get", Cluster::get)]
+    for (name, round) in
+        [("puts", Cluster::put_round as fn(&mut Cluster)), ("gets", Cluster::get_round)]
     {
-        measure(c, name, || {
+        measure(c, &format!("cluster/{ROUND_REQUESTS}-{name}"), || {
             let mut cluster = Cluster::populated();
-            move || request(&mut cluster)
+            move || round(&mut cluster)
         });
     }
 }
