@@ -1,7 +1,8 @@
 //! Counts the instructions that three nodes execute for a put and for a get, and fails if a count is more
 //! than 5 % above the one in `instructions.txt`. With `--record`, it updates that file instead.
 //!
-//! The program runs itself under Callgrind, and leaves the profiles beside its executable.
+//! The program runs itself under Callgrind, and leaves `callgrind.put` and `callgrind.get` beside its
+//! executable.
 #![expect(clippy::print_stdout, reason = "the counts are the program's output")]
 
 #[path = "../in_memory_cluster.rs"]
@@ -24,7 +25,7 @@ const ROUNDS: usize = 100;
 /// In the order in which `run_workload` counts them.
 const REQUESTS: [&str; 2] = ["put", "get"];
 
-/// Callgrind finds this function by its name, and writes a profile of each call.
+/// Callgrind finds this function by its name, and begins a new profile at each call.
 #[inline(never)]
 fn counted_rounds(cluster: &mut Cluster, round: fn(&mut Cluster)) {
     (0..ROUNDS).for_each(|_| round(cluster));
@@ -47,15 +48,18 @@ fn count_instructions() -> [usize; 2] {
     let profile = program.with_extension("callgrind");
     let status = Command::new("valgrind")
         .args(["--quiet", "--tool=callgrind", "--toggle-collect=*::handle_batch"])
-        .args(["--zero-before=*::counted_rounds", "--dump-after=*::counted_rounds"])
+        .arg("--dump-before=*::counted_rounds")
         .arg(format!("--callgrind-out-file={}", profile.display()))
         .args([program.as_os_str(), "--workload".as_ref()])
         .status()
         .expect("valgrind is installed");
     assert!(status.success(), "the workload has failed");
-    [1, 2].map(|part| {
-        let text = fs::read_to_string(format!("{}.{part}", profile.display()));
-        let total = number_after("totals:", &text.expect("Callgrind has written a profile"));
+    // Callgrind numbers all its profiles but the last. The first is that of the preparation.
+    [("put", ".2"), ("get", "")].map(|(request, suffix)| {
+        let named = program.with_file_name(format!("callgrind.{request}"));
+        fs::rename(format!("{}{suffix}", profile.display()), &named).expect("there is a profile");
+        let text = fs::read_to_string(named);
+        let total = number_after("totals:", &text.expect("a profile is text"));
         let total = total.filter(|total| *total > 0).expect("Callgrind has found `handle_batch`");
         total / (ROUNDS * ROUND_REQUESTS)
     })
