@@ -106,6 +106,14 @@ fn receive(bytes: BytesMut) -> FrameReader {
     reader
 }
 
+/// Gives an empty buffer the initial capacity that it has in the server's send queues.
+fn send_buffer(buffer: &mut BytesMut) -> &mut BytesMut {
+    if buffer.is_empty() {
+        buffer.reserve(4 << 10);
+    }
+    buffer
+}
+
 impl Host {
     /// Decodes a batch, passes it to the node, and encodes the outputs. Instructions are counted only in this
     /// function, which Callgrind finds by its name.
@@ -142,7 +150,7 @@ impl Host {
         black_box(self.node.poll_timeout());
         for (to, packer) in packers {
             for messages in packer.into_frames() {
-                let buffer = self.to_peers.entry(to).or_default();
+                let buffer = send_buffer(self.to_peers.entry(to).or_default());
                 batch::append_frame(&messages, buffer).expect("it fits a frame");
             }
         }
@@ -155,12 +163,14 @@ impl Host {
                     packers.entry(to).or_default().push(message);
                 }
                 NodeOutput::Send { to, message, .. } => {
-                    let buffer = self.to_peers.entry(to).or_default();
+                    let buffer = send_buffer(self.to_peers.entry(to).or_default());
                     wire::append_frame(&message, buffer).expect("it fits a frame");
                 }
                 NodeOutput::Store(command) => self.commands.push(command),
                 NodeOutput::Reply { id, response } => {
-                    response.append_to(&mut self.to_clients, id.0).expect("it fits a frame");
+                    response
+                        .append_to(send_buffer(&mut self.to_clients), id.0)
+                        .expect("it fits a frame");
                 }
                 NodeOutput::Connect(_) | NodeOutput::Disconnect(_) | NodeOutput::Event(_) => {}
             }
