@@ -81,8 +81,10 @@ impl fmt::Debug for NodeUuid {
     }
 }
 
-impl fmt::Display for NodeUuid {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl NodeUuid {
+    /// Returns the 32 hexadecimal digits with which the id is displayed.
+    #[must_use]
+    pub fn to_hex_digits(self) -> [u8; 32] {
         // Encode the hex digits by hand: `fmt` is slow for 128-bit numbers, and every version in a response
         // contains a directory id.
         let mut text = [0; 32];
@@ -90,7 +92,13 @@ impl fmt::Display for NodeUuid {
             pair[0] = HEX_DIGITS[usize::from(byte >> 4)];
             pair[1] = HEX_DIGITS[usize::from(byte & 15)];
         }
-        f.write_str(std::str::from_utf8(&text).expect("hex digits are ASCII"))
+        text
+    }
+}
+
+impl fmt::Display for NodeUuid {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(std::str::from_utf8(&self.to_hex_digits()).expect("hex digits are ASCII"))
     }
 }
 

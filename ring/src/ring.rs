@@ -326,6 +326,11 @@ impl Ring {
         placement: Placement,
         site: &str,
     ) -> Option<KeyOwnersInSite<'_>> {
+        if let Some(replicas) = placement.as_replication_factor() {
+            let site = self.home_site.as_str();
+            let nodes = self.site_preference_lists(site)?.preference_list(partition, replicas);
+            return Some(KeyOwnersInSite { site, replicas, nodes });
+        }
         self.partition_owners_by_site(partition, placement).min_by_key(|owners| owners.site != site)
     }
 

@@ -6,8 +6,9 @@
 //! any memory is allocated.
 
 use bytes::BytesMut;
-use rmp_serde::decode::{Error as BodyError, ReadRefReader};
-use serde::{Deserialize, Serialize, de::IgnoredAny};
+use rmp::Marker;
+use rmp_serde::decode::Error as BodyError;
+use serde::{Deserialize, Serialize, de::Error as _};
 
 use super::{
     bucket::{BucketInfo, BucketRequest},
@@ -40,23 +41,56 @@ pub enum DecodeError {
 /// Decodes one body, from which `T` may borrow. Also used for messages between nodes.
 pub fn decode_body<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, DecodeError> {
     // Validate the structure first: serde would reserve memory for any array length that the body claims.
-    check_msgpack_structure(body)?;
-    Ok(T::deserialize(&mut BodyReader::from_read_ref(body))?)
+    match skip_items(body, 1, NESTING_DEPTH_MAX) {
+        Some([]) => Ok(rmp_serde::from_slice(body)?),
+        Some(_) => Err(DecodeError::TrailingBytes),
+        None => Err(BodyError::custom("it is truncated, malformed or nested too deeply").into()),
+    }
 }
 
-type BodyReader<'a> = rmp_serde::Deserializer<ReadRefReader<'a, [u8]>>;
-
-/// Checks, without allocating, that a body is exactly one complete item and not nested too deeply.
-fn check_msgpack_structure(body: &[u8]) -> Result<(), DecodeError> {
-    let mut reader = BodyReader::from_read_ref(body);
-    reader.set_max_depth(NESTING_DEPTH_MAX);
-    IgnoredAny::deserialize(&mut reader)?;
-    // Detect trailing bytes by reading once more, since the reader does not expose its position. Only
-    // at the end of the body is there no further `MessagePack` marker byte.
-    match bool::deserialize(&mut reader) {
-        Err(BodyError::InvalidMarkerRead(_)) => Ok(()),
-        Ok(_) | Err(_) => Err(DecodeError::TrailingBytes),
+/// Returns the bytes after `count` `MessagePack` items, or `None` unless these are complete and have fewer
+/// than `depth` levels of arrays and maps. Deserializing into `IgnoredAny` would cost as much as decoding.
+fn skip_items(mut bytes: &[u8], count: u64, depth: usize) -> Option<&[u8]> {
+    fn length<const N: usize>(bytes: &mut &[u8]) -> Option<u64> {
+        let field = bytes.split_off(..N)?;
+        Some(field.iter().fold(0, |length, byte| length << 8 | u64::from(*byte)))
     }
+    let inner = depth.checked_sub(1)?;
+    for _ in 0..count {
+        let rest = &mut bytes;
+        let (data_bytes, items) = match Marker::from_u8(*rest.split_off_first()?) {
+            Marker::FixPos(_) | Marker::FixNeg(_) | Marker::Null | Marker::False | Marker::True => {
+                continue;
+            }
+            Marker::U8 | Marker::I8 => (1, None),
+            Marker::U16 | Marker::I16 | Marker::FixExt1 => (2, None),
+            Marker::U32 | Marker::I32 | Marker::F32 => (4, None),
+            Marker::U64 | Marker::I64 | Marker::F64 => (8, None),
+            Marker::FixStr(length) => (length.into(), None),
+            Marker::Str8 | Marker::Bin8 => (length::<1>(rest)?, None),
+            Marker::Str16 | Marker::Bin16 => (length::<2>(rest)?, None),
+            Marker::Str32 | Marker::Bin32 => (length::<4>(rest)?, None),
+            Marker::FixExt2 => (1 + 2, None),
+            Marker::FixExt4 => (1 + 4, None),
+            Marker::FixExt8 => (1 + 8, None),
+            Marker::FixExt16 => (1 + 16, None),
+            Marker::Ext8 => (1 + length::<1>(rest)?, None),
+            Marker::Ext16 => (1 + length::<2>(rest)?, None),
+            Marker::Ext32 => (1 + length::<4>(rest)?, None),
+            Marker::FixArray(length) => (0, Some(length.into())),
+            Marker::Array16 => (0, Some(length::<2>(rest)?)),
+            Marker::Array32 => (0, Some(length::<4>(rest)?)),
+            Marker::FixMap(length) => (0, Some(2 * u64::from(length))),
+            Marker::Map16 => (0, Some(2 * length::<2>(rest)?)),
+            Marker::Map32 => (0, Some(2 * length::<4>(rest)?)),
+            Marker::Reserved => return None,
+        };
+        bytes = match items {
+            Some(items) => skip_items(bytes, items, inner)?,
+            None => bytes.get(usize::try_from(data_bytes).ok()?..)?,
+        };
+    }
+    Some(bytes)
 }
 
 /// The body of a request without fields: an empty map, so that later releases can add fields.
@@ -249,5 +283,48 @@ impl Response {
             kind::ERROR => Self::Error(decode_body(body)?),
             _ => return Err(DecodeError::UnknownKind { kind }),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use serde::de::IgnoredAny;
+
+    use super::*;
+
+    /// Returns the bytes after the first item, according to `rmp-serde`.
+    fn skip_with_serde(mut bytes: &[u8]) -> Option<&[u8]> {
+        let mut reader = rmp_serde::Deserializer::new(&mut bytes);
+        reader.set_max_depth(NESTING_DEPTH_MAX);
+        IgnoredAny::deserialize(&mut reader).ok()?;
+        Some(bytes)
+    }
+
+    #[test]
+    fn every_marker_and_depth_is_skipped_as_rmp_serde_does() {
+        let nested =
+            (0..2 * NESTING_DEPTH_MAX).map(|depth| [vec![0x91; depth], vec![0x90]].concat());
+        let markers = (0..=u8::MAX).flat_map(|marker| {
+            [0, 1, 3].map(|zeros| [vec![marker], vec![0; zeros], vec![2; 40]].concat())
+        });
+        for body in nested.chain(markers) {
+            for bytes in (0..=body.len()).map(|end| &body[..end]) {
+                assert_eq!(
+                    skip_items(bytes, 1, NESTING_DEPTH_MAX),
+                    skip_with_serde(bytes),
+                    "{bytes:x?}"
+                );
+            }
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn random_items_are_skipped_as_rmp_serde_does(
+            bytes in prop::collection::vec(prop_oneof![0..3_u8, 0x80..=0xdf_u8], 0..30),
+        ) {
+            prop_assert_eq!(skip_items(&bytes, 1, NESTING_DEPTH_MAX), skip_with_serde(&bytes));
+        }
     }
 }

@@ -204,7 +204,7 @@ pub fn append<T: Serialize + ?Sized>(
     body: &T,
 ) -> Result<(), EncodeError> {
     truncate_on_error(out, |out, start| {
-        out.put_bytes(0, HEADER_BYTES);
+        out.extend_from_slice(&[0; HEADER_BYTES]);
         rmp_serde::encode::write_named(&mut BodyWriter(out), body)?;
         fill_in_header(out, start, kind, id)
     })
@@ -220,7 +220,7 @@ pub fn append_list_frame<T: Serialize>(
 ) -> Result<(), EncodeError> {
     const MSGPACK_ARRAY_32: u8 = 0xdd;
     truncate_on_error(out, |out, start| {
-        out.put_bytes(0, HEADER_BYTES);
+        out.extend_from_slice(&[0; HEADER_BYTES]);
         out.put_u8(MSGPACK_ARRAY_32);
         // Saturating is safe: a list that long fails the frame size check below.
         out.put_u32(u32::try_from(items.len()).unwrap_or(u32::MAX));
@@ -319,7 +319,7 @@ pub struct FrameReader {
     header_buffer: [u8; HEADER_BYTES],
     header_filled: usize,
     header: Option<Header>,
-    body: BytesMut,
+    body: Vec<u8>,
     /// The bytes of a skipped frame that have yet to arrive.
     bytes_to_skip: usize,
 }
@@ -351,7 +351,7 @@ impl FrameReader {
             header_buffer: [0; HEADER_BYTES],
             header_filled: 0,
             header: None,
-            body: BytesMut::new(),
+            body: Vec::new(),
             bytes_to_skip: 0,
         }
     }
@@ -426,12 +426,13 @@ impl FrameReader {
                 self.header_filled += taken;
                 self.pop_empty_chunk();
             }
-            let restore = Header::decode(self.header_buffer, RESPONSE_BYTES_MAX)
-                .ok()
-                .filter(|header| self.allows_restores && header.kind == kind::RESTORE);
-            self.header = Some(
-                restore.map_or_else(|| Header::decode(self.header_buffer, self.body_max), Ok)?,
-            );
+            let header = Header::decode(self.header_buffer, self.body_max).or_else(|error| {
+                Header::decode(self.header_buffer, RESPONSE_BYTES_MAX)
+                    .ok()
+                    .filter(|header| self.allows_restores && header.kind == kind::RESTORE)
+                    .ok_or(error)
+            });
+            self.header = Some(header?);
         }
         Ok(self.header)
     }
@@ -454,14 +455,14 @@ impl FrameReader {
                 // Count all queued chunks, because growing again would copy the body.
                 let queued: usize = self.input.iter().map(Bytes::len).sum();
                 let grown = (4 * (self.body.len() + queued)).max(INITIAL_BODY_BUFFER_BYTES);
-                self.body.reserve(grown.min(length) - self.body.len());
+                self.body.reserve_exact(grown.min(length) - self.body.len());
             }
             let front = self.input.front_mut()?;
             self.body.extend_from_slice(&front[..taken]);
             front.advance(taken);
             self.pop_empty_chunk();
         }
-        Some(std::mem::take(&mut self.body).freeze())
+        Some(std::mem::take(&mut self.body).into())
     }
 
     fn pop_empty_chunk(&mut self) {

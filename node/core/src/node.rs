@@ -31,7 +31,10 @@ use quorate_gossip::Instant;
 use quorate_model::storage::{Command, Completion, lost_range::LostTokenRange};
 use quorate_ring::{Member, NodeId};
 use quorate_runtime::{
-    cluster::{buckets::CatalogueDecodeError, pending_members::JoinResponse},
+    cluster::{
+        Cluster, buckets::CatalogueDecodeError, peer_health::PeerHealth,
+        pending_members::JoinResponse,
+    },
     context::SharedState,
     effect::{
         node_io::{ClockReading, HostStatus, MembersKnownAtStartup, NodeOutput, RequestId},
@@ -199,18 +202,24 @@ impl Node {
     /// Removes and returns the oldest queued output.
     pub fn poll_output(&mut self) -> Option<NodeOutput> {
         loop {
-            let output = self.shared.out.poll_output()?;
+            let SharedState { cluster, latencies, out, .. } = &mut self.shared;
+            // An output is large, so inspect it in the queue, and move it only once.
+            let output = out.peek_output()?;
             // After a failure of the store, only events leave the node.
             let is_muted = self.components.store_failed && !matches!(output, NodeOutput::Event(_));
-            if !is_muted && !self.shared.cluster.targets_unadmitted_node(&output) {
-                self.start_latency_timer_for_output(&output);
-                return Some(output);
+            if !is_muted && !cluster.targets_unadmitted_node(output) {
+                Self::start_latency_timer_for_output(cluster, &mut latencies.health, output);
+                return out.poll_output();
             }
+            out.poll_output();
         }
     }
 
-    fn start_latency_timer_for_output(&mut self, output: &NodeOutput) {
-        let (cluster, health) = (&self.shared.cluster, &mut self.shared.latencies.health);
+    fn start_latency_timer_for_output(
+        cluster: &Cluster,
+        health: &mut PeerHealth,
+        output: &NodeOutput,
+    ) {
         // A distant site always lags behind this one, and so may a forwarded write that waits for it.
         if let NodeOutput::Send { to, message, .. } = output
             && !cluster.is_in_remote_site(*to)

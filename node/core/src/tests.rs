@@ -31,7 +31,7 @@ use quorate_ring::NodeId;
 use quorate_runtime::{
     fixtures::{encoded_record, node_id, record_key, ring_for, stable_config},
     message::{
-        ForwardRequest, Message, ReplicaKeyState, RpcId, WriteAck,
+        Message, ReplicaKeyState, RpcId, WriteAck,
         fetch_record::{Fetch, FetchReply},
         gc::GcMessage,
         hint::HintMessage,
@@ -83,7 +83,7 @@ pub(crate) fn respond_to_fetches(fixture: &mut Fixture) -> usize {
 /// Takes the writes that the node has forwarded.
 pub(crate) fn take_forwards(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, WriteRequest))> {
     fixture.take_sent_messages(|message| match message {
-        Message::Forward(ForwardRequest { id, write, .. }) => Some((*id, write.clone())),
+        Message::Forward(forward) => Some((forward.id, forward.write.clone())),
         _ => None,
     })
 }
@@ -287,7 +287,7 @@ fn forwarded_write_tries_next_replica_after_timeout() {
     assert!(write.retry, "the first replica may have applied it");
     assert_eq!(write.op_id, first[0].1.1.op_id);
     let response = Response::Written(quorate_wire::WriteReply::default());
-    let message = Message::Forwarded { id: *id, response };
+    let message = Message::Forwarded { id: *id, response: response.into() };
     fixture.receive_from(*to, message);
     fixture.expect_written(put);
 }
@@ -304,7 +304,7 @@ fn write_to_corrupt_record_is_forwarded() {
     let (to, (id, write)) = &forwarded[0];
     assert!(!write.retry, "nobody has applied it");
     let response = Response::Written(quorate_wire::WriteReply::default());
-    fixture.receive_from(*to, Message::Forwarded { id: *id, response });
+    fixture.receive_from(*to, Message::Forwarded { id: *id, response: response.into() });
     fixture.expect_written(put);
     assert!(fixture.take_replicate_messages().is_empty());
 }

@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::Bytes;
 use quorate_ring::NodeId;
 use quorate_wire::record_name;
 use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
@@ -92,13 +92,14 @@ impl RecordKey {
         self.prefixed_store_key(&owner.get().to_be_bytes())
     }
 
+    #[inline]
     fn prefixed_store_key(&self, prefix: &[u8]) -> Bytes {
-        let mut out = BytesMut::with_capacity(prefix.len() + 16 + self.key.len());
-        out.put_slice(prefix);
-        out.put_u64(self.token);
-        out.put_u64(self.bucket.0);
-        out.put_slice(&self.key);
-        out.freeze()
+        let mut out = Vec::with_capacity(prefix.len() + 16 + self.key.len());
+        out.extend_from_slice(prefix);
+        out.extend_from_slice(&self.token.to_be_bytes());
+        out.extend_from_slice(&self.bucket.0.to_be_bytes());
+        out.extend_from_slice(&self.key);
+        out.into()
     }
 
     /// Reverses [`store_key`](Self::store_key). Returns `None` if `store_key` is too short or too long.

@@ -318,28 +318,32 @@ impl Quorum {
 
     /// Returns the owners in each site and ring, with the threshold that they must reach by themselves.
     fn voter_groups(&self) -> impl Iterator<Item = (Threshold, &[NodeId])> {
-        self.groups.iter().map(|group| {
-            let (threshold, nodes) = if group.in_other_ring {
-                (self.joint_threshold, &self.joint_owners)
-            } else {
-                (self.threshold, &self.owners)
-            };
-            (
-                threshold.for_replica_count(group.replicas),
-                &nodes[group.index_range.0.into()..group.index_range.1.into()],
-            )
-        })
+        self.groups.iter().map(|group| self.threshold_and_owners(*group))
+    }
+
+    #[inline]
+    fn threshold_and_owners(&self, group: SiteVoterGroup) -> (Threshold, &[NodeId]) {
+        let (threshold, nodes) = if group.in_other_ring {
+            (self.joint_threshold, &self.joint_owners)
+        } else {
+            (self.threshold, &self.owners)
+        };
+        (
+            threshold.for_replica_count(group.replicas),
+            &nodes[group.index_range.0.into()..group.index_range.1.into()],
+        )
     }
 
     /// Adds up a number over the sites of one ring.
+    #[inline]
     fn sum_over_sites(
         &self,
         in_other_ring: bool,
         number: impl Fn(Threshold, &[NodeId]) -> usize,
     ) -> usize {
-        let groups = self.groups.iter().zip(self.voter_groups());
-        let of_ring = groups.filter(|(group, _)| group.in_other_ring == in_other_ring);
-        of_ring.map(|(_, (threshold, owners))| number(threshold, owners)).sum()
+        let of_ring = self.groups.iter().filter(|group| group.in_other_ring == in_other_ring);
+        let groups = of_ring.map(|group| self.threshold_and_owners(*group));
+        groups.map(|(threshold, owners)| number(threshold, owners)).sum()
     }
 }
 

@@ -22,6 +22,7 @@ use quorate_ring::{NodeId, NodeUuid, Token};
 use quorate_wire::{ErrorBody, Limit, Response};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
+use smallvec::SmallVec;
 
 pub(crate) use super::request_origin::OpenRequestCounts;
 pub use super::request_origin::{Origin, RequestUrgency};
@@ -275,7 +276,8 @@ impl Cx<'_> {
                 self.out.push(NodeOutput::Reply { id, response });
             }
             Origin::Peer { node, rpc } => {
-                self.out.send(node, TrafficClass::Data, Message::Forwarded { id: rpc, response });
+                let message = Message::Forwarded { id: rpc, response: Box::new(response) };
+                self.out.send(node, TrafficClass::Data, message);
             }
             Origin::Query { query, number, bytes } => {
                 self.load.bytes -= bytes;
@@ -486,18 +488,24 @@ impl Cx<'_> {
 
     /// Returns the reachable replicas in order of preference: this node first, slow nodes last.
     pub fn reachable_by_latency(&self, replicas: &[NodeId]) -> Nodes {
-        let mut order: Nodes =
-            replicas.iter().copied().filter(|node| self.cluster.can_reach(*node)).collect();
-        order.sort_by_key(|node| {
-            let own = *node != self.cluster.me;
-            (
-                own,
-                self.is_draining_or_suspect(*node),
-                self.cluster.is_in_remote_site(*node),
-                self.should_avoid_node(*node),
-                self.latencies.expected_latency(*node),
-            )
-        });
+        let me = self.cluster.me;
+        let mut order = Nodes::new();
+        let mut peers = SmallVec::<[_; 4]>::new();
+        for &node in replicas.iter().filter(|node| self.cluster.can_reach(**node)) {
+            if node == me {
+                order.push(me);
+            } else {
+                let is_suspect = self.is_draining_or_suspect(node);
+                let is_remote = self.cluster.is_in_remote_site(node);
+                let is_slow = is_suspect || self.latencies.health.is_lagging(node, self.now.mono);
+                peers.push((
+                    (is_suspect, is_remote, is_slow, self.latencies.expected_latency(node)),
+                    node,
+                ));
+            }
+        }
+        peers.sort_by_key(|(rank, _)| *rank);
+        peers.iter().for_each(|(_, node)| order.push(*node));
         order
     }
 

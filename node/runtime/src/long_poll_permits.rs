@@ -46,6 +46,7 @@ impl LongPollReadPermits {
     }
 
     /// Gives a free permit to the first operation in the queue, and returns that operation.
+    #[inline]
     pub fn grant_next_permit(&mut self, now: Instant, max: usize) -> Option<OpHandle> {
         while self.holders.len() < max {
             let handle = self.order.pop_front()?;

@@ -104,17 +104,17 @@ impl RelayedReplicate {
     }
 }
 
-/// A message between nodes.
+/// A message between nodes. Rare and large variants are boxed, because every message is moved many times.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Message {
     /// Asks a node of the key's preference list to coordinate a put or delete.
-    Forward(ForwardRequest),
+    Forward(Box<ForwardRequest>),
     /// The response to a forwarded request.
     Forwarded {
         /// The id of the [`Message::Forward`] request.
         id: RpcId,
         /// The response for the client.
-        response: Response,
+        response: Box<Response>,
     },
     /// Asks a replica to merge a record and to respond when it is durable.
     Replicate {
@@ -397,7 +397,7 @@ pub struct ForwardRequest {
     /// The sender's GC epoch. If the receiver's is higher, this write may already have been applied, and its
     /// key deleted and garbage-collected since.
     pub gc_epoch: GcEpoch,
-    /// The sender's span, if the request is traced. The box keeps all other messages small.
+    /// The sender's span, if the request is traced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trace: Option<Box<TraceParent>>,
 }

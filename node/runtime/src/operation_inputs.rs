@@ -16,7 +16,6 @@ use crate::{
 
 /// Everything that can happen to an operation.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "a box would cost each reply an allocation")]
 pub enum Input {
     /// A node has replied to one of the operation's requests.
     Reply(Reply),
@@ -76,7 +75,6 @@ pub struct Reply {
 
 /// The body of a node's reply.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "a box would cost each reply an allocation")]
 pub enum ReplyBody {
     /// The response as the node has sent it.
     Message(Message),

@@ -10,7 +10,8 @@
 
 use std::{
     any::{Any, TypeId},
-    collections::{BTreeMap, BTreeSet},
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet, hash_map::Entry},
     time::Duration,
 };
 
@@ -18,6 +19,8 @@ use litemap::LiteMap;
 use quorate_gossip::Instant;
 use quorate_model::storage::RecordKey;
 use quorate_ring::NodeId;
+use rustc_hash::FxHashMap;
+use smallvec::SmallVec;
 
 pub use super::{
     context::Operation,
@@ -62,9 +65,9 @@ fn operation_type_id(operation: &dyn Any) -> TypeId {
 /// All operations in progress.
 #[derive(Debug, Default)]
 pub struct Operations {
-    running: BTreeMap<OpHandle, OperationEntry>,
+    running: FxHashMap<OpHandle, OperationEntry>,
     by_timeout: Index<Instant>,
-    by_request: Index<RequestId>,
+    by_request: FxHashMap<RequestId, SmallVec<[OpHandle; 2]>>,
     /// The order of `TypeId`s differs between builds, so for determinism it must not affect any output.
     by_kind: LiteMap<TypeId, Index<WatchedGcSlots>>,
     proposers: BTreeMap<RecordKey, OpHandle>,
@@ -72,8 +75,8 @@ pub struct Operations {
     forwarded_count: usize,
     /// How often the cluster configuration has changed.
     config_changes: u64,
-    /// The first operation that may not yet have been notified of the latest configuration change.
-    replan_from: Option<OpHandle>,
+    /// The operations that may not yet have been notified of the latest configuration change, newest first.
+    to_replan: Vec<OpHandle>,
     /// When to wake the next batch of operations, if the last batch did not cover them all.
     next_batch_at: Option<Instant>,
 }
@@ -85,6 +88,7 @@ impl Operations {
     }
 
     /// Adds the operations that were started with [`Cx::spawn`].
+    #[inline]
     pub fn register_spawned(&mut self, cx: &mut Cx<'_>) {
         while let Some((handle, operation)) = cx.spawned.pop() {
             self.insert(handle, operation);
@@ -97,7 +101,9 @@ impl Operations {
         };
         let tags = operation.operation_flags();
         self.by_timeout.insert((timeout, handle));
-        self.by_request.extend(tags.request.map(|id| (id, handle)));
+        if let Some(id) = tags.request {
+            self.by_request.entry(id).or_default().push(handle);
+        }
         let of_kind = self.by_kind.entry(operation_type_id(&*operation)).or_default();
         of_kind.insert((tags.gc_slots, handle));
         match &tags.role {
@@ -117,8 +123,13 @@ impl Operations {
         };
         let tags = running.tags;
         self.by_timeout.remove(&(running.timeout, handle));
-        if let Some(id) = tags.request {
-            self.by_request.remove(&(id, handle));
+        if let Some(id) = tags.request
+            && let Entry::Occupied(mut of_request) = self.by_request.entry(id)
+        {
+            of_request.get_mut().retain(|other| *other != handle);
+            if of_request.get().is_empty() {
+                of_request.remove();
+            }
         }
         if let Some(of_kind) = self.by_kind.get_mut(&operation_type_id(&*running.operation)) {
             of_kind.remove(&(tags.gc_slots, handle));
@@ -221,7 +232,7 @@ impl Operations {
     /// applied. A write that has created its version continues to its replicas, as if the client had
     /// died. Forwarded writes and operators' requests run until their own deadlines.
     pub fn cancel(&mut self, cx: &mut Cx<'_>, ids: &BTreeSet<RequestId>) {
-        let handles = ids.iter().flat_map(|id| handles_in_index(&self.by_request, *id));
+        let handles = ids.iter().filter_map(|id| self.by_request.get(id)).flatten().copied();
         for handle in handles.collect::<BTreeSet<_>>() {
             self.step(cx, handle, Input::Cancel);
         }
@@ -237,20 +248,17 @@ impl Operations {
         for handle in urgent.map(|(_, handle)| *handle).collect::<BTreeSet<_>>() {
             self.notify_of_config_change(cx, handle);
         }
-        self.replan_from = Some(OpHandle(0));
+        self.to_replan = self.running.keys().copied().collect();
+        self.to_replan.sort_unstable_by_key(|handle| Reverse(*handle));
         self.deliver_config_change_batch(cx);
     }
 
     fn deliver_config_change_batch(&mut self, cx: &mut Cx<'_>) {
-        if let Some(from) = self.replan_from {
-            let mut rest = self.running.range(from..).map(|(handle, _)| *handle);
-            let batch: Vec<_> = rest.by_ref().take(WAKE_BATCH_MAX).collect();
-            self.replan_from = rest.next();
-            for handle in batch {
-                self.notify_of_config_change(cx, handle);
-            }
+        let batch = self.to_replan.split_off(self.to_replan.len().saturating_sub(WAKE_BATCH_MAX));
+        for handle in batch.into_iter().rev() {
+            self.notify_of_config_change(cx, handle);
         }
-        self.next_batch_at = self.replan_from.map(|_| cx.now.mono + TIMEOUT_INTERVAL_MIN);
+        self.next_batch_at = self.to_replan.first().map(|_| cx.now.mono + TIMEOUT_INTERVAL_MIN);
     }
 
     /// Notifies an operation of the latest configuration change, unless it was already notified.

@@ -541,7 +541,10 @@ impl World {
     /// Records a coordinator's justified rejection of a write for a future date or too many siblings. It is
     /// validated at send time, because the siblings may be replaced before it reaches `forwarder`.
     pub(crate) fn record_rejection(&mut self, forwarder: usize, message: &Message) {
-        let Message::Forwarded { response: response @ Response::Error(error), .. } = message else {
+        let Message::Forwarded { response, .. } = message else {
+            return;
+        };
+        let Response::Error(error) = &**response else {
             return;
         };
         for OpenRequest { attempt, .. } in self.processes[forwarder].open_requests.values() {

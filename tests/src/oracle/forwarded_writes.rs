@@ -57,12 +57,12 @@ fn preserves(received: &WriteRequest, sent: &WriteRequest) -> bool {
 impl Forwards {
     /// Records a message that the process is about to handle.
     pub(super) fn record_received(&mut self, from: NodeId, message: &Message) {
-        if let Message::Forward(ForwardRequest { id, write, .. }) = message {
-            self.received.insert((from, *id), write.clone());
+        if let Message::Forward(forward) = message {
+            self.received.insert((from, forward.id), forward.write.clone());
         } else if let Message::Ring { id, message: RingMessage::StaleEpoch(_) } = message {
             self.record_rejection(*id);
         } else if let Message::Forwarded { id, response } = message {
-            if let Response::Error(error) = response {
+            if let Response::Error(error) = &**response {
                 if error.code != ErrorCode::UnknownOutcome {
                     self.record_rejection(*id);
                 }
@@ -91,9 +91,10 @@ impl World {
         if let Message::Forwarded { id, .. } = message {
             forwards.received.remove(&(to, *id));
         }
-        let Message::Forward(ForwardRequest { id, write, .. }) = message else {
+        let Message::Forward(forward) = message else {
             return Ok(());
         };
+        let ForwardRequest { id, write, .. } = &**forward;
         let attempts = forwards.unrejected.entry(operation_of(*id)).or_default();
         let is_repeated = !attempts.is_empty();
         attempts.insert(*id);

@@ -262,7 +262,7 @@ impl World {
         coordinator.record_sent(to, message, self.now);
         if let Message::Forwarded { id, response } = message
             && let Some(quorum) = coordinator.close(machine, RequestOrigin::Forwarder(to, *id))
-            && let Response::Written(reply) = response
+            && let Response::Written(reply) = &**response
             && quorum.op_id.as_ref() == Some(&reply.op_id)
             // For a forwarder in another site, a fallback may use its own site's quorum instead.
             && self.node_index(to).is_some_and(|to| self.is_same_site(node, to))

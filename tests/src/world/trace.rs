@@ -9,7 +9,7 @@ use std::{fmt, io::Write as _};
 
 use bytes::Bytes;
 use quorate_runtime::message::{
-    DataDirAnnounceResponse, ForwardRequest, Message, ReplicaKeyState, RpcId,
+    DataDirAnnounceResponse, Message, ReplicaKeyState, RpcId,
     fetch_record::{Fetch, FetchReply},
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -71,7 +71,7 @@ impl Trace {
 #[must_use]
 pub fn fingerprint(message: &Message) -> u64 {
     match message {
-        Message::Forward(ForwardRequest { id, write, .. }) => hash_parts(1, *id, &write.op_id),
+        Message::Forward(forward) => hash_parts(1, forward.id, &forward.write.op_id),
         Message::Forwarded { id, .. } => hash_parts(2, *id, &[]),
         Message::Replicate { id, record, .. } => hash_parts(3, *id, record),
         Message::Handoff { id, request, .. } => {
@@ -162,8 +162,8 @@ pub fn approx_bytes(message: &Message) -> usize {
                 reply: FetchReply { state: ReplicaKeyState::Present(record), .. },
                 ..
             } => record.len(),
-            Message::Forward(ForwardRequest { write, .. }) => {
-                let parts = [&write.value, &write.context];
+            Message::Forward(forward) => {
+                let parts = [&forward.write.value, &forward.write.context];
                 parts.into_iter().flatten().map(Bytes::len).sum()
             }
             Message::RangePage { page, .. } => {

@@ -60,7 +60,7 @@ fn forward_to_replica(fixture: &mut Fixture, key: &str, gc_epoch: GcEpoch) {
     let bucket = fixture.node.shared.cluster.catalogue.find(&write.bucket).unwrap().id;
     fixture.receive(
         2,
-        Message::Forward(ForwardRequest {
+        Message::Forward(Box::new(ForwardRequest {
             bucket,
             id: RpcId(9),
             principal,
@@ -69,7 +69,7 @@ fn forward_to_replica(fixture: &mut Fixture, key: &str, gc_epoch: GcEpoch) {
             is_fallback: false,
             gc_epoch,
             trace: None,
-        }),
+        })),
     );
 }
 

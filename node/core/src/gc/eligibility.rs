@@ -27,7 +27,9 @@ pub(crate) fn is_past_gc_grace_period(cx: &Cx<'_>, touched_at_ms: u64) -> bool {
 
 /// True if a record has a value, and enough obsolete version vector entries to be worth a GC round.
 pub(crate) fn has_prunable_version_vector(limits: &Limits, state: &VersionSet) -> bool {
-    limits.prunable_actors_min <= state.prunable_actors().len() && !state.is_all_tombstones()
+    limits.prunable_actors_min <= state.version_vector().len()
+        && limits.prunable_actors_min <= state.prunable_actors().len()
+        && !state.is_all_tombstones()
 }
 
 /// Returns the data directories of a key's owners.

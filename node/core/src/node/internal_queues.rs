@@ -17,7 +17,7 @@ use quorate_runtime::{
         outbox::AfterPersistAction,
     },
     message::{Message, TrafficClass},
-    replica::{CompletedRecordWrite, JobRequester, JobResult, Location},
+    replica::{CompletedRecordWrite, Corruption, JobRequester, JobResult, Location},
 };
 use quorate_wire::Limit;
 
@@ -70,12 +70,7 @@ impl Components {
             } else if let Some(key) = shared.replica.poll_key_with_reused_dot() {
                 shared.out.emit_event(Event::EqualDotsDiffer { key });
             } else if let Some(corruption) = shared.replica.poll_record_to_recover() {
-                if !corruption.location().is_hint() {
-                    self.anti_entropy.schedule_leaf_rescan(corruption.location().key.token);
-                }
-                let operations = &mut self.operations;
-                let totals = &mut self.corruption_totals;
-                recover(&mut shared.cx(), operations, totals, &corruption);
+                self.start_recovery(shared, &corruption);
             } else if let Some(output) = shared.cluster.gossip.poll_output() {
                 self.route_gossip(shared, output);
             } else if let Some(handle) = shared
@@ -87,14 +82,23 @@ impl Components {
                 break;
             }
         }
-        self.operations.register_spawned(&mut shared.cx());
+        let cx = &mut shared.cx();
+        self.operations.register_spawned(cx);
         // Moving records into quarantine must wait for the replica's jobs, so check only once all
         // queues are empty.
-        self.directory.start_quarantine_scan_if_idle(&mut shared.cx());
+        self.directory.start_quarantine_scan_if_idle(cx);
         if !shared.cluster.ready && self.directory.may_report_ready(&shared.cx()) {
             shared.cluster.ready = true;
             shared.out.emit_event(Event::Ready);
         }
+    }
+
+    #[cold]
+    fn start_recovery(&mut self, shared: &mut SharedState, corruption: &Corruption) {
+        if !corruption.location().is_hint() {
+            self.anti_entropy.schedule_leaf_rescan(corruption.location().key.token);
+        }
+        recover(&mut shared.cx(), &mut self.operations, &mut self.corruption_totals, corruption);
     }
 
     /// Notifies the components that the store has written a record or a hint.
@@ -175,6 +179,7 @@ impl Components {
     }
 
     /// Passes an event from one component to the components that must act on it.
+    #[cold]
     fn route_internal_event(&mut self, shared: &mut SharedState, event: InternalEvent) {
         let now = shared.cluster.now.mono;
         let operations = &mut self.operations;
@@ -252,6 +257,7 @@ impl Components {
     }
 
     /// Sends a gossip message, or notifies the components that a member's state has changed.
+    #[cold]
     fn route_gossip(&mut self, shared: &mut SharedState, output: quorate_gossip::Output) {
         match output {
             quorate_gossip::Output::Send { to, message } => {

@@ -67,7 +67,7 @@ impl Components {
                 self.route_ring_message(&mut shared.cx(), from, id, message);
             }
             Message::Forward(request) => {
-                begin_forwarded_write(cx, operations, &mut self.forward_dedup, from, request);
+                begin_forwarded_write(cx, operations, &mut self.forward_dedup, from, *request);
             }
             Message::Forwarded { id, .. }
             | Message::RangePage { id, .. }

@@ -148,7 +148,7 @@ fn slow_local_proposal_is_retried_at_another_owner() {
     let (to, (id, write)) = take_forwards(&mut fixture).remove(0);
     assert!(write.retry, "the first proposal may still win");
     let response = Response::Written(WriteReply::default());
-    fixture.receive_from(to, Message::Forwarded { id, response });
+    fixture.receive_from(to, Message::Forwarded { id, response: response.into() });
     assert!(fixture.expect_written(put).resent, "so the client's writer retires");
 }
 

@@ -31,7 +31,8 @@ struct SentForward {
 
 fn take_forwards(fixture: &mut Fixture) -> Vec<SentForward> {
     let taken = fixture.take_sent_messages(|message| match message {
-        Message::Forward(ForwardRequest { id, write, is_fallback, time_left, .. }) => {
+        Message::Forward(forward) => {
+            let ForwardRequest { id, write, is_fallback, time_left, .. } = &**forward;
             Some((*id, write.clone(), *is_fallback, *time_left))
         }
         _ => None,
@@ -60,7 +61,7 @@ fn start_forwarded_put() -> (Fixture, u64, SentForward) {
 
 fn respond(fixture: &mut Fixture, forwarded: &SentForward, response: Response) {
     let id = forwarded.id;
-    fixture.receive_from(forwarded.to, Message::Forwarded { id, response });
+    fixture.receive_from(forwarded.to, Message::Forwarded { id, response: response.into() });
 }
 
 fn reject(fixture: &mut Fixture, forwarded: &SentForward, code: ErrorCode) {

@@ -165,6 +165,9 @@ impl ReadCoordinator {
     /// Returns the replicas that must store the result. During a ring change, a sloppy read ignores the
     /// second ring if the joint quorum is unreachable.
     pub(super) fn current_repair_quorum(&self, cx: &Cx<'_>) -> Quorum {
+        if cx.cluster.second_ring.is_none() && self.rules.scope.count == 1 {
+            return self.quorum.with_threshold(Threshold::Half);
+        }
         let joint = cx.cluster.write_quorum_in_both_rings(
             &self.record_key,
             Threshold::Half,

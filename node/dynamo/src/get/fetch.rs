@@ -1,6 +1,6 @@
 //! Chooses the nodes that a read asks for their copies, and sends the requests.
 
-use quorate_model::quorum::{Nodes, SloppyFallbacks};
+use quorate_model::quorum::SloppyFallbacks;
 use quorate_ring::NodeId;
 use quorate_runtime::{
     context::Cx,
@@ -33,13 +33,12 @@ impl ReadCoordinator {
         let mut order = cx.reachable_by_latency(self.quorum.owners());
         order.sort_by_key(|node| !self.nodes_that_reported_change().contains(node));
         let mut order = self.quorum.shortest_prefix_with_quorum(order);
-        let others: Nodes = self
-            .nodes_that_reported_change()
-            .iter()
-            .filter(|node| !order.contains(node))
-            .copied()
-            .collect();
-        order.extend(others);
+        let chosen = order.len();
+        for node in self.nodes_that_reported_change() {
+            if !order[..chosen].contains(node) {
+                order.push(*node);
+            }
+        }
         order.extend_from_slice(&self.counted_as_fallbacks);
         let wait_max = match self.requester {
             // A write discards the result of a read that took too long, and would start all over again.

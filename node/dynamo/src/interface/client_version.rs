@@ -1,7 +1,5 @@
 //! Converts the siblings of a record to the versions that clients see.
 
-use std::fmt::Write as _;
-
 use bytes::Bytes;
 use quorate_model::versions::{Dot, Sibling, VersionSet};
 use quorate_wire::{
@@ -52,11 +50,8 @@ fn add_document_conflicts(state: &VersionSet, version: &mut Version, pointer_byt
 
 /// Converts a sibling to the version that clients see.
 pub fn to_client_version(dot: Dot, sibling: &Sibling, with_value: bool) -> Version {
-    // A dot is printed as a UUID, two colons and two short numbers, so 48 bytes are usually enough.
-    let mut name = String::with_capacity(48);
-    write!(name, "{dot}").expect("writing to a string cannot fail");
     Version {
-        dot: name,
+        dot: dot.name(),
         conflicts: quorate_wire::Conflicts::new(),
         omitted_conflicts: 0,
         value: sibling.value.clone().filter(|_| with_value),

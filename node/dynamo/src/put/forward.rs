@@ -243,7 +243,7 @@ impl ForwardOp {
             return false;
         };
         let id = self.record_attempt(cx, node);
-        let message = Message::Forward(ForwardRequest {
+        let message = Message::Forward(Box::new(ForwardRequest {
             id,
             principal: self.principal.clone(),
             time_left: self.coordinator_deadline.since(cx.now.mono),
@@ -255,7 +255,7 @@ impl ForwardOp {
                 .gc_epochs
                 .epoch_for_forwarded_writes(slot_of_token(self.coordinators.record_key.token)),
             trace: cx.out.activity.current_span().map(Box::new),
-        });
+        }));
         cx.out.send(node, TrafficClass::Data, message);
         true
     }
@@ -420,7 +420,7 @@ impl ForwardOp {
         }
         match incoming.body {
             ReplyBody::Message(Message::Forwarded { id, response }) => {
-                return self.on_coordinator_response(cx, incoming.from, id, response);
+                return self.on_coordinator_response(cx, incoming.from, id, *response);
             }
             ReplyBody::Message(_) => {}
             ReplyBody::StaleEpoch => {

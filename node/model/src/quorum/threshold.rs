@@ -224,9 +224,10 @@ impl Threshold {
     }
 
     /// Resolves the threshold for a site or ring with the given number of `replicas`.
+    #[inline]
     pub(super) fn for_replica_count(self, replicas: u8) -> Self {
         match self {
-            Self::Count { inherited: Some(inherited), .. } => {
+            Self::Count { inherited: Some(inherited), .. } if inherited.settings.n != replicas => {
                 self.with_bucket_defaults(inherited.settings.scaled_to_replicas(replicas))
             }
             Self::Overlapping { w, bucket_n } => {

@@ -38,16 +38,15 @@ pub fn put_leaf_hashes(leaf: u32, hashes: Option<impl Iterator<Item = (Placement
     let table = Table::Trees;
     let key = Bytes::copy_from_slice(&leaf.to_be_bytes());
     let is_known = hashes.is_some();
-    let mut value = BytesMut::with_capacity(LEAF_HASH_BYTES);
+    let mut value = Vec::with_capacity(LEAF_HASH_BYTES);
     for (placement, hash) in hashes.into_iter().flatten().filter(|(_, hash)| *hash != 0) {
-        value.put_u8(placement.id());
-        value.put_u64_le(hash);
+        value.push(placement.id());
+        value.extend_from_slice(&hash.to_le_bytes());
     }
     if is_known && value.is_empty() {
         return Write::Delete { table, key };
     }
-    let value = value.freeze();
-    Write::Put { table, key, value }
+    Write::Put { table, key, value: value.into() }
 }
 
 /// Returns the write that stores the *seal*: the entry which declares that every stored Merkle leaf is

@@ -237,14 +237,18 @@ const fn block_and_offset_of_leaf(leaf: u32) -> (u32, usize) {
 impl MerkleTrie {
     /// Adds `delta` to the hash of a leaf: the new hash of a record minus its old one.
     pub fn add_to_leaf_hash(&mut self, leaf: u32, delta: u64) {
-        self.set_leaf_hash(leaf, self.leaf_hash(leaf).wrapping_add(delta));
+        self.update_leaf_hash(leaf, |hash| hash.wrapping_add(delta));
     }
 
     /// Sets one leaf's hash.
     pub fn set_leaf_hash(&mut self, leaf: u32, hash: u64) {
+        self.update_leaf_hash(leaf, |_| hash);
+    }
+
+    fn update_leaf_hash(&mut self, leaf: u32, update: impl FnOnce(u64) -> u64) {
         let (at, offset) = block_and_offset_of_leaf(leaf);
         let block = self.blocks.entry(at).or_insert_with(|| Box::new(LeafBlock::EMPTY));
-        block.set_leaf_hash(offset, hash);
+        block.set_leaf_hash(offset, update(block.leaves[offset]));
         if block.is_empty() {
             self.blocks.remove(&at);
         }

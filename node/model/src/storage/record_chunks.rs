@@ -53,9 +53,9 @@ impl RecordLayout {
     /// Parses the layout from a record or its head, without verifying the checksum.
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, Malformed> {
         let mut reader = Reader::new(bytes);
-        let [magic, _, flags, ..] = reader.read_array::<HEADER_BYTES>()?;
+        reader.read_array::<HEADER_BYTES>()?;
         let mut chunks = SmallVec::new();
-        if magic != MAGIC || flags & FLAG_HAS_CHUNKS == 0 {
+        if !has_chunk_flag(bytes) {
             let body = HEADER_BYTES..bytes.len();
             return Ok(Self { body, chunks });
         }
@@ -85,6 +85,10 @@ impl RecordLayout {
         let is_intact = |chunk: &ChunkByteRange| xxh3_64(&bytes[chunk.range.clone()]) == chunk.hash;
         end == bytes.len() && self.chunks.iter().all(is_intact)
     }
+}
+
+const fn has_chunk_flag(record: &[u8]) -> bool {
+    matches!(record, [MAGIC, _, flags, ..] if *flags & FLAG_HAS_CHUNKS != 0)
 }
 
 /// Appends the list of chunks to a header. [`append_chunks`] must follow after the body.
@@ -129,14 +133,22 @@ pub fn store_writes_for_record<'a>(
     new: Option<&Bytes>,
     earlier: impl Iterator<Item = &'a [u8]>,
 ) -> Vec<Write> {
-    let earlier: SmallVec<[_; 2]> = earlier.map(listed_chunks).collect();
+    // Reserve space for the update of the record's Merkle leaf, which `anti_entropy` adds to the batch.
+    let mut writes = Vec::with_capacity(2);
+    let earlier: SmallVec<[_; 4]> = earlier.collect();
+    if let Some(new) = new
+        && !has_chunk_flag(new)
+        && !earlier.iter().copied().any(has_chunk_flag)
+    {
+        writes.push(Write::Put { table: Table::Objects, key, value: new.clone() });
+        return writes;
+    }
+    let earlier: SmallVec<[_; 2]> = earlier.into_iter().map(listed_chunks).collect();
     let layout = new.and_then(|new| RecordLayout::parse_if_chunked(new));
     let chunks = layout.as_ref().map_or(&[][..], |layout| &layout.chunks);
     let lists = |chunks: &[ChunkByteRange], one: &ChunkByteRange| {
         chunks.iter().any(|chunk| chunk.hash == one.hash)
     };
-    // Reserve space for the update of the record's Merkle leaf, which `anti_entropy` adds to the batch.
-    let mut writes = Vec::with_capacity(2);
     let table = Table::Chunks;
     for chunk in earlier.iter().flatten().filter(|chunk| !lists(chunks, chunk)) {
         let key = chunk.chunk_store_key(&key);

@@ -193,13 +193,12 @@ impl ContextMacKey {
     }
 
     fn mac(&self, cluster: u128, key: &RecordKey, body: &[u8]) -> [u8; MAC_BYTES] {
-        let mut hasher = blake3::Hasher::new_keyed(&self.0);
-        hasher.update(&cluster.to_le_bytes());
-        key.feed_to_hasher(|part| {
-            hasher.update(part);
-        });
-        hasher.update(body);
-        let hash = hasher.finalize();
+        // Hashing in one call is much cheaper than feeding a `Hasher`.
+        let mut input = SmallVec::<[u8; 256]>::new();
+        input.extend_from_slice(&cluster.to_le_bytes());
+        key.feed_to_hasher(|part| input.extend_from_slice(part));
+        input.extend_from_slice(body);
+        let hash = blake3::keyed_hash(&self.0, &input);
         *hash.as_bytes().first_chunk().expect("a hash is longer than a MAC")
     }
 }

@@ -8,24 +8,22 @@ use bytes::{BufMut, BytesMut};
 use quorate_ring::NodeUuid;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 
-use super::{
-    dot::Actor,
-    version_vector::{VectorEntries, VersionVector},
-};
+use super::{dot::Actor, version_vector::VersionVector};
 
 /// Decoding error: the bytes are not a valid encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Malformed;
 
 /// Appends a varint.
+#[inline]
 pub(crate) fn put_varint(out: &mut BytesMut, mut value: u64) {
     while 0x80 <= value {
         #[expect(clippy::cast_possible_truncation, reason = "the low seven bits are wanted")]
-        out.put_u8(value as u8 | 0x80);
+        out.extend_from_slice(&[value as u8 | 0x80]);
         value >>= 7;
     }
     #[expect(clippy::cast_possible_truncation, reason = "less than 0x80 is left")]
-    out.put_u8(value as u8);
+    out.extend_from_slice(&[value as u8]);
 }
 
 /// Appends a signed number as a varint, with the sign in its lowest bit.
@@ -133,7 +131,8 @@ impl<'a> Reader<'a> {
         Ok(self.read_array::<1>()?[0])
     }
 
-    #[inline]
+    #[inline(always)]
+    #[expect(clippy::inline_always, reason = "a call costs more than the fast paths")]
     pub(crate) fn read_varint(&mut self) -> Result<u64, Malformed> {
         // Fast paths for one and two bytes. Nearly all varints have one byte; the ages of recent
         // operations on a frequently written key have two.
@@ -153,6 +152,7 @@ impl<'a> Reader<'a> {
         Ok((bits >> 1).cast_signed() ^ -(bits & 1).cast_signed())
     }
 
+    #[inline(never)]
     fn read_long_varint(&mut self) -> Result<u64, Malformed> {
         let mut value = 0;
         for shift in [0, 7, 14, 21, 28, 35, 42, 49, 56, 63] {
@@ -186,9 +186,12 @@ impl<'a> Reader<'a> {
 
     pub(crate) fn read_version_vector(&mut self) -> Result<VersionVector, Malformed> {
         let groups = self.read_count(19)?;
-        let mut entries = VectorEntries::with_capacity(groups);
+        let mut entries = Vec::with_capacity(groups);
         for _ in 0..groups {
             let uuid = NodeUuid::new(u128::from_be_bytes(self.read_array()?));
+            if entries.last().is_some_and(|(last, _): &(Actor, u64)| uuid <= last.uuid) {
+                return Err(Malformed);
+            }
             let mut epoch = 0_u64;
             let epochs = self.read_count(2)?;
             if epochs == 0 {
@@ -202,12 +205,6 @@ impl<'a> Reader<'a> {
                 epoch = epoch.checked_add(step).ok_or(Malformed)?;
                 entries.push((Actor { uuid, epoch }, self.read_varint()?));
             }
-        }
-        // Reject a version vector that lists one node UUID in two groups: then either its actors are out of
-        // order, or there are fewer distinct UUIDs than groups.
-        let split = entries.windows(2).filter(|pair| pair[0].0.uuid != pair[1].0.uuid).count();
-        if split + 1 != groups.max(1) {
-            return Err(Malformed);
         }
         VersionVector::from_sorted(entries).ok_or(Malformed)
     }

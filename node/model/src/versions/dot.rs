@@ -39,6 +39,21 @@ pub struct Dot {
     pub n: u64,
 }
 
+impl Dot {
+    /// Returns `UUID:EPOCH:N`, the name under which clients see a version. Every response has one, and
+    /// `format!` would take twice as long.
+    #[must_use]
+    pub fn name(self) -> String {
+        let mut text = Vec::with_capacity(48);
+        text.extend_from_slice(&self.actor.uuid.to_hex_digits());
+        for number in [self.actor.epoch, self.n] {
+            text.push(b':');
+            text.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
+        }
+        String::from_utf8(text).unwrap_or_default()
+    }
+}
+
 /// The unique id of a client's write request. Retries have the same id, at whichever node they arrive.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpId {
@@ -163,8 +178,7 @@ impl fmt::Debug for Actor {
 
 impl fmt::Display for Dot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Actor { uuid, epoch } = self.actor;
-        write!(f, "{uuid}:{epoch}:{}", self.n)
+        f.write_str(&self.name())
     }
 }
 

@@ -149,7 +149,8 @@ impl VersionSet {
     ) -> Option<Self> {
         let sorted = siblings.is_sorted_by(|(a, _), (b, _)| a < b);
         let covered = siblings.iter().all(|(dot, live)| {
-            dot.n > 0 && vector.covers(*dot) && !recent_ops.contains(live.op.hash())
+            let is_superseded = !recent_ops.is_empty() && recent_ops.contains(live.op.hash());
+            dot.n > 0 && vector.covers(*dot) && !is_superseded
         });
         let version_set = Self { siblings, vector, recent_ops, mode };
         (sorted && covered).then_some(version_set)?.finish_decoding()

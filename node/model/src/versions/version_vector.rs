@@ -9,18 +9,14 @@
 use std::cmp::Ordering;
 
 use quorate_ring::NodeUuid;
-use smallvec::SmallVec;
 
 use super::dot::{Actor, Dot};
-
-/// The entries of a version vector. Those of a key with a single actor need no allocation.
-pub(crate) type VectorEntries = SmallVec<[(Actor, u64); 1]>;
 
 /// A version vector. It covers the dot (a, n) if its entry for `a` is at least n.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct VersionVector {
     /// Each actor with its counter, strictly ascending by actor. No counter is zero.
-    entries: VectorEntries,
+    entries: Vec<(Actor, u64)>,
 }
 
 impl VersionVector {
@@ -32,7 +28,7 @@ impl VersionVector {
 
     /// Makes a version vector from entries. None unless actors strictly ascend and all counters are above
     /// zero.
-    pub(crate) fn from_sorted(entries: VectorEntries) -> Option<Self> {
+    pub(crate) fn from_sorted(entries: Vec<(Actor, u64)>) -> Option<Self> {
         let sorted = entries.windows(2).all(|pair| pair[0].0 < pair[1].0);
         let positive = entries.iter().all(|(_, n)| *n > 0);
         (sorted && positive).then_some(Self { entries })
@@ -94,7 +90,12 @@ impl VersionVector {
     /// True if this version vector covers everything the other one covers.
     #[must_use]
     pub fn dominates(&self, other: &Self) -> bool {
-        other.entries.iter().all(|(actor, n)| *n <= self.get(*actor))
+        // Both lists are sorted, so each search continues where the last one has ended.
+        let mut ours = self.entries.iter();
+        other
+            .entries
+            .iter()
+            .all(|(actor, n)| ours.find(|(own, _)| own == actor).is_some_and(|(_, own)| n <= own))
     }
 
     /// Merges the other version vector into this one. True if this version vector changed.
@@ -102,7 +103,7 @@ impl VersionVector {
         if self.dominates(other) {
             return false;
         }
-        let mut joined = VectorEntries::with_capacity(self.len().max(other.len()));
+        let mut joined = Vec::with_capacity(self.len().max(other.len()));
         let mut ours = self.entries.iter();
         let mut theirs = other.entries.iter();
         let mut left = ours.next();

@@ -120,7 +120,7 @@ impl PeerHealth {
             }
             Message::BaseMissing { id, .. } => (TimedRequestKind::Write, id, false),
             Message::Forwarded { id, response } => {
-                (TimedRequestKind::Forward, id, !matches!(response, Response::Error(_)))
+                (TimedRequestKind::Forward, id, !matches!(**response, Response::Error(_)))
             }
             Message::Ring { message: RingMessage::StaleEpoch(_), .. } => {
                 return self.timed.retain(|(_, node), _| *node != from);

@@ -29,7 +29,6 @@ pub struct RequestId(pub u64);
 
 /// An effect that the caller has to carry out.
 #[derive(Clone, Debug)]
-#[expect(clippy::large_enum_variant, reason = "a box would cost an allocation for every response")]
 pub enum NodeOutput {
     /// Send a message. It may be lost, duplicated, delayed or reordered.
     Send {
@@ -56,6 +55,9 @@ pub enum NodeOutput {
     /// An event for logs, metrics and the simulator's checks. No logic may depend on it.
     Event(Event),
 }
+
+// Outputs are moved many times, and `memcpy` needs three times the instructions for more than 256 bytes.
+const _: () = assert!(size_of::<NodeOutput>() <= 256);
 
 /// The name, current size and maximum of every bounded structure.
 pub type Gauges = Vec<(&'static str, usize, usize)>;

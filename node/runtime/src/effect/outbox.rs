@@ -200,9 +200,14 @@ impl Outbox {
     }
 
     /// Queues an output for the server. A reply to a client is also recorded in the request tracker.
+    #[inline]
     pub fn push(&mut self, output: NodeOutput) {
         if let NodeOutput::Reply { id, response } = &output {
             self.activity.on_client_reply(*id, response);
+        }
+        if self.outputs.is_empty() {
+            // This makes the `VecDeque` reuse the start of its buffer, which is in the CPU cache.
+            self.outputs.clear();
         }
         self.outputs.push_back(output);
     }
@@ -320,15 +325,14 @@ impl Outbox {
         })
     }
 
+    /// Returns the output that [`poll_output`](Self::poll_output) would take.
+    pub fn peek_output(&self) -> Option<&NodeOutput> {
+        self.outputs.front()
+    }
+
     /// Takes the oldest output that the server has to carry out.
     pub fn poll_output(&mut self) -> Option<NodeOutput> {
-        let output = self.outputs.pop_front();
-        if output.is_none() {
-            // Clearing the empty `VecDeque` makes it reuse the start of its buffer, which is in the
-            // CPU cache.
-            self.outputs.clear();
-        }
-        output
+        self.outputs.pop_front()
     }
 
     /// Takes the oldest result of local work, with the operation that it is addressed to.

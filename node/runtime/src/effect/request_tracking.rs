@@ -12,7 +12,10 @@ mod tests;
 pub mod timeline;
 pub mod top_keys;
 
-use std::{collections::VecDeque, time::Duration};
+use std::{
+    collections::{VecDeque, hash_map::Entry},
+    time::Duration,
+};
 
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
@@ -38,8 +41,6 @@ const TRACKED_REQUESTS_MAX: usize = 16_384;
 const OPS_PER_REQUEST_MAX: usize = 256;
 /// Maximum requests that one operation is attributed to. All writes of a strong key share one proposer.
 const REQUESTS_PER_OP_MAX: usize = 64;
-/// Maximum number of finished requests whose allocations are kept for later ones.
-const REUSABLE_REQUESTS_MAX: usize = 128;
 /// Maximum finished traces queued for export by the server. Further traces are dropped.
 const FINISHED_TRACES_MAX: usize = 4_096;
 /// The age at which a leaked timeline is dropped: a forwarded request may end without a response.
@@ -59,17 +60,21 @@ struct InFlightRequest {
     operations: SmallVec<[OpHandle; 2]>,
 }
 
+/// The position of a request in [`RequestTracker::requests`].
+type Slot = usize;
+
 /// Tracks the requests in progress, and keeps statistics and traces of the finished ones.
 #[derive(Debug)]
 pub struct RequestTracker {
     me: NodeId,
     now: ClockReading,
     /// The request that the node is processing right now. New operations are attributed to it.
-    current_request: Option<InFlightRequestId>,
-    open: FxHashMap<InFlightRequestId, Box<InFlightRequest>>,
-    /// Finished requests, which new ones overwrite to avoid an allocation.
-    reusable: VecDeque<Box<InFlightRequest>>,
-    by_operation: FxHashMap<OpHandle, SmallVec<[InFlightRequestId; 1]>>,
+    current_request: Option<Slot>,
+    /// The open requests, and finished ones until their slots are reused.
+    requests: Vec<InFlightRequest>,
+    free_slots: Vec<Slot>,
+    open: FxHashMap<InFlightRequestId, Slot>,
+    by_operation: FxHashMap<OpHandle, SmallVec<[Slot; 2]>>,
     next_sweep: Instant,
     /// The parent span for the client request that is submitted next.
     pub next_trace_parent: Option<TraceParent>,
@@ -89,7 +94,8 @@ impl RequestTracker {
             now: ClockReading { mono: Instant::START, wall_ms: 0 },
             current_request: None,
             open: FxHashMap::default(),
-            reusable: VecDeque::new(),
+            requests: Vec::new(),
+            free_slots: Vec::new(),
             by_operation: FxHashMap::default(),
             next_sweep: Instant::START,
             next_trace_parent: None,
@@ -155,60 +161,65 @@ impl RequestTracker {
 
     /// Returns the span of the current request, if that is traced.
     pub fn current_span(&self) -> Option<TraceParent> {
-        let trace = self.open.get(&self.current_request?)?.timeline.trace?;
+        let trace = self.requests[self.current_request?].timeline.trace?;
         Some(TraceParent { span_id: trace.span_id, ..trace.parent })
     }
 
+    #[inline]
     fn insert(&mut self, requester: InFlightRequestId, timeline: Timeline) {
         let now = self.now.mono;
         if self.next_sweep <= now {
             self.next_sweep = now + LEAKED_TIMELINE_SWEEP_INTERVAL;
-            let is_old =
-                |open: &InFlightRequest| now.since(open.timeline.began.mono) > TIMELINE_AGE_MAX;
-            let old = self.open.iter().filter(|(_, open)| is_old(open));
+            let age = |slot: Slot| now.since(self.requests[slot].timeline.began.mono);
+            let old = self.open.iter().filter(|(_, slot)| age(**slot) > TIMELINE_AGE_MAX);
             for requester in old.map(|(requester, _)| *requester).collect::<Vec<_>>() {
                 self.remove(requester);
+            }
+            if self.open.is_empty() {
+                // Release the memory of a past burst.
+                (self.requests, self.free_slots) = Default::default();
             }
         }
         if self.open.len() < TRACKED_REQUESTS_MAX {
             let request = InFlightRequest { timeline, operations: SmallVec::new() };
-            let open = match self.reusable.pop_back() {
-                Some(mut reused) => {
-                    *reused = request;
-                    reused
-                }
-                None => Box::new(request),
-            };
-            if let Some(replaced) = self.open.insert(requester, open) {
-                self.detach_operations(requester, &replaced);
+            let slot = self.free_slots.pop().unwrap_or(self.requests.len());
+            match self.requests.get_mut(slot) {
+                Some(finished) => *finished = request,
+                None => self.requests.push(request),
             }
-            self.current_request = Some(requester);
+            if let Some(replaced) = self.open.insert(requester, slot) {
+                self.release_slot(replaced);
+            }
+            self.current_request = Some(slot);
         }
     }
 
-    fn remove(&mut self, requester: InFlightRequestId) -> Option<Box<InFlightRequest>> {
-        let open = self.open.remove(&requester)?;
-        self.detach_operations(requester, &open);
-        Some(open)
+    /// Closes a request, and returns the slot in which it stays until another one begins.
+    fn remove(&mut self, requester: InFlightRequestId) -> Option<Slot> {
+        let slot = self.open.remove(&requester)?;
+        self.release_slot(slot);
+        Some(slot)
     }
 
-    fn detach_operations(&mut self, requester: InFlightRequestId, open: &InFlightRequest) {
-        for operation in &open.operations {
-            if let Some(mut requesters) = self.by_operation.remove(operation) {
-                requesters.retain(|other| *other != requester);
-                if !requesters.is_empty() {
-                    self.by_operation.insert(*operation, requesters);
+    fn release_slot(&mut self, slot: Slot) {
+        for operation in &self.requests[slot].operations {
+            if let Entry::Occupied(mut slots) = self.by_operation.entry(*operation) {
+                slots.get_mut().retain(|other| *other != slot);
+                if slots.get().is_empty() {
+                    slots.remove();
                 }
             }
         }
+        self.current_request.take_if(|current| *current == slot);
+        self.free_slots.push(slot);
     }
 
     /// Makes the request of an operation current, until
     /// [`clear_current_request`](Self::clear_current_request).
     pub(crate) fn set_current_request(&mut self, now: ClockReading, operation: OpHandle) {
         self.now = now;
-        let requesters = self.by_operation.get(&operation);
-        self.current_request = requesters.and_then(|requesters| requesters.first().copied());
+        let slots = self.by_operation.get(&operation);
+        self.current_request = slots.and_then(|slots| slots.first().copied());
     }
 
     /// Stops attributing the node's work to the current request.
@@ -218,23 +229,20 @@ impl RequestTracker {
 
     /// Records that an operation works for the current request, if there is one.
     pub fn attach_op_to_request(&mut self, operation: OpHandle) {
-        if let Some(requester) = self.current_request
-            && let Some(open) = self.open.get_mut(&requester)
-            && open.operations.len() < OPS_PER_REQUEST_MAX
+        if let Some(slot) = self.current_request
+            && self.requests[slot].operations.len() < OPS_PER_REQUEST_MAX
         {
-            let requesters = self.by_operation.entry(operation).or_default();
-            if requesters.len() < REQUESTS_PER_OP_MAX {
-                requesters.push(requester);
-                open.operations.push(operation);
+            let slots = self.by_operation.entry(operation).or_default();
+            if slots.len() < REQUESTS_PER_OP_MAX {
+                slots.push(slot);
+                self.requests[slot].operations.push(operation);
             }
         }
     }
 
     fn for_each_timeline_of_op(&mut self, operation: OpHandle, update: impl Fn(&mut Timeline)) {
-        for requester in self.by_operation.get(&operation).into_iter().flatten() {
-            if let Some(open) = self.open.get_mut(requester) {
-                update(&mut open.timeline);
-            }
+        if let Some(slots) = self.by_operation.get(&operation) {
+            slots.iter().for_each(|slot| update(&mut self.requests[*slot].timeline));
         }
     }
 
@@ -273,8 +281,8 @@ impl RequestTracker {
 
     /// Marks a request as cancelled by its client, so that its error does not count as a failure.
     pub fn mark_cancelled_by_client(&mut self, id: RequestId) {
-        if let Some(open) = self.open.get_mut(&InFlightRequestId::Client(id)) {
-            open.timeline.is_cancelled = true;
+        if let Some(slot) = self.open.get(&InFlightRequestId::Client(id)) {
+            self.requests[*slot].timeline.is_cancelled = true;
         }
     }
 
@@ -284,17 +292,15 @@ impl RequestTracker {
     }
 
     fn finish_request(&mut self, requester: InFlightRequestId, response: &Response) {
-        let Some(mut open) = self.remove(requester) else {
+        let Some(slot) = self.remove(requester) else {
             return;
         };
-        let timeline = &mut open.timeline;
+        let timeline = &mut self.requests[slot].timeline;
         timeline.end(self.now.mono, response);
         self.top.record_value_size(timeline, response);
         self.slow.record_if_slow_or_failed(timeline);
         if timeline.trace.is_some() && self.finished_traces.len() < FINISHED_TRACES_MAX {
-            self.finished_traces.push_back(open.timeline);
-        } else if self.reusable.len() < REUSABLE_REQUESTS_MAX {
-            self.reusable.push_back(open);
+            self.finished_traces.push_back(timeline.clone());
         }
     }
 }

@@ -21,10 +21,14 @@ use super::{
 
 /// Maximum number of messages in one frame.
 pub const MESSAGES_MAX: usize = 128;
+/// The capacity with which the list of a frame's messages starts.
+const MESSAGES_TYPICAL: usize = 8;
 /// Maximum bytes of keys and values in one batch. Larger frames would be sent through the bulk queue.
 const PAYLOAD_BYTES_MAX: usize = 64 << 10;
 /// Larger frames are rejected, because many tiny messages take far more memory once decoded.
 const BODY_BYTES_MAX: usize = 1 << 20;
+/// Approximate encoded size of a message, excluding its keys and values.
+const MESSAGE_OVERHEAD_BYTES: usize = 64;
 /// Approximate encoded size of a version in a response, excluding its value.
 const SIBLING_OVERHEAD_BYTES: usize = 128;
 
@@ -47,7 +51,9 @@ impl FramePacker {
         {
             last.push(message);
         } else {
-            self.frames.push(vec![message]);
+            let mut frame = Vec::with_capacity(MESSAGES_TYPICAL);
+            frame.push(message);
+            self.frames.push(frame);
             self.bytes_left = PAYLOAD_BYTES_MAX.checked_sub(bytes);
         }
     }
@@ -86,7 +92,10 @@ fn payload_bytes(message: &Message) -> Option<usize> {
             let write = &request.write;
             write.key.len() + write.sort.len() + len(&write.value) + len(&write.context)
         }
-        Message::Forwarded { response: Response::Written(reply), .. } => {
+        Message::Forwarded { response, .. } => {
+            let Response::Written(reply) = &**response else {
+                return None;
+            };
             let versions =
                 reply.siblings.iter().map(|version| SIBLING_OVERHEAD_BYTES + len(&version.value));
             reply.context.len() + versions.sum::<usize>()
@@ -100,6 +109,9 @@ pub fn append_frame(messages: &[Message], out: &mut BytesMut) -> Result<(), Enco
     if let [message] = messages {
         return wire::append_frame(message, out);
     }
+    // Growing the buffer step by step would copy the first messages several times.
+    let payloads = messages.iter().filter_map(payload_bytes);
+    out.reserve(payloads.map(|bytes| bytes + MESSAGE_OVERHEAD_BYTES).sum());
     // Client requests and responses omit optional fields, so they must be encoded with field names.
     frame::append_list_frame(out, PEER_BATCH, messages, |message| {
         !matches!(message, Message::Forward(_) | Message::Forwarded { .. })

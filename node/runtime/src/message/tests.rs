@@ -173,7 +173,7 @@ fn messages() -> impl Strategy<Value = Message> {
     });
     let forward = (any::<(u64, u32, u32)>(), any::<String>(), bytes());
     let forward = forward.prop_map(|((id, budget, timeout_ms), name, value)| {
-        Message::Forward(ForwardRequest {
+        Message::Forward(Box::new(ForwardRequest {
             id: RpcId(id),
             principal: Principal::for_internal_request(name, Role::Admin),
             bucket: BucketId(1),
@@ -188,7 +188,7 @@ fn messages() -> impl Strategy<Value = Message> {
             },
             is_fallback: timeout_ms % 2 == 0,
             gc_epoch: GcEpoch::new(budget.into()),
-        })
+        }))
     });
     prop_oneof![replicate, fetched, page, forward]
 }

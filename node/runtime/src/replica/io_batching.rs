@@ -56,10 +56,7 @@ impl Replica {
     /// # Panics
     ///
     /// If a group of jobs is still open.
-    ///
-    /// # Panics
-    ///
-    /// If a batch of jobs is still being submitted.
+    #[inline]
     pub fn poll_store_command(&mut self) -> Option<Command> {
         assert_eq!(self.slice.nesting_depth, 0, "commands are polled only outside a slice");
         let command = self.commands.pop_front()?;

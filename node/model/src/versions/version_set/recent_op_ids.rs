@@ -102,6 +102,11 @@ impl RecentOps {
         self.segment.len() + self.tail.len()
     }
 
+    /// True if the list has no id.
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.segment.is_empty() && self.tail.is_empty()
+    }
+
     /// Returns all operations, ascending by hash.
     pub(crate) fn iter(&self) -> impl Iterator<Item = RecentOp> {
         let mut segment = self.segment.iter().peekable();
@@ -185,8 +190,16 @@ impl RecentOps {
             return true;
         }
         let segment = (self.segment != theirs.segment).then(|| theirs.segment.iter());
-        for entry in segment.into_iter().flatten().chain(theirs.tail.iter().copied()) {
+        for entry in segment.into_iter().flatten() {
             changed |= !self.is_past_retention(entry) && self.insert(entry);
+        }
+        // The tails are mostly equal, so walk through both instead of searching for each id.
+        let mut at = 0;
+        for entry in &theirs.tail {
+            at += self.tail[at..].iter().take_while(|ours| ours.op < entry.op).count();
+            if self.tail.get(at) != Some(entry) {
+                changed |= !self.is_past_retention(*entry) && self.insert(*entry);
+            }
         }
         changed
     }

@@ -241,7 +241,7 @@ fn forwarding_and_status() -> Vec<Message> {
         status: Box::new(NodeStatus { name: "n1".to_owned(), weight: 4, ..NodeStatus::default() }),
     };
     vec![
-        Message::Forward(ForwardRequest {
+        Message::Forward(Box::new(ForwardRequest {
             id: ID,
             principal: Principal::for_internal_request("ann", Role::Write),
             bucket: BucketId(1),
@@ -250,8 +250,8 @@ fn forwarding_and_status() -> Vec<Message> {
             is_fallback: false,
             gc_epoch: GcEpoch::ZERO,
             trace: None,
-        }),
-        Message::Forwarded { id: ID, response: Response::Error(error) },
+        })),
+        Message::Forwarded { id: ID, response: Response::Error(error).into() },
         Message::Members { members: Bytes::from_static(b"members") },
         Message::Status { id: ID },
         report,

@@ -73,14 +73,14 @@ impl DerivedTable for MerkleForest {
         if !write.is_last_in_leaf {
             return;
         }
-        let changes = std::mem::take(&mut self.persisted.staged_deltas);
-        let is_certain = changes.iter().all(Option::is_some);
+        let is_certain = self.persisted.staged_deltas.iter().all(Option::is_some);
         if !is_certain {
             self.persisted.outdated.insert(leaf);
             if self.is_loading_stored_hashes() {
                 self.unhashed_leaves.insert(leaf);
             }
         }
+        let changes = &self.persisted.staged_deltas;
         let hashes = is_certain.then(|| {
             self.tries.iter().map(|(&placement, trie)| {
                 let of_trie = changes.iter().flatten().filter(|(changed, _)| *changed == placement);
@@ -90,6 +90,7 @@ impl DerivedTable for MerkleForest {
             })
         });
         batch.push(merkle_format::put_leaf_hashes(leaf, hashes));
+        self.persisted.staged_deltas.clear();
     }
 
     fn on_write_finished(&mut self, cx: &Cx<'_>, change: Option<&CompletedRecordWrite>) {

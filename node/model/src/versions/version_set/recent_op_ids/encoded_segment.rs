@@ -126,7 +126,7 @@ impl OpIdSegment {
         let entries = self.entries();
         let size = self.entry_size();
         let mut low = 0;
-        let mut high = self.len();
+        let mut high = entries.len() / size;
         while low < high {
             let middle = low.midpoint(high);
             if entry_op_hash(&entries[middle * size..]) < op {
@@ -140,6 +140,9 @@ impl OpIdSegment {
     }
 
     pub(super) fn find(&self, op: OpHash) -> Option<RecentOp> {
+        if self.is_empty() {
+            return None;
+        }
         self.iter_from_hash(op).next().filter(|recent| recent.op == op)
     }
 
