@@ -7,10 +7,7 @@
 //! The seed is no protection against attacks: murmur3 has collisions for every seed. Only admission
 //! control can stop a client that aims its keys at one partition.
 
-use std::{
-    fmt,
-    io::{Cursor, Read},
-};
+use std::{fmt, io::Read};
 
 /// A position on the ring.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -36,12 +33,9 @@ impl Token {
     /// If the bucket's name is longer than 65,535 bytes. Requests are checked for that earlier.
     #[must_use]
     pub fn for_key(seed: u32, bucket: &str, key: &[u8]) -> Self {
-        let bucket = bucket.split_once('@').map_or(bucket, |(name, _)| name);
+        let bucket = bucket.as_bytes().split(|byte| *byte == b'@').next().unwrap_or_default();
         let length = u16::try_from(bucket.len()).expect("bucket names are short");
-        let length = length.to_le_bytes();
-        let mut bytes =
-            Cursor::new(&length[..]).chain(Cursor::new(bucket.as_bytes())).chain(Cursor::new(key));
-        Self::hash(&mut bytes, seed)
+        Self::hash(&mut &[&length.to_le_bytes(), bucket, key].concat()[..], seed)
     }
 
     fn hash(bytes: &mut impl Read, seed: u32) -> Self {
@@ -65,6 +59,8 @@ impl fmt::Display for Token {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Cursor;
+
     use super::*;
 
     #[test]

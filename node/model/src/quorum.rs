@@ -23,7 +23,7 @@ use crate::versions::mode;
 pub type Nodes = SmallVec<[NodeId; 4]>;
 
 /// The owners of a key, and how many of them must agree.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Quorum {
     threshold: Threshold,
     /// The key's owners in order of preference. During a ring change, those in the ring that serves reads.
@@ -35,6 +35,18 @@ pub struct Quorum {
     joint_threshold: Threshold,
     /// One group per site and ring. Never empty; the first group is part of `owners`.
     groups: SmallVec<[SiteVoterGroup; 2]>,
+}
+
+/// Every request clones a quorum, and `SmallVec` would clone its items one by one.
+impl Clone for Quorum {
+    fn clone(&self) -> Self {
+        Self {
+            owners: Nodes::from_slice(&self.owners),
+            joint_owners: Nodes::from_slice(&self.joint_owners),
+            groups: SmallVec::from_slice(&self.groups),
+            ..*self
+        }
+    }
 }
 
 impl Quorum {

@@ -60,7 +60,7 @@ use quorate_model::{
     },
     versions::DotAllocator,
 };
-use rustc_hash::FxBuildHasher;
+use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
 use quorate_wire::Limit;
@@ -89,9 +89,6 @@ pub use self::{
     record_location::Location,
     retry_watermark::RetryWatermark,
 };
-
-#[expect(clippy::disallowed_types, reason = "it is never iterated")]
-type ByIoId<T> = std::collections::HashMap<IoId, T, FxBuildHasher>;
 
 /// The keys that have jobs in progress, the cache of records, and the index of hints.
 #[derive(Debug)]
@@ -122,11 +119,11 @@ pub struct Replica {
     /// The depth of the Merkle trees.
     depth: MerkleDepth,
     /// For each Merkle leaf, how many writes of its records are in progress.
-    writes_per_leaf: BTreeMap<u32, usize>,
+    writes_per_leaf: FxHashMap<u32, usize>,
     /// The store's writes in progress.
-    pending_writes: ByIoId<StoreWritePurpose>,
+    pending_writes: FxHashMap<IoId, StoreWritePurpose>,
     /// The store's reads in progress.
-    pending_reads: ByIoId<BatchedRead>,
+    pending_reads: FxHashMap<IoId, BatchedRead>,
     slice: JobGroupIoBatches,
     /// Tracks the writes to the key ranges that transfers and write batches are filling.
     pub range_trackers: RangeWriteTrackers,
@@ -181,7 +178,7 @@ impl Replica {
             counters: CounterWriteState::new(limits),
             watermark: RetryWatermark::default(),
             depth: MerkleDepth::MIN,
-            writes_per_leaf: BTreeMap::new(),
+            writes_per_leaf: <_>::default(),
             pending_writes: <_>::default(),
             pending_reads: <_>::default(),
             slice: JobGroupIoBatches::default(),
@@ -337,7 +334,7 @@ impl Replica {
     /// Changes the depth of the Merkle trees, and recounts the writes in progress per leaf.
     pub fn set_merkle_tree_depth(&mut self, depth: MerkleDepth) {
         if self.depth != depth {
-            let mut writing = BTreeMap::new();
+            let mut writing = FxHashMap::default();
             for token in self.tokens_being_written() {
                 *writing.entry(depth.leaf_of_token(token)).or_default() += 1;
             }

@@ -60,7 +60,10 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use self::pending_requests::{PendingRequest, PendingRequests, ResponseRecipient};
+use self::{
+    input_batching::OutgoingFrames,
+    pending_requests::{PendingRequest, PendingRequests, ResponseRecipient},
+};
 use crate::{
     access::{ConnectionRegistry, bearer_token::TokenVerifier},
     config::error::ServeError,
@@ -139,6 +142,8 @@ struct HostState {
     reads_in_flight: usize,
     /// The messages and responses that the node has produced under the lock, to be sent after it is released.
     outgoing: Vec<OutgoingMessage>,
+    /// Like `outgoing`, for the messages that share frames.
+    outgoing_frames: OutgoingFrames,
     /// True if the new ring must be pushed to clients after the lock is released.
     ring_changed: bool,
     /// The state of the disk at the last check.
@@ -252,6 +257,7 @@ impl Host {
                 queued_reads: Vec::new(),
                 reads_in_flight: 0,
                 outgoing: Vec::new(),
+                outgoing_frames: OutgoingFrames::default(),
                 ring_changed: false,
                 disk: DiskCheckResult::default(),
                 busy_time: Duration::ZERO,
@@ -316,6 +322,7 @@ impl Host {
             inner.timer_deadline = next;
         }
         let outgoing = mem::take(&mut inner.outgoing);
+        let frames = mem::take(&mut inner.outgoing_frames);
         let ring_changed = mem::take(&mut inner.ring_changed);
         if ring_changed {
             let version = inner.node.state_view().config().version;
@@ -330,6 +337,7 @@ impl Host {
                 .send_ring(|| self.lock_state().node.state_view().ring_for_client_routing());
         }
         self.send_outgoing(outgoing, end);
+        frames.send(&self.metrics);
         if has_commands {
             self.commands_ready.notify_one();
         }
@@ -428,11 +436,15 @@ impl Host {
         }
         while let Some(output) = inner.node.poll_output() {
             match output {
-                NodeOutput::Send { to, class, message } => {
-                    if let Some(link) = inner.links.get(&to) {
-                        inner.outgoing.push(OutgoingMessage::Message(link.clone(), class, message));
+                NodeOutput::Send { to, class, message } => match inner.links.get(&to) {
+                    Some(link) if class == TrafficClass::Data => {
+                        inner.outgoing_frames.push(link, message)
                     }
-                }
+                    Some(link) => {
+                        inner.outgoing.push(OutgoingMessage::Message(link.clone(), class, message))
+                    }
+                    None => {}
+                },
                 NodeOutput::Connect(member) => self.ensure_peer_link(inner, &member),
                 NodeOutput::Disconnect(node) => {
                     if let Some(link) = inner.links.remove(&node) {

@@ -444,7 +444,7 @@ fn put_recent_ops(out: &mut BytesMut, recent: &[RecentOp]) {
 /// Computes a record's checksum: over its bucket, its key, and its head except the checksum field.
 fn checksum(key: &RecordKey, bytes: &[u8]) -> u32 {
     // Each call costs as much as a few hundred bytes do, so join the short parts.
-    let mut prefix = SmallVec::<[u8; 128]>::new();
+    let mut prefix = Vec::with_capacity(32 + key.key.len());
     key.feed_to_hasher(|part| prefix.extend_from_slice(part));
     prefix.extend_from_slice(&bytes[..3]);
     crc32c::crc32c_append(crc32c::crc32c(&prefix), &bytes[HEADER_BYTES..])

@@ -194,7 +194,7 @@ impl ContextMacKey {
 
     fn mac(&self, cluster: u128, key: &RecordKey, body: &[u8]) -> [u8; MAC_BYTES] {
         // Hashing in one call is much cheaper than feeding a `Hasher`.
-        let mut input = SmallVec::<[u8; 256]>::new();
+        let mut input = Vec::with_capacity(32 + key.key.len() + body.len());
         input.extend_from_slice(&cluster.to_le_bytes());
         key.feed_to_hasher(|part| input.extend_from_slice(part));
         input.extend_from_slice(body);

@@ -3,7 +3,7 @@
 //! Writes finish in submission order. Before a write reaches the store, the node adds the corresponding
 //! updates to derived tables, such as indexes and Merkle trees, to the same batch.
 
-use std::collections::btree_map::Entry;
+use std::collections::hash_map::Entry;
 
 use bytes::Bytes;
 use quorate_model::storage::{BucketId, IoId, RecordKey, Write, record_chunks};

@@ -23,12 +23,34 @@ use quorate_wire::{Frame, Request};
 
 use super::{Host, HostState, OutgoingMessage, ResponseRecipient};
 use crate::{
-    net::codec::{ClientRequestBatch, decode_peer_messages},
-    observe::metrics::Op,
+    net::{
+        codec::{ClientRequestBatch, decode_peer_messages},
+        peer_link::Link,
+    },
+    observe::metrics::{Metrics, Op},
 };
 
 /// A batch has at most this many inputs, so that it holds the node's lock for about a millisecond.
 const INPUTS_MAX: usize = batch::MESSAGES_MAX;
+
+/// The data messages of one batch, by the memory address of their link.
+#[derive(Default)]
+pub(super) struct OutgoingFrames(BTreeMap<usize, (Arc<Link>, FramePacker)>);
+
+impl OutgoingFrames {
+    pub(super) fn push(&mut self, link: &Arc<Link>, message: Message) {
+        let entry = self.0.entry(Arc::as_ptr(link).addr());
+        entry.or_insert_with(|| (link.clone(), FramePacker::default())).1.push(message);
+    }
+
+    pub(super) fn send(self, metrics: &Metrics) {
+        for (link, packer) in self.0.into_values() {
+            for messages in packer.into_frames() {
+                link.send_frame(TrafficClass::Data, &messages, metrics);
+            }
+        }
+    }
+}
 
 impl Host {
     /// Lets `apply` pass each input to the node, in as few batches as possible.
@@ -48,17 +70,10 @@ impl Host {
         }
     }
 
-    /// Sends the messages and responses of one batch.
+    /// Sends the responses of one batch, and the messages that have a frame to themselves.
     pub(super) fn send_outgoing(&self, outgoing: Vec<OutgoingMessage>, now: Instant) {
-        let mut packers = BTreeMap::new();
         for outgoing in outgoing {
             match outgoing {
-                OutgoingMessage::Message(link, TrafficClass::Data, message) => {
-                    let (_, packer) = packers
-                        .entry(Arc::as_ptr(&link))
-                        .or_insert_with(|| (link, FramePacker::default()));
-                    packer.push(message);
-                }
                 OutgoingMessage::Message(link, class, message) => {
                     link.send(class, &message, &self.metrics);
                 }
@@ -70,11 +85,6 @@ impl Host {
                         tracer.export(&timeline, names, self.clock);
                     }
                 }
-            }
-        }
-        for (link, packer) in packers.into_values() {
-            for messages in packer.into_frames() {
-                link.send_frame(TrafficClass::Data, &messages, &self.metrics);
             }
         }
     }
