@@ -6,13 +6,13 @@
 //! The only exemption is a record that was corrupted, and that the node has no reason to doubt: it has read or
 //! written the record, and has not since been shown corrupt bytes for it, or learned of any gap.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_core::node::Node;
 use quorate_model::{
     storage::{
-        Command, Completion, RecordKey, Table, Write,
+        Command, Completion, IoId, RecordKey, Table, Write,
         change_log::state_digest,
         expiry_gc_schedule::{ScheduledTask, ScheduledTaskKind},
         format,
@@ -56,20 +56,41 @@ impl SkippedReadCounts {
 #[derive(Debug, Default)]
 pub(crate) struct KnownRecords {
     store_keys: BTreeSet<Bytes>,
+    /// The records that each store command in progress reads or writes. Other tables' keys are `None`.
+    commands: BTreeMap<IoId, Vec<Option<Bytes>>>,
     gaps: Vec<LostTokenRange>,
 }
 
 impl KnownRecords {
-    /// Forgets the records that a scan shows to be corrupt.
+    /// Notes what a completion tells the node about its records.
     pub(crate) fn record_input(&mut self, input: &Input) {
-        let Input::Completion(Completion::Scanned { items: Ok(rows), .. }) = input else { return };
-        for (store_key, value) in rows {
-            if self.store_keys.contains(store_key)
-                && let Some(key) = RecordKey::parse_store_key(store_key)
-                && format::decode(&key, value).is_err()
-            {
-                self.store_keys.remove(store_key);
+        let Input::Completion(completion) = input else { return };
+        let keys = self.commands.remove(&completion.io_id()).unwrap_or_default().into_iter();
+        match completion {
+            Completion::Written { .. } => self.store_keys.extend(keys.flatten()),
+            Completion::Read { value, .. } => {
+                for key in keys.flatten() {
+                    if matches!(value, Ok(Some(value)) if is_intact(&key, value)) {
+                        self.store_keys.insert(key);
+                    } else {
+                        self.store_keys.remove(&key);
+                    }
+                }
             }
+            // A write batch reads records only to see whether they exist, and so detects no corruption.
+            Completion::ReadMany { values, .. } => {
+                self.store_keys.extend(keys.zip(values).filter_map(|(key, value)| {
+                    key.filter(|key| matches!(value, Ok(Some(value)) if is_intact(key, value)))
+                }));
+            }
+            Completion::Scanned { items, .. } => {
+                for (key, value) in items.iter().flatten() {
+                    if self.store_keys.contains(key) && !is_intact(key, value) {
+                        self.store_keys.remove(key);
+                    }
+                }
+            }
+            Completion::DiskFull { .. } | Completion::Failed { .. } => {}
         }
     }
 
@@ -81,25 +102,26 @@ impl KnownRecords {
             }
             self.gaps = gaps.to_vec();
         }
-        let mut insert = |table: &Table, key: &Bytes| {
-            if *table == Table::Objects {
-                self.store_keys.insert(key.clone());
-            }
-        };
-        if let NodeOutput::Store(Command::Read { table, key, .. }) = output {
-            insert(table, key);
-        } else if let NodeOutput::Store(Command::ReadMany { keys, .. }) = output {
-            keys.iter().for_each(|(table, key)| insert(table, key));
-        } else if let NodeOutput::Store(Command::Write { writes, .. }) = output {
-            for write in writes {
-                if let Write::Put { table, key, .. } = write {
-                    insert(table, key);
-                }
-            }
+        let record = |table: &Table, key: &Bytes| (*table == Table::Objects).then(|| key.clone());
+        if let NodeOutput::Store(Command::Read { io_id, table, key, .. }) = output {
+            self.commands.insert(*io_id, vec![record(table, key)]);
+        } else if let NodeOutput::Store(Command::ReadMany { io_id, keys, .. }) = output {
+            let keys = keys.iter().map(|(table, key)| record(table, key));
+            self.commands.insert(*io_id, keys.collect());
+        } else if let NodeOutput::Store(Command::Write { io_id, writes }) = output {
+            let put = |write: &Write| {
+                if let Write::Put { table, key, .. } = write { record(table, key) } else { None }
+            };
+            self.commands.insert(*io_id, writes.iter().map(put).collect());
         } else if let NodeOutput::Event(Event::CorruptRecord { key }) = output {
             self.store_keys.remove(&key.store_key());
         }
     }
+}
+
+fn is_intact(store_key: &Bytes, value: &Bytes) -> bool {
+    RecordKey::parse_store_key(store_key)
+        .is_some_and(|key| format::has_valid_checksums(&key, value))
 }
 
 impl World {

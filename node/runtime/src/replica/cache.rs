@@ -32,8 +32,8 @@ use super::{
 
 /// Approximate memory of a decoded record, in addition to its key and its encoded bytes.
 const DECODED_OVERHEAD_BYTES: usize = 1_200;
-/// The memory of a block's entry in the queue, which is half empty on average.
-const QUEUE_ENTRY_BYTES: usize = 2 * size_of::<Block>();
+/// The memory of a block's entry in the queue, which may be up to three quarters empty.
+const QUEUE_ENTRY_BYTES: usize = 4 * size_of::<Block>();
 /// The size of a block of encoded records.
 const BLOCK_BYTES_MAX: usize = 64 << 10;
 /// A block takes at most the cache's capacity divided by this number, and so does an entry of its block.
@@ -238,14 +238,22 @@ impl RecordCache {
         if is_unchanged {
             return;
         }
-        self.reset_slot(slot, summary);
+        let vacated = self.reset_slot(slot, summary);
         if is_slow_to_decode(location, stored) || !self.try_encode(slot, location, &stored.bytes) {
             let memory_bytes =
                 DECODED_OVERHEAD_BYTES + location.key.key.len() + stored.memory_bytes();
             if memory_bytes <= self.bytes_max / SIZE_LIMIT_DIVISOR {
                 let location = Location { key: location.key.deep_copy(), ..*location };
                 let stored = Arc::clone(stored);
-                self.push_decoded(Box::new(DecodedEntry { slot, location, stored, memory_bytes }));
+                let entry = Box::new(DecodedEntry { slot, location, stored, memory_bytes });
+                if let Some(index) = vacated {
+                    // Otherwise every write of a hot key would leave an empty block behind.
+                    self.bytes += memory_bytes;
+                    self.blocks[index] = Block::Decoded(Some(entry));
+                    self.table[slot].cached = Cached::UsedRecord;
+                } else {
+                    self.push_decoded(entry);
+                }
             }
         }
         self.evict_while_full();
@@ -273,15 +281,17 @@ impl RecordCache {
         Some(slot)
     }
 
-    /// Drops what is cached for a slot, and gives the slot a new summary.
-    fn reset_slot(&mut self, slot: SlotId, summary: Option<RecordSummary>) {
+    /// Drops what is cached for a slot, and gives the slot a new summary. If the slot had a block of its own,
+    /// returns the index of that block, which is now empty.
+    fn reset_slot(&mut self, slot: SlotId, summary: Option<RecordSummary>) -> Option<usize> {
         self.table[slot].set_summary(summary);
-        if std::mem::take(&mut self.table[slot].cached) != Cached::Nothing {
-            let index = self.index_of_block(self.table[slot].place.block);
-            if let Block::Decoded(entry) = &mut self.blocks[index] {
-                self.bytes -= entry.take().map_or(0, |entry| entry.memory_bytes);
-            }
+        if std::mem::take(&mut self.table[slot].cached) == Cached::Nothing {
+            return None;
         }
+        let index = self.index_of_block(self.table[slot].place.block);
+        let Block::Decoded(entry) = &mut self.blocks[index] else { return None };
+        self.bytes -= entry.take()?.memory_bytes;
+        Some(index)
     }
 
     fn block_bytes(&self) -> usize {

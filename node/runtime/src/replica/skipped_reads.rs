@@ -5,6 +5,9 @@
 //! record into its old one yields exactly the new one, and names both in an [`Overwrite`]. A replica that
 //! remembers the old hash would compute the same merge, so it stores the new record as it is.
 //!
+//! A wrong or outdated hash matches nothing. The replica does trust that the coordinator has checked the merge,
+//! just as it trusts the version vector of any record from a member.
+//!
 //! In every other case, the replica reads its disk. That includes all repairs, handoffs and transfers, because
 //! only the replication of a client's write has an `Overwrite`.
 
@@ -13,7 +16,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_model::{
     storage::{RecordKey, expiry_gc_schedule::ScheduledTask, format, record_chunks},
-    versions::ModeState,
+    versions::{ModeState, VersionSet},
 };
 
 use super::{
@@ -111,7 +114,7 @@ impl Replica {
         merge: IncomingMerge,
     ) -> Result<(), IncomingMerge> {
         let matching = merge.overwrite.zip(merge.bytes.as_ref()).and_then(|(overwrite, bytes)| {
-            let old = self.cache.summary(location)?;
+            let old = self.cache.summary(location).filter(|_| has_plain_mode(&merge.incoming))?;
             let hash = self.hasher.hash_encoded_bytes(&location.key, bytes);
             let is_match = old.hash != hash && overwrite == Overwrite::new(old.hash, hash);
             Some((old.overwritable.filter(|_| is_match)?, bytes.clone(), hash))
@@ -154,8 +157,12 @@ impl Replica {
 /// True for a record of a bucket with siblings or last-write-wins that the store keeps in a single row.
 fn is_plain(stored: &StoredRecord) -> bool {
     let record = &stored.record;
-    matches!(record.version_set.mode(), ModeState::Siblings | ModeState::Lww { .. })
+    has_plain_mode(&record.version_set)
         && !record.suspect
         && record.vote.is_none()
         && !record_chunks::is_chunked(&stored.bytes)
+}
+
+const fn has_plain_mode(state: &VersionSet) -> bool {
+    matches!(state.mode(), ModeState::Siblings | ModeState::Lww { .. })
 }

@@ -79,6 +79,13 @@ fn eviction_keeps_used_record_and_hashes_of_evicted_ones() {
 }
 
 #[test]
+fn rewriting_decoded_record_takes_no_more_memory() {
+    let mut cache = cache(1 << 20, 8);
+    (0..100).for_each(|_| insert(&mut cache, 0, 10_000));
+    assert_eq!(cache.blocks.len(), 1);
+}
+
+#[test]
 fn full_set_displaces_hashes_before_cached_records() {
     let mut cache = cache(1 << 20, 8);
     insert(&mut cache, 0, 10);
