@@ -135,6 +135,12 @@ pub enum OpenError {
         /// Why the directory's format could not be determined.
         reason: String,
     },
+    /// The caller of [`open_if`](crate::DiskEngine::open_if) has rejected the engine's contents.
+    #[error("the store in {} was rejected; no data was changed", dir.display())]
+    Rejected {
+        /// The path of the data directory.
+        dir: PathBuf,
+    },
     /// The store is corrupt beyond repair. Its files are still in place.
     #[error("the store in {} is corrupt and cannot be opened: {reason}", dir.display())]
     Corrupt {

@@ -72,14 +72,25 @@ impl DiskEngine {
     /// [`OpenReport`] describes any data loss, which the caller must handle. An [`OpenError`] means that the
     /// directory is locked, incompatible, corrupt or inaccessible; no data has been discarded.
     pub fn open(dir: &Path, options: DiskOptions) -> Result<(Self, OpenReport), OpenError> {
+        Self::open_if(dir, options, &mut |_| true)
+    }
+
+    /// Like [`open`](Self::open), but first lets `is_accepted` examine the engine. If it returns false, this
+    /// fails with [`OpenError::Rejected`] before it has committed anything, or recorded the engine's state in
+    /// the directory. The engine may belong to another directory.
+    pub fn open_if(
+        dir: &Path,
+        options: DiskOptions,
+        is_accepted: &mut dyn FnMut(&DiskReader) -> bool,
+    ) -> Result<(Self, OpenReport), OpenError> {
         old_directory::check(dir, options)?;
-        let reason = match Self::try_open(dir, options) {
+        let reason = match Self::try_open(dir, options, is_accepted) {
             Err(OpenError::Corrupt { reason, .. }) if options.may_quarantine => reason,
             opened => return opened,
         };
         let moved_to = DataDirectory::open(dir, options)?.quarantine_engine();
         let moved_to = moved_to.map_err(|error| OpenError::io(dir, &error))?.display().to_string();
-        let (engine, mut opened) = Self::try_open(dir, options)?;
+        let (engine, mut opened) = Self::try_open(dir, options, is_accepted)?;
         opened.quarantined = Some(EngineQuarantineReport { moved_to, reason });
         Ok((engine, opened))
     }
@@ -104,7 +115,11 @@ impl DiskEngine {
         entries.any(|entry| crate::data_directory::is_quarantined_engine_path(&entry.path()))
     }
 
-    fn try_open(dir: &Path, options: DiskOptions) -> Result<(Self, OpenReport), OpenError> {
+    fn try_open(
+        dir: &Path,
+        options: DiskOptions,
+        is_accepted: &mut dyn FnMut(&DiskReader) -> bool,
+    ) -> Result<(Self, OpenReport), OpenError> {
         let directory = DataDirectory::open(dir, options)?;
         let existed = directory.engine_path().exists();
         let marker_path = directory.commit_marker_path();
@@ -127,6 +142,10 @@ impl DiskEngine {
             must_exist.then_some(content),
             marker.engine_position,
         )?;
+        let reader = DiskReader::new(started.adapter, directory.engine_kind());
+        if !is_accepted(&reader) {
+            return Err(OpenError::Rejected { dir: dir.to_owned() });
+        }
         // The engine may have created its directory.
         directory.sync().map_err(|error| OpenError::io(dir, &error))?;
         let sequence = started.sequence;
@@ -154,7 +173,6 @@ impl DiskEngine {
             saved = metadata_backup::read(&directory.metadata_backup_path(), hash)
                 .map(|(rows, _)| rows);
         }
-        let reader = DiskReader::new(started.adapter, directory.engine_kind());
         let writer = Writer::new(reader, marker, last, options, directory);
         let (engine, lost_writes) = Self::finish_open(
             writer,

@@ -28,7 +28,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     bootstrap::{self, read_meta},
-    directory_owner,
     membership_file::MembershipFile,
     open_store, split_brain_recovery,
 };
@@ -110,9 +109,6 @@ pub(super) fn boot(
     let budget = budget.with_engine(kind);
     let connection_limits = ConnectionLimits::new(budget, files);
     let store_options = store_options(config, budget, connection_limits.store_files);
-    // Opening a store rewrites some of its files, and may set a corrupt one aside.
-    let saved = DiskEngine::peek_metadata(&config.data_dir).unwrap_or_default();
-    directory_owner::check(config, cluster, me.id, |key| saved.get(key).cloned())?;
     let (mut engine, opened, join_response) = open_store::open_or_replace_corrupt(
         config,
         &joiner,
@@ -123,8 +119,6 @@ pub(super) fn boot(
     store_opened();
     log_store_recovery(&config.data_dir, &opened);
     bootstrap::check_data_dir_version(config, &engine)?;
-    // A crash may have left no current copy of the metadata.
-    directory_owner::check(config, cluster, me.id, |key| engine.get(Table::Meta, key).ok()?)?;
     split_brain_recovery::fail_if_marked_as_clone(&config.data_dir)?;
     let now_ms = clock.now().wall_ms;
     split_brain_recovery::recover_from_split_brain(config, &mut engine, &joiner, now_ms)?;

@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use quorate_model::storage::Table;
 use quorate_ring::ClusterConfig;
 use quorate_runtime::cluster::{
     pending_members::{JoinResponse, records_from_bytes},
@@ -18,7 +19,7 @@ use quorate_runtime::cluster::{
 use quorate_store::{DiskEngine, DiskOptions, OpenError, OpenReport};
 use tokio_util::sync::CancellationToken;
 
-use super::{bootstrap, membership_file::MembershipFile};
+use super::{bootstrap, directory_owner, membership_file::MembershipFile};
 use crate::{
     config::{NodeConfig, error::ServeError},
     quic::join::Joiner,
@@ -31,7 +32,8 @@ const REBUILD_PERMISSION_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Opens the store. If it had to be replaced, also returns a member's response, if there was any.
 ///
-/// Calls `before_wait` before waiting for permission to rebuild. Cancelling its token ends the wait.
+/// Fails if the store belongs to another member or cluster. Calls `before_wait` before waiting for permission to
+/// rebuild. Cancelling its token ends the wait.
 pub(super) fn open_or_replace_corrupt(
     config: &NodeConfig,
     joiner: &Joiner,
@@ -40,7 +42,18 @@ pub(super) fn open_or_replace_corrupt(
     before_wait: impl FnOnce() -> CancellationToken,
 ) -> Result<(DiskEngine, OpenReport, Option<JoinResponse>), ServeError> {
     let dir = &config.data_dir;
-    let mut opened = DiskEngine::open(dir, options);
+    let (cluster, me) = (joiner.credentials.identity().cluster, joiner.me.id);
+    // Opening a store rewrites some of its files, and may set a corrupt one aside.
+    let saved = DiskEngine::peek_metadata(dir).unwrap_or_default();
+    directory_owner::check(config, cluster, me, |key| saved.get(key).cloned())?;
+    // A crash may have left no current copy of the metadata, or only the engine's folder may be foreign.
+    let mut ownership = Ok(());
+    let mut opened = DiskEngine::open_if(dir, options, &mut |reader| {
+        ownership =
+            directory_owner::check(config, cluster, me, |key| reader.get(Table::Meta, key).ok()?);
+        ownership.is_ok()
+    });
+    ownership?;
     let mut join_response = None;
     let mut is_alone = false;
     if let Err(OpenError::Corrupt { reason, .. }) = &opened {

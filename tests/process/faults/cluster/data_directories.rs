@@ -157,3 +157,35 @@ fn data_dir_of_other_member_is_rejected_unchanged() {
     dev.wait_until_settled();
     assert_eq!(data_dir_id(&dev, "n3"), before);
 }
+
+#[test]
+fn swapped_engine_folders_work_after_they_are_swapped_back() {
+    let dev = DevCluster::start();
+    put(&dev, "k", "one");
+    dev.wait_until_settled();
+    let before = ["n2", "n3"].map(|name| data_dir_id(&dev, name));
+    dev.node("stop", 2);
+    // Let the engines' commit numbers differ, so that one of them seems to have lost writes.
+    dev.retry(&["put", "default", "other", "two"]);
+    dev.node("stop", 3);
+    let [second, third] = [2, 3].map(|number| data_dir(&dev, number).join("engine"));
+    let swap = || {
+        let aside = dev.path("aside");
+        for (from, to) in [(&second, &aside), (&third, &second), (&aside, &third)] {
+            std::fs::rename(from, to).unwrap();
+        }
+    };
+    swap();
+    for (number, owner) in [(2, "n3"), (3, "n2")] {
+        let config = dev.path(&format!("node{number}/node.toml"));
+        let result = run_in(dev.dir.path(), &["serve", "--config", config.to_str().unwrap()]);
+        let message = result.json["error"]["message"].as_str().unwrap_or_default();
+        assert!(message.contains(&format!("directory of node {owner}")), "{}", result.json);
+    }
+    swap();
+    dev.node("start", 2);
+    dev.node("start", 3);
+    assert_eq!(get_value(&dev, "k", "3").as_deref(), Some("one"));
+    dev.wait_until_settled();
+    assert_eq!(["n2", "n3"].map(|name| data_dir_id(&dev, name)), before);
+}
