@@ -24,7 +24,11 @@ mod settings;
 #[cfg(test)]
 pub(crate) mod tests;
 
-use std::{path::Path, sync::Arc};
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 
@@ -102,7 +106,7 @@ fn inspect_before_open(
     options: DiskOptions,
     marked: MarkedCommit,
 ) -> Result<(u64, Option<ReadError>), ReadError> {
-    let io = |error: std::io::Error| ReadError::Io(error.to_string());
+    let io = |error: io::Error| ReadError::Io(error.to_string());
     let corrupt = |reason: &str| Err(ReadError::Corrupt(reason.to_owned()));
     if !engine.try_exists().map_err(io)? {
         return Ok((0, None));
@@ -110,7 +114,19 @@ fn inspect_before_open(
     if !engine.join("CURRENT").try_exists().map_err(io)? {
         return corrupt("its CURRENT file is missing");
     }
-    let database = Database::open_read_only(engine, options)?;
+    let database = match Database::open_read_only(engine, options) {
+        // The file may only have been moved, so the operator decides whether to give up its commits.
+        Err(ReadError::Corrupt(reason))
+            if numbered_files(engine, "log").map_err(io)?.is_empty() =>
+        {
+            return corrupt(&format!(
+                "{reason}. Put the write-ahead log back. If it is lost, create the empty file {} and restart \
+                 the node, which then keeps its older records and fetches the others",
+                unused_wal_path(engine).map_err(io)?.display()
+            ));
+        }
+        opened => opened?,
+    };
     let incomplete = database.missing_or_truncated_sstables()?;
     let mut table_error = incomplete
         .first()
@@ -136,4 +152,17 @@ fn inspect_before_open(
         return corrupt("data is missing, and its MANIFEST does not list the newest SSTables");
     }
     Ok((sequence, table_error))
+}
+
+/// Returns a name for a WAL whose number is above those of all files that the engine has deleted.
+fn unused_wal_path(engine: &Path) -> io::Result<PathBuf> {
+    /// Far more than the numbers that an engine uses up without leaving an SSTable or a MANIFEST.
+    const SKIPPED_FILE_NUMBERS: u64 = 1_000_000_000;
+    let mut highest = 0;
+    for entry in engine.read_dir()? {
+        let name = entry?.file_name();
+        let number = name.to_string_lossy().trim_matches(|c: char| !c.is_ascii_digit()).parse();
+        highest = number.unwrap_or(0_u64).max(highest);
+    }
+    Ok(engine.join(format!("{}.log", highest.saturating_add(SKIPPED_FILE_NUMBERS))))
 }

@@ -299,3 +299,34 @@ fn salvage_reads_intact_records_without_changing_directory(engine: &str) {
         assert_eq!(!unreadable.is_empty(), is_reported, "{faults:?}: {unreadable:?}");
     }
 }
+
+#[cfg(feature = "rocksdb")]
+#[test]
+fn majority_without_write_ahead_log_recovers_with_the_file_that_the_error_names() {
+    let dev = DevCluster::with_engine(3, "rocksdb");
+    fill(&dev, "default");
+    for number in [1, 2] {
+        dev.node("kill", number);
+    }
+    for number in [1, 2] {
+        let engine = dev.path(&format!("node{number}/data/engine"));
+        // Only a restart moves the node's identity from the log into an SSTable for certain.
+        dev.node("start", number);
+        dev.node("kill", number);
+        inject(&engine, ".log", FileFault::Missing);
+    }
+    for number in [1, 2] {
+        let start = format!("dev node start {number}");
+        let mut starting = dev.command(&words(&start)).stdout(Stdio::null()).spawn().unwrap();
+        let file = wait_until("the node names the file", || {
+            let log = dev.log(number);
+            let (_, advice) = log.rsplit_once("create the empty file ")?;
+            Some(advice.split_once(" and restart")?.0.to_owned())
+        });
+        dev.node("kill", number);
+        starting.wait().unwrap();
+        fs::write(file, "").unwrap();
+    }
+    dev.start_nodes().result().unwrap();
+    assert_eq!(verify_and_count(&dev, "default"), KEYS);
+}
