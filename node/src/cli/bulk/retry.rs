@@ -13,6 +13,9 @@ const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// A request fails permanently after this many `internal` errors.
 const INTERNAL_ERRORS_MAX: u32 = 8;
+/// A request fails permanently after this many `unknown_bucket` errors, which take about 1.5 seconds. A node
+/// that has just returned needs up to a second to learn of a bucket that was created meanwhile.
+const UNKNOWN_BUCKET_ERRORS_MAX: u32 = 6;
 
 /// The state of the retries of one request.
 pub(crate) struct Backoff<'a> {
@@ -21,24 +24,35 @@ pub(crate) struct Backoff<'a> {
     began: Instant,
     pause: Duration,
     internal_errors: u32,
+    unknown_bucket_errors: u32,
 }
 
 impl<'a> Backoff<'a> {
     /// Starts retries that end after `retry_for`. If it is `None`, only a permanent error ends
     /// them.
     pub(crate) fn new(tally: &'a ProgressCounters, retry_for: Option<Duration>) -> Self {
-        Self { tally, retry_for, began: Instant::now(), pause: PAUSE_MIN, internal_errors: 0 }
+        Self {
+            tally,
+            retry_for,
+            began: Instant::now(),
+            pause: PAUSE_MIN,
+            internal_errors: 0,
+            unknown_bucket_errors: 0,
+        }
     }
 
     /// Waits before the next attempt, or returns the failure if another attempt is pointless.
     pub(crate) async fn on_error(&mut self, failure: Failure) -> Result<(), Failure> {
-        self.internal_errors += u32::from(failure.code == ErrorCode::Internal);
         let code = failure.code;
+        self.internal_errors += u32::from(code == ErrorCode::Internal);
+        self.unknown_bucket_errors += u32::from(code == ErrorCode::UnknownBucket);
         let is_retryable = matches!(
             code,
             ErrorCode::Unavailable | ErrorCode::Overloaded | ErrorCode::UnknownOutcome
         ) || (code == ErrorCode::Internal
-            && self.internal_errors < INTERNAL_ERRORS_MAX);
+            && self.internal_errors < INTERNAL_ERRORS_MAX)
+            || (code == ErrorCode::UnknownBucket
+                && self.unknown_bucket_errors < UNKNOWN_BUCKET_ERRORS_MAX);
         if is_retryable { self.wait_before_retry(failure).await } else { Err(failure) }
     }
 
@@ -72,6 +86,16 @@ fn strip_retry_advice(failure: &Failure) -> &str {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn unknown_bucket_is_retried_only_briefly() {
+        let tally = ProgressCounters::default();
+        let mut backoff = Backoff::new(&tally, None);
+        for attempt in 1..=UNKNOWN_BUCKET_ERRORS_MAX {
+            let result = backoff.on_error(Failure::new(ErrorCode::UnknownBucket, "")).await;
+            assert_eq!(result.is_ok(), attempt < UNKNOWN_BUCKET_ERRORS_MAX);
+        }
+    }
 
     #[test]
     fn bulk_error_keeps_cause_and_drops_retry_advice() {
