@@ -4,7 +4,9 @@ use bytes::Bytes;
 use quorate_core::node::StateView;
 use quorate_model::{
     storage::{RecordKey, format},
-    versions::{RETAINED_OP_IDS_MAX, RETRIED_OPS_MAX, VersionSet, WRITER_RETENTION_MS},
+    versions::{
+        RETAINED_OP_IDS_MAX, RETRIED_OPS_MAX, VersionSet, WRITER_RETENTION_MS, WRITERS_MAX,
+    },
 };
 use quorate_sim::{test_cluster::TestCluster, world::clock::unix_ms};
 use quorate_wire::{
@@ -354,6 +356,8 @@ fn watermark_waits_for_node_that_is_reachable_but_stores_nothing() {
     key.cluster.world.network.heal();
     key.outlast_retry_window();
     key.write_many(150);
+    // Anti-entropy has already spread the retry, but the node that applied it cannot know that.
+    assert!(key.node(0).retry_watermark().lag.as_millis() > u128::from(UNTIL_IDS_AGE_MS));
     key.cluster.world.processes[4].disk.set_full(false);
     key.cluster.wait(UNTIL_IDS_AGE_MS);
     assert_eq!(key.values(), ["1450"]);
@@ -371,6 +375,29 @@ fn ids_dropped_after_longest_partition_are_counted() {
         key.write_many(150);
         let watermark = key.node(0).retry_watermark();
         assert!(watermark.early_evictions > 0 && watermark.lag.as_secs() > 26 * 3_600, "{mode}");
+    }
+}
+
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn ids_beyond_limit_of_writers_are_dropped_and_counted_during_outage() {
+    for mode in [Mode::Siblings, Mode::Counter] {
+        let mut key = RetryFixture::new(mode, 0);
+        key.cluster.world.crash(4, None);
+        // Returns the size of the record, and the number of evictions.
+        let mut add_writers = |count| {
+            for _ in 0..count {
+                key.writers = OpIdAllocator::default();
+                key.write_many(1);
+            }
+            key.cluster.wait(UNTIL_IDS_AGE_MS);
+            (key.record(0).1, key.node(0).retry_watermark().early_evictions)
+        };
+        let (full_bytes, evictions) = add_writers(WRITERS_MAX);
+        assert_eq!(evictions, 0, "{mode}");
+        let (bytes, evictions) = add_writers(WRITERS_MAX / 2);
+        let bytes_max = full_bytes * (WRITERS_MAX + RETAINED_OP_IDS_MAX * 3 / 2) / WRITERS_MAX;
+        assert!(evictions > 0 && bytes < bytes_max, "{mode}: {full_bytes} grew to {bytes} bytes");
     }
 }
 
