@@ -241,3 +241,24 @@ fn cluster_restores_from_snapshots_taken_seconds_apart() {
         assert_eq!(run(&format!("salvage n{number}")).json["records"], 0);
     }
 }
+
+#[test]
+fn incremental_backup_is_right_after_restore_from_snapshot_without_the_flag() {
+    let dev = DevCluster::with_nodes(1);
+    let run = |line: &str| dev.ok(&words(line));
+    run("bucket create followed --feed 1h");
+    run("put followed kept v");
+    snapshot(&dev, 1, "snapshot");
+    run("put followed added v");
+    run("delete followed kept");
+    run("backup base");
+    dev.node("kill", 1);
+    copy_dir(&dev.path("snapshot/data"), &data_dir(&dev, 1));
+    // Uptimes are whole seconds.
+    std::thread::sleep(std::time::Duration::from_secs(3));
+    dev.node("start", 1);
+    run("backup next --since base");
+    run("restore next --bucket followed --as copy");
+    assert_eq!(run("get copy kept").values(), ["v"]);
+    assert_eq!(dev.run(&words("get copy added")).json["found"], false);
+}

@@ -11,8 +11,10 @@ use quorate_runtime::message::BucketId;
 use quorate_wire::{BucketInfo, KeyItem, Mode, Name, record_name};
 
 use super::{
+    copy::fetch_cluster_time_ms,
     manifest::KeySortPosition,
     read::{BackupChain, DELETION_MARKER_HASH},
+    series::elapsed_since_timestamp,
 };
 use crate::cli::terminal::output::print_to_stderr;
 
@@ -63,7 +65,9 @@ pub(super) async fn keys_changed_since_backup(
         let names =
             page.changes.iter().map(|change| Name::new(copy(&change.key), copy(&change.sort)));
         changed.extend(names.map(|key| manifest.key_sort_position(name, key)));
-        if page.current {
+        if page.current && !has_run_since(client, &manifest.began).await {
+            break "all nodes have restarted since the last backup".to_owned();
+        } else if page.current {
             return Some((changed, Cursor::from_bytes(page.cursor)));
         } else if changed.len() > CHANGED_KEYS_MAX || stalled > STALLED_FEED_PAGES_MAX {
             break "the backup could not catch up with it".to_owned();
@@ -73,6 +77,19 @@ pub(super) async fn keys_changed_since_backup(
         "the change feed of bucket {name} cannot be used ({why}); listing all its keys instead"
     ));
     None
+}
+
+/// True if some node has been running since the RFC 3339 time `began`.
+///
+/// Otherwise all nodes may have been restored from snapshots and started without `--from-snapshot`. No node
+/// could notice that, so the feed would omit the changes that were rolled back.
+async fn has_run_since(client: &Client, began: &str) -> bool {
+    let now_ms = fetch_cluster_time_ms(client, None).await.ok();
+    let Some(elapsed) = now_ms.and_then(|now_ms| elapsed_since_timestamp(began, now_ms)) else {
+        return false;
+    };
+    let nodes = client.admin().status().await.map(|status| status.nodes).unwrap_or_default();
+    nodes.iter().any(|node| node.version.is_some() && elapsed.as_secs() <= node.uptime_seconds)
 }
 
 /// Emulates a bucket listing by merging the base backups' keys with the `changed` keys. Changed keys get the
