@@ -1,6 +1,10 @@
 //! Finds the keys for an incremental backup in the change feed, which avoids listing the whole bucket.
 
-use std::{collections::BTreeSet, iter, time::Duration};
+use std::{
+    collections::BTreeSet,
+    iter,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use quorate_client::{Client, Cursor, raw};
@@ -11,12 +15,11 @@ use quorate_runtime::message::BucketId;
 use quorate_wire::{BucketInfo, KeyItem, Mode, Name, record_name};
 
 use super::{
-    copy::fetch_cluster_time_ms,
     manifest::KeySortPosition,
     read::{BackupChain, DELETION_MARKER_HASH},
     series::elapsed_since_timestamp,
 };
-use crate::cli::terminal::output::print_to_stderr;
+use crate::cli::{bulk::record::ClusterTimeAtStart, terminal::output::print_to_stderr};
 
 /// Above this many changed keys, listing the whole bucket is no slower and needs less memory.
 const CHANGED_KEYS_MAX: usize = 1_000_000;
@@ -84,8 +87,8 @@ pub(super) async fn keys_changed_since_backup(
 /// Otherwise all nodes may have been restored from snapshots and started without `--from-snapshot`. No node
 /// could notice that, so the feed would omit the changes that were rolled back.
 async fn has_run_since(client: &Client, began: &str) -> bool {
-    let now_ms = fetch_cluster_time_ms(client, None).await.ok();
-    let Some(elapsed) = now_ms.and_then(|now_ms| elapsed_since_timestamp(began, now_ms)) else {
+    let time = ClusterTimeAtStart::fetch_from_cluster(client, Instant::now(), None).await.ok();
+    let Some(elapsed) = time.and_then(|time| elapsed_since_timestamp(began, time.now_ms())) else {
         return false;
     };
     let nodes = client.admin().status().await.map(|status| status.nodes).unwrap_or_default();
