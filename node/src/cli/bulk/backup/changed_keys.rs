@@ -1,6 +1,10 @@
 //! Finds the keys for an incremental backup in the change feed, which avoids listing the whole bucket.
 
-use std::{collections::BTreeSet, iter, time::Duration};
+use std::{
+    collections::BTreeSet,
+    iter,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use quorate_client::{Client, Cursor, raw};
@@ -13,8 +17,9 @@ use quorate_wire::{BucketInfo, KeyItem, Mode, Name, record_name};
 use super::{
     manifest::KeySortPosition,
     read::{BackupChain, DELETION_MARKER_HASH},
+    series::elapsed_since_timestamp,
 };
-use crate::cli::terminal::output::print_to_stderr;
+use crate::cli::{bulk::record::ClusterTimeAtStart, terminal::output::print_to_stderr};
 
 /// Above this many changed keys, listing the whole bucket is no slower and needs less memory.
 const CHANGED_KEYS_MAX: usize = 1_000_000;
@@ -63,7 +68,9 @@ pub(super) async fn keys_changed_since_backup(
         let names =
             page.changes.iter().map(|change| Name::new(copy(&change.key), copy(&change.sort)));
         changed.extend(names.map(|key| manifest.key_sort_position(name, key)));
-        if page.current {
+        if page.current && !has_run_since(client, &manifest.began).await {
+            break "all nodes have restarted since the last backup".to_owned();
+        } else if page.current {
             return Some((changed, Cursor::from_bytes(page.cursor)));
         } else if changed.len() > CHANGED_KEYS_MAX || stalled > STALLED_FEED_PAGES_MAX {
             break "the backup could not catch up with it".to_owned();
@@ -73,6 +80,19 @@ pub(super) async fn keys_changed_since_backup(
         "the change feed of bucket {name} cannot be used ({why}); listing all its keys instead"
     ));
     None
+}
+
+/// True if some node has been running since the RFC 3339 time `began`.
+///
+/// Otherwise all nodes may have been restored from snapshots and started without `--from-snapshot`. No node
+/// could notice that, so the feed would omit the changes that were rolled back.
+async fn has_run_since(client: &Client, began: &str) -> bool {
+    let time = ClusterTimeAtStart::fetch_from_cluster(client, Instant::now(), None).await.ok();
+    let Some(elapsed) = time.and_then(|time| elapsed_since_timestamp(began, time.now_ms())) else {
+        return false;
+    };
+    let nodes = client.admin().status().await.map(|status| status.nodes).unwrap_or_default();
+    nodes.iter().any(|node| node.version.is_some() && elapsed.as_secs() <= node.uptime_seconds)
 }
 
 /// Emulates a bucket listing by merging the base backups' keys with the `changed` keys. Changed keys get the
