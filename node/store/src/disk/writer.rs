@@ -26,7 +26,7 @@ use crate::{
     data_directory::{DataDirectory, free_bytes},
     engine::{CommitError, ScanBounds, SyncMode},
     last_commit_marker::CommitMarker,
-    options::DiskOptions,
+    options::{DiskOptions, MIB},
 };
 
 /// On a full disk, a record may still grow by this many bytes, so that deletes work. A tombstone has a
@@ -35,6 +35,9 @@ const FULL_DISK_RECORD_GROWTH_MAX: usize = 256;
 
 /// If the free space is this multiple of the reserve, any compaction fits, so the headroom check is skipped.
 const HEADROOM_CHECK_SKIP_FACTOR: u64 = 32;
+/// With that much free space, commits of this many bytes share one system call that measures it. Even if
+/// another program fills the disk meanwhile, they take only a negligible part of the reserve.
+const BYTES_PER_SPACE_CHECK: u64 = MIB / 4;
 
 /// The only writer of an engine. The commit thread and the maintenance thread share it under a mutex.
 pub(crate) struct Writer {
@@ -55,6 +58,8 @@ pub(crate) struct Writer {
     pub(crate) earlier_gaps: BTreeSet<LostTokenRange>,
     /// The bytes of keys and values committed since the engine was opened, not counting Merkle tree hashes.
     pub(crate) written_bytes: u64,
+    /// The free space is known to be plentiful until `written_bytes` would reach this, or until the next flush.
+    next_space_check: u64,
     pub(crate) options: DiskOptions,
     // Must be the last field, so that the data directory stays locked until the database is closed.
     pub(crate) directory: DataDirectory,
@@ -96,6 +101,7 @@ impl Writer {
             has_lost_hashes: false,
             earlier_gaps: BTreeSet::new(),
             written_bytes: 0,
+            next_space_check: 0,
             options,
             directory,
         }
@@ -115,6 +121,7 @@ impl Writer {
     /// Makes every earlier commit durable.
     pub(crate) fn flush(&mut self) -> Result<(), WriteError> {
         self.reader.maintenance_state().check_not_failed()?;
+        self.next_space_check = 0;
         if self.unsynced {
             self.reader.adapter.sync()?;
             self.unsynced = false;
@@ -163,7 +170,7 @@ impl Writer {
     }
 
     /// Fails with `CommitError::Full` if the disk has too little free space for these writes.
-    pub(crate) fn check_space(&self, writes: &[Write]) -> Result<(), WriteError> {
+    pub(crate) fn check_space(&mut self, writes: &[Write]) -> Result<(), WriteError> {
         self.reader.maintenance_state().check_not_failed()?;
         let puts = writes.iter().filter_map(|write| match write {
             Write::Put { table, key, value } if table.holds_records() => Some((*table, key, value)),
@@ -171,7 +178,11 @@ impl Writer {
         });
         let mut puts = puts.peekable();
         let reserve = self.options.disk_reserve_bytes;
-        if reserve == 0 || puts.peek().is_none() {
+        let bytes = writes.iter().map(Write::size_bytes).sum::<usize>() as u64;
+        if reserve == 0
+            || puts.peek().is_none()
+            || self.written_bytes + bytes < self.next_space_check
+        {
             return Ok(());
         }
         let left = free_bytes(self.directory.path()).map_err(|error| {
@@ -179,6 +190,11 @@ impl Writer {
                 "cannot determine free disk space: {error}"
             )))
         })?;
+        if left / HEADROOM_CHECK_SKIP_FACTOR >= reserve {
+            self.next_space_check = self.written_bytes + BYTES_PER_SPACE_CHECK;
+            return Ok(());
+        }
+        self.next_space_check = 0;
         let size_of = |table: Table, key: &Bytes| {
             let value = self.reader.adapter.read_view().get(&engine_key(table, key));
             Some(value.ok()??.len())
@@ -197,8 +213,7 @@ impl Writer {
             }
             Some(added <= freed)
         };
-        let may_grow = left / HEADROOM_CHECK_SKIP_FACTOR >= reserve
-            || left >= reserve.max(reserve / 2 + self.reader.adapter.compaction_headroom());
+        let may_grow = left >= reserve.max(reserve / 2 + self.reader.adapter.compaction_headroom());
         if may_grow || (left >= reserve / 2 && replaces() == Some(true)) {
             Ok(())
         } else {
@@ -311,4 +326,34 @@ impl Writer {
 
 fn is_merkle_validity_marker(write: &Write) -> bool {
     write.table() == Table::Trees && write.key() == MERKLE_VALID_MARKER_KEY
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{DiskEngine, Engine as _};
+
+    #[test]
+    fn suddenly_full_disk_is_noticed_after_a_flush_or_a_few_commits() {
+        const VALUE_BYTES: u64 = 1_000;
+        let dir = tempfile::tempdir().unwrap();
+        let (mut engine, _) = DiskEngine::open(dir.path(), DiskOptions::default()).unwrap();
+        let put = |engine: &mut DiskEngine, reserve| {
+            let mut writer = engine.writer.lock();
+            writer.options.disk_reserve_bytes = reserve;
+            let key = writer.sequence.to_be_bytes().to_vec().into();
+            drop(writer);
+            let value = (0..VALUE_BYTES).map(|_| 0).collect();
+            engine.commit(&[Write::Put { table: Table::Hints, key, value }], SyncMode::Later)
+        };
+        // No disk has the larger reserve.
+        let (plenty, full) = (1, u64::MAX / 2);
+        assert_eq!(put(&mut engine, plenty), Ok(()));
+        engine.flush().unwrap();
+        assert_eq!(put(&mut engine, full), Err(CommitError::Full));
+
+        assert_eq!(put(&mut engine, plenty), Ok(()));
+        let accepted = (0..1_000).take_while(|_| put(&mut engine, full).is_ok()).count() as u64;
+        assert!((1..=BYTES_PER_SPACE_CHECK / VALUE_BYTES).contains(&accepted), "{accepted}");
+    }
 }

@@ -17,6 +17,7 @@ use super::{
     database::{COMMIT_COUNT_KEY, Database},
     error_class::{self, ErrorClass},
     garbage_estimate::GarbageEstimate,
+    settings::{level_0_trigger, level_0_trigger_range},
 };
 use crate::{
     data_directory::DataDirectory,
@@ -41,6 +42,8 @@ pub(super) struct RocksAdapter {
     database: RwLock<Database>,
     /// The value of [`COMMIT_COUNT_KEY`].
     last_commit: AtomicU64,
+    /// The number of files at which the open database merges level 0.
+    level_0_trigger: AtomicU64,
     garbage: Mutex<GarbageEstimate>,
     wal: Mutex<DeletedWalDetector>,
     /// The data directory.
@@ -58,6 +61,7 @@ impl RocksAdapter {
         Self {
             database: RwLock::default(),
             last_commit: sequence.into(),
+            level_0_trigger: AtomicU64::default(),
             garbage: GarbageEstimate::read(&engine_dir).into(),
             wal: DeletedWalDetector::new(engine_dir.clone(), "log").into(),
             dir: directory.path().to_owned(),
@@ -78,6 +82,7 @@ impl RocksAdapter {
     }
 
     fn replace_database(&self, new: Database) -> Database {
+        self.level_0_trigger.store(*level_0_trigger_range(self.options).start(), Ordering::Relaxed);
         mem::replace(&mut self.database.write().unwrap_or_else(PoisonError::into_inner), new)
     }
 
@@ -228,6 +233,23 @@ impl RocksAdapter {
             Some((cells.next()?.parse().ok()?, cells.next()?.parse::<u64>().ok()? * MIB))
         };
         table.unwrap_or_default().lines().filter_map(level).collect()
+    }
+
+    /// Adapts the size of level 0 to that of the store. On a nearly full disk, keeps it small, because merging
+    /// it needs as much free space.
+    pub(super) fn adjust_level_0_trigger(&self, is_disk_low: bool) {
+        let trigger = if is_disk_low {
+            Some(*level_0_trigger_range(self.options).start())
+        } else {
+            level_0_trigger(self.options, &self.lsm_level_sizes())
+        };
+        if let Some(trigger) = trigger
+            && let Ok(db) = self.writable_db()
+            && self.level_0_trigger.swap(trigger, Ordering::Relaxed) != trigger
+        {
+            // An error only means that RocksDB could not save the option in a file that is never read.
+            let _ = db.set_options(&[("level0_file_num_compaction_trigger", &trigger.to_string())]);
+        }
     }
 
     pub(super) fn lock_garbage_estimate(&self) -> MutexGuard<'_, GarbageEstimate> {

@@ -6,11 +6,15 @@
 
 use std::{collections::BTreeMap, fs, path::Path};
 
+use quorate_model::storage::Table;
 use rand::Rng as _;
 use rand_pcg::Pcg64Mcg;
 use rocksdb::DB;
 
-use crate::disk::{engine_adapter::CommitBatch, key_layout::engine_key_to_store_key};
+use crate::disk::{
+    engine_adapter::CommitBatch,
+    key_layout::{engine_key_to_store_key, table_of_engine_key},
+};
 
 /// Values above this size are not sampled: they are not tombstones, and trigger compactions by themselves.
 const TOMBSTONE_BYTES_MAX: usize = 512;
@@ -95,7 +99,9 @@ impl GarbageEstimate {
     ) -> Vec<(&'a [u8], u64)> {
         let mut freed = Vec::new();
         for (key, value) in &batch.changes {
-            if value.is_some_and(|value| value.len() > TOMBSTONE_BYTES_MAX) {
+            // Every commit overwrites Merkle hashes and its number, which hardly changes their size.
+            let keeps_size = || matches!(table_of_engine_key(key), None | Some(Table::Trees));
+            if value.is_some_and(|value| value.len() > TOMBSTONE_BYTES_MAX || keeps_size()) {
                 continue;
             }
             self.changes += 1;

@@ -1,4 +1,5 @@
-//! The maintenance thread on RocksDB: it runs repairs, watches the WAL, and compacts away garbage.
+//! The maintenance thread on RocksDB: it runs repairs, watches the WAL, sizes level 0, and compacts away
+//! garbage.
 
 use std::{error::Error, mem, time::Duration};
 
@@ -52,6 +53,9 @@ pub(super) fn run(rocks: &RocksAdapter, writer: &SharedWriter) {
             .filter(|request_seq| *request_seq > state.compaction.completed_request);
         drop(state);
         let is_writable = rocks.check_background_error().is_ok();
+        if is_writable {
+            rocks.adjust_level_0_trigger(is_disk_low(rocks));
+        }
         let has_space = |free| free >= 4 * memtable_bytes(rocks.options);
         let is_stuck = !is_writable
             && !needs_repair

@@ -4,7 +4,7 @@
 //! kept in blob files: those turn scans into random reads, are reclaimed by age instead of by key range, and
 //! cannot be [repaired](super::repair) like SSTables.
 
-use std::{error::Error, num::NonZero, sync::Once, thread};
+use std::{error::Error, num::NonZero, ops::RangeInclusive, sync::Once, thread};
 
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, Env,
@@ -15,6 +15,11 @@ use crate::options::{DiskOptions, MIB};
 
 /// Larger blocks compress better and have a smaller index, but each read decompresses a whole block.
 const BLOCK_BYTES: u64 = 4 << 10;
+/// Level 0 has at most this many files before it is merged, because a scan seeks in each of them.
+const LEVEL_0_FILES_MAX: u64 = 14;
+/// Level 0 is merged when it has this fraction of the size of the other levels. It may consist entirely of
+/// overwrites, so this limits the wasted disk space.
+const LEVEL_0_PERCENT_OF_OTHER_LEVELS: u64 = 80;
 const FILTER_BITS_PER_KEY: f64 = 10.0;
 /// A run of this many deleted keys is flushed and compacted away, because it slows scans down.
 const DELETES_TRIGGERING_COMPACTION: usize = 8_192;
@@ -74,8 +79,8 @@ pub(super) fn corruption_tolerant_options(store: DiskOptions) -> Result<Options,
     Ok(options)
 }
 
-/// Charges blocks, indexes, filters and three memtables to one cache. The budget of the fourth memtable is
-/// left for open files and the buffers of compactions.
+/// Charges blocks, indexes, filters and memtables to one cache. The memtables get three quarters of their
+/// budget, and the rest is left for open files and the buffers of compactions.
 fn limit_memory(options: &mut Options, store: DiskOptions) {
     let memtables = 3 * store.memtable_bytes_max.max(MIB);
     let mut cache = LruCacheOptions::default();
@@ -90,7 +95,7 @@ fn limit_memory(options: &mut Options, store: DiskOptions) {
     );
     options.set_write_buffer_manager(&manager);
     options.set_write_buffer_size(to_usize(memtable_bytes(store)));
-    options.set_max_write_buffer_number(3);
+    options.set_max_write_buffer_number(if 3 * memtable_bytes(store) <= memtables { 3 } else { 2 });
     // Use a memtable Bloom filter, because every write of a new key begins with a read that misses.
     options.set_memtable_prefix_bloom_ratio(0.02);
     options.set_memtable_whole_key_filtering(true);
@@ -111,17 +116,44 @@ fn limit_memory(options: &mut Options, store: DiskOptions) {
 }
 
 /// Returns the memtable size, capped so that a flush fits into the disk reserve, which scales with SSTables.
+/// Two large memtables are better than three small ones, because level 0 then holds more in as many files.
 pub(super) fn memtable_bytes(store: DiskOptions) -> u64 {
-    store.memtable_bytes_max.min(2 * store.table_bytes)
+    (3 * store.memtable_bytes_max / 2).min(2 * store.table_bytes)
+}
+
+/// Returns the limits of [`level_0_trigger`]. Level 0 never needs to exceed the size of the base level.
+pub(super) fn level_0_trigger_range(store: DiskOptions) -> RangeInclusive<u64> {
+    let base_level = base_level_bytes(store);
+    let files = |bytes: u64| (bytes / memtable_bytes(store).max(1)).min(LEVEL_0_FILES_MAX);
+    files(base_level.min(8 * store.memtable_bytes_max))..=files(base_level)
+}
+
+/// Returns the number of files at which level 0 should be merged, given the files and bytes of each level.
+/// `None` if level 0 is too small to estimate the size of its files.
+///
+/// Keys are hashed, so each merge rewrites the whole base level, and its cost per write falls as level 0
+/// grows. RocksDB's own triggers are absolute, and would let the overwrites of a small store multiply its size.
+pub(super) fn level_0_trigger(store: DiskOptions, levels: &[(usize, u64)]) -> Option<u64> {
+    let (&(files, bytes), others) = levels.split_first()?;
+    let file_bytes = NonZero::new(bytes.checked_div(files as u64)?)?;
+    let other_bytes: u64 = others.iter().map(|(_, bytes)| bytes).sum();
+    let allowed = other_bytes / 100 * LEVEL_0_PERCENT_OF_OTHER_LEVELS;
+    let (min, max) = level_0_trigger_range(store).into_inner();
+    Some(allowed.div_ceil(file_bytes.get()).clamp(min, max))
+}
+
+fn base_level_bytes(store: DiskOptions) -> u64 {
+    16 * store.table_bytes
 }
 
 fn configure_levels(options: &mut Options, store: DiskOptions) {
     options.set_target_file_size_base(store.table_bytes);
-    // Level 0 and the base level have about the same size, so merging them writes each byte twice.
-    options.set_level_zero_file_num_compaction_trigger(8);
-    options.set_max_bytes_for_level_base(16 * store.table_bytes);
-    options.set_level_zero_slowdown_writes_trigger(24);
-    options.set_level_zero_stop_writes_trigger(40);
+    options.set_max_bytes_for_level_base(base_level_bytes(store));
+    let (min, max) = level_0_trigger_range(store).into_inner();
+    let files = |count: u64| i32::try_from(count).unwrap_or(i32::MAX);
+    options.set_level_zero_file_num_compaction_trigger(files(min));
+    options.set_level_zero_slowdown_writes_trigger(files(max + 16));
+    options.set_level_zero_stop_writes_trigger(files(max + 32));
     options.set_max_compaction_bytes(16 * store.table_bytes);
     options.add_compact_on_deletion_collector_factory(
         2 * DELETES_TRIGGERING_COMPACTION,
@@ -174,6 +206,24 @@ mod tests {
     use rustix::process::{Pid, getpriority_process};
 
     use super::*;
+
+    #[test]
+    fn level_0_grows_with_the_store_up_to_the_size_of_the_base_level() {
+        for (memtable_mib, level_0, other_mib, expected) in [
+            (16, (0, 0), 200, None),
+            (16, (3, 0), 200, None),
+            (16, (3, 30), 0, Some(5)),
+            (16, (3, 30), 120, Some(10)),
+            (16, (3, 30), 10_000, Some(14)),
+            (64, (3, 90), 0, Some(8)),
+            (64, (3, 90), 10_000, Some(8)),
+        ] {
+            let store =
+                DiskOptions { memtable_bytes_max: memtable_mib * MIB, ..DiskOptions::default() };
+            let levels = [(level_0.0, level_0.1 * MIB), (0, 0), (9, other_mib * MIB)];
+            assert_eq!(level_0_trigger(store, &levels), expected, "{memtable_mib} {levels:?}");
+        }
+    }
 
     #[test]
     fn compactions_have_lower_priority_than_flushes() {
