@@ -447,6 +447,31 @@ fn scan_over_deletion_markers_triggers_their_compaction() {
 }
 
 #[test]
+fn level_0_of_a_larger_store_is_merged_later() {
+    let small = DiskOptions { memtable_bytes_max: MIB, table_bytes: 2 * MIB, ..options() };
+    let (dir, mut engine) = new_engine(small);
+    put(&mut engine, 0..20_000);
+    assert_eq!(compact(&engine), None);
+    let db = adapter(&engine).writable_db().unwrap();
+    let mut add_files = |count| {
+        for _ in 0..count {
+            put(&mut engine, 0..1_200);
+            db.flush().unwrap();
+        }
+        engine.reader.statistics()
+    };
+    add_files(4);
+    wait_until("the trigger is raised", || {
+        let newest = files(&dir, "OPTIONS").pop().unwrap();
+        fs::read_to_string(newest).is_ok_and(|text| text.contains("num_compaction_trigger=1"))
+    });
+    let statistics = add_files(4);
+    assert_eq!((statistics.tables_by_level[0], statistics.pending_compaction_bytes), (8, 0));
+    add_files(6);
+    wait_until("level 0 is merged", || engine.reader.statistics().tables_by_level[0] < 8);
+}
+
+#[test]
 fn write_stall_delays_commits_and_is_counted() {
     let (_dir, mut engine) = new_engine(DiskOptions { table_bytes: 32 << 10, ..options() });
     // Any backlog stops writes.
