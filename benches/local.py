@@ -44,7 +44,8 @@ class Cluster(launcher.Cluster):
 
     def load(self, options):
         """Runs the load generator, and returns its figures."""
-        return json.loads(run(BENCH, f"run --profile {self.profile} --key-dist uniform --json - {options}"))
+        keys = "" if "--key-dist" in options else "--key-dist uniform"
+        return json.loads(run(BENCH, f"run --profile {self.profile} {keys} --json - {options}"))
 
     def pipe(self, line, **streams):
         """Starts a command that reads or writes a stream."""
