@@ -171,7 +171,7 @@ fn overwrite_trial(
         };
         let commit = |_| (0..PUTS_PER_COMMIT).flat_map(&mut put).collect();
         let commits: Vec<Vec<_>> = (0..COMMITS_PER_SAMPLE).map(commit).collect();
-        // The node's cache answers the reads of popular records, so those of the store are nearly uniform.
+        // The node's cache serves the reads of popular records, so those of the store are nearly uniform.
         let key = |_| record_key(random.random_range(0..count)).store_key();
         let keys: Vec<_> = (0..READS_PER_SAMPLE).map(key).collect();
 

@@ -55,8 +55,8 @@ pub struct DiskOptions {
     pub default_engine: EngineKind,
     /// The size of the block cache. The default is 48 MiB.
     pub cache_bytes: u64,
-    /// The size at which fjall writes a memtable to disk; RocksDB's are up to half as large again. The default
-    /// is 16 MiB. An engine uses up to four times this much memory beside `cache_bytes`.
+    /// The size at which fjall writes a memtable to disk; RocksDB's are up to half as large again. The
+    /// default is 16 MiB. An engine uses up to four times this much memory beside `cache_bytes`.
     pub memtable_bytes_max: u64,
     /// The target size of a compacted SSTable. A fjall store keeps the size with which it was created. The
     /// default is 32 MiB.

@@ -58,7 +58,7 @@ pub(crate) struct Writer {
     pub(crate) earlier_gaps: BTreeSet<LostTokenRange>,
     /// The bytes of keys and values committed since the engine was opened, not counting Merkle tree hashes.
     pub(crate) written_bytes: u64,
-    /// The free space is known to be plentiful until `written_bytes` would reach this, or until the next flush.
+    /// The free space counts as plentiful until `written_bytes` would reach this, or until the next flush.
     next_space_check: u64,
     pub(crate) options: DiskOptions,
     // Must be the last field, so that the data directory stays locked until the database is closed.

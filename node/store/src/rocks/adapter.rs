@@ -235,8 +235,8 @@ impl RocksAdapter {
         table.unwrap_or_default().lines().filter_map(level).collect()
     }
 
-    /// Adapts the size of level 0 to that of the store. On a nearly full disk, keeps it small, because merging
-    /// it needs as much free space.
+    /// Adapts the size of level 0 to that of the store. On a nearly full disk, keeps it small, because
+    /// merging it needs as much free space.
     pub(super) fn adjust_level_0_trigger(&self, is_disk_low: bool) {
         let trigger = if is_disk_low {
             Some(*level_0_trigger_range(self.options).start())

@@ -132,7 +132,7 @@ pub(super) fn level_0_trigger_range(store: DiskOptions) -> RangeInclusive<u64> {
 /// `None` if level 0 is too small to estimate the size of its files.
 ///
 /// Keys are hashed, so each merge rewrites the whole base level, and its cost per write falls as level 0
-/// grows. RocksDB's own triggers are absolute, and would let the overwrites of a small store multiply its size.
+/// grows. RocksDB's own triggers are absolute, and would let overwrites multiply a small store's size.
 pub(super) fn level_0_trigger(store: DiskOptions, levels: &[(usize, u64)]) -> Option<u64> {
     let (&(files, bytes), others) = levels.split_first()?;
     let file_bytes = NonZero::new(bytes.checked_div(files as u64)?)?;
