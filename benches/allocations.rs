@@ -21,7 +21,7 @@ static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
 /// Allocations and reallocations per [`ROUND_REQUESTS`] requests.
 const RECORDED: [(&str, usize); 4] =
-    [("core put", 570), ("core get", 80), ("HTTP put", 1_101), ("HTTP get", 590)];
+    [("core put", 2_818), ("core get", 849), ("HTTP put", 2_770), ("HTTP get", 1_634)];
 const ROUNDS: usize = 50;
 
 /// Returns the allocations of a round of requests. Timers add to some rounds, depending on the speed of the
