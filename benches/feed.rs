@@ -90,9 +90,9 @@ async fn print_cpu_usage(label: &str) {
 async fn main() {
     let client = Client::connect(&Profile::find().unwrap()).await.unwrap();
     let bucket = client.bucket(BUCKET);
-    let mut feed = client.feed(BUCKET).from_now();
+    let mut feed = client.bucket(BUCKET).feed().from_now();
     feed.next().await.unwrap();
-    let put = async |key: String| drop(bucket.put(key, "value").send().await.unwrap());
+    let put = async |key: String| drop(bucket.put(key, "value").await.unwrap());
     let await_change = async |key: String| loop {
         let page = feed.next().await.unwrap();
         if page.changes.iter().any(|change| change.key == key) {
@@ -109,7 +109,7 @@ async fn main() {
     let mut waiters = tokio::task::JoinSet::new();
     for number in 0..WAITERS {
         let get = bucket.get(format!("never-{number}")).unless(&None);
-        waiters.spawn(get.wait(CPU_WINDOW * 10).send());
+        waiters.spawn(get.wait(CPU_WINDOW * 10).into_future());
         if number % 100 == 0 {
             sleep(Duration::from_millis(50)).await;
         }

@@ -267,11 +267,11 @@ impl ProbeClients {
         (r, w): (u8, u8),
         wait: Duration,
     ) -> impl Future<Output = ProbeOutcome> + use<> {
-        let put = self.writers[usize::from(w - 1)].put(&*self.bucket, &key, VALUE);
-        let get = self.readers[usize::from(r - 1)].get(&*self.bucket, &key);
+        let put = self.writers[usize::from(w - 1)].bucket(&*self.bucket).put(&key, VALUE);
+        let get = self.readers[usize::from(r - 1)].bucket(&*self.bucket).get(&key);
         async move {
             let began = Instant::now();
-            let written = put.w(w).send().await.map_err(raw::error_body);
+            let written = put.w(w).await.map_err(raw::error_body);
             let acknowledged = Instant::now();
             let write = written.map(|_| acknowledged - began);
             let mut read = None;
@@ -281,7 +281,7 @@ impl ProbeClients {
                     sleep(wait).await;
                 }
                 let began = Instant::now();
-                let got = get.r(r).send().await.map_err(raw::error_body);
+                let got = get.r(r).await.map_err(raw::error_body);
                 read = Some(got.map(|got| ProbeRead {
                     age: began - acknowledged,
                     is_late: began - acknowledged > wait + LATENESS_MAX,

@@ -7,13 +7,13 @@
 
 use std::collections::BTreeMap;
 
-use quorate_client::{Bucket, Client, Profile, Result};
+use quorate_client::{Client, Profile, Result, TypedBucket};
 
 /// A cart is a document that maps each item to its quantity, so concurrent changes merge automatically.
 type Cart = BTreeMap<String, u32>;
 
-async fn add_item_to_cart(carts: Bucket, user: String, item: String) -> Result<()> {
-    carts.patch_json(user, &Cart::from([(item, 1)]))?.send().await?;
+async fn add_item_to_cart(carts: TypedBucket<Cart>, user: String, item: String) -> Result<()> {
+    carts.patch(user, &Cart::from([(item, 1)])).await?;
     Ok(())
 }
 
@@ -22,7 +22,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut arguments = std::env::args().skip(1);
     let user = arguments.next().ok_or("usage: cart USER [ITEM ...]")?;
     let client = Client::connect(&Profile::find()?).await?;
-    let carts = client.bucket("carts");
+    let carts = client.bucket("carts").json::<Cart>();
 
     // Add each item in its own task, to simulate concurrent writes from several devices.
     let adding =
@@ -31,10 +31,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         task.await??;
     }
 
-    if let Some(cart) = carts.get(&user).send().await?.siblings.first() {
-        for item in cart.json::<Cart>()?.keys() {
-            println!("{item}");
-        }
+    for item in carts.get(&user).await?.value.unwrap_or_default().keys() {
+        println!("{item}");
     }
     client.close().await;
     Ok(())

@@ -14,7 +14,7 @@ async fn main() -> Result<()> {
 
     // `if_absent` keeps a second run of this example from adding siblings to the same keys.
     let puts = (0..1_500).map(|n| bucket.put(format!("user/{n}"), "new").if_absent());
-    for result in puts.collect::<Batch<_>>().send().await {
+    for result in puts.collect::<Batch<_>>().await {
         match result {
             Err(error) if error.code() != ErrorCode::Conflict => return Err(error),
             _ => {}

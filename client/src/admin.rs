@@ -103,7 +103,7 @@ impl Admin {
     ///
     /// [`Conflict`](crate::ErrorCode::Conflict) if the bucket exists.
     pub async fn create_bucket(&self, name: &str, settings: BucketSettings) -> Result<BucketInfo> {
-        let request = BucketChange::Create(settings.0).for_bucket(name);
+        let request = BucketChange::Create(settings.into_options()?).for_bucket(name);
         send_request!(
             self,
             request.with_timeout(0),
@@ -119,7 +119,7 @@ impl Admin {
     /// [`InvalidArgument`](crate::ErrorCode::InvalidArgument) if the settings would change the mode, n or
     /// the placement. The last two are ring changes: [stage](Self::stage) [`StagedChange::Bucket`].
     pub async fn set_bucket(&self, name: &str, settings: BucketSettings) -> Result<BucketInfo> {
-        let request = BucketChange::Set(settings.0).for_bucket(name);
+        let request = BucketChange::Set(settings.into_options()?).for_bucket(name);
         send_request!(
             self,
             request.with_timeout(0),
@@ -171,7 +171,7 @@ impl Admin {
     /// Waits, without a timeout, until enough nodes have built the index to serve queries.
     pub async fn wait_for_index(&self, bucket: &str, name: &str) -> Result<()> {
         loop {
-            match self.0.find(bucket, name).limit(1).page().await {
+            match self.0.bucket(bucket).find(name).limit(1).page().await {
                 Err(error) if error.code() == ErrorCode::IndexBuilding => {
                     tokio::time::sleep(INDEX_POLL_INTERVAL).await;
                 }
@@ -441,12 +441,17 @@ impl Admin {
 /// stays unchanged in an existing bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[must_use]
-pub struct BucketSettings(BucketOptions);
+pub struct BucketSettings(BucketOptions, Option<Error>);
 
 impl BucketSettings {
     /// Returns empty settings, with no option set.
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Returns the options, or the error of a builder call that could not return it.
+    fn into_options(self) -> Result<BucketOptions> {
+        self.1.map_or(Ok(self.0), Err)
     }
 
     /// Sets how concurrent writes are handled; the default keeps them as siblings. Fixed at creation.
@@ -513,15 +518,22 @@ impl BucketSettings {
         self
     }
 
-    /// Sets the default TTL for writes that have none, rounded up to whole milliseconds. Zero means no
-    /// expiry.
+    /// Sets the default TTL for writes that have none, rounded up to whole milliseconds. Zero is
+    /// invalid; use [`never_expires`](Self::never_expires).
     pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.1 = ttl.is_zero().then(|| {
+            Error::invalid_argument(
+                "the ttl of a bucket cannot be zero; nothing was applied. To keep values forever, use \
+                 never_expires",
+            )
+        });
         self.0.ttl_ms = Some(millis_ceil(ttl));
         self
     }
 
     /// Keeps values forever, unless their write has a ttl. This is the default.
-    pub const fn never_expires(mut self) -> Self {
+    pub fn never_expires(mut self) -> Self {
+        self.1 = None;
         self.0.ttl_ms = Some(0);
         self
     }
@@ -549,6 +561,6 @@ impl BucketSettings {
 #[doc(hidden)]
 impl From<BucketOptions> for BucketSettings {
     fn from(options: BucketOptions) -> Self {
-        Self(options)
+        Self(options, None)
     }
 }

@@ -4,13 +4,16 @@
 //!
 //! ```no_run
 //! # fn main() -> quorate_client::Result<()> {
-//! use quorate_client::{Profile, blocking::Client};
+//! use quorate_client::{Profile, Update, blocking::Client};
 //!
 //! let client = Client::connect(&Profile::find()?)?;
-//! let bucket = client.bucket("default");
-//! client.wait(bucket.put("k", "v").w(3).send())?;
-//! for key in client.iterate(bucket.keys().stream()) {
-//!     println!("{:?}", client.wait(bucket.get(key?).send())?.value()?);
+//! let scores = client.bucket("default").json::<u32>().merge_with(u32::max);
+//! client.wait(scores.update("anna", |score| Update::Put(score.unwrap_or(0).max(17))))?;
+//! for entry in client.iterate(scores.scan().stream()) {
+//!     println!("{}", entry?.value);
+//! }
+//! for score in client.iterate(scores.watch("anna")) {
+//!     println!("{:?}", score?.value);
 //! }
 //! # Ok(())
 //! # }
@@ -54,11 +57,11 @@ impl Client {
     }
 
     /// Blocks until an operation of this client has ended, and returns its result.
-    pub fn wait<F: Future>(&self, operation: F) -> F::Output {
-        self.inner.pool.runtime.handle.block_on(operation)
+    pub fn wait<F: IntoFuture>(&self, operation: F) -> F::Output {
+        self.inner.pool.runtime.handle.block_on(operation.into_future())
     }
 
-    /// Turns a stream of keys into an iterator, which blocks while each page is fetched.
+    /// Turns a stream, such as a watch or a scan, into an iterator that blocks until each item has arrived.
     pub fn iterate<S: Stream + Unpin>(&self, mut stream: S) -> impl Iterator<Item = S::Item> {
         std::iter::from_fn(move || self.wait(stream.next()))
     }

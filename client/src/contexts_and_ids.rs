@@ -7,15 +7,17 @@ use std::{fmt, str::FromStr};
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// A causal context, which identifies the versions of a key that a read has seen. A write with this context
-/// replaces exactly those versions. A context is valid in any process and on any node.
+/// replaces exactly those versions. A context is valid in any process and on any node. Serde
+/// writes it as its [text](Self::to_text).
 ///
 /// ```no_run
 /// # use quorate_client::*;
 /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
-/// let got = client.get("default", "k").send().await?;
-/// client.put("default", "k", "new").context(&got.context).send().await?;
+/// let got = client.bucket("default").get("k").await?;
+/// client.bucket("default").put("k", "new").context(&got.context).await?;
 /// # Ok(())
 /// # }
 /// ```
@@ -68,7 +70,7 @@ impl fmt::Debug for Context {
 }
 
 /// A position in a key listing. It holds no state on a node, and stays valid when the ring changes.
-/// As text, it fits into a URL.
+/// As text, which is also what serde writes, it fits into a URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cursor(Bytes);
 
@@ -102,7 +104,8 @@ impl Cursor {
     }
 }
 
-/// The id of a write. A write that is repeated with the same id is applied once.
+/// The id of a write. A write that is repeated with the same id is applied once. Serde writes it as 32
+/// hex digits.
 ///
 /// ```
 /// use quorate_client::OpId;
@@ -173,6 +176,26 @@ impl FromStr for OpId {
     }
 }
 
+/// Makes serde use the text form of a type, which is also the form that HTTP and the command line use.
+macro_rules! serde_as_text {
+    ($name:ty, $to_text:expr, $from_text:expr) => {
+        impl Serialize for $name {
+            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                serializer.serialize_str(&$to_text(self))
+            }
+        }
+
+        impl<'de> Deserialize<'de> for $name {
+            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                $from_text(&String::deserialize(deserializer)?).map_err(de::Error::custom)
+            }
+        }
+    };
+}
+serde_as_text!(Context, Context::to_text, Context::from_text);
+serde_as_text!(Cursor, Cursor::to_text, Cursor::from_text);
+serde_as_text!(OpId, OpId::to_string, OpId::from_str);
+
 /// Why a text cannot be parsed.
 ///
 /// ```
@@ -209,6 +232,16 @@ mod tests {
             assert_eq!(Context::from_text(&context.to_text()), Ok(context));
         }
         assert_eq!(Context::from_text("a b"), Err(TextError::Context));
+    }
+
+    #[test]
+    fn serde_uses_the_text_forms() {
+        let bytes = Bytes::from_static(b"\0\x01\x02\xff");
+        let all = (Context::from_bytes(bytes.clone()), Cursor::from_bytes(bytes), OpId([0x11; 16]));
+        let json = serde_json::to_string(&all).unwrap();
+        assert_eq!(json, r#"["AAEC_w","AAEC_w","11111111111111111111111111111111"]"#);
+        assert_eq!(serde_json::from_str::<(Context, Cursor, OpId)>(&json).unwrap(), all);
+        serde_json::from_str::<Context>(r#""a b""#).unwrap_err();
     }
 
     #[test]

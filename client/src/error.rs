@@ -1,11 +1,18 @@
 //! Errors: what went wrong, whether a write was applied, and whether a retry makes sense.
 
-use quorate_wire::{Cause, ErrorBody, ErrorCode, Limit};
+use std::{fmt, sync::Arc};
+
+use bytes::Bytes;
+use quorate_wire::{Cause, Condition, ErrorBody, ErrorCode, Limit, Request};
+use tokio::time::Instant;
 
 use crate::{contexts_and_ids::OpId, profile::ProfileError, tls::TlsError};
 
 /// The result of an operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// Any error of a [`Codec`](crate::Codec) or of a merge function.
+pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// What is known about a failed write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,7 +23,7 @@ pub enum Outcome {
     Unknown,
 }
 
-/// Whether another attempt makes sense. The client itself has already retried until the timeout.
+/// Whether another attempt makes sense. The client itself has already tried other nodes, if that could help.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Retry {
@@ -24,8 +31,12 @@ pub enum Retry {
     Never,
     /// Nothing was applied, and the cause may be temporary. Retry after a pause.
     AfterPause,
-    /// Repeat the write unchanged, with [this operation id](crate::Write::again). It is applied once.
+    /// Repeat the write unchanged, with [this operation id](crate::Write::retry_of). It is applied once.
+    /// [`Client::resolve`](crate::Client::resolve) does that for you.
     SameOperation(OpId),
+    /// The change may have been applied, and running the call again could apply it twice. Pass the error to
+    /// [`Client::resolve`](crate::Client::resolve).
+    Resolve,
     /// The change may have been applied, and repeating it could apply it twice. Read the current
     /// state before you retry.
     AfterReading,
@@ -38,12 +49,12 @@ pub enum Retry {
 /// # async fn example(counters: Bucket) -> Result<Written> {
 /// let mut increment = counters.increment("visits", 1);
 /// loop {
-///     let error = match increment.clone().send().await {
+///     let error = match increment.clone().await {
 ///         Ok(written) => return Ok(written),
 ///         Err(error) => error,
 ///     };
 ///     match error.retry() {
-///         Retry::SameOperation(id) => increment = increment.again(id),
+///         Retry::SameOperation(id) => increment = increment.retry_of(id),
 ///         Retry::AfterPause => tokio::time::sleep(std::time::Duration::from_secs(1)).await,
 ///         _ => return Err(error),
 ///     }
@@ -59,14 +70,63 @@ pub enum Retry {
 ///   [`limit`](Self::limit) names.
 /// - [`Denied`](ErrorCode::Denied): the role in the client's certificate does not permit the operation.
 /// - [`Internal`](ErrorCode::Internal): a bug, or a failing node.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{body}")]
+/// - [`Closed`](ErrorCode::Closed): the client was [closed](crate::Client::close).
+#[derive(Clone)]
 pub struct Error {
     pub(crate) body: Box<ErrorBody>,
     op_id: Option<OpId>,
+    details: Option<Box<Details>>,
 }
 
+/// What only the client knows about an error.
+#[derive(Clone, Default)]
+struct Details {
+    key_and_sort: Option<(Bytes, Bytes)>,
+    source: Option<Arc<dyn std::error::Error + Send + Sync>>,
+    unresolved: Option<UnresolvedWrite>,
+}
+
+/// A write with an unknown outcome, as it was sent.
+#[derive(Clone)]
+pub(crate) struct UnresolvedWrite {
+    pub(crate) request: Request,
+    pub(crate) first_sent: Instant,
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.body.fmt(f)
+    }
+}
+
+impl fmt::Debug for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut error = f.debug_struct("Error");
+        error.field("code", &self.code()).field("message", &self.body.message);
+        error.field("retry", &self.retry()).finish_non_exhaustive()
+    }
+}
+
+impl std::error::Error for Error {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        Some(self.details.as_ref()?.source.as_deref()?)
+    }
+}
+
+impl PartialEq for Error {
+    fn eq(&self, other: &Self) -> bool {
+        self.body == other.body && self.op_id == other.op_id
+    }
+}
+
+impl Eq for Error {}
+
 impl Error {
+    /// Creates an error, for example for an application's unit tests.
+    pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
+        ErrorBody::new(code, message).into()
+    }
+
     /// Returns the kind of the error. The command line and HTTP use the same codes.
     #[must_use]
     pub const fn code(&self) -> ErrorCode {
@@ -97,6 +157,7 @@ impl Error {
             // A retry helps only if no limit is named. A limit means that the key no longer remembers
             // this operation id, and could not recognise the retry.
             (Outcome::Unknown, Some(id)) if self.body.limit.is_none() => Retry::SameOperation(id),
+            (Outcome::Unknown, _) if self.unresolved_write().is_some() => Retry::Resolve,
             (Outcome::Unknown, _) => Retry::AfterReading,
             (Outcome::NotApplied, _) if transient.contains(&self.code()) => Retry::AfterPause,
             (Outcome::NotApplied, _) => Retry::Never,
@@ -129,6 +190,78 @@ impl Error {
         &self.body.stored_on
     }
 
+    /// After a [typed read](crate::TypedBucket#errors-of-typed-reads) of a value that cannot be decoded or
+    /// merged: returns its key.
+    #[must_use]
+    pub fn key(&self) -> Option<&Bytes> {
+        Some(&self.details.as_ref()?.key_and_sort.as_ref()?.0)
+    }
+
+    /// Returns the sort key that belongs to [`key`](Self::key). It is empty unless the bucket is sorted.
+    #[must_use]
+    pub fn sort(&self) -> Option<&Bytes> {
+        Some(&self.details.as_ref()?.key_and_sort.as_ref()?.1)
+    }
+
+    pub(crate) fn with_key(mut self, key: &[u8], sort: &[u8]) -> Self {
+        let names = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(sort));
+        self.details.get_or_insert_default().key_and_sort = Some(names);
+        self
+    }
+
+    pub(crate) fn with_source(mut self, source: BoxError) -> Self {
+        self.details.get_or_insert_default().source = Some(source.into());
+        self
+    }
+
+    /// True if the key no longer remembers the operation id, so that no repetition can learn the outcome.
+    pub(crate) fn is_forgotten(body: &ErrorBody) -> bool {
+        body.limit == Some(Limit::RememberedOperations)
+    }
+
+    /// Keeps the write that failed, if repeating it can still show its outcome.
+    pub(crate) fn with_unresolved_write(mut self, write: UnresolvedWrite) -> Self {
+        if self.outcome() == Outcome::Unknown && !Self::is_forgotten(&self.body) {
+            self.details.get_or_insert_default().unresolved = Some(write);
+        }
+        self
+    }
+
+    pub(crate) fn unresolved_write(&self) -> Option<&UnresolvedWrite> {
+        self.details.as_ref()?.unresolved.as_ref()
+    }
+
+    /// Converts the error of an update's write, which the caller cannot build again.
+    pub(crate) fn for_update(mut self, is_strong: bool) -> Self {
+        self.op_id = None;
+        let unresolved = self.details.as_mut().and_then(|details| details.unresolved.as_mut());
+        let Some(Request::Put(write) | Request::Delete(write)) =
+            unresolved.map(|it| &mut it.request)
+        else {
+            return self;
+        };
+        if !is_strong {
+            // Here a failed condition would not rule out a late first attempt. Without the condition, the
+            // write is applied once in any case, and its context protects concurrent values.
+            write.condition = Condition::None;
+        }
+        self.advising_to_resolve()
+    }
+
+    /// Replaces the advice to repeat the write or to read the key.
+    pub(crate) fn advising_to_resolve(mut self) -> Self {
+        let mut body = *self.body;
+        if let Some(advice) = body.advice.take()
+            && let Some(message) = body.message.strip_suffix(&format!(". {advice}"))
+        {
+            body.message.truncate(message.len());
+        }
+        let advice =
+            "Pass this error to Client::resolve; another update could apply the change twice";
+        self.body = Box::new(body.with_advice(advice));
+        self
+    }
+
     pub(crate) fn invalid_argument(message: impl Into<String>) -> Self {
         ErrorBody::new(ErrorCode::InvalidArgument, message).into()
     }
@@ -150,7 +283,7 @@ impl Error {
 
     pub(crate) fn from_failed_write(body: ErrorBody, op_id: Option<OpId>) -> Self {
         let body = Box::new(body);
-        Self { body, op_id }
+        Self { body, op_id, details: None }
     }
 
     /// Rewrites the error of the read that precedes a delete. The node's advice to lower `r` does not apply,

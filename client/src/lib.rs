@@ -6,73 +6,49 @@
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! use quorate_client::{Client, Profile};
+//! use quorate_client::{Client, Profile, Update};
 //!
 //! let client = Client::connect(&Profile::find()?).await?;
-//! let bucket = client.bucket("default");
+//! let scores = client.bucket("default").json::<u32>().merge_with(u32::max);
 //!
-//! let got = bucket.get("greeting").send().await?;
-//! println!("it was {:?}", got.value()?);
-//! bucket.put("greeting", "hello").context(&got.context).send().await?;
+//! scores.update("anna", |best| Update::Put(best.unwrap_or(0).max(17))).await?;
+//! println!("the best score is {:?}", scores.get("anna").await?.value);
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! [`Profile::find`] looks for addresses and certificates where the command line does. A [`Bucket`]
-//! has the operations on keys, and [`Admin`](admin::Admin) those on buckets and the ring. The folder
-//! `examples` has three programs: a cart, a lock and a listing.
+//! [`Profile::find`] looks for addresses and certificates where the command line does. A [`TypedBucket`] reads
+//! and writes the application's own types, a [`Bucket`] bytes, and [`Admin`](admin::Admin) manages buckets and
+//! the ring. The manual's guide "Build an application in Rust" develops a small service with its tests.
 //!
-//! An operation on keys is a builder: set the options that differ from the bucket's settings, then call
-//! `send`. Builders borrow nothing, so they can move into a task. Dropping a future cancels its request,
-//! but a write may have been applied by then.
+//! An operation on keys is a builder: set the options that differ from the bucket's settings, then `.await`
+//! it. A builder does not borrow its bucket, so `tokio::spawn(builder.into_future())` works. Dropping a future
+//! cancels its request, but a write may have been applied by then.
 //!
 //! # Documents
 //!
 //! In a bucket with the mode `document`, each value is a JSON object, and concurrent writes merge field by
-//! field. [`Bucket::patch`] changes fields without a read, and [`Bucket::edit_json`] after one.
-//!
-//! ```no_run
-//! # async fn example(users: quorate_client::Bucket) -> quorate_client::Result<()> {
-//! users.patch("anna", r#"{"city":"Oslo","phone":null}"#).send().await?;
-//! let got = users.get("anna").send().await?;
-//! println!("{:?}", got.value()?);
-//! for (field, values) in got.conflicts() {
-//!     println!("{field} was also set to {values:?}");
-//! }
-//! # Ok(())
-//! # }
-//! ```
+//! field. [`TypedBucket::patch`] changes fields without a read, and [`TypedBucket::update`] after one. See
+//! [which types are safe](TypedBucket#documents) to merge in this way.
 //!
 //! # Siblings
 //!
-//! Two writers that have not seen each other's value create *siblings*, and a get returns both. A
-//! write replaces only the values that its [`Context`] covers. So **a put without a context adds a
-//! sibling**, if the bucket has the default mode. [`Got::value`] fails if there are
-//! siblings. [`Bucket::update`] and [`Bucket::update_json`] read, merge and write in one call:
+//! Two writers that have not seen each other's value create *siblings*. A write replaces only the values that
+//! its [`Context`] covers, so **a put without a context adds a sibling**, if the bucket has the default mode. A
+//! typed read combines siblings with the bucket's [merge function](TypedBucket::merge_with), and an update
+//! replaces them. An untyped get returns all of them, and [`Got::value`] fails if there are several.
+//!
+//! A context works with serde and has a text form, so that a web application can send it to a browser along
+//! with the value, and use it when the edited value comes back:
 //!
 //! ```no_run
-//! # use std::collections::BTreeSet;
-//! # async fn example(carts: quorate_client::Bucket) -> quorate_client::Result<()> {
-//! let add_milk = |siblings: Vec<BTreeSet<String>>| {
-//!     let mut cart: BTreeSet<_> = siblings.into_iter().flatten().collect();
-//!     cart.insert("milk".to_owned());
-//!     cart
-//! };
-//! carts.update_json("anna", add_milk).send().await?;
+//! # async fn example(pages: quorate_client::TypedBucket<String>) -> Result<(), Box<dyn std::error::Error>> {
+//! let form_field = serde_json::to_string(&pages.get("home").await?.context)?;
+//!
+//! let context: Option<quorate_client::Context> = serde_json::from_str(&form_field)?;
+//! pages.put("home", "the edited text").context(&context).await?;
 //! # Ok(())
 //! # }
-//! ```
-//!
-//! A context also has a text form, so that a web application can send it to a browser along with the value
-//! and use it when the edited value comes back:
-//!
-//! ```
-//! use quorate_client::Context;
-//!
-//! # let context = Context::from_text("AAEC_w")?;
-//! let form_field = context.to_text();
-//! assert_eq!(Context::from_text(&form_field)?, context);
-//! # Ok::<(), quorate_client::TextError>(())
 //! ```
 //!
 //! A [`Session`] keeps the contexts for you. Its reads show its own writes, whatever `r` and `w` are.
@@ -81,15 +57,13 @@
 //!
 //! ```no_run
 //! # async fn example(client: quorate_client::Client) -> quorate_client::Result<()> {
-//! # use std::time::Duration;
-//! let got = client.get("config", "limits").send().await?;
-//! let next = client.get("config", "limits").unless(&got.context).wait(Duration::from_secs(60));
-//! if let Some(changed) = next.send().await? {
-//!     println!("{:?}", changed.value()?);
+//! let mut limits = client.bucket("config").watch("limits");
+//! while let Some(got) = limits.next().await {
+//!     println!("{:?}", got?.value()?);
 //! }
 //!
-//! let lock = client.lock("locks", "report").acquire().await?;
-//! let page = client.feed("carts").next().await?;
+//! let lock = client.bucket("locks").lock("report").acquire().await?;
+//! let page = client.bucket("carts").feed().next().await?;
 //! lock.release().await?;
 //! # Ok(())
 //! # }
@@ -104,28 +78,29 @@
 //!
 //! ```no_run
 //! # async fn example(client: quorate_client::Client) -> quorate_client::Result<()> {
-//! client.put("chat", "room7", "hello").sort("2026-12-27T10:00").send().await?;
-//! let mut newest = client.items("chat", "room7").prefix("2026").reverse().limit(50);
+//! client.bucket("chat").put("room7", "hello").sort("2026-12-27T10:00").await?;
+//! let mut newest = client.bucket("chat").items("room7").prefix("2026").reverse().limit(50);
 //! while let Some(item) = newest.next().await {
 //!     let item = item?;
-//!     println!("{:?}: {:?}", item.sort(), item.value()?);
+//!     println!("{:?}: {:?}", item.sort, item.value()?);
 //! }
-//! client.add("tags", "post1", "rust").send().await?;
-//! client.bucket("likes").increment("post1", 1).send().await?;
-//! let in_oslo = client.find("users", "by-city").eq("Oslo").count().await?;
+//! client.bucket("tags").add("post1", "rust").await?;
+//! client.bucket("likes").increment("post1", 1).await?;
+//! let in_oslo = client.bucket("users").find("by-city").eq("Oslo").count().await?;
 //! # Ok(())
 //! # }
 //! ```
 //!
 //! # Errors and retries
 //!
-//! The client retries on other nodes, with jittered backoff, until the operation's timeout: five seconds by
-//! default. Retries draw on a budget that completed requests refill. When the budget is empty, a request to
-//! an overloaded cluster is retried at most once a second. A retried write keeps its operation id, so it is
-//! applied once.
+//! If a node does not respond or is overloaded, the client tries other nodes, with jittered backoff, until the
+//! operation's timeout: five seconds by default. If the nodes that it reaches report that too few replicas are
+//! up, it fails after three attempts instead of waiting. Retries draw on a budget that completed requests
+//! refill. When the budget is empty, a request to an overloaded cluster is retried at most once a second. A
+//! retried write keeps its operation id, so it is applied once.
 //!
 //! An [`Error`] says whether the write was applied ([`Error::outcome`]), and whether another attempt
-//! makes sense ([`Error::retry`]).
+//! makes sense ([`Error::retry`]). If the outcome is unknown, [`Client::resolve`] settles it.
 //!
 //! # Backpressure
 //!
@@ -173,21 +148,28 @@ pub use crate::{
     api::{
         bucket::Bucket,
         client::{Client, ClientBuilder},
+        document_enums::Whole,
+        format::Codec,
         ops::{
-            batch::{Batch, Operation},
+            batch::{Batch, Mixed, Operation, Reply},
             feed::{Change, Feed, FeedPage, Sink},
             get::{Get, Got, WaitingGet},
             list_keys::{KeyPage, Keys},
             lock::{Lock, LockGuard},
             query::{Item, ItemPage, Query},
-            update::Update,
+            resolve::Resolved,
+            scan::Scan,
+            update::{Update, UpdateBuilder},
+            watch::Watch,
             write::{Delete, Put, Write, Written, kind},
         },
         session::Session,
         sibling::{Conflict, Sibling},
+        typed::{Entry, TypedBucket, Versioned},
+        values::{AsValue, IntoBytes},
     },
     contexts_and_ids::{Context, Cursor, OpId, TextError},
-    error::{ConnectError, Error, Outcome, Result, Retry},
+    error::{BoxError, ConnectError, Error, Outcome, Result, Retry},
     profile::{Profile, ProfileError},
     tls::TlsError,
 };

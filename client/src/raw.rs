@@ -30,7 +30,7 @@ use crate::{
 /// Sends a get, and returns the node's raw reply with all conflicts. Fails if they do not fit into a frame.
 pub async fn get(mut get: Get) -> Result<GetReply> {
     loop {
-        let reply = get.clone().send_raw().await?;
+        let reply = get.send_raw().await?;
         if reply.siblings.iter().all(|version| version.omitted_conflicts == 0) {
             return Ok(reply);
         }

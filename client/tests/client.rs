@@ -28,7 +28,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use quorate_client::{Client, ConnectError, Context, Outcome, Sibling, admin::BucketSettings, raw};
+use quorate_client::{Client, ConnectError, Context, Outcome, Update, admin::BucketSettings, raw};
 use quorate_wire::{
     BucketInfo, BucketRequest, ErrorCode, KeyItem, KeysReply, Request, Response, WriteReply,
 };
@@ -70,7 +70,7 @@ async fn reads_spread_over_as_many_replicas_as_get_response_reports() {
     let cluster = MockCluster::start(5, react);
     let client = cluster.client(LONG_TIMEOUT).await;
     wait_until("all five nodes get reads", async || {
-        client.get("b", "k").send().await.unwrap();
+        client.bucket("b").get("k").await.unwrap();
         contacted.lock().unwrap().len() == 5
     })
     .await;
@@ -80,10 +80,10 @@ async fn reads_spread_over_as_many_replicas_as_get_response_reports() {
 async fn get_returns_value_and_context_of_put() {
     let cluster = MockCluster::start(3, store_handler());
     let client = cluster.client(LONG_TIMEOUT).await;
-    let none = client.get("b", "k").send().await.unwrap();
+    let none = client.bucket("b").get("k").await.unwrap();
     assert_eq!((none.value().unwrap(), &none.context), (None, &None));
-    let written = client.put("b", "k", "v").send().await.unwrap();
-    let got = client.get("b", "k").send().await.unwrap();
+    let written = client.bucket("b").put("k", "v").await.unwrap();
+    let got = client.bucket("b").get("k").await.unwrap();
     assert_eq!(got.value().unwrap(), Some(&Bytes::from("v")));
     assert_eq!(got.context, Some(written.context().unwrap().clone()));
     client.close().await;
@@ -124,8 +124,8 @@ async fn concurrent_callers_share_one_connection_per_node() {
             for round in 0..10_u32 {
                 let key = caller.to_be_bytes();
                 let value = vec![7; ((caller * 97 + round * 1013) % 5000) as usize];
-                client.put("b", key, value.clone()).send().await.unwrap();
-                let got = client.get("b", key).send().await.unwrap();
+                client.bucket("b").put(key, value.clone()).await.unwrap();
+                let got = client.bucket("b").get(key).await.unwrap();
                 assert_eq!(got.value().unwrap().unwrap(), &value);
             }
         });
@@ -143,10 +143,10 @@ async fn largest_value_round_trips_and_oversized_value_is_rejected() {
     let cluster = MockCluster::start(1, store_handler());
     let client = cluster.client(LONG_TIMEOUT).await;
     let value = Bytes::from(vec![9; 4 << 20]);
-    client.put("b", "k", value.clone()).send().await.unwrap();
-    let got = client.get("b", "k").send().await.unwrap();
+    client.bucket("b").put("k", value.clone()).await.unwrap();
+    let got = client.bucket("b").get("k").await.unwrap();
     assert_eq!(got.value().unwrap(), Some(&value));
-    let larger = client.put("b", "k", vec![9; 5 << 20]).send().await;
+    let larger = client.bucket("b").put("k", vec![9; 5 << 20]).await;
     assert!(larger.is_err_and(|error| error.code() == ErrorCode::InvalidArgument));
 }
 
@@ -167,7 +167,7 @@ async fn write_is_retried_with_same_op_id_after_node_restart() {
     );
     let client = cluster.client(LONG_TIMEOUT).await;
     let writer = client.clone();
-    let put = tokio::spawn(async move { writer.put("b", "k", "v").send().await });
+    let put = tokio::spawn(async move { writer.bucket("b").put("k", "v").await });
     wait_until("the put has arrived", async || !retries.lock().unwrap().is_empty()).await;
     cluster.kill(0);
     cluster.restart(0);
@@ -182,12 +182,12 @@ async fn client_fails_over_from_unresponsive_node() {
     let mut cluster = MockCluster::start(3, store_handler());
     let client = cluster.client(LONG_TIMEOUT).await;
     for n in 0..50_u8 {
-        client.put("b", [n], "v").send().await.unwrap();
+        client.bucket("b").put([n], "v").await.unwrap();
     }
     cluster.kill(1);
     for n in 0..50_u8 {
-        client.put("b", [n], "w").send().await.unwrap();
-        let got = client.get("b", [n]).send().await.unwrap();
+        client.bucket("b").put([n], "w").await.unwrap();
+        let got = client.bucket("b").get([n]).await.unwrap();
         assert_eq!(got.value().unwrap(), Some(&Bytes::from("w")));
     }
 }
@@ -196,12 +196,12 @@ async fn client_fails_over_from_unresponsive_node() {
 async fn write_without_response_has_unknown_outcome() {
     let cluster = MockCluster::start(3, handler(|_, _| Reaction::Ignore));
     let client = cluster.client(LONG_TIMEOUT).await;
-    let put = client.put("b", "k", "v").timeout(SHORT_TIMEOUT);
-    let error = put.send().await.unwrap_err();
+    let put = client.bucket("b").put("k", "v").timeout(SHORT_TIMEOUT);
+    let error = put.await.unwrap_err();
     assert!(error.code() == ErrorCode::UnknownOutcome);
     assert_eq!(error.outcome(), Outcome::Unknown);
-    let get = client.get("b", "k").timeout(Duration::from_millis(100));
-    assert!(get.send().await.is_err_and(|error| error.code() == ErrorCode::Unavailable));
+    let get = client.bucket("b").get("k").timeout(Duration::from_millis(100));
+    assert!(get.await.is_err_and(|error| error.code() == ErrorCode::Unavailable));
 }
 
 #[tokio::test]
@@ -215,8 +215,8 @@ async fn rejected_write_reports_not_applied() {
     ] {
         let cluster = MockCluster::start(3, handler(move |_, _| Reaction::Respond(error(code))));
         let client = cluster.client(LONG_TIMEOUT).await;
-        let put = client.put("b", "k", "v").timeout(Duration::from_secs(5));
-        let error = put.send().await.unwrap_err();
+        let put = client.bucket("b").put("k", "v").timeout(Duration::from_secs(5));
+        let error = put.await.unwrap_err();
         assert_eq!(error.outcome(), Outcome::NotApplied, "{error:?}");
         assert_eq!(error.code(), code);
     }
@@ -234,7 +234,7 @@ async fn slow_read_is_hedged_to_another_node() {
         }),
     );
     let client = cluster.client(LONG_TIMEOUT).await;
-    client.get("b", "k").send().await.unwrap();
+    client.bucket("b").get("k").await.unwrap();
 }
 
 #[tokio::test]
@@ -248,7 +248,7 @@ async fn client_fails_over_after_invalid_frame() {
         }),
     );
     let client = cluster.client(LONG_TIMEOUT).await;
-    client.put("b", "k", "v").send().await.unwrap();
+    client.bucket("b").put("k", "v").await.unwrap();
 }
 
 #[tokio::test]
@@ -267,8 +267,8 @@ async fn pinned_client_contacts_only_one_node() {
     let pinned = builder.pin(cluster.nodes[2].address.to_string());
     let client = pinned.connect().await.unwrap();
     for n in 0..30_u8 {
-        client.put("b", [n], "v").send().await.unwrap();
-        client.get("b", [n]).send().await.unwrap();
+        client.bucket("b").put([n], "v").await.unwrap();
+        client.bucket("b").get([n]).await.unwrap();
     }
     assert_eq!(*contacted.lock().unwrap(), BTreeSet::from([2]));
     assert_eq!(cluster.nodes[0].connections.load(Ordering::SeqCst), 0);
@@ -283,18 +283,17 @@ async fn update_retries_after_concurrent_write() {
         let client = client.clone();
         writers.spawn(async move {
             for _ in 0..5 {
-                let longer = |siblings: &[Sibling]| {
-                    let old = siblings.first().map(|sibling| sibling.value.clone());
-                    [&old.unwrap_or_default()[..], b"x"].concat()
+                let longer = |old: Option<Bytes>| {
+                    Update::Put([&old.unwrap_or_default()[..], b"x"].concat().into())
                 };
-                client.bucket("b").update("k", longer).send().await.unwrap();
+                client.bucket("b").bytes().update("k", longer).await.unwrap();
             }
         });
     }
     while let Some(done) = writers.join_next().await {
         done.unwrap();
     }
-    let got = client.get("b", "k").send().await.unwrap();
+    let got = client.bucket("b").get("k").await.unwrap();
     assert_eq!(got.value().unwrap().unwrap().len(), 20);
 }
 
@@ -367,7 +366,7 @@ async fn connect_succeeds_with_one_live_seed_node() {
     cluster.kill(0);
     cluster.kill(1);
     let client = cluster.client(LONG_TIMEOUT).await;
-    client.put("b", "k", "v").send().await.unwrap();
+    client.bucket("b").put("k", "v").await.unwrap();
 }
 
 /// Each client has its own runtime, as in a command that sends one request and ends.
@@ -378,7 +377,7 @@ fn close_notifies_nodes_without_waiting_for_response() {
     let once = || {
         runtime().block_on(async {
             let client = cluster.client(LONG_TIMEOUT).await;
-            client.put("b", "k", "v").send().await.unwrap();
+            client.bucket("b").put("k", "v").await.unwrap();
             let began = Instant::now();
             client.close().await;
             began.elapsed()
@@ -407,7 +406,7 @@ async fn node_error_takes_precedence_over_connection_errors() {
     cluster.kill(2);
     let client = cluster.client(LONG_TIMEOUT).await;
     for _ in 0..10 {
-        let got = client.get("b", "k").send().await;
+        let got = client.bucket("b").get("k").await;
         assert_eq!(got.unwrap_err().to_string(), "the test says unavailable");
     }
 }
@@ -422,7 +421,7 @@ async fn delete_advises_passing_context_if_its_own_read_of_key_fails() {
         }),
     );
     let client = cluster.client(LONG_TIMEOUT).await;
-    let rejection = client.delete("b", "k").send().await.unwrap_err();
+    let rejection = client.bucket("b").delete("k").await.unwrap_err();
     assert!(rejection.to_string().contains("delete with that context"), "{rejection}");
 }
 
@@ -455,10 +454,10 @@ async fn client_of_other_cluster_is_denied() {
 async fn context_parsed_from_text_works_in_conditional_put() {
     let cluster = MockCluster::start(3, store_handler());
     let client = cluster.client(LONG_TIMEOUT).await;
-    let first = client.put("b", "k", "1").send().await.unwrap();
+    let first = client.bucket("b").put("k", "1").await.unwrap();
     let text = first.context().unwrap().to_text();
     let context = Context::from_text(&text).unwrap();
-    let put = client.put("b", "k", "2").if_match(&context);
-    put.clone().send().await.unwrap();
-    assert!(put.send().await.is_err_and(|error| error.code() == ErrorCode::Conflict));
+    let put = client.bucket("b").put("k", "2").if_match(&context);
+    put.clone().await.unwrap();
+    assert!(put.await.is_err_and(|error| error.code() == ErrorCode::Conflict));
 }

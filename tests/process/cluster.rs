@@ -33,21 +33,21 @@ async fn concurrent_writes_stay_siblings_until_merged() {
     let dev = DevCluster::shared_with_bucket("merged");
     let one = dev.pinned_client(1).await;
     let two = dev.pinned_client(2).await;
-    let before = one.put("merged", "cart", "empty").send().await.unwrap();
-    let milk = one.put("merged", "cart", "milk").context(before.context().unwrap());
-    let eggs = two.put("merged", "cart", "eggs").context(before.context().unwrap());
-    let (milk, eggs) = tokio::join!(milk.send(), eggs.send());
+    let before = one.bucket("merged").put("cart", "empty").await.unwrap();
+    let milk = one.bucket("merged").put("cart", "milk").context(before.context().unwrap());
+    let eggs = two.bucket("merged").put("cart", "eggs").context(before.context().unwrap());
+    let (milk, eggs) = tokio::join!(milk.into_future(), eggs.into_future());
     milk.unwrap();
     eggs.unwrap();
     let three = dev.pinned_client(3).await;
-    let got = three.get("merged", "cart").send().await.unwrap();
+    let got = three.bucket("merged").get("cart").await.unwrap();
     let mut values: Vec<_> = got.siblings.iter().map(|v| v.value.clone()).collect();
     values.sort();
     assert_eq!(values, ["eggs", "milk"]);
     let seen = got.context.expect("an existing key has a context");
-    let merged = three.put("merged", "cart", "eggs, milk").context(&seen);
-    merged.send().await.unwrap();
-    let got = one.get("merged", "cart").send().await.unwrap();
+    let merged = three.bucket("merged").put("cart", "eggs, milk").context(&seen);
+    merged.await.unwrap();
+    let got = one.bucket("merged").get("cart").await.unwrap();
     assert_eq!(got.value().unwrap().map(|v| &v[..]), Some(&b"eggs, milk"[..]));
 }
 
@@ -55,11 +55,11 @@ async fn concurrent_writes_stay_siblings_until_merged() {
 async fn client_reconnects_after_node_restart() {
     let dev = DevCluster::start();
     let client = dev.pinned_client(1).await;
-    client.put("default", "k", "before").send().await.unwrap();
+    client.bucket("default").put("k", "before").await.unwrap();
     dev.node("kill", 1);
     dev.node("start", 1);
     let began = Instant::now();
-    let got = client.get("default", "k").send().await.unwrap();
+    let got = client.bucket("default").get("k").await.unwrap();
     eprintln!("responded {:?} after the restart", began.elapsed());
     assert_eq!(got.value().unwrap().map(|v| &v[..]), Some(&b"before"[..]));
 }
@@ -74,8 +74,8 @@ fn anti_entropy_updates_restarted_node_without_reads() {
     runtime.block_on(async {
         let client = dev.client().await;
         for key in 0..KEYS {
-            let put = client.put("default", format!("k{key}"), format!("v{key}"));
-            put.send().await.expect("two of three are enough");
+            let put = client.bucket("default").put(format!("k{key}"), format!("v{key}"));
+            put.await.expect("two of three are enough");
         }
     });
     let early = dev.run(&["cluster", "wait-converged", "--timeout", "1s"]);
@@ -86,7 +86,7 @@ fn anti_entropy_updates_restarted_node_without_reads() {
     runtime.block_on(async {
         let own = dev.pinned_client(3).await;
         for key in 0..KEYS {
-            let got = own.get("default", format!("k{key}")).r(1).send().await;
+            let got = own.bucket("default").get(format!("k{key}")).r(1).await;
             let got = got.expect("its own copy");
             let values: Vec<_> = got.siblings.iter().map(|v| v.value.clone()).collect();
             assert_eq!(values, [format!("v{key}")], "k{key}");

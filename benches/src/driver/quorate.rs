@@ -94,11 +94,11 @@ impl Driver for Quorate {
 
     async fn read(&self, key: &str) -> Result<ReadValues<Context>, ErrorBody> {
         let (key, sort) = self.key_and_sort_key(key);
-        let mut get = self.client.get(&*self.bucket, key).sort(sort);
+        let mut get = self.client.bucket(&*self.bucket).get(key).sort(sort);
         if let Some(r) = self.r {
             get = get.r(r);
         }
-        let got = get.send().await.map_err(raw::error_body)?;
+        let got = get.await.map_err(raw::error_body)?;
         let values = got.siblings.into_iter().map(|sibling| {
             if self.uses_patches {
                 from_document(&sibling.value).unwrap_or_default()
@@ -119,11 +119,11 @@ impl Driver for Quorate {
         let put = if self.uses_patches {
             // No context means a new record, so create all its fields. Patches never send the context.
             let others = if context.is_none() { DOCUMENT_FIELDS - 1 } else { 0 };
-            self.client.patch(&*self.bucket, key, to_patch(&value, others))
+            self.client.bucket(&*self.bucket).patch(key, to_patch(&value, others))
         } else if context.is_some() {
-            self.client.put(&*self.bucket, key, value).context(context)
+            self.client.bucket(&*self.bucket).put(key, value).context(context)
         } else {
-            raw::without_implicit_context(self.client.put(&*self.bucket, key, value))
+            raw::without_implicit_context(self.client.bucket(&*self.bucket).put(key, value))
         };
         let mut put = put.sort(sort);
         if let Some(w) = self.w {
@@ -139,7 +139,8 @@ impl Driver for Quorate {
     }
 
     async fn scan(&self, key: &str, count: u8) -> Result<Vec<Bytes>, ErrorBody> {
-        let mut query = self.client.items(&*self.bucket, COLLECTION).from(key).limit(count.into());
+        let mut query =
+            self.client.bucket(&*self.bucket).items(COLLECTION).from(key).limit(count.into());
         if let Some(r) = self.r {
             query = query.r(r);
         }
@@ -160,7 +161,7 @@ impl Driver for Quorate {
         if let Some(sites) = self.sites {
             increment = increment.sites(sites);
         }
-        increment.send().await.map(drop).map_err(raw::error_body)
+        increment.await.map(drop).map_err(raw::error_body)
     }
 
     async fn close(&self) {

@@ -36,7 +36,7 @@ impl Admin {
     /// # async fn example(client: quorate_client::Client) -> quorate_client::Result<()> {
     /// let admin = client.admin();
     /// let load = admin.begin_load("prices", "monday", std::time::Duration::from_secs(600)).await?;
-    /// client.loading(&load).put("tea", "3").send().await?;
+    /// client.loading(&load).put("tea", "3").await?;
     /// admin.swap("prices", &load).await?;
     /// # Ok(())
     /// # }

@@ -1,34 +1,34 @@
 //! The handle of a bucket, from which every operation on keys starts.
 
 use bytes::Bytes;
-use quorate_wire::{ContentType, QuerySource};
-use serde::{Serialize, de::DeserializeOwned};
+use quorate_wire::QuerySource;
 
-use crate::{
-    api::{
-        client::Client,
-        json_edit,
-        ops::{
-            CommonOpFields,
-            batch::Batch,
-            feed::Feed,
-            get::Get,
-            list_keys::Keys,
-            lock::Lock,
-            query::Query,
-            update::Update,
-            write::{Delete, Put},
-        },
-        session::Session,
-        sibling::{Conflict, Sibling},
+use crate::api::{
+    client::Client,
+    ops::{
+        CommonOpFields,
+        batch::Batch,
+        decoder::Decoder,
+        feed::Feed,
+        get::Get,
+        list_keys::Keys,
+        lock::Lock,
+        query::Query,
+        scan::Scan,
+        watch::Watch,
+        write::{Delete, Put},
     },
-    error::{Error, Result},
+    session::Session,
+    values::IntoBytes,
 };
 
 /// A bucket: keys that share their settings, such as quorums and the handling of concurrent writes.
 ///
 /// A key is 1 to 4,096 bytes. A value has at most the bucket's `value_bytes_max`, 1 MiB by default.
 /// Handles are cheap to make and to clone.
+///
+/// This handle reads and writes bytes, and shows each sibling. Most applications turn it into a
+/// [`TypedBucket`](crate::TypedBucket) with [`json`](Self::json), which also has updates.
 #[derive(Clone, Debug)]
 pub struct Bucket(CommonOpFields);
 
@@ -38,76 +38,6 @@ impl Client {
     #[must_use]
     pub fn bucket(&self, name: impl Into<String>) -> Bucket {
         Bucket(CommonOpFields::new(self.clone(), name.into(), None))
-    }
-
-    /// Short for [`Bucket::get`].
-    pub fn get(&self, bucket: impl Into<String>, key: impl AsRef<[u8]>) -> Get {
-        Get::new(self.bucket(bucket).0, key.as_ref())
-    }
-
-    /// Short for [`Bucket::put`].
-    pub fn put(
-        &self,
-        bucket: impl Into<String>,
-        key: impl AsRef<[u8]>,
-        value: impl Into<Bytes>,
-    ) -> Put {
-        Put::put(self.bucket(bucket).0, key.as_ref(), value.into())
-    }
-
-    /// Short for [`Bucket::patch`].
-    pub fn patch(
-        &self,
-        bucket: impl Into<String>,
-        key: impl AsRef<[u8]>,
-        patch: impl Into<Bytes>,
-    ) -> Put {
-        self.bucket(bucket).patch(key, patch)
-    }
-
-    /// Short for [`Bucket::delete`].
-    pub fn delete(&self, bucket: impl Into<String>, key: impl AsRef<[u8]>) -> Delete {
-        Delete::delete(self.bucket(bucket).0, key.as_ref())
-    }
-
-    /// Short for [`Bucket::items`].
-    pub fn items(&self, bucket: impl Into<String>, key: impl AsRef<[u8]>) -> Query {
-        self.bucket(bucket).items(key)
-    }
-
-    /// Short for [`Bucket::find`].
-    pub fn find(&self, bucket: impl Into<String>, index: impl Into<String>) -> Query {
-        self.bucket(bucket).find(index)
-    }
-
-    /// Short for [`Bucket::feed`].
-    pub fn feed(&self, bucket: impl Into<String>) -> Feed {
-        self.bucket(bucket).feed()
-    }
-
-    /// Short for [`Bucket::lock`].
-    pub fn lock(&self, bucket: impl Into<String>, key: impl AsRef<[u8]>) -> Lock {
-        self.bucket(bucket).lock(key)
-    }
-
-    /// Short for [`Bucket::add`].
-    pub fn add(
-        &self,
-        bucket: impl Into<String>,
-        key: impl AsRef<[u8]>,
-        member: impl AsRef<[u8]>,
-    ) -> Put {
-        self.bucket(bucket).add(key, member)
-    }
-
-    /// Short for [`Bucket::remove`].
-    pub fn remove(
-        &self,
-        bucket: impl Into<String>,
-        key: impl AsRef<[u8]>,
-        member: impl AsRef<[u8]>,
-    ) -> Delete {
-        self.bucket(bucket).remove(key, member)
     }
 }
 
@@ -130,7 +60,7 @@ impl Bucket {
     ///
     /// ```no_run
     /// # async fn example(bucket: quorate_client::Bucket) -> quorate_client::Result<()> {
-    /// match bucket.get("greeting").r(2).send().await?.value() {
+    /// match bucket.get("greeting").r(2).await?.value() {
     ///     Ok(Some(value)) => println!("{value:?}"),
     ///     Ok(None) => println!("no such key"),
     ///     Err(conflict) => println!("{} values to merge", conflict.siblings.len()),
@@ -150,31 +80,13 @@ impl Bucket {
     ///
     /// ```no_run
     /// # async fn example(bucket: quorate_client::Bucket) -> quorate_client::Result<()> {
-    /// let got = bucket.get("greeting").send().await?;
-    /// bucket.put("greeting", "good morning").context(&got.context).w(2).send().await?;
+    /// let got = bucket.get("greeting").await?;
+    /// bucket.put("greeting", "good morning").context(&got.context).w(2).await?;
     /// # Ok(())
     /// # }
     /// ```
-    pub fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Put {
-        Put::put(self.0.clone(), key.as_ref(), value.into())
-    }
-
-    /// Writes a value as JSON, as [`put`](Self::put) does. [`Got::json`](crate::Got::json) reads it.
-    ///
-    /// ```no_run
-    /// # async fn example(bucket: quorate_client::Bucket) -> quorate_client::Result<()> {
-    /// bucket.put_json("primes", &[2, 3, 5])?.if_absent().send().await?;
-    /// let primes: Option<Vec<u32>> = bucket.get("primes").send().await?.json()?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// [`InvalidArgument`](crate::ErrorCode::InvalidArgument) if JSON cannot express the value, such as a
-    /// map whose keys are lists.
-    pub fn put_json<T: Serialize + ?Sized>(&self, key: impl AsRef<[u8]>, value: &T) -> Result<Put> {
-        Ok(self.put(key, to_json(value)?).content_type(json_content_type()))
+    pub fn put(&self, key: impl AsRef<[u8]>, value: impl IntoBytes) -> Put {
+        Put::put(self.0.clone(), key.as_ref(), value.into_bytes())
     }
 
     /// Sets and removes fields of a JSON object, in a document bucket or a strong one. The patch is a JSON
@@ -187,26 +99,12 @@ impl Bucket {
     ///
     /// ```no_run
     /// # async fn example(users: quorate_client::Bucket) -> quorate_client::Result<()> {
-    /// users.patch("anna", r#"{"address":{"city":"Oslo"},"phone":null}"#).send().await?;
+    /// users.patch("anna", r#"{"address":{"city":"Oslo"},"phone":null}"#).await?;
     /// # Ok(())
     /// # }
     /// ```
-    pub fn patch(&self, key: impl AsRef<[u8]>, patch: impl Into<Bytes>) -> Put {
+    pub fn patch(&self, key: impl AsRef<[u8]>, patch: impl IntoBytes) -> Put {
         self.put(key, patch).with_update_kind(quorate_wire::UpdateKind::Patch)
-    }
-
-    /// Sends a value as a [`patch`](Self::patch). Serde writes `None` as `null`, which **removes** the field;
-    /// use `skip_serializing_if` to leave it unchanged.
-    ///
-    /// # Errors
-    ///
-    /// As [`put_json`](Self::put_json).
-    pub fn patch_json<T: Serialize + ?Sized>(
-        &self,
-        key: impl AsRef<[u8]>,
-        patch: &T,
-    ) -> Result<Put> {
-        Ok(self.patch(key, to_json(patch)?))
     }
 
     /// Deletes a key. With a causal context or a condition, it deletes the versions that they select.
@@ -215,7 +113,7 @@ impl Bucket {
     ///
     /// ```no_run
     /// # async fn example(bucket: quorate_client::Bucket) -> quorate_client::Result<()> {
-    /// bucket.delete("greeting").send().await?;
+    /// bucket.delete("greeting").await?;
     /// # Ok(())
     /// # }
     /// ```
@@ -247,7 +145,7 @@ impl Bucket {
     /// ```no_run
     /// # async fn example(users: quorate_client::Bucket) -> quorate_client::Result<()> {
     /// if let Some(user) = users.find("by-email").eq("anna@example.org").next().await {
-    ///     println!("{:?}", user?.key());
+    ///     println!("{:?}", user?.key);
     /// }
     /// # Ok(())
     /// # }
@@ -296,8 +194,8 @@ impl Bucket {
     ///
     /// ```no_run
     /// # async fn example(tags: quorate_client::Bucket) -> quorate_client::Result<()> {
-    /// tags.add("post1", "rust").send().await?;
-    /// tags.remove("post1", "draft").send().await?;
+    /// tags.add("post1", "rust").await?;
+    /// tags.remove("post1", "draft").await?;
     /// let count = tags.items("post1").count().await?;
     /// # Ok(())
     /// # }
@@ -330,7 +228,7 @@ impl Bucket {
     ///
     /// ```no_run
     /// # async fn example(counters: quorate_client::Bucket) -> quorate_client::Result<()> {
-    /// let written = counters.increment("visits", 1).send().await?;
+    /// let written = counters.increment("visits", 1).await?;
     /// println!("{:?} visits", written.sum);
     /// # Ok(())
     /// # }
@@ -344,120 +242,33 @@ impl Bucket {
     ///
     /// ```no_run
     /// # async fn example(logs: quorate_client::Bucket) -> quorate_client::Result<()> {
-    /// logs.append("today", "another line\n").send().await?;
+    /// logs.append("today", "another line\n").await?;
     /// # Ok(())
     /// # }
     /// ```
-    pub fn append(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Put {
+    pub fn append(&self, key: impl AsRef<[u8]>, value: impl IntoBytes) -> Put {
         self.put(key, value).with_update_kind(quorate_wire::UpdateKind::Append)
     }
 
-    /// Reads a key, and replaces its siblings with the result of `merge`. If the key does not exist,
-    /// `merge` gets no siblings. If another client writes between the read and the write, the update
-    /// begins again, so `merge` may run several times.
-    ///
-    /// Only a strong bucket detects every concurrent write. In a siblings bucket, two updates may both
-    /// succeed, and the next `merge` gets both results. With last-write-wins, one update may be lost. A
-    /// document is a single sibling, and concurrent updates merge field by field.
+    /// Returns a stream of a key's states: first the present one, and then one after each change.
+    pub fn watch(&self, key: impl AsRef<[u8]>) -> Watch {
+        Watch::new(self.get(key))
+    }
+
+    /// Lists the keys of the bucket with their values, in the order of their hashes.
     ///
     /// ```no_run
     /// # async fn example(bucket: quorate_client::Bucket) -> quorate_client::Result<()> {
-    /// let longest = bucket.update("name", |siblings| {
-    ///     let values = siblings.iter().map(|sibling| sibling.value.clone());
-    ///     values.max_by_key(|value| value.len()).unwrap_or_default()
-    /// });
-    /// longest.send().await?;
+    /// let mut users = bucket.scan().prefix("user/");
+    /// while let Some(user) = users.next().await {
+    ///     let user = user?;
+    ///     println!("{:?} is {:?}", user.key, user.value()?);
+    /// }
     /// # Ok(())
     /// # }
     /// ```
-    pub fn update<K, F, V>(
-        &self,
-        key: K,
-        mut merge: F,
-    ) -> Update<impl FnMut(&[Sibling]) -> Result<Bytes> + use<K, F, V>>
-    where
-        K: AsRef<[u8]>,
-        F: FnMut(&[Sibling]) -> V,
-        V: Into<Bytes>,
-    {
-        let merge = move |siblings: &[Sibling]| Ok(merge(siblings).into());
-        Update::new(self.0.clone(), key.as_ref(), merge)
-    }
-
-    /// As [`update`](Self::update), for JSON values. If a sibling is not a `T`, the update fails and
-    /// writes nothing.
-    ///
-    /// ```no_run
-    /// # async fn example(scores: quorate_client::Bucket) -> quorate_client::Result<()> {
-    /// let best = |earlier: Vec<u32>| earlier.into_iter().fold(17, u32::max);
-    /// scores.update_json("anna", best).send().await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn update_json<K, F, T>(
-        &self,
-        key: K,
-        mut merge: F,
-    ) -> Update<impl FnMut(&[Sibling]) -> Result<Bytes> + use<K, F, T>>
-    where
-        K: AsRef<[u8]>,
-        F: FnMut(Vec<T>) -> T,
-        T: Serialize + DeserializeOwned,
-    {
-        let merge = move |siblings: &[Sibling]| {
-            let values = siblings.iter().map(Sibling::json).collect::<Result<_>>()?;
-            let json = to_json(&merge(values))?;
-            // Check that the merged value can be decoded again. For example, JSON encodes NaN as
-            // null, which the next update could not read as a number.
-            serde_json::from_slice::<T>(&json).map_err(|error| {
-                Error::invalid_argument(format!(
-                    "the merged value cannot be read back: {error}; nothing was applied"
-                ))
-            })?;
-            Ok(json)
-        };
-        Update::new(self.0.clone(), key.as_ref(), merge).default_content_type(json_content_type())
-    }
-
-    /// Reads a document, lets `edit` change it, and writes it back, as an [`update`](Self::update). Fields
-    /// that `edit` leaves alone stay exactly as they are, including those that `T` does not know. A missing
-    /// key counts as `{}`, so a struct needs `#[serde(default)]` to create one. In mode `document`, it treats
-    /// the expiry as a patch does.
-    ///
-    /// The update fails and writes nothing if the value is not a `T`, or if the key has siblings.
-    ///
-    /// ```no_run
-    /// # async fn example(carts: quorate_client::Bucket) -> quorate_client::Result<()> {
-    /// type Cart = std::collections::BTreeMap<String, u32>;
-    /// carts.edit_json("anna", |cart: &mut Cart| cart.retain(|_, count| *count > 0)).send().await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn edit_json<K, F, T>(
-        &self,
-        key: K,
-        mut edit: F,
-    ) -> Update<impl FnMut(&[Sibling]) -> Result<Bytes> + use<K, F, T>>
-    where
-        K: AsRef<[u8]>,
-        F: FnMut(&mut T),
-        T: Serialize + DeserializeOwned,
-    {
-        let merge = move |siblings: &[Sibling]| {
-            if siblings.len() > 1 {
-                return Err(Error::from(Conflict { siblings: siblings.to_vec(), context: None }));
-            }
-            let stored = siblings.first().map_or(&b"{}"[..], |only| &only.value[..]);
-            json_edit::edit_keeping_unknown_fields::<T>(stored, &mut edit).map_err(|error| {
-                let name = std::any::type_name::<T>();
-                Error::invalid_argument(format!(
-                    "the value cannot be edited as a {name}: {error}; nothing was applied"
-                ))
-            })
-        };
-        Update::new(self.0.clone(), key.as_ref(), merge)
-            .default_content_type(json_content_type())
-            .with_document_edit_mode()
+    pub fn scan(&self) -> Scan {
+        Scan::new(self.keys(), Decoder::UNTYPED)
     }
 
     /// Lists the keys of the bucket, in the order of their hashes. A listing reads the whole bucket, also
@@ -482,7 +293,7 @@ impl Bucket {
     ///
     /// ```no_run
     /// # async fn example(bucket: quorate_client::Bucket) -> quorate_client::Result<()> {
-    /// for got in bucket.get_many(["anna", "ben"]).send().await {
+    /// for got in bucket.get_many(["anna", "ben"]).await {
     ///     println!("{:?}", got?.value()?);
     /// }
     /// # Ok(())
@@ -497,7 +308,7 @@ impl Bucket {
     ///
     /// ```no_run
     /// # async fn example(bucket: quorate_client::Bucket) -> quorate_client::Result<()> {
-    /// for written in bucket.put_many([("anna", "1"), ("ben", "2")]).send().await {
+    /// for written in bucket.put_many([("anna", "1"), ("ben", "2")]).await {
     ///     written?;
     /// }
     /// # Ok(())
@@ -505,7 +316,7 @@ impl Bucket {
     /// ```
     pub fn put_many(
         &self,
-        items: impl IntoIterator<Item = (impl AsRef<[u8]>, impl Into<Bytes>)>,
+        items: impl IntoIterator<Item = (impl AsRef<[u8]>, impl IntoBytes)>,
     ) -> Batch<Put> {
         let puts = items.into_iter().map(|(key, value)| self.put(key, value));
         puts.collect()
@@ -515,7 +326,7 @@ impl Bucket {
     /// [`Batch`].
     pub fn patch_many(
         &self,
-        items: impl IntoIterator<Item = (impl AsRef<[u8]>, impl Into<Bytes>)>,
+        items: impl IntoIterator<Item = (impl AsRef<[u8]>, impl IntoBytes)>,
     ) -> Batch<Put> {
         let patches = items.into_iter().map(|(key, patch)| self.patch(key, patch));
         patches.collect()
@@ -526,17 +337,4 @@ impl Bucket {
     pub fn delete_many(&self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Batch<Delete> {
         keys.into_iter().map(|key| self.delete(key)).collect()
     }
-}
-
-fn json_content_type() -> ContentType {
-    "application/json".parse().expect("it is short, and ASCII")
-}
-
-fn to_json<T: Serialize + ?Sized>(value: &T) -> Result<Bytes> {
-    let json = serde_json::to_vec(value).map_err(|error| {
-        Error::invalid_argument(format!(
-            "the value cannot be written as JSON: {error}; nothing was applied"
-        ))
-    })?;
-    Ok(json.into())
 }

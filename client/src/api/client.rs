@@ -186,7 +186,7 @@ impl Client {
     }
 
     /// Closes all connections, including those of clones, and notifies the nodes. Later operations fail
-    /// immediately.
+    /// immediately, with [`Closed`](ErrorCode::Closed).
     ///
     /// Waits up to two seconds to release locks whose guards were dropped. Locks still held are lost.
     pub async fn close(self) {
@@ -208,7 +208,7 @@ impl Client {
     /// Sends a write with a newly allocated operation id, and returns the id and the response.
     pub(crate) async fn send_with_new_op_id(
         &self,
-        mut request: Request,
+        request: &mut Request,
         timeout: Option<Duration>,
     ) -> (OpId, Result<Response, ErrorBody>) {
         let mut begun = Instant::now();
@@ -228,14 +228,12 @@ impl Client {
         let mut is_first = true;
         loop {
             let id = self.pool.allocate_write_op_id();
-            if let Request::Put(write) | Request::Delete(write) | Request::Restore(write) =
-                &mut request
+            if let Request::Put(write) | Request::Delete(write) | Request::Restore(write) = request
             {
                 write.op_id = id.to_bytes();
             }
             let left = Some(timeout.saturating_sub(begun.elapsed()));
-            let result =
-                self.admit_and_send_request(&mut request, Idempotency::Idempotent, left).await;
+            let result = self.admit_and_send_request(request, Idempotency::Idempotent, left).await;
             let number = u128::from_be_bytes(*id.as_bytes());
             self.pool.lock_op_id_allocator().release_op_id(number, result.as_ref());
             let is_future_dated = result.as_ref().is_err_and(|error| {
@@ -273,7 +271,7 @@ impl Client {
         self.admit_and_send_request(&mut request, idempotency, timeout).await
     }
 
-    async fn admit_and_send_request(
+    pub(crate) async fn admit_and_send_request(
         &self,
         request: &mut Request,
         idempotency: Idempotency,

@@ -2,15 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::value::{RawValue, to_raw_value};
 
-fn parse_object_fields(json: &[u8]) -> Option<BTreeMap<String, &RawValue>> {
+pub(crate) fn parse_object_fields(json: &[u8]) -> Option<BTreeMap<String, &RawValue>> {
     serde_json::from_slice(json).ok()
 }
 
-fn raw_json_bytes(value: &RawValue) -> &[u8] {
+pub(crate) fn raw_json_bytes(value: &RawValue) -> &[u8] {
     value.get().as_bytes()
 }
 
@@ -26,19 +25,33 @@ pub(crate) fn is_same_json(one: &[u8], other: &[u8]) -> bool {
         })
 }
 
-/// Deserializes `stored` as a `T`, runs `edit`, and applies only the resulting changes to `stored`. Other
-/// fields keep their exact text, even if `T` would drop or round them.
-pub(crate) fn edit_keeping_unknown_fields<T: Serialize + DeserializeOwned>(
+/// Returns the text of `value`, with only its differences from `stored` applied to `stored`. Other fields keep
+/// their exact text, even if `T` would drop or round them. If nothing differs, the text is `stored`.
+pub(crate) fn rewrite_changed_fields<T: Serialize + DeserializeOwned>(
     stored: &[u8],
-    edit: impl FnOnce(&mut T),
-) -> serde_json::Result<Bytes> {
-    let mut value: T = serde_json::from_slice(stored)?;
-    let before = to_raw_value(&value)?;
-    edit(&mut value);
-    let result = apply_diff(stored, &before, &to_raw_value(&value)?)?;
-    // JSON writes NaN as null, which the next edit could not read.
-    serde_json::from_str::<T>(result.get())?;
-    Ok(Bytes::copy_from_slice(raw_json_bytes(&result)))
+    value: &T,
+) -> serde_json::Result<Vec<u8>> {
+    let as_read = |json: &[u8]| to_raw_value(&serde_json::from_slice::<T>(json)?);
+    let (before, after) = (as_read(stored)?, to_raw_value(value)?);
+    if is_same_json(raw_json_bytes(&before), raw_json_bytes(&after)) {
+        return Ok(stored.to_vec());
+    }
+    let edited = apply_diff(stored, &before, &after)?;
+    // A stored field that `T` reads but does not write, such as an alias, can clash with the change or undo it.
+    let is_intact =
+        as_read(raw_json_bytes(&edited)).is_ok_and(|read| has_same_fields(&read, &after));
+    Ok(raw_json_bytes(if is_intact { &edited } else { &after }).to_vec())
+}
+
+/// True if two texts have the same nested field names, whatever their values.
+fn has_same_fields(one: &RawValue, other: &RawValue) -> bool {
+    match [one, other].map(|json| parse_object_fields(raw_json_bytes(json))) {
+        [Some(one), Some(other)] => {
+            one.keys().eq(other.keys())
+                && one.values().zip(other.values()).all(|(a, b)| has_same_fields(a, b))
+        }
+        [one, other] => one.is_none() && other.is_none(),
+    }
 }
 
 /// Applies the difference between `before` and `after` to `stored`.
@@ -59,7 +72,7 @@ fn apply_diff(
         .collect();
     for (name, &value) in &new {
         let changed = match (stored.get(name), old.get(name)) {
-            (_, Some(old)) if old.get() == value.get() => continue,
+            (_, Some(old)) if is_same_json(raw_json_bytes(old), raw_json_bytes(value)) => continue,
             (Some(stored), Some(old)) => apply_diff(raw_json_bytes(stored), old, value)?,
             _ => value.to_owned(),
         };
@@ -77,6 +90,7 @@ mod tests {
     #[derive(Default, Serialize, Deserialize)]
     #[serde(default)]
     struct Cart {
+        #[serde(alias = "user", skip_serializing_if = "String::is_empty")]
         owner: String,
         prices: BTreeMap<String, f64>,
     }
@@ -84,16 +98,22 @@ mod tests {
     #[test]
     fn edit_preserves_untouched_and_unknown_fields() {
         let stored = br#"{"prices":{"eggs":1.10,"milk":2},"unknown":[1]}"#;
-        let replace_milk = |price: f64| {
-            edit_keeping_unknown_fields(stored, |cart: &mut Cart| {
-                cart.prices.remove("milk");
-                cart.prices.insert("tea".to_owned(), price);
-            })
-        };
+        let mut cart: Cart = serde_json::from_slice(stored).unwrap();
+        assert_eq!(rewrite_changed_fields(stored, &cart).unwrap(), stored);
+        cart.prices.remove("milk");
+        cart.prices.insert("tea".to_owned(), 0.5);
         assert_eq!(
-            replace_milk(0.5).unwrap(),
-            r#"{"prices":{"eggs":1.10,"tea":0.5},"unknown":[1]}"#
+            rewrite_changed_fields(stored, &cart).unwrap(),
+            br#"{"prices":{"eggs":1.10,"tea":0.5},"unknown":[1]}"#
         );
-        replace_milk(f64::NAN).unwrap_err();
+    }
+
+    #[test]
+    fn field_stored_under_an_alias_can_be_changed_and_removed() {
+        let cart = Cart { owner: "ben".to_owned(), ..Cart::default() };
+        let json = rewrite_changed_fields(br#"{"user":"anna"}"#, &cart).unwrap();
+        assert_eq!(json, br#"{"owner":"ben","prices":{}}"#);
+        let json = rewrite_changed_fields(br#"{"user":"anna"}"#, &Cart::default()).unwrap();
+        assert_eq!(json, br#"{"prices":{}}"#);
     }
 }

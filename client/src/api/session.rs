@@ -53,8 +53,8 @@ const DEFAULT_TRACKED_KEYS_MAX: usize = 10_000;
 /// # use quorate_client::*;
 /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
 /// let bucket = client.session().bucket("default");
-/// bucket.put("greeting", "hello").w(1).send().await?;
-/// let got = bucket.get("greeting").r(1).send().await?;
+/// bucket.put("greeting", "hello").w(1).await?;
+/// let got = bucket.get("greeting").r(1).await?;
 /// assert!(got.siblings.iter().any(|sibling| sibling.value == "hello"));
 /// # Ok(())
 /// # }
@@ -128,7 +128,7 @@ impl Session {
     /// # use quorate_client::*;
     /// # fn example(client: &Client, cookie: &str) -> Result<(), TextError> {
     /// let session = client.session();
-    /// session.take_in(cookie)?;
+    /// session.merge_token(cookie)?;
     /// # Ok(())
     /// # }
     /// ```
@@ -136,7 +136,7 @@ impl Session {
     /// # Errors
     ///
     /// If the text is not a valid session token. This session is then unchanged.
-    pub fn take_in(&self, text: &str) -> Result<(), TextError> {
+    pub fn merge_token(&self, text: &str) -> Result<(), TextError> {
         let bytes = URL_SAFE_NO_PAD.decode(text);
         let bytes = bytes.map_err(|_| TextError::Session)?;
         let token = SessionToken::decode(&bytes).ok_or(TextError::Session)?;
@@ -172,7 +172,7 @@ impl Session {
 
     /// Records that the application never saw the values that this causal context covers, so that the
     /// session's writes do not replace them.
-    pub(crate) fn mark_context_unseen_by_app(&self, name: &BucketKey, context: Option<&Bytes>) {
+    fn mark_context_unseen_by_app(&self, name: &BucketKey, context: Option<&Bytes>) {
         self.lock_context_cache().mark_context_unseen_by_app(name, context);
     }
 
@@ -189,6 +189,25 @@ impl Session {
             return Err(ErrorBody::overloaded(Limit::SessionContexts, message).into());
         };
         Ok(PendingWriteGuard { session: self, key, context })
+    }
+}
+
+/// Values that a session has read, but that the application has not received. Unless they are
+/// [marked as seen](Self::mark_seen), dropping this keeps the session's later puts from replacing them. That
+/// covers every way in which decoding can fail, including a panic.
+pub(crate) struct UnseenValues(pub(crate) Option<(Session, BucketKey, Context)>);
+
+impl UnseenValues {
+    pub(crate) fn mark_seen(mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for UnseenValues {
+    fn drop(&mut self) {
+        if let Some((session, name, context)) = &self.0 {
+            session.mark_context_unseen_by_app(name, Some(context.as_bytes()));
+        }
     }
 }
 

@@ -4,11 +4,11 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use quorate_wire::{Conflicts, ContentType, ErrorBody, ErrorCode, Version};
-use serde::de::DeserializeOwned;
 
 use crate::{
+    api::values::IntoBytes,
     contexts_and_ids::{Context, OpId},
-    error::{Error, Result},
+    error::Error,
 };
 
 /// One live value of a key.
@@ -33,6 +33,19 @@ pub struct Sibling {
 }
 
 impl Sibling {
+    /// Creates a sibling that was written at the Unix epoch and never expires, for an application's unit tests.
+    pub fn new(value: impl IntoBytes) -> Self {
+        Self {
+            value: value.into_bytes(),
+            content_type: None,
+            written_at: SystemTime::UNIX_EPOCH,
+            expires_at: None,
+            op_id: OpId::from_bytes([1; 16]),
+            conflicts: Conflicts::new(),
+            omitted_conflicts: 0,
+        }
+    }
+
     /// Converts a version from a node's response to a sibling; `None` for a tombstone.
     pub(crate) fn from_version(version: Version) -> Option<Self> {
         let time = |ms| SystemTime::UNIX_EPOCH + Duration::from_millis(ms);
@@ -50,20 +63,12 @@ impl Sibling {
     pub(crate) fn is_document(&self) -> bool {
         self.op_id == OpId::from_bytes([0; 16])
     }
+}
 
-    /// Decodes the value from JSON.
-    ///
-    /// # Errors
-    ///
-    /// [`InvalidArgument`](ErrorCode::InvalidArgument) if the value is not the JSON of a `T`.
-    pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
-        serde_json::from_slice(&self.value).map_err(|error| {
-            let name = std::any::type_name::<T>();
-            Error::invalid_argument(format!(
-                "the stored JSON cannot be deserialized as {name}: {error}"
-            ))
-        })
-    }
+/// Returns when the last of the siblings expires. `None` if one never does, or if there are none.
+pub(crate) fn latest_expiry(siblings: &[Sibling]) -> Option<SystemTime> {
+    let ends: Option<Vec<_>> = siblings.iter().map(|sibling| sibling.expires_at).collect();
+    ends?.into_iter().max()
 }
 
 /// Returns the conflicts of a document, which is its key's only sibling.
@@ -78,7 +83,7 @@ pub(crate) fn document_field_conflicts(siblings: &[Sibling]) -> &Conflicts {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the key has values that were written concurrently; merge its siblings, for example with \
-     Bucket::update"
+     TypedBucket::merge_with"
 )]
 #[non_exhaustive]
 pub struct Conflict {

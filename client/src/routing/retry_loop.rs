@@ -142,7 +142,7 @@ pub(crate) async fn run_with_retries(
 ) -> Result<Response, ErrorBody> {
     if pool.stop.is_cancelled() {
         let message = "this client was closed";
-        return Err(ErrorBody::new(ErrorCode::InvalidArgument, message)
+        return Err(ErrorBody::new(ErrorCode::Closed, message)
             .not_applied()
             .with_advice("Connect again"));
     }

@@ -41,21 +41,22 @@ async fn full_queue_blocks_writes_but_not_lock_release() {
         }),
     );
     let client = Client::builder(&cluster.profile).max_in_flight(1).connect().await.unwrap();
-    let mut waiter = Box::pin(client.get("b", "k").unless(&None).wait(LONG_TIMEOUT).send());
+    let mut waiter =
+        Box::pin(client.bucket("b").get("k").unless(&None).wait(LONG_TIMEOUT).into_future());
     assert!((&mut waiter).now_or_never().is_none());
-    client.put("b", "k", "v").timeout(Duration::from_secs(4)).send().await.unwrap();
-    let lock = client.lock("b", "lock").lease(LONG_TIMEOUT).acquire().await.unwrap();
-    let mut stuck = Box::pin(client.get("b", "k").timeout(LONG_TIMEOUT).send());
+    client.bucket("b").put("k", "v").timeout(Duration::from_secs(4)).await.unwrap();
+    let lock = client.bucket("b").lock("lock").lease(LONG_TIMEOUT).acquire().await.unwrap();
+    let mut stuck = Box::pin(client.bucket("b").get("k").timeout(LONG_TIMEOUT).into_future());
     assert!((&mut stuck).now_or_never().is_none());
-    let put = client.put("b", "k", "v");
+    let put = client.bucket("b").put("k", "v");
     for queued in [put.clone().timeout(Duration::from_millis(50)), put.clone()] {
-        let error = queued.send().await.unwrap_err();
+        let error = queued.await.unwrap_err();
         assert_eq!(error.outcome(), Outcome::NotApplied);
         assert_eq!(error.limit(), Some(Limit::ClientOperations));
     }
     lock.release().await.unwrap();
     drop(stuck);
-    put.send().await.unwrap();
+    put.await.unwrap();
 }
 
 #[tokio::test]
@@ -66,7 +67,9 @@ async fn default_timeout_excludes_wait_in_progressing_queue() {
         handler(move |_, _| Reaction::RespondAfter(Duration::from_millis(100), response.clone())),
     );
     let client = Client::builder(&cluster.profile).max_in_flight(1).connect().await.unwrap();
-    for result in join_all((0..60_u8).map(|key| client.put("b", [key], "v").send())).await {
+    for result in
+        join_all((0..60_u8).map(|key| client.bucket("b").put([key], "v").into_future())).await
+    {
         result.unwrap();
     }
 }
@@ -83,7 +86,8 @@ async fn writes_survive_overload_that_exhausts_retry_budget() {
     );
     let client = cluster.client(LONG_TIMEOUT).await;
     for result in
-        join_all((0..1_000).map(|key| client.put("b", format!("{key}"), "v").send())).await
+        join_all((0..1_000).map(|key| client.bucket("b").put(format!("{key}"), "v").into_future()))
+            .await
     {
         result.unwrap();
     }
@@ -107,7 +111,7 @@ fn client_outlives_creating_runtime_and_closes_on_drop() {
     );
     let first = runtime();
     let client = first.block_on(cluster.client(LONG_TIMEOUT));
-    let put = async || client.put("b", "k", "v").send().await;
+    let put = async || client.bucket("b").put("k", "v").await;
     runtime().block_on(put()).unwrap();
     drop(first);
     for _ in 0..2 {
@@ -131,6 +135,6 @@ fn client_closes_when_supplied_runtime_shuts_down() {
         Client::builder(&cluster.profile).timeout(LONG_TIMEOUT).runtime(borrowed.handle().clone());
     let client = borrowed.block_on(builder.connect()).unwrap();
     drop(borrowed);
-    let error = runtime().block_on(client.put("b", "k", "v").send()).unwrap_err();
+    let error = runtime().block_on(client.bucket("b").put("k", "v").into_future()).unwrap_err();
     assert_eq!(error.retry(), Retry::Never);
 }

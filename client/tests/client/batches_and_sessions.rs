@@ -6,7 +6,7 @@ use std::sync::{
 };
 
 use bytes::Bytes;
-use quorate_client::{Batch, Client, Outcome, Retry, blocking};
+use quorate_client::{Batch, Client, Outcome, Retry, Update, blocking};
 use quorate_wire::{ErrorCode, GetReply, Request, Response, WriteReply};
 
 use super::{
@@ -47,7 +47,7 @@ async fn batch_operations_succeed_or_fail_individually() {
     let [a, conflict, no_response, b] = puts;
     let no_response = no_response.timeout(SHORT_TIMEOUT);
     let puts = [a, conflict, no_response, b, bucket.put("named", "v").op_id(explicit_id)];
-    let many = Batch::from_iter(puts).concurrency(2).send().await;
+    let many = Batch::from_iter(puts).concurrency(2).await;
     let outcomes: Vec<_> = many.iter().map(Result::is_ok).collect();
     assert_eq!(outcomes, [true, false, false, true, true]);
     let error = |at: usize| many[at].clone().unwrap_err();
@@ -69,7 +69,7 @@ async fn batch_operations_succeed_or_fail_individually() {
     ids.sort_unstable();
     ids.dedup();
     assert_eq!(ids.len(), 5);
-    let got = client.bucket("b").get_many(["x", "absent", "y"]).send().await;
+    let got = client.bucket("b").get_many(["x", "absent", "y"]).await;
     let succeeded: Vec<_> = got.iter().map(Result::is_ok).collect();
     assert_eq!(succeeded, [true, false, true]);
 }
@@ -79,14 +79,14 @@ async fn large_batch_returns_results_in_request_order() {
     let cluster = MockCluster::start(3, store_handler());
     let client = cluster.client(LONG_TIMEOUT).await;
     let items = (0..1000_u32).map(|n| (n.to_be_bytes(), n.to_string()));
-    let written = client.bucket("b").put_many(items).send().await;
+    let written = client.bucket("b").put_many(items).await;
     assert!(written.iter().all(Result::is_ok));
     let keys = (0..1000_u32).map(u32::to_be_bytes);
-    let got = client.bucket("b").get_many(keys).concurrency(300).send().await;
+    let got = client.bucket("b").get_many(keys).concurrency(300).await;
     for (n, got) in got.into_iter().enumerate() {
         assert_eq!(got.unwrap().value().unwrap().unwrap(), &n.to_string());
     }
-    assert!(client.bucket("b").get_many([""; 0]).send().await.is_empty());
+    assert!(client.bucket("b").get_many([""; 0]).await.is_empty());
 }
 
 #[tokio::test]
@@ -125,9 +125,9 @@ async fn session_sends_observed_contexts_with_requests() {
     );
     let client = cluster.client(LONG_TIMEOUT).await;
     let session = client.session();
-    let get = async || session.bucket("b").get("k").send().await;
+    let get = async || session.bucket("b").get("k").await;
     get().await.unwrap();
-    session.bucket("b").put("k", "v").send().await.unwrap();
+    session.bucket("b").put("k", "v").await.unwrap();
     get().await.unwrap();
     // The first attempt is rejected as stale, and the retry succeeds.
     get().await.unwrap();
@@ -136,9 +136,9 @@ async fn session_sends_observed_contexts_with_requests() {
     get().await.unwrap();
     assert!(session.is_empty());
     let other = client.session();
-    session.bucket("b").put("k", "v").send().await.ok();
-    other.take_in(&session.to_text()).unwrap();
-    assert!(other.take_in("AAAA").is_err() && other.take_in("!").is_err());
+    session.bucket("b").put("k", "v").await.ok();
+    other.merge_token(&session.to_text()).unwrap();
+    assert!(other.merge_token("AAAA").is_err() && other.merge_token("!").is_err());
     let sent_contexts = sent_contexts.lock().unwrap();
     let texts: Vec<Vec<&str>> = sent_contexts
         .iter()
@@ -166,14 +166,14 @@ async fn session_read_fails_as_stale_if_no_replica_has_its_write() {
     let client = cluster.client(LONG_TIMEOUT).await;
     let session = client.session();
     for key in ["hinted", "lost"] {
-        session.bucket("b").put(key, "v").send().await.unwrap();
+        session.bucket("b").put(key, "v").await.unwrap();
         let get = session.bucket("b").get(key).timeout(SHORT_TIMEOUT);
-        let error = get.send().await.unwrap_err();
+        let error = get.await.unwrap_err();
         assert!(error.code() == ErrorCode::Stale, "{error:?}");
         assert_eq!(error.retry(), Retry::AfterPause);
     }
     session.forget("b", "hinted");
-    session.bucket("b").get("hinted").send().await.unwrap();
+    session.bucket("b").get("hinted").await.unwrap();
 }
 
 #[test]
@@ -181,17 +181,17 @@ fn blocking_client_works_from_multiple_threads() {
     let cluster = MockCluster::start(3, store_handler());
     let builder = Client::builder(&cluster.profile).timeout(LONG_TIMEOUT);
     let client = blocking::Client::connect_with(builder).unwrap();
-    let bucket = client.bucket("b");
-    client.wait(bucket.put_json("k", &[1, 2]).unwrap().send()).unwrap();
-    let rejected = client.wait(bucket.put("k", "w").if_absent().send());
+    let bucket = client.bucket("b").json::<Vec<u8>>();
+    client.wait(bucket.put("k", vec![1, 2])).unwrap();
+    let rejected = client.wait(bucket.put("k", &[9][..]).if_absent());
     assert_eq!(rejected.unwrap_err().code(), ErrorCode::Conflict);
-    let longer = |old: Vec<Vec<u8>>| [old.concat(), vec![3]].concat();
-    client.wait(bucket.update_json("k", longer).send()).unwrap();
+    let longer = |old: Option<Vec<u8>>| Update::Put([old.unwrap(), vec![3]].concat());
+    client.wait(bucket.update("k", longer)).unwrap();
     std::thread::scope(|scope| {
         for _ in 0..4 {
             scope.spawn(|| {
-                let got = client.wait(bucket.get("k").send()).unwrap();
-                assert_eq!(got.json().unwrap(), Some([1, 2, 3]));
+                let got = client.wait(bucket.get("k")).unwrap();
+                assert_eq!(got.value, Some(vec![1, 2, 3]));
             });
         }
     });

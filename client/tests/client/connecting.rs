@@ -57,7 +57,7 @@ async fn handshake_slower_than_failover_timeout_still_connects() {
     let client = builder.connect().await.unwrap();
     cluster.kill(0);
     cluster.restart(0);
-    client.put("b", "k", "v").send().await.unwrap();
+    client.bucket("b").put("k", "v").await.unwrap();
 }
 
 #[tokio::test]
@@ -89,7 +89,7 @@ async fn node_with_slow_handshake_gets_reads_after_rtt_recovers() {
     sleep(Duration::from_secs(1)).await;
     delay_ms.store(0, Ordering::SeqCst);
     wait_until("the first node gets a read", async || {
-        client.get("b", "k").send().await.unwrap();
+        client.bucket("b").get("k").await.unwrap();
         is_used.load(Ordering::SeqCst)
     })
     .await;

@@ -2,7 +2,7 @@
 
 use std::sync::mpsc::{Receiver, sync_channel};
 
-use quorate_client::Conflicts;
+use quorate_client::{Conflicts, Update};
 use quorate_wire::{GetReply, Request, Response, UpdateKind, Version, WriteReply, WriteRequest};
 use serde_json::{Value, json};
 
@@ -46,15 +46,15 @@ fn start() -> (MockCluster, Receiver<WriteRequest>) {
 async fn patch_sends_one_request_and_returns_merged_document() {
     let (cluster, writes) = start();
     let bucket = cluster.client(LONG_TIMEOUT).await.bucket("b");
-    let patch = bucket.patch_json("k", &json!({"phone": null})).unwrap();
-    let written = patch.sort("s").send().await.unwrap();
+    let patch = bucket.json::<Value>().patch("k", &json!({"phone": null}));
+    let written = patch.sort("s").await.unwrap();
     let sent = writes.try_recv().unwrap();
     assert_eq!((sent.update, sent.context, sent.content_type), (UpdateKind::Patch, None, None));
     assert_eq!([sent.sort, sent.value.unwrap()], ["s", r#"{"phone":null}"#]);
     assert_eq!(written.document().unwrap().value, DOCUMENT);
     assert!(written.context().is_err() && written.sum.is_none());
 
-    let twice = bucket.patch_many([("k", "{}"), ("k", "{}")]).send().await;
+    let twice = bucket.patch_many([("k", "{}"), ("k", "{}")]).await;
     assert!(twice.iter().all(Result::is_err) && writes.try_recv().is_err());
 }
 
@@ -62,11 +62,15 @@ async fn patch_sends_one_request_and_returns_merged_document() {
 async fn document_with_conflicts_can_be_read_and_edited() {
     let (cluster, writes) = start();
     let bucket = cluster.client(LONG_TIMEOUT).await.bucket("b");
-    let got = bucket.get("k").send().await.unwrap();
+    let got = bucket.get("k").await.unwrap();
     assert_eq!(got.value().unwrap().unwrap(), DOCUMENT);
     assert_eq!(got.conflicts()["/city"], [r#""Bergen""#]);
-    let edit = bucket.edit_json("k", |user: &mut Value| user["city"] = json!("Rome"));
-    edit.send().await.unwrap();
+    let edit = bucket.json::<Value>().update("k", |user| {
+        let mut user = user.unwrap();
+        user["city"] = json!("Rome");
+        Update::Put(user)
+    });
+    edit.await.unwrap();
     let sent = writes.try_recv().unwrap();
     assert_eq!(sent.value.unwrap(), r#"{"city":"Rome","price":1.10}"#);
     assert_eq!(sent.context.unwrap(), "read");
@@ -78,20 +82,20 @@ async fn only_put_without_session_or_context_option_overwrites_unread_fields() {
     let client = cluster.client(LONG_TIMEOUT).await;
     let session = client.session().bucket("b");
     for (put, has_context, blind) in [
-        (client.put("b", "k", "{}"), false, false),
-        (client.put("b", "k", "{}").context(None), false, true),
+        (client.bucket("b").put("k", "{}"), false, false),
+        (client.bucket("b").put("k", "{}").context(None), false, true),
         (session.put("k", r#"{"price": 1.10, "city": "Oslo"}"#), false, true),
         // The previous put's response matched its value. This put's response has another writer's field.
         (session.put("k", r#"{"city":"Oslo"}"#), true, false),
         (session.put("k", "{}"), false, true),
     ] {
-        put.send().await.unwrap();
+        put.await.unwrap();
         let sent = writes.try_recv().unwrap();
         assert_eq!((sent.context.is_some(), sent.blind), (has_context, blind));
     }
-    session.get("k").send().await.unwrap();
+    session.get("k").await.unwrap();
     for write in [session.patch("k", "{}"), session.put("k", "{}")] {
-        write.send().await.unwrap();
+        write.await.unwrap();
         assert_eq!(writes.try_recv().unwrap().context, None);
     }
 }

@@ -39,7 +39,7 @@ async fn dropped_request_is_cancelled_on_node() {
     let mut tasks = tokio::task::JoinSet::new();
     for n in 0..10_u8 {
         let client = client.clone();
-        tasks.spawn(async move { client.put("b", [n], "v").send().await });
+        tasks.spawn(async move { client.bucket("b").put([n], "v").await });
     }
     wait_until("all requests have arrived", async || requests.load(Ordering::SeqCst) == 10).await;
     tasks.shutdown().await;
@@ -52,8 +52,8 @@ async fn completed_request_sends_no_cancel() {
     let cluster = MockCluster::start(1, store_handler());
     let client = cluster.client(LONG_TIMEOUT).await;
     for n in 0..50_u8 {
-        client.put("b", [n], "v").send().await.unwrap();
-        client.get("b", [n]).send().await.unwrap();
+        client.bucket("b").put([n], "v").await.unwrap();
+        client.bucket("b").get([n]).await.unwrap();
     }
     client.close().await;
     assert_eq!(cluster.cancelled(), 0);
@@ -72,7 +72,7 @@ async fn routing_follows_ring_update_pushed_by_node() {
         }),
     );
     let client = cluster.client(LONG_TIMEOUT).await;
-    client.put("b", "k", "v").send().await.unwrap();
+    client.bucket("b").put("k", "v").await.unwrap();
     // One of the three nodes leaves, and sends the new ring itself.
     let ring = raw::ring(&client).await.unwrap().ring;
     let token = Token::for_key(ring.seed(), "b", b"k");
@@ -86,7 +86,7 @@ async fn routing_follows_ring_update_pushed_by_node() {
         // A client that has just connected may have missed the first announcement of the ring.
         cluster.push_ring(number, &next);
         requests.lock().unwrap().clear();
-        client.put("b", "k", "v").send().await.unwrap();
+        client.bucket("b").put("k", "v").await.unwrap();
         let avoided = !requests.lock().unwrap().contains(&number);
         in_a_row = if avoided { in_a_row + 1 } else { 0 };
         in_a_row == 20
@@ -115,16 +115,16 @@ async fn routing_avoids_slow_node() {
     );
     let client = cluster.client(LONG_TIMEOUT).await;
     for n in 0..100_u8 {
-        client.get("b", [n]).send().await.unwrap();
+        client.bucket("b").get([n]).await.unwrap();
     }
     *slow.lock().unwrap() = Some(1);
     for n in 0..20_u8 {
-        client.put("b", [n], "v").send().await.unwrap();
+        client.bucket("b").put([n], "v").await.unwrap();
     }
     let before = counts[1].load(Ordering::SeqCst);
     for n in 0..100_u8 {
-        client.put("b", [n], "v").send().await.unwrap();
-        client.get("b", [n]).send().await.unwrap();
+        client.bucket("b").put([n], "v").await.unwrap();
+        client.bucket("b").get([n]).await.unwrap();
     }
     let requests = counts[1].load(Ordering::SeqCst) - before;
     assert!(requests < 30, "the slow node was asked {requests} times");
@@ -147,7 +147,7 @@ async fn stalled_reads_are_hedged_and_then_cancelled() {
     );
     let client = cluster.client(LONG_TIMEOUT).await;
     for n in 0..READS {
-        client.get("b", n.to_string()).send().await.unwrap();
+        client.bucket("b").get(n.to_string()).await.unwrap();
     }
     let extra = count.load(Ordering::SeqCst) - READS;
     assert!((10..=READS / 20 + 64).contains(&extra), "{extra} extra");
@@ -165,7 +165,7 @@ async fn feed_fails_over_from_stalled_nodes() {
             }))
         }),
     );
-    let mut feed = cluster.client(LONG_TIMEOUT).await.feed("b");
+    let mut feed = cluster.client(LONG_TIMEOUT).await.bucket("b").feed();
     let mut stalled = 0;
     for _ in 0..100 {
         stalled += usize::from(feed.next().await.unwrap().stalled);
@@ -193,7 +193,7 @@ async fn slow_key_listing_is_not_hedged() {
     let client = cluster.client(LONG_TIMEOUT).await;
     // Send many fast gets first, so that the client expects a low latency from the nodes.
     for n in 0..READS {
-        client.get("b", n.to_string()).send().await.unwrap();
+        client.bucket("b").get(n.to_string()).await.unwrap();
     }
     assert!(client.bucket("b").keys().page().await.unwrap().next.is_none());
     assert_eq!(listings.load(Ordering::SeqCst), 1);
@@ -217,7 +217,7 @@ async fn query_skips_empty_pages_and_count_includes_items_already_fetched() {
             Reaction::Respond(Response::Query(page))
         }),
     );
-    let mut items = cluster.client(LONG_TIMEOUT).await.items("b", "k");
+    let mut items = cluster.client(LONG_TIMEOUT).await.bucket("b").items("k");
     items.next().await.unwrap().unwrap();
     assert_eq!(items.count().await.unwrap(), 2);
 }
@@ -233,8 +233,8 @@ async fn large_writes_to_unresponsive_node_end_unknown_or_not_applied() {
         let client = client.clone();
         let value = value.clone();
         tasks.spawn(async move {
-            let put = client.put("b", [n], value);
-            put.timeout(SHORT_TIMEOUT).send().await
+            let put = client.bucket("b").put([n], value);
+            put.timeout(SHORT_TIMEOUT).await
         });
     }
     let mut unknown = 0;

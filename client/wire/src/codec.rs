@@ -37,6 +37,11 @@ pub enum DecodeError {
     TrailingBytes,
 }
 
+/// Encodes a value with named fields, as [`decode_body`] reads it.
+pub fn encode_body<T: Serialize>(value: &T) -> Result<Vec<u8>, rmp_serde::encode::Error> {
+    rmp_serde::to_vec_named(value)
+}
+
 /// Decodes one body, from which `T` may borrow. Also used for messages between nodes.
 pub fn decode_body<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, DecodeError> {
     // Validate the structure first: serde would reserve memory for any array length that the body claims.

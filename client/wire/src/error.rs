@@ -45,6 +45,10 @@ string_enum! {
         Denied = "denied",
         /// A bug, or a failing node.
         Internal = "internal",
+        /// A stored value cannot be decoded or merged. Only the Rust library reports this, never a node.
+        Undecodable = "undecodable",
+        /// The client was closed. Only the Rust library reports this, never a node.
+        Closed = "closed",
     }
 }
 
@@ -71,7 +75,7 @@ impl ErrorCode {
             | Self::CounterFull
             | Self::Resync => 6,
             Self::Denied => 7,
-            Self::Internal => 1,
+            Self::Internal | Self::Undecodable | Self::Closed => 1,
         }
     }
 }

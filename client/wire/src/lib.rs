@@ -68,7 +68,7 @@ pub use bucket::{
     BucketChange, BucketInfo, BucketOptions, BucketPlacement, BucketRequest, IndexInfo, Mode,
     TermKind, VersionBound,
 };
-pub use codec::{DecodeError, decode_body};
+pub use codec::{DecodeError, decode_body, encode_body};
 pub use content_type::{BadContentType, ContentType};
 pub use convergence::ConvergenceTracker;
 pub use error::{ErrorBody, ErrorCode};

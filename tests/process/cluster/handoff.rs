@@ -21,8 +21,8 @@ async fn put(dev: &DevCluster, through: u16, key: &str, value: &str) -> Written 
     let client = dev.pinned_client(through).await;
     let id = client.op_id();
     wait_until_async("the put is acknowledged", async || {
-        let put = client.put("default", key, value.to_owned()).op_id(id).w(2);
-        put.send().await
+        let put = client.bucket("default").put(key, value.to_owned()).op_id(id).w(2);
+        put.await
     })
     .await
 }
@@ -32,7 +32,7 @@ async fn stored_values(dev: &DevCluster, owners: &[u16], key: &str) -> Vec<Vec<S
     let mut all = Vec::new();
     for owner in owners {
         let client = dev.pinned_client(*owner).await;
-        let got = client.get("default", key).r(1).send().await;
+        let got = client.bucket("default").get(key).r(1).await;
         let got = got.expect("a replica responds from its own copy");
         let values = got.siblings.into_iter().map(|sibling| sibling.value);
         let text = values.map(|value| String::from_utf8_lossy(&value).into_owned());
@@ -99,7 +99,7 @@ fn fallbacks_serve_key_while_all_replicas_are_down() {
     let seen = runtime.block_on(async {
         let client = dev.pinned_client(fallbacks[1]).await;
         // Retry the read: a node asks fallbacks only once gossip has declared the replicas down.
-        let get = async || client.get("default", "cart").send().await;
+        let get = async || client.bucket("default").get("cart").await;
         wait_until_async("the fallbacks serve the read", get).await.siblings
     });
     assert_eq!(seen.len(), 1, "{seen:?}");

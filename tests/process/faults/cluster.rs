@@ -92,7 +92,7 @@ async fn import_survives_node_kill_and_is_readable_from_every_node() {
         .unwrap();
     let watcher = dev.pinned_client(3).await;
     wait_until_async("the import has begun", async || {
-        let got = watcher.get("packages", "package-200").send().await.unwrap();
+        let got = watcher.get("packages", "package-200").await.unwrap();
         !got.siblings.is_empty()
     })
     .await;
@@ -110,14 +110,14 @@ async fn import_survives_node_kill_and_is_readable_from_every_node() {
     for line in index.lines() {
         let package: serde_json::Value = serde_json::from_str(line).unwrap();
         let key = package["Package"].as_str().unwrap().to_owned();
-        let got = all.get("packages", &key).r(3).send().await.unwrap();
+        let got = all.get("packages", &key).r(3).await.unwrap();
         assert_eq!(got.value().unwrap().map(|v| &v[..]), Some(line.as_bytes()), "{key}");
         repaired.push((key, line));
     }
     for number in 1..=3 {
         let client = dev.pinned_client(number).await;
         for (key, line) in &repaired {
-            let got = client.get("packages", key).r(1).send().await.unwrap();
+            let got = client.bucket("packages").get(key).r(1).await.unwrap();
             assert_eq!(
                 got.value().unwrap().map(|v| &v[..]),
                 Some(line.as_bytes()),
@@ -153,12 +153,12 @@ fn session_reads_stay_monotonic_across_node_kills() {
         while !done.load(Ordering::Relaxed) {
             next += 1;
             let put = session.put("k", next.to_string()).w(1);
-            if put.timeout(Duration::from_secs(1)).send().await.is_ok() {
+            if put.timeout(Duration::from_secs(1)).await.is_ok() {
                 written = next;
             }
             for _ in 0..3 {
                 let get = session.get("k").r(1);
-                match get.timeout(Duration::from_millis(300)).send().await {
+                match get.timeout(Duration::from_millis(300)).await {
                     Ok(got) => {
                         assert!(written <= max_value(&got), "{written} was written: {got:?}");
                         written = written.max(max_value(&got));

@@ -19,12 +19,12 @@ async fn revoked_certificate_loses_connections_even_after_renewal() {
     dev.fails(7, "denied", &words("put default k v --profile quorate-dev/app.toml"));
     let profile = quorate_client::Profile::load(dev.path("app.toml")).unwrap();
     let bucket = Client::connect(&profile).await.unwrap().bucket("default");
-    bucket.get("k").send().await.unwrap();
+    bucket.get("k").await.unwrap();
 
     dev.ok(&words("access revoke --cert quorate-dev/first.pem"));
     let closed = async {
         loop {
-            match bucket.get("k").send().await {
+            match bucket.get("k").await {
                 Err(error) if error.to_string().contains("quorate tls client") => {
                     return error.code();
                 }

@@ -46,11 +46,11 @@ impl CheckedWriter {
     }
 
     async fn put(&self, key: &str, n: u64, seen: Option<&Context>, id: OpId) -> Option<Context> {
-        let mut put = self.client.put("default", key, n.to_string()).op_id(id);
+        let mut put = self.client.bucket("default").put(key, n.to_string()).op_id(id);
         if let Some(seen) = seen {
             put = put.context(seen);
         }
-        match put.send().await {
+        match put.await {
             Ok(written) => {
                 assert!(written.durable_on.len() >= 2, "{written:?}");
                 Some(
@@ -71,7 +71,7 @@ impl CheckedWriter {
     /// because each write carried the context of the one before.
     async fn check(&self, reader: &Client) {
         for (key, (_, number)) in &self.keys {
-            let got = reader.get("default", key).send().await.expect("readable");
+            let got = reader.bucket("default").get(key).await.expect("readable");
             let values: Vec<_> = got.siblings.iter().map(|v| v.value.clone()).collect();
             assert_eq!(values, [number.to_string()], "{key}");
         }

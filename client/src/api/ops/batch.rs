@@ -4,15 +4,15 @@
 //! requests that arrive together. Each key still has its own frame, so a slow key delays no other response,
 //! and retries and cancellation work as for single requests.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, fmt};
 
-use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
+use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use quorate_wire::UpdateKind;
 use tokio::task::coop::unconstrained;
 
 use super::{
     get::{Get, Got},
-    write::{Write, Written},
+    write::{Delete, Put, Write, Written},
 };
 use crate::error::{Error, Result};
 
@@ -21,44 +21,63 @@ const DEFAULT_CONCURRENCY: usize = 256;
 /// Gets or writes that share messages and syncs. A batch is neither atomic nor ordered: each operation
 /// is routed and retried on its own, and has its own result and timeout.
 ///
+/// Collect operations of one kind into a batch, or mix kinds with [`Batch::new`]. Awaiting the batch returns
+/// their results in the same order. Dropping the future cancels the running operations, and does not start the
+/// others.
+///
+/// A batch must not put, patch or delete the same key twice, because their order would be undefined. If it does,
+/// nothing is sent, and every result is [`InvalidArgument`](crate::ErrorCode::InvalidArgument).
+///
 /// ```no_run
 /// # use quorate_client::*;
 /// # async fn example(bucket: Bucket) {
 /// let puts = (0..10_000).map(|n| bucket.put(format!("user/{n}"), "new").if_absent().w(3));
-/// let results = puts.collect::<Batch<_>>().send().await;
+/// let results = puts.collect::<Batch<_>>().await;
 /// println!("{} failed", results.iter().filter(|result| result.is_err()).count());
+///
+/// let mixed = Batch::new().with(bucket.put("new", "1")).with(bucket.delete("old")).with(bucket.get("k"));
+/// if let [Ok(_), Ok(_), Ok(Reply::Got(got))] = &mixed.await[..] {
+///     println!("{:?}", got.value());
+/// }
 /// # }
 /// ```
-#[derive(Clone, Debug)]
-#[must_use = "nothing happens until it is sent"]
+#[derive(Clone)]
+#[must_use = "nothing happens until it is awaited"]
 pub struct Batch<O> {
     operations: Vec<O>,
     concurrency: usize,
 }
 
-/// An operation that a [`Batch`] can hold.
-pub trait Operation {
-    /// What the operation returns if it succeeds.
-    type Output;
+impl<O> fmt::Debug for Batch<O> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Batch({} operations)", self.operations.len())
+    }
+}
 
-    /// Sends the operation.
-    fn send(self) -> impl Future<Output = Result<Self::Output>> + Send;
+/// An operation that a [`Batch`] can hold.
+pub trait Operation: Send + 'static {
+    /// What the operation returns if it succeeds.
+    type Output: Send;
+
+    #[doc(hidden)]
+    fn run(self) -> impl Future<Output = Result<Self::Output>> + Send;
 
     /// Returns bucket, key and sort key of the value that the operation replaces, patches or deletes, if any.
+    #[doc(hidden)]
     fn replaces(&self) -> Option<(&str, &[u8], &[u8])> {
         None
     }
 }
 
-impl Operation for Get {
-    type Output = Got;
+impl<Out: Send + 'static> Operation for Get<Out> {
+    type Output = Out;
 
-    fn send(self) -> impl Future<Output = Result<Got>> + Send {
-        Self::send(self)
+    fn run(self) -> impl Future<Output = Result<Out>> + Send {
+        self.send()
     }
 }
 
-impl<Kind: Send> Operation for Write<Kind> {
+impl<Kind: Send + 'static> Operation for Write<Kind> {
     type Output = Written;
 
     fn replaces(&self) -> Option<(&str, &[u8], &[u8])> {
@@ -70,8 +89,94 @@ impl<Kind: Send> Operation for Write<Kind> {
         ))
     }
 
-    fn send(self) -> impl Future<Output = Result<Written>> + Send {
-        Self::send(self)
+    fn run(self) -> impl Future<Output = Result<Written>> + Send {
+        self.send()
+    }
+}
+
+/// An operation in a [batch of several kinds](Batch::new).
+#[derive(Clone, Debug)]
+pub enum Mixed {
+    /// An untyped get.
+    Get(Get),
+    /// A put, or another write of a value.
+    Put(Put),
+    /// A delete.
+    Delete(Delete),
+}
+
+/// The result of a [`Mixed`] operation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Reply {
+    /// The result of a get.
+    Got(Got),
+    /// The result of a put or a delete.
+    Written(Written),
+}
+
+impl From<Get> for Mixed {
+    fn from(get: Get) -> Self {
+        Self::Get(get)
+    }
+}
+
+impl From<Put> for Mixed {
+    fn from(put: Put) -> Self {
+        Self::Put(put)
+    }
+}
+
+impl From<Delete> for Mixed {
+    fn from(delete: Delete) -> Self {
+        Self::Delete(delete)
+    }
+}
+
+impl Operation for Mixed {
+    type Output = Reply;
+
+    async fn run(self) -> Result<Reply> {
+        match self {
+            Self::Get(get) => get.send().await.map(Reply::Got),
+            Self::Put(put) => put.send().await.map(Reply::Written),
+            Self::Delete(delete) => delete.send().await.map(Reply::Written),
+        }
+    }
+
+    fn replaces(&self) -> Option<(&str, &[u8], &[u8])> {
+        match self {
+            Self::Get(_) => None,
+            Self::Put(put) => put.replaces(),
+            Self::Delete(delete) => delete.replaces(),
+        }
+    }
+}
+
+impl Batch<Mixed> {
+    /// Returns an empty batch that takes gets, puts and deletes of any buckets.
+    pub const fn new() -> Self {
+        Self { operations: Vec::new(), concurrency: DEFAULT_CONCURRENCY }
+    }
+
+    /// Adds a get, a put or a delete.
+    pub fn with(mut self, operation: impl Into<Mixed>) -> Self {
+        self.operations.push(operation.into());
+        self
+    }
+}
+
+impl Default for Batch<Mixed> {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl<O: Operation> IntoFuture for Batch<O> {
+    type Output = Vec<Result<O::Output>>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.send())
     }
 }
 
@@ -90,13 +195,7 @@ impl<O: Operation> Batch<O> {
         self
     }
 
-    /// Sends all operations, and returns their results in the same order. Dropping the future cancels the
-    /// running operations, and does not start the others.
-    ///
-    /// A batch must not put, patch or delete the same key twice, because their order would be undefined. If
-    /// it does, nothing is sent, and every result is [`InvalidArgument`](crate::ErrorCode::InvalidArgument).
-    #[must_use = "each operation can fail"]
-    pub async fn send(self) -> Vec<Result<O::Output>> {
+    async fn send(self) -> Vec<Result<O::Output>> {
         if self.has_duplicate_key() {
             let error =
                 Error::invalid_argument("the batch writes one key twice; nothing was applied");
@@ -111,7 +210,7 @@ impl<O: Operation> Batch<O> {
     }
 
     pub(super) async fn send_allowing_duplicates(self) -> Vec<Result<O::Output>> {
-        send_concurrently(self.operations, self.concurrency, O::send).await
+        send_concurrently(self.operations, self.concurrency, O::run).await
     }
 }
 

@@ -1,6 +1,8 @@
 //! The fields that the builders of all key operations share.
 
-use std::time::Duration;
+use std::{fmt, time::Duration};
+
+use tokio::time::Instant;
 
 use crate::{
     api::{client::Client, session::Session},
@@ -9,12 +11,18 @@ use crate::{
 };
 
 /// The client, bucket and session of an operation, and its timeout.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct CommonOpFields {
     pub(crate) client: Client,
     pub(crate) bucket: String,
     pub(crate) session: Option<Session>,
     pub(crate) timeout: Option<Duration>,
+}
+
+impl fmt::Debug for CommonOpFields {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.bucket.fmt(f)
+    }
 }
 
 impl CommonOpFields {
@@ -35,6 +43,13 @@ impl CommonOpFields {
             self.timeout = Some(permit.time_left);
         }
         Ok(Some(permit))
+    }
+
+    /// Deducts a preliminary request that `began` earlier from an explicit timeout.
+    pub(super) fn deduct_time_since(&mut self, began: Instant) {
+        if let OperationTimeout::Explicit(limit) = self.client.effective_timeout(self.timeout) {
+            self.timeout = Some(limit.saturating_sub(began.elapsed()));
+        }
     }
 }
 

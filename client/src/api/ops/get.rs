@@ -1,16 +1,20 @@
 //! Reads of one key.
 
-use std::time::Duration;
+use std::{fmt, time::Duration};
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use quorate_wire::{
     Conflicts, ErrorCode, GetReply, GetRequest, Request, Response, Sites, WatchedRead,
 };
-use serde::de::DeserializeOwned;
 
-use super::{CommonOpFields, long_poll::poll_until_changed};
+use super::{CommonOpFields, decoder::Decoder, long_poll::poll_until_changed};
 use crate::{
-    api::sibling::{Conflict, Sibling, document_field_conflicts},
+    api::{
+        format::ValueName,
+        session::UnseenValues,
+        sibling::{Conflict, Sibling, document_field_conflicts},
+    },
     contexts_and_ids::Context,
     error::{Error, Result},
     routing::retry_loop::{Idempotency, unexpected_response_error},
@@ -36,6 +40,12 @@ pub struct Got {
 }
 
 impl Got {
+    /// Creates a result without a context, for an application's unit tests.
+    pub fn new(siblings: impl IntoIterator<Item = Sibling>) -> Self {
+        let siblings = siblings.into_iter().collect();
+        Self { siblings, context: None, version: None, answered: 1, fallbacks: 0 }
+    }
+
     fn from_reply(reply: GetReply) -> Self {
         Self {
             siblings: reply.siblings.into_iter().filter_map(Sibling::from_version).collect(),
@@ -52,17 +62,13 @@ impl Got {
     ///
     /// If the key has siblings.
     pub fn value(&self) -> Result<Option<&Bytes>, Conflict> {
-        Ok(self.single_sibling()?.map(|sibling| &sibling.value))
-    }
-
-    /// Decodes the value from JSON, or returns `None` if the key does not exist.
-    ///
-    /// # Errors
-    ///
-    /// [`Conflict`](ErrorCode::Conflict) if the key has siblings, and
-    /// [`InvalidArgument`](ErrorCode::InvalidArgument) if the value is not the JSON of a `T`.
-    pub fn json<T: DeserializeOwned>(&self) -> Result<Option<T>> {
-        self.single_sibling()?.map(Sibling::json).transpose()
+        if self.siblings.len() > 1 {
+            return Err(Conflict {
+                siblings: self.siblings.clone(),
+                context: self.context.clone(),
+            });
+        }
+        Ok(self.siblings.first().map(|sibling| &sibling.value))
     }
 
     /// Returns the values of document fields that lost to a concurrent write. To resolve a conflict,
@@ -70,27 +76,36 @@ impl Got {
     pub fn conflicts(&self) -> &Conflicts {
         document_field_conflicts(&self.siblings)
     }
+}
 
-    fn single_sibling(&self) -> Result<Option<&Sibling>, Conflict> {
-        if self.siblings.len() > 1 {
-            return Err(Conflict {
-                siblings: self.siblings.clone(),
-                context: self.context.clone(),
-            });
-        }
-        Ok(self.siblings.first())
+/// A read of one key, from [`Bucket::get`](crate::Bucket::get) or
+/// [`TypedBucket::get`](crate::TypedBucket::get). Awaiting it returns an `Out`.
+///
+/// # Errors
+///
+/// - [`Unavailable`](ErrorCode::Unavailable): too few nodes responded in time, or only fallbacks
+///   responded and none of them has the key.
+/// - [`Stale`](ErrorCode::Stale): no reachable replica has the versions that the session has seen.
+/// - The errors of [every operation](Error#errors-of-every-operation), and of
+///   [typed reads](crate::TypedBucket#errors-of-typed-reads).
+#[must_use = "nothing is read until it is awaited"]
+pub struct Get<Out = Got> {
+    pub(super) scope: CommonOpFields,
+    pub(crate) request: GetRequest,
+    decoder: Decoder<Got, Out>,
+}
+
+impl<Out> Clone for Get<Out> {
+    fn clone(&self) -> Self {
+        self.untyped().decode_with(self.decoder.clone())
     }
 }
 
-/// A read of one key, from [`Bucket::get`](crate::Bucket::get).
-#[derive(Clone, Debug)]
-#[must_use = "nothing is read until it is sent"]
-pub struct Get {
-    pub(super) scope: CommonOpFields,
-    pub(crate) request: GetRequest,
-    /// True for an internal read whose values the application never sees. Later puts of the same
-    /// session must not overwrite those values.
-    is_internal: bool,
+impl<Out> fmt::Debug for Get<Out> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let GetRequest { bucket, key, .. } = &self.request;
+        f.debug_struct("Get").field("bucket", bucket).field("key", key).finish_non_exhaustive()
+    }
 }
 
 impl Get {
@@ -100,12 +115,35 @@ impl Get {
             key: Bytes::copy_from_slice(key),
             ..GetRequest::default()
         };
-        Self { scope, request, is_internal: false }
+        Self { scope, request, decoder: Decoder::UNTYPED }
     }
 
-    pub(crate) const fn into_internal_read(mut self) -> Self {
-        self.is_internal = true;
-        self
+    pub(crate) fn decode_with<Out>(self, decoder: Decoder<Got, Out>) -> Get<Out> {
+        Get { scope: self.scope, request: self.request, decoder }
+    }
+}
+
+impl<Out> Get<Out> {
+    pub(super) fn untyped(&self) -> Get {
+        Get { scope: self.scope.clone(), request: self.request.clone(), decoder: Decoder::UNTYPED }
+    }
+
+    pub(super) fn value_name(&self) -> ValueName<'_> {
+        let GetRequest { bucket, key, sort, .. } = &self.request;
+        ValueName { bucket, key, sort }
+    }
+
+    pub(super) fn decode(&self, got: Got) -> Result<Out> {
+        self.decoder.decode(self.value_name(), got)
+    }
+
+    /// Returns a guard that keeps the session's puts from replacing the values that this read has returned.
+    pub(super) fn unseen_values(&self, context: Option<&Context>) -> UnseenValues {
+        let GetRequest { bucket, key, sort, .. } = &self.request;
+        let read = self.scope.session.as_ref().zip(context);
+        UnseenValues(read.map(|(session, context)| {
+            (session.clone(), (bucket.clone(), key.clone(), sort.clone()), context.clone())
+        }))
     }
 
     /// Reads the item with this sort key, in a sorted bucket.
@@ -141,21 +179,18 @@ impl Get {
         self
     }
 
-    /// Reads the key.
-    ///
-    /// # Errors
-    ///
-    /// - [`Unavailable`](ErrorCode::Unavailable): too few nodes responded in time, or only fallbacks
-    ///   responded and none of them has the key.
-    /// - [`Stale`](ErrorCode::Stale): no reachable replica has the versions that the session has seen.
-    /// - The errors of [every operation](Error#errors-of-every-operation).
-    pub async fn send(self) -> Result<Got> {
-        self.send_raw().await.map(Got::from_reply)
+    pub(super) async fn send(self) -> Result<Out> {
+        let got = Got::from_reply(self.send_raw().await?);
+        let unseen = self.unseen_values(got.context.as_ref());
+        let decoded = self.decode(got)?;
+        unseen.mark_seen();
+        Ok(decoded)
     }
 
     /// Turns the read into a long poll, which returns the key only if it has changed since the response with
-    /// this context. With `None`, it returns the key only if it has a value.
-    pub fn unless(self, seen: &Option<Context>) -> WaitingGet {
+    /// this context. With `None`, it returns the key only if it has a value. To follow a key for longer, use
+    /// [`watch`](crate::Bucket::watch).
+    pub fn unless(self, seen: &Option<Context>) -> WaitingGet<Out> {
         WaitingGet {
             unless: seen.as_ref().map(|seen| seen.as_bytes().clone()),
             get: self,
@@ -163,9 +198,9 @@ impl Get {
         }
     }
 
-    pub(crate) async fn send_raw(self) -> Result<GetReply> {
+    pub(crate) async fn send_raw(&self) -> Result<GetReply> {
         let scope = &self.scope;
-        let mut request = self.request;
+        let mut request = self.request.clone();
         let Some(session) = &scope.session else {
             return send_get(scope, request).await;
         };
@@ -188,41 +223,56 @@ impl Get {
         if reply.version.is_none() {
             let context = reply.context.clone().map(Context::from_bytes);
             session.record_read(&name, &sent, context.as_ref())?;
-            if self.is_internal {
-                session.mark_context_unseen_by_app(&name, reply.context.as_ref());
-            }
         }
         Ok(reply)
     }
 }
 
+impl<Out: 'static> IntoFuture for Get<Out> {
+    type Output = Result<Out>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.send())
+    }
+}
+
 /// A read that waits for a change, from [`Get::unless`]. It works on any bucket, and belongs to no session.
+/// Awaiting it returns the key as soon as it changes, or `None` if the wait ends without a change.
+///
+/// # Errors
+///
+/// The errors of [a get](Get#errors); `Unavailable` only at the end of the wait.
 #[derive(Clone, Debug)]
-#[must_use = "nothing is read until it is sent"]
-pub struct WaitingGet {
-    get: Get,
+#[must_use = "nothing is read until it is awaited"]
+pub struct WaitingGet<Out = Got> {
+    get: Get<Out>,
     unless: Option<Bytes>,
     wait: Duration,
 }
 
-impl WaitingGet {
+impl<Out: 'static> IntoFuture for WaitingGet<Out> {
+    type Output = Result<Option<Out>>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async move {
+            let reply = self.send_raw().await?;
+            reply.map(|reply| self.get.decode(Got::from_reply(reply))).transpose()
+        })
+    }
+}
+
+impl<Out> WaitingGet<Out> {
     /// Sets how long to wait for a write, delete or expiry. The default, zero, checks once without waiting.
     pub const fn wait(mut self, wait: Duration) -> Self {
         self.wait = wait;
         self
     }
 
-    /// Returns the key as soon as it changes, or `None` if the wait ends without a change.
-    ///
-    /// # Errors
-    ///
-    /// The errors of [`Get::send`]; `Unavailable` only at the end of the wait.
-    pub async fn send(self) -> Result<Option<Got>> {
-        Ok(self.send_raw().await?.map(Got::from_reply))
-    }
-
-    pub(crate) async fn send_raw(self) -> Result<Option<GetReply>> {
-        let watched = WatchedRead::Key { get: self.get.request, unless: self.unless };
+    pub(crate) async fn send_raw(&self) -> Result<Option<GetReply>> {
+        let watched =
+            WatchedRead::Key { get: self.get.request.clone(), unless: self.unless.clone() };
         match poll_until_changed(&self.get.scope, watched, self.wait).await? {
             Some(Response::Got(reply)) => Ok(Some(reply)),
             Some(other) => Err(Error::from_failed_read(unexpected_response_error(&other))),

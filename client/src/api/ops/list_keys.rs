@@ -1,9 +1,9 @@
 //! Listings of keys.
 
-use std::time::Duration;
+use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{Stream, StreamExt as _, stream};
 use quorate_wire::{KeysReply, KeysRequest, Request, Response};
 
 use super::CommonOpFields;
@@ -21,11 +21,14 @@ pub(super) const PAGE_ITEMS_MAX: u32 = 1_000;
 /// A listing is not a snapshot. It shows each key at most once, and may miss keys that are written or
 /// deleted meanwhile. It never asks fallbacks. In a sorted bucket, it shows a key once for each of its items.
 #[derive(Clone, Debug)]
-#[must_use = "nothing is listed until `stream` or `page` is called"]
+#[must_use = "nothing is listed until `next`, `stream` or `page` asks for keys"]
 pub struct Keys {
-    scope: CommonOpFields,
+    pub(super) scope: CommonOpFields,
     pub(crate) request: KeysRequest,
-    limit: u64,
+    /// The maximum number of keys still to fetch.
+    pub(super) limit: u64,
+    /// The keys that `next` has fetched and not returned.
+    buffered: VecDeque<Bytes>,
 }
 
 /// A page of a listing.
@@ -43,7 +46,7 @@ pub struct KeyPage {
 impl Keys {
     pub(crate) fn new(scope: CommonOpFields) -> Self {
         let request = KeysRequest { bucket: scope.bucket.clone(), ..KeysRequest::default() };
-        Self { scope, request, limit: u64::MAX }
+        Self { scope, request, limit: u64::MAX, buffered: VecDeque::new() }
     }
 
     /// Lists only keys that begin with these bytes.
@@ -52,7 +55,7 @@ impl Keys {
         self
     }
 
-    /// Limits the number of keys: of the whole listing for `stream`, or of the single page for `page`.
+    /// Limits the number of keys: of the single page for `page`, else of the whole listing.
     pub const fn limit(mut self, limit: u64) -> Self {
         self.limit = limit;
         self
@@ -78,19 +81,32 @@ impl Keys {
         self
     }
 
-    /// Returns the keys as a stream, which fetches pages while it is read. The stream ends after its
-    /// first error; to resume a listing, read it by [`page`](Self::page).
+    /// Returns the next key, and fetches pages as needed. After an error, the next call tries again.
+    pub async fn next(&mut self) -> Option<Result<Bytes>> {
+        while self.buffered.is_empty() && self.limit > 0 {
+            match self.page().await {
+                Ok(page) => {
+                    self.advance(page.keys.len(), page.next);
+                    self.buffered = page.keys.into();
+                }
+                Err(error) => return Some(Err(error)),
+            }
+        }
+        self.buffered.pop_front().map(Ok)
+    }
+
+    /// Moves past a page with this many keys.
+    pub(super) fn advance(&mut self, count: usize, next: Option<Cursor>) {
+        self.limit = next.as_ref().map_or(0, |_| self.limit.saturating_sub(count as u64));
+        self.request.cursor = next.map(|next| next.as_bytes().clone()).unwrap_or_default();
+    }
+
+    /// Returns the keys as a stream, which ends after its first error.
     pub fn stream(self) -> impl Stream<Item = Result<Bytes>> + Send + Unpin + 'static {
-        let pages = stream::try_unfold(Some(self), async |listing: Option<Self>| {
-            let Some(listing) = listing.filter(|listing| listing.limit > 0) else {
-                return Ok::<_, Error>(None);
-            };
-            let KeyPage { keys, next, .. } = listing.page().await?;
-            let left = listing.limit.saturating_sub(keys.len() as u64);
-            let rest = next.map(|next| listing.after(&next).limit(left));
-            Ok(Some((stream::iter(keys).map(Ok), rest)))
+        let keys = stream::try_unfold(self, async |mut keys: Self| {
+            Ok(keys.next().await.transpose()?.map(|key| (key, keys)))
         });
-        Box::pin(pages.try_flatten().fuse())
+        Box::pin(keys.fuse())
     }
 
     /// Fetches one page.

@@ -21,6 +21,7 @@ use super::{
     write::{Delete, Put, Write},
 };
 use crate::{
+    api::values::IntoBytes,
     error::{Error, Result, Retry},
     policy::{backpressure::AdmissionPermit, retry::Backoff},
 };
@@ -31,7 +32,7 @@ const LEASE_MAX: Duration = Duration::from_hours(24);
 
 /// A lock that is not held yet, from [`Bucket::lock`](crate::Bucket::lock).
 #[derive(Clone, Debug)]
-#[must_use = "nothing is locked until `acquire` is called"]
+#[must_use = "nothing is locked until `acquire` or `try_acquire` is called"]
 pub struct Lock {
     scope: CommonOpFields,
     key: Bytes,
@@ -51,11 +52,19 @@ pub struct LockGuard {
     renewer: JoinHandle<Result<()>>,
 }
 
+/// What a write of a lock does if too few nodes are reachable, and it was certainly not applied.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum IfUnavailable {
+    Retry,
+    Fail,
+}
+
 /// Retries a write until its outcome is known or cannot be determined, and returns the key's new version. The
 /// queue `permit` is released after the first attempt, so that retries do not block other operations.
 async fn retry_until_outcome_known<Kind>(
     mut write: Write<Kind>,
     mut permit: Option<AdmissionPermit>,
+    if_unavailable: IfUnavailable,
 ) -> Result<u64>
 where
     Write<Kind>: Clone,
@@ -70,8 +79,11 @@ where
         drop(permit.take());
         match error.retry() {
             Retry::SameOperation(id) => write = write.op_id(id),
-            Retry::AfterPause => {}
-            Retry::AfterReading | Retry::Never => return Err(error),
+            Retry::AfterPause
+                if if_unavailable == IfUnavailable::Retry || write.op_id.is_some() => {}
+            Retry::AfterPause | Retry::Resolve | Retry::AfterReading | Retry::Never => {
+                return Err(error);
+            }
         }
         sleep(RETRY_PAUSE / 2 + backoff.next_delay() / 2).await;
     }
@@ -83,8 +95,8 @@ impl Lock {
     }
 
     /// Sets the key's value while the lock is held, so that a get shows who has it.
-    pub fn holder(mut self, name: impl Into<Bytes>) -> Self {
-        self.holder = name.into();
+    pub fn holder(mut self, name: impl IntoBytes) -> Self {
+        self.holder = name.into_bytes();
         self
     }
 
@@ -108,19 +120,19 @@ impl Lock {
     /// Waits until the lock is free, without polling, and takes it. Waiters get it in no particular order.
     ///
     /// Retries indefinitely while nodes are down. To cancel, drop the future, for example with
-    /// `tokio::time::timeout`. If an attempt in flight still acquires the lock, it is released automatically.
+    /// `tokio::time::timeout`. If an attempt in flight still acquires the lock, it is released automatically. To
+    /// tell a lock that is held from a cluster that is unreachable, use [`try_acquire`](Self::try_acquire).
     ///
     /// # Errors
     ///
     /// [`InvalidArgument`](ErrorCode::InvalidArgument) if the bucket is not strong, or the lease is out of
     /// range; and the non-transient errors of [every operation](Error#errors-of-every-operation).
     pub async fn acquire(mut self) -> Result<LockGuard> {
-        if !(LEASE_MIN..=LEASE_MAX).contains(&self.lease)
-            || self.pin_to_bucket_generation().await? != Mode::Strong
-        {
-            return Err(Error::invalid_argument(
-                "a lock needs a bucket in strong mode, and a lease of 1 second to 1 day",
-            ));
+        while let Err(error) = self.pin_to_strong_bucket().await {
+            if error.retry() != Retry::AfterPause {
+                return Err(error);
+            }
+            sleep(RETRY_PAUSE).await;
         }
         let abandoned = CancellationToken::new();
         let _on_drop = abandoned.clone().drop_guard();
@@ -129,8 +141,9 @@ impl Lock {
                 continue;
             };
             // If this future is dropped, the task drops its result, which releases the lock.
-            let acquiring =
-                self.spawn_on_io_runtime(self.clone().try_acquire(permit, abandoned.clone()));
+            let attempt =
+                self.clone().take_if_free(permit, abandoned.clone(), IfUnavailable::Retry);
+            let acquiring = self.spawn_on_io_runtime(attempt);
             match acquiring.await.map_err(|_| Error::lock_lost())? {
                 Ok(Some(guard)) if !guard.is_lost() => return Ok(guard),
                 Ok(_) => {}
@@ -144,19 +157,52 @@ impl Lock {
         }
     }
 
-    /// Returns the mode of the bucket, and makes all writes of the lock fail if the bucket is replaced.
-    async fn pin_to_bucket_generation(&mut self) -> Result<Mode> {
-        loop {
-            match self.scope.client.admin().bucket(&self.scope.bucket).await {
-                Err(error) if error.retry() == Retry::AfterPause => sleep(RETRY_PAUSE).await,
-                bucket => {
-                    let bucket = bucket?;
-                    self.scope.client.write_guard =
-                        bucket.id.map(quorate_wire::WriteGuard::BucketId);
-                    return Ok(bucket.mode);
-                }
+    /// Takes the lock if it is free, and returns `None` if it is held. Does not wait for the holder.
+    ///
+    /// ```no_run
+    /// # async fn example(locks: quorate_client::Bucket) -> quorate_client::Result<()> {
+    /// match locks.lock("report").try_acquire().await? {
+    ///     Some(lock) => lock.release().await?,
+    ///     None => println!("another process writes the report"),
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`Unavailable`](ErrorCode::Unavailable) if the cluster has not decided within the client's timeout. If the
+    /// attempt still takes the lock, it is released automatically. Also the errors of [`acquire`](Self::acquire).
+    pub async fn try_acquire(mut self) -> Result<Option<LockGuard>> {
+        let deadline = Instant::now() + self.scope.client.timeout_or_default(None);
+        self.pin_to_strong_bucket().await?;
+        let permit = self.scope.clone().acquire_permit(self.holder.len()).await?;
+        let abandoned = CancellationToken::new();
+        let _on_drop = abandoned.clone().drop_guard();
+        let attempt = self.clone().take_if_free(permit, abandoned, IfUnavailable::Fail);
+        match timeout_at(deadline, self.spawn_on_io_runtime(attempt)).await {
+            Ok(Ok(Ok(Some(guard)))) if !guard.is_lost() => Ok(Some(guard)),
+            Ok(Ok(Err(error))) if error.code() == ErrorCode::Conflict => Ok(None),
+            Ok(Ok(Err(error))) if error.code() != ErrorCode::UnknownOutcome => Err(error),
+            _ => Err(Error::new(
+                ErrorCode::Unavailable,
+                "the cluster did not grant or deny the lock in time, so it is not held. Try again later",
+            )),
+        }
+    }
+
+    /// Checks the lease and the bucket's mode, and makes all writes of the lock fail if the bucket is replaced.
+    async fn pin_to_strong_bucket(&mut self) -> Result<()> {
+        if (LEASE_MIN..=LEASE_MAX).contains(&self.lease) {
+            let bucket = self.scope.client.admin().bucket(&self.scope.bucket).await?;
+            self.scope.client.write_guard = bucket.id.map(quorate_wire::WriteGuard::BucketId);
+            if bucket.mode == Mode::Strong {
+                return Ok(());
             }
         }
+        Err(Error::invalid_argument(
+            "a lock needs a bucket in strong mode, and a lease of 1 second to 1 day",
+        ))
     }
 
     fn spawn_on_io_runtime<T: Send + 'static>(
@@ -168,18 +214,20 @@ impl Lock {
     }
 
     /// Takes the lock if it is free. `None` if that took too long.
-    async fn try_acquire(
+    async fn take_if_free(
         self,
         permit: Option<AdmissionPermit>,
         abandoned: CancellationToken,
+        if_unavailable: IfUnavailable,
     ) -> Result<Option<LockGuard>> {
         let sent = Instant::now();
         let expired = async {
             abandoned.cancelled().await;
             sleep(self.lease).await;
         };
+        let put = self.build_lease_put().if_absent();
         let token = tokio::select! {
-            token = retry_until_outcome_known(self.build_lease_put().if_absent(), permit) => token?,
+            token = retry_until_outcome_known(put, permit, if_unavailable) => token?,
             () = expired => return Ok(None),
         };
         if sent.elapsed() < self.lease / 2 && !abandoned.is_cancelled() {
@@ -194,11 +242,7 @@ impl Lock {
         let mut context = None;
         loop {
             let waiting = Get::new(self.scope.clone(), &self.key).unless(&context);
-            match waiting
-                .wait(if context.is_none() { Duration::ZERO } else { self.lease })
-                .send()
-                .await
-            {
+            match waiting.wait(if context.is_none() { Duration::ZERO } else { self.lease }).await {
                 Ok(Some(got)) if !got.siblings.is_empty() => context = got.context,
                 Ok(None) if context.is_some() => {}
                 Ok(_) => return Ok(()),
@@ -240,7 +284,11 @@ impl Lock {
             let now = Instant::now();
             let renewal = timeout_at(
                 until,
-                retry_until_outcome_known(self.build_lease_put().if_version(version), None),
+                retry_until_outcome_known(
+                    self.build_lease_put().if_version(version),
+                    None,
+                    IfUnavailable::Retry,
+                ),
             )
             .await;
             // After a process pause, a renewal may succeed past the holder's deadline. Treat the lock as
@@ -260,6 +308,7 @@ impl Lock {
         retry_until_outcome_known(
             Delete::delete(self.scope.clone(), &self.key).if_version(version),
             None,
+            IfUnavailable::Retry,
         )
         .await
         .map(drop)

@@ -3,25 +3,27 @@
 use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
-use futures_util::{Stream, stream};
+use futures_util::{Stream, StreamExt as _, stream};
 use quorate_wire::{
     Conflicts, ErrorCode, QueryItem, QueryRange, QueryReply, QueryRequest, QuerySource, Request,
     Response, WatchedRead,
 };
-use serde::de::DeserializeOwned;
 
 use super::{
-    CommonOpFields, batch::Batch, list_keys::PAGE_ITEMS_MAX, long_poll::poll_until_changed,
-    write::Delete,
+    CommonOpFields, batch::Batch, decoder::Decoder, list_keys::PAGE_ITEMS_MAX,
+    long_poll::poll_until_changed, write::Delete,
 };
 use crate::{
-    api::sibling::{Conflict, Sibling, document_field_conflicts},
+    api::{
+        format::ValueName,
+        sibling::{Conflict, Sibling, document_field_conflicts},
+    },
     contexts_and_ids::{Context, Cursor},
     error::{Error, Result},
     routing::retry_loop::{Idempotency, unexpected_response_error},
 };
 
-/// One result of a collection or index query, with its values and causal context.
+/// One result of a scan or a query, with its values and causal context.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Item {
@@ -31,19 +33,26 @@ pub struct Item {
     pub context: Context,
     /// In strong buckets: the item's [version](crate::Got::version).
     pub version: Option<u64>,
-    key: Bytes,
-    sort: Bytes,
+    /// The key.
+    pub key: Bytes,
+    /// The sort key, which for a set is the member. It is empty unless the bucket is sorted.
+    pub sort: Bytes,
 }
 
 impl Item {
-    /// Returns the key.
-    pub const fn key(&self) -> &Bytes {
-        &self.key
+    pub(super) fn from_reply(item: QueryItem) -> Self {
+        Self {
+            siblings: item.siblings.into_iter().filter_map(Sibling::from_version).collect(),
+            context: Context::from_bytes(item.context),
+            version: item.version,
+            key: item.key,
+            sort: item.sort,
+        }
     }
 
-    /// Returns the sort key, which for a set is the member. It is empty unless the bucket is sorted.
-    pub const fn sort(&self) -> &Bytes {
-        &self.sort
+    pub(super) fn decode<Out>(self, bucket: &str, decoder: &Decoder<Self, Out>) -> Result<Out> {
+        let (key, sort) = (self.key.clone(), self.sort.clone());
+        decoder.decode(ValueName { bucket, key: &key, sort: &sort }, self)
     }
 
     /// Returns the value.
@@ -53,16 +62,6 @@ impl Item {
     /// If the item has siblings.
     pub fn value(&self) -> Result<&Bytes, Conflict> {
         Ok(&self.single_sibling()?.value)
-    }
-
-    /// Decodes the value from JSON.
-    ///
-    /// # Errors
-    ///
-    /// [`Conflict`](ErrorCode::Conflict) if the item has siblings, and
-    /// [`InvalidArgument`](ErrorCode::InvalidArgument) if the value is not the JSON of a `T`.
-    pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
-        self.single_sibling()?.json()
     }
 
     /// Returns the [conflicts](crate::Got::conflicts) of a document.
@@ -80,32 +79,75 @@ impl Item {
     }
 }
 
-/// A page of a query.
+/// A page of a scan or a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct ItemPage {
+pub struct ItemPage<Out = Item> {
     /// At most 1,000 items, or about 1 MiB. A page may be short or empty although more items follow.
-    pub items: Vec<Item>,
+    pub items: Vec<Out>,
     /// The cursor for the next page. The query has ended only when this is `None`.
     pub next: Option<Cursor>,
     /// The number of records scanned, including tombstones. At most 10,000, except in a long poll.
     pub examined: u32,
-    digest: u64,
+    pub(super) digest: u64,
+}
+
+impl ItemPage {
+    pub(super) fn decode<Out>(
+        self,
+        bucket: &str,
+        decoder: &Decoder<Item, Out>,
+    ) -> Result<ItemPage<Out>> {
+        let Self { items, next, examined, digest } = self;
+        let items = items.into_iter().map(|item| item.decode(bucket, decoder));
+        Ok(ItemPage { items: items.collect::<Result<_>>()?, next, examined, digest })
+    }
+}
+
+/// Returns the items that `next` takes from `source`, until the first error that is not about a single key.
+pub(super) fn stream_of_items<S, Out, F>(
+    source: S,
+    next: fn(S) -> F,
+) -> impl Stream<Item = Result<Out>> + Send + Unpin + 'static
+where
+    S: Send + 'static,
+    F: Future<Output = (Option<Result<Out>>, S)> + Send + 'static,
+{
+    let items = stream::unfold(Some(source), move |source| async move {
+        let (item, source) = next(source?).await;
+        let item = item?;
+        let is_final = item.as_ref().is_err_and(|error| error.key().is_none());
+        Some((item, (!is_final).then_some(source)))
+    });
+    Box::pin(items.fuse())
 }
 
 /// A query, from [`Bucket::items`](crate::Bucket::items) or [`Bucket::find`](crate::Bucket::find).
 ///
 /// Each item is as fresh as a get with the same `r`, but a query is not a snapshot. It never reads from
 /// fallbacks, and has no session guarantees. For a numeric index, give bounds as decimal text.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 #[must_use = "nothing is read until `next`, `page` or another method asks for items"]
-pub struct Query {
+pub struct Query<Out = Item> {
     scope: CommonOpFields,
     request: QueryRequest,
     /// The maximum number of items still to fetch.
     limit: u64,
     /// The items that `next` has fetched and not returned.
     buffered: VecDeque<Item>,
+    decoder: Decoder<Item, Out>,
+}
+
+impl<Out> Clone for Query<Out> {
+    fn clone(&self) -> Self {
+        Self {
+            scope: self.scope.clone(),
+            request: self.request.clone(),
+            limit: self.limit,
+            buffered: self.buffered.clone(),
+            decoder: self.decoder.clone(),
+        }
+    }
 }
 
 impl Query {
@@ -120,9 +162,22 @@ impl Query {
             r: None,
             timeout_ms: 0,
         };
-        Self { scope, request, limit: u64::MAX, buffered: VecDeque::new() }
+        Self {
+            scope,
+            request,
+            limit: u64::MAX,
+            buffered: VecDeque::new(),
+            decoder: Decoder::UNTYPED,
+        }
     }
 
+    pub(crate) fn decode_with<Out>(self, decoder: Decoder<Item, Out>) -> Query<Out> {
+        let Self { scope, request, limit, buffered, .. } = self;
+        Query { scope, request, limit, buffered, decoder }
+    }
+}
+
+impl<Out: Send + 'static> Query<Out> {
     /// Finds only this term or sort key.
     pub fn eq(mut self, term: impl AsRef<[u8]>) -> Self {
         self.request.range.eq = Some(Bytes::copy_from_slice(term.as_ref()));
@@ -149,7 +204,7 @@ impl Query {
 
     /// Selects, instead of a range, the keys that could not be indexed: the value is not JSON or exceeds 256
     /// KiB, or the field has the wrong type or over 64 elements. Other queries may miss these keys.
-    pub const fn skipped(mut self) -> Self {
+    pub const fn unindexed(mut self) -> Self {
         self.request.range.skipped = true;
         self
     }
@@ -195,8 +250,10 @@ impl Query {
     ///   too few nodes have built it.
     /// - The errors of [every operation](Error#errors-of-every-operation). A limit of 0, a lower bound
     ///   above the upper one, and the cursor of another query are invalid.
-    pub async fn page(&self) -> Result<ItemPage> {
-        self.fetch_raw_page().await.map(|reply| self.page_from_reply(reply))
+    /// - In a typed bucket, one value that [cannot be read](crate::TypedBucket#errors-of-typed-reads) fails the
+    ///   page; [`next`](Self::next) can skip it.
+    pub async fn page(&self) -> Result<ItemPage<Out>> {
+        self.page_from_reply(self.fetch_raw_page().await?).decode(&self.scope.bucket, &self.decoder)
     }
 
     /// Waits until the items differ from `seen`, an earlier result of this query, and returns the new page.
@@ -208,25 +265,25 @@ impl Query {
     /// # Errors
     ///
     /// The errors of [`page`](Self::page); `Unavailable` only at the end of the wait.
-    pub async fn changed(&self, seen: &ItemPage, wait: Duration) -> Result<Option<ItemPage>> {
+    pub async fn changed(
+        &self,
+        seen: &ItemPage<Out>,
+        wait: Duration,
+    ) -> Result<Option<ItemPage<Out>>> {
         let watched = WatchedRead::Items { query: self.next_page_request(), unless: seen.digest };
         match poll_until_changed(&self.scope, watched, wait).await? {
-            Some(Response::Query(reply)) => Ok(Some(self.page_from_reply(reply))),
+            Some(Response::Query(reply)) => {
+                self.page_from_reply(reply).decode(&self.scope.bucket, &self.decoder).map(Some)
+            }
             Some(other) => Err(Error::from_failed_read(unexpected_response_error(&other))),
             None => Ok(None),
         }
     }
 
     fn page_from_reply(&self, reply: QueryReply) -> ItemPage {
-        let item = |hit: QueryItem| Item {
-            siblings: hit.siblings.into_iter().filter_map(Sibling::from_version).collect(),
-            context: Context::from_bytes(hit.context),
-            version: hit.version,
-            key: match &self.request.source {
-                QuerySource::Items(key) => key.clone(),
-                QuerySource::Index(_) => hit.key,
-            },
-            sort: hit.sort,
+        let item = |hit: QueryItem| match &self.request.source {
+            QuerySource::Items(key) => Item { key: key.clone(), ..Item::from_reply(hit) },
+            QuerySource::Index(_) => Item::from_reply(hit),
         };
         ItemPage {
             items: reply.items.into_iter().map(item).collect(),
@@ -236,22 +293,21 @@ impl Query {
         }
     }
 
-    /// Returns the next item, and fetches pages as needed. After an error, the next call tries again.
-    pub async fn next(&mut self) -> Option<Result<Item>> {
+    /// Returns the next item, and fetches pages as needed. After an error about one [key](Error::key), the next
+    /// call continues with the following item. After any other error, it tries again.
+    pub async fn next(&mut self) -> Option<Result<Out>> {
         while self.buffered.is_empty() {
             match self.next_page().await {
                 Ok(items) => self.buffered = items?.into(),
                 Err(error) => return Some(Err(error)),
             }
         }
-        self.buffered.pop_front().map(Ok)
+        Some(self.buffered.pop_front()?.decode(&self.scope.bucket, &self.decoder))
     }
 
-    /// Returns the items as a stream, which ends after its first error.
-    pub fn stream(self) -> impl Stream<Item = Result<Item>> + Send + Unpin + 'static {
-        Box::pin(stream::try_unfold(self, async |mut query: Self| {
-            Ok(query.next().await.transpose()?.map(|item| (item, query)))
-        }))
+    /// Returns the items as a stream. It ends after an error, unless the error is about one key.
+    pub fn stream(self) -> impl Stream<Item = Result<Out>> + Send + Unpin + 'static {
+        stream_of_items(self, |mut query: Self| async move { (query.next().await, query) })
     }
 
     /// Counts the items, by reading all of them.
@@ -272,7 +328,7 @@ impl Query {
     ///
     /// # Errors
     ///
-    /// The errors of [`page`](Self::page) and of [a write](crate::Write::send). Some items may be deleted by
+    /// The errors of [`page`](Self::page) and of [a write](crate::Write#errors). Some items may be deleted by
     /// then. Call it again to delete the rest. An empty prefix or bound is invalid: it is usually a
     /// variable that was not set, and could select every item.
     pub async fn delete(self) -> Result<u64> {
@@ -323,7 +379,7 @@ impl Query {
         if self.limit == 0 {
             return Ok(None);
         }
-        let ItemPage { items, next, .. } = self.page().await?;
+        let ItemPage { items, next, .. } = self.page_from_reply(self.fetch_raw_page().await?);
         let left = self.limit.saturating_sub(items.len() as u64);
         self.limit = next.as_ref().map_or(0, |_| left);
         self.request.cursor = next.map(|next| next.as_bytes().clone()).unwrap_or_default();

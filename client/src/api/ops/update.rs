@@ -1,62 +1,96 @@
-//! Reads a key, merges its siblings, and writes the result.
+//! Reads a key, lets the application change its merged value, and writes the result.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::{
+    fmt,
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
 
 use bytes::Bytes;
-use quorate_wire::{ErrorCode, WriteBasis};
+use futures_util::future::BoxFuture;
+use quorate_wire::{ContentType, ErrorCode, Sites, WriteBasis};
 use tokio::time::{Instant, sleep};
 
 use super::{
     CommonOpFields,
-    get::Get,
-    write::{Put, Written},
+    get::{Get, Got},
+    write::Put,
 };
 use crate::{
-    api::sibling::Sibling,
+    api::{
+        format::Format,
+        sibling::{Sibling, latest_expiry},
+    },
     error::{Error, Result},
     policy::retry::Backoff,
 };
 
-/// A read-modify-write of one key, from [`Bucket::update`](crate::Bucket::update). The result keeps the old
-/// value's expiry and media type, unless new ones are set. With several siblings, it gets the latest expiry
-/// and the newest sibling's type. A new key gets the bucket's TTL.
+/// What an [update](crate::TypedBucket::update) does with its key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Update<T> {
+    /// Writes nothing. Siblings stay as they are, and a missing key stays missing.
+    Keep,
+    /// Replaces the value that was read. If the key already has exactly this value, and the update sets no expiry
+    /// or media type, nothing is written.
+    Put(T),
+    /// Deletes the value that was read. If the key is missing, nothing is written.
+    Delete,
+}
+
+type Change<'a, T, E> = dyn FnMut(Option<T>) -> Result<Update<T>, E> + Send + 'a;
+
+/// A read-modify-write of one key, from [`TypedBucket::update`](crate::TypedBucket::update) or
+/// [`try_update`](crate::TypedBucket::try_update). Awaiting it returns the value that it kept or wrote, or `None`
+/// if the key has none.
+///
+/// Only a strong bucket detects every concurrent write. In a siblings bucket, two updates may both succeed, and
+/// the next read merges their results. In a document bucket, they merge field by field. With last-write-wins, one
+/// of them may be lost.
+///
+/// A JSON value keeps the fields that its type does not know, so an old release of an application does not erase
+/// those of a new one. The exception is a value that was merged from several siblings.
+///
+/// # Expiry
+///
+/// The result keeps the old value's expiry and media type, unless new ones are set. With several siblings, it gets
+/// the latest expiry and the newest sibling's type. A new key gets the bucket's TTL. So does a document that is
+/// updated as JSON, as after a patch.
 ///
 /// A TTL renewal between the read and the write is preserved. In a siblings bucket, however, a renewal can be
-/// lost if it is still in progress or on the other side of a network partition. A document edit sets the
-/// expiry as a patch does, so it applies the bucket's TTL if there is one.
-#[derive(Clone, Debug)]
-#[must_use = "nothing is updated until it is sent"]
-pub struct Update<Merge> {
+/// lost if it is still in progress or on the other side of a network partition.
+///
+/// # Errors
+///
+/// The errors of [a get](Get#errors), of [typed reads](crate::TypedBucket#errors-of-typed-reads) and of
+/// [a put](crate::Write#errors). [`Conflict`](ErrorCode::Conflict) also means that concurrent writes defeated
+/// every attempt until the timeout. If the update's function fails or panics, nothing is written.
+///
+/// After [`UnknownOutcome`](ErrorCode::UnknownOutcome), **do not run the update again**: it might read its own
+/// result, and apply the change twice. Pass the error to [`Client::resolve`](crate::Client::resolve). Dropping
+/// the future also leaves the outcome unknown, but without an error to resolve, so prefer
+/// [`timeout`](Self::timeout) to a timeout around the future.
+#[must_use = "nothing is updated until it is awaited"]
+pub struct UpdateBuilder<'a, T, E = Error> {
     scope: CommonOpFields,
     get: Get,
     put: Put,
-    merge: Merge,
+    format: Format<T>,
+    allows_enums: Arc<AtomicBool>,
+    change: Box<Change<'a, T, E>>,
     keeps_content_type: bool,
-    /// True for `edit_json`, which lets the node set a document's expiry instead of copying the old one.
-    is_edit: bool,
 }
 
-impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
-    pub(crate) fn new(scope: CommonOpFields, key: &[u8], merge: Merge) -> Self {
-        Self {
-            get: Get::new(scope.clone(), key).into_internal_read(),
-            put: Put::put(scope.clone(), key, Bytes::new()),
-            scope,
-            merge,
-            keeps_content_type: true,
-            is_edit: false,
-        }
-    }
-
-    /// Sets the media type for the case that the old value has none.
-    pub(crate) fn default_content_type(mut self, content_type: quorate_wire::ContentType) -> Self {
-        self.put = self.put.content_type(content_type);
-        self
-    }
-
-    pub(crate) const fn with_document_edit_mode(mut self) -> Self {
-        self.is_edit = true;
-        self
+impl<'a, T: Send + 'static, E: From<Error>> UpdateBuilder<'a, T, E> {
+    /// `put` has the key and the media type of a new value.
+    pub(crate) fn new(
+        put: Put,
+        format: Format<T>,
+        allows_enums: Arc<AtomicBool>,
+        change: Box<Change<'a, T, E>>,
+    ) -> Self {
+        let scope = put.scope.clone();
+        let get = Get::new(scope.clone(), &put.request.key);
+        Self { scope, get, put, format, allows_enums, change, keeps_content_type: true }
     }
 
     /// Updates the item with this sort key, in a sorted bucket.
@@ -80,17 +114,14 @@ impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
 
     /// Sets in how many sites the read and the write must meet their quorums, as [`Get::sites`] and
     /// [`Write::sites`](crate::Write::sites) do.
-    pub fn sites(mut self, sites: quorate_wire::Sites) -> Self {
+    pub fn sites(mut self, sites: Sites) -> Self {
         self.get = self.get.sites(sites);
         self.put = self.put.sites(sites);
         self
     }
 
     /// Sets the media type of the new value, or with `None` no type.
-    pub fn content_type(
-        mut self,
-        content_type: impl Into<Option<quorate_wire::ContentType>>,
-    ) -> Self {
+    pub fn content_type(mut self, content_type: impl Into<Option<ContentType>>) -> Self {
         self.keeps_content_type = false;
         self.put = self.put.content_type(content_type);
         self
@@ -114,37 +145,7 @@ impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
         self
     }
 
-    /// Returns the write that replaces `siblings`, still without its value.
-    fn put_inheriting_metadata(&self, siblings: &[Sibling]) -> Put {
-        let mut put = self.put.clone();
-        let Some(newest) = siblings.iter().max_by_key(|sibling| sibling.written_at) else {
-            return put;
-        };
-        if self.keeps_content_type && newest.content_type.is_some() {
-            put = put.content_type(newest.content_type.clone());
-        }
-        if put.request.ttl_ms.is_some() || self.is_edit && newest.is_document() {
-            return put;
-        }
-        put.request.basis = Some(WriteBasis::CopiedExpiry);
-        let latest = siblings
-            .iter()
-            .try_fold(UNIX_EPOCH, |latest, sibling| Some(latest.max(sibling.expires_at?)));
-        match latest {
-            Some(end) => put.expires_at(end),
-            None => put.never_expires(),
-        }
-    }
-
-    /// Updates the key.
-    ///
-    /// # Errors
-    ///
-    /// The errors of [a get](Get::send) and of [a put](crate::Write::send).
-    /// [`Conflict`](ErrorCode::Conflict) means that concurrent writes defeated every attempt until
-    /// the timeout. After [`UnknownOutcome`](ErrorCode::UnknownOutcome), read the key: another update
-    /// might merge with the result of this one, and so apply its change twice.
-    pub async fn send(mut self) -> Result<Written> {
+    async fn run(mut self) -> Result<Option<T>, E> {
         let _permit = self.scope.acquire_permit(0).await?;
         self.get.scope = self.scope.clone();
         self.put.scope = self.scope.clone();
@@ -154,29 +155,103 @@ impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
         let mut backoff = Backoff::new(client.pool.next_rng_seed());
         loop {
             let began = Instant::now();
-            let got = self.get.clone().timeout(left()).send().await?;
-            let mut put = self.put_inheriting_metadata(&got.siblings);
-            put.request.value = Some((self.merge)(&got.siblings)?);
-            let checked = put.clone().if_match(&got.context);
-            // With w = 1, checking `if_match` needs every replica, so reserve time for an unconditional
-            // write.
-            let divisor = if put.request.w == Some(1) { 2 } else { 1 };
-            let mut result = checked.timeout(left() / divisor).send().await;
-            let is_unchecked =
-                matches!(&result, Err(error) if error.code() == ErrorCode::Unavailable);
-            if is_unchecked && got.version.is_none() && left() > began.elapsed() {
-                // Too few replicas are reachable to check `if_match`. Outside strong buckets that
-                // check only makes siblings rarer, so write without it.
-                result = put.context(&got.context).timeout(left()).send().await;
-            }
-            let is_conflict = matches!(&result, Err(error) if error.code() == ErrorCode::Conflict);
+            let got = self.get.clone().timeout(left()).await?;
+            let unseen = self.get.unseen_values(got.context.as_ref());
+            let (value, write) = self.decide(&got)?;
+            let Some(write) = write else {
+                unseen.mark_seen();
+                return Ok(value);
+            };
+            drop(unseen);
+            let Err(error) = replace(write, &got, began, deadline).await else {
+                return Ok(value);
+            };
             // Retry a conflict only if there is time for a whole read and write. A write that the
             // deadline interrupts would report an unknown outcome instead of a definite conflict.
             let pause = backoff.next_delay();
-            if !is_conflict || left() < pause + 2 * began.elapsed() {
-                return result.map_err(Error::without_op_id);
+            if error.code() != ErrorCode::Conflict || left() < pause + 2 * began.elapsed() {
+                return Err(error.for_update(got.version.is_some()).into());
             }
             sleep(pause).await;
         }
+    }
+
+    /// Runs the application's function. Returns the resulting value, and the write that it needs, if any.
+    fn decide(&mut self, got: &Got) -> Result<(Option<T>, Option<Put>), E> {
+        let decode = || self.format.decode(self.get.value_name(), &got.siblings);
+        Ok(match (self.change)(decode()?)? {
+            // The function has consumed the first copy of the value.
+            Update::Keep => (decode()?, None),
+            Update::Delete => {
+                (None, (!got.siblings.is_empty()).then(|| self.put.clone().without_value()))
+            }
+            Update::Put(value) => {
+                let encoded = self.format.encode(&value, &got.siblings)?;
+                (Some(value), self.put_if_changed(encoded, &got.siblings))
+            }
+        })
+    }
+
+    fn put_if_changed(&self, encoded: Bytes, siblings: &[Sibling]) -> Option<Put> {
+        let sets_metadata = self.put.request.ttl_ms.is_some() || !self.keeps_content_type;
+        if !sets_metadata && matches!(siblings, [only] if only.value == encoded) {
+            return None;
+        }
+        // An existing value shows the mode of its bucket.
+        let may_be_document = siblings.iter().all(Sibling::is_document);
+        let enum_error =
+            may_be_document.then(|| self.format.reject_enum_object(&encoded)).flatten();
+        let put = self.put_inheriting_metadata(siblings).with_value(encoded);
+        Some(put.rejected_in_documents(enum_error, &self.allows_enums))
+    }
+
+    /// Returns the write that replaces `siblings`, still without its value.
+    fn put_inheriting_metadata(&self, siblings: &[Sibling]) -> Put {
+        let mut put = self.put.clone();
+        let Some(newest) = siblings.iter().max_by_key(|sibling| sibling.written_at) else {
+            return put;
+        };
+        if self.keeps_content_type && newest.content_type.is_some() {
+            put = put.content_type(newest.content_type.clone());
+        }
+        if put.request.ttl_ms.is_some() || self.format.json.is_some() && newest.is_document() {
+            return put;
+        }
+        put.request.basis = Some(WriteBasis::CopiedExpiry);
+        match latest_expiry(siblings) {
+            Some(end) => put.expires_at(end),
+            None => put.never_expires(),
+        }
+    }
+}
+
+/// Replaces what a read that `began` earlier has returned. Fails with `Conflict` if the key has changed since.
+async fn replace(write: Put, got: &Got, began: Instant, deadline: Instant) -> Result<()> {
+    let left = || deadline.saturating_duration_since(Instant::now());
+    let write = write.context(&got.context);
+    // With w = 1, checking `if_match` needs every replica, so reserve time for an unconditional write.
+    let divisor = if write.request.w == Some(1) { 2 } else { 1 };
+    let result = write.clone().if_match(&got.context).timeout(left() / divisor).await;
+    let is_unchecked = matches!(&result, Err(error) if error.code() == ErrorCode::Unavailable);
+    if is_unchecked && got.version.is_none() && left() > began.elapsed() {
+        // Too few replicas are reachable to check `if_match`. Outside strong buckets that check only
+        // makes siblings rarer, so write without it.
+        return write.timeout(left()).await.map(drop);
+    }
+    result.map(drop)
+}
+
+impl<'a, T: Send + 'static, E: From<Error> + 'a> IntoFuture for UpdateBuilder<'a, T, E> {
+    type Output = Result<Option<T>, E>;
+    type IntoFuture = BoxFuture<'a, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.run())
+    }
+}
+
+impl<T, E> fmt::Debug for UpdateBuilder<'_, T, E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("UpdateBuilder").field(&self.put).finish()
     }
 }

@@ -1,14 +1,20 @@
 //! Puts and deletes of one key.
 
 use std::{
+    fmt,
     marker::PhantomData,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, SystemTime},
 };
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use quorate_wire::{
-    Condition, ContentType, GetReply, Request, Response, Sites, UpdateKind, Version, WriteBasis,
-    WriteReply, WriteRequest,
+    BucketRequest, Condition, ContentType, GetReply, Mode, Request, Response, Sites, UpdateKind,
+    Version, WriteBasis, WriteReply, WriteRequest,
 };
 use tokio::time::Instant;
 
@@ -19,8 +25,7 @@ use crate::{
         sibling::{Conflict, Sibling},
     },
     contexts_and_ids::{Context, OpId},
-    error::{Error, Result},
-    policy::backpressure::OperationTimeout,
+    error::{Error, Result, UnresolvedWrite},
     routing::retry_loop::{Idempotency, unexpected_response_error},
 };
 
@@ -132,10 +137,23 @@ fn reply_has_other_values(reply: &WriteReply, op_id: OpId, sent: Option<&Bytes>)
         && values.any(|version| version.op_id != op_id.as_bytes()[..])
 }
 
-/// A [`Put`] or a [`Delete`]. Each clone that is sent is a write of its own, unless
-/// [`op_id`](Self::op_id) is set.
-#[derive(Clone, Debug)]
-#[must_use = "nothing is written until it is sent"]
+/// A [`Put`] or a [`Delete`]. Awaiting it sends the write, and returns [`Written`]. Each clone that is awaited is
+/// a write of its own, unless [`op_id`](Self::op_id) is set.
+///
+/// # Errors
+///
+/// Only after [`UnknownOutcome`](crate::ErrorCode::UnknownOutcome) may the write have been applied. All
+/// other errors mean that it was not:
+///
+/// - [`Unavailable`](crate::ErrorCode::Unavailable): too few nodes are reachable.
+/// - [`Conflict`](crate::ErrorCode::Conflict): a condition does not hold.
+/// - [`TooManySiblings`](crate::ErrorCode::TooManySiblings): a write must merge the siblings first.
+/// - [`BadContext`](crate::ErrorCode::BadContext): the context is corrupt, or belongs to another key.
+/// - [`OpIdReused`](crate::ErrorCode::OpIdReused): another write of this key had the same id.
+/// - [`CounterFull`](crate::ErrorCode::CounterFull): the counter must be compacted first.
+/// - The errors of [every operation](Error#errors-of-every-operation).
+#[derive(Clone)]
+#[must_use = "nothing is written until it is awaited"]
 pub struct Write<Kind> {
     pub(super) scope: CommonOpFields,
     pub(crate) request: WriteRequest,
@@ -144,15 +162,62 @@ pub struct Write<Kind> {
     reads_first: bool,
     /// True if the caller has set the causal context, even to `None`. A session then does not add its own.
     has_own_context: bool,
-    /// True if a later builder call would silently cancel a condition such as `if_match`. `send` then
-    /// rejects the write.
-    has_conflicting_conditions: bool,
+    /// Set by a builder call that cannot return its error.
+    rejection: Option<Rejection>,
     kind: PhantomData<Kind>,
+}
+
+/// Why a write must not be sent.
+#[derive(Clone)]
+enum Rejection {
+    Always(Error),
+    /// The value is not safe to merge by field. The flag is set once the bucket is known to have another mode.
+    InDocuments(Error, Arc<AtomicBool>),
+}
+
+impl<Kind> fmt::Debug for Write<Kind> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let WriteRequest { bucket, key, value, .. } = &self.request;
+        let mut write = f.debug_struct(if value.is_some() { "Put" } else { "Delete" });
+        write.field("bucket", bucket).field("key", key).finish_non_exhaustive()
+    }
+}
+
+impl<Kind: Send + 'static> IntoFuture for Write<Kind> {
+    type Output = Result<Written>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.send())
+    }
 }
 
 impl Put {
     pub(crate) fn put(scope: CommonOpFields, key: &[u8], value: Bytes) -> Self {
         Self::new(scope, key, Some(value))
+    }
+
+    pub(crate) fn with_value(mut self, value: Bytes) -> Self {
+        self.request.value = Some(value);
+        self
+    }
+
+    /// Turns the put into a delete with the same key and quorums.
+    pub(super) fn without_value(mut self) -> Self {
+        self.request.value = None;
+        self.content_type(None).with_expiry(None, None)
+    }
+
+    /// Makes the put fail with `error`, if there is one and the bucket holds documents.
+    pub(crate) fn rejected_in_documents(
+        mut self,
+        error: Option<Error>,
+        is_other_mode: &Arc<AtomicBool>,
+    ) -> Self {
+        if let Some(error) = error.filter(|_| !is_other_mode.load(Ordering::Relaxed)) {
+            self.rejection = Some(Rejection::InDocuments(error, is_other_mode.clone()));
+        }
+        self
     }
 
     pub(crate) const fn with_update_kind(mut self, update: UpdateKind) -> Self {
@@ -167,11 +232,12 @@ impl Put {
     }
 
     /// Lets the value expire after this time, instead of the bucket's ttl. The time is rounded up to
-    /// whole milliseconds. Zero means [no expiry](Self::never_expires).
+    /// whole milliseconds, and to at least one. So a ttl of zero, as computed from a deadline that has passed,
+    /// makes the value expire at once. To keep it forever, use [`never_expires`](Self::never_expires).
     ///
     /// Nodes reject a write with a ttl until a majority of them has compared their clocks.
     pub fn ttl(self, ttl: Duration) -> Self {
-        self.with_expiry(Some(millis_ceil(ttl)), None)
+        self.with_expiry(Some(millis_ceil(ttl).max(1)), None)
     }
 
     /// Lets the value expire at this moment of the cluster's time, instead of after a ttl.
@@ -221,9 +287,27 @@ impl<Kind> Write<Kind> {
             scope,
             op_id: None,
             has_own_context: false,
-            has_conflicting_conditions: false,
+            rejection: None,
             kind: PhantomData,
         }
+    }
+
+    /// Makes the write fail with `error`, if there is one.
+    pub(crate) fn rejected(mut self, error: Option<Error>) -> Self {
+        if let Some(error) = error {
+            self.rejection = Some(Rejection::Always(error));
+        }
+        self
+    }
+
+    /// Makes the write fail if a builder call would silently cancel a condition such as `if_match`.
+    fn rejected_if_conditions_conflict(self, conflict: bool) -> Self {
+        self.rejected(conflict.then(|| {
+            Error::invalid_argument(
+                "a write can have only one condition, and if_match already sets its context; \
+                 nothing was applied",
+            )
+        }))
     }
 
     /// Writes the item with this sort key, in a sorted bucket. A sort key has at most 1,024 bytes.
@@ -238,13 +322,13 @@ impl<Kind> Write<Kind> {
     /// requires that the key does not exist.
     pub fn context<'a>(mut self, context: impl Into<Option<&'a Context>>) -> Self {
         let context = context.into();
-        self.has_conflicting_conditions |= self.request.condition == Condition::IfMatch;
+        let conflict = self.request.condition == Condition::IfMatch;
         self.request.context = context.map(|context| context.as_bytes().clone());
         self.request.basis = match context {
             None => Some(WriteBasis::MissingKey),
             Some(_) => self.request.basis.filter(|basis| *basis != WriteBasis::MissingKey),
         };
-        self.without_implicit_context()
+        self.without_implicit_context().rejected_if_conditions_conflict(conflict)
     }
 
     /// Keeps a session, or the read before a delete, from supplying a context.
@@ -264,8 +348,8 @@ impl<Kind> Write<Kind> {
     /// ```no_run
     /// # use quorate_client::*;
     /// # async fn example(bucket: Bucket) -> Result<()> {
-    /// let got = bucket.get("k").send().await?;
-    /// match bucket.put("k", "v").if_match(&got.context).send().await {
+    /// let got = bucket.get("k").await?;
+    /// match bucket.put("k", "v").if_match(&got.context).await {
     ///     Ok(_) => println!("no concurrent write"),
     ///     Err(error) if error.code() == ErrorCode::Conflict => println!("nothing was changed"),
     ///     Err(error) => return Err(error),
@@ -286,11 +370,10 @@ impl<Kind> Write<Kind> {
     }
 
     fn with_condition(mut self, condition: Condition) -> Self {
-        self.has_conflicting_conditions |=
-            ![Condition::None, condition].contains(&self.request.condition);
+        let conflict = ![Condition::None, condition].contains(&self.request.condition);
         self.request.condition = condition;
         self.reads_first = false;
-        self
+        self.rejected_if_conditions_conflict(conflict)
     }
 
     /// Writes only if the key has this [version](crate::Got::version). Only strong buckets have versions.
@@ -342,7 +425,7 @@ impl<Kind> Write<Kind> {
     ///
     /// The key then records the id, and applies the write once even if the first attempt arrives much later.
     /// With `op_id` alone, a busy key deduplicates for only 30 seconds.
-    pub const fn again(mut self, id: OpId) -> Self {
+    pub const fn retry_of(mut self, id: OpId) -> Self {
         self.request.resent = true;
         self.op_id(id)
     }
@@ -353,32 +436,22 @@ impl<Kind> Write<Kind> {
         self
     }
 
-    /// Sends the write, and retries transient failures until the timeout.
-    ///
-    /// # Errors
-    ///
-    /// Only after [`UnknownOutcome`](crate::ErrorCode::UnknownOutcome) may the write have been applied. All
-    /// other errors mean that it was not:
-    ///
-    /// - [`Unavailable`](crate::ErrorCode::Unavailable): too few nodes are reachable.
-    /// - [`Conflict`](crate::ErrorCode::Conflict): a condition does not hold.
-    /// - [`TooManySiblings`](crate::ErrorCode::TooManySiblings): a write must merge the siblings first.
-    /// - [`BadContext`](crate::ErrorCode::BadContext): the context is corrupt, or belongs to another key.
-    /// - [`OpIdReused`](crate::ErrorCode::OpIdReused): another write of this key had the same id.
-    /// - [`CounterFull`](crate::ErrorCode::CounterFull): the counter must be compacted first.
-    /// - The errors of [every operation](Error#errors-of-every-operation).
-    pub async fn send(self) -> Result<Written> {
+    pub(super) async fn send(self) -> Result<Written> {
         let value = self.request.value.clone();
         let (reply, op_id) = self.send_raw().await?;
         Ok(Written::new(reply, op_id, value))
     }
 
     pub(crate) async fn send_raw(mut self) -> Result<(WriteReply, OpId)> {
-        if self.has_conflicting_conditions {
-            return Err(Error::invalid_argument(
-                "a write can have only one condition, and if_match already sets its context; \
-                 nothing was applied",
-            ));
+        match self.rejection.take() {
+            Some(Rejection::Always(error)) => return Err(error),
+            Some(Rejection::InDocuments(error, is_other_mode)) => {
+                if Box::pin(self.fetch_bucket_mode()).await? == Mode::Document {
+                    return Err(error);
+                }
+                is_other_mode.store(true, Ordering::Relaxed);
+            }
+            None => {}
         }
         let session = self.scope.session.clone();
         let name = |request: &WriteRequest| {
@@ -442,19 +515,27 @@ impl<Kind> Write<Kind> {
         Ok((reply, op_id))
     }
 
+    async fn fetch_bucket_mode(&mut self) -> Result<Mode> {
+        let (scope, began) = (&mut self.scope, Instant::now());
+        let show = BucketRequest::Show { name: scope.bucket.clone() }.with_timeout(0);
+        let response = scope.client.send_request(show, Idempotency::Read, scope.timeout).await;
+        scope.deduct_time_since(began);
+        let response = response.map_err(Error::from_failed_read)?;
+        let Response::Bucket(bucket) = response else {
+            return Err(Error::from_failed_read(unexpected_response_error(&response)));
+        };
+        Ok(bucket.mode)
+    }
+
     /// Reads the key before the write. The time that the read takes is deducted from an explicit timeout.
     async fn read_before_write(&mut self) -> Result<GetReply> {
-        let scope = &mut self.scope;
         let began = Instant::now();
-        let mut get = Get::new(scope.clone(), &self.request.key)
-            .sort(&self.request.sort)
-            .into_internal_read();
+        let mut get = Get::new(self.scope.clone(), &self.request.key).sort(&self.request.sort);
         get.request.sites = self.request.sites;
-        let reply = get.send_raw().await;
-        if let OperationTimeout::Explicit(limit) = scope.client.effective_timeout(scope.timeout) {
-            scope.timeout = Some(limit.saturating_sub(began.elapsed()));
-        }
-        reply
+        let reply = get.send_raw().await?;
+        drop(get.unseen_values(reply.context.clone().map(Context::from_bytes).as_ref()));
+        self.scope.deduct_time_since(began);
+        Ok(reply)
     }
 
     async fn read_context_before_delete(&mut self) -> Result<()> {
@@ -481,23 +562,27 @@ impl<Kind> Write<Kind> {
         // A delete that read the key first cannot be repeated exactly: the caller never sees the
         // causal context from that read.
         let is_repeatable = !self.reads_first;
-        let request = if self.request.restore.is_some() {
+        let mut request = if self.request.restore.is_some() {
             Request::Restore(self.request)
         } else if self.request.value.is_some() {
             Request::Put(self.request)
         } else {
             Request::Delete(self.request)
         };
-        let timeout = self.scope.timeout;
+        let (timeout, first_sent) = (self.scope.timeout, Instant::now());
         let (op_id, result) = match self.op_id {
-            Some(id) => (id, client.send_request(request, Idempotency::Idempotent, timeout).await),
-            None => client.send_with_new_op_id(request, timeout).await,
+            Some(id) => {
+                let idempotent = Idempotency::Idempotent;
+                (id, client.admit_and_send_request(&mut request, idempotent, timeout).await)
+            }
+            None => client.send_with_new_op_id(&mut request, timeout).await,
         };
-        let failed = |body| Error::from_failed_write(body, is_repeatable.then_some(op_id));
-        let response = result.map_err(failed)?;
-        let Response::Written(reply) = response else {
-            return Err(failed(unexpected_response_error(&response)));
+        let failure = match result {
+            Ok(Response::Written(reply)) => return Ok((reply, op_id)),
+            Ok(other) => unexpected_response_error(&other),
+            Err(body) => body,
         };
-        Ok((reply, op_id))
+        let error = Error::from_failed_write(failure, is_repeatable.then_some(op_id));
+        Err(error.with_unresolved_write(UnresolvedWrite { request, first_sent }))
     }
 }

@@ -60,7 +60,7 @@ impl FeedArgs {
         if out.is_captured() && !self.until_current {
             return Err(Failure::usage("in the shell, a feed needs --until-current"));
         }
-        let mut feed = client.feed(&self.bucket).cursor(self.saved_cursor()?.as_ref());
+        let mut feed = client.bucket(&self.bucket).feed().cursor(self.saved_cursor()?.as_ref());
         if self.from_now {
             feed = feed.from_now();
         }

@@ -110,7 +110,7 @@ struct UnindexedKeyCount {
 impl UnindexedKeyCount {
     async fn count_unindexed_keys(client: &Client, bucket: &str, index: &str) -> Self {
         let began = Instant::now();
-        let mut query = client.find(bucket, index).skipped();
+        let mut query = client.bucket(bucket).find(index).unindexed();
         let mut skipped = Self::default();
         while !skipped.exact
             && began.elapsed() < UNINDEXED_KEY_COUNT_TIMEOUT
@@ -234,7 +234,7 @@ async fn wait_for_build(
         let status = client.admin().status().await?;
         let builds = running_index_builds(&status, bucket, name);
         // A trial query also verifies that the index exists, and that enough replicas are up.
-        let reason = match client.find(bucket, name).limit(1).page().await {
+        let reason = match client.bucket(bucket).find(name).limit(1).page().await {
             Err(error) if error.code().exit_code() != ErrorCode::Unavailable.exit_code() => {
                 return Err(error.into());
             }

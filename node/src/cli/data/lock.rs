@@ -68,7 +68,8 @@ impl LockArgs {
 
     async fn acquire(&self, client: &Client) -> Result<LockGuard, Failure> {
         let holder = format!("process {}: {}", std::process::id(), self.command[0].display());
-        let lock = client.lock(&self.bucket, self.key.as_bytes()).holder(holder).lease(self.lease);
+        let lock =
+            client.bucket(&self.bucket).lock(self.key.as_bytes()).holder(holder).lease(self.lease);
         let time_out = async {
             sleep(WAITING_MESSAGE_DELAY).await;
             print_to_stderr("waiting for the lock");

@@ -97,7 +97,7 @@ impl CollectionItemsArgs {
         out: &mut CommandOutput,
     ) -> Result<(), Failure> {
         let key = self.query.encoding.decode_argument(&self.key)?;
-        let query = self.query.apply_options(client.items(&self.bucket, &key))?;
+        let query = self.query.apply_options(client.bucket(&self.bucket).items(&key))?;
         if !self.delete {
             return self
                 .query
@@ -128,12 +128,12 @@ impl FindByIndexArgs {
         out: &mut CommandOutput,
     ) -> Result<(), Failure> {
         self.query.reject_empty_bounds()?;
-        let mut query = self.query.apply_options(client.find(&self.bucket, &self.index))?;
+        let mut query = self.query.apply_options(client.bucket(&self.bucket).find(&self.index))?;
         if let Some(value) = &self.value {
             query = query.eq(self.query.encoding.decode_argument(value)?);
         }
         if self.skipped {
-            query = query.skipped();
+            query = query.unindexed();
         }
         self.query
             .print_items_or_count(query, &QuerySource::Index(self.index.clone()), out)
@@ -151,7 +151,7 @@ impl FindByIndexArgs {
     }
 
     async fn has_unindexed_keys(&self, client: &Client) -> bool {
-        let mut query = client.find(&self.bucket, &self.index).skipped().limit(1);
+        let mut query = client.bucket(&self.bucket).find(&self.index).unindexed().limit(1);
         if let Some(r) = self.query.r {
             query = query.r(r);
         }

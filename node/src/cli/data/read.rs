@@ -59,7 +59,7 @@ pub(crate) struct GetArgs {
 
 impl GetArgs {
     async fn read(&self, client: &Client, key: &Name) -> Result<GetReply, Failure> {
-        let mut get = client.get(self.target.bucket.as_str(), &key.key).sort(&key.sort);
+        let mut get = client.bucket(self.target.bucket.as_str()).get(&key.key).sort(&key.sort);
         if let Some(r) = self.r {
             get = get.r(r);
         }

@@ -32,6 +32,7 @@ impl TtlArgs {
     fn apply_ttl(&self, put: Put) -> Put {
         match self.ttl {
             None => put,
+            Some(Duration::ZERO) => put.never_expires(),
             Some(ttl) => put.ttl(ttl),
         }
     }
@@ -69,7 +70,8 @@ impl PutArgs {
     ) -> Result<(), Failure> {
         let bucket = self.target.bucket.as_str();
         let key = &self.target.decode_key_and_sort(&self.source.encoding)?;
-        let put = client.put(bucket, &key.key, self.source.read_value(self.value.as_deref())?);
+        let put =
+            client.bucket(bucket).put(&key.key, self.source.read_value(self.value.as_deref())?);
         let put = self.expiry.apply_ttl(put.content_type(self.content_type.clone()));
         let (put, seen) =
             self.options.apply_to_write(put, |text| parse_context(text, client, bucket, key))?;
@@ -106,7 +108,8 @@ impl PatchArgs {
     ) -> Result<(), Failure> {
         let bucket = self.target.bucket.as_str();
         let key = &self.target.decode_key_and_sort(&self.source.encoding)?;
-        let patch = client.patch(bucket, &key.key, self.source.read_value(self.value.as_deref())?);
+        let patch =
+            client.bucket(bucket).patch(&key.key, self.source.read_value(self.value.as_deref())?);
         let parse = |text: &str| parse_context(text, client, bucket, key);
         let (patch, seen) = self.options.apply_to_write(self.expiry.apply_ttl(patch), parse)?;
         self.options.send_and_print(client, bucket, key, patch, seen, out).await
@@ -180,7 +183,7 @@ impl DeleteArgs {
         let key = self.target.decode_key_and_sort(&self.encoding)?;
         self.options.delete(client, &self.target.bucket, &key, self.blind, out).await?;
         // The user may have meant the whole collection. Unsorted buckets reject this query, so get no note.
-        let mut items = client.items(&self.target.bucket, &key.key).limit(1);
+        let mut items = client.bucket(&self.target.bucket).items(&key.key).limit(1);
         if key.sort.is_empty()
             && out.format() == OutputFormat::Table
             && items.next().await.is_some_and(|item| item.is_ok())
@@ -236,7 +239,7 @@ impl IncrementArgs {
             write = write.sites(sites);
         }
         if let Some(id) = self.op_id.filter(|_| self.retry) {
-            write = write.again(id);
+            write = write.retry_of(id);
         }
         let written = send_with_op_id(write, self.op_id, " --retry").await?;
         out.print(WriteView::new(bucket, key, &written), || {
@@ -316,7 +319,7 @@ impl SetMemberArgs {
     ) -> Result<(), Failure> {
         let bucket = self.bucket.as_str();
         let key = &self.decode_key_and_member()?;
-        let add = client.add(bucket, &key.key, &key.sort);
+        let add = client.bucket(bucket).add(&key.key, &key.sort);
         let (add, seen) =
             self.options.apply_to_write(add, |text| parse_context(text, client, bucket, key))?;
         self.options.send_and_print(client, bucket, key, add, seen, out).await

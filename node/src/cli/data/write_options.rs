@@ -109,7 +109,7 @@ impl WriteOptions {
             && let OpIdParts::Sequenced { .. } =
                 OpIdParts::from_op_id(u128::from_be_bytes(*id.as_bytes()))
         {
-            write = write.again(id);
+            write = write.retry_of(id);
         }
         let context = seen.map(|seen| format!(" --context {}", seen.to_text()));
         let written =
@@ -137,7 +137,7 @@ impl WriteOptions {
         let planned = info.as_ref().map(|info| raw::with_bucket_guard(client, info));
         let client = planned.as_ref().unwrap_or(client);
         // Read the key here instead of in the client library, so that an error can show the context.
-        let delete = raw::without_implicit_context(client.delete(bucket, &key.key));
+        let delete = raw::without_implicit_context(client.bucket(bucket).delete(&key.key));
         let (mut delete, mut seen) = self.apply_to_write(delete, |text| {
             let context = parse_context(text, client, bucket, key)?;
             // Fail if `--context last` finds no context. The delete would otherwise read the key
@@ -158,11 +158,11 @@ impl WriteOptions {
             delete = delete.blind();
         }
         if !has_context && !blind {
-            let mut get = client.get(bucket, &key.key).sort(&key.sort);
+            let mut get = client.bucket(bucket).get(&key.key).sort(&key.sort);
             if let Some(sites) = self.sites {
                 get = get.sites(sites);
             }
-            let read = get.send().await.map_err(raw::with_delete_advice)?;
+            let read = get.await.map_err(raw::with_delete_advice)?;
             let is_strong = read.version.is_some();
             if !is_strong && self.op_id.is_some() {
                 let message = "a delete with --op-id needs a context, because a retry could \

@@ -40,15 +40,15 @@ async fn indexes_and_feeds_follow_bulk_load_and_its_rollback() {
     assert_eq!(indexed().await, 5);
     let cursor = bucket.feed().next().await.unwrap().cursor;
     let session = client.session().bucket("default");
-    session.get("k0").send().await.unwrap();
+    session.get("k0").await.unwrap();
     let rest = bucket.find("by-day").limit(1).page().await.unwrap().next.unwrap();
 
     dev.ok(&swap_args("tuesday"));
     let rest = bucket.find("by-day").after(&rest).page().await.unwrap();
     assert_eq!(rest.items.len(), 4, "a query stays in its generation");
     assert_eq!([indexed().await, key_count(&dev, "default")], [3, 3]);
-    session.put("k0", "{}").send().await.unwrap_err();
-    session.put("k0", "{}").send().await.unwrap();
+    session.put("k0", "{}").await.unwrap_err();
+    session.put("k0", "{}").await.unwrap();
     dev.ok(&words("bucket rollback default"));
     assert_eq!([indexed().await, key_count(&dev, "default")], [5, 5]);
     let error = bucket.feed().cursor(Some(&cursor)).next().await.unwrap_err();

@@ -32,8 +32,8 @@ async fn wait_until_up_at(client: &Client, name: &str, address: &str) {
 async fn write_on_all(client: &Client, what: &str) {
     for key in 0..20 {
         let written = wait_until_async("all three nodes take the write", async || {
-            let put = client.put("default", format!("{what}{key}"), what.to_owned());
-            put.w(3).send().await
+            let put = client.bucket("default").put(format!("{what}{key}"), what.to_owned());
+            put.w(3).await
         });
         assert_eq!(written.await.durable_on, ["n1", "n2", "n3"]);
     }
@@ -62,7 +62,8 @@ fn member_on_new_port_is_found_by_nodes_and_clients() {
     runtime.block_on(wait_until_up_at(&pinned, "n2", &address));
     dev.node("kill", 1);
     for key in 0..20 {
-        let got = runtime.block_on(client.get("default", format!("after{key}")).send());
+        let got =
+            runtime.block_on(client.bucket("default").get(format!("after{key}")).into_future());
         assert_eq!(got.expect("two of three are there").siblings.len(), 1);
     }
     let ring = runtime.block_on(raw::ring(&client)).expect("it responds").ring;

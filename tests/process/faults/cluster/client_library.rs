@@ -16,9 +16,10 @@ async fn ten_thousand_concurrent_puts_wake_their_waiters() {
     let builder = Client::builder(&dev.profile()).timeout(Duration::from_mins(5));
     let bucket = builder.connect().await.unwrap().bucket("burst");
     let keys = || (0..10_000_u32).map(|key| key.to_string());
-    let waiters: Vec<_> =
-        keys().map(|key| tokio::spawn(bucket.get(key).unless(&None).wait(HOUR).send())).collect();
-    let puts: JoinSet<_> = keys().map(|key| bucket.put(&key, key.clone()).send()).collect();
+    let waiters: Vec<_> = keys()
+        .map(|key| tokio::spawn(bucket.get(key).unless(&None).wait(HOUR).into_future()))
+        .collect();
+    let puts: JoinSet<_> = keys().map(|key| bucket.put(&key, key.clone()).into_future()).collect();
     for result in puts.join_all().await {
         result.unwrap();
     }
@@ -33,13 +34,13 @@ async fn lock_renews_while_caller_blocks_and_is_released_on_cancel() {
     dev.ok(&words("bucket create locks --mode strong"));
     let client = dev.client().await;
     let version = || dev.retry(&words("get locks blocked"))["version"].as_u64();
-    let held = client.lock("locks", "blocked").acquire().await.unwrap();
+    let held = client.bucket("locks").lock("blocked").acquire().await.unwrap();
     // Block the only thread of the test's runtime. The lock must still be renewed.
     wait_until("the lock is renewed", || version() > Some(held.token()));
     assert!(!held.is_lost());
     held.release().await.unwrap();
 
-    let lock = client.lock("locks", "cancelled").lease(HOUR);
+    let lock = client.bucket("locks").lock("cancelled").lease(HOUR);
     for polls in 1..=3 {
         let cancelled = async {
             let mut acquire = pin!(lock.clone().acquire());
@@ -76,10 +77,10 @@ async fn batch_shares_messages_and_fsyncs_with_per_key_results() {
             .map(count)
     };
     let keys = || (0..KEYS).map(|key| key.to_string());
-    bucket.put("7", "7").w(3).send().await.unwrap();
+    bucket.put("7", "7").w(3).await.unwrap();
     let before = costs();
     let puts: Batch<_> = keys().map(|key| bucket.put(&key, key.clone()).if_absent()).collect();
-    for (key, result) in puts.send().await.into_iter().enumerate() {
+    for (key, result) in puts.await.into_iter().enumerate() {
         assert_eq!(
             result.err().map(|error| error.code()),
             (key == 7).then_some(ErrorCode::Conflict)
@@ -88,7 +89,7 @@ async fn batch_shares_messages_and_fsyncs_with_per_key_results() {
     // Without batching, each key would cost this node two messages and an fsync.
     let after = costs();
     assert!(after[0] - before[0] < KEYS && after[1] - before[1] < KEYS / 2, "{before:?} {after:?}");
-    for (key, got) in keys().zip(bucket.get_many(keys()).send().await) {
+    for (key, got) in keys().zip(bucket.get_many(keys()).await) {
         assert_eq!(got.unwrap().siblings[0].value, key);
     }
 }

@@ -47,9 +47,9 @@ async fn run_increments(nodes: Vec<Client>, tally: Arc<IncrementTally>) {
             nodes.iter().cycle().skip((number / COUNTERS % 3) as usize).zip(0..ATTEMPTS)
         {
             let increment = node.bucket("likes").increment(&key, 1).w(1);
-            let increment = if may_count { increment.again(id) } else { increment.op_id(id) };
+            let increment = if may_count { increment.retry_of(id) } else { increment.op_id(id) };
             tally.retried.fetch_add(may_count.into(), Ordering::Relaxed);
-            match increment.timeout(Duration::from_millis(500)).send().await {
+            match increment.timeout(Duration::from_millis(500)).await {
                 // Simulate a lost response for about 1 % of the increments, which forces a retry.
                 Ok(_) if number.is_multiple_of(101) && !may_count => may_count = true,
                 Ok(_) => {
@@ -99,8 +99,8 @@ async fn retried_increments_count_once_under_kills_and_partitions() {
             .map(|count| count.load(Ordering::Relaxed));
     let mut sum = 0;
     for key in 0..COUNTERS {
-        let got = nodes[1].get("likes", key.to_string()).r(3).send().await.unwrap();
-        sum += got.siblings[0].json::<u64>().unwrap();
+        let got = nodes[1].get("likes", key.to_string()).r(3).await.unwrap();
+        sum += serde_json::from_slice::<u64>(&got.siblings[0].value).unwrap();
     }
     eprintln!("sum {sum}, acknowledged {acknowledged}, retried {retried}, unknown {unknown}");
     assert!(retried >= INCREMENTS / 101 && unknown < CLIENTS * 8);

@@ -73,12 +73,12 @@ async fn feed_mirror_converges_after_kills_disk_loss_and_resync() {
         for number in (0..100).filter(|number| number % (round + 1) == 0) {
             let key = Bytes::from(number.to_string());
             let value = Bytes::from(round.to_string());
-            let got = bucket.get(&key).timeout(Duration::from_mins(1)).send().await.unwrap();
+            let got = bucket.get(&key).timeout(Duration::from_mins(1)).await.unwrap();
             if (number + round) % 7 == 0 {
-                bucket.delete(&key).context(&got.context).send().await.unwrap();
+                bucket.delete(&key).context(&got.context).await.unwrap();
                 expected.remove(&key);
             } else {
-                bucket.put(&key, value.clone()).context(&got.context).send().await.unwrap();
+                bucket.put(&key, value.clone()).context(&got.context).await.unwrap();
                 expected.insert(key, (value, false));
             }
         }

@@ -64,8 +64,8 @@ impl Register {
     /// Returns the value and its version, unless the read fails or the key is absent.
     async fn read(&self, client: &Client) -> Option<(u32, u64)> {
         let began_at = self.tick();
-        let get = client.get(BUCKET, &self.key).timeout(TIMEOUT);
-        let got = get.send().await.ok()?;
+        let get = client.bucket(BUCKET).get(&self.key).timeout(TIMEOUT);
+        let got = get.await.ok()?;
         let value = got.value().unwrap();
         let value = value.map(|text| str::from_utf8(text).unwrap().parse().unwrap());
         self.record(began_at, self.tick(), Read(Okay, value));
@@ -75,11 +75,11 @@ impl Register {
     /// Writes the current logical time, conditional on the version in `expected` if given. True on success.
     async fn write(&self, client: &Client, expected: Option<(u32, u64)>) -> bool {
         let now = self.tick();
-        let mut put = client.put(BUCKET, &self.key, now.to_string());
+        let mut put = client.bucket(BUCKET).put(&self.key, now.to_string());
         if let Some((_, version)) = expected {
             put = put.if_version(version);
         }
-        let (status, ended_at) = match put.timeout(TIMEOUT).send().await {
+        let (status, ended_at) = match put.timeout(TIMEOUT).await {
             Ok(_) => (Okay, self.tick()),
             Err(error) if error.outcome() == Outcome::Unknown => (Unknown, NEVER),
             Err(_) => return false,

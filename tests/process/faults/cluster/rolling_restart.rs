@@ -36,10 +36,10 @@ async fn run_client(client: Client, name: usize, counts: Arc<LoadCounts>) {
     while !counts.stop.load(Ordering::Relaxed) {
         number += 1;
         let key = format!("k{name}-{}", number % 50);
-        let put = client.put("default", &key, number.to_string());
-        let written = put.send().await;
+        let put = client.bucket("default").put(&key, number.to_string());
+        let written = put.await;
         counts.record(written.map(drop).map_err(|error| format!("put: {error}")));
-        let got = client.get("default", &key).send().await;
+        let got = client.bucket("default").get(&key).await;
         counts.record(got.map(drop).map_err(|error| format!("get: {error}")));
     }
 }

@@ -58,7 +58,7 @@ async fn increment(client: &Client, stop: &AtomicBool) -> Option<u64> {
     let id = client.op_id();
     while !stop.load(Ordering::Relaxed) {
         let add = client.bucket("agreed").increment("sum", 1).op_id(id);
-        if let Ok(written) = add.timeout(Duration::from_secs(1)).send().await {
+        if let Ok(written) = add.timeout(Duration::from_secs(1)).await {
             return written.sum.and_then(|sum| u64::try_from(sum).ok());
         }
     }
@@ -69,13 +69,13 @@ async fn increment(client: &Client, stop: &AtomicBool) -> Option<u64> {
 /// `None` if the outcome is unknown.
 async fn append_by_cas(client: &Client, word: &str) -> Option<u64> {
     loop {
-        let Ok(got) = client.get("agreed", "words").send().await else {
+        let Ok(got) = client.bucket("agreed").get("words").await else {
             continue;
         };
         let current = got.value().unwrap().map(|value| String::from_utf8_lossy(value).into_owned());
         let text = current.unwrap_or_default() + word + " ";
-        let put = client.put("agreed", "words", text);
-        match put.if_version(got.version.unwrap_or(0)).send().await {
+        let put = client.bucket("agreed").put("words", text);
+        match put.if_version(got.version.unwrap_or(0)).await {
             Ok(written) => return written.version,
             Err(error) if error.outcome() == Outcome::Unknown => return None,
             Err(_) => {}
@@ -133,7 +133,7 @@ async fn strong_increments_and_cas_are_linearizable_under_faults() {
     words.check();
     let client = dev.client().await;
     let value = async |key| {
-        let got = client.get("agreed", key).send().await.expect("all nodes are up");
+        let got = client.bucket("agreed").get(key).await.expect("all nodes are up");
         String::from_utf8_lossy(got.value().unwrap().expect("it was written")).into_owned()
     };
     let sum: u64 = value("sum").await.parse().expect("a number");

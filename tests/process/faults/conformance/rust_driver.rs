@@ -7,8 +7,8 @@ use std::{
 };
 
 use quorate_client::{
-    Batch, Bucket, Client, ContentType, Context, Feed, Get, Got, LockGuard, Outcome, Profile, Put,
-    Result, Retry, Sibling, Write, Written,
+    Batch, BoxError, Bucket, Client, Codec, ContentType, Context, Feed, Get, Got, LockGuard,
+    Outcome, Profile, Put, Result, Retry, Sibling, Update, Write, Written,
 };
 use quorate_harness::{WAIT_MAX, conformance_cases::StepArgs};
 use serde_json::{
@@ -93,7 +93,7 @@ impl ClientState {
         let client = self.client.get_or_try_init(|| self.connect()).await?;
         match verb {
             "lock" => {
-                let lock = client.lock(string_arg(&args, 0), string_arg(&args, 1));
+                let lock = client.bucket(string_arg(&args, 0)).lock(string_arg(&args, 1));
                 let guard = lock.lease(seconds(&args.options["lease"])).acquire().await?;
                 return Ok(json!({ "token": self.lock.lock().await.insert(guard).token() }));
             }
@@ -102,7 +102,7 @@ impl ClientState {
             "follow" => {
                 let key = string_arg(&args, 1);
                 let mut feed = self.feed.lock().await;
-                let feed = feed.get_or_insert_with(|| client.feed(string_arg(&args, 0)));
+                let feed = feed.get_or_insert_with(|| client.bucket(string_arg(&args, 0)).feed());
                 while !feed.next().await?.changes.iter().any(|change| change.key == key) {}
             }
             _ => {
@@ -117,43 +117,43 @@ impl ClientState {
 async fn call_on_bucket(bucket: &Bucket, verb: &str, args: &StepArgs) -> Result<Value> {
     let word = |at| string_arg(args, at);
     let write = match verb {
-        "get" => return get(bucket, args).send().await.map(read_to_json),
+        "get" => return get(bucket, args).await.map(read_to_json),
         "wait" => {
             let waiting = bucket.get(word(0)).unless(&None).wait(Duration::from_mins(1));
-            return Ok(read_to_json(waiting.send().await?.unwrap()));
+            return Ok(read_to_json(waiting.await?.unwrap()));
         }
-        "update" => return update(bucket, args).await.map(write_to_json),
+        "update" => return update(bucket, args).await.map(|_| json!({})),
         "edit" => {
             let (name, value) = (word(1), args.positional[2].clone());
-            let edit = move |document: &mut BTreeMap<String, Box<RawValue>>| {
+            let documents = bucket.json::<BTreeMap<String, Box<RawValue>>>();
+            let edit = documents.update(word(0), |document| {
+                let mut document = document.unwrap_or_default();
                 document.insert(name.clone(), to_raw_value(&value).unwrap());
-            };
-            return bucket.edit_json(word(0), edit).send().await.map(write_to_json);
+                Update::Put(document)
+            });
+            return edit.await.map(|_| json!({}));
         }
         "delete" => {
-            return with_options(bucket.delete(word(0)), args).send().await.map(write_to_json);
+            return with_options(bucket.delete(word(0)), args).await.map(write_to_json);
         }
         "get_many" => {
-            return Ok(batch_to_json(batch(args, |it| get(bucket, it)).send().await, read_to_json));
+            return Ok(batch_to_json(batch(args, |it| get(bucket, it)).await, read_to_json));
         }
         "put_many" | "patch_many" => {
-            return Ok(batch_to_json(
-                batch(args, |it| put(bucket, verb, it)).send().await,
-                write_to_json,
-            ));
+            return Ok(batch_to_json(batch(args, |it| put(bucket, verb, it)).await, write_to_json));
         }
         "delete_many" => {
             let deletes =
                 batch(args, |it| with_options(bucket.delete(text(&it.positional[0])), it));
-            return Ok(batch_to_json(deletes.send().await, write_to_json));
+            return Ok(batch_to_json(deletes.await, write_to_json));
         }
         "put" | "patch" => put(bucket, verb, args),
         "add" => with_options(bucket.add(word(0), word(1)), args),
         "increment" => with_options(bucket.increment(word(0), 1), args),
-        "renew" => with_options(bucket.renew(word(0)).ttl(seconds(&args.positional[1])), args),
+        "renew" => with_options(with_ttl(bucket.renew(word(0)), &args.positional[1]), args),
         _ => panic!("there is no call {verb}"),
     };
-    write.send().await.map(write_to_json)
+    write.await.map(write_to_json)
 }
 
 fn batch<O: quorate_client::Operation>(
@@ -181,12 +181,17 @@ fn put(bucket: &Bucket, verb: &str, args: &StepArgs) -> Put {
         bucket.put(string_arg(&args, 0), string_arg(&args, 1))
     };
     if let Some(ttl) = args.options.remove("ttl") {
-        put = put.ttl(seconds(&ttl));
+        put = with_ttl(put, &ttl);
     }
     if let Some(name) = args.options.remove("content_type") {
         put = put.content_type(ContentType::try_from(text(&name)).unwrap());
     }
     with_options(put, &args)
+}
+
+/// In the cases, as in the other libraries, a ttl of 0 means no expiry.
+fn with_ttl(put: Put, ttl: &Value) -> Put {
+    if seconds(ttl).is_zero() { put.never_expires() } else { put.ttl(seconds(ttl)) }
 }
 
 fn with_options<Kind>(write: Write<Kind>, args: &StepArgs) -> Write<Kind> {
@@ -195,7 +200,7 @@ fn with_options<Kind>(write: Write<Kind>, args: &StepArgs) -> Write<Kind> {
         text.map(|text| Context::from_text(text).unwrap())
     };
     args.options.iter().fold(write, |write, (name, value)| match name.as_str() {
-        "again" => write.again(text(value).parse().unwrap()),
+        "again" => write.retry_of(text(value).parse().unwrap()),
         "context" => write.context(&context(value)),
         "if_absent" => write.if_absent(),
         "if_match" => write.if_match(&context(value)),
@@ -205,19 +210,36 @@ fn with_options<Kind>(write: Write<Kind>, args: &StepArgs) -> Write<Kind> {
     })
 }
 
-async fn update(bucket: &Bucket, args: &StepArgs) -> Result<Written> {
-    let suffix = string_arg(args, 1);
-    let mut update = bucket.update(string_arg(args, 0), move |siblings: &[Sibling]| {
-        values(siblings).concat() + &suffix
+/// Reads a value as a list of one text, so that merging can sort the siblings. Writes the texts joined.
+struct Texts;
+
+impl Codec<Vec<String>> for Texts {
+    fn encode(&self, texts: &Vec<String>) -> Result<Vec<u8>, BoxError> {
+        Ok(texts.concat().into())
+    }
+
+    fn decode(&self, bytes: &[u8]) -> Result<Vec<String>, BoxError> {
+        Ok(vec![String::from_utf8(bytes.to_vec())?])
+    }
+}
+
+async fn update(bucket: &Bucket, args: &StepArgs) -> Result<Option<Vec<String>>> {
+    let bucket = bucket.with_codec(Texts).merge_with(|older, newer| [older, newer].concat());
+    let mut update = bucket.update(string_arg(args, 0), |texts| {
+        let mut texts = texts.unwrap_or_default();
+        texts.sort();
+        texts.push(string_arg(args, 1));
+        Update::Put(texts)
     });
     for (name, value) in &args.options {
         update = match name.as_str() {
             "content_type" => update.content_type(ContentType::try_from(text(value)).unwrap()),
+            "ttl" if seconds(value).is_zero() => update.never_expires(),
             "ttl" => update.ttl(seconds(value)),
             _ => panic!("an update has no option {name}"),
         };
     }
-    update.send().await
+    update.await
 }
 
 fn result_to_json(result: Result<Value>) -> Value {

@@ -36,7 +36,7 @@ async fn large_value_burst_stays_within_memory_budget() {
     let client = dev.pinned_client(1).await;
     let value = Bytes::from(vec![7; 1_000_000]);
     for key in 0..KEYS {
-        let put = async || client.put("default", key.to_string(), value.clone()).send().await.ok();
+        let put = async || client.bucket("default").put(key.to_string(), value.clone()).await.ok();
         wait_until_async("a value is stored", put).await;
     }
     // Read absent keys first, so that the node underestimates the response sizes when 2 GB are requested
@@ -49,9 +49,9 @@ async fn large_value_burst_stays_within_memory_budget() {
             let value = value.clone();
             requests.spawn(async move {
                 if writes {
-                    drop(client.put("default", format!("{prefix}{number}"), value).send().await);
+                    drop(client.bucket("default").put(format!("{prefix}{number}"), value).await);
                 } else {
-                    drop(client.get("default", format!("{prefix}{}", number % KEYS)).send().await);
+                    drop(client.bucket("default").get(format!("{prefix}{}", number % KEYS)).await);
                 }
             });
         }
@@ -59,7 +59,7 @@ async fn large_value_burst_stays_within_memory_budget() {
         let peak = dev.peak_memory(1);
         assert!(peak <= BUDGET, "{} MiB after {count} requests", peak >> 20);
     }
-    let get = async || client.get("default", "0").send().await.ok();
+    let get = async || client.bucket("default").get("0").await.ok();
     let got = wait_until_async("the node serves large values again", get).await;
     assert_eq!(got.siblings[0].value, value);
 }
@@ -161,8 +161,8 @@ async fn slow_sender_leaves_memory_for_other_connections() {
 async fn stalled_reader_leaves_memory_for_other_connections() {
     let dev = smallest_node();
     let client = dev.client().await;
-    let stored = client.put("default", "large", vec![7; 1_000_000]);
-    stored.send().await.unwrap();
+    let stored = client.bucket("default").put("large", vec![7; 1_000_000]);
+    stored.await.unwrap();
     // Read absent keys first, so that the node underestimates the response sizes.
     let mut stalled = frame_client(&dev).await;
     for _ in 0..200 {

@@ -43,11 +43,12 @@ impl TrackedKey {
     }
 
     async fn read(&self, client: &Client, replicas: u8) -> Result<quorate_client::Got, Error> {
-        let mut get = client.get(self.bucket(), self.number.to_string()).timeout(self.timeout);
+        let mut get =
+            client.bucket(self.bucket()).get(self.number.to_string()).timeout(self.timeout);
         if !self.is_strong() {
             get = get.r(replicas).pr(replicas);
         }
-        let got = get.send().await?;
+        let got = get.await?;
         let round_of = |value: &[u8]| {
             (0..4).find(|round| self.value(*round) == value).expect("a written value")
         };
@@ -72,10 +73,10 @@ impl TrackedKey {
         self.allowed_rounds.push(round);
         // The buckets have strict quorums, so every later read must see an acknowledged write.
         if let Some(round) = round {
-            let put = client.put(self.bucket(), name, self.value(round));
-            put.context(&context).timeout(self.timeout).send().await?;
+            let put = client.bucket(self.bucket()).put(name, self.value(round));
+            put.context(&context).timeout(self.timeout).await?;
         } else {
-            client.delete(self.bucket(), name).timeout(self.timeout).send().await?;
+            client.bucket(self.bucket()).delete(name).timeout(self.timeout).await?;
         }
         self.allowed_rounds = vec![round];
         Ok(())

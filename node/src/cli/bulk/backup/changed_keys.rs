@@ -23,7 +23,7 @@ const STALLED_FEED_PAGES_MAX: u32 = 20;
 
 /// Returns a feed cursor for all future changes. `None` if the bucket has no feed, or the request fails.
 pub(super) async fn current_feed_cursor(client: &Client, bucket: &BucketInfo) -> Option<Cursor> {
-    let mut feed = Some(client.feed(&bucket.name))
+    let mut feed = Some(client.bucket(&bucket.name).feed())
         .filter(|_| bucket.feed_ms > 0)?
         .from_now()
         .wait(Duration::ZERO);
@@ -46,7 +46,7 @@ pub(super) async fn keys_changed_since_backup(
     let earlier =
         manifest.bucket(name).filter(|part| part.unreadable.is_empty() && bucket.feed_ms > 0)?;
     let cursor = Cursor::from_text(earlier.feed_cursor.as_ref()?).ok()?;
-    let mut feed = client.feed(name).cursor(Some(&cursor)).wait(Duration::ZERO);
+    let mut feed = client.bucket(name).feed().cursor(Some(&cursor)).wait(Duration::ZERO);
     let mut changed = BTreeSet::new();
     let mut stalled = 0;
     let why = loop {

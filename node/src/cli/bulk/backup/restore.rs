@@ -682,7 +682,7 @@ async fn check_restore_permission(
 ) -> Result<(), Failure> {
     let tally = ProgressCounters::default();
     let mut backoff = Backoff::new(&tally, retry_for);
-    let probe = raw::restore(client.put("", "probe", ""), Restore::default());
+    let probe = raw::restore(client.bucket("").put("probe", ""), Restore::default());
     while let Err(error) = raw::write(probe.clone()).await
         && error.code() != ErrorCode::UnknownBucket
     {

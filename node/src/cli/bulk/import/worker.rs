@@ -280,7 +280,8 @@ impl ImportWorker {
 
     fn build_put(&self, line: &ImportLine) -> Put {
         self.client
-            .put(self.bucket.as_str(), &line.key.key, line.value.clone())
+            .bucket(self.bucket.as_str())
+            .put(&line.key.key, line.value.clone())
             .sort(&line.key.sort)
     }
 
@@ -289,12 +290,12 @@ impl ImportWorker {
         let op = retry_id.unwrap_or_else(|| self.client.op_id());
         let mut backoff = Backoff::new(&self.tally, self.retry_for);
         let mut put = match retry_id {
-            Some(_) => self.build_put(line).again(op),
+            Some(_) => self.build_put(line).retry_of(op),
             None => raw::with_fresh_op_id(self.build_put(line), op),
         };
         while let Err(failure) = self.batchers.puts.send(put.sloppy(false)).await {
             backoff.on_error(failure).await?;
-            put = self.build_put(line).again(op);
+            put = self.build_put(line).retry_of(op);
         }
         Ok(())
     }
@@ -368,7 +369,7 @@ impl ImportWorker {
         backoff: &mut Backoff<'_>,
     ) -> Result<GetReply, Failure> {
         loop {
-            let get = self.client.get(self.bucket.as_str(), &line.key.key);
+            let get = self.client.bucket(self.bucket.as_str()).get(&line.key.key);
             match self.batchers.gets.send(get.sort(&line.key.sort)).await {
                 Ok(got) => return Ok(got),
                 Err(failure) => backoff.on_error(failure).await?,

@@ -212,7 +212,7 @@ impl<'a> ValueReader<'a> {
     }
 
     fn build_get(self, Name { key, sort }: Name) -> Get {
-        let mut get = self.client.get(self.bucket, key).sort(sort);
+        let mut get = self.client.bucket(self.bucket).get(key).sort(sort);
         if let Some(r) = self.r {
             get = get.r(r);
         }

@@ -143,7 +143,7 @@ macro_rules! send {
                     }
                 }
             }
-            result = $batcher.send($write.again(id)).await;
+            result = $batcher.send($write.retry_of(id)).await;
         }
     }};
 }
@@ -291,8 +291,11 @@ impl RecordWriter {
         backoff: &mut Backoff<'_>,
     ) -> Result<GetReply, Failure> {
         loop {
-            let get =
-                self.client.get(self.bucket.name.as_str(), &record.key.key).sort(&record.key.sort);
+            let get = self
+                .client
+                .bucket(self.bucket.name.as_str())
+                .get(&record.key.key)
+                .sort(&record.key.sort);
             let get = if self.is_strong() { get } else { get.pr(self.bucket.r) };
             let get = if is_large_record(record) { get.timeout(LARGE_RECORD_TIMEOUT) } else { get };
             match self.batchers.gets.send(get).await {
@@ -331,7 +334,8 @@ impl RecordWriter {
         let Self { client, bucket, .. } = self;
         let Some(first) = record.siblings.first() else {
             let delete = client
-                .delete(bucket.name.as_str(), &record.key.key)
+                .bucket(bucket.name.as_str())
+                .delete(&record.key.key)
                 .sort(&record.key.sort)
                 .context(&seen);
             return send!(self.batchers.deletes, client.op_id(), backoff, delete.clone());
@@ -339,7 +343,7 @@ impl RecordWriter {
         let restores = self.uses_restore_request(record);
         let put = self.build_record_put(record, first, seen.as_ref())?;
         let id = retry_id.unwrap_or_else(|| client.op_id());
-        let begin = if retry_id.is_some() { Put::again } else { raw::with_fresh_op_id };
+        let begin = if retry_id.is_some() { Put::retry_of } else { raw::with_fresh_op_id };
         send!(self.batchers.puts, id, backoff, put.clone(), begin).map_err(|failure| {
             if restores && self.purpose == WritePurpose::ImportExport && failure.code == ErrorCode::Denied {
                 return Failure::usage(format!(
@@ -363,7 +367,8 @@ fn build_sibling_put(
     sibling: &BulkSibling,
 ) -> Put {
     let put = client
-        .put(bucket.name.as_str(), &name.key, sibling.value.clone())
+        .bucket(bucket.name.as_str())
+        .put(&name.key, sibling.value.clone())
         .content_type(sibling.content_type.clone())
         .sort(&name.sort);
     match sibling.expires_at_ms {

@@ -61,7 +61,7 @@ impl SalvagedVersionWriter<'_> {
             return Ok(false);
         }
         // Salt the id with the context: it is new after each change of the key, but stable across retries.
-        let get = client.get(self.bucket, &row.key).sort(&row.sort);
+        let get = client.bucket(self.bucket).get(&row.key).sort(&row.sort);
         let context = raw::get(get).await.map_err(raw::error_body)?.context;
         if self.write(client, mode, xxh3_64(&context.unwrap_or_default())).await? {
             return Ok(true);
@@ -77,7 +77,8 @@ impl SalvagedVersionWriter<'_> {
             client.bucket(self.bucket).increment(&row.key, parse_counter(value)?)
         } else {
             client
-                .put(self.bucket, &row.key, value.clone())
+                .bucket(self.bucket)
+                .put(&row.key, value.clone())
                 .content_type(version.content_type.clone())
         };
         let mut put = put.sort(&row.sort).op_id(derive_restore_op_id(row, version, salt));
@@ -110,8 +111,9 @@ async fn merge_salvaged_document(
 ) -> Result<(), ErrorBody> {
     let layers = conflicts_to_documents(&version.conflicts)?;
     let documents: Vec<_> = version.value.iter().cloned().chain(layers).collect();
-    let present =
-        raw::get(client.get(bucket, &row.key).sort(&row.sort)).await.map_err(raw::error_body)?;
+    let present = raw::get(client.bucket(bucket).get(&row.key).sort(&row.sort))
+        .await
+        .map_err(raw::error_body)?;
     let record =
         BulkRecord::new(Name::new(row.key.clone(), row.sort.clone()), vec![version.clone()]);
     if present.siblings.is_empty()
@@ -127,7 +129,7 @@ async fn merge_salvaged_document(
         None => (version.expires_at_ms, version.written_at_ms.max(documents.len() as u64)),
     };
     let put = |document: Bytes| {
-        let put = raw::blind(client.put(bucket, &row.key, document)).sort(&row.sort);
+        let put = raw::blind(client.bucket(bucket).put(&row.key, document)).sort(&row.sort);
         match expires_at_ms {
             Some(at) => put.expires_at(UNIX_EPOCH + Duration::from_millis(at)),
             None => put.never_expires(),

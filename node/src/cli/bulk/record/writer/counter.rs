@@ -98,7 +98,8 @@ impl RecordWriter {
         }
         let delete = self
             .client
-            .delete(self.bucket.name.as_str(), &record.key.key)
+            .bucket(self.bucket.name.as_str())
+            .delete(&record.key.key)
             .sort(&record.key.sort)
             .context(&got.context.map(Context::from_bytes))
             .sloppy(false);
