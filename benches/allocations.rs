@@ -11,7 +11,7 @@ use std::{
     net::TcpStream,
 };
 
-use quorate_harness::{DevCluster, embedded_cluster::EmbeddedNode, http::HttpClient, wait_until};
+use quorate_harness::{DevCluster, embedded_cluster::start_node, http::HttpClient, wait_until};
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 
 use in_memory_cluster::{Cluster, VALUE};
@@ -73,7 +73,7 @@ fn count_through_http() -> [usize; 2] {
     dev.node("stop", 1);
     let mut config = quorate_server::read_config(&dev.path("node1/node.toml")).unwrap();
     config.threads = Some(1);
-    let _node = EmbeddedNode::start(config);
+    let _node = start_node(config);
     let (address, token) = (dev.ports.http(1), dev.token());
     wait_until("the node listens", || TcpStream::connect(address).is_ok());
     let client = HttpClient::new(&dev, 1);

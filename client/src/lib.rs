@@ -189,5 +189,5 @@ pub use crate::{
     contexts_and_ids::{Context, Cursor, OpId, TextError},
     error::{ConnectError, Error, Outcome, Result, Retry},
     profile::{Profile, ProfileError},
-    tls::TlsError,
+    tls::{Certificates, TlsError},
 };

@@ -7,7 +7,7 @@ use std::{
 
 use serde::Deserialize;
 
-use crate::tls::{Credentials, TlsError};
+use crate::tls::{Certificates, Credentials, TlsError};
 
 /// Addresses of some nodes, and the client's certificates.
 ///
@@ -19,21 +19,35 @@ use crate::tls::{Credentials, TlsError};
 /// site = "eu"  # only if the cluster has several sites
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(from = "ProfileFile")]
 #[non_exhaustive]
 pub struct Profile {
     /// The host:port of some nodes; the client learns the others from the ring.
     pub nodes: Vec<String>,
-    /// The certificate of the cluster's CA.
-    pub ca: PathBuf,
-    /// The client's certificate.
-    pub cert: PathBuf,
-    /// The client's private key.
-    pub key: PathBuf,
+    /// The certificate of the cluster's CA, and the client's certificate and key.
+    pub certificates: Certificates,
     /// The only site whose nodes the client uses. Defaults to the site of `nodes`, which must then all be in
     /// the same site.
-    #[serde(default)]
     pub site: Option<String>,
+}
+
+/// The keys of `client.toml`.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ProfileFile {
+    nodes: Vec<String>,
+    ca: PathBuf,
+    cert: PathBuf,
+    key: PathBuf,
+    #[serde(default)]
+    site: Option<String>,
+}
+
+impl From<ProfileFile> for Profile {
+    fn from(file: ProfileFile) -> Self {
+        let certificates = Certificates::from_files(file.ca, file.cert, file.key);
+        Self { nodes: file.nodes, certificates, site: file.site }
+    }
 }
 
 /// Why no profile could be loaded.
@@ -74,20 +88,12 @@ pub enum ProfileError {
 }
 
 impl Profile {
-    /// Makes a profile without a file, from the `HOST:PORT` of some nodes and the paths of three PEM files.
+    /// Makes a profile without a file, from the `HOST:PORT` of some nodes and the client's certificates.
     pub fn new(
         nodes: impl IntoIterator<Item = impl Into<String>>,
-        ca: impl Into<PathBuf>,
-        cert: impl Into<PathBuf>,
-        key: impl Into<PathBuf>,
+        certificates: Certificates,
     ) -> Self {
-        Self {
-            nodes: nodes.into_iter().map(Into::into).collect(),
-            ca: ca.into(),
-            cert: cert.into(),
-            key: key.into(),
-            site: None,
-        }
+        Self { nodes: nodes.into_iter().map(Into::into).collect(), certificates, site: None }
     }
 
     /// Reads a profile. Paths in it are relative to its directory.
@@ -99,7 +105,7 @@ impl Profile {
         let path = path.as_ref();
         let text = fs::read_to_string(path)
             .map_err(|source| ProfileError::Read { path: path.to_owned(), source })?;
-        let mut profile: Self = toml::from_str(&text).map_err(|source| {
+        let mut profile: ProfileFile = toml::from_str(&text).map_err(|source| {
             ProfileError::Malformed { path: path.to_owned(), source: Box::new(source) }
         })?;
         if profile.nodes.is_empty() {
@@ -109,7 +115,7 @@ impl Profile {
         for file in [&mut profile.ca, &mut profile.cert, &mut profile.key] {
             *file = base.join(&*file);
         }
-        Ok(profile)
+        Ok(profile.into())
     }
 
     /// Loads the first profile found at `$QUORATE_PROFILE`, `./quorate-dev/client.toml`, or
@@ -134,7 +140,7 @@ impl Profile {
     /// Reads the certificates that the profile refers to.
     #[doc(hidden)]
     pub fn credentials(&self) -> Result<Credentials, TlsError> {
-        Credentials::load(&self.ca, &self.cert, &self.key)
+        self.certificates.read()
     }
 }
 
@@ -156,18 +162,19 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("client.toml");
         fs::write(&path, text).unwrap();
-        Profile::load(&path).map(|profile| Profile {
-            ca: profile.ca.strip_prefix(dir.path()).unwrap().to_owned(),
-            ..profile
-        })
+        Profile::load(&path)
     }
 
     #[test]
     fn certificate_paths_are_relative_to_profile_file() {
-        let profile =
-            load("nodes=['h:1']\nca='c/ca.pem'\ncert='client.pem'\nkey='client.key'").unwrap();
-        assert_eq!(profile.ca, Path::new("c/ca.pem"));
-        assert!(profile.key.is_absolute());
+        let dir = tempfile::tempdir().unwrap();
+        let file = |name| dir.path().join(name);
+        let text = "nodes=['h:1']\nca='c/ca.pem'\ncert='client.pem'\nkey='/keys/client.key'";
+        fs::write(file("client.toml"), text).unwrap();
+        assert_eq!(
+            Profile::load(file("client.toml")).unwrap().certificates,
+            Certificates::from_files(file("c/ca.pem"), file("client.pem"), "/keys/client.key")
+        );
     }
 
     #[test]

@@ -1,6 +1,8 @@
 //! Low-level access for Quorate's own programs: the nodes' raw replies, and the options that backups
 //! and imports need. Nothing here is stable.
 
+use std::sync::Arc;
+
 use quorate_ring::{Phase, Ring};
 use quorate_wire::{
     BatchWriteOutcome, BucketInfo, ErrorBody, ErrorCode, FeedReply, GetReply, KeysReply,
@@ -9,9 +11,10 @@ use quorate_wire::{
 };
 use tokio::{sync::watch, time::Instant};
 
+pub use crate::routing::lost_writes::{Loss, LostWrites};
 use crate::{
     api::{
-        client::Client,
+        client::{Client, ClientBuilder},
         ops::{
             batch::send_concurrently,
             feed::Feed,
@@ -238,4 +241,10 @@ pub async fn ring(client: &Client) -> Result<RingInfo> {
     client.pool.install_ring(ring.clone());
     let state = reply.state;
     Ok(RingInfo { ring, state })
+}
+
+/// Makes a client lose the writes that `losses` names.
+pub fn with_lost_writes(mut builder: ClientBuilder, losses: Arc<LostWrites>) -> ClientBuilder {
+    builder.settings.lost_writes = Some(losses);
+    builder
 }

@@ -2,5 +2,6 @@
 
 pub(crate) mod connection_pool;
 pub(crate) mod long_poll_failover;
+pub(crate) mod lost_writes;
 pub(crate) mod retry_loop;
 pub(crate) mod routing_table;

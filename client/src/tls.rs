@@ -8,6 +8,7 @@
 //! the certificate, so both are off. The crypto provider is always explicit, never the process
 //! default.
 
+mod certificates;
 mod identity;
 mod verify;
 
@@ -32,6 +33,8 @@ use rustls::{
     version::TLS13,
 };
 
+pub use certificates::Certificates;
+use certificates::Source;
 pub use identity::{Identity, IdentityError, Role};
 
 use crate::transport::settings;
@@ -86,6 +89,17 @@ pub enum TlsError {
         /// The error from parsing the file.
         source: pem::Error,
     },
+    /// An argument of [`Certificates::from_pem`] does not contain the expected PEM data.
+    #[error("the argument `{argument}` of Certificates::from_pem is not {expected} in PEM format")]
+    PemInMemory {
+        /// The argument: `ca`, `cert` or `key`.
+        argument: &'static str,
+        /// What the argument should contain: a certificate or a private key.
+        expected: &'static str,
+    },
+    /// Reloaded certificates belong to another cluster than those with which the client was created.
+    #[error("the new certificate belongs to another cluster: create a new client for that cluster")]
+    OtherCluster,
     /// A private key is readable by other users.
     #[error(
         "{} is accessible to other users (mode {mode:03o}): run chmod 600 on it",
@@ -148,6 +162,22 @@ pub struct Credentials {
     expiry: CertificateExpiry,
     trusted_issuers: Vec<String>,
     provider: Arc<CryptoProvider>,
+}
+
+impl Certificates {
+    /// Reads and parses the certificates.
+    pub(crate) fn read(&self) -> Result<Credentials, TlsError> {
+        // The parser's own error is left out, because it may quote a line of the key.
+        let invalid = |argument, expected| move |_| TlsError::PemInMemory { argument, expected };
+        match &*self.0 {
+            Source::Files { ca, cert, key } => Credentials::load(ca, cert, key),
+            Source::Memory { ca, cert, key } => Credentials::new(
+                parse_certificates(ca).map_err(invalid("ca", "a certificate"))?,
+                parse_certificates(cert).map_err(invalid("cert", "a certificate"))?,
+                PrivateKeyDer::from_pem_slice(key).map_err(invalid("key", "a private key"))?,
+            ),
+        }
+    }
 }
 
 impl Credentials {
@@ -326,15 +356,16 @@ fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
 }
 
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let bytes = read_pem_file(path)?;
-    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&bytes).collect();
-    certificates
-        .and_then(|all| if all.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(all) })
-        .map_err(|source| TlsError::Pem {
-            path: path.to_owned(),
-            expected: "a certificate",
-            source,
-        })
+    parse_certificates(&read_pem_file(path)?).map_err(|source| TlsError::Pem {
+        path: path.to_owned(),
+        expected: "a certificate",
+        source,
+    })
+}
+
+fn parse_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, pem::Error> {
+    let all: Vec<_> = CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>()?;
+    if all.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(all) }
 }
 
 /// Whether a file with this mode and owner is private enough for a secret: only the owner may have access. A

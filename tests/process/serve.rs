@@ -19,7 +19,7 @@ use quorate_client::{
     transport::close,
 };
 use quorate_harness::{
-    embedded_cluster::{CLUSTER_ID, EmbeddedCluster, EmbeddedNode, FrameClient},
+    embedded_cluster::{CLUSTER_ID, EmbeddedCluster, FrameClient, start_node},
     quorate, signal, wait_until_async,
 };
 use quorate_server::{ExitReason, ServeError};
@@ -124,7 +124,7 @@ async fn draining_node_is_not_ready_but_serves_during_grace_period() {
     let mut config = cluster.config(0);
     config.drain_grace.0 = Duration::from_hours(1);
     config.http_allowed_hosts = vec!["db-1.example".to_owned()];
-    let node = EmbeddedNode::start(config);
+    let node = start_node(config);
     let mut client = cluster.client(0, Role::Admin).await;
     let Request::Put(mut write) = put(b"key", b"value", 1) else {
         unreachable!();
@@ -175,7 +175,7 @@ async fn restart_keeps_data_and_rejects_other_cluster_id() {
     drop(client);
     node.stop().unwrap();
 
-    cluster.write_certificates(0, CLUSTER_ID + (1 << 64));
+    cluster.write_certificates(0, CLUSTER_ID + (1 << 64)).unwrap();
     let error = cluster.start(0).wait_for_exit().unwrap_err();
     assert!(matches!(error, ServeError::Identity { .. }), "{error}");
     assert_eq!(error.exit_code(), 1);
@@ -190,12 +190,12 @@ async fn startup_fails_if_port_or_data_dir_is_in_use() {
     assert!(matches!(error, ServeError::Open(_)), "{error}");
     let mut config = cluster.config(1);
     config.listen = cluster.address(0).to_string();
-    let error = EmbeddedNode::start(config).wait_for_exit().unwrap_err();
+    let error = start_node(config).wait_for_exit().unwrap_err();
     assert!(matches!(error, ServeError::Bind { .. }), "{error}");
     assert!(error.to_string().contains("`listen`"), "{error}");
     let mut config = cluster.config(1);
     config.http = cluster.http(0).to_string();
-    let error = EmbeddedNode::start(config).wait_for_exit().unwrap_err();
+    let error = start_node(config).wait_for_exit().unwrap_err();
     assert!(error.to_string().contains("`http`"), "{error}");
 }
 
@@ -212,11 +212,11 @@ fn startup_rejects_world_readable_keys_and_wrong_certificate() {
     let mut config = cluster.config(0);
     config.tls.cert = cluster.node_dir(1).join("node.pem");
     config.tls.key = cluster.node_dir(1).join("node.key");
-    let error = EmbeddedNode::start(config).wait_for_exit().unwrap_err();
+    let error = start_node(config).wait_for_exit().unwrap_err();
     assert!(matches!(error, ServeError::WrongCertificate { .. }), "{error}");
     let mut config = cluster.config(0);
     config.listen = "nowhere".to_owned();
-    let error = EmbeddedNode::start(config).wait_for_exit().unwrap_err();
+    let error = start_node(config).wait_for_exit().unwrap_err();
     assert_eq!(error.exit_code(), 2, "{error}");
 }
 

@@ -19,6 +19,7 @@ use crate::{
         connection_pool::{ClientSettings, Pool},
         retry_loop::{self, Idempotency},
     },
+    tls::{Certificates, TlsError},
 };
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -51,7 +52,7 @@ pub struct Client {
 #[derive(Clone, Debug)]
 #[must_use = "nothing is connected until `connect` is called"]
 pub struct ClientBuilder {
-    settings: ClientSettings,
+    pub(crate) settings: ClientSettings,
     runtime: Option<Handle>,
 }
 
@@ -116,6 +117,21 @@ impl ClientBuilder {
         self.connect_on_runtime(&runtime).await
     }
 
+    /// Returns a client immediately, even if the cluster is down, and connects in the background.
+    ///
+    /// Operations wait for the connection until their timeout. They then fail as
+    /// [`Unavailable`](crate::ErrorCode::Unavailable), with the reason, and were not applied. If the nodes
+    /// reject the certificate or are in another site, operations fail without waiting. The client keeps
+    /// trying in either case. This method needs no async runtime.
+    ///
+    /// # Errors
+    ///
+    /// If the certificates cannot be read, the profile lists no nodes, or no socket can be opened.
+    pub fn connect_lazy(self) -> Result<Client, ConnectError> {
+        let (runtime, timeout) = (self.io_runtime()?, self.settings.timeout);
+        Ok(Client::new(Pool::connect_lazy(self.settings, &runtime)?, timeout))
+    }
+
     pub(crate) fn io_runtime(&self) -> io::Result<IoRuntime> {
         match &self.runtime {
             Some(handle) => Ok(IoRuntime::from_handle(handle.clone())),
@@ -130,11 +146,15 @@ impl ClientBuilder {
         let timeout = self.settings.timeout;
         let connecting = Box::pin(Pool::connect(self.settings, runtime.clone()));
         let pool = runtime.spawn_and_wait(connecting).await.map_err(io::Error::from)??;
-        Ok(Client { pool, timeout, skips_queue: false, write_guard: None })
+        Ok(Client::new(pool, timeout))
     }
 }
 
 impl Client {
+    const fn new(pool: Arc<Pool>, timeout: OperationTimeout) -> Self {
+        Self { pool, timeout, skips_queue: false, write_guard: None }
+    }
+
     /// Connects to the cluster of a profile, with the default settings.
     ///
     /// ```no_run
@@ -161,6 +181,7 @@ impl Client {
                 pinned_node: None,
                 in_flight_max: DEFAULT_IN_FLIGHT_MAX,
                 discovers_nodes: true,
+                lost_writes: None,
             },
             runtime: None,
         }
@@ -176,6 +197,20 @@ impl Client {
     #[must_use]
     pub fn site(&self) -> &str {
         self.pool.site()
+    }
+
+    /// Replaces the certificates of this client and its clones, for example after a renewal. To read the same
+    /// files again, pass `&profile.certificates`.
+    ///
+    /// New connections use the new certificates. An open connection stays until the node closes it, which it
+    /// does when the old certificate expires or is revoked. The client then reconnects and retries.
+    ///
+    /// # Errors
+    ///
+    /// If the certificates cannot be read, do not match the key, or belong to another cluster. The client
+    /// then keeps its old certificates.
+    pub fn reload_certificates(&self, certificates: &Certificates) -> Result<(), TlsError> {
+        self.pool.reload_certificates(certificates)
     }
 
     /// Returns a new operation id. Store it before the write, if another process may have to repeat that

@@ -214,6 +214,13 @@ impl NodeLink {
         dial_state.last_failure = Some((error, now + pause));
     }
 
+    /// Allows the next connection attempt immediately.
+    pub(crate) fn end_dial_backoff(&self, now: Instant) {
+        if let Some((_, until)) = &mut self.lock_dial_state().last_failure {
+            *until = now;
+        }
+    }
+
     /// Returns the error of the last connection attempt during the backoff after it; otherwise `None`.
     pub(crate) fn dial_error_during_backoff(&self, now: Instant) -> Option<DialError> {
         let dial_state = self.lock_dial_state();

@@ -3,7 +3,10 @@
 //! Connections are opened on demand. A background task detects unresponsive nodes and reopens lost
 //! connections, so that requests rarely have to wait for either.
 
+mod lazy_connect;
+
 use std::{
+    fmt,
     sync::{
         Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak,
         atomic::{AtomicU64, Ordering},
@@ -11,10 +14,11 @@ use std::{
     time::Duration,
 };
 
-use arc_swap::ArcSwapOption;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use quinn::Endpoint;
 use quorate_ring::{DEFAULT_SITE_NAME, Ring};
 use tokio::{
+    sync::watch,
     task::JoinSet,
     time::{Instant, MissedTickBehavior, interval, sleep, timeout, timeout_at},
 };
@@ -40,13 +44,14 @@ use crate::{
     profile::Profile,
     routing::{
         long_poll_failover::RecentlyFailedNodes,
+        lost_writes::LostWrites,
         routing_table::{NodeSelectionInputs, RoutingTable, RoutingTarget},
     },
-    tls::Credentials,
+    tls::{Alpn, Certificates, Credentials, TlsError},
     transport,
     transport::close,
 };
-use quorate_wire::{OpIdAllocator, Request, Response, RingReply, decode_body};
+use quorate_wire::{ErrorBody, OpIdAllocator, Request, Response, RingReply, decode_body};
 
 /// The maximum number of long polls in flight. Below one connection's limit, so other requests still fit.
 const LONG_POLLS_MAX: usize = 12_288;
@@ -63,25 +68,45 @@ const RING_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The options set through a [`ClientBuilder`](crate::ClientBuilder).
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct ClientSettings {
     pub(crate) profile: Profile,
     pub(crate) timeout: OperationTimeout,
     pub(crate) pinned_node: Option<String>,
     pub(crate) in_flight_max: usize,
     pub(crate) discovers_nodes: bool,
+    pub(crate) lost_writes: Option<Arc<LostWrites>>,
+}
+
+impl fmt::Debug for ClientSettings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let timeout = self.timeout.duration();
+        write!(f, "{}, timeout {timeout:?}", describe_nodes(self.profile.nodes.iter()))
+    }
+}
+
+/// Names the first address and counts the others, since a profile may list hundreds.
+fn describe_nodes<'a>(mut addresses: impl ExactSizeIterator<Item = &'a String>) -> String {
+    match (addresses.next(), addresses.len()) {
+        (None, _) => "no nodes".to_owned(),
+        (Some(only), 0) => only.clone(),
+        (Some(first), others) => format!("{first} and {others} more"),
+    }
 }
 
 /// The connections and the ring, shared by all clones of a client.
-#[derive(Debug)]
 pub(crate) struct Pool {
-    credentials: Credentials,
+    credentials: ArcSwap<Credentials>,
     endpoint: Endpoint,
     /// The nodes at the addresses in the profile (the seeds). Used when no member of the ring can be reached.
     seeds: Vec<Arc<NodeLink>>,
     pinned: Option<Arc<NodeLink>>,
     /// The site whose nodes this client uses: from the profile, or else that of the first node to respond.
     site: OnceLock<String>,
+    is_site_given: bool,
+    /// Why a lazily connected client has no ring yet. Also notifies its receivers when the ring arrives.
+    first_connect_error: watch::Sender<Option<ErrorBody>>,
+    pub(crate) lost_writes: Option<Arc<LostWrites>>,
     routing_table: ArcSwapOption<RoutingTable>,
     ring_update_lock: Mutex<()>,
     /// False if only the seeds may be dialled.
@@ -104,22 +129,41 @@ pub(crate) struct Pool {
     _stop_on_drop: DropGuard,
 }
 
+/// Every handle and builder contains the pool, so this keeps the `Debug` output of all of them short.
+impl fmt::Debug for Pool {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&describe_nodes(self.initial_contact_nodes().iter().map(|link| &link.address)))
+    }
+}
+
 impl Pool {
     /// Connects to the first node that responds, and gets the ring from it.
     pub(crate) async fn connect(
         settings: ClientSettings,
         runtime: IoRuntime,
     ) -> Result<Arc<Self>, ConnectError> {
+        let limit = settings.timeout.duration();
+        let pool = Self::new(settings, runtime)?;
+        pool.connect_within(limit).await?;
+        pool.spawn_maintenance();
+        Ok(pool)
+    }
+
+    /// Reads the certificates and opens the socket. Must run in the context of `runtime`.
+    fn new(settings: ClientSettings, runtime: IoRuntime) -> Result<Arc<Self>, ConnectError> {
         let profile = &settings.profile;
-        let credentials = profile.credentials()?;
+        let credentials = read_usable_credentials(&profile.certificates)?;
         let stop = CancellationToken::new();
         let link = |address: &str| Arc::new(NodeLink::new(None, address.to_owned()));
-        let pool = Arc::new(Self {
-            credentials,
+        Ok(Arc::new(Self {
+            credentials: ArcSwap::from_pointee(credentials),
             endpoint: transport::client_endpoint()?,
             seeds: profile.nodes.iter().map(|address| link(address)).collect(),
             pinned: settings.pinned_node.as_deref().map(link),
             site: profile.site.clone().map_or_else(OnceLock::new, OnceLock::from),
+            is_site_given: profile.site.is_some(),
+            first_connect_error: watch::Sender::new(None),
+            lost_writes: settings.lost_writes,
             routing_table: ArcSwapOption::empty(),
             ring_update_lock: Mutex::new(()),
             discovers_nodes: settings.discovers_nodes,
@@ -136,23 +180,25 @@ impl Pool {
             closing: stop.child_token(),
             stop: stop.clone(),
             _stop_on_drop: stop.drop_guard(),
-        });
-        match timeout(settings.timeout.duration(), pool.clone().connect_and_fetch_ring()).await {
-            Ok(result) => result?,
-            Err(_) => return Err(pool.explain_connect_failure()),
-        }
-        let maintenance = maintain_connections(Arc::downgrade(&pool), pool.stop.clone());
+        }))
+    }
+
+    fn spawn_maintenance(self: &Arc<Self>) {
+        let maintenance = maintain_connections(Arc::downgrade(self), self.stop.clone());
         // If the runtime shuts down, it drops this task and the guard, which closes the client.
-        let open = pool.stop.clone().drop_guard();
-        pool.tracker.spawn(async move {
+        let open = self.stop.clone().drop_guard();
+        self.tracker.spawn(async move {
             maintenance.await;
             drop(open);
         });
-        Ok(pool)
+    }
+
+    async fn connect_within(self: &Arc<Self>, limit: Duration) -> Result<(), ConnectError> {
+        let connected = timeout(limit, self.clone().connect_and_fetch_ring()).await;
+        connected.unwrap_or_else(|_| Err(self.explain_connect_failure()))
     }
 
     async fn connect_and_fetch_ring(self: Arc<Self>) -> Result<(), ConnectError> {
-        let is_site_given = self.site.get().is_some();
         let mut seeds = self.initial_contact_nodes().to_vec();
         let mut rejection = None;
         let (connection, ring) = loop {
@@ -176,7 +222,7 @@ impl Pool {
             }
             sleep(SEED_DIAL_STAGGER).await;
         };
-        if !is_site_given && ring.sites().any(|site| site != self.site()) {
+        if !self.is_site_given && ring.sites().any(|site| site != self.site()) {
             self.check_seeds_share_site(&ring).await?;
         }
         self.install_ring(ring);
@@ -238,6 +284,10 @@ impl Pool {
                 let seed = seed.clone();
                 dials.spawn(async move {
                     let _guard = seed.dial_lock.lock().await;
+                    // An earlier attempt may have connected, and failed to get the ring.
+                    if let Some(connection) = seed.connection() {
+                        return Ok((position, connection));
+                    }
                     pool.dial(&seed).await.map(|connection| (position, connection))
                 });
             }
@@ -314,7 +364,8 @@ impl Pool {
     /// Makes one connection attempt. Must run on the client's own runtime, with `link.dial_lock` held.
     async fn dial(self: &Arc<Self>, link: &NodeLink) -> Result<Arc<NodeConnection>, DialError> {
         let epoch = self.ring_epoch();
-        let open = handshake::connect_to_node(&self.endpoint, &self.credentials, link, epoch);
+        let credentials = self.credentials.load_full();
+        let open = handshake::connect_to_node(&self.endpoint, &credentials, link, epoch);
         let mut open = Box::pin(timeout(DIAL_TIMEOUT, open));
         let opened = if let Ok(opened) = timeout(SLOW_DIAL_FAILOVER_AFTER, &mut open).await {
             opened
@@ -416,7 +467,20 @@ impl Pool {
     }
 
     pub(crate) fn cluster_id(&self) -> u128 {
-        self.credentials.identity().cluster
+        self.credentials.load().identity().cluster
+    }
+
+    /// Uses these certificates for all later connections.
+    pub(crate) fn reload_certificates(&self, certificates: &Certificates) -> Result<(), TlsError> {
+        let credentials = read_usable_credentials(certificates)?;
+        if credentials.identity().cluster != self.cluster_id() {
+            return Err(TlsError::OtherCluster);
+        }
+        self.credentials.store(Arc::new(credentials));
+        // The nodes may have rejected the old certificate, which says nothing about the new one.
+        self.first_connect_error.send_replace(None);
+        self.all_node_links().iter().for_each(|link| link.end_dial_backoff(Instant::now()));
+        Ok(())
     }
 
     /// True if the client is pinned to one node, which then gets every request.
@@ -541,6 +605,13 @@ impl Drop for Pool {
             drop(runtime);
         });
     }
+}
+
+/// Reads the certificates, and checks that the key belongs to the client's certificate.
+fn read_usable_credentials(certificates: &Certificates) -> Result<Credentials, TlsError> {
+    let credentials = certificates.read()?;
+    credentials.client_config(Alpn::Client, None)?;
+    Ok(credentials)
 }
 
 fn random_bytes<const N: usize>() -> [u8; N] {

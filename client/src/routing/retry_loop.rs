@@ -7,7 +7,7 @@
 //! unusually slow read is also sent to a second node. The first response wins, and the other request is
 //! cancelled. Dropping an operation cancels its requests.
 
-use std::{sync::Arc, time::Duration};
+use std::{mem, sync::Arc, time::Duration};
 
 use smallvec::SmallVec;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -23,7 +23,7 @@ use crate::{
         node_selection::SelectionPolicy,
         retry::{Backoff, RetryDecision},
     },
-    routing::{connection_pool::Pool, routing_table::RoutingTarget},
+    routing::{connection_pool::Pool, lost_writes::Loss, routing_table::RoutingTarget},
 };
 use quorate_wire::{
     ErrorBody, ErrorCode, Frame, Limit, QueryRequest, QuerySource, Request, Response, RingReply,
@@ -146,6 +146,10 @@ pub(crate) async fn run_with_retries(
             .not_applied()
             .with_advice("Connect again"));
     }
+    let loss = pool.lost_writes.as_ref().and_then(|lost| lost.take(request));
+    if loss == Some(Loss::Request) {
+        return Err(Loss::error());
+    }
     let deadline = Instant::now() + timeout;
     let mut call = RetryState {
         pool,
@@ -163,7 +167,10 @@ pub(crate) async fn run_with_retries(
         last_node_error: None,
         last_transport_error: None,
     };
-    let result = call.run_with_retries().await;
+    let mut result = call.run_with_retries().await;
+    if loss.is_some() {
+        result = Err(Loss::error());
+    }
     Span::current().record("tries", call.attempts);
     if let Err(error) = &result {
         tracing::debug!(code = error.code.as_str(), "failed");
@@ -174,6 +181,7 @@ pub(crate) async fn run_with_retries(
 impl RetryState<'_> {
     async fn run_with_retries(&mut self) -> Result<Response, ErrorBody> {
         let mut denial = None;
+        let mut has_ring = false;
         loop {
             let outcome = match (self.choose_next_node(), self.slow_attempt.take()) {
                 (Some(link), slow) => {
@@ -186,6 +194,11 @@ impl RetryState<'_> {
                     outcome
                 }
                 (None, Some(slow)) => self.wait_for_response_until(slow, self.deadline).await,
+                // A lazily connected client has no node to choose until its first ring arrives.
+                (None, None) if self.tried.is_empty() && !mem::replace(&mut has_ring, true) => {
+                    Box::pin(self.pool.wait_for_ring(self.deadline)).await?;
+                    continue;
+                }
                 (None, None) => {
                     // A single node may have a wrong clock or outdated certificates, so a rejection of the
                     // client's certificate is final only if no other node has accepted it.

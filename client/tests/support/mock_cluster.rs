@@ -166,12 +166,15 @@ fn write_profile(dir: &std::path::Path, ca: &CertificateAuthority, nodes: &[Mock
     let addresses = nodes.iter().map(|node| node.address.to_string());
     let [ca_file, cert, key_file] =
         ["ca.pem", "client.pem", "client.key"].map(|name| dir.join(name));
-    let profile = Profile::new(addresses, ca_file, cert, key_file);
-    std::fs::write(&profile.ca, ca.pem()).unwrap();
-    std::fs::write(&profile.cert, certificate.pem()).unwrap();
-    std::fs::write(&profile.key, key.serialize_pem()).unwrap();
+    let profile = Profile::new(
+        addresses,
+        quorate_client::Certificates::from_files(&ca_file, &cert, &key_file),
+    );
+    std::fs::write(&ca_file, ca.pem()).unwrap();
+    std::fs::write(&cert, certificate.pem()).unwrap();
+    std::fs::write(&key_file, key.serialize_pem()).unwrap();
     let private = std::fs::Permissions::from_mode(0o600);
-    std::fs::set_permissions(&profile.key, private).unwrap();
+    std::fs::set_permissions(&key_file, private).unwrap();
     profile
 }
 

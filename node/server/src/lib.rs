@@ -45,7 +45,7 @@ pub mod simulated_network;
 pub mod view;
 
 pub use self::{
-    boot::run::{ExitReason, StopHandle, serve_embedded, serve_standalone},
+    boot::run::{ExitReason, Sockets, StopHandle, serve_embedded, serve_standalone},
     config::{
         error::ServeError,
         files::{ConfigFileError, read_config},

@@ -1,71 +1,44 @@
 //! Nodes that run as threads of the test process, and a client that sends raw frames.
 //!
-//! They cover cases that the command line and the client library cannot: invalid frames, wrong certificates,
-//! and a node's exact exit error. Nodes are indexed from 0 here.
+//! They cover cases that the command line and `quorate_test::TestCluster` cannot: invalid frames, wrong
+//! certificates, and a node's exact exit error. Nodes are indexed from 0 here.
 
-use std::{
-    fmt::Write as _,
-    fs,
-    net::SocketAddr,
-    os::unix::fs::PermissionsExt as _,
-    path::{Path, PathBuf},
-    sync::Arc,
-    thread::{self, JoinHandle},
-};
+use std::{net::SocketAddr, ops::Deref, sync::Arc};
 
 use bytes::BytesMut;
 use quinn::{Connection, Endpoint, RecvStream, SendStream, TokioRuntime};
 use quorate_client::{
-    tls::{Alpn, Credentials, Identity, Role, SERVER_NAME},
+    Profile,
+    tls::{Alpn, Credentials, Role, SERVER_NAME},
     transport::{self, EndpointKeys},
 };
 use quorate_ring::Ring;
-use quorate_server::{
-    ExitReason, ServeError, StopHandle, access::bearer_token::SigningKey, config::NodeConfig,
-    read_config, serve_embedded, view::text_formats::hex,
-};
+use quorate_server::{config::NodeConfig, read_config};
+use quorate_test::embedded::{Addresses, ClusterFiles};
+pub use quorate_test::embedded::{CLUSTER_ID, EmbeddedNode};
 use quorate_wire::{
     Frame, FrameReader, Hello, HelloReply, Request, Response, RingReply, decode_body,
     frame::{self, kind},
 };
-use rcgen::{
-    BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair,
-    SanType,
-};
-use tempfile::TempDir;
 
 use crate::{
     ports::Ports,
     wait::{wait_for_forks, wait_until_async},
 };
 
-/// The cluster id in all certificates.
-pub const CLUSTER_ID: u128 = 0x00ab_cdef_0123_4567_89ab_cdef_0123_4567;
-
-/// Directories, certificates and configurations of a cluster.
+/// The files of a cluster whose nodes bind their own ports, so that they can also run as processes.
 pub struct EmbeddedCluster {
-    dir: TempDir,
-    authority: CertifiedIssuer<'static, KeyPair>,
-    nodes: usize,
+    files: ClusterFiles,
     ports: Ports,
 }
 
 impl EmbeddedCluster {
     /// Writes certificates and configuration files for `nodes` nodes, without starting them.
-    pub fn new(nodes: usize) -> Self {
-        let mut params = CertificateParams::default();
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let key = KeyPair::generate().unwrap();
-        let cluster = Self {
-            dir: tempfile::tempdir().unwrap(),
-            authority: CertifiedIssuer::self_signed(params, key).unwrap(),
-            nodes,
-            ports: Ports::reserve(),
-        };
-        for node in 0..nodes {
-            cluster.write_node(node);
-        }
-        cluster
+    pub fn new(nodes: u16) -> Self {
+        let ports = Ports::reserve();
+        let addresses = |number| Addresses { quic: ports.quic(number), http: ports.http(number) };
+        let files = ClusterFiles::create(&(1..=nodes).map(addresses).collect::<Vec<_>>()).unwrap();
+        Self { files, ports }
     }
 
     /// Returns the QUIC address of a node. Indexes up to 9 are valid, even in a smaller cluster.
@@ -78,16 +51,6 @@ impl EmbeddedCluster {
         self.ports.http(u16::try_from(node + 1).unwrap())
     }
 
-    /// Returns the directory with a node's configuration, certificates and data.
-    pub fn node_dir(&self, node: usize) -> PathBuf {
-        self.dir.path().join(node_name(node))
-    }
-
-    /// Returns the path of a node's configuration file.
-    pub fn config_path(&self, node: usize) -> PathBuf {
-        self.node_dir(node).join("node.toml")
-    }
-
     /// Reads a node's configuration file.
     pub fn config(&self, node: usize) -> NodeConfig {
         read_config(&self.config_path(node)).unwrap()
@@ -95,67 +58,13 @@ impl EmbeddedCluster {
 
     /// Starts a node.
     pub fn start(&self, node: usize) -> EmbeddedNode {
-        EmbeddedNode::start(self.config(node))
-    }
-
-    /// Replaces the certificates of a node by new ones for `cluster`.
-    pub fn write_certificates(&self, node: usize, cluster: u128) {
-        let dir = self.node_dir(node);
-        let name = node_name(node);
-        let (certificate, key) = self.issue(cluster, Role::Node, &name);
-        fs::write(dir.join("ca.pem"), self.authority.pem()).unwrap();
-        fs::write(dir.join("node.pem"), certificate.pem()).unwrap();
-        write_secret(&dir.join("node.key"), &key.serialize_pem());
-        let public = hex(&self.token_key().public_key());
-        write_secret(&dir.join("cluster.key"), &format!("{}\n{public}\n", "5a".repeat(32)));
-    }
-
-    /// Returns the key that signs this cluster's tokens.
-    pub fn token_key(&self) -> SigningKey {
-        let file = self.node_dir(0).with_file_name("token.key");
-        write_secret(&file, &"7b".repeat(32));
-        SigningKey::read(&file).unwrap()
-    }
-
-    fn write_node(&self, node: usize) {
-        fs::create_dir(self.node_dir(node)).unwrap();
-        self.write_certificates(node, CLUSTER_ID);
-        let mut members = String::new();
-        for node in 0..self.nodes {
-            let address = self.address(node);
-            let name = node_name(node);
-            writeln!(members, "[[members]]\nname = \"{name}\"\naddress = \"{address}\"").unwrap();
-        }
-        let text = format!(
-            "name = \"{}\"\nlisten = \"{}\"\nhttp = \"{}\"\n\
-             memory = \"512MiB\"\ndrain_grace = \"0s\"\nthreads = 3\n\
-             [tls]\nca = \"ca.pem\"\ncert = \"node.pem\"\nkey = \"node.key\"\n\
-             cluster_key = \"cluster.key\"\n\
-             [cluster]\nname = \"test\"\n{members}",
-            node_name(node),
-            self.address(node),
-            self.http(node),
-        );
-        fs::write(self.config_path(node), text).unwrap();
-    }
-
-    fn issue(&self, cluster: u128, role: Role, name: &str) -> (rcgen::Certificate, KeyPair) {
-        let mut params = CertificateParams::default();
-        let identity = Identity { scoped: false, cluster, role, name: name.to_owned() };
-        let uri = identity.to_uri().as_str().try_into().unwrap();
-        params.subject_alt_names.push(SanType::URI(uri));
-        params.extended_key_usages =
-            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        let key = KeyPair::generate().unwrap();
-        (params.signed_by(&key, &self.authority).unwrap(), key)
+        start_node(self.config(node))
     }
 
     /// Issues a certificate of this cluster.
     pub fn credentials(&self, role: Role, name: &str) -> Credentials {
-        let (certificate, key) = self.issue(CLUSTER_ID, role, name);
-        let key = rustls::pki_types::PrivatePkcs8KeyDer::from(key.serialize_der()).into();
-        let authority = self.authority.der().clone();
-        Credentials::new(vec![authority], vec![certificate.der().clone()], key).unwrap()
+        let certificates = self.certificates(role, name).unwrap();
+        Profile::new([self.address(0).to_string()], certificates).credentials().unwrap()
     }
 
     /// Connects a client with this role to a node.
@@ -165,56 +74,19 @@ impl EmbeddedCluster {
     }
 }
 
-fn node_name(node: usize) -> String {
-    format!("n{}", node + 1)
-}
+impl Deref for EmbeddedCluster {
+    type Target = ClusterFiles;
 
-fn write_secret(path: &Path, text: &str) {
-    fs::write(path, text).unwrap();
-    fs::set_permissions(path, fs::Permissions::from_mode(0o600)).unwrap();
-}
-
-/// A node that runs on a thread of this process.
-pub struct EmbeddedNode {
-    stop: StopHandle,
-    thread: Option<JoinHandle<Result<ExitReason, ServeError>>>,
-}
-
-impl EmbeddedNode {
-    /// Starts a node with this configuration.
-    pub fn start(config: NodeConfig) -> Self {
-        // An earlier node of this test may have had the same ports and data directory.
-        wait_for_forks();
-        let stop = StopHandle::default();
-        let stopped = stop.clone();
-        let thread = thread::spawn(move || serve_embedded(&config, &stopped));
-        Self { stop, thread: Some(thread) }
-    }
-
-    /// Waits for the node to exit by itself.
-    pub fn wait_for_exit(mut self) -> Result<ExitReason, ServeError> {
-        self.thread.take().unwrap().join().unwrap()
-    }
-
-    /// Begins a graceful stop, as SIGTERM does.
-    pub fn request_stop(&self) {
-        self.stop.stop_gracefully();
-    }
-
-    /// Stops the node gracefully, and waits for it to exit.
-    pub fn stop(self) -> Result<ExitReason, ServeError> {
-        self.request_stop();
-        self.wait_for_exit()
+    fn deref(&self) -> &ClusterFiles {
+        &self.files
     }
 }
 
-impl Drop for EmbeddedNode {
-    fn drop(&mut self) {
-        self.stop.stop_immediately();
-        if let Some(thread) = self.thread.take() {
-            let _ = thread.join();
-        }
-    }
+/// Starts a node with this configuration on a thread of this process.
+pub fn start_node(config: NodeConfig) -> EmbeddedNode {
+    // An earlier node of this test may have had the same ports and data directory.
+    wait_for_forks();
+    EmbeddedNode::start(config, None).unwrap()
 }
 
 /// A client that sends raw frames to a node, on one QUIC stream.

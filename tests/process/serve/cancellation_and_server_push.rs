@@ -2,7 +2,7 @@
 
 use bytes::BytesMut;
 use quorate_client::tls::Role;
-use quorate_harness::embedded_cluster::{EmbeddedCluster, EmbeddedNode};
+use quorate_harness::embedded_cluster::{EmbeddedCluster, start_node};
 use quorate_ring::Member;
 use quorate_wire::{
     GetRequest, Request, Response, RingRequest, StagedChange, frame::append_cancel,
@@ -74,7 +74,7 @@ async fn node_pushes_changed_member_address_to_clients() {
     let mut config = cluster.config(1);
     config.listen = cluster.address(2).to_string();
     let address = config.listen.clone();
-    let _moved = EmbeddedNode::start(config);
+    let _moved = start_node(config);
     let is_there = |member: &Member| member.name == "n2" && member.address == address;
     listener.wait_for_ring(|ring| ring.members().iter().any(is_there)).await;
 }

@@ -113,7 +113,7 @@ pub fn serve_standalone(config: &NodeConfig, verbose: bool) -> Result<ExitReason
         tracing::warn!("{warning}");
     }
     let stop = StopHandle::default();
-    match run(config, &stop, StandaloneOrEmbedded::Standalone) {
+    match run(config, None, &stop, StandaloneOrEmbedded::Standalone) {
         // The caller would restart the node, although the operator has asked it to stop.
         Err(error) if error.is_fixed_by_restart() && stop.gracefully.is_cancelled() => {
             tracing::warn!(%error, "stopped; the node recovers at its next start");
@@ -124,9 +124,13 @@ pub fn serve_standalone(config: &NodeConfig, verbose: bool) -> Result<ExitReason
 }
 
 /// Runs a node inside the caller's process, and blocks until `stop` is triggered. The caller handles panics,
-/// and must not let the node continue after one.
-pub fn serve_embedded(config: &NodeConfig, stop: &StopHandle) -> Result<ExitReason, ServeError> {
-    run(config, stop, StandaloneOrEmbedded::Embedded)
+/// and must not let the node continue after one. Without `sockets`, the node binds the configured addresses.
+pub fn serve_embedded(
+    config: &NodeConfig,
+    sockets: Option<Sockets>,
+    stop: &StopHandle,
+) -> Result<ExitReason, ServeError> {
+    run(config, sockets, stop, StandaloneOrEmbedded::Embedded)
 }
 
 /// Whether the node has the process to itself. Only then may it handle signals and panics.
@@ -138,6 +142,7 @@ enum StandaloneOrEmbedded {
 
 fn run(
     config: &NodeConfig,
+    sockets: Option<Sockets>,
     stop: &StopHandle,
     process: StandaloneOrEmbedded,
 ) -> Result<ExitReason, ServeError> {
@@ -163,7 +168,7 @@ fn run(
     }
     let booted = booted.map_err(ServeError::reclassify_if_corrupt)?;
     let (_signal_runtime, hangup) = early_signals.unzip();
-    let sockets = Sockets::bind_sockets(config)?;
+    let sockets = sockets.map_or_else(|| Sockets::bind_sockets(config), Ok)?;
     let runtime = build_runtime(config.thread_count()).map_err(ServeError::Start)?;
     let reason =
         runtime.block_on(Box::pin(run_node(config, booted, sockets, clock, stop, process, hangup)));
@@ -187,11 +192,15 @@ fn build_runtime(threads: usize) -> std::io::Result<Runtime> {
         .build()
 }
 
-/// The sockets, bound before the node sends anything.
-struct Sockets {
-    quic: UdpSocket,
-    http: TcpListener,
-    redis: Option<TcpListener>,
+/// The sockets of a node, bound to its configured addresses before it sends anything.
+#[derive(Debug)]
+pub struct Sockets {
+    /// The socket for `listen`.
+    pub quic: UdpSocket,
+    /// The non-blocking listener for `http`.
+    pub http: TcpListener,
+    /// The non-blocking listener for `redis`, if that is set.
+    pub redis: Option<TcpListener>,
 }
 
 impl Sockets {

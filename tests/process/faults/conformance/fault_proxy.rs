@@ -50,7 +50,7 @@ impl FaultProxy {
         let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
         let profile = dev.profile();
         let node = Credentials::load(
-            &profile.ca,
+            &dev.path("node1/tls/ca.pem"),
             &dev.path("node1/tls/node.pem"),
             &dev.path("node1/tls/node.key"),
         );
