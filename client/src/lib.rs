@@ -171,5 +171,5 @@ pub use crate::{
     contexts_and_ids::{Context, Cursor, OpId, TextError},
     error::{BoxError, ConnectError, Error, Outcome, Result, Retry},
     profile::{Profile, ProfileError},
-    tls::TlsError,
+    tls::{Certificates, TlsError},
 };
