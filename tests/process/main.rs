@@ -23,3 +23,4 @@ mod load_generator;
 mod packaging;
 mod revocation;
 mod serve;
+mod typed_buckets;

@@ -12,6 +12,7 @@ mod banned_terms;
 mod document_lengths;
 mod imports;
 mod links;
+mod rust_guide;
 
 use std::{
     fs,

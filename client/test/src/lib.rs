@@ -12,11 +12,11 @@
 //! let carts = cluster.create_bucket("carts", BucketSettings::new().r(1).w(1)).await?;
 //!
 //! cluster.cut(&["n3"]).await;
-//! cluster.client_via(&["n1", "n2"]).bucket("carts").put("anna", "milk").send().await?;
-//! cluster.client_via(&["n3"]).bucket("carts").put("anna", "tea").send().await?;
+//! cluster.client_via(&["n1", "n2"]).bucket("carts").put("anna", "milk").await?;
+//! cluster.client_via(&["n3"]).bucket("carts").put("anna", "tea").await?;
 //! cluster.heal().await;
 //!
-//! assert_eq!(carts.get("anna").send().await?.siblings.len(), 2);
+//! assert_eq!(carts.get("anna").await?.siblings.len(), 2);
 //! # Ok(())
 //! # }
 //! ```

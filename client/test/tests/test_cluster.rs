@@ -12,7 +12,7 @@ use quorate_client::{
 use quorate_test::TestCluster;
 
 async fn values(bucket: &Bucket, key: &str) -> Vec<String> {
-    let siblings = bucket.get(key).send().await.unwrap().siblings;
+    let siblings = bucket.get(key).await.unwrap().siblings;
     let mut values: Vec<_> =
         siblings.iter().map(|one| String::from_utf8_lossy(&one.value).into_owned()).collect();
     values.sort();
@@ -27,11 +27,11 @@ async fn sides_of_a_cut_diverge_until_it_is_healed() {
     let (majority, minority) = (cluster.client_via(&["n1", "n2"]), cluster.client_via(&["n3"]));
     cluster.cut(&["n3"]).await;
     for (client, item) in [(&majority, "milk"), (&minority, "tea")] {
-        client.bucket("carts").put("anna", item).send().await.unwrap();
+        client.bucket("carts").put("anna", item).await.unwrap();
         assert_eq!(values(&client.bucket("carts"), "anna").await, [item]);
     }
-    majority.bucket("stock").put("tea", "1").send().await.unwrap();
-    let error = minority.bucket("stock").put("tea", "2").send().await.unwrap_err();
+    majority.bucket("stock").put("tea", "1").await.unwrap();
+    let error = minority.bucket("stock").put("tea", "2").await.unwrap_err();
     assert_eq!((error.code(), error.outcome()), (ErrorCode::Unavailable, Outcome::NotApplied));
     cluster.heal().await;
     for node in ["n1", "n2", "n3"] {
@@ -45,11 +45,11 @@ async fn sides_of_a_cut_diverge_until_it_is_healed() {
 async fn stopped_nodes_cost_the_quorum_and_return_with_their_data() {
     let cluster = TestCluster::start(3).await.unwrap();
     let bucket = cluster.client().bucket("default");
-    bucket.put("before", "1").w(3).send().await.unwrap();
+    bucket.put("before", "1").w(3).await.unwrap();
     cluster.stop("n3").await;
-    bucket.put("during", "2").send().await.unwrap();
+    bucket.put("during", "2").await.unwrap();
     cluster.stop("n2").await;
-    assert_eq!(bucket.get("before").send().await.unwrap_err().code(), ErrorCode::Unavailable);
+    assert_eq!(bucket.get("before").await.unwrap_err().code(), ErrorCode::Unavailable);
     cluster.stop("n1").await;
     cluster.restart("n3").await;
     cluster.restart("n2").await;
@@ -68,12 +68,12 @@ async fn lost_write_has_unknown_outcome_and_its_retry_applies_once() {
             "response" => cluster.lose_next_response("visits"),
             _ => cluster.lose_next_request("visits"),
         }
-        cluster.client().bucket("default").put(key, "in another bucket").send().await.unwrap();
-        let error = visits.increment(key, 1).send().await.unwrap_err();
+        cluster.client().bucket("default").put(key, "in another bucket").await.unwrap();
+        let error = visits.increment(key, 1).await.unwrap_err();
         assert_eq!(error.outcome(), Outcome::Unknown);
         assert_eq!(values(&visits, key).await, applied);
         let Retry::SameOperation(id) = error.retry() else { panic!("{error:?}") };
-        visits.increment(key, 1).again(id).send().await.unwrap();
+        visits.increment(key, 1).retry_of(id).await.unwrap();
         assert_eq!(values(&visits, key).await, ["1"]);
     }
 }
@@ -83,7 +83,7 @@ fn blocking_test_needs_no_runtime() {
     let cluster = TestCluster::start_blocking(1).unwrap();
     let client = blocking::Client::connect_with(cluster.builder()).unwrap();
     let bucket = client.bucket("default");
-    client.wait(bucket.put("k", "v").send()).unwrap();
+    client.wait(bucket.put("k", "v")).unwrap();
     cluster.wait(cluster.restart("n1"));
     assert_eq!(client.wait(values(&bucket, "k")), ["v"]);
 }
@@ -104,7 +104,7 @@ fn twenty_clusters_run_in_parallel() {
             scope.spawn(move || {
                 let cluster = TestCluster::start_blocking(if number < 4 { 3 } else { 1 }).unwrap();
                 let bucket = cluster.client().bucket("default");
-                cluster.wait(bucket.put("k", number.to_string()).send()).unwrap();
+                cluster.wait(bucket.put("k", number.to_string()).into_future()).unwrap();
                 cluster.wait(cluster.restart("n1"));
                 assert_eq!(cluster.wait(values(&bucket, "k")), [number.to_string()]);
             });
@@ -145,10 +145,10 @@ fn panicking_test_leaves_no_thread_socket_or_directory() {
         runtime().block_on(async {
             let cluster = TestCluster::start(3).await.unwrap();
             let bucket = cluster.client_via(&["n1"]).bucket("default");
-            bucket.put("k", "v").send().await.unwrap();
+            bucket.put("k", "v").await.unwrap();
             cluster.restart("n2").await;
             // Fail in the middle of a fault, and with a task that still uses the cluster.
-            tokio::spawn(async move { while bucket.get("k").send().await.is_ok() {} });
+            tokio::spawn(async move { while bucket.get("k").await.is_ok() {} });
             let _ = tokio::time::timeout(Duration::from_millis(1), cluster.stop("n3")).await;
             panic!("the test fails");
         });
