@@ -72,6 +72,14 @@ impl Client {
     }
 }
 
+/// Wraps an async client, such as one from [`ClientBuilder::connect_lazy`], which does not wait for the
+/// cluster.
+impl From<crate::Client> for Client {
+    fn from(inner: crate::Client) -> Self {
+        Self { inner }
+    }
+}
+
 impl Deref for Client {
     type Target = crate::Client;
 

@@ -17,13 +17,14 @@
 //! # }
 //! ```
 //!
-//! [`Profile::find`] looks for addresses and certificates where the command line does. A [`TypedBucket`] reads
-//! and writes the application's own types, a [`Bucket`] bytes, and [`Admin`](admin::Admin) manages buckets and
-//! the ring. The manual's guide "Build an application in Rust" develops a small service with its tests.
+//! [`Profile::find`] looks for addresses and certificates where the command line does. A [`TypedBucket`]
+//! reads and writes the application's own types, a [`Bucket`] bytes, and [`Admin`](admin::Admin) manages
+//! buckets and the ring. The manual's guide "Build an application in Rust" develops a small service with its
+//! tests.
 //!
 //! An operation on keys is a builder: set the options that differ from the bucket's settings, then `.await`
-//! it. A builder does not borrow its bucket, so `tokio::spawn(builder.into_future())` works. Dropping a future
-//! cancels its request, but a write may have been applied by then.
+//! it. A builder does not borrow its bucket, so `tokio::spawn(builder.into_future())` works. Dropping a
+//! future cancels its request, but a write may have been applied by then.
 //!
 //! # Documents
 //!
@@ -34,8 +35,8 @@
 //! # Siblings
 //!
 //! Two writers that have not seen each other's value create *siblings*. A write replaces only the values that
-//! its [`Context`] covers, so **a put without a context adds a sibling**, if the bucket has the default mode. A
-//! typed read combines siblings with the bucket's [merge function](TypedBucket::merge_with), and an update
+//! its [`Context`] covers, so **a put without a context adds a sibling**, if the bucket has the default mode.
+//! A typed read combines siblings with the bucket's [merge function](TypedBucket::merge_with), and an update
 //! replaces them. An untyped get returns all of them, and [`Got::value`] fails if there are several.
 //!
 //! A context works with serde and has a text form, so that a web application can send it to a browser along
@@ -93,11 +94,11 @@
 //!
 //! # Errors and retries
 //!
-//! If a node does not respond or is overloaded, the client tries other nodes, with jittered backoff, until the
-//! operation's timeout: five seconds by default. If the nodes that it reaches report that too few replicas are
-//! up, it fails after three attempts instead of waiting. Retries draw on a budget that completed requests
-//! refill. When the budget is empty, a request to an overloaded cluster is retried at most once a second. A
-//! retried write keeps its operation id, so it is applied once.
+//! If a node does not respond or is overloaded, the client tries other nodes, with jittered backoff, until
+//! the operation's timeout: five seconds by default. If the nodes that it reaches report that too few
+//! replicas are up, it fails after three attempts instead of waiting. Retries draw on a budget that completed
+//! requests refill. When the budget is empty, a request to an overloaded cluster is retried at most once a
+//! second. A retried write keeps its operation id, so it is applied once.
 //!
 //! An [`Error`] says whether the write was applied ([`Error::outcome`]), and whether another attempt
 //! makes sense ([`Error::retry`]). If the outcome is unknown, [`Client::resolve`] settles it.

@@ -2,7 +2,8 @@
 //!
 //! Serde writes a variant with data as an object, so a merge can combine the fields of two variants into a
 //! value that no longer decodes. Writes are therefore checked: for each object in the JSON text, the
-//! application's type is asked to deserialize just the path to it, which shows whether it expects an enum there.
+//! application's type is asked to deserialize just the path to it, which shows whether it expects an enum
+//! there.
 
 use std::{
     fmt,
@@ -20,8 +21,8 @@ use crate::api::json_edit::{parse_object_fields, raw_json_bytes};
 /// A part of a document that is replaced as a whole, instead of being merged field by field.
 ///
 /// It is stored as an array of one element, because nodes never look inside an array. Of two concurrent
-/// changes, one wins and the other is listed in the document's [conflicts](crate::Versioned::conflicts). Use it
-/// for an enum whose variants hold data, and for fields that make sense only together.
+/// changes, one wins and the other is listed in the document's [conflicts](crate::Versioned::conflicts). Use
+/// it for an enum whose variants hold data, and for fields that make sense only together.
 ///
 /// ```
 /// use quorate_client::Whole;
@@ -65,7 +66,8 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Whole<T> {
     }
 }
 
-/// Returns the JSON pointer of an object in `json` that is a variant of an enum in `T`. The text may be a patch.
+/// Returns the JSON pointer of an object in `json` that is a variant of an enum in `T`. The text may be a
+/// patch.
 ///
 /// Serde hides the types inside `untagged` enums and `flatten`ed fields, so those are not found.
 pub(crate) fn find_enum_object<T: DeserializeOwned>(json: &[u8]) -> Option<String> {

@@ -162,7 +162,8 @@ impl<T: 'static> Format<T> {
         Self { json: Some(json), ..Self::new(Json) }
     }
 
-    /// Encodes a value that is to replace `siblings`. In JSON, it keeps the unknown fields of a single sibling.
+    /// Encodes a value that is to replace `siblings`. In JSON, it keeps the unknown fields of a single
+    /// sibling.
     pub(crate) fn encode(&self, value: &T, siblings: &[Sibling]) -> Result<Bytes> {
         let encoded = match (&self.json, siblings) {
             (Some(json), [only]) => (json.rewrite)(&only.value, value).map_err(BoxError::from),

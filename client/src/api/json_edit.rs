@@ -25,8 +25,8 @@ pub(crate) fn is_same_json(one: &[u8], other: &[u8]) -> bool {
         })
 }
 
-/// Returns the text of `value`, with only its differences from `stored` applied to `stored`. Other fields keep
-/// their exact text, even if `T` would drop or round them. If nothing differs, the text is `stored`.
+/// Returns the text of `value`, with only its differences from `stored` applied to `stored`. Other fields
+/// keep their exact text, even if `T` would drop or round them. If nothing differs, the text is `stored`.
 pub(crate) fn rewrite_changed_fields<T: Serialize + DeserializeOwned>(
     stored: &[u8],
     value: &T,
@@ -37,7 +37,8 @@ pub(crate) fn rewrite_changed_fields<T: Serialize + DeserializeOwned>(
         return Ok(stored.to_vec());
     }
     let edited = apply_diff(stored, &before, &after)?;
-    // A stored field that `T` reads but does not write, such as an alias, can clash with the change or undo it.
+    // A stored field that `T` reads but does not write, such as an alias, can clash with the change or undo
+    // it.
     let is_intact =
         as_read(raw_json_bytes(&edited)).is_ok_and(|read| has_same_fields(&read, &after));
     Ok(raw_json_bytes(if is_intact { &edited } else { &after }).to_vec())

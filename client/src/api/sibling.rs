@@ -33,7 +33,8 @@ pub struct Sibling {
 }
 
 impl Sibling {
-    /// Creates a sibling that was written at the Unix epoch and never expires, for an application's unit tests.
+    /// Creates a sibling that was written at the Unix epoch and never expires, for an application's unit
+    /// tests.
     pub fn new(value: impl IntoBytes) -> Self {
         Self {
             value: value.into_bytes(),

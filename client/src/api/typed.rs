@@ -115,8 +115,8 @@ impl Bucket {
         self.with_format(Format::json())
     }
 
-    /// Returns a handle that stores values of type `T` as MessagePack, with the names of their fields. A value
-    /// must be nested fewer than 32 levels deep.
+    /// Returns a handle that stores values of type `T` as MessagePack, with the names of their fields. A
+    /// value must be nested fewer than 32 levels deep.
     pub fn msgpack<T: Serialize + DeserializeOwned + Send + 'static>(&self) -> TypedBucket<T> {
         self.with_codec(MessagePack)
     }
@@ -140,8 +140,8 @@ impl<T: Send + 'static> TypedBucket<T> {
     /// Sets the function that merges two siblings. Reads call it with the older value first, by the nodes'
     /// clocks, until one value is left. A read writes nothing; the next update replaces the siblings.
     ///
-    /// Siblings usually share a history, and the same change may be in both. So the function must be idempotent,
-    /// like a union or a maximum: a sum would count the shared part twice.
+    /// Siblings usually share a history, and the same change may be in both. So the function must be
+    /// idempotent, like a union or a maximum: a sum would count the shared part twice.
     #[must_use]
     pub fn merge_with(self, merge: impl Fn(T, T) -> T + Send + Sync + 'static) -> Self {
         self.try_merge_with(move |older, newer| Ok::<_, BoxError>(merge(older, newer)))
@@ -209,15 +209,16 @@ impl<T: Send + 'static> TypedBucket<T> {
         items.into_iter().map(|(key, value)| self.put(key, value)).collect()
     }
 
-    /// Sets and removes some fields of a JSON value without reading it, as [`Bucket::patch`] does. Serde writes
-    /// `None` as `null`, which **removes** the field; use `skip_serializing_if` to leave it unchanged.
+    /// Sets and removes some fields of a JSON value without reading it, as [`Bucket::patch`] does. Serde
+    /// writes `None` as `null`, which **removes** the field; use `skip_serializing_if` to leave it unchanged.
     ///
     /// The write fails with [`InvalidArgument`](crate::ErrorCode::InvalidArgument) unless this handle is from
-    /// [`Bucket::json`], or if it sets an enum that needs [`Whole`](crate::Whole). The types of the other fields
-    /// are not checked.
+    /// [`Bucket::json`], or if it sets an enum that needs [`Whole`](crate::Whole). The types of the other
+    /// fields are not checked.
     ///
     /// ```no_run
-    /// # async fn example(users: quorate_client::TypedBucket<serde_json::Value>) -> quorate_client::Result<()> {
+    /// # use quorate_client::*;
+    /// # async fn example(users: TypedBucket<serde_json::Value>) -> Result<()> {
     /// users.patch("anna", &serde_json::json!({"city": "Oslo", "phone": null})).await?;
     /// # Ok(())
     /// # }
@@ -241,11 +242,11 @@ impl<T: Send + 'static> TypedBucket<T> {
     }
 
     /// Reads a key, lets `change` decide what to do with its value, and returns the resulting value. `None`
-    /// stands for a missing key. If another client writes in between, the update begins again, so **`change` may
-    /// run several times**, and should have no other effects.
+    /// stands for a missing key. If another client writes in between, the update begins again, so **`change`
+    /// may run several times**, and should have no other effects.
     ///
-    /// In a strong bucket this is an exact compare-and-swap loop. [`UpdateBuilder`] describes the other modes,
-    /// the options and the errors.
+    /// In a strong bucket this is an exact compare-and-swap loop. [`UpdateBuilder`] describes the other
+    /// modes, the options and the errors.
     ///
     /// ```no_run
     /// # async fn example(names: quorate_client::TypedBucket<Vec<String>>) -> quorate_client::Result<()> {

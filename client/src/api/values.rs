@@ -4,7 +4,8 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 
-/// A value for a [`Bucket`](crate::Bucket): text or bytes. A borrowed value is copied, and an owned one is not.
+/// A value for a [`Bucket`](crate::Bucket): text or bytes. A borrowed value is copied, and an owned one is
+/// not.
 pub trait IntoBytes {
     /// Converts the value.
     fn into_bytes(self) -> Bytes;
@@ -39,8 +40,8 @@ macro_rules! into_bytes_without_copy {
 }
 into_bytes_without_copy!(Bytes, String, Vec<u8>, Box<[u8]>);
 
-/// A value for a [`TypedBucket<T>`](crate::TypedBucket): a `T` or a `&T`. A `&str` also stands for a `String`,
-/// and a slice for a `Vec`.
+/// A value for a [`TypedBucket<T>`](crate::TypedBucket): a `T` or a `&T`. A `&str` also stands for a
+/// `String`, and a slice for a `Vec`.
 pub trait AsValue<T> {
     /// Calls `read` with the value.
     fn with_value<R>(&self, read: impl FnOnce(&T) -> R) -> R;

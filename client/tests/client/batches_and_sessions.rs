@@ -180,7 +180,7 @@ async fn session_read_fails_as_stale_if_no_replica_has_its_write() {
 fn blocking_client_works_from_multiple_threads() {
     let cluster = MockCluster::start(3, store_handler());
     let builder = Client::builder(&cluster.profile).timeout(LONG_TIMEOUT);
-    let client = blocking::Client::connect_with(builder).unwrap();
+    let client = blocking::Client::from(builder.connect_lazy().unwrap());
     let bucket = client.bucket("b").json::<Vec<u8>>();
     client.wait(bucket.put("k", vec![1, 2])).unwrap();
     let rejected = client.wait(bucket.put("k", &[9][..]).if_absent());

@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_client::{ErrorCode, Outcome, raw};
+use quorate_client::{ErrorCode, Outcome, Update, raw};
 use quorate_ring::{Placement, Token};
 use quorate_wire::{FeedReply, KeysReply, QueryItem, QueryReply, Request, Response};
 
@@ -44,6 +44,36 @@ async fn dropped_request_is_cancelled_on_node() {
     wait_until("all requests have arrived", async || requests.load(Ordering::SeqCst) == 10).await;
     tasks.shutdown().await;
     wait_until("all requests are cancelled", async || cluster.cancelled() == 10).await;
+}
+
+#[tokio::test]
+async fn dropped_watch_scan_and_update_release_the_client() {
+    let requests = Arc::new(AtomicUsize::new(0));
+    let count = requests.clone();
+    let cluster = MockCluster::start(
+        1,
+        handler(move |_, request| {
+            if matches!(request, Request::Get(_)) {
+                return Reaction::Respond(MockStore::default().respond(request));
+            }
+            count.fetch_add(1, Ordering::SeqCst);
+            Reaction::Ignore
+        }),
+    );
+    let numbers = cluster.client(LONG_TIMEOUT).await.bucket("b").json::<u8>();
+    let (mut watch, mut scan) = (numbers.watch("k"), numbers.scan());
+    assert_eq!(watch.next().await.unwrap().unwrap().value, None);
+    let update = numbers.update("k", |_| Update::Put(1));
+    drop(numbers);
+    tokio::select! {
+        _ = async move { tokio::join!(watch.next(), scan.next(), update) } => panic!("no response"),
+        () = wait_until("all have arrived", async || requests.load(Ordering::SeqCst) >= 3) => {}
+    }
+    let node = &cluster.nodes[0];
+    wait_until("nothing keeps the client connected", async || {
+        node.closed_connections.load(Ordering::SeqCst) == node.connections.load(Ordering::SeqCst)
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -22,11 +22,11 @@ const DEFAULT_CONCURRENCY: usize = 256;
 /// is routed and retried on its own, and has its own result and timeout.
 ///
 /// Collect operations of one kind into a batch, or mix kinds with [`Batch::new`]. Awaiting the batch returns
-/// their results in the same order. Dropping the future cancels the running operations, and does not start the
-/// others.
+/// their results in the same order. Dropping the future cancels the running operations, and does not start
+/// the others.
 ///
-/// A batch must not put, patch or delete the same key twice, because their order would be undefined. If it does,
-/// nothing is sent, and every result is [`InvalidArgument`](crate::ErrorCode::InvalidArgument).
+/// A batch must not put, patch or delete the same key twice, because their order would be undefined. If it
+/// does, nothing is sent, and every result is [`InvalidArgument`](crate::ErrorCode::InvalidArgument).
 ///
 /// ```no_run
 /// # use quorate_client::*;

@@ -120,8 +120,9 @@ impl Lock {
     /// Waits until the lock is free, without polling, and takes it. Waiters get it in no particular order.
     ///
     /// Retries indefinitely while nodes are down. To cancel, drop the future, for example with
-    /// `tokio::time::timeout`. If an attempt in flight still acquires the lock, it is released automatically. To
-    /// tell a lock that is held from a cluster that is unreachable, use [`try_acquire`](Self::try_acquire).
+    /// `tokio::time::timeout`. If an attempt in flight still acquires the lock, it is released automatically.
+    /// To tell a lock that is held from a cluster that is unreachable, use
+    /// [`try_acquire`](Self::try_acquire).
     ///
     /// # Errors
     ///
@@ -171,8 +172,9 @@ impl Lock {
     ///
     /// # Errors
     ///
-    /// [`Unavailable`](ErrorCode::Unavailable) if the cluster has not decided within the client's timeout. If the
-    /// attempt still takes the lock, it is released automatically. Also the errors of [`acquire`](Self::acquire).
+    /// [`Unavailable`](ErrorCode::Unavailable) if the cluster has not decided within the client's timeout. If
+    /// the attempt still takes the lock, it is released automatically. Also the errors of
+    /// [`acquire`](Self::acquire).
     pub async fn try_acquire(mut self) -> Result<Option<LockGuard>> {
         let deadline = Instant::now() + self.scope.client.timeout_or_default(None);
         self.pin_to_strong_bucket().await?;
@@ -191,7 +193,8 @@ impl Lock {
         }
     }
 
-    /// Checks the lease and the bucket's mode, and makes all writes of the lock fail if the bucket is replaced.
+    /// Checks the lease and the bucket's mode, and makes all writes of the lock fail if the bucket is
+    /// replaced.
     async fn pin_to_strong_bucket(&mut self) -> Result<()> {
         if (LEASE_MIN..=LEASE_MAX).contains(&self.lease) {
             let bucket = self.scope.client.admin().bucket(&self.scope.bucket).await?;

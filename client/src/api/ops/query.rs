@@ -250,8 +250,8 @@ impl<Out: Send + 'static> Query<Out> {
     ///   too few nodes have built it.
     /// - The errors of [every operation](Error#errors-of-every-operation). A limit of 0, a lower bound
     ///   above the upper one, and the cursor of another query are invalid.
-    /// - In a typed bucket, one value that [cannot be read](crate::TypedBucket#errors-of-typed-reads) fails the
-    ///   page; [`next`](Self::next) can skip it.
+    /// - In a typed bucket, one value that [cannot be read](crate::TypedBucket#errors-of-typed-reads) fails
+    ///   the page; [`next`](Self::next) can skip it.
     pub async fn page(&self) -> Result<ItemPage<Out>> {
         self.page_from_reply(self.fetch_raw_page().await?).decode(&self.scope.bucket, &self.decoder)
     }
@@ -293,8 +293,8 @@ impl<Out: Send + 'static> Query<Out> {
         }
     }
 
-    /// Returns the next item, and fetches pages as needed. After an error about one [key](Error::key), the next
-    /// call continues with the following item. After any other error, it tries again.
+    /// Returns the next item, and fetches pages as needed. After an error about one [key](Error::key), the
+    /// next call continues with the following item. After any other error, it tries again.
     pub async fn next(&mut self) -> Option<Result<Out>> {
         while self.buffered.is_empty() {
             match self.next_page().await {

@@ -10,8 +10,9 @@ use crate::{
     routing::retry_loop::{Idempotency, unexpected_response_error},
 };
 
-/// How long after its first attempt a write may be repeated. After 15 minutes, a key that has forgotten the write
-/// no longer says so, and would take the repetition for a new write. The rest is a margin for clocks and delays.
+/// How long after its first attempt a write may be repeated. After 15 minutes, a key that has forgotten the
+/// write no longer says so, and would take the repetition for a new write. The rest is a margin for clocks
+/// and delays.
 const RESOLVE_WINDOW: Duration = Duration::from_mins(10);
 
 /// What became of a write, from [`Client::resolve`].
@@ -20,17 +21,17 @@ const RESOLVE_WINDOW: Duration = Duration::from_mins(10);
 pub enum Resolved {
     /// The write was applied once, either by an earlier attempt or now.
     Applied,
-    /// The write was not applied and never will be, because another write to its strong key came first. An update
-    /// can safely run again.
+    /// The write was not applied and never will be, because another write to its strong key came first. An
+    /// update can safely run again.
     NotApplied,
 }
 
 impl Client {
     /// Settles the [unknown outcome](crate::Outcome::Unknown) of a write or an update, given its error.
     ///
-    /// This sends exactly the same write again under its operation id, so it **applies the write** if no earlier
-    /// attempt did and it is still possible. The function of an update does not run again. Call this soon: a busy
-    /// key may forget the id after 30 seconds, and after ten minutes the client no longer tries.
+    /// This sends exactly the same write again under its operation id, so it **applies the write** if no
+    /// earlier attempt did and it is still possible. The function of an update does not run again. Call this
+    /// soon: a busy key may forget the id after 30 seconds, and after ten minutes the client no longer tries.
     ///
     /// ```no_run
     /// # use quorate_client::*;

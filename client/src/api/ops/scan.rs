@@ -20,8 +20,8 @@ const CONCURRENT_GETS: usize = 32;
 /// A listing of keys with their values, from [`Bucket::scan`](crate::Bucket::scan) or
 /// [`TypedBucket::scan`](crate::TypedBucket::scan).
 ///
-/// Like a [listing of keys](Keys), it is ordered by the hashes of the keys, and is not a snapshot. Each value is
-/// as fresh as a get with the same `r`. A scan has no session guarantees.
+/// Like a [listing of keys](Keys), it is ordered by the hashes of the keys, and is not a snapshot. Each value
+/// is as fresh as a get with the same `r`. A scan has no session guarantees.
 #[derive(Debug)]
 #[must_use = "nothing is read until `next`, `stream` or `page` asks for items"]
 pub struct Scan<Out = Item> {
@@ -70,8 +70,8 @@ impl<Out: Send + 'static> Scan<Out> {
         Self { keys: self.keys.timeout(timeout), ..self }
     }
 
-    /// Returns the next item, and fetches pages as needed. After an error about one [key](crate::Error::key), the
-    /// next call continues with the following key. After any other error, it tries again.
+    /// Returns the next item, and fetches pages as needed. After an error about one [key](crate::Error::key),
+    /// the next call continues with the following key. After any other error, it tries again.
     pub async fn next(&mut self) -> Option<Result<Out>> {
         while self.buffered.is_empty() && self.keys.limit > 0 {
             match self.fetch_page().await {

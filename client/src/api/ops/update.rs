@@ -30,8 +30,8 @@ use crate::{
 pub enum Update<T> {
     /// Writes nothing. Siblings stay as they are, and a missing key stays missing.
     Keep,
-    /// Replaces the value that was read. If the key already has exactly this value, and the update sets no expiry
-    /// or media type, nothing is written.
+    /// Replaces the value that was read. If the key already has exactly this value, and the update sets no
+    /// expiry or media type, nothing is written.
     Put(T),
     /// Deletes the value that was read. If the key is missing, nothing is written.
     Delete,
@@ -40,21 +40,21 @@ pub enum Update<T> {
 type Change<'a, T, E> = dyn FnMut(Option<T>) -> Result<Update<T>, E> + Send + 'a;
 
 /// A read-modify-write of one key, from [`TypedBucket::update`](crate::TypedBucket::update) or
-/// [`try_update`](crate::TypedBucket::try_update). Awaiting it returns the value that it kept or wrote, or `None`
-/// if the key has none.
+/// [`try_update`](crate::TypedBucket::try_update). Awaiting it returns the value that it kept or wrote, or
+/// `None` if the key has none.
 ///
-/// Only a strong bucket detects every concurrent write. In a siblings bucket, two updates may both succeed, and
-/// the next read merges their results. In a document bucket, they merge field by field. With last-write-wins, one
-/// of them may be lost.
+/// Only a strong bucket detects every concurrent write. In a siblings bucket, two updates may both succeed,
+/// and the next read merges their results. In a document bucket, they merge field by field. With
+/// last-write-wins, one of them may be lost.
 ///
-/// A JSON value keeps the fields that its type does not know, so an old release of an application does not erase
-/// those of a new one. The exception is a value that was merged from several siblings.
+/// A JSON value keeps the fields that its type does not know, so an old release of an application does not
+/// erase those of a new one. The exception is a value that was merged from several siblings.
 ///
 /// # Expiry
 ///
-/// The result keeps the old value's expiry and media type, unless new ones are set. With several siblings, it gets
-/// the latest expiry and the newest sibling's type. A new key gets the bucket's TTL. So does a document that is
-/// updated as JSON, as after a patch.
+/// The result keeps the old value's expiry and media type, unless new ones are set. With several siblings, it
+/// gets the latest expiry and the newest sibling's type. A new key gets the bucket's TTL. So does a document
+/// that is updated as JSON, as after a patch.
 ///
 /// A TTL renewal between the read and the write is preserved. In a siblings bucket, however, a renewal can be
 /// lost if it is still in progress or on the other side of a network partition.
@@ -65,9 +65,9 @@ type Change<'a, T, E> = dyn FnMut(Option<T>) -> Result<Update<T>, E> + Send + 'a
 /// [a put](crate::Write#errors). [`Conflict`](ErrorCode::Conflict) also means that concurrent writes defeated
 /// every attempt until the timeout. If the update's function fails or panics, nothing is written.
 ///
-/// After [`UnknownOutcome`](ErrorCode::UnknownOutcome), **do not run the update again**: it might read its own
-/// result, and apply the change twice. Pass the error to [`Client::resolve`](crate::Client::resolve). Dropping
-/// the future also leaves the outcome unknown, but without an error to resolve, so prefer
+/// After [`UnknownOutcome`](ErrorCode::UnknownOutcome), **do not run the update again**: it might read its
+/// own result, and apply the change twice. Pass the error to [`Client::resolve`](crate::Client::resolve).
+/// Dropping the future also leaves the outcome unknown, but without an error to resolve, so prefer
 /// [`timeout`](Self::timeout) to a timeout around the future.
 #[must_use = "nothing is updated until it is awaited"]
 pub struct UpdateBuilder<'a, T, E = Error> {
@@ -225,7 +225,8 @@ impl<'a, T: Send + 'static, E: From<Error>> UpdateBuilder<'a, T, E> {
     }
 }
 
-/// Replaces what a read that `began` earlier has returned. Fails with `Conflict` if the key has changed since.
+/// Replaces what a read that `began` earlier has returned. Fails with `Conflict` if the key has changed
+/// since.
 async fn replace(write: Put, got: &Got, began: Instant, deadline: Instant) -> Result<()> {
     let left = || deadline.saturating_duration_since(Instant::now());
     let write = write.context(&got.context);

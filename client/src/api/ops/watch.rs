@@ -22,13 +22,13 @@ use crate::{
 /// A [`Stream`] of a key's states, from [`Bucket::watch`](crate::Bucket::watch) or
 /// [`TypedBucket::watch`](crate::TypedBucket::watch).
 ///
-/// The first item is the present state, even if the key does not exist. Another follows whenever a write, delete
-/// or expiry has changed the key. The stream compares states, so quick changes may appear as one. Each state is as
-/// fresh as a get with the same `r`. A watch belongs to no session.
+/// The first item is the present state, even if the key does not exist. Another follows whenever a write,
+/// delete or expiry has changed the key. The stream compares states, so quick changes may appear as one. Each
+/// state is as fresh as a get with the same `r`. A watch belongs to no session.
 ///
-/// While too few nodes are reachable, the stream waits. It yields an error for a state that it cannot decode or
-/// merge, and continues. Any other error, such as a dropped bucket or a closed client, ends it. The stream works
-/// only while it is polled, and dropping it cancels its request.
+/// While too few nodes are reachable, the stream waits. It yields an error for a state that it cannot decode
+/// or merge, and continues. Any other error, such as a dropped bucket or a closed client, ends it. The stream
+/// works only while it is polled, and dropping it cancels its request.
 ///
 /// ```no_run
 /// # async fn example(limits: quorate_client::TypedBucket<u32>) -> quorate_client::Result<()> {
@@ -67,8 +67,8 @@ impl<Out> Watch<Out> {
         Self::new(self.get.r(r))
     }
 
-    /// Returns the next state, or `None` if an error has ended the stream. Dropping the future loses nothing, so
-    /// it can be a branch of `tokio::select!`.
+    /// Returns the next state, or `None` if an error has ended the stream. Dropping the future loses nothing,
+    /// so it can be a branch of `tokio::select!`.
     pub async fn next(&mut self) -> Option<Result<Out>> {
         std::future::poll_fn(|cx| self.poll_next_unpin(cx)).await
     }

@@ -137,8 +137,8 @@ fn reply_has_other_values(reply: &WriteReply, op_id: OpId, sent: Option<&Bytes>)
         && values.any(|version| version.op_id != op_id.as_bytes()[..])
 }
 
-/// A [`Put`] or a [`Delete`]. Awaiting it sends the write, and returns [`Written`]. Each clone that is awaited is
-/// a write of its own, unless [`op_id`](Self::op_id) is set.
+/// A [`Put`] or a [`Delete`]. Awaiting it sends the write, and returns [`Written`]. Each clone that is
+/// awaited is a write of its own, unless [`op_id`](Self::op_id) is set.
 ///
 /// # Errors
 ///
@@ -171,7 +171,8 @@ pub struct Write<Kind> {
 #[derive(Clone)]
 enum Rejection {
     Always(Error),
-    /// The value is not safe to merge by field. The flag is set once the bucket is known to have another mode.
+    /// The value is not safe to merge by field. The flag is set once the bucket is known to have another
+    /// mode.
     InDocuments(Error, Arc<AtomicBool>),
 }
 
@@ -232,8 +233,9 @@ impl Put {
     }
 
     /// Lets the value expire after this time, instead of the bucket's ttl. The time is rounded up to
-    /// whole milliseconds, and to at least one. So a ttl of zero, as computed from a deadline that has passed,
-    /// makes the value expire at once. To keep it forever, use [`never_expires`](Self::never_expires).
+    /// whole milliseconds, and to at least one. So a ttl of zero, as computed from a deadline that has
+    /// passed, makes the value expire at once. To keep it forever, use
+    /// [`never_expires`](Self::never_expires).
     ///
     /// Nodes reject a write with a ttl until a majority of them has compared their clocks.
     pub fn ttl(self, ttl: Duration) -> Self {
