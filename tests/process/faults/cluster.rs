@@ -92,7 +92,7 @@ async fn import_survives_node_kill_and_is_readable_from_every_node() {
         .unwrap();
     let watcher = dev.pinned_client(3).await;
     wait_until_async("the import has begun", async || {
-        let got = watcher.get("packages", "package-200").await.unwrap();
+        let got = watcher.bucket("packages").get("package-200").await.unwrap();
         !got.siblings.is_empty()
     })
     .await;
@@ -110,7 +110,7 @@ async fn import_survives_node_kill_and_is_readable_from_every_node() {
     for line in index.lines() {
         let package: serde_json::Value = serde_json::from_str(line).unwrap();
         let key = package["Package"].as_str().unwrap().to_owned();
-        let got = all.get("packages", &key).r(3).await.unwrap();
+        let got = all.bucket("packages").get(&key).r(3).await.unwrap();
         assert_eq!(got.value().unwrap().map(|v| &v[..]), Some(line.as_bytes()), "{key}");
         repaired.push((key, line));
     }

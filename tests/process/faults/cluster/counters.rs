@@ -99,7 +99,7 @@ async fn retried_increments_count_once_under_kills_and_partitions() {
             .map(|count| count.load(Ordering::Relaxed));
     let mut sum = 0;
     for key in 0..COUNTERS {
-        let got = nodes[1].get("likes", key.to_string()).r(3).await.unwrap();
+        let got = nodes[1].bucket("likes").get(key.to_string()).r(3).await.unwrap();
         sum += serde_json::from_slice::<u64>(&got.siblings[0].value).unwrap();
     }
     eprintln!("sum {sum}, acknowledged {acknowledged}, retried {retried}, unknown {unknown}");

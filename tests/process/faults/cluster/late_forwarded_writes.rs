@@ -11,16 +11,16 @@ const KEYS: u64 = 12;
 /// Puts a value through `gateway`, reads it, and deletes it. Returns false if a step fails; the
 /// test then ignores the key.
 async fn put_and_delete(gateway: &Client, bucket: &str, key: &str) -> bool {
-    if gateway.put(bucket, key, "old").await.is_err() {
+    if gateway.bucket(bucket).put(key, "old").await.is_err() {
         return false;
     }
-    let Ok(got) = gateway.get(bucket, key).await else {
+    let Ok(got) = gateway.bucket(bucket).get(key).await else {
         return false;
     };
     let Some(context) = got.context else {
         return false;
     };
-    let delete = gateway.delete(bucket, key).context(&context);
+    let delete = gateway.bucket(bucket).delete(key).context(&context);
     delete.await.is_ok()
 }
 
@@ -48,7 +48,7 @@ async fn delayed_write_on_resumed_node_does_not_undo_delete() {
         let until = Instant::now() + Duration::from_secs(1);
         while Instant::now() < until {
             for (bucket, key) in &deleted {
-                if let Ok(got) = gateway.get(*bucket, key.as_str()).await {
+                if let Ok(got) = gateway.bucket(*bucket).get(key.as_str()).await {
                     assert!(got.siblings.is_empty(), "{bucket}/{key} is back: {got:?}");
                 }
             }
