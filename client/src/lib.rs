@@ -144,6 +144,16 @@
 //! avoiding slow or distant replicas. An unusually slow read is also sent to a second node. Each request is a
 //! `tracing` span.
 //!
+//! # Monitoring
+//!
+//! The client logs through `tracing`: a warning when it loses a node or requests fail, at most once in 30
+//! seconds each, and a line when the node is back. [`Client::stats`] returns its counters and the state of
+//! each node. [`ClientBuilder::trace_parent`] passes the application's trace context to the nodes.
+//!
+//! A service that must start while the cluster is down uses [`ClientBuilder::connect_lazy`]. [`Certificates`]
+//! can come from memory, and [`Client::reload_certificates`] replaces them. The crate `quorate-test` runs a
+//! cluster inside a test.
+//!
 //! Programs without async code use [`blocking::Client`].
 
 #![warn(clippy::missing_errors_doc)]
@@ -167,7 +177,9 @@ pub mod tls;
 pub mod transport;
 
 pub use bytes::Bytes;
-pub use quorate_wire::{BadContentType, Cause, Conflicts, ContentType, ErrorCode, Limit, Sites};
+pub use quorate_wire::{
+    BadContentType, Cause, Conflicts, ContentType, ErrorCode, Limit, Sites, TraceParent,
+};
 
 pub use crate::{
     api::{
@@ -189,5 +201,6 @@ pub use crate::{
     contexts_and_ids::{Context, Cursor, OpId, TextError},
     error::{ConnectError, Error, Outcome, Result, Retry},
     profile::{Profile, ProfileError},
+    routing::stats::{NodeStats, Reachability, Stats},
     tls::{Certificates, TlsError},
 };

@@ -1,8 +1,8 @@
 //! The connection to a cluster, and its builder.
 
-use std::{io, mem, sync::Arc, time::Duration};
+use std::{fmt, io, mem, sync::Arc, time::Duration};
 
-use quorate_wire::{ErrorBody, ErrorCode, Limit, Request, Response};
+use quorate_wire::{ErrorBody, ErrorCode, Limit, Request, Response, TraceParent};
 use tokio::{
     runtime::Handle,
     time::{Instant, timeout_at},
@@ -18,6 +18,7 @@ use crate::{
     routing::{
         connection_pool::{ClientSettings, Pool},
         retry_loop::{self, Idempotency},
+        stats::Stats,
     },
     tls::{Certificates, TlsError},
 };
@@ -29,7 +30,7 @@ const TIMEOUT_MAX: Duration = Duration::from_hours(30 * 24);
 
 /// A connection to a cluster. Clones are cheap and share their connections; dropping the last clone
 /// closes them. Its operations run in any tokio runtime that has timers.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Client {
     pub(crate) pool: Arc<Pool>,
     timeout: OperationTimeout,
@@ -37,6 +38,13 @@ pub struct Client {
     pub(crate) skips_queue: bool,
     /// A bucket precondition to attach to every write. Set only in clones that write to a single bucket.
     pub(crate) write_guard: Option<quorate_wire::WriteGuard>,
+}
+
+/// Every handle and builder contains a client, so this keeps the output of all of them short.
+impl fmt::Debug for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Client({:?})", self.pool)
+    }
 }
 
 /// The settings of a client that is not yet connected.
@@ -49,11 +57,17 @@ pub struct Client {
 /// # Ok(())
 /// # }
 /// ```
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[must_use = "nothing is connected until `connect` is called"]
 pub struct ClientBuilder {
     pub(crate) settings: ClientSettings,
     runtime: Option<Handle>,
+}
+
+impl fmt::Debug for ClientBuilder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "ClientBuilder({:?})", self.settings)
+    }
 }
 
 impl ClientBuilder {
@@ -103,6 +117,28 @@ impl ClientBuilder {
     /// client's latest writes, so reads could return older data.
     pub fn site(mut self, site: impl Into<String>) -> Self {
         self.settings.profile.site = Some(site.into());
+        self
+    }
+
+    /// Makes requests a part of the application's distributed traces, as a `traceparent` header does in HTTP.
+    ///
+    /// The client calls `current_span` in the caller's task, each time it sends a request. It should return
+    /// the current span if that is sampled, and otherwise `None`. Nodes that export traces then add their
+    /// spans below it; other nodes are sent nothing. With the crate `tracing-opentelemetry`:
+    ///
+    /// ```text
+    /// Client::builder(&profile).trace_parent(|| {
+    ///     let context = tracing::Span::current().context();
+    ///     let span = context.span().span_context().clone();
+    ///     let parent = TraceParent::from_bytes(span.trace_id().to_bytes(), span.span_id().to_bytes());
+    ///     span.is_sampled().then_some(parent)
+    /// })
+    /// ```
+    pub fn trace_parent(
+        mut self,
+        current_span: impl Fn() -> Option<TraceParent> + Send + Sync + 'static,
+    ) -> Self {
+        self.settings.trace_source = Some(Arc::new(current_span));
         self
     }
 
@@ -181,6 +217,7 @@ impl Client {
                 pinned_node: None,
                 in_flight_max: DEFAULT_IN_FLIGHT_MAX,
                 discovers_nodes: true,
+                trace_source: None,
                 lost_writes: None,
             },
             runtime: None,
@@ -197,6 +234,13 @@ impl Client {
     #[must_use]
     pub fn site(&self) -> &str {
         self.pool.site()
+    }
+
+    /// Returns the client's counters and the state of each node, without sending a request. Use it to feed
+    /// the application's metrics or its health check.
+    #[must_use]
+    pub fn stats(&self) -> Stats {
+        self.pool.stats()
     }
 
     /// Replaces the certificates of this client and its clones, for example after a renewal. To read the same

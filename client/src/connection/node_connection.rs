@@ -11,7 +11,7 @@
 //! reopened, and all its outstanding requests fail.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
     time::Duration,
 };
 
@@ -29,8 +29,9 @@ use crate::{
     transport::close,
 };
 use quorate_wire::{
-    EncodeError, Frame, FrameReader, Limit, Request,
+    EncodeError, Frame, FrameReader, Limit, Request, TraceParent,
     frame::{append_cancel, kind},
+    trace,
 };
 
 /// The outgoing buffer rejects requests once it holds this many bytes. Below that, it accepts a
@@ -93,6 +94,10 @@ struct LivenessProbeState {
 pub(crate) struct NodeConnection {
     quic: Connection,
     node: String,
+    /// True if the node exports traces. Older releases would reject a request with a trace context.
+    accepts_traces: bool,
+    /// Why the connection was closed.
+    close_reason: OnceLock<String>,
     shared: Mutex<ConnectionState>,
     wake_writer: Notify,
     /// A permit for each long poll that may start.
@@ -117,6 +122,8 @@ impl NodeConnection {
         let connection = Arc::new(Self {
             quic,
             node: hello.node.clone(),
+            accepts_traces: hello.traces,
+            close_reason: OnceLock::new(),
             shared: Mutex::new(ConnectionState {
                 send_buffer: BytesMut::new(),
                 unsent: 0,
@@ -153,6 +160,11 @@ impl NodeConnection {
         self.lock_state().closed
     }
 
+    /// Why the connection was closed; `None` while it is open.
+    pub(crate) fn close_reason(&self) -> Option<&str> {
+        self.close_reason.get().map(String::as_str)
+    }
+
     /// The number of requests in the outgoing buffer; `None` if the connection is closed.
     pub(crate) fn unsent_request_count(&self) -> Option<usize> {
         let shared = self.lock_state();
@@ -161,6 +173,15 @@ impl NodeConnection {
 
     /// Appends a request to the outgoing buffer. The writing task sends it unless the connection is lost.
     pub(crate) fn send(self: &Arc<Self>, request: &Request) -> Result<PendingResponse, SendError> {
+        self.send_traced(request, None)
+    }
+
+    /// Like [`send`](Self::send), and makes the request a child of `parent` if the node exports traces.
+    pub(crate) fn send_traced(
+        self: &Arc<Self>,
+        request: &Request,
+        parent: Option<TraceParent>,
+    ) -> Result<PendingResponse, SendError> {
         let (sender, receiver) = oneshot::channel();
         let (id, was_empty) = {
             let mut shared = self.lock_state();
@@ -173,14 +194,17 @@ impl NodeConnection {
             if shared.pending.len() >= OUTSTANDING_REQUESTS_MAX {
                 return Err(SendError::Full(Limit::LaneRequests));
             }
-            let was_empty = shared.send_buffer.is_empty();
+            let start = shared.send_buffer.len();
             let id = shared.pending.insert(sender);
             if let Err(error) = request.append_to(&mut shared.send_buffer, id) {
                 shared.pending.take(id);
                 return Err(SendError::Encode(error));
             }
+            if let Some(parent) = parent.filter(|_| self.accepts_traces) {
+                trace::append_to_frame(&mut shared.send_buffer, start, parent);
+            }
             shared.unsent += 1;
-            (id, was_empty)
+            (id, start == 0)
         };
         if was_empty {
             self.wake_writer.notify_one();
@@ -240,6 +264,12 @@ impl NodeConnection {
 
     /// Closes the connection and ends all waiting requests.
     pub(crate) fn close(&self, code: u32) {
+        // Ask QUIC first, because closing the connection replaces its reason.
+        self.close_reason.get_or_init(|| match (self.quic.close_reason(), code) {
+            (Some(error), _) => format!("the connection was lost: {error}"),
+            (None, close::REPLACED) => "the node has stopped responding".to_owned(),
+            (None, _) => "the connection was closed".to_owned(),
+        });
         let waiting = {
             let mut shared = self.lock_state();
             shared.closed = true;

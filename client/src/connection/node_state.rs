@@ -270,8 +270,23 @@ impl NodeLink {
         }
     }
 
+    /// Why the node is not connected; `None` if it is, or if no attempt has ended yet.
+    pub(crate) fn down_reason(&self) -> Option<String> {
+        let lost = match self.connection.load().as_ref() {
+            Some(connection) => Some(connection.close_reason()?.to_owned()),
+            None => None,
+        };
+        self.last_dial_error().map(|error| error.message).or(lost)
+    }
+
+    /// Returns the number of outstanding requests, and the expected latency.
+    pub(crate) fn load_and_latency(&self, now: Instant) -> (usize, Duration) {
+        let stats = self.lock_stats();
+        (stats.in_flight, stats.latency.expected_latency(now))
+    }
+
     /// Asks the maintenance task to connect, and returns the health of this unconnected node.
-    fn request_background_dial(&self) -> LinkHealth {
+    pub(crate) fn request_background_dial(&self) -> LinkHealth {
         self.is_dial_requested.store(true, Ordering::Relaxed);
         // A lost connection means that the node is down, until a new attempt succeeds.
         if self.connection.load().is_some() || self.lock_dial_state().last_failure.is_some() {

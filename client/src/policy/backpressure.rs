@@ -59,6 +59,7 @@ pub(crate) struct AdmissionQueue {
     permits: Arc<Semaphore>,
     capacity: usize,
     completed: AtomicU64,
+    timeouts: AtomicU64,
     pub(crate) retry_budget: RetryBudget,
     pub(crate) hedge_budget: HedgeBudget,
 }
@@ -70,6 +71,7 @@ impl AdmissionQueue {
             permits: Arc::new(Semaphore::new(capacity)),
             capacity,
             completed: AtomicU64::new(0),
+            timeouts: AtomicU64::new(0),
             retry_budget: RetryBudget::new(),
             hedge_budget: HedgeBudget::new(),
         }
@@ -81,6 +83,11 @@ impl AdmissionQueue {
         self.completed.fetch_add(1, Ordering::Relaxed);
         self.retry_budget.refill_after_success();
         self.hedge_budget.refill_after_success();
+    }
+
+    /// The number of operations that have timed out in this queue.
+    pub(crate) fn timeouts(&self) -> u64 {
+        self.timeouts.load(Ordering::Relaxed)
     }
 
     /// Waits until an operation may start. `bytes` is the size of its value.
@@ -104,6 +111,7 @@ impl AdmissionQueue {
             }
         };
         permit.ok_or_else(|| {
+            self.timeouts.fetch_add(1, Ordering::Relaxed);
             let message = "the operation timed out in this client's queue";
             ErrorBody::overloaded(Limit::ClientOperations, message)
                 .not_applied()

@@ -45,13 +45,17 @@ use crate::{
     routing::{
         long_poll_failover::RecentlyFailedNodes,
         lost_writes::LostWrites,
+        outage_log::OutageLog,
         routing_table::{NodeSelectionInputs, RoutingTable, RoutingTarget},
+        stats::{Counters, NodeStats, Reachability, Stats},
     },
     tls::{Alpn, Certificates, Credentials, TlsError},
     transport,
     transport::close,
 };
-use quorate_wire::{ErrorBody, OpIdAllocator, Request, Response, RingReply, decode_body};
+use quorate_wire::{
+    ErrorBody, OpIdAllocator, Request, Response, RingReply, TraceParent, decode_body,
+};
 
 /// The maximum number of long polls in flight. Below one connection's limit, so other requests still fit.
 const LONG_POLLS_MAX: usize = 12_288;
@@ -67,6 +71,12 @@ const RING_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the background task checks for unresponsive nodes, and reconnects to lost ones.
 const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
+/// How often the background task looks for changes to log.
+const LOG_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Returns the caller's current span, if it is sampled.
+pub(crate) type TraceSource = Arc<dyn Fn() -> Option<TraceParent> + Send + Sync>;
+
 /// The options set through a [`ClientBuilder`](crate::ClientBuilder).
 #[derive(Clone)]
 pub(crate) struct ClientSettings {
@@ -75,6 +85,7 @@ pub(crate) struct ClientSettings {
     pub(crate) pinned_node: Option<String>,
     pub(crate) in_flight_max: usize,
     pub(crate) discovers_nodes: bool,
+    pub(crate) trace_source: Option<TraceSource>,
     pub(crate) lost_writes: Option<Arc<LostWrites>>,
 }
 
@@ -106,6 +117,8 @@ pub(crate) struct Pool {
     is_site_given: bool,
     /// Why a lazily connected client has no ring yet. Also notifies its receivers when the ring arrives.
     first_connect_error: watch::Sender<Option<ErrorBody>>,
+    pub(crate) counters: Counters,
+    pub(crate) trace_source: Option<TraceSource>,
     pub(crate) lost_writes: Option<Arc<LostWrites>>,
     routing_table: ArcSwapOption<RoutingTable>,
     ring_update_lock: Mutex<()>,
@@ -129,7 +142,6 @@ pub(crate) struct Pool {
     _stop_on_drop: DropGuard,
 }
 
-/// Every handle and builder contains the pool, so this keeps the `Debug` output of all of them short.
 impl fmt::Debug for Pool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&describe_nodes(self.initial_contact_nodes().iter().map(|link| &link.address)))
@@ -163,6 +175,8 @@ impl Pool {
             site: profile.site.clone().map_or_else(OnceLock::new, OnceLock::from),
             is_site_given: profile.site.is_some(),
             first_connect_error: watch::Sender::new(None),
+            counters: Counters::default(),
+            trace_source: settings.trace_source,
             lost_writes: settings.lost_writes,
             routing_table: ArcSwapOption::empty(),
             ring_update_lock: Mutex::new(()),
@@ -401,6 +415,7 @@ impl Pool {
                     on_ring_update,
                 );
                 link.on_connected(connection.clone());
+                self.counters.connections_opened.add(1);
                 if epoch != 0 && epoch < opened.reply.ring_epoch {
                     self.tracker.spawn(refresh_ring(self.clone(), connection.clone()));
                 }
@@ -550,6 +565,43 @@ impl Pool {
         all.cloned().collect()
     }
 
+    /// The nodes that requests normally go to. Seeds are omitted once the members are known, because they are
+    /// the same nodes.
+    fn links_in_use(&self) -> Vec<Arc<NodeLink>> {
+        let table = self.routing_table.load();
+        let members = table.iter().flat_map(|table| table.member_node_links());
+        let members: Vec<_> = members.cloned().collect();
+        if members.is_empty() || self.is_pinned_to_node() {
+            self.initial_contact_nodes().to_vec()
+        } else {
+            members
+        }
+    }
+
+    pub(crate) fn stats(&self) -> Stats {
+        let now = Instant::now();
+        let node = |link: &Arc<NodeLink>| {
+            let (in_flight, latency) = link.load_and_latency(now);
+            let state = match link.connection() {
+                Some(_) => Reachability::Connected,
+                None => link.down_reason().map_or(Reachability::NotTried, Reachability::Down),
+            };
+            let (name, address) = (link.name.clone(), link.address.clone());
+            NodeStats { name, address, state, in_flight, latency }
+        };
+        let counters = &self.counters;
+        Stats {
+            requests: counters.requests.get(),
+            errors: counters.errors.get(),
+            unavailable: counters.unavailable.get(),
+            unknown_outcomes: counters.unknown_outcomes.get(),
+            retries: counters.retries.get(),
+            queue_timeouts: self.operation_queue.timeouts() + self.long_poll_queue.timeouts(),
+            connections_opened: counters.connections_opened.get(),
+            nodes: self.links_in_use().iter().map(node).collect(),
+        }
+    }
+
     /// Closes all connections, and waits until the close frames have been sent.
     pub(crate) async fn close(&self) {
         self.closing.cancel();
@@ -641,6 +693,7 @@ async fn refresh_ring(pool: Arc<Pool>, connection: Arc<NodeConnection>) {
 async fn maintain_connections(pool: Weak<Pool>, stop: CancellationToken) {
     let mut ticks = interval(CONNECTION_CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut log, mut log_due) = (OutageLog::default(), Instant::now());
     loop {
         // Biased: stop immediately if the client is closed.
         tokio::select! {
@@ -651,7 +704,22 @@ async fn maintain_connections(pool: Weak<Pool>, stop: CancellationToken) {
                     return;
                 };
                 check_connections(&pool, now);
+                if log_due <= now {
+                    log_due = now + LOG_CHECK_INTERVAL;
+                    log.observe(&pool.stats(), now);
+                    request_dials_of_lost_nodes(&pool);
+                }
             }
+        }
+    }
+}
+
+/// Makes even an idle client reconnect, so that its log and its statistics show that a node is back.
+fn request_dials_of_lost_nodes(pool: &Pool) {
+    // Until the first ring arrives, the task that waits for it dials.
+    if !pool.is_waiting_for_ring() {
+        for link in pool.links_in_use().iter().filter(|link| link.down_reason().is_some()) {
+            link.request_background_dial();
         }
     }
 }

@@ -148,6 +148,7 @@ pub(crate) async fn run_with_retries(
     }
     let loss = pool.lost_writes.as_ref().and_then(|lost| lost.take(request));
     if loss == Some(Loss::Request) {
+        count_request(pool, idempotency, 0, Some(ErrorCode::UnknownOutcome));
         return Err(Loss::error());
     }
     let deadline = Instant::now() + timeout;
@@ -175,7 +176,24 @@ pub(crate) async fn run_with_retries(
     if let Err(error) = &result {
         tracing::debug!(code = error.code.as_str(), "failed");
     }
+    count_request(pool, idempotency, call.attempts, result.as_ref().err().map(|error| error.code));
     result
+}
+
+/// Adds a request that has ended to the client's statistics.
+fn count_request(pool: &Pool, idempotency: Idempotency, attempts: u32, error: Option<ErrorCode>) {
+    let counters = &pool.counters;
+    counters.requests.add(1);
+    counters.retries.add(attempts.saturating_sub(1));
+    if let Some(code) = error {
+        counters.errors.add(1);
+        let is_unknown = code == ErrorCode::UnknownOutcome;
+        if is_unknown && idempotency != Idempotency::Read {
+            counters.unknown_outcomes.add(1);
+        } else if is_unknown || matches!(code, ErrorCode::Unavailable | ErrorCode::Overloaded) {
+            counters.unavailable.add(1);
+        }
+    }
 }
 
 impl RetryState<'_> {
@@ -407,7 +425,8 @@ impl RetryState<'_> {
         // Give the node a shorter timeout, so that its error arrives before the client times out.
         let budget = left.saturating_sub((left / 20).min(NODE_TIMEOUT_MARGIN_MAX));
         set_timeout_and_retry_flags(self.request, budget, self.maybe_applied);
-        let pending = match connection.send(self.request) {
+        let parent = self.pool.trace_source.as_ref().and_then(|current_span| current_span());
+        let pending = match connection.send_traced(self.request, parent) {
             Ok(pending) => pending,
             Err(SendError::Closed) => {
                 return AttemptResult::NotSent(format!(

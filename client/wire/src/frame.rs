@@ -114,7 +114,7 @@ pub struct Header {
     pub length: u32,
     /// The message type: a constant from [`kind`].
     pub kind: u16,
-    /// No flags are defined yet. Written as zero, ignored when read.
+    /// Zero, or the flag of a [traced](crate::trace) request. Other bits are ignored when read.
     pub flags: u8,
     /// The request id, which the response repeats; zero if no response is expected.
     pub id: u64,
@@ -152,7 +152,7 @@ impl Header {
 pub struct Frame {
     /// The message type: a constant from [`kind`].
     pub kind: u16,
-    /// No flags are defined yet.
+    /// The flags of the header.
     pub flags: u8,
     /// The request id, which the response repeats.
     pub id: u64,

@@ -68,6 +68,9 @@ pub struct HelloReply {
     /// The accepting node's [`PeerHello::process`], if the hello had one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub process: Option<u64>,
+    /// True if the node exports traces, and so accepts requests with a [trace context](crate::trace).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub traces: bool,
 }
 
 /// Why two sides cannot communicate.
@@ -128,6 +131,7 @@ impl HelloReply {
             site: String::new(),
             ring_epoch,
             process: None,
+            traces: false,
         }
     }
 

@@ -55,6 +55,7 @@ pub mod ring;
 pub mod session;
 mod sites;
 mod string_enum;
+pub mod trace;
 pub mod traffic_reports;
 pub mod upgrade;
 pub mod value_version;
@@ -97,6 +98,7 @@ pub use ring::{PlanMove, PlanNode, RingPlan, RingRequest, RingStatus, StagedChan
 pub use session::{KeyContexts, SessionToken};
 pub use sites::{BadSites, Sites};
 pub use string_enum::UnknownWord;
+pub use trace::TraceParent;
 pub use traffic_reports::{BusyKey, BusyName, LargeKey, SlowReport, SlowRequest, TopReport};
 pub use value_version::{Conflicts, Version};
 pub use write_batch::{BATCH_WRITES_MAX, BatchWriteOutcome, WriteBatchReply, WriteBatchRequest};

@@ -45,9 +45,9 @@ use serde::{Deserialize, Serialize};
 
 pub use quorate_wire::CredentialId;
 
-pub use self::common::{
-    Principal, ReplicaKeyState, Role, RpcId, TraceParent, TrafficClass, WriteAck,
-};
+pub use quorate_wire::TraceParent;
+
+pub use self::common::{Principal, ReplicaKeyState, Role, RpcId, TrafficClass, WriteAck};
 use self::{
     anti_entropy::TreeMessage,
     change_feed::WatchRequest,

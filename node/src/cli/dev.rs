@@ -5,6 +5,7 @@
 //! nodes are not restarted. If the start fails, all new processes and files are removed.
 
 mod directory;
+mod free_ports;
 mod network_partition;
 mod node;
 
@@ -222,16 +223,23 @@ impl DevArgs {
     async fn start_nodes(&self, rollback: &mut StartupRollback) -> Result<ReadyCluster, Failure> {
         let began = Instant::now();
         let _lock = DevDirectoryLock::acquire(&self.dir)?;
-        if !DevDirectory::exists(&self.dir) {
-            rollback.created_dir = Some(DevDirectory::create(&self.dir, &self.topology)?);
-        } else if self.fresh {
-            let topology =
-                self.topology.with_defaults_from_existing(&DevNode::read_all_nodes(&self.dir)?);
+        let exists = DevDirectory::exists(&self.dir);
+        let mut topology = self.topology.clone();
+        if exists && self.fresh {
+            topology = topology.with_defaults_from_existing(&DevNode::read_all_nodes(&self.dir)?);
+        } else if exists {
+            topology.check_matches_existing(&DevNode::read_all_nodes(&self.dir)?)?;
+        }
+        let is_new = self.fresh || !exists;
+        let reservation =
+            (is_new && self.free_ports).then(|| free_ports::assign_free_ports(&mut topology));
+        let _reservation = reservation.transpose()?;
+        if exists && self.fresh {
             stop_all_nodes(&self.dir)?;
             DevDirectory::open(&self.dir)?.remove()?;
+        }
+        if is_new {
             rollback.created_dir = Some(DevDirectory::create(&self.dir, &topology)?);
-        } else {
-            self.topology.check_matches_existing(&DevNode::read_all_nodes(&self.dir)?)?;
         }
         let network = DevNetwork::read_network_state(&self.dir)?;
         if network.is_partitioned() {

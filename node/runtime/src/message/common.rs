@@ -84,15 +84,6 @@ impl Principal {
     }
 }
 
-/// The span of a distributed trace that has caused a request, as in W3C Trace Context.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TraceParent {
-    /// The id of the trace.
-    pub trace_id: u128,
-    /// The id of the span.
-    pub span_id: u64,
-}
-
 /// A replica's state of a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicaKeyState {

@@ -19,7 +19,7 @@ use quorate_runtime::{
         batch::{self, FramePacker},
     },
 };
-use quorate_wire::{Frame, Request};
+use quorate_wire::{Frame, Request, TraceParent};
 
 use super::{Host, HostState, OutgoingMessage, ResponseRecipient};
 use crate::{
@@ -83,6 +83,7 @@ impl Host {
     pub(crate) fn on_client_requests(
         &self,
         requests: Vec<(u64, Request)>,
+        traced: &BTreeMap<u64, TraceParent>,
         cancelled: &BTreeMap<u64, usize>,
         batch: &Arc<ClientRequestBatch>,
         from: &Principal,
@@ -95,6 +96,9 @@ impl Host {
                 batch.clone()
             };
             let (id, op) = (self.new_request_id(), Op::for_request(&request));
+            if let Some(parent) = traced.get(&frame) {
+                inner.node.trace_next_request(*parent);
+            }
             inner.start_request(
                 now,
                 id,

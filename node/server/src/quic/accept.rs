@@ -237,6 +237,7 @@ impl QuicAcceptor {
             let mut reply =
                 HelloReply::new(oldest.get(), host.cluster, &host.name, host.ring_epoch());
             reply.process = Some(host.process.id);
+            reply.traces = host.tracer.is_some();
             if host.site != DEFAULT_SITE_NAME {
                 reply.site.clone_from(&host.site);
             }

@@ -2,11 +2,11 @@
 //!
 //! While requests wait for memory, their stream is not read, and QUIC's flow control stops the client.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use quinn::{Connection, ConnectionError, VarInt};
 use quorate_runtime::message::{Principal, Role};
-use quorate_wire::{Frame, Limit, Response, frame::kind};
+use quorate_wire::{Frame, Limit, Response, frame::kind, trace};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::{
@@ -110,7 +110,13 @@ impl RequestReader {
         let mut count = 0;
         let mut written = 0;
         let mut read = 0;
-        for frame in frames.iter() {
+        let mut traced = BTreeMap::new();
+        for frame in frames.iter_mut() {
+            if let Some(parent) = trace::take_from_frame(frame)
+                && self.host.tracer.is_some()
+            {
+                traced.insert(frame.id, parent);
+            }
             count += 1;
             if matches!(frame.kind, kind::PUT | kind::RESTORE | kind::WRITE_BATCH) {
                 written += frame.body.len();
@@ -158,7 +164,7 @@ impl RequestReader {
         }
         let send_queue = self.send_queue.clone();
         let batch = Arc::new(ClientRequestBatch { send_queue, leases });
-        self.host.on_client_requests(requests, &cancelled, &batch, &self.principal);
+        self.host.on_client_requests(requests, &traced, &cancelled, &batch, &self.principal);
     }
 
     /// Receives a large frame. Returns its leases from the connection's pool and from the user's pool, or

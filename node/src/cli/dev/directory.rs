@@ -149,7 +149,7 @@ impl DevTopology {
         }
     }
 
-    fn node_count(&self) -> u16 {
+    pub(super) fn node_count(&self) -> u16 {
         let in_sites = |sites: &SiteCounts| sites.iter().map(|(_, count)| u16::from(count)).sum();
         self.sites.as_ref().map(in_sites).or(self.nodes).unwrap_or(3)
     }

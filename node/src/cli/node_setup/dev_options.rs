@@ -23,6 +23,9 @@ pub(crate) struct DevArgs {
     /// Stop the running nodes, delete their data, and start again with the same nodes, ports and zones.
     #[arg(long)]
     pub(crate) fresh: bool,
+    /// Choose free ports for a new cluster, so that many can run at once. --output json prints them.
+    #[arg(long, conflicts_with_all = ["base_port", "base_http", "base_redis"])]
+    pub(crate) free_ports: bool,
     /// Return once the cluster is ready and leave it running.
     #[arg(long)]
     pub(crate) detach: bool,
@@ -75,7 +78,7 @@ pub(crate) enum DevCommand {
 }
 
 /// The number of nodes, their ports, sites and zones.
-#[derive(Debug, clap::Args)]
+#[derive(Clone, Debug, clap::Args)]
 pub(crate) struct DevTopology {
     /// How many nodes: 3 if not given.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=100))]
