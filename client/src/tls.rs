@@ -24,7 +24,7 @@ use quinn::crypto::rustls::{
 use rustls::{
     RootCertStore,
     client::Resumption,
-    crypto::{CryptoProvider, ring},
+    crypto::CryptoProvider,
     pki_types::{
         CertificateDer, PrivateKeyDer,
         pem::{self, PemObject},
@@ -37,8 +37,8 @@ pub use certificates::Certificates;
 use certificates::Source;
 pub use identity::{Identity, IdentityError, Role};
 
-use crate::transport::settings;
 pub use crate::transport::settings::SERVER_NAME;
+use crate::transport::{crypto_provider, settings};
 
 /// The protocol of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -219,7 +219,7 @@ impl Credentials {
             identity,
             expiry,
             trusted_issuers,
-            provider: Arc::new(ring::default_provider()),
+            provider: Arc::new(crypto_provider()),
         })
     }
 
@@ -310,7 +310,7 @@ pub fn config_without_client_auth(
     certificate: &Path,
     key: &Path,
 ) -> Result<rustls::ServerConfig, TlsError> {
-    let tls = rustls::ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let tls = rustls::ServerConfig::builder_with_provider(Arc::new(crypto_provider()))
         .with_protocol_versions(&[&TLS13])?
         .with_no_client_auth()
         .with_single_cert(read_certificates(certificate)?, read_private_key(key)?)?;

@@ -13,7 +13,7 @@ pub use self::{
     connect::{client_endpoint, connect, connect_any},
     connect_failure::ConnectFailure,
     dns::{DnsFailure, Resolver},
-    endpoint::{EndpointKeys, bind},
+    endpoint::{EndpointKeys, bind, crypto_provider},
     settings::{PACKET_BYTES_MAX, client, peer, server},
 };
 

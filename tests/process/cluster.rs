@@ -3,6 +3,7 @@
 //! Most tests check durability: at the end, each key holds its last acknowledged write.
 
 mod client_library;
+mod client_operations;
 mod handoff;
 mod redis_documents;
 mod redis_guarantees;
@@ -26,29 +27,6 @@ fn acked_writes_survive_killing_each_node_in_turn() {
             dev.node("start", number);
         }
     });
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn concurrent_writes_stay_siblings_until_merged() {
-    let dev = DevCluster::shared_with_bucket("merged");
-    let one = dev.pinned_client(1).await;
-    let two = dev.pinned_client(2).await;
-    let before = one.bucket("merged").put("cart", "empty").await.unwrap();
-    let milk = one.bucket("merged").put("cart", "milk").context(before.context().unwrap());
-    let eggs = two.bucket("merged").put("cart", "eggs").context(before.context().unwrap());
-    let (milk, eggs) = tokio::join!(milk.into_future(), eggs.into_future());
-    milk.unwrap();
-    eggs.unwrap();
-    let three = dev.pinned_client(3).await;
-    let got = three.bucket("merged").get("cart").await.unwrap();
-    let mut values: Vec<_> = got.siblings.iter().map(|v| v.value.clone()).collect();
-    values.sort();
-    assert_eq!(values, ["eggs", "milk"]);
-    let seen = got.context.expect("an existing key has a context");
-    let merged = three.bucket("merged").put("cart", "eggs, milk").context(&seen);
-    merged.await.unwrap();
-    let got = one.bucket("merged").get("cart").await.unwrap();
-    assert_eq!(got.value().unwrap().map(|v| &v[..]), Some(&b"eggs, milk"[..]));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -11,7 +11,7 @@ use quinn_proto::{
     HashedConnectionIdGenerator,
     crypto::{CryptoError, HmacKey},
 };
-use rustls::crypto::{SecureRandom, ring};
+use rustls::crypto::{CryptoProvider, SecureRandom, ring};
 use socket2::{Domain, Protocol, Socket, Type};
 
 /// Size of the socket buffers, for bursts on many connections. The kernel may grant less.
@@ -88,9 +88,19 @@ impl HmacKey for StatelessResetKey {
     }
 }
 
+/// Returns the cryptography of all connections.
+#[allow(
+    deprecated,
+    reason = "newer releases of rustls deprecate `ring` because it has no post-quantum key exchange, but the \
+              alternative would add AWS-LC to every application"
+)]
+pub fn crypto_provider() -> CryptoProvider {
+    ring::default_provider()
+}
+
 /// Fills `bytes` from the system's random generator.
 pub(crate) fn fill_random(bytes: &mut [u8]) -> io::Result<()> {
-    let source: &dyn SecureRandom = ring::default_provider().secure_random;
+    let source: &dyn SecureRandom = crypto_provider().secure_random;
     source
         .fill(bytes)
         .map_err(|_| io::Error::other("the system's random number generator is unavailable"))

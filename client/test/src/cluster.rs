@@ -98,6 +98,8 @@ impl TestCluster {
         for (index, ports) in ports.into_iter().enumerate() {
             let mut config = read_config(&files.config_path(index))?;
             config.threads = Some(1);
+            // RocksDB, if another crate enables it, has threads that never end.
+            config.engine = Some("fjall".to_owned().try_into()?);
             config.cluster.partitions = PARTITIONS;
             config.dev_cut_file = Some(cut_file(&files));
             nodes.push(Node::new(config, ports));

@@ -149,3 +149,22 @@ fn status_watch_reports_node_state_changes() {
     assert_eq!(shell.call("ring transfers --watch")["state"], "stable");
     assert_eq!(shell.wait_for_exit(), Some(0));
 }
+
+#[test]
+fn dev_clusters_with_free_ports_start_at_once_and_keep_their_ports() {
+    let start = |dev: &DevCluster| {
+        let args = ["dev", "--detach", "--free-ports", "--nodes", "1"];
+        dev.ok(&args).json["nodes"][0].clone()
+    };
+    let clusters = [DevCluster::unstarted(), DevCluster::unstarted()];
+    let nodes = std::thread::scope(|scope| {
+        clusters.each_ref().map(|dev| scope.spawn(move || start(dev))).map(|up| up.join().unwrap())
+    });
+    for kind in ["address", "http", "redis"] {
+        assert_ne!(nodes[0][kind], nodes[1][kind]);
+        let port = nodes[0][kind].as_str().unwrap().rsplit(':').next().unwrap();
+        assert!(port.parse::<u16>().unwrap() >= 61_000, "{nodes:?}");
+    }
+    clusters[0].ok(&["put", "default", "k", "v"]);
+    assert_eq!(start(&clusters[0]), nodes[0]);
+}

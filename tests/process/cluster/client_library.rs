@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 
 use quorate_client::{Client, Update, blocking};
-use quorate_harness::{DevCluster, WAIT_MAX, wait_until};
+use quorate_harness::WAIT_MAX;
+use quorate_test::TestCluster;
 
 #[test]
 fn blocking_client_writes_reads_lists_and_deletes() {
-    let dev = DevCluster::shared_with_bucket("blocking");
-    // A burst of 300 requests would delay the other tests on the shared cluster.
-    let builder = Client::builder(&dev.profile()).max_in_flight(8).timeout(WAIT_MAX);
+    let cluster = TestCluster::start_blocking(3).unwrap();
+    let builder = cluster.builder().max_in_flight(8).timeout(WAIT_MAX);
     let client = blocking::Client::connect_with(builder).expect("connects");
-    let bucket = client.bucket("blocking").json::<usize>();
+    let bucket = client.bucket("default").json::<usize>();
     let items = (0..300).map(|n| (format!("k{n}"), n));
     let written = client.wait(bucket.put_many(items));
     for result in written {
@@ -35,10 +35,10 @@ fn blocking_client_writes_reads_lists_and_deletes() {
 
 #[test]
 fn session_put_never_replaces_unread_sibling() {
-    let dev = DevCluster::shared_with_bucket("unread");
-    let client = blocking::Client::connect(&dev.profile()).expect("connects");
-    let plain = client.bucket("unread");
-    let session = client.session().bucket("unread");
+    let cluster = TestCluster::start_blocking(3).unwrap();
+    let client = blocking::Client::from(cluster.client());
+    let plain = client.bucket("default");
+    let session = client.session().bucket("default");
     client.wait(plain.put("k", "other").w(3)).unwrap();
     let written = client.wait(session.put("k", "first")).unwrap();
     let shown = written.context().unwrap_err().siblings;
@@ -51,30 +51,43 @@ fn session_put_never_replaces_unread_sibling() {
     assert!(merged.context().is_ok());
 }
 
-#[test]
-fn updates_on_both_sides_of_network_partition_are_kept() {
-    let dev = DevCluster::start();
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+#[tokio::test]
+async fn concurrent_writes_stay_siblings_until_merged() {
+    let cluster = TestCluster::start(3).await.unwrap();
+    let one = cluster.client_via(&["n1"]);
+    let two = cluster.client_via(&["n2"]);
+    let before = one.bucket("default").put("cart", "empty").await.unwrap();
+    let milk = one.bucket("default").put("cart", "milk").context(before.context().unwrap());
+    let eggs = two.bucket("default").put("cart", "eggs").context(before.context().unwrap());
+    let (milk, eggs) = tokio::join!(milk.into_future(), eggs.into_future());
+    milk.unwrap();
+    eggs.unwrap();
+    let three = cluster.client_via(&["n3"]);
+    let got = three.bucket("default").get("cart").await.unwrap();
+    let mut values: Vec<_> = got.siblings.iter().map(|v| v.value.clone()).collect();
+    values.sort();
+    assert_eq!(values, ["eggs", "milk"]);
+    let seen = got.context.expect("an existing key has a context");
+    let merged = three.bucket("default").put("cart", "eggs, milk").context(&seen);
+    merged.await.unwrap();
+    let got = one.bucket("default").get("cart").await.unwrap();
+    assert_eq!(got.value().unwrap().map(|v| &v[..]), Some(&b"eggs, milk"[..]));
+}
+
+#[tokio::test]
+async fn updates_on_both_sides_of_network_partition_are_kept() {
+    let cluster = TestCluster::start(3).await.unwrap();
     let sets = |client: Client| {
         client.bucket("default").json::<BTreeSet<u16>>().merge_with(|a, b| &a | &b)
     };
-    let add = |node: u16| {
-        let bucket = sets(runtime.block_on(dev.pinned_client(node)));
+    cluster.cut(&["n3"]).await;
+    for node in [1, 3] {
+        let bucket = sets(cluster.client_via(&[&format!("n{node}")]));
         let with_node = |set: Option<BTreeSet<u16>>| {
             Update::Put(set.into_iter().flatten().chain([node]).collect())
         };
-        // Retrying is safe: adding to a set is idempotent, even if an earlier attempt took effect.
-        wait_until("an update succeeds", || {
-            runtime.block_on(bucket.update("k", with_node).r(1).w(1).into_future()).is_ok()
-        });
-    };
-    dev.ok(&["dev", "cut", "n3"]);
-    add(1);
-    add(3);
-    dev.ok(&["dev", "heal"]);
-    let bucket = sets(runtime.block_on(dev.client()));
-    wait_until("both updates are read", || {
-        let got = runtime.block_on(bucket.get("k").r(3).into_future());
-        got.is_ok_and(|got| got.value == Some([1, 3].into()))
-    });
+        bucket.update("k", with_node).r(1).w(1).await.unwrap();
+    }
+    cluster.heal().await;
+    assert_eq!(sets(cluster.client()).get("k").await.unwrap().value, Some([1, 3].into()));
 }

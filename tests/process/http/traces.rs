@@ -13,7 +13,8 @@ use opentelemetry_proto::tonic::{
     collector::trace::v1::ExportTraceServiceRequest, trace::v1::Span,
 };
 use prost::Message as _;
-use quorate_harness::{DevCluster, http::HttpClient, wait_until};
+use quorate_client::{Client, TraceParent};
+use quorate_harness::{DevCluster, WAIT_MAX, http::HttpClient, wait_until};
 
 const CALLER_SPAN_ID: u64 = 0xca11;
 
@@ -51,6 +52,18 @@ fn receive_spans(stream: TcpStream) -> Option<Vec<Span>> {
     Some(scopes.flat_map(|scope| scope.spans).collect())
 }
 
+/// Returns the spans that the collector has received so far, at any time.
+fn collect_spans(collector: TcpListener) -> Arc<Mutex<Vec<Span>>> {
+    let spans = Arc::new(Mutex::new(Vec::new()));
+    let received = spans.clone();
+    thread::spawn(move || {
+        for batch in collector.incoming().flatten().filter_map(receive_spans) {
+            received.lock().unwrap().extend(batch);
+        }
+    });
+    spans
+}
+
 fn children<'a>(spans: &'a [Span], parent: &[u8]) -> Vec<&'a Span> {
     let children = spans.iter().filter(|span| span.parent_span_id == parent);
     children.collect()
@@ -71,13 +84,7 @@ fn has_replica_spans(spans: &[Span], trace: u128, replicas: &BTreeSet<&str>) -> 
 fn forwarded_request_has_span_for_each_replica() {
     let collector = TcpListener::bind("127.0.0.1:0").unwrap();
     let dev = start("4", &collector);
-    let spans = Arc::new(Mutex::new(Vec::new()));
-    let received = spans.clone();
-    thread::spawn(move || {
-        for batch in collector.incoming().flatten().filter_map(receive_spans) {
-            received.lock().unwrap().extend(batch);
-        }
-    });
+    let spans = collect_spans(collector);
     dev.ok(&["bucket", "create", "locks", "--mode", "strong"]);
     // Send each request to the one node that is not a replica of its key.
     for (trace, method, bucket, query) in [
@@ -123,6 +130,32 @@ fn forwarded_request_has_span_for_each_replica() {
         let bytes = span.encode_to_vec();
         assert!(!String::from_utf8_lossy(&bytes).contains("secret"));
     }
+}
+
+#[tokio::test]
+async fn rust_client_passes_the_span_of_each_calling_task() {
+    tokio::task_local!(static TRACE: u128);
+    let collector = TcpListener::bind("127.0.0.1:0").unwrap();
+    let dev = start("1", &collector);
+    let spans = collect_spans(collector);
+    let current =
+        || TRACE.try_with(|&trace_id| TraceParent { trace_id, span_id: CALLER_SPAN_ID }).ok();
+    let builder = Client::builder(&dev.profile()).timeout(WAIT_MAX).trace_parent(current);
+    let bucket = builder.connect().await.unwrap().bucket("default");
+    // Concurrent requests share a packet, and a large one arrives in pieces.
+    let (put, untraced, get) = tokio::join!(
+        TRACE.scope(1, bucket.put("large", vec![7; 500_000]).into_future()),
+        bucket.delete("other").into_future(),
+        TRACE.scope(2, bucket.get("k").into_future()),
+    );
+    assert!(put.is_ok() && untraced.is_ok() && get.is_ok(), "{put:?} {untraced:?} {get:?}");
+    wait_until("the traced requests have spans, and no others", || {
+        let spans = spans.lock().unwrap();
+        let requests = children(&spans, &CALLER_SPAN_ID.to_be_bytes()).into_iter();
+        let found: BTreeSet<_> = requests.map(|span| (span.trace_id[15], &*span.name)).collect();
+        let is_expected = found == [(1, "put default"), (2, "get default")].into();
+        is_expected.then_some(()).ok_or_else(|| format!("{found:?}"))
+    });
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! The change feed of a bucket.
 
-use std::{convert::Infallible, time::Duration};
+use std::{convert::Infallible, fmt, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{Stream, stream};
@@ -75,7 +75,7 @@ pub trait Sink {
 ///
 /// A consumer either converges to the bucket's exact state, or gets [`Resync`](ErrorCode::Resync). The feed
 /// delivers states rather than writes, so several quick writes to a key may appear as one change.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[must_use = "nothing is read until `next`, `stream` or `mirror` asks for pages"]
 pub struct Feed {
     scope: CommonOpFields,
@@ -83,6 +83,12 @@ pub struct Feed {
     wait: Duration,
     /// The number of trailing entries in `request.digests` that came from the last page.
     last_page_digests: usize,
+}
+
+impl fmt::Debug for Feed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Feed").field("bucket", &self.scope.bucket).finish_non_exhaustive()
+    }
 }
 
 impl Feed {

@@ -1,6 +1,6 @@
 //! Listings of keys.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{collections::VecDeque, fmt, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
@@ -20,7 +20,7 @@ pub(super) const PAGE_ITEMS_MAX: u32 = 1_000;
 ///
 /// A listing is not a snapshot. It shows each key at most once, and may miss keys that are written or
 /// deleted meanwhile. It never asks fallbacks. In a sorted bucket, it shows a key once for each of its items.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[must_use = "nothing is listed until `next`, `stream` or `page` asks for keys"]
 pub struct Keys {
     pub(super) scope: CommonOpFields,
@@ -29,6 +29,12 @@ pub struct Keys {
     pub(super) limit: u64,
     /// The keys that `next` has fetched and not returned.
     buffered: VecDeque<Bytes>,
+}
+
+impl fmt::Debug for Keys {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Keys").field("bucket", &self.scope.bucket).finish_non_exhaustive()
+    }
 }
 
 /// A page of a listing.

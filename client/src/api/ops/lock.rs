@@ -3,7 +3,7 @@
 //! Tasks on the client's own runtime acquire, renew and release the lock. A cancelled caller therefore never
 //! leaks the lock, and a caller that blocks its own runtime does not lose it.
 
-use std::time::Duration;
+use std::{fmt, time::Duration};
 
 use bytes::Bytes;
 use quorate_wire::{ErrorCode, Mode};
@@ -42,7 +42,6 @@ pub struct Lock {
 
 /// A lock that is held, and renewed in the background. Dropping it releases the lock in the background.
 /// Before the process ends, wait for [`release`](Self::release) or [`Client::close`](crate::Client::close).
-#[derive(Debug)]
 #[must_use = "dropping this releases the lock"]
 pub struct LockGuard {
     token: u64,
@@ -50,6 +49,12 @@ pub struct LockGuard {
     pub(crate) held_until: watch::Receiver<Instant>,
     release: DropGuard,
     renewer: JoinHandle<Result<()>>,
+}
+
+impl fmt::Debug for LockGuard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LockGuard").field("token", &self.token).finish_non_exhaustive()
+    }
 }
 
 /// What a write of a lock does if too few nodes are reachable, and it was certainly not applied.

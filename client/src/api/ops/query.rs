@@ -1,6 +1,6 @@
 //! Range queries over the items of a collection, or over the terms (indexed values) of a secondary index.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{collections::VecDeque, fmt, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
@@ -126,7 +126,6 @@ where
 ///
 /// Each item is as fresh as a get with the same `r`, but a query is not a snapshot. It never reads from
 /// fallbacks, and has no session guarantees. For a numeric index, give bounds as decimal text.
-#[derive(Debug)]
 #[must_use = "nothing is read until `next`, `page` or another method asks for items"]
 pub struct Query<Out = Item> {
     scope: CommonOpFields,
@@ -136,6 +135,12 @@ pub struct Query<Out = Item> {
     /// The items that `next` has fetched and not returned.
     buffered: VecDeque<Item>,
     decoder: Decoder<Item, Out>,
+}
+
+impl<Out> fmt::Debug for Query<Out> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Query").field("bucket", &self.scope.bucket).finish_non_exhaustive()
+    }
 }
 
 impl<Out> Clone for Query<Out> {

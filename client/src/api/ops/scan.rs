@@ -1,6 +1,6 @@
 //! Listings of keys with their values.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{collections::VecDeque, fmt, time::Duration};
 
 use futures_util::Stream;
 use quorate_wire::KeyItem;
@@ -22,13 +22,18 @@ const CONCURRENT_GETS: usize = 32;
 ///
 /// Like a [listing of keys](Keys), it is ordered by the hashes of the keys, and is not a snapshot. Each value
 /// is as fresh as a get with the same `r`. A scan has no session guarantees.
-#[derive(Debug)]
 #[must_use = "nothing is read until `next`, `stream` or `page` asks for items"]
 pub struct Scan<Out = Item> {
     keys: Keys,
     decoder: Decoder<Item, Out>,
     /// The items that `next` has fetched and not returned.
     buffered: VecDeque<Item>,
+}
+
+impl<Out> fmt::Debug for Scan<Out> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Scan").field("bucket", &self.keys.scope.bucket).finish_non_exhaustive()
+    }
 }
 
 impl<Out> Clone for Scan<Out> {
