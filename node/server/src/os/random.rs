@@ -1,11 +1,11 @@
 //! Random bytes of the system, for ids and seeds.
 
-use rustls::crypto::ring::default_provider;
+use quorate_client::transport::crypto_provider;
 
 use crate::config::error::ServeError;
 
 pub(crate) fn random<const N: usize>() -> Result<[u8; N], ServeError> {
     let mut bytes = [0; N];
-    default_provider().secure_random.fill(&mut bytes).map_err(|_| ServeError::NoRandomness)?;
+    crypto_provider().secure_random.fill(&mut bytes).map_err(|_| ServeError::NoRandomness)?;
     Ok(bytes)
 }

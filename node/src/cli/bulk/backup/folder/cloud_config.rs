@@ -21,7 +21,7 @@ const URL_SYNTAX_HELP: &str = "expected s3://BUCKET/PATH, gs://BUCKET/PATH or az
 /// Returns the client for a URL, and the URL's path within its bucket. Sends no request.
 pub(super) fn build_client(text: &str) -> ConfigResult<(Arc<dyn ObjectStore>, Path)> {
     // The HTTP client brings no crypto provider of its own. An error only means that one is installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = quorate_client::transport::crypto_provider().install_default();
     let (scheme, prefix) = parse_url(text).ok_or(URL_SYNTAX_HELP)?;
     // `cloud_retry` replaces the library's retries, and its limit on the duration of a transfer.
     let mut options = ClientOptions::new().with_timeout_disabled();
