@@ -1,6 +1,7 @@
 //! The client for programs without async code.
 //!
-//! It builds operations as the async client does, and [`Client::wait`] blocks until one has ended.
+//! It builds operations as the async client does, and [`Client::wait`] blocks until one has ended. Methods
+//! that do not wait, such as [`stats`](crate::Client::stats), are those of the async client.
 //!
 //! ```no_run
 //! # fn main() -> quorate_client::Result<()> {

@@ -250,6 +250,7 @@ async fn watch_follows_a_key_until_its_client_is_closed() {
         state = next().await;
     }
     assert_eq!(state, Some(Ok(None)));
+    assert!(timeout(Duration::from_millis(200), next()).await.is_err(), "nothing has changed");
     let (state, ()) = tokio::join!(next(), client.clone().close());
     assert_eq!((state, next().await), (Some(Err(ErrorCode::Closed)), None));
 }

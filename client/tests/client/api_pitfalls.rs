@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use quorate_client::{Bucket, Client, ErrorCode, Retry, Update, admin::BucketSettings};
+use quorate_client::{BoxError, Bucket, Client, ErrorCode, Retry, Update, admin::BucketSettings};
 use quorate_wire::{GetReply, Request, Response, Version, WriteRequest};
 
 use super::{
@@ -153,6 +153,25 @@ async fn operations_can_be_spawned_and_accept_maximum_timeout() {
     update.await.unwrap().unwrap();
     delete.await.unwrap().unwrap();
     assert!(batch.await.unwrap()[0].is_ok());
+}
+
+#[tokio::test]
+async fn typed_calls_that_borrow_can_run_in_a_task() {
+    let node = TwoSiblingsNode::start().await;
+    let (client, numbers) = (node.client.clone(), node.bucket.json().merge_with(u8::max));
+    let task = tokio::spawn(async move {
+        let (key, mut calls) = (String::from("k"), 0);
+        let update = numbers.try_update(&key, |number| {
+            calls += 1;
+            Ok::<_, BoxError>(Update::Put(number.ok_or("missing")? + 1))
+        });
+        let updated = update.await.unwrap();
+        let watched = numbers.watch(&key).next().await.unwrap().unwrap().value;
+        let error = numbers.scan().next().await.unwrap().unwrap_err();
+        assert_eq!(client.resolve(&error).await, Err(error));
+        (calls, updated, watched)
+    });
+    assert_eq!(task.await.unwrap(), (1, Some(3), Some(2)));
 }
 
 #[tokio::test]
