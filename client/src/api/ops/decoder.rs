@@ -13,7 +13,7 @@ pub(crate) enum Decoder<Raw, Out> {
     Typed(Arc<Decode<Raw, Out>>),
 }
 
-impl<Raw> Decoder<Raw, Raw> {
+impl<T> Decoder<T, T> {
     pub(crate) const UNTYPED: Self = Self::Untyped(identity);
 }
 

@@ -76,9 +76,10 @@ impl Client {
         };
         // Any other rejection concerns only this attempt, and says nothing about the earlier ones.
         let unknown = still_unknown(failure.problem());
-        let may_succeed_later = match failure.code {
-            ErrorCode::UnknownOutcome => !Error::is_forgotten(&failure),
-            _ => Error::from(failure).retry() == Retry::AfterPause,
+        let may_succeed_later = if failure.code == ErrorCode::UnknownOutcome {
+            !Error::is_forgotten(&failure)
+        } else {
+            Error::from(failure).retry() == Retry::AfterPause
         };
         Err(if may_succeed_later {
             unknown.with_unresolved_write(unresolved.clone()).advising_to_resolve()

@@ -129,6 +129,6 @@ impl<Out: Send + 'static> Scan<Out> {
         get.request.r = self.keys.request.r;
         let Got { siblings, context, version, .. } = get.await?;
         let context = context.filter(|_| !siblings.is_empty());
-        Ok(context.map(|context| Item { key, sort, siblings, context, version }))
+        Ok(context.map(|context| Item { siblings, context, version, key, sort }))
     }
 }
