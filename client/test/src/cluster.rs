@@ -6,11 +6,11 @@ use std::{
     path::PathBuf,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use quorate_client::{
-    Bucket, Client, ClientBuilder, Profile,
+    Bucket, Client, ClientBuilder, ErrorCode, Outcome, Profile, Retry,
     admin::BucketSettings,
     raw::{self, Loss, LostWrites},
     tls::Role,
@@ -37,6 +37,7 @@ const NODES_MAX: usize = 16;
 const PARTITIONS: u32 = 32;
 /// Longer than the client's default, so that a busy machine does not fail a test.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// A status request waits for unreachable nodes during a part of this time.
 const OBSERVER_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -156,7 +157,19 @@ impl TestCluster {
         name: &str,
         settings: BucketSettings,
     ) -> quorate_client::Result<Bucket> {
-        self.client.admin().create_bucket(name, settings).await?;
+        // On a busy machine, a node can seem dead for a moment. That must not fail the setup of a test.
+        let deadline = Instant::now() + CLIENT_TIMEOUT;
+        let mut may_exist = false;
+        while let Err(error) = self.client.admin().create_bucket(name, settings.clone()).await {
+            if may_exist && error.code() == ErrorCode::Conflict {
+                break;
+            }
+            if error.retry() == Retry::Never || deadline < Instant::now() {
+                return Err(error);
+            }
+            may_exist |= error.outcome() == Outcome::Unknown;
+            sleep(RETRY_PAUSE).await;
+        }
         Ok(self.client.bucket(name))
     }
 

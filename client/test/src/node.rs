@@ -8,7 +8,8 @@ use std::{
 };
 
 use quorate_client::transport;
-use quorate_server::{Sockets, config::NodeConfig};
+use quorate_server::{ServeError, Sockets, config::NodeConfig};
+use quorate_store::OpenError;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -90,6 +91,11 @@ impl Node {
     pub(crate) fn check_running(&self) -> Result<(), String> {
         match self.take_if_exited().map(EmbeddedNode::wait_for_exit) {
             None => Ok(()),
+            // On a busy machine, the store of the previous run may still be closing. A process that another
+            // test has just forked holds the lock for a moment too.
+            Some(Err(ServeError::Open(OpenError::Locked { .. }))) => {
+                self.start().map_err(|error| error.to_string())
+            }
             Some(Ok(_)) => Err(format!("{} has exited", self.name())),
             Some(Err(error)) => Err(format!("{} has exited: {error}", self.name())),
         }

@@ -90,6 +90,9 @@ async fn outage_is_logged_once_and_shown_in_statistics() {
     let log = Log::default();
     let writer = log.clone();
     let subscriber = tracing_subscriber::fmt().with_writer(move || writer.clone()).finish();
+    // While there is only one subscriber, `tracing` disables a log statement for all threads if the first
+    // thread to reach it has none.
+    let _second = tracing::Dispatch::new(tracing_subscriber::registry());
     let _logging = tracing::subscriber::set_default(subscriber);
     let cluster = TestCluster::start(1).await.unwrap();
     // The subscriber belongs to this thread, so the client must run on it.
