@@ -140,6 +140,17 @@ enum StandaloneOrEmbedded {
     Embedded,
 }
 
+impl StandaloneOrEmbedded {
+    /// How long a stopping node waits for a thread that uses the disk. An embedded node waits longer: its
+    /// process continues, and needs the data directory unlocked.
+    const fn close_timeout(self) -> Duration {
+        match self {
+            Self::Standalone => CONNECTION_CLOSE_TIMEOUT,
+            Self::Embedded => STOP_TIMEOUT,
+        }
+    }
+}
+
 fn run(
     config: &NodeConfig,
     sockets: Option<Sockets>,
@@ -174,7 +185,7 @@ fn run(
         runtime.block_on(Box::pin(run_node(config, booted, sockets, clock, stop, process, hangup)));
     // Shutting down the runtime ends the connections that are still open. Dropping it instead would
     // wait for a disk that hangs.
-    runtime.shutdown_timeout(CONNECTION_CLOSE_TIMEOUT);
+    runtime.shutdown_timeout(process.close_timeout());
     let reason = reason?;
     tracing::info!(?reason, "stopped");
     Ok(reason)
@@ -322,17 +333,11 @@ async fn run_node(
     let _ = timeout(CONNECTION_CLOSE_TIMEOUT, endpoint.wait_idle()).await;
     ended.cancel();
     host.close_store();
-    let _ = timeout(CONNECTION_CLOSE_TIMEOUT, host.stop_reader_threads()).await;
+    let _ = timeout(process.close_timeout(), host.stop_reader_threads()).await;
     // The completions task ends once the store's thread has flushed and dropped its end of the channel.
     let forced = async {
         stop.now.cancelled().await;
-        // An embedded node waits longer: its process continues, and needs the data directory unlocked.
-        sleep(if process == StandaloneOrEmbedded::Standalone {
-            CONNECTION_CLOSE_TIMEOUT
-        } else {
-            STOP_TIMEOUT
-        })
-        .await;
+        sleep(process.close_timeout()).await;
     };
     let closed = async {
         let _ = completing.await;

@@ -107,9 +107,13 @@ impl StoreReaderPools {
 
     /// Ends the threads, and waits for them. Never returns if a read hangs.
     pub(crate) async fn close(&self) {
-        for pool in [&self.clients, &self.background] {
+        // Tell all threads first, so that they end even if the caller stops waiting.
+        let pools = [&self.clients, &self.background];
+        for pool in pools {
             pool.lock_state().is_closed = true;
             pool.work_available.notify_all();
+        }
+        for pool in pools {
             // Each reader thread holds a clone of this `Arc`, so all have ended when the count is 1.
             while Arc::strong_count(pool) > 1 {
                 sleep(Duration::from_millis(1)).await;
