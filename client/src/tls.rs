@@ -8,6 +8,7 @@
 //! the certificate, so both are off. The crypto provider is always explicit, never the process
 //! default.
 
+mod certificates;
 mod identity;
 mod verify;
 
@@ -23,7 +24,7 @@ use quinn::crypto::rustls::{
 use rustls::{
     RootCertStore,
     client::Resumption,
-    crypto::{CryptoProvider, ring},
+    crypto::CryptoProvider,
     pki_types::{
         CertificateDer, PrivateKeyDer,
         pem::{self, PemObject},
@@ -32,10 +33,12 @@ use rustls::{
     version::TLS13,
 };
 
+pub use certificates::Certificates;
+use certificates::Source;
 pub use identity::{Identity, IdentityError, Role};
 
-use crate::transport::settings;
 pub use crate::transport::settings::SERVER_NAME;
+use crate::transport::{crypto_provider, settings};
 
 /// The protocol of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,6 +89,17 @@ pub enum TlsError {
         /// The error from parsing the file.
         source: pem::Error,
     },
+    /// An argument of [`Certificates::from_pem`] does not contain the expected PEM data.
+    #[error("the argument `{argument}` of Certificates::from_pem is not {expected} in PEM format")]
+    PemInMemory {
+        /// The argument: `ca`, `cert` or `key`.
+        argument: &'static str,
+        /// What the argument should contain: a certificate or a private key.
+        expected: &'static str,
+    },
+    /// Reloaded certificates belong to another cluster than those with which the client was created.
+    #[error("the new certificate belongs to another cluster: create a new client for that cluster")]
+    OtherCluster,
     /// A private key is readable by other users.
     #[error(
         "{} is accessible to other users (mode {mode:03o}): run chmod 600 on it",
@@ -150,6 +164,22 @@ pub struct Credentials {
     provider: Arc<CryptoProvider>,
 }
 
+impl Certificates {
+    /// Reads and parses the certificates.
+    pub(crate) fn read(&self) -> Result<Credentials, TlsError> {
+        // The parser's own error is left out, because it may quote a line of the key.
+        let invalid = |argument, expected| move |_| TlsError::PemInMemory { argument, expected };
+        match &*self.0 {
+            Source::Files { ca, cert, key } => Credentials::load(ca, cert, key),
+            Source::Memory { ca, cert, key } => Credentials::new(
+                parse_certificates(ca).map_err(invalid("ca", "a certificate"))?,
+                parse_certificates(cert).map_err(invalid("cert", "a certificate"))?,
+                PrivateKeyDer::from_pem_slice(key).map_err(invalid("key", "a private key"))?,
+            ),
+        }
+    }
+}
+
 impl Credentials {
     /// Loads the CA, the certificate (with intermediates, if any) and the private key, all
     /// PEM.
@@ -189,7 +219,7 @@ impl Credentials {
             identity,
             expiry,
             trusted_issuers,
-            provider: Arc::new(ring::default_provider()),
+            provider: Arc::new(crypto_provider()),
         })
     }
 
@@ -280,7 +310,7 @@ pub fn config_without_client_auth(
     certificate: &Path,
     key: &Path,
 ) -> Result<rustls::ServerConfig, TlsError> {
-    let tls = rustls::ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let tls = rustls::ServerConfig::builder_with_provider(Arc::new(crypto_provider()))
         .with_protocol_versions(&[&TLS13])?
         .with_no_client_auth()
         .with_single_cert(read_certificates(certificate)?, read_private_key(key)?)?;
@@ -326,15 +356,16 @@ fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
 }
 
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let bytes = read_pem_file(path)?;
-    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&bytes).collect();
-    certificates
-        .and_then(|all| if all.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(all) })
-        .map_err(|source| TlsError::Pem {
-            path: path.to_owned(),
-            expected: "a certificate",
-            source,
-        })
+    parse_certificates(&read_pem_file(path)?).map_err(|source| TlsError::Pem {
+        path: path.to_owned(),
+        expected: "a certificate",
+        source,
+    })
+}
+
+fn parse_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, pem::Error> {
+    let all: Vec<_> = CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>()?;
+    if all.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(all) }
 }
 
 /// Whether a file with this mode and owner is private enough for a secret: only the owner may have access. A

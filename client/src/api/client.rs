@@ -1,8 +1,8 @@
 //! The connection to a cluster, and its builder.
 
-use std::{io, mem, sync::Arc, time::Duration};
+use std::{fmt, io, mem, sync::Arc, time::Duration};
 
-use quorate_wire::{ErrorBody, ErrorCode, Limit, Request, Response};
+use quorate_wire::{ErrorBody, ErrorCode, Limit, Request, Response, TraceParent};
 use tokio::{
     runtime::Handle,
     time::{Instant, timeout_at},
@@ -18,7 +18,9 @@ use crate::{
     routing::{
         connection_pool::{ClientSettings, Pool},
         retry_loop::{self, Idempotency},
+        stats::Stats,
     },
+    tls::{Certificates, TlsError},
 };
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -28,7 +30,7 @@ const TIMEOUT_MAX: Duration = Duration::from_hours(30 * 24);
 
 /// A connection to a cluster. Clones are cheap and share their connections; dropping the last clone
 /// closes them. Its operations run in any tokio runtime that has timers.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Client {
     pub(crate) pool: Arc<Pool>,
     timeout: OperationTimeout,
@@ -36,6 +38,13 @@ pub struct Client {
     pub(crate) skips_queue: bool,
     /// A bucket precondition to attach to every write. Set only in clones that write to a single bucket.
     pub(crate) write_guard: Option<quorate_wire::WriteGuard>,
+}
+
+/// Every handle and builder contains a client, so this keeps the output of all of them short.
+impl fmt::Debug for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Client({:?})", self.pool)
+    }
 }
 
 /// The settings of a client that is not yet connected.
@@ -48,11 +57,17 @@ pub struct Client {
 /// # Ok(())
 /// # }
 /// ```
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[must_use = "nothing is connected until `connect` is called"]
 pub struct ClientBuilder {
-    settings: ClientSettings,
+    pub(crate) settings: ClientSettings,
     runtime: Option<Handle>,
+}
+
+impl fmt::Debug for ClientBuilder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "ClientBuilder({:?})", self.settings)
+    }
 }
 
 impl ClientBuilder {
@@ -105,6 +120,28 @@ impl ClientBuilder {
         self
     }
 
+    /// Makes requests a part of the application's distributed traces, as a `traceparent` header does in HTTP.
+    ///
+    /// The client calls `current_span` in the caller's task, each time it sends a request. It should return
+    /// the current span if that is sampled, and otherwise `None`. Nodes that export traces then add their
+    /// spans below it; other nodes are sent nothing. With the crate `tracing-opentelemetry`:
+    ///
+    /// ```text
+    /// Client::builder(&profile).trace_parent(|| {
+    ///     let context = tracing::Span::current().context();
+    ///     let span = context.span().span_context().clone();
+    ///     let parent = TraceParent::from_bytes(span.trace_id().to_bytes(), span.span_id().to_bytes());
+    ///     span.is_sampled().then_some(parent)
+    /// })
+    /// ```
+    pub fn trace_parent(
+        mut self,
+        current_span: impl Fn() -> Option<TraceParent> + Send + Sync + 'static,
+    ) -> Self {
+        self.settings.trace_source = Some(Arc::new(current_span));
+        self
+    }
+
     /// Connects to the first node of the profile that responds, and learns the ring from it.
     ///
     /// # Errors
@@ -114,6 +151,21 @@ impl ClientBuilder {
     pub async fn connect(self) -> Result<Client, ConnectError> {
         let runtime = self.io_runtime()?;
         self.connect_on_runtime(&runtime).await
+    }
+
+    /// Returns a client immediately, even if the cluster is down, and connects in the background.
+    ///
+    /// Operations wait for the connection until their timeout. They then fail as
+    /// [`Unavailable`](crate::ErrorCode::Unavailable), with the reason, and were not applied. If the nodes
+    /// reject the certificate or are in another site, operations fail without waiting. The client keeps
+    /// trying in either case. This method needs no async runtime.
+    ///
+    /// # Errors
+    ///
+    /// If the certificates cannot be read, the profile lists no nodes, or no socket can be opened.
+    pub fn connect_lazy(self) -> Result<Client, ConnectError> {
+        let (runtime, timeout) = (self.io_runtime()?, self.settings.timeout);
+        Ok(Client::new(Pool::connect_lazy(self.settings, &runtime)?, timeout))
     }
 
     pub(crate) fn io_runtime(&self) -> io::Result<IoRuntime> {
@@ -130,11 +182,15 @@ impl ClientBuilder {
         let timeout = self.settings.timeout;
         let connecting = Box::pin(Pool::connect(self.settings, runtime.clone()));
         let pool = runtime.spawn_and_wait(connecting).await.map_err(io::Error::from)??;
-        Ok(Client { pool, timeout, skips_queue: false, write_guard: None })
+        Ok(Client::new(pool, timeout))
     }
 }
 
 impl Client {
+    const fn new(pool: Arc<Pool>, timeout: OperationTimeout) -> Self {
+        Self { pool, timeout, skips_queue: false, write_guard: None }
+    }
+
     /// Connects to the cluster of a profile, with the default settings.
     ///
     /// ```no_run
@@ -161,6 +217,8 @@ impl Client {
                 pinned_node: None,
                 in_flight_max: DEFAULT_IN_FLIGHT_MAX,
                 discovers_nodes: true,
+                trace_source: None,
+                lost_writes: None,
             },
             runtime: None,
         }
@@ -178,6 +236,27 @@ impl Client {
         self.pool.site()
     }
 
+    /// Returns the client's counters and the state of each node, without sending a request. Use it to feed
+    /// the application's metrics or its health check.
+    #[must_use]
+    pub fn stats(&self) -> Stats {
+        self.pool.stats()
+    }
+
+    /// Replaces the certificates of this client and its clones, for example after a renewal. To read the same
+    /// files again, pass `&profile.certificates`.
+    ///
+    /// New connections use the new certificates. An open connection stays until the node closes it, which it
+    /// does when the old certificate expires or is revoked. The client then reconnects and retries.
+    ///
+    /// # Errors
+    ///
+    /// If the certificates cannot be read, do not match the key, or belong to another cluster. The client
+    /// then keeps its old certificates.
+    pub fn reload_certificates(&self, certificates: &Certificates) -> Result<(), TlsError> {
+        self.pool.reload_certificates(certificates)
+    }
+
     /// Returns a new operation id. Store it before the write, if another process may have to repeat that
     /// write; see [`Write::op_id`](crate::Write::op_id).
     #[must_use]
@@ -186,7 +265,7 @@ impl Client {
     }
 
     /// Closes all connections, including those of clones, and notifies the nodes. Later operations fail
-    /// immediately.
+    /// immediately, with [`Closed`](ErrorCode::Closed).
     ///
     /// Waits up to two seconds to release locks whose guards were dropped. Locks still held are lost.
     pub async fn close(self) {
@@ -208,7 +287,7 @@ impl Client {
     /// Sends a write with a newly allocated operation id, and returns the id and the response.
     pub(crate) async fn send_with_new_op_id(
         &self,
-        mut request: Request,
+        request: &mut Request,
         timeout: Option<Duration>,
     ) -> (OpId, Result<Response, ErrorBody>) {
         let mut begun = Instant::now();
@@ -228,14 +307,12 @@ impl Client {
         let mut is_first = true;
         loop {
             let id = self.pool.allocate_write_op_id();
-            if let Request::Put(write) | Request::Delete(write) | Request::Restore(write) =
-                &mut request
+            if let Request::Put(write) | Request::Delete(write) | Request::Restore(write) = request
             {
                 write.op_id = id.to_bytes();
             }
             let left = Some(timeout.saturating_sub(begun.elapsed()));
-            let result =
-                self.admit_and_send_request(&mut request, Idempotency::Idempotent, left).await;
+            let result = self.admit_and_send_request(request, Idempotency::Idempotent, left).await;
             let number = u128::from_be_bytes(*id.as_bytes());
             self.pool.lock_op_id_allocator().release_op_id(number, result.as_ref());
             let is_future_dated = result.as_ref().is_err_and(|error| {
@@ -273,7 +350,7 @@ impl Client {
         self.admit_and_send_request(&mut request, idempotency, timeout).await
     }
 
-    async fn admit_and_send_request(
+    pub(crate) async fn admit_and_send_request(
         &self,
         request: &mut Request,
         idempotency: Idempotency,

@@ -7,7 +7,7 @@
 //! unusually slow read is also sent to a second node. The first response wins, and the other request is
 //! cancelled. Dropping an operation cancels its requests.
 
-use std::{sync::Arc, time::Duration};
+use std::{mem, sync::Arc, time::Duration};
 
 use smallvec::SmallVec;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -23,7 +23,7 @@ use crate::{
         node_selection::SelectionPolicy,
         retry::{Backoff, RetryDecision},
     },
-    routing::{connection_pool::Pool, routing_table::RoutingTarget},
+    routing::{connection_pool::Pool, lost_writes::Loss, routing_table::RoutingTarget},
 };
 use quorate_wire::{
     ErrorBody, ErrorCode, Frame, Limit, QueryRequest, QuerySource, Request, Response, RingReply,
@@ -142,9 +142,14 @@ pub(crate) async fn run_with_retries(
 ) -> Result<Response, ErrorBody> {
     if pool.stop.is_cancelled() {
         let message = "this client was closed";
-        return Err(ErrorBody::new(ErrorCode::InvalidArgument, message)
+        return Err(ErrorBody::new(ErrorCode::Closed, message)
             .not_applied()
             .with_advice("Connect again"));
+    }
+    let loss = pool.lost_writes.as_ref().and_then(|lost| lost.take(request));
+    if loss == Some(Loss::Request) {
+        count_request(pool, idempotency, 0, Some(ErrorCode::UnknownOutcome));
+        return Err(Loss::error());
     }
     let deadline = Instant::now() + timeout;
     let mut call = RetryState {
@@ -163,17 +168,38 @@ pub(crate) async fn run_with_retries(
         last_node_error: None,
         last_transport_error: None,
     };
-    let result = call.run_with_retries().await;
+    let mut result = call.run_with_retries().await;
+    if loss.is_some() {
+        result = Err(Loss::error());
+    }
     Span::current().record("tries", call.attempts);
     if let Err(error) = &result {
         tracing::debug!(code = error.code.as_str(), "failed");
     }
+    count_request(pool, idempotency, call.attempts, result.as_ref().err().map(|error| error.code));
     result
+}
+
+/// Adds a request that has ended to the client's statistics.
+fn count_request(pool: &Pool, idempotency: Idempotency, attempts: u32, error: Option<ErrorCode>) {
+    let counters = &pool.counters;
+    counters.requests.add(1);
+    counters.retries.add(attempts.saturating_sub(1));
+    if let Some(code) = error {
+        counters.errors.add(1);
+        let is_unknown = code == ErrorCode::UnknownOutcome;
+        if is_unknown && idempotency != Idempotency::Read {
+            counters.unknown_outcomes.add(1);
+        } else if is_unknown || matches!(code, ErrorCode::Unavailable | ErrorCode::Overloaded) {
+            counters.unavailable.add(1);
+        }
+    }
 }
 
 impl RetryState<'_> {
     async fn run_with_retries(&mut self) -> Result<Response, ErrorBody> {
         let mut denial = None;
+        let mut has_ring = false;
         loop {
             let outcome = match (self.choose_next_node(), self.slow_attempt.take()) {
                 (Some(link), slow) => {
@@ -186,6 +212,11 @@ impl RetryState<'_> {
                     outcome
                 }
                 (None, Some(slow)) => self.wait_for_response_until(slow, self.deadline).await,
+                // A lazily connected client has no node to choose until its first ring arrives.
+                (None, None) if self.tried.is_empty() && !mem::replace(&mut has_ring, true) => {
+                    Box::pin(self.pool.wait_for_ring(self.deadline)).await?;
+                    continue;
+                }
                 (None, None) => {
                     // A single node may have a wrong clock or outdated certificates, so a rejection of the
                     // client's certificate is final only if no other node has accepted it.
@@ -394,7 +425,8 @@ impl RetryState<'_> {
         // Give the node a shorter timeout, so that its error arrives before the client times out.
         let budget = left.saturating_sub((left / 20).min(NODE_TIMEOUT_MARGIN_MAX));
         set_timeout_and_retry_flags(self.request, budget, self.maybe_applied);
-        let pending = match connection.send(self.request) {
+        let parent = self.pool.trace_source.as_ref().and_then(|current_span| current_span());
+        let pending = match connection.send_traced(self.request, parent) {
             Ok(pending) => pending,
             Err(SendError::Closed) => {
                 return AttemptResult::NotSent(format!(

@@ -46,9 +46,9 @@ use serde::{Deserialize, Serialize};
 
 pub use quorate_wire::CredentialId;
 
-pub use self::common::{
-    Principal, ReplicaKeyState, Role, RpcId, TraceParent, TrafficClass, WriteAck,
-};
+pub use quorate_wire::TraceParent;
+
+pub use self::common::{Principal, ReplicaKeyState, Role, RpcId, TrafficClass, WriteAck};
 pub use self::record_hash::{Overwrite, RecordHash};
 use self::{
     anti_entropy::TreeMessage,
