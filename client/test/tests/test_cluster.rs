@@ -26,8 +26,8 @@ async fn sides_of_a_cut_diverge_until_it_is_healed() {
     cluster.create_bucket("stock", BucketSettings::new().mode(Mode::Strong)).await.unwrap();
     let (majority, minority) = (cluster.client_via(&["n1", "n2"]), cluster.client_via(&["n3"]));
     cluster.cut(&["n3"]).await;
-    for (client, item) in [(&majority, "milk"), (&minority, "tea")] {
-        client.bucket("carts").put("anna", item).await.unwrap();
+    for (client, item, nodes) in [(&majority, "milk", 2), (&minority, "tea", 1)] {
+        client.bucket("carts").put("anna", item).w(nodes).await.unwrap();
         assert_eq!(values(&client.bucket("carts"), "anna").await, [item]);
     }
     majority.bucket("stock").put("tea", "1").await.unwrap();
