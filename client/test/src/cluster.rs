@@ -337,7 +337,7 @@ impl ClientRuntime {
 
 impl Drop for ClientRuntime {
     fn drop(&mut self) {
-        // Tokio refuses to wait for a runtime's threads from within async code.
+        // Tokio panics if async code waits for a runtime's threads.
         let runtime = self.runtime.take();
         let _ = thread::spawn(move || drop(runtime)).join();
     }

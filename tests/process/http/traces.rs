@@ -142,7 +142,7 @@ async fn rust_client_passes_the_span_of_each_calling_task() {
         || TRACE.try_with(|&trace_id| TraceParent { trace_id, span_id: CALLER_SPAN_ID }).ok();
     let builder = Client::builder(&dev.profile()).timeout(WAIT_MAX).trace_parent(current);
     let bucket = builder.connect().await.unwrap().bucket("default");
-    // Concurrent requests share a packet, and a large one arrives in pieces.
+    // Concurrent requests share a packet, and a large one arrives in chunks.
     let (put, untraced, get) = tokio::join!(
         TRACE.scope(1, bucket.put("large", vec![7; 500_000]).into_future()),
         bucket.delete("other").into_future(),

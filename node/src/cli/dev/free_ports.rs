@@ -2,8 +2,8 @@
 //!
 //! Port 0 does not work here, because each node's configuration names the ports of all nodes, and a node must
 //! get its ports back after a restart. So the cluster takes a block above Linux's range for outgoing
-//! connections. A socket on the block's last port keeps other `quorate dev` commands away until the nodes have
-//! bound theirs.
+//! connections. A socket on the block's last port keeps other `quorate dev` commands away until the nodes
+//! have bound theirs.
 
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 
