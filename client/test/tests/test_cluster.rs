@@ -1,6 +1,7 @@
 //! The test cluster's faults, its isolation from other tests, and its cleanup.
 
 #![allow(clippy::unwrap_used, reason = "anything unexpected fails the test")]
+#![allow(clippy::disallowed_methods, reason = "these tests start threads")]
 
 use std::{env, fs, process::Command, thread, time::Duration};
 
