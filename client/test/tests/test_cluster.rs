@@ -1,6 +1,7 @@
 //! The test cluster's faults, its isolation from other tests, and its cleanup.
 
 #![allow(clippy::unwrap_used, reason = "anything unexpected fails the test")]
+#![allow(clippy::disallowed_methods, reason = "these tests start threads")]
 
 use std::{env, fs, process::Command, thread, time::Duration};
 
@@ -26,8 +27,8 @@ async fn sides_of_a_cut_diverge_until_it_is_healed() {
     cluster.create_bucket("stock", BucketSettings::new().mode(Mode::Strong)).await.unwrap();
     let (majority, minority) = (cluster.client_via(&["n1", "n2"]), cluster.client_via(&["n3"]));
     cluster.cut(&["n3"]).await;
-    for (client, item) in [(&majority, "milk"), (&minority, "tea")] {
-        client.bucket("carts").put("anna", item).await.unwrap();
+    for (client, item, nodes) in [(&majority, "milk", 2), (&minority, "tea", 1)] {
+        client.bucket("carts").put("anna", item).w(nodes).await.unwrap();
         assert_eq!(values(&client.bucket("carts"), "anna").await, [item]);
     }
     majority.bucket("stock").put("tea", "1").await.unwrap();
