@@ -177,7 +177,7 @@ impl RequestTracker {
             }
             if self.open.is_empty() {
                 // Release the memory of a past burst.
-                (self.requests, self.free_slots) = Default::default();
+                (self.requests, self.free_slots) = (Vec::new(), Vec::new());
             }
         }
         if self.open.len() < TRACKED_REQUESTS_MAX {
