@@ -209,7 +209,7 @@ impl Cluster {
             cluster.advance_clock(Duration::from_millis(50));
             cluster.run_until_idle();
         }
-        for keys in Vec::from_iter(0..KEYS).rchunks(ROUND_REQUESTS) {
+        for keys in (0..KEYS).collect::<Vec<_>>().rchunks(ROUND_REQUESTS) {
             cluster.put_keys(keys);
         }
         cluster

@@ -71,7 +71,6 @@ pub struct ReadOp {
 }
 
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "a box would cost each request an allocation")]
 enum ReadPhase {
     Gathering(GatherPhase),
     /// A detour of a session's read, after which it gathers again.

@@ -438,10 +438,10 @@ impl Host {
             match output {
                 NodeOutput::Send { to, class, message } => match inner.links.get(&to) {
                     Some(link) if class == TrafficClass::Data => {
-                        inner.outgoing_frames.push(link, message)
+                        inner.outgoing_frames.push(link, message);
                     }
                     Some(link) => {
-                        inner.outgoing.push(OutgoingMessage::Message(link.clone(), class, message))
+                        inner.outgoing.push(OutgoingMessage::Message(link.clone(), class, message));
                     }
                     None => {}
                 },

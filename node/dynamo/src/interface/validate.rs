@@ -53,7 +53,6 @@ pub enum WriteSource {
 
 /// A write that has passed every check.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "a box would cost each request an allocation")]
 pub enum ValidWrite {
     /// A write to an eventually consistent bucket.
     Eventual(EventualWrite),

@@ -194,7 +194,6 @@ impl ClientPutOrDelete {
 
 /// The result of a coordinated write.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::large_enum_variant, reason = "a box would cost each request an allocation")]
 pub enum ClientWriteOutcome {
     /// A new version was created.
     NewVersion {
