@@ -28,6 +28,7 @@ mod io_batching;
 mod job_queue;
 mod key_job;
 mod local_record;
+mod merge;
 pub mod merkle_hash;
 mod paxos_jobs;
 mod read_reply;
@@ -53,7 +54,6 @@ use quorate_model::{
     storage::{
         Command, IoId, RecordKey, UnreadableError,
         data_dir_identity::{Identity, process_state::ProcessLifecycleState},
-        format::Record,
         gc_epochs::{GcEpochs, slot_of_token},
         lost_range::LostTokenRange,
         merkle_trie::MerkleDepth,
@@ -769,50 +769,5 @@ impl Replica {
             LocalRecord::Present(_) | LocalRecord::Unreadable | LocalRecord::Absent => {}
         }
         AwaitedStoreWrite::ForPendingWrites
-    }
-
-    /// Merges a state from another node into the key's latest state.
-    fn apply_merge(
-        &mut self,
-        entry: &mut ActiveKey,
-        location: &Location,
-        caller: JobRequester,
-        mut merge: IncomingMerge,
-    ) -> AwaitedStoreWrite {
-        let local = entry.latest.version_set();
-        if !merge.incoming.fill_delta_from_local(&merge.base, local) {
-            self.reject_job(caller, location.clone(), Rejection::BaseMissing);
-            return AwaitedStoreWrite::No;
-        }
-        if merge.incoming.ballot().is_some()
-            || local.is_some_and(|record_state| record_state.ballot().is_some())
-        {
-            return self.store_strong_repair_copy(entry, location, merge);
-        }
-        let received = match self.merge_received_state(location, local, merge.incoming) {
-            Ok(received) => received,
-            Err(error) => {
-                self.reject_job(caller, location.clone(), error.into());
-                return AwaitedStoreWrite::No;
-            }
-        };
-        // After a merge over a corrupt record, the record stays suspect (it may lack writes), unless the
-        // merge brings the state of all other replicas.
-        let recovers = merge.repairs_corruption.is_some()
-            && merge.repairs_corruption == self.corruptions.corruption_id_at(location);
-        let replaces_loss = || received.changed && self.corruptions.is_unrecoverable(&location.key);
-        let suspect = entry.latest.may_lack_writes() && !recovers && !replaces_loss();
-        if !received.changed && suspect == entry.latest.may_lack_writes() {
-            return AwaitedStoreWrite::ForPendingWrites;
-        }
-        entry.latest = match merge.bytes {
-            Some(bytes) if !suspect && received.equals_incoming => {
-                let version_set = received.version_set;
-                let record = Record { version_set, suspect, vote: None };
-                LocalRecord::Present(Arc::new(StoredRecord::new(record, bytes)))
-            }
-            Some(_) | None => encode_as_local_record(&location.key, received.version_set, suspect),
-        };
-        AwaitedStoreWrite::ForNextWrite
     }
 }

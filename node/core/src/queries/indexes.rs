@@ -115,10 +115,10 @@ impl DerivedTable for IndexBuildState {
         // The old entries come first, so that the new state can reuse those of unchanged values.
         // A record is unread only if the bucket had no index when its write began, so it has no entries.
         let prior: Vec<PriorState> = write.possible_prior_states().collect();
-        let prior = prior.iter().filter_map(PriorState::if_read);
+        let mut prior = prior.iter().filter_map(PriorState::if_read);
         let old = prior.clone().flat_map(|state| state.index_entries(write.key, indexes, None));
         let old: BTreeSet<Bytes> = old.collect();
-        let new = write.new.index_entries(write.key, indexes, prior.last());
+        let new = write.new.index_entries(write.key, indexes, prior.next_back());
         // Keep the old entries of a suspect record: they may belong to versions lost to corruption.
         if !write.new.may_lack_writes() {
             batch.extend(old.difference(&new).cloned().map(secondary_index::delete_entry));

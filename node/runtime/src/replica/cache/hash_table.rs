@@ -151,9 +151,10 @@ impl HashTable {
         let item = if bucket.is_sorted_bucket() { xxh3_64(key) } else { 0 };
         let owner = location.hint_for.map_or(0, NodeId::get);
         let words = [token ^ item, bucket.0, owner, self.salt].map(u64::to_le_bytes);
-        let [a, b, c, d, e, f, ..] = xxh3_64(words.as_flattened()).to_le_bytes();
-        let set = u32::from_le_bytes([a, b, c, d]) as usize % self.sets.len().max(1);
-        (set, u16::from_le_bytes([e, f]).max(1))
+        let hash = xxh3_64(words.as_flattened());
+        let set = usize::try_from(hash >> 32).unwrap_or_default() % self.sets.len().max(1);
+        let [low, high, ..] = hash.to_le_bytes();
+        (set, u16::from_le_bytes([low, high]).max(1))
     }
 
     pub(super) fn find(&self, location: &Location) -> Option<SlotId> {
