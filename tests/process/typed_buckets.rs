@@ -219,6 +219,9 @@ async fn enum_in_a_document_is_rejected_unless_it_is_whole() {
     let merged = documents.get("k").await.unwrap();
     assert!(choices.contains(&merged.value.unwrap()));
     assert_eq!(merged.conflicts["/power"].len(), 1);
+    let unwrapped = json!({"note": null, "power": choices[0].power.0});
+    let text = documents.patch("k", &unwrapped).await.unwrap_err().to_string();
+    assert!(text.contains("invalid type") && text.contains("Whole"), "{text}");
     documents.patch("k", &choices[0]).await.unwrap();
     assert_eq!(documents.get("k").await.unwrap().value.as_ref(), Some(&choices[0]));
 }
@@ -273,6 +276,11 @@ async fn scans_and_queries_return_typed_values_by_page() {
     }
     found.sort_unstable();
     assert!(found.into_iter().eq(0..30));
+    let missing = client.bucket("missing");
+    let (mut scan, mut keys, mut items) = (missing.scan(), missing.keys(), missing.items("k"));
+    assert!(scan.next().await.unwrap().is_err() && scan.next().await.is_none());
+    assert!(keys.next().await.unwrap().is_err() && keys.next().await.is_none());
+    assert!(items.next().await.unwrap().is_err() && items.next().await.is_none());
     let last = numbers.items("k1").r(3).reverse().next().await.unwrap().unwrap();
     assert_eq!((&last.key[..], last.value), (&b"k1"[..], 28));
 

@@ -117,6 +117,7 @@ pub(crate) struct Format<T> {
 pub(crate) struct JsonFields<T> {
     rewrite: fn(&[u8], &T) -> serde_json::Result<Vec<u8>>,
     find_enum_object: fn(&[u8]) -> Option<String>,
+    find_mistyped_field: fn(&[u8]) -> Option<serde_json::Error>,
 }
 
 impl<T> Clone for Format<T> {
@@ -158,7 +159,11 @@ impl<T: 'static> Format<T> {
         T: Serialize + DeserializeOwned,
     {
         let rewrite = json_edit::rewrite_changed_fields;
-        let json = JsonFields { rewrite, find_enum_object: find_enum_object::<T> };
+        let json = JsonFields {
+            rewrite,
+            find_enum_object: find_enum_object::<T>,
+            find_mistyped_field: json_edit::find_mistyped_field::<T>,
+        };
         Self { json: Some(json), ..Self::new(Json) }
     }
 
@@ -191,6 +196,18 @@ impl<T: 'static> Format<T> {
         );
         let body = ErrorBody::new(ErrorCode::InvalidArgument, message);
         Some(body.not_applied().with_advice(advice).into())
+    }
+
+    /// Returns the error for a JSON merge patch after which the value might not decode.
+    pub(crate) fn reject_patch(&self, json: &[u8]) -> Option<Error> {
+        self.reject_enum_object(json).or_else(|| {
+            let source = (self.json.as_ref()?.find_mistyped_field)(json)?;
+            let problem = format!(
+                "has a field that does not fit {}, where a field of the type Whole needs its wrapper too",
+                type_name::<T>()
+            );
+            Some(unwritable(&problem, source.into()))
+        })
     }
 
     /// Decodes all siblings, and merges them from the oldest to the newest. `None` if there are none.

@@ -13,6 +13,31 @@ pub(crate) fn raw_json_bytes(value: &RawValue) -> &[u8] {
     value.get().as_bytes()
 }
 
+/// Returns the error for a field of a JSON merge patch whose value does not fit its type in `T`.
+pub(crate) fn find_mistyped_field<T: DeserializeOwned>(patch: &[u8]) -> Option<serde_json::Error> {
+    // Decode each field by itself, because an object that lacks other fields would end the decoding early.
+    fn search<T: DeserializeOwned>(
+        opening: &[u8],
+        depth: usize,
+        json: &[u8],
+    ) -> Option<serde_json::Error> {
+        if let Some(fields) = parse_object_fields(json).filter(|fields| !fields.is_empty()) {
+            return fields.into_iter().find_map(|(name, value)| {
+                let opening = [opening, b"{", &serde_json::to_vec(&name).ok()?, b":"].concat();
+                search::<T>(&opening, depth + 1, raw_json_bytes(value))
+            });
+        }
+        if json == b"null" {
+            return None;
+        }
+        let alone = [opening, json, &b"}".repeat(depth)].concat();
+        let error = serde_json::from_slice::<T>(&alone).err()?;
+        let text = error.to_string();
+        (text.starts_with("invalid ") || text.starts_with("unknown ")).then_some(error)
+    }
+    search::<T>(b"", 0, patch)
+}
+
 /// True if two texts differ at most in the order and the spacing of fields outside arrays.
 pub(crate) fn is_same_json(one: &[u8], other: &[u8]) -> bool {
     one == other

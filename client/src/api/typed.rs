@@ -116,7 +116,8 @@ impl Bucket {
     }
 
     /// Returns a handle that stores values of type `T` as MessagePack, with the names of their fields. A
-    /// value must be nested fewer than 32 levels deep.
+    /// value must be nested fewer than 32 levels deep. Unlike with JSON, an update erases the fields that `T`
+    /// does not know.
     pub fn msgpack<T: Serialize + DeserializeOwned + Send + 'static>(&self) -> TypedBucket<T> {
         self.with_codec(MessagePack)
     }
@@ -213,8 +214,8 @@ impl<T: Send + 'static> TypedBucket<T> {
     /// writes `None` as `null`, which **removes** the field; use `skip_serializing_if` to leave it unchanged.
     ///
     /// The write fails with [`InvalidArgument`](crate::ErrorCode::InvalidArgument) unless this handle is from
-    /// [`Bucket::json`], or if it sets an enum that needs [`Whole`](crate::Whole). The types of the other
-    /// fields are not checked.
+    /// [`Bucket::json`], if a value does not fit its field in `T`, or if it sets an enum that needs
+    /// [`Whole`](crate::Whole). Patch such a field with its wrapper: `json!({"power": Whole(power)})`.
     ///
     /// ```no_run
     /// # use quorate_client::*;
@@ -229,9 +230,7 @@ impl<T: Send + 'static> TypedBucket<T> {
             _ if self.format.json.is_none() => patch.rejected(Some(Error::invalid_argument(
                 "only JSON values can be patched; nothing was applied. Use an update",
             ))),
-            Ok(json) => {
-                patch.rejected(self.format.reject_enum_object(&json)).with_value(json.into())
-            }
+            Ok(json) => patch.rejected(self.format.reject_patch(&json)).with_value(json.into()),
             Err(source) => patch.rejected(Some(unwritable("cannot be encoded", source.into()))),
         }
     }

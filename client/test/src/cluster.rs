@@ -21,6 +21,7 @@ use quorate_server::{
 };
 use tokio::{
     runtime::{Builder, Handle, Runtime},
+    sync::Semaphore,
     time::sleep,
 };
 
@@ -70,15 +71,15 @@ impl TestCluster {
     ///
     /// If the number of nodes is out of range, or the system denies a directory, a socket or a thread.
     pub async fn start(nodes: usize) -> Result<Self, StartError> {
-        let cluster = Self::spawn(nodes).map_err(StartError)?;
-        cluster.settle().await.map_err(|why| StartError(why.into()))?;
+        let cluster = Self::create(nodes).map_err(StartError)?;
+        cluster.start_nodes().await.map_err(StartError)?;
         Ok(cluster)
     }
 
     /// As [`start`](Self::start), for a test without async code. Panics within async code.
     pub fn start_blocking(nodes: usize) -> Result<Self, StartError> {
-        let cluster = Self::spawn(nodes).map_err(StartError)?;
-        cluster.wait(cluster.settle()).map_err(|why| StartError(why.into()))?;
+        let cluster = Self::create(nodes).map_err(StartError)?;
+        cluster.wait(cluster.start_nodes()).map_err(StartError)?;
         Ok(cluster)
     }
 
@@ -88,7 +89,7 @@ impl TestCluster {
         self.runtime.handle.block_on(operation.into_future())
     }
 
-    fn spawn(count: usize) -> Result<Self, Failure> {
+    fn create(count: usize) -> Result<Self, Failure> {
         if !(1..=NODES_MAX).contains(&count) {
             return Err(format!("it can have 1 to {NODES_MAX} nodes, not {count}").into());
         }
@@ -111,9 +112,16 @@ impl TestCluster {
         let (runtime, lost_writes) = (ClientRuntime::start()?, Arc::default());
         let client = client_builder(&profile, &runtime, &lost_writes).connect_lazy()?;
         let sides = Mutex::new(vec![all]);
-        let cluster = Self { client, runtime, nodes, files, profile, lost_writes, sides };
-        cluster.nodes.iter().try_for_each(Node::start)?;
-        Ok(cluster)
+        Ok(Self { client, runtime, nodes, files, profile, lost_writes, sides })
+    }
+
+    async fn start_nodes(&self) -> Result<(), Failure> {
+        // A starting node is far busier than a running one. If all tests start theirs at once, handshakes time
+        // out and are repeated, which only adds load.
+        static STARTING: Semaphore = Semaphore::const_new(2);
+        let _turn = STARTING.acquire().await?;
+        self.nodes.iter().try_for_each(Node::start)?;
+        Ok(self.settle().await?)
     }
 
     /// Returns a client with the role `admin` that uses all nodes, on both sides of a [cut](Self::cut). Its

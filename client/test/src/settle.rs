@@ -90,7 +90,9 @@ pub(crate) async fn wait_for_replicas(client: &Client) -> Result<(), String> {
 async fn pause(began: Instant, found: &str) -> Result<(), String> {
     let waited = began.elapsed();
     if waited > WAIT_MAX {
-        return Err(format!("after {waited:.0?}, {found}"));
+        return Err(format!(
+            "after {waited:.0?}, {found}. If the machine is overloaded, lower --test-threads"
+        ));
     }
     sleep((waited / 10).clamp(PAUSE_MIN, PAUSE_MAX)).await;
     Ok(())

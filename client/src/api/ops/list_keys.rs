@@ -9,7 +9,7 @@ use quorate_wire::{KeysReply, KeysRequest, Request, Response};
 use super::CommonOpFields;
 use crate::{
     contexts_and_ids::Cursor,
-    error::{Error, Result},
+    error::{Error, Result, Retry},
     routing::retry_loop::{Idempotency, unexpected_response_error},
 };
 
@@ -87,7 +87,8 @@ impl Keys {
         self
     }
 
-    /// Returns the next key, and fetches pages as needed. After an error, the next call tries again.
+    /// Returns the next key, and fetches pages as needed. After a temporary error, the next call tries again.
+    /// After a [permanent](Retry::Never) one, it returns `None`.
     pub async fn next(&mut self) -> Option<Result<Bytes>> {
         while self.buffered.is_empty() && self.limit > 0 {
             match self.page().await {
@@ -95,7 +96,12 @@ impl Keys {
                     self.advance(page.keys.len(), page.next);
                     self.buffered = page.keys.into();
                 }
-                Err(error) => return Some(Err(error)),
+                Err(error) => {
+                    if error.retry() == Retry::Never {
+                        self.limit = 0;
+                    }
+                    return Some(Err(error));
+                }
             }
         }
         self.buffered.pop_front().map(Ok)

@@ -19,7 +19,7 @@ use crate::{
         sibling::{Conflict, Sibling, document_field_conflicts},
     },
     contexts_and_ids::{Context, Cursor},
-    error::{Error, Result},
+    error::{Error, Result, Retry},
     routing::retry_loop::{Idempotency, unexpected_response_error},
 };
 
@@ -299,12 +299,18 @@ impl<Out: Send + 'static> Query<Out> {
     }
 
     /// Returns the next item, and fetches pages as needed. After an error about one [key](Error::key), the
-    /// next call continues with the following item. After any other error, it tries again.
+    /// next call continues with the following item. After a temporary error, it tries again, and after
+    /// a [permanent](Retry::Never) one, it returns `None`.
     pub async fn next(&mut self) -> Option<Result<Out>> {
         while self.buffered.is_empty() {
             match self.next_page().await {
                 Ok(items) => self.buffered = items?.into(),
-                Err(error) => return Some(Err(error)),
+                Err(error) => {
+                    if error.retry() == Retry::Never {
+                        self.limit = 0;
+                    }
+                    return Some(Err(error));
+                }
             }
         }
         Some(self.buffered.pop_front()?.decode(&self.scope.bucket, &self.decoder))

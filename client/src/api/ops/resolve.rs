@@ -22,7 +22,8 @@ pub enum Resolved {
     /// The write was applied once, either by an earlier attempt or now.
     Applied,
     /// The write was not applied and never will be, because another write to its strong key came first. An
-    /// update can safely run again.
+    /// update can safely run again. Only updates and conditional writes end like this: a plain put is applied
+    /// when it is resolved, even over a later write.
     NotApplied,
 }
 

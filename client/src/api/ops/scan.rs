@@ -12,7 +12,10 @@ use super::{
     list_keys::Keys,
     query::{Item, ItemPage, stream_of_items},
 };
-use crate::{contexts_and_ids::Cursor, error::Result};
+use crate::{
+    contexts_and_ids::Cursor,
+    error::{Result, Retry},
+};
 
 /// How many keys of a page are read at a time, if their replicas disagree.
 const CONCURRENT_GETS: usize = 32;
@@ -76,7 +79,8 @@ impl<Out: Send + 'static> Scan<Out> {
     }
 
     /// Returns the next item, and fetches pages as needed. After an error about one [key](crate::Error::key),
-    /// the next call continues with the following key. After any other error, it tries again.
+    /// the next call continues with the following key. After a temporary error, it tries again, and after
+    /// a [permanent](Retry::Never) one, it returns `None`.
     pub async fn next(&mut self) -> Option<Result<Out>> {
         while self.buffered.is_empty() && self.keys.limit > 0 {
             match self.fetch_page().await {
@@ -84,7 +88,12 @@ impl<Out: Send + 'static> Scan<Out> {
                     self.keys.advance(page.items.len(), page.next);
                     self.buffered = page.items.into();
                 }
-                Err(error) => return Some(Err(error)),
+                Err(error) => {
+                    if error.retry() == Retry::Never {
+                        self.keys.limit = 0;
+                    }
+                    return Some(Err(error));
+                }
             }
         }
         Some(self.buffered.pop_front()?.decode(&self.keys.scope.bucket, &self.decoder))

@@ -3,7 +3,7 @@
 use std::{
     fmt,
     sync::{Arc, atomic::AtomicBool},
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use bytes::Bytes;
@@ -133,6 +133,12 @@ impl<'a, T: Send + 'static, E: From<Error>> UpdateBuilder<'a, T, E> {
         self
     }
 
+    /// Lets the new value expire at this moment, as [`Put::expires_at`](crate::Write::expires_at) does.
+    pub fn expires_at(mut self, moment: SystemTime) -> Self {
+        self.put = self.put.expires_at(moment);
+        self
+    }
+
     /// Keeps the new value forever, even if the bucket has a ttl.
     pub fn never_expires(mut self) -> Self {
         self.put = self.put.never_expires();
@@ -192,8 +198,12 @@ impl<'a, T: Send + 'static, E: From<Error>> UpdateBuilder<'a, T, E> {
         })
     }
 
+    const fn sets_expiry(&self) -> bool {
+        self.put.request.ttl_ms.is_some() || self.put.request.expires_at_ms.is_some()
+    }
+
     fn put_if_changed(&self, encoded: Bytes, siblings: &[Sibling]) -> Option<Put> {
-        let sets_metadata = self.put.request.ttl_ms.is_some() || !self.keeps_content_type;
+        let sets_metadata = self.sets_expiry() || !self.keeps_content_type;
         if !sets_metadata && matches!(siblings, [only] if only.value == encoded) {
             return None;
         }
@@ -214,7 +224,7 @@ impl<'a, T: Send + 'static, E: From<Error>> UpdateBuilder<'a, T, E> {
         if self.keeps_content_type && newest.content_type.is_some() {
             put = put.content_type(newest.content_type.clone());
         }
-        if put.request.ttl_ms.is_some() || self.format.json.is_some() && newest.is_document() {
+        if self.sets_expiry() || self.format.json.is_some() && newest.is_document() {
             return put;
         }
         put.request.basis = Some(WriteBasis::CopiedExpiry);

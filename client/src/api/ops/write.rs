@@ -237,6 +237,9 @@ impl Put {
     /// passed, makes the value expire at once. To keep it forever, use
     /// [`never_expires`](Self::never_expires).
     ///
+    /// The time counts from when the write is applied, which a retry may delay. For a fixed deadline, use
+    /// [`expires_at`](Self::expires_at).
+    ///
     /// Nodes reject a write with a ttl until a majority of them has compared their clocks.
     pub fn ttl(self, ttl: Duration) -> Self {
         self.with_expiry(Some(millis_ceil(ttl).max(1)), None)
