@@ -6,9 +6,9 @@
 
 use std::sync::Arc;
 
-use quorate_ring::{Member, NodeId};
+use quorate_ring::{Member, NodeId, RingEpoch};
 use quorate_runtime::cluster::pending_members::JoinResponse;
-use quorate_wire::ErrorBody;
+use quorate_wire::{ErrorBody, ErrorCode};
 
 use super::Host;
 use crate::net::peer_link::Link;
@@ -33,6 +33,39 @@ impl Host {
             }
             None => inner.node.handle_join_request(now, member),
         })
+    }
+
+    /// Returns the epoch of this node's configuration, if that lists this node as a member.
+    pub(crate) fn epoch_if_member(&self) -> Option<RingEpoch> {
+        let inner = self.lock_state();
+        let config = inner.node.state_view().config();
+        config.member(NodeId::from_name(&self.name)).map(|_| config.epoch)
+    }
+
+    /// Rejects the join request of a node that is a member in a configuration that this node has not reached.
+    ///
+    /// If this node is merely behind, the other members will tell it. But if the cluster was restored from
+    /// snapshots, admitting that node would replace the cluster's configuration by one of the discarded history.
+    pub(crate) fn check_shares_history(
+        &self,
+        member: &Member,
+        epoch: RingEpoch,
+    ) -> Result<(), ErrorBody> {
+        let inner = self.lock_state();
+        let config = inner.node.state_view().config();
+        if epoch < config.epoch || config.member(member.id).is_some() {
+            return Ok(());
+        }
+        let (name, me) = (&member.name, &self.name);
+        let message = format!(
+            "{name} is a member of ring {}, but {me} has ring {} without it; nothing was changed",
+            epoch.get(),
+            config.epoch.get()
+        );
+        Err(ErrorBody::new(ErrorCode::Unavailable, message).with_advice(&format!(
+            "If the cluster was restored from snapshots that are older than {name}, stop {name}, move its data \
+             directory aside, and start it again"
+        )))
     }
 
     /// Handles the response of member `from` to a repeated join request.

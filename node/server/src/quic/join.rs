@@ -12,7 +12,7 @@ use quorate_client::{
     tls::{Alpn, Credentials},
     transport::{ConnectFailure, Resolver, certificate_rejection, client_endpoint, close, connect},
 };
-use quorate_ring::{Member, NodeId};
+use quorate_ring::{Member, NodeId, RingEpoch};
 use quorate_runtime::{
     cluster::pending_members::{JoinResponse, MemberRecord},
     message::{Principal, wire::kind},
@@ -66,11 +66,14 @@ struct JoinRequest {
 }
 
 /// The optional status report in a request to join.
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 struct JoinerStatusReport {
     /// The error message, if the node's store cannot be opened. Also requests [`JoinResponse::report`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     unopenable: Option<String>,
+    /// The epoch of the node's configuration, if that lists the node as a member.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    member_in_epoch: Option<RingEpoch>,
 }
 
 /// Why a request to join failed.
@@ -144,7 +147,11 @@ impl Joiner {
         mut responded: impl FnMut(NodeId, JoinResponse),
     ) -> Result<(), ServeError> {
         let request = async |address: &String| {
-            let response = self.request_join(&self.credentials, address, Some(unopenable)).await;
+            let status = JoinerStatusReport {
+                unopenable: Some(unopenable.to_owned()),
+                member_in_epoch: None,
+            };
+            let response = self.request_join(&self.credentials, address, status).await;
             response.map_err(|error| (address.clone(), error))
         };
         let members = self.seed_addresses.iter();
@@ -190,7 +197,10 @@ impl Joiner {
             loop {
                 let mut problems = Vec::new();
                 for address in &self.seed_addresses {
-                    match self.request_join(&self.credentials, address, None).await {
+                    match self
+                        .request_join(&self.credentials, address, JoinerStatusReport::default())
+                        .await
+                    {
                         Ok((_, join_response)) => match check(&join_response) {
                             Ok(()) => return Ok(join_response),
                             Err(problem) => problems.push(format!("{address}: {problem}")),
@@ -223,12 +233,12 @@ impl Joiner {
         &self,
         credentials: &Credentials,
         address: &str,
-        unopenable: Option<&str>,
+        status: JoinerStatusReport,
     ) -> Result<(User, JoinResponse), JoinError> {
         // A slow lookup must not use up the time for the handshake.
         let resolved = Resolver::system().wait_for_address(address).await;
         resolved.map_err(ConnectFailure::Dns)?;
-        let pending = Box::pin(self.exchange_join_frames(credentials, address, unopenable));
+        let pending = Box::pin(self.exchange_join_frames(credentials, address, status));
         timeout(HANDSHAKE_TIMEOUT, pending)
             .await
             .unwrap_or_else(|_| Err(ConnectFailure::timed_out(address).into()))
@@ -238,7 +248,7 @@ impl Joiner {
         &self,
         credentials: &Credentials,
         address: &str,
-        unopenable: Option<&str>,
+        status: JoinerStatusReport,
     ) -> Result<(User, JoinResponse), JoinError> {
         // This connection has its own socket, so check here whether a simulated network partition blocks it.
         if let (Some(partition), Ok(address)) = (&self.partition, address.parse())
@@ -260,10 +270,7 @@ impl Joiner {
             return Err(rejection.into());
         }
         exchange?;
-        let request = JoinRequest {
-            member: MemberRecord::from(&self.me),
-            status: JoinerStatusReport { unopenable: unopenable.map(str::to_owned) },
-        };
+        let request = JoinRequest { member: MemberRecord::from(&self.me), status };
         write_frame(&mut send, kind::JOIN, &request).await?;
         let response = frames.receive_one().await?;
         connection.close(quic_close_code(close::SHUTDOWN), b"done");
@@ -318,8 +325,10 @@ impl Joiner {
 
     /// Repeats the request to join, and passes the response to the node if its sender's name `is_expected`.
     async fn resend_join(&self, host: &Host, address: &str, is_expected: impl Fn(&str) -> bool) {
+        let status =
+            JoinerStatusReport { unopenable: None, member_in_epoch: host.epoch_if_member() };
         // The certificates may have been reloaded since the start.
-        match self.request_join(&host.credentials(), address, None).await {
+        match self.request_join(&host.credentials(), address, status).await {
             Ok((from, join_response)) => {
                 match (host.check_expiry_and_revocation(&from), &from.principal.name) {
                     (Ok(()), name) if is_expected(name) => {
@@ -353,12 +362,13 @@ pub(crate) async fn on_join_request(
         return Err(HandshakeError::NoHello);
     }
     let record: MemberRecord = decode_body(&request.body)?;
-    let JoinerStatusReport { unopenable } = decode_body(&request.body)?;
+    let JoinerStatusReport { unopenable, member_in_epoch } = decode_body(&request.body)?;
     let member = record
         .to_ring_member()
         .map_err(|error| ErrorBody::new(ErrorCode::InvalidArgument, error.to_string()));
     let response = member.and_then(|member| {
         if member.name == name {
+            member_in_epoch.map_or(Ok(()), |epoch| host.check_shares_history(&member, epoch))?;
             host.on_join_request(&member, unopenable.as_deref())
         } else {
             let text = format!("the certificate names {name:?}, not {:?}", member.name);

@@ -243,6 +243,31 @@ fn cluster_restores_from_snapshots_taken_seconds_apart() {
 }
 
 #[test]
+fn restored_cluster_rejects_node_that_joined_after_the_snapshots() {
+    let dev = DevCluster::with_nodes(1);
+    put(&dev, "old", "tea");
+    snapshot(&dev, 1, "snapshot");
+    dev.ok(&["dev", "add"]);
+    dev.change_ring(&["join", "n2"]);
+    dev.node("kill", 1);
+    dev.node("kill", 2);
+    copy_dir(&dev.path("snapshot/data"), &data_dir(&dev, 1));
+    dev.node("start", 1);
+    dev.retry(&words("bucket create fresh --n 1"));
+    dev.retry(&words("put fresh k v"));
+
+    let from_the_future = ServeProcess::start(&dev, "node2/node.toml");
+    wait_until("n1 rejects n2", || dev.log(1).contains("n2 is a member of ring"));
+    assert!(!dev.output(&words("ring stage join n2")).status.success());
+    drop(from_the_future);
+
+    fs::remove_dir_all(data_dir(&dev, 2)).unwrap();
+    dev.node("start", 2);
+    dev.change_ring(&["join", "n2"]);
+    assert_eq!(dev.ok(&words("get fresh k")).values(), ["v"]);
+}
+
+#[test]
 fn incremental_backup_is_right_after_restore_from_snapshot_without_the_flag() {
     let dev = DevCluster::with_nodes(1);
     let run = |line: &str| dev.ok(&words(line));
