@@ -116,8 +116,8 @@ impl TestCluster {
     }
 
     async fn start_nodes(&self) -> Result<(), Failure> {
-        // A starting node is far busier than a running one. If all tests start theirs at once, handshakes time
-        // out and are repeated, which only adds load.
+        // A starting node is far busier than a running one. If all tests start theirs at once, handshakes
+        // time out and are repeated, which only adds load.
         static STARTING: Semaphore = Semaphore::const_new(2);
         let _turn = STARTING.acquire().await?;
         self.nodes.iter().try_for_each(Node::start)?;

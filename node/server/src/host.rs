@@ -17,6 +17,7 @@ mod load_reports;
 mod membership;
 pub(crate) mod memory_monitor;
 mod op_ids;
+mod outgoing_frames;
 mod pending_requests;
 mod permission_recheck;
 mod redis_broadcast;
@@ -61,7 +62,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use self::{
-    input_batching::OutgoingFrames,
+    outgoing_frames::OutgoingFrames,
     pending_requests::{PendingRequest, PendingRequests, ResponseRecipient},
 };
 use crate::{

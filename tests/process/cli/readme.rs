@@ -201,7 +201,7 @@ fn run_with_own_nodes(steps: &[ConsoleStep<'_>]) {
 fn readme_rust_example_matches_doctest() {
     let program = README.split("```rust\n").nth(1).unwrap();
     let program = program.split("```").next().unwrap();
-    assert!(program.lines().count() > 5);
+    assert!(program.contains("Client::connect"));
     for line in program.lines() {
         assert!(CLIENT_LIB_SOURCE.contains(line), "{line}");
     }
@@ -209,7 +209,8 @@ fn readme_rust_example_matches_doctest() {
 
 #[test]
 fn client_readme_examples_match_doctests() {
-    for block in CLIENT_README.split("```rust\n").skip(1) {
+    // The first block is from the example `shop`, with which the tidy checks compare it.
+    for block in CLIENT_README.split("```rust\n").skip(2) {
         for line in block.split("```").next().unwrap().lines() {
             assert!(CLIENT_LIB_SOURCE.contains(line), "{line}");
         }

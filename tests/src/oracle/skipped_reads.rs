@@ -1,10 +1,10 @@
 //! A replica that confirms or overwrites a record without reading it acts exactly as if it had read it.
 //!
-//! At each such shortcut, the oracle reads the disk itself, and takes the long path: it hashes the record, merges
-//! the new one into it, and computes the rows of the derived tables.
+//! At each such shortcut, the oracle reads the disk itself, and takes the long path: it hashes the record,
+//! merges the new one into it, and computes the rows of the derived tables.
 //!
-//! The only exemption is a record that was corrupted, and that the node has no reason to doubt: it has read or
-//! written the record, and has not since been shown corrupt bytes for it, or learned of any gap.
+//! The only exemption is a record that was corrupted, and that the node has no reason to doubt: it has read
+//! or written the record, and has not since been shown corrupt bytes for it, or learned of any gap.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,8 +1,8 @@
 //! Confirmed reads, in which a replica neither reads nor sends a record that the coordinator has too.
 //!
 //! The coordinator knows the hash of its own record without reading it, so it names that hash in its requests
-//! while it reads its disk. A replica with the same hash responds with `NotModified`. That response counts once
-//! the coordinator has a record with this hash in hand, normally its own.
+//! while it reads its disk. A replica with the same hash responds with `NotModified`. That response counts
+//! once the coordinator has a record with this hash in hand, normally its own.
 //!
 //! If the local record turns out to be different, corrupt or slow to read, the coordinator asks the replicas
 //! that have confirmed it again, this time without a hash.
@@ -62,8 +62,8 @@ impl ReadCoordinator {
         None
     }
 
-    /// Turns each waiting confirmation into a copy if the record has arrived, or asks its replica again if the
-    /// record is no longer expected.
+    /// Turns each waiting confirmation into a copy if the record has arrived, or asks its replica again if
+    /// the record is no longer expected.
     pub(super) fn resolve_confirmations(&mut self, cx: &mut Cx<'_>) -> Result<(), ErrorBody> {
         for node in self.nodes_with_waiting_confirmation().collect::<Nodes>() {
             if let Some(&FetchResult::Confirmed { counts }) = self.calls.response(node)

@@ -8,9 +8,9 @@
 //! once to check the condition, and not again to write.
 //!
 //! The contents are in a queue of *blocks*. Most records are kept as encoded bytes, packed into large blocks
-//! without an allocation of their own. A record that is slow to decode stays decoded, and is a block by itself.
-//! Eviction takes the oldest block, and queues the records again that were used since they were last queued.
-//! That is the CLOCK algorithm (Corbató, 1968), which is cheaper than strict LRU.
+//! without an allocation of their own. A record that is slow to decode stays decoded, and is a block by
+//! itself. Eviction takes the oldest block, and queues the records again that were used since they were last
+//! queued. That is the CLOCK algorithm (Corbató, 1968), which is cheaper than strict LRU.
 
 mod hash_table;
 #[cfg(test)]

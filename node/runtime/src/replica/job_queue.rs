@@ -1,8 +1,8 @@
 //! Per-key job queues, and the cancellation of queued jobs.
 //!
-//! Jobs queue while their record is being read, or overwritten without a read. Puts and merges also queue when the key already has
-//! [`key_writes_max`](Limits::key_writes_max) writes in flight, and are then combined into one write
-//! (group commit).
+//! Jobs queue while their record is being read, or overwritten without a read. Puts and merges also queue
+//! when the key already has [`key_writes_max`](Limits::key_writes_max) writes in flight, and are then
+//! combined into one write (group commit).
 //!
 //! Only queued jobs can be cancelled, which guarantees that a cancelled job had no effect. A job that
 //! has started always runs to completion.

@@ -153,7 +153,8 @@ impl PriorState {
         }
     }
 
-    /// True if the state has the [`state_digest`] of the one that replaces it, so that no client sees a change.
+    /// True if the state has the [`state_digest`] of the one that replaces it, so that no client sees a
+    /// change.
     pub fn has_digest(&self, key: &RecordKey, digest: u64) -> bool {
         self.if_read().is_some_and(|local| state_digest(key, local.version_set()) == digest)
     }

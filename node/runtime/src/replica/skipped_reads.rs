@@ -5,11 +5,11 @@
 //! record into its old one yields exactly the new one, and names both in an [`Overwrite`]. A replica that
 //! remembers the old hash would compute the same merge, so it stores the new record as it is.
 //!
-//! A wrong or outdated hash matches nothing. The replica does trust that the coordinator has checked the merge,
-//! just as it trusts the version vector of any record from a member.
+//! A wrong or outdated hash matches nothing. The replica does trust that the coordinator has checked the
+//! merge, just as it trusts the version vector of any record from a member.
 //!
-//! In every other case, the replica reads its disk. That includes all repairs, handoffs and transfers, because
-//! only the replication of a client's write has an `Overwrite`.
+//! In every other case, the replica reads its disk. That includes all repairs, handoffs and transfers,
+//! because only the replication of a client's write has an `Overwrite`.
 
 use std::sync::Arc;
 
@@ -29,8 +29,8 @@ use super::{
 use crate::message::{Overwrite, RecordHash};
 
 impl Replica {
-    /// Returns the hash that a [`Job::Read`](super::Job::Read) of this key will probably find. The caller must
-    /// compare it with the hash of the record that it gets.
+    /// Returns the hash that a [`Job::Read`](super::Job::Read) of this key will probably find. The caller
+    /// must compare it with the hash of the record that it gets.
     pub fn expected_record_hash(&self, key: &RecordKey) -> Option<RecordHash> {
         let location = key.into();
         let stored = match self.active_keys.get(&location) {
@@ -88,7 +88,8 @@ impl Replica {
     }
 
     /// States that `new`, which this node has just coordinated, may overwrite `old` on other replicas. `None`
-    /// if a replica that holds `old` would store anything else after a merge, or would have to read it anyway.
+    /// if a replica that holds `old` would store anything else after a merge, or would have to read it
+    /// anyway.
     pub(super) fn overwrite_if_exact(
         &self,
         key: &RecordKey,

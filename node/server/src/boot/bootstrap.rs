@@ -75,10 +75,10 @@ pub(super) fn check_or_record_site(
 /// store rejects all other old directories before it opens them.
 pub(super) fn check_data_dir_version(
     config: &NodeConfig,
-    engine: &DiskEngine,
+    read_meta: impl Fn(&[u8]) -> Option<Bytes>,
 ) -> Result<(), ServeError> {
-    let stored = read_meta(config, engine, META_CONFIG_KEY)?;
-    let stored = stored.and_then(|bytes| ClusterConfig::from_bytes(&bytes).ok());
+    let stored =
+        read_meta(META_CONFIG_KEY).and_then(|bytes| ClusterConfig::from_bytes(&bytes).ok());
     if stored.is_some_and(|stored| stored.check_upgrade_finalized().is_err()) {
         let dir = config.data_dir.clone();
         return Err(OpenError::NotFinalized { dir }.into());

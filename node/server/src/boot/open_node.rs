@@ -118,7 +118,6 @@ pub(super) fn boot(
     )?;
     store_opened();
     log_store_recovery(&config.data_dir, &opened);
-    bootstrap::check_data_dir_version(config, &engine)?;
     split_brain_recovery::fail_if_marked_as_clone(&config.data_dir)?;
     let now_ms = clock.now().wall_ms;
     split_brain_recovery::recover_from_split_brain(config, &mut engine, &joiner, now_ms)?;

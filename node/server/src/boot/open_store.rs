@@ -32,8 +32,8 @@ const REBUILD_PERMISSION_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Opens the store. If it had to be replaced, also returns a member's response, if there was any.
 ///
-/// Fails if the store belongs to another member or cluster. Calls `before_wait` before waiting for
-/// permission to rebuild. Cancelling its token ends the wait.
+/// Fails if the store is too old, or belongs to another member or cluster. Calls `before_wait` before waiting
+/// for permission to rebuild. Cancelling its token ends the wait.
 pub(super) fn open_or_replace_corrupt(
     config: &NodeConfig,
     joiner: &Joiner,
@@ -47,13 +47,14 @@ pub(super) fn open_or_replace_corrupt(
     let saved = DiskEngine::peek_metadata(dir).unwrap_or_default();
     directory_owner::check(config, cluster, me, |key| saved.get(key).cloned())?;
     // A crash may have left no current copy of the metadata, or only the engine's folder may be foreign.
-    let mut ownership = Ok(());
+    let mut verdict = Ok(());
     let mut opened = DiskEngine::open_if(dir, options, &mut |reader| {
-        ownership =
-            directory_owner::check(config, cluster, me, |key| reader.get(Table::Meta, key).ok()?);
-        ownership.is_ok()
+        let read_meta = |key: &[u8]| reader.get(Table::Meta, key).ok()?;
+        verdict = bootstrap::check_data_dir_version(config, read_meta)
+            .and_then(|()| directory_owner::check(config, cluster, me, read_meta));
+        verdict.is_ok()
     });
-    ownership?;
+    verdict?;
     let mut join_response = None;
     let mut is_alone = false;
     if let Err(OpenError::Corrupt { reason, .. }) = &opened {

@@ -14,43 +14,18 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_runtime::{
     effect::node_io::ClockReading,
-    message::{
-        Message, Principal, TrafficClass,
-        batch::{self, FramePacker},
-    },
+    message::{Principal, batch},
 };
 use quorate_wire::{Frame, Request, TraceParent};
 
 use super::{Host, HostState, OutgoingMessage, ResponseRecipient};
 use crate::{
-    net::{
-        codec::{ClientRequestBatch, decode_peer_messages},
-        peer_link::Link,
-    },
-    observe::metrics::{Metrics, Op},
+    net::codec::{ClientRequestBatch, decode_peer_messages},
+    observe::metrics::Op,
 };
 
 /// A batch has at most this many inputs, so that it holds the node's lock for about a millisecond.
 const INPUTS_MAX: usize = batch::MESSAGES_MAX;
-
-/// The data messages of one batch, by the memory address of their link.
-#[derive(Default)]
-pub(super) struct OutgoingFrames(BTreeMap<usize, (Arc<Link>, FramePacker)>);
-
-impl OutgoingFrames {
-    pub(super) fn push(&mut self, link: &Arc<Link>, message: Message) {
-        let entry = self.0.entry(Arc::as_ptr(link).addr());
-        entry.or_insert_with(|| (link.clone(), FramePacker::default())).1.push(message);
-    }
-
-    pub(super) fn send(self, metrics: &Metrics) {
-        for (link, packer) in self.0.into_values() {
-            for messages in packer.into_frames() {
-                link.send_frame(TrafficClass::Data, &messages, metrics);
-            }
-        }
-    }
-}
 
 impl Host {
     /// Lets `apply` pass each input to the node, in as few batches as possible.

@@ -45,7 +45,8 @@ impl Host {
     /// Rejects the join request of a node that is a member in a configuration that this node has not reached.
     ///
     /// If this node is merely behind, the other members will tell it. But if the cluster was restored from
-    /// snapshots, admitting that node would replace the cluster's configuration by one of the discarded history.
+    /// snapshots, admitting that node would replace the cluster's configuration by one of the discarded
+    /// history.
     pub(crate) fn check_shares_history(
         &self,
         member: &Member,
@@ -63,8 +64,8 @@ impl Host {
             config.epoch.get()
         );
         Err(ErrorBody::new(ErrorCode::Unavailable, message).with_advice(&format!(
-            "If the cluster was restored from snapshots that are older than {name}, stop {name}, move its data \
-             directory aside, and start it again"
+            "If the cluster was restored from snapshots that are older than {name}, stop {name}, move its \
+             data directory aside, and start it again"
         )))
     }
 

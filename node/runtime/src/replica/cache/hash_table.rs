@@ -3,9 +3,9 @@
 //! It is set-associative, like a CPU's cache: a key may occupy one of a few slots, and displaces another key
 //! if they are all taken. The table therefore never grows or rehashes, and a slot takes 32 bytes.
 //!
-//! A slot does not hold its key, only 16 bits of the key's hash, so a lookup may find the slot of another key.
-//! That is harmless. A [`RecordHash`] covers its key, and so never matches a record of another one, and the
-//! cache compares the keys of the records that it holds.
+//! A slot does not hold its key, only 16 bits of the key's hash, so a lookup may find the slot of another
+//! key. That is harmless. A [`RecordHash`] covers its key, and so never matches a record of another one, and
+//! the cache compares the keys of the records that it holds.
 
 use std::ops::{Index, IndexMut};
 
