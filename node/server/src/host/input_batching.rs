@@ -14,7 +14,7 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_runtime::{
     effect::node_io::ClockReading,
-    message::{Principal, batch},
+    message::{Message, Principal, batch},
 };
 use quorate_wire::{Frame, Request, TraceParent};
 

@@ -112,7 +112,7 @@ proptest! {
     fn cache_returns_only_latest_state_of_same_key_and_accounts_for_its_memory(
         bytes_max in prop_oneof![Just(0), 0..100_000_usize],
         slots in prop_oneof![Just(0), Just(8), Just(64)],
-        steps in vec((0..24_u64, 0..16_u8, prop_oneof![0..200_usize, 0..3_000]), 0..300),
+        steps in vec((0..24_u64, 0..16_u8, prop_oneof![0..200_usize, 0..3_000_usize]), 0..300),
     ) {
         let mut cache = cache(bytes_max, slots);
         let mut model: BTreeMap<Location, Option<Bytes>> = BTreeMap::new();
