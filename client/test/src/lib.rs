@@ -53,8 +53,6 @@
 //! free space, below which nodes reject writes. Tests must not pause tokio's clock, because the nodes use the
 //! real one. To see the nodes' logs, install a global `tracing` subscriber.
 
-#![expect(clippy::disallowed_methods, reason = "a test cluster starts threads and reads clocks")]
-
 mod cluster;
 #[doc(hidden)]
 pub mod embedded;
