@@ -180,7 +180,7 @@ impl RecordCache {
             Contents::Absent => return Some(LocalRecord::Absent),
             Contents::Decoded(stored) => return Some(LocalRecord::Present(Arc::clone(stored))),
             Contents::Encoded(record) => {
-                StoredRecord::decode(&location.key, Bytes::copy_from_slice(record))?
+                StoredRecord::from_bytes(&location.key, Bytes::copy_from_slice(record))?
             }
         };
         // The entry has the right key, so the slot's hashes are those of this record.

@@ -58,7 +58,7 @@ impl StoredRecord {
     }
 
     /// Decodes a key's record. `None` if it is corrupt.
-    pub(super) fn decode(key: &RecordKey, bytes: Bytes) -> Option<Self> {
+    pub(super) fn from_bytes(key: &RecordKey, bytes: Bytes) -> Option<Self> {
         Some(Self::new(format::decode(key, &bytes).ok()?, bytes))
     }
 
@@ -93,7 +93,7 @@ pub enum LocalRecord {
 impl LocalRecord {
     /// Decodes bytes that were read from the store.
     pub fn decode(key: &RecordKey, bytes: &Bytes) -> Self {
-        let stored = StoredRecord::decode(key, bytes.clone());
+        let stored = StoredRecord::from_bytes(key, bytes.clone());
         stored.map_or(Self::Unreadable, |stored| Self::Present(Arc::new(stored)))
     }
 

@@ -17,10 +17,8 @@ use quorate_model::{
 use quorate_ring::{NodeId, NodeUuid};
 use xxhash_rust::xxh3::xxh3_64_with_secret;
 
-use crate::{
-    message::RecordHash,
-    replica::{LocalRecord, PriorState, StoredRecord},
-};
+use super::local_record::{LocalRecord, PriorState, StoredRecord};
+use crate::message::RecordHash;
 
 const HASH_SECRET_BYTES: usize = 192;
 /// Values longer than this many bytes are hashed separately, not copied into the record's hash input.
