@@ -9,25 +9,15 @@
 
 use std::sync::Arc;
 
-use quorate_gossip::Instant;
 use quorate_model::quorum::Nodes;
 use quorate_ring::NodeId;
 use quorate_runtime::{context::Cx, message::RecordHash, replica::StoredRecord};
 use quorate_wire::ErrorBody;
 
 use super::{
-    coordinator_state::ReadCoordinator,
+    coordinator_state::{ExpectedRecord, ReadCoordinator},
     replica_call::{FetchResult, FetchedCopy},
 };
-
-/// The record that the local replica is expected to return. It is fixed for a round of requests, so every
-/// `NotModified` of that round refers to it.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct ExpectedRecord {
-    hash: RecordHash,
-    /// Until when confirmations wait for the local read. `None` once they must not wait any more.
-    awaited_until: Option<Instant>,
-}
 
 impl ReadCoordinator {
     /// Chooses the hash for a round of requests to `nodes`.

@@ -13,6 +13,7 @@ use quorate_ring::NodeId;
 use quorate_runtime::{
     cluster::key_owners::QuorumSiteScope,
     context::{Cx, Origin},
+    message::RecordHash,
     operation_table::StepOutcome,
     replica::OpHandle,
     scatter_gather::ScatterGather,
@@ -20,7 +21,6 @@ use quorate_runtime::{
 use quorate_wire::BucketInfo;
 
 use super::{
-    confirm::ExpectedRecord,
     replica_call::{FetchResult, FetchedCopy, ReadCall},
     timers::ReadTimers,
 };
@@ -76,6 +76,15 @@ impl ReadRules {
         self.sloppy &= count == 1 || bucket.site_count() == 1;
         self
     }
+}
+
+/// The record that the local replica is expected to return. It is fixed for a round of requests, so every
+/// `NotModified` of that round refers to it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ExpectedRecord {
+    pub(super) hash: RecordHash,
+    /// Until when confirmations wait for the local read. `None` once they must not wait any more.
+    pub(super) awaited_until: Option<Instant>,
 }
 
 /// The part of a read that outlasts its phases and its restarts.
