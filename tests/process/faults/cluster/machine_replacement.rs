@@ -244,26 +244,31 @@ fn cluster_restores_from_snapshots_taken_seconds_apart() {
 
 #[test]
 fn restored_cluster_rejects_node_that_joined_after_the_snapshots() {
-    let dev = DevCluster::with_nodes(1);
+    let dev = DevCluster::start();
     put(&dev, "old", "tea");
-    snapshot(&dev, 1, "snapshot");
+    (1..=3).for_each(|number| snapshot(&dev, number, &format!("snapshot{number}")));
     dev.ok(&["dev", "add"]);
-    dev.change_ring(&["join", "n2"]);
-    dev.node("kill", 1);
-    dev.node("kill", 2);
-    copy_dir(&dev.path("snapshot/data"), &data_dir(&dev, 1));
-    dev.node("start", 1);
-    dev.retry(&words("bucket create fresh --n 1"));
+    dev.change_ring(&["join", "n4"]);
+    (1..=4).for_each(|number| dev.node("kill", number));
+    for number in 1..=3 {
+        copy_dir(&dev.path(&format!("snapshot{number}/data")), &data_dir(&dev, number));
+    }
+    let nodes =
+        [1, 2, 3].map(|n| ServeProcess::start(&dev, &format!("node{n}/node.toml --from-snapshot")));
+    dev.retry(&words("repair --wait"));
+    dev.retry(&words("bucket create fresh"));
     dev.retry(&words("put fresh k v"));
+    drop(nodes);
 
-    let from_the_future = ServeProcess::start(&dev, "node2/node.toml");
-    wait_until("n1 rejects n2", || dev.log(1).contains("n2 is a member of ring"));
-    assert!(!dev.output(&words("ring stage join n2")).status.success());
-    drop(from_the_future);
+    dev.node("start", 4);
+    (1..=3).for_each(|number| dev.node("start", number));
+    wait_until("a member rejects n4", || dev.log(4).contains("n4 is a member of ring"));
+    assert!(!dev.output(&words("ring stage join n4")).status.success());
 
-    fs::remove_dir_all(data_dir(&dev, 2)).unwrap();
-    dev.node("start", 2);
-    dev.change_ring(&["join", "n2"]);
+    dev.node("kill", 4);
+    fs::remove_dir_all(data_dir(&dev, 4)).unwrap();
+    dev.node("start", 4);
+    dev.change_ring(&["join", "n4"]);
     assert_eq!(dev.ok(&words("get fresh k")).values(), ["v"]);
 }
 
