@@ -107,6 +107,30 @@ fn write_is_readable_with_two_replicas_full() {
     cluster.finish();
 }
 
+/// The first fallback of a dead replica responds so late that the third is asked for the same replica. The second,
+/// which stands in for a full replica, is cut off. One of the other two must take its place.
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn second_fallback_of_one_replica_is_reassigned_to_another() {
+    let mut was_reassigned = false;
+    for (slow, cut) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
+        let mut options = sloppy_options(106);
+        options.nodes = 6;
+        let mut cluster = TestCluster::with_options(options);
+        let owners @ [a, dead, full] = owners(&cluster);
+        let fallbacks: Vec<_> = (0..6).filter(|node| !owners.contains(node)).collect();
+        kill(&mut cluster, &[dead]);
+        cluster.world.processes[full].disk.set_full(true);
+        cluster.world.network.stall(a, fallbacks[slow], cluster.world.now + 200_000_000);
+        cluster.world.network.set_cut(a, fallbacks[cut], true);
+        let write = cluster.prepare_write(KEY, false, None, Condition::None);
+        cluster.world.history.ops[write.index()].w = 3;
+        assert_eq!(cluster.send(a, write).ops(), [write], "{slow} {cut}");
+        was_reassigned |= fallbacks.iter().any(|node| hint_count(&cluster, *node) == 2);
+    }
+    assert!(was_reassigned);
+}
+
 /// A fallback has no state for a key after it has delivered and deleted its hint. If it coordinates another
 /// write to that key, it must use a new actor epoch, so that no dot is reused.
 #[test]

@@ -139,3 +139,32 @@ fn replica_reads_again_after_full_disk_has_rejected_overwrite() {
     assert_replicas_agree(&cluster, owners);
     cluster.finish();
 }
+
+#[test]
+fn get_that_waits_for_rejected_overwrite_finds_old_record() {
+    let (mut cluster, [a, b, _]) = cluster_with_key(707);
+    let first = cluster.get(a, KEY, 3);
+    cluster.world.processes[b].disk.set_full(true);
+    cluster.world.processes[b].disk.set_slow(true);
+    let second = cluster.prepare_write(KEY, false, Some(first.context()), Condition::None);
+    cluster.start_write(a, second);
+    while cluster.world.skipped_reads.overwritten < 2 {
+        cluster.world.step();
+    }
+    // Otherwise another replica could give the result.
+    cluster.world.isolate(b);
+    assert_eq!(cluster.get(b, KEY, 1).ops(), first.ops());
+}
+
+#[test]
+fn replica_confirms_no_record_that_it_has_found_missing() {
+    let (mut cluster, owners @ [a, b, _]) = cluster_with_key(708);
+    assert!(cluster.world.lose_record(b, KEY));
+    cluster.world.isolate(b);
+    assert_eq!(cluster.get(b, KEY, 1).ops(), []);
+    cluster.wait(1_000);
+    cluster.world.network.restore_links();
+    cluster.get(a, KEY, 3);
+    cluster.wait(2_000);
+    assert_replicas_agree(&cluster, owners);
+}

@@ -86,12 +86,15 @@ impl ReplicationPhase {
         }
     }
 
-    /// If an unresponsive owner has no fallback, reuses one whose original owner has since acknowledged.
+    /// If an unresponsive owner has no fallback, reuses one whose hint does not count, because its owner or
+    /// another fallback for that owner has acknowledged too.
     fn reassign_unneeded_fallback(&mut self, cx: &mut Cx<'_>) {
         let is_spare = |&(holder, owner): &(NodeId, NodeId)| {
             // A fallback that has left the ring still delivers its old hint, but accepts no new hint.
             let takes_hints = holder != cx.cluster.me && is_ring_member(&cx.cluster.config, holder);
-            takes_hints && self.acks.has_replica_ack(owner)
+            let has_twin =
+                self.acks.hint_holders().any(|other| other.0 != holder && other.1 == owner);
+            takes_hints && (self.acks.has_replica_ack(owner) || has_twin)
         };
         let Some((holder, _)) = self.acks.hint_holders().find(is_spare) else {
             return;
