@@ -148,6 +148,11 @@ pub async fn query(query: &Query) -> Result<QueryReply> {
     query.fetch_raw_page().await
 }
 
+/// Sends a request that changes nothing, such as a get or a listing, and returns the node's raw response.
+pub async fn read(client: &Client, request: Request) -> Result<Response, ErrorBody> {
+    client.send_request(request, Idempotency::Read, None).await
+}
+
 /// Sends a maintenance request, which must not be `Drain`.
 pub async fn maintenance(client: &Client, request: MaintenanceRequest) -> Result<MaintenanceReply> {
     let response = client.send_request(request.with_timeout(0), Idempotency::Read, None).await?;

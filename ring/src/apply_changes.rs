@@ -1,4 +1,5 @@
-//! Applies staged changes to a ring: membership changes first, then placement and bucket changes.
+//! Applies staged changes to a ring: membership changes first, then placement and bucket changes. The
+//! preference lists come last, because they depend on both.
 //!
 //! A bucket has the same placement id in the old and the new ring; only the id's replica counts differ. If a
 //! changed bucket shares its id with unchanged buckets, it gets a new id, which is added to both rings.
@@ -7,11 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     cluster_config::ClusterConfig,
+    cluster_version::ClusterVersion,
     ids::NodeId,
     member::{Member, check_name},
     partition::PartitionCount,
     placement::{Placement, PlacementRule, SiteCounts},
     ring::{Ring, RingError},
+    site_preference_lists::Balancing,
     staged_changes::{Change, StagedChanges, Target},
 };
 
@@ -71,6 +74,8 @@ pub(crate) struct PlannedTopology {
     pub(crate) ring: Ring,
     pub(crate) dead: Vec<NodeId>,
     pub(crate) buckets: BucketPlacements,
+    /// How each site of the new ring was balanced.
+    pub(crate) balancing: BTreeMap<String, Balancing>,
 }
 
 impl PlannedTopology {
@@ -79,8 +84,9 @@ impl PlannedTopology {
         staged: &StagedChanges,
         buckets: BucketPlacements,
     ) -> Result<Self, PlanError> {
-        let (ring, dead) = apply_member_changes(config, staged)?;
-        let mut applied = Self { old: config.ring.clone(), ring, dead, buckets };
+        let MemberChanges { ring, dead, replacements } = apply_member_changes(config, staged)?;
+        let mut applied =
+            Self { old: config.ring.clone(), ring, dead, buckets, balancing: BTreeMap::new() };
         for change in staged.changes() {
             if let Change::Placement(name, counts) = change {
                 applied.define_named_placement(name, counts)?;
@@ -104,7 +110,43 @@ impl PlannedTopology {
         }
         applied.check_no_used_site_is_empty()?;
         applied.drop_unused_placement_rules();
+        let choose = |site: &str| (site.to_owned(), applied.choose_balancing(config, staged, site));
+        applied.balancing = applied.ring.sites().map(choose).collect();
+        let used = applied.buckets.placements_in_use();
+        applied
+            .ring
+            .assign_lists(&applied.old, &replacements, &used, |site| applied.balancing[site]);
         Ok(applied)
+    }
+
+    /// Decides when a site is rebalanced. A site that the staged changes do not concern never is.
+    fn choose_balancing(
+        &self,
+        config: &ClusterConfig,
+        staged: &StagedChanges,
+        site: &str,
+    ) -> Balancing {
+        // The successor of the initial configuration always has the newest version.
+        if (ClusterVersion::V2..ClusterVersion::V4).contains(&config.version) {
+            return Balancing::AsInRelease05;
+        }
+        let (before, after) = (self.old.partitions().count(), self.ring.partitions().count());
+        // A merged partition keeps the owners of only one half, which can leave nodes without any partition.
+        if after < before {
+            return Balancing::Always;
+        }
+        let names_member = staged.changes().any(|change| {
+            let mut members = self.ring.members_in_site(site);
+            matches!(change, Change::Weight(name, _) | Change::Zone(name, _) if members.any(|member| member.name == *name))
+        });
+        let counts =
+            self.ring.replica_counts_since(&self.old, site, &self.buckets.placements_in_use());
+        let changes_replicas = counts.iter().any(|counts| counts.before != counts.after);
+        if before < after || names_member || changes_replicas {
+            Balancing::IfUnbalanced
+        } else {
+            Balancing::IfNodesChange
+        }
     }
 
     fn check_replica_counts(&self, counts: &SiteCounts) -> Result<(), PlanError> {
@@ -247,11 +289,19 @@ fn with_zone_and_weight(member: &Member, zone: &str, weight: u32) -> Result<Memb
     changed.map_err(|error| PlanError::InvalidSetting(error.to_string()))
 }
 
-/// Returns the ring with the staged members and partitions, and the members that are declared dead.
+/// The result of the staged changes of members and partitions.
+struct MemberChanges {
+    /// The new ring, without preference lists.
+    ring: Ring,
+    dead: Vec<NodeId>,
+    /// Maps each replaced member to its replacement.
+    replacements: BTreeMap<NodeId, NodeId>,
+}
+
 fn apply_member_changes(
     config: &ClusterConfig,
     staged: &StagedChanges,
-) -> Result<(Ring, Vec<NodeId>), PlanError> {
+) -> Result<MemberChanges, PlanError> {
     let old = &config.ring;
     // An operator may declare a node dead even after it has left the ring: the other members are
     // still waiting for it to hand over its records.
@@ -314,5 +364,5 @@ fn apply_member_changes(
     if let Some(member) = members.iter().find(|member| dead.contains(&member.id)) {
         return Err(PlanError::DeadMember(member.name.clone()));
     }
-    Ok((base.next_ring_with_replacements(members, &replacements)?, dead))
+    Ok(MemberChanges { ring: base.next_ring_without_lists(members)?, dead, replacements })
 }

@@ -9,7 +9,7 @@
 //! # Example
 //!
 //! A lookup is [`Token::for_key`] (`token.rs`) followed by [`Ring::owners`] (`ring.rs`).
-//! `partition_assignment.rs` builds the preference lists.
+//! `partition_assignment.rs` builds the first preference lists, and `rebalance.rs` adapts them to a change.
 //!
 //! ```
 //! use quorate_ring::{Member, PartitionCount, Placement, Ring, Token};
@@ -37,8 +37,8 @@
 //! Highly Available Key-value Store" (2007). Each partition that a node owns is one of its virtual
 //! nodes, and a node with a higher weight owns more of them.
 //!
-//! Partition boundaries never move. A joining node takes over whole partitions from the most loaded
-//! nodes, and a leaving node's partitions go to the least loaded ones. Unlike Dynamo, Quorate stores
+//! Partition boundaries never move. A change moves whole partitions: as few as it takes to give each node
+//! the share that its weight and zone call for (`fair_shares.rs`). Unlike Dynamo, Quorate stores
 //! each preference list explicitly instead of deriving it by walking the ring.
 //!
 //! The crate uses no IO, clocks or randomness, so every node and client computes the same placement
@@ -49,18 +49,20 @@ mod change_plan;
 mod cluster_config;
 mod cluster_version;
 mod codec;
+mod fair_shares;
 pub mod ids;
 mod member;
 mod partition;
 mod partition_assignment;
 mod placement;
+mod rebalance;
 mod ring;
 mod site_preference_lists;
 mod staged_changes;
 mod token;
 
 pub use apply_changes::{BucketPlacements, PlanError};
-pub use change_plan::{ChangePlan, ReplicaMove};
+pub use change_plan::{ChangePlan, NodePartitions, RangeOwners, ReplicaMove};
 pub use cluster_config::{
     BUCKET_CATALOGUE_BYTES_MAX, CONFIG_NOTE_BYTES_MAX, ClusterConfig, ConfigVoter, Phase,
     SiteRemovalHistory,

@@ -1,15 +1,13 @@
-//! Assigns partitions to nodes: computes the preference lists.
+//! Assigns partitions to nodes greedily, exactly as release 0.5 does.
 //!
 //! The first ring fills the preference lists position by position. Each position goes to the *least loaded*
-//! node, which has the fewest replicas per unit of weight. Zones that the list lacks are preferred.
+//! node, which has the fewest replicas per unit of weight. Zones that the list lacks are preferred. Every
+//! initial member computes this ring by itself, also after losing its disk, so the result must never change.
 //!
-//! A change of members moves as few replicas as possible. Replicas of a leaving node go to the
-//! least loaded nodes. A joining node takes its fair share from the most loaded ones. If zones have
-//! changed, lists are spread over them again.
+//! Later rings are computed by `rebalance`. But one node may show a plan and another commit it, so
+//! [`reassign_as_in_release_05`] is used for as long as the cluster may have nodes of that release.
 //!
 //! Replicas are counted per list prefix, because a bucket with N replicas uses the first N positions.
-//!
-//! The caller supplies the members, and the node moves the data.
 
 use std::collections::BTreeSet;
 
@@ -18,6 +16,11 @@ use std::collections::BTreeSet;
 pub(crate) struct WeightedNode {
     pub(crate) zone: usize,
     pub(crate) weight: u64,
+}
+
+/// Returns the number of zones, which are numbered from zero.
+pub(crate) fn zone_count(nodes: &[WeightedNode]) -> usize {
+    nodes.iter().map(|node| node.zone + 1).max().unwrap_or(0)
 }
 
 /// The preference list of each partition, with nodes given as indices.
@@ -104,9 +107,9 @@ pub(crate) fn initial_assignment(
     lists
 }
 
-/// Adapts preference lists to new members with as few moves as possible. `old` contains `None`
-/// where a node has left, or where a list was shorter.
-pub(crate) fn reassign_with_fewest_moves(
+/// Adapts preference lists to new members by single moves, which may not reach the fair shares. `old`
+/// contains `None` where a node has left.
+pub(crate) fn reassign_as_in_release_05(
     nodes: &[WeightedNode],
     old: Vec<Vec<Option<usize>>>,
     length: usize,

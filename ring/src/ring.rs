@@ -2,14 +2,14 @@
 //!
 //! A key hashes to a token, and the tokens are divided into equal partitions, the virtual nodes. In each
 //! site, a partition has an ordered *preference list*, whose first N nodes store its keys. The module
-//! `partition_assignment` builds these lists so that a membership change moves few partitions.
+//! `rebalance` adapts these lists so that a membership change moves few partitions.
 //!
 //! A ring is immutable. Its successor has the next epoch and contains its hash. Nodes that compute
 //! a ring from the same arguments get the same bytes.
 //!
 //! The node, not this module, decides which ring is current, agrees on the next one and moves the data.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use smallvec::SmallVec;
 
@@ -18,7 +18,8 @@ use crate::{
     member::Member,
     partition::{Partition, PartitionCount},
     placement::{DEFAULT_PLACEMENT_NAME, Placement, PlacementRule, SiteCounts},
-    site_preference_lists::{SitePreferenceLists, members_by_site},
+    rebalance::ReplicaCounts,
+    site_preference_lists::{Balancing, SiteChange, SitePreferenceLists, members_by_site},
     token::Token,
 };
 
@@ -146,35 +147,24 @@ impl Ring {
         })
     }
 
-    /// Builds the next ring for a new member list, moving as few replicas as balance and zones allow.
+    /// Builds the next ring for a new member list. It moves as few replicas of a bucket with three replicas
+    /// as balance and zones allow.
     ///
     /// # Errors
     ///
     /// If there are no members, too many, or two with the same id.
     pub fn next_ring_for_members(&self, members: Vec<Member>) -> Result<Self, RingError> {
-        self.next_ring_with_replacements(members, &BTreeMap::new())
+        let mut next = self.next_ring_without_lists(members)?;
+        let used = [Placement::new(DEFAULT_REPLICAS)].into();
+        next.assign_lists(self, &BTreeMap::new(), &used, |_| Balancing::IfNodesChange);
+        Ok(next)
     }
 
-    /// Returns the next ring like [`next_ring_for_members`](Self::next_ring_for_members), but some new
-    /// members take over the list positions of old members. `replacements` maps each replaced member to its
-    /// replacement.
-    pub(crate) fn next_ring_with_replacements(
-        &self,
-        members: Vec<Member>,
-        replacements: &BTreeMap<NodeId, NodeId>,
-    ) -> Result<Self, RingError> {
+    /// Begins the next ring. It is incomplete until [`assign_lists`](Self::assign_lists) has been called.
+    pub(crate) fn next_ring_without_lists(&self, members: Vec<Member>) -> Result<Self, RingError> {
         let members = sorted_members(members)?;
-        let before = members_by_site(&self.members);
-        let adapt = |(site, members): (&str, Vec<_>)| match self.site_preference_lists(site) {
-            Some(table) => table.rebalanced_for_members(
-                &before[site],
-                &members,
-                replacements,
-                self.replicas_max,
-            ),
-            None => SitePreferenceLists::initial(&members, self.partitions, self.replicas_max),
-        };
-        let tables: Vec<_> = members_by_site(&members).into_iter().map(adapt).collect();
+        let table = |members: Vec<_>| SitePreferenceLists::unassigned(&members, self.replicas_max);
+        let tables: Vec<_> = members_by_site(&members).into_values().map(table).collect();
         let home = tables.iter().find(|table| table.site == self.home_site);
         Ok(Self {
             epoch: RingEpoch::new(self.epoch.get() + 1),
@@ -185,6 +175,55 @@ impl Ring {
             tables,
             ..*self
         })
+    }
+
+    /// Derives the preference lists from those of `old`, for buckets with the `used` placements.
+    /// `replacements` maps a member to the one that takes over its positions.
+    pub(crate) fn assign_lists(
+        &mut self,
+        old: &Self,
+        replacements: &BTreeMap<NodeId, NodeId>,
+        used: &BTreeSet<Placement>,
+        balancing: impl Fn(&str) -> Balancing,
+    ) {
+        let assign = |(site, after): (&str, Vec<&Member>)| {
+            let change = SiteChange {
+                before: old.members_in_site(site).collect(),
+                after,
+                replacements,
+                partitions: self.partitions,
+                replicas_max: self.replicas_max,
+                used: self.replica_counts_since(old, site, used),
+                balancing: balancing(site),
+            };
+            if let Some(table) = old.site_preference_lists(site) {
+                return table.after_change(&change);
+            }
+            SitePreferenceLists::initial(&change.after, self.partitions, self.replicas_max)
+                .after_change(&SiteChange { before: change.after.clone(), ..change })
+        };
+        self.tables = members_by_site(&self.members).into_iter().map(assign).collect();
+    }
+
+    /// Returns how many owners a partition has in a site.
+    pub(crate) fn owner_count(&self, site: &str, placement: Placement) -> usize {
+        let replicas = self.replicas_per_site(placement).find(|(named, _)| *named == site);
+        let length = self.site_preference_lists(site).map_or(0, |table| table.length);
+        replicas.map_or(0, |(_, count)| length.min(count.into()))
+    }
+
+    /// Returns the numbers of owners, in `old` and in this ring, of the placements that now use a site.
+    pub(crate) fn replica_counts_since(
+        &self,
+        old: &Self,
+        site: &str,
+        used: &BTreeSet<Placement>,
+    ) -> BTreeSet<ReplicaCounts> {
+        let counts = used.iter().map(|id| ReplicaCounts {
+            before: old.owner_count(site, *id),
+            after: self.owner_count(site, *id),
+        });
+        counts.filter(|counts| counts.after > 0).collect()
     }
 
     /// Returns this ring with twice or half as many partitions, or None for other numbers.

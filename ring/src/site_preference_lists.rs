@@ -1,14 +1,43 @@
 //! The preference lists of one site. They depend only on that site's members, so a membership change in one
 //! site moves no data in other sites.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
+    fair_shares::{FairShare, fair_shares},
     ids::NodeId,
     member::Member,
     partition::{Partition, PartitionCount},
     partition_assignment::{self, PreferenceLists, WeightedNode},
+    rebalance::{Rebalance, ReplicaCounts},
 };
+
+/// When and how a change rebalances a site. Replacing a node with one of the same zone and weight does not
+/// count as a change of nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Balancing {
+    /// If nodes, zones or weights change, by the rules that nodes of release 0.5 compute too.
+    AsInRelease05,
+    /// If nodes, zones or weights change.
+    IfNodesChange,
+    /// Also if a node's share of some bucket is beyond the tolerance.
+    IfUnbalanced,
+    Always,
+}
+
+/// A change of one site.
+pub(crate) struct SiteChange<'a> {
+    /// The members before and after the change, ordered by id.
+    pub(crate) before: Vec<&'a Member>,
+    pub(crate) after: Vec<&'a Member>,
+    /// Maps a member to the one that takes over its positions.
+    pub(crate) replacements: &'a BTreeMap<NodeId, NodeId>,
+    pub(crate) partitions: PartitionCount,
+    pub(crate) replicas_max: u8,
+    /// The replica counts of the buckets that the site stores after the change.
+    pub(crate) used: BTreeSet<ReplicaCounts>,
+    pub(crate) balancing: Balancing,
+}
 
 /// The preference list of every partition, within one site.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,36 +64,81 @@ impl SitePreferenceLists {
         Self::from_lists(members, &lists, length)
     }
 
-    /// Adapts the lists from the members `before` to new `members`, with as few moves as balance and zones
-    /// allow. `replacements` maps a member to the one that takes over its positions.
-    pub(crate) fn rebalanced_for_members(
-        &self,
-        before: &[&Member],
-        members: &[&Member],
-        replacements: &BTreeMap<NodeId, NodeId>,
-        replicas_max: u8,
-    ) -> Self {
-        let length = list_length(members.len(), replicas_max);
-        let position = |id: &NodeId| {
-            let id = replacements.get(id).unwrap_or(id);
-            members.binary_search_by_key(id, |member| member.id).ok()
-        };
-        let old = self.lists.chunks(self.length);
-        let old: Vec<Vec<Option<usize>>> =
-            old.map(|list| list.iter().map(position).collect()).collect();
+    /// Returns a site without any lists yet, for a ring that is being planned.
+    pub(crate) fn unassigned(members: &[&Member], replicas_max: u8) -> Self {
+        Self::from_lists(members, &Vec::new(), list_length(members.len(), replicas_max))
+    }
+
+    /// Returns the lists after a change.
+    pub(crate) fn after_change(&self, change: &SiteChange<'_>) -> Self {
+        let SiteChange { before, after: members, replacements, partitions, .. } = change;
+        let length = list_length(members.len(), change.replicas_max);
+        let resized = self.with_partition_count(*partitions).expect("the count was checked");
+        let old = resized.lists_as_indices(members, replacements);
         let is_unchanged = |old: &&Member| {
-            position(&old.id)
+            index_of(members, replacements, old.id)
                 .is_some_and(|at| members[at].zone == old.zone && members[at].weight == old.weight)
         };
-        let lists = if members.len() == before.len() && before.iter().all(is_unchanged) {
-            // Zones and weights are unchanged, so skip rebalancing: only the replicas of replaced
-            // members move.
-            let list = |list: Vec<Option<usize>>| list.into_iter().flatten().collect();
-            Vec::into_iter(old).map(list).collect()
+        if members.len() == before.len() && before.iter().all(is_unchanged) {
+            let lists = old.iter().map(|list| list.iter().flatten().copied().collect());
+            let kept = Self::from_lists(members, &lists.collect(), length);
+            let is_balanced = |counts: &ReplicaCounts| {
+                let mut shares = kept.shares(members, counts.after);
+                shares.all(|(share, owned)| share.tolerated().contains(&owned))
+            };
+            match change.balancing {
+                Balancing::AsInRelease05 | Balancing::IfNodesChange => return kept,
+                Balancing::IfUnbalanced if change.used.iter().all(is_balanced) => return kept,
+                Balancing::IfUnbalanced | Balancing::Always => {}
+            }
+        }
+        let lists = if change.balancing == Balancing::AsInRelease05 {
+            partition_assignment::reassign_as_in_release_05(&weighted_nodes(members), old, length)
         } else {
-            partition_assignment::reassign_with_fewest_moves(&weighted_nodes(members), old, length)
+            self.rebalance(members, *partitions).new_lists(length, &change.used)
         };
         Self::from_lists(members, &lists, length)
+    }
+
+    /// Returns the problem of adapting these lists to other members and partitions. A replacement counts as a
+    /// joining node here, because it holds no data yet.
+    pub(crate) fn rebalance(&self, members: &[&Member], partitions: PartitionCount) -> Rebalance {
+        Rebalance {
+            nodes: weighted_nodes(members),
+            partitions: partitions.count() as usize,
+            old: self.lists_as_indices(members, &BTreeMap::new()),
+        }
+    }
+
+    /// Returns the lists as indices of `members`, with `None` for the nodes that are not among them.
+    fn lists_as_indices(
+        &self,
+        members: &[&Member],
+        replacements: &BTreeMap<NodeId, NodeId>,
+    ) -> Vec<Vec<Option<usize>>> {
+        let index = |id: &NodeId| index_of(members, replacements, *id);
+        self.lists.chunks(self.length).map(|list| list.iter().map(index).collect()).collect()
+    }
+
+    /// Returns how many partitions each of the `members` owns in a bucket with this number of replicas.
+    pub(crate) fn owned_partitions(&self, members: &[&Member], replicas: usize) -> Vec<usize> {
+        let mut owned = vec![0; members.len()];
+        for id in self.lists.chunks(self.length).flat_map(|list| list.iter().take(replicas)) {
+            if let Ok(at) = members.binary_search_by_key(id, |member| member.id) {
+                owned[at] += 1;
+            }
+        }
+        owned
+    }
+
+    /// Returns the fair share of each of the site's `members`, with the number of partitions that it owns.
+    pub(crate) fn shares(
+        &self,
+        members: &[&Member],
+        replicas: usize,
+    ) -> impl Iterator<Item = (FairShare, usize)> + use<> {
+        let fair = fair_shares(&weighted_nodes(members), self.lists.len() / self.length, replicas);
+        fair.into_iter().zip(self.owned_partitions(members, replicas))
     }
 
     fn from_lists(members: &[&Member], lists: &PreferenceLists, length: usize) -> Self {
@@ -112,6 +186,16 @@ impl SitePreferenceLists {
 /// Returns the length of the preference lists in a site with this number of members.
 pub(crate) fn list_length(members: usize, replicas_max: u8) -> usize {
     members.min(usize::from(replicas_max.max(1)))
+}
+
+/// Returns the position in `members` of a node, or of its replacement.
+fn index_of(
+    members: &[&Member],
+    replacements: &BTreeMap<NodeId, NodeId>,
+    id: NodeId,
+) -> Option<usize> {
+    let id = replacements.get(&id).unwrap_or(&id);
+    members.binary_search_by_key(id, |member| member.id).ok()
 }
 
 fn weighted_nodes(members: &[&Member]) -> Vec<WeightedNode> {

@@ -76,7 +76,7 @@ fn replacement_node_takes_over_only_replaced_nodes_replicas() {
     let plan = ChangePlan::new(&config, &staged(&config, [change]), Placement::new(3)).unwrap();
     let gone = NodeId::from_name("n2");
     assert!(plan.moves.iter().all(|step| step.from == gone && step.to == member(9).id));
-    assert_eq!(plan.replicas_per_node[&gone].0, plan.replicas_per_node[&member(9).id].1);
+    assert_eq!(plan.nodes[&gone].before, plan.nodes[&member(9).id].after);
 }
 
 #[test]

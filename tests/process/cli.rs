@@ -223,6 +223,9 @@ fn bucket_can_be_created_changed_and_dropped() {
     dev.fails(2, "invalid_argument", &["bucket", "create", "c", "--w", "4"]);
     dev.fails(2, "invalid_argument", &["bucket", "drop", "b"]);
     dev.ok(&["put", "b", "k", "v"]);
+    let buckets = dev.ok(&["bucket", "list"]).json["buckets"].take();
+    let listed = buckets.as_array().unwrap().iter().find(|bucket| bucket["name"] == "b").unwrap();
+    assert_eq!(listed["size"]["bytes"], serde_json::json!({ "value": 2, "accuracy": "exact" }));
     dev.ok(&["bucket", "drop", "b", "--yes"]);
     dev.fails(2, "unknown_bucket", &["get", "b", "k"]);
     let list = String::from_utf8(dev.output(&["bucket", "list"]).stdout).unwrap();

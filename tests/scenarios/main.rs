@@ -17,6 +17,7 @@
 //! | grants and revocations | `access_revocation` |
 //! | bulk loads | `bulk_loads` |
 //! | keys from backups | `restores` |
+//! | the figures of `ring plan` | `ring_plans` |
 //! | several sites | `sites` |
 //! | large clusters | `large_clusters` |
 //! | paths that few seeds reach | `rare_path_regressions` |
@@ -78,6 +79,7 @@ mod restores;
 mod retries;
 mod reused_dots;
 mod ring_changes;
+mod ring_plans;
 mod scrub_and_verify;
 mod sessions;
 mod sites;

@@ -57,6 +57,7 @@ pub mod resource_limits;
 pub mod retries;
 pub mod ring;
 pub mod ring_change_transfers;
+pub mod ring_plans;
 pub mod scrub_and_verify;
 pub mod session_monotonic_reads;
 pub mod sets;

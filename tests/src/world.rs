@@ -74,6 +74,7 @@ use crate::{
         read_consistency::ReadOracle,
         resource_limits,
         ring::RingHistory,
+        ring_plans::ShownPlans,
         sites::SiteOracle,
         skipped_reads::SkippedReadCounts,
         timestamps::TimestampOracle,
@@ -125,6 +126,7 @@ pub struct World {
     pub layout: KeyLayout,
     /// Every cluster configuration that a node has adopted so far.
     pub rings: RingHistory,
+    pub(crate) shown_plans: ShownPlans,
     /// The simulated operator, who requests ring changes.
     pub operator: Operator,
     /// The first violated guarantee that an oracle has found in this run.
@@ -264,6 +266,7 @@ impl World {
             nemesis: Nemesis::new(&options),
             trace: Trace::new(print),
             rings: RingHistory::new(key_owners::initial_config(&layout.ring(), &options)),
+            shown_plans: ShownPlans::default(),
             operator: Operator::new(&options, names.clone()),
             members: names.iter().map(|name| KeyLayout::member_in(name, &options.sites)).collect(),
             initial_ring: layout.ring(),

@@ -1,6 +1,6 @@
 """Checks every cell of the manual's table of failures against six nodes in three zones."""
 
-import re
+import json
 import uuid
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -117,8 +117,8 @@ def keys(dev: DevCluster) -> Keys:
         dev.run("bucket", "create", bucket, *options.split(), "--timeout", f"{WAIT_MAX}s")
     dev.run("index", "create", "reads", "i", "/field", "--timeout", f"{WAIT_MAX}s")
     dev.run("index", "wait", "reads", "i")
-    lists = re.findall(r"\d +n(\d) n(\d) n(\d)", dev.run("ring", "show"))
-    ring = [frozenset(map(int, nodes)) for nodes in lists]
+    partitions = json.loads(dev.run("ring", "show", "--output", "json"))["partitions"]
+    ring = [frozenset(int(name[1:]) for name in row["replicas"][:3]) for row in partitions]
     assert ring and all({node % 3 for node in replicas} == {0, 1, 2} for replicas in ring)
     keys: Keys = {bucket: {} for bucket in BUCKETS}
     headers = {"Authorization": f"Bearer {dev.token.strip()}"}

@@ -105,7 +105,6 @@ pub enum StagedChange {
 
 /// One replica of a partition that a planned ring change moves to another node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PlanMove {
     /// The partition.
     pub partition: u32,
@@ -113,11 +112,13 @@ pub struct PlanMove {
     pub from: String,
     /// The new owner.
     pub to: String,
-    /// The estimated size of the moved replica in bytes; zero if unknown.
+    /// The estimated size of the moved replica in bytes. Zero if [`RingPlan::bytes`] is `None`.
     pub bytes: u64,
 }
 
 /// The effect of a plan on one node.
+///
+/// A partition counts once, however many of its buckets are concerned. The sizes are like [`RingPlan::bytes`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlanNode {
     /// Name of the node.
@@ -127,14 +128,29 @@ pub struct PlanNode {
     pub site: String,
     /// The node's failure zone.
     pub zone: String,
-    /// The number of partition replicas that the node holds now.
+    /// The node's weight now; `None` if it joins, or if a node of release 0.5 has made the plan.
+    #[serde(default)]
+    pub weight_before: Option<u32>,
+    /// The node's weight after the change; `None` if it leaves, or if a node of release 0.5 has made the plan.
+    #[serde(default)]
+    pub weight_after: Option<u32>,
+    /// The number of partitions that the node owns now.
     pub before: u64,
-    /// The number of partition replicas that the node will hold after the change.
+    /// The number of partitions of the new ring that the node will own.
     pub after: u64,
-    /// The number of partition replicas that the node receives.
+    /// The number of partitions from which the node receives data.
     pub moves_in: u32,
-    /// The number of partition replicas that move off the node.
+    /// The number of partitions from which the node deletes data.
     pub moves_out: u32,
+    /// The bytes that the node stores now; `None` if unknown.
+    #[serde(default)]
+    pub bytes_before: Option<u64>,
+    /// The bytes that the node will store; `None` if unknown.
+    #[serde(default)]
+    pub bytes_after: Option<u64>,
+    /// The bytes that the node receives; `None` if unknown.
+    #[serde(default)]
+    pub bytes_in: Option<u64>,
 }
 
 /// The plan for the staged ring changes: which replicas move, and how balanced the new ring is.
@@ -150,19 +166,22 @@ pub struct RingPlan {
     pub commit: String,
     /// The number of partitions of the new ring.
     pub partitions: u32,
-    /// The replicas that move.
+    /// The replicas that move, in any bucket.
     pub moves: Vec<PlanMove>,
+    /// The bytes that move: stored records with their keys, before compression. Large buckets are
+    /// extrapolated from a sample. `None` if the size of any bucket is unknown.
+    #[serde(default)]
+    pub bytes: Option<u64>,
     /// The effect on each node.
     pub nodes: Vec<PlanNode>,
     /// The imbalance before the change: the fullest node's replicas per unit of weight, divided by
-    /// the mean, in millionths.
+    /// the mean, in the bucket for which that is highest. In millionths.
     pub balance_before_ppm: u64,
-    /// The imbalance after the change: the fullest node's replicas per unit of weight, divided by the
-    /// mean, in millionths.
+    /// The same imbalance after the change.
     pub balance_after_ppm: u64,
     /// The fraction of all partition replicas that move, in millionths.
     pub moved_share_ppm: u64,
-    /// The smallest fraction of partition replicas that any plan would have to move, in millionths.
+    /// A lower bound of that fraction for any plan that gives the nodes the same shares, in millionths.
     pub minimum_share_ppm: u64,
     /// A description of the old and new settings of each bucket whose N or quorums change.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

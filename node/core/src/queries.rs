@@ -33,6 +33,7 @@ pub(crate) mod page_server;
 pub(crate) mod query;
 mod query_plan;
 pub(crate) mod scan_rules;
+mod size_sampler;
 
 /// Maximum number of keys in one page.
 pub(crate) const KEYS_PER_PAGE_MAX: u32 = 1_000;

@@ -22,6 +22,9 @@ pub const LOST_LOG_TAIL_GAP: FormatGate =
 pub const OVERWRITE_WITHOUT_READ: FormatGate =
     FormatGate::new(ClusterVersion::V4, "overwriting a record without reading it");
 
+/// The range read that measures a store for `ring plan`.
+pub const SIZE_SAMPLES: FormatGate = FormatGate::new(ClusterVersion::V4, "measuring buckets");
+
 /// A change of a message or of a stored format that an older release does not understand.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FormatGate {

@@ -5,7 +5,7 @@
 //! in one place. Views depend on neither axum nor the terminal; `cli` renders the tables.
 
 pub mod availability;
-pub(crate) mod bucket_size;
+pub mod bucket_size;
 pub mod clocks;
 pub mod cluster;
 pub mod cluster_health;

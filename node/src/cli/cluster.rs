@@ -69,7 +69,7 @@ pub(crate) enum ClusterSubcommand {
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum RingCommand {
-    /// Show the ring, one partition, or the preference list of one key.
+    /// Show each node's weight and partitions, or the preference list of one partition or key.
     #[command(after_help = examples(&[
         "ring show",
         "ring show --partition 7",
@@ -80,6 +80,10 @@ pub(crate) enum RingCommand {
     #[command(subcommand)]
     Stage(ring_change::StageCommand),
     /// Show the effects and the cost of the staged changes.
+    ///
+    /// The table has each node's weight, partitions and size, before and after the change. IN and OUT count the
+    /// partitions from which it receives and deletes data. Sizes are before compression, and are estimated for
+    /// large buckets.
     #[command(after_help = examples(&["ring plan"]))]
     Plan,
     /// Apply the staged changes that `ring plan` has shown.

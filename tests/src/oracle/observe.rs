@@ -282,6 +282,8 @@ impl World {
                 self.health.ring_changed(self.now);
                 self.check_rebuilds(&before, config);
                 self.check_transfers(&before, config);
+                let result = self.shown_plans.check_commit(&before, config, self.now);
+                self.record_check(result);
                 self.message_oracle.prune_votes(config.epoch.get());
                 self.layout.update_owners(config);
                 self.site_oracle.record_config(config);
@@ -312,6 +314,9 @@ impl World {
         self.record_progress(&attempt.call, &response);
         if let Response::Maintenance(MaintenanceReply::Verify(verified)) = &response {
             self.verify_reply = Some(VerifyPage::clone(verified));
+        }
+        if let Response::Plan(plan) = &response {
+            self.shown_plans.record(plan);
         }
         if let (Call::Admin, Response::Keys(reply)) = (&attempt.call, &response) {
             self.listing_reply = Some(reply.clone());

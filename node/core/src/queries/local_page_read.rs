@@ -1,7 +1,10 @@
 //! Fills one page from this node's store.
 //!
 //! Most pages take one scan. A feed's page begins with a scan of the log. A listing continues scanning while
-//! too few keys match its prefix. An inspection (`verify`) skips unreadable ranges, and scans again.
+//! too few keys match its prefix. An inspection (`verify`) skips unreadable ranges, and scans again. A
+//! measurement of sizes leaves its scans to `size_sampler`.
+
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_model::{
@@ -12,7 +15,7 @@ use quorate_model::{
         scan::{ScanOrder, StoreRange, token_of_store_key},
     },
 };
-use quorate_ring::NodeId;
+use quorate_ring::{NodeId, PartitionCount};
 use quorate_runtime::{
     context::Cx,
     message::range_read::{
@@ -20,7 +23,10 @@ use quorate_runtime::{
     },
 };
 
-use super::scan_rules::{self, DerivedTableStates, RowBuilder, ScanRules};
+use super::{
+    scan_rules::{self, DerivedTableStates, RowBuilder, ScanRules},
+    size_sampler::SizeSampler,
+};
 use crate::feeds::log_page;
 
 /// The scan that a page needs next; `None` if the page is complete.
@@ -39,6 +45,7 @@ pub(super) struct PageRead {
     scanned_bytes: usize,
     /// How far to skip ahead if the next scan fails, in token ranges of one Merkle leaf.
     leaves_to_skip: u32,
+    sampler: Option<Box<SizeSampler>>,
     page: RangePage,
 }
 
@@ -53,6 +60,7 @@ impl PageRead {
             scanned_records: 0,
             scanned_bytes: 0,
             leaves_to_skip: 1,
+            sampler: None,
             page: RangePage::default(),
         }
     }
@@ -72,6 +80,14 @@ impl PageRead {
         {
             self.is_reading_log = true;
             return Ok(Some((Table::Feed, bounds)));
+        }
+        if let RangeReadPurpose::Sizes { ranges, time_ms } = self.request.kind {
+            let Some(ranges) = PartitionCount::new(ranges) else {
+                return Ok(None);
+            };
+            let time = Duration::from_millis(time_ms.into());
+            let sampler = SizeSampler::new(cx.cluster.catalogue.ids(), ranges, cx.now.mono, time);
+            self.sampler = Some(Box::new(sampler));
         }
         Ok(self.next_row_scan(cx))
     }
@@ -95,6 +111,10 @@ impl PageRead {
             && let Some(PageExtra::Log(page)) = &mut self.page.extra
         {
             log_page::add_entries(page, sources.logs, log, pairs, more)?;
+            return Ok(self.next_row_scan(cx));
+        }
+        if let Some(sampler) = &mut self.sampler {
+            sampler.add_scan_result(pairs, more);
             return Ok(self.next_row_scan(cx));
         }
         let taken = self.add_rows(cx, pairs);
@@ -140,6 +160,9 @@ impl PageRead {
     }
 
     fn next_row_scan(&self, cx: &Cx<'_>) -> Option<(Table, ScanBounds)> {
+        if let Some(sampler) = &self.sampler {
+            return sampler.next_scan(cx.now.mono).map(|bounds| (Table::Objects, bounds));
+        }
         let rules = &self.rules;
         let bounds = ScanBounds {
             start: self.remaining.start.clone(),
@@ -204,7 +227,10 @@ impl PageRead {
                     *hashes = vec![digest];
                 }
             }
-            Some(PageExtra::Log(_)) | None => {}
+            Some(PageExtra::Log(_) | PageExtra::Sizes(_)) => {}
+            None => {
+                self.page.extra = self.sampler.map(|sampler| PageExtra::Sizes(sampler.finish()));
+            }
         }
         self.page
     }

@@ -151,7 +151,7 @@ impl ScanRules {
                 bucket: *only_bucket,
                 ..one_scan(RangeReadConcurrencyPool::Transfers, rows, PAGE_BYTES)
             },
-            RangeReadPurpose::Inspection => inspection,
+            RangeReadPurpose::Inspection | RangeReadPurpose::Sizes { .. } => inspection,
             RangeReadPurpose::Quarantine => Self { table: Table::Meta, ..inspection },
         }
     }
@@ -201,11 +201,14 @@ pub(super) fn check_no_rows_missing(
         RangeReadPurpose::Keys { .. }
         | RangeReadPurpose::Records { .. }
         | RangeReadPurpose::Items { .. }
+        | RangeReadPurpose::Sizes { .. }
             if overlaps_lost_range(cx, bucket, &request.keys.token_range()) =>
         {
             Some(PageRejection::Gap)
         }
-        RangeReadPurpose::Keys { .. } | RangeReadPurpose::Records { .. } => None,
+        RangeReadPurpose::Keys { .. }
+        | RangeReadPurpose::Records { .. }
+        | RangeReadPurpose::Sizes { .. } => None,
         RangeReadPurpose::Items { collection, .. } => (is_strong_key(cx, collection)
             && !cx.may_vote_in_paxos(collection))
         .then_some(PageRejection::NotVoting),
@@ -269,7 +272,8 @@ pub(super) fn initial_page_metadata(
         | RangeReadPurpose::Records { .. }
         | RangeReadPurpose::Items { .. }
         | RangeReadPurpose::Index(_)
-        | RangeReadPurpose::Quarantine => None,
+        | RangeReadPurpose::Quarantine
+        | RangeReadPurpose::Sizes { .. } => None,
         // Capture the log head first, so that any change that the scan misses comes after it in the log.
         RangeReadPurpose::Changes(log) => {
             Some(PageExtra::Log(log_page::empty_page_at_head(cx, sources.logs, log)?))
@@ -369,6 +373,7 @@ impl<'a> RowBuilder<'a> {
                 return has_moved.then_some(row);
             }
             RangeReadPurpose::Quarantine => row.record = value.clone(),
+            RangeReadPurpose::Sizes { .. } => return None,
         }
         // Copy the key: a slice would keep the store's whole buffer in memory, values included.
         row.key = Bytes::copy_from_slice(store_key);

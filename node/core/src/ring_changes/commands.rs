@@ -24,9 +24,10 @@ use crate::{
     },
     data_directory::directory_state::DirectoryTrustState,
     ring_changes::{
+        plan_reply::respond_with_plan,
         reports::{LiveVoterCount, ProgressReports},
         staging::{RingChangeStaging, conflict_error, invalid_argument_error},
-        status::{build_ring_plan_reply, ring_status},
+        status::ring_status,
     },
 };
 
@@ -66,9 +67,8 @@ impl RingCommandHandler<'_> {
             RingRequest::Plan => {
                 let plan = self.staging.plan_ring(cx)?;
                 let reports = self.reports.reports_including_own(cx.cluster.me, self.own_progress);
-                let reply =
-                    build_ring_plan_reply(cx, self.staging.staged_changes(), &reports, &plan);
-                cx.reply(self.origin, Response::Plan(Box::new(reply)));
+                let staged = self.staging.staged_changes();
+                respond_with_plan(cx, self.origin, self.deadline, staged, reports, plan);
             }
             RingRequest::Commit { digest, force } => {
                 self.commit_plan(cx, digest, force.as_deref())?;

@@ -1,15 +1,51 @@
-//! Warns about plans that do not add the capacity that an operator probably expects.
+//! Warns about plans that overfill a disk, or do not add the capacity that an operator probably expects.
 //!
 //! Spreading replicas across zones takes precedence over weights. With as many zones as replicas, each zone
 //! holds a copy of all data, and only the nodes of the same zone can relieve each other.
 
 use std::collections::BTreeSet;
 
+use litemap::LiteMap;
 use quorate_ring::{ChangePlan, Member, NodeId};
+use quorate_runtime::message::ring_change::RingChangeProgress;
+
+use super::plan_sizes::{PlanSizes, scale};
 
 /// The zone of a node whose configuration names none.
 const DEFAULT_ZONE: &str = "default";
 const LISTED_NAMES_MAX: usize = 12;
+
+/// Warns about nodes that would receive more data than their disks can hold.
+///
+/// Compression, indexes and garbage make the space on disk differ from `sizes`, so these are scaled to the disk
+/// usage in the `reports`. If the sizes are unknown, all placements are assumed to be equally large.
+pub(super) fn disk_space_warnings(
+    plan: &ChangePlan,
+    sizes: Option<PlanSizes>,
+    reports: &LiteMap<NodeId, RingChangeProgress>,
+) -> Vec<String> {
+    let sizes = sizes.unwrap_or_else(|| PlanSizes::uniform(plan));
+    let (mut on_disk, mut stored) = (0, 0);
+    for (node, report) in reports.iter() {
+        let bytes = sizes.of_node(*node).before;
+        if bytes != 0 && report.disk_bytes != 0 {
+            on_disk += u128::from(report.disk_bytes);
+            stored += u128::from(bytes);
+        }
+    }
+    let warning = |Member { id, name, .. }: &Member| {
+        let free = reports.get(id)?.disk_free;
+        let incoming = scale(sizes.of_node(*id).incoming, on_disk, stored);
+        // Old copies are deleted only after the ring change, and the storage engine needs spare space.
+        (free != 0 && free < incoming.saturating_add(incoming / 4)).then(|| {
+            let (incoming, free) = (incoming >> 20, free >> 20);
+            format!(
+                "{name} will receive about {incoming} MiB and has {free} MiB free: lower its weight"
+            )
+        })
+    };
+    plan.ring.members().iter().filter_map(warning).collect()
+}
 
 /// Warns about each node that joins without a zone, in a site that has zones.
 pub(super) fn missing_zone_warnings(plan: &ChangePlan) -> Vec<String> {
@@ -48,10 +84,11 @@ fn site_nodes_stay_full_warning(
 ) -> Option<String> {
     let old = || plan.old.members_in_site(site);
     let new = || plan.ring.members_in_site(site);
-    let replicas =
-        |member: &Member| plan.replicas_per_node.get(&member.id).copied().unwrap_or_default();
-    let before = |member: &Member| replicas(member).0;
-    let after = |member: &Member| replicas(member).1;
+    // Count each placement's ranges, so that a bucket that is on every node does not hide the others.
+    let ranges = PlanSizes::uniform(plan);
+    let before = |member: &Member| ranges.of_node(member.id).before;
+    let after = |member: &Member| ranges.of_node(member.id).after;
+    let owned = |member: &Member| plan.nodes.get(&member.id).map_or(0, |node| node.after);
     let new_weight =
         |member: &Member| plan.ring.member(member.id).map_or(member.weight, |new| new.weight);
     if new().count() <= old().count() && old().all(|member| new_weight(member) == member.weight) {
@@ -61,7 +98,7 @@ fn site_nodes_stay_full_warning(
     let has_zones = new().zip(new().skip(1)).any(|(a, b)| a.zone != b.zone);
     let zone_holds_all = |member: &Member| {
         let zone = new().filter(|peer| peer.zone == member.zone);
-        has_zones && zone.map(after).sum::<u64>() >= partitions
+        has_zones && zone.map(owned).sum::<u64>() >= partitions
     };
     let is_unrelieved = |member: &Member| 0 < before(member) && before(member) <= after(member);
     let mut stuck: Vec<&Member> = old().filter(|member| is_disk_full(member.id)).collect();
@@ -87,7 +124,7 @@ fn site_nodes_stay_full_warning(
     stuck.retain(|member| is_unrelieved(member));
     stuck.sort_by(|a, b| a.name.cmp(&b.name));
     let first = *stuck.first()?;
-    let remedy = if new().all(|member| after(member) >= partitions) {
+    let remedy = if new().all(|member| owned(member) >= partitions) {
         "Every node holds all data, whatever its weight: add nodes, or enlarge the disks".to_owned()
     } else if zone_holds_all(first) {
         let zones: BTreeSet<&str> = stuck.iter().map(|member| member.zone.as_str()).collect();
@@ -136,6 +173,22 @@ mod tests {
         for (zones, zone) in [("a a b b c", "c"), ("a a a", "a"), ("a b", "c"), ("a b c", "d")] {
             assert_eq!(warning(zones, zone), "", "{zones} + {zone}");
         }
+    }
+
+    #[test]
+    fn plan_warns_about_insufficient_disk_space() {
+        let warnings = |disk_free| {
+            let report = RingChangeProgress {
+                disk_bytes: 160 << 20,
+                disk_free,
+                ..RingChangeProgress::default()
+            };
+            let reports = ["n1", "n2", "n9"].map(|name| (NodeId::from_name(name), report));
+            disk_space_warnings(&plan_join("a a a", "a"), None, &reports.into_iter().collect())
+        };
+        let expected = "n9 will receive about 120 MiB and has 130 MiB free: lower its weight";
+        assert_eq!(warnings(130 << 20), [expected]);
+        assert!(warnings(150 << 20).is_empty());
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Warns operators about a plan before its commit: disks that are too small, quorums that cannot be
+//! Warns operators about a plan before its commit: keys that are lost, quorums that cannot be
 //! reached while data moves, and members that are down and delay the change.
 //!
 //! The warnings are estimates from the nodes' latest reports, and never block a commit.
@@ -11,9 +11,7 @@ use quorate_model::{
     versions::mode::{self, ReplicationProtocol},
 };
 use quorate_ring::{ChangePlan, NodeId, Partition, Placement, Ring, Token};
-use quorate_runtime::{
-    cluster::buckets::DEFAULT_REPLICAS, message::ring_change::RingChangeProgress,
-};
+use quorate_runtime::cluster::buckets::DEFAULT_REPLICAS;
 use quorate_wire::{BucketInfo, ConditionKind};
 
 /// The facts that the warnings are based on.
@@ -23,30 +21,7 @@ pub(super) struct PlanWarningInputs<'a> {
     pub(super) buckets: &'a [BucketInfo],
     /// The participants of the change that are down and not declared dead.
     pub(super) down: BTreeSet<NodeId>,
-    pub(super) reports: &'a LiteMap<NodeId, RingChangeProgress>,
     pub(super) name: &'a dyn Fn(NodeId) -> String,
-}
-
-/// Estimates the bytes of one replica of a partition, from the disk usage that its holder reported. Zero
-/// means unknown.
-///
-/// Keys are hashed, so all partitions have about the same size. If the holder has not reported, for example
-/// because it is dead, another member of its site provides the estimate.
-pub(super) fn estimate_partition_bytes(
-    plan: &ChangePlan,
-    reports: &LiteMap<NodeId, RingChangeProgress>,
-    holder: NodeId,
-) -> u64 {
-    let reported_by = |node: NodeId| {
-        let disk = reports.get(&node)?.disk_bytes;
-        let (replicas, _) = *plan.replicas_per_node.get(&node)?;
-        (disk != 0 && replicas != 0).then(|| disk.div_ceil(replicas))
-    };
-    let from_peers = || {
-        let peers = plan.old.members_in_site(&plan.old.member(holder)?.site);
-        peers.filter_map(|peer| reported_by(peer.id)).max()
-    };
-    reported_by(holder).or_else(from_peers).unwrap_or(0)
 }
 
 /// Names the kinds of request that fail in this bucket without a write quorum.
@@ -124,7 +99,6 @@ impl PlanWarningInputs<'_> {
     pub(super) fn warnings(&self) -> Vec<String> {
         let mut warnings = self.lost_key_warnings();
         warnings.extend(self.lost_site_warnings());
-        warnings.extend(self.disk_space_warnings());
         warnings.extend(self.few_replicas_warning());
         warnings.extend(self.down_nodes_warning());
         warnings.extend(self.quorum_warnings());
@@ -168,30 +142,6 @@ impl PlanWarningInputs<'_> {
             )
         };
         self.old.sites().filter(is_dead).map(lost).collect()
-    }
-
-    /// Warns about nodes that would receive more data than their disks can hold.
-    fn disk_space_warnings(&self) -> Vec<String> {
-        let mut incoming: LiteMap<NodeId, u64> = LiteMap::new();
-        for step in &self.plan.moves {
-            *incoming.entry(step.to).or_default() +=
-                estimate_partition_bytes(self.plan, self.reports, step.from);
-        }
-        let free = |node: &NodeId| self.reports.get(node).map_or(0, |report| report.disk_free);
-        // Old copies are deleted only after the ring change, and the storage engine needs spare space.
-        let tight = incoming
-            .into_iter()
-            .filter(|(node, bytes)| free(node) != 0 && free(node) < bytes + bytes / 4);
-        tight
-            .map(|(node, bytes)| {
-                let name = (self.name)(node);
-                let free_mib = free(&node) >> 20;
-                let incoming = bytes >> 20;
-                format!(
-                    "{name} will receive about {incoming} MiB and has {free_mib} MiB free: lower its weight"
-                )
-            })
-            .collect()
     }
 
     /// Warns about a participant's health condition, if the condition could stall the change.
@@ -291,25 +241,23 @@ mod tests {
         Member::new(name, "127.0.0.1:1", "z", 1).unwrap()
     }
 
-    fn warnings(down: &[&str], free: u64, w: u8) -> Vec<String> {
+    fn warnings(down: &[&str], w: u8) -> Vec<String> {
         let join = [("n1", Change::Join(member("n4")))];
-        warnings_for_changes(join, down, free, w)
+        warnings_for_changes(join, down, w)
     }
 
     fn warnings_for_changes<const CHANGES: usize>(
         changes: [(&str, Change); CHANGES],
         down: &[&str],
-        free: u64,
         w: u8,
     ) -> Vec<String> {
-        warnings_for_quorum((3, w), changes, down, free)
+        warnings_for_quorum((3, w), changes, down)
     }
 
     fn warnings_for_quorum<const CHANGES: usize>(
         (n, w): (u8, u8),
         changes: [(&str, Change); CHANGES],
         down: &[&str],
-        free: u64,
     ) -> Vec<String> {
         let names = ["n1", "n2", "n3"];
         let members = names.map(member).to_vec();
@@ -320,22 +268,12 @@ mod tests {
             staged.stage(NodeId::from_name(name), change);
         }
         let plan = ChangePlan::new(&config, &staged, Placement::new(3)).unwrap();
-        let report = |name: &str| {
-            let progress = RingChangeProgress {
-                disk_bytes: 160 << 20,
-                disk_free: free,
-                ..RingChangeProgress::default()
-            };
-            (NodeId::from_name(name), progress)
-        };
-        let reports = ["n1", "n2", "n3", "n4"].map(report).into_iter().collect();
         let bucket = BucketInfo { name: "b".to_owned(), n, w, ..BucketInfo::default() };
         let plan_warnings = PlanWarningInputs {
             old: &config.ring,
             plan: &plan,
             buckets: &[bucket],
             down: down.iter().map(|name| NodeId::from_name(name)).collect(),
-            reports: &reports,
             name: &|node| {
                 let member = plan.ring.member(node);
                 member.map_or_else(String::new, |member| member.name.clone())
@@ -346,48 +284,41 @@ mod tests {
 
     #[test]
     fn healthy_plan_has_no_warnings() {
-        assert!(warnings(&[], 1 << 40, 2).is_empty());
+        assert!(warnings(&[], 2).is_empty());
     }
 
     #[test]
     fn shrinking_ring_causes_no_quorum_warning() {
         let leave = ["n2", "n3"].map(|name| (name, Change::Leave(name.to_owned())));
-        assert!(warnings_for_changes(leave, &[], 1 << 40, 3).is_empty());
+        assert!(warnings_for_changes(leave, &[], 3).is_empty());
     }
 
     #[test]
     fn plan_warns_when_only_replica_is_removed() {
         let remove = || [("n1", Change::Remove("n1".to_owned()))];
-        let lines = warnings_for_quorum((1, 1), remove(), &["n1"], 1 << 40);
+        let lines = warnings_for_quorum((1, 1), remove(), &["n1"]);
         assert!(
             lines[0].starts_with("all keys in ") && lines[0].ends_with("with n=1: b"),
             "{lines:?}"
         );
-        let lines = warnings_for_quorum((3, 1), remove(), &["n1"], 1 << 40);
+        let lines = warnings_for_quorum((3, 1), remove(), &["n1"]);
         assert!(!lines.iter().any(|line| line.contains("lost")), "{lines:?}");
     }
 
     #[test]
     fn plan_warns_about_low_replication_factor() {
         let join = || [("n1", Change::Join(member("n4")))];
-        let lines = warnings_for_quorum((1, 1), join(), &[], 1 << 40);
+        let lines = warnings_for_quorum((1, 1), join(), &[]);
         assert!(lines[0].contains("b (n=1)"), "{lines:?}");
-        assert!(warnings_for_quorum((3, 1), join(), &[], 1 << 40).is_empty());
-    }
-
-    #[test]
-    fn plan_warns_about_insufficient_disk_space() {
-        let lines = warnings(&[], 130 << 20, 2);
-        assert_eq!(lines.len(), 1, "{lines:?}");
-        assert!(lines[0].starts_with("n4 will receive about 120 MiB and has 130 MiB free"));
+        assert!(warnings_for_quorum((3, 1), join(), &[]).is_empty());
     }
 
     #[test]
     fn plan_warns_about_down_node_and_unmet_quorum() {
-        let lines = warnings(&["n2"], 1 << 40, 2);
+        let lines = warnings(&["n2"], 2);
         assert_eq!(lines.len(), 1, "{lines:?}");
         assert!(lines[0].starts_with("n2 is down"));
-        let lines = warnings(&["n2"], 1 << 40, 3);
+        let lines = warnings(&["n2"], 3);
         assert!(lines[1].contains("bucket b fail in 12 partitions"), "{lines:?}");
     }
 }

@@ -131,6 +131,13 @@ pub enum RangeReadPurpose {
         #[serde(rename = "only")]
         only_bucket: Option<BucketId>,
     },
+    /// For `ring plan`: no rows, but a [`PageExtra::Sizes`] of the whole store.
+    Sizes {
+        /// The number of equal token ranges to distinguish, which is a valid number of partitions.
+        ranges: u32,
+        /// The receiver stops reading after this many milliseconds.
+        time_ms: u32,
+    },
 }
 
 impl RangeReadPurpose {
@@ -142,9 +149,11 @@ impl RangeReadPurpose {
             | Self::Items { .. }
             | Self::Index(_)
             | Self::Changes(_) => TrafficClass::Data,
-            Self::Inspection | Self::Transfer { .. } | Self::Quarantine | Self::Digest { .. } => {
-                TrafficClass::Bulk
-            }
+            Self::Inspection
+            | Self::Transfer { .. }
+            | Self::Quarantine
+            | Self::Digest { .. }
+            | Self::Sizes { .. } => TrafficClass::Bulk,
         }
     }
 }
@@ -250,6 +259,29 @@ pub enum PageExtra {
         #[serde(rename = "share")]
         time_share: u32,
     },
+    /// The sizes of the node's buckets.
+    Sizes(Vec<BucketSizeSample>),
+}
+
+/// The size of one bucket in one node's store, from the lowest token up to where the node stopped reading.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BucketSizeSample {
+    /// The bucket.
+    pub bucket: BucketId,
+    /// The number of each token range that has records, in ascending order, with the bytes of their store
+    /// keys and records. The token `stopped_in` is not included.
+    pub range_bytes: Vec<(u32, u64)>,
+    /// `None` if the node has read the whole bucket.
+    pub stopped_in: Option<LastToken>,
+}
+
+/// The token at which a node stopped reading. It may have more records, since a collection has one token.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LastToken {
+    /// The token.
+    pub token: u64,
+    /// The bytes that were read with this token.
+    pub bytes: u64,
 }
 
 /// The records that the source of a transfer may lack although it has acknowledged them.

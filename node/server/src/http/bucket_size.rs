@@ -1,17 +1,8 @@
-//! Measures a bucket with a bounded effort: lists its first keys, and reads some of them.
-//!
-//! No node keeps a count for each bucket. These are ordinary reads with the caller's role and the bucket's
-//! quorum, so they work wherever the bucket is placed, and while nodes are down.
-
-use std::time::Duration;
+//! Serves the size of a bucket.
 
 use axum::{Json, extract::State, http::HeaderMap};
-use bytes::Bytes;
-use futures_util::{StreamExt as _, stream};
-use quorate_ring::Token;
 use quorate_runtime::message::Principal;
-use quorate_wire::{GetRequest, KeyItem, KeysRequest, Request, Response, Version};
-use tokio::time::Instant;
+use quorate_wire::{Request, Response};
 
 use super::{
     buckets::{PathParams, path_params},
@@ -20,18 +11,8 @@ use super::{
 };
 use crate::{
     observe::metrics::Op,
-    view::bucket_size::{BucketSample, SizeView},
+    view::bucket_size::{SizeView, measure_bucket},
 };
-
-const TIMEOUT_MS: u32 = 5_000;
-const PAGE_ITEMS: u32 = 1_000;
-/// Listing stops after this many items, or after `LISTING_TIME_MAX`.
-const LISTED_ITEMS_MAX: usize = 5_000;
-const LISTING_TIME_MAX: Duration = Duration::from_secs(2);
-/// Sampling stops after this many reads, or after `SAMPLED_BYTES_MAX` bytes.
-const SAMPLED_READS_MAX: usize = 100;
-const SAMPLED_BYTES_MAX: usize = 16 << 20;
-const CONCURRENT_READS: usize = 4;
 
 /// `/v1/buckets/NAME/size`: the keys, items and bytes of a bucket, each marked as exact or approximate.
 pub(super) async fn get_bucket_size(
@@ -41,98 +22,26 @@ pub(super) async fn get_bucket_size(
 ) -> Result<Json<SizeView>, HttpError> {
     let principal = web.principal_from_token(&headers)?;
     let bucket = path_params(name)?;
-    let reader = BucketSampler { web: &web, principal: &principal, bucket: &bucket };
-    let (listed, is_complete) = reader.list_first_items().await?;
-    let seed = web.host.cluster_config().ring.seed();
-    let last = listed.last().map(|item| Token::for_key(seed, &bucket, &item.key));
-    Ok(Json(SizeView::new(&BucketSample {
-        listed: &listed,
-        last_token: (!is_complete).then(|| last.unwrap_or(Token::new(0))),
-        sizes: &reader.sample_item_sizes(&listed).await?,
-    })))
+    let token_seed = web.host.cluster_config().ring.seed();
+    let send = |request| send_request(&web, &principal, request);
+    Ok(Json(measure_bucket(&bucket, token_seed, send).await?))
 }
 
-struct BucketSampler<'a> {
-    web: &'a HttpFrontend,
-    principal: &'a Principal,
-    bucket: &'a str,
-}
-
-impl BucketSampler<'_> {
-    /// Returns the first items of the bucket, and whether the listing is complete.
-    async fn list_first_items(&self) -> Result<(Vec<KeyItem>, bool), HttpError> {
-        let mut listed = Vec::new();
-        let mut cursor = Bytes::new();
-        let began = Instant::now();
-        while listed.len() < LISTED_ITEMS_MAX && began.elapsed() < LISTING_TIME_MAX {
-            let request = Request::Keys(KeysRequest {
-                bucket: self.bucket.to_owned(),
-                prefix: Bytes::new(),
-                cursor,
-                limit: PAGE_ITEMS,
-                r: None,
-                timeout_ms: TIMEOUT_MS,
-                ..KeysRequest::default()
-            });
-            let Response::Keys(page) = self.send_request(request).await? else {
-                return Err(HttpError::unexpected_response());
-            };
-            listed.extend(page.items);
-            let Some(next) = page.cursor else {
-                return Ok((listed, true));
-            };
-            cursor = next;
-        }
-        Ok((listed, false))
+async fn send_request(
+    web: &HttpFrontend,
+    principal: &Principal,
+    request: Request,
+) -> Result<Response, HttpError> {
+    let host = &web.host;
+    let expected = host.buffers.response_sizes.estimate(&request);
+    let submit = |request| host.submit_with_metric_label(Op::Admin, request, principal);
+    let response = host
+        .buffers
+        .read_with_reserved_memory(&principal.name, request, expected, &host.metrics, submit)
+        .await;
+    let response = response.map_err(|_| HttpError::node_stopping())?;
+    if let Response::Error(error) = response {
+        return Err(error.into());
     }
-
-    /// Returns the sizes of some items, which are spread evenly over `listed`.
-    async fn sample_item_sizes(&self, listed: &[KeyItem]) -> Result<Vec<usize>, HttpError> {
-        let count = listed.len().min(SAMPLED_READS_MAX);
-        let reads = (0..count).map(|at| self.read_item_size(&listed[at * listed.len() / count]));
-        let mut reads = stream::iter(reads).buffered(CONCURRENT_READS);
-        let mut sizes = Vec::new();
-        while sizes.iter().sum::<usize>() < SAMPLED_BYTES_MAX
-            && let Some(size) = reads.next().await
-        {
-            sizes.push(size?);
-        }
-        Ok(sizes)
-    }
-
-    async fn read_item_size(&self, item: &KeyItem) -> Result<usize, HttpError> {
-        let request = Request::Get(GetRequest {
-            bucket: self.bucket.to_owned(),
-            key: item.key.clone(),
-            sort: item.sort.clone(),
-            timeout_ms: TIMEOUT_MS,
-            ..GetRequest::default()
-        });
-        let mut bytes = item.key.len() + item.sort.len();
-        if let Response::Got(got) = self.send_request(request).await? {
-            bytes += got.siblings.iter().map(Version::value_bytes).sum::<usize>();
-        }
-        Ok(bytes)
-    }
-
-    async fn send_request(&self, request: Request) -> Result<Response, HttpError> {
-        let host = &self.web.host;
-        let expected = host.buffers.response_sizes.estimate(&request);
-        let submit = |request| host.submit_with_metric_label(Op::Admin, request, self.principal);
-        let response = host
-            .buffers
-            .read_with_reserved_memory(
-                &self.principal.name,
-                request,
-                expected,
-                &host.metrics,
-                submit,
-            )
-            .await;
-        let response = response.map_err(|_| HttpError::node_stopping())?;
-        if let Response::Error(error) = response {
-            return Err(error.into());
-        }
-        Ok(response)
-    }
+    Ok(response)
 }

@@ -213,7 +213,7 @@ async fn fetch_bucket_infos(
     Ok(list)
 }
 
-/// `/v1/buckets`: the output of `bucket list`.
+/// `/v1/buckets`: the output of `bucket list`, without sizes.
 pub(super) async fn get_bucket_list(State(web): HttpState, headers: HeaderMap) -> JsonResult {
     let buckets = &fetch_bucket_infos(&web, &headers).await?;
     Ok(Json(view::to_json_value(BucketsView { buckets })))

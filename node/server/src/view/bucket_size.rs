@@ -3,17 +3,24 @@
 //! A listing is ordered by token, which is a hash. Its beginning is therefore a random sample of the keys,
 //! and the last token indicates which fraction of all keys has been listed.
 
+mod sampler;
+
+use std::fmt;
+
 use quorate_ring::Token;
 use quorate_wire::KeyItem;
 use schemars::JsonSchema;
 use serde::Serialize;
+
+pub use self::sampler::measure_bucket;
+use super::text_formats::format_size;
 
 /// The minimum number of listed keys from which the total is extrapolated.
 const EXTRAPOLATION_KEYS_MIN: usize = 100;
 
 /// What a bucket holds, without replicas, deleted keys and expired values.
 #[derive(Debug, PartialEq, Eq, Serialize, JsonSchema)]
-pub(crate) struct SizeView {
+pub struct SizeView {
     /// The number of keys. In a sorted bucket, each is a collection.
     keys: Amount,
     /// The number of items in all collections. Equal to `keys` unless the bucket is sorted.
@@ -82,6 +89,19 @@ impl SizeView {
     }
 }
 
+/// Formats the size as in `bucket list`: `keys=12 size=~1.5MiB`. `~` marks an estimate, and `>=` a lower bound.
+impl fmt::Display for SizeView {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let sign = |amount: Amount| match amount.accuracy {
+            Accuracy::Exact => "=",
+            Accuracy::Estimate => "=~",
+            Accuracy::AtLeast => ">=",
+        };
+        let size = format_size(self.bytes.value).replace(' ', "");
+        write!(f, "keys{}{} size{}{size}", sign(self.keys), self.keys.value, sign(self.bytes))
+    }
+}
+
 /// Returns `value * all / part`.
 fn extrapolate(value: u64, all: u64, part: u64) -> u64 {
     let scaled = u128::from(value) * u128::from(all) / u128::from(part.max(1));
@@ -135,5 +155,6 @@ mod tests {
     fn few_large_collections_give_only_lower_bound() {
         let expected = [2, 5_000, 40].map(|value| (value, Accuracy::AtLeast));
         assert_eq!(parts(&measure(4, 3_000, 5_000)), expected);
+        assert_eq!(measure(4, 3_000, 5_000).to_string(), "keys>=2 size>=40B");
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, Placement, Ring, SiteCounts, Token};
-use quorate_wire::{PlanMove, RingPlan, RingStatus, TransferRow};
+use quorate_wire::{RingPlan, RingStatus, TransferRow};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
@@ -186,8 +186,8 @@ pub struct PlanView<'a> {
     staged: &'a [String],
     digest: &'a str,
     partitions: u32,
-    moves: &'a [PlanMove],
-    /// The estimated size of all moves; null if unknown.
+    moves: Vec<PlanMoveView<'a>>,
+    /// The estimated size of all moves, before compression; null if unknown.
     bytes: Option<u64>,
     nodes: Vec<PlanNodeView<'a>>,
     balance_before: f64,
@@ -202,18 +202,35 @@ pub struct PlanView<'a> {
     commit: &'a str,
 }
 
+/// A partition from which a node receives data.
+#[derive(Debug, Serialize, JsonSchema)]
+struct PlanMoveView<'a> {
+    partition: u32,
+    /// The node that loses the replica. If the partition only gains a replica, a node that has a copy.
+    from: &'a str,
+    to: &'a str,
+    /// The estimated size; null if unknown.
+    bytes: Option<u64>,
+}
+
+/// A node's weight, partitions and bytes. A weight is null outside the ring, and a size if it is unknown.
 #[derive(Debug, Serialize, JsonSchema)]
 struct PlanNodeView<'a> {
     name: &'a str,
     #[serde(skip_serializing_if = "str::is_empty")]
     site: &'a str,
     zone: &'a str,
+    weight_before: Option<u32>,
+    weight_after: Option<u32>,
     before: u64,
     after: u64,
     #[serde(rename = "in")]
     moves_in: u32,
     #[serde(rename = "out")]
     moves_out: u32,
+    bytes_before: Option<u64>,
+    bytes_after: Option<u64>,
+    bytes_in: Option<u64>,
 }
 
 impl<'a> PlanView<'a> {
@@ -223,18 +240,29 @@ impl<'a> PlanView<'a> {
             name: &node.name,
             site: &node.site,
             zone: &node.zone,
+            weight_before: node.weight_before,
+            weight_after: node.weight_after,
             before: node.before,
             after: node.after,
             moves_in: node.moves_in,
             moves_out: node.moves_out,
+            bytes_before: node.bytes_before,
+            bytes_after: node.bytes_after,
+            bytes_in: node.bytes_in,
+        });
+        let moves = plan.moves.iter().map(|step| PlanMoveView {
+            partition: step.partition,
+            from: &step.from,
+            to: &step.to,
+            bytes: plan.bytes.map(|_| step.bytes),
         });
         Self {
             epoch: plan.epoch,
             staged: &plan.staged,
             digest: &plan.digest,
             partitions: plan.partitions,
-            moves: &plan.moves,
-            bytes: bytes_to_move(plan),
+            moves: moves.collect(),
+            bytes: plan.bytes,
             nodes: nodes.collect(),
             balance_before: ppm_to_fraction(plan.balance_before_ppm),
             balance_after: ppm_to_fraction(plan.balance_after_ppm),
@@ -246,12 +274,6 @@ impl<'a> PlanView<'a> {
             commit: &plan.commit,
         }
     }
-}
-
-/// Returns the estimated size of a plan's moves. `None` if the size of any move is unknown.
-pub fn bytes_to_move(plan: &RingPlan) -> Option<u64> {
-    let moves = plan.moves.iter();
-    moves.map(|step| (step.bytes != 0).then_some(step.bytes)).sum()
 }
 
 /// Converts millionths to a fraction.

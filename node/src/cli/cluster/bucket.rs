@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use futures_util::{StreamExt as _, stream};
 use quorate_client::{Client, raw};
 use quorate_ring::Target;
 use quorate_server::view::{
     self,
+    bucket_size::{SizeView, measure_bucket},
     cluster::{BucketView, BucketsView},
     text_formats::{format_duration, format_size, parse_duration, parse_size},
 };
@@ -21,6 +23,10 @@ use crate::cli::{
     help_examples::examples,
     terminal::output::{CommandOutput, print_to_stderr},
 };
+
+/// How long `bucket list` measures, and how many buckets at a time.
+const MEASURING_TIME_MAX: Duration = Duration::from_secs(5);
+const CONCURRENT_MEASUREMENTS: usize = 4;
 
 /// Create, change and show buckets.
 #[derive(Debug, clap::Subcommand)]
@@ -56,7 +62,10 @@ pub(crate) enum BucketCommand {
         /// The bucket's name.
         name: String,
     },
-    /// Show all buckets.
+    /// Show all buckets and their sizes.
+    ///
+    /// A size counts keys and values once, without replicas and before compression. `~` marks an estimate from a
+    /// sample. The size is unknown if the bucket cannot be read within five seconds.
     #[command(after_help = examples(&["bucket list", "bucket list --output json"]))]
     List,
     /// Roll a bucket back to its version before the last `import --swap`. The current version is
@@ -292,6 +301,31 @@ async fn update_settings(
     out.print(json, || [vec![bucket_summary_line(&info)], staged_change_lines(&response)].concat())
 }
 
+/// Runs `bucket list`. A bucket that cannot be read in time has an unknown size.
+async fn list_buckets(client: &Client, out: &mut CommandOutput) -> Result<(), Failure> {
+    let buckets = &client.admin().buckets().await?;
+    let seed = raw::ring(client).await?.ring.seed();
+    let deadline = tokio::time::Instant::now() + MEASURING_TIME_MAX;
+    let measure = async |at: usize| {
+        let send = |request| raw::read(client, request);
+        let size = tokio::time::timeout_at(deadline, measure_bucket(&buckets[at].name, seed, send));
+        size.await.ok()?.ok()
+    };
+    let sizes = stream::iter(0..buckets.len()).map(|at| measure(at));
+    let sizes: Vec<Option<SizeView>> = sizes.buffered(CONCURRENT_MEASUREMENTS).collect().await;
+    let mut json = view::to_json_value(BucketsView { buckets });
+    for (at, size) in sizes.iter().enumerate() {
+        json["buckets"][at]["size"] = json!(size);
+    }
+    let describe = |(bucket, size): (&BucketInfo, &Option<SizeView>)| {
+        let size = size.as_ref().map_or_else(|| "size=unknown".to_owned(), SizeView::to_string);
+        let mut lines = bucket_detail_lines(bucket);
+        lines[0] = format!("{} {size}", lines[0]);
+        lines
+    };
+    out.print(json, || buckets.iter().zip(&sizes).flat_map(describe).collect())
+}
+
 impl BucketCommand {
     pub(crate) async fn run(
         &self,
@@ -320,12 +354,7 @@ impl BucketCommand {
             Self::Show { name } => {
                 BucketInfo { id: None, version_bound: None, ..client.admin().bucket(name).await? }
             }
-            Self::List => {
-                let buckets = &client.admin().buckets().await?;
-                return out.print(BucketsView { buckets }, || {
-                    buckets.iter().flat_map(bucket_detail_lines).collect()
-                });
-            }
+            Self::List => return list_buckets(client, out).await,
             Self::Rollback { name } => {
                 let (bucket, generation) = parse_bucket_and_generation(name);
                 let info = client.admin().roll_back(bucket, generation).await?;

@@ -11,7 +11,7 @@ use quorate_client::{Client, raw};
 use quorate_ring::SiteCounts;
 use quorate_server::view::{
     health::{is_ring_change_complete, ring_change_stall_reasons, ring_change_wait_reason},
-    ring::{PlanView, TransfersView, bytes_to_move, ppm_to_fraction},
+    ring::{PlanView, TransfersView, ppm_to_fraction},
     text_formats::{format_progress, format_size},
 };
 use quorate_wire::{Limit, RingPlan, RingRequest, RingStatus, StagedChange};
@@ -174,29 +174,40 @@ fn plan_lines(plan: &RingPlan) -> Vec<String> {
         Left("NODE"),
         LeftIfUsed("SITE"),
         Left("ZONE"),
-        Right("NOW"),
-        Right("AFTER"),
+        Right("WEIGHT"),
+        Right("PARTITIONS"),
         Right("IN"),
         Right("OUT"),
+        Right("SIZE"),
+        Right("RECEIVES"),
     ];
-    let rows = plan.nodes.iter().map(|node| {
+    let weight = |weight: Option<u32>| weight.map_or_else(|| "-".to_owned(), |it| it.to_string());
+    let size = |bytes: Option<u64>| bytes.map_or_else(|| "unknown".to_owned(), format_size);
+    let change = |[before, after]: [String; 2]| {
+        if before == after { before } else { format!("{before} -> {after}") }
+    };
+    let mut nodes = Vec::from_iter(&plan.nodes);
+    nodes.sort_by_key(|node| (&node.site, &node.name));
+    let rows = nodes.into_iter().map(|node| {
         [
             node.name.clone(),
             node.site.clone(),
             node.zone.clone(),
-            node.before.to_string(),
-            node.after.to_string(),
+            change([node.weight_before, node.weight_after].map(weight)),
+            change([node.before, node.after].map(|count| count.to_string())),
             node.moves_in.to_string(),
             node.moves_out.to_string(),
+            change([node.bytes_before, node.bytes_after].map(size)),
+            size(node.bytes_in),
         ]
     });
     lines.extend(format_table(columns, rows));
-    let size = bytes_to_move(plan).map_or_else(
+    let size = plan.bytes.map_or_else(
         || "of unknown size".to_owned(),
         |bytes| format!("about {}", format_size(bytes)),
     );
     lines.push(format!(
-        "{} replicas move, {size}; {:.1}% of all replicas (the minimum possible is {:.1}%)",
+        "{} replicas move, {size}; {:.1}% of all replicas (these shares need at least {:.1}%)",
         plan.moves.len(),
         ppm_to_fraction(plan.moved_share_ppm) * 100.0,
         ppm_to_fraction(plan.minimum_share_ppm) * 100.0,

@@ -1,14 +1,24 @@
-//! `quorate ring show`: shows which nodes hold a partition or a key.
+//! `quorate ring show`: shows each node's share of the ring, or which nodes hold a partition or a key.
 
-use std::{ffi::OsString, os::unix::ffi::OsStrExt as _};
+use std::{collections::BTreeMap, ffi::OsString, os::unix::ffi::OsStrExt as _};
 
 use quorate_client::{Client, raw};
-use quorate_ring::{Partition, Ring, Token};
+use quorate_ring::{Member, NodeId, Partition, Ring, Token};
 use quorate_server::view::ring::{PartitionView, RingView};
+use quorate_wire::BucketInfo;
 
-use crate::cli::{failure::Failure, terminal::output::CommandOutput};
+use crate::cli::{
+    failure::Failure,
+    terminal::{
+        output::CommandOutput,
+        table::{
+            Column::{Left, LeftIfUsed, Right},
+            format_table,
+        },
+    },
+};
 
-/// Show the ring, one partition, or the nodes of one key.
+/// Show each node's share of the ring, or the nodes of one partition or key.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RingShowArgs {
     /// Show only this partition.
@@ -43,27 +53,57 @@ impl RingShowArgs {
             PartitionView::new(ring, Partition(partition), quorate_ring::Placement::ALL_REPLICAS)
         } else {
             let view = RingView::new(ring, info.state);
-            return out.print(&view, || ring_lines(ring, &view));
+            let buckets = client.admin().buckets().await?;
+            return out.print(&view, || ring_lines(ring, &view, &buckets));
         };
         out.print(&partition, || partition_lines(&partition))
     }
 }
 
-fn ring_lines(ring: &Ring, view: &RingView<'_>) -> Vec<String> {
-    let mut lines = vec![format!("ring {}   {}", view.epoch, view.state)];
+fn ring_lines(ring: &Ring, view: &RingView<'_>, buckets: &[BucketInfo]) -> Vec<String> {
+    let partitions = ring.partitions().count();
+    let mut lines = vec![format!("ring {}   {}   {partitions} partitions", view.epoch, view.state)];
     let placements = view.placements.iter();
     lines.extend(placements.map(|(name, counts)| format!("placement {name}   {counts}")));
-    let list = |site: &str, partition| {
-        let nodes = ring.preference_list(site, partition, u8::MAX).iter();
-        let members = nodes.filter_map(|node| ring.member(*node));
-        let names = members.map(|member| member.name.as_str()).collect::<Vec<_>>().join(" ");
-        if ring.has_several_sites() { format!("{site}: {names}") } else { names }
-    };
-    lines.extend((0..ring.partitions().count()).map(|number| {
-        let lists: Vec<_> = ring.sites().map(|site| list(site, Partition(number))).collect();
-        format!("{number:>6}  {}", lists.join("   "))
-    }));
+    lines.extend(member_table(ring, buckets));
+    lines.push(
+        "for preference lists, add --partition NUMBER, --key BUCKET KEY, or --output json"
+            .to_owned(),
+    );
     lines
+}
+
+/// Returns a table of the members, with their partitions for each replication factor of the `buckets`.
+fn member_table(ring: &Ring, buckets: &[BucketInfo]) -> Vec<String> {
+    // The partitions of each node, by site and number of replicas.
+    let mut owned: BTreeMap<(&str, u8), BTreeMap<NodeId, u32>> = BTreeMap::new();
+    for (site, n) in buckets.iter().flat_map(|bucket| ring.replicas_per_site(bucket.placement())) {
+        owned.entry((site, n)).or_default();
+    }
+    for ((site, n), counts) in &mut owned {
+        for partition in (0..ring.partitions().count()).map(Partition) {
+            for node in ring.preference_list(site, partition, *n) {
+                *counts.entry(*node).or_default() += 1;
+            }
+        }
+    }
+    let mut members: Vec<&Member> = ring.members().iter().collect();
+    members.sort_by_key(|member| (&member.site, &member.name));
+    let rows = members.into_iter().map(|member| {
+        let here = owned.iter().filter(|((site, _), _)| *site == member.site);
+        let counts = here
+            .map(|((_, n), counts)| format!("{} (n={n})", counts.get(&member.id).unwrap_or(&0)));
+        [
+            member.name.clone(),
+            if ring.has_several_sites() { member.site.clone() } else { String::new() },
+            member.zone.clone(),
+            member.weight.to_string(),
+            counts.collect::<Vec<_>>().join(", "),
+        ]
+    });
+    let columns =
+        [Left("NODE"), LeftIfUsed("SITE"), Left("ZONE"), Right("WEIGHT"), Left("PARTITIONS")];
+    format_table(columns, rows)
 }
 
 fn partition_lines(partition: &PartitionView) -> Vec<String> {

@@ -23,6 +23,7 @@ const COLOURS = 12;
 /** The polling intervals: for this node's status, and for queries that involve every node. */
 const STATUS_POLL_MS = 1000;
 const CLUSTER_POLL_MS = 3000;
+const PLAN_POLL_MS = 60_000;
 
 const COLOURS_ITEM = `quorate-colours:${location.pathname}`;
 const colours = new Map(JSON.parse(sessionStorage.getItem(COLOURS_ITEM)));
@@ -53,6 +54,7 @@ const view = {
   ring: null,
   buckets: [],
   transfers: null,
+  plan: null,
   order: [],
   since: new Map(),
   updatedAt: 0,
@@ -191,11 +193,20 @@ function showFailures(samples) {
   );
 }
 
+/** A plan makes every node read a sample of its store, so it is reused while the same changes are staged. */
+async function fetchPlan({ epoch, staged }) {
+  const changes = JSON.stringify([epoch, staged]);
+  if (view.plan?.changes !== changes || view.plan.expires < Date.now()) {
+    view.plan = { changes, expires: Date.now() + PLAN_POLL_MS, body: await fetchJson("v1/plan") };
+  }
+  return view.plan.body;
+}
+
 async function refreshMaintenance() {
   const [pairs, transfers] = await Promise.all([fetchJson("v1/repair"), fetchJson("v1/transfers")]);
   let plan = null;
   if (transfers.staged.length && transfers.state === "stable") {
-    plan = await fetchJson("v1/plan").catch((error) => ({ error: error.message }));
+    plan = await fetchPlan(transfers).catch((error) => ({ error: error.message }));
   }
   view.transfers = transfers;
   if (!view.ring) return;

@@ -115,7 +115,7 @@ function staged(view, { staged }, plan) {
         fact("replicas to move", `${plural(plan.moves.length, "replica")}, ${size}`),
         fact(
           "share of all replicas",
-          `${percent(plan.moved_share)} (minimum ${percent(plan.minimum_share)})`,
+          `${percent(plan.moved_share)} (at least ${percent(plan.minimum_share)})`,
         ),
         fact(
           "fullest node relative to the mean",

@@ -26,6 +26,7 @@ pub(super) fn zone_table(nodes: &[NodeStatus]) -> Vec<String> {
         LeftIfUsed("SITE"),
         Left("ZONE"),
         Right("UP"),
+        Right("WEIGHT"),
         Right("DISK"),
         Left("FULLEST"),
         Right("HINTS"),
@@ -50,6 +51,7 @@ pub(super) fn zone_table(nodes: &[NodeStatus]) -> Vec<String> {
             (*site).clone(),
             (*zone).clone(),
             format!("{up} of {}", nodes.len()),
+            sum(|node| node.weight.into()).to_string(),
             reported(format_size(sum(|node| node.disk_bytes))),
             fullest.map_or_else(
                 || "-".to_owned(),

@@ -1,6 +1,7 @@
 //! Samples of range reads and of their pages.
 
 use super::*;
+use crate::message::range_read::{BucketSizeSample, LastToken};
 
 pub(super) fn requests() -> Vec<Message> {
     let bucket = BucketId(1);
@@ -24,6 +25,7 @@ pub(super) fn requests() -> Vec<Message> {
         RangeReadPurpose::Quarantine,
         RangeReadPurpose::Records { bucket, prefix: KEY, values: true },
         RangeReadPurpose::Digest { expected: 7, only_bucket: Some(bucket) },
+        RangeReadPurpose::Sizes { ranges: 8, time_ms: 9 },
     ];
     let mut reads =
         kinds.map(|kind| ReadRange::new(kind, StoreRange { start: KEY, end: VALUE }, 9));
@@ -77,6 +79,11 @@ pub(super) fn pages() -> Vec<Message> {
             missing: <_>::default(),
         }),
         page(PageExtra::Digest { hashes: vec![7], time_share: 500 }),
+        page(PageExtra::Sizes(vec![BucketSizeSample {
+            bucket: BucketId(1),
+            range_bytes: vec![(2, 3)],
+            stopped_in: Some(LastToken { token: 4, bytes: 5 }),
+        }])),
         Err(PageRejection::Busy),
         Err(PageRejection::Incomplete),
         Err(PageRejection::Gap),

@@ -1,0 +1,203 @@
+//! Describes a plan to an operator, after asking the members for the sizes of their buckets.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use litemap::LiteMap;
+use quorate_gossip::Instant;
+use quorate_model::{format_gate, storage::scan::StoreRange};
+use quorate_ring::{Change, ChangePlan, NodeId, Phase, Ring, StagedChanges};
+use quorate_runtime::{
+    cluster::buckets::Catalogue,
+    context::{Cx, Origin},
+    message::{
+        range_read::{EpochFence, PageExtra, RangeReadPurpose, ReadRange},
+        ring_change::RingChangeProgress,
+    },
+    poll_nodes::poll_nodes,
+};
+use quorate_wire::{BucketInfo, ConditionKind, PlanMove, PlanNode, Response, RingPlan};
+
+use crate::ring_changes::{
+    plan_capacity::{disk_space_warnings, missing_zone_warnings, nodes_stay_full_warnings},
+    plan_sizes::PlanSizes,
+    plan_warnings::{PlanWarningInputs, describe_quorum_changes, describe_site_loss_impact},
+    transfer::plan::ring_change_participants,
+};
+
+/// The longest wait for the members' sizes. It never takes more than half of the request's time.
+const SIZES_WAIT_MAX: Duration = Duration::from_secs(4);
+
+/// Responds to `ring plan`. All but the sizes is worked out now, because the configuration may change
+/// during the wait.
+pub(super) fn respond_with_plan(
+    cx: &mut Cx<'_>,
+    origin: Origin,
+    deadline: Instant,
+    staged: &StagedChanges,
+    reports: LiteMap<NodeId, RingChangeProgress>,
+    plan: ChangePlan,
+) {
+    let mut catalogue = cx.cluster.catalogue.clone();
+    catalogue.set_placements(&plan.ring, &plan.buckets);
+    let reply = describe_without_sizes(cx, staged, &catalogue, &plan);
+    let buckets: BTreeMap<_, _> =
+        catalogue.ids().filter_map(|id| Some((id, catalogue.placement(id)?))).collect();
+    let wait = ((deadline - cx.now.mono) / 2).min(SIZES_WAIT_MAX);
+    let kind = RangeReadPurpose::Sizes {
+        ranges: plan.ranges().count(),
+        time_ms: u32::try_from(wait.as_millis() / 2).unwrap_or(u32::MAX),
+    };
+    let call =
+        ReadRange { fence: EpochFence::Off, ..ReadRange::new(kind, StoreRange::default(), 1) };
+    let can_measure =
+        format_gate::SIZE_SAMPLES.is_enabled_at_version(cx.cluster.cluster_format_version());
+    let mut members: Vec<NodeId> = plan.old.members().iter().map(|member| member.id).collect();
+    members.retain(|node| can_measure && cx.cluster.is_up(*node) && !plan.dead.contains(node));
+    let has_members = !members.is_empty();
+    let finish = move |samples: Vec<(NodeId, &_)>| {
+        let sizes = PlanSizes::from_samples(&plan, &buckets, samples.into_iter());
+        let mut reply = reply.clone();
+        if let Some(sizes) = &sizes {
+            add_sizes(&mut reply, &plan, sizes);
+        }
+        reply.warnings.extend(disk_space_warnings(&plan, sizes, &reports));
+        Response::Plan(Box::new(reply))
+    };
+    if !has_members {
+        return cx.reply(origin, finish(Vec::new()));
+    }
+    poll_nodes(cx, origin, members, &call, cx.now.mono + wait, move |_, pages| {
+        let mut all = Vec::new();
+        for (node, page) in pages.responses() {
+            if let Ok(page) = page
+                && let Some(PageExtra::Sizes(samples)) = &page.extra
+            {
+                all.extend(samples.iter().map(|sample| (node, sample)));
+            }
+        }
+        finish(all)
+    });
+}
+
+/// Fills in the sizes. The moves and nodes of `reply` have the order of those in `plan`.
+fn add_sizes(reply: &mut RingPlan, plan: &ChangePlan, sizes: &PlanSizes) {
+    reply.bytes = Some(sizes.of_all_moves());
+    for (row, step) in reply.moves.iter_mut().zip(&plan.moves) {
+        row.bytes = sizes.of_move(step.partition, step.to);
+    }
+    for (row, node) in reply.nodes.iter_mut().zip(plan.nodes.keys()) {
+        let bytes = sizes.of_node(*node);
+        row.bytes_before = Some(bytes.before);
+        row.bytes_after = Some(bytes.after);
+        row.bytes_in = Some(bytes.incoming);
+    }
+}
+
+/// `catalogue` has the buckets as they are after the plan.
+fn describe_without_sizes(
+    cx: &Cx<'_>,
+    staged: &StagedChanges,
+    catalogue: &Catalogue,
+    plan: &ChangePlan,
+) -> RingPlan {
+    let member = |node: NodeId| {
+        let member = plan.ring.member(node).or_else(|| plan.old.member(node));
+        member.expect("a plan names only the members of its rings")
+    };
+    let moves = plan.moves.iter().map(|step| PlanMove {
+        partition: step.partition.0,
+        from: member(step.from).name.clone(),
+        to: member(step.to).name.clone(),
+        bytes: 0,
+    });
+    let weight = |ring: &Ring, node| ring.member(node).map(|member| member.weight);
+    let has_sites = plan
+        .old
+        .sites()
+        .chain(plan.ring.sites())
+        .any(|site| site != plan.old.default_bucket_site());
+    let nodes = plan.nodes.iter().map(|(&node, partitions)| PlanNode {
+        name: member(node).name.clone(),
+        site: if has_sites { member(node).site.clone() } else { String::new() },
+        zone: member(node).zone.clone(),
+        weight_before: weight(&plan.old, node),
+        weight_after: weight(&plan.ring, node),
+        before: partitions.before,
+        after: partitions.after,
+        moves_in: u32::try_from(partitions.gained).unwrap_or(u32::MAX),
+        moves_out: u32::try_from(partitions.lost).unwrap_or(u32::MAX),
+        ..PlanNode::default()
+    });
+    let digest = &plan.digest;
+    let commit = if plan.declares_majority_dead(&cx.cluster.ring) {
+        format!("quorate ring commit --force {} {digest}", cx.cluster.name)
+    } else {
+        format!("quorate ring commit {digest}")
+    };
+    let buckets = catalogue.list();
+    RingPlan {
+        epoch: cx.cluster.config.epoch.get(),
+        staged: staged.changes().map(Change::to_cli_arguments).collect(),
+        digest: digest.clone(),
+        commit,
+        partitions: plan.ring.partitions().count(),
+        moves: moves.collect(),
+        bytes: None,
+        nodes: nodes.collect(),
+        balance_before_ppm: to_parts_per_million(plan.imbalance.0),
+        balance_after_ppm: to_parts_per_million(plan.imbalance.1),
+        moved_share_ppm: to_parts_per_million(plan.moved_share),
+        minimum_share_ppm: to_parts_per_million(plan.min_moved_share),
+        quorums: describe_quorum_changes(&cx.cluster.catalogue.list(), &buckets, plan),
+        site_losses: describe_site_loss_impact(&plan.ring, &buckets),
+        under_replicated: plan.under_replicated,
+        warnings: plan_warnings(cx, &buckets, plan),
+    }
+}
+
+/// The warnings of the plan, and those about nodes that are down, unhealthy or not relieved.
+fn plan_warnings(cx: &Cx<'_>, buckets: &[BucketInfo], plan: &ChangePlan) -> Vec<String> {
+    let placements = cx.cluster.catalogue.distinct_placements();
+    let mut members = ring_change_participants(&plan.old, &plan.ring, &placements);
+    members.retain(|node| !plan.dead.contains(node));
+    let down = members.iter().copied().filter(|node| !cx.cluster.is_up(*node));
+    let plan_warnings = PlanWarningInputs {
+        old: &plan.old,
+        plan,
+        buckets,
+        down: down.collect(),
+        name: &|node| cx.cluster.node_name(node),
+    };
+    let config = &cx.cluster.config;
+    let mut warnings = plan.warnings.clone();
+    if config.phase == Phase::Moving {
+        let note = &config.note;
+        warnings.push(format!("this aborts the ring change in progress: {note}"));
+    }
+    let rebuilt = plan.nodes.keys().copied();
+    let rebuilt =
+        rebuilt.filter(|node| config.is_suspended_for_rebuild(*node) && !plan.dead.contains(node));
+    warnings.extend(cx.cluster.node_names(rebuilt).iter().map(|name| {
+        format!(
+            "{name} is being rebuilt, and this change would pause the rebuild: consider \
+             waiting for the rebuild to finish"
+        )
+    }));
+    warnings.extend(members.iter().filter_map(|&node| {
+        plan_warnings.health_warning(node, cx.cluster.ring_change_blocker(node)?)
+    }));
+    warnings.extend(plan_warnings.warnings());
+    let is_full = |node| cx.cluster.ring_change_blocker(node) == Some(ConditionKind::DiskFull);
+    warnings.extend(nodes_stay_full_warnings(plan, &is_full));
+    warnings.extend(missing_zone_warnings(plan));
+    warnings
+}
+
+#[expect(
+    clippy::cast_possible_truncation,
+    clippy::cast_sign_loss,
+    reason = "shares and balances are small and positive"
+)]
+fn to_parts_per_million(fraction: f64) -> u64 {
+    (fraction * 1e6).round() as u64
+}
