@@ -49,7 +49,10 @@ use self::{
     failure::Failure,
     help::manual,
     node_setup::NodeSetupCommand,
-    terminal::output::{self, CommandOutput, OutputFormat, print_failure},
+    terminal::{
+        output::{self, CommandOutput, OutputFormat, print_failure},
+        signals,
+    },
 };
 
 /// Runs the command line of this process; returns the exit code.
@@ -57,6 +60,9 @@ use self::{
 pub fn main() -> u8 {
     if let Some(exit) = data::lock::watchdog::run_if_watchdog() {
         return exit;
+    }
+    if let Err(error) = signals::end_on_signals_as_first_process() {
+        return print_failure(&error.into(), output_format_from_args(env::args_os()));
     }
     let parsed = manual::build_clap_command().try_get_matches();
     match parsed.and_then(|matches| Cli::from_arg_matches(&matches)) {
@@ -71,13 +77,15 @@ pub fn main() -> u8 {
             logging::flush();
             result.unwrap_or_else(|failure| print_failure(&failure, format))
         }
-        Err(error)
-            if error.use_stderr()
-                && output_format_from_args(env::args_os()) == OutputFormat::Json =>
-        {
-            print_failure(&output::usage_failure_from_clap(&error), OutputFormat::Json)
-        }
         Err(error) => {
+            let format = output_format_from_args(env::args_os());
+            let words: Vec<_> = env::args_os().skip(1).collect();
+            if let Some(failure) = manual::other_systems_command_error(&error, &words) {
+                return print_failure(&failure, format);
+            }
+            if error.use_stderr() && format == OutputFormat::Json {
+                return print_failure(&output::usage_failure_from_clap(&error), format);
+            }
             // clap also reports `--help` and `--version` as errors. These print to stdout and exit with 0.
             let _ = error.print();
             u8::try_from(error.exit_code()).unwrap_or(2)

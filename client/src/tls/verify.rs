@@ -27,7 +27,7 @@ use super::{
 };
 
 /// Why a certificate from the right CA is rejected.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 enum CertificateRejection {
     #[error(transparent)]
     Identity(#[from] IdentityError),
@@ -37,6 +37,13 @@ enum CertificateRejection {
     NotANode(Role),
     #[error("expected node {expected}, but the certificate belongs to {found}")]
     Name { expected: String, found: String },
+}
+
+/// rustls puts this form into its own message, and offers no other way to get the text.
+impl std::fmt::Debug for CertificateRejection {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        std::fmt::Display::fmt(self, f)
+    }
 }
 
 impl From<CertificateRejection> for Error {

@@ -118,11 +118,17 @@ pub(crate) fn describe_connection_error(error: &ConnectionError) -> String {
     } else if let ConnectionError::ConnectionClosed(remote) = error
         && is_tls_alert(remote.error_code)
     {
-        let reason = remote.reason.escape_ascii();
-        format!("the peer rejected the connecting node's certificate ({reason})")
+        let reason = remote.reason.escape_ascii().to_string();
+        format!("the peer rejected the connecting node's certificate ({})", own_reason(&reason))
     } else {
-        error.to_string()
+        own_reason(&error.to_string()).to_owned()
     }
+}
+
+/// Extracts the reason that Quorate's verifier has given from a message of rustls, if it contains one.
+fn own_reason(message: &str) -> &str {
+    let wrapped = message.split_once("Other(OtherError(");
+    wrapped.and_then(|(_, rest)| rest.strip_suffix("))")).unwrap_or(message)
 }
 
 #[cfg(test)]

@@ -453,6 +453,10 @@ pub struct NodeStatus {
     /// True if no majority has confirmed cluster time to the node, so that it rejects requests that need it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub lacks_cluster_time: bool,
+    /// True for the node that has assembled this status. The states of the other nodes are as it sees them.
+    /// Release 0.5.0 marks no node.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_observer: bool,
 }
 
 impl NodeStatus {
@@ -562,6 +566,15 @@ pub struct ClusterStatus {
     pub cluster_version: ClusterVersion,
 }
 
+impl ClusterStatus {
+    /// Returns the name of the node whose view this status shows, if it is known.
+    #[must_use]
+    pub fn observer(&self) -> Option<&str> {
+        let mut all = self.nodes.iter().chain(&self.departed);
+        all.find(|node| node.is_observer).map(|node| node.name.as_str())
+    }
+}
+
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 fn is_cluster_v1(version: &ClusterVersion) -> bool {
     *version == ClusterVersion::V1
@@ -583,6 +596,6 @@ impl std::fmt::Display for UnderReplicated {
             1 => f.write_str("The ring has one node, so one lost disk loses their data")?,
             nodes => write!(f, "The ring has {nodes} nodes, so their keys have {nodes} replicas")?,
         }
-        f.write_str(". Add nodes: quorate ring stage join NODE")
+        f.write_str(". To add a node: quorate init --add HOST")
     }
 }

@@ -338,6 +338,12 @@ impl Node {
         Ok(response)
     }
 
+    /// Records whether the configuration of a node that has asked to join says `weight = 1`.
+    pub fn handle_stated_weight(&mut self, node: NodeId, is_stated: bool) {
+        self.shared.cluster.record_stated_weight(&mut self.shared.out, node, is_stated);
+        self.components.drain_queues(&mut self.shared);
+    }
+
     /// Responds to a node whose store [cannot be opened](quorate_runtime::cluster::unopenable_store), with a
     /// report on this node's data. The cluster status will show `message` for that node.
     ///

@@ -64,7 +64,7 @@ groups:
               unless on (job, cluster, namespace, instance) up == 1)`
               $labels.job $labels.cluster $labels.namespace $labels.cluster_id | query | sortByLabel "node"
             }}{{ if $i }}, {{ end }}{{ $member.Labels.node }}{{ end }}
-          runbook_url: node/docs/how-to/runbook.md#quorateclusterunreachable
+          runbook_url: file:///usr/share/doc/quorate/node/docs/how-to/runbook.md#quorateclusterunreachable
 
       - alert: QuorateMajorityLost
         expr: |
@@ -80,7 +80,7 @@ groups:
             {{ range $i, $member := printf "quorate:node:impaired{job=%q, cluster=%q, namespace=%q, cluster_id=%q}"
               $labels.job $labels.cluster $labels.namespace $labels.cluster_id | query | sortByLabel "node"
             }}{{ if $i }}, {{ end }}{{ $member.Labels.node }}{{ end }}
-          runbook_url: node/docs/how-to/runbook.md#quoratemajoritylost
+          runbook_url: file:///usr/share/doc/quorate/node/docs/how-to/runbook.md#quoratemajoritylost
 
       - alert: QuorateOperationsUnavailable
         expr: |
@@ -101,7 +101,7 @@ groups:
             }}{{ if $i }}, {{ end }}{{ $failing.Labels.operation }}
             ({{ $failing.Value | humanizePercentage }} of keys){{ end }}
           nodes: *impaired_nodes
-          runbook_url: node/docs/how-to/runbook.md#quorateoperationsunavailable
+          runbook_url: file:///usr/share/doc/quorate/node/docs/how-to/runbook.md#quorateoperationsunavailable
 
       - alert: QuorateQuorumsFail
         expr: |
@@ -114,7 +114,7 @@ groups:
           summary: >-
             Cluster {{ $labels.cluster_name }}: {{ $value | humanize }} requests per second fail to reach a quorum
             on {{ $labels.node }}.
-          runbook_url: node/docs/how-to/runbook.md#quoratequorumsfail
+          runbook_url: file:///usr/share/doc/quorate/node/docs/how-to/runbook.md#quoratequorumsfail
 
       - alert: QuorateNodeDown
         expr: quorate:node:unreachable unless on (job, cluster, namespace, cluster_name, cluster_id, node) quorate:node:up
@@ -123,7 +123,7 @@ groups:
         annotations:
           summary: >-
             Cluster {{ $labels.cluster_name }}: {{ $labels.node }} responds neither to its peers nor to Prometheus.
-          runbook_url: node/docs/how-to/runbook.md#quoratenodedown
+          runbook_url: file:///usr/share/doc/quorate/node/docs/how-to/runbook.md#quoratenodedown
 
       # A node in a crash loop is never down for long enough to raise QuorateNodeDown.
       - alert: QuorateNodeRestarts
@@ -134,7 +134,7 @@ groups:
         annotations:
           summary: >-
             Cluster {{ $labels.cluster_name }}: {{ $labels.node }} has restarted {{ $value }} times in 30 minutes.
-          runbook_url: node/docs/how-to/runbook.md#quoratenoderestarts
+          runbook_url: file:///usr/share/doc/quorate/node/docs/how-to/runbook.md#quoratenoderestarts
 
       - alert: QuorateNetworkPartition
         expr: quorate:node:unreachable and on (job, cluster, namespace, cluster_name, cluster_id, node) quorate:node:up
@@ -143,7 +143,7 @@ groups:
         annotations:
           summary: >-
             Cluster {{ $labels.cluster_name }}: {{ $labels.node }} is running, but some members cannot reach it.
-          runbook_url: node/docs/how-to/runbook.md#quoratenetworkpartition
+          runbook_url: file:///usr/share/doc/quorate/node/docs/how-to/runbook.md#quoratenetworkpartition
 
       - alert: QuorateNodeCannotServe
         expr: quorate:condition{condition=~"disk_hanging|store_unopenable|certificate_expired|certificate_revoked", severity="critical"}
@@ -153,7 +153,7 @@ groups:
           summary: >-
             Cluster {{ $labels.cluster_name }}: {{ $labels.node }} is running, but cannot serve requests
             ({{ $labels.condition }}).
-          runbook_url: node/docs/how-to/runbook.md#quoratenodecannotserve
+          runbook_url: file:///usr/share/doc/quorate/node/docs/how-to/runbook.md#quoratenodecannotserve
 
       - alert: QuorateNodeNeedsAttention
         expr: quorate:condition{condition=~"write_stall|engine_limit|second_cluster|certificate_mismatch|removed"}
@@ -162,7 +162,7 @@ groups:
         annotations:
           summary: >-
             Cluster {{ $labels.cluster_name }}: {{ $labels.node }} reports {{ $labels.condition }}.
-          runbook_url: node/docs/how-to/runbook.md#quoratenodeneedsattention
+          runbook_url: file:///usr/share/doc/quorate/node/docs/how-to/runbook.md#quoratenodeneedsattention
 
       - alert: QuorateClockOffset
         expr: quorate:condition{condition=~"clock_offset|clocks_disagree"}
@@ -172,7 +172,7 @@ groups:
           summary: >-
             Cluster {{ $labels.cluster_name }}: {{ if $labels.node }}the clock of {{ $labels.node }} is at least half a
             second from the others{{ else }}no majority of the clocks agrees, so restart no node{{ end }}.
-          runbook_url: node/docs/how-to/runbook.md#quorateclockoffset
+          runbook_url: file:///usr/share/doc/quorate/node/docs/how-to/runbook.md#quorateclockoffset
 
       - alert: QuorateNoClusterTime
         expr: quorate:condition{condition="no_cluster_time"}
@@ -182,7 +182,7 @@ groups:
           summary: >-
             Cluster {{ $labels.cluster_name }}: {{ $labels.node }} cannot confirm cluster time, and rejects requests that
             involve a TTL.
-          runbook_url: node/docs/how-to/runbook.md#quoratenoclustertime
+          runbook_url: file:///usr/share/doc/quorate/node/docs/how-to/runbook.md#quoratenoclustertime
 
       - alert: QuorateDiskFull
         expr: quorate:condition{condition="disk_full"}
@@ -192,7 +192,7 @@ groups:
           summary: >-
             Cluster {{ $labels.cluster_name }}: {{ $labels.node }} has less disk space free than its disk_free_min, and
             rejects new values.
-          runbook_url: node/docs/how-to/runbook.md#quoratediskfull
+          runbook_url: file:///usr/share/doc/quorate/node/docs/how-to/runbook.md#quoratediskfull
 
       - alert: QuorateDiskFillingUp
         expr: |
@@ -209,7 +209,7 @@ groups:
           summary: >-
             Cluster {{ $labels.cluster_name }}: the disk of {{ $labels.node }} will soon be full;
             {{ $value | humanize1024 }}B are free.
-          runbook_url: node/docs/how-to/runbook.md#quoratediskfillingup
+          runbook_url: file:///usr/share/doc/quorate/node/docs/how-to/runbook.md#quoratediskfillingup
 
       # On an idle node, a single slow sync would determine the percentile.
       - alert: QuorateDiskSlow
@@ -224,7 +224,7 @@ groups:
           summary: >-
             Cluster {{ $labels.cluster_name }}: {{ $labels.node }} has a p99 fsync latency of
             {{ $value | humanizeDuration }}.
-          runbook_url: node/docs/how-to/runbook.md#quoratediskslow
+          runbook_url: file:///usr/share/doc/quorate/node/docs/how-to/runbook.md#quoratediskslow
 
       - alert: QuorateDiskDamagesData
         expr: |
@@ -234,7 +234,7 @@ groups:
         annotations:
           summary: >-
             Cluster {{ $labels.cluster_name }}: {{ $labels.node }} has found corrupt data on its disk.
-          runbook_url: node/docs/how-to/runbook.md#quoratediskdamagesdata
+          runbook_url: file:///usr/share/doc/quorate/node/docs/how-to/runbook.md#quoratediskdamagesdata
 
       - alert: QuorateDataLoss
         expr: quorate:condition{condition="data_loss"}
@@ -242,7 +242,7 @@ groups:
         annotations:
           summary: >-
             Cluster {{ $labels.cluster_name }}: {{ $labels.node }} has lost records that no replica can restore.
-          runbook_url: node/docs/how-to/runbook.md#quoratedataloss
+          runbook_url: file:///usr/share/doc/quorate/node/docs/how-to/runbook.md#quoratedataloss
 
       - alert: QuorateHintsNearLimit
         expr: quorate:condition{condition="hints_near_limit"}
@@ -251,7 +251,7 @@ groups:
         annotations:
           summary: >-
             Cluster {{ $labels.cluster_name }}: {{ $labels.node }} is running out of space for hints.
-          runbook_url: node/docs/how-to/runbook.md#quoratehintsnearlimit
+          runbook_url: file:///usr/share/doc/quorate/node/docs/how-to/runbook.md#quoratehintsnearlimit
 
       - alert: QuorateRingChangeStalled
         expr: quorate:condition{condition="ring_change_stalled"}
@@ -261,7 +261,7 @@ groups:
           summary: >-
             Cluster {{ $labels.cluster_name }}: a ring change makes no progress.
           nodes: *impaired_nodes
-          runbook_url: node/docs/how-to/runbook.md#quorateringchangestalled
+          runbook_url: file:///usr/share/doc/quorate/node/docs/how-to/runbook.md#quorateringchangestalled
 
       - alert: QuorateTransferStalled
         expr: quorate:condition{condition="transfer_stalled"}
@@ -270,7 +270,7 @@ groups:
         annotations:
           summary: >-
             Cluster {{ $labels.cluster_name }}: a rebuild or transfer on {{ $labels.node }} makes no progress.
-          runbook_url: node/docs/how-to/runbook.md#quoratetransferstalled
+          runbook_url: file:///usr/share/doc/quorate/node/docs/how-to/runbook.md#quoratetransferstalled
 
       - alert: QuorateRequestsRefused
         expr: |
@@ -282,7 +282,7 @@ groups:
           summary: >-
             Cluster {{ $labels.cluster_name }}: {{ $labels.node }} rejects requests at the limit
             {{ $labels.limit }}.
-          runbook_url: node/docs/how-to/runbook.md#quoraterequestsrefused
+          runbook_url: file:///usr/share/doc/quorate/node/docs/how-to/runbook.md#quoraterequestsrefused
 
       - alert: QuorateCertificateExpires
         expr: quorate:condition{condition=~"certificate_expiring|certificate_expired", severity="warning"}
@@ -291,7 +291,7 @@ groups:
           summary: >-
             Cluster {{ $labels.cluster_name }}: a certificate of {{ $labels.node }} expires within 30 days, or has
             expired.
-          runbook_url: node/docs/how-to/runbook.md#quoratecertificateexpires
+          runbook_url: file:///usr/share/doc/quorate/node/docs/how-to/runbook.md#quoratecertificateexpires
 
       - alert: QuorateTombstoneGcBlocked
         expr: quorate:condition{condition="gc_blocked"}
@@ -301,7 +301,7 @@ groups:
           summary: >-
             Cluster {{ $labels.cluster_name }}: {{ $labels.node }} has blocked tombstone garbage collection for a
             day.
-          runbook_url: node/docs/how-to/runbook.md#quoratetombstonegcblocked
+          runbook_url: file:///usr/share/doc/quorate/node/docs/how-to/runbook.md#quoratetombstonegcblocked
 
       - alert: QuorateSiblingsPileUp
         expr: |
@@ -312,7 +312,7 @@ groups:
         annotations:
           summary: >-
             Cluster {{ $labels.cluster_name }}: reads on {{ $labels.node }} return many siblings.
-          runbook_url: node/docs/how-to/runbook.md#quoratesiblingspileup
+          runbook_url: file:///usr/share/doc/quorate/node/docs/how-to/runbook.md#quoratesiblingspileup
 
       - alert: QuorateScrapeFails
         expr: |
@@ -326,7 +326,7 @@ groups:
           summary: >-
             Cluster {{ $labels.cluster_name }}: Prometheus cannot scrape {{ $labels.node }} at
             {{ $labels.instance }}.
-          runbook_url: node/docs/how-to/runbook.md#quoratescrapefails
+          runbook_url: file:///usr/share/doc/quorate/node/docs/how-to/runbook.md#quoratescrapefails
 
       - alert: QuorateMetricsMissing
         expr: absent(quorate:node:info)
@@ -335,4 +335,4 @@ groups:
         annotations:
           summary: >-
             Prometheus has no Quorate targets, so no cluster is monitored.
-          runbook_url: node/docs/how-to/runbook.md#quoratemetricsmissing
+          runbook_url: file:///usr/share/doc/quorate/node/docs/how-to/runbook.md#quoratemetricsmissing

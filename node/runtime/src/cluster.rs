@@ -562,6 +562,12 @@ impl Cluster {
     }
 }
 
+/// True once the initial members have agreed on a configuration. Until then, `config` says only what one node's
+/// configuration file says.
+pub const fn has_formed(config: &ClusterConfig) -> bool {
+    config.previous_hash != 0
+}
+
 /// True if the node is in the ring, or is joining or leaving it.
 pub fn is_ring_member(config: &ClusterConfig, node: NodeId) -> bool {
     match config.phase {

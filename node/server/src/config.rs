@@ -202,10 +202,10 @@ const fn default_scrub_per_second() -> SizeSetting {
     SizeSetting(8 << 20)
 }
 
-/// The default allows two or three health checks of a load balancer, and is shorter than the time
-/// after which supervisors kill a process.
+/// The default allows two health checks of a load balancer, and leaves time to finish requests within the ten
+/// seconds after which container runtimes kill a process.
 const fn default_drain_grace() -> DurationSetting {
-    DurationSetting(Duration::from_secs(10))
+    DurationSetting(Duration::from_secs(5))
 }
 
 /// The default frees disk space soon, and still leaves time to investigate what was deleted.
@@ -593,7 +593,9 @@ impl NodeConfig {
             }
         }
         let Some(me) = self.members.iter().find(|member| member.name == self.name) else {
-            problems.push(format!("this node, {:?}, is not among [[members]]", self.name));
+            let advice = error::join_advice(&self.members[0].address);
+            problems
+                .push(format!("this node, {:?}, is not among [[members]]. {advice}", self.name));
             return;
         };
         if let Some(site) = &self.site

@@ -12,6 +12,7 @@ mod access_grants;
 mod credential_revocation;
 mod gauges;
 pub(crate) mod health;
+pub(crate) mod initial_members;
 mod input_batching;
 mod load_reports;
 mod membership;
@@ -476,7 +477,8 @@ impl Host {
                         self.service_changed.notify_one();
                     }
                     let name = |node| inner.node.state_view().node_name(node);
-                    report_event(&event, &name, &self.metrics);
+                    let is_former_member = |node| inner.node.state_view().is_former_member(node);
+                    report_event(&event, &name, &is_former_member, &self.metrics);
                     // Check for buckets with more replicas than the ring has nodes. Creating a bucket
                     // also emits `RingChanged`, so new buckets are checked too.
                     if matches!(

@@ -35,7 +35,15 @@ pub(crate) enum ClusterCommand {
     /// Show the state of every node; short for `cluster status`.
     #[command(hide = true, alias = "nodes")]
     Status(status::StatusArgs),
-    /// Show how keys are placed, and add or remove nodes.
+    /// Show how keys are placed, and add, replace or remove nodes.
+    ///
+    /// Every change has four steps: `ring stage`, `ring plan`, `ring commit` and `ring wait`. The
+    /// cluster keeps serving requests throughout, and each command prints the next one.
+    ///
+    /// To add a node, prepare it with `quorate init --add HOST`, start it, and run `ring stage join
+    /// NODE`. To replace a member, whether it is running or dead, prepare and start a new node in the
+    /// same way, and run `ring stage replace OLD NEW`. To remove a member, run `ring stage leave
+    /// NODE`.
     #[command(subcommand)]
     Ring(RingCommand),
 }
@@ -43,6 +51,10 @@ pub(crate) enum ClusterCommand {
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum ClusterSubcommand {
     /// Show the state of every node.
+    ///
+    /// HINTS counts the writes that a node holds for unavailable nodes, and OWED those that others
+    /// hold for it. CORRUPT counts all corrupt records, blocks and files that it has found, including
+    /// repaired ones. BEHIND counts its keys that differ from other replicas.
     #[command(after_help = examples(&["cluster status", "cluster status --watch"]))]
     Status(status::StatusArgs),
     /// Wait until all hints are delivered and all earlier writes have reached every replica.

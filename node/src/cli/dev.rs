@@ -16,8 +16,9 @@ use std::{
     time::{Duration, Instant},
 };
 
+use clap::CommandFactory as _;
+use nix::libc::{SIGHUP, SIGINT, SIGTERM};
 use serde_json::json;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use self::{
     directory::{DevDirectory, DevDirectoryLock},
@@ -25,9 +26,9 @@ use self::{
     node::{DevNode, group_by_site},
 };
 use crate::cli::{
+    arguments::Cli,
     dispatch::ClusterConnections,
     failure::Failure,
-    help::manual,
     node_setup::dev_options::{DevArgs, DevCommand, parse_node_number},
     shell::{
         Shell,
@@ -37,6 +38,7 @@ use crate::cli::{
     terminal::{
         output::{OutputFormat, exit_if_pipe_closed, print_line, print_to_stderr},
         quoting::{program_path, quote_shell_argument},
+        signals::SignalListener,
     },
 };
 
@@ -175,12 +177,12 @@ impl DevArgs {
         connections: ClusterConnections,
         format: OutputFormat,
     ) -> Result<(), Failure> {
-        let mut signals = StopSignals::install_signal_handlers()?;
+        let mut signals = SignalListener::for_signals(&[SIGINT, SIGTERM, SIGHUP])?;
         let mut rollback = StartupRollback::default();
         // `biased` gives signals priority over the startup.
         let up = tokio::select! {
             biased;
-            () = signals.wait_for_signal() => Err(Failure::usage("interrupted before the cluster was ready")),
+            _ = signals.wait_for_signal() => Err(Failure::usage("interrupted before the cluster was ready")),
             up = self.start_nodes(&mut rollback) => up,
         };
         let cluster = match up {
@@ -359,14 +361,14 @@ impl DevArgs {
         &self,
         mut connections: ClusterConnections,
         format: OutputFormat,
-        signals: &mut StopSignals,
+        signals: &mut SignalListener,
     ) -> Result<(), Failure> {
         print_to_stderr(
             "  :kill n2  :start n2  :pause n2  :resume n2  :cut n3  :heal  :quit   put, get, ... too",
         );
         connections.target.profile = Some(self.dir.join("client.toml"));
         let mut shell = Shell::new(connections, format);
-        let completer = LineCompleter::new(manual::build_clap_command(), PROMPT_COMMANDS);
+        let completer = LineCompleter::new(Cli::command(), PROMPT_COMMANDS);
         let mut prompt =
             PromptLineReader::spawn_stdin_reader("dev> ", CtrlCAction::EndInput, completer);
         let terminal = prompt.is_terminal();
@@ -393,7 +395,7 @@ impl DevArgs {
         // `biased` gives signals priority over commands.
         tokio::select! {
             biased;
-            () = signals.wait_for_signal() => {
+            _ = signals.wait_for_signal() => {
                 if terminal {
                     // The line editor is still waiting for a key and cannot reset the terminal, so
                     // reset it with `stty`.
@@ -403,29 +405,6 @@ impl DevArgs {
             () = commands => {}
         }
         Ok(())
-    }
-}
-
-/// The signals that end the program.
-struct StopSignals([Signal; 3]);
-
-impl StopSignals {
-    fn install_signal_handlers() -> Result<Self, Failure> {
-        Ok(Self([
-            signal(SignalKind::interrupt())?,
-            signal(SignalKind::terminate())?,
-            signal(SignalKind::hangup())?,
-        ]))
-    }
-
-    async fn wait_for_signal(&mut self) {
-        let [interrupt, terminate, hangup] = &mut self.0;
-        tokio::select! {
-            biased;
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-            _ = hangup.recv() => {}
-        }
     }
 }
 

@@ -2,3 +2,4 @@
 
 mod command_groups;
 pub(super) mod manual;
+mod other_systems;

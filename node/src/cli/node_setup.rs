@@ -2,9 +2,11 @@
 //!
 //! Only the arguments of `dev` are declared here. It embeds the shell, so `cli::dev` implements it.
 
+mod add_nodes;
 pub(super) mod dev_options;
 mod init;
 mod kubernetes_secret;
+mod node_argument;
 pub(super) mod pki;
 mod rotate_ca;
 mod serve;
@@ -16,10 +18,11 @@ use crate::cli::help_examples::examples;
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum NodeSetupCommand {
-    /// Generate certificates, node configurations and a client profile for a new cluster.
+    /// Write the certificates and configurations of a new cluster, or of nodes to add to one.
     #[command(after_help = examples(&[
         "init 10.0.0.1 10.0.0.2 10.0.0.3",
         "init db1.example.org,zone=a db2.example.org,zone=b db3.example.org,zone=c",
+        "init --add db4.example.org,zone=a",
     ]))]
     Init(init::InitArgs),
     /// Run a node.

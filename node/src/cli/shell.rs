@@ -9,7 +9,8 @@ pub(super) mod tab_completion;
 
 use std::collections::BTreeMap;
 
-use clap::{Command as Grammar, FromArgMatches as _};
+use clap::{Command as Grammar, CommandFactory as _, FromArgMatches as _};
+use nix::libc::SIGINT;
 use quorate_server::view::json_text;
 use serde_json::{json, value::RawValue};
 
@@ -25,8 +26,12 @@ use crate::cli::{
     failure::Failure,
     help::manual,
     terminal::{
-        output::{CommandOutput, OutputFormat, print_failure, print_line, print_to_stderr},
+        output::{
+            CommandOutput, OutputFormat, print_failure, print_line, print_to_stderr,
+            usage_failure_from_clap,
+        },
         quoting,
+        signals::SignalListener,
     },
 };
 
@@ -36,8 +41,7 @@ pub(crate) async fn run(
     format: OutputFormat,
 ) -> Result<(), Failure> {
     let mut shell = Shell::new(connections, format);
-    let completer =
-        LineCompleter::new(manual::build_clap_command(), &[("exit", &[]), ("quit", &[])]);
+    let completer = LineCompleter::new(Cli::command(), &[("exit", &[]), ("quit", &[])]);
     let mut prompt =
         PromptLineReader::spawn_stdin_reader("quorate> ", CtrlCAction::ClearLine, completer);
     if prompt.is_terminal() {
@@ -46,7 +50,9 @@ pub(crate) async fn run(
              commands and `exit` to quit",
         );
     }
-    while let Some(text) = prompt.next_line().await {
+    // Created after the first line, because the line editor installs a handler of its own when it starts.
+    let mut interrupts = None;
+    while let Some(text) = next_line(&mut prompt, interrupts.as_mut()).await {
         if !prompt.is_terminal() {
             if let Some(response) = shell.run_line_as_json(&text).await {
                 print_line(response.get())?;
@@ -54,16 +60,33 @@ pub(crate) async fn run(
         } else if matches!(text.trim_ascii(), b"exit" | b"quit") {
             break;
         } else {
+            let listener =
+                interrupts.take().map_or_else(|| SignalListener::for_signals(&[SIGINT]), Ok)?;
+            let interrupts = interrupts.insert(listener);
             // Biased: Ctrl-C interrupts the running command, not the shell.
             tokio::select! {
                 biased;
-                _ = tokio::signal::ctrl_c() => print_to_stderr("interrupted"),
+                _ = interrupts.wait_for_signal() => print_to_stderr("interrupted"),
                 () = shell.run_line_and_print(&text) => {}
             }
         }
     }
     shell.connections.close().await;
     Ok(())
+}
+
+/// Reads a line. At the prompt, Ctrl-C is only a key, so a SIGINT comes from another process and ends the input.
+async fn next_line(
+    prompt: &mut PromptLineReader,
+    interrupts: Option<&mut SignalListener>,
+) -> Option<Vec<u8>> {
+    let Some(interrupts) = interrupts else {
+        return prompt.next_line().await;
+    };
+    tokio::select! {
+        line = prompt.next_line() => line,
+        _ = interrupts.wait_for_signal() => None,
+    }
 }
 
 /// Parses and runs single lines.
@@ -148,12 +171,13 @@ impl Shell {
         let matches = match self.grammar.try_get_matches_from_mut(words) {
             Ok(matches) => matches,
             Err(error) if error.use_stderr() => {
-                return Err(crate::cli::terminal::output::usage_failure_from_clap(&error));
+                let failure = manual::other_systems_command_error(&error, words);
+                return Err(failure.unwrap_or_else(|| usage_failure_from_clap(&error)));
             }
             Err(help) => return Ok(ShellLine::Help(help.to_string())),
         };
-        let cli = Cli::from_arg_matches(&matches)
-            .map_err(|error| crate::cli::terminal::output::usage_failure_from_clap(&error))?;
+        let cli =
+            Cli::from_arg_matches(&matches).map_err(|error| usage_failure_from_clap(&error))?;
         if reads_stdin(&cli.command) {
             let message = "the shell reads its commands from stdin, so `-` cannot be used here; \
                 specify a file name";

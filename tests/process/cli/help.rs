@@ -133,3 +133,40 @@ fn tls_commands_add_keys_to_gitignore() {
     make("tls client --ca pki --role read --out .");
     assert_eq!(rules("."), "/*.key\n/*.pem\n");
 }
+
+#[test]
+fn help_shows_own_options_before_one_line_of_global_ones() {
+    for command in ["put", "ring stage join", "init"] {
+        for flag in ["-h", "--help"] {
+            let help = stdout_of(&words(&format!("{command} {flag}")));
+            let global: Vec<_> = help.lines().filter(|line| line.contains("--profile")).collect();
+            assert_eq!(global.len(), 1, "{help}");
+            assert!(global[0].contains("--timeout") && global[0].contains("--output"), "{help}");
+            let (own, rest) = help.split_once(global[0]).unwrap();
+            assert!(
+                own.contains("\nOptions:") && rest.trim_start().starts_with("Examples:"),
+                "{help}"
+            );
+        }
+    }
+    assert!(stdout_of(&["--help"]).contains("QUORATE_PROFILE"));
+}
+
+#[test]
+fn commands_of_other_systems_lead_to_ours() {
+    for (typed, ours) in [
+        ("decommission n3", "ring stage leave NODE"),
+        ("nodetool decommission", "ring stage leave NODE"),
+        ("help decommission", "ring stage leave NODE"),
+        ("ring stage decommission n3", "ring stage leave NODE"),
+        ("ring status", "cluster status"),
+        ("member list", "cluster status"),
+        ("--timeout 1s cluster join n4", "init --add HOST"),
+        ("cluster force-remove n3", "ring stage remove NODE --dead"),
+        ("bucket remove b", "unrecognized subcommand"),
+    ] {
+        let output = Command::new(quorate()).args(words(typed)).output().unwrap();
+        let message = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(2) && message.contains(ours), "{typed}: {message}");
+    }
+}

@@ -7,7 +7,9 @@ use std::{
     process::Command,
 };
 
-use quorate_harness::{DevCluster, JsonRepl, quorate, signal, spawn, wait_for_forks, wait_until};
+use quorate_harness::{
+    DevCluster, JsonRepl, quorate, run_in, signal, spawn, wait_for_forks, wait_until, words,
+};
 use serde_json::Value;
 
 #[test]
@@ -167,4 +169,39 @@ fn dev_clusters_with_free_ports_start_at_once_and_keep_their_ports() {
     }
     clusters[0].ok(&["put", "default", "k", "v"]);
     assert_eq!(start(&clusters[0]), nodes[0]);
+}
+
+#[test]
+fn commands_end_on_signals_as_first_process() {
+    let unshare = || {
+        let mut command = Command::new("unshare");
+        command.args(["--map-root-user", "--pid", "--fork", "--kill-child"]);
+        command
+    };
+    if !unshare().arg("true").output().is_ok_and(|output| output.status.success()) {
+        eprintln!("skipped: this machine does not allow PID namespaces");
+        return;
+    }
+    let dev = DevCluster::unstarted();
+    let (dir, ports) = (dev.dir.path(), &dev.ports);
+    // This socket never responds, so commands wait for a connection, and the node waits to join.
+    let silent = UdpSocket::bind(ports.quic(1)).unwrap();
+    silent.set_nonblocking(true).unwrap();
+    let new = format!("init --add {},http={}", ports.quic(2), ports.http(2).port());
+    for line in [&format!("init {}", ports.quic(1)), &new] {
+        assert_eq!(run_in(dir, &words(line)).exit, 0);
+    }
+    for (line, name, code) in [
+        ("--profile cluster/client.toml --timeout 1h feed default", "TERM", 143),
+        ("--profile cluster/client.toml --timeout 1h cluster status", "INT", 130),
+        ("serve --config cluster/n2/node.toml", "TERM", 0),
+    ] {
+        while silent.recv(&mut [0]).is_ok() {}
+        let mut outer = spawn(unshare().arg(quorate()).args(words(line)).current_dir(dir));
+        wait_until("the command dials", || silent.recv(&mut [0]));
+        let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", outer.id()));
+        signal(children.unwrap().trim().parse().unwrap(), name);
+        let exit = wait_until("the command ends", || outer.try_wait().unwrap());
+        assert_eq!(exit.code(), Some(code), "{line}");
+    }
 }

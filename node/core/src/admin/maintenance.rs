@@ -47,7 +47,7 @@ pub(crate) fn start_maintenance_request(
     match request.action {
         MaintenanceRequest::Hints => {
             // Nodes that have left the ring may still hold hints.
-            let nodes = status::admitted_members(cx.cluster);
+            let nodes = status::nodes_to_poll(cx.cluster);
             let report = hint_report::build_hints_report;
             poll_nodes(cx, origin, nodes, &CountHints, short_deadline, report);
         }
@@ -106,7 +106,7 @@ pub(crate) fn start_maintenance_request(
         }
         MaintenanceRequest::Finalize => unreachable!("the node routes this request to the ring"),
         MaintenanceRequest::Top => {
-            let nodes = status::admitted_members(cx.cluster);
+            let nodes = status::nodes_to_poll(cx.cluster);
             let report = top_and_slow_reports::report_top_keys;
             poll_nodes(cx, origin, nodes, &AskTopKeys, short_deadline, report);
         }
@@ -116,7 +116,7 @@ pub(crate) fn start_maintenance_request(
                     "the limit must be 1 to {SLOW_REQUESTS_MAX}, not {limit}"
                 )));
             }
-            let nodes = status::admitted_members(cx.cluster);
+            let nodes = status::nodes_to_poll(cx.cluster);
             let call = AskSlowLog { limit };
             poll_nodes(cx, origin, nodes, &call, short_deadline, move |cx, responses| {
                 top_and_slow_reports::report_slow_requests(cx, responses, limit)

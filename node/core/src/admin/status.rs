@@ -14,8 +14,11 @@ use quorate_wire::{ClusterStatus, ConditionKind, NodeCondition, NodeState, NodeS
 
 /// Starts polling the members for their status.
 pub(crate) fn start_status_poll(cx: &mut Cx<'_>, origin: Origin) {
-    let mut members = admitted_members(cx.cluster);
+    let mut members = nodes_to_poll(cx.cluster);
+    // The status also lists the former members that are still running.
+    let pending = cx.cluster.pending_members.keys().copied();
     let former = recently_departed(cx.cluster).map(|member| member.id);
+    let former = former.chain(pending.filter(|node| cx.cluster.has_departed(*node)));
     members.extend(
         former.filter(|node| !cx.cluster.is_unadmitted(*node) && cx.cluster.can_reach(*node)),
     );
@@ -26,6 +29,9 @@ pub(crate) fn start_status_poll(cx: &mut Cx<'_>, origin: Origin) {
 fn respond_with_status(cx: &Cx<'_>, responses: &ScatterGather<AskStatus>) -> Response {
     let mut status =
         build_cluster_status(cx.cluster, cx.clock(), &|node| responses.response(node).cloned());
+    for node in status.nodes.iter_mut().chain(&mut status.departed) {
+        node.is_observer = NodeId::from_name(&node.name) == cx.cluster.me;
+    }
     for node in &mut status.nodes {
         node.owned_millionths = ownership_ppm(cx.cluster, NodeId::from_name(&node.name));
     }
@@ -191,10 +197,10 @@ pub(crate) fn members(cluster: &Cluster) -> Vec<Member> {
     all.values().copied().map(|member| cluster.member_with_current_address(member)).collect()
 }
 
-/// Returns all members that may be contacted, which excludes unadmitted nodes.
-pub(crate) fn admitted_members(cluster: &Cluster) -> Vec<NodeId> {
+/// Returns the members from which a report expects a response: all but the unadmitted and the departed.
+pub(crate) fn nodes_to_poll(cluster: &Cluster) -> Vec<NodeId> {
     let members = members(cluster).into_iter().map(|member| member.id);
-    members.filter(|node| !cluster.is_unadmitted(*node)).collect()
+    members.filter(|node| !cluster.is_unadmitted(*node) && !cluster.has_departed(*node)).collect()
 }
 
 /// True if the node has left the ring in an orderly way.

@@ -26,7 +26,8 @@ pub(crate) fn on_request(
     match request.action {
         AccessRequest::List => {
             let until = deadline.min(cx.now.mono + cx.limits.status_wait);
-            let nodes = serving_nodes(cx);
+            let nodes =
+                serving_nodes(cx).into_iter().filter(|node| !cx.cluster.has_departed(*node));
             poll_nodes(cx, origin, nodes, &ListCredentials, until, access_list_response);
             Ok(None)
         }

@@ -254,10 +254,13 @@ impl ConfigChangeOp {
         let response = match outcome {
             ConfigChangeReply::Bucket(info) if is_confirmed => Response::Bucket((**info).clone()),
             ConfigChangeReply::Access if is_confirmed || self.deadline <= cx.now.mono => {
+                // A former member that is still up serves clients, so it does have to confirm.
+                let mut unconfirmed = self.unconfirmed_nodes(cx);
+                unconfirmed.retain(|node| is_up(*node) || !cx.cluster.has_departed(*node));
                 Response::Access(Box::new(AccessReply {
                     rules: cx.cluster.access.rules().clone(),
                     in_use: Vec::new(),
-                    unconfirmed: cx.cluster.node_names(self.unconfirmed_nodes(cx)),
+                    unconfirmed: cx.cluster.node_names(unconfirmed),
                 }))
             }
             ConfigChangeReply::Version if is_confirmed => Response::Maintenance(

@@ -3,11 +3,12 @@
 //! A node is ready when it knows the buckets and quorum reads can succeed: its own copies and those of a
 //! majority of the ring count towards read quorums, and it has compared clocks with a majority. The node does
 //! not wait for members that are down. Without a majority, it reports ready after `registration_wait`.
+//! A node is never ready before its cluster has formed, because its list of initial members may be wrong.
 //!
 //! Not decided here: whether a process is registered (`registration`).
 
 use quorate_ring::{NodeId, NodeUuid};
-use quorate_runtime::context::Cx;
+use quorate_runtime::{cluster::has_formed, context::Cx};
 
 use crate::data_directory::directory_state::DirectoryTrustState;
 
@@ -19,6 +20,9 @@ impl DirectoryTrustState {
     /// True if the starting node may report that it is ready: quorum reads can succeed, or its wait
     /// has timed out.
     pub(crate) fn may_report_ready(&self, cx: &Cx<'_>) -> bool {
+        if !has_formed(&cx.cluster.config) {
+            return false;
+        }
         let wait = cx.limits.registration_wait;
         let waited = |wait| self.registration.started_at + wait <= cx.now.mono;
         let is_bootstrapping =

@@ -206,6 +206,13 @@ fn rollback_detection_counter_advances_only_after_writes() {
 }
 
 #[test]
+fn node_is_not_ready_before_its_cluster_has_formed() {
+    let mut fixture = Fixture::with_data_dir_announce_verdict(3, None);
+    fixture.advance_ms(10_000);
+    assert!(!fixture.node.state_view().is_ready());
+}
+
+#[test]
 fn node_is_ready_once_majority_serves_reads() {
     let mut fixture = Fixture::with_data_dir_announce_verdict(3, None);
     fixture.register_data_directories();

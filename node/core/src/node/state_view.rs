@@ -209,6 +209,12 @@ impl<'a> StateView<'a> {
         members
     }
 
+    /// True if `node` has left the ring, and does not ask to return.
+    #[must_use]
+    pub fn is_former_member(self, node: NodeId) -> bool {
+        self.shared.cluster.is_former_member(node)
+    }
+
     /// True if `node` may only ask to join: it is new or was removed, and no admin has staged its join.
     #[must_use]
     pub fn awaits_join_approval(self, node: NodeId) -> bool {

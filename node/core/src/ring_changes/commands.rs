@@ -205,10 +205,12 @@ impl RingCommandHandler<'_> {
         if cx.cluster.config.phase != Phase::Switched || behind.is_empty() {
             return Ok(());
         }
+        let names = cx.cluster.node_names(behind);
         Err(conflict_error(format!(
-            "the ring change in progress is also waiting for {}. Start that node, or stage \
-             remove NODE --dead for it too",
-            cx.cluster.node_names(behind).join(", ")
+            "the ring change in progress is also waiting for {}. Start that node, or remove it too: \
+             quorate ring stage remove {} --dead",
+            names.join(", "),
+            names[0]
         )))
     }
 
@@ -250,8 +252,8 @@ impl RingCommandHandler<'_> {
         );
         let advice = format!(
             "Start the others, or repair the network. If they are \
-             permanently lost, make sure that they are stopped, then stage remove NODE --dead \
-             for each, and run quorate ring commit --force {} DIGEST",
+             permanently lost, make sure that they are stopped, then run quorate ring stage remove NODE \
+             --dead for each, and quorate ring commit --force {} DIGEST",
             cx.cluster.name
         );
         Err(ErrorBody::new(ErrorCode::Unavailable, message)

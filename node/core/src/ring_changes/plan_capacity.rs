@@ -3,7 +3,7 @@
 //! Spreading replicas across zones takes precedence over weights. With as many zones as replicas, each zone
 //! holds a copy of all data, and only the nodes of the same zone can relieve each other.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use litemap::LiteMap;
 use quorate_ring::{ChangePlan, Member, NodeId};
@@ -12,7 +12,7 @@ use quorate_runtime::message::ring_change::RingChangeProgress;
 use super::plan_sizes::{PlanSizes, scale};
 
 /// The zone of a node whose configuration names none.
-const DEFAULT_ZONE: &str = "default";
+pub(super) const DEFAULT_ZONE: &str = "default";
 const LISTED_NAMES_MAX: usize = 12;
 
 /// Warns about nodes that would receive more data than their disks can hold.
@@ -47,25 +47,34 @@ pub(super) fn disk_space_warnings(
     plan.ring.members().iter().filter_map(warning).collect()
 }
 
-/// Warns about each node that joins without a zone, in a site that has zones.
+/// Warns about each node that joins without a zone, in a site that has zones. Recommends the zone with the
+/// least weight, which may be one that the plan leaves empty.
 pub(super) fn missing_zone_warnings(plan: &ChangePlan) -> Vec<String> {
-    let members = plan.ring.members().iter();
-    let joining =
-        members.filter(|new| new.zone == DEFAULT_ZONE && plan.old.member(new.id).is_none());
-    let warning = |Member { name, site, .. }: &Member| {
-        let peers = plan.ring.members_in_site(site);
-        let mut zones: BTreeSet<&str> = peers.map(|peer| peer.zone.as_str()).collect();
-        zones.remove(DEFAULT_ZONE);
-        (!zones.is_empty()).then(|| {
-            format!(
-                "{name} has no zone, but other members have one ({}). The zone \"{DEFAULT_ZONE}\" counts \
-                 as a separate failure domain, so two replicas of a key may fail together. To correct \
-                 this: quorate ring stage join {name} --zone ZONE",
-                Vec::from_iter(zones).join(", ")
-            )
-        })
-    };
-    joining.filter_map(warning).collect()
+    let mut warnings = Vec::new();
+    for site in plan.ring.sites() {
+        let old = plan.old.members_in_site(site);
+        let mut weights: BTreeMap<&str, u32> = old.map(|peer| (peer.zone.as_str(), 0)).collect();
+        for peer in plan.ring.members_in_site(site) {
+            *weights.entry(&peer.zone).or_default() += peer.weight;
+        }
+        weights.remove(DEFAULT_ZONE);
+        let zones = weights.keys().copied().collect::<Vec<_>>().join(", ");
+        for Member { id, name, zone, weight, .. } in plan.ring.members_in_site(site) {
+            if zone == DEFAULT_ZONE
+                && plan.old.member(*id).is_none()
+                && let Some((lightest, total)) = weights.iter_mut().min_by_key(|(_, total)| **total)
+            {
+                *total += weight;
+                warnings.push(format!(
+                    "{name} has no zone, but other members have one ({zones}). The zone \
+                     \"{DEFAULT_ZONE}\" counts as a separate failure domain, so two replicas of a key \
+                     may fail together. Name the zone that it is in, for example: quorate ring stage \
+                     zone {name} {lightest}"
+                ));
+            }
+        }
+    }
+    warnings
 }
 
 /// Warns if a plan adds nodes or changes weights, but takes no data from the fullest nodes of a site.

@@ -100,7 +100,7 @@ impl PlanWarningInputs<'_> {
         let mut warnings = self.lost_key_warnings();
         warnings.extend(self.lost_site_warnings());
         warnings.extend(self.few_replicas_warning());
-        warnings.extend(self.down_nodes_warning());
+        warnings.extend(self.down.iter().map(|node| self.down_node_warning(*node)));
         warnings.extend(self.quorum_warnings());
         warnings
     }
@@ -149,9 +149,9 @@ impl PlanWarningInputs<'_> {
         let name = (self.name)(node);
         if condition != ConditionKind::DiskFull {
             return Some(format!(
-                "{name} is unhealthy ({}): the change waits until it recovers, unless it is removed \
-                 with --dead",
-                condition.summary()
+                "{name} is unhealthy ({}): the change waits until it recovers. {}",
+                condition.summary(),
+                self.advice_for_lost_node(node)
             ));
         }
         self.plan.moves.iter().any(|step| step.to == node).then(|| {
@@ -162,14 +162,18 @@ impl PlanWarningInputs<'_> {
         })
     }
 
-    fn down_nodes_warning(&self) -> Option<String> {
-        let names: Vec<String> = self.down.iter().map(|node| (self.name)(*node)).collect();
-        (!names.is_empty()).then(|| {
-            format!(
-                "{} is down: the change waits until it is back, unless it is removed with --dead",
-                names.join(", ")
-            )
-        })
+    fn down_node_warning(&self, node: NodeId) -> String {
+        let name = (self.name)(node);
+        let advice = self.advice_for_lost_node(node);
+        format!("{name} is down: the change waits until it is back. {advice}")
+    }
+
+    fn advice_for_lost_node(&self, node: NodeId) -> String {
+        if self.old.member(node).is_none() {
+            return "To plan again without it: quorate ring unstage".to_owned();
+        }
+        let name = (self.name)(node);
+        format!("If it is stopped and will not come back: quorate ring stage remove {name} --dead")
     }
 
     /// Warns about buckets with a low replication factor, which adding nodes does not raise.
@@ -177,15 +181,15 @@ impl PlanWarningInputs<'_> {
         let count = |ring: &Ring| ring.members().len();
         let old = count(self.old);
         let new = count(&self.plan.ring);
-        let is_small =
-            |bucket: &&BucketInfo| usize::from(bucket.n) < new.min(DEFAULT_REPLICAS.into());
-        let small = self.buckets.iter().filter(is_small);
-        let named = small.map(|bucket| format!("{} (n={})", bucket.name, bucket.n));
-        let named: Vec<String> = named.collect();
-        (old < new && !named.is_empty() && !self.plan.ring.has_several_sites()).then(|| {
+        let usual = new.min(DEFAULT_REPLICAS.into());
+        let small = self.buckets.iter().filter(|bucket| usize::from(bucket.n) < usual);
+        let first = &small.clone().next()?.name;
+        let named: Vec<_> =
+            small.map(|bucket| format!("{} (n={})", bucket.name, bucket.n)).collect();
+        (old < new && !self.plan.ring.has_several_sites()).then(|| {
             format!(
                 "adding nodes does not raise the replication factor of these buckets: {}. To \
-                 raise it: quorate bucket set BUCKET --n N",
+                 raise it for {first}: quorate bucket set {first} --n {usual}",
                 named.join(", ")
             )
         })

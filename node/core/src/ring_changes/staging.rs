@@ -20,6 +20,8 @@ use quorate_runtime::{
 use quorate_wire::{ErrorBody, ErrorCode, StagedChange};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::plan_capacity::DEFAULT_ZONE;
+
 /// This node's copy of the staged ring changes.
 #[derive(Debug)]
 pub(crate) struct RingChangeStaging {
@@ -58,9 +60,11 @@ impl RingChangeStaging {
             next.stage(cx.cluster.me, Change::Remove(member.name.clone()));
         }
         for change in changes {
-            without_dead.stage(cx.cluster.me, change.clone());
-            if !next.stage(cx.cluster.me, change) {
-                return Err(invalid_argument_error("too many changes are staged"));
+            for change in combine_with_staged(cx.cluster.me, &mut next, change)? {
+                without_dead.stage(cx.cluster.me, change.clone());
+                if !next.stage(cx.cluster.me, change) {
+                    return Err(invalid_argument_error("too many changes are staged"));
+                }
             }
         }
         // A site can be removed only once no placement uses it, and placements are staged one at a time.
@@ -153,6 +157,89 @@ impl RingChangeStaging {
     }
 }
 
+/// Returns the changes to stage for `change`, given the new nodes that are already `staged`. Without this, the
+/// two would contradict or displace each other. Withdraws a join that becomes a replacement.
+fn combine_with_staged(
+    me: NodeId,
+    staged: &mut StagedChanges,
+    change: Change,
+) -> Result<Vec<Change>, ErrorBody> {
+    let earlier: Vec<Change> = staged.changes().cloned().collect();
+    for addition in &earlier {
+        let (replaced, new) = match addition {
+            Change::Join(new) => (None, new),
+            Change::Replace(old, new) => (Some(old), new),
+            Change::Leave(_)
+            | Change::Remove(_)
+            | Change::Weight(..)
+            | Change::Zone(..)
+            | Change::Resize(_)
+            | Change::Placement(..)
+            | Change::Bucket(..) => continue,
+        };
+        let amended = |zone: &str, weight| {
+            let new = with_zone_and_weight(new, zone, weight)?;
+            Ok(vec![match replaced {
+                Some(old) => Change::Replace(old.clone(), new),
+                None => Change::Join(new),
+            }])
+        };
+        match (&change, replaced) {
+            (Change::Zone(name, zone), _) if *name == new.name => return amended(zone, new.weight),
+            (Change::Weight(name, weight), _) if *name == new.name => {
+                return amended(&new.zone, *weight);
+            }
+            // The replacement still joins, with the zone and weight that it has inherited.
+            (Change::Remove(name), Some(old)) if name == old => {
+                return Ok(vec![change, Change::Join(new.clone())]);
+            }
+            (Change::Replace(old, member), None) if member.id == new.id => {
+                let is_dead = earlier.contains(&Change::Remove(old.clone()));
+                if !is_dead {
+                    staged.clear(me);
+                    let others = earlier.iter().filter(|other| *other != addition).cloned();
+                    return Ok(others.chain([change]).collect());
+                }
+            }
+            (Change::Join(member), Some(old)) if member.id == new.id => {
+                let name = &new.name;
+                return Err(invalid_argument_error(format!(
+                    "{name} is already staged to replace {old}; nothing was changed. `ring stage zone` \
+                     and `ring stage weight` change its settings, and `ring unstage` discards it"
+                )));
+            }
+            _ => {}
+        }
+    }
+    // Replacing a member that is declared dead must not make the change wait for it again.
+    if let Change::Replace(old, new) = &change
+        && earlier.contains(&Change::Remove(old.clone()))
+    {
+        return Ok(vec![Change::Join(new.clone())]);
+    }
+    Ok(vec![change])
+}
+
+fn with_zone_and_weight(member: &Member, zone: &str, weight: u32) -> Result<Member, ErrorBody> {
+    Member::new(&member.name, &member.address, zone, weight)
+        .and_then(|changed| changed.with_site(&member.site))
+        .map_err(|error| invalid_argument_error(error.to_string()))
+}
+
+/// Gives `new` the zone and the weight of the member `old`, except where its configuration states them.
+fn inherit_zone_and_weight(cx: &Cx<'_>, old: &str, mut new: Member) -> Member {
+    if let Some(old) = cx.cluster.ring.member(NodeId::from_name(old)) {
+        if new.zone == DEFAULT_ZONE {
+            new.zone.clone_from(&old.zone);
+        }
+        let pending = cx.cluster.pending_members.get(&new.id);
+        if new.weight == 1 && !pending.is_some_and(|pending| pending.states_default_weight) {
+            new.weight = old.weight;
+        }
+    }
+    new
+}
+
 /// Plans the staged changes, starting from the ring that currently serves reads.
 fn plan_staged_changes(cx: &Cx<'_>, staged: &StagedChanges) -> Result<ChangePlan, PlanError> {
     if staged.base_epoch() != cx.cluster.config.epoch {
@@ -182,15 +269,14 @@ fn expand_into_ring_changes(cx: &Cx<'_>, change: &StagedChange) -> Result<Vec<Ch
         let known = cx.cluster.pending_members.get(&id);
         let known = known.map(|pending| &pending.member).or(left).ok_or_else(|| {
             invalid_argument_error(format!(
-                "no node {name:?} has joined the cluster; start it with --join first"
+                "no node {name:?} has joined the cluster. Start it, and wait until `quorate cluster \
+                 status` lists it; `quorate init --add HOST` prepares a new node"
             ))
         })?;
         let known = cx.cluster.member_with_current_address(known);
         let zone = zone.unwrap_or(&known.zone);
         let weight = weight.unwrap_or(known.weight);
-        Member::new(&known.name, &known.address, zone, weight)
-            .and_then(|member| member.with_site(&known.site))
-            .map_err(|error| invalid_argument_error(error.to_string()))
+        with_zone_and_weight(&known, zone, weight)
     };
     Ok(vec![match change.clone() {
         StagedChange::Join { nodes, zone, weight } => {
@@ -200,7 +286,10 @@ fn expand_into_ring_changes(cx: &Cx<'_>, change: &StagedChange) -> Result<Vec<Ch
             let join = |node: &String| record(node, zone.as_deref(), weight).map(Change::Join);
             return nodes.iter().map(join).collect();
         }
-        StagedChange::Replace { old, new } => Change::Replace(old, record(&new, None, None)?),
+        StagedChange::Replace { old, new } => {
+            let new = inherit_zone_and_weight(cx, &old, record(&new, None, None)?);
+            Change::Replace(old, new)
+        }
         StagedChange::Leave { node } => Change::Leave(node),
         StagedChange::Remove { node } => Change::Remove(node),
         StagedChange::Weight { node, weight } => Change::Weight(node, weight),

@@ -42,9 +42,15 @@ pub(crate) fn ring_status(
     RingStatus {
         epoch: config.epoch.get(),
         state: cluster.config.phase,
-        note: config.note.clone(),
+        note: describe_last_change(&config.note),
         staged: staged.changes().map(Change::to_cli_arguments).collect(),
         forgotten: false,
         transfers: rows.collect(),
     }
+}
+
+/// Returns a configuration's note for an operator. The first note is part of a hash, so it cannot be reworded.
+fn describe_last_change(note: &str) -> String {
+    if note.starts_with("founded") { "unchanged since the cluster was created" } else { note }
+        .to_owned()
 }

@@ -41,7 +41,7 @@ spec:
       automountServiceAccountToken: false
       # Service environment variables could be mistaken for QUORATE_* options.
       enableServiceLinks: false
-      # A stopping node keeps serving for drain_grace (10 s), and then finishes its requests.
+      # A stopping node keeps serving for drain_grace (5 s by default), and then finishes its requests.
       terminationGracePeriodSeconds: 45
       imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
       tolerations: {{ toJson .Values.tolerations }}

@@ -75,6 +75,14 @@ impl Cluster {
             && pending.map_or_else(was_member, |pending| pending.has_left)
     }
 
+    /// True if `node` is another node that has left the ring, and is down or has handed off all its data. An
+    /// operator may stop such a node at any time, so reports neither wait for it nor warn about it.
+    pub fn has_departed(&self, node: NodeId) -> bool {
+        node != self.me
+            && self.is_former_member(node)
+            && (self.is_empty_nonmember(node) || !self.is_up(node))
+    }
+
     /// Returns a node's most severe health condition that can stall a ring change.
     pub fn ring_change_blocker(&self, node: NodeId) -> Option<ConditionKind> {
         if node != self.me {

@@ -75,10 +75,7 @@ impl Cluster {
             self.set_bootstrap_peer_address(out, id, &member.address);
             return;
         }
-        self.upsert_pending_member(
-            out,
-            PendingMember { member, version: 0, last_seen, has_left: false, applicant: false },
-        );
+        self.upsert_pending_member(out, PendingMember::new(member, 0, last_seen));
     }
 
     /// Restores the stored member list. The time of the last contact with its nodes is unknown, so they
@@ -139,11 +136,23 @@ impl Cluster {
             last_seen: LastSeen::now(self.now.mono),
             has_left: false,
             applicant,
+            states_default_weight: false,
         };
         if self.upsert_pending_member(out, pending) {
             self.persist_and_broadcast_members(out);
         }
         Ok(())
+    }
+
+    /// Records [`MemberRecord::states_default_weight`] from the join request of a pending member.
+    pub fn record_stated_weight(&mut self, out: &mut Outbox, node: NodeId, is_stated: bool) {
+        if let Some(pending) = self.pending_members.get_mut(&node)
+            && pending.states_default_weight != is_stated
+        {
+            pending.states_default_weight = is_stated;
+            pending.version = pending.version.saturating_add(1);
+            self.persist_and_broadcast_members(out);
+        }
     }
 
     /// Handles a ring member's join request, possibly from a new address. Rejects the request if the member
@@ -171,7 +180,7 @@ impl Cluster {
             let new_address = &requester.address;
             let message = format!(
                 "{name} is up at {at}: stop that process before starting it at {new_address}, or give \
-                 this node another name"
+                 this node a name and certificate of its own: quorate init --add HOST"
             );
             return Err(ErrorBody::new(ErrorCode::Conflict, message));
         }
@@ -215,6 +224,7 @@ impl Cluster {
                 last_seen: LastSeen::now(self.now.mono),
                 has_left: known.has_left,
                 applicant: known.applicant,
+                states_default_weight: known.states_default_weight,
                 member: own,
             };
             self.pending_members.insert(pending.member.id, pending);
@@ -390,6 +400,7 @@ impl Cluster {
                 last_seen,
                 has_left: record.has_left,
                 applicant: record.applicant,
+                states_default_weight: record.states_default_weight,
             };
             self.upsert_pending_member(out, pending)
         };
@@ -446,7 +457,10 @@ impl Cluster {
                 self.addresses.remove_address(member.id);
                 self.upsert_pending_member(
                     out,
-                    PendingMember { member, version, last_seen, has_left: true, applicant: false },
+                    PendingMember {
+                        has_left: true,
+                        ..PendingMember::new(member, version, last_seen)
+                    },
                 );
             }
         }
@@ -568,6 +582,7 @@ impl Cluster {
                 last_seen_ago_s: pending.last_seen.elapsed(now).as_secs(),
                 has_left: pending.has_left,
                 applicant: pending.applicant,
+                states_default_weight: pending.states_default_weight,
                 ..MemberRecord::from(&pending.member)
             };
             all.insert(*id, record);

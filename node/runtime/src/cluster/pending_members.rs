@@ -26,9 +26,23 @@ pub struct PendingMember {
     pub has_left: bool,
     /// True if the cluster knows the node only from its own request to join.
     pub(crate) applicant: bool,
+    /// See [`MemberRecord::states_default_weight`].
+    pub states_default_weight: bool,
 }
 
 impl PendingMember {
+    /// Describes an admitted node that has not been in the ring.
+    pub(crate) const fn new(member: Member, version: u64, last_seen: LastSeen) -> Self {
+        Self {
+            member,
+            version,
+            last_seen,
+            has_left: false,
+            applicant: false,
+            states_default_weight: false,
+        }
+    }
+
     /// True if this description of a pending member supersedes `other`. If their versions are
     /// equal, the remaining fields decide, so that all nodes choose the same description.
     pub(crate) fn supersedes(&self, other: &Self) -> bool {
@@ -43,6 +57,7 @@ impl PendingMember {
                 site.clone(),
                 zone.clone(),
                 *weight,
+                pending.states_default_weight,
             )
         };
         rank(other) < rank(self)
@@ -52,6 +67,7 @@ impl PendingMember {
 /// Membership information that nodes store and exchange in addition to the ring: that a node is waiting to
 /// enter the ring, has a new address, or was removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct MemberRecord {
     /// The name in the node's certificate.
     pub name: String,
@@ -64,6 +80,10 @@ pub struct MemberRecord {
     pub zone: String,
     /// The node's share of data relative to other nodes.
     pub weight: u32,
+    /// True if the node's configuration says `weight = 1`, so that it inherits no other weight as a
+    /// replacement. Release 0.5.0 ignores this field.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub states_default_weight: bool,
     /// The version of this record. It rises when the node joins with another description, or moves.
     /// The record with the highest version counts.
     #[serde(default)]
@@ -115,6 +135,7 @@ impl From<&Member> for MemberRecord {
                 .unwrap_or_default(),
             zone: member.zone.clone(),
             weight: member.weight,
+            states_default_weight: false,
             version: 0,
             last_seen_ago_s: 0,
             is_forgotten: false,
@@ -178,7 +199,7 @@ mod tests {
     fn pending(address: &str, version: u64) -> PendingMember {
         let member = Member::new("n4", address, "z1", 1).unwrap();
         let last_seen = LastSeen::now(Instant::START);
-        PendingMember { applicant: false, member, version, last_seen, has_left: false }
+        PendingMember::new(member, version, last_seen)
     }
 
     #[test]

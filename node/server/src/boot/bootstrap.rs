@@ -9,13 +9,14 @@
 use bytes::Bytes;
 use quorate_core::node::{META_CONFIG_KEY, META_MEMBERS_KEY};
 use quorate_model::storage::{Table, Write, cluster_state::store_data_dir_version};
-use quorate_ring::{ClusterConfig, Member, PartitionCount, Ring};
+use quorate_ring::{ClusterConfig, PartitionCount, Ring};
 use quorate_runtime::cluster::pending_members::JoinResponse;
 use quorate_store::{DiskEngine, Engine as _, OpenError, SyncMode};
 
 use super::membership_file::MembershipFile;
 use crate::{
     config::{MemberConfig, NodeConfig, error::ServeError},
+    host::initial_members::{describe_mismatch, ring_differences},
     quic::join::Joiner,
     simulated_network::partition::PartitionSimulator,
 };
@@ -101,10 +102,14 @@ pub(super) fn discover_cluster(
         join_response = join_unless_bootstrapping(config, joiner, membership_file)?;
     }
     if let Some(join_response) = join_response.filter(|_| stored.is_none()) {
+        // A member that is being rebuilt needs no list of initial members, so a wrong one does no harm.
+        let current = ClusterConfig::from_bytes(&join_response.config);
+        if current.is_ok_and(|current| current.member(joiner.me.id).is_none()) {
+            check_initial_members(config, cluster, &join_response)?;
+        }
         return adopt_join_response(config, engine, join_response);
     }
-    // An initial member that has `join` addresses never bootstraps a cluster.
-    if !config.members.is_empty() && (stored.is_some() || config.join.is_empty()) {
+    if !config.members.is_empty() {
         return cluster_info_from_config(config, engine, cluster);
     }
     if let Some(ring) = stored {
@@ -133,14 +138,16 @@ fn join_unless_bootstrapping(
     if membership_file.exists() {
         return recover_ring_from_peers(config, joiner, membership_file).map(Some);
     }
-    if config.bootstrap || !config.members.is_empty() {
+    let is_initial_member = !config.members.is_empty();
+    // An initial member that has `join` addresses never bootstraps a cluster.
+    if config.bootstrap || (is_initial_member && config.join.is_empty()) {
         return Ok(None);
     }
     if config.join.is_empty() {
         let dir = config.data_dir.clone();
         return Err(ServeError::NoCluster { dir });
     }
-    let join_response = joiner.join_via_any_member(false)?;
+    let join_response = joiner.join_via_any_member(is_initial_member)?;
     tracing::info!(cluster = join_response.cluster_name, "joined");
     Ok(Some(join_response))
 }
@@ -184,9 +191,23 @@ pub(super) fn joiner_with_saved_members(
     Joiner {
         credentials: joiner.credentials.clone(),
         me: joiner.me.clone(),
+        states_default_weight: joiner.states_default_weight,
         seed_addresses,
         partition: PartitionSimulator::from_config(config),
     }
+}
+
+/// Fails if the configuration lists initial members, and the cluster that sent `response` had others.
+pub(super) fn check_initial_members(
+    config: &NodeConfig,
+    cluster: u128,
+    response: &JoinResponse,
+) -> Result<(), ServeError> {
+    if config.members.is_empty() {
+        return Ok(());
+    }
+    let mismatch = describe_mismatch(&config.name, &build_initial_ring(config, cluster)?, response);
+    mismatch.map_or(Ok(()), |message| Err(ServeError::WrongInitialMembers(message)))
 }
 
 pub(super) fn adopt_join_response(
@@ -261,48 +282,30 @@ fn stored_ring(config: &NodeConfig, engine: &DiskEngine) -> Result<Option<Ring>,
     ring.map_err(|error| ServeError::store_failure(&config.data_dir, &error))
 }
 
-/// Builds the initial ring from the `members` setting. Fails if a stored ring has different initial members.
+/// Builds the initial ring from the `members` setting, unless one is stored. If the two differ, fails while
+/// the cluster has not formed, and afterwards only warns.
 fn cluster_info_from_config(
     config: &NodeConfig,
     engine: &DiskEngine,
     cluster: u128,
 ) -> Result<InitialClusterInfo, ServeError> {
-    let initial_ring = build_initial_ring(config, cluster)?;
-    let bootstrap = |initial_ring, stored| InitialClusterInfo {
-        initial_ring,
-        cluster_name: config.cluster.name.clone(),
-        is_stored: stored,
+    let configured = build_initial_ring(config, cluster)?;
+    let cluster_name = config.cluster.name.clone();
+    let has_formed = read_meta(config, engine, META_CONFIG_KEY)?.is_some();
+    let Some(stored) = stored_ring(config, engine)? else {
+        return Ok(InitialClusterInfo {
+            initial_ring: configured,
+            cluster_name,
+            is_stored: has_formed,
+        });
     };
-    // A stored cluster configuration means that the ring has changed since bootstrap. The `members` setting
-    // lists only the initial members, so it is then not compared with the ring.
-    let changed = read_meta(config, engine, META_CONFIG_KEY)?.is_some();
-    let Some(ring) = stored_ring(config, engine)?.filter(|_| !changed) else {
-        return Ok(bootstrap(initial_ring, changed));
-    };
-    let mut differences = Vec::new();
-    if ring.partitions() != initial_ring.partitions() {
-        differences.push("cluster.partitions".to_owned());
-    }
-    if ring.effective_replicas_max() != initial_ring.effective_replicas_max() {
-        differences.push("cluster.replicas_max".to_owned());
-    }
-    for member in initial_ring.members() {
-        // Compare only site, zone and weight, because a member's address may change.
-        let same = |known: &Member| {
-            (&known.site, &known.zone, known.weight) == (&member.site, &member.zone, member.weight)
-        };
-        if !ring.member(member.id).is_some_and(same) {
-            differences.push(format!("member {}", member.name));
+    let differences = ring_differences(&configured, &stored);
+    if !differences.is_empty() {
+        let mismatch = ServeError::RingMismatch { dir: config.data_dir.clone(), differences };
+        if !has_formed {
+            return Err(mismatch);
         }
+        tracing::warn!("ignoring [cluster] and [[members]]: {mismatch}");
     }
-    for member in ring.members() {
-        if initial_ring.member(member.id).is_none() {
-            differences.push(format!("member {}", member.name));
-        }
-    }
-    if differences.is_empty() {
-        Ok(bootstrap(ring, true))
-    } else {
-        Err(ServeError::RingMismatch { dir: config.data_dir.clone(), differences })
-    }
+    Ok(InitialClusterInfo { initial_ring: stored, cluster_name, is_stored: true })
 }

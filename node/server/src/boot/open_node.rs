@@ -82,11 +82,11 @@ fn choose_engine(config: &NodeConfig) -> Result<EngineKind, ServeError> {
 ///
 /// Calls `store_opened` as soon as the store is open. Until then, a panic indicates corrupt files, and the
 /// store catches it. Afterwards the store's threads are running, even while the node waits to join. For
-/// `before_wait`, see [`open_store::open_or_replace_corrupt`].
+/// `stop`, see [`open_store::open_or_replace_corrupt`].
 pub(super) fn boot(
     config: &NodeConfig,
     clock: Clock,
-    before_wait: impl FnOnce() -> CancellationToken,
+    stop: &CancellationToken,
     store_opened: impl FnOnce(),
 ) -> Result<BootedNode, ServeError> {
     config.validate()?;
@@ -101,6 +101,7 @@ pub(super) fn boot(
     let joiner = Joiner {
         credentials: credentials.clone(),
         me: me.clone(),
+        states_default_weight: config.weight == Some(1),
         seed_addresses: seed_addresses(config),
         partition: PartitionSimulator::from_config(config),
     };
@@ -109,18 +110,14 @@ pub(super) fn boot(
     let budget = budget.with_engine(kind);
     let connection_limits = ConnectionLimits::new(budget, files);
     let store_options = store_options(config, budget, connection_limits.store_files);
-    let (mut engine, opened, join_response) = open_store::open_or_replace_corrupt(
-        config,
-        &joiner,
-        &mut membership,
-        store_options,
-        before_wait,
-    )?;
+    let (mut engine, opened, join_response) =
+        open_store::open_or_replace_corrupt(config, &joiner, &mut membership, store_options, stop)?;
     store_opened();
     log_store_recovery(&config.data_dir, &opened);
     split_brain_recovery::fail_if_marked_as_clone(&config.data_dir)?;
     let now_ms = clock.now().wall_ms;
     split_brain_recovery::recover_from_split_brain(config, &mut engine, &joiner, now_ms)?;
+    split_brain_recovery::recover_from_wrong_members(config, &mut engine, &joiner, now_ms)?;
     let site = bootstrap::check_or_record_site(config, &engine, &me.site)?;
     let discovered = bootstrap::discover_cluster(
         config,
@@ -149,6 +146,7 @@ pub(super) fn boot(
         None => Arc::new(discovered.initial_ring.clone()),
     };
     log_data_dir_open(config, kind, &identity, &ring);
+    let known_members = known_members(config, &engine, &me, &discovered.initial_ring)?;
     let options = Options {
         me: me.id,
         initial_ring: Arc::new(discovered.initial_ring),
@@ -164,7 +162,7 @@ pub(super) fn boot(
     };
     let mut node = Node::new(options, clock.now())
         .map_err(|error| ServeError::store_failure(&config.data_dir, &error))?;
-    node.init_known_members(&known_members(config, &engine, &me)?);
+    node.init_known_members(&known_members);
     node.handle_lost_token_ranges(engine.reader().lost_token_ranges());
     node.update_host_status(HostStatus { engine: Some(kind.name()), ..HostStatus::default() });
     let keys = read_quic_endpoint_keys(&config.data_dir.join("net.keys"))?;
@@ -269,10 +267,13 @@ fn known_members(
     config: &NodeConfig,
     engine: &DiskEngine,
     own: &Member,
+    initial_ring: &Ring,
 ) -> Result<MembersKnownAtStartup, ServeError> {
     let listed = config.members.iter().map(MemberConfig::to_ring_member);
     let listed = listed.collect::<Result<Vec<_>, _>>();
     let mut listed = listed.map_err(|error| ServeError::invalid_config(&error))?;
+    // An entry that was added to the list later must not admit its node.
+    listed.retain(|member| member.id == own.id || initial_ring.member(member.id).is_some());
     if listed.is_empty() {
         listed.push(own.clone());
     }

@@ -32,14 +32,14 @@ const REBUILD_PERMISSION_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Opens the store. If it had to be replaced, also returns a member's response, if there was any.
 ///
-/// Fails if the store is too old, or belongs to another member or cluster. Calls `before_wait` before waiting
-/// for permission to rebuild. Cancelling its token ends the wait.
+/// Fails if the store is too old, or belongs to another member or cluster. Cancelling `stop` ends the wait for
+/// permission to rebuild.
 pub(super) fn open_or_replace_corrupt(
     config: &NodeConfig,
     joiner: &Joiner,
     membership_file: &mut MembershipFile,
     mut options: DiskOptions,
-    before_wait: impl FnOnce() -> CancellationToken,
+    stop: &CancellationToken,
 ) -> Result<(DiskEngine, OpenReport, Option<JoinResponse>), ServeError> {
     let dir = &config.data_dir;
     let (cluster, me) = (joiner.credentials.identity().cluster, joiner.me.id);
@@ -60,7 +60,7 @@ pub(super) fn open_or_replace_corrupt(
     if let Err(OpenError::Corrupt { reason, .. }) = &opened {
         let joiner = bootstrap::joiner_with_saved_members(config, joiner, membership_file);
         is_alone = joiner.seed_addresses.is_empty();
-        join_response = await_rebuild_permission(dir, reason, joiner, &before_wait())?;
+        join_response = await_rebuild_permission(dir, reason, joiner, stop)?;
         options.may_quarantine = true;
         opened = DiskEngine::open(dir, options);
     }

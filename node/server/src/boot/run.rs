@@ -24,7 +24,7 @@ use tokio::{
     signal::unix::{Signal, SignalKind, signal},
     sync::{Notify, Semaphore, mpsc, watch},
     task::{JoinHandle, spawn_blocking},
-    time::{Instant, sleep, sleep_until, timeout},
+    time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -69,8 +69,15 @@ use crate::{
 const LOG_FILTER: &str = "info,fjall=warn,lsm_tree=warn";
 const VERBOSE_LOG_FILTER: &str =
     "info,fjall=warn,lsm_tree=warn,quorate_server=debug,quorate_client=debug";
-/// How long a graceful stop waits for requests in progress.
+/// How long a stopping node waits for the threads of its store.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// A graceful stop waits for requests in progress until this long after its signal. With the remaining steps,
+/// that is less than the ten seconds after which container runtimes kill a process.
+const REQUESTS_TIMEOUT: Duration = Duration::from_secs(8);
+/// The least time for requests in progress after `drain_grace` has ended.
+const REQUESTS_TIMEOUT_AFTER_GRACE: Duration = Duration::from_secs(3);
+/// How long a node that is told to stop during startup may take to reach the end of it.
+const STARTUP_STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a graceful stop waits for peers and clients to learn that their connections are closed.
 const CONNECTION_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -158,27 +165,22 @@ fn run(
     process: StandaloneOrEmbedded,
 ) -> Result<ExitReason, ServeError> {
     let clock = Clock::start();
+    let has_booted = CancellationToken::new();
+    let signals = (process == StandaloneOrEmbedded::Standalone)
+        .then(|| handle_signals(stop.clone(), has_booted.clone()));
+    let (_signal_runtime, hangup) = signals.transpose().map_err(ServeError::Start)?.unzip();
     dns_cache::restore_saved_addresses(&config.data_dir);
-    let mut early_signals = None;
-    let before_wait = || {
-        if process == StandaloneOrEmbedded::Standalone {
-            early_signals = handle_signals_during_boot(stop)
-                .inspect_err(|error| tracing::warn!(%error, "cannot install signal handlers"))
-                .ok();
-        }
-        stop.gracefully.clone()
-    };
-    let booted = open_node::boot(config, clock, before_wait, || {
+    let booted = open_node::boot(config, clock, &stop.gracefully, || {
         if process == StandaloneOrEmbedded::Standalone {
             logging::abort_on_panic();
         }
     });
-    if early_signals.is_some() && stop.gracefully.is_cancelled() {
+    has_booted.cancel();
+    if hangup.is_some() && stop.gracefully.is_cancelled() {
         tracing::info!("stopped during startup");
         return Ok(ExitReason::Graceful);
     }
     let booted = booted.map_err(ServeError::reclassify_if_corrupt)?;
-    let (_signal_runtime, hangup) = early_signals.unzip();
     let sockets = sockets.map_or_else(|| Sockets::bind_sockets(config), Ok)?;
     let runtime = build_runtime(config.thread_count()).map_err(ServeError::Start)?;
     let reason =
@@ -263,16 +265,14 @@ struct HttpTasks {
 }
 
 impl HttpTasks {
-    /// Lets every connection finish its accepted requests, and waits until all have closed. Once `force` is
-    /// cancelled, waits for at most `CONNECTION_CLOSE_TIMEOUT`.
-    async fn drain_http_connections(&self, force: &CancellationToken) {
+    /// Lets every connection finish its accepted requests, and waits until all have closed. From `deadline`
+    /// on, or once `force` is cancelled, waits for at most `CONNECTION_CLOSE_TIMEOUT`.
+    async fn drain_http_connections(&self, deadline: Instant, force: &CancellationToken) {
         self.stop.cancel();
         self.tasks.close();
         // This times out only if a client does not read its response.
-        let closed = timeout(STOP_TIMEOUT / 2, self.tasks.wait());
-        if force.run_until_cancelled(closed).await.is_none() {
-            let _ = timeout(CONNECTION_CLOSE_TIMEOUT, self.tasks.wait()).await;
-        }
+        force.run_until_cancelled(timeout_at(deadline, self.tasks.wait())).await;
+        let _ = timeout(CONNECTION_CLOSE_TIMEOUT, self.tasks.wait()).await;
     }
 }
 
@@ -299,7 +299,6 @@ async fn run_node(
             host.connections.clone(),
         )
         .map_err(ServeError::Start)?;
-        tasks.spawn(handle_stop_signals(stop.clone()));
         if let Some(file) = config.file.clone() {
             let reload = Reloader {
                 file,
@@ -324,11 +323,11 @@ async fn run_node(
         threads = config.thread_count(),
         "serving"
     );
-    let reason = await_stop_and_drain(&host, stop).await;
+    let (reason, deadline) = await_stop_and_drain(&host, stop).await;
     let eviction = host.process.eviction_reason();
     let evicted = eviction
         .map(|why| split_brain_recovery::persist_self_eviction_reason(&config.data_dir, why));
-    http_tasks.drain_http_connections(&stop.now).await;
+    http_tasks.drain_http_connections(deadline, &stop.now).await;
     endpoint.close(quic_close_code(close::SHUTDOWN), b"the node is stopping");
     let _ = timeout(CONNECTION_CLOSE_TIMEOUT, endpoint.wait_idle()).await;
     ended.cancel();
@@ -512,6 +511,8 @@ impl ServerComponents {
             ended.clone(),
         );
         tasks.spawn(running);
+        let checking = joiner.clone().check_initial_members(host.clone());
+        tasks.spawn(ended.clone().run_until_cancelled_owned(checking));
         tasks.spawn(joiner.resend_join_periodically(host.clone(), ended.clone()));
         let acceptor = QuicAcceptor {
             host: host.clone(),
@@ -597,15 +598,31 @@ async fn run_peer_links(
     }
 }
 
-/// Waits for the stop signal, and then for the requests in progress to complete.
-async fn await_stop_and_drain(host: &Host, stop: &StopHandle) -> ExitReason {
+/// Waits for the stop signal, and then for the requests in progress to complete. Also returns the deadline for
+/// sending their responses.
+async fn await_stop_and_drain(host: &Host, stop: &StopHandle) -> (ExitReason, Instant) {
     // Biased: a failed store stops the node immediately.
     tokio::select! {
         biased;
-        () = host.failed.cancelled() => return ExitReason::Forced,
+        () = host.failed.cancelled() => {
+            return (ExitReason::Forced, Instant::now() + REQUESTS_TIMEOUT_AFTER_GRACE);
+        }
         () = stop.gracefully.cancelled() => {}
     }
     let rejects_at = host.begin_graceful_stop();
+    let deadline =
+        (Instant::now() + REQUESTS_TIMEOUT).max(rejects_at + REQUESTS_TIMEOUT_AFTER_GRACE);
+    let reason = drain(host, stop, rejects_at, deadline).await;
+    (reason, deadline.min(Instant::now() + REQUESTS_TIMEOUT))
+}
+
+/// Serves until `rejects_at`, and then waits until `deadline` for the requests in progress.
+async fn drain(
+    host: &Host,
+    stop: &StopHandle,
+    rejects_at: Instant,
+    deadline: Instant,
+) -> ExitReason {
     tracing::info!(
         in_flight = host.requests_in_flight(),
         grace_seconds = (rejects_at - Instant::now()).as_secs_f32().ceil(),
@@ -630,7 +647,7 @@ async fn await_stop_and_drain(host: &Host, stop: &StopHandle) -> ExitReason {
         biased;
         () = host.failed.cancelled() => ExitReason::Forced,
         () = stop.now.cancelled() => ExitReason::Forced,
-        drained = timeout(STOP_TIMEOUT, drained) => match drained {
+        drained = timeout_at(deadline, drained) => match drained {
             Ok(()) => ExitReason::Graceful,
             Err(_) => ExitReason::Forced,
         },
@@ -661,29 +678,37 @@ async fn run_periodic_disk_check(
     }
 }
 
-/// Handles stop signals before the node's runtime exists, and defers SIGHUP to the returned stream. Handlers
-/// cannot be uninstalled, so the returned runtime must live on, or signals would be lost.
-fn handle_signals_during_boot(stop: &StopHandle) -> std::io::Result<(Runtime, Signal)> {
-    let runtime = Builder::new_multi_thread().worker_threads(1).enable_io().build()?;
-    let hangup = runtime.block_on(async { signal(SignalKind::hangup()) })?;
-    runtime.spawn(handle_stop_signals(stop.clone()));
-    Ok((runtime, hangup))
-}
-
-/// The first signal stops the node gracefully, the second immediately.
-async fn handle_stop_signals(stop: StopHandle) {
-    let (Ok(mut terminate), Ok(mut interrupt)) =
-        (signal(SignalKind::terminate()), signal(SignalKind::interrupt()))
-    else {
-        tracing::warn!("cannot install signal handlers: graceful shutdown is not possible");
-        return;
-    };
-    for then in [StopHandle::stop_gracefully, StopHandle::stop_immediately] {
-        tokio::select! {
-            biased;
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
+/// Handles SIGTERM and SIGINT while the returned runtime lives, and passes SIGHUP to the returned stream. The
+/// first signal stops the node gracefully, the second immediately.
+fn handle_signals(
+    stop: StopHandle,
+    has_booted: CancellationToken,
+) -> std::io::Result<(Runtime, Signal)> {
+    let mut builder = Builder::new_multi_thread();
+    let runtime = builder.worker_threads(1).thread_name("signals").enable_all().build()?;
+    let listen = |kind| runtime.block_on(async { signal(kind) });
+    let mut terminate = listen(SignalKind::terminate())?;
+    let mut interrupt = listen(SignalKind::interrupt())?;
+    let hangup = listen(SignalKind::hangup())?;
+    let stopping = stop.gracefully.clone();
+    runtime.spawn(async move {
+        for then in [StopHandle::stop_gracefully, StopHandle::stop_immediately] {
+            tokio::select! {
+                biased;
+                _ = terminate.recv() => {}
+                _ = interrupt.recv() => {}
+            }
+            then(&stop);
         }
-        then(&stop);
-    }
+    });
+    // Opening the store and joining block for a long time. A node tolerates being killed in both.
+    runtime.spawn(async move {
+        stopping.cancelled().await;
+        if timeout(STARTUP_STOP_TIMEOUT, has_booted.cancelled()).await.is_err() {
+            tracing::info!("stopped during startup");
+            logging::flush();
+            std::process::exit(0);
+        }
+    });
+    Ok((runtime, hangup))
 }

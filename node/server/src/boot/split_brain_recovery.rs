@@ -26,7 +26,7 @@ use quorate_store::{DiskEngine, Engine as _, SyncMode};
 use quorate_wire::QuarantineReason;
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::bootstrap::adopt_join_response;
+use super::bootstrap::{adopt_join_response, check_initial_members};
 use crate::{
     config::{NodeConfig, error::ServeError, files::write_durably},
     host::split_brain::{BootstrapInfo, EarlierClusterClaim, SelfEvictionReason},
@@ -41,6 +41,8 @@ const BOOTSTRAP_INFO_FILE: &str = "founding.toml";
 /// Holds the reason why this directory was rejected as a clone. Without this file, a supervisor would keep
 /// restarting the clone until the original happens to be down.
 const CLONE_MARKER_FILE: &str = "refused-clone";
+/// Holds the reason why the stored initial ring must be replaced by that of the running cluster.
+const WRONG_MEMBERS_MARKER_FILE: &str = "wrong-members";
 const QUARANTINE_BATCH_ITEMS: usize = 1_024;
 const QUARANTINE_BATCH_BYTES: usize = 4 << 20;
 
@@ -51,6 +53,13 @@ pub(super) fn persist_self_eviction_reason(dir: &Path, eviction: SelfEvictionRea
             let file = dir.join(CLONE_MARKER_FILE);
             match write_durably(&file, reason.as_bytes(), 0o600) {
                 Ok(()) => ServeError::DuplicateNode { reason, file },
+                Err(error) => ServeError::io(&file, error),
+            }
+        }
+        SelfEvictionReason::WrongInitialMembers(reason) => {
+            let file = dir.join(WRONG_MEMBERS_MARKER_FILE);
+            match write_durably(&file, reason.as_bytes(), 0o600) {
+                Ok(()) => ServeError::WrongInitialMembers(reason),
                 Err(error) => ServeError::io(&file, error),
             }
         }
@@ -113,6 +122,7 @@ pub(super) fn recover_from_split_brain(
         let joiner = Joiner {
             credentials: joiner.credentials.clone(),
             me: joiner.me.clone(),
+            states_default_weight: joiner.states_default_weight,
             seed_addresses: claim.rejoin_via.clone(),
             partition: PartitionSimulator::from_config(config),
         };
@@ -121,16 +131,52 @@ pub(super) fn recover_from_split_brain(
         })?;
         // From here on, the second cluster can no longer be kept.
         write_toml(&file, &claim)?;
-        // `Objects` is processed before `Chunks`, because moving a record needs its chunks.
-        for table in Table::ALL {
-            move_records_to_quarantine(dir, engine, table, now_ms)?;
-        }
-        adopt_join_response(config, engine, join_response)?;
+        switch_cluster(config, engine, join_response, now_ms)?;
     }
+    finish_recovery(dir, &file, keeps_cluster)
+}
+
+/// Joins the running cluster, if wrong initial members have stopped the previous process. Fails, and changes no
+/// data, while the configuration is still wrong.
+pub(super) fn recover_from_wrong_members(
+    config: &NodeConfig,
+    engine: &mut DiskEngine,
+    joiner: &Joiner,
+    now_ms: u64,
+) -> Result<(), ServeError> {
+    let file = config.data_dir.join(WRONG_MEMBERS_MARKER_FILE);
+    let Some(reason) = read_if_exists(&file)? else {
+        return Ok(());
+    };
+    if joiner.seed_addresses.is_empty() {
+        return Err(ServeError::WrongInitialMembers(reason));
+    }
+    let join_response = joiner.join_via_any_member(true)?;
+    check_initial_members(config, joiner.credentials.identity().cluster, &join_response)?;
+    switch_cluster(config, engine, join_response, now_ms)?;
+    finish_recovery(&config.data_dir, &file, false)
+}
+
+/// Quarantines all records, and replaces the node's state by that in `join_response`.
+fn switch_cluster(
+    config: &NodeConfig,
+    engine: &mut DiskEngine,
+    join_response: JoinResponse,
+    now_ms: u64,
+) -> Result<(), ServeError> {
+    // `Objects` is processed before `Chunks`, because moving a record needs its chunks.
+    for table in Table::ALL {
+        move_records_to_quarantine(&config.data_dir, engine, table, now_ms)?;
+    }
+    adopt_join_response(config, engine, join_response).map(drop)
+}
+
+/// Records the outcome of a recovery, and deletes the `file` that has asked for it.
+fn finish_recovery(dir: &Path, file: &Path, keeps_cluster: bool) -> Result<(), ServeError> {
     write_toml(&dir.join(BOOTSTRAP_INFO_FILE), &BootstrapInfo { at_ms: None, keeps_cluster })?;
-    fs::remove_file(&file)
+    fs::remove_file(file)
         .and_then(|()| File::open(dir)?.sync_all())
-        .map_err(|error| ServeError::io(&file, error))
+        .map_err(|error| ServeError::io(file, error))
 }
 
 /// Checks that `join_response` can be adopted, lists this node, and does not come from the second cluster

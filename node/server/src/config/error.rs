@@ -24,7 +24,8 @@ pub enum ServeError {
     /// The certificate belongs to another node, or to a client.
     #[error(
         "{} is the certificate of {role} {found:?}, but the configuration is for node {name:?}: \
-         use the files of `quorate tls node --name {name}`",
+         use the files that were issued for {name}. If it is a new node, prepare it with \
+         `quorate init --add HOST,name={name}` instead of copying another node's files",
         path.display()
     )]
     WrongCertificate {
@@ -92,7 +93,8 @@ pub enum ServeError {
     /// The stored ring differs from the configuration.
     #[error(
         "the ring in {} differs from the configuration in: {}. The members of a running cluster \
-         cannot be changed by editing configuration files: restore the earlier settings",
+         cannot be changed by editing configuration files: restore the earlier settings. To add a node, run \
+         `quorate init --add HOST`",
         dir.display(),
         differences.join(", ")
     )]
@@ -102,6 +104,9 @@ pub enum ServeError {
         /// The settings in which the configuration differs from the stored ring.
         differences: Vec<String>,
     },
+    /// The configuration lists other initial members than the running cluster had.
+    #[error("{0}")]
+    WrongInitialMembers(String),
     /// The node was in another site when its data directory was made.
     #[error(
         "{} belongs to site {stored}, but the configuration says site {configured}; nothing was changed. \
@@ -177,7 +182,7 @@ pub enum ServeError {
     #[error(
         "{reason}, so this data directory is a clone and will not be served. To move the node, stop \
          the other process, then delete {}. To add a node, give it its own name, certificate and an \
-         empty data directory",
+         empty data directory: `quorate init --add HOST` prepares one",
         file.display()
     )]
     DuplicateNode {
@@ -284,6 +289,7 @@ impl ServeError {
             | Self::SecondCluster(_)
             | Self::ForeignDataDir { .. }
             | Self::SiteMismatch { .. }
+            | Self::WrongInitialMembers(_)
             | Self::RingMismatch { .. } => 2,
             Self::Io { .. }
             | Self::Open(_)
@@ -300,6 +306,17 @@ impl ServeError {
             | Self::NoRandomness => 1,
         }
     }
+}
+
+/// Tells the operator of a new node how to correct a configuration that has `[[members]]`. `member` is the
+/// address of any member.
+pub(crate) fn join_advice(member: &str) -> String {
+    format!(
+        "[[members]] lists only the nodes with which the cluster was created, and never grows. To add \
+         this node, remove [cluster] and all [[members]] from its configuration, and put join = \
+         [{member:?}] and its zone, site and weight, if any, at the top. `quorate init --add HOST` \
+         writes such a configuration"
+    )
 }
 
 fn format_problems(problems: &[String]) -> String {

@@ -147,7 +147,7 @@ impl HealthMonitor {
                 critical: has_peers,
                 message: format!(
                     "the certificate of {name} has been revoked: issue a new one (quorate tls node \
-                     --name {name}), then send the node SIGHUP"
+                     --name {name} --host HOST --ca CA_DIR --out NEW_DIR), install it, then send the node SIGHUP"
                 ),
             });
         }
@@ -215,8 +215,8 @@ fn check_frontend_certificate(
         let message = format!(
             "the certificate of {name} does not cover its address {host}, so HTTPS and Redis TLS \
              clients reject it there: set http and redis in node.toml to an address that it covers, or \
-             issue a new one (quorate tls node --name {name} --host {host}, plus a --host for each current \
-             address) and send the node SIGHUP"
+             issue a new one (quorate tls node --name {name} --host {host} --ca CA_DIR --out NEW_DIR, plus \
+             a --host for each current address), install it, and send the node SIGHUP"
         );
         NodeCondition::warning(ConditionKind::CertificateMismatch, message)
     })

@@ -23,6 +23,7 @@ impl Host {
     pub(crate) fn on_join_request(
         &self,
         member: &Member,
+        states_default_weight: bool,
         unopenable: Option<&str>,
     ) -> Result<JoinResponse, ErrorBody> {
         self.apply_inputs_and_send_outputs(|inner, now| match unopenable {
@@ -31,7 +32,11 @@ impl Host {
                 inner.node.handle_lost_token_ranges(inner.store.reader().lost_token_ranges());
                 inner.node.handle_peer_store_unopenable(now, member, message)
             }
-            None => inner.node.handle_join_request(now, member),
+            None => {
+                let response = inner.node.handle_join_request(now, member)?;
+                inner.node.handle_stated_weight(member.id, states_default_weight);
+                Ok(response)
+            }
         })
     }
 
@@ -71,6 +76,9 @@ impl Host {
 
     /// Handles the response of member `from` to a repeated join request.
     pub(crate) fn on_join_response(&self, from: NodeId, response: &JoinResponse) {
+        if self.stop_if_initial_members_differ(response) {
+            return;
+        }
         self.apply_inputs_and_send_outputs(|inner, now| {
             inner.node.handle_join_response(now, from, response);
         });

@@ -65,6 +65,8 @@ pub(crate) enum SelfEvictionReason {
     /// Another process of this node is still reachable from a member. Holds that member's explanation.
     DuplicateNode(String),
     SecondCluster(EarlierClusterClaim),
+    /// The running cluster had other initial members than this node lists. Holds the explanation.
+    WrongInitialMembers(String),
 }
 
 impl ProcessIdentity {
@@ -172,7 +174,7 @@ impl Host {
         }
     }
 
-    fn stop_with_self_eviction(&self, eviction: SelfEvictionReason) {
+    pub(super) fn stop_with_self_eviction(&self, eviction: SelfEvictionReason) {
         self.process.eviction.get_or_init(|| eviction);
         self.failed.cancel();
     }

@@ -12,7 +12,12 @@ use super::metrics::Metrics;
 
 /// Logs one event of the node, and counts it in the metrics. `name` turns a node's id into its name.
 #[expect(clippy::too_many_lines, reason = "one arm for each event")]
-pub(crate) fn report_event(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
+pub(crate) fn report_event(
+    event: &Event,
+    name: &dyn Fn(NodeId) -> String,
+    is_former_member: &dyn Fn(NodeId) -> bool,
+    metrics: &Metrics,
+) {
     match event {
         Event::DotAllocated { .. } => _ = metrics.dots_allocated.inc(),
         Event::CorruptRecord { key } => {
@@ -82,9 +87,11 @@ pub(crate) fn report_event(event: &Event, name: &dyn Fn(NodeId) -> String, metri
             match update.state {
                 MemberState::Up => tracing::info!(node, "up"),
                 MemberState::Suspect => tracing::info!(node, "suspect"),
+                MemberState::Down if is_former_member(update.node) => tracing::info!(node, "down"),
                 MemberState::Down => tracing::warn!(node, "down"),
             }
         }
+        Event::PeerUnreachable { node } if is_former_member(*node) => {}
         Event::PeerUnreachable { node } => tracing::warn!(node = name(*node), "unreachable"),
         Event::PeerReachable { node } => tracing::info!(node = name(*node), "reachable"),
         Event::ReplicasCompared { .. }
@@ -101,12 +108,13 @@ pub(crate) fn report_event(event: &Event, name: &dyn Fn(NodeId) -> String, metri
         Event::GapRefillBlocked { node } => tracing::error!(
             node = name(*node),
             "the records of a corrupt block cannot be rebuilt while this replica is down: start \
-             it, or remove it with quorate ring stage remove NODE --dead"
+             it, or remove it with quorate ring stage remove {} --dead",
+            name(*node)
         ),
         Event::GapRefilled => tracing::warn!(
             "closed the gap of a corrupt block; its records are restored if any other replica had them"
         ),
-        Event::MemberForgotten { name } => tracing::warn!(node = name, "forgotten"),
+        Event::MemberForgotten { name } => tracing::info!(node = name, "forgotten"),
         Event::RingChanged { epoch, phase, .. } => {
             tracing::info!(%epoch, step = phase.as_str(), "the ring has changed");
         }

@@ -6,7 +6,10 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::BytesMut;
-use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use futures_util::{
+    StreamExt as _,
+    stream::{self, FuturesUnordered},
+};
 use quinn::SendStream;
 use quorate_client::{
     tls::{Alpn, Credentials},
@@ -46,11 +49,17 @@ const UNOPENABLE_STORE_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 const JOIN_RESEND_INTERVAL: Duration = Duration::from_secs(10);
 /// How often a node that a member reports as removed requests the configuration that confirms it.
 const REMOVAL_CONFIRM_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// The pause before each request of a node whose cluster has not formed. Most clusters form sooner, and
+/// initial members that lack some of their number take longer.
+const INITIAL_MEMBERS_CHECK_PAUSE: Duration = Duration::from_millis(400);
+const INITIAL_MEMBERS_CHECKS_AT_ONCE: usize = 8;
 
 /// Asks the members of a cluster to admit this node.
 pub(crate) struct Joiner {
     pub(crate) credentials: Arc<Credentials>,
     pub(crate) me: Member,
+    /// See [`MemberRecord::states_default_weight`].
+    pub(crate) states_default_weight: bool,
     /// The addresses of members, asked in this order.
     pub(crate) seed_addresses: Vec<String>,
     pub(crate) partition: Option<PartitionSimulator>,
@@ -270,7 +279,9 @@ impl Joiner {
             return Err(rejection.into());
         }
         exchange?;
-        let request = JoinRequest { member: MemberRecord::from(&self.me), status };
+        let states_default_weight = self.states_default_weight;
+        let member_record = MemberRecord { states_default_weight, ..MemberRecord::from(&self.me) };
+        let request = JoinRequest { member: member_record, status };
         write_frame(&mut send, kind::JOIN, &request).await?;
         let response = frames.receive_one().await?;
         connection.close(quic_close_code(close::SHUTDOWN), b"done");
@@ -308,6 +319,28 @@ impl Joiner {
             }
             self.resend_join(&host, address, |_| true).await;
         }
+    }
+
+    /// Until this node's cluster has formed, asks the configured members for their initial ring, and stops the
+    /// node if they belong to a cluster with another one.
+    pub(crate) async fn check_initial_members(self: Arc<Self>, host: Arc<Host>) {
+        let count = self.seed_addresses.len();
+        let (this, host) = (&self, &host);
+        let ask = |at: usize| async move {
+            sleep(INITIAL_MEMBERS_CHECK_PAUSE).await;
+            if host.has_cluster_formed() {
+                return true;
+            }
+            let (address, status) = (&this.seed_addresses[at], JoinerStatusReport::default());
+            let response = this.request_join(&host.credentials(), address, status).await;
+            response.is_ok_and(|(from, response)| {
+                host.check_expiry_and_revocation(&from).is_ok()
+                    && host.stop_if_initial_members_differ(&response)
+            })
+        };
+        let turns = stream::iter((0..count).cycle()).map(ask);
+        let mut turns = turns.buffer_unordered(count.clamp(1, INITIAL_MEMBERS_CHECKS_AT_ONCE));
+        while turns.next().await == Some(false) {}
     }
 
     /// Fetches the configuration whenever the peer of `link` reports that this node was removed. Nodes that
@@ -369,7 +402,7 @@ pub(crate) async fn on_join_request(
     let response = member.and_then(|member| {
         if member.name == name {
             member_in_epoch.map_or(Ok(()), |epoch| host.check_shares_history(&member, epoch))?;
-            host.on_join_request(&member, unopenable.as_deref())
+            host.on_join_request(&member, record.states_default_weight, unopenable.as_deref())
         } else {
             let text = format!("the certificate names {name:?}, not {:?}", member.name);
             Err(ErrorBody::new(ErrorCode::Denied, text))
@@ -381,7 +414,10 @@ pub(crate) async fn on_join_request(
             write_frame(&mut send, kind::JOIN_RESPONSE, &join_response).await?;
         }
         Err(error) => {
-            audit::log_rejection(Some(applicant), "ask to join", &error.message);
+            // The initial members ask each other while none of them is ready.
+            if host.has_cluster_formed() {
+                audit::log_rejection(Some(applicant), "ask to join", &error.message);
+            }
             let mut out = BytesMut::new();
             if Response::Error(error).append_to(&mut out, request.id).is_ok() {
                 send.write_chunk(out.freeze()).await?;

@@ -41,6 +41,8 @@ struct ClusterView<'a> {
     epoch: u64,
     #[schemars(with = "String")]
     ring_state: Phase,
+    /// The node whose view this is; null if it runs release 0.5.0.
+    seen_by: Option<&'a str>,
     /// The total of the nodes that responded.
     hints: u64,
     /// The total of the nodes that responded.
@@ -60,6 +62,7 @@ impl<'a> StatusView<'a> {
                 id: &status.cluster_id,
                 epoch: status.epoch,
                 ring_state: status.ring_state,
+                seen_by: status.observer(),
                 hints: status.nodes.iter().map(|node| node.hints_held).sum(),
                 corrupt: status.nodes.iter().map(|node| node.corrupt).sum(),
                 under_replicated: status

@@ -396,8 +396,8 @@ fn self_reported_conditions(node: &NodeStatus, has_majority: bool) -> Vec<Condit
     if *corrupt > 0 && all.iter().all(|known| known.kind != kind) {
         // The count lasts until a restart, even if an operator has already cleared `corruption_found`.
         let message = format!(
-            "{name} has found {corrupt} corrupt records and repaired {repaired}; its disk may be failing. \
-             This warning lasts until the node restarts. To check all replicas"
+            "{name} has found {corrupt} corrupt records or blocks and repaired {repaired}; its disk may be \
+             failing. This warning lasts until the node restarts. To check all replicas"
         );
         all.push(
             Condition::new("corrupt_records", Warning, message)
@@ -415,7 +415,10 @@ fn connection_conditions(nodes: &[NodeStatus]) -> Vec<Condition> {
     let mut explained = BTreeSet::new();
     for node in nodes {
         for (peer, cause, why) in node.connect_failures() {
-            if is_up(peer) || (cause != ConnectCause::Other && explained.insert((cause, peer))) {
+            // A node that is not listed has left the ring.
+            let is_listed = nodes.iter().any(|node| node.name == peer);
+            let is_news = cause != ConnectCause::Other && explained.insert((cause, peer));
+            if is_up(peer) || (is_listed && is_news) {
                 let message = format!("{} cannot connect to {peer} at {why}", node.name);
                 all.push(
                     Condition::new("connection_failed", Warning, message).with_node(&node.name),
@@ -476,7 +479,11 @@ fn unfinished_upgrade_warning(status: &ClusterStatus) -> Option<String> {
             "the upgrade cannot be finalized until these nodes are up and run the new release: {}",
             format_truncated_name_list(&blockers)
         ),
-        UpgradeState::Ready => "the upgrade can be finalized: quorate cluster finalize".to_owned(),
+        UpgradeState::Ready => {
+            "the upgrade can be finalized, after which no node can be rolled back: \
+                                quorate cluster finalize --yes"
+                .to_owned()
+        }
         UpgradeState::Interrupted => {
             "finalizing was interrupted. Do not roll back; repeat it: quorate cluster finalize"
                 .to_owned()

@@ -10,7 +10,8 @@ use super::text_formats::format_size;
 /// How many days before its expiry a certificate causes a condition.
 const EXPIRY_WARNING_DAYS: u64 = 30;
 /// The remedy for an expiring certificate of the cluster's own CA.
-pub(crate) const CERTIFICATE_RENEWAL_ADVICE: &str = "renew it (quorate tls renew)";
+pub(crate) const CERTIFICATE_RENEWAL_ADVICE: &str =
+    "renew it (quorate tls renew --ca CA_DIR NODE_TLS_DIR)";
 /// The remedies for a lack of disk space. A node in another zone may not take any of the data.
 pub(crate) const DISK_SPACE_ADVICE: &str =
     "free space, enlarge the disk, delete data, or add a node to its zone";
@@ -75,10 +76,11 @@ pub fn ring_change_stall_reasons(ring: &RingStatus) -> Vec<String> {
         } else {
             "the change waits for"
         };
+        let first = down.split(", ").next().unwrap_or_default();
         stalls.push(format!(
-            "{prefix} nodes that are down: {down}. Start them, or repair the network partition. If a node \
-             is stopped and permanently lost, remove it: quorate ring stage remove NODE --dead, then \
-             quorate ring plan"
+            "{prefix} nodes that are down: {down}. Start them, or repair the network partition. If \
+             {first} is stopped and permanently lost, remove it: quorate ring stage remove {first} \
+             --dead, then quorate ring plan"
         ));
     }
     if is_ring_change_complete(ring) {
@@ -91,7 +93,7 @@ pub fn ring_change_stall_reasons(ring: &RingStatus) -> Vec<String> {
     if let Some(full) = matching_node_names(ring, |row| is_full(row) && must_store(row)) {
         stalls.push(format!(
             "the disk is nearly full on {full}, so the change may be waiting for space. Free some, \
-             for example with quorate bucket drop"
+             for example with quorate bucket drop BUCKET"
         ));
     }
     let is_up = |name: &&String| ring.transfers.iter().any(|row| row.up && row.node == **name);

@@ -35,7 +35,7 @@ use quorate_client::{Client, raw};
 use quorate_runtime::cluster::buckets::check_bucket_name;
 use quorate_server::view::text_formats::{format_size, rfc3339};
 use quorate_wire::ErrorCode;
-use tokio::{runtime, signal::ctrl_c, sync::oneshot};
+use tokio::{runtime, sync::oneshot};
 
 use self::{
     auto::BackupPlan,
@@ -54,6 +54,7 @@ use crate::cli::{
     terminal::{
         output::{CommandOutput, print_to_stderr},
         quoting::{format_key, program_path, quote_shell_argument},
+        signals::{STOP_SIGNALS, SignalListener, exit_code_for_signal},
         table::{
             Column::{Left, Right},
             format_table,
@@ -356,16 +357,19 @@ fn check_base_backups(base_chain: &BackupChain, keys: &EncryptionKeys) -> Result
     Ok(())
 }
 
-/// Exits on Ctrl-C, until the result is dropped. This needs a thread, because waiting for an object store
+/// Exits on Ctrl-C or SIGTERM, until the result is dropped. This needs a thread, because waiting for an object store
 /// blocks the main one.
 fn exit_on_interrupt(advice: &'static str) -> Result<oneshot::Sender<()>, Failure> {
     let (guard, dropped) = oneshot::channel();
     let runtime = runtime::Builder::new_current_thread().enable_io().build()?;
+    let entered = runtime.enter();
+    let mut listener = SignalListener::for_signals(&STOP_SIGNALS)?;
+    drop(entered);
     let wait = async move {
         tokio::select! {
-            Ok(()) = ctrl_c() => {
+            signal = listener.wait_for_signal() => {
                 print_to_stderr(&format!("\ninterrupted; {advice}"));
-                exit(130);
+                exit(exit_code_for_signal(signal).into());
             }
             _ = dropped => {}
         }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use quorate_client::{Client, raw};
-use quorate_ring::SiteCounts;
+use quorate_ring::{Phase, SiteCounts};
 use quorate_server::view::{
     health::{is_ring_change_complete, ring_change_stall_reasons, ring_change_wait_reason},
     ring::{PlanView, TransfersView, ppm_to_fraction},
@@ -38,8 +38,8 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_mins(10);
 /// Stage a change of the ring.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub(crate) enum StageCommand {
-    /// Add nodes to the ring, so that they own partitions. They must have joined the cluster
-    /// already.
+    /// Add nodes to the ring, so that they own partitions. They must be running; `quorate init
+    /// --add` prepares them.
     #[command(after_help = examples(&["ring stage join n4 n5", "ring stage join n4 --zone b --weight 2"]))]
     Join {
         /// The node names shown by `cluster status`. If one node cannot be staged, none is.
@@ -67,19 +67,22 @@ pub(crate) enum StageCommand {
         #[arg(long, required = true)]
         dead: bool,
     },
-    /// Replace a live ring member with a new node. For a dead member, stage remove and join
-    /// instead.
+    /// Replace a member with a new node, which takes over its data.
+    ///
+    /// The new node inherits the member's zone and weight, unless its own configuration states them.
+    /// If the member is dead, also run `ring stage remove OLD --dead`, so that the change does not
+    /// wait for it.
     #[command(after_help = examples(&["ring stage replace n3 n4"]))]
     Replace {
         /// The name of the member to replace.
         old: String,
-        /// The name of the new node, which must have joined the cluster but not the ring.
+        /// The name of the new node, which must be running; `quorate init --add` prepares it.
         new: String,
     },
     /// Change a node's share of the data.
     #[command(after_help = examples(&["ring stage weight n1 2"]))]
     Weight {
-        /// The node's name.
+        /// The name of a member, or of a new node that is staged.
         node: String,
         /// The node's share of the data, relative to the other nodes.
         weight: u32,
@@ -87,7 +90,7 @@ pub(crate) enum StageCommand {
     /// Change the zone of a node.
     #[command(after_help = examples(&["ring stage zone n2 b"]))]
     Zone {
-        /// The node's name.
+        /// The name of a member, or of a new node that is staged.
         node: String,
         /// The node's new zone.
         zone: String,
@@ -269,11 +272,12 @@ impl CommitArgs {
             }
         };
         out.print(ring_state_json(&status), || {
-            let next = "watch    quorate ring transfers --watch      stop      quorate ring abort";
+            let next = "next     quorate ring wait\n\
+                        watch    quorate ring transfers --watch      stop      quorate ring abort";
             [
                 vec![ring_state_line(&status)],
                 ring_change_stall_reasons(&status),
-                vec![next.to_owned()],
+                next.lines().map(str::to_owned).collect(),
             ]
             .concat()
         })
@@ -306,10 +310,10 @@ fn transfer_progress_lines(status: &RingStatus) -> Vec<String> {
     let columns = [
         Left("NODE"),
         Left("STATE"),
-        Left("STEP"),
+        Left("CURRENT STEP"),
         Right("TRANSFERS"),
         Right("BYTES"),
-        Left("CLEANUP"),
+        Left("OLD COPIES"),
         LeftIfUsed("PROGRESS"),
     ];
     let rows = status.transfers.iter().map(|row| {
@@ -317,10 +321,14 @@ fn transfer_progress_lines(status: &RingStatus) -> Vec<String> {
         [
             row.node.clone(),
             if row.up { "up" } else { "down" }.to_owned(),
-            if row.adopted { "adopted" } else { "pending" }.to_owned(),
+            if row.adopted { "confirmed" } else { "not confirmed" }.to_owned(),
             reported(format!("{} of {}", row.done, row.total)),
             reported(format_size(row.bytes)),
-            if row.clean { "nothing" } else { "not known yet" }.to_owned(),
+            match status.state {
+                Phase::Stable if row.clean => "none".to_owned(),
+                Phase::Stable => reported("being removed".to_owned()),
+                Phase::Moving | Phase::Switched => "kept until the end".to_owned(),
+            },
             row.progress.map(format_progress).unwrap_or_default(),
         ]
     });
@@ -390,7 +398,15 @@ pub(crate) async fn wait_until_stable(
     loop {
         let status = client.admin().transfers().await?;
         if is_ring_change_complete(&status) {
-            return out.print(TransfersView::new(&status), || vec![ring_state_line(&status)]);
+            let mut lines = vec![ring_state_line(&status)];
+            // This is only advice, so a failure to get it does not fail the command.
+            if out.format() == OutputFormat::Table
+                && let Ok(cluster) = client.admin().status().await
+            {
+                let running = cluster.departed.iter();
+                lines.extend(running.map(|node| format!("{} can be stopped now", node.name)));
+            }
+            return out.print(TransfersView::new(&status), || lines);
         }
         let delay = ring_change_wait_reason(&status);
         if tokio::time::Instant::now() >= until {

@@ -167,11 +167,12 @@ fn status_lines(status: &ClusterStatus, health: &ClusterHealth, lists_all: bool)
     };
     let up = nodes.iter().filter(|node| node.state.is_alive()).count();
     let mut lines = vec![format!(
-        "cluster {}   ring {} {}   {up} of {} up",
+        "cluster {}   ring {} {}   {up} of {} up{}",
         status.cluster_name,
         status.epoch,
         status.ring_state,
-        nodes.len()
+        nodes.len(),
+        status.observer().map(|name| format!(", as seen by {name}")).unwrap_or_default()
     )];
     lines.extend(if is_summary { summary_tables(nodes) } else { node_table(nodes) });
     let sites = SiteView::from_nodes(nodes);

@@ -55,7 +55,10 @@ impl LockArgs {
             signal = signals.wait_for_signal() => return Ok(signals::exit_code_for_signal(signal)),
         };
         let ended = self.supervise_command(&lock, &mut signals).await;
-        let released = lock.release().await;
+        let released = match signals.finish(lock.release()).await {
+            Ok(released) => released,
+            Err(signal) => return Ok(signals::exit_code_for_signal(signal)),
+        };
         let code = ended?;
         released.map_err(|error| {
             Failure::new(

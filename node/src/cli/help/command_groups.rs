@@ -1,11 +1,11 @@
-//! Lists the commands in groups in `quorate --help`.
+//! Lists the commands in groups in `quorate --help`, and shortens the global options in all other help.
 //!
 //! clap has no headings for subcommands, so this module writes a help template. A group is one of
 //! the enums that the grammar consists of: a new command appears in the group that declares it.
 
 use std::fmt::Write as _;
 
-use clap::{Command as Grammar, Subcommand as _};
+use clap::{Arg, Command as Grammar, Subcommand as _};
 
 use crate::cli::{
     arguments::ShellOrManualCommand, bulk::BulkCommand, cluster::ClusterCommand, data::DataCommand,
@@ -25,8 +25,28 @@ const GROUPS: [(&str, HasSubcommandFn); 6] = [
     ("Shell and manual", ShellOrManualCommand::has_subcommand),
 ];
 
-/// Changes the top-level help text. Parsing, man pages and completions are not affected.
+/// Changes the help texts. Parsing is not affected.
 pub(super) fn with_grouped_help(grammar: Grammar) -> Grammar {
+    let template = top_level_template(&grammar);
+    let globals = grammar.get_arguments().filter_map(Arg::get_long).map(|name| format!("--{name}"));
+    let header = grammar.get_styles().get_header();
+    let inner = format!(
+        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{{all-args}}\n\n\
+         {header}Global options:{header:#} {} (see `quorate --help`){{after-help}}",
+        globals.collect::<Vec<_>>().join(", ")
+    );
+    // Subcommands inherit the global options as they are, so these must be hidden at the top too.
+    with_subcommand_template(grammar.mut_args(|option| option.hide(true)), &inner)
+        .help_template(template)
+}
+
+fn with_subcommand_template(outer: Grammar, template: &str) -> Grammar {
+    outer.mut_subcommands(|inner| {
+        with_subcommand_template(inner, template).help_template(template.to_owned())
+    })
+}
+
+fn top_level_template(grammar: &Grammar) -> String {
     let styles = grammar.get_styles();
     let header = styles.get_header();
     let literal = styles.get_literal();
@@ -42,9 +62,16 @@ pub(super) fn with_grouped_help(grammar: Grammar) -> Grammar {
             let _ = writeln!(text, "  {literal}{name:width$}{literal:#}  {about}");
         }
     }
-    let _ = write!(text, "\n{header}Options:{header:#}\n{{options}}\n\n");
-    text.push_str("`quorate help COMMAND` describes one command, with examples.");
-    grammar.help_template(text)
+    let globals = Grammar::new("").args(grammar.get_arguments()).disable_help_flag(true);
+    let globals = globals.max_term_width(100).help_template("{options}").render_help();
+    let _ = write!(
+        text,
+        "\n{header}Global options:{header:#}\n{}\n{header}Options:{header:#}\n{{options}}\n\n\
+         `quorate help COMMAND` describes one command, with examples.\n\
+         `quorate help ring` explains how to add, replace and remove nodes.",
+        globals.ansi()
+    );
+    text
 }
 
 #[cfg(test)]

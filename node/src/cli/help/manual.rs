@@ -3,12 +3,15 @@
 //! All three are generated from the clap grammar that also parses commands, so they cannot become
 //! outdated. A test parses every example.
 
-use std::{fs, io};
+use std::{ffi::OsString, fs, io};
 
-use clap::{Command as Grammar, CommandFactory as _};
+use clap::{
+    Command as Grammar, CommandFactory as _,
+    error::{ContextKind, ErrorKind},
+};
 use serde_json::json;
 
-use super::command_groups;
+use super::{command_groups, other_systems::equivalent_commands};
 use crate::cli::{
     arguments::{Cli, Command, ManualCommand},
     cluster::{ClusterCommand, RingCommand},
@@ -17,7 +20,8 @@ use crate::cli::{
     terminal::output::{CommandOutput, print_to_stderr},
 };
 
-/// Returns the grammar of the command line, with its help texts.
+/// Returns the grammar of the command line, with its help texts. It hides the global options, so man pages and
+/// completions use `Cli::command`.
 pub(crate) fn build_clap_command() -> Grammar {
     command_groups::with_grouped_help(Cli::command())
 }
@@ -33,11 +37,39 @@ pub(crate) fn unknown_command_error(command: &Command) -> Option<Failure> {
         return None;
     };
     let word = words.first().map_or("", String::as_str);
+    let typed = group.split_whitespace().chain(words.iter().map(String::as_str));
+    if let Some(commands) = equivalent_commands(typed) {
+        return Some(suggest_commands(&format!("{group}{word}"), commands));
+    }
     let suggestion = match closest_command(group.trim_end(), word) {
         Some(suggestion) => format!("; did you mean `{group}{suggestion}`?"),
         None => format!("; see quorate {group}--help"),
     };
     Some(Failure::usage(format!("there is no command `{group}{word}`{suggestion}")))
+}
+
+/// Returns the error for a subcommand that clap has rejected, if it is a command of another system. `words` are
+/// the arguments of the program.
+pub(crate) fn other_systems_command_error(
+    error: &clap::Error,
+    words: &[OsString],
+) -> Option<Failure> {
+    let unknown = error.get(ContextKind::InvalidSubcommand)?.to_string();
+    let grammar = Cli::command();
+    // Global options and their values may precede the command.
+    let words = words.iter().filter_map(|word| word.to_str());
+    let words =
+        words.skip_while(|word| *word != unknown && grammar.find_subcommand(word).is_none());
+    let mut typed: Vec<&str> = words.take_while(|word| *word != unknown).collect();
+    typed.push(&unknown);
+    let commands = equivalent_commands(typed.iter().copied())?;
+    (error.kind() == ErrorKind::InvalidSubcommand)
+        .then(|| suggest_commands(&typed.join(" "), commands))
+}
+
+fn suggest_commands(unknown: &str, commands: &[&str]) -> Failure {
+    let commands = commands.join("` or `");
+    Failure::usage(format!("there is no command `{unknown}`; did you mean `{commands}`?"))
 }
 
 /// Returns the command in or below `group` whose name is closest to `word`, if one is close enough.
@@ -74,12 +106,12 @@ impl ManualCommand {
             Self::Cheat => print_cheat_sheet(out),
             Self::Completions { shell } => {
                 let mut script = Vec::new();
-                clap_complete::generate(*shell, &mut build_clap_command(), "quorate", &mut script);
+                clap_complete::generate(*shell, &mut Cli::command(), "quorate", &mut script);
                 out.write_bytes(&script)
             }
             Self::Man { dir } => {
                 fs::create_dir_all(dir).map_err(|error| cannot_write_error(dir, &error))?;
-                let written = clap_mangen::generate_to(build_clap_command(), dir);
+                let written = clap_mangen::generate_to(Cli::command(), dir);
                 written.map_err(|error| cannot_write_error(dir, &error))?;
                 print_to_stderr(&format!(
                     "wrote the manual to {0}; man {0}/quorate.1 shows the first page",

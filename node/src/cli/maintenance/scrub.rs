@@ -47,8 +47,13 @@ fn scrubs_json(rows: &[ScrubStatus], awaited: &BTreeMap<String, u64>) -> Value {
 }
 
 fn scrub_status_table(rows: &[ScrubStatus]) -> Vec<String> {
-    let columns =
-        [Left("NODE"), Right("COVERED"), Right("RECORDS"), Right("BYTES"), Right("CORRUPT")];
+    let columns = [
+        Left("NODE"),
+        Right("COVERED"),
+        Right("RECORDS"),
+        Right("BYTES"),
+        Right("CORRUPT IN THIS SCRUB"),
+    ];
     let responded = rows.iter().filter(|row| !row.silent).map(|row| {
         let covered = if row.running {
             format!("{}%", row.reached_millionths / 10_000)
@@ -65,6 +70,11 @@ fn scrub_status_table(rows: &[ScrubStatus]) -> Vec<String> {
     });
     let mut lines = format_table(columns, responded);
     lines.extend(unresponsive_nodes(rows).map(|node| format!("{node} is not responding")));
+    if rows.iter().any(|row| row.damaged > 0) {
+        let totals = "`quorate cluster status` shows the totals, which include what reads, \
+                      compactions and earlier scrubs have found";
+        lines.push(totals.to_owned());
+    }
     lines
 }
 

@@ -40,6 +40,8 @@ const CERT_VALIDITY: Duration = Duration::from_hours(24 * 365 * 5);
 
 /// The key that signs tokens. It never leaves the CA's directory.
 pub(super) const TOKEN_SIGNING_KEY_FILE: &str = "token.key";
+/// Lists the names of all nodes that have got a certificate, one per line. Release 0.5.0 kept no such list.
+const NODE_NAMES_FILE: &str = "node-names";
 
 /// The user to whom a certificate or a token is issued.
 #[derive(Debug, clap::Args)]
@@ -164,7 +166,7 @@ pub(super) struct IssuedCert {
     pub(super) identity: Identity,
     /// The common name of the CA that signed the certificate.
     pub(super) issuer: String,
-    hosts: Vec<String>,
+    pub(super) hosts: Vec<String>,
     key: KeyPair,
 }
 
@@ -362,7 +364,19 @@ pub(crate) fn issue_node_certificate(
     write_new_file(&out.join("node.pem"), &certificate, 0o644)?;
     write_new_file(&out.join("node.key"), &key.serialize_pem(), 0o600)?;
     write_new_file(&out.join("cluster.key"), &authority.secret, 0o600)?;
+    let path = ca.join(NODE_NAMES_FILE);
+    let names = OpenOptions::new().append(true).create(true).open(&path);
+    // The CA's directory may be read-only, and the certificate is usable anyway.
+    if let Err(error) = names.and_then(|mut file| file.write_all(format!("{name}\n").as_bytes())) {
+        print_to_stderr(&format!("warning: cannot add {name} to {}: {error}", path.display()));
+    }
     Ok(IssuedFiles { files, expires })
+}
+
+/// Returns the names for which the CA is known to have issued a node certificate.
+pub(super) fn issued_node_names(ca: &Path) -> Vec<String> {
+    let text = fs::read_to_string(ca.join(NODE_NAMES_FILE)).unwrap_or_default();
+    text.lines().map(str::to_owned).collect()
 }
 
 /// Creates a client's certificate.

@@ -7,7 +7,10 @@ use std::{env, io, os::unix::process::CommandExt as _, path::PathBuf, process::C
 
 use quorate_wire::ErrorCode;
 
-use crate::cli::failure::Failure;
+use crate::cli::{
+    failure::Failure,
+    terminal::signals::{STOP_SIGNALS, SignalClaim},
+};
 
 /// Run a node.
 #[derive(Debug, clap::Args)]
@@ -91,7 +94,10 @@ impl ServeArgs {
         if let Some(name) = self.cluster_name {
             config.cluster.name = name;
         }
-        match quorate_server::serve_standalone(&config, verbose) {
+        let graceful_stop = SignalClaim::new(&STOP_SIGNALS);
+        let served = quorate_server::serve_standalone(&config, verbose);
+        drop(graceful_stop);
+        match served {
             Ok(quorate_server::ExitReason::Graceful | quorate_server::ExitReason::Forced) => Ok(0),
             Err(error) if error.is_fixed_by_restart() => {
                 let message = format!("{error} (restarting failed: {})", re_exec_process());

@@ -39,8 +39,8 @@ pub(crate) enum TlsCommand {
         #[arg(long, value_parser = parse_duration)]
         expires: Option<Duration>,
     },
-    /// Create a node certificate.
-    #[command(after_help = examples(&["tls node --ca pki --host 10.0.0.1 --out n1"]))]
+    /// Create a node certificate. `quorate init --add` also writes the node's configuration.
+    #[command(after_help = examples(&["tls node --ca pki --host 10.0.0.1 --name n1 --out n1/tls"]))]
     Node {
         /// Directory of the certificate authority.
         #[arg(long)]
@@ -51,7 +51,7 @@ pub(crate) enum TlsCommand {
         /// Directory to write to.
         #[arg(long)]
         out: PathBuf,
-        /// Name of the node; the last part of --out if not given.
+        /// Name of the node. If not given, it is NAME for an --out that ends in NAME or NAME/tls.
         #[arg(long)]
         name: Option<String>,
         /// How long the certificate is valid, for example 365d; five years if not given. It never
@@ -124,6 +124,9 @@ impl TlsCommand {
             Self::Node { ca, host, out, name, expires } => {
                 let name = name.map_or_else(|| name_from_dir(&out), Ok)?;
                 let issued = issue_node_certificate(&ca, &host, &out, &name, expires)?;
+                if format == OutputFormat::Table {
+                    print_line(&format!("issued a certificate for node {name}"))?;
+                }
                 (out, issued)
             }
             Self::Client { ca, user, out, expires } => {
@@ -166,7 +169,8 @@ impl TlsCommand {
 }
 
 fn name_from_dir(out: &Path) -> Result<String, Failure> {
-    let name = out.file_name().and_then(|name| name.to_str());
+    let home = if out.ends_with("tls") { out.parent() } else { Some(out) };
+    let name = home.and_then(Path::file_name).and_then(|name| name.to_str());
     let name = name.map(ToOwned::to_owned);
     name.ok_or_else(|| Failure::usage("cannot derive a name from --out; specify one with --name"))
 }

@@ -191,10 +191,11 @@ impl Helper for LineCompleter {}
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::help::manual::build_clap_command;
+    use crate::cli::arguments::Cli;
+    use clap::CommandFactory as _;
 
     fn candidates(line: &str) -> Vec<String> {
-        let words = LineCompleter::new(build_clap_command(), &[(":kill", &["n1", "n2"])]);
+        let words = LineCompleter::new(Cli::command(), &[(":kill", &["n1", "n2"])]);
         let history = [
             "put carts anna milk",
             "get carts berta",

@@ -5,7 +5,7 @@ use std::{
     net::TcpStream,
 };
 
-use quorate_harness::{DevCluster, wait_until};
+use quorate_harness::{DevCluster, wait_until, words};
 
 /// Returns the text output of a command.
 fn stdout_of(dev: &DevCluster, args: &[&str]) -> String {
@@ -58,8 +58,9 @@ fn blocked_ring_change_names_dead_node_and_advice_unblocks_it() {
     let late = dev.fails(4, "unknown_outcome", &wait).json.to_string();
     assert!(late.contains("down: n3. ") && !late.contains("n2"), "{late}");
 
-    for stage in [&["remove", "n3", "--dead"][..], &["join", "n4"]] {
-        dev.ok(&[&["ring", "stage"], stage].concat());
+    let advice = late.split("quorate ").nth(1).unwrap().trim_end_matches(", then ");
+    for stage in [advice, "ring stage join n4"] {
+        dev.ok(&words(stage));
         commit(&dev);
         dev.ok(&["ring", "wait"]);
     }
@@ -72,6 +73,8 @@ fn forced_ring_plan_advises_stopping_other_nodes() {
     let dev = DevCluster::start();
     kill_and_wait(&dev, 2);
     kill_and_wait(&dev, 3);
+    let status = stdout_via_n1(&dev, &["cluster", "status"]);
+    assert!(status.contains("as seen by n1") && !status.contains("--dead"), "{status}");
     for node in ["n2", "n3"] {
         stdout_via_n1(&dev, &["ring", "stage", "remove", node, "--dead"]);
     }

@@ -33,7 +33,7 @@ pub(super) fn show_or_set_share(
         )));
     }
     let timestamp = cx.now.wall_ms.max(current.timestamp.saturating_add(1));
-    let members = status::admitted_members(cx.cluster);
+    let members = status::nodes_to_poll(cx.cluster);
     poll_nodes(
         cx,
         origin,

@@ -78,6 +78,7 @@ impl VerifyOp {
         deadline: Instant,
     ) -> Self {
         let members = status::members(cx.cluster).into_iter().map(|member| member.id);
+        let members = members.filter(|node| !cx.cluster.has_departed(*node));
         let (nodes, mut down): (Vec<_>, Vec<_>) = members.partition(|node| cx.cluster.is_up(*node));
         // A node outside the ring that is down is not expected to respond.
         down.retain(|node| !cx.cluster.pending_members.contains_key(node));

@@ -103,8 +103,5 @@ fn config_with_data_dir_uuids(
         }
     }
     (agreement.is_turn_to_propose(cx, delay) && !voters.is_empty() && !agreement.is_proposing())
-        .then(|| {
-            let note = format!("{}; their directories are named", config.note);
-            config.with_data_dir_ids(&voters, note)
-        })
+        .then(|| config.with_data_dir_ids(&voters, config.note.clone()))
 }

@@ -105,6 +105,7 @@ export function drawSync(view, report) {
   }
   const rows = new Map([...pairs].map(([key, pair]) => [key, describe(view, key, pair)]));
   const { converged, reasons } = report;
+  const settled = reasons.every((reason) => reason.includes(" differ "));
   const number = (severity) => [...rows.values()].filter((row) => row[0] === severity).length;
   const [differ, unknown] = [number("bad"), number("warn")];
   const moved = report.pairs.reduce((sum, pair) => sum + pair.moved_keys, 0);
@@ -117,9 +118,11 @@ export function drawSync(view, report) {
         ? `${plural(differ, "pair")} of replicas ${differ === 1 ? "differs" : "differ"}.`
         : unknown
           ? `The state of ${plural(unknown, "pair")} of replicas is unknown.`
-          : `Unknown: ${reasons[0] ?? "some nodes did not respond"}.`;
+          : settled
+            ? "The replicas differ only in recent writes."
+            : `Unknown: ${reasons.find((reason) => !reason.includes(" differ "))}.`;
     return [
-      el("p", { class: converged ? "good" : "warn" }, text),
+      el("p", { class: converged || (settled && !differ && !unknown) ? "good" : "warn" }, text),
       isLargeCluster(view)
         ? unequalPairs(rows)
         : matrix(view, "pairs of replicas", (row, column) => rows.get([row, column].sort().join(" "))),
@@ -134,21 +137,38 @@ export function drawSync(view, report) {
 
 /** When each pair was last in sync. Only one node of a pair knows that, and it may go down. */
 const lastInSync = new Map();
+/** Two nodes report at different moments, so any write makes them differ. Only a lasting difference is a fault. */
+const LASTING_DIFFERENCE_MS = 5 * 60 * 1000;
+const PAGE_LOADED_AT = Date.now();
 
 function describe(view, key, pair) {
-  if (pair.agreed_ms_ago !== null) lastInSync.set(key, Date.now() - pair.agreed_ms_ago);
+  if (pair.equal) {
+    lastInSync.set(key, Date.now());
+  } else if (pair.agreed_ms_ago !== null) {
+    lastInSync.set(key, Math.max(lastInSync.get(key) ?? 0, Date.now() - pair.agreed_ms_ago));
+  }
   const agreed = lastInSync.has(key) ? shortAge((Date.now() - lastInSync.get(key)) / 1000) : "";
   const downNodes = [pair.node, pair.peer].filter((node) => view.stateOf(node) === "down");
+  const isLasting = Date.now() - (lastInSync.get(key) ?? PAGE_LOADED_AT) > LASTING_DIFFERENCE_MS;
+  const isFaulty = isLasting || pair.trouble;
   const state = downNodes.length
     ? `unknown, because ${downNodes.join(" and ")} is down`
     : pair.equal
       ? "equal"
-      : "different";
+      : isFaulty
+        ? "different"
+        : "different in recent writes";
   const behind = pair.behind_keys ? `; ${plural(pair.behind_keys, "key")} behind` : "";
   const lastError = pair.trouble ? `; ${pair.trouble}` : "";
   const when = agreed || "at an unknown time";
   const title = `${pair.node} and ${pair.peer}: ${state}; last in sync ${when}${behind}${lastError}`;
-  const [severity, sign] = downNodes.length ? ["warn", "?"] : pair.equal ? ["good", "="] : ["bad", "≠"];
+  const [severity, sign] = downNodes.length
+    ? ["warn", "?"]
+    : pair.equal
+      ? ["good", "="]
+      : isFaulty
+        ? ["bad", "≠"]
+        : ["good", "≈"];
   return [severity, `${sign} ${agreed}`, title];
 }
 

@@ -17,7 +17,7 @@ use crate::cli::{
     terminal::{
         output::{CommandOutput, print_to_stderr},
         quoting::program_path,
-        signals::{SignalListener, exit_code_for_signal},
+        signals::{CLEANUP_TIMEOUT, SignalListener, exit_code_for_signal},
     },
 };
 
@@ -25,7 +25,7 @@ use crate::cli::{
 const LEASE_MINUTES: u64 = 15;
 const LEASE_RENEW_INTERVAL: Duration = Duration::from_mins(3);
 /// How long an interrupted command waits for the response to its `begin_load` request.
-const BEGIN_LOAD_TIMEOUT: Duration = Duration::from_secs(10);
+const BEGIN_LOAD_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl ImportArgs {
     /// Runs `import --swap`, and returns the exit code.
@@ -63,13 +63,12 @@ impl BucketReplacingImport<'_> {
         let lease = Duration::from_mins(LEASE_MINUTES);
         // Catch signals in order to cancel the bulk load, which would otherwise keep blocking writes.
         let mut signals = SignalListener::install_handlers()?;
-        let mut signalled = pin!(signals.wait_for_signal());
         let mut begun =
             pin!(self.retry_transient_errors(|| admin.begin_load(bucket, &source, lease)));
         let bulk_load = tokio::select! {
             biased;
             bulk_load = &mut begun => bulk_load?,
-            signal = &mut signalled => {
+            signal = signals.wait_for_signal() => {
                 // The bulk load may have begun. Wait for the response, whose ticket is needed to cancel it.
                 let bulk_load = timeout(BEGIN_LOAD_TIMEOUT, begun).await.ok().and_then(Result::ok);
                 return Ok(self.cancel_on_signal(bulk_load.as_ref(), signal).await);
@@ -78,10 +77,14 @@ impl BucketReplacingImport<'_> {
         // Check signals first: one may also have killed the pipe's writer, which looks like end of input.
         let result = tokio::select! {
             biased;
-            signal = signalled => return Ok(self.cancel_on_signal(Some(&bulk_load), signal).await),
+            signal = signals.wait_for_signal() => {
+                return Ok(self.cancel_on_signal(Some(&bulk_load), signal).await);
+            }
             result = self.import_and_swap(&bulk_load) => result,
             failure = self.renew_lease(&bulk_load) => Err(failure),
         };
+        // What remains is to report or cancel, and a signal may end either.
+        drop(signals);
         match result {
             Ok((mut report, swapped)) => {
                 report.json["bucket"] = json!(bucket);
@@ -103,13 +106,12 @@ impl BucketReplacingImport<'_> {
 
     /// Cancels the bulk load after a signal, and returns the exit code.
     async fn cancel_on_signal(&self, bulk_load: Option<&BulkLoad>, signal: i32) -> u8 {
+        let check = "run `bucket show` to check whether a bulk load is still in progress";
         let outcome = match bulk_load {
-            Some(bulk_load) => self.cancel_bulk_load(bulk_load).await.0,
-            None => {
-                "nothing was swapped; run `bucket show` to check whether a bulk load is still in \
-                 progress"
-                    .to_owned()
-            }
+            Some(bulk_load) => timeout(CLEANUP_TIMEOUT, self.cancel_bulk_load(bulk_load))
+                .await
+                .map_or_else(|_| check.to_owned(), |(outcome, _)| outcome),
+            None => format!("nothing was swapped; {check}"),
         };
         print_to_stderr(&format!("interrupted; {outcome}"));
         exit_code_for_signal(signal)

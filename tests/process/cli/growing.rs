@@ -1,0 +1,324 @@
+//! Grows and repairs a cluster from `quorate init`, using only the commands that Quorate itself prints.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    path::PathBuf,
+    process::{Child, Stdio},
+    thread,
+};
+
+use quorate_harness::{Ports, bash, print_log_tail, quorate_in, run_in, wait_until, words};
+use quorate_server::read_config;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+/// An operator's terminal, and the nodes that were started from it. Dropping this kills them.
+struct Operator {
+    dir: TempDir,
+    ports: Ports,
+    /// The `export` command that `init` has printed.
+    export: String,
+    nodes: BTreeMap<u16, Child>,
+}
+
+impl Operator {
+    /// Creates and starts n1 to n3 in the zones a, b and c. n2 and n3 have weight 2.
+    fn with_three_nodes() -> Self {
+        let (dir, ports) = (tempfile::tempdir().unwrap(), Ports::reserve());
+        let mut this = Self { dir, ports, export: "true".to_owned(), nodes: BTreeMap::new() };
+        let nodes = [(1, ",zone=a"), (2, ",zone=b,weight=2"), (3, ",zone=c,weight=2")];
+        let nodes = nodes.map(|(number, options)| this.host(number) + options).join(" ");
+        let printed = this.run(&format!("quorate init --partitions 16 {nodes}"));
+        this.export = printed_command(&printed, "export ");
+        (1..=3).for_each(|number| this.start(number));
+        this.retry("quorate put default k v --w 3 --op-id 00000000000000000000000000000001");
+        this.follow(&printed, "quorate cluster status");
+        this.follow(&printed, "quorate tls token");
+        this
+    }
+
+    fn host(&self, number: u16) -> String {
+        format!("{},http={}", self.ports.quic(number), self.ports.http(number).port())
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    fn start(&mut self, number: u16) {
+        let mut command = quorate_in(&self.path(&format!("cluster/n{number}")));
+        let log = File::create(self.path(&format!("n{number}.log"))).unwrap();
+        command.args(words("serve --config node.toml")).stdin(Stdio::null()).stderr(log);
+        self.nodes.insert(number, command.spawn().unwrap());
+    }
+
+    fn kill(&mut self, number: u16) {
+        let mut node = self.nodes.remove(&number).unwrap();
+        node.kill().unwrap();
+        node.wait().unwrap();
+    }
+
+    /// Waits until a node exits because of its configuration, and returns its log.
+    fn await_rejection(&mut self, number: u16) -> String {
+        let node = self.nodes.get_mut(&number).unwrap();
+        let exit = wait_until("the node exits", || node.try_wait().unwrap());
+        let log = fs::read_to_string(self.path(&format!("n{number}.log"))).unwrap();
+        assert_eq!(exit.code(), Some(2), "{log}");
+        log
+    }
+
+    /// Runs a line of shell, and returns all its output; as `Err` if it has failed.
+    fn try_run(&self, line: &str) -> Result<String, String> {
+        let output = bash(self.dir.path(), &format!("{} && {line} 2>&1", self.export)).output();
+        let output = output.unwrap();
+        let text = String::from_utf8(output.stdout).unwrap();
+        if output.status.success() { Ok(text) } else { Err(text) }
+    }
+
+    fn run(&self, line: &str) -> String {
+        self.try_run(line).unwrap_or_else(|text| panic!("{line}: {text}"))
+    }
+
+    fn retry(&self, line: &str) -> String {
+        wait_until(line, || self.try_run(line))
+    }
+
+    /// Repeats a command until its output contains `part`.
+    fn await_output(&self, line: &str, part: &str) -> String {
+        wait_until(&format!("{line} prints {part}"), || {
+            let text = self.try_run(line)?;
+            if text.contains(part) { Ok(text) } else { Err(text) }
+        })
+    }
+
+    /// Runs the command in `printed` that begins with `start`. Retries, because nodes learn of changes in turn.
+    fn follow(&self, printed: &str, start: &str) -> String {
+        self.retry(&printed_command(printed, start))
+    }
+
+    /// Follows the printed commands from `ring plan` to the end of the change, and returns the last output.
+    fn apply(&self, printed: &str) -> String {
+        let committed = wait_until("the plan is committed", || {
+            let plan = self.follow(printed, "quorate ring plan");
+            self.try_run(&printed_command(&plan, "quorate ring commit"))
+        });
+        self.follow(&committed, "quorate ring wait")
+    }
+
+    /// Prepares and starts nodes, each with its options. Returns the output of `init --add`.
+    fn add(&mut self, nodes: &[(u16, &str)]) -> String {
+        let hosts: Vec<_> = nodes.iter().map(|(number, more)| self.host(*number) + more).collect();
+        let printed = self.run(&format!("quorate init --add {}", hosts.join(" ")));
+        for (number, _) in nodes {
+            self.start(*number);
+            self.await_output("quorate cluster status", &format!("n{number} asks to join"));
+        }
+        printed
+    }
+
+    fn zone_and_weight(&self, name: &str) -> Value {
+        let status = self.run("quorate cluster status -o json");
+        let status: Value = serde_json::from_str(&status).unwrap();
+        let node = status["nodes"].as_array().unwrap().iter().find(|node| node["name"] == name);
+        node.map_or(Value::Null, |node| json!([node["zone"], node["weight"], node["state"]]))
+    }
+}
+
+impl Drop for Operator {
+    fn drop(&mut self) {
+        for (number, mut node) in std::mem::take(&mut self.nodes) {
+            // Ignore errors: the node may have exited already.
+            let _ = node.kill();
+            let _ = node.wait();
+            if thread::panicking() {
+                print_log_tail(&self.path(&format!("n{number}.log")));
+            }
+        }
+    }
+}
+
+/// Returns the first command in `printed` that begins with `start`.
+fn printed_command(printed: &str, start: &str) -> String {
+    let at = printed.find(start).unwrap_or_else(|| panic!("no `{start}` in:\n{printed}"));
+    let rest = &printed[at..];
+    let end = ["\n", "  ", "`", ", then"].iter().filter_map(|end| rest.find(end)).min();
+    rest[..end.unwrap_or(rest.len())].to_owned()
+}
+
+#[test]
+#[ignore = "second tier"]
+fn printed_commands_grow_cluster_to_six_nodes() {
+    let mut operator = Operator::with_three_nodes();
+    operator.retry("quorate bucket create small --n 1");
+    let added = operator.add(&[(4, ",zone=b"), (5, ",zone=c"), (6, "")]);
+    let staged = operator.follow(&added, "quorate ring stage join");
+    let plan = operator.follow(&staged, "quorate ring plan");
+    operator.follow(&plan, "quorate ring stage zone n6");
+    operator.follow(&plan, "quorate bucket set small");
+    operator.run("quorate ring stage weight n6 2");
+    let plan = operator.follow(&staged, "quorate ring plan");
+    assert!(!plan.contains("has no zone") && !plan.contains("does not raise"), "{plan}");
+    operator.apply(&staged);
+    operator.await_output("quorate cluster status", "6 of 6 up, as seen by n");
+    assert_eq!(operator.zone_and_weight("n6"), json!(["a", 2, "up"]));
+    operator.await_output("quorate get default k --r 3", "v");
+
+    let drained = operator.run("quorate drain n2");
+    operator.await_output("quorate cluster status", "n2 is draining");
+    operator.follow(&drained, "quorate cluster wait-converged");
+    operator.follow(&operator.run("quorate cluster status"), "quorate drain n2");
+    wait_until("n2 serves again", || !operator.run("quorate cluster status").contains("draining"));
+}
+
+#[test]
+fn replacements_inherit_settings_and_departed_nodes_cause_no_warnings() {
+    let mut operator = Operator::with_three_nodes();
+    let added = operator.add(&[(4, "")]);
+    // The status recommends a join, which the replacement then takes the place of.
+    operator.follow(&operator.run("quorate cluster status"), "quorate ring stage join n4");
+    let staged = operator.follow(&added.replace("OLD", "n3"), "quorate ring stage replace");
+    assert!(!staged.contains("join n4"), "{staged}");
+    operator.apply(&staged);
+    operator.await_output("quorate ring wait", "n3 can be stopped now");
+    assert_eq!(operator.zone_and_weight("n4"), json!(["c", 2, "up"]));
+    operator.kill(3);
+
+    // The replacement of a dead member takes over its address, and states its own weight.
+    operator.kill(2);
+    let added = operator.run(&format!("quorate init --add {},name=n5,weight=1", operator.host(2)));
+    operator.start(5);
+    let wrong_node = "expected node n2, but the certificate belongs to n5";
+    let status = operator.await_output("quorate cluster status", wrong_node);
+    assert!(!status.contains("OtherError"), "{status}");
+    let staged = operator.follow(&added.replace("OLD", "n2"), "quorate ring stage replace");
+    let plan = operator.await_output(&printed_command(&staged, "quorate ring plan"), "n2 is down");
+    operator.apply(&operator.follow(&plan, "quorate ring stage remove n2"));
+    assert_eq!(operator.zone_and_weight("n5"), json!(["b", 1, "up"]));
+    operator.await_output("quorate get default k --r 3", "v");
+
+    for command in [
+        "cluster status",
+        "hints",
+        "slow",
+        "top --once",
+        "verify",
+        "access list",
+        "access revoke x",
+    ] {
+        wait_until(&format!("{command} warns about no former member"), || {
+            let text = operator.try_run(&format!("quorate {command}"))?;
+            let is_warning =
+                |line: &&str| ["!", "respon", "confirm"].iter().any(|w| line.contains(w));
+            let mut warnings = text.lines().filter(is_warning);
+            let is_clean = !warnings.any(|line| line.contains("n2") || line.contains("n3"));
+            if is_clean { Ok(()) } else { Err(text) }
+        });
+    }
+}
+
+#[test]
+fn nodes_with_copied_initial_members_are_told_to_join() {
+    let mut operator = Operator::with_three_nodes();
+    operator.run(&format!("quorate init --add {} {}", operator.host(4), operator.host(5)));
+    let config =
+        |operator: &Operator, number| operator.path(&format!("cluster/n{number}/node.toml"));
+    let first = fs::read_to_string(config(&operator, 1)).unwrap();
+    let members = &first[first.find("\n[cluster]").unwrap()..];
+    let own = [4, 5].map(|number| {
+        let text = fs::read_to_string(config(&operator, number)).unwrap();
+        let lines: Vec<_> = text.lines().filter(|line| !line.starts_with("join")).collect();
+        lines.join("\n")
+    });
+    fs::write(config(&operator, 4), format!("{}{members}", own[0])).unwrap();
+    operator.start(4);
+    assert!(operator.await_rejection(4).contains("put join = ["));
+
+    let more = [4, 5].map(|number| {
+        format!(
+            "[[members]]\nname = \"n{number}\"\naddress = \"{}\"\n",
+            operator.ports.quic(number)
+        )
+    });
+    for (number, own) in [4, 5].into_iter().zip(&own) {
+        fs::write(config(&operator, number), format!("{own}{members}{}", more.concat())).unwrap();
+        operator.start(number);
+    }
+    operator.await_rejection(5);
+    let first_log = operator.await_rejection(4);
+    operator.start(4);
+    let second_log = operator.await_rejection(4);
+    for log in [&first_log, &second_log] {
+        assert!(log.contains("created by n1, n2, n3"), "{log}");
+        assert!(!log.lines().any(|line| line.ends_with(" ready")), "{log}");
+    }
+
+    let join = &second_log[second_log.find("join = [").unwrap()..];
+    let join = &join[..=join.find(']').unwrap()];
+    fs::write(config(&operator, 4), format!("{join}\n{}", own[0])).unwrap();
+    operator.start(4);
+    let status = operator.await_output("quorate cluster status", "n4 asks to join");
+    operator.apply(&operator.follow(&status, "quorate ring stage join n4"));
+    operator.await_output(
+        &format!("quorate get default k --r 3 --pin --node {}", operator.ports.quic(4)),
+        "v",
+    );
+}
+
+#[test]
+fn initial_member_with_join_creates_no_cluster() {
+    let (dir, ports) = (tempfile::tempdir().unwrap(), Ports::reserve());
+    let mut operator = Operator { dir, ports, export: "true".to_owned(), nodes: BTreeMap::new() };
+    operator.run(&format!("quorate init {}", operator.host(1)));
+    let config = operator.path("cluster/n1/node.toml");
+    let text = fs::read_to_string(&config).unwrap();
+    fs::write(config, format!("join = [\"{}\"]\n{text}", operator.ports.quic(2))).unwrap();
+    operator.start(1);
+    let log = wait_until("n1 asks to join, or serves", || {
+        let log = fs::read_to_string(operator.path("n1.log")).unwrap();
+        (log.contains("cannot join") || log.contains("serving")).then_some(log)
+    });
+    assert!(!log.contains("serving"), "{log}");
+}
+
+#[test]
+fn init_add_follows_existing_nodes_and_overwrites_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let run = |line: &str| run_in(dir.path(), &words(line));
+    let path = |name: &str| dir.path().join("cluster").join(name);
+    assert!(run("init --add 10.0.0.4").json.to_string().contains("set --out"));
+    let init = "init 10.0.0.1,site=eu 10.0.0.2,site=eu --alias db.example --data-dir /srv/db";
+    assert_eq!(run(init).exit, 0);
+    let added = run("init --add 10.0.0.3 db4.example,zone=b --add 10.0.0.5").json;
+    let names: Vec<_> =
+        added["nodes"].as_array().unwrap().iter().map(|node| &node["name"]).collect();
+    assert_eq!(names, ["n3", "db4", "n5"]);
+    let config = read_config(&path("db4/node.toml")).unwrap();
+    let own = config.own_ring_member().unwrap();
+    assert_eq!([own.address, own.site, own.zone], ["db4.example:7400", "eu", "b"]);
+    assert_eq!(config.join, ["10.0.0.1:7400", "10.0.0.2:7400"]);
+    assert_eq!(config.http_allowed_hosts, ["db4.example", "db.example"]);
+    assert_eq!((config.data_dir.to_str(), config.weight), (Some("/srv/db"), None));
+
+    fs::remove_dir_all(path("db4")).unwrap();
+    fs::create_dir(path("notes")).unwrap();
+    assert_eq!(run("tls node --ca cluster/ca --host h --out elsewhere/n9/tls").exit, 0);
+    for (bad, why) in [
+        ("db4.example", "already been issued"),
+        ("10.0.0.9,name=n9", "already been issued"),
+        ("10.0.0.9,name=notes", "already exists"),
+        ("10.0.0.3", "another node has the address"),
+        ("10.0.0.1:7401,http=8400", "HTTP port"),
+        ("10.0.0.9 10.0.0.9", "two nodes"),
+        ("10.0.0.9 10.0.0.10,weight=0", "weight"),
+    ] {
+        let rejected = run(&format!("init --add {bad}"));
+        let message = rejected.json.to_string();
+        assert!(
+            message.contains(why) && message.contains("Nothing was written"),
+            "{bad}: {message}"
+        );
+        assert_eq!((rejected.exit, path("n10").exists()), (2, false), "{bad}");
+    }
+    assert_eq!(run("init --add 10.0.0.9").json["nodes"][0]["name"], "n10");
+}
