@@ -109,6 +109,12 @@
 //! are queued. An operation that times out in the queue was not applied. Long polls and feeds have a separate
 //! queue and retry budget. Lock renewals and releases bypass the queue.
 //!
+//! # Slow links
+//!
+//! The default timeout does not end a request while its connection is moving data, for up to ten minutes. So
+//! large values and batches need no tuning on a slow link. An [explicit timeout](ClientBuilder::timeout) is a
+//! strict limit, except for the pages that feeds and the iterators of listings, scans and queries fetch.
+//!
 //! # Runtimes and threads
 //!
 //! A client has one thread for its connections and locks. So any thread and any tokio runtime may use it,

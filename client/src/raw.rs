@@ -55,6 +55,22 @@ pub fn with_bucket_guard(client: &Client, bucket: &BucketInfo) -> Client {
     client
 }
 
+/// Returns a client whose timeouts do not end a request while its connection is moving data. This is for
+/// commands that fill the link with their own requests.
+#[must_use]
+pub fn outlasting_transfers(client: &Client) -> Client {
+    let mut client = client.clone();
+    client.outlasts_transfers = true;
+    client
+}
+
+/// Returns the size of a write's values in bytes.
+#[must_use]
+pub fn value_bytes<Kind>(write: &Write<Kind>) -> usize {
+    let siblings = write.request.restore.iter().flat_map(|restore| &restore.siblings);
+    siblings.map(|sibling| &sibling.value).chain(&write.request.value).map(bytes::Bytes::len).sum()
+}
+
 /// Returns a client whose writes fail once this bulk load ends or another client takes it over.
 #[must_use]
 pub fn with_bulk_load_guard(client: &Client, bulk_load: &BulkLoad) -> Client {

@@ -10,7 +10,7 @@ use quinn::Connection;
 
 pub(crate) use self::endpoint::fill_random;
 pub use self::{
-    connect::{client_endpoint, connect, connect_any},
+    connect::{CONNECT_STAGGER, client_endpoint, client_endpoint_at, connect, connect_any},
     connect_failure::ConnectFailure,
     dns::{DnsFailure, Resolver},
     endpoint::{EndpointKeys, bind, crypto_provider},

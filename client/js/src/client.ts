@@ -373,7 +373,7 @@ export class Client {
       let response;
       try {
         const call: Call = { method: "GET", path, query, expect: "changes", waitMs: LONG_POLL_MS };
-        response = await this.#sender.send<wire.FeedJson>(call, options);
+        response = await this.#sender.send<wire.FeedJson>({ ...call, isPage: true }, options);
       } catch (error) {
         if (!(error instanceof QuorateError && error.code === "resync")) throw error;
         cursor = undefined;

@@ -31,7 +31,7 @@ export class Listing<T> implements AsyncIterable<T> {
     this.#read = async (cursor, limit) => {
       const query = { ...call.query, cursor, limit: Math.min(limit, PAGE_MAX) };
       let response;
-      do response = await sender.send<PageJson | undefined>({ ...call, query }, options);
+      do response = await sender.send<PageJson | undefined>({ ...call, query, isPage: true }, options);
       while (!response.json); // The long poll ended without a change.
       const { json, etag } = response;
       return { items: json.items.map(convert), cursor: json.cursor ?? undefined, tag: etag };

@@ -9,7 +9,7 @@ import { InvalidError, invalid } from "./errors.js";
 import { HedgeBudget, Latencies } from "./latency.js";
 import { Node, type TrafficClass } from "./node.js";
 import { OpIdAllocator } from "./op-ids.js";
-import { classifyException, type Failure, classifyReply, noResponseError } from "./retry.js";
+import { classifyException, classifyReply, concernsRequest, type Failure, noResponseError } from "./retry.js";
 import { now, type Signals, SingleFlight, waitFor } from "./time.js";
 import {
   type Exchange,
@@ -17,7 +17,7 @@ import {
   type HttpRequest,
   IS_NODE,
   isLarge,
-  LARGE_MESSAGE_BYTES,
+  type Progress,
   type Reply,
   type Transport,
 } from "./transport.js";
@@ -30,6 +30,14 @@ const NODE_LIST_TTL_MS = 60_000;
 const AVOID_FOR_MS = 10_000;
 const SLOW_FOR_MAX_MS = 30_000;
 const PROBES_MAX = 8;
+
+/** How far an attempt that makes progress may exceed its time. */
+export interface Extension {
+  /** The limit for connecting, a large request, and a slow response. */
+  limitMax: number;
+  /** Whether a response that keeps arriving may exceed even that. */
+  outlastsCall?: boolean;
+}
 
 export class Nodes implements WatchedNodes {
   readonly opIds = new OpIdAllocator();
@@ -78,10 +86,9 @@ export class Nodes implements WatchedNodes {
     return this.#nodes.filter((node) => node.isSeed || node.isProbed).sort((a, b) => rank(a) - rank(b));
   }
 
-  /** Returns the best other node, unless all have failed recently. */
+  /** Returns the best other node. One that has failed ranks last, but may have recovered. */
   alternativeTo(node: Node): Node | undefined {
-    const isHealthy = (one: Node) => (one.avoidUntil ?? 0) <= performance.now() && !one.pausedFor("plain");
-    return this.usable().find((one) => one !== node && isHealthy(one));
+    return this.usable().find((one) => one !== node && !one.pausedFor("plain"));
   }
 
   /** Counts the nodes that a call could use, including discovered ones that have not been probed yet. */
@@ -105,6 +112,7 @@ export class Nodes implements WatchedNodes {
   }
 
   recordFailure(node: Node, traffic: TrafficClass, failure: Failure): void {
+    if (concernsRequest(failure)) return;
     this.avoid(node);
     if (failure.error.code === "unreachable" || failure.retry === "elsewhere") node.isProbed = false;
     if (failure.retryAfter) node.pauses[traffic] = { until: performance.now() + failure.retryAfter, failure };
@@ -117,21 +125,21 @@ export class Nodes implements WatchedNodes {
   }
 
   /** Refreshes the site, time and node list if necessary. On a failure, the caller tries another node. */
-  async prepare(node: Node, options: { needsTime: boolean; limit: number; signals: Signals }) {
-    const { needsTime, limit, signals } = options;
+  async prepare(node: Node, options: { needsTime: boolean; limit: number; signals: Signals } & Extension) {
+    const { needsTime, limit, limitMax, signals } = options;
     if (this.#listedAt !== undefined && (!needsTime || this.opIds.isFresh())) {
       if (!this.#discovers || performance.now() < this.#listedAt + NODE_LIST_TTL_MS) return undefined;
       this.#listedAt = performance.now(); // Concurrent calls keep using the old list.
     }
-    const reply = await node.discovery.join(limit, signals, async (signal) => {
-      const first = await this.#discover(node, limit, signal, new Watchdog(this, node));
+    const reply = await node.discovery.join(limitMax, signals, async (signal) => {
+      const first = await this.#discover(node, limit, signal, new Watchdog(this, node), { limitMax });
       // If a blocked event loop delayed the response, its cluster time is stale, so fetch it again.
       const isOld = !("error" in first) && first.header("x-quorate-time") && !this.opIds.isFresh();
       return needsTime && isOld ? this.#discover(node, limit, signal) : first;
     });
     this.throwIfSitesDiffer();
     if (reply === undefined)
-      return classifyException(await this.#timeoutError(node, limit), { mayBeSent: false });
+      return classifyException(await this.#timeoutError(node, limitMax), { mayBeSent: false });
     if ("error" in reply) return { ...reply, maybeApplied: false };
     if (reply.status >= 500 || [408, 421].includes(reply.status))
       return { ...classifyReply(reply), maybeApplied: false };
@@ -169,8 +177,7 @@ export class Nodes implements WatchedNodes {
     limit: number,
     signals: Signals,
     watchdog?: Watchdog,
-    /** The limit up to which a large request or response may extend `limit`. */
-    limitMax = limit,
+    { limitMax, outlastsCall }: Extension = { limitMax: limit },
   ): Promise<Reply | Failure> {
     const transport = await this.#transport;
     const headers = {
@@ -184,15 +191,14 @@ export class Nodes implements WatchedNodes {
     const fail = (error: unknown) => classifyException(error, { mayBeSent: exchange?.mayBeSent() ?? false });
     const began = now();
     let extendedLimit = limit;
-    let receivedBytes = 0;
-    const onReceived = (bytes: number) => {
-      receivedBytes += bytes;
-      if (receivedBytes > LARGE_MESSAGE_BYTES) extendedLimit = Math.min(now() - began + limit, limitMax);
+    const onProgress = (step: Progress) => {
+      extendedLimit = Math.min(now() - began + limit, outlastsCall && step === "body" ? Infinity : limitMax);
     };
     // A large request gets all of the time, because buffers hide the progress of an upload.
-    const deadline = () => began + (isLarge(request) && exchange?.mayBeSent() ? limitMax : extendedLimit);
+    const isUpload = () => isLarge(request) && exchange?.mayBeSent();
+    const deadline = () => began + Math.max(extendedLimit, isUpload() ? limitMax : 0);
     const reply = await waitFor<Reply | Failure>(deadline, signals, (report) => {
-      exchange = transport.send({ ...request, url: node.url + request.url, headers }, onReceived);
+      exchange = transport.send({ ...request, url: node.url + request.url, headers }, onProgress);
       const { reply, cancel } = exchange;
       const receive = (received: Reply) => {
         node.respondedAt = performance.now();
@@ -225,10 +231,10 @@ export class Nodes implements WatchedNodes {
     if (seedSite !== this.#site) this.#secondSite = seedSite;
   }
 
-  async #discover(node: Node, limit: number, signal: AbortSignal, watchdog?: Watchdog) {
+  async #discover(node: Node, limit: number, signal: AbortSignal, watchdog?: Watchdog, more?: Extension) {
     const request = { method: "GET", url: "/v1/nodes", headers: {} };
     const sent = performance.now();
-    const reply = await this.exchange(node, request, limit, [signal], watchdog);
+    const reply = await this.exchange(node, request, limit, [signal], watchdog, more);
     if (!("error" in reply)) this.latencies.record(request.url, performance.now() - sent);
     const members = "error" in reply ? undefined : membersOf(reply);
     if (!members) return reply;

@@ -20,6 +20,8 @@ export interface Call {
   body?: Uint8Array<ArrayBuffer>;
   /** How long the node may wait for a change, in addition to the timeout. */
   waitMs?: number;
+  /** Set for a page of a listing or a feed, whose size the caller does not choose. */
+  isPage?: boolean;
   /** The id of an earlier call, which this one repeats. */
   opId?: string;
   /** Set if the write depends on a read. The caller cannot resend it, so errors omit the operation id. */

@@ -102,6 +102,12 @@ export function classifyError(json: ErrorJson | undefined): Failure | undefined 
   };
 }
 
+/** True if a healthy node may report this failure, because of the request's key, index or quorum. */
+export function concernsRequest({ error, limit }: Failure): boolean {
+  if (limit === "key_queue" || limit === "future_date") return true;
+  return ["unavailable", "stale", "index_building", "internal"].includes(error.code) && limit !== "draining";
+}
+
 /** Classifies an HTTP reply that is not the expected response. */
 export function classifyReply(reply: Reply): Failure {
   const { status, text } = reply;

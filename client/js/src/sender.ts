@@ -6,9 +6,9 @@ import type { Node, TrafficClass } from "./node.js";
 import { Nodes } from "./nodes.js";
 import { type NodeResponse, type Call, Operation, type CallOutcome } from "./operation.js";
 import { PermitPool } from "./pool.js";
-import { backoff, type Failure, RetryBudget, combineFailures } from "./retry.js";
+import { backoff, type Failure, RetryBudget, combineFailures, concernsRequest } from "./retry.js";
 import { now, type Signals, sleep, throwIfAborted } from "./time.js";
-import { IS_NODE } from "./transport.js";
+import { IS_NODE, isLarge } from "./transport.js";
 import type { CallOptions, ClientOptions } from "./types.js";
 import { Watchdog } from "./watchdog.js";
 
@@ -32,6 +32,8 @@ interface RetryState {
   deadline: number;
   /** The nodes that have failed since the last backoff. */
   tried: Set<Node>;
+  /** The nodes that have rejected the request for a reason that may not be their fault. */
+  rejecting: Set<Node>;
   round: number;
   lastFailure?: Failure;
 }
@@ -43,7 +45,7 @@ const MAX_CONNECTIONS = 32;
 /** Below a browser's six connections per host: a timeout in its queue would be an unknown outcome. */
 const BROWSER_CONNECTIONS = 4;
 const FEW_ATTEMPTS = 3;
-const PROBE_TIMEOUT = 2_000;
+const PROBE_TIMEOUT_MIN = 2_000;
 const OPERATIONS_PER_PERMIT = 16;
 /** Each batch uses at most a quarter of the pool, so a multi-key call leaves capacity for other calls. */
 const CONCURRENT_BATCHES = 3;
@@ -95,10 +97,24 @@ export class Sender {
     const unsent = splitBatches(calls).entries();
     const timed = { began: now(), ...options };
     const outcomes: CallOutcome[][] = [];
-    const work = async () => {
-      for (const [at, batch] of unsent) outcomes[at] = await this.#request(batch, timed);
+    // On a slow link, concurrent uploads could all time out where each alone would not. So large values are
+    // sent one batch at a time, until one batch has shown that the link is fast.
+    let isLinkFast = !calls.some(isLarge);
+    let helpers: Promise<void>[] | undefined;
+    const work = async (): Promise<void> => {
+      for (const [at, batch] of unsent) {
+        const began = now();
+        const sent = this.#request(batch, timed);
+        if (isLinkFast && !helpers) {
+          helpers = [];
+          while (helpers.length < CONCURRENT_BATCHES - 1) helpers.push(work());
+        }
+        outcomes[at] = await sent;
+        isLinkFast ||= batch.some(isLarge) && now() - began < this.timeout(options) / 10;
+      }
     };
-    await Promise.all(Array.from({ length: CONCURRENT_BATCHES }, work));
+    await work();
+    await Promise.all(helpers ?? []);
     return outcomes.flat() as CallOutcome<Json>[];
   }
 
@@ -126,6 +142,7 @@ export class Sender {
         timeout,
         deadline,
         tried,
+        rejecting: new Set(),
         round: 0,
       };
       await this.#retry(run).finally(() => pool.release(permits));
@@ -154,6 +171,10 @@ export class Sender {
         this.#budget.deposit();
         this.#pools[run.traffic].recordResponse(now() - began);
       }
+      // A node may be isolated if it has rejected a request that another node then served at once.
+      if (failed.length === 0 && !run.rejecting.has(node)) {
+        for (const other of run.rejecting) this.nodes.avoid(other);
+      }
       throwIfAborted(run.signals);
       const failures = failed.map((operation) => operation.failures.get(node.url) as Failure);
       // Values that exceeded the response size limit do not count as a failure of the node.
@@ -161,6 +182,7 @@ export class Sender {
       run.lastFailure = failures.length < results.length && failures.every(isFull) ? undefined : failures[0];
       if (!run.lastFailure) continue;
       this.nodes.recordFailure(node, run.traffic, run.lastFailure);
+      if (concernsRequest(run.lastFailure)) run.rejecting.add(node);
       run.tried.add(node);
       if (part.length > 1 && now() - began > run.timeout / FEW_ATTEMPTS / 2) {
         run.partSize = Math.max(Math.floor(part.length / SPLIT_PARTS), 1);
@@ -182,7 +204,8 @@ export class Sender {
     for (;;) {
       this.nodes.throwIfSitesDiffer();
       if (!this.nodes.usable().some(isEligible) && left() > 0) {
-        await this.nodes.probe(Math.min(PROBE_TIMEOUT, left() / 4), signals, tried);
+        const longest = Math.max(this.nodes.latencies.probeTimeout(), PROBE_TIMEOUT_MIN);
+        await this.nodes.probe(Math.min(longest, left() / 4), signals, tried);
       }
       if ((run.lastFailure || run.partSize) && left() < 0) return undefined;
       const usable = this.nodes.usable();
@@ -227,7 +250,8 @@ export class Sender {
     const share = () => Math.max(run.timeout / Math.min(this.nodes.count(), FEW_ATTEMPTS), usual);
     const limit = () => Math.max(Math.min(run.deadline - now(), share()), 1);
     const needsTime = pending.some((operation) => operation.needsId);
-    const unsent = await this.nodes.prepare(node, { needsTime, limit: limit(), signals });
+    const left = () => Math.max(run.deadline - now(), 1);
+    const unsent = await this.nodes.prepare(node, { needsTime, limit: limit(), limitMax: left(), signals });
     if (unsent) return pending.map(() => unsent);
     for (const operation of pending) operation.assignId(this.nodes.opIds);
     const time = limit();
@@ -238,8 +262,9 @@ export class Sender {
     const watchdog = waitMs === undefined ? new Watchdog(this.nodes, node, encoded, call) : undefined;
     const wait = waitMs ?? 0;
     // A batch of several operations gets no extra time, because it can be split instead.
-    const limitMax = wait + (pending.length > 1 ? time : Math.max(run.deadline - now(), time));
-    const reply = await this.nodes.exchange(node, encoded.request, wait + time, signals, watchdog, limitMax);
+    const outlastsCall = first.call.isPage || (!run.isExplicit && run.traffic !== "lock");
+    const more = pending.length > 1 ? undefined : { limitMax: wait + Math.max(left(), time), outlastsCall };
+    const reply = await this.nodes.exchange(node, encoded.request, wait + time, signals, watchdog, more);
     const results = "error" in reply ? pending.map(() => reply) : encoded.decode(reply);
     if (!results.some((result) => "error" in result)) watchdog?.recordSuccess();
     return results;

@@ -6,7 +6,7 @@ import * as http from "node:http";
 import * as https from "node:https";
 import type { LookupFunction, Socket } from "node:net";
 import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promises";
-import type { Exchange, HttpRequest, OnReceived, Reply, Transport } from "./transport.js";
+import type { Exchange, HttpRequest, OnProgress, Reply, Transport } from "./transport.js";
 
 /** Closes idle connections before a proxy does. */
 const IDLE_TIMEOUT = 4_000;
@@ -58,7 +58,7 @@ export function socketTransport(ca: string | undefined, maxConnections: number):
   for (const agent of [plain, secure]) agent.on("free", (socket: Socket) => socket.on("data", closeIdle));
   let lastSent = 0;
 
-  const send = ({ url, method, headers, body }: HttpRequest, onReceived: OnReceived): Exchange => {
+  const send = ({ url, method, headers, body }: HttpRequest, onProgress: OnProgress): Exchange => {
     const isSecure = url.startsWith("https:");
     let request: http.ClientRequest | undefined;
     let isConnected = false;
@@ -77,10 +77,13 @@ export function socketTransport(ca: string | undefined, maxConnections: number):
       sent.on("socket", (socket) => {
         socket.off("data", closeIdle);
         if (sent.reusedSocket) isConnected = true;
-        else socket.once(isSecure ? "secureConnect" : "connect", () => (isConnected = true));
+        else {
+          socket.once(isSecure ? "secureConnect" : "connect", () => (isConnected = true));
+          for (const step of ["connect", "secureConnect"]) socket.once(step, () => onProgress("connection"));
+        }
       });
       sent.on("response", () => (isResponding = true));
-      const reply = await readReply(sent.end(body), onReceived);
+      const reply = await readReply(sent.end(body), onProgress);
       // A proxy may reject a body without reading it. The socket cannot be reused then.
       isOver = sent.writableFinished;
       return reply;
@@ -100,7 +103,7 @@ function closeIdle(this: Socket): void {
   this.destroy();
 }
 
-function readReply(request: http.ClientRequest, onReceived: OnReceived): Promise<Reply> {
+function readReply(request: http.ClientRequest, onProgress: OnProgress): Promise<Reply> {
   return new Promise((resolve, reject) => {
     request.on("error", reject).on("response", (response) => {
       const header = (name: string) => response.headers[name]?.toString();
@@ -109,7 +112,7 @@ function readReply(request: http.ClientRequest, onReceived: OnReceived): Promise
         .setEncoding("utf8")
         .on("data", (chunk) => {
           text += chunk;
-          onReceived(Buffer.byteLength(chunk));
+          onProgress("body");
         })
         .on("error", reject)
         .on("end", () => resolve({ status: response.statusCode ?? 0, header, text }));

@@ -4,12 +4,13 @@ import type { ClientOptions } from "./types.js";
 
 export const IS_NODE = globalThis.process?.versions?.node !== undefined;
 
-export const LARGE_MESSAGE_BYTES = 64 << 10;
+const LARGE_MESSAGE_BYTES = 64 << 10;
 
-export const isLarge = (request?: HttpRequest) => (request?.body?.length ?? 0) > LARGE_MESSAGE_BYTES;
+export const isLarge = (sent?: Pick<HttpRequest, "body">) => (sent?.body?.length ?? 0) > LARGE_MESSAGE_BYTES;
 
-/** Called with the size of each part of a reply's body as it arrives. */
-export type OnReceived = (bytes: number) => void;
+/** A step of connecting has completed, which `fetch` cannot tell, or more of the reply's body has arrived. */
+export type Progress = "connection" | "body";
+export type OnProgress = (step: Progress) => void;
 
 export interface HttpRequest {
   url: string;
@@ -35,14 +36,14 @@ export interface Exchange {
 }
 
 export interface Transport {
-  send(request: HttpRequest, onReceived: OnReceived): Exchange;
+  send(request: HttpRequest, onProgress: OnProgress): Exchange;
   /** True while the host of `url` has no address and is being looked up. `fetch` cannot tell. */
   awaitsDns?(url: string): boolean;
   close(): void;
 }
 
 export function fetchTransport(custom: ClientOptions["fetch"]): Transport {
-  const send = ({ url, ...request }: HttpRequest, onReceived: OnReceived): Exchange => {
+  const send = ({ url, ...request }: HttpRequest, onProgress: OnProgress): Exchange => {
     const controller = new AbortController();
     const { signal } = controller;
     let mayBeSent = true;
@@ -54,7 +55,7 @@ export function fetchTransport(custom: ClientOptions["fetch"]): Transport {
         const response = await (custom ?? fetch)(url, init);
         isResponding = true;
         const header = (name: string) => response.headers.get(name) ?? undefined;
-        return { status: response.status, header, text: await readText(response, onReceived) };
+        return { status: response.status, header, text: await readText(response, onProgress) };
       } catch (error) {
         mayBeSent = !rootCauses(error).every(isConnectError);
         throw error;
@@ -66,7 +67,7 @@ export function fetchTransport(custom: ClientOptions["fetch"]): Transport {
   return { send, close() {} };
 }
 
-async function readText(response: Response, onReceived: OnReceived): Promise<string> {
+async function readText(response: Response, onProgress: OnProgress): Promise<string> {
   // The response of a custom `fetch` may have no web stream.
   const reader = response.body?.getReader?.();
   if (!reader) return response.text();
@@ -75,7 +76,7 @@ async function readText(response: Response, onReceived: OnReceived): Promise<str
   for (;;) {
     const { done, value } = await reader.read();
     if (done) return text + decoder.decode();
-    onReceived(value.length);
+    onProgress("body");
     text += decoder.decode(value, { stream: true });
   }
 }

@@ -1,8 +1,8 @@
 // Watches one attempt for a slow or unresponsive node.
 //
 // An overdue read is hedged. A write never is, because two attempts can have different outcomes: an overdue
-// write only makes new calls avoid the node. Any attempt fails once its node also ignores a health probe, and
-// the usual retry rules then apply.
+// write only makes new calls avoid the node. Any attempt fails once its node also ignores a health probe to
+// which another node responds, and the usual retry rules then apply.
 
 import type { EncodedRequest } from "./encoding.js";
 import type { HedgeBudget, Latencies } from "./latency.js";
@@ -14,7 +14,9 @@ import { type Exchange, type HttpRequest, isLarge, type Reply } from "./transpor
 
 const TICK_MS = 50;
 const PROBE_AFTER_MS = 250;
-const VERIFY_TIMEOUT_MS = 1_000;
+const VERIFY_TIMEOUT_MIN_MS = 1_000;
+/** A large upload fills the link, which then delays or loses probes. Its node has this much longer. */
+const UPLOAD_SILENCE_MS = 2_000;
 const QUERY_ALLOWANCE_MS = 250;
 const BYTES_PER_MS = 1_000;
 /** A request that takes this many times the slow threshold counts even if the node completes others. */
@@ -34,6 +36,7 @@ export interface WatchedNodes {
   readonly latencies: Latencies;
   readonly hedges: HedgeBudget;
   alternativeTo(node: Node): Node | undefined;
+  avoid(node: Node): void;
   markSlow(node: Node, delay: number): void;
   recordFailure(node: Node, traffic: TrafficClass, failure: Failure): void;
   probe(limit: number, signals: Signals, except: ReadonlySet<Node>): Promise<void>;
@@ -100,7 +103,11 @@ export class Watchdog {
       const isSlow = isStalled || waited >= VERY_SLOW * threshold;
       // The duration of a large upload depends on the link, and says nothing about the node.
       if (isSlow && !isLarge(this.encoded?.request)) nodes.markSlow(node, waited);
-      if (!nodes.alternativeTo(node)) await nodes.probe(VERIFY_TIMEOUT_MS, signals, new Set([node]));
+      const best = nodes.alternativeTo(node);
+      if (!best || (best.avoidUntil ?? 0) > performance.now()) {
+        const timeout = Math.max(nodes.latencies.probeTimeout(), VERIFY_TIMEOUT_MIN_MS);
+        await nodes.probe(timeout, signals, new Set([node]));
+      }
       const other = nodes.alternativeTo(node);
       if (!other) continue;
       if (mayHedge && isOverdue && nodes.hedges.withdraw()) {
@@ -111,7 +118,7 @@ export class Watchdog {
         return reply;
       }
       if (waited < PROBE_AFTER_MS) continue;
-      await this.#probeHealth(signals);
+      await this.#probeHealth(other, signals);
       if (this.#isUnresponsive() && !exchange.isResponding()) {
         return new Error("no response to the request or to a health probe");
       }
@@ -119,7 +126,11 @@ export class Watchdog {
   }
 
   #isUnresponsive(): boolean {
-    return this.node.ignoredProbeAt > Math.max(this.#began, this.node.respondedAt);
+    return this.node.ignoredProbeAt > Math.max(this.#began, this.node.respondedAt) + this.#uploadAllowance();
+  }
+
+  #uploadAllowance(): number {
+    return isLarge(this.encoded?.request) ? UPLOAD_SILENCE_MS : 0;
   }
 
   async #hedge(other: Node, limit: number, signals: Signals): Promise<Reply | undefined> {
@@ -133,16 +144,22 @@ export class Watchdog {
   }
 
   /** Probes the node, unless its state is known or another call is probing it. */
-  async #probeHealth(signals: Signals): Promise<void> {
+  async #probeHealth(other: Node, signals: Signals): Promise<void> {
     const { nodes, node } = this;
     const sent = performance.now();
     if (this.#isUnresponsive() || sent < Math.max(node.nextProbe, node.respondedAt + PROBE_AFTER_MS)) return;
     const timeout = nodes.latencies.probeTimeout();
-    const deadline = now() + timeout;
+    const deadline = now() + timeout + this.#uploadAllowance();
     node.nextProbe = Infinity;
-    await nodes.exchange(node, { method: "GET", url: "/health/live", headers: {} }, timeout, signals);
-    node.nextProbe = sent + PROBE_AFTER_MS;
+    const probe = { method: "GET", url: "/health/live", headers: {} };
+    await nodes.exchange(node, probe, timeout + this.#uploadAllowance(), signals);
     // Only a timeout counts. A draining node accepts no connections, but completes its requests.
-    if (node.respondedAt < sent && now() >= deadline) node.ignoredProbeAt = performance.now();
+    if (node.respondedAt < sent && now() >= deadline) {
+      // If the other node is silent too, the link may be slow or full, and failing over would not help.
+      if (other.respondedAt < sent) await nodes.exchange(other, probe, timeout, signals);
+      if (other.respondedAt >= sent && node.respondedAt < sent) node.ignoredProbeAt = performance.now();
+      else if (other.respondedAt < sent && !signals[0]?.aborted) nodes.avoid(other);
+    }
+    node.nextProbe = sent + PROBE_AFTER_MS;
   }
 }

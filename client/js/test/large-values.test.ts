@@ -23,7 +23,8 @@ async function nodesUsed(
       request.resume();
       response.setHeader("x-quorate-site", "eu").setHeader("x-quorate-time", Date.now());
       if (request.url?.startsWith("/kv/") && used.push(node) === 1) await delay(response);
-      response.end(JSON.stringify({ found: false, siblings: [], context: "c", op_id: "id", nodes: [] }));
+      const body = { found: false, siblings: [], context: "c", op_id: "id", nodes: [], items: [] };
+      response.end(JSON.stringify(body));
     }).listen(0, "127.0.0.1"),
   );
   await Promise.all(servers.map((server) => once(server, "listening")));
@@ -63,6 +64,11 @@ describe("large values", { concurrency: true }, () => {
     it(`large read outlasts its share while data arrives, with ${transport}`, async () => {
       const slowly = padding(() => sleep(SHARE_MS / 10));
       assert.deepEqual(await nodesUsed(options, slowly, get), [0]);
+    });
+
+    it(`page outlasts the timeout while data arrives, with ${transport}`, async () => {
+      const slowly = padding(() => sleep(SHARE_MS * 0.3));
+      assert.deepEqual(await nodesUsed(options, slowly, (db) => db.keys("b").toArray()), [0]);
     });
 
     it(`large read fails over if it stalls, with ${transport}`, async () => {

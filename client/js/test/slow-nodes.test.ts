@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { describe, it } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { Client, UnknownOutcomeError } from "quorate-client";
+import { Client, UnavailableError, UnknownOutcomeError } from "quorate-client";
 
 const HOSTS = ["first", "second"];
 const KINDS: Record<string, string> = { "/health/live": "probe", "/v1/nodes": "discovery" };
@@ -13,6 +13,8 @@ class Site {
   log: { host: string; kind: string; opId: string | null; isRetry: boolean }[] = [];
   delay: (host: string, kind: string) => unknown = () => {};
   denies = false;
+  /** The hosts that lack a quorum. */
+  unavailable: string[] = [];
   readonly db: Client;
 
   constructor(seeds = 2) {
@@ -27,6 +29,9 @@ class Site {
     this.log.push({ host, kind, opId, isRetry: searchParams.has("retry") });
     await this.delay(host, kind);
     if (this.denies) return new Response('{"error":{"code":"denied"}}', { status: 403 });
+    if (this.unavailable.includes(host) && kind === "read") {
+      return new Response('{"error":{"code":"unavailable","cause":"read_quorum"}}', { status: 503 });
+    }
     const nodes = HOSTS.map((http) => ({ site: "eu", http }));
     const body = { found: true, siblings: [{ value: host }], context: "c", op_id: opId, nodes };
     const headers = { "x-quorate-site": "eu", "x-quorate-time": String(Date.now()) };
@@ -78,7 +83,53 @@ describe("slow nodes", { timeout: 240_000 }, () => {
     const site = await new Site().warmUp();
     site.hang("write", "probe");
     await Promise.all(["a", "b", "c"].map((key) => site.db.put("b", key, "v")));
-    assert.deepEqual(site.hosts("probe"), ["first"]);
+    assert.deepEqual(site.hosts("probe"), HOSTS);
+  });
+
+  it("quorum error on all nodes leaves the choice of node and hedging as they were", async () => {
+    const site = await new Site().warmUp();
+    site.unavailable = HOSTS;
+    await assert.rejects(site.db.get("b", "k"), UnavailableError);
+    site.unavailable = [];
+    site.log = [];
+    site.hang("read");
+    await site.db.get("b", "k");
+    assert.deepEqual(site.hosts("read"), HOSTS);
+  });
+
+  it("node that rejects what another serves is avoided, but remains a hedge target", async () => {
+    const site = await new Site().warmUp();
+    site.unavailable = ["first"];
+    await site.db.get("b", "k");
+    site.unavailable = [];
+    site.log = [];
+    site.delay = (host, kind) => host === "second" && kind === "read" && new Promise(() => {});
+    await site.db.get("b", "k");
+    assert.deepEqual(site.hosts("read"), ["second", "first"]);
+  });
+
+  it("write does not fail over while the link delays the probes of all nodes", async () => {
+    const site = await new Site().warmUp();
+    let release!: () => void;
+    const released = new Promise<void>((resolve) => (release = resolve));
+    site.delay = () => released;
+    const put = site.db.put("b", "k", "v");
+    while (site.hosts("probe").length < 3) await sleep(50);
+    release();
+    await put;
+    assert.deepEqual(site.hosts("write"), ["first"]);
+  });
+
+  it("large values are uploaded one at a time until the link has proved fast", async () => {
+    const site = await new Site().warmUp();
+    const release = site.hang("write");
+    const entries = ["a", "b", "c"].map((key) => ({ key, value: new Uint8Array(1 << 20) }));
+    const puts = site.db.putMany("b", entries);
+    while (site.hosts("probe").length < 1) await sleep(50);
+    assert.equal(site.hosts("write").length, 1);
+    release();
+    await puts;
+    assert.equal(site.hosts("write").length, 3);
   });
 
   it("rejection after failover leaves the outcome unknown", async () => {

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from harness import WAIT_MAX, wait_until
-from quorate_client import AsyncClient, Client, UnknownOutcome, _latency
+from quorate_client import AsyncClient, Client, Unavailable, UnknownOutcome, _latency
 from quorate_client._http import Deadline
 from quorate_client._latency import Latencies, RequestKind
 from quorate_client._retry import RetryLoop
@@ -34,6 +34,8 @@ class Site:
         self.released = Event()
         self.delay: Callable[[Received], object] = lambda _: None
         self.denies = False
+        self.unavailable: set[int] = set()
+        """The nodes that lack a read quorum."""
         self.padding: Callable[[Received], Iterable[bytes]] = lambda _: ()
         """Yields whitespace to send before the JSON of a response."""
         self.hosts = [self._start(node, stack) for node in range(2)]
@@ -53,12 +55,16 @@ class Site:
                 nodes = [{"site": "eu", "http": host} for host in site.hosts]
                 body = {"key": f"from {node}", "siblings": [], "context": "c", "durable_on": 2}
                 error = {"error": {"code": "denied", "message": "no"}}
+                status = 403 if site.denies else 200
+                if node in site.unavailable and kind == "GET":
+                    status, error = 503, {"error": {"code": "unavailable", "message": "no quorum"}}
                 with suppress(OSError):
-                    self.send_response_only(403 if site.denies else 200)
+                    self.send_response_only(status)
                     self.send_header("X-Quorate-Site", "eu")
                     self.send_header("X-Quorate-Time", str(time.time_ns() // 10**6))
                     self.end_headers()
-                    reply = error if site.denies else body | {"op_id": op_id, "nodes": nodes}
+                    more = {"op_id": op_id, "nodes": nodes, "items": [], "cursor": None}
+                    reply = body | more if status == 200 else error
                     self.wfile.writelines(site.padding(request))
                     self.wfile.write(json.dumps(reply).encode())
 
@@ -132,6 +138,45 @@ def test_rejection_after_failover_leaves_outcome_unknown(site: Site) -> None:
     site.denies = True
     with pytest.raises(UnknownOutcome):
         site.client().put("b", "k", "v")
+
+
+def test_quorum_error_marks_node_only_if_another_serves_the_request(site: Site) -> None:
+    db = site.client()
+    site.unavailable = {0, 1}
+    with pytest.raises(Unavailable):
+        db.get("b", "k")
+    assert all(node.failed_at < 0 for node in db._cluster.nodes)
+    site.unavailable = {0}
+    wait_until(lambda: db.get("b", "k") is not None and db._cluster.nodes[0].failed_at > 0)
+
+
+@pytest.mark.usefixtures("no_probe_timeout")
+def test_read_is_hedged_although_all_nodes_have_failed(site: Site) -> None:
+    db = site.client()
+    for node in db._cluster.nodes:
+        node.avoid()
+    site.hang("GET")
+    assert db.get("b", "k").key == "from 1"
+
+
+def test_write_does_not_fail_over_while_link_delays_all_probes(site: Site) -> None:
+    site.delay = lambda it: it.kind != "discovery" and site.released.wait(WAIT_MAX)
+    with ThreadPoolExecutor() as threads:
+        put = threads.submit(site.client().put, "b", "k", "v")
+        wait_until(lambda: len(site.received("probe")) >= 3)
+        site.released.set()
+    assert site.received("POST") == [(0, "POST", put.result().op_id, False)]
+
+
+def test_page_outlasts_timeout_while_data_arrives(site: Site) -> None:
+    def padding(request: Received) -> Iterator[bytes]:
+        for _ in range(50 if request.kind == "GET" else 0):
+            yield b" "
+            time.sleep(0.1)
+
+    site.padding = padding
+    db = Client([f"http://{site.hosts[0]}"], token="t", timeout=4, discover=False)
+    assert list(db.keys("b")) == []
 
 
 def test_first_call_fails_over_during_discovery(site: Site) -> None:

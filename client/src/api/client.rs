@@ -36,6 +36,8 @@ pub struct Client {
     timeout: OperationTimeout,
     /// True if this clone bypasses the admission queue, because its operation has a permit or needs none.
     pub(crate) skips_queue: bool,
+    /// True if even an explicit timeout does not end a request while its connection is moving data.
+    pub(crate) outlasts_transfers: bool,
     /// A bucket precondition to attach to every write. Set only in clones that write to a single bucket.
     pub(crate) write_guard: Option<quorate_wire::WriteGuard>,
 }
@@ -76,8 +78,9 @@ impl ClientBuilder {
     /// The default of five seconds exceeds the two seconds that nodes need to detect a failure. With less,
     /// more writes have an unknown outcome when a node dies. Timeouts are capped at 30 days.
     ///
-    /// An explicit timeout, set here or per operation, includes the time in the client's queue. The default
-    /// timeout excludes it: a queued operation fails only if the cluster serves nothing for five seconds.
+    /// An explicit timeout, set here or per operation, includes the time in the client's queue and on the
+    /// network. The default timeout excludes both: a queued operation fails only if the cluster serves nothing
+    /// for five seconds, and a request on a [slow link](crate#slow-links) only if no data moves for that long.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.settings.timeout = OperationTimeout::Explicit(timeout.min(TIMEOUT_MAX));
         self
@@ -188,7 +191,7 @@ impl ClientBuilder {
 
 impl Client {
     const fn new(pool: Arc<Pool>, timeout: OperationTimeout) -> Self {
-        Self { pool, timeout, skips_queue: false, write_guard: None }
+        Self { pool, timeout, skips_queue: false, outlasts_transfers: false, write_guard: None }
     }
 
     /// Connects to the cluster of a profile, with the default settings.
@@ -311,7 +314,7 @@ impl Client {
             {
                 write.op_id = id.to_bytes();
             }
-            let left = Some(timeout.saturating_sub(begun.elapsed()));
+            let left = limit.with_duration(timeout.saturating_sub(begun.elapsed()));
             let result = self.admit_and_send_request(request, Idempotency::Idempotent, left).await;
             let number = u128::from_be_bytes(*id.as_bytes());
             self.pool.lock_op_id_allocator().release_op_id(number, result.as_ref());
@@ -347,21 +350,21 @@ impl Client {
         idempotency: Idempotency,
         timeout: Option<Duration>,
     ) -> Result<Response, ErrorBody> {
-        self.admit_and_send_request(&mut request, idempotency, timeout).await
+        self.admit_and_send_request(&mut request, idempotency, self.effective_timeout(timeout))
+            .await
     }
 
     pub(crate) async fn admit_and_send_request(
         &self,
         request: &mut Request,
         idempotency: Idempotency,
-        timeout: Option<Duration>,
+        limit: OperationTimeout,
     ) -> Result<Response, ErrorBody> {
         // Keep keys and values out of the tracing span, because they may be secret.
         let span = {
             let (op, bucket) = request.op_and_bucket();
             tracing::debug_span!("quorate", op, bucket, tries = field::Empty)
         };
-        let limit = self.effective_timeout(timeout);
         let permit = if self.skips_queue {
             None
         } else {
@@ -372,7 +375,15 @@ impl Client {
             )
         };
         let time_left = permit.as_ref().map_or_else(|| limit.duration(), |permit| permit.time_left);
-        let call = retry_loop::run_with_retries(&self.pool, request, idempotency, time_left);
+        let outlasts_transfers =
+            self.outlasts_transfers || matches!(limit, OperationTimeout::Default(_));
+        let call = retry_loop::run_with_retries(
+            &self.pool,
+            request,
+            idempotency,
+            time_left,
+            outlasts_transfers,
+        );
         call.instrument(span).await
     }
 }

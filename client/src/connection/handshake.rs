@@ -1,10 +1,11 @@
 //! Connects to a node: name resolution, TLS handshake and Hello.
 
-use std::error::Error;
+use std::{error::Error, time::Duration};
 
 use bytes::BytesMut;
 use quinn::{Connection, ConnectionError, Endpoint, RecvStream, SendStream};
 use quorate_ring::{ClusterVersion, DEFAULT_SITE_NAME, UpgradeNotFinalized};
+use tokio::time::timeout;
 
 use crate::{
     connection::node_state::{DialError, DialErrorKind, NodeLink},
@@ -18,6 +19,9 @@ use crate::{
 use quorate_wire::{
     ErrorBody, Frame, FrameReader, Hello, HelloReply, decode_body, frame, frame::kind,
 };
+
+/// The timeout of the TLS handshake, and again of the Hello exchange. A node has the same limits.
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A connection on which client and node have exchanged their Hello messages.
 pub(crate) struct EstablishedConnection {
@@ -64,7 +68,7 @@ const fn certificate_rejected_error(message: String) -> DialError {
     DialError { message, cause: DialErrorKind::CertificateRejected }
 }
 
-/// Connects to a node. The caller sets a timeout.
+/// Makes one attempt to connect to a node.
 pub(crate) async fn connect_to_node(
     endpoint: &Endpoint,
     credentials: &Credentials,
@@ -74,7 +78,8 @@ pub(crate) async fn connect_to_node(
     let config = credentials
         .client_config(Alpn::Client, link.name.as_deref())
         .map_err(access_denied_error)?;
-    let connected = connect(endpoint, &config, &link.address).await;
+    let connected = timeout(HANDSHAKE_TIMEOUT, connect(endpoint, &config, &link.address)).await;
+    let connected = connected.unwrap_or(Err(ConnectFailure::NoResponse));
     let connection = connected.map_err(|failure| match failure {
         ConnectFailure::Connection(why) => dial_error_from_quic(&why),
         ConnectFailure::NoResponse | ConnectFailure::CachedAddress(DnsFailure::Slow, _) => {
@@ -86,7 +91,8 @@ pub(crate) async fn connect_to_node(
         | ConnectFailure::Dial(_)
         | ConnectFailure::Refused) => transient_dial_error(other),
     })?;
-    match exchange_hello(&connection, credentials, ring_epoch).await {
+    let hello = timeout(HANDSHAKE_TIMEOUT, exchange_hello(&connection, credentials, ring_epoch));
+    match hello.await.unwrap_or_else(|_| Err(DialError::timed_out(link))) {
         Ok((streams, reader, reply)) => {
             Ok(EstablishedConnection { connection, streams, reader, reply })
         }

@@ -57,6 +57,10 @@ const LIVENESS_PROBE_AFTER: Duration = Duration::from_millis(200);
 /// A node that sends nothing for this long counts as dead. Even a busy node acknowledges the client's
 /// probe request within a few milliseconds, at the QUIC level.
 const UNRESPONSIVE_AFTER: Duration = Duration::from_millis(700);
+/// A distant node has this many round trips to acknowledge the probe, enough for a retransmission.
+const PROBE_ROUND_TRIPS: u32 = 4;
+/// A connection that sends this much between two liveness checks is uploading. It is one full packet.
+const UPLOAD_BYTES_MIN: u64 = 1_200;
 /// The initial delay before remeasuring a high round-trip time. Each further delay is 50 % longer.
 const REMEASURE_RTT_AFTER: Duration = Duration::from_millis(100);
 
@@ -79,6 +83,20 @@ struct ConnectionState {
     pending: PendingRequests<oneshot::Sender<Frame>>,
     closed: bool,
     liveness: LivenessProbeState,
+    transfers: Transfers,
+}
+
+/// The latest signs that a connection is busy with moving data, for which requests may have to wait.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Transfers {
+    /// When the connection was last seen uploading.
+    pub(crate) uploaded_at: Option<Instant>,
+    /// When data last arrived that did not complete its response.
+    pub(crate) downloaded_at: Option<Instant>,
+    /// The size of that response.
+    pub(crate) download_bytes: usize,
+    /// The bytes that the connection had sent at the last liveness check.
+    sent_bytes: u64,
 }
 
 /// When the last datagram from the node arrived, and whether the client has probed the node since.
@@ -134,6 +152,7 @@ impl NodeConnection {
                     last_received: Instant::now(),
                     probe_sent: false,
                 },
+                transfers: Transfers::default(),
             }),
             wake_writer: Notify::new(),
             long_poll_permits: Semaphore::new(usize::from(2 * LONG_POLLS_PER_BATCH)),
@@ -154,6 +173,15 @@ impl NodeConnection {
     /// The shortest round-trip time that QUIC has measured on this connection.
     pub(crate) fn min_rtt(&self) -> Duration {
         self.quic.min_rtt()
+    }
+
+    /// The current round-trip time, which includes the queues of the network.
+    pub(crate) fn rtt(&self) -> Duration {
+        self.quic.rtt()
+    }
+
+    pub(crate) fn transfers(&self) -> Transfers {
+        self.lock_state().transfers
     }
 
     pub(crate) fn is_closed(&self) -> bool {
@@ -285,13 +313,20 @@ impl NodeConnection {
     }
 
     /// Closes the connection if requests are outstanding and no datagrams arrive. Call this often, because
-    /// QUIC alone takes half a minute to detect a killed node.
-    pub(crate) fn probe_or_close_if_unresponsive(self: &Arc<Self>, now: Instant) {
-        let datagrams = self.quic.stats().udp_rx.datagrams;
+    /// QUIC alone takes half a minute to detect a killed node. `rtt` is the round-trip time to allow for.
+    pub(crate) fn probe_or_close_if_unresponsive(self: &Arc<Self>, now: Instant, rtt: Duration) {
+        let stats = self.quic.stats();
+        let datagrams = stats.udp_rx.datagrams;
+        let limit = UNRESPONSIVE_AFTER.max(LIVENESS_PROBE_AFTER + PROBE_ROUND_TRIPS * rtt);
         let unresponsive_for = {
             let mut shared = self.lock_state();
             if shared.closed {
                 return;
+            }
+            let sent_before =
+                std::mem::replace(&mut shared.transfers.sent_bytes, stats.udp_tx.bytes);
+            if sent_before + UPLOAD_BYTES_MIN <= stats.udp_tx.bytes {
+                shared.transfers.uploaded_at = Some(now);
             }
             let idle = shared.pending.is_empty();
             let liveness = &mut shared.liveness;
@@ -307,14 +342,14 @@ impl NodeConnection {
             }
             let unresponsive_for = now.duration_since(liveness.last_received);
             if unresponsive_for < LIVENESS_PROBE_AFTER
-                || (liveness.probe_sent && unresponsive_for < UNRESPONSIVE_AFTER)
+                || (liveness.probe_sent && unresponsive_for < limit)
             {
                 return;
             }
             liveness.probe_sent = true;
             unresponsive_for
         };
-        if unresponsive_for >= UNRESPONSIVE_AFTER {
+        if unresponsive_for >= limit {
             tracing::debug!(
                 node = self.node,
                 ?unresponsive_for,
@@ -369,6 +404,11 @@ impl NodeConnection {
                         return;
                     }
                 }
+            }
+            if let Some(bytes) = reader.pending_body_len() {
+                let transfers = &mut self.lock_state().transfers;
+                transfers.downloaded_at = Some(Instant::now());
+                transfers.download_bytes = bytes;
             }
             deliver_responses(self.match_responses_to_callers(&mut frames, &on_ring_update)).await;
             match receive.read_chunks(&mut chunks).await {

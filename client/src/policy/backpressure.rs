@@ -34,7 +34,7 @@ const NO_PROGRESS_CHECKS_MAX: u32 = 4;
 pub(crate) enum OperationTimeout {
     /// A timeout that the caller has set. It includes the time in the queue.
     Explicit(Duration),
-    /// The default timeout, which excludes queueing. A queued operation fails if the queue stalls this long.
+    /// The default timeout, which excludes queueing and transfers. An operation fails if they stall this long.
     Default(Duration),
 }
 
@@ -42,6 +42,14 @@ impl OperationTimeout {
     pub(crate) const fn duration(self) -> Duration {
         let (Self::Explicit(duration) | Self::Default(duration)) = self;
         duration
+    }
+
+    /// Returns a timeout of the same kind with another length.
+    pub(crate) const fn with_duration(self, duration: Duration) -> Self {
+        match self {
+            Self::Explicit(_) => Self::Explicit(duration),
+            Self::Default(_) => Self::Default(duration),
+        }
     }
 }
 

@@ -61,13 +61,11 @@ use quorate_wire::{
 const LONG_POLLS_MAX: usize = 12_288;
 /// How long a closing client waits to release its locks, or to notify the nodes.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout of one connection attempt, equal to a node's handshake timeout.
-const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the client waits for one seed address (a node listed in the profile) before it also dials
 /// the next.
 const SEED_DIAL_STAGGER: Duration = Duration::from_millis(200);
-/// Timeout of a request for a newer ring.
-const RING_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
+/// The shortest timeout of a request for a newer ring. A longer timeout of the client applies too.
+const RING_FETCH_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 /// How often the background task checks for unresponsive nodes, and reconnects to lost ones.
 const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -122,6 +120,7 @@ pub(crate) struct Pool {
     pub(crate) lost_writes: Option<Arc<LostWrites>>,
     routing_table: ArcSwapOption<RoutingTable>,
     ring_update_lock: Mutex<()>,
+    ring_fetch_timeout: Duration,
     /// False if only the seeds may be dialled.
     discovers_nodes: bool,
     pub(crate) operation_queue: AdmissionQueue,
@@ -180,6 +179,7 @@ impl Pool {
             lost_writes: settings.lost_writes,
             routing_table: ArcSwapOption::empty(),
             ring_update_lock: Mutex::new(()),
+            ring_fetch_timeout: settings.timeout.duration().max(RING_FETCH_TIMEOUT_MIN),
             discovers_nodes: settings.discovers_nodes,
             operation_queue: AdmissionQueue::new(settings.in_flight_max),
             long_poll_queue: AdmissionQueue::new(LONG_POLLS_MAX),
@@ -379,15 +379,19 @@ impl Pool {
     async fn dial(self: &Arc<Self>, link: &NodeLink) -> Result<Arc<NodeConnection>, DialError> {
         let epoch = self.ring_epoch();
         let credentials = self.credentials.load_full();
-        let open = handshake::connect_to_node(&self.endpoint, &credentials, link, epoch);
-        let mut open = Box::pin(timeout(DIAL_TIMEOUT, open));
+        // If a node behind NAT has moved, the NAT keeps sending this client's packets to the old place for as
+        // long as they come from the same port.
+        let was_silent =
+            link.last_dial_error().is_some_and(|error| error.cause == DialErrorKind::TimedOut);
+        let new_port = was_silent.then(transport::client_endpoint).and_then(Result::ok);
+        let endpoint = new_port.as_ref().unwrap_or(&self.endpoint);
+        let mut open = Box::pin(handshake::connect_to_node(endpoint, &credentials, link, epoch));
         let opened = if let Ok(opened) = timeout(SLOW_DIAL_FAILOVER_AFTER, &mut open).await {
             opened
         } else {
             self.mark_down(link, DialError::timed_out(link));
             open.await
         };
-        let opened = opened.unwrap_or_else(|_| Err(DialError::timed_out(link)));
         let opened = opened.and_then(|opened| {
             let site = self.site.get_or_init(|| opened.site().to_owned());
             opened.close_unless_in_site(site)
@@ -401,6 +405,9 @@ impl Pool {
                     }
                 };
                 let quic = opened.connection;
+                if new_port.is_some() {
+                    self.tracker.spawn(close_on_stop(quic.clone(), self.stop.clone()));
+                }
                 let hello = &opened.reply;
                 let (send, receive) = opened.streams;
                 let reader = opened.reader;
@@ -678,9 +685,15 @@ fn seed_from_os_rng() -> Result<u64, ConnectError> {
     Ok(u64::from_le_bytes(seed))
 }
 
+/// Ends a connection with the client. Closing the client's endpoint ends only the connections on its port.
+async fn close_on_stop(connection: quinn::Connection, stop: CancellationToken) {
+    stop.run_until_cancelled(connection.closed()).await;
+    connection.close(close::SHUTDOWN.into(), b"");
+}
+
 /// Fetches the ring from a node.
 async fn refresh_ring(pool: Arc<Pool>, connection: Arc<NodeConnection>) {
-    let fetched = timeout(RING_FETCH_TIMEOUT, pool.fetch_ring(&connection)).await;
+    let fetched = timeout(pool.ring_fetch_timeout, pool.fetch_ring(&connection)).await;
     match fetched.unwrap_or_else(|late| Err(late.to_string())) {
         Ok(ring) => pool.install_ring(ring),
         Err(error) => {
@@ -725,9 +738,13 @@ fn request_dials_of_lost_nodes(pool: &Pool) {
 }
 
 fn check_connections(pool: &Arc<Pool>, now: Instant) {
-    for link in pool.all_node_links() {
+    let links = pool.all_node_links();
+    // A transfer on one connection may fill the queue of a slow link, and so delay all connections.
+    let connections = links.iter().filter_map(|link| link.connection());
+    let rtt = connections.map(|connection| connection.rtt()).max().unwrap_or_default();
+    for link in links {
         if let Some(connection) = link.connection() {
-            connection.probe_or_close_if_unresponsive(now);
+            connection.probe_or_close_if_unresponsive(now, rtt);
         } else if link.needs_dial(now) {
             let pool = pool.clone();
             pool.tracker.clone().spawn(async move {

@@ -6,8 +6,12 @@
 //! The coordinator hedges against slow replicas, so the client hedges only against a stalled coordinator: an
 //! unusually slow read is also sent to a second node. The first response wins, and the other request is
 //! cancelled. Dropping an operation cancels its requests.
+//!
+//! On a slow link, a request may wait long for its own data, and for the data ahead of it. A second attempt
+//! would only queue behind the first. So an operation that *outlasts transfers* keeps waiting for a response
+//! after its deadline, until the connection has moved no data for a whole timeout.
 
-use std::{mem, sync::Arc, time::Duration};
+use std::{mem, pin::pin, sync::Arc, time::Duration};
 
 use smallvec::SmallVec;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -15,7 +19,7 @@ use tracing::Span;
 
 use crate::{
     connection::{
-        node_connection::{NodeConnection, PendingResponse, SendError},
+        node_connection::{NodeConnection, PendingResponse, SendError, Transfers},
         node_state::{DialError, DialErrorKind, InFlightGuard, NodeLink},
     },
     policy::{
@@ -40,6 +44,13 @@ const QUERY_HEDGE_DELAY: Duration = Duration::from_millis(250);
 /// The extra delay before retrying an `overloaded` error when the retry budget is empty. Failing the request
 /// would not reduce the load, because the next queued request would be sent immediately.
 const OVERLOAD_PAUSE: Duration = Duration::from_secs(1);
+/// Transfers extend a timeout by at most this, so that other traffic cannot hide a lost request for ever.
+const TRANSFER_WAIT_MAX: Duration = Duration::from_mins(10);
+/// A read is not hedged while a response of this size is arriving, because a second copy would share the link
+/// with the first.
+const LARGE_RESPONSE_BYTES: usize = 64 << 10;
+/// A large response counts as arriving until it has paused for at least this long.
+const DOWNLOAD_PAUSE_MIN: Duration = Duration::from_millis(200);
 
 /// What happens if an operation is sent twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,9 +124,9 @@ struct RetryState<'a> {
     request: &'a mut Request,
     idempotency: Idempotency,
     deadline: Instant,
-    /// The last tenth of the timeout, in which a rejected write is not retried. If the deadline
-    /// interrupted such a retry, the caller would get "outcome unknown" instead of "not applied".
-    no_retry_window: Duration,
+    timeout: Duration,
+    /// The time until which transfers can keep the operation waiting; `None` if they cannot.
+    transfer_deadline: Option<Instant>,
     /// The nodes that this operation has tried since its last backoff pause.
     tried: SmallVec<[Arc<NodeLink>; 2]>,
     /// An earlier attempt of this read that is slow, and stays open while another node is asked.
@@ -139,6 +150,7 @@ pub(crate) async fn run_with_retries(
     request: &mut Request,
     idempotency: Idempotency,
     timeout: Duration,
+    outlasts_transfers: bool,
 ) -> Result<Response, ErrorBody> {
     if pool.stop.is_cancelled() {
         let message = "this client was closed";
@@ -158,7 +170,8 @@ pub(crate) async fn run_with_retries(
         request,
         idempotency,
         deadline,
-        no_retry_window: timeout / 10,
+        timeout,
+        transfer_deadline: outlasts_transfers.then(|| deadline + TRANSFER_WAIT_MAX),
         tried: SmallVec::new(),
         slow_attempt: None,
         backoff: None,
@@ -237,6 +250,10 @@ impl RetryState<'_> {
                     self.last_node_error = Some(body);
                 }
                 AttemptResult::Response(Response::Error(body)) => {
+                    if body.limit == Some(Limit::AnswerBytes) {
+                        // The node's memory may be full of responses that wait for this client's link.
+                        self.extend_deadline(|transfers| transfers.downloaded_at);
+                    }
                     let Some(delay) = self.retry_delay_after_error(body) else {
                         return Err(self.final_error());
                     };
@@ -258,6 +275,7 @@ impl RetryState<'_> {
                     denial = Some(reason);
                 }
                 AttemptResult::QueueFull(limit, reason) => {
+                    self.extend_deadline(|transfers| transfers.uploaded_at);
                     self.last_transport_error = Some(ErrorBody::overloaded(limit, reason));
                 }
                 AttemptResult::Slow => {}
@@ -278,6 +296,22 @@ impl RetryState<'_> {
                     return Err(ErrorBody::new(ErrorCode::InvalidArgument, reason));
                 }
             }
+        }
+    }
+
+    /// Returns the time that is one timeout after the last `activity` on the operation's connections. `None`
+    /// if that time has passed, or the operation does not outlast transfers.
+    fn end_of_transfer_wait(&self, activity: fn(Transfers) -> Option<Instant>) -> Option<Instant> {
+        let limit = self.transfer_deadline?;
+        let active_at =
+            self.tried.iter().filter_map(|link| activity(link.connection()?.transfers()));
+        Some(limit.min(active_at.max()? + self.timeout)).filter(|until| Instant::now() < *until)
+    }
+
+    /// Allows further attempts after a rejection that transfers on a slow link explain.
+    fn extend_deadline(&mut self, activity: fn(Transfers) -> Option<Instant>) {
+        if let Some(until) = self.end_of_transfer_wait(activity) {
+            self.deadline = self.deadline.max(until);
         }
     }
 
@@ -354,7 +388,9 @@ impl RetryState<'_> {
         let is_rejected_write = self.idempotency != Idempotency::Read
             && self.last_node_error.is_some()
             && !self.maybe_applied;
-        let reserve = if is_rejected_write { self.no_retry_window } else { Duration::ZERO };
+        // Do not retry a rejected write in the last tenth of the timeout. If the deadline interrupted
+        // the retry, the caller would get "outcome unknown" instead of "not applied".
+        let reserve = if is_rejected_write { self.timeout / 10 } else { Duration::ZERO };
         if until + reserve >= self.deadline || self.pool.stop.is_cancelled() {
             return false;
         }
@@ -496,7 +532,7 @@ impl RetryState<'_> {
 
     /// Waits for the response to an attempt. A read may return `AttemptResult::Slow` early, so that the
     /// caller can ask a second node.
-    async fn wait_or_hedge(&mut self, attempt: PendingAttempt) -> AttemptResult {
+    async fn wait_or_hedge(&mut self, mut attempt: PendingAttempt) -> AttemptResult {
         // Hedge only reads, but not key listings: they are always slow, and a second listing would
         // read the same disks.
         let may_hedge =
@@ -506,10 +542,20 @@ impl RetryState<'_> {
         if skips_hedge {
             return self.wait_for_response_until(attempt, self.deadline).await;
         }
-        let stalled_at = attempt.started
-            + attempt.link.slow_response_threshold()
-            + extra_hedge_delay(self.request);
-        let outcome = self.wait_for_response_until(attempt, stalled_at.min(self.deadline)).await;
+        let threshold = attempt.link.slow_response_threshold();
+        let mut stalled_at = attempt.started + threshold + extra_hedge_delay(self.request);
+        let outcome = loop {
+            let outcome =
+                self.wait_for_response_until(attempt, stalled_at.min(self.deadline)).await;
+            if let Some(slow) = &self.slow_attempt
+                && let Some(until) = end_of_large_download(&slow.link, threshold)
+                && let Some(slow) = self.slow_attempt.take()
+            {
+                (attempt, stalled_at) = (slow, until);
+            } else {
+                break outcome;
+            }
+        };
         // If no other node or no budget is left, keep waiting for the slow attempt until the deadline.
         if matches!(outcome, AttemptResult::Slow)
             && !(self.choose_next_node().is_some() && self.try_spend_hedge())
@@ -527,7 +573,13 @@ impl RetryState<'_> {
         until: Instant,
     ) -> AttemptResult {
         let slow = self.slow_attempt.take();
-        let (frame, attempt) = match race_hedged_attempts(&mut attempt, slow, until).await {
+        let prolong = || {
+            let activity =
+                |transfers: Transfers| transfers.uploaded_at.max(transfers.downloaded_at);
+            self.end_of_transfer_wait(activity).filter(|_| self.deadline <= until)
+        };
+        let (frame, attempt) = match race_hedged_attempts(&mut attempt, slow, until, prolong).await
+        {
             HedgeOutcome::Current(frame) => (frame, attempt),
             HedgeOutcome::Earlier(frame, slow) => (frame, slow),
             HedgeOutcome::TimedOut if self.deadline <= until => {
@@ -583,6 +635,13 @@ impl RetryState<'_> {
     }
 }
 
+/// If a large response is arriving from this node, returns the time at which it would count as stalled.
+fn end_of_large_download(link: &NodeLink, threshold: Duration) -> Option<Instant> {
+    let transfers = link.connection()?.transfers();
+    let until = transfers.downloaded_at? + threshold.max(DOWNLOAD_PAUSE_MIN);
+    (LARGE_RESPONSE_BYTES <= transfers.download_bytes && Instant::now() < until).then_some(until)
+}
+
 /// What ended a wait: the current attempt, an earlier slow attempt, or the timeout.
 enum HedgeOutcome {
     Current(Option<Frame>),
@@ -591,10 +650,12 @@ enum HedgeOutcome {
 }
 
 /// Waits for the first response to attempt `current` or to the earlier attempt `slow`, at most until `until`.
+/// At that time, `prolong` may return a later one.
 async fn race_hedged_attempts(
     current: &mut PendingAttempt,
     slow: Option<PendingAttempt>,
-    until: Instant,
+    mut until: Instant,
+    prolong: impl Fn() -> Option<Instant>,
 ) -> HedgeOutcome {
     let both = async {
         let Some(mut slow) = slow else {
@@ -608,7 +669,16 @@ async fn race_hedged_attempts(
             else => HedgeOutcome::Current(None),
         }
     };
-    timeout_at(until, both).await.unwrap_or(HedgeOutcome::TimedOut)
+    let mut both = pin!(both);
+    loop {
+        if let Ok(outcome) = timeout_at(until, &mut both).await {
+            return outcome;
+        }
+        let Some(later) = prolong() else {
+            return HedgeOutcome::TimedOut;
+        };
+        until = later;
+    }
 }
 
 /// True for requests whose latency reflects the speed of the node that was asked. Requests that

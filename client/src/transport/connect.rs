@@ -21,15 +21,18 @@ use super::{
     endpoint::{EndpointKeys, bind},
 };
 
-const CONNECT_STAGGER: Duration = Duration::from_millis(250);
+/// How long an attempt may have no response before the next address is tried too.
+pub const CONNECT_STAGGER: Duration = Duration::from_millis(250);
 
 /// An endpoint that dials IPv6 and IPv4 addresses, and accepts no connections.
 pub fn client_endpoint() -> io::Result<Endpoint> {
-    let any = SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), 0);
-    let socket = bind(any).or_else(|_| {
-        let any = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
-        bind(any)
-    })?;
+    client_endpoint_at(Ipv6Addr::UNSPECIFIED.into())
+        .or_else(|_| client_endpoint_at(Ipv4Addr::UNSPECIFIED.into()))
+}
+
+/// An endpoint that dials from a new port of the IP address `source`, and accepts no connections.
+pub fn client_endpoint_at(source: IpAddr) -> io::Result<Endpoint> {
+    let socket = bind(SocketAddr::new(source, 0))?;
     let config = EndpointKeys::random()?.endpoint_config();
     Endpoint::new(config, None, socket, Arc::new(TokioRuntime))
 }
@@ -80,7 +83,7 @@ pub async fn connect_any(
                 tokio::select! {
                     biased;
                     connected = connecting => Ok(connected?),
-                    () = wait_for_port_unreachable(address) => Err(ConnectFailure::Refused),
+                    () = wait_for_port_unreachable(&endpoint, address) => Err(ConnectFailure::Refused),
                 }
             });
         } else if attempts.is_empty() {
@@ -103,13 +106,15 @@ pub async fn connect_any(
 
 /// Completes only when the host reports that no process listens at the address. The system reports
 /// this to connected sockets only. QUIC's socket is not connected, so its handshake would time out.
-async fn wait_for_port_unreachable(address: SocketAddr) {
+async fn wait_for_port_unreachable(endpoint: &Endpoint, address: SocketAddr) {
     let probe = async {
-        let any = match address {
-            SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
-            SocketAddr::V6(_) => SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)),
+        // Use the endpoint's IP address, because a firewall may reject any other.
+        let source = match (endpoint.local_addr()?.ip(), address) {
+            (own, _) if !own.is_unspecified() => own,
+            (_, SocketAddr::V4(_)) => Ipv4Addr::UNSPECIFIED.into(),
+            (_, SocketAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
         };
-        let socket = UdpSocket::bind(any).await?;
+        let socket = UdpSocket::bind(SocketAddr::new(source, 0)).await?;
         socket.connect(address).await?;
         // Send an empty datagram, which nodes ignore. If nothing listens, `recv` fails with
         // "connection refused".

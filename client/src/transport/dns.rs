@@ -193,6 +193,12 @@ impl Resolver {
         }
     }
 
+    /// Returns the addresses of `HOST:PORT` that are known without a lookup.
+    #[must_use]
+    pub fn known_addresses(&self, name: &str) -> Vec<SocketAddr> {
+        self.cached_entry(name).addresses
+    }
+
     /// Waits until `name` has other addresses than `old`. Returns `None` immediately for an IP address.
     pub(super) async fn wait_for_address_change(
         &self,

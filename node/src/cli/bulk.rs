@@ -16,7 +16,7 @@ pub use self::backup::files_of_backup;
 
 use std::time::Duration;
 
-use quorate_client::Client;
+use quorate_client::{Client, raw};
 
 use crate::cli::{failure::Failure, help_examples::examples, terminal::output::CommandOutput};
 
@@ -74,6 +74,7 @@ impl BulkCommand {
         timeout: Option<Duration>,
         out: &mut CommandOutput,
     ) -> Result<u8, Failure> {
+        let client = &raw::outlasting_transfers(client);
         match self {
             Self::Import(import) => import.run(client, timeout, out).await,
             Self::Export(export) => export.run(client, timeout, out).await,

@@ -10,7 +10,7 @@ mod text_output;
 mod write;
 mod write_options;
 
-use quorate_client::Client;
+use quorate_client::{Client, raw};
 
 use self::{
     explain_key::ExplainArgs,
@@ -101,6 +101,8 @@ impl DataCommand {
         client: &Client,
         out: &mut CommandOutput,
     ) -> Result<u8, Failure> {
+        // A listing continues as long as its pages keep arriving.
+        let listing = &raw::outlasting_transfers(client);
         match self {
             Self::Put(put) => put.run(client, out).await.map(|()| 0),
             Self::Patch(patch) => patch.run(client, out).await.map(|()| 0),
@@ -111,10 +113,10 @@ impl DataCommand {
             Self::Append(append) => append.run(client, out).await.map(|()| 0),
             Self::Add(member) => member.add_set_member(client, out).await.map(|()| 0),
             Self::Remove(member) => member.remove_set_member(client, out).await.map(|()| 0),
-            Self::Items(items) => items.run(client, out).await.map(|()| 0),
-            Self::Find(find) => find.run(client, out).await.map(|()| 0),
+            Self::Items(items) => items.run(listing, out).await.map(|()| 0),
+            Self::Find(find) => find.run(listing, out).await.map(|()| 0),
             Self::Lock(lock) => lock.run(client).await,
-            Self::Keys(keys) => keys.run(client, out).await.map(|()| 0),
+            Self::Keys(keys) => keys.run(listing, out).await.map(|()| 0),
             Self::Explain(explain) => explain.run(client, out).await.map(|()| 0),
         }
     }

@@ -1,6 +1,8 @@
 //! Network partitions between real processes in network namespaces. Both sides read, write and try to change
-//! the ring before the network heals. The multi-site tests are in `sites`.
+//! the ring before the network heals. The multi-site tests are in `sites`, and those of NAT
+//! and firewalls in `addresses`.
 
+mod addresses;
 mod namespaces;
 mod sites;
 

@@ -85,6 +85,20 @@ impl NetnsCluster {
         }
     }
 
+    /// Kills node `number`, calls `change`, and starts the node again.
+    pub(crate) fn restart_after(&mut self, number: usize, change: impl FnOnce(&Self)) {
+        self.nodes[number - 1].kill().expect("the node is a child");
+        self.nodes[number - 1].wait().expect("the node ends");
+        change(self);
+        self.nodes[number - 1] = self.serve(number);
+    }
+
+    /// Runs a shell script in the namespace of node `number`.
+    pub(crate) fn run_script(&self, number: usize, script: &str) {
+        ip(&["netns", "exec", &self.namespace(number), "sh", "-ec", script])
+            .expect("the script succeeds");
+    }
+
     fn kill_all(&mut self) {
         for child in &mut self.nodes {
             // Ignore errors: the node may have exited already, and then its log says why.

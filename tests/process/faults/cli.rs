@@ -15,4 +15,5 @@ mod node_environment;
 mod node_failures;
 mod queries;
 mod removed_nodes;
+mod slow_links;
 mod unopenable_store;

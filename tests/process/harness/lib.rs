@@ -3,6 +3,7 @@
 //! - [`DevCluster`] runs a cluster through `quorate dev`, and commands against it. Most tests need only this.
 //! - [`http`] and [`redis`] are small clients for those ports, and [`checked_writers`] checks durability.
 //! - [`embedded_cluster`] runs nodes on threads of the test, and sends raw frames to them.
+//! - [`slow_link`] puts a slow or distant link between a client and a node.
 //! - [`wait_until`] polls for a state. Tests sleep only when the behaviour under test depends on time.
 //! - [`quorate`], [`quorate_bench`] and [`example`] return the paths of freshly built programs.
 
@@ -25,6 +26,7 @@ pub mod http;
 mod orphan_cleanup;
 mod ports;
 pub mod redis;
+pub mod slow_link;
 mod wait;
 
 pub use binaries::{example, quorate, quorate_bench, workspace};

@@ -46,6 +46,8 @@ class Request:
     has_op_id: bool = False
     follows_read: bool = False
     """True if the write depends on a read, so that repeating the call would send a different write."""
+    is_page: bool = False
+    """True for a page of a listing or a feed, whose size the caller does not choose."""
 
     op_id: str | None = None
     maybe_applied: bool = False
@@ -120,6 +122,7 @@ def call(
         request.assign_id(cluster)
         request.node = node
         deadline.may_extend = True
+        deadline.may_outlast_call = request.is_page or not deadline.timer.is_strict
         try:
             reply = yield from cluster.exchange(node, _encode(request, deadline.remaining()), deadline)
             result = parse_response(node.address, reply, parse)

@@ -118,3 +118,11 @@ def convert_error(error: QuorateError, kind: type[QuorateError]) -> QuorateError
     other.cause_code = error.cause_code
     other._without_outcome = error._without_outcome
     return other
+
+
+def concerns_request(error: QuorateError) -> bool:
+    """True if a healthy node may return this error, because of the request's key, index or quorum."""
+    if error.limit in ("key_queue", "future_date"):
+        return True
+    codes = ("unavailable", "unknown_outcome", "stale", "index_building", "internal")
+    return error.code in codes and error.limit != "draining"

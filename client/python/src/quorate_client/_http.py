@@ -62,7 +62,9 @@ class Deadline:
     request_bytes = 0
     response_bytes = 0
     may_extend = False
-    """True if a large request or response may use the time that is reserved for other attempts."""
+    """True if a large request or a slow response may use the time that is reserved for other attempts."""
+    may_outlast_call = False
+    """True if a response that keeps arriving may also exceed the call's timeout."""
 
     def __init__(self, timer: Timer, seconds: float) -> None:
         self.timer = timer
@@ -74,7 +76,7 @@ class Deadline:
 
     def extended_by(self, seconds: float) -> "Deadline":
         later = Deadline(self.timer, self.remaining() + seconds)
-        later.may_extend = self.may_extend
+        later.may_extend, later.may_outlast_call = self.may_extend, self.may_outlast_call
         return later
 
     def begin_request(self) -> None:
@@ -82,11 +84,15 @@ class Deadline:
         if self.may_extend and self.request_bytes > LARGE_MESSAGE_BYTES:
             self._reserved = 0
 
+    def restart(self, *, may_outlast_call: bool = False) -> None:
+        """Restarts the attempt's time, because the node has just shown that it is reachable."""
+        reserved = self.timer.remaining() - self._seconds
+        self._reserved = min(self._reserved, reserved if may_outlast_call else max(reserved, 0))
+
     def record_received(self, size: int) -> None:
-        """Restarts the attempt's time whenever more of a large response arrives."""
         self.response_bytes += size
-        if self.may_extend and self.response_bytes > LARGE_MESSAGE_BYTES:
-            self._reserved = min(self._reserved, max(self.timer.remaining() - self._seconds, 0))
+        if self.may_extend:
+            self.restart(may_outlast_call=self.may_outlast_call)
 
     def poll(self, sock: socket.socket, *, for_writing: bool = False) -> Steps[None]:
         remaining = self.remaining()
@@ -114,9 +120,11 @@ class Connection:
                 self.close()
                 if not targets:
                     raise
+        deadline.restart()
         if address.scheme == "https":
             assert tls
             yield from self._handshake(tls, address.host, deadline)
+            deadline.restart()
 
     def close(self) -> None:
         if hasattr(self, "_socket"):

@@ -263,6 +263,7 @@ class _Batch(Generic[T]):
         part = dict(islice(self._pending.items(), self._size))
         seconds = deadline.remaining()
         deadline.may_extend = len(part) == 1  # A larger part is split instead.
+        deadline.may_outlast_call = self._may_extend
         try:
             yield from self._send(part, node, deadline)
         except QuorateError as error:

@@ -76,6 +76,7 @@ def _pages(cluster: Cluster, request: Request, limit: int | None, parse: Callabl
 
     if request.query.get("to") in ("", b""):
         return  # An empty upper bound matches nothing, but a node would treat it as unbounded.
+    request.is_page = True
     cursor = None
     while limit is None or limit > 0:
         request.query = {**request.query, "cursor": cursor, "limit": min(limit or PAGE_MAX, PAGE_MAX)}
@@ -117,7 +118,7 @@ def feed(
             begins, changes, json["snapshot_ends"], json["cursor"], json["current"], json["silent"]
         )
 
-    request = Request("GET", f"/feed/{bucket}", traffic="wait")
+    request = Request("GET", f"/feed/{bucket}", traffic="wait", is_page=True)
     pauses = backoff()
     progress_at = time.monotonic()
     while True:

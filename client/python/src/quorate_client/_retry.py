@@ -15,6 +15,7 @@ from ._errors import (
     QuorateError,
     Unavailable,
     UnknownOutcome,
+    concerns_request,
     convert_error,
     not_applied,
     with_code,
@@ -97,9 +98,12 @@ class RetryLoop:
                 if node.failed_at == failed_at and not watchdog.has_hedge_won:
                     node.avoided_until = -math.inf
                 cluster.budget.deposit()
+                self._avoid_rejecting_nodes(served_by=node)
                 return result
             except QuorateError as error:
                 if not is_retryable(error):
+                    if not concerns_request(error):
+                        self._avoid_rejecting_nodes(served_by=node)
                     raise
                 self._record_failure(node, error)
                 is_free = self._traffic != "plain" or error.code in ("unreachable", "wrong_site")
@@ -139,7 +143,9 @@ class RetryLoop:
     def _record_failure(self, node: Node, error: QuorateError) -> None:
         self._failures[node] = error
         self._tried.add(node)
-        if error.code == "overloaded":
+        if concerns_request(error):
+            pass  # Only the response of another node can show whether this one is at fault.
+        elif error.code == "overloaded":
             node.avoid(error._retry_after or 1)
         else:
             node.avoid()
@@ -152,6 +158,13 @@ class RetryLoop:
         self._limited_failures += error.code not in _RETRY_CODES
         if self._limited_failures >= max(_FEW_ATTEMPTS, self._usable_count()):
             raise self._best_error()
+
+    def _avoid_rejecting_nodes(self, *, served_by: Node) -> None:
+        """Avoids the nodes that rejected a request that another served at once: they may be isolated."""
+        if served_by not in self._failures:
+            for node, error in self._failures.items():
+                if concerns_request(error):
+                    node.avoid()
 
     def _best_error(self) -> QuorateError:
         """Returns the most informative error among the nodes' last failures."""
@@ -196,7 +209,8 @@ class RetryLoop:
     def _probe(self, node: Node) -> Steps[bool]:
         """Probes a discovered node with a short timeout. A failure does not affect the call's outcome."""
         remaining = self._timer.remaining()
-        deadline = Deadline(self._timer, min(self._timer.timeout / 6, remaining / 2, 2))
+        longest = max(self._cluster.latencies.probe_timeout(), 2)
+        deadline = Deadline(self._timer, min(self._timer.timeout / 6, remaining / 2, longest))
         with suppress(QuorateError):
             node.is_verified = yield from self._fetch_nodes(node, deadline)
         if not node.is_verified:

@@ -1,8 +1,8 @@
 """Watches one attempt for a slow or unresponsive node.
 
 An overdue read is hedged. A write never is, because two attempts can have different outcomes: an overdue
-write only makes new calls avoid the node. Any attempt fails once its node also ignores a health probe, and
-the usual retry rules then apply.
+write only makes new calls avoid the node. Any attempt fails once its node also ignores a health probe to
+which another node responds, and the usual retry rules then apply.
 """
 
 import math
@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Generic, TypeVar
 
 from ._cluster import Cluster, HttpRequest, Node
-from ._errors import QuorateError
+from ._errors import QuorateError, concerns_request
 from ._http import LARGE_MESSAGE_BYTES, Deadline
 from ._latency import RequestKind
 from ._steps import Pause, Steps, Timer, race
@@ -22,7 +22,9 @@ T = TypeVar("T")
 # Times are in seconds.
 _TICK = 0.05
 _PROBE_AFTER = 0.25
-_VERIFY_TIMEOUT = 1
+_VERIFY_TIMEOUT_MIN = 1
+# A large upload fills the link, which then delays or loses probes. Its node has this much longer to respond.
+_UPLOAD_SILENCE = 2
 _QUERY_ALLOWANCE = 0.25
 _ALLOWANCE_PER_BYTE = 1e-6
 # A request that takes this many times the slow threshold counts even if the node completes others.
@@ -91,28 +93,36 @@ class Watchdog(Generic[T]):
                 with suppress(QuorateError):  # The first attempt may still succeed.
                     return (yield from self._hedge(other, waited))
             elif waited >= _PROBE_AFTER:
-                yield from self._probe_health()
+                yield from self._probe_health(other)
                 if self._is_unresponsive():
                     raise TimeoutError("no response to the request or to a health probe")
 
     def _is_unresponsive(self) -> bool:
-        return self._node.ignored_probe_at > max(self._began, self._node.responded_at)
+        silent_since = max(self._began, self._node.responded_at)
+        return self._node.ignored_probe_at > silent_since + self._upload_allowance()
+
+    def _upload_allowance(self) -> float:
+        return _UPLOAD_SILENCE if self._deadline.request_bytes > LARGE_MESSAGE_BYTES else 0
 
     def _find_alternative(self) -> Steps[Node | None]:
         """Returns another node that can take the call. Verifies a discovered node if necessary."""
         now = time.monotonic()
-        others = [
-            it
-            for it in self._cluster.nodes
-            if it is not self._node and it.avoided_until <= now and (it.is_verified or it.next_probe <= now)
-        ]
+
+        def is_usable(it: Node) -> bool:
+            # A node that has failed ranks last, but may have recovered. One in another site never does.
+            return (
+                it.avoided_until < math.inf if it.is_verified else max(it.avoided_until, it.next_probe) <= now
+            )
+
+        others = [it for it in self._cluster.nodes if it is not self._node and is_usable(it)]
         other = min(others, key=Node.rank, default=None)
         if other is None or other.is_verified:
             return other
-        other.next_probe = now + _VERIFY_TIMEOUT
+        timeout = max(self._cluster.latencies.probe_timeout(), _VERIFY_TIMEOUT_MIN)
+        other.next_probe = now + timeout
         with suppress(QuorateError):
             request = HttpRequest("GET", "/v1/nodes", {})
-            reply = yield from self._cluster.exchange(other, request, _side_deadline(_VERIFY_TIMEOUT))
+            reply = yield from self._cluster.exchange(other, request, _side_deadline(timeout))
             if self._cluster.learn_nodes(other, reply):
                 other.is_verified = True
                 return other
@@ -124,7 +134,7 @@ class Watchdog(Generic[T]):
         try:
             result = yield from self._attempt(other, deadline)
         except QuorateError as error:
-            if error.code in ("unreachable", "overloaded"):
+            if error.code in ("unreachable", "overloaded") and not concerns_request(error):
                 other.avoid()
             raise
         self.has_hedge_won = True
@@ -132,21 +142,34 @@ class Watchdog(Generic[T]):
             self._node.mark_slow(waited)
         return result
 
-    def _probe_health(self) -> Steps[None]:
+    def _probe_health(self, other: Node) -> Steps[None]:
         """Probes the node, unless its state is known or another call is probing it."""
         node, now = self._node, time.monotonic()
         if self._is_unresponsive() or now < max(node.next_probe, node.responded_at + _PROBE_AFTER):
             return
         timeout = self._cluster.latencies.probe_timeout()
-        node.next_probe = now + timeout + _PROBE_AFTER
-        deadline = _side_deadline(timeout)
+        deadline = _side_deadline(timeout + self._upload_allowance())
+        node.next_probe = now + deadline.remaining() + _PROBE_AFTER
+        if (yield from self._responds(node, deadline)):
+            node.next_probe = now
+            return
+        # Only a timeout counts. A draining node accepts no connections, but completes its requests.
+        if deadline.remaining() >= _TICK or node.responded_at >= now:
+            return
+        # If the other node is silent too, the link may be slow or full, and failing over would not help.
+        node.next_probe += timeout
+        if other.responded_at < now and not (yield from self._responds(other, _side_deadline(timeout))):
+            other.avoid()
+        elif node.responded_at < now and not self._deadline.response_bytes:
+            node.ignored_probe_at = time.monotonic()
+        node.next_probe = time.monotonic() + _PROBE_AFTER
+
+    def _responds(self, node: Node, deadline: Deadline) -> Steps[bool]:
         try:
             yield from self._cluster.exchange(node, HttpRequest("GET", "/health/live", {}), deadline)
-            node.next_probe = now
         except QuorateError:
-            # Only a timeout counts. A draining node accepts no connections, but completes its requests.
-            if deadline.remaining() < _TICK and node.responded_at < now and not self._deadline.response_bytes:
-                node.ignored_probe_at = time.monotonic()
+            return False
+        return True
 
 
 def _transfer_time(size: int) -> float:

@@ -92,7 +92,8 @@ impl fmt::Debug for Feed {
 }
 
 impl Feed {
-    pub(crate) fn new(scope: CommonOpFields) -> Self {
+    pub(crate) fn new(mut scope: CommonOpFields) -> Self {
+        scope.client.outlasts_transfers = true;
         let request = FeedRequest {
             bucket: scope.bucket.clone(),
             limit: PAGE_ITEMS_MAX,
@@ -213,8 +214,12 @@ impl Feed {
     pub(crate) async fn fetch_raw_page(&mut self) -> Result<FeedReply> {
         let longest = Duration::from_millis(quorate_wire::feed::WAIT_MS_MAX.into());
         let (wait_ms, timeout) = long_poll_timeouts(&self.scope, self.wait.min(longest));
-        let request = Request::Feed(FeedRequest { wait_ms, ..self.request.clone() });
-        let result = self.scope.client.send_request(request, Idempotency::Read, timeout).await;
+        let mut request = Request::Feed(FeedRequest { wait_ms, ..self.request.clone() });
+        let result = self
+            .scope
+            .client
+            .admit_and_send_request(&mut request, Idempotency::Read, timeout)
+            .await;
         if result.as_ref().is_err_and(|error| error.code == ErrorCode::Resync) {
             *self = self.clone().cursor(None);
             self.request.from_now = false;

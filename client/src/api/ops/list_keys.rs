@@ -90,6 +90,7 @@ impl Keys {
     /// Returns the next key, and fetches pages as needed. After a temporary error, the next call tries again.
     /// After a [permanent](Retry::Never) one, it returns `None`.
     pub async fn next(&mut self) -> Option<Result<Bytes>> {
+        self.scope.client.outlasts_transfers = true;
         while self.buffered.is_empty() && self.limit > 0 {
             match self.page().await {
                 Ok(page) => {

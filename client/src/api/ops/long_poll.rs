@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 use super::{CommonOpFields, millis_ceil};
 use crate::{
     error::{Error, Result, Retry},
-    policy::retry::Backoff,
+    policy::{backpressure::OperationTimeout, retry::Backoff},
     routing::retry_loop::Idempotency,
 };
 
@@ -22,11 +22,10 @@ const POLL_WAIT_MAX: Duration = Duration::from_mins(1);
 pub(super) fn long_poll_timeouts(
     scope: &CommonOpFields,
     wait: Duration,
-) -> (u32, Option<Duration>) {
+) -> (u32, OperationTimeout) {
     let wait_ms = u32::try_from(millis_ceil(wait)).unwrap_or(u32::MAX);
-    let timeout =
-        scope.client.timeout_or_default(scope.timeout) + Duration::from_millis(wait_ms.into());
-    (wait_ms, Some(timeout))
+    let limit = scope.client.effective_timeout(scope.timeout);
+    (wait_ms, limit.with_duration(limit.duration() + Duration::from_millis(wait_ms.into())))
 }
 
 /// Returns the read's result as soon as it changes, or `None` after `wait`. Retries transient errors.
@@ -40,12 +39,13 @@ pub(super) async fn poll_until_changed(
     loop {
         let (wait_ms, timeout) =
             long_poll_timeouts(scope, wait.saturating_sub(began.elapsed()).min(POLL_WAIT_MAX));
-        let request = Request::Wait(Box::new(WaitRequest {
+        let mut request = Request::Wait(Box::new(WaitRequest {
             watched: watched.clone(),
             wait_ms,
             timeout_ms: 0,
         }));
-        let result = scope.client.send_request(request, Idempotency::Read, timeout).await;
+        let result =
+            scope.client.admit_and_send_request(&mut request, Idempotency::Read, timeout).await;
         let has_time_left = began.elapsed() < wait;
         match result.map_err(Error::from_failed_read) {
             Ok(Response::Unchanged) if has_time_left => {}

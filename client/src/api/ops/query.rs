@@ -390,6 +390,7 @@ impl<Out: Send + 'static> Query<Out> {
         if self.limit == 0 {
             return Ok(None);
         }
+        self.scope.client.outlasts_transfers = true;
         let ItemPage { items, next, .. } = self.page_from_reply(self.fetch_raw_page().await?);
         let left = self.limit.saturating_sub(items.len() as u64);
         self.limit = next.as_ref().map_or(0, |_| left);

@@ -82,6 +82,7 @@ impl<Out: Send + 'static> Scan<Out> {
     /// the next call continues with the following key. After a temporary error, it tries again, and after
     /// a [permanent](Retry::Never) one, it returns `None`.
     pub async fn next(&mut self) -> Option<Result<Out>> {
+        self.keys.scope.client.outlasts_transfers = true;
         while self.buffered.is_empty() && self.keys.limit > 0 {
             match self.fetch_page().await {
                 Ok(page) => {

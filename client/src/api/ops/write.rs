@@ -577,8 +577,9 @@ impl<Kind> Write<Kind> {
         let (timeout, first_sent) = (self.scope.timeout, Instant::now());
         let (op_id, result) = match self.op_id {
             Some(id) => {
-                let idempotent = Idempotency::Idempotent;
-                (id, client.admit_and_send_request(&mut request, idempotent, timeout).await)
+                let (idempotent, limit) =
+                    (Idempotency::Idempotent, client.effective_timeout(timeout));
+                (id, client.admit_and_send_request(&mut request, idempotent, limit).await)
             }
             None => client.send_with_new_op_id(&mut request, timeout).await,
         };

@@ -5,9 +5,9 @@ use std::sync::{Arc, Weak};
 use quorate_wire::{ErrorBody, ErrorCode};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{ClientSettings, DIAL_TIMEOUT, Pool};
+use super::{ClientSettings, Pool};
 use crate::{
-    connection::io_runtime::IoRuntime,
+    connection::{handshake::HANDSHAKE_TIMEOUT, io_runtime::IoRuntime},
     error::{ConnectError, Error},
     policy::retry::Backoff,
 };
@@ -65,7 +65,9 @@ async fn retry_until_connected(pool: Weak<Pool>, seed: u64) {
     let mut has_failed = false;
     while let Some(pool) = pool.upgrade() {
         let credentials = pool.credentials.load_full();
-        let Err(error) = pool.connect_within(DIAL_TIMEOUT).await else {
+        // Report a failure soon, and then allow a distant node the time for both handshakes and the ring.
+        let limit = HANDSHAKE_TIMEOUT * if has_failed { 3 } else { 1 };
+        let Err(error) = pool.connect_within(limit).await else {
             if has_failed {
                 tracing::info!("connected to the cluster");
             }

@@ -192,6 +192,7 @@ pub(super) fn joiner_with_saved_members(
         credentials: joiner.credentials.clone(),
         me: joiner.me.clone(),
         states_default_weight: joiner.states_default_weight,
+        listen: joiner.listen.clone(),
         seed_addresses,
         partition: PartitionSimulator::from_config(config),
     }

@@ -102,10 +102,14 @@ pub(super) fn boot(
         credentials: credentials.clone(),
         me: me.clone(),
         states_default_weight: config.weight == Some(1),
+        listen: config.listen.clone(),
         seed_addresses: seed_addresses(config),
         partition: PartitionSimulator::from_config(config),
     };
     let mut membership = MembershipFile::read(config, cluster);
+    if !membership.exists() {
+        joiner.check_reachable_from_seeds()?;
+    }
     let kind = choose_engine(config)?;
     let budget = budget.with_engine(kind);
     let connection_limits = ConnectionLimits::new(budget, files);

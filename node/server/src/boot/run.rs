@@ -55,7 +55,7 @@ use crate::{
         peer_link::{CONCURRENT_REDIALS_MAX, Link},
     },
     observe::{logging, metrics::Metrics, traces},
-    os::{clock::Clock, postponable_timer::QuicRuntime, random},
+    os::{clock::Clock, host_limits, postponable_timer::QuicRuntime, random},
     quic::{
         accept::{self, QuicAcceptor},
         duplicate_node_detection::DuplicatePeerDetector,
@@ -116,6 +116,8 @@ impl StopHandle {
 pub fn serve_standalone(config: &NodeConfig, verbose: bool) -> Result<ExitReason, ServeError> {
     logging::init(if verbose { VERBOSE_LOG_FILTER } else { LOG_FILTER });
     traces::check_otlp_compiled_in()?;
+    config.validate()?;
+    host_limits::check_thread_limit(config.thread_count())?;
     if let Some(warning) = UNOPTIMISED_WARNING {
         tracing::warn!("{warning}");
     }
@@ -229,6 +231,7 @@ impl Sockets {
         let quic = parse(&config.listen)
             .and_then(transport::bind)
             .map_err(bind_error(&config.listen, "listen"))?;
+        host_limits::warn_of_small_udp_buffers(&quic);
         let listen = |address: &String, key| {
             let listener = parse(address).and_then(listener::bind);
             listener.map_err(bind_error(address, key))

@@ -123,6 +123,7 @@ pub(super) fn recover_from_split_brain(
             credentials: joiner.credentials.clone(),
             me: joiner.me.clone(),
             states_default_weight: joiner.states_default_weight,
+            listen: joiner.listen.clone(),
             seed_addresses: claim.rejoin_via.clone(),
             partition: PartitionSimulator::from_config(config),
         };

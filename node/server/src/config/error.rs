@@ -231,6 +231,18 @@ pub enum ServeError {
         /// The number of open files that a node needs.
         needed: u64,
     },
+    /// The limit of processes, which counts threads too, is too low.
+    #[error(
+        "a node needs at least {needed} threads, but this process cannot start that many ({source}): raise \
+         the limit of processes to 256 or more (`ulimit -u`, TasksMax= of a systemd unit, --pids-limit of a \
+         container, podPidsLimit of a kubelet)"
+    )]
+    ThreadLimitTooLow {
+        /// The number of threads that a node needs.
+        needed: usize,
+        /// Why a thread could not be started.
+        source: io::Error,
+    },
     /// A thread or the runtime cannot be started.
     #[error("cannot start: {0}")]
     Start(io::Error),
@@ -302,6 +314,7 @@ impl ServeError {
             | Self::CorruptStore { .. }
             | Self::Bind { .. }
             | Self::FileLimitTooLow { .. }
+            | Self::ThreadLimitTooLow { .. }
             | Self::Start(_)
             | Self::NoRandomness => 1,
         }

@@ -11,7 +11,7 @@ use quorate_runtime::cluster::pending_members::JoinResponse;
 use quorate_wire::{ErrorBody, ErrorCode};
 
 use super::Host;
-use crate::net::peer_link::Link;
+use crate::net::{advertised_address::check_reachable_from, peer_link::Link};
 
 impl Host {
     /// Returns the outgoing connection to a peer.
@@ -72,6 +72,22 @@ impl Host {
             "If the cluster was restored from snapshots that are older than {name}, stop {name}, move its \
              data directory aside, and start it again"
         )))
+    }
+
+    /// Rejects a new node with a loopback address if a member is on another machine. The new node cannot
+    /// notice this itself if it has asked a member on its own machine.
+    pub(crate) fn check_members_can_reach(&self, applicant: &Member) -> Result<(), ErrorBody> {
+        let links: Vec<_> = {
+            let inner = self.lock_state();
+            if inner.node.state_view().config().member(applicant.id).is_some() {
+                return Ok(());
+            }
+            inner.links.values().cloned().collect()
+        };
+        let checked = links
+            .iter()
+            .try_for_each(|link| check_reachable_from(&applicant.address, link.address()));
+        checked.map_err(|problem| ErrorBody::new(ErrorCode::InvalidArgument, problem.to_string()))
     }
 
     /// Handles the response of member `from` to a repeated join request.

@@ -10,22 +10,34 @@ use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use quorate_runtime::message::Principal;
 use quorate_wire::{Limit, frame};
-use tokio::{task::yield_now, time::timeout};
+use tokio::{
+    task::yield_now,
+    time::{timeout, timeout_at},
+};
 
 use super::{error::HttpError, shared_state::HttpFrontend};
 use crate::{
     memory::pool::{ALWAYS_GRANTED_LEASE_BYTES, ByteLease},
-    net::buffer_pools::{MEMORY_WAIT_TIMEOUT, count_and_build_overload_error},
+    net::{
+        buffer_pools::{MEMORY_WAIT_TIMEOUT, count_and_build_overload_error},
+        frames::UploadDeadline,
+    },
 };
 
 /// The maximum size of a request body, which equals the maximum size of a value.
 const BODY_BYTES_MAX: usize = frame::VALUE_BYTES_MAX;
-/// How long a body may take to arrive.
+/// How far a body may fall behind the minimum rate of an [`UploadDeadline`].
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn too_long_error() -> HttpError {
     let message = format!("the request body must be at most {BODY_BYTES_MAX} bytes");
     HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, "invalid_argument", &message)
+        .with_header(header::CONNECTION, "close")
+}
+
+fn too_slow_error() -> HttpError {
+    HttpError::new(StatusCode::REQUEST_TIMEOUT, "unavailable", "the body took too long to arrive")
+        .with_not_applied_note(None)
         .with_header(header::CONNECTION, "close")
 }
 
@@ -43,19 +55,11 @@ pub(super) async fn receive(
         return Err(too_long_error());
     }
     let pool = web.host.buffers.requests.sub_pool_for_user(&principal.name);
-    let received = timeout(
-        BODY_TIMEOUT,
-        read_within_limits(web, pool.reserve_without_waiting(0), body, length),
-    );
+    let received = read_within_limits(web, pool.reserve_without_waiting(0), body, length);
     let Some(received) = web.stop.run_until_cancelled(Box::pin(received)).await else {
         return Err(web.reject_over_limit(Limit::Draining).into());
     };
-    received.unwrap_or_else(|_| {
-        let message = "the body took too long to arrive";
-        let rejection = HttpError::new(StatusCode::REQUEST_TIMEOUT, "unavailable", message)
-            .with_not_applied_note(None);
-        Err(rejection.with_header(header::CONNECTION, "close"))
-    })
+    received
 }
 
 /// Reads the body. `lease` grows with the received bytes, not `Content-Length`. Small bodies never wait.
@@ -72,7 +76,10 @@ async fn read_within_limits(
         ))
     };
     let mut buffer = Vec::new();
-    while let Some(frame) = body.frame().await {
+    let mut deadline = UploadDeadline::new(BODY_TIMEOUT);
+    while let Some(frame) =
+        timeout_at(deadline.at, body.frame()).await.map_err(|_| too_slow_error())?
+    {
         let frame = frame.map_err(|_| HttpError::bad_request("the request body is truncated"))?;
         // Ignore trailers.
         let Ok(data) = frame.into_data() else {
@@ -81,6 +88,7 @@ async fn read_within_limits(
         if BODY_BYTES_MAX < buffer.len() + data.len() {
             return Err(too_long_error());
         }
+        deadline.record_arrival(data.len());
         let arrived = buffer.len() + data.len();
         if ALWAYS_GRANTED_LEASE_BYTES < arrived {
             timeout(MEMORY_WAIT_TIMEOUT, lease.grow_to_at_least(arrived, length))

@@ -1,6 +1,12 @@
-//! The addresses advertised to HTTP and Redis clients, which let them discover all nodes from one.
+//! The addresses that a node advertises: to HTTP and Redis clients, which discover all nodes from one, and to
+//! the other nodes, which cannot use a loopback address unless they run on the same machine.
 
-use std::net::{IpAddr, SocketAddr};
+use std::{
+    io::ErrorKind,
+    net::{IpAddr, SocketAddr, UdpSocket},
+};
+
+use quorate_client::transport::Resolver;
 
 /// Where the clients of one protocol reach this node.
 #[derive(Clone, Debug)]
@@ -50,9 +56,52 @@ pub(crate) fn is_loopback(address: &str) -> bool {
     host.eq_ignore_ascii_case("localhost") || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }
 
+/// A node has a loopback address, but its cluster has a member on another machine.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{own} is a loopback address, so the member at {member} could never reach this node; nothing was \
+     changed. Set listen to an address of this machine that the other nodes can reach, or to [::]:PORT \
+     together with advertise"
+)]
+pub(crate) struct LoopbackAddress {
+    own: String,
+    member: String,
+}
+
+/// Fails if `own` is a loopback address, and `member` is known to be on another machine. Both are `HOST:PORT`.
+pub(crate) fn check_reachable_from(own: &str, member: &str) -> Result<(), LoopbackAddress> {
+    if !is_loopback(own) {
+        return Ok(());
+    }
+    let addresses = Resolver::system().known_addresses(member);
+    let is_remote = |address: &SocketAddr| {
+        let bound = UdpSocket::bind(SocketAddr::new(address.ip(), 0));
+        !address.ip().is_loopback()
+            && bound.is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
+    };
+    if addresses.is_empty() || !addresses.iter().all(is_remote) {
+        return Ok(());
+    }
+    Err(LoopbackAddress { own: own.to_owned(), member: member.to_owned() })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn loopback_address_is_rejected_only_beside_remote_member() {
+        for (own, member, is_accepted) in [
+            ("127.0.0.1:7400", "203.0.113.7:7400", false),
+            ("localhost:7400", "203.0.113.7:7400", false),
+            ("[::1]:7400", "203.0.113.7:7400", false),
+            ("127.0.0.1:7400", "127.0.0.2:7400", true),
+            ("127.0.0.1:7400", "not-resolved.example:7400", true),
+            ("10.0.0.4:7400", "203.0.113.7:7400", true),
+        ] {
+            assert_eq!(check_reachable_from(own, member).is_ok(), is_accepted, "{own} {member}");
+        }
+    }
 
     #[test]
     fn advertised_address_is_reachable_by_remote_clients() {

@@ -9,20 +9,41 @@ use quorate_wire::{
     DecodeError, ErrorBody, ErrorCode, Frame, FrameError, FrameReader, Hello, HelloError,
     HelloReply, Response, decode_body, frame, frame::kind,
 };
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 /// The maximum time for a TLS handshake, and for the exchange of hello frames after it.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A stream that makes no progress for this long, while it occupies memory, loses its connection.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(20);
-/// The time limit for receiving a large request, which occupies memory meanwhile.
+/// How far a large request may fall behind [`UPLOAD_BYTES_PER_SECOND_MIN`]. It occupies memory meanwhile.
 pub(crate) const LARGE_FRAME_TIMEOUT: Duration = Duration::from_mins(1);
+/// A request that keeps arriving at this rate is never cut off.
+const UPLOAD_BYTES_PER_SECOND_MIN: u32 = 8 << 10;
 /// The maximum number of chunks per read from a stream. Each is about one packet.
 const CHUNKS_PER_READ_MAX: usize = 64;
 
 /// Converts a connection's close code to QUIC's integer type.
 pub(crate) fn quic_close_code(code: u32) -> VarInt {
     VarInt::from_u32(code)
+}
+
+/// The deadline for the rest of a request. Arriving data postpones it, so that a slow link can deliver any
+/// request, but a client cannot hold memory by trickling bytes.
+pub(crate) struct UploadDeadline {
+    pub(crate) at: Instant,
+    slack: Duration,
+}
+
+impl UploadDeadline {
+    /// `slack` is how far the upload may fall behind the minimum rate.
+    pub(crate) fn new(slack: Duration) -> Self {
+        Self { at: Instant::now() + slack, slack }
+    }
+
+    pub(crate) fn record_arrival(&mut self, bytes: usize) {
+        let earned = Duration::from_secs(bytes as u64) / UPLOAD_BYTES_PER_SECOND_MIN;
+        self.at = (self.at + earned).min(Instant::now() + self.slack);
+    }
 }
 
 /// Why no further frames can be read.
@@ -253,4 +274,20 @@ async fn write_frame<T: serde::Serialize>(
     let mut out = BytesMut::new();
     frame::append(&mut out, kind, 0, body).expect("a hello is small");
     send.write_chunk(out.freeze()).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn upload_earns_time_but_cannot_save_it_up() {
+        let slack = Duration::from_hours(1);
+        let began = Instant::now();
+        let mut deadline = UploadDeadline { at: began, slack };
+        deadline.record_arrival(80 << 10);
+        assert_eq!(deadline.at, began + Duration::from_secs(10));
+        deadline.record_arrival(1 << 30);
+        assert!(deadline.at <= Instant::now() + slack);
+    }
 }

@@ -8,6 +8,10 @@
 //! again: the protocols tolerate any loss, and old messages would only delay new ones. The link does not
 //! decide whether the peer is alive.
 //!
+//! If the peer's address is silent, the link also dials the address from which the peer has connected. A NAT
+//! in front of a recreated container keeps sending this node's packets to the old container for as long as they
+//! keep coming, but the way back to the peer's own connection always works.
+//!
 //! Only a few failed links redial concurrently. On an overloaded machine, simultaneous handshakes would all
 //! time out again, and sustain the overload indefinitely.
 
@@ -23,8 +27,8 @@ use std::{
 use bytes::{Buf as _, Bytes};
 use quinn::{Connection, Endpoint};
 use quorate_client::{
-    tls::TlsError,
-    transport::{ConnectFailure, Resolver, certificate_rejection, close, connect},
+    tls::{SERVER_NAME, TlsError},
+    transport::{CONNECT_STAGGER, ConnectFailure, Resolver, certificate_rejection, close, connect},
 };
 use quorate_ring::{ClusterVersion, Member};
 use quorate_runtime::message::{Message, TrafficClass, batch, wire};
@@ -85,6 +89,8 @@ pub(crate) struct Link {
     peer: Mutex<Option<Arc<User>>>,
     /// Where the peer has last connected from. Nodes dial from the socket on which they listen.
     last_peer_address: Mutex<Option<SocketAddr>>,
+    /// True if `address` has not responded to a handshake, and has completed none since.
+    is_address_silent: AtomicBool,
     /// When and why the last attempt to connect failed.
     last_error: Mutex<Option<(Instant, ConnectCause, String)>>,
     /// True if a message was queued since the link's task last cleared this flag.
@@ -151,6 +157,7 @@ impl Link {
             connection: Mutex::new(None),
             peer: Mutex::new(None),
             last_peer_address: Mutex::new(None),
+            is_address_silent: AtomicBool::new(false),
             last_error: Mutex::new(None),
             is_used: AtomicBool::new(false),
             became_used: Notify::new(),
@@ -409,7 +416,7 @@ impl Link {
                 Ok((connection, control, peer)) => {
                     self.set_connect_error(None);
                     if !was_idle {
-                        tracing::info!(peer = self.name, address = self.address, "connected");
+                        self.log_connected(&connection);
                     }
                     let since = Instant::now();
                     let (send, frames) = control;
@@ -427,6 +434,9 @@ impl Link {
                 }
                 Err(error) => {
                     was_idle = false;
+                    if error.failure_cause() == ConnectCause::NoResponse {
+                        self.is_address_silent.store(true, Ordering::Relaxed);
+                    }
                     // Log the first failure only; the following ones are usually the same.
                     if has_logged {
                         tracing::debug!(peer = self.name, %error, "no link");
@@ -482,7 +492,7 @@ impl Link {
         }
         let mut opened = None;
         let dialled = async {
-            let connection = connect(endpoint, &self.quic_client_config(), &self.address).await?;
+            let connection = self.open_connection(endpoint, last_peer_address).await?;
             opened = Some(connection.clone());
             let (mut send, recv) = connection.open_bi().await?;
             let mut frames = FrameStream::new(recv);
@@ -509,6 +519,49 @@ impl Link {
         };
         let rejection = opened.as_ref().and_then(certificate_rejection);
         rejection.map_or(result, |why| Err(why.into()))
+    }
+
+    /// Connects to the peer's address. If that has been silent, tries the peer's `source` address first.
+    async fn open_connection(
+        &self,
+        endpoint: &Endpoint,
+        source: Option<SocketAddr>,
+    ) -> Result<Connection, ConnectFailure> {
+        let config = self.quic_client_config();
+        let direct = async {
+            let connection = connect(endpoint, &config, &self.address).await?;
+            self.is_address_silent.store(false, Ordering::Relaxed);
+            Ok(connection)
+        };
+        let detour = source.filter(|source| {
+            self.is_address_silent.load(Ordering::Relaxed)
+                && !Resolver::system().known_addresses(&self.address).contains(source)
+        });
+        let Some(source) = detour else {
+            return direct.await;
+        };
+        // Not `connect`, whose probe for a closed port comes from another port, which the NAT would reject.
+        let detour =
+            async { endpoint.connect_with(config.clone(), source, SERVER_NAME).ok()?.await.ok() };
+        tokio::select! {
+            biased;
+            Some(connection) = detour => Ok(connection),
+            connected = async { sleep(CONNECT_STAGGER).await; direct.await } => connected,
+        }
+    }
+
+    fn log_connected(&self, connection: &Connection) {
+        if self.is_address_silent.load(Ordering::Relaxed) {
+            tracing::warn!(
+                peer = self.name,
+                address = self.address,
+                via = %connection.remote_address(),
+                "the peer's address does not respond, so this node uses the address from which the peer \
+                 connects. Unless the peer has just restarted behind NAT, check its setting advertise"
+            );
+        } else {
+            tracing::info!(peer = self.name, address = self.address, "connected");
+        }
     }
 
     /// Sends the link's buffered messages to the peer until the connection ends. Returns why it has failed,

@@ -3,19 +3,22 @@
 //! Each request has its own connection, and uses the first stream after the hello. The receiving member
 //! decides whether the new node may join. On the new node, `boot` handles the response.
 
-use std::{sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::BytesMut;
 use futures_util::{
     StreamExt as _,
     stream::{self, FuturesUnordered},
 };
-use quinn::SendStream;
+use quinn::{Endpoint, SendStream};
 use quorate_client::{
     tls::{Alpn, Credentials},
-    transport::{ConnectFailure, Resolver, certificate_rejection, client_endpoint, close, connect},
+    transport::{
+        ConnectFailure, Resolver, certificate_rejection, client_endpoint, client_endpoint_at,
+        close, connect,
+    },
 };
-use quorate_ring::{Member, NodeId, RingEpoch};
+use quorate_ring::{Member, NodeId, RingEpoch, check_address};
 use quorate_runtime::{
     cluster::pending_members::{JoinResponse, MemberRecord},
     message::{Principal, wire::kind},
@@ -33,10 +36,11 @@ use crate::{
     config::error::ServeError,
     host::Host,
     net::{
+        advertised_address::{LoopbackAddress, check_reachable_from},
         frames::{FrameStream, HANDSHAKE_TIMEOUT, HandshakeError, quic_close_code},
         peer_link::Link,
     },
-    observe::audit::{self, PendingAuditEntry},
+    observe::audit,
     simulated_network::partition::PartitionSimulator,
 };
 
@@ -60,6 +64,8 @@ pub(crate) struct Joiner {
     pub(crate) me: Member,
     /// See [`MemberRecord::states_default_weight`].
     pub(crate) states_default_weight: bool,
+    /// The setting `listen`. Requests come from its IP address, because a firewall may admit no other.
+    pub(crate) listen: String,
     /// The addresses of members, asked in this order.
     pub(crate) seed_addresses: Vec<String>,
     pub(crate) partition: Option<PartitionSimulator>,
@@ -90,6 +96,10 @@ struct JoinerStatusReport {
 enum JoinError {
     #[error(transparent)]
     Start(#[from] std::io::Error),
+    #[error("cannot send from listen = {0:?}: {1}")]
+    Listen(String, std::io::Error),
+    #[error(transparent)]
+    Loopback(#[from] LoopbackAddress),
     #[error(transparent)]
     Tls(#[from] quorate_client::tls::TlsError),
     #[error(transparent)]
@@ -114,6 +124,7 @@ impl JoinError {
             Self::Rejected(error) if error.code == ErrorCode::Conflict => !member,
             Self::Rejected(error) => error.code != ErrorCode::Unavailable,
             Self::Tls(_)
+            | Self::Loopback(_)
             | Self::Handshake(HandshakeError::Rejected(_) | HandshakeError::Incompatible(_)) => {
                 true
             }
@@ -121,6 +132,7 @@ impl JoinError {
                 is_certificate_error(error)
             }
             Self::Start(_)
+            | Self::Listen(..)
             | Self::Connect(_)
             | Self::Handshake(_)
             | Self::Write(_)
@@ -214,6 +226,9 @@ impl Joiner {
                             Ok(()) => return Ok(join_response),
                             Err(problem) => problems.push(format!("{address}: {problem}")),
                         },
+                        Err(JoinError::Loopback(problem)) => {
+                            return Err(ServeError::invalid_config(&problem));
+                        }
                         Err(error) => {
                             // Log failures only in the first pass over the members. The returned error
                             // contains the last responses.
@@ -247,10 +262,32 @@ impl Joiner {
         // A slow lookup must not use up the time for the handshake.
         let resolved = Resolver::system().wait_for_address(address).await;
         resolved.map_err(ConnectFailure::Dns)?;
+        self.check_reachable_from(address)?;
         let pending = Box::pin(self.exchange_join_frames(credentials, address, status));
         timeout(HANDSHAKE_TIMEOUT, pending)
             .await
             .unwrap_or_else(|_| Err(ConnectFailure::timed_out(address).into()))
+    }
+
+    /// Checks the node's address before its first start, because an initial member sends no join request.
+    pub(crate) fn check_reachable_from_seeds(&self) -> Result<(), ServeError> {
+        let checked =
+            self.seed_addresses.iter().try_for_each(|seed| self.check_reachable_from(seed));
+        checked.map_err(|problem| ServeError::invalid_config(&problem))
+    }
+
+    /// Fails if this node has a loopback address, and the member at `address` is on another machine.
+    fn check_reachable_from(&self, address: &str) -> Result<(), LoopbackAddress> {
+        check_reachable_from(&self.listen, address)?;
+        check_reachable_from(&self.me.address, address)
+    }
+
+    fn open_endpoint(&self) -> Result<Endpoint, JoinError> {
+        match self.listen.parse::<SocketAddr>() {
+            Ok(listen) if !listen.ip().is_unspecified() => client_endpoint_at(listen.ip())
+                .map_err(|error| JoinError::Listen(self.listen.clone(), error)),
+            _ => Ok(client_endpoint()?),
+        }
     }
 
     async fn exchange_join_frames(
@@ -265,7 +302,7 @@ impl Joiner {
         {
             return std::future::pending().await;
         }
-        let endpoint = client_endpoint()?;
+        let endpoint = self.open_endpoint()?;
         let dial = credentials.client_config(Alpn::Peer, None)?;
         let connection = connect(&endpoint, &dial, address).await?;
         let member = User::from_connection(&connection)?;
@@ -396,12 +433,13 @@ pub(crate) async fn on_join_request(
     }
     let record: MemberRecord = decode_body(&request.body)?;
     let JoinerStatusReport { unopenable, member_in_epoch } = decode_body(&request.body)?;
-    let member = record
-        .to_ring_member()
+    let member = check_address(&record.address)
+        .and_then(|()| record.to_ring_member())
         .map_err(|error| ErrorBody::new(ErrorCode::InvalidArgument, error.to_string()));
     let response = member.and_then(|member| {
         if member.name == name {
             member_in_epoch.map_or(Ok(()), |epoch| host.check_shares_history(&member, epoch))?;
+            host.check_members_can_reach(&member)?;
             host.on_join_request(&member, record.states_default_weight, unopenable.as_deref())
         } else {
             let text = format!("the certificate names {name:?}, not {:?}", member.name);
@@ -410,7 +448,7 @@ pub(crate) async fn on_join_request(
     });
     match response {
         Ok(join_response) => {
-            PendingAuditEntry::begin(applicant, "ask to join".to_owned()).log_outcome(None);
+            audit::log_join_request(applicant);
             write_frame(&mut send, kind::JOIN_RESPONSE, &join_response).await?;
         }
         Err(error) => {

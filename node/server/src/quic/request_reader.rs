@@ -21,7 +21,9 @@ use crate::{
             ClientRequestBatch, decode_request, positions_of_cancel_frames,
             remove_cancelled_requests, send_response,
         },
-        frames::{FrameReadOutcome, FrameStream, LARGE_FRAME_TIMEOUT, ReceiveError},
+        frames::{
+            FrameReadOutcome, FrameStream, LARGE_FRAME_TIMEOUT, ReceiveError, UploadDeadline,
+        },
         send_queue::SendQueue,
     },
 };
@@ -66,14 +68,8 @@ impl RequestReader {
                 FrameReadOutcome::End => return Ok(()),
                 FrameReadOutcome::Frames => None,
                 FrameReadOutcome::LargeHeader(length) => {
-                    // Limit the total time, so that a client cannot hold memory by trickling bytes.
-                    let received = timeout(
-                        LARGE_FRAME_TIMEOUT,
-                        self.receive_large_frame(&mut stream, length, &mut frames),
-                    );
-                    let Some((turn, lease)) =
-                        received.await.map_err(|_| ReceiveError::Stalled)??
-                    else {
+                    let received = self.receive_large_frame(&mut stream, length, &mut frames);
+                    let Some((turn, lease)) = received.await? else {
                         if let Some(id) = stream.skip_body() {
                             self.reject_over_memory_limit(id, Limit::RequestBytesInFlight);
                         }
@@ -182,6 +178,7 @@ impl RequestReader {
         let mut lease = self.request_pool.reserve_without_waiting(0);
         // An estimate of the bytes that arrived together with the header.
         let mut arrived = ALWAYS_GRANTED_LEASE_BYTES;
+        let mut deadline = UploadDeadline::new(LARGE_FRAME_TIMEOUT);
         while frames.is_empty() {
             if timeout(MEMORY_WAIT_TIMEOUT, lease.grow_to_at_least(arrived.min(length), length))
                 .await
@@ -189,7 +186,10 @@ impl RequestReader {
             {
                 return Ok(None);
             }
-            arrived += stream.continue_partial_frame(frames).await?;
+            let more = timeout_at(deadline.at, stream.continue_partial_frame(frames)).await;
+            let bytes = more.map_err(|_| ReceiveError::Stalled)??;
+            deadline.record_arrival(bytes);
+            arrived += bytes;
         }
         lease.grow_without_waiting(length - lease.bytes());
         Ok(Some((turn, lease)))

@@ -18,6 +18,41 @@ fn serve(dev: &DevCluster, number: u16, log: Stdio) -> Child {
 }
 
 #[test]
+fn node_that_cannot_start_threads_names_process_limit() {
+    let dev = DevCluster::with_nodes(1);
+    dev.node("stop", 1);
+    let mut serve = dev.text_command(&["serve", "--config", "quorate-dev/node1/node.toml"]);
+    // The limit of processes does not apply to root, but a huge stack fails in the same way.
+    let output = serve.env("RUST_MIN_STACK", (1_u64 << 60).to_string()).output().unwrap();
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{said}");
+    assert!(said.contains("raise the limit of processes"), "{said}");
+}
+
+#[test]
+fn node_with_loopback_address_does_not_join_remote_cluster() {
+    let dev = DevCluster::with_nodes(1);
+    dev.node("stop", 1);
+    fs::create_dir(dev.path("other")).unwrap();
+    let tls = "[tls]\nca = '../node1/tls/ca.pem'\ncert = '../node1/tls/node.pem'\n\
+        key = '../node1/tls/node.key'\ncluster_key = '../node1/tls/cluster.key'\n";
+    let members = "[[members]]\nname = 'n1'\naddress = '203.0.113.1:7400'\n\
+        [[members]]\nname = 'n2'\naddress = '203.0.113.2:7400'\n";
+    for text in [
+        format!("join = ['203.0.113.2:7400']\n{tls}"),
+        format!(
+            "join = ['203.0.113.2:7400']\nlisten = '0.0.0.0:7400'\nadvertise = 'localhost:7400'\n{tls}"
+        ),
+        format!("{tls}{members}"),
+    ] {
+        fs::write(dev.path("other/node.toml"), format!("name = 'n1'\n{text}")).unwrap();
+        let result = dev.run(&["serve", "--config", "quorate-dev/other/node.toml"]);
+        assert_eq!(result.exit, 2, "{}", result.json);
+        assert!(result.json.to_string().contains("is a loopback address"), "{}", result.json);
+    }
+}
+
+#[test]
 fn unwritable_log_does_not_block_node() {
     let dev = DevCluster::start();
     for number in 1..=3 {

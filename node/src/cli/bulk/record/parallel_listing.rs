@@ -114,7 +114,9 @@ impl ParallelKeyListing {
             // Ranges aim at three quarters of a page, so that few overflow by chance.
             let percent = match page.cursor {
                 Some(_) => 75,
-                None => (75 * u64::from(limit) / page.items.len().max(1) as u64).min(400),
+                None => (75 * u64::from(limit))
+                    .checked_div(page.items.len() as u64)
+                    .map_or(400, |percent| percent.min(400)),
             };
             self.range_width = (covered / 100 + 1).saturating_mul(percent);
         }
@@ -140,4 +142,22 @@ fn spawn_range_request(keys: &Keys, limit: u32, range: TokenRange) -> JoinHandle
 fn ring_token_of_cursor(cursor: &Bytes) -> u64 {
     let position = unverified_cursor_position(cursor);
     position.first_chunk().map_or(0, |token| u64::from_be_bytes(*token))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Pages have one key if values are large or the link is slow.
+    #[test]
+    fn empty_ranges_grow_even_if_pages_have_one_key() {
+        let mut listing = ParallelKeyListing::new(0, BucketId(1), Bytes::new());
+        (listing.has_begun, listing.range_width) = (true, 1_000);
+        for _ in 0..64 {
+            let Some(range) = listing.next_token_range() else { return };
+            let empty = KeysReply { items: Vec::new(), cursor: None, background_share: None };
+            listing.schedule_rest_of_range(&range, 1, empty);
+        }
+        panic!("the listing has not reached the last token");
+    }
 }

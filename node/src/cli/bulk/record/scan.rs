@@ -33,6 +33,10 @@ const CONCURRENT_RANGES: usize = 8;
 const INLINE_VALUES_KEYS_PER_CHANGE: usize = 8;
 /// The target size of a page in bytes. The number of keys is estimated from the previous page.
 const PAGE_BYTES: u64 = 16 << 20;
+/// If a page of at least this size takes longer than [`SLOW_PAGE_TIME`], the link is slow. Further requests
+/// would only fill the nodes' memory with responses, so the scan then asks for one small page at a time.
+const SLOW_LINK_PAGE_BYTES: u64 = 256 << 10;
+const SLOW_PAGE_TIME: Duration = Duration::from_secs(2);
 /// 100 %, in thousandths. At this share of the nodes' time, reading a bucket is not throttled at all.
 const DUTY_CYCLE_FULL_PERMILLE: u32 = 1_000;
 /// The smallest fraction of the time that a throttled backup still reads, in thousandths. It is
@@ -47,6 +51,7 @@ pub(crate) struct BucketScan<'a> {
     listing: Option<ParallelKeyListing>,
     lists_values: bool,
     is_throttled: bool,
+    is_link_slow: bool,
     /// The number of keys in the next page. The first page is small, to learn how long values are.
     page_size: u32,
     base_lookup: Box<BaseBackupLookup<'a>>,
@@ -121,6 +126,7 @@ impl<'a> BucketScan<'a> {
             listing: Some(ParallelKeyListing::new(seed, id, cursor)),
             lists_values: true,
             is_throttled: false,
+            is_link_slow: false,
             page_size: 16,
             base_lookup: Box::new(|_| None),
             known_keys: None,
@@ -170,7 +176,8 @@ impl<'a> BucketScan<'a> {
         if self.lists_values {
             keys = raw::with_values(keys);
         }
-        let concurrency = if self.is_throttled { 1 } else { CONCURRENT_RANGES };
+        let concurrency =
+            if self.is_throttled || self.is_link_slow { 1 } else { CONCURRENT_RANGES };
         listing.next(&keys, self.page_size, concurrency, reader.backoff()).await
     }
 
@@ -187,10 +194,14 @@ impl<'a> BucketScan<'a> {
         let read = self.reader.read_page_values(page, unchanged).await?;
         self.is_throttled = read.time_share < DUTY_CYCLE_FULL_PERMILLE;
         let bytes: u64 = read.summaries.iter().map(|(_, summary)| summary.bytes).sum();
+        if bytes >= SLOW_LINK_PAGE_BYTES {
+            self.is_link_slow = began.elapsed() > SLOW_PAGE_TIME;
+        }
         if let Some(each) = bytes.checked_div(read.summaries.len() as u64) {
             self.lists_values =
                 read.records.len() * INLINE_VALUES_KEYS_PER_CHANGE > read.summaries.len();
-            let limit = (PAGE_BYTES / each.max(1)).min(PAGE_KEYS_MAX);
+            let page_bytes = if self.is_link_slow { 4 * SLOW_LINK_PAGE_BYTES } else { PAGE_BYTES };
+            let limit = (page_bytes / each.max(1)).min(PAGE_KEYS_MAX);
             // Other clients' requests may queue behind a whole page, so pages shrink when nodes are
             // busy.
             self.page_size = (u32::try_from(limit).unwrap_or(1) * read.time_share
@@ -246,6 +257,10 @@ impl<'a> ValueReader<'a> {
                         result => drop(results.insert(at, result)),
                     }
                 }
+            }
+            if failed.len() < pending.len() {
+                // The time limit is for a lack of progress, and not for the transfer of the whole page.
+                backoff = self.backoff();
             }
             if let Some((_, error)) = failed.last()
                 && let Err(failure) = backoff.on_error(error.clone().into()).await
