@@ -45,17 +45,51 @@ pub fn encode_body<T: Serialize>(value: &T) -> Result<Vec<u8>, rmp_serde::encode
 
 /// Decodes one body, from which `T` may borrow. Also used for messages between nodes.
 pub fn decode_body<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, DecodeError> {
-    // Validate the structure first: serde would reserve memory for any array length that the body claims.
-    match skip_items(body, 1, NESTING_DEPTH_MAX) {
-        Some([]) => Ok(rmp_serde::from_slice(body)?),
-        Some(_) => Err(DecodeError::TrailingBytes),
-        None => Err(BodyError::custom("it is truncated, malformed or nested too deeply").into()),
+    CheckedBody::new(body)?.decode()
+}
+
+/// A body that is one complete `MessagePack` item. Checking that allocates nothing, whereas serde would
+/// reserve memory for any array length that the body claims.
+#[derive(Clone, Copy, Debug)]
+pub struct CheckedBody<'a> {
+    bytes: &'a [u8],
+    list_items: u64,
+}
+
+impl<'a> CheckedBody<'a> {
+    /// Fails if the body is truncated, malformed or nested too deeply, or has trailing bytes.
+    pub fn new(bytes: &'a [u8]) -> Result<Self, DecodeError> {
+        let mut list_items = 0;
+        match skip_items(bytes, 1, NESTING_DEPTH_MAX, &mut list_items) {
+            Some([]) => Ok(Self { bytes, list_items }),
+            Some(_) => Err(DecodeError::TrailingBytes),
+            None => {
+                Err(BodyError::custom("it is truncated, malformed or nested too deeply").into())
+            }
+        }
+    }
+
+    /// The number of arrays and of their elements. Each may be encoded in one byte, but takes dozens when
+    /// it is decoded.
+    #[must_use]
+    pub fn list_items(self) -> usize {
+        usize::try_from(self.list_items).unwrap_or(usize::MAX)
+    }
+
+    fn decode<T: Deserialize<'a>>(self) -> Result<T, DecodeError> {
+        Ok(rmp_serde::from_slice(self.bytes)?)
     }
 }
 
 /// Returns the bytes after `count` `MessagePack` items, or `None` unless these are complete and have fewer
 /// than `depth` levels of arrays and maps. Deserializing into `IgnoredAny` would cost as much as decoding.
-fn skip_items(mut bytes: &[u8], count: u64, depth: usize) -> Option<&[u8]> {
+/// Adds the arrays and their elements to `list_items`.
+fn skip_items<'a>(
+    mut bytes: &'a [u8],
+    count: u64,
+    depth: usize,
+    list_items: &mut u64,
+) -> Option<&'a [u8]> {
     fn length<const N: usize>(bytes: &mut &[u8]) -> Option<u64> {
         let field = bytes.split_off(..N)?;
         Some(field.iter().fold(0, |length, byte| length << 8 | u64::from(*byte)))
@@ -63,6 +97,10 @@ fn skip_items(mut bytes: &[u8], count: u64, depth: usize) -> Option<&[u8]> {
     let inner = depth.checked_sub(1)?;
     for _ in 0..count {
         let rest = &mut bytes;
+        let mut array = |length: u64| {
+            *list_items += 1 + length;
+            (0, Some(length))
+        };
         let (data_bytes, items) = match Marker::from_u8(*rest.split_off_first()?) {
             Marker::FixPos(_) | Marker::FixNeg(_) | Marker::Null | Marker::False | Marker::True => {
                 continue;
@@ -82,16 +120,16 @@ fn skip_items(mut bytes: &[u8], count: u64, depth: usize) -> Option<&[u8]> {
             Marker::Ext8 => (1 + length::<1>(rest)?, None),
             Marker::Ext16 => (1 + length::<2>(rest)?, None),
             Marker::Ext32 => (1 + length::<4>(rest)?, None),
-            Marker::FixArray(length) => (0, Some(length.into())),
-            Marker::Array16 => (0, Some(length::<2>(rest)?)),
-            Marker::Array32 => (0, Some(length::<4>(rest)?)),
+            Marker::FixArray(length) => array(length.into()),
+            Marker::Array16 => array(length::<2>(rest)?),
+            Marker::Array32 => array(length::<4>(rest)?),
             Marker::FixMap(length) => (0, Some(2 * u64::from(length))),
             Marker::Map16 => (0, Some(2 * length::<2>(rest)?)),
             Marker::Map32 => (0, Some(2 * length::<4>(rest)?)),
             Marker::Reserved => return None,
         };
         bytes = match items {
-            Some(items) => skip_items(bytes, items, inner)?,
+            Some(items) => skip_items(bytes, items, inner, list_items)?,
             None => bytes.get(usize::try_from(data_bytes).ok()?..)?,
         };
     }
@@ -193,23 +231,28 @@ impl Request {
 
     /// Decodes the body of a request.
     pub fn decode(kind: u16, body: &[u8]) -> Result<Self, DecodeError> {
+        Self::decode_checked(kind, CheckedBody::new(body)?)
+    }
+
+    /// Like [`decode`](Self::decode), for a caller that first looks at the size of the body.
+    pub fn decode_checked(kind: u16, body: CheckedBody<'_>) -> Result<Self, DecodeError> {
         Ok(match kind {
-            kind::GET => Self::Get(decode_body(body)?),
-            kind::PUT => Self::Put(decode_body(body)?),
-            kind::DELETE => Self::Delete(decode_body(body)?),
-            kind::RESTORE => Self::Restore(decode_body(body)?),
-            kind::WRITE_BATCH => Self::WriteBatch(decode_body(body)?),
-            kind::KEYS => Self::Keys(decode_body(body)?),
-            kind::QUERY => Self::Query(decode_body(body)?),
-            kind::WAIT => Self::Wait(decode_body(body)?),
-            kind::FEED => Self::Feed(decode_body(body)?),
-            kind::EXPLAIN => Self::Explain(decode_body(body)?),
-            kind::BUCKET => Self::Bucket(decode_body(body)?),
-            kind::RING => decode_body(body).map(|EmptyBody {}| Self::Ring)?,
-            kind::STATUS => decode_body(body).map(|EmptyBody {}| Self::Status)?,
-            kind::MAINTENANCE => Self::Maintenance(decode_body(body)?),
-            kind::RING_CHANGE => Self::RingChange(decode_body(body)?),
-            kind::ACCESS => Self::Access(decode_body(body)?),
+            kind::GET => Self::Get(body.decode()?),
+            kind::PUT => Self::Put(body.decode()?),
+            kind::DELETE => Self::Delete(body.decode()?),
+            kind::RESTORE => Self::Restore(body.decode()?),
+            kind::WRITE_BATCH => Self::WriteBatch(body.decode()?),
+            kind::KEYS => Self::Keys(body.decode()?),
+            kind::QUERY => Self::Query(body.decode()?),
+            kind::WAIT => Self::Wait(body.decode()?),
+            kind::FEED => Self::Feed(body.decode()?),
+            kind::EXPLAIN => Self::Explain(body.decode()?),
+            kind::BUCKET => Self::Bucket(body.decode()?),
+            kind::RING => body.decode().map(|EmptyBody {}| Self::Ring)?,
+            kind::STATUS => body.decode().map(|EmptyBody {}| Self::Status)?,
+            kind::MAINTENANCE => Self::Maintenance(body.decode()?),
+            kind::RING_CHANGE => Self::RingChange(body.decode()?),
+            kind::ACCESS => Self::Access(body.decode()?),
             _ => return Err(DecodeError::UnknownKind { kind }),
         })
     }
@@ -316,7 +359,7 @@ mod tests {
         for body in nested.chain(markers) {
             for bytes in (0..=body.len()).map(|end| &body[..end]) {
                 assert_eq!(
-                    skip_items(bytes, 1, NESTING_DEPTH_MAX),
+                    skip_items(bytes, 1, NESTING_DEPTH_MAX, &mut 0),
                     skip_with_serde(bytes),
                     "{bytes:x?}"
                 );
@@ -329,7 +372,7 @@ mod tests {
         fn random_items_are_skipped_as_rmp_serde_does(
             bytes in prop::collection::vec(prop_oneof![0..3_u8, 0x80..=0xdf_u8], 0..30),
         ) {
-            prop_assert_eq!(skip_items(&bytes, 1, NESTING_DEPTH_MAX), skip_with_serde(&bytes));
+            prop_assert_eq!(skip_items(&bytes, 1, NESTING_DEPTH_MAX, &mut 0), skip_with_serde(&bytes));
         }
     }
 }

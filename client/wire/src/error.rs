@@ -3,6 +3,8 @@
 //! The code says whether a write was applied: for a put or delete, every code but `unknown_outcome`
 //! means that it certainly was not.
 
+use std::fmt::{self, Display, Write as _};
+
 use serde::{Deserialize, Serialize};
 
 use super::{error_cause::Cause, resource_limit::Limit, string_enum::string_enum};
@@ -77,6 +79,41 @@ impl ErrorCode {
             Self::Denied => 7,
             Self::Internal | Self::Undecodable | Self::Closed => 1,
         }
+    }
+}
+
+/// The maximum length of a text in an error that leaves a node.
+pub const TEXT_BYTES_MAX: usize = 640;
+
+/// Formats `text`, and replaces its middle by `...` if it exceeds [`TEXT_BYTES_MAX`]. An error that quotes a
+/// long input thus keeps its beginning and its conclusion. The whole text is never in memory.
+#[must_use]
+pub fn shorten(text: impl Display) -> String {
+    let mut ends = TextEnds(String::new());
+    // `TextEnds` never fails.
+    let _ = write!(ends, "{text}");
+    without_middle(&ends.0).concat()
+}
+
+fn without_middle(text: &str) -> [&str; 3] {
+    const END_BYTES: usize = TEXT_BYTES_MAX / 3;
+    if text.len() <= TEXT_BYTES_MAX {
+        return [text, "", ""];
+    }
+    let start = &text[..text.floor_char_boundary(TEXT_BYTES_MAX - END_BYTES - "...".len())];
+    [start, "...", &text[text.ceil_char_boundary(text.len() - END_BYTES)..]]
+}
+
+/// Keeps the beginning and the end of what is written to it.
+struct TextEnds(String);
+
+impl fmt::Write for TextEnds {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        self.0.extend(without_middle(text));
+        if 4 * TEXT_BYTES_MAX < self.0.len() {
+            self.0 = without_middle(&self.0).concat();
+        }
+        Ok(())
     }
 }
 
@@ -166,9 +203,50 @@ impl ErrorBody {
         self.problem.as_deref().unwrap_or(&self.message)
     }
 
+    /// [Shortens](shorten) the problem, and separately the outcome and the advice that follow it.
+    pub fn shorten(&mut self) {
+        if self.message.len() <= TEXT_BYTES_MAX {
+            return;
+        }
+        let problem = self.problem.as_deref().filter(|problem| self.message.starts_with(problem));
+        let (problem, rest) = self.message.split_at(problem.map_or(0, str::len));
+        self.message = [shorten(problem), shorten(rest)].concat();
+        for text in [&mut self.problem, &mut self.advice].into_iter().flatten() {
+            *text = shorten(&text).into();
+        }
+    }
+
     /// Returns an `overloaded` error that names the limit.
     #[must_use]
     pub fn overloaded(limit: Limit, message: impl Into<String>) -> Self {
         Self { limit: Some(limit), ..Self::new(ErrorCode::Overloaded, message) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shortened_error_keeps_its_conclusion_outcome_and_advice() {
+        let problem = format!("bucket {} does not exist", "é".repeat(1 << 20));
+        let mut error = ErrorBody::new(ErrorCode::UnknownBucket, problem)
+            .not_applied()
+            .with_advice("Create it");
+        error.shorten();
+        assert!(error.problem().len() <= TEXT_BYTES_MAX);
+        assert!(error.problem().starts_with("bucket é"));
+        assert!(error.problem().ends_with("é does not exist"));
+        assert_eq!(error.message, format!("{}; nothing was applied. Create it", error.problem()));
+    }
+
+    #[test]
+    fn text_is_shortened_alike_in_one_piece_or_in_many() {
+        for length in [0, 100, 110, 10_000] {
+            let input = "\x7f".repeat(length);
+            let whole = format!("{input:?} is invalid");
+            assert_eq!(shorten(format_args!("{input:?} is invalid")), shorten(&whole));
+            assert_eq!(shorten(&whole) == whole, whole.len() <= TEXT_BYTES_MAX);
+        }
     }
 }

@@ -33,6 +33,7 @@
 pub mod access;
 pub mod bucket;
 pub mod bulk_load;
+mod capped_list;
 pub mod codec;
 mod content_type;
 mod convergence;
@@ -69,7 +70,8 @@ pub use bucket::{
     BucketChange, BucketInfo, BucketOptions, BucketPlacement, BucketRequest, IndexInfo, Mode,
     TermKind, VersionBound,
 };
-pub use codec::{DecodeError, decode_body, encode_body};
+pub use capped_list::CappedList;
+pub use codec::{CheckedBody, DecodeError, decode_body, encode_body};
 pub use content_type::{BadContentType, ContentType};
 pub use convergence::ConvergenceTracker;
 pub use error::{ErrorBody, ErrorCode};

@@ -53,6 +53,40 @@ pub enum Request {
     Access(WithTimeout<AccessRequest>),
 }
 
+impl Request {
+    /// True for an administrative request that changes nothing.
+    #[must_use]
+    pub const fn is_report(&self) -> bool {
+        match self {
+            Self::Ring | Self::Status => true,
+            Self::Bucket(request) => !matches!(request.action, BucketRequest::Change { .. }),
+            Self::RingChange(request) => request.action.is_read_only(),
+            Self::Access(request) => matches!(request.action, AccessRequest::List),
+            Self::Maintenance(request) => matches!(
+                request.action,
+                MaintenanceRequest::Repair { start: false, .. }
+                    | MaintenanceRequest::Scrub { start: false }
+                    | MaintenanceRequest::Compact { start: false }
+                    | MaintenanceRequest::Verify { .. }
+                    | MaintenanceRequest::Hints
+                    | MaintenanceRequest::Quarantine { .. }
+                    | MaintenanceRequest::Top
+                    | MaintenanceRequest::Slow { .. }
+            ),
+            Self::Get(_)
+            | Self::Put(_)
+            | Self::Delete(_)
+            | Self::Restore(_)
+            | Self::WriteBatch(_)
+            | Self::Keys(_)
+            | Self::Query(_)
+            | Self::Wait(_)
+            | Self::Feed(_)
+            | Self::Explain(_) => false,
+        }
+    }
+}
+
 /// Read a key from `r` replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -1,13 +1,8 @@
 //! Write batches, which create many keys in one request.
 
-use std::fmt;
+use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
 
-use serde::{
-    Deserialize, Deserializer, Serialize,
-    de::{Error as _, SeqAccess, Visitor},
-};
-
-use crate::request::WriteRequest;
+use crate::{CappedList, request::WriteRequest};
 
 /// The maximum number of writes in a [`WriteBatchRequest`].
 pub const BATCH_WRITES_MAX: usize = 256;
@@ -69,24 +64,7 @@ pub enum BatchWriteOutcome {
 fn deserialize_bounded_writes<'de, D: Deserializer<'de>>(
     from: D,
 ) -> Result<Vec<WriteRequest>, D::Error> {
-    struct WritesVisitor;
-    impl<'de> Visitor<'de> for WritesVisitor {
-        type Value = Vec<WriteRequest>;
-
-        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            write!(f, "at most {BATCH_WRITES_MAX} writes")
-        }
-
-        fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Self::Value, A::Error> {
-            let mut writes = Vec::new();
-            while let Some(write) = items.next_element()? {
-                if writes.len() == BATCH_WRITES_MAX {
-                    return Err(A::Error::invalid_length(BATCH_WRITES_MAX + 1, &self));
-                }
-                writes.push(write);
-            }
-            Ok(writes)
-        }
-    }
-    from.deserialize_seq(WritesVisitor)
+    CappedList::<_, BATCH_WRITES_MAX>::deserialize(from)?.into_elements().map_err(|count| {
+        D::Error::invalid_length(count, &format!("at most {BATCH_WRITES_MAX} writes").as_str())
+    })
 }

@@ -14,6 +14,8 @@ pub use self::reply::{Encoder, Reply};
 
 /// The maximum number of arguments of a command.
 const ARGUMENTS_MAX: i64 = 1 << 20;
+/// The same for an inline command, in which two bytes make an argument that takes 40 bytes of memory.
+const INLINE_ARGUMENTS_MAX: usize = 2 << 10;
 /// Longest line, in bytes.
 const LINE_LENGTH_MAX: usize = 64 << 10;
 /// Longest argument, in bytes.
@@ -23,6 +25,7 @@ const LARGE_ARGUMENT_BYTES: usize = 8 << 10;
 /// The largest command, in bytes and in arguments, of a client that has not authenticated.
 const UNAUTHENTICATED_BYTES_MAX: usize = 16 << 10;
 const UNAUTHENTICATED_ARGUMENTS_MAX: i64 = 10;
+const UNAUTHENTICATED_INLINE_ARGUMENTS_MAX: usize = 64;
 
 /// The name of a command and its arguments.
 pub type Argv = Vec<Bytes>;
@@ -140,6 +143,14 @@ impl Parser {
                     return Ok(None);
                 };
                 let argv = split_inline_command(&line).ok_or("unbalanced quotes in request")?;
+                let most = if self.authenticated {
+                    INLINE_ARGUMENTS_MAX
+                } else {
+                    UNAUTHENTICATED_INLINE_ARGUMENTS_MAX
+                };
+                if argv.len() > most {
+                    return Err(format!("an inline request may have at most {most} words"));
+                }
                 Ok(Some(argv))
             }
         }
@@ -182,11 +193,11 @@ fn parse_number(text: &[u8]) -> Option<i64> {
 }
 
 /// Splits an inline command into words. Quotes hold a word together, and double quotes allow escapes.
-/// `None` if the quotes are not balanced.
+/// `None` if the quotes are not balanced. Stops at the first word beyond the limit.
 fn split_inline_command(line: &[u8]) -> Option<Argv> {
     let mut argv = Argv::new();
     let mut rest = line.trim_ascii();
-    while !rest.is_empty() {
+    while !rest.is_empty() && argv.len() <= INLINE_ARGUMENTS_MAX {
         let mut word = Vec::new();
         let mut quote = None;
         loop {

@@ -352,6 +352,10 @@ impl Host {
     fn finish_client_request(&self, request: PendingRequest, mut response: Response, now: Instant) {
         let op = request.op;
         let took = now.since(request.started);
+        if let Response::Error(error) = &mut response {
+            // The error may wait in a batch or a pipeline, or be copied to many clients.
+            error.shorten();
+        }
         if let Some(scope) = &request.scope {
             scope.remove_forbidden_buckets(&self.access_table(), &mut response);
         }
@@ -372,9 +376,9 @@ impl Host {
         match request.recipient {
             ResponseRecipient::Cancelled => self.metrics.count_cancelled(op, took),
             ResponseRecipient::SendQueue { batch, frame } => {
-                batch.fit_response_to_memory(&mut response, &self.metrics);
+                batch.fit_response_to_memory(&mut response, request.is_report, &self.metrics);
                 self.metrics.count_served_request(op, &response, took);
-                send_response(&batch.send_queue, frame, &response);
+                send_response(&batch.send_queue, frame, response);
             }
             ResponseRecipient::Task(task) => {
                 self.metrics.count_served_request(op, &response, took);

@@ -29,6 +29,7 @@ mod range_query;
 mod read;
 mod reject_unused_input;
 mod request_body;
+mod response_body;
 mod reverse_proxy;
 mod server;
 mod shared_state;
@@ -48,7 +49,7 @@ use axum::{
     routing::{any, get, post, put},
 };
 use quorate_runtime::{cluster::authorization::AccessRight, message::ClientProtocol};
-use quorate_wire::{ConditionKind, ErrorCode};
+use quorate_wire::{ConditionKind, ErrorCode, Limit};
 use tokio::{net::TcpListener, sync::watch};
 
 pub(super) use self::shared_state::{HttpFrontend, HttpSettings};
@@ -327,10 +328,15 @@ async fn add_common_headers<F: Future<Output = Response>>(
     // Only bucket paths are safe to audit: other paths contain keys, and a query may contain a token.
     let path = request.uri().path();
     let path = path.starts_with("/v1/buckets/").then(|| path.to_owned());
+    let handle = request.extensions().get::<Arc<ConnectionHandle>>().cloned();
     let mut response = match origin.preflight_response(&request) {
         Some(response) => response,
         None => next(request).await,
     };
+    // Any other method may have had effects, so its handler must reserve memory before it begins.
+    if method.is_safe() && handle.is_some_and(|handle| web.lacks_memory_for(&response, &handle)) {
+        response = HttpError::from(web.reject_over_limit(Limit::AnswerBytes)).into_response();
+    }
     if let Some(NeedsAuditLogMarker(why)) = response.extensions().get() {
         let token =
             authorization.as_ref().and_then(|given| Some(given.to_str().ok()?.split_once(' ')?.1));

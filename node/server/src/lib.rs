@@ -44,6 +44,9 @@ mod redis;
 pub mod simulated_network;
 pub mod view;
 
+#[cfg(debug_assertions)]
+#[doc(hidden)]
+pub use self::memory::charged_bytes;
 pub use self::{
     boot::run::{ExitReason, Sockets, StopHandle, serve_embedded, serve_standalone},
     config::{

@@ -1,6 +1,7 @@
 //! Replies, and their encoding in RESP 2 and 3.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
+use quorate_wire::error::shorten;
 
 /// Long strings are encoded in chunks of this size. The server accounts for a value or published message only
 /// once, so thousands of connections must not each buffer a full copy.
@@ -100,24 +101,6 @@ impl Reply {
         size_of::<Self>() + inner
     }
 
-    /// Returns the bulk string that is encoded last, and so lives as long as the reply.
-    pub fn last_bulk_mut(&mut self) -> Option<&mut Bytes> {
-        match self {
-            Self::Bulk(bytes) => Some(bytes),
-            Self::Array(all) | Self::Set(all) | Self::Push(all) => {
-                all.iter_mut().rev().find_map(Self::last_bulk_mut)
-            }
-            Self::Map(all) | Self::Pairs(all) => all.last_mut()?.1.last_bulk_mut(),
-            Self::Simple(_)
-            | Self::Status(_)
-            | Self::Error(_)
-            | Self::Integer(_)
-            | Self::Double(_)
-            | Self::Nil
-            | Self::NilArray => None,
-        }
-    }
-
     /// An array of strings.
     #[must_use]
     pub fn bulk_array<'a>(items: impl IntoIterator<Item = &'a Bytes>) -> Self {
@@ -167,7 +150,9 @@ impl Encoder {
         let (prefix, count, mut items) = match part {
             Reply::Simple(text) => return write_line(out, b'+', text),
             Reply::Status(text) => return write_line(out, b'+', &text),
-            Reply::Error(text) => return write_line(out, b'-', &text.replace(['\r', '\n'], " ")),
+            Reply::Error(text) => {
+                return write_line(out, b'-', &shorten(&text).replace(['\r', '\n'], " "));
+            }
             Reply::Integer(number) => return write_line(out, b':', &number.to_string()),
             Reply::Double(number) if is_resp3 => {
                 return write_line(out, b',', &format_double(number));

@@ -245,6 +245,12 @@ impl ConnectionHandle {
     }
 }
 
+impl BusyConnectionGuard {
+    pub(crate) fn connection(&self) -> &ConnectionHandle {
+        &self.0
+    }
+}
+
 impl Drop for BusyConnectionGuard {
     fn drop(&mut self) {
         self.0.lock_table().admission.adjust_in_flight_count(self.0.id, -1, Instant::now());

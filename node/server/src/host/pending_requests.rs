@@ -28,6 +28,8 @@ pub(super) struct PendingRequest {
     pub(super) recipient: ResponseRecipient,
     pub(super) op: Op,
     pub(super) bucket: Option<BucketEstimateIndex>,
+    /// True for an administrative request that changes nothing, so that its response may be rejected.
+    pub(super) is_report: bool,
     /// The metrics of its bucket.
     pub(super) bucket_metrics: Option<Arc<BucketSeries>>,
     pub(super) started: Instant,
@@ -168,6 +170,7 @@ mod tests {
             recipient: ResponseRecipient::SendQueue { batch, frame },
             op: Op::Admin,
             bucket: None,
+            is_report: false,
             bucket_metrics: None,
             started: Instant::START,
             audit: None,

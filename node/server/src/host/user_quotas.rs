@@ -62,6 +62,7 @@ impl HostState {
             permit: self.quotas.try_acquire_quota(&from.name, &request),
             op,
             bucket: BucketEstimateIndex::for_request(&request),
+            is_report: request.is_report(),
             bucket_metrics: self.bucket_labels.series_for(&request, exists),
             started: now.mono,
             audit: PendingAuditEntry::begin_for_request(

@@ -16,13 +16,13 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesOrdered};
 use quorate_runtime::{cluster::buckets::Bucket, message::Principal};
-use quorate_wire::{ErrorBody, ErrorCode, GetRequest, Limit, Name};
+use quorate_wire::{CappedList, ErrorBody, ErrorCode, GetRequest, Limit, Name, error::shorten};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{
     Deserialize, Serialize,
     de::{self, IntoDeserializer as _},
 };
-use serde_json::Value;
+use serde_json::{Value, value::RawValue};
 
 use super::{
     error::{HttpError, http_status, invalid_argument},
@@ -34,7 +34,12 @@ use super::{
 };
 use crate::{
     memory::{pool::ByteLease, response_size_estimates::response_bytes},
-    net::{buffer_pools::omit_values_or_reject, codec::CLIENT_RESPONSE_POOL_DIVISOR},
+    net::{
+        buffer_pools::{
+            BUDGET_EXEMPT_RESPONSE_BYTES, omit_values_or_reject, reserve_with_default_timeout,
+        },
+        codec::CLIENT_RESPONSE_POOL_DIVISOR,
+    },
     view::{
         data::{ReadView, WriteView},
         error::error_json,
@@ -43,6 +48,8 @@ use crate::{
 
 /// The maximum number of operations in a request (limit `batch_operations`).
 const OPERATIONS_MAX: usize = 1_000;
+/// The length of the shortest operation, `{"op":"get","bucket":""}`.
+const OPERATION_BYTES_MIN: usize = 24;
 /// The maximum number of operations of one batch that run concurrently.
 const IN_FLIGHT_MAX: usize = 128;
 /// The encoded response size beyond which no more values are added (limit `batch_answer_bytes`). This is half
@@ -52,7 +59,8 @@ const RESPONSE_BYTES_MAX: usize = 16 << 20;
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct BatchBody {
-    operations: Vec<BatchOperation>,
+    #[schemars(with = "Vec<BatchOperation>")]
+    operations: CappedList<BatchOperation, OPERATIONS_MAX>,
     timeout: Option<String>,
 }
 
@@ -117,7 +125,8 @@ struct BatchOperation {
     w: Option<u8>,
     pw: Option<u8>,
     /// A number, or `"all"`.
-    sites: Option<Value>,
+    #[schemars(with = "Option<Value>")]
+    sites: Option<Box<RawValue>>,
     sloppy: Option<bool>,
     ttl: Option<String>,
 }
@@ -208,9 +217,13 @@ impl BatchOperation {
     }
 
     fn parse_sites(&self) -> Result<Option<quorate_wire::Sites>, ErrorBody> {
-        let parse =
-            |sites: &Value| sites.as_str().map_or_else(|| sites.to_string().parse(), str::parse);
-        let sites = self.sites.as_ref().map(parse).transpose();
+        let parse = |json: &RawValue| {
+            serde_json::from_str::<String>(json.get())
+                .as_deref()
+                .unwrap_or_else(|_| json.get())
+                .parse()
+        };
+        let sites = self.sites.as_deref().map(parse).transpose();
         sites.map_err(|error: quorate_wire::BadSites| invalid_argument(error.to_string()))
     }
 
@@ -232,8 +245,10 @@ struct PendingOperation {
     expected_bytes: usize,
 }
 
-/// The node's response and the operation id of a write, or why the operation was not sent.
-type OperationResult = Result<(quorate_wire::Response, Option<String>), ErrorBody>;
+/// The node's response, the operation id of a write, and the response's memory while it waits for the
+/// earlier operations. An error says why the operation was not sent.
+type OperationResult =
+    Result<(quorate_wire::Response, Option<String>, Option<ByteLease>), ErrorBody>;
 
 /// Executes a batch.
 pub(super) async fn handle_batch(
@@ -243,31 +258,31 @@ pub(super) async fn handle_batch(
     let principal = web.principal_from_token(request.headers())?;
     let (head, body) = reject_unused_input::reject_params(request).await?.into_parts();
     let (body, _lease) = receive(&web, &principal, &head.headers, body).await?;
+    // Each operation needs memory for its parsed form and for a small result, even if it is rejected.
+    let pool = web.host.buffers.responses.sub_pool_for_user(&principal.name);
+    let count_max = (body.len() / OPERATION_BYTES_MIN).min(OPERATIONS_MAX);
+    let reserved =
+        reserve_with_default_timeout(&pool, count_max * BUDGET_EXEMPT_RESPONSE_BYTES).await;
+    let reserved = reserved.ok_or_else(|| web.reject_over_limit(Limit::AnswerBytes))?;
     let batch: BatchBody = serde_json::from_slice(&body)
-        .map_err(|error| HttpError::bad_request(format!("invalid batch: {error}")))?;
-    if batch.operations.len() > OPERATIONS_MAX {
+        .map_err(|error| HttpError::bad_request(format!("invalid batch: {}", shorten(error))))?;
+    drop(body);
+    let operations = batch.operations.into_elements().map_err(|count| {
         web.host.metrics.count_limit_reached(Limit::BatchOperations);
-        return Err(HttpError::bad_request(format!(
-            "a batch can have at most {OPERATIONS_MAX} operations (limit batch_operations), not {}",
-            batch.operations.len()
-        )));
-    }
+        HttpError::bad_request(format!(
+            "a batch can have at most {OPERATIONS_MAX} operations (limit batch_operations), not {count}"
+        ))
+    })?;
+    let lease = pool.reserve_without_waiting(operations.len() * BUDGET_EXEMPT_RESPONSE_BYTES);
+    drop(reserved);
     let timeout_ms = url_params::parse_timeout_ms(batch.timeout.as_deref())?;
     yield_to_detect_disconnect(&web).await;
     let mut waiting = FuturesOrdered::new();
-    let mut results = BatchResponseBuilder {
-        body: br#"{"results":["#.to_vec(),
-        lease: web
-            .host
-            .buffers
-            .responses
-            .sub_pool_for_user(&principal.name)
-            .reserve_without_waiting(0),
-    };
+    let mut results = BatchResponseBuilder { body: br#"{"results":["#.to_vec(), lease };
     // As for a QUIC connection, the estimated responses in flight may use only a part of the response pool.
     let bytes_max = web.host.buffers.responses.max() / CLIENT_RESPONSE_POOL_DIVISOR;
     let mut expected_bytes = 0;
-    let mut operations = batch.operations.into_iter();
+    let mut operations = operations.into_iter();
     loop {
         // Refill only when half empty, so that operations start in groups and share messages and syncs.
         let refills = waiting.len() <= IN_FLIGHT_MAX / 2;
@@ -313,7 +328,7 @@ enum ResultBody<'a> {
 /// The JSON response to a batch, while it is being built. Each result is followed by a comma.
 struct BatchResponseBuilder {
     body: Vec<u8>,
-    /// Accounts for `body` in the response pool.
+    /// Covers `body` until the connection takes it.
     lease: ByteLease,
 }
 
@@ -338,8 +353,8 @@ impl BatchResponseBuilder {
         pending_op: &PendingOperation,
         response: OperationResult,
     ) {
-        let (mut response, op_id) =
-            response.unwrap_or_else(|error| (quorate_wire::Response::Error(error), None));
+        let (mut response, op_id, _lease) =
+            response.unwrap_or_else(|error| (quorate_wire::Response::Error(error), None, None));
         let op_id = op_id.as_deref();
         let start = self.body.len();
         let fits = start + response_bytes(&response) <= RESPONSE_BYTES_MAX
@@ -354,13 +369,13 @@ impl BatchResponseBuilder {
                 .expect("names of fields are text");
         }
         self.body.push(b',');
-        self.lease.grow_without_waiting(self.body.len() - start);
+        self.lease.grow_to_cover(self.body.len());
     }
 
     fn into_response(mut self) -> Response {
         self.body.pop_if(|last| *last == b',');
         self.body.extend(b"]}");
-        let body = self.lease.attach_to_bytes(self.body.into_boxed_slice().into());
+        let body = Bytes::from(self.body.into_boxed_slice());
         ([(header::CONTENT_TYPE, "application/json")], body).into_response()
     }
 }
@@ -419,7 +434,7 @@ impl<'a> BatchResult<'a> {
 }
 
 fn error_result(error: &ErrorBody) -> (StatusCode, ResultBody<'static>) {
-    (http_status(error.code), ResultBody::Error(error_json(error)))
+    (http_status(error.code), ResultBody::Error(error_json(error.clone())))
 }
 
 /// Translates an operation into a node request, and returns a future that executes it.
@@ -451,11 +466,12 @@ fn start_operation(
             let message = "the node stopped before it knew the outcome";
             quorate_wire::Response::Error(ErrorBody::new(ErrorCode::UnknownOutcome, message))
         });
-        // Account for the response's memory while it waits for the earlier operations.
         let buffers = &web.host.buffers;
-        let response =
-            buffers.charge_or_shorten_response(&principal.name, response, &web.host.metrics);
-        Ok((response, op_id))
+        let response = buffers.fit_response_to_memory(&principal.name, response, &web.host.metrics);
+        let bytes = response_bytes(&response);
+        let lease = (BUDGET_EXEMPT_RESPONSE_BYTES < bytes)
+            .then(|| buffers.charge_response(&principal.name, bytes));
+        Ok((response, op_id, lease))
     };
     (pending_op, response)
 }

@@ -9,7 +9,9 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use quorate_runtime::{cluster::authorization::AccessRight, message::Principal};
-use quorate_wire::{BucketChange, BucketInfo, BucketOptions, BucketRequest, IndexInfo, TermKind};
+use quorate_wire::{
+    BucketChange, BucketInfo, BucketOptions, BucketRequest, IndexInfo, TermKind, error::shorten,
+};
 use schemars::JsonSchema;
 use serde::{Deserialize, de::DeserializeOwned};
 
@@ -18,7 +20,10 @@ use super::{
     request_body::receive,
     shared_state::{HttpFrontend, HttpState},
 };
-use crate::view::{self, cluster::BucketView};
+use crate::{
+    memory::pool::ByteLease,
+    view::{self, cluster::BucketView},
+};
 
 /// A change needs a majority of the members, and may wait for another change.
 const TIMEOUT_MS: u32 = 10_000;
@@ -56,7 +61,7 @@ pub(super) async fn create_or_update_bucket(
     let principal = web.principal_from_token(request.headers())?;
     let name = path_params(name)?;
     web.require_permission(&principal, AccessRight::ADMIN)?;
-    let options: BucketOptions = read_json_body(&web, request).await?;
+    let (options, _lease): (BucketOptions, _) = read_json_body(&web, request).await?;
     let create = BucketChange::Create(options.clone()).for_bucket(&name);
     let error = match send_bucket_request(&web, &principal, create).await {
         Ok(bucket) => return Ok(bucket_response(StatusCode::CREATED, bucket)),
@@ -96,7 +101,7 @@ pub(super) async fn put_index(
     let principal = web.principal_from_token(request.headers())?;
     let (bucket, name) = path_params(path)?;
     web.require_permission(&principal, AccessRight::ADMIN)?;
-    let IndexBody { pointer, kind } = read_json_body(&web, request).await?;
+    let (IndexBody { pointer, kind }, _lease) = read_json_body(&web, request).await?;
     let index = IndexInfo { name, pointer, kind, id: 0 };
     let create = BucketChange::CreateIndex(index.clone()).for_bucket(&bucket);
     let error = match send_bucket_request(&web, &principal, create).await {
@@ -139,17 +144,18 @@ pub(super) fn path_params<T>(path: PathParams<T>) -> Result<T, HttpError> {
     path.map(|path| path.0).map_err(|error| HttpError::bad_request(error.body_text()))
 }
 
-/// Reads a JSON body. An empty one counts as `{}`.
+/// Reads a JSON body. An empty one counts as `{}`. The lease covers the result.
 async fn read_json_body<T: DeserializeOwned>(
     web: &HttpFrontend,
     request: Request,
-) -> Result<T, HttpError> {
+) -> Result<(T, ByteLease), HttpError> {
     let (head, body) = request.into_parts();
     let principal = web.principal_from_token(&head.headers)?;
-    let (body, _lease) = receive(web, &principal, &head.headers, body).await?;
+    let (body, lease) = receive(web, &principal, &head.headers, body).await?;
     let json = if body.is_empty() { b"{}" } else { &body[..] };
-    serde_json::from_slice(json)
-        .map_err(|error| HttpError::bad_request(format!("invalid request body: {error}")))
+    serde_json::from_slice(json).map(|parsed| (parsed, lease)).map_err(|error| {
+        HttpError::bad_request(format!("invalid request body: {}", shorten(error)))
+    })
 }
 
 async fn send_bucket_request(

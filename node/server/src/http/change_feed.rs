@@ -10,26 +10,27 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use bytes::Bytes;
-use http_body_util::channel::{Channel, Sender};
+use futures_util::stream;
 use quorate_client::Cursor;
 use quorate_wire::{ErrorBody, ErrorCode, FeedReply, FeedRequest, feed::WAIT_MS_MAX};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use tokio_util::sync::CancellationToken;
 
 use super::{
     access::revoked_or_expired_error,
     error::HttpError,
-    event_stream::send_with_timeout,
     headers::{EVENT_STREAM_CONTENT_TYPE, set},
     range_query::parse_optional,
     read::{DEFAULT_PAGE_LIMIT, parse_cursor},
     reject_unused_input,
-    shared_state::{HttpFrontend, HttpState},
+    shared_state::{HttpFrontend, HttpState, json_response},
     url_params::{KeyPath, parse_query, parse_timeout_ms, parse_wait},
 };
 use crate::{
     access::ConnectionHandle,
+    memory::pool::Permit,
     view::{self, data::ItemView},
 };
 
@@ -129,17 +130,14 @@ pub(super) async fn handle_feed_request(
     let first = read_page(&web, &headers, &request).await;
     if !is_stream {
         let page = first?;
-        return Ok(web.json_response(
-            &principal,
-            &FeedView {
-                changes: page.changes.iter().map(ItemView::from_feed_item).collect(),
-                cursor: Cursor::from_bytes(page.cursor.clone()).to_text(),
-                snapshot_ends: page.snapshot_ends,
-                current: page.current,
-                unresponsive: &page.unresponsive,
-                stalled: page.stalled,
-            },
-        ));
+        return Ok(json_response(&FeedView {
+            changes: page.changes.iter().map(ItemView::from_feed_item).collect(),
+            cursor: Cursor::from_bytes(page.cursor.clone()).to_text(),
+            snapshot_ends: page.snapshot_ends,
+            current: page.current,
+            unresponsive: &page.unresponsive,
+            stalled: page.stalled,
+        }));
     }
     // A browser never reconnects after a status other than 200, so use one only for permanent errors.
     let first = match first {
@@ -147,22 +145,24 @@ pub(super) async fn handle_feed_request(
         first => first,
     };
     request.wait_ms = WAIT_MS_MAX;
-    let (mut sender, body) = Channel::<Bytes, Infallible>::new(1);
-    web.clone().tasks.spawn(async move {
-        let sending =
-            Box::pin(send_events(&web, &principal.name, &headers, &mut sender, request, first));
-        let outcome = ended.run_until_cancelled(web.stop.run_until_cancelled(sending)).await;
-        if outcome.is_none() {
-            let error = revoked_or_expired_error();
-            let text = format!("event: error\ndata: {}\n\n", error.json());
-            send_with_timeout(&mut sender, text).await;
-        }
-        drop(permit);
+    let events = FeedStream {
+        web,
+        headers,
+        request,
+        access_ended: ended,
+        first: Some(first),
+        last_digests: Vec::new(),
+        _permit: permit,
+    };
+    let body = stream::unfold(Some(Box::new(events)), |events| async {
+        let mut events = events?;
+        let (text, continues) = events.next_part().await?;
+        Some((Ok::<_, Infallible>(text), continues.then_some(events)))
     });
     // Close the connection after the stream, so that a load balancer can choose another node.
     let headers =
         [(header::CONTENT_TYPE, EVENT_STREAM_CONTENT_TYPE), (header::CONNECTION, "close")];
-    Ok((headers, Body::new(body)).into_response())
+    Ok((headers, Body::from_stream(body)).into_response())
 }
 
 /// Whether a request asks for a feed as server-sent events.
@@ -204,40 +204,65 @@ async fn read_page(
     web.principal_from_token(headers).map(|_| page)
 }
 
-/// Streams pages until the client disconnects or stops reading, buffering at most one. The stream ends if
-/// this node cannot reach a majority, so that the client reconnects to another node.
-async fn send_events(
-    web: &HttpFrontend,
-    user: &str,
-    headers: &HeaderMap,
-    sender: &mut Sender<Bytes, Infallible>,
-    mut request: FeedRequest,
-    mut next: Result<FeedReply, HttpError>,
-) -> Option<()> {
-    let mut text = SSE_RETRY_FIELD.to_owned();
-    let mut last_digests = Vec::new();
-    loop {
-        match next {
+/// A feed as server-sent events. It reads a page only when the connection asks for more, so a client that
+/// stops reading holds one page.
+struct FeedStream {
+    web: Arc<HttpFrontend>,
+    headers: HeaderMap,
+    request: FeedRequest,
+    /// Cancelled when the token becomes invalid.
+    access_ended: CancellationToken,
+    /// The page that was read before the response began.
+    first: Option<Result<FeedReply, HttpError>>,
+    last_digests: Vec<u64>,
+    _permit: Option<Permit>,
+}
+
+impl FeedStream {
+    /// Returns the next events, and whether the stream continues. `None` if the node stops.
+    async fn next_part(&mut self) -> Option<(String, bool)> {
+        let mut text = if self.first.is_some() { SSE_RETRY_FIELD } else { "" }.to_owned();
+        let (access_ended, stop) = (self.access_ended.clone(), self.web.stop.clone());
+        let page = stop.run_until_cancelled(Box::pin(self.append_next_page(&mut text)));
+        let outcome = access_ended.run_until_cancelled(page).await;
+        let Err(error) = outcome.unwrap_or_else(|| Some(Err(revoked_or_expired_error())))? else {
+            return Some((text, true));
+        };
+        write!(text, "event: error\ndata: {}\n\n", error.json()).ok()?;
+        Some((text, false))
+    }
+
+    /// Fails if this node cannot reach a majority, so that the client reconnects to another node.
+    async fn append_next_page(&mut self, text: &mut String) -> Result<(), HttpError> {
+        let Self { web, request, last_digests, .. } = self;
+        let page = match self.first.take() {
+            Some(first) => first,
+            None => read_page(web, &self.headers, request).await,
+        };
+        // Writing to a string cannot fail.
+        match page {
             Ok(page) => {
                 if request.cursor.is_empty() && !request.from_now {
                     text.push_str("event: snapshot\ndata: {}\n\n");
                 }
-                format_page_as_sse(&mut text, &page).ok()?;
+                let _ = format_page_as_sse(text, &page);
                 if page.stalled {
                     let message = "this node cannot read a key from a majority of its replicas; reconnect \
                          to another node";
-                    next = Err(ErrorBody::new(ErrorCode::Unavailable, message).into());
-                    continue;
+                    return Err(ErrorBody::new(ErrorCode::Unavailable, message).into());
                 }
                 request.cursor = page.cursor;
                 if !page.digests.is_empty() {
-                    request.digests = std::mem::replace(&mut last_digests, page.digests);
-                    request.digests.extend(&last_digests);
+                    request.digests = std::mem::replace(last_digests, page.digests);
+                    request.digests.extend(&*last_digests);
                 }
             }
             Err(error) if error.needs_feed_resync() => {
-                write!(text, "event: resync\nid: {RESYNC_EVENT_ID}\ndata: {}\n\n", error.json())
-                    .ok()?;
+                let _ = write!(
+                    text,
+                    "event: resync\nid: {RESYNC_EVENT_ID}\ndata: {}\n\n",
+                    error.json()
+                );
                 request.cursor = Bytes::new();
                 request.from_now = false;
                 request.digests.clear();
@@ -249,21 +274,9 @@ async fn send_events(
                 text.push_str(": waiting\n\n");
                 tokio::time::sleep(RETRY_BACKOFF).await;
             }
-            Err(error) => {
-                write!(text, "event: error\ndata: {}\n\n", error.json()).ok()?;
-                return send_with_timeout(
-                    sender,
-                    web.host.buffers.charge_bytes_to_response_pool(user, text.into()),
-                )
-                .await;
-            }
+            Err(error) => return Err(error),
         }
-        send_with_timeout(
-            sender,
-            web.host.buffers.charge_bytes_to_response_pool(user, std::mem::take(&mut text).into()),
-        )
-        .await?;
-        next = read_page(web, headers, &request).await;
+        Ok(())
     }
 }
 

@@ -10,7 +10,7 @@ use axum::{
     http::{HeaderName, HeaderValue, StatusCode, header},
     response::{IntoResponse, Response},
 };
-use quorate_wire::{ErrorBody, ErrorCode, Limit};
+use quorate_wire::{ErrorBody, ErrorCode, Limit, error::shorten};
 use serde_json::{Value, json};
 
 use crate::{net::buffer_pools::overloaded_error, view::error::error_json};
@@ -38,7 +38,7 @@ impl HttpError {
     pub(super) fn new(status: StatusCode, code: &str, message: &str) -> Self {
         Self {
             status,
-            json: json!({ "error": { "code": code, "message": message } }),
+            json: json!({ "error": { "code": code, "message": shorten(message) } }),
             limit: None,
             is_from_node: false,
             headers: Vec::new(),
@@ -164,8 +164,8 @@ impl From<ErrorBody> for HttpError {
         let status = http_status(error.code);
         let rejection = Self {
             status,
-            json: error_json(&error),
             limit: error.limit,
+            json: error_json(error),
             is_from_node: false,
             headers: Vec::new(),
         };

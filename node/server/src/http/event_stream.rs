@@ -123,7 +123,7 @@ async fn send_events(
 }
 
 /// Sends text on an event stream. Returns `None` if the client has disconnected or stopped reading.
-pub(super) async fn send_with_timeout(
+async fn send_with_timeout(
     sender: &mut Sender<Bytes, Infallible>,
     text: impl Into<Bytes>,
 ) -> Option<()> {

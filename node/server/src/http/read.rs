@@ -27,7 +27,7 @@ use super::{
         set_sibling_and_conflict_counts, set_strong_key_version,
     },
     reverse_proxy,
-    shared_state::HttpFrontend,
+    shared_state::{HttpFrontend, json_response},
     url_params::{
         KeyPath, param_bytes_or_empty, parse_query, parse_sites, parse_timeout_ms, parse_wait,
     },
@@ -107,7 +107,7 @@ pub(super) async fn get(
     let format = ResponseFormat::negotiate(headers);
     let as_json = |status: StatusCode| {
         let json = ReadView::new(&target.bucket, &key, &got);
-        (status, web.json_response(principal, &json)).into_response()
+        (status, json_response(&json)).into_response()
     };
     let mut response = match got.siblings.as_slice() {
         [] => as_json(StatusCode::NOT_FOUND),
@@ -116,7 +116,7 @@ pub(super) async fn get(
         _ if headers.get(EXPECT_SINGLE_VALUE_HEADER).is_some_and(|expect| expect == "one") => {
             as_json(StatusCode::PRECONDITION_FAILED)
         }
-        many if format == ResponseFormat::Multipart => multipart_response(web, principal, many),
+        many if format == ResponseFormat::Multipart => multipart_response(many),
         _ => as_json(StatusCode::MULTIPLE_CHOICES),
     };
     let headers = response.headers_mut();
@@ -179,7 +179,7 @@ fn single_value_response(version: &Version) -> Response {
     response
 }
 
-fn multipart_response(web: &HttpFrontend, to: &Principal, versions: &[Version]) -> Response {
+fn multipart_response(versions: &[Version]) -> Response {
     let mut hash = blake3::Hasher::new();
     for version in versions {
         hash.update(version.value.as_deref().unwrap_or_default());
@@ -202,12 +202,7 @@ fn multipart_response(web: &HttpFrontend, to: &Principal, versions: &[Version]) 
     }
     body.extend(format!("--{boundary}--\r\n").as_bytes());
     let kind = format!("multipart/mixed; boundary={boundary}");
-    (
-        StatusCode::MULTIPLE_CHOICES,
-        [(header::CONTENT_TYPE, kind)],
-        web.host.buffers.charge_bytes_to_response_pool(&to.name, body.into()),
-    )
-        .into_response()
+    (StatusCode::MULTIPLE_CHOICES, [(header::CONTENT_TYPE, kind)], body).into_response()
 }
 
 #[derive(Deserialize, JsonSchema)]

@@ -100,7 +100,7 @@ async fn read_within_limits(
         }
         buffer.extend_from_slice(&data);
     }
-    lease.grow_without_waiting(buffer.len().saturating_sub(lease.bytes()));
+    lease.grow_to_cover(buffer.len());
     Ok((buffer.into(), lease))
 }
 

@@ -6,7 +6,6 @@
 use std::{convert::Infallible, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use axum::Router;
-use http_body_util::BodyExt as _;
 use hyper::{
     Request, Uri,
     body::Incoming,
@@ -31,6 +30,7 @@ use tokio_util::either::Either;
 
 use super::{
     graceful_close::{LATE_REQUEST_GRACE, close},
+    response_body::ChargedBody,
     shared_state::HttpFrontend,
     write_timeout::WriteTimeoutStream,
 };
@@ -222,14 +222,8 @@ impl HttpServer {
             Box::pin(async move {
                 self.throttle_request(handle).await;
                 let response = self.router.call(request).await?;
-                // The body owns the guard, so a stream is busy until its end.
-                let keep_busy = move |error: axum::Error| {
-                    let _busy = &busy;
-                    error
-                };
-                Ok::<_, Infallible>(
-                    response.map(|body| axum::body::Body::new(body.map_err(keep_busy))),
-                )
+                let web = self.web.clone();
+                Ok::<_, Infallible>(response.map(|body| ChargedBody { body, web, busy }))
             })
         });
         let connection = http1::Builder::new()

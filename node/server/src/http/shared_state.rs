@@ -14,7 +14,7 @@ use serde::Serialize;
 use tokio::time::{Instant, timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use super::{error::HttpError, headers::response_with_body};
+use super::{error::HttpError, headers::response_with_body, response_body::PublicBodies};
 use crate::{
     access::plaintext_policy::PlaintextPolicy,
     host::{Host, submit_request::PendingResponse},
@@ -56,6 +56,7 @@ pub(crate) struct HttpFrontend {
     waiter_permits: FairSemaphore,
     in_flight: FairSemaphore,
     pub(super) large_responses: Arc<BytePool>,
+    pub(super) public_bodies: PublicBodies,
 }
 
 pub(super) type HttpState = State<Arc<HttpFrontend>>;
@@ -76,27 +77,13 @@ impl HttpFrontend {
                     / IN_FLIGHT_REQUEST_SHARE_DIVISOR,
             ),
             large_responses: host.buffers.responses.sub_pool(LONG_POLL_RETRY_POOL_DIVISOR),
+            public_bodies: PublicBodies::default(),
             host,
             settings,
             tasks,
             stop,
             stream_permits: FairSemaphore::new(EVENT_STREAMS_MAX),
         }
-    }
-
-    /// Builds a JSON response whose body counts against the user's memory share until it is sent.
-    pub(super) fn json_response(&self, to: &Principal, json: &impl Serialize) -> Response {
-        let mut body = Vec::with_capacity(JSON_RESPONSE_BYTES_TYPICAL);
-        serde_json::to_writer(&mut body, json).expect("names of fields are text");
-        // A boxed slice has no spare capacity, which would not be counted.
-        let body = self
-            .host
-            .buffers
-            .charge_bytes_to_response_pool(&to.name, body.into_boxed_slice().into());
-        let mut response = response_with_body(body);
-        let content_type = HeaderValue::from_static("application/json");
-        response.headers_mut().insert(header::CONTENT_TYPE, content_type);
-        response
     }
 
     /// Acquires a permit for a long poll or feed. Fails if the user's share or the memory is exhausted.
@@ -174,6 +161,17 @@ impl HttpFrontend {
             response => response_to_result(response.and_then(Result::ok)),
         }
     }
+}
+
+/// Builds a JSON response with space for the headers of a key.
+pub(super) fn json_response(json: &impl Serialize) -> Response {
+    let mut body = Vec::with_capacity(JSON_RESPONSE_BYTES_TYPICAL);
+    serde_json::to_writer(&mut body, json).expect("names of fields are text");
+    // A boxed slice has no spare capacity, which would count against the response pool.
+    let mut response = response_with_body(body.into_boxed_slice().into());
+    let content_type = HeaderValue::from_static("application/json");
+    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
+    response
 }
 
 /// Separates the node's errors from its other responses. `None` means that the node has stopped.

@@ -256,7 +256,10 @@ impl BytePool {
         // The addition wraps, so a negative change subtracts.
         let before = self.used.fetch_add(change.cast_unsigned(), Ordering::SeqCst);
         match &self.parent {
-            ParentPool::None => {}
+            ParentPool::None => {
+                #[cfg(debug_assertions)]
+                super::charged_bytes::add(change);
+            }
             ParentPool::SubPoolOf(whole) => whole.adjust_used(change),
             ParentPool::UserShareOf(whole) => {
                 let borrowed = self.bytes_over_fair_share(before.wrapping_add_signed(change))
@@ -283,6 +286,11 @@ impl ByteLease {
     pub(crate) fn grow_without_waiting(&mut self, bytes: usize) {
         self.bytes += bytes;
         self.pool.adjust_used(bytes.cast_signed());
+    }
+
+    /// Grows the lease to `bytes` without waiting, unless it is that large already.
+    pub(crate) fn grow_to_cover(&mut self, bytes: usize) {
+        self.grow_without_waiting(bytes.saturating_sub(self.bytes));
     }
 
     /// Grows the lease to cover the first `arrived` bytes of a request of `length` bytes. Cancel-safe.
@@ -330,6 +338,15 @@ impl ByteLease {
 impl Drop for ByteLease {
     fn drop(&mut self) {
         self.pool.adjust_used(-self.bytes.cast_signed());
+    }
+}
+
+/// An owner for [`Bytes::from_owner`], whose weak references tell whether the bytes are still being sent.
+pub(crate) struct SharedBytes(pub(crate) Arc<Bytes>);
+
+impl AsRef<[u8]> for SharedBytes {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
     }
 }
 

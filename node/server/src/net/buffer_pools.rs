@@ -4,13 +4,13 @@
 //! estimate before it starts. Requests wait while their pool is full, which is backpressure on their
 //! clients. If the estimate was much too low, the large responses are rejected. A write has been applied by
 //! then, so its response only loses its values.
+//!
+//! Each protocol charges its responses in one place, where they leave: `http/response_body.rs`,
+//! `redis/reply_queue.rs` and `net/send_queue.rs`.
 
 use std::{sync::Arc, time::Duration};
 
-use bytes::Bytes;
-use quorate_wire::{
-    ErrorBody, GetReply, Limit, Request, Response, WriteReply, frame::RESPONSE_BYTES_MAX,
-};
+use quorate_wire::{ErrorBody, Limit, Request, Response, frame::RESPONSE_BYTES_MAX};
 use tokio::time::{Instant, timeout};
 
 use crate::{
@@ -24,7 +24,8 @@ use crate::{
 
 /// How long a request waits for memory before it is rejected. An HTTP read with a long timeout waits longer.
 pub(crate) const MEMORY_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A response up to this size is never rejected: the rejection would save nothing.
+/// A response up to this size is never rejected, because that would save nothing. It needs no charge of its
+/// own, because the number of requests in progress is limited.
 pub(crate) const BUDGET_EXEMPT_RESPONSE_BYTES: usize = 1 << 10;
 
 /// The node's pools of memory for its connections.
@@ -69,19 +70,13 @@ impl BufferPools {
         }
     }
 
-    /// Charges `data`, unless it is tiny, to the user's response pool until its last slice is dropped.
-    pub(crate) fn charge_bytes_to_response_pool(&self, user: &str, data: Bytes) -> Bytes {
-        if data.len() <= BUDGET_EXEMPT_RESPONSE_BYTES {
-            return data;
-        }
-        self.responses
-            .sub_pool_for_user(user)
-            .reserve_without_waiting(data.len())
-            .attach_to_bytes(data)
+    /// Charges memory that is already in use to the user's response pool. Reads wait while that is full.
+    pub(crate) fn charge_response(&self, user: &str, bytes: usize) -> ByteLease {
+        self.responses.sub_pool_for_user(user).reserve_without_waiting(bytes)
     }
 
-    /// Reserves the `expected` bytes for a get or query from HTTP or Redis, runs `submit`, and counts the
-    /// response. The request may spend a third of its timeout waiting, and at least [`MEMORY_WAIT_TIMEOUT`].
+    /// Reserves the `expected` bytes for a get or query from HTTP or Redis, and runs `submit`. The
+    /// request may spend a third of its timeout waiting, and at least [`MEMORY_WAIT_TIMEOUT`].
     pub(crate) async fn read_with_reserved_memory<E, F: Future<Output = Result<Response, E>>>(
         &self,
         user: &str,
@@ -106,11 +101,11 @@ impl BufferPools {
                 u32::try_from(began.elapsed().as_millis()).map_or(share_ms, |ms| ms.min(share_ms));
         }
         let response = submit(request).await?;
-        Ok(self.charge_or_shorten_response(user, response, metrics))
+        Ok(self.fit_response_to_memory(user, response, metrics))
     }
 
-    /// Charges a response's values to the user's pool. Shortens the response if the pool is exhausted.
-    pub(crate) fn charge_or_shorten_response(
+    /// Shortens or rejects a response if the user's pool is exhausted.
+    pub(crate) fn fit_response_to_memory(
         &self,
         user: &str,
         mut response: Response,
@@ -120,19 +115,6 @@ impl BufferPools {
         Self::enforce_response_budget(pool, &mut response, usize::MAX, |limit| {
             metrics.count_rejected(limit);
         });
-        if let Response::Got(GetReply { siblings, .. })
-        | Response::Written(WriteReply { siblings, .. }) = &mut response
-        {
-            for sibling in siblings {
-                // The value's lease also covers the conflicts, which have the same lifetime.
-                let bytes = sibling.value_bytes();
-                if let Some(value) = sibling.value.take_if(|_| BUDGET_EXEMPT_RESPONSE_BYTES < bytes)
-                {
-                    sibling.value =
-                        Some(pool.reserve_without_waiting(bytes).attach_to_bytes(value));
-                }
-            }
-        }
         response
     }
 }

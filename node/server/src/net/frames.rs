@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use quinn::{ReadError, RecvStream, SendStream, VarInt, WriteError};
-use quorate_ring::ClusterVersion;
+use quorate_ring::{ClusterVersion, MemberError, NAME_BYTES_MAX, check_address};
 use quorate_wire::{
     DecodeError, ErrorBody, ErrorCode, Frame, FrameError, FrameReader, Hello, HelloError,
     HelloReply, Response, decode_body, frame, frame::kind,
 };
 use tokio::time::{Instant, timeout};
+
+use crate::view::escape::needs_escape;
 
 /// The maximum time for a TLS handshake, and for the exchange of hello frames after it.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -19,6 +21,8 @@ pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) const LARGE_FRAME_TIMEOUT: Duration = Duration::from_mins(1);
 /// A request that keeps arriving at this rate is never cut off.
 const UPLOAD_BYTES_PER_SECOND_MIN: u32 = 8 << 10;
+/// The maximum size of the connecting side's hello, which no pool counts.
+const HELLO_BYTES_MAX: usize = 4 << 10;
 /// The maximum number of chunks per read from a stream. Each is about one packet.
 const CHUNKS_PER_READ_MAX: usize = 64;
 
@@ -83,6 +87,10 @@ pub(crate) enum HandshakeError {
         "{0} runs an older release, but the cluster is finalized at version {1}; upgrade that node or client"
     )]
     OlderRelease(String, ClusterVersion),
+    #[error("the name in the handshake must be at most {NAME_BYTES_MAX} bytes of printable text")]
+    InvalidName,
+    #[error("invalid handshake message: {0}")]
+    InvalidAddress(#[from] MemberError),
     #[error("the first message is not a handshake")]
     NoHello,
     #[error("the peer rejected the connection: {0}")]
@@ -184,9 +192,16 @@ impl FrameStream {
     }
 
     pub(crate) async fn receive_one(&mut self) -> Result<Frame, HandshakeError> {
+        self.receive_one_up_to_size(usize::MAX).await
+    }
+
+    async fn receive_one_up_to_size(&mut self, body_max: usize) -> Result<Frame, HandshakeError> {
         loop {
             if let Some(frame) = self.reader.next_frame().map_err(ReceiveError::from)? {
                 return Ok(frame);
+            }
+            if self.reader.pending_body_len().is_some_and(|length| body_max < length) {
+                return Err(HandshakeError::NoHello);
             }
             let read = self.stream.read_chunks(&mut self.chunks[..1]).await;
             match read.map_err(ReceiveError::from)? {
@@ -228,11 +243,11 @@ impl FrameStream {
         mut reply: HelloReply,
         oldest: ClusterVersion,
     ) -> Result<Hello, HandshakeError> {
-        let frame = self.receive_one().await?;
+        let frame = self.receive_one_up_to_size(HELLO_BYTES_MAX).await?;
         if frame.kind != kind::HELLO {
             return Err(HandshakeError::NoHello);
         }
-        let hello: Hello = decode_body(&frame.body)?;
+        let hello = parse_hello(&frame.body)?;
         let agreed = match hello.negotiate_protocol(cluster) {
             Ok(proto) if proto < oldest.get() => {
                 tracing::warn!(
@@ -266,6 +281,18 @@ impl FrameStream {
     }
 }
 
+/// Decodes a hello, and validates its name and address.
+fn parse_hello(body: &Bytes) -> Result<Hello, HandshakeError> {
+    let hello: Hello = decode_body(body)?;
+    if hello.name.len() > NAME_BYTES_MAX || hello.name.contains(needs_escape) {
+        return Err(HandshakeError::InvalidName);
+    }
+    if let Some(peer) = &hello.peer {
+        check_address(&peer.address)?;
+    }
+    Ok(hello)
+}
+
 async fn write_frame<T: serde::Serialize>(
     send: &mut SendStream,
     kind: u16,
@@ -278,6 +305,9 @@ async fn write_frame<T: serde::Serialize>(
 
 #[cfg(test)]
 mod tests {
+    use quorate_ring::NodeUuid;
+    use quorate_wire::PeerHello;
+
     use super::*;
 
     #[test]
@@ -289,5 +319,24 @@ mod tests {
         assert_eq!(deadline.at, began + Duration::from_secs(10));
         deadline.record_arrival(1 << 30);
         assert!(deadline.at <= Instant::now() + slack);
+    }
+
+    #[test]
+    fn hello_with_unprintable_or_long_name_or_invalid_address_is_rejected() {
+        let is_valid = |name: &str, address: &str| {
+            let peer = PeerHello {
+                process: 1,
+                address: address.to_owned(),
+                expected_directory: None,
+                process_identity: (NodeUuid::new(1), 1),
+            };
+            let hello = Hello { peer: Some(peer), ..Hello::new(1, name, 0) };
+            let mut out = BytesMut::new();
+            frame::append(&mut out, kind::HELLO, 0, &hello).unwrap();
+            parse_hello(&out.freeze().slice(frame::HEADER_BYTES..)).is_ok()
+        };
+        assert!(is_valid("n1", "db:7400"));
+        assert!(!is_valid("n1\nforged", "db:7400") && !is_valid(&"n".repeat(65), "db:7400"));
+        assert!(!is_valid("n1", "db forged:7400"));
     }
 }

@@ -1,7 +1,7 @@
 //! A send queue is a buffer of outgoing frames for one QUIC stream.
 //!
 //! Senders encode frames directly into the buffer. A single writer task passes the accumulated bytes to the
-//! stream in chunks. A chunk counts against the queue's pool until the receiver has acknowledged it. The
+//! stream in chunks. Each byte counts against the queue's pool until the receiver has acknowledged it. The
 //! caller decides how to handle a full pool.
 
 use std::{
@@ -17,7 +17,7 @@ use quorate_wire::EncodeError;
 use tokio::{sync::Notify, time::timeout};
 
 use super::frames::STALL_TIMEOUT;
-use crate::memory::pool::BytePool;
+use crate::memory::pool::{ByteLease, BytePool, SharedBytes};
 
 const INITIAL_CHUNK_BYTES: usize = 4 << 10;
 /// A chunk is closed at this size, so that memory is released incrementally and reallocations stay small.
@@ -36,20 +36,13 @@ struct SendQueueState {
     full_chunks: VecDeque<Bytes>,
     /// The chunk that takes new frames.
     buffer: BytesMut,
+    /// The charge for the capacity of `buffer`.
+    buffer_lease: Option<ByteLease>,
     /// The large frames, which live until the other side has acknowledged them.
     large_frames: Vec<Weak<Bytes>>,
     is_open: bool,
     /// Set when a wait for capacity times out, and cleared when the queue is half empty.
     is_stalled: bool,
-}
-
-/// A large frame, shared so that the send queue can detect duplicates while the stream holds it.
-struct SharedFrame(Arc<Bytes>);
-
-impl AsRef<[u8]> for SharedFrame {
-    fn as_ref(&self) -> &[u8] {
-        &self.0
-    }
 }
 
 /// Why a frame was rejected.
@@ -135,12 +128,9 @@ impl SendQueue {
         let lease = self.pool.reserve_without_waiting(frame.len());
         let frame = Arc::new(frame);
         state.large_frames.push(Arc::downgrade(&frame));
-        if !state.buffer.is_empty() {
-            // Earlier frames go first, or a flow of large ones would keep them waiting.
-            let earlier = self.seal_buffer_as_chunk(&mut state.buffer);
-            state.full_chunks.push_back(earlier);
-        }
-        let chunk = lease.attach_to_bytes(Bytes::from_owner(SharedFrame(frame)));
+        // Earlier frames go first, or a flow of large ones would keep them waiting.
+        state.seal_buffer();
+        let chunk = lease.attach_to_bytes(Bytes::from_owner(SharedBytes(frame)));
         state.full_chunks.push_back(chunk);
         drop(state);
         self.not_empty.notify_one();
@@ -160,16 +150,18 @@ impl SendQueue {
         if idle {
             state.buffer.reserve(INITIAL_CHUNK_BYTES);
         }
-        encode(&mut state.buffer).map_err(PushError::Encode)?;
-        if CHUNK_BYTES <= state.buffer.len() {
-            let chunk = self.seal_buffer_as_chunk(&mut state.buffer);
-            state.full_chunks.push_back(chunk);
+        let encoded = encode(&mut state.buffer);
+        let capacity = state.buffer.capacity();
+        let lease = state.buffer_lease.get_or_insert_with(|| self.pool.reserve_without_waiting(0));
+        lease.grow_to_cover(capacity);
+        if CHUNK_BYTES <= state.buffer.len() || encoded.is_err() {
+            state.seal_buffer();
         }
         drop(state);
         if idle {
             self.not_empty.notify_one();
         }
-        Ok(())
+        encoded.map_err(PushError::Encode)
     }
 
     /// Writes the buffered frames to `stream` until a write fails. Only one writer may run at a time.
@@ -200,16 +192,21 @@ impl SendQueue {
     /// Removes the oldest chunk.
     pub(crate) fn pop_chunk(&self) -> Option<Bytes> {
         let mut state = self.lock_state();
-        let oldest = state.full_chunks.pop_front();
-        oldest.or_else(|| {
-            (!state.buffer.is_empty()).then(|| self.seal_buffer_as_chunk(&mut state.buffer))
-        })
+        state.full_chunks.pop_front().or_else(|| state.take_buffer())
+    }
+}
+
+impl SendQueueState {
+    /// Turns the buffer into a chunk, unless it is empty. An idle send queue then holds no memory.
+    fn take_buffer(&mut self) -> Option<Bytes> {
+        let lease = self.buffer_lease.take()?;
+        let chunk = mem::take(&mut self.buffer).freeze();
+        (!chunk.is_empty()).then(|| lease.attach_to_bytes(chunk))
     }
 
-    /// Turns the buffer into a chunk. An idle send queue then holds no memory.
-    fn seal_buffer_as_chunk(&self, buffer: &mut BytesMut) -> Bytes {
-        let lease = self.pool.reserve_without_waiting(buffer.capacity());
-        lease.attach_to_bytes(mem::take(buffer).freeze())
+    fn seal_buffer(&mut self) {
+        let chunk = self.take_buffer();
+        self.full_chunks.extend(chunk);
     }
 }
 

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use quinn::{Connection, ConnectionError, VarInt};
 use quorate_runtime::message::{Principal, Role};
 use quorate_wire::{Frame, Limit, Response, frame::kind, trace};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::{
     host::Host,
@@ -16,9 +16,11 @@ use crate::{
         response_size_estimates::BucketEstimateIndex,
     },
     net::{
-        buffer_pools::{MEMORY_WAIT_TIMEOUT, count_and_build_overload_error},
+        buffer_pools::{
+            BUDGET_EXEMPT_RESPONSE_BYTES, MEMORY_WAIT_TIMEOUT, count_and_build_overload_error,
+        },
         codec::{
-            ClientRequestBatch, decode_request, positions_of_cancel_frames,
+            ClientRequestBatch, decode_request, is_backlogged, positions_of_cancel_frames,
             remove_cancelled_requests, send_response,
         },
         frames::{
@@ -30,6 +32,10 @@ use crate::{
 
 /// A batch is closed once it needs this much memory, because it holds all of it until its last response.
 const BATCH_BYTES: usize = 256 << 10;
+/// The maximum number of frames in a batch, whose small responses and errors are not reserved in advance.
+const BATCH_FRAMES_MAX: usize = 256;
+/// The same while the user's unread responses have exhausted the response pool.
+const BATCH_FRAMES_MAX_WITHOUT_MEMORY: usize = 8;
 
 /// The receiving side of one stream of a client.
 pub(crate) struct RequestReader {
@@ -51,7 +57,7 @@ impl RequestReader {
         mut stream: FrameStream,
         window: impl Fn() -> usize,
     ) -> Result<(), ReceiveError> {
-        if self.principal.role == Role::Admin && !self.principal.scoped {
+        if self.is_admin() {
             stream.allow_restore_frame_size();
         }
         let mut frames = Vec::new();
@@ -82,6 +88,10 @@ impl RequestReader {
             remove_cancelled_requests(&mut frames);
             let deadline = Instant::now() + MEMORY_WAIT_TIMEOUT;
             while !frames.is_empty() {
+                // Even a rejection takes memory. The writer disconnects a client that never reads.
+                while is_backlogged(&self.send_queue) && self.connection.close_reason().is_none() {
+                    sleep(MEMORY_WAIT_TIMEOUT / 64).await;
+                }
                 // Discard the frames that were still buffered when the node closed the connection.
                 if self.connection.close_reason() == Some(ConnectionError::LocallyClosed) {
                     return Ok(());
@@ -93,37 +103,55 @@ impl RequestReader {
         }
     }
 
+    fn is_admin(&self) -> bool {
+        self.principal.role == Role::Admin && !self.principal.scoped
+    }
+
     /// Waits for the memory of the first requests in `frames`, and starts them. Rejects them at the
     /// `deadline`. `large` is the memory of the first frame, if that was reserved during its arrival.
     async fn reserve_memory_and_start(
         &self,
         frames: &mut Vec<Frame>,
-        large: Option<ByteLease>,
+        mut large: Option<ByteLease>,
         deadline: Instant,
     ) {
         let buffers = &self.host.buffers;
-        let mut requests = Vec::with_capacity(frames.len());
+        let is_exhausted = self.send_queue.pool.is_over_hard_limit();
+        let frames_max =
+            if is_exhausted { BATCH_FRAMES_MAX_WITHOUT_MEMORY } else { BATCH_FRAMES_MAX };
+        let mut requests = Vec::with_capacity(frames.len().min(frames_max));
         let mut count = 0;
         let mut written = 0;
         let mut read = 0;
         let mut traced = BTreeMap::new();
-        for frame in frames.iter_mut() {
+        for frame in frames.iter_mut().take(frames_max) {
             if let Some(parent) = trace::take_from_frame(frame)
                 && self.host.tracer.is_some()
             {
                 traced.insert(frame.id, parent);
             }
             count += 1;
-            if matches!(frame.kind, kind::PUT | kind::RESTORE | kind::WRITE_BATCH) {
-                written += frame.body.len();
+            if frame.kind == kind::CANCEL {
+                continue;
             }
-            if frame.kind != kind::CANCEL
-                && let Some(request) = decode_request(frame, &self.send_queue)
-            {
-                read += buffers.response_sizes.estimate(&request);
-                requests.push((frame.id, request));
+            let is_write = matches!(frame.kind, kind::PUT | kind::RESTORE | kind::WRITE_BATCH);
+            let charge = |bytes: usize| match &mut large {
+                Some(lease) => lease.grow_to_cover(bytes),
+                // Small reads must not wait for the memory that writes hold.
+                None if is_write || BUDGET_EXEMPT_RESPONSE_BYTES < bytes => written += bytes,
+                None => {}
+            };
+            let mut is_report = false;
+            match decode_request(frame, self.is_admin(), charge) {
+                Ok(request) => {
+                    is_report = request.is_report();
+                    read += buffers.response_sizes.estimate(&request);
+                    requests.push((frame.id, request));
+                }
+                Err(error) => send_response(&self.send_queue, frame.id, Response::Error(error)),
             }
-            if large.is_some() || BATCH_BYTES <= written + read {
+            // A report has no size estimate, so the node builds only one at a time.
+            if is_report || large.is_some() || BATCH_BYTES <= written + read {
                 break;
             }
         }
@@ -191,13 +219,13 @@ impl RequestReader {
             deadline.record_arrival(bytes);
             arrived += bytes;
         }
-        lease.grow_without_waiting(length - lease.bytes());
+        lease.grow_to_cover(length);
         Ok(Some((turn, lease)))
     }
 
     fn reject_over_memory_limit(&self, id: u64, limit: Limit) {
         let error = count_and_build_overload_error(limit, &self.host.metrics);
-        send_response(&self.send_queue, id, &Response::Error(error));
+        send_response(&self.send_queue, id, Response::Error(error));
     }
 }
 

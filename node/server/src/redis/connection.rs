@@ -62,7 +62,8 @@ pub(super) async fn serve_connection<S>(
     S: AsyncRead + AsyncWrite + Send + 'static,
 {
     let (reader, writer) = split(stream);
-    let (outbox, outgoing) = ReplyQueueSender::new();
+    let (outbox, outgoing) =
+        ReplyQueueSender::new(frontend.host.buffers.responses.sub_pool_for_user(""));
     let stalls = BlockedOperationCounter::default();
     let session =
         RedisSession::new(frontend.clone(), handle.clone(), transport, outbox, stalls.clone());
@@ -191,7 +192,7 @@ impl CommandReader {
                     Err(InputEndReason::Overflowed) => return Some(pipeline_overflow_error(&frontend)),
                 },
                 message = self.session.next_published_message() => match message {
-                    Ok(message) => self.session.queue_reply(message).await.ok()?,
+                    Ok(message) => self.session.queue_message(message).await.ok()?,
                     Err(rejection) => return Some(rejection),
                 },
                 last_error = detect_stalled_large_command(&frontend, &caller.user, self.receiving_since) => {

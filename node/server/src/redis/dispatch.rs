@@ -65,7 +65,7 @@ impl RedisSession {
                 Box::pin(self.on_blocking_pop(pop, command.name, arguments, may_wait)).await
             }
             CommandHandler::Keyspace(command) => {
-                Box::pin(self.on_keyspace_command(command, arguments)).await
+                return Box::pin(self.on_keyspace_command(command, arguments)).await;
             }
             CommandHandler::Server(command) => {
                 Box::pin(self.on_server_command(command, arguments)).await

@@ -108,7 +108,7 @@ impl RedisSession {
         let SortedBucketSupport::Range(command) = command.sorted_support else {
             return Err(Reply::error("this command is not a range read"));
         };
-        let reply = match command {
+        match command {
             SortedBucketRangeCommand::Del => self.delete_collection(database, key).await,
             SortedBucketRangeCommand::Exists => {
                 Ok(Reply::from_bool(self.first_sort_key(database, key).await?.is_some()))
@@ -156,8 +156,7 @@ impl RedisSession {
                 .await
                 .map(Reply::Map)
             }
-        };
-        Ok(self.charge_reply(reply?))
+        }
     }
 
     /// Returns the key of the collection that a listing's `cursor` points into, unless it has no items.

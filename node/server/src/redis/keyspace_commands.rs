@@ -24,7 +24,7 @@ use tokio::time::timeout;
 
 use super::{
     key_queues::{Database, unexpected_response},
-    reply_queue::{await_single_reply, detach_lease_from_reply},
+    reply_queue::{PendingReply, await_single_reply},
     script_limits::try_reserve_reply_memory,
     session::RedisSession,
 };
@@ -84,13 +84,11 @@ impl RedisSession {
         &self,
         command: KeyspaceCommand,
         args: &[Bytes],
-    ) -> Result<Reply, Reply> {
+    ) -> Result<PendingReply, Reply> {
         let database = self.selected_database().await?;
-        match command {
+        let reply = match command {
             KeyspaceCommand::DbSize => self.count_keys(&database).await,
-            KeyspaceCommand::Keys => {
-                Ok(Reply::bulk_array(&self.list_matching_keys(&database, &args[0]).await?))
-            }
+            KeyspaceCommand::Keys => return self.list_matching_keys(&database, &args[0]).await,
             KeyspaceCommand::Scan => self.on_scan(&database, args).await,
             KeyspaceCommand::RandomKey => self.random_key(&database).await,
             KeyspaceCommand::FlushDb | KeyspaceCommand::FlushAll
@@ -111,7 +109,8 @@ impl RedisSession {
                 self.combine_sets(&database, operation, args, usize::MAX).await
             }
             KeyspaceCommand::SInterCard => self.on_sintercard(&database, args).await,
-        }
+        };
+        reply.map(PendingReply::Ready)
     }
 
     /// Returns the bucket generation in which the scan with this cursor began, and its id modulo
@@ -200,7 +199,7 @@ impl RedisSession {
         &self,
         database: &Database,
         pattern: &[u8],
-    ) -> Result<Vec<Bytes>, Reply> {
+    ) -> Result<PendingReply, Reply> {
         let pattern = compile_glob(pattern)?;
         let (database, _) = &self.bucket_generation_of_cursor(database, 0).await?;
         let mut found = Vec::new();
@@ -219,12 +218,9 @@ impl RedisSession {
                 return Err(self.frontend.no_memory_error());
             }
             // Copy, because a slice would keep its whole page alive.
-            found.extend(keys.iter().map(|key| Bytes::copy_from_slice(key)));
+            found.extend(keys.iter().map(|key| Reply::Bulk(Bytes::copy_from_slice(key))));
             if page.next_token == 0 {
-                // The memory counts until the client has the last key.
-                let last = found.pop().map(|key| lease.attach_to_bytes(key));
-                found.extend(last);
-                return Ok(found);
+                return Ok(PendingReply::Leased(Reply::Array(found), lease));
             }
             from = page.next_token;
         }
@@ -311,11 +307,6 @@ impl RedisSession {
             let mut kinds = kinds.iter().map(has_type);
             keys.retain(|_| kinds.next() == Some(true));
         }
-        let buffers = &self.frontend.host.buffers;
-        let keys: Vec<_> = keys
-            .into_iter()
-            .map(|key| buffers.charge_bytes_to_response_pool(&self.caller.user, key))
-            .collect();
         let next = if next == 0 { 0 } else { next * CURSOR_GENERATION_MODULUS + remainder };
         let next = Reply::bulk_text(next.to_string());
         Ok(Reply::Array(vec![next, Reply::bulk_array(&keys)]))
@@ -455,6 +446,7 @@ impl RedisSession {
             more => return Err(key_siblings_error(more.len())),
         };
         let stored = version.value.clone().unwrap_or_default();
+        let _lease = self.charge_response_memory(stored.len());
         let step = KeyCommand::for_copy_destination(stored, version.expires_at_ms, replaces);
         let destination = Name::from_key(args[1].clone());
         Ok(await_single_reply(self.frontend.key_queues.submit_key_commands(
@@ -522,16 +514,14 @@ impl RedisSession {
             self.check_command_may_continue()?;
             sets.extend(self.run_on_each_key(database, &SMEMBERS, key).await);
             let members_max = if count == keys.len() { members_max } else { usize::MAX };
-            let work = move || {
-                // Detach the new set's lease, which would otherwise stay in the result.
-                let _leased_member = sets.last_mut().and_then(detach_lease_from_reply);
-                operation.apply_set_operation(sets, members_max)
-            };
+            let new_set = self.charge_response_memory(sets.last().map_or(0, Reply::memory_bytes));
+            let work = move || operation.apply_set_operation(sets, members_max);
             let combined = quotas.run_blocking(&self.caller.user, work).await?;
+            drop(new_set);
             let bytes = combined.memory_bytes();
             self.frontend.check_reply_size(bytes)?;
             if count == keys.len() {
-                return Ok(self.charge_reply(combined));
+                return Ok(combined);
             }
             sets = vec![combined];
             if !try_reserve_reply_memory(&mut lease, bytes) {

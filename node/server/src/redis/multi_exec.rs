@@ -14,7 +14,7 @@ use super::{
     authorization::required_database_role,
     dispatch::TransactionContext,
     key_queues::Database,
-    reply_queue::{PendingReply, await_replies, detach_lease_from_reply},
+    reply_queue::{PendingReply, await_replies},
     session::RedisSession,
     transaction::{
         QueuedCommand, Transaction, WatchState, cross_key_atomicity_error, forbidden_in_multi_error,
@@ -204,8 +204,7 @@ impl RedisSession {
             Ok(()) => self.dispatch(command, &argv, TransactionContext::InTransaction).await,
             Err(error) => Err(error),
         };
-        let (mut reply, _) = begun.unwrap_or_else(PendingReply::Ready).await_reply().await;
-        drop(detach_lease_from_reply(&mut reply));
+        let (reply, _) = begun.unwrap_or_else(PendingReply::Ready).await_reply().await;
         lease.grow_without_waiting(reply.memory_bytes());
         *bytes_left = bytes_left.saturating_sub(reply.memory_bytes());
         reply

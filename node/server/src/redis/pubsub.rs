@@ -82,20 +82,18 @@ impl Subscriber {
     }
 
     /// Waits for the next published message. Cancel-safe.
-    pub(super) async fn next_message(&mut self) -> Reply {
+    pub(super) async fn next_message(&mut self) -> QueuedMessage {
         if let Some((_, receiver)) = &mut self.mailbox
             && let Some(queued) = receiver.recv().await
         {
-            return queued.into_reply();
+            return queued;
         }
         pending().await
     }
 
     /// Runs a command that subscribes or unsubscribes. Returns one confirmation for each name. The caller
-    /// must queue all replies before the next [`next_message`](Self::next_message).
-    ///
-    /// When a client unsubscribes, the waiting messages come first: after the confirmation, it would take
-    /// them for the replies to its next commands.
+    /// must queue [the earlier messages](Self::take_messages_before) and then all confirmations, before the
+    /// next [`next_message`](Self::next_message).
     pub(super) fn change_subscriptions(
         &mut self,
         name: &'static str,
@@ -124,15 +122,22 @@ impl Subscriber {
         if names.is_empty() {
             confirmations.push(self.subscription_reply(name, topic, None));
         }
-        let mut replies = Vec::new();
-        if let Some((_, receiver)) = &mut self.mailbox {
-            // Drain only the messages queued so far, because other subscriptions may keep adding more.
-            let count = receiver.len();
-            let waiting = iter::from_fn(|| receiver.try_recv().ok()).take(count);
-            replies.extend(waiting.map(QueuedMessage::into_reply));
-        }
-        replies.append(&mut confirmations);
-        Ok(replies)
+        Ok(confirmations)
+    }
+
+    /// Returns the messages that must precede the confirmations of `change`. After a client has unsubscribed,
+    /// it would take them for the replies to its next commands.
+    pub(super) fn take_messages_before(
+        &mut self,
+        change: SubscriptionChange,
+    ) -> Vec<QueuedMessage> {
+        let (SubscriptionChange::Unsubscribe(_), Some((_, receiver))) = (change, &mut self.mailbox)
+        else {
+            return Vec::new();
+        };
+        // Drain only the messages queued so far, because other subscriptions may keep adding more.
+        let count = receiver.len();
+        iter::from_fn(|| receiver.try_recv().ok()).take(count).collect()
     }
 
     /// Ends all subscriptions without confirmations, and drops the waiting messages.

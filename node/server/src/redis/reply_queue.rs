@@ -1,11 +1,13 @@
 //! The replies of one connection on their way from its session to its writer, in the order of the commands.
+//!
+//! A finished reply is charged as it enters the queue. A reply that is still pending is charged by its key's
+//! queue, which runs the command again if there is no memory.
 
 use std::sync::{
     Arc,
     atomic::{AtomicU64, Ordering},
 };
 
-use bytes::Bytes;
 use quorate_redis::{
     command::{ReplyCombiner, combine_replies},
     key_queue::CommandReplies,
@@ -13,7 +15,11 @@ use quorate_redis::{
 };
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
-use crate::memory::pool::ByteLease;
+use super::pubsub_channels::QueuedMessage;
+use crate::{
+    memory::pool::{ByteLease, BytePool},
+    net::buffer_pools::BUDGET_EXEMPT_RESPONSE_BYTES,
+};
 
 /// The maximum number of commands of one connection that wait for their replies.
 const PIPELINE_MAX: usize = 256;
@@ -27,8 +33,10 @@ pub(super) type RepliesWithMemoryLease = (CommandReplies, Option<ByteLease>);
 /// The reply to a command, or the channel on which it will arrive.
 pub(super) enum PendingReply {
     Ready(Reply),
-    /// A complete reply, and its memory.
+    /// A complete reply, and the memory that was reserved before it was built.
     Leased(Reply, ByteLease),
+    /// A published message, which is charged once for all its subscribers.
+    Published(QueuedMessage),
     /// The reply of a single-step command, and how to shape it if the command accepts several keys.
     Single(oneshot::Receiver<RepliesWithMemoryLease>, Option<ReplyCombiner>),
     /// The replies of an `EXEC`.
@@ -47,29 +55,7 @@ pub(super) async fn await_replies(
 pub(super) async fn await_single_reply(
     receiver: oneshot::Receiver<RepliesWithMemoryLease>,
 ) -> Reply {
-    let (replies, lease) = await_replies(receiver).await;
-    let reply = into_single_reply(replies);
-    match lease {
-        Some(lease) => attach_lease_to_reply(lease, reply),
-        None => reply,
-    }
-}
-
-/// Ties a lease to the last string of a reply, so that the memory counts until the reply is sent or dropped.
-pub(super) fn attach_lease_to_reply(lease: ByteLease, mut reply: Reply) -> Reply {
-    if lease.bytes() > 0
-        && let Some(last) = reply.last_bulk_mut()
-    {
-        *last = lease.attach_to_bytes(std::mem::take(last));
-    }
-    reply
-}
-
-/// Undoes [`attach_lease_to_reply`]. The lease lasts until the result is dropped.
-pub(super) fn detach_lease_from_reply(reply: &mut Reply) -> Option<Bytes> {
-    let last = reply.last_bulk_mut()?;
-    let copy = Bytes::copy_from_slice(last);
-    Some(std::mem::replace(last, copy))
+    into_single_reply(await_replies(receiver).await.0)
 }
 
 /// Returns the reply to a submission of one command.
@@ -86,6 +72,7 @@ impl PendingReply {
         match self {
             Self::Ready(reply) => (reply, None),
             Self::Leased(reply, lease) => (reply, Some(lease)),
+            Self::Published(message) => (message.into_reply(), None),
             Self::Single(receiver, joined) => {
                 let (replies, lease) = await_replies(receiver).await;
                 match joined {
@@ -136,6 +123,8 @@ impl PipelineProgress {
 pub(super) struct ReplyQueueSender {
     sender: mpsc::Sender<(u8, PendingReply)>,
     sent: u64,
+    /// The share of the response pool of the connection's user.
+    pub(super) pool: Arc<BytePool>,
     pub(super) progress: Arc<PipelineProgress>,
     completed: watch::Receiver<u64>,
 }
@@ -149,23 +138,40 @@ pub(super) struct ReplyQueueReceiver {
 }
 
 impl ReplyQueueSender {
-    pub(super) fn new() -> (Self, ReplyQueueReceiver) {
+    pub(super) fn new(pool: Arc<BytePool>) -> (Self, ReplyQueueReceiver) {
         let (sender, replies) = mpsc::channel(PIPELINE_MAX);
         let (counter, completed) = watch::channel(0);
         let outgoing = ReplyQueueReceiver { replies, completed: counter };
-        (Self { sender, sent: 0, progress: Arc::default(), completed }, outgoing)
+        (Self { sender, sent: 0, pool, progress: Arc::default(), completed }, outgoing)
     }
 
-    /// Queues a reply behind those of all earlier commands.
+    /// Charges a reply, and queues it behind those of all earlier commands.
     pub(super) async fn send(
         &mut self,
         version: u8,
         reply: PendingReply,
     ) -> Result<(), Disconnect> {
+        let reply = self.charge(reply);
         self.sender.send((version, reply)).await.map_err(|_| Disconnect)?;
         self.sent += 1;
         self.progress.queued.store(self.sent, Ordering::Relaxed);
         Ok(())
+    }
+
+    fn charge(&self, reply: PendingReply) -> PendingReply {
+        match reply {
+            PendingReply::Ready(reply) => match reply.memory_bytes() {
+                0..=BUDGET_EXEMPT_RESPONSE_BYTES => PendingReply::Ready(reply),
+                bytes => PendingReply::Leased(reply, self.pool.reserve_without_waiting(bytes)),
+            },
+            PendingReply::Leased(reply, mut lease) => {
+                lease.grow_to_cover(reply.memory_bytes());
+                PendingReply::Leased(reply, lease)
+            }
+            PendingReply::Published(_)
+            | PendingReply::Single(..)
+            | PendingReply::Transaction(_) => reply,
+        }
     }
 
     /// Returns how many replies were ever queued.

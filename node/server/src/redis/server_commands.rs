@@ -1,5 +1,7 @@
 //! Commands about the connection and the server, such as `HELLO`, `CLIENT`, `CONFIG` and `TIME`.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use quorate_redis::{clock_unsynced_error, glob::Glob, resp::Reply};
 
@@ -142,12 +144,17 @@ pub(super) fn on_config(args: &[Bytes]) -> Result<Reply, Reply> {
             &format!("CONFIG GET takes at most {CONFIG_GET_PATTERNS_MAX} patterns"),
         )),
         (b"get", patterns @ [_, ..]) => {
-            let globs = patterns.iter().map(|pattern| Glob::new(&pattern.to_ascii_lowercase()));
-            let globs = globs.collect::<Result<Vec<_>, _>>()?;
-            let matches = |name: &str| globs.iter().any(|glob| glob.matches(name.as_bytes()));
-            let found = CONFIG_GET_SETTINGS.iter().filter(|(name, _)| matches(name));
-            let pairs =
-                found.map(|(name, value)| (Reply::bulk_text(*name), Reply::bulk_text(*value)));
+            let mut found = BTreeSet::new();
+            // Compile one pattern at a time, because each takes over 30 times its length.
+            for pattern in patterns {
+                let glob = Glob::new(&pattern.to_ascii_lowercase())?;
+                found.extend(
+                    CONFIG_GET_SETTINGS.iter().filter(|(name, _)| glob.matches(name.as_bytes())),
+                );
+            }
+            let pairs = found
+                .into_iter()
+                .map(|&(name, value)| (Reply::bulk_text(name), Reply::bulk_text(value)));
             Ok(Reply::Map(pairs.collect()))
         }
         (b"set", [name, value]) => {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate_redis::{
     command::{
         CommandFlag, CommandHandler, CommandSpec, KeyCommand, ScriptSource, ServerCommand,
-        lookup_and_check_arity,
+        SubscriptionChange, lookup_and_check_arity,
     },
     command_plan::{PerRecordSteps, check_key_length},
     key_queue::error_reply,
@@ -30,9 +30,10 @@ use super::{
     key_queues::Database,
     pipeline_order::PipelinedKeyAccess,
     pubsub::Subscriber,
+    pubsub_channels::QueuedMessage,
     reply_queue::{
         BlockedOperationCounter, Disconnect, PendingReply, RepliesWithMemoryLease,
-        ReplyQueueSender, attach_lease_to_reply, await_single_reply,
+        ReplyQueueSender, await_single_reply,
     },
     scripts::SlowScriptTimeTracker,
     server_commands::{self, ClientState},
@@ -146,6 +147,11 @@ impl RedisSession {
         self.outbox.send(self.client.resp_version, PendingReply::Ready(reply)).await
     }
 
+    /// Queues a published message behind the replies of all earlier commands.
+    pub(super) async fn queue_message(&mut self, message: QueuedMessage) -> Result<(), Disconnect> {
+        self.outbox.send(self.client.resp_version, PendingReply::Published(message)).await
+    }
+
     /// Checks and runs one Redis command, and queues its reply.
     pub(super) async fn handle_command(&mut self, mut argv: Argv) -> Result<(), Disconnect> {
         if let Err(rejection) = self.reauthorize_subscriptions() {
@@ -173,11 +179,7 @@ impl RedisSession {
             return self.queue_reply(queued.err().unwrap_or(Reply::Simple("QUEUED"))).await;
         }
         if let CommandHandler::Subscription(change) = command.handler {
-            let replies = self.subscriber.change_subscriptions(command.name, change, &argv[1..]);
-            for reply in replies.unwrap_or_else(|rejection| vec![rejection]) {
-                self.queue_reply(reply).await?;
-            }
-            return Ok(());
+            return Box::pin(self.on_subscription_change(command.name, change, &argv[1..])).await;
         }
         if matches!(command.handler, CommandHandler::Pop(_))
             && argv_memory_bytes(&argv[1..]) <= BLOCKING_POP_ARGS_BYTES_MAX
@@ -193,13 +195,48 @@ impl RedisSession {
         self.database_role = authorization::required_database_role(command, &argv);
         self.command_start = Instant::now();
         let begun = self.start_command(command, &argv).await;
-        let reply = begun
+        let mut reply = begun
             .inspect_err(|error| self.audit_rejection(&argv, error))
             .unwrap_or_else(PendingReply::Ready);
+        // A command that may have had effects waits for memory before it runs.
+        if let PendingReply::Ready(ready) = &mut reply
+            && self.is_read_only
+            && self.outbox.pool.is_over_hard_limit()
+            && ALWAYS_GRANTED_LEASE_BYTES < ready.memory_bytes()
+        {
+            *ready = self.frontend.no_memory_error();
+        }
         self.outbox.send(self.client.resp_version, reply).await?;
         let quits = matches!(command.handler, CommandHandler::Server(ServerCommand::Quit));
         if quits || self.caller.aborted.is_cancelled() {
             return Err(Disconnect);
+        }
+        Ok(())
+    }
+
+    async fn on_subscription_change(
+        &mut self,
+        name: &'static str,
+        change: SubscriptionChange,
+        args: &[Bytes],
+    ) -> Result<(), Disconnect> {
+        if matches!(change, SubscriptionChange::Subscribe(_))
+            && self.outbox.pool.is_over_hard_limit()
+        {
+            return self.queue_reply(self.frontend.no_memory_error()).await;
+        }
+        let confirmations = match self.subscriber.change_subscriptions(name, change, args) {
+            Ok(confirmations) => confirmations,
+            Err(rejection) => return self.queue_reply(rejection).await,
+        };
+        // There may be far more confirmations than the queue takes.
+        let _waiting =
+            self.charge_response_memory(confirmations.iter().map(Reply::memory_bytes).sum());
+        for message in self.subscriber.take_messages_before(change) {
+            self.queue_message(message).await?;
+        }
+        for confirmation in confirmations {
+            self.queue_reply(confirmation).await?;
         }
         Ok(())
     }
@@ -222,7 +259,7 @@ impl RedisSession {
     }
 
     /// Waits for the next published message. After an error the connection must close. Cancel-safe.
-    pub(super) async fn next_published_message(&mut self) -> Result<Reply, Reply> {
+    pub(super) async fn next_published_message(&mut self) -> Result<QueuedMessage, Reply> {
         let depends_on_grant =
             self.subscriber.is_subscribed() && self.user.as_ref().is_some_and(|user| user.scoped);
         loop {
@@ -395,15 +432,9 @@ impl RedisSession {
         Ok(())
     }
 
-    /// Charges memory that is already in use to the user's response pool. Reads wait while that is full.
+    /// Charges memory that a command holds while it waits for something else.
     pub(super) fn charge_response_memory(&self, bytes: usize) -> ByteLease {
-        let pool = &self.frontend.host.buffers.responses;
-        pool.sub_pool_for_user(&self.caller.user).reserve_without_waiting(bytes)
-    }
-
-    /// Charges a reply to the user's response pool until it is sent or dropped.
-    pub(super) fn charge_reply(&self, reply: Reply) -> Reply {
-        attach_lease_to_reply(self.charge_response_memory(reply.memory_bytes()), reply)
+        self.outbox.pool.reserve_without_waiting(bytes)
     }
 
     /// Runs independent steps, a limited number at a time, and returns their replies. It starts no further
@@ -419,7 +450,6 @@ impl RedisSession {
         let mut has_failed = false;
         let mut permits = Vec::new();
         let mut writes = false;
-        // The memory of the tiny values. Larger ones are counted one by one.
         let mut lease = self.charge_response_memory(0);
         // Start steps in groups, which share messages and syncs, whenever half of the running ones finish.
         let mut refill_at = 0;
@@ -445,34 +475,32 @@ impl RedisSession {
             }
             permits.truncate(receivers.len().saturating_sub(KEY_COMMANDS_IN_FLIGHT_MIN));
             let Some(oldest) = receivers.pop_front() else {
-                if let Some(Reply::Bulk(last)) =
-                    replies.iter_mut().rfind(|reply| matches!(reply, Reply::Bulk(_)))
-                {
-                    *last = lease.attach_to_bytes(std::mem::take(last));
-                }
                 return replies;
             };
             let holds = || {
                 ALWAYS_GRANTED_LEASE_BYTES < bytes
                     || receivers.iter().any(|later| !later.is_empty())
             };
-            let reply = tokio::select! {
+            let mut reply = tokio::select! {
                 biased;
                 reply = await_single_reply(oldest) => reply,
                 () = self.frontend.detect_memory_deadlock(&self.caller, holds), if !writes => {
                     self.frontend.no_memory_error()
                 }
             };
-            // Exclude the fixed size of each `Reply`: it is bounded by the command, which is already charged.
+            lease.grow_without_waiting(reply.memory_bytes());
+            // Exclude the fixed size of each `Reply`, which the size of the command limits.
             bytes += reply.memory_bytes() - size_of::<Reply>();
             has_failed |= matches!(reply, Reply::Error(_));
             let mut status = self.frontend.check_reply_size(bytes);
-            if !has_failed
-                && let Reply::Bulk(value) = &reply
-                && value.len() <= BUDGET_EXEMPT_RESPONSE_BYTES
-            {
-                lease.grow_without_waiting(value.len());
-                status = status.and(self.frontend.await_reply_memory(&self.caller, &lease).await);
+            if let Reply::Bulk(value) = &mut reply {
+                if BUDGET_EXEMPT_RESPONSE_BYTES < value.len() {
+                    // Copy, because the value carries the charge of its read, and would count twice.
+                    *value = Bytes::copy_from_slice(value);
+                } else if !has_failed {
+                    status =
+                        status.and(self.frontend.await_reply_memory(&self.caller, &lease).await);
+                }
             }
             let status = status.and_then(|()| {
                 if steps.len() == 0 { Ok(()) } else { self.check_command_may_continue() }
@@ -576,6 +604,7 @@ impl RedisSession {
             return Err(Reply::error("max number of clients reached"));
         }
         self.subscriber.user.clone_from(&principal.name);
+        self.outbox.pool = self.outbox.pool.sub_pool_for_user(&principal.name);
         let caller = Arc::make_mut(&mut self.caller);
         caller.user.clone_from(&principal.name);
         caller.reply_pool =

@@ -36,7 +36,8 @@ pub fn error_details_json(body: &ErrorBody) -> Value {
     details
 }
 
-/// Returns the JSON of a node's error.
-pub(crate) fn error_json(body: &ErrorBody) -> Value {
-    error_json_from_parts(body.code, &body.message, &error_details_json(body))
+/// Returns the JSON of a node's error, with its texts shortened.
+pub(crate) fn error_json(mut body: ErrorBody) -> Value {
+    body.shorten();
+    error_json_from_parts(body.code, &body.message, &error_details_json(&body))
 }

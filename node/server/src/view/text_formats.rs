@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytesize::ByteSize;
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
-use quorate_wire::JobProgress;
+use quorate_wire::{JobProgress, error::shorten};
 
 /// The maximum length of a duration's text. `humantime` may panic on texts that add up to exactly
 /// 2^64 seconds, and all of those are longer than this.
@@ -18,7 +18,7 @@ const RFC3339_MS_MAX: u64 = 253_402_300_799_999;
 /// The result is a whole number of milliseconds that fits into a `u64`, as the protocol needs it.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     if text.len() > DURATION_CHARS_MAX {
-        return Err(format!("{text:?} is too long"));
+        return Err(format!("{:?} is too long", shorten(text)));
     }
     let duration = match text.parse() {
         Ok(seconds) => Duration::from_secs(seconds),

@@ -10,7 +10,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{BucketAndKey, KeyQueues, MULTI_KEY_MEMORY_WAIT, ReplySender, node_response_to_result};
 use crate::{
-    memory::pool::ALWAYS_GRANTED_LEASE_BYTES, net::buffer_pools::count_and_build_overload_error,
+    memory::pool::ALWAYS_GRANTED_LEASE_BYTES,
+    net::buffer_pools::{BUDGET_EXEMPT_RESPONSE_BYTES, count_and_build_overload_error},
 };
 
 /// The pause before a read checks again for memory.
@@ -74,10 +75,25 @@ impl KeyQueues {
                 && self
                     .all_new_submissions(queue_key, |later| later.caller.user == first.caller.user);
             if !retries {
-                return response;
+                return response.map(|response| self.charge_values(&first.caller.user, response));
             }
             sleep(MEMORY_RETRY_BACKOFF).await;
         }
+    }
+
+    /// Charges the large values of a read until the queue and all replies that share them are done.
+    fn charge_values(&self, user: &str, mut response: Response) -> Response {
+        if let Response::Got(reply) = &mut response {
+            for sibling in &mut reply.siblings {
+                let bytes = sibling.value_bytes();
+                if let Some(value) = sibling.value.take_if(|_| BUDGET_EXEMPT_RESPONSE_BYTES < bytes)
+                {
+                    let lease = self.host.buffers.charge_response(user, bytes);
+                    sibling.value = Some(lease.attach_to_bytes(value));
+                }
+            }
+        }
+        response
     }
 
     /// True if `predicate` holds for all submissions that the key's queue has not taken yet.
@@ -131,13 +147,7 @@ impl KeyQueues {
             response = ordinary_read => return response,
         };
         let pending = self.host.submit_request(request.clone(), &caller.principal());
-        let mut response = node_response_to_result(pending.await.ok())?;
-        if let Response::Got(reply) = &mut response {
-            let buffers = &self.host.buffers;
-            for value in reply.siblings.iter_mut().filter_map(|sibling| sibling.value.as_mut()) {
-                *value = buffers.charge_bytes_to_response_pool(&caller.user, std::mem::take(value));
-            }
-        }
+        let response = node_response_to_result(pending.await.ok())?;
         if !first.may_overdraw() {
             return Err(count_and_build_overload_error(Limit::AnswerBytes, &self.host.metrics));
         }

@@ -40,7 +40,10 @@ fn run(subscriber: &mut Subscriber, command: &str) -> Vec<String> {
         panic!("{command} changes no subscription");
     };
     let replies = subscriber.change_subscriptions(spec.name, change, &argv[1..]);
-    replies.unwrap_or_else(|error| vec![error]).iter().map(format_reply).collect()
+    let messages =
+        subscriber.take_messages_before(change).into_iter().map(QueuedMessage::into_reply);
+    let replies = messages.chain(replies.unwrap_or_else(|error| vec![error]));
+    replies.map(|reply| format_reply(&reply)).collect()
 }
 
 fn subscribed(channels: &Arc<SubscriptionRegistry>, command: &str) -> Subscriber {
@@ -84,7 +87,7 @@ async fn message_reaches_each_active_subscription_once() {
     assert_eq!(channels.deliver_locally("app", message("a", "1")).await, 2);
     let sharded = PubSubMessage { is_sharded: true, ..message("a", "2") };
     assert_eq!(channels.deliver_locally("app", sharded).await, 1);
-    assert_eq!(format_reply(&one.next_message().await), "message a 1");
+    assert_eq!(format_reply(&one.next_message().await.into_reply()), "message a 1");
     let last = ["pmessage [ac]* a 1", "smessage a 2", "unsubscribe a 2", "unsubscribe b 1"];
     assert_eq!(run(&mut one, "unsubscribe"), last);
     assert_eq!(channels.deliver_locally("app", message("b", "3")).await, 0);
@@ -128,7 +131,7 @@ async fn unwritten_replies_count_towards_subscriber_backlog() {
     let mut unwritten = Vec::new();
     while channels.deliver_locally("app", message("a", vec![0; MIB])).await == 2 {
         reader.next_message().await;
-        unwritten.push(stuck.next_message().await);
+        unwritten.push(stuck.next_message().await.into_reply());
         assert!(unwritten.len() <= 8);
     }
     assert!(
