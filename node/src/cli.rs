@@ -41,7 +41,7 @@ use clap::FromArgMatches as _;
 use quorate_server::observe::logging;
 
 #[doc(hidden)]
-pub use self::bulk::files_of_backup;
+pub use self::bulk::{read_backup_offline, read_import_offline};
 use self::{
     arguments::{Cli, Command, ShellOrManualCommand},
     bulk::BulkCommand,

@@ -14,7 +14,7 @@ pub use self::{
     reader::{
         DEPTH_MAX, DocumentParseError, FIELDS_MAX, NAME_BYTES_MAX, parse, parse_with_field_limit,
     },
-    restore_conflicts::conflicts_to_documents,
+    restore_conflicts::ConflictTree,
     tree::{
         Json, Object, count_fields, json_content_type, json_pointer, merge_patch, render,
         write_quoted_field_name,

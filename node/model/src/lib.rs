@@ -51,6 +51,7 @@ pub mod key;
 pub mod limits;
 pub mod node_map;
 pub mod quorum;
+mod sorted_set;
 pub mod storage;
 pub mod transfer_time_share;
 pub mod versions;

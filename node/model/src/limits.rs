@@ -11,6 +11,14 @@ use quorate_wire::frame::VALUE_BYTES_MAX;
 /// (`record_bytes`).
 pub const RECORD_METADATA_BYTES: usize = 1 << 20;
 
+/// The most siblings that a restore may write to a key (`restored_siblings`). A restore is exempt from the
+/// limits of its bucket, because merges can exceed them, but no merge comes near this number.
+pub const RESTORED_SIBLINGS_MAX: usize = 100_000;
+
+/// The most fields of a restored document, and the most fields and values in its conflicts
+/// (`restored_fields`). That is more than fit into `record_bytes`.
+pub const RESTORED_FIELDS_MAX: usize = 1_000_000;
+
 /// Limits and timeouts of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {

@@ -21,6 +21,7 @@
 
 mod causal_context;
 pub mod codec;
+mod comparison_count;
 mod digest;
 mod dot;
 mod dot_allocation;
@@ -37,6 +38,7 @@ mod version_set;
 mod version_vector;
 mod write_checks;
 
+pub use comparison_count::count_comparisons;
 pub use digest::{digest, key_listing_digest};
 pub(crate) use version_set::{RecentOps, RetriedOps};
 pub use write_checks::{Precondition, Rejection, WriteConstraints};

@@ -12,7 +12,7 @@ mod restore_marker;
 mod retry;
 mod write_batches;
 
-pub use self::backup::files_of_backup;
+pub use self::{backup::read_backup_offline, import::read_import_offline};
 
 use std::time::Duration;
 

@@ -12,8 +12,9 @@
     reason = "anything unexpected is a finding"
 )]
 
-mod backup_manifest;
+mod cost;
 mod cursor;
+mod files;
 mod frames;
 mod http;
 mod in_memory_cluster;
@@ -39,7 +40,7 @@ pub struct FuzzTarget {
 }
 
 /// All targets.
-pub static TARGETS: [FuzzTarget; 12] = [
+pub static TARGETS: [FuzzTarget; 13] = [
     FuzzTarget::new("frames", frames::fuzz_stream, frames::stream_seeds),
     FuzzTarget::new("client", frames::fuzz_client, frames::client_seeds),
     FuzzTarget::new("peer", frames::fuzz_peer, frames::peer_seeds),
@@ -50,8 +51,9 @@ pub static TARGETS: [FuzzTarget; 12] = [
     FuzzTarget::new("resp", redis::resp, redis::resp_seeds),
     FuzzTarget::new("lua", redis::lua, Vec::new),
     FuzzTarget::new("rdb", redis::rdb, redis::rdb_seeds),
-    FuzzTarget::new("manifest", backup_manifest::run, Vec::new),
+    FuzzTarget::new("files", files::run, files::seeds),
     FuzzTarget::new("sizes", size_amplification::run, size_amplification::seeds),
+    FuzzTarget::new("cost", cost::run, cost::seeds),
 ];
 
 impl FuzzTarget {
@@ -120,3 +122,6 @@ mod tests {
         });
     }
 }
+#[test] fn tmp_mutate(){ let name=std::env::var("T").unwrap(); let t=TARGETS.iter().find(|t|t.name==name).unwrap(); let inputs=t.inputs(); let mut s=0x9E3779B97F4A7C15u64; let mut r=||{s^=s<<13;s^=s>>7;s^=s<<17;(s>>20) as usize}; let n:usize=std::env::var("N").unwrap().parse().unwrap(); let mut ok=0;
+for _ in 0..n { let mut i=inputs[r()%inputs.len()].clone(); i.truncate(2500); for _ in 0..1+r()%4 { let at=r()%i.len(); match r()%5 {0=>i[at]=r() as u8,1=>{let b=b"\"\n\r,\t{}[]0-9e.\\/~"; i.insert(at.max(1),b[r()%b.len()])},2=>{if at>0{i.remove(at);}},3=>{let o=&inputs[r()%inputs.len()];let a=r()%o.len();let l=(r()%30).min(o.len()-a); i.splice(at.max(1)..at.max(1),o[a..a+l].iter().copied());},_=>i[at]^=1<<(r()%8)} }
+ match std::panic::catch_unwind(||(t.run)(&i)){Ok(x)=>ok+=usize::from(x.is_some()),Err(_)=>println!("FAIL {}",HEXLOWER.encode(&i))} } println!("accepted {ok} of {n}"); }

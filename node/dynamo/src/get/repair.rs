@@ -395,8 +395,7 @@ impl ReadCoordinator {
     /// True if the read is for a feed, and a replica still has an expired value that `merged` has removed.
     /// A feed shows such values, so a later page could bring it back.
     fn replica_has_expired_value(&self, versions: &VersionSet, merged: &VersionSet) -> bool {
-        let is_removed =
-            |dot| merged.siblings().any(|(of, sibling)| of == dot && sibling.value.is_none());
+        let is_removed = |dot| merged.sibling(dot).is_some_and(|sibling| sibling.value.is_none());
         !self.nodes_that_reported_change().is_empty()
             && versions.siblings().any(|(dot, sibling)| sibling.value.is_some() && is_removed(dot))
     }

@@ -51,24 +51,9 @@ pub fn parse_with_field_limit(
     text: &Bytes,
     fields_max: usize,
 ) -> Result<Object, DocumentParseError> {
-    let unicode = str::from_utf8(text).map_err(|error| {
-        let byte = error.valid_up_to() + 1;
-        DocumentParseError(format!("the value is not JSON: invalid UTF-8 at byte {byte}"))
-    })?;
-    let mut reader = Reader {
-        text,
-        position: 0,
-        depth: 0,
-        fields: 0,
-        fields_max,
-        array_text: Vec::new(),
-        error_path: Vec::new(),
-    };
-    let mut parser = serde_json::Deserializer::from_str(unicode);
-    let value = TreeBuilder(&mut reader).deserialize(&mut parser);
-    match value.and_then(|value| parser.end().map(|()| value)) {
-        Ok(Json::Object(object)) => Ok(object),
-        Ok(Json::Leaf(leaf)) => {
+    match parse_value(text, 0, fields_max)? {
+        Json::Object(object) => Ok(object),
+        Json::Leaf(leaf) => {
             let kind = match leaf.first() {
                 Some(b'[') => "an array",
                 Some(b'"') => "a string",
@@ -78,8 +63,32 @@ pub fn parse_with_field_limit(
             };
             Err(DocumentParseError(format!("the value is {kind}, not a JSON object")))
         }
-        Err(error) => Err(reader.describe_error(&error)),
     }
+}
+
+/// Reads any value that lies within `depth` objects.
+pub(super) fn parse_value(
+    text: &Bytes,
+    depth: usize,
+    fields_max: usize,
+) -> Result<Json, DocumentParseError> {
+    let unicode = str::from_utf8(text).map_err(|error| {
+        let byte = error.valid_up_to() + 1;
+        DocumentParseError(format!("the value is not JSON: invalid UTF-8 at byte {byte}"))
+    })?;
+    let mut reader = Reader {
+        text,
+        position: 0,
+        depth,
+        fields: 0,
+        fields_max,
+        array_text: Vec::new(),
+        error_path: Vec::new(),
+    };
+    let mut parser = serde_json::Deserializer::from_str(unicode);
+    let value = TreeBuilder(&mut reader).deserialize(&mut parser);
+    let value = value.and_then(|value| parser.end().map(|()| value));
+    value.map_err(|error| reader.describe_error(&error))
 }
 
 struct Reader<'a> {

@@ -18,7 +18,10 @@ use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::command::{Table, Write};
-use crate::versions::codec::{self, Malformed, Reader};
+use crate::{
+    sorted_set::SortedSet,
+    versions::codec::{self, Malformed, Reader},
+};
 
 /// The length of a record's header: magic, version, flags and checksum.
 pub(super) const HEADER_BYTES: usize = 7;
@@ -34,11 +37,9 @@ pub(super) struct ChunkByteRange {
     hash: u64,
 }
 
-impl ChunkByteRange {
-    /// Returns the chunk's key in [`Table::Chunks`]. `record` is the key of its record.
-    fn chunk_store_key(&self, record: &[u8]) -> Bytes {
-        [record, &self.hash.to_be_bytes()].concat().into()
-    }
+/// Returns the key in [`Table::Chunks`] of the chunk with this hash. `record` is the key of its record.
+fn chunk_store_key(record: &[u8], hash: u64) -> Bytes {
+    [record, &hash.to_be_bytes()].concat().into()
 }
 
 /// The byte ranges of an encoded record's body and chunks.
@@ -117,7 +118,7 @@ pub fn is_chunked(record: &[u8]) -> bool {
 
 /// Returns the keys in [`Table::Chunks`] that a record lists. `key` is its key in [`Table::Objects`].
 pub fn chunk_keys(key: &[u8], record: &[u8]) -> impl Iterator<Item = Bytes> {
-    listed_chunks(record).into_iter().map(|chunk| chunk.chunk_store_key(key))
+    listed_chunks(record).into_iter().map(|chunk| chunk_store_key(key, chunk.hash))
 }
 
 fn listed_chunks(record: &[u8]) -> SmallVec<[ChunkByteRange; 2]> {
@@ -143,19 +144,16 @@ pub fn store_writes_for_record<'a>(
         writes.push(Write::Put { table: Table::Objects, key, value: new.clone() });
         return writes;
     }
-    let earlier: SmallVec<[_; 2]> = earlier.into_iter().map(listed_chunks).collect();
+    let hashes = |chunks: &[ChunkByteRange]| chunks.iter().map(|chunk| chunk.hash).collect();
+    let earlier: SmallVec<[SortedSet<u64>; 2]> =
+        earlier.into_iter().map(|record| hashes(&listed_chunks(record))).collect();
     let layout = new.and_then(|new| RecordLayout::parse_if_chunked(new));
     let chunks = layout.as_ref().map_or(&[][..], |layout| &layout.chunks);
-    let lists = |chunks: &[ChunkByteRange], one: &ChunkByteRange| {
-        chunks.iter().any(|chunk| chunk.hash == one.hash)
-    };
+    let kept = hashes(chunks);
+    let dropped = earlier.iter().flat_map(SortedSet::iter).filter(|hash| !kept.contains(hash));
     let table = Table::Chunks;
-    for chunk in earlier.iter().flatten().filter(|chunk| !lists(chunks, chunk)) {
-        let key = chunk.chunk_store_key(&key);
-        let write = Write::Delete { table, key };
-        if !writes.contains(&write) {
-            writes.push(write);
-        }
+    for hash in dropped.copied().collect::<SortedSet<u64>>().iter() {
+        writes.push(Write::Delete { table, key: chunk_store_key(&key, *hash) });
     }
     let Some(new) = new else {
         let table = Table::Objects;
@@ -163,8 +161,8 @@ pub fn store_writes_for_record<'a>(
         return writes;
     };
     for chunk in chunks {
-        if !earlier.iter().all(|stored| lists(stored, chunk)) {
-            let key = chunk.chunk_store_key(&key);
+        if !earlier.iter().all(|stored| stored.contains(&chunk.hash)) {
+            let key = chunk_store_key(&key, chunk.hash);
             let value = new.slice(chunk.range.clone());
             writes.push(Write::Put { table, key, value });
         }
@@ -193,7 +191,7 @@ pub fn reassemble<E>(
         RecordLayout::parse_if_chunked(&head).filter(|parts| parts.body.end == head.len())
     {
         let found =
-            layout.chunks.iter().map(|chunk| get(Table::Chunks, &chunk.chunk_store_key(key)));
+            layout.chunks.iter().map(|chunk| get(Table::Chunks, &chunk_store_key(key, chunk.hash)));
         if let Some(mut parts) = found.collect::<Result<Option<Vec<Bytes>>, E>>()? {
             parts.insert(0, head);
             return Ok(Some(parts.concat().into()));

@@ -4,6 +4,8 @@
 //! A dot is never reused, even if data is lost or restored; see [`super::new_actor_rules`]. If that
 //! fails, [`super::reused_dots`] separates the writes.
 
+#![allow(clippy::derived_hash_with_manual_eq, reason = "counted comparisons equal derived ones")]
+
 use std::fmt;
 
 use quorate_ring::NodeUuid;
@@ -11,9 +13,17 @@ use quorate_wire::OpIdParts;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128};
 
+use super::comparison_count::counted_comparisons;
+
+counted_comparisons!(Actor: uuid, epoch);
+counted_comparisons!(Dot: actor, n);
+counted_comparisons!(OpId: principal, id);
+counted_comparisons!(OpHash: writer_and_seq, id_hash);
+
 /// The id under which a node counts its writes to a key, in version vectors and dots. If the node can no
 /// longer prove that it knows all those writes, it starts a new epoch, which is a new actor.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(not(debug_assertions), derive(PartialEq, PartialOrd, Ord))]
 pub struct Actor {
     /// The UUID of the data directory (node) that allocates the dots.
     pub uuid: NodeUuid,
@@ -31,7 +41,8 @@ impl Actor {
 }
 
 /// The unique identifier of one write to one key: an actor and its sequence number.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Eq, Hash)]
+#[cfg_attr(not(debug_assertions), derive(PartialEq, PartialOrd, Ord))]
 pub struct Dot {
     /// The actor that coordinated the write.
     pub actor: Actor,
@@ -55,7 +66,8 @@ impl Dot {
 }
 
 /// The unique id of a client's write request. Retries have the same id, at whichever node they arrive.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Eq, Hash)]
+#[cfg_attr(not(debug_assertions), derive(PartialEq, PartialOrd, Ord))]
 pub struct OpId {
     /// Hash of the name in the client's certificate, so that ids of different clients cannot
     /// collide.
@@ -70,7 +82,8 @@ pub struct OpId {
 ///
 /// A new write whose hash collides with a remembered one is mistaken for a retry. This gives an attacker
 /// nothing: anyone who can write the key can also delete it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Eq, Hash)]
+#[cfg_attr(not(debug_assertions), derive(PartialEq, PartialOrd, Ord))]
 pub struct OpHash {
     /// 48 bits of the writer's hash, and then the operation's number.
     writer_and_seq: u64,

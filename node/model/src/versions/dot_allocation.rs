@@ -9,7 +9,6 @@
 use bytes::Bytes;
 use quorate_ring::NodeUuid;
 use quorate_wire::ContentType;
-use smallvec::SmallVec;
 
 use super::{
     causal_context::Context,
@@ -17,7 +16,7 @@ use super::{
     hlc_timestamp::HlcTimestamp,
     new_actor_rules::{self, NewActorReason},
     retry_status::RetryStatus,
-    version_set::{RecentOp, Sibling, VersionSet, superseded_op_entry},
+    version_set::{RecentOp, Sibling, SupersededOps, VersionSet, superseded_op_entry},
     version_vector::VersionVector,
 };
 
@@ -289,14 +288,12 @@ impl VersionSet {
         self.recent_ops.evict_expired(write.op_id_clock_ms());
         let at_ms = self.recent_ops.timestamp_for_superseded_ops(write.written_at_ms, write.now_ms);
         let seen = |(dot, sibling): &mut (Dot, Sibling)| {
-            context.vector.covers(*dot) || context.seen_ops.contains(&sibling.op)
+            context.vector.covers(*dot) || context.seen_ops.binary_search(&sibling.op).is_ok()
         };
-        let replaced: SmallVec<[_; 1]> = self.siblings.extract_if(.., seen).collect();
-        for (_, gone) in replaced {
-            if !self.siblings.iter().any(|(_, live)| live.op == gone.op) {
-                self.recent_ops.insert(superseded_op_entry(&gone, at_ms));
-            }
-        }
+        let replaced = self.siblings.extract_if(.., seen);
+        let gone: SupersededOps =
+            replaced.map(|(_, gone)| superseded_op_entry(&gone, at_ms)).collect();
+        self.remember_superseded_ops(&gone);
         for op in &context.seen_ops {
             self.recent_ops.insert(RecentOp { op: op.hash(), request_hash: 0, at_ms });
         }

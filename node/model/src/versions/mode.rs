@@ -28,6 +28,8 @@ pub mod or_set;
 pub mod siblings;
 pub mod strong;
 
+use std::{cell::RefCell, collections::BTreeSet};
+
 use quorate_wire::{BucketInfo, Mode};
 
 pub use self::interface::{
@@ -195,14 +197,18 @@ impl VersionSet {
     /// this same state, and no older state can reach the owners any more.
     #[must_use]
     pub fn prunable_actors(&self) -> Vec<Actor> {
-        let is_live = |actor: &Actor| {
-            self.mode_behavior().any_live_dot_matches(self, &|dot| dot.actor == *actor)
-        };
-        match self.mode_behavior().compaction_kind() {
-            RecordCompactionKind::PruneVector => {
-                self.vector.retired_actors().filter(|actor| !is_live(actor)).collect()
-            }
+        let mut prunable = match self.mode_behavior().compaction_kind() {
+            RecordCompactionKind::PruneVector => self.vector.retired_actors().collect(),
             RecordCompactionKind::CompactCounter(_) => Vec::new(),
+        };
+        if !prunable.is_empty() {
+            let live = RefCell::new(BTreeSet::new());
+            self.mode_behavior().any_live_dot_matches(self, &|dot| {
+                live.borrow_mut().insert(dot.actor);
+                false
+            });
+            prunable.retain(|actor| !live.borrow().contains(actor));
         }
+        prunable
     }
 }

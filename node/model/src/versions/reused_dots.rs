@@ -20,6 +20,7 @@ use super::{
     version_set::{ModeState, Sibling, VersionSet},
     version_vector::VersionVector,
 };
+use crate::sorted_set::SortedSet;
 
 impl Dot {
     /// Returns the dot that replaces this one for a write. `write` has the parts that identify the write.
@@ -94,18 +95,19 @@ impl VersionSet {
 
     /// Returns a copy that can be merged with `other`: the writes under the `reused` dots have substitutes.
     pub(super) fn with_substitute_dots(&self, reused: &[Dot], other: &Self) -> Self {
+        let reused: SortedSet<Dot> = reused.iter().copied().collect();
         let mut state = self.clone();
         match self.mode {
             ModeState::Siblings | ModeState::Lww { .. } => {
                 for (dot, sibling) in &mut state.siblings {
                     if reused.contains(dot) {
                         *dot = sibling.substitute_dot(*dot, self.ordering_timestamp());
-                        state.vector.insert(*dot);
                     }
                 }
+                state.vector.insert_all(state.siblings.iter().map(|(dot, _)| *dot));
                 state.siblings.sort_by_key(|(dot, _)| *dot);
             }
-            ModeState::Document(_) => state.substitute_document_dots(reused),
+            ModeState::Document(_) => state.substitute_document_dots(&reused),
             ModeState::Counter(_) => {
                 if let Some(theirs) = other.counter() {
                     state.change_counter(|ours| ours.substitute_reused_dots(theirs));

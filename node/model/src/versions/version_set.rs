@@ -36,6 +36,7 @@ use super::{
     mode::{counter::state::Counter, document::state::Document, strong::state::StrongState},
     version_vector::VersionVector,
 };
+use crate::sorted_set::SortedSet;
 
 /// One version of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -366,11 +367,11 @@ impl VersionSet {
             if sibling.value.is_none() {
                 continue;
             }
-            match self.siblings.iter().find(|(own, _)| own == dot) {
+            match self.sibling(*dot) {
                 // Our copy has no value because it has expired. The merge removes the value from
                 // the digest too.
-                Some((_, ours)) if ours.value.is_none() => {}
-                Some((_, ours)) => sibling.value.clone_from(&ours.value),
+                Some(ours) if ours.value.is_none() => {}
+                Some(ours) => sibling.value.clone_from(&ours.value),
                 None if self.vector.covers(*dot) => {}
                 None => return None,
             }
@@ -383,7 +384,7 @@ impl VersionSet {
         merged.merge_given_reused_dots(&other, &[]);
         // In last-write-wins mode, a version from the digest may win by its timestamp. So check that we
         // have the value of every version in the merged state.
-        let has = |dot: &Dot| self.siblings.iter().any(|(own, _)| own == dot);
+        let has = |dot: &Dot| self.index_of_dot(*dot).is_some();
         let whole = |(dot, sibling): &(Dot, Sibling)| sibling.value.is_none() || has(dot);
         merged.siblings.iter().all(whole).then_some(merged)
     }
@@ -431,6 +432,11 @@ impl VersionSet {
         state
     }
 
+    /// Returns the version with this dot.
+    pub fn sibling(&self, dot: Dot) -> Option<&Sibling> {
+        self.index_of_dot(dot).map(|at| &self.siblings[at].1)
+    }
+
     /// The index of the version with this dot.
     pub(super) fn index_of_dot(&self, dot: Dot) -> Option<usize> {
         let found = self.siblings.binary_search_by_key(&dot, |(own, _)| *own);
@@ -450,14 +456,17 @@ impl VersionSet {
         let mut changed = merge_versions(self, other, &mut gone);
         changed |= self.vector.join(&other.vector);
         changed |= self.recent_ops.merge(&other.recent_ops);
-        for entry in gone {
-            // Remember the discarded version's operation as superseded, unless it still has a live
-            // version. In that case only a duplicate was discarded.
-            if self.siblings().all(|(_, live)| live.op.hash() != entry.op) {
-                changed |= self.recent_ops.insert(entry);
-            }
+        changed | self.remember_superseded_ops(&gone)
+    }
+
+    /// Remembers the operations of discarded versions as superseded, unless they still have a live version.
+    /// In that case only a duplicate was discarded. Returns true if the list of operations changed.
+    pub(super) fn remember_superseded_ops(&mut self, gone: &[RecentOp]) -> bool {
+        if gone.is_empty() {
+            return false;
         }
-        changed
+        let live: SortedSet<_> = self.siblings().map(|(_, live)| live.op.hash()).collect();
+        self.recent_ops.insert_all(gone.iter().filter(|gone| !live.contains(&gone.op)).copied())
     }
 
     /// Adopts the later deduplication horizon, and evicts excess operation ids. True if the horizon advanced.

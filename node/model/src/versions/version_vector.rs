@@ -6,7 +6,7 @@
 //! the versions that it covered. Only garbage collection removes entries, after all owners have agreed
 //! (see `gc`).
 
-use std::cmp::Ordering;
+use std::cmp::{Ordering, Reverse};
 
 use quorate_ring::NodeUuid;
 
@@ -141,6 +141,13 @@ impl VersionVector {
             }
             Err(index) => self.entries.insert(index, (dot.actor, dot.n)),
         }
+    }
+
+    /// Like [`insert`](Self::insert) for each of `dots`, but moves the existing entries only once.
+    pub(crate) fn insert_all(&mut self, dots: impl Iterator<Item = Dot>) {
+        self.entries.extend(dots.map(|dot| (dot.actor, dot.n)));
+        self.entries.sort_by_key(|&(actor, n)| (actor, Reverse(n)));
+        self.entries.dedup_by_key(|(actor, _)| *actor);
     }
 
     /// Returns the actors that will create no more dots, because this version vector has a newer actor (a

@@ -347,8 +347,8 @@ impl Replica {
             RestoreMethod::Versions => {
                 Ok(payload.restore_versions(local, &mut self.dot_allocator, write))
             }
-            RestoreMethod::Document(layers) => {
-                payload.restore_document(local, &mut self.dot_allocator, &write, layers)
+            RestoreMethod::Document(conflicts) => {
+                payload.restore_document(local, &mut self.dot_allocator, &write, conflicts)
             }
             RestoreMethod::Counter(increment) => {
                 let cleared = local

@@ -4,7 +4,11 @@
 //! caches its entries, and its successor reuses those of unchanged values. Each value is parsed only once
 //! while its key is active or cached.
 
-use std::{borrow::Cow, collections::BTreeSet, sync::Arc};
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use quorate_model::storage::{RecordKey, secondary_index};
@@ -30,10 +34,10 @@ impl LocalRecord {
             return BTreeSet::new();
         };
         let compute = || {
-            let entries_of = |value: &Bytes| {
-                let cached =
-                    previous.and_then(|previous| previous.cached_index_entries(indexes, value));
-                cached.unwrap_or_else(|| secondary_index::entries_of_value(indexes, key, value))
+            let cached = previous.and_then(|previous| previous.cached_index_entries(indexes));
+            let entries_of = |value: &Bytes| match cached.as_ref().and_then(|all| all.get(value)) {
+                Some(entries) => entries.to_vec(),
+                None => secondary_index::entries_of_value(indexes, key, value),
             };
             CachedIndexEntries {
                 indexes: Arc::clone(indexes),
@@ -47,17 +51,16 @@ impl LocalRecord {
         entries.by_value.iter().flatten().cloned().collect()
     }
 
+    /// Returns the cached entries of each value.
     fn cached_index_entries(
         &self,
         indexes: &Arc<[IndexInfo]>,
-        value: &Bytes,
-    ) -> Option<Vec<Bytes>> {
+    ) -> Option<BTreeMap<&Bytes, &[Bytes]>> {
         let Self::Present(stored) = self else {
             return None;
         };
         let cached = stored.index_entries.get().filter(|cached| cached.indexes == *indexes)?;
-        let position = sibling_values(stored).position(|own| own == value)?;
-        Some(cached.by_value[position].clone())
+        Some(sibling_values(stored).zip(cached.by_value.iter().map(Vec::as_slice)).collect())
     }
 }
 

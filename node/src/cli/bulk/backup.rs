@@ -11,6 +11,7 @@ mod encryption;
 mod folder;
 mod key_selection;
 mod manifest;
+mod offline_read;
 mod prune;
 mod read;
 mod restore;
@@ -18,7 +19,7 @@ mod series;
 mod totals;
 mod write;
 
-pub use self::manifest::files_of_backup;
+pub use self::offline_read::read_backup_offline;
 
 use std::{
     cell::RefCell,

@@ -17,11 +17,14 @@ mod dispatch;
 mod line_reader;
 mod misquoted_rows;
 mod numbers;
+mod offline_read;
 mod redis_snapshot;
 mod replace_bucket;
 mod row_parser;
 mod skipped_entries;
 mod worker;
+
+pub use self::offline_read::read_import_offline;
 
 use std::{
     fs::File,
@@ -254,6 +257,18 @@ impl ImportArgs {
         Ok(true)
     }
 
+    /// Returns the parser for a file of lines that begins with `head`.
+    fn line_reader(&self, head: &[u8]) -> Result<LineReader, Failure> {
+        Ok(LineReader {
+            format: self.detect_format(head)?,
+            key_field: self.key.clone(),
+            sort_field: self.sort.clone(),
+            sort_width: self.sort_width,
+            number_columns: self.number.clone(),
+            bytes_max: LINE_BYTES_MAX,
+        })
+    }
+
     /// Determines the format from the options and the first bytes. Rejects a file that would be misparsed.
     fn detect_format(&self, head: &[u8]) -> Result<LineFormat, Failure> {
         if detect_format::is_redis_aof(head) {
@@ -323,14 +338,7 @@ impl ImportRun<'_> {
         mut input: Box<dyn BufRead + Send>,
         file: Option<File>,
     ) -> Result<ImportReport, Failure> {
-        let mut lines = LineReader {
-            format: self.args.detect_format(input.fill_buf()?)?,
-            key_field: self.args.key.clone(),
-            sort_field: self.args.sort.clone(),
-            sort_width: self.args.sort_width,
-            number_columns: self.args.number.clone(),
-            bytes_max: LINE_BYTES_MAX,
-        };
+        let mut lines = self.args.line_reader(input.fill_buf()?)?;
         let lacks_sort_keys =
             self.bucket.sorted && self.args.sort.is_none() && !lines.is_export_format();
         let mut source = ImportInputKind::Values;

@@ -3,6 +3,7 @@
 //! A restore is a compare-and-set at its coordinator. If the key is unchanged since the request's context was
 //! read, all its values are replaced in one step, under new dots. The result is a state that ordinary writes
 //! could have produced through merges, so no limit of the bucket applies, and replicas need no new rule.
+//! Only the far higher limits on restores do, and `document_history`, which repeated restores could exceed.
 //!
 //! Two coordinators may both find the key unchanged. The operation id is therefore derived from the values
 //! and the context: equal restores by different commands merge like the attempts of one write, instead of
@@ -10,7 +11,6 @@
 
 pub(super) mod payload;
 
-use bytes::Bytes;
 use quorate_wire::{BucketInfo, ErrorBody, Limit, Mode, Restore, WriteRequest};
 use xxhash_rust::xxh3::Xxh3;
 
@@ -22,19 +22,20 @@ use super::{
         edit::{EditKind, EditOptions},
     },
     interface::{
-        ReadBeforeWriteRule, WriteCoordinationRules, invalid_for_bucket_error,
-        parse_increment_amount,
+        ReadBeforeWriteRule, WriteCoordinationRules, invalid_argument_error,
+        invalid_for_bucket_error, parse_increment_amount,
     },
 };
 use crate::{
-    json,
+    json::ConflictTree,
+    limits::{RESTORED_FIELDS_MAX, RESTORED_SIBLINGS_MAX},
     versions::{
         causal_context::Context,
-        dot::{Dot, OpId},
+        dot::{Dot, OpId, short_request_hash},
         dot_allocation::{ClientPutOrDelete, ClientWriteOutcome, DotAllocator, apply_client_write},
         hlc_timestamp::HlcTimestamp,
         retry_status::RetryStatus,
-        version_set::{Sibling, VersionSet},
+        version_set::{RecentOp, Sibling, VersionSet},
         write_checks::{Precondition, Rejection, WriteConstraints},
     },
 };
@@ -77,6 +78,12 @@ impl RestorePayload {
             let why = "is not in document mode, so it cannot store conflicts";
             return Err(invalid_for_bucket_error(bucket, why).not_applied());
         }
+        if restore.siblings.len() >= RESTORED_SIBLINGS_MAX {
+            let message = format!(
+                "the key has more than {RESTORED_SIBLINGS_MAX} siblings (limit restored_siblings)"
+            );
+            return Err(invalid_argument_error(message).not_applied());
+        }
         let restore_as = match bucket.mode {
             Mode::Siblings | Mode::Lww | Mode::Strong => RestoreMethod::Versions,
             Mode::Counter => RestoreMethod::Counter(IncrementArgs {
@@ -85,9 +92,7 @@ impl RestorePayload {
                     request.expires_at_ms.map_or(TtlWindowEnd::NEVER_EXPIRES, TtlWindowEnd),
                 ),
             }),
-            Mode::Document => {
-                RestoreMethod::Document(json::conflicts_to_documents(&restore.conflicts)?)
-            }
+            Mode::Document => RestoreMethod::Document(ConflictTree::new(&restore.conflicts)?),
         };
         let began_ms = restore.began_ms.unwrap_or(issued_ms).min(issued_ms);
         Ok(Self {
@@ -149,9 +154,13 @@ impl RestorePayload {
             local.mode_behavior().any_live_dot_matches(local, &|dot| !seen.covers(dot))
         };
         let is_superseded = |n| local.recent_ops.contains(nth_value_op_id(write.op, n).hash());
+        let further_writes = match &self.restore_as {
+            RestoreMethod::Document(conflicts) => conflicts.layer_count(),
+            RestoreMethod::Versions | RestoreMethod::Counter(_) => self.siblings.len(),
+        };
         if is_changed
             || local.find_applied_op(write.op).is_some()
-            || (1..=self.siblings.len() as u64).any(is_superseded)
+            || (1..=further_writes as u64).any(is_superseded)
         {
             return Err(Rejection::PreconditionFailed);
         }
@@ -187,45 +196,43 @@ impl RestorePayload {
         coordinated
     }
 
-    /// Restores a document, then writes the conflict `layers` with older times, so that the same values win.
+    /// Restores a document, and adds its `conflicts` with older times, so that the same values win.
     pub fn restore_document(
         &self,
         local: Option<&VersionSet>,
         allocator: &mut DotAllocator,
         write: &ClientPutOrDelete,
-        layers: &[Bytes],
+        conflicts: &ConflictTree,
     ) -> Result<ClientWriteOutcome, Rejection> {
-        let mut put = |state: Option<&VersionSet>,
-                       n: u64,
-                       value: Option<Bytes>,
-                       context: Context| {
-            let edit = EditOptions {
-                kind: if context.is_empty() { EditKind::BlindPut } else { EditKind::PutAllFields },
-                sets_expiry: true,
-                removes_without_context: false,
-                bytes_max: u32::MAX,
-                fields_max: usize::MAX,
-            };
-            let layer = ClientPutOrDelete {
-                op: nth_value_op_id(write.op, n),
-                context,
-                value,
-                written_at_ms: self.write_time_ms.saturating_sub(n),
-                retry: RetryStatus::No,
-                ..write.clone()
-            };
-            document::write::apply(state, allocator, layer, &NO_WRITE_CHECKS, edit)
+        let edit = EditOptions {
+            kind: if write.context.is_empty() {
+                EditKind::BlindPut
+            } else {
+                EditKind::PutAllFields
+            },
+            sets_expiry: true,
+            removes_without_context: false,
+            bytes_max: u32::MAX,
+            fields_max: RESTORED_FIELDS_MAX,
         };
-        let mut coordinated = put(local, 0, write.value.clone(), write.context.clone())?;
-        if let ClientWriteOutcome::NewVersion { version_set, .. } = &mut coordinated {
-            for (n, layer) in (1..).zip(layers) {
-                let ClientWriteOutcome::NewVersion { version_set: next, .. } =
-                    put(Some(version_set), n, Some(layer.clone()), Context::default())?
-                else {
-                    return Err(Rejection::PreconditionFailed);
-                };
-                *version_set = next;
-            }
+        let put = ClientPutOrDelete {
+            written_at_ms: self.write_time_ms,
+            retry: RetryStatus::No,
+            ..write.clone()
+        };
+        let mut coordinated =
+            document::write::apply(local, allocator, put, &NO_WRITE_CHECKS, edit)?;
+        if let ClientWriteOutcome::NewVersion { dot, version_set, .. } = &mut coordinated {
+            let issued_ms = self.write_time_ms.max(write.now_ms);
+            let at_ms =
+                version_set.recent_ops.timestamp_for_superseded_ops(issued_ms, write.now_ms);
+            let request_hash = short_request_hash(write.request_hash);
+            let layers = (1..=conflicts.layer_count() as u64).map(|n| {
+                let op = RecentOp { op: nth_value_op_id(write.op, n).hash(), request_hash, at_ms };
+                (op, self.write_time_ms.saturating_sub(n))
+            });
+            version_set.add_restored_conflicts(*dot, conflicts, &layers.collect::<Vec<_>>());
+            version_set.recent_ops.flush_tail_and_evict_if_due(write.op_id_clock_ms());
         }
         Ok(coordinated)
     }

@@ -9,6 +9,7 @@
 //! | `state` | the tree of fields, and its merge |
 //! | `resolved_view` | what a reader sees: the JSON text, the conflicts, the expiry |
 //! | `write`, `edit` | what a write does to the record, and to its fields |
+//! | `restore` | how a restore recreates conflicts |
 //! | `delta` | what a write sends to the other replicas |
 //! | `field_hashes` | what a context remembers of the fields |
 
@@ -16,6 +17,7 @@ mod delta;
 pub mod edit;
 pub(crate) mod field_hashes;
 pub(crate) mod resolved_view;
+mod restore;
 pub(crate) mod state;
 #[cfg(test)]
 mod tests;
@@ -40,6 +42,7 @@ use super::interface::{
 };
 use crate::{
     json::{self, FIELDS_MAX, Json, Object},
+    sorted_set::SortedSet,
     versions::{
         causal_context::Context,
         dot::{Actor, Dot, OpId},
@@ -283,7 +286,7 @@ impl VersionSet {
     }
 
     /// Gives the entries under the `reused` dots their [substitute dots](crate::versions::reused_dots).
-    pub(in crate::versions) fn substitute_document_dots(&mut self, reused: &[Dot]) {
+    pub(in crate::versions) fn substitute_document_dots(&mut self, reused: &SortedSet<Dot>) {
         let substitute = |OriginatingWrite { dot, tag, date_ms }| {
             let write: [&[u8]; 2] = [&tag.0.to_le_bytes(), &date_ms.to_le_bytes()];
             if reused.contains(&dot) { dot.substitute_for(&write) } else { dot }
@@ -296,7 +299,7 @@ impl VersionSet {
             }
             entries.sort_by_key(|entry| entry.origin.dot);
         });
-        root.for_each_entry(|entry| self.vector.insert(entry.origin.dot));
+        self.vector.insert_all(document.writes_by_dot().into_iter().map(|(dot, _)| dot));
         self.set_document(document);
     }
 

@@ -22,7 +22,7 @@ pub mod ttl_renewal;
 use bytes::Bytes;
 use quorate_wire::{BucketInfo, ErrorBody, UpdateKind, WriteBasis, WriteRequest};
 
-use self::dead_versions::ExpiredValueLimits;
+use self::{dead_versions::ExpiredValueLimits, retries::LiveOps};
 use super::interface::{
     BucketRules, RecordModeBehavior, ReplicationProtocol, RetryHandling, TtlStartPoint,
     WriteEffect, unsupported_update_error,
@@ -42,9 +42,10 @@ impl VersionSet {
         other: &Self,
         superseded: &mut SupersededOps,
     ) -> MergeCounts {
+        let (our_ops, their_ops) = (LiveOps::new(), LiveOps::new());
         let mut unseen = Vec::new();
         for (dot, theirs) in &other.siblings {
-            match self.status_of_version(*dot, theirs.op) {
+            match self.status_of_version(*dot, theirs.op, &our_ops) {
                 VersionStatus::Held => {}
                 VersionStatus::Superseded => {
                     superseded.push(superseded_op_entry(theirs, theirs.written_at_ms));
@@ -54,7 +55,8 @@ impl VersionSet {
         }
         let before = self.siblings.len();
         self.siblings.retain(|(dot, ours)| {
-            let stays = other.status_of_version(*dot, ours.op) != VersionStatus::Superseded;
+            let stays =
+                other.status_of_version(*dot, ours.op, &their_ops) != VersionStatus::Superseded;
             if !stays {
                 superseded.push(superseded_op_entry(ours, ours.written_at_ms));
             }
@@ -70,10 +72,10 @@ impl VersionSet {
     }
 
     /// Returns what this state knows about the version that the write `op` created under `dot`.
-    fn status_of_version(&self, dot: Dot, op: OpId) -> VersionStatus {
+    fn status_of_version(&self, dot: Dot, op: OpId, live: &LiveOps) -> VersionStatus {
         if self.index_of_dot(dot).is_some() {
             VersionStatus::Held
-        } else if self.vector.covers(dot) || self.has_superseded_op(op) {
+        } else if self.vector.covers(dot) || self.has_superseded_op(op, live) {
             VersionStatus::Superseded
         } else {
             VersionStatus::Unseen

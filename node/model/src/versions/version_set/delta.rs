@@ -44,12 +44,11 @@ impl VersionSet {
         let retried = &self.recent_ops.retried;
         let mut needs_retried = retried.has_entry_since(before.dedup_horizon_ms());
         let was_live = before.siblings().map(|(_, sibling)| &sibling.op);
-        for op in was_live.chain(op_ids).map(|op| op.hash()) {
-            if let Some(entry) = self.recent_ops.find(op) {
-                recent_ops.insert(entry);
-            }
+        let touched = was_live.chain(op_ids).map(|op| op.hash());
+        recent_ops.insert_all(touched.filter_map(|op| {
             needs_retried |= retried.find(op).is_some();
-        }
+            self.recent_ops.find(op)
+        }));
         if needs_retried {
             recent_ops.retried.clone_from(retried);
         }

@@ -41,6 +41,9 @@ pub const OP_ID_RETENTION_MS: u64 = 15 * 60 * 1_000;
 /// The number of ids at which the first immutable segment is created.
 const OPS_FOR_FIRST_SEGMENT: usize = 32;
 
+/// Up to this many ids, inserting each into the tail is cheaper than sorting it.
+const SINGLE_INSERTS_MAX: usize = 8;
+
 /// How long expired ids may stay in a segment, so that it is not rebuilt each time one expires.
 const SEGMENT_EVICTION_GRACE_MS: u64 = 60 * 1_000;
 
@@ -135,7 +138,9 @@ impl RecentOps {
     pub(crate) fn may_have_evicted(&self, target: TimestampedOp) -> bool {
         let in_segment = self.segment.iter_from_hash(target.op);
         let later = in_segment.take_while(|entry| entry.op.is_later_op_of_same_writer(target.op));
-        let mut entry = later.chain(self.tail.iter().copied());
+        let in_tail = &self.tail[self.tail.partition_point(|entry| entry.op <= target.op)..];
+        let in_tail = in_tail.iter().take_while(|entry| entry.op.writer() == target.op.writer());
+        let mut entry = later.chain(in_tail.copied());
         target.at_ms <= self.dedup_horizon_ms
             || entry.any(|entry| entry.timestamped_op().displaces_earlier_op(target))
     }
@@ -184,9 +189,7 @@ impl RecentOps {
             // Fast path for merging a full list into a delta: share the segment instead of copying its ids.
             let ours = mem::replace(&mut self.tail, theirs.tail.clone());
             self.segment = theirs.segment.clone();
-            for entry in ours {
-                self.insert(entry);
-            }
+            self.insert_all(ours);
             return true;
         }
         let segment = (self.segment != theirs.segment).then(|| theirs.segment.iter());
@@ -222,6 +225,34 @@ impl RecentOps {
                 is_new
             }
         }
+    }
+
+    /// Like [`insert`](Self::insert) for each of `entries`, but moves the ids of the tail only a few times.
+    pub(crate) fn insert_all(&mut self, entries: impl IntoIterator<Item = RecentOp>) -> bool {
+        let mut entries = entries.into_iter().fuse();
+        let mut changed = false;
+        for entry in entries.by_ref().take(SINGLE_INSERTS_MAX) {
+            changed |= self.insert(entry);
+        }
+        let merged = |entry: RecentOp| {
+            let known = self.find(entry.op);
+            Some(known.map_or(entry, |known| known.merged_with(entry)))
+                .filter(|merged| known != Some(*merged))
+        };
+        let mut rest: Vec<_> = entries.filter_map(merged).collect();
+        if !rest.is_empty() {
+            self.tail.append(&mut rest);
+            self.tail.sort_by_key(|entry| entry.op);
+            self.tail.dedup_by(|later, kept| {
+                let is_same = later.op == kept.op;
+                if is_same {
+                    *kept = kept.merged_with(*later);
+                }
+                is_same
+            });
+            changed = true;
+        }
+        changed
     }
 
     /// Flushes the tail into a new segment if that is due. A flush forgets the oldest ids beyond the limits,

@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use quorate_ring::Token;
+use quorate_runtime::cluster::buckets::BUCKETS_MAX;
 use quorate_wire::{AccessRules, BucketInfo, ErrorCode, Name};
 use serde::{Deserialize, Serialize};
 
@@ -145,11 +146,6 @@ impl ResumePoint {
     }
 }
 
-/// Returns the names of the files that a manifest lists, or `None` if it is invalid. Public for fuzzing.
-pub fn files_of_backup(manifest: &[u8]) -> Option<Vec<String>> {
-    Some(Manifest::parse(manifest).ok()?.file_names().collect())
-}
-
 /// Returns the id of this instance of the bucket's cluster. `None` before the first configuration change.
 pub(super) fn cluster_instance_id(bucket: &BucketInfo) -> Option<u64> {
     bucket.version_bound.map(|bound| bound.incarnation).filter(|id| *id != 0)
@@ -257,6 +253,10 @@ impl Manifest {
     /// Parses a manifest, and rejects unsafe names, control characters and implausible counts.
     fn parse(bytes: &[u8]) -> Result<Self, String> {
         let manifest: Self = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
+        // Buckets are looked up by a linear search.
+        if manifest.buckets.len().max(manifest.selected_buckets.len()) > BUCKETS_MAX {
+            return Err(format!("it lists more than {BUCKETS_MAX} buckets"));
+        }
         let names = manifest.buckets.iter().map(|part| &part.settings.name);
         let files = manifest.buckets.iter().flat_map(|part| &part.files);
         check_names_unique_and_safe(manifest.selected_buckets.iter())?;

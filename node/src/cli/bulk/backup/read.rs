@@ -430,11 +430,14 @@ fn read_or_salvage_records<'a>(
     }
     match read_validated_index(folder, pair)? {
         Some(index) if !is_intact => {
-            return Ok(Box::new(
-                parse_index_blocks(index)
-                    .flat_map(move |block| salvage_block(&data, block))
-                    .map(Some),
-            ));
+            let mut blocks = parse_index_blocks(index).peekable();
+            let salvaged = iter::from_fn(move || {
+                let (start, keys) = blocks.next()?;
+                // Stop at the next block, or overlapping blocks could all decompress the same bytes.
+                let end = blocks.peek().map_or(data.len(), |(next, _)| data.len().min(*next));
+                Some(salvage_block(data.get(start..end).unwrap_or_default(), keys))
+            });
+            return Ok(Box::new(salvaged.flatten().map(Some)));
         }
         Some(index) => {
             let mut records = parse_compressed_records(data);
@@ -476,13 +479,10 @@ fn bytes_before_corrupt_block(data: &Bytes) -> Bytes {
 }
 
 /// Recovers the intact records from one block of a corrupt file.
-fn salvage_block(data: &[u8], (at, keys): IndexedBlock) -> Vec<(Name, RecordReadResult)> {
+fn salvage_block(data: &[u8], keys: Vec<(Name, IndexEntry)>) -> Vec<(Name, RecordReadResult)> {
     let mut block = HashMap::new();
     let mut bytes = 0;
-    for line in length_limited_lines(
-        GzDecoder::new(data.get(at..).unwrap_or_default()),
-        RECORD_LINE_BYTES_MAX,
-    ) {
+    for line in length_limited_lines(GzDecoder::new(data), RECORD_LINE_BYTES_MAX) {
         if let Ok(record) = BulkRecord::parse(&line) {
             block.insert(record.key.clone(), record);
         }

@@ -1,7 +1,9 @@
 //! Finds the count in a line that is imported into a bucket of counters.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
-use serde_json::{Map, Value};
+use serde_json::value::RawValue;
 
 /// Extracts the count from `value`, a JSON object with exactly one field besides `key_fields` (the names or
 /// JSON pointers of the key and sort key). If `key_fields` is empty, all of `value` is the count.
@@ -9,15 +11,17 @@ pub(super) fn extract_count(value: &Bytes, key_fields: &[String]) -> Result<Byte
     if key_fields.is_empty() {
         return Ok(value.clone());
     }
-    let mut fields: Map<String, Value> =
+    let mut fields: BTreeMap<String, &RawValue> =
         serde_json::from_slice(value).map_err(|error| error.to_string())?;
     for field in key_fields {
         let outermost = field.strip_prefix('/').and_then(|path| path.split('/').next());
         fields.remove(outermost.unwrap_or(field));
     }
     match fields.values().collect::<Vec<_>>()[..] {
-        [Value::String(text)] => Ok(text.clone().into()),
-        [other] => Ok(other.to_string().into()),
+        [count] => {
+            let text = serde_json::from_str::<String>(count.get());
+            Ok(text.unwrap_or_else(|_| count.get().to_owned()).into())
+        }
         _ => Err(format!(
             "a counter needs exactly one column besides its key, containing the count; this line \
              has {:?} and was not imported",

@@ -220,7 +220,7 @@ impl LineReader {
         lines
     }
 
-    fn parse_and_queue_input(
+    pub(super) fn parse_and_queue_input(
         &self,
         mut input: Box<dyn BufRead + Send>,
         sender: &mut LineSender,

@@ -8,6 +8,9 @@ use std::io::{self, BufRead, Read as _};
 /// The bytes with which some editors begin UTF-8 files.
 pub(super) const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
+/// Bounds the parser's memory, as an empty field is much larger than its separator.
+const COLUMNS_MAX: usize = 100_000;
+
 /// Text that is read line by line.
 pub(super) struct TextLineReader {
     pub(super) input: Box<dyn BufRead + Send>,
@@ -94,6 +97,9 @@ impl TextLineReader {
             }
             if state == FieldParseState::Start {
                 fields.push(std::mem::take(&mut field));
+                if fields.len() == COLUMNS_MAX {
+                    break Some(format!("the row has more than {COLUMNS_MAX} columns"));
+                }
             }
             at += 1;
         };
@@ -159,4 +165,19 @@ fn without_line_break(mut line: &[u8]) -> &[u8] {
         line = rest;
     }
     line
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn row_with_too_many_columns_is_rejected_alone() {
+        let text = [COLUMNS_MAX, COLUMNS_MAX - 1].map(|commas| ",".repeat(commas)).join("\n");
+        let input = Box::new(io::Cursor::new(text));
+        let mut text = TextLineReader { input, newline: b'\n', bytes_max: 1 << 20, line_number: 0 };
+        let mut next = || text.next_row(b',').unwrap().unwrap().fields;
+        assert!(next().unwrap_err().contains("columns"));
+        assert_eq!(next().unwrap().len(), COLUMNS_MAX);
+    }
 }

@@ -9,11 +9,14 @@
 //! incremental backups. A sibling with a media type has `content_type`. A document may have `conflicts`, in
 //! the same format as in the response to a get.
 
-use std::{collections::BTreeMap, fmt};
+use std::{fmt, marker::PhantomData, mem};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use quorate_model::json;
+use quorate_model::{
+    json,
+    limits::{RESTORED_FIELDS_MAX, RESTORED_SIBLINGS_MAX},
+};
 use quorate_server::view::data::{ConflictsView, NameView, ValueView};
 use quorate_wire::{
     BucketInfo, Conflicts, ContentType, Mode, Name, Version, frame::RESPONSE_BYTES_MAX,
@@ -23,8 +26,6 @@ use serde_json::value::RawValue;
 
 /// The maximum length of a record's line. It holds all siblings, and JSON may escape one byte as six.
 pub(crate) const RECORD_LINE_BYTES_MAX: usize = 6 * RESPONSE_BYTES_MAX;
-/// Bounds the parser's memory, as an empty sibling is much larger than its JSON. No real key has this many.
-const LINE_SIBLINGS_MAX: usize = 100_000;
 
 /// A key with all its live values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -85,33 +86,77 @@ struct RecordJsonInput {
     sort_base64: Option<String>,
     #[serde(deserialize_with = "bounded_siblings")]
     siblings: Vec<SiblingJsonInput>,
-    #[serde(default)]
-    conflicts: BTreeMap<String, Vec<Box<RawValue>>>,
+    #[serde(default, deserialize_with = "bounded_conflicts")]
+    conflicts: Conflicts,
+}
+
+/// Parses a list of at most `max` elements. That bounds the parser's memory, as a short element is much
+/// larger than its JSON. The limits are those of a restore.
+struct BoundedList<T> {
+    max: usize,
+    too_long: &'static str,
+    element: PhantomData<T>,
+}
+
+impl<'de, T: Deserialize<'de>> de::Visitor<'de> for BoundedList<T> {
+    type Value = Vec<T>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a list")
+    }
+
+    fn visit_seq<A: de::SeqAccess<'de>>(self, mut list: A) -> Result<Vec<T>, A::Error> {
+        let mut elements = Vec::new();
+        while let Some(element) = list.next_element()? {
+            if elements.len() == self.max {
+                return Err(de::Error::custom(self.too_long));
+            }
+            elements.push(element);
+        }
+        Ok(elements)
+    }
+}
+
+impl<'de, T: Deserialize<'de>> de::DeserializeSeed<'de> for BoundedList<T> {
+    type Value = Vec<T>;
+
+    fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<Vec<T>, D::Error> {
+        from.deserialize_seq(self)
+    }
 }
 
 fn bounded_siblings<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<SiblingJsonInput>, D::Error> {
-    struct BoundedSiblingsVisitor;
+    let too_long = "the key has too many siblings (limit restored_siblings)";
+    from.deserialize_seq(BoundedList { max: RESTORED_SIBLINGS_MAX, too_long, element: PhantomData })
+}
 
-    impl<'de> de::Visitor<'de> for BoundedSiblingsVisitor {
-        type Value = Vec<SiblingJsonInput>;
+fn bounded_conflicts<'de, D: Deserializer<'de>>(from: D) -> Result<Conflicts, D::Error> {
+    struct ConflictsVisitor;
+
+    impl<'de> de::Visitor<'de> for ConflictsVisitor {
+        type Value = Conflicts;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            write!(f, "a list of at most {LINE_SIBLINGS_MAX} siblings")
+            f.write_str("a map")
         }
 
-        fn visit_seq<A: de::SeqAccess<'de>>(self, mut list: A) -> Result<Self::Value, A::Error> {
-            let mut siblings = Vec::new();
-            while let Some(sibling) = list.next_element()? {
-                siblings.push(sibling);
-                if siblings.len() > LINE_SIBLINGS_MAX {
-                    return Err(de::Error::invalid_length(siblings.len(), &self));
-                }
+        fn visit_map<A: de::MapAccess<'de>>(self, mut fields: A) -> Result<Conflicts, A::Error> {
+            let too_long = "the document has too many conflicts (limit restored_fields)";
+            let mut conflicts = Conflicts::new();
+            let mut left = RESTORED_FIELDS_MAX;
+            while let Some(pointer) = fields.next_key()? {
+                let max = left.checked_sub(1).ok_or_else(|| de::Error::custom(too_long))?;
+                let values: Vec<&RawValue> =
+                    fields.next_value_seed(BoundedList { max, too_long, element: PhantomData })?;
+                left = max - values.len();
+                let texts = values.iter().map(|value| Bytes::from(value.get().to_owned()));
+                conflicts.insert(pointer, texts.collect());
             }
-            Ok(siblings)
+            Ok(conflicts)
         }
     }
 
-    from.deserialize_seq(BoundedSiblingsVisitor)
+    from.deserialize_map(ConflictsVisitor)
 }
 
 #[derive(Deserialize)]
@@ -169,15 +214,12 @@ impl BulkRecord {
                 "a record with conflicts must have exactly one sibling, the document".to_owned()
             );
         }
-        let conflicts = parsed.conflicts.iter().map(|(pointer, values)| {
-            let texts = values.iter().map(|value| Bytes::from(value.get().to_owned()));
-            (pointer.clone(), texts.collect())
-        });
+        let mut conflicts = parsed.conflicts;
         let siblings = parsed.siblings.into_iter().map(|sibling| {
             Ok(BulkSibling {
                 value: decode_text_or_base64("value", sibling.value, sibling.value_base64)?,
                 content_type: sibling.content_type,
-                conflicts: conflicts.clone().collect(),
+                conflicts: mem::take(&mut conflicts),
                 expires_at_ms: sibling.expires_at_ms,
             })
         });
@@ -191,7 +233,7 @@ impl BulkRecord {
     /// True for a document that is too large for an ordinary put. Merging concurrent writes can produce one.
     pub(crate) fn is_oversized_document(&self, bucket: &BucketInfo) -> bool {
         let is_oversized = |BulkSibling { value, .. }: &BulkSibling| {
-            json::parse_with_field_limit(value, usize::MAX).is_ok_and(|object| {
+            json::parse_with_field_limit(value, RESTORED_FIELDS_MAX).is_ok_and(|object| {
                 value.len() > bucket.value_bytes_max as usize
                     || json::count_fields(&object) > json::FIELDS_MAX
             })
@@ -281,6 +323,14 @@ mod tests {
             assert!(!written.contains(&b'\n'));
             assert_eq!(BulkRecord::parse(&written).unwrap(), record);
         }
+    }
+
+    #[test]
+    fn conflicts_are_limited_over_all_fields() {
+        let values = format!("[{}0]", "0,".repeat(RESTORED_FIELDS_MAX / 2));
+        let conflicts = format!(r#""conflicts":{{"/a":{values},"/b":{values}}}"#);
+        let line = format!(r#"{{"key":"k","siblings":[{{"value":"{{}}"}}],{conflicts}}}"#);
+        assert!(BulkRecord::parse(line.as_bytes()).unwrap_err().contains("restored_fields"));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use quorate_client::{Client, Context, OpId, raw};
-use quorate_model::json::conflicts_to_documents;
+use quorate_model::json::ConflictTree;
 use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, Mode, Name, QuarantineRow, Version};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
@@ -109,7 +109,7 @@ async fn merge_salvaged_document(
     row: &QuarantineRow,
     version: &Version,
 ) -> Result<(), ErrorBody> {
-    let layers = conflicts_to_documents(&version.conflicts)?;
+    let layers = ConflictTree::new(&version.conflicts)?.layer_documents();
     let documents: Vec<_> = version.value.iter().cloned().chain(layers).collect();
     let present = raw::get(client.bucket(bucket).get(&row.key).sort(&row.sort))
         .await
@@ -124,7 +124,7 @@ async fn merge_salvaged_document(
         return raw::write(restore).await.map(drop).map_err(raw::error_body);
     }
     // An existing document keeps its expiry. Use the lowest timestamps, so that its own values win conflicts.
-    let (expires_at_ms, mut at_ms) = match present.siblings.first() {
+    let (expires_at_ms, at_ms) = match present.siblings.first() {
         Some(present) => (present.expires_at_ms, documents.len() as u64),
         None => (version.expires_at_ms, version.written_at_ms.max(documents.len() as u64)),
     };
@@ -135,9 +135,13 @@ async fn merge_salvaged_document(
             None => put.never_expires(),
         }
     };
-    for document in documents {
+    let mut dated: Vec<_> = documents.into_iter().zip((0..=at_ms).rev()).collect();
+    // Write the conflicts oldest first, because a document keeps a history of writes with falling dates.
+    if let Some(conflicts) = dated.get_mut(1..) {
+        conflicts.reverse();
+    }
+    for (document, at_ms) in dated {
         raw::write(raw::backdated(put(document), at_ms)).await.map_err(raw::error_body)?;
-        at_ms -= 1;
     }
     // Finish with an empty write, so that readers see a real modification time instead of a backdated one.
     raw::write(put("{}".into())).await.map_err(raw::error_body)?;

@@ -1,9 +1,11 @@
 //! The values that a restore writes.
 
-use bytes::Bytes;
 use quorate_wire::{Conflicts, RestoredSibling};
 
-use crate::versions::{mode::counter::expiry::IncrementArgs, retry_status::RetryStatus};
+use crate::{
+    json::ConflictTree,
+    versions::{mode::counter::expiry::IncrementArgs, retry_status::RetryStatus},
+};
 
 /// The validated parts of a restore request beyond its first value, such as siblings and conflicts.
 #[derive(Debug, PartialEq, Eq)]
@@ -24,6 +26,6 @@ pub enum RestoreMethod {
     Versions,
     /// The value becomes a single increment.
     Counter(IncrementArgs),
-    /// As concurrent puts: the document, and then these [layers](crate::json::conflicts_to_documents).
-    Document(Vec<Bytes>),
+    /// As concurrent puts: the document, and then the layers of these conflicts.
+    Document(ConflictTree),
 }

@@ -10,7 +10,7 @@ use super::{
     duplicates::{DuplicateEntry, feed_entry_to_hasher},
     state::{CompactedBase, CompactionRound, Counter, Shard},
 };
-use crate::versions::dot::Actor;
+use crate::{sorted_set::SortedSet, versions::dot::Actor};
 
 impl Counter {
     /// A cheap test of whether the counter may need compaction once its entries are old enough.
@@ -29,7 +29,8 @@ impl Counter {
     /// Returns the newest actor of the data directory `uuid` that has a shard in this counter.
     #[must_use]
     pub fn newest_actor_of_data_dir(&self, uuid: NodeUuid) -> Option<Actor> {
-        self.shards.keys().rfind(|actor| actor.uuid == uuid).copied()
+        let mut own = self.shards.range(Actor { uuid, epoch: 0 }..=Actor { uuid, epoch: u64::MAX });
+        own.next_back().map(|(actor, _)| *actor)
     }
 
     /// Proposes a base that compacts all entries up to `upto_ms` (Unix ms); the caller sets its round.
@@ -40,24 +41,20 @@ impl Counter {
         let is_open = |actor: Actor| {
             owners.contains(&actor.uuid) && self.newest_actor_of_data_dir(actor.uuid) == Some(actor)
         };
-        let mut actors: Vec<Actor> = self.shards.keys().copied().collect();
-        actors.retain(|actor| !is_open(*actor) && self.is_shard_idle(*actor, upto_ms));
+        let actors = self.idle_actors(upto_ms).filter(|actor| !is_open(*actor)).collect();
         let mut base = CompactedBase { actors, upto_ms, ..CompactedBase::default() };
         base.sums = self.sums_by_ttl_window(self.shards_to_compact(&base), upto_ms);
         let is_new = !base.actors.is_empty() || self.duplicates_to_compact(&base).next().is_some();
         is_new.then_some(base)
     }
 
-    /// True if `actor` has a shard whose increments and duplicate entries are no newer than `upto_ms`.
-    fn is_shard_idle(&self, actor: Actor, upto_ms: u64) -> bool {
-        let mut newer = self
-            .duplicates
-            .iter()
-            .map(|(_, duplicate)| duplicate)
-            .filter(|duplicate| upto_ms < duplicate.at_ms);
-        let shard = self.shards.get(&actor);
-        shard.is_some_and(|shard| shard.last_increment_ms() <= upto_ms)
-            && !newer.any(|duplicate| duplicate.dots.iter().any(|dot| dot.actor == actor))
+    /// Returns the actors whose increments and duplicate entries are no newer than `upto_ms`, ascending.
+    fn idle_actors(&self, upto_ms: u64) -> impl Iterator<Item = Actor> {
+        let newer = self.duplicates.iter().filter(|(_, duplicate)| upto_ms < duplicate.at_ms);
+        let busy: SortedSet<Actor> =
+            newer.flat_map(|(_, duplicate)| duplicate.dots).map(|dot| dot.actor).collect();
+        let old = self.shards.iter().filter(move |(_, shard)| shard.last_increment_ms() <= upto_ms);
+        old.map(|(actor, _)| *actor).filter(move |actor| !busy.contains(actor))
     }
 
     fn shards_to_compact<'a>(&'a self, base: &'a CompactedBase) -> impl Iterator<Item = &'a Shard> {
@@ -72,9 +69,9 @@ impl Counter {
     /// Hashes the shards and duplicates that `base` replaces. `None` if this state does not match `base`.
     #[must_use]
     pub fn compaction_input_hash(&self, base: &CompactedBase) -> Option<u128> {
-        let is_idle = |actor: &Actor| self.is_shard_idle(*actor, base.upto_ms);
+        let idle: SortedSet<Actor> = self.idle_actors(base.upto_ms).collect();
         let sums = self.sums_by_ttl_window(self.shards_to_compact(base), base.upto_ms);
-        if !base.actors.iter().all(is_idle) || sums != base.sums {
+        if !base.actors.iter().all(|actor| idle.contains(actor)) || sums != base.sums {
             return None;
         }
         let mut hash = Xxh3::new();

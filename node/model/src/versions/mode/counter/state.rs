@@ -368,10 +368,10 @@ impl Counter {
         for copies in copies.chunk_by(|(a, _), (b, _)| a.increment == b.increment) {
             let increment = copies[0].0.increment;
             if copies.len() > 1 || self.duplicates.contains(increment) {
-                let duplicate = found.entry(increment).or_default();
-                for (listed, actor) in copies {
-                    duplicate.merge(&DuplicateIncrementDots::from_recent_increment(*actor, listed));
-                }
+                let dots = copies.iter().map(|&(listed, actor)| Dot { actor, n: listed.n });
+                let at_ms = copies.iter().map(|(listed, _)| listed.at_ms).max().unwrap_or(0);
+                let copies = DuplicateIncrementDots { at_ms, dots: dots.collect() };
+                found.entry(increment).or_default().merge(&copies);
             }
         }
         self.duplicates.add(found);
@@ -496,7 +496,7 @@ impl Counter {
         }
         let holds = |(actor, tally): &(Actor, ShardTotal)| {
             let shard = self.shards.get(actor);
-            self.base.actors.contains(actor)
+            self.base.actors.binary_search(actor).is_ok()
                 || shard.is_some_and(|shard| tally.n <= shard.current.n)
         };
         let covers = seen.voted_round == self.voted_round

@@ -1,15 +1,15 @@
 //! Applies a put, a patch or a delete to the fields of a document.
 
 use bytes::Bytes;
-use smallvec::SmallVec;
 
 use super::{
     field_hashes::{FieldHashes, FieldsReadByClient, PathHash},
     resolved_view::{ResolvedDocument, VisibleValue},
-    state::{Expiry, Field, FieldContent, FieldEntry, OriginatingWrite, RequestDedupTag},
+    state::{Expiry, Field, FieldContent, FieldEntry, OriginatingWrite, RequestDedupTag, tags_of},
 };
 use crate::{
     json::{FIELDS_MAX, Json, MERGED_FIELD_LIMIT_FACTOR, Object},
+    sorted_set::SortedSet,
     versions::version_vector::VersionVector,
 };
 
@@ -200,7 +200,7 @@ impl Editor<'_> {
     /// Removes the entries that the write may replace from a field and all its descendants.
     fn remove_replaceable_entries(&self, field: &mut Field) {
         field.update_entries_recursively(&|entries| {
-            let seen = dedup_tags_of_entries(entries, |entry| self.may_replace_entry(entry));
+            let seen = tags_of(entries.iter().filter(|entry| self.may_replace_entry(entry)));
             entries.retain(|entry| !seen.contains(&entry.origin.tag));
         });
     }
@@ -209,9 +209,9 @@ impl Editor<'_> {
     /// unaffected.
     fn set_field_content(&self, field: &mut Field, content: FieldContent) {
         let entries = &mut field.entries;
-        let unseen_leaves = dedup_tags_of_entries(entries, |entry| {
+        let unseen_leaves = tags_of(entries.iter().filter(|entry| {
             entry.content != FieldContent::Object && !self.may_replace_entry(entry)
-        });
+        }));
         // One entry suffices to mark a field as an object, so the others are replaced even if unseen. Keep
         // those that hide an unseen value, which would reappear if a retry of this write were replaced.
         let is_redundant = |entry: &FieldEntry| {
@@ -220,48 +220,44 @@ impl Editor<'_> {
                 && !matches!(self.scope, ReplaceableEntries::Earlier)
                 && !entry.supersedes.iter().any(|tag| unseen_leaves.contains(tag))
         };
-        let seen = dedup_tags_of_entries(entries, |entry| {
-            self.may_replace_entry(entry) || is_redundant(entry)
-        });
+        let seen = tags_of(
+            entries.iter().filter(|entry| self.may_replace_entry(entry) || is_redundant(entry)),
+        );
         let ranks = entries.iter().map(|entry| entry.origin.conflict_rank());
         let highest = ranks.filter(|(_, tag)| seen.contains(tag)).max();
         // If this write's rank varies by attempt, a retry of any current value may replace it elsewhere.
-        let may_outrank = |entry: &FieldEntry| {
+        let may_outrank = |entry: &&FieldEntry| {
             let is_current_leaf =
                 !entry.is_superseded && matches!(entry.content, FieldContent::Leaf(_));
             self.origin.conflict_rank() < entry.origin.conflict_rank()
                 || !self.has_stable_rank && is_current_leaf
         };
-        let mut superseded = dedup_tags_of_entries(entries, may_outrank);
-        superseded.retain(|tag| seen.contains(tag));
-        superseded.extend(highest.filter(|_| !self.has_stable_rank).map(|(_, tag)| tag));
+        let superseded: SortedSet<RequestDedupTag> = (entries.iter().filter(may_outrank))
+            .map(|entry| entry.origin.tag)
+            .filter(|tag| seen.contains(tag))
+            .chain(highest.filter(|_| !self.has_stable_rank).map(|(_, tag)| tag))
+            .collect();
+        let stays = |tag: &RequestDedupTag| superseded.contains(tag) || !seen.contains(tag);
+        let staying = tags_of(entries.iter().filter(|entry| stays(&entry.origin.tag)));
         // Inherit the `supersedes` lists of the replaced entries, so that hidden values stay hidden.
         let replaced = entries.iter().filter(|entry| seen.contains(&entry.origin.tag));
-        let mut hides: Vec<RequestDedupTag> =
-            replaced.flat_map(|entry| &entry.supersedes).chain(&superseded).copied().collect();
+        let inherited = replaced.flat_map(|entry| &entry.supersedes);
+        let hides: SortedSet<RequestDedupTag> = inherited
+            .filter(|tag| !superseded.contains(tag) && staying.contains(tag))
+            .chain(superseded.iter())
+            .copied()
+            .collect();
         entries.retain(|entry| {
-            let is_superseded = superseded.contains(&entry.origin.tag);
-            entry.is_superseded |= is_superseded;
-            is_superseded || !seen.contains(&entry.origin.tag)
+            entry.is_superseded |= superseded.contains(&entry.origin.tag);
+            stays(&entry.origin.tag)
         });
-        hides.retain(|tag| entries.iter().any(|entry| entry.origin.tag == *tag));
-        hides.sort_unstable();
-        hides.dedup();
         let entry = FieldEntry {
             origin: self.origin,
             content,
             expiry: self.expiry,
             is_superseded: false,
-            supersedes: hides.into(),
+            supersedes: hides.iter().copied().collect(),
         };
         field.insert(entry);
     }
-}
-
-/// Returns the request tags of the chosen entries. Replacing by tag also removes the copies made by retries.
-fn dedup_tags_of_entries(
-    entries: &[FieldEntry],
-    is_chosen: impl Fn(&FieldEntry) -> bool,
-) -> SmallVec<[RequestDedupTag; 4]> {
-    entries.iter().filter(|entry| is_chosen(entry)).map(|entry| entry.origin.tag).collect()
 }

@@ -2,15 +2,23 @@
 //!
 //! The result does not depend on the current time, because a document expires as a whole.
 
-use std::cmp::Reverse;
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 use super::{
     field_hashes::{FieldHashes, PathHash},
-    state::{Document, Expiry, Field, FieldContent, FieldEntry},
+    state::{Document, Expiry, Field, FieldContent, FieldEntry, RequestDedupTag},
 };
-use crate::{json, versions::mode::conflict_list::ConflictList};
+use crate::{
+    json,
+    sorted_set::SortedSet,
+    versions::{dot::Dot, mode::conflict_list::ConflictList},
+};
 
 /// The winning value of a field, which readers see.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,31 +67,25 @@ impl<'a> ResolvedDocument<'a> {
     }
 
     /// Returns the concurrent values of a field.
-    ///
-    /// Superseded entries can hide each other in a cycle. To leave one value visible, an entry that is itself
-    /// hidden can hide only entries of lower rank.
     fn concurrent_entries(self, field: &'a Field) -> impl Iterator<Item = &'a FieldEntry> {
         let live = field.entries.iter().filter(move |entry| self.is_live(entry));
-        let all = live.clone();
-        let hiders = move |tag| all.clone().filter(move |other| other.supersedes.contains(&tag));
+        let has_superseded = live.clone().any(|entry| entry.is_superseded);
+        let unhidden = has_superseded.then(|| unhidden_superseded_dots(&live));
         live.filter(move |entry| {
-            if !entry.is_superseded {
-                return true;
-            }
-            // Fast path: a superseded entry is nearly always hidden by a current one.
-            if hiders(entry.origin.tag).any(|hider| !hider.is_superseded) {
-                return false;
-            }
-            !hiders(entry.origin.tag).any(|hider| {
-                let outranks = entry.origin.conflict_rank() < hider.origin.conflict_rank();
-                outranks || hiders(hider.origin.tag).next().is_none()
-            })
+            !entry.is_superseded
+                || unhidden.as_ref().is_some_and(|dots| dots.contains(&entry.origin.dot))
         })
     }
 
     /// Returns a field's winning value. An object wins over any other value, so no nested edit is hidden.
     pub(super) fn visible_value(self, field: &'a Field) -> Option<VisibleValue<'a>> {
-        if field.children.iter().any(|child| self.visible_value(child).is_some()) {
+        // An object nearly always has an entry that says so, which saves a descent at each level.
+        let is_object = |entry: &FieldEntry| {
+            entry.content == FieldContent::Object && !entry.is_superseded && self.is_live(entry)
+        };
+        if field.entries.iter().any(is_object)
+            || field.children.iter().any(|child| self.visible_value(child).is_some())
+        {
             return Some(VisibleValue::Object);
         }
         let order = |entry: &&FieldEntry| {
@@ -148,9 +150,10 @@ impl<'a> ResolvedDocument<'a> {
                 .collect();
             losers.sort_by_key(|entry| Reverse(entry.origin.conflict_rank()));
             let mut texts = Vec::new();
+            let mut listed = BTreeSet::new();
             for loser in losers {
                 if let FieldContent::Leaf(text) = &loser.content
-                    && !texts.contains(text)
+                    && listed.insert(text)
                 {
                     texts.push(text.clone());
                 }
@@ -188,6 +191,41 @@ impl<'a> ResolvedDocument<'a> {
     }
 }
 
+/// Returns the dots of those superseded entries among a field's `live` ones that no other entry hides.
+///
+/// Superseded entries can hide each other in a cycle. To leave one value visible, an entry that is itself
+/// superseded and listed by another can hide only entries of lower rank.
+fn unhidden_superseded_dots<'a>(
+    live: &(impl Iterator<Item = &'a FieldEntry> + Clone),
+) -> SortedSet<Dot> {
+    let listed_by = |is_hider: &dyn Fn(&FieldEntry) -> bool| -> SortedSet<RequestDedupTag> {
+        let hiders = live.clone().filter(|entry| is_hider(entry));
+        hiders.flat_map(|hider| hider.supersedes.iter().copied()).collect()
+    };
+    let mut candidates: SmallVec<[_; 4]> =
+        live.clone().filter(|entry| entry.is_superseded).collect();
+    // A superseded entry is nearly always hidden by a current one.
+    let hidden = listed_by(&|hider| !hider.is_superseded);
+    candidates.retain(|entry| !hidden.contains(&entry.origin.tag));
+    if !candidates.is_empty() {
+        let listed = listed_by(&|_| true);
+        let hidden = listed_by(&|hider| !listed.contains(&hider.origin.tag));
+        let mut highest_hider = BTreeMap::new();
+        for hider in live.clone() {
+            let rank = hider.origin.conflict_rank();
+            for tag in &hider.supersedes {
+                let highest = highest_hider.entry(tag).or_insert(rank);
+                *highest = rank.max(*highest);
+            }
+        }
+        candidates.retain(|FieldEntry { origin, .. }| {
+            let is_outranked = Some(&origin.conflict_rank()) < highest_hider.get(&origin.tag);
+            !is_outranked && !hidden.contains(&origin.tag)
+        });
+    }
+    candidates.iter().map(|entry| entry.origin.dot).collect()
+}
+
 impl<'a> VisibleValue<'a> {
     /// Returns the text of a leaf, which is never empty, or nothing for an object.
     pub(super) fn leaf_json_text(self) -> &'a [u8] {
@@ -216,6 +254,11 @@ pub(crate) struct DocumentSize {
     pub(crate) bytes: usize,
     /// The greatest number of concurrent leaves in one field.
     pub(super) siblings_per_field: usize,
+    /// The concurrent leaves in all fields.
+    pub(super) leaves: usize,
+    /// What readers do not see: superseded entries, each mention of one in a `supersedes` list, and the
+    /// entries that mark a field as an object again. Expired entries do not count.
+    pub(super) history: usize,
 }
 
 impl DocumentSize {
@@ -228,13 +271,21 @@ impl DocumentSize {
                 size.fields += 1;
                 size.bytes += child.name.len();
             }
-            let mut values = 0;
-            for entry in field.entries.iter().filter(|entry| !entry.is_superseded) {
-                if let FieldContent::Leaf(text) = &entry.content {
-                    size.bytes += text.len();
-                    values += 1;
+            let (mut values, mut objects) = (0, 0_usize);
+            for entry in &field.entries {
+                match &entry.content {
+                    FieldContent::Expired => continue,
+                    _ if entry.is_superseded => size.history += 1,
+                    FieldContent::Object => objects += 1,
+                    FieldContent::Leaf(text) => {
+                        size.bytes += text.len();
+                        values += 1;
+                    }
                 }
+                size.history += entry.supersedes.len();
             }
+            size.history += objects.saturating_sub(1);
+            size.leaves += values;
             size.siblings_per_field = size.siblings_per_field.max(values);
         });
         size

@@ -4,19 +4,28 @@
 //! [`RequestDedupTag`], write the same paths, and count as one write. If a state knows a tag but has no entry
 //! with that tag in some field, it has replaced the field's value for every copy.
 
+use std::cell::OnceCell;
+
 use bytes::Bytes;
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::versions::{
-    dot::{Dot, OpHash},
-    version_vector::VersionVector,
+use crate::{
+    sorted_set::SortedSet,
+    versions::{
+        comparison_count::counted_comparisons,
+        dot::{Dot, OpHash},
+        version_vector::VersionVector,
+    },
 };
 
 /// Identifies a request and its retries. Hashes the request as well as its id, since a client may reuse an
 /// id.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Eq)]
+#[cfg_attr(not(debug_assertions), derive(PartialEq, PartialOrd, Ord))]
 pub(crate) struct RequestDedupTag(pub(crate) u64);
+
+counted_comparisons!(RequestDedupTag: 0);
 
 impl RequestDedupTag {
     /// The tag shared by all [renewal entries](FieldEntry::for_ttl_renewal), which merges tell apart by dot
@@ -139,15 +148,30 @@ pub(super) struct WritesSeenByMergeSide<'a> {
 }
 
 impl WritesSeenByMergeSide<'_> {
-    /// True if this side has seen and replaced the other side's `entry`. `existing` is this side's field.
-    fn has_replaced_entry(&self, entry: &FieldEntry, existing: &[FieldEntry]) -> bool {
-        let OriginatingWrite { dot, tag, .. } = entry.origin;
-        if self.vector.covers(dot) {
-            return existing.iter().all(|own| own.origin.dot != dot);
-        }
-        let is_copy = self.tags.binary_search(&tag).is_ok();
-        is_copy && existing.iter().all(|own| own.origin.tag != tag)
+    /// Returns those of the other side's `entries` that this side has not seen and replaced. `existing` is
+    /// this side's field.
+    fn unreplaced_entries<'e>(
+        &self,
+        entries: &'e [FieldEntry],
+        existing: &[FieldEntry],
+    ) -> impl Iterator<Item = &'e FieldEntry> {
+        let existing_tags = OnceCell::new();
+        entries.iter().filter(move |entry| {
+            let OriginatingWrite { dot, tag, .. } = entry.origin;
+            if self.vector.covers(dot) {
+                return existing.binary_search_by_key(&dot, |own| own.origin.dot).is_ok();
+            }
+            let is_copy = self.tags.binary_search(&tag).is_ok();
+            !is_copy || existing_tags.get_or_init(|| tags_of(existing)).contains(&tag)
+        })
     }
+}
+
+/// Returns the request tags of some entries. Going by tag includes the copies that retries have made.
+pub(super) fn tags_of<'a>(
+    entries: impl IntoIterator<Item = &'a FieldEntry>,
+) -> SortedSet<RequestDedupTag> {
+    entries.into_iter().map(|entry| entry.origin.tag).collect()
 }
 
 impl Field {
@@ -242,18 +266,17 @@ impl Field {
         other: &[FieldEntry],
         theirs: &WritesSeenByMergeSide<'_>,
     ) -> bool {
-        let kept = self.entries.iter().filter(|entry| !theirs.has_replaced_entry(entry, other));
-        let taken = other.iter().filter(|entry| !ours.has_replaced_entry(entry, &self.entries));
+        let kept = theirs.unreplaced_entries(&self.entries, other);
+        let taken = ours.unreplaced_entries(other, &self.entries);
         let mut both: SmallVec<[&FieldEntry; 4]> = kept.chain(taken).collect();
         // For equal dots, the last-set expiry wins, so a late renewal restores content that had expired.
         both.sort_by_key(|&entry| (entry.origin.dot, entry.expiry, &entry.content));
+        let superseded = tags_of(both.iter().copied().filter(|copy| copy.is_superseded));
         let merged: SmallVec<[FieldEntry; 1]> = both
             .chunk_by(|a, b| a.origin.dot == b.origin.dot)
             .filter_map(<[_]>::last)
             .map(|&entry| FieldEntry {
-                is_superseded: both
-                    .iter()
-                    .any(|copy| copy.is_superseded && copy.origin.tag == entry.origin.tag),
+                is_superseded: superseded.contains(&entry.origin.tag),
                 ..entry.clone()
             })
             .collect();

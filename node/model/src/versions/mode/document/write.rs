@@ -27,6 +27,13 @@ use crate::{
 /// How long expired entries are kept in case a delayed TTL renewal revives them, in milliseconds.
 const EXPIRED_RETENTION_MS: u64 = 24 * 3_600 * 1_000;
 
+/// The limit `document_history`: how much [history](DocumentSize::history) a write may leave in a document,
+/// and how much more for each field. A write keeps the values that it replaces but does not outrank, so n
+/// writes with falling dates leave n²/2 in each field. The limit admits 14 such writes to all fields of the
+/// widest document, and 120 to a document with one field.
+const HISTORY_MAX: usize = 16_384;
+const HISTORY_PER_FIELD_MAX: usize = 128;
+
 /// Applies a write to `local`, the merged state of its key.
 pub fn apply(
     local: Option<&VersionSet>,
@@ -57,9 +64,7 @@ pub fn apply(
             json::parse_with_field_limit(text, MERGED_DOCUMENT_FIELDS_MAX.max(edit.fields_max))
         })
         .transpose();
-    let object = object
-        .map_err(|_| Rejection::Invalid("the value is not a JSON object".into()))?
-        .unwrap_or_default();
+    let object = object.map_err(|error| Rejection::Invalid(error.to_string()))?.unwrap_or_default();
     // Do not merge the context into the version vector: it covers all fields, but only some are replaced.
     let context = mem::take(&mut write.context);
     let mut coordinated = allocate_dot(local, allocator, write.clone());
@@ -314,6 +319,15 @@ fn check_document_size_limits(
     }
     if new.siblings_per_field > checks.siblings_max.max(old.siblings_per_field) {
         return Err(Rejection::TooManySiblings(old.siblings_per_field));
+    }
+    // Any write may resolve all conflicts, although it may have to keep and list each value.
+    let history_max = HISTORY_MAX + HISTORY_PER_FIELD_MAX * new.fields + 2 * old.leaves;
+    if new.history > history_max.max(old.history) {
+        return Err(Rejection::Invalid(
+            "too many writes were dated before the values that they replaced (limit \
+             document_history), so check the client's clock, and write again with a new operation id"
+                .into(),
+        ));
     }
     Ok(())
 }

@@ -9,9 +9,12 @@ use std::cmp::Reverse;
 
 use bytes::Bytes;
 
-use crate::versions::{
-    dot::Dot,
-    version_set::{ModeState, Sibling, VersionSet, superseded_op_entry},
+use crate::{
+    sorted_set::SortedSet,
+    versions::{
+        dot::Dot,
+        version_set::{ModeState, Sibling, SupersededOps, VersionSet, superseded_op_entry},
+    },
 };
 
 /// Limits on the number and total size of expired values that a coordinator keeps.
@@ -62,12 +65,10 @@ impl VersionSet {
             return None;
         }
         let mut pruned = self.clone();
-        pruned.siblings.retain(|(dot, _)| superseded.iter().all(|(dropped, _)| dropped != dot));
-        for (_, sibling) in superseded {
-            if pruned.siblings.iter().all(|(_, live)| live.op != sibling.op) {
-                pruned.recent_ops.insert(superseded_op_entry(sibling, sibling.written_at_ms));
-            }
-        }
+        let dots: SortedSet<Dot> = superseded.iter().map(|(dot, _)| *dot).collect();
+        pruned.siblings.retain(|(dot, _)| !dots.contains(dot));
+        let gone = superseded.iter().map(|(_, gone)| superseded_op_entry(gone, gone.written_at_ms));
+        pruned.remember_superseded_ops(&gone.collect::<SupersededOps>());
         Some(pruned)
     }
 }

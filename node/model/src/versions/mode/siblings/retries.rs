@@ -5,23 +5,34 @@
 //! siblings. The operation id ties them together. A merge keeps only one of the duplicates, and a write that
 //! supersedes one of them supersedes them all.
 
-use crate::versions::{
-    causal_context::Context,
-    dot::OpId,
-    dot_allocation::ClientPutOrDelete,
-    version_set::{ModeState, Sibling, VersionSet},
+use std::cell::OnceCell;
+
+use smallvec::SmallVec;
+
+use crate::{
+    sorted_set::SortedSet,
+    versions::{
+        causal_context::Context,
+        dot::OpId,
+        dot_allocation::ClientPutOrDelete,
+        version_set::{ModeState, Sibling, VersionSet},
+    },
 };
+
+/// The operations of a state's live versions, which are collected when they are first needed.
+pub(super) type LiveOps = OnceCell<SortedSet<OpId>>;
 
 impl VersionSet {
     /// True if this state has superseded a version of `op`, and thereby its duplicates under other dots.
-    pub(super) fn has_superseded_op(&self, op: OpId) -> bool {
-        self.recent_ops.contains(op.hash()) || self.is_retried_op_superseded(op)
+    pub(super) fn has_superseded_op(&self, op: OpId, live: &LiveOps) -> bool {
+        self.recent_ops.contains(op.hash()) || self.is_retried_op_superseded(op, live)
     }
 
     /// True if `op` was applied as a retry, and none of its versions is left.
-    fn is_retried_op_superseded(&self, op: OpId) -> bool {
+    fn is_retried_op_superseded(&self, op: OpId, live: &LiveOps) -> bool {
+        let collect = || self.siblings().map(|(_, live)| live.op).collect();
         self.recent_ops.retried.find(op.hash()).is_some()
-            && self.siblings().all(|(_, live)| live.op != op)
+            && !live.get_or_init(collect).contains(&op)
     }
 
     /// Records which operations a retried write has replaced, from the write's context. This state
@@ -48,20 +59,23 @@ impl VersionSet {
     /// Different values under one operation id are a client's mistake, and all stay, so that no value
     /// is lost. An expired version has no value left, so its request hash is compared instead.
     pub(in crate::versions) fn dedup_retries(&mut self) {
-        let siblings = &mut self.siblings;
-        let mut index = 1;
-        while index < siblings.len() {
-            let (earlier, later) = siblings.split_at(index);
-            let (_, this) = &later[0];
-            let duplicate = earlier
-                .iter()
-                .any(|(_, other)| other.op == this.op && is_retry_duplicate(other, this));
-            if duplicate {
-                siblings.remove(index);
-            } else {
-                index += 1;
+        let ops = self.siblings().map(|(_, sibling)| sibling.op);
+        let mut by_op: SmallVec<[(OpId, usize); 4]> = ops.zip(0..).collect();
+        by_op.sort_unstable();
+        let mut duplicates = Vec::new();
+        // A coordinator applies an operation only once, so it has few versions.
+        for versions in by_op.chunk_by(|a, b| a.0 == b.0).filter(|versions| versions.len() > 1) {
+            let mut kept: Vec<&Sibling> = Vec::new();
+            for (dot, this) in versions.iter().map(|(_, at)| &self.siblings[*at]) {
+                if kept.iter().any(|other| is_retry_duplicate(other, this)) {
+                    duplicates.push(*dot);
+                } else {
+                    kept.push(this);
+                }
             }
         }
+        let duplicates = SortedSet::from_iter(duplicates);
+        self.siblings.retain(|(dot, _)| !duplicates.contains(dot));
     }
 }
 

@@ -6,7 +6,7 @@
 //! A renewal still takes a dot, which only the version vector keeps. Hints, read repair, anti-entropy and
 //! sessions compare version vectors, and so notice a missing renewal like any other write.
 
-use std::mem;
+use std::{cell::LazyCell, mem};
 
 use crate::versions::{
     dot::Dot,
@@ -88,10 +88,25 @@ impl Sibling {
     fn expiry_merge_priority(&self) -> (u64, u64) {
         (self.renewed_at_ms, self.expiry_or_max_ms())
     }
+}
 
-    /// True if this is a renewed copy of the write that made `other`.
-    fn is_renewal_of(&self, other: &Self) -> bool {
-        self.renewed_at_ms > 0 && self.op == other.op && self.request_hash == other.request_hash
+/// Copies of renewed versions, sorted by operation.
+pub(super) struct TtlRenewals(Vec<Sibling>);
+
+impl TtlRenewals {
+    fn among<'a>(versions: impl Iterator<Item = (Dot, &'a Sibling)>) -> Self {
+        let renewed = versions.filter(|(_, sibling)| sibling.renewed_at_ms > 0);
+        let mut renewed: Vec<_> = renewed.map(|(_, sibling)| sibling.clone()).collect();
+        renewed.sort_by_key(|sibling| sibling.op);
+        Self(renewed)
+    }
+
+    /// Returns the renewed copies of the write that made `version`.
+    fn of(&self, version: &Sibling) -> impl Iterator<Item = &Sibling> + use<'_> {
+        let (op, request_hash) = (version.op, version.request_hash);
+        let from_op = &self.0[self.0.partition_point(|copy| copy.op < op)..];
+        let of_op = from_op.iter().take_while(move |copy| copy.op == op);
+        of_op.filter(move |copy| copy.request_hash == request_hash)
     }
 }
 
@@ -117,9 +132,8 @@ impl VersionSet {
     }
 
     /// Returns the renewed versions of both states. Call it before a merge drops duplicates.
-    pub(super) fn collect_ttl_renewals(&self, other: &Self) -> Vec<Sibling> {
-        let both = self.siblings().chain(other.siblings()).map(|(_, sibling)| sibling);
-        both.filter(|sibling| sibling.renewed_at_ms > 0).cloned().collect()
+    pub(super) fn collect_ttl_renewals(&self, other: &Self) -> TtlRenewals {
+        TtlRenewals::among(self.siblings().chain(other.siblings()))
     }
 
     /// Removes the values that `other` has removed as expired, if both states agree on their expiry.
@@ -138,12 +152,11 @@ impl VersionSet {
     }
 
     /// Gives each version the latest of its `renewals`. Returns true if one changed.
-    pub(super) fn apply_ttl_renewals(&mut self, renewals: &[Sibling]) -> bool {
+    pub(super) fn apply_ttl_renewals(&mut self, renewals: &TtlRenewals) -> bool {
         let rank = |sibling: &Sibling| (sibling.expiry_merge_priority(), sibling.value.is_none());
         let mut changed = false;
         for (_, ours) in &mut self.siblings {
-            let newer =
-                renewals.iter().filter(|copy| copy.is_renewal_of(ours) && rank(ours) < rank(copy));
+            let newer = renewals.of(ours).filter(|copy| rank(ours) < rank(copy));
             let Some(latest) = newer.max_by_key(|copy| rank(copy)) else {
                 continue;
             };
@@ -163,11 +176,11 @@ impl VersionSet {
     /// `other` cannot bring that value back.
     pub(in crate::versions) fn lacks_renewed_value(&self, other: &Self) -> bool {
         let mut expired = self.siblings().filter(|(_, ours)| ours.is_expiry_tombstone());
+        let renewals = LazyCell::new(|| TtlRenewals::among(other.live_values(0)));
         expired.any(|(_, ours)| {
-            other.live_values(0).any(|(_, theirs)| {
-                theirs.is_renewal_of(ours)
-                    && ours.expiry_merge_priority() < theirs.expiry_merge_priority()
-            })
+            renewals
+                .of(ours)
+                .any(|theirs| ours.expiry_merge_priority() < theirs.expiry_merge_priority())
         })
     }
 }

@@ -1,0 +1,27 @@
+//! Reads a backup without a cluster, for the fuzzer.
+
+use std::{cell::RefCell, path::Path};
+
+use super::{
+    read::{BackupReadArgs, DecryptionKeyArgs, RecordReadResult, check_backup_files_intact},
+    series::BackupChoice,
+};
+
+/// Reads the backup in `directory` as `restore` and an incremental `backup` do. Returns the names of the
+/// files that its manifest lists, and the number of intact records. `None` if the manifest is invalid.
+pub fn read_backup_offline(directory: &Path) -> Option<(Vec<String>, usize)> {
+    let args =
+        BackupReadArgs { keys: DecryptionKeyArgs { identity: Vec::new() }, base: Vec::new() };
+    let chain = args.open(directory, BackupChoice::NewestFinished, None).ok()?;
+    let (folder, manifest) = &chain.layers[0];
+    let _ = (manifest.key_count(), manifest.check_no_bucket_missing(""));
+    let _ = check_backup_files_intact(folder, manifest, "");
+    let corruption = RefCell::default();
+    let mut intact = 0;
+    for part in &manifest.buckets {
+        let records = chain.newest_records(&part.settings.name, &corruption);
+        intact += records.filter(|(_, found)| *found != RecordReadResult::Corrupt).count();
+        chain.index_entries(&part.settings.name).for_each(drop);
+    }
+    Some((manifest.file_names().collect(), intact))
+}
