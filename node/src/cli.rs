@@ -38,7 +38,7 @@ mod terminal;
 use std::{env, ffi::OsString};
 
 use clap::FromArgMatches as _;
-use quorate_server::observe::logging;
+use quorate_server::{observe::logging, view::escape::needs_escape};
 
 #[doc(hidden)]
 pub use self::bulk::{read_backup_offline, read_import_offline};
@@ -87,7 +87,13 @@ pub fn main() -> u8 {
                 return print_failure(&output::usage_failure_from_clap(&error), format);
             }
             // clap also reports `--help` and `--version` as errors. These print to stdout and exit with 0.
-            let _ = error.print();
+            // Its errors quote arguments, and a shell may have taken those from the names of files.
+            let is_plain = |arg: OsString| !arg.to_string_lossy().contains(needs_escape);
+            if error.use_stderr() && !env::args_os().all(is_plain) {
+                output::print_to_stderr(error.to_string().trim_end());
+            } else {
+                let _ = error.print();
+            }
             u8::try_from(error.exit_code()).unwrap_or(2)
         }
     }

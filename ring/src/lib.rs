@@ -70,7 +70,9 @@ pub use cluster_config::{
 pub use cluster_version::{ClusterVersion, UpgradeNotFinalized};
 pub use codec::RingDecodeError;
 pub use ids::{NodeId, NodeUuid, RingEpoch};
-pub use member::{DEFAULT_SITE_NAME, Member, MemberError, NAME_BYTES_MAX, WEIGHT_MAX};
+pub use member::{
+    DEFAULT_SITE_NAME, Member, MemberError, NAME_BYTES_MAX, WEIGHT_MAX, check_address,
+};
 pub use partition::{PARTITIONS_MAX, PARTITIONS_MIN, Partition, PartitionCount};
 pub use placement::{BadCounts, DEFAULT_PLACEMENT_NAME, Placement, PlacementRule, SiteCounts};
 pub use ring::{KeyOwnersInSite, MEMBERS_MAX, Owners, Ring, RingError};

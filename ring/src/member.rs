@@ -53,10 +53,8 @@ impl Member {
     pub fn new(name: &str, address: &str, zone: &str, weight: u32) -> Result<Self, MemberError> {
         check_name(name)?;
         check_name(zone)?;
-        let port = address.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
-        if address.len() > ADDRESS_BYTES_MAX || !matches!(port, Some(Ok(_))) {
-            return Err(MemberError::Address(address.chars().take(80).collect()));
-        }
+        // A stored ring may have a mistyped host that was corrected later, and must stay readable.
+        check_host_and_port(address, |host| !host.contains(char::is_control))?;
         if weight == 0 || weight > WEIGHT_MAX {
             return Err(MemberError::Weight(weight));
         }
@@ -82,10 +80,44 @@ impl Member {
     }
 }
 
+/// Checks an address that another node has sent: a host name or an IP address, a colon and a port.
+///
+/// # Errors
+///
+/// If the address has another form, or more than 255 bytes.
+pub fn check_address(address: &str) -> Result<(), MemberError> {
+    let is_allowed = |b: u8| b.is_ascii_alphanumeric() || b"._-:[]%".contains(&b);
+    check_host_and_port(address, |host| !host.is_empty() && host.bytes().all(is_allowed))
+}
+
+fn check_host_and_port(address: &str, is_host: impl Fn(&str) -> bool) -> Result<(), MemberError> {
+    let parts = address.rsplit_once(':').filter(|_| address.len() <= ADDRESS_BYTES_MAX);
+    if parts.is_some_and(|(host, port)| is_host(host) && port.parse::<u16>().is_ok()) {
+        return Ok(());
+    }
+    Err(MemberError::Address(address.chars().take(80).collect()))
+}
+
 pub(crate) fn check_name(text: &str) -> Result<(), MemberError> {
     let is_allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
     if text.is_empty() || text.len() > NAME_BYTES_MAX || !text.bytes().all(is_allowed) {
         return Err(MemberError::Name(text.chars().take(NAME_BYTES_MAX).collect()));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn address_cannot_carry_commands_or_control_characters() {
+        for address in ["db-1.example:7400", "10.0.0.1:1", "[fe80::1%2]:7400"] {
+            assert_eq!(check_address(address), Ok(()));
+        }
+        for address in [":1", "a b:1", "$(id):1", "a\n:1", "a", "a:65536"] {
+            assert!(check_address(address).is_err(), "{address:?}");
+        }
+        assert!(Member::new("n1", "a\x1b[2J:1", "z", 1).is_err());
+    }
 }

@@ -6,6 +6,7 @@ mod backup_series;
 mod clocks;
 mod documents;
 mod engines;
+mod escaping;
 mod growing;
 mod health;
 mod help;

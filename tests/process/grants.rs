@@ -178,3 +178,27 @@ fn check_narrowed_grant_ends_requests(
     assert_eq!(admin.call("PUBLISH redis:news still"), 1);
     assert_eq!(kept.read()[2], "still");
 }
+
+#[test]
+fn recreated_bucket_and_denied_request_reveal_nothing() {
+    let dev = DevCluster::with_nodes(1);
+    let admin = HttpClient::new(&dev, 1);
+    let newcomer = admin.with_token(&token(&dev, "--name newcomer --role read --scoped"));
+    let text = |path: &str| String::from_utf8(admin.get(path, &[]).body).unwrap();
+    let create = || {
+        dev.ok(&words("bucket create tenant --siblings-warn 2"));
+    };
+    create();
+    assert_eq!(newcomer.get("/kv/tenant/k", &[]).status, 403);
+    assert!(!text("/metrics").contains("tenant"));
+
+    for _ in 0..3 {
+        assert_eq!(admin.put("/kv/tenant/former", &[0; 2_000], &[]).status, 200);
+    }
+    let traces = [("/v1/events", "former"), ("/v1/top", "former"), ("/metrics", "tenant")];
+    assert_eq!(traces.map(|(path, word)| text(path).contains(word)), [true; 3]);
+    dev.ok(&words("bucket drop tenant --yes"));
+    create();
+    assert_eq!(traces.map(|(path, word)| text(path).contains(word)), [false; 3]);
+    assert!(!text("/v1/slow").contains("former"));
+}

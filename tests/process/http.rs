@@ -214,7 +214,7 @@ fn bearer_token_role_limits_allowed_requests() {
 }
 
 #[test]
-fn unknown_host_header_gets_only_health_and_metrics() {
+fn unknown_host_header_gets_only_status_of_health_checks() {
     let dev = DevCluster::shared();
     let web = HttpClient::new(&dev, 1);
     for (path, expected) in [
@@ -222,7 +222,6 @@ fn unknown_host_header_gets_only_health_and_metrics() {
         ("/dashboard/app.js", 403),
         ("/kv/default/k", 403),
         ("/nothing", 403),
-        ("/metrics", 200),
         ("/health/live", 200),
         ("/health/ready", 200),
     ] {
@@ -232,6 +231,13 @@ fn unknown_host_header_gets_only_health_and_metrics() {
             assert_eq!(status, expected, "{path} {host:?}");
         }
     }
+    let get = |path: &str, host: &str| {
+        web.send_raw(format!("GET {path} HTTP/1.1\r\nConnection: close\r\n{host}\r\n").as_bytes())
+    };
+    assert_eq!(get("/metrics", "Host: evil.example\r\n").status, 403);
+    assert_eq!(get("/metrics", "").status, 200);
+    assert_eq!(get("/health/quorum", "Host: evil.example\r\n").body, b"");
+    assert_eq!(get("/health/live", "").body, b"live\n");
     let absolute = b"GET http://evil.example/ HTTP/1.1\r\nHost: 127.0.0.1\r\n\
                      Connection: close\r\n\r\n";
     assert_eq!(web.send_raw(absolute).status, 403);

@@ -139,6 +139,8 @@ fn rejected_requests_cannot_flood_or_forge_audit_log() {
     wait_for_audit(&dev, &["dev-admin", "127.0.0.1:", "orders", "outcome=\"ok\""]);
     wait_for_audit(&dev, &["refused", "shop", "mine"]);
     wait_for_audit(&dev, &["refusals suppressed", "noisy", "count="]);
+    admin.put(&format!("/v1/buckets/{}", "long".repeat(5_000)), b"{}", &[]);
+    wait_for_audit(&dev, &["dev-admin", "long…[truncated]\" outcome="]);
     let log = dev.log(1);
     assert!((1..500).contains(&log.matches("action=\"AUTH\"").count()));
     assert!(!log.contains("hunter2") && !log.contains("\nforged"));

@@ -185,6 +185,25 @@ fn files_and_lines_stay_within_length_limits() {
     assert_no_problems(&problems);
 }
 
+/// The output module and the log escape what they print, so nothing may bypass them.
+#[test]
+fn only_output_module_and_log_write_to_standard_streams() {
+    let writers = ["node/src/cli/terminal/output.rs", "node/server/src/observe/logging.rs"];
+    let mut problems = Vec::new();
+    for SourceFile { path, text } in sources() {
+        let is_program = path.starts_with("node/src/") || path.starts_with("node/server/src/");
+        let text = text.replace("().is_terminal()", "");
+        let mut calls = ["stdout()", "stderr()", "print!(", "println!("].into_iter();
+        if is_program
+            && !writers.contains(&&*path)
+            && let Some(call) = calls.find(|call| text.replace("use_stderr", "").contains(call))
+        {
+            problems.push(format!("{path} calls {call}"));
+        }
+    }
+    assert_no_problems(&problems);
+}
+
 #[test]
 fn every_file_starts_with_module_docs() {
     let undocumented = sources()

@@ -498,7 +498,10 @@ impl Host {
                     };
                     let wall_ms = || self.clock.now().wall_ms;
                     self.recent_events.record(&event, &names, &self.name, wall_ms);
-                    if let Event::StoreFailed { reason } = event {
+                    if let Event::BucketDropped { bucket } = event {
+                        self.recent_events.forget_bucket(&bucket);
+                        inner.bucket_labels.forget_bucket(&bucket);
+                    } else if let Event::StoreFailed { reason } = event {
                         inner.failure = Some(ServeError::store_failure(&self.disk.dir, &reason));
                         self.failed.cancel();
                     } else if let Event::UnreadableConfig { reason } = event {

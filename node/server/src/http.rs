@@ -2,9 +2,9 @@
 //!
 //! Health and metrics need no token. Data and everything about the cluster need a bearer token,
 //! even on loopback, because the machine may have other users. These requests, and those for the
-//! dashboard, are rejected if their `Host` is a name that is not allowed. Otherwise a malicious page
-//! could point its own name at this node, and read from it through somebody's browser. With TLS, the
-//! browser checks the name itself.
+//! dashboard and the metrics, are rejected if their `Host` is a name that is not allowed. Otherwise a
+//! malicious page could point its own name at this node, and read from it through somebody's browser.
+//! With TLS, the browser checks the name itself.
 //!
 //! This module limits the number and size of requests. The node decides what they mean, and treats them
 //! like any other client's requests. The port serves HTTP and HTTPS alike.
@@ -24,6 +24,7 @@ mod event_stream;
 mod graceful_close;
 mod headers;
 mod long_poll;
+mod metrics;
 mod openapi;
 mod range_query;
 mod read;
@@ -55,6 +56,7 @@ use tokio::{net::TcpListener, sync::watch};
 pub(super) use self::shared_state::{HttpFrontend, HttpSettings};
 use self::{
     error::{HttpError, NeedsAuditLogMarker, NeedsErrorMetricMarker},
+    metrics::{SharedRendering, get_metrics},
     shared_state::HttpState,
     url_params::KeyPath,
 };
@@ -67,7 +69,6 @@ use crate::{
     observe::traces,
 };
 
-const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// The dashboard's content security policy: only resources from this node, no conversion of strings to
 /// markup, and no embedding in another page's frame.
 const DASHBOARD_CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
@@ -93,10 +94,11 @@ fn router(web: Arc<HttpFrontend>) -> Router {
     let open = Router::new()
         .route("/health/live", get(|| async { "live\n" }))
         .route("/health/quorum", get(health_quorum))
-        .route("/metrics", get(metrics))
+        .route("/metrics", get(get_metrics).with_state((web.host.clone(), SharedRendering::new())))
         .route("/openapi.json", get(openapi::serve_document))
         .route_layer(middleware::map_request(reject_unused_input::reject_params))
         .route("/health/ready", get(health_ready))
+        .route_layer(middleware::from_fn_with_state(web.clone(), check_monitoring_host))
         .route_layer(middleware::map_request(reject_unused_input::reject_get_or_delete_body));
     dashboard::routes(Router::new())
         .route("/v1/status", get(cluster::get_cluster_status))
@@ -243,8 +245,31 @@ async fn health_quorum(State(web): HttpState) -> (StatusCode, String) {
     (status, text)
 }
 
-async fn metrics(State(web): HttpState) -> impl IntoResponse {
-    ([(header::CONTENT_TYPE, METRICS_CONTENT_TYPE)], web.host.metrics_text())
+/// Keeps a page that has pointed its own name at this node from reading the metrics, or the text of a health
+/// check. A health check keeps its status, because load balancers send all kinds of names.
+async fn check_monitoring_host(
+    State(web): HttpState,
+    Extension(transport): Extension<TransportSecurity>,
+    request: Request,
+    next: Next,
+) -> Response {
+    // A browser always sends a `Host`, but a simple probe may not.
+    if transport == TransportSecurity::Tls
+        || !request.headers().contains_key(header::HOST)
+        || access::has_allowed_host(&request, &web.settings.allowed_hosts)
+    {
+        next.run(request).await
+    } else if request.uri().path().starts_with("/health/") {
+        next.run(request).await.status().into_response()
+    } else {
+        unknown_host_error().into_response()
+    }
+}
+
+fn unknown_host_error() -> HttpError {
+    let message = "this host name is not allowed: use the node's address, or add the name to \
+        http_allowed_hosts in node.toml";
+    HttpError::new(StatusCode::FORBIDDEN, "denied", message)
 }
 
 async fn not_found() -> HttpError {
@@ -288,9 +313,7 @@ async fn check_request<F: Future<Output = Response>>(
     if transport == TransportSecurity::TrustedPlaintext
         && !access::has_allowed_host(&request, &web.settings.allowed_hosts)
     {
-        let message = "this host name is not allowed: use the node's address, or add the name to \
-            http_allowed_hosts in node.toml";
-        return HttpError::new(StatusCode::FORBIDDEN, "denied", message).into_response();
+        return unknown_host_error().into_response();
     }
     if let Err(rejection) = web.check_site_header(request.headers()) {
         return rejection.into_response();

@@ -2,6 +2,7 @@
 
 pub(crate) mod clock;
 pub(crate) mod host_limits;
+pub(crate) mod pacer;
 pub(crate) mod postponable_timer;
 pub(crate) mod process_stats;
 pub(crate) mod random;

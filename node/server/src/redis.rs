@@ -117,6 +117,7 @@ async fn negotiate_tls(
     };
     match peeked {
         Ok(1) if first == [TLS_HANDSHAKE_BYTE] => {
+            handle.wait_for_handshake_turn().await;
             let handshake = frontend.tls.borrow().redis.accept(stream);
             let result = tokio::select! {
                 biased;

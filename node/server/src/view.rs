@@ -11,6 +11,7 @@ pub mod cluster;
 pub mod cluster_health;
 pub mod data;
 pub mod error;
+pub mod escape;
 pub mod health;
 pub mod ring;
 pub mod text_formats;

@@ -10,7 +10,6 @@ mod network_partition;
 mod node;
 
 use std::{
-    io::{self, Write as _},
     path::Path,
     process::Command,
     time::{Duration, Instant},
@@ -36,7 +35,7 @@ use crate::cli::{
         tab_completion::LineCompleter,
     },
     terminal::{
-        output::{OutputFormat, exit_if_pipe_closed, print_line, print_to_stderr},
+        output::{OutputFormat, exit_if_pipe_closed, print_line, print_to_stderr, write_stdout},
         quoting::{program_path, quote_shell_argument},
         signals::SignalListener,
     },
@@ -196,8 +195,7 @@ impl DevArgs {
             print_to_stderr(&format!("warning: {warning}"));
         }
         let text = self.startup_banner(format, &cluster)?;
-        let written = io::stdout().write_all(text.as_bytes());
-        if let Err(error) = written.and_then(|()| io::stdout().flush()) {
+        if let Err(error) = write_stdout(text.as_bytes()) {
             // Printing the banner failed, so nobody knows that the cluster is running. Stop it,
             // unless it is meant to outlive this command.
             if !self.detach && !cluster.was_running {

@@ -122,6 +122,49 @@ mod tests {
         });
     }
 }
-#[test] fn tmp_mutate(){ let name=std::env::var("T").unwrap(); let t=TARGETS.iter().find(|t|t.name==name).unwrap(); let inputs=t.inputs(); let mut s=0x9E3779B97F4A7C15u64; let mut r=||{s^=s<<13;s^=s>>7;s^=s<<17;(s>>20) as usize}; let n:usize=std::env::var("N").unwrap().parse().unwrap(); let mut ok=0;
-for _ in 0..n { let mut i=inputs[r()%inputs.len()].clone(); i.truncate(2500); for _ in 0..1+r()%4 { let at=r()%i.len(); match r()%5 {0=>i[at]=r() as u8,1=>{let b=b"\"\n\r,\t{}[]0-9e.\\/~"; i.insert(at.max(1),b[r()%b.len()])},2=>{if at>0{i.remove(at);}},3=>{let o=&inputs[r()%inputs.len()];let a=r()%o.len();let l=(r()%30).min(o.len()-a); i.splice(at.max(1)..at.max(1),o[a..a+l].iter().copied());},_=>i[at]^=1<<(r()%8)} }
- match std::panic::catch_unwind(||(t.run)(&i)){Ok(x)=>ok+=usize::from(x.is_some()),Err(_)=>println!("FAIL {}",HEXLOWER.encode(&i))} } println!("accepted {ok} of {n}"); }
+#[test]
+fn tmp_mutate() {
+    let name = std::env::var("T").unwrap();
+    let t = TARGETS.iter().find(|t| t.name == name).unwrap();
+    let inputs = t.inputs();
+    let mut s = 0x9E3779B97F4A7C15u64;
+    let mut r = || {
+        s ^= s << 13;
+        s ^= s >> 7;
+        s ^= s << 17;
+        (s >> 20) as usize
+    };
+    let n: usize = std::env::var("N").unwrap().parse().unwrap();
+    let mut ok = 0;
+    for _ in 0..n {
+        let mut i = inputs[r() % inputs.len()].clone();
+        i.truncate(2500);
+        for _ in 0..1 + r() % 4 {
+            let at = r() % i.len();
+            match r() % 5 {
+                0 => i[at] = r() as u8,
+                1 => {
+                    let b = b"\"\n\r,\t{}[]0-9e.\\/~";
+                    i.insert(at.max(1), b[r() % b.len()])
+                }
+                2 => {
+                    if at > 0 {
+                        i.remove(at);
+                    }
+                }
+                3 => {
+                    let o = &inputs[r() % inputs.len()];
+                    let a = r() % o.len();
+                    let l = (r() % 30).min(o.len() - a);
+                    i.splice(at.max(1)..at.max(1), o[a..a + l].iter().copied());
+                }
+                _ => i[at] ^= 1 << (r() % 8),
+            }
+        }
+        match std::panic::catch_unwind(|| (t.run)(&i)) {
+            Ok(x) => ok += usize::from(x.is_some()),
+            Err(_) => println!("FAIL {}", HEXLOWER.encode(&i)),
+        }
+    }
+    println!("accepted {ok} of {n}");
+}

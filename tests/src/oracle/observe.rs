@@ -175,6 +175,7 @@ impl World {
             | NodeEvent::PeerReachable { .. }
             | NodeEvent::MemberMoved { .. }
             | NodeEvent::MemberForgotten { .. }
+            | NodeEvent::BucketDropped { .. }
             | NodeEvent::IndexBuilt { .. }
             | NodeEvent::Queried { .. }
             | NodeEvent::Ready => false,

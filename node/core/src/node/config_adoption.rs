@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use quorate_dynamo::replica_side::resend_after_stale_epoch;
+use quorate_model::storage::BucketId;
 use quorate_ring::ClusterConfig;
 use quorate_runtime::{context::SharedState, effect::observability_event::Event};
 
@@ -12,6 +13,17 @@ use crate::{
     agreement::bucket_changes::notify_ops_of_adopted_config, node::components::Components,
     ring_changes::status::ring_status,
 };
+
+/// Discards the statistics of those `buckets` that no longer exist. Their ids decide, because this node may
+/// learn of a drop and of a new bucket with the same name at once.
+fn forget_dropped_buckets(shared: &mut SharedState, buckets: Vec<(String, BucketId)>) {
+    for (bucket, id) in buckets {
+        if shared.cluster.catalogue.is_dropped(id) {
+            shared.out.activity.forget_bucket(&bucket);
+            shared.out.emit_event(Event::BucketDropped { bucket });
+        }
+    }
+}
 
 impl Components {
     /// Applies a cluster configuration, after it has been stored.
@@ -22,7 +34,10 @@ impl Components {
         }
         // Switch the ring and the buckets first, because every later step reads them. Then update the hybrid
         // clock: its peers may have changed, and a new last-write-wins bucket may need timestamps.
+        let buckets = shared.cluster.catalogue.names_and_ids();
+        let buckets_before = buckets.map(|(name, id)| (name.to_owned(), id)).collect();
         let before = shared.cluster.adopt_config(config);
+        forget_dropped_buckets(shared, buckets_before);
         shared.replica.set_merkle_tree_depth(shared.cluster.merkle_tree_depth());
         self.derived_tables().configure(&shared.cx());
         shared.cx().update_clock_members();

@@ -264,11 +264,10 @@ impl<'a> StateView<'a> {
         self.shared.cluster.node_name(node)
     }
 
-    /// A bucket's name, or its id in hex if the bucket is unknown or dropped.
+    /// A bucket's name. `None` if the bucket is unknown or dropped.
     #[must_use]
-    pub fn bucket_name(self, bucket: BucketId) -> String {
-        let name = self.shared.cluster.catalogue.name(bucket);
-        name.map_or_else(|| format!("{:016x}", bucket.0), ToOwned::to_owned)
+    pub fn bucket_name(self, bucket: BucketId) -> Option<String> {
+        self.shared.cluster.catalogue.name(bucket).map(ToOwned::to_owned)
     }
 
     /// The settings of a bucket, if this node knows it.

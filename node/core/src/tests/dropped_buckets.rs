@@ -53,6 +53,21 @@ fn with_two_buckets() -> (Fixture, BucketId) {
     (fixture, small)
 }
 
+#[test]
+fn drop_is_reported_even_if_same_configuration_recreates_bucket() {
+    let mut fixture = Fixture::new(3);
+    let create = |catalogue: &mut Catalogue| {
+        catalogue.create(node_id(2), "small", &BucketOptions::default(), &ring_for(3)).unwrap();
+    };
+    change_buckets(&mut fixture, create);
+    change_buckets(&mut fixture, |catalogue| {
+        drop(catalogue.drop_bucket("small").unwrap());
+        create(catalogue);
+    });
+    fixture.events.retain(|event| matches!(event, Event::BucketDropped { .. }));
+    assert!(matches!(&fixture.events[..], [Event::BucketDropped { bucket }] if bucket == "small"));
+}
+
 fn drop_small(fixture: &mut Fixture) {
     change_buckets(fixture, |catalogue| {
         drop(catalogue.drop_bucket("small").unwrap());

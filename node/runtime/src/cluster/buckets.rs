@@ -369,6 +369,11 @@ impl Catalogue {
         self.was_ever_created(id.0) && !self.by_id.contains_key(&id)
     }
 
+    /// Returns the name of each bucket, with the id of the generation that it serves.
+    pub fn names_and_ids(&self) -> impl Iterator<Item = (&str, BucketId)> {
+        self.entries.iter().map(|(name, entry)| (name.as_str(), BucketId(entry.id)))
+    }
+
     /// Returns the ids of all buckets.
     pub fn ids(&self) -> impl Iterator<Item = BucketId> {
         self.by_id.keys().copied()

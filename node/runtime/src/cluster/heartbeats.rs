@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use litemap::LiteMap;
 use quorate_gossip::{Gossip, Instant, MemberState};
-use quorate_ring::NodeId;
+use quorate_ring::{NodeId, check_address};
 
 use crate::{
     effect::{internal_message::InternalEvent, observability_event::Event, outbox::Outbox},
@@ -413,7 +413,9 @@ impl Heartbeats {
         if let Message::Heartbeat { addresses, .. } | Message::HeartbeatResponse { addresses, .. } =
             message
         {
-            self.addresses.insert(from, addresses.clone());
+            let mut addresses = addresses.clone();
+            addresses.retain(|_, address| check_address(address).is_ok());
+            self.addresses.insert(from, addresses);
         }
         // If one clock has jumped, resample all: the cluster time changes only when a majority does.
         if let Message::HeartbeatResponse { id, wall_ms, .. } = message

@@ -26,7 +26,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use self::{
     slow_log::SlowLog,
-    timeline::{CallKind, RequestSummary, Timeline, TraceSpanContext},
+    timeline::{CallKind, RequestSummary, Timeline, TraceSpanContext, names_bucket},
     top_keys::TopKeysTracker,
 };
 use crate::{
@@ -279,6 +279,16 @@ impl RequestTracker {
         }
     }
 
+    /// Removes a dropped bucket from `top` and `slow`, where its keys would pass for those of a new bucket.
+    pub fn forget_bucket(&mut self, bucket: &str) {
+        self.top.forget_bucket(bucket);
+        self.slow.forget_bucket(bucket);
+        for request in &mut self.requests {
+            let timeline = &mut request.timeline;
+            timeline.is_bucket_dropped |= names_bucket(&timeline.summary.bucket, bucket);
+        }
+    }
+
     /// Marks a request as cancelled by its client, so that its error does not count as a failure.
     pub fn mark_cancelled_by_client(&mut self, id: RequestId) {
         if let Some(slot) = self.open.get(&InFlightRequestId::Client(id)) {
@@ -297,8 +307,10 @@ impl RequestTracker {
         };
         let timeline = &mut self.requests[slot].timeline;
         timeline.end(self.now.mono, response);
-        self.top.record_value_size(timeline, response);
-        self.slow.record_if_slow_or_failed(timeline);
+        if !timeline.is_bucket_dropped {
+            self.top.record_value_size(timeline, response);
+            self.slow.record_if_slow_or_failed(timeline);
+        }
         if timeline.trace.is_some() && self.finished_traces.len() < FINISHED_TRACES_MAX {
             self.finished_traces.push_back(timeline.clone());
         }

@@ -7,13 +7,17 @@
 
 use std::{
     net::SocketAddr,
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
 use rustc_hash::FxHashMap;
 use tokio::{
-    sync::Notify,
+    sync::{Notify, Semaphore},
+    task::yield_now,
     time::{Instant, timeout},
 };
 use tokio_util::sync::CancellationToken;
@@ -23,9 +27,19 @@ use super::{
     connection_limits::{ConnectionLimits, PortKind},
     user::{AuthMethod, BadCredential, User},
 };
+use crate::os::pacer::Pacer;
 
 /// How often a port that is out of sockets tries to evict a connection whose grace period has ended.
 const EVICTION_RETRY_INTERVAL: Duration = Duration::from_millis(10);
+/// How many requests a connection may send without a credential before they are paced. This is enough for a
+/// health check or a login, which therefore never queue behind a flood.
+const UNPACED_REQUESTS: u64 = 2;
+/// The node serves one paced request in this time, on all ports together.
+const PACED_REQUEST_INTERVAL: Duration = Duration::from_millis(1);
+/// Lets a browser load the dashboard without waiting.
+const PACED_REQUEST_BURST: Duration = Duration::from_millis(20);
+/// The maximum number of TLS handshakes that start per scheduler round. Each costs as much as ten requests.
+const HANDSHAKES_PER_YIELD_MAX: usize = 4;
 
 /// All open connections.
 #[derive(Debug)]
@@ -34,6 +48,9 @@ pub(crate) struct ConnectionRegistry {
     table: Mutex<ConnectionTable>,
     /// Wakes the acceptors when a connection has ended.
     connection_ended: Notify,
+    /// Requests without a credential queue for this lock.
+    unauthenticated_pacer: tokio::sync::Mutex<Pacer>,
+    handshake_turns: Semaphore,
 }
 
 #[derive(Debug)]
@@ -58,6 +75,7 @@ struct ConnectionEntry {
 pub(crate) struct ConnectionHandle {
     registry: Arc<ConnectionRegistry>,
     id: ConnectionId,
+    unauthenticated_requests: AtomicU64,
     /// Cancelled when the socket must be dropped immediately. That also cancels `closing`.
     pub(crate) aborted: CancellationToken,
     /// Cancelled when the connection should close gracefully.
@@ -77,6 +95,8 @@ impl ConnectionRegistry {
                 admission: AdmissionControl::new(limits),
             }),
             connection_ended: Notify::new(),
+            unauthenticated_pacer: Pacer::new(PACED_REQUEST_BURST).into(),
+            handshake_turns: Semaphore::new(HANDSHAKES_PER_YIELD_MAX),
         })
     }
 
@@ -183,6 +203,7 @@ impl ConnectionRegistry {
         Arc::new(ConnectionHandle {
             registry: self.clone(),
             id,
+            unauthenticated_requests: AtomicU64::new(0),
             aborted: signals.aborted,
             closing: signals.closing,
         })
@@ -210,6 +231,25 @@ impl ConnectionHandle {
             table.entries.get_mut(&self.id).expect("an entry lives as long as its registration");
         entry.user = Some(user);
         Ok(entry.access_ended.clone())
+    }
+
+    /// Waits until a request without a credential may run. However many connections send such requests, they
+    /// take only a small share of the node's time. Cancel-safe.
+    pub(crate) async fn pace_unauthenticated_request(&self) {
+        if self.unauthenticated_requests.fetch_add(1, Ordering::Relaxed) >= UNPACED_REQUESTS {
+            let mut pacer = self.registry.unauthenticated_pacer.lock().await;
+            pacer.wait().await;
+            pacer.add_delay(Instant::now(), PACED_REQUEST_INTERVAL);
+        }
+    }
+
+    /// Waits until a TLS handshake may start, so that a flood of them does not hold up requests.
+    pub(crate) async fn wait_for_handshake_turn(&self) {
+        self.pause_login_timer(async {
+            let _turn = self.registry.handshake_turns.acquire().await;
+            yield_now().await;
+        })
+        .await;
     }
 
     /// Awaits `delay` with the login timer paused, because the node and not the client causes the delay.
@@ -277,5 +317,26 @@ impl ConnectionRegistry {
 
     pub(crate) fn admit_from_loopback(self: &Arc<Self>, port: PortKind) -> Arc<ConnectionHandle> {
         self.register_connection(port, ([127, 0, 0, 1], 1).into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_first_requests_of_connection_bypass_queue_of_unauthenticated_requests() {
+        let registry = ConnectionRegistry::with_open_file_limit(4_096);
+        let queue = registry.unauthenticated_pacer.lock().await;
+        let connections = [PortKind::Http, PortKind::Redis].map(|port| {
+            let connection = registry.admit_from_loopback(port);
+            let runs = [(); 3].map(|()| connection.pace_unauthenticated_request().now_or_never());
+            assert_eq!(runs, [Some(()), Some(()), None]);
+            connection
+        });
+        drop(queue);
+        connections[0].pace_unauthenticated_request().await;
     }
 }

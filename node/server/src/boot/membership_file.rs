@@ -5,6 +5,8 @@
 
 use std::{fs, path::PathBuf};
 
+use quorate_ring::check_address;
+
 use crate::config::{NodeConfig, error::ServeError, files::write_durably};
 
 /// The file beside the node's configuration that records its cluster and the members' addresses,
@@ -52,7 +54,7 @@ impl MembershipFile {
     /// The addresses of the other members when the file was written.
     pub(super) fn addresses(&self) -> impl Iterator<Item = String> {
         let lines = self.text.iter().flat_map(|text| text.lines());
-        let addresses = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
+        let addresses = lines.filter(|line| check_address(line).is_ok());
         addresses.map(str::to_owned)
     }
 

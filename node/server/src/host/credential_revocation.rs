@@ -13,7 +13,7 @@ use super::Host;
 use crate::{
     access::user::{AuthMethod, BadCredential, User},
     net::send_queue::SendQueue,
-    observe::audit,
+    observe::{audit, logging::AUDIT_LOG_TARGET},
 };
 
 /// The time between sweeps. Short enough that even a busy node applies a revocation within two seconds.
@@ -74,7 +74,7 @@ impl Host {
         let old = self.revoked_tokens.swap(new.clone());
         for id in new.symmetric_difference(&old) {
             let action = if new.contains(id) { "revoke" } else { "reinstate" };
-            tracing::info!(target: audit::LOG_TARGET, credential = id.to_string(), action, "revoked_tokens");
+            tracing::info!(target: AUDIT_LOG_TARGET, credential = id.to_string(), action, "revoked_tokens");
         }
     }
 
@@ -83,7 +83,7 @@ impl Host {
         loop {
             self.clock.sleep_until_next_tick(CREDENTIAL_SWEEP_INTERVAL).await;
             audit::log_suppressed_rejections();
-            // Aggregate by credential and IP address: one line per connection could overflow the log's queue.
+            // Aggregate by credential and IP address: one line per connection would flood the log.
             let mut entries = BTreeMap::new();
             for (user, address, why) in self
                 .connections

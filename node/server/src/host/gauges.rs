@@ -87,9 +87,7 @@ impl Host {
         // The members ignore such a node, so it cannot tell how they are.
         let is_outsider = self.is_unstaged_or_removed();
         let snapshot = {
-            let inner = &mut *self.lock_state();
-            let exists = |bucket: &str| inner.node.state_view().bucket(bucket).is_some();
-            inner.bucket_labels.prune_dropped_buckets(exists);
+            let inner = self.lock_state();
             let mut members = [0; 3];
             for member in inner.node.state_view().members() {
                 if inner.node.state_view().awaits_join_approval(member.id) {

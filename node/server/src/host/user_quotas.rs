@@ -4,6 +4,7 @@
 
 use quorate_model::limits::Limits;
 use quorate_runtime::{
+    cluster::authorization::AccessRight,
     effect::node_io::{ClockReading, RequestId},
     message::Principal,
 };
@@ -56,20 +57,21 @@ impl HostState {
         from: &Principal,
         request: Request,
     ) {
-        let exists = |bucket: &str| self.node.state_view().bucket(bucket).is_some();
+        let view = self.node.state_view();
+        // Anybody can read the labels, so a denied request must not reveal whether its bucket exists.
+        let may_add_label = |bucket: &str| {
+            view.access_rules().allows(from, AccessRight::required_for_request(&request))
+                && view.bucket(bucket).is_some()
+        };
         let open = PendingRequest {
             recipient,
             permit: self.quotas.try_acquire_quota(&from.name, &request),
             op,
             bucket: BucketEstimateIndex::for_request(&request),
             is_report: request.is_report(),
-            bucket_metrics: self.bucket_labels.series_for(&request, exists),
+            bucket_metrics: self.bucket_labels.series_for(&request, may_add_label),
             started: now.mono,
-            audit: PendingAuditEntry::begin_for_request(
-                self.node.state_view().access_rules(),
-                from,
-                &request,
-            ),
+            audit: PendingAuditEntry::begin_for_request(view.access_rules(), from, &request),
             scope: PermissionRecheck::for_request(from, &request),
         };
         if let Err(limit) = open.permit {

@@ -105,14 +105,18 @@ async fn send_events(
     send_with_timeout(&mut sender, "retry: 1000\n\n".to_owned()).await?;
     loop {
         changes.mark_unchanged();
+        // Check all events before sending any: meanwhile, a bucket could be recreated for this user.
+        let mut texts = Vec::new();
         for entry in host.recent_events.events_after(after) {
             after = entry.number;
             // Replace a hidden event by a keep-alive comment, so that the stream does not time out.
-            let text = if may_see_event(host, principal, &entry.json) {
+            texts.push(if may_see_event(host, principal, &entry.json) {
                 format!("id: {after}\ndata: {}\n\n", entry.json)
             } else {
                 KEEP_ALIVE_COMMENT.to_owned()
-            };
+            });
+        }
+        for text in texts {
             send_with_timeout(&mut sender, text).await?;
         }
         sleep(COALESCE_DELAY).await;

@@ -11,13 +11,13 @@ use schemars::{JsonSchema, SchemaGenerator, generate::SchemaSettings};
 use serde_json::{Map, Value, json};
 
 use super::{
-    METRICS_CONTENT_TYPE,
     batch::BatchBody,
     buckets::IndexBody,
     change_feed::{FeedParameters, FeedView},
     cluster::{ExplainQuery, NodesBody, RingBody, SlowQuery, StatusBody, TransfersBody},
     cluster_load::view::LoadView,
     headers::MERGE_PATCH_CONTENT_TYPE,
+    metrics::METRICS_CONTENT_TYPE,
     range_query::{PageView, Parameters},
     read::{GetQuery, KeysPage, KeysQuery},
     write::WriteQuery,

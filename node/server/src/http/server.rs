@@ -171,7 +171,7 @@ impl HttpServer {
             return Ok(Either::Left(stream));
         }
         let tls: TlsAcceptor = self.tls.borrow().http.clone();
-        self.throttle_request(handle).await;
+        handle.wait_for_handshake_turn().await;
         let handshake = Box::pin(tls.accept(stream));
         tokio::select! {
             biased;
@@ -220,6 +220,9 @@ impl HttpServer {
             request.extensions_mut().insert(handle.clone());
             request.extensions_mut().insert(transport);
             Box::pin(async move {
+                if !handle.is_authenticated() && self.web.authenticate(request.headers()).is_err() {
+                    Box::pin(handle.pace_unauthenticated_request()).await;
+                }
                 self.throttle_request(handle).await;
                 let response = self.router.call(request).await?;
                 let web = self.web.clone();

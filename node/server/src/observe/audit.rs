@@ -1,11 +1,12 @@
 //! The audit log (log target `audit`), which records administrative actions and denied requests.
 //!
-//! Every text is cut to a maximum length, and logged as a quoted field, so that nobody can forge a line.
-//! Rejections are warnings, whose rate is limited for each user. Callers pass no token, key or value.
+//! The entry of a change is never dropped. While the log's output is blocked, such entries wait in memory, so
+//! only administrators, who are trusted, may keep adding them. Rejections are warnings, whose rate is limited
+//! for each user. Every text is logged as a quoted field. Callers pass no token, key or value.
 
 use std::{
     collections::BTreeMap,
-    mem,
+    fmt, mem,
     net::SocketAddr,
     sync::{Mutex, PoisonError},
     time::{Duration, Instant},
@@ -16,11 +17,15 @@ use quorate_runtime::{
     message::{Principal, Role},
 };
 use quorate_wire::{
-    AccessChange, AccessRequest, BucketRequest, MaintenanceRequest, Request, Response,
+    AccessChange, AccessRequest, BucketRequest, ErrorBody, ErrorCode, MaintenanceRequest, Request,
+    Response,
 };
 
-pub(crate) const LOG_TARGET: &str = "audit";
-const TEXT_BYTES_MAX: usize = 1_024;
+use super::logging::{
+    AUDIT_LOG_TARGET, FIELD_BYTES_MAX, count_dropped_lines, is_audit_backlog_full,
+};
+use crate::view::escape::escape_line;
+
 /// How many rejections of one user are logged in a period.
 const LOGGED_REJECTIONS_MAX: u32 = 100;
 const REJECTION_LOG_QUOTA_PERIOD: Duration = Duration::from_mins(1);
@@ -68,38 +73,40 @@ pub(crate) fn remote_address() -> Option<SocketAddr> {
     ADDRESS.try_with(|address| *address).ok()
 }
 
-fn truncate(text: &str) -> &str {
-    &text[..text.floor_char_boundary(TEXT_BYTES_MAX)]
-}
-
 /// Describes a request. Leaves out cursors and ids of records, because they contain keys.
 #[expect(clippy::wildcard_enum_match_arm, reason = "all other actions use their Debug output")]
 fn describe_request(request: &Request) -> String {
+    // This runs under the node's lock, also for a denied request of any size.
+    let bounded = |text: fmt::Arguments<'_>| escape_line(text, FIELD_BYTES_MAX);
     match request {
         Request::Bucket(request) => match &request.action {
-            BucketRequest::Change { name, change } => format!("bucket {name}: {change:?}"),
-            action => format!("bucket {action:?}"),
+            BucketRequest::Change { name, change } => {
+                bounded(format_args!("bucket {name}: {change:?}"))
+            }
+            action => bounded(format_args!("bucket {action:?}")),
         },
-        Request::RingChange(request) => format!("ring {:?}", request.action),
+        Request::RingChange(request) => bounded(format_args!("ring {:?}", request.action)),
         Request::Access(request) => match &request.action {
             AccessRequest::Change(AccessChange::Revoke { subject, .. }) => {
-                format!("access revoke {subject}")
+                bounded(format_args!("access revoke {subject}"))
             }
             AccessRequest::Change(AccessChange::Reinstate(subject)) => {
-                format!("access reinstate {subject}")
+                bounded(format_args!("access reinstate {subject}"))
             }
-            action => format!("access {action:?}"),
+            action => bounded(format_args!("access {action:?}")),
         },
         Request::Maintenance(request) => match &request.action {
             MaintenanceRequest::Verify { .. } => "verify".to_owned(),
-            MaintenanceRequest::Quarantine { node, .. } => format!("list the quarantine of {node}"),
+            MaintenanceRequest::Quarantine { node, .. } => {
+                bounded(format_args!("list the quarantine of {node}"))
+            }
             MaintenanceRequest::AcceptLoss { node, ranges } => {
-                format!("accept the loss of {} ranges on {node}", ranges.len())
+                bounded(format_args!("accept the loss of {} ranges on {node}", ranges.len()))
             }
             MaintenanceRequest::Discard { node, ids } => {
-                format!("discard {} records of {node}", ids.len())
+                bounded(format_args!("discard {} records of {node}", ids.len()))
             }
-            action => format!("{action:?}"),
+            action => bounded(format_args!("{action:?}")),
         },
         Request::WriteBatch(batch) if batch.has_restores() => "restore".to_owned(),
         Request::Put(_) | Request::WriteBatch(_) => "put".to_owned(),
@@ -116,6 +123,22 @@ fn describe_request(request: &Request) -> String {
     }
 }
 
+/// True for the audited requests that change nothing.
+fn is_read_only(request: &Request) -> bool {
+    matches!(request, Request::Access(request) if request.action == AccessRequest::List)
+        || matches!(request, Request::Maintenance(request) if matches!(
+            request.action,
+            MaintenanceRequest::Verify { .. } | MaintenanceRequest::Quarantine { .. }
+        ))
+}
+
+/// Returns whether the log has room for an entry that is not about a change. Otherwise counts it as dropped.
+fn admit_optional_entry() -> bool {
+    let is_full = is_audit_backlog_full();
+    count_dropped_lines(is_full.into());
+    !is_full
+}
+
 /// An audited action in progress. It is logged on drop, so a client cannot hide it by disconnecting.
 pub(crate) struct PendingAuditEntry {
     principal: Principal,
@@ -127,7 +150,18 @@ pub(crate) struct PendingAuditEntry {
 }
 
 impl PendingAuditEntry {
-    pub(crate) fn begin(principal: &Principal, action: String) -> Self {
+    /// Begins the entry of a change. Fails if the log is blocked, unless an administrator makes the change.
+    pub(crate) fn begin_change(principal: &Principal, action: String) -> Result<Self, ErrorBody> {
+        if principal.role < Role::Admin && is_audit_backlog_full() {
+            let message = "this node cannot write its audit log";
+            return Err(ErrorBody::new(ErrorCode::Unavailable, message)
+                .not_applied()
+                .with_advice("Use another node, and check the log output of this one"));
+        }
+        Ok(Self::begin(principal, action))
+    }
+
+    fn begin(principal: &Principal, action: String) -> Self {
         Self {
             principal: principal.clone(),
             address: remote_address(),
@@ -157,7 +191,8 @@ impl PendingAuditEntry {
         // Also skip restores, which send a request per key.
         let is_frequent =
             is_monitoring || matches!(request, Request::Restore(_) | Request::WriteBatch(_));
-        (right.role == Role::Admin && !is_frequent).then(|| {
+        let is_audited = right.role == Role::Admin && !is_frequent;
+        (is_audited && (!is_read_only(request) || admit_optional_entry())).then(|| {
             let mut entry = Box::new(Self::begin(principal, describe_request(request)));
             if let Request::Access(request) = request
                 && let AccessRequest::Change(AccessChange::Revoke { even_own, .. }) = request.action
@@ -190,12 +225,12 @@ impl PendingAuditEntry {
 impl Drop for PendingAuditEntry {
     fn drop(&mut self) {
         tracing::info!(
-            target: LOG_TARGET,
+            target: AUDIT_LOG_TARGET,
             user = self.principal.name,
             credential = self.principal.credential.to_string(),
             address = self.address.map(display),
-            action = truncate(&self.action),
-            outcome = self.outcome.as_deref().map_or("unknown: the request was cancelled", truncate),
+            action = self.action,
+            outcome = self.outcome.as_deref().unwrap_or("unknown: the request was cancelled"),
             "request"
         );
     }
@@ -233,22 +268,29 @@ pub(crate) fn log_suppressed_rejections() {
         if own.suppressed != 0 && (is_over || own.last_report + SUPPRESSED_COUNT_LOG_INTERVAL <= now) {
             own.last_report = now;
             let count = mem::take(&mut own.suppressed);
-            tracing::warn!(target: LOG_TARGET, user = user.as_deref(), count, "refusals suppressed");
+            tracing::warn!(target: AUDIT_LOG_TARGET, user = user.as_deref(), count, "refusals suppressed");
         }
         !is_over
     });
+}
+
+/// Logs a request to join. Any node can repeat that at will, so it counts against the quota of rejections.
+pub(crate) fn log_join_request(applicant: &Principal) {
+    if may_log_rejection(Some(applicant)) && admit_optional_entry() {
+        PendingAuditEntry::begin(applicant, "ask to join".to_owned()).log_outcome(None);
+    }
 }
 
 /// Logs a rejection. `principal` is `None` without an authentic credential.
 pub(crate) fn log_rejection(principal: Option<&Principal>, action: &str, why: &str) {
     if may_log_rejection(principal) {
         tracing::warn!(
-            target: LOG_TARGET,
+            target: AUDIT_LOG_TARGET,
             user = principal.map(|principal| principal.name.as_str()),
             credential = principal.map(|principal| principal.credential.to_string()),
             address = remote_address().map(display),
-            action = truncate(action),
-            outcome = truncate(why),
+            action,
+            outcome = why,
             "refused"
         );
     }
@@ -262,7 +304,7 @@ pub(crate) fn log_forced_logout(
     why: &str,
 ) {
     tracing::info!(
-        target: LOG_TARGET,
+        target: AUDIT_LOG_TARGET,
         user = principal.name,
         credential = principal.credential.to_string(),
         %address,

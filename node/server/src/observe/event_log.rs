@@ -130,7 +130,7 @@ pub(crate) fn report_event(
         }
         Event::StoreFailed { reason } => tracing::debug!(reason, "the store has failed"),
         Event::Ready => tracing::info!("ready"),
-        Event::Covered(_) => {}
+        Event::BucketDropped { .. } | Event::Covered(_) => {}
     }
 }
 

@@ -4,11 +4,15 @@
 //! `QUORATE_LOG_FORMAT` is `text` or `json`.
 //!
 //! Logging never fails and never blocks, because a separate thread writes the lines. A full disk, a
-//! closed terminal or a stopped reader costs log lines, and nothing else. Warnings and errors that
-//! repeat are limited, so that the log itself does not fill the disk.
+//! closed terminal or a stopped reader costs ordinary lines, and delays audit entries. Lines that
+//! repeat are limited, so that the log itself does not fill the disk. The formatter escapes and
+//! truncates every field, so a caller may log text from anybody.
 //!
 //! `tracing-appender` is unsuitable: its flush prints to standard output when its queue is full, which blocks
 //! the exit of a node whose standard output and error are the same stalled pipe.
+
+mod format;
+mod queue;
 
 use std::{
     backtrace::{Backtrace, BacktraceStatus},
@@ -16,51 +20,48 @@ use std::{
     env,
     io::{self, IsTerminal as _},
     panic, process,
-    sync::{
-        Mutex, OnceLock, PoisonError,
-        atomic::{AtomicU64, Ordering},
-        mpsc::{Receiver, SyncSender, sync_channel},
-    },
+    sync::{Mutex, OnceLock, PoisonError},
     thread,
     time::{Duration, Instant},
 };
 
-use tracing::{Event, Level, Subscriber, callsite::Identifier};
-use tracing_subscriber::{Layer, filter::Targets, fmt, layer::Context, prelude::*};
+use tracing::{Event, Level, Metadata, Subscriber, callsite::Identifier};
+use tracing_subscriber::{
+    Layer,
+    filter::Targets,
+    fmt::{self, MakeWriter},
+    layer::Context,
+    prelude::*,
+};
 
-use super::audit;
+pub(super) use self::{format::FIELD_BYTES_MAX, queue::count_dropped_lines};
+use self::{
+    format::{JsonLine, TextFields},
+    queue::{LineKind, LogQueue},
+};
 
+/// The target of the audit log. Its lines of the level `info` are never dropped.
+pub(crate) const AUDIT_LOG_TARGET: &str = "audit";
 /// The target of the last lines before an abort.
 const PANIC_LOG_TARGET: &str = "quorate_panic";
 const FILTER_ENV_VAR: &str = "QUORATE_LOG";
 const FORMAT_ENV_VAR: &str = "QUORATE_LOG_FORMAT";
-/// The maximum number of lines that wait to be written. Further lines are dropped and counted.
-const QUEUED_LINES_MAX: usize = 4_096;
-/// How long a flush waits for the last lines.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many warnings or errors one logging statement may write in each rate-limit period.
-const LINES_PER_CALLSITE_MAX: u64 = 100;
+const WARNINGS_PER_CALLSITE_MAX: u64 = 100;
+/// The same for the level `info`, at which a large cluster logs a line for each of its nodes.
+const INFO_LINES_PER_CALLSITE_MAX: u64 = 1_000;
 const RATE_LIMIT_PERIOD: Duration = Duration::from_mins(1);
 
-/// The number of lines dropped since the last one that was written.
-static DROPPED_LINES: AtomicU64 = AtomicU64::new(0);
-static WRITER: OnceLock<SyncSender<LogItem>> = OnceLock::new();
-
-enum LogItem {
-    Line(Vec<u8>),
-    /// Asks the logging thread to reply once it has written all earlier lines.
-    Flush(SyncSender<()>),
-}
+static QUEUE: OnceLock<LogQueue> = OnceLock::new();
 
 /// Passes each log line to the thread that writes to standard error.
-struct LogQueue;
+struct QueueWriter(LineKind);
 
-impl io::Write for LogQueue {
+impl io::Write for QueueWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let sent = WRITER
-            .get()
-            .is_some_and(|writer| writer.try_send(LogItem::Line(line.to_vec())).is_ok());
-        DROPPED_LINES.fetch_add(u64::from(!sent), Ordering::Relaxed);
+        if let Some(queue) = QUEUE.get() {
+            queue.push(self.0, line);
+        }
         Ok(line.len())
     }
 
@@ -69,7 +70,20 @@ impl io::Write for LogQueue {
     }
 }
 
-/// Rate-limits warnings and errors. The storage engine, for example, logs every read of a corrupt block.
+impl MakeWriter<'_> for QueueWriter {
+    type Writer = Self;
+
+    fn make_writer(&self) -> Self {
+        Self(self.0)
+    }
+
+    fn make_writer_for(&self, line: &Metadata<'_>) -> Self {
+        let is_entry = line.target() == AUDIT_LOG_TARGET && *line.level() == Level::INFO;
+        Self(if is_entry { LineKind::AuditEntry } else { self.0 })
+    }
+}
+
+/// Limits how often a statement logs. The storage engine, for example, logs every read of a corrupt block.
 #[derive(Default)]
 struct RateLimiter(Mutex<HashMap<Identifier, RateWindow>>);
 
@@ -79,49 +93,50 @@ struct RateWindow {
 }
 
 impl RateWindow {
-    /// Counts a log line. Returns true if the line is within this period's limit.
-    fn admit_log_line(&mut self, now: Instant) -> bool {
+    /// Counts a log line. Returns true if the line is among the first `lines_max` of this period.
+    fn admit_log_line(&mut self, now: Instant, lines_max: u64) -> bool {
         if self.began + RATE_LIMIT_PERIOD <= now {
-            DROPPED_LINES
-                .fetch_add(self.lines.saturating_sub(LINES_PER_CALLSITE_MAX), Ordering::Relaxed);
+            count_dropped_lines(self.lines.saturating_sub(lines_max));
             self.began = now;
             self.lines = 0;
         }
         self.lines += 1;
-        self.lines <= LINES_PER_CALLSITE_MAX
+        self.lines <= lines_max
     }
 }
 
 impl<S: Subscriber> Layer<S> for RateLimiter {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
-        // The audit log has a limit for each user instead.
-        if event.metadata().target() == audit::LOG_TARGET
-            || !matches!(*event.metadata().level(), Level::WARN | Level::ERROR)
-        {
-            return true;
-        }
+        let lines_max = match *event.metadata().level() {
+            // The audit log limits rejections for each user instead.
+            _ if matches!(event.metadata().target(), AUDIT_LOG_TARGET | PANIC_LOG_TARGET) => {
+                return true;
+            }
+            Level::ERROR | Level::WARN => WARNINGS_PER_CALLSITE_MAX,
+            Level::INFO => INFO_LINES_PER_CALLSITE_MAX,
+            _ => return true,
+        };
         let now = Instant::now();
         let mut periods = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let period = periods.entry(event.metadata().callsite());
-        period.or_insert(RateWindow { began: now, lines: 0 }).admit_log_line(now)
+        period.or_insert(RateWindow { began: now, lines: 0 }).admit_log_line(now, lines_max)
     }
 }
 
 /// Starts logging. Later calls in the same process change nothing. `default_filter` is the filter if the
 /// environment does not set one.
 pub fn init(default_filter: &str) {
-    let (writer, entries) = sync_channel(QUEUED_LINES_MAX);
-    let started = thread::Builder::new()
-        .name("log".to_owned())
-        .spawn(move || run_log_writer(&entries, &mut io::stderr()));
-    if started.is_err() || WRITER.set(writer).is_err() {
+    let (queue, writer) = LogQueue::with_writer();
+    let started =
+        thread::Builder::new().name("log".to_owned()).spawn(move || writer.run(&mut io::stderr()));
+    if started.is_err() || QUEUE.set(queue).is_err() {
         return;
     }
     let chosen = env::var(FILTER_ENV_VAR).ok().and_then(|text| text.parse::<Targets>().ok());
     let mut filter = chosen.or_else(|| default_filter.parse().ok()).unwrap_or_default();
     // Only a filter that names the audit log can switch it off.
-    if filter.iter().all(|(target, _)| target != audit::LOG_TARGET) {
-        filter = filter.with_target(audit::LOG_TARGET, Level::INFO);
+    if filter.iter().all(|(target, _)| target != AUDIT_LOG_TARGET) {
+        filter = filter.with_target(AUDIT_LOG_TARGET, Level::INFO);
     }
     let registry = tracing_subscriber::registry()
         .with(RateLimiter::default())
@@ -130,44 +145,25 @@ pub fn init(default_filter: &str) {
         // Do not report logging errors: the subscriber would use a macro that panics if standard
         // error is closed.
         .log_internal_errors(false)
-        .with_writer(|| LogQueue);
+        .fmt_fields(TextFields)
+        .with_writer(QueueWriter(LineKind::Ordinary));
     // An error means that another subscriber is installed already, which is fine.
     let _ = if env::var(FORMAT_ENV_VAR).is_ok_and(|format| format == "json") {
-        registry.with(lines.json().flatten_event(true)).try_init()
+        registry.with(lines.event_format(JsonLine)).try_init()
     } else {
         registry.with(lines.with_ansi(io::stderr().is_terminal())).try_init()
     };
 }
 
-fn run_log_writer(entries: &Receiver<LogItem>, out: &mut impl io::Write) {
-    while let Ok(entry) = entries.recv() {
-        match entry {
-            LogItem::Line(line) if out.write_all(&line).is_ok() => {
-                let lines = DROPPED_LINES.swap(0, Ordering::Relaxed);
-                if lines != 0 {
-                    tracing::warn!(
-                        lines,
-                        "log lines were dropped: they were repetitive or could not be written"
-                    );
-                }
-            }
-            LogItem::Line(_) => {
-                DROPPED_LINES.fetch_add(1, Ordering::Relaxed);
-            }
-            // The receiver is gone if the caller of `flush` has timed out.
-            LogItem::Flush(done) => drop(done.try_send(())),
-        }
-    }
+/// True if so many audit entries wait for the log's output that only an administrator may add more.
+pub(super) fn is_audit_backlog_full() -> bool {
+    QUEUE.get().is_some_and(|queue| queue.is_full(LineKind::AuditEntry))
 }
 
-/// Waits until all log lines so far have been written, but no longer than `FLUSH_TIMEOUT`.
+/// Waits until all log lines so far have been written, but no longer than a second.
 pub fn flush() {
-    let Some(writer) = WRITER.get() else {
-        return;
-    };
-    let (done, written) = sync_channel(1);
-    if writer.try_send(LogItem::Flush(done)).is_ok() {
-        let _ = written.recv_timeout(FLUSH_TIMEOUT);
+    if let Some(queue) = QUEUE.get() {
+        queue.flush();
     }
 }
 
@@ -187,7 +183,9 @@ pub(crate) fn abort_on_panic() {
         );
         let backtrace = Backtrace::capture();
         if backtrace.status() == BacktraceStatus::Captured {
-            tracing::error!(target: PANIC_LOG_TARGET, "{backtrace}");
+            for line in backtrace.to_string().lines() {
+                tracing::error!(target: PANIC_LOG_TARGET, "{line}");
+            }
         }
         flush();
         process::abort();
@@ -198,51 +196,25 @@ pub(crate) fn abort_on_panic() {
 mod tests {
     use super::*;
 
-    /// A writer that fails the given number of times, and then stores the bytes that it gets.
-    struct FailingWriter(usize, Vec<u8>);
-
-    impl io::Write for FailingWriter {
-        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            if self.0 != 0 {
-                self.0 -= 1;
-                return Err(io::ErrorKind::BrokenPipe.into());
-            }
-            self.1.write(bytes)
-        }
-
-        fn flush(&mut self) -> io::Result<()> {
-            Ok(())
-        }
-    }
-
     #[test]
-    fn repeated_errors_are_rate_limited_per_call_site() {
+    fn repeated_lines_are_rate_limited_per_call_site() {
         let log = tempfile::NamedTempFile::new().unwrap();
         let lines = fmt::layer().with_writer(log.reopen().unwrap());
         let subscriber = tracing_subscriber::registry().with(RateLimiter::default()).with(lines);
         tracing::subscriber::with_default(subscriber, || {
             (0..500).for_each(|_| tracing::error!("again"));
-            (0..500).for_each(|_| tracing::info!("usual"));
+            (0..1_500).for_each(|_| tracing::info!("usual"));
+            (0..1_500).for_each(|_| tracing::info!(target: AUDIT_LOG_TARGET, "change"));
             tracing::error!("another");
         });
         let text = std::fs::read_to_string(log.path()).unwrap();
-        let counts = ["again", "usual", "another"].map(|word| text.matches(word).count());
-        assert_eq!(counts, [100, 500, 1]);
+        let counts = ["again", "usual", "change", "another"].map(|word| text.matches(word).count());
+        assert_eq!(counts, [100, 1_000, 1_500, 1]);
 
         let began = Instant::now();
-        let mut full = RateWindow { began, lines: LINES_PER_CALLSITE_MAX };
-        assert!(!full.admit_log_line(began) && full.admit_log_line(began + RATE_LIMIT_PERIOD));
-    }
-
-    #[test]
-    fn log_writer_continues_after_write_errors() {
-        let (writer, entries) = sync_channel(4);
-        for line in ["one\n", "two\n", "three\n"] {
-            writer.send(LogItem::Line(line.into())).unwrap();
-        }
-        drop(writer);
-        let mut out = FailingWriter(2, Vec::new());
-        run_log_writer(&entries, &mut out);
-        assert_eq!(out.1, b"three\n");
+        let mut full = RateWindow { began, lines: 1 };
+        assert!(
+            !full.admit_log_line(began, 1) && full.admit_log_line(began + RATE_LIMIT_PERIOD, 1)
+        );
     }
 }

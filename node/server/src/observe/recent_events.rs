@@ -13,7 +13,10 @@ use lru::LruCache;
 use quorate_gossip::{Event as Membership, MemberState};
 use quorate_model::storage::RecordKey;
 use quorate_ring::NodeId;
-use quorate_runtime::{effect::observability_event::Event, message::BucketId};
+use quorate_runtime::{
+    effect::{observability_event::Event, request_tracking::timeline::names_bucket},
+    message::BucketId,
+};
 use quorate_wire::Name;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -42,17 +45,17 @@ pub(crate) struct RecentEvents {
 /// Translates the ids of nodes and buckets to names.
 pub(crate) struct IdToNameLookup<'a> {
     pub(crate) node: &'a dyn Fn(NodeId) -> String,
-    pub(crate) bucket: &'a dyn Fn(BucketId) -> String,
+    pub(crate) bucket: &'a dyn Fn(BucketId) -> Option<String>,
 }
 
 impl IdToNameLookup<'_> {
-    /// Returns the JSON of an event about one key.
-    fn key_event_json(&self, kind: &str, key: &RecordKey) -> Value {
-        let bucket = (self.bucket)(key.bucket);
+    /// Returns the JSON of an event about one key. `None` if its bucket was dropped.
+    fn key_event_json(&self, kind: &str, key: &RecordKey) -> Option<Value> {
+        let bucket = (self.bucket)(key.bucket)?;
         let (key, sort) = key.key_and_sort_key();
         let mut json = view::to_json_value(BucketKeyView::new(&bucket, &Name::new(key, sort)));
         json["kind"] = json!(kind);
-        json
+        Some(json)
     }
 }
 
@@ -88,6 +91,17 @@ impl RecentEvents {
         }
         entries.put(identity, RecentEvent { number, json });
         self.newest_number.send_replace(number);
+    }
+
+    /// Removes the events of a dropped bucket, which the readers of a new one with its name must not see.
+    pub(crate) fn forget_bucket(&self, bucket: &str) {
+        let mut entries = self.entries.lock().expect("a panic ends the process");
+        let of_bucket = entries.iter().filter(|(_, entry)| {
+            entry.json["bucket"].as_str().is_some_and(|name| names_bucket(name.as_bytes(), bucket))
+        });
+        for identity in of_bucket.map(|(identity, _)| identity.clone()).collect::<Vec<_>>() {
+            entries.pop(&identity);
+        }
     }
 
     /// Returns all events whose sequence number is above `after`.
@@ -126,14 +140,14 @@ fn to_json(event: &Event, names: &IdToNameLookup<'_>) -> Option<Value> {
             };
             json!({ "kind": "membership", "node": name(update.node), "state": state })
         }
-        Event::CorruptRecord { key } => names.key_event_json("corrupt_record", key),
-        Event::EqualDotsDiffer { key } => names.key_event_json("equal_dots_differ", key),
+        Event::CorruptRecord { key } => names.key_event_json("corrupt_record", key)?,
+        Event::EqualDotsDiffer { key } => names.key_event_json("equal_dots_differ", key)?,
         Event::CorruptMessage { from } => {
             json!({ "kind": "damaged_message", "node": name(*from) })
         }
-        Event::ManyItems { key } => names.key_event_json("many_items", key),
+        Event::ManyItems { key } => names.key_event_json("many_items", key)?,
         Event::ManySiblings { key, count } => {
-            let mut json = names.key_event_json("many_siblings", key);
+            let mut json = names.key_event_json("many_siblings", key)?;
             json["count"] = json!(count);
             json
         }
@@ -188,8 +202,10 @@ mod tests {
     use quorate_ring::{Phase, RingEpoch};
 
     fn record(recent_events: &RecentEvents, event: &Event) {
-        let names =
-            IdToNameLookup { node: &|id| format!("node {id}"), bucket: &|_| "carts".to_owned() };
+        let names = IdToNameLookup {
+            node: &|id| format!("node {id}"),
+            bucket: &|id| (id.0 == 1).then(|| "carts".to_owned()),
+        };
         recent_events.record(event, &names, "n1", || 0);
     }
 
@@ -238,6 +254,21 @@ mod tests {
         let busy = &entries[2].json;
         assert_eq!((&busy["bucket"], &busy["key"]), (&json!("carts"), &json!("busy")));
         assert_eq!((&busy["count"], &busy["times"]), (&json!(100), &json!(76)));
+    }
+
+    #[test]
+    fn dropped_bucket_has_no_events() {
+        let recent_events = RecentEvents::default();
+        let corrupt =
+            |id| Event::CorruptRecord { key: RecordKey::new(0, BucketId(id), "key".into()) };
+        record(&recent_events, &corrupt(1));
+        for bucket in ["carts@1f", "carts2"] {
+            record(&recent_events, &Event::IndexBuilt { bucket: bucket.into(), index: "i".into() });
+        }
+        recent_events.forget_bucket("carts");
+        record(&recent_events, &corrupt(2));
+        let left = recent_events.events_after(0);
+        assert_eq!((left.len(), &left[0].json["bucket"]), (1, &json!("carts2")));
     }
 
     #[test]

@@ -5,7 +5,10 @@
 
 use std::{ffi::c_long, fmt::Write as _, fs, time::Duration};
 
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::{
+    sys::resource::{Resource, getrlimit, setrlimit},
+    time::ClockId,
+};
 
 use crate::config::error::ServeError;
 
@@ -69,6 +72,12 @@ pub(crate) fn cpu_times() -> Option<(Duration, Duration)> {
     let (user, system) = parse_cpu_ticks(&fs::read_to_string("/proc/self/stat").ok()?)?;
     let time = |ticks| Duration::from_millis(ticks * 1_000 / TICKS_PER_SECOND);
     Some((time(user), time(system)))
+}
+
+/// Returns the CPU time that this thread has used.
+pub(crate) fn thread_cpu_time() -> Duration {
+    let time = ClockId::CLOCK_THREAD_CPUTIME_ID.now();
+    time.map(Duration::from).unwrap_or_default()
 }
 
 /// User and system time in ticks. The process name in parentheses may contain anything, so count

@@ -164,7 +164,9 @@ impl QuicAcceptor {
                 tracing::debug!(%address, %why, "connection lost");
             }
             Err(AcceptError::HandshakeTimeout) => tracing::debug!(%address, "handshake timed out"),
-            Err(AcceptError::Handshake(why)) => tracing::info!(%address, %why, "hello failed"),
+            Err(AcceptError::Handshake(
+                why @ (HandshakeError::Receive(ReceiveError::Read(_)) | HandshakeError::Write(_)),
+            )) => tracing::debug!(%address, %why, "connection lost"),
             Err(rejection) => {
                 audit::log_rejection(
                     user.as_ref().map(|user| &user.principal),
@@ -488,7 +490,7 @@ fn close_on_invalid_frames(connection: &Connection, ended: Option<ReceiveError>)
             error @ (ReceiveError::Frame(_) | ReceiveError::Truncated | ReceiveError::Stalled),
         ) => {
             let address = connection.remote_address();
-            tracing::info!(%address, %error, "connection closed: invalid frames");
+            tracing::warn!(%address, %error, "connection closed: invalid frames");
             connection.close(quic_close_code(close::PROTOCOL), error.to_string().as_bytes());
         }
         Some(ReceiveError::Read(_)) | None => {}

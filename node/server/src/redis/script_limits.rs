@@ -11,7 +11,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use nix::time::ClockId;
 use quorate_redis::{ExecutionDeadline, key_queue::DeferralReason};
 use quorate_wire::{ErrorBody, ErrorCode, Limit};
 use tokio::task::spawn_blocking;
@@ -24,6 +23,7 @@ use crate::{
     net::buffer_pools::{
         BUDGET_EXEMPT_RESPONSE_BYTES, count_and_build_overload_error, reserve_with_default_timeout,
     },
+    os::process_stats::thread_cpu_time,
 };
 
 /// The maximum number of threads that apply expensive Redis commands of one user at a time.
@@ -176,11 +176,6 @@ impl ExecutionDeadline for CpuTimeDeadline {
         *earliest = now + left;
         left.is_zero()
     }
-}
-
-fn thread_cpu_time() -> Duration {
-    let time = ClockId::CLOCK_THREAD_CPUTIME_ID.now();
-    time.map(Duration::from).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -158,6 +158,9 @@ impl RedisSession {
             self.queue_reply(rejection).await?;
             return Err(Disconnect);
         }
+        if !self.is_authenticated() {
+            Box::pin(self.handle.pace_unauthenticated_request()).await;
+        }
         self.frontend.stats.count_command();
         let command = match lookup_and_check_arity(&argv)
             .and_then(|command| self.authorize_command(command, &argv))
@@ -337,7 +340,8 @@ impl RedisSession {
 
     /// Begins an entry of the audit log for this connection's user.
     pub(super) fn begin_audit_entry(&self, action: String) -> Result<PendingAuditEntry, Reply> {
-        Ok(PendingAuditEntry::begin(self.principal()?, action))
+        PendingAuditEntry::begin_change(self.principal()?, action)
+            .map_err(|error| error_reply(&error))
     }
 
     /// Waits for the earlier pipelined commands, if overtaking them could be observed.

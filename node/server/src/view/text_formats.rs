@@ -97,7 +97,7 @@ pub fn unhex(text: &str) -> Option<Vec<u8>> {
 /// Formats a value on one line: as text if it is UTF-8, else as base64 with a prefix.
 pub fn format_value(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
-        Ok(text) if !text.chars().any(char::is_control) => text.to_owned(),
+        Ok(text) if !text.contains(super::escape::needs_escape) => text.to_owned(),
         Ok(text) => text.escape_debug().to_string(),
         Err(_) => format!("base64:{}", STANDARD.encode(bytes)),
     }

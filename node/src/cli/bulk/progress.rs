@@ -8,6 +8,7 @@ use std::{
 
 use indicatif::{ProgressBar, ProgressStyle};
 use quorate_client::Client;
+use quorate_server::view::escape::escape_line;
 use quorate_wire::{ClusterStatus, ErrorCode};
 use tokio::{
     task::JoinHandle,
@@ -15,7 +16,10 @@ use tokio::{
 };
 
 use super::progress_counters::ProgressCounters;
-use crate::cli::{failure::Failure, terminal::output::print_to_stderr};
+use crate::cli::{
+    failure::Failure,
+    terminal::output::{QUOTED_BYTES_MAX, print_to_stderr},
+};
 
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 /// After this time without progress, the progress display also shows the last error.
@@ -77,7 +81,7 @@ async fn run_display_loop(
                 bar.set_length(length);
                 bar.set_position(position);
             }
-            bar.set_message(text);
+            bar.set_message(escape_line(text, QUOTED_BYTES_MAX));
         } else if logged_at.elapsed() >= LOG_INTERVAL {
             logged_at = Instant::now();
             let percent =

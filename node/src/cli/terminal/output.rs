@@ -2,17 +2,32 @@
 //!
 //! Results go to stdout, as a table or as JSON. Notes and progress go to stderr. If stdout is a closed pipe,
 //! the program exits quietly.
+//!
+//! All output passes through this module, which escapes control characters, so commands may print text from
+//! anybody. Only data (JSON, values and exports) that goes to a pipe or a file stays exact.
 
 use std::{
     collections::BTreeMap,
-    io::{self, BufWriter, Write},
+    io::{self, BufWriter, IsTerminal as _, Write},
+    sync::LazyLock,
 };
 
-use quorate_server::view::{self, data::ValueView};
+use quorate_server::view::{
+    self,
+    data::ValueView,
+    escape::{escape_bytes, escape_text},
+};
 use serde::Serialize;
 use serde_json::{json, value::RawValue};
 
 use crate::cli::failure::Failure;
+
+/// The maximum size of a message on stderr. It leaves room for a cursor or a command with the longest key.
+const MESSAGE_BYTES_MAX: usize = 16 << 10;
+/// The maximum size of the text from a file that a message quotes.
+pub(crate) const QUOTED_BYTES_MAX: usize = 512;
+
+static IS_STDOUT_TERMINAL: LazyLock<bool> = LazyLock::new(|| io::stdout().is_terminal());
 
 /// The format of a command's output.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -91,7 +106,7 @@ impl CommandOutput {
             }
             (OutputSink::Stdout(out), OutputFormat::Table) => {
                 for text in lines() {
-                    writeln!(out, "{text}")?;
+                    writeln!(out, "{}", escape_text(text, usize::MAX))?;
                 }
             }
         }
@@ -117,7 +132,9 @@ impl CommandOutput {
             (OutputSink::Stdout(out), OutputFormat::Json) => {
                 writeln!(out, "{}", view::json_text(view()))?;
             }
-            (OutputSink::Stdout(out), OutputFormat::Table) => writeln!(out, "{}", text())?,
+            (OutputSink::Stdout(out), OutputFormat::Table) => {
+                writeln!(out, "{}", escape_text(text(), usize::MAX))?;
+            }
         }
         Ok(())
     }
@@ -136,7 +153,7 @@ impl CommandOutput {
         self.print_item(view, String::new)
     }
 
-    /// Writes bytes to the command's output unchanged.
+    /// Writes bytes to the command's output: unchanged, unless it is a terminal.
     pub(crate) fn write_bytes(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         match &mut self.sink {
             OutputSink::Captured(_) | OutputSink::CapturedItems(_) => {
@@ -157,16 +174,39 @@ impl CommandOutput {
 
 /// The standard output. A write to it ends the program if the reader has closed the pipe.
 #[derive(Debug)]
-pub(crate) struct ExitOnBrokenPipeStdout;
+struct ExitOnBrokenPipeStdout;
 
 impl Write for ExitOnBrokenPipeStdout {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        io::stdout().write(bytes).inspect_err(exit_if_pipe_closed)
+        write_stdout(bytes).inspect_err(exit_if_pipe_closed).map(|()| bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
         io::stdout().flush().inspect_err(exit_if_pipe_closed)
     }
+}
+
+/// Writes to stdout, escaped if that is a terminal. Unlike the other functions, returns a broken pipe.
+pub(crate) fn write_stdout(bytes: &[u8]) -> io::Result<()> {
+    let escaped = IS_STDOUT_TERMINAL.then(|| escape_bytes(bytes));
+    let mut out = io::stdout().lock();
+    out.write_all(escaped.as_ref().map_or(bytes, String::as_bytes))?;
+    out.flush()
+}
+
+/// Prints `lines` to stdout. On a terminal, they replace the screen's content; elsewhere they are appended.
+pub(super) fn draw_screen(lines: &[String], is_first: bool) -> Result<(), Failure> {
+    // On a terminal, erase the rest of each line and of the screen, which may show the previous result.
+    let (start, line_end, end) = match (*IS_STDOUT_TERMINAL, is_first) {
+        (true, true) => ("\x1b[2J\x1b[H", "\x1b[K\n", "\x1b[J"),
+        (true, false) => ("\x1b[H", "\x1b[K\n", "\x1b[J"),
+        (false, true) => ("", "\n", ""),
+        (false, false) => ("\n", "\n", ""),
+    };
+    let body: String = lines.iter().map(|line| escape_text(line, usize::MAX) + line_end).collect();
+    let screen = [start, &body, end].concat();
+    io::stdout().write_all(screen.as_bytes()).inspect_err(exit_if_pipe_closed)?;
+    Ok(ExitOnBrokenPipeStdout.flush()?)
 }
 
 /// Exits with code 0 if a write to stdout failed with a broken pipe, as in `quorate keys b | head`.
@@ -194,13 +234,11 @@ pub(crate) fn print_failure(failure: &Failure, format: OutputFormat) -> u8 {
 
 /// Writes one line to stdout.
 pub(crate) fn print_line(text: &str) -> Result<(), Failure> {
-    let mut out = ExitOnBrokenPipeStdout;
-    writeln!(out, "{text}")?;
-    Ok(out.flush()?)
+    Ok(ExitOnBrokenPipeStdout.write_all(format!("{text}\n").as_bytes())?)
 }
 
 /// Writes a warning or a progress message to stderr.
 pub(crate) fn print_to_stderr(text: &str) {
     // Ignore errors: a note is not essential.
-    let _ = writeln!(io::stderr().lock(), "{text}");
+    let _ = writeln!(io::stderr().lock(), "{}", escape_text(text, MESSAGE_BYTES_MAX));
 }

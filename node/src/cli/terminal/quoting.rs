@@ -12,7 +12,10 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use quorate_server::view::text_formats::{format_value, hex};
+use quorate_server::view::{
+    escape::needs_escape,
+    text_formats::{format_value, hex},
+};
 use quorate_wire::{Name, Version};
 
 /// Splits a line into words. `None` if a quote is not closed.
@@ -99,7 +102,7 @@ fn ansi_c_quote(bytes: &[u8]) -> String {
                 '\r' => text.push_str("\\r"),
                 '\t' => text.push_str("\\t"),
                 '\'' | '\\' => text.extend(['\\', char]),
-                char if char.is_control() => {
+                char if needs_escape(char) => {
                     let mut buffer = [0; 4];
                     push_hex_escapes(char.encode_utf8(&mut buffer).as_bytes(), &mut text);
                 }
@@ -121,7 +124,7 @@ fn push_hex_escapes(bytes: &[u8], text: &mut String) {
 /// The text, if it is printable UTF-8.
 fn as_printable_text(bytes: &[u8]) -> Option<&str> {
     let text = std::str::from_utf8(bytes).ok()?;
-    (!text.chars().any(char::is_control)).then_some(text)
+    (!text.contains(needs_escape)).then_some(text)
 }
 
 /// Formats a key for display. It is quoted only if it is not printable, or could be mistaken for a
@@ -212,7 +215,7 @@ mod tests {
 
     #[test]
     fn displayed_keys_parse_back_to_same_bytes() {
-        let keys: [&[u8]; 10] = [
+        let keys: [&[u8]; 11] = [
             b"plain",
             b"two words",
             b"it's",
@@ -223,6 +226,7 @@ mod tests {
             b"--hex 61",
             b"\xff0",
             b"a\0b",
+            "a\u{202e}b".as_bytes(),
         ];
         for key in keys {
             assert_eq!(words(quote_shell_argument(key).as_bytes()), Some(vec![key.to_vec()]));

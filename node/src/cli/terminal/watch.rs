@@ -4,16 +4,13 @@
 //! a table or as a line of JSON, so that it can be stored or piped. Polling continues while the cluster is
 //! unavailable.
 
-use std::{
-    io::{IsTerminal as _, Write as _},
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use quorate_server::view::text_formats::format_progress;
 use quorate_wire::{ErrorCode, JobProgress};
 use serde_json::Value;
 
-use super::output::{CommandOutput, ExitOnBrokenPipeStdout, OutputFormat, print_to_stderr};
+use super::output::{CommandOutput, OutputFormat, draw_screen, print_to_stderr};
 use crate::cli::failure::Failure;
 
 /// The interval between queries.
@@ -99,24 +96,6 @@ pub(crate) struct RedrawingScreen {
 
 impl RedrawingScreen {
     pub(crate) fn redraw(&mut self, lines: &[String]) -> Result<(), Failure> {
-        let terminal = std::io::stdout().is_terminal();
-        let mut text = String::new();
-        match (terminal, self.drawn) {
-            (true, false) => text.push_str("\x1b[2J\x1b[H"),
-            (true, true) => text.push_str("\x1b[H"),
-            (false, true) => text.push('\n'),
-            (false, false) => {}
-        }
-        for line in lines {
-            text.push_str(line);
-            // On a terminal, erase the rest of the line, which may still show the previous result.
-            text.push_str(if terminal { "\x1b[K\n" } else { "\n" });
-        }
-        if terminal {
-            text.push_str("\x1b[J");
-        }
-        self.drawn = true;
-        ExitOnBrokenPipeStdout.write_all(text.as_bytes())?;
-        Ok(ExitOnBrokenPipeStdout.flush()?)
+        draw_screen(lines, !std::mem::replace(&mut self.drawn, true))
     }
 }

@@ -14,7 +14,7 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::SlowRequest;
 
-use super::timeline::{Timeline, truncated_name_text};
+use super::timeline::{Timeline, names_bucket, truncated_name_text};
 
 /// The lower bounds of the latency classes. The class below the first bound holds only failed requests.
 const LATENCY_CLASS_BOUNDS: [Duration; 3] =
@@ -42,6 +42,12 @@ impl SlowLog {
         let entries = &mut self.0[class];
         entries.truncate(ENTRIES_PER_LATENCY_CLASS - 1);
         entries.push_front(timeline.clone());
+    }
+
+    pub(super) fn forget_bucket(&mut self, bucket: &str) {
+        for entries in &mut self.0 {
+            entries.retain(|timeline| !names_bucket(&timeline.summary.bucket, bucket));
+        }
     }
 
     /// Returns up to `limit` recent entries, chosen by `select_across_latency_classes`. `me` is the local

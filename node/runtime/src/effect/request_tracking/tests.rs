@@ -113,6 +113,21 @@ fn slow_log_keeps_slowest_request_despite_flood() {
 }
 
 #[test]
+fn dropped_bucket_leaves_top_and_slow_even_with_request_in_progress() {
+    let mut activity = RequestTracker::new(node_id(1));
+    let failed = Response::Error(ErrorBody::new(ErrorCode::Overloaded, "why"));
+    serve(&mut activity, Duration::ZERO, 0, "finished", &failed);
+    activity.begin_client_request(at(Duration::ZERO), ID, &user(), &get("open"));
+    activity.forget_bucket("bb");
+    assert_eq!(slow_requests(&activity, Duration::ZERO, 9).len(), 1);
+    activity.forget_bucket("b");
+    activity.on_client_reply(ID, &failed);
+    assert_eq!(slow_requests(&activity, Duration::ZERO, 9), []);
+    let report = activity.top.report(at(Duration::ZERO).mono);
+    assert!(report.keys.is_empty() && report.buckets.is_empty());
+}
+
+#[test]
 fn tracking_data_of_request_that_never_finishes_is_freed() {
     let mut activity = RequestTracker::new(node_id(1));
     let write = WriteRequest::default();

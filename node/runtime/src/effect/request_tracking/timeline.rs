@@ -39,6 +39,11 @@ pub(super) fn truncated_name_text(label: &[u8]) -> String {
     String::from_utf8_lossy(label).into_owned()
 }
 
+/// True if `name` is `bucket`, or one of its generations (`BUCKET@ID`).
+pub fn names_bucket(name: &[u8], bucket: &str) -> bool {
+    matches!(name.strip_prefix(bucket.as_bytes()), Some([] | [b'@', ..]))
+}
+
 /// The fields of a data request that appear in `top`, the slow log and traces.
 #[derive(Clone, Debug)]
 pub(super) struct RequestSummary {
@@ -195,6 +200,8 @@ pub struct Timeline {
     pub(super) is_cancelled: bool,
     /// True if the request was one of those that `top` sampled.
     pub(super) is_sampled: bool,
+    /// True if the bucket was dropped during the request.
+    pub(super) is_bucket_dropped: bool,
 }
 
 impl Timeline {
@@ -210,6 +217,7 @@ impl Timeline {
             error_message: None,
             is_cancelled: false,
             is_sampled: false,
+            is_bucket_dropped: false,
         }
     }
 

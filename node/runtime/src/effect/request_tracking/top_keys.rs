@@ -12,7 +12,7 @@ use quorate_wire::{BusyKey, BusyName, LargeKey, Response, TopReport, Version};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
 
-use super::timeline::{RequestSummary, Timeline, TruncatedName, truncated_name_text};
+use super::timeline::{RequestSummary, Timeline, TruncatedName, names_bucket, truncated_name_text};
 
 /// Request rates are averaged over the current period of this length and the previous one.
 pub(super) const REQUEST_RATE_PERIOD: Duration = Duration::from_secs(5);
@@ -179,6 +179,16 @@ impl TopKeysTracker {
             let stored =
                 sizes.score_mut((request.bucket.clone(), request.key.clone()), LARGEST_KEYS_MAX);
             *stored = bytes.max(*stored);
+        }
+    }
+
+    pub(super) fn forget_bucket(&mut self, bucket: &str) {
+        for counts in [&mut self.counts.current, &mut self.counts.previous] {
+            counts.keys.scores.retain(|(name, _), _| !names_bucket(name, bucket));
+            counts.buckets.scores.retain(|name, _| !names_bucket(name, bucket));
+        }
+        for sizes in [&mut self.sizes.current, &mut self.sizes.previous] {
+            sizes.scores.retain(|(name, _), _| !names_bucket(name, bucket));
         }
     }
 

@@ -128,7 +128,7 @@ impl SeriesByBucket {
     pub(crate) fn series_for(
         &mut self,
         request: &Request,
-        exists: impl FnOnce(&str) -> bool,
+        may_add_label: impl FnOnce(&str) -> bool,
     ) -> Option<Arc<BucketSeries>> {
         let Resource::Bucket(bucket) = AccessRight::required_for_request(request).resource else {
             return None;
@@ -141,7 +141,7 @@ impl SeriesByBucket {
         if let Some(series) = self.by_bucket.get(bucket) {
             return Some(series.clone());
         }
-        if self.by_bucket.len() >= LABELS_MAX || !exists(bucket) {
+        if self.by_bucket.len() >= LABELS_MAX || !may_add_label(bucket) {
             return Some(self.overflow.clone());
         }
         let series = self.families.create_series(bucket);
@@ -149,10 +149,10 @@ impl SeriesByBucket {
         Some(series)
     }
 
-    /// Frees the labels of the buckets that were dropped.
-    pub(crate) fn prune_dropped_buckets(&mut self, exists: impl Fn(&str) -> bool) {
-        for (bucket, _) in self.by_bucket.extract_if(|bucket, _| !exists(bucket)) {
-            self.families.remove_bucket_series(&bucket);
+    /// Removes the series of a dropped bucket, so that a new one with its name starts from zero.
+    pub(crate) fn forget_bucket(&mut self, bucket: &str) {
+        if self.by_bucket.remove(bucket).is_some() {
+            self.families.remove_bucket_series(bucket);
         }
     }
 }
@@ -179,7 +179,7 @@ mod tests {
         for number in 0..LABELS_MAX + 5 {
             read(&mut labels, &format!("b{number}"));
         }
-        labels.prune_dropped_buckets(|name| name != "b0");
+        labels.forget_bucket("b0");
         read(&mut labels, "late");
         let mut out = String::new();
         text::encode(&mut out, &registry).unwrap();

@@ -14,11 +14,12 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use quorate_ring::Token;
 use quorate_runtime::cluster::buckets::BUCKETS_MAX;
+use quorate_server::view::escape::{escape_line, needs_escape};
 use quorate_wire::{AccessRules, BucketInfo, ErrorCode, Name};
 use serde::{Deserialize, Serialize};
 
 use super::folder::{BackupFolder, FINISHED_MANIFEST, ReadError, UNFINISHED_MANIFEST};
-use crate::cli::{failure::Failure, terminal::quoting::format_key};
+use crate::cli::{failure::Failure, terminal::output::QUOTED_BYTES_MAX};
 
 /// The version number of the backup format. Increase it for a change that older releases would misread.
 const FORMAT_VERSION: u32 = 1;
@@ -26,6 +27,8 @@ const FORMAT_VERSION: u32 = 1;
 const MANIFEST_READ_BYTES_MAX: u64 = 64 << 20;
 /// The size limit for writing a manifest. It is lower, to allow for the overhead of encryption.
 const MANIFEST_WRITE_BYTES_MAX: usize = 63 << 20;
+/// The maximum length of a name in a manifest, which is that of a file name.
+const NAME_BYTES_MAX: usize = 255;
 /// The limit on the total of all counts in a manifest, which prevents arithmetic overflow.
 const SUM_OF_COUNTS_MAX: u64 = 1 << 52;
 
@@ -227,7 +230,7 @@ impl Manifest {
         };
         let at = folder.display_path(name);
         let corrupt = |error: String| {
-            let message = format!("{at} is corrupt: {}", format_key(error.as_bytes()));
+            let message = format!("{at} is corrupt: {}", escape_line(error, QUOTED_BYTES_MAX));
             ReadError::Corrupt(Failure::new(ErrorCode::Internal, message))
         };
         let FormatHeader { format, checksum } =
@@ -266,9 +269,11 @@ impl Manifest {
             check_names_unique_and_safe(rules.grants.keys())?;
             check_names_unique_and_safe(rules.revoked_users.iter())?;
         }
-        let shown = [&manifest.cluster, &manifest.began]
+        let shown = [&manifest.cluster, &manifest.began, &manifest.id, &manifest.quorate_version]
             .into_iter()
             .chain(&manifest.ended)
+            .chain(manifest.since.iter().map(|base| &base.id))
+            .chain(&manifest.dropped_buckets)
             .chain(&manifest.recipients);
         for text in shown {
             check_printable(text)?;
@@ -392,7 +397,7 @@ fn check_names_unique_and_safe<'a>(names: impl Iterator<Item = &'a String>) -> R
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     let mut seen = BTreeSet::new();
     for name in names {
-        if name.is_empty() || !name.bytes().all(is_plain) {
+        if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_plain) {
             return Err(format!("{name:?} is not a valid name"));
         }
         if !seen.insert(name) {
@@ -403,7 +408,7 @@ fn check_names_unique_and_safe<'a>(names: impl Iterator<Item = &'a String>) -> R
 }
 
 fn check_printable(text: &str) -> Result<(), String> {
-    if text.contains(char::is_control) {
+    if text.contains(needs_escape) {
         return Err(format!("{text:?} has control characters"));
     }
     Ok(())
@@ -422,6 +427,7 @@ impl BaseBackupRef {
                 // The base has not moved, but is unreadable or corrupt.
                 return failure;
             }
+            let failure = escape_line(failure, 2 * QUOTED_BYTES_MAX);
             Failure::usage(format!(
                 "the backup in {} is incremental, and its base backup cannot be opened: \
                  {failure}. If the base backup has moved, specify its location with --base",

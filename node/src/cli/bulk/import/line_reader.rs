@@ -20,6 +20,7 @@ use std::{
 use bytes::Bytes;
 use flate2::bufread::MultiGzDecoder;
 use quorate_model::storage::json_pointer;
+use quorate_server::view::escape::escape_line;
 use quorate_wire::Name;
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -34,7 +35,7 @@ use super::{
 use crate::cli::{
     bulk::record::{BulkRecord, BulkSibling},
     failure::Failure,
-    terminal::output::print_to_stderr,
+    terminal::output::{QUOTED_BYTES_MAX, print_to_stderr},
 };
 
 /// The number of lines that are read ahead.
@@ -169,7 +170,11 @@ impl LineSender {
     }
 
     /// Queues a line, and blocks while the read-ahead limit is reached.
-    pub(super) fn send(&mut self, line: LineResult) {
+    pub(super) fn send(&mut self, mut line: LineResult) {
+        // The message may quote any part of the line.
+        if let Ok(Err(bad)) = &mut line {
+            bad.message = escape_line(&bad.message, QUOTED_BYTES_MAX);
+        }
         self.bytes += match &line {
             Ok(Ok(line)) => line.size_bytes(),
             Ok(Err(bad)) => bad.message.len(),
@@ -454,7 +459,7 @@ fn check_distinct_columns(names: &[String]) -> Result<(), Failure> {
 fn column_index(names: &[String], field: &str) -> Result<usize, Failure> {
     let at = names.iter().position(|name| name == field || json_pointer_to(name) == field);
     at.ok_or_else(|| {
-        let names = names.join(", ");
+        let names = escape_line(names.join(", "), QUOTED_BYTES_MAX);
         Failure::usage(format!("there is no column {field:?} among {names}"))
     })
 }
