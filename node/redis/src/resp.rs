@@ -26,6 +26,8 @@ const LARGE_ARGUMENT_BYTES: usize = 8 << 10;
 const UNAUTHENTICATED_BYTES_MAX: usize = 16 << 10;
 const UNAUTHENTICATED_ARGUMENTS_MAX: i64 = 10;
 const UNAUTHENTICATED_INLINE_ARGUMENTS_MAX: usize = 64;
+/// How many empty commands such a client may send. They get no reply, so nothing else limits their rate.
+const UNAUTHENTICATED_EMPTY_COMMANDS_MAX: u8 = 32;
 
 /// The name of a command and its arguments.
 pub type Argv = Vec<Bytes>;
@@ -52,6 +54,7 @@ pub struct Parser {
     partial_bytes: usize,
     /// The length in bytes of the next argument, once its RESP length header has arrived.
     bulk_length: Option<usize>,
+    unauthenticated_empty_commands: u8,
     /// True once the client has given a password. Until then, commands have to be short.
     pub authenticated: bool,
 }
@@ -85,9 +88,16 @@ impl Parser {
             let Some((left, argv)) = &mut self.partial else {
                 match self.parse_first_line()? {
                     // No complete command yet: this was an empty line, or only the header of a RESP array.
-                    Some(argv) if argv.is_empty() => continue,
+                    Some(argv) if argv.is_empty() => {}
                     begun => return Ok(begun),
                 }
+                if !self.authenticated && self.partial.is_none() {
+                    if self.unauthenticated_empty_commands == UNAUTHENTICATED_EMPTY_COMMANDS_MAX {
+                        return Err("too many empty commands before authentication".to_owned());
+                    }
+                    self.unauthenticated_empty_commands += 1;
+                }
+                continue;
             };
             if *left == 0 {
                 let argv = std::mem::take(argv);

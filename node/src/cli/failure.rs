@@ -3,9 +3,12 @@
 use std::{fmt, io};
 
 use quorate_client::{Error, raw};
-use quorate_server::view;
+use quorate_server::view::{self, escape::escape_text};
 use quorate_wire::{Cause, ErrorBody, ErrorCode};
 use serde_json::{Value, json};
+
+/// The maximum size of an error or a note. It leaves room for a cursor or a command with the longest key.
+pub(crate) const MESSAGE_BYTES_MAX: usize = 16 << 10;
 
 /// A failed command. Its error code determines the exit code.
 #[derive(Clone, Debug)]
@@ -46,7 +49,8 @@ impl Failure {
     }
 
     pub(crate) fn to_json(&self) -> Value {
-        view::error::error_json_from_parts(self.code, &self.message, &self.details)
+        let message = escape_text(&self.message, MESSAGE_BYTES_MAX);
+        view::error::error_json_from_parts(self.code, &message, &self.details)
     }
 }
 

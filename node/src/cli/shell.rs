@@ -55,7 +55,7 @@ pub(crate) async fn run(
     while let Some(text) = next_line(&mut prompt, interrupts.as_mut()).await {
         if !prompt.is_terminal() {
             if let Some(response) = shell.run_line_as_json(&text).await {
-                print_line(response.get())?;
+                CommandOutput::stdout(OutputFormat::Json).print(response, Vec::new)?;
             }
         } else if matches!(text.trim_ascii(), b"exit" | b"quit") {
             break;

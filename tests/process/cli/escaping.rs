@@ -31,12 +31,14 @@ fn import_errors_escape_and_truncate_text_of_file() {
     for (file, content, options) in [
         ("hostile.jsonl", format!(r#"{{"key":"k","siblings":[],{}:1}}"#, json!(name)), ""),
         ("hostile.csv", format!("\"{name}\",b\n1,2\n"), " --key id"),
+        ("twice.csv", format!("\"{name}\",\"{name}\"\n1,2\n"), " --key id"),
     ] {
         let path = dev.path(file);
         fs::write(&path, content).unwrap();
         let line = format!("import hostile-files {}{options}", path.display());
         let output = dev.text_command(&words(&line)).output().unwrap();
         let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-        assert!(text.contains(r"\u001b]0;title\u0007\nforged") && text.len() < 2_000, "{text}");
+        assert!(text.contains("]0;title") && text.contains(r"\nforged"), "{text}");
+        assert!(!text.contains(['\x1b', '\x07']) && text.len() < 2_000, "{text}");
     }
 }

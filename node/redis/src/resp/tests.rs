@@ -150,3 +150,15 @@ proptest! {
         prop_assert_eq!(at_once, ended.map(|()| commands));
     }
 }
+
+#[test]
+fn empty_commands_are_limited_before_authentication() {
+    for (authenticated, repeats, is_ok) in [(false, 8, true), (false, 99, false), (true, 99, true)]
+    {
+        for empty in ["\n", " \r\n", "*0\r\n"] {
+            let mut parser = Parser { authenticated, ..Parser::default() };
+            parser.buffer().extend_from_slice(empty.repeat(repeats).as_bytes());
+            assert_eq!(parser.next_command().is_ok(), is_ok, "{empty:?}");
+        }
+    }
+}

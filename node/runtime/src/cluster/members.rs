@@ -13,7 +13,7 @@ use std::{sync::Arc, time::Duration};
 use litemap::LiteMap;
 use quorate_gossip::MemberState;
 use quorate_model::storage::Write;
-use quorate_ring::{ClusterConfig, MEMBERS_MAX, Member, NodeId, Ring, RingEpoch};
+use quorate_ring::{ClusterConfig, MEMBERS_MAX, Member, NodeId, Ring, RingEpoch, check_address};
 use quorate_wire::{ErrorBody, ErrorCode, Limit};
 
 use crate::{
@@ -32,6 +32,15 @@ use crate::{
     },
     message::{Message, TrafficClass},
 };
+
+/// Checks the address in a join request, if it is new. One that the cluster already uses remains acceptable.
+fn check_new_address(requester: &Member) -> Result<(), ErrorBody> {
+    check_address(&requester.address).map_err(|error| {
+        ErrorBody::new(ErrorCode::InvalidArgument, error.to_string())
+            .not_applied()
+            .with_advice("Correct `advertise` in the configuration of the joining node")
+    })
+}
 
 /// Decodes a member list. A corrupt one is reported and skipped, because other nodes send theirs again.
 fn decode_members(out: &mut Outbox, bytes: &[u8]) -> Vec<MemberRecord> {
@@ -121,6 +130,7 @@ impl Cluster {
             known.last_seen = LastSeen::now(self.now.mono);
             return Ok(());
         }
+        check_new_address(member)?;
         let known = self.pending_members.get(&member.id);
         let applicant =
             known.is_none_or(|known| known.applicant) || self.config.removed.contains(&member.id);
@@ -175,6 +185,7 @@ impl Cluster {
         if at == requester.address {
             return Ok(());
         }
+        check_new_address(requester)?;
         if known.id == self.me || self.is_confirmed_alive_by_gossip(known.id) {
             let name = &known.name;
             let new_address = &requester.address;
@@ -236,7 +247,7 @@ impl Cluster {
         self.persist_and_broadcast_members(out);
     }
 
-    /// Records another address of a ring member. True if the address book has changed.
+    /// Records another address of a ring member, unless it is malformed. True if the address book changed.
     pub(crate) fn update_member_address(
         &mut self,
         out: &mut Outbox,
@@ -248,7 +259,9 @@ impl Cluster {
             return false;
         };
         let before = self.member_with_current_address(&member);
-        if !self.addresses.update_address_if_newer(node, address, version) {
+        if check_address(address).is_err()
+            || !self.addresses.update_address_if_newer(node, address, version)
+        {
             return false;
         }
         let after = self.member_with_current_address(&member);

@@ -151,8 +151,8 @@ pub enum Event {
     },
     /// This node has refetched the records lost in a corrupt block from all other replicas.
     GapRefilled,
-    /// This node has learned that a bucket was dropped. Whatever is kept under the bucket's name must be
-    /// discarded, because a new bucket with that name may have other users.
+    /// This node has learned that a bucket was dropped, or that a bulk load has replaced it. Whatever is kept
+    /// under the bucket's name must be discarded, because a new bucket with that name may have other users.
     BucketDropped {
         /// Name of the bucket.
         bucket: String,

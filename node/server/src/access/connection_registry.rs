@@ -6,6 +6,7 @@
 //! requires, and drops its [`ConnectionHandle`].
 
 use std::{
+    io,
     net::SocketAddr,
     sync::{
         Arc, Mutex, MutexGuard,
@@ -16,6 +17,7 @@ use std::{
 
 use rustc_hash::FxHashMap;
 use tokio::{
+    io::{AsyncRead, AsyncReadExt as _, copy, sink},
     sync::{Notify, Semaphore},
     task::yield_now,
     time::{Instant, timeout},
@@ -38,6 +40,8 @@ const UNPACED_REQUESTS: u64 = 2;
 const PACED_REQUEST_INTERVAL: Duration = Duration::from_millis(1);
 /// Lets a browser load the dashboard without waiting.
 const PACED_REQUEST_BURST: Duration = Duration::from_millis(20);
+/// Discarding this much input counts as one paced request.
+const DISCARDED_BYTES_PER_REQUEST: u64 = 64 << 10;
 /// The maximum number of TLS handshakes that start per scheduler round. Each costs as much as ten requests.
 const HANDSHAKES_PER_YIELD_MAX: usize = 4;
 
@@ -243,6 +247,19 @@ impl ConnectionHandle {
         }
     }
 
+    /// Reads and discards the rest of a closing connection's input. Without a credential, that is paced too.
+    pub(crate) async fn discard_input(&self, mut input: impl AsyncRead + Unpin) -> io::Result<()> {
+        loop {
+            let mut part = (&mut input).take(DISCARDED_BYTES_PER_REQUEST);
+            if copy(&mut part, &mut sink()).await? < DISCARDED_BYTES_PER_REQUEST {
+                return Ok(());
+            }
+            if !self.is_authenticated() {
+                Box::pin(self.pace_unauthenticated_request()).await;
+            }
+        }
+    }
+
     /// Waits until a TLS handshake may start, so that a flood of them does not hold up requests.
     pub(crate) async fn wait_for_handshake_turn(&self) {
         self.pause_login_timer(async {
@@ -338,5 +355,17 @@ mod tests {
         });
         drop(queue);
         connections[0].pace_unauthenticated_request().await;
+    }
+
+    #[tokio::test]
+    async fn discarding_much_input_waits_in_queue_of_unauthenticated_requests() {
+        let registry = ConnectionRegistry::with_open_file_limit(4_096);
+        let _queue = registry.unauthenticated_pacer.lock().await;
+        let is_discarded = |parts: u64| {
+            let connection = registry.admit_from_loopback(PortKind::Http);
+            let input = tokio::io::repeat(0).take(parts * DISCARDED_BYTES_PER_REQUEST);
+            tokio::task::unconstrained(connection.discard_input(input)).now_or_never().is_some()
+        };
+        assert!(is_discarded(UNPACED_REQUESTS) && !is_discarded(UNPACED_REQUESTS + 1));
     }
 }

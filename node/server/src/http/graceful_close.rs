@@ -9,7 +9,7 @@ use std::{io, time::Duration};
 use axum::http::StatusCode;
 use quorate_wire::Limit;
 use tokio::{
-    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, copy, sink},
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     time::timeout,
 };
 
@@ -38,10 +38,10 @@ pub(super) async fn close<S: AsyncRead + AsyncWrite + Unpin>(
         if let Some(limit) = rejection {
             web.host.metrics.count_rejected(limit);
         }
-        copy(stream, &mut sink()).await
+        handle.discard_input(stream).await
     };
     // Ignore the result: the client has either finished sending or run out of time.
-    let _: Result<io::Result<u64>, _> = timeout(DISCARD_INPUT_TIME, closing).await;
+    let _: Result<io::Result<()>, _> = timeout(DISCARD_INPUT_TIME, closing).await;
 }
 
 fn raw_rejection_response(limit: Limit, handle: &ConnectionHandle, web: &HttpFrontend) -> String {

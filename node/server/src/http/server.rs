@@ -181,10 +181,13 @@ impl HttpServer {
     }
 
     /// Limits request starts to [`REQUEST_STARTS_PER_YIELD_MAX`] per scheduler round, queueing each user
-    /// separately.
-    async fn throttle_request(&self, handle: &ConnectionHandle) {
+    /// separately. Requests without a credential are paced first.
+    async fn throttle_request(&self, handle: &ConnectionHandle, headers: &HeaderMap) {
         let user = handle.user_name();
         let permit = if user.is_empty() {
+            if self.web.authenticate(headers).is_err() {
+                Box::pin(handle.pace_unauthenticated_request()).await;
+            }
             Box::pin(handle.pause_login_timer(self.start_permits.acquire(&user))).await
         } else {
             self.start_permits.acquire(&user).await
@@ -220,10 +223,7 @@ impl HttpServer {
             request.extensions_mut().insert(handle.clone());
             request.extensions_mut().insert(transport);
             Box::pin(async move {
-                if !handle.is_authenticated() && self.web.authenticate(request.headers()).is_err() {
-                    Box::pin(handle.pace_unauthenticated_request()).await;
-                }
-                self.throttle_request(handle).await;
+                self.throttle_request(handle, request.headers()).await;
                 let response = self.router.call(request).await?;
                 let web = self.web.clone();
                 Ok::<_, Infallible>(response.map(|body| ChargedBody { body, web, busy }))

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use quinn::{ReadError, RecvStream, SendStream, VarInt, WriteError};
-use quorate_ring::{ClusterVersion, MemberError, NAME_BYTES_MAX, check_address};
+use quorate_ring::{ClusterVersion, NAME_BYTES_MAX};
 use quorate_wire::{
     DecodeError, ErrorBody, ErrorCode, Frame, FrameError, FrameReader, Hello, HelloError,
     HelloReply, Response, decode_body, frame, frame::kind,
@@ -89,8 +89,6 @@ pub(crate) enum HandshakeError {
     OlderRelease(String, ClusterVersion),
     #[error("the name in the handshake must be at most {NAME_BYTES_MAX} bytes of printable text")]
     InvalidName,
-    #[error("invalid handshake message: {0}")]
-    InvalidAddress(#[from] MemberError),
     #[error("the first message is not a handshake")]
     NoHello,
     #[error("the peer rejected the connection: {0}")]
@@ -281,14 +279,11 @@ impl FrameStream {
     }
 }
 
-/// Decodes a hello, and validates its name and address.
+/// Decodes a hello, and validates its name.
 fn parse_hello(body: &Bytes) -> Result<Hello, HandshakeError> {
     let hello: Hello = decode_body(body)?;
     if hello.name.len() > NAME_BYTES_MAX || hello.name.contains(needs_escape) {
         return Err(HandshakeError::InvalidName);
-    }
-    if let Some(peer) = &hello.peer {
-        check_address(&peer.address)?;
     }
     Ok(hello)
 }
@@ -305,9 +300,6 @@ async fn write_frame<T: serde::Serialize>(
 
 #[cfg(test)]
 mod tests {
-    use quorate_ring::NodeUuid;
-    use quorate_wire::PeerHello;
-
     use super::*;
 
     #[test]
@@ -322,21 +314,13 @@ mod tests {
     }
 
     #[test]
-    fn hello_with_unprintable_or_long_name_or_invalid_address_is_rejected() {
-        let is_valid = |name: &str, address: &str| {
-            let peer = PeerHello {
-                process: 1,
-                address: address.to_owned(),
-                expected_directory: None,
-                process_identity: (NodeUuid::new(1), 1),
-            };
-            let hello = Hello { peer: Some(peer), ..Hello::new(1, name, 0) };
+    fn hello_with_unprintable_or_long_name_is_rejected() {
+        let is_valid = |name: &str| {
             let mut out = BytesMut::new();
-            frame::append(&mut out, kind::HELLO, 0, &hello).unwrap();
+            frame::append(&mut out, kind::HELLO, 0, &Hello::new(1, name, 0)).unwrap();
             parse_hello(&out.freeze().slice(frame::HEADER_BYTES..)).is_ok()
         };
-        assert!(is_valid("n1", "db:7400"));
-        assert!(!is_valid("n1\nforged", "db:7400") && !is_valid(&"n".repeat(65), "db:7400"));
-        assert!(!is_valid("n1", "db forged:7400"));
+        assert!(is_valid("n1") && is_valid("my client"));
+        assert!(!is_valid("n1\nforged") && !is_valid(&"n".repeat(65)));
     }
 }

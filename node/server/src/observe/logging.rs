@@ -197,6 +197,28 @@ mod tests {
     use super::*;
 
     #[test]
+    fn audit_entries_are_kept_but_rejections_may_be_dropped() {
+        static KINDS: Mutex<Vec<LineKind>> = Mutex::new(Vec::new());
+        struct KindRecorder;
+        impl<S: Subscriber> Layer<S> for KindRecorder {
+            fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+                let writer = QueueWriter(LineKind::Ordinary).make_writer_for(event.metadata());
+                KINDS.lock().unwrap().push(writer.0);
+            }
+        }
+        tracing::subscriber::with_default(
+            tracing_subscriber::registry().with(KindRecorder),
+            || {
+                tracing::info!(target: AUDIT_LOG_TARGET, "request");
+                tracing::warn!(target: AUDIT_LOG_TARGET, "refused");
+                tracing::info!("usual");
+            },
+        );
+        let expected = [LineKind::AuditEntry, LineKind::Ordinary, LineKind::Ordinary];
+        assert_eq!(*KINDS.lock().unwrap(), expected);
+    }
+
+    #[test]
     fn repeated_lines_are_rate_limited_per_call_site() {
         let log = tempfile::NamedTempFile::new().unwrap();
         let lines = fmt::layer().with_writer(log.reopen().unwrap());

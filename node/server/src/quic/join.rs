@@ -18,7 +18,7 @@ use quorate_client::{
         close, connect,
     },
 };
-use quorate_ring::{Member, NodeId, RingEpoch, check_address};
+use quorate_ring::{Member, NodeId, RingEpoch};
 use quorate_runtime::{
     cluster::pending_members::{JoinResponse, MemberRecord},
     message::{Principal, wire::kind},
@@ -433,8 +433,8 @@ pub(crate) async fn on_join_request(
     }
     let record: MemberRecord = decode_body(&request.body)?;
     let JoinerStatusReport { unopenable, member_in_epoch } = decode_body(&request.body)?;
-    let member = check_address(&record.address)
-        .and_then(|()| record.to_ring_member())
+    let member = record
+        .to_ring_member()
         .map_err(|error| ErrorBody::new(ErrorCode::InvalidArgument, error.to_string()));
     let response = member.and_then(|member| {
         if member.name == name {

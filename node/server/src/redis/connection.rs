@@ -17,9 +17,7 @@ use bytes::BytesMut;
 use quorate_redis::resp::{Argv, Encoder, Parser, Reply, argv_memory_bytes};
 use quorate_wire::{Limit, frame::BODY_BYTES_MAX};
 use tokio::{
-    io::{
-        AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, WriteHalf, copy, sink, split,
-    },
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, WriteHalf, split},
     time::{Instant, sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
@@ -121,9 +119,8 @@ pub(super) async fn serve_connection<S>(
     // Let the writer task send the replies to the last commands.
     let _ = input.read_ahead_during(writing).await;
     // Closing a socket with unread bytes resets the connection, and the client may lose the last response.
-    let mut unread = input.stream.take(CLOSE_LINGER_BYTES);
-    let mut nowhere = sink();
-    let linger = timeout(CLOSE_LINGER_TIME, copy(&mut unread, &mut nowhere));
+    let unread = input.stream.take(CLOSE_LINGER_BYTES);
+    let linger = timeout(CLOSE_LINGER_TIME, handle.discard_input(unread));
     let _ = handle.aborted.run_until_cancelled(linger).await;
 }
 

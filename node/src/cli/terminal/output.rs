@@ -20,10 +20,8 @@ use quorate_server::view::{
 use serde::Serialize;
 use serde_json::{json, value::RawValue};
 
-use crate::cli::failure::Failure;
+use crate::cli::failure::{Failure, MESSAGE_BYTES_MAX};
 
-/// The maximum size of a message on stderr. It leaves room for a cursor or a command with the longest key.
-const MESSAGE_BYTES_MAX: usize = 16 << 10;
 /// The maximum size of the text from a file that a message quotes.
 pub(crate) const QUOTED_BYTES_MAX: usize = 512;
 
@@ -232,9 +230,9 @@ pub(crate) fn print_failure(failure: &Failure, format: OutputFormat) -> u8 {
     failure.code.exit_code()
 }
 
-/// Writes one line to stdout.
+/// Writes one line to stdout, escaped even in a pipe. For stored data, use [`CommandOutput`].
 pub(crate) fn print_line(text: &str) -> Result<(), Failure> {
-    Ok(ExitOnBrokenPipeStdout.write_all(format!("{text}\n").as_bytes())?)
+    Ok(ExitOnBrokenPipeStdout.write_all((escape_text(text, usize::MAX) + "\n").as_bytes())?)
 }
 
 /// Writes a warning or a progress message to stderr.

@@ -13,10 +13,13 @@ use std::{
 };
 
 use quorate_server::view::{
-    escape::needs_escape,
+    escape::{TRUNCATION_MARK, needs_escape},
     text_formats::{format_value, hex},
 };
-use quorate_wire::{Name, Version};
+use quorate_wire::{Name, Version, record_name::KEY_BYTES_MAX};
+
+/// How much is shown of a key that is too long to exist.
+const OVERSIZED_KEY_BYTES_SHOWN: usize = 64;
 
 /// Splits a line into words. `None` if a quote is not closed.
 pub(crate) fn split_words(line: &[u8]) -> Option<Vec<OsString>> {
@@ -128,8 +131,11 @@ fn as_printable_text(bytes: &[u8]) -> Option<&str> {
 }
 
 /// Formats a key for display. It is quoted only if it is not printable, or could be mistaken for a
-/// quoted key.
+/// quoted key. A file can contain a key that is too long to exist, of which only the start is shown.
 pub(crate) fn format_key(key: &[u8]) -> String {
+    if key.len() > KEY_BYTES_MAX {
+        return format_key(&key[..OVERSIZED_KEY_BYTES_SHOWN]) + TRUNCATION_MARK;
+    }
     match as_printable_text(key) {
         Some(text) if !text.starts_with("$'") && !text.starts_with("--hex ") => text.to_owned(),
         _ if key.contains(&0) => format!("--hex {}", hex(key)),
@@ -211,6 +217,14 @@ mod tests {
         ] {
             assert_eq!(words(line), shlex::bytes::split(line), "{line:?}");
         }
+    }
+
+    #[test]
+    fn only_key_that_cannot_exist_is_truncated() {
+        let [longest, oversized] =
+            [0, 1].map(|extra| format_key(&vec![b'k'; KEY_BYTES_MAX + extra]));
+        assert_eq!(longest.len(), KEY_BYTES_MAX);
+        assert_eq!(oversized, "k".repeat(OVERSIZED_KEY_BYTES_SHOWN) + TRUNCATION_MARK);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use std::borrow::Borrow;
 
 use comfy_table::{CellAlignment, ColumnConstraint, Table, presets::NOTHING};
+use quorate_server::view::escape::escape_line;
 
 /// The heading of a column, and its alignment.
 #[derive(Clone, Copy, Debug)]
@@ -21,7 +22,9 @@ pub(crate) fn format_table<const N: usize>(
     let headings = columns.map(
         |(Column::Left(heading) | Column::Right(heading) | Column::LeftIfUsed(heading))| heading,
     );
-    let rows: Vec<_> = rows.into_iter().collect();
+    // Escape before measuring, and include line feeds, with which a cell could forge a row.
+    let escape_row = |row: [String; N]| row.map(|cell| escape_line(cell, usize::MAX));
+    let rows: Vec<_> = rows.into_iter().map(escape_row).collect();
     let is_unused: [bool; N] = std::array::from_fn(|at| rows.iter().all(|row| row[at].is_empty()));
     let mut table = Table::new();
     table.load_style(NOTHING).set_header(headings).add_rows(rows);
@@ -62,5 +65,11 @@ mod tests {
         let expected =
             ["NODE           KEYS", "a-long-name       7", "n2           123456  is down"];
         assert_eq!(lines, expected);
+    }
+
+    #[test]
+    fn cell_cannot_forge_row() {
+        let lines = format_table([Column::Left("NODE")], [["n1\nn2".to_owned()]]);
+        assert_eq!(lines, ["NODE", r"n1\nn2"]);
     }
 }

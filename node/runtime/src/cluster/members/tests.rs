@@ -89,6 +89,20 @@ fn join_with_name_of_live_member_is_rejected() {
 }
 
 #[test]
+fn malformed_address_is_accepted_only_if_ring_has_it_already() {
+    let mut shared = shared_state(3);
+    let SharedState { cluster, out, .. } = &mut shared;
+    let malformed = |number| Member { address: "a\nb $(id):7400".to_owned(), ..member(number) };
+    for number in [3, 9] {
+        let rejected = cluster.on_join_request(out, &malformed(number)).unwrap_err();
+        assert_eq!(rejected.code, ErrorCode::InvalidArgument);
+    }
+    assert!(!cluster.update_member_address(out, node_id(3), &malformed(3).address, 7));
+    assert_eq!(cluster.ring_for_client_routing().member(node_id(3)), Some(&member(3)));
+    cluster.handle_member_rejoin(out, &malformed(3), &malformed(3)).unwrap();
+}
+
+#[test]
 fn node_that_asks_to_join_is_announced_to_all_peers() {
     let mut shared = shared_state(3);
     let SharedState { cluster, out, .. } = &mut shared;

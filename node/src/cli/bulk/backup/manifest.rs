@@ -29,6 +29,8 @@ const MANIFEST_READ_BYTES_MAX: u64 = 64 << 20;
 const MANIFEST_WRITE_BYTES_MAX: usize = 63 << 20;
 /// The maximum length of a name in a manifest, which is that of a file name.
 const NAME_BYTES_MAX: usize = 255;
+/// The maximum length of any other text that commands show, such as an id or a public key.
+const SHOWN_TEXT_BYTES_MAX: usize = 4 << 10;
 /// The limit on the total of all counts in a manifest, which prevents arithmetic overflow.
 const SUM_OF_COUNTS_MAX: u64 = 1 << 52;
 
@@ -408,6 +410,9 @@ fn check_names_unique_and_safe<'a>(names: impl Iterator<Item = &'a String>) -> R
 }
 
 fn check_printable(text: &str) -> Result<(), String> {
+    if text.len() > SHOWN_TEXT_BYTES_MAX {
+        return Err(format!("a field has more than {SHOWN_TEXT_BYTES_MAX} bytes"));
+    }
     if text.contains(needs_escape) {
         return Err(format!("{text:?} has control characters"));
     }

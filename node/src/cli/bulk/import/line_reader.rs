@@ -448,8 +448,8 @@ fn check_distinct_columns(names: &[String]) -> Result<(), Failure> {
     let mut seen = BTreeSet::new();
     match names.iter().find(|name| !seen.insert(*name)) {
         Some(name) => Err(Failure::usage(format!(
-            "the header contains column {name:?} twice; nothing was imported. Rename one of the \
-             columns"
+            "the header contains column {} twice; nothing was imported. Rename one of the columns",
+            escape_line(format_args!("{name:?}"), QUOTED_BYTES_MAX)
         ))),
         None => Ok(()),
     }

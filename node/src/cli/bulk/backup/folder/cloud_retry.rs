@@ -12,9 +12,10 @@ use std::{
 };
 
 use object_store::client::HttpError;
+use quorate_server::view::escape::escape_line;
 use tokio::time::{sleep, timeout};
 
-use crate::cli::terminal::output::print_to_stderr;
+use crate::cli::terminal::output::{QUOTED_BYTES_MAX, print_to_stderr};
 
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
@@ -161,12 +162,7 @@ fn classify_object_store_error(
         }
         _ => response.unwrap_or(&cause).to_owned(),
     };
-    let cause: String = cause
-        .trim()
-        .chars()
-        .take(400)
-        .map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() })
-        .collect();
+    let cause = escape_line(cause.trim(), QUOTED_BYTES_MAX);
     let remedy = ADVICE_BY_ERROR_KEYWORD
         .iter()
         .find(|(words, _)| words.iter().any(|word| cause.contains(word)));
