@@ -216,9 +216,15 @@ fn to_change(ring: &Ring, (kind, node, zone, new_weight): Draw, number: usize) -
     let partitions = ring.partitions().count();
     match kind {
         0..=2 => Change::Join(member(number, zone, new_weight)),
-        3 | 4 if ring.members().len() > 2 => Change::Leave(name),
+        3 if ring.members().len() > 2 => Change::Leave(name),
+        4 if ring.members().len() > 2 => Change::Remove(name),
         5 => Change::Zone(name, format!("z{zone}")),
         6 => Change::Resize(if partitions < 64 { partitions * 2 } else { partitions / 2 }),
+        7 => Change::Replace(name, member(number, zone, new_weight)),
+        8 => Change::Replace(
+            name,
+            Member::new(&format!("n{number}"), &old.address, &old.zone, old.weight).unwrap(),
+        ),
         _ => Change::Weight(name, new_weight),
     }
 }
@@ -228,7 +234,7 @@ fn histories(bits: std::ops::RangeInclusive<u32>) -> impl Strategy<Value = (Ring
     (1_usize..=6, prop::sample::select(&[1_u32, 3, 10, 100][..]), bits).prop_flat_map(
         |(zones, weight_max, bits)| {
             let nodes = prop::collection::vec((0..zones, 1..=weight_max), 1..10);
-            let draw = (0_u8..10, 0_usize..100, 0..zones, 1..=weight_max);
+            let draw = (0_u8..12, 0_usize..100, 0..zones, 1..=weight_max);
             let batches = prop::collection::vec(prop::collection::vec(draw, 1..=2), 1..8);
             (nodes.prop_map(move |nodes| initial_ring(&nodes, 1 << bits)), batches)
         },
@@ -236,16 +242,17 @@ fn histories(bits: std::ops::RangeInclusive<u32>) -> impl Strategy<Value = (Ring
 }
 
 /// Applies the batches in turn, and returns their plans.
-fn plans(mut ring: Ring, batches: &[Vec<Draw>], ns: &[u8]) -> Vec<ChangePlan> {
-    let mut plans = Vec::new();
+fn plans(ring: &Ring, batches: &[Vec<Draw>], ns: &[u8]) -> Vec<ChangePlan> {
+    // The first ring is computed greedily, and a replacement would keep its shares. So ask for a rebalance.
+    let first = &ring.members()[0];
+    let mut plans = vec![plan(ring, ns, &[weight(&first.name, first.weight)])];
     for (number, batch) in (100..).step_by(2).zip(batches) {
-        let changes = (number..).zip(batch).map(|(number, draw)| to_change(&ring, *draw, number));
-        let mut changes: Vec<_> = changes.collect();
-        if changes.iter().any(|change| matches!(change, Change::Zone(..))) {
-            changes.retain(|change| !matches!(change, Change::Leave(_)));
-        }
-        plans.push(plan(&ring, ns, &changes));
-        ring = plans.last().unwrap().ring.clone();
+        let ring = &plans.last().unwrap().ring;
+        // Two changes of the same node could contradict each other.
+        let mut batch = batch.clone();
+        batch.dedup_by_key(|(_, node, ..)| *node % ring.members().len());
+        let changes = (number..).zip(batch).map(|(number, draw)| to_change(ring, draw, number));
+        plans.push(plan(ring, ns, &changes.collect::<Vec<_>>()));
     }
     plans
 }
@@ -263,7 +270,7 @@ proptest! {
         (ring, batches) in histories(4..=6),
         n in prop::sample::select(&[1_u8, 2, 3, 3, 3, 4, 5][..]),
     ) {
-        for plan in plans(ring, &batches, &[n]) {
+        for plan in plans(&ring, &batches, &[n]) {
             for n in 1..=5 {
                 prop_assert!(Step::new(&plan.old, &plan.ring, n).spans_all_possible_zones());
             }
@@ -284,7 +291,7 @@ fn buckets_with_different_n_all_get_best_shares_with_few_moves() {
         let (mut moves, mut fewest) = (0, 0);
         for _ in 0..8 {
             let (ring, batches) = histories(5..=7).new_tree(&mut runner).unwrap().current();
-            for plan in plans(ring, &batches, ns) {
+            for plan in plans(&ring, &batches, ns) {
                 for step in ns.iter().map(|n| Step::new(&plan.old, &plan.ring, *n)) {
                     assert_eq!(step.unbalanced_node(), None);
                     moves += step.moves();
@@ -349,6 +356,7 @@ fn plan_explains_weights_that_cannot_be_reached() {
 }
 
 /// One node may show a plan and a node of another release commit it, so both must compute the same ring.
+/// The digest is the one that release 0.5.0 computes.
 #[test]
 fn plan_is_that_of_release_05_until_upgrade_is_finalized() {
     let old = ClusterVersion::V3;

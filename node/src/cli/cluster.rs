@@ -136,7 +136,7 @@ impl ClusterCommand {
     ) -> Result<u8, Failure> {
         let ended = match self {
             Self::Access(access) => access.run(client, out).await,
-            Self::Bucket(bucket) => bucket.run(client, out).await,
+            Self::Bucket(bucket) => bucket.run(client, timeout, out).await,
             Self::Index(index) => index.run(client, timeout, out).await,
             Self::Status(status) | Self::Cluster(ClusterSubcommand::Status(status)) => {
                 status.run(client, out).await

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use litemap::LiteMap;
-use quorate_ring::{ChangePlan, Member, NodeId};
+use quorate_ring::{ChangePlan, Member, NodeId, RangeOwners};
 use quorate_runtime::message::ring_change::RingChangeProgress;
 
 use super::plan_sizes::{PlanSizes, scale};
@@ -133,7 +133,11 @@ fn site_nodes_stay_full_warning(
     stuck.retain(|member| is_unrelieved(member));
     stuck.sort_by(|a, b| a.name.cmp(&b.name));
     let first = *stuck.first()?;
-    let remedy = if new().all(|member| owned(member) >= partitions) {
+    let is_everywhere = |owners: RangeOwners| {
+        let here = new().filter(|member| owners.after.contains(&member.id)).count();
+        here == 0 || here == new().count()
+    };
+    let remedy = if plan.range_owners().all(is_everywhere) {
         "Every node holds all data, whatever its weight: add nodes, or enlarge the disks".to_owned()
     } else if zone_holds_all(first) {
         let zones: BTreeSet<&str> = stuck.iter().map(|member| member.zone.as_str()).collect();
@@ -156,21 +160,38 @@ fn site_nodes_stay_full_warning(
 
 #[cfg(test)]
 mod tests {
-    use quorate_ring::{Change, ClusterConfig, PartitionCount, Placement, Ring, StagedChanges};
+    use quorate_ring::{
+        BucketPlacements, Change, ClusterConfig, PartitionCount, Placement, Ring, StagedChanges,
+    };
 
     use super::*;
 
     /// Plans the join of n9 to a ring with one node for each letter of `zones`.
     fn plan_join(zones: &str, zone: &str) -> ChangePlan {
+        plan_join_for_buckets(zones, zone, &[3])
+    }
+
+    fn plan_join_for_buckets(zones: &str, zone: &str, ns: &[u8]) -> ChangePlan {
         let member = |(at, zone): (u8, &str)| {
             Member::new(&format!("n{at}"), "127.0.0.1:1", zone, 1).unwrap()
         };
         let members = (1..).zip(zones.split(' ')).map(member).collect();
-        let ring = Ring::initial(members, PartitionCount::new(64).unwrap(), 1, 3).unwrap();
+        let ring = Ring::initial(members, PartitionCount::new(64).unwrap(), 1, 4).unwrap();
         let config = ClusterConfig::initial(ring);
         let mut staged = StagedChanges::new(config.epoch);
         staged.stage(NodeId::from_name("n1"), Change::Join(member((9, zone))));
-        ChangePlan::new(&config, &staged, Placement::new(3)).unwrap()
+        let buckets = ns.iter().map(|n| (format!("b{n}"), Placement::new(*n)));
+        ChangePlan::new(&config, &staged, BucketPlacements(buckets.collect())).unwrap()
+    }
+
+    #[test]
+    fn bucket_on_every_node_does_not_change_remedy() {
+        let is_full = |node| node == NodeId::from_name("n2");
+        let warning = |ns| {
+            nodes_stay_full_warnings(&plan_join_for_buckets("a b c", "a", ns), &is_full).concat()
+        };
+        assert!(warning(&[3, 4]).contains("add a node to zone b"));
+        assert!(warning(&[4]).contains("Every node holds all data"));
     }
 
     #[test]

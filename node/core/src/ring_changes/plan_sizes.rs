@@ -1,13 +1,14 @@
 //! Works out how many bytes a plan moves, and how many each node stores before and after it.
 //!
 //! The members measure their stores (`queries/size_sampler.rs`). The size of a bucket in a token range comes
-//! from the owner that has read most of that range. What no owner has read is extrapolated from the rest of the
-//! bucket. Sizes are those of the stored records with their keys, before compression.
+//! from the owner that has read most of that range, unless that owner is missing many writes. What no owner has
+//! read is extrapolated from the rest of the bucket. Sizes are those of the stored records with their keys, before
+//! compression.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_model::storage::BucketId;
-use quorate_ring::{ChangePlan, NodeId, Partition, PartitionCount, Placement};
+use quorate_ring::{ChangePlan, NodeId, Partition, PartitionCount, Placement, Token};
 use quorate_runtime::message::range_read::BucketSizeSample;
 
 /// A sample is extrapolated only if it is this many times as large as the key in which it ends. Otherwise the
@@ -108,13 +109,18 @@ fn range_sizes(
     samples: &BTreeMap<NodeId, &BucketSizeSample>,
 ) -> Option<Vec<u64>> {
     let ranges = plan.ranges();
-    let measure = |range| {
-        let token = quorate_ring::Token::new(*ranges.token_range(range).start());
-        let owners = plan.old.owners(token, placement);
-        let samples = owners.iter().filter_map(|owner| samples.get(owner));
-        samples.map(|sample| RangeSample::new(sample, ranges, range)).max().unwrap_or_default()
+    let read_by_owners = |range| {
+        let owners = plan.old.owners(Token::new(*ranges.token_range(range).start()), placement);
+        let read = |owner| Some((owner, RangeSample::new(samples.get(&owner)?, ranges, range)));
+        owners.into_iter().filter_map(read).collect()
     };
-    let measured: Vec<RangeSample> = (0..ranges.count()).map(Partition).map(measure).collect();
+    let read: Vec<Vec<_>> = (0..ranges.count()).map(Partition).map(read_by_owners).collect();
+    let stale = stale_owners(&read);
+    let best = |owners: &Vec<(NodeId, RangeSample)>| {
+        let current = owners.iter().filter(|(owner, _)| !stale.contains(owner));
+        current.map(|(_, sample)| *sample).max().unwrap_or_default()
+    };
+    let measured: Vec<RangeSample> = read.iter().map(best).collect();
     let tokens: u128 = measured.iter().map(|range| range.tokens).sum();
     let bytes = measured.iter().fold(0_u64, |sum, range| sum.saturating_add(range.bytes));
     let last_key = measured.iter().map(|range| range.last_key_bytes).max().unwrap_or(0);
@@ -124,6 +130,26 @@ fn range_sizes(
     };
     (tokens > 0 && last_key <= bytes / SAMPLE_TO_LAST_KEY_MIN)
         .then(|| measured.iter().map(size).collect())
+}
+
+/// Returns the owners that have found a quarter less data than other owners in the same tokens.
+///
+/// A node that has been down has less to read. It gets further than the others, so its sample would be preferred.
+fn stale_owners(ranges: &[Vec<(NodeId, RangeSample)>]) -> BTreeSet<NodeId> {
+    let mut totals: BTreeMap<NodeId, (u128, u128)> = BTreeMap::new();
+    for owners in ranges {
+        for (owner, own) in owners {
+            for (_, other) in
+                owners.iter().filter(|(id, it)| id != owner && it.tokens <= own.tokens)
+            {
+                let (found, expected) = totals.entry(*owner).or_default();
+                *found += u128::from(scale(own.bytes, other.tokens, own.tokens));
+                *expected += u128::from(other.bytes);
+            }
+        }
+    }
+    totals.retain(|_, (found, expected)| *found * 4 < *expected * 3);
+    totals.into_keys().collect()
 }
 
 /// What one node has read of one bucket in one range. The greatest is the most complete.
@@ -162,8 +188,11 @@ mod tests {
     const BUCKET: BucketId = BucketId(1);
     const RANGE: u64 = 1 << 61;
 
-    /// Returns the bytes that move when n3 replaces n2, if n1 reports this. Both nodes own all 8 partitions.
-    fn moved(sample: Option<(&[(u32, u64)], Option<LastToken>)>) -> Option<u64> {
+    /// The bytes of each range, and where the node has stopped.
+    type Sample<'a> = (&'a [(u32, u64)], Option<LastToken>);
+
+    /// Returns the bytes that move when n3 replaces n2, if n1 and n2 report this. Both own all 8 partitions.
+    fn moved(samples: &[Sample<'_>]) -> Option<u64> {
         let member = |name| Member::new(name, "127.0.0.1:1", "z", 1).unwrap();
         let partitions = PartitionCount::new(8).unwrap();
         let ring = Ring::initial(vec![member("n1"), member("n2")], partitions, 1, 3).unwrap();
@@ -171,29 +200,39 @@ mod tests {
         let mut staged = StagedChanges::new(config.epoch);
         staged.stage(member("n1").id, Change::Replace("n2".to_owned(), member("n3")));
         let plan = ChangePlan::new(&config, &staged, Placement::new(2)).unwrap();
-        let sample = sample.map(|(range_bytes, stopped_in)| BucketSizeSample {
+        let sample = |&(range_bytes, stopped_in): &Sample<'_>| BucketSizeSample {
             bucket: BUCKET,
             range_bytes: range_bytes.to_vec(),
             stopped_in,
-        });
-        let samples = sample.iter().map(|sample| (member("n1").id, sample));
+        };
+        let samples: Vec<_> = samples.iter().map(sample).collect();
+        let samples = ["n1", "n2"].map(NodeId::from_name).into_iter().zip(&samples);
         let sizes = PlanSizes::from_samples(&plan, &[(BUCKET, Placement::new(2))].into(), samples);
         sizes.map(|sizes| sizes.of_all_moves())
     }
 
     #[test]
     fn complete_sample_is_exact_and_partial_sample_is_extrapolated() {
-        assert_eq!(moved(Some((&[], None))), Some(0));
-        assert_eq!(moved(Some((&[(2, 70), (5, 7)], None))), Some(77));
+        assert_eq!(moved(&[(&[], None)]), Some(0));
+        assert_eq!(moved(&[(&[(2, 70), (5, 7)], None)]), Some(77));
         let stopped = LastToken { token: RANGE + RANGE / 2, bytes: 10 };
-        assert_eq!(moved(Some((&[(0, 1_000), (1, 500)], Some(stopped)))), Some(8_000));
+        assert_eq!(moved(&[(&[(0, 1_000), (1, 500)], Some(stopped))]), Some(8_000));
+    }
+
+    #[test]
+    fn replica_that_has_missed_writes_does_not_lower_estimate() {
+        let current: Sample<'_> = (&[(0, 500)], Some(LastToken { token: RANGE / 2, bytes: 10 }));
+        let stale: Sample<'_> =
+            (&[(0, 600), (1, 600)], Some(LastToken { token: 2 * RANGE, bytes: 10 }));
+        assert_eq!(moved(&[current, stale]), Some(8_000));
+        assert_eq!(moved(&[(&[], None), current]), Some(8_000));
     }
 
     #[test]
     fn size_is_unknown_without_usable_sample() {
-        assert_eq!(moved(None), None);
-        assert_eq!(moved(Some((&[], Some(LastToken { token: 0, bytes: 0 })))), None);
+        assert_eq!(moved(&[]), None);
+        assert_eq!(moved(&[(&[], Some(LastToken { token: 0, bytes: 0 }))]), None);
         let in_large_collection = LastToken { token: RANGE, bytes: 5_000 };
-        assert_eq!(moved(Some((&[(0, 1_000)], Some(in_large_collection)))), None);
+        assert_eq!(moved(&[(&[(0, 1_000)], Some(in_large_collection))]), None);
     }
 }

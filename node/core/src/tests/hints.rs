@@ -11,7 +11,7 @@ use quorate_model::{
         fixtures::{dot_allocator, put},
     },
 };
-use quorate_ring::{NodeId, Placement, Token};
+use quorate_ring::{ClusterConfig, NodeId, Placement, Token};
 use quorate_runtime::{
     effect::node_io::HostStatus,
     fixtures::{encoded_record, node_id, stable_config},
@@ -211,17 +211,25 @@ fn hints_are_delivered_after_restart_without_traffic() {
 #[test]
 fn hint_for_departed_node_goes_to_all_owners() {
     let mut fixture = Fixture::new(5);
-    let after = stable_config(&fixture.config(), &[1, 2, 3, 4]);
-    let owners = |token| after.ring.owners(Token::new(token), Placement::new(3)).to_vec();
+    let without = |gone: usize| {
+        let members: Vec<usize> = (1..=5).filter(|number| *number != gone).collect();
+        (node_id(gone), stable_config(&fixture.config(), &members))
+    };
+    let configs: BTreeMap<_, _> = (2..=5).map(without).collect();
+    let owners =
+        |config: &ClusterConfig, token| config.ring.owners(Token::new(token), Placement::new(3));
     let key = fixture.find_key(|record_key, before| {
-        before[0] == node_id(5) && !owners(record_key.token).contains(&node_id(1))
+        let after = configs.get(&before[0]);
+        after.is_some_and(|after| !owners(after, record_key.token).contains(&node_id(1)))
     });
-    let expected = owners(fixture.record_key(&key).token);
-    (fixture, _) = hint_holder(&key);
-    fixture.adopt_config(&after);
+    let departed;
+    (fixture, departed) = hint_holder(&key);
+    let after = &configs[&departed];
+    let expected = owners(after, fixture.record_key(&key).token);
+    fixture.adopt_config(after);
     fixture.advance_ms(1_000);
     let mut sent: BTreeMap<NodeId, RpcId> = fixture.take_handoffs().into_iter().collect();
-    sent.remove(&node_id(5));
+    sent.remove(&departed);
     let to: BTreeSet<NodeId> = sent.keys().copied().collect();
     assert_eq!(to, expected.into_iter().collect());
     let (last, id) = sent.pop_last().expect("there are three");

@@ -24,8 +24,8 @@ use crate::cli::{
     terminal::output::{CommandOutput, print_to_stderr},
 };
 
-/// How long `bucket list` measures, and how many buckets at a time.
-const MEASURING_TIME_MAX: Duration = Duration::from_secs(5);
+/// How long `bucket list` measures without `--timeout`, and how many buckets at a time.
+const MEASURING_TIME_DEFAULT: Duration = Duration::from_secs(5);
 const CONCURRENT_MEASUREMENTS: usize = 4;
 
 /// Create, change and show buckets.
@@ -65,7 +65,7 @@ pub(crate) enum BucketCommand {
     /// Show all buckets and their sizes.
     ///
     /// A size counts keys and values once, without replicas and before compression. `~` marks an estimate from a
-    /// sample. The size is unknown if the bucket cannot be read within five seconds.
+    /// sample. The size is unknown if the bucket cannot be read within --timeout, by default five seconds.
     #[command(after_help = examples(&["bucket list", "bucket list --output json"]))]
     List,
     /// Roll a bucket back to its version before the last `import --swap`. The current version is
@@ -302,16 +302,21 @@ async fn update_settings(
 }
 
 /// Runs `bucket list`. A bucket that cannot be read in time has an unknown size.
-async fn list_buckets(client: &Client, out: &mut CommandOutput) -> Result<(), Failure> {
+async fn list_buckets(
+    client: &Client,
+    timeout: Option<Duration>,
+    out: &mut CommandOutput,
+) -> Result<(), Failure> {
     let buckets = &client.admin().buckets().await?;
-    let seed = raw::ring(client).await?.ring.seed();
-    let deadline = tokio::time::Instant::now() + MEASURING_TIME_MAX;
+    let token_seed = raw::ring(client).await?.ring.seed();
+    let deadline = tokio::time::Instant::now() + timeout.unwrap_or(MEASURING_TIME_DEFAULT);
     let measure = async |at: usize| {
         let send = |request| raw::read(client, request);
-        let size = tokio::time::timeout_at(deadline, measure_bucket(&buckets[at].name, seed, send));
+        let size =
+            tokio::time::timeout_at(deadline, measure_bucket(&buckets[at].name, token_seed, send));
         size.await.ok()?.ok()
     };
-    let sizes = stream::iter(0..buckets.len()).map(|at| measure(at));
+    let sizes = stream::iter(0..buckets.len()).map(&measure);
     let sizes: Vec<Option<SizeView>> = sizes.buffered(CONCURRENT_MEASUREMENTS).collect().await;
     let mut json = view::to_json_value(BucketsView { buckets });
     for (at, size) in sizes.iter().enumerate() {
@@ -330,6 +335,7 @@ impl BucketCommand {
     pub(crate) async fn run(
         &self,
         client: &Client,
+        timeout: Option<Duration>,
         out: &mut CommandOutput,
     ) -> Result<(), Failure> {
         let info = match self {
@@ -354,7 +360,7 @@ impl BucketCommand {
             Self::Show { name } => {
                 BucketInfo { id: None, version_bound: None, ..client.admin().bucket(name).await? }
             }
-            Self::List => return list_buckets(client, out).await,
+            Self::List => return list_buckets(client, timeout, out).await,
             Self::Rollback { name } => {
                 let (bucket, generation) = parse_bucket_and_generation(name);
                 let info = client.admin().roll_back(bucket, generation).await?;

@@ -15,6 +15,7 @@ use quorate_runtime::{
     message::{
         Message, RpcId,
         config_paxos::{Ballot, Vote},
+        range_read::PageRejection,
         ring_change::{RingChangeProgress, RingMessage},
     },
 };
@@ -96,6 +97,10 @@ fn send_progress(fixture: &mut Fixture, from: usize, change: impl FnOnce(&mut Ri
 
 fn plan(fixture: &mut Fixture) -> String {
     let planned = fixture.ring_request(RingRequest::Plan);
+    // The plan waits for the members' sizes, but does not need them.
+    for read in fixture.take_range_reads() {
+        fixture.receive_peer_page(&read, Err(PageRejection::Busy));
+    }
     match fixture.reply_for(planned) {
         Some(Response::Plan(plan)) => plan.digest.clone(),
         other => panic!("no plan: {other:?}"),

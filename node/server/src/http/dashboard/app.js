@@ -23,7 +23,7 @@ const COLOURS = 12;
 /** The polling intervals: for this node's status, and for queries that involve every node. */
 const STATUS_POLL_MS = 1000;
 const CLUSTER_POLL_MS = 3000;
-const PLAN_POLL_MS = 60_000;
+const PLAN_POLL_MS = 15_000;
 
 const COLOURS_ITEM = `quorate-colours:${location.pathname}`;
 const colours = new Map(JSON.parse(sessionStorage.getItem(COLOURS_ITEM)));
