@@ -135,9 +135,9 @@ impl PlannedTopology {
         if after < before {
             return Balancing::Always;
         }
+        let is_here = |name: &str| self.ring.members_in_site(site).any(|it| it.name == name);
         let names_member = staged.changes().any(|change| {
-            let mut members = self.ring.members_in_site(site);
-            matches!(change, Change::Weight(name, _) | Change::Zone(name, _) if members.any(|member| member.name == *name))
+            matches!(change, Change::Weight(name, _) | Change::Zone(name, _) if is_here(name))
         });
         let counts =
             self.ring.replica_counts_since(&self.old, site, &self.buckets.placements_in_use());

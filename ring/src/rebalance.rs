@@ -1,4 +1,5 @@
-//! Computes preference lists that give every node its [fair share](crate::fair_shares), and move few replicas.
+//! Computes preference lists that give every node its [fair share](crate::fair_shares), and move few
+//! replicas.
 //!
 //! A bucket with N replicas uses the first N nodes of each list. So the lists consist of nested *layers*: the
 //! owners of every partition with one replica, with two replicas, and so on. `layer` chooses one layer

@@ -118,7 +118,8 @@ pub struct PlanMove {
 
 /// The effect of a plan on one node.
 ///
-/// A partition counts once, however many of its buckets are concerned. The sizes are like [`RingPlan::bytes`].
+/// A partition counts once, however many of its buckets are concerned. The sizes are like
+/// [`RingPlan::bytes`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlanNode {
     /// Name of the node.
@@ -131,7 +132,8 @@ pub struct PlanNode {
     /// The node's weight now; `None` if it joins, or if a node of release 0.5 has made the plan.
     #[serde(default)]
     pub weight_before: Option<u32>,
-    /// The node's weight after the change; `None` if it leaves, or if a node of release 0.5 has made the plan.
+    /// The node's weight after the change; `None` if it leaves, or if a node of release 0.5 has made the
+    /// plan.
     #[serde(default)]
     pub weight_after: Option<u32>,
     /// The number of partitions that the node owns now.

@@ -93,9 +93,9 @@ pub(crate) enum RingCommand {
     Stage(ring_change::StageCommand),
     /// Show the effects and the cost of the staged changes.
     ///
-    /// The table has each node's weight, partitions and size, before and after the change. IN and OUT count the
-    /// partitions from which it receives and deletes data. Sizes are before compression, and are estimated for
-    /// large buckets.
+    /// The table has each node's weight, partitions and size, before and after the change. IN and OUT count
+    /// the partitions from which it receives and deletes data. Sizes are before compression, and are
+    /// estimated for large buckets.
     #[command(after_help = examples(&["ring plan"]))]
     Plan,
     /// Apply the staged changes that `ring plan` has shown.

@@ -1,7 +1,7 @@
 //! Every figure of `ring plan` is true.
 //!
-//! In every run, the weights, partitions and moves of a committed plan are compared with the configuration that
-//! the nodes adopt. Other oracles check that the data follows that configuration.
+//! In every run, the weights, partitions and moves of a committed plan are compared with the configuration
+//! that the nodes adopt. Other oracles check that the data follows that configuration.
 //!
 //! Sizes change with every write, so they can be checked only in a cluster at rest. There,
 //! [`check_plan_against_disks`] compares the plan with the records on the disks, and does not use the rings.
@@ -135,7 +135,8 @@ impl World {
     }
 }
 
-/// Compares a plan with the disks `before` its commit and `after` the cleanup. No client may write in between.
+/// Compares a plan with the disks `before` its commit and `after` the cleanup. No client may write in
+/// between.
 ///
 /// # Errors
 ///

@@ -17,8 +17,8 @@ const LISTED_NAMES_MAX: usize = 12;
 
 /// Warns about nodes that would receive more data than their disks can hold.
 ///
-/// Compression, indexes and garbage make the space on disk differ from `sizes`, so these are scaled to the disk
-/// usage in the `reports`. If the sizes are unknown, all placements are assumed to be equally large.
+/// Compression, indexes and garbage make the space on disk differ from `sizes`, so these are scaled to the
+/// disk usage in the `reports`. If the sizes are unknown, all placements are assumed to be equally large.
 pub(super) fn disk_space_warnings(
     plan: &ChangePlan,
     sizes: Option<PlanSizes>,

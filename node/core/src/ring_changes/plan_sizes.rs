@@ -1,9 +1,9 @@
 //! Works out how many bytes a plan moves, and how many each node stores before and after it.
 //!
 //! The members measure their stores (`queries/size_sampler.rs`). The size of a bucket in a token range comes
-//! from the owner that has read most of that range, unless that owner is missing many writes. What no owner has
-//! read is extrapolated from the rest of the bucket. Sizes are those of the stored records with their keys, before
-//! compression.
+//! from the owner that has read most of that range, unless that owner is missing many writes. What no owner
+//! has read is extrapolated from the rest of the bucket. Sizes are those of the stored records with their
+//! keys, before compression.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -134,7 +134,8 @@ fn range_sizes(
 
 /// Returns the owners that have found a quarter less data than other owners in the same tokens.
 ///
-/// A node that has been down has less to read. It gets further than the others, so its sample would be preferred.
+/// A node that has been down has less to read. It gets further than the others, so its sample would be
+/// preferred.
 fn stale_owners(ranges: &[Vec<(NodeId, RangeSample)>]) -> BTreeSet<NodeId> {
     let mut totals: BTreeMap<NodeId, (u128, u128)> = BTreeMap::new();
     for owners in ranges {

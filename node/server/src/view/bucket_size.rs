@@ -2,19 +2,33 @@
 //!
 //! A listing is ordered by token, which is a hash. Its beginning is therefore a random sample of the keys,
 //! and the last token indicates which fraction of all keys has been listed.
+//!
+//! No node keeps a count for each bucket. The sample consists of ordinary reads with the caller's role and
+//! the bucket's quorum, so it works wherever the bucket is placed, and while nodes are down.
 
-mod sampler;
+use std::{fmt, time::Duration};
 
-use std::fmt;
-
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
 use quorate_ring::Token;
-use quorate_wire::KeyItem;
+use quorate_wire::{
+    ErrorBody, ErrorCode, GetRequest, KeyItem, KeysRequest, Request, Response, Version,
+};
 use schemars::JsonSchema;
 use serde::Serialize;
+use tokio::time::Instant;
 
-pub use self::sampler::measure_bucket;
 use super::text_formats::format_size;
 
+const TIMEOUT_MS: u32 = 5_000;
+const PAGE_ITEMS: u32 = 1_000;
+/// Listing stops after this many items, or after `LISTING_TIME_MAX`.
+const LISTED_ITEMS_MAX: usize = 5_000;
+const LISTING_TIME_MAX: Duration = Duration::from_secs(2);
+/// Sampling stops after this many reads, or after `SAMPLED_BYTES_MAX` bytes.
+const SAMPLED_READS_MAX: usize = 100;
+const SAMPLED_BYTES_MAX: usize = 16 << 20;
+const CONCURRENT_READS: usize = 4;
 /// The minimum number of listed keys from which the total is extrapolated.
 const EXTRAPOLATION_KEYS_MIN: usize = 100;
 
@@ -48,17 +62,17 @@ enum Accuracy {
 
 /// What has been read of a bucket.
 #[derive(Debug)]
-pub(crate) struct BucketSample<'a> {
+struct BucketSample<'a> {
     /// The start of the listing.
-    pub(crate) listed: &'a [KeyItem],
+    listed: &'a [KeyItem],
     /// The token of the last listed key. `None` if the listing is complete.
-    pub(crate) last_token: Option<Token>,
+    last_token: Option<Token>,
     /// The sizes of some of the listed items.
-    pub(crate) sizes: &'a [usize],
+    sizes: &'a [usize],
 }
 
 impl SizeView {
-    pub(crate) fn new(sample: &BucketSample<'_>) -> Self {
+    fn new(sample: &BucketSample<'_>) -> Self {
         let BucketSample { listed, last_token, sizes } = *sample;
         let collections: Vec<_> = listed.chunk_by(|a, b| a.key == b.key).collect();
         let seen = [collections.len(), listed.len()].map(|count| count as u64);
@@ -89,7 +103,8 @@ impl SizeView {
     }
 }
 
-/// Formats the size as in `bucket list`: `keys=12 size=~1.5MiB`. `~` marks an estimate, and `>=` a lower bound.
+/// Formats the size as in `bucket list`: `keys=12 size=~1.5MiB`. `~` marks an estimate, and `>=` a lower
+/// bound.
 impl fmt::Display for SizeView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let sign = |amount: Amount| match amount.accuracy {
@@ -106,6 +121,92 @@ impl fmt::Display for SizeView {
 fn extrapolate(value: u64, all: u64, part: u64) -> u64 {
     let scaled = u128::from(value) * u128::from(all) / u128::from(part.max(1));
     u64::try_from(scaled).unwrap_or(u64::MAX)
+}
+
+/// Measures a bucket in a ring with this `token_seed`. `send` executes a read, and returns an error response
+/// as `Err`.
+pub async fn measure_bucket<E: From<ErrorBody>, F: Future<Output = Result<Response, E>>>(
+    bucket: &str,
+    token_seed: u32,
+    send: impl Fn(Request) -> F,
+) -> Result<SizeView, E> {
+    let sampler = BucketSampler { bucket, send };
+    let (listed, is_complete) = sampler.list_first_items().await?;
+    let last = listed.last().map(|item| Token::for_key(token_seed, bucket, &item.key));
+    Ok(SizeView::new(&BucketSample {
+        listed: &listed,
+        last_token: (!is_complete).then(|| last.unwrap_or(Token::new(0))),
+        sizes: &sampler.sample_item_sizes(&listed).await?,
+    }))
+}
+
+struct BucketSampler<'a, S> {
+    bucket: &'a str,
+    send: S,
+}
+
+impl<E: From<ErrorBody>, F: Future<Output = Result<Response, E>>, S: Fn(Request) -> F>
+    BucketSampler<'_, S>
+{
+    /// Returns the first items of the bucket, and whether the listing is complete.
+    async fn list_first_items(&self) -> Result<(Vec<KeyItem>, bool), E> {
+        let mut listed = Vec::new();
+        let mut cursor = Bytes::new();
+        let began = Instant::now();
+        while listed.len() < LISTED_ITEMS_MAX && began.elapsed() < LISTING_TIME_MAX {
+            let request = Request::Keys(KeysRequest {
+                bucket: self.bucket.to_owned(),
+                prefix: Bytes::new(),
+                cursor,
+                limit: PAGE_ITEMS,
+                r: None,
+                timeout_ms: TIMEOUT_MS,
+                ..KeysRequest::default()
+            });
+            let Response::Keys(page) = (self.send)(request).await? else {
+                return Err(ErrorBody::new(
+                    ErrorCode::Internal,
+                    "the response to a listing has another type",
+                )
+                .into());
+            };
+            listed.extend(page.items);
+            let Some(next) = page.cursor else {
+                return Ok((listed, true));
+            };
+            cursor = next;
+        }
+        Ok((listed, false))
+    }
+
+    /// Returns the sizes of some items, which are spread evenly over `listed`.
+    async fn sample_item_sizes(&self, listed: &[KeyItem]) -> Result<Vec<usize>, E> {
+        let count = listed.len().min(SAMPLED_READS_MAX);
+        let reads = (0..count).map(|at| self.read_item_size(&listed[at * listed.len() / count]));
+        let mut reads = stream::iter(reads).buffered(CONCURRENT_READS);
+        let mut sizes = Vec::new();
+        while sizes.iter().sum::<usize>() < SAMPLED_BYTES_MAX
+            && let Some(size) = reads.next().await
+        {
+            sizes.push(size?);
+        }
+        Ok(sizes)
+    }
+
+    async fn read_item_size(&self, item: &KeyItem) -> Result<usize, E> {
+        let request = Request::Get(GetRequest {
+            bucket: self.bucket.to_owned(),
+            key: item.key.clone(),
+            sort: item.sort.clone(),
+            timeout_ms: TIMEOUT_MS,
+            ..GetRequest::default()
+        });
+        let mut bytes = item.key.len() + item.sort.len();
+        if let Response::Got(got) = (self.send)(request).await? {
+            bytes += got.siblings.iter().map(Version::value_bytes).sum::<usize>();
+        }
+        Ok(bytes)
+    }
 }
 
 #[cfg(test)]

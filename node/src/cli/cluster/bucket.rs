@@ -64,8 +64,9 @@ pub(crate) enum BucketCommand {
     },
     /// Show all buckets and their sizes.
     ///
-    /// A size counts keys and values once, without replicas and before compression. `~` marks an estimate from a
-    /// sample. The size is unknown if the bucket cannot be read within --timeout, by default five seconds.
+    /// A size counts keys and values once, without replicas and before compression. `~` marks an estimate
+    /// from a sample. The size is unknown if the bucket cannot be read within --timeout, by default five
+    /// seconds.
     #[command(after_help = examples(&["bucket list", "bucket list --output json"]))]
     List,
     /// Roll a bucket back to its version before the last `import --swap`. The current version is
