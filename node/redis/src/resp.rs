@@ -14,8 +14,6 @@ pub use self::reply::{Encoder, Reply};
 
 /// The maximum number of arguments of a command.
 const ARGUMENTS_MAX: i64 = 1 << 20;
-/// The same for an inline command, in which two bytes make an argument that takes 40 bytes of memory.
-const INLINE_ARGUMENTS_MAX: usize = 2 << 10;
 /// Longest line, in bytes.
 const LINE_LENGTH_MAX: usize = 64 << 10;
 /// Longest argument, in bytes.
@@ -153,13 +151,8 @@ impl Parser {
                     return Ok(None);
                 };
                 let argv = split_inline_command(&line).ok_or("unbalanced quotes in request")?;
-                let most = if self.authenticated {
-                    INLINE_ARGUMENTS_MAX
-                } else {
-                    UNAUTHENTICATED_INLINE_ARGUMENTS_MAX
-                };
-                if argv.len() > most {
-                    return Err(format!("an inline request may have at most {most} words"));
+                if !self.authenticated && argv.len() > UNAUTHENTICATED_INLINE_ARGUMENTS_MAX {
+                    return Err("unauthenticated inline request has too many words".to_owned());
                 }
                 Ok(Some(argv))
             }
@@ -203,12 +196,13 @@ fn parse_number(text: &[u8]) -> Option<i64> {
 }
 
 /// Splits an inline command into words. Quotes hold a word together, and double quotes allow escapes.
-/// `None` if the quotes are not balanced. Stops at the first word beyond the limit.
+/// `None` if the quotes are not balanced.
 fn split_inline_command(line: &[u8]) -> Option<Argv> {
-    let mut argv = Argv::new();
+    // The words share one buffer, because an allocation for each would be far larger than a short word.
+    let mut words = Vec::with_capacity(line.len());
+    let mut bounds = vec![0];
     let mut rest = line.trim_ascii();
-    while !rest.is_empty() && argv.len() <= INLINE_ARGUMENTS_MAX {
-        let mut word = Vec::new();
+    while !rest.is_empty() {
         let mut quote = None;
         loop {
             let Some((&first, after)) = rest.split_first() else {
@@ -226,20 +220,21 @@ fn split_inline_command(line: &[u8]) -> Option<Argv> {
                     }
                     quote = None;
                 }
-                (Some(b'"'), b'\\') => rest = unescape(rest, &mut word)?,
+                (Some(b'"'), b'\\') => rest = unescape(rest, &mut words)?,
                 (Some(_), b'\\') if rest.first() == Some(&b'\'') => {
-                    word.push(b'\'');
+                    words.push(b'\'');
                     rest = &rest[1..];
                 }
                 (None, b'"' | b'\'') => quote = Some(first),
                 (None, _) if first.is_ascii_whitespace() => break,
-                _ => word.push(first),
+                _ => words.push(first),
             }
         }
-        argv.push(word.into());
+        bounds.push(words.len());
         rest = rest.trim_ascii_start();
     }
-    Some(argv)
+    let words = Bytes::from(words);
+    Some(bounds.windows(2).map(|word| words.slice(word[0]..word[1])).collect())
 }
 
 /// Decodes the escape sequence after a backslash into `word`, and returns the rest of the input.

@@ -1,6 +1,6 @@
 //! The Redis commands, from the command table, and their subcommands, from the words in the server's source.
 
-use std::{collections::BTreeSet, fs, net::SocketAddr};
+use std::{collections::BTreeSet, fs, net::SocketAddr, ops::RangeInclusive};
 
 use bytes::Bytes;
 use quorate_harness::{redis::encode, workspace};
@@ -173,23 +173,27 @@ fn words_in_source() -> BTreeSet<String> {
 
 /// Leaves replies of about 1 MiB unread on many connections. The node must reject some instead of keeping all.
 pub(crate) async fn flood(address: SocketAddr, token: &str) {
-    /// Twice the response pool, and one reply.
-    const CHARGED_BYTES_MAX: isize = 66 << 20;
-    let words = [vec!["command", "info"], vec!["get"; REPETITIONS[0]]].concat();
-    let before = charged_bytes::current();
-    charged_bytes::take_peak();
-    let mut clients = Vec::new();
-    for _ in 0..120 {
-        let mut client = Database { address, token, number: 0, stream: None };
-        client.send(request(&words)).await;
-        clients.push(client);
+    /// Twice the response pool, give or take a few replies.
+    const CHARGED_BYTES: RangeInclusive<isize> = 60 << 20..=68 << 20;
+    let command = encode(["command", "info"].into_iter().chain(["get"; REPETITIONS[0]]));
+    for request in [format!("MULTI\r\n{command}EXEC\r\n"), command].map(Bytes::from) {
+        charged_bytes::take_peak();
+        let mut clients = Vec::new();
+        for _ in 0..80 {
+            let mut client = Database { address, token, number: 0, stream: None };
+            client.send(request.clone()).await;
+            clients.push(client);
+        }
+        let charged = charged_bytes::take_peak();
+        assert!(CHARGED_BYTES.contains(&charged), "unread replies hold {charged} bytes");
     }
-    let charged = charged_bytes::take_peak() - before;
-    assert!(charged <= CHARGED_BYTES_MAX, "unread replies hold {charged} bytes");
 }
 
 pub(crate) async fn sweep(sweep: &mut Sweep, address: SocketAddr, token: &str) {
     let words = words_in_source();
+    let inline = format!("ECHO{}\r\nQUIT\r\n", " 1".repeat(30_000));
+    let mut database = Database { address, token, number: 0, stream: None };
+    sweep.check("Redis inline command", &mut database, inline.into()).await;
     for number in DATABASES {
         let mut database = Database { address, token, number, stream: None };
         for (key, _) in KEYS {

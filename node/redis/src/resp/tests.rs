@@ -28,6 +28,15 @@ fn parser_accepts_array_and_inline_commands() {
 }
 
 #[test]
+fn inline_command_has_many_words_only_after_authentication() {
+    let line = format!("sadd k{}\r\n", " 1".repeat(10_000));
+    assert_eq!(parse_all(line.as_bytes()).unwrap()[0].len(), 10_002);
+    let mut stranger = parser(line.as_bytes());
+    stranger.authenticated = false;
+    stranger.next_command().unwrap_err();
+}
+
+#[test]
 fn parser_accepts_command_byte_by_byte() {
     let bytes = b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$4\r\na\r\nb\r\n";
     let mut parser = parser(b"");

@@ -1,7 +1,7 @@
 //! Charges every response body to the response pool, as the connection takes it from its handler.
 //!
-//! Handlers therefore charge only what they hold while they wait for something else. A stream must produce
-//! its next part on demand, because a part that waits in a channel has not been charged yet.
+//! Handlers therefore charge only what they hold while they wait for something else. A stream that many
+//! clients may open must produce its parts on demand, because a part that waits in a channel is not charged.
 
 use std::{
     pin::Pin,

@@ -123,15 +123,6 @@ fn describe_request(request: &Request) -> String {
     }
 }
 
-/// True for the audited requests that change nothing.
-fn is_read_only(request: &Request) -> bool {
-    matches!(request, Request::Access(request) if request.action == AccessRequest::List)
-        || matches!(request, Request::Maintenance(request) if matches!(
-            request.action,
-            MaintenanceRequest::Verify { .. } | MaintenanceRequest::Quarantine { .. }
-        ))
-}
-
 /// Returns whether the log has room for an entry that is not about a change. Otherwise counts it as dropped.
 fn admit_optional_entry() -> bool {
     let is_full = is_audit_backlog_full();
@@ -192,7 +183,7 @@ impl PendingAuditEntry {
         let is_frequent =
             is_monitoring || matches!(request, Request::Restore(_) | Request::WriteBatch(_));
         let is_audited = right.role == Role::Admin && !is_frequent;
-        (is_audited && (!is_read_only(request) || admit_optional_entry())).then(|| {
+        (is_audited && (!request.is_report() || admit_optional_entry())).then(|| {
             let mut entry = Box::new(Self::begin(principal, describe_request(request)));
             if let Request::Access(request) = request
                 && let AccessRequest::Change(AccessChange::Revoke { even_own, .. }) = request.action

@@ -86,7 +86,7 @@ impl RedisSession {
     ) -> Result<PendingReply, Reply> {
         let database = self.selected_database().await?;
         database.reject_persist_if_bucket_ttl(command)?;
-        let reply = match database.kind.plan_command(command, argv)? {
+        match database.kind.plan_command(command, argv)? {
             CommandPlan::Steps(mut steps, joined) if steps.len() == 1 => {
                 let (name, step) = steps.next().expect("there is one step");
                 let receiver = self.frontend.key_queues.submit_key_commands(
@@ -96,24 +96,24 @@ impl RedisSession {
                     vec![step],
                     None,
                 );
-                return Ok(PendingReply::Single(receiver, joined));
+                Ok(PendingReply::Single(receiver, joined))
             }
             CommandPlan::Steps(steps, joined) => {
-                let replies = self.run_key_commands(&database, steps).await;
-                combine_replies(
-                    replies,
-                    joined.unwrap_or(ReplyCombiner::Array),
-                    command.may_write(),
-                )
+                let (replies, lease) = self.run_key_commands(&database, steps).await;
+                let joined = joined.unwrap_or(ReplyCombiner::Array);
+                Ok(PendingReply::Combined(
+                    combine_replies(replies, joined, command.may_write()),
+                    lease,
+                ))
             }
             CommandPlan::RangeQueries => {
                 self.drain_pipeline()
                     .await
                     .map_err(|Disconnect| Reply::error("the connection is closing"))?;
-                Box::pin(self.run_multi_collection_command(&database, command, &argv[1..])).await?
+                let run = self.run_multi_collection_command(&database, command, &argv[1..]);
+                Box::pin(run).await.map(PendingReply::Ready)
             }
-        };
-        Ok(PendingReply::Ready(reply))
+        }
     }
 
     async fn on_eval(

@@ -204,7 +204,9 @@ impl RedisSession {
             Ok(()) => self.dispatch(command, &argv, TransactionContext::InTransaction).await,
             Err(error) => Err(error),
         };
-        let (reply, _) = begun.unwrap_or_else(PendingReply::Ready).await_reply().await;
+        let mut pending = begun.unwrap_or_else(PendingReply::Ready);
+        self.reject_reply_without_memory(command, &mut pending);
+        let (reply, _) = pending.await_reply().await;
         lease.grow_without_waiting(reply.memory_bytes());
         *bytes_left = bytes_left.saturating_sub(reply.memory_bytes());
         reply

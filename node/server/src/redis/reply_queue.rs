@@ -1,7 +1,7 @@
 //! The replies of one connection on their way from its session to its writer, in the order of the commands.
 //!
-//! A finished reply is charged as it enters the queue. A reply that is still pending is charged by its key's
-//! queue, which runs the command again if there is no memory.
+//! A reply is charged as it enters this queue, unless it comes from the queue of a key. That one charges every
+//! reply before the command takes effect, and runs the command again if there is no memory.
 
 use std::sync::{
     Arc,
@@ -13,6 +13,7 @@ use quorate_redis::{
     key_queue::CommandReplies,
     resp::Reply,
 };
+use quorate_wire::error::{TEXT_BYTES_MAX, shorten};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use super::pubsub_channels::QueuedMessage;
@@ -35,6 +36,8 @@ pub(super) enum PendingReply {
     Ready(Reply),
     /// A complete reply, and the memory that was reserved before it was built.
     Leased(Reply, ByteLease),
+    /// The replies of several key queues, and the charges that these have made.
+    Combined(Reply, ByteLease),
     /// A published message, which is charged once for all its subscribers.
     Published(QueuedMessage),
     /// The reply of a single-step command, and how to shape it if the command accepts several keys.
@@ -71,7 +74,7 @@ impl PendingReply {
     pub(super) async fn await_reply(self) -> (Reply, Option<ByteLease>) {
         match self {
             Self::Ready(reply) => (reply, None),
-            Self::Leased(reply, lease) => (reply, Some(lease)),
+            Self::Leased(reply, lease) | Self::Combined(reply, lease) => (reply, Some(lease)),
             Self::Published(message) => (message.into_reply(), None),
             Self::Single(receiver, joined) => {
                 let (replies, lease) = await_replies(receiver).await;
@@ -160,6 +163,9 @@ impl ReplyQueueSender {
 
     fn charge(&self, reply: PendingReply) -> PendingReply {
         match reply {
+            PendingReply::Ready(Reply::Error(text)) if TEXT_BYTES_MAX < text.len() => {
+                PendingReply::Ready(Reply::Error(shorten(text)))
+            }
             PendingReply::Ready(reply) => match reply.memory_bytes() {
                 0..=BUDGET_EXEMPT_RESPONSE_BYTES => PendingReply::Ready(reply),
                 bytes => PendingReply::Leased(reply, self.pool.reserve_without_waiting(bytes)),
@@ -168,7 +174,8 @@ impl ReplyQueueSender {
                 lease.grow_to_cover(reply.memory_bytes());
                 PendingReply::Leased(reply, lease)
             }
-            PendingReply::Published(_)
+            PendingReply::Combined(..)
+            | PendingReply::Published(_)
             | PendingReply::Single(..)
             | PendingReply::Transaction(_) => reply,
         }

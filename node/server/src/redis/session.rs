@@ -17,7 +17,7 @@ use quorate_runtime::{
     cluster::authorization::{AccessRight, Resource},
     message::{Principal, Role},
 };
-use quorate_wire::Name;
+use quorate_wire::{Limit, Name};
 use tokio::{
     sync::{oneshot, watch},
     time::Instant,
@@ -33,7 +33,7 @@ use super::{
     pubsub_channels::QueuedMessage,
     reply_queue::{
         BlockedOperationCounter, Disconnect, PendingReply, RepliesWithMemoryLease,
-        ReplyQueueSender, await_single_reply,
+        ReplyQueueSender, await_replies, into_single_reply,
     },
     scripts::SlowScriptTimeTracker,
     server_commands::{self, ClientState},
@@ -47,7 +47,7 @@ use crate::{
     },
     config::{PipelineOrdering, REDIS_DATABASES},
     memory::pool::{ALWAYS_GRANTED_LEASE_BYTES, ByteLease},
-    net::buffer_pools::BUDGET_EXEMPT_RESPONSE_BYTES,
+    net::buffer_pools::{BUDGET_EXEMPT_RESPONSE_BYTES, count_and_build_overload_error},
     observe::audit::{self, PendingAuditEntry},
 };
 
@@ -59,6 +59,9 @@ const KEY_COMMANDS_IN_FLIGHT_MIN: usize = 4;
 pub(super) const COMMAND_OVERHEAD_BYTES: usize = 1 << 10;
 /// The size limit of a blocking pop's arguments, which may stay in memory indefinitely.
 pub(super) const BLOCKING_POP_ARGS_BYTES_MAX: usize = 32 << 10;
+/// An argument takes far more memory than its encoding, and so does its confirmation. A command with more
+/// arguments than this is therefore rejected while its pool is exhausted.
+const ALWAYS_ACCEPTED_ARGUMENTS: usize = 64;
 /// A command that needs many requests starts no new ones after this time.
 const COMMAND_TIMEOUT: Duration = Duration::from_mins(1);
 
@@ -164,6 +167,7 @@ impl RedisSession {
         self.frontend.stats.count_command();
         let command = match lookup_and_check_arity(&argv)
             .and_then(|command| self.authorize_command(command, &argv))
+            .and_then(|command| self.check_argument_memory(command, &argv))
         {
             Ok(command) => command,
             Err(rejection) => {
@@ -201,14 +205,7 @@ impl RedisSession {
         let mut reply = begun
             .inspect_err(|error| self.audit_rejection(&argv, error))
             .unwrap_or_else(PendingReply::Ready);
-        // A command that may have had effects waits for memory before it runs.
-        if let PendingReply::Ready(ready) = &mut reply
-            && self.is_read_only
-            && self.outbox.pool.is_over_hard_limit()
-            && ALWAYS_GRANTED_LEASE_BYTES < ready.memory_bytes()
-        {
-            *ready = self.frontend.no_memory_error();
-        }
+        self.reject_reply_without_memory(command, &mut reply);
         self.outbox.send(self.client.resp_version, reply).await?;
         let quits = matches!(command.handler, CommandHandler::Server(ServerCommand::Quit));
         if quits || self.caller.aborted.is_cancelled() {
@@ -217,17 +214,51 @@ impl RedisSession {
         Ok(())
     }
 
+    /// Replaces a large reply by an error if the user's unread replies have exhausted the response pool. Any
+    /// other kind of reply has reserved its memory before its command took effect.
+    pub(super) fn reject_reply_without_memory(
+        &self,
+        command: &CommandSpec,
+        reply: &mut PendingReply,
+    ) {
+        if let PendingReply::Ready(ready) = reply
+            && !command.may_write()
+            && !matches!(ready, Reply::Error(_))
+            && self.outbox.pool.is_over_hard_limit()
+            && ALWAYS_GRANTED_LEASE_BYTES < ready.memory_bytes()
+        {
+            *ready = self.frontend.no_memory_error();
+        }
+    }
+
+    /// A short command arrives without a reservation, so nothing else limits the memory of its arguments.
+    fn check_argument_memory(
+        &self,
+        command: &'static CommandSpec,
+        argv: &[Bytes],
+    ) -> Result<&'static CommandSpec, Reply> {
+        if argv.len() <= ALWAYS_ACCEPTED_ARGUMENTS {
+            return Ok(command);
+        }
+        let host = &self.frontend.host;
+        if host.buffers.requests.sub_pool_for_user(&self.caller.user).is_over_hard_limit() {
+            let error = count_and_build_overload_error(Limit::RequestBytesInFlight, &host.metrics);
+            return Err(error_reply(&error));
+        }
+        if matches!(command.handler, CommandHandler::Subscription(_))
+            && self.outbox.pool.is_over_hard_limit()
+        {
+            return Err(self.frontend.no_memory_error());
+        }
+        Ok(command)
+    }
+
     async fn on_subscription_change(
         &mut self,
         name: &'static str,
         change: SubscriptionChange,
         args: &[Bytes],
     ) -> Result<(), Disconnect> {
-        if matches!(change, SubscriptionChange::Subscribe(_))
-            && self.outbox.pool.is_over_hard_limit()
-        {
-            return self.queue_reply(self.frontend.no_memory_error()).await;
-        }
         let confirmations = match self.subscriber.change_subscriptions(name, change, args) {
             Ok(confirmations) => confirmations,
             Err(rejection) => return self.queue_reply(rejection).await,
@@ -441,13 +472,14 @@ impl RedisSession {
         self.outbox.pool.reserve_without_waiting(bytes)
     }
 
-    /// Runs independent steps, a limited number at a time, and returns their replies. It starts no further
-    /// step after an error, or when time or memory is used up. The replies then contain an error.
+    /// Runs independent steps, a limited number at a time, and returns their replies and their memory. It
+    /// starts no further step after an error, or when time or memory is used up. The replies then contain an
+    /// error.
     pub(super) async fn run_key_commands(
         &self,
         database: &Database,
         mut steps: PerRecordSteps<'_>,
-    ) -> Vec<Reply> {
+    ) -> (Vec<Reply>, ByteLease) {
         let mut replies = Vec::new();
         let mut receivers: VecDeque<oneshot::Receiver<RepliesWithMemoryLease>> = VecDeque::new();
         let mut bytes = 0;
@@ -479,32 +511,32 @@ impl RedisSession {
             }
             permits.truncate(receivers.len().saturating_sub(KEY_COMMANDS_IN_FLIGHT_MIN));
             let Some(oldest) = receivers.pop_front() else {
-                return replies;
+                return (replies, lease);
             };
             let holds = || {
                 ALWAYS_GRANTED_LEASE_BYTES < bytes
                     || receivers.iter().any(|later| !later.is_empty())
             };
-            let mut reply = tokio::select! {
+            let (step_replies, step_lease) = tokio::select! {
                 biased;
-                reply = await_single_reply(oldest) => reply,
+                done = await_replies(oldest) => done,
                 () = self.frontend.detect_memory_deadlock(&self.caller, holds), if !writes => {
-                    self.frontend.no_memory_error()
+                    (Err(self.frontend.no_memory_error()), None)
                 }
             };
-            lease.grow_without_waiting(reply.memory_bytes());
+            let reply = into_single_reply(step_replies);
+            let reply_bytes = reply.memory_bytes();
+            // Take over the charge of the key's queue, which exempts a tiny reply. A string that comes straight
+            // from a read has none, because it carries the charge of that read.
+            let is_tiny = reply_bytes <= size_of::<Reply>() + BUDGET_EXEMPT_RESPONSE_BYTES;
+            let charged = step_lease.map_or(0, |step_lease| step_lease.bytes());
+            lease.grow_without_waiting(if is_tiny { reply_bytes } else { charged });
             // Exclude the fixed size of each `Reply`, which the size of the command limits.
-            bytes += reply.memory_bytes() - size_of::<Reply>();
+            bytes += reply_bytes - size_of::<Reply>();
             has_failed |= matches!(reply, Reply::Error(_));
             let mut status = self.frontend.check_reply_size(bytes);
-            if let Reply::Bulk(value) = &mut reply {
-                if BUDGET_EXEMPT_RESPONSE_BYTES < value.len() {
-                    // Copy, because the value carries the charge of its read, and would count twice.
-                    *value = Bytes::copy_from_slice(value);
-                } else if !has_failed {
-                    status =
-                        status.and(self.frontend.await_reply_memory(&self.caller, &lease).await);
-                }
+            if !has_failed && is_tiny && matches!(reply, Reply::Bulk(_)) {
+                status = status.and(self.frontend.await_reply_memory(&self.caller, &lease).await);
             }
             let status = status.and_then(|()| {
                 if steps.len() == 0 { Ok(()) } else { self.check_command_may_continue() }
@@ -516,7 +548,7 @@ impl RedisSession {
             }
             // A failed read frees its values immediately, and need not wait for its other steps.
             if has_failed && !writes {
-                return Vec::from_iter(replies.pop());
+                return (Vec::from_iter(replies.pop()), self.charge_response_memory(0));
             }
         }
     }
@@ -531,7 +563,7 @@ impl RedisSession {
     ) -> Vec<Reply> {
         let step = command.to_key_command(&[]).expect("the command works on a key");
         let steps = records.into_iter().map(move |record| (record, step.clone()));
-        self.run_key_commands(database, Box::new(steps)).await
+        self.run_key_commands(database, Box::new(steps)).await.0
     }
 
     /// Returns the bucket of the selected database.
@@ -602,7 +634,7 @@ impl RedisSession {
             self.subscriber.unsubscribe_all_silently();
         }
         if self.handle.set_authenticated_user(user).is_err() {
-            self.frontend.host.metrics.count_rejected(quorate_wire::Limit::RedisConnections);
+            self.frontend.host.metrics.count_rejected(Limit::RedisConnections);
             self.frontend.stats.count_rejected();
             self.caller.aborted.cancel();
             return Err(Reply::error("max number of clients reached"));
