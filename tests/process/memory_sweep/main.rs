@@ -65,22 +65,11 @@ async fn no_request_allocates_much_more_than_it_is_charged() {
     let mut http = http::Routes::new(cluster.http(0), &token).await;
     let mut sweep =
         Sweep { barrier: redis::connect(redis_address, &token, 0).await, failures: Vec::new() };
-    let t = std::time::Instant::now();
-    let only = std::env::var("ONLY").unwrap_or("hqr".into()); //T
-    if only.contains("h") {
-        http.sweep(&mut sweep).await;
-    }
-    eprintln!("{:?}", t.elapsed());
-    if only.contains("q") {
-        quic::sweep(&mut sweep, &cluster).await;
-    }
-    eprintln!("{:?}", t.elapsed());
-    if only.contains("r") {
-        redis::sweep(&mut sweep, redis_address, &token).await;
-    }
-    eprintln!("{:?}", t.elapsed()); //E
+    http.sweep(&mut sweep).await;
+    quic::sweep(&mut sweep, &cluster).await;
+    redis::sweep(&mut sweep, redis_address, &token).await;
+    redis::flood(&mut sweep, redis_address, &token).await;
     assert!(sweep.failures.is_empty(), "{}", sweep.failures.join("\n"));
-    redis::flood(redis_address, &token).await;
 }
 
 /// Starts the node, and returns its Redis address.
@@ -176,17 +165,14 @@ struct Sweep {
 impl Sweep {
     /// Sends `request`, and records a failure if the node exceeds a bound in every attempt.
     async fn check(&mut self, name: &str, client: &mut impl Client, request: Bytes) {
-        eprintln!("CASE {:?} {name}", std::time::UNIX_EPOCH.elapsed().unwrap().as_millis());
         for attempt in 1..=ATTEMPTS {
             let measured = timeout(WAIT_MAX, self.measure(client, request.clone())).await;
             match measured.unwrap_or_else(|_| panic!("{name}: no response")) {
                 Ok(()) => return,
                 Err(excess) if attempt == ATTEMPTS => {
-                    self.failures.push(format!("{name}: {excess}"))
+                    self.failures.push(format!("{name}: {excess}"));
                 }
-                Err(e) => {
-                    eprintln!("RETRY{attempt} {name}: {e}");
-                }
+                Err(_) => {}
             }
         }
     }

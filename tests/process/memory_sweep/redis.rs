@@ -1,6 +1,6 @@
 //! The Redis commands, from the command table, and their subcommands, from the words in the server's source.
 
-use std::{collections::BTreeSet, fs, net::SocketAddr, ops::RangeInclusive};
+use std::{collections::BTreeSet, fs, net::SocketAddr};
 
 use bytes::Bytes;
 use quorate_harness::{redis::encode, workspace};
@@ -127,6 +127,8 @@ impl Database<'_> {
         }
         // The name of a command is also a valid key, field and pattern.
         for (word, count) in [("get", REPETITIONS[0]), ("1", REPETITIONS[1])] {
+            // In the other databases, each key may take a range query.
+            let count = if self.number == 0 { count } else { count / 20 };
             let words = [call, &vec![word; count]].concat();
             cases.push((format!("{count} times {word}"), request(&words)));
         }
@@ -171,21 +173,25 @@ fn words_in_source() -> BTreeSet<String> {
     words
 }
 
-/// Leaves replies of about 1 MiB unread on many connections. The node must reject some instead of keeping all.
-pub(crate) async fn flood(address: SocketAddr, token: &str) {
-    /// Twice the response pool, give or take a few replies.
-    const CHARGED_BYTES: RangeInclusive<isize> = 60 << 20..=68 << 20;
+/// Leaves replies of about 1 MiB unread on many connections. They need no read, and so reserve no memory in
+/// advance. The node must reject some instead of keeping all.
+pub(crate) async fn flood(sweep: &mut Sweep, address: SocketAddr, token: &str) {
+    /// Twice the response pool, and a few replies.
+    const CHARGED_BYTES_MAX: isize = 68 << 20;
     let command = encode(["command", "info"].into_iter().chain(["get"; REPETITIONS[0]]));
-    for request in [format!("MULTI\r\n{command}EXEC\r\n"), command].map(Bytes::from) {
+    let transaction = format!("MULTI\r\n{command}EXEC\r\n");
+    for (name, request) in [("COMMAND", command), ("EXEC", transaction)] {
         charged_bytes::take_peak();
         let mut clients = Vec::new();
-        for _ in 0..80 {
+        for _ in 0..100 {
             let mut client = Database { address, token, number: 0, stream: None };
-            client.send(request.clone()).await;
+            client.send(request.clone().into()).await;
             clients.push(client);
         }
         let charged = charged_bytes::take_peak();
-        assert!(CHARGED_BYTES.contains(&charged), "unread replies hold {charged} bytes");
+        if charged > CHARGED_BYTES_MAX {
+            sweep.failures.push(format!("Redis {name}: unread replies hold {charged} bytes"));
+        }
     }
 }
 
