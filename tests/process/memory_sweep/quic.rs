@@ -248,8 +248,16 @@ impl SlowReader {
         let mut client = Self { send, receive, response: None };
         let hello = encode_body(&Hello::new(CLUSTER_ID, "sweep", 0)).unwrap();
         client.send(frame(kind::HELLO, &[&hello])).await;
-        assert_eq!(client.finish().await, None);
+        assert_eq!(client.read_body().await, None);
         client
+    }
+
+    /// Reads the rest of the response, and returns it if it is an error.
+    async fn read_body(&mut self) -> Option<Vec<u8>> {
+        let header = self.response.take()?;
+        let mut body = vec![0; header.length as usize];
+        self.receive.read_exact(&mut body).await.unwrap();
+        (header.kind == kind::ERROR).then_some(body)
     }
 }
 
@@ -264,15 +272,16 @@ impl Client for SlowReader {
             if (header.id, header.kind) != (0, kind::RING_REPLY) {
                 return;
             }
-            self.finish().await;
+            self.read_body().await;
         }
     }
 
     async fn finish(&mut self) -> Option<Vec<u8>> {
-        let header = self.response.take()?;
-        let mut body = vec![0; header.length as usize];
-        self.receive.read_exact(&mut body).await.unwrap();
-        (header.kind == kind::ERROR).then_some(body)
+        let error = self.read_body().await;
+        // The node keeps a response until it is acknowledged, and only another request does that at once.
+        self.send(frame(kind::GET, &[NIL])).await;
+        self.read_body().await;
+        error
     }
 }
 
