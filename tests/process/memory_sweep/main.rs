@@ -135,7 +135,7 @@ async fn send_until_response(stream: &mut TcpStream, request: &[u8]) {
         _ = reader.peek(&mut first) => {}
         () = async {
             let _ = writer.write_all(request).await;
-            std::future::pending().await
+            std::future::pending::<()>().await;
         } => {}
     }
 }

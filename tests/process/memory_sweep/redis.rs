@@ -76,7 +76,7 @@ impl Database<'_> {
             words.push(format!("{number}{}", "e".repeat(STORED_BYTES / count - 8)));
         }
         self.error(&["del", key]).await;
-        self.error(&Vec::from_iter(words.iter().map(String::as_str))).await;
+        self.error(&words.iter().map(String::as_str).collect::<Vec<_>>()).await;
     }
 
     /// Returns a key of the type that `command` works on, or `None` if the bucket does not support it.
@@ -145,6 +145,10 @@ impl Database<'_> {
 }
 
 /// Returns a call with the fewest arguments. Its numbers select a whole range where they are one.
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "a new kind of command gets the usual arguments"
+)]
 fn valid_call<'a>(command: &'a CommandSpec, key: &'a str) -> Vec<&'a str> {
     let count = command.arity.unsigned_abs() as usize;
     let words = match command.handler {
