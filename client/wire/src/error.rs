@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn text_is_shortened_alike_in_one_piece_or_in_many() {
+    fn text_is_shortened_alike_in_one_chunk_or_in_many() {
         for length in [0, 100, 110, 10_000] {
             let input = "\x7f".repeat(length);
             let whole = format!("{input:?} is invalid");

@@ -26,6 +26,7 @@ mod headers;
 mod long_poll;
 mod metrics;
 mod openapi;
+mod public_bodies;
 mod range_query;
 mod read;
 mod reject_unused_input;

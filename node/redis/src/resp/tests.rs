@@ -31,9 +31,9 @@ fn parser_accepts_array_and_inline_commands() {
 fn inline_command_has_many_words_only_after_authentication() {
     let line = format!("sadd k{}\r\n", " 1".repeat(10_000));
     assert_eq!(parse_all(line.as_bytes()).unwrap()[0].len(), 10_002);
-    let mut stranger = parser(line.as_bytes());
-    stranger.authenticated = false;
-    stranger.next_command().unwrap_err();
+    let mut unauthenticated = parser(line.as_bytes());
+    unauthenticated.authenticated = false;
+    unauthenticated.next_command().unwrap_err();
 }
 
 #[test]

@@ -5,7 +5,7 @@
 
 use std::{
     pin::Pin,
-    sync::{Arc, Mutex, Weak},
+    sync::Arc,
     task::{Context, Poll},
 };
 
@@ -19,28 +19,9 @@ use hyper::body::{Frame, SizeHint};
 use super::shared_state::HttpFrontend;
 use crate::{
     access::{BusyConnectionGuard, ConnectionHandle},
-    memory::pool::{ALWAYS_GRANTED_LEASE_BYTES, SharedBytes},
+    memory::pool::ALWAYS_GRANTED_LEASE_BYTES,
     net::buffer_pools::BUDGET_EXEMPT_RESPONSE_BYTES,
 };
-
-/// The charged bodies that clients without a credential are receiving. Thousands of such clients may get the
-/// same static or cached bytes, which must count only once, or they would exhaust the pool.
-#[derive(Default)]
-pub(super) struct PublicBodies(Mutex<Vec<Weak<Bytes>>>);
-
-impl PublicBodies {
-    fn charge_once(&self, data: Bytes, charge: impl FnOnce(Bytes) -> Bytes) -> Bytes {
-        let mut bodies = self.0.lock().expect("a panic ends the process");
-        bodies.retain(|body| body.strong_count() > 0);
-        let is_same = |body: &Arc<Bytes>| body.as_ptr_range() == data.as_ptr_range();
-        let known = bodies.iter().filter_map(Weak::upgrade).find(is_same);
-        Bytes::from_owner(SharedBytes(known.unwrap_or_else(|| {
-            let body = Arc::new(charge(data));
-            bodies.push(Arc::downgrade(&body));
-            body
-        })))
-    }
-}
 
 impl HttpFrontend {
     fn charge_part(&self, data: Bytes, busy: &BusyConnectionGuard) -> Bytes {
@@ -94,29 +75,5 @@ impl HttpBody for ChargedBody {
 
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::memory::pool::BytePool;
-
-    #[test]
-    fn public_body_counts_once_until_its_last_reader_is_done() {
-        let pool = BytePool::new(100);
-        let bodies = PublicBodies::default();
-        let send = |data: &Bytes| {
-            bodies.charge_once(data.clone(), |data| {
-                pool.reserve_without_waiting(data.len()).attach_to_bytes(data)
-            })
-        };
-        let [cached, equal] = [(); 2].map(|()| Bytes::from(vec![0; 10]));
-        let [first, second, other] = [&cached, &cached, &equal].map(send);
-        assert_eq!(pool.used(), 20);
-        drop((first, other));
-        assert_eq!(pool.used(), 10);
-        drop(second);
-        assert_eq!(pool.used(), 0);
     }
 }

@@ -14,7 +14,7 @@ use serde::Serialize;
 use tokio::time::{Instant, timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use super::{error::HttpError, headers::response_with_body, response_body::PublicBodies};
+use super::{error::HttpError, headers::response_with_body, public_bodies::PublicBodies};
 use crate::{
     access::plaintext_policy::PlaintextPolicy,
     host::{Host, submit_request::PendingResponse},

@@ -1,7 +1,7 @@
 //! The replies of one connection on their way from its session to its writer, in the order of the commands.
 //!
-//! A reply is charged as it enters this queue, unless it comes from the queue of a key. That one charges every
-//! reply before the command takes effect, and runs the command again if there is no memory.
+//! A reply is charged as it enters this queue, unless it comes from the queue of a key. That one charges
+//! every reply before the command takes effect, and runs the command again if there is no memory.
 
 use std::sync::{
     Arc,

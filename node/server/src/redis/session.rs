@@ -526,8 +526,8 @@ impl RedisSession {
             };
             let reply = into_single_reply(step_replies);
             let reply_bytes = reply.memory_bytes();
-            // Take over the charge of the key's queue, which exempts a tiny reply. A string that comes straight
-            // from a read has none, because it carries the charge of that read.
+            // Take over the charge of the key's queue, which exempts a tiny reply. A string that comes
+            // straight from a read has none, because it carries the charge of that read.
             let is_tiny = reply_bytes <= size_of::<Reply>() + BUDGET_EXEMPT_RESPONSE_BYTES;
             let charged = step_lease.map_or(0, |step_lease| step_lease.bytes());
             lease.grow_without_waiting(if is_tiny { reply_bytes } else { charged });
