@@ -25,6 +25,10 @@ pub const OVERWRITE_WITHOUT_READ: FormatGate =
 /// The range read that measures a store for `ring plan`.
 pub const SIZE_SAMPLES: FormatGate = FormatGate::new(ClusterVersion::V4, "measuring buckets");
 
+/// The field `states_default_weight` in the list of nodes outside the ring.
+pub const STATED_DEFAULT_WEIGHT: FormatGate =
+    FormatGate::new(ClusterVersion::V4, "recording that a node states weight 1");
+
 /// A change of a message or of a stored format that an older release does not understand.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FormatGate {

@@ -31,7 +31,7 @@ use crate::cli::{
             usage_failure_from_clap,
         },
         quoting,
-        signals::SignalListener,
+        signals::{SignalClaim, SignalListener},
     },
 };
 
@@ -50,9 +50,9 @@ pub(crate) async fn run(
              commands and `exit` to quit",
         );
     }
-    // Created after the first line, because the line editor installs a handler of its own when it starts.
-    let mut interrupts = None;
-    while let Some(text) = next_line(&mut prompt, interrupts.as_mut()).await {
+    // On a terminal, Ctrl-C never ends the shell.
+    let _ctrl_c = prompt.is_terminal().then(|| SignalClaim::new(&[SIGINT]));
+    while let Some(text) = prompt.next_line().await {
         if !prompt.is_terminal() {
             if let Some(response) = shell.run_line_as_json(&text).await {
                 CommandOutput::stdout(OutputFormat::Json).print(response, Vec::new)?;
@@ -60,9 +60,7 @@ pub(crate) async fn run(
         } else if matches!(text.trim_ascii(), b"exit" | b"quit") {
             break;
         } else {
-            let listener =
-                interrupts.take().map_or_else(|| SignalListener::for_signals(&[SIGINT]), Ok)?;
-            let interrupts = interrupts.insert(listener);
+            let mut interrupts = SignalListener::for_signals(&[SIGINT])?;
             // Biased: Ctrl-C interrupts the running command, not the shell.
             tokio::select! {
                 biased;
@@ -73,20 +71,6 @@ pub(crate) async fn run(
     }
     shell.connections.close().await;
     Ok(())
-}
-
-/// Reads a line. At the prompt, Ctrl-C is only a key, so a SIGINT comes from another process and ends the input.
-async fn next_line(
-    prompt: &mut PromptLineReader,
-    interrupts: Option<&mut SignalListener>,
-) -> Option<Vec<u8>> {
-    let Some(interrupts) = interrupts else {
-        return prompt.next_line().await;
-    };
-    tokio::select! {
-        line = prompt.next_line() => line,
-        _ = interrupts.wait_for_signal() => None,
-    }
 }
 
 /// Parses and runs single lines.

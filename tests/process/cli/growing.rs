@@ -23,10 +23,14 @@ struct Operator {
 }
 
 impl Operator {
+    fn new() -> Self {
+        let (dir, ports) = (tempfile::tempdir().unwrap(), Ports::reserve());
+        Self { dir, ports, export: "true".to_owned(), nodes: BTreeMap::new() }
+    }
+
     /// Creates and starts n1 to n3 in the zones a, b and c. n2 and n3 have weight 2.
     fn with_three_nodes() -> Self {
-        let (dir, ports) = (tempfile::tempdir().unwrap(), Ports::reserve());
-        let mut this = Self { dir, ports, export: "true".to_owned(), nodes: BTreeMap::new() };
+        let mut this = Self::new();
         let nodes = [(1, ",zone=a"), (2, ",zone=b,weight=2"), (3, ",zone=c,weight=2")];
         let nodes = nodes.map(|(number, options)| this.host(number) + options).join(" ");
         let printed = this.run(&format!("quorate init --partitions 16 {nodes}"));
@@ -46,6 +50,31 @@ impl Operator {
         self.dir.path().join(name)
     }
 
+    fn config(&self, number: u16) -> String {
+        fs::read_to_string(self.path(&format!("cluster/n{number}/node.toml"))).unwrap()
+    }
+
+    fn write_config(&self, number: u16, text: &str) {
+        fs::write(self.path(&format!("cluster/n{number}/node.toml")), text).unwrap();
+    }
+
+    fn member_entry(&self, number: u16) -> String {
+        format!("\n[[members]]\nname = \"n{number}\"\naddress = \"{}\"\n", self.ports.quic(number))
+    }
+
+    /// Returns what a node has logged since its last start.
+    fn log(&self, number: u16) -> String {
+        fs::read_to_string(self.path(&format!("n{number}.log"))).unwrap()
+    }
+
+    /// Waits until a node has failed to join or is serving, and returns its log.
+    fn await_failed_join(&self, number: u16) -> String {
+        wait_until("the node fails to join, or serves", || {
+            let log = self.log(number);
+            (log.contains("cannot join") || log.contains("serving")).then_some(log)
+        })
+    }
+
     fn start(&mut self, number: u16) {
         let mut command = quorate_in(&self.path(&format!("cluster/n{number}")));
         let log = File::create(self.path(&format!("n{number}.log"))).unwrap();
@@ -63,7 +92,7 @@ impl Operator {
     fn await_rejection(&mut self, number: u16) -> String {
         let node = self.nodes.get_mut(&number).unwrap();
         let exit = wait_until("the node exits", || node.try_wait().unwrap());
-        let log = fs::read_to_string(self.path(&format!("n{number}.log"))).unwrap();
+        let log = self.log(number);
         assert_eq!(exit.code(), Some(2), "{log}");
         log
     }
@@ -136,6 +165,10 @@ impl Drop for Operator {
             }
         }
     }
+}
+
+fn without_join(config: &str) -> String {
+    config.split_inclusive('\n').filter(|line| !line.starts_with("join")).collect()
 }
 
 /// Returns the first command in `printed` that begins with `start`.
@@ -221,27 +254,16 @@ fn replacements_inherit_settings_and_departed_nodes_cause_no_warnings() {
 fn nodes_with_copied_initial_members_are_told_to_join() {
     let mut operator = Operator::with_three_nodes();
     operator.run(&format!("quorate init --add {} {}", operator.host(4), operator.host(5)));
-    let config =
-        |operator: &Operator, number| operator.path(&format!("cluster/n{number}/node.toml"));
-    let first = fs::read_to_string(config(&operator, 1)).unwrap();
+    let first = operator.config(1);
     let members = &first[first.find("\n[cluster]").unwrap()..];
-    let own = [4, 5].map(|number| {
-        let text = fs::read_to_string(config(&operator, number)).unwrap();
-        let lines: Vec<_> = text.lines().filter(|line| !line.starts_with("join")).collect();
-        lines.join("\n")
-    });
-    fs::write(config(&operator, 4), format!("{}{members}", own[0])).unwrap();
+    let own = [4, 5].map(|number| without_join(&operator.config(number)));
+    operator.write_config(4, &format!("{}{members}", own[0]));
     operator.start(4);
     assert!(operator.await_rejection(4).contains("put join = ["));
 
-    let more = [4, 5].map(|number| {
-        format!(
-            "[[members]]\nname = \"n{number}\"\naddress = \"{}\"\n",
-            operator.ports.quic(number)
-        )
-    });
+    let more = operator.member_entry(4) + &operator.member_entry(5);
     for (number, own) in [4, 5].into_iter().zip(&own) {
-        fs::write(config(&operator, number), format!("{own}{members}{}", more.concat())).unwrap();
+        operator.write_config(number, &format!("{own}{members}{more}"));
         operator.start(number);
     }
     operator.await_rejection(5);
@@ -255,7 +277,7 @@ fn nodes_with_copied_initial_members_are_told_to_join() {
 
     let join = &second_log[second_log.find("join = [").unwrap()..];
     let join = &join[..=join.find(']').unwrap()];
-    fs::write(config(&operator, 4), format!("{join}\n{}", own[0])).unwrap();
+    operator.write_config(4, &format!("{join}\n{}", own[0]));
     operator.start(4);
     let status = operator.await_output("quorate cluster status", "n4 asks to join");
     operator.apply(&operator.follow(&status, "quorate ring stage join n4"));
@@ -267,18 +289,48 @@ fn nodes_with_copied_initial_members_are_told_to_join() {
 
 #[test]
 fn initial_member_with_join_creates_no_cluster() {
-    let (dir, ports) = (tempfile::tempdir().unwrap(), Ports::reserve());
-    let mut operator = Operator { dir, ports, export: "true".to_owned(), nodes: BTreeMap::new() };
+    let mut operator = Operator::new();
     operator.run(&format!("quorate init {}", operator.host(1)));
-    let config = operator.path("cluster/n1/node.toml");
-    let text = fs::read_to_string(&config).unwrap();
-    fs::write(config, format!("join = [\"{}\"]\n{text}", operator.ports.quic(2))).unwrap();
+    let join = format!("join = [\"{}\"]", operator.ports.quic(2));
+    operator.write_config(1, &format!("{join}\n{}", operator.config(1)));
     operator.start(1);
-    let log = wait_until("n1 asks to join, or serves", || {
-        let log = fs::read_to_string(operator.path("n1.log")).unwrap();
-        (log.contains("cannot join") || log.contains("serving")).then_some(log)
-    });
+    let log = operator.await_failed_join(1);
     assert!(!log.contains("serving"), "{log}");
+}
+
+#[test]
+fn node_with_address_of_running_member_cannot_join() {
+    let mut operator = Operator::with_three_nodes();
+    operator.run(&format!("quorate init --add {}", operator.host(4)));
+    let copied = format!("advertise = \"{}\"", operator.ports.quic(1));
+    operator.write_config(4, &format!("{copied}\n{}", operator.config(4)));
+    wait_until("n1 rejects n4", || {
+        operator.start(4);
+        let log = operator.await_failed_join(4);
+        operator.kill(4);
+        assert!(!log.contains("serving"), "{log}");
+        if log.contains("n1 is running at") { Ok(()) } else { Err(log) }
+    });
+}
+
+#[test]
+fn node_joins_once_its_unchecked_initial_members_are_replaced_by_join() {
+    let mut operator = Operator::new();
+    operator.run(&format!("quorate init --partitions 16 {}", operator.host(1)));
+    let added = operator.run(&format!("quorate init --add {}", operator.host(2)));
+    operator.export = printed_command(&added, "export ");
+    let correct = operator.config(2);
+    let wrong = without_join(&correct) + &operator.member_entry(1) + &operator.member_entry(2);
+    operator.write_config(2, &wrong);
+    operator.start(2);
+    wait_until("n2 has stored its ring", || operator.log(2).contains("serving"));
+    operator.kill(2);
+
+    operator.write_config(2, &correct);
+    operator.start(1);
+    operator.start(2);
+    wait_until("n2 is ready", || operator.log(2).lines().any(|line| line.ends_with(" ready")));
+    operator.apply(&operator.follow(&added, "quorate ring stage join n2"));
 }
 
 #[test]

@@ -108,12 +108,13 @@ spec:
             failureThreshold: 6
           readinessProbe:
             httpGet: { path: "/health/ready?admitted", port: http }
-            periodSeconds: 3
+            # Two failed probes fit into the default drain_grace.
+            periodSeconds: 2
             timeoutSeconds: 3
             failureThreshold: 2
             # A node that reaches no other member reports ready after a second, so that it can serve during a
             # network partition. A new pod's DNS and network policies can take longer than that to work.
-            successThreshold: 4
+            successThreshold: 6
           resources: {{ toJson .Values.resources }}
           securityContext:
             allowPrivilegeEscalation: false

@@ -12,7 +12,7 @@ use std::{sync::Arc, time::Duration};
 
 use litemap::LiteMap;
 use quorate_gossip::MemberState;
-use quorate_model::storage::Write;
+use quorate_model::{format_gate, storage::Write};
 use quorate_ring::{ClusterConfig, MEMBERS_MAX, Member, NodeId, Ring, RingEpoch, check_address};
 use quorate_wire::{ErrorBody, ErrorCode, Limit};
 
@@ -20,6 +20,7 @@ use crate::{
     cluster::{
         Cluster,
         address_book::{LastSeen, NodeRemovalRecord},
+        has_formed,
         pending_members::{
             JoinResponse, META_MEMBERS_KEY, MemberRecord, PendingMember, records_from_bytes,
             records_to_bytes,
@@ -156,7 +157,8 @@ impl Cluster {
 
     /// Records [`MemberRecord::states_default_weight`] from the join request of a pending member.
     pub fn record_stated_weight(&mut self, out: &mut Outbox, node: NodeId, is_stated: bool) {
-        if let Some(pending) = self.pending_members.get_mut(&node)
+        if format_gate::STATED_DEFAULT_WEIGHT.is_enabled_at_version(self.cluster_format_version())
+            && let Some(pending) = self.pending_members.get_mut(&node)
             && pending.states_default_weight != is_stated
         {
             pending.states_default_weight = is_stated;
@@ -286,7 +288,7 @@ impl Cluster {
         let config = Arc::clone(&self.config);
         let listed = config.member(node);
         let moved = listed.is_some_and(|member| member.address != address);
-        if moved && config.previous_hash == 0 && node != self.me {
+        if moved && !has_formed(&config) && node != self.me {
             self.update_member_address(out, node, address, 0);
         }
     }

@@ -81,7 +81,7 @@ pub struct MemberRecord {
     /// The node's share of data relative to other nodes.
     pub weight: u32,
     /// True if the node's configuration says `weight = 1`, so that it inherits no other weight as a
-    /// replacement. Release 0.5.0 ignores this field.
+    /// replacement.
     #[serde(default, skip_serializing_if = "is_default")]
     pub states_default_weight: bool,
     /// The version of this record. It rises when the node joins with another description, or moves.

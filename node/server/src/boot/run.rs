@@ -328,8 +328,8 @@ async fn run_node(
     );
     let (reason, deadline) = await_stop_and_drain(&host, stop).await;
     let eviction = host.process.eviction_reason();
-    let evicted = eviction
-        .map(|why| split_brain_recovery::persist_self_eviction_reason(&config.data_dir, why));
+    let evicted =
+        eviction.map(|why| split_brain_recovery::persist_self_eviction_reason(config, why));
     http_tasks.drain_http_connections(deadline, &stop.now).await;
     endpoint.close(quic_close_code(close::SHUTDOWN), b"the node is stopping");
     let _ = timeout(CONNECTION_CLOSE_TIMEOUT, endpoint.wait_idle()).await;

@@ -47,7 +47,11 @@ const QUARANTINE_BATCH_ITEMS: usize = 1_024;
 const QUARANTINE_BATCH_BYTES: usize = 4 << 20;
 
 /// Persists the reason for an eviction for the next start, and returns the error to exit with.
-pub(super) fn persist_self_eviction_reason(dir: &Path, eviction: SelfEvictionReason) -> ServeError {
+pub(super) fn persist_self_eviction_reason(
+    config: &NodeConfig,
+    eviction: SelfEvictionReason,
+) -> ServeError {
+    let dir = &config.data_dir;
     match eviction {
         SelfEvictionReason::DuplicateNode(reason) => {
             let file = dir.join(CLONE_MARKER_FILE);
@@ -59,6 +63,8 @@ pub(super) fn persist_self_eviction_reason(dir: &Path, eviction: SelfEvictionRea
         SelfEvictionReason::WrongInitialMembers(reason) => {
             let file = dir.join(WRONG_MEMBERS_MARKER_FILE);
             match write_durably(&file, reason.as_bytes(), 0o600) {
+                // The wrong list is only in the store: the operator has already replaced it by `join`.
+                Ok(()) if config.members.is_empty() => ServeError::MustRejoin,
                 Ok(()) => ServeError::WrongInitialMembers(reason),
                 Err(error) => ServeError::io(&file, error),
             }

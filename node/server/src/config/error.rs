@@ -24,8 +24,8 @@ pub enum ServeError {
     /// The certificate belongs to another node, or to a client.
     #[error(
         "{} is the certificate of {role} {found:?}, but the configuration is for node {name:?}: \
-         use the files that were issued for {name}. If it is a new node, prepare it with \
-         `quorate init --add HOST,name={name}` instead of copying another node's files",
+         correct `name`, or use the files that were issued for {name}. To prepare a new node, run \
+         `quorate init --add HOST` instead of copying another node's files",
         path.display()
     )]
     WrongCertificate {

@@ -90,6 +90,34 @@ impl Host {
         checked.map_err(|problem| ErrorBody::new(ErrorCode::InvalidArgument, problem.to_string()))
     }
 
+    /// Rejects a new node that states the address of a running one, as a copied configuration does. The error is
+    /// retryable, because a node that has just stopped still appears to be running.
+    pub(crate) fn check_address_is_free(&self, applicant: &Member) -> Result<(), ErrorBody> {
+        let inner = self.lock_state();
+        let view = inner.node.state_view();
+        let is_running = |other: &Member| {
+            let is_connected =
+                inner.links.get(&other.id).is_some_and(|link| link.round_trip_time().is_some());
+            other.name == self.name
+                || (is_connected
+                    && view.can_reach(other.id)
+                    && view.peer_gossip_process_id(other.id).is_some())
+        };
+        let Member { id, name, address, .. } = applicant;
+        let mut others =
+            view.members().into_iter().filter(|other| other.id != *id && other.address == *address);
+        let Some(other) = others.find(is_running).filter(|_| view.config().member(*id).is_none())
+        else {
+            return Ok(());
+        };
+        let message = format!(
+            "{} is running at {address}, so {name} has not joined: set listen and advertise to an address of \
+             its own. `quorate init --add HOST` writes such a configuration",
+            other.name
+        );
+        Err(ErrorBody::new(ErrorCode::Unavailable, message))
+    }
+
     /// Handles the response of member `from` to a repeated join request.
     pub(crate) fn on_join_response(&self, from: NodeId, response: &JoinResponse) {
         if self.stop_if_initial_members_differ(response) {

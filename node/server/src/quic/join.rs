@@ -3,7 +3,12 @@
 //! Each request has its own connection, and uses the first stream after the hello. The receiving member
 //! decides whether the new node may join. On the new node, `boot` handles the response.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    iter::{repeat, repeat_n},
+    net::SocketAddr,
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::BytesMut;
 use futures_util::{
@@ -53,9 +58,10 @@ const UNOPENABLE_STORE_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 const JOIN_RESEND_INTERVAL: Duration = Duration::from_secs(10);
 /// How often a node that a member reports as removed requests the configuration that confirms it.
 const REMOVAL_CONFIRM_RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// The pause before each request of a node whose cluster has not formed. Most clusters form sooner, and
-/// initial members that lack some of their number take longer.
+/// The pause before the first requests of a node whose cluster has not formed. It is much shorter than the time
+/// that initial members wait for a missing one, so a wrong list is noticed before they form a second cluster.
 const INITIAL_MEMBERS_CHECK_PAUSE: Duration = Duration::from_millis(400);
+const INITIAL_MEMBERS_PAUSE_FACTOR_MAX: u32 = 5;
 const INITIAL_MEMBERS_CHECKS_AT_ONCE: usize = 8;
 
 /// Asks the members of a cluster to admit this node.
@@ -363,8 +369,8 @@ impl Joiner {
     pub(crate) async fn check_initial_members(self: Arc<Self>, host: Arc<Host>) {
         let count = self.seed_addresses.len();
         let (this, host) = (&self, &host);
-        let ask = |at: usize| async move {
-            sleep(INITIAL_MEMBERS_CHECK_PAUSE).await;
+        let ask = |(at, pause): (usize, Duration)| async move {
+            sleep(pause).await;
             if host.has_cluster_formed() {
                 return true;
             }
@@ -375,8 +381,14 @@ impl Joiner {
                     && host.stop_if_initial_members_differ(&response)
             })
         };
-        let turns = stream::iter((0..count).cycle()).map(ask);
-        let mut turns = turns.buffer_unordered(count.clamp(1, INITIAL_MEMBERS_CHECKS_AT_ONCE));
+        let at_once = count.clamp(1, INITIAL_MEMBERS_CHECKS_AT_ONCE);
+        // Each request costs a handshake, and a node may wait for the other initial members for hours.
+        let rounds =
+            (1..INITIAL_MEMBERS_PAUSE_FACTOR_MAX).flat_map(|round| repeat_n(round, at_once));
+        let factors = rounds.chain(repeat(INITIAL_MEMBERS_PAUSE_FACTOR_MAX));
+        let pauses = factors.map(|factor| INITIAL_MEMBERS_CHECK_PAUSE * factor);
+        let mut turns =
+            stream::iter((0..count).cycle().zip(pauses)).map(ask).buffer_unordered(at_once);
         while turns.next().await == Some(false) {}
     }
 
@@ -440,6 +452,7 @@ pub(crate) async fn on_join_request(
         if member.name == name {
             member_in_epoch.map_or(Ok(()), |epoch| host.check_shares_history(&member, epoch))?;
             host.check_members_can_reach(&member)?;
+            host.check_address_is_free(&member)?;
             host.on_join_request(&member, record.states_default_weight, unopenable.as_deref())
         } else {
             let text = format!("the certificate names {name:?}, not {:?}", member.name);

@@ -480,8 +480,7 @@ fn unfinished_upgrade_warning(status: &ClusterStatus) -> Option<String> {
             format_truncated_name_list(&blockers)
         ),
         UpgradeState::Ready => {
-            "the upgrade can be finalized, after which no node can be rolled back: \
-                                quorate cluster finalize --yes"
+            "the upgrade can be finalized, which rules out a rollback: quorate cluster finalize --yes"
                 .to_owned()
         }
         UpgradeState::Interrupted => {

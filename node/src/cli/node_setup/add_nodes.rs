@@ -219,7 +219,8 @@ impl AddNodes {
         let names: Vec<&str> = nodes.iter().map(|node| node.member.name.as_str()).collect();
         let mut lines = start_instructions(&self.out, nodes);
         lines.push(format!(
-            "Wait until the cluster lists {} as joining:\n  {}\n  quorate cluster status\n\
+            "node.toml has only the basic settings: add any others that you use, such as memory or redis.\n\
+             Wait until the cluster lists {} as joining:\n  {}\n  quorate cluster status\n\
              Then either add {} to the ring:\n  quorate ring stage join {}\n\
              or let {first} replace the member OLD, and inherit any zone and weight that you have not \
              given:\n  quorate ring stage replace OLD {first}\n\

@@ -190,9 +190,10 @@ impl Helper for LineCompleter {}
 
 #[cfg(test)]
 mod tests {
+    use clap::CommandFactory as _;
+
     use super::*;
     use crate::cli::arguments::Cli;
-    use clap::CommandFactory as _;
 
     fn candidates(line: &str) -> Vec<String> {
         let words = LineCompleter::new(Cli::command(), &[(":kill", &["n1", "n2"])]);

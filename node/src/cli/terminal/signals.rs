@@ -118,6 +118,8 @@ impl SignalClaim {
 /// Receives signals in the current runtime. While it exists, they do not end the process.
 pub(crate) struct SignalListener {
     signals: Vec<(i32, unix::Signal)>,
+    /// The last of the [`STOP_SIGNALS`] that was received.
+    stopped_by: Option<i32>,
     _claim: SignalClaim,
 }
 
@@ -142,7 +144,7 @@ impl SignalListener {
             signals.push((number, unix::signal(SignalKind::from_raw(number))?));
             DefaultAction::lock().catch(number)?;
         }
-        Ok(Self { signals, _claim: claim })
+        Ok(Self { signals, stopped_by: None, _claim: claim })
     }
 
     /// Waits for a signal, and returns its number. Cancel-safe.
@@ -150,6 +152,9 @@ impl SignalListener {
         poll_fn(|context| {
             for (number, signal) in &mut self.signals {
                 if signal.poll_recv(context).is_ready() {
+                    if STOP_SIGNALS.contains(number) {
+                        self.stopped_by = Some(*number);
+                    }
                     return Poll::Ready(*number);
                 }
             }
@@ -158,10 +163,14 @@ impl SignalListener {
         .await
     }
 
-    /// Runs `cleanup`, but for at most [`CLEANUP_TIMEOUT`] after a signal. The error is that signal.
+    /// Runs `cleanup`, but for at most [`CLEANUP_TIMEOUT`] if a signal arrives, or an earlier one has asked the
+    /// program to stop. The error is that signal.
     pub(crate) async fn finish<T>(&mut self, cleanup: impl Future<Output = T>) -> Result<T, i32> {
         let signalled = async {
-            let number = self.wait_for_signal().await;
+            let number = match self.stopped_by {
+                Some(number) => number,
+                None => self.wait_for_signal().await,
+            };
             sleep(CLEANUP_TIMEOUT).await;
             number
         };

@@ -5,7 +5,7 @@ use std::{
     net::TcpStream,
 };
 
-use quorate_harness::{DevCluster, wait_until, words};
+use quorate_harness::{CliResult, DevCluster, wait_until, words};
 
 /// Returns the text output of a command.
 fn stdout_of(dev: &DevCluster, args: &[&str]) -> String {
@@ -66,6 +66,45 @@ fn blocked_ring_change_names_dead_node_and_advice_unblocks_it() {
     }
     assert_eq!(dev.ok(&["get", "default", "k", "--r", "3"]).values(), ["v"]);
     assert!(transferred_bytes(&dev, 4) > 0, "transfers before the first scrape are counted");
+}
+
+/// Waits until n1 reports a condition of this kind, and runs the command that it recommends.
+fn follow_status_advice(dev: &DevCluster, kind: &str) -> CliResult {
+    let command = wait_until(&format!("the status reports {kind}"), || {
+        let status = dev.run_on(1, &["cluster", "status"]).json;
+        let found = status["health"]["conditions"]
+            .as_array()?
+            .iter()
+            .find(|found| found["kind"] == kind)?;
+        Some(found["command"].as_str()?.strip_prefix("quorate ")?.to_owned())
+    });
+    dev.ok(&words(&command))
+}
+
+#[test]
+fn commands_that_status_recommends_work_as_printed() {
+    let dev = DevCluster::start();
+    dev.ok(&["drain", "n2"]);
+    follow_status_advice(&dev, "draining");
+
+    dev.ok(&["dev", "cut", "n1"]);
+    let other_side = follow_status_advice(&dev, "no_majority").json;
+    assert_eq!(other_side["cluster"]["seen_by"], "n2");
+    dev.ok(&["dev", "heal"]);
+
+    dev.ok(&["dev", "add"]);
+    follow_status_advice(&dev, "join_requested");
+    kill_and_wait(&dev, 4);
+    let plan = stdout_via_n1(&dev, &["ring", "plan"]);
+    assert!(plan.contains("without it: quorate ring unstage\n"), "{plan}");
+    follow_status_advice(&dev, "non_member_down");
+
+    kill_and_wait(&dev, 3);
+    follow_status_advice(&dev, "node_down");
+    commit(&dev);
+    dev.ok(&["ring", "wait"]);
+    let status = stdout_via_n1(&dev, &["cluster", "status"]);
+    assert!(!status.contains("n3") && !status.contains("n4"), "{status}");
 }
 
 #[test]

@@ -67,11 +67,12 @@ pub(crate) fn drive_rebuild(
         is_rebuilt.then(|| config.with_data_dir_ids(&own, note))
     } else if config.voters.len() == 1 {
         // There are no other copies from which to rebuild.
-        let mut next = config.with_data_dir_ids(&own, "the only member is named".to_owned());
-        if configured != NodeUuid::ANY {
-            next = raise_version_floors(cx, next);
-        }
-        Some(next)
+        Some(if configured == NodeUuid::ANY {
+            config.with_data_dir_ids(&own, config.note.clone())
+        } else {
+            let note = format!("{} has a new data directory", cx.cluster.node_name(me));
+            raise_version_floors(cx, config.with_data_dir_ids(&own, note))
+        })
     } else if cx.must_rebuild_local_data() {
         let note = format!("{} is being rebuilt", cx.cluster.node_name(me));
         Some(raise_version_floors(cx, config.with_suspended_members(&[me], note)))
