@@ -2,6 +2,8 @@
 //!
 //! Gets, puts and all other data requests are passed to `dispatch`.
 
+use quorate_gossip::Instant;
+use quorate_ring::NodeId;
 use quorate_runtime::{
     cluster::authorization::AccessRight,
     context::{Origin, SharedState},
@@ -59,7 +61,8 @@ impl Components {
             && let RingRequest::Stage(StagedChange::Remove { node }) = &change.action
             && shared.cluster.is_pending_member(node)
         {
-            return self.forget_member(shared, origin, node);
+            let deadline = shared.cluster.request_deadline(change.timeout_ms);
+            return self.forget_member(shared, origin, node, deadline);
         }
         let cx = &mut shared.cx();
         let change = match request {
@@ -110,17 +113,30 @@ impl Components {
         shared: &mut SharedState,
         origin: Origin,
         name: &str,
+        deadline: Instant,
     ) -> Result<(), ErrorBody> {
         let SharedState { cluster, out, .. } = shared;
         cluster.forget_node(out, name)?;
+        // Otherwise the next commit would add the node to the ring, and wait for it.
+        let was_staged = self.staging.withdraw_new_node(cluster.me, NodeId::from_name(name));
         let own = self.own_ring_change_progress(&shared.cx());
         let mut status =
             ring_status(&shared.cluster, self.staging.staged_changes(), &self.reports, &own);
         status.forgotten = true;
         status.note =
             format!("{name} was not in the ring and has been removed from the member list");
-        let response = Response::RingChange(Box::new(status));
-        shared.cx().reply(origin, response);
+        if was_staged {
+            status.note.push_str(" and from the staged changes");
+            self.staging.broadcast(
+                &mut shared.cx(),
+                &mut self.operations,
+                origin,
+                status,
+                deadline,
+            );
+        } else {
+            shared.cx().reply(origin, Response::RingChange(Box::new(status)));
+        }
         Ok(())
     }
 }

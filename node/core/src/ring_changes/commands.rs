@@ -11,13 +11,11 @@ use quorate_gossip::Instant;
 use quorate_ring::{Change, ChangePlan, ClusterConfig, Phase, RingEpoch};
 use quorate_runtime::{
     context::{Cx, Origin},
-    effect::outbox::StagedChangesAckTarget,
     message::{Principal, ring_change::RingChangeProgress},
     operation_table::Operations,
 };
 use quorate_wire::{Cause, ErrorBody, ErrorCode, Limit, Response, RingRequest, RingStatus};
 
-use super::staged_changes_broadcast::StagedChangesBroadcastOp;
 use crate::{
     agreement::{
         ConfigAgreement, PendingOperatorProposal, strong_version_floors::catalogue_for_epoch,
@@ -86,22 +84,8 @@ impl RingCommandHandler<'_> {
     }
 
     fn broadcast_staged_changes(&self, cx: &mut Cx<'_>, operations: &mut Operations) {
-        let handle = cx.out.new_op_handle();
-        let staged = self.staging.staged_changes().to_bytes().into();
         let response = self.status(cx);
-        let op = StagedChangesBroadcastOp::start(
-            cx,
-            handle,
-            self.origin,
-            staged,
-            response,
-            self.deadline,
-        );
-        operations.register(handle, op);
-        // A member stores the changes when it receives its own broadcast. A non-member receives none.
-        if cx.cluster.ring.member(cx.cluster.me).is_none() {
-            self.staging.persist_staged_changes(cx, StagedChangesAckTarget::Nobody);
-        }
+        self.staging.broadcast(cx, operations, self.origin, response, self.deadline);
     }
 
     /// Commits the plan with this digest. `force` is the name of the cluster, if the commit is forced.

@@ -169,9 +169,6 @@ impl PlanWarningInputs<'_> {
     }
 
     fn advice_for_lost_node(&self, node: NodeId) -> String {
-        if self.old.member(node).is_none() {
-            return "To plan again without it: quorate ring unstage".to_owned();
-        }
         let name = (self.name)(node);
         format!("If it is stopped and will not come back: quorate ring stage remove {name} --dead")
     }

@@ -4,23 +4,25 @@
 //! of its plan (`ring_commands`).
 
 use bytes::Bytes;
+use quorate_gossip::Instant;
 use quorate_model::storage::{Write, cluster_state::META_STAGED_CHANGES_KEY};
 use quorate_ring::{
     Change, ChangePlan, ClusterConfig, Member, NodeId, NodeUuid, Phase, PlanError, RingEpoch,
     StagedChanges,
 };
 use quorate_runtime::{
-    context::Cx,
+    context::{Cx, Origin},
     effect::{
         observability_event::Event,
         outbox::{AfterPersistAction, StagedChangesAckTarget},
     },
     message::{RpcId, ring_change::RingMessage},
+    operation_table::Operations,
 };
-use quorate_wire::{ErrorBody, ErrorCode, StagedChange};
+use quorate_wire::{ErrorBody, ErrorCode, RingStatus, StagedChange};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::plan_capacity::DEFAULT_ZONE;
+use super::{plan_capacity::DEFAULT_ZONE, staged_changes_broadcast::StagedChangesBroadcastOp};
 
 /// This node's copy of the staged ring changes.
 #[derive(Debug)]
@@ -84,6 +86,30 @@ impl RingChangeStaging {
         self.staged.clear(cx.cluster.me);
     }
 
+    /// Withdraws the join or the replacement that would add `node`. True if one was staged.
+    pub(crate) fn withdraw_new_node(&mut self, me: NodeId, node: NodeId) -> bool {
+        withdraw_new_node(&mut self.staged, me, node)
+    }
+
+    /// Sends the staged changes to the members, and then `response` to the operator.
+    pub(crate) fn broadcast(
+        &self,
+        cx: &mut Cx<'_>,
+        operations: &mut Operations,
+        origin: Origin,
+        response: RingStatus,
+        deadline: Instant,
+    ) {
+        let handle = cx.out.new_op_handle();
+        let staged = self.staged.to_bytes().into();
+        let op = StagedChangesBroadcastOp::start(cx, handle, origin, staged, response, deadline);
+        operations.register(handle, op);
+        // A member stores the changes when it receives its own broadcast. A non-member receives none.
+        if cx.cluster.ring.member(cx.cluster.me).is_none() {
+            self.persist_staged_changes(cx, StagedChangesAckTarget::Nobody);
+        }
+    }
+
     pub(super) fn plan_ring(&self, cx: &Cx<'_>) -> Result<ChangePlan, ErrorBody> {
         if cx.cluster.config.phase != Phase::Stable && self.staged.changes().next().is_none() {
             return Err(change_in_progress_error(cx));
@@ -117,7 +143,7 @@ impl RingChangeStaging {
         }
     }
 
-    pub(super) fn persist_staged_changes(&self, cx: &mut Cx<'_>, waiter: StagedChangesAckTarget) {
+    fn persist_staged_changes(&self, cx: &mut Cx<'_>, waiter: StagedChangesAckTarget) {
         let write = Write::put_meta(META_STAGED_CHANGES_KEY, self.staged.to_bytes().into());
         cx.out.persist_node_state(vec![write], AfterPersistAction::ChangesStaged(waiter));
     }
@@ -193,13 +219,8 @@ fn combine_with_staged(
             (Change::Remove(name), Some(old)) if name == old => {
                 return Ok(vec![change, Change::Join(new.clone())]);
             }
-            (Change::Replace(old, member), None) if member.id == new.id => {
-                let is_dead = earlier.contains(&Change::Remove(old.clone()));
-                if !is_dead {
-                    staged.clear(me);
-                    let others = earlier.iter().filter(|other| *other != addition).cloned();
-                    return Ok(others.chain([change]).collect());
-                }
+            (Change::Replace(_, member), None) if member.id == new.id => {
+                withdraw_new_node(staged, me, new.id);
             }
             (Change::Join(member), Some(old)) if member.id == new.id => {
                 let name = &new.name;
@@ -218,6 +239,18 @@ fn combine_with_staged(
         return Ok(vec![Change::Join(new.clone())]);
     }
     Ok(vec![change])
+}
+
+fn withdraw_new_node(staged: &mut StagedChanges, me: NodeId, node: NodeId) -> bool {
+    let adds_node = |change: &Change| matches!(change, Change::Join(new) | Change::Replace(_, new) if new.id == node);
+    let (withdrawn, kept): (Vec<_>, Vec<_>) = staged.changes().cloned().partition(adds_node);
+    if !withdrawn.is_empty() {
+        staged.clear(me);
+        for change in kept {
+            staged.stage(me, change);
+        }
+    }
+    !withdrawn.is_empty()
 }
 
 fn with_zone_and_weight(member: &Member, zone: &str, weight: u32) -> Result<Member, ErrorBody> {

@@ -96,8 +96,9 @@ fn commands_that_status_recommends_work_as_printed() {
     follow_status_advice(&dev, "join_requested");
     kill_and_wait(&dev, 4);
     let plan = stdout_via_n1(&dev, &["ring", "plan"]);
-    assert!(plan.contains("without it: quorate ring unstage\n"), "{plan}");
+    assert!(plan.contains(": quorate ring stage remove n4 --dead\n"), "{plan}");
     follow_status_advice(&dev, "non_member_down");
+    assert_eq!(dev.run_on(2, &["ring", "unstage"]).json["discarded"], serde_json::json!([]));
 
     kill_and_wait(&dev, 3);
     follow_status_advice(&dev, "node_down");
