@@ -160,6 +160,8 @@ fn commands_of_other_systems_lead_to_ours() {
         ("help decommission", "ring stage leave NODE"),
         ("ring stage decommission n3", "ring stage leave NODE"),
         ("ring status", "cluster status"),
+        ("ring help status", "cluster status"),
+        ("nodetool drain", "drain NODE"),
         ("member list", "cluster status"),
         ("--timeout 1s cluster join n4", "init --add HOST"),
         ("cluster force-remove n3", "ring stage remove NODE --dead"),

@@ -9,7 +9,10 @@ use std::{
 
 use quorate_ring::NodeId;
 use quorate_runtime::{
-    cluster::double_bootstrap::{EarlierClusterReporterKind, detect_double_bootstrap},
+    cluster::{
+        double_bootstrap::{EarlierClusterReporterKind, detect_double_bootstrap},
+        has_formed,
+    },
     message::Principal,
 };
 use quorate_wire::{ConditionKind, NodeCondition, PeerHello};
@@ -98,7 +101,11 @@ impl Host {
     /// Builds the handshake message for a connection to the peer `name`.
     pub(crate) fn build_peer_hello(&self, name: &str) -> PeerHello {
         let config = self.cluster_config();
-        let directory = |name: &str| config.voter_data_dir_id(NodeId::from_name(name));
+        // Before its cluster has formed, a node knows only its own configuration file, which may be wrong. Its
+        // claim would stop a running cluster of one node.
+        let directory = |name: &str| {
+            config.voter_data_dir_id(NodeId::from_name(name)).filter(|_| has_formed(&config))
+        };
         PeerHello {
             process: self.process.id,
             address: self.process.address.clone(),

@@ -320,7 +320,9 @@ fn transfer_progress_lines(status: &RingStatus) -> Vec<String> {
         Left("OLD COPIES"),
         LeftIfUsed("PROGRESS"),
     ];
-    let rows = status.transfers.iter().map(|row| {
+    let mut rows = Vec::from_iter(&status.transfers);
+    rows.sort_by_key(|row| &row.node);
+    let rows = rows.into_iter().map(|row| {
         let reported = |text| if row.adopted { text } else { "-".to_owned() };
         [
             row.node.clone(),

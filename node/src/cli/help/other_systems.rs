@@ -25,9 +25,11 @@ const EQUIVALENTS: &[(&[&str], &[&str])] = &[
     (&["clear"], &["ring unstage"]),
     (&["cancel"], &["ring abort", "ring unstage"]),
     (&["cleanup"], &["ring wait", "compact"]),
-    (&["defrag"], &["compact"]),
+    (&["compact", "defrag"], &["compact"]),
+    (&["repair"], &["repair"]),
     (&["snapshot", "bgsave"], &["backup DIR"]),
-    (&["cordon"], &["drain NODE"]),
+    (&["drain", "cordon"], &["drain NODE"]),
+    (&["uncordon"], &["drain NODE --undo"]),
     (&["transferlimit", "setstreamthroughput"], &["ring transfer-share PERCENT"]),
 ];
 
@@ -36,7 +38,7 @@ pub(super) fn equivalent_commands<'a>(
     words: impl IntoIterator<Item = &'a str>,
 ) -> Option<&'static [&'static str]> {
     let names = words.into_iter().map(|word| word.to_lowercase().replace(['-', '_'], ""));
-    let mut names = names.skip_while(|name| name == "help").peekable();
+    let mut names = names.filter(|name| name != "help").peekable();
     let mut is_about_nodes = false;
     while names.next_if(|name| PREFIXES.contains(&name.as_str())).is_some() {
         is_about_nodes = true;
