@@ -181,7 +181,7 @@ async fn certificate_of_other_cluster_is_rejected_by_both_sides() {
         let alpn = if role == Role::Node { Alpn::Peer } else { Alpn::Client };
         let other = ca.credentials(CLUSTER_ID + 1, role, "c");
         let result = handshake(&node, &other, alpn).await;
-        assert!(result.dialled.unwrap_err().contains("Cluster"));
+        assert!(result.dialled.unwrap_err().contains("belongs to another cluster"));
         assert!(result.accepted.is_err());
     }
 }
@@ -220,7 +220,7 @@ async fn client_certificate_cannot_impersonate_node() {
     let (certificate, key) = ca.issue(&[uri], key_usages(Role::Node), |_| {});
     let impostor = credentials_of(&ca, &certificate, &key);
     let result = handshake(&impostor, &client, Alpn::Client).await;
-    assert!(result.dialled.unwrap_err().contains("NotANode"));
+    assert!(result.dialled.unwrap_err().contains("expected a node certificate"));
 }
 
 #[tokio::test]
