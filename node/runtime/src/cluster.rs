@@ -562,8 +562,8 @@ impl Cluster {
     }
 }
 
-/// True once the initial members have agreed on a configuration. Until then, `config` says only what one node's
-/// configuration file says.
+/// True once the initial members have agreed on a configuration. Until then, `config` says only what one
+/// node's configuration file says.
 pub const fn has_formed(config: &ClusterConfig) -> bool {
     config.previous_hash != 0
 }

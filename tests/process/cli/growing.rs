@@ -121,7 +121,8 @@ impl Operator {
         })
     }
 
-    /// Runs the command in `printed` that begins with `start`. Retries, because nodes learn of changes in turn.
+    /// Runs the command in `printed` that begins with `start`. Retries, because nodes learn of changes in
+    /// turn.
     fn follow(&self, printed: &str, start: &str) -> String {
         self.retry(&printed_command(printed, start))
     }

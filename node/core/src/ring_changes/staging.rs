@@ -183,8 +183,8 @@ impl RingChangeStaging {
     }
 }
 
-/// Returns the changes to stage for `change`, given the new nodes that are already `staged`. Without this, the
-/// two would contradict or displace each other. Withdraws a join that becomes a replacement.
+/// Returns the changes to stage for `change`, given the new nodes that are already `staged`. Without this,
+/// the two would contradict or displace each other. Withdraws a join that becomes a replacement.
 fn combine_with_staged(
     me: NodeId,
     staged: &mut StagedChanges,
@@ -242,7 +242,12 @@ fn combine_with_staged(
 }
 
 fn withdraw_new_node(staged: &mut StagedChanges, me: NodeId, node: NodeId) -> bool {
-    let adds_node = |change: &Change| matches!(change, Change::Join(new) | Change::Replace(_, new) if new.id == node);
+    let adds_node = |change: &Change| {
+        let (Change::Join(new) | Change::Replace(_, new)) = change else {
+            return false;
+        };
+        new.id == node
+    };
     let (withdrawn, kept): (Vec<_>, Vec<_>) = staged.changes().cloned().partition(adds_node);
     if !withdrawn.is_empty() {
         staged.clear(me);

@@ -49,7 +49,8 @@ pub(crate) fn ring_status(
     }
 }
 
-/// Returns a configuration's note for an operator. The first note is part of a hash, so it cannot be reworded.
+/// Returns a configuration's note for an operator. The first note is part of a hash, so it cannot be
+/// reworded.
 fn describe_last_change(note: &str) -> String {
     if note.starts_with("founded") { "unchanged since the cluster was created" } else { note }
         .to_owned()

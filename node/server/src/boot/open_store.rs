@@ -32,8 +32,8 @@ const REBUILD_PERMISSION_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Opens the store. If it had to be replaced, also returns a member's response, if there was any.
 ///
-/// Fails if the store is too old, or belongs to another member or cluster. Cancelling `stop` ends the wait for
-/// permission to rebuild.
+/// Fails if the store is too old, or belongs to another member or cluster. Cancelling `stop` ends the wait
+/// for permission to rebuild.
 pub(super) fn open_or_replace_corrupt(
     config: &NodeConfig,
     joiner: &Joiner,

@@ -601,8 +601,8 @@ async fn run_peer_links(
     }
 }
 
-/// Waits for the stop signal, and then for the requests in progress to complete. Also returns the deadline for
-/// sending their responses.
+/// Waits for the stop signal, and then for the requests in progress to complete. Also returns the deadline
+/// for sending their responses.
 async fn await_stop_and_drain(host: &Host, stop: &StopHandle) -> (ExitReason, Instant) {
     // Biased: a failed store stops the node immediately.
     tokio::select! {

@@ -143,8 +143,8 @@ pub(super) fn recover_from_split_brain(
     finish_recovery(dir, &file, keeps_cluster)
 }
 
-/// Joins the running cluster, if wrong initial members have stopped the previous process. Fails, and changes no
-/// data, while the configuration is still wrong.
+/// Joins the running cluster, if wrong initial members have stopped the previous process. Fails, and changes
+/// no data, while the configuration is still wrong.
 pub(super) fn recover_from_wrong_members(
     config: &NodeConfig,
     engine: &mut DiskEngine,

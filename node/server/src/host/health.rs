@@ -147,7 +147,8 @@ impl HealthMonitor {
                 critical: has_peers,
                 message: format!(
                     "the certificate of {name} has been revoked: issue a new one (quorate tls node \
-                     --name {name} --host HOST --ca CA_DIR --out NEW_DIR), install it, then send the node SIGHUP"
+                     --name {name} --host HOST --ca CA_DIR --out NEW_DIR), install it, then send the node \
+                     SIGHUP"
                 ),
             });
         }

@@ -90,8 +90,8 @@ impl Host {
         checked.map_err(|problem| ErrorBody::new(ErrorCode::InvalidArgument, problem.to_string()))
     }
 
-    /// Rejects a new node that states the address of a running one, as a copied configuration does. The error is
-    /// retryable, because a node that has just stopped still appears to be running.
+    /// Rejects a new node that states the address of a running one, as a copied configuration does. The error
+    /// is retryable, because a node that has just stopped still appears to be running.
     pub(crate) fn check_address_is_free(&self, applicant: &Member) -> Result<(), ErrorBody> {
         let inner = self.lock_state();
         let view = inner.node.state_view();

@@ -101,8 +101,8 @@ impl Host {
     /// Builds the handshake message for a connection to the peer `name`.
     pub(crate) fn build_peer_hello(&self, name: &str) -> PeerHello {
         let config = self.cluster_config();
-        // Before its cluster has formed, a node knows only its own configuration file, which may be wrong. Its
-        // claim would stop a running cluster of one node.
+        // Before its cluster has formed, a node knows only its own configuration file, which may be wrong.
+        // Its claim would stop a running cluster of one node.
         let directory = |name: &str| {
             config.voter_data_dir_id(NodeId::from_name(name)).filter(|_| has_formed(&config))
         };

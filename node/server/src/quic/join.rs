@@ -58,8 +58,9 @@ const UNOPENABLE_STORE_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 const JOIN_RESEND_INTERVAL: Duration = Duration::from_secs(10);
 /// How often a node that a member reports as removed requests the configuration that confirms it.
 const REMOVAL_CONFIRM_RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// The pause before the first requests of a node whose cluster has not formed. It is much shorter than the time
-/// that initial members wait for a missing one, so a wrong list is noticed before they form a second cluster.
+/// The pause before the first requests of a node whose cluster has not formed. It is much shorter than the
+/// time that initial members wait for a missing one, so a wrong list is noticed before they form a second
+/// cluster.
 const INITIAL_MEMBERS_CHECK_PAUSE: Duration = Duration::from_millis(400);
 const INITIAL_MEMBERS_PAUSE_FACTOR_MAX: u32 = 5;
 const INITIAL_MEMBERS_CHECKS_AT_ONCE: usize = 8;
@@ -364,8 +365,8 @@ impl Joiner {
         }
     }
 
-    /// Until this node's cluster has formed, asks the configured members for their initial ring, and stops the
-    /// node if they belong to a cluster with another one.
+    /// Until this node's cluster has formed, asks the configured members for their initial ring, and stops
+    /// the node if they belong to a cluster with another one.
     pub(crate) async fn check_initial_members(self: Arc<Self>, host: Arc<Host>) {
         let count = self.seed_addresses.len();
         let (this, host) = (&self, &host);

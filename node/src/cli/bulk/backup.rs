@@ -358,8 +358,8 @@ fn check_base_backups(base_chain: &BackupChain, keys: &EncryptionKeys) -> Result
     Ok(())
 }
 
-/// Exits on Ctrl-C or SIGTERM, until the result is dropped. This needs a thread, because waiting for an object store
-/// blocks the main one.
+/// Exits on Ctrl-C or SIGTERM, until the result is dropped. This needs a thread, because waiting for an
+/// object store blocks the main one.
 fn exit_on_interrupt(advice: &'static str) -> Result<oneshot::Sender<()>, Failure> {
     let (guard, dropped) = oneshot::channel();
     let runtime = runtime::Builder::new_current_thread().enable_io().build()?;

@@ -20,8 +20,8 @@ use crate::cli::{
     terminal::output::{CommandOutput, print_to_stderr},
 };
 
-/// Returns the grammar of the command line, with its help texts. It hides the global options, so man pages and
-/// completions use `Cli::command`.
+/// Returns the grammar of the command line, with its help texts. It hides the global options, so man pages
+/// and completions use `Cli::command`.
 pub(crate) fn build_clap_command() -> Grammar {
     command_groups::with_grouped_help(Cli::command())
 }
@@ -48,8 +48,8 @@ pub(crate) fn unknown_command_error(command: &Command) -> Option<Failure> {
     Some(Failure::usage(format!("there is no command `{group}{word}`{suggestion}")))
 }
 
-/// Returns the error for a subcommand that clap has rejected, if it is a command of another system. `words` are
-/// the arguments of the program.
+/// Returns the error for a subcommand that clap has rejected, if it is a command of another system. `words`
+/// are the arguments of the program.
 pub(crate) fn other_systems_command_error(
     error: &clap::Error,
     words: &[OsString],

@@ -124,8 +124,8 @@ pub(crate) struct SignalListener {
 }
 
 impl SignalListener {
-    /// Listens for all signals that would end the process. Ignored signals, as under `nohup`, stay ignored here
-    /// and in child processes.
+    /// Listens for all signals that would end the process. Ignored signals, as under `nohup`, stay ignored
+    /// here and in child processes.
     pub(crate) fn install_handlers() -> io::Result<Self> {
         let status = fs::read_to_string("/proc/self/status")?;
         let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
@@ -163,8 +163,8 @@ impl SignalListener {
         .await
     }
 
-    /// Runs `cleanup`, but for at most [`CLEANUP_TIMEOUT`] if a signal arrives, or an earlier one has asked the
-    /// program to stop. The error is that signal.
+    /// Runs `cleanup`, but for at most [`CLEANUP_TIMEOUT`] if a signal arrives, or an earlier one has asked
+    /// the program to stop. The error is that signal.
     pub(crate) async fn finish<T>(&mut self, cleanup: impl Future<Output = T>) -> Result<T, i32> {
         let signalled = async {
             let number = match self.stopped_by {
