@@ -52,6 +52,8 @@ const CODES = new Map<string, [typeof QuorateError, Failure["retry"]]>([
 /** Codes of failures in the handshake. Other failures of TLS may come after the request was sent. */
 const HANDSHAKE_ERRORS =
   /CERT|^UNABLE_TO_|^INVALID_(CA|PURPOSE)$|WRONG_VERSION_NUMBER|PACKET_LENGTH_TOO_LONG/;
+/** The limits that concern one key, or its replicas. */
+const REQUEST_LIMITS = ["key_queue", "disk_full", "clock_skew", "bucket_dropped", "future_date"];
 const RETRY_AFTER_MAX = 60_000;
 
 /** Returns a delay in milliseconds: exponential backoff with full jitter, to spread out many clients. */
@@ -104,8 +106,8 @@ export function classifyError(json: ErrorJson | undefined): Failure | undefined 
 
 /** True if a healthy node may report this failure, because of the request's key, index or quorum. */
 export function concernsRequest({ error, limit }: Failure): boolean {
-  if (limit === "key_queue" || limit === "future_date") return true;
-  return ["unavailable", "stale", "index_building", "internal"].includes(error.code) && limit !== "draining";
+  if (limit) return REQUEST_LIMITS.includes(limit);
+  return ["unavailable", "stale", "index_building", "internal"].includes(error.code);
 }
 
 /** Classifies an HTTP reply that is not the expected response. */

@@ -182,7 +182,7 @@ export class Sender {
       run.lastFailure = failures.length < results.length && failures.every(isFull) ? undefined : failures[0];
       if (!run.lastFailure) continue;
       this.nodes.recordFailure(node, run.traffic, run.lastFailure);
-      if (concernsRequest(run.lastFailure)) run.rejecting.add(node);
+      if (concernsRequest(run.lastFailure) && !run.lastFailure.limit) run.rejecting.add(node);
       run.tried.add(node);
       if (part.length > 1 && now() - began > run.timeout / FEW_ATTEMPTS / 2) {
         run.partSize = Math.max(Math.floor(part.length / SPLIT_PARTS), 1);

@@ -59,8 +59,10 @@ const LIVENESS_PROBE_AFTER: Duration = Duration::from_millis(200);
 const UNRESPONSIVE_AFTER: Duration = Duration::from_millis(700);
 /// A distant node has this many round trips to acknowledge the probe, enough for a retransmission.
 const PROBE_ROUND_TRIPS: u32 = 4;
-/// A connection that sends this much between two liveness checks is uploading. It is one full packet.
-const UPLOAD_BYTES_MIN: u64 = 1_200;
+/// A connection that moves this much between two liveness checks is transferring data. It is one full packet.
+const TRANSFER_BYTES_MIN: u64 = 1_200;
+/// A transfer is long once this many liveness checks have seen it, and no response has completed meanwhile.
+const LONG_TRANSFER_CHECKS: u32 = 8;
 /// The initial delay before remeasuring a high round-trip time. Each further delay is 50 % longer.
 const REMEASURE_RTT_AFTER: Duration = Duration::from_millis(100);
 
@@ -95,8 +97,24 @@ pub(crate) struct Transfers {
     pub(crate) downloaded_at: Option<Instant>,
     /// The size of that response.
     pub(crate) download_bytes: usize,
-    /// The bytes that the connection had sent at the last liveness check.
-    sent_bytes: u64,
+    /// The bytes that the connection had sent and received at the last liveness check.
+    bytes: (u64, u64),
+    /// The number of liveness checks that have seen data move since the last complete response.
+    busy_checks: u32,
+}
+
+impl Transfers {
+    /// Notes the connection's totals at a liveness check. Returns true if a long transfer has advanced.
+    fn advance(&mut self, sent: u64, received: u64, now: Instant) -> bool {
+        let (sent_before, received_before) = std::mem::replace(&mut self.bytes, (sent, received));
+        if sent_before + TRANSFER_BYTES_MIN <= sent {
+            self.uploaded_at = Some(now);
+        } else if received < received_before + TRANSFER_BYTES_MIN {
+            return false;
+        }
+        self.busy_checks = self.busy_checks.saturating_add(1);
+        LONG_TRANSFER_CHECKS <= self.busy_checks
+    }
 }
 
 /// When the last datagram from the node arrived, and whether the client has probed the node since.
@@ -182,6 +200,12 @@ impl NodeConnection {
 
     pub(crate) fn transfers(&self) -> Transfers {
         self.lock_state().transfers
+    }
+
+    /// Updates [`Self::transfers`]; call this at each liveness check. True if a long transfer has advanced.
+    pub(crate) fn observe_transfers(&self, now: Instant) -> bool {
+        let stats = self.quic.stats();
+        self.lock_state().transfers.advance(stats.udp_tx.bytes, stats.udp_rx.bytes, now)
     }
 
     pub(crate) fn is_closed(&self) -> bool {
@@ -315,18 +339,12 @@ impl NodeConnection {
     /// Closes the connection if requests are outstanding and no datagrams arrive. Call this often, because
     /// QUIC alone takes half a minute to detect a killed node. `rtt` is the round-trip time to allow for.
     pub(crate) fn probe_or_close_if_unresponsive(self: &Arc<Self>, now: Instant, rtt: Duration) {
-        let stats = self.quic.stats();
-        let datagrams = stats.udp_rx.datagrams;
+        let datagrams = self.quic.stats().udp_rx.datagrams;
         let limit = UNRESPONSIVE_AFTER.max(LIVENESS_PROBE_AFTER + PROBE_ROUND_TRIPS * rtt);
         let unresponsive_for = {
             let mut shared = self.lock_state();
             if shared.closed {
                 return;
-            }
-            let sent_before =
-                std::mem::replace(&mut shared.transfers.sent_bytes, stats.udp_tx.bytes);
-            if sent_before + UPLOAD_BYTES_MIN <= stats.udp_tx.bytes {
-                shared.transfers.uploaded_at = Some(now);
             }
             let idle = shared.pending.is_empty();
             let liveness = &mut shared.liveness;
@@ -438,6 +456,9 @@ impl NodeConnection {
             on_ring_update(&self.node, &frame.body);
         }
         let mut shared = self.lock_state();
+        if !frames.is_empty() {
+            shared.transfers.busy_checks = 0;
+        }
         frames.drain(..).filter_map(|frame| Some((shared.pending.take(frame.id)?, frame))).collect()
     }
 }

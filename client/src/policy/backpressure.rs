@@ -66,7 +66,7 @@ pub(crate) struct AdmissionPermit {
 pub(crate) struct AdmissionQueue {
     permits: Arc<Semaphore>,
     capacity: usize,
-    completed: AtomicU64,
+    progress: AtomicU64,
     timeouts: AtomicU64,
     pub(crate) retry_budget: RetryBudget,
     pub(crate) hedge_budget: HedgeBudget,
@@ -78,7 +78,7 @@ impl AdmissionQueue {
         Self {
             permits: Arc::new(Semaphore::new(capacity)),
             capacity,
-            completed: AtomicU64::new(0),
+            progress: AtomicU64::new(0),
             timeouts: AtomicU64::new(0),
             retry_budget: RetryBudget::new(),
             hedge_budget: HedgeBudget::new(),
@@ -88,9 +88,14 @@ impl AdmissionQueue {
     /// Records that the cluster has served an operation. Timeouts do not count as progress, or a long queue
     /// would take many timeout periods to fail when the cluster is down.
     pub(crate) fn record_operation_served(&self) {
-        self.completed.fetch_add(1, Ordering::Relaxed);
+        self.record_progress();
         self.retry_budget.refill_after_success();
         self.hedge_budget.refill_after_success();
+    }
+
+    /// Keeps the queued operations waiting, because those in flight are advancing.
+    pub(crate) fn record_progress(&self) {
+        self.progress.fetch_add(1, Ordering::Relaxed);
     }
 
     /// The number of operations that have timed out in this queue.
@@ -140,11 +145,11 @@ impl AdmissionQueue {
         let mut acquire = pin!(self.permits.clone().acquire_many_owned(count));
         let mut stalls = 0;
         while stalls < NO_PROGRESS_CHECKS_MAX {
-            let before = self.completed.load(Ordering::Relaxed);
+            let before = self.progress.load(Ordering::Relaxed);
             if let Ok(permits) = timeout(limit / NO_PROGRESS_CHECKS_MAX, &mut acquire).await {
                 return Some(AdmissionPermit { time_left: limit, _permits: permits.ok()? });
             }
-            let has_progressed = self.completed.load(Ordering::Relaxed) != before;
+            let has_progressed = self.progress.load(Ordering::Relaxed) != before;
             stalls = if has_progressed { 0 } else { stalls + 1 };
         }
         None

@@ -744,6 +744,9 @@ fn check_connections(pool: &Arc<Pool>, now: Instant) {
     let rtt = connections.map(|connection| connection.rtt()).max().unwrap_or_default();
     for link in links {
         if let Some(connection) = link.connection() {
+            if connection.observe_transfers(now) {
+                pool.operation_queue.record_progress();
+            }
             connection.probe_or_close_if_unresponsive(now, rtt);
         } else if link.needs_dial(now) {
             let pool = pool.clone();

@@ -7,7 +7,8 @@
 #   docker compose up --detach n1 n2 n3
 #   docker compose run --rm quorate put default key value
 #
-# The image comes from `docker load -i quorate-VERSION-image.tar`.
+# The image comes from `docker load -i quorate-VERSION-image.tar`. A container cannot raise the limits of
+# its UDP buffers, so copy ../30-quorate.conf to /etc/sysctl.d on the host, and run `sysctl --system`.
 
 x-node: &node
   image: quorate:0.5.0

@@ -65,11 +65,6 @@ podMonitor:
   enabled: false
   # The labels by which your Prometheus selects PodMonitors.
   labels: {}
-# A privileged DaemonSet that raises the UDP buffer limits of the machines. See README.md.
-udpBuffers:
-  enabled: false
-  # Any image with a shell.
-  image: busybox:1.37
 # Host names for plain HTTP besides those of the Services and the pods, such as that of an Ingress.
 allowedHosts: []
 # Web pages that may use the nodes from a browser (CORS), such as https://shop.example.

@@ -122,7 +122,6 @@ def convert_error(error: QuorateError, kind: type[QuorateError]) -> QuorateError
 
 def concerns_request(error: QuorateError) -> bool:
     """True if a healthy node may return this error, because of the request's key, index or quorum."""
-    if error.limit in ("key_queue", "future_date"):
-        return True
-    codes = ("unavailable", "unknown_outcome", "stale", "index_building", "internal")
-    return error.code in codes and error.limit != "draining"
+    if error.limit:
+        return error.limit in ("key_queue", "disk_full", "clock_skew", "bucket_dropped", "future_date")
+    return error.code in ("unavailable", "unknown_outcome", "stale", "index_building", "internal")

@@ -11,7 +11,7 @@ from . import _keys
 from ._arguments import ArgumentValidator, Data, Omitted, duration, invalid, to_bytes
 from ._call import Request, call, node_timeout
 from ._cluster import Cluster, HttpRequest, Node
-from ._errors import QuorateError, Unavailable, UnknownOutcome
+from ._errors import QuorateError, Unavailable, UnknownOutcome, concerns_request
 from ._http import Deadline
 from ._keys import Patch, ReadOptions, WriteOptions
 from ._responses import parse_error, parse_response
@@ -269,7 +269,8 @@ class _Batch(Generic[T]):
         except QuorateError as error:
             if len(part) == 1 or not is_retryable(error) or deadline.remaining() > seconds / 2:
                 raise
-            node.avoid()
+            if not concerns_request(error):
+                node.avoid()
             self._size = max(len(part) // _SPLIT_PARTS, 1)
 
     def _send(self, part: dict[int, _Operation], node: Node, deadline: Deadline) -> Steps[None]:

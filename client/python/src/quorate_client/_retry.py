@@ -163,7 +163,7 @@ class RetryLoop:
         """Avoids the nodes that rejected a request that another served at once: they may be isolated."""
         if served_by not in self._failures:
             for node, error in self._failures.items():
-                if concerns_request(error):
+                if concerns_request(error) and not error.limit:
                     node.avoid()
 
     def _best_error(self) -> QuorateError:

@@ -22,7 +22,7 @@ use crate::{
         sibling::{Sibling, latest_expiry},
     },
     error::{Error, Result},
-    policy::retry::Backoff,
+    policy::{backpressure::OperationTimeout, retry::Backoff},
 };
 
 /// What an [update](crate::TypedBucket::update) does with its key.
@@ -153,15 +153,20 @@ impl<'a, T: Send + 'static, E: From<Error>> UpdateBuilder<'a, T, E> {
 
     async fn run(mut self) -> Result<Option<T>, E> {
         let _permit = self.scope.acquire_permit(0).await?;
+        let limit = self.scope.client.effective_timeout(self.scope.timeout);
+        let is_default = matches!(limit, OperationTimeout::Default(_));
+        self.scope.client.outlasts_transfers |= is_default;
         self.get.scope = self.scope.clone();
         self.put.scope = self.scope.clone();
-        let client = &self.scope.client;
-        let deadline = Instant::now() + client.timeout_or_default(self.scope.timeout);
-        let left = || deadline.saturating_duration_since(Instant::now());
-        let mut backoff = Backoff::new(client.pool.next_rng_seed());
+        let mut deadline = Instant::now() + limit.duration();
+        let mut backoff = Backoff::new(self.scope.client.pool.next_rng_seed());
         loop {
             let began = Instant::now();
-            let got = self.get.clone().timeout(left()).await?;
+            let got = self.get.clone().timeout(time_until(deadline)).await?;
+            if is_default && began.elapsed() > limit.duration() / 2 {
+                // The link may be slow, and the default timeout excludes transfers.
+                deadline = Instant::now() + limit.duration();
+            }
             let unseen = self.get.unseen_values(got.context.as_ref());
             let (value, write) = self.decide(&got)?;
             let Some(write) = write else {
@@ -175,7 +180,7 @@ impl<'a, T: Send + 'static, E: From<Error>> UpdateBuilder<'a, T, E> {
             // Retry a conflict only if there is time for a whole read and write. A write that the
             // deadline interrupts would report an unknown outcome instead of a definite conflict.
             let pause = backoff.next_delay();
-            if error.code() != ErrorCode::Conflict || left() < pause + 2 * began.elapsed() {
+            if error.code() != ErrorCode::Conflict || time_until(deadline) < pause + 2 * began.elapsed() {
                 return Err(error.for_update(got.version.is_some()).into());
             }
             sleep(pause).await;
@@ -235,10 +240,14 @@ impl<'a, T: Send + 'static, E: From<Error>> UpdateBuilder<'a, T, E> {
     }
 }
 
+fn time_until(deadline: Instant) -> Duration {
+    deadline.saturating_duration_since(Instant::now())
+}
+
 /// Replaces what a read that `began` earlier has returned. Fails with `Conflict` if the key has changed
 /// since.
 async fn replace(write: Put, got: &Got, began: Instant, deadline: Instant) -> Result<()> {
-    let left = || deadline.saturating_duration_since(Instant::now());
+    let left = || time_until(deadline);
     let write = write.context(&got.context);
     // With w = 1, checking `if_match` needs every replica, so reserve time for an unconditional write.
     let divisor = if write.request.w == Some(1) { 2 } else { 1 };

@@ -2,7 +2,8 @@
 
 use std::{fmt::Write as _, fs, time::Duration};
 
-use quorate_client::{Batch, Client, ErrorCode};
+use bytes::Bytes;
+use quorate_client::{Client, ErrorCode, Update};
 use quorate_harness::{
     DevCluster, WAIT_MAX,
     slow_link::{LinkSpeed, SlowLink},
@@ -11,8 +12,8 @@ use quorate_harness::{
 
 const SLOW: LinkSpeed = LinkSpeed { bytes_per_second: 250_000, delay: Duration::from_millis(10) };
 const VALUE_BYTES: usize = 500_000;
-/// Together, the values need twice the default timeout.
-const VALUES: usize = 5;
+/// Together, the values need twice the timeout of the bulk commands.
+const VALUES: usize = 3;
 
 fn node_behind_link(speed: LinkSpeed) -> (DevCluster, SlowLink) {
     let dev = DevCluster::with_nodes(1);
@@ -21,13 +22,13 @@ fn node_behind_link(speed: LinkSpeed) -> (DevCluster, SlowLink) {
 }
 
 async fn connect(dev: &DevCluster, link: &SlowLink) -> Client {
-    let client = Client::builder(&dev.profile()).pin(link.address.to_string());
+    let client = Client::builder(&dev.profile()).pin(link.address.to_string()).max_in_flight(1);
     wait_until_async("the client connects", async || client.clone().connect().await).await
 }
 
-/// Checks that the values have crossed the link `times`, and were not sent again after a timeout.
-fn assert_carried_values(link: &SlowLink, times: usize) {
-    let (carried, payload) = (link.bytes_carried(), (times * VALUES * VALUE_BYTES) as u64);
+/// Checks that `count` values have crossed the link, and none was sent again after a timeout.
+fn assert_carried_values(link: &SlowLink, count: usize) {
+    let (carried, payload) = (link.bytes_carried(), (count * VALUE_BYTES) as u64);
     assert!((payload..payload * 3 / 2).contains(&carried), "{carried} bytes for {payload}");
 }
 
@@ -41,31 +42,32 @@ fn bulk_commands_finish_on_slow_link_and_send_each_value_once() {
     let file = dev.path("large.tsv");
     fs::write(&file, &lines).unwrap();
     let run = |line: &str| {
-        let line = format!("{line} --pin --node {} --timeout 5s", link.address);
+        let line = format!("{line} --pin --node {} --timeout 3s", link.address);
         let output = dev.text_command(&words(&line)).output().unwrap();
         assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
         output.stdout
     };
     run(&format!("import default {} --format tsv", file.display()));
-    assert_carried_values(&link, 1);
+    assert_carried_values(&link, VALUES);
     assert_eq!(run("export default --format tsv").len(), lines.len());
-    assert_carried_values(&link, 2);
+    assert_carried_values(&link, 2 * VALUES);
     run("backup saved");
     run("restore saved --bucket default --as copy");
-    assert_carried_values(&link, 4);
+    assert_carried_values(&link, 4 * VALUES);
     assert_eq!(dev.ok(&["get", "copy", "k0"]).values()[0].len(), VALUE_BYTES);
 }
 
 #[tokio::test]
 async fn default_timeout_outlasts_transfers_but_explicit_timeout_does_not() {
-    let (dev, link) = node_behind_link(SLOW);
+    // Each value needs longer than the default timeout.
+    let (dev, link) = node_behind_link(LinkSpeed { bytes_per_second: 90_000, ..SLOW });
     let bucket = connect(&dev, &link).await.bucket("default");
-    let keys = || (0..VALUES).map(|key| format!("k{key}"));
-    let puts: Batch<_> = keys().map(|key| bucket.put(key, vec![7; VALUE_BYTES])).collect();
-    puts.await.into_iter().for_each(|written| drop(written.unwrap()));
-    let gets: Batch<_> = keys().map(|key| bucket.get(key)).collect();
-    gets.await.into_iter().for_each(|got| drop(got.unwrap()));
-    assert_carried_values(&link, 2);
+    let put = |key| bucket.put(key, vec![7; VALUE_BYTES]).into_future();
+    // The second write waits in the client's queue.
+    tokio::try_join!(put("k0"), put("k1")).unwrap();
+    let shorten = |value: Option<Bytes>| Update::Put(value.unwrap().slice(..1));
+    bucket.bytes().update("k1", shorten).await.unwrap();
+    assert_carried_values(&link, 3);
     let hasty = bucket.get("k0").timeout(Duration::from_millis(500)).await;
     assert_eq!(hasty.unwrap_err().code(), ErrorCode::Unavailable);
 }
