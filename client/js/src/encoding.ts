@@ -3,7 +3,7 @@
 import { bytes, toBase64 } from "./bytes.js";
 import type { NodeResponse, Call, Operation } from "./operation.js";
 import { type Failure, classifyError, classifyReply } from "./retry.js";
-import type { HttpRequest, Reply } from "./transport.js";
+import { type HttpRequest, LARGE_MESSAGE_BYTES, type Reply } from "./transport.js";
 import type { Bytes } from "./types.js";
 import { duration, parse, queryString } from "./wire.js";
 
@@ -16,30 +16,42 @@ export interface EncodedRequest {
 /** Small enough for a busy node to finish a batch within one attempt's timeout. */
 const BATCH_OPERATIONS = 128;
 /** Half of nginx's default limit on a request body. */
-const BATCH_BYTES = 512 << 10;
+const BATCH_BYTES_MAX = 512 << 10;
 /** An upper bound on the JSON size of one operation's field names, numbers and id. */
 const OVERHEAD_BYTES = 400;
 
-/** Splits calls into batches. A large value gets its own request, which avoids base64. */
-export function splitBatches(calls: Call[]): Call[][] {
-  const batches: Call[][] = [];
-  let batch: Call[] = [];
-  let freeBytes = 0;
-  for (const call of calls) {
-    const parts = [call.body, call.query?.key, call.query?.sort, ...Object.values(call.headers ?? {})];
-    const size = (parts as Bytes[]).reduce(
-      (sum, part) => sum + ((part?.length ?? 0) * 4) / 3,
-      OVERHEAD_BYTES,
-    );
-    if (size > freeBytes || batch.length === BATCH_OPERATIONS) {
-      batch = [];
-      batches.push(batch);
-      freeBytes = BATCH_BYTES;
+/** Splits calls into batches, whose size starts small and follows the speed of the link. */
+export class Batcher {
+  /** How many bytes of its batches a call may have in flight. */
+  window = LARGE_MESSAGE_BYTES;
+
+  /** A large value gets its own request, which avoids base64. */
+  *split(calls: Call[]): Generator<{ batch: Call[]; bytes: number }> {
+    let batch: Call[] = [];
+    let bytes = 0;
+    for (const call of calls) {
+      const parts = [call.body, call.query?.key, call.query?.sort, ...Object.values(call.headers ?? {})];
+      const size = (parts as Bytes[]).reduce(
+        (sum, part) => sum + ((part?.length ?? 0) * 4) / 3,
+        OVERHEAD_BYTES,
+      );
+      const bytesMax = Math.min(this.window, BATCH_BYTES_MAX);
+      if (batch.length > 0 && (bytes + size > bytesMax || batch.length === BATCH_OPERATIONS)) {
+        yield { batch, bytes };
+        batch = [];
+        bytes = 0;
+      }
+      batch.push(call);
+      bytes += size;
     }
-    batch.push(call);
-    freeBytes -= size;
+    if (batch.length > 0) yield { batch, bytes };
   }
-  return batches;
+
+  /** Aims at half of an attempt's share of the timeout. A small batch says nothing about the link. */
+  adapt(bytes: number, ms: number, timeout: number): void {
+    if (bytes <= LARGE_MESSAGE_BYTES / 2) return;
+    this.window = Math.max((bytes * timeout) / 6 / Math.max(ms, 1), LARGE_MESSAGE_BYTES);
+  }
 }
 
 export function encodeSingle({ call, opId, ttl, retryFlag }: Operation, timeout: number): EncodedRequest {

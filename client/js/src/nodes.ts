@@ -17,7 +17,7 @@ import {
   type HttpRequest,
   IS_NODE,
   isLarge,
-  type Progress,
+  LARGE_MESSAGE_BYTES,
   type Reply,
   type Transport,
 } from "./transport.js";
@@ -37,6 +37,8 @@ export interface Extension {
   limitMax: number;
   /** Whether a response that keeps arriving may exceed even that. */
   outlastsCall?: boolean;
+  /** Set for a batch, which can be split. It gets more time only for a response that will be complete. */
+  isDivisible?: boolean;
 }
 
 export class Nodes implements WatchedNodes {
@@ -54,6 +56,8 @@ export class Nodes implements WatchedNodes {
   #secondSite: string | undefined;
   #listedAt: number | undefined;
   #nextProbe = 0;
+  /** The requests in flight that have a body, and when each began. */
+  readonly #uploads = new Map<HttpRequest, number>();
 
   constructor(addresses: unknown[], options: ClientOptions & { maxConnections: number }) {
     const urls = [...new Set(addresses.map(parseBaseUrl))];
@@ -177,7 +181,7 @@ export class Nodes implements WatchedNodes {
     limit: number,
     signals: Signals,
     watchdog?: Watchdog,
-    { limitMax, outlastsCall }: Extension = { limitMax: limit },
+    { limitMax, outlastsCall, isDivisible }: Extension = { limitMax: limit },
   ): Promise<Reply | Failure> {
     const transport = await this.#transport;
     const headers = {
@@ -191,12 +195,25 @@ export class Nodes implements WatchedNodes {
     const fail = (error: unknown) => classifyException(error, { mayBeSent: exchange?.mayBeSent() ?? false });
     const began = now();
     let extendedLimit = limit;
-    const onProgress = (step: Progress) => {
-      extendedLimit = Math.min(now() - began + limit, outlastsCall && step === "body" ? Infinity : limitMax);
+    let isUpload = isLarge(request);
+    let respondingSince: number | undefined;
+    const onProgress = (fraction?: number) => {
+      const elapsed = now() - began;
+      if (fraction !== undefined) {
+        respondingSince ??= elapsed;
+        const endsInTime = respondingSince + (elapsed - respondingSince) / fraction < limitMax;
+        if (isDivisible && !outlastsCall && !endsInTime) return;
+      }
+      extendedLimit = Math.min(elapsed + limit, outlastsCall && fraction !== undefined ? Infinity : limitMax);
     };
-    // A large request gets all of the time, because buffers hide the progress of an upload.
-    const isUpload = () => isLarge(request) && exchange?.mayBeSent();
-    const deadline = () => began + Math.max(extendedLimit, isUpload() ? limitMax : 0);
+    const deadline = () => {
+      // A large request gets all of the time, because buffers hide the progress of an upload. So does one
+      // that many small uploads delay, because its retry would queue behind them.
+      isUpload ||= now() - began >= limit / 2 && this.#bytesUploadingFor(limit / 2) > LARGE_MESSAGE_BYTES;
+      const isExtended = isUpload && !isDivisible && exchange?.mayBeSent();
+      return began + Math.max(extendedLimit, isExtended ? limitMax : 0);
+    };
+    if (request.body) this.#uploads.set(request, began);
     const reply = await waitFor<Reply | Failure>(deadline, signals, (report) => {
       exchange = transport.send({ ...request, url: node.url + request.url, headers }, onProgress);
       const { reply, cancel } = exchange;
@@ -212,12 +229,18 @@ export class Nodes implements WatchedNodes {
         cancel();
       };
     }).catch(() => fail(new Error("aborted")));
+    this.#uploads.delete(request);
     if (reply === undefined) return fail(await this.#timeoutError(node, deadline() - began));
     // A 401 may come from another cluster, so ignore its time and site.
     if ("error" in reply || reply.status === 401) return reply;
     this.opIds.observeTime(reply.header("x-quorate-time"), sent);
     if (node.isSeed) this.#learnSite(reply.header("x-quorate-site"));
     return reply;
+  }
+
+  #bytesUploadingFor(ms: number): number {
+    const old = [...this.#uploads].filter(([, began]) => now() - began >= ms);
+    return old.reduce((sum, [request]) => sum + (request.body?.length ?? 0), 0);
   }
 
   async #timeoutError(node: Node, limit: number): Promise<Error> {

@@ -59,7 +59,7 @@ export class PermitPool {
     else if (!(await this.#wait(request, deadline, signals))) throw queueTimeoutError();
     // Fail if too little time remains: a write that times out in flight has an unknown outcome. The cap still
     // admits new calls, so that the latency is measured again.
-    const needed = Math.min(timeout / 10 + 3 * this.latency, timeout * (isFree ? 0.5 : 0.8));
+    const needed = Math.min(timeout / 10 + (isFree ? 1 : 3) * this.latency, timeout * (isFree ? 0.5 : 0.8));
     if (deadline() - now() >= needed) return deadline();
     this.release(permits);
     throw queueTimeoutError();

@@ -1,14 +1,14 @@
 // Queues a request, then tries one node after another until it completes or times out.
 
 import { InvalidError } from "./errors.js";
-import { encodeBatch, splitBatches, encodeSingle } from "./encoding.js";
+import { Batcher, encodeBatch, encodeSingle } from "./encoding.js";
 import type { Node, TrafficClass } from "./node.js";
 import { Nodes } from "./nodes.js";
 import { type NodeResponse, type Call, Operation, type CallOutcome } from "./operation.js";
 import { PermitPool } from "./pool.js";
 import { backoff, type Failure, RetryBudget, combineFailures, concernsRequest } from "./retry.js";
 import { now, type Signals, sleep, throwIfAborted } from "./time.js";
-import { IS_NODE, isLarge } from "./transport.js";
+import { IS_NODE } from "./transport.js";
 import type { CallOptions, ClientOptions } from "./types.js";
 import { Watchdog } from "./watchdog.js";
 
@@ -55,6 +55,7 @@ const SPLIT_PARTS = 8;
 export class Sender {
   readonly nodes: Nodes;
   readonly #closed = new AbortController();
+  readonly #batcher = new Batcher();
   readonly #timeout: number | undefined;
   readonly #pools: Record<TrafficClass, PermitPool>;
   readonly #permitsMax: number;
@@ -94,28 +95,25 @@ export class Sender {
 
   /** Sends gets, puts or deletes in batches. Returns an outcome for each, and never throws. */
   async sendMany<Json>(calls: Call[], options: SendOptions): Promise<CallOutcome<Json>[]> {
-    const unsent = splitBatches(calls).entries();
     const timed = { began: now(), ...options };
-    const outcomes: CallOutcome[][] = [];
-    // On a slow link, concurrent uploads could all time out where each alone would not. So large values are
-    // sent one batch at a time, until one batch has shown that the link is fast.
-    let isLinkFast = !calls.some(isLarge);
-    let helpers: Promise<void>[] | undefined;
-    const work = async (): Promise<void> => {
-      for (const [at, batch] of unsent) {
-        const began = now();
-        const sent = this.#request(batch, timed);
-        if (isLinkFast && !helpers) {
-          helpers = [];
-          while (helpers.length < CONCURRENT_BATCHES - 1) helpers.push(work());
-        }
-        outcomes[at] = await sent;
-        isLinkFast ||= batch.some(isLarge) && now() - began < this.timeout(options) / 10;
-      }
-    };
-    await work();
-    await Promise.all(helpers ?? []);
-    return outcomes.flat() as CallOutcome<Json>[];
+    const outcomes: Promise<CallOutcome[]>[] = [];
+    const running = new Set<Promise<unknown>>();
+    let runningBytes = 0;
+    for (const { batch, bytes } of this.#batcher.split(calls)) {
+      // On a slow link, concurrent batches could all time out where each alone would not.
+      const fits = () => running.size < CONCURRENT_BATCHES && runningBytes + bytes <= this.#batcher.window;
+      while (running.size > 0 && !fits()) await Promise.race(running);
+      const began = now();
+      const sent: Promise<CallOutcome[]> = this.#request(batch, timed).finally(() => {
+        this.#batcher.adapt(bytes, now() - began, this.timeout(options));
+        running.delete(sent);
+        runningBytes -= bytes;
+      });
+      outcomes.push(sent);
+      running.add(sent);
+      runningBytes += bytes;
+    }
+    return (await Promise.all(outcomes)).flat() as CallOutcome<Json>[];
   }
 
   async #request(calls: Call[], options: SendOptions): Promise<CallOutcome[]> {
@@ -261,9 +259,8 @@ export class Sender {
     const call = run.isBatch ? undefined : first.call;
     const watchdog = waitMs === undefined ? new Watchdog(this.nodes, node, encoded, call) : undefined;
     const wait = waitMs ?? 0;
-    // A batch of several operations gets no extra time, because it can be split instead.
     const outlastsCall = first.call.isPage || (!run.isExplicit && run.traffic !== "lock");
-    const more = pending.length > 1 ? undefined : { limitMax: wait + Math.max(left(), time), outlastsCall };
+    const more = { limitMax: wait + Math.max(left(), time), outlastsCall, isDivisible: pending.length > 1 };
     const reply = await this.nodes.exchange(node, encoded.request, wait + time, signals, watchdog, more);
     const results = "error" in reply ? pending.map(() => reply) : encoded.decode(reply);
     if (!results.some((result) => "error" in result)) watchdog?.recordSuccess();

@@ -79,7 +79,7 @@ export function socketTransport(ca: string | undefined, maxConnections: number):
         if (sent.reusedSocket) isConnected = true;
         else {
           socket.once(isSecure ? "secureConnect" : "connect", () => (isConnected = true));
-          for (const step of ["connect", "secureConnect"]) socket.once(step, () => onProgress("connection"));
+          for (const step of ["connect", "secureConnect"]) socket.once(step, () => onProgress());
         }
       });
       sent.on("response", () => (isResponding = true));
@@ -107,12 +107,15 @@ function readReply(request: http.ClientRequest, onProgress: OnProgress): Promise
   return new Promise((resolve, reject) => {
     request.on("error", reject).on("response", (response) => {
       const header = (name: string) => response.headers[name]?.toString();
+      const total = Number(header("content-length"));
+      let received = 0;
       let text = "";
       response
         .setEncoding("utf8")
         .on("data", (chunk) => {
           text += chunk;
-          onProgress("body");
+          received += Buffer.byteLength(chunk);
+          onProgress(received / total);
         })
         .on("error", reject)
         .on("end", () => resolve({ status: response.statusCode ?? 0, header, text }));

@@ -4,13 +4,15 @@ import type { ClientOptions } from "./types.js";
 
 export const IS_NODE = globalThis.process?.versions?.node !== undefined;
 
-const LARGE_MESSAGE_BYTES = 64 << 10;
+export const LARGE_MESSAGE_BYTES = 64 << 10;
 
-export const isLarge = (sent?: Pick<HttpRequest, "body">) => (sent?.body?.length ?? 0) > LARGE_MESSAGE_BYTES;
+export const isLarge = (request?: HttpRequest) => (request?.body?.length ?? 0) > LARGE_MESSAGE_BYTES;
 
-/** A step of connecting has completed, which `fetch` cannot tell, or more of the reply's body has arrived. */
-export type Progress = "connection" | "body";
-export type OnProgress = (step: Progress) => void;
+/**
+ * Called when more of the reply's body has arrived, with the fraction received so far (`NaN` if unknown).
+ * Called without a fraction when a step of connecting has completed, which `fetch` cannot tell.
+ */
+export type OnProgress = (fraction?: number) => void;
 
 export interface HttpRequest {
   url: string;
@@ -72,11 +74,14 @@ async function readText(response: Response, onProgress: OnProgress): Promise<str
   const reader = response.body?.getReader?.();
   if (!reader) return response.text();
   const decoder = new TextDecoder();
+  const total = Number(response.headers.get("content-length") ?? NaN);
+  let received = 0;
   let text = "";
   for (;;) {
     const { done, value } = await reader.read();
     if (done) return text + decoder.decode();
-    onProgress("body");
+    received += value.length;
+    onProgress(received / total);
     text += decoder.decode(value, { stream: true });
   }
 }

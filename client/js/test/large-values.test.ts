@@ -9,22 +9,27 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { Client, type ClientOptions } from "quorate-client";
 
 const SHARE_MS = 5_000;
+const BODY_BYTES = 1_000;
+const PADDING_BYTES = 12 * 70_000;
 const forever = () => new Promise(() => {});
 
-/** Runs `work` against three nodes, and delays the first request for a key. Returns each request's node. */
+/** Runs `work` against three nodes, and delays the first requests for keys. Returns each one's node. */
 async function nodesUsed(
   options: Partial<ClientOptions>,
   delay: (response: ServerResponse) => Promise<unknown>,
   work: (db: Client) => Promise<unknown>,
+  delayed = 1,
 ): Promise<number[]> {
   const used: number[] = [];
   const servers = [0, 1, 2].map((node) =>
     createServer(async (request, response) => {
       request.resume();
       response.setHeader("x-quorate-site", "eu").setHeader("x-quorate-time", Date.now());
-      if (request.url?.startsWith("/kv/") && used.push(node) === 1) await delay(response);
+      if (request.url?.startsWith("/kv/") && used.push(node) <= delayed) await delay(response);
       const body = { found: false, siblings: [], context: "c", op_id: "id", nodes: [], items: [] };
-      response.end(JSON.stringify(body));
+      // Only the first batch has two keys.
+      const results = Array(used.length === 1 ? 2 : 1).fill({ status: 200, ...body });
+      response.end(JSON.stringify({ ...body, results }).padEnd(BODY_BYTES));
     }).listen(0, "127.0.0.1"),
   );
   await Promise.all(servers.map((server) => once(server, "listening")));
@@ -41,8 +46,9 @@ async function nodesUsed(
 
 /** Sends whitespace in parts, with `gap` after each. */
 const padding = (gap: () => Promise<unknown>) => async (response: ServerResponse) => {
+  response.setHeader("content-length", PADDING_BYTES + BODY_BYTES);
   for (let part = 0; part < 12; part++) {
-    response.write(" ".repeat(70_000));
+    response.write(" ".repeat(PADDING_BYTES / 12));
     await gap();
   }
 };
@@ -57,6 +63,11 @@ describe("large values", { concurrency: true }, () => {
       assert.deepEqual(await nodesUsed(options, () => sleep(SHARE_MS * 1.2), work), [0, 0]);
     });
 
+    it(`small writes outlast their share if they are large together, with ${transport}`, async () => {
+      const work = (db: Client) => Promise.all([0, 1].map(() => db.put("b", "k", new Uint8Array(50_000))));
+      assert.deepEqual(await nodesUsed(options, () => sleep(SHARE_MS * 1.2), work, 2), [0, 0]);
+    });
+
     it(`small write fails over from a silent connection, with ${transport}`, async () => {
       assert.deepEqual(await nodesUsed(options, forever, put), [0, 1]);
     });
@@ -69,6 +80,14 @@ describe("large values", { concurrency: true }, () => {
     it(`page outlasts the timeout while data arrives, with ${transport}`, async () => {
       const slowly = padding(() => sleep(SHARE_MS * 0.3));
       assert.deepEqual(await nodesUsed(options, slowly, (db) => db.keys("b").toArray()), [0]);
+    });
+
+    it(`batch is split only if its response would be too late, with ${transport}`, async () => {
+      const requests = async (gap: number) => {
+        const slowly = padding(() => sleep(gap));
+        return (await nodesUsed(options, slowly, (db) => db.getMany("b", ["k", "l"]))).length;
+      };
+      assert.deepEqual(await Promise.all([SHARE_MS / 10, SHARE_MS * 0.7].map(requests)), [1, 3]);
     });
 
     it(`large read fails over if it stalls, with ${transport}`, async () => {

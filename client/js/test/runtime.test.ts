@@ -72,6 +72,18 @@ describe("JavaScript runtime", { timeout: 900_000 }, () => {
     );
   });
 
+  it("batches start small, and grow on a fast link", async (t) => {
+    const sizes: number[] = [];
+    const { url } = await serve(t, async (request, response) => {
+      const { operations } = JSON.parse((await text(request)) || "{}");
+      if (operations) sizes.push(operations.length);
+      response.end(JSON.stringify({ results: operations?.map(() => ({ status: 200 })) }));
+    });
+    const entries = new Map(times(30, (at) => [`${at}`, Buffer.alloc(10_000)] as const));
+    await new Client(url, { token: "t", timeout: 600_000 }).putMany("b", entries);
+    assert.deepEqual(sizes.sort((a, b) => a - b), [4, 4, 22]);
+  });
+
   it("batch is split after a timeout", async (t) => {
     const { url } = await serve(t, async (request, response) => {
       const { operations = [] } = JSON.parse((await text(request)) || "{}");

@@ -15,6 +15,8 @@ class Site {
   denies = false;
   /** The hosts that lack a quorum. */
   unavailable: string[] = [];
+  /** The hosts that reject writes, because the disks of the key's replicas are full. */
+  full: string[] = [];
   readonly db: Client;
 
   constructor(seeds = 2) {
@@ -31,6 +33,10 @@ class Site {
     if (this.denies) return new Response('{"error":{"code":"denied"}}', { status: 403 });
     if (this.unavailable.includes(host) && kind === "read") {
       return new Response('{"error":{"code":"unavailable","cause":"read_quorum"}}', { status: 503 });
+    }
+    if (this.full.includes(host) && kind === "write") {
+      const init = { status: 503, headers: { "retry-after": "60" } };
+      return new Response('{"error":{"code":"overloaded","limit":"disk_full"}}', init);
     }
     const nodes = HOSTS.map((http) => ({ site: "eu", http }));
     const body = { found: true, siblings: [{ value: host }], context: "c", op_id: opId, nodes };
@@ -106,6 +112,14 @@ describe("slow nodes", { timeout: 240_000 }, () => {
     site.delay = (host, kind) => host === "second" && kind === "read" && new Promise(() => {});
     await site.db.get("b", "k");
     assert.deepEqual(site.hosts("read"), ["second", "first"]);
+  });
+
+  it("limit of one key neither pauses its node nor makes calls avoid it", async () => {
+    const site = new Site();
+    site.full = ["first"];
+    await site.db.put("b", "k", "v");
+    await site.db.put("b", "k", "v");
+    assert.deepEqual(site.hosts("write"), [...HOSTS, ...HOSTS]);
   });
 
   it("write does not fail over while the link delays the probes of all nodes", async () => {

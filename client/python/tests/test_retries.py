@@ -1,16 +1,17 @@
 """The load that retries cause, with a simulated clock and scripted nodes."""
 
 import json
+import math
 import time
 from dataclasses import dataclass, field
 
 import pytest
 
-from quorate_client import Client, Got, Unavailable, UnknownOutcome, _drivers
+from quorate_client import Client, Got, Unavailable, UnknownOutcome, Written, _drivers
 from quorate_client._errors import with_code
 from quorate_client._http import Address, Deadline, Reply
 from quorate_client._pool import ConnectionPool
-from quorate_client._steps import Pause, Step, Steps
+from quorate_client._steps import Pause, Step, Steps, Timer
 
 
 @dataclass
@@ -22,6 +23,7 @@ class FakeCluster:
     retry_after: bytes = b"0"
     others: int = 0
     seconds_per_key: float = 0
+    seconds_per_byte: float = 0
     replies: list[Reply] = field(default_factory=list)
     attempts: list[float] = field(default_factory=list)
 
@@ -40,12 +42,12 @@ class FakeCluster:
             return self.replies.pop(0)
         if request.startswith(b"POST /kv/_batch"):
             operations = json.loads(request.partition(b"\r\n\r\n")[2])["operations"]
-            needed = len(operations) * self.seconds_per_key
+            needed = len(operations) * self.seconds_per_key + len(request) * self.seconds_per_byte
             if needed > deadline.remaining():
                 yield Pause(deadline.remaining())
                 raise with_code(UnknownOutcome("timed out"), "no_answer")
             yield Pause(needed)
-            results = [{"key_base64": it["key_base64"], "siblings": []} for it in operations]
+            results = [it | {"siblings": [], "context": "c", "durable_on": 2} for it in operations]
             return Reply(200, {}, json.dumps({"results": results}).encode())
         if self.now >= self.overloaded_until:
             return Reply(404, {}, b'{"key": "k", "siblings": []}')
@@ -104,6 +106,35 @@ def test_batch_is_split_after_timeout(cluster: FakeCluster) -> None:
     keys = [str(number) for number in range(200)]
     results = Client("http://given", token="t").get_many("b", keys)
     assert [isinstance(got, Got) and got.key for got in results] == keys
+
+
+@pytest.mark.parametrize(("seconds_per_byte", "requests"), [(0, 2), (1e-5, 6)])
+def test_batch_size_follows_the_link(cluster: FakeCluster, seconds_per_byte: float, requests: int) -> None:
+    cluster.seconds_per_byte = seconds_per_byte
+    values = {str(number): bytes(10_000) for number in range(64)}
+    results = Client("http://given", token="t", timeout=10).put_many("b", values)
+    assert [type(result) for result in results] == [Written] * 64
+    assert len(cluster.attempts) == requests
+
+
+@pytest.mark.parametrize(("total", "is_extended"), [(400, True), (4000, False), (math.inf, False)])
+def test_batch_outlasts_its_share_only_if_its_response_will_be_complete(
+    cluster: FakeCluster, total: float, is_extended: bool
+) -> None:
+    deadline = Deadline(Timer(9, is_strict=True), 3)
+    deadline.may_extend = deadline.is_divisible = True
+    for cluster.now in (0, 2):
+        deadline.record_received(100, total)
+    assert deadline.remaining() == (3 if is_extended else 1)
+
+
+@pytest.mark.parametrize(("limit", "is_marked"), [("key_queue", 0), ("disk_full", 0), ("waiters", 1)])
+def test_only_limit_of_the_node_marks_it_as_failed(cluster: FakeCluster, limit: str, is_marked: int) -> None:
+    error = {"code": "overloaded", "message": "no", "limit": limit}
+    cluster.replies = [Reply(503, {}, json.dumps({"error": error}).encode())]
+    db = Client("http://given", token="t")
+    db.get("b", "k")
+    assert sum(node.failed_at >= 0 for node in db._cluster.nodes) == is_marked
 
 
 @pytest.mark.parametrize(("timeout", "seconds_max"), [(None, 41), (10, 11)])

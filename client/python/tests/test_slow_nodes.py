@@ -231,6 +231,18 @@ def test_only_large_write_outlasts_its_share(
     assert [it.node for it in site.received("POST")] == nodes
 
 
+@pytest.mark.usefixtures("short_attempts")
+def test_small_writes_outlast_their_share_if_they_are_large_together(site: Site) -> None:
+    db = site.client(AsyncClient)
+    site.delay = lambda it: it.kind == "POST" and site.released.wait(3)
+
+    async def work() -> None:
+        await asyncio.gather(*(db.put("b", "k", bytes(50_000)) for _ in range(4)))
+
+    asyncio.run(work())
+    assert [it.is_retry for it in site.received("POST")] == [False] * 4
+
+
 @both_clients
 @pytest.mark.parametrize(("gap", "node"), [(0.1, 0), (WAIT_MAX, 1)])
 @pytest.mark.usefixtures("short_attempts")

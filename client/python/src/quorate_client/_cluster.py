@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from ._errors import InvalidArgument
 from ._http import Address, Deadline, Reply
-from ._latency import HedgeBudget, Latencies
+from ._latency import BatchSize, HedgeBudget, Latencies
 from ._op_ids import OpIdAllocator
 from ._pool import AdmissionQueue, ConnectionPool, ProcessLocal, TrafficClass, queues
 from ._steps import Steps, Timer
@@ -122,6 +122,7 @@ class Cluster:
         self.budget = RetryBudget(max(100, 2 * config.max_connections))
         self.hedges = HedgeBudget()
         self.latencies = Latencies()
+        self.batch_size = BatchSize()
         self.ids = OpIdAllocator()
 
     def timer(self, timeout: float | None = None) -> Timer:

@@ -4,9 +4,11 @@ A connection belongs to no thread or event loop. TLS runs in memory, so closing 
 a forked process can close its copy without harm to the parent.
 """
 
+import math
 import os
 import socket
 import ssl
+import time
 from contextlib import suppress
 from functools import partial
 from types import SimpleNamespace
@@ -56,6 +58,18 @@ class Reply(NamedTuple):
         return self.headers.get(name, b"").decode("latin-1")
 
 
+class Uploads:
+    """The requests in flight. Together, small ones can fill a slow link as a large one does."""
+
+    def __init__(self) -> None:
+        self.began_at: dict[Deadline, float] = {}
+
+    def are_large(self, *, older_than: float) -> bool:
+        before = time.monotonic() - older_than
+        sizes = (it.request_bytes for it, began in self.began_at.copy().items() if began <= before)
+        return sum(sizes) > LARGE_MESSAGE_BYTES
+
+
 class Deadline:
     """The part of a call's time that one attempt may use, and the attempt's progress."""
 
@@ -65,6 +79,10 @@ class Deadline:
     """True if a large request or a slow response may use the time that is reserved for other attempts."""
     may_outlast_call = False
     """True if a response that keeps arriving may also exceed the call's timeout."""
+    is_divisible = False
+    """True for a batch, which can be split. It gets more time only for a response that will be complete."""
+    uploads: Uploads | None = None
+    _responding_since = 0.0
 
     def __init__(self, timer: Timer, seconds: float) -> None:
         self.timer = timer
@@ -81,7 +99,7 @@ class Deadline:
 
     def begin_request(self) -> None:
         """Gives a large request all of the call's time, because buffers hide the progress of an upload."""
-        if self.may_extend and self.request_bytes > LARGE_MESSAGE_BYTES:
+        if self.may_extend and not self.is_divisible and self.request_bytes > LARGE_MESSAGE_BYTES:
             self._reserved = 0
 
     def restart(self, *, may_outlast_call: bool = False) -> None:
@@ -89,12 +107,26 @@ class Deadline:
         reserved = self.timer.remaining() - self._seconds
         self._reserved = min(self._reserved, reserved if may_outlast_call else max(reserved, 0))
 
-    def record_received(self, size: int) -> None:
+    def record_received(self, size: int, total: float) -> None:
+        """`total` is the expected size of the response, or infinity if that is unknown."""
+        if not self.response_bytes:
+            self._responding_since = time.monotonic()
         self.response_bytes += size
-        if self.may_extend:
+        needed = (time.monotonic() - self._responding_since) * (total / self.response_bytes - 1)
+        if self.may_extend and (
+            self.may_outlast_call or not self.is_divisible or needed < self.timer.remaining()
+        ):
             self.restart(may_outlast_call=self.may_outlast_call)
 
+    def _waits_for_uploads(self) -> bool:
+        """True if a retry would only queue behind the uploads that delay this attempt."""
+        if not self.uploads or not self.may_extend or self.is_divisible:
+            return False
+        return self.uploads.are_large(older_than=self._seconds / 2)
+
     def poll(self, sock: socket.socket, *, for_writing: bool = False) -> Steps[None]:
+        if self.remaining() <= 0 and self._waits_for_uploads():
+            self._reserved = min(self._reserved, 0)
         remaining = self.remaining()
         if remaining <= 0:
             raise TimeoutError("timed out")
@@ -222,11 +254,12 @@ class Connection:
             data = yield from (self._decrypt(self._tls, deadline) if self._tls else self._receive(deadline))
             if not data:
                 break
-            deadline.record_received(len(data))
             try:
                 parser.feed_data(data)
             except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
                 raise ConnectionError(f"the response is not HTTP: {error}") from None
+            lengths = (float(value) for name, value in fields.items() if name.lower() == b"content-length")
+            deadline.record_received(len(data), next(lengths, math.inf))
         headers = {name.lower(): value for name, value in fields.items()}
         status = parser.get_status_code()
         if events == ["begin", "end"] and status >= 200:

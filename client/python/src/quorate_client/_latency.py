@@ -1,4 +1,4 @@
-"""The usual response times of the site, and the budget for hedged reads.
+"""The usual response times of the site, the size of batches, and the budget for hedged reads.
 
 Response times are not kept per node: a node that stays slow must not become its own standard.
 """
@@ -12,6 +12,9 @@ _PROBE_TIMEOUT_IF_UNKNOWN = 2
 _KINDS_MAX = 1024
 _READS_PER_HEDGE = 20
 _HEDGE_BURST = 20
+_BATCH_BYTES_MIN = 64 << 10
+# Below nginx's default body limit of 1 MiB, leaving space for the operation ids.
+BATCH_BYTES_MAX = 1_000_000
 
 
 class RequestKind(NamedTuple):
@@ -41,6 +44,18 @@ class Latencies:
         """Allows four round trips, because a probe may need a new TLS connection."""
         means = self._means.copy().values()
         return max(4 * min(means), _PROBE_TIMEOUT_MIN) if means else _PROBE_TIMEOUT_IF_UNKNOWN
+
+
+class BatchSize:
+    """The size at which a batch is full. It starts small, and follows the speed of the link."""
+
+    bytes = _BATCH_BYTES_MIN
+
+    def adapt(self, sent: int, seconds: float, timeout: float) -> None:
+        """Aims at half of an attempt's share of the timeout. A small batch says nothing about the link."""
+        if sent > _BATCH_BYTES_MIN / 2:
+            fitting = int(sent * timeout / 6 / max(seconds, 0.001))
+            self.bytes = min(max(fitting, _BATCH_BYTES_MIN), BATCH_BYTES_MAX)
 
 
 class HedgeBudget:

@@ -1,6 +1,7 @@
 """Operations on many keys. Each key gets the same request as in a single call, and these are batched."""
 
 import json
+import time
 from base64 import b64encode
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import KW_ONLY, dataclass
@@ -14,6 +15,7 @@ from ._cluster import Cluster, HttpRequest, Node
 from ._errors import QuorateError, Unavailable, UnknownOutcome, concerns_request
 from ._http import Deadline
 from ._keys import Patch, ReadOptions, WriteOptions
+from ._latency import BATCH_BYTES_MAX, BatchSize
 from ._responses import parse_error, parse_response
 from ._results import Got, Json, Written, parse_got, parse_written
 from ._retry import RetryLoop, is_retryable
@@ -23,8 +25,6 @@ T = TypeVar("T")
 
 # A node starts this many operations together, so that they share messages and disk syncs.
 _OPERATIONS_MAX = 128
-# Below nginx's default body limit of 1 MiB, leaving space for the operation ids.
-_BYTES_MAX = 1_000_000
 # A batch that times out is split into this many parts, since its response size is unpredictable.
 _SPLIT_PARTS = 8
 
@@ -171,8 +171,10 @@ def _run(
     cluster: Cluster, requests: Iterable[Request], parse: Callable[[Json], T], timer: Timer
 ) -> Steps[list[T | QuorateError]]:
     results: list[T | QuorateError] = []
-    for batch in _split_batches(requests):
+    for batch in _split_batches(requests, cluster.batch_size):
+        began = time.monotonic()
         responses = yield from _Batch(cluster, batch, parse, timer).run()
+        cluster.batch_size.adapt(sum(it.size for it in batch), time.monotonic() - began, timer.timeout)
         results += responses
         if not timer.is_strict and not all(isinstance(it, Unavailable | UnknownOutcome) for it in responses):
             timer.reset(timer.timeout)
@@ -186,11 +188,11 @@ class _Operation:
     size: int
 
 
-def _split_batches(requests: Iterable[Request]) -> Iterator[list[_Operation]]:
+def _split_batches(requests: Iterable[Request], limit: BatchSize) -> Iterator[list[_Operation]]:
     batch: list[_Operation] = []
     size = 0
     for operation in map(_operation_of, requests):
-        if batch and (len(batch) == _OPERATIONS_MAX or size + operation.size > _BYTES_MAX):
+        if batch and (len(batch) == _OPERATIONS_MAX or size + operation.size > limit.bytes):
             yield batch
             batch = []
             size = 0
@@ -236,7 +238,7 @@ class _Batch(Generic[T]):
     def run(self) -> Steps[list[T | QuorateError]]:
         timer = self._timer
         first = self._pending[0]
-        if first.size > _BYTES_MAX:
+        if first.size > BATCH_BYTES_MAX:
             # Send it as a single request: without base64, the value may still fit.
             try:
                 return [(yield from call(self._cluster, first.request, lambda it, _: self._parse(it), timer))]
@@ -262,7 +264,8 @@ class _Batch(Generic[T]):
         """Sends one part. Raises an error unless the batch made progress or was split."""
         part = dict(islice(self._pending.items(), self._size))
         seconds = deadline.remaining()
-        deadline.may_extend = len(part) == 1  # A larger part is split instead.
+        deadline.may_extend = True
+        deadline.is_divisible = len(part) > 1
         deadline.may_outlast_call = self._may_extend
         try:
             yield from self._send(part, node, deadline)

@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Generic, Literal, TypeVar
 
 from ._errors import QuorateError, Unavailable, UnknownOutcome, Untrusted, not_applied, with_code
-from ._http import LARGE_MESSAGE_BYTES, Address, Connection, Deadline, Reply
+from ._http import LARGE_MESSAGE_BYTES, Address, Connection, Deadline, Reply, Uploads
 from ._steps import Pause, Signal, Steps, Timer
 
 T = TypeVar("T")
@@ -26,6 +26,8 @@ TrafficClass = Literal["plain", "wait", "lock", "discovery"]
 
 # Connections idle for this many seconds are not reused: a proxy or firewall may be about to drop them.
 _IDLE_MAX = 30
+# A smaller request fits into one packet.
+_UPLOAD_BYTES_MIN = 1400
 
 
 class ProcessLocal(Generic[T]):
@@ -157,6 +159,7 @@ class ConnectionPool:
         self._idle_max = idle_max
         self._sweep_at = 0.0
         self._close_count = 0
+        self._uploads = Uploads()
 
     def exchange(self, address: Address, request: bytes, deadline: Deadline, wait: float) -> Steps[Reply]:
         """Sends one request. The response may take `wait` seconds beyond the deadline.
@@ -165,7 +168,11 @@ class ConnectionPool:
         """
         close_count = self._close_count
         connection = None
+        upload = deadline
         try:
+            upload.uploads = self._uploads
+            if len(request) > _UPLOAD_BYTES_MIN:
+                self._uploads.began_at[upload] = time.monotonic()
             connection = self._take_idle(address) or Connection()
             if not connection.is_reusable:
                 yield from self._open(connection, address, deadline)
@@ -185,6 +192,7 @@ class ConnectionPool:
         except OSError as error:
             raise with_code(UnknownOutcome(str(error)), "no_answer") from error
         finally:
+            self._uploads.began_at.pop(upload, None)
             if connection:
                 connection.close()
 

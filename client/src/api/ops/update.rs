@@ -180,7 +180,9 @@ impl<'a, T: Send + 'static, E: From<Error>> UpdateBuilder<'a, T, E> {
             // Retry a conflict only if there is time for a whole read and write. A write that the
             // deadline interrupts would report an unknown outcome instead of a definite conflict.
             let pause = backoff.next_delay();
-            if error.code() != ErrorCode::Conflict || time_until(deadline) < pause + 2 * began.elapsed() {
+            if error.code() != ErrorCode::Conflict
+                || time_until(deadline) < pause + 2 * began.elapsed()
+            {
                 return Err(error.for_update(got.version.is_some()).into());
             }
             sleep(pause).await;
