@@ -89,6 +89,8 @@ async fn node_with_slow_handshake_gets_reads_after_rtt_recovers() {
     sleep(Duration::from_secs(1)).await;
     delay_ms.store(0, Ordering::SeqCst);
     wait_until("the first node gets a read", async || {
+        // The relay shares this thread. If reads kept it busy, a loaded machine would delay every probe.
+        sleep(Duration::from_millis(100)).await;
         client.bucket("b").get("k").await.unwrap();
         is_used.load(Ordering::SeqCst)
     })
