@@ -79,8 +79,9 @@ impl ClientBuilder {
     /// more writes have an unknown outcome when a node dies. Timeouts are capped at 30 days.
     ///
     /// An explicit timeout, set here or per operation, includes the time in the client's queue and on the
-    /// network. The default timeout excludes both: a queued operation fails only if the cluster serves nothing
-    /// for five seconds, and a request on a [slow link](crate#slow-links) only if no data moves for that long.
+    /// network. The default timeout excludes both: a queued operation fails only if the cluster serves
+    /// nothing for five seconds, and a request on a [slow link](crate#slow-links) only if no data moves for
+    /// that long.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.settings.timeout = OperationTimeout::Explicit(timeout.min(TIMEOUT_MAX));
         self

@@ -34,7 +34,7 @@ const NO_PROGRESS_CHECKS_MAX: u32 = 4;
 pub(crate) enum OperationTimeout {
     /// A timeout that the caller has set. It includes the time in the queue.
     Explicit(Duration),
-    /// The default timeout, which excludes queueing and transfers. An operation fails if they stall this long.
+    /// The default timeout, which excludes queueing and transfers. These may stall for this long.
     Default(Duration),
 }
 

@@ -12,8 +12,8 @@ fn wait_for_write_on_all(cluster: &NetnsCluster) {
     wait_until("all nodes acknowledge a write", || cluster.run(1, &put).result());
 }
 
-/// n3 moves from port 7400 to 7500, and NAT rules publish it at 7400. The kernel applies them only to new flows,
-/// so the other nodes' packets still go to the closed port, and keep their old entries alive.
+/// n3 moves from port 7400 to 7500, and NAT rules publish it at 7400. The kernel applies them only to new
+/// flows, so the other nodes' packets still go to the closed port, and keep their old entries alive.
 #[test]
 fn node_behind_nat_returns_despite_stale_entries() {
     let mut cluster = NetnsCluster::with_nodes(3);

@@ -68,7 +68,8 @@ pub(crate) struct LoopbackAddress {
     member: String,
 }
 
-/// Fails if `own` is a loopback address, and `member` is known to be on another machine. Both are `HOST:PORT`.
+/// Fails if `own` is a loopback address, and `member` is known to be on another machine.
+/// Both are `HOST:PORT`.
 pub(crate) fn check_reachable_from(own: &str, member: &str) -> Result<(), LoopbackAddress> {
     if !is_loopback(own) {
         return Ok(());

@@ -9,8 +9,8 @@
 //! decide whether the peer is alive.
 //!
 //! If the peer's address is silent, the link also dials the address from which the peer has connected. A NAT
-//! in front of a recreated container keeps sending this node's packets to the old container for as long as they
-//! keep coming, but the way back to the peer's own connection always works.
+//! in front of a recreated container keeps sending this node's packets to the old container for as long as
+//! they keep coming, but the way back to the peer's own connection always works.
 //!
 //! Only a few failed links redial concurrently. On an overloaded machine, simultaneous handshakes would all
 //! time out again, and sustain the overload indefinitely.

@@ -2,8 +2,8 @@
 //!
 //! An import or a restore has a task for each key in progress, which reads, writes and retries on its own.
 //! Only a few batches are in flight. The requests that arrive meanwhile form the next one. The size of a
-//! batch follows the speed of the link and the cluster. It is measured in *weight*: one for each key, and more
-//! for a large value.
+//! batch follows the speed of the link and the cluster. It is measured in *weight*: one for each key, and
+//! more for a large value.
 
 use std::{
     iter,
