@@ -11,13 +11,29 @@ use quorate_wire::frame::VALUE_BYTES_MAX;
 /// (`record_bytes`).
 pub const RECORD_METADATA_BYTES: usize = 1 << 20;
 
-/// The most siblings that a restore may write to a key (`restored_siblings`). A restore is exempt from the
-/// limits of its bucket, because merges can exceed them, but no merge comes near this number.
-pub const RESTORED_SIBLINGS_MAX: usize = 100_000;
+/// The limits on one key in a restore or an import. They replace those of the bucket, which merges can exceed,
+/// and keep a small file from making a record that takes seconds to read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RestoreLimits {
+    /// The siblings of a key (`restored_siblings`).
+    pub siblings: usize,
+    /// The fields of a document (`document_fields`), and the fields on the paths to its conflicts.
+    pub fields: usize,
+    /// The losing values in all fields of a document (`restored_conflicts`).
+    pub conflicts: usize,
+}
 
-/// The most fields of a restored document, and the most fields and values in its conflicts
-/// (`restored_fields`). That is more than fit into `record_bytes`.
-pub const RESTORED_FIELDS_MAX: usize = 1_000_000;
+impl RestoreLimits {
+    /// The limits of the most permissive bucket.
+    pub const HIGHEST: Self = Self::with_siblings_max(1_000);
+
+    /// Returns the limits for a bucket with this `siblings_max`, by which an operator can raise them.
+    #[must_use]
+    pub const fn with_siblings_max(siblings_max: u32) -> Self {
+        let scale = if siblings_max < 200 { 200 } else { siblings_max as usize };
+        Self { siblings: 100 * scale, fields: 100 * scale, conflicts: 1_000 * scale }
+    }
+}
 
 /// Limits and timeouts of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]

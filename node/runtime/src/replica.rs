@@ -573,7 +573,7 @@ impl Replica {
     }
 
     /// Runs the queued jobs of a key whose record is in memory, and then the `new` job. Writes the record
-    /// once if any job changed it.
+    /// once if any job changed it. For a large record, some jobs may have to wait for that write.
     fn run_jobs(
         &mut self,
         io_ids: &mut u64,
@@ -585,6 +585,7 @@ impl Replica {
         entry.is_only_stored = false;
         let mut callers = SmallVec::new();
         let mut next = NextStoreWriteFlags::default();
+        let allowance = if entry.queue.is_empty() { 0 } else { entry.copy_allowance() };
         while let Some((caller, job)) = entry.queue.pop_front().or_else(|| new.take()) {
             entry.skips_cache |= matches!(
                 caller,
@@ -627,6 +628,12 @@ impl Replica {
                 let result =
                     vote.map_or(JobResult::Stored { durable }, JobResult::from_acceptor_vote);
                 self.job_results.push_back((caller, location.clone(), result));
+            }
+            if !entry.queue.is_empty()
+                && job_queue::copied_bytes(&entry.latest, callers.len()) >= allowance
+            {
+                self.pause_queue(&mut entry, new);
+                break;
             }
         }
         if next.changed

@@ -246,6 +246,25 @@ fn hot_key_puts_share_disk_write_and_do_not_block_reads() {
 }
 
 #[test]
+fn tiny_writes_to_large_record_take_turns() {
+    let mut fixture = Fixture::new(1);
+    let large = fixture.put("cart", |write| write.value = Some(vec![0; 1 << 20].into()));
+    fixture.expect_written(large);
+    fixture.hold_disk_completions();
+    let puts: Vec<_> = (0..70).map(|_| fixture.put("cart", |_| ())).collect();
+    let mut written = Vec::new();
+    while written.last() != Some(&puts.len()) {
+        fixture.release_one_completion();
+        written.push(puts.iter().filter(|put| fixture.reply_for(**put).is_some()).count());
+    }
+    // The first 32 have a disk write each. The others are combined, but not all at once.
+    assert!((34..40).contains(&written.len()), "{written:?}");
+    for put in puts {
+        fixture.expect_written(put);
+    }
+}
+
+#[test]
 fn hot_key_with_full_queue_rejects_no_put() {
     let (mut fixture, puts) = hot_key(10);
     fixture.release_disk_completions();

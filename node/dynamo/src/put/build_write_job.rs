@@ -96,6 +96,8 @@ impl EventualWrite {
             effect: self.effect.clone(),
             base,
             gc_epoch,
+            indexed_bucket: (!self.bucket.info.indexes.is_empty())
+                .then(|| self.bucket.info.clone()),
             checks: WriteConstraints {
                 precondition: self.precondition.clone(),
                 disk_low: cx.cluster.host_status.disk_low,

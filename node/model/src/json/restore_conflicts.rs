@@ -13,7 +13,7 @@ use super::{
     reader::{self, DEPTH_MAX, NAME_BYTES_MAX},
     tree::{self, Json, Object},
 };
-use crate::limits::RESTORED_FIELDS_MAX;
+use crate::limits::RestoreLimits;
 
 /// The conflicts of a field and of all fields below it. The root, which is the document, has no values.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -30,10 +30,10 @@ impl ConflictTree {
     /// # Errors
     ///
     /// `invalid_argument` if a name is not a JSON pointer to a field, if a value is an object or invalid
-    /// JSON, or if the fields and values together are more than [`RESTORED_FIELDS_MAX`].
-    pub fn new(conflicts: &Conflicts) -> Result<Self, ErrorBody> {
+    /// JSON, or if the conflicts exceed `limits`.
+    pub fn new(conflicts: &Conflicts, limits: RestoreLimits) -> Result<Self, ErrorBody> {
         let mut root = Self::default();
-        let mut size = 0;
+        let (mut field_count, mut value_count) = (0, 0);
         for (pointer, values) in conflicts {
             let invalid = |why: &str| {
                 let pointer = &pointer[..pointer.floor_char_boundary(256)];
@@ -48,14 +48,15 @@ impl ConflictTree {
             let depth = path.len();
             let mut field = &mut root;
             for name in path {
-                size += usize::from(!field.children.contains_key(&name));
+                field_count += usize::from(!field.children.contains_key(&name));
                 field = field.children.entry(name).or_default();
             }
-            size += values.len();
-            if size > RESTORED_FIELDS_MAX {
+            value_count += values.len();
+            if field_count > limits.fields || value_count > limits.conflicts {
                 return Err(invalid(&format!(
-                    "the conflicts have more than {RESTORED_FIELDS_MAX} fields and values (limit \
-                     restored_fields)"
+                    "the conflicts have more than {} values or {} fields (limit restored_conflicts), \
+                     so raise the bucket's siblings_max",
+                    limits.conflicts, limits.fields
                 )));
             }
             for value in values {
@@ -116,7 +117,10 @@ mod tests {
         let fields = fields.iter().map(|&(pointer, values)| {
             (pointer.to_owned(), values.split(' ').map(|text| text.to_owned().into()).collect())
         });
-        ConflictTree::new(&fields.collect())
+        ConflictTree::new(
+            &fields.collect(),
+            RestoreLimits { siblings: 0, fields: 40, conflicts: 4 },
+        )
     }
 
     #[test]
@@ -141,9 +145,11 @@ mod tests {
     }
 
     #[test]
-    fn too_many_conflicts_are_rejected() {
-        let values = vec![Bytes::from_static(b"1"); RESTORED_FIELDS_MAX];
-        let error = ConflictTree::new(&[("/a".to_owned(), values)].into()).unwrap_err();
-        assert!(error.message.contains("restored_fields"), "{error:?}");
+    fn values_and_fields_are_limited_over_all_conflicts() {
+        let [first, second] = ["/a", "/b"].map(|name| name.repeat(21));
+        for fields in [[("/a", "1 2 3"), ("/b", "4 5")], [(&first[..], "1"), (&second[..], "2")]] {
+            let error = tree(&fields).unwrap_err();
+            assert!(error.message.contains("restored_conflicts"), "{error:?}");
+        }
     }
 }

@@ -100,7 +100,7 @@ pub fn extract_terms(index: &IndexInfo, value: &[u8]) -> Vec<Vec<u8>> {
 }
 
 /// Returns the terms of a value in each of these indexes. The value is parsed once for all of them.
-fn terms_by_index(indexes: &[IndexInfo], value: &[u8]) -> Vec<Vec<Vec<u8>>> {
+pub fn terms_by_index(indexes: &[IndexInfo], value: &[u8]) -> Vec<Vec<Vec<u8>>> {
     // An empty value (a set member) has nothing to index, and so does not count as skipped.
     if value.is_empty() {
         return vec![Vec::new(); indexes.len()];

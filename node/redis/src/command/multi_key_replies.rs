@@ -77,7 +77,8 @@ impl SetOperation {
         let mut result = all.next().unwrap_or_default();
         for set in all {
             match self {
-                Self::Difference => result.retain(|member| !set.contains(member)),
+                // Going through `result` for each set would be quadratic if they remove nothing.
+                Self::Difference => set.iter().for_each(|member| _ = result.remove(member)),
                 Self::Intersection => result.retain(|member| set.contains(member)),
                 Self::Union => result.extend(set),
             }

@@ -35,7 +35,7 @@ use super::{
     },
     local_record::{LocalRecord, StoredRecord, encode_as_local_record},
     record_location::Location,
-    size_limit::check_record_size,
+    size_limit::{check_index_entries_size, check_record_size},
 };
 
 /// The state that a write builds on.
@@ -161,8 +161,10 @@ impl Replica {
         &mut self,
         location: &Location,
         before: Option<&VersionSet>,
-        intent: ClientWriteJob,
+        mut intent: ClientWriteJob,
     ) -> Result<AppliedWrite, Rejection> {
+        let indexed_bucket = intent.indexed_bucket.take();
+        let values_max = intent.checks.siblings_bytes_max;
         // The mode consumes the write, so first take from it what step 3 needs.
         let write = &intent.write;
         let rules = intent.effect.coordination_rules();
@@ -179,6 +181,10 @@ impl Replica {
 
         match self.apply_write_by_mode(location, before, intent)? {
             ClientWriteOutcome::NewVersion { dot, version_set, rule } => {
+                if let Some(bucket) = indexed_bucket {
+                    let (key, after) = (&location.key, &version_set);
+                    check_index_entries_size(key, &bucket.indexes, before, after, values_max)?;
+                }
                 self.watermark.has_applied_retry |= is_resent;
                 let stranded = StrandedOps { watermark_ms, writers: &self.counters.writers };
                 if before

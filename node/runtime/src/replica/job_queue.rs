@@ -4,20 +4,42 @@
 //! when the key already has [`key_writes_max`](Limits::key_writes_max) writes in flight, and are then
 //! combined into one write (group commit).
 //!
+//! Each job that changes a record copies all of it. So the jobs of a large record also wait while those in
+//! flight have made [`COPIED_BYTES_MAX`], or one batch of tiny writes could hold the node's lock for seconds.
+//!
 //! Only queued jobs can be cancelled, which guarantees that a cancelled job had no effect. A job that
 //! has started always runs to completion.
 
+use bytes::Bytes;
 use quorate_model::limits::Limits;
 use quorate_wire::Limit;
 
 use super::{
     Replica,
     key_job::{ActiveKey, Job, JobRequester, JobResult, OpHandle},
+    local_record::LocalRecord,
     record_location::Location,
 };
 
 /// Queued values from other nodes take at most `store_bytes_max` divided by this number.
 const QUEUED_BYTES_LIMIT_DIVISOR: usize = 4;
+
+/// The bytes that the jobs of one key may copy before further jobs wait for their writes.
+const COPIED_BYTES_MAX: usize = 32 << 20;
+
+/// Estimates the bytes that `jobs` have copied to arrive at `state`.
+pub(super) fn copied_bytes(state: &LocalRecord, jobs: usize) -> usize {
+    jobs * state.encoded_bytes().map_or(0, Bytes::len)
+}
+
+impl ActiveKey {
+    /// Returns how many bytes further jobs may copy before some write in flight has to complete.
+    pub(super) fn copy_allowance(&self) -> usize {
+        let copied =
+            self.writes.iter().map(|write| copied_bytes(&write.state, write.callers.len()));
+        COPIED_BYTES_MAX.saturating_sub(copied.sum())
+    }
+}
 
 impl Replica {
     /// Starts, queues or rejects a job for a key that has work in progress.
@@ -30,7 +52,9 @@ impl Replica {
         caller: JobRequester,
         job: Job,
     ) {
-        let is_hot = entry.writes.len() >= limits.key_writes_max;
+        let is_hot = entry.writes.len() >= limits.key_writes_max
+            || !entry.queue.is_empty()
+            || entry.copy_allowance() == 0;
         let should_wait =
             entry.is_reading || is_hot && matches!(job, Job::Merge(_) | Job::Coordinate(_));
         match self.exceeded_queue_limit(limits, &entry, &job) {
@@ -72,6 +96,15 @@ impl Replica {
         entry.queue.push_back(caller.op_handle(), (caller, job));
     }
 
+    /// Leaves the rest of a queue that was being run, and the `new` job, until a write of the key has ended.
+    pub(super) fn pause_queue(&mut self, entry: &mut ActiveKey, new: Option<(JobRequester, Job)>) {
+        entry.queued_bytes = entry.queue.iter().map(|(_, job)| job.peer_value_bytes()).sum();
+        self.queued_bytes += entry.queued_bytes;
+        if let Some((caller, job)) = new {
+            self.enqueue(entry, caller, job);
+        }
+    }
+
     /// Starts the jobs that have waited for a write of their key to end.
     pub(super) fn resume_queued_jobs(
         &mut self,
@@ -80,7 +113,9 @@ impl Replica {
         entry: Box<ActiveKey>,
     ) {
         // Cancelled jobs still count in `queued_bytes`, which only `run_jobs` resets.
-        if entry.is_reading || entry.queue.is_empty() && entry.queued_bytes == 0 {
+        let has_no_jobs = entry.queue.is_empty() && entry.queued_bytes == 0;
+        // Wait for half of the allowance, so that several jobs share the next write.
+        if entry.is_reading || has_no_jobs || entry.copy_allowance() < COPIED_BYTES_MAX / 2 {
             self.release_key_if_idle(location, entry);
         } else {
             self.run_jobs(io_ids, location, entry, None);

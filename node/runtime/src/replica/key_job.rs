@@ -16,7 +16,7 @@ use quorate_model::{
     },
 };
 use quorate_ring::{NodeId, NodeUuid};
-use quorate_wire::IndexInfo;
+use quorate_wire::{BucketInfo, IndexInfo};
 use smallvec::SmallVec;
 
 use super::{
@@ -200,6 +200,8 @@ pub struct ClientWriteJob {
     pub gc_epoch: GcEpoch,
     /// The precondition and the limits that the write must meet.
     pub checks: WriteConstraints,
+    /// The bucket's settings if it has indexes, whose entries are limited too.
+    pub indexed_bucket: Option<Arc<BucketInfo>>,
     /// True if the store is known to lack the key, so that the read is skipped.
     pub is_known_absent: bool,
     /// True if the write was sent before, so that its first attempt may be stranded.

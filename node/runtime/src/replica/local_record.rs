@@ -43,7 +43,7 @@ pub(super) struct CachedIndexEntries {
 }
 
 /// Approximate memory of a cached index entry, in addition to its bytes.
-const ENTRY_OVERHEAD_BYTES: usize = 96;
+pub(super) const ENTRY_OVERHEAD_BYTES: usize = 96;
 
 impl StoredRecord {
     /// Pairs a record with its encoding. The caller must ensure that the two match.

@@ -83,6 +83,33 @@ fn value_is_parsed_once_for_all_indexes() {
 }
 
 #[test]
+fn index_entries_of_siblings_are_limited() {
+    let mut fixture = Fixture::new(1);
+    fixture.advance_ms(5_000);
+    create_indexes(&mut fixture, "a");
+    let key = "k".repeat(4_000);
+    let put = |fixture: &mut Fixture, context: Option<Bytes>| {
+        fixture.put(&key, |write| {
+            write.value = Some(format!(r#"{{"a":{:?}}}"#, ["x"; 64]).into());
+            write.context = context;
+        })
+    };
+    let first = put(&mut fixture, None);
+    let context = fixture.expect_written(first).context.clone();
+    for _ in 0..9 {
+        let sibling = put(&mut fixture, None);
+        fixture.expect_written(sibling);
+    }
+    // Lower the limit to simulate a record that a merge has made too large.
+    fixture.node.shared.cluster.limits.siblings_bytes_max = 10_000;
+    let grown = put(&mut fixture, None);
+    let reply = fixture.reply_for(grown);
+    assert!(matches!(reply, Some(Response::Error(error)) if error.message.contains("index_bytes")));
+    let replaced = put(&mut fixture, Some(context));
+    fixture.expect_written(replaced);
+}
+
+#[test]
 fn cached_entries_do_not_hide_new_index() {
     let mut fixture = node_with_document();
     create_indexes(&mut fixture, "a");

@@ -3,7 +3,7 @@
 //! A restore is a compare-and-set at its coordinator. If the key is unchanged since the request's context was
 //! read, all its values are replaced in one step, under new dots. The result is a state that ordinary writes
 //! could have produced through merges, so no limit of the bucket applies, and replicas need no new rule.
-//! Only the far higher limits on restores do, and `document_history`, which repeated restores could exceed.
+//! Only the far higher [`RestoreLimits`] do, and the limits on what repeated writes leave behind.
 //!
 //! Two coordinators may both find the key unchanged. The operation id is therefore derived from the values
 //! and the context: equal restores by different commands merge like the attempts of one write, instead of
@@ -28,7 +28,7 @@ use super::{
 };
 use crate::{
     json::ConflictTree,
-    limits::{RESTORED_FIELDS_MAX, RESTORED_SIBLINGS_MAX},
+    limits::RestoreLimits,
     versions::{
         causal_context::Context,
         dot::{Dot, OpId, short_request_hash},
@@ -78,9 +78,12 @@ impl RestorePayload {
             let why = "is not in document mode, so it cannot store conflicts";
             return Err(invalid_for_bucket_error(bucket, why).not_applied());
         }
-        if restore.siblings.len() >= RESTORED_SIBLINGS_MAX {
+        let limits = RestoreLimits::with_siblings_max(bucket.siblings_max);
+        if restore.siblings.len() >= limits.siblings {
             let message = format!(
-                "the key has more than {RESTORED_SIBLINGS_MAX} siblings (limit restored_siblings)"
+                "the key has more than {} siblings (limit restored_siblings), so raise the bucket's \
+                 siblings_max",
+                limits.siblings
             );
             return Err(invalid_argument_error(message).not_applied());
         }
@@ -92,11 +95,14 @@ impl RestorePayload {
                     request.expires_at_ms.map_or(TtlWindowEnd::NEVER_EXPIRES, TtlWindowEnd),
                 ),
             }),
-            Mode::Document => RestoreMethod::Document(ConflictTree::new(&restore.conflicts)?),
+            Mode::Document => {
+                RestoreMethod::Document(ConflictTree::new(&restore.conflicts, limits)?)
+            }
         };
         let began_ms = restore.began_ms.unwrap_or(issued_ms).min(issued_ms);
         Ok(Self {
             restore_as,
+            fields_max: limits.fields,
             siblings: restore.siblings.clone(),
             conflicts: restore.conflicts.clone(),
             write_time_ms: began_ms.saturating_sub(RESTORE_BACKDATE_MS),
@@ -133,7 +139,9 @@ impl RestorePayload {
             live.map(|(_, stored)| (stored.value.as_ref(), stored.expires_at_ms)).collect();
         expected.sort_unstable();
         stored.sort_unstable();
-        stored == expected && local.conflicts() == self.conflicts
+        // Each pointer repeats the names of its ancestors, so all of them can be far larger than the record.
+        let found = local.mode_behavior().conflicts(self.conflicts.keys().map(String::len).sum());
+        stored == expected && found.omitted_fields == 0 && found.by_pointer == self.conflicts
     }
 
     /// Rejects the restore if the disk is full, or if the key has changed since its context was read.
@@ -213,7 +221,7 @@ impl RestorePayload {
             sets_expiry: true,
             removes_without_context: false,
             bytes_max: u32::MAX,
-            fields_max: RESTORED_FIELDS_MAX,
+            fields_max: self.fields_max,
         };
         let put = ClientPutOrDelete {
             written_at_ms: self.write_time_ms,

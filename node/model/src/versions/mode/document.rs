@@ -32,7 +32,9 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use self::{
     edit::{EditKind, EditOptions, MERGED_DOCUMENT_FIELDS_MAX},
     resolved_view::{DocumentSize, ResolvedDocument},
-    state::{Field, FieldContent, OriginatingWrite, RequestDedupTag, WritesSeenByMergeSide},
+    state::{
+        Field, FieldContent, FieldEntry, OriginatingWrite, RequestDedupTag, WritesSeenByMergeSide,
+    },
 };
 pub use self::{field_hashes::FieldHashes, state::Document};
 use super::conflict_list::ConflictList;
@@ -183,8 +185,11 @@ impl RecordModeBehavior for Document {
 
     fn decoded_memory_bytes(&self) -> usize {
         let size = DocumentSize::measure(&self.root);
+        let fields = size.fields + size.expired_fields + 1;
+        // A field has room for one entry.
+        let entries = size.entries.saturating_sub(fields);
         // Names and values are in memory twice: in the rendered JSON, and in their original buffers.
-        (size.fields + 1) * size_of::<Field>() + 2 * size.bytes
+        fields * size_of::<Field>() + entries * size_of::<FieldEntry>() + 2 * size.bytes
     }
 }
 

@@ -3,7 +3,7 @@
 use std::io::{BufRead as _, Cursor};
 
 use clap::{Args as _, Command, FromArgMatches as _};
-use quorate_model::json::ConflictTree;
+use quorate_model::{json::ConflictTree, limits::RestoreLimits};
 use quorate_redis::rdb::{RdbImportSettings, SnapshotEntry, SnapshotReader};
 use quorate_wire::{BucketInfo, Mode};
 
@@ -65,7 +65,8 @@ fn prepare_line(line: ImportLine, key_fields: &[String]) {
     let record = BulkRecord { key: line.key, siblings: line.siblings };
     if let Some(first) = record.siblings.first() {
         record.is_oversized_document(&BucketInfo { mode: Mode::Document, ..BucketInfo::default() });
-        let _ = ConflictTree::new(&first.conflicts).map(|tree| tree.layer_documents());
+        let _ = ConflictTree::new(&first.conflicts, RestoreLimits::HIGHEST)
+            .map(|tree| tree.layer_documents());
         assert_eq!(BulkRecord::parse(&record.to_line()).as_ref(), Ok(&record));
     }
 }

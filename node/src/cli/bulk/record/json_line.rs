@@ -13,10 +13,7 @@ use std::{fmt, marker::PhantomData, mem};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use quorate_model::{
-    json,
-    limits::{RESTORED_FIELDS_MAX, RESTORED_SIBLINGS_MAX},
-};
+use quorate_model::{json, limits::RestoreLimits};
 use quorate_server::view::data::{ConflictsView, NameView, ValueView};
 use quorate_wire::{
     BucketInfo, Conflicts, ContentType, Mode, Name, Version, frame::RESPONSE_BYTES_MAX,
@@ -127,7 +124,11 @@ impl<'de, T: Deserialize<'de>> de::DeserializeSeed<'de> for BoundedList<T> {
 
 fn bounded_siblings<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<SiblingJsonInput>, D::Error> {
     let too_long = "the key has too many siblings (limit restored_siblings)";
-    from.deserialize_seq(BoundedList { max: RESTORED_SIBLINGS_MAX, too_long, element: PhantomData })
+    from.deserialize_seq(BoundedList {
+        max: RestoreLimits::HIGHEST.siblings,
+        too_long,
+        element: PhantomData,
+    })
 }
 
 fn bounded_conflicts<'de, D: Deserializer<'de>>(from: D) -> Result<Conflicts, D::Error> {
@@ -141,9 +142,9 @@ fn bounded_conflicts<'de, D: Deserializer<'de>>(from: D) -> Result<Conflicts, D:
         }
 
         fn visit_map<A: de::MapAccess<'de>>(self, mut fields: A) -> Result<Conflicts, A::Error> {
-            let too_long = "the document has too many conflicts (limit restored_fields)";
+            let too_long = "the document has too many conflicts (limit restored_conflicts)";
             let mut conflicts = Conflicts::new();
-            let mut left = RESTORED_FIELDS_MAX;
+            let mut left = RestoreLimits::HIGHEST.conflicts;
             while let Some(pointer) = fields.next_key()? {
                 let max = left.checked_sub(1).ok_or_else(|| de::Error::custom(too_long))?;
                 let values: Vec<&RawValue> =
@@ -233,7 +234,7 @@ impl BulkRecord {
     /// True for a document that is too large for an ordinary put. Merging concurrent writes can produce one.
     pub(crate) fn is_oversized_document(&self, bucket: &BucketInfo) -> bool {
         let is_oversized = |BulkSibling { value, .. }: &BulkSibling| {
-            json::parse_with_field_limit(value, RESTORED_FIELDS_MAX).is_ok_and(|object| {
+            json::parse_with_field_limit(value, RestoreLimits::HIGHEST.fields).is_ok_and(|object| {
                 value.len() > bucket.value_bytes_max as usize
                     || json::count_fields(&object) > json::FIELDS_MAX
             })
@@ -327,10 +328,10 @@ mod tests {
 
     #[test]
     fn conflicts_are_limited_over_all_fields() {
-        let values = format!("[{}0]", "0,".repeat(RESTORED_FIELDS_MAX / 2));
+        let values = format!("[{}0]", "0,".repeat(RestoreLimits::HIGHEST.conflicts / 2));
         let conflicts = format!(r#""conflicts":{{"/a":{values},"/b":{values}}}"#);
         let line = format!(r#"{{"key":"k","siblings":[{{"value":"{{}}"}}],{conflicts}}}"#);
-        assert!(BulkRecord::parse(line.as_bytes()).unwrap_err().contains("restored_fields"));
+        assert!(BulkRecord::parse(line.as_bytes()).unwrap_err().contains("restored_conflicts"));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use quorate_client::{Client, Context, OpId, raw};
-use quorate_model::json::ConflictTree;
+use quorate_model::{json::ConflictTree, limits::RestoreLimits};
 use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, Mode, Name, QuarantineRow, Version};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
@@ -109,7 +109,7 @@ async fn merge_salvaged_document(
     row: &QuarantineRow,
     version: &Version,
 ) -> Result<(), ErrorBody> {
-    let layers = ConflictTree::new(&version.conflicts)?.layer_documents();
+    let layers = ConflictTree::new(&version.conflicts, RestoreLimits::HIGHEST)?.layer_documents();
     let documents: Vec<_> = version.value.iter().cloned().chain(layers).collect();
     let present = raw::get(client.bucket(bucket).get(&row.key).sort(&row.sort))
         .await

@@ -10,6 +10,8 @@ use crate::{
 /// The validated parts of a restore request beyond its first value, such as siblings and conflicts.
 #[derive(Debug, PartialEq, Eq)]
 pub struct RestorePayload {
+    /// The most fields that a restored document may have.
+    pub(super) fields_max: usize,
     /// How the values are written, which depends on the bucket's mode.
     pub restore_as: RestoreMethod,
     pub(super) siblings: Vec<RestoredSibling>,

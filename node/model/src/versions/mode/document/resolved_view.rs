@@ -246,7 +246,7 @@ impl FieldEntry {
     }
 }
 
-/// The size of a document, including conflicting values but excluding superseded and expired ones.
+/// The size of a document. Conflicting values count, but superseded and expired ones only where it says so.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct DocumentSize {
     pub(crate) fields: usize,
@@ -259,6 +259,12 @@ pub(crate) struct DocumentSize {
     /// What readers do not see: superseded entries, each mention of one in a `supersedes` list, and the
     /// entries that mark a field as an object again. Expired entries do not count.
     pub(super) history: usize,
+    /// The expired entries, and the mentions in their `supersedes` lists.
+    pub(super) expired: usize,
+    /// The fields that are not among `fields`, because they have no unexpired entry.
+    pub(super) expired_fields: usize,
+    /// The entries of all kinds.
+    pub(super) entries: usize,
 }
 
 impl DocumentSize {
@@ -267,6 +273,8 @@ impl DocumentSize {
         root.for_each_field(&mut |field| {
             let has_content =
                 |child: &&Field| child.entries.iter().any(|entry| entry.visible_value().is_some());
+            size.entries += field.entries.len();
+            size.expired_fields += field.children.len();
             for child in field.children.iter().filter(has_content) {
                 size.fields += 1;
                 size.bytes += child.name.len();
@@ -274,7 +282,10 @@ impl DocumentSize {
             let (mut values, mut objects) = (0, 0_usize);
             for entry in &field.entries {
                 match &entry.content {
-                    FieldContent::Expired => continue,
+                    FieldContent::Expired => {
+                        size.expired += 1 + entry.supersedes.len();
+                        continue;
+                    }
                     _ if entry.is_superseded => size.history += 1,
                     FieldContent::Object => objects += 1,
                     FieldContent::Leaf(text) => {
@@ -288,6 +299,7 @@ impl DocumentSize {
             size.leaves += values;
             size.siblings_per_field = size.siblings_per_field.max(values);
         });
+        size.expired_fields -= size.fields;
         size
     }
 }

@@ -329,5 +329,16 @@ fn check_document_size_limits(
                 .into(),
         ));
     }
+    // A document keeps only what has expired last, but backdated writes can all seem to expire together.
+    let fields = json::FIELDS_MAX.min(new.fields + new.expired_fields);
+    let keeps_too_much = new.expired > HISTORY_MAX + HISTORY_PER_FIELD_MAX * fields
+        || new.expired_fields > MERGED_DOCUMENT_FIELDS_MAX;
+    if keeps_too_much && new.entries > old.entries {
+        return Err(Rejection::Invalid(
+            "the document keeps too many expired values (limit document_expired), so delete it, or \
+             put it without a context"
+                .into(),
+        ));
+    }
     Ok(())
 }

@@ -1,14 +1,14 @@
-//! The limit on a document's history, and restores of many conflicts.
+//! The limits on a document's history and expired values, and restores of many conflicts.
 
 use bytes::Bytes;
 use quorate_wire::{BucketInfo, Conflicts, Mode, Restore, RestoredSibling, WriteRequest};
 
 use super::replica_fixture::{Replicas, Request, encode};
 use crate::{
-    limits::RESTORED_SIBLINGS_MAX,
+    limits::RestoreLimits,
     versions::{
         ClientWriteOutcome, Rejection, RetryStatus,
-        fixtures::NOW_MS,
+        fixtures::{self, NOW_MS},
         mode::{
             backup_restore::{RestoreMethod, RestorePayload},
             document::{edit::EditKind, resolved_view::DocumentSize},
@@ -66,6 +66,48 @@ fn objects_left_by_retries_with_falling_dates_count_as_history() {
     assert_eq!(history_after(patch(10)), 0);
 }
 
+/// Sends writes that have expired when they arrive, until one is rejected. Returns its number.
+fn expire_until_rejected(kind: EditKind, text: impl Fn(u64) -> String) -> Option<u64> {
+    let mut replicas = Replicas::new();
+    let rejected = (0..200).find(|number| {
+        let mut late = Request::new(kind, 1 + number, &text(*number)).expiring_at(1_000);
+        late.write.now_ms = NOW_MS + 2_000;
+        replicas.states[0].expire(late.write.now_ms);
+        match replicas.try_write(0, &late) {
+            Err(Rejection::Invalid(why)) => why.contains("document_expired"),
+            other => !other.unwrap(),
+        }
+    });
+    replicas.write(0, &Request::new(EditKind::Put, 3_000, r#"{"a":1}"#));
+    assert_eq!(DocumentSize::measure(&replicas.states[0].document().unwrap().root).entries, 2);
+    rejected
+}
+
+#[test]
+fn expired_fields_are_limited() {
+    let new_fields = |number| format!(r#"{{"{number}":{}}}"#, document(999, 0));
+    assert_eq!(expire_until_rejected(EditKind::Patch, new_fields), Some(5));
+}
+
+#[test]
+fn expired_values_are_limited() {
+    let values = vec![Bytes::from_static(b"1"); 9_000];
+    let restore = Restore { conflicts: [("/a".to_owned(), values)].into(), ..Restore::default() };
+    let payload = payload(Mode::Document, &restore).unwrap();
+    let RestoreMethod::Document(tree) = &payload.restore_as else { panic!("{payload:?}") };
+    let (mut state, mut allocator) = (None, fixtures::dot_allocator(1));
+    let rejected = (1..5).find(|number| {
+        let mut late = Request::new(EditKind::Put, number << 20, r#"{"a":0}"#).expiring_at(0).write;
+        late.now_ms = NOW_MS + 1;
+        match payload.restore_document(state.as_ref(), &mut allocator, &late, tree) {
+            Ok(ClientWriteOutcome::NewVersion { version_set, .. }) => state = Some(version_set),
+            other => return format!("{other:?}").contains("document_expired"),
+        }
+        false
+    });
+    assert_eq!(rejected, Some(3));
+}
+
 fn payload(mode: Mode, restore: &Restore) -> Result<RestorePayload, quorate_wire::ErrorBody> {
     let bucket = BucketInfo { mode, ..BucketInfo::default() };
     RestorePayload::new(&bucket, &WriteRequest::default(), restore, NOW_MS, RetryStatus::No)
@@ -97,8 +139,11 @@ fn restore_recreates_thousands_of_conflicts_and_its_copies_merge() {
 }
 
 #[test]
-fn restore_rejects_too_many_siblings() {
-    let siblings = vec![RestoredSibling::default(); RESTORED_SIBLINGS_MAX];
-    let error = payload(Mode::Siblings, &Restore { siblings, ..Restore::default() }).unwrap_err();
+fn restore_rejects_too_many_siblings_unless_bucket_allows_more() {
+    let siblings = vec![RestoredSibling::default(); RestoreLimits::with_siblings_max(100).siblings];
+    let restore = Restore { siblings, ..Restore::default() };
+    let error = payload(Mode::Siblings, &restore).unwrap_err();
     assert!(error.message.contains("restored_siblings"), "{error:?}");
+    let bucket = BucketInfo { siblings_max: 201, ..BucketInfo::default() };
+    RestorePayload::new(&bucket, &WriteRequest::default(), &restore, 0, RetryStatus::No).unwrap();
 }
