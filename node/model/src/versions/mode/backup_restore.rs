@@ -234,6 +234,8 @@ impl RestorePayload {
             let issued_ms = self.write_time_ms.max(write.now_ms);
             let at_ms =
                 version_set.recent_ops.timestamp_for_superseded_ops(issued_ms, write.now_ms);
+            // If there are too many ids to keep, the restore's own must stay, so that a retry is recognised.
+            let at_ms = at_ms.saturating_sub(1);
             let request_hash = short_request_hash(write.request_hash);
             let layers = (1..=conflicts.layer_count() as u64).map(|n| {
                 let op = RecentOp { op: nth_value_op_id(write.op, n).hash(), request_hash, at_ms };

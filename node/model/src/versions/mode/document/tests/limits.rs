@@ -110,7 +110,7 @@ fn expired_values_are_limited() {
 
 fn payload(mode: Mode, restore: &Restore) -> Result<RestorePayload, quorate_wire::ErrorBody> {
     let bucket = BucketInfo { mode, ..BucketInfo::default() };
-    RestorePayload::new(&bucket, &WriteRequest::default(), restore, NOW_MS, RetryStatus::No)
+    RestorePayload::new(&bucket, &WriteRequest::default(), restore, NOW_MS, RetryStatus::Resent)
 }
 
 #[test]
@@ -136,6 +136,18 @@ fn restore_recreates_thousands_of_conflicts_and_its_copies_merge() {
     // A write that has seen one copy replaces both.
     replicas.write(2, &Request::new(EditKind::PutAllFields, 1, text).with_context(&context));
     assert_eq!(replicas.converge(), text);
+}
+
+#[test]
+fn retry_of_restore_is_recognised_despite_many_conflicts() {
+    let values = (1..=20_000).map(|n: u32| Bytes::from(n.to_string())).collect();
+    let restore = Restore { conflicts: [("/a".to_owned(), values)].into(), ..Restore::default() };
+    let payload = payload(Mode::Document, &restore).unwrap();
+    let RestoreMethod::Document(tree) = &payload.restore_as else { panic!("{payload:?}") };
+    let write = Request::new(EditKind::Put, 1 << 20, r#"{"a":0}"#).write;
+    let outcome = payload.restore_document(None, &mut fixtures::dot_allocator(1), &write, tree);
+    let Ok(ClientWriteOutcome::NewVersion { version_set, .. }) = outcome else { panic!() };
+    assert!(payload.is_already_restored(&version_set, &write));
 }
 
 #[test]
