@@ -11,8 +11,8 @@ use quorate_wire::frame::VALUE_BYTES_MAX;
 /// (`record_bytes`).
 pub const RECORD_METADATA_BYTES: usize = 1 << 20;
 
-/// The limits on one key in a restore or an import. They replace those of the bucket, which merges can exceed,
-/// and keep a small file from making a record that takes seconds to read.
+/// The limits on one key in a restore or an import. They replace those of the bucket, which merges can
+/// exceed, and keep a small file from making a record that takes seconds to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RestoreLimits {
     /// The siblings of a key (`restored_siblings`).

@@ -1,8 +1,8 @@
 //! The limits `record_bytes` and `index_bytes`: how large a client's write may make a record and its index
 //! entries.
 //!
-//! The limits of each mode count values and fields. `record_bytes` measures the encoded result, so it also covers
-//! the metadata of each mode. It never applies to merges, which must not lose an acknowledged write.
+//! The limits of each mode count values and fields. `record_bytes` measures the encoded result, so it also
+//! covers the metadata of each mode. Neither limit applies to merges, which must lose no acknowledged write.
 //!
 //! Strong keys need no check: a record has one value and a bounded list of operations, and is never merged.
 
