@@ -59,7 +59,7 @@ pub(crate) fn run(input: &[u8]) -> Option<()> {
     (records > 0).then_some(())
 }
 
-/// Returns the number of intact records. Checks that the manifest cannot refer to files outside its directory.
+/// Returns the number of intact records. Checks that the manifest names no file outside its directory.
 fn read_backup(files: &[(&str, &[u8])]) -> Option<usize> {
     // A manifest can name a base beside its own directory, which must not be another run's backup.
     let parent = tempfile::tempdir().unwrap();
