@@ -59,8 +59,13 @@ fn bootstrap_again(dev: &DevCluster, initial_members: &[u16]) {
     for &number in initial_members {
         fs::remove_dir_all(data_dir(dev, number)).unwrap();
         fs::remove_file(dev.path(&format!("node{number}/node.joined"))).unwrap();
-        dev.node("start", number);
     }
+    // Start them together, because none is ready before they have formed a cluster.
+    std::thread::scope(|scope| {
+        for &number in initial_members {
+            scope.spawn(move || dev.node("start", number));
+        }
+    });
     wait_until("the ring names the data directories", || {
         dev.run(&["ring", "show"]).json["epoch"].as_u64() >= Some(2)
     });
