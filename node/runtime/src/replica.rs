@@ -585,7 +585,7 @@ impl Replica {
         entry.is_only_stored = false;
         let mut callers = SmallVec::new();
         let mut next = NextStoreWriteFlags::default();
-        let allowance = if entry.queue.is_empty() { 0 } else { entry.copy_allowance() };
+        let allowance = if entry.queue.is_empty() { 0 } else { entry.copy_allowance_of_run() };
         while let Some((caller, job)) = entry.queue.pop_front().or_else(|| new.take()) {
             entry.skips_cache |= matches!(
                 caller,

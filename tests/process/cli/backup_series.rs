@@ -285,7 +285,9 @@ fn unreadable_file_is_not_corrupt_and_restores_no_stale_values() {
     dev.ok(&words("put default k newer"));
     // A link to itself causes an I/O error even for root.
     let directory = back_up(&dev, "");
-    symlink("loop", directory.join("loop")).unwrap();
+    for name in ["loop.jsonl.gz", "loop.keys.gz"] {
+        symlink(name, directory.join(name)).unwrap();
+    }
     edit_manifest(directory.join("backup.json"), |manifest| {
         manifest["buckets"][0]["files"][0]["name"] = json!("loop");
     });

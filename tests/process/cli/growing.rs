@@ -289,6 +289,20 @@ fn nodes_with_copied_initial_members_are_told_to_join() {
 }
 
 #[test]
+fn wiped_member_is_rebuilt_although_its_initial_members_were_edited() {
+    let mut operator = Operator::with_three_nodes();
+    (1..=3).for_each(|number| operator.kill(number));
+    fs::remove_dir_all(operator.path("cluster/n3/data")).unwrap();
+    fs::remove_file(operator.path("cluster/n3/node.joined")).unwrap();
+    operator.write_config(3, &(operator.config(3) + &operator.member_entry(4)));
+    operator.start(3);
+    wait_until("n3 has stored its ring", || operator.log(3).contains("serving"));
+    (1..=2).for_each(|number| operator.start(number));
+    let get = format!("quorate get default k --r 3 --pin --node {}", operator.ports.quic(3));
+    operator.await_output(&get, "v");
+}
+
+#[test]
 fn initial_member_with_join_creates_no_cluster() {
     let mut operator = Operator::new();
     operator.run(&format!("quorate init {}", operator.host(1)));

@@ -46,6 +46,12 @@ impl PlanSizes {
         let mut sizes: BTreeMap<Placement, Vec<u64>> = BTreeMap::new();
         for (bucket, placement) in buckets {
             let samples = by_bucket.get(bucket)?;
+            // Clusters with hundreds of buckets have many empty ones, and the work grows with the partitions.
+            let is_empty =
+                |it: &&BucketSizeSample| it.range_bytes.is_empty() && it.stopped_in.is_none();
+            if samples.len() == plan.old.members().len() && samples.values().all(is_empty) {
+                continue;
+            }
             let totals = sizes.entry(*placement).or_default();
             totals.resize(plan.ranges().count() as usize, 0);
             for (total, bytes) in totals.iter_mut().zip(range_sizes(plan, *placement, samples)?) {

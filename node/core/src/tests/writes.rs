@@ -265,6 +265,20 @@ fn tiny_writes_to_large_record_take_turns() {
 }
 
 #[test]
+fn full_queue_of_large_record_shares_one_write() {
+    let mut fixture = Fixture::new(1);
+    fixture.node.shared.cluster.limits.key_queue_max = 10;
+    let large = fixture.put("cart", |write| write.value = Some(vec![0; 1 << 20].into()));
+    fixture.expect_written(large);
+    fixture.hold_disk_completions();
+    for _ in 0..70 {
+        fixture.put("cart", |_| ());
+    }
+    let writes = fixture.drop_held_completions();
+    assert!((33..40).contains(&writes), "{writes}");
+}
+
+#[test]
 fn hot_key_with_full_queue_rejects_no_put() {
     let (mut fixture, puts) = hot_key(10);
     fixture.release_disk_completions();

@@ -34,10 +34,16 @@ pub(super) fn copied_bytes(state: &LocalRecord, jobs: usize) -> usize {
 
 impl ActiveKey {
     /// Returns how many bytes further jobs may copy before some write in flight has to complete.
-    pub(super) fn copy_allowance(&self) -> usize {
+    fn copy_allowance(&self) -> usize {
         let copied =
             self.writes.iter().map(|write| copied_bytes(&write.state, write.callers.len()));
         COPIED_BYTES_MAX.saturating_sub(copied.sum())
+    }
+
+    /// Returns how many bytes one run of the queue may copy. A full queue runs even without an allowance, and
+    /// its jobs must then still share a write, or they would fill the store's queue.
+    pub(super) fn copy_allowance_of_run(&self) -> usize {
+        self.copy_allowance().max(COPIED_BYTES_MAX / 2)
     }
 }
 

@@ -16,7 +16,7 @@ use quorate_store::{DiskEngine, Engine as _, OpenError, SyncMode};
 use super::membership_file::MembershipFile;
 use crate::{
     config::{MemberConfig, NodeConfig, error::ServeError},
-    host::initial_members::{describe_mismatch, ring_differences},
+    host::initial_members::{describe_mismatch, is_current_member, ring_differences},
     quic::join::Joiner,
     simulated_network::partition::PartitionSimulator,
 };
@@ -102,11 +102,7 @@ pub(super) fn discover_cluster(
         join_response = join_unless_bootstrapping(config, joiner, membership_file)?;
     }
     if let Some(join_response) = join_response.filter(|_| stored.is_none()) {
-        // A member that is being rebuilt needs no list of initial members, so a wrong one does no harm.
-        let current = ClusterConfig::from_bytes(&join_response.config);
-        if current.is_ok_and(|current| current.member(joiner.me.id).is_none()) {
-            check_initial_members(config, cluster, &join_response)?;
-        }
+        check_initial_members(config, cluster, &join_response)?;
         return adopt_join_response(config, engine, join_response);
     }
     if !config.members.is_empty() {
@@ -147,7 +143,12 @@ fn join_unless_bootstrapping(
         let dir = config.data_dir.clone();
         return Err(ServeError::NoCluster { dir });
     }
-    let join_response = joiner.join_via_any_member(is_initial_member)?;
+    let join_response = joiner.join_via_any_member(is_initial_member).map_err(|mut error| {
+        if is_initial_member && let ServeError::JoinFailed { problems } = &mut error {
+            problems.push("to create a new cluster from [[members]], remove join".to_owned());
+        }
+        error
+    })?;
     tracing::info!(cluster = join_response.cluster_name, "joined");
     Ok(Some(join_response))
 }
@@ -198,13 +199,13 @@ pub(super) fn joiner_with_saved_members(
     }
 }
 
-/// Fails if the configuration lists initial members, and the cluster that sent `response` had others.
+/// Fails if a new node lists initial members, and the cluster that sent `response` had others.
 pub(super) fn check_initial_members(
     config: &NodeConfig,
     cluster: u128,
     response: &JoinResponse,
 ) -> Result<(), ServeError> {
-    if config.members.is_empty() {
+    if config.members.is_empty() || is_current_member(&config.name, response) {
         return Ok(());
     }
     let mismatch = describe_mismatch(&config.name, &build_initial_ring(config, cluster)?, response);

@@ -60,11 +60,11 @@ pub(super) fn persist_self_eviction_reason(
                 Err(error) => ServeError::io(&file, error),
             }
         }
-        SelfEvictionReason::WrongInitialMembers(reason) => {
+        SelfEvictionReason::WrongInitialMembers { reason, is_member } => {
             let file = dir.join(WRONG_MEMBERS_MARKER_FILE);
             match write_durably(&file, reason.as_bytes(), 0o600) {
-                // The wrong list is only in the store: the operator has already replaced it by `join`.
-                Ok(()) if config.members.is_empty() => ServeError::MustRejoin,
+                // Without a list in the configuration, the operator has already replaced it by `join`.
+                Ok(()) if is_member || config.members.is_empty() => ServeError::MustRejoin,
                 Ok(()) => ServeError::WrongInitialMembers(reason),
                 Err(error) => ServeError::io(&file, error),
             }

@@ -3,7 +3,7 @@
 //! A node with an empty data directory builds its first ring from `[[members]]`. If that list is wrong, the
 //! node has a ring that no member shares, and several such nodes could even form a second cluster.
 
-use quorate_ring::{ClusterConfig, Member, Ring};
+use quorate_ring::{ClusterConfig, Member, NodeId, Ring};
 use quorate_runtime::cluster::{has_formed, pending_members::JoinResponse};
 
 use super::{Host, split_brain::SelfEvictionReason};
@@ -29,6 +29,13 @@ pub(crate) fn ring_differences(ours: &Ring, theirs: &Ring) -> Vec<String> {
     differences
 }
 
+/// True if the cluster that sent `response` has the member `name`. A member that is being rebuilt takes its
+/// ring from the others, so it needs no correct list.
+pub(crate) fn is_current_member(name: &str, response: &JoinResponse) -> bool {
+    let current = ClusterConfig::from_bytes(&response.config);
+    current.is_ok_and(|current| current.member(NodeId::from_name(name)).is_some())
+}
+
 /// Explains what node `name` must change, if the member that sent `response` has another initial ring than
 /// `configured`.
 pub(crate) fn describe_mismatch(
@@ -44,11 +51,7 @@ pub(crate) fn describe_mismatch(
     }
     let mut names: Vec<_> = initial.members().iter().map(|member| member.name.as_str()).collect();
     names.sort_unstable();
-    let advice = if names.contains(&name) {
-        "Copy [cluster] and [[members]] from another initial member".to_owned()
-    } else {
-        join_advice(&current.ring.members().iter().find(|member| member.name != name)?.address)
-    };
+    let advice = join_advice(&current.ring.members().iter().find(|it| it.name != name)?.address);
     Some(format!(
         "the running cluster was created by {}, and the configuration of {name} differs in: \
          {differences}. The cluster's ring is unchanged. {advice}",
@@ -69,10 +72,11 @@ impl Host {
         if has_formed(&own) {
             return false;
         }
-        let Some(message) = describe_mismatch(&self.name, &own.ring, response) else {
+        let Some(reason) = describe_mismatch(&self.name, &own.ring, response) else {
             return false;
         };
-        self.stop_with_self_eviction(SelfEvictionReason::WrongInitialMembers(message));
+        let is_member = is_current_member(&self.name, response);
+        self.stop_with_self_eviction(SelfEvictionReason::WrongInitialMembers { reason, is_member });
         true
     }
 }

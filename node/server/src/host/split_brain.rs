@@ -68,8 +68,12 @@ pub(crate) enum SelfEvictionReason {
     /// Another process of this node is still reachable from a member. Holds that member's explanation.
     DuplicateNode(String),
     SecondCluster(EarlierClusterClaim),
-    /// The running cluster had other initial members than this node lists. Holds the explanation.
-    WrongInitialMembers(String),
+    /// The running cluster had other initial members than this node lists.
+    WrongInitialMembers {
+        reason: String,
+        /// True if this node is a member of that cluster nevertheless.
+        is_member: bool,
+    },
 }
 
 impl ProcessIdentity {
