@@ -13,8 +13,8 @@ use crate::{
     cluster_version::{ClusterVersion, UpgradeNotFinalized},
     codec::{RingDecodeError, decode_string, encode_string, take_array},
     ids::{NodeId, NodeUuid, RingEpoch},
-    member::Member,
-    ring::{MEMBERS_MAX, Ring},
+    member::{MEMBERS_MAX, Member},
+    ring::Ring,
     token::Token,
 };
 

@@ -8,10 +8,10 @@ use std::{collections::BTreeMap, io::Cursor};
 use crate::{
     cluster_version::ClusterVersion,
     ids::RingEpoch,
-    member::{Member, MemberError},
+    member::{MEMBERS_MAX, Member, MemberError},
     partition::PartitionCount,
     placement::{Placement, PlacementRule, SiteCounts},
-    ring::{MEMBERS_MAX, Ring},
+    ring::Ring,
     site_preference_lists::{self, SitePreferenceLists, members_by_site},
 };
 

@@ -71,10 +71,10 @@ pub use cluster_version::{ClusterVersion, UpgradeNotFinalized};
 pub use codec::RingDecodeError;
 pub use ids::{NodeId, NodeUuid, RingEpoch};
 pub use member::{
-    DEFAULT_SITE_NAME, Member, MemberError, NAME_BYTES_MAX, WEIGHT_MAX, check_address,
+    DEFAULT_SITE_NAME, MEMBERS_MAX, Member, MemberError, NAME_BYTES_MAX, WEIGHT_MAX, check_address,
 };
 pub use partition::{PARTITIONS_MAX, PARTITIONS_MIN, Partition, PartitionCount};
 pub use placement::{BadCounts, DEFAULT_PLACEMENT_NAME, Placement, PlacementRule, SiteCounts};
-pub use ring::{KeyOwnersInSite, MEMBERS_MAX, Owners, Ring, RingError};
+pub use ring::{KeyOwnersInSite, Owners, Ring, RingError};
 pub use staged_changes::{Change, StagedChanges, Target};
 pub use token::Token;

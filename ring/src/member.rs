@@ -8,6 +8,8 @@ pub const DEFAULT_SITE_NAME: &str = "main";
 pub const NAME_BYTES_MAX: usize = 64;
 /// Maximum length of a member's address in bytes.
 pub(crate) const ADDRESS_BYTES_MAX: usize = 255;
+/// The maximum number of members in a ring.
+pub const MEMBERS_MAX: usize = 1_000;
 /// Maximum weight of a member.
 pub const WEIGHT_MAX: u32 = 1_000;
 

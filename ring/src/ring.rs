@@ -15,16 +15,13 @@ use smallvec::SmallVec;
 
 use crate::{
     ids::{NodeId, RingEpoch},
-    member::Member,
+    member::{MEMBERS_MAX, Member},
     partition::{Partition, PartitionCount},
     placement::{DEFAULT_PLACEMENT_NAME, Placement, PlacementRule, SiteCounts},
     rebalance::ReplicaCounts,
     site_preference_lists::{Balancing, SiteChange, SitePreferenceLists, members_by_site},
     token::Token,
 };
-
-/// The maximum number of members in a ring.
-pub const MEMBERS_MAX: usize = 1_000;
 
 /// The number of replicas per site in the placement named `default`.
 const DEFAULT_REPLICAS: u8 = 3;

@@ -15,9 +15,8 @@ use crate::{
         encode_replica_counts, encode_string, take_array,
     },
     ids::{NodeId, RingEpoch},
-    member::{DEFAULT_SITE_NAME, Member},
+    member::{DEFAULT_SITE_NAME, MEMBERS_MAX, Member},
     placement::SiteCounts,
-    ring::MEMBERS_MAX,
 };
 
 const MAGIC: &[u8; 4] = b"QSTG";

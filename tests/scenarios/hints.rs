@@ -107,8 +107,8 @@ fn write_is_readable_with_two_replicas_full() {
     cluster.finish();
 }
 
-/// The first fallback of a dead replica responds so late that the third is asked for the same replica. The second,
-/// which stands in for a full replica, is cut off. One of the other two must take its place.
+/// The first fallback of a dead replica responds so late that the third is asked for the same replica. The
+/// second, which stands in for a full replica, is cut off. One of the other two must take its place.
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
 fn second_fallback_of_one_replica_is_reassigned_to_another() {

@@ -13,8 +13,8 @@ use std::{cmp::Reverse, ops::RangeInclusive};
 use smallvec::SmallVec;
 
 use crate::{
+    member::MEMBERS_MAX,
     partition_assignment::{WeightedNode, zone_count},
-    ring::MEMBERS_MAX,
 };
 
 /// The owners of each partition, in no particular order.

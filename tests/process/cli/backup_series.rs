@@ -283,13 +283,9 @@ fn unreadable_file_is_not_corrupt_and_restores_no_stale_values() {
     let dev = cluster_with_key();
     back_up(&dev, "");
     dev.ok(&words("put default k newer"));
-    // A link to itself causes an I/O error even for root.
-    let directory = back_up(&dev, "");
-    for name in ["loop.jsonl.gz", "loop.keys.gz"] {
-        symlink(name, directory.join(name)).unwrap();
-    }
-    edit_manifest(directory.join("backup.json"), |manifest| {
-        manifest["buckets"][0]["files"][0]["name"] = json!("loop");
+    // With its extension, this name is too long, which causes an I/O error even for root.
+    edit_manifest(back_up(&dev, "").join("backup.json"), |manifest| {
+        manifest["buckets"][0]["files"][0]["name"] = json!("x".repeat(255));
     });
     let name = &listed(&dev, "name")[1];
     for command in ["backup verify", "restore --as copy", "backup next --since"] {
