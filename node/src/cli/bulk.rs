@@ -12,7 +12,9 @@ mod restore_marker;
 mod retry;
 mod write_batches;
 
-pub use self::{backup::read_backup_offline, import::read_import_offline};
+pub use self::{
+    backup::offline_read::read_backup_offline, import::offline_read::read_import_offline,
+};
 
 use std::time::Duration;
 

@@ -11,15 +11,13 @@ mod encryption;
 mod folder;
 mod key_selection;
 mod manifest;
-mod offline_read;
+pub(super) mod offline_read;
 mod prune;
 mod read;
 mod restore;
 mod series;
 mod totals;
 mod write;
-
-pub use self::offline_read::read_backup_offline;
 
 use std::{
     cell::RefCell,

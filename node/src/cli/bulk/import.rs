@@ -17,14 +17,12 @@ mod dispatch;
 mod line_reader;
 mod misquoted_rows;
 mod numbers;
-mod offline_read;
+pub(super) mod offline_read;
 mod redis_snapshot;
 mod replace_bucket;
 mod row_parser;
 mod skipped_entries;
 mod worker;
-
-pub use self::offline_read::read_import_offline;
 
 use std::{
     fs::File,
