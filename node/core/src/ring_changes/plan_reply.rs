@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use litemap::LiteMap;
-use quorate_gossip::Instant;
+use quorate_gossip::{Instant, MemberState};
 use quorate_model::{format_gate, storage::scan::StoreRange};
 use quorate_ring::{Change, ChangePlan, NodeId, Phase, Ring, StagedChanges};
 use quorate_runtime::{
@@ -161,11 +161,15 @@ fn plan_warnings(cx: &Cx<'_>, buckets: &[BucketInfo], plan: &ChangePlan) -> Vec<
     let mut members = ring_change_participants(&plan.old, &plan.ring, &placements);
     members.retain(|node| !plan.dead.contains(node));
     let down = members.iter().copied().filter(|node| !cx.cluster.is_up(*node));
+    let is_running = |node: &NodeId| {
+        *node == cx.cluster.me || cx.cluster.gossip.member_state(*node) == Some(MemberState::Up)
+    };
     let plan_warnings = PlanWarningInputs {
         old: &plan.old,
         plan,
         buckets,
         down: down.collect(),
+        running_dead: plan.dead.iter().copied().filter(is_running).collect(),
         name: &|node| cx.cluster.node_name(node),
     };
     let config = &cx.cluster.config;

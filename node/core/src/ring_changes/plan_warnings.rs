@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use litemap::LiteMap;
 use quorate_model::{
-    quorum::{Quorum, QuorumSettings, Threshold},
+    quorum::{Quorum, QuorumSettings, SloppyFallbacks, Threshold},
     versions::mode::{self, ReplicationProtocol},
 };
 use quorate_ring::{ChangePlan, NodeId, Partition, Placement, Ring, Token};
@@ -21,6 +21,8 @@ pub(super) struct PlanWarningInputs<'a> {
     pub(super) buckets: &'a [BucketInfo],
     /// The participants of the change that are down and not declared dead.
     pub(super) down: BTreeSet<NodeId>,
+    /// The nodes that are declared dead, but are up.
+    pub(super) running_dead: Vec<NodeId>,
     pub(super) name: &'a dyn Fn(NodeId) -> String,
 }
 
@@ -99,6 +101,7 @@ impl PlanWarningInputs<'_> {
     pub(super) fn warnings(&self) -> Vec<String> {
         let mut warnings = self.lost_key_warnings();
         warnings.extend(self.lost_site_warnings());
+        warnings.extend(self.running_dead.iter().map(|node| self.running_node_warning(*node)));
         warnings.extend(self.few_replicas_warning());
         warnings.extend(self.down.iter().map(|node| self.down_node_warning(*node)));
         warnings.extend(self.quorum_warnings());
@@ -168,6 +171,14 @@ impl PlanWarningInputs<'_> {
         format!("{name} is down: the change waits until it is back. {advice}")
     }
 
+    fn running_node_warning(&self, node: NodeId) -> String {
+        let name = (self.name)(node);
+        format!(
+            "{name} is running, but is declared dead, so writes that only it has would be lost. A node \
+             that leaves hands its data over first"
+        )
+    }
+
     fn advice_for_lost_node(&self, node: NodeId) -> String {
         let name = (self.name)(node);
         format!("If it is stopped and will not come back: quorate ring stage remove {name} --dead")
@@ -192,7 +203,7 @@ impl PlanWarningInputs<'_> {
         })
     }
 
-    /// Warns about buckets whose writes need more old or new owners than are up.
+    /// Warns about buckets whose writes need more old or new owners, or fallbacks, than are up.
     fn quorum_warnings(&self) -> Vec<String> {
         let new = &self.plan.ring;
         let moving: BTreeSet<Partition> = self.plan.moves.iter().map(|m| m.partition).collect();
@@ -210,7 +221,21 @@ impl PlanWarningInputs<'_> {
             };
             // Check only the sites of the new ring, because no client writes in a site declared lost.
             let is_down = |node| self.down.contains(&node) || self.plan.dead.contains(&node);
-            new.sites().any(|site| !quorum(site).can_be_met(is_down))
+            let old_partition = self.old.partitions().partition_of_token(token);
+            let new_partition = new.partitions().partition_of_token(token);
+            let owners = [(self.old, old_partition), (new, new_partition)]
+                .map(|(ring, partition)| ring.partition_owners(partition, bucket.placement()));
+            let is_spare =
+                |node: &NodeId| !is_down(*node) && !owners.iter().any(|it| it.contains(node));
+            // Fallbacks are counted only in a single site, where any of them can replace any owner.
+            let is_sloppy = bucket.sloppy
+                && !mode::bucket_rules(bucket).uses_consensus()
+                && !ring.has_several_sites();
+            let members = self.old.members().iter().filter(|_| is_sloppy).map(|member| member.id);
+            let spare: Vec<_> = members.filter(is_spare).take(bucket.n.into()).collect();
+            let fallbacks = SloppyFallbacks::Spare(&spare);
+            new.sites()
+                .any(|site| quorum(site).shortfall(|node| !is_down(node), fallbacks).is_some())
         };
         let mut warnings = Vec::new();
         for bucket in self.buckets {
@@ -260,6 +285,14 @@ mod tests {
         changes: [(&str, Change); CHANGES],
         down: &[&str],
     ) -> Vec<String> {
+        warnings_for_bucket((n, w, false), changes, down)
+    }
+
+    fn warnings_for_bucket<const CHANGES: usize>(
+        (n, w, sloppy): (u8, u8, bool),
+        changes: [(&str, Change); CHANGES],
+        down: &[&str],
+    ) -> Vec<String> {
         let names = ["n1", "n2", "n3"];
         let members = names.map(member).to_vec();
         let ring = Ring::initial(members, PartitionCount::new(16).unwrap(), 1, 3).unwrap();
@@ -269,12 +302,15 @@ mod tests {
             staged.stage(NodeId::from_name(name), change);
         }
         let plan = ChangePlan::new(&config, &staged, Placement::new(3)).unwrap();
-        let bucket = BucketInfo { name: "b".to_owned(), n, w, ..BucketInfo::default() };
+        let bucket = BucketInfo { name: "b".to_owned(), n, w, sloppy, ..BucketInfo::default() };
         let plan_warnings = PlanWarningInputs {
             old: &config.ring,
             plan: &plan,
             buckets: &[bucket],
             down: down.iter().map(|name| NodeId::from_name(name)).collect(),
+            running_dead: (plan.dead.iter().copied())
+                .filter(|dead| !down.iter().any(|name| NodeId::from_name(name) == *dead))
+                .collect(),
             name: &|node| {
                 let member = plan.ring.member(node);
                 member.map_or_else(String::new, |member| member.name.clone())
@@ -304,6 +340,22 @@ mod tests {
         );
         let lines = warnings_for_quorum((3, 1), remove(), &["n1"]);
         assert!(!lines.iter().any(|line| line.contains("lost")), "{lines:?}");
+    }
+
+    #[test]
+    fn plan_warns_when_running_node_is_declared_dead() {
+        let remove = || [("n1", Change::Remove("n1".to_owned()))];
+        assert!(warnings_for_changes(remove(), &[], 2)[0].contains("is running, but"));
+        assert!(!warnings_for_changes(remove(), &["n1"], 2).concat().contains("is running"));
+    }
+
+    #[test]
+    fn quorum_warning_counts_fallbacks_of_sloppy_bucket() {
+        for sloppy in [false, true] {
+            let join = [("n1", Change::Join(member("n4")))];
+            let lines = warnings_for_bucket((1, 1, sloppy), join, &["n4"]);
+            assert_eq!(lines.iter().any(|line| line.contains("fail in")), !sloppy, "{lines:?}");
+        }
     }
 
     #[test]

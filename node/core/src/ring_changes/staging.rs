@@ -307,8 +307,8 @@ fn expand_into_ring_changes(cx: &Cx<'_>, change: &StagedChange) -> Result<Vec<Ch
         let known = cx.cluster.pending_members.get(&id);
         let known = known.map(|pending| &pending.member).or(left).ok_or_else(|| {
             invalid_argument_error(format!(
-                "no node {name:?} has joined the cluster. Start it, and wait until `quorate cluster \
-                 status` lists it; `quorate init --add HOST` prepares a new node"
+                "no node {name:?} has joined the cluster. Start it, wait until `quorate cluster status` \
+                 lists it, and use the name from there; `quorate init --add HOST` prepares a new node"
             ))
         })?;
         let known = cx.cluster.member_with_current_address(known);
