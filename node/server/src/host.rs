@@ -76,7 +76,9 @@ use crate::{
         watchdog::Watchdog,
     },
     net::{
-        buffer_pools::BufferPools, codec::send_response, peer_link::Link,
+        buffer_pools::{BufferPools, is_data_read},
+        codec::send_response,
+        peer_link::Link,
         ring_push::ConnectedClients,
     },
     observe::{
@@ -381,9 +383,10 @@ impl Host {
                 send_response(&batch.send_queue, frame, response);
             }
             ResponseRecipient::Task(task) => {
+                let lease = task.charge(&mut response, |limit| self.metrics.count_rejected(limit));
                 self.metrics.count_served_request(op, &response, took);
                 // Ignore a send error: the requesting task has stopped waiting.
-                drop(task.send(response));
+                drop(task.channel.send((response, lease)));
             }
         }
     }
@@ -399,12 +402,7 @@ impl Host {
         from: &Principal,
     ) -> Result<Response, oneshot::error::RecvError> {
         let expected = self.buffers.response_sizes.estimate(&request);
-        if let Request::Get(_)
-        | Request::Query(_)
-        | Request::Keys(_)
-        | Request::Wait(_)
-        | Request::Feed(_) = request
-        {
+        if is_data_read(&request) {
             let submit = |request| self.submit_request(request, from);
             return self
                 .buffers

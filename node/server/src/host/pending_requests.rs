@@ -7,11 +7,10 @@ use std::{collections::BTreeSet, net::SocketAddr, ops::RangeInclusive, ptr, sync
 
 use quorate_gossip::Instant;
 use quorate_runtime::effect::node_io::RequestId;
-use quorate_wire::{Limit, Response};
+use quorate_wire::Limit;
 use rustc_hash::FxHashMap;
-use tokio::sync::oneshot;
 
-use super::permission_recheck::PermissionRecheck;
+use super::{permission_recheck::PermissionRecheck, request_inbox::ResponseSender};
 use crate::{
     memory::{pool::Permit, response_size_estimates::BucketEstimateIndex},
     net::{codec::ClientRequestBatch, send_queue::SendQueue},
@@ -58,7 +57,7 @@ pub(super) enum ResponseRecipient {
         batch: Arc<ClientRequestBatch>,
         frame: u64,
     },
-    Task(oneshot::Sender<Response>),
+    Task(ResponseSender),
     /// The request was cancelled, so its response is discarded.
     Cancelled,
 }

@@ -6,14 +6,21 @@
 
 use std::{
     net::SocketAddr,
-    sync::{Mutex, MutexGuard},
+    sync::{Arc, Mutex, MutexGuard},
 };
 
 use quorate_runtime::message::{Principal, TraceParent};
-use quorate_wire::{Request, Response};
+use quorate_wire::{Limit, Request, Response};
 use tokio::sync::{Notify, oneshot};
 
-use crate::observe::metrics::Op;
+use crate::{
+    memory::{
+        pool::{ALWAYS_GRANTED_LEASE_BYTES, ByteLease, BytePool},
+        response_size_estimates::response_bytes,
+    },
+    net::buffer_pools::BufferPools,
+    observe::metrics::Op,
+};
 
 /// The requests that the node has not seen yet, in the order of their submission.
 #[derive(Default)]
@@ -38,7 +45,32 @@ pub(super) struct SubmittedRequest {
     pub(super) op: Op,
     pub(super) address: Option<SocketAddr>,
     pub(super) trace_parent: Option<TraceParent>,
-    pub(super) response_sender: oneshot::Sender<Response>,
+    pub(super) response_sender: ResponseSender,
+}
+
+/// Passes a response to the task that waits for it.
+///
+/// The node can produce large responses much faster than tasks encode them. So the response to a read counts
+/// against its user's pool until the task takes it, and is rejected if that pool is exhausted.
+pub(super) struct ResponseSender {
+    pub(super) channel: oneshot::Sender<(Response, Option<ByteLease>)>,
+    /// For a read, the user's share of the response pool.
+    pub(super) pool: Option<Arc<BytePool>>,
+}
+
+impl ResponseSender {
+    /// Rejects `response` or charges it, unless it is small. Calls `count` for a rejection.
+    pub(super) fn charge(
+        &self,
+        response: &mut Response,
+        count: impl FnOnce(Limit),
+    ) -> Option<ByteLease> {
+        let pool = self.pool.as_ref()?;
+        (ALWAYS_GRANTED_LEASE_BYTES < response_bytes(response)).then(|| {
+            BufferPools::enforce_response_budget(pool, response, usize::MAX, count);
+            pool.reserve_without_waiting(response_bytes(response))
+        })
+    }
 }
 
 impl Inbox {

@@ -12,8 +12,14 @@ use quorate_runtime::message::Principal;
 use quorate_wire::{Request, Response};
 use tokio::{sync::oneshot, task::yield_now};
 
-use super::{Host, ResponseRecipient, op_ids::PendingOpId, request_inbox::SubmittedRequest};
+use super::{
+    Host, ResponseRecipient,
+    op_ids::PendingOpId,
+    request_inbox::{ResponseSender, SubmittedRequest},
+};
 use crate::{
+    memory::pool::ByteLease,
+    net::buffer_pools::is_data_read,
     observe::{audit, metrics::Op, traces},
     view::text_formats::hex,
 };
@@ -22,7 +28,7 @@ use crate::{
 pub(crate) struct PendingResponse {
     host: Arc<Host>,
     id: u64,
-    receiver: oneshot::Receiver<Response>,
+    receiver: oneshot::Receiver<(Response, Option<ByteLease>)>,
     write: Option<PendingOpId>,
 }
 
@@ -38,7 +44,7 @@ impl Future for PendingResponse {
     type Output = Result<Response, oneshot::error::RecvError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let response = std::task::ready!(Pin::new(&mut self.receiver).poll(context))?;
+        let (response, _lease) = std::task::ready!(Pin::new(&mut self.receiver).poll(context))?;
         if let Some(write) = self.write.take() {
             write.release_writer_id(&response);
         }
@@ -75,7 +81,9 @@ impl Host {
     ) -> PendingResponse {
         let write = self.op_ids.assign_op_id(&mut request, || self.cluster_time_ms());
         let id = self.new_request_id();
-        let (sender, receiver) = oneshot::channel();
+        let (channel, receiver) = oneshot::channel();
+        let pool =
+            is_data_read(&request).then(|| self.buffers.responses.sub_pool_for_user(&from.name));
         let submission = SubmittedRequest {
             id,
             request,
@@ -83,7 +91,7 @@ impl Host {
             op,
             address: audit::remote_address(),
             trace_parent: traces::current_parent_span(),
-            response_sender: sender,
+            response_sender: ResponseSender { channel, pool },
         };
         let mut queue = self.inbox.lock_queue();
         if queue.is_closed {
@@ -123,7 +131,7 @@ impl Host {
             let SubmittedRequest { id, request, from, op, address, trace_parent, response_sender } =
                 submission;
             // Checked under the node's lock, so a later cancellation finds the request open.
-            if response_sender.is_closed() {
+            if response_sender.channel.is_closed() {
                 return;
             }
             if let Some(trace_parent) = trace_parent {

@@ -22,6 +22,8 @@ pub(super) async fn get_bucket_size(
 ) -> Result<Json<SizeView>, HttpError> {
     let principal = web.principal_from_token(&headers)?;
     let bucket = path_params(name)?;
+    let permit = web.stop.run_until_cancelled(web.size_permits.acquire(&principal.name)).await;
+    let _permit = permit.ok_or_else(HttpError::node_stopping)?;
     let token_seed = web.host.cluster_config().ring.seed();
     let send = |request| send_request(&web, &principal, request);
     Ok(Json(measure_bucket(&bucket, token_seed, send).await?))

@@ -53,6 +53,8 @@ pub(crate) struct HttpFrontend {
     pub(super) tasks: TaskTracker,
     pub(super) stop: CancellationToken,
     pub(super) stream_permits: FairSemaphore,
+    /// Limits the measurements of buckets, because each holds thousands of keys.
+    pub(super) size_permits: FairSemaphore,
     waiter_permits: FairSemaphore,
     in_flight: FairSemaphore,
     pub(super) large_responses: Arc<BytePool>,
@@ -83,6 +85,7 @@ impl HttpFrontend {
             tasks,
             stop,
             stream_permits: FairSemaphore::new(EVENT_STREAMS_MAX),
+            size_permits: FairSemaphore::new(2),
         }
     }
 

@@ -162,6 +162,18 @@ async fn reserve_within_timeout(
     timeout(wait, pool.reserve(bytes)).await.ok()
 }
 
+/// True for a request that reads stored data, so that its response may be large, and may be rejected.
+pub(crate) const fn is_data_read(request: &Request) -> bool {
+    matches!(
+        request,
+        Request::Get(_)
+            | Request::Query(_)
+            | Request::Keys(_)
+            | Request::Wait(_)
+            | Request::Feed(_)
+    )
+}
+
 /// Returns the timeout of a request that may spend a part of it in a front end's queue.
 pub(crate) fn data_request_timeout_mut(request: &mut Request) -> Option<&mut u32> {
     let timeout_ms = match request {

@@ -1,6 +1,6 @@
 //! The Redis commands that work on several keys, or on all keys of a database.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
 use quorate_client::Context;
@@ -503,6 +503,12 @@ impl RedisSession {
         keys: &[Bytes],
         members_max: usize,
     ) -> Result<Reply, Reply> {
+        // A repeated key changes nothing, unless it repeats the first key of a difference.
+        let mut seen = BTreeSet::new();
+        let (first, rest) = keys.split_at(usize::from(operation == SetOperation::Difference));
+        let rest = rest.iter().filter(|key| seen.insert(*key));
+        let keys: Vec<_> = first.iter().chain(rest).cloned().collect();
+        drop(seen);
         // Combine the sets one at a time, so that only the partial result and one more set are in memory.
         let mut sets: Vec<Reply> = Vec::new();
         let quotas = &self.frontend.key_queues.quotas;

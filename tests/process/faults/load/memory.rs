@@ -10,8 +10,9 @@ use bytes::{Bytes, BytesMut};
 use quorate_harness::{
     DevCluster,
     embedded_cluster::FrameClient,
+    http::HttpClient,
     redis::{RedisClient, encode},
-    wait_until, wait_until_async,
+    wait_until, wait_until_async, words,
 };
 use quorate_wire::{GetRequest, Limit, Request, Response, WriteRequest};
 use tokio::task::JoinSet;
@@ -218,6 +219,33 @@ fn expanded_redis_values_stay_within_memory_budget() {
         reply.as_array().map(Vec::len)
     });
     assert_eq!(length, ELEMENTS);
+}
+
+#[test]
+fn unread_http_pages_stay_within_memory_budget() {
+    let dev = smallest_node();
+    dev.ok(&words("bucket create pages --sorted --feed 1h"));
+    let http = HttpClient::new(&dev, 1);
+    for number in 0..8 {
+        // JSON needs six bytes for each of these, so the node encodes pages more slowly than it reads them.
+        let value = [vec![1; 999_999], vec![number]].concat();
+        assert!(http.put("/kv/pages/k", &value, &[]).status < 300);
+    }
+    for path in ["/items/pages/k", "/feed/pages", "/v1/buckets/pages/size"] {
+        let request = format!(
+            "GET {path} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {}\r\n\r\n",
+            dev.token()
+        );
+        let mut streams: Vec<_> = (0..100).map(|_| http.connect()).collect();
+        for stream in &mut streams {
+            stream.write_all(request.as_bytes()).unwrap();
+        }
+        for stream in &streams {
+            stream.peek(&mut [0]).unwrap();
+        }
+        let peak = dev.peak_memory(1);
+        assert!(peak <= BUDGET + BUDGET / 4, "{} MiB after {path}", peak >> 20);
+    }
 }
 
 #[test]
