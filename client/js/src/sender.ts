@@ -213,7 +213,9 @@ export class Sender {
       if (node) failPending(run, ({ limitedFailures, maybeApplied }) => limitedFailures > 0 && !maybeApplied);
       failPending(run, ({ failures }) => usable.every(({ url }) => failures.get(url)?.retry === "elsewhere"));
       if (run.pending.length === 0) return undefined;
-      const retryAfter = Math.min(...usable.map((one) => one.pausedFor(traffic)));
+      // A limit of one key pauses no node, but this call must still wait.
+      const own = run.lastFailure && concernsRequest(run.lastFailure) ? (run.lastFailure.retryAfter ?? 0) : 0;
+      const retryAfter = Math.max(own, Math.min(...usable.map((one) => one.pausedFor(traffic))));
       // Add jitter to `Retry-After`, so that rejected calls do not all retry at the same time.
       const pause = retryAfter * (1 + Math.random() / 4) + backoff(++run.round);
       if (pause > left()) {
