@@ -41,10 +41,10 @@ fn bulk_commands_finish_on_slow_link_and_send_each_value_once() {
     }
     let file = dev.path("large.tsv");
     fs::write(&file, &lines).unwrap();
-    let run = |line: &str| {
-        let line = format!("{line} --pin --node {} --timeout 3s", link.address);
-        let output = dev.text_command(&words(&line)).output().unwrap();
-        assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+    let run = |options: &str| {
+        let pinned = format!("{options} --pin --node {} --timeout 3s", link.address);
+        let output = dev.text_command(&words(&pinned)).output().unwrap();
+        assert!(output.status.success(), "{options}: {}", String::from_utf8_lossy(&output.stderr));
         output.stdout
     };
     run(&format!("import default {} --format tsv", file.display()));
