@@ -419,6 +419,11 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         input(SIBLINGS, &[restore(WITH_TTL, 0), once(EXPIRE, 0), once(PUT, 0)]),
         input(SIBLINGS, &[restore(0, 0), restore(0, 1), merge_into_0, [DELETE, 1, 4, 0, 0, 0]]),
         input(SIBLINGS, &[[PATCH_OR_ADD, RESENT | NEW_ACTOR, 0, 40, 0, 0], merge_into_1, delete]),
+        // A replica repeats a restore that it has missed, with a context that has seen it.
+        input(
+            SIBLINGS,
+            &[0, 5].map(|replicas| [RESTORE, SHARED_IDS | WITH_CONTEXT, replicas, 100, 0, 0]),
+        ),
         input(DOCUMENT, &[[RESTORE, 0, 0, 60, 0, 0]]),
         input(DOCUMENT, &[restore(0, 0), restore(0, 1), merge_into_0, once(PUT, RESENT), delete]),
         input(DOCUMENT, &[[PUT, BLIND | WITH_CONTEXT | BACKDATED, 0, 40, 0, 0], merge_into_1]),

@@ -154,6 +154,18 @@ impl RestorePayload {
         if checks.disk_low {
             return Err(Rejection::Limit(Limit::DiskFull));
         }
+        let further_writes = match &self.restore_as {
+            RestoreMethod::Document(conflicts) => conflicts.layer_count(),
+            RestoreMethod::Versions | RestoreMethod::Counter(_) => self.siblings.len(),
+        } as u64;
+        // The context has seen this restore on another replica. Its values would be both live and superseded.
+        let is_further_write = |seen: &OpId| {
+            seen.principal == write.op.principal
+                && (1..=further_writes.into()).contains(&(seen.id ^ write.op.id))
+        };
+        if write.context.seen_ops.iter().any(is_further_write) {
+            return Err(Rejection::PreconditionFailed);
+        }
         let Some(local) = local else { return Ok(()) };
         let seen = &write.context.vector;
         let is_changed = if seen.is_empty() || local.mode_behavior().has_derived_version_vector() {
@@ -162,13 +174,9 @@ impl RestorePayload {
             local.mode_behavior().any_live_dot_matches(local, &|dot| !seen.covers(dot))
         };
         let is_superseded = |n| local.recent_ops.contains(nth_value_op_id(write.op, n).hash());
-        let further_writes = match &self.restore_as {
-            RestoreMethod::Document(conflicts) => conflicts.layer_count(),
-            RestoreMethod::Versions | RestoreMethod::Counter(_) => self.siblings.len(),
-        };
         if is_changed
             || local.find_applied_op(write.op).is_some()
-            || (1..=further_writes as u64).any(is_superseded)
+            || (1..=further_writes).any(is_superseded)
         {
             return Err(Rejection::PreconditionFailed);
         }
