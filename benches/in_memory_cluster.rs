@@ -172,7 +172,10 @@ impl Host {
                         .append_to(send_buffer(&mut self.to_clients), id.0)
                         .expect("it fits a frame");
                 }
-                NodeOutput::Connect(_) | NodeOutput::Disconnect(_) | NodeOutput::Event(_) => {}
+                NodeOutput::Connect(_)
+                | NodeOutput::Disconnect(_)
+                | NodeOutput::Compute(_)
+                | NodeOutput::Event(_) => {}
             }
         }
     }

@@ -76,17 +76,22 @@ pub(crate) struct PlannedTopology {
     pub(crate) buckets: BucketPlacements,
     /// How each site of the new ring was balanced.
     pub(crate) balancing: BTreeMap<String, Balancing>,
+    replacements: BTreeMap<NodeId, NodeId>,
 }
 
 impl PlannedTopology {
-    pub(crate) fn new(
+    /// Applies the changes. The new ring has no lists until [`with_lists`](Self::with_lists).
+    pub(crate) fn without_lists(
         config: &ClusterConfig,
         staged: &StagedChanges,
         buckets: BucketPlacements,
     ) -> Result<Self, PlanError> {
+        if staged.base_epoch() != config.epoch || staged.changes().next().is_none() {
+            return Err(PlanError::NothingStaged);
+        }
         let MemberChanges { ring, dead, replacements } = apply_member_changes(config, staged)?;
-        let mut applied =
-            Self { old: config.ring.clone(), ring, dead, buckets, balancing: BTreeMap::new() };
+        let (old, balancing) = (config.ring.clone(), BTreeMap::new());
+        let mut applied = Self { old, ring, dead, buckets, balancing, replacements };
         for change in staged.changes() {
             if let Change::Placement(name, counts) = change {
                 applied.define_named_placement(name, counts)?;
@@ -112,11 +117,14 @@ impl PlannedTopology {
         applied.drop_unused_placement_rules();
         let choose = |site: &str| (site.to_owned(), applied.choose_balancing(config, staged, site));
         applied.balancing = applied.ring.sites().map(choose).collect();
-        let used = applied.buckets.placements_in_use();
-        applied
-            .ring
-            .assign_lists(&applied.old, &replacements, &used, |site| applied.balancing[site]);
         Ok(applied)
+    }
+
+    /// Computes the preference lists of the new ring. This takes most of the time of a plan.
+    pub(crate) fn with_lists(mut self) -> Self {
+        let used = self.buckets.placements_in_use();
+        self.ring.assign_lists(&self.old, &self.replacements, &used, |site| self.balancing[site]);
+        self
     }
 
     /// Decides when a site is rebalanced. A site that the staged changes do not concern never is.

@@ -79,6 +79,19 @@ impl ChangePlan {
         }
     }
 
+    /// Checks the staged changes without rebalancing, which can take seconds in a large ring.
+    ///
+    /// # Errors
+    ///
+    /// Exactly if [`new`](Self::new) would fail.
+    pub fn check(
+        config: &ClusterConfig,
+        staged: &StagedChanges,
+        buckets: BucketPlacements,
+    ) -> Result<(), PlanError> {
+        PlannedTopology::without_lists(config, staged, buckets).map(drop)
+    }
+
     /// Plans the staged changes to a configuration's ring, for these buckets.
     ///
     /// # Errors
@@ -89,10 +102,7 @@ impl ChangePlan {
         staged: &StagedChanges,
         buckets: impl Into<BucketPlacements>,
     ) -> Result<Self, PlanError> {
-        if staged.base_epoch() != config.epoch || staged.changes().next().is_none() {
-            return Err(PlanError::NothingStaged);
-        }
-        let planned = PlannedTopology::new(config, staged, buckets.into())?;
+        let planned = PlannedTopology::without_lists(config, staged, buckets.into())?.with_lists();
         let PlannedTopology { old, ring, .. } = &planned;
         let used = planned.buckets.placements_in_use();
         let Movement { moves, nodes, moved_ranges } = Movement::new(old, ring, used.clone());

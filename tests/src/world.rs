@@ -547,6 +547,10 @@ impl World {
                 }
                 NodeOutput::Reply { id, response } => self.reply(node, &machine, id.0, response),
                 NodeOutput::Store(command) => self.store(node, command),
+                NodeOutput::Compute(computation) => {
+                    let moment = self.processes[node].clock.moment(self.now);
+                    machine.handle_computed(moment, computation.run());
+                }
                 NodeOutput::Connect(member) => {
                     let links = &mut self.processes[node].peer_addresses;
                     links.insert(member.id, member.address);

@@ -8,6 +8,7 @@
 //! | a client's request | `request_routing` |
 //! | a peer's message | `message_routing` |
 //! | a completion of the store | `store_completions`, and `config_adoption` if it has stored one |
+//! | the result of a computation | `ring_changes` |
 //! | the time | `timer_table` |
 //!
 //! The server runs the node under one lock, so an input must use index lookups rather than iterate over all
@@ -37,6 +38,7 @@ use quorate_runtime::{
     },
     context::SharedState,
     effect::{
+        computation::Computed,
         node_io::{ClockReading, HostStatus, MembersKnownAtStartup, NodeOutput, RequestId},
         observability_event::Event,
         request_tracking::timeline::Timeline,
@@ -180,6 +182,16 @@ impl Node {
             self.shared.latencies.health.on_local_write_finished(me);
         }
         self.components.handle_completion(&mut self.shared, completion);
+        self.components.drain_queues(&mut self.shared);
+    }
+
+    /// Handles the result of a [`NodeOutput::Compute`].
+    pub fn handle_computed(&mut self, now: ClockReading, computed: Computed) {
+        self.shared.set_time(now);
+        if self.components.store_failed {
+            return;
+        }
+        self.components.on_planning_result(&mut self.shared.cx(), computed.into_result());
         self.components.drain_queues(&mut self.shared);
     }
 

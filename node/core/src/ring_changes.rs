@@ -1,6 +1,7 @@
 //! Ring changes: joins, leaves, changes of weight, and the rebuild of a node that has lost its data.
 //!
-//! 1. An operator stages changes, and reviews their plan (`commands`, `staging`, `plan_reply`, `status`).
+//! 1. An operator stages changes, and reviews their plan (`commands`, `staging`, `planner`, `plan_reply`,
+//!    `status`).
 //! 2. The commit proposes a configuration with both the old and the new ring, on which the members agree
 //!    (`agreement`).
 //! 3. Each node pulls the ranges that it gains (`rebalance`, `transfer`), and tells the others how far it has
@@ -13,6 +14,7 @@ mod plan_capacity;
 mod plan_reply;
 mod plan_sizes;
 mod plan_warnings;
+pub(crate) mod planner;
 pub(crate) mod rebalance;
 pub(crate) mod reports;
 mod staged_changes_broadcast;

@@ -2,6 +2,7 @@
 //!
 //! Components do no I/O. They queue effects in the `outbox`, and the node passes these to the server.
 
+pub mod computation;
 pub mod internal_message;
 pub mod node_io;
 pub mod observability_event;

@@ -25,19 +25,32 @@ pub fn poll_nodes<C: RpcRequest + Clone>(
     deadline: Instant,
     report: impl Fn(&Cx<'_>, &ScatterGather<C>) -> Response + Send + 'static,
 ) {
+    poll_nodes_then(cx, nodes, call, deadline, move |cx, responses| {
+        let response = report(cx, responses);
+        cx.reply(origin, response);
+    });
+}
+
+/// Starts a poll, and calls `finish` at its end.
+pub fn poll_nodes_then<C: RpcRequest + Clone>(
+    cx: &mut Cx<'_>,
+    nodes: impl IntoIterator<Item = NodeId>,
+    call: &C,
+    deadline: Instant,
+    finish: impl Fn(&mut Cx<'_>, &ScatterGather<C>) + Send + 'static,
+) {
     let handle = cx.out.new_op_handle();
     let mut responses = ScatterGather::new(handle);
     responses.call_all(cx, nodes, call);
-    let op = PollNodesOp { origin, responses, report: Box::new(report), deadline };
+    let op = PollNodesOp { responses, finish: Box::new(finish), deadline };
     cx.spawn(handle, op);
 }
 
-type ReportFn<C> = dyn Fn(&Cx<'_>, &ScatterGather<C>) -> Response + Send;
+type FinishFn<C> = dyn Fn(&mut Cx<'_>, &ScatterGather<C>) + Send;
 
 struct PollNodesOp<C: RpcRequest> {
-    origin: Origin,
     responses: ScatterGather<C>,
-    report: Box<ReportFn<C>>,
+    finish: Box<FinishFn<C>>,
     deadline: Instant,
 }
 
@@ -55,7 +68,8 @@ impl<C: RpcRequest> Operation for PollNodesOp<C> {
         {
             return self.next_wakeup();
         }
-        cx.finish_with_response(self.origin, (self.report)(cx, &self.responses))
+        (self.finish)(cx, &self.responses);
+        StepOutcome::Finished
     }
 
     fn next_wakeup(&self) -> StepOutcome {

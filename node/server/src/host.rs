@@ -9,6 +9,7 @@
 //! connections or buckets on behalf of a single request.
 
 mod access_grants;
+mod computations;
 mod credential_revocation;
 mod gauges;
 pub(crate) mod health;
@@ -30,7 +31,7 @@ pub(super) mod submit_request;
 mod user_quotas;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     mem,
     path::PathBuf,
     sync::{
@@ -49,6 +50,7 @@ use quorate_ring::{ClusterConfig, Member, NodeId, Phase};
 use quorate_runtime::{
     cluster::authorization::AccessTable,
     effect::{
+        computation::Computation,
         node_io::{ClockReading, HostStatus, NodeOutput},
         observability_event::Event,
         request_tracking::timeline::Timeline,
@@ -115,6 +117,7 @@ pub(super) struct Host {
     timer_changed: Notify,
     /// Wakes the task that submits the node's pending reads and writes to the store.
     commands_ready: Notify,
+    computation_queued: Notify,
     readers: StoreReaderPools,
     pub(super) clock: Clock,
     pub(super) metrics: Metrics,
@@ -142,6 +145,8 @@ struct HostState {
     links: BTreeMap<NodeId, Arc<Link>>,
     /// Store reads and scans that have not been handed to the reader threads yet.
     queued_reads: Vec<Command>,
+    /// The computations that have not begun. Each belongs to an open request.
+    computations: VecDeque<Computation>,
     /// The number of reads and scans that have not completed.
     reads_in_flight: usize,
     /// The messages and responses that the node has produced under the lock, to be sent after it is released.
@@ -259,6 +264,7 @@ impl Host {
                 store: parts.store,
                 links: BTreeMap::new(),
                 queued_reads: Vec::new(),
+                computations: VecDeque::new(),
                 reads_in_flight: 0,
                 outgoing: Vec::new(),
                 outgoing_frames: OutgoingFrames::default(),
@@ -276,6 +282,7 @@ impl Host {
             }),
             timer_changed: Notify::new(),
             commands_ready: Notify::new(),
+            computation_queued: Notify::new(),
             readers: parts.readers,
             clock: parts.clock,
             metrics: parts.metrics,
@@ -465,6 +472,10 @@ impl Host {
                     self.metrics.reads.store_reads.inc_by(read.point_read_count() as u64);
                     inner.reads_in_flight += 1;
                     inner.queued_reads.push(read);
+                }
+                NodeOutput::Compute(computation) => {
+                    inner.computations.push_back(computation);
+                    self.computation_queued.notify_one();
                 }
                 // The members ignore a node until its join is staged, which is not a network fault.
                 NodeOutput::Event(Event::PeerUnreachable { .. } | Event::Membership(_))

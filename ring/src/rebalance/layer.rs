@@ -6,7 +6,7 @@
 //!
 //! Always taking the chain that loses the least value gives the optimal result. This is the method of
 //! successive shortest paths (Ahuja, Magnanti and Orlin, "Network Flows", 1993, section 9.7). As in Dinic's
-//! algorithm, one search for distances serves many chains. A search takes O(partitions × replicas × nodes).
+//! algorithm, one search for distances serves many chains. It takes about O(partitions × replicas + nodes²).
 
 use std::{cmp::Reverse, ops::RangeInclusive};
 
@@ -202,7 +202,18 @@ impl<'a> Layer<'a> {
     /// Computes the distances with the algorithm of Bellman and Ford.
     fn shortest_chains<'b>(&self, fault: Fault, bounds: &'b [RangeInclusive<usize>]) -> Chains<'b> {
         let count = self.nodes.len();
-        let exchanges = self.shortest_exchanges();
+        let mut partitions = vec![Vec::new(); count];
+        for (partition, set) in self.sets.iter().enumerate() {
+            for node in set {
+                partitions[*node].push(partition);
+            }
+        }
+        let mut zones = vec![Vec::new(); zone_count(self.nodes)];
+        for (number, node) in self.nodes.iter().enumerate() {
+            zones[node.zone].push(number);
+        }
+        let from = |giver: usize| self.shortest_exchanges(giver, &partitions[giver], &zones);
+        let exchanges: Vec<_> = (0..count).map(from).collect();
         let can_help = |node: usize| fault.amount(self.owned[node], &bounds[node]) < 0;
         let mut distances: Vec<i64> =
             (0..count).map(|node| if can_help(node) { 0 } else { UNREACHABLE }).collect();
@@ -220,41 +231,54 @@ impl<'a> Layer<'a> {
                 break;
             }
         }
-        let mut partitions = vec![Vec::new(); count];
-        for (partition, set) in self.sets.iter().enumerate() {
-            for node in set {
-                partitions[*node].push(partition);
-            }
-        }
         Chains { fault, bounds, exchanges, distances, partitions, cursors: vec![(0, 0); count] }
     }
 
-    /// Returns the length of the shortest exchange from each giver to each taker.
-    fn shortest_exchanges(&self) -> Vec<Vec<i64>> {
-        let count = self.nodes.len();
-        let mut lengths = vec![vec![UNREACHABLE; count]; count];
-        let mut takers = Vec::new();
-        for (partition, set) in self.sets.iter().enumerate() {
-            let describe =
-                |node| (node, self.values.get(partition, node), self.has_zone_of(set, node));
-            let is_free = |node: &usize| !set.contains(node);
-            takers.clear();
-            match self.larger {
-                Some(sets) => {
-                    takers.extend(sets[partition].iter().copied().filter(is_free).map(describe));
+    /// Returns the length of the shortest exchange from `giver`, which owns `partitions`, to each taker.
+    ///
+    /// Most takers have the same value in all partitions. Their shortest exchange is in the first partition
+    /// that they may take, in order of the giver's value, so later partitions skip them. `zones` lists the
+    /// nodes of each zone.
+    fn shortest_exchanges(
+        &self,
+        giver: usize,
+        partitions: &[usize],
+        zones: &[Vec<usize>],
+    ) -> Vec<i64> {
+        let mut lengths = vec![UNREACHABLE; self.nodes.len()];
+        let mut partitions = partitions.to_vec();
+        partitions.retain(|partition| self.may_give(*partition, giver));
+        partitions.sort_by_cached_key(|partition| self.values.get(*partition, giver));
+        let mut unreached = if self.larger.is_none() { zones.to_vec() } else { Vec::new() };
+        for partition in partitions {
+            let set = &self.sets[partition];
+            let sole_zone = self.zone_held_only_by(set, giver);
+            let fits = |taker: usize| {
+                keeps_zones(sole_zone, self.nodes[taker].zone, self.has_zone_of(set, taker))
+            };
+            let mut offer = |taker: usize| {
+                let is_possible = !set.contains(&taker) && fits(taker);
+                if is_possible {
+                    lengths[taker] =
+                        lengths[taker].min(self.values.exchange_length(partition, giver, taker));
                 }
-                None => takers.extend((0..count).filter(is_free).map(describe)),
-            }
-            for &giver in set.iter().filter(|node| self.may_give(partition, **node)) {
-                let value = self.values.get(partition, giver);
-                let sole_zone = self.zone_held_only_by(set, giver);
-                let row = &mut lengths[giver];
-                for &(taker, taker_value, repeats_zone) in &takers {
-                    if keeps_zones(sole_zone, self.nodes[taker].zone, repeats_zone) {
-                        row[taker] = row[taker].min(exchange_length(value, taker_value));
-                    }
+                is_possible
+            };
+            if let Some(sets) = self.larger {
+                for taker in &sets[partition] {
+                    offer(*taker);
+                }
+            } else {
+                for (taker, _) in &self.values.by_partition[partition] {
+                    offer(*taker);
                 }
             }
+            unreached.retain_mut(|zone| {
+                if fits(zone[0]) {
+                    zone.retain(|taker| !offer(*taker));
+                }
+                !zone.is_empty()
+            });
         }
         lengths
     }

@@ -137,6 +137,8 @@ test("ring change is shown from staging to completion", async ({ dev, page, ui }
   const { digest } = await dev.json("ring plan");
   await ui.shows("#change", `quorate ring commit ${digest}`);
   await ui.shows("#change", "n4");
+  await ui.shows("#change", "– → 1");
+  await ui.shows("#change", "receives");
   await dev.run("ring commit", digest);
   await dev.run("ring wait");
   await ui.shows("#events", "is moving");

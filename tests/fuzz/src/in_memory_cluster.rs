@@ -195,6 +195,9 @@ impl MemoryCluster {
                         node.handle_store_completion(moment(self.elapsed_ms), completion);
                     }
                 }
+                NodeOutput::Compute(computation) => {
+                    node.handle_computed(moment(self.elapsed_ms), computation.run());
+                }
                 NodeOutput::Event(Event::UnreadableConfig { .. }) => self.stopped[from] = true,
                 _ => {}
             }

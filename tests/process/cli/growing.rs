@@ -185,17 +185,21 @@ fn printed_command(printed: &str, start: &str) -> String {
 fn printed_commands_grow_cluster_to_six_nodes() {
     let mut operator = Operator::with_three_nodes();
     operator.retry("quorate bucket create small --n 1");
-    let added = operator.add(&[(4, ",zone=b"), (5, ",zone=c"), (6, "")]);
+    let added = operator.add(&[(4, ",zone=b"), (5, ",zone=C"), (6, "")]);
     let staged = operator.follow(&added, "quorate ring stage join");
     let plan = operator.follow(&staged, "quorate ring plan");
     operator.follow(&plan, "quorate ring stage zone n6");
+    operator.follow(&plan, "quorate ring stage zone n5");
     operator.follow(&plan, "quorate bucket set small");
     operator.run("quorate ring stage weight n6 2");
     let plan = operator.follow(&staged, "quorate ring plan");
-    assert!(!plan.contains("has no zone") && !plan.contains("does not raise"), "{plan}");
+    for warning in ["has no zone", "new zone", "does not raise"] {
+        assert!(!plan.contains(warning), "{plan}");
+    }
     operator.apply(&staged);
     operator.await_output("quorate cluster status", "6 of 6 up, as seen by n");
     assert_eq!(operator.zone_and_weight("n6"), json!(["a", 2, "up"]));
+    assert_eq!(operator.zone_and_weight("n5"), json!(["c", 1, "up"]));
     operator.await_output("quorate get default k --r 3", "v");
 
     let drained = operator.run("quorate drain n2");
@@ -212,7 +216,10 @@ fn replacements_inherit_settings_and_departed_nodes_cause_no_warnings() {
     // The status recommends a join, which the replacement then takes the place of.
     operator.follow(&operator.run("quorate cluster status"), "quorate ring stage join n4");
     let staged = operator.follow(&added.replace("OLD", "n3"), "quorate ring stage replace");
-    assert!(!staged.contains("join n4"), "{staged}");
+    assert!(staged.starts_with("staged\n  replace n3 n4\nnote"), "{staged}");
+    assert!(staged.contains("supersedes the earlier change: join n4"), "{staged}");
+    let twice = operator.try_run("quorate ring stage replace n2 n4").unwrap_err();
+    assert!(twice.contains("n4 is already staged to replace n3"), "{twice}");
     operator.apply(&staged);
     operator.await_output("quorate ring wait", "n3 can be stopped now");
     assert_eq!(operator.zone_and_weight("n4"), json!(["c", 2, "up"]));
@@ -220,12 +227,13 @@ fn replacements_inherit_settings_and_departed_nodes_cause_no_warnings() {
 
     // The replacement of a dead member takes over its address, and states its own weight.
     operator.kill(2);
-    let added = operator.run(&format!("quorate init --add {},name=n5,weight=1", operator.host(2)));
+    operator.run(&format!("quorate init --add {},name=n5,weight=1", operator.host(2)));
     operator.start(5);
     let wrong_node = "expected node n2, but the certificate belongs to n5";
     let status = operator.await_output("quorate cluster status", wrong_node);
     assert!(!status.contains("OtherError"), "{status}");
-    let staged = operator.follow(&added.replace("OLD", "n2"), "quorate ring stage replace");
+    let status = operator.await_output("quorate cluster status", "replace n2 n5");
+    let staged = operator.follow(&status, "quorate ring stage replace");
     let plan = operator.await_output(&printed_command(&staged, "quorate ring plan"), "n2 is down");
     operator.apply(&operator.follow(&plan, "quorate ring stage remove n2"));
     assert_eq!(operator.zone_and_weight("n5"), json!(["b", 1, "up"]));

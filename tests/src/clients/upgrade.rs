@@ -174,6 +174,7 @@ impl World {
                 Err("reports an upgrade as finalized that is not".to_owned())
             }
             NodeOutput::Store(_)
+            | NodeOutput::Compute(_)
             | NodeOutput::Event(_)
             | NodeOutput::Reply { .. }
             | NodeOutput::Connect(_)

@@ -1,8 +1,10 @@
 //! Polls all members, including this node, for `quorate cluster status`.
 
+use std::collections::BTreeMap;
+
 use litemap::LiteMap;
 use quorate_gossip::MemberState;
-use quorate_ring::{Member, NodeId, Ring};
+use quorate_ring::{Member, NodeId, Partition, Ring};
 use quorate_runtime::{
     cluster::{Cluster, hybrid_clock::HybridClock, is_ring_member},
     context::{Cx, Origin},
@@ -32,8 +34,9 @@ fn respond_with_status(cx: &Cx<'_>, responses: &ScatterGather<AskStatus>) -> Res
     for node in status.nodes.iter_mut().chain(&mut status.departed) {
         node.is_observer = NodeId::from_name(&node.name) == cx.cluster.me;
     }
+    let shares = ownership_ppm(&cx.cluster.ring);
     for node in &mut status.nodes {
-        node.owned_millionths = ownership_ppm(cx.cluster, NodeId::from_name(&node.name));
+        node.owned_millionths = shares.get(&NodeId::from_name(&node.name)).copied().unwrap_or(0);
     }
     Response::Status(status)
 }
@@ -223,13 +226,20 @@ fn ring_membership_state(cluster: &Cluster, node: NodeId) -> NodeState {
     }
 }
 
-/// Returns the node's share of its site's partition replicas, in millionths. Counts at most three replicas
+/// Returns each owner's share of its site's partition replicas, in millionths. Counts at most three replicas
 /// of each partition.
-fn ownership_ppm(cluster: &Cluster, node: NodeId) -> u32 {
-    let count = cluster.ring.partitions().count();
-    let list =
-        |p| cluster.ring.preference_list(cluster.site_of(node), quorate_ring::Partition(p), 3);
-    let total = u64::from(count) * list(0).len().max(1) as u64;
-    let owned = (0..count).filter(|p| list(*p).contains(&node)).count() as u64;
-    u32::try_from(owned * 1_000_000 / total).unwrap_or(1_000_000)
+fn ownership_ppm(ring: &Ring) -> BTreeMap<NodeId, u32> {
+    let mut shares = BTreeMap::new();
+    for site in ring.sites() {
+        let mut owned: BTreeMap<NodeId, u64> = BTreeMap::new();
+        for partition in (0..ring.partitions().count()).map(Partition) {
+            for node in ring.preference_list(site, partition, 3) {
+                *owned.entry(*node).or_default() += 1;
+            }
+        }
+        let total: u64 = owned.values().sum();
+        let share = |count: u64| u32::try_from(count * 1_000_000 / total).unwrap_or(1_000_000);
+        shares.extend(owned.into_iter().map(|(node, count)| (node, share(count))));
+    }
+    shares
 }

@@ -27,6 +27,7 @@ use crate::{
     gc::TombstoneGcInitiator,
     queries::{indexes::IndexBuildState, page_server::RangeReadServer},
     ring_changes::{
+        planner::Planner,
         rebalance::Rebalancer,
         reports::{ProgressReports, polling::ProgressPoller},
         staging::RingChangeStaging,
@@ -67,6 +68,7 @@ pub(crate) struct Components {
     /// Chooses and stores the next cluster configuration.
     pub(crate) agreement: ConfigAgreement,
     pub(crate) staging: RingChangeStaging,
+    pub(crate) planner: Planner,
     pub(crate) leases: BulkLoadLeases,
     pub(crate) fencing: EpochFencing,
     /// The progress that the other members have reported.
@@ -115,6 +117,7 @@ impl Components {
             directory: DirectoryTrustState::new(identity, now),
             agreement: ConfigAgreement::new(&stored, cluster),
             staging: RingChangeStaging::new(stored.staged, cluster.config.epoch),
+            planner: Planner::default(),
             leases: BulkLoadLeases::default(),
             fencing: EpochFencing::default(),
             reports: ProgressReports::new(cluster, rebalance.holds_only_owned_records()),

@@ -51,6 +51,7 @@ impl Components {
         // submitted.
         self.fencing.on_config_adopted(&shared.cx());
         self.staging.on_config_adopted(&before, config);
+        self.planner.on_config_adopted();
         // If the configuration declares a member's data lost, the GC epochs rise. Raise them first, so that
         // operations resend records under the new ones.
         let raised = self.directory.apply_member_suspension(&mut shared.cx(), &before, config);

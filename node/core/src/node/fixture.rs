@@ -37,6 +37,7 @@ use quorate_ring::{ClusterConfig, ConfigVoter, NodeId, NodeUuid, RingDecodeError
 use quorate_runtime::{
     cluster::pending_members::META_MEMBERS_KEY,
     effect::{
+        computation::Computation,
         node_io::{ClockReading, MembersKnownAtStartup, NodeOutput, RequestId},
         observability_event::Event,
     },
@@ -63,6 +64,8 @@ pub(crate) struct Fixture {
     disk: BTreeMap<(Table, Bytes), Bytes>,
     /// Completions that the simulated disk withholds until the test releases them.
     pub(crate) held_completions: Option<VecDeque<Completion>>,
+    /// Computations that wait until the test runs them, if set to `Some`.
+    pub(crate) held_computations: Option<VecDeque<Computation>>,
     /// True to fail all writes with a full disk.
     pub(crate) is_disk_full: bool,
     /// How many records of each bucket the scans have returned.
@@ -106,6 +109,7 @@ impl Fixture {
             members,
             disk: BTreeMap::new(),
             held_completions: None,
+            held_computations: None,
             is_disk_full: false,
             holds_reads: false,
             fails_scans: false,
@@ -198,6 +202,13 @@ impl Fixture {
     /// Makes the simulated disk withhold the completions of writes and scans from now on.
     pub(crate) fn hold_disk_completions(&mut self) {
         self.held_completions = Some(VecDeque::new());
+    }
+
+    /// Runs the oldest withheld computation, and delivers its result to the node.
+    pub(crate) fn run_one_computation(&mut self) {
+        let oldest = self.held_computations.as_mut().and_then(VecDeque::pop_front);
+        self.node.handle_computed(self.now, oldest.expect("something is held").run());
+        self.drain_outputs();
     }
 
     /// Delivers the oldest withheld disk completion to the node.
@@ -326,6 +337,10 @@ impl Fixture {
                     self.replies.insert(id.0, response);
                 }
                 NodeOutput::Store(command) => self.execute_store_command(command),
+                NodeOutput::Compute(computation) => match &mut self.held_computations {
+                    Some(held) => held.push_back(computation),
+                    None => self.node.handle_computed(self.now, computation.run()),
+                },
                 NodeOutput::Event(event) => self.events.push(event),
                 NodeOutput::Connect(_) | NodeOutput::Disconnect(_) => {}
             }

@@ -14,7 +14,7 @@ use quorate_runtime::{
     },
     replica::OpHandle,
 };
-use quorate_wire::{ErrorBody, Response, RingRequest, WithTimeout};
+use quorate_wire::{ErrorBody, ErrorCode, Response, RingRequest, WithTimeout};
 
 use crate::{
     admin::maintenance::transfer_share,
@@ -22,6 +22,7 @@ use crate::{
     node::components::Components,
     ring_changes::{
         commands::RingCommandHandler,
+        planner::{PlanningResult, RequestAwaitingPlan},
         rebalance::{node_rebuild, phases},
         transfer::plan::TransferReason,
     },
@@ -140,17 +141,53 @@ impl Components {
         principal: &Principal,
         request: &WithTimeout<RingRequest>,
     ) -> Result<(), ErrorBody> {
+        let deadline = cx.cluster.request_deadline(request.timeout_ms);
+        self.run_ring_command_until(cx, origin, principal, &request.action, deadline)
+    }
+
+    fn run_ring_command_until(
+        &mut self,
+        cx: &mut Cx<'_>,
+        origin: Origin,
+        principal: &Principal,
+        action: &RingRequest,
+        deadline: Instant,
+    ) -> Result<(), ErrorBody> {
         let command = RingCommandHandler {
             origin,
             principal,
-            deadline: cx.cluster.request_deadline(request.timeout_ms),
+            deadline,
             own_progress: &self.own_ring_change_progress(cx),
             staging: &mut self.staging,
+            planner: &mut self.planner,
             agreement: &mut self.agreement,
             directory: &mut self.directory,
             reports: &self.reports,
         };
-        command.run(cx, &mut self.operations, &request.action)
+        command.run(cx, &mut self.operations, action)
+    }
+
+    /// Continues the requests that have waited for a computation.
+    pub(super) fn on_planning_result(&mut self, cx: &mut Cx<'_>, result: PlanningResult) {
+        let waiting = match result {
+            PlanningResult::Plan(plan) => self.planner.on_plan_computed(plan),
+            PlanningResult::Response(origin, response) => return cx.reply(origin, *response),
+        };
+        for RequestAwaitingPlan { origin, principal, action, deadline } in waiting {
+            // The operator has given up, and must not be surprised by a late commit.
+            let result = if deadline < cx.now.mono {
+                let message = "computing the plan took longer than the timeout";
+                Err(ErrorBody::new(ErrorCode::Unavailable, message)
+                    .with_outcome_text("; nothing was changed")
+                    .with_advice("Try again with a longer timeout"))
+            } else {
+                self.run_ring_command_until(cx, origin, &principal, &action, deadline)
+            };
+            if let Err(error) = result {
+                cx.reply(origin, Response::Error(error));
+            }
+        }
+        self.operations.register_spawned(cx);
     }
 
     pub(super) fn route_ring_message(

@@ -7,6 +7,8 @@
 //! The commit then ends the running change first: it aborts the change if data is still moving, and
 //! completes it otherwise.
 
+use std::sync::Arc;
+
 use quorate_gossip::Instant;
 use quorate_ring::{Change, ChangePlan, ClusterConfig, Phase, RingEpoch};
 use quorate_runtime::{
@@ -23,6 +25,7 @@ use crate::{
     data_directory::directory_state::DirectoryTrustState,
     ring_changes::{
         plan_reply::respond_with_plan,
+        planner::{Planner, RequestAwaitingPlan},
         reports::{LiveVoterCount, ProgressReports},
         staging::{RingChangeStaging, conflict_error, invalid_argument_error},
         status::ring_status,
@@ -39,6 +42,7 @@ pub(crate) struct RingCommandHandler<'a> {
     pub(crate) principal: &'a Principal,
     pub(crate) deadline: Instant,
     pub(crate) staging: &'a mut RingChangeStaging,
+    pub(crate) planner: &'a mut Planner,
     pub(crate) agreement: &'a mut ConfigAgreement,
     pub(crate) directory: &'a mut DirectoryTrustState,
     pub(crate) reports: &'a ProgressReports,
@@ -63,13 +67,14 @@ impl RingCommandHandler<'_> {
                 self.broadcast_staged_changes(cx, operations);
             }
             RingRequest::Plan => {
-                let plan = self.staging.plan_ring(cx)?;
+                let Some(plan) = self.plan_or_wait(cx, request)? else { return Ok(()) };
                 let reports = self.reports.reports_including_own(cx.cluster.me, self.own_progress);
                 let staged = self.staging.staged_changes();
                 respond_with_plan(cx, self.origin, self.deadline, staged, reports, plan);
             }
             RingRequest::Commit { digest, force } => {
-                self.commit_plan(cx, digest, force.as_deref())?;
+                let Some(plan) = self.plan_or_wait(cx, request)? else { return Ok(()) };
+                self.commit_plan(cx, Arc::unwrap_or_clone(plan), digest, force.as_deref())?;
             }
             RingRequest::Abort => self.abort_ring_change(cx)?,
             RingRequest::Transfers => {
@@ -77,6 +82,23 @@ impl RingCommandHandler<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Returns the plan of the staged changes. If it is not ready, `action` runs again later.
+    fn plan_or_wait(
+        &mut self,
+        cx: &mut Cx<'_>,
+        action: &RingRequest,
+    ) -> Result<Option<Arc<ChangePlan>>, ErrorBody> {
+        let inputs = self.staging.plan_inputs(cx)?;
+        let request = RequestAwaitingPlan {
+            origin: self.origin,
+            principal: self.principal.clone(),
+            action: action.clone(),
+            deadline: self.deadline,
+        };
+        let plan = self.planner.plan_or_wait(cx, inputs, request);
+        plan.map_err(|error| conflict_error(error.to_string()))
     }
 
     fn status(&self, cx: &Cx<'_>) -> RingStatus {
@@ -88,14 +110,14 @@ impl RingCommandHandler<'_> {
         self.staging.broadcast(cx, operations, self.origin, response, self.deadline);
     }
 
-    /// Commits the plan with this digest. `force` is the name of the cluster, if the commit is forced.
+    /// Commits `plan` if it has this digest. `force` is the name of the cluster, if the commit is forced.
     fn commit_plan(
         &mut self,
         cx: &mut Cx<'_>,
+        plan: ChangePlan,
         digest: &str,
         force: Option<&str>,
     ) -> Result<(), ErrorBody> {
-        let plan = self.staging.plan_ring(cx)?;
         if plan.digest != digest {
             let message = format!(
                 "plan {} is out of date: the current plan for ring {} is {}. Run ring plan again",

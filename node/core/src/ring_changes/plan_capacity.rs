@@ -48,7 +48,7 @@ pub(super) fn disk_space_warnings(
 }
 
 /// Warns about each node that joins without a zone, in a site that has zones. Recommends the zone with the
-/// least weight, which may be one that the plan leaves empty.
+/// least weight, which may be one that the plan leaves empty. New zones come last, as they may be mistyped.
 pub(super) fn missing_zone_warnings(plan: &ChangePlan) -> Vec<String> {
     let mut warnings = Vec::new();
     for site in plan.ring.sites() {
@@ -58,11 +58,13 @@ pub(super) fn missing_zone_warnings(plan: &ChangePlan) -> Vec<String> {
             *weights.entry(&peer.zone).or_default() += peer.weight;
         }
         weights.remove(DEFAULT_ZONE);
+        let is_new = |zone: &str| plan.old.members_in_site(site).all(|peer| peer.zone != zone);
         let zones = weights.keys().copied().collect::<Vec<_>>().join(", ");
         for Member { id, name, zone, weight, .. } in plan.ring.members_in_site(site) {
             if zone == DEFAULT_ZONE
                 && plan.old.member(*id).is_none()
-                && let Some((lightest, total)) = weights.iter_mut().min_by_key(|(_, total)| **total)
+                && let Some((lightest, total)) =
+                    weights.iter_mut().min_by_key(|(zone, total)| (is_new(zone), **total))
             {
                 *total += weight;
                 warnings.push(format!(
@@ -73,6 +75,37 @@ pub(super) fn missing_zone_warnings(plan: &ChangePlan) -> Vec<String> {
                 ));
             }
         }
+    }
+    warnings
+}
+
+/// Warns about each zone that a plan adds to a site that has zones, because its name may be mistyped.
+/// Recommends the existing zone with the most similar name.
+pub(super) fn new_zone_warnings(plan: &ChangePlan) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for site in plan.ring.sites() {
+        let named = |member: &&Member| member.zone != DEFAULT_ZONE;
+        let old = plan.old.members_in_site(site).filter(named);
+        let known: BTreeSet<&str> = old.map(|member| member.zone.as_str()).collect();
+        let mut added: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+        let new = plan.ring.members_in_site(site).filter(named);
+        for member in new.filter(|member| !known.contains(member.zone.as_str())) {
+            added.entry(&member.zone).or_default().insert(&member.name);
+        }
+        let zones = known.iter().copied().collect::<Vec<_>>().join(", ");
+        warnings.extend(added.iter().filter_map(|(zone, names)| {
+            let likeness = |other: &&&str| {
+                let pairs = zone.bytes().zip(other.bytes());
+                let alike = pairs.filter(|(a, b)| a.eq_ignore_ascii_case(b)).count();
+                (zone.eq_ignore_ascii_case(other), alike)
+            };
+            let (name, similar) = (names.first()?, known.iter().max_by_key(likeness)?);
+            Some(format!(
+                "{name} is in the new zone \"{zone}\", which counts as a failure domain separate from \
+                 the existing zones ({zones}). If the name is a mistake, correct it, for example: \
+                 quorate ring stage zone {name} {similar}"
+            ))
+        }));
     }
     warnings
 }
@@ -228,6 +261,16 @@ mod tests {
             |zone| nodes_stay_full_warnings(&plan_join("a a b b c", zone), &is_full).concat();
         assert!(warning("c").contains("fullest node: n1."));
         assert_eq!(warning("a"), "");
+    }
+
+    #[test]
+    fn plan_warns_about_new_zone_and_recommends_similar_one() {
+        let warning = |zones, zone| new_zone_warnings(&plan_join(zones, zone)).concat();
+        assert!(warning("a ab c", "A").ends_with("quorate ring stage zone n9 a"));
+        assert!(warning("west-1a west-1b west-1c", "wset-1b").ends_with("n9 west-1b"));
+        for (zones, zone) in [("a b c", "a"), ("a b c", "default"), ("default default", "a")] {
+            assert_eq!(warning(zones, zone), "", "{zones} + {zone}");
+        }
     }
 
     #[test]

@@ -1,47 +1,92 @@
 //! Describes a plan to an operator, after asking the members for the sizes of their buckets.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use litemap::LiteMap;
 use quorate_gossip::{Instant, MemberState};
 use quorate_model::{format_gate, storage::scan::StoreRange};
-use quorate_ring::{Change, ChangePlan, NodeId, Phase, Ring, StagedChanges};
+use quorate_ring::{Change, ChangePlan, ClusterConfig, NodeId, Phase, Ring, StagedChanges};
 use quorate_runtime::{
-    cluster::buckets::Catalogue,
+    cluster::{Cluster, buckets::Catalogue},
     context::{Cx, Origin},
+    effect::{computation::Computation, node_io::NodeOutput},
     message::{
-        range_read::{EpochFence, PageExtra, RangeReadPurpose, ReadRange},
+        range_read::{BucketSizeSample, EpochFence, PageExtra, RangeReadPurpose, ReadRange},
         ring_change::RingChangeProgress,
     },
-    poll_nodes::poll_nodes,
+    poll_nodes::poll_nodes_then,
 };
 use quorate_wire::{BucketInfo, ConditionKind, PlanMove, PlanNode, Response, RingPlan};
 
 use crate::ring_changes::{
-    plan_capacity::{disk_space_warnings, missing_zone_warnings, nodes_stay_full_warnings},
+    plan_capacity::{
+        disk_space_warnings, missing_zone_warnings, new_zone_warnings, nodes_stay_full_warnings,
+    },
     plan_sizes::PlanSizes,
     plan_warnings::{PlanWarningInputs, describe_quorum_changes, describe_site_loss_impact},
+    planner::PlanningResult,
     transfer::plan::ring_change_participants,
 };
 
 /// The longest wait for the members' sizes. It never takes more than half of the request's time.
 const SIZES_WAIT_MAX: Duration = Duration::from_secs(4);
 
-/// Responds to `ring plan`. All but the sizes is worked out now, because the configuration may change
-/// during the wait.
+/// The cluster at the time of the request. The description is computed later and outside the node's lock,
+/// because its cost grows with the partitions times the buckets.
+struct ClusterSnapshot {
+    name: String,
+    config: Arc<ClusterConfig>,
+    ring: Arc<Ring>,
+    catalogue: Catalogue,
+    staged: Vec<String>,
+    reports: LiteMap<NodeId, RingChangeProgress>,
+    down: BTreeSet<NodeId>,
+    /// The nodes that the plan declares dead, but that are up.
+    running_dead: Vec<NodeId>,
+    blockers: BTreeMap<NodeId, ConditionKind>,
+}
+
+impl ClusterSnapshot {
+    fn new(
+        cluster: &Cluster,
+        staged: &StagedChanges,
+        reports: LiteMap<NodeId, RingChangeProgress>,
+        plan: &ChangePlan,
+    ) -> Self {
+        let nodes = || plan.nodes.keys().copied();
+        let is_running = |node: &NodeId| {
+            *node == cluster.me || cluster.gossip.member_state(*node) == Some(MemberState::Up)
+        };
+        Self {
+            name: cluster.name.clone(),
+            config: cluster.config.clone(),
+            ring: cluster.ring.clone(),
+            catalogue: cluster.catalogue.clone(),
+            staged: staged.changes().map(Change::to_cli_arguments).collect(),
+            reports,
+            down: nodes().filter(|node| !cluster.is_up(*node)).collect(),
+            running_dead: plan.dead.iter().copied().filter(is_running).collect(),
+            blockers: nodes()
+                .filter_map(|node| Some((node, cluster.ring_change_blocker(node)?)))
+                .collect(),
+        }
+    }
+}
+
+/// Responds to `ring plan`.
 pub(super) fn respond_with_plan(
     cx: &mut Cx<'_>,
     origin: Origin,
     deadline: Instant,
     staged: &StagedChanges,
     reports: LiteMap<NodeId, RingChangeProgress>,
-    plan: ChangePlan,
+    plan: Arc<ChangePlan>,
 ) {
-    let mut catalogue = cx.cluster.catalogue.clone();
-    catalogue.set_placements(&plan.ring, &plan.buckets);
-    let reply = describe_without_sizes(cx, staged, &catalogue, &plan);
-    let buckets: BTreeMap<_, _> =
-        catalogue.ids().filter_map(|id| Some((id, catalogue.placement(id)?))).collect();
+    let cluster = Arc::new(ClusterSnapshot::new(cx.cluster, staged, reports, &plan));
     let wait = ((deadline - cx.now.mono) / 2).min(SIZES_WAIT_MAX);
     let kind = RangeReadPurpose::Sizes {
         ranges: plan.ranges().count(),
@@ -53,30 +98,45 @@ pub(super) fn respond_with_plan(
         format_gate::SIZE_SAMPLES.is_enabled_at_version(cx.cluster.cluster_format_version());
     let mut members: Vec<NodeId> = plan.old.members().iter().map(|member| member.id).collect();
     members.retain(|node| can_measure && cx.cluster.is_up(*node) && !plan.dead.contains(node));
-    let has_members = !members.is_empty();
-    let finish = move |samples: Vec<(NodeId, &_)>| {
-        let sizes = PlanSizes::from_samples(&plan, &buckets, samples.into_iter());
-        let mut reply = reply.clone();
-        if let Some(sizes) = &sizes {
-            add_sizes(&mut reply, &plan, sizes);
-        }
-        reply.warnings.extend(disk_space_warnings(&plan, sizes, &reports));
-        Response::Plan(Box::new(reply))
+    let finish = move |cx: &mut Cx<'_>, samples: Vec<(NodeId, BucketSizeSample)>| {
+        let (cluster, plan) = (cluster.clone(), plan.clone());
+        cx.out.push(NodeOutput::Compute(Computation::new(move || {
+            let response = Response::Plan(Box::new(describe(&cluster, &plan, &samples)));
+            PlanningResult::Response(origin, Box::new(response))
+        })));
     };
-    if !has_members {
-        return cx.reply(origin, finish(Vec::new()));
+    if members.is_empty() {
+        return finish(cx, Vec::new());
     }
-    poll_nodes(cx, origin, members, &call, cx.now.mono + wait, move |_, pages| {
+    poll_nodes_then(cx, members, &call, cx.now.mono + wait, move |cx, pages| {
         let mut all = Vec::new();
         for (node, page) in pages.responses() {
             if let Ok(page) = page
                 && let Some(PageExtra::Sizes(samples)) = &page.extra
             {
-                all.extend(samples.iter().map(|sample| (node, sample)));
+                all.extend(samples.iter().map(|sample| (node, sample.clone())));
             }
         }
-        finish(all)
+        finish(cx, all);
     });
+}
+
+fn describe(
+    cluster: &ClusterSnapshot,
+    plan: &ChangePlan,
+    samples: &[(NodeId, BucketSizeSample)],
+) -> RingPlan {
+    let mut catalogue = cluster.catalogue.clone();
+    catalogue.set_placements(&plan.ring, &plan.buckets);
+    let mut reply = describe_without_sizes(cluster, &catalogue, plan);
+    let buckets = catalogue.ids().filter_map(|id| Some((id, catalogue.placement(id)?))).collect();
+    let samples = samples.iter().map(|(node, sample)| (*node, sample));
+    let sizes = PlanSizes::from_samples(plan, &buckets, samples);
+    if let Some(sizes) = &sizes {
+        add_sizes(&mut reply, plan, sizes);
+    }
+    reply.warnings.extend(disk_space_warnings(plan, sizes, &cluster.reports));
+    reply
 }
 
 /// Fills in the sizes. The moves and nodes of `reply` have the order of those in `plan`.
@@ -95,8 +155,7 @@ fn add_sizes(reply: &mut RingPlan, plan: &ChangePlan, sizes: &PlanSizes) {
 
 /// `catalogue` has the buckets as they are after the plan.
 fn describe_without_sizes(
-    cx: &Cx<'_>,
-    staged: &StagedChanges,
+    cluster: &ClusterSnapshot,
     catalogue: &Catalogue,
     plan: &ChangePlan,
 ) -> RingPlan {
@@ -129,15 +188,15 @@ fn describe_without_sizes(
         ..PlanNode::default()
     });
     let digest = &plan.digest;
-    let commit = if plan.declares_majority_dead(&cx.cluster.ring) {
-        format!("quorate ring commit --force {} {digest}", cx.cluster.name)
+    let commit = if plan.declares_majority_dead(&cluster.ring) {
+        format!("quorate ring commit --force {} {digest}", cluster.name)
     } else {
         format!("quorate ring commit {digest}")
     };
     let buckets = catalogue.list();
     RingPlan {
-        epoch: cx.cluster.config.epoch.get(),
-        staged: staged.changes().map(Change::to_cli_arguments).collect(),
+        epoch: cluster.config.epoch.get(),
+        staged: cluster.staged.clone(),
         digest: digest.clone(),
         commit,
         partitions: plan.ring.partitions().count(),
@@ -148,31 +207,35 @@ fn describe_without_sizes(
         balance_after_ppm: to_parts_per_million(plan.imbalance.1),
         moved_share_ppm: to_parts_per_million(plan.moved_share),
         minimum_share_ppm: to_parts_per_million(plan.min_moved_share),
-        quorums: describe_quorum_changes(&cx.cluster.catalogue.list(), &buckets, plan),
+        quorums: describe_quorum_changes(&cluster.catalogue.list(), &buckets, plan),
         site_losses: describe_site_loss_impact(&plan.ring, &buckets),
         under_replicated: plan.under_replicated,
-        warnings: plan_warnings(cx, &buckets, plan),
+        warnings: plan_warnings(cluster, &buckets, plan),
     }
 }
 
 /// The warnings of the plan, and those about nodes that are down, unhealthy or not relieved.
-fn plan_warnings(cx: &Cx<'_>, buckets: &[BucketInfo], plan: &ChangePlan) -> Vec<String> {
-    let placements = cx.cluster.catalogue.distinct_placements();
+fn plan_warnings(
+    cluster: &ClusterSnapshot,
+    buckets: &[BucketInfo],
+    plan: &ChangePlan,
+) -> Vec<String> {
+    let placements = cluster.catalogue.distinct_placements();
     let mut members = ring_change_participants(&plan.old, &plan.ring, &placements);
     members.retain(|node| !plan.dead.contains(node));
-    let down = members.iter().copied().filter(|node| !cx.cluster.is_up(*node));
-    let is_running = |node: &NodeId| {
-        *node == cx.cluster.me || cx.cluster.gossip.member_state(*node) == Some(MemberState::Up)
+    let config = &cluster.config;
+    let name = |node| {
+        let member = config.member(node).or_else(|| plan.ring.member(node));
+        member.map_or_else(|| node.to_string(), |member| member.name.clone())
     };
     let plan_warnings = PlanWarningInputs {
         old: &plan.old,
         plan,
         buckets,
-        down: down.collect(),
-        running_dead: plan.dead.iter().copied().filter(is_running).collect(),
-        name: &|node| cx.cluster.node_name(node),
+        down: &members & &cluster.down,
+        running_dead: cluster.running_dead.clone(),
+        name: &name,
     };
-    let config = &cx.cluster.config;
     let mut warnings = plan.warnings.clone();
     if config.phase == Phase::Moving {
         let note = &config.note;
@@ -181,19 +244,22 @@ fn plan_warnings(cx: &Cx<'_>, buckets: &[BucketInfo], plan: &ChangePlan) -> Vec<
     let rebuilt = plan.nodes.keys().copied();
     let rebuilt =
         rebuilt.filter(|node| config.is_suspended_for_rebuild(*node) && !plan.dead.contains(node));
-    warnings.extend(cx.cluster.node_names(rebuilt).iter().map(|name| {
+    warnings.extend(rebuilt.map(name).collect::<BTreeSet<_>>().iter().map(|name| {
         format!(
             "{name} is being rebuilt, and this change would pause the rebuild: consider \
              waiting for the rebuild to finish"
         )
     }));
-    warnings.extend(members.iter().filter_map(|&node| {
-        plan_warnings.health_warning(node, cx.cluster.ring_change_blocker(node)?)
-    }));
+    warnings.extend(
+        members
+            .iter()
+            .filter_map(|&node| plan_warnings.health_warning(node, *cluster.blockers.get(&node)?)),
+    );
     warnings.extend(plan_warnings.warnings());
-    let is_full = |node| cx.cluster.ring_change_blocker(node) == Some(ConditionKind::DiskFull);
+    let is_full = |node| cluster.blockers.get(&node) == Some(&ConditionKind::DiskFull);
     warnings.extend(nodes_stay_full_warnings(plan, &is_full));
     warnings.extend(missing_zone_warnings(plan));
+    warnings.extend(new_zone_warnings(plan));
     warnings
 }
 

@@ -1,4 +1,4 @@
-//! Keeps the ring changes that operators have staged, and plans them.
+//! Keeps the ring changes that operators have staged.
 //!
 //! Staging needs no consensus. The members merge each other's staged changes, and a commit names the digest
 //! of its plan (`ring_commands`).
@@ -6,10 +6,7 @@
 use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_model::storage::{Write, cluster_state::META_STAGED_CHANGES_KEY};
-use quorate_ring::{
-    Change, ChangePlan, ClusterConfig, Member, NodeId, NodeUuid, Phase, PlanError, RingEpoch,
-    StagedChanges,
-};
+use quorate_ring::{Change, ClusterConfig, Member, NodeId, Phase, RingEpoch, StagedChanges};
 use quorate_runtime::{
     context::{Cx, Origin},
     effect::{
@@ -22,7 +19,10 @@ use quorate_runtime::{
 use quorate_wire::{ErrorBody, ErrorCode, RingStatus, StagedChange};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{plan_capacity::DEFAULT_ZONE, staged_changes_broadcast::StagedChangesBroadcastOp};
+use super::{
+    plan_capacity::DEFAULT_ZONE, planner::PlanInputs,
+    staged_changes_broadcast::StagedChangesBroadcastOp,
+};
 
 /// This node's copy of the staged ring changes.
 #[derive(Debug)]
@@ -71,12 +71,13 @@ impl RingChangeStaging {
         }
         // A site can be removed only once no placement uses it, and placements are staged one at a time.
         if matches!(change, StagedChange::Placement { .. })
-            && plan_staged_changes(cx, &next).is_err()
+            && PlanInputs::new(cx.cluster, &next).check().is_err()
         {
             next = without_dead;
         }
         // Reject a change that yields an invalid plan now, rather than at the commit.
-        plan_staged_changes(cx, &next)
+        PlanInputs::new(cx.cluster, &next)
+            .check()
             .map_err(|error| invalid_argument_error(error.to_string()))?;
         self.staged = next;
         Ok(())
@@ -110,11 +111,11 @@ impl RingChangeStaging {
         }
     }
 
-    pub(super) fn plan_ring(&self, cx: &Cx<'_>) -> Result<ChangePlan, ErrorBody> {
+    pub(super) fn plan_inputs(&self, cx: &Cx<'_>) -> Result<PlanInputs, ErrorBody> {
         if cx.cluster.config.phase != Phase::Stable && self.staged.changes().next().is_none() {
             return Err(change_in_progress_error(cx));
         }
-        plan_staged_changes(cx, &self.staged).map_err(|error| conflict_error(error.to_string()))
+        Ok(PlanInputs::new(cx.cluster, &self.staged))
     }
 
     /// Sends the staged changes to a peer, if its copy has another `hash`.
@@ -222,7 +223,10 @@ fn combine_with_staged(
             (Change::Replace(_, member), None) if member.id == new.id => {
                 withdraw_new_node(staged, me, new.id);
             }
-            (Change::Join(member), Some(old)) if member.id == new.id => {
+            (Change::Replace(name, _), Some(old)) if name == old => {}
+            (Change::Join(member) | Change::Replace(_, member), Some(old))
+                if member.id == new.id =>
+            {
                 let name = &new.name;
                 return Err(invalid_argument_error(format!(
                     "{name} is already staged to replace {old}; nothing was changed. `ring stage zone` \
@@ -276,16 +280,6 @@ fn inherit_zone_and_weight(cx: &Cx<'_>, old: &str, mut new: Member) -> Member {
         }
     }
     new
-}
-
-/// Plans the staged changes, starting from the ring that currently serves reads.
-fn plan_staged_changes(cx: &Cx<'_>, staged: &StagedChanges) -> Result<ChangePlan, PlanError> {
-    if staged.base_epoch() != cx.cluster.config.epoch {
-        return Err(PlanError::NothingStaged);
-    }
-    let stable = cx.cluster.config.abort_or_complete_change(|_| NodeUuid::ANY);
-    let staged = staged.clone().rebased_to_epoch(stable.epoch);
-    ChangePlan::new(&stable, &staged, cx.cluster.catalogue.placements_by_bucket())
 }
 
 /// True if a change may be part of removing lost nodes, which is allowed during another ring change. The

@@ -96,6 +96,7 @@ impl Cluster {
             NodeOutput::Disconnect(_)
             | NodeOutput::Reply { .. }
             | NodeOutput::Store(_)
+            | NodeOutput::Compute(_)
             | NodeOutput::Event(_) => false,
         }
     }

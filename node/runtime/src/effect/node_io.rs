@@ -10,7 +10,7 @@ use quorate_ring::{Member, NodeId};
 use quorate_wire::{ConnectCause, CredentialUse, Response};
 
 use crate::{
-    effect::observability_event::Event,
+    effect::{computation::Computation, observability_event::Event},
     message::{Message, TrafficClass},
 };
 
@@ -52,6 +52,8 @@ pub enum NodeOutput {
     Disconnect(NodeId),
     /// Work for the store. Exactly one completion follows, unless the process dies.
     Store(Command),
+    /// Work to do while the node handles other inputs. Pass the result back, unless the process dies.
+    Compute(Computation),
     /// An event for logs, metrics and the simulator's checks. No logic may depend on it.
     Event(Event),
 }

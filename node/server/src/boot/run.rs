@@ -554,6 +554,7 @@ impl ServerComponents {
         let stop = ended.clone();
         tasks.spawn(async move { stop.run_until_cancelled(reporting.run_load_reporter()).await });
         tasks.spawn(ended.clone().run_until_cancelled_owned(host.clone().run_inbox()));
+        tasks.spawn(ended.clone().run_until_cancelled_owned(host.clone().run_computations()));
         let submitting = host.clone();
         let stop = ended.clone();
         tasks.spawn(

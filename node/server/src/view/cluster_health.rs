@@ -142,10 +142,15 @@ impl ClusterHealth {
             Condition::new("site_down", Critical, message)
                 .with_suggested_command(format!("quorate cluster check --down-site {site}"))
         }));
+        // A replacement cannot be staged during a ring change.
+        let is_stable = status.ring_state == Phase::Stable;
+        let successors =
+            if is_stable { pair_with_new_nodes(&members, nodes) } else { BTreeMap::new() };
         for node in nodes.iter().chain(&status.departed) {
             // Both sides of a network partition would otherwise be told to remove each other.
             let may_remove = has_majority && !lost_sites.contains(node.site.as_str());
-            let liveness = liveness_condition(node, is_member(node), may_remove);
+            let successor = successors.get(node.name.as_str()).copied();
+            let liveness = liveness_condition(node, is_member(node), may_remove, successor);
             let found = liveness.into_iter().chain(self_reported_conditions(node, has_majority));
             all.extend(found.map(|condition| condition.with_node(&node.name)));
         }
@@ -293,8 +298,35 @@ fn clock_conditions(
     all
 }
 
-/// Returns the condition of a node that does not respond, or is not admitted.
-fn liveness_condition(node: &NodeStatus, is_member: bool, may_remove: bool) -> Option<Condition> {
+/// Maps members that are down to nodes of their site that ask to join, one to one. Prefers a node at the
+/// member's address, and then one in its zone.
+fn pair_with_new_nodes<'a>(
+    members: &[&'a NodeStatus],
+    nodes: &'a [NodeStatus],
+) -> BTreeMap<&'a str, &'a str> {
+    let mut candidates = Vec::new();
+    for new in nodes.iter().filter(|node| node.applicant && node.state == NodeState::Joining) {
+        let down =
+            members.iter().filter(|old| old.state == NodeState::Down && old.site == new.site);
+        candidates.extend(down.map(|old| (*old, new)));
+    }
+    candidates.sort_by_key(|(old, new)| (old.address != new.address, old.zone != new.zone));
+    let (mut pairs, mut taken) = (BTreeMap::new(), BTreeSet::new());
+    for (old, new) in candidates {
+        if !pairs.contains_key(old.name.as_str()) && taken.insert(&new.name) {
+            pairs.insert(old.name.as_str(), new.name.as_str());
+        }
+    }
+    pairs
+}
+
+/// Returns the condition of a node that does not respond, or is not admitted. `successor` could replace it.
+fn liveness_condition(
+    node: &NodeStatus,
+    is_member: bool,
+    may_remove: bool,
+    successor: Option<&str>,
+) -> Option<Condition> {
     let name = &node.name;
     let remove = format!("quorate ring stage remove {name} --dead");
     let unresponsive =
@@ -310,11 +342,15 @@ fn liveness_condition(node: &NodeStatus, is_member: bool, may_remove: bool) -> O
             Condition::new("non_member_down", Info, message).with_suggested_command(remove)
         }
         NodeState::Down if may_remove => {
+            let (proviso, command) = successor.map_or((String::new(), remove), |new| {
+                let replace = format!("quorate ring stage replace {name} {new}");
+                (format!(", and you have started {new} to replace it"), replace)
+            });
             let message = format!(
                 "{name} is down or unreachable. Start it, or repair the network. If it is stopped and will \
-                 not come back"
+                 not come back{proviso}"
             );
-            Condition::new("node_down", Warning, message).with_suggested_command(remove)
+            Condition::new("node_down", Warning, message).with_suggested_command(command)
         }
         NodeState::Down => {
             Condition::new("node_down", Warning, format!("{name} is down or unreachable from here"))

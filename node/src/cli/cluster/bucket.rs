@@ -17,7 +17,7 @@ use quorate_wire::{
 };
 use serde_json::json;
 
-use super::ring_change::staged_change_lines;
+use super::ring_change::stage;
 use crate::cli::{
     failure::Failure,
     help_examples::examples,
@@ -285,8 +285,8 @@ async fn update_settings(
         return out.print(BucketView::new(&info), || vec![bucket_summary_line(&info)]);
     };
     let name = name.to_owned();
-    let staged = client.admin().stage(StagedChange::Bucket { name, target }).await;
-    let response = staged.map_err(|error| {
+    let staged = stage(client, StagedChange::Bucket { name, target }).await;
+    let outcome = staged.map_err(|error| {
         let mut failure = Failure::from(error);
         if has_settings {
             failure.message = format!(
@@ -298,8 +298,8 @@ async fn update_settings(
         failure
     })?;
     let mut json = view::to_json_value(BucketView::new(&info));
-    json["staged"] = json!(response.staged);
-    out.print(json, || [vec![bucket_summary_line(&info)], staged_change_lines(&response)].concat())
+    outcome.add_to_json(&mut json);
+    out.print(json, || [vec![bucket_summary_line(&info)], outcome.lines()].concat())
 }
 
 /// Runs `bucket list`. A bucket that cannot be read in time has an unknown size.

@@ -14,7 +14,7 @@ use quorate_server::view::{
     ring::{PlanView, TransfersView, ppm_to_fraction},
     text_formats::{format_progress, format_size},
 };
-use quorate_wire::{Limit, RingPlan, RingRequest, RingStatus, StagedChange};
+use quorate_wire::{Limit, RingPlan, RingRequest, RingStatus, StagedChange, TransferRow};
 use serde_json::{Value, json};
 
 use crate::cli::{
@@ -133,25 +133,58 @@ impl StageCommand {
         client: &Client,
         out: &mut CommandOutput,
     ) -> Result<(), Failure> {
-        let status = client.admin().stage(self.to_staged_change()).await?;
+        let outcome = stage(client, self.to_staged_change()).await?;
+        let status = &outcome.status;
         if let Self::Remove { node, .. } = self
             && status.forgotten
         {
             // The node never entered the ring, so it was removed immediately and nothing is staged.
-            let mut json = ring_state_json(&status);
+            let mut json = ring_state_json(status);
             json["forgotten"] = json!(node);
             return out.print(json, || vec![status.note.clone()]);
         }
-        out.print(ring_state_json(&status), || staged_change_lines(&status))
+        let mut json = ring_state_json(status);
+        outcome.add_to_json(&mut json);
+        out.print(json, || outcome.lines())
     }
 }
 
-/// Lists the staged changes, and the commands that come next.
-pub(super) fn staged_change_lines(status: &RingStatus) -> Vec<String> {
-    let mut lines = vec!["staged".to_owned()];
-    lines.extend(status.staged.iter().map(|change| format!("  {change}")));
-    lines.push("next   quorate ring plan        discard   quorate ring unstage".to_owned());
-    lines
+/// The result of staging a change.
+pub(super) struct StageOutcome {
+    status: RingStatus,
+    /// The changes that were staged before, and are not any more.
+    superseded: Vec<String>,
+}
+
+/// Stages a change, and finds out which earlier ones it has taken the place of.
+pub(super) async fn stage(
+    client: &Client,
+    change: StagedChange,
+) -> quorate_client::Result<StageOutcome> {
+    // The earlier changes are only information, so a failure to get them does not fail the command.
+    let mut superseded = client.admin().transfers().await.unwrap_or_default().staged;
+    let status = client.admin().stage(change).await?;
+    superseded.retain(|change| !status.staged.contains(change));
+    Ok(StageOutcome { status, superseded })
+}
+
+impl StageOutcome {
+    pub(super) fn add_to_json(&self, json: &mut Value) {
+        json["staged"] = json!(self.status.staged);
+        if !self.superseded.is_empty() {
+            json["superseded"] = json!(self.superseded);
+        }
+    }
+
+    /// Lists the staged and the superseded changes, and the commands that come next.
+    pub(super) fn lines(&self) -> Vec<String> {
+        let mut lines = vec!["staged".to_owned()];
+        lines.extend(self.status.staged.iter().map(|change| format!("  {change}")));
+        let note = |change| format!("note   this supersedes the earlier change: {change}");
+        lines.extend(self.superseded.iter().map(note));
+        lines.push("next   quorate ring plan        discard   quorate ring unstage".to_owned());
+        lines
+    }
 }
 
 fn ring_state_json(status: &RingStatus) -> Value {
@@ -310,13 +343,21 @@ pub(crate) async fn abort(client: &Client, out: &mut CommandOutput) -> Result<()
     out.print(ring_state_json(&status), || vec![ring_state_line(&status)])
 }
 
+/// Omits the number of transfers. There is one per partition and source, so it matches no figure of the plan.
+fn describe_received(row: &TransferRow) -> String {
+    match row.total {
+        0 => "nothing to receive".to_owned(),
+        total if row.done == total => format!("all, {}", format_size(row.bytes)),
+        _ => "in progress".to_owned(),
+    }
+}
+
 fn transfer_progress_lines(status: &RingStatus) -> Vec<String> {
     let columns = [
         Left("NODE"),
         Left("STATE"),
         Left("CURRENT STEP"),
-        Right("TRANSFERS"),
-        Right("BYTES"),
+        LeftIfUsed("RECEIVED"),
         Left("OLD COPIES"),
         LeftIfUsed("PROGRESS"),
     ];
@@ -328,8 +369,10 @@ fn transfer_progress_lines(status: &RingStatus) -> Vec<String> {
             row.node.clone(),
             if row.up { "up" } else { "down" }.to_owned(),
             if row.adopted { "confirmed" } else { "not confirmed" }.to_owned(),
-            reported(format!("{} of {}", row.done, row.total)),
-            reported(format_size(row.bytes)),
+            match status.state {
+                Phase::Moving => reported(describe_received(row)),
+                Phase::Stable | Phase::Switched => String::new(),
+            },
             match status.state {
                 Phase::Stable if row.clean => "none".to_owned(),
                 Phase::Stable => reported("being removed".to_owned()),
@@ -447,4 +490,30 @@ pub(crate) async fn show_or_set_transfer_share(
              time"
         )]
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn transfers_show_what_nodes_have_received_only_while_data_moves() {
+        let row = |(node, done, total): (&str, u32, u32)| TransferRow {
+            node: node.to_owned(),
+            up: true,
+            adopted: true,
+            done,
+            total,
+            bytes: 2_048,
+            ..TransferRow::default()
+        };
+        let transfers = [("n1", 0, 0), ("n2", 5, 640), ("n3", 640, 640)].map(row).to_vec();
+        let mut status = RingStatus { state: Phase::Moving, transfers, ..RingStatus::default() };
+        let lines = transfer_progress_lines(&status);
+        for (at, part) in (2..).zip(["nothing to receive", "in progress", "all, 2.0 KiB"]) {
+            assert!(lines[at].contains(part), "{lines:?}");
+        }
+        status.state = Phase::Stable;
+        assert!(!transfer_progress_lines(&status).concat().contains("RECEIVED"));
+    }
 }

@@ -5,6 +5,7 @@
 mod buckets;
 mod cluster_version;
 mod data_movement;
+mod planning;
 mod voting;
 
 use quorate_ring::{

@@ -38,12 +38,12 @@ function renderProgress(view, { note, state, epoch, transfers, stalls }) {
     state === "moving"
       ? "new owners receive data; reads use the old owners, writes need both"
       : "reads use the new owners, writes need both";
-  const heads = ["node", "state", "", "received", "progress"];
+  const heads = ["node", "state", "", "received"];
   return [
     el("p", {}, el("b", {}, note), ` · ring ${epoch}, ${state}: ${step}.`),
     ...stalls.map((text) => el("p", { class: "warn" }, `! ${text}`)),
     all && !unknown
-      ? el("div", { class: "whole" }, bar(done / all, `${done} of ${all} transfers`))
+      ? el("div", { class: "whole" }, bar(done / all, `${percent(done / all)} of the transfers`))
       : null,
     busy.length
       ? table(
@@ -68,9 +68,16 @@ function transferRow(view, row) {
     el("th", { scope: "row", class: view.colour(row.node) }, el("i", { class: "chip" }), row.node),
     el("td", { class: row.up ? "" : "bad" }, row.up ? state : `down, ${state}`),
     el("td", { class: "bar" }, row.total ? bar(row.done / row.total) : null),
-    el("td", {}, row.total ? `${row.done} of ${row.total}` : "–"),
     el("td", {}, row.progress ? progress(row.progress) : row.adopted ? bytes(row.bytes) : "–"),
   );
+}
+
+const sizeOrUnknown = (size) => (size === null ? "unknown" : bytes(size));
+
+/** Formats a figure, with an arrow if the plan changes it. */
+function change(before, after, format) {
+  const [from, to] = [before, after].map((value) => String(format(value)));
+  return from === to ? from : `${from} → ${to}`;
 }
 
 function staged(view, { staged }, plan) {
@@ -94,11 +101,13 @@ function staged(view, { staged }, plan) {
         node.before ? null : el("span", { class: "pill info" }, "new"),
       ),
       el("td", {}, node.site ? `${node.site} / ${node.zone}` : node.zone),
-      el("td", {}, String(node.before)),
-      el("td", {}, String(node.after)),
+      el("td", {}, change(node.weight_before, node.weight_after, (weight) => weight ?? "–")),
+      el("td", {}, change(node.before, node.after, String)),
       el("td", { class: "bar" }, bar(node.after / most)),
       el("td", {}, node.in ? `+${node.in}` : "·"),
       el("td", {}, node.out ? `−${node.out}` : "·"),
+      el("td", {}, change(node.bytes_before, node.bytes_after, sizeOrUnknown)),
+      el("td", {}, sizeOrUnknown(node.bytes_in)),
     ),
   );
   const size = plan.bytes === null ? "size unknown" : bytes(plan.bytes);
@@ -108,7 +117,7 @@ function staged(view, { staged }, plan) {
     el(
       "div",
       { class: "plan" },
-      table(["node", "zone", "now", "after", "", "in", "out"], rows),
+      table(["node", "zone", "weight", "partitions", "", "in", "out", "size", "receives"], rows),
       el(
         "dl",
         { class: "facts" },

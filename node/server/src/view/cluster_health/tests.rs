@@ -64,6 +64,28 @@ fn removal_is_advised_only_with_a_majority() {
 }
 
 #[test]
+fn new_node_is_recommended_as_replacement_for_one_dead_member() {
+    let advice = |up, phase| {
+        text(&assess_with(5, up, |status| {
+            status.ring_state = phase;
+            "b".clone_into(&mut status.nodes[4].zone);
+            status.nodes.push(NodeStatus {
+                name: "n6".to_owned(),
+                zone: "b".to_owned(),
+                state: NodeState::Joining,
+                applicant: true,
+                ..NodeStatus::default()
+            });
+        }))
+    };
+    let both = advice(3, Phase::Stable);
+    assert!(both.contains("replace n5 n6") && both.contains("remove n4 --dead"), "{both}");
+    for (up, phase) in [(5, Phase::Stable), (2, Phase::Stable), (3, Phase::Moving)] {
+        assert!(!advice(up, phase).contains("replace"), "{up} {phase}");
+    }
+}
+
+#[test]
 fn fallbacks_help_neither_queries_nor_listings_nor_strong_keys() {
     let failing = |members, up| -> Vec<String> {
         let all = assess(members, up).unavailable.unwrap().into_iter();
