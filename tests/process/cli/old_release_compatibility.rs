@@ -162,7 +162,11 @@ fn cluster_from_0_5_0_starts(engine: &str) {
     let dev = start(&format!("0.5.0-{engine}"));
     check_cluster(&dev);
     assert_eq!(dev.engine(1), engine);
-    dev.ok(&words("cluster finalize --yes"));
+    let finalize = "cluster finalize --yes";
+    wait_until("the status advises finalizing", || {
+        dev.ok(&words("cluster status")).json.to_string().contains(&format!("quorate {finalize}\""))
+    });
+    dev.ok(&words(finalize));
     wait_until("the status shows that the upgrade is finalized", || {
         dev.ok(&words("cluster status")).json["upgrade"] == "finalized"
     });

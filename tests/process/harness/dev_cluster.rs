@@ -270,6 +270,17 @@ impl DevCluster {
         wait_until(&format!("{args:?} succeeds"), || self.run(args).result())
     }
 
+    /// Waits until n1 reports a condition of this kind. Returns the arguments of the command that it advises.
+    #[must_use]
+    pub fn status_advice(&self, kind: &str) -> String {
+        wait_until(&format!("the status reports {kind}"), || {
+            let status = self.run_on(1, &["cluster", "status"]).json;
+            let conditions = status["health"]["conditions"].as_array()?;
+            let found = conditions.iter().find(|found| found["kind"] == kind)?;
+            Some(found["command"].as_str()?.strip_prefix("quorate ")?.to_owned())
+        })
+    }
+
     /// Plans the staged ring change, and returns the result of committing that plan.
     #[track_caller]
     pub fn commit_ring(&self) -> CliResult {

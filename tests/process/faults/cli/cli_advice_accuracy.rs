@@ -68,17 +68,8 @@ fn blocked_ring_change_names_dead_node_and_advice_unblocks_it() {
     assert!(transferred_bytes(&dev, 4) > 0, "transfers before the first scrape are counted");
 }
 
-/// Waits until n1 reports a condition of this kind, and runs the command that it recommends.
 fn follow_status_advice(dev: &DevCluster, kind: &str) -> CliResult {
-    let command = wait_until(&format!("the status reports {kind}"), || {
-        let status = dev.run_on(1, &["cluster", "status"]).json;
-        let found = status["health"]["conditions"]
-            .as_array()?
-            .iter()
-            .find(|found| found["kind"] == kind)?;
-        Some(found["command"].as_str()?.strip_prefix("quorate ")?.to_owned())
-    });
-    dev.ok(&words(&command))
+    dev.ok(&words(&dev.status_advice(kind)))
 }
 
 #[test]

@@ -46,6 +46,7 @@ fn records_of_rolled_back_data_dir_are_set_aside_for_salvage_command() {
     wait_until("the status counts the quarantined records", || {
         status_row(&dev, "n2")["quarantined"] == 2
     });
+    assert!(dev.ok(&words(&dev.status_advice("quarantine"))).json["records"].as_u64() >= Some(2));
     let replaced = ("first".to_owned(), "replaced".to_owned());
     assert_eq!(quarantined(&dev, "k"), std::slice::from_ref(&replaced));
     assert_eq!(quarantined(&dev, "m"), []);

@@ -96,6 +96,8 @@ fn partitioned_sites_serve_all_modes_and_converge_after_heal() {
             http.put("/kv/default/far?sites=all&timeout=1s", b"v", &[]).code() == "unavailable"
         });
     }
+    let impact = dev.run_on(1, &words(&dev.status_advice("site_down"))).json;
+    assert!(impact.to_string().contains("redis-1"), "{impact}");
 
     dev.ok(&["dev", "heal"]);
     dev.retry(&words("cluster wait-converged --timeout 2m"));
