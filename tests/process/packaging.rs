@@ -165,10 +165,11 @@ fn debian_package_assets_exist() {
     for asset in deb["assets"].as_array().unwrap() {
         let path = asset[0].as_str().unwrap();
         if let Some(made) = path.strip_prefix("target/release/") {
-            // Cargo builds the main program; the `release` script creates all other files.
+            // Cargo builds the programs; the `release` script creates all other files.
             let dir = made.split('/').next().unwrap();
             assert!(
-                dir == "quorate" || RELEASE_SCRIPT.contains(&format!("$manual/{dir}")),
+                RELEASE_SCRIPT.contains(&format!("--bin {dir} "))
+                    || RELEASE_SCRIPT.contains(&format!("$manual/{dir}")),
                 "{path}"
             );
             continue;

@@ -51,7 +51,7 @@ class Packages:
 
     def __init__(self, directory):
         self.directory = directory.resolve()
-        archive = self._find(f"quorate-*-{MACHINE}-linux.tar.gz")
+        self._archive = archive = self._find(f"quorate-*-{MACHINE}-linux.tar.gz")
         self.deb = self._find(f"quorate_*_{DEBIAN_ARCHITECTURE}.deb")
         self.image = self._find("quorate-*-image.tar")
         self.name = archive.name.removesuffix(".tar.gz")
@@ -92,3 +92,10 @@ class Packages:
         self.binary = directory / "quorate"
         install_program(self.binary, self._contents)
         return self
+
+    def unpack_load_generator(self):
+        """Writes `quorate-bench` beside the unpacked binary, with which it then starts and stops nodes."""
+        contents = read_member(self._archive.read_bytes(), f"{self.name}/quorate-bench")
+        if contents is None:
+            raise InvalidPackages(f"{self._archive} contains no load generator")
+        install_program(self.binary.with_name("quorate-bench"), contents)
