@@ -7,7 +7,13 @@
 //! All seconds of one run share the state of the machine at that time. So the interval understates
 //! the noise between two single runs, and the printed text warns of that.
 
-use std::{fmt::Write as _, fs, io::Write as _, iter, path::PathBuf};
+use std::{
+    fmt::{Display, Write as _},
+    fs,
+    io::Write as _,
+    iter,
+    path::{Path, PathBuf},
+};
 
 use quorate_wire::{ErrorBody, ErrorCode};
 use rand::{RngExt as _, SeedableRng as _};
@@ -15,6 +21,7 @@ use rand_pcg::Pcg64Mcg;
 use serde_json::{Value, json};
 
 use crate::{
+    errors::usage_error,
     options::{CompareFormat, CompareOptions},
     terminal::table,
     units,
@@ -120,25 +127,24 @@ impl MetricComparison {
     }
 }
 
+/// Reads a file that `run --json` has written.
+pub(crate) fn read_results(path: &Path) -> Result<Value, ErrorBody> {
+    let invalid = |error: &dyn Display| usage_error(format!("{}: {error}", path.display()));
+    let text = fs::read_to_string(path).map_err(|error| invalid(&error))?;
+    let run: Value = serde_json::from_str(&text).map_err(|error| invalid(&error))?;
+    if run["series"].as_array().is_none_or(Vec::is_empty) {
+        return Err(invalid(
+            &"the file has no per-second samples; use a file written by `quorate-bench run --json`",
+        ));
+    }
+    Ok(run)
+}
+
 /// Reads the JSON files of the runs, and prints their comparison.
 pub(crate) fn run(options: &CompareOptions) -> Result<(), ErrorBody> {
-    let read = |path: &PathBuf| {
-        let invalid = |error: String| {
-            let message = format!("{}: {error}", path.display());
-            ErrorBody::new(ErrorCode::InvalidArgument, message)
-        };
-        let text = fs::read_to_string(path).map_err(|error| invalid(error.to_string()))?;
-        let run: Value = serde_json::from_str(&text).map_err(|error| invalid(error.to_string()))?;
-        if run["series"].as_array().is_none_or(Vec::is_empty) {
-            return Err(invalid(
-                "the file has no per-second samples; use a file written by `quorate-bench run \
-                 --json`"
-                    .to_owned(),
-            ));
-        }
-        Ok(run)
+    let all = |paths: &[PathBuf]| {
+        paths.iter().map(|path| read_results(path)).collect::<Result<Vec<_>, _>>()
     };
-    let all = |paths: &[PathBuf]| paths.iter().map(read).collect::<Result<Vec<_>, _>>();
     let a = all(&options.a)?;
     let b = all(&options.b)?;
     let comparison = compare(&a, &b);
@@ -147,6 +153,11 @@ pub(crate) fn run(options: &CompareOptions) -> Result<(), ErrorBody> {
             let differing = ["workload", "clients", "records", "value_bytes", "loop", "rate"]
                 .into_iter()
                 .filter(|name| a[0][*name] != b[0][*name])
+                // Older files lack this field.
+                .chain(
+                    ((a[0]["shared_keys"] == true) != (b[0]["shared_keys"] == true))
+                        .then_some("shared_keys"),
+                )
                 .collect::<Vec<_>>();
             let mut text = comparison.text("A", "B");
             if !differing.is_empty() {

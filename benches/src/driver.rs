@@ -15,7 +15,8 @@ mod tcp;
 use std::{fmt::Debug, future::Future, str::FromStr, time::Duration};
 
 use bytes::Bytes;
-use quorate_wire::{ErrorBody, ErrorCode};
+use quorate_wire::{ErrorBody, ErrorCode, Mode};
+use serde::{Deserialize, Serialize};
 
 use crate::saved_records::SavedContext;
 
@@ -25,7 +26,7 @@ pub(crate) const ETCD_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long the etcd driver keeps retrying. This is also the default timeout of Quorate's client library.
 pub(crate) const ETCD_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A store under load. All clients of a run share one driver, and call it concurrently.
+/// A store under load. All clients on a thread share one driver, and call it concurrently.
 pub(crate) trait Driver: Debug + Send + Sync + 'static {
     /// The state that a client passes from a key's last response to its next write, such as a causal context.
     /// `()` if the store needs none.
@@ -61,12 +62,24 @@ pub(crate) trait Driver: Debug + Send + Sync + 'static {
         async { Err(unsupported("workload counter is supported only for quorate")) }
     }
 
+    /// Identifies what is measured, as far as the protocol reveals it.
+    fn store(&self) -> StoreIdentity {
+        StoreIdentity::default()
+    }
+
     /// Closes the connections.
     fn close(&self) -> impl Future<Output = ()> + Send;
 }
 
 fn unsupported(message: &str) -> ErrorBody {
     ErrorBody::new(ErrorCode::InvalidArgument, message)
+}
+
+/// The cluster and the kind of bucket that a run has measured.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct StoreIdentity {
+    pub(crate) cluster: Option<String>,
+    pub(crate) bucket_mode: Option<Mode>,
 }
 
 /// The result of a read.
@@ -104,6 +117,15 @@ pub(crate) struct Servers {
     pub(crate) password: Option<String>,
     /// Process ids, if the store runs on this machine.
     pub(crate) pids: Vec<u32>,
+}
+
+impl Servers {
+    /// Returns the servers in another order, so that not every thread connects to the same one first.
+    pub(crate) fn rotated(&self, thread: usize) -> Self {
+        let mut servers = self.clone();
+        servers.addresses.rotate_left(thread % self.addresses.len());
+        servers
+    }
 }
 
 impl TargetStore {

@@ -14,12 +14,23 @@ const TEMPLATE: &str = include_str!("report.html");
 /// Returns the HTML page for the JSON of a run.
 pub(crate) fn report_page(results: &Value) -> String {
     // In a script element only `<` needs escaping, since only a tag can end the element.
-    let data = results.to_string().replace('<', "\\u003c");
+    let data = without_histograms(results.clone()).to_string().replace('<', "\\u003c");
     let title = format!("{} · workload {}", text(&results["target"]), text(&results["workload"]));
     let (before, rest) = TEMPLATE.split_once("{{summary}}").unwrap_or((TEMPLATE, ""));
     let (middle, after) = rest.split_once("{{data}}").unwrap_or((rest, ""));
     let before = before.replace("{{title}}", &escape(&title));
     [&before, &*summary(results), middle, &*data, after].concat()
+}
+
+/// Removes what only `merge` needs. It would make the page several times as large.
+fn without_histograms(mut results: Value) -> Value {
+    for second in results["series"].as_array_mut().into_iter().flatten() {
+        second.as_object_mut().map(|second| second.remove("histograms"));
+    }
+    for other in results["also"].as_array_mut().into_iter().flatten() {
+        *other = without_histograms(other.take());
+    }
+    results
 }
 
 /// Returns a page in the same style that shows an SVG image and preformatted text.

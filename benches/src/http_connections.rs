@@ -20,8 +20,8 @@ use tokio::{
 
 use crate::{
     driver::{Driver as _, Servers, http::Http},
+    errors::internal_error,
     options::ConnectionsOptions,
-    runner::internal_error,
     system_stats::{ProcessUsage, Processes},
 };
 

@@ -8,16 +8,20 @@
 mod acked_write_checker;
 mod compare_runs;
 mod driver;
+mod errors;
 mod fault;
 mod html;
 mod http_connections;
 mod key_distribution;
 mod key_value_generator;
 mod line_plot;
+mod load_threads;
+mod merge_runs;
 mod message_and_sync_counts;
 mod options;
 mod progress;
 mod quorum_staleness;
+mod rate_search;
 mod report;
 mod request_pacer;
 mod runner;
@@ -34,20 +38,21 @@ use std::{process::ExitCode, time::Duration};
 use clap::Parser as _;
 use quorate_wire::ErrorBody;
 
+use errors::internal_error;
 use options::{BenchCli, BenchCommand, RunOptions};
-use report::FaultEvent;
-use runner::internal_error;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     let verb = BenchCli::parse().verb;
-    if cfg!(debug_assertions) && !matches!(verb, BenchCommand::Compare(_)) {
+    if cfg!(debug_assertions) && !matches!(verb, BenchCommand::Compare(_) | BenchCommand::Merge(_))
+    {
         terminal::warn_unoptimised("the load generator");
     }
     let outcome = match verb {
-        BenchCommand::Run(options) => run(*options),
+        BenchCommand::Run(options) => block_on(run(*options)),
+        BenchCommand::Merge(options) => merge_runs::run(&options),
         BenchCommand::Compare(options) => compare_runs::run(&options).map(|()| true),
         BenchCommand::Connections(options) => block_on(http_connections::run(&options)),
         BenchCommand::Peers(options) => block_on(store_comparison::run(&options)),
@@ -63,12 +68,23 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the load. Returns false if a write was lost or applied twice, an overwritten value reappeared, or
-/// a fault could not be injected.
-fn run(options: RunOptions) -> Result<bool, ErrorBody> {
-    let report = block_on(runner::run(&options.validated()?))?;
-    report.publish().map_err(internal_error)?;
-    Ok(report.has_no_anomalies() && !report.events.iter().any(FaultEvent::has_failed))
+/// Runs the load, and publishes its report. Returns false if the report shows a failure.
+async fn run(options: RunOptions) -> Result<bool, ErrorBody> {
+    let options = options.validated()?;
+    let running = Box::pin(runner::run(&options));
+    let report = if options.fault.is_some() {
+        // Dropping the run reverts its faults, so that Ctrl-C does not leave the cluster broken.
+        let interrupted = terminal::shutdown_signal().map_err(internal_error)?;
+        tokio::select! {
+            biased;
+            () = interrupted => Err(internal_error("interrupted; no results were written")),
+            report = running => report,
+        }
+    } else {
+        running.await
+    }?;
+    report.publish(&options.outputs).map_err(internal_error)?;
+    Ok(report.is_success())
 }
 
 /// Runs a future on this thread.

@@ -24,9 +24,7 @@ pub(crate) struct TrafficCounters {
 impl TrafficCounters {
     /// Reads the metrics of the node with this `node.toml`. Returns `None` if it does not respond.
     pub(crate) fn scrape_node(config: &Path) -> Option<Self> {
-        let config = fs::read_to_string(config).ok()?;
-        let address = config.lines().find_map(|line| line.strip_prefix("http = "))?;
-        let address: SocketAddr = address.trim_matches('"').parse().ok()?;
+        let address = http_address(&fs::read_to_string(config).ok()?)?;
         let mut stream = TcpStream::connect_timeout(&address, TIMEOUT).ok()?;
         stream.set_read_timeout(Some(TIMEOUT)).ok()?;
         let request =
@@ -48,6 +46,12 @@ impl TrafficCounters {
             syncs: self.syncs.checked_sub(earlier.syncs)?,
         })
     }
+}
+
+/// Returns the HTTP address in a `node.toml` that `quorate dev` has written.
+pub(crate) fn http_address(config: &str) -> Option<SocketAddr> {
+    let address = config.lines().find_map(|line| line.strip_prefix("http = "))?;
+    address.trim_matches('"').parse().ok()
 }
 
 fn parse(response: &str) -> Option<TrafficCounters> {

@@ -8,14 +8,24 @@ use std::{
 };
 
 use bytesize::ByteSize;
-use clap::{Args, Parser, Subcommand, ValueEnum, value_parser};
+use clap::{Args, Parser, Subcommand, ValueEnum, builder::ArgPredicate, value_parser};
 use humantime::parse_duration;
 use quorate_wire::{ErrorBody, ErrorCode, frame::VALUE_BYTES_MAX};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use tokio::sync::Notify;
 
 use crate::{
     driver::TargetStore, fault::FaultSchedule, key_value_generator::VALUE_BYTES_MIN, units,
 };
+
+/// How long `--verify` waits for a missing write. It may still be in an undelivered hint.
+const LOST_AFTER: Duration = Duration::from_secs(30);
+const RUN_EXAMPLES: &str = "\
+Examples:
+  quorate-bench run --workload a --report run.html
+  quorate-bench run --workload a --max-p99 10ms --report search.html
+  quorate-bench run --workload a --shared-keys --verify --fault \"cut n3 @10s, heal @20s\"";
 
 /// Generate load on a cluster, and measure throughput and latency.
 #[derive(Debug, Parser)]
@@ -29,17 +39,23 @@ pub(crate) struct BenchCli {
 pub(crate) enum BenchCommand {
     /// Run one workload.
     ///
-    /// Exits with status 1 if a value is lost, duplicated or resurrected, a fault cannot be injected,
-    /// a file cannot be written, or an internal error occurs.
+    /// Exits with status 1 if a value is lost, duplicated or resurrected, the run cannot be verified, a
+    /// fault fails, no rate meets --max-p99, a file cannot be written, or an internal error occurs.
+    #[command(after_help = RUN_EXAMPLES)]
     Run(Box<RunOptions>),
+    /// Merge simultaneous runs on several machines into one report.
+    ///
+    /// The runs need the same workload and store, and clocks that agree. Throughput and latency come
+    /// from the seconds in which all of them ran. Exits with status 1 if one of the runs has failed.
+    Merge(MergeOptions),
     /// Compare two runs, and show whether the differences are statistically significant.
     Compare(CompareOptions),
     /// Start Quorate, etcd and Valkey in turn, run the same workload on each, and print a
     /// comparison.
     ///
     /// Requires `etcd` and `valkey-server` in PATH, and `quorate` in PATH or in the same directory
-    /// as this program. Runs YCSB A, B and C on a million records of 1 kB, which takes 25 minutes
-    /// plus the time to load each store. `--quick` takes about five minutes.
+    /// as this program. Runs YCSB A, B and C on a million records of 1 kB, in three rounds. That
+    /// takes 75 minutes plus the time to load each store. `--quick` takes about five minutes.
     Peers(PeersOptions),
     /// Measure the cost of thousands of HTTP connections and long-poll requests on a `quorate dev`
     /// node.
@@ -73,12 +89,37 @@ pub(crate) struct QuorumsOptions {
     #[arg(long)]
     pub(crate) sloppy: bool,
     /// Faults to inject into a `quorate dev` cluster, for example "kill n2 @10s, start n2 @20s":
-    /// kill, start, stop, pause or resume. Remaining faults are reverted at the end.
+    /// kill, start, stop, pause, resume, cut or heal. Remaining faults are reverted at the end.
     #[arg(long)]
     pub(crate) fault: Option<FaultSchedule>,
     /// Directory of the `quorate dev` cluster; by default the profile's directory.
     #[arg(long)]
     pub(crate) dir: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) outputs: Outputs,
+}
+
+impl QuorumsOptions {
+    /// Fails if the options contradict each other, or if an output path is invalid.
+    pub(crate) fn check(&self) -> Result<(), ErrorBody> {
+        self.outputs.check()?;
+        check_duration(self.duration, self.fault.as_ref())
+    }
+}
+
+/// The options of `quorate-bench merge`.
+#[derive(Debug, Args)]
+pub(crate) struct MergeOptions {
+    /// The files that `run --json` has written.
+    #[arg(num_args = 2.., required = true)]
+    pub(crate) files: Vec<PathBuf>,
+    #[command(flatten)]
+    pub(crate) outputs: Outputs,
+}
+
+/// The files for the results of a command.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct Outputs {
     /// Where to write the HTML report, one self-contained file.
     #[arg(long)]
     pub(crate) report: Option<PathBuf>,
@@ -87,30 +128,28 @@ pub(crate) struct QuorumsOptions {
     pub(crate) json: Option<PathBuf>,
 }
 
-impl QuorumsOptions {
-    /// Fails if the options contradict each other, or if an output path is invalid.
+impl Outputs {
+    /// Fails if a path is invalid.
     pub(crate) fn check(&self) -> Result<(), ErrorBody> {
-        check_outputs(self.json.as_deref(), self.report.as_deref())?;
-        check_duration(self.duration, self.fault.as_ref())
+        let (json, report) = (self.json.as_deref(), self.report.as_deref());
+        let mut paths = json.into_iter().chain(report);
+        let misplaced = paths.find(|path| {
+            path.is_dir()
+                || path.to_string_lossy().ends_with('/')
+                || !path.with_file_name(".").is_dir()
+        });
+        let [json_file, report_file] = [json, report].map(|path| std::path::absolute(path?).ok());
+        let message = if let Some(path) = misplaced {
+            format!("cannot write {}: specify a file in an existing directory", path.display())
+        } else if report == Some(Path::new("-")) {
+            "--report requires a file name; only --json accepts `-` for stdout".to_owned()
+        } else if json_file.is_some() && json_file == report_file {
+            "--json and --report must name different files".to_owned()
+        } else {
+            return Ok(());
+        };
+        Err(ErrorBody::new(ErrorCode::InvalidArgument, message))
     }
-}
-
-fn check_outputs(json: Option<&Path>, report: Option<&Path>) -> Result<(), ErrorBody> {
-    let mut paths = json.into_iter().chain(report);
-    let misplaced = paths.find(|path| {
-        path.is_dir() || path.to_string_lossy().ends_with('/') || !path.with_file_name(".").is_dir()
-    });
-    let [json_file, report_file] = [json, report].map(|path| std::path::absolute(path?).ok());
-    let message = if let Some(path) = misplaced {
-        format!("cannot write {}: specify a file in an existing directory", path.display())
-    } else if report == Some(Path::new("-")) {
-        "--report requires a file name; only --json accepts `-` for stdout".to_owned()
-    } else if json_file.is_some() && json_file == report_file {
-        "--json and --report must name different files".to_owned()
-    } else {
-        return Ok(());
-    };
-    Err(ErrorBody::new(ErrorCode::InvalidArgument, message))
 }
 
 fn check_duration(duration: Duration, faults: Option<&FaultSchedule>) -> Result<(), ErrorBody> {
@@ -147,7 +186,8 @@ pub(crate) struct ConnectionsOptions {
 }
 
 /// The mix of operations. The letters are those of YCSB.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub(crate) enum OpMix {
     /// Half gets, half puts.
     A,
@@ -179,7 +219,8 @@ impl OpMix {
 }
 
 /// The distribution from which clients draw records.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub(crate) enum KeyDist {
     /// Few records get most of the requests: YCSB's scrambled Zipfian, exponent 0.99.
     Zipf,
@@ -190,7 +231,8 @@ pub(crate) enum KeyDist {
 }
 
 /// An inclusive range of value sizes, in bytes. Each put draws its size uniformly.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(into = "Value", try_from = "Value")]
 pub(crate) struct SizeRange {
     pub(crate) min: usize,
     pub(crate) max: usize,
@@ -216,10 +258,57 @@ impl FromStr for SizeRange {
     }
 }
 
+impl From<SizeRange> for Value {
+    fn from(SizeRange { min, max }: SizeRange) -> Self {
+        if min == max { min.into() } else { format!("{min}..{max}").into() }
+    }
+}
+
+impl TryFrom<Value> for SizeRange {
+    type Error = String;
+
+    fn try_from(json: Value) -> Result<Self, String> {
+        json.to_string().trim_matches('"').parse()
+    }
+}
+
 impl std::fmt::Display for SizeRange {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let [min, max] = [self.min, self.max].map(|bytes| units::size(bytes as u64));
         if self.min == self.max { write!(f, "{min}") } else { write!(f, "{min} to {max}") }
+    }
+}
+
+/// The options that define the load, as a report states them.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct LoadSettings {
+    pub(crate) workload: OpMix,
+    pub(crate) shared_keys: bool,
+    pub(crate) key_dist: KeyDist,
+    pub(crate) records: usize,
+    pub(crate) value_bytes: SizeRange,
+    pub(crate) clients: usize,
+    pub(crate) rate: Option<u64>,
+    pub(crate) r: Option<u8>,
+    pub(crate) w: Option<u8>,
+    pub(crate) sites: Option<quorate_client::Sites>,
+}
+
+impl LoadSettings {
+    /// Describes the load in one line.
+    pub(crate) fn describe(&self) -> String {
+        let pacing = self.rate.map_or_else(
+            || "closed loop".to_owned(),
+            |rate| format!("open loop of {} op/s", units::count(rate)),
+        );
+        format!(
+            "workload {} · {pacing} · {} clients · {} {}records of {}",
+            self.workload.name(),
+            units::count(self.clients as u64),
+            units::count(self.records as u64),
+            if self.shared_keys { "shared " } else { "" },
+            self.value_bytes,
+        )
     }
 }
 
@@ -258,6 +347,10 @@ pub(crate) struct RunOptions {
     /// Distribution of requests over records; by default latest for workload d and zipf for the others.
     #[arg(long, value_enum)]
     pub(crate) key_dist: Option<KeyDist>,
+    /// Let all clients write the same records. Each put then reads its record first, and is repeated
+    /// after a conflict. By default, a record has one writer, which remembers its context.
+    #[arg(long)]
+    pub(crate) shared_keys: bool,
     /// Number of clients; each has at most one operation in progress.
     #[arg(long, default_value_t = 64)]
     pub(crate) clients: usize,
@@ -265,8 +358,14 @@ pub(crate) struct RunOptions {
     /// measured from each operation's scheduled start.
     #[arg(long)]
     pub(crate) rate: Option<u64>,
+    /// Find the highest rate at which p99 stays below this limit, for example 10ms, and plot latency
+    /// against load. Takes about ten measurements, and changes the default of --duration to 10s.
+    #[arg(long, value_name = "LATENCY", value_parser = parse_duration)]
+    #[arg(conflicts_with_all = ["rate", "fault", "also"])]
+    pub(crate) max_p99: Option<Duration>,
     /// Length of the measurement, for example 30s or 2m.
     #[arg(long, default_value = "30s", value_parser = parse_duration)]
+    #[arg(default_value_if("max_p99", ArgPredicate::IsPresent, "10s"))]
     pub(crate) duration: Duration,
     /// How long the same load runs before the measurement starts.
     #[arg(long, default_value = "0s", value_parser = parse_duration)]
@@ -283,8 +382,9 @@ pub(crate) struct RunOptions {
     /// Read every record at the end, and count lost, stale, duplicated and resurrected values.
     #[arg(long)]
     pub(crate) verify: bool,
-    /// Faults to inject into a `quorate dev` cluster, for example
-    /// "kill n2 @10s, start n2 @20s": kill, start, stop, pause or resume.
+    /// Faults to inject into a `quorate dev` cluster, for example "kill n2 @10s, start n2 @20s" or
+    /// "cut n1,n2 @10s, heal @20s". A node can also stop, pause or resume. A remaining cut is healed at
+    /// the end, before --verify.
     #[arg(long)]
     pub(crate) fault: Option<FaultSchedule>,
     /// Directory of the `quorate dev` cluster; by default the profile's directory.
@@ -298,16 +398,15 @@ pub(crate) struct RunOptions {
     /// `?pid=P,...` to measure the CPU time of its processes.
     #[arg(long)]
     pub(crate) also: Vec<TargetStore>,
-    /// Where to write the HTML report, one self-contained file.
-    #[arg(long)]
-    pub(crate) report: Option<PathBuf>,
-    /// Where to write the results as JSON, `-` for stdout.
-    #[arg(long)]
-    pub(crate) json: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) outputs: Outputs,
     /// Whether the etcd driver retries gets and puts on other members.
     #[arg(skip)]
     #[cfg_attr(not(feature = "etcd"), allow(dead_code, reason = "only for etcd"))]
     pub(crate) retries_etcd_requests: bool,
+    /// How long a missing write has to appear before it counts as lost.
+    #[arg(skip = LOST_AFTER)]
+    pub(crate) lost_after: Duration,
     /// Notified when the records exist and the warm-up begins.
     #[arg(skip)]
     pub(crate) load_started: Arc<Notify>,
@@ -317,7 +416,7 @@ pub(crate) struct RunOptions {
 #[derive(Clone, Debug, Args)]
 pub(crate) struct PeersOptions {
     /// Instead of throughput, compare the latency of Quorate and etcd while one server is killed or
-    /// paused. Changes the defaults to 3 rounds, 12s and 1000 records of 100 bytes. Does not require Valkey.
+    /// paused. Changes the defaults to 12s and 1000 records of 100 bytes. Does not require Valkey.
     #[arg(long)]
     pub(crate) failover: bool,
     /// Measure only puts and gets, on data that fits in the caches. Changes the defaults to 5 rounds, 2s
@@ -328,9 +427,9 @@ pub(crate) struct PeersOptions {
     /// measurements; or with --failover, latency over time.
     #[arg(long)]
     pub(crate) report: Option<PathBuf>,
-    /// How many times each store is started and measured; the table shows the medians.
-    #[arg(long, default_value_t = 1, value_parser = value_parser!(u32).range(1..))]
-    #[arg(default_value_ifs = [("failover", "true", "3"), ("quick", "true", "5")])]
+    /// How many times each store is started and measured; the table shows the medians and ranges.
+    #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..))]
+    #[arg(default_value_if("quick", "true", "5"))]
     pub(crate) rounds: u32,
     /// Duration of each measurement.
     #[arg(long, default_value = "60s", value_parser = parse_duration)]
@@ -397,7 +496,9 @@ impl PeersOptions {
             value_bytes: self.value_bytes,
             key_dist: None,
             clients: self.clients,
+            shared_keys: false,
             rate: None,
+            max_p99: None,
             duration: self.duration,
             warm_up: self.warm_up,
             r: None,
@@ -408,8 +509,8 @@ impl PeersOptions {
             dir: None,
             target: TargetStore::Quorate,
             also: Vec::new(),
-            report: self.report.clone(),
-            json: None,
+            outputs: Outputs { report: self.report.clone(), json: None },
+            lost_after: LOST_AFTER,
             retries_etcd_requests: false,
             load_started: Arc::default(),
         };
@@ -444,17 +545,26 @@ impl RunOptions {
     /// Returns the options unchanged, or an error if they are out of range or contradict each other.
     pub(crate) fn validated(self) -> Result<Self, ErrorBody> {
         let needs_records = format!(
-            "each client needs its own record: --records must be at least {}",
+            "each client needs its own record: --records must be at least {}, or use --shared-keys",
             self.clients
         );
         let too_small = format!(
             "--value-bytes must be at least {VALUE_BYTES_MIN}, so that every value is unique"
         );
         check_duration(self.duration, self.fault.as_ref())?;
-        check_outputs(self.json.as_deref(), self.report.as_deref())?;
+        self.outputs.check()?;
         let problems = [
             (self.clients == 0, "--clients must be at least 1"),
-            (self.records < self.clients && self.workload != OpMix::Counter, &*needs_records),
+            (
+                self.records < self.clients && self.workload != OpMix::Counter && !self.shared_keys,
+                &*needs_records,
+            ),
+            (
+                self.shared_keys
+                    && !matches!(self.workload, OpMix::A | OpMix::B | OpMix::F | OpMix::Put),
+                "--shared-keys needs a workload that overwrites records: a, b, f or put",
+            ),
+            (self.max_p99 == Some(Duration::ZERO), "--max-p99 must be greater than zero"),
             (
                 self.workload == OpMix::Patch
                     && (self.target != TargetStore::Quorate || !self.also.is_empty()),
@@ -478,19 +588,23 @@ impl RunOptions {
         }
     }
 
-    /// Describes the load in one line.
-    pub(crate) fn describe(&self) -> String {
-        let pacing = self.rate.map_or_else(
-            || "closed loop".to_owned(),
-            |rate| format!("open loop of {} op/s", units::count(rate)),
-        );
-        format!(
-            "workload {} · {pacing} · {} clients · {} records of {}",
-            self.workload.name(),
-            units::count(self.clients as u64),
-            units::count(self.records as u64),
-            self.value_bytes,
-        )
+    pub(crate) fn load(&self) -> LoadSettings {
+        let Self {
+            workload, shared_keys, records, value_bytes, clients, rate, r, w, sites, ..
+        } = *self;
+        let key_dist = self.distribution();
+        LoadSettings {
+            workload,
+            shared_keys,
+            key_dist,
+            records,
+            value_bytes,
+            clients,
+            rate,
+            r,
+            w,
+            sites,
+        }
     }
 
     /// Returns the distribution of `--key-dist`, or the workload's default.
@@ -511,21 +625,22 @@ impl RunOptions {
     }
 }
 
+/// Parses and checks the arguments of `quorate-bench run`.
+#[cfg(test)]
+pub(crate) fn parse_run(line: &str) -> Result<RunOptions, ErrorBody> {
+    let words = shlex::split(&format!("quorate-bench run {line}")).unwrap();
+    let BenchCommand::Run(run) = BenchCli::try_parse_from(words).unwrap().verb else {
+        panic!("a run was asked for");
+    };
+    run.validated()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn run(args: &[&str]) -> Result<RunOptions, ErrorBody> {
-        let cli = BenchCli::try_parse_from([&["quorate-bench", "run"], args].concat()).unwrap();
-        match cli.verb {
-            BenchCommand::Run(run) => run.validated(),
-            BenchCommand::Compare(_)
-            | BenchCommand::Peers(_)
-            | BenchCommand::Connections(_)
-            | BenchCommand::Quorums(_) => {
-                panic!("a run was asked for")
-            }
-        }
+        parse_run(&shlex::try_join(args.iter().copied()).unwrap())
     }
 
     #[test]
@@ -544,6 +659,7 @@ mod tests {
             &["--value-bytes", "15"],
             &["--duration", "0s"],
             &["--rate", "0"],
+            &["--max-p99", "0s"],
             &["--duration", "5s", "--fault", "kill n1 @5s"],
         ] {
             let args = [&["--workload", "put"], args].concat();

@@ -1,11 +1,16 @@
 //! Shows the progress of a run on stderr: a few lines that are redrawn each second in a terminal,
 //! or one new line a second elsewhere.
 
-use std::fmt::Write as _;
+use std::{fmt::Write as _, time::Duration};
 
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 
-use crate::{options::RunOptions, report::IntervalSample, terminal::print_note, units};
+use crate::{
+    fault::FaultEvent,
+    report::{IntervalSample, RunReport},
+    terminal::print_note,
+    units,
+};
 
 /// Number of seconds in the sparkline.
 const SPARKLINE_WIDTH: usize = 40;
@@ -24,17 +29,23 @@ pub(crate) struct ProgressDisplay {
     bar: ProgressBar,
     /// The throughput of the last seconds, oldest first.
     rates: Vec<f64>,
+    events_printed: usize,
 }
 
 impl ProgressDisplay {
-    pub(crate) fn new(run: &RunOptions, target: &str) -> Self {
+    pub(crate) fn new(report: &RunReport, duration: Duration) -> Self {
         let template = "{prefix}\n{bar:40} {pos}/{len} s\n{msg}";
-        let bar = progress_bar(run.duration.as_secs(), template);
-        Self { bar: bar.with_prefix(format!("{target} · {}", run.describe())), rates: Vec::new() }
+        let bar = progress_bar(duration.as_secs(), template);
+        let bar = bar.with_prefix(format!("{} · {}", report.target, report.load.describe()));
+        Self { bar, rates: Vec::new(), events_printed: 0 }
     }
 
-    /// Shows the results of one more second.
-    pub(crate) fn show(&mut self, sample: &IntervalSample) {
+    /// Shows the results of one more second, and prints the new ones among the fault `events` above them.
+    pub(crate) fn show(&mut self, sample: &IntervalSample, events: &[FaultEvent]) {
+        for event in &events[self.events_printed..] {
+            self.bar.suspend(|| print_note(&event.text()));
+        }
+        self.events_printed = events.len();
         if self.bar.is_hidden() {
             return print_note(&format!("{:>5.0} s   {}", sample.at, format_sample(sample, "   ")));
         }
@@ -48,11 +59,6 @@ impl ProgressDisplay {
         let summary = format_sample(sample, "\n");
         self.bar.set_message(format!("{sparks}{phase}\n{summary}"));
     }
-
-    /// Prints a permanent line above the display.
-    pub(crate) fn print_line(&self, text: &str) {
-        self.bar.suspend(|| print_note(text));
-    }
 }
 
 /// Formats the throughput, latencies and errors of a second, with `separator` between them.
@@ -62,6 +68,13 @@ fn format_sample(sample: &IntervalSample, separator: &str) -> String {
         let [p50, p99, max] =
             [0.5, 0.99, 1.0].map(|at| units::latency(histogram.value_at_quantile(at)));
         let _ = write!(text, "{separator}{name} p50 {p50}, p99 {p99}, max {max}");
+    }
+    let contention = sample.stats.contention;
+    if contention.has_occurred() {
+        let (percent, conflicts) =
+            (contention.percent_with_siblings(), units::count(contention.conflicts));
+        let _ =
+            write!(text, "{separator}siblings in {percent:.1} % of reads, {conflicts} conflicts");
     }
     let _ = write!(text, "{separator}errors: {}", sample.stats.errors_text());
     if sample.backlog > 0 {

@@ -16,7 +16,7 @@ mod results;
 use std::{
     path::Path,
     pin::pin,
-    sync::{Arc, PoisonError},
+    sync::Arc,
     thread,
     time::{Duration, Instant},
 };
@@ -30,7 +30,6 @@ use quorate_wire::{ErrorBody, ErrorCode};
 use rand::{RngExt as _, SeedableRng as _, seq::SliceRandom as _};
 use rand_pcg::Pcg64Mcg;
 use tokio::{
-    sync::oneshot,
     task::JoinSet,
     time::{interval, sleep},
 };
@@ -38,11 +37,12 @@ use tokio::{
 use self::results::{ProbeOutcome, ProbeRead, QuorumResults};
 use crate::{
     driver::quorate::{connect, warn_of_unoptimised_nodes},
-    fault,
+    errors::internal_error,
+    fault::FaultInjector,
     options::QuorumsOptions,
     progress::progress_bar,
     request_pacer::Pacer,
-    runner::{FaultLog, cluster_dir, internal_error, profile_path, spawn_faults},
+    runner::{check_faults, cluster_dir, profile_path},
     terminal::{print_note, shutdown_signal},
 };
 
@@ -67,6 +67,7 @@ pub(crate) async fn run(options: &QuorumsOptions) -> Result<bool, ErrorBody> {
     options.check()?;
     let profile = profile_path(options.profile.as_deref(), options.dir.as_deref())?;
     let dir = cluster_dir(options.dir.as_deref(), &profile);
+    check_faults(options.fault.as_ref(), &profile, &dir).await?;
     let client = connect(&profile).await?;
     warn_of_unoptimised_nodes(&client).await;
     // From here on, a signal ends only the measurement, and never the creation or removal of the bucket.
@@ -139,38 +140,22 @@ async fn measure<'a>(
     interrupted: impl Future<Output = ()>,
 ) -> Result<QuorumResults<'a>, ErrorBody> {
     let mut results = QuorumResults::new(options, clients.n, clients.readers[0].site());
-    let pace = Arc::new(Pacer::new(Some(options.rate)));
+    let pace = Arc::new(Pacer::new(Some(options.rate), options.duration));
     // The thread exits when `pace.stop()` is called.
     thread::spawn({
         let pace = pace.clone();
         move || pace.release_due_ops()
     });
-    let events = FaultLog::default();
-    let (running, ended) = oneshot::channel::<()>();
-    let schedule = options.fault.as_ref();
-    let faults = spawn_faults(schedule, dir, Instant::now(), &events, ended);
+    let faults = FaultInjector::start(options.fault.as_ref(), dir, Instant::now());
     let outcome = tokio::select! {
         biased; // A signal must not wait for probes.
         () = interrupted => Err(internal_error("interrupted; no results were written")),
         outcome = run_probes(clients, &pace, options.duration, &mut results) => outcome,
     };
     pace.stop();
-    if outcome.is_err() {
-        drop(running);
-    }
-    faults.await.map_err(internal_error)?;
-    results.events = std::mem::take(&mut events.lock().unwrap_or_else(PoisonError::into_inner));
-    if let Some(schedule) = schedule {
-        let injected = schedule.faults().iter().zip(&results.events);
-        let injected = injected.filter_map(|(fault, event)| event.error.is_none().then_some(fault));
-        for fault in fault::recovery_actions(injected) {
-            print_note(&format!("reverting a fault: {}", fault.name()));
-            if let Err(error) = fault.inject(dir) {
-                print_note(&error);
-            }
-        }
-    }
-    outcome.map(|()| results)
+    outcome?;
+    results.events = faults.wait().await;
+    Ok(results)
 }
 
 /// Starts probes for `duration`, and waits for the last of them.

@@ -3,10 +3,15 @@
 //! Histograms have three significant digits, from a microsecond to a minute, so that their memory
 //! does not depend on the number of operations.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{borrow::Cow, collections::BTreeMap, time::Duration};
 
-use hdrhistogram::Histogram;
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use hdrhistogram::{
+    Histogram,
+    serialization::{Deserializer, Serializer as _, V2DeflateSerializer},
+};
 use quorate_wire::ErrorBody;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use crate::{acked_write_checker::ReadCheck, units};
@@ -26,19 +31,74 @@ pub(crate) enum OpKind {
     ReadModifyWrite,
 }
 
+/// The traces of concurrent writes to the same record.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Contention {
+    /// Successful reads of one record, including those that precede a put.
+    pub(crate) reads: u64,
+    pub(crate) reads_with_siblings: u64,
+    /// The most values that one read has returned.
+    pub(crate) siblings_max: u64,
+    /// Writes that were rejected because the record had changed since their client read it.
+    pub(crate) conflicts: u64,
+}
+
+impl Contention {
+    pub(crate) fn record_read(&mut self, values: usize) {
+        self.reads += 1;
+        self.reads_with_siblings += u64::from(values > 1);
+        self.siblings_max = self.siblings_max.max(values as u64);
+    }
+
+    pub(crate) fn add(&mut self, other: Self) {
+        self.reads += other.reads;
+        self.reads_with_siblings += other.reads_with_siblings;
+        self.siblings_max = self.siblings_max.max(other.siblings_max);
+        self.conflicts += other.conflicts;
+    }
+
+    pub(crate) fn has_occurred(self) -> bool {
+        self.reads_with_siblings + self.conflicts > 0
+    }
+
+    #[expect(clippy::cast_precision_loss, reason = "only for display")]
+    pub(crate) fn percent_with_siblings(self) -> f64 {
+        100.0 * self.reads_with_siblings as f64 / self.reads.max(1) as f64
+    }
+
+    pub(crate) fn text(self) -> String {
+        let [reads, conflicts] = [self.reads, self.conflicts].map(units::count);
+        let siblings = if self.reads_with_siblings == 0 {
+            format!("none in {reads} reads")
+        } else {
+            let (percent, most) = (self.percent_with_siblings(), self.siblings_max);
+            format!("in {percent:.2} % of {reads} reads, at most {most} values in one")
+        };
+        let conflicts = if self.conflicts == 0 {
+            "none".to_owned()
+        } else {
+            format!("{conflicts} writes were rejected because their record had changed")
+        };
+        format!("siblings: {siblings}\nconflicts: {conflicts}")
+    }
+}
+
 /// Latency histograms in microseconds, and counts of errors and anomalies.
 #[derive(Clone, Debug)]
 pub(crate) struct OpStats {
     pub(crate) get: Histogram<u64>,
     pub(crate) put: Histogram<u64>,
-    read_modify_write: Histogram<u64>,
+    pub(crate) read_modify_write: Histogram<u64>,
     /// Latencies of gets and puts from their actual start, not from their scheduled start.
-    service_time: Histogram<u64>,
+    pub(crate) service_time: Histogram<u64>,
     /// Number of errors by code.
-    pub(crate) errors: BTreeMap<&'static str, u64>,
+    pub(crate) errors: BTreeMap<Cow<'static, str>, u64>,
     pub(crate) stale: u64,
     pub(crate) duplicated: u64,
     pub(crate) resurrected: u64,
+    /// Reads that could not be checked, because another run writes the same record.
+    pub(crate) foreign: u64,
+    pub(crate) contention: Contention,
 }
 
 impl OpStats {
@@ -55,6 +115,8 @@ impl OpStats {
             stale: 0,
             duplicated: 0,
             resurrected: 0,
+            foreign: 0,
+            contention: Contention::default(),
         }
     }
 
@@ -73,13 +135,14 @@ impl OpStats {
     }
 
     pub(crate) fn record_error(&mut self, body: &ErrorBody) {
-        *self.errors.entry(body.code.as_str()).or_default() += 1;
+        *self.errors.entry(body.code.as_str().into()).or_default() += 1;
     }
 
     pub(crate) fn record_anomalies(&mut self, check: ReadCheck) {
         self.stale += u64::from(check.stale);
         self.duplicated += u64::from(check.duplicated);
         self.resurrected += u64::from(check.resurrected);
+        self.foreign += u64::from(check.foreign);
     }
 
     pub(crate) fn add(&mut self, other: &Self) {
@@ -92,11 +155,17 @@ impl OpStats {
             own.add(other).expect("the same bounds");
         }
         for (code, count) in &other.errors {
-            *self.errors.entry(code).or_default() += count;
+            *self.errors.entry(code.clone()).or_default() += count;
         }
+        self.contention.add(other.contention);
+        self.add_anomalies(other);
+    }
+
+    pub(crate) fn add_anomalies(&mut self, other: &Self) {
         self.stale += other.stale;
         self.duplicated += other.duplicated;
         self.resurrected += other.resurrected;
+        self.foreign += other.foreign;
     }
 
     /// Returns a quantile of the latencies of gets and puts together, in microseconds, or NaN without any.
@@ -137,6 +206,35 @@ impl OpStats {
         let all =
             self.latencies().map(|(name, histogram)| (name.to_owned(), percentiles(histogram)));
         Value::Object(all.collect::<Map<_, _>>())
+    }
+
+    /// Returns the histograms that are not empty, in the compressed format of `HdrHistogram` and in base64.
+    pub(crate) fn histograms_json(&self) -> Value {
+        let mut serializer = V2DeflateSerializer::new();
+        let all = self.latencies().chain([("service", &self.service_time)]);
+        let all = all.map(|(name, histogram)| {
+            let mut bytes = Vec::new();
+            serializer.serialize(histogram, &mut bytes).expect("counts far below 2^63");
+            (name, STANDARD.encode(bytes))
+        });
+        all.collect()
+    }
+
+    /// Adds the result of [`histograms_json`](Self::histograms_json). Returns `None` if it is invalid.
+    pub(crate) fn add_histograms(&mut self, json: &Value) -> Option<()> {
+        for (name, text) in json.as_object()? {
+            let own = match name.as_str() {
+                "get" => &mut self.get,
+                "put" => &mut self.put,
+                "change" => &mut self.read_modify_write,
+                "service" => &mut self.service_time,
+                _ => return None,
+            };
+            let bytes = STANDARD.decode(text.as_str()?).ok()?;
+            let other: Histogram<u64> = Deserializer::new().deserialize(&mut &bytes[..]).ok()?;
+            own.add(other).ok()?;
+        }
+        Some(())
     }
 
     /// Returns the latency percentiles of gets and puts, counted from their actual start.

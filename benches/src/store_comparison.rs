@@ -1,6 +1,6 @@
 //! `quorate-bench peers`: compares each Quorate interface with its closest alternative, etcd or Valkey.
 //!
-//! The speed of a machine drifts, so the comparison can have several rounds. A round starts each
+//! The speed of a machine drifts, so the comparison has several rounds. A round starts each
 //! contender on empty directories, measures each workload, and stops it. Only one contender runs
 //! at a time. Every second round goes backwards, so that a steady drift favours no contender.
 
@@ -23,14 +23,17 @@ use self::{
     results_table::{ResultsTable, RoundResult},
 };
 use crate::{
+    errors::internal_error,
     html,
     options::{OpMix, PeersOptions, RunOptions, StoreProduct},
     report::{self, RunReport},
-    runner::{self, internal_error},
-    system_stats,
+    runner, system_stats,
     terminal::{print_note, shutdown_signal},
     units,
 };
+
+/// The number of rounds from which a median ignores one outlier.
+const ROUNDS_MIN: u32 = 3;
 
 /// Runs the comparison, and prints its table. Returns false if a value was duplicated or resurrected.
 pub(crate) async fn run(options: &PeersOptions) -> Result<bool, ErrorBody> {
@@ -96,7 +99,7 @@ async fn compare(options: &PeersOptions) -> Result<bool, ErrorBody> {
         }
         contenders.reverse();
     }
-    let mut text = format!("{}\n{settings}", results.markdown());
+    let mut text = format!("{}\n{settings}{}", results.markdown(), results.bottleneck_notes());
     let page = options.report.as_deref().map(|path| {
         text += &offered_load::markdown(&curves);
         let plots = offered_load::plots(&curves, first.workload);
@@ -130,7 +133,8 @@ fn time_left(began: Instant, done: usize, turns: usize) -> String {
 fn describe_load(options: &PeersOptions) -> String {
     format!(
         "{} clients; {} records of {}, Zipfian. Medians of {} × {}, each after a warm-up of {}. In brackets: \
-         the lowest and the highest ratio within a round. Values compress about twofold.",
+         the lowest and the highest round. Values compress about twofold. Each record has one writer, so a \
+         put needs no read. Write amplification is omitted if other programs wrote to disk too.",
         options.clients,
         units::count(options.records as u64),
         options.value_bytes,
@@ -172,6 +176,11 @@ fn describe_setup(
         units::time(sync.as_secs_f64() * 1e6),
         machine["load_before"],
     ));
+    if options.rounds < ROUNDS_MIN {
+        lines.push(format!(
+            "**With fewer than {ROUNDS_MIN} rounds, a difference may be mere noise.**"
+        ));
+    }
     if cfg!(debug_assertions) {
         lines.push(
             "**The load generator is a debug build, so these figures mean little.**".to_owned(),

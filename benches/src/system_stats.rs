@@ -14,7 +14,9 @@ use std::{
 
 use serde_json::{Value, json};
 
-use crate::{driver::without_password, message_and_sync_counts::TrafficCounters};
+use crate::{
+    driver::without_password, load_threads::Cores, message_and_sync_counts::TrafficCounters,
+};
 
 /// Kernel clock ticks per second; the same on every common Linux.
 const TICKS_PER_SECOND: u64 = 100;
@@ -44,6 +46,7 @@ pub(crate) fn environment() -> Value {
         Some(line.split_once(':')?.1.trim().to_owned())
     };
     json!({
+        "host": read("/proc/sys/kernel/hostname").trim(),
         "cpu": field(&read("/proc/cpuinfo"), "model name"),
         "cores": thread::available_parallelism().ok(),
         "memory": field(&read("/proc/meminfo"), "MemTotal"),
@@ -51,6 +54,63 @@ pub(crate) fn environment() -> Value {
         "load_before": load_average(),
         "version": env!("CARGO_PKG_VERSION"),
     })
+}
+
+pub(crate) fn cores() -> Cores {
+    let info = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    Cores {
+        installed: info.lines().filter(|line| line.starts_with("processor")).count(),
+        usable: thread::available_parallelism().map_or(1, usize::from),
+    }
+}
+
+/// Counts the bytes that are written to a block device.
+#[derive(Debug)]
+pub(crate) struct Device {
+    statistics: PathBuf,
+    page_bytes: u64,
+    totals: DiskWrites,
+}
+
+/// The bytes written during an interval, by all processes of this machine.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct DiskWrites {
+    /// To one device, including the file system's journal.
+    pub(crate) device_bytes: u64,
+    /// From the page cache to any device, counted in the same way as [`ProcessUsage::written_bytes`].
+    pub(crate) cache_bytes: u64,
+}
+
+impl Device {
+    /// Finds the device that holds `dir`. Returns `None` for a file system without a single device, such as
+    /// tmpfs, an overlay, Btrfs or ZFS.
+    pub(crate) fn of_dir(dir: &Path) -> Option<Self> {
+        let id = rustix::fs::stat(dir).ok()?.st_dev;
+        let (major, minor) = (rustix::fs::major(id), rustix::fs::minor(id));
+        Self::open(format!("/sys/dev/block/{major}:{minor}/stat").into())
+    }
+
+    fn open(statistics: PathBuf) -> Option<Self> {
+        let maps = fs::read_to_string("/proc/self/smaps").ok()?;
+        let page_bytes = kib_field(&maps, "KernelPageSize:")?;
+        let mut device = Self { statistics, page_bytes, totals: DiskWrites::default() };
+        device.new_writes().map(|_| device)
+    }
+
+    /// Returns the writes since the last call.
+    pub(crate) fn new_writes(&mut self) -> Option<DiskWrites> {
+        let device = fs::read_to_string(&self.statistics).ok()?;
+        // The seventh field counts written sectors, of 512 bytes on every device.
+        let sectors: u64 = device.split_whitespace().nth(6)?.parse().ok()?;
+        let memory = fs::read_to_string("/proc/vmstat").ok()?;
+        let pages: u64 = proc_field(&memory, "nr_written ")?.parse().ok()?;
+        let now = DiskWrites { device_bytes: sectors * 512, cache_bytes: pages * self.page_bytes };
+        let before = std::mem::replace(&mut self.totals, now);
+        Some(DiskWrites {
+            device_bytes: now.device_bytes.checked_sub(before.device_bytes)?,
+            cache_bytes: now.cache_bytes.checked_sub(before.cache_bytes)?,
+        })
+    }
 }
 
 /// Returns the load average of the last minute.
@@ -65,7 +125,8 @@ pub(crate) struct ProcessUsage {
     pub(crate) cpu: Duration,
     /// Resident memory in bytes; `None` if the process is not running.
     pub(crate) resident_bytes: Option<u64>,
-    /// Bytes written to the disk.
+    /// Bytes of the page cache that the process has dirtied. This is no measure of disk writes: it counts a
+    /// whole folio, of up to 2 MiB, for one changed block, and omits the file system's journal.
     pub(crate) written_bytes: u64,
 }
 
@@ -191,7 +252,11 @@ fn cpu_ticks(dir: &Path) -> Option<u64> {
 
 fn resident_bytes(dir: &Path) -> Option<u64> {
     let status = fs::read_to_string(dir.join("status")).ok()?;
-    let kib: u64 = proc_field(&status, "VmRSS:")?.trim_end_matches(" kB").parse().ok()?;
+    kib_field(&status, "VmRSS:")
+}
+
+fn kib_field(text: &str, name: &str) -> Option<u64> {
+    let kib: u64 = proc_field(text, name)?.trim_end_matches(" kB").parse().ok()?;
     Some(kib * 1024)
 }
 
@@ -258,6 +323,18 @@ mod tests {
         assert!(Processes::in_dev_dir(dir.path()).names().is_empty());
         assert!(fdatasync_p50(dir.path()).unwrap() < Duration::from_secs(10));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn device_counts_written_sectors_since_the_last_reading() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("stat");
+        fs::write(&path, "  1 2 3 4   5 6 1000 8 9 10 11").unwrap();
+        let mut device = Device::open(path.clone()).unwrap();
+        fs::write(&path, "  9 9 9 9   9 9 1008 9 9 99 99").unwrap();
+        assert_eq!(device.new_writes().unwrap().device_bytes, 4_096);
+        assert_eq!(device.new_writes().unwrap().device_bytes, 0);
+        assert!(Device::of_dir(Path::new("/proc")).is_none());
     }
 
     #[test]

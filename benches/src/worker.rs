@@ -1,62 +1,136 @@
 //! One client: chooses the next operation and runs it.
 //!
-//! The mixes are those of YCSB. Each client writes only records of its own, so that their values
-//! can carry sequence numbers that reads check. It draws the records to write from the same
-//! distribution as the records to read. The module `request_pacer` decides when an operation begins.
+//! The mixes are those of YCSB. By default, each client writes only records of its own, and remembers their
+//! contexts, so a put needs no read. It draws the records to write from the same distribution as the records
+//! to read. With shared keys, a client writes any record, and reads it first. The module `request_pacer`
+//! decides when an operation begins.
 
 use std::{
     collections::BTreeSet,
-    sync::{Arc, Mutex, PoisonError},
-    time::Instant,
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::{Duration, Instant},
 };
 
-use quorate_wire::ErrorBody;
-use rand::RngExt as _;
+use bytes::Bytes;
+use quorate_wire::{ErrorBody, ErrorCode};
+use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
+use tokio::{task::JoinSet, time::sleep};
 
 use crate::{
-    acked_write_checker::WriteLedger,
-    driver::Driver,
+    acked_write_checker::{ReadCheck, WriteLedger, WriteOutcome},
+    driver::{Driver, ReadValues},
     key_distribution::KeyChooser,
-    key_value_generator::{self, KeyNames},
+    key_value_generator::{self, KeyNames, RunIdentity, ValueId},
+    load_threads::LoadThread,
     options::{OpMix, RunOptions},
     request_pacer::Pacer,
     saved_records::OwnRecord,
     stats::{OpKind, OpStats},
 };
 
+/// How long a put of a shared key is repeated after conflicts. This is the default timeout of an update in
+/// the client library.
+const CONFLICT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The limit of the random pause after a conflict, which doubles with each attempt.
+const CONFLICT_PAUSE_MS_MAX: u64 = 64;
+/// The maximum number of attempts to read or write a record before or after the measurement.
+pub(crate) const ATTEMPTS_MAX: u32 = 10;
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
 /// The state that all clients of a run share.
 #[derive(Debug)]
 pub(crate) struct RunState<D> {
     pub(crate) options: RunOptions,
-    pub(crate) driver: D,
+    pub(crate) identity: RunIdentity,
+    pub(crate) threads: Vec<LoadThread<D>>,
     pub(crate) key_names: KeyNames,
     pub(crate) ledger: WriteLedger,
-    pub(crate) inserts: Mutex<InsertTracker>,
-    /// The latencies and counts of the operations in the current second.
-    pub(crate) stats: Mutex<OpStats>,
+    inserts: Mutex<InsertTracker>,
+    /// The number of records that gets may ask for.
+    record_count: AtomicUsize,
 }
 
-impl<D> RunState<D> {
-    /// Calls `with` on the latencies and counts of the current second.
-    pub(crate) fn with_stats<T>(&self, with: impl FnOnce(&mut OpStats) -> T) -> T {
-        with(&mut self.stats.lock().unwrap_or_else(PoisonError::into_inner))
+impl<D: Driver> RunState<D> {
+    pub(crate) fn new(options: &RunOptions, threads: Vec<LoadThread<D>>) -> Arc<Self> {
+        let identity = RunIdentity::new();
+        let has_inserts = matches!(options.workload, OpMix::D | OpMix::E);
+        let inserts_max = if has_inserts { options.inserts_max } else { 0 };
+        Arc::new(Self {
+            options: options.clone(),
+            identity,
+            threads,
+            key_names: KeyNames::new(options.records, identity.id),
+            ledger: WriteLedger::new(options.records + inserts_max, options.shared_keys, identity),
+            inserts: Mutex::new(InsertTracker::new(inserts_max)),
+            record_count: AtomicUsize::new(options.records),
+        })
     }
 
-    /// Returns the number of records that gets may ask for.
+    /// Returns `count` clients that own no records yet, spread evenly over the threads.
+    pub(crate) fn new_clients(self: &Arc<Self>, count: usize) -> Vec<LoadClient<D>> {
+        let run = &self.options;
+        let all = KeyChooser::new(run.distribution(), run.records);
+        let own = KeyChooser::new(run.distribution(), run.records.div_ceil(count));
+        // Each run draws different records, or it would find those of the previous run in the caches.
+        let seed = u64::from(self.identity.id) << 32;
+        (0..count)
+            .map(|number| LoadClient {
+                number,
+                shared: self.clone(),
+                owned: Vec::new(),
+                read_chooser: all.clone(),
+                write_chooser: own.clone(),
+                rng: Pcg64Mcg::seed_from_u64(seed + number as u64),
+            })
+            .collect()
+    }
+
+    /// Returns the latencies and counts of all threads since the last call.
+    pub(crate) fn take_stats(&self) -> OpStats {
+        let all = self.threads.iter().map(|thread| {
+            let empty = OpStats::new();
+            thread.with_stats(|stats| std::mem::replace(stats, empty))
+        });
+        let sum = all.reduce(|mut sum, more| {
+            sum.add(&more);
+            sum
+        });
+        sum.unwrap_or_else(OpStats::new)
+    }
+
     pub(crate) fn record_count(&self) -> usize {
-        self.options.records + self.with_inserts(|inserts| inserts.completed_below)
+        self.record_count.load(Ordering::Acquire)
     }
 
-    pub(crate) fn with_inserts<T>(&self, with: impl FnOnce(&mut InsertTracker) -> T) -> T {
+    fn with_inserts<T>(&self, with: impl FnOnce(&mut InsertTracker) -> T) -> T {
         with(&mut self.inserts.lock().unwrap_or_else(PoisonError::into_inner))
     }
+}
+
+/// Starts `work` for each client, on that client's thread.
+pub(crate) fn spawn_clients<D: Driver, F>(
+    clients: Vec<LoadClient<D>>,
+    work: impl Fn(LoadClient<D>) -> F,
+) -> JoinSet<F::Output>
+where
+    F: Future<Output: Send + 'static> + Send + 'static,
+{
+    let mut tasks = JoinSet::new();
+    for client in clients {
+        let runtime = client.thread().runtime.clone();
+        tasks.spawn_on(work(client), &runtime);
+    }
+    tasks
 }
 
 /// Tracks the records that workloads d and e insert. Gets ask only for records below the first unfinished
 /// insert.
 #[derive(Debug)]
-pub(crate) struct InsertTracker {
+struct InsertTracker {
     max: usize,
     next: usize,
     /// The indexes of finished inserts that still have an unfinished insert before them.
@@ -66,7 +140,7 @@ pub(crate) struct InsertTracker {
 }
 
 impl InsertTracker {
-    pub(crate) fn new(max: usize) -> Self {
+    fn new(max: usize) -> Self {
         Self { max, next: 0, completed_out_of_order: BTreeSet::new(), completed_below: 0 }
     }
 
@@ -77,29 +151,38 @@ impl InsertTracker {
         })
     }
 
-    fn end(&mut self, number: usize) {
+    /// Returns the number of inserts before the first unfinished one.
+    fn end(&mut self, number: usize) -> usize {
         self.completed_out_of_order.insert(number);
         while self.completed_out_of_order.remove(&self.completed_below) {
             self.completed_below += 1;
         }
+        self.completed_below
     }
 }
+
+type CheckedRead<D> = (ReadCheck, ReadValues<<D as Driver>::Context>);
 
 /// A client and its own records.
 #[derive(Debug)]
 pub(crate) struct LoadClient<D: Driver> {
+    pub(crate) number: usize,
     pub(crate) shared: Arc<RunState<D>>,
     pub(crate) owned: Vec<OwnRecord<D::Context>>,
-    /// Chooses the record for a get, among all records.
-    pub(crate) read_chooser: KeyChooser,
+    /// Chooses the record for a get, or for a put of a shared key, among all records.
+    read_chooser: KeyChooser,
     /// Chooses the record for a put, among the `owned` records.
-    pub(crate) write_chooser: KeyChooser,
-    pub(crate) rng: Pcg64Mcg,
+    write_chooser: KeyChooser,
+    rng: Pcg64Mcg,
 }
 
 impl<D: Driver> LoadClient<D> {
-    /// Runs operations until the end of the run, and returns the client's records.
-    pub(crate) async fn run(mut self, pace: Arc<Pacer>) -> Vec<OwnRecord<D::Context>> {
+    fn thread(&self) -> &LoadThread<D> {
+        &self.shared.threads[self.number % self.shared.threads.len()]
+    }
+
+    /// Runs operations until the end of the schedule.
+    pub(crate) async fn run(mut self, pace: Arc<Pacer>) -> Self {
         while let Some(due) = pace.next().await {
             let percent = self.rng.random_range(0..100_u8);
             match self.shared.options.workload {
@@ -109,13 +192,14 @@ impl<D: Driver> LoadClient<D> {
                 OpMix::D | OpMix::E if percent < 5 => self.insert(due).await,
                 OpMix::E => self.scan(due).await,
                 OpMix::Counter => self.increment(due).await,
+                OpMix::F if percent < 50 && self.shared.options.shared_keys => self.put(due).await,
                 OpMix::F if percent < 50 => self.read_modify_write(due).await,
                 OpMix::A | OpMix::B | OpMix::C | OpMix::D | OpMix::F | OpMix::Get => {
                     self.get(due).await;
                 }
             }
         }
-        self.owned
+        self
     }
 
     async fn get(&mut self, due: Instant) {
@@ -127,14 +211,14 @@ impl<D: Driver> LoadClient<D> {
     async fn scan(&mut self, due: Instant) {
         let shared = &*self.shared;
         let record = self.read_chooser.next(&mut self.rng, shared.record_count());
-        let acked = shared.ledger.acknowledged(record);
+        let start = shared.ledger.begin_read(record);
         let started = Instant::now();
         let count = self.rng.random_range(1..=100);
-        let values = shared.driver.scan(&shared.key_names.key(record), count).await;
-        shared.with_stats(|stats| match values {
+        let values = self.thread().driver.scan(&shared.key_names.key(record), count).await;
+        self.thread().with_stats(|stats| match values {
             Ok(values) => {
                 stats.record_success(OpKind::Get, due.elapsed(), started.elapsed());
-                stats.record_anomalies(shared.ledger.check_read(record, &values, acked));
+                stats.record_anomalies(shared.ledger.check_read(record, &values, start));
             }
             Err(body) => stats.record_error(&body),
         });
@@ -144,37 +228,109 @@ impl<D: Driver> LoadClient<D> {
         let shared = &*self.shared;
         let record = self.read_chooser.next(&mut self.rng, shared.record_count());
         let started = Instant::now();
-        let outcome = shared.driver.increment(&shared.key_names.key(record)).await;
+        let outcome = self.thread().driver.increment(&shared.key_names.key(record)).await;
         shared.ledger.record_increment(outcome.as_ref().err());
-        shared.with_stats(|stats| match outcome {
+        self.thread().with_stats(|stats| match outcome {
             Ok(()) => stats.record_success(OpKind::Put, due.elapsed(), started.elapsed()),
             Err(body) => stats.record_error(&body),
         });
     }
 
-    /// Reads a record. Returns its newest sequence number and its context, or `None` after an error.
-    async fn read(&self, record: usize, due: Instant) -> Option<(u64, Option<D::Context>)> {
+    /// Reads a record, and checks its values.
+    async fn checked_read(&self, record: usize) -> Result<CheckedRead<D>, ErrorBody> {
         let shared = &*self.shared;
-        let acked = shared.ledger.acknowledged(record);
-        let started = Instant::now();
-        match shared.driver.read(&shared.key_names.key(record)).await {
-            Ok(read) => {
-                let ended = Instant::now();
-                let check = shared.ledger.check_read(record, &read.values, acked);
-                shared.with_stats(|stats| {
-                    stats.record_success(OpKind::Get, ended - due, ended - started);
-                    stats.record_anomalies(check);
-                });
-                Some((check.newest, read.context))
+        let start = shared.ledger.begin_read(record);
+        let read = self.thread().driver.read(&shared.key_names.key(record)).await?;
+        Ok((shared.ledger.check_read(record, &read.values, start), read))
+    }
+
+    /// Reads a record before or after the measurement. The caller decides whether a stale read counts.
+    pub(crate) async fn read_with_retries(
+        &self,
+        record: usize,
+    ) -> Result<CheckedRead<D>, ErrorBody> {
+        let mut attempts = 0;
+        loop {
+            match self.checked_read(record).await {
+                Ok((check, read)) => {
+                    self.record_anomalies(ReadCheck { stale: false, ..check });
+                    return Ok((check, read));
+                }
+                Err(body) if attempts == ATTEMPTS_MAX => return Err(body),
+                Err(_) => sleep(RETRY_PAUSE).await,
             }
-            Err(body) => {
-                shared.with_stats(|stats| stats.record_error(&body));
-                None
-            }
+            attempts += 1;
         }
     }
 
+    pub(crate) fn record_anomalies(&self, check: ReadCheck) {
+        self.thread().with_stats(|stats| stats.record_anomalies(check));
+    }
+
+    /// Runs a get. Returns the record's newest sequence number and its context, or `None` after an error.
+    async fn read(&self, record: usize, due: Instant) -> Option<(u64, Option<D::Context>)> {
+        let started = Instant::now();
+        let outcome = self.checked_read(record).await;
+        let ended = Instant::now();
+        self.thread().with_stats(|stats| match outcome {
+            Ok((check, read)) => {
+                stats.record_success(OpKind::Get, ended - due, ended - started);
+                stats.record_anomalies(check);
+                stats.contention.record_read(read.values.len());
+                Some((check.newest, read.context))
+            }
+            Err(body) => {
+                stats.record_error(&body);
+                None
+            }
+        })
+    }
+
+    /// Updates any record, as a service without state does. The latency includes the read, and the
+    /// repetitions after conflicts.
+    async fn put_shared(&mut self, due: Instant) {
+        let record = self.read_chooser.next(&mut self.rng, self.shared.record_count());
+        let started = Instant::now();
+        let mut pause_ms_max = 1;
+        let outcome = loop {
+            let outcome = self.replace_values(record).await;
+            if !outcome.as_ref().is_err_and(|body| body.code == ErrorCode::Conflict) {
+                break outcome;
+            }
+            self.thread().with_stats(|stats| stats.contention.conflicts += 1);
+            if started.elapsed() >= CONFLICT_TIMEOUT {
+                break outcome;
+            }
+            sleep(Duration::from_millis(self.rng.random_range(0..=pause_ms_max))).await;
+            pause_ms_max = CONFLICT_PAUSE_MS_MAX.min(2 * pause_ms_max);
+        };
+        self.record_put(outcome.as_ref().err(), due, started);
+    }
+
+    /// Reads a shared record, and replaces all its values.
+    async fn replace_values(&mut self, record: usize) -> Result<(), ErrorBody> {
+        let (check, read) = self.checked_read(record).await?;
+        self.thread().with_stats(|stats| {
+            stats.record_anomalies(check);
+            stats.contention.record_read(read.values.len());
+        });
+        let sequence = self.shared.ledger.begin_shared_write(record, &read.values);
+        let value = self.new_value(record, sequence);
+        let key = self.shared.key_names.key(record);
+        let written = self.thread().driver.write(&key, value, read.context.as_ref()).await;
+        let outcome = match written.as_ref().map_err(|body| body.code) {
+            Ok(_) => WriteOutcome::Acknowledged,
+            Err(ErrorCode::UnknownOutcome) => WriteOutcome::Unknown,
+            Err(_) => WriteOutcome::Rejected,
+        };
+        self.shared.ledger.end_shared_write(record, sequence, outcome);
+        written.map(drop)
+    }
+
     async fn put(&mut self, due: Instant) {
+        if self.shared.options.shared_keys {
+            return self.put_shared(due).await;
+        }
         let own = self.write_chooser.next(&mut self.rng, self.owned.len());
         // `write` has already counted the success or the error.
         drop(self.write(own, due).await);
@@ -195,7 +351,7 @@ impl<D: Driver> LoadClient<D> {
         let began = Instant::now();
         if self.write(own, began).await.is_ok() {
             let took = due.elapsed();
-            self.shared
+            self.thread()
                 .with_stats(|stats| stats.record_success(OpKind::ReadModifyWrite, took, took));
         }
     }
@@ -205,44 +361,62 @@ impl<D: Driver> LoadClient<D> {
         let Some(number) = self.shared.with_inserts(InsertTracker::begin) else {
             return self.get(due).await;
         };
-        let owned = OwnRecord {
-            record: self.shared.options.records + number,
-            context: None,
-            sequence: self.shared.key_names.first_sequence(),
-        };
+        let owned =
+            OwnRecord { record: self.shared.options.records + number, context: None, sequence: 0 };
         self.owned.push(owned);
         drop(self.write(self.owned.len() - 1, due).await);
         // Each new record is written only once, so the client can forget the record now.
         self.owned.pop();
-        self.shared.with_inserts(|inserts| inserts.end(number));
+        let inserted = self.shared.with_inserts(|inserts| inserts.end(number));
+        self.shared
+            .record_count
+            .fetch_max(self.shared.options.records + inserted, Ordering::AcqRel);
     }
 
     /// Writes the next value of `self.owned[own]`, with the last context of that record.
     pub(crate) async fn write(&mut self, own: usize, due: Instant) -> Result<(), ErrorBody> {
-        let shared = self.shared.clone();
-        let sizes = shared.options.value_bytes;
-        let owned = &mut self.owned[own];
-        owned.sequence += 1;
-        let size = self.rng.random_range(sizes.min..=sizes.max);
-        let bytes = key_value_generator::generate(owned.record, owned.sequence, size);
-        let key = shared.key_names.key(owned.record);
+        let record = self.owned[own].record;
+        let sequence = self.shared.identity.sequence_after(self.owned[own].sequence);
+        self.owned[own].sequence = sequence;
+        let value = self.new_value(record, sequence);
+        let key = self.shared.key_names.key(record);
         let started = Instant::now();
-        match shared.driver.write(&key, bytes, owned.context.as_ref()).await {
+        let written =
+            self.thread().driver.write(&key, value, self.owned[own].context.as_ref()).await;
+        self.record_put(written.as_ref().err(), due, started);
+        match written {
             Ok(context) => {
-                let ended = Instant::now();
-                owned.context = context;
-                shared.ledger.acknowledge(owned.record, owned.sequence);
-                shared.with_stats(|stats| {
-                    stats.record_success(OpKind::Put, ended - due, ended - started);
-                });
+                self.owned[own].context = context;
+                self.shared.ledger.acknowledge(record, sequence);
                 Ok(())
             }
             Err(body) => {
-                shared.ledger.record_unknown(owned.record, owned.sequence);
-                shared.with_stats(|stats| stats.record_error(&body));
+                self.shared.ledger.record_unknown(record, sequence);
+                // In a strong bucket, the context is a condition. If a write with an unknown outcome was
+                // applied, all further writes with the old context would fail.
+                if body.code == ErrorCode::Conflict
+                    && let Ok((check, read)) = self.checked_read(record).await
+                {
+                    self.record_anomalies(check);
+                    self.owned[own].context = read.context;
+                }
                 Err(body)
             }
         }
+    }
+
+    fn new_value(&mut self, record: usize, sequence: u64) -> Bytes {
+        let sizes = self.shared.options.value_bytes;
+        let id = ValueId { run: self.shared.identity.id, sequence };
+        key_value_generator::generate(record, id, self.rng.random_range(sizes.min..=sizes.max))
+    }
+
+    fn record_put(&self, error: Option<&ErrorBody>, due: Instant, started: Instant) {
+        let ended = Instant::now();
+        self.thread().with_stats(|stats| match error {
+            None => stats.record_success(OpKind::Put, ended - due, ended - started),
+            Some(body) => stats.record_error(body),
+        });
     }
 }
 
@@ -255,9 +429,7 @@ mod tests {
         let mut inserts = InsertTracker::new(3);
         let begun: Vec<_> = std::iter::from_fn(|| inserts.begin()).collect();
         assert_eq!(begun, [0, 1, 2]);
-        inserts.end(1);
-        assert_eq!(inserts.completed_below, 0);
-        inserts.end(0);
-        assert_eq!(inserts.completed_below, 2);
+        assert_eq!(inserts.end(1), 0);
+        assert_eq!(inserts.end(0), 2);
     }
 }

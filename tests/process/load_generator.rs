@@ -1,8 +1,8 @@
 //! Runs the load generator against a real cluster, and checks its results.
 
-use std::net::SocketAddr;
+use std::{fs, net::SocketAddr, thread};
 
-use quorate_harness::{DevCluster, Ports, words};
+use quorate_harness::{DevCluster, Ports, wait_until, words};
 use serde_json::Value;
 
 #[test]
@@ -29,7 +29,7 @@ fn short_bench_run_verifies_and_writes_report() {
     let in_seconds = series[1..].iter().map(|s| s["latency_us"]["get"]["count"].as_u64());
     assert!(in_seconds.flatten().sum::<u64>() <= counted.unwrap());
     assert!(text.contains("op/s"), "a line each second: {text}");
-    let page = std::fs::read_to_string(dev.dir.path().join("out.html")).unwrap();
+    let page = fs::read_to_string(dev.dir.path().join("out.html")).unwrap();
     assert!(page.contains("\"series\":[{") && page.contains("--workload a"));
 }
 
@@ -55,7 +55,7 @@ fn bench_measures_http_and_redis_without_leaking_token() {
     }
     // The HTTP driver sends contexts, so its writes leave no siblings.
     assert_eq!(dev.ok(&["get", "default", "r000000000"]).json["siblings"][1], Value::Null);
-    let page = std::fs::read_to_string(dev.dir.path().join("out.html")).unwrap();
+    let page = fs::read_to_string(dev.dir.path().join("out.html")).unwrap();
     for report in [stats.to_string(), text, page] {
         assert!(!report.contains(&token), "{report}");
     }
@@ -83,6 +83,63 @@ fn bench_compare_reads_two_reports() {
     assert_eq!(compared["metrics"][0]["verdict"], "too few samples");
     let output = dev.bench(&words("compare a.json missing.json"));
     assert_eq!(output.status.code(), Some(2));
+}
+
+/// Writes a profile outside the cluster's directory, as on another machine.
+fn write_remote_profile(dev: &DevCluster) {
+    let profile = fs::read_to_string(dev.path("client.toml")).unwrap();
+    let lines = profile.lines().map(|line| match line.split_once(" = \"") {
+        Some((name @ ("ca" | "cert" | "key"), path)) => format!("{name} = \"quorate-dev/{path}\n"),
+        _ => format!("{line}\n"),
+    });
+    fs::write(dev.dir.path().join("remote.toml"), lines.collect::<String>()).unwrap();
+}
+
+#[test]
+fn simultaneous_runs_use_all_cores_and_merge_into_one_report() {
+    let dev = DevCluster::shared_with_bucket("bench-merged");
+    write_remote_profile(&dev);
+    let load = "run --profile remote.toml --bucket bench-merged --workload a --shared-keys \
+                --clients 4 --records 5 --rate 50 --duration 1s";
+    let run_as = |name: &str| {
+        let (stats, _) = dev.bench_report(load, &[]);
+        fs::write(dev.dir.path().join(name), stats.to_string()).unwrap();
+        stats
+    };
+    // On a busy machine, one run may start too late.
+    let (runs, merged) = wait_until("two runs have overlapped", || {
+        let runs = thread::scope(|scope| {
+            let runs = ["a.json", "b.json"].map(|name| scope.spawn(|| run_as(name)));
+            runs.map(|run| run.join().unwrap())
+        });
+        let output = dev.bench(&words("merge a.json b.json --json - --report all.html"));
+        if output.status.success() { Ok((runs, output.stdout)) } else { Err(output) }
+    });
+    let merged: Value = serde_json::from_slice(&merged).unwrap();
+    let sum = |field: &str| runs.iter().map(|run| run[field].as_u64().unwrap()).sum::<u64>();
+    for field in ["ops", "reads", "rate", "clients", "generator_threads"] {
+        assert_eq!(merged[field], sum(field), "{field}");
+    }
+    let cores = thread::available_parallelism().unwrap().get();
+    assert_eq!(runs[0]["generator_threads"], cores.min(4));
+    assert!(fs::read_to_string(dev.dir.path().join("all.html")).unwrap().contains("b.json"));
+    assert_eq!(dev.bench(&words("merge a.json a.json")).status.code(), Some(2));
+}
+
+#[test]
+fn fault_that_cannot_be_injected_is_rejected_before_the_run() {
+    let dev = DevCluster::shared();
+    write_remote_profile(&dev);
+    for (command, fault, reason) in [
+        ("run --workload a --profile remote.toml", "cut n1 @9s", "no `quorate dev` cluster"),
+        ("run --workload a", "cut n1,n2,n3 @9s", "all nodes"),
+        ("quorums", "kill n4 @9s", "unknown node"),
+    ] {
+        let output = dev.bench(&[&words(command)[..], &["--fault", fault]].concat());
+        let text = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(2), "{text}");
+        assert!(text.contains(reason) && !text.contains("op/s"), "{text}");
+    }
 }
 
 #[test]

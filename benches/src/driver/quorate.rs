@@ -1,13 +1,20 @@
 //! Drives Quorate through its client library, with the library's default retries and routing.
 
-use std::path::Path;
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use bytes::Bytes;
-use quorate_client::{Client, Context, Profile, admin::BucketSettings, raw};
+use quorate_client::{
+    Client, Context, Profile,
+    admin::{BucketInfo, BucketSettings},
+    raw,
+};
 use quorate_wire::{ErrorBody, ErrorCode, Mode};
 
 use crate::{
-    driver::{Driver, ReadValues},
+    driver::{Driver, ReadValues, StoreIdentity},
     key_value_generator::{from_document, to_patch},
     options::{OpMix, RunOptions},
 };
@@ -16,9 +23,11 @@ use crate::{
 const COLLECTION: &str = "records";
 /// The number of fields in a document of workload patch.
 const DOCUMENT_FIELDS: usize = 20;
+/// How often a run tries to create its bucket. Simultaneous runs compete, and only one at a time succeeds.
+const CREATE_ATTEMPTS_MAX: u32 = 10;
 
-/// Connects a client. As with the other drivers, one thread does all work, and only the workload limits
-/// concurrency.
+/// Connects a client. As with the other drivers, the calling thread does all its work, and only the workload
+/// limits concurrency.
 pub(crate) async fn connect(profile: &Path) -> Result<Client, ErrorBody> {
     let profile = Profile::load(profile).map_err(|error| raw::error_body(error.into()))?;
     let builder = Client::builder(&profile)
@@ -45,6 +54,7 @@ pub(crate) async fn warn_of_unoptimised_nodes(client: &Client) {
 pub(crate) struct Quorate {
     client: Client,
     bucket: String,
+    mode: Mode,
     is_sorted: bool,
     uses_patches: bool,
     r: Option<u8>,
@@ -53,29 +63,22 @@ pub(crate) struct Quorate {
 }
 
 impl Quorate {
-    /// Connects, and creates the bucket if it does not exist.
-    pub(crate) async fn connect(profile: &Path, run: &RunOptions) -> Result<Self, ErrorBody> {
-        let client = connect(profile).await?;
-        let settings = match run.workload {
-            OpMix::E => BucketSettings::new().sorted(),
-            OpMix::Counter => BucketSettings::new().mode(Mode::Counter),
-            OpMix::Patch => BucketSettings::new().mode(Mode::Document),
-            OpMix::A | OpMix::B | OpMix::C | OpMix::D | OpMix::F | OpMix::Put | OpMix::Get => {
-                BucketSettings::new()
-            }
-        };
-        let bucket = match client.admin().bucket(&run.bucket).await {
-            Err(error) if error.code() == ErrorCode::UnknownBucket => {
-                client.admin().create_bucket(&run.bucket, settings).await
-            }
-            found => found,
-        };
-        let is_sorted = bucket.map_err(raw::error_body)?.sorted;
-        warn_of_unoptimised_nodes(&client).await;
+    /// Connects, and creates the bucket if it does not exist. Only the first client of a run prints warnings.
+    pub(crate) async fn connect(
+        profile: PathBuf,
+        run: RunOptions,
+        is_first: bool,
+    ) -> Result<Self, ErrorBody> {
+        let client = connect(&profile).await?;
+        let bucket = find_or_create_bucket(&client, &run).await?;
+        if is_first {
+            warn_of_unoptimised_nodes(&client).await;
+        }
         Ok(Self {
             client,
-            bucket: run.bucket.clone(),
-            is_sorted,
+            bucket: run.bucket,
+            mode: bucket.mode,
+            is_sorted: bucket.sorted,
             uses_patches: run.workload == OpMix::Patch,
             r: run.r,
             w: run.w,
@@ -86,6 +89,35 @@ impl Quorate {
     /// Returns the key and the sort key of a record.
     fn key_and_sort_key<'a>(&self, record: &'a str) -> (&'a str, &'a str) {
         if self.is_sorted { (COLLECTION, record) } else { (record, "") }
+    }
+}
+
+async fn find_or_create_bucket(client: &Client, run: &RunOptions) -> Result<BucketInfo, ErrorBody> {
+    let settings = match run.workload {
+        OpMix::E => BucketSettings::new().sorted(),
+        OpMix::Counter => BucketSettings::new().mode(Mode::Counter),
+        OpMix::Patch => BucketSettings::new().mode(Mode::Document),
+        OpMix::A | OpMix::B | OpMix::C | OpMix::D | OpMix::F | OpMix::Put | OpMix::Get => {
+            BucketSettings::new()
+        }
+    };
+    let mut attempts = 0;
+    loop {
+        match client.admin().bucket(&run.bucket).await {
+            Err(error) if error.code() == ErrorCode::UnknownBucket => attempts += 1,
+            found => return found.map_err(raw::error_body),
+        }
+        let created = client.admin().create_bucket(&run.bucket, settings.clone()).await;
+        let is_contended = created.as_ref().is_err_and(|error| {
+            matches!(
+                error.code(),
+                ErrorCode::Conflict | ErrorCode::Unavailable | ErrorCode::Overloaded
+            )
+        });
+        if !is_contended || attempts == CREATE_ATTEMPTS_MAX {
+            return created.map_err(raw::error_body);
+        }
+        tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }
 
@@ -134,7 +166,7 @@ impl Driver for Quorate {
         }
         let written = raw::write(put).await.map_err(raw::error_body)?;
         // Reusing this context is safe although it covers all siblings: each record has one writer,
-        // so they are that writer's own failed writes.
+        // so they are that writer's own failed writes. With shared keys, it is not used.
         Ok(Some(Context::from_bytes(written.context)))
     }
 
@@ -162,6 +194,11 @@ impl Driver for Quorate {
             increment = increment.sites(sites);
         }
         increment.await.map(drop).map_err(raw::error_body)
+    }
+
+    fn store(&self) -> StoreIdentity {
+        let cluster = format!("{:032x}", self.client.cluster());
+        StoreIdentity { cluster: Some(cluster), bucket_mode: Some(self.mode) }
     }
 
     async fn close(&self) {

@@ -10,9 +10,10 @@ use serde_json::{Value, json};
 
 use super::plot::{self, StalenessCurve};
 use crate::{
+    fault::FaultEvent,
     html,
     options::QuorumsOptions,
-    report::{self, FaultEvent},
+    report,
     stats::{OpKind, OpStats, micros},
     system_stats,
     terminal::table,
@@ -158,11 +159,11 @@ impl<'a> QuorumResults<'a> {
     /// Prints the tables, and writes the files that the options ask for.
     pub(super) fn publish(&self) -> io::Result<()> {
         let text = self.text();
-        let page = self.options.report.as_deref().map(|path| {
+        let page = self.options.outputs.report.as_deref().map(|path| {
             let text = format!("{text}\n{}", system_stats::command_line());
             (path, html::plot_page("Quorate · quorums", &self.plot(), &text))
         });
-        report::publish(text, &self.json(), self.options.json.as_deref(), page)
+        report::publish(text, &self.json(), self.options.outputs.json.as_deref(), page)
     }
 
     fn json(&self) -> Value {
@@ -186,7 +187,7 @@ impl<'a> QuorumResults<'a> {
             "quorums": quorums.collect::<Value>(), "n": self.n, "site": self.site,
             "sloppy": self.options.sloppy, "rate": self.options.rate,
             "seconds": self.options.duration.as_secs_f64(), "saturated": self.is_saturated(),
-            "events": self.events.iter().map(FaultEvent::json).collect::<Value>(),
+            "events": self.events,
             "environment": self.environment, "command": system_stats::command_line(),
         })
     }
@@ -315,7 +316,7 @@ mod tests {
     use clap::Parser as _;
 
     use super::*;
-    use crate::runner::internal_error;
+    use crate::errors::internal_error;
 
     fn probe(w: u8, age_us: u64, is_stale: bool) -> ProbeOutcome {
         let (age, latency) = (Duration::from_micros(age_us), Duration::from_millis(70));
@@ -366,7 +367,7 @@ mod tests {
         assert_eq!(results.failure(), None);
         results.events.push(FaultEvent {
             at: 0.0,
-            duration_seconds: 0.0,
+            took: 0.0,
             name: "kill n9".to_owned(),
             error: Some("no such node".to_owned()),
         });

@@ -26,8 +26,9 @@ use super::compared_stores::Contender;
 use crate::driver::etcd::Etcd;
 use crate::{
     driver::{Driver as _, Servers, TargetStore, redis::Redis},
+    errors::internal_error,
     options::{PeersOptions, StoreProduct},
-    runner::{internal_error, no_etcd_driver},
+    runner::no_etcd_driver,
     system_stats,
     terminal::print_note,
 };

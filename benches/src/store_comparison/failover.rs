@@ -22,11 +22,11 @@ use super::{
 };
 use crate::{
     driver::{ETCD_ATTEMPT_TIMEOUT, ETCD_REQUEST_TIMEOUT},
+    errors::internal_error,
     html,
     line_plot::{Curve, LinePlot},
     options::{OpMix, PeersOptions, RunOptions, StoreProduct},
-    report,
-    runner::{self, internal_error},
+    report, runner,
     terminal::print_note,
     units,
 };
@@ -77,7 +77,7 @@ pub(super) async fn compare(options: &PeersOptions) -> Result<bool, ErrorBody> {
     let load = format!(
         "{}. Median of {} × {}; counts are totals. Requests to etcd are retried on another member after an \
          error or {ETCD_ATTEMPT_TIMEOUT:?}, for up to {ETCD_REQUEST_TIMEOUT:?}.",
-        run.describe(),
+        run.load().describe(),
         options.rounds,
         humantime::format_duration(options.duration),
     );

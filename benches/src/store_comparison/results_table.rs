@@ -1,10 +1,10 @@
 //! Collects the results of all rounds, and formats them as a Markdown table.
 //!
-//! Each result is the median over all rounds, so one noisy round does not affect it. A ratio divides two
-//! medians, and its range is the minimum and maximum of the per-round ratios. If a baseline store was
-//! measured in two configurations, the faster one is used.
+//! Each result is the median over all rounds, so one noisy round does not affect it. The main results
+//! also show their range. A ratio divides two medians, and its range is that of the per-round ratios. If a
+//! baseline store was measured in two configurations, the faster one is used.
 
-use std::fmt::Write as _;
+use std::{collections::BTreeSet, fmt::Write as _};
 
 use super::compared_stores::Contender;
 use crate::{
@@ -28,8 +28,7 @@ pub(super) struct RoundResult {
     p999: f64,
     /// Resident memory of the largest server.
     resident_bytes: Option<u64>,
-    /// Zero if nothing was written.
-    write_amplification: f64,
+    write_amplification: Option<f64>,
     /// CPU time per operation, of all servers together.
     servers_cpu: f64,
     /// CPU time per operation, of the load generator.
@@ -37,6 +36,7 @@ pub(super) struct RoundResult {
     /// Number of errors and of stale reads.
     failed: u64,
     has_no_anomalies: bool,
+    is_generator_limited: bool,
 }
 
 impl RoundResult {
@@ -48,11 +48,12 @@ impl RoundResult {
             p99: latency(0.99),
             p999: latency(0.999),
             resident_bytes: report.resident_bytes_max(),
-            write_amplification: report.write_amplification().unwrap_or(0.0),
+            write_amplification: report.write_amplification(),
             servers_cpu: report.cpu_us_per_op().unwrap_or(f64::NAN),
             clients_cpu: report.micros_per_op(report.generator_cpu),
             failed: report.total.errors() + report.total.stale,
             has_no_anomalies: report.has_no_anomalies(),
+            is_generator_limited: report.is_generator_limited(),
         }
     }
 }
@@ -81,6 +82,16 @@ impl ResultsTable {
             }
         }
         text
+    }
+
+    /// Returns a Markdown list item for each row in which the load generator was a bottleneck.
+    pub(super) fn bottleneck_notes(&self) -> String {
+        let limited = self.0.iter().filter(|(.., result)| result.is_generator_limited);
+        let notes = limited.map(|(workload, contender, _)| {
+            let (store, op) = (contender.label(), workload.name());
+            format!("- The load generator was a bottleneck for {op} on {store}.\n")
+        });
+        notes.collect::<BTreeSet<_>>().into_iter().collect()
     }
 
     fn rounds(&self, workload: OpMix, contender: Contender) -> Vec<RoundResult> {
@@ -113,21 +124,24 @@ impl ResultsTable {
         };
         (!own.is_empty()).then(|| {
             let memory = own.iter().filter_map(|round| round.resident_bytes).max();
-            let amplification = median(&own, |round| round.write_amplification);
+            let known: Vec<_> =
+                own.iter().copied().filter(|round| round.write_amplification.is_some()).collect();
+            let amplification = (!known.is_empty())
+                .then(|| median(&known, |round| round.write_amplification.unwrap_or(0.0)));
             [
                 workload.name(),
                 contender.label().to_owned(),
-                units::rounded(median(&own, |round| round.rate)),
+                with_range(&own, |round| round.rate, units::rounded),
                 units::time(median(&own, |round| round.p50)),
-                units::time(median(&own, |round| round.p99)),
-                units::time(median(&own, |round| round.servers_cpu)),
+                with_range(&own, |round| round.p99, units::time),
+                with_range(&own, |round| round.servers_cpu, units::time),
                 units::time(median(&own, |round| round.clients_cpu)),
                 units::count(own.iter().map(|round| round.failed).sum()),
                 ratio(|round| round.rate).unwrap_or_default(),
                 ratio(|round| round.servers_cpu).unwrap_or_default(),
                 units::time(median(&own, |round| round.p999)),
                 memory.map(units::size).unwrap_or_default(),
-                if amplification > 0.0 { format!("{amplification:.1}") } else { String::new() },
+                amplification.map(|factor| format!("{factor:.1}")).unwrap_or_default(),
             ]
         })
     }
@@ -143,12 +157,23 @@ fn median(rounds: &[RoundResult], metric: MetricSelector) -> f64 {
     f64::midpoint(all[(all.len() - 1) / 2], all[all.len() / 2])
 }
 
+/// Formats the median of a metric, followed by its range if there are several rounds.
+fn with_range(rounds: &[RoundResult], metric: MetricSelector, format: fn(f64) -> String) -> String {
+    let median = format(median(rounds, metric));
+    if rounds.len() == 1 {
+        return median;
+    }
+    let low = rounds.iter().map(metric).fold(f64::NAN, f64::min);
+    let high = rounds.iter().map(metric).fold(f64::NAN, f64::max);
+    format!("{median} ({} to {})", format(low), format(high))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn table_row_shows_medians_failures_and_ratio_to_baseline() {
+    fn table_row_shows_medians_ranges_failures_and_ratio_to_baseline() {
         let round = |rate, servers_cpu| RoundResult {
             rate,
             servers_cpu,
@@ -163,7 +188,10 @@ mod tests {
             table.add(OpMix::Put, Contender::RedisPort, round(ours, 100.0));
         }
         let row = table.row(OpMix::Put, Contender::Strong).unwrap();
-        assert_eq!([&row[2], &row[5], &row[7]], ["8,000", "100 µs", "3"]);
+        assert_eq!(
+            [&row[2], &row[5], &row[7]],
+            ["8,000 (1,000 to 9,000)", "100 µs (100 µs to 100 µs)", "3"]
+        );
         assert_eq!(row[8..10], ["4.00 × etcd (0.50 to 8.00)", "0.25 × etcd (0.25 to 0.25)"]);
         let without_peer = table.row(OpMix::Put, Contender::RedisPort).unwrap();
         assert_eq!(without_peer[8..10], ["", ""]);

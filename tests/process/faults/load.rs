@@ -5,7 +5,8 @@ mod bench_store_comparison;
 mod membership_churn;
 mod memory;
 
-use quorate_harness::DevCluster;
+use quorate_harness::{DevCluster, words};
+use serde_json::Value;
 
 #[test]
 fn multi_threaded_nodes_lose_no_writes_across_kill() {
@@ -51,6 +52,54 @@ fn open_loop_bench_keeps_its_rate_during_node_kill() {
     let names: Vec<_> = events.iter().map(|event| event["name"].as_str().unwrap()).collect();
     assert_eq!(names, ["kill n2", "start n2"]);
     assert!(events.iter().all(|event| event["error"].is_null()), "{events:?}");
+}
+
+#[test]
+fn shared_keys_lose_no_write_on_either_side_of_a_cut() {
+    let dev = DevCluster::start();
+    dev.retry(&words("bucket create strong --mode strong"));
+    let load = "run --workload put --shared-keys --clients 8 --records 2 --duration 3s --verify";
+    for (bucket, contention) in
+        [("--bucket default --r 1 --w 1", "reads_with_siblings"), ("--bucket strong", "conflicts")]
+    {
+        let faults = ["--fault", "cut n1,n2 @500ms, heal @2s, cut n1 @2500ms"];
+        let (stats, text) = dev.bench_report(&format!("{load} {bucket}"), &faults);
+        assert_eq!((&stats["lost"], &stats["verified"]), (&0.into(), &true.into()), "{text}");
+        assert!(stats[contention].as_u64() > Some(0), "{text}");
+        assert_eq!(stats["events"].as_array().map(Vec::len), Some(3));
+        let sides = std::fs::read_to_string(dev.path("cut")).unwrap();
+        assert_eq!(sides.lines().count(), 1, "the last cut is healed: {text}");
+    }
+}
+
+/// Of two concurrent updates in such a bucket, both are acknowledged, and one is discarded.
+#[test]
+fn verification_fails_when_last_write_wins_loses_updates() {
+    let dev = DevCluster::start();
+    dev.retry(&words("bucket create lww --mode lww"));
+    let output = dev.bench(&words(
+        "run --workload put --shared-keys --bucket lww --clients 8 --records 1 --duration 2s \
+         --verify --json -",
+    ));
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    assert_eq!(serde_json::from_slice::<Value>(&output.stdout).unwrap()["lost"], 1);
+}
+
+#[test]
+fn search_reports_the_highest_passing_rate_or_fails() {
+    let dev = DevCluster::with_nodes(1);
+    for (limit, exit) in [("1m", 0), ("1us", 1)] {
+        let line = "run --workload c --clients 4 --records 4 --duration 200ms --json - --max-p99";
+        let output = dev.bench(&[&words(line)[..], &[limit]].concat());
+        assert_eq!(output.status.code(), Some(exit), "{output:?}");
+        let stats: Value = serde_json::from_slice(&output.stdout).unwrap();
+        let steps = stats["search"]["steps"].as_array().unwrap();
+        let passed = steps.iter().filter(|step| step["passed"] == true);
+        let highest = passed.filter_map(|step| step["rate"].as_u64()).max();
+        assert!(steps.len() >= 5, "{steps:?}");
+        assert_eq!(stats["search"]["highest_rate"].as_u64(), highest);
+        assert_eq!(stats["rate"].as_u64().filter(|_| exit == 0), highest);
+    }
 }
 
 #[test]
