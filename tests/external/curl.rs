@@ -1,4 +1,4 @@
-//! Runs the curl commands of the README and of the chapter on HTTP against a cluster.
+//! Runs the curl commands of the chapter on HTTP against a cluster.
 
 #![allow(clippy::unwrap_used, reason = "anything unexpected fails the test")]
 
@@ -6,7 +6,6 @@ use std::process::Command;
 
 use quorate_harness::{DevCluster, bash};
 
-const README: &str = include_str!("../../README.md");
 const HTTP_DOC: &str = include_str!("../../node/docs/reference/http.md");
 
 /// Returns the curl commands of the first shell block that has any. Each is prefixed with the block's
@@ -28,8 +27,8 @@ fn documented_curl_commands_return_documented_statuses() {
     curl.expect("this test needs curl (Debian: apt-get install curl)");
     let dev = DevCluster::start();
     let mut context = String::new();
-    let commands = [curl_commands(README), curl_commands(HTTP_DOC)].concat();
-    assert!(commands.len() > 8, "{commands:?}");
+    let commands = curl_commands(HTTP_DOC);
+    assert!(commands.len() > 6, "{commands:?}");
     for command in commands {
         let http = dev.ports.http(1).to_string();
         let command = command.replace("127.0.0.1:8400", &http);

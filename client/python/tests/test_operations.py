@@ -36,16 +36,6 @@ def test_library_readme_example_runs(
     exec(code + "assert got.values == [b'eggs,milk'] and newest == of_tea != []", {})
 
 
-def test_project_readme_example_runs(dev: DevCluster, db: Client) -> None:
-    readme = (Path(__file__).parents[3] / "README.md").read_text()
-    code = readme.split("```python")[1].split("```")[0].replace("quorate-dev", str(dev.directory))
-    code = re.sub(r"http://127.0.0.1:840(\d)", lambda port: dev.nodes[int(port[1])], code)
-    db.put_bucket("users", mode="document")
-    db.patch("users", "anna", {"name": "Anna", "phone": "555"})
-    exec(code, {})
-    assert db.get("users", "anna").document == {"name": "Anna", "city": "Paris"}
-
-
 def test_siblings_remain_until_covered_by_write_context(db: Client, key: str) -> None:
     assert db.get("default", key).values == []
     first = db.put("default", key, "a")

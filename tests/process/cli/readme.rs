@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use quorate_harness::{DevCluster, Ports, bash};
+use quorate_harness::{DevCluster, Ports, bash, example};
 
 const README: &str = include_str!("../../../README.md");
 const DEPLOY_DOC: &str = include_str!("../../../node/docs/how-to/deploy.md");
@@ -16,6 +16,7 @@ const MODEL_DATA_DOC: &str = include_str!("../../../node/docs/how-to/model-data.
 const DATA_TYPES_DOC: &str = include_str!("../../../node/docs/concepts/data-types.md");
 const FEEDS_DOC: &str = include_str!("../../../node/docs/concepts/feeds.md");
 const SITES_DOC: &str = include_str!("../../../node/docs/how-to/sites.md");
+const QUICKSTART_SOURCE: &str = include_str!("../../../client/examples/quickstart.rs");
 const CLIENT_README: &str = include_str!("../../../client/README.md");
 const CLIENT_LIB_SOURCE: &str = include_str!("../../../client/src/lib.rs");
 
@@ -121,10 +122,21 @@ fn run_on_dev(dev: &DevCluster, steps: &[ConsoleStep<'_>]) {
     run_steps(dev.dir.path(), None, steps, map_ports);
 }
 
+/// Runs the example that contains the README's Rust code. The code's last comment is the expected output.
+fn run_readme_program(dev: &DevCluster) {
+    let code = README.split("```rust\n").nth(1).unwrap().split("\n```").next().unwrap();
+    assert!(QUICKSTART_SOURCE.replace("\n    ", "\n").contains(code), "the example differs");
+    let output = dev.program(example("quickstart")).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let (_, shown) = code.rsplit_once("// ").unwrap();
+    assert_eq!(String::from_utf8(output.stdout).unwrap().trim_end(), shown);
+}
+
 #[test]
 fn readme_and_ring_change_examples_match_output() {
     let dev = DevCluster::start();
-    run_on_dev(&dev, &section_steps(README, "Five minutes"));
+    run_readme_program(&dev);
+    run_on_dev(&dev, &section_steps(README, "Cut the network"));
     run_on_dev(&dev, &section_steps(CHANGE_RING_DOC, "Change the ring"));
 }
 
@@ -194,17 +206,6 @@ fn run_with_own_nodes(steps: &[ConsoleStep<'_>]) {
         })
     };
     run_steps(dir.path(), None, steps, map_ports);
-}
-
-/// The README's program equals the one in the library's documentation, which the doc tests compile.
-#[test]
-fn readme_rust_example_matches_doctest() {
-    let program = README.split("```rust\n").nth(1).unwrap();
-    let program = program.split("```").next().unwrap();
-    assert!(program.contains("Client::connect"));
-    for line in program.lines() {
-        assert!(CLIENT_LIB_SOURCE.contains(line), "{line}");
-    }
 }
 
 #[test]
