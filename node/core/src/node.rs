@@ -214,9 +214,12 @@ impl Node {
     /// Removes and returns the oldest queued output.
     pub fn poll_output(&mut self) -> Option<NodeOutput> {
         loop {
-            let SharedState { cluster, latencies, out, .. } = &mut self.shared;
+            let SharedState { cluster, latencies, load, out, .. } = &mut self.shared;
             // An output is large, so inspect it in the queue, and move it only once.
-            let output = out.peek_output()?;
+            let Some(output) = out.peek_output() else {
+                load.replied_bytes = 0;
+                return None;
+            };
             // After a failure of the store, only events leave the node.
             let is_muted = self.components.store_failed && !matches!(output, NodeOutput::Event(_));
             if !is_muted && !cluster.targets_unadmitted_node(output) {

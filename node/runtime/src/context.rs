@@ -187,14 +187,14 @@ impl Cx<'_> {
         *self.load
     }
 
-    /// Calls [`reserve_read_result_memory`](Self::reserve_read_result_memory) for a record that a get has
-    /// read.
+    /// Like [`reserve_read_result_memory`](Self::reserve_read_result_memory), for a record that a get has
+    /// read. One input can complete thousands of gets, so the replies that are still in the node count too.
     pub fn reserve_record_memory(
         &mut self,
         origin: &mut Origin,
         record: &StoredRecord,
     ) -> Result<(), ErrorBody> {
-        self.reserve_read_result_memory(origin, record.bytes.len())
+        self.reserve_read_memory_beside(self.load.replied_bytes, origin, record.bytes.len())
     }
 
     /// Charges a large result of a get or query to the request memory limit, until the reply is sent.
@@ -207,12 +207,33 @@ impl Cx<'_> {
         origin: &mut Origin,
         size: usize,
     ) -> Result<(), ErrorBody> {
+        self.reserve_read_memory_beside(0, origin, size)
+    }
+
+    /// Releases all but `kept` bytes of a read's reservation, when it discards intermediate results.
+    pub fn shrink_read_result_memory(&mut self, origin: &mut Origin, kept: usize) {
+        if let Origin::Client { bytes, .. } | Origin::Query { bytes, .. } = origin {
+            self.release_memory(bytes.saturating_sub(kept));
+            *bytes = kept.min(*bytes);
+        }
+    }
+
+    fn reserve_read_memory_beside(
+        &mut self,
+        other_bytes: usize,
+        origin: &mut Origin,
+        size: usize,
+    ) -> Result<(), ErrorBody> {
         if let Origin::Client { bytes, .. } | Origin::Query { bytes, .. } = origin
             && size > self.limits.digest_threshold as usize
         {
             // Leave a quarter free, so that a flood of large reads cannot block writes or small reads.
             let reads_max = self.limits.request_bytes_max - self.limits.request_bytes_max / 4;
-            return self.reserve_memory_within_limit(reads_max, bytes, size);
+            return self.reserve_memory_within_limit(
+                reads_max.saturating_sub(other_bytes),
+                bytes,
+                size,
+            );
         }
         Ok(())
     }
@@ -274,7 +295,7 @@ impl Cx<'_> {
                     got.background_share = Some(self.governor.grant_time_share_to_peer_job());
                 }
                 *self.load.count_for_urgency_mut(urgency) -= 1;
-                self.load.bytes -= bytes;
+                self.load.release_replied_bytes(bytes);
                 self.out.push(NodeOutput::Reply { id, response });
             }
             Origin::Peer { node, rpc } => {
@@ -282,7 +303,7 @@ impl Cx<'_> {
                 self.out.send(node, TrafficClass::Data, message);
             }
             Origin::Query { query, number, bytes } => {
-                self.load.bytes -= bytes;
+                self.load.release_replied_bytes(bytes);
                 self.out.notify_operation(
                     query,
                     LocalWorkResult::ReadResponse(number, Box::new(response)),

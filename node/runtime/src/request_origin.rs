@@ -52,6 +52,8 @@ pub struct OpenRequestCounts {
     pub requests: usize,
     pub waiters: usize,
     pub bytes: usize,
+    /// The bytes of the requests that have ended since the server last took all of the node's outputs.
+    pub replied_bytes: usize,
 }
 
 impl OpenRequestCounts {
@@ -65,6 +67,12 @@ impl OpenRequestCounts {
         *self.count_for_urgency_mut(urgency) += 1;
         self.bytes += bytes;
         Origin::Client { id, bytes, urgency }
+    }
+
+    /// Releases the bytes of a request or subrequest that has ended.
+    pub(super) const fn release_replied_bytes(&mut self, bytes: usize) {
+        self.bytes -= bytes;
+        self.replied_bytes += bytes;
     }
 
     pub(super) const fn count_for_urgency_mut(&mut self, urgency: RequestUrgency) -> &mut usize {

@@ -235,6 +235,14 @@ impl<C: RpcRequest, A> ScatterGather<C, A> {
         })
     }
 
+    /// Returns the responses so far, for modification.
+    pub fn responses_mut(&mut self) -> impl Iterator<Item = &mut A> {
+        self.nodes.iter_mut().filter_map(|(_, progress)| match progress {
+            CallState::Pending(_) => None,
+            CallState::Responded(response) => Some(response),
+        })
+    }
+
     /// Ends the round, and returns its responses. The id is unchanged until
     /// [`begin_next_round`](Self::begin_next_round).
     pub fn take_responses(&mut self) -> LiteMap<NodeId, A> {

@@ -77,6 +77,7 @@ use crate::{
         store_thread::StoreHandle,
         watchdog::Watchdog,
     },
+    memory::{pool::ALWAYS_GRANTED_LEASE_BYTES, response_size_estimates::response_bytes},
     net::{
         buffer_pools::{BufferPools, is_data_read},
         codec::send_response,
@@ -151,6 +152,8 @@ struct HostState {
     reads_in_flight: usize,
     /// The messages and responses that the node has produced under the lock, to be sent after it is released.
     outgoing: Vec<OutgoingMessage>,
+    /// The size of the responses in `outgoing`, which are not charged yet.
+    outgoing_response_bytes: usize,
     /// Like `outgoing`, for the messages that share frames.
     outgoing_frames: OutgoingFrames,
     /// True if the new ring must be pushed to clients after the lock is released.
@@ -267,6 +270,7 @@ impl Host {
                 computations: VecDeque::new(),
                 reads_in_flight: 0,
                 outgoing: Vec::new(),
+                outgoing_response_bytes: 0,
                 outgoing_frames: OutgoingFrames::default(),
                 ring_changed: false,
                 disk: DiskCheckResult::default(),
@@ -333,6 +337,7 @@ impl Host {
             inner.timer_deadline = next;
         }
         let outgoing = mem::take(&mut inner.outgoing);
+        inner.outgoing_response_bytes = 0;
         let frames = mem::take(&mut inner.outgoing_frames);
         let ring_changed = mem::take(&mut inner.ring_changed);
         if ring_changed {
@@ -374,8 +379,9 @@ impl Host {
         if let Err(limit) = request.permit {
             self.metrics.count_limit_reached(limit);
         }
-        if let Some(bucket) = request.bucket {
-            self.buffers.response_sizes.record_response(bucket, &response);
+        let bytes = response_bytes(&response);
+        if let Some(bucket) = request.bucket.filter(|_| !matches!(response, Response::Error(_))) {
+            self.buffers.response_sizes.add_sample(bucket, bytes);
         }
         if let Some(series) = &request.bucket_metrics
             && !matches!(request.recipient, ResponseRecipient::Cancelled)
@@ -390,7 +396,8 @@ impl Host {
                 send_response(&batch.send_queue, frame, response);
             }
             ResponseRecipient::Task(task) => {
-                let lease = task.charge(&mut response, |limit| self.metrics.count_rejected(limit));
+                let lease = (ALWAYS_GRANTED_LEASE_BYTES < bytes)
+                    .then(|| task.charge(&mut response, &self.buffers, &self.metrics));
                 self.metrics.count_served_request(op, &response, took);
                 // Ignore a send error: the requesting task has stopped waiting.
                 drop(task.channel.send((response, lease)));
@@ -464,6 +471,7 @@ impl Host {
                 }
                 NodeOutput::Reply { id, response } => {
                     if let Some(request) = inner.open_requests.remove(id.0) {
+                        inner.outgoing_response_bytes += response_bytes(&response);
                         inner.outgoing.push(OutgoingMessage::Response(request, response));
                     }
                 }

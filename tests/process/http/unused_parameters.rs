@@ -19,6 +19,13 @@ fn check_every_route(web: &HttpClient) {
             let case = format!("{method} {path}");
             let response = web.request(&method, &format!("{path}?dry_run=true"), &[], b"");
             assert_rejected(&response.json(), "dry_run", &case);
+            let response =
+                web.request(&method, &format!("{path}?{}", "%01".repeat(5_000)), &[], b"");
+            assert!(
+                response.status == 400 && response.body.len() < 2 << 10,
+                "{case}: {}",
+                response.json()
+            );
             let with_body = || web.request(&method, &path, &[], br#"{"dry_run": true}"#).json();
             if operation["requestBody"].is_null() {
                 assert_rejected(&with_body(), "body", &case);

@@ -3,6 +3,7 @@
 use std::{fs, net::SocketAddr};
 
 use bytes::Bytes;
+use peakmem_alloc::PeakMemAllocTrait as _;
 use quorate_harness::{wait_until_async, workspace};
 use serde_json::Value;
 use tokio::{
@@ -11,7 +12,7 @@ use tokio::{
 };
 
 use crate::{
-    Client, STORED_BYTES, Sweep, connect_with_small_buffer, hostile_json, read_if_error,
+    ALLOCATOR, Client, STORED_BYTES, Sweep, connect_with_small_buffer, hostile_json, read_if_error,
     send_until_response,
 };
 
@@ -26,6 +27,11 @@ const BUCKETS: [(&str, &str); 6] = [
 ];
 /// The size of a hostile part of a request's head, which may have 32 KiB in all.
 const HEAD_INPUT_BYTES: usize = 24 << 10;
+/// This many long keys fill a page.
+const FLOOD_KEYS: usize = 270;
+const FLOOD_CONNECTIONS: usize = 250;
+/// The limits on unread responses, on reads in progress and on results from the disk, and the connections.
+const FLOOD_BYTES_MAX: usize = (64 + 64 + 16 + 16) << 20;
 
 pub(crate) struct Routes {
     address: SocketAddr,
@@ -111,6 +117,56 @@ impl Routes {
         }
     }
 
+    /// Sends each read of a bucket on many connections at once. One request cannot show that the node builds
+    /// too many responses at a time, or that it keeps what it has not charged until the response exists.
+    pub(crate) async fn flood(&self, sweep: &mut Sweep) {
+        for (path, settings) in &BUCKETS[..2] {
+            let path = path.replacen("items", "flood", 1);
+            self.call("put", &format!("/v1/buckets/{path}"), settings).await;
+        }
+        self.call("put", "/kv/flood/large", &"\x01".repeat(STORED_BYTES)).await;
+        for number in 0..FLOOD_KEYS {
+            let target = format!("/kv/flood/{}{number}", "k".repeat(4_000));
+            self.call("put", &target, r#"{"a":"a"}"#).await;
+        }
+        let api: Value = self.call("get", "/openapi.json", "").await.parse().unwrap();
+        for (path, methods) in api["paths"].as_object().unwrap() {
+            let parameters = methods["get"]["parameters"].as_array();
+            let Some(parameters) = parameters.filter(|_| path.contains("{bucket}")) else {
+                continue;
+            };
+            // A request that may wait reserves no memory in advance.
+            let query = [("limit", "1000"), ("wait", "1s")]
+                .into_iter()
+                .filter(|(name, _)| parameters.iter().any(|one| one["name"] == *name))
+                .map(|(name, value)| format!("{name}={value}"));
+            let target = format!(
+                "{}?{}",
+                fill_path(path, "flood", "large"),
+                query.collect::<Vec<_>>().join("&")
+            );
+            let request = self.request("get", &target, "Accept: application/json\r\n", "");
+            let mut streams = Vec::new();
+            for _ in 0..FLOOD_CONNECTIONS {
+                streams.push(connect_with_small_buffer(self.address).await);
+            }
+            sweep.settled_usage().await;
+            ALLOCATOR.reset_peak_memory();
+            for stream in &mut streams {
+                stream.write_all(&request).await.unwrap();
+            }
+            for stream in &streams {
+                stream.peek(&mut [0]).await.unwrap();
+            }
+            let peak = ALLOCATOR.get_peak_memory();
+            if peak > FLOOD_BYTES_MAX {
+                sweep
+                    .failures
+                    .push(format!("HTTP flood of {target}: the node allocates {peak} bytes"));
+            }
+        }
+    }
+
     async fn sweep_operation(
         &mut self,
         sweep: &mut Sweep,
@@ -120,9 +176,7 @@ impl Routes {
         bucket: &str,
     ) {
         let key = if method == "get" { "large" } else { "written" };
-        let fill = |path: &str| {
-            path.replace("{bucket}", bucket).replace("{key}", key).replace("{index}", "index")
-        };
+        let fill = |path: &str| fill_path(path, bucket, key);
         let target = fill(path);
         let contents = operation["requestBody"]["content"].as_object();
         let body = if contents.is_some() { "{}" } else { "" };
@@ -166,6 +220,10 @@ impl Routes {
             sweep.check(&format!("HTTP {method} {target}, {name}"), self, request).await;
         }
     }
+}
+
+fn fill_path(path: &str, bucket: &str, key: &str) -> String {
+    path.replace("{bucket}", bucket).replace("{key}", key).replace("{index}", "index")
 }
 
 /// Returns the paths that the router registers, so that no route escapes by missing from the document.

@@ -69,6 +69,7 @@ async fn no_request_allocates_much_more_than_it_is_charged() {
     quic::sweep(&mut sweep, &cluster).await;
     redis::sweep(&mut sweep, redis_address, &token).await;
     redis::flood(&mut sweep, redis_address, &token).await;
+    http.flood(&mut sweep).await;
     assert!(sweep.failures.is_empty(), "{}", sweep.failures.join("\n"));
 }
 

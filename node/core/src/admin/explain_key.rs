@@ -19,8 +19,8 @@ use quorate_runtime::{
     scatter_gather::ScatterGather,
 };
 use quorate_wire::{
-    AgreementReport, CopyState, Explanation, HintReport, ReplicaReport, Response, RoundReport,
-    Version,
+    AgreementReport, CopyState, ErrorBody, Explanation, HintReport, ReplicaReport, Response,
+    RoundReport, Version,
 };
 
 /// Asks the owners of a key for their records, and all members for their hints.
@@ -57,6 +57,20 @@ impl ExplainOp {
         let members = cx.cluster.ring.members().iter().map(|member| member.id);
         op.hints.call_all(cx, members, &FetchHints { key });
         op
+    }
+
+    /// Charges the records and hints that have arrived.
+    fn reserve_memory(&mut self, cx: &mut Cx<'_>) -> Result<(), ErrorBody> {
+        let records = self.records.responses().map(|(_, fetched)| match &fetched.state {
+            ReplicaKeyState::Present(bytes) => bytes.len(),
+            ReplicaKeyState::Absent
+            | ReplicaKeyState::NotModified
+            | ReplicaKeyState::Unreadable => 0,
+        });
+        let hints = self.hints.responses().flat_map(|(_, response)| &response.hints);
+        let bytes = records.chain(hints.map(|(_, bytes)| bytes.len())).sum();
+        cx.shrink_read_result_memory(&mut self.origin, 0);
+        cx.reserve_read_result_memory(&mut self.origin, bytes)
     }
 
     fn build_explanation(&self, cx: &Cx<'_>) -> Explanation {
@@ -125,6 +139,9 @@ impl Operation for ExplainOp {
             | Input::Cancel
             | Input::ConfigChanged
             | Input::GcEpochRaised => {}
+        }
+        if let Err(error) = self.reserve_memory(cx) {
+            return cx.finish_with_error(self.origin, error);
         }
         let expects_more = !self.records.is_complete()
             || self.hints.pending_nodes().any(|node| cx.cluster.can_reach(node));

@@ -34,6 +34,16 @@ impl ChangesFromMember {
         };
         Some(Self { log, listing })
     }
+
+    pub(super) fn size_bytes(&self) -> usize {
+        let keys = self.log.entries.iter().map(|(_, change)| change.0.key.len());
+        keys.sum::<usize>() + self.listing.size_bytes()
+    }
+
+    pub(super) fn discard_keys(&mut self) {
+        self.log.entries = Vec::new();
+        self.listing.rows = Vec::new();
+    }
 }
 
 /// Converts a row of the initial snapshot to a log entry, so that both are handled alike.

@@ -190,7 +190,7 @@ impl FeedPageOp {
     fn begin_round(&mut self, cx: &mut Cx<'_>) {
         self.members.begin_next_round();
         self.is_notified = false;
-        self.first_read_number += std::mem::take(&mut self.changed).keys.len();
+        self.discard_round_keys(cx);
         if let Err(until) = acquire_read_permit(cx, self.handle, self.deadline) {
             self.phase = FeedPhase::Queued(until);
             return;
@@ -200,6 +200,13 @@ impl FeedPageOp {
         self.phase = FeedPhase::FetchingLogs(now + self.phase_timeout(cx));
         self.members.start_resend_timer(cx, ResendTimer::new(self.rpc_timeout(cx)));
         self.request_changed_keys(cx);
+    }
+
+    /// Frees the keys that the members have reported, so that an idle request holds no memory.
+    fn discard_round_keys(&mut self, cx: &mut Cx<'_>) {
+        self.members.responses_mut().for_each(ChangesFromMember::discard_keys);
+        self.first_read_number += std::mem::take(&mut self.changed).keys.len();
+        cx.shrink_read_result_memory(&mut self.origin, self.page_bytes);
     }
 
     fn phase_timeout(&self, cx: &Cx<'_>) -> Duration {
@@ -295,6 +302,9 @@ impl FeedPageOp {
             let name = cx.cluster.node_name(from);
             let why = format!("{name} was unresponsive or still joining when the snapshot began");
             return self.fail(cx, resync_required_error(&why));
+        }
+        if let Err(error) = cx.reserve_read_result_memory(&mut self.origin, response.size_bytes()) {
+            return self.fail(cx, error);
         }
         self.members.record_response(from, response);
         if self.awaited_members(cx).next().is_none() {
@@ -445,6 +455,7 @@ impl FeedPageOp {
 
     fn release_permit_and_pause(&mut self, cx: &mut Cx<'_>, until: Instant) {
         cx.wake_permits.release(self.handle);
+        self.discard_round_keys(cx);
         self.phase = FeedPhase::Paused(until);
     }
 

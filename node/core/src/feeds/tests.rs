@@ -91,6 +91,20 @@ fn caught_up_cursor() -> (Fixture, Bytes) {
 }
 
 #[test]
+fn feed_is_charged_for_reported_keys_only_until_it_pauses() {
+    let (mut fixture, cursor) = caught_up_cursor();
+    let request = request_page(&mut fixture, &cursor, 4_000);
+    for read in fixture.take_range_reads() {
+        // A row without a digest is no change.
+        let row = Row { key: vec![0; 10_000].into(), ..Row::default() };
+        let is_first = fixture.node.shared.load.bytes == 0;
+        fixture.receive_peer_page(&read, Ok(peer_page(read.to, vec![row])));
+        assert_eq!(fixture.node.shared.load.bytes, if is_first { 10_000 } else { 0 });
+    }
+    assert!(fixture.reply_for(request).is_none() && fixture.node.shared.load.bytes == 0);
+}
+
+#[test]
 fn feed_snapshot_lists_each_key_once_then_follows_log() {
     let mut fixture = with_feed();
     for key in ["a", "b", "c"] {

@@ -3,7 +3,7 @@
 //! Each round asks the owners of some neighbouring partitions. The records of each key are merged as in a
 //! read, so a key is listed if a read with that quorum would find it.
 //!
-//! A page ends at its key limit or time limit, or after many deleted and expired keys, so it may be empty.
+//! A page ends at its limit on keys, bytes or time, or after many deleted and expired keys. It may be empty.
 //!
 //! A corrupt copy does not count towards the quorum. A key with too few intact copies is listed without a
 //! digest: only a read can tell whether it exists, and a backup must not miss it.
@@ -91,7 +91,7 @@ pub(crate) struct ListingOp {
     /// The nodes that have a gap at `position`, and if there are any, also the nodes that have timed out.
     unusable_nodes: BTreeSet<NodeId>,
     items: Vec<KeyItem>,
-    /// The bytes of the items in `items`, in a listing with values.
+    /// The bytes of the items in `items`.
     item_bytes: usize,
     /// How many deleted and expired keys the page has skipped.
     dead_keys: usize,
@@ -290,6 +290,7 @@ impl ListingOp {
         if holds_records || self.soft_deadline <= cx.now.mono {
             return self.reply_with_page(cx, Some(self.next_page_cursor(cx)));
         }
+        cx.shrink_read_result_memory(&mut self.origin, self.item_bytes);
         self.request_next_partitions(cx);
         self.next_wakeup()
     }
@@ -328,7 +329,7 @@ impl ListingOp {
             let digest = is_sure.then(|| {
                 key_listing_digest(live.map(|(dot, value)| to_client_version(dot, value, false)))
             });
-            self.items.push(KeyItem { key, sort, digest, values: None });
+            self.add_item(KeyItem { key, sort, digest, values: None });
         } else {
             self.dead_keys += 1;
         }
@@ -379,7 +380,10 @@ impl ListingOp {
             version: got.version,
             ..QueryItem::default()
         });
-        let item = KeyItem { key, sort, digest, values: found };
+        self.add_item(KeyItem { key, sort, digest, values: found });
+    }
+
+    fn add_item(&mut self, item: KeyItem) {
         self.item_bytes += item.estimated_size();
         self.items.push(item);
     }
@@ -426,9 +430,8 @@ impl Operation for ListingOp {
         match input {
             Input::Reply(reply) => match self.pages.unpack_awaited_reply(cx, reply) {
                 Some((node, Ok(page))) => {
-                    if self.request.values
-                        && let Err(error) =
-                            cx.reserve_read_result_memory(&mut self.origin, page.size_bytes())
+                    if let Err(error) =
+                        cx.reserve_read_result_memory(&mut self.origin, page.size_bytes())
                     {
                         return cx.finish_with_error(self.origin, error);
                     }

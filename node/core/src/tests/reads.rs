@@ -146,6 +146,23 @@ fn get_is_rejected_while_large_records_exhaust_memory_limit() {
 }
 
 #[test]
+fn replies_count_against_memory_limit_until_server_takes_them() {
+    let mut fixture = Fixture::new(1);
+    let stored = put(None, &mut dot_allocator(9), 1, &[], Some("x".repeat(10_000).leak()));
+    fixture.store_raw_record("cart", encoded_record(&fixture.record_key("cart"), stored));
+    fixture.node.shared.cluster.limits.request_bytes_max = 1;
+    // One read of the disk completes both gets.
+    fixture.holds_reads = true;
+    fixture.hold_disk_completions();
+    let [first, second] = [(); 2].map(|()| fixture.get("cart", 1));
+    fixture.release_disk_completions();
+    assert_eq!(fixture.expect_get_reply(first).siblings.len(), 1);
+    assert_eq!(fixture.error_code(second), "overloaded");
+    let later = fixture.get("cart", 1);
+    assert_eq!(fixture.expect_get_reply(later).siblings.len(), 1);
+}
+
+#[test]
 fn large_get_flood_does_not_block_small_requests() {
     let mut fixture = Fixture::new(3);
     let large = "x".repeat(10_000).leak();

@@ -339,7 +339,7 @@ fn total_and_largest_size(completion: &Completion) -> (usize, usize) {
         let sizes = values.iter().flatten().flatten().map(Bytes::len);
         (sizes.clone().sum(), sizes.max().unwrap_or(0))
     } else if let Completion::Scanned { items: Ok(items), .. } = completion {
-        let sizes = items.iter().map(|(_, value)| value.len());
+        let sizes = items.iter().map(|(key, value)| key.len() + value.len());
         (sizes.clone().sum(), sizes.max().unwrap_or(0))
     } else {
         (0, 0)

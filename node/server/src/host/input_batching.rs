@@ -20,12 +20,15 @@ use quorate_wire::{Frame, Request, TraceParent};
 
 use super::{Host, HostState, OutgoingMessage, ResponseRecipient};
 use crate::{
+    memory::response_size_estimates::BucketEstimateIndex,
     net::codec::{ClientRequestBatch, decode_peer_messages},
     observe::metrics::Op,
 };
 
 /// A batch has at most this many inputs, so that it holds the node's lock for about a millisecond.
 const INPUTS_MAX: usize = batch::MESSAGES_MAX;
+/// A batch also ends when its responses reach this size, because they are charged only after its end.
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 impl Host {
     /// Lets `apply` pass each input to the node, in as few batches as possible.
@@ -40,6 +43,9 @@ impl Host {
                 for input in inputs.by_ref().take(INPUTS_MAX) {
                     apply(inner, now, input);
                     self.process_node_outputs(inner);
+                    if RESPONSE_BYTES_MAX <= inner.outgoing_response_bytes {
+                        break;
+                    }
                 }
             });
         }
@@ -75,7 +81,9 @@ impl Host {
     ) {
         self.apply_inputs_in_batches(requests, |inner, now, (frame, request)| {
             // A long poll must not pin the memory leases of the whole batch while it waits.
-            let batch = if let Request::Wait(_) | Request::Feed(_) = request {
+            let may_be_idle = matches!(request, Request::Wait(_) | Request::Feed(_))
+                && BucketEstimateIndex::for_request(&request).is_none();
+            let batch = if may_be_idle {
                 Arc::new(ClientRequestBatch { send_queue: batch.send_queue.clone(), leases: None })
             } else {
                 batch.clone()

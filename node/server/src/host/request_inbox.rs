@@ -6,20 +6,17 @@
 
 use std::{
     net::SocketAddr,
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{Mutex, MutexGuard},
 };
 
 use quorate_runtime::message::{Principal, TraceParent};
-use quorate_wire::{Limit, Request, Response};
+use quorate_wire::{Request, Response};
 use tokio::sync::{Notify, oneshot};
 
 use crate::{
-    memory::{
-        pool::{ALWAYS_GRANTED_LEASE_BYTES, ByteLease, BytePool},
-        response_size_estimates::response_bytes,
-    },
+    memory::{pool::ByteLease, response_size_estimates::response_bytes},
     net::buffer_pools::BufferPools,
-    observe::metrics::Op,
+    observe::metrics::{Metrics, Op},
 };
 
 /// The requests that the node has not seen yet, in the order of their submission.
@@ -45,31 +42,32 @@ pub(super) struct SubmittedRequest {
     pub(super) op: Op,
     pub(super) address: Option<SocketAddr>,
     pub(super) trace_parent: Option<TraceParent>,
-    pub(super) response_sender: ResponseSender,
+    pub(super) channel: ResponseChannel,
 }
+
+type ResponseChannel = oneshot::Sender<(Response, Option<ByteLease>)>;
 
 /// Passes a response to the task that waits for it.
 ///
-/// The node can produce large responses much faster than tasks encode them. So the response to a read counts
-/// against its user's pool until the task takes it, and is rejected if that pool is exhausted.
+/// The node can produce large responses much faster than tasks encode them. So a response counts against its
+/// user's pool until the task takes it.
 pub(super) struct ResponseSender {
-    pub(super) channel: oneshot::Sender<(Response, Option<ByteLease>)>,
-    /// For a read, the user's share of the response pool.
-    pub(super) pool: Option<Arc<BytePool>>,
+    pub(super) channel: ResponseChannel,
+    pub(super) user: String,
 }
 
 impl ResponseSender {
-    /// Rejects `response` or charges it, unless it is small. Calls `count` for a rejection.
+    /// Charges a large response. If the pool is exhausted, the response to a read is rejected first.
     pub(super) fn charge(
         &self,
         response: &mut Response,
-        count: impl FnOnce(Limit),
-    ) -> Option<ByteLease> {
-        let pool = self.pool.as_ref()?;
-        (ALWAYS_GRANTED_LEASE_BYTES < response_bytes(response)).then(|| {
-            BufferPools::enforce_response_budget(pool, response, usize::MAX, count);
-            pool.reserve_without_waiting(response_bytes(response))
-        })
+        buffers: &BufferPools,
+        metrics: &Metrics,
+    ) -> ByteLease {
+        if !matches!(response, Response::Written(_)) {
+            buffers.fit_response_to_memory(&self.user, response, metrics);
+        }
+        buffers.charge_response(&self.user, response_bytes(response))
     }
 }
 

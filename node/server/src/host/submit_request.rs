@@ -19,7 +19,6 @@ use super::{
 };
 use crate::{
     memory::pool::ByteLease,
-    net::buffer_pools::is_data_read,
     observe::{audit, metrics::Op, traces},
     view::text_formats::hex,
 };
@@ -82,8 +81,6 @@ impl Host {
         let write = self.op_ids.assign_op_id(&mut request, || self.cluster_time_ms());
         let id = self.new_request_id();
         let (channel, receiver) = oneshot::channel();
-        let pool =
-            is_data_read(&request).then(|| self.buffers.responses.sub_pool_for_user(&from.name));
         let submission = SubmittedRequest {
             id,
             request,
@@ -91,7 +88,7 @@ impl Host {
             op,
             address: audit::remote_address(),
             trace_parent: traces::current_parent_span(),
-            response_sender: ResponseSender { channel, pool },
+            channel,
         };
         let mut queue = self.inbox.lock_queue();
         if queue.is_closed {
@@ -128,10 +125,10 @@ impl Host {
 
     fn start_submitted_requests(&self, submissions: Vec<SubmittedRequest>) {
         self.apply_inputs_in_batches(submissions, |inner, now, submission| {
-            let SubmittedRequest { id, request, from, op, address, trace_parent, response_sender } =
+            let SubmittedRequest { id, request, from, op, address, trace_parent, channel } =
                 submission;
             // Checked under the node's lock, so a later cancellation finds the request open.
-            if response_sender.channel.is_closed() {
+            if channel.is_closed() {
                 return;
             }
             if let Some(trace_parent) = trace_parent {
@@ -142,7 +139,7 @@ impl Host {
                     now,
                     id,
                     op,
-                    ResponseRecipient::Task(response_sender),
+                    ResponseRecipient::Task(ResponseSender { channel, user: from.name.clone() }),
                     &from,
                     request,
                 );

@@ -33,7 +33,10 @@ use super::{
     write_validation::{Precondition, UnvalidatedWrite, ValidatedRequest, WriteKind},
 };
 use crate::{
-    memory::{pool::ByteLease, response_size_estimates::response_bytes},
+    memory::{
+        pool::{ByteLease, BytePool},
+        response_size_estimates::response_bytes,
+    },
     net::{
         buffer_pools::{
             BUDGET_EXEMPT_RESPONSE_BYTES, omit_values_or_reject, reserve_with_default_timeout,
@@ -299,7 +302,7 @@ pub(super) async fn handle_batch(
             break;
         };
         expected_bytes -= pending_op.expected_bytes;
-        results.append_result(&web, &pending_op, response);
+        results.append_result(&web, &pool, &pending_op, response);
     }
     Ok(results.into_response())
 }
@@ -350,6 +353,7 @@ impl BatchResponseBuilder {
     fn append_result(
         &mut self,
         web: &HttpFrontend,
+        pool: &BytePool,
         pending_op: &PendingOperation,
         response: OperationResult,
     ) {
@@ -357,7 +361,9 @@ impl BatchResponseBuilder {
             response.unwrap_or_else(|error| (quorate_wire::Response::Error(error), None, None));
         let op_id = op_id.as_deref();
         let start = self.body.len();
-        let fits = start + response_bytes(&response) <= RESPONSE_BYTES_MAX
+        // The pool may have filled while the result waited for earlier ones.
+        let fits = !pool.is_over_hard_limit()
+            && start + response_bytes(&response) <= RESPONSE_BYTES_MAX
             && serde_json::to_writer(&mut *self, &BatchResult::new(pending_op, &response, op_id))
                 .is_ok();
         if !fits {
@@ -462,12 +468,12 @@ fn start_operation(
         let pending = web.host.submit_request(request, principal);
         let op_id = pending.op_id();
         // A request remains without a response only if the node stops.
-        let response = web.await_response(pending).await.unwrap_or_else(|| {
+        let mut response = web.await_response(pending).await.unwrap_or_else(|| {
             let message = "the node stopped before it knew the outcome";
             quorate_wire::Response::Error(ErrorBody::new(ErrorCode::UnknownOutcome, message))
         });
         let buffers = &web.host.buffers;
-        let response = buffers.fit_response_to_memory(&principal.name, response, &web.host.metrics);
+        buffers.fit_response_to_memory(&principal.name, &mut response, &web.host.metrics);
         let bytes = response_bytes(&response);
         let lease = (BUDGET_EXEMPT_RESPONSE_BYTES < bytes)
             .then(|| buffers.charge_response(&principal.name, bytes));

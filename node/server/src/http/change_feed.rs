@@ -1,6 +1,11 @@
 //! The feed of a bucket: `/feed/BUCKET`, as pages or as server-sent events.
 
-use std::{convert::Infallible, fmt::Write as _, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible,
+    io::{self, Write as _},
+    sync::Arc,
+    time::Duration,
+};
 
 use axum::{
     Extension,
@@ -25,14 +30,11 @@ use super::{
     range_query::parse_optional,
     read::{DEFAULT_PAGE_LIMIT, parse_cursor},
     reject_unused_input,
-    shared_state::{HttpFrontend, HttpState, json_response},
+    response_body::BodyWriter,
+    shared_state::{HttpFrontend, HttpState},
     url_params::{KeyPath, parse_query, parse_timeout_ms, parse_wait},
 };
-use crate::{
-    access::ConnectionHandle,
-    memory::pool::Permit,
-    view::{self, data::ItemView},
-};
+use crate::{access::ConnectionHandle, memory::pool::Permit, view::data::ItemView};
 
 /// Tells an `EventSource` to reconnect one second after its stream has ended.
 const SSE_RETRY_FIELD: &str = "retry: 1000\n\n";
@@ -103,7 +105,7 @@ pub(super) async fn handle_feed_request(
     let last = headers.get("last-event-id").and_then(|last| last.to_str().ok());
     let wait_ms = u32::try_from(parse_wait(&params.wait)?.as_millis())
         .map_or(WAIT_MS_MAX, |ms| ms.min(WAIT_MS_MAX));
-    let mut request = FeedRequest {
+    let request = FeedRequest {
         bucket: target.bucket,
         cursor: match last {
             Some(RESYNC_EVENT_ID) => Bytes::new(),
@@ -130,23 +132,26 @@ pub(super) async fn handle_feed_request(
     let first = read_page(&web, &headers, &request).await;
     if !is_stream {
         let page = first?;
-        return Ok(json_response(&FeedView {
-            changes: page.changes.iter().map(ItemView::from_feed_item).collect(),
-            cursor: Cursor::from_bytes(page.cursor.clone()).to_text(),
-            snapshot_ends: page.snapshot_ends,
-            current: page.current,
-            unresponsive: &page.unresponsive,
-            stalled: page.stalled,
-        }));
+        return web.json_response(
+            &principal.name,
+            &FeedView {
+                changes: page.changes.iter().map(ItemView::from_feed_item).collect(),
+                cursor: Cursor::from_bytes(page.cursor.clone()).to_text(),
+                snapshot_ends: page.snapshot_ends,
+                current: page.current,
+                unresponsive: &page.unresponsive,
+                stalled: page.stalled,
+            },
+        );
     }
     // A browser never reconnects after a status other than 200, so use one only for permanent errors.
     let first = match first {
         Err(error) if !error.needs_feed_resync() && !error.is_transient() => return Err(error),
         first => first,
     };
-    request.wait_ms = WAIT_MS_MAX;
     let events = FeedStream {
         web,
+        user: principal.name,
         headers,
         request,
         access_ended: ended,
@@ -208,6 +213,7 @@ async fn read_page(
 /// stops reading holds one page.
 struct FeedStream {
     web: Arc<HttpFrontend>,
+    user: String,
     headers: HeaderMap,
     request: FeedRequest,
     /// Cancelled when the token becomes invalid.
@@ -220,78 +226,87 @@ struct FeedStream {
 
 impl FeedStream {
     /// Returns the next events, and whether the stream continues. `None` if the node stops.
-    async fn next_part(&mut self) -> Option<(String, bool)> {
-        let mut text = if self.first.is_some() { SSE_RETRY_FIELD } else { "" }.to_owned();
+    async fn next_part(&mut self) -> Option<(Bytes, bool)> {
+        let start = if self.first.is_some() { SSE_RETRY_FIELD } else { "" };
         let (access_ended, stop) = (self.access_ended.clone(), self.web.stop.clone());
-        let page = stop.run_until_cancelled(Box::pin(self.append_next_page(&mut text)));
-        let outcome = access_ended.run_until_cancelled(page).await;
-        let Err(error) = outcome.unwrap_or_else(|| Some(Err(revoked_or_expired_error())))? else {
-            return Some((text, true));
-        };
-        write!(text, "event: error\ndata: {}\n\n", error.json()).ok()?;
-        Some((text, false))
+        let part = stop.run_until_cancelled(Box::pin(self.next_page_events(start)));
+        let outcome = access_ended.run_until_cancelled(part).await;
+        let part = outcome.unwrap_or_else(|| Some(Err(revoked_or_expired_error())))?;
+        Some(part.unwrap_or_else(|error| (format!("{start}{}", error_event(&error)).into(), false)))
     }
 
-    /// Fails if this node cannot reach a majority, so that the client reconnects to another node.
-    async fn append_next_page(&mut self, text: &mut String) -> Result<(), HttpError> {
-        let Self { web, request, last_digests, .. } = self;
+    /// Returns `start` and the events of a page, and whether the stream continues.
+    async fn next_page_events(&mut self, start: &str) -> Result<(Bytes, bool), HttpError> {
         let page = match self.first.take() {
             Some(first) => first,
-            None => read_page(web, &self.headers, request).await,
+            None => read_page(&self.web, &self.headers, &self.request).await,
         };
-        // Writing to a string cannot fail.
-        match page {
-            Ok(page) => {
-                if request.cursor.is_empty() && !request.from_now {
-                    text.push_str("event: snapshot\ndata: {}\n\n");
-                }
-                let _ = format_page_as_sse(text, &page);
-                if page.stalled {
-                    let message = "this node cannot read a key from a majority of its replicas; reconnect \
-                         to another node";
-                    return Err(ErrorBody::new(ErrorCode::Unavailable, message).into());
-                }
-                request.cursor = page.cursor;
-                if !page.digests.is_empty() {
-                    request.digests = std::mem::replace(last_digests, page.digests);
-                    request.digests.extend(&*last_digests);
-                }
+        let error = match page.and_then(|page| self.encode_and_advance(start, page)) {
+            Ok(part) => return Ok(part),
+            Err(error) => error,
+        };
+        let text = if error.needs_feed_resync() {
+            self.request.cursor = Bytes::new();
+            self.request.from_now = false;
+            self.request.digests.clear();
+            self.last_digests.clear();
+            format!("{start}event: resync\nid: {RESYNC_EVENT_ID}\ndata: {}\n\n", error.json())
+        } else if error.is_transient() && !error.is_unavailable() && !self.web.host.is_draining() {
+            // A request that does not wait for a change reserves memory, and so waits for its turn instead.
+            self.request.wait_ms = 0;
+            tokio::time::sleep(RETRY_BACKOFF).await;
+            format!("{start}: waiting\n\n")
+        } else {
+            return Err(error);
+        };
+        Ok((text.into(), true))
+    }
+
+    /// A stalled page ends the stream, so that the client reconnects to another node.
+    fn encode_and_advance(
+        &mut self,
+        start: &str,
+        page: FeedReply,
+    ) -> Result<(Bytes, bool), HttpError> {
+        let request = &mut self.request;
+        let (text, _) = self.web.build_body(&self.user, |body| {
+            body.write_all(start.as_bytes())?;
+            if request.cursor.is_empty() && !request.from_now {
+                body.write_all(b"event: snapshot\ndata: {}\n\n")?;
             }
-            Err(error) if error.needs_feed_resync() => {
-                let _ = write!(
-                    text,
-                    "event: resync\nid: {RESYNC_EVENT_ID}\ndata: {}\n\n",
-                    error.json()
-                );
-                request.cursor = Bytes::new();
-                request.from_now = false;
-                request.digests.clear();
-                last_digests.clear();
-            }
-            Err(error)
-                if error.is_transient() && !error.is_unavailable() && !web.host.is_draining() =>
-            {
-                text.push_str(": waiting\n\n");
-                tokio::time::sleep(RETRY_BACKOFF).await;
-            }
-            Err(error) => return Err(error),
+            write_page_as_sse(body, &page)
+        })?;
+        request.cursor = page.cursor;
+        request.wait_ms = WAIT_MS_MAX;
+        if !page.digests.is_empty() {
+            request.digests = std::mem::replace(&mut self.last_digests, page.digests);
+            request.digests.extend(&self.last_digests);
         }
-        Ok(())
+        Ok((text, !page.stalled))
     }
 }
 
-/// Formats a page as events. Only the last has an id, so an interrupted page is resent in full.
-fn format_page_as_sse(text: &mut String, page: &FeedReply) -> std::fmt::Result {
+fn error_event(error: &HttpError) -> String {
+    format!("event: error\ndata: {}\n\n", error.json())
+}
+
+/// Writes a page as events. Only the last has an id, so an interrupted page is resent in full.
+fn write_page_as_sse(body: &mut BodyWriter, page: &FeedReply) -> io::Result<()> {
     for change in &page.changes {
-        write!(
-            text,
-            "event: change\ndata: {}\n\n",
-            view::json_text(ItemView::from_feed_item(change))
-        )?;
+        body.write_all(b"event: change\ndata: ")?;
+        serde_json::to_writer(&mut *body, &ItemView::from_feed_item(change))?;
+        body.write_all(b"\n\n")?;
     }
     let cursor = Cursor::from_bytes(page.cursor.clone()).to_text();
     let data = json!({
         "current": page.current, "snapshot_ends": page.snapshot_ends, "silent": page.unresponsive
     });
-    write!(text, "event: page\nid: {cursor}\ndata: {data}\n\n")
+    write!(body, "event: page\nid: {cursor}\ndata: {data}\n\n")?;
+    if page.stalled {
+        let message = "this node cannot read a key from a majority of its replicas; reconnect \
+             to another node";
+        let error = ErrorBody::new(ErrorCode::Unavailable, message).into();
+        body.write_all(error_event(&error).as_bytes())?;
+    }
+    Ok(())
 }

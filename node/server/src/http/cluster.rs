@@ -6,6 +6,7 @@ use axum::{
     Extension, Json,
     extract::{Request, State},
     http::{HeaderMap, Uri, header},
+    response::Response,
 };
 use quorate_ring::{Phase, Ring};
 use quorate_wire::{
@@ -13,7 +14,7 @@ use quorate_wire::{
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, de::IgnoredAny};
-use serde_json::{Value, value::RawValue};
+use serde_json::Value;
 
 use super::{
     error::HttpError,
@@ -237,7 +238,7 @@ pub(super) struct ExplainQuery {
 pub(super) async fn explain_key_replicas(
     State(web): HttpState,
     request: Request,
-) -> Result<Json<Box<RawValue>>, HttpError> {
+) -> Result<Response, HttpError> {
     parse_query::<ExplainQuery>(request.uri())?;
     let target = KeyPath::from_uri(request.uri(), "/v1/explain/")?;
     let key = target.require_key()?;
@@ -247,13 +248,12 @@ pub(super) async fn explain_key_replicas(
         sort: key.sort.clone(),
         timeout_ms: TIMEOUT_MS,
     });
-    let quorate_wire::Response::Explained(reply) =
-        authenticate_and_send(&web, request.headers(), explain).await?
+    let principal = web.principal_from_token(request.headers())?;
+    let quorate_wire::Response::Explained(reply) = web.send_request(explain, &principal).await?
     else {
         return Err(HttpError::unexpected_response());
     };
-    let explained = ExplainView::new(&target.bucket, &key, &reply);
-    Ok(Json(view::json_text(explained)))
+    web.json_response(&principal.name, &ExplainView::new(&target.bucket, &key, &reply))
 }
 
 #[derive(Serialize, JsonSchema)]

@@ -13,7 +13,10 @@ use axum::{
 use quorate_wire::{ErrorBody, ErrorCode, Limit, error::shorten};
 use serde_json::{Value, json};
 
-use crate::{net::buffer_pools::overloaded_error, view::error::error_json};
+use crate::{
+    net::buffer_pools::overloaded_error,
+    view::{error::error_json, escape::escape_text},
+};
 
 /// Marks the response to a request that failed before reaching the node, so the load metrics still lack it.
 #[derive(Clone, Copy)]
@@ -62,7 +65,9 @@ impl HttpError {
 
     /// Returns the error for an invalid request, which would fail again if repeated.
     pub(super) fn bad_request(message: impl Into<String>) -> Self {
-        Self::from(ErrorBody::new(ErrorCode::InvalidArgument, message))
+        // Escape before shortening, or JSON would expand the quoted control characters sixfold afterwards.
+        let message = escape_text(shorten(message.into()), usize::MAX);
+        Self::from(ErrorBody::new(ErrorCode::InvalidArgument, shorten(message)))
     }
 
     /// Returns the error for a request that exceeds `limit` of the HTTP interface.

@@ -3,7 +3,7 @@
 //! Each reader fetches new entries at most five times per second. Events that repeat faster arrive as
 //! one entry with a count. A reader that stops reading is disconnected.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{convert::Infallible, fmt::Write as _, sync::Arc, time::Duration};
 
 use axum::{
     Extension, Json,
@@ -12,28 +12,26 @@ use axum::{
     http::{HeaderMap, header},
     response::{IntoResponse, Response},
 };
-use bytes::Bytes;
-use http_body_util::channel::{Channel, Sender};
+use futures_util::{StreamExt as _, stream};
 use quorate_runtime::{cluster::authorization::AccessRight, message::Principal};
 use quorate_wire::Limit;
 use serde_json::{Value, json};
-use tokio::time::{sleep, timeout};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
 
 use super::{
     error::HttpError,
     shared_state::{HttpFrontend, HttpState},
 };
-use crate::{access::ConnectionHandle, host::Host};
+use crate::{access::ConnectionHandle, host::Host, memory::pool::Permit};
 
-/// The number of events that may wait to be sent to one HTTP client.
-const QUEUED_EVENTS_MAX: usize = 16;
 const KEEP_ALIVE_COMMENT: &str = ": still here\n\n";
 /// The interval between keep-alive comments in the event stream.
 const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(5);
 /// How long the stream pauses before it fetches new events, so that rapid repeats arrive as one entry.
 const COALESCE_DELAY: Duration = Duration::from_millis(200);
-/// A reader that accepts no data for this time is disconnected.
-const SEND_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Checks that the client may read, by sending a harmless request to the node.
 pub(super) async fn authorize(
@@ -82,55 +80,55 @@ pub(super) async fn stream_events(
     };
     let after = headers.get("last-event-id");
     let after = after.and_then(|after| after.to_str().ok()?.parse().ok());
-    let (sender, body) = Channel::<Bytes, Infallible>::new(QUEUED_EVENTS_MAX);
-    let host = web.host.clone();
-    let stop = web.stop.clone();
-    web.tasks.spawn(async move {
-        let sending = Box::pin(send_events(sender, &host, &principal, after.unwrap_or(0)));
-        let _ = stop.run_until_cancelled(ended.run_until_cancelled(sending)).await;
-        drop(permit);
+    let events = EventStream {
+        host: web.host.clone(),
+        principal,
+        after: after.unwrap_or(0),
+        changes: None,
+        _permit: permit,
+    };
+    let body = stream::unfold(events, |mut events| async {
+        Some((Ok::<_, Infallible>(events.next_part().await), events))
     });
+    let body =
+        body.take_until(ended.cancelled_owned()).take_until(web.stop.clone().cancelled_owned());
     let kind = [(header::CONTENT_TYPE, "text/event-stream")];
-    Ok((kind, Body::new(body)).into_response())
+    Ok((kind, Body::from_stream(body)).into_response())
 }
 
-/// Sends the node's events to one HTTP client until it disconnects.
-async fn send_events(
-    mut sender: Sender<Bytes, Infallible>,
-    host: &Host,
-    principal: &Principal,
-    mut after: u64,
-) -> Option<()> {
-    let mut changes = host.recent_events.subscribe();
-    send_with_timeout(&mut sender, "retry: 1000\n\n".to_owned()).await?;
-    loop {
-        changes.mark_unchanged();
-        // Check all events before sending any: meanwhile, a bucket could be recreated for this user.
-        let mut texts = Vec::new();
-        for entry in host.recent_events.events_after(after) {
-            after = entry.number;
+/// The node's events for one HTTP client. They are fetched only when the connection asks for more.
+struct EventStream {
+    host: Arc<Host>,
+    principal: Principal,
+    /// The number of the last event that was sent.
+    after: u64,
+    /// `None` before the first part.
+    changes: Option<watch::Receiver<u64>>,
+    _permit: Permit,
+}
+
+impl EventStream {
+    async fn next_part(&mut self) -> String {
+        let mut text = String::new();
+        if let Some(changes) = &mut self.changes {
+            sleep(COALESCE_DELAY).await;
+            if timeout(KEEP_ALIVE_EVERY, changes.changed()).await.is_err() {
+                return KEEP_ALIVE_COMMENT.to_owned();
+            }
+        } else {
+            self.changes = Some(self.host.recent_events.subscribe());
+            text.push_str("retry: 1000\n\n");
+        }
+        for entry in self.host.recent_events.events_after(self.after) {
+            self.after = entry.number;
             // Replace a hidden event by a keep-alive comment, so that the stream does not time out.
-            texts.push(if may_see_event(host, principal, &entry.json) {
-                format!("id: {after}\ndata: {}\n\n", entry.json)
+            if may_see_event(&self.host, &self.principal, &entry.json) {
+                // Writing to a string cannot fail.
+                let _ = write!(text, "id: {}\ndata: {}\n\n", entry.number, entry.json);
             } else {
-                KEEP_ALIVE_COMMENT.to_owned()
-            });
+                text.push_str(KEEP_ALIVE_COMMENT);
+            }
         }
-        for text in texts {
-            send_with_timeout(&mut sender, text).await?;
-        }
-        sleep(COALESCE_DELAY).await;
-        while timeout(KEEP_ALIVE_EVERY, changes.changed()).await.is_err() {
-            send_with_timeout(&mut sender, KEEP_ALIVE_COMMENT).await?;
-        }
+        text
     }
-}
-
-/// Sends text on an event stream. Returns `None` if the client has disconnected or stopped reading.
-async fn send_with_timeout(
-    sender: &mut Sender<Bytes, Infallible>,
-    text: impl Into<Bytes>,
-) -> Option<()> {
-    let sent = timeout(SEND_TIMEOUT, sender.send_data(text.into())).await;
-    sent.ok()?.ok()
 }

@@ -4,14 +4,12 @@ use std::time::Duration;
 
 use quorate_runtime::message::Principal;
 use quorate_wire::{Limit, Request, Response, WaitRequest, WatchedRead};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::{error::HttpError, shared_state::HttpFrontend};
 
 /// The backoff of a long poll after a transient rejection.
 const BACKOFF: Duration = Duration::from_millis(100);
-/// The memory that a long poll reserves for its retry, after its response was rejected for lack of memory.
-const RETRY_RESERVED_RESPONSE_BYTES: usize = 1 << 20;
 
 impl HttpFrontend {
     /// Returns the result of a read as soon as it changes, or `Unchanged` after `wait`. The token is checked
@@ -41,10 +39,10 @@ impl HttpFrontend {
     ) -> Result<Response, HttpError> {
         let began = Instant::now();
         let left = || wait.saturating_sub(began.elapsed());
-        let mut memory = None;
+        let mut lacks_memory = false;
         loop {
-            // Do not wait for a change while holding a memory reservation.
-            let left_ms = if memory.is_some() { 0 } else { left().as_micros().div_ceil(1_000) };
+            // A request that does not wait for a change reserves memory, and so waits for its turn instead.
+            let left_ms = if lacks_memory { 0 } else { left().as_micros().div_ceil(1_000) };
             let wait_ms = u32::try_from(left_ms).unwrap_or(u32::MAX);
             let request = Request::Wait(Box::new(WaitRequest {
                 watched: watched.clone(),
@@ -52,23 +50,12 @@ impl HttpFrontend {
                 timeout_ms: timeout_ms.saturating_add(wait_ms),
             }));
             let response = self.send_request(request, from).await;
-            memory = None;
+            let limit = response.as_ref().err().and_then(|error| error.limit);
+            lacks_memory = matches!(limit, Some(Limit::AnswerBytes | Limit::RequestBytesInFlight));
             match response {
                 _ if left().is_zero() => return response,
                 Ok(Response::Unchanged) => {}
-                Err(error) if error.limit == Some(Limit::RequestsInFlight) => sleep(BACKOFF).await,
-                Err(error)
-                    if matches!(
-                        error.limit,
-                        Some(Limit::AnswerBytes | Limit::RequestBytesInFlight)
-                    ) =>
-                {
-                    sleep(BACKOFF).await;
-                    let pool = self.large_responses.sub_pool_for_user(&from.name);
-                    let reserve = timeout(left(), pool.reserve(RETRY_RESERVED_RESPONSE_BYTES));
-                    memory =
-                        self.stop.run_until_cancelled(Box::pin(reserve)).await.and_then(Result::ok);
-                }
+                _ if lacks_memory || limit == Some(Limit::RequestsInFlight) => sleep(BACKOFF).await,
                 response => return response,
             }
         }

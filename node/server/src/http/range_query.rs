@@ -18,7 +18,7 @@ use super::{
     headers::{if_none_match_etag, set},
     read::{DEFAULT_PAGE_LIMIT, parse_cursor},
     reject_unused_input, reverse_proxy,
-    shared_state::{HttpFrontend, HttpState, json_response},
+    shared_state::{HttpFrontend, HttpState},
     url_params::{KeyPath, parse_query, parse_timeout_ms, parse_wait, query_param_bytes},
 };
 use crate::view::data::ItemView;
@@ -148,11 +148,14 @@ async fn run_query(
     let quorate_wire::Response::Query(reply) = result else {
         return Ok(StatusCode::NOT_MODIFIED.into_response());
     };
-    let mut response = json_response(&PageView {
-        items: reply.items.iter().map(|item| ItemView::new(&source, item)).collect(),
-        cursor: reply.cursor.clone().map(|cursor| Cursor::from_bytes(cursor).to_text()),
-        examined: reply.examined,
-    });
+    let mut response = web.json_response(
+        &principal.name,
+        &PageView {
+            items: reply.items.iter().map(|item| ItemView::new(&source, item)).collect(),
+            cursor: reply.cursor.clone().map(|cursor| Cursor::from_bytes(cursor).to_text()),
+            examined: reply.examined,
+        },
+    )?;
     if is_of_items {
         set(response.headers_mut(), header::ETAG, format!("\"{}\"", reply.digest));
     }

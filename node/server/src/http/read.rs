@@ -4,6 +4,8 @@
 //! the causal context for the next write of the key. Quorums are query parameters with the same names
 //! as on the command line.
 
+use std::io::Write as _;
+
 use axum::{
     extract::Request,
     http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header},
@@ -13,11 +15,10 @@ use bytes::Bytes;
 use quorate_client::{Context, Cursor, TextError};
 use quorate_runtime::message::Principal;
 use quorate_wire::{
-    ContentType, ErrorBody, ErrorCode, GetRequest, KeysReply, KeysRequest, Version, WatchedRead,
+    ContentType, ErrorBody, ErrorCode, GetRequest, KeysRequest, Version, WatchedRead,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, de::IgnoredAny};
-use serde_json::Value;
 
 use super::{
     content_negotiation::ResponseFormat,
@@ -27,13 +28,12 @@ use super::{
         set_sibling_and_conflict_counts, set_strong_key_version,
     },
     reverse_proxy,
-    shared_state::{HttpFrontend, json_response},
+    shared_state::HttpFrontend,
     url_params::{
         KeyPath, param_bytes_or_empty, parse_query, parse_sites, parse_timeout_ms, parse_wait,
     },
 };
 use crate::view::{
-    self,
     data::{NameView, ReadView},
     text_formats::{hex, rfc3339},
 };
@@ -107,18 +107,18 @@ pub(super) async fn get(
     let format = ResponseFormat::negotiate(headers);
     let as_json = |status: StatusCode| {
         let json = ReadView::new(&target.bucket, &key, &got);
-        (status, json_response(&json)).into_response()
+        web.json_response(&principal.name, &json).map(|json| (status, json).into_response())
     };
     let mut response = match got.siblings.as_slice() {
         [] => as_json(StatusCode::NOT_FOUND),
-        [one] if format != ResponseFormat::Json => single_value_response(one),
+        [one] if format != ResponseFormat::Json => Ok(single_value_response(one)),
         [_] => as_json(StatusCode::OK),
         _ if headers.get(EXPECT_SINGLE_VALUE_HEADER).is_some_and(|expect| expect == "one") => {
             as_json(StatusCode::PRECONDITION_FAILED)
         }
-        many if format == ResponseFormat::Multipart => multipart_response(many),
+        many if format == ResponseFormat::Multipart => multipart_response(web, principal, many),
         _ => as_json(StatusCode::MULTIPLE_CHOICES),
-    };
+    }?;
     let headers = response.headers_mut();
     let replicas = format!("{}/{}", got.responded, got.contacted);
     set(headers, REPLICAS_HEADER, replicas);
@@ -179,30 +179,35 @@ fn single_value_response(version: &Version) -> Response {
     response
 }
 
-fn multipart_response(versions: &[Version]) -> Response {
+fn multipart_response(
+    web: &HttpFrontend,
+    principal: &Principal,
+    versions: &[Version],
+) -> Result<Response, HttpError> {
     let mut hash = blake3::Hasher::new();
     for version in versions {
         hash.update(version.value.as_deref().unwrap_or_default());
     }
     // The multipart boundary is a hash of the values, so no value can contain it.
     let boundary = format!("quorate-{}", &hash.finalize().to_hex()[..32]);
-    let mut body = Vec::new();
-    for version in versions {
-        let head = format!(
-            "--{boundary}\r\nContent-Type: {}\r\n{DOT_HEADER}: {}\r\n{WRITTEN_AT_HEADER}: {}\r\n\
-             {OP_ID}: {}\r\n\r\n",
-            content_type_of(version),
-            version.dot,
-            rfc3339(version.written_at_ms),
-            hex(&version.op_id),
-        );
-        body.extend(head.as_bytes());
-        body.extend(version.value.as_deref().unwrap_or_default());
-        body.extend(b"\r\n");
-    }
-    body.extend(format!("--{boundary}--\r\n").as_bytes());
+    let body = web.build_response(&principal.name, |body| {
+        for version in versions {
+            write!(
+                body,
+                "--{boundary}\r\nContent-Type: {}\r\n{DOT_HEADER}: {}\r\n{WRITTEN_AT_HEADER}: {}\r\n\
+                 {OP_ID}: {}\r\n\r\n",
+                content_type_of(version),
+                version.dot,
+                rfc3339(version.written_at_ms),
+                hex(&version.op_id),
+            )?;
+            body.write_all(version.value.as_deref().unwrap_or_default())?;
+            body.write_all(b"\r\n")?;
+        }
+        write!(body, "--{boundary}--\r\n")
+    })?;
     let kind = format!("multipart/mixed; boundary={boundary}");
-    (StatusCode::MULTIPLE_CHOICES, [(header::CONTENT_TYPE, kind)], body).into_response()
+    Ok((StatusCode::MULTIPLE_CHOICES, [(header::CONTENT_TYPE, kind)], body).into_response())
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -241,7 +246,12 @@ pub(super) async fn list_keys(
     let quorate_wire::Response::Keys(reply) = web.send_request(request, principal).await? else {
         return Err(HttpError::unexpected_response());
     };
-    Ok(axum::Json(keys_page_json(&bucket, &reply)).into_response())
+    let items = reply.items.iter().map(|item| NameView::from_key_and_sort(&item.key, &item.sort));
+    let cursor = reply.cursor.clone().map(|cursor| Cursor::from_bytes(cursor).to_text());
+    web.json_response(
+        &principal.name,
+        &KeysPage { bucket: &bucket, items: items.collect(), cursor },
+    )
 }
 
 /// Parses the parameter `cursor`, which is empty for the first page.
@@ -256,14 +266,4 @@ pub(super) struct KeysPage<'a> {
     bucket: &'a str,
     items: Vec<NameView<'a>>,
     cursor: Option<String>,
-}
-
-fn keys_page_json(bucket: &str, reply: &KeysReply) -> Value {
-    let items = reply.items.iter().map(|item| NameView::from_key_and_sort(&item.key, &item.sort));
-    let cursor = reply.cursor.clone().map(Cursor::from_bytes);
-    view::to_json_value(KeysPage {
-        bucket,
-        items: items.collect(),
-        cursor: cursor.map(|cursor| cursor.to_text()),
-    })
 }

@@ -2,23 +2,18 @@
 
 use std::{sync::Arc, time::Duration};
 
-use axum::{
-    extract::State,
-    http::{HeaderValue, header},
-    response::Response,
-};
+use axum::extract::State;
 use futures_util::FutureExt as _;
 use quorate_runtime::message::Principal;
 use quorate_wire::{ErrorBody, Limit, Request};
-use serde::Serialize;
 use tokio::time::{Instant, timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use super::{error::HttpError, headers::response_with_body, public_bodies::PublicBodies};
+use super::{error::HttpError, public_bodies::PublicBodies};
 use crate::{
     access::plaintext_policy::PlaintextPolicy,
     host::{Host, submit_request::PendingResponse},
-    memory::pool::{BytePool, FairSemaphore, Permit},
+    memory::pool::{FairSemaphore, Permit},
     net::{
         advertised_address::ClientFacingAddress,
         buffer_pools::{data_request_timeout_mut, overloaded_error},
@@ -30,11 +25,6 @@ const EVENT_STREAMS_MAX: usize = 32;
 /// HTTP may use `1 / IN_FLIGHT_REQUEST_SHARE_DIVISOR` of the node's concurrent requests. Further requests
 /// queue.
 const IN_FLIGHT_REQUEST_SHARE_DIVISOR: usize = 4;
-/// Long polls that retry for lack of memory may reserve `1 / LONG_POLL_RETRY_POOL_DIVISOR` of the response
-/// pool.
-const LONG_POLL_RETRY_POOL_DIVISOR: usize = 2;
-/// The initial size of the buffer for a JSON response. The response to a write usually fits.
-const JSON_RESPONSE_BYTES_TYPICAL: usize = 1 << 10;
 
 /// The HTTP settings from the node's configuration.
 pub(crate) struct HttpSettings {
@@ -57,7 +47,6 @@ pub(crate) struct HttpFrontend {
     pub(super) size_permits: FairSemaphore,
     waiter_permits: FairSemaphore,
     in_flight: FairSemaphore,
-    pub(super) large_responses: Arc<BytePool>,
     pub(super) public_bodies: PublicBodies,
 }
 
@@ -78,7 +67,6 @@ impl HttpFrontend {
                 host.buffers.budget.state_machine_memory_limits().requests_max
                     / IN_FLIGHT_REQUEST_SHARE_DIVISOR,
             ),
-            large_responses: host.buffers.responses.sub_pool(LONG_POLL_RETRY_POOL_DIVISOR),
             public_bodies: PublicBodies::default(),
             host,
             settings,
@@ -164,17 +152,6 @@ impl HttpFrontend {
             response => response_to_result(response.and_then(Result::ok)),
         }
     }
-}
-
-/// Builds a JSON response with space for the headers of a key.
-pub(super) fn json_response(json: &impl Serialize) -> Response {
-    let mut body = Vec::with_capacity(JSON_RESPONSE_BYTES_TYPICAL);
-    serde_json::to_writer(&mut body, json).expect("names of fields are text");
-    // A boxed slice has no spare capacity, which would count against the response pool.
-    let mut response = response_with_body(body.into_boxed_slice().into());
-    let content_type = HeaderValue::from_static("application/json");
-    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
-    response
 }
 
 /// Separates the node's errors from its other responses. `None` means that the node has stopped.

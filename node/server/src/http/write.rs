@@ -22,7 +22,7 @@ use super::{
     },
     reject_unused_input,
     request_body::{receive, yield_to_detect_disconnect},
-    shared_state::{HttpFrontend, json_response, response_to_result},
+    shared_state::{HttpFrontend, response_to_result},
     url_params::{KeyPath, parse_query, parse_sites, parse_timeout_ms},
     write_validation::{Precondition, UnvalidatedWrite, WriteKind, WritePayloadKind},
 };
@@ -213,17 +213,23 @@ async fn execute_write(
     yield_to_detect_disconnect(web).await;
     let pending = web.host.submit_request(request, principal);
     let op_id = pending.op_id().unwrap_or_default();
-    let result = response_to_result(web.await_response(pending).await)
-        .map(|result| buffers.fit_response_to_memory(&principal.name, result, metrics));
+    let mut result = response_to_result(web.await_response(pending).await);
+    if let Ok(response) = &mut result {
+        buffers.fit_response_to_memory(&principal.name, response, metrics);
+    }
     let to_http_error = |rejection: HttpError| {
         let rejection = rejection.with_413_if_too_large(is_too_large).with_header(OP_ID, &op_id);
         if conditional { rejection.conflict_to_412() } else { rejection }
     };
-    let quorate_wire::Response::Written(reply) = result.map_err(to_http_error)? else {
+    let quorate_wire::Response::Written(mut reply) = result.map_err(to_http_error)? else {
         return Err(HttpError::unexpected_response());
     };
-    let json = WriteView::new(bucket, &key, &reply);
-    let mut response = json_response(&json);
+    let encode =
+        |reply: &_| web.json_response(&principal.name, &WriteView::new(bucket, &key, reply));
+    let mut response = encode(&reply).or_else(|_| {
+        reply.omit_values();
+        encode(&reply)
+    })?;
     let headers = response.headers_mut();
     set_strong_key_version(headers, reply.version);
     if reply.unread_context.is_none() {

@@ -201,6 +201,13 @@ impl BytePool {
             || 3 * pool.max <= pool.pool_of_all_users().used()
     }
 
+    /// Takes `bytes` for a buffer that is about to be allocated, if the pool is not full or they fit within
+    /// its hard limit.
+    pub(crate) fn try_overdraw(self: &Arc<Self>, bytes: usize) -> Option<ByteLease> {
+        let fits = !self.is_full() || self.bytes_counted_against_max() + bytes < 2 * self.max;
+        (fits && !self.is_over_hard_limit()).then(|| self.reserve_without_waiting(bytes))
+    }
+
     /// True if a task waits for bytes.
     pub(crate) fn has_waiters(&self) -> bool {
         self.wait_queue.available_permits() < self.wakeups_max

@@ -2,7 +2,7 @@
 //!
 //! Each bucket has one estimate for gets, one for pages, and one for writes, whose responses hold a merged
 //! document or the values of concurrent writers. So large values in one bucket do not slow down the requests
-//! for another.
+//! for another. An estimate only paces requests, and no bound depends on it: a client can always lower it.
 
 use std::{
     hash::BuildHasher as _,
@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_wire::{KeyItem, KeysRequest, QueryItem, Request, Response, UpdateKind, Version};
+use quorate_wire::{KeyItem, QueryItem, Request, Response, UpdateKind, Version, WatchedRead};
 use rustc_hash::FxBuildHasher;
 
 /// The size of each hash table of estimates. Buckets that collide share one estimate.
@@ -26,19 +26,33 @@ const AVERAGE_WINDOW_RISING: usize = 4;
 /// The encoded size of a version without its value and content type.
 const VERSION_OVERHEAD_BYTES: usize = 128;
 
-/// The index of a bucket among the estimates.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct BucketEstimateIndex(usize);
+enum ResponseKind {
+    Get,
+    Page,
+    Write,
+}
+
+/// Identifies the estimate for one kind of response in one bucket.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct BucketEstimateIndex(ResponseKind, usize);
 
 impl BucketEstimateIndex {
-    /// Returns `None` for admin requests, which need no memory for values, and for long polls and feeds.
+    /// Returns `None` for admin requests, which must work in an overload, and for requests that may be idle.
     pub(crate) fn for_request(request: &Request) -> Option<Self> {
-        let bucket = match request {
-            Request::Get(get) => &get.bucket,
-            Request::Put(write) | Request::Delete(write) | Request::Restore(write) => &write.bucket,
-            Request::WriteBatch(batch) => &batch.bucket,
-            Request::Keys(keys) => &keys.bucket,
-            Request::Query(query) => &query.bucket,
+        let (kind, bucket) = match request {
+            Request::Get(get) => (ResponseKind::Get, &get.bucket),
+            Request::Put(write) | Request::Delete(write) | Request::Restore(write) => {
+                (ResponseKind::Write, &write.bucket)
+            }
+            Request::WriteBatch(batch) => (ResponseKind::Write, &batch.bucket),
+            Request::Keys(keys) => (ResponseKind::Page, &keys.bucket),
+            Request::Query(query) => (ResponseKind::Page, &query.bucket),
+            Request::Feed(feed) if feed.wait_ms == 0 => (ResponseKind::Page, &feed.bucket),
+            Request::Wait(wait) if wait.wait_ms == 0 => match &wait.watched {
+                WatchedRead::Key { get, .. } => (ResponseKind::Get, &get.bucket),
+                WatchedRead::Items { query, .. } => (ResponseKind::Page, &query.bucket),
+            },
             Request::Wait(_)
             | Request::Feed(_)
             | Request::Explain(_)
@@ -50,27 +64,24 @@ impl BucketEstimateIndex {
             | Request::RingChange(_) => return None,
         };
         let hash = FxBuildHasher.hash_one(bucket);
-        Some(Self(usize::try_from(hash % ESTIMATE_TABLE_SLOTS as u64).ok()?))
+        Some(Self(kind, usize::try_from(hash % ESTIMATE_TABLE_SLOTS as u64).ok()?))
     }
 }
 
-/// The mean bytes of the values in recent responses, for each bucket.
+/// The mean bytes of the stored data in recent responses, by bucket and [`ResponseKind`].
 #[derive(Debug)]
-pub(crate) struct ResponseSizeEstimates {
-    reads: Vec<AtomicUsize>,
-    pages: Vec<AtomicUsize>,
-    writes: Vec<AtomicUsize>,
-}
+pub(crate) struct ResponseSizeEstimates(Vec<[AtomicUsize; 3]>);
 
 impl ResponseSizeEstimates {
     pub(crate) fn new() -> Self {
-        let all = |first| (0..ESTIMATE_TABLE_SLOTS).map(|_| AtomicUsize::new(first)).collect();
-        Self { reads: all(INITIAL_ESTIMATE), pages: all(INITIAL_ESTIMATE), writes: all(0) }
+        let initial = |_| [INITIAL_ESTIMATE, INITIAL_ESTIMATE, 0].map(AtomicUsize::new);
+        Self((0..ESTIMATE_TABLE_SLOTS).map(initial).collect())
     }
 
     /// Returns the estimated response size in bytes. A put's value size also updates the estimate for gets.
     pub(crate) fn estimate(&self, request: &Request) -> usize {
-        let Some(BucketEstimateIndex(slot)) = BucketEstimateIndex::for_request(request) else {
+        let Some(BucketEstimateIndex(kind, slot)) = BucketEstimateIndex::for_request(request)
+        else {
             return 0;
         };
         if matches!(request, Request::Get(get) if get.all_conflicts) {
@@ -79,52 +90,23 @@ impl ResponseSizeEstimates {
         if let Request::Put(write) = request
             && write.update != UpdateKind::Patch
         {
-            add_sample(&self.reads[slot], write.value.as_ref().map_or(0, Bytes::len));
+            let bytes = write.value.as_ref().map_or(0, Bytes::len);
+            self.add_sample(BucketEstimateIndex(ResponseKind::Get, slot), bytes);
         }
-        if let Request::Query(_) | Request::Keys(KeysRequest { values: true, .. }) = request {
-            return self.pages[slot].load(Ordering::Relaxed);
-        }
-        let is_write = matches!(
-            request,
-            Request::Put(_) | Request::Delete(_) | Request::Restore(_) | Request::WriteBatch(_)
-        );
-        let means = if is_write { &self.writes } else { &self.reads };
-        means[slot].load(Ordering::Relaxed)
+        self.0[slot][kind as usize].load(Ordering::Relaxed)
     }
 
-    /// Lowers the estimates of a bucket whose request was rejected. Rejections provide no samples, so the
-    /// estimates would otherwise stay too high, and small reads would keep waiting for memory.
-    pub(crate) fn lower_estimates_on_rejection(&self, bucket: Option<BucketEstimateIndex>) {
-        if let Some(BucketEstimateIndex(slot)) = bucket {
-            add_sample(&self.reads[slot], 0);
-            add_sample(&self.pages[slot], 0);
-            add_sample(&self.writes[slot], 0);
-        }
-    }
-
-    /// Updates the bucket's estimate with the size of a response.
-    pub(crate) fn record_response(
+    /// Updates a moving average. Concurrent calls may lose a sample, which is harmless.
+    pub(crate) fn add_sample(
         &self,
-        BucketEstimateIndex(slot): BucketEstimateIndex,
-        response: &Response,
+        BucketEstimateIndex(kind, slot): BucketEstimateIndex,
+        bytes: usize,
     ) {
-        if let Response::Got(got) = response {
-            add_sample(&self.reads[slot], total_value_bytes(&got.siblings));
-        } else if matches!(response, Response::Query(_))
-            || matches!(response, Response::Keys(page) if page.items.iter().any(|item| item.values.is_some()))
-        {
-            add_sample(&self.pages[slot], response_bytes(response));
-        } else if let Response::Written(written) = response {
-            add_sample(&self.writes[slot], total_value_bytes(&written.siblings));
-        }
+        let mean = &self.0[slot][kind as usize];
+        let before = mean.load(Ordering::Relaxed);
+        let samples = if before < bytes { AVERAGE_WINDOW_RISING } else { AVERAGE_WINDOW_FALLING };
+        mean.store((before * (samples - 1) + bytes) / samples, Ordering::Relaxed);
     }
-}
-
-/// Updates a moving average. Concurrent calls may lose a sample, which is harmless.
-fn add_sample(mean: &AtomicUsize, bytes: usize) {
-    let before = mean.load(Ordering::Relaxed);
-    let samples = if before < bytes { AVERAGE_WINDOW_RISING } else { AVERAGE_WINDOW_FALLING };
-    mean.store((before * (samples - 1) + bytes) / samples, Ordering::Relaxed);
 }
 
 /// The size of the stored data in a response.

@@ -100,22 +100,20 @@ impl BufferPools {
             *timeout_ms -=
                 u32::try_from(began.elapsed().as_millis()).map_or(share_ms, |ms| ms.min(share_ms));
         }
-        let response = submit(request).await?;
-        Ok(self.fit_response_to_memory(user, response, metrics))
+        submit(request).await
     }
 
     /// Shortens or rejects a response if the user's pool is exhausted.
     pub(crate) fn fit_response_to_memory(
         &self,
         user: &str,
-        mut response: Response,
+        response: &mut Response,
         metrics: &Metrics,
-    ) -> Response {
+    ) {
         let pool = &self.responses.sub_pool_for_user(user);
-        Self::enforce_response_budget(pool, &mut response, usize::MAX, |limit| {
+        Self::enforce_response_budget(pool, response, usize::MAX, |limit| {
             metrics.count_rejected(limit);
         });
-        response
     }
 }
 

@@ -177,14 +177,13 @@ impl RequestReader {
         let leases = timeout_at(deadline, reserve).await.ok();
         if leases.is_none() {
             // Reject only data requests; admin requests must work even when memory is exhausted.
-            let is_data =
-                |(_, request): &mut (u64, _)| BucketEstimateIndex::for_request(request).is_some();
-            for (id, request) in requests.extract_if(.., is_data) {
-                buffers
-                    .response_sizes
-                    .lower_estimates_on_rejection(BucketEstimateIndex::for_request(&request));
-                self.reject_over_memory_limit(id, limit);
-            }
+            requests.retain(|(id, request)| {
+                let Some(index) = BucketEstimateIndex::for_request(request) else { return true };
+                // Without a sample, the estimate would stay too high, and small reads would keep waiting.
+                buffers.response_sizes.add_sample(index, 0);
+                self.reject_over_memory_limit(*id, limit);
+                false
+            });
         }
         let send_queue = self.send_queue.clone();
         let batch = Arc::new(ClientRequestBatch { send_queue, leases });

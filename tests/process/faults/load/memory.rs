@@ -14,7 +14,7 @@ use quorate_harness::{
     redis::{RedisClient, encode},
     wait_until, wait_until_async, words,
 };
-use quorate_wire::{GetRequest, Limit, Request, Response, WriteRequest};
+use quorate_wire::{FeedRequest, GetRequest, Limit, Request, Response, WriteRequest};
 use tokio::task::JoinSet;
 
 const BUDGET: usize = 512 << 20;
@@ -221,31 +221,101 @@ fn expanded_redis_values_stay_within_memory_budget() {
     assert_eq!(length, ELEMENTS);
 }
 
-#[test]
-fn unread_http_pages_stay_within_memory_budget() {
+/// Stores a value of which JSON needs six bytes for each byte. A repeated call adds a sibling.
+fn put_control_characters(http: &HttpClient, path: &str, last: u8) {
+    let value = [vec![1; 999_999], vec![last]].concat();
+    let put = || http.put(&format!("{path}?timeout=1m"), &value, &[]).status == 200;
+    wait_until("the value is stored", put);
+}
+
+/// Sends a request on each of `count` connections, and waits until all responses have begun.
+fn leave_unread(http: &HttpClient, path: &str, accept: &str, count: usize) -> Vec<TcpStream> {
+    let request = http.request_head("GET", path, &[("Accept", accept)], None).repeat(2);
+    let mut streams: Vec<_> = (0..count).map(|_| http.connect()).collect();
+    for stream in &mut streams {
+        stream.write_all(request.as_bytes()).unwrap();
+    }
+    for stream in &streams {
+        stream.peek(&mut [0]).unwrap();
+    }
+    streams
+}
+
+#[tokio::test]
+async fn unread_pages_stay_within_memory_budget() {
+    const CLIENTS: usize = 300;
+    const FEEDS: u64 = 2_000;
+    const JSON: &str = "application/json";
+    /// The caches and memtables stay nearly empty here, so their shares of the budget must stay free.
+    const PEAK_MAX: usize = BUDGET - (128 << 20);
     let dev = smallest_node();
-    dev.ok(&words("bucket create pages --sorted --feed 1h"));
+    dev.ok(&words("bucket create values --sorted --feed 1h"));
+    dev.ok(&words("bucket create keys --feed 1h"));
     let http = HttpClient::new(&dev, 1);
-    for number in 0..8 {
-        // JSON needs six bytes for each of these, so the node encodes pages more slowly than it reads them.
-        let value = [vec![1; 999_999], vec![number]].concat();
-        assert!(http.put("/kv/pages/k", &value, &[]).status < 300);
+    (0..8).for_each(|number| put_control_characters(&http, "/kv/values/k", number));
+    // These keys fill a page of the log or of a listing.
+    let client = dev.pinned_client(1).await;
+    for number in 0..300 {
+        let key = format!("{}{number}", "\x01".repeat(4_000));
+        let put = async || client.bucket("keys").put(key.clone(), "v").await.ok();
+        wait_until_async("a key is stored", put).await;
     }
-    for path in ["/items/pages/k", "/feed/pages", "/v1/buckets/pages/size"] {
-        let request = format!(
-            "GET {path} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {}\r\n\r\n",
-            dev.token()
-        );
-        let mut streams: Vec<_> = (0..100).map(|_| http.connect()).collect();
-        for stream in &mut streams {
-            stream.write_all(request.as_bytes()).unwrap();
-        }
-        for stream in &streams {
-            stream.peek(&mut [0]).unwrap();
-        }
+    let assert_within_budget = |after: &str| {
         let peak = dev.peak_memory(1);
-        assert!(peak <= BUDGET + BUDGET / 4, "{} MiB after {path}", peak >> 20);
+        assert!(peak <= PEAK_MAX, "{} MiB after {after}", peak >> 20);
+    };
+    // A long poll reserves nothing, and small pages lower the estimate that the other requests reserve.
+    for (small, path, accept) in [
+        (None, "/feed/keys?limit=1000&wait=1s", JSON),
+        (None, "/feed/values", "text/event-stream"),
+        (Some("/kv/keys?limit=1"), "/kv/keys?limit=1000", JSON),
+        (Some("/items/values/absent"), "/items/values/k", JSON),
+    ] {
+        for small in small.iter().cycle().take(100) {
+            http.get(small, &[]);
+        }
+        let _unread = leave_unread(&http, path, accept, CLIENTS);
+        assert_within_budget(path);
     }
+    drop(leave_unread(&http, "/v1/buckets/values/size", JSON, 100));
+    assert_within_budget("measurements");
+
+    let mut frames = BytesMut::new();
+    let feed = FeedRequest {
+        bucket: "keys".to_owned(),
+        limit: 1_000,
+        wait_ms: 1_000,
+        timeout_ms: 5_000,
+        ..FeedRequest::default()
+    };
+    for id in 0..FEEDS {
+        Request::Feed(feed.clone()).append_to(&mut frames, 1_000 + id).unwrap();
+    }
+    let mut quic = frame_client(&dev).await;
+    quic.write(&frames).await.unwrap();
+    for _ in 0..FEEDS {
+        quic.read().await.unwrap();
+    }
+    assert_within_budget("feeds over QUIC");
+}
+
+#[test]
+fn one_users_unread_json_leaves_memory_for_other_users() {
+    let dev = smallest_node();
+    let victim = HttpClient::new(&dev, 1);
+    let made = dev.ok(&words("tls token --ca quorate-dev/ca --role write"));
+    let attacker = victim.with_token(made.json["token"].as_str().unwrap());
+    put_control_characters(&victim, "/kv/default/one", 0);
+    (0..8).for_each(|number| put_control_characters(&victim, "/kv/default/eight", number));
+    // 60 MB stay just below the limit of one user, and another 48 MB would exceed that of all users.
+    let _unread: Vec<_> = std::iter::repeat_n("one", 10)
+        .chain(["eight"])
+        .map(|key| {
+            leave_unread(&attacker, &format!("/kv/default/{key}?wait=1s"), "application/json", 1)
+        })
+        .collect();
+    let response = victim.get("/kv/default/one", &[]);
+    assert_eq!((response.status, response.body.len()), (200, 1_000_000));
 }
 
 #[test]

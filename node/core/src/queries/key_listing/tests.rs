@@ -34,6 +34,17 @@ fn listing_returns_each_live_key_once() {
 }
 
 #[test]
+fn listing_is_rejected_while_large_pages_exhaust_memory_limit() {
+    let mut fixture = Fixture::new(3);
+    let request = list(&mut fixture, Bytes::new());
+    fixture.node.shared.load.bytes = fixture.node.shared.cluster.limits.request_bytes_max;
+    let read = fixture.take_range_reads().remove(0);
+    let row = row(&fixture.record_key("cart"), vec![0; 10_000].into());
+    fixture.receive_peer_page(&read, Ok(last_page(vec![row])));
+    assert_eq!(fixture.error_code(request), "overloaded");
+}
+
+#[test]
 fn listing_resumes_after_page_of_only_tombstones() {
     let mut fixture = Fixture::new(1);
     fixture.node.shared.cluster.limits.query_records_max = 3;
