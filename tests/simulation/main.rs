@@ -40,6 +40,19 @@ fn rings_smaller_than_n_violate_no_guarantee() {
     assert_no_violation(&summary);
 }
 
+/// On busy, ordered links, each message waits about a second behind late ones. A forwarded retry needs three
+/// round trips, which no node can fit into the timeout of 3 s.
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn forwarded_writes_may_time_out_behind_late_messages() {
+    let spec = RunSpec::new(14_200_376);
+    let net = Options::from_seed(spec.seed).net;
+    assert!(!net.reorder && net.tail_max > 1_000_000_000, "the seed has other links now");
+    let mut summary = Summary::default();
+    summary.run(spec, false);
+    assert_no_violation(&summary);
+}
+
 /// Property W12: shifting all wall clocks by the same amount changes no dot and no response. Skew between
 /// nodes is a separate fault class, and may change the timing of responses.
 ///

@@ -60,7 +60,7 @@ impl<'a> CheckedBody<'a> {
     /// Fails if the body is truncated, malformed or nested too deeply, or has trailing bytes.
     pub fn new(bytes: &'a [u8]) -> Result<Self, DecodeError> {
         let mut list_items = 0;
-        match skip_items(bytes, 1, NESTING_DEPTH_MAX, &mut list_items) {
+        match skip_item(bytes, &mut list_items) {
             Some([]) => Ok(Self { bytes, list_items }),
             Some(_) => Err(DecodeError::TrailingBytes),
             None => {
@@ -81,21 +81,22 @@ impl<'a> CheckedBody<'a> {
     }
 }
 
-/// Returns the bytes after `count` `MessagePack` items, or `None` unless these are complete and have fewer
-/// than `depth` levels of arrays and maps. Deserializing into `IgnoredAny` would cost as much as decoding.
-/// Adds the arrays and their elements to `list_items`.
-fn skip_items<'a>(
-    mut bytes: &'a [u8],
-    count: u64,
-    depth: usize,
-    list_items: &mut u64,
-) -> Option<&'a [u8]> {
+/// Returns the bytes after one `MessagePack` item, or `None` unless it is complete and has fewer than
+/// [`NESTING_DEPTH_MAX`] levels of arrays and maps. Deserializing into `IgnoredAny` would cost as much as
+/// decoding. Adds the arrays and their elements to `list_items`.
+fn skip_item<'a>(mut bytes: &'a [u8], list_items: &mut u64) -> Option<&'a [u8]> {
     fn length<const N: usize>(bytes: &mut &[u8]) -> Option<u64> {
         let field = bytes.split_off(..N)?;
         Some(field.iter().fold(0, |length, byte| length << 8 | u64::from(*byte)))
     }
-    let inner = depth.checked_sub(1)?;
-    for _ in 0..count {
+    // The items that remain at the current level, and at each level around it.
+    let (mut left, mut outer, mut depth) = (1_u64, [0; NESTING_DEPTH_MAX - 1], 0_usize);
+    loop {
+        while left == 0 {
+            let Some(parent) = depth.checked_sub(1) else { return Some(bytes) };
+            (left, depth) = (outer[parent], parent);
+        }
+        left -= 1;
         let rest = &mut bytes;
         let mut array = |length: u64| {
             *list_items += 1 + length;
@@ -128,12 +129,13 @@ fn skip_items<'a>(
             Marker::Map32 => (0, Some(2 * length::<4>(rest)?)),
             Marker::Reserved => return None,
         };
-        bytes = match items {
-            Some(items) => skip_items(bytes, items, inner, list_items)?,
-            None => bytes.get(usize::try_from(data_bytes).ok()?..)?,
-        };
+        if let Some(items) = items {
+            *outer.get_mut(depth)? = left;
+            (left, depth) = (items, depth + 1);
+        } else {
+            bytes = bytes.get(usize::try_from(data_bytes).ok()?..)?;
+        }
     }
-    Some(bytes)
 }
 
 /// The body of a request without fields: an empty map, so that later releases can add fields.

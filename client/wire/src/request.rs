@@ -99,10 +99,10 @@ pub struct GetRequest {
     #[serde(default, skip_serializing_if = "Bytes::is_empty")]
     pub sort: Bytes,
     /// The number of replicas that must respond; the bucket's `r` if absent.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub r: Option<u8>,
     /// How many of the `r` replicas must be primaries; the bucket's `pr` if absent.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pr: Option<u8>,
     /// The number of sites in which the quorum must be met; one if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -188,13 +188,13 @@ pub struct WriteRequest {
     #[serde(default, skip_serializing_if = "Bytes::is_empty")]
     pub sort: Bytes,
     /// The value; absent only in a delete.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<Bytes>,
     /// The value's media type. Only a write that sets a value may have one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub content_type: Option<crate::ContentType>,
     /// The opaque causal context from an earlier response; absent in a blind write.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub context: Option<Bytes>,
     /// True for a delete that was not preceded by a read. Siblings and counter buckets reject a blind delete
     /// without a context, because it would remove nothing.
@@ -204,22 +204,22 @@ pub struct WriteRequest {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub blind: bool,
     /// Distinct nodes that must have the write on disk; the bucket's `w` if absent.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub w: Option<u8>,
     /// How many of the `w` nodes must be primaries; the bucket's `pw` if absent.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pw: Option<u8>,
     /// The number of sites in which the quorum must be met; one if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sites: Option<crate::Sites>,
     /// Whether fallbacks may replace primaries; the bucket's setting if absent.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sloppy: Option<bool>,
     /// The 128-bit operation id: 16 bytes, big-endian. The same in every retry.
     pub op_id: Bytes,
     /// True if this operation may have been sent before. The coordinator then asks a quorum whether
     /// it has been applied.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub retry: bool,
     /// True if the sender knows of an earlier attempt that may have been applied. A counter then remembers
     /// this operation until the counter is compacted.
@@ -231,16 +231,16 @@ pub struct WriteRequest {
     #[serde(default, skip_serializing_if = "is_zero")]
     pub issued_ms: u64,
     /// Time to live in milliseconds; zero means forever, absent means the bucket's setting.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
     /// When the value expires, in Unix milliseconds by the cluster's time, instead of `ttl_ms`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at_ms: Option<u64>,
     /// The precondition that must hold for the write to be applied.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub condition: Condition,
     /// What the write does to the value.
-    #[serde(default, skip_serializing_if = "is_default_update_kind")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub update: UpdateKind,
     /// In strong buckets: reject the write unless the key has this version. 0 means that the key
     /// does not exist.
@@ -286,9 +286,8 @@ const fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes references")]
-fn is_default_update_kind(update: &UpdateKind) -> bool {
-    *update == UpdateKind::Set
+fn is_default<T: Default + PartialEq>(field: &T) -> bool {
+    *field == T::default()
 }
 
 /// Asks for one page of a bucket's keys, in token order.

@@ -137,7 +137,7 @@ pub(crate) fn dispatch_request(
     let mut client_write = |request: WriteRequest, source| {
         let deadline = cx.cluster.request_deadline(request.timeout_ms);
         let principal = principal.clone();
-        let write = ClientWrite { principal, request };
+        let write = Box::new(ClientWrite { principal, request });
         begin_write(cx, operations, origin, write, source, deadline)
     };
     match request {
@@ -290,7 +290,7 @@ pub(crate) fn begin_forwarded_write(
         &write,
         trace.map(|parent| *parent),
     );
-    let write = ClientWrite { principal, request: write };
+    let write = Box::new(ClientWrite { principal, request: write });
     let source = WriteSource::Forwarded { is_fallback };
     if let Err(error) = begin_write(cx, operations, origin, write, source, deadline) {
         cx.reply(origin, Response::Error(error));
@@ -318,7 +318,7 @@ fn begin_write(
     cx: &mut Cx<'_>,
     operations: &mut Operations,
     origin: Origin,
-    mut original: ClientWrite,
+    mut original: Box<ClientWrite>,
     source: WriteSource,
     deadline: Instant,
 ) -> Result<(), ErrorBody> {
@@ -327,7 +327,7 @@ fn begin_write(
             coordinate_or_forward(cx, operations, origin, write, original, source, deadline)
         }
         ValidWrite::Strong(write) => {
-            strong::start_request::write(cx, operations, origin, write, original, deadline)
+            strong::start_request::write(cx, operations, origin, write, *original, deadline)
         }
     }
 }

@@ -59,7 +59,7 @@ const _: () = assert!(BATCH_WRITES_MAX <= HANDOFF_RECORDS_MAX);
 struct BatchEntry {
     /// The position in the request.
     position: usize,
-    write: EventualWrite,
+    write: Box<EventualWrite>,
     quorum: Quorum,
     /// The GC epoch when the batch began.
     gc_epoch: GcEpoch,

@@ -11,8 +11,8 @@ use std::{
 /// A queue of items `T`, with an index of their keys `K`. Several items may have the same key.
 #[derive(Debug)]
 pub struct IndexedQueue<K, T> {
-    /// If set, the first item. Stored inline, so that the common single-item queue allocates nothing.
-    front: Option<(K, T)>,
+    /// If set, the first item. The common single-item queue thus needs no trees, and an empty one is small.
+    front: Option<(K, Box<T>)>,
     /// The other items, by their position.
     by_position: BTreeMap<i64, (K, T)>,
     /// The key and the position of each item in `by_position`.
@@ -43,12 +43,14 @@ impl<K: Copy + Ord, T> IndexedQueue<K, T> {
 
     /// Returns the items from front to back.
     pub fn iter(&self) -> impl Iterator<Item = &T> {
-        self.front.iter().chain(self.by_position.values()).map(|(_, item)| item)
+        let front = self.front.iter().map(|(_, item)| &**item);
+        front.chain(self.by_position.values().map(|(_, item)| item))
     }
 
     /// Returns the items from front to back, for changing them in place.
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut T> {
-        self.front.iter_mut().chain(self.by_position.values_mut()).map(|(_, item)| item)
+        let front = self.front.iter_mut().map(|(_, item)| &mut **item);
+        front.chain(self.by_position.values_mut().map(|(_, item)| item))
     }
 
     /// Returns the lowest key of any item, wherever it is in the queue. `None` if the queue is empty.
@@ -60,7 +62,7 @@ impl<K: Copy + Ord, T> IndexedQueue<K, T> {
     /// Queues an item behind all others. Several items may have the same key.
     pub fn push_back(&mut self, key: K, item: T) {
         if self.is_empty() {
-            self.front = Some((key, item));
+            self.front = Some((key, Box::new(item)));
         } else {
             let position = self.by_position.last_key_value().map_or(0, |(last, _)| last + 1);
             self.insert(position, key, item);
@@ -69,16 +71,16 @@ impl<K: Copy + Ord, T> IndexedQueue<K, T> {
 
     /// Queues an item ahead of all others. Several items may have the same key.
     pub fn push_front(&mut self, key: K, item: T) {
-        if let Some((key, item)) = self.front.replace((key, item)) {
+        if let Some((key, item)) = self.front.replace((key, Box::new(item))) {
             let position = self.by_position.first_key_value().map_or(0, |(first, _)| first - 1);
-            self.insert(position, key, item);
+            self.insert(position, key, *item);
         }
     }
 
     /// Takes the item at the front, whatever its key.
     pub fn pop_front(&mut self) -> Option<T> {
         if let Some((_, item)) = self.front.take() {
-            return Some(item);
+            return Some(*item);
         }
         let (position, (key, item)) = self.by_position.pop_first()?;
         self.index.remove(&(key, position));
@@ -88,7 +90,8 @@ impl<K: Copy + Ord, T> IndexedQueue<K, T> {
     /// Empties the queue, and returns its items in order.
     pub fn drain(&mut self) -> impl Iterator<Item = T> + use<K, T> {
         let Self { front, by_position, .. } = std::mem::take(self);
-        front.into_iter().chain(by_position.into_values()).map(|(_, item)| item)
+        let front = front.into_iter().map(|(_, item)| *item);
+        front.chain(by_position.into_values().map(|(_, item)| item))
     }
 
     /// Removes and returns the items with these keys. They need not come in the order of the queue.
@@ -97,7 +100,7 @@ impl<K: Copy + Ord, T> IndexedQueue<K, T> {
         let (first, last) = keys.into_inner();
         let found = self.index.extract_if((first, i64::MIN)..=(last, i64::MAX), |_| true);
         let rest = found.filter_map(|(_, position)| self.by_position.remove(&position));
-        front.into_iter().chain(rest).map(|(_, item)| item).collect()
+        front.into_iter().map(|(_, item)| *item).chain(rest.map(|(_, item)| item)).collect()
     }
 
     fn insert(&mut self, position: i64, key: K, item: T) {

@@ -387,7 +387,7 @@ impl Replica {
         io_ids: &mut u64,
         location: Location,
         caller: JobRequester,
-        mut job: Job,
+        job: Job,
     ) {
         self.quarantined_count += u64::from(matches!(job, Job::Quarantine(..)));
         let writes = !matches!(job, Job::Read | Job::ReadDurable | Job::ReadLatest);
@@ -396,6 +396,14 @@ impl Replica {
         }
         if let Some(entry) = self.active_keys.remove(&location) {
             return self.submit_to_busy_key(limits, io_ids, location, entry, caller, job);
+        }
+        let has_room = self.active_keys.len() < limits.replica_keys_max;
+        if has_room
+            && let Job::Merge(merge) = &job
+            && let Some(matched) = self.match_overwrite(&location, merge)
+            && let Job::Merge(merge) = job
+        {
+            return self.overwrite_unread(io_ids, location, caller, merge.incoming, matched);
         }
         let adds_versions = matches!(job, Job::Coordinate(_) | Job::Merge(_) | Job::MergeSynced(_));
         let from_cache = match (self.cache.get_and_mark_used(&location), &job) {
@@ -411,7 +419,7 @@ impl Replica {
                 self.reserve_more_actor_epochs(io_ids);
                 self.job_results.push_back((caller, location, JobResult::Read(record_state)));
             }
-            _ if self.active_keys.len() >= limits.replica_keys_max => {
+            _ if !has_room => {
                 self.reject_job_over_limit(caller, location, Limit::ReplicaKeys);
             }
             Some(record_state) => self.run_jobs(
@@ -428,12 +436,6 @@ impl Replica {
                 self.run_jobs(io_ids, location, entry, Some((caller, job)));
             }
             None => {
-                if let Job::Merge(merge) = job {
-                    match self.try_overwrite_unread(io_ids, &location, caller, merge) {
-                        Ok(()) => return,
-                        Err(merge) => job = Job::Merge(merge),
-                    }
-                }
                 let mut entry = Box::new(ActiveKey::awaiting_store_read());
                 if let Some(limit) = self.exceeded_queue_limit(limits, &entry, &job) {
                     return self.reject_job_over_limit(caller, location, limit);
@@ -493,6 +495,12 @@ impl Replica {
             Ok(Some(bytes)) => self.decode_with_cache(&location, bytes),
             Err(_) => LocalRecord::Unreadable,
         };
+        if let LocalRecord::Present(stored) = &record_state
+            && let Some(summary) = self.cache.summary(&location)
+            && summary.hash == self.hash_of_record(&location.key, stored)
+        {
+            stored.adopt_hashes(summary);
+        }
         if matches!(record_state, LocalRecord::Absent) {
             // An earlier read may have reported the key as corrupt because it lay in a since-closed gap.
             self.corruptions.on_record_repaired(&location);
@@ -614,7 +622,7 @@ impl Replica {
                 AwaitedStoreWrite::No => continue,
                 AwaitedStoreWrite::ForNextWrite => (true, None),
                 AwaitedStoreWrite::ForPendingWrites => (false, None),
-                AwaitedStoreWrite::ForVote(vote, writes) => (writes, Some(vote)),
+                AwaitedStoreWrite::ForVote(vote, writes) => (writes, Some(Box::new(vote))),
             };
             next.changed |= writes;
             // A job that changed nothing may have seen state that is not durable yet. Its caller then
@@ -625,8 +633,7 @@ impl Replica {
                 write.callers.push((caller, vote));
             } else {
                 let durable = self.durable_writes || location.is_hint();
-                let result =
-                    vote.map_or(JobResult::Stored { durable }, JobResult::from_acceptor_vote);
+                let result = JobResult::once_stored(durable, vote);
                 self.job_results.push_back((caller, location.clone(), result));
             }
             if !entry.queue.is_empty()
@@ -693,7 +700,7 @@ impl Replica {
                 let present = entry.latest.version_set().is_some();
                 self.make_job_await_fsync(waits, present, &mut next.must_sync)
             }
-            Job::Coordinate(intent) => self.run_client_write_job(entry, location, caller, *intent),
+            Job::Coordinate(intent) => self.run_client_write_job(entry, location, caller, intent),
             Job::Expire { before_ms } => expire(entry, location, before_ms),
             Job::DeleteIfUnchanged(record, _) => {
                 self.drop_record_if_unchanged(io_ids, entry, location, caller, &record);

@@ -17,6 +17,7 @@ use quorate_runtime::{
     derived_tables::{DerivedTable, DerivedTables, MaintenanceSchedule},
     operation_table::Operations,
 };
+use smallvec::SmallVec;
 
 use crate::{
     agreement::{ConfigAgreement, bulk_load_leases::BulkLoadLeases, epoch_fencing::EpochFencing},
@@ -140,9 +141,12 @@ impl Components {
             &mut self.feed_logs,
             &mut self.expiry,
         ];
-        let tables = tables.into_iter();
+        let tables = SmallVec::from_buf(tables);
         #[cfg(test)]
-        let tables = tables.chain(self.test_table.as_deref_mut().map(|table| table as _));
-        DerivedTables { tables: tables.collect(), schedule: &mut self.derived_schedule }
+        let tables = {
+            let test_table = self.test_table.as_deref_mut().map(|table| table as _);
+            tables.into_iter().chain(test_table).collect()
+        };
+        DerivedTables { tables, schedule: &mut self.derived_schedule }
     }
 }

@@ -105,6 +105,7 @@ impl Components {
     }
 
     /// Notifies the components that the store has written a record or a hint.
+    #[inline(never)]
     fn on_record_changed(&mut self, shared: &mut SharedState, change: &CompletedRecordWrite) {
         if change.location.is_hint() {
             self.hints.on_hints_changed(shared.cluster.now.mono);
@@ -118,6 +119,7 @@ impl Components {
     }
 
     /// Passes the result of a local replica job to the component that submitted the job.
+    #[inline(never)] // or every call of `drain_queues` would prepare its arguments
     fn route_replica_job_result(
         &mut self,
         shared: &mut SharedState,

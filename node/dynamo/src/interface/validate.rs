@@ -7,6 +7,8 @@
 
 mod restore;
 
+use std::hash::Hasher as _;
+
 use bytes::Bytes;
 use quorate_model::{
     quorum::Threshold,
@@ -31,7 +33,8 @@ use quorate_wire::{
     record_name::{KEY_BYTES_MAX, SORT_KEY_BYTES_MAX},
     request::SESSION_CONTEXTS_MAX,
 };
-use xxhash_rust::xxh3::{Xxh3, xxh3_64};
+use twox_hash::xxhash3_64::{RawHasher, SecretBuffer};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::put::timestamp_and_expiry::WriteTimestamps;
 
@@ -55,7 +58,7 @@ pub enum WriteSource {
 #[derive(Debug)]
 pub enum ValidWrite {
     /// A write to an eventually consistent bucket.
-    Eventual(EventualWrite),
+    Eventual(Box<EventualWrite>),
     /// A write to a strong bucket, which goes through Paxos.
     Strong(StrongWrite),
 }
@@ -259,7 +262,7 @@ fn validate_eventual(
     parts: CommonWriteFields,
     request: &mut WriteRequest,
     effect_of: impl FnOnce(&BucketInfo, &WriteRequest) -> Result<WriteEffect, ErrorBody>,
-) -> Result<EventualWrite, ErrorBody> {
+) -> Result<Box<EventualWrite>, ErrorBody> {
     let info = &parts.bucket.info;
     let rules = parts.bucket.mode_rules();
     if request.if_version.is_some() {
@@ -291,7 +294,7 @@ fn validate_eventual(
     if rules.ttl_start == TtlStartPoint::FirstAttempt {
         request.expires_at_ms = timing.expires_at_ms;
     }
-    Ok(EventualWrite {
+    Ok(Box::new(EventualWrite {
         // Leave the write's condition out of the hash. In eventually consistent buckets it is only
         // advisory, so a retry that drops or adds it is still the same request.
         request_hash: retry_detection_hash(request, Condition::None),
@@ -318,7 +321,7 @@ fn validate_eventual(
         guard: parts.guard,
         op: parts.op,
         context: parts.context,
-    })
+    }))
 }
 
 fn validate_strong(
@@ -369,24 +372,24 @@ fn validate_strong(
 
 /// Returns a nonzero hash that distinguishes a retry from a different request with the same operation id.
 fn retry_detection_hash(request: &WriteRequest, condition: Condition) -> u64 {
-    let mut hash = Xxh3::new();
+    let mut hash = RawHasher::new(SecretBuffer::default());
     let value = request.value.as_deref();
-    hash.update(&[
+    hash.write(&[
         request.update as u8,
         condition as u8,
         u8::from(value.is_some()),
         u8::from(request.context.is_some()),
     ]);
-    hash.update(&request.if_version.unwrap_or(u64::MAX).to_le_bytes());
-    hash.update(&(value.map_or(0, <[u8]>::len) as u64).to_le_bytes());
-    hash.update(value.unwrap_or_default());
+    hash.write(&request.if_version.unwrap_or(u64::MAX).to_le_bytes());
+    hash.write(&(value.map_or(0, <[u8]>::len) as u64).to_le_bytes());
+    hash.write(value.unwrap_or_default());
     if let Some(content_type) = &request.content_type {
-        hash.update(content_type.as_str().as_bytes());
+        hash.write(content_type.as_str().as_bytes());
         // No content type contains a zero byte, so it is an unambiguous separator.
-        hash.update(&[0]);
+        hash.write(&[0]);
     }
-    hash.update(request.context.as_deref().unwrap_or_default());
-    hash.digest().max(1)
+    hash.write(request.context.as_deref().unwrap_or_default());
+    hash.finish().max(1)
 }
 
 /// Validates the key of a request, and returns its bucket and its record key.

@@ -24,7 +24,7 @@ use crate::interface::validate::EventualWrite;
 pub(crate) struct WriteCoordinator {
     pub(super) handle: OpHandle,
     pub(super) origin: Origin,
-    pub(super) write: EventualWrite,
+    pub(super) write: Box<EventualWrite>,
     pub(super) role: CoordinatorRole,
     pub(super) scope: QuorumSiteScope,
     pub(super) quorum: Quorum,
@@ -74,8 +74,8 @@ impl WriteCoordinator {
         cx: &Cx<'_>,
         handle: OpHandle,
         origin: Origin,
-        write: EventualWrite,
-        request: ClientWrite,
+        write: Box<EventualWrite>,
+        request: Box<ClientWrite>,
         role: CoordinatorRole,
         deadline: Instant,
     ) -> Result<Self, ErrorBody> {
@@ -101,7 +101,7 @@ impl WriteCoordinator {
                 CoordinatorRole::FallbackFor(owner) => Some(owner),
             },
             first_rpc: handle.first_rpc_id(),
-            request: matches!(origin, Origin::Client { .. }).then(|| Box::new(request)),
+            request: matches!(origin, Origin::Client { .. }).then_some(request),
         })
     }
 

@@ -24,8 +24,8 @@ pub fn coordinate_or_forward(
     cx: &mut Cx<'_>,
     operations: &mut Operations,
     origin: Origin,
-    write: EventualWrite,
-    original: ClientWrite,
+    write: Box<EventualWrite>,
+    original: Box<ClientWrite>,
     source: WriteSource,
     deadline: Instant,
 ) -> Result<(), ErrorBody> {
@@ -36,7 +36,7 @@ pub fn coordinate_or_forward(
         {
             let coordinators = CoordinatorCandidates::owners_then_this_node(cx, write.record_key)
                 .without_candidate(node);
-            let op = ForwardOp::new(cx, handle, origin, original, coordinators, deadline);
+            let op = ForwardOp::new(cx, handle, origin, *original, coordinators, deadline);
             operations.register(handle, op.start(cx)?);
             return Ok(());
         }
@@ -50,7 +50,7 @@ pub fn coordinate_or_forward(
         (None, Origin::Client { .. } | Origin::Query { .. }) => {
             let coordinators =
                 CoordinatorCandidates::for_eventual_key(cx, write.record_key, write.sloppy);
-            let op = ForwardOp::new(cx, handle, origin, original, coordinators, deadline);
+            let op = ForwardOp::new(cx, handle, origin, *original, coordinators, deadline);
             operations.register(handle, op.start(cx)?);
             return Ok(());
         }

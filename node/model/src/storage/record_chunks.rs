@@ -15,7 +15,7 @@ use std::ops::Range;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use smallvec::SmallVec;
-use xxhash_rust::xxh3::xxh3_64;
+use twox_hash::XxHash3_64;
 
 use super::command::{Table, Write};
 use crate::{
@@ -77,13 +77,14 @@ impl RecordLayout {
 
     /// Returns the layout of a record, or `None` if it is malformed or has no chunks.
     fn parse_if_chunked(bytes: &[u8]) -> Option<Self> {
-        Self::parse(bytes).ok().filter(|layout| !layout.chunks.is_empty())
+        has_chunk_flag(bytes).then(|| Self::parse(bytes).ok()).flatten()
     }
 
     /// True if `bytes` end with exactly the listed chunks.
     pub(super) fn has_intact_chunks(&self, bytes: &[u8]) -> bool {
         let end = self.chunks.last().map_or(self.body.end, |last| last.range.end);
-        let is_intact = |chunk: &ChunkByteRange| xxh3_64(&bytes[chunk.range.clone()]) == chunk.hash;
+        let is_intact =
+            |chunk: &ChunkByteRange| XxHash3_64::oneshot(&bytes[chunk.range.clone()]) == chunk.hash;
         end == bytes.len() && self.chunks.iter().all(is_intact)
     }
 }
@@ -98,7 +99,7 @@ pub(super) fn put_chunk_list(out: &mut BytesMut, chunks: &[Bytes]) {
     codec::put_count(out, chunks.len());
     for chunk in chunks {
         codec::put_count(out, chunk.len());
-        out.put_u64_le(xxh3_64(chunk));
+        out.put_u64_le(XxHash3_64::oneshot(chunk));
     }
 }
 

@@ -268,7 +268,10 @@ impl VersionSet {
     /// if only its id is known. Returns `None` if the operation is unknown.
     #[must_use]
     pub fn find_applied_op(&self, op: OpId) -> Option<u32> {
-        let retried = || Some(self.recent_ops.retried.find(op.hash())?.request_hash);
+        let retried = || {
+            let retried = &self.recent_ops.retried;
+            Some(retried.bytes().and_then(|_| retried.find(op.hash()))?.request_hash)
+        };
         self.mode_behavior().find_applied_op(self, op).or_else(retried)
     }
 

@@ -156,10 +156,11 @@ fn replace_in_sorted_offsets(offsets: &mut Vec<i64>, old: Option<i64>, new: i64)
     offsets.insert(offsets.partition_point(|offset| *offset < new), new);
 }
 
-/// Returns the offset of rank `position` (from 0) among the peers' sorted `offsets` and this node's own.
-fn nth_clock_offset(offsets: &[i64], position: usize, now: ClockReading) -> i64 {
+/// Returns a function from a rank (from 0) to that offset among the peers' sorted `offsets` and this node's own.
+fn nth_clock_offset(offsets: &[i64], now: ClockReading) -> impl Fn(usize) -> i64 + Copy {
     let own = offset_from_monotonic(now.wall_ms, now);
-    match position.cmp(&offsets.partition_point(|offset| *offset < own)) {
+    let own_position = offsets.partition_point(|offset| *offset < own);
+    move |position| match position.cmp(&own_position) {
         Ordering::Less => offsets[position],
         Ordering::Equal => own,
         Ordering::Greater => offsets[position - 1],
@@ -169,7 +170,7 @@ fn nth_clock_offset(offsets: &[i64], position: usize, now: ClockReading) -> i64 
 /// Returns the median of this node's clock offset and the peers' sorted `offsets`, if a majority agrees. The
 /// `unreported` clocks count as disagreeing.
 fn median_offset_if_agreed(offsets: &[i64], unreported: usize, now: ClockReading) -> Option<i64> {
-    let nth = |position| nth_clock_offset(offsets, position, now);
+    let nth = nth_clock_offset(offsets, now);
     clocks_confirm_time(offsets.len() + 1, unreported, nth).then(|| nth(offsets.len() / 2))
 }
 
@@ -328,7 +329,7 @@ impl HybridClock {
     }
 
     fn median_clock_offset(&self, now: ClockReading) -> i64 {
-        nth_clock_offset(&self.offsets, self.offsets.len() / 2, now)
+        nth_clock_offset(&self.offsets, now)(self.offsets.len() / 2)
     }
 
     /// Returns how many milliseconds this node's wall clock is ahead of the median of the known clocks.

@@ -152,6 +152,12 @@ impl RecordCache {
         self.table.find(location).is_some()
     }
 
+    /// True if the record at this location is cached, or in rare cases that of another key.
+    pub(super) fn has_record(&self, location: &Location) -> bool {
+        let cached = self.table.find(location).map(|slot| self.table[slot].cached);
+        matches!(cached, Some(Cached::Record | Cached::UsedRecord))
+    }
+
     /// Returns the cached record or absence, and marks a record as used.
     pub(super) fn get_and_mark_used(&mut self, location: &Location) -> Option<LocalRecord> {
         let slot = self.table.find(location)?;
@@ -184,13 +190,10 @@ impl RecordCache {
             }
         };
         // The entry has the right key, so the slot's hashes are those of this record.
-        let summary = self.table[slot].summary();
-        let unread = summary.and_then(|summary| summary.overwritable);
-        Some(LocalRecord::Present(Arc::new(StoredRecord {
-            hash: summary.map(|summary| summary.hash.into()).unwrap_or_default(),
-            merkle_hash: unread.map(|unread| unread.merkle_hash.into()).unwrap_or_default(),
-            ..stored
-        })))
+        if let Some(summary) = self.table[slot].summary() {
+            stored.adopt_hashes(summary);
+        }
+        Some(LocalRecord::Present(Arc::new(stored)))
     }
 
     /// Returns what is cached for a slot, unless it belongs to another key than that of `location`.

@@ -99,7 +99,7 @@ impl Replica {
         entry: &mut ActiveKey,
         location: &Location,
         caller: JobRequester,
-        intent: ClientWriteJob,
+        intent: Box<ClientWriteJob>,
     ) -> AwaitedStoreWrite {
         match self.try_apply_client_write(entry, location, intent) {
             Ok((result, waits)) => {
@@ -117,7 +117,7 @@ impl Replica {
         &mut self,
         entry: &mut ActiveKey,
         location: &Location,
-        mut intent: ClientWriteJob,
+        mut intent: Box<ClientWriteJob>,
     ) -> Result<(JobResult, AwaitedStoreWrite), Rejection> {
         let base = self.merge_base(location, &entry.latest, &mut intent)?;
         match self.apply_write(location, base.version_set(&entry.latest), intent)? {
@@ -161,7 +161,7 @@ impl Replica {
         &mut self,
         location: &Location,
         before: Option<&VersionSet>,
-        mut intent: ClientWriteJob,
+        mut intent: Box<ClientWriteJob>,
     ) -> Result<AppliedWrite, Rejection> {
         let indexed_bucket = intent.indexed_bucket.take();
         let values_max = intent.checks.siblings_bytes_max;
@@ -250,11 +250,12 @@ impl Replica {
     }
 
     /// Applies a write under its bucket's mode. `local` is the key's merged state, or `None` if it is absent.
+    #[expect(clippy::boxed_local, reason = "only the write is moved out of the large job")]
     fn apply_write_by_mode(
         &mut self,
         location: &Location,
         local: Option<&VersionSet>,
-        intent: ClientWriteJob,
+        intent: Box<ClientWriteJob>,
     ) -> Result<ClientWriteOutcome, Rejection> {
         let write = intent.write;
         let checks = &intent.checks;

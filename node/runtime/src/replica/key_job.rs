@@ -396,6 +396,13 @@ pub enum JobResult {
     Rejected(Rejection),
 }
 
+impl JobResult {
+    /// Returns the result for one of the [`WaitingCallers`].
+    pub(super) fn once_stored(durable: bool, vote: Option<Box<AcceptorVote>>) -> Self {
+        vote.map_or(Self::Stored { durable }, |vote| Self::from_acceptor_vote(*vote))
+    }
+}
+
 /// A write of a record that the store has not completed.
 #[derive(Debug)]
 pub(crate) struct WriteInFlight {
@@ -406,7 +413,7 @@ pub(crate) struct WriteInFlight {
 
 /// The callers to notify when a write completes. A caller that is listed with a Paxos vote gets that vote;
 /// the others get [`JobResult::Stored`].
-pub(crate) type WaitingCallers = SmallVec<[(JobRequester, Option<AcceptorVote>); 1]>;
+pub(crate) type WaitingCallers = SmallVec<[(JobRequester, Option<Box<AcceptorVote>>); 1]>;
 
 /// A key that has jobs or writes in progress.
 #[derive(Debug)]
@@ -416,7 +423,7 @@ pub(crate) struct ActiveKey {
     pub(crate) is_reading: bool,
     /// The durable record, while it is overwritten without having been read.
     pub(crate) unread: Option<UnreadRecord>,
-    /// True if the record was only stored for a peer. The next such write needs only its hash.
+    /// True if the record was not cached, and was only stored for a peer. The next such write needs only its hash.
     pub(crate) is_only_stored: bool,
     /// True if the state comes from the cache. The record on disk may have been corrupted since.
     pub(crate) from_cache: bool,

@@ -2,7 +2,10 @@
 //!
 //! A record is decoded once, shared by all users, and kept together with its encoded bytes.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{
+    Arc, OnceLock,
+    atomic::{AtomicU64, Ordering::Relaxed},
+};
 
 use bytes::Bytes;
 use quorate_model::{
@@ -16,7 +19,28 @@ use quorate_model::{
 };
 use quorate_wire::IndexInfo;
 
-use crate::message::RecordHash;
+use super::cache::RecordSummary;
+
+/// A hash that is computed on first use. Zero stands for "not yet", so such a hash is computed each time.
+#[derive(Debug)]
+pub(crate) struct CachedHash(AtomicU64);
+
+impl CachedHash {
+    const fn unknown() -> Self {
+        Self(AtomicU64::new(0))
+    }
+
+    pub(super) fn set(&self, hash: u64) {
+        self.0.store(hash, Relaxed);
+    }
+
+    pub(super) fn get_or_init(&self, compute: impl FnOnce() -> u64) -> u64 {
+        if self.0.load(Relaxed) == 0 {
+            self.set(compute());
+        }
+        self.0.load(Relaxed)
+    }
+}
 
 /// A record with its encoded bytes.
 #[derive(Debug)]
@@ -27,9 +51,9 @@ pub struct StoredRecord {
     pub bytes: Bytes,
     /// The hash that the record contributes to its Merkle leaf. Computed on first use and cached: it is
     /// needed when the record is written, and again when it is replaced.
-    pub(crate) merkle_hash: OnceLock<u64>,
+    pub(crate) merkle_hash: CachedHash,
     /// The hash of `bytes`, cached like `merkle_hash`.
-    pub(super) hash: OnceLock<RecordHash>,
+    pub(super) hash: CachedHash,
     /// Cached like `merkle_hash`, in buckets with indexes.
     pub(super) index_entries: OnceLock<CachedIndexEntries>,
 }
@@ -51,8 +75,8 @@ impl StoredRecord {
         Self {
             record,
             bytes,
-            merkle_hash: OnceLock::new(),
-            hash: OnceLock::new(),
+            merkle_hash: CachedHash::unknown(),
+            hash: CachedHash::unknown(),
             index_entries: OnceLock::new(),
         }
     }
@@ -60,6 +84,14 @@ impl StoredRecord {
     /// Decodes a key's record. `None` if it is corrupt.
     pub(super) fn from_bytes(key: &RecordKey, bytes: Bytes) -> Option<Self> {
         Some(Self::new(format::decode(key, &bytes).ok()?, bytes))
+    }
+
+    /// Takes the hashes from this record's summary, so that they need not be computed again.
+    pub(super) fn adopt_hashes(&self, summary: RecordSummary) {
+        self.hash.set(summary.hash.0);
+        if let Some(unread) = summary.overwritable {
+            self.merkle_hash.set(unread.merkle_hash);
+        }
     }
 
     /// Returns the memory of the record, and of the index entries that it has cached so far.

@@ -15,7 +15,7 @@ use quorate_model::{
     versions::{ContextMacKey, HlcTimestamp, VersionSet, codec},
 };
 use quorate_ring::{NodeId, NodeUuid};
-use xxhash_rust::xxh3::xxh3_64_with_secret;
+use twox_hash::XxHash3_64;
 
 use super::local_record::{LocalRecord, PriorState, StoredRecord};
 use crate::message::RecordHash;
@@ -63,7 +63,7 @@ impl RecordHasher {
     }
 
     pub(super) fn hash_stored_record(&mut self, key: &RecordKey, stored: &StoredRecord) -> u64 {
-        *stored.merkle_hash.get_or_init(|| {
+        stored.merkle_hash.get_or_init(|| {
             let state = self.hash_version_set(key, &stored.record.version_set);
             if stored.record.suspect {
                 state.wrapping_add(self.hash_corrupt_record(key))
@@ -74,12 +74,12 @@ impl RecordHasher {
     }
 
     pub(super) fn hash_encoding(&self, key: &RecordKey, stored: &StoredRecord) -> RecordHash {
-        *stored.hash.get_or_init(|| self.hash_encoded_bytes(key, &stored.bytes))
+        RecordHash(stored.hash.get_or_init(|| self.hash_encoded_bytes(key, &stored.bytes).0))
     }
 
     /// Returns the hash by which nodes name an encoded record to each other.
     pub fn hash_encoded_bytes(&self, key: &RecordKey, record: &[u8]) -> RecordHash {
-        let hash = |bytes| xxh3_64_with_secret(bytes, &self.secret);
+        let hash = |bytes| keyed_hash(&self.secret, bytes);
         let parts = [key.bucket.0, hash(&key.key), hash(record)].map(u64::to_le_bytes);
         RecordHash(hash(parts.as_flattened()))
     }
@@ -95,22 +95,30 @@ impl RecordHasher {
             let never_expires = sibling.expires_at_ms.is_none();
             let value = sibling.value.as_ref().filter(|_| never_expires);
             let out = &mut self.scratch;
-            out.put_u128_le(dot.actor.uuid.get());
-            out.put_u64_le(dot.actor.epoch);
-            out.put_u64_le(dot.n);
-            out.put_u64_le(sibling.op.principal);
-            out.put_u128_le(sibling.op.id);
-            out.put_u64_le(sibling.request_hash);
-            out.put_u64_le(sibling.written_at_ms);
-            out.put_u64_le(sibling.expires_at_ms.map_or(0, |at| at.saturating_add(1)));
-            out.put_u64_le(version_set.ordering_timestamp().map_or(0, HlcTimestamp::get));
+            #[expect(clippy::cast_possible_truncation, reason = "both halves are taken")]
+            let halves = |number: u128| (number as u64, (number >> u64::BITS) as u64);
+            let (uuid, id) = (halves(dot.actor.uuid.get()), halves(sibling.op.id));
+            let words = [
+                uuid.0,
+                uuid.1,
+                dot.actor.epoch,
+                dot.n,
+                sibling.op.principal,
+                id.0,
+                id.1,
+                sibling.request_hash,
+                sibling.written_at_ms,
+                sibling.expires_at_ms.map_or(0, |at| at.saturating_add(1)),
+                version_set.ordering_timestamp().map_or(0, HlcTimestamp::get),
+            ];
+            out.put_slice(words.map(u64::to_le_bytes).as_flattened());
             if let Some(content_type) = &sibling.content_type {
                 out.put_slice(content_type.as_str().as_bytes());
             }
             out.put_u64_le(value.map_or(u64::MAX, |value| value.len() as u64));
             match value {
                 Some(value) if value.len() <= INLINE_VALUE_BYTES_MAX => out.put_slice(value),
-                Some(value) => out.put_u64_le(xxh3_64_with_secret(value, &self.secret)),
+                Some(value) => out.put_u64_le(keyed_hash(&self.secret, value)),
                 None => {}
             }
         }
@@ -178,6 +186,33 @@ impl RecordHasher {
     }
 
     fn finish(&mut self) -> u64 {
-        xxh3_64_with_secret(&self.scratch, &self.secret).max(1)
+        keyed_hash(&self.secret, &self.scratch).max(1)
+    }
+}
+
+fn keyed_hash(secret: &[u8; HASH_SECRET_BYTES], bytes: &[u8]) -> u64 {
+    XxHash3_64::oneshot_with_secret(secret, bytes).expect("the secret is long enough")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::hash::Hasher as _;
+
+    use super::*;
+
+    /// Stored hashes, and those of other nodes, may have been computed by the other library.
+    #[test]
+    fn both_xxh3_libraries_agree() {
+        let secret = RecordHasher::new(&ContextMacKey::new([1; 32]), NodeId::new(1)).secret;
+        let input: Vec<u8> = secret.iter().cycle().skip(7).take(5_000).copied().collect();
+        for length in 0..input.len() {
+            let expected = xxhash_rust::xxh3::xxh3_64_with_secret(&input[..length], &secret);
+            assert_eq!(keyed_hash(&secret, &input[..length]), expected, "{length} bytes");
+            let expected = xxhash_rust::xxh3::xxh3_64(&input[..length]);
+            assert_eq!(XxHash3_64::oneshot(&input[..length]), expected, "{length} bytes");
+            let mut stream = XxHash3_64::new();
+            input[..length].chunks(700).for_each(|part| stream.write(part));
+            assert_eq!(stream.finish(), expected, "{length} bytes in parts");
+        }
     }
 }

@@ -28,6 +28,14 @@ use super::{
 };
 use crate::message::{Overwrite, RecordHash};
 
+/// A peer's record that may replace this node's own.
+pub(super) struct MatchedOverwrite {
+    unread: UnreadRecord,
+    bytes: Bytes,
+    /// The hash of `bytes`.
+    hash: RecordHash,
+}
+
 impl Replica {
     /// Returns the hash that a [`Job::Read`](super::Job::Read) of this key will probably find. The caller
     /// must compare it with the hash of the record that it gets.
@@ -104,36 +112,40 @@ impl Replica {
             .then(|| Overwrite::new(self.hash_of_record(key, old), self.hash_of_record(key, new)))
     }
 
-    /// Stores a peer's record over that of an idle key, if the peer has named the hash that this node
-    /// remembers. Otherwise returns the merge.
-    #[expect(clippy::result_large_err, reason = "a box would cost each write an allocation")]
-    pub(super) fn try_overwrite_unread(
+    /// Returns what an idle key needs to store a peer's record as it is, if the peer has named the hash that
+    /// this node remembers.
+    pub(super) fn match_overwrite(
+        &self,
+        location: &Location,
+        merge: &IncomingMerge,
+    ) -> Option<MatchedOverwrite> {
+        let (overwrite, bytes) = merge.overwrite.zip(merge.bytes.as_ref())?;
+        let old = self.cache.summary(location).filter(|_| has_plain_mode(&merge.incoming))?;
+        let hash = self.hasher.hash_encoded_bytes(&location.key, bytes);
+        let is_match = old.hash != hash && overwrite == Overwrite::new(old.hash, hash);
+        let unread = old.overwritable.filter(|_| is_match)?;
+        Some(MatchedOverwrite { unread, bytes: bytes.clone(), hash })
+    }
+
+    /// Stores a peer's record over that of an idle key. Even a cached record is not decoded for that.
+    pub(super) fn overwrite_unread(
         &mut self,
         io_ids: &mut u64,
-        location: &Location,
+        location: Location,
         caller: JobRequester,
-        merge: IncomingMerge,
-    ) -> Result<(), IncomingMerge> {
-        let matching = merge.overwrite.zip(merge.bytes.as_ref()).and_then(|(overwrite, bytes)| {
-            let old = self.cache.summary(location).filter(|_| has_plain_mode(&merge.incoming))?;
-            let hash = self.hasher.hash_encoded_bytes(&location.key, bytes);
-            let is_match = old.hash != hash && overwrite == Overwrite::new(old.hash, hash);
-            Some((old.overwritable.filter(|_| is_match)?, bytes.clone(), hash))
-        });
-        let Some((unread, bytes, hash)) = matching else { return Err(merge) };
+        incoming: VersionSet,
+        MatchedOverwrite { unread, bytes, hash }: MatchedOverwrite,
+    ) {
         let read = SkippedRead::Overwritten(bytes.clone(), unread);
         self.findings.push_back((location.key.clone(), Finding::ReadSkipped(read)));
-        let record = format::Record::from_version_set(merge.incoming);
-        let stored = StoredRecord { hash: hash.into(), ..StoredRecord::new(record, bytes) };
-        let mut entry = Box::new(ActiveKey {
-            unread: Some(unread),
-            is_only_stored: true,
-            latest: LocalRecord::Present(stored.into()),
-            ..ActiveKey::awaiting_store_read()
-        });
-        self.store_latest_state(io_ids, &mut entry, location, None, [(caller, None)].into());
-        self.active_keys.insert(location.clone(), entry);
-        Ok(())
+        let stored = StoredRecord::new(format::Record::from_version_set(incoming), bytes);
+        stored.hash.set(hash.0);
+        let mut entry = Box::new(ActiveKey::awaiting_store_read());
+        entry.unread = Some(unread);
+        entry.is_only_stored = !self.cache.has_record(&location);
+        entry.latest = LocalRecord::Present(stored.into());
+        self.store_latest_state(io_ids, &mut entry, &location, None, [(caller, None)].into());
+        self.active_keys.insert(location, entry);
     }
 
     /// Forgets the records that a page of any scan shows to be corrupt, so that their next use reads the disk

@@ -158,8 +158,7 @@ impl Replica {
             (entry.durable, entry.unread, entry.is_reading) = (new.clone(), None, false);
             self.changes.push_back(CompletedRecordWrite { location: location.clone(), old, new });
             for (caller, voted) in write.callers {
-                let result =
-                    voted.map_or(JobResult::Stored { durable }, JobResult::from_acceptor_vote);
+                let result = JobResult::once_stored(durable, voted);
                 self.job_results.push_back((caller, location.clone(), result));
             }
             self.resume_queued_jobs(io_ids, location, entry);

@@ -5,7 +5,7 @@
 
 use quorate_ring::{Phase, Token};
 use quorate_runtime::cluster::buckets::Catalogue;
-use quorate_wire::{Cause, ErrorBody, ErrorCode, Request};
+use quorate_wire::{Cause, Condition, ErrorBody, ErrorCode, Request};
 
 use super::{DETECTION_TIME, HealthLevel, SETTLE_TIME, TIMEOUT_MIN};
 use crate::{
@@ -25,7 +25,7 @@ const REJECTIONS_MAX: u32 = 8;
 const VIABLE_TIMEOUT_MIN: u64 = 500_000_000;
 
 const LINKS_BLOCKED: &str =
-    "late messages block a link to each majority of the owners, and two can outlast the timeout";
+    "late messages block the way to each majority of the owners for longer than the timeout";
 
 const LINK_CONGESTED: &str = "a link of the request is congested";
 
@@ -149,6 +149,7 @@ impl World {
         let is_blocked = |owner: &&usize| {
             let delay = self.network.head_of_line_delay(self.now, node, **owner);
             attempt.timeout < (4 * delay).min(2 * options.net.tail_max).max(delay)
+                || attempt.timeout < self.write_delay_via(node, **owner, owners, &attempt.request)
         };
         // Without a fallback that can respond in time, an unreachable owner cannot make up for a blocked one.
         let config = self.rings.newest();
@@ -189,6 +190,27 @@ impl World {
             return None;
         };
         Some(FailureCause::Persistent(reason))
+    }
+
+    /// Returns how long all round trips of a write to `node` must now wait behind late messages, if `owner`
+    /// is its coordinator, or the replica that `node` itself asks. Zero if the request needs no other replica.
+    fn write_delay_via(
+        &self,
+        node: usize,
+        owner: usize,
+        owners: &[usize],
+        request: &Request,
+    ) -> u64 {
+        let (Request::Put(write) | Request::Delete(write)) = request else { return 0 };
+        let reads_first = write.retry || write.condition != Condition::None;
+        let round_trips = if write.w == Some(1) { 0 } else { 1 + u64::from(reads_first) };
+        let delay = |one, other| self.network.head_of_line_delay(self.now, one, other);
+        if owners.contains(&node) {
+            return round_trips * delay(node, owner);
+        }
+        let others = owners.iter().filter(|other| **other != owner);
+        delay(node, owner)
+            + round_trips * others.map(|other| delay(owner, *other)).min().unwrap_or(0)
     }
 
     /// Exempts a rejection, unless transient causes have already produced too long a streak.

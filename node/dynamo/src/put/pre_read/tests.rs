@@ -36,7 +36,7 @@ fn plan(
     let mut coordinator = WriteCoordinator {
         handle,
         origin: Origin::Peer { node, rpc },
-        write: EventualWrite {
+        write: Box::new(EventualWrite {
             bucket: Bucket { id, info },
             record_key: RecordKey::new(1, id, "k".into()),
             op: op(1),
@@ -52,7 +52,7 @@ fn plan(
             sites: 2,
             sloppy: true,
             guard: None,
-        },
+        }),
         role: CoordinatorRole::Owner,
         scope: QuorumSiteScope { entry_node: node, count: 2 },
         quorum: Quorum::required_in_each_site(
