@@ -56,6 +56,7 @@ pub enum WriteSource {
 
 /// A write that has passed every check.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "it is only returned, never stored")]
 pub enum ValidWrite {
     /// A write to an eventually consistent bucket.
     Eventual(Box<EventualWrite>),

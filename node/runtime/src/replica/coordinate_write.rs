@@ -250,7 +250,6 @@ impl Replica {
     }
 
     /// Applies a write under its bucket's mode. `local` is the key's merged state, or `None` if it is absent.
-    #[expect(clippy::boxed_local, reason = "only the write is moved out of the large job")]
     fn apply_write_by_mode(
         &mut self,
         location: &Location,
