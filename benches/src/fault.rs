@@ -302,6 +302,11 @@ impl Drop for FaultInjector {
                 if let Err(error) = fault.inject(&self.dir) {
                     print_note(&error);
                 }
+            } else {
+                print_note(&format!(
+                    "left for you: {}. Until then, writes that only this node holds appear lost",
+                    fault.name()
+                ));
             }
         }
     }

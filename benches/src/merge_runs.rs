@@ -75,7 +75,8 @@ struct Run {
     events: Vec<FaultEvent>,
     errors: BTreeMap<String, u64>,
     not_started: u64,
-    verified: bool,
+    /// True if the run was asked to verify.
+    verify: bool,
     lost: u64,
     stale: u64,
     duplicated: u64,
@@ -117,6 +118,14 @@ fn merge(files: &[(&Path, Value)]) -> Result<RunReport, String> {
              together, and check that the machines' clocks agree",
             (from - until).abs(),
             if from >= until { "after" } else { "before" },
+        ));
+    }
+    // A generator that was stalled has one long interval in place of several.
+    if let Some(at) = common.iter().position(|own| own.iter().any(|one| one.seconds > 1.75)) {
+        return Err(format!(
+            "the generator of {} was stalled for a second or more, so its intervals do not match \
+             those of the others. Repeat the runs on machines with less load",
+            files[at].0.display()
         ));
     }
     let load = LoadSettings {
@@ -218,7 +227,8 @@ fn add_totals(report: &mut RunReport, runs: &[Run]) {
     report.total.foreign = sum(|run| run.foreign_reads);
     report.not_started = sum(|run| run.not_started);
     let lost = sum(|run| run.lost);
-    report.lost_writes = (lost > 0 || runs.iter().all(|run| run.verified)).then_some(lost);
+    let has_failed = lost > 0 || runs.iter().any(|run| run.verify && run.foreign_reads > 0);
+    report.lost_writes = (has_failed || runs.iter().all(|run| run.verify)).then_some(lost);
     let cpu_us: f64 = runs.iter().map(|run| run.generator_cpu_us_per_op * run.ops as f64).sum();
     let merged_share = report.total.ops() as f64 / sum(|run| run.ops).max(1) as f64;
     report.generator_cpu =
@@ -271,6 +281,21 @@ mod tests {
         let merged = merged.json();
         assert_eq!([&merged["seconds"], &merged["ops_per_second"]], [2.0, 30.0]);
         assert_eq!(merged["errors"], json!({ "unavailable": 2 }));
+    }
+
+    #[test]
+    fn incomplete_verification_fails_the_merged_run() {
+        let mut disturbed = results("--workload a", 0.0, 1, 1);
+        (disturbed["verify"], disturbed["foreign_reads"]) = (true.into(), 1.into());
+        assert!(!merge_two(disturbed, results("--workload a", 0.0, 2, 1)).unwrap().is_success());
+    }
+
+    #[test]
+    fn stalled_run_is_not_merged() {
+        let mut stalled = results("--workload a", 0.0, 1, 1);
+        stalled["series"][2]["seconds"] = 2.0.into();
+        let error = merge_two(stalled, results("--workload a", 0.0, 2, 1)).unwrap_err();
+        assert!(error.contains("a.json was stalled"), "{error}");
     }
 
     #[test]

@@ -306,6 +306,7 @@ impl RunReport {
             "latency_us": self.total.latency_json(),
             "lost": self.lost_writes.unwrap_or(0), "stale": self.total.stale,
             "duplicated": self.total.duplicated, "resurrected": self.total.resurrected,
+            "verify": self.lost_writes.is_some(),
             "verified": self.is_verified(), "foreign_reads": self.total.foreign,
             "loop": if self.load.rate.is_some() { "open" } else { "closed" },
             "not_started": self.not_started, "saturated": self.is_saturated(),

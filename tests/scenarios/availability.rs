@@ -119,3 +119,18 @@ fn read_with_r_1_succeeds_on_last_live_replica() {
         }
     }
 }
+
+/// A coordinator whose own disk is full is replaced by a fallback, like any other replica.
+#[test]
+fn fallback_replaces_coordinator_with_full_disk() {
+    let mut cluster = new_cluster(506, 5, true);
+    let [a, b, _] = owners(&cluster);
+    for full in [a, b] {
+        cluster.world.inject(Fault::DiskFull(full, 4_000 * MS));
+    }
+    let op = cluster.prepare_write(KEY, false, None, Condition::None);
+    cluster.world.history.ops[op.index()].w = 3;
+    assert_eq!(cluster.send(a, op).ops(), [op]);
+    cluster.wait(5_000);
+    cluster.finish();
+}

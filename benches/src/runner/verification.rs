@@ -63,8 +63,16 @@ pub(super) async fn verify_counters<D: Driver>(
     shared: &Arc<RunState<D>>,
     before: u64,
 ) -> Result<u64, ErrorBody> {
-    let added = sum_of_counters(shared).await?.saturating_sub(before);
     let [least, most] = shared.ledger.increment_bounds();
+    // Like a write, an increment may still be in a hint.
+    let deadline = Instant::now() + shared.options.lost_after;
+    let added = loop {
+        let added = sum_of_counters(shared).await?.saturating_sub(before);
+        if least <= added || deadline <= Instant::now() {
+            break added;
+        }
+        sleep(RETRY_PAUSE).await;
+    };
     print_note(&format!(
         "the counters have grown by {added}; {least} increments were acknowledged, and {} had an \
          unknown outcome",

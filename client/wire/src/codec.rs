@@ -360,11 +360,7 @@ mod tests {
         });
         for body in nested.chain(markers) {
             for bytes in (0..=body.len()).map(|end| &body[..end]) {
-                assert_eq!(
-                    skip_items(bytes, 1, NESTING_DEPTH_MAX, &mut 0),
-                    skip_with_serde(bytes),
-                    "{bytes:x?}"
-                );
+                assert_eq!(skip_item(bytes, &mut 0), skip_with_serde(bytes), "{bytes:x?}");
             }
         }
     }
@@ -374,7 +370,7 @@ mod tests {
         fn random_items_are_skipped_as_rmp_serde_does(
             bytes in prop::collection::vec(prop_oneof![0..3_u8, 0x80..=0xdf_u8], 0..30),
         ) {
-            prop_assert_eq!(skip_items(&bytes, 1, NESTING_DEPTH_MAX, &mut 0), skip_with_serde(&bytes));
+            prop_assert_eq!(skip_item(&bytes, &mut 0), skip_with_serde(&bytes));
         }
     }
 }

@@ -154,6 +154,7 @@ impl WriteOp {
                     // The local disk has rejected the record, but W other nodes may still store it.
                     JobResult::Rejected(Rejection::Limit(limit)) => {
                         cx.out.emit_event(Event::Rejected { limit });
+                        replication.on_local_rejection(cx, limit);
                     }
                     JobResult::Read(LocalRecord::Present(latest))
                         if applied.is_included_in_record(&latest) =>

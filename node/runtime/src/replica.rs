@@ -499,7 +499,7 @@ impl Replica {
             && let Some(summary) = self.cache.summary(&location)
             && summary.hash == self.hash_of_record(&location.key, stored)
         {
-            stored.adopt_hashes(summary);
+            summary.lend_hashes_to(stored);
         }
         if matches!(record_state, LocalRecord::Absent) {
             // An earlier read may have reported the key as corrupt because it lay in a since-closed gap.

@@ -105,9 +105,8 @@ fn requests_for_keys() -> Vec<(Request, &'static str)> {
                 background: false,
                 all_conflicts: false,
             }),
-            "26000000010000010100000000000000\
-             85a66275636b6574a162a36b6579c4016ba17202a27072c0aa74696d656f75745f6d73cd\
-             01f4",
+            "22000000010000010100000000000000\
+             84a66275636b6574a162a36b6579c4016ba17202aa74696d656f75745f6d73cd01f4",
         ),
         (
             Request::Get(GetRequest {
@@ -122,25 +121,24 @@ fn requests_for_keys() -> Vec<(Request, &'static str)> {
                 background: false,
                 all_conflicts: false,
             }),
-            "32000000010000010100000000000000\
-             86a66275636b6574a162a36b6579c4016ba172c0a27072c0a47365656e92c40163c40164\
-             aa74696d656f75745f6d73cd01f4",
+            "2b000000010000010100000000000000\
+             84a66275636b6574a162a36b6579c4016ba47365656e92c40163c40164aa74696d656f75\
+             745f6d73cd01f4",
         ),
         (
             Request::Put(write()),
-            "7b000000020000010100000000000000\
-         8ca66275636b6574a162a36b6579c4016ba576616c7565c40176a7636f6e74657874c401\
-         63a17702a27077c0a6736c6f707079c3a56f705f6964c410303132333435363738396162\
-         63646566a57265747279c3a674746c5f6d73cd03e8a9636f6e646974696f6ea56d617463\
-         68aa74696d656f75745f6d73cd01f4",
+            "77000000020000010100000000000000\
+             8ba66275636b6574a162a36b6579c4016ba576616c7565c40176a7636f6e74657874c401\
+             63a17702a6736c6f707079c3a56f705f6964c41030313233343536373839616263646566\
+             a57265747279c3a674746c5f6d73cd03e8a9636f6e646974696f6ea56d61746368aa7469\
+             6d656f75745f6d73cd01f4",
         ),
         (
             Request::Delete(WriteRequest { value: None, condition: Condition::None, ..write() }),
-            "78000000030000010100000000000000\
-             8ca66275636b6574a162a36b6579c4016ba576616c7565c0a7636f6e74657874c40163a1\
-             7702a27077c0a6736c6f707079c3a56f705f6964c4103031323334353637383961626364\
-             6566a57265747279c3a674746c5f6d73cd03e8a9636f6e646974696f6ea46e6f6e65aa74\
-             696d656f75745f6d73cd01f4",
+            "5e000000030000010100000000000000\
+             89a66275636b6574a162a36b6579c4016ba7636f6e74657874c40163a17702a6736c6f70\
+             7079c3a56f705f6964c41030313233343536373839616263646566a57265747279c3a674\
+             746c5f6d73cd03e8aa74696d656f75745f6d73cd01f4",
         ),
     ]
 }
@@ -439,6 +437,19 @@ fn requests_match_golden_bytes() {
         let decoded = Request::decode(request.kind(), &encoded[frame::HEADER_BYTES..]).unwrap();
         assert_eq!(decoded, request);
     }
+}
+
+/// Clients of 0.5.0 send these fields even if they have their defaults.
+#[test]
+fn defaults_in_requests_may_be_stated() {
+    let get = b"\x85\xa6bucket\xa1b\xa3key\xc4\x01k\xa1r\x02\xa2pr\xc0\xaatimeout_ms\xcd\x01\xf4";
+    assert_eq!(Request::decode(kind::GET, get).unwrap(), requests_for_keys()[0].0);
+    let delete =
+        b"\x8c\xa6bucket\xa0\xa3key\xc4\x00\xa5value\xc0\xa7context\xc0\xa1w\xc0\xa2pw\xc0\
+                   \xa6sloppy\xc0\xa5op_id\xc4\x00\xa5retry\xc2\xa6ttl_ms\xc0\xa9condition\xa4none\
+                   \xaatimeout_ms\x00";
+    let expected = Request::Delete(WriteRequest::default());
+    assert_eq!(Request::decode(kind::DELETE, delete).unwrap(), expected);
 }
 
 #[test]

@@ -156,6 +156,18 @@ impl ReplicationPhase {
         }
     }
 
+    /// Handles the rejection of the coordinator's own copy. A full disk is treated as on any other node: the
+    /// record is sent to it again, and a fallback may replace it.
+    pub(super) fn on_local_rejection(&mut self, cx: &mut Cx<'_>, limit: Limit) {
+        let me = cx.cluster.me;
+        if limit == Limit::DiskFull
+            && (self.quorum.has_voter(me) || self.fallbacks.contains_key(&me))
+        {
+            self.start_ack_timers(cx, me);
+            self.on_replicate_response(cx, me, &WriteAck::Overloaded(limit));
+        }
+    }
+
     /// Records that a node has stored the record. A hint counts only if it is durable, and a node that has
     /// ceased to be a replica does not count.
     pub(super) fn record_ack(&mut self, node: NodeId, durable: bool) {

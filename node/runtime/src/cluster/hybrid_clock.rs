@@ -156,7 +156,7 @@ fn replace_in_sorted_offsets(offsets: &mut Vec<i64>, old: Option<i64>, new: i64)
     offsets.insert(offsets.partition_point(|offset| *offset < new), new);
 }
 
-/// Returns a function from a rank (from 0) to that offset among the peers' sorted `offsets` and this node's own.
+/// Returns the offset of each rank (from 0) among the peers' sorted `offsets` and this node's own.
 fn nth_clock_offset(offsets: &[i64], now: ClockReading) -> impl Fn(usize) -> i64 + Copy {
     let own = offset_from_monotonic(now.wall_ms, now);
     let own_position = offsets.partition_point(|offset| *offset < own);

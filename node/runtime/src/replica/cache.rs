@@ -104,6 +104,16 @@ fn offset_in_block(bytes: usize) -> u16 {
     u16::try_from(bytes).expect("it lies within a block")
 }
 
+impl RecordSummary {
+    /// Gives the summarized record its hashes, so that they need not be computed again.
+    pub(super) fn lend_hashes_to(self, stored: &StoredRecord) {
+        stored.hash.set(self.hash.0);
+        if let Some(unread) = self.overwritable {
+            stored.merkle_hash.set(unread.merkle_hash);
+        }
+    }
+}
+
 /// A cached state, in the form in which it is kept.
 enum Contents<'a> {
     Absent,
@@ -191,7 +201,7 @@ impl RecordCache {
         };
         // The entry has the right key, so the slot's hashes are those of this record.
         if let Some(summary) = self.table[slot].summary() {
-            stored.adopt_hashes(summary);
+            summary.lend_hashes_to(&stored);
         }
         Some(LocalRecord::Present(Arc::new(stored)))
     }

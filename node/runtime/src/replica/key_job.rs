@@ -423,7 +423,7 @@ pub(crate) struct ActiveKey {
     pub(crate) is_reading: bool,
     /// The durable record, while it is overwritten without having been read.
     pub(crate) unread: Option<UnreadRecord>,
-    /// True if the record was not cached, and was only stored for a peer. The next such write needs only its hash.
+    /// True if an uncached record was only stored for a peer. The next such write needs only its hash.
     pub(crate) is_only_stored: bool,
     /// True if the state comes from the cache. The record on disk may have been corrupted since.
     pub(crate) from_cache: bool,

@@ -19,8 +19,6 @@ use quorate_model::{
 };
 use quorate_wire::IndexInfo;
 
-use super::cache::RecordSummary;
-
 /// A hash that is computed on first use. Zero stands for "not yet", so such a hash is computed each time.
 #[derive(Debug)]
 pub(crate) struct CachedHash(AtomicU64);
@@ -84,14 +82,6 @@ impl StoredRecord {
     /// Decodes a key's record. `None` if it is corrupt.
     pub(super) fn from_bytes(key: &RecordKey, bytes: Bytes) -> Option<Self> {
         Some(Self::new(format::decode(key, &bytes).ok()?, bytes))
-    }
-
-    /// Takes the hashes from this record's summary, so that they need not be computed again.
-    pub(super) fn adopt_hashes(&self, summary: RecordSummary) {
-        self.hash.set(summary.hash.0);
-        if let Some(unread) = summary.overwritable {
-            self.merkle_hash.set(unread.merkle_hash);
-        }
     }
 
     /// Returns the memory of the record, and of the index entries that it has cached so far.

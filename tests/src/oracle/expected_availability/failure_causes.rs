@@ -193,7 +193,7 @@ impl World {
     }
 
     /// Returns how long all round trips of a write to `node` must now wait behind late messages, if `owner`
-    /// is its coordinator, or the replica that `node` itself asks. Zero if the request needs no other replica.
+    /// is its coordinator, or the replica that `node` itself asks. Zero for other requests.
     fn write_delay_via(
         &self,
         node: usize,

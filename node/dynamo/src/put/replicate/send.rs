@@ -130,7 +130,8 @@ impl RecordSender {
             self.rpc,
             bytes,
             self.gc_epoch,
-            self.overwrite,
+            // The merge that the coordinator has checked is that of the other nodes.
+            self.overwrite.filter(|_| replica != cx.cluster.me),
         );
         cx.out.send(replica, TrafficClass::Data, message);
     }
