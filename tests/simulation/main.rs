@@ -53,6 +53,15 @@ fn forwarded_writes_may_time_out_behind_late_messages() {
     assert_no_violation(&summary);
 }
 
+/// Most of seven nodes in two sites lose power about once a second.
+#[test]
+#[cfg_attr(unoptimised, ignore = "second tier")]
+fn faults_that_prevent_all_writes_become_rarer() {
+    let mut summary = Summary::default();
+    summary.run(RunSpec::new(1_099_525_929_481), false);
+    assert_no_violation(&summary);
+}
+
 /// Property W12: shifting all wall clocks by the same amount changes no dot and no response. Skew between
 /// nodes is a separate fault class, and may change the timing of responses.
 ///

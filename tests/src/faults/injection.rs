@@ -53,7 +53,7 @@ impl World {
         self.maybe_fill_disk();
         self.maybe_flood_siblings();
         if let Some(pause) = self.nemesis.next_delay() {
-            self.queue.push(self.now + pause, Event::RandomFault);
+            self.queue.push(self.now + pause * self.fault_pause_factor(), Event::RandomFault);
         }
     }
 

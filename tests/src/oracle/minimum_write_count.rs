@@ -29,15 +29,25 @@ impl World {
         self.focused_writes += u64::from(has_faults && is_in_focus && is_written);
     }
 
+    /// True if a focused run still lacks writes after half of its time limit.
+    fn lacks_writes_at_half_time(&self) -> bool {
+        self.options.focus.is_some()
+            && self.focused_writes < WRITES_MIN
+            && DURATION_MAX / 2 <= self.now
+    }
+
+    /// Returns the factor by which the pauses between random faults are longer than the options say. Faults
+    /// can be so frequent that a quorum is never up for as long as a write takes.
+    pub(crate) fn fault_pause_factor(&self) -> u64 {
+        if self.lacks_writes_at_half_time() { 4 } else { 1 }
+    }
+
     /// True if a focused run still lacks writes after half of its time limit, and dead members remain.
     ///
     /// Keys may have no quorum until those members are removed, and frequent crashes can prevent the removal
     /// indefinitely. So random faults pause until it is complete, and writes do not count meanwhile.
     pub(crate) fn are_faults_paused_for_removal(&self) -> bool {
-        if self.options.focus.is_none()
-            || WRITES_MIN <= self.focused_writes
-            || self.now < DURATION_MAX / 2
-        {
+        if !self.lacks_writes_at_half_time() {
             return false;
         }
         let config = self.rings.newest();
