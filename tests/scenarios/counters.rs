@@ -1,4 +1,4 @@
-//! Counter expiry and deletion, and the number of counter shards in partial network partitions.
+//! Counter expiry and deletion, and the number of counter subtotals in partial network partitions.
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ impl CounterFixture {
     }
 
     fn with(mut options: Options, ttl_ms: u64) -> Self {
-        options.limits.counter_shards_max = 2;
+        options.limits.counter_subtotals_max = 2;
         let mut hits = Self {
             cluster: TestCluster::with_options(options),
             owners: Vec::new(),
@@ -125,8 +125,8 @@ impl CounterFixture {
         })
     }
 
-    fn shard_count(&self) -> usize {
-        self.stored_counter(self.owners[0]).map_or(0, |counter| counter.shards.len())
+    fn subtotal_count(&self) -> usize {
+        self.stored_counter(self.owners[0]).map_or(0, |counter| counter.subtotals.len())
     }
 
     /// Cuts the links between two groups of nodes, and waits until the nodes detect it.
@@ -225,23 +225,23 @@ fn fallback_forwards_increment_to_reachable_owner() {
     hint_counts.sort_unstable();
     assert_eq!(hint_counts, [0, 20]);
     assert_eq!(hits.value(), Some(21));
-    assert!(hits.shard_count() <= 4);
+    assert!(hits.subtotal_count() <= 4);
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn fallback_reuses_its_counter_shard_while_links_flap() {
+fn fallback_reuses_its_counter_subtotal_while_links_flap() {
     let mut hits = CounterFixture::new(0);
     for _ in 0..4 {
         hits.increment_on_fallbacks();
     }
     assert_eq!(hits.value(), Some(5));
-    assert_eq!(hits.shard_count(), 2);
+    assert_eq!(hits.subtotal_count(), 2);
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn hints_stored_on_fallback_add_no_counter_shards() {
+fn hints_stored_on_fallback_add_no_counter_subtotals() {
     let mut hits = CounterFixture::new(0);
     hits.increment_on_fallbacks();
     let owners = hits.owners.clone();
@@ -253,15 +253,15 @@ fn hints_stored_on_fallback_add_no_counter_shards() {
         hits.cluster.wait(3_000);
     }
     // Two owners and one fallback have coordinated increments. Check before healing, because counter
-    // compaction would then hide any empty shards.
-    assert_eq!(hits.shard_count(), 3);
+    // compaction would then hide any empty subtotals.
+    assert_eq!(hits.subtotal_count(), 3);
     hits.heal();
     assert_eq!(hits.value(), Some(22));
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn node_at_shard_limit_forwards_increment() {
+fn node_at_subtotal_limit_forwards_increment() {
     let mut hits = CounterFixture::new(0);
     let owner = hits.owners[0];
     for _ in 0..5 {
@@ -272,12 +272,12 @@ fn node_at_shard_limit_forwards_increment() {
         }
     }
     assert_eq!(hits.value(), Some(26));
-    assert_eq!(hits.shard_count(), 4);
+    assert_eq!(hits.subtotal_count(), 4);
 }
 
 #[test]
 #[cfg_attr(unoptimised, ignore = "second tier")]
-fn former_owner_shard_is_compacted_without_write_or_scrub() {
+fn former_owner_subtotal_is_compacted_without_write_or_scrub() {
     let mut options = Options::fault_free(1);
     options.anti_entropy.audit_pause = Duration::from_hours(1);
     options.limits.tombstone_age = Duration::from_secs(5);
@@ -294,14 +294,14 @@ fn former_owner_shard_is_compacted_without_write_or_scrub() {
                 .iter()
                 .all(|process| process.disk.keys(Table::DueWork).is_empty())
         };
-        assert!(has_no_rows(&hits), "the shards of owners need no work");
+        assert!(has_no_rows(&hits), "the subtotals of owners need no work");
         let leaving = hits.owners.remove(position);
         let digest = hits.cluster.stage(0, &[(NodeChange::Leave, leaving)]);
         assert!(hits.cluster.ring_request(0, commit(&digest)).is_ok());
         hits.cluster.wait_until_settled();
         hits.cluster.wait(20_000);
         let mut counters = (0..5).filter_map(|node| hits.stored_counter(node));
-        assert!(counters.all(|counter| counter.shards.len() < 3));
+        assert!(counters.all(|counter| counter.subtotals.len() < 3));
         assert!(has_no_rows(&hits));
     }
 }

@@ -415,7 +415,9 @@ fn counter_keeps_no_ids_of_writers_that_moved_to_other_keys_during_outage() {
     key.outlast_retry_window();
     key.write_many(150);
     let (record, _) = key.record(0);
-    assert!(record.counter().unwrap().shards.values().all(|shard| shard.recent.len() < 150));
+    assert!(
+        record.counter().unwrap().subtotals.values().all(|subtotal| subtotal.recent.len() < 150)
+    );
     assert_eq!(key.node(0).retry_watermark().early_evictions, 0);
 }
 
@@ -530,11 +532,11 @@ fn counter_with_retry_entry_keeps_its_released_hash() {
     key.cluster.wait(100);
     let (record, _) = key.record(1);
     let counter = record.counter().unwrap();
-    let (actor, shard) = counter.shards.first_key_value().unwrap();
+    let (actor, subtotal) = counter.subtotals.first_key_value().unwrap();
     let uuid = actor.uuid.get().to_le_bytes();
     let dot = [&uuid[..], &actor.epoch.to_le_bytes(), &1_u64.to_le_bytes()].concat();
-    let op = shard.recent[0].increment.op.to_bytes();
-    // The shard with nothing deleted, the retry entry, and then three rounds and two times.
+    let op = subtotal.recent[0].increment.op.to_bytes();
+    // The subtotal with nothing deleted, the retry entry, and then three rounds and two times.
     let input = [&dot[..], &[0; 8], &op, &dot, &[0; 64]].concat();
     assert_eq!(counter.hash(), xxhash_rust::xxh3::xxh3_64(&input));
 }

@@ -37,7 +37,7 @@ string_enum! {
         Conflict = "conflict",
         /// A write without a causal context was rejected, because the key has too many siblings.
         TooManySiblings = "too_many_siblings",
-        /// A counter has too many shards or duplicates, and must be compacted first; nothing was applied.
+        /// A counter has too many subtotals or duplicates, and must be compacted first; nothing was applied.
         CounterFull = "counter_full",
         /// The consumer of a feed may have missed changes. It must discard its cursor, and begin again.
         Resync = "resync",

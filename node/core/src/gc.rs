@@ -89,9 +89,10 @@
 //!
 //! # Counters
 //!
-//! A counter gains a shard with each actor epoch, and a duplicate with each retry. The same rounds *compact*
-//! the old ones into their sum, even while the counter is busy: the owners vote only on the old part, and
-//! store their vote. After the fence they vote again, because a hint may have changed that part in between.
+//! A counter gains a subtotal with each actor epoch, and a duplicate with each retry. The same rounds
+//! *compact* the old ones into their sum, even while the counter is busy: the owners vote only on the old
+//! part, and store their vote. After the fence they vote again, because a hint may have changed that part in
+//! between.
 //!
 //! Not decided here: what is durable (the store), who is a member (`quorate_ring`), and where hints
 //! are (`hints`).

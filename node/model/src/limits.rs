@@ -95,10 +95,10 @@ pub struct Limits {
     /// The numbers of nodes at which the Merkle trees get another level; the same on all nodes. With three
     /// replicas, the default gives each node between 2^16 and 2^20 leaves.
     pub tree_depth_thresholds: [u32; 2],
-    /// Number of recent increments that each counter shard remembers, to deduplicate retries.
+    /// Number of recent increments that each counter subtotal remembers, to deduplicate retries.
     pub recent_increments: usize,
-    /// Shards per node in one counter. At the limit, the node rejects increments that need a new shard.
-    pub counter_shards_max: usize,
+    /// Subtotals per node in one counter. At the limit, the node rejects increments that need a new subtotal.
+    pub counter_subtotals_max: usize,
     /// Requests that wait for a change, or for a page of a feed (`waiters`).
     pub waiters_max: usize,
     /// Waiting requests that may read concurrently. The others are queued.
@@ -196,7 +196,7 @@ impl Default for Limits {
             subrange_records: 512,
             tree_depth_thresholds: [48, 768],
             recent_increments: 128,
-            counter_shards_max: 256,
+            counter_subtotals_max: 256,
             waiters_max: 16_384,
             waiter_reads_max: 256,
             watchers_max: 65_536,

@@ -19,7 +19,7 @@ mod counter;
 mod counter_compaction;
 mod data_dir_identity;
 mod expiry;
-mod fallback_counter_shards;
+mod fallback_counter_subtotals;
 mod gc;
 mod hint_index;
 mod hint_queries;

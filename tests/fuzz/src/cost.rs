@@ -378,9 +378,9 @@ fn write_counter(
         let increment = IncrementIdentity { op: write.op.hash(), amount: 1 };
         let (at_ms, is_resent) = (write.written_at_ms, write.retry.is_resent());
         counter.check_retry_is_safe(increment, at_ms, is_resent).ok()?;
-        counter.within_shard_limit(actor, 256).then_some(())?;
+        counter.within_subtotal_limit(actor, 256).then_some(())?;
         let end = write.expires_at_ms.map_or(TtlWindowEnd::NEVER_EXPIRES, TtlWindowEnd);
-        counter.assign_shard_to_ttl_window(actor, end);
+        counter.assign_subtotal_to_ttl_window(actor, end);
         let retention = IncrementRetention::with_recent_max(128);
         let acknowledged = |_| IncrementAckState::Acknowledged;
         counter

@@ -357,8 +357,8 @@ impl World {
                     u32::from(error.code != ErrorCode::UnknownOutcome);
                 if error.code == ErrorCode::CounterFull {
                     return counter::check_counter_full(
-                        self.most_shards(counter),
-                        self.options.limits.counter_shards_max,
+                        self.most_subtotals(counter),
+                        self.options.limits.counter_subtotals_max,
                         now,
                     );
                 }
@@ -472,8 +472,8 @@ impl World {
         }
     }
 
-    /// Returns the most shards that one node has in a counter, among all records and hints.
-    fn most_shards(&self, counter: usize) -> usize {
+    /// Returns the most subtotals that one node has in a counter, among all records and hints.
+    fn most_subtotals(&self, counter: usize) -> usize {
         let Some((key, _)) = self.counter_key(counter) else {
             return 0;
         };
@@ -493,7 +493,7 @@ impl World {
         epochs.values().map(BTreeSet::len).max().unwrap_or(0)
     }
 
-    /// Describes a counter that some owner stores with duplicate corrections, or more shards than owners.
+    /// Describes a counter that some owner stores with duplicate corrections, or more subtotals than owners.
     fn uncompacted_counter(&self) -> Option<String> {
         (0..self.counters.counters.len()).find_map(|number| {
             let (key, owners) = self.counter_key(number)?;
@@ -502,7 +502,7 @@ impl World {
                 let record = format::decode(&key, &bytes).ok()?;
                 let counter = record.version_set.counter()?;
                 let is_large =
-                    counter.shards.len() > owners.len() || !counter.duplicates.is_empty();
+                    counter.subtotals.len() > owners.len() || !counter.duplicates.is_empty();
                 is_large.then(|| {
                     format!("{} is not compacted on n{}: {counter:?}", key_name(number), node + 1)
                 })

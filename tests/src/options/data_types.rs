@@ -83,7 +83,7 @@ impl Options {
             *rng.pick(&[0, 0, 0, 0, 0, 4_000, 20_000, 3_600_000, 3_600_000, 3_600_000]);
         self.data.feed_toggles = rng.chance(150_000);
         limits.feed_bytes_max = if rng.chance(100_000) { 20_000 } else { limits.feed_bytes_max };
-        limits.counter_shards_max = *rng.pick(&[8, 8, limits.counter_shards_max]);
+        limits.counter_subtotals_max = *rng.pick(&[8, 8, limits.counter_subtotals_max]);
         self.data.counter_ttl_ms = *rng.pick(&COUNTER_TTLS_MS);
         self.data.counter_ttl_changes = rng.chance(400_000);
         let mut rng = Rng::new(self.seed, 0xd0c0);

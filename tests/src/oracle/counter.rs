@@ -116,7 +116,7 @@ pub struct CounterRead<'a> {
     pub value: i64,
     /// The read must reflect all writes that a quorum acknowledged before this time.
     pub reflects_until: u64,
-    /// Whether the limit on a shard's recent operation ids is low enough for some to be evicted.
+    /// Whether the limit on a subtotal's recent operation ids is low enough for some to be evicted.
     pub may_forget_ids: bool,
     /// The period from the start of the read until its response, in Unix milliseconds.
     pub during_ms: RangeInclusive<u64>,
@@ -170,13 +170,13 @@ impl CounterRead<'_> {
     }
 }
 
-/// Checks that `counter_full` is returned only if a node has reached its shard limit. `stored` is the highest
-/// shard count of any node on disk, which may not include its newest shard yet.
-pub(crate) fn check_counter_full(stored: usize, shards_max: usize, at: u64) -> CheckResult {
-    if exempt_if(shards_max <= stored + 1, GUARANTEE, "a node has its maximum of shards") {
+/// Checks that `counter_full` is returned only if a node has reached its subtotal limit. `stored` is the
+/// highest subtotal count of any node on disk, which may not include its newest subtotal yet.
+pub(crate) fn check_counter_full(stored: usize, subtotals_max: usize, at: u64) -> CheckResult {
+    if exempt_if(subtotals_max <= stored + 1, GUARANTEE, "a node has its maximum of subtotals") {
         return Ok(());
     }
-    let detail = format!("a counter is full, and no node has more than {stored} shards");
+    let detail = format!("a counter is full, and no node has more than {stored} subtotals");
     Err(Violation::new(GUARANTEE, at, detail))
 }
 

@@ -146,7 +146,7 @@ impl World {
             let is_compacted = is_counter && compacts_after < RETRY_WINDOW;
             let window = if is_compacted { compacts_after } else { RETRY_WINDOW };
             // A node without cluster time dates a write by its own clock, and an increment by the client's.
-            // Also, a counter shard without increments is compacted immediately.
+            // Also, a counter subtotal without increments is compacted immediately.
             let has_old_writes = window <= self.now || self.options.classes.clock || is_counter;
             let recent_ms = time_ms(self.now) - window / 1_000_000..time_ms(self.now) + HOUR_MS;
             let is_old = has_old_writes && !recent_ms.contains(&in_id_ms);

@@ -138,7 +138,7 @@ pub(crate) fn mark_left_ring_if_leaving(cx: &mut Cx<'_>, after: &ClusterConfig) 
 
 /// Records on disk that this node no longer holds records from its previous ring membership.
 pub(crate) fn clear_left_ring_flag(cx: &mut Cx<'_>) {
-    cx.replica.counters.fallback_shards.clear();
+    cx.replica.counters.fallback_subtotals.clear();
     let gc_epochs = &mut cx.replica.gc_epochs;
     let left = gc_epochs.left_ring_at_epoch();
     gc_epochs.clear_left_ring();

@@ -173,7 +173,7 @@ impl DirectoryTrustState {
         self.quarantine.records += moved.count() as u64;
         if next.is_none() {
             // After this last page, no record from an earlier ring membership is left.
-            cx.replica.counters.fallback_shards.clear();
+            cx.replica.counters.fallback_subtotals.clear();
             let gc_epochs = &mut cx.replica.gc_epochs;
             gc_epochs.clear_left_ring();
             writes.push(Write::put_meta(META_GC_EPOCHS_KEY, gc_epochs.to_bytes()));

@@ -1,8 +1,8 @@
 //! Backfills the table of due work from the stored records. This is needed in two cases:
 //!
 //! - The store has lost a block, which may have held any rows. The backfill reads all records.
-//! - The owners of counters have changed, so the shards of former owners can be compacted. The backfill reads
-//!   the counter buckets.
+//! - The owners of counters have changed, so the subtotals of former owners can be compacted. The backfill
+//!   reads the counter buckets.
 //!
 //! A backfill first stores that it has begun. Writes complete in order, so its scan sees all earlier writes.
 

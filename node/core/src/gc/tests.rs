@@ -154,7 +154,7 @@ fn gc_keeps_tombstone_when_owner_votes_no() {
     assert!(fixture.stored_record(&key).is_some());
 }
 
-/// Returns a node that has proposed to compact a counter's only shard, written by a fallback, and the
+/// Returns a node that has proposed to compact a counter's only subtotal, written by a fallback, and the
 /// counter's key. The owners have agreed, and all members have raised their GC epochs.
 fn with_fenced_compaction() -> (Fixture, String) {
     let mut fixture = Fixture::new(3);
@@ -164,7 +164,7 @@ fn with_fenced_compaction() -> (Fixture, String) {
     let mut counter = Counter::default();
     let actor = Actor { uuid: NodeUuid::new(77), epoch: 1 };
     let increment = IncrementIdentity { op: OpHash::new(1), amount: 5 };
-    counter.assign_shard_to_ttl_window(actor, TtlWindowEnd::NEVER_EXPIRES);
+    counter.assign_subtotal_to_ttl_window(actor, TtlWindowEnd::NEVER_EXPIRES);
     counter
         .apply_increment(actor, increment, 1, true, IncrementRetention::with_recent_max(1), |_| {
             IncrementAckState::Acknowledged
@@ -206,7 +206,7 @@ fn counter_compaction_needs_second_vote_after_older_writes_are_blocked() {
         fixture.receive_from(from, Message::Gc { id, body });
         let state = fixture.stored_record(&key).unwrap().version_set;
         let counter = state.counter().unwrap();
-        assert_eq!((counter.value(), counter.shards.is_empty()), (Some(5), agrees));
+        assert_eq!((counter.value(), counter.subtotals.is_empty()), (Some(5), agrees));
     }
 }
 

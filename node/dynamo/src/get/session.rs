@@ -125,7 +125,7 @@ impl ReadCoordinator {
         };
         let all = Quorum::requiring_all(owners).is_met(|node| self.counts_as_replica(node));
         if all && (found.is_empty() || seen.iter().all(is_covered)) {
-            // The compaction of a counter has already ruled out hints for the shards that it names.
+            // The compaction of a counter has already ruled out hints for the subtotals that it names.
             let may_be_hinted = |(actor, n): &(Actor, u64)| {
                 found.get(*actor) < *n && !actor.is_placeholder() && !last_compacted.contains(actor)
             };

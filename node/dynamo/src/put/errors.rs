@@ -155,7 +155,7 @@ pub(super) fn local_rejection_error(write: &EventualWrite, rejection: &Rejection
         Rejection::CounterFull => ErrorBody::new(
             ErrorCode::CounterFull,
             format!(
-                "counter {key} has too many shards from this node or too many entries for \
+                "counter {key} has too many subtotals from this node or too many entries for \
                  retried increments"
             ),
         )

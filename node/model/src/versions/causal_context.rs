@@ -18,7 +18,7 @@ use super::{
     dot::OpId,
     hlc_timestamp::HlcTimestamp,
     mode::{
-        counter::state::{CompactionRound, CounterCausalContext, ShardTotal},
+        counter::state::{CompactionRound, CounterCausalContext, Tally},
         document::field_hashes::FieldHashes,
     },
     version_vector::VersionVector,
@@ -45,7 +45,7 @@ pub struct Context {
     pub seen_ops: SmallVec<[OpId; 1]>,
     /// In last-write-wins buckets: the highest timestamp that the writer has read.
     pub timestamp: Option<HlcTimestamp>,
-    /// In counter buckets: the state of each shard that the writer has read.
+    /// In counter buckets: the state of each subtotal that the writer has read.
     pub counter: Option<Box<CounterCausalContext>>,
     /// In document buckets: the hashes of the fields that the writer has read.
     pub field_hashes: FieldHashes,
@@ -147,7 +147,7 @@ impl ContextMacKey {
                 out.put_u64_le(round.epoch);
                 out.put_u64_le(round.number);
             }
-            for (_, tally) in &counter.shards {
+            for (_, tally) in &counter.subtotals {
                 codec::put_signed_varint(&mut out, tally.total);
             }
         }
@@ -251,12 +251,16 @@ fn read_counter_context(
     };
     let voted_round = round()?;
     let base_round = round()?;
-    // Skip the first entry of the version vector, which stands for the compacted base and is not a shard.
-    let shards = vector.iter().skip(1).map(|(actor, n)| {
+    // Skip the first entry of the version vector, which stands for the compacted base and is not a subtotal.
+    let subtotals = vector.iter().skip(1).map(|(actor, n)| {
         let total = reader.read_signed_varint()?;
-        Ok((actor, ShardTotal { n, total }))
+        Ok((actor, Tally { n, total }))
     });
-    Ok(CounterCausalContext { shards: shards.collect::<Result<_, _>>()?, voted_round, base_round })
+    Ok(CounterCausalContext {
+        subtotals: subtotals.collect::<Result<_, _>>()?,
+        voted_round,
+        base_round,
+    })
 }
 
 /// Compares in constant time, so that the duration does not reveal the first difference.

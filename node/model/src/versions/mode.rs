@@ -187,7 +187,7 @@ impl VersionSet {
             | ModeState::Lww { .. }
             | ModeState::Strong { .. }
             | ModeState::Document(_) => {}
-            ModeState::Counter(_) => self.create_empty_shard(dot.actor),
+            ModeState::Counter(_) => self.create_empty_subtotal(dot.actor),
         }
         self.vector.insert(dot);
     }

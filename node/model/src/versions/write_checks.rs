@@ -124,7 +124,7 @@ pub enum Rejection {
     NoValue,
     /// A TTL renewal found siblings with different values.
     ValuesDiffer,
-    /// The counter has its maximum of shards or duplicates.
+    /// The counter has its maximum of subtotals or duplicates.
     CounterFull,
     /// The write's context covers versions that this replica has not received yet.
     BehindContext,

@@ -24,7 +24,7 @@ pub enum Event {
         op: OpId,
         /// The version's timestamp, in last-write-wins buckets.
         timestamp: Option<HlcTimestamp>,
-        /// In counter buckets: the end of the time window of the shard that was incremented.
+        /// In counter buckets: the end of the time window of the subtotal that was incremented.
         window_end: Option<TtlWindowEnd>,
         /// Why the write needed a new actor (epoch) in the key's version vector; `None` if it did not.
         rule: Option<NewActorReason>,
@@ -290,7 +290,7 @@ pub enum CoveragePoint {
     WideLeafCompared,
     /// Anti-entropy has skipped a Merkle leaf with many keys, because it compared that leaf recently.
     WideLeafSkipped,
-    /// The owners of a counter have agreed to compact its shards.
+    /// The owners of a counter have agreed to compact its subtotals.
     CounterCompactionAgreed,
 }
 

@@ -13,7 +13,7 @@ pub enum GcAction {
     /// Keep the record, but drop the obsolete entries (closed epochs) from its version vector.
     #[serde(rename = "Compact")]
     PruneVector,
-    /// Replace a counter's old shards and duplicate corrections with this base, which holds their sum.
+    /// Replace a counter's old subtotals and duplicate corrections with this base, which holds their sum.
     #[serde(rename = "Fold")]
     CompactCounter(Box<CompactedBase>),
 }

@@ -311,7 +311,7 @@ impl Replica {
     }
 
     /// Merges a received state into the local one. Merging into a counter's hint never starts a new actor,
-    /// because a fallback tracks its last dot in memory instead (see `fallback_counter_shards`).
+    /// because a fallback tracks its last dot in memory instead (see `fallback_counter_subtotals`).
     pub(super) fn merge_received_state(
         &mut self,
         location: &Location,

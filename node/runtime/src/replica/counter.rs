@@ -17,36 +17,37 @@ use quorate_model::{
 use quorate_wire::Limit;
 
 use super::{
-    fallback_counter_shards::{FallbackShards, LastFallbackWrite},
+    fallback_counter_subtotals::{FallbackSubtotals, LastFallbackWrite},
     key_job::{ClientWriteJob, Rejection},
     record_location::Location,
 };
 
-/// Maximum unacknowledged increments that a node tracks. At the limit, it starts new shards in all counters.
+/// Maximum unacknowledged increments that a node tracks. At the limit, it starts new subtotals in all
+/// counters.
 const UNACKED_INCREMENTS_MAX: usize = 16_384;
 
 #[derive(Debug)]
 pub struct CounterWriteState {
     /// The increments that this process has coordinated but not acknowledged. They may be retried late, so
-    /// they are moved to `Counter::duplicates` when their shard evicts them.
+    /// they are moved to `Counter::duplicates` when their subtotal evicts them.
     unacknowledged: BTreeMap<Dot, IncrementAckState>,
-    pub fallback_shards: FallbackShards,
+    pub fallback_subtotals: FallbackSubtotals,
     /// The writers of the increments that this process has coordinated.
     pub(super) writers: WriterProgress,
     /// See [`Limits::recent_increments`].
     recent_increments: usize,
-    /// See [`Limits::counter_shards_max`].
-    shards_max: usize,
+    /// See [`Limits::counter_subtotals_max`].
+    subtotals_max: usize,
 }
 
 impl CounterWriteState {
     pub(super) fn new(limits: &Limits) -> Self {
         Self {
             unacknowledged: BTreeMap::new(),
-            fallback_shards: FallbackShards::new(limits.hints_max),
+            fallback_subtotals: FallbackSubtotals::new(limits.hints_max),
             writers: WriterProgress::default(),
             recent_increments: limits.recent_increments,
-            shards_max: limits.counter_shards_max,
+            subtotals_max: limits.counter_subtotals_max,
         }
     }
 
@@ -79,7 +80,7 @@ impl CounterWriteState {
         }
         admitted.map_err(Rejection::from)?;
         if self.unacknowledged.len() >= UNACKED_INCREMENTS_MAX {
-            // Retired shards never evict increments, so their unacknowledged ones need no more tracking.
+            // Retired subtotals never evict increments, so their unacknowledged ones need no more tracking.
             allocator.retire_actors();
             self.unacknowledged.clear();
         }
@@ -94,10 +95,10 @@ impl CounterWriteState {
                 // Without the cluster's time, the increment might be added to a TTL window that has expired.
                 return Err(Rejection::Limit(Limit::ClocksCompared));
             }
-            if !counter.within_shard_limit(actor, self.shards_max) {
+            if !counter.within_subtotal_limit(actor, self.subtotals_max) {
                 return Err(Rejection::CounterFull);
             }
-            counter.assign_shard_to_ttl_window(actor, new_end);
+            counter.assign_subtotal_to_ttl_window(actor, new_end);
             self.writers.record(write.op);
             let stranded = StrandedOps { watermark_ms: write.watermark_ms, writers: &self.writers };
             let dot = counter.apply_increment(
@@ -120,13 +121,14 @@ impl CounterWriteState {
         };
         if location.is_hint() {
             let last = LastFallbackWrite { dot, gc_epoch, at_ms };
-            self.fallback_shards.record_hinted_write(&location.key, last);
+            self.fallback_subtotals.record_hinted_write(&location.key, last);
         }
         let version_set = VersionSet::from_counter(counter);
         Ok(ClientWriteOutcome::NewVersion { dot, version_set, rule })
     }
 
-    /// Picks the shard (actor) for a write that expires by `new_end`. Also returns the reason for a new one.
+    /// Picks the subtotal (actor) for a write that expires by `new_end`. Also returns the reason for a new
+    /// one.
     fn choose_actor(
         &self,
         allocator: &mut DotAllocator,
@@ -139,7 +141,11 @@ impl CounterWriteState {
         let proof;
         let vector = if location.is_hint() {
             proof = local.and_then(|hint| {
-                self.fallback_shards.last_own_dot_if_shard_reusable(&location.key, gc_epoch, hint)
+                self.fallback_subtotals.last_own_dot_if_subtotal_reusable(
+                    &location.key,
+                    gc_epoch,
+                    hint,
+                )
             });
             proof.as_ref()
         } else {
@@ -149,10 +155,11 @@ impl CounterWriteState {
         let vector = vector.filter(|vector| {
             let (epoch, _) = vector.newest_entry_of_node(uuid);
             let actor = Actor { uuid, epoch };
-            // Near the limit on duplicates, start a new shard, so that the old one keeps its increments' ids.
+            // Near the limit on duplicates, start a new subtotal, so that the old one keeps its increments'
+            // ids.
             let nears_limit =
                 counter.unacked_exceed_duplicate_limit(actor, |dot| self.increment_ack_state(dot));
-            !nears_limit && !counter.shard_expires_after(actor, new_end)
+            !nears_limit && !counter.subtotal_expires_after(actor, new_end)
         });
         let actor = allocator.actor_for_write(vector);
         actor.map_err(|_| Rejection::Limit(Limit::EpochLease))
@@ -164,7 +171,7 @@ impl CounterWriteState {
     }
 
     /// Merges the counter's last delivered hint into the write's base, so that a fallback can reuse its
-    /// shard.
+    /// subtotal.
     pub(super) fn merge_last_delivered_hint(
         &self,
         location: &Location,
@@ -172,7 +179,7 @@ impl CounterWriteState {
         intent: &mut ClientWriteJob,
     ) {
         let at_ms = intent.write.written_at_ms;
-        let hint = self.fallback_shards.delivered_hint(&location.key, gc_epoch, at_ms);
+        let hint = self.fallback_subtotals.delivered_hint(&location.key, gc_epoch, at_ms);
         if let Some(hint) = hint.and_then(VersionSet::counter) {
             let base = intent.base.get_or_insert_default();
             base.change_counter(|counter| counter.merge(hint));

@@ -1,4 +1,4 @@
-//! This replica's part in compacting the old shards of a counter: its vote and the commit.
+//! This replica's part in compacting the old subtotals of a counter: its vote and the commit.
 
 use quorate_model::versions::{
     VersionSet,
@@ -20,7 +20,8 @@ impl Replica {
         is_own.then(|| self.dot_allocator.allocate_actor_epoch().ok())?
     }
 
-    /// Votes for a counter compaction if the local shards match the proposal. The vote counts once on disk.
+    /// Votes for a counter compaction if the local subtotals match the proposal. The vote counts once on
+    /// disk.
     pub(super) fn vote_on_compaction(
         &mut self,
         entry: &mut ActiveKey,

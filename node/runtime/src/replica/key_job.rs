@@ -247,9 +247,9 @@ impl ClientWriteJob {
 /// A request to vote on the compaction of a counter.
 #[derive(Debug)]
 pub struct CompactionVoteRequest {
-    /// The total that is to replace the compacted shards and duplicate entries.
+    /// The total that is to replace the compacted subtotals and duplicate entries.
     pub base: CompactedBase,
-    /// The initiator's hash of the shards and duplicate entries to compact.
+    /// The initiator's hash of the subtotals and duplicate entries to compact.
     pub part_hash: u128,
     /// False for the second vote, which follows the raising of the GC epoch.
     pub is_first_vote: bool,

@@ -82,7 +82,11 @@ impl Replica {
         record: &Bytes,
     ) {
         if let Some(hint) = entry.durable.version_set().filter(|_| location.is_hint()) {
-            self.counters.fallback_shards.cache_delivered_hint(&location.key, hint, record.len());
+            self.counters.fallback_subtotals.cache_delivered_hint(
+                &location.key,
+                hint,
+                record.len(),
+            );
         }
         self.delete_if_unchanged(io_ids, entry, location, caller, record, None);
     }

@@ -1,9 +1,10 @@
 //! The encoding of a counter.
 //!
 //! ```text
-//! shards: actor | newest state | deleted state | window end | dedup horizon | recent: (n, id, amount, time)
-//! duplicates:  id | amount | time | dots
-//! base:   (end, sum) of each window | actors | time | round
+//! subtotals:  actor | newest state | deleted state | window end | dedup horizon
+//!             | recent: (n, id, amount, time)
+//! duplicates: id | amount | time | dots
+//! base:       (end, sum) of each window | actors | time | round
 //! voted_round | base_deleted | deleted_ms | expired_until
 //! ```
 //!
@@ -16,7 +17,7 @@ use crate::versions::{
     codec::{ACTOR_BYTES, Malformed, Reader, put_actor, put_count, put_signed_varint, put_varint},
     counter::{
         CompactedBase, CompactionRound, Counter, DuplicateIncrements, IncrementIdentity,
-        RecentIncrement, Shard, ShardTotal, TtlWindowEnd,
+        RecentIncrement, Subtotal, Tally, TtlWindowEnd,
     },
 };
 
@@ -24,16 +25,16 @@ const ENCODED_INCREMENT_BYTES: usize = OpHash::BYTES + 1;
 
 /// Estimates the size of the encoding.
 pub(super) fn estimated_size(counter: &Counter) -> usize {
-    let shards = counter.shards.values();
-    let shards: usize = shards.map(|shard| 56 + 16 * shard.recent.len()).sum();
-    shards + counter.duplicates.bytes().len() + 20 * counter.base.actors.len() + 40
+    let subtotals = counter.subtotals.values();
+    let subtotals: usize = subtotals.map(|subtotal| 56 + 16 * subtotal.recent.len()).sum();
+    subtotals + counter.duplicates.bytes().len() + 20 * counter.base.actors.len() + 40
 }
 
 pub(super) fn put_counter(out: &mut BytesMut, counter: &Counter) {
-    put_count(out, counter.shards.len());
-    for (actor, shard) in &counter.shards {
+    put_count(out, counter.subtotals.len());
+    for (actor, subtotal) in &counter.subtotals {
         put_actor(out, *actor);
-        put_shard(out, shard);
+        put_subtotal(out, subtotal);
     }
     put_count(out, counter.duplicates.len());
     out.put_slice(counter.duplicates.bytes());
@@ -55,8 +56,9 @@ pub(super) fn put_counter(out: &mut BytesMut, counter: &Counter) {
 }
 
 pub(super) fn read_counter(reader: &mut Reader<'_>) -> Result<Counter, Malformed> {
-    let shards =
-        read_list(reader, ACTOR_BYTES, |reader| Ok((reader.read_actor()?, read_shard(reader)?)))?;
+    let subtotals = read_list(reader, ACTOR_BYTES, |reader| {
+        Ok((reader.read_actor()?, read_subtotal(reader)?))
+    })?;
     let count = reader.read_count(ENCODED_INCREMENT_BYTES)?;
     let duplicates = DuplicateIncrements::decode(reader, count)?;
     let sums = read_list(reader, 2, |reader| {
@@ -64,12 +66,13 @@ pub(super) fn read_counter(reader: &mut Reader<'_>) -> Result<Counter, Malformed
     })?;
     let actors = read_list(reader, ACTOR_BYTES, Reader::read_actor)?;
     let upto_ms = reader.read_varint()?;
-    let is_canonical = shards.is_sorted_by(|a, b| a.0 < b.0) && sums.is_sorted_by(|a, b| a.0 < b.0);
+    let is_canonical =
+        subtotals.is_sorted_by(|a, b| a.0 < b.0) && sums.is_sorted_by(|a, b| a.0 < b.0);
     if !is_canonical {
         return Err(Malformed);
     }
     Ok(Counter {
-        shards: shards.into_iter().collect(),
+        subtotals: subtotals.into_iter().collect(),
         duplicates,
         base: CompactedBase {
             round: read_compaction_round(reader)?,
@@ -84,16 +87,16 @@ pub(super) fn read_counter(reader: &mut Reader<'_>) -> Result<Counter, Malformed
     })
 }
 
-fn put_shard(out: &mut BytesMut, shard: &Shard) {
-    for tally in [shard.current, shard.deleted] {
+fn put_subtotal(out: &mut BytesMut, subtotal: &Subtotal) {
+    for tally in [subtotal.current, subtotal.deleted] {
         put_varint(out, tally.n);
         put_signed_varint(out, tally.total);
     }
-    put_ttl_window_end(out, shard.window_end);
-    put_varint(out, shard.dedup_horizon_ms);
-    put_count(out, shard.recent.len());
+    put_ttl_window_end(out, subtotal.window_end);
+    put_varint(out, subtotal.dedup_horizon_ms);
+    put_count(out, subtotal.recent.len());
     let mut before = (0, 0);
-    for recent in shard.recent.iter() {
+    for recent in subtotal.recent.iter() {
         put_varint(out, recent.n - before.0);
         recent.increment.encode(out);
         put_signed_varint(out, recent.at_ms.wrapping_sub(before.1).cast_signed());
@@ -101,11 +104,11 @@ fn put_shard(out: &mut BytesMut, shard: &Shard) {
     }
 }
 
-fn read_shard(reader: &mut Reader<'_>) -> Result<Shard, Malformed> {
+fn read_subtotal(reader: &mut Reader<'_>) -> Result<Subtotal, Malformed> {
     let mut tally = || {
         let n = reader.read_varint()?;
         let total = reader.read_signed_varint()?;
-        Ok(ShardTotal { n, total })
+        Ok(Tally { n, total })
     };
     let current = tally()?;
     let deleted = tally()?;
@@ -119,8 +122,9 @@ fn read_shard(reader: &mut Reader<'_>) -> Result<Shard, Malformed> {
         at_ms = at_ms.wrapping_add_signed(reader.read_signed_varint()?);
         Ok(RecentIncrement { n, increment, at_ms })
     })?;
-    let shard = Shard { current, deleted, window_end, recent: recent.into(), dedup_horizon_ms };
-    (current.n > 0).then_some(shard).ok_or(Malformed)
+    let subtotal =
+        Subtotal { current, deleted, window_end, recent: recent.into(), dedup_horizon_ms };
+    (current.n > 0).then_some(subtotal).ok_or(Malformed)
 }
 
 /// Reads a count, and then that many items of at least `bytes` each.

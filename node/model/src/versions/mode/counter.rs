@@ -25,8 +25,8 @@ pub use self::{
     expiry::{IncrementArgs, TtlWindowLifetime},
     state::{
         CompactedBase, CompactionRound, Counter, CounterCausalContext, CounterRejection,
-        DUPLICATE_INCREMENTS_MAX, IncrementAckState, IncrementRetention, RecentIncrement, Shard,
-        ShardTotal, TtlWindowEnd, TtlWindowSums,
+        DUPLICATE_INCREMENTS_MAX, IncrementAckState, IncrementRetention, RecentIncrement, Subtotal,
+        Tally, TtlWindowEnd, TtlWindowSums,
     },
 };
 use super::interface::{
@@ -159,7 +159,7 @@ impl RecordModeBehavior for Counter {
     }
 
     fn expiry_of_increment(&self, dot: Dot) -> Option<TtlWindowEnd> {
-        self.shards.get(&dot.actor).map(|shard| shard.window_end)
+        self.subtotals.get(&dot.actor).map(|subtotal| subtotal.window_end)
     }
 
     /// Omits the retry entries if the write has not changed them. Nothing else is omitted.
@@ -181,7 +181,7 @@ impl RecordModeBehavior for Counter {
         set.subsumes_state(other)
     }
 
-    /// Always true: the replica's version vector may legitimately lack the shards that it has compacted.
+    /// Always true: the replica's version vector may legitimately lack the subtotals that it has compacted.
     fn is_confirmed_by_replica_ack(&self, _: &VersionSet, _: &VersionVector) -> bool {
         true
     }
@@ -210,15 +210,15 @@ impl VersionSet {
     #[must_use]
     pub fn from_counter(counter: Counter) -> Self {
         // The compacted base gets its own version vector entry, under a UUID that no node has. The vector is
-        // thus never empty, and a compacted state does not look older than one that still has the shards.
+        // thus never empty, and a compacted state does not look older than one that still has the subtotals.
         let round = counter.base.round;
         let actor = Actor { uuid: NodeUuid::ANY, epoch: round.epoch };
         let mut state = Self::new();
         let n = round.number.saturating_add(1);
         state.vector.insert(Dot { actor, n });
-        for (actor, shard) in &counter.shards {
+        for (actor, subtotal) in &counter.subtotals {
             let actor = *actor;
-            let n = shard.current.n;
+            let n = subtotal.current.n;
             state.vector.insert(Dot { actor, n });
         }
         let last_end = counter.live_sums_by_ttl_window().into_keys().next_back();
@@ -269,8 +269,8 @@ impl VersionSet {
         is_bare.then(|| Self::from_counter(*counter))
     }
 
-    /// Creates an empty shard for a new actor, which uses up the actor's first dot.
-    pub(super) fn create_empty_shard(&mut self, actor: Actor) {
+    /// Creates an empty subtotal for a new actor, which uses up the actor's first dot.
+    pub(super) fn create_empty_subtotal(&mut self, actor: Actor) {
         self.change_counter(|counter| _ = counter.next_dot(actor));
     }
 

@@ -169,7 +169,7 @@ pub enum ReadBeforeWriteRule {
 pub enum RecordCompactionKind<'a> {
     /// Drop the [retired actors](VersionSet::prunable_actors) from the version vector while the key is idle.
     PruneVector,
-    /// Compact the old shards of this counter, which may be incremented meanwhile.
+    /// Compact the old subtotals of this counter, which may be incremented meanwhile.
     CompactCounter(&'a Counter),
 }
 

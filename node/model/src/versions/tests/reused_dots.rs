@@ -73,7 +73,7 @@ fn write(kind: Kind, state: &VersionSet, node: u8, id: u8, context: Context) -> 
             counter
                 .apply_increment(actor, increment, NOW_MS, false, retention, acknowledged)
                 .unwrap();
-            counter.shards.get_mut(&actor).unwrap().window_end = TtlWindowEnd::NEVER_EXPIRES;
+            counter.subtotals.get_mut(&actor).unwrap().window_end = TtlWindowEnd::NEVER_EXPIRES;
             VersionSet::from_counter(counter)
         }
     }

@@ -1,4 +1,4 @@
-//! Compaction keeps a counter small. It replaces the shards of retired actors, and old corrections for
+//! Compaction keeps a counter small. It replaces the subtotals of retired actors, and old corrections for
 //! duplicate increments, with one sum per TTL window: the *base*.
 //!
 //! The owners need to agree only on the compacted part, so increments can continue meanwhile.
@@ -8,28 +8,29 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::{
     duplicates::{DuplicateEntry, feed_entry_to_hasher},
-    state::{CompactedBase, CompactionRound, Counter, Shard},
+    state::{CompactedBase, CompactionRound, Counter, Subtotal},
 };
 use crate::{sorted_set::SortedSet, versions::dot::Actor};
 
 impl Counter {
     /// A cheap test of whether the counter may need compaction once its entries are old enough.
     pub fn may_need_compaction(&self) -> bool {
-        self.shards.len() > 1 || !self.duplicates.is_empty()
+        self.subtotals.len() > 1 || !self.duplicates.is_empty()
     }
 
     /// True if [`Self::propose_compaction`] will find work for these `owners` once the entries are old
     /// enough.
     pub fn has_compaction_work(&self, owners: &[NodeUuid]) -> bool {
-        // Each owner's newest shard is still in use, and cannot be compacted.
+        // Each owner's newest subtotal is still in use, and cannot be compacted.
         let open = owners.iter().filter_map(|owner| self.newest_actor_of_data_dir(*owner));
-        !self.duplicates.is_empty() || open.count() < self.shards.len()
+        !self.duplicates.is_empty() || open.count() < self.subtotals.len()
     }
 
-    /// Returns the newest actor of the data directory `uuid` that has a shard in this counter.
+    /// Returns the newest actor of the data directory `uuid` that has a subtotal in this counter.
     #[must_use]
     pub fn newest_actor_of_data_dir(&self, uuid: NodeUuid) -> Option<Actor> {
-        let mut own = self.shards.range(Actor { uuid, epoch: 0 }..=Actor { uuid, epoch: u64::MAX });
+        let mut own =
+            self.subtotals.range(Actor { uuid, epoch: 0 }..=Actor { uuid, epoch: u64::MAX });
         own.next_back().map(|(actor, _)| *actor)
     }
 
@@ -43,7 +44,7 @@ impl Counter {
         };
         let actors = self.idle_actors(upto_ms).filter(|actor| !is_open(*actor)).collect();
         let mut base = CompactedBase { actors, upto_ms, ..CompactedBase::default() };
-        base.sums = self.sums_by_ttl_window(self.shards_to_compact(&base), upto_ms);
+        base.sums = self.sums_by_ttl_window(self.subtotals_to_compact(&base), upto_ms);
         let is_new = !base.actors.is_empty() || self.duplicates_to_compact(&base).next().is_some();
         is_new.then_some(base)
     }
@@ -53,12 +54,18 @@ impl Counter {
         let newer = self.duplicates.iter().filter(|(_, duplicate)| upto_ms < duplicate.at_ms);
         let busy: SortedSet<Actor> =
             newer.flat_map(|(_, duplicate)| duplicate.dots).map(|dot| dot.actor).collect();
-        let old = self.shards.iter().filter(move |(_, shard)| shard.last_increment_ms() <= upto_ms);
+        let old = self
+            .subtotals
+            .iter()
+            .filter(move |(_, subtotal)| subtotal.last_increment_ms() <= upto_ms);
         old.map(|(actor, _)| *actor).filter(move |actor| !busy.contains(actor))
     }
 
-    fn shards_to_compact<'a>(&'a self, base: &'a CompactedBase) -> impl Iterator<Item = &'a Shard> {
-        base.actors.iter().filter_map(|actor| self.shards.get(actor))
+    fn subtotals_to_compact<'a>(
+        &'a self,
+        base: &'a CompactedBase,
+    ) -> impl Iterator<Item = &'a Subtotal> {
+        base.actors.iter().filter_map(|actor| self.subtotals.get(actor))
     }
 
     fn duplicates_to_compact(&self, base: &CompactedBase) -> impl Iterator<Item = DuplicateEntry> {
@@ -66,17 +73,17 @@ impl Counter {
         duplicates.filter(|(_, duplicate)| duplicate.at_ms <= base.upto_ms)
     }
 
-    /// Hashes the shards and duplicates that `base` replaces. `None` if this state does not match `base`.
+    /// Hashes the subtotals and duplicates that `base` replaces. `None` if this state does not match `base`.
     #[must_use]
     pub fn compaction_input_hash(&self, base: &CompactedBase) -> Option<u128> {
         let idle: SortedSet<Actor> = self.idle_actors(base.upto_ms).collect();
-        let sums = self.sums_by_ttl_window(self.shards_to_compact(base), base.upto_ms);
+        let sums = self.sums_by_ttl_window(self.subtotals_to_compact(base), base.upto_ms);
         if !base.actors.iter().all(|actor| idle.contains(actor)) || sums != base.sums {
             return None;
         }
         let mut hash = Xxh3::new();
         hash_compaction_round(&mut hash, self.base.round);
-        self.shards_to_compact(base).for_each(|shard| hash_shard(&mut hash, shard));
+        self.subtotals_to_compact(base).for_each(|subtotal| hash_subtotal(&mut hash, subtotal));
         self.duplicates_to_compact(base)
             .for_each(|entry| feed_entry_to_hasher(&entry, |part| hash.update(part)));
         Some(hash.digest128())
@@ -91,13 +98,13 @@ impl Counter {
         is_promised
     }
 
-    /// Hashes the whole state. A shard's dot determines its increments and expiry, so these are skipped.
+    /// Hashes the whole state. A subtotal's dot determines its increments and expiry, so these are skipped.
     #[must_use]
     pub fn hash(&self) -> u64 {
         let mut hash = Xxh3::new();
-        for (actor, shard) in &self.shards {
+        for (actor, subtotal) in &self.subtotals {
             hash_actor(&mut hash, *actor);
-            hash_shard(&mut hash, shard);
+            hash_subtotal(&mut hash, subtotal);
         }
         hash.update(self.duplicates.canonical_bytes_for_hash());
         for round in [self.base.round, self.voted_round, self.base_deleted] {
@@ -119,7 +126,7 @@ fn hash_actor(hash: &mut Xxh3, actor: Actor) {
     hash.update(&actor.epoch.to_le_bytes());
 }
 
-fn hash_shard(hash: &mut Xxh3, shard: &Shard) {
-    hash.update(&shard.current.n.to_le_bytes());
-    hash.update(&shard.deleted.n.to_le_bytes());
+fn hash_subtotal(hash: &mut Xxh3, subtotal: &Subtotal) {
+    hash.update(&subtotal.current.n.to_le_bytes());
+    hash.update(&subtotal.deleted.n.to_le_bytes());
 }

@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 
 use super::{
     duplicates::DuplicateIncrementDots,
-    state::{Counter, Shard, TtlWindowEnd, TtlWindowSums},
+    state::{Counter, Subtotal, TtlWindowEnd, TtlWindowSums},
 };
 use crate::versions::dot::{Actor, Dot};
 
@@ -34,14 +34,14 @@ impl Counter {
     /// Returns the sum of each TTL window, excluding increments that are deleted or known to have expired.
     #[must_use]
     pub fn live_sums_by_ttl_window(&self) -> TtlWindowSums {
-        self.sums_by_ttl_window(self.shards.values(), u64::MAX)
+        self.sums_by_ttl_window(self.subtotals.values(), u64::MAX)
     }
 
-    /// Sums the compacted base and `shards` per TTL window, minus deleted or expired counts, and minus the
+    /// Sums the compacted base and `subtotals` per TTL window, minus deleted or expired counts, and minus the
     /// duplicates up to `upto_ms`.
     pub(super) fn sums_by_ttl_window<'a>(
         &self,
-        shards: impl Iterator<Item = &'a Shard>,
+        subtotals: impl Iterator<Item = &'a Subtotal>,
         upto_ms: u64,
     ) -> TtlWindowSums {
         let mut sums = TtlWindowSums::new();
@@ -52,8 +52,8 @@ impl Counter {
             let sum = sums.entry(end).or_default();
             *sum = sum.wrapping_add(amount);
         };
-        for shard in shards.filter(|shard| shard.is_live()) {
-            add(shard.window_end, shard.total_minus_deleted());
+        for subtotal in subtotals.filter(|subtotal| subtotal.is_live()) {
+            add(subtotal.window_end, subtotal.total_minus_deleted());
         }
         let duplicates = self.duplicates.entries_applied_repeatedly().iter();
         for (increment, duplicate) in duplicates.filter(|(_, duplicate)| duplicate.at_ms <= upto_ms)
@@ -74,10 +74,10 @@ impl Counter {
     ) -> impl Iterator<Item = TtlWindowEnd> {
         let end = |dot: &Dot| {
             // A copy that was compacted cannot be subtracted, so it is the one that counts.
-            let Some(shard) = self.shards.get(&dot.actor) else {
+            let Some(subtotal) = self.subtotals.get(&dot.actor) else {
                 return Some(TtlWindowEnd::default());
             };
-            (shard.deleted.n < dot.n).then_some(shard.window_end)
+            (subtotal.deleted.n < dot.n).then_some(subtotal.window_end)
         };
         let mut ends: SmallVec<[TtlWindowEnd; 2]> = duplicate.dots.iter().filter_map(end).collect();
         ends.sort_unstable();
@@ -87,7 +87,7 @@ impl Counter {
 
     /// Marks the TTL windows that end at or before `now_ms` (Unix ms) as expired.
     pub fn expire(&mut self, now_ms: u64) {
-        let ends = self.shards.values().map(|shard| shard.window_end);
+        let ends = self.subtotals.values().map(|subtotal| subtotal.window_end);
         let ends = ends.chain(self.base.sums.keys().copied());
         let passed = ends.filter(|end| end.0 <= now_ms);
         self.expired_until = passed.fold(self.expired_until, TtlWindowEnd::max);
@@ -105,29 +105,31 @@ impl Counter {
         }
     }
 
-    /// Returns when the actor's shard expires, or `None` if it has no live increments.
-    fn live_shard_expiry(&self, actor: Actor) -> Option<TtlWindowEnd> {
-        let shard = self.shards.get(&actor)?;
-        (shard.is_live() && self.expired_until < shard.window_end).then_some(shard.window_end)
+    /// Returns when the actor's subtotal expires, or `None` if it has no live increments.
+    fn live_subtotal_expiry(&self, actor: Actor) -> Option<TtlWindowEnd> {
+        let subtotal = self.subtotals.get(&actor)?;
+        (subtotal.is_live() && self.expired_until < subtotal.window_end)
+            .then_some(subtotal.window_end)
     }
 
-    /// True if the shard of `actor` ends after `new_end`, as it does when the TTL has become shorter. The
-    /// next increment then needs a new shard.
+    /// True if the subtotal of `actor` ends after `new_end`, as it does when the TTL has become shorter. The
+    /// next increment then needs a new subtotal.
     #[must_use]
-    pub fn shard_expires_after(&self, actor: Actor, new_end: TtlWindowEnd) -> bool {
-        self.live_shard_expiry(actor).is_some_and(|end| new_end < end)
+    pub fn subtotal_expires_after(&self, actor: Actor, new_end: TtlWindowEnd) -> bool {
+        self.live_subtotal_expiry(actor).is_some_and(|end| new_end < end)
     }
 
-    /// Assigns the actor's shard to a TTL window; an increment must follow. A shard without live increments
-    /// joins the earliest window that ends by `new_end`, or else starts one that ends at `new_end`.
-    pub fn assign_shard_to_ttl_window(&mut self, actor: Actor, new_end: TtlWindowEnd) {
-        if self.live_shard_expiry(actor).is_some() {
+    /// Assigns the actor's subtotal to a TTL window; an increment must follow. A subtotal without live
+    /// increments joins the earliest window that ends by `new_end`, or else starts one that ends at
+    /// `new_end`.
+    pub fn assign_subtotal_to_ttl_window(&mut self, actor: Actor, new_end: TtlWindowEnd) {
+        if self.live_subtotal_expiry(actor).is_some() {
             return;
         }
         let end = self.live_sums_by_ttl_window().into_keys().fold(new_end, TtlWindowEnd::min);
-        let shard = self.shards.entry(actor).or_default();
-        // Mark the shard's expired increments as deleted, so that the new window does not revive them.
-        shard.deleted = shard.current;
-        shard.window_end = end;
+        let subtotal = self.subtotals.entry(actor).or_default();
+        // Mark the subtotal's expired increments as deleted, so that the new window does not revive them.
+        subtotal.deleted = subtotal.current;
+        subtotal.window_end = end;
     }
 }

@@ -2,22 +2,22 @@
 //!
 //! | part | content | merge |
 //! |---|---|---|
-//! | [`Shard`] of an actor | dot count `n`, total, [`TtlWindowEnd`] and last increments | higher `n` |
-//! | [`ShardTotal`] of a shard | the `n` and total that a delete saw | higher `n` |
+//! | [`Subtotal`] of an actor | dot count `n`, total, [`TtlWindowEnd`] and last increments | higher `n` |
+//! | [`Tally`] of a subtotal | the `n` and total that a delete saw | higher `n` |
 //! | [`DuplicateIncrementDots`] of an operation | the dots under which it was applied | union |
-//! | [`CompactedBase`] | for each window, the sum of the compacted shards and duplicates | higher round |
+//! | [`CompactedBase`] | for each window, the sum of the compacted subtotals and duplicates | higher round |
 //! | `voted_round`, `base_deleted`, `deleted_ms`, `expired_until` | two rounds and two times | maximum |
 //!
 //! ```text
 //! value   = (base if base_deleted < base.round) + Σ (current.total − deleted.total) − Σ surplus
-//! surplus = amount × (its dots above their shard's `deleted` − (1 if that is all of its dots))
+//! surplus = amount × (its dots above their subtotal's `deleted` − (1 if that is all of its dots))
 //! ```
 //!
-//! Compaction replaces old shards and duplicates with their sum, the *base*. Each term of the formula belongs
-//! to a TTL window, and counts only if that window ends after `expired_until`.
+//! Compaction replaces old subtotals and duplicates with their sum, the *base*. Each term of the formula
+//! belongs to a TTL window, and counts only if that window ends after `expired_until`.
 //!
-//! Only its actor changes a shard, so this is a PN-counter (Shapiro, Preguiça, Baquero, Zawirski). An
-//! increment that was applied twice stays in both shards, and a *duplicate* entry
+//! Only its actor changes a subtotal, so this is a PN-counter (Shapiro, Preguiça, Baquero, Zawirski). An
+//! increment that was applied twice stays in both subtotals, and a *duplicate* entry
 //! ([`DuplicateIncrementDots`]) subtracts the surplus. Sums wrap at 64 bits. No rule assumes a quorum.
 //!
 //! `versions::new_actor_rules` retires actors, and `gc` gets the owners to agree on a compaction.
@@ -41,10 +41,10 @@ use crate::versions::{
 /// Maximum number of duplicate entries in a counter. An increment that would add another is rejected.
 pub const DUPLICATE_INCREMENTS_MAX: usize = 2_048;
 /// The number of recent and in-flight increments, besides the last increment of each writer (the writer
-/// table), at which a shard rejects further ones. It is checked only once every few increments.
+/// table), at which a subtotal rejects further ones. It is checked only once every few increments.
 const RECENT_INCREMENTS_MAX: usize = 1_024;
-/// Beyond this many shards, each shard remembers fewer writers, so that the record stays bounded.
-const SHARDS_WITH_FULL_DEDUP_MAX: usize = 4;
+/// Beyond this many subtotals, each subtotal remembers fewer writers, so that the record stays bounded.
+const SUBTOTALS_WITH_FULL_DEDUP_MAX: usize = 4;
 
 /// The time at which a group of increments expires, in Unix milliseconds. The default is in the past.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -64,14 +64,14 @@ impl TtlWindowEnd {
 /// The sums of a counter's increments, grouped by expiry time.
 pub type TtlWindowSums = BTreeMap<TtlWindowEnd, i64>;
 
-/// The total of a counter's old shards and duplicate entries, which compaction has removed.
+/// The total of a counter's old subtotals and duplicate entries, which compaction has removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CompactedBase {
     /// The round of the last compaction; zero if there was none.
     pub round: CompactionRound,
     /// The sum for each expiry time. Empty if all compacted increments were deleted or had expired.
     pub sums: TtlWindowSums,
-    /// The last compaction's shards, ascending, which merges drop. The GC epoch excludes older states.
+    /// The last compaction's subtotals, ascending, which merges drop. The GC epoch excludes older states.
     #[serde(rename = "names")]
     pub actors: Vec<Actor>,
     /// Duplicate entries up to this time, in Unix milliseconds, are compacted and never recreated.
@@ -87,7 +87,7 @@ pub struct CompactionRound {
     pub number: u64,
 }
 
-/// An increment that a shard remembers in order to recognise retries.
+/// An increment that a subtotal remembers in order to recognise retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecentIncrement {
     /// The sequence number of the increment's dot.
@@ -104,17 +104,17 @@ impl RecentIncrement {
     }
 }
 
-/// Decides which increments a shard remembers, besides those in flight.
+/// Decides which increments a subtotal remembers, besides those in flight.
 #[derive(Clone, Copy, Debug)]
 pub struct IncrementRetention<'a> {
-    /// The shard remembers this many of its last increments, and each recent writer's last one.
+    /// The subtotal remembers this many of its last increments, and each recent writer's last one.
     pub recent_max: usize,
     /// The cluster's time in Unix milliseconds, or zero. No id ages by the later date of a wrong clock.
     pub now_ms: u64,
     /// It also remembers the older ones that may be stranded.
     ///
-    /// Every increment copies its whole shard. So, unlike other modes, a counter does not keep all ids after
-    /// the watermark, which would halve its throughput during a long outage.
+    /// Every increment copies its whole subtotal. So, unlike other modes, a counter does not keep all ids
+    /// after the watermark, which would halve its throughput during a long outage.
     pub stranded: StrandedOps<'a>,
 }
 
@@ -126,9 +126,9 @@ impl IncrementRetention<'_> {
     }
 }
 
-/// A shard's running total as of one of its writes.
+/// A subtotal's running total as of one of its writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ShardTotal {
+pub struct Tally {
     /// The sequence number of that write's dot.
     pub n: u64,
     /// The sum of the increments up to that dot.
@@ -137,11 +137,11 @@ pub struct ShardTotal {
 
 /// One actor's contribution to a counter.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Shard {
+pub struct Subtotal {
     /// The current total. A delete also advances its sequence number, without changing the sum.
-    pub current: ShardTotal,
+    pub current: Tally,
     /// The earlier total to subtract from `current`, because it was deleted or has expired.
-    pub deleted: ShardTotal,
+    pub deleted: Tally,
     /// When the increments after `deleted` expire.
     pub window_end: TtlWindowEnd,
     /// The latest increments, and each writer's last one, ascending by dot. Empty only before the first.
@@ -150,8 +150,8 @@ pub struct Shard {
     pub dedup_horizon_ms: u64,
 }
 
-impl Shard {
-    /// True if some increment of this shard is not deleted.
+impl Subtotal {
+    /// True if some increment of this subtotal is not deleted.
     pub(super) fn is_live(&self) -> bool {
         self.recent.last().is_some_and(|last| self.deleted.n < last.n)
     }
@@ -202,7 +202,7 @@ impl Shard {
         Ok(unacknowledged)
     }
 
-    /// True if this shard has evicted an increment of `before` that may be `stranded`.
+    /// True if this subtotal has evicted an increment of `before` that may be `stranded`.
     fn has_evicted_stranded_op(&self, before: &Self, stranded: StrandedOps<'_>) -> bool {
         let is_lost = |old: &RecentIncrement| {
             old.at_ms <= self.dedup_horizon_ms
@@ -230,8 +230,8 @@ impl DuplicateIncrementDots {
 /// The causal context of a counter read. A delete with this context removes exactly the increments read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CounterCausalContext {
-    /// The state of each shard, ascending by actor.
-    pub shards: Vec<(Actor, ShardTotal)>,
+    /// The state of each subtotal, ascending by actor.
+    pub subtotals: Vec<(Actor, Tally)>,
     /// The last compaction round that was voted on.
     pub voted_round: CompactionRound,
     /// The last compaction round that was applied.
@@ -260,7 +260,7 @@ pub enum CounterRejection {
     TooOld,
     /// The counter already has [`DUPLICATE_INCREMENTS_MAX`] entries for retried increments.
     TooManyDuplicates,
-    /// Too many increments of this shard are in progress.
+    /// Too many increments of this subtotal are in progress.
     TooManyInFlight,
     /// The delete's context covers updates that this replica has not received.
     BehindContext,
@@ -272,10 +272,10 @@ pub enum CounterRejection {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Counter {
     /// Each actor's contribution to the value.
-    pub shards: BTreeMap<Actor, Shard>,
+    pub subtotals: BTreeMap<Actor, Subtotal>,
     /// The increments that retries may have applied twice. All are newer than `base.upto_ms`.
     pub duplicates: DuplicateIncrements,
-    /// The total of the shards and duplicate entries that were compacted.
+    /// The total of the subtotals and duplicate entries that were compacted.
     pub base: CompactedBase,
     /// The last compaction round on which an owner has voted.
     pub voted_round: CompactionRound,
@@ -294,18 +294,18 @@ impl Counter {
         self.live_sums_by_ttl_window().into_values().reduce(i64::wrapping_add)
     }
 
-    /// True if `actor` already has a shard, or its data directory has fewer than `shards_max`. The limit is
-    /// per node, so other nodes' shards never block this node's increments.
+    /// True if `actor` already has a subtotal, or its data directory has fewer than `subtotals_max`. The
+    /// limit is per node, so other nodes' subtotals never block this node's increments.
     #[must_use]
-    pub fn within_shard_limit(&self, actor: Actor, shards_max: usize) -> bool {
-        let own = self.shards.keys().filter(|other| other.uuid == actor.uuid);
-        self.shards.contains_key(&actor) || own.count() < shards_max
+    pub fn within_subtotal_limit(&self, actor: Actor, subtotals_max: usize) -> bool {
+        let own = self.subtotals.keys().filter(|other| other.uuid == actor.uuid);
+        self.subtotals.contains_key(&actor) || own.count() < subtotals_max
     }
 
     /// Returns the newest time of an increment or delete, in Unix milliseconds.
     #[must_use]
     pub fn modified_ms(&self) -> u64 {
-        let times = self.shards.values().map(Shard::last_increment_ms);
+        let times = self.subtotals.values().map(Subtotal::last_increment_ms);
         times.fold(self.base.upto_ms.max(self.deleted_ms), u64::max)
     }
 
@@ -316,19 +316,22 @@ impl Counter {
         ack_state: impl Fn(Dot) -> IncrementAckState,
     ) -> bool {
         let capacity = DUPLICATE_INCREMENTS_MAX.saturating_sub(self.duplicates.len());
-        let shard = self.shards.get(&actor).filter(|shard| capacity < shard.recent.len());
+        let subtotal =
+            self.subtotals.get(&actor).filter(|subtotal| capacity < subtotal.recent.len());
         let is_unacknowledged = |listed: &&RecentIncrement| {
             ack_state(Dot { actor, n: listed.n }) == IncrementAckState::Unacknowledged
         };
-        shard.is_some_and(|shard| capacity < shard.recent.iter().filter(is_unacknowledged).count())
+        subtotal.is_some_and(|subtotal| {
+            capacity < subtotal.recent.iter().filter(is_unacknowledged).count()
+        })
     }
 
     /// Merges the state of another replica into this one.
     pub fn merge(&mut self, other: &Self) {
         // Each side has already detected its own duplicates, so only newly received increments are checked.
         let mut added = BTreeSet::new();
-        for (actor, theirs) in &other.shards {
-            let ours = self.shards.entry(*actor).or_default();
+        for (actor, theirs) in &other.subtotals {
+            let ours = self.subtotals.entry(*actor).or_default();
             let deleted = ours.deleted.max(theirs.deleted);
             if ours.current.n < theirs.current.n {
                 let listed = theirs.recent.iter().filter(|listed| ours.current.n < listed.n);
@@ -344,7 +347,7 @@ impl Counter {
             self.base = other.base.clone();
         }
         for actor in &self.base.actors {
-            self.shards.remove(actor);
+            self.subtotals.remove(actor);
         }
         self.record_duplicate_increments(&added);
         self.duplicates.remove_entries_up_to_ms(self.base.upto_ms);
@@ -354,12 +357,12 @@ impl Counter {
         self.expired_until = self.expired_until.max(other.expired_until);
     }
 
-    /// Searches all shards for copies of `increments`, and records those found in `duplicates` as needed.
+    /// Searches all subtotals for copies of `increments`, and records those found in `duplicates` as needed.
     fn record_duplicate_increments(&mut self, increments: &BTreeSet<IncrementIdentity>) {
         let mut copies = Vec::new();
-        for (actor, shard) in self.shards.iter().filter(|_| !increments.is_empty()) {
+        for (actor, subtotal) in self.subtotals.iter().filter(|_| !increments.is_empty()) {
             // Skip copies that compaction has already corrected for, or they would be subtracted twice.
-            let listed = shard.recent.iter().filter(|listed| self.base.upto_ms < listed.at_ms);
+            let listed = subtotal.recent.iter().filter(|listed| self.base.upto_ms < listed.at_ms);
             let listed = listed.filter(|listed| increments.contains(&listed.increment));
             copies.extend(listed.map(|listed| (listed, *actor)));
         }
@@ -380,7 +383,7 @@ impl Counter {
     /// Returns the amount of the increment `op`, if the counter still remembers it.
     #[must_use]
     pub fn remembered_amount_of_op(&self, op: OpHash) -> Option<i64> {
-        let listed = self.shards.values().flat_map(|shard| shard.recent.iter());
+        let listed = self.subtotals.values().flat_map(|subtotal| subtotal.recent.iter());
         let mut known = listed.map(|listed| listed.increment).chain(self.duplicates.find_op(op));
         known.find(|known| known.op == op).map(|known| known.amount)
     }
@@ -389,22 +392,22 @@ impl Counter {
     /// Meaningful only if [`remembered_amount_of_op`](Self::remembered_amount_of_op) does not find it.
     #[must_use]
     pub fn may_have_evicted_increment(&self, op: OpHash, at_ms: u64) -> bool {
-        let forgotten = self.shards.values().map(|shard| shard.dedup_horizon_ms);
-        let mut listed = self.shards.values().flat_map(|shard| shard.recent.iter());
+        let forgotten = self.subtotals.values().map(|subtotal| subtotal.dedup_horizon_ms);
+        let mut listed = self.subtotals.values().flat_map(|subtotal| subtotal.recent.iter());
         at_ms <= forgotten.fold(self.base.upto_ms, u64::max)
             || listed.any(|listed| {
                 listed.timestamped_op().displaces_earlier_op(TimestampedOp { at_ms, op })
             })
     }
 
-    /// True if a shard has evicted an increment of `before` that may be `stranded`.
+    /// True if a subtotal has evicted an increment of `before` that may be `stranded`.
     pub(in crate::versions) fn has_evicted_stranded_op(
         &self,
         before: &Self,
         stranded: StrandedOps<'_>,
     ) -> bool {
-        before.shards.iter().any(|(actor, old)| {
-            self.shards.get(actor).is_some_and(|new| new.has_evicted_stranded_op(old, stranded))
+        before.subtotals.iter().any(|(actor, old)| {
+            self.subtotals.get(actor).is_some_and(|new| new.has_evicted_stranded_op(old, stranded))
         })
     }
 
@@ -429,7 +432,7 @@ impl Counter {
         }
     }
 
-    /// Applies an increment under the next dot of `actor`, and returns that dot. The shard remembers the
+    /// Applies an increment under the next dot of `actor`, and returns that dot. The subtotal remembers the
     /// increments that `retention` names, and those whose `ack_state` is pending.
     ///
     /// # Errors
@@ -447,14 +450,15 @@ impl Counter {
         let duplicates_before = self.duplicates.len();
         let dot = self.next_dot(actor);
         let capacity =
-            WRITERS_MAX.min(WRITERS_MAX * SHARDS_WITH_FULL_DEDUP_MAX / self.shards.len());
-        let shard = self.shards.entry(actor).or_default();
-        shard.current.total = shard.current.total.wrapping_add(increment.amount);
+            WRITERS_MAX.min(WRITERS_MAX * SUBTOTALS_WITH_FULL_DEDUP_MAX / self.subtotals.len());
+        let subtotal = self.subtotals.entry(actor).or_default();
+        subtotal.current.total = subtotal.current.total.wrapping_add(increment.amount);
         let n = dot.n;
         let new = RecentIncrement { n, increment, at_ms };
         let mut repeatable = Vec::from_iter(is_resent.then_some(new));
         repeatable.extend(
-            shard.remember_increment(new, retention, capacity, |n| ack_state(Dot { actor, n }))?,
+            subtotal
+                .remember_increment(new, retention, capacity, |n| ack_state(Dot { actor, n }))?,
         );
         let mut entries = NewDuplicates::new();
         for recent in repeatable.iter().filter(|recent| self.base.upto_ms < recent.at_ms) {
@@ -468,18 +472,18 @@ impl Counter {
 
     /// Allocates the actor's next dot without changing the counter's value.
     pub fn next_dot(&mut self, actor: Actor) -> Dot {
-        let shard = self.shards.entry(actor).or_default();
-        shard.current.n += 1;
-        let n = shard.current.n;
+        let subtotal = self.subtotals.entry(actor).or_default();
+        subtotal.current.n += 1;
+        let n = subtotal.current.n;
         Dot { actor, n }
     }
 
     /// Returns the context with which a later delete removes exactly the increments in this state.
     #[must_use]
     pub fn causal_context(&self) -> CounterCausalContext {
-        let shards = self.shards.iter();
+        let subtotals = self.subtotals.iter();
         CounterCausalContext {
-            shards: shards.map(|(actor, shard)| (*actor, shard.current)).collect(),
+            subtotals: subtotals.map(|(actor, subtotal)| (*actor, subtotal.current)).collect(),
             voted_round: self.voted_round,
             base_round: self.base.round,
         }
@@ -494,14 +498,14 @@ impl Counter {
         if seen.voted_round < self.voted_round {
             return Err(CounterRejection::OutdatedContext);
         }
-        let holds = |(actor, tally): &(Actor, ShardTotal)| {
-            let shard = self.shards.get(actor);
+        let holds = |(actor, tally): &(Actor, Tally)| {
+            let subtotal = self.subtotals.get(actor);
             self.base.actors.binary_search(actor).is_ok()
-                || shard.is_some_and(|shard| tally.n <= shard.current.n)
+                || subtotal.is_some_and(|subtotal| tally.n <= subtotal.current.n)
         };
         let covers = seen.voted_round == self.voted_round
             && seen.base_round <= self.base.round
-            && seen.shards.iter().all(holds);
+            && seen.subtotals.iter().all(holds);
         if !covers {
             return Err(CounterRejection::BehindContext);
         }
@@ -510,9 +514,9 @@ impl Counter {
     }
 
     fn delete_seen_increments(&mut self, seen: &CounterCausalContext) {
-        for (actor, tally) in &seen.shards {
-            if let Some(shard) = self.shards.get_mut(actor) {
-                shard.deleted = shard.deleted.max(*tally);
+        for (actor, tally) in &seen.subtotals {
+            if let Some(subtotal) = self.subtotals.get_mut(actor) {
+                subtotal.deleted = subtotal.deleted.max(*tally);
             }
         }
         // A reader that saw a compaction vote also saw all increments of that round, even before its commit.

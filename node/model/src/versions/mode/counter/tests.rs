@@ -180,11 +180,11 @@ impl CounterModel {
         counter.expire(self.now_ms);
         let fresh = counter.new_ttl_window_end(self.now_ms, self.lifetime);
         let newest = counter.newest_actor_of_data_dir(dot_allocator.uuid());
-        let reuses_actor = newest.is_none_or(|actor| !counter.shard_expires_after(actor, fresh));
+        let reuses_actor = newest.is_none_or(|actor| !counter.subtotal_expires_after(actor, fresh));
         let vector = replica.state.as_ref().map(VersionSet::version_vector);
         let (actor, _) = dot_allocator.actor_for_write(vector.filter(|_| reuses_actor)).unwrap();
-        counter.assign_shard_to_ttl_window(actor, fresh);
-        let end = counter.shards[&actor].window_end;
+        counter.assign_subtotal_to_ttl_window(actor, fresh);
+        let end = counter.subtotals[&actor].window_end;
         assert!(self.now_ms < end.0 && end <= fresh, "{counter:?}");
         let ack_state = |dot| {
             if self.unacknowledged.contains(&dot) {
@@ -313,23 +313,23 @@ macro_rules! histories {
 }
 
 histories! {
-    merge_keeps_newer_shard_over_higher_total: "add A 2; settle; add A 3",
-    restart_starts_new_shard: "add A 1; add A 2 cut; take B; add A 3",
-    missing_record_starts_new_shard: "add F 1; handoff F C; add F 2",
-    receiving_own_lost_increments_starts_new_shard:
+    merge_keeps_newer_subtotal_over_higher_total: "add A 2; settle; add A 3",
+    restart_starts_new_subtotal: "add A 1; add A 2 cut; take B; add A 3",
+    missing_record_starts_new_subtotal: "add F 1; handoff F C; add F 2",
+    receiving_own_lost_increments_starts_new_subtotal:
         "add A 1; settle; add A 2; repair A B; corrupt A; repair C A; add A 3",
-    compacted_shard_is_not_reused: "add G 1; handoff G B; COMPACT; commit C; repair A G; add G 2",
+    compacted_subtotal_is_not_reused: "add G 1; handoff G B; COMPACT; commit C; repair A G; add G 2",
     retry_is_tracked_as_duplicate: "retry A 1; add A 2; retry F 1",
     merge_deduplicates_retried_increment: "add A 1 unknown; retry F 1",
     unacknowledged_increment_is_tracked_as_duplicate: "add A 1 unknown; retry F 1; add A 2",
-    delete_keeps_later_increments_of_same_shard: "add C 1; read C; delete C; add C 2",
+    delete_keeps_later_increments_of_same_subtotal: "add C 1; read C; delete C; add C 2",
     deleting_one_copy_deletes_retried_increment: "add A 1 unknown; retry B 1; read B; delete B",
     delete_is_rejected_if_replica_is_behind_context: "add B 1; add A 2; read B; delete A",
     delete_context_from_before_compaction_vote_is_rejected:
         "add F 1; handoff F A; read A; COMPACT; delete B; commit C",
     delete_after_compaction_vote_removes_base: "add F 1; handoff F A; COMPACT; commit C; read A; delete A",
     expired_increment_does_not_count_in_later_window: "ttl 1; add A 1; tick; add C 2",
-    reused_shard_drops_expired_increments: "ttl 1; add A 1; settle; tick; add A 2",
+    reused_subtotal_drops_expired_increments: "ttl 1; add A 1; settle; tick; add A 2",
     retried_increment_expires_with_earliest_copy: "ttl 2; add B 1 unknown; tick; retry A 1; settle; tick",
     shortened_ttl_applies_to_new_increments: "add A 1; settle; ttl 1; add A 2; add B 3; tick",
     compaction_preserves_expiry_windows:
@@ -337,7 +337,7 @@ histories! {
     compaction_skips_recent_increments: "retry A 1; settle; compact; commit A; add F 1",
     compaction_commit_requires_stored_vote:
         "add F 1; handoff F A; COMPACT; commit A; read A; delete A; settle; collect; commit B",
-    merge_drops_compacted_shards: "add F 1; handoff F C; COMPACT; commit A",
+    merge_drops_compacted_subtotals: "add F 1; handoff F C; COMPACT; commit A",
     compacted_duplicate_is_not_subtracted_twice: "add B 1 unknown; retry C 1; COMPACT; commit A",
 }
 
@@ -384,7 +384,7 @@ fn increment_from_fast_clock_evicts_no_id_without_cluster_time() {
 }
 
 #[test]
-fn counter_compaction_skips_shard_that_replica_is_still_incrementing() {
+fn counter_compaction_skips_subtotal_that_replica_is_still_incrementing() {
     let world = CounterModel::run(
         "add B 1; add F 2; handoff F A; settle; age; compact; add B 3; commit C",
         1,
@@ -476,6 +476,6 @@ proptest! {
     ) {
         let healed = format!("{history}; handoff F A; handoff G A; settle; age; compact; commit A");
         let counter = CounterModel::run(&healed, recent_max).nodes[0].1.counter();
-        prop_assert!(counter.shards.len() <= OWNERS && counter.duplicates.is_empty(), "{counter:?}");
+        prop_assert!(counter.subtotals.len() <= OWNERS && counter.duplicates.is_empty(), "{counter:?}");
     }
 }

@@ -1,14 +1,14 @@
-//! Lets a fallback node reuse its shard of a counter, so that an outage does not add a shard for every
+//! Lets a fallback node reuse its subtotal of a counter, so that an outage does not add a subtotal for every
 //! increment.
 //!
-//! A node may extend its shard only if it knows all of its own earlier increments. An owner's record
+//! A node may extend its subtotal only if it knows all of its own earlier increments. An owner's record
 //! proves that, but a hint does not: hints are deleted on delivery and can be recreated by another
-//! node's write. The rules in `versions` would start a new shard each time. Instead, a fallback
+//! node's write. The rules in `versions` would start a new subtotal each time. Instead, a fallback
 //! remembers the dot of its last increment in memory, and continues from any state that includes that
-//! dot. Losing this memory is safe, and costs one extra shard.
+//! dot. Losing this memory is safe, and costs one extra subtotal.
 //!
-//! Once the hint is gone, garbage collection may compact the shard into the counter's base. Compaction first
-//! advances the GC epoch on all members, so a shard is never reused across GC epochs.
+//! Once the hint is gone, garbage collection may compact the subtotal into the counter's base. Compaction
+//! first advances the GC epoch on all members, so a subtotal is never reused across GC epochs.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ use quorate_model::{
 
 /// A delivered hint is not used again after this many milliseconds without a write. It may have increments
 /// that the owners have deleted since.
-const SHARD_REUSE_IDLE_MAX_MS: u64 = 60_000;
+const SUBTOTAL_REUSE_IDLE_MAX_MS: u64 = 60_000;
 /// Maximum number of bytes of delivered hints. Beyond that, all are forgotten.
 const DELIVERED_HINT_BYTES_MAX: usize = 16 << 20;
 /// The overhead of a delivered hint in memory, in bytes.
@@ -36,9 +36,9 @@ pub(super) struct LastFallbackWrite {
     pub(super) at_ms: u64,
 }
 
-/// Tracks the counter shards that this node increments as a fallback, so that it can reuse them.
+/// Tracks the counter subtotals that this node increments as a fallback, so that it can reuse them.
 #[derive(Debug, Default)]
-pub struct FallbackShards {
+pub struct FallbackSubtotals {
     /// This node's last write to each counter whose hint is not yet delivered.
     hinted_writes: BTreeMap<RecordKey, LastFallbackWrite>,
     hinted_max: usize,
@@ -48,13 +48,13 @@ pub struct FallbackShards {
     delivered_bytes: usize,
 }
 
-impl FallbackShards {
+impl FallbackSubtotals {
     /// Returns an empty table for a node that keeps at most `hints_max` hints.
     pub(super) fn new(hints_max: usize) -> Self {
         Self { hinted_max: hints_max, ..Self::default() }
     }
 
-    /// Stops reusing all shards. Required outside the ring, where a node is not notified of compactions.
+    /// Stops reusing all subtotals. Required outside the ring, where a node is not notified of compactions.
     pub fn clear(&mut self) {
         *self = Self::new(self.hinted_max);
     }
@@ -97,11 +97,12 @@ impl FallbackShards {
     ) -> Option<&VersionSet> {
         let last = self.last_write(key, gc_epoch)?;
         let (_, hint) = self.delivered_hints.get(key)?;
-        (at_ms.saturating_sub(last.at_ms) <= SHARD_REUSE_IDLE_MAX_MS).then_some(hint)
+        (at_ms.saturating_sub(last.at_ms) <= SUBTOTAL_REUSE_IDLE_MAX_MS).then_some(hint)
     }
 
-    /// Returns a vector with only this node's last dot, if `state` includes it and the shard can be reused.
-    pub(super) fn last_own_dot_if_shard_reusable(
+    /// Returns a vector with only this node's last dot, if `state` includes it and the subtotal can be
+    /// reused.
+    pub(super) fn last_own_dot_if_subtotal_reusable(
         &self,
         key: &RecordKey,
         gc_epoch: GcEpoch,
@@ -131,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fallback_reuses_counter_shard_only_if_it_has_its_last_write_and_no_gc_ran() {
+    fn fallback_reuses_counter_subtotal_only_if_it_has_its_last_write_and_no_gc_ran() {
         let key = RecordKey::new(1, BucketId(1), "k".into());
         let actor = Actor { uuid: NodeUuid::new(7), epoch: 1 };
         let mut counter = Counter::default();
@@ -139,21 +140,29 @@ mod tests {
         let older = VersionSet::from_counter(counter.clone());
         let dot = counter.next_dot(actor);
         let hint = VersionSet::from_counter(counter);
-        let mut shards = FallbackShards::new(1);
-        shards.record_hinted_write(
+        let mut subtotals = FallbackSubtotals::new(1);
+        subtotals.record_hinted_write(
             &key,
             LastFallbackWrite { dot, gc_epoch: GcEpoch::new(5), at_ms: 0 },
         );
-        assert_eq!(shards.last_own_dot_if_shard_reusable(&key, GcEpoch::new(5), &older), None);
-        shards.cache_delivered_hint(&key, &older, 0);
-        shards.cache_delivered_hint(&key, &hint, 0);
         assert_eq!(
-            shards.delivered_hint(&key, GcEpoch::new(5), SHARD_REUSE_IDLE_MAX_MS),
+            subtotals.last_own_dot_if_subtotal_reusable(&key, GcEpoch::new(5), &older),
+            None
+        );
+        subtotals.cache_delivered_hint(&key, &older, 0);
+        subtotals.cache_delivered_hint(&key, &hint, 0);
+        assert_eq!(
+            subtotals.delivered_hint(&key, GcEpoch::new(5), SUBTOTAL_REUSE_IDLE_MAX_MS),
             Some(&hint)
         );
-        assert_eq!(shards.delivered_hint(&key, GcEpoch::new(5), SHARD_REUSE_IDLE_MAX_MS + 1), None);
-        assert!(shards.last_own_dot_if_shard_reusable(&key, GcEpoch::new(5), &hint).is_some());
-        assert_eq!(shards.last_own_dot_if_shard_reusable(&key, GcEpoch::new(6), &hint), None);
-        assert_eq!(shards.delivered_hint(&key, GcEpoch::new(6), 0), None);
+        assert_eq!(
+            subtotals.delivered_hint(&key, GcEpoch::new(5), SUBTOTAL_REUSE_IDLE_MAX_MS + 1),
+            None
+        );
+        assert!(
+            subtotals.last_own_dot_if_subtotal_reusable(&key, GcEpoch::new(5), &hint).is_some()
+        );
+        assert_eq!(subtotals.last_own_dot_if_subtotal_reusable(&key, GcEpoch::new(6), &hint), None);
+        assert_eq!(subtotals.delivered_hint(&key, GcEpoch::new(6), 0), None);
     }
 }
